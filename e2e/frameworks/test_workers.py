@@ -1,6 +1,5 @@
 """Applications that work while every member is replaced. Each counts in a key of its own, one request at a time: no request is executed twice or lost, and
-but for Jedis, and Redisson without the cluster protocol, the application hears of no error. The libraries have their defaults, and
-Redisson the interval that docs/kubernetes.md has."""
+but for Jedis, and Redisson without the cluster protocol, the application hears of no error. The libraries have their defaults."""
 
 import sys
 

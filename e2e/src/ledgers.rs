@@ -33,6 +33,10 @@ pub(crate) const WRITERS: [Writer; 3] = [
 pub(crate) const PLAIN_WRITERS: [Writer; 1] =
     [("python", &["python3", "/clients/python/ledger.py", "--plain"], 5, "4")];
 
+/// The client of the Service by which all shards have one address.
+pub(crate) const OUTSIDE_WRITERS: [Writer; 1] =
+    [("python", &["python3", "/clients/python/ledger.py", "--plain", "--port", "6378"], 5, "4")];
+
 /// All ledgers of a run.
 #[derive(Debug)]
 pub(crate) struct Ledgers(BTreeMap<&'static str, Program>);

@@ -9,6 +9,7 @@
 
 pub mod bed;
 pub mod cache;
+pub mod defaults;
 pub mod figures;
 pub mod kubernetes;
 pub mod ledgers;

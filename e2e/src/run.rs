@@ -10,7 +10,7 @@ use serde_json::Value;
 use crate::bed::Bed;
 use crate::cache::Cache;
 use crate::figures::note;
-use crate::ledgers::{Ledgers, PLAIN_WRITERS, PhaseFigures, Program, WRITERS, Writer, WriterSummary};
+use crate::ledgers::{Ledgers, OUTSIDE_WRITERS, PLAIN_WRITERS, PhaseFigures, Program, WRITERS, Writer, WriterSummary};
 use crate::sampler;
 use crate::settings::{NAMESPACE, Settings};
 use crate::tools::run;
@@ -40,24 +40,30 @@ pub struct RunOutcome {
 impl Run {
     /// Starts all writers and the sampler on a node that is none of `avoided_nodes`, and waits until every writer writes.
     pub async fn start(bed: &Bed, cache: &Cache, name: &str, avoided_nodes: &[&str]) -> Result<Self> {
-        Self::start_writers(bed, cache, name, avoided_nodes, &WRITERS).await
+        Self::start_writers(bed, (cache, &cache.name), name, avoided_nodes, &WRITERS).await
     }
 
     /// The same for a cluster with `clusterMode: false`.
     pub async fn start_plain(bed: &Bed, cache: &Cache, name: &str) -> Result<Self> {
-        Self::start_writers(bed, cache, name, &[], &PLAIN_WRITERS).await
+        Self::start_writers(bed, (cache, &cache.name), name, &[], &PLAIN_WRITERS).await
+    }
+
+    /// The same with clients that use the Service which `expose` makes.
+    pub async fn start_outside(bed: &Bed, cache: &Cache, name: &str) -> Result<Self> {
+        let host = format!("{}-outside", cache.name);
+        Self::start_writers(bed, (cache, &host), name, &[], &OUTSIDE_WRITERS).await
     }
 
     async fn start_writers(
         bed: &Bed,
-        cache: &Cache,
+        (cache, host): (&Cache, &str),
         name: &str,
         avoided_nodes: &[&str],
         chosen: &[Writer],
     ) -> Result<Self> {
         let pod = bed.ledger_pod(avoided_nodes).await?;
         let settings = bed.settings.clone();
-        let ledgers = Ledgers::start(&settings, name, &pod, &cache.name, chosen)?;
+        let ledgers = Ledgers::start(&settings, name, &pod, host, chosen)?;
         let seed = format!("{}-members:8379", cache.name);
         let sampler =
             Program::start(&settings, name, "sampler", &pod, &["/clients/bin/sampler", "watch", "--seed", &seed])?;

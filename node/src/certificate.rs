@@ -95,6 +95,15 @@ impl Certificate {
         })
     }
 
+    /// Whether clients find a host's name in it. A wildcard stands for the first label alone.
+    pub(crate) fn names(&self, host: &str) -> bool {
+        let rest = host.split_once('.').map(|(_, rest)| rest);
+        self.hosts.iter().any(|named| match named.strip_prefix("*.") {
+            Some(named) => rest.is_some_and(|rest| rest.eq_ignore_ascii_case(named)),
+            None => named.eq_ignore_ascii_case(host),
+        })
+    }
+
     /// What clients would find wrong with it now, if they asked for `name`.
     #[must_use]
     pub fn problem(&self, name: &str, now_s: u64) -> Option<CertificateProblem> {

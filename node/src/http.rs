@@ -111,9 +111,11 @@ async fn metrics(State(http): State<Http>) -> Result<Response, Response> {
     Ok(([(header::CONTENT_TYPE, content_type)], text).into_response())
 }
 
-async fn ring(State(http): State<Http>) -> Response {
+/// Users and the digests of their passwords are for those alone who know the ring's secret.
+async fn ring(State(http): State<Http>, headers: HeaderMap) -> Response {
     match http.reporter.ring() {
-        Some(ring) => Json(&*ring).into_response(),
+        Some(ring) if is_known(&http, &headers) => Json(&*ring).into_response(),
+        Some(ring) => Json(ring.without_users()).into_response(),
         None => (StatusCode::NOT_FOUND, "this process knows no ring\n").into_response(),
     }
 }
@@ -125,7 +127,7 @@ struct RingsQuery {
     after: u64,
 }
 
-/// The rings of the last commits, for whoever wants to see every one of them: some at a time, the oldest first. Members without a vote have none.
+/// The rings of the last commits, for whoever wants to see every one of them: some at a time, the oldest first, without users. Members without a vote have none.
 async fn rings(State(http): State<Http>, Query(query): Query<RingsQuery>) -> Response {
     let mut rings = http.reporter.rings_after(RingEpoch(query.after));
     rings.truncate(RINGS_MAX);
@@ -270,10 +272,15 @@ fn unknown(message: &str) -> Response {
     (StatusCode::SERVICE_UNAVAILABLE, Json(body)).into_response()
 }
 
-fn refuse_stranger(http: &Http, headers: &HeaderMap) -> Option<Response> {
+/// Whether somebody knows the ring's secret.
+fn is_known(http: &Http, headers: &HeaderMap) -> bool {
     let given = headers.get(header::AUTHORIZATION).and_then(|value| value.to_str().ok());
     let token = given.and_then(|value| value.strip_prefix("Bearer "));
-    if token.is_some_and(|token| http.secrets.accept(token.trim().as_bytes())) {
+    token.is_some_and(|token| http.secrets.accept(token.trim().as_bytes()))
+}
+
+fn refuse_stranger(http: &Http, headers: &HeaderMap) -> Option<Response> {
+    if is_known(http, headers) {
         return None;
     }
     let message = "proposals need the ring's secret: `Authorization: Bearer TOKEN`\n";

@@ -12,6 +12,7 @@ pub mod control;
 pub mod env;
 #[cfg(test)]
 mod fixture;
+mod graveyard;
 pub mod heap;
 mod http;
 mod link;

@@ -9,10 +9,13 @@ use std::path::PathBuf;
 
 use crate::certificate::CertificateFiles;
 use crate::log::LogFormat;
-use crate::serve::{ClientLimits, DebugCommand, set_limit};
+use crate::serve::{ClientLimits, DebugCommand, OutsidePort, set_limit};
 use clap::{Parser, ValueEnum};
 use ringmaster_engine::Eviction;
 use ringmaster_ring::{ClusterUuid, Generation, MemberId, ShardId};
+
+/// The outside port where none is named.
+const OUTSIDE_PORT: u16 = 6378;
 
 /// A member of a Ringmaster cache cluster: serves Redis clients, and copies its shard to and from its peers.
 #[derive(Clone, Debug, Parser)]
@@ -64,6 +67,12 @@ pub struct Options {
     /// Port for clients.
     #[arg(long, env = "RINGMASTER_CLIENT_PORT", default_value_t = 6379)]
     pub client_port: u16,
+    /// Port at which the whole cluster looks like one server, for clients without cluster support; 0 for none. Default: 6378, if nobody else has it.
+    #[arg(long, env = "RINGMASTER_OUTSIDE_PORT")]
+    pub outside_port: Option<u16>,
+    /// Another port for clients, to which addresses lead that no member has. Default: there is none.
+    #[arg(long, env = "RINGMASTER_GUEST_PORT")]
+    pub guest_port: Option<u16>,
     /// Port for other members.
     #[arg(long, env = "RINGMASTER_PEER_PORT", default_value_t = 7379)]
     pub peer_port: u16,
@@ -182,6 +191,16 @@ impl Options {
     pub fn bind(&self) -> &str {
         let every = if self.announce_host.contains(':') { "::" } else { "0.0.0.0" };
         self.bind.as_deref().unwrap_or(every)
+    }
+
+    /// Where the whole cluster looks like one server.
+    #[must_use]
+    pub fn outside_port(&self) -> OutsidePort {
+        match self.outside_port {
+            None => OutsidePort::IfFree(OUTSIDE_PORT),
+            Some(0) => OutsidePort::None,
+            Some(port) => OutsidePort::At(port),
+        }
     }
 
     /// What clients may take of this member.

@@ -3,13 +3,12 @@
 use std::ffi::OsString;
 use std::io::IsTerminal;
 use std::process::ExitCode;
-use std::sync::mpsc::{Sender, channel};
 use std::sync::{Arc, Weak};
 use std::thread;
 use std::time::{Duration, Instant};
 
 use anyhow::Context as _;
-use ringmaster_engine::{Dropped, Engine, EngineConfig};
+use ringmaster_engine::{Engine, EngineConfig};
 use ringmaster_replica::{Gate, Held, Lead, MemberCore, MemberCoreConfig};
 use ringmaster_ring::{Address, BootId, FeatureLevel, Generation, Holder};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
@@ -22,6 +21,8 @@ use crate::bus::{Bus, Inbox, Outgoing};
 use crate::consensus::{RaftTiming, leave_former_generation};
 use crate::control::{Control, MemberConfig, MemberParts};
 use crate::env::{Env, RealDisk, RealEnv, wall_now_ms};
+use crate::graveyard::{self, Graveyard};
+use crate::heap::{begin_with_small_pages, look_when_asked, suit_pages_to};
 use crate::http::{HttpOrder, ORDERS_MAX, router};
 use crate::options::{Options, OptionsError};
 use crate::orphan;
@@ -52,6 +53,7 @@ const STUCK_LOOKS_MAX: u32 = 300;
 /// Runs a member until it may end. Exit status: 0 when it ended in good order, 1 when it could not go on, 2 for a wrong
 /// option.
 pub fn run(args: impl Iterator<Item = OsString>) -> ExitCode {
+    begin_with_small_pages();
     let options = match Options::read(args) {
         Ok(options) => options,
         Err(OptionsError::Clap(error)) => error.exit(),
@@ -162,8 +164,7 @@ impl Member {
         let gate = Arc::new(Gate::default());
         let shared = Shared::new(holder, Arc::clone(&engine), Arc::clone(&gate));
         let (wake_shared, held) = (Arc::clone(&shared), Arc::clone(&shared));
-        let graveyard = start_graveyard()?;
-        let bury = graveyard.clone();
+        let graveyard = Graveyard::open(Arc::clone(&engine))?;
         let replica = options.shard.map(|shard| {
             MemberCore::new(MemberCoreConfig {
                 me: holder.member,
@@ -183,7 +184,7 @@ impl Member {
             lead: Lead::default(),
             wake: Box::new(move || wake_shared.wake()),
             hold_writes: Box::new(move |span| held.hold_writes(span)),
-            graveyard: Box::new(move |dropped| drop(graveyard.send(dropped))),
+            graveyard: Box::new(graveyard::drop_at_once),
             fatal: Box::new(|why| {
                 tracing::error!(why, "this process cannot go on");
                 std::process::exit(1);
@@ -226,7 +227,7 @@ impl Member {
         let inbox = Inbox::new(move |message| receiver.deliver(&message));
         let mut threads = Threads::new();
         start_streams(&mut threads, Arc::clone(&control), env, streams, outgoing, inbox)?;
-        start_housekeeper(Arc::downgrade(&control), options.memory_max, bury)?;
+        start_housekeeper(Arc::downgrade(&control), options.memory_max, graveyard)?;
         // Before the first client comes.
         let mut users = UserFiles::new(options.acl_file.clone(), options.password_file.clone());
         users.read_into(shared.acl()).context("--acl-file, --password-file")?;
@@ -435,6 +436,8 @@ fn serve_config(options: &Options) -> ServeConfig {
     ServeConfig {
         bind: options.bind().to_owned(),
         client_port: options.client_port,
+        outside_port: options.outside_port(),
+        guest_port: options.guest_port,
         threads: usize::from(options.threads),
         busy_reply_threshold_ms: options.busy_reply_threshold,
         script_memory_bytes_max: limits.script_bytes_max(),
@@ -456,7 +459,8 @@ fn start_streams(
     let runtime = Builder::new_current_thread().enable_all().build()?;
     threads.run("streams", runtime, move || async move {
         let messages = Arc::clone(&control).run_messages(env.clone(), outgoing, inbox);
-        tokio::join!(control.run_streams(env, streams), messages);
+        // At a replica, the data is from this thread.
+        tokio::join!(control.run_streams(env, streams), messages, look_when_asked());
     })?;
     Ok(())
 }
@@ -481,13 +485,6 @@ fn start_http(
     Ok(())
 }
 
-/// Drops what would take long to drop.
-fn start_graveyard() -> anyhow::Result<Sender<Dropped>> {
-    let (bury, buried) = channel::<Dropped>();
-    thread::Builder::new().name("graveyard".into()).spawn(move || buried.into_iter().for_each(drop))?;
-    Ok(bury)
-}
-
 /// What the data may occupy: what this member was made for, or less where the cluster's specification names less by now. Its spare could not hold
 /// more. Where not every key may go, writes would be refused: there it is left to people.
 fn memory_max(own: u64, control: &Control<RealEnv>) -> u64 {
@@ -497,12 +494,13 @@ fn memory_max(own: u64, control: &Control<RealEnv>) -> u64 {
 }
 
 /// Expires and evicts, where this member may: only a primary with a lease does.
-fn start_housekeeper(control: Weak<Control<RealEnv>>, own_max: u64, bury: Sender<Dropped>) -> anyhow::Result<()> {
+fn start_housekeeper(control: Weak<Control<RealEnv>>, own_max: u64, graveyard: Graveyard) -> anyhow::Result<()> {
     thread::Builder::new().name("housekeeper".into()).spawn(move || {
         loop {
             thread::sleep(HOUSEKEEPING);
             let Some(control) = control.upgrade() else { return };
             let (driver, gate) = (control.driver(), control.driver().gate());
+            suit_pages_to(driver.engine().used_bytes());
             driver.engine().limit_memory(memory_max(own_max, &control));
             let now = ringmaster_engine::UnixMs(wall_now_ms());
             let permit = |access| serve::permits(gate, access, crate::env::boot_now());
@@ -516,7 +514,7 @@ fn start_housekeeper(control: Weak<Control<RealEnv>>, own_max: u64, bury: Sender
             // A flush, or slots that went to another shard, may be gigabytes: keys expire meanwhile.
             let dropped = driver.engine().take_dropped();
             if !dropped.is_empty() {
-                drop(bury.send(dropped));
+                graveyard.bury(dropped);
             }
         }
     })?;

@@ -40,12 +40,12 @@ fn judge(place: &str, read: Result<Certificate, Found>, host: &str, now: Timesta
     let now_s = u64::try_from(now.as_second()).unwrap_or(0);
     let problem = match read {
         // The certificate has to cover members that are still to come, whatever their numbers.
-        Ok(certificate) => certificate.problem(&host.replace(names::ANY_MEMBER, "0"), now_s)?,
+        Ok(certificate) => certificate.problem(&names::with_numbers(host), now_s)?,
         Err(problem) => problem,
     };
     let what = match &problem {
         Found::LacksName { named, .. } => {
-            let wildcard = host.split_once('.').filter(|(first, _)| first.contains(names::ANY_MEMBER));
+            let wildcard = host.split_once('.').filter(|(first, _)| names::with_numbers(first) != *first);
             let wanted = wildcard.map_or_else(|| host.to_owned(), |(_, domain)| format!("*.{domain}"));
             format!("the certificate has to name {wanted}, and names {named}")
         }
@@ -84,6 +84,19 @@ mod tests {
         assert_eq!(
             message,
             "the Secret tls: the certificate has to name *.sessions-members.shop.svc, and names sessions, sessions-1-0.sessions-members.shop.svc"
+        );
+    }
+
+    #[test]
+    fn one_wildcard_covers_the_addresses_of_all_shards() {
+        let made = rcgen::generate_simple_self_signed(vec!["*.shop.svc".to_owned()]).unwrap();
+        let parsed = || Certificate::parse(made.cert.pem().as_bytes(), made.signing_key.serialize_pem().as_bytes());
+        let judged =
+            |namespace| judge("it", parsed(), &names::host_of_address("sessions", namespace), Timestamp::now());
+        assert_eq!(judged("shop"), None);
+        assert_eq!(
+            judged("games").unwrap().message,
+            "it: the certificate has to name *.games.svc, and names *.shop.svc"
         );
     }
 

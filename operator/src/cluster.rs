@@ -1,6 +1,7 @@
 //! One `CacheCluster` on Kubernetes: observed, planned for, acted on. The whole of the operator on one screen.
 
 mod act;
+mod addresses;
 mod deletion;
 mod guards;
 mod objects;
@@ -10,6 +11,7 @@ mod refusals;
 mod surroundings;
 #[cfg(test)]
 mod tests;
+mod users;
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -35,6 +37,7 @@ pub(crate) use objects::{node, pod};
 pub(crate) use observe::{ask_members, list_nodes, observe, of_cluster, token};
 pub(crate) use recovery::KubernetesSite;
 pub(crate) use refusals::said;
+pub(crate) use users::{Passwords, misfits, passwords};
 
 /// What every reconciliation needs.
 #[derive(Clone)]
@@ -50,6 +53,7 @@ pub(crate) struct Context {
     pub(crate) log_format: LogFormat,
     pub(crate) tokens: Tokens,
     pub(crate) clocks: Clocks,
+    pub(crate) passwords: Passwords,
     /// How many clusters may be reconciled at the same time.
     pub(crate) turns: Arc<Semaphore>,
 }
@@ -68,7 +72,7 @@ impl Clocks {
     fn translate(&self, namespace: &str, name: &str, observed: &mut Observed, now: Timestamp) {
         let mut clocks = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let clock = clocks.entry((namespace.to_owned(), name.to_owned())).or_default();
-        clock.translate(&mut observed.workloads, now);
+        clock.translate(&mut observed.workloads, &mut observed.addresses, now);
     }
 
     fn forget(&self, namespace: &str, name: &str) {
@@ -121,9 +125,9 @@ pub(crate) async fn reconcile(context: &Context, namespace: &str, name: &str) ->
     };
     let uid = cluster.metadata.uid.clone().unwrap_or_default();
     let is_going = cluster.metadata.deletion_timestamp.is_some();
-    let (members, defaults) = (&context.members, context.defaults.clone());
+    let (members, passwords, defaults) = (&context.members, &context.passwords, context.defaults.clone());
     let (mut observed, handles) =
-        match observe(&context.client, members, &context.nodes, cluster.clone(), defaults).await {
+        match observe(&context.client, members, &context.nodes, passwords, cluster.clone(), defaults).await {
             Ok(observed) => observed,
             Err(error) => {
                 act::tell_standstill(context, &cluster, &error).await;

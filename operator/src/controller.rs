@@ -28,7 +28,7 @@ use ringmaster_plan::names;
 use ringmaster_plan::observed::Defaults;
 use tokio::sync::Semaphore;
 
-use crate::cluster::{self, ActOutcome, Clocks, ClusterError, Context, Tokens};
+use crate::cluster::{self, ActOutcome, Clocks, ClusterError, Context, Passwords, Tokens};
 use crate::lease::Elector;
 use crate::members::Members;
 use crate::metrics::{self, Metrics};
@@ -123,6 +123,7 @@ async fn lead(client: &Client, options: &Options, metrics: &Arc<Metrics>, tokens
         log_format: options.log_format,
         tokens: tokens.clone(),
         clocks: Clocks::default(),
+        passwords: Passwords::default(),
         turns: Arc::new(Semaphore::new(TURNS)),
     });
     control(client, options, &context, nodes_writer).await;

@@ -7,6 +7,7 @@ use std::path::Path;
 use anyhow::{Context as _, bail, ensure};
 use k8s_openapi::api::core::v1::Secret;
 use ringmaster_plan::crd::{CacheCluster, SecretKey};
+use ringmaster_plan::observed::{PasswordDigests, PasswordProblem};
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
@@ -29,6 +30,20 @@ impl Manifest {
     pub(crate) fn password(&self) -> Option<Vec<u8>> {
         let SecretKey { name, key } = self.cluster.spec.auth.password_secret.as_ref()?;
         self.held(name, key)
+    }
+
+    /// What the Secrets hold that `auth.users` name, by the user's name.
+    pub(crate) fn passwords_of_users(&self) -> BTreeMap<String, Result<PasswordDigests, PasswordProblem>> {
+        let users = self.cluster.spec.auth.users.iter();
+        let read = users.filter_map(|user| {
+            let SecretKey { name, key } = user.password_secret.as_ref()?;
+            let secret = self.secrets.contains_key(name);
+            let missing = if secret { PasswordProblem::KeyMissing(Vec::new()) } else { PasswordProblem::SecretMissing };
+            let passwords = self.held(name, key).ok_or(missing);
+            let digests = passwords.and_then(|text| PasswordDigests::of(&text).ok_or(PasswordProblem::Empty));
+            Some((user.name.clone(), digests))
+        });
+        read.collect()
     }
 
     /// What the Secret holds that `tls.secretName` names: the certificate and its key.

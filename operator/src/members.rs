@@ -114,6 +114,11 @@ impl Members {
         Self { api: Some(api), ..Self::new() }
     }
 
+    /// Whether members can be shown a token.
+    pub(crate) fn takes_tokens(&self) -> bool {
+        self.api.is_none()
+    }
+
     /// Where the member in this pod answers; none before it has an address.
     pub(crate) fn endpoint_of(&self, pod: &Pod) -> Option<Endpoint> {
         let address = pod.status.as_ref()?.pod_ip.as_deref()?;
@@ -135,7 +140,7 @@ impl Members {
     }
 
     async fn status(&self, id: MemberId, endpoint: Endpoint) -> Option<(MemberId, MemberStatus)> {
-        match self.read::<MemberStatus>(&endpoint, "/v1/status").await {
+        match self.read::<MemberStatus>(&endpoint, "/v1/status", None).await {
             Ok(Some(status)) if status.member == id => Some((id, status)),
             // Another member has the address by now.
             Ok(_) => None,
@@ -146,11 +151,12 @@ impl Members {
         }
     }
 
-    /// The newest ring of the newest generation, read from a member that knows it.
+    /// The newest ring of the newest generation, read from a member that knows it. Without the ring's token it lacks its users.
     pub(crate) async fn newest_ring(
         &self,
         endpoints: &BTreeMap<MemberId, Endpoint>,
         statuses: &BTreeMap<MemberId, MemberStatus>,
+        token: Option<&str>,
     ) -> Option<Ring> {
         let mut knowing: Vec<_> = statuses
             .iter()
@@ -159,7 +165,7 @@ impl Members {
         knowing.sort_unstable();
         for (_, id) in knowing.into_iter().rev() {
             let Some(endpoint) = endpoints.get(&id) else { continue };
-            match self.read::<Ring>(endpoint, "/v1/ring").await {
+            match self.read::<Ring>(endpoint, "/v1/ring", token.filter(|_| self.takes_tokens())).await {
                 Ok(Some(ring)) => return Some(ring),
                 Ok(None) => {}
                 Err(error) => tracing::debug!(member = %id, %error, "no ring"),
@@ -249,8 +255,13 @@ impl Members {
     }
 
     /// `None` if the member does not have the requested object yet.
-    async fn read<T: DeserializeOwned>(&self, endpoint: &Endpoint, path: &str) -> Result<Option<T>, MemberError> {
-        let (status, body) = self.send(endpoint, Method::GET, path, None, Bytes::new(), READ_TIMEOUT).await?;
+    async fn read<T: DeserializeOwned>(
+        &self,
+        endpoint: &Endpoint,
+        path: &str,
+        token: Option<&str>,
+    ) -> Result<Option<T>, MemberError> {
+        let (status, body) = self.send(endpoint, Method::GET, path, token, Bytes::new(), READ_TIMEOUT).await?;
         match status {
             StatusCode::NOT_FOUND => Ok(None),
             StatusCode::OK => match serde_json::from_slice(&body) {

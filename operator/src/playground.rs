@@ -30,7 +30,7 @@ use crate::loopback;
 use crate::manifest::{self, Manifest};
 use crate::metrics::{self, Metrics};
 use crate::recovery::Consent;
-use crate::view::View;
+use crate::view::LivePage;
 
 /// What runs without a file: small, and soon done with members that were retired.
 const DEFAULT_CLUSTER: &str = "
@@ -120,7 +120,7 @@ async fn play(file: Option<PathBuf>, tls: &[PathBuf], port: u16, metrics_at: Opt
     let mut terminate = signal(SignalKind::terminate())?;
     let mut orders = control::listen()?;
     let mut world = World::new(manifest, tls, port)?;
-    let view = loopback::listen(port.saturating_add(PAGE_AFTER)).and_then(|listener| Ok(View::open(listener)?));
+    let view = loopback::listen(port.saturating_add(PAGE_AFTER)).and_then(|listener| Ok(LivePage::open(listener)?));
     let page = match &view {
         Ok(view) => format!("http://{} shows it", view.address()),
         Err(error) => format!("no page: {error:#}"),

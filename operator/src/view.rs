@@ -176,7 +176,7 @@ impl Picture {
 }
 
 /// Shows the newest picture at the page, for as long as this lives.
-pub(crate) struct View {
+pub(crate) struct LivePage {
     address: SocketAddr,
     shown: Arc<Shown>,
     serving: tokio::task::JoinHandle<()>,
@@ -188,13 +188,13 @@ struct Shown {
     asked: watch::Sender<Option<Instant>>,
 }
 
-impl Drop for View {
+impl Drop for LivePage {
     fn drop(&mut self) {
         self.serving.abort();
     }
 }
 
-impl View {
+impl LivePage {
     pub(crate) fn open(listener: TcpListener) -> std::io::Result<Self> {
         let address = listener.local_addr()?;
         let shown = Shown { newest: watch::Sender::new(Picture::default()), asked: watch::Sender::new(None) };

@@ -4,7 +4,8 @@
 #![allow(clippy::unwrap_used, clippy::panic, clippy::indexing_slicing, reason = "a test")]
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::io::{BufRead, BufReader};
+use std::io::{BufRead, BufReader, Read, Write};
+use std::net::TcpStream;
 use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
 use std::sync::atomic::{AtomicBool, AtomicU16, AtomicUsize, Ordering};
@@ -98,8 +99,13 @@ impl Playground {
 
     /// Begins at any member: the first one may have been replaced.
     fn cluster(&self) -> ClusterClient {
+        self.cluster_for("")
+    }
+
+    /// For a user as `name:password@`.
+    fn cluster_for(&self, user: &str) -> ClusterClient {
         let ports = self.members().into_iter().filter(|member| member.port > 0).map(|member| member.port);
-        ClusterClient::builder(ports.map(|port| format!("redis://127.0.0.1:{port}")))
+        ClusterClient::builder(ports.map(|port| format!("redis://{user}127.0.0.1:{port}")))
             .connection_timeout(Duration::from_secs(2))
             .response_timeout(Duration::from_secs(10))
             .retries(20)
@@ -226,19 +232,25 @@ struct Ledger {
 
 impl Ledger {
     fn begin(playground: &Playground) -> Self {
+        Self::begin_as(&playground.cluster(), "ledger")
+    }
+
+    /// All keys begin with `prefix`.
+    fn begin_as(cluster: &ClusterClient, prefix: &str) -> Self {
         let stop = Arc::new(AtomicBool::new(false));
         let stopped = stop.clone();
         let in_a_row = Arc::new(AtomicUsize::new(0));
         let row = in_a_row.clone();
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
-        let mut client = runtime.block_on(playground.cluster().get_async_connection()).unwrap();
+        let mut client = runtime.block_on(cluster.get_async_connection()).unwrap();
+        let prefix = prefix.to_owned();
         let writer = thread::spawn(move || {
             let (mut acknowledged, mut errors) = (BTreeMap::new(), Vec::new());
             for number in 0_u64.. {
                 if stopped.load(Ordering::Relaxed) {
                     break;
                 }
-                let key = format!("ledger-{number}");
+                let key = format!("{prefix}-{number}");
                 match runtime.block_on(client.set::<_, _, ()>(&key, number)) {
                     Ok(()) => {
                         acknowledged.insert(key, number);
@@ -492,4 +504,142 @@ fn a_session_is_read_extended_and_forgotten() {
         thread::sleep(Duration::from_millis(5));
     }
     playground.ends_without_a_trace();
+}
+
+/// As docs/kubernetes.md has it, and somebody who may do everything.
+const USERS: &str = "
+apiVersion: v1
+kind: Secret
+metadata: {name: shop-cache}
+stringData: {password: \"old\\nnew\\n\"}
+---
+apiVersion: cache.ringmaster.dev/v1alpha1
+kind: CacheCluster
+metadata: {name: playground}
+spec:
+  shards: 3
+  copies: 2
+  memory: {max: 256Mi}
+  auth:
+    users:
+    - {name: shop, rules: \"~shop:* +@all -@dangerous\", passwordSecret: {name: shop-cache}}
+    - {name: ops, rules: \"~* &* +@all\", passwordSecret: {name: shop-cache}}
+    - {name: default, rules: \"off\"}
+  config: {timeout: 300}
+";
+
+#[test]
+fn users_and_settings_of_a_file_hold_at_every_member() {
+    let playground = Playground::start_from(USERS);
+    playground.wait_for_every_copy();
+    playground.wait_until_all_say("+OK", "AUTH shop old");
+    for member in playground.members() {
+        let told = answers(member.port, &["AUTH ops new", "CONFIG GET timeout"]).unwrap();
+        assert!(told.ends_with("$7\r\ntimeout\r\n$3\r\n300\r\n"), "{}: {told}", member.name);
+        for refused in ["PING", "AUTH shop other", "AUTH old"] {
+            let told = answers(member.port, &[refused]).unwrap();
+            assert!(told.starts_with("-NOAUTH") || told.starts_with("-WRONGPASS"), "{refused}: {told}");
+        }
+        let told = answers(member.port, &["AUTH ops new", "ACL SETUSER shop +@all"]).unwrap();
+        assert!(told.contains("the CacheCluster sets the user shop"), "{told}");
+    }
+    let mut shop = playground.cluster_for("shop:new@").get_connection().unwrap();
+    (0..30).for_each(|number| shop.set(format!("shop:{number}"), number).unwrap());
+    assert!(shop.set::<_, _, ()>("other", 1).is_err());
+    playground.ends_without_a_trace();
+}
+
+/// How long after a change of users some member may not know it yet.
+const KNOWN_WITHIN: Duration = Duration::from_secs(2);
+
+#[test]
+fn users_change_at_all_members_at_once_while_members_are_replaced_and_others_write() {
+    let playground = Playground::start();
+    let everybody = Ledger::begin(&playground);
+    let members = playground.wait("every node to have a member", |members| members.iter().any(|m| m.node == "node1"));
+    let on_node1: Vec<&String> = members.iter().filter(|m| m.node == "node1").map(|m| &m.name).collect();
+    // The members of the other nodes are there to the end.
+    let stays = members.iter().find(|member| member.node != "node1").unwrap().port;
+    let change = |words: &str| {
+        let told = answers(stays, &[words]).unwrap();
+        assert!(told == "+OK\r\n" || told == ":1\r\n", "{words}: {told}");
+    };
+    playground.order(&["cordon", "node1"]);
+    let mut slowest = Duration::ZERO;
+    let mut all_say = |answer: &str, question: &str| {
+        let took = playground.wait_until_all_say(answer, question);
+        assert!(took <= KNOWN_WITHIN, "{question}: some member did not say {answer} for {took:?}");
+        slowest = slowest.max(took);
+    };
+    change("ACL SETUSER shop on >old ~shop:* +@all -@dangerous");
+    all_say("+OK", "AUTH shop old");
+    let with_old = Ledger::begin_as(&playground.cluster_for("shop:old@"), "shop:old");
+    let mut rounds = 0;
+    // More users come, change and go for as long as members do.
+    while rounds == 0 || playground.members().iter().any(|member| on_node1.contains(&&member.name)) {
+        rounds += 1;
+        change("ACL SETUSER job on >one +@all");
+        all_say("+OK", "AUTH job one");
+        change("ACL SETUSER job <one >two");
+        all_say("+OK", "AUTH job two");
+        all_say("-WRONGPASS", "AUTH job one");
+        change("ACL DELUSER job");
+        all_say("-WRONGPASS", "AUTH job two");
+    }
+    change("ACL SETUSER shop >new");
+    all_say("+OK", "AUTH shop new");
+    with_old.goes_on();
+    let with_new = Ledger::begin_as(&playground.cluster_for("shop:new@"), "shop:new");
+    let (old_count, old_errors) = with_old.verify(&playground);
+    change("ACL SETUSER shop <old");
+    all_say("-WRONGPASS", "AUTH shop old");
+    playground.wait_for_every_copy();
+    with_new.goes_on();
+    everybody.goes_on();
+    let (new_count, new_errors) = with_new.verify(&playground);
+    let (count, errors) = everybody.verify(&playground);
+    let errors = [errors, old_errors, new_errors].concat();
+    assert!(errors.is_empty(), "{errors:?} in {count}, {old_count} and {new_count} writes");
+    println!(
+        "{} changes, known everywhere after {slowest:?}; {} writes",
+        rounds * 3 + 3,
+        count + old_count + new_count
+    );
+    playground.ends_without_a_trace();
+}
+
+impl Playground {
+    /// Until every member's answer begins so. Returns how long that took.
+    fn wait_until_all_say(&self, answer: &str, question: &str) -> Duration {
+        let begin = Instant::now();
+        loop {
+            let mut members = self.members();
+            members.retain(|member| member.port > 0);
+            let told = members.iter().map(|member| answers_within(Duration::from_secs(1), member.port, &[question]));
+            let told: Vec<Option<String>> = told.collect();
+            // Others have just come, or are going.
+            let is_right = |(member, told): (&Member, &Option<String>)| match told {
+                Some(told) => told.starts_with(answer),
+                None => member.state != "InSync",
+            };
+            if !members.is_empty() && members.iter().zip(&told).all(is_right) {
+                return begin.elapsed();
+            }
+            assert!(begin.elapsed() < PATIENCE, "{question} is not answered by {answer}, but {told:?}");
+        }
+    }
+}
+
+fn answers(port: u16, lines: &[&str]) -> Option<String> {
+    answers_within(PATIENCE, port, lines)
+}
+
+/// What a member answers on one connection to these lines, as it is written.
+fn answers_within(limit: Duration, port: u16, lines: &[&str]) -> Option<String> {
+    let mut stream = TcpStream::connect(("127.0.0.1", port)).ok()?;
+    stream.set_read_timeout(Some(limit)).unwrap();
+    write!(stream, "{}\r\nQUIT\r\n", lines.join("\r\n")).ok()?;
+    let mut told = String::new();
+    stream.read_to_string(&mut told).ok()?;
+    told.strip_suffix("+OK\r\n").map(str::to_owned)
 }

@@ -3,11 +3,12 @@
 //! `failover`, `retire`, `start_empty`).
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 use crate::check::slot_without_one_owner;
 use crate::document::is_superseded;
 use crate::{
-    Command, Config, FeatureLevel, Formation, FoundingMember, Holder, Member, MemberId, MemberState, Position,
+    Command, Config, FeatureLevel, Formation, FoundingMember, Holder, Member, MemberId, MemberState, Places, Position,
     Presence, Rejection, Replaces, ReserveMember, Ring, RingEpoch, Rule, Settings, Shard, ShardChange, ShardCondition,
     ShardEpoch, ShardId, SlotRange, Version, VoterId,
 };
@@ -45,7 +46,7 @@ impl Ring {
             let primary = Holder { member: *member, boot: *boot };
             shards.insert(*id, Shard::new(slots.clone(), primary, in_sync));
         }
-        Ok(Self {
+        let mut ring = Self {
             cluster: formation.cluster,
             generation: formation.generation,
             epoch: RingEpoch(1),
@@ -53,13 +54,17 @@ impl Ring {
             settings: formation.settings.clone(),
             settings_version: Version(1),
             config: Config::default(),
+            users: Arc::default(),
+            places: Places::default(),
             members,
             shards,
             moves: Vec::new(),
             voters: BTreeSet::new(),
             next_serial: formation.next_serial,
             next_shard: None,
-        })
+        };
+        ring.give_places();
+        Ok(ring)
     }
 
     /// The document after `command`.
@@ -85,6 +90,8 @@ impl Ring {
             Command::Gone(holder) => next.mark_gone(holder)?,
             Command::Configure { if_version, settings } => next.configure(if_version, settings)?,
             Command::Config(change) => next.config = self.config.after(change)?,
+            Command::Users(change) => next.users = Arc::new(self.users.after(change)?),
+            Command::NamePlaces { if_version, addresses } => next.places = self.places.after(if_version, addresses)?,
             Command::RaiseFeatureLevel { to } => next.raise_feature_level(to)?,
             Command::Shard { shard, if_epoch, if_version, change } => {
                 next.change_shard(shard, if_epoch, if_version, &change)?;
@@ -97,6 +104,7 @@ impl Ring {
                 next.dissolve_shard(ShardCondition { shard, epoch: if_epoch, version: if_version })?;
             }
         }
+        next.give_places();
         next.epoch = next.epoch.next();
         Ok(next)
     }

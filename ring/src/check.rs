@@ -1,6 +1,6 @@
 //! What holds of every document that [`Ring::apply`] makes. For tests and simulations: production relies on `apply`.
 
-use crate::{Feature, Holder, MemberId, Ring, Shard, ShardId, Slot, SlotMove, SlotRange};
+use crate::{Feature, Holder, MemberId, Place, Ring, Shard, ShardId, Slot, SlotMove, SlotRange};
 
 /// What a document breaks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -27,6 +27,8 @@ pub enum Broken {
     BadMove { slots: SlotRange },
     #[error("some of the slots {slots} are in two moves")]
     SlotsMoveTwice { slots: SlotRange },
+    #[error("two active members have place {place} of shard {shard}")]
+    PlaceShared { shard: ShardId, place: Place },
 }
 
 impl Ring {
@@ -53,6 +55,9 @@ impl Ring {
             return Err(Broken::UnknownNumber { shard });
         }
         self.check_moves()?;
+        if let Some((shard, place)) = self.shared_place() {
+            return Err(Broken::PlaceShared { shard, place });
+        }
         self.shards.iter().try_for_each(|(id, shard)| self.check_shard(*id, shard))
     }
 

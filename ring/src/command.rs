@@ -7,8 +7,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::{
     Acks, Author, ClusterUuid, ConfigChange, Feature, FeatureLevel, Generation, Holder, MemberId, OnDataLoss,
-    Placement, Position, Presence, ReplaceReason, Settings, ShardEpoch, ShardId, SlotRange, Succession, TlsUse,
-    Version,
+    PlaceAddresses, Placement, Position, Presence, ReplaceReason, Settings, ShardEpoch, ShardId, SlotRange, Succession,
+    TlsUse, UsersChange, Version,
 };
 
 /// A change of the ring. What each requires and does is documented at its arm in `apply`.
@@ -39,6 +39,10 @@ pub enum Command {
     Configure { if_version: Version, settings: Settings },
     /// Changes what clients may set.
     Config(ConfigChange),
+    /// Changes who may do what.
+    Users(UsersChange),
+    /// Says where clients reach the places of each shard.
+    NamePlaces { if_version: Version, addresses: PlaceAddresses },
     /// Raises what members may send each other.
     RaiseFeatureLevel { to: FeatureLevel },
     /// A change of one shard.
@@ -170,6 +174,8 @@ impl Command {
             Self::Config(ConfigChange { author: Author::Resource | Author::Client, .. }) => {
                 Feature::SharedConfig.level()
             }
+            Self::Users(UsersChange { author: Author::Resource | Author::Client, .. }) => Feature::SharedUsers.level(),
+            Self::NamePlaces { .. } => Feature::Places.level(),
             Self::FoundShard { .. }
             | Self::MoveSlots { .. }
             | Self::AbortMove { .. }
@@ -204,7 +210,8 @@ impl Command {
             | Self::Config(ConfigChange { if_version: _, author: _, settings: _ })
             | Self::RaiseFeatureLevel { to: _ } => self,
             // These came with all of their fields.
-            Self::FoundShard { shard: _, on: Holder { member: _, boot: _ } }
+            Self::Users(UsersChange { if_version: _, author: _, users: _, deleted: _ })
+            | Self::FoundShard { shard: _, on: Holder { member: _, boot: _ } }
             | Self::MoveSlots { slots: SlotRange { first: _, last: _ }, from: _, to: _ }
             | Self::AbortMove { slots: SlotRange { first: _, last: _ } }
             | Self::TakeSlots {
@@ -212,7 +219,8 @@ impl Command {
                 from: ShardCondition { shard: _, epoch: _, version: _ },
                 to: ShardCondition { shard: _, epoch: _, version: _ },
             }
-            | Self::DissolveShard { shard: _, if_epoch: _, if_version: _ } => self,
+            | Self::DissolveShard { shard: _, if_epoch: _, if_version: _ }
+            | Self::NamePlaces { if_version: _, addresses: PlaceAddresses { port: _, hosts: _, names: _ } } => self,
         }
     }
 }

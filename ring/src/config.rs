@@ -54,6 +54,12 @@ impl Config {
         *self == Self::default()
     }
 
+    /// Whether the resource names this setting: then clients cannot change it.
+    #[must_use]
+    pub fn is_of_resource(&self, name: &str) -> bool {
+        self.settings.get(name).is_some_and(|set| set.author == Author::Resource)
+    }
+
     /// Whether `author` has nothing to change: applications set the same at each start.
     #[must_use]
     pub fn holds(&self, author: Author, settings: &BTreeMap<String, String>) -> bool {
@@ -76,8 +82,7 @@ impl Config {
         match author {
             Author::Resource => settings.retain(|_, set| set.author == Author::Client),
             Author::Client => {
-                let is_fixed = |name: &&String| settings.get(*name).is_some_and(|set| set.author == Author::Resource);
-                if let Some(name) = wanted.keys().find(is_fixed) {
+                if let Some(name) = wanted.keys().find(|name| self.is_of_resource(name)) {
                     return Err(Rejection::SetByResource { name: name.clone() });
                 }
             }

@@ -2,12 +2,13 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
+use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    BootId, ClusterUuid, Config, Feature, FeatureLevel, Generation, MemberId, Position, RingEpoch, ShardEpoch, ShardId,
-    Slot, SlotRange, Version, VoterId,
+    BootId, ClusterUuid, Config, Feature, FeatureLevel, Generation, MemberId, Place, Places, Position, RingEpoch,
+    ShardEpoch, ShardId, Slot, SlotRange, Users, Version, VoterId,
 };
 
 /// Who serves what. Changed by [`Ring::apply`] alone; a value never changes in place.
@@ -24,6 +25,12 @@ pub struct Ring {
     /// What clients may set. Empty below the level of [`Feature::SharedConfig`](crate::Feature::SharedConfig).
     #[serde(default, skip_serializing_if = "Config::is_untouched")]
     pub config: Config,
+    /// Who may do what: shared by the rings after each other, since it may be most of them. Empty below the level of [`Feature::SharedUsers`].
+    #[serde(default, skip_serializing_if = "Users::is_untouched")]
+    pub users: Arc<Users>,
+    /// Where clients reach members whose addresses stay. Empty below the level of [`Feature::Places`].
+    #[serde(default, skip_serializing_if = "Places::are_untouched")]
+    pub places: Places,
     pub members: BTreeMap<MemberId, Member>,
     pub shards: BTreeMap<ShardId, Shard>,
     /// Slot moves under way. Empty below the level of [`Feature::SlotMoves`].
@@ -161,6 +168,10 @@ pub struct Member {
     /// The shard of which it holds a copy, for as long as it lives; none for a witness.
     pub shard: Option<ShardId>,
     pub state: MemberState,
+    /// The place of its shard that it has or, once it is retired, had last. None below the level of [`Feature::Places`], at a witness, and while no
+    /// place is free.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub place: Option<Place>,
     pub placement: Placement,
     /// Hash of the specification that it was made from.
     pub template: String,
@@ -370,6 +381,7 @@ impl Member {
             version: Version(1),
             shard,
             state: MemberState::Active,
+            place: None,
             placement: Placement::default(),
             template,
             replaces: None,

@@ -53,6 +53,10 @@ number! {
     ShardId(u16)
 }
 number! {
+    /// A place of a shard, from 0: it has an address that outlives the members behind it.
+    Place(u16)
+}
+number! {
     /// Counts the changes of one shard's primary. Positions, leases and streams name it.
     ShardEpoch(u64)
 }

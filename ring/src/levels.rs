@@ -52,6 +52,13 @@ pub enum Feature {
     ForwardedListeners,
     /// The ring says which clients use TLS: the field [`Settings::tls`](crate::Settings::tls).
     Tls,
+    /// With cluster mode on, too, a member has another one execute requests of its clients: `CLIENT FORWARDED`.
+    Detours,
+    /// All members have the same users: [`Command::Users`](crate::Command::Users).
+    SharedUsers,
+    /// Clients are told of addresses that stay when members change: the field [`Member::place`](crate::Member::place), and
+    /// [`Command::NamePlaces`](crate::Command::NamePlaces).
+    Places,
 }
 
 impl Feature {
@@ -63,6 +70,9 @@ impl Feature {
             Self::SharedConfig | Self::ForwardedListeners | Self::ExpiringFields | Self::Functions => FeatureLevel(3),
             Self::SlotMoves => FeatureLevel(4),
             Self::Tls => FeatureLevel(5),
+            Self::Detours => FeatureLevel(6),
+            Self::SharedUsers => FeatureLevel(6),
+            Self::Places => FeatureLevel(6),
         }
     }
 }
@@ -71,7 +81,7 @@ impl FeatureLevel {
     /// The level of 0.1.
     pub const FIRST: Self = Self(1);
     /// The highest level that this version supports.
-    pub const SUPPORTED: Self = Self(5);
+    pub const SUPPORTED: Self = Self(6);
 
     /// Whether `feature` may be used at this level.
     #[must_use]

@@ -103,11 +103,13 @@ impl Succession {
         let bad = |why: &str| Rejection::BadFormation { why: why.to_owned() };
         let former = self.former.members.get(&id).filter(|member| member.is_active());
         let former = former.ok_or_else(|| bad("a survivor was no active member of the ring before"))?;
-        let Member { version, shard, state, placement, template, replaces, present: _, leaving: _, gone: _ } = former;
+        let Member { version, shard, state, place, placement, template, replaces, present: _, leaving: _, gone: _ } =
+            former;
         Ok(Member {
             version: version.next(),
             shard: *shard,
             state: *state,
+            place: *place,
             placement: placement.clone(),
             template: template.clone(),
             // The member that it was to replace may be gone.
@@ -170,6 +172,8 @@ impl Ring {
             settings: former.settings.clone(),
             settings_version: former.settings_version.next(),
             config: former.config.clone(),
+            users: former.users.clone(),
+            places: former.places.clone(),
             members: BTreeMap::new(),
             shards: BTreeMap::new(),
             // A slot move that was under way ends: its slots stay with the shard that owns them.
@@ -202,6 +206,7 @@ impl Ring {
             let shard = Shard { epoch, version, losses, ..Shard::new(shard.slots.clone(), primary, in_sync) };
             next.shards.insert(*id, shard);
         }
+        next.give_places();
         Ok(next)
     }
 

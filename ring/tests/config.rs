@@ -2,30 +2,15 @@
 
 #![allow(clippy::unwrap_used, clippy::indexing_slicing, reason = "a test that cannot go on fails")]
 
+mod common;
+
 use std::collections::BTreeMap;
 
+use common::{ring, successor};
 use ringmaster_ring::*;
 use serde_json::{from_value, to_value};
 
 const EVENTS: &str = "notify-keyspace-events";
-
-/// A ring of one member, at this level.
-fn ring(level: u32) -> Ring {
-    let address = Address { host: "10.0.0.1".into(), client_port: 1, peer_port: 2, http_port: 3 };
-    let feature_level = FeatureLevel(level);
-    let presence = Presence { boot: BootId(1), voter: VoterId(1), address, feature_level, pod: None };
-    let founder =
-        FoundingMember { shard: Some(ShardId(0)), template: String::new(), placement: Placement::default(), presence };
-    Ring::form(&Formation {
-        cluster: ClusterUuid(7),
-        generation: Generation(1),
-        settings: Settings::default(),
-        next_serial: MemberId(2),
-        members: BTreeMap::from([(MemberId(1), founder)]),
-        shards: BTreeMap::from([(ShardId(0), SlotRange::split(1))]),
-    })
-    .unwrap()
-}
 
 fn settings(pairs: &[(&str, &str)]) -> BTreeMap<String, String> {
     pairs.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned())).collect()
@@ -105,17 +90,5 @@ fn the_ring_stays_small() {
 #[test]
 fn the_next_generation_keeps_them() {
     let former = set(&ring(3), Author::Client, &[(EVENTS, "Ex")]).unwrap();
-    let mut presence = former.members[&MemberId(1)].present.clone().unwrap();
-    presence.boot = BootId(2);
-    let survivor = Survivor { former_boot: BootId(1), presence, position: Position::default() };
-    let next = Ring::succeed(&Succession {
-        generation: Generation(2),
-        former: former.clone(),
-        is_former_outdated: false,
-        survivors: BTreeMap::from([(MemberId(1), survivor)]),
-        takes_stale: false,
-        template: String::new(),
-        next_serial: MemberId(2),
-    });
-    assert_eq!(next.unwrap().config, former.config);
+    assert_eq!(successor(&former).config, former.config);
 }

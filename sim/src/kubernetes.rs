@@ -121,6 +121,7 @@ impl Kubernetes {
             nodes: self.nodes.clone(),
             statuses,
             ring,
+            addresses: BTreeMap::new(),
             surroundings: Surroundings::default(),
         }
     }

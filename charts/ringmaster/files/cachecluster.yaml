@@ -40,17 +40,27 @@ spec:
         description: A sharded, replicated cache whose members are replaced before they are removed.
         properties:
           spec:
-            description: What the cache is to be like. Every field but `shards` and `copies` has a default.
+            description: The cache that is wanted. Every field but `shards` and `copies` has a default.
             properties:
+              addresses:
+                description: |-
+                  Which addresses clients of the Redis Cluster protocol are told. `Pods`: those of the members, which change when members are replaced.
+                  `Services`: some Services for each shard, each of which leads to the member that is there. They stay when members are replaced. For
+                  clients that reach Services. Default: Pods. A change replaces no member.
+                enum:
+                - Pods
+                - Services
+                type: string
               auth:
                 default: {}
-                description: The password that clients give. Naming another Secret or another key replaces every member, one after the other.
+                description: 'Who may use the cache, and with which password. Default: everybody, without one.'
                 properties:
                   passwordSecret:
                     description: |-
-                      Where the password is kept. Default: clients need none. The Secret may hold several passwords, one on each line, and each
-                      of them is valid. To change the password without an interruption, add the new one as another line, wait two minutes, give
-                      it to the clients, and remove the old line.
+                      Where the password is kept of the user `default`, who is everybody that gives no name. Default: clients need none. The Secret
+                      may hold several passwords, one on each line, and each of them is valid. To change the password without an interruption,
+                      add the new one as another line, wait two minutes, give it to the clients, and remove the old line. Naming another Secret or
+                      another key replaces every member, one after the other.
                     nullable: true
                     properties:
                       key:
@@ -58,17 +68,72 @@ spec:
                         description: 'The key in the Secret. Default: password.'
                         type: string
                         x-kubernetes-validations:
-                        - message: auth.passwordSecret.key must name a key of that Secret, for example password
+                        - message: passwordSecret.key must name a key of that Secret, for example password
                           rule: self.size() >= 1 && self.size() <= 253
                       name:
                         description: The name of a Secret in this namespace.
                         type: string
                         x-kubernetes-validations:
-                        - message: auth.passwordSecret.name must name a Secret of this namespace
+                        - message: passwordSecret.name must name a Secret of this namespace
                           rule: self.size() >= 1 && self.size() <= 253
                     required:
                     - name
                     type: object
+                  users:
+                    description: |-
+                      Further users, at most 64, which clients cannot change. Default: none. Where there are any, either `passwordSecret` is given or
+                      `default` is one of them. A change replaces no member. Example: `[{name: shop, rules: "~shop:* +@all -@dangerous",
+                      passwordSecret: {name: shop-cache}}]`.
+                    items:
+                      description: Somebody who may use a part of the cache.
+                      properties:
+                        name:
+                          description: 'The name that clients give. Example: shop.'
+                          maxLength: 128
+                          type: string
+                          x-kubernetes-validations:
+                          - message: auth.users[].name must be a word of ASCII characters, for example shop
+                            rule: self.matches('^[!-~]+$')
+                        passwordSecret:
+                          description: |-
+                            Where the user's passwords are kept, one on each line. All of them are valid, and a change holds within a minute. Default: none,
+                            which needs `nopass` or `off` in `rules`.
+                          nullable: true
+                          properties:
+                            key:
+                              default: password
+                              description: 'The key in the Secret. Default: password.'
+                              type: string
+                              x-kubernetes-validations:
+                              - message: passwordSecret.key must name a key of that Secret, for example password
+                                rule: self.size() >= 1 && self.size() <= 253
+                            name:
+                              description: The name of a Secret in this namespace.
+                              type: string
+                              x-kubernetes-validations:
+                              - message: passwordSecret.name must name a Secret of this namespace
+                                rule: self.size() >= 1 && self.size() <= 253
+                          required:
+                          - name
+                          type: object
+                        rules:
+                          description: 'What the user may do, in the words of `ACL SETUSER`. Passwords are kept in a Secret. Example: `~shop:* +@all -@dangerous`.'
+                          maxLength: 2048
+                          type: string
+                      required:
+                      - name
+                      - rules
+                      type: object
+                    maxItems: 64
+                    type: array
+                    x-kubernetes-list-map-keys:
+                    - name
+                    x-kubernetes-list-type: map
+                    x-kubernetes-validations:
+                    - message: each of auth.users needs passwordSecret, or nopass or off in its rules
+                      rule: self.all(user, has(user.passwordSecret) || user.rules.matches('(^|[[:space:]])(nopass|off)([[:space:]]|$)'))
+                    - message: 'auth.users[].rules may hold no passwords: put passwords into a Secret, and name it in passwordSecret'
+                      rule: self.all(user, !user.rules.matches('(^|[[:space:](])[<>#!]'))
                 type: object
               clusterMode:
                 default: true
@@ -79,6 +144,15 @@ spec:
                 x-kubernetes-validations:
                 - message: 'clusterMode cannot be changed, because clients of one kind fail at members of the other: make a second CacheCluster and move over'
                   rule: self == oldSelf
+              config:
+                additionalProperties:
+                  maxLength: 1024
+                  x-kubernetes-int-or-string: true
+                description: |-
+                  Settings by the names of `CONFIG SET`, which clients then cannot change. Default: none, and clients may set them. A change
+                  replaces no member. Put `yes` and `no` between quotes. Example: `{notify-keyspace-events: Ex}`.
+                maxProperties: 128
+                type: object
               consistency:
                 default:
                   acks: inSync
@@ -135,6 +209,31 @@ spec:
                 x-kubernetes-validations:
                 - message: copies must lie between 1 and 5, the primary included; 2 survives the loss of a member
                   rule: self >= 1 && self <= 5
+              expose:
+                description: |-
+                  One address for clients without cluster support, load balancers and tools: a Service `NAME-outside`, port 6378, at which the whole cluster
+                  looks like a single server. It comes once all members have a version that knows the port. Default: none. A change replaces no member.
+                  Example: `{type: LoadBalancer}`.
+                nullable: true
+                properties:
+                  annotations:
+                    additionalProperties:
+                      type: string
+                    description: |-
+                      Annotations of the Service, by which load balancers are configured. Default: none. Example:
+                      `{service.beta.kubernetes.io/aws-load-balancer-scheme: internal}`.
+                    type: object
+                  type:
+                    default: ClusterIP
+                    description: |-
+                      From where the address can be reached, as the type of a Service. `ClusterIP`: from within Kubernetes. `NodePort` and `LoadBalancer`:
+                      from outside, too. Default: ClusterIP.
+                    enum:
+                    - ClusterIP
+                    - LoadBalancer
+                    - NodePort
+                    type: string
+                type: object
               image:
                 description: |-
                   The image that members run, for example `registry.example/ringmaster-node:1.2.3`. Default: the image that came with the
@@ -597,6 +696,8 @@ spec:
               rule: '!has(self.consistency) || !has(self.consistency.minInSync) || self.consistency.minInSync <= self.copies'
             - message: 'clusterMode: false needs shards: 1, because clients that do not speak the cluster protocol see one shard'
               rule: '!has(self.clusterMode) || self.clusterMode || self.shards == 1'
+            - message: 'with auth.users, the user default has to be decided, who is everybody that gives no name: give auth.passwordSecret, or list default (to keep everybody else out, with rules: off)'
+              rule: '!has(self.auth) || !has(self.auth.users) || self.auth.users.size() == 0 || has(self.auth.passwordSecret) != self.auth.users.exists(user, user.name == ''default'')'
             - message: 'tls comes and goes only with mode: Optional, because connected clients would fail: use Optional until all have moved'
               rule: 'has(self.tls) == has(oldSelf.tls) || (has(self.tls) ? self.tls.mode : oldSelf.tls.mode) == ''Optional'''
           status:

@@ -24,10 +24,7 @@ public class Worker {
             case "Redisson" -> {
                 var config = new Config();
                 if (PORT != null) config.useSingleServer().setAddress("redis://127.0.0.1:" + PORT);
-                else {
-                    // As docs/kubernetes.md has it: after a handover it has connections for 64 writes, until it reads the topology again.
-                    config.useClusterServers().setScanInterval(1_000).addNodeAddress("redis://127.0.0.1:" + System.getenv("CLUSTER_PORT"));
-                }
+                else config.useClusterServers().addNodeAddress("redis://127.0.0.1:" + System.getenv("CLUSTER_PORT"));
                 var client = Redisson.create(config);
                 for (int worker = 0; worker < 3; worker++) new Thread(() -> work(() -> countUnderLock(client))).start();
             }

@@ -4,18 +4,21 @@
 // A test ends by a panic, also in the one function that all of them share.
 #![allow(clippy::panic, clippy::indexing_slicing)]
 
+mod addresses;
 mod alerts;
 mod compare;
 mod crashes;
 mod evictions;
 mod install;
 mod operator;
+mod outside;
 mod planned;
 mod scale;
 mod specs;
 mod tenants;
 mod tls;
 mod upgrade;
+mod users;
 
 use std::io::Write;
 

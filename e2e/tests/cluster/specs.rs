@@ -18,7 +18,10 @@ use crate::claim;
 fn a_wrong_spec_is_refused_with_a_message_that_says_what_to_write() {
     claim("a_wrong_spec_is_refused_with_a_message_that_says_what_to_write", |bed| async move {
         bed.preloaded().await?;
-        let wrong: [(&str, Value, &str); 14] = [
+        let secret = json!({ "name": "shop-cache" });
+        let nobody_else = json!({ "name": "default", "rules": "off" });
+        let with_users = |users: Value| json!({ "shards": 3, "copies": 2, "auth": { "users": users } });
+        let wrong: [(&str, Value, &str); 17] = [
             ("w", json!({ "shards": 0, "copies": 2 }), "shards must lie between 1 and 200"),
             ("w", json!({ "shards": 3, "copies": 0 }), "copies must lie between 1 and 5"),
             ("w", json!({ "shards": 3, "copies": 9 }), "copies must lie between 1 and 5"),
@@ -37,6 +40,21 @@ fn a_wrong_spec_is_refused_with_a_message_that_says_what_to_write() {
             ),
             ("w", json!({ "shards": 3, "copies": 2, "clusterMode": false }), "clusterMode: false needs shards: 1"),
             ("w", json!({ "shards": 3, "copies": 2, "maintenance": { "maxSurge": 0 } }), "maxSurge must lie between 1"),
+            (
+                "w",
+                with_users(json!([{ "name": "shop", "rules": "~* +@all", "passwordSecret": secret }])),
+                "or list default",
+            ),
+            (
+                "w",
+                with_users(json!([nobody_else, { "name": "shop", "rules": "~* +@all" }])),
+                "needs passwordSecret, or nopass",
+            ),
+            (
+                "w",
+                with_users(json!([nobody_else, { "name": "shop", "rules": "~*\t>one", "passwordSecret": secret }])),
+                "put passwords into a Secret",
+            ),
             (
                 "w",
                 json!({ "shards": 3, "copies": 2, "pod": { "labels": { "app.kubernetes.io/name": "x" } } }),
@@ -73,6 +91,10 @@ fn a_wrong_spec_is_refused_with_a_message_that_says_what_to_write() {
                 "resources": { "requests": { "cpu": 0.5 }, "limits": { "cpu": 2 } },
                 "pod": { "labels": { "team": "shop" }, "priorityClassName": "high", "serviceAccountName": "cache" },
                 "maintenance": { "paused": true, "window": { "days": ["Sat"], "from": "02:00", "hours": 4 } },
+                "auth": {
+                    "users": [nobody_else, { "name": "shop", "rules": "~shop:* +@all -@dangerous", "passwordSecret": secret }],
+                },
+                "config": { "notify-keyspace-events": "Ex", "timeout": 300 },
             },
         });
         run_with_input("kubectl", &["apply", "--dry-run=server", "-f", "-"], &typed.to_string()).await?;

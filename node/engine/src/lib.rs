@@ -28,7 +28,9 @@ mod table;
 mod time;
 mod walk;
 
-pub use commands::{ClusterCursor, DATABASES, DataCommand, matches_glob, matches_glob_any_case, parse_database};
+pub use commands::{
+    ClusterCursor, DATABASES, DataCommand, matches_glob, matches_glob_any_case, parse_database, slot_of_scan,
+};
 pub use engine::{
     Access, Attempt, Called, Cause, Changed, Ctx, Dropped, Engine, EngineConfig, Eviction, Executed, Function, Import,
     LaneBusy, Library, LibraryChange, Located, Parts, Permit, Queued, QueuedScript, QueuedScriptFn, RestFn, ScriptCall,

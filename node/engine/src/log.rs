@@ -155,9 +155,10 @@ impl ShardLog {
         let mut inner = self.lock();
         inner.keeps = keeps;
         self.keeps.store(keeps, Ordering::Relaxed);
-        if !keeps {
-            inner.release();
-        }
+        // They may be a gigabyte: writes go on while their memory is freed.
+        let released = if keeps { None } else { Some(inner.release()) };
+        drop(inner);
+        drop(released);
     }
 
     /// The records that follow `after`: about `bytes_max` bytes, but at least one record. `None` if there is none yet.

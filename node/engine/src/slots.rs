@@ -250,6 +250,10 @@ impl LaneSlots {
         self.0 >> (place % SLOTS_PER_LANE) & 1 == 1
     }
 
+    pub(crate) fn overlaps(self, other: Self) -> bool {
+        self.0 & other.0 != 0
+    }
+
     pub(crate) fn contains(self, slot: Slot) -> bool {
         self.has(usize::from(slot.number()))
     }

@@ -199,9 +199,11 @@ fn flushing_and_clearing_give_everything_back() {
     for n in 0..100 {
         run(&engine, &format!("HSET h{n} a b"));
     }
+    let used_bytes = engine.used_bytes();
     run(&engine, "FLUSHALL ASYNC");
     assert_eq!((engine.used_bytes(), engine.key_count()), (0, 0));
-    assert!(!engine.take_dropped().is_empty());
+    let dropped = engine.take_dropped();
+    assert_eq!((dropped.is_empty(), dropped.bytes()), (false, used_bytes));
     assert!(engine.take_dropped().is_empty());
     run(&engine, "SET a 1");
     assert!(!engine.clear().is_empty());
@@ -223,6 +225,36 @@ fn what_is_large_is_dropped_elsewhere() {
     run(&engine, "DEL small");
     assert!(engine.take_dropped().is_empty());
     assert_eq!(engine.used_bytes(), 0);
+}
+
+/// Who drops little at a time has other threads wait for little at a time.
+#[test]
+fn what_was_dropped_goes_bit_by_bit() {
+    const ELEMENTS: usize = 5_000;
+    const AT_ONCE: usize = 100;
+    /// A segment of a table goes as a whole.
+    const SEGMENT: usize = 64;
+    let engine = engine();
+    for n in 0..ELEMENTS {
+        run(&engine, &format!("SET {n} 1"));
+        for line in ["SADD set %", "HSET hash % 1", "HSET expiring % 1", "ZADD board 1 %", "XADD stream * name %"] {
+            run(&engine, &line.replace('%', &n.to_string()));
+        }
+    }
+    run(&engine, "HPEXPIRE expiring 100000 FIELDS 2 1 2");
+    run(&engine, "FLUSHALL");
+    let (mut dropped, mut count) = (engine.take_dropped(), 0);
+    loop {
+        match dropped.drop_some(AT_ONCE) {
+            0 => break,
+            some => {
+                assert!(some < AT_ONCE + SEGMENT, "{some} at once");
+                count += some;
+            }
+        }
+    }
+    assert!(dropped.is_empty());
+    assert!(count >= 6 * ELEMENTS, "{count}");
 }
 
 #[test]

@@ -15,12 +15,13 @@ const RECENT_RINGS_MAX: usize = 128;
 pub(crate) struct RecentRings(Arc<Mutex<VecDeque<Arc<Ring>>>>);
 
 impl RecentRings {
-    pub(super) fn push(&self, ring: Arc<Ring>) {
+    /// Without users: so many rings would hold each change of thousands of them.
+    pub(super) fn push(&self, ring: &Ring) {
         let mut rings = self.0.lock();
         if rings.len() == RECENT_RINGS_MAX {
             rings.pop_front();
         }
-        rings.push_back(ring);
+        rings.push_back(Arc::new(ring.without_users()));
     }
 
     /// Those above an epoch, in their order.

@@ -99,7 +99,7 @@ impl StateMachine {
         let epoch = ring.epoch;
         let ring = Arc::new(ring);
         self.state.ring = Some(Arc::clone(&ring));
-        self.recent.push(Arc::clone(&ring));
+        self.recent.push(&ring);
         self.published.send_replace(Some(ring));
         epoch
     }

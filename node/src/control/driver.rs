@@ -52,7 +52,7 @@ pub struct DriverParts<E: Env> {
     /// Makes clients' writes wait for this long.
     pub hold_writes: Box<dyn Fn(Duration) + Send + Sync>,
     pub errands: mpsc::UnboundedSender<RingRequest>,
-    /// Takes data that is no longer used to a thread where its deletion delays no client.
+    /// Drops all data of a member that serves nobody, and returns once the memory is free: other data is to take its place.
     pub graveyard: Box<dyn Fn(Dropped) + Send + Sync>,
     /// Ends the process, because its data is not what it should be. The next process begins without data.
     pub fatal: Box<dyn Fn(&str) + Send + Sync>,

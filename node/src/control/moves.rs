@@ -337,12 +337,9 @@ impl<E: Env> Control<E> {
         let until = self.env.now().plus(FLUSHES_LIMIT);
         while self.env.now() < until {
             let Some(ring) = self.view.ring() else { return false };
-            for (id, shard) in &ring.shards {
+            for shard in ring.shards.values() {
                 let slots = SlotRange::difference(&left, &SlotRange::difference(&left, &shard.slots));
-                // What has come back is flushed with this member's own slots.
-                let is_done = slots.is_empty()
-                    || Some(*id) == self.driver.shard()
-                    || self.ask_to_flush(shard, slots.clone(), db).await;
+                let is_done = slots.is_empty() || self.ask_to_flush(shard, slots.clone(), db).await;
                 if is_done {
                     left = SlotRange::difference(&left, &slots);
                 }
@@ -356,10 +353,15 @@ impl<E: Env> Control<E> {
     }
 
     async fn ask_to_flush(&self, shard: &Shard, slots: Vec<SlotRange>, db: Option<u8>) -> bool {
-        let Some(address) = self.address_of(shard.primary.member) else { return false };
         let number = self.driver.moves().last_flush.fetch_add(1, Ordering::Relaxed) + 1;
-        let request = Request::FlushSlots(FlushSlots { slots, db, epoch: shard.epoch, number });
-        matches!(self.peers.call(&address, &request, FLUSH_LIMIT).await, Ok(Response::Flushed(true)))
+        let asked = FlushSlots { slots, db, epoch: shard.epoch, number };
+        if shard.primary == self.driver.holder() {
+            // They have come back.
+            return self.flush_for(shard.primary, asked).await;
+        }
+        let Some(address) = self.address_of(shard.primary.member) else { return false };
+        let answer = self.peers.call(&address, &Request::FlushSlots(asked), FLUSH_LIMIT).await;
+        matches!(answer, Ok(Response::Flushed(true)))
     }
 
     /// Flushes slots of this shard for a member of another one. Says whether that was done and is kept.

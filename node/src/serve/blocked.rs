@@ -147,10 +147,10 @@ impl Blocked {
         self.held_bytes
     }
 
-    /// The reply where another member serves the keys: cluster clients are sent there, since nothing was executed; the requests of others
-    /// are to be looked at again, and forwarded.
-    pub(super) fn redirect(&self, thread: &Thread, reply: &mut ReplyBuf) -> RequestOutcome {
-        self.slot.map_or(RequestOutcome::Parked, |slot| dispatch::redirect(thread, &self.client, slot, reply))
+    /// The reply where another member serves the keys: cluster clients are sent there, since nothing was executed. Requests that this member forwards
+    /// are to be looked at again.
+    pub(super) fn redirect(&self, thread: &Thread, session: &Session, reply: &mut ReplyBuf) -> RequestOutcome {
+        self.slot.map_or(RequestOutcome::Parked, |slot| dispatch::send_to_primary(thread, session, slot, reply))
     }
 }
 

@@ -17,8 +17,8 @@ use ringmaster_engine::DATABASES;
 use self::names::{ALIASES, FIXED, WITHOUT_EFFECT};
 use super::command_log::{CommandLog, Measure};
 use super::limits::{SETTINGS, parse_bytes};
-use super::notifications::are_classes;
-use super::{ServeConfig, Shared};
+use super::notifications::Notifications;
+use super::{ClientLimits, ServeConfig, Shared};
 
 /// What a value looks like.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -270,6 +270,29 @@ impl Change {
     }
 }
 
+/// Why a `CacheCluster` cannot name a setting so, if it cannot.
+#[must_use]
+pub fn setting_problem(name: &str, value: &str) -> Option<String> {
+    let name = name.to_ascii_lowercase();
+    // One setting under two names would have two values.
+    if let Some((_, name)) = ALIASES.iter().find(|(alias, _)| *alias == name) {
+        return Some(format!("is called {name} now"));
+    }
+    let live = LIVE.iter().map(|live| (live.name, live.form));
+    let mut forms = live.chain(WITHOUT_EFFECT.iter().map(|(name, _, form)| (*name, *form)));
+    if let Some((_, form)) = forms.find(|(other, _)| *other == name) {
+        return form.read(value).err();
+    }
+    if let Some(setting) = SETTINGS.iter().find(|setting| setting.name == name) {
+        let is_percent =
+            name == "maxmemory-clients" && value.strip_suffix('%').is_some_and(|n| n.parse::<u64>().is_ok());
+        let is_valid = is_percent || (setting.set)(&mut ClientLimits::default(), value).is_some();
+        return (!is_valid).then(|| "the value cannot be read".to_owned());
+    }
+    let fixed = fixed().find(|(other, ..)| *other == name);
+    Some(fixed.map_or("there is no such setting".to_owned(), |(_, _, why)| format!("cannot be changed so: {why}")))
+}
+
 impl Form {
     /// The value as it is shown, or why it is none. The words are Valkey's.
     fn read(self, text: &str) -> Result<String, String> {
@@ -287,8 +310,13 @@ impl Form {
             Self::OneOf(words) => one_of(words, text)
                 .ok_or_else(|| format!("argument(s) must be one of the following: {}", words.join(", "))),
             Self::Text => Ok(text.to_owned()),
-            Self::Events if are_classes(text.as_bytes()) => Ok(text.to_owned()),
-            Self::Events => Err("Invalid event class character. Use 'Ag$lshzxeKEtmdn'.".to_owned()),
+            Self::Events => {
+                let classes = Notifications::default();
+                let is_valid = classes.set(text.as_bytes());
+                is_valid
+                    .then(|| classes.letters())
+                    .ok_or("Invalid event class character. Use 'Ag$lshzxeKEtmdn'.".to_owned())
+            }
             Self::Percentiles => {
                 let is_part = |word: &str| word.parse::<f64>().is_ok_and(|percent| (0.0..=100.0).contains(&percent));
                 match text.split_ascii_whitespace().all(is_part) {
@@ -320,6 +348,30 @@ mod tests {
         names.extend(ALIASES.iter().map(|(alias, _)| *alias));
         names.sort_unstable();
         assert_eq!(names, NAMES_OF_VALKEY.lines().collect::<Vec<_>>());
+    }
+
+    #[test]
+    fn the_author_of_a_resource_is_told_what_is_wrong() {
+        for (name, value) in [
+            ("notify-keyspace-events", "Ex"),
+            ("Timeout", "60"),
+            ("maxmemory-clients", "5%"),
+            ("commandlog-slow-execution-max-len", "7"),
+            ("appendfsync", "no"),
+        ] {
+            assert_eq!(setting_problem(name, value), None, "{name}");
+        }
+        for (name, value) in [
+            ("notify-keyspace-events", "?"),
+            ("timeout", "long"),
+            ("port", "1"),
+            ("nosuch", "1"),
+            ("slowlog-max-len", "7"),
+            ("requirepass", "secret"),
+        ] {
+            let problem = setting_problem(name, value).unwrap();
+            assert!(!problem.contains("secret "), "{name}: {problem}");
+        }
     }
 
     #[test]

@@ -15,22 +15,28 @@ use ringmaster_ring::{Seq, Slot};
 
 use super::acl::Acl;
 use super::command_log::{Measure, Origin};
-use super::forward::{DONE, belongs_elsewhere, is_confirmed_by_messages};
+use super::flush::{self, Flush};
+use super::forward::{
+    DONE, belongs_elsewhere, detour_without_keys, execute_outside, is_confirmed_by_messages, makes_detour,
+};
 use super::latency::Sample;
 use super::registry::Client;
 use super::scripts::BUSY;
-use super::session::{Again, Call, RequestOutcome, Session, is_between_members, is_immediate, keep, unknown_command};
+use super::session::{
+    Again, Call, RequestOutcome, Session, is_between_members, is_immediate, keep, scan_of_all, unknown_command,
+};
 use super::stats::Counters;
 use super::thread::Thread;
-use super::topology::Topology;
-use super::{Shared, blocked, flush, gate_access, tracking};
+use super::topology::{Owner, Topology};
+use super::way_back::leads_back;
+use super::{Shared, blocked, gate_access, tracking};
 use crate::env::{boot_now, wall_now_ms};
 
 pub(super) const NEEDS_AUTH: &str = "NOAUTH Authentication required.";
 pub(super) const CROSS_SLOT: &str = "CROSSSLOT Keys in request don't hash to the same slot";
 const TOO_FEW_COPIES: &str = "NOREPLICAS Not enough good replicas to write.";
 const NOT_SERVED: &str = "CLUSTERDOWN Hash slot not served";
-const NO_RING: &str = "CLUSTERDOWN The cluster is down";
+pub(super) const NO_RING: &str = "CLUSTERDOWN The cluster is down";
 const RETIRED: &str = "CLUSTERDOWN This member is retired";
 const READ_ONLY: &str = "READONLY You can't write against a read only replica.";
 const STALE: &str = "MASTERDOWN Link with MASTER is down and replica-serve-stale-data is set to 'no'.";
@@ -114,11 +120,13 @@ pub(super) fn request(
             session.note_reads(thread, (spec, args), reply.protocol(), false);
         }
     }
-    let outcome = match spec.handler {
-        Handler::Session(command) if belongs_elsewhere(thread, command, args) => {
+    let by_others = if session.is_outside { execute_outside(thread, session, (spec, args), reply) } else { None };
+    let outcome = match (by_others, spec.handler) {
+        (Some(outcome), _) => outcome,
+        (None, Handler::Session(command)) if belongs_elsewhere(thread, command, args) => {
             elsewhere(thread, session, None, Access::Write, reply)
         }
-        Handler::Session(command) => {
+        (None, Handler::Session(command)) => {
             let Moment { now, wall } = moment;
             let outcome = Call { thread, session: &mut *session, spec, args, now, wall }.run(command, reply);
             let is_done = is_confirmed_by_messages(command) && matches!(outcome, RequestOutcome::Replied);
@@ -127,7 +135,7 @@ pub(super) fn request(
             }
             outcome
         }
-        Handler::Data(_) => data(thread, session, spec, (args, located), moment, reply),
+        (None, Handler::Data(_)) => data(thread, session, spec, (args, located), moment, reply),
     };
     if matches!(outcome, RequestOutcome::Parked) {
         // The request will be tried again, and is counted then.
@@ -304,6 +312,9 @@ pub(super) fn data(
         let _nothing_to_wait_for = shared.engine.execute(spec, args, &ctx, reply);
         return RequestOutcome::Replied;
     };
+    if cluster_mode && session.is_forwarded && spec.name == "scan" {
+        return scan_of_all(thread, session, args, moment, reply);
+    }
     let slot = match located {
         Some(located) if cluster_mode && spec.keys == ONE_KEY_FIRST => Ok(Some(located.slot())),
         _ => slot_of(spec, args, cluster_mode),
@@ -318,7 +329,7 @@ pub(super) fn data(
     if let Some(slot) = slot
         && !is_mine(thread, slot)
     {
-        return redirect(thread, &session.client, slot, reply);
+        return send_to_primary(thread, session, slot, reply);
     }
     let (access, leads_to) = match slot {
         None if cluster_mode && spec.keys != Keys::None => match spec.keys_of(args) {
@@ -336,28 +347,13 @@ pub(super) fn data(
     if spec.flags.has(Flags::BLOCKING) && session.may_wait && (access == Access::Write || may_wait()) {
         return blocked::execute(thread, session, spec, args, (access, leads_to), moment, reply);
     }
-    if session.flushing.as_ref().is_some_and(|flushing| flushing.is_under_way()) {
-        return RequestOutcome::Parked;
-    }
     let mark = reply.len();
     let engine = &shared.engine;
     let outcome = gated(thread, session, access, leads_to, moment, reply, |ctx, reply| {
         engine.execute_at(slot, located, spec, args, ctx, reply).into()
     });
-    if cluster_mode && flush::is_flush(spec) && reply.as_bytes().get(mark) == Some(&b'+') {
-        let db = (spec.name == "flushdb").then_some(session.db);
-        let is_done = shared.flush_elsewhere.ask(db, &session.client, &mut session.flushing);
-        if is_done != Some(true) {
-            reply.truncate(mark);
-        }
-        match is_done {
-            Some(true) => {}
-            Some(false) => {
-                reply.error(flush::NOT_FLUSHED);
-                return RequestOutcome::Replied;
-            }
-            None => return RequestOutcome::Parked,
-        }
+    if flush::is_flush(spec, args) && reply.as_bytes().get(mark) == Some(&b'+') {
+        session.flushed = Some(Flush { db: (spec.name == "flushdb").then_some(session.db), is_alone: true });
     }
     let waited_in_vain = !session.may_wait && spec.flags.has(Flags::BLOCKING);
     if waited_in_vain && reply.as_bytes().get(mark..) == Some(b"$-1\r\n") {
@@ -509,9 +505,9 @@ pub(super) fn access_of(spec: &CommandSpec, session: &Session, cluster_mode: boo
     if spec.flags.has(Flags::WRITE) || may_write {
         return Some(Access::Write);
     }
-    // Cluster clients can ask for stale reads, and ask the member that they are connected to about all its keys. With cluster mode off,
-    // clients do not know that there are several members.
-    let at_copies = cluster_mode && (session.readonly || spec.keys == Keys::None);
+    // Cluster clients can ask for stale reads, and ask the member that they are connected to about all its keys. Other clients do not know that there are
+    // several members.
+    let at_copies = cluster_mode && (session.readonly || spec.keys == Keys::None && !session.is_forwarded);
     spec.flags.has(Flags::READONLY).then_some(if at_copies { Access::ReplicaRead } else { Access::Read })
 }
 
@@ -539,21 +535,23 @@ pub(super) fn elsewhere(
     reply: &mut ReplyBuf,
 ) -> RequestOutcome {
     if let Some(slot) = slot {
-        return redirect(thread, &session.client, slot, reply);
+        return send_to_primary(thread, session, slot, reply);
     }
     let topology = thread.rings.newest();
     if topology.as_ref().is_some_and(|topology| is_primary(thread, topology)) {
         // The ring is ahead of the gate, which is about to follow.
         return RequestOutcome::Parked;
     }
+    if session.is_forwarded && topology.is_some() {
+        return moved_on(reply);
+    }
     if !thread.config.cluster_mode && topology.is_some() {
-        if !session.is_forwarded {
-            return RequestOutcome::Forward;
-        }
-        // None of the requests that follow is executed here either. The member that forwarded them sends them all to the primary, which it
-        // finds in its own ring.
-        reply.raw(MOVED_ON);
-        return RequestOutcome::Last;
+        return RequestOutcome::Forward(None);
+    }
+    if access == Access::Write
+        && let Some(slot) = detour_without_keys(thread, session)
+    {
+        return RequestOutcome::Forward(Some(slot));
     }
     let error = match topology {
         None => NO_RING,
@@ -567,6 +565,27 @@ pub(super) fn elsewhere(
 
 /// Tells a member that forwards requests that another member is the primary. No command and no script replies with this kind of error.
 pub(super) const MOVED_ON: &[u8] = b"!5\r\nMOVED\r\n";
+
+/// Says to a member that forwards requests that none of those that follow is executed here either. It sends them all to the primary, which it finds in its own
+/// ring.
+fn moved_on(reply: &mut ReplyBuf) -> RequestOutcome {
+    reply.raw(MOVED_ON);
+    RequestOutcome::Last
+}
+
+/// Has the primary of a slot execute a request: by way of this member for a while after a handover, or else by that of the client.
+pub(super) fn send_to_primary(thread: &Thread, session: &Session, slot: Slot, reply: &mut ReplyBuf) -> RequestOutcome {
+    let topology = thread.rings.newest();
+    let is_me = |owner: &Owner| owner.primary == thread.shared.holder;
+    if session.is_forwarded && topology.as_ref().is_some_and(|topology| !topology.owner_of(slot).is_some_and(is_me)) {
+        return moved_on(reply);
+    }
+    let is_elsewhere = |owner: &Owner| owner.primary.member != thread.shared.holder.member && owner.endpoint.is_some();
+    match topology.filter(|topology| topology.owner_of(slot).is_some_and(is_elsewhere)) {
+        Some(topology) if makes_detour(thread, session, &topology, slot) => RequestOutcome::Forward(Some(slot)),
+        _ => redirect(thread, &session.client, slot, reply),
+    }
+}
 
 /// Replies MOVED with the slot's primary. The ring that names it is at least as new as the gate that refused the request.
 pub(super) fn redirect(thread: &Thread, client: &Client, slot: Slot, reply: &mut ReplyBuf) -> RequestOutcome {
@@ -589,6 +608,9 @@ pub(super) fn redirect(thread: &Thread, client: &Client, slot: Slot, reply: &mut
             thread.counters.moved().add(1);
             let named = thread.tls_of(client).and_then(|tls| topology.endpoint_over(tls, owner.primary.member));
             reply.error(&format!("MOVED {slot} {}", named.as_ref().unwrap_or(endpoint)));
+            if leads_back(thread, &topology, client, owner.primary.member) {
+                return RequestOutcome::Last;
+            }
         }
     }
     RequestOutcome::Replied

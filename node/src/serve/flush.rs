@@ -3,8 +3,7 @@
 //! A client flushes a cluster by asking each primary in turn. A slot that moves meanwhile would escape: its new shard was asked before the slot
 //! came, and its former shard after it left. So the former shard has it flushed where it is now, and the client's reply waits for that.
 //!
-//! In: a flush that was executed here. Out: whether its reply may leave. The request is executed again once the other shards have answered: what
-//! it removes then was written while the client waited.
+//! In: a flush that was executed here, by itself, in a transaction or by a script. Out: whether its reply may leave.
 
 use std::sync::{Arc, OnceLock};
 
@@ -18,19 +17,16 @@ pub type Flushed = Box<dyn FnOnce(bool) + Send>;
 /// Begins to flush a database, or all, in the slots that have left. False if there are none: nothing is told then.
 type Begin = Box<dyn Fn(Option<u8>, Flushed) -> bool + Send + Sync>;
 
-pub(super) const NOT_FLUSHED: &str =
-    "TRYAGAIN Slots that have just left this shard could not be flushed where they are";
-
 #[derive(Default)]
 pub(super) struct FlushElsewhere(OnceLock<Begin>);
 
-/// What other shards have answered to the present request: nothing yet, or whether they flushed the slots.
+/// What other shards have answered: nothing yet, or whether they flushed the slots.
 #[derive(Debug, Default)]
 pub(super) struct Flushing(Mutex<Option<bool>>);
 
 impl Flushing {
-    pub(super) fn is_under_way(&self) -> bool {
-        self.0.lock().is_none()
+    pub(super) fn outcome(&self) -> Option<bool> {
+        *self.0.lock()
     }
 }
 
@@ -40,29 +36,48 @@ impl FlushElsewhere {
         let _first_wins = self.0.set(Box::new(begin));
     }
 
-    /// Says whether everything is flushed elsewhere that the request means. None: the client is poked when that is known.
-    pub(super) fn ask(&self, db: Option<u8>, client: &Arc<Client>, asked: &mut Option<Arc<Flushing>>) -> Option<bool> {
-        if let Some(flushing) = asked.take() {
-            let outcome = *flushing.0.lock();
-            *asked = Some(flushing).filter(|_| outcome.is_none());
-            return outcome;
-        }
-        let Some(begin) = self.0.get() else { return Some(true) };
+    /// Has slots flushed that have left this shard. The client is poked once there is an outcome. None if there are no such slots.
+    pub(super) fn begin(&self, db: Option<u8>, client: &Arc<Client>) -> Option<Arc<Flushing>> {
         let (flushing, client) = (Arc::<Flushing>::default(), Arc::clone(client));
         let answered = Arc::clone(&flushing);
-        let has_begun = begin(
+        let has_begun = self.0.get()?(
             db,
             Box::new(move |is_done| {
                 *answered.0.lock() = Some(is_done);
                 client.poke();
             }),
         );
-        *asked = has_begun.then_some(flushing);
-        (!has_begun).then_some(true)
+        has_begun.then_some(flushing)
     }
 }
 
-/// Whether a command removes all keys of a database, or of all.
-pub(super) fn is_flush(spec: &CommandSpec) -> bool {
+/// What a request has flushed here.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Flush {
+    /// None for all databases.
+    pub(super) db: Option<u8>,
+    /// It did nothing else, so the client may send it again.
+    pub(super) is_alone: bool,
+}
+
+impl Flush {
+    /// What the client is told if slots that have left were not flushed.
+    pub(super) fn failure(self) -> &'static str {
+        if self.is_alone {
+            "TRYAGAIN Slots that have just left this shard could not be flushed where they are"
+        } else {
+            "ERR The request was executed, but slots that have just left this shard could not be flushed where they are"
+        }
+    }
+}
+
+/// Whether a request removes all keys of a database, or of all. If its arguments are wrong, it does not.
+pub(super) fn is_flush(spec: &CommandSpec, args: &[&[u8]]) -> bool {
+    let is = |arg: &[u8], word: &str| arg.eq_ignore_ascii_case(word.as_bytes());
     matches!(spec.name, "flushall" | "flushdb")
+        && match args {
+            [_] => true,
+            [_, word] => is(word, "sync") || is(word, "async"),
+            _ => false,
+        }
 }

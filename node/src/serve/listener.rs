@@ -1,7 +1,7 @@
 //! The serving threads: each has a listener of its own on the same port, and keeps the connections that the kernel gives it.
 
 use std::io;
-use std::net::{IpAddr, SocketAddr};
+use std::net::{IpAddr, SocketAddr, TcpListener as SharedListener};
 use std::rc::Rc;
 use std::sync::{Arc, mpsc};
 use std::thread::JoinHandle;
@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use ringmaster_engine::SlotState;
 use ringmaster_replica::Mono;
 use ringmaster_ring::Slot;
-use socket2::{SockRef, TcpKeepalive};
+use socket2::{Domain, SockRef, Socket, TcpKeepalive, Type};
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
 use tokio::runtime::{Builder, LocalOptions};
 use tokio::sync::watch;
@@ -26,9 +26,9 @@ use super::stream::ClientStream;
 use super::thread::Thread;
 use super::topology::Rings;
 use super::wake::Waiters;
-use super::{ServeConfig, Shared, ring_config, tls};
+use super::{OutsidePort, ServeConfig, Shared, forward, ring_config, tls};
 use crate::env::boot_now;
-use crate::heap::Returns;
+use crate::heap::{Returns, look_when_asked};
 
 /// How many connections may wait in the kernel to be accepted.
 const BACKLOG: u32 = 1_024;
@@ -68,6 +68,7 @@ pub enum ServeError {
 #[derive(Debug)]
 pub struct ServeHandle {
     port: u16,
+    outside_port: Option<u16>,
     stop: watch::Sender<bool>,
     threads: Vec<JoinHandle<()>>,
 }
@@ -81,7 +82,9 @@ pub fn start(config: ServeConfig, shared: Arc<Shared>) -> Result<ServeHandle, Se
     let count = config.threads.max(1);
     let config = Arc::new(config);
     let (stop, stopped) = watch::channel(false);
-    let mut handle = ServeHandle { port: config.client_port, stop, threads: Vec::with_capacity(count) };
+    let outside = listen_outside(ip, config.outside_port)?;
+    let outside_port = outside.as_ref().and_then(|listener| listener.local_addr().ok()).map(|at| at.port());
+    let mut handle = ServeHandle { port: config.client_port, outside_port, stop, threads: Vec::with_capacity(count) };
     let parts = shared.stats.of_threads(count).iter().zip(shared.hub.bells(count));
     for (number, (counters, bell)) in parts.enumerate() {
         let address = SocketAddr::new(ip, handle.port);
@@ -93,6 +96,7 @@ pub fn start(config: ServeConfig, shared: Arc<Shared>) -> Result<ServeHandle, Se
             counters: Arc::clone(counters),
             bell: Arc::clone(bell),
             stopped: stopped.clone(),
+            outside: outside.as_ref().map(SharedListener::try_clone).transpose()?,
         };
         let (report, reported) = mpsc::channel();
         let thread = std::thread::Builder::new().name(format!("serve-{number}")).spawn(move || seed.run(&report))?;
@@ -109,6 +113,12 @@ impl ServeHandle {
     #[must_use]
     pub fn port(&self) -> u16 {
         self.port
+    }
+
+    /// The port at which the whole cluster looks like one server, if there is one.
+    #[must_use]
+    pub fn outside_port(&self) -> Option<u16> {
+        self.outside_port
     }
 
     /// Accepts nothing more, gives connections a moment to send the replies that may leave, and ends the threads.
@@ -147,23 +157,28 @@ struct ThreadSeed {
     counters: Arc<super::stats::Counters>,
     bell: Arc<super::wake::ThreadBell>,
     stopped: watch::Receiver<bool>,
+    outside: Option<SharedListener>,
 }
 
 impl ThreadSeed {
     /// The thread's life. Says first which port it listens on, or why it cannot.
     fn run(self, report: &mpsc::Sender<io::Result<u16>>) {
-        let Self { number, address, config, shared, counters, bell, mut stopped } = self;
+        let Self { number, address, config, shared, counters, bell, mut stopped, outside } = self;
         let runtime = match Builder::new_current_thread().enable_all().build_local(LocalOptions::default()) {
             Ok(runtime) => runtime,
             Err(error) => return drop(report.send(Err(error))),
         };
         // TcpListener registers with the runtime that is entered.
         let entered = runtime.enter();
-        let listener = match listen(address).and_then(|listener| listener.local_addr().map(|at| (listener, at.port())))
-        {
-            Ok((listener, port)) => {
+        let listening = || {
+            let listener = listen(address)?;
+            let port = listener.local_addr()?.port();
+            Ok((listener, outside.map(TcpListener::from_std).transpose()?, port))
+        };
+        let (listener, outside) = match listening() {
+            Ok((listener, outside, port)) => {
                 drop(report.send(Ok(port)));
-                listener
+                (listener, outside)
             }
             Err(error) => return drop(report.send(Err(error))),
         };
@@ -176,6 +191,7 @@ impl ThreadSeed {
             scripts: Runner::new(Arc::clone(&shared)),
             fibers: Fibers::default(),
             stopwatch: Stopwatch::default(),
+            ways: Rc::default(),
             limits_seen: CachedLimits::default(),
             shared,
             config,
@@ -185,21 +201,30 @@ impl ThreadSeed {
             let waker = Rc::clone(&thread);
             spawn_local(async move { waker.waiters.listen(&waker.shared.gate, boot_now).await });
             spawn_local(keep_house(Rc::clone(&thread)));
+            spawn_local(look_when_asked());
             if number == 0 {
                 spawn_local(sweep(Rc::clone(&thread)));
                 spawn_local(news::follow(Rc::clone(&thread)));
                 spawn_local(tell_of_moved_keys(Rc::clone(&thread)));
                 spawn_local(ring_config::follow(Rc::clone(&thread)));
+                spawn_local(ring_config::hand_over_users(Rc::clone(&thread)));
             }
             tokio::select! {
                 () = async {
                     until_the_ring_is_known(&thread).await;
                     ring_config::take_newest(&thread);
-                    accept_all(&thread, &listener).await;
+                    let is_outside = thread.config.cluster_mode;
+                    let from_outside = async {
+                        if let Some(listener) = &outside {
+                            accept_all(&thread, listener, is_outside).await;
+                        }
+                    };
+                    let ip = address.ip();
+                    tokio::join!(accept_all(&thread, &listener, false), from_outside, accept_guests(&thread, ip));
                 } => {}
                 _ = stopped.wait_for(|stopped| *stopped) => {}
             }
-            drop(listener);
+            drop((listener, outside));
             // What may leave leaves; what is held or parked is closed with its connection.
             if thread.shared.registry.count() > 0 {
                 tokio::time::sleep(SHUTDOWN_LIMIT).await;
@@ -230,12 +255,38 @@ fn listen(address: SocketAddr) -> io::Result<TcpListener> {
     socket.listen(BACKLOG)
 }
 
+/// Listens on the outside port. All threads accept from one socket, since another process of this user could join a port that several sockets may have: on
+/// a machine with several members clients would come to any of them.
+fn listen_outside(ip: IpAddr, port: OutsidePort) -> Result<Option<SharedListener>, ServeError> {
+    let (OutsidePort::IfFree(number) | OutsidePort::At(number)) = port else { return Ok(None) };
+    let address = SocketAddr::new(ip, number);
+    let listen = || -> io::Result<SharedListener> {
+        let socket = Socket::new(Domain::for_address(address), Type::STREAM, None)?;
+        socket.set_reuse_address(true)?;
+        socket.bind(&address.into())?;
+        socket.listen(i32::try_from(BACKLOG).unwrap_or(i32::MAX))?;
+        socket.set_nonblocking(true)?;
+        Ok(socket.into())
+    };
+    match (listen(), port) {
+        (Ok(listener), _) => Ok(Some(listener)),
+        (Err(error), OutsidePort::IfFree(_)) => {
+            tracing::info!(%error, port = number, "no outside port");
+            Ok(None)
+        }
+        (Err(source), _) => Err(ServeError::Listen { address, source }),
+    }
+}
+
 /// A process that has just started answers nobody for the moment that it needs to hear of the ring: a client that was told
 /// that the cluster is down may stay away for long. Its connection waits in the backlog.
 async fn until_the_ring_is_known(thread: &Rc<Thread>) {
     let Some(mut rings) = thread.shared.rings.get().cloned() else { return };
     let known = async {
-        while thread.rings.newest().is_none() {
+        loop {
+            if let Some(topology) = thread.rings.newest() {
+                return forward::note_ring(thread, &topology);
+            }
             if rings.changed().await.is_err() {
                 return;
             }
@@ -245,11 +296,20 @@ async fn until_the_ring_is_known(thread: &Rc<Thread>) {
     drop(tokio::time::timeout(RING_LIMIT, known).await);
 }
 
-async fn accept_all(thread: &Rc<Thread>, listener: &TcpListener) {
+/// Accepts clients that came by an address that no member has. Without them the member serves all the same: something else in its pod may have the port.
+async fn accept_guests(thread: &Rc<Thread>, ip: IpAddr) {
+    let Some(port) = thread.config.guest_port else { return };
+    match listen(SocketAddr::new(ip, port)) {
+        Ok(listener) => accept_all(thread, &listener, false).await,
+        Err(error) => tracing::error!(%error, port, "cannot listen on the port for guests"),
+    }
+}
+
+async fn accept_all(thread: &Rc<Thread>, listener: &TcpListener, is_outside: bool) {
     let mut accepted_in_turn = 0;
     loop {
         match listener.accept().await {
-            Ok((stream, peer)) => take_in(thread, stream, peer),
+            Ok((stream, peer)) => take_in(thread, stream, peer, is_outside),
             Err(error) => {
                 tracing::warn!(%error, "a connection could not be accepted");
                 tokio::time::sleep(ACCEPT_PAUSE).await;
@@ -264,7 +324,7 @@ async fn accept_all(thread: &Rc<Thread>, listener: &TcpListener) {
     }
 }
 
-fn take_in(thread: &Rc<Thread>, stream: TcpStream, peer: SocketAddr) {
+fn take_in(thread: &Rc<Thread>, stream: TcpStream, peer: SocketAddr, is_outside: bool) {
     let Ok(local) = stream.local_addr() else { return };
     // A connection without these options works as well, only slower.
     let _ = stream.set_nodelay(true);
@@ -279,6 +339,11 @@ fn take_in(thread: &Rc<Thread>, stream: TcpStream, peer: SocketAddr) {
     match shared.registry.admit(peer, local, shared.now_ms(), thread.limits().connections_max) {
         Some(registration) => {
             thread.counters.connections_accepted().add(1);
+            if is_outside {
+                registration.client.is_outside.store(true, std::sync::atomic::Ordering::Relaxed);
+                // It is to look for another member once this one is retired.
+                registration.client.listen_to_role();
+            }
             let thread = Rc::clone(thread);
             if let Some(tls) = shared.tls.get() {
                 spawn_local(tls::welcome(thread, Arc::clone(tls), stream, registration));

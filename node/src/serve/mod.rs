@@ -48,6 +48,7 @@ mod tls;
 mod topology;
 mod tracking;
 mod wake;
+mod way_back;
 
 use std::fmt;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -60,7 +61,8 @@ use ringmaster_replica::{Admission, Gate, Mono};
 use ringmaster_ring::{Command, Holder, LongestWrite, ReplicaStatus, Ring, SyncProgress};
 use tokio::sync::{Notify, watch};
 
-pub use acl::{Acl, RuleError, UserFileError, UserFiles};
+pub use acl::{Acl, RuleError, UserFileError, UserFiles, user_problem};
+pub use config::setting_problem;
 pub use flush::Flushed;
 pub use limits::{ClientLimits, OutputLimit, set_limit};
 pub use listener::{ServeError, ServeHandle, start};
@@ -77,6 +79,7 @@ use crate::status::ClientStats;
 use command_log::CommandLogs;
 use config::Kept;
 use flush::FlushElsewhere;
+use forward::Detours;
 use latency::LatencyMonitor;
 use limits::Limits;
 use monitors::Monitors;
@@ -101,6 +104,10 @@ pub struct ServeConfig {
     pub bind: String,
     /// 0 lets the system choose: see [`ServeHandle::port`].
     pub client_port: u16,
+    /// Where the whole cluster looks like one server, whether clients see Redis Cluster at the other port or not.
+    pub outside_port: OutsidePort,
+    /// Another port, for clients that came by an address that no member has: see `way_back`.
+    pub guest_port: Option<u16>,
     pub threads: usize,
     /// Whether clients see Redis Cluster.
     pub cluster_mode: bool,
@@ -116,6 +123,16 @@ pub struct ServeConfig {
     pub write_stall_ms_max: u64,
     /// Who may use DEBUG.
     pub debug_command: DebugCommand,
+}
+
+/// Whether there is an outside port, and which.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum OutsidePort {
+    None,
+    /// None if somebody else has it: nobody asked for it.
+    IfFree(u16),
+    /// 0 lets the system choose: see [`ServeHandle::outside_port`].
+    At(u16),
 }
 
 /// Who may use DEBUG.
@@ -148,6 +165,8 @@ impl Default for ServeConfig {
         Self {
             bind: "127.0.0.1".into(),
             client_port: 6379,
+            outside_port: OutsidePort::None,
+            guest_port: None,
             threads: 1,
             cluster_mode: true,
             limits: ClientLimits::default(),
@@ -204,6 +223,7 @@ pub struct Shared {
     /// When a client last sent a command on data, in ms after `started`, plus one; 0 for never.
     last_use: AtomicU64,
     retirement: Retirement,
+    detours: Detours,
 }
 
 /// What INFO, ROLE and WAIT say about replication, beyond what the ring says.
@@ -256,6 +276,7 @@ impl Shared {
             started: boot_now(),
             last_use: AtomicU64::new(0),
             retirement: Retirement::default(),
+            detours: Detours::default(),
         });
         let observer = Arc::downgrade(&shared);
         shared.engine.on_change(move |changed| {
@@ -406,11 +427,11 @@ impl Shared {
         &self.acl
     }
 
-    /// To be called after users have changed: closes the connections of those that are no more but for one that is to have its reply first, and
-    /// has subscribers look at what they may hear.
-    fn users_changed(&self, spared: Option<u64>) {
+    /// To be called after users have changed: closes the connections of those that are no more, and has subscribers look at what they may hear.
+    /// Connections that are spared get a reply first.
+    fn users_changed(&self, spared: &[u64]) {
         for client in self.registry.all() {
-            if spared == Some(client.id) {
+            if spared.contains(&client.id) {
                 continue;
             }
             if self.acl.user(&client.names.lock().user).is_none() {

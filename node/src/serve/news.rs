@@ -9,7 +9,9 @@ use std::time::Duration;
 
 use tokio::time::Sleep;
 
+use super::forward;
 use super::thread::Thread;
+use super::way_back::is_to_connect_again;
 use crate::env::boot_now;
 
 /// Failover tools publish here that roles have changed, and `*` stands for all of them. StackExchange.Redis subscribes at each member. Without the message it
@@ -30,6 +32,7 @@ pub(super) async fn follow(thread: Rc<Thread>) {
     loop {
         if let Some(topology) = thread.rings.newest() {
             shared.retirement.note(&topology, boot_now());
+            forward::note_ring(&thread, &topology);
             let roles = Some(topology.roles());
             let have_changed = known.is_some() && known != roles;
             known = roles;
@@ -38,6 +41,8 @@ pub(super) async fn follow(thread: Rc<Thread>) {
                 shared.registry.poke_role_listeners();
             }
             if have_changed && thread.config.cluster_mode {
+                let clients = shared.registry.all();
+                clients.iter().filter(|client| is_to_connect_again(&thread, client)).for_each(|client| client.poke());
                 pauses = PAUSES.iter();
                 next = pauses.next().map(|pause| Box::pin(tokio::time::sleep(*pause)));
             }

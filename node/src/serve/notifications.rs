@@ -66,11 +66,6 @@ impl Notifications {
     }
 }
 
-/// Whether each letter stands for classes.
-pub(super) fn are_classes(letters: &[u8]) -> bool {
-    letters.iter().all(|letter| *letter == b'A' || LETTERS.contains(letter))
-}
-
 fn bit(letter: u8) -> u32 {
     LETTERS.iter().position(|other| *other == letter).map_or(0, |place| 1 << place)
 }

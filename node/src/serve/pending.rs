@@ -15,8 +15,10 @@ use ringmaster_engine::{Protocol, ReplyBuf};
 use ringmaster_replica::{Answer, Gate, Look, Mono, Ticket, TicketKind};
 use ringmaster_ring::Seq;
 
+use super::forward::{Exchange, Progress};
 use super::longest::LongestWrites;
 use super::session::Transaction;
+use super::thread::Thread;
 
 /// Written bytes are dropped from the front of the buffer once there are this many.
 const COMPACT_BYTES: usize = 64 << 10;
@@ -50,6 +52,8 @@ enum Cause {
     Gate { ticket: Ticket, after: Seq, source: Option<Source> },
     /// There is no valid reply: its source is to be executed again.
     Void { source: Source },
+    /// Other members make the reply, which the client may not want.
+    Elsewhere { exchange: Rc<Exchange>, silent: bool },
 }
 
 /// What a reply was made from, if that can be executed again. `db` is the database in which it was executed.
@@ -77,6 +81,10 @@ pub(super) enum Settled {
     Void(Source),
     /// The front reply can never be sent: close the connection.
     Unanswerable,
+    /// The front reply has to come from other members. The client is poked then.
+    Elsewhere,
+    /// Nobody knows what became of the front request, which other members were to execute. The connection ends behind the replies before it.
+    Lost,
 }
 
 impl Replies {
@@ -117,6 +125,27 @@ impl Replies {
         self.held.push_back(Held { bytes, since, cause: Cause::Gate { ticket, after, source } });
     }
 
+    /// The next reply is that of an exchange, once all replies before it have left.
+    pub(super) fn hold_for_exchange(&mut self, exchange: Rc<Exchange>, silent: bool) {
+        let cause = Cause::Elsewhere { exchange, silent };
+        self.held.push_back(Held { bytes: 0, since: Mono::ZERO, cause });
+    }
+
+    /// Sends again what other members were asked for and have not executed, in the order in which the client sent it.
+    pub(super) fn ask_again(&self, thread: &Thread) {
+        let topology = thread.rings.newest();
+        for held in &self.held {
+            if let Cause::Elsewhere { exchange, .. } = &held.cause {
+                thread.ways.send(thread, topology.as_deref(), exchange);
+            }
+        }
+    }
+
+    /// Whether every reply has left that the client is to get for now.
+    pub(super) fn are_done(&self) -> bool {
+        self.bytes() == 0 && !self.held.iter().any(|held| matches!(held.cause, Cause::Elsewhere { .. }))
+    }
+
     /// Since when the reply at the front has waited, if it answers a write.
     pub(super) fn write_waits_since(&self) -> Option<Mono> {
         let front = self.held.front()?;
@@ -132,6 +161,19 @@ impl Replies {
         while let Some(front) = self.held.front_mut() {
             match &mut front.cause {
                 Cause::Order => {}
+                Cause::Elsewhere { exchange, silent } => match exchange.progress() {
+                    Progress::UnderWay => return Settled::Elsewhere,
+                    Progress::Lost => {
+                        self.held.clear();
+                        self.buf.truncate(self.ready);
+                        return Settled::Lost;
+                    }
+                    Progress::Answered => {
+                        let reply = if *silent { Vec::new() } else { exchange.reply() };
+                        front.bytes = reply.len();
+                        self.buf.insert(self.ready, &reply);
+                    }
+                },
                 Cause::Void { source } => {
                     let source = source.clone();
                     return self.void(source);
@@ -187,7 +229,7 @@ impl Replies {
         let source = match std::mem::replace(&mut front.cause, Cause::Order) {
             Cause::Void { source } => Some(source),
             Cause::Gate { source, .. } => source,
-            Cause::Order => None,
+            Cause::Order | Cause::Elsewhere { .. } => None,
         };
         let (start, end) = (self.ready, self.ready.saturating_add(front.bytes));
         front.bytes = reply.len();
@@ -280,7 +322,7 @@ impl Replies {
         self.held.iter().find_map(|held| match held.cause {
             Cause::Gate { source: Some(Source::Request { offset, .. }), .. }
             | Cause::Void { source: Source::Request { offset, .. } } => Some(offset),
-            Cause::Gate { .. } | Cause::Void { .. } | Cause::Order => None,
+            Cause::Gate { .. } | Cause::Void { .. } | Cause::Order | Cause::Elsewhere { .. } => None,
         })
     }
 }

@@ -26,7 +26,9 @@ pub(super) const READ_AHEAD_BYTES_MAX: usize = 64 << 10;
 #[derive(Debug, Default)]
 pub(super) struct Registry {
     last_id: AtomicU64,
+    /// How many connections take one of the places that there are for clients, and how many take none.
     count: AtomicUsize,
+    introduced: AtomicUsize,
     clients: Mutex<BTreeMap<u64, Arc<Client>>>,
     memory: Arc<Memory>,
 }
@@ -60,7 +62,18 @@ impl Registry {
     }
 
     pub(super) fn count(&self) -> usize {
-        self.count.load(Ordering::Relaxed)
+        self.count.load(Ordering::Relaxed).saturating_add(self.introduced.load(Ordering::Relaxed))
+    }
+
+    /// Notes for whom the member at the other end of a connection speaks. That client has its place there, and takes none here, unless `introduced_max`
+    /// have none already.
+    pub(super) fn introduce(&self, client: &Client, origin: SocketAddr, introduced_max: usize) {
+        client.addr.speaks_for(origin);
+        let is_possible = self.introduced.load(Ordering::Relaxed) < introduced_max;
+        if is_possible && !client.is_introduced.swap(true, Ordering::Relaxed) {
+            self.introduced.fetch_add(1, Ordering::Relaxed);
+            self.count.fetch_sub(1, Ordering::Relaxed);
+        }
     }
 
     /// The memory that all clients hold together, in bytes.
@@ -141,7 +154,9 @@ pub(super) struct Registration {
 impl Drop for Registration {
     fn drop(&mut self) {
         self.registry.clients.lock().remove(&self.client.id);
-        self.registry.count.fetch_sub(1, Ordering::Relaxed);
+        let Registry { count, introduced, .. } = &*self.registry;
+        let counted = if self.client.is_introduced.load(Ordering::Relaxed) { introduced } else { count };
+        counted.fetch_sub(1, Ordering::Relaxed);
         let memory = &self.client.memory;
         self.client.hold(0);
         memory.leaving_bytes.fetch_sub(self.client.leaves_with.load(Ordering::Relaxed), Ordering::Relaxed);
@@ -180,6 +195,10 @@ pub(super) struct Client {
     /// Wakes the connection's task.
     waker: AtomicWaker,
     pub(super) over_tls: AtomicBool,
+    /// It came to the port at which the whole cluster looks like one server, although cluster mode is on.
+    pub(super) is_outside: AtomicBool,
+    /// Another member forwards its requests, and it takes no client's place here.
+    is_introduced: AtomicBool,
     pub(super) shown: Shown,
     pub(super) names: Mutex<Names>,
     /// The client has long been idle: its buffers are to be freed.
@@ -203,7 +222,7 @@ pub(super) struct ClientAddr {
 
 impl ClientAddr {
     /// The peer is a member that forwards the requests of a client, which is there.
-    pub(super) fn speaks_for(&self, origin: SocketAddr) {
+    fn speaks_for(&self, origin: SocketAddr) {
         let _first_wins = self.origin.set(origin);
     }
 
@@ -285,6 +304,8 @@ impl Client {
             stays: AtomicBool::new(false),
             waker: AtomicWaker::new(),
             over_tls: AtomicBool::new(false),
+            is_outside: AtomicBool::new(false),
+            is_introduced: AtomicBool::new(false),
             shown: Shown {
                 db: AtomicU8::new(0),
                 resp: AtomicU8::new(2),

@@ -1,15 +1,21 @@
-//! Settings that clients change for all members: the way of `CONFIG SET` to the ring, and from the ring into this member.
+//! Settings and users that clients change for all members: the way of `CONFIG SET` and `ACL SETUSER` to the ring, and from the ring into this member.
 //!
-//! Owns what of the ring's [`Config`] is in force here, and what held before the ring named it. In: changes that a client asks for, and rings. Out: a proposal
-//! to the ring, and settings of this member. Changes are never made on the way to the ring: a member that proposed one makes it when it comes back,
-//! as every other member does.
+//! Owns what of the ring's [`Config`] and [`Users`] is in force here, and what held before the ring named it. In: changes that a client asks for, and
+//! rings. Out: a proposal to the ring, and settings and users of this member. Changes are never made on the way to the ring: a member that proposed
+//! one makes it when it comes back, as every other member does.
+
+mod users;
+
+pub(super) use users::hand_over_users;
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, OnceLock, Weak};
 
 use parking_lot::Mutex;
-use ringmaster_ring::{Author, Command, Config, ConfigChange, Feature, Generation, Rejection, Ring, RingEpoch};
+use ringmaster_ring::{
+    Author, Command, Config, ConfigChange, Feature, Generation, Rejection, Ring, RingEpoch, Users, Version,
+};
 
 use super::config::{self, Change};
 use super::registry::Client;
@@ -32,15 +38,21 @@ struct InForce {
     /// The newest ring that was looked at.
     ring: Option<(Generation, RingEpoch)>,
     config: Config,
+    users: Arc<Users>,
     /// What settings of the ring had as their values here before the ring named them.
     defaults: BTreeMap<&'static str, String>,
     /// Clients whose changes are committed, but in no ring that came here yet.
     waiting: Vec<Arc<Client>>,
+    /// Clients who delete users. Who deletes itself is told so before its connection ends.
+    deleting: Vec<(u64, Weak<Proposal>)>,
 }
 
 /// A change on its way.
-#[derive(Debug, Default)]
-pub(super) struct Proposal(Mutex<Option<Proposed>>);
+#[derive(Debug)]
+pub(super) struct Proposal {
+    command: Command,
+    outcome: Mutex<Option<Proposed>>,
+}
 
 /// How far a change is.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -52,77 +64,111 @@ pub(super) enum Standing {
     Refused(String),
 }
 
+impl InForce {
+    /// How far the change is that a request has asked for; none where it is to be decided, for the first time or anew.
+    fn standing(&mut self, client: &Arc<Client>, under_way: &mut Option<Arc<Proposal>>) -> Option<Standing> {
+        let proposal = under_way.take()?;
+        let outcome = proposal.outcome.lock();
+        let waits_for_ring = match &*outcome {
+            None => false,
+            Some(Proposed::Applied(epoch)) if self.ring.is_some_and(|(_, seen)| seen >= *epoch) => {
+                return Some(Standing::Holds);
+            }
+            Some(Proposed::Applied(_)) => true,
+            // Somebody else made a change at the same time: this one is decided anew on the ring that says so.
+            Some(Proposed::Rejected(Rejection::StaleVersion { now, .. })) if self.version(&proposal.command) < *now => {
+                true
+            }
+            Some(Proposed::Rejected(Rejection::StaleVersion { .. })) => return None,
+            Some(Proposed::Rejected(rejection)) => return Some(Standing::Refused(rejection.to_string())),
+            Some(Proposed::Unknown) if self.holds(&proposal.command) => return Some(Standing::Holds),
+            Some(Proposed::Unknown) => {
+                return Some(Standing::Refused("the ring has no leader at present: try again".to_owned()));
+            }
+        };
+        if waits_for_ring {
+            self.waiting.push(Arc::clone(client));
+        }
+        drop(outcome);
+        *under_way = Some(proposal);
+        Some(Standing::UnderWay)
+    }
+
+    /// The version of what a command changes.
+    fn version(&self, command: &Command) -> Version {
+        if matches!(command, Command::Users(_)) { self.users.version } else { self.config.version }
+    }
+
+    fn holds(&self, command: &Command) -> bool {
+        match command {
+            Command::Config(change) => self.config.holds(change.author, &change.settings),
+            Command::Users(change) => self.users.holds(change),
+            _ => false,
+        }
+    }
+}
+
 impl RingConfig {
     /// Names what proposes commands to the ring. Later calls change nothing.
     pub(super) fn propose_by(&self, propose: impl Fn(Command, Answer) + Send + Sync + 'static) {
         let _first_wins = self.propose.set(Box::new(propose));
     }
 
+    /// Whether there is, or will be, a ring to propose changes to.
+    pub(super) fn belongs_to_ring(&self) -> bool {
+        self.propose.get().is_some()
+    }
+
     /// Whether changes go through a ring. An older ring has no place for them: then each member has its own.
     pub(super) fn is_shared(&self, ring: &Ring) -> bool {
-        self.propose.get().is_some() && ring.has(Feature::SharedConfig)
+        self.belongs_to_ring() && ring.has(Feature::SharedConfig)
     }
 
     /// Has the ring take a client's changes over, and says how far that is. To be called again with the same changes while they are under way.
     pub(super) fn change(
         &self,
+        shared: &Shared,
+        config: &ServeConfig,
         changes: &[Change],
         client: &Arc<Client>,
         under_way: &mut Option<Arc<Proposal>>,
     ) -> Standing {
-        // Others hold as they are, at every member.
-        let settings = changes.iter().filter(|change| change.is_made());
+        let mut in_force = self.in_force.lock();
+        if let Some(standing) = in_force.standing(client, under_way) {
+            return standing;
+        }
+        // Applications set the same at each start, and the resource may have written it otherwise.
+        let holds = |change: &Change| {
+            let set = in_force.config.settings.get(change.name);
+            set.is_some_and(|set| Change::parse(shared, config, change.name, &set.value).as_ref() == Ok(change))
+        };
+        // What is not made holds as it is, at every member.
+        let settings = changes.iter().filter(|change| change.is_made() && !holds(change));
         let settings: BTreeMap<String, String> =
             settings.map(|change| (change.name.to_owned(), change.value.clone())).collect();
-        let mut in_force = self.in_force.lock();
-        if let Some(proposal) = under_way.take() {
-            let outcome = proposal.0.lock().take();
-            match outcome {
-                None => {
-                    *under_way = Some(proposal);
-                    return Standing::UnderWay;
-                }
-                Some(Proposed::Applied(epoch)) if in_force.ring.is_some_and(|(_, seen)| seen >= epoch) => {
-                    return Standing::Holds;
-                }
-                Some(Proposed::Applied(epoch)) => {
-                    *proposal.0.lock() = Some(Proposed::Applied(epoch));
-                    *under_way = Some(proposal);
-                    in_force.waiting.push(Arc::clone(client));
-                    return Standing::UnderWay;
-                }
-                // Somebody else changed a setting at the same time: this change is decided anew on the ring that says so.
-                Some(Proposed::Rejected(Rejection::StaleVersion { named, now })) if in_force.config.version < now => {
-                    *proposal.0.lock() = Some(Proposed::Rejected(Rejection::StaleVersion { named, now }));
-                    *under_way = Some(proposal);
-                    in_force.waiting.push(Arc::clone(client));
-                    return Standing::UnderWay;
-                }
-                Some(Proposed::Rejected(Rejection::StaleVersion { .. })) => {}
-                Some(Proposed::Rejected(rejection)) => return Standing::Refused(rejection.to_string()),
-                Some(Proposed::Unknown) if in_force.config.holds(Author::Client, &settings) => return Standing::Holds,
-                Some(Proposed::Unknown) => {
-                    return Standing::Refused("the ring has no leader at present: try again".to_owned());
-                }
-            }
-        }
-        // Applications set the same at each start.
-        if in_force.config.holds(Author::Client, &settings) {
+        if settings.is_empty() {
             return Standing::Holds;
+        }
+        if let Some(name) = settings.keys().find(|name| in_force.config.is_of_resource(name)) {
+            return Standing::Refused(Rejection::SetByResource { name: name.clone() }.to_string());
         }
         let change = ConfigChange { if_version: in_force.config.version, author: Author::Client, settings };
         drop(in_force);
-        let proposal = Arc::<Proposal>::default();
-        *under_way = Some(Arc::clone(&proposal));
-        let client = Arc::clone(client);
+        *under_way = Some(self.propose(Command::Config(change), client));
+        Standing::UnderWay
+    }
+
+    fn propose(&self, command: Command, client: &Arc<Client>) -> Arc<Proposal> {
+        let proposal = Arc::new(Proposal { command: command.clone(), outcome: Mutex::default() });
         if let Some(propose) = self.propose.get() {
+            let (proposal, client) = (Arc::clone(&proposal), Arc::clone(client));
             let answer = move |proposed| {
-                *proposal.0.lock() = Some(proposed);
+                *proposal.outcome.lock() = Some(proposed);
                 client.poke();
             };
-            propose(Command::Config(change), Box::new(answer));
+            propose(command, Box::new(answer));
         }
-        Standing::UnderWay
+        proposal
     }
 
     /// Puts in force what a ring says, unless a newer one has been looked at.
@@ -132,8 +178,10 @@ impl RingConfig {
         if in_force.ring >= version {
             return;
         }
+        let is_first = in_force.ring.is_none();
         in_force.ring = version;
         in_force.waiting.drain(..).for_each(|client| client.poke());
+        in_force.take_users(shared, &ring.users, is_first);
         if in_force.config == ring.config {
             return;
         }

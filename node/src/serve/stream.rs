@@ -5,6 +5,7 @@
 //! all of them, so that whoever has nothing left to write may close the connection. Until then the same bytes have to be offered again.
 
 use std::future::poll_fn;
+use std::hash::{DefaultHasher, Hash, Hasher};
 use std::io::{self, BufRead, Read, Write};
 use std::net::Shutdown;
 use std::pin::{Pin, pin};
@@ -30,10 +31,28 @@ pub(super) enum ClientStream {
 pub(super) struct TlsStream {
     socket: TcpStream,
     session: Connection,
-    /// So many of the bytes that were offered last are encrypted, and not yet with the socket.
-    unsent: usize,
+    unsent: Unsent,
     /// It has decrypted bytes, or the peer's farewell, and is asked before the socket.
     holds: bool,
+}
+
+/// What is encrypted, and not yet with the socket.
+#[derive(Debug, Default)]
+struct Unsent {
+    /// So many of the bytes that were offered last.
+    len: usize,
+    /// In debug builds, by this they are known again.
+    hash: u64,
+}
+
+impl Unsent {
+    fn of(bytes: &[u8]) -> Self {
+        let mut hasher = DefaultHasher::new();
+        if cfg!(debug_assertions) {
+            bytes.hash(&mut hasher);
+        }
+        Self { len: bytes.len(), hash: hasher.finish() }
+    }
 }
 
 impl ClientStream {
@@ -43,7 +62,7 @@ impl ClientStream {
         // The peer's first request may have come with the end of the handshake.
         let has_more = |state: IoState| state.plaintext_bytes_to_read() > 0 || state.peer_has_closed();
         let holds = session.process_new_packets().is_ok_and(has_more);
-        Self::Tls(Box::new(TlsStream { socket, session, unsent: 0, holds }))
+        Self::Tls(Box::new(TlsStream { socket, session, unsent: Unsent::default(), holds }))
     }
 
     pub(super) fn is_over_tls(&self) -> bool {
@@ -54,7 +73,7 @@ impl ClientStream {
     pub(super) fn held_bytes(&self) -> usize {
         match self {
             Self::Plain(_) => 0,
-            Self::Tls(tls) => TLS_BYTES.saturating_add(tls.unsent),
+            Self::Tls(tls) => TLS_BYTES.saturating_add(tls.unsent.len),
         }
     }
 
@@ -215,17 +234,22 @@ fn take_decrypted(session: &mut Connection, into: &mut Vec<u8>) -> usize {
 }
 
 /// Encrypts the first of these bytes, unless that was done when they were last offered, and sends them. Returns how many have left.
-fn send(session: &mut Connection, unsent: &mut usize, socket: &mut dyn Write, bytes: &[u8]) -> io::Result<usize> {
-    if *unsent == 0 {
+fn send(session: &mut Connection, unsent: &mut Unsent, socket: &mut dyn Write, bytes: &[u8]) -> io::Result<usize> {
+    if unsent.len == 0 {
         let first = bytes.get(..ENCRYPTED_AT_A_TIME).unwrap_or(bytes);
-        *unsent = session.writer().write(first)?;
+        let encrypted = session.writer().write(first)?;
+        *unsent = Unsent::of(first.get(..encrypted).unwrap_or(first));
     }
+    debug_assert!(
+        bytes.get(..unsent.len).is_some_and(|again| Unsent::of(again).hash == unsent.hash),
+        "other bytes are offered than those that are encrypted"
+    );
     while session.wants_write() {
         if session.write_tls(socket)? == 0 {
             return Err(io::ErrorKind::WriteZero.into());
         }
     }
-    Ok(std::mem::take(unsent))
+    Ok(std::mem::take(unsent).len)
 }
 
 /// A socket whose task is woken once it can go on.

@@ -1,9 +1,11 @@
 //! What the connections of one serving thread have in common.
 
+use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use super::command_log::Stopwatch;
+use super::forward::Ways;
 use super::limits::{CachedLimits, ClientLimits};
 use super::registry::Client;
 use super::scripts::{Fibers, Runner};
@@ -24,6 +26,7 @@ pub(super) struct Thread {
     pub(super) scripts: Runner,
     pub(super) fibers: Fibers,
     pub(super) stopwatch: Stopwatch,
+    pub(super) ways: Rc<Ways>,
 }
 
 impl Thread {

@@ -104,6 +104,11 @@ impl Tls {
         self.host.replace(MEMBER, &member.to_string())
     }
 
+    /// Whether the certificate that clients are shown names a host.
+    pub(super) fn is_named(&self, host: &str) -> bool {
+        self.shown.0.lock().as_ref().is_some_and(|shown| shown.names(host))
+    }
+
     /// Has a thread follow the files for as long as anybody is served.
     ///
     /// # Errors

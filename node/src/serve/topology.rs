@@ -2,12 +2,11 @@
 //!
 //! Owns what is derived from one ring document ([`Topology`]), and each thread's handle on the newest one ([`Rings`]).
 
-use std::borrow::Cow;
 use std::cell::RefCell;
 use std::rc::Rc;
 use std::sync::Arc;
 
-use ringmaster_ring::{Address, Holder, Member, MemberId, Ring, SLOT_COUNT, Shard, ShardId, Slot, SlotRange};
+use ringmaster_ring::{Holder, Member, MemberId, Place, Ring, SLOT_COUNT, Shard, ShardId, Slot, SlotRange};
 use tokio::sync::watch;
 
 use super::tls::Tls;
@@ -34,14 +33,33 @@ pub(super) struct Owner {
     pub(super) endpoint: Option<String>,
 }
 
+/// An address that clients are told of.
+#[derive(Debug)]
+pub(super) struct Told<'a> {
+    /// Who is there; none at a place that no member has now. Its address leads to the primary.
+    pub(super) member: Option<MemberId>,
+    pub(super) id: String,
+    pub(super) ip: &'a str,
+    /// What a client over TLS looks for in the certificate.
+    pub(super) name: Option<String>,
+    pub(super) port: u16,
+    pub(super) peer_port: u16,
+}
+
+impl Told<'_> {
+    /// The host by which a client is to reach it.
+    pub(super) fn host(&self) -> &str {
+        self.name.as_deref().unwrap_or(self.ip)
+    }
+}
+
 impl Topology {
     pub(super) fn new(ring: Arc<Ring>, me: MemberId) -> Self {
         let my_shard = ring.members.get(&me).filter(|member| member.is_active()).and_then(|member| member.shard);
         let mut owner_of_slot = vec![0; usize::from(SLOT_COUNT)];
         let mut owners = Vec::with_capacity(ring.shards.len());
         for (&id, shard) in &ring.shards {
-            let address = ring.members.get(&shard.primary.member).and_then(|member| member.present.as_ref());
-            let endpoint = address.map(|p| format!("{}:{}", p.address.host, p.address.client_port));
+            let endpoint = address(&ring, shard.primary.member).map(|(host, port)| format!("{host}:{port}"));
             owners.push(Owner { mine: my_shard == Some(id), primary: shard.primary, endpoint });
             let place = u16::try_from(owners.len()).unwrap_or(0);
             for range in &shard.slots {
@@ -78,27 +96,53 @@ impl Topology {
     /// Members of a shard that clients are told of: its primary and the replicas in sync, if the ring knows where they listen. Some clients
     /// read from every replica that is named, whatever is said of its state.
     pub(super) fn listed_members(&self, shard: ShardId) -> impl Iterator<Item = (MemberId, &Member)> {
-        let primary = self.ring.shards.get(&shard).map(|shard| shard.primary.member);
-        self.ring.members_of(shard).filter(move |(id, member)| {
-            member.present.is_some() && (primary == Some(*id) || self.is_in_sync(*id, member))
+        self.ring.members_of(shard).filter(|(id, member)| member.present.is_some() && self.ring.is_offered(*id))
+    }
+
+    /// Where clients reach a member. A client over TLS, for which `tls` is there, is told of a name that the certificate has.
+    pub(super) fn told_of(&self, member: MemberId, tls: Option<&Tls>) -> Option<Told<'_>> {
+        let own = &self.ring.members.get(&member)?.present.as_ref()?.address;
+        let id = self.node_id(member);
+        let at_place = self.ring.reached_at(member).and_then(|(shard, place, _)| self.told_at(shard, place, tls));
+        Some(match at_place {
+            Some(told) => Told { member: Some(member), id, peer_port: own.peer_port, ..told },
+            None => Told {
+                member: Some(member),
+                id,
+                ip: &own.host,
+                name: tls.map(|tls| tls.name_of(member)),
+                port: own.client_port,
+                peer_port: own.peer_port,
+            },
         })
     }
 
-    /// Whether the ring has a member's present process in its shard's in-sync set.
-    fn is_in_sync(&self, id: MemberId, member: &Member) -> bool {
-        member.boot().is_some_and(|boot| self.ring.is_ready(Holder { member: id, boot }))
+    /// A place whose address clients may be told of.
+    fn told_at(&self, shard: ShardId, place: Place, tls: Option<&Tls>) -> Option<Told<'_>> {
+        let places = &self.ring.places;
+        let ip = places.of_shard(shard).get(usize::from(place.0))?;
+        let name = tls.map(|_| places.name(shard, place));
+        if !tls.zip(name.as_ref()).is_none_or(|(tls, name)| tls.is_named(name)) {
+            return None;
+        }
+        let id = format!("{:04x}{:04x}{}", PLACE_IDS | place.0, shard.0, self.ring.cluster);
+        Some(Told { member: None, id, ip, name, port: places.addresses.port, peer_port: 0 })
     }
 
-    /// The host by which a client is to reach a member. Over TLS that is a name, since the client looks for it in the certificate: then `tls` is
-    /// there.
-    pub(super) fn host_for<'a>(member: MemberId, address: &'a Address, tls: Option<&Tls>) -> Cow<'a, str> {
-        tls.map_or_else(|| Cow::Borrowed(address.host.as_str()), |tls| Cow::Owned(tls.name_of(member)))
+    /// Every address of a shard that clients are told of: those of [`Topology::listed_members`], and then those of places that no member has now.
+    /// Lettuce takes no redirection to an address that it was not told of before.
+    pub(super) fn told(&self, shard: ShardId, tls: Option<&Tls>) -> Vec<Told<'_>> {
+        let members: Vec<(MemberId, Option<Place>)> =
+            self.listed_members(shard).map(|(id, member)| (id, member.place)).collect();
+        let places = (0..).map(Place).take(self.ring.places.of_shard(shard).len());
+        let free = places.filter(|place| !members.iter().any(|(_, taken)| *taken == Some(*place)));
+        let free: Vec<Told<'_>> = free.filter_map(|place| self.told_at(shard, place, tls)).collect();
+        members.iter().filter_map(|(id, _)| self.told_of(*id, tls)).chain(free).collect()
     }
 
     /// `host:port` by which a client over TLS is to reach a member, if the ring knows it.
     pub(super) fn endpoint_over(&self, tls: &Tls, member: MemberId) -> Option<String> {
-        let address = &self.ring.members.get(&member)?.present.as_ref()?.address;
-        Some(format!("{}:{}", Self::host_for(member, address, Some(tls)), address.client_port))
+        self.told_of(member, Some(tls)).map(|told| format!("{}:{}", told.host(), told.port))
     }
 
     pub(super) fn is_retired(&self) -> bool {
@@ -125,6 +169,16 @@ impl Topology {
             })
             .collect()
     }
+}
+
+/// The ids of free places begin with this, where those of members have their serial. No ring gives out so many.
+const PLACE_IDS: u16 = 0xf000;
+
+/// Where clients without TLS reach a member, if the ring knows it.
+fn address(ring: &Ring, member: MemberId) -> Option<(&str, u16)> {
+    let own = &ring.members.get(&member)?.present.as_ref()?.address;
+    let at_place = ring.reached_at(member).map(|(_, _, host)| (host, ring.places.addresses.port));
+    Some(at_place.unwrap_or((&own.host, own.client_port)))
 }
 
 /// One thread's handle on the newest ring. Asking costs an atomic load while the ring stays the same.

@@ -1,4 +1,5 @@
-//! Slots that move from one shard to another while clients write: no acknowledged write is lost, and no client sees an error but MOVED.
+//! Slots that move from one shard to another while clients write: no acknowledged write is lost, and no client sees an error but MOVED. The same
+//! members are replaced behind addresses that stay.
 
 #![allow(
     clippy::expect_used,
@@ -8,7 +9,10 @@
     reason = "a test fails by panicking"
 )]
 
+mod addresses;
 mod clients;
+#[allow(dead_code, reason = "other tests use the rest")]
+#[path = "../support/cluster.rs"]
 mod cluster;
 #[path = "../support/ports.rs"]
 mod ports;

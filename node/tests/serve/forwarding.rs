@@ -24,7 +24,7 @@ impl Pair {
         Self::with(|_| {})
     }
 
-    fn with(change: fn(&mut ServeConfig)) -> Self {
+    pub fn with(change: fn(&mut ServeConfig)) -> Self {
         let configure = |config: &mut ServeConfig| {
             config.cluster_mode = false;
             change(config);
@@ -47,7 +47,7 @@ impl Pair {
     }
 
     /// The ring's word, and the first member's freeze.
-    fn begin_handover(&mut self) {
+    pub fn begin_handover(&mut self) {
         self.publish_ring(|ring| {
             let shard = ring.shards.get_mut(&ShardId(0)).unwrap();
             shard.epoch = shard.epoch.next();
@@ -62,7 +62,7 @@ impl Pair {
     }
 
     /// The second member serves, and the first one knows it.
-    fn end_handover(&mut self) {
+    pub fn end_handover(&mut self) {
         self.second.publish(|state| state.phase = Phase::Primary);
         self.first.publish(|state| {
             state.phase = Phase::Replica;
@@ -76,7 +76,7 @@ impl Pair {
     }
 
     /// The ring's word that the first member is retired.
-    fn retire_first(&mut self, linger_s: u32) {
+    pub fn retire_first(&mut self, linger_s: u32) {
         self.publish_ring(|ring| {
             ring.settings.linger_s = linger_s;
             ring.members.get_mut(&ME.member).unwrap().state = MemberState::Retired;
@@ -94,7 +94,7 @@ pub fn until(what: &str, holds: impl Fn() -> bool) {
     }
 }
 
-fn waits_for_data(node: &Node) {
+pub fn waits_for_data(node: &Node) {
     until("the request waits for data", || node.engine.waiting() == 1);
 }
 

@@ -316,7 +316,7 @@ pub fn parse(bytes: &[u8]) -> Option<(String, usize)> {
         b'-' => format!("-{line}"),
         b'_' => "nil".into(),
         b'$' | b'=' if line == "-1" => "nil".into(),
-        b'$' | b'=' => {
+        b'$' | b'=' | b'!' => {
             let len: usize = line.parse().unwrap();
             let body = bytes.get(used..used + len)?;
             bytes.get(used + len..used + len + 2)?;

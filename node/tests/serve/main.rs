@@ -1,4 +1,4 @@
-//! The serving side over real sockets, behind a gate and a ring that the tests publish by hand.
+//! The serving side over real sockets, behind a gate and a ring that the tests publish by hand; in `outside` as a part of whole members.
 
 #![allow(
     clippy::expect_used,
@@ -13,17 +13,26 @@ mod acl;
 mod admin;
 mod blocking;
 mod cluster;
+mod detours;
 mod forwarding;
 mod functions;
 mod gating;
 mod harness;
 mod limits;
+#[allow(dead_code, reason = "other tests use the rest")]
+#[path = "../support/cluster.rs"]
+mod members;
 mod moves;
 mod one_server;
+mod outside;
+mod places;
+#[path = "../support/ports.rs"]
+mod ports;
 mod pubsub;
 mod scripts;
 mod session;
 mod shared_settings;
+mod shared_users;
 mod tls;
 mod tracking;
 mod transactions;

@@ -1,7 +1,9 @@
 //! What clients see of slots that move to another shard: they wait for a moment, and are then sent there.
 
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
+use ringmaster_node::serve::Flushed;
 use ringmaster_replica::Phase;
 use ringmaster_ring::{RingEpoch, Seq, SlotRange};
 
@@ -143,4 +145,63 @@ fn a_replica_answers_by_no_older_ring_than_its_data_names() {
     reader.send("GET b").expect_silence();
     node.give_away(leaving());
     assert_eq!(reader.reply(), MOVED);
+}
+
+/// Begins to flush slots elsewhere for each request that flushes this shard, and leaves it to the test when that is done.
+fn flushes_elsewhere(node: &Node) -> Arc<Mutex<Vec<Flushed>>> {
+    let begun = Arc::<Mutex<Vec<Flushed>>>::default();
+    let asked = Arc::clone(&begun);
+    node.shared.flush_elsewhere_by(move |_, flushed| {
+        asked.lock().unwrap().push(flushed);
+        true
+    });
+    begun
+}
+
+#[test]
+fn slots_that_left_are_flushed_by_transactions_and_scripts_too() {
+    let node = Node::primary();
+    let begun = flushes_elsewhere(&node);
+    let mut client = node.connect();
+    client.send("SET b 1").send("FLUSHALL").send("SET b 2");
+    client.send("MULTI").send("INCR b").send("FLUSHALL ASYNC").send("INCR b").send("EXEC").send("GET b");
+    client
+        .send_args(&[b"EVAL", b"redis.call('FLUSHALL') return redis.call('INCRBY', 'b', 5)", b"1", b"b"])
+        .send("GET b");
+    let replies = ["OK", "OK", "OK", "OK", "QUEUED", "QUEUED", "QUEUED", "[3 OK 1]", "1", "5", "5"];
+    for (at, due) in replies.into_iter().enumerate() {
+        if [1, 7, 9].contains(&at) {
+            client.expect_silence();
+            let mut begun = begun.lock().unwrap();
+            assert_eq!(begun.len(), 1, "reply {at} waits for other shards");
+            begun.remove(0)(true);
+        }
+        assert_eq!(client.reply(), due, "reply {at}");
+    }
+    // Nothing is flushed by what only looks so.
+    assert_eq!(client.ask("FLUSHALL now"), "-ERR syntax error");
+    client.send("MULTI").send("FLUSHALL now").send("EXEC");
+    assert_eq!([client.reply(), client.reply(), client.reply()], ["OK", "QUEUED", "[-ERR syntax error]"]);
+    assert!(client.send_args(&[b"EVAL_RO", b"return redis.call('FLUSHALL')", b"0"]).reply().starts_with("-ERR Write"));
+    assert!(begun.lock().unwrap().is_empty());
+}
+
+#[test]
+fn who_flushes_learns_if_slots_that_left_were_not_flushed() {
+    let node = Node::primary();
+    let begun = flushes_elsewhere(&node);
+    let mut client = node.connect();
+    for (requests, error) in
+        [(&["FLUSHALL"][..], "-TRYAGAIN Slots"), (&["MULTI", "FLUSHALL", "EXEC"], "-ERR The request was")]
+    {
+        for request in requests {
+            client.send(request);
+        }
+        (1..requests.len()).for_each(|_| drop(client.reply()));
+        client.expect_silence();
+        begun.lock().unwrap().remove(0)(false);
+        let reply = client.reply();
+        assert!(reply.starts_with(error), "{reply}");
+        assert_eq!(client.ask("PING"), "PONG");
+    }
 }

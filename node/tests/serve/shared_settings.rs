@@ -4,7 +4,7 @@ use std::sync::mpsc::{Receiver, channel};
 
 use ringmaster_node::peer::Proposed;
 use ringmaster_node::serve::Answer;
-use ringmaster_ring::{Author, Command, Config, ConfigChange, FeatureLevel, Ring};
+use ringmaster_ring::{Author, Command, ConfigChange, FeatureLevel, Ring};
 
 use crate::forwarding::Pair;
 use crate::harness::{Client, Node, PATIENCE, SILENCE};
@@ -12,13 +12,13 @@ use crate::harness::{Client, Node, PATIENCE, SILENCE};
 const EVENTS: &str = "CONFIG GET notify-keyspace-events";
 
 /// Two members, and what they propose to the ring.
-struct Cluster {
-    pair: Pair,
-    proposals: Receiver<(Command, Answer)>,
+pub struct Cluster {
+    pub pair: Pair,
+    pub proposals: Receiver<(Command, Answer)>,
 }
 
 impl Cluster {
-    fn new() -> Self {
+    pub fn new() -> Self {
         let mut pair = Pair::new();
         pair.publish_ring(|ring| ring.feature_level = FeatureLevel::SUPPORTED);
         let (propose, proposals) = channel();
@@ -29,29 +29,32 @@ impl Cluster {
         Self { pair, proposals }
     }
 
-    fn ring(&self) -> &Ring {
+    pub fn ring(&self) -> &Ring {
         &self.pair.first.ring
     }
 
     /// Commits the next proposal, or refuses it.
-    fn lead(&mut self) {
+    pub fn lead(&mut self) {
         let proposal = self.proposals.recv_timeout(PATIENCE).unwrap();
         self.decide(proposal);
     }
 
     /// The members hear of the ring after the answer.
-    fn decide(&mut self, (command, answer): (Command, Answer)) {
+    pub fn decide(&mut self, (command, answer): (Command, Answer)) {
         match self.ring().apply(&command) {
             Ok(next) => {
                 answer(Proposed::Applied(next.epoch));
-                self.publish(&next.config);
+                self.publish(&next);
             }
             Err(rejection) => answer(Proposed::Rejected(rejection)),
         }
     }
 
-    fn publish(&mut self, config: &Config) {
-        self.pair.publish_ring(|ring| ring.config = config.clone());
+    pub fn publish(&mut self, next: &Ring) {
+        self.pair.publish_ring(|ring| {
+            ring.config = next.config.clone();
+            ring.users = next.users.clone();
+        });
     }
 
     /// Has a client set something, and the ring take it over.
@@ -61,7 +64,7 @@ impl Cluster {
         client.reply()
     }
 
-    fn expect_no_proposal(&self) {
+    pub fn expect_no_proposal(&self) {
         assert!(self.proposals.recv_timeout(SILENCE).is_err(), "there is nothing to commit");
     }
 }
@@ -116,7 +119,7 @@ fn what_the_resource_sets_is_not_for_clients_and_has_its_default_afterwards() {
         let if_version = cluster.ring().config.version;
         let change = ConfigChange { if_version, author: Author::Resource, settings };
         let next = cluster.ring().apply(&Command::Config(change)).unwrap();
-        cluster.publish(&next.config);
+        cluster.publish(&next);
     };
     let before = client.ask("CONFIG GET timeout");
     configure(&mut cluster, &[("notify-keyspace-events", "KEA"), ("timeout", "77"), ("of-a-later-version", "1")]);
@@ -127,10 +130,16 @@ fn what_the_resource_sets_is_not_for_clients_and_has_its_default_afterwards() {
         }
     };
     until_it_is(&mut client, "CONFIG GET timeout", "[timeout 77]");
-    assert_eq!(
-        cluster.set(&mut client, "notify-keyspace-events Ex"),
-        "-ERR CONFIG SET failed - the CacheCluster sets notify-keyspace-events: change it there"
-    );
+    let refused = "-ERR CONFIG SET failed - the CacheCluster sets notify-keyspace-events: change it there";
+    assert_eq!(client.ask("CONFIG SET notify-keyspace-events Ex"), refused);
+    for (line, reply) in [("MULTI", "OK"), ("CONFIG SET timeout 1", "QUEUED")] {
+        assert_eq!(client.ask(line), reply);
+    }
+    assert!(client.ask("EXEC").contains("the CacheCluster sets timeout"));
+    assert_eq!(client.ask("CONFIG GET timeout"), "[timeout 77]", "nor for this member alone");
+    // Applications set the same at each start, in their own words.
+    assert_eq!(client.ask("CONFIG SET notify-keyspace-events AKE timeout 77"), "OK");
+    cluster.expect_no_proposal();
     configure(&mut cluster, &[("notify-keyspace-events", "KEA")]);
     until_it_is(&mut client, "CONFIG GET timeout", &before);
 }

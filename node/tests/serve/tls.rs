@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use rcgen::{CertificateParams, KeyPair, date_time_ymd};
 use ringmaster_node::peer::Secrets;
-use ringmaster_node::serve::Tls;
+use ringmaster_node::serve::{OutsidePort, ServeConfig, Tls};
 use ringmaster_node::{CertificateFiles, CertificateProblem, ClientStats};
 use ringmaster_ring::{MemberId, TlsUse};
 use rustls::pki_types::pem::PemObject;
@@ -15,7 +15,8 @@ use rustls::pki_types::{CertificateDer, ServerName};
 use rustls::{ClientConfig, ClientConnection, RootCertStore, StreamOwned};
 
 use crate::forwarding::{Pair, until};
-use crate::harness::{Node, PATIENCE, parse};
+use crate::harness::{Client, Node, PATIENCE, parse};
+use crate::places::with_places;
 
 const HOST: &str = "cache-{member}.members.test";
 
@@ -132,6 +133,20 @@ fn clients_with_and_without_tls_share_a_port_and_are_told_what_they_can_use() {
     assert!(over_tls.ask("CLUSTER SHARDS").contains("endpoint cache-3.members.test"));
     assert!(over_tls.ask("CLUSTER NODES").contains("127.0.0.1:7003@1,cache-3.members.test master"));
     assert!(!plain.ask("CLUSTER NODES").contains("cache-3.members.test"));
+}
+
+#[test]
+fn clients_over_tls_are_told_of_places_whose_names_are_in_the_certificate() {
+    for (names, told, free) in [
+        (&["*.members.test"][..], "cache-3.members.test:7003", 0),
+        (&["*.members.test", "*.places.test"], "1-0.places.test:6379", 2),
+    ] {
+        let (node, files) = (with_places(), Files::with(&format!("places-{free}"), names));
+        files.serve(&node);
+        let mut client = files.connect(node.port(), "cache-1.members.test");
+        assert_eq!(client.ask("GET foo"), format!("-MOVED 12182 {told}"));
+        assert_eq!(client.ask("CLUSTER NODES").matches("fail").count(), free);
+    }
 }
 
 #[test]
@@ -256,4 +271,23 @@ fn with_cluster_mode_off_requests_are_forwarded_over_tls_too() {
     assert_eq!(client.ask("SET k w"), "OK", "here from now on");
     let mut at_first = files.connect(pair.first.port(), "cache-1.members.test");
     assert_eq!(at_first.ask("GET k"), "w");
+}
+
+#[test]
+fn clients_of_the_outside_port_use_tls_as_well() {
+    let configure = |config: &mut ServeConfig| (config.cluster_mode, config.outside_port) = (true, OutsidePort::At(0));
+    let (mut pair, files) = (Pair::with(configure), Files::with("outside", &["*.members.test"]));
+    files.serve(&pair.first);
+    files.serve(&pair.second);
+    pair.publish_ring(|ring| {
+        ring.feature_level = ringmaster_ring::FeatureLevel::SUPPORTED;
+        ring.settings.tls = TlsUse::Required;
+    });
+    let port = pair.second.handle.as_ref().unwrap().outside_port().unwrap();
+    let mut client = files.connect(port, "cache-2.members.test");
+    let value = "v".repeat(300_000);
+    assert_eq!(client.ask(&format!("SET b {value}")), "OK");
+    assert_eq!(client.ask("GET b"), value);
+    assert_eq!((pair.first.engine.key_count(), pair.first.shared.clients_over_tls()), (1, Some(1)));
+    assert_eq!(Client::connect(port).ask("GET b"), "-ERR this cluster needs TLS: use rediss://");
 }

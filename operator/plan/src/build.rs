@@ -2,8 +2,10 @@
 //!
 //! Services and disruption budgets are kept as rendered here. A member's StatefulSet is written once.
 
+mod addresses;
 mod arguments;
 mod budgets;
+mod outside;
 mod services;
 mod stateful_set;
 
@@ -11,8 +13,10 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, OwnerReference}
 
 use crate::{Spec, names};
 
+pub use addresses::addresses;
 pub use arguments::{member_arguments, member_environment};
 pub use budgets::budgets;
+pub use outside::outside;
 pub use services::services;
 pub use stateful_set::{GRACE_S, MemberMemory, stateful_set};
 

@@ -3,7 +3,11 @@
 
 #![allow(unreachable_pub, reason = "the derive repeats the type inside a function")]
 
+mod addresses;
 mod amount;
+mod auth;
+mod config;
+mod expose;
 mod maintenance;
 mod pod;
 mod status;
@@ -16,7 +20,11 @@ use kube::{CustomResource, KubeSchema};
 use schemars::{JsonSchema, Schema, SchemaGenerator, json_schema};
 use serde::{Deserialize, Serialize};
 
+pub use addresses::ClientAddresses;
 pub use amount::Amount;
+pub use auth::{Auth, SecretKey, User};
+pub(crate) use auth::{PASSWORDS_MAX, RULES_LENGTH_MAX, USERS_MAX};
+pub use expose::{Expose, ExposeType};
 pub use maintenance::{Day, Maintenance, OnCordon, Window};
 pub(crate) use pod::OWN_LABELS;
 pub use pod::PodSettings;
@@ -32,7 +40,7 @@ const LESS_MEMORY: &str = "!has(self.spec.memory) || !has(oldSelf.spec.memory) \
     || has(self.status) && has(self.status.memory) && isQuantity(self.status.memory) \
     && quantity(string(self.spec.memory.max)).compareTo(quantity(self.status.memory)) >= 0";
 
-/// What the cache is to be like. Every field but `shards` and `copies` has a default.
+/// The cache that is wanted. Every field but `shards` and `copies` has a default.
 #[derive(CustomResource, KubeSchema, Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[kube(
     group = "cache.ringmaster.dev",
@@ -69,6 +77,8 @@ const LESS_MEMORY: &str = "!has(self.spec.memory) || !has(oldSelf.spec.memory) \
         .message("consistency.minInSync must not be above copies: no write would ever be accepted"),
     validation = Rule::new("!has(self.clusterMode) || self.clusterMode || self.shards == 1")
         .message("clusterMode: false needs shards: 1, because clients that do not speak the cluster protocol see one shard"),
+    validation = Rule::new("!has(self.auth) || !has(self.auth.users) || self.auth.users.size() == 0 || has(self.auth.passwordSecret) != self.auth.users.exists(user, user.name == 'default')")
+        .message("with auth.users, the user default has to be decided, who is everybody that gives no name: give auth.passwordSecret, or list default (to keep everybody else out, with rules: off)"),
     validation = Rule::new("has(self.tls) == has(oldSelf.tls) || (has(self.tls) ? self.tls.mode : oldSelf.tls.mode) == 'Optional'")
         .message("tls comes and goes only with mode: Optional, because connected clients would fail: use Optional until all have moved"),
 )]
@@ -120,19 +130,34 @@ pub struct CacheClusterSpec {
     /// How members are replaced. A change replaces no member.
     #[serde(default)]
     pub maintenance: Maintenance,
-    /// The password that clients give. Naming another Secret or another key replaces every member, one after the other.
+    /// Who may use the cache, and with which password. Default: everybody, without one.
     #[serde(default)]
     pub auth: Auth,
+    /// Settings by the names of `CONFIG SET`, which clients then cannot change. Default: none, and clients may set them. A change
+    /// replaces no member. Put `yes` and `no` between quotes. Example: `{notify-keyspace-events: Ex}`.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    #[schemars(schema_with = "config::settings")]
+    pub config: BTreeMap<String, Amount>,
     /// TLS for clients. Default: none. To bring it to clients that are connected, add it with `mode: Optional`, move them to `rediss://`, and
     /// leave `mode` out; the way back is the reverse. Adding or removing it replaces every member, one after the other. Example:
     /// `{secretName: sessions-tls}`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub tls: Option<Tls>,
+    /// One address for clients without cluster support, load balancers and tools: a Service `NAME-outside`, port 6378, at which the whole cluster
+    /// looks like a single server. It comes once all members have a version that knows the port. Default: none. A change replaces no member.
+    /// Example: `{type: LoadBalancer}`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub expose: Option<Expose>,
     /// Whether clients speak the Redis Cluster protocol. With `false`, which needs `shards: 1`, clients connect as to a single
     /// Redis server. Default: true. It cannot be changed later.
     #[serde(default = "yes")]
     #[x_kube(validation = Rule::new("self == oldSelf").message("clusterMode cannot be changed, because clients of one kind fail at members of the other: make a second CacheCluster and move over"))]
     pub cluster_mode: bool,
+    /// Which addresses clients of the Redis Cluster protocol are told. `Pods`: those of the members, which change when members are replaced.
+    /// `Services`: some Services for each shard, each of which leads to the member that is there. They stay when members are replaced. For
+    /// clients that reach Services. Default: Pods. A change replaces no member.
+    #[serde(default, skip_serializing_if = "ClientAddresses::is_default")]
+    pub addresses: ClientAddresses,
 }
 
 fn yes() -> bool {
@@ -317,32 +342,4 @@ impl Default for PlacementRules {
             node_affinity: None,
         }
     }
-}
-
-/// The password that clients give.
-#[derive(JsonSchema, Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase", default)]
-pub struct Auth {
-    /// Where the password is kept. Default: clients need none. The Secret may hold several passwords, one on each line, and each
-    /// of them is valid. To change the password without an interruption, add the new one as another line, wait two minutes, give
-    /// it to the clients, and remove the old line.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub password_secret: Option<SecretKey>,
-}
-
-/// A key of a Secret.
-#[derive(JsonSchema, Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase")]
-pub struct SecretKey {
-    /// The name of a Secret in this namespace.
-    #[schemars(extend("x-kubernetes-validations" = cel("self.size() >= 1 && self.size() <= 253", "auth.passwordSecret.name must name a Secret of this namespace")))]
-    pub name: String,
-    /// The key in the Secret. Default: password.
-    #[serde(default = "password_key")]
-    #[schemars(extend("x-kubernetes-validations" = cel("self.size() >= 1 && self.size() <= 253", "auth.passwordSecret.key must name a key of that Secret, for example password")))]
-    pub key: String,
-}
-
-fn password_key() -> String {
-    "password".to_owned()
 }

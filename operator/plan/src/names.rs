@@ -2,10 +2,12 @@
 
 use std::collections::BTreeMap;
 
-use ringmaster_ring::{Generation, MemberId, ShardId};
+use ringmaster_ring::{ANY_PLACE, ANY_SHARD, Generation, MemberId, Place, ShardId};
 
 pub const LABEL_SHARD: &str = "ringmaster.dev/shard";
 pub const LABEL_MEMBER: &str = "ringmaster.dev/member";
+/// The place of its shard whose address a Service gives.
+pub const LABEL_PLACE: &str = "ringmaster.dev/place";
 pub const LABEL_GENERATION: &str = "ringmaster.dev/generation";
 /// The UID of the `CacheCluster`: a namesake made later selects nothing of its predecessor.
 pub const LABEL_CLUSTER: &str = "ringmaster.dev/cluster";
@@ -27,6 +29,12 @@ pub const SHARD_OF_WITNESS: &str = "witness";
 pub const MANAGER: &str = "ringmaster";
 
 pub const CLIENT_PORT: u16 = 6379;
+/// Where the whole cluster looks like one server: a member's default.
+pub const OUTSIDE_PORT: u16 = 6378;
+/// For clients that came by an address that no member has.
+pub const GUEST_PORT: u16 = 9379;
+/// Its name at a container.
+pub const PORT_OF_GUESTS: &str = "guests";
 pub const PEER_PORT: u16 = 7379;
 pub const HTTP_PORT: u16 = 8379;
 
@@ -53,14 +61,38 @@ pub fn client_service(cluster: &str) -> String {
     cluster.to_owned()
 }
 
+/// The Service at which the whole cluster looks like one server.
+#[must_use]
+pub fn outside_service(cluster: &str) -> String {
+    format!("{cluster}-outside")
+}
+
 /// The headless Service by which members find each other.
 #[must_use]
 pub fn member_service(cluster: &str) -> String {
     format!("{cluster}-members")
 }
 
+/// The Service that gives a place of a shard its address.
+#[must_use]
+pub fn address(cluster: &str, shard: ShardId, place: Place) -> String {
+    format!("{cluster}-shard-{shard}-{place}")
+}
+
+/// The DNS names of these Services, with [`ANY_SHARD`] and [`ANY_PLACE`] for the numbers.
+#[must_use]
+pub fn host_of_address(cluster: &str, namespace: &str) -> String {
+    format!("{cluster}-shard-{ANY_SHARD}-{ANY_PLACE}.{namespace}.svc")
+}
+
 /// Stands for a member's serial in [`tls_host`], also on the member's command line.
 pub const ANY_MEMBER: &str = "{member}";
+
+/// A DNS name with a number in the place of each [`ANY_MEMBER`], [`ANY_SHARD`] and [`ANY_PLACE`].
+#[must_use]
+pub fn with_numbers(host: &str) -> String {
+    [ANY_MEMBER, ANY_SHARD, ANY_PLACE].iter().fold(host.to_owned(), |host, any| host.replace(any, "0"))
+}
 
 /// The name under which clients over TLS reach a member. One wildcard of a certificate covers all members. Clients without cluster support are told of
 /// none.

@@ -5,12 +5,14 @@ mod affinity;
 mod own_clock;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
 
-use ringmaster_ring::{ClusterUuid, Generation, MemberId, MemberStatus, Ring, ShardId, VoterId};
+use ringmaster_ring::{Behind, ClusterUuid, Generation, MemberId, MemberStatus, Place, Ring, ShardId, VoterId};
+use sha2::{Digest, Sha256};
 
-use crate::Timestamp;
 use crate::build::GRACE_S;
 use crate::crd::CacheCluster;
+use crate::{SpecProblem, Timestamp};
 pub use own_clock::OwnClock;
 
 #[derive(Clone, Debug, PartialEq)]
@@ -30,7 +32,19 @@ pub struct Observed {
     pub statuses: BTreeMap<MemberId, MemberStatus>,
     /// The newest ring of the newest generation that any member knows.
     pub ring: Option<Ring>,
+    /// The Services that give places their addresses. None have one in the playground.
+    pub addresses: BTreeMap<(ShardId, Place), PlaceAddress>,
     pub surroundings: Surroundings,
+}
+
+/// An address that stays, and to whom it leads now.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct PlaceAddress {
+    /// Of its Service.
+    pub uid: String,
+    pub created_at: Timestamp,
+    pub host: String,
+    pub leads_to: Option<Behind>,
 }
 
 /// What others have made or said in the namespace that matters to the members.
@@ -40,6 +54,11 @@ pub struct Surroundings {
     pub budgets: Vec<String>,
     /// What is wrong with the Secret that holds the clients' passwords.
     pub password: Option<PasswordProblem>,
+    /// What the Secrets hold that `auth.users` name, by the user's name. None where nobody looked, or where the ring was read without its users: they
+    /// stay as they are.
+    pub passwords_of_users: Option<BTreeMap<String, Result<PasswordDigests, PasswordProblem>>>,
+    /// What members could not make sense of in the resource: rules of users and names of settings.
+    pub misfits: Vec<SpecProblem>,
     /// What is wrong with the Secret that `tls.secretName` names.
     pub certificate: Option<CertificateProblem>,
     /// For a member whose StatefulSet could not make its pod: what the API server said.
@@ -48,11 +67,52 @@ pub struct Surroundings {
     pub nodes_on_the_way: BTreeSet<MemberId>,
 }
 
+impl Surroundings {
+    /// Whether members can make sense of all that the resource says in one of its fields.
+    pub(crate) fn makes_sense(&self, field: &str) -> bool {
+        self.misfits.iter().all(|misfit| !misfit.field.starts_with(field))
+    }
+}
+
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum PasswordProblem {
     SecretMissing,
     /// The Secret has other keys, which are these.
     KeyMissing(Vec<String>),
+    /// There is nothing under the key.
+    Empty,
+    /// There are more passwords than a user may have.
+    TooMany,
+}
+
+/// SHA-256 of passwords, in hexadecimal digits.
+#[derive(Clone, PartialEq, Eq)]
+pub struct PasswordDigests(Vec<String>);
+
+impl PasswordDigests {
+    /// Reads what a Secret holds under its key: one password a line.
+    #[must_use]
+    pub fn of(text: &[u8]) -> Option<Self> {
+        let lines = text.split(|byte| *byte == b'\n').map(|line| line.strip_suffix(b"\r").unwrap_or(line));
+        let hex = |line: &[u8]| Sha256::digest(line).iter().map(|byte| format!("{byte:02x}")).collect();
+        let digests: Vec<String> = lines.filter(|line| !line.is_empty()).map(hex).collect();
+        (!digests.is_empty()).then_some(Self(digests))
+    }
+
+    pub(crate) fn count(&self) -> usize {
+        self.0.len()
+    }
+
+    pub(crate) fn iter(&self) -> impl Iterator<Item = &str> {
+        self.0.iter().map(String::as_str)
+    }
+}
+
+/// A password that people can remember can be found by its digest.
+impl fmt::Debug for PasswordDigests {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{} passwords", self.0.len())
+    }
 }
 
 /// One CamelCase word, and what to do.

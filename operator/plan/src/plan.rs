@@ -7,6 +7,7 @@
 //! How a drain goes: `kubectl drain` cordons the node, `reasons` finds that its members have to leave, `replace` brings
 //! each of them a spare, and `remains` deletes them once the ring has retired them.
 
+mod addresses;
 mod birth;
 mod copies;
 mod draft;
@@ -22,6 +23,7 @@ mod shards;
 mod silence;
 mod status;
 mod tls;
+mod users;
 mod view;
 mod warnings;
 
@@ -33,6 +35,7 @@ use crate::crd::CacheClusterStatus;
 use crate::{Bytes, Observed, Spec, SpecProblem, Timestamp};
 
 use crate::observed::{Birth, Identity};
+pub use addresses::Addresses;
 pub use draft::Blocker;
 use draft::Draft;
 pub use recovery::{Recovery, RecoveryStep, StaleCopies, recover};
@@ -51,6 +54,8 @@ pub struct Plan {
     /// What the resource asks for, and what protects the members as they are; none where the resource cannot be read, or is paused.
     /// All objects are made from this, since it says which image is in force.
     pub asked: Option<(Spec, Guards)>,
+    /// The Services that give places their addresses; none where those that there are stay.
+    pub addresses: Option<Addresses>,
 }
 
 /// A step, and why it is taken: a sentence for events, logs and `ringmaster plan`.
@@ -156,7 +161,11 @@ pub fn plan_refused(observed: &Observed, refused: Vec<Blocker>, now: Timestamp) 
     let remembered = Remembered::new(&observed.cluster, observed.birth.is_some(), now);
     let cluster = tls::in_force(observed);
     let spec = match Spec::of(&cluster, image_in_force(observed, remembered)) {
-        Ok(spec) => spec,
+        // A cluster does not begin without its users: nobody would be asked for a password.
+        Ok(_) if is_unborn(observed) && !observed.surroundings.misfits.is_empty() => {
+            return unreadable(observed, &observed.surroundings.misfits, now);
+        }
+        Ok(spec) => users::in_force(observed, spec),
         Err(problems) => return unreadable(observed, &problems, now),
     };
     let view = View::new(observed, &spec, remembered, now);
@@ -167,6 +176,8 @@ pub fn plan_refused(observed: &Observed, refused: Vec<Blocker>, now: Timestamp) 
             Some(ring) if birth::misses_identity(&view, ring) => birth::say_identity_is_missing(&view, &mut draft),
             Some(ring) => {
                 settings::follow(&view, ring, &mut draft);
+                users::follow(&view, ring, &mut draft);
+                addresses::follow(&view, ring, &mut draft);
                 replace::go_on(&view, ring, &mut draft);
                 copies::follow(&view, ring, &mut draft);
                 shards::follow(&view, ring, &mut draft);
@@ -198,8 +209,9 @@ pub fn plan_refused(observed: &Observed, refused: Vec<Blocker>, now: Timestamp) 
         None => Guards::of_spec(&spec, 0, false),
     };
     let busy = draft.is_busy();
+    let addresses = view.ring.map(|ring| addresses::wanted(&view, ring));
     let asked = (!spec.paused).then_some((spec, guards));
-    Plan { steps: draft.steps, status, busy, asked }
+    Plan { steps: draft.steps, status, busy, asked, addresses }
 }
 
 /// The image from which members are made if the resource names none. It was written down at birth; if that Secret is
@@ -212,7 +224,17 @@ fn image_in_force<'a>(observed: &'a Observed, remembered: Remembered<'a>) -> &'a
     }
 }
 
+/// Whether the cluster never had a ring, so that nobody depends on its members.
+fn is_unborn(observed: &Observed) -> bool {
+    let has_begun = match &observed.identity {
+        Some(identity) => identity.generation > Generation(1) || observed.birth.is_some(),
+        None => !observed.workloads.is_empty(),
+    };
+    !has_begun && observed.ring.is_none()
+}
+
 /// Where the resource cannot be read, nothing is done, and the status says why.
 fn unreadable(observed: &Observed, problems: &[SpecProblem], now: Timestamp) -> Plan {
-    Plan { steps: Vec::new(), status: status::refusal(&observed.cluster, problems, now), busy: false, asked: None }
+    let status = status::refusal(&observed.cluster, problems, now);
+    Plan { steps: Vec::new(), status, busy: false, asked: None, addresses: None }
 }

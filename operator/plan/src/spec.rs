@@ -1,5 +1,7 @@
 //! Parse, don't validate: a `CacheCluster` becomes a [`Spec`], the only form of it that anything else reads.
 
+use std::collections::{BTreeMap, BTreeSet};
+
 use k8s_openapi::api::core::v1::LocalObjectReference;
 use ringmaster_ring::{Acks, ClusterUuid, OnDataLoss, Settings, ShardId, TlsUse};
 
@@ -44,8 +46,13 @@ pub struct Spec {
     pub linger_s: u32,
     pub sync_bytes_per_second: Option<Bytes>,
     pub password: Option<crd::SecretKey>,
+    pub users: Vec<crd::User>,
+    /// By names as `CONFIG SET` takes them, in lower case.
+    pub config: BTreeMap<String, String>,
     pub tls: Option<crd::Tls>,
+    pub expose: Option<crd::Expose>,
     pub cluster_mode: bool,
+    pub addresses: crd::ClientAddresses,
     /// The resource's specification that this was read from, with the image that is in force.
     source: CacheClusterSpec,
 }
@@ -144,6 +151,14 @@ impl Spec {
         if spec.pod.labels.keys().any(is_own) {
             no("spec.pod.labels", "may not begin with ringmaster.dev/ or app.kubernetes.io/: these select the members");
         }
+        if let Some((field, why)) = wrong_in_users(&spec.auth) {
+            no(field, &why);
+        }
+        let config: BTreeMap<String, String> =
+            spec.config.iter().map(|(name, value)| (name.to_ascii_lowercase(), value.0.clone())).collect();
+        if config.len() < spec.config.len() {
+            no("spec.config", "names a setting twice: small and capital letters are the same");
+        }
         let image = Some(spec.image.as_str()).filter(|own| !own.is_empty()).unwrap_or(image);
         if image.is_empty() {
             no("spec.image", "is empty, and the operator was started without a default: name one");
@@ -194,10 +209,27 @@ impl Spec {
             linger_s: u32::try_from(maintenance.linger_seconds).unwrap_or(0),
             sync_bytes_per_second,
             password: spec.auth.password_secret.clone(),
+            users: spec.auth.users.clone(),
+            config,
             tls: spec.tls.clone(),
+            expose: spec.expose.clone(),
             cluster_mode: spec.cluster_mode,
-            source: CacheClusterSpec { image: image.to_owned(), ..spec.clone() },
+            addresses: spec.addresses,
+            source: CacheClusterSpec {
+                image: image.to_owned(),
+                // The ring has them.
+                auth: crd::Auth { users: Vec::new(), ..spec.auth.clone() },
+                config: BTreeMap::new(),
+                ..spec.clone()
+            },
         })
+    }
+
+    /// The same for members that are made with a password that the resource names no more.
+    pub(crate) fn with_password(self, password: crd::SecretKey) -> Self {
+        let auth = crd::Auth { password_secret: Some(password.clone()), ..self.source.auth };
+        let source = CacheClusterSpec { auth, ..self.source };
+        Self { template: TemplateHash::of(&source, &self.image), password: Some(password), source, ..self }
     }
 
     /// The specification in a form that can be kept with a member, so that a later member can be made like it: see
@@ -212,8 +244,8 @@ impl Spec {
     #[must_use]
     pub fn from_recipe(cluster: &CacheCluster, recipe: &str) -> Option<Self> {
         let former: CacheClusterSpec = serde_json::from_str(recipe).ok()?;
-        let CacheClusterSpec { shards, copies, consistency, maintenance, .. } = cluster.spec.clone();
-        let spec = CacheClusterSpec { shards, copies, consistency, maintenance, ..former };
+        let CacheClusterSpec { shards, copies, consistency, maintenance, expose, addresses, .. } = cluster.spec.clone();
+        let spec = CacheClusterSpec { shards, copies, consistency, maintenance, expose, addresses, ..former };
         Self::of(&CacheCluster { metadata: cluster.metadata.clone(), spec, status: None }, "").ok()
     }
 
@@ -265,6 +297,36 @@ impl Spec {
 pub fn parse_uid(uid: &str) -> Option<ClusterUuid> {
     let digits: String = uid.chars().filter(|c| *c != '-').collect();
     if digits.len() == 32 { digits.parse().ok() } else { None }
+}
+
+/// What the API server refuses, too. The rules themselves are checked by members' code: see [`crate::observed::Surroundings::misfits`].
+fn wrong_in_users(auth: &crd::Auth) -> Option<(&'static str, String)> {
+    let names: BTreeSet<&str> = auth.users.iter().map(|user| user.name.as_str()).collect();
+    if names.len() < auth.users.len() {
+        return Some(("spec.auth.users", "names a user twice".to_owned()));
+    }
+    if auth.users.len() > crd::USERS_MAX {
+        return Some(("spec.auth.users", format!("may be {} at most", crd::USERS_MAX)));
+    }
+    if !auth.users.is_empty() && auth.password_secret.is_some() == names.contains("default") {
+        let why = "have to decide on the user default, who is everybody that gives no name: give auth.passwordSecret, or list default";
+        return Some(("spec.auth.users", why.to_owned()));
+    }
+    auth.users.iter().find_map(|crd::User { name, rules, password_secret }| {
+        let mut words = rules.split(|c: char| c.is_ascii_whitespace() || c == '(');
+        let is_word = !name.is_empty() && name.bytes().all(|byte| byte.is_ascii_graphic());
+        if !is_word {
+            Some(("spec.auth.users.name", format!("must be a word of ASCII characters, and {name:?} is none")))
+        } else if words.clone().any(|word| word.starts_with(['<', '>', '#', '!'])) {
+            Some(("spec.auth.users.rules", format!("of {name} hold a password: put passwords into a Secret")))
+        } else if rules.len() > crd::RULES_LENGTH_MAX {
+            Some(("spec.auth.users.rules", format!("of {name} may have {} characters", crd::RULES_LENGTH_MAX)))
+        } else if password_secret.is_none() && !words.any(|word| word == "nopass" || word == "off") {
+            Some(("spec.auth.users", format!("give {name} neither passwordSecret, nor nopass or off in its rules")))
+        } else {
+            None
+        }
+    })
 }
 
 /// An amount of processor time in millionths of a processor; none where none is named.

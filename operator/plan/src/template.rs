@@ -45,8 +45,12 @@ fn parts(spec: &CacheClusterSpec, image: &str) -> Map<String, Value> {
         // How fast members send is no reason to send everything once more: those that are made from now on are told.
         maintenance: _,
         auth,
+        // It is told to members that run, and so are users.
+        config: _,
         tls,
+        expose: _,
         cluster_mode,
+        addresses: _,
     } = spec;
     let value = json!({
         "image": image,

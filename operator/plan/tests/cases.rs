@@ -10,6 +10,7 @@ use std::fmt::Write;
 use std::path::{Path, PathBuf};
 
 use ringmaster_plan::crd::CacheClusterSpec;
+use ringmaster_plan::observed::{PasswordDigests, PasswordProblem};
 use ringmaster_plan::plan;
 use ringmaster_ring::{FeatureLevel, MemberId};
 use serde::Deserialize;
@@ -92,6 +93,8 @@ enum Act {
     KillEveryPod,
     /// A Node object is deleted, and with it the pods that it had.
     DeleteNode(String),
+    /// What the Secrets of these users hold. Null: there is none.
+    Passwords(BTreeMap<String, Option<String>>),
     /// `ringmaster recover --yes`.
     Recover,
     /// The same is refused, with these words among others.
@@ -286,6 +289,14 @@ fn perform(name: &str, world: &mut World, case: &Case, act: &Act) {
         Act::DeleteNode(node) => {
             world.members_on(node).into_iter().for_each(|id| world.kill_pod(id));
             world.remove_node(node);
+        }
+        Act::Passwords(users) => {
+            let read = |text: &Option<String>| {
+                let text = text.as_ref().ok_or(PasswordProblem::SecretMissing)?;
+                PasswordDigests::of(text.as_bytes()).ok_or(PasswordProblem::Empty)
+            };
+            let found = users.iter().map(|(user, text)| (user.clone(), read(text))).collect();
+            world.surroundings.passwords_of_users = Some(found);
         }
         Act::Recover => world.recover(None).unwrap_or_else(|why| panic!("{name}: {why}")),
         Act::RefuseToRecover(words) => {

@@ -5,7 +5,10 @@
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use ringmaster_plan::crd::CacheCluster;
 use ringmaster_plan::{Bytes, Guards, NewMember, Spec, build, names};
-use ringmaster_ring::{Generation, MemberId, ShardId};
+use ringmaster_ring::{
+    Address, BootId, ClusterUuid, Feature, FeatureLevel, Formation, FoundingMember, Generation, MemberId, Placement,
+    Presence, Ring, Settings, ShardId, SlotRange, VoterId,
+};
 use serde_json::{Value, json};
 
 fn spec(yaml: &str) -> Spec {
@@ -17,6 +20,27 @@ fn spec(yaml: &str) -> Spec {
 
 fn guards(shards: u16, witness: bool) -> Guards {
     Guards { copies: 2, shards: (0..shards).map(ShardId).collect(), empty_shards: Vec::new(), witness }
+}
+
+fn ring_of_one() -> Ring {
+    let presence = Presence {
+        boot: BootId(1),
+        voter: VoterId(1),
+        address: Address { host: "h".into(), client_port: 1, peer_port: 2, http_port: 3 },
+        feature_level: FeatureLevel::SUPPORTED,
+        pod: None,
+    };
+    let founder =
+        FoundingMember { shard: Some(ShardId(0)), template: String::new(), placement: Placement::default(), presence };
+    Ring::form(&Formation {
+        cluster: ClusterUuid(1),
+        generation: Generation(1),
+        settings: Settings::default(),
+        members: [(MemberId(1), founder)].into(),
+        shards: [(ShardId(0), vec![SlotRange::ALL])].into(),
+        next_serial: MemberId(2),
+    })
+    .unwrap()
 }
 
 fn new_member(shard: Option<u16>) -> NewMember {
@@ -78,6 +102,34 @@ fn clients_reach_members_that_are_ready_and_members_reach_all() {
     assert_eq!(clients.selector.unwrap().get(names::LABEL_HOLDS).map(String::as_str), Some(names::HOLDS_DATA));
     assert_eq!(clients.publish_not_ready_addresses, None);
     assert_eq!((members.publish_not_ready_addresses, members.cluster_ip.as_deref()), (Some(true), Some("None")));
+}
+
+#[test]
+fn an_address_for_all_shards_is_made_once_every_member_knows_it() {
+    let (level, former) = (Feature::Detours.level(), Feature::Tls.level());
+    let made = |yaml: &str, level: FeatureLevel| {
+        let mut ring = ring_of_one();
+        ring.feature_level = level;
+        build::outside(&spec(yaml), Some(&ring)).map(|service| serde_json::to_value(service).unwrap())
+    };
+    assert_eq!(made("{shards: 3, copies: 2}", level), None);
+    assert_eq!(made("{shards: 3, copies: 2, expose: {}}", former), None);
+    let plain = made("{shards: 3, copies: 2, expose: {}}", level).unwrap();
+    assert_eq!((&plain["metadata"]["name"], &plain["spec"]["type"]), (&json!("sessions-outside"), &json!("ClusterIP")));
+    assert_eq!(
+        (&plain["spec"]["ports"][0]["port"], &plain["spec"]["ports"][0]["targetPort"]),
+        (&json!(6378), &json!(6378))
+    );
+    assert_eq!(plain["spec"]["selector"][names::LABEL_HOLDS], json!(names::HOLDS_DATA));
+    let balanced = "{shards: 3, copies: 2, expose: {type: LoadBalancer, annotations: {scheme: internal}}}";
+    let balanced = made(balanced, level).unwrap();
+    assert_eq!(balanced["spec"]["type"], json!("LoadBalancer"));
+    assert_eq!(balanced["metadata"]["annotations"]["scheme"], json!("internal"));
+    // By this it shows that an annotation is wanted no more.
+    let made_from = |service: &Value| service["metadata"]["annotations"]["ringmaster.dev/expose"].clone();
+    assert_ne!(made_from(&plain), made_from(&balanced));
+    let ports = &stateful_set("{shards: 3, copies: 2}", Some(0))["spec"]["template"]["spec"]["containers"][0]["ports"];
+    assert!(ports.as_array().unwrap().iter().any(|port| port["containerPort"] == json!(6378)), "{ports}");
 }
 
 /// The restricted profile of the pod security standards, and no way to the API server.

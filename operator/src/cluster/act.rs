@@ -21,7 +21,7 @@ use serde_json::json;
 
 use super::observe::Handles;
 use super::refusals::Refusals;
-use super::{ClusterError, Context, guards, reference, within};
+use super::{ClusterError, Context, addresses, guards, reference, within};
 use crate::members::{ProposeError, way_to_ring};
 
 /// The outcome of the steps of a plan.
@@ -53,8 +53,18 @@ pub(super) async fn act(
     if let (Some((spec, wanted)), None) = (&plan.asked, &cluster.metadata.deletion_timestamp) {
         let (client, uid) = (&context.client, spec.uid.as_str());
         // Disruption budgets come before members, so that no member can be evicted freely at any moment.
-        let (services, budgets) = (build::services(spec), build::budgets(spec, wanted));
+        let (mut services, budgets) = (build::services(spec).to_vec(), build::budgets(spec, wanted));
+        if let Some(addresses) = &plan.addresses {
+            services.extend(build::addresses(spec, addresses));
+            outcome.changed |= addresses::drop_others(client, uid, &services, &handles.services, &mut refusals).await;
+        }
         outcome.changed |= guards::keep(client, uid, &services, &handles.services, &mut refusals).await;
+        let outside = build::outside(spec, observed.ring.as_ref());
+        outcome.changed |= guards::keep(client, uid, outside.as_slice(), &handles.services, &mut refusals).await;
+        if spec.expose.is_none() {
+            let name = names::outside_service(&spec.name);
+            outcome.changed |= guards::remove(client, uid, &name, &handles.services, &mut refusals).await;
+        }
         outcome.changed |= guards::keep(client, uid, &budgets, &handles.budgets, &mut refusals).await;
         let actor = Actor { context, observed, handles, spec };
         let mut ring_answers = true;
@@ -314,7 +324,8 @@ pub(crate) fn kind(step: &Step) -> &'static str {
             Command::Retire { .. } => "MemberRetired",
             Command::Forget { .. } => "MemberForgotten",
             Command::Gone(_) => "MemberGone",
-            Command::Configure { .. } | Command::Config(_) => "Configured",
+            Command::Configure { .. } | Command::Config(_) | Command::Users(_) => "Configured",
+            Command::NamePlaces { .. } => "AddressesNamed",
             Command::RaiseFeatureLevel { .. } => "FeatureLevelRaised",
             Command::Shard { .. } => "HandoverBegun",
             Command::FoundShard { .. } => "ShardFounded",
@@ -351,6 +362,8 @@ fn about(step: &Step) -> String {
             | Command::Succeed(_)
             | Command::Configure { .. }
             | Command::Config(_)
+            | Command::Users(_)
+            | Command::NamePlaces { .. }
             | Command::RaiseFeatureLevel { .. } => "Ring".to_owned(),
         },
     }

@@ -1,10 +1,10 @@
 //! Keeps Services and disruption budgets as they are rendered. They are compared first, so that a settled cluster costs no writing request.
-//! An object that has the name of one of them and belongs to somebody else is left alone.
+//! An object that has the name of one of them and belongs to somebody else is left alone. Those that are wanted no more are deleted.
 
 use std::fmt::Debug;
 
 use k8s_openapi::NamespaceResourceScope;
-use kube::api::{Api, Patch, PatchParams};
+use kube::api::{Api, DeleteParams, Patch, PatchParams, Preconditions};
 use kube::{Client, Resource, ResourceExt};
 use ringmaster_plan::names;
 use serde::Serialize;
@@ -55,6 +55,32 @@ where
     };
     let after = within("apply", api.patch(&name, &params, &Patch::Apply(wanted))).await?;
     Ok(present.is_none_or(|present| present.resource_version() != after.resource_version()))
+}
+
+/// Deletes an object that is wanted no more, if it is there and belongs to the cluster. Returns whether it did.
+pub(super) async fn remove<K>(
+    client: &Client,
+    owner_uid: &str,
+    name: &str,
+    listed: &[K],
+    refusals: &mut Refusals,
+) -> bool
+where
+    K: Resource<DynamicType = (), Scope = NamespaceResourceScope> + Clone + Debug + DeserializeOwned,
+{
+    let is_it = |object: &&K| object.name_any() == name && belongs_to(*object, owner_uid);
+    let Some(present) = listed.iter().find(is_it) else { return false };
+    let api: Api<K> = Api::namespaced(client.clone(), &present.namespace().unwrap_or_default());
+    let preconditions = Some(Preconditions { uid: present.uid(), resource_version: None });
+    match within("delete", api.delete(name, &DeleteParams { preconditions, ..DeleteParams::default() })).await {
+        Ok(_) => true,
+        // It has gone, or another one has its name by now.
+        Err(ClusterError::Api(kube::Error::Api(status))) if [404, 409].contains(&status.code) => false,
+        Err(error) => {
+            refusals.note(&format!("Deleting {} {name}.", K::kind(&())), error);
+            false
+        }
+    }
 }
 
 /// Whether this cluster is the controller of an object. An object that only names the cluster, or has its labels, belongs to somebody else.

@@ -15,12 +15,12 @@ use kube::runtime::watcher::Event;
 use kube::{Client, ResourceExt};
 use ringmaster_plan::crd::CacheCluster;
 use ringmaster_plan::names;
-use ringmaster_plan::observed::{Birth, Defaults, Identity, Workload};
+use ringmaster_plan::observed::{Birth, Defaults, Identity, Surroundings, Workload};
 use ringmaster_plan::{Observed, parse_uid};
 use ringmaster_ring::{Generation, MemberId, MemberStatus};
 
 use super::surroundings::surroundings;
-use super::{ClusterError, REQUEST_TIMEOUT, objects, within};
+use super::{ClusterError, Passwords, REQUEST_TIMEOUT, addresses, objects, within};
 use crate::members::{Endpoint, Members};
 
 /// What taking the steps of a plan needs beside the plan.
@@ -36,6 +36,7 @@ pub(crate) async fn observe(
     client: &Client,
     members: &Members,
     nodes: &Store<Node>,
+    passwords: &Passwords,
     cluster: CacheCluster,
     defaults: Defaults,
 ) -> Result<(Observed, Handles), ClusterError> {
@@ -48,25 +49,29 @@ pub(crate) async fn observe(
     let services: Api<Service> = Api::namespaced(client.clone(), &namespace);
     let budgets: Api<PodDisruptionBudget> = Api::namespaced(client.clone(), &namespace);
 
-    let (endpoints, statuses) = ask_members(client, members, &cluster).await?;
-    let ring = members.newest_ring(&endpoints, &statuses).await;
+    let ((endpoints, statuses), identity) =
+        tokio::try_join!(ask_members(client, members, &cluster), newest_identity(client, &namespace, &name, &uid))?;
+    let (identity, token) = identity.map_or((None, None), |(identity, token)| (Some(identity), Some(token)));
+    let ring = members.newest_ring(&endpoints, &statuses, token.as_deref()).await;
     // Pods are listed a second time. A process that the ring knows had its pod when the ring was read, so a pod that is
     // missing from this list is gone.
     let (pods, sets) =
         tokio::try_join!(within("list pods", pods.list(&mine)), within("list statefulsets", sets.list(&mine)),)?;
     let nodes = every_node(client, nodes, &pods).await?;
-    let (services, budgets, identity) = tokio::try_join!(
+    let (services, budgets) = tokio::try_join!(
         within("list services", services.list(&mine)),
         within("list poddisruptionbudgets", budgets.list(&mine)),
-        newest_identity(client, &namespace, &name, &uid),
     )?;
-    let (identity, token) = identity.map_or((None, None), |(identity, token)| (Some(identity), Some(token)));
     let birth = match (&identity, &ring) {
         (Some(identity), None) => birth(client, &namespace, &name, &uid, identity.generation).await?,
         _ => None,
     };
     let workloads = workloads(&pods, &sets);
-    let surroundings = surroundings(client, &cluster, &pods, &workloads).await;
+    let passwords = passwords.of_users(client, &cluster);
+    let (surroundings, passwords) = tokio::join!(surroundings(client, &cluster, &pods, &workloads), passwords);
+    // Whoever cannot show a token has read a ring without its users.
+    let passwords_of_users = (members.takes_tokens() && token.is_some()).then_some(passwords);
+    let surroundings = Surroundings { passwords_of_users, ..surroundings };
     let observed = Observed {
         cluster,
         defaults,
@@ -76,6 +81,7 @@ pub(crate) async fn observe(
         nodes: nodes.iter().map(|node| (node.name_any(), objects::node(node))).collect(),
         statuses,
         ring,
+        addresses: addresses::observed(&services),
         surroundings,
     };
     Ok((observed, Handles { endpoints, token, services: services.items, budgets: budgets.items }))

@@ -8,7 +8,7 @@ use ringmaster_plan::{Spec, names};
 
 use super::act::{birth_secret, identity_secret};
 use super::observe::Handles;
-use super::{ClusterError, list_nodes, observe, read, within};
+use super::{ClusterError, Passwords, list_nodes, observe, read, within};
 use crate::members::Members;
 use crate::recovery::{Look, Site};
 
@@ -51,7 +51,7 @@ impl Site for KubernetesSite {
         let nodes = list_nodes(&self.client).await?;
         let defaults = Defaults { image: String::new() };
         let (observed, Handles { endpoints, token, .. }) =
-            observe(&self.client, &self.members, &nodes, cluster, defaults).await?;
+            observe(&self.client, &self.members, &nodes, &Passwords::default(), cluster, defaults).await?;
         let mut births = Vec::new();
         if let Some(identity) = &observed.identity {
             self.spec = Spec::of(&observed.cluster, &identity.image).ok();

@@ -1,5 +1,5 @@
 //! Reads what others have made or said in the namespace that matters to the members. It tells people what is wrong, and no step depends
-//! on it: what cannot be read is left out.
+//! on it: what cannot be read is left out. (What steps depend on is read in `users`.)
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -9,12 +9,12 @@ use k8s_openapi::api::policy::v1::PodDisruptionBudget;
 use kube::api::{Api, ListParams, ObjectList};
 use kube::core::{Selector, SelectorExt};
 use kube::{Client, ResourceExt};
-use ringmaster_plan::crd::{CacheCluster, SecretKey};
+use ringmaster_plan::crd::{CacheCluster, ClientAddresses, SecretKey};
 use ringmaster_plan::observed::{CertificateProblem, PasswordProblem, Surroundings, Workload};
 use ringmaster_plan::{Timestamp, names};
 use ringmaster_ring::MemberId;
 
-use super::within;
+use super::{misfits, passwords, within};
 use crate::certificate;
 
 /// For so many members events are read at a time. What keeps one from starting keeps the others as well, as a rule.
@@ -33,7 +33,8 @@ pub(super) async fn surroundings(
         certificate_problem(client, &namespace, cluster),
         told_in_events(client, &namespace, workloads),
     );
-    Surroundings { budgets, password, certificate, refusals, nodes_on_the_way }
+    let misfits = misfits(cluster);
+    Surroundings { budgets, password, passwords_of_users: None, misfits, certificate, refusals, nodes_on_the_way }
 }
 
 async fn budgets_of_others(client: &Client, namespace: &str, pods: &ObjectList<Pod>) -> Vec<String> {
@@ -51,19 +52,19 @@ async fn budgets_of_others(client: &Client, namespace: &str, pods: &ObjectList<P
 async fn password_problem(client: &Client, namespace: &str, wanted: Option<&SecretKey>) -> Option<PasswordProblem> {
     let SecretKey { name, key } = wanted?;
     let api: Api<Secret> = Api::namespaced(client.clone(), namespace);
-    let Some(secret) = within("get secret", api.get_opt(name)).await.ok()? else {
-        return Some(PasswordProblem::SecretMissing);
-    };
-    let keys = secret.data.unwrap_or_default();
-    (!keys.contains_key(key)).then(|| PasswordProblem::KeyMissing(keys.into_keys().collect()))
+    passwords(within("get secret", api.get_opt(name)).await.ok()?.as_ref(), key).err()
 }
 
 async fn certificate_problem(client: &Client, namespace: &str, cluster: &CacheCluster) -> Option<CertificateProblem> {
     let name = &cluster.spec.tls.as_ref()?.secret_name;
     let api: Api<Secret> = Api::namespaced(client.clone(), namespace);
     let secret = within("get secret", api.get_opt(name)).await.ok()?;
+    let secret = secret.map(|secret| secret.data.unwrap_or_default());
+    let problem = |host: &str| certificate::of_secret(name, secret.as_ref(), host, Timestamp::now());
     let host = names::tls_host(&cluster.name_any(), namespace, cluster.spec.cluster_mode);
-    certificate::of_secret(name, secret.map(|secret| secret.data.unwrap_or_default()).as_ref(), &host, Timestamp::now())
+    let are_told_of_services = cluster.spec.cluster_mode && cluster.spec.addresses == ClientAddresses::Services;
+    let of_address = || names::host_of_address(&cluster.name_any(), namespace);
+    problem(&host).or_else(|| are_told_of_services.then(of_address).and_then(|host| problem(&host)))
 }
 
 /// Why pods are not made, and for which an autoscaler starts a node: both stand in events alone.

@@ -69,7 +69,7 @@ pub(crate) fn cli(options: Cli) -> anyhow::Result<()> {
 
 /// The first password, if clients need one.
 async fn password(client: &Client, cluster: &CacheCluster) -> anyhow::Result<Option<String>> {
-    let Some(named) = &cluster.spec.auth.password_secret else { return Ok(None) };
+    let Some(named) = cluster.spec.auth.of_default() else { return Ok(None) };
     let secrets: Api<Secret> = Api::namespaced(client.clone(), &cluster.namespace().unwrap_or_default());
     let secret = cluster::within("get secret", secrets.get(&named.name)).await?;
     let passwords = secret.data.as_ref().and_then(|data| data.get(&named.key));

@@ -92,8 +92,9 @@ async fn drain(client: &Client, nodes: &Store<Node>, options: &Plan, node: &str)
 
 async fn observe(client: &Client, nodes: &Store<Node>, cluster: CacheCluster) -> anyhow::Result<Observed> {
     let defaults = Defaults { image: OPERATORS_IMAGE.to_owned() };
-    let (mut observed, _) = cluster::observe(client, &members(client), nodes, cluster, defaults).await?;
-    OwnClock::default().translate(&mut observed.workloads, Timestamp::now());
+    let passwords = cluster::Passwords::default();
+    let (mut observed, _) = cluster::observe(client, &members(client), nodes, &passwords, cluster, defaults).await?;
+    OwnClock::default().translate(&mut observed.workloads, &mut observed.addresses, Timestamp::now());
     Ok(observed)
 }
 
@@ -180,6 +181,7 @@ mod tests {
             nodes: Default::default(),
             statuses: Default::default(),
             ring: None,
+            addresses: Default::default(),
             surroundings: Default::default(),
         }
     }

@@ -44,7 +44,7 @@ pub(crate) fn promote(options: Promote) -> anyhow::Result<()> {
         let asked = members(&client);
         let look = async || {
             let (endpoints, said) = cluster::ask_members(&client, &asked, &cluster).await?;
-            let ring = asked.newest_ring(&endpoints, &said).await;
+            let ring = asked.newest_ring(&endpoints, &said, None).await;
             ring.context("no member that knows the ring answers")
         };
         let (shard, command) = handover(&look().await?, id, &member)?;

@@ -43,7 +43,7 @@ pub(crate) fn view(options: View) -> anyhow::Result<()> {
     blocking(async {
         let client = client().await?;
         let mut watched = Watched { members: members(&client), cluster: read(&client, &options.target).await?, client };
-        let page = view::View::open(loopback::listen(options.port)?)?;
+        let page = view::LivePage::open(loopback::listen(options.port)?)?;
         println!("http://{} shows {}. Ctrl-C ends.", page.address(), watched.cluster.name_any());
         tokio::select! {
             () = watched.show(&page) => Ok(()),
@@ -60,7 +60,7 @@ struct Watched {
 }
 
 impl Watched {
-    async fn show(&mut self, page: &view::View) {
+    async fn show(&mut self, page: &view::LivePage) {
         loop {
             let began = Instant::now();
             page.show(self.look().await);
@@ -115,7 +115,7 @@ impl Watched {
                 Ok(_) => "no member answered in time".to_owned(),
             });
         }
-        let ring = self.members.newest_ring(&endpoints, &statuses).await;
+        let ring = self.members.newest_ring(&endpoints, &statuses, None).await;
         Ok((ring, statuses))
     }
 

@@ -294,6 +294,7 @@ mod tests {
             nodes: BTreeMap::new(),
             statuses: BTreeMap::new(),
             ring: Some(ring.clone()),
+            addresses: Default::default(),
             surroundings: Default::default(),
         };
         let metrics = Metrics::new();

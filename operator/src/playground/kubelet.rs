@@ -52,8 +52,16 @@ struct PodOf {
 #[derive(Clone, Copy)]
 struct Ports {
     client: u16,
+    outside: u16,
     peer: u16,
     http: u16,
+}
+
+impl Ports {
+    fn all(self) -> [u16; 4] {
+        let Self { client, outside, peer, http } = self;
+        [client, outside, peer, http]
+    }
 }
 
 impl Kubelet {
@@ -119,6 +127,11 @@ impl Kubelet {
         let (_, member) = self.members.iter().find(|(id, _)| is_it(**id))?;
         let pod = member.pod.as_ref()?;
         Some((pod.process.as_ref()?.id()?, pod.ports.client))
+    }
+
+    /// The port at which a member serves all shards.
+    pub(super) fn outside_port(&self, id: MemberId) -> Option<u16> {
+        self.members.get(&id)?.pod.as_ref().map(|pod| pod.ports.outside)
     }
 
     /// Brings what runs towards what should run.
@@ -274,16 +287,17 @@ impl Kubelet {
         self.next_uid.to_string()
     }
 
-    /// The first three ports of a row of their own that nobody uses.
+    /// The first ports of a row of their own that nobody uses.
     fn free_ports(&self) -> Option<Ports> {
         let pods = self.members.values().filter_map(|member| member.pod.as_ref());
-        let taken: BTreeSet<u16> = pods.flat_map(|pod| [pod.ports.client, pod.ports.peer, pod.ports.http]).collect();
+        let taken: BTreeSet<u16> = pods.map(|pod| pod.ports).flat_map(Ports::all).collect();
         let is_free = |port: &u16| !taken.contains(port) && TcpListener::bind((HOST, *port)).is_ok();
         let next = |begin: u16| (begin.saturating_add(1)..begin.saturating_add(1_000)).find(is_free);
         Some(Ports {
             client: next(self.port)?,
             peer: next(self.port.saturating_add(1_000))?,
             http: next(self.port.saturating_add(2_000))?,
+            outside: next(self.port.saturating_add(3_000))?,
         })
     }
 }
@@ -304,6 +318,7 @@ fn spawn(
         .args(arguments)
         .arg(format!("--data-dir={}", data.display()))
         .arg(format!("--client-port={}", ports.client))
+        .arg(format!("--outside-port={}", ports.outside))
         .arg(format!("--peer-port={}", ports.peer))
         .arg(format!("--http-port={}", ports.http))
         .arg(format!("--seeds={seeds}"))

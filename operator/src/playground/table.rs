@@ -49,9 +49,12 @@ impl Display {
         let is_ready =
             status.conditions.iter().any(|condition| condition.type_ == "Ready" && condition.status == "True");
         let entrance = world.entrance().filter(|_| is_ready);
+        let outside = world.outside().filter(|_| is_ready);
         if !self.is_terminal {
             if let Some(port) = entrance.filter(|_| !self.announced) {
-                print(&format!("Ready: 127.0.0.1:{port}\n{}\n", self.page));
+                let outside =
+                    outside.map(|port| format!("Without cluster support: 127.0.0.1:{port}\n")).unwrap_or_default();
+                print(&format!("Ready: 127.0.0.1:{port}\n{outside}{}\n", self.page));
                 self.announced = true;
             }
             return;
@@ -70,6 +73,9 @@ impl Display {
                 line(&mut text, &format!("127.0.0.1:{port}   try: {client} set hello world"));
             }
             None => line(&mut text, "starting"),
+        }
+        if let Some(port) = outside {
+            line(&mut text, &format!("127.0.0.1:{port}   for clients without cluster support"));
         }
         line(&mut text, &self.page);
         text.push('\n');

@@ -6,14 +6,15 @@ use std::path::{Path, PathBuf};
 use anyhow::Context as _;
 use rand::Rng;
 use ringmaster_node::{Certificate, CertificateFiles};
-use ringmaster_plan::crd::{CacheCluster, CacheClusterStatus, Tls, TlsMode};
-use ringmaster_plan::observed::{Birth, Defaults, Identity, Node, Surroundings};
+use ringmaster_plan::crd::{CacheCluster, CacheClusterStatus, ClientAddresses, Tls, TlsMode};
+use ringmaster_plan::observed::{Birth, Defaults, Identity, Node, PasswordDigests, PasswordProblem, Surroundings};
 use ringmaster_plan::{Observed, Spec, Step, Timestamp, names};
 use ringmaster_ring::{MemberId, MemberStatus, Ring};
 
 use super::entrance::Entrance;
 use super::kubelet::Kubelet;
 use crate::certificate::{self, CERTIFICATE, KEY};
+use crate::cluster::misfits;
 use crate::loopback::HOST;
 use crate::manifest::Manifest;
 use crate::members::{Endpoint, Members, way_to_ring};
@@ -36,7 +37,10 @@ pub(super) struct World {
     nodes: BTreeMap<String, Node>,
     kubelet: Kubelet,
     entrance: Entrance,
+    /// The same for clients without cluster support.
+    outside: Entrance,
     members: Members,
+    passwords_of_users: BTreeMap<String, Result<PasswordDigests, PasswordProblem>>,
     /// What was observed last.
     statuses: BTreeMap<MemberId, MemberStatus>,
     ring: Option<Ring>,
@@ -46,6 +50,8 @@ pub(super) struct World {
 impl World {
     pub(super) fn new(manifest: Manifest, tls: &[PathBuf], port: u16) -> anyhow::Result<Self> {
         let entrance = Entrance::open(port)?;
+        // On Kubernetes it is 6378, too.
+        let outside = Entrance::open(port.saturating_sub(1))?;
         let folder = std::env::temp_dir().join(format!("ringmaster-playground-{}", std::process::id()));
         private_folder(&folder)?;
         let token: [u8; 32] = rand::thread_rng().r#gen();
@@ -53,9 +59,12 @@ impl World {
         let token_file = folder.join("token");
         std::fs::write(&token_file, &token).with_context(|| token_file.display().to_string())?;
         let password = manifest.password();
+        let passwords_of_users = manifest.passwords_of_users();
         let certificate_files = certificate_files(&manifest, tls, &folder);
         let certificate_files = certificate_files.inspect_err(|_| drop(std::fs::remove_dir_all(&folder)))?;
         let mut cluster = manifest.cluster;
+        // There are no Services here, and members keep their addresses.
+        cluster.spec.addresses = ClientAddresses::Pods;
         if certificate_files.is_some() {
             cluster.spec.tls.get_or_insert(Tls { secret_name: "files".to_owned(), mode: TlsMode::Optional });
         } else if let Some(wanted) = cluster.spec.tls.take() {
@@ -75,6 +84,8 @@ impl World {
                         "The Secret {} is not in the same file: the playground asks for no password.",
                         wanted.name
                     );
+                    // Without a word on `default` there can be no others.
+                    cluster.spec.auth.users.clear();
                 }
             }
         }
@@ -90,7 +101,9 @@ impl World {
             nodes: nodes.collect(),
             kubelet: Kubelet::new(folder.clone(), token_file, password_file, certificate_files, port),
             entrance,
+            outside,
             members: Members::new(),
+            passwords_of_users,
             statuses: BTreeMap::new(),
             ring: None,
             folder,
@@ -102,8 +115,10 @@ impl World {
     pub(super) async fn observe(&mut self) -> Observed {
         let endpoints = self.kubelet.endpoints();
         self.statuses = self.members.statuses(&endpoints).await;
-        self.ring = self.members.newest_ring(&endpoints, &self.statuses).await;
-        self.entrance.lead_to(self.lasting_member());
+        self.ring = self.members.newest_ring(&endpoints, &self.statuses, Some(&self.token)).await;
+        let member = self.lasting_member();
+        self.entrance.lead_to(member.map(|(_, port)| port));
+        self.outside.lead_to(member.and_then(|(id, _)| self.kubelet.outside_port(id)));
         self.kubelet.tend(&self.nodes).await;
         self.kubelet.note_readiness(&self.statuses, self.ring.as_ref());
         Observed {
@@ -115,11 +130,13 @@ impl World {
             nodes: self.nodes.clone(),
             statuses: self.statuses.clone(),
             ring: self.ring.clone(),
+            addresses: BTreeMap::new(),
             surroundings: Surroundings {
                 certificate: self
                     .kubelet
                     .certificate_files()
                     .and_then(|files| certificate::of_files(files, NAME_OVER_TLS, Timestamp::now())),
+                passwords_of_users: Some(self.passwords_of_users.clone()),
                 ..Surroundings::default()
             },
         }
@@ -242,8 +259,13 @@ impl World {
         self.entrance.port()
     }
 
-    /// Where a member serves clients that is ready and not about to go.
-    fn lasting_member(&self) -> Option<u16> {
+    /// The same for those without cluster support.
+    pub(super) fn outside(&self) -> Option<u16> {
+        self.outside.port()
+    }
+
+    /// A member that is ready and not about to go, and where it serves clients.
+    fn lasting_member(&self) -> Option<(MemberId, u16)> {
         let ring = self.ring.as_ref()?;
         let lasting = ring.members.iter().filter(|(id, member)| {
             member.is_active() && member.shard.is_some() && !member.leaving && ring.spare_of(**id).is_none()
@@ -251,7 +273,7 @@ impl World {
         let holds = lasting.filter(|(id, member)| {
             member.boot().is_some_and(|boot| ring.is_ready(ringmaster_ring::Holder { member: **id, boot }))
         });
-        holds.filter_map(|(_, member)| member.present.as_ref()).map(|present| present.address.client_port).next()
+        holds.filter_map(|(id, member)| Some((*id, member.present.as_ref()?.address.client_port))).next()
     }
 
     /// Ends every process and removes what was written.
@@ -291,7 +313,8 @@ impl Site for World {
 
 /// What is wrong with a specification, if it cannot be used.
 pub(super) fn check(cluster: &CacheCluster) -> Result<(), String> {
-    let problems = Spec::of(cluster, IMAGE).err().unwrap_or_default();
+    let mut problems = Spec::of(cluster, IMAGE).err().unwrap_or_default();
+    problems.extend(misfits(cluster));
     let list: Vec<String> = problems.iter().map(ToString::to_string).collect();
     if list.is_empty() { Ok(()) } else { Err(list.join("; ")) }
 }

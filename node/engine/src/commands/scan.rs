@@ -9,7 +9,7 @@ use ringmaster_ring::{SLOT_COUNT, Slot};
 
 use super::options::{int, is, unsigned};
 use super::{CommandError, CommandResult, glob};
-use crate::engine::Txn;
+use crate::engine::{Ctx, Engine, Executed, Txn};
 use crate::keyspace::{Kind, LANE_COUNT, SCAN_SHIFT, SLOTS_PER_LANE, lane_of};
 use crate::resp::{ReplyBuf, text_of, write_double};
 
@@ -17,14 +17,33 @@ const PREFIX_BITS: u32 = u64::BITS - SCAN_SHIFT;
 const COUNT_DEFAULT: usize = 10;
 
 pub(crate) fn scan(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) -> CommandResult {
+    scan_before(txn, args, SLOT_COUNT, reply)
+}
+
+/// The slot in which a cursor of SCAN goes on.
+#[must_use]
+pub fn slot_of_scan(cursor: &[u8]) -> Option<Slot> {
+    u16::try_from(unsigned(cursor)? >> PREFIX_BITS).ok().and_then(Slot::new)
+}
+
+impl Engine {
+    /// `SCAN cursor [MATCH …] [COUNT …] [TYPE …]`, where this member holds the slots from the cursor's up to `last`. Behind them another member goes on.
+    pub fn scan_up_to(&self, args: &[&[u8]], last: Slot, ctx: &Ctx<'_>, reply: &mut ReplyBuf) -> Executed {
+        self.read_lanes(ctx, reply, |txn, reply| scan_before(txn, args, last.number() + 1, reply))
+    }
+}
+
+/// Scans the slots before `end`.
+fn scan_before(txn: &mut Txn<'_>, args: &[&[u8]], end: u16, reply: &mut ReplyBuf) -> CommandResult {
     let [_, cursor, options @ ..] = args else { return Err(CommandError::Syntax) };
     let cursor = parse_cursor(cursor)?;
     let options = ScanOptions::parse(options, ScanOf::Keys)?;
     let slot = u16::try_from(cursor >> PREFIX_BITS).ok().and_then(Slot::new);
     let (found, next) = match slot {
-        Some(slot) => find_keys(txn, (slot, cursor << SCAN_SHIFT), SLOT_COUNT, &options)?,
+        Some(slot) => find_keys(txn, (slot, cursor << SCAN_SHIFT), end, &options)?,
         None => (Vec::new(), None),
     };
+    let next = next.or_else(|| (slot.is_some() && end < SLOT_COUNT).then_some((end, 0)));
     let next = next.map_or(0, |(slot, hash)| u64::from(slot) << PREFIX_BITS | hash >> SCAN_SHIFT);
     reply.array(2);
     reply.bulk(next.to_string().as_bytes());

@@ -56,22 +56,31 @@ impl Engine {
         self.lock_imports().clone()
     }
 
-    /// Begins an import, or has one go on: empties the slots that are not whole, and notes the import. Returns its record's number, or `None`
-    /// if it is not permitted.
+    /// Begins an import, or has one go on: empties the slots that are not whole, and notes the import. Returns the number of its last record, or
+    /// `None` if it is not permitted: then some of these slots may have been emptied, as if their import had broken off.
     pub fn begin_import(&self, import: &Import, permit: Permit<'_>) -> Option<Seq> {
-        let missing = import.missing();
-        let lanes = missing.map_or(lane_of(import.slots.first)..=lane_of(import.slots.first), |slots| lanes_of(&slots));
-        let mut lanes = self.hold_together(&lanes.collect::<Vec<_>>());
-        if !permit(Access::Write) {
-            return None;
+        let first = lane_of(import.slots.first);
+        let emptied = import.missing().filter(|_| Rule::ImportEmptiesFirst.holds());
+        let mut begun = None;
+        // In the end the import is noted, whatever there was.
+        for number in emptied.iter().flat_map(lanes_of).filter(|number| *number != first).chain([first]) {
+            let Some(mut lane) = self.hold(number) else { continue };
+            let among = LaneSlots::of_ranges(number, emptied.as_slice());
+            if number != first && lane.len_among(among) == 0 {
+                continue;
+            }
+            if !permit(Access::Write) {
+                begun = None;
+                break;
+            }
+            let mut record = RecordWriter::default();
+            self.empty(&mut lane, among, &mut record);
+            record.push(&Effect::Import(*import));
+            self.note_import(import);
+            begun = Some(self.append_apart(vec![lane], record));
         }
-        let mut record = RecordWriter::default();
-        if let Some(slots) = missing.filter(|_| Rule::ImportEmptiesFirst.holds()) {
-            self.empty(&mut lanes, &[slots], &mut record);
-        }
-        record.push(&Effect::Import(*import));
-        self.note_import(import);
-        Some(self.append_apart(lanes, record))
+        self.log.notify();
+        begun
     }
 
     /// Takes a chunk that [`walk_slots`](Self::walk_slots) wrote at the source. `import` says how far the import has come with it. `None`: it is not
@@ -102,27 +111,37 @@ impl Engine {
         self.import(import, &contents, permit)
     }
 
-    /// Empties slots that belong to another shard and are not on their way here, as one record. Their memory is freed elsewhere
-    /// ([`take_dropped`](Self::take_dropped)). `ring` is the ring that says whose they are. Returns `None` if there is nothing to empty, or if it
-    /// is not permitted.
+    /// Empties slots that belong to another shard and are not on their way here: one lane at a time, each by a record of its own. Their memory is
+    /// freed elsewhere ([`take_dropped`](Self::take_dropped)). `ring` is the ring that says whose they are. Returns the number of the last record;
+    /// `None` if there was nothing to empty, or if it was not permitted.
     pub fn empty_slots(&self, slots: &[SlotRange], ring: RingEpoch, permit: Permit<'_>) -> Option<Seq> {
         let mut numbers: Vec<usize> = slots.iter().flat_map(lanes_of).collect();
         numbers.sort_unstable();
         numbers.dedup();
-        let mut lanes = self.hold_together(&numbers);
-        let has_keys = |lane: &HeldLane<'_>| lane.len_among(LaneSlots::of_ranges(lane.number, slots)) > 0;
-        let is_noted = |import: &Import| slots.iter().any(|range| overlap(range, &import.slots).is_some());
-        if !(lanes.iter().any(has_keys) || self.lock_imports().iter().any(is_noted)) || !permit(Access::Write) {
-            return None;
+        let mut last = None;
+        for number in numbers {
+            let Some(mut lane) = self.hold(number) else { continue };
+            let among = LaneSlots::of_ranges(number, slots);
+            let is_noted = |import: &Import| LaneSlots::of_ranges(number, &[import.slots]).overlaps(among);
+            if lane.len_among(among) == 0 && !self.lock_imports().iter().any(is_noted) {
+                // Who watches a key there has to know all the same.
+                lane.empty(among);
+                continue;
+            }
+            if !permit(Access::Write) {
+                break;
+            }
+            let mut record = RecordWriter::default();
+            record.push(&Effect::KnownRing(ring));
+            self.slots.note_ring(ring);
+            self.empty(&mut lane, among, &mut record);
+            last =
+                Some(if Rule::EmptyByLog.holds() { self.append_apart(vec![lane], record) } else { self.log.end().seq });
         }
-        let mut record = RecordWriter::default();
-        record.push(&Effect::KnownRing(ring));
-        self.slots.note_ring(ring);
-        self.empty(&mut lanes, slots, &mut record);
-        if !Rule::EmptyByLog.holds() {
-            return Some(self.log.end().seq);
+        if last.is_some() {
+            self.log.notify();
         }
-        Some(self.append_apart(lanes, record))
+        last
     }
 
     /// Removes the keys of one database, or of all, in slots of this shard. For a client that asks this of another shard, whose slots they were a moment
@@ -148,9 +167,12 @@ impl Engine {
         record.reserve(contents.iter().map(|content| content.len()).sum::<usize>() + IMPORT_BYTES_MAX);
         if let Err(bad) = contents.iter().try_for_each(|content| self.carry_out(content, &mut lanes, false)) {
             // Some of it may have been carried out. Replicas have seen none of it, so none of it stays.
-            let held: Vec<SlotRange> = lanes.iter().flat_map(|lane| lane_part(lane, &import.slots)).collect();
-            self.empty(&mut lanes, &held, &mut record);
+            for lane in &mut lanes {
+                let among = LaneSlots::of_ranges(lane.number, &[import.slots]);
+                self.empty(lane, among, &mut record);
+            }
             self.append_apart(lanes, record);
+            self.log.notify();
             return Err(bad);
         }
         record.push(&Effect::Import(*import));
@@ -158,18 +180,17 @@ impl Engine {
             contents.iter().for_each(|content| record.push_content(content));
         }
         self.note_import(import);
-        Ok(Some(self.append_apart(lanes, record)))
+        let seq = self.append_apart(lanes, record);
+        self.log.notify();
+        Ok(Some(seq))
     }
 
-    /// Empties slots whose lanes are held, and forgets the imports of which they are a part.
-    fn empty(&self, lanes: &mut [HeldLane<'_>], slots: &[SlotRange], record: &mut RecordWriter) {
-        for range in slots {
-            record.push(&Effect::EmptySlots { slots: *range });
-            self.forget_imports(range);
-        }
-        for lane in lanes {
-            let among = LaneSlots::of_ranges(lane.number, slots);
-            lane.empty(among);
+    /// Empties slots of a lane that is held, and forgets the imports of which they are a part.
+    fn empty(&self, lane: &mut HeldLane<'_>, among: LaneSlots, record: &mut RecordWriter) {
+        lane.empty(among);
+        for slots in among.ranges(lane.number) {
+            record.push(&Effect::EmptySlots { slots });
+            self.forget_imports(&slots);
         }
     }
 
@@ -189,7 +210,7 @@ impl Engine {
         self.imports.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Appends a record that no command has written, and lets its lanes go.
+    /// Appends a record that no command has written, and lets its lanes go. The caller notifies the log's readers.
     fn append_apart(&self, mut lanes: Vec<HeldLane<'_>>, mut record: RecordWriter) -> Seq {
         let seq = if record.len() > COPIED_BYTES_MAX {
             self.log.append_long(record.take(), false)
@@ -201,8 +222,6 @@ impl Engine {
             // Nobody waits for data in slots that are not served.
             lane.waiting.forget_touched();
         }
-        drop(lanes);
-        self.log.notify();
         seq
     }
 
@@ -226,11 +245,6 @@ impl Engine {
 const COPIED_BYTES_MAX: usize = 64 << 10;
 /// More than what a record says of its import.
 const IMPORT_BYTES_MAX: usize = 80;
-
-/// The part of a range that is in a lane.
-fn lane_part(lane: &HeldLane<'_>, slots: &SlotRange) -> Vec<SlotRange> {
-    LaneSlots::of_ranges(lane.number, std::slice::from_ref(slots)).ranges(lane.number)
-}
 
 /// The lanes that contents of an import touch, in ascending order; at least one, so that a barrier waits for the import. Fails if they concern
 /// anything but the import's slots, scripts and functions.

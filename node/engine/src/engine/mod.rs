@@ -134,6 +134,18 @@ impl Dropped {
     pub fn is_empty(&self) -> bool {
         self.garbage.is_empty()
     }
+
+    /// What it took when it left the keyspace, also once some of it is dropped.
+    #[must_use]
+    pub fn bytes(&self) -> u64 {
+        self.garbage.bytes() as u64
+    }
+
+    /// Drops about so many entries and elements of collections, and returns how many: none only if nothing is left. A caller that does so bit by
+    /// bit spares the threads that the memory is from: it comes back to them.
+    pub fn drop_some(&mut self, count: usize) -> usize {
+        self.garbage.drop_some(count)
+    }
 }
 
 /// The data of one shard's member. Shared by all serving threads as an `Arc`.

@@ -47,6 +47,13 @@ impl ExpiringHash {
         self.fields.heap_bytes() + self.expiries.heap_bytes()
     }
 
+    pub(super) fn drop_some(&mut self, count: usize) -> usize {
+        match self.expiries.drop_some(count) {
+            0 => self.fields.drop_some(),
+            expiries => expiries,
+        }
+    }
+
     pub(super) fn view(&self) -> ExpiringRef<'_> {
         ExpiringRef { hash: self, now: UnixMs(0) }
     }

@@ -169,6 +169,13 @@ impl Hash {
         }
     }
 
+    pub(super) fn drop_some(&mut self) -> usize {
+        match self {
+            Self::Packed(_) => 0,
+            Self::Table { fields, .. } => fields.take_some().map_or(0, |fields| fields.len()),
+        }
+    }
+
     pub(crate) fn set(&mut self, seed: Seed, field: &[u8], value: &[u8]) {
         if let Self::Packed(packed) = self {
             if value.len() <= PACKED_ITEM_BYTES_MAX && field.len() <= PACKED_ITEM_BYTES_MAX {

@@ -7,6 +7,7 @@ use std::sync::atomic::AtomicBool;
 use ringmaster_ring::{Seq, Slot};
 
 use super::entry::Entry;
+use super::garbage::Garbage;
 use super::hash::{Rng, Seed};
 use super::prefetch::prefetch;
 use super::queues::Queues;
@@ -43,7 +44,8 @@ pub(crate) struct Lane {
     used_bytes: usize,
     len: usize,
     volatile: usize,
-    by_db: BTreeMap<u8, usize>,
+    /// How many keys each slot has of a database other than 0, by the database and the slot's place here. Nearly always there are none.
+    in_others: BTreeMap<(u8, usize), usize>,
     watches: Watches,
 }
 
@@ -60,24 +62,6 @@ pub(crate) struct SlotTable {
 }
 
 const _: () = assert!(size_of::<SlotTable>() == 64);
-
-/// Entries that left the keyspace and are still to be dropped.
-#[derive(Debug, Default)]
-pub(crate) struct Garbage {
-    values: Vec<Value>,
-    tables: Vec<SlotTable>,
-}
-
-impl Garbage {
-    pub(crate) fn append(&mut self, mut other: Self) {
-        self.values.append(&mut other.values);
-        self.tables.append(&mut other.tables);
-    }
-
-    pub(crate) fn is_empty(&self) -> bool {
-        self.values.is_empty() && self.tables.is_empty()
-    }
-}
 
 impl Default for SlotTable {
     fn default() -> Self {
@@ -103,7 +87,7 @@ impl Lane {
             used_bytes: 0,
             len: 0,
             volatile: 0,
-            by_db: BTreeMap::new(),
+            in_others: BTreeMap::new(),
             watches: Watches::default(),
         }
     }
@@ -131,14 +115,11 @@ impl Lane {
 
     /// How many keys of one database some of the slots have.
     pub(crate) fn len_of_db(&self, db: u8, among: LaneSlots) -> usize {
-        let in_all = self.by_db.get(&db).copied().unwrap_or(0);
-        if in_all == 0 || among.is_all() {
-            return in_all;
-        }
-        if in_all == self.len {
-            return self.len_among(among);
-        }
-        self.entries_among(among).filter(|entry| entry.db() == db).count()
+        let sum = |from, to| {
+            let counts = self.in_others.range((from, 0)..=(to, SLOTS_PER_LANE));
+            counts.filter(|((_, place), _)| among.has(*place)).map(|(_, count)| count).sum::<usize>()
+        };
+        if db == 0 { self.len_among(among) - sum(1, u8::MAX) } else { sum(db, db) }
     }
 
     pub(super) fn tables(&self, among: LaneSlots) -> impl Iterator<Item = &SlotTable> {
@@ -236,7 +217,7 @@ impl Lane {
                         Ok(())
                     },
                 )?;
-                self.garbage.values.extend(replaced);
+                self.garbage.extend(replaced);
                 Ok(())
             }
             Change::Splice { offset, bytes } => {
@@ -377,9 +358,9 @@ impl Lane {
         self.take_tables(among);
     }
 
-    /// Takes whole slots out, in a time that does not depend on what they hold; but for lanes in which there are several databases.
+    /// Takes whole slots out, in a time that does not depend on what they hold.
     fn take_tables(&mut self, among: LaneSlots) {
-        let Self { slots, used_bytes, len, volatile, by_db, sweeps, garbage, .. } = self;
+        let Self { slots, used_bytes, len, volatile, in_others, sweeps, garbage, .. } = self;
         for (place, table) in slots.iter_mut().enumerate() {
             if !among.has(place) || table.entries.is_empty() {
                 continue;
@@ -388,17 +369,10 @@ impl Lane {
             *used_bytes -= table.used_bytes;
             *len -= table.entries.len();
             *volatile -= table.entries.tally as usize;
-            if by_db.len() == 1 {
-                by_db.values_mut().for_each(|count| *count -= table.entries.len());
-            } else {
-                for entry in table.entries.iter() {
-                    by_db.entry(entry.db()).and_modify(|count| *count -= 1);
-                }
-            }
             sweeps.remove(&place);
-            garbage.tables.push(table);
+            garbage.take_in(table.entries, table.used_bytes);
         }
-        by_db.retain(|_, count| *count > 0);
+        in_others.retain(|(_, place), _| !among.has(*place));
         self.next_expiry = self.slots.iter().map(|table| table.next_expiry).min().unwrap_or(UnixMs(u64::MAX));
     }
 
@@ -449,7 +423,8 @@ impl Lane {
         make: impl FnOnce() -> Entry,
         change: impl FnOnce(&mut Entry) -> Result<(), BadRecord>,
     ) -> Result<(), BadRecord> {
-        let Some(table) = self.slots.get_mut(usize::from(key.slot.number()) % SLOTS_PER_LANE) else { return Ok(()) };
+        let place = usize::from(key.slot.number()) % SLOTS_PER_LANE;
+        let Some(table) = self.slots.get_mut(place) else { return Ok(()) };
         let is = |entry: &Entry| entry.is(key.db, key.bytes);
         let (before_bytes, was_volatile, expires_at, bytes) = match table.entries.get_mut(key.hash, is) {
             Some(entry) => {
@@ -465,7 +440,9 @@ impl Lane {
                     Noted::Queue => self.queues.enter(key.hash),
                 });
                 self.len += 1;
-                *self.by_db.entry(key.db).or_default() += 1;
+                if key.db != 0 {
+                    *self.in_others.entry((key.db, place)).or_default() += 1;
+                }
                 let after = (0, false, entry.expires_at(), entry.bytes());
                 table.entries.insert(self.seed, key.hash, entry);
                 after
@@ -483,7 +460,7 @@ impl Lane {
         if let Some(at) = expires_at {
             table.next_expiry = table.next_expiry.min(at);
             self.next_expiry = self.next_expiry.min(at);
-            if let Some((_, earliest)) = self.sweeps.get_mut(&(usize::from(key.slot.number()) % SLOTS_PER_LANE)) {
+            if let Some((_, earliest)) = self.sweeps.get_mut(&place) {
                 *earliest = (*earliest).min(at);
             }
         }
@@ -544,12 +521,13 @@ impl Lane {
 
     fn remove(&mut self, key: &Key<'_>) {
         if let Some(mut entry) = self.take_out(key) {
-            self.garbage.values.extend(entry.take_slow_value());
+            self.garbage.extend(entry.take_slow_value());
         }
     }
 
     fn take_out(&mut self, key: &Key<'_>) -> Option<Entry> {
-        let table = self.slots.get_mut(usize::from(key.slot.number()) % SLOTS_PER_LANE)?;
+        let place = usize::from(key.slot.number()) % SLOTS_PER_LANE;
+        let table = self.slots.get_mut(place)?;
         let entry = table.entries.remove(self.seed, key.hash, |entry| entry.is(key.db, key.bytes))?;
         let (bytes, is_volatile) = (entry.bytes(), entry.expires_at().is_some());
         self.used_bytes -= bytes;
@@ -557,10 +535,12 @@ impl Lane {
         self.len -= 1;
         self.volatile -= usize::from(is_volatile);
         table.entries.tally -= u32::from(is_volatile);
-        if let Some(count) = self.by_db.get_mut(&key.db) {
+        if key.db != 0
+            && let Some(count) = self.in_others.get_mut(&(key.db, place))
+        {
             *count -= 1;
             if *count == 0 {
-                self.by_db.remove(&key.db);
+                self.in_others.remove(&(key.db, place));
             }
         }
         Some(entry)

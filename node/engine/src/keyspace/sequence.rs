@@ -86,6 +86,11 @@ impl<T> Sequence<T> {
         Some(item)
     }
 
+    /// Drops at most so many items from the end. Returns how many.
+    pub(crate) fn drop_some(&mut self, count: usize) -> usize {
+        (0..count).take_while(|_| self.len > 0 && self.remove(self.len - 1).is_some()).count()
+    }
+
     /// How many items hold, given that all that hold come first.
     pub(crate) fn partition_point(&self, holds: impl Fn(&T) -> bool) -> usize {
         let (mut node, mut before) = (&self.root, 0);

@@ -56,6 +56,13 @@ impl Set {
         }
     }
 
+    pub(super) fn drop_some(&mut self) -> usize {
+        match self {
+            Self::Packed(_) => 0,
+            Self::Table { members, .. } => members.take_some().map_or(0, |members| members.len()),
+        }
+    }
+
     pub(crate) fn contains(&self, seed: Seed, member: &[u8]) -> bool {
         match self {
             Self::Packed(packed) => packed.view().find(member).is_some(),

@@ -83,6 +83,17 @@ impl SortedSet {
         }
     }
 
+    /// A member goes with the second of its handles.
+    pub(super) fn drop_some(&mut self, count: usize) -> usize {
+        match self {
+            Self::Packed(_) => 0,
+            Self::Indexed { by_member, by_score, .. } => match by_score.drop_some(count) {
+                0 => by_member.take_some().map_or(0, |members| members.len()),
+                handles => handles,
+            },
+        }
+    }
+
     pub(crate) fn score(&self, seed: Seed, member: &[u8]) -> Option<f64> {
         match self {
             Self::Packed(packed) => packed.view().find(member).map(|Found { items, .. }| show(items).1),

@@ -65,6 +65,11 @@ impl<'a> Iterator for Fields<'a> {
 }
 
 impl Stream {
+    /// Drops at most so many entries. Returns how many.
+    pub(super) fn drop_some(&mut self, count: usize) -> usize {
+        (0..count).take_while(|_| self.entries.pop_last().is_some()).count()
+    }
+
     pub(crate) fn len(&self) -> usize {
         self.entries.len()
     }

@@ -132,6 +132,22 @@ impl<T: Element> HashTable<T> {
         Some(item)
     }
 
+    /// Takes items out, whichever are at hand: a few dozen at most. None if there are none left. Of a table that is given up; what stays in it is not
+    /// found any more.
+    pub(crate) fn take_some(&mut self) -> Option<Vec<T>> {
+        let items = loop {
+            let Some(more) = &mut self.more else { break std::mem::take(&mut self.first.items) };
+            match more.pages.last_mut().map(Vec::pop) {
+                Some(Some(segment)) if segment.items.is_empty() => {}
+                Some(Some(segment)) => break segment.items,
+                Some(None) => drop(more.pages.pop()),
+                None => self.more = None,
+            }
+        };
+        self.len = self.len.saturating_sub(items.len() as u32);
+        (!items.is_empty()).then_some(items)
+    }
+
     /// Items in hash order, from the hash on.
     pub(crate) fn iter_from(&self, seed: Seed, hash: u64) -> impl Iterator<Item = (u64, &T)> {
         let items =
@@ -474,7 +490,10 @@ mod tests {
 
     proptest! {
         #[test]
-        fn table_equals_an_ordered_map(steps in prop::collection::vec((0u16..700, prop::bool::weighted(0.6)), 0..3000)) {
+        fn table_equals_an_ordered_map(
+            steps in prop::collection::vec((0u16..700, prop::bool::weighted(0.6)), 0..3000),
+            is_given_up in any::<bool>(),
+        ) {
             let mut table = HashTable::default();
             let mut model = BTreeMap::new();
             for (number, add) in steps {
@@ -495,6 +514,13 @@ mod tests {
             prop_assert_eq!(order, expected);
             for (_, number) in model.keys() {
                 prop_assert!(table.get(hash_of(*number), |n| n.0 == *number).is_some());
+            }
+            if is_given_up {
+                let mut taken: Vec<u16> = std::iter::from_fn(|| table.take_some()).flatten().map(|n| n.0).collect();
+                taken.sort_unstable();
+                prop_assert!(taken.into_iter().eq(model.into_values().collect::<std::collections::BTreeSet<_>>()));
+                prop_assert!(table.is_empty() && table.more.is_none());
+                return Ok(());
             }
             for (_, number) in model.into_keys() {
                 prop_assert!(table.remove(SEED, hash_of(number), |n| n.0 == number).is_some());

@@ -109,6 +109,19 @@ impl Value {
         pieces > DROP_PIECES_MAX || self.heap_bytes() > DROP_BYTES_MAX
     }
 
+    /// Drops about so many elements of a large collection that is given up, and returns how many. What it returns 0 for is soon dropped as it is.
+    pub(super) fn drop_some(&mut self, count: usize) -> usize {
+        match self {
+            Self::Hash(hash) => hash.drop_some(),
+            Self::ExpiringHash(hash) => hash.drop_some(count),
+            Self::Set(set) => set.drop_some(),
+            Self::SortedSet(set) => set.drop_some(count),
+            Self::Stream(stream) => stream.drop_some(count),
+            // A block of a list has many elements.
+            Self::Bytes(_) | Self::List(_) => 0,
+        }
+    }
+
     /// Whether it is a collection without elements, which is not to stay.
     pub(crate) fn is_empty_collection(&self) -> bool {
         match self {

@@ -199,11 +199,11 @@ impl Runs {
         }
     }
 
-    /// Forgets every record, and gives their memory back.
-    pub(super) fn release(&mut self) {
+    /// Forgets every record, and returns what held them.
+    pub(super) fn release(&mut self) -> impl Sized + use<> {
+        let held = (std::mem::take(&mut self.sealed), std::mem::take(&mut self.open));
         self.restart(self.end);
-        self.sealed = VecDeque::new();
-        self.open = BytesMut::new();
+        held
     }
 
     pub(super) fn restart(&mut self, end: Position) {

@@ -109,6 +109,14 @@ impl ReplyBuf {
         self.bytes.truncate(len);
     }
 
+    /// Writes encoded replies before what is there from `at` on.
+    pub fn insert(&mut self, at: usize, bytes: &[u8]) {
+        if !self.is_too_long() {
+            let at = at.min(self.bytes.len());
+            self.bytes.splice(at..at, bytes.iter().copied());
+        }
+    }
+
     pub fn clear(&mut self) {
         self.bytes.clear();
     }

@@ -312,7 +312,7 @@ pub enum Output {
         stream: StreamId,
     },
 
-    /// Drop what there is in these slots, by one record, and note there that the ring of this epoch was known. Then give in [`Input::Emptied`],
+    /// Drop what there is in these slots, by records, and note there that the ring of this epoch was known. Then give in [`Input::Emptied`],
     /// also where there was nothing.
     Empty {
         slots: Vec<SlotRange>,

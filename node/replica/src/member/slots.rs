@@ -76,7 +76,7 @@ impl MemberCore {
         out.push(Output::Slots(SlotShares { ring: ring.epoch, served: SlotRange::difference(&own, &parked), parked }));
     }
 
-    /// Has the slots emptied that are another shard's and not on their way here. One record of the log does it, so that no replica goes by a view
+    /// Has the slots emptied that are another shard's and not on their way here. Records of the log do it, so that no replica goes by a view
     /// of its own (rule M9).
     pub(super) fn empty_leftovers(&mut self, ring: &Ring, shard: &Shard, now: Mono, after: &mut AfterPublish) {
         let early = self.source.emptied_early();

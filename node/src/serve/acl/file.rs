@@ -96,11 +96,19 @@ impl UserFiles {
             (Some(text), Some(file)) => Some(parse_passwords(text, &file.path)?),
             _ => None,
         };
-        match (&users, &self.acl) {
-            (Some(text), Some(file)) if new_users => acl.replace_all(parse_users(text, &file.path)?, digests),
+        let new_users = match (&users, &self.acl) {
+            (Some(text), Some(file)) if new_users => Some(parse_users(text, &file.path)?),
             // The users that were added since stay.
-            _ => acl.replace_default_passwords(digests.unwrap_or_default()),
-        }
+            _ => None,
+        };
+        acl.change(|sources| {
+            if let Some(users) = new_users {
+                sources.take_file(users);
+            }
+            if let Some(digests) = digests {
+                sources.set_passwords(digests);
+            }
+        });
         self.note_read(users, passwords);
         Ok(true)
     }
@@ -132,7 +140,7 @@ impl UserFiles {
                         AclFileAction::Save => self.save(shared.acl()),
                     };
                     if outcome.is_ok() {
-                        shared.users_changed(None);
+                        shared.users_changed(&[]);
                     }
                     *errand.outcome.lock() = Some(outcome);
                     shared.hub.wake();
@@ -144,7 +152,7 @@ impl UserFiles {
             }
             match self.read_into(shared.acl()) {
                 Ok(true) => {
-                    shared.users_changed(None);
+                    shared.users_changed(&[]);
                     tracing::info!("users or their passwords are others from now on");
                 }
                 Ok(false) => {}

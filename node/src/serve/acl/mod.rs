@@ -4,12 +4,13 @@
 //! user, and for a user and a request whether it is permitted. Users are values: whoever holds one learns by [`Acl::version`] that it may be
 //! another by now.
 //!
-//! Users are this member's own. What all members of a ring are to know comes from a file that all of them are given ([`UserFiles`]).
+//! All members of a ring have the same users, which the ring keeps. [`Sources`] says what else there is, and what comes first.
 
 mod catalog;
 mod file;
 mod log;
 mod selector;
+mod sources;
 mod user;
 
 use std::collections::BTreeMap;
@@ -18,23 +19,28 @@ use std::sync::mpsc::Sender;
 use std::sync::{Arc, OnceLock};
 
 use parking_lot::{Mutex, RwLock};
+use ringmaster_ring::UserRules;
 
 pub(super) use file::{AclFileAction, AclFileRequest};
 pub use file::{UserFileError, UserFiles};
 pub(super) use log::{Context, Entry as LogEntry};
 pub use selector::RuleError;
 pub(super) use selector::{Asked, Denied};
+pub use sources::user_problem;
 pub(super) use user::User;
 
 use log::Log;
-use user::PasswordDigest;
+use sources::{Sources, UsersByName};
 
 /// The user of connections that have not said who they are.
 pub(super) const DEFAULT: &[u8] = b"default";
 
 #[derive(Debug)]
 pub struct Acl {
-    users: RwLock<BTreeMap<Vec<u8>, Arc<User>>>,
+    /// Locked before `users`.
+    sources: Mutex<Sources>,
+    /// Those in force.
+    users: RwLock<UsersByName>,
     /// Raised after each change. Never 0.
     version: AtomicU64,
     log: Mutex<Log>,
@@ -43,9 +49,10 @@ pub struct Acl {
 
 impl Default for Acl {
     fn default() -> Self {
-        let default = (DEFAULT.to_vec(), Arc::new(User::default_user()));
+        let sources = Sources::default();
         Self {
-            users: RwLock::new(BTreeMap::from([default])),
+            users: RwLock::new(sources.in_force()),
+            sources: Mutex::new(sources),
             version: AtomicU64::new(1),
             log: Mutex::default(),
             errands: OnceLock::new(),
@@ -56,9 +63,8 @@ impl Default for Acl {
 impl Acl {
     /// From now on these are the passwords of the default user; without any it needs none. Connections that have authenticated stay so.
     pub fn set_passwords<'a>(&self, passwords: impl IntoIterator<Item = &'a str>) {
-        self.replace_default_passwords(
-            passwords.into_iter().map(|password| user::digest(password.as_bytes())).collect(),
-        );
+        let digests = passwords.into_iter().map(|password| user::digest(password.as_bytes())).collect();
+        self.change(|sources| sources.set_passwords(digests));
     }
 
     /// Whether clients must authenticate before they may do anything.
@@ -100,42 +106,72 @@ impl Acl {
         self.all().iter().map(|user| user.describe()).collect()
     }
 
-    /// Changes a user, which is made if there is none of that name. On an error nothing has changed.
-    pub(super) fn change_user<E>(&self, name: &[u8], change: impl FnOnce(&mut User) -> Result<(), E>) -> Result<(), E> {
-        let mut users = self.users.write();
-        let mut user = users.get(name).map_or_else(|| User::new(name), |user| User::clone(user));
+    /// A user as a change would make it; one that does not exist begins as a new one.
+    pub(super) fn user_after<E>(
+        &self,
+        name: &[u8],
+        change: impl FnOnce(&mut User) -> Result<(), E>,
+    ) -> Result<User, E> {
+        let mut user = self.user(name).map_or_else(|| User::new(name), |user| User::clone(&user));
         change(&mut user)?;
-        users.insert(name.to_vec(), Arc::new(user));
-        self.note_change();
-        Ok(())
+        Ok(user)
     }
 
-    /// Whether there was such a user.
-    pub(super) fn remove_user(&self, name: &[u8]) -> bool {
-        let removed = self.users.write().remove(name).is_some();
-        self.note_change();
-        removed
-    }
-
-    fn replace_default_passwords(&self, passwords: Vec<PasswordDigest>) {
-        let set: Result<(), std::convert::Infallible> = self.change_user(DEFAULT, |user| {
-            set_passwords_of(user, passwords);
+    /// Changes a user at this member alone. On an error nothing has changed.
+    pub(super) fn change_user<E>(&self, name: &[u8], change: impl FnOnce(&mut User) -> Result<(), E>) -> Result<(), E> {
+        self.change(|sources| {
+            sources.put_own(self.user_after(name, change)?);
             Ok(())
-        });
-        let Ok(()) = set;
+        })
     }
 
-    /// Exchanges all users; if passwords are given, they are those of the default user.
-    fn replace_all(&self, mut users: BTreeMap<Vec<u8>, Arc<User>>, passwords: Option<Vec<PasswordDigest>>) {
-        if let (Some(passwords), Some(default)) = (passwords, users.get_mut(DEFAULT)) {
-            set_passwords_of(Arc::make_mut(default), passwords);
+    /// Whether this member alone had such a user.
+    pub(super) fn remove_user(&self, name: &[u8]) -> bool {
+        self.change(|sources| sources.remove_own(name))
+    }
+
+    /// Takes the users that all members have.
+    pub(super) fn take_shared(&self, users: &ringmaster_ring::Users) {
+        self.change(|sources| sources.take_shared(users));
+    }
+
+    /// What has the ring give all members a user like this one. None if the ring cannot keep it: names and rules have to be UTF-8 there.
+    pub(super) fn as_shared(&self, user: &User) -> Option<(String, UserRules)> {
+        let mut user = user.clone();
+        if user.name() == DEFAULT && self.has_password_file() {
+            // Each member adds those of the file.
+            user.set_passwords(Vec::new());
         }
-        *self.users.write() = users;
-        self.note_change();
+        sources::as_shared(&user)
     }
 
-    fn note_change(&self) {
+    /// Whom clients made or changed here while the ring had no place for users, as far as it can have them.
+    pub(super) fn left_behind(&self) -> BTreeMap<String, UserRules> {
+        let left = self.sources.lock().left_behind();
+        left.iter().filter_map(|user| self.as_shared(user)).collect()
+    }
+
+    /// Whether all members have this user as this one does.
+    pub(super) fn is_everywhere(&self, name: &[u8]) -> bool {
+        self.sources.lock().is_everywhere(name)
+    }
+
+    /// Whether the users are those of a file, which the ring does not change.
+    pub(super) fn has_file(&self) -> bool {
+        self.sources.lock().has_acl_file()
+    }
+
+    /// Whether the passwords of the default user are those of a file.
+    pub(super) fn has_password_file(&self) -> bool {
+        self.sources.lock().has_password_file()
+    }
+
+    fn change<T>(&self, change: impl FnOnce(&mut Sources) -> T) -> T {
+        let mut sources = self.sources.lock();
+        let changed = change(&mut sources);
+        *self.users.write() = sources.in_force();
         self.version.fetch_add(1, Ordering::AcqRel);
+        changed
     }
 
     /// Adds what was refused to the log. `entry` has neither count nor id yet.
@@ -162,11 +198,6 @@ impl Acl {
         self.errands.get()?.send(Arc::clone(&errand)).ok()?;
         Some(errand)
     }
-}
-
-fn set_passwords_of(user: &mut User, passwords: Vec<PasswordDigest>) {
-    user.no_password = passwords.is_empty();
-    user.passwords = passwords;
 }
 
 /// Rules, with what is between parentheses as one; otherwise the rule that opens one and is not closed.

@@ -99,6 +99,17 @@ impl User {
         Ok(())
     }
 
+    /// Without any it needs none.
+    pub(super) fn set_passwords(&mut self, passwords: Vec<PasswordDigest>) {
+        self.no_password = passwords.is_empty();
+        self.passwords = passwords;
+    }
+
+    /// Whether the same passwords open both.
+    pub(in crate::serve) fn has_passwords_of(&self, other: &Self) -> bool {
+        self.no_password == other.no_password && self.passwords == other.passwords
+    }
+
     fn add_password(&mut self, digest: PasswordDigest) {
         self.no_password = false;
         if !self.passwords.contains(&digest) {
@@ -152,12 +163,16 @@ impl User {
 
     /// The line of `ACL LIST` and of the file.
     pub(super) fn describe(&self) -> Vec<u8> {
-        let mut line = [b"user ", self.name.as_slice()].concat();
+        [b"user ", self.name.as_slice(), b" ", &self.rules()].concat()
+    }
+
+    /// The rules that make the same of a new user.
+    pub(super) fn rules(&self) -> Vec<u8> {
+        let mut line = if self.on { b"on".to_vec() } else { b"off".to_vec() };
         let mut add = |part: &[u8]| {
             line.push(b' ');
             line.extend_from_slice(part);
         };
-        add(if self.on { b"on" } else { b"off" });
         if self.no_password {
             add(b"nopass");
         }

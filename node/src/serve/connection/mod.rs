@@ -10,11 +10,13 @@ mod waits;
 use std::ops::ControlFlow;
 use std::pin::Pin;
 use std::rc::Rc;
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use ringmaster_engine::{Flags, ParseLimits, lookup};
 use ringmaster_replica::{Mono, TicketKind};
+use ringmaster_ring::Slot;
 use ringmaster_script::is_on_fiber;
 use tokio::time::Sleep;
 
@@ -22,7 +24,8 @@ use self::socket::{Event, let_others_execute};
 use self::waits::alarm_at;
 use super::blocked::Blocked;
 use super::dispatch::{self, Moment};
-use super::forward::{self, is_for_primary};
+use super::flush::{Flush, Flushing};
+use super::forward::{self, Detour, Returned, is_for_primary};
 use super::input::Input;
 use super::limits::OutputLimit;
 use super::pending::{Replies, Source};
@@ -32,6 +35,8 @@ use super::session::{Again, ReplyMode, RequestOutcome, Session};
 use super::stream::ClientStream;
 use super::thread::Thread;
 use super::wake::Waiter;
+use super::way_back::is_to_connect_again;
+use crate::env::boot_now;
 
 /// A request of up to this many arguments is executed without an allocation.
 const ARGS_INLINE: usize = 16;
@@ -97,21 +102,31 @@ enum Front {
     Free,
     /// The request waits for a change of the gate or of the ring.
     Parked,
-    /// Another member is to execute the request, once all replies before it have left.
-    Elsewhere,
+    /// Another member is to execute the request, once all replies before it have left: the primary of this slot, with cluster mode on.
+    Elsewhere(Option<Slot>),
     /// Too many replies wait: some must leave first.
     Full,
     /// The request is a WAIT.
     Awaiting(Awaited),
     /// The request waits for data.
     Blocked { len: usize, wait: Box<Blocked> },
+    /// The request before it was executed, and flushes slots that have left this shard. Its reply waits for that.
+    Flushing { flushing: Arc<Flushing>, flush: Flush, reply: Vec<u8> },
 }
 
 impl Front {
     /// Whether the request is a command that waits: for replicas, or for data.
     fn is_waiting(&self) -> bool {
-        matches!(self, Self::Awaiting(_) | Self::Blocked { .. })
+        matches!(self, Self::Awaiting(_) | Self::Blocked { .. } | Self::Flushing { .. })
     }
+}
+
+/// Whether a connection ends so that its client looks for another member.
+enum Farewell {
+    None,
+    Now,
+    /// Not before what has just come.
+    HasMore,
 }
 
 /// A WAIT: its length in bytes, and the number of replicas that it waits for.
@@ -176,13 +191,27 @@ impl Connection {
             if self.lets_go {
                 self.end_in_pause();
             }
-            let has_said_all = self.has_said_all && !self.is_cut_short && !matches!(self.front, Front::Full);
-            if (self.ending || has_said_all) && self.replies.bytes() == 0 {
+            let is_halted = matches!(self.front, Front::Full | Front::Elsewhere(_) | Front::Flushing { .. });
+            let has_said_all = self.has_said_all && !self.is_cut_short && !is_halted;
+            if (self.ending || has_said_all) && self.replies.are_done() {
                 break;
             }
-            let is_free = matches!(self.front, Front::Free);
-            if (matches!(self.front, Front::Elsewhere) || self.moves_on && is_free) && self.replies.bytes() == 0 {
-                return self.forward().await;
+            let goes_to = match self.front {
+                Front::Elsewhere(slot) => Some(slot),
+                Front::Free if self.moves_on => Some(None),
+                _ => None,
+            };
+            if let Some(slot) = goes_to.filter(|_| self.replies.are_done()) {
+                match Box::pin(self.forward(slot)).await {
+                    Some(returned) => self = returned,
+                    None => return,
+                }
+                continue;
+            }
+            match self.look_for_farewell() {
+                Farewell::None => {}
+                Farewell::Now => break,
+                Farewell::HasMore => continue,
             }
             if self.turns >= TURNS_MAX {
                 self.turns = 0;
@@ -197,8 +226,9 @@ impl Connection {
             }
         }
         self.waiter.stop();
-        if self.session.marks_replies && self.replies.bytes() == 0 {
-            // Otherwise the member that forwards the client's requests would take this one for dead. If it has gone, nobody has to know.
+        if self.session.marks_replies && self.replies.bytes() == 0 && !matches!(self.front, Front::Flushing { .. }) {
+            // All that was executed is answered. Otherwise the member that forwards the client's requests would take this one for dead. If it has gone, nobody
+            // has to know.
             let _ = self.stream.try_write(forward::ENDED);
         }
         if self.is_refused {
@@ -217,16 +247,53 @@ impl Connection {
     }
 
     /// Has another member execute the remaining requests. Some of what a client has set here cannot be carried over: then the client has to
-    /// connect again.
-    async fn forward(self: Box<Self>) {
-        let Self { thread, stream, registration, mut session, input, mut replies, waiter, .. } = *self;
+    /// connect again. With cluster mode on, that member is the primary of a slot and executes some requests, and then this one goes on.
+    async fn forward(self: Box<Self>, slot: Option<Slot>) -> Option<Box<Self>> {
+        let Self { thread, stream, registration, mut session, input, mut replies, waiter, waits_until, .. } = *self;
         waiter.stop();
         registration.client.blocked.store(false, Ordering::Relaxed);
         let limits = limits(&thread, &session);
-        let carried = session.carry(replies.buf().protocol());
-        drop((session, replies));
-        if let Some(carried) = carried {
-            forward::run(forward::Parts { thread, stream, registration, input, limits, carried }).await;
+        let carried = session.carry(replies.buf().protocol())?;
+        let watches = input.args().next().is_some_and(|name| name.eq_ignore_ascii_case(b"watch"));
+        let detour = slot.map(|slot| Detour::new(&thread, &session, slot, watches));
+        let stays = detour.is_some().then_some((session, replies));
+        let lent = Rc::clone(&thread);
+        let parts = forward::Parts { thread: lent, stream, registration, input, limits, carried, waits_until, detour };
+        let Returned { stream, registration, input, to_client, has_said_all, waits_until, detour } =
+            forward::run(parts).await?;
+        let (mut session, mut replies) = stays?;
+        session.come_back(detour);
+        let mark = replies.mark();
+        replies.buf().raw(&to_client);
+        replies.hold_for_order(mark);
+        let new = Self::new(thread, stream, registration);
+        Some(Box::new(Self { session, replies, input, has_said_all, waits_until, ..new }))
+    }
+
+    /// Whether the client of a retired member's outside port is to connect to another member now. If it is to do that later, the connection looks again then.
+    fn look_for_farewell(&mut self) -> Farewell {
+        let is_idle = matches!(self.front, Front::Free) && !self.session.is_queueing() && self.input.unparsed() == 0;
+        if !self.session.is_outside || !is_idle || !self.replies.are_done() {
+            return Farewell::None;
+        }
+        let (shared, now) = (&self.thread.shared, boot_now());
+        let silent = Duration::from_millis(self.client().idle_ms(shared.ms_of(now)));
+        let topology = self.thread.rings.newest();
+        let kept = topology.and_then(|topology| shared.retirement.keeps_for(&topology, silent, now));
+        match kept {
+            None => Farewell::None,
+            Some(Duration::ZERO) => match self.stream.try_read_buf(self.input.room()) {
+                // The next request has come while this thread was busy.
+                Ok(count) if count > 0 => {
+                    self.input.note_read(count);
+                    Farewell::HasMore
+                }
+                _ => Farewell::Now,
+            },
+            Some(kept) => {
+                self.alarm = Some(Box::pin(tokio::time::sleep(kept)));
+                Farewell::None
+            }
         }
     }
 
@@ -260,6 +327,13 @@ impl Connection {
                     self.input.shrink();
                     self.replies.shrink();
                 }
+            }
+            if self.session.shares.caller().is_some_and(|caller| caller.take_returned()) {
+                if self.has_said_all {
+                    // Whose request has to wait is taken for gone, as elsewhere.
+                    return ControlFlow::Break(());
+                }
+                self.replies.ask_again(&self.thread);
             }
             let moment = Moment::read();
             self.settle(moment)?;
@@ -297,6 +371,7 @@ impl Connection {
                 self.lets_go |= session.review_subscriptions(thread, replies.buf());
             }
         }
+        self.lets_go |= !session.is_subscribed() && is_to_connect_again(thread, &session.client);
         let listens = session.is_subscribed() || session.is_tracked();
         // Who is connected through another member is called away by that one.
         self.moves_on = listens && !session.is_forwarded && forward::listeners_follow(thread) && is_for_primary(thread);
@@ -317,6 +392,9 @@ impl Connection {
             if !self.end_block(standing, moment) {
                 return;
             }
+        }
+        if !self.finish_flush() {
+            return;
         }
         let was_parked = matches!(self.front, Front::Parked);
         self.front = Front::Free;
@@ -377,7 +455,9 @@ impl Connection {
     /// beyond what it was given: no short requests make this member hold long replies, however long the pipeline is.
     fn is_full(&self) -> bool {
         let bytes_max = self.thread.config.reply_backlog_bytes_max.max(self.sent_more);
-        self.replies.bytes() >= bytes_max || self.replies.held() >= HELD_MAX
+        let shares = &self.session.shares;
+        let bytes = self.replies.bytes().saturating_add(shares.held_bytes());
+        bytes >= bytes_max || self.replies.held() >= HELD_MAX
     }
 
     /// Whether more requests may be read while too many replies wait to be sent.
@@ -409,7 +489,7 @@ impl Connection {
         };
         let waits =
             matches!(outcome, RequestOutcome::Parked | RequestOutcome::Awaiting { .. } | RequestOutcome::Blocked(_));
-        let is_over = !waits && !matches!(outcome, RequestOutcome::Forward);
+        let is_over = !waits && !matches!(outcome, RequestOutcome::Forward(_));
         let silent = is_over && is_silent(mode, session);
         let since = self.write_parked_since.unwrap_or(moment.now);
         if self.write_parked_since.is_some() && !matches!(outcome, RequestOutcome::Parked) {
@@ -418,6 +498,20 @@ impl Connection {
             self.write_parked_since = None;
         }
         self.ending |= matches!(outcome, RequestOutcome::Last);
+        if let Some(flush) = session.flushed.take()
+            && thread.config.cluster_mode
+            && let RequestOutcome::Gated { ticket, after, .. } = outcome
+            && let Some(flushing) = thread.shared.flush_elsewhere.begin(flush.db, &session.client)
+        {
+            let reply = replies.buf().as_bytes().get(mark..).filter(|_| !silent).unwrap_or_default().to_vec();
+            replies.buf().truncate(mark);
+            // A read before it must not be executed again after it.
+            replies.hold_for_gate(mark, (ticket, after), None, since);
+            self.front = Front::Flushing { flushing, flush, reply };
+            self.sent_more = self.sent_more.saturating_add(len);
+            input.consume(len);
+            return false;
+        }
         match outcome {
             RequestOutcome::Parked => {
                 let paused_until_ms = std::mem::take(&mut session.paused_until_ms);
@@ -432,8 +526,8 @@ impl Connection {
                 self.front = Front::Parked;
                 return false;
             }
-            RequestOutcome::Forward => {
-                self.front = Front::Elsewhere;
+            RequestOutcome::Forward(slot) => {
+                self.front = Front::Elsewhere(slot);
                 return false;
             }
             RequestOutcome::Awaiting { copies, until } => {
@@ -453,6 +547,7 @@ impl Connection {
                 return false;
             }
             RequestOutcome::Blocked(None) => {}
+            RequestOutcome::Asked(exchange) => replies.hold_for_exchange(exchange, silent),
             RequestOutcome::Replied | RequestOutcome::Last if silent => replies.buf().truncate(mark),
             RequestOutcome::Gated { ticket, after, .. } if silent => {
                 replies.buf().truncate(mark);
@@ -480,7 +575,7 @@ impl Connection {
     fn check_sizes(&mut self) -> ControlFlow<()> {
         let (limits, output) = (self.thread.limits(), self.output_limit());
         let (query, query_held, replies) = (self.input.bytes(), self.input.held_bytes(), self.replies.bytes());
-        let multi = self.session.held_bytes();
+        let multi = self.session.held_bytes().saturating_add(self.session.shares.held_bytes());
         let blocked = if let Front::Blocked { wait, .. } = &self.front { wait.held_bytes() } else { 0 };
         let held = query_held.saturating_add(self.replies.capacity()).saturating_add(multi).saturating_add(blocked);
         let total = FIXED_BYTES.saturating_add(self.stream.held_bytes()).saturating_add(held);

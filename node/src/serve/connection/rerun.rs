@@ -24,7 +24,12 @@ impl Connection {
             let Thread { shared, counters, .. } = &*self.thread;
             let settled = self.replies.settle(&shared.gate, moment.now, &counters.longest_writes);
             match settled {
-                Settled::All | Settled::Waiting(..) => return ControlFlow::Continue(settled),
+                Settled::All | Settled::Waiting(..) | Settled::Elsewhere => return ControlFlow::Continue(settled),
+                Settled::Lost => {
+                    counters.unanswerable().add(1);
+                    self.ending = true;
+                    return ControlFlow::Continue(Settled::All);
+                }
                 Settled::Void(ref source) => match self.execute_again(source, moment) {
                     Rerun::Done => continue,
                     Rerun::Parked => return ControlFlow::Continue(settled),
@@ -52,6 +57,7 @@ impl Connection {
         let mut reply = ReplyBuf::new(replies.buf().protocol());
         let (Source::Request { db, .. } | Source::Transaction { db, .. }) = source;
         let present_db = std::mem::replace(&mut session.db, *db);
+        session.is_rerun = true;
         let outcome = match source {
             Source::Request { offset, .. } => {
                 let bytes = input.kept_from(*offset).unwrap_or_default();
@@ -62,9 +68,10 @@ impl Connection {
             }
         };
         session.db = present_db;
+        session.is_rerun = false;
         match outcome {
             Some(RequestOutcome::Parked) => return Rerun::Parked,
-            Some(RequestOutcome::Forward) => return Rerun::Elsewhere,
+            Some(RequestOutcome::Forward(_)) => return Rerun::Elsewhere,
             Some(RequestOutcome::Gated { ticket, after, .. }) => {
                 replies.replace_front(reply.as_bytes(), Some((ticket, after)))
             }
@@ -75,7 +82,7 @@ impl Connection {
                 *ending = true;
             }
             // It was executed before, so it parses, and it is about data.
-            Some(RequestOutcome::Awaiting { .. } | RequestOutcome::Blocked(_)) | None => {
+            Some(RequestOutcome::Awaiting { .. } | RequestOutcome::Blocked(_) | RequestOutcome::Asked(_)) | None => {
                 tracing::error!("a request that was executed cannot be executed again");
                 replies.replace_front(b"-ERR the request could not be executed again\r\n", None);
             }
@@ -97,7 +104,6 @@ fn request_again(
     let Ok(Parsed::Complete { .. }) = parser.advance(bytes, &limits(thread, session)) else { return None };
     // Requests behind it have been executed: it can only say what there is now.
     let may_wait = std::mem::replace(&mut session.may_wait, false);
-    session.is_rerun = true;
     let outcome = with_args(parser.args(bytes), |args| {
         let spec = args.first().and_then(|name| lookup(name))?;
         match spec.handler {
@@ -110,6 +116,5 @@ fn request_again(
         }
     });
     session.may_wait = may_wait;
-    session.is_rerun = false;
     outcome
 }

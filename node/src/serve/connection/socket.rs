@@ -62,13 +62,13 @@ impl Connection {
 
     /// Whether there is something to do once replies have left.
     fn waits_for_room(&self) -> bool {
-        self.ending || self.moves_on || self.has_said_all || matches!(self.front, Front::Full | Front::Elsewhere)
+        self.ending || self.moves_on || self.has_said_all || matches!(self.front, Front::Full | Front::Elsewhere(_))
     }
 
     /// Whether a peer that sends nothing more is still to get replies to what was executed: it may have closed its own side alone. Whose next
     /// request has to wait is taken for gone: such connections could become many.
     fn owes(&self) -> bool {
-        matches!(self.front, Front::Free | Front::Full) && self.replies.bytes() > 0
+        matches!(self.front, Front::Free | Front::Full) && !self.replies.are_done()
     }
 
     /// Whether more input may be taken. While requests are not executed only a little is, enough to notice that the peer has gone. It is more if

@@ -52,8 +52,8 @@ impl Connection {
                 return true;
             }
             Standing::Unblocked => self.replies.buf().error(UNBLOCKED_BY_CLIENT),
-            Standing::Elsewhere => match wait.redirect(&self.thread, self.replies.buf()) {
-                RequestOutcome::Parked => {
+            Standing::Elsewhere => match wait.redirect(&self.thread, &self.session, self.replies.buf()) {
+                RequestOutcome::Parked | RequestOutcome::Forward(_) => {
                     self.ask_as_resolved(len, &wait);
                     return true;
                 }
@@ -83,6 +83,22 @@ impl Connection {
         self.replies.hold_for_order(mark);
         self.waits_until = None;
         self.input.consume(len);
+        true
+    }
+
+    /// Gives the reply to a request that has flushed this shard, once slots that have left are flushed, too. Returns whether the next request may be
+    /// executed.
+    pub(super) fn finish_flush(&mut self) -> bool {
+        let Front::Flushing { flushing, flush, reply } = &self.front else { return true };
+        let Some(is_done) = flushing.outcome() else { return false };
+        let mark = self.replies.mark();
+        match is_done {
+            true => self.replies.buf().raw(reply),
+            false if reply.is_empty() => {}
+            false => self.replies.buf().error(flush.failure()),
+        }
+        self.replies.hold_for_order(mark);
+        self.front = Front::Free;
         true
     }
 
@@ -156,15 +172,16 @@ impl Connection {
     /// Notes at the thread's waiters what this connection waits for. If nothing was noted before, the gate may have changed unnoticed just
     /// now. Returns whether everything must be looked at once more for that reason.
     pub(super) fn prepare_to_wait(&mut self, settled: Settled) -> bool {
-        let parked = matches!(self.front, Front::Parked | Front::Elsewhere);
+        let parked = matches!(self.front, Front::Parked | Front::Elsewhere(_));
         let until = match settled {
             Settled::Void(_) => Until::Changed,
             _ if parked => Until::Changed,
             Settled::Waiting(ticket, after) => Until::Answered(ticket, after),
-            Settled::All | Settled::Unanswerable => {
+            Settled::All | Settled::Unanswerable | Settled::Elsewhere | Settled::Lost => {
                 self.waits = false;
                 self.waiter.stop();
-                self.client().blocked.store(self.front.is_waiting(), Ordering::Relaxed);
+                let is_waiting = self.front.is_waiting() || matches!(settled, Settled::Elsewhere);
+                self.client().blocked.store(is_waiting, Ordering::Relaxed);
                 return false;
             }
         };

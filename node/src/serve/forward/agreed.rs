@@ -26,7 +26,7 @@ enum Setting {
 
 type Request = Vec<Vec<u8>>;
 
-#[derive(Clone, Debug, Default)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(in crate::serve) struct Agreed {
     /// The user that it has authenticated as.
     user: Option<Vec<u8>>,

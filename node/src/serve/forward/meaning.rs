@@ -3,8 +3,10 @@
 //!
 //! In: requests as they arrive, and replies to them. Out: the list of requests under way, and what the client has agreed on.
 
-use ringmaster_engine::{CommandSpec, Handler, lookup};
+use ringmaster_engine::{CommandSpec, Flags, Handler, lookup};
+use ringmaster_replica::Mono;
 
+use super::time_left::end_of_wait;
 use super::{Agreed, Forward, Requests, SENT_MAX, is_confirmed_by_messages};
 use crate::env::boot_now;
 use crate::serve::retirement::ends_at_ping;
@@ -30,6 +32,8 @@ pub(super) enum Meaning {
     Agrees(Vec<Vec<u8>>),
     Resets,
     Quits,
+    /// The request may wait for data until then.
+    Waits(Mono),
     /// CLIENT REPLY OFF or SKIP. It is not sent: this member leaves replies out, and can count them therefore.
     Silences(ReplyMode),
 }
@@ -41,6 +45,7 @@ impl Forward {
             self.input.look_ahead(&self.limits);
             match self.input.request() {
                 Ok(None) => break,
+                Ok(Some(_)) if !self.goes_along() => break,
                 Ok(Some(len)) => {
                     match self.meaning(marks) {
                         None => {}
@@ -55,6 +60,7 @@ impl Forward {
                     }
                     self.input.consume(len);
                 }
+                Err(_) if self.end_detour() => break,
                 Err(_) => {
                     // The bytes that follow cannot be split into requests. The requests before them are still answered.
                     self.thread.counters.protocol_errors().add(1);
@@ -99,9 +105,18 @@ impl Forward {
             }
             _ => {
                 self.opaque |= !marks && spec.is_some_and(has_no_reply);
-                Meaning::Nothing
+                let may_wait = spec.is_some_and(|spec| spec.flags.has(Flags::BLOCKING));
+                may_wait.then(|| self.end_of_wait()).flatten().map_or(Meaning::Nothing, Meaning::Waits)
             }
         })
+    }
+
+    /// Until when the present request may wait for data.
+    fn end_of_wait(&self) -> Option<Mono> {
+        match self.waits_until {
+            Some((offset, until)) if offset == self.input.offset() => until,
+            _ => end_of_wait(&self.input.args().collect::<Vec<_>>(), boot_now()),
+        }
     }
 
     /// `CLIENT REPLY`.
@@ -119,12 +134,16 @@ impl Forward {
     }
 
     fn ends_at_ping(&self) -> bool {
-        self.thread.rings.newest().is_some_and(|topology| ends_at_ping(&topology, self.agreed.library()))
+        self.detour.is_none()
+            && self.thread.rings.newest().is_some_and(|topology| ends_at_ping(&topology, self.agreed.library()))
     }
 
     /// Notes a reply to the oldest request that had none.
     pub(super) fn note_reply(&mut self, is_error: bool) {
         self.client.note_end_of_wait(self.thread.shared.now_ms());
+        if let Some(detour) = &mut self.detour {
+            detour.was_answered = true;
+        }
         let Some(request) = self.sent.get_mut(self.answered) else { return };
         let meaning = std::mem::replace(&mut request.meaning, Meaning::Nothing);
         let mut ends = false;
@@ -149,7 +168,7 @@ impl Forward {
                 self.agreed = Agreed::default();
             }
             Meaning::Quits => self.ending = true,
-            Meaning::Nothing | Meaning::Silences(_) => {}
+            Meaning::Nothing | Meaning::Waits(_) | Meaning::Silences(_) => {}
         }
         if self.in_transaction && !ends {
             self.answered = self.answered.saturating_add(1);

@@ -1,8 +1,8 @@
-//! A connection whose requests the primary executes, with cluster mode off. A client that does not know of clusters may connect to any
+//! A connection whose requests the primary executes. With cluster mode off, a client that does not know of clusters may connect to any
 //! member, and stays connected while the primary changes. Whatever it asks is answered by the primary ([`belongs_elsewhere`]), and so all
-//! members together are one server.
+//! members together are one server. With cluster mode on, it is for a while after a handover, and for requests about data alone ([`Detour`]).
 //!
-//! Owns the client's socket from the first request that this member may not execute until the end, and a socket to the primary. In: the
+//! Owns the client's socket from the first request that this member may not execute until the end, or that of the detour, and a socket to the primary. In: the
 //! client's requests. Out: the primary's replies, as they come. Requests are kept until their replies were passed on. A member that is no
 //! longer the primary replies MOVED to the first request that it has not executed, and executes none after it. These requests are then sent
 //! to the next primary. What the client has set for its connection is sent ahead of them, and a transaction is sent as a whole. If a
@@ -15,14 +15,19 @@
 //! ```
 
 mod agreed;
+mod detour;
+mod exchange;
 mod frames;
 mod introduction;
 mod listening;
 mod meaning;
+mod outside;
 mod overlap;
 mod requests;
 mod scope;
+mod time_left;
 mod upstream;
+mod ways;
 
 use std::collections::VecDeque;
 use std::io;
@@ -35,10 +40,12 @@ use std::task::Poll;
 use std::time::Duration;
 
 use ringmaster_engine::{ParseLimits, Protocol};
-use ringmaster_ring::{Feature, Holder, Ring, TlsUse};
+use ringmaster_replica::Mono;
+use ringmaster_ring::{Feature, Holder, Ring, Shard, Slot, TlsUse};
 use tokio::sync::watch;
 use tokio::time::Sleep;
 
+use super::Shared;
 use super::input::Input;
 use super::mail::encode;
 use super::pubsub::Subscriptions;
@@ -48,14 +55,20 @@ use super::stream::ClientStream;
 use super::thread::Thread;
 use super::topology::Topology;
 use crate::env::boot_now;
+use crate::peer::keys::ToMembers;
 pub(super) use agreed::Agreed;
+use detour::Failure;
+pub(super) use detour::{Detour, Detoured, Detours, Returned, detour_without_keys, makes_detour, note_ring};
+pub(super) use exchange::{Exchange, Progress};
 pub(super) use introduction::Introduction;
-use meaning::Request;
+use meaning::{Meaning, Request};
+pub(super) use outside::{Shares, execute_outside, slot_in_transaction};
 use overlap::{Overlap, Sender};
 pub(super) use requests::Requests;
 pub(super) use scope::{belongs_elsewhere, is_confirmed_by_messages, is_for_primary, listeners_follow};
-use upstream::{Arrived, Destination, KEPT_BYTES_MAX, Reply, Upstream, Wants, free_if_empty, pass};
+use upstream::{Arrived, Broken, DIAL_LIMIT, Destination, KEPT_BYTES_MAX, Reply, Upstream, Wants, free_if_empty, pass};
 pub(super) use upstream::{DONE, ENDED};
+pub(super) use ways::Ways;
 
 /// How many requests may wait for their replies.
 const SENT_MAX: usize = 4_096;
@@ -67,6 +80,8 @@ const RETRY: Duration = Duration::from_millis(5);
 const RETRY_MAX: Duration = Duration::from_millis(100);
 /// How long a former primary may owe replies. If it lives, it says at once which requests it has not executed.
 const PATIENCE: Duration = Duration::from_secs(5);
+/// How long the next primary may take to accept a detour's connection. Where a NetworkPolicy keeps members from each other, it never does.
+const DETOUR_DIAL_LIMIT: Duration = Duration::from_millis(100);
 
 /// The parts of a connection that begins to be forwarded. The present request of the input is the first one to forward.
 pub(super) struct Parts {
@@ -76,6 +91,10 @@ pub(super) struct Parts {
     pub(super) input: Input,
     pub(super) limits: ParseLimits,
     pub(super) carried: Carried,
+    /// If the present request has waited for data here: its offset in the input, and until when it may wait.
+    pub(super) waits_until: Option<(u64, Option<Mono>)>,
+    /// None with cluster mode off.
+    pub(super) detour: Option<Detour>,
 }
 
 /// What goes on at the next member.
@@ -89,15 +108,19 @@ pub(super) struct Carried {
     pub(super) subscriptions: Option<Box<Subscriptions>>,
 }
 
-/// Forwards until either side ends the connection.
-pub(super) async fn run(parts: Parts) {
-    let Parts { thread, stream, registration, input, limits, carried } = parts;
+/// Forwards until either side ends the connection, or this member is to go on with it.
+pub(super) async fn run(parts: Parts) -> Option<Returned> {
+    let Parts { thread, stream, registration, input, limits, carried, waits_until, mut detour } = parts;
     let Carried { agreed, mode, begun, subscriptions } = carried;
     let in_transaction = begun.replies() > 0;
     let overlap = subscriptions.map(|here| Overlap::with(None, Some(here)));
-    thread.counters.forwarded().add(1);
+    if detour.as_ref().is_none_or(|detour| detour.is_first) {
+        thread.counters.forwarded().add(1);
+    }
+    let upstream = detour.as_mut().and_then(|detour| detour.known_way(&agreed, &begun));
     let mut forward = Forward {
         client: Arc::clone(&registration.client),
+        registration,
         thread,
         stream,
         input,
@@ -105,6 +128,7 @@ pub(super) async fn run(parts: Parts) {
         agreed,
         mode,
         begun,
+        waits_until,
         to_client: Vec::new(),
         messages: VecDeque::new(),
         message_bytes: 0,
@@ -112,16 +136,17 @@ pub(super) async fn run(parts: Parts) {
         answered: 0,
         unsent: 0,
         in_transaction,
-        watches: false,
+        watches: detour.as_ref().is_some_and(|detour| detour.watches),
         opaque: false,
         ending: false,
         has_said_all: false,
         reads_ahead: false,
-        upstream: None,
+        upstream,
         overlap,
-        attempts: 0,
+        attempts: detour.as_ref().map_or(0, |detour| detour.tries),
         patience: None,
         farewell: None,
+        detour,
     };
     forward.opaque =
         forward.agreed.is_subscribed() && !forward.thread.rings.newest().as_deref().is_some_and(marks_replies);
@@ -130,13 +155,13 @@ pub(super) async fn run(parts: Parts) {
     while forward.turn().is_continue() {
         let unread_bytes = forward.unread_bytes();
         let event = tokio::select! {
-            is_to_close = poked(&registration.client) => {
+            is_to_close = poked(&forward.client) => {
                 if is_to_close {
-                    return;
+                    return None;
                 }
                 Event::Mail
             }
-            () = ends_at(&mut forward.patience) => return,
+            () = ends_at(&mut forward.patience) => return None,
             () = ends_at(&mut forward.farewell) => Event::Looked,
             () = ring_changes(&mut rings) => Event::Looked,
             ready = forward.stream.readable(), if forward.may_read() => Event::FromClient(ready),
@@ -161,9 +186,10 @@ pub(super) async fn run(parts: Parts) {
         if goes_on.is_break() {
             // The replies that are due are written as far as the client's socket takes them at once.
             let _ = forward.write();
-            return;
+            return None;
         }
     }
+    forward.into_returned()
 }
 
 enum Event {
@@ -179,6 +205,7 @@ enum Event {
 
 struct Forward {
     client: Arc<Client>,
+    registration: Registration,
     thread: Rc<Thread>,
     stream: ClientStream,
     input: Input,
@@ -187,6 +214,8 @@ struct Forward {
     mode: ReplyMode,
     /// A transaction that the client began at this member.
     begun: Requests,
+    /// The same as in [`Parts`].
+    waits_until: Option<(u64, Option<Mono>)>,
     to_client: Vec<u8>,
     /// Messages that wait until the client has all of a reply.
     messages: VecDeque<Vec<u8>>,
@@ -215,17 +244,22 @@ struct Forward {
     patience: Option<Pin<Box<Sleep>>>,
     /// When a client of a retired member may be let go, if it sends nothing until then.
     farewell: Option<Pin<Box<Sleep>>>,
+    /// None with cluster mode off.
+    detour: Option<Detour>,
 }
 
 impl Forward {
-    /// Does all that can be done without waiting. Breaks if the connection is to end.
+    /// Does all that can be done without waiting. Breaks if the connection is to end, or returns.
     fn turn(&mut self) -> ControlFlow<()> {
         let topology = self.thread.rings.newest();
         let marks = topology.as_deref().is_some_and(marks_replies);
         self.take_requests(self.upstream.as_ref().map_or(marks, |upstream| upstream.marks));
         let has_taken_all = self.owed() < SENT_MAX;
-        let primary = topology.as_deref().and_then(primary_of);
-        let is_quiet = self.sent.is_empty() && !self.watches && !self.in_transaction;
+        let slot = self.detour.as_ref().map(|detour| detour.slot);
+        let primary = topology.as_deref().and_then(|topology| primary_of(topology, slot));
+        // Where a way is kept for what is watched on it, other requests may go elsewhere meanwhile.
+        let watches = self.watches && !self.detour.as_ref().is_some_and(|detour| detour.is_alone);
+        let is_quiet = self.sent.is_empty() && !watches && !self.in_transaction;
         let moved_on =
             |upstream: &Upstream| primary.as_ref().is_some_and(|(holder, ..)| Some(*holder) != upstream.holder);
         if self.upstream.as_ref().is_some_and(moved_on) {
@@ -238,6 +272,9 @@ impl Forward {
             self.patience = None;
         }
         self.write()?;
+        if self.returns(primary.as_ref().map(|(holder, ..)| *holder), is_quiet) {
+            return ControlFlow::Break(());
+        }
         if !self.to_client.is_empty() {
             let (waiting, together_bytes) =
                 (self.input.count_waiting(&self.limits), self.thread.shared.registry.memory_bytes());
@@ -265,7 +302,10 @@ impl Forward {
             self.dial(primary, marks);
         }
         if self.upstream.as_ref().is_some_and(Upstream::is_greeted) {
-            self.attempts = 0;
+            let is_new = std::mem::take(&mut self.attempts) > 0;
+            if let Some(detour) = self.detour.as_ref().filter(|_| is_new) {
+                self.thread.shared.detours.note_way(detour.slot, true);
+            }
             if let Some(overlap) = &mut self.overlap {
                 overlap.end_soon();
             }
@@ -282,6 +322,10 @@ impl Forward {
 
     /// Whether the client of a retired member is to connect to another one now. If it is to do that later, the connection looks again then.
     fn is_let_go(&mut self, topology: Option<&Topology>) -> bool {
+        if let Some(detour) = &self.detour {
+            self.farewell = Some(Box::pin(tokio::time::sleep(detour.left())));
+            return false;
+        }
         let (shared, now) = (&self.thread.shared, boot_now());
         let silent = Duration::from_millis(self.client.idle_ms(shared.ms_of(now)));
         let kept = topology.and_then(|topology| shared.retirement.keeps_for(topology, silent, now));
@@ -296,15 +340,13 @@ impl Forward {
         let introduction = Introduction { user: agreed.user().map(<[u8]>::to_vec), addr: self.client.addr.shown() };
         let secrets = self.thread.shared.secrets.get().filter(|_| marks);
         let introduction = primary.as_ref().zip(secrets).map(|((to, ..), secrets)| introduction.sign(*to, secrets));
-        let to_members = self.thread.shared.tls.get().map(|tls| &tls.to_members);
-        // The primary has the client's connection counted as it is. While members without TLS are left, all go without.
-        let over_tls = self.thread.rings.newest().is_some_and(|topology| match topology.ring.settings.tls {
-            TlsUse::Off => false,
-            TlsUse::Optional => self.stream.is_over_tls(),
-            TlsUse::Required => true,
-        });
-        let tls = to_members.filter(|_| over_tls).cloned();
-        let destination = Destination { primary, tls, marks, introduction, agreed, begun, answered: *answered };
+        let topology = self.thread.rings.newest();
+        let tls = topology
+            .and_then(|topology| tls_to_members(&self.thread.shared, &topology.ring, self.stream.is_over_tls()));
+        let is_detour = self.detour.as_ref().is_some_and(|detour| !detour.is_alone);
+        let connect_limit = if is_detour { DETOUR_DIAL_LIMIT } else { DIAL_LIMIT };
+        let destination =
+            Destination { primary, connect_limit, tls, marks, introduction, agreed, begun, answered: *answered };
         self.upstream = Some(Upstream::dial(destination, pause));
         self.attempts = self.attempts.saturating_add(1);
         self.unsent = 0;
@@ -317,6 +359,9 @@ impl Forward {
     /// Leaves a primary that owes no reply: the next request goes to the next primary. Breaks if this one keeps something that cannot be
     /// carried on. The client then connects again, and sets everything anew.
     fn leave_primary(&mut self, is_there: bool) -> ControlFlow<()> {
+        if self.watches && self.fail_detour(Failure::NotPrimary) {
+            return ControlFlow::Continue(());
+        }
         let former = self.upstream.take();
         let is_greeted = former.as_ref().is_some_and(Upstream::is_greeted);
         if self.watches || is_greeted && (self.opaque || self.agreed.is_bound()) {
@@ -415,7 +460,11 @@ impl Forward {
             let Some(bytes) = self.input.kept_from(request.offset).and_then(|kept| kept.get(..request.len)) else {
                 return ControlFlow::Break(());
             };
-            requests.extend_from_slice(bytes);
+            let in_time = match request.meaning {
+                Meaning::Waits(until) => time_left::ending_at(until, boot_now(), bytes, &self.limits),
+                _ => None,
+            };
+            requests.extend_from_slice(in_time.as_ref().map_or(bytes, Requests::wire));
             self.unsent = self.unsent.saturating_add(1);
         }
         if self.opaque {
@@ -430,13 +479,15 @@ impl Forward {
     fn take(&mut self, arrived: Arrived) -> ControlFlow<()> {
         match arrived {
             Arrived::Nothing => {}
+            Arrived::NotThere if self.fail_detour(Failure::NotThere) => {}
             Arrived::NotThere => self.upstream = None,
             // The primary has given every reply that it will, because it was told that no request follows.
-            Arrived::Gone if self.has_said_all => self.end_with_replies(),
+            Arrived::Gone if self.has_said_all && self.detour.is_none() => self.end_with_replies(),
             // It is unknown what became of the requests that the primary has not answered.
             Arrived::Gone if self.unsent > self.answered => return ControlFlow::Break(()),
             // The client reads too slowly, and was sent more than the primary keeps for it.
             Arrived::Gone if self.to_client.len() >= KEPT_BYTES_MAX => return ControlFlow::Break(()),
+            Arrived::Gone if !self.sent.is_empty() && self.fail_detour(Failure::NotThere) => {}
             Arrived::Gone => return self.leave_primary(false),
             Arrived::Bytes => return self.take_replies(),
         }
@@ -474,13 +525,18 @@ impl Forward {
                     }
                     // What confirms a subscription anew, the client has been told before.
                 }
+                Ok(Some(Reply::Moved)) if self.fail_detour(Failure::NotPrimary) => return ControlFlow::Continue(()),
                 Ok(Some(Reply::Moved)) => {
                     self.attempts = self.attempts.max(1);
                     self.leave_primary(true)?;
                 }
+                Ok(Some(Reply::Ended)) if self.detour.is_some() && self.sent.is_empty() => self.upstream = None,
                 Ok(Some(Reply::Ended)) => self.end_with_replies(),
                 Err(error) => {
                     tracing::warn!(%error, "the primary of what this member forwards");
+                    if matches!(error, Broken::Greeting(_)) && self.fail_detour(Failure::Refused) {
+                        return ControlFlow::Continue(());
+                    }
                     return ControlFlow::Break(());
                 }
             }
@@ -494,14 +550,26 @@ impl Forward {
     }
 }
 
+/// By this a member reaches another one for a client; none where the way goes without.
+fn tls_to_members(shared: &Shared, ring: &Ring, is_client_over_tls: bool) -> Option<ToMembers> {
+    // The primary has the client's connection counted as it is. While members without TLS are left, all go without.
+    let over_tls = match ring.settings.tls {
+        TlsUse::Off => false,
+        TlsUse::Optional => is_client_over_tls,
+        TlsUse::Required => true,
+    };
+    shared.tls.get().filter(|_| over_tls).map(|tls| tls.to_members.clone())
+}
+
 /// Whether every primary of this ring marks the replies and messages of forwarded connections.
 fn marks_replies(topology: &Topology) -> bool {
     topology.ring.has(Feature::ForwardedListeners)
 }
 
-/// The primary of the only shard, and its address.
-fn primary_of(topology: &Topology) -> Option<(Holder, String, u16)> {
-    let shard = topology.ring.shards.values().next()?;
+/// The primary of a slot, or of the only shard, and its address.
+fn primary_of(topology: &Topology, slot: Option<Slot>) -> Option<(Holder, String, u16)> {
+    let holds = |shard: &&Shard| slot.is_none_or(|slot| shard.slots.iter().any(|range| range.contains(slot)));
+    let shard = topology.ring.shards.values().find(holds)?;
     let address = &topology.ring.members.get(&shard.primary.member)?.present.as_ref()?.address;
     Some((shard.primary, address.host.clone(), address.client_port))
 }

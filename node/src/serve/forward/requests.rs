@@ -1,6 +1,6 @@
 //! Requests as a client sends them, and how many replies there are to them.
 
-#[derive(Clone, Debug, Default)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(in crate::serve) struct Requests {
     wire: Vec<u8>,
     replies: usize,
@@ -33,6 +33,10 @@ impl Requests {
 
     pub(in crate::serve) fn wire(&self) -> &[u8] {
         &self.wire
+    }
+
+    pub(super) fn into_wire(self) -> Vec<u8> {
+        self.wire
     }
 
     pub(super) fn replies(&self) -> usize {

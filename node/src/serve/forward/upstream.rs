@@ -30,7 +30,7 @@ pub(in crate::serve) const DONE: &[u8] = b"!4\r\nDONE\r\n";
 pub(in crate::serve) const ENDED: &[u8] = b"!5\r\nENDED\r\n";
 
 /// How long a member may take to accept.
-const DIAL_LIMIT: Duration = Duration::from_secs(1);
+pub(super) const DIAL_LIMIT: Duration = Duration::from_secs(1);
 /// How much is read at a time, and kept for a client that takes none of it.
 const READ_BYTES: usize = 64 << 10;
 pub(super) const KEPT_BYTES_MAX: usize = 1 << 20;
@@ -107,6 +107,8 @@ pub(super) struct Wants {
 /// Where a way leads to, and what is to be said there first.
 pub(super) struct Destination<'a> {
     pub(super) primary: Option<(Holder, String, u16)>,
+    /// How long the connection itself may take, at most [`DIAL_LIMIT`].
+    pub(super) connect_limit: Duration,
     /// None where the way goes without.
     pub(super) tls: Option<ToMembers>,
     pub(super) marks: bool,
@@ -122,13 +124,14 @@ pub(super) struct Destination<'a> {
 impl Upstream {
     /// Begins to connect to the primary after a pause, if there is one.
     pub(super) fn dial(destination: Destination<'_>, pause: Duration) -> Self {
-        let Destination { primary, tls, marks, introduction, agreed, begun, answered } = destination;
+        let Destination { primary, connect_limit, tls, marks, introduction, agreed, begun, answered } = destination;
         let holder = primary.as_ref().map(|(holder, ..)| *holder);
         let dialling = async move {
             tokio::time::sleep(pause).await;
             let (_, host, port) = primary.ok_or(io::ErrorKind::NotConnected)?;
             let there = async {
-                let stream = TcpStream::connect((host.as_str(), port)).await?;
+                let connecting = TcpStream::connect((host.as_str(), port));
+                let stream = tokio::time::timeout(connect_limit, connecting).await??;
                 set_up(&stream)?;
                 let Some(tls) = tls else { return Ok(ClientStream::Plain(stream)) };
                 let (stream, session) = tls.connect(stream).await?;
@@ -151,6 +154,24 @@ impl Upstream {
             known: begun.replies().saturating_add(answered),
             begun: begun.clone(),
         }
+    }
+
+    /// Takes up again a way on which everything was answered, and sends the transaction that the client has begun since. None if the primary has
+    /// closed it.
+    pub(super) fn again(mut self, begun: &Requests) -> Option<Self> {
+        let State::There(stream) = &mut self.state else { return None };
+        let read = stream.try_read_buf(&mut self.unread);
+        let is_open = read.is_err_and(|error| error.kind() == io::ErrorKind::WouldBlock);
+        self.known = begun.replies();
+        self.unwritten.extend_from_slice(begun.wire());
+        is_open.then_some(self)
+    }
+
+    /// Whether the same way can serve another time. It holds no buffers until then.
+    pub(super) fn rests(&mut self) -> bool {
+        let is_idle = self.is_greeted() && !self.is_finished && self.unwritten.is_empty() && self.unread.is_empty();
+        (self.unwritten, self.unread, self.message) = Default::default();
+        is_idle
     }
 
     /// Whether it knows what the client has agreed on.
@@ -302,7 +323,11 @@ pub(super) async fn event(upstream: &mut Option<Upstream>, waiting_bytes: usize)
             match stream.try_read_buf(&mut upstream.unread) {
                 Ok(0) => Arrived::Gone,
                 Ok(_) => Arrived::Bytes,
-                Err(error) if error.kind() == io::ErrorKind::WouldBlock => Arrived::Nothing,
+                Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
+                    // A socket counts as readable until it was read in vain: so this comes after each reply.
+                    free_if_empty(&mut upstream.unread);
+                    Arrived::Nothing
+                }
                 Err(_) => Arrived::Gone,
             }
         }
@@ -326,13 +351,17 @@ pub(super) async fn event(upstream: &mut Option<Upstream>, waiting_bytes: usize)
 
 #[cfg(test)]
 mod tests {
+    use tokio::io::AsyncWriteExt;
+    use tokio::net::TcpListener;
+
     use super::*;
 
-    #[test]
-    fn a_silent_connection_holds_no_large_buffer() {
+    /// A way that was greeted, and leads nowhere yet.
+    fn greeted() -> Upstream {
         let (agreed, begun) = (Agreed::default(), Requests::default());
         let destination = Destination {
             primary: None,
+            connect_limit: DIAL_LIMIT,
             tls: None,
             marks: true,
             introduction: None,
@@ -342,6 +371,13 @@ mod tests {
         };
         let mut upstream = Upstream::dial(destination, Duration::ZERO);
         upstream.greetings = 0;
+        upstream.unwritten.clear();
+        upstream
+    }
+
+    #[test]
+    fn a_silent_connection_holds_no_large_buffer() {
+        let mut upstream = greeted();
         let (mut to_client, wants) = (Vec::new(), Wants { protocol: Protocol::Resp2, silence: false });
         upstream.unread = [b"$1000000\r\n".to_vec(), vec![b'v'; 600_000]].concat();
         assert!(upstream.held_bytes() >= 600_000);
@@ -350,5 +386,24 @@ mod tests {
         assert!(matches!(upstream.reply(&mut to_client, wants), Ok(Some(Reply::Given { is_error: false }))));
         assert_eq!((to_client.len(), upstream.is_amid_reply()), (1_000_012, false));
         assert!(upstream.held_bytes() <= EMPTY_BYTES_MAX, "{}", upstream.held_bytes());
+    }
+
+    #[tokio::test]
+    async fn no_room_is_kept_where_nothing_came() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let (stream, accepted) = tokio::join!(TcpStream::connect(listener.local_addr().unwrap()), listener.accept());
+        let (mut primary, _) = accepted.unwrap();
+        let mut upstream = greeted();
+        upstream.state = State::There(ClientStream::Plain(stream.unwrap()));
+        let (mut upstream, mut to_client) = (Some(upstream), Vec::new());
+        primary.write_all(b"+OK\r\n").await.unwrap();
+        assert!(matches!(event(&mut upstream, 0).await, Arrived::Bytes));
+        let wants = Wants { protocol: Protocol::Resp2, silence: false };
+        assert!(matches!(upstream.as_mut().unwrap().reply(&mut to_client, wants), Ok(Some(Reply::Given { .. }))));
+        // The socket still counts as readable, until it was read in vain.
+        let next = tokio::time::timeout(Duration::from_millis(50), event(&mut upstream, 0)).await;
+        assert!(matches!(next, Ok(Arrived::Nothing)));
+        let held = upstream.unwrap().held_bytes();
+        assert!(held <= EMPTY_BYTES_MAX, "{held}");
     }
 }

@@ -1,15 +1,22 @@
 //! ACL: users and their permissions. What the rules mean is in [`crate::serve::acl`].
 
+use std::collections::{BTreeMap, BTreeSet};
+
 use ringmaster_engine::{ACL_CATEGORIES, ReplyBuf, SubcommandError, commands_of_category, lookup};
+use ringmaster_ring::{Author, Rejection, UserRules, Users, UsersChange};
 
 use super::permission::fully;
 use super::{Call, RequestOutcome, parse};
 use crate::env::wall_now_ms;
-use crate::serve::acl::{AclFileAction, Asked, User, merge_parentheses};
+use crate::serve::acl::{AclFileAction, Asked, DEFAULT, User, merge_parentheses};
+use crate::serve::ring_config::Standing;
 
 const NO_FILE: &str = "ERR This instance is not configured to use an ACL file. You may want to specify users via the ACL SETUSER command \
                        and then issue a CONFIG REWRITE (assuming you have a configuration file set) in order to store users in the \
                        configuration.";
+const OF_PASSWORD_FILE: &str = "the passwords of 'default' stand in a file that each member reads, which is the Secret of \
+                               auth.passwordSecret in Kubernetes: change them there";
+const WITHOUT_RING: &str = "ERR this member does not know yet who the users of its cluster are: try again";
 const SHOWN_BY_DEFAULT: usize = 10;
 
 pub(super) fn acl(call: &mut Call<'_>, reply: &mut ReplyBuf) -> RequestOutcome {
@@ -30,7 +37,7 @@ pub(super) fn acl(call: &mut Call<'_>, reply: &mut ReplyBuf) -> RequestOutcome {
         "LOAD" => return file(call, AclFileAction::Load, reply),
         "SAVE" => return file(call, AclFileAction::Save, reply),
         "LOG" => log(call, reply),
-        "SETUSER" => set_user(call, reply),
+        "SETUSER" => return set_user(call, reply),
         "WHOAMI" => reply.bulk(call.session.user().name()),
         _ => super::client::write_help("ACL", HELP, reply),
     }
@@ -78,43 +85,144 @@ fn cat(call: &Call<'_>, reply: &mut ReplyBuf) {
     }
 }
 
-/// `ACL SETUSER name rule…`: all rules, or none.
-fn set_user(call: &mut Call<'_>, reply: &mut ReplyBuf) {
+/// `ACL SETUSER name rule…`: all rules, or none. For all members, where the ring has a place for users.
+fn set_user(call: &mut Call<'_>, reply: &mut ReplyBuf) -> RequestOutcome {
     let name = call.arg(2);
-    if name.iter().any(|byte| byte.is_ascii_whitespace() || *byte == 0) {
-        return reply.error("ERR Usernames can't contain spaces or null characters");
+    let shared = call.shared();
+    if call.thread.rings.newest().is_none() && shared.ring_config.belongs_to_ring() && !shared.acl.has_file() {
+        // Whoever comes so early has shown no password, and would have a user that stays.
+        reply.error(WITHOUT_RING);
+        return RequestOutcome::Replied;
     }
-    let rules = match merge_parentheses(call.args_from(3)) {
+    let rules = match rules(call) {
         Ok(rules) => rules,
-        Err(from) => {
-            let from = String::from_utf8_lossy(&from).into_owned();
-            return reply.error(&format!("ERR Unmatched parenthesis in acl selector starting at '{from}'."));
+        Err(error) => {
+            reply.error(&error);
+            return RequestOutcome::Replied;
         }
     };
-    let changed = call.shared().acl.change_user(name, |user| {
-        rules.iter().try_for_each(|rule| user.apply(rule).map_err(|error| (String::from_utf8_lossy(rule), error)))
-    });
-    match changed {
-        Ok(()) => {
-            call.shared().users_changed(None);
-            reply.ok();
+    let apply = |user: &mut User| {
+        rules.iter().try_for_each(|rule| {
+            let refused = |error| format!("Error in ACL SETUSER modifier '{}': {error}", String::from_utf8_lossy(rule));
+            user.apply(rule).map_err(refused)
+        })
+    };
+    let acl = &call.thread.shared.acl;
+    if !is_shared(call) {
+        match acl.change_user(name, apply) {
+            Ok(()) => {
+                call.shared().users_changed(&[]);
+                reply.ok();
+            }
+            Err(error) => reply.error(&format!("ERR {error}")),
         }
-        Err((rule, error)) => reply.error(&format!("ERR Error in ACL SETUSER modifier '{rule}': {error}")),
+        return RequestOutcome::Replied;
     }
+    change_shared(call, reply, |users| {
+        let (present, wanted) = (acl.user(name), acl.user_after(name, apply)?);
+        // Applications set the same at each start.
+        if present.as_deref() == Some(&wanted) && acl.is_everywhere(name) {
+            return Ok(None);
+        }
+        refuse_if_of_resource(users, name)?;
+        if name == DEFAULT
+            && acl.has_password_file()
+            && !present.is_some_and(|present| present.has_passwords_of(&wanted))
+        {
+            return Err(OF_PASSWORD_FILE.to_owned());
+        }
+        let (name, rules) = acl.as_shared(&wanted).ok_or("names and rules have to be UTF-8")?;
+        Ok(Some(by_client(users, BTreeMap::from([(name, rules)]), BTreeSet::new())))
+    })
+    .unwrap_or_else(|| {
+        reply.ok();
+        RequestOutcome::Replied
+    })
 }
 
-/// `ACL DELUSER name…`: their connections are closed.
+/// What SETUSER is to apply, or why it cannot.
+fn rules(call: &Call<'_>) -> Result<Vec<Vec<u8>>, String> {
+    if call.arg(2).iter().any(|byte| byte.is_ascii_whitespace() || *byte == 0) {
+        return Err("ERR Usernames can't contain spaces or null characters".to_owned());
+    }
+    merge_parentheses(call.args_from(3)).map_err(|from| {
+        let from = String::from_utf8_lossy(&from);
+        format!("ERR Unmatched parenthesis in acl selector starting at '{from}'.")
+    })
+}
+
+/// `ACL DELUSER name…`: their connections are closed. For all members, where the ring has a place for users.
 fn delete_users(call: &mut Call<'_>, reply: &mut ReplyBuf) -> RequestOutcome {
     let names = call.args_from(2);
-    if names.contains(&crate::serve::acl::DEFAULT) {
+    if names.contains(&DEFAULT) {
         reply.error("ERR The 'default' user cannot be removed");
         return RequestOutcome::Replied;
     }
-    let removed = names.iter().filter(|name| call.shared().acl.remove_user(name)).count();
+    let shared = &call.thread.shared;
+    let mut removed = call.session.proposal.as_ref().map_or(0, |proposal| proposal.deletes());
+    if is_shared(call) {
+        let outcome = change_shared(call, reply, |users| {
+            names.iter().try_for_each(|name| refuse_if_of_resource(users, name))?;
+            let known = names.iter().filter(|name| shared.acl.user(name).is_some());
+            let known: BTreeSet<String> = known.map(|name| String::from_utf8_lossy(name).into_owned()).collect();
+            // Decided anew, it finds only whom it has not deleted here.
+            removed = removed.max(known.len());
+            // Some may have come here while the ring had no place for them.
+            for name in names {
+                shared.acl.remove_user(name);
+            }
+            Ok((!known.is_empty()).then(|| by_client(users, BTreeMap::new(), known)))
+        });
+        if let Some(outcome) = outcome {
+            return outcome;
+        }
+    } else {
+        removed = names.iter().filter(|name| shared.acl.remove_user(name)).count();
+    }
     reply.count(removed);
-    let is_mine = names.contains(&call.session.user().name());
-    call.shared().users_changed(Some(call.session.client.id));
-    if is_mine { RequestOutcome::Last } else { RequestOutcome::Replied }
+    let is_gone = shared.acl.user(call.session.user().name()).is_none();
+    shared.users_changed(&[call.session.client.id]);
+    if is_gone { RequestOutcome::Last } else { RequestOutcome::Replied }
+}
+
+/// Whether users are those of all members.
+fn is_shared(call: &Call<'_>) -> bool {
+    let shared = call.shared();
+    call.thread.rings.newest().is_some_and(|topology| shared.ring_config.shares_users(&topology.ring, &shared.acl))
+}
+
+/// Has the ring take a change over. None once it holds for all members.
+fn change_shared(
+    call: &mut Call<'_>,
+    reply: &mut ReplyBuf,
+    decide: impl FnOnce(&Users) -> Result<Option<UsersChange>, String>,
+) -> Option<RequestOutcome> {
+    let subcommand = call.subcommand().to_ascii_lowercase();
+    let (shared, session) = (&call.thread.shared, &mut *call.session);
+    let why = if session.in_transaction {
+        // EXEC does not wait for the ring.
+        format!("Command 'acl|{subcommand}' not allowed inside a transaction")
+    } else {
+        match shared.ring_config.change_users(&session.client, &mut session.proposal, decide) {
+            Standing::Holds => return None,
+            Standing::UnderWay => return Some(RequestOutcome::Parked),
+            Standing::Refused(why) => why,
+        }
+    };
+    reply.error(&format!("ERR {why}"));
+    Some(RequestOutcome::Replied)
+}
+
+fn refuse_if_of_resource(users: &Users, name: &[u8]) -> Result<(), String> {
+    let name = String::from_utf8_lossy(name);
+    match users.is_of_resource(&name) {
+        true => Err(Rejection::SetByResource { name: format!("the user {name}") }.to_string()),
+        false => Ok(()),
+    }
+}
+
+fn by_client(users: &Users, changed: BTreeMap<String, UserRules>, deleted: BTreeSet<String>) -> UsersChange {
+    UsersChange { if_version: users.version, author: Author::Client, users: changed, deleted }
 }
 
 /// `ACL GETUSER name`.

@@ -3,6 +3,8 @@
 use std::sync::Arc;
 
 use ringmaster_engine::{ReplyBuf, text_of};
+use ringmaster_ring::Feature;
+use rustix::process::{Resource, getrlimit};
 
 use super::{Call, ReplyMode, RequestOutcome, is_plain, parse, set_name, tracking};
 use crate::serve::acl::Acl;
@@ -60,7 +62,7 @@ pub(super) fn client(call: &mut Call<'_>, reply: &mut ReplyBuf) -> RequestOutcom
         }
         "UNBLOCK" => unblock(call, reply),
         // Between members: see `serve/forward`.
-        "FORWARDED" if !call.thread.config.cluster_mode => forwarded(call, reply),
+        "FORWARDED" if may_forward(call) => forwarded(call, reply),
         "HELP" => write_help("CLIENT", HELP, reply),
         _ => call.wrong_arguments(reply),
     }
@@ -100,7 +102,9 @@ fn forwarded(call: &mut Call<'_>, reply: &mut ReplyBuf) {
                 let Some(user) = shared.acl.user(&name) else { return reply.error(NEEDS_AUTH) };
                 call.session.log_in((user, version), None);
             }
-            call.session.client.addr.speaks_for(addr);
+            // The member itself needs some of the files that its own clients leave.
+            let spare_files = files().saturating_sub(call.thread.limits().connections_max) / 2;
+            shared.registry.introduce(&call.session.client, addr, spare_files);
         }
         None if !call.session.is_authenticated(&shared.acl) => return reply.error(NEEDS_AUTH),
         None => {}
@@ -111,6 +115,16 @@ fn forwarded(call: &mut Call<'_>, reply: &mut ReplyBuf) {
         reply.mark_pushes();
     }
     reply.ok();
+}
+
+/// How many files, and so sockets, this process may have.
+fn files() -> usize {
+    getrlimit(Resource::Nofile).current.and_then(|files| usize::try_from(files).ok()).unwrap_or(usize::MAX)
+}
+
+/// Whether members of this ring forward requests at all.
+fn may_forward(call: &Call<'_>) -> bool {
+    !call.thread.config.cluster_mode || call.topology().is_some_and(|topology| topology.ring.has(Feature::Detours))
 }
 
 /// The reply of a container's HELP.

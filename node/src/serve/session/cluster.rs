@@ -1,7 +1,7 @@
 //! CLUSTER: the ring as Redis Cluster clients read it.
 //!
-//! Every reply that names members gives the addresses of the ring, under which clients reach them; to a client over TLS the names that certificates
-//! have.
+//! Every reply that names members gives the addresses under which clients reach them: those that stay when members change, where the ring has them
+//! (docs/adr/0009), and to a client over TLS the names that certificates have.
 
 use ringmaster_engine::{LaneBusy, ReplyBuf, text_of};
 use ringmaster_ring::{MemberId, Slot};
@@ -15,7 +15,7 @@ pub(super) fn cluster(call: &Call<'_>, reply: &mut ReplyBuf) {
     let tls = call.thread.tls_of(&call.session.client);
     match call.subcommand().as_str() {
         "KEYSLOT" => reply.integer(Slot::of_key(call.arg(2)).number().into()),
-        _ if !call.thread.config.cluster_mode => reply.error(CLUSTER_MODE_OFF),
+        _ if !call.sees_cluster() => reply.error(CLUSTER_MODE_OFF),
         "COUNTKEYSINSLOT" => match slot(call.arg(2)) {
             Some(slot) => match call.shared().engine.count_keys_in_slot(slot) {
                 Ok(keys) => reply.integer(i64::try_from(keys).unwrap_or(i64::MAX)),
@@ -97,14 +97,11 @@ fn replicas(topology: &Topology, tls: Option<&Tls>, asked: &[u8], reply: &mut Re
     let Some(id) = topology.ring.members.keys().find(|id| topology.node_id(**id).as_bytes() == asked) else {
         return reply.error(&format!("ERR Unknown node {}", text_of(asked)));
     };
-    let Some((shard, _)) = primary_of(id) else {
+    let Some((shard_id, shard)) = primary_of(id) else {
         return reply.error("ERR The specified node is not a master");
     };
-    let lines: Vec<String> = topology
-        .listed_members(*shard)
-        .filter(|(member, _)| member != id)
-        .map(|(member, _)| shards::node_line(topology, tls, member))
-        .collect();
+    let others = topology.told(*shard_id, tls).into_iter().filter(|told| told.member != Some(*id));
+    let lines: Vec<String> = others.map(|told| shards::node_line(topology, shard, &told)).collect();
     reply.array(lines.len());
     lines.iter().for_each(|line| reply.bulk(line.as_bytes()));
 }

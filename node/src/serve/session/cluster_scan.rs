@@ -1,15 +1,17 @@
-//! CLUSTERSCAN: which slots this member answers for; the engine finds their keys.
+//! CLUSTERSCAN, and SCAN of a whole cluster: which slots this member answers for; the engine finds their keys.
 
-use ringmaster_engine::{ClusterCursor, ReplyBuf};
+use ringmaster_engine::{ClusterCursor, ReplyBuf, slot_of_scan};
 use ringmaster_replica::Access;
 use ringmaster_ring::Slot;
 
-use super::{Call, RequestOutcome};
+use super::{Call, RequestOutcome, Session};
 use crate::serve::dispatch::{self, Moment};
+use crate::serve::thread::Thread;
+use crate::serve::topology::Topology;
 
 pub(super) fn cluster_scan(call: &mut Call<'_>, reply: &mut ReplyBuf) -> RequestOutcome {
     let thread = call.thread;
-    if !thread.config.cluster_mode {
+    if !thread.config.cluster_mode || call.session.is_outside {
         reply.error("ERR This instance has cluster support disabled");
         return RequestOutcome::Replied;
     }
@@ -25,17 +27,39 @@ pub(super) fn cluster_scan(call: &mut Call<'_>, reply: &mut ReplyBuf) -> Request
     if let Some(slot) = slot
         && !dispatch::is_mine(thread, slot)
     {
-        return dispatch::redirect(thread, &call.session.client, slot, reply);
+        return dispatch::send_to_primary(thread, call.session, slot, reply);
     }
-    // The scan goes on where another shard's slots begin, at that shard.
-    let topology = call.topology();
-    let shard = topology.as_ref().and_then(|topology| topology.my_shard());
-    let range =
-        shard.and_then(|(_, shard)| shard.slots.iter().find(|range| slot.is_some_and(|slot| range.contains(slot))));
-    let last: Slot = range.map(|range| range.last).or(slot).unwrap_or(Slot::of_key(b""));
+    let last = slot.map_or(Slot::FIRST, |slot| last_from(call.topology().as_deref(), slot));
     let access = if slot.is_none() || call.session.readonly { Access::ReplicaRead } else { Access::Read };
     let (args, moment) = (call.args, Moment { now: call.now, wall: call.wall });
     dispatch::gated(thread, call.session, access, slot, moment, reply, |ctx, reply| {
         thread.shared.engine.cluster_scan(args, last, ctx, reply).into()
+    })
+}
+
+/// The last slot that this member has in a row from a slot of its own on. Behind it, a scan goes on at another shard.
+fn last_from(topology: Option<&Topology>, slot: Slot) -> Slot {
+    let shard = topology.and_then(Topology::my_shard);
+    let range = shard.and_then(|(_, shard)| shard.slots.iter().find(|range| range.contains(slot)));
+    range.map_or(slot, |range| range.last)
+}
+
+/// SCAN for a client that sees the whole cluster as one server: the slot in its cursor says who goes on.
+pub(in crate::serve) fn scan_of_all(
+    thread: &Thread,
+    session: &mut Session,
+    args: &[&[u8]],
+    moment: Moment,
+    reply: &mut ReplyBuf,
+) -> RequestOutcome {
+    let slot = args.get(1).and_then(|cursor| slot_of_scan(cursor));
+    if let Some(slot) = slot
+        && !dispatch::is_mine(thread, slot)
+    {
+        return dispatch::send_to_primary(thread, session, slot, reply);
+    }
+    let last = slot.map_or(Slot::LAST, |slot| last_from(thread.rings.newest().as_deref(), slot));
+    dispatch::gated(thread, session, Access::Read, slot, moment, reply, |ctx, reply| {
+        thread.shared.engine.scan_up_to(args, last, ctx, reply).into()
     })
 }

@@ -49,12 +49,9 @@ fn set(call: &mut Call<'_>, reply: &mut ReplyBuf) -> RequestOutcome {
     };
     let (shared, session) = (&call.thread.shared, &mut *call.session);
     let is_shared = call.thread.rings.newest().is_some_and(|topology| shared.ring_config.is_shared(&topology.ring));
-    if !is_shared || session.in_transaction {
-        // EXEC does not wait for the ring.
-        changes.iter().for_each(|change| change.make(shared));
-    }
     if is_shared {
-        match shared.ring_config.change(&changes, &session.client, &mut session.proposal) {
+        let (config, proposal) = (&call.thread.config, &mut session.proposal);
+        match shared.ring_config.change(shared, config, &changes, &session.client, proposal) {
             Standing::UnderWay if !session.in_transaction => return RequestOutcome::Parked,
             Standing::Refused(why) => {
                 reply.error(&format!("ERR CONFIG SET failed - {why}"));
@@ -62,6 +59,10 @@ fn set(call: &mut Call<'_>, reply: &mut ReplyBuf) -> RequestOutcome {
             }
             Standing::Holds | Standing::UnderWay => session.proposal = None,
         }
+    }
+    if !is_shared || session.in_transaction {
+        // EXEC does not wait for the ring.
+        changes.iter().for_each(|change| change.make(shared));
     }
     reply.ok();
     RequestOutcome::Replied

@@ -108,8 +108,8 @@ fn introduce(call: &Call<'_>, protocol: Protocol, reply: &mut ReplyBuf) {
     reply.integer(if protocol == Protocol::Resp3 { 3 } else { 2 });
     reply.bulk(b"id");
     reply.integer(i64::try_from(call.session.client.id).unwrap_or(i64::MAX));
-    text(reply, "mode", if call.thread.config.cluster_mode { "cluster" } else { "standalone" });
-    text(reply, "role", if call.is_master() { "master" } else { "replica" });
+    text(reply, "mode", if call.sees_cluster() { "cluster" } else { "standalone" });
+    text(reply, "role", if call.is_master() || call.session.is_outside { "master" } else { "replica" });
     reply.bulk(b"modules");
     reply.array(0);
 }

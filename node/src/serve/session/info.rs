@@ -87,7 +87,7 @@ fn server(call: &Call<'_>, lines: &mut Lines) {
     lines.add("ringmaster_version", env!("CARGO_PKG_VERSION"));
     lines.add("redis_git_sha1", "00000000");
     lines.add_all(0, "redis_git_dirty redis_build_id");
-    lines.add("redis_mode", if config.cluster_mode { "cluster" } else { "standalone" });
+    lines.add("redis_mode", if call.sees_cluster() { "cluster" } else { "standalone" });
     lines.add("os", process::system());
     lines.add("arch_bits", usize::BITS);
     lines.add("multiplexing_api", "epoll");
@@ -276,7 +276,7 @@ fn latencystats(call: &Call<'_>, lines: &mut Lines) {
 }
 
 fn cluster(call: &Call<'_>, lines: &mut Lines) {
-    lines.add("cluster_enabled", u8::from(call.thread.config.cluster_mode));
+    lines.add("cluster_enabled", u8::from(call.sees_cluster()));
 }
 
 /// Keys that expire are counted over all databases together: with keys in several, none is said to have any.

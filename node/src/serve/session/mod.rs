@@ -33,8 +33,9 @@ use ringmaster_engine::{
     CommandSpec, Protocol, ReplyBuf, SessionCommand, SubcommandError, UnixMs, parse_database, text_of,
 };
 use ringmaster_replica::{Mono, Ticket};
-use ringmaster_ring::Seq;
+use ringmaster_ring::{Seq, Slot};
 
+pub(super) use cluster_scan::scan_of_all;
 use permission::Identity;
 pub(super) use permission::is_between_members;
 pub(super) use replication::copies_holding;
@@ -43,8 +44,9 @@ pub(super) use transaction::{Transaction, execute as execute_transaction, is_imm
 use super::Shared;
 use super::acl::{Acl, AclFileRequest};
 use super::blocked::Blocked;
-use super::flush::Flushing;
-use super::forward::{Agreed, Carried};
+use super::dispatch;
+use super::flush::Flush;
+use super::forward::{Agreed, Carried, Detoured, Exchange, Shares};
 use super::monitors::Monitoring;
 use super::pubsub::{Kind, Subscriptions};
 use super::registry::{Client, Names};
@@ -69,8 +71,10 @@ pub(super) enum RequestOutcome {
     Last,
     /// WAIT: the reply is written when enough copies hold what this connection wrote.
     Awaiting { copies: usize, until: Option<Mono> },
-    /// With cluster mode off, nothing was done: another member is the primary, and is to execute it.
-    Forward,
+    /// Nothing was done: another member is the primary, and is to execute it by way of this one. With cluster mode on it is that of the slot.
+    Forward(Option<Slot>),
+    /// Other members make the reply, while the next requests are executed.
+    Asked(Rc<Exchange>),
     /// There is no data for the request yet. (None on the way there, before the wait is known.)
     Blocked(Option<Box<Blocked>>),
 }
@@ -103,12 +107,17 @@ pub(super) struct Session {
     errand: Option<Arc<AclFileRequest>>,
     /// The change of settings that the present request asks the ring for.
     proposal: Option<Arc<Proposal>>,
-    /// What other shards flush for the present request.
-    pub(super) flushing: Option<Arc<Flushing>>,
+    /// What the present request has flushed.
+    pub(super) flushed: Option<Flush>,
     /// The client is another member, which forwards requests: it is told where the primary is.
     pub(super) is_forwarded: bool,
     /// That member can tell messages from replies, and counts a reply to each request.
     pub(super) marks_replies: bool,
+    /// With cluster mode on: what became of its requests that other members were to execute.
+    pub(super) detoured: Detoured,
+    /// The client sees the whole cluster as one server, although cluster mode is on.
+    pub(super) is_outside: bool,
+    pub(super) shares: Shares,
     pub(super) db: u8,
     /// The client accepts reads from a copy.
     pub(super) readonly: bool,
@@ -158,14 +167,18 @@ pub(super) struct Call<'a> {
 
 impl Session {
     pub(super) fn new(client: Arc<Client>, acl: &Acl) -> Self {
+        let is_outside = client.is_outside.load(Ordering::Relaxed);
         Self {
             client,
             identity: Identity::new(acl),
             errand: None,
             proposal: None,
-            flushing: None,
+            flushed: None,
             is_forwarded: false,
             marks_replies: false,
+            detoured: Detoured::default(),
+            is_outside,
+            shares: Shares::default(),
             db: 0,
             readonly: false,
             touches: true,
@@ -223,6 +236,14 @@ impl Session {
             Protocol::Resp3 => 3,
         };
         self.client.shown.resp.store(number, Ordering::Relaxed);
+    }
+
+    /// Whether another member can execute some of its requests, and this one then goes on with it. Whoever listens, watches keys or wants no replies
+    /// is redirected instead. So is a request whose reply is a part of another, or takes the place of one.
+    pub(super) fn may_be_lent(&self) -> bool {
+        let is_whole = !self.is_rerun && !self.in_transaction && !self.holds_lanes;
+        let listens = self.listens() || self.is_tracked();
+        is_whole && !listens && !self.watches() && !self.is_forwarded && self.reply_mode == ReplyMode::On
     }
 
     /// What another member must know to execute this client's requests from now on. None if it cannot be told: what is watched here has
@@ -292,7 +313,7 @@ impl<'a> Call<'a> {
     pub(super) fn run(mut self, command: SessionCommand, reply: &mut ReplyBuf) -> RequestOutcome {
         match command {
             SessionCommand::Acl => return acl::acl(&mut self, reply),
-            SessionCommand::Asking if !self.thread.config.cluster_mode => reply.error(cluster::CLUSTER_MODE_OFF),
+            SessionCommand::Asking if !self.sees_cluster() => reply.error(cluster::CLUSTER_MODE_OFF),
             SessionCommand::Asking => reply.ok(),
             SessionCommand::Auth => hello::auth(&mut self, reply),
             SessionCommand::Bgsave => process::bgsave(&self, reply),
@@ -331,7 +352,7 @@ impl<'a> Call<'a> {
                 return RequestOutcome::Last;
             }
             // It says what it already is: who reads from this member may read from a copy.
-            SessionCommand::Readonly | SessionCommand::Readwrite if !self.thread.config.cluster_mode => reply.ok(),
+            SessionCommand::Readonly | SessionCommand::Readwrite if !self.sees_cluster() => reply.ok(),
             SessionCommand::Readonly => {
                 self.session.set_readonly(true);
                 reply.ok();
@@ -377,9 +398,19 @@ impl<'a> Call<'a> {
         self.thread.rings.newest()
     }
 
+    /// Whether the client asks this very member, which is a replica, for what names no key.
+    fn asks_copy(&self) -> bool {
+        !self.session.is_forwarded && dispatch::is_copy(self.thread, self.now)
+    }
+
+    /// Whether the client is to see Redis Cluster.
+    fn sees_cluster(&self) -> bool {
+        self.thread.config.cluster_mode && !self.session.is_outside && !self.session.is_forwarded
+    }
+
     fn ends_at_ping(&self) -> bool {
         let library = || self.session.client.names.lock().lib_name.clone();
-        !self.thread.config.cluster_mode
+        (!self.thread.config.cluster_mode || self.session.is_outside)
             && !self.session.in_transaction
             && self.topology().is_some_and(|topology| ends_at_ping(&topology, library().as_bytes()))
     }

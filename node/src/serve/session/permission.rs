@@ -89,6 +89,10 @@ impl Session {
         &self.identity.user
     }
 
+    pub(in crate::serve) fn user_name(&self) -> &[u8] {
+        self.identity.user.name()
+    }
+
     /// What the client authenticated with, if it had to.
     pub(super) fn credentials(&self) -> Option<(&[u8], &[u8])> {
         self.identity.credentials.as_ref().map(|(user, password)| (user.as_slice(), password.as_slice()))

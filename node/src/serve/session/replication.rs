@@ -4,7 +4,7 @@ use std::fmt::Write as _;
 
 use ringmaster_engine::ReplyBuf;
 use ringmaster_replica::{Access, Admission, Ticket};
-use ringmaster_ring::{Address, Holder, MemberId, ReplicaStatus, Seq};
+use ringmaster_ring::{Holder, MemberId, ReplicaStatus, Seq};
 
 use super::{Call, RequestOutcome, parse};
 use crate::serve::thread::Thread;
@@ -42,7 +42,7 @@ pub(super) fn role(call: &Call<'_>, reply: &mut ReplyBuf) {
     let (topology, replication) = (call.topology(), call.shared().replication());
     let offset = i64::try_from(call.shared().engine.log().end().seq.0).unwrap_or(i64::MAX);
     if call.is_master() {
-        let copies = copies(topology.as_deref(), &replication);
+        let copies = copies(call, topology.as_deref(), &replication);
         reply.array(3);
         reply.bulk(b"master");
         reply.integer(offset);
@@ -55,11 +55,11 @@ pub(super) fn role(call: &Call<'_>, reply: &mut ReplyBuf) {
         }
         return;
     }
-    let primary = topology.as_deref().and_then(primary_address);
+    let (host, port) = topology.as_deref().and_then(|topology| primary_address(call, topology)).unwrap_or_default();
     reply.array(5);
     reply.bulk(b"slave");
-    reply.bulk(primary.as_ref().map_or("", |address| &address.host).as_bytes());
-    reply.integer(primary.as_ref().map_or(0, |address| address.client_port).into());
+    reply.bulk(host.as_bytes());
+    reply.integer(port.into());
     reply.bulk(link_state(&replication).as_bytes());
     reply.integer(offset);
 }
@@ -74,6 +74,12 @@ pub(super) fn wait(call: &mut Call<'_>, reply: &mut ReplyBuf) -> RequestOutcome 
         reply.error("ERR timeout is negative");
         return RequestOutcome::Replied;
     };
+    if !call.is_master()
+        && let Some(slot) = call.session.detoured.last.filter(|_| call.session.may_be_lent())
+    {
+        // Another member has executed its last writes.
+        return RequestOutcome::Forward(Some(slot));
+    }
     // A client that wrote here is told what became of its writes, whoever is the primary by now.
     if !call.is_master() && (call.session.wrote.is_none() || !call.thread.config.cluster_mode) {
         if !call.thread.config.cluster_mode {
@@ -103,7 +109,7 @@ pub(super) fn section(call: &Call<'_>, out: &mut String) {
     let (topology, replication) = (call.topology(), call.replication());
     let end = call.shared().engine.log().end();
     if call.is_master() {
-        let copies = copies(topology.as_deref(), &replication);
+        let copies = copies(call, topology.as_deref(), &replication);
         let _ = write!(out, "role:master\r\nconnected_slaves:{}\r\n", copies.len());
         for (number, copy) in copies.iter().enumerate() {
             let _ = write!(
@@ -113,15 +119,13 @@ pub(super) fn section(call: &Call<'_>, out: &mut String) {
             );
         }
     } else {
-        let primary = topology.as_deref().and_then(primary_address);
+        let (host, port) = topology.as_deref().and_then(|topology| primary_address(call, topology)).unwrap_or_default();
         let syncing = replication.sync.is_some();
         let up = link_state(&replication) == "connected";
         let _ = write!(
             out,
-            "role:slave\r\nmaster_host:{}\r\nmaster_port:{}\r\nmaster_link_status:{}\r\nmaster_last_io_seconds_ago:{}\r\n\
+            "role:slave\r\nmaster_host:{host}\r\nmaster_port:{port}\r\nmaster_link_status:{}\r\nmaster_last_io_seconds_ago:{}\r\n\
              master_sync_in_progress:{}\r\nslave_read_repl_offset:{}\r\nslave_repl_offset:{}\r\n",
-            primary.as_ref().map_or("", |address| &address.host),
-            primary.as_ref().map_or(0, |address| address.client_port),
             if up { "up" } else { "down" },
             if up { 0 } else { -1 },
             u8::from(syncing),
@@ -163,26 +167,23 @@ struct Copy {
 
 /// The replicas in sync, with their addresses where the ring knows them. Some clients read from every replica that is named, and wait for as many
 /// replicas as there are.
-fn copies(topology: Option<&Topology>, replication: &Replication) -> Vec<Copy> {
-    let address = |member: MemberId| address_of(topology?, member);
+fn copies(call: &Call<'_>, topology: Option<&Topology>, replication: &Replication) -> Vec<Copy> {
     let copies = replication.copies.iter().filter(|status| status.in_sync).map(|status| {
-        let Address { host, client_port, .. } = address(status.copy.member).unwrap_or(Address {
-            host: String::new(),
-            client_port: 0,
-            peer_port: 0,
-            http_port: 0,
-        });
-        Copy { host, port: client_port, acknowledged: status.acknowledged.seq }
+        let address = topology.and_then(|topology| address_of(call, topology, status.copy.member));
+        let (host, port) = address.unwrap_or_default();
+        Copy { host, port, acknowledged: status.acknowledged.seq }
     });
     copies.collect()
 }
 
-fn address_of(topology: &Topology, member: MemberId) -> Option<Address> {
-    Some(topology.ring.members.get(&member)?.present.as_ref()?.address.clone())
+/// The address by which the other replies name a member, too: clients compare them.
+fn address_of(call: &Call<'_>, topology: &Topology, member: MemberId) -> Option<(String, u16)> {
+    let told = topology.told_of(member, call.thread.tls_of(&call.session.client))?;
+    Some((told.ip.to_owned(), told.port))
 }
 
-fn primary_address(topology: &Topology) -> Option<Address> {
-    address_of(topology, topology.my_shard()?.1.primary.member)
+fn primary_address(call: &Call<'_>, topology: &Topology) -> Option<(String, u16)> {
+    address_of(call, topology, topology.my_shard()?.1.primary.member)
 }
 
 /// As ROLE says it.

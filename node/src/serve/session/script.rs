@@ -19,6 +19,7 @@ use crate::bus::{Message, Scope};
 use crate::env::wall_now_us;
 use crate::serve::acl::Asked;
 use crate::serve::dispatch::{self, Moment};
+use crate::serve::flush::{Flush, is_flush};
 use crate::serve::pubsub::Kind;
 use crate::serve::scripts::{BUSY, Lent, NotKilled, Slices, Watch};
 use crate::serve::thread::Thread;
@@ -158,6 +159,8 @@ fn is_read_only(script: &Script, reads: bool) -> Result<bool, String> {
 struct Published {
     messages: Vec<Message>,
     bytes: usize,
+    /// It has flushed this shard.
+    has_flushed: bool,
 }
 
 /// The commands that a script calls.
@@ -233,7 +236,9 @@ impl Host for Commands<'_, '_, '_, '_> {
                     }
                 };
                 note(false);
+                let mark = reply.len();
                 let called = self.txn.call(spec, args, reply);
+                self.published.has_flushed |= is_flush(spec, args) && reply.as_bytes().get(mark) == Some(&b'+');
                 note(true);
                 if self.txn.has_written() {
                     self.watch.note_write();
@@ -357,7 +362,7 @@ pub(super) fn eval(call: &mut Call<'_>, reply: &mut ReplyBuf) -> RequestOutcome 
     if let Some(slot) = slot
         && !dispatch::is_mine(thread, slot)
     {
-        return dispatch::redirect(thread, &call.session.client, slot, reply);
+        return dispatch::send_to_primary(thread, call.session, slot, reply);
     }
     // Without a key, any slot of the shard leads to its primary.
     let leads_to = slot.or_else(|| dispatch::slot_of_primary(thread, call.now));
@@ -366,12 +371,12 @@ pub(super) fn eval(call: &mut Call<'_>, reply: &mut ReplyBuf) -> RequestOutcome 
     let mut wanted = match Wanted::find(thread, call.spec, call.args, terms) {
         Ok(wanted) => wanted,
         Err(error) => {
-            let may_ask_copies = reads_at_copies || slot.is_none() && dispatch::is_copy(thread, call.now);
+            let may_ask_copies = reads_at_copies || slot.is_none() && call.asks_copy();
             let access = if may_ask_copies { Access::ReplicaRead } else { Access::Read };
             return refuse(call, &error, access, leads_to, reply);
         }
     };
-    wanted.gets_no_data = wanted.keys.is_empty() && !reads_at_copies && dispatch::is_copy(thread, call.now);
+    wanted.gets_no_data = wanted.keys.is_empty() && !reads_at_copies && call.asks_copy();
     wanted.read_only |= wanted.gets_no_data;
     let access = match (call.spec.flags.has(Flags::READONLY), call.session.readonly) {
         _ if wanted.gets_no_data => Access::ReplicaRead,
@@ -401,6 +406,7 @@ pub(super) fn eval(call: &mut Call<'_>, reply: &mut ReplyBuf) -> RequestOutcome 
         dispatch::Gated::NotPermitted
     });
     if first_time && matches!(outcome, RequestOutcome::Gated { .. } | RequestOutcome::Replied) {
+        call.session.flushed = published.has_flushed.then_some(Flush { db: None, is_alone: false });
         for message in published.messages {
             thread.shared.publish(message);
         }
@@ -458,6 +464,9 @@ pub(super) fn run_queued(
     };
     script.run(&wanted.call(), &mut run, reply);
     session.unpublished.append(&mut published.messages);
+    if published.has_flushed {
+        session.flushed = Some(Flush { db: None, is_alone: false });
+    }
 }
 
 /// `SCRIPT LOAD|EXISTS|FLUSH|KILL`.
@@ -466,7 +475,7 @@ pub(super) fn script(call: &mut Call<'_>, reply: &mut ReplyBuf) -> RequestOutcom
     let Some(wanted) = answer_or_change(call.thread, call.args, reply) else { return RequestOutcome::Replied };
     let thread = call.thread;
     let engine = &thread.shared.engine;
-    if dispatch::is_copy(thread, call.now) {
+    if call.asks_copy() {
         // Clients tell every member, one after the other. What the shard knows is the primary's to say.
         if let Change::Load { body, .. } = wanted {
             engine.keep_script(body);

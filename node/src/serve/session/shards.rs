@@ -1,40 +1,43 @@
 //! The ring's shards in the three forms in which clients ask for them: CLUSTER SLOTS, CLUSTER SHARDS and CLUSTER NODES.
 //!
-//! All of them name the members that clients may use: primaries, and replicas in sync. NODES also names the member that is asked.
+//! All of them name the members that clients may use: primaries, and replicas in sync. SHARDS and NODES also name addresses that no member has now, as
+//! replicas that have failed, and NODES the member that is asked.
 
 use std::fmt::Write as _;
 
 use ringmaster_engine::ReplyBuf;
-use ringmaster_ring::{Address, Member, MemberId, Position, Presence, Shard, SlotRange};
+use ringmaster_ring::{Position, Shard, SlotRange};
 
 use crate::serve::tls::Tls;
-use crate::serve::topology::Topology;
+use crate::serve::topology::{Told, Topology};
 
-/// `CLUSTER SLOTS`: for each run of slots its ends, then host, port, id and metadata of the primary and of each copy.
+/// `CLUSTER SLOTS`: for each run of slots its ends, then host, port, id and metadata of the primary and of each copy. Like Redis it leaves out replicas
+/// that have failed: it has no word for them.
 pub(super) fn slots(topology: &Topology, tls: Option<&Tls>, reply: &mut ReplyBuf) {
-    let mut ranges: Vec<(SlotRange, Vec<(MemberId, &Address)>)> = Vec::new();
+    let mut ranges: Vec<(SlotRange, usize)> = Vec::new();
+    let mut shards: Vec<Vec<Told<'_>>> = Vec::new();
     for (&id, shard) in &topology.ring.shards {
-        let mut members: Vec<_> = topology
-            .listed_members(id)
-            .filter_map(|(member, m)| m.present.as_ref().map(|present| (member, &present.address)))
-            .collect();
+        let mut told = topology.told(id, tls);
+        told.retain(|told| told.member.is_some());
         // The first one named is the primary: without its address the range cannot be told.
-        members.sort_by_key(|(member, _)| !is_primary(shard, *member));
-        if members.first().is_some_and(|(member, _)| is_primary(shard, *member)) {
-            ranges.extend(shard.slots.iter().map(|range| (*range, members.clone())));
+        told.sort_by_key(|told| !is_primary(shard, told));
+        if told.first().is_some_and(|first| is_primary(shard, first)) {
+            ranges.extend(shard.slots.iter().map(|range| (*range, shards.len())));
+            shards.push(told);
         }
     }
     ranges.sort_by_key(|(range, _)| range.first);
     reply.array(ranges.len());
-    for (range, members) in ranges {
-        reply.array(members.len().saturating_add(2));
+    for (range, shard) in ranges {
+        let told = shards.get(shard).map(Vec::as_slice).unwrap_or_default();
+        reply.array(told.len().saturating_add(2));
         reply.integer(range.first.number().into());
         reply.integer(range.last.number().into());
-        for (member, address) in members {
+        for told in told {
             reply.array(4);
-            reply.bulk(Topology::host_for(member, address, tls).as_bytes());
-            reply.integer(address.client_port.into());
-            reply.bulk(topology.node_id(member).as_bytes());
+            reply.bulk(told.host().as_bytes());
+            reply.integer(told.port.into());
+            reply.bulk(told.id.as_bytes());
             reply.map(0);
         }
     }
@@ -51,38 +54,37 @@ pub(super) fn shards(topology: &Topology, tls: Option<&Tls>, mine: Position, rep
             reply.integer(range.first.number().into());
             reply.integer(range.last.number().into());
         }
-        let members: Vec<_> = topology
-            .listed_members(id)
-            .filter_map(|(member, m)| m.present.as_ref().map(|present| (member, &present.address)))
-            .collect();
+        let all = topology.told(id, tls);
         reply.bulk(b"nodes");
-        reply.array(members.len());
-        for (member, address) in members {
-            let offset = if member == topology.me { mine.seq.0 } else { 0 };
+        reply.array(all.len());
+        for told in &all {
+            let offset = if told.member == Some(topology.me) { mine.seq.0 } else { 0 };
             reply.map(7);
-            text(reply, "id", &topology.node_id(member));
+            text(reply, "id", &told.id);
             reply.bulk(b"port");
-            reply.integer(address.client_port.into());
-            text(reply, "ip", &address.host);
-            text(reply, "endpoint", &Topology::host_for(member, address, tls));
-            text(reply, "role", if is_primary(shard, member) { "master" } else { "replica" });
+            reply.integer(told.port.into());
+            text(reply, "ip", told.ip);
+            text(reply, "endpoint", told.host());
+            text(reply, "role", if is_primary(shard, told) { "master" } else { "replica" });
             reply.bulk(b"replication-offset");
             reply.integer(i64::try_from(offset).unwrap_or(i64::MAX));
-            text(reply, "health", "online");
+            text(reply, "health", if told.member.is_some() { "online" } else { "fail" });
         }
     }
 }
 
-/// `CLUSTER NODES`: a line for each member.
+/// `CLUSTER NODES`: a line for each member, and for each address that no member has now.
 pub(super) fn nodes(topology: &Topology, tls: Option<&Tls>) -> String {
-    let listed = topology.ring.shards.keys().flat_map(|shard| topology.listed_members(*shard));
-    let listed: Vec<MemberId> = listed.map(|(member, _)| member).collect();
     let mut text = String::new();
-    for member in &listed {
-        text.push_str(&node_line(topology, tls, *member));
-        text.push('\n');
+    let mut names_me = false;
+    for (&id, shard) in &topology.ring.shards {
+        for told in topology.told(id, tls) {
+            names_me |= told.member == Some(topology.me);
+            text.push_str(&node_line(topology, shard, &told));
+            text.push('\n');
+        }
     }
-    if !listed.contains(&topology.me) {
+    if !names_me {
         text.push_str(&unlisted_line(topology, tls));
         text.push('\n');
     }
@@ -92,30 +94,25 @@ pub(super) fn nodes(topology: &Topology, tls: Option<&Tls>) -> String {
 /// The line of a member that clients are not to use, in its own reply. Lettuce fails if no line is about the member that it asked. All clients leave out a
 /// primary without slots that has no address.
 fn unlisted_line(topology: &Topology, tls: Option<&Tls>) -> String {
-    let present = topology.ring.members.get(&topology.me).and_then(|member| member.present.as_ref());
-    let address =
-        present.map_or_else(|| ":0@0".to_owned(), |Presence { address, .. }| reached_at(topology.me, address, tls));
+    let address = topology.told_of(topology.me, tls).map_or_else(|| ":0@0".to_owned(), |told| reached_at(&told));
     format!("{} {address} myself,master,noaddr - 0 0 0 connected", topology.node_id(topology.me))
 }
 
-/// One line of CLUSTER NODES: id, address, flags, primary, pings, epoch, link, slots. Nothing for a member that is not listed.
-pub(super) fn node_line(topology: &Topology, tls: Option<&Tls>, member: MemberId) -> String {
-    let listed = topology.ring.members.get(&member);
-    let Some((shard, address)) = listed.and_then(|m| located(topology, m)) else { return String::new() };
-    let primary = is_primary(shard, member);
-    let mut flags = if primary { "master" } else { "slave" }.to_owned();
-    if member == topology.me {
-        flags.insert_str(0, "myself,");
-    }
-    let follows = if primary { "-".to_owned() } else { topology.node_id(shard.primary.member) };
+/// One line of CLUSTER NODES: id, address, flags, primary, pings, epoch, link, slots.
+pub(super) fn node_line(topology: &Topology, shard: &Shard, told: &Told<'_>) -> String {
+    let is_primary = is_primary(shard, told);
+    let mine = if told.member == Some(topology.me) { "myself," } else { "" };
+    let role = if is_primary { "master" } else { "slave" };
+    let failed = if told.member.is_none() { ",fail" } else { "" };
+    let follows = if is_primary { "-".to_owned() } else { topology.node_id(shard.primary.member) };
     let mut line = format!(
-        "{} {} {flags} {follows} 0 0 {} connected",
-        topology.node_id(member),
-        reached_at(member, address, tls),
+        "{} {} {mine}{role}{failed} {follows} 0 0 {} connected",
+        told.id,
+        reached_at(told),
         // Unlike those of Redis, epochs of different shards are not comparable; clients do not compare them.
         shard.epoch,
     );
-    if primary {
+    if is_primary {
         for range in &shard.slots {
             // Writing to a string does not fail.
             let _ = if range.first == range.last {
@@ -129,19 +126,14 @@ pub(super) fn node_line(topology: &Topology, tls: Option<&Tls>, member: MemberId
 }
 
 /// `ip:port@bus`, and the host's name for those who look for it in a certificate.
-fn reached_at(member: MemberId, address: &Address, tls: Option<&Tls>) -> String {
-    let Address { host, client_port, peer_port, http_port: _ } = address;
-    let name = tls.map(|_| format!(",{}", Topology::host_for(member, address, tls)));
-    format!("{host}:{client_port}@{peer_port}{}", name.unwrap_or_default())
+fn reached_at(told: &Told<'_>) -> String {
+    let Told { ip, port, peer_port, name, .. } = told;
+    let name = name.as_ref().map(|name| format!(",{name}"));
+    format!("{ip}:{port}@{peer_port}{}", name.unwrap_or_default())
 }
 
-fn located<'a>(topology: &'a Topology, member: &'a Member) -> Option<(&'a Shard, &'a Address)> {
-    let shard = topology.ring.shards.get(&member.shard.filter(|_| member.is_active())?)?;
-    Some((shard, &member.present.as_ref()?.address))
-}
-
-fn is_primary(shard: &Shard, member: MemberId) -> bool {
-    shard.primary.member == member
+fn is_primary(shard: &Shard, told: &Told<'_>) -> bool {
+    told.member == Some(shard.primary.member)
 }
 
 fn text(reply: &mut ReplyBuf, name: &str, value: &str) {

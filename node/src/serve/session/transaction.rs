@@ -20,11 +20,14 @@ use super::{Again, Call, RequestOutcome, Session, parse};
 use crate::env::boot_now;
 use crate::serve::acl::Asked;
 use crate::serve::dispatch::{self, Moment};
-use crate::serve::forward::Requests;
+use crate::serve::flush::{Flush, is_flush};
+use crate::serve::forward::{Requests, slot_in_transaction};
 use crate::serve::scripts::Slices;
 use crate::serve::thread::Thread;
 
 const ABORTED: &str = "EXECABORT Transaction discarded because of previous errors.";
+/// What clients without cluster support are told.
+const SEVERAL_SLOTS: &str = "CROSSSLOT A transaction can only use keys of one slot: give them the same {tag}";
 const TOO_LONG: &str = "ERR the transaction is longer than a client may keep here";
 
 /// About how many bytes a watched key takes, here and in its lane.
@@ -103,8 +106,27 @@ impl Session {
         !self.watched.keys.is_empty()
     }
 
+    /// At the outside port: the slot, if there is one, whose primary is to execute the transaction. None where EXEC has another reply.
+    pub(in crate::serve) fn slot_of_transaction(&self) -> Option<Option<Slot>> {
+        let transaction = self.transaction.as_ref()?;
+        let is_refused = transaction.refused || self.refusal_outside(transaction).is_some();
+        (!is_refused && !self.detoured.has_lost_watch()).then(|| transaction.slot.or(self.detoured.watched()))
+    }
+
+    /// Why no other member can execute a transaction for a client of the outside port.
+    fn refusal_outside(&self, transaction: &Transaction) -> Option<&'static str> {
+        let watched = self.detoured.watched();
+        let crosses_slots = transaction.slot.zip(watched).is_some_and(|(slot, watched)| slot != watched);
+        match transaction.is_about_data() {
+            _ if transaction.crosses_slots || crosses_slots => Some(SEVERAL_SLOTS),
+            false => Some("ERR on this port a transaction can only change data and publish messages"),
+            true => None,
+        }
+    }
+
     /// Ends the transaction and every watch.
     pub(super) fn discard(&mut self) -> Option<Box<Transaction>> {
+        self.detoured.end_watch();
         self.watched = Watched::default();
         self.client.shown.watched.store(0, Ordering::Relaxed);
         self.client.shown.multi.store(-1, Ordering::Relaxed);
@@ -119,6 +141,19 @@ impl Transaction {
         requests.add(&[b"MULTI"]);
         self.queued(&self.args()).iter().for_each(|queued| requests.add(queued.args));
         requests
+    }
+
+    /// Whether another member can execute it for a connection that stays here.
+    fn may_be_lent(&self) -> bool {
+        self.watches.is_empty() && self.is_about_data()
+    }
+
+    /// Whether it leaves nothing behind at the connection.
+    fn is_about_data(&self) -> bool {
+        self.commands.iter().all(|kept| match kept.spec.handler {
+            Handler::Data(_) | Handler::Session(SessionCommand::Ping | SessionCommand::Publish) => true,
+            Handler::Session(_) => kept.spec.flags.has(Flags::SCRIPT),
+        })
     }
 
     fn keep(&mut self, spec: &'static CommandSpec, args: &[&[u8]]) {
@@ -171,7 +206,7 @@ pub(in crate::serve) fn keep(
     moment: Moment,
     reply: &mut ReplyBuf,
 ) -> RequestOutcome {
-    let error = match refusal(thread, session, spec, args, moment, reply) {
+    let refused = match refusal(thread, session, spec, args, moment, reply) {
         ControlFlow::Continue(slot) => {
             let Some(transaction) = &mut session.transaction else { return RequestOutcome::Replied };
             let added: usize = args.iter().map(|arg| arg.len()).sum();
@@ -185,18 +220,16 @@ pub(in crate::serve) fn keep(
                 reply.simple("QUEUED");
                 return RequestOutcome::Replied;
             }
-            Some(TOO_LONG)
+            reply.error(TOO_LONG);
+            RequestOutcome::Replied
         }
-        ControlFlow::Break(error) => error,
+        ControlFlow::Break(refused) => refused,
     };
-    if let Some(error) = error {
-        reply.error(error);
-    }
     session.refuse_transaction();
-    RequestOutcome::Replied
+    refused
 }
 
-/// Why a request cannot be queued: an error, or `None` if the error is in the reply already. If it can be queued: the slot of its keys.
+/// What becomes of a request that cannot be queued; its reply says why. If it can be queued: the slot of its keys.
 fn refusal(
     thread: &Thread,
     session: &Session,
@@ -204,21 +237,29 @@ fn refusal(
     args: &[&[u8]],
     moment: Moment,
     reply: &mut ReplyBuf,
-) -> ControlFlow<Option<&'static str>, Option<Slot>> {
+) -> ControlFlow<RequestOutcome, Option<Slot>> {
+    let refuse = |error: &str, reply: &mut ReplyBuf| {
+        reply.error(error);
+        ControlFlow::Break(RequestOutcome::Replied)
+    };
     if spec.flags.has(Flags::NO_MULTI) {
-        reply.error(&not_in_a_transaction(spec));
-        return ControlFlow::Break(None);
+        return refuse(&not_in_a_transaction(spec), reply);
     }
     // The reply of EXEC could not express what CLIENT REPLY does to the replies of the queued commands.
     if let [_, subcommand, ..] = args
         && spec.name == "client"
         && subcommand.eq_ignore_ascii_case(b"reply")
     {
-        reply.error("ERR Command 'client|reply' not allowed inside a transaction");
-        return ControlFlow::Break(None);
+        return refuse("ERR Command 'client|reply' not allowed inside a transaction", reply);
+    }
+    if session.is_outside {
+        return match slot_in_transaction(spec, args) {
+            Ok(slot) => ControlFlow::Continue(slot),
+            Err(error) => refuse(error, reply),
+        };
     }
     let Ok(slot) = dispatch::slot_of(spec, args, thread.config.cluster_mode) else {
-        return ControlFlow::Break(Some(dispatch::CROSS_SLOT));
+        return refuse(dispatch::CROSS_SLOT, reply);
     };
     let (Some(at), Some(access)) = (slot, dispatch::access_of(spec, session, thread.config.cluster_mode)) else {
         return ControlFlow::Continue(slot);
@@ -226,10 +267,13 @@ fn refusal(
     // This is only an early hint, since EXEC asks again. If the role is about to change, EXEC waits for that.
     let served_here =
         dispatch::is_mine(thread, at) && thread.shared.gate.may_execute(access, moment.now) != Admission::Elsewhere;
-    if !served_here && !matches!(dispatch::redirect(thread, &session.client, at, reply), RequestOutcome::Parked) {
-        return ControlFlow::Break(None);
+    if served_here {
+        return ControlFlow::Continue(slot);
     }
-    ControlFlow::Continue(slot)
+    match dispatch::send_to_primary(thread, session, at, reply) {
+        RequestOutcome::Parked | RequestOutcome::Forward(_) => ControlFlow::Continue(slot),
+        refused => ControlFlow::Break(refused),
+    }
 }
 
 fn not_in_a_transaction(spec: &CommandSpec) -> String {
@@ -272,7 +316,11 @@ pub(super) fn watch(call: &mut Call<'_>, reply: &mut ReplyBuf) -> RequestOutcome
     if let Some(slot) = slot {
         let verdict = dispatch::admission(thread, Some(slot), Access::Read, call.now);
         if !dispatch::is_mine(thread, slot) || verdict == Admission::Elsewhere {
-            return dispatch::redirect(thread, &call.session.client, slot, reply);
+            // What is watched has to be watched by the connection that executes the transaction.
+            return match call.session.is_forwarded {
+                true => dispatch::send_to_primary(thread, call.session, slot, reply),
+                false => dispatch::redirect(thread, &call.session.client, slot, reply),
+            };
         }
         if verdict == Admission::Park {
             return RequestOutcome::Parked;
@@ -299,6 +347,7 @@ pub(super) fn watch(call: &mut Call<'_>, reply: &mut ReplyBuf) -> RequestOutcome
 }
 
 pub(super) fn unwatch(call: &mut Call<'_>, reply: &mut ReplyBuf) {
+    call.session.detoured.end_watch();
     call.session.watched = Watched::default();
     call.session.client.shown.watched.store(0, Ordering::Relaxed);
     reply.ok();
@@ -312,8 +361,14 @@ pub(super) fn exec(call: &mut Call<'_>, reply: &mut ReplyBuf) -> RequestOutcome 
     };
     let watches_epoch = (!call.session.watched.keys.is_empty()).then_some(call.session.watched.epoch);
     let epoch = call.thread.shared.gate.ticket(Access::Read).epoch;
-    if transaction.refused || transaction.crosses_slots {
-        reply.error(if transaction.refused { ABORTED } else { dispatch::CROSS_SLOT });
+    if transaction.refused || transaction.crosses_slots || call.session.is_outside {
+        match call.session.refusal_outside(transaction).filter(|_| call.session.is_outside) {
+            _ if transaction.refused => reply.error(ABORTED),
+            Some(error) => reply.error(error),
+            None if transaction.crosses_slots => reply.error(dispatch::CROSS_SLOT),
+            // The others are executed by other members: nobody knows whether a watched key has changed.
+            None => reply.null_array(),
+        }
         drop(call.session.discard());
         return RequestOutcome::Replied;
     }
@@ -328,8 +383,14 @@ pub(super) fn exec(call: &mut Call<'_>, reply: &mut ReplyBuf) -> RequestOutcome 
     let transaction: Rc<Transaction> = Rc::from(transaction);
     let moment = Moment { now: call.now, wall: call.wall };
     let outcome = execute(call.thread, call.session, &transaction, true, moment, reply);
+    let outcome = match outcome {
+        RequestOutcome::Forward(Some(slot)) if !transaction.may_be_lent() => {
+            dispatch::redirect(call.thread, &call.session.client, slot, reply)
+        }
+        outcome => outcome,
+    };
     match outcome {
-        RequestOutcome::Parked | RequestOutcome::Forward => {
+        RequestOutcome::Parked | RequestOutcome::Forward(_) => {
             // The execution only borrowed the transaction, so there is no other reference to it.
             if let Ok(mut transaction) = Rc::try_unwrap(transaction) {
                 call.session.watched.keys.append(&mut transaction.watches);
@@ -373,7 +434,7 @@ pub(in crate::serve) fn execute(
     if let Some(slot) = transaction.slot
         && !dispatch::is_mine(thread, slot)
     {
-        return dispatch::redirect(thread, &session.client, slot, reply);
+        return dispatch::send_to_primary(thread, session, slot, reply);
     }
     if session.is_tracked() {
         for Queued { spec, args } in &queued {
@@ -442,8 +503,11 @@ pub(in crate::serve) fn execute(
         }
     }
     let unpublished = std::mem::take(&mut session.unpublished);
+    let has_flushed = std::mem::take(&mut session.flushed).is_some()
+        || queued.iter().any(|queued| is_flush(queued.spec, queued.args));
     let replied = reply.as_bytes().get(mark..).unwrap_or_default();
     if first_time && replied.starts_with(b"*") && !replied.starts_with(b"*-1") {
+        session.flushed = has_flushed.then_some(Flush { db: None, is_alone: false });
         for message in unpublished {
             thread.shared.publish(message);
         }

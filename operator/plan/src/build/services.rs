@@ -12,8 +12,9 @@ use crate::{Spec, names};
 pub fn services(spec: &Spec) -> [Service; 2] {
     let mut data = names::selector(&spec.uid);
     data.insert(names::LABEL_HOLDS.to_owned(), names::HOLDS_DATA.to_owned());
-    let client =
-        ServiceSpec { type_: Some("ClusterIP".to_owned()), ..selecting(data, vec![port("redis", names::CLIENT_PORT)]) };
+    // By the second one, `kubectl port-forward` leads to all shards.
+    let ports = vec![port("redis", names::CLIENT_PORT), port("outside", names::OUTSIDE_PORT)];
+    let client = ServiceSpec { type_: Some("ClusterIP".to_owned()), ..selecting(data, ports) };
     let members = ServiceSpec {
         cluster_ip: Some("None".to_owned()),
         // Members are not ready before the ring is formed, and the ring is not formed before members find each other.
@@ -27,11 +28,11 @@ pub fn services(spec: &Spec) -> [Service; 2] {
         .map(|(name, service)| Service { metadata: owned(spec, name), spec: Some(service), ..Service::default() })
 }
 
-fn selecting(selector: BTreeMap<String, String>, ports: Vec<ServicePort>) -> ServiceSpec {
+pub(super) fn selecting(selector: BTreeMap<String, String>, ports: Vec<ServicePort>) -> ServiceSpec {
     ServiceSpec { selector: Some(selector), ports: Some(ports), ..ServiceSpec::default() }
 }
 
-fn port(name: &str, number: u16) -> ServicePort {
+pub(super) fn port(name: &str, number: u16) -> ServicePort {
     ServicePort {
         name: Some(name.to_owned()),
         port: i32::from(number),

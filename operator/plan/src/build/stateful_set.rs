@@ -281,7 +281,13 @@ fn node_affinity(spec: &Spec, new: &NewMember) -> Option<NodeAffinity> {
 }
 
 fn container(spec: &Spec, new: &NewMember) -> Container {
-    let ports = [("redis", names::CLIENT_PORT), ("peer", names::PEER_PORT), ("http", names::HTTP_PORT)];
+    let ports = [
+        ("redis", names::CLIENT_PORT),
+        ("outside", names::OUTSIDE_PORT),
+        ("peer", names::PEER_PORT),
+        ("http", names::HTTP_PORT),
+    ];
+    let guests = has_guests(spec, new).then_some((names::PORT_OF_GUESTS, names::GUEST_PORT));
     Container {
         name: "node".to_owned(),
         image: Some(spec.image.clone()),
@@ -290,13 +296,15 @@ fn container(spec: &Spec, new: &NewMember) -> Container {
         env: Some(environment(spec, new)),
         ports: Some(
             ports
+                .into_iter()
+                .chain(guests)
                 .map(|(name, number)| ContainerPort {
                     name: Some(name.to_owned()),
                     container_port: i32::from(number),
                     protocol: Some("TCP".to_owned()),
                     ..ContainerPort::default()
                 })
-                .to_vec(),
+                .collect(),
         ),
         resources: Some(resources(spec, new)),
         volume_mounts: Some(volume_mounts(spec)),
@@ -317,6 +325,11 @@ fn container(spec: &Spec, new: &NewMember) -> Container {
     }
 }
 
+/// Whether clients come to it by addresses that no member has.
+fn has_guests(spec: &Spec, new: &NewMember) -> bool {
+    new.shard.is_some() && spec.cluster_mode
+}
+
 fn environment(spec: &Spec, new: &NewMember) -> Vec<EnvVar> {
     let told = member_environment(spec, new);
     let told =
@@ -327,7 +340,13 @@ fn environment(spec: &Spec, new: &NewMember) -> Vec<EnvVar> {
         // By this the ring knows in which pod a process runs.
         from_pod("POD_UID", "metadata.uid"),
     ];
-    of_pod.into_iter().chain(told).collect()
+    // An image that does not know it starts all the same.
+    let guests = has_guests(spec, new).then(|| EnvVar {
+        name: "RINGMASTER_GUEST_PORT".to_owned(),
+        value: Some(names::GUEST_PORT.to_string()),
+        value_from: None,
+    });
+    of_pod.into_iter().chain(guests).chain(told).collect()
 }
 
 fn arguments(spec: &Spec, new: &NewMember) -> Vec<String> {

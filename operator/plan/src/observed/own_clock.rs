@@ -6,9 +6,9 @@
 
 use std::collections::BTreeMap;
 
-use ringmaster_ring::MemberId;
+use ringmaster_ring::{MemberId, Place, ShardId};
 
-use super::Workload;
+use super::{PlaceAddress, Workload};
 use crate::Timestamp;
 
 /// What began when, in one cluster. A process that has just started knows nothing of it: then a time counts as it was
@@ -36,9 +36,14 @@ struct Begun {
 }
 
 impl OwnClock {
-    /// Puts a time of this clock in the place of each time in `workloads`. What was not there the last time has begun
+    /// Puts a time of this clock in the place of each time in `workloads` and `addresses`. What was not there the last time has begun
     /// now.
-    pub fn translate(&mut self, workloads: &mut BTreeMap<MemberId, Workload>, now: Timestamp) {
+    pub fn translate(
+        &mut self,
+        workloads: &mut BTreeMap<MemberId, Workload>,
+        addresses: &mut BTreeMap<(ShardId, Place), PlaceAddress>,
+        now: Timestamp,
+    ) {
         let before = self.begun.take();
         let mut begun = BTreeMap::new();
         let mut told = |uid: &str, what: What, written: Timestamp| {
@@ -50,6 +55,9 @@ impl OwnClock {
             begun.insert(key, Begun { written, at });
             at
         };
+        for address in addresses.values_mut() {
+            address.created_at = told(&address.uid, What::Created, address.created_at);
+        }
         for workload in workloads.values_mut() {
             if let Some(set) = &mut workload.set {
                 set.created_at = told(&set.uid, What::Created, set.created_at);
@@ -85,7 +93,7 @@ mod tests {
         let mut pod = Pod::created("a".to_owned());
         change(&mut pod);
         let mut workloads = BTreeMap::from([(MemberId(1), Workload { pod: Some(pod), ..Workload::default() })]);
-        clock.translate(&mut workloads, at(now));
+        clock.translate(&mut workloads, &mut BTreeMap::new(), at(now));
         workloads.remove(&MemberId(1)).unwrap().pod.unwrap()
     }
 

@@ -1,11 +1,11 @@
 //! The ring's settings follow the resource. More copies are wanted by the ring only once every shard has them, and fewer
 //! before any is taken away, so that no plan ever counts on copies that are not there.
 
-use ringmaster_ring::{Command, FeatureLevel, Ring, Settings};
+use ringmaster_ring::{Author, Command, ConfigChange, Feature, FeatureLevel, Ring, Settings};
 
 use super::draft::Draft;
-use super::tls;
 use super::view::View;
+use super::{tls, users};
 
 pub(super) fn follow(view: &View<'_>, ring: &Ring, draft: &mut Draft) {
     // Members forget a setting that they do not know: wanting it would change the ring for ever.
@@ -17,7 +17,23 @@ pub(super) fn follow(view: &View<'_>, ring: &Ring, draft: &mut Draft) {
             why,
         );
     }
+    follow_config(view, ring, draft);
     raise_feature_level(ring, draft);
+}
+
+/// What the resource sets by the names of `CONFIG SET`. What clients have set beside it stays.
+fn follow_config(view: &View<'_>, ring: &Ring, draft: &mut Draft) {
+    let settings = &view.spec.config;
+    if !ring.has(Feature::SharedConfig) {
+        if !settings.is_empty() {
+            users::say_that_it_waits(ring, Feature::SharedConfig, "config", draft);
+        }
+    } else if view.observed.surroundings.makes_sense("spec.config") && !ring.config.holds(Author::Resource, settings) {
+        let (if_version, author) = (ring.config.version, Author::Resource);
+        let change = ConfigChange { if_version, author, settings: settings.clone() };
+        let why = format!("What clients find with CONFIG GET follows the specification of {}.", view.spec.name);
+        draft.step(super::Step::Propose(Command::Config(change)), why);
+    }
 }
 
 fn wanted(view: &View<'_>, ring: &Ring) -> Settings {

@@ -26,6 +26,12 @@ pub(super) fn tell(view: &View<'_>, draft: &mut Draft) {
     if let Some(CertificateProblem { reason, message, is_tolerable: _ }) = view.certificate_problem() {
         draft.warn(reason, message.clone());
     }
+    let misfits: Vec<String> = view.observed.surroundings.misfits.iter().map(ToString::to_string).collect();
+    if !misfits.is_empty() {
+        let why =
+            format!("users or settings stay as they are, because members would not understand {}", misfits.join("; "));
+        draft.warn("InvalidSpec", why);
+    }
     // Members that run have read it. The next one could not.
     if let Some(problem) = replace::password_problem(view)
         && draft.blockers.iter().all(|blocker| blocker.reason != problem.reason)

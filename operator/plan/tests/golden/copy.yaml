@@ -107,6 +107,8 @@ spec:
           valueFrom:
             fieldRef:
               fieldPath: metadata.uid
+        - name: RINGMASTER_GUEST_PORT
+          value: '9379'
         - name: RINGMASTER_CLIENT_MEMORY
           value: '134217728'
         image: ringmaster-node:1
@@ -124,11 +126,17 @@ spec:
         - containerPort: 6379
           name: redis
           protocol: TCP
+        - containerPort: 6378
+          name: outside
+          protocol: TCP
         - containerPort: 7379
           name: peer
           protocol: TCP
         - containerPort: 8379
           name: http
+          protocol: TCP
+        - containerPort: 9379
+          name: guests
           protocol: TCP
         readinessProbe:
           failureThreshold: 2

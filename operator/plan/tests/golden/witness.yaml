@@ -106,6 +106,9 @@ spec:
         - containerPort: 6379
           name: redis
           protocol: TCP
+        - containerPort: 6378
+          name: outside
+          protocol: TCP
         - containerPort: 7379
           name: peer
           protocol: TCP

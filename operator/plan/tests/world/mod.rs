@@ -20,15 +20,15 @@ use std::collections::{BTreeMap, BTreeSet};
 use k8s_openapi::api::core::v1::PodTemplateSpec;
 use ringmaster_plan::crd::{CacheCluster, CacheClusterSpec};
 use ringmaster_plan::observed::{
-    Birth, Defaults, Identity, Node, OwnClock, Pod, PodProblem, StatefulSet, Surroundings, Workload,
+    Birth, Defaults, Identity, Node, OwnClock, PlaceAddress, Pod, PodProblem, StatefulSet, Surroundings, Workload,
 };
 use ringmaster_plan::{
     Observed, Plan, Recovery, RecoveryStep, Spec, StaleCopies, Step, Timestamp, build, plan, recover,
 };
 use ringmaster_ring::{
-    Address, BootId, Command, FeatureLevel, Generation, Holder, MemberId, MemberStatus, OnDataLoss, Position, Presence,
-    Rejection, Ring, RingEpoch, Role, Seq, ShardChange, ShardEpoch, ShardId, SlotMove, SlotRange, VoteMove, VoterId,
-    next_vote_move,
+    Address, Behind, BootId, Command, FeatureLevel, Generation, Holder, MemberId, MemberStatus, OnDataLoss, Place,
+    Position, Presence, Rejection, Ring, RingEpoch, Role, Seq, ShardChange, ShardEpoch, ShardId, SlotMove, SlotRange,
+    VoteMove, VoterId, next_vote_move,
 };
 
 /// Turns that a spare takes to be in sync.
@@ -46,6 +46,8 @@ pub struct World {
     told_rings: BTreeMap<RingEpoch, Ring>,
     processes: BTreeMap<MemberId, Process>,
     pub now: Timestamp,
+    /// The Services that give places their addresses.
+    pub addresses: BTreeMap<(ShardId, Place), PlaceAddress>,
     pub surroundings: Surroundings,
     /// At each member.
     pub clients_over_tls: u64,
@@ -79,6 +81,8 @@ pub struct World {
     pub data: Vec<(Vec<SlotRange>, u64)>,
     /// What the operator brings as its own release.
     pub operator_image: String,
+    /// What members are made from while the steps of a plan are taken.
+    asked: Option<Spec>,
     /// What members support whose image has no level of its own.
     pub level: FeatureLevel,
     /// What members of an image support.
@@ -141,6 +145,7 @@ impl World {
             told_rings: BTreeMap::new(),
             processes: BTreeMap::new(),
             now: Timestamp::from_second(1_800_000_000).unwrap(),
+            addresses: BTreeMap::new(),
             surroundings: Surroundings::default(),
             clients_over_tls: 0,
             unreachable: BTreeSet::new(),
@@ -158,6 +163,7 @@ impl World {
             holds_handovers: false,
             data: Vec::new(),
             operator_image: "ringmaster-node:1".to_owned(),
+            asked: None,
             level: FeatureLevel::SUPPORTED,
             levels: BTreeMap::new(),
             report_turns: 0,
@@ -191,6 +197,7 @@ impl World {
             nodes: self.nodes.clone(),
             statuses: statuses.collect(),
             ring: known.max().and_then(|epoch| self.ring_at(epoch)).cloned(),
+            addresses: self.addresses.clone(),
             surroundings: self.surroundings.clone(),
         }
     }
@@ -218,7 +225,7 @@ impl World {
                 let times = [&mut pod.ready_since, &mut pod.starting_since, &mut pod.killed_at];
                 times.into_iter().flatten().for_each(write);
             }
-            self.own_clock.borrow_mut().translate(&mut workloads, self.now);
+            self.own_clock.borrow_mut().translate(&mut workloads, &mut BTreeMap::new(), self.now);
         }
         workloads
     }
@@ -226,6 +233,8 @@ impl World {
     /// One turn: plan, take the steps that `takes` admits, show the status, and let a second pass.
     pub fn turn(&mut self, mut takes: impl FnMut() -> bool) -> Plan {
         let plan = plan(&self.observed(), self.now);
+        self.keep_addresses(&plan);
+        self.asked = plan.asked.as_ref().map(|(spec, _)| spec.clone());
         for note in &plan.steps {
             if takes() {
                 match self.take(&note.step) {
@@ -234,10 +243,28 @@ impl World {
                 }
             }
         }
+        self.asked = None;
         self.turns += 1;
         self.cluster.status = Some(plan.status.clone()).filter(|_| !self.wiped_after.contains(&self.turns));
         self.pass();
         plan
+    }
+
+    /// As the operator keeps the Services of places.
+    fn keep_addresses(&mut self, plan: &Plan) {
+        let Some(wanted) = plan.addresses.as_ref().filter(|_| plan.asked.is_some()) else { return };
+        let address = |(&(shard, place), behind): (&(ShardId, Place), &Behind)| {
+            let host = format!("10.96.{shard}.{place}");
+            let created_at = self.addresses.get(&(shard, place)).map_or(self.now, |address| address.created_at);
+            ((shard, place), PlaceAddress { uid: host.clone(), created_at, host, leads_to: Some(*behind) })
+        };
+        self.addresses = wanted.iter().map(address).collect();
+    }
+
+    /// Whether clients reach a member by the address that they are told, if that is one that stays.
+    pub fn leads_to(&self, ring: &Ring, member: MemberId) -> bool {
+        let place = ring.reached_at(member).map(|(shard, place, _)| (shard, place));
+        place.is_none_or(|place| self.addresses[&place].leads_to == Some(Behind { member, stands_in: false }))
     }
 
     /// Turns until nothing is under way.
@@ -280,12 +307,16 @@ impl World {
             Step::Propose(command) => {
                 let ring = self.ring.as_ref().ok_or("no ring")?;
                 let ring = ring.apply(command).map_err(|rejection| rejection.to_string())?;
+                if let Command::Shard { change: ShardChange::Handover { to }, .. } = command {
+                    assert!(self.leads_to(&ring, to.member), "clients would be sent to another member than {to:?}");
+                }
                 self.count_copies(&ring);
                 self.ring = Some(ring);
             }
             Step::CreateMember(new) => {
                 let random = self.random();
-                let spec = Spec::of(&self.cluster, &self.identity.as_ref().unwrap().image).unwrap();
+                let of_resource = || Spec::of(&self.cluster, &self.identity.as_ref().unwrap().image).unwrap();
+                let spec = self.asked.clone().unwrap_or_else(of_resource);
                 let workload = self.workloads.entry(new.member).or_default();
                 if workload.set.is_none() {
                     workload.generation = new.generation;

@@ -154,6 +154,10 @@ impl Kept {
             Method::POST => self.create(path, body),
             Method::PATCH => self.apply(path, &body),
             Method::PUT => self.replace(path, body),
+            Method::DELETE => match self.objects.remove(path) {
+                Some(object) => (StatusCode::OK, object),
+                None => failure(StatusCode::NOT_FOUND, "NotFound", "no such object"),
+            },
             _ => failure(StatusCode::METHOD_NOT_ALLOWED, "MethodNotAllowed", "not known here"),
         }
     }
@@ -205,7 +209,8 @@ impl Kept {
 
     fn apply(&mut self, path: &str, wanted: &Value) -> (StatusCode, Value) {
         let (path, is_status) = path.strip_suffix("/status").map_or((path, false), |path| (path, true));
-        let before = self.objects.get(path).cloned().unwrap_or_else(|| json!({"metadata": {}}));
+        let new = || json!({"metadata": {"uid": format!("uid-{}", self.version + 1)}});
+        let before = self.objects.get(path).cloned().unwrap_or_else(new);
         let mut after = before.clone();
         match is_status {
             // Nobody else has a share in it.

@@ -2,8 +2,10 @@
 
 #![allow(clippy::unwrap_used, clippy::panic, clippy::indexing_slicing, reason = "a test")]
 
+mod addresses;
 mod api;
 mod recovery;
+mod users;
 
 use std::sync::Arc;
 
@@ -15,7 +17,7 @@ use ringmaster_plan::observed::Defaults;
 use ringmaster_ring::MemberId;
 use serde_json::{Value, json};
 
-use super::{ActOutcome, Clocks, Context, Tokens, ask_members, list_nodes, read, reconcile};
+use super::{ActOutcome, Clocks, Context, Passwords, Tokens, ask_members, list_nodes, read, reconcile};
 use crate::members::Members;
 use crate::metrics::Metrics;
 use api::FakeApi;
@@ -47,6 +49,7 @@ async fn bed() -> (FakeApi, Context) {
         log_format: LogFormat::Json,
         tokens: Tokens::default(),
         clocks: Clocks::default(),
+        passwords: Passwords::default(),
         turns: Arc::new(tokio::sync::Semaphore::new(1)),
     };
     (api, context)
@@ -210,6 +213,25 @@ async fn a_stateful_set_of_somebody_else_is_no_member() {
 }
 
 #[tokio::test]
+async fn an_address_for_all_shards_that_is_wanted_no_more_goes_if_it_is_ours() {
+    let (api, context) = bed().await;
+    look(&context).await;
+    let mut service = api.object(SERVICE);
+    service["metadata"]["name"] = json!("sessions-outside");
+    for is_ours in [true, false] {
+        if !is_ours {
+            service["metadata"]["ownerReferences"] = Value::Null;
+        }
+        api.put(&format!("{SERVICE}-outside"), service.clone());
+        api.take_writes();
+        look(&context).await;
+        let writes = api.take_writes();
+        let is_deleted = |write: &String| write.starts_with("DELETE") && write.contains("sessions-outside");
+        assert_eq!(writes.iter().any(is_deleted), is_ours, "{writes:?}");
+    }
+}
+
+#[tokio::test]
 async fn what_is_ours_and_was_changed_is_put_right() {
     let (api, context) = bed().await;
     look(&context).await;
@@ -319,6 +341,8 @@ async fn a_port_that_somebody_added_to_our_service_stays_and_costs_no_request() 
     for _ in 0..3 {
         look(&context).await;
     }
+    let ports = || api.object(SERVICE)["spec"]["ports"].as_array().unwrap().len();
+    let own = ports();
     api.change(SERVICE, |service| {
         let ports = service["spec"]["ports"].as_array_mut().unwrap();
         ports.insert(0, json!({"name": "metrics", "port": 9121}));
@@ -326,5 +350,5 @@ async fn a_port_that_somebody_added_to_our_service_stays_and_costs_no_request() 
     api.take_writes();
     let outcome = look(&context).await;
     assert_eq!((outcome.changed, api.take_writes()), (false, Vec::new()));
-    assert_eq!(api.object(SERVICE)["spec"]["ports"].as_array().unwrap().len(), 2);
+    assert_eq!(ports(), own + 1);
 }

@@ -2,9 +2,9 @@
 
 use ringmaster_ring::{Member, MemberId};
 
-use crate::crd::SecretKey;
 use crate::names;
-use crate::observed::{PasswordProblem, Pod, PodProblem, StatefulSet, Workload};
+use crate::observed::{Pod, PodProblem, StatefulSet, Workload};
+use crate::plan::users;
 use crate::plan::view::View;
 
 /// Within this time a StatefulSet has created its pod, unless something refuses the pod.
@@ -78,16 +78,7 @@ fn unreadable_password(view: &View<'_>, workload: &Workload) -> Option<PodProble
 /// What is wrong with the Secret that `auth.passwordSecret` names.
 pub(in crate::plan) fn password_problem(view: &View<'_>) -> Option<PodProblem> {
     let (problem, wanted) = (view.observed.surroundings.password.as_ref()?, view.spec.password.as_ref()?);
-    let (SecretKey { name, key }, namespace) = (wanted, &view.spec.namespace);
-    let message = match problem {
-        PasswordProblem::SecretMissing => format!(
-            "there is no Secret {name}, which auth.passwordSecret names: `kubectl create secret generic {name} -n {namespace} --from-literal={key}=...`"
-        ),
-        PasswordProblem::KeyMissing(keys) => format!(
-            "the Secret {name} has no key {key}, but {}: name the right one in auth.passwordSecret.key",
-            if keys.is_empty() { "none at all".to_owned() } else { keys.join(", ") }
-        ),
-    };
+    let message = users::what_is_missing(problem, wanted, &view.spec.namespace, "auth.passwordSecret");
     Some(PodProblem { reason: "PasswordMissing".to_owned(), message })
 }
 

@@ -6,6 +6,7 @@ use super::cancellation::Cancellation;
 use super::deadline;
 use super::successor::{self, Successor};
 use super::{blocks_retirement, problem, waiting_for};
+use crate::plan::addresses;
 use crate::plan::draft::Draft;
 use crate::plan::view::{View, holder};
 
@@ -71,6 +72,9 @@ impl Swap<'_> {
                 return format!("clients to know {}, which takes shard {id} over", view.name(successor));
             }
         };
+        if !addresses::are_right(view, ring, successor) {
+            return format!("the address of {} to lead to it", view.name(successor));
+        }
         let to = ring.members.get(&successor).and_then(|member| holder(successor, member));
         if let Some(command) = to.and_then(|to| Command::on_shard(ring, id, ShardChange::Handover { to })) {
             let why = format!("Handing shard {id} over from {} to {}.", view.name(member_id), view.name(successor));

@@ -11,7 +11,7 @@ use ringmaster_node::consensus::RaftTiming;
 use ringmaster_node::control::{Control, MemberConfig, MemberParts};
 use ringmaster_node::env::{RealDisk, RealEnv};
 use ringmaster_node::peer::{Identity, Proposed, Secrets};
-use ringmaster_node::serve::{self, ServeConfig, ServeHandle, Shared};
+use ringmaster_node::serve::{self, OutsidePort, ServeConfig, ServeHandle, Shared};
 use ringmaster_replica::{Gate, Held, Lead, MemberCore, MemberCoreConfig};
 use ringmaster_ring::*;
 use tokio::runtime::{Builder, Handle};
@@ -30,6 +30,8 @@ pub struct Member {
     pub control: Arc<Control<RealEnv>>,
     pub engine: Arc<Engine>,
     port: u16,
+    /// Where clients come by an address that no member has.
+    pub guest_port: u16,
     runtime: Handle,
     serving: Option<ServeHandle>,
     ends: watch::Sender<bool>,
@@ -50,12 +52,23 @@ pub struct Shape {
     pub copies: u16,
     /// 0 for no limit. Slots that move get a part of it.
     pub sync_bytes_per_second: u64,
+    /// What all members support.
+    pub level: FeatureLevel,
+    /// Whether members know the secret by which they execute requests for each other's clients.
+    pub have_secret: bool,
 }
 
-pub const SHAPE: Shape = Shape { shards: 2, members: 2, copies: 2, sync_bytes_per_second: 0 };
+pub const SHAPE: Shape = Shape {
+    shards: 2,
+    members: 2,
+    copies: 2,
+    sync_bytes_per_second: 0,
+    level: FeatureLevel::SUPPORTED,
+    have_secret: true,
+};
 
 impl Member {
-    fn start(test: &str, id: MemberId, shard: ShardId, sync_bytes_per_second: u64) -> Self {
+    fn start(test: &str, id: MemberId, shard: ShardId, shape: Shape, seeds: Vec<(String, u16)>) -> Self {
         let boot = BootId(rand::random());
         let holder = Holder { member: id, boot };
         let secrets = Secrets::parse("secret").unwrap();
@@ -79,13 +92,13 @@ impl Member {
             config: MemberConfig {
                 shard: Some(shard),
                 address: Address { host: "127.0.0.1".into(), client_port: port, peer_port: free_port(), http_port: 2 },
-                seeds: Vec::new(),
+                seeds,
                 zone: String::new(),
                 node: String::new(),
-                feature_level: Feature::SlotMoves.level(),
+                feature_level: shape.level,
                 pod: None,
                 raft: RaftTiming::default(),
-                sync_bytes_per_second,
+                sync_bytes_per_second: shape.sync_bytes_per_second,
             },
             engine: Arc::clone(&engine),
             gate,
@@ -134,10 +147,21 @@ impl Member {
             }
             has_left
         });
-        let config = ServeConfig { client_port: port, ..ServeConfig::default() };
+        let driver = Arc::downgrade(control.driver());
+        shared.report_replication(move || driver.upgrade().map(|driver| driver.replication()).unwrap_or_default());
+        if shape.have_secret {
+            shared.trust(Secrets::parse("secret").unwrap());
+        }
+        let guest_port = free_port();
+        let config = ServeConfig {
+            client_port: port,
+            outside_port: OutsidePort::At(0),
+            guest_port: Some(guest_port),
+            ..ServeConfig::default()
+        };
         let serving = Some(serve::start(config, shared).unwrap());
         let threads = vec![control_thread, streams_thread];
-        Self { id, control, engine, port, runtime, serving, ends, threads, failure }
+        Self { id, control, engine, port, guest_port, runtime, serving, ends, threads, failure }
     }
 
     /// Ends it as a killed process ends: nobody hears of it.
@@ -149,6 +173,10 @@ impl Member {
 
     pub fn port(&self) -> u16 {
         self.port
+    }
+
+    pub fn outside_port(&self) -> u16 {
+        self.serving.as_ref().and_then(ServeHandle::outside_port).unwrap()
     }
 
     pub fn shard(&self) -> ShardId {
@@ -173,10 +201,10 @@ pub struct Cluster {
 
 impl Cluster {
     pub fn new(test: &'static str, shape: Shape) -> Self {
-        let Shape { shards, members, copies, sync_bytes_per_second } = shape;
+        let Shape { shards, members, copies, .. } = shape;
         let start = |number: u16| {
             let (id, shard) = (MemberId(u32::from(number) + 1), ShardId(number / members));
-            Member::start(test, id, shard, sync_bytes_per_second)
+            Member::start(test, id, shard, shape, Vec::new())
         };
         let members: Vec<Member> = (0..shards * members).map(start).collect();
         let founders = members.iter().map(|member| {
@@ -227,6 +255,38 @@ impl Cluster {
     pub fn propose(&self, command: Command) -> Proposed {
         let member = self.members.iter().find(|member| !member.is_killed()).unwrap();
         member.runtime.block_on(member.control.propose(command))
+    }
+
+    /// Proposes what `command` makes of the newest ring until `holds`: something else may change the ring at the same time, and an answer may be lost.
+    pub fn insist(&self, what: &str, holds: impl Fn(&Ring) -> bool, command: impl Fn(&Ring) -> Command) {
+        let began = Instant::now();
+        while !holds(&self.ring()) {
+            let proposed = self.propose(command(&self.ring()));
+            assert!(began.elapsed() < PATIENCE, "not within {PATIENCE:?}: {what}; {proposed:?}");
+            std::thread::sleep(Duration::from_millis(5));
+        }
+    }
+
+    /// Starts a member that is to replace another one, and waits until it is in sync.
+    pub fn start_spare(&mut self, replaced: MemberId) -> MemberId {
+        let id = self.ring().next_serial;
+        let shard = self.ring().members[&replaced].shard.unwrap();
+        let is_reserved = |ring: &Ring| ring.members.contains_key(&id);
+        self.insist("a spare is reserved", is_reserved, |_| {
+            Command::ReserveMember(ReserveMember {
+                if_next_serial: id,
+                shard: Some(shard),
+                template: String::new(),
+                replaces: Some(replaced),
+                reason: Some(ReplaceReason::NodeCordoned),
+            })
+        });
+        let living = self.members.iter().filter(|member| !member.is_killed());
+        let seeds = living.map(|member| ("127.0.0.1".to_owned(), member.control.config().address.peer_port));
+        let spare = Member::start(self.test, id, shard, SHAPE, seeds.collect());
+        self.members.push(spare);
+        self.until("the spare is in sync", |ring| ring.is_offered(id));
+        id
     }
 
     pub fn begin_move(&self, slots: SlotRange, from: ShardId, to: ShardId) {

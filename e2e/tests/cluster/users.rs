@@ -1,0 +1,182 @@
+//! Users come, change and go, and a password is exchanged, while members are replaced and others write: it holds at all members at once, and nobody
+//! else notices.
+
+use std::time::Duration;
+
+use anyhow::{Context, Result, ensure};
+use ringmaster_e2e::bed::{Bed, COPIES};
+use ringmaster_e2e::figures::note;
+use ringmaster_e2e::run::Run;
+use ringmaster_e2e::settings::NAMESPACE;
+use ringmaster_e2e::tools::{kubectl, run_with_input};
+use serde_json::{Value, json};
+
+use crate::claim;
+
+const SECRET: &str = "shop-cache";
+/// From where one member knows a user on, the others have so long.
+const EVERYWHERE_WITHIN_MS: u64 = 2_000;
+
+/// Asks all members whether a password opens a user, until all say the same. Prints for how many ms they did not agree. The first argument after the
+/// host is what to execute before, if anything.
+const AGREE: &str = "
+import signal, sys, time
+signal.alarm(120)
+sys.path.insert(0, '/clients/python')
+import redis
+host, command, user, password, wanted = sys.argv[1:]
+
+def admits(address):
+    try:
+        redis.Redis(host=address[0], port=address[1], username=user, password=password, socket_timeout=2).ping()
+        return 'yes'
+    except redis.AuthenticationError:
+        return 'no'
+    except (redis.ConnectionError, redis.TimeoutError):
+        return wanted  # It was replaced.
+
+def answers():
+    ranges = redis.Redis(host=host, socket_timeout=5).execute_command('CLUSTER SLOTS')
+    ranges = ranges.values() if isinstance(ranges, dict) else ranges
+    nodes = set()
+    for row in ranges:
+        nodes |= {row['primary'], *row['replicas']} if isinstance(row, dict) else {(node[0].decode(), node[1]) for node in row[2:]}
+    return {admits(node[:2]) for node in nodes}
+
+began = None
+if command:
+    redis.Redis(host=host).execute_command(*command.split(' '))
+    began = time.monotonic()
+while True:
+    found = answers()
+    if began is None and wanted in found:
+        began = time.monotonic()
+    if found == {wanted}:
+        print(int((time.monotonic() - began) * 1000))
+        break
+";
+
+/// Writes as a user until a key is there. Any error ends it.
+const WRITE: &str = "
+import itertools, signal, sys
+signal.alarm(900)
+sys.path.insert(0, '/clients/python')
+import redis
+host, password = sys.argv[1:]
+cache = redis.RedisCluster(host=host, username='shop', password=password, cluster_error_retry_attempts=10)
+for at in itertools.count():
+    cache.set(f'shop:{at % 1000}', at)
+    assert cache.get(f'shop:{at % 1000}') == str(at).encode()
+    if cache.exists(f'shop:stop:{password}'):
+        break
+";
+
+/// The key is gone before somebody repeats the test.
+const STOP: &str = "
+import sys
+sys.path.insert(0, '/clients/python')
+import redis
+host, password = sys.argv[1:]
+redis.RedisCluster(host=host).set(f'shop:stop:{password}', 1, ex=30)
+";
+
+#[test]
+fn users_hold_everywhere_at_once_while_members_are_replaced() {
+    claim("users_hold_everywhere_at_once_while_members_are_replaced", |bed| async move {
+        bed.preloaded().await?;
+        let pod = bed.ledger_pod(&[]).await?;
+        let users = Users { bed: &bed, pod: &pod };
+        put_passwords("first").await?;
+        let mut run = Run::start(&bed, &bed.cache, "users", &[]).await?;
+        run.control().await?;
+        run.phase("a user comes").await?;
+        // The clients that write give no name, and go on without a password.
+        let everybody = json!({ "name": "default", "rules": "nopass ~* &* +@all" });
+        let shop = json!({ "name": "shop", "rules": "~shop:* &* +@all", "passwordSecret": { "name": SECRET } });
+        bed.cache.patch(&json!({ "auth": { "users": [everybody, shop] } })).await?;
+        users.agree("from the resource", "", "first", "yes").await?;
+
+        run.phase("exchange in a roll").await?;
+        let cpu = format!("{}m", 341 + std::process::id() % 40);
+        bed.cache.patch(&json!({ "resources": { "requests": { "cpu": cpu } } })).await?;
+        let (written, exchanged) = tokio::join!(users.write("first"), async {
+            put_passwords("first\nsecond").await?;
+            users.look_again().await?;
+            let agreed = users.agree("second password", "", "second", "yes").await;
+            users.stop("first").await.and(agreed)
+        });
+        exchanged?;
+        written.context("who had the old password noticed the exchange")?;
+        let (written, exchanged) = tokio::join!(users.write("second"), async {
+            put_passwords("second").await?;
+            users.look_again().await?;
+            let agreed = users.agree("first password withdrawn", "", "first", "no").await;
+            let settled = bed.cache.settled(Duration::from_secs(480)).await;
+            users.stop("second").await.and(agreed).and(settled)
+        });
+        exchanged?;
+        written.context("who has the new password noticed the end of the old one")?;
+
+        run.phase("clients change users").await?;
+        users.agree_on("job", "added", "ACL SETUSER job on >one +@all", "one", "yes").await?;
+        users.agree_on("job", "changed", "ACL SETUSER job <one >two", "two", "yes").await?;
+        users.agree_on("job", "removed", "ACL DELUSER job", "two", "no").await?;
+        run.phase("the users go").await?;
+        bed.cache.patch(&json!({ "auth": Value::Null })).await?;
+        users.agree("withdrawn by the resource", "", "second", "no").await?;
+        run.finish().await?.must_be_flawless(COPIES)
+    });
+}
+
+struct Users<'a> {
+    bed: &'a Bed,
+    /// Where clients run.
+    pod: &'a str,
+}
+
+impl Users<'_> {
+    async fn python(&self, program: &str, arguments: &[&str]) -> Result<String> {
+        let exec = ["-n", NAMESPACE, "exec", self.pod, "--", "/usr/bin/python3", "-c", program, &self.bed.cache.name];
+        kubectl(&[&exec[..], arguments].concat()).await
+    }
+
+    async fn agree(&self, what: &str, command: &str, password: &str, wanted: &str) -> Result<()> {
+        self.agree_on("shop", what, command, password, wanted).await
+    }
+
+    /// All members come to the same answer in time.
+    async fn agree_on(&self, user: &str, what: &str, command: &str, password: &str, wanted: &str) -> Result<()> {
+        let took = self.python(AGREE, &[command, user, password, wanted]).await?;
+        let took_ms: u64 = took.trim().parse().with_context(|| took.clone())?;
+        note(&self.bed.settings, "users", what, format!("everywhere after {took_ms} ms"))?;
+        ensure!(took_ms <= EVERYWHERE_WITHIN_MS, "{user}, {what}: members did not agree for {took_ms} ms");
+        Ok(())
+    }
+
+    async fn write(&self, password: &str) -> Result<()> {
+        self.python(WRITE, &[password]).await.map(drop)
+    }
+
+    /// Ends the writes of who has this password.
+    async fn stop(&self, password: &str) -> Result<()> {
+        self.python(STOP, &[password]).await.map(drop)
+    }
+
+    /// The operator reads Secrets each half minute, and at once after the resource has changed.
+    async fn look_again(&self) -> Result<()> {
+        let now = format!("exchanged={}", std::time::UNIX_EPOCH.elapsed()?.as_millis());
+        kubectl(&["-n", NAMESPACE, "annotate", "--overwrite", "cachecluster", &self.bed.cache.name, &now])
+            .await
+            .map(drop)
+    }
+}
+
+async fn put_passwords(lines: &str) -> Result<()> {
+    let secret = json!({
+        "apiVersion": "v1",
+        "kind": "Secret",
+        "metadata": { "name": SECRET, "namespace": NAMESPACE },
+        "stringData": { "password": lines },
+    });
+    run_with_input("kubectl", &["apply", "-f", "-"], &secret.to_string()).await.map(drop)
+}

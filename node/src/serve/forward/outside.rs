@@ -1,0 +1,253 @@
+//! The outside port: with cluster mode on, too, the whole cluster looks like one server there, for tools, load balancers and clients without cluster
+//! support.
+//!
+//! Owns who executes a client's request: this member, if the request is about the connection; the primary of its slot; the primaries of several, among
+//! which it is divided where that keeps its meaning; or one that it needs a way of its own to. Data is never touched here, not even where this member has
+//! it: so all requests of a client go by the same ways, and none overtakes another.
+
+use std::collections::BTreeMap;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use ringmaster_engine::{CommandSpec, Flags, Handler, Protocol, ReplyBuf, SessionCommand, slot_of_scan};
+use ringmaster_ring::{Feature, Slot};
+
+use super::Requests;
+use super::exchange::{Caller, Exchange, Join, Part};
+use super::ways::Terms;
+use crate::env::boot_now;
+use crate::serve::dispatch::{CROSS_SLOT, NO_RING, slot_of};
+use crate::serve::session::{RequestOutcome, Session};
+use crate::serve::thread::Thread;
+use crate::serve::topology::Topology;
+
+/// It leads to a primary where any will do.
+const ANY: Slot = Slot::FIRST;
+const TOO_EARLY: &str =
+    "ERR this port serves data once all members have a version that knows it: use port 6379 until then";
+const REFUSED: &str = "ERR the member that has the data refuses this client: does it know the user?";
+const HALF_A_PAIR: &str = "ERR wrong number of arguments for 'mset' command";
+const COVERS_ALL: &str = "ERR this command covers all shards, and cannot be a part of a transaction on this port";
+const WATCHES_SEVERAL: &str = "CROSSSLOT Keys that are watched have to be in one slot: give them the same {tag}";
+const OF_SHARD: &str =
+    "ERR channels of shards are not served on this port: use SUBSCRIBE, or a client with cluster support on port 6379";
+const LISTENS: &str =
+    "ERR this port needs another connection for what waits or is a transaction while this one is subscribed";
+const TRACKS: &str = "ERR changes of keys are not told on this port: use a client with cluster support on port 6379";
+
+/// Who executes a request.
+enum Place {
+    /// This member: it is about the connection.
+    Here,
+    /// The primary of a slot, on a way that clients share.
+    Of(Slot),
+    /// The same on a way of its own, since it may take long, or leaves something behind.
+    Alone(Slot),
+    /// Several primaries.
+    Parts(Vec<Part>, Join),
+    /// Nobody: it would change nothing.
+    Nobody,
+    Refused(&'static str),
+}
+
+/// What a session remembers of the ways that it shares.
+#[derive(Debug, Default)]
+pub(in crate::serve) struct Shares {
+    caller: Option<Rc<Caller>>,
+    terms: Option<Rc<Terms>>,
+}
+
+impl Shares {
+    pub(in crate::serve) fn caller(&self) -> Option<&Rc<Caller>> {
+        self.caller.as_ref()
+    }
+
+    /// How many bytes are held for requests under way.
+    pub(in crate::serve) fn held_bytes(&self) -> usize {
+        self.caller.as_ref().map_or(0, |caller| caller.held_bytes())
+    }
+}
+
+/// Has other members execute a request of a client at the outside port. None if this member is to do it.
+pub(in crate::serve) fn execute_outside(
+    thread: &Thread,
+    session: &mut Session,
+    (spec, args): (&'static CommandSpec, &[&[u8]]),
+    reply: &mut ReplyBuf,
+) -> Option<RequestOutcome> {
+    let topology = thread.rings.newest();
+    let place = place_of(session, spec, args, topology.as_deref());
+    if let Place::Here = place {
+        return None;
+    }
+    thread.shared.note_use(boot_now());
+    let Some(topology) = topology else {
+        reply.error(NO_RING);
+        return Some(RequestOutcome::Replied);
+    };
+    if !topology.ring.has(Feature::Detours) || thread.shared.secrets.get().is_none() {
+        reply.error(TOO_EARLY);
+        return Some(RequestOutcome::Replied);
+    }
+    let may_change = [Flags::WRITE, Flags::SCRIPT, Flags::PUBSUB].into_iter().any(|flag| spec.flags.has(flag));
+    let is_read = spec.flags.has(Flags::READONLY) || !may_change;
+    let (parts, join) = match place {
+        Place::Here => return None,
+        Place::Refused(error) => {
+            reply.error(error);
+            return Some(RequestOutcome::Replied);
+        }
+        Place::Nobody => {
+            reply.ok();
+            return Some(RequestOutcome::Replied);
+        }
+        Place::Alone(_) if session.detoured.take_refusal() => {
+            reply.error(REFUSED);
+            return Some(RequestOutcome::Replied);
+        }
+        Place::Alone(_) if session.listens() => {
+            reply.error(LISTENS);
+            return Some(RequestOutcome::Replied);
+        }
+        Place::Alone(slot) => return Some(RequestOutcome::Forward(Some(slot))),
+        Place::Of(slot) => {
+            if !is_read {
+                session.detoured.last = Some(slot);
+            }
+            (vec![part(slot, args, is_read)], Join::First)
+        }
+        Place::Parts(parts, join) => (parts, join),
+    };
+    let terms = terms_of(session, reply.protocol());
+    let caller = session.shares.caller.get_or_insert_with(|| {
+        thread.counters.forwarded().add(1);
+        Caller::new(Arc::clone(&session.client))
+    });
+    if !caller.goes_by(topology.ring.epoch, &terms) {
+        return Some(RequestOutcome::Parked);
+    }
+    let exchange = Exchange::new(caller, &terms, parts, join);
+    thread.ways.send(thread, Some(&topology), &exchange);
+    Some(RequestOutcome::Asked(exchange))
+}
+
+/// The terms of a client; the same as for the request before it, as a rule.
+fn terms_of(session: &mut Session, protocol: Protocol) -> Rc<Terms> {
+    let user = session.has_authenticated().then(|| session.user_name());
+    let over_tls = session.client.over_tls.load(Ordering::Relaxed);
+    if let Some(terms) = &session.shares.terms
+        && (terms.user.as_deref(), terms.protocol, terms.touches) == (user, protocol, session.touches)
+    {
+        return Rc::clone(terms);
+    }
+    let terms = Terms { user: user.map(<[u8]>::to_vec), protocol, touches: session.touches, over_tls };
+    Rc::clone(session.shares.terms.insert(Rc::new(terms)))
+}
+
+fn part(slot: Slot, args: &[&[u8]], is_read: bool) -> Part {
+    let mut request = Requests::default();
+    request.add(args);
+    Part { slot, request: request.into_wire(), is_read }
+}
+
+fn place_of(session: &Session, spec: &'static CommandSpec, args: &[&[u8]], topology: Option<&Topology>) -> Place {
+    match spec.handler {
+        Handler::Session(command) => place_of_session(session, command, spec, args, topology),
+        Handler::Data(_) if !spec.flags.has(Flags::READONLY) && !spec.flags.has(Flags::WRITE) => Place::Here,
+        Handler::Data(_) => match (spec.name, slot_of(spec, args, true)) {
+            ("dbsize", _) => of_all(args, true, topology, Join::Sum),
+            ("keys", _) => of_all(args, true, topology, Join::Chain),
+            ("randomkey", _) => of_all(args, true, topology, Join::Any),
+            ("flushall" | "flushdb", _) => of_all(args, false, topology, Join::First),
+            ("scan", _) => Place::Of(args.get(1).and_then(|cursor| slot_of_scan(cursor)).unwrap_or(ANY)),
+            (_, Ok(slot)) if waits(spec, args) => Place::Alone(slot.unwrap_or(ANY)),
+            (_, Ok(slot)) => Place::Of(slot.unwrap_or(ANY)),
+            ("mget", Err(_)) => of_slots(args, 1, true, Join::Places),
+            ("exists" | "touch", Err(_)) => of_slots(args, 1, true, |_| Join::Sum),
+            ("del" | "unlink", Err(_)) => of_slots(args, 1, false, |_| Join::Sum),
+            ("mset", Err(_)) if args.len().is_multiple_of(2) => Place::Refused(HALF_A_PAIR),
+            ("mset", Err(_)) => of_slots(args, 2, false, |_| Join::First),
+            (_, Err(_)) => Place::Refused(CROSS_SLOT),
+        },
+    }
+}
+
+fn place_of_session(
+    session: &Session,
+    command: SessionCommand,
+    spec: &CommandSpec,
+    args: &[&[u8]],
+    topology: Option<&Topology>,
+) -> Place {
+    use SessionCommand::{
+        Client, Eval, EvalRo, Evalsha, EvalshaRo, Exec, Fcall, FcallRo, Function, Info, Role, Script, Spublish,
+        Ssubscribe, Wait, Watch,
+    };
+    let is = |word: &str| args.get(1).is_some_and(|arg| arg.eq_ignore_ascii_case(word.as_bytes()));
+    match command {
+        Eval | EvalRo | Evalsha | EvalshaRo | Fcall | FcallRo | Spublish => match slot_of(spec, args, true) {
+            // A script may take long, and everybody behind it on a shared way would wait. Who listens has no other way.
+            Ok(slot) if spec.flags.has(Flags::SCRIPT) && !session.listens() => Place::Alone(slot.unwrap_or(ANY)),
+            Ok(slot) => Place::Of(slot.unwrap_or(ANY)),
+            Err(_) => Place::Refused(CROSS_SLOT),
+        },
+        // Which of the members answers does not matter, as long as it is a primary: some clients write to no other server.
+        Info | Role => Place::Of(ANY),
+        Script | Function if is("kill") => of_all(args, true, topology, Join::AnySuccess),
+        Script if is("exists") => of_all(args, true, topology, Join::Least),
+        Script if is("load") || is("flush") => of_all(args, true, topology, Join::First),
+        Function if ["load", "delete", "flush", "restore"].into_iter().any(is) => {
+            of_all(args, false, topology, Join::First)
+        }
+        Function => Place::Of(ANY),
+        Wait => Place::Alone(session.detoured.last.unwrap_or(ANY)),
+        Exec => session.slot_of_transaction().map_or(Place::Here, |slot| Place::Alone(slot.unwrap_or(ANY))),
+        Watch if session.is_queueing() => Place::Here,
+        // EXEC will fail.
+        Watch if session.detoured.has_lost_watch() => Place::Nobody,
+        Watch => match (slot_of(spec, args, true), session.detoured.watched()) {
+            (Ok(Some(slot)), watched) if watched.is_none_or(|watched| watched == slot) => Place::Alone(slot),
+            _ => Place::Refused(WATCHES_SEVERAL),
+        },
+        Ssubscribe => Place::Refused(OF_SHARD),
+        Client if is("tracking") || is("caching") => Place::Refused(TRACKS),
+        _ => Place::Here,
+    }
+}
+
+/// Whether a request may wait for data.
+fn waits(spec: &CommandSpec, args: &[&[u8]]) -> bool {
+    // Without this option XREAD and XREADGROUP do not.
+    let is_asked_to = || args.iter().any(|arg| arg.eq_ignore_ascii_case(b"block"));
+    spec.flags.has(Flags::BLOCKING) && (!spec.name.starts_with("xread") || is_asked_to())
+}
+
+/// The whole request for the primary of each shard.
+fn of_all(args: &[&[u8]], is_read: bool, topology: Option<&Topology>, join: Join) -> Place {
+    let shards = topology.into_iter().flat_map(|topology| topology.ring.shards.values());
+    let slots = shards.filter_map(|shard| shard.slots.first());
+    Place::Parts(slots.map(|range| part(range.first, args, is_read)).collect(), join)
+}
+
+/// A part for each slot, with all of its keys. Each key has `step - 1` arguments behind it.
+fn of_slots(args: &[&[u8]], step: usize, is_read: bool, join: impl FnOnce(Vec<Vec<usize>>) -> Join) -> Place {
+    let [name, keys @ ..] = args else { return Place::Here };
+    let mut slots: BTreeMap<Slot, (Vec<&[u8]>, Vec<usize>)> = BTreeMap::new();
+    for (place, key) in keys.chunks(step).enumerate() {
+        let slot = Slot::of_key(key.first().copied().unwrap_or_default());
+        let (args, places) = slots.entry(slot).or_insert_with(|| (vec![*name], Vec::new()));
+        args.extend_from_slice(key);
+        places.push(place);
+    }
+    let (parts, places) = slots.into_iter().map(|(slot, (args, places))| (part(slot, &args, is_read), places)).unzip();
+    Place::Parts(parts, join(places))
+}
+
+/// The slot of a request that MULTI queues at the outside port, or why it cannot be a part of a transaction.
+pub(in crate::serve) fn slot_in_transaction(spec: &CommandSpec, args: &[&[u8]]) -> Result<Option<Slot>, &'static str> {
+    match spec.name {
+        "dbsize" | "keys" | "randomkey" | "flushall" | "flushdb" | "scan" | "script" | "function" => Err(COVERS_ALL),
+        _ => slot_of(spec, args, true).map_err(|_| CROSS_SLOT),
+    }
+}

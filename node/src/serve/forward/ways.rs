@@ -1,0 +1,264 @@
+//! The ways to other members that the clients of one thread share, for requests that leave nothing behind at a connection.
+//!
+//! Owns a way for each primary and each kind of client ([`Terms`]), and whose requests are on it, in the order in which their replies come. In: parts of
+//! exchanges. Out: their replies; or that they were not executed, which the former primary says, or nobody can say.
+
+use std::cell::{Cell, RefCell};
+use std::collections::{BTreeMap, VecDeque};
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::Duration;
+
+use ringmaster_engine::Protocol;
+use ringmaster_ring::{Holder, Ring};
+use tokio::sync::Notify;
+
+use super::agreed::Agreed;
+use super::exchange::Exchange;
+use super::upstream::{self, Arrived, Broken, DIAL_LIMIT, Destination, Reply, Upstream, Wants};
+use super::{Introduction, PATIENCE, READ_AHEAD_BYTES_MAX, RETRY, Requests, ends_at, ring_changes, tls_to_members};
+use crate::serve::Shared;
+use crate::serve::thread::Thread;
+use crate::serve::topology::Topology;
+
+/// After how long without a request a way is closed.
+const IDLE: Duration = Duration::from_secs(60);
+/// How often in a row a member may refuse a way before the clients are told. It may hear of a user a moment later than this one, or be about to start.
+const REFUSALS_MAX: u32 = 100;
+/// The longest pause before a primary is tried again, in steps of [`RETRY`].
+const PAUSE_STEPS_MAX: u32 = 4;
+
+/// What a client has agreed on that matters to whoever executes its requests.
+#[derive(Debug, PartialEq, Eq)]
+pub(in crate::serve) struct Terms {
+    /// None where the client has not authenticated.
+    pub(super) user: Option<Vec<u8>>,
+    pub(super) protocol: Protocol,
+    pub(super) touches: bool,
+    pub(super) over_tls: bool,
+}
+
+impl Terms {
+    fn agreed(&self) -> Agreed {
+        let mut agreed = Agreed::default();
+        if let Some(user) = &self.user {
+            agreed.become_user(user);
+        }
+        if self.protocol == Protocol::Resp3 {
+            agreed.note(&[b"HELLO", b"3"]);
+        }
+        if !self.touches {
+            agreed.note(&[b"CLIENT", b"NO-TOUCH", b"ON"]);
+        }
+        agreed
+    }
+}
+
+#[derive(Debug, Default)]
+pub(in crate::serve) struct Ways {
+    /// Those to nobody end after a pause: there may be a primary by then.
+    open: RefCell<BTreeMap<Option<Holder>, Vec<Rc<Way>>>>,
+    /// How often in a row a way came to nothing.
+    failures: RefCell<BTreeMap<Option<Holder>, u32>>,
+}
+
+#[derive(Debug)]
+struct Way {
+    to: Option<Holder>,
+    terms: Rc<Terms>,
+    asked: RefCell<VecDeque<(Rc<Exchange>, usize)>>,
+    /// How many of these requests may have reached the primary.
+    sent: Cell<usize>,
+    has_more: Notify,
+}
+
+/// How a way ends.
+#[derive(Debug)]
+enum End {
+    /// What has no reply was not executed.
+    Unheard,
+    /// The same, and the primary does not want to hear this client.
+    Refused(String),
+    /// Nobody knows what became of what was sent.
+    Lost,
+    /// Nobody needs it any more. What has no reply was not executed.
+    Over,
+}
+
+impl Ways {
+    /// Sends the parts of an exchange that are to be sent, each to the primary of its slot.
+    pub(in crate::serve) fn send(
+        self: &Rc<Self>,
+        thread: &Thread,
+        topology: Option<&Topology>,
+        exchange: &Rc<Exchange>,
+    ) {
+        for (number, slot) in exchange.take_unsent() {
+            let to = topology.and_then(|topology| topology.owner_of(slot)).map(|owner| owner.primary);
+            let ring = topology.map(|topology| &topology.ring);
+            let way = self.to(to, exchange, &thread.shared, ring);
+            way.asked.borrow_mut().push_back((Rc::clone(exchange), number));
+            way.has_more.notify_one();
+        }
+    }
+
+    /// The way to a primary for such a client.
+    fn to(
+        self: &Rc<Self>,
+        to: Option<Holder>,
+        exchange: &Exchange,
+        shared: &Arc<Shared>,
+        ring: Option<&Arc<Ring>>,
+    ) -> Rc<Way> {
+        let mut open = self.open.borrow_mut();
+        let ways = open.entry(to).or_default();
+        if let Some(way) = ways.iter().find(|way| way.terms == exchange.terms) {
+            return Rc::clone(way);
+        }
+        let way = Rc::new(Way {
+            to,
+            terms: Rc::clone(&exchange.terms),
+            asked: RefCell::default(),
+            sent: Cell::default(),
+            has_more: Notify::new(),
+        });
+        ways.push(Rc::clone(&way));
+        let steps = self.failures.borrow().get(&to).copied().unwrap_or(0).min(PAUSE_STEPS_MAX);
+        let upstream = dial(&way, exchange, shared, ring, RETRY.saturating_mul(steps));
+        tokio::task::spawn_local(Rc::clone(self).keep(Rc::clone(&way), upstream, Arc::clone(shared)));
+        way
+    }
+
+    /// Carries requests and replies until the way ends. Everything on it is settled in the same moment, so that no request overtakes another.
+    async fn keep(self: Rc<Self>, way: Rc<Way>, upstream: Upstream, shared: Arc<Shared>) {
+        let end = carry(&self, &way, upstream, &shared).await;
+        if let Some(ways) = self.open.borrow_mut().get_mut(&way.to) {
+            ways.retain(|other| !Rc::ptr_eq(other, &way));
+        }
+        self.open.borrow_mut().retain(|_, ways| !ways.is_empty());
+        let (sent, asked) = (way.sent.get(), way.asked.take());
+        let failures = match end {
+            End::Unheard | End::Refused(_) | End::Lost if !asked.is_empty() => self.note_failure(way.to),
+            _ => {
+                self.forget_failures(way.to);
+                0
+            }
+        };
+        for (place, (exchange, number)) in asked.into_iter().enumerate() {
+            match &end {
+                End::Lost if place < sent => exchange.lose(number),
+                End::Refused(why) if failures > REFUSALS_MAX => {
+                    let why = why.trim_start_matches('-');
+                    exchange.give(
+                        number,
+                        format!("-ERR the member that has the data refuses this client: {why}\r\n").into(),
+                    );
+                }
+                End::Unheard | End::Refused(_) | End::Lost | End::Over => exchange.take_back(number),
+            }
+        }
+    }
+
+    fn note_failure(&self, to: Option<Holder>) -> u32 {
+        let mut failures = self.failures.borrow_mut();
+        let count = failures.entry(to).or_default();
+        *count = count.saturating_add(1);
+        *count
+    }
+
+    fn forget_failures(&self, to: Option<Holder>) {
+        self.failures.borrow_mut().remove(&to);
+    }
+}
+
+fn dial(way: &Way, exchange: &Exchange, shared: &Shared, ring: Option<&Arc<Ring>>, pause: Duration) -> Upstream {
+    let address = way.to.zip(ring).and_then(|(to, ring)| {
+        let address = &ring.members.get(&to.member)?.present.as_ref()?.address;
+        Some((to, address.host.clone(), address.client_port))
+    });
+    // The primary lists the way as a client that comes from this member's port.
+    let introduction = Introduction { user: way.terms.user.clone(), addr: exchange.caller.client.laddr };
+    let destination = Destination {
+        introduction: way.to.zip(shared.secrets.get()).map(|(to, secrets)| introduction.sign(to, secrets)),
+        tls: ring.and_then(|ring| tls_to_members(shared, ring, way.terms.over_tls)),
+        primary: address,
+        connect_limit: DIAL_LIMIT,
+        marks: true,
+        agreed: &way.terms.agreed(),
+        begun: &Requests::default(),
+        answered: 0,
+    };
+    Upstream::dial(destination, pause)
+}
+
+async fn carry(ways: &Ways, way: &Way, upstream: Upstream, shared: &Shared) -> End {
+    let mut upstream = Some(upstream);
+    let mut rings = shared.rings.get().cloned();
+    let (mut reply, mut patience, mut is_proven) = (Vec::new(), None, false);
+    let mut is_former = false;
+    let wants = Wants { protocol: way.terms.protocol, silence: false };
+    loop {
+        way.send(&mut upstream);
+        let is_empty = way.asked.borrow().is_empty();
+        match (is_former, way.sent.get()) {
+            (true, 0) => return End::Over,
+            // If it lives, it says at once which requests it has not executed.
+            (true, _) => drop(patience.get_or_insert_with(|| Box::pin(tokio::time::sleep(PATIENCE)))),
+            (false, _) => patience = None,
+        }
+        let arrived = tokio::select! {
+            arrived = upstream::event(&mut upstream, 0) => arrived,
+            () = way.has_more.notified() => continue,
+            () = ring_changes(&mut rings) => {
+                let ring = rings.as_ref().and_then(|rings| rings.borrow().clone());
+                is_former = way.to.zip(ring).is_some_and(|(to, ring)| !ring.shards.values().any(|shard| shard.primary == to));
+                continue;
+            }
+            () = ends_at(&mut patience) => return End::Lost,
+            () = tokio::time::sleep(IDLE), if is_empty => return End::Over,
+        };
+        match arrived {
+            Arrived::Nothing => continue,
+            Arrived::NotThere => return End::Unheard,
+            Arrived::Gone => return End::Lost,
+            Arrived::Bytes => {}
+        }
+        while let Some(primary) = &mut upstream {
+            match primary.reply(&mut reply, wants) {
+                Ok(None) => break,
+                Ok(Some(Reply::Given { .. })) => {
+                    if !std::mem::replace(&mut is_proven, true) {
+                        ways.forget_failures(way.to);
+                    }
+                    way.sent.set(way.sent.get().saturating_sub(1));
+                    let answered = way.asked.borrow_mut().pop_front();
+                    if let Some((exchange, number)) = answered {
+                        exchange.give(number, std::mem::take(&mut reply));
+                    }
+                }
+                // Nobody on this way listens to anything.
+                Ok(Some(Reply::Message(_))) => {}
+                Ok(Some(Reply::Moved | Reply::Ended)) => return End::Unheard,
+                Err(Broken::Greeting(why)) => return End::Refused(why),
+                Err(error @ Broken::NoReply(_)) => {
+                    tracing::warn!(%error, "a member that executes requests of this one's clients");
+                    return End::Lost;
+                }
+            }
+        }
+    }
+}
+
+impl Way {
+    /// Hands on what was asked for since, as far as there is room.
+    fn send(&self, upstream: &mut Option<Upstream>) {
+        let Some(requests) = upstream.as_mut().and_then(Upstream::requests) else { return };
+        let asked = self.asked.borrow();
+        while requests.len() < READ_AHEAD_BYTES_MAX
+            && let Some((exchange, number)) = asked.get(self.sent.get())
+        {
+            requests.extend_from_slice(exchange.part(*number).map_or(&[], |part| &part.request));
+            self.sent.set(self.sent.get().saturating_add(1));
+        }
+    }
+}

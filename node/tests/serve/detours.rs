@@ -1,0 +1,352 @@
+//! What cluster clients see of a handover: for a while their requests are executed by way of the member that they know, and then they are redirected, one
+//! after another. Both members have data of their own here, so that it shows which of them has executed a request.
+
+use std::net::{Ipv4Addr, SocketAddr, TcpStream};
+use std::time::{Duration, Instant};
+
+use ringmaster_node::peer::Secrets;
+use ringmaster_replica::Phase;
+use ringmaster_ring::{FeatureLevel, Seq, ShardEpoch, ShardId};
+use socket2::{Domain, Socket, Type};
+
+use crate::forwarding::{Pair, until, waits_for_data};
+use crate::harness::{Client, ME, Node, OTHER};
+
+/// The slot of `b` is served by both members, one after the other.
+fn moved(to: &Node) -> String {
+    format!("-MOVED 3300 127.0.0.1:{}", to.port())
+}
+
+fn pair() -> Pair {
+    in_cluster_mode(Pair::with(|config| config.cluster_mode = true))
+}
+
+fn in_cluster_mode(mut pair: Pair) -> Pair {
+    pair.publish_ring(|ring| ring.feature_level = FeatureLevel::SUPPORTED);
+    for node in [&pair.first, &pair.second] {
+        node.shared.trust(Secrets::parse("ring").unwrap());
+    }
+    pair
+}
+
+/// A client that the first member has served.
+fn client_of(pair: &Pair) -> Client {
+    let mut client = pair.first.connect();
+    assert_eq!(client.ask("SET b 100"), "OK");
+    client
+}
+
+#[test]
+fn a_client_goes_on_through_a_handover_and_may_learn_of_it() {
+    let mut pair = pair();
+    let (mut client, mut other) = (client_of(&pair), pair.first.connect());
+    let id = client.ask("CLUSTER MYID");
+    pair.begin_handover();
+    client.send("INCR b").expect_silence();
+    pair.end_handover();
+    assert_eq!(client.reply(), "1", "by the second member");
+    for count in 2..50 {
+        assert_eq!(client.ask("INCR b"), count.to_string());
+        if count % 10 == 0 {
+            let topology = client.ask("CLUSTER SLOTS");
+            assert!(topology.starts_with(&format!("[[0 8191 [127.0.0.1 {} ", pair.second.port())), "{topology}");
+            assert_eq!(client.ask("CLUSTER MYID"), id, "the member that it is connected to answers");
+        }
+    }
+    assert_eq!(other.ask("GET b"), "49");
+    assert_eq!(other.ask("EVAL return{redis.call('INCR',KEYS[1])} 1 b"), "[50]");
+    assert_eq!(other.ask("GET a"), "-MOVED 15495 127.0.0.1:7003", "it never served that slot");
+    assert_eq!(pair.first.engine.log().end().seq, Seq(1));
+    let stats = pair.first.shared.stats();
+    assert_eq!((stats.forwarded, stats.moved), (2, 1));
+}
+
+#[test]
+fn a_retired_member_forwards_as_well() {
+    let mut pair = pair();
+    let mut client = client_of(&pair);
+    pair.hand_over();
+    assert_eq!(client.ask("INCR b"), "1");
+    pair.retire_first(60);
+    assert_eq!(client.ask("INCR b"), "2");
+    assert_eq!(pair.first.connect().ask("INCR b"), "3");
+    assert_eq!(client.ask("FLUSHALL"), "OK");
+    assert_eq!(client.ask("EXISTS b"), "0");
+}
+
+/// Sends requests that are executed here and there by turns. Returns the replies that are due if the key held this number before.
+fn send_mixed(client: &mut Client, rounds: i32, before: i32) -> Vec<String> {
+    let round = |n: i32| {
+        client.send("INCR b").send(&format!("CLUSTER KEYSLOT {{b}}{n}")).send(&format!("PING {n}"));
+        client.send("MULTI").send("INCR b").send("EXEC").send("GET b");
+        let (first, second) = (before + 2 * n + 1, before + 2 * n + 2);
+        let due = [first.to_string(), "3300".into(), n.to_string(), "OK".into(), "QUEUED".into()];
+        due.into_iter().chain([format!("[{second}]"), second.to_string()])
+    };
+    (0..rounds).flat_map(round).collect()
+}
+
+#[test]
+fn replies_keep_their_order_whoever_gives_them() {
+    let mut pair = pair();
+    let mut client = client_of(&pair);
+    let mut due = send_mixed(&mut client, 100, 100);
+    let mut replies: Vec<String> = due.iter().map(|_| client.reply()).collect();
+    pair.begin_handover();
+    let late = send_mixed(&mut client, 300, 0);
+    pair.end_handover();
+    replies.extend(late.iter().map(|_| client.reply()));
+    due.extend(late);
+    assert_eq!(replies, due);
+    assert_eq!(pair.first.shared.stats().forwarded, 1);
+}
+
+#[test]
+fn a_transaction_is_executed_as_a_whole_by_the_successor() {
+    let mut pair = pair();
+    let (mut client, mut watching) = (client_of(&pair), client_of(&pair));
+    assert_eq!(watching.ask("WATCH b"), "OK");
+    for client in [&mut client, &mut watching] {
+        assert_eq!(client.ask("MULTI"), "OK");
+        assert_eq!(client.ask("INCR b"), "QUEUED");
+    }
+    pair.hand_over();
+    assert_eq!(client.ask("INCR b"), "QUEUED");
+    assert_eq!(client.ask("EXEC"), "[1 2]");
+    assert_eq!(client.ask("EXEC"), "-ERR EXEC without MULTI");
+    assert_eq!(client.ask("INCR b"), "3");
+    assert_eq!(watching.ask("EXEC"), "nil", "nobody knows whether the key has changed");
+    assert_eq!(watching.ask("WATCH b"), moved(&pair.second), "what is watched has to be watched there");
+    assert_eq!(watching.ask("INCR b"), "4");
+    // What it asks for its connection the successor could not do.
+    assert_eq!(client.ask("MULTI"), "OK");
+    assert_eq!(client.ask("INCR b"), "QUEUED");
+    assert_eq!(client.ask("SUBSCRIBE news"), "QUEUED");
+    assert_eq!(client.ask("EXEC"), moved(&pair.second));
+}
+
+/// The member that forwards them sends them all to another one.
+#[test]
+fn behind_a_request_for_another_member_nothing_is_executed() {
+    let pair = pair();
+    for requests in [&["SET a 1"][..], &["MULTI", "SET a 1", "EXEC"], &["WATCH a"]] {
+        let mut member = pair.first.connect();
+        assert_eq!(member.ask("CLIENT FORWARDED MARKED"), "OK");
+        for request in requests {
+            member.send(request);
+        }
+        member.send("INCR b");
+        if requests.len() > 1 {
+            assert_eq!(member.reply(), "OK");
+        }
+        assert_eq!(member.reply(), "MOVED", "{requests:?}");
+        member.expect_closed();
+    }
+    assert_eq!(pair.first.engine.log().end().seq, Seq(0));
+}
+
+#[test]
+fn who_waits_for_data_or_replicas_is_answered_by_the_successor() {
+    let mut pair = pair();
+    let (mut before, mut after, mut gone) = (client_of(&pair), client_of(&pair), client_of(&pair));
+    before.send("BLPOP {b}list 0");
+    waits_for_data(&pair.first);
+    pair.hand_over();
+    waits_for_data(&pair.second);
+    assert_eq!(after.ask("RPUSH {b}list x"), "1");
+    assert_eq!(before.reply(), "[{b}list x]");
+    assert_eq!(after.ask("WAIT 0 0"), "0");
+    gone.send("BLPOP {b}list 0").send("CLUSTER MYID");
+    waits_for_data(&pair.second);
+    drop(gone);
+    until("nobody waits", || pair.second.engine.waiting() == 0);
+    assert_eq!(after.ask("RPUSH {b}list y"), "1");
+    assert_eq!(after.ask("LLEN {b}list"), "1");
+}
+
+/// The first member is the primary again.
+fn hand_back(pair: &mut Pair) {
+    pair.publish_ring(|ring| {
+        let shard = ring.shards.get_mut(&ShardId(0)).unwrap();
+        (shard.epoch, shard.primary) = (shard.epoch.next(), ME);
+    });
+    pair.first.publish(|state| (state.phase, state.epoch) = (Phase::Primary, ShardEpoch(3)));
+    pair.second.publish(|state| (state.phase, state.epoch) = (Phase::Replica, ShardEpoch(3)));
+}
+
+#[test]
+fn handovers_do_not_prolong_a_wait_for_data() {
+    let mut pair = pair();
+    let mut clients = [(); 3].map(|()| client_of(&pair));
+    let began = Instant::now();
+    let requests = ["BLPOP {b}list 3", "BLMPOP 3 1 {b}list LEFT", "XREAD BLOCK 3000 STREAMS {b}stream $"];
+    for (client, request) in clients.iter_mut().zip(requests) {
+        client.send(request);
+    }
+    until("all wait", || pair.first.engine.waiting() == 3);
+    std::thread::sleep(Duration::from_secs(1));
+    pair.hand_over();
+    until("all wait at the successor", || pair.second.engine.waiting() == 3);
+    std::thread::sleep(Duration::from_secs(1));
+    hand_back(&mut pair);
+    for (client, request) in clients.iter_mut().zip(requests) {
+        assert_eq!(client.reply(), "nil", "{request}");
+        let waited_ms = began.elapsed().as_millis();
+        assert!((2_900..3_900).contains(&waited_ms), "{request}: {waited_ms}");
+    }
+}
+
+#[test]
+fn who_accepts_reads_from_a_copy_gets_them_there() {
+    let mut pair = pair();
+    let mut client = client_of(&pair);
+    pair.hand_over();
+    pair.first.publish(|state| state.replica_mark = Seq(u64::MAX));
+    assert_eq!(client.ask("READONLY"), "OK");
+    assert_eq!((client.ask("INCR b"), client.ask("GET b")), ("1".into(), "100".into()));
+    client.send("INCR b").send("GET b").send("INCR b").send("GET b");
+    assert_eq!([(); 4].map(|()| client.reply()), ["2", "100", "3", "100"]);
+    assert_eq!(client.ask("READWRITE"), "OK");
+    assert_eq!(client.ask("GET b"), "3");
+}
+
+#[test]
+fn who_listens_or_has_watched_is_redirected_at_once() {
+    let mut pair = pair();
+    let (mut tracking, mut watching, mut silent) = (client_of(&pair), client_of(&pair), client_of(&pair));
+    tracking.ask("HELLO 3");
+    assert_eq!(tracking.ask("CLIENT TRACKING ON"), "OK");
+    assert_eq!(watching.ask("WATCH b"), "OK");
+    silent.send("CLIENT REPLY OFF");
+    pair.hand_over();
+    tracking.send("GET b");
+    // Whatever it keeps may have changed.
+    let reply = std::iter::repeat_with(|| tracking.reply()).find(|reply| reply != "[invalidate nil]");
+    assert_eq!(reply.unwrap(), moved(&pair.second));
+    assert_eq!(watching.ask("GET b"), moved(&pair.second));
+    silent.send("INCR b").expect_silence();
+    assert_eq!(pair.second.engine.log().end().seq, Seq(0));
+}
+
+#[test]
+fn the_successor_knows_whose_requests_it_executes() {
+    let mut pair = pair();
+    for node in [&pair.first, &pair.second] {
+        let mut admin = node.connect();
+        assert_eq!(admin.ask("ACL SETUSER ann on >pw ~* +@all -del"), "OK");
+    }
+    assert_eq!(pair.first.connect().ask("ACL SETUSER bob on >pw ~* +@all"), "OK");
+    let (mut ann, mut bob) = (pair.first.connect(), pair.first.connect());
+    assert_eq!((ann.ask("AUTH ann pw"), bob.ask("AUTH bob pw")), ("OK".into(), "OK".into()));
+    assert_eq!(ann.ask("CLIENT SETNAME shop"), "OK");
+    pair.hand_over();
+    assert_eq!(ann.ask("SET b 1"), "OK");
+    let clients = pair.second.connect().ask("CLIENT LIST");
+    assert!(clients.contains("name=shop") && clients.contains("user=ann"), "{clients}");
+    assert_eq!(pair.second.connect().ask("ACL SETUSER ann -get"), "OK");
+    assert_eq!(ann.ask("GET b"), "-NOPERM User ann has no permissions to run the 'get' command");
+    assert_eq!(bob.ask("GET b"), moved(&pair.second), "the successor does not know this user");
+    assert_eq!(ann.ask("AUTH bob pw"), "OK");
+    assert_eq!(ann.ask("GET b"), moved(&pair.second), "and the way of the other one is not used for it");
+}
+
+#[test]
+fn a_second_handover_is_not_noticed_either() {
+    let mut pair = pair();
+    let (mut here, mut there) = (client_of(&pair), pair.second.connect());
+    pair.hand_over();
+    assert_eq!((here.ask("INCR b"), there.ask("INCR b")), ("1".into(), "2".into()));
+    pair.publish_ring(|ring| {
+        let shard = ring.shards.get_mut(&ShardId(0)).unwrap();
+        (shard.epoch, shard.primary) = (shard.epoch.next(), ME);
+    });
+    pair.second.publish(|state| state.phase = Phase::Frozen);
+    here.send("INCR b");
+    there.send("INCR b").expect_silence();
+    pair.first.publish(|state| (state.phase, state.epoch) = (Phase::Primary, ShardEpoch(3)));
+    pair.second.publish(|state| (state.phase, state.epoch) = (Phase::Replica, ShardEpoch(3)));
+    let mut replies = [here.reply(), there.reply()];
+    replies.sort();
+    assert_eq!(replies, ["101", "102"], "by the first member, which goes on where it was");
+    assert_eq!((here.ask("INCR b"), there.ask("INCR b")), ("103".into(), "104".into()));
+}
+
+#[test]
+fn clients_are_redirected_if_the_successor_cannot_be_reached() {
+    let mut pair = pair();
+    let (mut client, mut forwarded) = (client_of(&pair), client_of(&pair));
+    pair.hand_over();
+    assert_eq!(forwarded.ask("INCR b"), "1");
+    let to = moved(&pair.second);
+    pair.second.handle.take().unwrap().shutdown();
+    assert_eq!(client.ask("INCR b"), to);
+    assert_eq!(client.ask("INCR b"), to);
+}
+
+/// A port at which nobody is answered, as behind a NetworkPolicy: as many connections as may wait there do. With them.
+fn silent_port() -> (Socket, Vec<TcpStream>, u16) {
+    let listener = Socket::new(Domain::IPV4, Type::STREAM, None).unwrap();
+    listener.bind(&SocketAddr::from((Ipv4Addr::LOCALHOST, 0)).into()).unwrap();
+    listener.listen(0).unwrap();
+    let address = listener.local_addr().unwrap().as_socket().unwrap();
+    let connect = || TcpStream::connect_timeout(&address, Duration::from_millis(200)).ok();
+    (listener, std::iter::from_fn(connect).collect(), address.port())
+}
+
+#[test]
+fn a_successor_that_answers_no_member_holds_clients_up_once() {
+    let mut pair = pair();
+    let mut clients = [(); 8].map(|()| client_of(&pair));
+    let (_listener, _waiting, port) = silent_port();
+    pair.publish_ring(|ring| {
+        ring.members.get_mut(&OTHER.member).unwrap().present.as_mut().unwrap().address.client_port = port;
+    });
+    pair.hand_over();
+    let began = Instant::now();
+    for client in &mut clients {
+        assert_eq!(client.ask("INCR b"), format!("-MOVED 3300 127.0.0.1:{port}"));
+    }
+    assert!(began.elapsed() < Duration::from_millis(700), "{:?}", began.elapsed());
+}
+
+#[test]
+fn who_makes_a_detour_takes_no_place_at_the_successor() {
+    let mut pair = in_cluster_mode(Pair::with(|config| {
+        config.cluster_mode = true;
+        config.limits.connections_max = 8;
+    }));
+    let mut clients = [(); 3].map(|()| client_of(&pair));
+    pair.hand_over();
+    for (client, count) in clients.iter_mut().zip(1..) {
+        assert_eq!(client.ask("INCR b"), count.to_string());
+    }
+    let mut there = [(); 8].map(|()| pair.second.connect());
+    assert!(there.iter_mut().all(|client| client.ask("PING") == "PONG"));
+    assert_eq!(pair.second.connect().reply(), "-ERR max number of clients reached");
+    // Each of them leaves the place that it has.
+    drop(clients);
+    pair.second.wait_for_clients(8);
+    assert_eq!(pair.second.connect().reply(), "-ERR max number of clients reached");
+    drop(there);
+    pair.second.wait_for_clients(0);
+    assert_eq!(pair.second.connect().ask("PING"), "PONG");
+}
+
+#[test]
+fn each_connection_is_redirected_from_a_moment_of_its_own_on() {
+    let mut pair = pair();
+    let mut clients = [(); 16].map(|()| client_of(&pair));
+    pair.hand_over();
+    let (began, mut redirected) = (Instant::now(), Vec::new());
+    while redirected.len() < clients.len() {
+        let age = began.elapsed();
+        assert!(age < Duration::from_secs(17), "{redirected:?}");
+        let count =
+            clients.iter_mut().filter_map(|client| client.ask("INCR b").strip_prefix("-MOVED").map(drop)).count();
+        assert!(count >= redirected.len(), "who was redirected stays so");
+        redirected.resize(count, age);
+        std::thread::sleep(Duration::from_millis(20));
+    }
+    let (first, last) = (redirected[0], redirected[15]);
+    assert!(first > Duration::from_secs(9) && last - first > Duration::from_secs(2), "{redirected:?}");
+}

@@ -1,0 +1,329 @@
+//! The outside port of a cluster of three shards: to clients without cluster support all members together are one server. Here each member is whole, with its
+//! own copy of the data.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use ringmaster_node::serve::OutsidePort;
+use ringmaster_ring::{FeatureLevel, ShardId, Slot, SlotRange};
+
+use crate::harness::{Client, Node};
+use crate::members::{Cluster, SHAPE, Shape, owns};
+
+/// Keys of three shards, in this order.
+const KEYS: [&str; 3] = ["b", "c", "a"];
+
+fn cluster(test: &'static str) -> Cluster {
+    let cluster = Cluster::new(test, Shape { shards: 3, ..SHAPE });
+    let shards = SlotRange::split(3);
+    for (key, range) in KEYS.iter().zip(shards) {
+        assert!(range.contains(Slot::of_key(key.as_bytes())), "{key}");
+    }
+    cluster
+}
+
+fn clients(cluster: &Cluster) -> Vec<Client> {
+    cluster.members.iter().map(|member| Client::connect(member.outside_port())).collect()
+}
+
+#[test]
+fn every_member_serves_the_keys_of_all_shards() {
+    let cluster = cluster("every");
+    for (number, mut client) in clients(&cluster).into_iter().enumerate() {
+        for key in KEYS {
+            assert_eq!(client.ask(&format!("INCR {key}")), (number + 1).to_string());
+            assert_eq!(
+                client.ask(&format!("EVAL return{{redis.call('GET',KEYS[1])}} 1 {key}")),
+                format!("[{}]", number + 1)
+            );
+        }
+        assert!(client.ask("HELLO 3").contains("mode standalone role master"));
+        let info = client.ask("INFO");
+        assert!(info.contains("role:master") && info.contains("cluster_enabled:0"), "{info}");
+        assert_eq!(client.ask("CLUSTER SLOTS"), "-ERR This instance has cluster support disabled");
+        assert_eq!(client.ask("GET none"), "nil");
+        assert_eq!(client.ask("LPUSH a x"), "-WRONGTYPE Operation against a key holding the wrong kind of value");
+        assert_eq!(client.ask("ECHO x"), "x");
+    }
+    // The other port is as ever.
+    let mut direct = Client::connect(cluster.primary_of(ShardId(0)).port());
+    assert_eq!(direct.ask("GET b"), "6");
+    assert!(direct.ask("GET a").starts_with("-MOVED 15495 "));
+}
+
+#[test]
+fn requests_about_keys_of_several_shards_are_divided() {
+    let cluster = cluster("divided");
+    let mut client = Client::connect(cluster.members[0].outside_port());
+    assert_eq!(client.ask("MSET b 1 c 2 a 3 {b}x 4 b 5"), "OK");
+    assert_eq!(client.ask("MGET a none b {b}x c a"), "[3 nil 5 4 2 3]");
+    assert_eq!(client.ask("EXISTS a b c a none"), "4");
+    assert_eq!(client.ask("TOUCH a b none"), "2");
+    assert_eq!(client.ask("DBSIZE"), "4");
+    assert!(["a", "b", "c", "{b}x"].contains(&client.ask("RANDOMKEY").as_str()));
+    let keys = client.ask("KEYS *");
+    assert!(
+        keys.len() == "[a b c {b}x]".len() && ["a", "b", "c", "{b}x"].iter().all(|key| keys.contains(key)),
+        "{keys}"
+    );
+    assert_eq!(client.ask("DEL a none"), "1");
+    assert_eq!(client.ask("UNLINK a b c none"), "2");
+    assert_eq!(client.ask("DBSIZE"), "1");
+    for (request, reply) in [
+        ("SUNION a b", "-CROSSSLOT Keys in request don't hash to the same slot"),
+        ("MSETNX a 1 b 2", "-CROSSSLOT Keys in request don't hash to the same slot"),
+        ("MSET a 1 b", "-ERR wrong number of arguments for 'mset' command"),
+        ("SELECT 1", "-ERR SELECT is not allowed in cluster mode"),
+        ("FLUSHALL now", "-ERR syntax error"),
+        ("FLUSHALL", "OK"),
+        ("DBSIZE", "0"),
+        ("RANDOMKEY", "nil"),
+    ] {
+        assert_eq!(client.ask(request), reply, "{request}");
+    }
+    let id = client.send_args(&[b"SCRIPT", b"LOAD", b"return redis.call('INCR', KEYS[1])"]).reply();
+    for key in KEYS {
+        assert_eq!(client.ask(&format!("EVALSHA {id} 1 {key}")), "1");
+    }
+    assert_eq!(client.ask(&format!("SCRIPT EXISTS {id} {}", "0".repeat(40))), "[1 0]");
+}
+
+#[test]
+fn a_scan_finds_every_key_once_although_slots_move() {
+    let cluster = cluster("scanned");
+    let mut client = Client::connect(cluster.members[3].outside_port());
+    let mut due: Vec<String> = (0..500).map(|number| format!("key-{number}")).collect();
+    for key in &due {
+        client.send(&format!("SET {key} 1"));
+    }
+    assert!(due.iter().all(|_| client.reply() == "OK"));
+    let (mut cursor, mut found, mut calls) = ("0".to_owned(), Vec::new(), 0);
+    loop {
+        let reply = client.ask(&format!("SCAN {cursor} COUNT 20"));
+        let (next, keys) = reply.trim_matches(['[', ']']).split_once(" [").unwrap();
+        found.extend(keys.split(' ').filter(|key| !key.is_empty()).map(str::to_owned));
+        next.clone_into(&mut cursor);
+        calls += 1;
+        if calls == 10 {
+            cluster.move_slots(SlotRange::new(0, 2_000).unwrap(), ShardId(0), ShardId(2));
+            cluster.hand_over(ShardId(1));
+        }
+        if cursor == "0" {
+            break;
+        }
+    }
+    assert!(calls > 20, "{calls}");
+    found.sort();
+    due.sort();
+    assert_eq!(found, due);
+    assert_eq!(client.ask("SCAN x"), "-ERR invalid cursor");
+}
+
+#[test]
+fn replies_of_all_shards_come_in_the_order_of_the_requests() {
+    let cluster = cluster("ordered");
+    let mut client = Client::connect(cluster.members[1].outside_port());
+    let mut due = Vec::new();
+    for round in 1..=200 {
+        for key in KEYS {
+            client.send(&format!("INCR {key}"));
+            due.push(round.to_string());
+        }
+        client.send("PING").send("MGET a b c").send("CLIENT REPLY SKIP").send("GET a");
+        due.extend(["PONG".to_owned(), format!("[{round} {round} {round}]")]);
+        if round % 50 == 0 {
+            client.send("MULTI").send("GET a").send("EXEC").send("BLPOP none 0.01");
+            due.extend(["OK".into(), "QUEUED".into(), format!("[{round}]"), "nil".into()]);
+        }
+    }
+    let replies: Vec<String> = due.iter().map(|_| client.reply()).collect();
+    assert_eq!(replies, due);
+}
+
+#[test]
+fn transactions_are_those_of_one_slot() {
+    let cluster = cluster("transactions");
+    let (mut client, mut other) =
+        (Client::connect(cluster.members[0].outside_port()), Client::connect(cluster.members[5].outside_port()));
+    for key in KEYS {
+        assert_eq!(client.ask("MULTI"), "OK");
+        assert_eq!(client.ask(&format!("SET {key} 1")), "QUEUED");
+        assert_eq!(client.ask(&format!("INCR {key}")), "QUEUED");
+        assert_eq!(client.ask("PUBLISH news x"), "QUEUED");
+        assert_eq!(client.ask("EXEC"), "[OK 2 0]");
+    }
+    assert_eq!(client.ask("EXEC"), "-ERR EXEC without MULTI");
+    let exec = |client: &mut Client, requests: &[&str]| {
+        client.ask("MULTI");
+        requests.iter().for_each(|request| drop(client.ask(request)));
+        client.ask("EXEC")
+    };
+    assert_eq!(
+        exec(&mut client, &["INCR a", "INCR b"]),
+        "-CROSSSLOT A transaction can only use keys of one slot: give them the same {tag}"
+    );
+    assert!(exec(&mut client, &["FLUSHALL"]).starts_with("-EXECABORT"));
+    assert_eq!(client.ask("MGET a b c"), "[2 2 2]", "nothing of these was executed");
+    // A watched key.
+    for (change, outcome) in [("GET c", "[3]"), ("INCR c", "nil")] {
+        assert_eq!(client.ask("WATCH c"), "OK");
+        assert_eq!(client.ask("GET a"), "2", "elsewhere, meanwhile");
+        other.ask(change);
+        assert_eq!(exec(&mut client, &["INCR c"]), outcome, "{change}");
+    }
+    assert_eq!(client.ask("WATCH c"), "OK");
+    assert_eq!(
+        client.ask("WATCH a"),
+        "-CROSSSLOT Keys that are watched have to be in one slot: give them the same {tag}"
+    );
+    assert_eq!(client.ask("UNWATCH"), "OK");
+    other.ask("INCR c");
+    assert_eq!(exec(&mut client, &["INCR c"]), "[6]", "it is watched no more");
+    // After a handover nobody knows whether a key has changed.
+    assert_eq!(client.ask("WATCH c"), "OK");
+    cluster.hand_over(ShardId(1));
+    assert_eq!(exec(&mut client, &["INCR c"]), "nil");
+    assert_eq!(exec(&mut client, &["INCR c"]), "[7]");
+}
+
+#[test]
+fn who_waits_or_listens_holds_nobody_up() {
+    let cluster = cluster("waiting");
+    let port = cluster.members[2].outside_port();
+    let (mut waits, mut listens, mut client) = (Client::connect(port), Client::connect(port), Client::connect(port));
+    assert_eq!(listens.ask("SUBSCRIBE news"), "[subscribe news 1]");
+    for key in KEYS {
+        waits.send(&format!("BLPOP {{{key}}}list 0"));
+        waits.expect_silence();
+        assert_eq!(client.ask(&format!("RPUSH {{{key}}}list x")), "1");
+        assert_eq!(waits.reply(), format!("[{{{key}}}list x]"));
+        assert_eq!(client.ask("PUBLISH news hi"), "1");
+        assert_eq!(listens.reply(), "[message news hi]");
+        assert_eq!(client.ask(&format!("SET {key} 1")), "OK");
+        assert_eq!(client.ask("WAIT 1 0"), "1");
+    }
+    assert!(client.ask("SSUBSCRIBE news").starts_with("-ERR channels of shards"));
+    assert!(client.ask("CLIENT TRACKING ON").starts_with("-ERR changes of keys"));
+}
+
+/// A script at the key `b` that does not end, and a key of the same shard that it does not hold up.
+fn loop_at_b(port: u16) -> (Client, String) {
+    let mut looping = Client::connect(port);
+    looping.send_args(&[b"EVAL", b"while true do end", b"1", b"b"]).expect_silence();
+    let is_near = |key: &String| SlotRange::split(3)[0].contains(Slot::of_key(key.as_bytes()));
+    (looping, (0..).map(|number| format!("key-{number}")).find(is_near).unwrap())
+}
+
+#[test]
+fn a_long_script_holds_up_nobody_else_and_can_be_killed() {
+    let cluster = cluster("looping");
+    let port = cluster.members[2].outside_port();
+    let (mut looping, other) = loop_at_b(port);
+    // Enough that some share a thread with it.
+    for count in 1..=12 {
+        assert_eq!(Client::connect(port).ask(&format!("INCR {other}")), count.to_string());
+    }
+    assert_eq!(Client::connect(port).ask("SCRIPT KILL"), "OK");
+    assert!(looping.reply().contains("Script killed"));
+    looping.send("CLIENT REPLY SKIP").send("EVAL return{redis.call('INCR',KEYS[1])} 1 b");
+    assert_eq!((looping.ask("GET b"), looping.ask("GET b")), ("1".into(), "1".into()));
+}
+
+#[test]
+fn no_request_overtakes_those_that_were_sent_on_other_terms() {
+    let cluster = cluster("terms");
+    let port = cluster.members[2].outside_port();
+    let (_looping, other) = loop_at_b(port);
+    let (mut client, mut direct) = (Client::connect(port), Client::connect(cluster.primary_of(ShardId(0)).port()));
+    client.send("SET b 1").send("CLIENT NO-TOUCH ON").send(&format!("INCR {other}"));
+    client.expect_silence();
+    assert_eq!(direct.ask(&format!("GET {other}")), "nil", "the request before it was not executed");
+    assert_eq!(direct.ask("SCRIPT KILL"), "OK");
+    assert_eq!([(); 3].map(|()| client.reply()), ["OK", "OK", "1"]);
+}
+
+#[test]
+fn plain_clients_notice_no_handover() {
+    let cluster = cluster("handed-over");
+    let stop = Arc::new(AtomicBool::new(false));
+    let writers: Vec<_> = (0..12)
+        .map(|number| {
+            let (stop, port) = (Arc::clone(&stop), cluster.members[number % 6].outside_port());
+            std::thread::spawn(move || {
+                let (mut client, mut rounds) = (Client::connect(port), 0_u64);
+                while !stop.load(Ordering::Relaxed) {
+                    rounds += 1;
+                    // Some send one request at a time, and others many.
+                    let keys = (0..6).map(|key| format!("{key}-of-{number}"));
+                    if number % 2 == 0 {
+                        keys.for_each(|key| assert_eq!(client.ask(&format!("INCR {key}")), rounds.to_string()));
+                    } else {
+                        for key in keys {
+                            client.send(&format!("INCR {key}"));
+                        }
+                        (0..6).for_each(|_| assert_eq!(client.reply(), rounds.to_string()));
+                        assert_eq!(client.ask("BLPOP none 0.001"), "nil");
+                    }
+                }
+                rounds
+            })
+        })
+        .collect();
+    for _ in 0..4 {
+        for shard in 0..3 {
+            cluster.hand_over(ShardId(shard));
+            std::thread::sleep(Duration::from_millis(50));
+        }
+    }
+    let moving = SlotRange::new(0, 3_000).unwrap();
+    cluster.move_slots(moving, ShardId(0), ShardId(1));
+    assert!(owns(&cluster.ring(), ShardId(1), moving));
+    stop.store(true, Ordering::Relaxed);
+    let rounds: u64 = writers.into_iter().map(|writer| writer.join().unwrap()).sum();
+    println!("{} requests through 12 handovers and a move of slots", rounds * 6);
+}
+
+#[test]
+fn a_port_that_nobody_asked_for_may_be_taken() {
+    let port_of = |node: &Node| node.handle.as_ref().unwrap().outside_port();
+    let first = Node::with(|config| config.outside_port = OutsidePort::At(0));
+    let taken = port_of(&first).unwrap();
+    let second = Node::with(|config| config.outside_port = OutsidePort::IfFree(taken));
+    assert_eq!((port_of(&second), second.connect().ask("PING").as_str()), (None, "PONG"));
+}
+
+#[test]
+fn members_that_do_not_know_the_port_are_asked_for_nothing() {
+    let cluster = Cluster::new("old", Shape { level: FeatureLevel(5), ..SHAPE });
+    let mut client = Client::connect(cluster.members[0].outside_port());
+    assert_eq!(client.ask("PING"), "PONG");
+    assert!(client.ask("GET a").starts_with("-ERR this port serves data once"));
+}
+
+#[test]
+fn users_keep_their_rights_and_connections_outlive_passwords() {
+    let cluster = cluster("users");
+    let tell_all = |request: &str| {
+        for member in &cluster.members {
+            assert_eq!(Client::connect(member.port()).ask(request), "OK", "{request}");
+        }
+    };
+    tell_all("ACL SETUSER ann on >pw ~* +@all -del");
+    let mut client = Client::connect(cluster.members[4].outside_port());
+    assert_eq!(client.ask("AUTH ann wrong"), "-WRONGPASS invalid username-password pair or user is disabled.");
+    assert_eq!(client.ask("AUTH ann pw"), "OK");
+    assert_eq!(client.ask("SET a 1"), "OK");
+    tell_all("ACL SETUSER ann resetpass >other");
+    for key in KEYS {
+        assert_eq!(client.ask(&format!("SET {key} 2")), "OK", "over a way that is new, too");
+        let denial = "-NOPERM User ann has no permissions to run the 'del' command";
+        assert_eq!(client.ask(&format!("DEL {key}")), denial);
+        assert_eq!(client.ask("DEL a b c"), denial);
+    }
+    assert_eq!(client.ask("MGET a b c"), "[2 2 2]");
+    // The other members judge by what they know.
+    assert_eq!(Client::connect(cluster.primary_of(ShardId(0)).port()).ask("ACL SETUSER ann -get"), "OK");
+    assert_eq!(client.ask("GET b"), "-NOPERM User ann has no permissions to run the 'get' command");
+    assert_eq!(client.ask("GET a"), "2");
+}

@@ -1,0 +1,120 @@
+//! What clients are told where addresses stay when members change.
+
+use std::collections::BTreeMap;
+use std::net::{TcpListener, TcpStream};
+
+use ringmaster_node::serve::ServeConfig;
+use ringmaster_ring::{MemberId, Place, PlaceAddresses, ShardId, Version};
+
+use crate::forwarding::until;
+use crate::harness::{Client, Node};
+
+/// Two copies and a free place in the first shard, and one copy and a free place in the second.
+pub fn with_places() -> Node {
+    with_places_and(|_| {})
+}
+
+fn with_places_and(configure: impl FnOnce(&mut ServeConfig)) -> Node {
+    let mut node = Node::with(configure);
+    node.publish_ring(|ring| {
+        for (member, place) in [(1, 0), (2, 1), (3, 0)] {
+            ring.members.get_mut(&MemberId(member)).unwrap().place = Some(Place(place));
+        }
+        let hosts = |shard: u16, count| (0..count).map(|place| format!("10.96.{shard}.{place}")).collect();
+        ring.places.version = Version(1);
+        ring.places.addresses = PlaceAddresses {
+            port: 6379,
+            hosts: BTreeMap::from([(ShardId(0), hosts(0, 3)), (ShardId(1), hosts(1, 2))]),
+            names: "{shard}-{place}.places.test".to_owned(),
+        };
+    });
+    node
+}
+
+#[test]
+fn every_reply_names_places_and_none_the_members_own_addresses() {
+    let node = with_places();
+    let id = |serial: u32| format!("{serial:08x}{:032x}", 0xabc);
+    let (one, two, three) = (id(1), id(2), id(3));
+    let mut client = node.connect();
+    assert_eq!(client.ask("GET foo"), "-MOVED 12182 10.96.1.0:6379");
+    assert_eq!(
+        client.ask("CLUSTER SLOTS"),
+        format!(
+            "[[0 8191 [10.96.0.0 6379 {one} []] [10.96.0.1 6379 {two} []]] [8192 16383 [10.96.1.0 6379 {three} []]]]"
+        )
+    );
+    let asked = ["CLUSTER NODES", "CLUSTER SHARDS", "INFO replication", "ROLE"];
+    for reply in asked.map(|words| client.ask(words)) {
+        assert!(!reply.contains("127.0.0.1"), "{reply}");
+    }
+}
+
+#[test]
+fn a_free_place_is_a_replica_that_has_failed() {
+    let node = with_places();
+    let mut client = node.connect();
+    let nodes = client.ask("CLUSTER NODES");
+    let free: Vec<&str> = nodes.lines().filter(|line| line.contains("fail")).collect();
+    let id = |start: &str| format!("{start}{:032x}", 0xabc);
+    let line = |start, host, primary| format!("{} {host}:6379@0 slave,fail {} 0 0 1 connected", id(start), id(primary));
+    assert_eq!(free, [line("f0020000", "10.96.0.2", "00000001"), line("f0010001", "10.96.1.1", "00000003")]);
+    assert_eq!(nodes.lines().count(), 5);
+    assert_eq!(client.ask("CLUSTER SHARDS").matches("health fail").count(), 2);
+    assert_eq!(client.ask(&format!("CLUSTER REPLICAS {}", id("00000001"))).matches("slave").count(), 2);
+}
+
+/// A node with a port for guests.
+fn with_guests() -> (Node, u16) {
+    let port = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port();
+    let node = with_places_and(|config| config.guest_port = Some(port));
+    until("the node listens for guests", || TcpStream::connect(("127.0.0.1", port)).is_ok());
+    node.wait_for_clients(0);
+    (node, port)
+}
+
+/// The other member takes over, and has this place.
+fn hand_over(node: &mut Node, place: u16) {
+    node.publish_ring(|ring| ring.members.get_mut(&MemberId(2)).unwrap().place = Some(Place(place)));
+    node.hand_over();
+}
+
+/// A client that is busy: the end of its request comes later.
+fn begin_request(mut client: Client) -> Client {
+    assert_eq!(client.ask("SET b 1"), "OK");
+    client.send_bytes(b"*2\r\n$3\r\nGET\r\n");
+    client
+}
+
+#[test]
+fn a_guest_that_would_be_led_back_to_this_member_connects_again() {
+    let (mut node, port) = with_guests();
+    let (busy, mut idle) = (begin_request(Client::connect(port)), Client::connect(port));
+    let mut others = node.connect();
+    assert_eq!((idle.ask("GET b"), others.ask("GET b")), ("1".to_owned(), "1".to_owned()));
+    hand_over(&mut node, 2);
+    idle.expect_end();
+    let (mut busy, moved) = (busy, "-MOVED 3300 10.96.0.2:6379");
+    assert_eq!(busy.send_bytes(b"$1\r\nb\r\n").reply(), moved);
+    busy.expect_end();
+    for _ in 0..3 {
+        assert_eq!(others.ask("GET b"), moved, "that is another way");
+    }
+}
+
+#[test]
+fn a_client_of_a_retired_member_connects_again_once_the_primary_is_where_that_one_was() {
+    for (place, leads_back) in [(0, true), (2, false)] {
+        let mut node = with_places();
+        let mut client = begin_request(node.connect());
+        hand_over(&mut node, 1);
+        node.retire_me();
+        node.publish_ring(|ring| ring.members.get_mut(&MemberId(2)).unwrap().place = Some(Place(place)));
+        let moved = format!("-MOVED 3300 10.96.0.{place}:6379");
+        assert_eq!(client.send_bytes(b"$1\r\nb\r\n").reply(), moved);
+        match leads_back {
+            true => client.expect_end(),
+            false => assert_eq!(client.ask("GET b"), moved),
+        }
+    }
+}

@@ -1,0 +1,257 @@
+//! Users that are made, changed and deleted at one member are so at all of them: the ring keeps them.
+
+use ringmaster_node::peer::Proposed;
+use ringmaster_node::serve::UserFiles;
+use ringmaster_ring::{Author, Command, Feature, FeatureLevel, UserRules, UsersChange};
+
+use crate::harness::{Client, Node, PATIENCE};
+use crate::shared_settings::Cluster;
+
+const WRONG: &str = "-WRONGPASS invalid username-password pair or user is disabled.";
+
+/// Has a client change users, and the ring take it over.
+fn change(cluster: &mut Cluster, client: &mut Client, words: &str) -> String {
+    client.send(&format!("ACL {words}"));
+    cluster.lead();
+    client.reply()
+}
+
+/// What the `CacheCluster` names.
+fn name_in_resource(cluster: &mut Cluster, users: &[(&str, &str)]) {
+    let users = users.iter().map(|(name, rules)| ((*name).to_owned(), UserRules((*rules).to_owned())));
+    let (if_version, author) = (cluster.ring().users.version, Author::Resource);
+    let change = UsersChange { if_version, author, users: users.collect(), deleted: Default::default() };
+    let next = cluster.ring().apply(&Command::Users(change)).unwrap();
+    cluster.publish(&next);
+}
+
+fn until_it_is(client: &mut Client, question: &str, answer: &str) {
+    let began = std::time::Instant::now();
+    loop {
+        let given = client.ask(question);
+        if given == answer {
+            return;
+        }
+        assert!(began.elapsed() < PATIENCE, "{question} is {given}, not {answer}");
+    }
+}
+
+#[test]
+fn who_is_made_at_one_member_is_let_in_at_all() {
+    let mut cluster = Cluster::new();
+    let (mut here, mut there) = (cluster.pair.first.connect(), cluster.pair.second.connect());
+    assert_eq!(change(&mut cluster, &mut here, "SETUSER ann on >old ~k* &* +@all"), "OK");
+    until_it_is(&mut there, "AUTH ann old", "OK");
+    assert_eq!((there.ask("ACL WHOAMI"), there.ask("SET k v")), ("ann".into(), "OK".into()));
+    assert_eq!(here.ask("ACL LIST"), there.ask("ACL LIST"));
+    assert_eq!(here.ask("ACL GETUSER ann"), there.ask("ACL GETUSER ann"));
+    // An exchange of passwords, in which both hold for a while.
+    let mut second = cluster.pair.second.connect();
+    assert_eq!(change(&mut cluster, &mut second, "SETUSER ann >new"), "OK");
+    until_it_is(&mut here, "AUTH ann new", "OK");
+    assert_eq!(cluster.pair.first.connect().ask("AUTH ann old"), "OK");
+    assert_eq!(change(&mut cluster, &mut second, "SETUSER ann <old"), "OK");
+    until_it_is(&mut cluster.pair.first.connect(), "AUTH ann old", WRONG);
+    assert_eq!(there.ask("GET k"), "v", "a connection outlives its password");
+    // Applications do it at each start.
+    assert_eq!(second.ask("ACL SETUSER ann on >new ~k* &* +@all"), "OK");
+    cluster.expect_no_proposal();
+}
+
+#[test]
+fn who_is_deleted_at_one_member_is_gone_at_all() {
+    let mut cluster = Cluster::new();
+    let mut admin = cluster.pair.first.connect();
+    assert_eq!(change(&mut cluster, &mut admin, "SETUSER ann on nopass ~* +@all"), "OK");
+    assert_eq!(change(&mut cluster, &mut admin, "SETUSER bob on nopass ~* +@all"), "OK");
+    let (mut ann, mut bob) = (cluster.pair.second.connect(), cluster.pair.first.connect());
+    until_it_is(&mut ann, "AUTH ann x", "OK");
+    until_it_is(&mut bob, "AUTH bob x", "OK");
+    assert_eq!(change(&mut cluster, &mut admin, "DELUSER nobody ann"), "1");
+    ann.expect_closed();
+    assert_eq!(admin.ask("ACL DELUSER nobody"), "0");
+    assert_eq!(admin.ask("ACL DELUSER default"), "-ERR The 'default' user cannot be removed");
+    assert_eq!(change(&mut cluster, &mut bob, "DELUSER bob"), "1", "whoever deletes itself is told so");
+    bob.expect_closed();
+    assert_eq!(admin.ask("ACL USERS"), "[default]");
+    cluster.expect_no_proposal();
+}
+
+#[test]
+fn a_new_member_knows_them_before_it_serves_its_first_client() {
+    let mut cluster = Cluster::new();
+    let mut client = cluster.pair.first.connect();
+    change(&mut cluster, &mut client, "SETUSER ann on >pw ~* &* +@all");
+    change(&mut cluster, &mut client, "SETUSER default off");
+    let users = cluster.ring().users.clone();
+    let node = Node::with_first_ring(|_| {}, |ring| ring.users = users);
+    let mut newcomer = node.connect();
+    assert_eq!(newcomer.ask("GET k"), "-NOAUTH Authentication required.");
+    assert_eq!((newcomer.ask("AUTH ann pw"), newcomer.ask("GET k")), ("OK".into(), "nil".into()));
+}
+
+#[test]
+fn clients_cannot_change_whom_the_resource_names() {
+    let mut cluster = Cluster::new();
+    let mut client = cluster.pair.first.connect();
+    name_in_resource(&mut cluster, &[("shop", "on nopass ~shop:* +@read")]);
+    until_it_is(&mut client, "ACL USERS", "[default shop]");
+    for words in ["SETUSER shop +@all", "DELUSER shop"] {
+        let refused = "-ERR the CacheCluster sets the user shop: change it there";
+        assert_eq!(client.ask(&format!("ACL {words}")), refused);
+    }
+    assert_eq!(client.ask("ACL SETUSER shop on nopass +@read"), "OK", "that is what it has");
+    assert_eq!(
+        client.ask("ACL SETUSER other +nosuch").split(':').next(),
+        Some("-ERR Error in ACL SETUSER modifier '+nosuch'")
+    );
+    cluster.expect_no_proposal();
+}
+
+#[test]
+fn a_denied_command_of_a_later_version_takes_no_other_right() {
+    let mut cluster = Cluster::new();
+    let rules = "on nopass ~k &* +@all -later -flushall (~a +get -later) (~b +get -@later)";
+    name_in_resource(&mut cluster, &[("shop", rules), ("job", "on nopass ~* +@all -@later")]);
+    let mut client = cluster.pair.first.connect();
+    until_it_is(&mut client, "AUTH shop x", "OK");
+    assert_eq!(
+        (client.ask("SET k v"), client.ask("GET k"), client.ask("GET a")),
+        ("OK".into(), "v".into(), "nil".into())
+    );
+    for line in ["FLUSHALL", "GET b"] {
+        let refused = client.ask(line);
+        assert!(refused.starts_with("-NOPERM"), "{line}: {refused}");
+    }
+    until_it_is(&mut client, "AUTH job x", WRONG);
+}
+
+#[test]
+fn who_is_in_without_a_password_has_to_give_one_once_the_resource_asks_for_it() {
+    let mut cluster = Cluster::new();
+    let mut client = cluster.pair.first.connect();
+    name_in_resource(&mut cluster, &[("shop", "on nopass ~* +@all")]);
+    until_it_is(&mut client, "ACL USERS", "[default shop]");
+    let mut shop = cluster.pair.first.connect();
+    assert_eq!(shop.ask("AUTH shop x"), "OK");
+    let mut there = cluster.pair.second.connect();
+    until_it_is(&mut there, "AUTH shop x", "OK");
+    name_in_resource(&mut cluster, &[("shop", "on nopass ~* +@all"), ("default", "off")]);
+    client.expect_closed();
+    assert_eq!(shop.ask("PING"), "PONG");
+    until_it_is(&mut there, "ACL LIST", &shop.ask("ACL LIST"));
+    assert_eq!(cluster.pair.second.connect().ask("PING"), "-NOAUTH Authentication required.");
+}
+
+#[test]
+fn two_clients_who_change_users_at_once_both_succeed() {
+    let mut cluster = Cluster::new();
+    let (mut one, mut other) = (cluster.pair.first.connect(), cluster.pair.second.connect());
+    one.send("ACL SETUSER ann on >a");
+    other.send("ACL SETUSER ann >b");
+    let both = [(); 2].map(|()| cluster.proposals.recv_timeout(PATIENCE).unwrap());
+    both.into_iter().for_each(|proposal| cluster.decide(proposal));
+    cluster.lead();
+    assert_eq!((one.reply(), other.reply()), ("OK".into(), "OK".into()));
+    for password in ["a", "b"] {
+        // Neither was lost.
+        until_it_is(&mut other, &format!("AUTH ann {password}"), "OK");
+    }
+}
+
+#[test]
+fn the_password_of_a_file_is_changed_there() {
+    let folder = std::env::temp_dir().join(format!("ringmaster-shared-users-{}", std::process::id()));
+    std::fs::create_dir_all(&folder).unwrap();
+    std::fs::write(folder.join("password"), "of-file\n").unwrap();
+    let mut cluster = Cluster::new();
+    for node in [&cluster.pair.first, &cluster.pair.second] {
+        UserFiles::new(None, Some(folder.join("password"))).read_into(node.shared.acl()).unwrap();
+    }
+    std::fs::remove_dir_all(folder).unwrap();
+    let (mut client, mut other) = (cluster.pair.first.connect(), cluster.pair.second.connect());
+    assert_eq!((client.ask("AUTH of-file"), other.ask("AUTH of-file")), ("OK".into(), "OK".into()));
+    let refused = client.ask("ACL SETUSER default >mine");
+    assert!(refused.starts_with("-ERR the passwords of 'default' stand in a file"), "{refused}");
+    assert_eq!(change(&mut cluster, &mut client, "SETUSER default -flushall"), "OK");
+    until_it_is(&mut other, "FLUSHALL", "-NOPERM User default has no permissions to run the 'flushall' command");
+    let mut next = cluster.pair.second.connect();
+    assert_eq!((next.ask("PING"), next.ask("AUTH of-file")), ("-NOAUTH Authentication required.".into(), "OK".into()));
+    assert!(!format!("{:?}", cluster.ring().users).contains('#'), "each member adds the file's");
+}
+
+#[test]
+fn below_the_level_and_with_an_acl_file_each_member_has_its_own() {
+    let mut cluster = Cluster::new();
+    cluster.pair.publish_ring(|ring| ring.feature_level = FeatureLevel(Feature::SharedUsers.level().0 - 1));
+    let (mut client, mut other) = (cluster.pair.first.connect(), cluster.pair.second.connect());
+    assert_eq!(client.ask("ACL SETUSER ann on nopass"), "OK");
+    assert_eq!((client.ask("ACL USERS"), other.ask("ACL USERS")), ("[ann default]".into(), "[default]".into()));
+    cluster.pair.publish_ring(|ring| ring.feature_level = FeatureLevel::SUPPORTED);
+    cluster.lead();
+    until_it_is(&mut other, "ACL USERS", "[ann default]");
+    cluster.expect_no_proposal();
+    assert_eq!(client.ask("ACL SETUSER ann on nopass"), "OK", "the ring took her over as she is");
+    assert_eq!(client.ask("ACL SETUSER default on nopass ~* &* +@all"), "OK", "that is what everybody has");
+    cluster.expect_no_proposal();
+
+    let path = std::env::temp_dir().join(format!("ringmaster-shared-users-acl-{}", std::process::id()));
+    std::fs::write(&path, "user cy on nopass ~* +@all\n").unwrap();
+    UserFiles::new(Some(path.clone()), None).read_into(cluster.pair.first.shared.acl()).unwrap();
+    std::fs::remove_file(path).unwrap();
+    assert_eq!(client.ask("ACL SETUSER dan on"), "OK");
+    assert_eq!(client.ask("ACL USERS"), "[cy dan default]");
+    cluster.expect_no_proposal();
+}
+
+#[test]
+fn users_of_before_reach_all_members_once_the_ring_has_a_place_for_them() {
+    let mut cluster = Cluster::new();
+    cluster.pair.publish_ring(|ring| ring.feature_level = FeatureLevel(Feature::SharedUsers.level().0 - 1));
+    let (mut one, mut other) = (cluster.pair.first.connect(), cluster.pair.second.connect());
+    for (client, name) in [(&mut one, "bob"), (&mut other, "cy")] {
+        for name in ["ann", name] {
+            assert_eq!(client.ask(&format!("ACL SETUSER {name} on >pw ~* &* +@all")), "OK");
+        }
+    }
+    cluster.pair.publish_ring(|ring| ring.feature_level = FeatureLevel::SUPPORTED);
+    // Both propose theirs at once. One of them is too late, and proposes whom the ring still lacks.
+    let both = [(); 2].map(|()| cluster.proposals.recv_timeout(PATIENCE).unwrap());
+    both.into_iter().for_each(|proposal| cluster.decide(proposal));
+    cluster.lead();
+    for client in [&mut one, &mut other] {
+        until_it_is(client, "ACL USERS", "[ann bob cy default]");
+    }
+    assert_eq!(one.ask("ACL LIST"), other.ask("ACL LIST"));
+    cluster.expect_no_proposal();
+    assert_eq!(change(&mut cluster, &mut other, "DELUSER ann"), "1");
+    until_it_is(&mut one, "AUTH ann pw", WRONG);
+    cluster.expect_no_proposal();
+}
+
+#[test]
+fn nobody_makes_a_user_before_the_ring_is_known() {
+    let mut cluster = Cluster::new();
+    let mut client = cluster.pair.first.connect();
+    cluster.pair.first.forget_ring();
+    let refused = "-ERR this member does not know yet who the users of its cluster are: try again";
+    assert_eq!(client.ask("ACL SETUSER ann on nopass ~* +@all"), refused);
+    assert_eq!(client.ask("ACL USERS"), "[default]");
+}
+
+#[test]
+fn changes_of_users_are_refused_without_a_leader_and_in_transactions() {
+    let cluster = Cluster::new();
+    let mut client = cluster.pair.first.connect();
+    client.send("ACL SETUSER ann on").expect_silence();
+    cluster.proposals.recv_timeout(PATIENCE).unwrap().1(Proposed::Unknown);
+    assert_eq!(client.reply(), "-ERR the ring has no leader at present: try again");
+    for (line, reply) in [
+        ("MULTI", "OK"),
+        ("ACL SETUSER ann on", "QUEUED"),
+        ("EXEC", "[-ERR Command 'acl|setuser' not allowed inside a transaction]"),
+    ] {
+        assert_eq!(client.ask(line), reply);
+    }
+    cluster.expect_no_proposal();
+}

@@ -1,0 +1,63 @@
+//! Users of real processes: who is one at one member is one at all, also after restarts, and nobody else learns of passwords.
+
+#![allow(clippy::unwrap_used, clippy::panic, clippy::indexing_slicing, reason = "a test that cannot go on fails")]
+
+#[path = "support/nodes.rs"]
+mod nodes;
+
+use nodes::{Node, cluster, until};
+use ringmaster_ring::{Feature, Ring};
+
+const PASSWORD: &str = "open-sesame";
+/// SHA-256 of it.
+const DIGEST: &str = "d7ecdf25eaf3deba0f2628771dbdd22d4138ab6cf38f91ed02a2ca0dec7c8ab7";
+
+fn answers(node: &Node, words: &[&str], answer: &str) {
+    until(&format!("{answer} to {words:?}"), || node.command(words).filter(|given| given == answer));
+}
+
+fn until_they_share_users(node: &Node) {
+    until("the feature level", || node.get("/v1/ring").filter(|ring: &Ring| ring.has(Feature::SharedUsers)));
+}
+
+#[test]
+fn a_user_of_one_member_is_one_of_all_also_after_a_restart() {
+    let (folder, mut nodes) = cluster("users", 0);
+    until_they_share_users(&nodes[1]);
+    answers(&nodes[1], &["ACL", "SETUSER", "ann", "on", &format!(">{PASSWORD}"), "~*", "+@all"], "+OK");
+    nodes.iter().for_each(|node| answers(node, &["AUTH", "ann", PASSWORD], "+OK"));
+    nodes[0].kill();
+    nodes[0].process = nodes::spawn(&nodes[0].arguments);
+    let refused = "-WRONGPASS invalid username-password pair or user is disabled.";
+    until("it to come back", || nodes[0].command(&["PING"]));
+    assert_eq!(nodes[0].command(&["AUTH", "ann", PASSWORD]).as_deref(), Some("+OK"), "it knew her when it came back");
+    answers(&nodes[0], &["ACL", "DELUSER", "ann"], ":1");
+    nodes.iter().for_each(|node| answers(node, &["AUTH", "ann", PASSWORD], refused));
+    drop(nodes);
+    std::fs::remove_dir_all(folder).unwrap();
+}
+
+#[test]
+fn passwords_and_digests_are_for_nobody_without_the_secret_of_the_ring() {
+    let (folder, mut nodes) = cluster("users-told", 0);
+    let log = folder.join("log");
+    until_they_share_users(&nodes[1]);
+    nodes[1].restart_telling_all(&log);
+    answers(&nodes[1], &["ACL", "SETUSER", "ann", "on", &format!(">{PASSWORD}"), "~*", "+@all"], "+OK");
+    answers(&nodes[1], &["AUTH", "ann", PASSWORD], "+OK");
+    answers(&nodes[1], &["AUTH", "bob", PASSWORD], "-WRONGPASS invalid username-password pair or user is disabled.");
+    for node in &nodes {
+        let (_, ring) =
+            until("the ring", || node.request_as("secret", "GET", "/v1/ring", "").filter(|ring| ring.0 == 200));
+        assert!(ring.contains(DIGEST), "the operator needs them: {ring}");
+        for path in ["/v1/ring", "/v1/rings", "/v1/status", "/metrics", "/readyz", "/v1/digests"] {
+            let (_, told) = node.request_as("guessed", "GET", path, "").unwrap();
+            assert!(!told.contains(DIGEST) && !told.contains(PASSWORD) && !told.contains("ann"), "{path}: {told}");
+        }
+    }
+    nodes[1].kill();
+    let log = std::fs::read_to_string(log).unwrap();
+    assert!(log.contains("started") && !log.contains(DIGEST) && !log.contains(PASSWORD), "{log}");
+    drop(nodes);
+    std::fs::remove_dir_all(folder).unwrap();
+}

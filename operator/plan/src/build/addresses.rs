@@ -1,0 +1,36 @@
+//! One Service for each place of each shard: an address that stays, and leads to one member at a time.
+
+use k8s_openapi::api::core::v1::{Service, ServicePort, ServiceSpec};
+use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
+use ringmaster_ring::{Behind, Place, ShardId};
+
+use super::owned;
+use super::services::{port, selecting};
+use crate::plan::Addresses;
+use crate::{Spec, names};
+
+#[must_use]
+pub fn addresses(spec: &Spec, addresses: &Addresses) -> Vec<Service> {
+    addresses.iter().map(|((shard, place), behind)| address(spec, *shard, *place, *behind)).collect()
+}
+
+fn address(spec: &Spec, shard: ShardId, place: Place, behind: Behind) -> Service {
+    let Behind { member, stands_in } = behind;
+    let mut metadata = owned(spec, names::address(&spec.name, shard, place));
+    let labels = metadata.labels.get_or_insert_default();
+    labels.insert(names::LABEL_SHARD.to_owned(), names::shard_label(Some(shard)));
+    labels.insert(names::LABEL_PLACE.to_owned(), place.to_string());
+    let mut selector = names::selector(&spec.uid);
+    selector.insert(names::LABEL_MEMBER.to_owned(), member.to_string());
+    // A member that stands in for another one has to know which clients came for that one.
+    let target = if stands_in { names::PORT_OF_GUESTS } else { "redis" };
+    let target_port = Some(IntOrString::String(target.to_owned()));
+    let port = ServicePort { target_port, ..port("redis", names::CLIENT_PORT) };
+    let service = ServiceSpec {
+        type_: Some("ClusterIP".to_owned()),
+        // The ring says who is to be reached. A member that is not ready redirects its clients.
+        publish_not_ready_addresses: Some(true),
+        ..selecting(selector, vec![port])
+    };
+    Service { metadata, spec: Some(service), ..Service::default() }
+}

@@ -1,0 +1,91 @@
+//! Who may use the cache, and with which password.
+
+use schemars::{JsonSchema, Schema, SchemaGenerator};
+use serde::{Deserialize, Serialize};
+
+use super::{cel, cels};
+
+/// Who may use the cache.
+#[derive(JsonSchema, Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub struct Auth {
+    /// Where the password is kept of the user `default`, who is everybody that gives no name. Default: clients need none. The Secret
+    /// may hold several passwords, one on each line, and each of them is valid. To change the password without an interruption,
+    /// add the new one as another line, wait two minutes, give it to the clients, and remove the old line. Naming another Secret or
+    /// another key replaces every member, one after the other.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub password_secret: Option<SecretKey>,
+    /// Further users, at most 64, which clients cannot change. Default: none. Where there are any, either `passwordSecret` is given or
+    /// `default` is one of them. A change replaces no member. Example: `[{name: shop, rules: "~shop:* +@all -@dangerous",
+    /// passwordSecret: {name: shop-cache}}]`.
+    #[schemars(schema_with = "users")]
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub users: Vec<User>,
+}
+
+/// Somebody who may use a part of the cache.
+#[derive(JsonSchema, Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct User {
+    /// The name that clients give. Example: shop.
+    #[schemars(extend("maxLength" = 128, "x-kubernetes-validations" = cel("self.matches('^[!-~]+$')", "auth.users[].name must be a word of ASCII characters, for example shop")))]
+    pub name: String,
+    /// What the user may do, in the words of `ACL SETUSER`. Passwords are kept in a Secret. Example: `~shop:* +@all -@dangerous`.
+    #[schemars(extend("maxLength" = RULES_LENGTH_MAX))]
+    pub rules: String,
+    /// Where the user's passwords are kept, one on each line. All of them are valid, and a change holds within a minute. Default: none,
+    /// which needs `nopass` or `off` in `rules`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub password_secret: Option<SecretKey>,
+}
+
+/// So long rules may be, and so many passwords a user may have: the ring takes 4 KiB for both.
+pub(crate) const RULES_LENGTH_MAX: usize = 2_048;
+pub(crate) const PASSWORDS_MAX: usize = 16;
+pub(crate) const USERS_MAX: usize = 64;
+
+impl Auth {
+    /// The Secret with the password of everybody who gives no name.
+    #[must_use]
+    pub fn of_default(&self) -> Option<&SecretKey> {
+        let listed = self.users.iter().find(|user| user.name == "default");
+        self.password_secret.as_ref().or(listed.and_then(|user| user.password_secret.as_ref()))
+    }
+}
+
+/// Rules over a list need its size. They stand here, because those of the items would be counted once for each item.
+fn users(generator: &mut SchemaGenerator) -> Schema {
+    let mut schema = Vec::<User>::json_schema(generator);
+    schema.insert("maxItems".to_owned(), USERS_MAX.into());
+    schema.insert("x-kubernetes-list-type".to_owned(), "map".into());
+    schema.insert("x-kubernetes-list-map-keys".to_owned(), vec!["name"].into());
+    let rules = cels([
+        (
+            "self.all(user, has(user.passwordSecret) || user.rules.matches('(^|[[:space:]])(nopass|off)([[:space:]]|$)'))",
+            "each of auth.users needs passwordSecret, or nopass or off in its rules",
+        ),
+        (
+            "self.all(user, !user.rules.matches('(^|[[:space:](])[<>#!]'))",
+            "auth.users[].rules may hold no passwords: put passwords into a Secret, and name it in passwordSecret",
+        ),
+    ]);
+    schema.insert("x-kubernetes-validations".to_owned(), rules);
+    schema
+}
+
+/// A key of a Secret.
+#[derive(JsonSchema, Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct SecretKey {
+    /// The name of a Secret in this namespace.
+    #[schemars(extend("x-kubernetes-validations" = cel("self.size() >= 1 && self.size() <= 253", "passwordSecret.name must name a Secret of this namespace")))]
+    pub name: String,
+    /// The key in the Secret. Default: password.
+    #[serde(default = "password_key")]
+    #[schemars(extend("x-kubernetes-validations" = cel("self.size() >= 1 && self.size() <= 253", "passwordSecret.key must name a key of that Secret, for example password")))]
+    pub key: String,
+}
+
+fn password_key() -> String {
+    "password".to_owned()
+}

@@ -1,0 +1,97 @@
+//! Keeps an address for each place of each shard, so that clients find the next member where they knew the last one (docs/adr/0009).
+//!
+//! A Service gives the address, and leads to the one member that the ring has there; a free one leads to the shard's primary. Clients are told of
+//! these addresses once there is one for each place, and then no member takes over before its own leads to it.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use ringmaster_ring::{Behind, Command, Feature, MemberId, Place, PlaceAddresses, Ring, ShardId};
+
+use super::draft::Draft;
+use super::view::View;
+use super::{Step, shards};
+use crate::crd::ClientAddresses;
+use crate::names;
+use crate::observed::PlaceAddress;
+
+/// How old a Service has to be before clients are told of its address: the nodes need a moment to follow, and until then nobody answers there.
+const FOLLOWED_S: i64 = 10;
+
+/// To whom the Service of each place is to lead.
+pub type Addresses = BTreeMap<(ShardId, Place), Behind>;
+
+/// The Services that there have to be. A retired member still redirects clients, so those of a dissolved shard stay until its members have gone.
+/// Where clients are told of pods again, some still know the Services, so those that are there stay until a person deletes them.
+pub(super) fn wanted(view: &View<'_>, ring: &Ring) -> Addresses {
+    let of_members = ring.members.values().filter_map(|member| member.shard);
+    let shards: BTreeSet<ShardId> = ring.shards.keys().copied().chain(of_members).collect();
+    let places = shards.iter().flat_map(|&shard| {
+        // An address that clients are told of stays until they are told of it no more.
+        let told = u16::try_from(ring.places.of_shard(shard).len()).unwrap_or(0);
+        let count = count(view, ring, shard).max(told);
+        (0..count).map(move |place| (shard, Place(place)))
+    });
+    let present = view.observed.addresses.keys().copied();
+    let still_known = present.filter(|(shard, _)| !have_addresses(view, ring) && shards.contains(shard));
+    let places: BTreeSet<(ShardId, Place)> = places.chain(still_known).collect();
+    let known = places.into_iter().filter_map(|(shard, place)| Some(((shard, place), leads_to(ring, shard, place)?)));
+    // The ring may be one of before: it never gives the number of a shard out twice, so a later shard is not one that was dissolved.
+    let later = view.observed.addresses.iter().filter(|((shard, _), _)| *shard >= ring.next_shard());
+    known.chain(later.filter_map(|(place, address)| Some((*place, address.leads_to?)))).collect()
+}
+
+/// Tells the ring of the addresses once all of them are known.
+pub(super) fn follow(view: &View<'_>, ring: &Ring, draft: &mut Draft) {
+    if !ring.has(Feature::Places) {
+        return;
+    }
+    let is_followed = |address: &&PlaceAddress| view.seconds_since(address.created_at) >= FOLLOWED_S;
+    let address = |shard, place| view.observed.addresses.get(&(shard, Place(place))).filter(is_followed);
+    let host = |shard, place| address(shard, place).map(|address| address.host.clone());
+    let hosts_of = |shard| (0..count(view, ring, shard)).map(|place| host(shard, place)).collect::<Option<Vec<_>>>();
+    let shards = shards::all(ring).into_iter().filter(|_| have_addresses(view, ring));
+    let hosts = shards.map(|shard| Some((shard, hosts_of(shard)?))).collect::<Option<BTreeMap<_, _>>>();
+    let Some(hosts) = hosts else {
+        return draft.doing.push("waiting for the addresses of Services".to_owned());
+    };
+    if hosts == ring.places.addresses.hosts {
+        return;
+    }
+    let why = match hosts.is_empty() {
+        true => "Clients are told of the members' own addresses.",
+        false => "Clients are told of addresses that stay when members change.",
+    };
+    let names = names::host_of_address(&view.spec.name, &view.spec.namespace);
+    let addresses = PlaceAddresses { port: names::CLIENT_PORT, hosts, names };
+    draft.step(Step::Propose(Command::NamePlaces { if_version: ring.places.version, addresses }), why);
+}
+
+/// Whether clients that are sent to a member by the address that they are told reach it there.
+pub(super) fn are_right(view: &View<'_>, ring: &Ring, id: MemberId) -> bool {
+    let Some((shard, place, host)) = ring.reached_at(id) else { return true };
+    let leads_there = Some(Behind { member: id, stands_in: false });
+    let address = view.observed.addresses.get(&(shard, place));
+    address.is_some_and(|address| address.host == host && address.leads_to == leads_there)
+}
+
+/// Clients without cluster support are told of no member.
+fn have_addresses(view: &View<'_>, ring: &Ring) -> bool {
+    view.spec.cluster_mode && view.spec.addresses == ClientAddresses::Services && ring.has(Feature::Places)
+}
+
+/// How many places of a shard have an address: one more than copies, and as many as its members need that are left of more copies.
+fn count(view: &View<'_>, ring: &Ring, shard: ShardId) -> u16 {
+    if !have_addresses(view, ring) {
+        return 0;
+    }
+    let taken = ring.members_of(shard).filter_map(|(_, member)| member.place).max();
+    let copies = view.spec.copies.max(ring.settings.copies);
+    copies.saturating_add(1).max(taken.map_or(0, |place| place.next().0))
+}
+
+fn leads_to(ring: &Ring, shard: ShardId, place: Place) -> Option<Behind> {
+    // Before a shard begins, and after it was dissolved, each place leads to whoever was there last.
+    let of_shard = || ring.members.iter().rev().filter(|(_, member)| member.shard == Some(shard));
+    let was_there = || of_shard().find(|(_, member)| member.place == Some(place)).or_else(|| of_shard().next());
+    ring.behind(shard, place).or_else(|| was_there().map(|(id, _)| Behind { member: *id, stands_in: false }))
+}

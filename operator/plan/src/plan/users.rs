@@ -1,0 +1,126 @@
+//! The ring's users follow the resource and its Secrets. What clients have made of other users stays.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use ringmaster_ring::{Author, Command, Feature, Ring, RingUser, UserRules, UsersChange};
+
+use super::draft::Draft;
+use super::view::View;
+use crate::Spec;
+use crate::crd::{CacheClusterSpec, PASSWORDS_MAX, SecretKey, User};
+use crate::observed::{Observed, PasswordDigests, PasswordProblem};
+
+/// As whom clients come who give no name.
+const DEFAULT: &str = "default";
+
+/// What the Secrets hold, by the user's name.
+type Passwords = BTreeMap<String, Result<PasswordDigests, PasswordProblem>>;
+
+/// The specification as it is in force. While the resource moves `default` from `auth.passwordSecret` into its list, members are made with the file of
+/// the password until the ring has the user: without either, they would ask nobody for one.
+pub(super) fn in_force(observed: &Observed, spec: Spec) -> Spec {
+    let has_default = |ring: &Ring| of_resource(ring, DEFAULT).is_some();
+    if spec.users.is_empty() || spec.password.is_some() || observed.ring.as_ref().is_some_and(has_default) {
+        return spec;
+    }
+    let mut recipes = observed.workloads.values().rev().filter_map(|workload| workload.set.as_ref()?.recipe.as_ref());
+    let newest = recipes.find_map(|recipe| serde_json::from_str::<CacheClusterSpec>(recipe).ok());
+    match newest.and_then(|newest| newest.auth.password_secret) {
+        Some(password) => spec.with_password(password),
+        None => spec,
+    }
+}
+
+fn of_resource<'a>(ring: &'a Ring, name: &str) -> Option<&'a RingUser> {
+    ring.users.users.get(name).filter(|user| user.author == Author::Resource)
+}
+
+pub(super) fn follow(view: &View<'_>, ring: &Ring, draft: &mut Draft) {
+    let Some(passwords) = &view.observed.surroundings.passwords_of_users else { return };
+    for User { name, password_secret, .. } in &view.spec.users {
+        if let (Some(wanted), Some(Err(problem))) = (password_secret, of(name, passwords)) {
+            let missing = what_is_missing(&problem, wanted, &view.spec.namespace, "auth.users");
+            draft.warn("PasswordMissing", format!("the user {name} has no new password: {missing}"));
+        }
+    }
+    if !ring.has(Feature::SharedUsers) {
+        if !view.spec.users.is_empty() {
+            say_that_it_waits(ring, Feature::SharedUsers, "auth.users", draft);
+        }
+        return;
+    }
+    if !view.observed.surroundings.makes_sense("spec.auth") {
+        return;
+    }
+    let (if_version, author, deleted) = (ring.users.version, Author::Resource, BTreeSet::new());
+    let change = UsersChange { if_version, author, users: wanted(view, ring, passwords), deleted };
+    if !ring.users.holds(&change) {
+        let why = format!("The users of {} follow its specification and its Secrets.", view.spec.name);
+        draft.step(super::Step::Propose(Command::Users(change)), why);
+    }
+}
+
+/// Says that a part of the resource does not hold yet, because members are of a version that does not know this.
+pub(super) fn say_that_it_waits(ring: &Ring, feature: Feature, field: &str, draft: &mut Draft) {
+    let knows = |level| level >= feature.level();
+    let mut members = ring.members.values().filter(|member| member.is_active());
+    if members.all(|member| member.present.as_ref().is_some_and(|present| knows(present.feature_level))) {
+        return draft.doing.push(format!("waiting for the ring to take {field}"));
+    }
+    let why = format!(
+        "{field} does not hold yet, because some members are of an older version: set image to the present one"
+    );
+    draft.warn("MembersTooOld", why);
+}
+
+/// None where the Secret could not be read.
+fn of(name: &str, passwords: &Passwords) -> Option<Result<PasswordDigests, PasswordProblem>> {
+    match passwords.get(name)? {
+        Ok(digests) if digests.count() > PASSWORDS_MAX => Some(Err(PasswordProblem::TooMany)),
+        found => Some(found.clone()),
+    }
+}
+
+fn wanted(view: &View<'_>, ring: &Ring, passwords: &Passwords) -> BTreeMap<String, UserRules> {
+    // Nobody has come to a new cluster yet whom it could cut off.
+    let is_new = view.spec.observed_generation <= 1;
+    let rules_of = |User { name, rules, password_secret }: &User| match (password_secret, of(name, passwords)) {
+        (None, _) => Some(UserRules(format!("on {rules}"))),
+        // The passwords come last, so that no rule takes them away.
+        (Some(_), Some(Ok(digests))) => {
+            let digests: String = digests.iter().map(|digest| format!(" #{digest}")).collect();
+            Some(UserRules(format!("on {rules}{digests}")))
+        }
+        // A Secret that is deleted, late or misspelt locks nobody out. Whom the ring does not have cannot come in, but for `default`.
+        (Some(_), _) => {
+            let off = || (is_new && name == DEFAULT).then(|| UserRules("off".to_owned()));
+            of_resource(ring, name).map(|user| user.rules.clone()).or_else(off)
+        }
+    };
+    let rules = view.spec.users.iter().filter_map(|user| Some((user.name.clone(), rules_of(user)?)));
+    let mut wanted: BTreeMap<_, _> = rules.collect();
+    // A member that was made without the file of `auth.passwordSecret` would ask for no password at all.
+    let lacks_file = ring.members.values().any(|member| member.is_active() && view.is_outdated(member));
+    if let Some(user) = of_resource(ring, DEFAULT).filter(|_| view.spec.password.is_some() && lacks_file) {
+        wanted.insert(DEFAULT.to_owned(), user.rules.clone());
+    }
+    wanted
+}
+
+/// What is wrong with a Secret that holds passwords, and what to do. `field` is the one that names it.
+pub(super) fn what_is_missing(problem: &PasswordProblem, wanted: &SecretKey, namespace: &str, field: &str) -> String {
+    let SecretKey { name, key } = wanted;
+    match problem {
+        PasswordProblem::SecretMissing => format!(
+            "there is no Secret {name}, which {field} names: `kubectl create secret generic {name} -n {namespace} --from-literal={key}=...`"
+        ),
+        PasswordProblem::KeyMissing(keys) => format!(
+            "the Secret {name} has no key {key}, but {}: name the right one in {field}.key",
+            if keys.is_empty() { "none at all".to_owned() } else { keys.join(", ") }
+        ),
+        PasswordProblem::Empty => format!("the Secret {name} has nothing under {key}"),
+        PasswordProblem::TooMany => {
+            format!("the Secret {name} has more than {PASSWORDS_MAX} lines under {key}: remove old passwords")
+        }
+    }
+}

@@ -1,0 +1,166 @@
+//! Clients know the same addresses, whoever is behind them.
+
+#![allow(clippy::unwrap_used, clippy::panic, clippy::indexing_slicing, reason = "a test")]
+
+mod world;
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use k8s_openapi::api::core::v1::ServiceSpec;
+use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
+use ringmaster_plan::crd::ClientAddresses;
+use ringmaster_plan::names;
+use ringmaster_plan::{Observed, Spec, build, plan};
+use ringmaster_ring::{FeatureLevel, MemberId, Place, Ring, ShardId};
+use world::World;
+
+const NODES: [(&str, &str); 4] = [("node1", "zone-1"), ("node2", "zone-2"), ("node3", "zone-3"), ("node4", "zone-3")];
+
+fn world(spec: &str) -> World {
+    World::new(serde_yaml::from_str(spec).unwrap(), &NODES)
+}
+
+fn settled(spec: &str) -> World {
+    let mut world = world(spec);
+    world.settle(60);
+    world
+}
+
+fn ring(world: &World) -> &Ring {
+    world.ring.as_ref().unwrap()
+}
+
+fn members(world: &World) -> BTreeSet<MemberId> {
+    ring(world).members.iter().filter(|(_, member)| member.is_active()).map(|(id, _)| *id).collect()
+}
+
+fn counts(world: &World) -> Vec<usize> {
+    ring(world).places.addresses.hosts.values().map(Vec::len).collect()
+}
+
+#[test]
+fn addresses_stay_while_every_member_is_replaced() {
+    let mut world = settled("{shards: 2, copies: 2, addresses: Services}");
+    let (told, before) = (ring(&world).places.clone(), members(&world));
+    assert_eq!(counts(&world), [3, 3]);
+    world.cluster.spec.image = "ringmaster-node:2".to_owned();
+    *world.cluster.metadata.generation.as_mut().unwrap() += 1;
+    while !members(&world).is_disjoint(&before) {
+        world.turn(|| true);
+        assert_eq!(ring(&world).places, told);
+    }
+    world.settle(400);
+    for member in members(&world) {
+        assert!(ring(&world).reached_at(member).is_some(), "{member} has no address");
+        assert!(world.leads_to(ring(&world), member));
+    }
+}
+
+/// Until the nodes have followed, nobody would answer there.
+#[test]
+fn clients_are_told_of_a_service_once_it_has_been_there_for_a_while() {
+    let mut world = settled("{shards: 2, copies: 2}");
+    world.cluster.spec.addresses = ClientAddresses::Services;
+    while counts(&world).is_empty() {
+        world.turn(|| true);
+    }
+    let youngest = world.addresses.values().map(|address| address.created_at).max().unwrap();
+    assert!(world.now.as_second() - youngest.as_second() >= 10);
+}
+
+#[test]
+fn more_copies_have_more_addresses_and_fewer_give_them_back() {
+    let mut world = settled("{shards: 1, copies: 2, addresses: Services}");
+    let two = ring(&world).places.of_shard(ShardId(0)).to_vec();
+    world.cluster.spec.copies = 3;
+    world.settle(90);
+    assert_eq!(counts(&world), [4]);
+    assert_eq!(ring(&world).places.of_shard(ShardId(0))[..3], two);
+    world.cluster.spec.copies = 1;
+    world.settle(200);
+    let taken = ring(&world).members_of(ShardId(0)).filter_map(|(_, member)| member.place).max().unwrap();
+    assert_eq!(counts(&world), [usize::from(taken.0 + 1).max(2)]);
+    assert_eq!(world.addresses.len(), counts(&world)[0]);
+}
+
+#[test]
+fn the_addresses_of_a_dissolved_shard_stay_until_its_members_have_gone() {
+    let mut world = settled("{shards: 2, copies: 2, addresses: Services}");
+    world.cluster.spec.shards = 1;
+    while !world.addresses.keys().all(|(shard, _)| *shard == ShardId(0)) {
+        world.turn(|| true);
+        let has_members = ring(&world).members.values().any(|member| member.shard == Some(ShardId(1)));
+        let has_addresses = world.addresses.keys().any(|(shard, _)| *shard == ShardId(1));
+        assert!(has_addresses || !has_members);
+    }
+    assert_eq!(counts(&world), [3]);
+}
+
+#[test]
+fn clients_are_told_of_members_where_one_is_too_old_or_no_client_knows_the_cluster() {
+    let old = |level| {
+        let mut world = world("{shards: 1, copies: 2, addresses: Services}");
+        world.level = FeatureLevel(level);
+        world.settle(60);
+        world
+    };
+    for world in [old(5), settled("{shards: 1, copies: 2, addresses: Services, clusterMode: false}")] {
+        assert_eq!((world.addresses.len(), counts(&world).len()), (0, 0));
+    }
+    assert_eq!(old(6).addresses.len(), 3);
+}
+
+#[test]
+fn a_cluster_comes_to_these_addresses_and_back_without_another_member() {
+    let mut world = settled("{shards: 1, copies: 2}");
+    let before = members(&world);
+    assert_eq!((counts(&world).len(), world.addresses.len()), (0, 0), "pods are the default");
+    for (addresses, told) in [(ClientAddresses::Services, 3), (ClientAddresses::Pods, 0)] {
+        world.cluster.spec.addresses = addresses;
+        (0..20).for_each(|_| drop(world.turn(|| true)));
+        assert_eq!((counts(&world).iter().sum::<usize>(), world.addresses.len()), (told, 3));
+    }
+    // Clients that know the Services have gone, and a person deletes them.
+    world.addresses.clear();
+    world.settle(5);
+    assert!(world.addresses.is_empty());
+    assert_eq!(members(&world), before);
+}
+
+#[test]
+fn nobody_is_told_before_there_is_an_address_for_each_place() {
+    let world = settled("{shards: 1, copies: 2, addresses: Services}");
+    let mut observed = world.observed();
+    let ring = observed.ring.as_mut().unwrap();
+    ring.places = ringmaster_ring::Places::default();
+    let begins = |observed: &Observed| {
+        plan(observed, world.now).steps.iter().any(|note| note.why.contains("addresses that stay"))
+    };
+    assert!(begins(&observed));
+    observed.addresses.remove(&(ShardId(0), Place(2)));
+    assert!(!begins(&observed));
+}
+
+#[test]
+fn the_service_of_a_place_selects_one_member_and_knows_its_guests() {
+    let world = settled("{shards: 1, copies: 2, addresses: Services}");
+    let spec = Spec::of(&world.cluster, "ringmaster-node:1").unwrap();
+    let wanted = plan(&world.observed(), world.now).addresses.unwrap();
+    let selected = build::addresses(&spec, &wanted).into_iter().map(|service| {
+        let ServiceSpec { selector, ports, .. } = service.spec.unwrap();
+        let (selector, port) = (selector.unwrap(), ports.unwrap().remove(0));
+        assert!(names::selector(&spec.uid).iter().all(|(key, value)| selector.get(key) == Some(value)));
+        assert_eq!(port.port, 6379);
+        let Some(IntOrString::String(target)) = port.target_port else { panic!("no named port") };
+        (service.metadata.name.unwrap(), (selector[names::LABEL_MEMBER].clone(), target))
+    });
+    let selected: BTreeMap<String, (String, String)> = selected.collect();
+    let primary = ring(&world).shards[&ShardId(0)].primary.member;
+    let replica = *members(&world).iter().find(|member| **member != primary).unwrap();
+    let at = |place: u16, member: MemberId, port: &str| {
+        (format!("sessions-shard-0-{place}"), (member.to_string(), port.to_owned()))
+    };
+    let place = |member: MemberId| ring(&world).members[&member].place.unwrap().0;
+    let wanted = [at(place(primary), primary, "redis"), at(place(replica), replica, "redis"), at(2, primary, "guests")];
+    assert_eq!(selected, BTreeMap::from(wanted));
+}

@@ -1,0 +1,68 @@
+//! The Services that give the places of shards their addresses: what they say, and which of them go. `guards` keeps the others as they are rendered.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use k8s_openapi::api::core::v1::Service;
+use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
+use kube::api::{Api, DeleteParams, ObjectList, Preconditions};
+use kube::{Client, ResourceExt};
+use ringmaster_plan::observed::PlaceAddress;
+use ringmaster_plan::{Timestamp, names};
+use ringmaster_ring::{Behind, Place, ShardId};
+
+use super::refusals::Refusals;
+use super::{ClusterError, guards, within};
+
+pub(super) fn observed(services: &ObjectList<Service>) -> BTreeMap<(ShardId, Place), PlaceAddress> {
+    services.iter().filter_map(address).collect()
+}
+
+/// A Service without an address yet is not there yet.
+fn address(service: &Service) -> Option<((ShardId, Place), PlaceAddress)> {
+    let number = |label| service.labels().get(label)?.parse().ok();
+    let (shard, place) = (number(names::LABEL_SHARD).map(ShardId)?, number(names::LABEL_PLACE).map(Place)?);
+    let spec = service.spec.as_ref()?;
+    let host = spec.cluster_ip.clone().filter(|ip| !ip.is_empty() && ip != "None")?;
+    let member = spec.selector.as_ref().and_then(|selector| selector.get(names::LABEL_MEMBER)?.parse().ok());
+    let for_guests = IntOrString::String(names::PORT_OF_GUESTS.to_owned());
+    let stands_in = spec.ports.iter().flatten().any(|port| port.target_port.as_ref() == Some(&for_guests));
+    let leads_to = member.map(|member| Behind { member, stands_in });
+    let uid = service.uid()?;
+    let created_at = service.creation_timestamp().map_or(Timestamp::UNIX_EPOCH, |time| time.0);
+    Some(((shard, place), PlaceAddress { uid, created_at, host, leads_to }))
+}
+
+/// Deletes the Services of places that are wanted no more. Returns whether there were any.
+pub(super) async fn drop_others(
+    client: &Client,
+    owner_uid: &str,
+    wanted: &[Service],
+    present: &[Service],
+    refusals: &mut Refusals,
+) -> bool {
+    let wanted: BTreeSet<String> = wanted.iter().map(ResourceExt::name_any).collect();
+    let is_left = |service: &&Service| {
+        let is_of_place = service.labels().contains_key(names::LABEL_PLACE);
+        is_of_place && !wanted.contains(&service.name_any()) && guards::belongs_to(*service, owner_uid)
+    };
+    let mut changed = false;
+    for service in present.iter().filter(is_left) {
+        match delete(client, service).await {
+            Ok(()) => changed = true,
+            Err(error) => refusals.note(&format!("Deleting Service {}.", service.name_any()), error),
+        }
+    }
+    changed
+}
+
+async fn delete(client: &Client, service: &Service) -> Result<(), ClusterError> {
+    let api: Api<Service> = Api::namespaced(client.clone(), &service.namespace().unwrap_or_default());
+    let preconditions = Some(Preconditions { uid: service.uid(), resource_version: None });
+    let params = DeleteParams { preconditions, ..DeleteParams::default() };
+    match within("delete service", api.delete(&service.name_any(), &params)).await {
+        Ok(_) => Ok(()),
+        // It has gone, or another one has its name by now.
+        Err(ClusterError::Api(kube::Error::Api(status))) if [404, 409].contains(&status.code) => Ok(()),
+        Err(error) => Err(error),
+    }
+}

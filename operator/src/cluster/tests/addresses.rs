@@ -1,0 +1,79 @@
+//! Services that give places their addresses, as the API server has them.
+
+use std::collections::BTreeMap;
+
+use k8s_openapi::api::core::v1::Service;
+use kube::api::{Api, ListParams, ObjectList};
+use ringmaster_plan::observed::PlaceAddress;
+use ringmaster_plan::{Spec, build};
+use ringmaster_ring::{Behind, MemberId, Place, ShardId};
+use serde_json::json;
+
+use super::bed;
+use crate::cluster::addresses::{drop_others, observed};
+use crate::cluster::refusals::Refusals;
+use crate::cluster::{Context, guards, read};
+
+const SERVICES: &str = "/api/v1/namespaces/shop/services";
+
+type Addresses = BTreeMap<(ShardId, Place), Behind>;
+
+fn behind(member: u32, stands_in: bool) -> Behind {
+    Behind { member: MemberId(member), stands_in }
+}
+
+/// Services of the first shard: each place with who is to be behind it.
+fn places<const N: usize>(behind: [Behind; N]) -> Addresses {
+    (0..).map(|place| (ShardId(0), Place(place))).zip(behind).collect()
+}
+
+async fn present(context: &Context) -> ObjectList<Service> {
+    Api::namespaced(context.client.clone(), "shop").list(&ListParams::default()).await.unwrap()
+}
+
+/// What the operator does in each of its turns.
+async fn keep(context: &Context, addresses: &Addresses) {
+    let cluster = read(&context.client, "shop", "sessions").await.unwrap().unwrap();
+    let spec = Spec::of(&cluster, "ringmaster-node:1").unwrap();
+    let (wanted, present) = (build::addresses(&spec, addresses), present(context).await.items);
+    let mut refusals = Refusals::default();
+    drop_others(&context.client, &spec.uid, &wanted, &present, &mut refusals).await;
+    guards::keep(&context.client, &spec.uid, &wanted, &present, &mut refusals).await;
+    assert!(refusals.first().is_none());
+}
+
+#[tokio::test]
+async fn addresses_are_made_lead_to_another_member_and_go() {
+    let (api, context) = bed().await;
+    let path = |place: u16| format!("{SERVICES}/sessions-shard-0-{place}");
+    // Neither the clients' Service nor one of somebody else goes with them.
+    let labels = json!({"ringmaster.dev/shard": "0", "ringmaster.dev/place": "7"});
+    api.put(
+        &format!("{SERVICES}/other"),
+        json!({"metadata": {"name": "other", "namespace": "shop", "labels": labels}}),
+    );
+    api.put(&format!("{SERVICES}/sessions"), json!({"metadata": {"name": "sessions", "namespace": "shop"}}));
+
+    let three = places([behind(1, false), behind(2, false), behind(1, true)]);
+    keep(&context, &three).await;
+    assert_eq!(api.take_writes(), [0, 1, 2].map(|place| format!("PATCH {}", path(place))));
+    assert!(observed(&present(&context).await).is_empty(), "the API server has given no address yet");
+    for place in [0, 2] {
+        api.change(&path(place), |service| service["spec"]["clusterIP"] = json!(format!("10.96.0.{place}")));
+    }
+    let address = |place: u16, behind| ((ShardId(0), Place(place)), format!("10.96.0.{place}"), Some(behind));
+    let told = |(place, address): ((ShardId, Place), PlaceAddress)| (place, address.host, address.leads_to);
+    let found: Vec<_> = observed(&present(&context).await).into_iter().map(told).collect();
+    assert_eq!(found, [address(0, behind(1, false)), address(2, behind(1, true))]);
+    keep(&context, &three).await;
+    assert_eq!(api.take_writes(), Vec::<String>::new());
+
+    // The spare is in sync.
+    keep(&context, &places([behind(1, false), behind(2, false), behind(3, false)])).await;
+    assert_eq!(api.take_writes(), [format!("PATCH {}", path(2))]);
+    let found = observed(&present(&context).await);
+    assert_eq!(found.into_iter().map(told).collect::<Vec<_>>()[1], address(2, behind(3, false)));
+
+    keep(&context, &Addresses::new()).await;
+    assert_eq!(api.take_writes(), [0, 1, 2].map(|place| format!("DELETE {}", path(place))));
+}

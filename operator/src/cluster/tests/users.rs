@@ -1,0 +1,72 @@
+//! Passwords are read from their Secrets by name, when something may have changed, and stay there.
+
+use k8s_openapi::ByteString;
+use ringmaster_plan::observed::{PasswordDigests, PasswordProblem};
+use serde_json::json;
+
+use super::{CLUSTER, bed, condition, look};
+use crate::cluster::{Passwords, read};
+
+const SECRET: &str = "/api/v1/namespaces/shop/secrets/shop-cache";
+const PASSWORD: &str = "open-sesame";
+/// SHA-256 of it.
+const DIGEST: &str = "d7ecdf25eaf3deba0f2628771dbdd22d4138ab6cf38f91ed02a2ca0dec7c8ab7";
+
+fn holding(password: &str) -> serde_json::Value {
+    let password = ByteString(password.as_bytes().to_vec());
+    json!({"apiVersion": "v1", "kind": "Secret", "metadata": {"name": "shop-cache"}, "data": {"password": password}})
+}
+
+fn users(rules: &str) -> serde_json::Value {
+    json!([
+        {"name": "shop", "rules": rules, "passwordSecret": {"name": "shop-cache"}},
+        {"name": "default", "rules": "off"},
+    ])
+}
+
+#[tokio::test]
+async fn a_secret_is_read_again_once_the_resource_changes() {
+    let (api, context) = bed().await;
+    api.change(CLUSTER, |cluster| cluster["spec"]["auth"] = json!({"users": users("~shop:* +@read")}));
+    let passwords = Passwords::default();
+    let found = async || {
+        let cluster = read(&context.client, "shop", "sessions").await.unwrap().unwrap();
+        passwords.of_users(&context.client, &cluster).await["shop"].clone()
+    };
+    assert_eq!(found().await, Err(PasswordProblem::SecretMissing));
+    api.put(SECRET, holding("old"));
+    let old = PasswordDigests::of(b"old").unwrap();
+    assert_eq!(found().await, Ok(old.clone()), "what is missing is looked for each time");
+    api.put(SECRET, holding("new"));
+    assert_eq!(found().await, Ok(old), "nobody said that there is something new");
+    api.change(CLUSTER, |cluster| cluster["metadata"]["annotations"] = json!({"exchanged": "1"}));
+    assert_eq!(found().await, Ok(PasswordDigests::of(b"new").unwrap()));
+}
+
+#[tokio::test]
+async fn no_object_and_no_event_tells_a_password_and_wrong_rules_are_named() {
+    let (api, context) = bed().await;
+    api.put(SECRET, holding(PASSWORD));
+    api.change(CLUSTER, |cluster| cluster["spec"]["auth"] = json!({"users": users("~shop:* +@read")}));
+    for _ in 0..3 {
+        look(&context).await;
+    }
+    for (rules, why) in
+        [("~shop:* +gte", "of shop: +gte: Unknown command"), ("on >open-sesame", "put passwords into a Secret")]
+    {
+        api.change(CLUSTER, |cluster| cluster["spec"]["auth"] = json!({"users": users(rules)}));
+        look(&context).await;
+        let (status, reason, message) = condition(&api, "Progressing");
+        assert_eq!((status.as_str(), reason.as_str()), ("False", "InvalidSpec"));
+        assert!(message.contains(why), "{message}");
+    }
+    let changes = api.changes(&mut 0).await;
+    assert!(changes.iter().any(|change| change.path.contains("/statefulsets/")));
+    for change in changes.iter().filter(|change| change.path != SECRET) {
+        // What people write themselves is theirs.
+        let mut told = (*change.object).clone();
+        told["spec"]["auth"] = json!(null);
+        let told = told.to_string();
+        assert!(!told.contains(PASSWORD) && !told.contains(DIGEST), "{}: {told}", change.path);
+    }
+}

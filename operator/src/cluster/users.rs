@@ -1,0 +1,114 @@
+//! What the resource says of users and settings: the passwords in their Secrets, and what members' code thinks of the rest.
+//!
+//! Secrets are read by name, so the operator needs no right to list them. What was read counts for [`BELIEVED`], or until the resource changes: a
+//! cluster in which something is under way is looked at every second.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::{Duration, Instant};
+
+use futures::StreamExt;
+use k8s_openapi::api::core::v1::Secret;
+use kube::api::Api;
+use kube::{Client, ResourceExt};
+use ringmaster_node::serve::{setting_problem, user_problem};
+use ringmaster_plan::SpecProblem;
+use ringmaster_plan::crd::{CacheCluster, SecretKey};
+use ringmaster_plan::observed::{PasswordDigests, PasswordProblem};
+
+use super::within;
+
+/// Less than the time between two looks at a cluster in which nothing is under way.
+const BELIEVED: Duration = Duration::from_secs(25);
+/// So many Secrets of a cluster are read at a time.
+const READ_AT_A_TIME: usize = 8;
+
+/// By the user's name. A Secret that could not be read is missing.
+type OfUsers = BTreeMap<String, Result<PasswordDigests, PasswordProblem>>;
+
+/// What was read last, by namespace and name of the cluster.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Passwords(Arc<Mutex<BTreeMap<(String, String), Known>>>);
+
+#[derive(Clone, Debug)]
+struct Known {
+    /// Of the resource. People who cannot wait annotate it.
+    generation: Option<i64>,
+    annotations: BTreeMap<String, String>,
+    read_at: Instant,
+    found: OfUsers,
+}
+
+impl Passwords {
+    /// What the Secrets hold that `auth.users` name.
+    pub(super) async fn of_users(&self, client: &Client, cluster: &CacheCluster) -> OfUsers {
+        let id = (cluster.namespace().unwrap_or_default(), cluster.name_any());
+        let (generation, annotations) = (cluster.metadata.generation, cluster.annotations().clone());
+        if let Some(known) = self.known(&id)
+            && known.generation == generation
+            && known.annotations == annotations
+        {
+            return known.found;
+        }
+        let named =
+            cluster.spec.auth.users.iter().filter_map(|user| Some((&user.name, user.password_secret.as_ref()?)));
+        let named: Vec<(&String, &SecretKey)> = named.collect();
+        let count = named.len();
+        // Users may share a Secret.
+        let secrets: BTreeSet<String> = named.iter().map(|(_, key)| key.name.clone()).collect();
+        let api: Api<Secret> = Api::namespaced(client.clone(), &id.0);
+        let read = futures::stream::iter(secrets).map(|name| {
+            let api = api.clone();
+            async move {
+                let secret = within("get secret", api.get_opt(&name)).await;
+                secret.ok().map(|secret| (name, secret))
+            }
+        });
+        let read: BTreeMap<String, Option<Secret>> =
+            read.buffer_unordered(READ_AT_A_TIME).filter_map(std::future::ready).collect().await;
+        let found = named.into_iter().filter_map(|(user, key)| {
+            let secret = read.get(&key.name)?;
+            Some((user.clone(), passwords(secret.as_ref(), &key.key)))
+        });
+        let found: OfUsers = found.collect();
+        // What is missing is looked for until it is there.
+        if count > 0 && found.values().filter(|found| found.is_ok()).count() == count {
+            self.remember(id, Known { generation, annotations, read_at: Instant::now(), found: found.clone() });
+        }
+        found
+    }
+
+    fn known(&self, id: &(String, String)) -> Option<Known> {
+        let known = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        known.get(id).filter(|known| known.read_at.elapsed() < BELIEVED).cloned()
+    }
+
+    fn remember(&self, id: (String, String), now: Known) {
+        let mut known = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        known.retain(|_, known| known.read_at.elapsed() < BELIEVED);
+        known.insert(id, now);
+    }
+}
+
+/// What a Secret holds under a key, if there are passwords.
+pub(crate) fn passwords(secret: Option<&Secret>, key: &str) -> Result<PasswordDigests, PasswordProblem> {
+    let Some(secret) = secret else { return Err(PasswordProblem::SecretMissing) };
+    let data = secret.data.as_ref();
+    match data.and_then(|data| data.get(key)) {
+        Some(text) => PasswordDigests::of(&text.0).ok_or(PasswordProblem::Empty),
+        None => Err(PasswordProblem::KeyMissing(data.map(|data| data.keys().cloned().collect()).unwrap_or_default())),
+    }
+}
+
+/// What members could not make sense of.
+pub(crate) fn misfits(cluster: &CacheCluster) -> Vec<SpecProblem> {
+    let users = cluster.spec.auth.users.iter().filter_map(|user| {
+        let why = user_problem(&user.name, &user.rules)?;
+        Some(SpecProblem { field: "spec.auth.users.rules", why: format!("of {}: {why}", user.name) })
+    });
+    let settings = cluster.spec.config.iter().filter_map(|(name, value)| {
+        let why = setting_problem(name, value)?;
+        Some(SpecProblem { field: "spec.config", why: format!("{name}: {why}") })
+    });
+    users.chain(settings).collect()
+}

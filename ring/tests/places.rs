@@ -1,0 +1,275 @@
+//! Places of shards: addresses that members take over from each other.
+
+#![allow(clippy::unwrap_used, clippy::panic, clippy::indexing_slicing, reason = "a test that cannot go on fails")]
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use ringmaster_ring::*;
+
+const SHARD: ShardId = ShardId(0);
+
+fn presence(member: MemberId, level: u32) -> Presence {
+    let address = Address { host: format!("10.0.0.{member}"), client_port: 1, peer_port: 2, http_port: 3 };
+    let (boot, voter) = (BootId(member.0.into()), VoterId(member.0.into()));
+    Presence { boot, voter, address, feature_level: FeatureLevel(level), pod: None }
+}
+
+/// One shard, whose members 1 and 2 are in sync.
+fn ring(level: u32) -> Ring {
+    let founder = |member: u32| {
+        let (member, template, placement) = (MemberId(member), String::new(), Placement::default());
+        (member, FoundingMember { shard: Some(SHARD), template, placement, presence: presence(member, level) })
+    };
+    Ring::form(&Formation {
+        cluster: ClusterUuid(7),
+        generation: Generation(1),
+        settings: Settings::default(),
+        next_serial: MemberId(3),
+        members: BTreeMap::from([1, 2].map(founder)),
+        shards: BTreeMap::from([(SHARD, SlotRange::split(1))]),
+    })
+    .unwrap()
+}
+
+fn apply(ring: &Ring, command: Command) -> Ring {
+    let next = ring.apply(&command).unwrap();
+    next.check().unwrap();
+    next
+}
+
+fn reserve(ring: &Ring, replaces: Option<MemberId>) -> (Ring, MemberId) {
+    let reserve = ReserveMember {
+        if_next_serial: ring.next_serial,
+        shard: Some(SHARD),
+        template: String::new(),
+        replaces,
+        reason: replaces.map(|_| ReplaceReason::NodeCordoned),
+    };
+    (apply(ring, Command::ReserveMember(reserve)), ring.next_serial)
+}
+
+fn change(ring: &Ring, change: ShardChange) -> Ring {
+    apply(ring, Command::on_shard(ring, SHARD, change).unwrap())
+}
+
+/// A spare of `member` comes in sync.
+fn bring(ring: &Ring, member: MemberId) -> (Ring, MemberId) {
+    let (ring, spare) = reserve(ring, Some(member));
+    let presence = presence(spare, 6);
+    let holder = Holder { member: spare, boot: presence.boot };
+    let if_version = ring.members[&spare].version;
+    let ring = apply(&ring, Command::Announce { member: spare, if_version, presence });
+    (change(&ring, ShardChange::Add(holder)), spare)
+}
+
+fn hand_over(ring: &Ring, to: MemberId) -> Ring {
+    let to = Holder { member: to, boot: ring.members[&to].boot().unwrap() };
+    let ring = change(ring, ShardChange::Handover { to });
+    change(&ring, ShardChange::HandoverDone { start: Position::default() })
+}
+
+fn retire(ring: &Ring, member: MemberId) -> Ring {
+    apply(ring, Command::Retire { member, if_version: ring.members[&member].version })
+}
+
+/// A spare takes the place of `member`, which is retired.
+fn replace(ring: &Ring, member: MemberId) -> (Ring, MemberId) {
+    let (mut ring, spare) = bring(ring, member);
+    if ring.is_primary(member) {
+        ring = hand_over(&ring, spare);
+    }
+    (retire(&ring, member), spare)
+}
+
+fn place(ring: &Ring, member: u32) -> Option<u16> {
+    ring.members[&MemberId(member)].place.map(|place| place.0)
+}
+
+fn name(ring: &Ring) -> Ring {
+    let hosts = BTreeMap::from([(SHARD, ["a", "b", "c"].map(str::to_owned).to_vec())]);
+    let addresses = PlaceAddresses { port: 6379, hosts, names: "{shard}-{place}.test".to_owned() };
+    apply(ring, Command::NamePlaces { if_version: ring.places.version, addresses })
+}
+
+#[test]
+fn a_shard_has_a_place_for_each_copy_and_a_spare_however_many_members_it_had() {
+    let mut ring = ring(6);
+    let mut members = [MemberId(1), MemberId(2)];
+    for round in 0..40 {
+        let slot = &mut members[(round / 3) % 2];
+        (ring, *slot) = replace(&ring, *slot);
+        let active = || ring.members_of(SHARD).map(|(_, member)| member.place.unwrap());
+        let taken: BTreeSet<Place> = active().collect();
+        assert_eq!(taken.len(), active().count(), "two members have one place");
+        assert!(taken.iter().all(|place| place.0 <= 2), "{taken:?}");
+    }
+}
+
+#[test]
+fn a_retired_member_knows_the_place_that_it_gave_away() {
+    let (ring, spare) = replace(&ring(6), MemberId(1));
+    assert_eq!((place(&ring, 1), place(&ring, 2), place(&ring, spare.0)), (Some(0), Some(1), Some(2)));
+    let (ring, next) = replace(&ring, MemberId(2));
+    assert_eq!((place(&ring, 1), place(&ring, next.0)), (Some(0), Some(0)));
+}
+
+#[test]
+fn one_spare_more_waits_for_a_place_until_one_is_free() {
+    let (ring, _) = reserve(&ring(6), Some(MemberId(1)));
+    let (ring, second) = reserve(&ring, Some(MemberId(2)));
+    assert_eq!(place(&ring, second.0), None);
+    let spare = ring.spare_of(MemberId(1)).unwrap().0;
+    let ring = apply(&ring, Command::Retire { member: spare, if_version: ring.members[&spare].version });
+    assert_eq!(place(&ring, second.0), Some(2));
+}
+
+#[test]
+fn members_get_their_places_when_the_last_old_one_has_gone() {
+    let old = ring(5);
+    assert_eq!((place(&old, 1), place(&old, 2)), (None, None));
+    let needed = FeatureLevel(6);
+    let named = Command::NamePlaces { if_version: Version(0), addresses: PlaceAddresses::default() };
+    assert_eq!(old.apply(&named), Err(Rejection::FeatureUnsupported { level: needed }));
+    let text = serde_json::to_string(&old).unwrap();
+    let is_named = ["\"place\":", "\"places\":"].iter().any(|name| text.contains(name));
+    assert!(!is_named, "members of before know none: {text}");
+    let announce = |ring: &Ring, member| {
+        let if_version = ring.members[&member].version;
+        apply(ring, Command::Announce { member, if_version, presence: presence(member, 6) })
+    };
+    let ring = announce(&announce(&old, MemberId(1)), MemberId(2));
+    let ring = apply(&ring, Command::RaiseFeatureLevel { to: needed });
+    assert_eq!((place(&ring, 1), place(&ring, 2)), (Some(0), Some(1)));
+}
+
+#[test]
+fn clients_reach_a_member_at_its_place_once_that_has_an_address() {
+    let ring = ring(6);
+    assert_eq!(ring.reached_at(MemberId(2)), None);
+    let named = name(&ring);
+    assert_eq!(named.reached_at(MemberId(2)), Some((SHARD, Place(1), "b")));
+    assert_eq!(named.places.name(SHARD, Place(1)), "0-1.test");
+    let again = Command::NamePlaces { if_version: Version(0), addresses: PlaceAddresses::default() };
+    assert_eq!(named.apply(&again), Err(Rejection::StaleVersion { named: Version(0), now: Version(1) }));
+    let (ring, spare) = replace(&named, MemberId(2));
+    assert_eq!((ring.reached_at(MemberId(2)), ring.reached_at(spare).unwrap().2), (None, "c"));
+}
+
+#[test]
+fn an_address_leads_to_the_primary_while_no_member_there_may_be_used() {
+    let ring = name(&ring(6));
+    let there = |member| Behind { member: MemberId(member), stands_in: false };
+    let primary = |member| Behind { member: MemberId(member), stands_in: true };
+    let behind = |ring: &Ring| [0, 1, 2].map(|place| ring.behind(SHARD, Place(place)).unwrap());
+    assert_eq!(behind(&ring), [there(1), there(2), primary(1)]);
+    let (reserved, _) = reserve(&ring, Some(MemberId(1)));
+    assert_eq!(behind(&reserved), [there(1), there(2), primary(1)], "the spare has no data yet");
+    let (ring, _) = replace(&ring, MemberId(1));
+    assert_eq!(behind(&ring), [primary(3), there(2), there(3)]);
+    let copy = Holder { member: MemberId(2), boot: BootId(2) };
+    let ring = apply(&ring, Command::on_shard(&ring, SHARD, ShardChange::Remove(copy)).unwrap());
+    assert_eq!(behind(&ring), [primary(3), primary(3), there(3)], "it is out of sync");
+}
+
+/// The address of a member that has just been retired leads to it until the operator has looked.
+#[test]
+fn a_primary_without_a_place_is_not_given_that_of_a_retired_member() {
+    let (primary, replica) = (MemberId(1), MemberId(2));
+    let both_replaced = |ring: &Ring| {
+        let (ring, other) = bring(ring, replica);
+        let (ring, successor) = bring(&ring, primary);
+        assert_eq!((place(&ring, other.0), place(&ring, successor.0)), (Some(2), None));
+        (retire(&hand_over(&ring, successor), replica), other, successor)
+    };
+    let (ring_of_pods, _, successor) = both_replaced(&ring(6));
+    assert_eq!(place(&ring_of_pods, successor.0), Some(1), "clients are told of no place");
+
+    let (ring, other, successor) = both_replaced(&name(&ring(6)));
+    let ring = retire(&ring, primary);
+    assert_eq!((place(&ring, successor.0), ring.reached_at(successor)), (None, None));
+    for free in [0, 1] {
+        assert_eq!(ring.behind(SHARD, Place(free)), Some(Behind { member: successor, stands_in: true }));
+    }
+    let ring = hand_over(&ring, other);
+    assert_eq!(place(&ring, successor.0), Some(0), "it is primary no more");
+}
+
+/// SplitMix64.
+struct Rng(u64);
+
+impl Rng {
+    fn below(&mut self, n: u64) -> u64 {
+        self.0 = self.0.wrapping_add(0x9E37_79B9_7F4A_7C15);
+        let mut z = self.0;
+        z = (z ^ (z >> 30)).wrapping_mul(0xBF58_476D_1CE4_E5B9);
+        z = (z ^ (z >> 27)).wrapping_mul(0x94D0_49BB_1331_11EB);
+        (z ^ (z >> 31)) % n
+    }
+}
+
+/// Members come, catch up, take over, restart and go in any order, and the number of copies changes.
+fn random_command(rng: &mut Rng, ring: &Ring) -> Option<Command> {
+    let active: Vec<_> = ring.members.iter().filter(|(_, member)| member.is_active()).collect();
+    let (&id, member) = active[rng.below(active.len() as u64) as usize];
+    let if_version = member.version;
+    let change = |change| Command::on_shard(ring, SHARD, change);
+    let holder = member.boot().map(|boot| Holder { member: id, boot });
+    let is_crowded = ring.members_of(SHARD).count() > usize::from(ring.settings.copies) + 3;
+    match rng.below(12) {
+        0 | 1 if is_crowded => None,
+        0 | 1 => Some(Command::ReserveMember(ReserveMember {
+            if_next_serial: ring.next_serial,
+            shard: (rng.below(8) > 0).then_some(SHARD),
+            template: String::new(),
+            replaces: None,
+            reason: None,
+        })),
+        2 | 3 => {
+            let presence = Presence { boot: BootId(rng.below(1 << 40)), ..presence(id, 6) };
+            Some(Command::Announce { member: id, if_version, presence })
+        }
+        4 | 5 => change(ShardChange::Add(holder?)),
+        6 => change(ShardChange::Handover { to: holder? }),
+        7 => change(ShardChange::HandoverDone { start: Position::default() }),
+        8 => change(ShardChange::Failover { to: holder?, drop_former: rng.below(2) == 0 }),
+        9 | 10 => Some(Command::Retire { member: id, if_version }),
+        _ => {
+            let settings = Settings { copies: 1 + rng.below(4) as u16, ..ring.settings.clone() };
+            Some(Command::Configure { if_version: ring.settings_version, settings })
+        }
+    }
+}
+
+#[test]
+fn whatever_happens_nobody_shares_a_place_or_moves_to_another() {
+    let (mut taken, mut waited, mut primaries_waited) = (0, 0, 0);
+    for seed in 0..500 {
+        let has_addresses = seed % 4 > 0;
+        let (mut rng, mut ring) = (Rng(seed), if has_addresses { name(&ring(6)) } else { ring(6) });
+        for _ in 0..200 {
+            let Some(Ok(next)) = random_command(&mut rng, &ring).map(|command| ring.apply(&command)) else { continue };
+            next.check().unwrap_or_else(|broken| panic!("seed {seed}: {broken}"));
+            for (id, then) in ring.members.iter().filter(|(_, then)| then.place.is_some()) {
+                assert_eq!(next.members[id].place, then.place, "seed {seed}: member {id} moved");
+            }
+            let places: BTreeSet<Place> = next.members_of(SHARD).filter_map(|(_, member)| member.place).collect();
+            let has_free = (0..=next.settings.copies).any(|place| !places.contains(&Place(place)));
+            let primary = next.shards[&SHARD].primary.member;
+            let waiting = || next.members_of(SHARD).filter(|(_, member)| member.place.is_none());
+            let (waits, primary_waits) = (waiting().count(), waiting().any(|(id, _)| id == primary));
+            let may_wait = usize::from(primary_waits && has_addresses);
+            assert!(waits == may_wait || !has_free, "seed {seed}: a member waits although a place is free");
+            let address = |ring: &Ring| ring.reached_at(primary).map(|(_, place, _)| place);
+            assert_eq!(address(&next), address(&ring), "seed {seed}: clients are sent elsewhere for primary {primary}");
+            primaries_waited += usize::from(primary_waits && has_free);
+            for place in 0..3 {
+                let behind = next.behind(SHARD, Place(place)).unwrap();
+                assert!(next.is_offered(behind.member), "seed {seed}: place {place} leads to {behind:?}");
+            }
+            (taken, waited) = (taken + places.len(), waited + waits);
+            ring = next;
+        }
+    }
+    assert!(taken > 10_000 && waited > 100, "{taken} places were taken, and {waited} members waited for one");
+    assert!(primaries_waited > 100, "{primaries_waited} times a primary had no place although one was free");
+}
