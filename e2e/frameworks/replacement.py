@@ -30,9 +30,12 @@ def ready_ports(playground):
 
 
 def replace_everybody(playground):
-    """Cordons the nodes one after another, until each member was replaced. Returns them when the last one is retired. Some may still redirect their
-    clients then."""
-    originals = {member["member"] for member in playground.members()}
+    return replace(playground, {member["member"] for member in playground.members()})
+
+
+def replace(playground, originals):
+    """Cordons the nodes one after another, until each of these members was replaced. Returns them when the last one is retired. Some may still redirect
+    their clients then."""
 
     def nodes():
         """Where those are that are not retired. A cordoned node is said to be that behind its name."""

@@ -6,7 +6,7 @@ import sys
 
 import pytest
 import redis
-from replacement import HERE, JAVA, LIBRARIES, Program, all_ended, replace_everybody, start_pair, until
+from replacement import HERE, JAVA, LIBRARIES, Program, all_ended, replace, start_pair, until
 
 NODE = ["node", LIBRARIES / "node" / "listener.mjs"]
 LISTENERS = {
@@ -58,7 +58,10 @@ def test_subscribers_hear_on_after_every_member_was_replaced(mode, start_playgro
     listeners = {name: Program(words, tmp_path / f"{name}.log", **where) for name, words in programs.items()}
     try:
         everybody_hears(listeners, publish, "before")
-        replaced = replace_everybody(playground)
+        # The hardest order: when the primary ends, no member is left that its subscribers knew at first.
+        roles = {member["member"]: member["role"] for member in playground.members()}
+        all_ended(playground, replace(playground, {name for name, role in roles.items() if role != "Primary"}))
+        replaced = replace(playground, set(roles))
         everybody_hears(listeners, publish, "while the last ones redirect their clients")
         all_ended(playground, replaced)
         everybody_hears(listeners, publish, "after")

@@ -318,6 +318,9 @@ async fn serve_on(
                 // Its data are wanted by a ring that is not formed yet.
                 let is_awaited = has_begun_anew && control.view().ring().is_none() && !control.is_disbanded();
                 if control.is_leaving() && !is_awaited && control.may_end(shared) {
+                    if !control.is_disbanded() {
+                        tokio::time::sleep(shared.send_subscribers_on()).await;
+                    }
                     return None;
                 }
                 if pulses.is_any_stuck(shared) && !control.is_leaving() {

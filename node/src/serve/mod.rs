@@ -23,6 +23,7 @@ mod dispatch;
 mod flush;
 mod forward;
 mod input;
+mod last_call;
 mod latency;
 mod limits;
 mod listener;
@@ -222,6 +223,7 @@ pub struct Shared {
     started: Mono,
     /// When a client last sent a command on data, in ms after `started`, plus one; 0 for never.
     last_use: AtomicU64,
+    last_call: last_call::LastCall,
     retirement: Retirement,
     detours: Detours,
 }
@@ -275,6 +277,7 @@ impl Shared {
             slots_shared_out: Notify::new(),
             started: boot_now(),
             last_use: AtomicU64::new(0),
+            last_call: last_call::LastCall::default(),
             retirement: Retirement::default(),
             detours: Detours::default(),
         });

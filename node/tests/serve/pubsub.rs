@@ -138,6 +138,32 @@ fn subscribers_of_a_retired_member_hear_everything_until_it_ends() {
 }
 
 #[test]
+fn a_retired_member_tells_its_subscribers_of_another_one_before_it_ends() {
+    let mut node = Node::primary();
+    let (mut subscriber, mut other) = (node.connect(), node.connect());
+    subscriber.ask("SUBSCRIBE foo");
+    node.hand_over_in_ring();
+    node.publish(|state| state.phase = Phase::Frozen);
+    node.retire_me();
+    assert!(!node.shared.send_subscribers_on().is_zero());
+    subscriber.expect_end();
+    for request in ["SUBSCRIBE foo", "PSUBSCRIBE foo"] {
+        let mut again = node.connect();
+        assert!(again.ask(request).starts_with("-MOVED 12182 "), "{request}");
+        again.expect_end();
+    }
+    assert!(other.ask("CLUSTER NODES").contains("master"));
+}
+
+#[test]
+fn a_member_without_subscribers_waits_for_none() {
+    let node = Node::primary();
+    let mut client = node.connect();
+    client.ask("PING");
+    assert_eq!(node.shared.send_subscribers_on(), Duration::ZERO);
+}
+
+#[test]
 fn who_works_while_subscribed_is_sent_away_in_a_pause() {
     let mut node = Node::with(|config| config.cluster_mode = false);
     let mut client = node.connect();

@@ -31,15 +31,15 @@ impl Session {
     /// Returns whether the client should connect to another member. It gets no pushes then: clients would take them for the end of
     /// subscriptions that they ended themselves, and would not subscribe again.
     ///
-    /// Subscribers of a retired member stay until that ends. It hears all messages, and some clients learn of other members only
-    /// when the last one that they know refuses connections.
+    /// Subscribers of a retired member stay until its last call (`serve/last_call.rs`), since it hears all messages.
     pub(in crate::serve) fn review_subscriptions(&mut self, thread: &Thread, reply: &mut ReplyBuf) -> bool {
         let Some(subscriptions) = &mut self.subscriptions else { return false };
         let topology = thread.rings.newest();
         let is_primary = topology.as_deref().is_some_and(|topology| dispatch::is_primary(thread, topology));
         // What happens to keys is told where it is done.
         let silenced = subscriptions.began_at_primary && !is_primary && subscriptions.hear_of_keys();
-        if silenced {
+        let is_sent_on = [Kind::Channel, Kind::Pattern].into_iter().any(|kind| subscriptions.count(kind) > 0);
+        if silenced || is_sent_on && is_last_call(thread) {
             return true;
         }
         let has_no_slots = topology.as_deref().is_none_or(Topology::is_retired);
@@ -73,6 +73,17 @@ pub(super) fn subscribe(call: &mut Call<'_>, kind: Kind, reply: &mut ReplyBuf) -
         && let Some(refused) = elsewhere(call, reply)
     {
         return refused;
+    }
+    if kind != Kind::ShardChannel
+        && is_last_call(call.thread)
+        && let Some(name) = call.args.get(1)
+    {
+        // A client of the outside port knows no redirection, and needs none: its next connection leads to another member.
+        if !call.session.is_outside {
+            dispatch::redirect(call.thread, &call.session.client, Slot::of_key(name), reply);
+        }
+        // Clients that overlook the error would take themselves for subscribed.
+        return RequestOutcome::Last;
     }
     let is_primary = call.is_master();
     if !call.thread.config.cluster_mode && !is_primary && call.args.iter().skip(1).any(|name| is_about_keys(name)) {
@@ -195,6 +206,13 @@ pub(super) fn pubsub(pubsub: &PubSub, args: &[&[u8]], reply: &mut ReplyBuf) {
         ),
         _ => reply.error(&SubcommandError::arguments(args).to_string()),
     }
+}
+
+/// Whether subscribers have to learn of another member now. Without cluster mode they know the Service alone.
+fn is_last_call(thread: &Thread) -> bool {
+    thread.config.cluster_mode
+        && thread.shared.last_call.has_begun()
+        && thread.rings.newest().is_some_and(|topology| topology.is_retired())
 }
 
 /// Whether this member is retired, and hears what is published in the shard of a request's channels until it ends. Redisson may ask it before it has read
