@@ -142,6 +142,8 @@ fn a_retired_member_tells_its_subscribers_of_another_one_before_it_ends() {
     let mut node = Node::primary();
     let (mut subscriber, mut other) = (node.connect(), node.connect());
     subscriber.ask("SUBSCRIBE foo");
+    other.ask("CLIENT SETINFO lib-name node-redis");
+    other.ask("SUBSCRIBE foo");
     node.hand_over_in_ring();
     node.publish(|state| state.phase = Phase::Frozen);
     node.retire_me();
@@ -152,7 +154,8 @@ fn a_retired_member_tells_its_subscribers_of_another_one_before_it_ends() {
         assert!(again.ask(request).starts_with("-MOVED 12182 "), "{request}");
         again.expect_end();
     }
-    assert!(other.ask("CLUSTER NODES").contains("master"));
+    assert!(node.connect().ask("CLUSTER NODES").contains("master"));
+    assert_eq!(other.ask("SUBSCRIBE bar"), "[subscribe bar 2]", "it finds its way by itself");
 }
 
 #[test]

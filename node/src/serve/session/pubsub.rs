@@ -10,10 +10,10 @@ use ringmaster_ring::Slot;
 
 use super::{Call, ReplyMode, RequestOutcome, Session, subcommand};
 use crate::bus::{Message, Scope};
-use crate::serve::dispatch;
 use crate::serve::pubsub::{Kind, PubSub, Subscriptions, is_about_keys};
 use crate::serve::thread::Thread;
 use crate::serve::topology::Topology;
+use crate::serve::{dispatch, last_call};
 
 impl Session {
     /// Whether only few commands are allowed, because replies could not be told from messages.
@@ -33,13 +33,14 @@ impl Session {
     ///
     /// Subscribers of a retired member stay until its last call (`serve/last_call.rs`), since it hears all messages.
     pub(in crate::serve) fn review_subscriptions(&mut self, thread: &Thread, reply: &mut ReplyBuf) -> bool {
+        let is_sent_on = last_call::sends_on(thread, self);
         let Some(subscriptions) = &mut self.subscriptions else { return false };
         let topology = thread.rings.newest();
         let is_primary = topology.as_deref().is_some_and(|topology| dispatch::is_primary(thread, topology));
         // What happens to keys is told where it is done.
         let silenced = subscriptions.began_at_primary && !is_primary && subscriptions.hear_of_keys();
-        let is_sent_on = [Kind::Channel, Kind::Pattern].into_iter().any(|kind| subscriptions.count(kind) > 0);
-        if silenced || is_sent_on && is_last_call(thread) {
+        let hears_ring = [Kind::Channel, Kind::Pattern].into_iter().any(|kind| subscriptions.count(kind) > 0);
+        if silenced || is_sent_on && hears_ring {
             return true;
         }
         let has_no_slots = topology.as_deref().is_none_or(Topology::is_retired);
@@ -75,13 +76,10 @@ pub(super) fn subscribe(call: &mut Call<'_>, kind: Kind, reply: &mut ReplyBuf) -
         return refused;
     }
     if kind != Kind::ShardChannel
-        && is_last_call(call.thread)
+        && last_call::sends_on(call.thread, call.session)
         && let Some(name) = call.args.get(1)
     {
-        // A client of the outside port knows no redirection, and needs none: its next connection leads to another member.
-        if !call.session.is_outside {
-            dispatch::redirect(call.thread, &call.session.client, Slot::of_key(name), reply);
-        }
+        dispatch::redirect(call.thread, &call.session.client, Slot::of_key(name), reply);
         // Clients that overlook the error would take themselves for subscribed.
         return RequestOutcome::Last;
     }
@@ -206,13 +204,6 @@ pub(super) fn pubsub(pubsub: &PubSub, args: &[&[u8]], reply: &mut ReplyBuf) {
         ),
         _ => reply.error(&SubcommandError::arguments(args).to_string()),
     }
-}
-
-/// Whether subscribers have to learn of another member now. Without cluster mode they know the Service alone.
-fn is_last_call(thread: &Thread) -> bool {
-    thread.config.cluster_mode
-        && thread.shared.last_call.has_begun()
-        && thread.rings.newest().is_some_and(|topology| topology.is_retired())
 }
 
 /// Whether this member is retired, and hears what is published in the shard of a request's channels until it ends. Redisson may ask it before it has read
