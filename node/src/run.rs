@@ -212,6 +212,12 @@ impl Member {
         });
         let driver = Arc::downgrade(control.driver());
         shared.report_replication(move || driver.upgrade().map(|driver| driver.replication()).unwrap_or_default());
+        let driver = Arc::downgrade(control.driver());
+        shared.announce_writes_by(move || {
+            if let Some(driver) = driver.upgrade() {
+                driver.announce_batch();
+            }
+        });
         let (leaver, asked) = (Arc::downgrade(&control), Arc::downgrade(&control));
         shared.leave_by(
             move || {

@@ -265,7 +265,7 @@ impl ShardLog {
     }
 
     /// Whether records are kept for replicas, and not only numbered.
-    pub(crate) fn is_kept(&self) -> bool {
+    pub fn is_kept(&self) -> bool {
         self.keeps.load(Ordering::Relaxed)
     }
 

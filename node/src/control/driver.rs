@@ -1,8 +1,8 @@
 //! Carries out what the replica core decides: every input goes through [`Driver::handle`], which does at once what the core asks for.
 //!
 //! One lock covers the core and the execution of its outputs: what the core has decided is done before it takes the next input. Serving
-//! threads read the gate, and take that lock only for INFO, ROLE and WAIT. No thread waits for a command to end while it holds the lock,
-//! because Raft and the leases need it.
+//! threads read the gate, and take that lock only for INFO, ROLE and WAIT, and to commit a batch of writes that no replica is to get. No thread
+//! waits for a command to end while it holds the lock, because Raft and the leases need it.
 
 mod streams;
 
@@ -22,6 +22,7 @@ use tokio::sync::{Notify, mpsc, watch};
 
 use super::moves::Moves;
 use super::view::KnownRing;
+use crate::batch;
 use crate::env::Env;
 use crate::link::{Order, ReplicaFrame, ReplicaStream, Writers};
 use crate::serve::Replication;
@@ -84,6 +85,8 @@ pub struct Driver<E: Env> {
     committed_moved: Arc<Notify>,
     /// Whether the log has grown since the core was told of it.
     log_grew: Arc<AtomicBool>,
+    /// Whether a serving thread has writes in a batch that it has not announced yet.
+    has_batch: Arc<AtomicBool>,
     sync: Mutex<Option<SyncState>>,
     myself: Weak<Self>,
 }
@@ -148,12 +151,18 @@ impl<E: Env> Driver<E> {
         let appended = Arc::new(Notify::new());
         let log_grew = Arc::new(AtomicBool::new(false));
         let (news, grew) = (Arc::clone(&appended), Arc::clone(&log_grew));
-        let acks = Arc::clone(&gate);
+        let has_batch = Arc::new(AtomicBool::new(false));
+        let (acks, batched) = (Arc::clone(&gate), Arc::clone(&has_batch));
         engine.log().on_append(Box::new(move |is_kept| {
             grew.store(true, Ordering::Release);
             // If no replica reads the log and no reply waits for one, there is no task to wake. If that changed just now, the next tick of
             // the control plane makes up for it.
-            if is_kept || !acks.acks_at_primary() {
+            if !is_kept && acks.acks_at_primary() {
+                return;
+            }
+            if batch::add_write() {
+                batched.store(true, Ordering::Release);
+            } else {
                 news.notify_waiters();
             }
         }));
@@ -178,6 +187,7 @@ impl<E: Env> Driver<E> {
             appended,
             committed_moved: Arc::default(),
             log_grew,
+            has_batch,
             sync: Mutex::default(),
             myself: Weak::clone(myself),
         })
@@ -316,7 +326,19 @@ impl<E: Env> Driver<E> {
         }
     }
 
-    /// Completes after the next append. Records that were appended before the call are in the log already.
+    /// Has the writes of serving threads sent to the replicas. Without replicas it commits them, and wakes no other thread for that.
+    pub(crate) fn announce_batch(&self) {
+        if !self.has_batch.swap(false, Ordering::AcqRel) {
+            return;
+        }
+        if self.engine.log().is_kept() {
+            self.appended.notify_waiters();
+        } else {
+            self.tell_log_end();
+        }
+    }
+
+    /// Completes when the next append is announced. Records that were appended before the call are in the log already.
     pub(crate) fn log_news(&self) -> impl Future<Output = ()> + Send + use<E> {
         news_of(&self.appended)
     }

@@ -222,6 +222,8 @@ impl<E: Env> Control<E> {
                 Err(error) => {
                     tracing::warn!(%error, "a peer's connection could not be accepted");
                     self.env.sleep(TICK).await;
+                    // A long command may keep a batch from ending. Replicas would count as late for writes that nobody has sent them.
+                    self.driver.announce_batch();
                     continue;
                 }
             };

@@ -27,6 +27,7 @@ use super::thread::Thread;
 use super::topology::Rings;
 use super::wake::Waiters;
 use super::{OutsidePort, ServeConfig, Shared, forward, ring_config, tls};
+use crate::batch;
 use crate::env::boot_now;
 use crate::heap::{Returns, look_when_asked};
 
@@ -200,6 +201,7 @@ impl ThreadSeed {
         runtime.block_on(async {
             let waker = Rc::clone(&thread);
             spawn_local(async move { waker.waiters.listen(&waker.shared.gate, boot_now).await });
+            spawn_local(announce_writes(Rc::clone(&thread)));
             spawn_local(keep_house(Rc::clone(&thread)));
             spawn_local(look_when_asked());
             if number == 0 {
@@ -230,6 +232,12 @@ impl ThreadSeed {
                 tokio::time::sleep(SHUTDOWN_LIMIT).await;
             }
         });
+    }
+}
+
+async fn announce_writes(thread: Rc<Thread>) {
+    if let Some(announce) = thread.shared.announce_writes.get() {
+        batch::after_each(announce).await;
     }
 }
 

@@ -223,6 +223,7 @@ pub struct Shared {
     started: Mono,
     /// When a client last sent a command on data, in ms after `started`, plus one; 0 for never.
     last_use: AtomicU64,
+    announce_writes: OnceLock<Box<dyn Fn() + Send + Sync>>,
     last_call: last_call::LastCall,
     retirement: Retirement,
     detours: Detours,
@@ -277,6 +278,7 @@ impl Shared {
             slots_shared_out: Notify::new(),
             started: boot_now(),
             last_use: AtomicU64::new(0),
+            announce_writes: OnceLock::new(),
             last_call: last_call::LastCall::default(),
             retirement: Retirement::default(),
             detours: Detours::default(),
@@ -402,6 +404,11 @@ impl Shared {
             bus.send(message);
         }
         reached
+    }
+
+    /// Has each serving thread call `announce` after a batch of writes. To be called before the threads begin.
+    pub fn announce_writes_by(&self, announce: impl Fn() + Send + Sync + 'static) {
+        self.announce_writes.get_or_init(|| Box::new(announce));
     }
 
     /// To be called after the gate was published, if [`Gate::publish`] said so, and after the slots were shared out.
