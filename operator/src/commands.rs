@@ -3,6 +3,7 @@
 mod cli;
 mod forward;
 mod plan;
+mod port_forward;
 mod promote;
 mod report;
 mod status;
@@ -25,6 +26,7 @@ use crate::{cluster, controller};
 
 pub(crate) use cli::{Cli, cli};
 pub(crate) use plan::{Plan, plan};
+pub(crate) use port_forward::{PortForward, port_forward};
 pub(crate) use promote::{Promote, promote};
 pub(crate) use report::report;
 pub(crate) use status::status;

@@ -4,6 +4,7 @@ mod certificate;
 mod cluster;
 mod commands;
 mod controller;
+mod entrance;
 mod lease;
 mod loopback;
 mod manifest;
@@ -43,6 +44,8 @@ enum Command {
     Promote(commands::Promote),
     /// Talk to a cluster with redis-cli or valkey-cli, through kubectl.
     Cli(commands::Cli),
+    /// Lead a port of this machine to all shards of a cluster, also while its members are replaced.
+    PortForward(commands::PortForward),
     /// Print all that is known about a cluster, for whoever is to find out what is wrong. It contains no Secret.
     Report(commands::Target),
     /// Go on with the copies that are left of a cluster whose ring lost the majority of its voters for good.
@@ -73,6 +76,7 @@ fn main() -> ExitCode {
         Command::View(options) => commands::view(options),
         Command::Promote(options) => commands::promote(options),
         Command::Cli(options) => commands::cli(options),
+        Command::PortForward(options) => commands::port_forward(&options),
         Command::Report(target) => commands::report(&target),
         Command::Recover(options) => commands::recover(options),
         Command::Crd => commands::crd(),

@@ -5,7 +5,6 @@
 //! It leaves nothing behind: processes end with it, and so does its folder.
 
 mod control;
-mod entrance;
 mod kubelet;
 mod table;
 mod world;

@@ -15,7 +15,7 @@ pub(super) struct Forward {
     /// The port on 127.0.0.1.
     pub(super) port: u16,
     /// Killed when this is dropped.
-    _process: Child,
+    process: Child,
 }
 
 impl Forward {
@@ -34,7 +34,12 @@ impl Forward {
         let port = first.as_deref().and_then(local_port).with_context(|| format!("kubectl cannot forward to {pod}"))?;
         // It tells of each connection, and would stop if nobody listened.
         tokio::spawn(async move { while let Ok(Some(_)) = lines.next_line().await {} });
-        Ok(Self { port, _process: process })
+        Ok(Self { port, process })
+    }
+
+    /// kubectl ends when it loses its connection to the pod.
+    pub(super) fn is_open(&mut self) -> bool {
+        matches!(self.process.try_wait(), Ok(None))
     }
 }
 

@@ -11,10 +11,10 @@ use ringmaster_plan::observed::{Birth, Defaults, Identity, Node, PasswordDigests
 use ringmaster_plan::{Observed, Spec, Step, Timestamp, names};
 use ringmaster_ring::{MemberId, MemberStatus, Ring};
 
-use super::entrance::Entrance;
 use super::kubelet::Kubelet;
 use crate::certificate::{self, CERTIFICATE, KEY};
 use crate::cluster::misfits;
+use crate::entrance::Entrance;
 use crate::loopback::HOST;
 use crate::manifest::Manifest;
 use crate::members::{Endpoint, Members, way_to_ring};

@@ -1,4 +1,4 @@
-//! One address for clients for as long as the playground runs, as a Service gives one: whoever connects is passed on to a
+//! One address for clients on this machine, as a Service gives one: whoever connects is passed on to a
 //! member that is ready and stays.
 
 use std::time::Duration;
@@ -13,7 +13,7 @@ use crate::loopback::{HOST, listen};
 /// How long to wait when nobody can be let in, for want of file descriptors as a rule.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
-pub(super) struct Entrance {
+pub(crate) struct Entrance {
     port: u16,
     /// The port of the member that newcomers are passed on to.
     member: watch::Sender<Option<u16>>,
@@ -28,7 +28,7 @@ impl Drop for Entrance {
 
 impl Entrance {
     /// Opens at the first free port, `from` this one on.
-    pub(super) fn open(from: u16) -> anyhow::Result<Self> {
+    pub(crate) fn open(from: u16) -> anyhow::Result<Self> {
         let listener = listen(from)?;
         let port = listener.local_addr()?.port();
         let (member, newest) = watch::channel(None);
@@ -44,11 +44,11 @@ impl Entrance {
     }
 
     /// Where clients connect; none while there is nobody to serve them.
-    pub(super) fn port(&self) -> Option<u16> {
+    pub(crate) fn port(&self) -> Option<u16> {
         self.member.borrow().map(|_| self.port)
     }
 
-    pub(super) fn lead_to(&self, member: Option<u16>) {
+    pub(crate) fn lead_to(&self, member: Option<u16>) {
         self.member.send_replace(member);
     }
 }

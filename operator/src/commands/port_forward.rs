@@ -1,0 +1,95 @@
+//! `ringmaster port-forward`: a port of this machine at which the whole cluster looks like one server.
+//!
+//! `kubectl port-forward` chooses one pod, and ends with it. This command starts another one before that pod goes, and leads new connections there. Those
+//! that are open stay where they are, until their member lets go of them.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use anyhow::Context as _;
+use clap::Args;
+use kube::ResourceExt;
+use ringmaster_plan::crd::{CacheCluster, MemberCondition, MemberReport, MemberRole};
+use ringmaster_plan::names::{self, OUTSIDE_PORT};
+use tokio::signal::unix::{SignalKind, signal};
+
+use super::forward::Forward;
+use super::{Target, blocking, client, read};
+use crate::entrance::Entrance;
+use crate::loopback::HOST;
+
+#[derive(Debug, Args)]
+pub(crate) struct PortForward {
+    #[command(flatten)]
+    target: Target,
+    /// The cluster is at this port of 127.0.0.1 or, if it is taken, at the next free one.
+    #[arg(long, default_value_t = OUTSIDE_PORT)]
+    port: u16,
+}
+
+const LOOK_EVERY: Duration = Duration::from_secs(1);
+
+pub(crate) fn port_forward(options: &PortForward) -> anyhow::Result<()> {
+    blocking(async {
+        // Either signal returns from here, so that no kubectl is left behind.
+        let mut terminate = signal(SignalKind::terminate())?;
+        tokio::select! {
+            failed = keep_open(options) => failed,
+            ended = tokio::signal::ctrl_c() => Ok(ended?),
+            _ = terminate.recv() => Ok(()),
+        }
+    })
+}
+
+/// Fails if the cluster cannot be reached at first. Later failures are reported, and it tries again.
+async fn keep_open(options: &PortForward) -> anyhow::Result<()> {
+    let client = client().await?;
+    let entrance = Entrance::open(options.port)?;
+    let mut forwards = Forwards::default();
+    let mut follow = async || {
+        entrance.lead_to(Some(forwards.follow(&read(&client, &options.target).await?).await?));
+        anyhow::Ok(())
+    };
+    follow().await?;
+    let port = entrance.port().context("no member serves")?;
+    println!("{HOST}:{port} leads to all shards of {}. Ctrl-C ends.", options.target.name);
+    let mut reported = None;
+    loop {
+        tokio::time::sleep(LOOK_EVERY).await;
+        let failure = follow().await.err().map(|error| format!("{error:#}"));
+        if let Some(new) = failure.as_ref().filter(|_| failure != reported) {
+            eprintln!("ringmaster: {new}");
+        }
+        reported = failure;
+    }
+}
+
+/// By the names of their members.
+#[derive(Default)]
+struct Forwards(BTreeMap<String, Forward>);
+
+impl Forwards {
+    /// The local port to which new connections are to go.
+    async fn follow(&mut self, cluster: &CacheCluster) -> anyhow::Result<u16> {
+        let members = cluster.status.as_ref().map(|status| status.members.as_slice()).unwrap_or_default();
+        self.0.retain(|name, forward| forward.is_open() && members.iter().any(|member| member.name == *name));
+        // The newest members are the last ones that a roll replaces.
+        let serving = || members.iter().rev().filter(|member| serves(member));
+        if let Some(forward) = serving().find_map(|member| self.0.get(&member.name)) {
+            return Ok(forward.port);
+        }
+        let mut failure = anyhow::anyhow!("no member of {} is in sync", cluster.name_any());
+        for MemberReport { name, .. } in serving() {
+            match Forward::to(&cluster.namespace().unwrap_or_default(), &names::pod_of(name), OUTSIDE_PORT).await {
+                Ok(forward) => return Ok(self.0.entry(name.clone()).or_insert(forward).port),
+                Err(error) => failure = error,
+            }
+        }
+        Err(failure)
+    }
+}
+
+fn serves(member: &MemberReport) -> bool {
+    matches!(member.role, MemberRole::Primary | MemberRole::Copy)
+        && matches!(member.state, MemberCondition::InSync | MemberCondition::Leaving)
+}
