@@ -7,9 +7,9 @@
 // `value["field"]` of a JSON value gives null where there is none; nothing else is indexed here.
 #![allow(clippy::indexing_slicing)]
 
+pub mod applications;
 pub mod bed;
 pub mod cache;
-pub mod defaults;
 pub mod figures;
 pub mod kubernetes;
 pub mod ledgers;

@@ -1,13 +1,18 @@
 //! One address for all shards: clients without cluster support work by it while the members change behind it.
 
+use std::process::Stdio;
 use std::time::Duration;
 
-use anyhow::{Result, ensure};
+use anyhow::{Context, Result, ensure};
+use ringmaster_e2e::applications::{Application, CONTROL_PLANE, Network};
 use ringmaster_e2e::bed::{Bed, COPIES};
+use ringmaster_e2e::figures::note;
 use ringmaster_e2e::run::Run;
 use ringmaster_e2e::settings::NAMESPACE;
 use ringmaster_e2e::tools::{kubectl, until};
 use serde_json::{Value, json};
+use tokio::io::{AsyncBufReadExt, BufReader};
+use tokio::process::{Child, Command};
 
 use crate::claim;
 
@@ -17,10 +22,28 @@ const SETTLES: Duration = Duration::from_secs(240);
 #[test]
 fn plain_clients_notice_no_drain_at_the_address_for_all_shards() {
     claim("plain_clients_notice_no_drain_at_the_address_for_all_shards", |bed| async move {
+        bed.needs_nodes_at_hand()?;
         bed.preloaded().await?;
         bed.cache.patch(&json!({ "expose": { "annotations": { "example.com/team": "shop" } } })).await?;
         has_service(&bed, |service| service["metadata"]["annotations"]["example.com/team"] == "shop").await?;
+        // It is changed and removed live.
+        bed.cache.patch(&json!({ "expose": { "type": "NodePort", "annotations": Value::Null } })).await?;
+        let service = has_service(&bed, |service| {
+            service["spec"]["type"] == "NodePort" && service["metadata"]["annotations"]["example.com/team"].is_null()
+        })
+        .await?;
+        let node_port = serde_json::from_value(service["spec"]["ports"][0]["nodePort"].clone())?;
+        let node = kubectl(&["get", "node", CONTROL_PLANE, "-o", "jsonpath={.status.addresses[0].address}"]).await?;
+        let (_forward, local_port) = port_forward(&bed).await?;
         let mut run = Run::start_outside(&bed, &bed.cache, "outside").await?;
+        let mut applications = Vec::new();
+        for (way, host, port) in [("port-forward", "127.0.0.1", local_port), ("NodePort", &node, node_port)] {
+            for name in ["Django", "BullMQ", "redis-cli"] {
+                let application = Application::start(&bed.settings, name, Network::Outside, host, port)?;
+                application.works().await?;
+                applications.push((way, application));
+            }
+        }
         run.control().await?;
         for node in bed.kubernetes.workers().await? {
             run.phase(&format!("drain {node}")).await?;
@@ -28,27 +51,41 @@ fn plain_clients_notice_no_drain_at_the_address_for_all_shards() {
             bed.kubernetes.uncordon_all().await?;
             bed.cache.settled(SETTLES).await?;
         }
+        let mut errors = Vec::new();
+        for (way, mut application) in applications {
+            application.works().await?;
+            let tally = application.take_tally()?;
+            note(&bed.settings, "outside", &format!("{} through {way}", application.name), tally.to_string())?;
+            errors.extend(tally.errors);
+        }
         run.finish().await?.must_be_flawless(COPIES)?;
-        // It is changed and removed live.
-        bed.cache.patch(&json!({ "expose": { "type": "NodePort", "annotations": Value::Null } })).await?;
-        has_service(&bed, |service| {
-            service["spec"]["type"] == "NodePort" && service["metadata"]["annotations"]["example.com/team"].is_null()
-        })
-        .await?;
+        ensure!(errors.is_empty(), "applications saw errors: {errors:?}");
         bed.cache.patch(&json!({ "expose": Value::Null })).await?;
-        has_service(&bed, Value::is_null).await
+        has_service(&bed, Value::is_null).await.map(drop)
     });
 }
 
 /// Waits until this holds of the Service; null stands for none.
-async fn has_service(bed: &Bed, holds: impl Fn(&Value) -> bool) -> Result<()> {
+async fn has_service(bed: &Bed, holds: impl Fn(&Value) -> bool) -> Result<Value> {
     let name = format!("{}-outside", bed.cache.name);
-    until("the Service to be as the resource says", Duration::from_secs(60), || async {
+    let service = until("the Service to be as the resource says", Duration::from_secs(60), || async {
         let found = kubectl(&["-n", NAMESPACE, "get", "service", &name, "--ignore-not-found", "-o", "json"]).await?;
         let service = if found.trim().is_empty() { Value::Null } else { serde_json::from_str(&found)? };
-        Ok(if holds(&service) { Ok(()) } else { Err(format!("it is {service}")) })
+        Ok(if holds(&service) { Ok(service) } else { Err(format!("it is {service}")) })
     })
     .await?;
     ensure!(bed.cache.ring().await?.shards.len() > 1, "there is one shard alone");
-    Ok(())
+    Ok(service)
+}
+
+/// `kubectl ringmaster port-forward`, and its port.
+async fn port_forward(bed: &Bed) -> Result<(Child, u16)> {
+    let mut process = Command::new(format!("{}/ringmaster", std::env::var("E2E_PROGRAMS")?))
+        .args(["port-forward", &bed.cache.name, "-n", NAMESPACE])
+        .stdout(Stdio::piped())
+        .kill_on_drop(true)
+        .spawn()?;
+    let line = BufReader::new(process.stdout.take().context("no output")?).lines().next_line().await?;
+    let port = line.as_deref().and_then(|line| line.strip_prefix("127.0.0.1:")?.split(' ').next()?.parse().ok());
+    Ok((process, port.with_context(|| format!("it names no port: {line:?}"))?))
 }

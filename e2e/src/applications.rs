@@ -1,0 +1,130 @@
+//! Applications whose libraries have their defaults (`../frameworks/timed`). In: an address. Out: how long each went without an answer, and which
+//! errors it saw.
+
+use std::fmt;
+use std::fs::File;
+use std::process::Stdio;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, Result, ensure};
+use tokio::io::{AsyncBufReadExt, BufReader};
+use tokio::process::{Child, Command};
+
+use crate::settings::Settings;
+use crate::tools::until;
+
+/// No member runs on this node, and no claim takes it away.
+pub const CONTROL_PLANE: &str = "ringmaster-control-plane";
+/// After so many answers an application has its connections.
+const WARM: usize = 20;
+
+/// Where an application runs.
+#[derive(Clone, Copy, Debug)]
+pub enum Network {
+    /// In that of a node, which leads to pods and Services.
+    Cluster,
+    /// In that of the tests, which leads to the nodes' ports and the API server.
+    Outside,
+}
+
+#[derive(Debug)]
+pub struct Application {
+    pub name: &'static str,
+    process: Child,
+    tally: Arc<Mutex<Tally>>,
+}
+
+/// What an application has seen since it was asked last.
+#[derive(Debug)]
+pub struct Tally {
+    pub errors: Vec<String>,
+    answers_ms: Vec<f64>,
+    answered_at: Instant,
+    longest_silence: Duration,
+}
+
+impl Application {
+    pub fn start(settings: &Settings, name: &'static str, network: Network, host: &str, port: u16) -> Result<Self> {
+        let timed = settings.root.join("e2e/frameworks/timed");
+        let mut command = match network {
+            Network::Outside => Command::new(timed),
+            Network::Cluster => {
+                let mut command = Command::new(settings.root.join("e2e/cluster/node"));
+                command.args(["beside", CONTROL_PLANE]).arg(timed);
+                command
+            }
+        };
+        let log = File::create(settings.out.join(format!("{name}-{host}-{port}.err")))?;
+        command.args([name, host, &port.to_string()]).stdout(Stdio::piped()).stderr(log).kill_on_drop(true);
+        let mut process = command.spawn().with_context(|| format!("{name} cannot be started"))?;
+        let mut lines = BufReader::new(process.stdout.take().context("no output")?).lines();
+        let tally = Arc::new(Mutex::new(Tally::new()));
+        let written = Arc::clone(&tally);
+        tokio::spawn(async move {
+            while let Ok(Some(line)) = lines.next_line().await {
+                lock(&written).note(line);
+            }
+        });
+        Ok(Self { name, process, tally })
+    }
+
+    /// Waits until it has got some more answers.
+    pub async fn works(&self) -> Result<()> {
+        let wanted = lock(&self.tally).answers_ms.len() + WARM;
+        until(&format!("{} to get answers", self.name), Duration::from_secs(90), || async {
+            let tally = lock(&self.tally);
+            Ok(if tally.answers_ms.len() >= wanted { Ok(()) } else { Err(tally.to_string()) })
+        })
+        .await
+    }
+
+    /// A request that still waits counts with the time that it has waited so far.
+    pub fn take_tally(&mut self) -> Result<Tally> {
+        ensure!(self.process.try_wait()?.is_none(), "{} has ended", self.name);
+        let mut tally = std::mem::replace(&mut *lock(&self.tally), Tally::new());
+        tally.end_silence();
+        Ok(tally)
+    }
+}
+
+impl Tally {
+    fn new() -> Self {
+        Self {
+            errors: Vec::new(),
+            answers_ms: Vec::new(),
+            answered_at: Instant::now(),
+            longest_silence: Duration::ZERO,
+        }
+    }
+
+    fn note(&mut self, line: String) {
+        match line.parse() {
+            Ok(took_ms) => {
+                self.answers_ms.push(took_ms);
+                self.end_silence();
+            }
+            Err(_) => self.errors.push(line),
+        }
+    }
+
+    fn end_silence(&mut self) {
+        self.longest_silence = self.longest_silence.max(self.answered_at.elapsed());
+        self.answered_at = Instant::now();
+    }
+}
+
+impl fmt::Display for Tally {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let mut answers_ms = self.answers_ms.clone();
+        answers_ms.sort_by(f64::total_cmp);
+        let (answers, median_ms) = (answers_ms.len(), answers_ms.get(answers_ms.len() / 2).unwrap_or(&f64::NAN));
+        let (silence_s, errors) = (self.longest_silence.as_secs_f64(), self.errors.len());
+        write!(f, "{answers} answers, median {median_ms:.2} ms, none for {silence_s:.1} s at most; {errors} errors")?;
+        self.errors.first().map_or(Ok(()), |first| write!(f, " {first:.160}"))
+    }
+}
+
+fn lock(tally: &Mutex<Tally>) -> MutexGuard<'_, Tally> {
+    tally.lock().unwrap_or_else(PoisonError::into_inner)
+}
