@@ -74,7 +74,9 @@ impl Forwards {
         let members = cluster.status.as_ref().map(|status| status.members.as_slice()).unwrap_or_default();
         self.0.retain(|name, forward| forward.is_open() && members.iter().any(|member| member.name == *name));
         // The newest members are the last ones that a roll replaces.
-        let serving = || members.iter().rev().filter(|member| serves(member));
+        let in_state = |state| members.iter().rev().filter(move |member| holds_data(member) && member.state == state);
+        let any_stays = in_state(MemberCondition::InSync).next().is_some();
+        let serving = || in_state(if any_stays { MemberCondition::InSync } else { MemberCondition::Leaving });
         if let Some(forward) = serving().find_map(|member| self.0.get(&member.name)) {
             return Ok(forward.port);
         }
@@ -89,7 +91,6 @@ impl Forwards {
     }
 }
 
-fn serves(member: &MemberReport) -> bool {
-    matches!(member.role, MemberRole::Primary | MemberRole::Copy)
-        && matches!(member.state, MemberCondition::InSync | MemberCondition::Leaving)
+fn holds_data(member: &MemberReport) -> bool {
+    matches!(member.role, MemberRole::Primary | MemberRole::Copy | MemberRole::Spare)
 }
