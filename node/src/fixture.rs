@@ -51,6 +51,7 @@ fn form(primaries: &[Holder], feature_level: FeatureLevel, settings: Settings) -
         members: (0..).zip(primaries).map(founder).collect(),
         shards: (0..).map(ShardId).zip(SlotRange::split(count).into_iter().map(|range| vec![range])).collect(),
         next_serial: MemberId(u32::from(count) + 1),
+        users: Default::default(),
     })
     .unwrap()
 }

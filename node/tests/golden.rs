@@ -41,6 +41,7 @@ fn formation() -> Formation {
         generation: Generation(1),
         settings: Settings { copies: 1, lease_ms: 400, ..Settings::default() },
         next_serial: MemberId(2),
+        users: BTreeMap::new(),
         members: BTreeMap::from([(HOLDER.member, founder)]),
         shards: BTreeMap::from([(ShardId(0), SlotRange::split(1))]),
     }

@@ -6,7 +6,7 @@
 mod nodes;
 
 use nodes::{Node, cluster, until};
-use ringmaster_ring::{Feature, Ring};
+use ringmaster_ring::{Feature, Formation, Ring, UserRules};
 
 const PASSWORD: &str = "open-sesame";
 /// SHA-256 of it.
@@ -48,7 +48,7 @@ fn passwords_and_digests_are_for_nobody_without_the_secret_of_the_ring() {
     answers(&nodes[1], &["AUTH", "bob", PASSWORD], "-WRONGPASS invalid username-password pair or user is disabled.");
     for node in &nodes {
         let (_, ring) =
-            until("the ring", || node.request_as("secret", "GET", "/v1/ring", "").filter(|ring| ring.0 == 200));
+            until("the ring", || node.request_as(nodes::TOKEN, "GET", "/v1/ring", "").filter(|ring| ring.0 == 200));
         assert!(ring.contains(DIGEST), "the operator needs them: {ring}");
         for path in ["/v1/ring", "/v1/rings", "/v1/status", "/metrics", "/readyz", "/v1/digests"] {
             let (_, told) = node.request_as("guessed", "GET", path, "").unwrap();
@@ -58,6 +58,26 @@ fn passwords_and_digests_are_for_nobody_without_the_secret_of_the_ring() {
     nodes[1].kill();
     let log = std::fs::read_to_string(log).unwrap();
     assert!(log.contains("started") && !log.contains(DIGEST) && !log.contains(PASSWORD), "{log}");
+    drop(nodes);
+    std::fs::remove_dir_all(folder).unwrap();
+}
+
+#[test]
+fn nobody_comes_into_a_ring_that_is_formed_with_default_off() {
+    let folder = nodes::folder("users-first");
+    let nodes = [1, 2].map(|member| Node::start(&folder, member, Some(0), ""));
+    let users = [("default", "off".to_owned()), ("ann", format!("on #{DIGEST} ~* +@all"))];
+    let users = users.map(|(name, rules)| (name.to_owned(), UserRules(rules))).into();
+    let formation = Formation { users, ..nodes::formation(&nodes) };
+    std::thread::scope(|scope| {
+        scope.spawn(|| assert_eq!(nodes[0].post("/v1/form", &formation).0, 200));
+        until("a password to be asked for", || {
+            let answer = nodes[0].command(&["ACL", "SETUSER", "early", "on", "nopass"])?;
+            assert_ne!(answer, "+OK");
+            answer.starts_with("-NOAUTH").then_some(())
+        });
+    });
+    assert_eq!(nodes[0].command(&["AUTH", "ann", PASSWORD]).as_deref(), Some("+OK"));
     drop(nodes);
     std::fs::remove_dir_all(folder).unwrap();
 }

@@ -10,7 +10,7 @@ use crate::document::is_superseded;
 use crate::{
     Command, Config, FeatureLevel, Formation, FoundingMember, Holder, Member, MemberId, MemberState, Places, Position,
     Presence, Rejection, Replaces, ReserveMember, Ring, RingEpoch, Rule, Settings, Shard, ShardChange, ShardCondition,
-    ShardEpoch, ShardId, SlotRange, Version, VoterId,
+    ShardEpoch, ShardId, SlotRange, Users, Version, VoterId,
 };
 
 impl Ring {
@@ -54,7 +54,7 @@ impl Ring {
             settings: formation.settings.clone(),
             settings_version: Version(1),
             config: Config::default(),
-            users: Arc::default(),
+            users: Arc::new(Users::first(&formation.users)?),
             places: Places::default(),
             members,
             shards,

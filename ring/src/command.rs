@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 use crate::{
     Acks, Author, ClusterUuid, ConfigChange, Feature, FeatureLevel, Generation, Holder, MemberId, OnDataLoss,
     PlaceAddresses, Placement, Position, Presence, ReplaceReason, Settings, ShardEpoch, ShardId, SlotRange, Succession,
-    TlsUse, UsersChange, Version,
+    TlsUse, UserRules, UsersChange, Version,
 };
 
 /// A change of the ring. What each requires and does is documented at its arm in `apply`.
@@ -114,6 +114,9 @@ pub struct Formation {
     pub shards: BTreeMap<ShardId, Vec<SlotRange>>,
     /// No serial below this one was ever given out to anybody else.
     pub next_serial: MemberId,
+    /// The users that the resource names. If they came later, everybody could come in until then. Of level [`Feature::FirstUsers`].
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub users: BTreeMap<String, UserRules>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -262,9 +265,10 @@ impl Formation {
     /// The same as a ring of this level takes it: fields of later levels have their defaults.
     #[must_use]
     pub fn at(self, level: FeatureLevel) -> Self {
-        let Self { cluster, generation, settings, members, shards, next_serial } = self;
+        let Self { cluster, generation, settings, members, shards, next_serial, users } = self;
+        let users = if level.has(Feature::FirstUsers) { users } else { BTreeMap::new() };
         let members = members.into_iter().map(|(id, founder)| (id, founder.at(level))).collect();
-        Self { cluster, generation, settings: settings.at(level), members, shards, next_serial }
+        Self { cluster, generation, settings: settings.at(level), members, shards, next_serial, users }
     }
 }
 

@@ -56,6 +56,8 @@ pub enum Feature {
     Detours,
     /// All members have the same users: [`Command::Users`](crate::Command::Users).
     SharedUsers,
+    /// A ring has users from its first moment on: the field [`Formation::users`](crate::Formation::users).
+    FirstUsers,
     /// Clients are told of addresses that stay when members change: the field [`Member::place`](crate::Member::place), and
     /// [`Command::NamePlaces`](crate::Command::NamePlaces).
     Places,
@@ -72,6 +74,7 @@ impl Feature {
             Self::Tls => FeatureLevel(5),
             Self::Detours => FeatureLevel(6),
             Self::SharedUsers => FeatureLevel(6),
+            Self::FirstUsers => FeatureLevel(7),
             Self::Places => FeatureLevel(6),
         }
     }
@@ -81,7 +84,7 @@ impl FeatureLevel {
     /// The level of 0.1.
     pub const FIRST: Self = Self(1);
     /// The highest level that this version supports.
-    pub const SUPPORTED: Self = Self(6);
+    pub const SUPPORTED: Self = Self(7);
 
     /// Whether `feature` may be used at this level.
     #[must_use]

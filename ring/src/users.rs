@@ -64,6 +64,16 @@ pub struct UsersChange {
 }
 
 impl Users {
+    /// The users of a ring that is formed with these of the resource.
+    pub(crate) fn first(users: &BTreeMap<String, UserRules>) -> Result<Self, Rejection> {
+        let none = Self::default();
+        if users.is_empty() {
+            return Ok(none);
+        }
+        let (if_version, author) = (none.version, Author::Resource);
+        none.after(UsersChange { if_version, author, users: users.clone(), deleted: BTreeSet::new() })
+    }
+
     pub(crate) fn is_untouched(&self) -> bool {
         *self == Self::default()
     }

@@ -42,6 +42,7 @@ fn formation() -> Formation {
         generation: Generation(1),
         settings: Settings { copies: 2, lease_ms: 400, ..Settings::default() },
         next_serial: MemberId(3),
+        users: BTreeMap::new(),
         members: [1, 2].map(|member| (MemberId(member), founder(member))).into(),
         shards: BTreeMap::from([(ShardId(0), SlotRange::split(1))]),
     }

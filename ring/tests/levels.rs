@@ -24,6 +24,7 @@ fn formation(levels: [u32; 2]) -> Formation {
         generation: Generation(1),
         settings: Settings::default(),
         next_serial: MemberId(2),
+        users: BTreeMap::new(),
         members: BTreeMap::from([(0, levels[0]), (1, levels[1])].map(founder)),
         shards: BTreeMap::from([(ShardId(0), SlotRange::split(1))]),
     }
@@ -80,6 +81,16 @@ fn a_later_setting_has_its_default_until_every_member_supports_it() {
     let ring = configure(&ring.apply(&Command::RaiseFeatureLevel { to: FeatureLevel(5) }).unwrap());
     assert_eq!(ring.settings.tls, TlsUse::Required);
     assert!(!serde_json::to_string(&Settings::default()).unwrap().contains("tls"), "members of before know none");
+}
+
+#[test]
+fn a_ring_is_formed_with_users_only_if_every_founder_knows_of_that() {
+    let formed = |levels| {
+        let users = [("default".to_owned(), UserRules("off".to_owned()))].into();
+        Ring::form(&Formation { users, ..formation(levels) }).unwrap()
+    };
+    assert!(formed([7, 7]).users.is_of_resource("default"));
+    assert_eq!(formed([6, 7]), Ring::form(&formation([6, 7])).unwrap());
 }
 
 #[test]

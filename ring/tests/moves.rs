@@ -40,6 +40,7 @@ fn two_shards(copies: u16, level: FeatureLevel) -> Ring {
         generation: Generation(1),
         settings: Settings { copies, ..Settings::default() },
         next_serial: MemberId(members),
+        users: BTreeMap::new(),
         members: (0..members).map(|member| (MemberId(member), founder(member))).collect(),
         shards: [FIRST, SECOND].into_iter().zip(ranges).collect(),
     };

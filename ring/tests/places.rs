@@ -25,6 +25,7 @@ fn ring(level: u32) -> Ring {
         generation: Generation(1),
         settings: Settings::default(),
         next_serial: MemberId(3),
+        users: BTreeMap::new(),
         members: BTreeMap::from([1, 2].map(founder)),
         shards: BTreeMap::from([(SHARD, SlotRange::split(1))]),
     })

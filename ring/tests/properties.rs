@@ -56,6 +56,7 @@ fn form(shards: u16, copies: u16) -> Ring {
         generation: Generation(1),
         settings: Settings { copies, ..Settings::default() },
         next_serial: MemberId(members.len() as u32),
+        users: BTreeMap::new(),
         members,
         shards: ranges.map(|(shard, range)| (ShardId(shard as u16), vec![range])).collect(),
     })

@@ -41,6 +41,7 @@ fn former() -> Ring {
         members: members.collect(),
         shards: [FIRST, SECOND].into_iter().zip(shards).collect(),
         next_serial: MemberId(7),
+        users: BTreeMap::new(),
     });
     ring.unwrap()
 }

@@ -108,6 +108,7 @@ fn ring(port: u16) -> anyhow::Result<Ring> {
         members: BTreeMap::from([(ME.member, founding)]),
         shards: ranges,
         next_serial: MemberId(2),
+        users: BTreeMap::new(),
     })
     .ok()
     .context("no ring of one member")

@@ -362,6 +362,7 @@ mod tests {
             members: in_sync.iter().map(|member| (MemberId(*member), founder(*member))).collect(),
             shards: BTreeMap::from([(ShardId(0), SlotRange::split(1))]),
             next_serial: MemberId(9),
+            users: BTreeMap::new(),
         };
         Ring { epoch: RingEpoch(epoch), ..Ring::form(&formation).unwrap() }
     }

@@ -38,6 +38,7 @@ fn moving() -> Arc<Ring> {
         members: (0..4).map(|member| (MemberId(member), founder(member))).collect(),
         shards: BTreeMap::from_iter([SOURCE, TARGET].into_iter().zip(ranges)),
         next_serial: MemberId(4),
+        users: BTreeMap::new(),
     });
     after(&Arc::new(ring.unwrap()), &begin())
 }

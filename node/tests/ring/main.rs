@@ -158,6 +158,7 @@ fn formation(members: &[TestMember]) -> Formation {
             .collect(),
         shards: shards.map(|range| (ShardId(0), vec![range])).collect::<BTreeMap<_, _>>(),
         next_serial: MemberId(10),
+        users: BTreeMap::new(),
     }
 }
 

@@ -204,6 +204,7 @@ fn ring(port: u16) -> Ring {
         members: BTreeMap::from([member(1, 0, port), member(2, 0, 7002), member(3, 1, 7003)]),
         shards,
         next_serial: MemberId(4),
+        users: BTreeMap::new(),
     })
     .unwrap()
 }

@@ -224,6 +224,7 @@ impl Cluster {
             members: founders.collect(),
             shards: slots.map(|(range, shard)| (ShardId(shard), vec![range])).collect::<BTreeMap<_, _>>(),
             next_serial: MemberId(100),
+            users: BTreeMap::new(),
         };
         let formed = members[0].runtime.block_on(members[0].control.form(formation)).unwrap();
         assert!(matches!(formed, Proposed::Applied(_)), "{formed:?}");

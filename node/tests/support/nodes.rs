@@ -18,13 +18,14 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 /// Long, because a test machine may do much else.
-const PATIENCE: Duration = Duration::from_secs(60);
+pub const PATIENCE: Duration = Duration::from_secs(60);
 const CLUSTER: ClusterUuid = ClusterUuid(0xff);
-const TOKEN: &str = "secret";
+pub const TOKEN: &str = "token-of-the-ring";
 
 pub struct Node {
     pub member: MemberId,
-    ports: [u16; 3],
+    /// For clients, members and HTTP.
+    pub ports: [u16; 3],
     data: PathBuf,
     pub arguments: Vec<String>,
     pub process: Child,
@@ -32,6 +33,16 @@ pub struct Node {
 
 impl Node {
     pub fn start(folder: &std::path::Path, member: u32, shard: Option<u32>, seeds: &str) -> Self {
+        Self::start_with(folder, member, shard, seeds, Vec::new())
+    }
+
+    pub fn start_with(
+        folder: &std::path::Path,
+        member: u32,
+        shard: Option<u32>,
+        seeds: &str,
+        more: Vec<String>,
+    ) -> Self {
         // They stay the same when the process is started again.
         let ports = [(); 3].map(|()| free_port());
         let data = folder.join(member.to_string());
@@ -50,6 +61,7 @@ impl Node {
         ];
         arguments.extend((!seeds.is_empty()).then(|| format!("--seeds={seeds}")));
         arguments.extend(shard.map(|shard| format!("--shard={shard}")));
+        arguments.extend(more);
         let process = spawn(&arguments);
         Self { member: MemberId(member), ports, data, arguments, process }
     }
@@ -152,7 +164,7 @@ pub fn until<T>(what: &str, mut look: impl FnMut() -> Option<T>) -> T {
     }
 }
 
-fn formation(nodes: &[Node]) -> Formation {
+pub fn formation(nodes: &[Node]) -> Formation {
     let members = nodes.iter().map(|node| {
         let status = node.status();
         let (template, placement) = (String::new(), Placement::default());
@@ -165,15 +177,22 @@ fn formation(nodes: &[Node]) -> Formation {
         members: members.collect(),
         shards: BTreeMap::from([(ShardId(0), SlotRange::split(1))]),
         next_serial: MemberId(4),
+        users: BTreeMap::new(),
     }
 }
 
-/// Two copies of one shard and a witness, with so many acknowledged writes.
-pub fn cluster(test: &str, writes: usize) -> (PathBuf, Vec<Node>) {
+/// A folder with the ring's secret in it.
+pub fn folder(test: &str) -> PathBuf {
     let folder = std::env::temp_dir().join(format!("ringmaster-recover-{test}-{}", std::process::id()));
     // Once, before any process reads it: a file that is written again is empty for a moment.
     std::fs::create_dir_all(&folder).unwrap();
     std::fs::write(folder.join("token"), TOKEN).unwrap();
+    folder
+}
+
+/// Two copies of one shard and a witness, with so many acknowledged writes.
+pub fn cluster(test: &str, writes: usize) -> (PathBuf, Vec<Node>) {
+    let folder = folder(test);
     let first = Node::start(&folder, 1, Some(0), "");
     let seed = format!("127.0.0.1:{}", first.ports[1]);
     let nodes = vec![first, Node::start(&folder, 2, Some(0), &seed), Node::start(&folder, 3, None, &seed)];

@@ -39,6 +39,7 @@ fn ring_of_one() -> Ring {
         members: [(MemberId(1), founder)].into(),
         shards: [(ShardId(0), vec![SlotRange::ALL])].into(),
         next_serial: MemberId(2),
+        users: Default::default(),
     })
     .unwrap()
 }

@@ -137,6 +137,24 @@ fn a_new_cluster_is_closed_until_the_password_of_everybody_is_there() {
 }
 
 #[test]
+fn a_new_cluster_has_its_users_from_the_moment_its_ring_forms() {
+    let late = "{name: default, rules: '~* +@all', passwordSecret: {name: late}}";
+    for (default, rules) in [(NOBODY_ELSE, "on off"), (late, "off")] {
+        let mut world = World::new(spec(""), &NODES);
+        ask(&mut world, &format!("auth: {{users: [{SHOP}, {default}]}}"));
+        hold(&mut world, Ok("old"));
+        while world.ring.is_none() {
+            let plan = world.turn(|| true);
+            assert!(!format!("{plan:?}").contains(OLD));
+        }
+        assert_eq!(users(&world), [("default", rules), ("shop", &*format!("on ~shop:* +@read {OLD}"))]);
+        let first = ring(&world).users.clone();
+        world.settle(60);
+        assert_eq!(ring(&world).users, first);
+    }
+}
+
+#[test]
 fn no_member_is_open_while_the_password_of_everybody_moves() {
     let mut world = settled(&format!("auth: {{users: [{NOBODY_ELSE}]}}"));
     assert_eq!(users(&world), [("default", "on off")]);

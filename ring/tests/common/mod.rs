@@ -16,6 +16,7 @@ pub fn ring(level: u32) -> Ring {
         generation: Generation(1),
         settings: Settings::default(),
         next_serial: MemberId(2),
+        users: BTreeMap::new(),
         members: BTreeMap::from([(MemberId(1), founder)]),
         shards: BTreeMap::from([(ShardId(0), SlotRange::split(1))]),
     })

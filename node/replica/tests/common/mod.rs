@@ -44,6 +44,7 @@ pub fn ring(members: u32, settings: Settings) -> Arc<Ring> {
         members: (0..members).map(|member| (MemberId(member), founder(member))).collect(),
         shards: BTreeMap::from([(SHARD, SlotRange::split(1))]),
         next_serial: MemberId(members),
+        users: BTreeMap::new(),
     };
     Arc::new(Ring::form(&formation).unwrap())
 }

@@ -14,7 +14,7 @@ use ringmaster_ring::{
 use super::draft::Draft;
 use super::replace::new_member;
 use super::view::View;
-use super::{NewMember, Step, loss, reasons, recovery};
+use super::{NewMember, Step, loss, reasons, recovery, users};
 use crate::names::{self, PEER_PORT};
 use crate::observed::{Birth, Identity, Pod, Workload};
 
@@ -317,6 +317,7 @@ fn formation(view: &View<'_>, identity: &Identity, answers: &BTreeMap<MemberId, 
         members: members.collect(),
         shards: spec.shard_ids().zip(SlotRange::split(spec.shards).into_iter().map(|range| vec![range])).collect(),
         next_serial: next_serial.max(identity.first_serial),
+        users: users::first(view),
     }
 }
 

@@ -81,23 +81,43 @@ fn of(name: &str, passwords: &Passwords) -> Option<Result<PasswordDigests, Passw
     }
 }
 
+/// The users with which a ring is formed.
+pub(super) fn first(view: &View<'_>) -> BTreeMap<String, UserRules> {
+    let surroundings = &view.observed.surroundings;
+    let unread = Passwords::new();
+    let passwords = surroundings.passwords_of_users.as_ref().unwrap_or(&unread);
+    let rules = view.spec.users.iter().filter_map(|user| {
+        let rules = rules_of(user, passwords).filter(|_| surroundings.makes_sense("spec.auth"));
+        let rules = rules.or_else(|| shut_out(user).filter(|_| view.spec.password.is_none()))?;
+        Some((user.name.clone(), rules))
+    });
+    rules.collect()
+}
+
+/// None while the user's passwords are not known.
+fn rules_of(User { name, rules, password_secret }: &User, passwords: &Passwords) -> Option<UserRules> {
+    let digests: String = match password_secret {
+        None => String::new(),
+        Some(_) => of(name, passwords)?.ok()?.iter().map(|digest| format!(" #{digest}")).collect(),
+    };
+    // The passwords come last, so that no rule takes them away.
+    Some(UserRules(format!("on {rules}{digests}")))
+}
+
+/// What keeps a user out. Only `default` can come in where the ring does not have it.
+fn shut_out(user: &User) -> Option<UserRules> {
+    (user.name == DEFAULT).then(|| UserRules("off".to_owned()))
+}
+
 fn wanted(view: &View<'_>, ring: &Ring, passwords: &Passwords) -> BTreeMap<String, UserRules> {
     // Nobody has come to a new cluster yet whom it could cut off.
     let is_new = view.spec.observed_generation <= 1;
-    let rules_of = |User { name, rules, password_secret }: &User| match (password_secret, of(name, passwords)) {
-        (None, _) => Some(UserRules(format!("on {rules}"))),
-        // The passwords come last, so that no rule takes them away.
-        (Some(_), Some(Ok(digests))) => {
-            let digests: String = digests.iter().map(|digest| format!(" #{digest}")).collect();
-            Some(UserRules(format!("on {rules}{digests}")))
-        }
-        // A Secret that is deleted, late or misspelt locks nobody out. Whom the ring does not have cannot come in, but for `default`.
-        (Some(_), _) => {
-            let off = || (is_new && name == DEFAULT).then(|| UserRules("off".to_owned()));
-            of_resource(ring, name).map(|user| user.rules.clone()).or_else(off)
-        }
-    };
-    let rules = view.spec.users.iter().filter_map(|user| Some((user.name.clone(), rules_of(user)?)));
+    let rules = view.spec.users.iter().filter_map(|user| {
+        // A Secret that is deleted, late or misspelt locks nobody out.
+        let former = || of_resource(ring, &user.name).map(|user| user.rules.clone());
+        let rules = rules_of(user, passwords).or_else(former).or_else(|| shut_out(user).filter(|_| is_new))?;
+        Some((user.name.clone(), rules))
+    });
     let mut wanted: BTreeMap<_, _> = rules.collect();
     // A member that was made without the file of `auth.passwordSecret` would ask for no password at all.
     let lacks_file = ring.members.values().any(|member| member.is_active() && view.is_outdated(member));

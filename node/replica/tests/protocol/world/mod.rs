@@ -346,6 +346,7 @@ impl World {
             members: founders,
             shards: ranges.enumerate().map(|(id, range)| (ShardId(id as u16), vec![range])).collect(),
             next_serial: MemberId(count as u32),
+            users: BTreeMap::new(),
         })
         .unwrap();
         let mut world = Self {

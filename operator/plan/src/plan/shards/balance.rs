@@ -150,6 +150,7 @@ mod tests {
             shards: slots.collect(),
             members: numbers.map(|(shard, _)| (MemberId(u32::from(shard) + 1), member(shard))).collect(),
             next_serial: MemberId(99),
+            users: BTreeMap::new(),
         };
         Ring::form(&formation).unwrap()
     }
