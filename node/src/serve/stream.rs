@@ -4,6 +4,7 @@
 //! there are, and only the handshake may leave some. And bytes may be encrypted before the socket takes them: they count as written once it has taken
 //! all of them, so that whoever has nothing left to write may close the connection. Until then the same bytes have to be offered again.
 
+use std::cell::RefCell;
 use std::future::poll_fn;
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::io::{self, BufRead, Read, Write};
@@ -18,8 +19,16 @@ use tokio::net::TcpStream;
 
 /// So much is encrypted at a time: what a connection that is full keeps twice.
 const ENCRYPTED_AT_A_TIME: usize = 32 << 10;
+/// So much is read at a time, at least and at most.
+const READ_BYTES_MIN: usize = 4 << 10;
+const READ_BYTES_MAX: usize = 64 << 10;
 /// What a connection takes for TLS while it is idle, in bytes.
 const TLS_BYTES: usize = 6 << 10;
+
+thread_local! {
+    /// What a socket gave, until it is decrypted. The library by itself would make a system call for every 4 KiB.
+    static ARRIVED: RefCell<Vec<u8>> = RefCell::new(vec![0; READ_BYTES_MAX]);
+}
 
 #[derive(Debug)]
 pub(super) enum ClientStream {
@@ -201,23 +210,42 @@ fn as_poll(outcome: io::Result<usize>) -> Poll<io::Result<usize>> {
 /// Reads and decrypts what there is until `into` is full. 0 is the peer's end, whether it said farewell or not: RESP knows where a request ends.
 fn receive(session: &mut Connection, holds: &mut bool, socket: &mut dyn Read, into: &mut Vec<u8>) -> io::Result<usize> {
     let room = into.capacity().saturating_sub(into.len()).max(1);
-    let mut taken = if std::mem::take(holds) { take_decrypted(session, into) } else { 0 };
-    while taken < room {
-        match session.read_tls(socket) {
-            Ok(0) => break,
-            Ok(_) => {}
-            Err(error) if error.kind() == io::ErrorKind::WouldBlock && taken > 0 => break,
-            Err(error) => return Err(error),
+    let mut taken = if *holds { decrypt(session, holds, &[], into)? } else { 0 };
+    ARRIVED.with_borrow_mut(|arrived| {
+        while taken < room && !*holds {
+            let wanted = room.saturating_sub(taken).clamp(READ_BYTES_MIN, READ_BYTES_MAX);
+            let count = match socket.read(arrived.get_mut(..wanted).unwrap_or_default()) {
+                Ok(0) => break,
+                Ok(count) => count,
+                Err(error) if error.kind() == io::ErrorKind::WouldBlock && taken > 0 => break,
+                Err(error) => return Err(error),
+            };
+            taken = taken.saturating_add(decrypt(session, holds, arrived.get(..count).unwrap_or_default(), into)?);
+            // The socket has given all that it had.
+            if count < wanted && taken > 0 {
+                break;
+            }
+        }
+        Ok(taken)
+    })
+}
+
+/// Hands on what the session holds and what these bytes complete. Returns how much that is.
+fn decrypt(session: &mut Connection, holds: &mut bool, mut bytes: &[u8], into: &mut Vec<u8>) -> io::Result<usize> {
+    let mut taken: usize = 0;
+    loop {
+        // The library would take a read of nothing for the peer's end.
+        if !bytes.is_empty() {
+            session.read_tls(&mut bytes)?;
         }
         let state = session.process_new_packets().map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))?;
         taken = taken.saturating_add(take_decrypted(session, into));
-        if state.peer_has_closed() {
-            // The peer may leave the socket open after its farewell: the next read has to see the end all the same.
-            *holds = true;
-            break;
+        // The peer may leave the socket open after its farewell: the next read has to see the end all the same.
+        *holds = state.peer_has_closed();
+        if bytes.is_empty() || *holds {
+            return Ok(taken);
         }
     }
-    Ok(taken)
 }
 
 fn take_decrypted(session: &mut Connection, into: &mut Vec<u8>) -> usize {
@@ -282,7 +310,11 @@ impl Write for Polled<'_, '_> {
     }
 
     fn write_vectored(&mut self, parts: &[io::IoSlice<'_>]) -> io::Result<usize> {
-        Self::now(Pin::new(&mut *self.socket).poll_write_vectored(self.cx, parts))
+        match parts {
+            // `writev` takes a longer way through the kernel than `send`.
+            [record] => self.write(record),
+            _ => Self::now(Pin::new(&mut *self.socket).poll_write_vectored(self.cx, parts)),
+        }
     }
 
     fn flush(&mut self) -> io::Result<()> {
@@ -305,7 +337,10 @@ impl Write for AtOnce<'_> {
     }
 
     fn write_vectored(&mut self, parts: &[io::IoSlice<'_>]) -> io::Result<usize> {
-        self.0.try_write_vectored(parts)
+        match parts {
+            [record] => self.write(record),
+            _ => self.0.try_write_vectored(parts),
+        }
     }
 
     fn flush(&mut self) -> io::Result<()> {
