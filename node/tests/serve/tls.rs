@@ -291,3 +291,51 @@ fn clients_of_the_outside_port_use_tls_as_well() {
     assert_eq!((pair.first.engine.key_count(), pair.first.shared.clients_over_tls()), (1, Some(1)));
     assert_eq!(Client::connect(port).ask("GET b"), "-ERR this cluster needs TLS: use rediss://");
 }
+
+#[test]
+fn a_shared_way_is_opened_anew_once_tls_is_required() {
+    let configure = |config: &mut ServeConfig| (config.cluster_mode, config.outside_port) = (true, OutsidePort::At(0));
+    let (mut pair, files) = (Pair::with(configure), Files::with("shared-way", &["*.members.test"]));
+    offer_tls(&mut pair, &files);
+    let mut client = Client::connect(pair.second.handle.as_ref().unwrap().outside_port().unwrap());
+    assert_eq!((client.ask("SET b 0").as_str(), pair.first.shared.clients_over_tls()), ("OK", Some(0)));
+    count_while_tls_is_required(&mut pair, &mut client);
+    until("the old way has ended", || pair.first.shared.clients_over_tls() == Some(pair.first.shared.clients()));
+}
+
+#[test]
+fn ways_of_single_clients_are_opened_anew_once_tls_is_required_and_lose_nothing() {
+    let (mut pair, files) = (Pair::new(), Files::with("own-ways", &["*.members.test"]));
+    offer_tls(&mut pair, &files);
+    let [mut counter, mut watcher, mut listener] = [(); 3].map(|()| pair.second.connect());
+    assert_eq!([counter.ask("SET b 0"), watcher.ask("WATCH b")], ["OK", "OK"]);
+    assert!(listener.ask("SUBSCRIBE news").contains("subscribe"));
+    count_while_tls_is_required(&mut pair, &mut counter);
+    counter.ask("PUBLISH news first");
+    assert_eq!([watcher.ask("MULTI"), watcher.ask("SET b 0")], ["OK", "QUEUED"]);
+    watcher.ask("EXEC");
+    assert_eq!(watcher.ask("GET b"), "2000", "the key was watched all along");
+    until("the old ways have ended", || {
+        (pair.first.shared.clients(), pair.first.shared.clients_over_tls()) == (3, Some(3))
+    });
+    counter.ask("PUBLISH news second");
+    assert!(listener.reply().contains("first") && listener.reply().contains("second"));
+}
+
+fn offer_tls(pair: &mut Pair, files: &Files) {
+    files.serve(&pair.first);
+    files.serve(&pair.second);
+    pair.publish_ring(|ring| {
+        ring.feature_level = ringmaster_ring::FeatureLevel::SUPPORTED;
+        ring.settings.tls = TlsUse::Optional;
+    });
+}
+
+/// The mode changes in the middle of a pipeline.
+fn count_while_tls_is_required(pair: &mut Pair, client: &mut Client) {
+    let requests = b"INCR b\r\n".repeat(1_000);
+    client.send_bytes(&requests);
+    pair.publish_ring(|ring| ring.settings.tls = TlsUse::Required);
+    client.send_bytes(&requests);
+    (1..=2_000).for_each(|count| assert_eq!(client.reply().trim_start_matches(':'), count.to_string()));
+}

@@ -16,6 +16,7 @@
 
 mod agreed;
 mod detour;
+mod encryption;
 mod exchange;
 mod frames;
 mod introduction;
@@ -253,7 +254,10 @@ impl Forward {
     fn turn(&mut self) -> ControlFlow<()> {
         let topology = self.thread.rings.newest();
         let marks = topology.as_deref().is_some_and(marks_replies);
-        self.take_requests(self.upstream.as_ref().map_or(marks, |upstream| upstream.marks));
+        let waits_for_tls = self.move_to_tls(topology.as_deref())?;
+        if !waits_for_tls {
+            self.take_requests(self.upstream.as_ref().map_or(marks, |upstream| upstream.marks));
+        }
         let has_taken_all = self.owed() < SENT_MAX;
         let slot = self.detour.as_ref().map(|detour| detour.slot);
         let primary = topology.as_deref().and_then(|topology| primary_of(topology, slot));

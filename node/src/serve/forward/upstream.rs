@@ -42,6 +42,7 @@ pub(super) struct Upstream {
     pub(super) holder: Option<Holder>,
     /// The primary marks replies and messages.
     pub(super) marks: bool,
+    pub(super) is_over_tls: bool,
     state: State,
     unwritten: Vec<u8>,
     is_finished: bool,
@@ -126,6 +127,7 @@ impl Upstream {
     pub(super) fn dial(destination: Destination<'_>, pause: Duration) -> Self {
         let Destination { primary, connect_limit, tls, marks, introduction, agreed, begun, answered } = destination;
         let holder = primary.as_ref().map(|(holder, ..)| *holder);
+        let is_over_tls = tls.is_some();
         let dialling = async move {
             tokio::time::sleep(pause).await;
             let (_, host, port) = primary.ok_or(io::ErrorKind::NotConnected)?;
@@ -143,6 +145,7 @@ impl Upstream {
         Self {
             holder,
             marks,
+            is_over_tls,
             state: State::Dialling(Box::pin(dialling)),
             unwritten: greeting.wire().to_vec(),
             is_finished: false,

@@ -14,6 +14,7 @@ use ringmaster_ring::{Holder, Ring};
 use tokio::sync::Notify;
 
 use super::agreed::Agreed;
+use super::encryption::lacks_tls;
 use super::exchange::Exchange;
 use super::upstream::{self, Arrived, Broken, DIAL_LIMIT, Destination, Reply, Upstream, Wants};
 use super::{Introduction, PATIENCE, READ_AHEAD_BYTES_MAX, RETRY, Requests, ends_at, ring_changes, tls_to_members};
@@ -195,10 +196,14 @@ async fn carry(ways: &Ways, way: &Way, upstream: Upstream, shared: &Shared) -> E
     let mut upstream = Some(upstream);
     let mut rings = shared.rings.get().cloned();
     let (mut reply, mut patience, mut is_proven) = (Vec::new(), None, false);
-    let mut is_former = false;
+    let (mut is_former, mut waits_for_tls) = (false, false);
     let wants = Wants { protocol: way.terms.protocol, silence: false };
     loop {
-        way.send(&mut upstream);
+        match (waits_for_tls, way.sent.get()) {
+            (true, 0) => return End::Over,
+            (true, _) => {}
+            (false, _) => way.send(&mut upstream),
+        }
         let is_empty = way.asked.borrow().is_empty();
         match (is_former, way.sent.get()) {
             (true, 0) => return End::Over,
@@ -211,6 +216,7 @@ async fn carry(ways: &Ways, way: &Way, upstream: Upstream, shared: &Shared) -> E
             () = way.has_more.notified() => continue,
             () = ring_changes(&mut rings) => {
                 let ring = rings.as_ref().and_then(|rings| rings.borrow().clone());
+                waits_for_tls = ring.as_ref().is_some_and(|ring| lacks_tls(upstream.as_ref(), shared, ring));
                 is_former = way.to.zip(ring).is_some_and(|(to, ring)| !ring.shards.values().any(|shard| shard.primary == to));
                 continue;
             }
