@@ -3,6 +3,8 @@
 //! It runs on a thread of its own, and asks the control plane by messages. What has to look into the data, and so may wait
 //! for a command that runs long, is done aside: health is told meanwhile.
 
+mod listener;
+
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -18,6 +20,7 @@ use tokio::sync::{Semaphore, mpsc, oneshot};
 
 use crate::peer::{Proposed, Secrets};
 use crate::status::Reporter;
+pub(crate) use listener::TlsOrPlain;
 
 /// How large a request's body may be.
 const BODY_BYTES_MAX: usize = 1 << 20;

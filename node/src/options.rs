@@ -46,7 +46,8 @@ pub struct Options {
     /// --password-file.
     #[arg(long, env = "RINGMASTER_ACL_FILE")]
     pub acl_file: Option<PathBuf>,
-    /// File with the certificate that clients are shown, in PEM, and those that lead to its authority. Clients may use TLS then, on the same port.
+    /// File with the certificate that clients are shown, in PEM, and those that lead to its authority. Clients may use TLS then, on the same port, and
+    /// connections with other members do.
     #[arg(long, env = "RINGMASTER_TLS_CERTIFICATE_FILE", requires = "tls_key_file")]
     pub tls_certificate_file: Option<PathBuf>,
     /// File with the certificate's private key, in PEM. Both files are read again every 5 seconds.

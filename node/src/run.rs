@@ -23,10 +23,10 @@ use crate::control::{Control, MemberConfig, MemberParts};
 use crate::env::{Env, RealDisk, RealEnv, wall_now_ms};
 use crate::graveyard::{self, Graveyard};
 use crate::heap::{begin_with_small_pages, look_when_asked, suit_pages_to};
-use crate::http::{HttpOrder, ORDERS_MAX, router};
+use crate::http::{HttpOrder, ORDERS_MAX, TlsOrPlain, router};
 use crate::options::{Options, OptionsError};
 use crate::orphan;
-use crate::peer::{Identity, Secrets};
+use crate::peer::{Identity, MemberKeys, Secrets};
 use crate::serve::{self, Pulses, ServeConfig, ServeHandle, Shared, Tls, UserFiles};
 use crate::status::Reporter;
 use crate::threads::Threads;
@@ -158,7 +158,9 @@ impl Member {
         let generation = control_runtime.block_on(settle_generation(&disk, options)).with_context(data_dir)?;
         let identity =
             Identity { cluster: options.cluster, generation, member: options.member, boot, secrets: secrets.clone() };
-        let env = RealEnv::new(options.bind(), disk);
+        let keys = MemberKeys::new(&secrets).context("the keys of members")?;
+        let wants_tls = options.certificate_files().is_some();
+        let env = RealEnv::new(options.bind(), disk).with_tls(keys.clone(), wants_tls);
         let engine = legacy.map(|legacy| Arc::clone(&legacy.engine));
         let engine = engine.unwrap_or_else(|| Arc::new(Engine::new(engine_config(options, &secrets))));
         let gate = Arc::new(Gate::default());
@@ -249,7 +251,7 @@ impl Member {
         let clients: Arc<Shared> = Arc::clone(&shared);
         let former = legacy.and_then(|legacy| legacy.former.clone());
         let reporter = Arc::new(Reporter::new(Arc::clone(&control), clients, former.clone()));
-        start_http(&mut threads, options, reporter, secrets, to_control)?;
+        start_http(&mut threads, options, reporter, secrets, wants_tls.then_some(keys), to_control)?;
         if legacy.is_some_and(|legacy| legacy.is_leaving) {
             control.leave();
         }
@@ -479,6 +481,7 @@ fn start_http(
     options: &Options,
     reporter: Arc<Reporter>,
     secrets: Secrets,
+    keys: Option<MemberKeys>,
     orders: mpsc::Sender<HttpOrder>,
 ) -> anyhow::Result<()> {
     let runtime = Builder::new_current_thread().enable_all().build()?;
@@ -487,7 +490,11 @@ fn start_http(
     let listener = runtime.block_on(listening).with_context(|| format!("--http-port {}", options.http_port))?;
     let routes = router(reporter, secrets, orders);
     threads.run("http", runtime, move || async move {
-        if let Err(error) = axum::serve(listener, routes).await {
+        let served = match keys {
+            Some(keys) => axum::serve(TlsOrPlain::new(listener, keys), routes).await,
+            None => axum::serve(listener, routes).await,
+        };
+        if let Err(error) = served {
             tracing::error!(%error, "HTTP ended");
         }
     })?;

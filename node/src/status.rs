@@ -97,6 +97,11 @@ impl Reporter {
             gauge("ring_leader", "1 if this member leads the ring", one_if(status.ring_leader == Some(status.member))),
         ];
         samples.extend(self.clients.samples());
+        if let Some((encrypted, plain)) = self.control.driver().env().opened() {
+            let counter = |name, help, count| Sample { name, help, value: SampleValue::Counter(count) };
+            samples.push(counter("peer_tls_connections", "Connections with other members opened with TLS", encrypted));
+            samples.push(counter("peer_plain_connections", "Connections with members too old for TLS", plain));
+        }
         let over_tls = self.clients.clients_over_tls();
         let labelled = Labelled {
             policy: self.engine().eviction().name(),

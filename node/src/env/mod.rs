@@ -4,6 +4,7 @@
 //! module of the control plane opens a socket or a file, reads a clock or draws a random number.
 
 mod real;
+mod stream;
 
 use std::future::Future;
 use std::io;
@@ -16,6 +17,7 @@ use tokio::io::{AsyncRead, AsyncWrite};
 
 pub(crate) use real::set_up;
 pub use real::{RealDisk, RealEnv, boot_now, wall_now_ms, wall_now_us};
+pub use stream::RealStream;
 
 /// The outside of one process. Cloning gives another handle on the same process.
 pub trait Env: Clone + Send + Sync + 'static {
@@ -43,6 +45,23 @@ pub trait Env: Clone + Send + Sync + 'static {
     fn adopt(&self, stream: Self::Stream) -> io::Result<Self::Stream>;
     /// The addresses behind a DNS name; the name itself where it is an address.
     fn resolve(&self, host: &str) -> impl Future<Output = io::Result<Vec<String>>> + Send;
+    /// Whether this process wants TLS with other members; none where its network has no TLS.
+    fn wants_tls(&self) -> Option<bool> {
+        None
+    }
+    /// Goes on with TLS, by the key pair of the ring's members. After an error the connection is of no further use.
+    fn encrypt(&self, _stream: &mut Self::Stream, _side: Side) -> impl Future<Output = io::Result<()>> + Send {
+        std::future::ready(Err(io::ErrorKind::Unsupported.into()))
+    }
+    /// Counts a connection to or from another member that has proved itself.
+    fn note_opened(&self, _stream: &Self::Stream) {}
+}
+
+/// Which end of a connection a process has.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Side {
+    Caller,
+    Callee,
 }
 
 pub trait Listener: Send + 'static {

@@ -6,6 +6,7 @@ use std::future::Future;
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use futures::future::BoxFuture;
@@ -15,7 +16,8 @@ use rustix::time::{ClockId, clock_gettime};
 use socket2::{SockRef, TcpKeepalive};
 use tokio::net::{TcpListener, TcpStream};
 
-use super::{Disk, Env, Listener};
+use super::{Disk, Env, Listener, RealStream, Side};
+use crate::peer::MemberKeys;
 
 /// After how long a connection ends whose other side takes nothing.
 const PEER_GONE_AFTER: Duration = Duration::from_secs(12);
@@ -27,13 +29,36 @@ const SPACE_LOOK: Duration = Duration::from_millis(250);
 pub struct RealEnv {
     bind: Arc<str>,
     disk: Arc<dyn Disk>,
+    tls: Option<Arc<PeerTls>>,
+}
+
+/// TLS with other members, and how many connections were opened with it and without.
+#[derive(Debug)]
+struct PeerTls {
+    keys: MemberKeys,
+    is_wanted: bool,
+    encrypted: AtomicU64,
+    plain: AtomicU64,
 }
 
 impl RealEnv {
     /// `bind` is the address on which [`Env::listen`] listens.
     #[must_use]
     pub fn new(bind: &str, disk: impl Disk) -> Self {
-        Self { bind: bind.into(), disk: Arc::new(disk) }
+        Self { bind: bind.into(), disk: Arc::new(disk), tls: None }
+    }
+
+    /// The same with TLS for connections between members: for all if it `is_wanted`, otherwise where the other member wants it.
+    #[must_use]
+    pub fn with_tls(self, keys: MemberKeys, is_wanted: bool) -> Self {
+        let tls = PeerTls { keys, is_wanted, encrypted: AtomicU64::new(0), plain: AtomicU64::new(0) };
+        Self { tls: Some(Arc::new(tls)), ..self }
+    }
+
+    /// How many connections with other members were opened with TLS, and without; none where this process does not want TLS.
+    pub(crate) fn opened(&self) -> Option<(u64, u64)> {
+        let tls = self.tls.as_ref().filter(|tls| tls.is_wanted)?;
+        Some((tls.encrypted.load(Ordering::Relaxed), tls.plain.load(Ordering::Relaxed)))
     }
 }
 
@@ -61,7 +86,7 @@ pub fn wall_now_us() -> u64 {
 }
 
 impl Env for RealEnv {
-    type Stream = TcpStream;
+    type Stream = RealStream;
     type Listener = TcpListener;
 
     fn now(&self) -> Mono {
@@ -96,14 +121,14 @@ impl Env for RealEnv {
         TcpListener::bind((&*self.bind, port)).await
     }
 
-    async fn connect(&self, host: &str, port: u16) -> io::Result<TcpStream> {
+    async fn connect(&self, host: &str, port: u16) -> io::Result<RealStream> {
         let stream = TcpStream::connect((host, port)).await?;
         set_up(&stream)?;
-        Ok(stream)
+        Ok(RealStream::Plain(stream))
     }
 
-    fn adopt(&self, stream: TcpStream) -> io::Result<TcpStream> {
-        TcpStream::from_std(stream.into_std()?)
+    fn adopt(&self, stream: RealStream) -> io::Result<RealStream> {
+        stream.adopt()
     }
 
     async fn resolve(&self, host: &str) -> io::Result<Vec<String>> {
@@ -113,15 +138,30 @@ impl Env for RealEnv {
         addresses.dedup();
         Ok(addresses)
     }
+
+    fn wants_tls(&self) -> Option<bool> {
+        self.tls.as_ref().map(|tls| tls.is_wanted)
+    }
+
+    async fn encrypt(&self, stream: &mut RealStream, side: Side) -> io::Result<()> {
+        let tls = self.tls.as_ref().ok_or(io::ErrorKind::Unsupported)?;
+        stream.encrypt(&tls.keys, side).await
+    }
+
+    fn note_opened(&self, stream: &RealStream) {
+        let Some(tls) = &self.tls else { return };
+        let count = if matches!(stream, RealStream::Tls(_)) { &tls.encrypted } else { &tls.plain };
+        count.fetch_add(1, Ordering::Relaxed);
+    }
 }
 
 impl Listener for TcpListener {
-    type Stream = TcpStream;
+    type Stream = RealStream;
 
-    async fn accept(&mut self) -> io::Result<TcpStream> {
+    async fn accept(&mut self) -> io::Result<RealStream> {
         let (stream, _) = TcpListener::accept(self).await?;
         set_up(&stream)?;
-        Ok(stream)
+        Ok(RealStream::Plain(stream))
     }
 }
 

@@ -1,7 +1,10 @@
 //! The opening of a connection between members: both say who they are, and prove that they know the ring's secret.
 //!
 //! Each side answers the other's random challenge with HMAC-SHA256 over both challenges and both introductions, under
-//! the secret. Two secrets are valid at once, so that one can be rotated. What follows is neither encrypted nor signed.
+//! the secret. Two secrets are valid at once, so that one can be rotated.
+//!
+//! If both sides have TLS and one wants it, TLS begins after the callee's proof, and the caller's proof is the first thing that it carries. The proofs
+//! cover what each side said of TLS, so nobody between them can turn it off. Otherwise what follows is neither encrypted nor signed.
 
 use std::time::Duration;
 
@@ -12,7 +15,7 @@ use sha2::Sha256;
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
 
 use super::frame::{FrameError, read_short_frame, write_frame};
-use crate::env::{Env, within};
+use crate::env::{Env, Side, within};
 use crate::wire::{self, WireError};
 
 /// The versions of frames and streams that this build speaks.
@@ -138,6 +141,8 @@ pub enum HandshakeError {
     Foreign { cluster: ClusterUuid, generation: Generation },
     #[error("it does not know the ring's secret")]
     Unproven,
+    #[error("no TLS: {0}")]
+    Tls(std::io::Error),
 }
 
 /// The first and the last of a row of versions.
@@ -173,6 +178,9 @@ struct Introduction {
     boot: BootId,
     purpose: Purpose,
     challenge: [u64; 2],
+    /// None from a member that is too old for TLS on this port.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    wants_tls: Option<bool>,
 }
 
 impl Introduction {
@@ -185,6 +193,7 @@ impl Introduction {
             boot: identity.boot,
             purpose,
             challenge: [env.random(), env.random()],
+            wants_tls: env.wants_tls(),
         }
     }
 
@@ -234,7 +243,9 @@ async fn connect_speaking<E: Env>(
         if !identity.secrets.verify(b"callee", &transcript, &proof) {
             return Err(HandshakeError::Unproven);
         }
+        encrypt_if_agreed(env, stream, &theirs, Side::Caller).await?;
         send(stream, &identity.secrets.prove(b"caller", &transcript)).await?;
+        env.note_opened(stream);
         Ok(peer)
     };
     within(env, HANDSHAKE_LIMIT, opening).await.unwrap_or(Err(HandshakeError::TimedOut))
@@ -266,13 +277,27 @@ async fn accept_speaking<E: Env>(
         // The answer goes out before the check, so that a foreign caller learns why it is refused.
         send(stream, &(&mine, identity.secrets.prove(b"callee", &transcript))).await?;
         let peer = theirs.check(identity, versions)?;
+        encrypt_if_agreed(env, stream, &theirs, Side::Callee).await?;
         let proof: Vec<u8> = read_short_frame(stream, BYTES_MAX).await?;
         if !identity.secrets.verify(b"caller", &transcript, &proof) {
             return Err(HandshakeError::Unproven);
         }
+        env.note_opened(stream);
         Ok((peer, theirs.purpose))
     };
     within(env, HANDSHAKE_LIMIT, opening).await.unwrap_or(Err(HandshakeError::TimedOut))
+}
+
+async fn encrypt_if_agreed<E: Env>(
+    env: &E,
+    stream: &mut E::Stream,
+    theirs: &Introduction,
+    side: Side,
+) -> Result<(), HandshakeError> {
+    if env.wants_tls().zip(theirs.wants_tls).is_some_and(|(mine, theirs)| mine || theirs) {
+        env.encrypt(stream, side).await.map_err(HandshakeError::Tls)?;
+    }
+    Ok(())
 }
 
 async fn send<S: AsyncRead + AsyncWrite + Unpin>(stream: &mut S, message: &impl Serialize) -> Result<(), FrameError> {
@@ -286,16 +311,64 @@ mod tests {
     use tokio::net::{TcpListener, TcpStream};
 
     use super::*;
-    use crate::env::{RealDisk, RealEnv};
+    use crate::env::{RealDisk, RealEnv, RealStream};
     use crate::fixture::identity;
+    use crate::peer::MemberKeys;
+
+    fn env() -> RealEnv {
+        RealEnv::new("127.0.0.1", RealDisk::open(&std::env::temp_dir()).unwrap())
+    }
+
+    async fn connection() -> [RealStream; 2] {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let (near, far) = tokio::join!(TcpStream::connect(listener.local_addr().unwrap()), listener.accept());
+        [near.unwrap(), far.unwrap().0].map(RealStream::Plain)
+    }
+
+    /// Whether each side uses TLS, where they have these secrets and say this of TLS. None where the opening fails.
+    async fn encrypts(sides: [(&str, Option<bool>); 2]) -> [Option<bool>; 2] {
+        let open = async |(secrets, wants): (&str, Option<bool>), mut stream, side| {
+            let identity = Identity { secrets: Secrets::parse(secrets).unwrap(), ..identity() };
+            let keys = MemberKeys::new(&identity.secrets).unwrap();
+            let env = wants.map_or_else(env, |wants| env().with_tls(keys, wants));
+            let is_open = match side {
+                Side::Caller => connect(&env, &mut stream, &identity, Purpose::Stream).await.is_ok(),
+                Side::Callee => accept(&env, &mut stream, &identity).await.is_ok(),
+            };
+            is_open.then_some(matches!(stream, RealStream::Tls(_)))
+        };
+        let ([caller, callee], [near, far]) = (sides, connection().await);
+        tokio::join!(open(caller, near, Side::Caller), open(callee, far, Side::Callee)).into()
+    }
+
+    #[tokio::test]
+    async fn tls_is_used_where_one_side_wants_it_and_neither_is_too_old() {
+        let (older, without, with) = (("secret", None), ("secret", Some(false)), ("secret", Some(true)));
+        for (one, other, expected) in [
+            (with, with, true),
+            (with, without, true),
+            (without, without, false),
+            (with, older, false),
+            (without, older, false),
+        ] {
+            assert_eq!(encrypts([one, other]).await, [Some(expected); 2], "{one:?} calls {other:?}");
+            assert_eq!(encrypts([other, one]).await, [Some(expected); 2], "{other:?} calls {one:?}");
+        }
+    }
+
+    #[tokio::test]
+    async fn tls_goes_on_while_a_secret_is_rotated_and_lets_no_other_in() {
+        let with = |secrets| (secrets, Some(true));
+        assert_eq!(encrypts([with("old\nnew"), with("new\nold")]).await, [Some(true); 2]);
+        assert_eq!(encrypts([with("other"), with("old")]).await, [None; 2]);
+        let [_, callee] = encrypts([with("other\nold"), with("old")]).await;
+        assert_eq!(callee, None, "TLS does not stand for the caller's proof");
+    }
 
     /// What each side makes of the other, where they speak these versions: on which one they agree, or why they do not.
     async fn meet(caller: Versions, callee: Versions) -> [Result<u16, String>; 2] {
-        let env = RealEnv::new("127.0.0.1", RealDisk::open(&std::env::temp_dir()).unwrap());
-        let identity = identity();
-        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let (near, far) = tokio::join!(TcpStream::connect(listener.local_addr().unwrap()), listener.accept());
-        let (mut near, (mut far, _)) = (near.unwrap(), far.unwrap());
+        let (env, identity) = (env(), identity());
+        let [mut near, mut far] = connection().await;
         let (called, answered) = tokio::join!(
             connect_speaking(caller, &env, &mut near, &identity, Purpose::Stream),
             accept_speaking(callee, &env, &mut far, &identity),

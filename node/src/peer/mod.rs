@@ -13,6 +13,7 @@ mod server;
 
 pub use frame::{FRAME_BYTES_MAX, FrameError, read_frame, write_frame};
 pub use handshake::{HandshakeError, Identity, Peer, Purpose, Secrets, Versions, accept, connect};
+pub use keys::{MemberKeys, TlsFailure, connect_over_tls};
 pub use message::{
     FlushSlots, LeaseAsk, ProbeReport, Proposed, RaftRequest, RaftResponse, Request, Response, RingNews, ToVoter,
 };

@@ -28,10 +28,8 @@ use super::thread::Thread;
 use crate::certificate::{Certificate, CertificateFiles, CertificateProblem};
 use crate::env::wall_now_ms;
 use crate::peer::Secrets;
-use crate::peer::keys::{self, MEMBERS_NAME, ToMembers};
+use crate::peer::keys::{MEMBERS_NAME, MemberKeys, ToMembers, begins_with_tls};
 
-/// The first byte of a handshake.
-const HANDSHAKE: u8 = 22;
 const HANDSHAKE_LIMIT: Duration = Duration::from_secs(10);
 const READ_EVERY: Duration = Duration::from_secs(5);
 /// How long a client that has to use TLS, and does not, is told so.
@@ -75,18 +73,19 @@ impl Tls {
         let provider = Arc::new(ring::default_provider());
         let shown = Arc::new(Shown(Mutex::new(None)));
         let resolver: Arc<dyn ResolvesServerCert> = Arc::clone(&shown) as _;
-        let for_clients = ServerConfig::builder_with_provider(Arc::clone(&provider))
+        let for_clients = ServerConfig::builder_with_provider(provider)
             .with_safe_default_protocol_versions()?
             .with_no_client_auth()
             .with_cert_resolver(resolver);
+        let MemberKeys { server: for_members, to_members } = MemberKeys::new(secrets)?;
         let tls = Self {
             files,
             host: host.to_owned(),
             me,
             shown,
             for_clients: Arc::new(for_clients),
-            for_members: Arc::new(keys::server(secrets, &provider)?),
-            to_members: ToMembers::new(secrets, &provider)?,
+            for_members,
+            to_members,
             failures: AtomicU64::new(0),
         };
         let problem = match tls.read_again() {
@@ -243,9 +242,7 @@ async fn asked_to_close(client: &Client) {
 
 /// Waits for the first byte. Whoever says nothing stays an ordinary client, as without TLS.
 async fn open(tls: &Tls, socket: TcpStream) -> io::Result<ClientStream> {
-    let mut first = [0];
-    // If it fails, the next read does, too.
-    if !matches!(socket.peek(&mut first).await, Ok(1)) || first != [HANDSHAKE] {
+    if !begins_with_tls(&socket).await {
         return Ok(ClientStream::Plain(socket));
     }
     // Boxed, since it is large, and every connection would have room for it to its end.

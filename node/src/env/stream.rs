@@ -1,0 +1,81 @@
+//! A connection to the members' port or to that of HTTP as bytes, with TLS or without. Without, each call is that of the socket.
+//!
+//! With TLS, what is written may stay here until it is flushed.
+
+use std::io;
+use std::os::fd::AsFd;
+use std::pin::Pin;
+use std::task::{Context, Poll};
+
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::net::TcpStream;
+use tokio_rustls::TlsStream;
+
+use super::Side;
+use crate::peer::MemberKeys;
+
+#[derive(Debug)]
+pub enum RealStream {
+    Plain(TcpStream),
+    Tls(Box<TlsStream<TcpStream>>),
+}
+
+impl RealStream {
+    /// Goes on with TLS. After an error the connection is of no further use.
+    pub(super) async fn encrypt(&mut self, keys: &MemberKeys, side: Side) -> io::Result<()> {
+        let Self::Plain(socket) = self else { return Ok(()) };
+        // Boxed, since it is large, and the task of every connection would have room for it.
+        let stream = Box::pin(keys.shake_hands(duplicate(socket)?, side)).await?;
+        *self = Self::Tls(Box::new(stream));
+        Ok(())
+    }
+
+    /// Takes the connection over to the thread of the caller.
+    pub(super) fn adopt(self) -> io::Result<Self> {
+        match self {
+            Self::Plain(socket) => TcpStream::from_std(socket.into_std()?).map(Self::Plain),
+            Self::Tls(mut stream) => {
+                let (socket, _) = stream.get_mut();
+                *socket = duplicate(socket)?;
+                Ok(Self::Tls(stream))
+            }
+        }
+    }
+}
+
+/// Another handle on a socket that cannot be moved out of its place. The runtime of the caller watches it.
+fn duplicate(socket: &TcpStream) -> io::Result<TcpStream> {
+    TcpStream::from_std(socket.as_fd().try_clone_to_owned()?.into())
+}
+
+impl AsyncRead for RealStream {
+    fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, into: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+        match self.get_mut() {
+            Self::Plain(socket) => Pin::new(socket).poll_read(cx, into),
+            Self::Tls(stream) => Pin::new(stream).poll_read(cx, into),
+        }
+    }
+}
+
+impl AsyncWrite for RealStream {
+    fn poll_write(self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+        match self.get_mut() {
+            Self::Plain(socket) => Pin::new(socket).poll_write(cx, bytes),
+            Self::Tls(stream) => Pin::new(stream).poll_write(cx, bytes),
+        }
+    }
+
+    fn poll_flush(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        match self.get_mut() {
+            Self::Plain(socket) => Pin::new(socket).poll_flush(cx),
+            Self::Tls(stream) => Pin::new(stream).poll_flush(cx),
+        }
+    }
+
+    fn poll_shutdown(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        match self.get_mut() {
+            Self::Plain(socket) => Pin::new(socket).poll_shutdown(cx),
+            Self::Tls(stream) => Pin::new(stream).poll_shutdown(cx),
+        }
+    }
+}

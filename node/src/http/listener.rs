@@ -1,0 +1,61 @@
+//! HTTP with and without TLS on one port: the operator shows the ring's secret over TLS, and probes and metrics come without.
+//!
+//! In: connections. Out: the same, once their first byte has told which kind they are. A silent one holds no other up.
+
+use std::io;
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use axum::serve::Listener;
+use tokio::net::{TcpListener, TcpStream};
+use tokio::task::JoinSet;
+
+use crate::env::{RealStream, Side};
+use crate::peer::MemberKeys;
+use crate::peer::keys::begins_with_tls;
+
+const HANDSHAKE_LIMIT: Duration = Duration::from_secs(10);
+
+pub(crate) struct TlsOrPlain {
+    listener: TcpListener,
+    keys: MemberKeys,
+    opening: JoinSet<io::Result<(RealStream, SocketAddr)>>,
+}
+
+impl TlsOrPlain {
+    pub(crate) fn new(listener: TcpListener, keys: MemberKeys) -> Self {
+        Self { listener, keys, opening: JoinSet::new() }
+    }
+}
+
+impl Listener for TlsOrPlain {
+    type Io = RealStream;
+    type Addr = SocketAddr;
+
+    async fn accept(&mut self) -> (RealStream, SocketAddr) {
+        loop {
+            tokio::select! {
+                (socket, from) = Listener::accept(&mut self.listener) => {
+                    self.opening.spawn(open(socket, from, self.keys.clone()));
+                }
+                Some(opened) = self.opening.join_next() => match opened.unwrap_or_else(|ended| Err(ended.into())) {
+                    Ok(opened) => return opened,
+                    Err(error) => tracing::debug!(%error, "no TLS for a request over HTTP"),
+                },
+            }
+        }
+    }
+
+    fn local_addr(&self) -> io::Result<SocketAddr> {
+        self.listener.local_addr()
+    }
+}
+
+async fn open(socket: TcpStream, from: SocketAddr, keys: MemberKeys) -> io::Result<(RealStream, SocketAddr)> {
+    if !begins_with_tls(&socket).await {
+        return Ok((RealStream::Plain(socket), from));
+    }
+    socket.set_nodelay(true)?;
+    let stream = tokio::time::timeout(HANDSHAKE_LIMIT, keys.shake_hands(socket, Side::Callee)).await??;
+    Ok((RealStream::Tls(Box::new(stream)), from))
+}

@@ -1,0 +1,53 @@
+//! The network between real processes: it passes every byte on, and keeps it.
+
+use std::io::{Read, Write};
+use std::net::{Shutdown, TcpListener, TcpStream};
+use std::sync::Arc;
+use std::thread;
+
+use parking_lot::Mutex;
+
+/// Members announce this address, and listen on 127.0.0.1.
+pub const HOST: &str = "127.0.0.2";
+
+/// What went in one direction of one connection.
+type Carried = Arc<Mutex<Vec<u8>>>;
+
+#[derive(Clone, Default)]
+pub struct Relay(Arc<Mutex<Vec<Carried>>>);
+
+impl Relay {
+    /// Leads from a port of [`HOST`] to the same port of 127.0.0.1, until the test's process ends.
+    pub fn lead_to(&self, port: u16) {
+        let (relay, listener) = (self.clone(), TcpListener::bind((HOST, port)).unwrap());
+        thread::spawn(move || {
+            for near in listener.incoming().flatten() {
+                let Ok(far) = TcpStream::connect(("127.0.0.1", port)) else { continue };
+                relay.carry(near.try_clone().unwrap(), far.try_clone().unwrap());
+                relay.carry(far, near);
+            }
+        });
+    }
+
+    fn carry(&self, mut from: TcpStream, mut to: TcpStream) {
+        let carried = Carried::default();
+        self.0.lock().push(Arc::clone(&carried));
+        to.set_nodelay(true).unwrap();
+        thread::spawn(move || {
+            let mut piece = vec![0; 64 << 10];
+            while let Ok(count @ 1..) = from.read(&mut piece) {
+                carried.lock().extend_from_slice(&piece[..count]);
+                if to.write_all(&piece[..count]).is_err() {
+                    break;
+                }
+            }
+            drop(to.shutdown(Shutdown::Both));
+        });
+    }
+
+    /// What it has carried since the last call.
+    pub fn take(&self) -> String {
+        let all: Vec<_> = self.0.lock().iter().map(|carried| std::mem::take(&mut *carried.lock())).collect();
+        String::from_utf8_lossy(&all.concat()).into_owned()
+    }
+}

@@ -1,0 +1,214 @@
+//! TLS between real processes, as the network between them sees it.
+
+#![allow(clippy::unwrap_used, clippy::panic, clippy::indexing_slicing, reason = "a test that cannot go on fails")]
+
+#[path = "support/nodes.rs"]
+mod nodes;
+#[path = "support/relay.rs"]
+mod relay;
+
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::thread::{self, JoinHandle};
+use std::time::Duration;
+
+use nodes::{Node, PATIENCE, TOKEN, formation, until};
+use redis::Commands;
+use relay::Relay;
+use ringmaster_node::peer::{Secrets, TlsFailure, connect_over_tls};
+use ringmaster_ring::{Command, Holder, ReplaceReason, ReserveMember, Ring, Settings, ShardChange, ShardId, TlsUse};
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+
+const SHARD: ShardId = ShardId(0);
+const VALUE: &str = "a-value-of-a-client";
+const MESSAGE: &str = "a-message-of-a-client";
+const DIGEST: &str = "d7ecdf25eaf3deba0f2628771dbdd22d4138ab6cf38f91ed02a2ca0dec7c8ab7";
+
+/// Two copies without a certificate, and a witness with one. The witness stays, and forwards the requests of clients.
+struct Cluster {
+    nodes: Vec<Node>,
+    folder: PathBuf,
+    relay: Relay,
+}
+
+impl Cluster {
+    fn form(test: &str) -> Self {
+        let folder = nodes::folder(test);
+        let made = rcgen::generate_simple_self_signed(["localhost".to_owned()]).unwrap();
+        std::fs::write(folder.join("tls.crt"), made.cert.pem()).unwrap();
+        std::fs::write(folder.join("tls.key"), made.signing_key.serialize_pem()).unwrap();
+        let mut cluster = Self { nodes: Vec::new(), folder, relay: Relay::default() };
+        cluster.start(1, None, true);
+        cluster.start(2, Some(0), false);
+        cluster.start(3, Some(0), false);
+        assert_eq!(cluster.nodes[0].post("/v1/form", &formation(&cluster.nodes)).0, 200);
+        cluster.until("three voters", |ring| ring.voters.len() == 3);
+        until("a write", || cluster.nodes[0].command(&["SET", "first", VALUE]).filter(|answer| answer == "+OK"));
+        cluster
+    }
+
+    fn start(&mut self, member: u32, shard: Option<u32>, has_certificate: bool) {
+        let mut more = vec![format!("--announce-host={}", relay::HOST), "--cluster-mode=false".to_owned()];
+        if has_certificate {
+            more.push(format!("--tls-certificate-file={}", self.folder.join("tls.crt").display()));
+            more.push(format!("--tls-key-file={}", self.folder.join("tls.key").display()));
+        }
+        let seed = self.nodes.first().map(|witness| format!("{}:{}", relay::HOST, witness.ports[1]));
+        let node = Node::start_with(&self.folder, member, shard, &seed.unwrap_or_default(), more);
+        node.ports.iter().for_each(|port| self.relay.lead_to(*port));
+        self.nodes.push(node);
+    }
+
+    fn until(&self, what: &str, holds: impl Fn(&Ring) -> bool) -> Ring {
+        until(what, || self.nodes[0].get("/v1/ring").filter(&holds))
+    }
+
+    fn insist(&self, what: &str, holds: impl Fn(&Ring) -> bool, command: impl Fn(&Ring) -> Command) {
+        self.until(what, |ring| {
+            if !holds(ring) {
+                self.nodes[0].post("/v1/propose", &command(ring));
+            }
+            holds(ring)
+        });
+    }
+
+    /// Replaces both copies as the operator does, each by a spare.
+    fn roll(&mut self, with_certificates: bool) {
+        for _ in 0..2 {
+            let (old, spare) = (self.nodes[1].member, self.nodes[2].member.next());
+            let (template, replaces, reason) = (String::new(), Some(old), Some(ReplaceReason::NodeCordoned));
+            let wanted = ReserveMember { if_next_serial: spare, shard: Some(SHARD), template, replaces, reason };
+            self.insist("a serial", |ring| ring.next_serial > spare, |_| Command::ReserveMember(wanted.clone()));
+            self.start(spare.0, Some(0), with_certificates);
+            let ring = self.until("the spare to be in sync", |ring| ring.is_offered(spare));
+            let to = Holder { member: spare, boot: ring.members[&spare].boot().unwrap() };
+            let hand_over = |ring: &Ring| Command::on_shard(ring, SHARD, ShardChange::Handover { to }).unwrap();
+            self.insist("a handover", |ring| !ring.is_primary(old), hand_over);
+            let retire = |ring: &Ring| Command::Retire { member: old, if_version: ring.members[&old].version };
+            self.insist("a retirement", |ring| !ring.members[&old].is_active(), retire);
+            until("its clients to go", || (self.nodes[1].status().clients == 0).then_some(()));
+            self.nodes.remove(1);
+        }
+    }
+
+    fn set(&self, tls: TlsUse) {
+        let configure = |ring: &Ring| {
+            let settings = Settings { tls, ..ring.settings.clone() };
+            Command::Configure { if_version: ring.settings_version, settings }
+        };
+        self.insist("the mode", |ring| ring.settings.tls == tls, configure);
+        for node in &self.nodes {
+            until("all to know the mode", || node.get("/v1/ring").filter(|ring: &Ring| ring.settings.tls == tls));
+        }
+    }
+
+    fn connect(&self) -> redis::Connection {
+        let connection = redis::Client::open(("127.0.0.1", self.nodes[0].ports[0])).unwrap().get_connection().unwrap();
+        connection.set_read_timeout(Some(PATIENCE)).unwrap();
+        connection
+    }
+}
+
+impl Drop for Cluster {
+    fn drop(&mut self) {
+        self.nodes.clear();
+        drop(std::fs::remove_dir_all(&self.folder));
+    }
+}
+
+/// A client that writes on one connection, and repeats nothing.
+struct Writer {
+    written: Arc<AtomicUsize>,
+    is_to_end: Arc<AtomicBool>,
+    thread: JoinHandle<()>,
+}
+
+impl Writer {
+    fn begin(mut connection: redis::Connection) -> Self {
+        let (written, is_to_end) = (Arc::<AtomicUsize>::default(), Arc::<AtomicBool>::default());
+        let (count, ends) = (Arc::clone(&written), Arc::clone(&is_to_end));
+        let thread = thread::spawn(move || {
+            while !ends.load(Ordering::Relaxed) {
+                let length: usize = connection.rpush("written", VALUE).unwrap();
+                assert_eq!(length, count.fetch_add(1, Ordering::Relaxed) + 1, "each write counts once");
+                connection.publish::<_, _, ()>("news", MESSAGE).unwrap();
+                thread::sleep(Duration::from_millis(2));
+            }
+        });
+        Self { written, is_to_end, thread }
+    }
+
+    fn goes_on(&self) {
+        let before = self.written.load(Ordering::Relaxed);
+        until("more writes", || {
+            assert!(!self.thread.is_finished(), "a request failed");
+            (self.written.load(Ordering::Relaxed) > before + 20).then_some(())
+        });
+    }
+
+    fn end(self) {
+        self.is_to_end.store(true, Ordering::Relaxed);
+        self.thread.join().unwrap();
+    }
+}
+
+#[test]
+fn tls_comes_and_goes_under_writes_and_leaves_nothing_to_read_while_it_is_required() {
+    let mut cluster = Cluster::form("tls-comes");
+    let (writer, mut client, long) = (Writer::begin(cluster.connect()), cluster.connect(), VALUE.repeat(20_000));
+    client.set::<_, _, ()>("long", &long).unwrap();
+    redis::cmd("ACL").arg(&["SETUSER", "ann", &format!("#{DIGEST}")]).exec(&mut client).unwrap();
+    // Each spare is sent all data and the ring.
+    let readable = |cluster: &Cluster| {
+        writer.goes_on();
+        let carried = cluster.relay.take();
+        assert!(carried.len() > long.len(), "members go through the relay");
+        [VALUE, MESSAGE, DIGEST].map(|text| carried.contains(text))
+    };
+    cluster.roll(true);
+    cluster.set(TlsUse::Optional);
+    assert_eq!(client.get::<_, String>("first").unwrap(), VALUE);
+    cluster.set(TlsUse::Required);
+    writer.goes_on();
+    cluster.relay.take();
+    assert_eq!(client.get::<_, String>("long").unwrap(), long);
+    assert_eq!(readable(&cluster), [false; 3], "between members that met before");
+    cluster.roll(true);
+    assert_eq!(readable(&cluster), [false; 3], "with new members");
+    cluster.set(TlsUse::Off);
+    cluster.roll(false);
+    let [value, message, _] = readable(&cluster);
+    assert!(value && message, "without TLS the relay reads along");
+    writer.end();
+    assert_eq!(client.get::<_, String>("long").unwrap(), long);
+}
+
+#[tokio::test]
+async fn the_port_for_http_has_tls_beside_plain_probes_and_nothing_tells_a_key() {
+    let mut cluster = Cluster::form("tls-http");
+    let log = cluster.folder.join("log");
+    cluster.nodes[0].restart_telling_all(&log);
+    cluster.until("the witness to come back", |_| true);
+    let dial = async |node: &Node| tokio::net::TcpStream::connect((relay::HOST, node.ports[2])).await.unwrap();
+    let connect = async |node, token| connect_over_tls(dial(node).await, &Secrets::parse(token).unwrap()).await;
+    let (with, without) = (&cluster.nodes[0], &cluster.nodes[1]);
+    let _silent = dial(with).await;
+    assert!(matches!(connect(with, "other").await, Err(TlsFailure::OtherSecret)));
+    assert!(matches!(connect(without, TOKEN).await, Err(TlsFailure::Plain)));
+    let (mut stream, mut answer) = (connect(with, TOKEN).await.unwrap(), String::new());
+    let request = format!("GET /v1/ring HTTP/1.0\r\nAuthorization: Bearer {TOKEN}\r\n\r\n");
+    stream.write_all(request.as_bytes()).await.unwrap();
+    stream.read_to_string(&mut answer).await.unwrap();
+    assert!(answer.contains("200 OK") && answer.contains("featureLevel"), "{answer}");
+    assert!(!cluster.relay.take().contains(TOKEN));
+
+    let plain = |path| with.request_as("", "GET", path, "").unwrap().1;
+    assert_eq!(plain("/livez"), "ok\n");
+    until("connections with TLS", || (!plain("/metrics").contains("peer_tls_connections_total 0\n")).then_some(()));
+    assert!(plain("/metrics").contains("ringmaster_peer_plain_connections_total 0\n"));
+    let mut told = ["/v1/ring", "/v1/rings", "/v1/status", "/v1/digests", "/metrics", "/readyz"].map(plain).concat();
+    told.push_str(&std::fs::read_to_string(log).unwrap());
+    let key = std::fs::read_to_string(cluster.folder.join("tls.key")).unwrap();
+    assert!(told.contains("started") && key.lines().chain([TOKEN]).all(|secret| !told.contains(secret)), "{told}");
+}
