@@ -88,6 +88,16 @@ mod tests {
     }
 
     #[test]
+    fn a_certificate_that_has_expired_is_not_tolerated() {
+        let made = rcgen::generate_simple_self_signed(vec!["*.sessions-members.shop.svc".to_owned()]).unwrap();
+        let read = Certificate::parse(made.cert.pem().as_bytes(), made.signing_key.serialize_pem().as_bytes()).unwrap();
+        let later = Timestamp::from_second(i64::try_from(read.not_after_s).unwrap() + 3 * 86_400).unwrap();
+        let problem = judge("it", Ok(read), HOST, later).unwrap();
+        assert_eq!((&*problem.reason, problem.is_tolerable), ("CertificateExpired", false));
+        assert!(problem.message.contains("expired"), "{}", problem.message);
+    }
+
+    #[test]
     fn one_wildcard_covers_the_addresses_of_all_shards() {
         let made = rcgen::generate_simple_self_signed(vec!["*.shop.svc".to_owned()]).unwrap();
         let parsed = || Certificate::parse(made.cert.pem().as_bytes(), made.signing_key.serialize_pem().as_bytes());

@@ -114,3 +114,37 @@ fn what_older_members_do_not_know_is_not_asked_of_the_ring_again_and_again() {
     (0..10).for_each(|_| drop(world.turn(|| true)));
     assert_eq!(world.ring.as_ref().unwrap().settings_version, settled.settings_version);
 }
+
+#[test]
+fn tls_is_not_required_while_a_retired_member_without_it_runs() {
+    let mut world = settled();
+    let before = members(&world);
+    ask(&mut world, Some(TlsMode::Required));
+    let mut modes = Vec::new();
+    while world.observed().statuses.keys().any(|id| before.contains(id)) {
+        // The last one that is replaced keeps a client for a while.
+        world.never_refreshes = members(&world).contains(&MemberId(6)) && !modes.ends_with(&[TlsUse::Optional; 5]);
+        modes.push(in_ring(&world));
+        world.turn(|| true);
+    }
+    modes.dedup();
+    assert_eq!(modes, [TlsUse::Off, TlsUse::Optional]);
+    world.settle(400);
+    assert_eq!(in_ring(&world), TlsUse::Required);
+}
+
+#[test]
+fn a_condition_names_what_is_wrong_with_a_renewed_certificate() {
+    let mut world = settled();
+    ask(&mut world, Some(TlsMode::Optional));
+    world.settle(400);
+    let before = members(&world);
+    for reason in ["CertificateLacksName", "CertificateExpired", "CertificateUnreadable", "CertificateMismatched"] {
+        let (message, is_tolerable) = ("it is wrong".to_owned(), reason == "CertificateLacksName");
+        world.surroundings.certificate = Some(CertificateProblem { reason: reason.to_owned(), message, is_tolerable });
+        let conditions = world.turn(|| true).status.conditions;
+        let degraded = conditions.iter().find(|condition| condition.type_ == "Degraded").unwrap();
+        assert_eq!((&*degraded.status, &*degraded.reason, &*degraded.message), ("True", reason, "it is wrong"));
+        assert_eq!(members(&world), before);
+    }
+}

@@ -49,8 +49,12 @@ pub(super) fn allowed(view: &View<'_>, ring: &Ring, wanted: TlsUse) -> TlsUse {
         true => view.made_from(*id, &member.template).is_some_and(|spec| spec.tls.is_some()),
     };
     let mut active = ring.members.iter().filter(|(_, member)| member.is_active());
+    // A retired member without a certificate still forwards the requests of its clients, and does so without TLS.
+    let mut running = ring.members.iter().filter(|(id, _)| view.observed.statuses.contains_key(id));
+    let is_early = wanted == TlsUse::Required && running.any(|(id, member)| !member.is_active() && !offers(id, member));
     match ring.settings.tls {
         TlsUse::Off if !active.all(|(id, member)| offers(id, member)) => TlsUse::Off,
+        TlsUse::Off | TlsUse::Optional if is_early => TlsUse::Optional,
         _ => wanted,
     }
 }
