@@ -149,7 +149,8 @@ impl Cache {
         serde_json::from_str(&self.ask(pod, "v1/status").await?).context("a status cannot be read")
     }
 
-    async fn ask(&self, pod: &str, path: &str) -> Result<String> {
+    /// What a member answers to plain HTTP, without the ring's token.
+    pub async fn ask(&self, pod: &str, path: &str) -> Result<String> {
         let url = format!("/api/v1/namespaces/{NAMESPACE}/pods/{pod}:8379/proxy/{path}");
         // A frozen member never answers; another one is asked then.
         kubectl(&["get", "--raw", &url, "--request-timeout=2s"]).await

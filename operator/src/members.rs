@@ -2,24 +2,32 @@
 //!
 //! In: an endpoint. Out: an answer within a named time, or an error that says what did and did not happen.
 
+mod tls;
+
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures::StreamExt;
 use http_body_util::{BodyExt, Full, Limited};
-use hyper::{Method, Request, StatusCode};
+use hyper::body::Incoming;
+use hyper::{Method, Request, Response, StatusCode};
 use hyper_util::client::legacy::Client;
 use hyper_util::client::legacy::connect::HttpConnector;
 use hyper_util::rt::{TokioExecutor, TokioTimer};
 use k8s_openapi::api::core::v1::Pod;
 use kube::ResourceExt;
+use ringmaster_node::peer::TlsFailure;
 use ringmaster_plan::names::HTTP_PORT;
 use ringmaster_ring::{
-    Applied, Command, Formation, Generation, MemberId, MemberStatus, NotApplied, Rejection, Ring, RingEpoch, Succession,
+    Applied, Command, Feature, Formation, Generation, MemberId, MemberStatus, NotApplied, Rejection, Ring, RingEpoch,
+    Succession,
 };
 use serde::Serialize;
 use serde::de::DeserializeOwned;
+
+use tls::RingsWithTls;
+pub(crate) use tls::has_certificate;
 
 /// How long a member may take to answer with its status or its ring.
 const READ_TIMEOUT: Duration = Duration::from_secs(1);
@@ -32,16 +40,19 @@ const BODY_BYTES_MAX: usize = 8 << 20;
 /// How many members are asked at a time.
 const ASKED_AT_A_TIME: usize = 32;
 
-/// Where a member answers HTTP: `host:port` or, through the API server, the path to its pod.
+/// Where a member answers HTTP.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct Endpoint(pub(crate) String);
+pub(crate) struct Endpoint {
+    /// `host:port` or, through the API server, the path to its pod.
+    address: String,
+    /// Requests with the ring's token go over TLS.
+    has_tls: bool,
+}
 
 impl Endpoint {
-    pub(crate) fn new(host: &str, port: u16) -> Self {
-        match host.contains(':') {
-            true => Self(format!("[{host}]:{port}")),
-            false => Self(format!("{host}:{port}")),
-        }
+    pub(crate) fn new(host: &str, port: u16, has_tls: bool) -> Self {
+        let address = if host.contains(':') { format!("[{host}]:{port}") } else { format!("{host}:{port}") };
+        Self { address, has_tls }
     }
 }
 
@@ -54,6 +65,8 @@ pub(crate) enum MemberError {
     Unreachable { endpoint: String, why: String },
     #[error("{endpoint} answered {status}: {body}")]
     Unexpected { endpoint: String, status: StatusCode, body: String },
+    #[error("{0} obeys another token")]
+    OtherToken(String),
 }
 
 /// Why a proposal is not known to be applied.
@@ -72,6 +85,7 @@ pub(crate) struct Members {
     client: Client<HttpConnector, Full<Bytes>>,
     /// Passes requests on to pods whose addresses cannot be reached from here. It keeps tokens for itself, so members only answer questions.
     api: Option<kube::Client>,
+    with_tls: RingsWithTls,
 }
 
 /// The member to send a proposal to: the ring's leader if it answers, otherwise a member that knows the ring and passes the proposal on.
@@ -106,7 +120,7 @@ impl Members {
             .pool_idle_timeout(Duration::from_secs(3))
             .pool_max_idle_per_host(1)
             .build(connector);
-        Self { client, api: None }
+        Self { client, api: None, with_tls: RingsWithTls::default() }
     }
 
     /// Asks members through the API server, as whoever may edit their namespace is allowed to.
@@ -123,10 +137,11 @@ impl Members {
     pub(crate) fn endpoint_of(&self, pod: &Pod) -> Option<Endpoint> {
         let address = pod.status.as_ref()?.pod_ip.as_deref()?;
         Some(match &self.api {
-            None => Endpoint::new(address, HTTP_PORT),
+            None => Endpoint::new(address, HTTP_PORT, has_certificate(pod)),
             Some(_) => {
                 let (namespace, name) = (pod.namespace()?, pod.name_any());
-                Endpoint(format!("/api/v1/namespaces/{namespace}/pods/{name}:{HTTP_PORT}/proxy"))
+                let address = format!("/api/v1/namespaces/{namespace}/pods/{name}:{HTTP_PORT}/proxy");
+                Endpoint { address, has_tls: false }
             }
         })
     }
@@ -165,13 +180,26 @@ impl Members {
         knowing.sort_unstable();
         for (_, id) in knowing.into_iter().rev() {
             let Some(endpoint) = endpoints.get(&id) else { continue };
-            match self.read::<Ring>(endpoint, "/v1/ring", token.filter(|_| self.takes_tokens())).await {
+            match self.ring(endpoint, token.filter(|_| self.takes_tokens())).await {
                 Ok(Some(ring)) => return Some(ring),
                 Ok(None) => {}
                 Err(error) => tracing::debug!(member = %id, %error, "no ring"),
             }
         }
         None
+    }
+
+    async fn ring(&self, endpoint: &Endpoint, token: Option<&str>) -> Result<Option<Ring>, MemberError> {
+        let ring = match self.read::<Ring>(endpoint, "/v1/ring", token).await {
+            // A member of another generation tells what everybody may see, as it does without TLS.
+            Err(MemberError::OtherToken(_)) => return self.read(endpoint, "/v1/ring", None).await,
+            read => read?,
+        };
+        let all_have_tls = endpoint.has_tls && ring.as_ref().is_some_and(|ring| ring.has(Feature::MemberTls));
+        if let Some(token) = token.filter(|_| all_have_tls) {
+            self.with_tls.note(token);
+        }
+        Ok(ring)
     }
 
     /// Proposes a change of the ring through any member.
@@ -266,9 +294,10 @@ impl Members {
             StatusCode::NOT_FOUND => Ok(None),
             StatusCode::OK => match serde_json::from_slice(&body) {
                 Ok(value) => Ok(Some(value)),
-                Err(error) => {
-                    Err(MemberError::Unreachable { endpoint: endpoint.0.clone(), why: format!("{path}: {error}") })
-                }
+                Err(error) => Err(MemberError::Unreachable {
+                    endpoint: endpoint.address.clone(),
+                    why: format!("{path}: {error}"),
+                }),
             },
             _ => Err(unexpected(endpoint, status, &body)),
         }
@@ -283,11 +312,11 @@ impl Members {
         body: Bytes,
         timeout: Duration,
     ) -> Result<(StatusCode, Bytes), MemberError> {
-        let unreachable = |why: String| MemberError::Unreachable { endpoint: endpoint.0.clone(), why };
+        let unreachable = |why: String| MemberError::Unreachable { endpoint: endpoint.address.clone(), why };
         let scheme = if self.api.is_some() { "" } else { "http://" };
         let mut request = Request::builder()
             .method(method)
-            .uri(format!("{scheme}{}{path}", endpoint.0))
+            .uri(format!("{scheme}{}{path}", endpoint.address))
             .header("content-type", "application/json");
         if let Some(token) = token {
             request = request.header("authorization", format!("Bearer {token}"));
@@ -297,8 +326,7 @@ impl Members {
         let answer = async {
             let (status, body) = match &self.api {
                 None => {
-                    let response = self.client.request(request.map(Full::new)).await;
-                    let response = response.map_err(|error| unreachable(error.to_string()))?;
+                    let response = self.send_directly(endpoint, token, request).await?;
                     (response.status(), Limited::new(response.into_body(), BODY_BYTES_MAX).collect().await)
                 }
                 Some(api) => {
@@ -311,14 +339,38 @@ impl Members {
         };
         match tokio::time::timeout(timeout, answer).await {
             Ok(answer) => answer,
-            Err(_) => Err(MemberError::Timeout(endpoint.0.clone())),
+            Err(_) => Err(MemberError::Timeout(endpoint.address.clone())),
         }
+    }
+
+    async fn send_directly(
+        &self,
+        endpoint: &Endpoint,
+        token: Option<&str>,
+        request: Request<Bytes>,
+    ) -> Result<Response<Incoming>, MemberError> {
+        let unreachable = |why: String| MemberError::Unreachable { endpoint: endpoint.address.clone(), why };
+        if let Some(token) = token.filter(|_| endpoint.has_tls) {
+            match tls::send(&endpoint.address, token, request.clone()).await {
+                Ok(response) => return Ok(response),
+                // Otherwise such a member could never be replaced by a newer one.
+                Err(TlsFailure::Plain) if !self.with_tls.has(token) => {
+                    tracing::warn!(
+                        member = endpoint.address,
+                        "too old for TLS with the operator: set image to the present one"
+                    );
+                }
+                Err(TlsFailure::OtherSecret) => return Err(MemberError::OtherToken(endpoint.address.clone())),
+                Err(failure) => return Err(unreachable(failure.to_string())),
+            }
+        }
+        self.client.request(request.map(Full::new)).await.map_err(|error| unreachable(error.to_string()))
     }
 }
 
 fn unexpected(endpoint: &Endpoint, status: StatusCode, body: &[u8]) -> MemberError {
     let body = String::from_utf8_lossy(body).chars().take(200).collect();
-    MemberError::Unexpected { endpoint: endpoint.0.clone(), status, body }
+    MemberError::Unexpected { endpoint: endpoint.address.clone(), status, body }
 }
 
 #[cfg(test)]
@@ -341,9 +393,10 @@ mod tests {
 
     #[test]
     fn a_leader_that_nobody_else_follows_gets_no_proposal() {
-        let endpoints = (1..=3).map(|id| (MemberId(id), Endpoint::new("member", u16::try_from(id).unwrap()))).collect();
+        let endpoints =
+            (1..=3).map(|id| (MemberId(id), Endpoint::new("member", u16::try_from(id).unwrap(), false))).collect();
         let way = |statuses: [(MemberId, MemberStatus); 3]| way_to_ring(&BTreeMap::from(statuses), &endpoints).cloned();
-        let third = Some(Endpoint::new("member", 3));
+        let third = Some(Endpoint::new("member", 3, false));
         assert_eq!(way([says(1, Some(1), 7), says(2, Some(3), 7), says(3, Some(3), 7)]), third);
         // Each of the two leaders is named once. The one with the newer ring has heard from the others later.
         assert_eq!(way([says(1, Some(1), 7), says(2, None, 8), says(3, Some(3), 8)]), third);

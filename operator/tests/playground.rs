@@ -643,3 +643,20 @@ fn answers_within(limit: Duration, port: u16, lines: &[&str]) -> Option<String> 
     stream.read_to_string(&mut told).ok()?;
     told.strip_suffix("+OK\r\n").map(str::to_owned)
 }
+
+#[test]
+fn members_with_tls_form_a_ring_and_move_slots_under_writes_without_an_error() {
+    let made = rcgen::generate_simple_self_signed(["localhost".to_owned()]).unwrap();
+    let [certificate, key] = ["tls.crt", "tls.key"].map(|name| format!("{}/{name}", env!("CARGO_TARGET_TMPDIR")));
+    std::fs::write(&certificate, made.cert.pem()).unwrap();
+    std::fs::write(&key, made.signing_key.serialize_pem()).unwrap();
+    let playground = Playground::start_with(&["--tls", &certificate, &key]);
+    playground.wait_for_every_copy();
+    let ledger = Ledger::begin(&playground);
+    playground.order(&["scale", "4"]);
+    playground.wait_for_shards(4);
+    ledger.goes_on();
+    let (count, errors) = ledger.verify(&playground);
+    assert!(errors.is_empty(), "{errors:?} in {count} writes");
+    playground.ends_without_a_trace();
+}

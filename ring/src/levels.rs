@@ -52,6 +52,8 @@ pub enum Feature {
     ForwardedListeners,
     /// The ring says which clients use TLS: the field [`Settings::tls`](crate::Settings::tls).
     Tls,
+    /// A member with a certificate has TLS on its port for HTTP, so the operator shows it the ring's token in no other way.
+    MemberTls,
     /// With cluster mode on, too, a member has another one execute requests of its clients: `CLIENT FORWARDED`.
     Detours,
     /// All members have the same users: [`Command::Users`](crate::Command::Users).
@@ -72,6 +74,7 @@ impl Feature {
             Self::SharedConfig | Self::ForwardedListeners | Self::ExpiringFields | Self::Functions => FeatureLevel(3),
             Self::SlotMoves => FeatureLevel(4),
             Self::Tls => FeatureLevel(5),
+            Self::MemberTls => FeatureLevel(7),
             Self::Detours => FeatureLevel(6),
             Self::SharedUsers => FeatureLevel(6),
             Self::FirstUsers => FeatureLevel(7),

@@ -37,6 +37,7 @@ fn tls_comes_and_goes_while_clients_write() {
         in_ring(&bed, TlsUse::Optional).await?;
         bed.cache.settled(Duration::from_secs(300)).await?;
         use_tls(&bed, &first).await?;
+        members_use_tls(&bed).await?;
         run.phase("renewal").await?;
         let second = put_certificate(&bed, 60).await?;
         until("the renewed certificate to be shown", Duration::from_secs(180), || async {
@@ -58,6 +59,27 @@ async fn in_ring(bed: &Bed, wanted: TlsUse) -> Result<()> {
         Ok(if tls == wanted { Ok(()) } else { Err(format!("it is {tls:?}")) })
     })
     .await
+}
+
+/// Every member has talked to the others over TLS alone, also to those that it replaced, and tells its metrics without.
+async fn members_use_tls(bed: &Bed) -> Result<()> {
+    let ring = bed.cache.ring().await?;
+    for (id, _) in ring.members.iter().filter(|(_, member)| member.is_active()) {
+        let pod = bed.cache.pod_name(*id);
+        let metrics = until("a member's metrics", Duration::from_secs(30), || async {
+            Ok(bed.cache.ask(&pod, "metrics").await.map_err(|error| format!("{error:#}")))
+        })
+        .await?;
+        let [encrypted, plain] = ["tls", "plain"].map(|kind| {
+            let name = format!("ringmaster_peer_{kind}_connections_total ");
+            metrics.lines().find_map(|line| line.strip_prefix(&name)?.parse::<u64>().ok())
+        });
+        ensure!(
+            encrypted > Some(0) && plain == Some(0),
+            "{pod}: {encrypted:?} connections with TLS, {plain:?} without"
+        );
+    }
+    Ok(())
 }
 
 /// Makes a certificate that is its own authority, as the guide does, and puts it into the Secret. Returns it.

@@ -85,6 +85,9 @@ pub fn host_of_address(cluster: &str, namespace: &str) -> String {
     format!("{cluster}-shard-{ANY_SHARD}-{ANY_PLACE}.{namespace}.svc")
 }
 
+/// The option that members of a cluster with `spec.tls` have, and no others.
+pub const CERTIFICATE_OPTION: &str = "--tls-certificate-file";
+
 /// Stands for a member's serial in [`tls_host`], also on the member's command line.
 pub const ANY_MEMBER: &str = "{member}";
 

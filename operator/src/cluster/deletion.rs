@@ -10,7 +10,6 @@ use ringmaster_plan::names;
 use ringmaster_ring::Generation;
 
 use super::{ClusterError, Context, within};
-use crate::members::Endpoint;
 
 /// The tokens of the clusters that were seen last. They are kept because Kubernetes deletes a cluster's Secrets at the same time as its
 /// members. Without its token, a deleted cluster ends only after the grace period of its members.
@@ -69,7 +68,7 @@ pub(crate) async fn disband(context: &Context, namespace: &str, name: &str) -> R
     context.tokens.forget(namespace, name, is_left);
     for pod in &pods {
         let Some(uid) = pod.labels().get(names::LABEL_CLUSTER).filter(|uid| living != Some(uid)) else { continue };
-        let Some(address) = pod.status.as_ref().and_then(|status| status.pod_ip.as_deref()) else { continue };
+        let Some(endpoint) = context.members.endpoint_of(pod) else { continue };
         let generation = pod.labels().get(names::LABEL_GENERATION).and_then(|text| text.parse().ok());
         let origin = Origin {
             namespace: namespace.to_owned(),
@@ -85,7 +84,7 @@ pub(crate) async fn disband(context: &Context, namespace: &str, name: &str) -> R
             tracing::warn!(pod = %pod.name_any(), %namespace, "its cluster's Secret is gone: it ends after its grace period");
             continue;
         };
-        match context.members.disband(&Endpoint::new(address, names::HTTP_PORT), &token).await {
+        match context.members.disband(&endpoint, &token).await {
             Ok(()) => tracing::info!(pod = %pod.name_any(), %namespace, "may leave at once"),
             Err(error) => tracing::debug!(pod = %pod.name_any(), %namespace, %error, "not told to leave"),
         }

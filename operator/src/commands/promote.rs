@@ -13,7 +13,7 @@ use ringmaster_ring::{Command, Holder, MemberId, Ring, ShardChange, ShardId};
 use super::forward::Forward;
 use super::{Target, blocking, client, is_in_cluster, members, read};
 use crate::cluster;
-use crate::members::{Endpoint, Members};
+use crate::members::{Endpoint, Members, has_certificate};
 
 #[derive(Debug, Args)]
 pub(crate) struct Promote {
@@ -55,7 +55,8 @@ pub(crate) fn promote(options: Promote) -> anyhow::Result<()> {
             asked.propose(&endpoint, &token, &command).await?;
         } else {
             let way = Forward::to(&namespace, &pod_name, names::HTTP_PORT).await?;
-            Members::new().propose(&Endpoint::new("127.0.0.1", way.port), &token, &command).await?;
+            let endpoint = Endpoint::new("127.0.0.1", way.port, has_certificate(&pod));
+            Members::new().propose(&endpoint, &token, &command).await?;
         }
         let handed_over = async {
             while !look().await.is_ok_and(|ring| is_handed_over(&ring, shard, id)) {

@@ -107,7 +107,7 @@ impl Kubelet {
 
     pub(super) fn endpoints(&self) -> BTreeMap<MemberId, Endpoint> {
         let with_pod = self.members.iter().filter_map(|(id, member)| member.pod.as_ref().map(|pod| (*id, pod.ports)));
-        with_pod.map(|(id, ports)| (id, Endpoint::new(HOST, ports.http))).collect()
+        with_pod.map(|(id, ports)| (id, Endpoint::new(HOST, ports.http, self.certificate_files.is_some()))).collect()
     }
 
     pub(super) fn workloads(&self) -> BTreeMap<MemberId, Workload> {

@@ -365,7 +365,7 @@ fn arguments(spec: &Spec, new: &NewMember) -> Vec<String> {
     }
     if spec.tls.is_some() {
         arguments.extend([
-            "--tls-certificate-file=/etc/ringmaster/tls/tls.crt".to_owned(),
+            format!("{}=/etc/ringmaster/tls/tls.crt", names::CERTIFICATE_OPTION),
             "--tls-key-file=/etc/ringmaster/tls/tls.key".to_owned(),
             format!("--tls-host={}", spec.tls_host()),
         ]);

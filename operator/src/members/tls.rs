@@ -1,0 +1,130 @@
+//! A request over TLS to a member that has a certificate. The member shows the key that follows from the ring's token before it is shown the token.
+//!
+//! Each request has a connection of its own: a pass makes one or two, and a pool would have to tell the connections of different rings apart.
+
+use std::collections::BTreeSet;
+use std::hash::{BuildHasher, RandomState};
+use std::sync::{Arc, Mutex, PoisonError};
+
+use bytes::Bytes;
+use http_body_util::Full;
+use hyper::body::Incoming;
+use hyper::header::{HOST, HeaderValue};
+use hyper::{Request, Response, Uri};
+use hyper_util::rt::TokioIo;
+use k8s_openapi::api::core::v1::Pod;
+use ringmaster_node::peer::{Secrets, TlsFailure, connect_over_tls};
+use ringmaster_plan::names::CERTIFICATE_OPTION;
+use tokio::net::TcpStream;
+
+use super::READ_TIMEOUT;
+
+/// Whether the member in this pod was made with `spec.tls`. The API server says so, and not whoever answers at the pod's address.
+pub(crate) fn has_certificate(pod: &Pod) -> bool {
+    let containers = pod.spec.iter().flat_map(|spec| &spec.containers);
+    let mut arguments = containers.flat_map(|container| container.args.iter().flatten());
+    arguments.any(|argument| argument.starts_with(CERTIFICATE_OPTION))
+}
+
+/// The rings that have no member which is too old for TLS on this port, by the hashes of their tokens. Clones share them.
+#[derive(Clone, Default)]
+pub(super) struct RingsWithTls {
+    hasher: RandomState,
+    tokens: Arc<Mutex<BTreeSet<u64>>>,
+}
+
+impl RingsWithTls {
+    pub(super) fn note(&self, token: &str) {
+        self.tokens.lock().unwrap_or_else(PoisonError::into_inner).insert(self.hasher.hash_one(token));
+    }
+
+    pub(super) fn has(&self, token: &str) -> bool {
+        self.tokens.lock().unwrap_or_else(PoisonError::into_inner).contains(&self.hasher.hash_one(token))
+    }
+}
+
+pub(super) async fn send(
+    address: &str,
+    token: &str,
+    mut request: Request<Bytes>,
+) -> Result<Response<Incoming>, TlsFailure> {
+    let secrets = Secrets::parse(token).ok_or(TlsFailure::OtherSecret)?;
+    let socket = tokio::time::timeout(READ_TIMEOUT, TcpStream::connect(address)).await.map_err(broken)??;
+    socket.set_nodelay(true)?;
+    let stream = TokioIo::new(connect_over_tls(socket, &secrets).await?);
+    let (mut sender, connection) = hyper::client::conn::http1::handshake(stream).await.map_err(broken)?;
+    // The task ends once the answer is read, or nobody waits for it any more.
+    tokio::spawn(connection);
+    *request.uri_mut() = request.uri().path_and_query().cloned().map(Uri::from).unwrap_or_default();
+    request.headers_mut().insert(HOST, HeaderValue::from_str(address).map_err(broken)?);
+    sender.send_request(request.map(Full::new)).await.map_err(broken)
+}
+
+fn broken(error: impl std::error::Error + Send + Sync + 'static) -> TlsFailure {
+    std::io::Error::other(error).into()
+}
+
+#[cfg(test)]
+mod tests {
+    use axum::routing::post;
+    use hyper::StatusCode;
+    use ringmaster_node::env::Side;
+    use ringmaster_node::peer::MemberKeys;
+    use tokio::io::{AsyncReadExt, AsyncWriteExt};
+    use tokio::net::TcpListener;
+
+    use super::*;
+    use crate::members::{Endpoint, MemberError, Members};
+
+    async fn listen() -> (TcpListener, Endpoint) {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let endpoint = Endpoint::new("127.0.0.1", listener.local_addr().unwrap().port(), true);
+        (listener, endpoint)
+    }
+
+    async fn ask(members: &Members, endpoint: &Endpoint, token: &str) -> Result<(), MemberError> {
+        members.begin_anew(endpoint, token, ringmaster_ring::Generation(2)).await
+    }
+
+    #[tokio::test]
+    async fn a_token_is_shown_over_tls_and_only_to_a_member_of_its_ring() {
+        let ((listener, endpoint), members) = (listen().await, Members::new());
+        let keys = MemberKeys::new(&Secrets::parse("token").unwrap()).unwrap();
+        let hear = async || {
+            let mut stream = keys.shake_hands(listener.accept().await.unwrap().0, Side::Callee).await.ok()?;
+            let mut heard = String::new();
+            while !heard.ends_with('}') {
+                heard.push(stream.read_u8().await.unwrap().into());
+            }
+            stream.write_all(b"HTTP/1.1 204 No Content\r\n\r\n").await.unwrap();
+            stream.shutdown().await.unwrap();
+            Some(heard)
+        };
+        let (answer, heard) = tokio::join!(ask(&members, &endpoint, "token"), hear());
+        answer.unwrap();
+        assert!(heard.is_some_and(|heard| heard.starts_with("POST /v1/recover ") && heard.contains("Bearer token")));
+        let (answer, heard) = tokio::join!(ask(&members, &endpoint, "other"), hear());
+        assert!(matches!((&answer, heard), (Err(MemberError::OtherToken(_)), None)), "{answer:?}");
+    }
+
+    #[tokio::test]
+    async fn an_older_member_is_asked_without_tls_until_its_ring_has_none_left() {
+        let ((listener, endpoint), members) = (listen().await, Members::new());
+        let older = axum::Router::new().route("/v1/recover", post(|| async { StatusCode::NO_CONTENT }));
+        tokio::spawn(axum::serve(listener, older).into_future());
+        ask(&members, &endpoint, "token").await.unwrap();
+        members.with_tls.note("token");
+        let refused = ask(&members, &endpoint, "token").await.unwrap_err().to_string();
+        assert!(refused.ends_with("it answers without TLS"), "{refused}");
+    }
+
+    #[test]
+    fn a_pod_tells_whether_its_member_has_a_certificate() {
+        let pod = |argument: &str| {
+            let spec =
+                serde_json::json!({"spec": {"containers": [{"name": "cache", "args": ["--member=1", argument]}]}});
+            serde_json::from_value(spec).unwrap()
+        };
+        assert!(has_certificate(&pod("--tls-certificate-file=tls.crt")) && !has_certificate(&pod("--shard=0")));
+    }
+}
