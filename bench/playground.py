@@ -1,4 +1,4 @@
-"""A playground that runs beside others, for `handovers` and `takeovers`."""
+"""A playground that runs beside others, for `handovers`, `takeovers` and `tls`."""
 
 import os
 import shutil
@@ -8,7 +8,7 @@ import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import NamedTuple
 
@@ -41,13 +41,13 @@ class Member(NamedTuple):
 class Playground:
     """Three shards of two copies, or `one_shard` in their place. The pretend kubelet starts what was killed again."""
 
-    def __init__(self, program: str, port: int, one_shard: bool = False) -> None:
+    def __init__(self, program: str, port: int, one_shard: bool = False, options: Sequence[str] = ()) -> None:
         self.program = program
         self.copies = 2 if one_shard else 6
         self.folder = Path(tempfile.mkdtemp())
         # Each has a socket of its own for its commands.
         self.environment = {**os.environ, "XDG_RUNTIME_DIR": str(self.folder)}
-        command = [program, "playground", "--port", str(port)]
+        command = [program, "playground", "--port", str(port), *options]
         if one_shard:
             (self.folder / "cluster.yaml").write_text(ONE_SHARD)
             command += ["--file", str(self.folder / "cluster.yaml")]
