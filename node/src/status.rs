@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use ringmaster_engine::Engine;
 use ringmaster_replica::{Access, Admission};
-use ringmaster_ring::{Holder, LongestWrite, MemberStatus, Position, Ring, RingEpoch, Role};
+use ringmaster_ring::{Holder, LongestWrite, MemberStatus, Position, Ring, RingEpoch, Role, Work};
 
 use crate::anew::FormerRing;
 use crate::control::Control;
@@ -25,6 +25,10 @@ pub trait ClientStats: Send + Sync {
     /// The longest write of the last minute.
     fn longest_write(&self) -> Option<LongestWrite> {
         None
+    }
+    /// What was executed for them.
+    fn work(&self) -> Work {
+        Work::new()
     }
     /// Its counters and gauges.
     fn samples(&self) -> Vec<Sample>;
@@ -152,6 +156,7 @@ impl<E: Env> Control<E> {
             electorates: Some(self.consensus().electorates()),
             imports: driver.import_progress(),
             longest_write: clients.longest_write(),
+            work: clients.work(),
         }
     }
 }

@@ -20,6 +20,7 @@ mod status;
 mod succession;
 mod users;
 mod voters;
+mod work;
 
 pub use check::*;
 pub use command::*;
@@ -35,3 +36,4 @@ pub use status::*;
 pub use succession::*;
 pub use users::*;
 pub use voters::*;
+pub use work::*;

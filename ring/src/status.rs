@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::{
     BootId, ClusterUuid, Generation, Holder, MemberId, Position, Presence, Rejection, RingEpoch, ShardId, SlotRange,
-    VoterId,
+    VoterId, Work,
 };
 
 /// One member's own view. It decides nothing: the ring does.
@@ -68,6 +68,9 @@ pub struct MemberStatus {
     /// None if no write has ended here in the last minute, or the member is too old to say.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub longest_write: Option<LongestWrite>,
+    /// What it has executed for clients. Older members do not say.
+    #[serde(default, skip_serializing_if = "Work::is_empty")]
+    pub work: Work,
 }
 
 fn is_none(count: &u64) -> bool {

@@ -101,6 +101,7 @@ fn status() -> MemberStatus {
         electorates: None,
         imports: Vec::new(),
         longest_write: None,
+        work: ringmaster_ring::Work::new(),
     }
 }
 

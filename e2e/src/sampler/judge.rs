@@ -319,6 +319,7 @@ mod tests {
             electorates: None,
             imports: Vec::new(),
             longest_write: None,
+            work: ringmaster_ring::Work::new(),
         }
     }
 

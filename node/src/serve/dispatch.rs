@@ -75,6 +75,7 @@ pub(super) fn request(
     let Some(spec) = args.first().and_then(|name| lookup(name)) else {
         session.refuse_transaction();
         counters.commands().add(1);
+        counters.unknown.add(1);
         let error = unknown_command(args);
         note_error(thread, error.as_bytes());
         reply.error(&error);
@@ -167,11 +168,9 @@ pub(super) fn request(
         note_error(thread, replied);
     }
     if let Some(command) = counted {
-        command.calls.add(1);
-        command.failed.add(has_failed.into());
-        if let Some(took) = took.filter(|_| timed_from.is_some()) {
-            command.sample(u64::try_from(took.as_nanos()).unwrap_or(u64::MAX));
-        }
+        let took = took.filter(|_| timed_from.is_some());
+        command
+            .count(has_failed.then_some(replied), took.map(|took| u64::try_from(took.as_nanos()).unwrap_or(u64::MAX)));
     }
     if thread.shared.monitors.are_there() {
         show_monitors(thread, session, (spec, args));

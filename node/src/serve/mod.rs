@@ -537,6 +537,10 @@ impl ClientStats for Shared {
         self.stats.longest_write(boot_now())
     }
 
+    fn work(&self) -> ringmaster_ring::Work {
+        self.stats.work()
+    }
+
     fn samples(&self) -> Vec<Sample> {
         let Totals {
             commands,

@@ -8,9 +8,9 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 
 use parking_lot::Mutex;
-use ringmaster_engine::{CommandSpec, commands};
+use ringmaster_engine::{CommandSpec, Group, commands};
 use ringmaster_replica::Mono;
-use ringmaster_ring::LongestWrite;
+use ringmaster_ring::{CommandWork, LongestWrite, Work, log_time};
 
 use super::longest::LongestWrites;
 
@@ -18,6 +18,9 @@ use super::longest::LongestWrites;
 const ERROR_CODES_MAX: usize = 128;
 /// A longer first word is no code. Scripts return errors of any text.
 const ERROR_CODE_BYTES_MAX: usize = 32;
+
+/// Errors by which a healthy member has clients send a request again, elsewhere or later. Each handover brings some.
+const ASKS_AGAIN: [&[u8]; 6] = [b"-MOVED ", b"-ASK ", b"-TRYAGAIN ", b"-CLUSTERDOWN ", b"-READONLY ", b"-NOSCRIPT "];
 
 /// The counters of all serving threads.
 #[derive(Debug, Default)]
@@ -37,6 +40,8 @@ macro_rules! counters {
             $($name: Counter,)*
             commands_by_row: Vec<CommandCounters>,
             pub(super) longest_writes: LongestWrites,
+            /// Requests for commands that this version does not know.
+            pub(super) unknown: Counter,
             /// Grows for as long as the thread runs.
             pub(super) pulse: Counter,
         }
@@ -50,8 +55,8 @@ macro_rules! counters {
         impl Counters {
             fn new() -> Self {
                 let commands_by_row = commands().map(|_| CommandCounters::default()).collect();
-                let (longest_writes, pulse) = Default::default();
-                Self { $($name: Counter::default(),)* commands_by_row, longest_writes, pulse }
+                let (longest_writes, unknown, pulse) = Default::default();
+                Self { $($name: Counter::default(),)* commands_by_row, longest_writes, unknown, pulse }
             }
 
             fn add_to(&self, totals: &mut Totals) {
@@ -60,6 +65,7 @@ macro_rules! counters {
 
             fn reset(&self) {
                 $(self.$name.set(0);)*
+                self.unknown.set(0);
                 self.commands_by_row.iter().for_each(CommandCounters::reset);
             }
 
@@ -251,6 +257,27 @@ impl Stats {
             .collect()
     }
 
+    /// What was executed, without commands about connections and the server: clients send those whenever they come to a new primary, and
+    /// expect some of them to fail.
+    pub(super) fn work(&self) -> Work {
+        let is_work = |spec: &&CommandSpec| !matches!(spec.group, Group::Cluster | Group::Connection | Group::Server);
+        let known = commands().filter(is_work).map(|spec| {
+            let sum = |read: fn(&CommandCounters) -> u64| {
+                self.threads().iter().filter_map(|thread| thread.of_command(spec)).map(read).fold(0, u64::wrapping_add)
+            };
+            let work = CommandWork {
+                succeeded: sum(|it| it.succeeded.read()),
+                failed: sum(|it| it.failed_for_good.read().wrapping_add(it.rejected.read())),
+                timed: sum(|it| it.timed_successes.read()),
+                log_time: sum(|it| it.log_time.read()),
+            };
+            (spec.name, work)
+        });
+        let failed = self.threads().iter().map(|thread| thread.unknown.read()).sum();
+        let all = known.chain([("unknown", CommandWork { failed, ..CommandWork::default() })]);
+        all.filter(|(_, work)| *work != CommandWork::default()).map(|(name, work)| (name.to_owned(), work)).collect()
+    }
+
     /// Starts from nothing again. Additions that other threads make meanwhile may survive it.
     pub(super) fn reset(&self) {
         self.threads().iter().for_each(|thread| thread.reset());
@@ -307,7 +334,12 @@ impl Counter {
 pub(super) struct CommandCounters {
     pub(super) calls: Counter,
     pub(super) rejected: Counter,
-    pub(super) failed: Counter,
+    succeeded: Counter,
+    failed: Counter,
+    /// Those of `failed` that clients do not send again.
+    failed_for_good: Counter,
+    timed_successes: Counter,
+    log_time: Counter,
     /// How many of `calls` the times stand for.
     timed_calls: Counter,
     timed_ns: Counter,
@@ -315,6 +347,28 @@ pub(super) struct CommandCounters {
 }
 
 impl CommandCounters {
+    /// Counts an execution, with its reply if that is an error, and with its time if it was timed.
+    #[inline]
+    pub(super) fn count(&self, error: Option<&[u8]>, nanos: Option<u64>) {
+        self.calls.add(1);
+        match error {
+            None => self.succeeded.add(1),
+            Some(error) => self.count_failure(error),
+        }
+        let Some(nanos) = nanos else { return };
+        self.sample(nanos);
+        if error.is_none() {
+            self.timed_successes.add(1);
+            self.log_time.add(log_time(nanos));
+        }
+    }
+
+    #[cold]
+    fn count_failure(&self, error: &[u8]) {
+        self.failed.add(1);
+        self.failed_for_good.add((!ASKS_AGAIN.iter().any(|code| error.starts_with(code))).into());
+    }
+
     /// Whether the next execution is one of those that are timed.
     pub(super) fn is_sampled(&self) -> bool {
         self.calls.read().is_multiple_of(SAMPLE_EVERY)
@@ -339,7 +393,19 @@ impl CommandCounters {
     }
 
     fn reset(&self) {
-        let Self { calls, rejected, failed, timed_calls, timed_ns, times } = self;
+        let Self {
+            calls,
+            rejected,
+            succeeded,
+            failed,
+            failed_for_good,
+            timed_successes,
+            log_time,
+            timed_calls,
+            timed_ns,
+            times,
+        } = self;
+        [succeeded, failed_for_good, timed_successes, log_time].into_iter().for_each(|counter| counter.set(0));
         [calls, rejected, failed, timed_calls, timed_ns].into_iter().chain(times).for_each(|counter| counter.set(0));
     }
 }
@@ -382,6 +448,23 @@ mod tests {
         assert_eq!(steps, [(1, 20), (2, 30), (4, 50), (8, 60), (1 << 26, 80)]);
         assert_eq!([50.0, 75.0, 100.0].map(|percent| times.percentile(percent)), [4, 8, 1 << 26]);
         assert_eq!(Times::default().percentile(99.0), 0);
+    }
+
+    #[test]
+    fn work_leaves_out_redirections_and_what_clients_send_when_they_connect() {
+        let stats = Stats::default();
+        for thread in stats.of_threads(2) {
+            let of = |name: &[u8]| thread.of_command(ringmaster_engine::lookup(name).unwrap()).unwrap();
+            of(b"GET").count(None, Some(1_024));
+            of(b"GET").count(None, None);
+            of(b"GET").count(Some(b"-MOVED 1 10.0.0.1:6379"), Some(50));
+            of(b"GET").count(Some(b"-WRONGTYPE no string"), None);
+            of(b"HELLO").count(Some(b"-NOPROTO unsupported"), None);
+        }
+        let gets = CommandWork { succeeded: 4, failed: 2, timed: 2, log_time: 320 };
+        assert_eq!(stats.work(), Work::from([("get".to_owned(), gets)]));
+        stats.reset();
+        assert!(stats.work().is_empty());
     }
 
     #[test]

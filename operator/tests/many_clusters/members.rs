@@ -214,6 +214,7 @@ async fn status(State(Member(cluster, id)): State<Member>) -> Response {
         imports: Vec::new(),
         clients_over_tls: 0,
         longest_write: None,
+        work: ringmaster_ring::Work::new(),
     };
     Json(status).into_response()
 }

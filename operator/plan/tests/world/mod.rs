@@ -448,6 +448,7 @@ impl World {
             electorates: (self.level_of(id) > FeatureLevel::FIRST).then(|| self.electorates(process)),
             imports: self.imports_of(holder),
             longest_write: None,
+            work: ringmaster_ring::Work::new(),
         }
     }
 
