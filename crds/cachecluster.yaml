@@ -265,6 +265,15 @@ spec:
                   repairAfterSeconds: 60
                 description: How members are replaced. A change replaces no member.
                 properties:
+                  canarySeconds:
+                    description: |-
+                      For how many seconds the first member of another image has to follow its primary, and then for how many it has to serve, before
+                      any other member is made from that image. From 0 to 86400; with 0 there is no canary, and no roll is aborted. Default: 60.
+                    format: int32
+                    type: integer
+                    x-kubernetes-validations:
+                    - message: maintenance.canarySeconds must lie between 0 and 86400
+                      rule: self >= 0 && self <= 86400
                   lingerSeconds:
                     default: 60
                     description: |-
@@ -704,6 +713,65 @@ spec:
             description: What the operator last found out about the cache.
             nullable: true
             properties:
+              canary:
+                description: The first member of another image while it is tried, and after it was aborted.
+                nullable: true
+                properties:
+                  counters:
+                    description: Counters of members, which the operator reads again. Their form may change.
+                    type: string
+                  doubts:
+                    default: 0
+                    description: How often it has done worse than the primary before it.
+                    format: uint32
+                    minimum: 0.0
+                    type: integer
+                  dropouts:
+                    default: 0
+                    description: How often it has dropped out of the in-sync set or lost its shard.
+                    format: uint32
+                    minimum: 0.0
+                    type: integer
+                  image:
+                    default: ''
+                    description: The image that it tries.
+                    type: string
+                  member:
+                    default: ''
+                    description: The name of its StatefulSet.
+                    type: string
+                  message:
+                    description: The same in a sentence, with figures; or what a canary that passed was compared by.
+                    type: string
+                  phase:
+                    default: Starting
+                    description: How far it has come.
+                    enum:
+                    - Starting
+                    - Following
+                    - Serving
+                    - Passed
+                    - Aborted
+                    type: string
+                  reason:
+                    description: 'What was last wrong with it: `DoesNotStart`, `Ended`, `OutOfSync`, `Failing` or `Slow`.'
+                    type: string
+                  seconds:
+                    default: 0
+                    description: '`maintenance.canarySeconds` as it was for this canary.'
+                    format: uint32
+                    minimum: 0.0
+                    type: integer
+                  since:
+                    description: From when the time of this phase counts.
+                    format: date-time
+                    nullable: true
+                    type: string
+                  template:
+                    default: ''
+                    description: A hash of the specification that it was made from.
+                    type: string
+                type: object
               conditions:
                 default: []
                 description: |-
@@ -765,7 +833,7 @@ spec:
                 type: object
               image:
                 default: ''
-                description: The image from which members are created.
+                description: The image from which members are created, once its canary has passed.
                 type: string
               members:
                 default: []

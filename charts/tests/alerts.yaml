@@ -173,6 +173,21 @@ tests:
               summary: No Ringmaster operator is at work. Caches are served, but lost members are not replaced, and drains wait.
               runbook_url: https://github.com/ringmaster-cache/ringmaster/blob/main/docs/runbooks/OperatorMissing.md
 
+  - name: RollAborted fires at once, and ends when the specification is changed
+    interval: 1m
+    input_series:
+      - {series: 'ringmaster_cachecluster_roll_aborted{namespace="shop", cachecluster="sessions", pod="a"}', values: 0x2 1x10 0x5}
+    alert_rule_test:
+      - {eval_time: 2m, alertname: RollAborted}
+      - eval_time: 3m
+        alertname: RollAborted
+        exp_alerts:
+          - exp_labels: {namespace: shop, cachecluster: sessions, severity: warning}
+            exp_annotations:
+              summary: The new image of shop/sessions failed in its first member. The others keep the former image.
+              runbook_url: https://github.com/ringmaster-cache/ringmaster/blob/main/docs/runbooks/RollAborted.md
+      - {eval_time: 14m, alertname: RollAborted}
+
   - name: Paused fires after a day, whichever operator tells of it
     interval: 5m
     input_series:
@@ -199,6 +214,7 @@ tests:
       - {series: 'ringmaster_cachecluster_copies_wanted{namespace="shop", cachecluster="sessions"}', values: 2x120}
       - {series: 'ringmaster_cachecluster_replacing{namespace="shop", cachecluster="sessions"}', values: 6x20 5x20 4x20 3x20 2x20 1x20}
       - {series: 'ringmaster_cachecluster_paused{namespace="shop", cachecluster="sessions"}', values: 0x120}
+      - {series: 'ringmaster_cachecluster_roll_aborted{namespace="shop", cachecluster="sessions"}', values: 0x120}
       - {series: 'ringmaster_cachecluster_condition{namespace="shop", cachecluster="sessions", type="Ready", reason="Serving"}', values: 1x19 stale 1x19 stale 1x80}
       - {series: 'ringmaster_cachecluster_condition{namespace="shop", cachecluster="sessions", type="Ready", reason="ShardsNotServing"}', values: _x19 0 stale _x18 0 stale}
       - {series: 'ringmaster_cachecluster_condition{namespace="shop", cachecluster="sessions", type="Progressing", reason="Replacing"}', values: 1x30 stale _x10 1x80}

@@ -70,7 +70,8 @@ impl Kubernetes {
                 "shards": scenario.shards,
                 "copies": scenario.copies,
                 "consistency": { "minInSync": scenario.min_in_sync },
-                "maintenance": { "lingerSeconds": 1, "repairAfterSeconds": 10, "maxSurge": scenario.surge },
+                // Processes are killed at random here, and each roll has to end all the same.
+                "maintenance": { "lingerSeconds": 1, "repairAfterSeconds": 10, "maxSurge": scenario.surge, "canarySeconds": 0 },
             },
         }))?;
         let consistency = &mut cluster.spec.consistency;

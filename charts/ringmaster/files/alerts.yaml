@@ -50,6 +50,14 @@ groups:
           summary: '{{ $value }} members of {{ $labels.namespace }}/{{ $labels.cachecluster }} are to be replaced, and something keeps their spares from starting.'
           runbook_url: https://github.com/ringmaster-cache/ringmaster/blob/main/docs/runbooks/ReplacementStuck.md
 
+      - alert: RollAborted
+        expr: |
+          max by (cluster, namespace, cachecluster) (ringmaster_cachecluster_roll_aborted) == 1
+        labels: {severity: warning}
+        annotations:
+          summary: The new image of {{ $labels.namespace }}/{{ $labels.cachecluster }} failed in its first member. The others keep the former image.
+          runbook_url: https://github.com/ringmaster-cache/ringmaster/blob/main/docs/runbooks/RollAborted.md
+
       - alert: MemoryFull
         # Where keys may be evicted, a full cache is a good one.
         expr: |

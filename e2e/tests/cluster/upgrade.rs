@@ -17,6 +17,8 @@ use serde_json::json;
 use crate::claim;
 
 const RUN: &str = "release-and-back";
+/// A canary goes through its phases among members of the release, and no time is spent on watching it.
+const CANARY_S: u32 = 2;
 const SETTLES: Duration = Duration::from_secs(120);
 const ROLLS: Duration = Duration::from_secs(300);
 
@@ -62,7 +64,7 @@ fn a_roll_from_the_newest_release_and_back_is_not_noticed() {
         ensure!(before == after, "members were touched: {before:?} -> {after:?}");
 
         begin(&mut runs, "some members new").await?;
-        bed.cache.patch(&json!({ "image": new.node_image })).await?;
+        bed.cache.patch(&json!({ "image": new.node_image, "maintenance": { "canarySeconds": CANARY_S } })).await?;
         until("two members of this version", ROLLS, || async {
             let (new, old) = serving(&bed.cache, &new.node_image).await?;
             let both = new.len() >= 2 && !old.is_empty();
@@ -85,7 +87,8 @@ fn a_roll_from_the_newest_release_and_back_is_not_noticed() {
         let began = Instant::now();
         for cache in [&bed.cache, &plain] {
             // With the time that the manifests say.
-            let to_new = json!({ "image": new.node_image, "maintenance": { "lingerSeconds": LINGER_S } });
+            let maintenance = json!({ "lingerSeconds": LINGER_S, "canarySeconds": CANARY_S });
+            let to_new = json!({ "image": new.node_image, "maintenance": maintenance });
             cache.patch(&to_new).await?;
         }
         for cache in [&bed.cache, &plain] {

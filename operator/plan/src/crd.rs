@@ -6,6 +6,7 @@
 mod addresses;
 mod amount;
 mod auth;
+mod canary;
 mod config;
 mod expose;
 mod maintenance;
@@ -24,6 +25,7 @@ pub use addresses::ClientAddresses;
 pub use amount::Amount;
 pub use auth::{Auth, SecretKey, User};
 pub(crate) use auth::{PASSWORDS_MAX, RULES_LENGTH_MAX, USERS_MAX};
+pub use canary::*;
 pub use expose::{Expose, ExposeType};
 pub use maintenance::{Day, Maintenance, OnCordon, Window};
 pub(crate) use pod::OWN_LABELS;

@@ -18,7 +18,7 @@ mod window;
 
 pub use observed::Observed;
 pub use plan::{
-    AT_ONCE_MAX, Blocker, CANARY_S, Guards, NewMember, Note, Plan, RESTING, Recovery, RecoveryStep, SETTLED,
+    AT_ONCE_MAX, Blocker, Guards, NewMember, Note, Plan, RESTING, ROLL_ABORTED, Recovery, RecoveryStep, SETTLED,
     StaleCopies, Step, plan, plan_refused, recover, standstill,
 };
 pub use quantity::{Bytes, QuantityError};

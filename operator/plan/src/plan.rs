@@ -11,6 +11,7 @@ mod addresses;
 mod birth;
 mod copies;
 mod draft;
+mod image;
 mod loss;
 mod place;
 mod reasons;
@@ -40,8 +41,8 @@ pub use draft::Blocker;
 use draft::Draft;
 pub use recovery::{Recovery, RecoveryStep, StaleCopies, recover};
 use remembered::Remembered;
-pub use replace::{AT_ONCE_MAX, CANARY_S};
-pub use status::{RESTING, SETTLED, standstill};
+pub use replace::AT_ONCE_MAX;
+pub use status::{RESTING, ROLL_ABORTED, SETTLED, standstill};
 use view::View;
 
 /// What to do now, in this order, and what to show.
@@ -187,6 +188,7 @@ pub fn plan_refused(observed: &Observed, refused: Vec<Blocker>, now: Timestamp) 
             }
         }
     }
+    replace::tell_of_canary(&view, &mut draft);
     silence::tell(&view, &mut draft);
     warnings::tell(&view, &mut draft);
     tls::tell(&view, &mut draft);

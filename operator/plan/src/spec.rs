@@ -42,6 +42,8 @@ pub struct Spec {
     /// When members may be replaced that nobody waits for; none: at any time.
     pub window: Option<MaintenanceWindow>,
     pub surge_max: usize,
+    /// How long a canary follows, and how long it serves; 0: there is none.
+    pub canary_s: u32,
     pub repair_after_s: u32,
     pub linger_s: u32,
     pub sync_bytes_per_second: Option<Bytes>,
@@ -206,6 +208,7 @@ impl Spec {
             window,
             surge_max: usize::from(narrow(maintenance.max_surge)),
             repair_after_s: u32::try_from(maintenance.repair_after_seconds).unwrap_or(1).max(1),
+            canary_s: u32::try_from(maintenance.canary_seconds).unwrap_or(0),
             linger_s: u32::try_from(maintenance.linger_seconds).unwrap_or(0),
             sync_bytes_per_second,
             password: spec.auth.password_secret.clone(),
@@ -223,6 +226,11 @@ impl Spec {
                 ..spec.clone()
             },
         })
+    }
+
+    /// Whether members of `former` differ from those of this specification by their image alone.
+    pub(crate) fn only_changes_image_of(&self, former: &Self) -> bool {
+        TemplateHash::of(&former.source, &self.image) == self.template
     }
 
     /// The same for members that are made with a password that the resource names no more.

@@ -110,6 +110,8 @@ enum Act {
         reason: String,
     },
     ExpectMembers(Vec<u32>),
+    /// Every member is of this image.
+    ExpectImage(String),
     /// To how much memory the specification may go back.
     ExpectMemory(String),
 }
@@ -184,7 +186,7 @@ fn end_of(name: &str, case: &Case, wiped_after: BTreeSet<u32>) -> (String, u32) 
             Act::Settle(turns) => drop(world.settle(turns + PATIENCE)),
             Act::Drain(node) => world.drain(node, PATIENCE),
             // What is true at one turn may come later.
-            Act::Expect { .. } | Act::ExpectMembers(_) | Act::ExpectMemory(_) => {}
+            Act::Expect { .. } | Act::ExpectMembers(_) | Act::ExpectMemory(_) | Act::ExpectImage(_) => {}
             act => perform(name, &mut world, case, act),
         }
     }
@@ -328,6 +330,7 @@ fn perform(name: &str, world: &mut World, case: &Case, act: &Act) {
             let found = conditions.iter().find(|c| c.type_ == *condition).unwrap();
             assert_eq!((&found.status, &found.reason), (status, reason), "{name}: {}", found.message);
         }
+        Act::ExpectImage(image) => assert_eq!(world.images(), BTreeSet::from([image.as_str()]), "{name}"),
         Act::ExpectMemory(memory) => {
             assert_eq!(world.cluster.status.as_ref().unwrap().memory, *memory, "{name}");
         }

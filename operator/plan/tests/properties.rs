@@ -39,7 +39,7 @@ fn deed() -> impl Strategy<Value = Deed> {
 }
 
 fn spec(shards: i32, copies: i32) -> CacheClusterSpec {
-    serde_yaml::from_str(&format!("{{shards: {shards}, copies: {copies}}}")).unwrap()
+    serde_yaml::from_str(&format!("{{shards: {shards}, copies: {copies}, maintenance: {{canarySeconds: 3}}}}")).unwrap()
 }
 
 fn shape() -> impl Strategy<Value = (i32, i32)> {

@@ -13,9 +13,11 @@ use kube::runtime::events::{Event, EventType};
 use kube::{Client, Resource, ResourceExt};
 use rand::Rng;
 use ringmaster_node::LogFormat;
-use ringmaster_plan::crd::{CacheCluster, CacheClusterStatus};
+use ringmaster_plan::crd::{CacheCluster, CacheClusterStatus, CanaryPhase, CanaryReport};
 use ringmaster_plan::observed::{Birth, Identity};
-use ringmaster_plan::{Note, Observed, Plan, RESTING, Spec, Step, Timestamp, build, names, plan_refused, standstill};
+use ringmaster_plan::{
+    Note, Observed, Plan, RESTING, ROLL_ABORTED, Spec, Step, Timestamp, build, names, plan_refused, standstill,
+};
 use ringmaster_ring::Command;
 use serde_json::json;
 
@@ -108,10 +110,13 @@ pub(super) async fn act(
     };
     // Events come before the status: once the status tells the same, no later reconciliation writes them.
     warn(context, cluster, &status).await;
+    tell_of_canary(context, cluster, &status).await;
     write_status(&context.client, cluster, &status).await?;
     context.metrics.clusters.note_look(observed, &status, now);
     let is_kept = |condition: &Condition| {
-        condition.type_ == "Progressing" && condition.status == "False" && !RESTING.contains(&condition.reason.as_str())
+        // Only a change of the resource ends an abort, and that leads to a reconciliation by itself.
+        let rests = RESTING.contains(&condition.reason.as_str()) || condition.reason == ROLL_ABORTED;
+        condition.type_ == "Progressing" && condition.status == "False" && !rests
     };
     let is_problem = |condition: &Condition| condition.type_ == "Degraded" && condition.status == "True";
     let is_as_before = cluster.status.as_ref() == Some(&status);
@@ -280,11 +285,36 @@ pub(super) async fn warn(context: &Context, cluster: &CacheCluster, status: &Cac
     }
 }
 
+async fn tell_of_canary(context: &Context, cluster: &CacheCluster, status: &CacheClusterStatus) {
+    let former = cluster.status.as_ref().and_then(|status| status.canary.as_ref());
+    let Some(canary) = &status.canary else { return };
+    let Some((type_, reason)) = news_of_canary(former, canary) else { return };
+    let mut note = format!("{}: {}", canary.image, canary.message);
+    tracing::info!(cluster = %cluster.name_any(), namespace = ?cluster.namespace(), %reason, "{note}");
+    note.truncate(note.floor_char_boundary(NOTE_BYTES_MAX));
+    let action = format!("{}Dropouts{}Doubts{}", canary.member, canary.dropouts, canary.doubts);
+    publish(context, &reference(cluster), type_, reason, &note, action).await;
+}
+
+/// The API server refuses events with longer notes.
+const NOTE_BYTES_MAX: usize = 1_024;
+
+/// Type and reason of the event for a verdict or a setback that the former status did not tell.
+fn news_of_canary(former: Option<&CanaryReport>, now: &CanaryReport) -> Option<(EventType, &'static str)> {
+    let is_new = !now.message.is_empty() && former.is_none_or(|former| former.message != now.message);
+    is_new.then_some(match now.phase {
+        CanaryPhase::Passed => (EventType::Normal, "CanaryPassed"),
+        CanaryPhase::Aborted => (EventType::Warning, ROLL_ABORTED),
+        CanaryPhase::Starting | CanaryPhase::Following | CanaryPhase::Serving => (EventType::Warning, "CanaryInDoubt"),
+    })
+}
+
 /// The condition `Degraded`, if the former status named no problem or another one.
 fn new_problem<'a>(former: Option<&CacheClusterStatus>, now: &'a CacheClusterStatus) -> Option<&'a Condition> {
     let is_problem = |condition: &&Condition| condition.type_ == "Degraded" && condition.status == "True";
     let known = former.and_then(|former| former.conditions.iter().find(is_problem));
-    let problem = now.conditions.iter().find(is_problem)?;
+    // An abort has its own event, which no other problem hides.
+    let problem = now.conditions.iter().find(is_problem).filter(|problem| problem.reason != ROLL_ABORTED)?;
     known.is_none_or(|known| known.reason != problem.reason).then_some(problem)
 }
 
@@ -442,6 +472,17 @@ mod tests {
             "lastTransitionTime": "2027-01-15T08:00:00Z",
         });
         CacheClusterStatus { conditions: vec![serde_json::from_value(condition).unwrap()], ..Default::default() }
+    }
+
+    #[test]
+    fn each_setback_of_a_canary_and_its_verdict_are_told_once() {
+        use CanaryPhase::{Aborted, Following, Serving};
+        let phases = [(Serving, ""), (Following, "slow"), (Serving, "slow"), (Aborted, "again"), (Aborted, "again")];
+        let reports =
+            phases.map(|(phase, said)| CanaryReport { phase, message: said.to_owned(), ..Default::default() });
+        let news = reports.windows(2).filter_map(|pair| news_of_canary(Some(&pair[0]), &pair[1]));
+        assert_eq!(news.map(|(_, reason)| reason).collect::<Vec<_>>(), ["CanaryInDoubt", "RollAborted"]);
+        assert!(news_of_canary(None, &reports[0]).is_none());
     }
 
     #[test]

@@ -11,7 +11,7 @@ use prometheus_client::collector::Collector;
 use prometheus_client::encoding::{DescriptorEncoder, EncodeMetric, NoLabelSet};
 use prometheus_client::metrics::MetricType;
 use prometheus_client::metrics::histogram::Histogram;
-use ringmaster_plan::crd::{CacheCluster, CacheClusterStatus, MemberRole};
+use ringmaster_plan::crd::{CacheCluster, CacheClusterStatus, CanaryPhase, MemberRole};
 use ringmaster_plan::{Observed, Timestamp, names};
 use ringmaster_ring::ReplaceReason;
 
@@ -29,7 +29,7 @@ pub(crate) struct Clusters(Mutex<BTreeMap<(String, String), Told>>);
 
 #[derive(Debug)]
 struct Told {
-    numbers: [i64; 6],
+    numbers: [i64; 8],
     /// Type, reason, and whether it is True.
     conditions: Vec<(String, String, bool)>,
     data_lost: Option<Timestamp>,
@@ -50,7 +50,7 @@ impl Default for Told {
         let reasons = [NodeCordoned, Terminating, Outdated, Lost, Misplaced].into_iter();
         let ends = reasons.flat_map(|reason| [DONE, GIVEN_UP].map(|outcome| ((reason.to_string(), outcome), 0)));
         Self {
-            numbers: [0; 6],
+            numbers: [0; 8],
             conditions: Vec::new(),
             data_lost: None,
             replacements: ends.collect(),
@@ -60,13 +60,15 @@ impl Default for Told {
 }
 
 /// Name and help of each of [`Told::numbers`].
-const NUMBERS: [(&str, &str); 6] = [
+const NUMBERS: [(&str, &str); 8] = [
     ("shards", "Shards that are served"),
     ("shards_wanted", "Shards that the specification wants"),
     ("copies", "Copies in sync of the shard that has the fewest"),
     ("copies_wanted", "Copies that the specification wants of each shard"),
     ("replacing", "Members that are being replaced, or are to be"),
     ("paused", "1 while maintenance is paused"),
+    ("canary", "1 while the first member of another image is tried"),
+    ("roll_aborted", "1 while the specification names an image whose canary was aborted"),
 ];
 
 impl Clusters {
@@ -82,6 +84,7 @@ impl Clusters {
         let told = clusters.entry(key(cluster)).or_default();
         let CacheClusterStatus { shards, copies, replacing, conditions, .. } = status;
         let is_paused = conditions.iter().any(|condition| condition.reason == PAUSED);
+        let is_aborted = status.canary.as_ref().map(|canary| canary.phase == CanaryPhase::Aborted);
         told.numbers = [
             shards.serving.into(),
             shards.wanted.into(),
@@ -89,6 +92,8 @@ impl Clusters {
             copies.wanted.into(),
             i64::try_from(replacing.len()).unwrap_or(i64::MAX),
             is_paused.into(),
+            (is_aborted == Some(false)).into(),
+            (is_aborted == Some(true)).into(),
         ];
         let conditions = conditions.iter().map(|it| (it.type_.clone(), it.reason.clone(), it.status == "True"));
         told.conditions = conditions.collect();

@@ -29,6 +29,11 @@ pub struct Maintenance {
     #[schemars(extend("x-kubernetes-validations" = cel("string(self) == '' || (string(self).size() <= 32 && isQuantity(string(self)) && quantity(string(self)).compareTo(quantity('64Ki')) >= 0)", "maintenance.syncBytesPerSecond must be empty or a quantity of at least 64Ki, for example 50Mi")))]
     #[serde(skip_serializing_if = "Amount::is_none")]
     pub sync_bytes_per_second: Amount,
+    /// For how many seconds the first member of another image has to follow its primary, and then for how many it has to serve, before
+    /// any other member is made from that image. From 0 to 86400; with 0 there is no canary, and no roll is aborted. Default: 60.
+    #[schemars(extend("x-kubernetes-validations" = cel("self >= 0 && self <= 86400", "maintenance.canarySeconds must lie between 0 and 86400")))]
+    #[serde(skip_serializing_if = "is_default_canary")]
+    pub canary_seconds: i32,
     /// With `true` the operator leaves everything as it is: no member is added, replaced or removed, also where somebody drains its
     /// node. The members go on by themselves, with failovers, too. Default: false.
     #[serde(skip_serializing_if = "is_false")]
@@ -44,6 +49,13 @@ fn is_false(flag: &bool) -> bool {
     !flag
 }
 
+const CANARY_S: i32 = 60;
+
+#[allow(clippy::trivially_copy_pass_by_ref, reason = "serde asks for it")]
+fn is_default_canary(seconds: &i32) -> bool {
+    *seconds == CANARY_S
+}
+
 impl Default for Maintenance {
     fn default() -> Self {
         Self {
@@ -52,6 +64,7 @@ impl Default for Maintenance {
             repair_after_seconds: 60,
             linger_seconds: 60,
             sync_bytes_per_second: Amount::default(),
+            canary_seconds: CANARY_S,
             paused: false,
             window: None,
         }

@@ -6,6 +6,8 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::{Condition, Time};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
+use super::CanaryReport;
+
 /// What the operator last found out about the cache.
 #[derive(JsonSchema, Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
@@ -22,7 +24,7 @@ pub struct CacheClusterStatus {
     /// False and the message says why. `Redundant`: every shard has all of its copies in sync. `Degraded`: something is wrong.
     /// `DataLost`: a shard has lost acknowledged writes at some time.
     pub conditions: Vec<Condition>,
-    /// The image from which members are created.
+    /// The image from which members are created, once its canary has passed.
     pub image: String,
     /// The largest `memory.max` of the members that are in sync. The specification can always go back to it.
     #[schemars(length(max = 32))]
@@ -45,6 +47,9 @@ pub struct CacheClusterStatus {
     /// The slots that move from one shard to another, because `shards` was changed.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub moves: Vec<MoveReport>,
+    /// The first member of another image while it is tried, and after it was aborted.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub canary: Option<CanaryReport>,
 }
 
 /// How many copies the shards have.

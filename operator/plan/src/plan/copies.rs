@@ -5,7 +5,7 @@ use ringmaster_ring::{Command, Member, MemberId, ReserveMember, Ring, ShardId};
 
 use super::draft::Draft;
 use super::view::{View, holder};
-use super::{reasons, replace};
+use super::{image, reasons, replace};
 
 pub(super) fn follow(view: &View<'_>, ring: &Ring, draft: &mut Draft) {
     for place in view.places() {
@@ -13,7 +13,7 @@ pub(super) fn follow(view: &View<'_>, ring: &Ring, draft: &mut Draft) {
         let (present, wanted) = (view.seats(ring, place).count(), view.wanted_seats(place));
         if present < wanted {
             for _ in present..wanted {
-                add(view, place, draft);
+                add(view, ring, place, draft);
             }
         } else {
             for (id, member) in surplus(view, ring, place) {
@@ -52,13 +52,13 @@ pub(super) fn surplus<'r>(view: &View<'_>, ring: &'r Ring, place: Option<ShardId
     seats
 }
 
-fn add(view: &View<'_>, place: Option<ShardId>, draft: &mut Draft) {
+fn add(view: &View<'_>, ring: &Ring, place: Option<ShardId>, draft: &mut Draft) {
     let what = place.map_or_else(|| "a witness".to_owned(), |shard| format!("a copy of shard {shard}"));
     draft.doing.push(format!("adding {what}"));
     let wanted = ReserveMember {
         if_next_serial: MemberId(0),
         shard: place,
-        template: view.spec.template.0.clone(),
+        template: image::proven_template(view, ring),
         replaces: None,
         reason: None,
     };

@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use ringmaster_ring::{Command, MemberId, ReserveMember, Ring, ShardId};
 
 use super::{Note, Step};
+use crate::crd::CanaryReport;
 use crate::observed::PodProblem;
 
 #[derive(Debug)]
@@ -23,6 +24,7 @@ pub(super) struct Draft {
     /// For a member whose spare was lost or did not start: the node of the spare.
     pub(super) lost_spares: BTreeMap<MemberId, String>,
     pub(super) replacing: Vec<Replacing>,
+    pub(super) canary: Option<CanaryReport>,
     /// Replacements that begin once the maintenance window opens.
     pub(super) postponed: Vec<Replacing>,
     /// What keeps the plan from going on until time passes or a person acts.
@@ -88,6 +90,7 @@ impl Draft {
             failed_templates: BTreeMap::new(),
             lost_spares: BTreeMap::new(),
             replacing: Vec::new(),
+            canary: None,
             postponed: Vec::new(),
             blockers: Vec::new(),
             not_starting: Vec::new(),

@@ -3,7 +3,7 @@
 use ringmaster_ring::{Member, MemberId, MemberStatus, ReplaceReason, Ring};
 
 use super::place::is_misplaced;
-use super::view::View;
+use super::view::{View, replaced_by};
 use crate::crd::OnCordon;
 use crate::observed::Pod;
 
@@ -33,7 +33,10 @@ pub(super) fn reason(view: &View<'_>, ring: &Ring, id: MemberId, member: &Member
         Some(ReplaceReason::NodeCordoned)
     } else if is_lost(view, ring, id) {
         Some(ReplaceReason::Lost)
-    } else if view.is_outdated(member) || view.set(id).is_some_and(|set| set.restart_asked) {
+    } else if let Some((_, next)) = replaced_by(ring, member).and_then(|_| ring.spare_of(id)) {
+        // A canary that has a spare of its own goes for the reason of its member.
+        next.replaces.as_ref().map(|replaces| replaces.reason)
+    } else if view.is_to_roll(member) || view.set(id).is_some_and(|set| set.restart_asked) {
         Some(ReplaceReason::Outdated)
     } else if is_misplaced(view, ring, id, member) && !was_sought_lately(view, id) {
         Some(ReplaceReason::Misplaced)

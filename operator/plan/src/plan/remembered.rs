@@ -7,7 +7,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::{Condition, Time};
 use ringmaster_ring::{Generation, MemberId, RingEpoch};
 
 use super::view::{NOT_FORMED, NOT_SERVING};
-use crate::crd::{CacheCluster, MemberReport};
+use crate::crd::{CacheCluster, CanaryReport, MemberReport};
 use crate::{Timestamp, names};
 
 #[derive(Clone, Copy, Debug)]
@@ -53,6 +53,11 @@ impl<'a> Remembered<'a> {
     /// The node on which the last spare for a member was lost. Lost: the next spare may go there as well, and is lost again.
     pub(super) fn spare_lost_on(&self, id: MemberId) -> Option<&'a str> {
         self.report(id).map(|report| report.spare_lost_on.as_str()).filter(|node| !node.is_empty())
+    }
+
+    /// How far a canary has come, or why it was aborted. Lost: its trial begins anew, and an image that was refused gets one more canary.
+    pub(super) fn canary(&self) -> Option<&'a CanaryReport> {
+        self.cluster.status.as_ref()?.canary.as_ref()
     }
 
     /// Whether some shard has not been served for so long. Lost: people are told so much later.

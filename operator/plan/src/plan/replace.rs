@@ -4,6 +4,7 @@
 //! Nothing keeps a list of what was done: the ring says how far each replacement has come, and each plan takes the next step.
 
 mod budget;
+mod canary;
 mod cancellation;
 mod deadline;
 mod memory;
@@ -15,12 +16,15 @@ mod swap;
 use ringmaster_ring::{Generation, Member, MemberId, ReplaceReason, ReserveMember, Ring, ShardId};
 
 use super::draft::{Draft, Replacing};
+use super::image::{self, Trust};
 use super::reasons::{self, Pace};
 use super::view::{View, replaced_by};
 use super::{NewMember, Step, copies, place, tls};
 use crate::observed::Node;
+pub use budget::AT_ONCE_MAX;
 use budget::Budget;
-pub use budget::{AT_ONCE_MAX, CANARY_S};
+pub(super) use canary::tell as tell_of_canary;
+
 pub(super) use progress::{password_problem, problem, rounded, waiting_for};
 pub(super) use retirement::{RetirementBlocker, blocks_retirement};
 use swap::Swap;
@@ -29,11 +33,12 @@ use swap::Swap;
 pub(super) fn go_on(view: &View<'_>, ring: &Ring, draft: &mut Draft) {
     create_members(view, ring, draft);
     tell_who_does_not_start(view, ring, draft);
+    let canary = image::canary(view, ring);
     for (spare_id, spare) in ring.members.iter().filter(|(_, m)| m.is_active()) {
         let Some(member_id) = replaced_by(ring, spare) else { continue };
         let Some(member) = ring.members.get(&member_id) else { continue };
         let swap = Swap { view, ring, member_id, member, spare_id: *spare_id, spare };
-        let waiting_for = swap.step(draft);
+        let waiting_for = if canary == Some(*spare_id) { canary::step(&swap, draft) } else { swap.step(draft) };
         draft.replacing.push(Replacing {
             member: member_id,
             spare: Some(*spare_id),
@@ -69,6 +74,10 @@ fn create_members(view: &View<'_>, ring: &Ring, draft: &mut Draft) {
         let replaced = replaced_by(ring, member);
         let former = match (view.is_outdated(member), replaced) {
             (false, _) => None,
+            (true, _) if view.is_still_made(member) => match view.spec_of(&member.template) {
+                Some(spec) => Some(Box::new(spec)),
+                None => continue,
+            },
             (true, Some(replaced)) if is_awaited(member) => match view.made_from(replaced, &member.template) {
                 Some(spec) => Some(Box::new(spec)),
                 None => continue,
@@ -136,8 +145,22 @@ fn is_awaited(spare: &Member) -> bool {
 /// What the next spare of a member is made from: the present specification as a rule. If the last spare did not start from
 /// that, and somebody waits for the member to go, it is what the member itself was made from: a specification that starts
 /// nowhere keeps no node from being drained.
-fn template_for(view: &View<'_>, id: MemberId, member: &Member, reason: ReplaceReason) -> String {
+///
+/// While the present image is not proven it is the other way round: the present specification is for the canary, and for a member
+/// whose own does not start any more.
+fn template_for(view: &View<'_>, ring: &Ring, id: MemberId, member: &Member, reason: ReplaceReason) -> String {
     let present = &view.spec.template.0;
+    let is_canary = view.trust == Trust::Untried && reasons::pace(reason) == Pace::InTurn;
+    if view.trust != Trust::Proven && !is_canary {
+        let former =
+            if view.is_still_made(member) { member.template.clone() } else { image::proven_template(view, ring) };
+        let is_broken = image::problem(view, id).is_some();
+        let starts = match view.remembered.failed_template(id) {
+            Some(failed) => failed != former || reasons::pace(reason) == Pace::InTurn,
+            None => !is_broken || view.trust == Trust::Refused,
+        };
+        return if starts { former } else { present.clone() };
+    }
     let has_failed = reasons::pace(reason) == Pace::AtOnce && view.remembered.failed_template(id) == Some(present);
     let is_known = || view.made_from(id, &member.template).is_some();
     if has_failed && is_known() { member.template.clone() } else { present.clone() }
@@ -163,6 +186,7 @@ pub(super) fn begin(view: &View<'_>, ring: &Ring, draft: &mut Draft) {
     // comes last: nobody waits for it.
     due.sort_by_key(|(id, _, reason)| (*reason == ReplaceReason::Misplaced, ring.is_primary(*id), *id));
     let mut budget = Budget::of(view, ring);
+    let mut has_canary = image::canary(view, ring).is_some();
     let opens = view.spec.window.as_ref().and_then(|window| window.opens(view.now));
     for (id, member, reason) in due {
         if let Some(opens) = opens.as_ref().filter(|_| reasons::pace(reason) == Pace::InTurn) {
@@ -172,18 +196,26 @@ pub(super) fn begin(view: &View<'_>, ring: &Ring, draft: &mut Draft) {
             continue;
         }
         let is_outdated = reason == ReplaceReason::Outdated;
+        let needs_canary = view.trust == Trust::Untried && reasons::pace(reason) == Pace::InTurn;
         let begins = if is_outdated && memory::is_exceeded(view, member.shard, draft) {
             Err("less data".to_owned())
         } else if is_outdated && tls::would_lose_by_it(view, id, member) {
             Err("a certificate that clients accept".to_owned())
+        } else if needs_canary && let Some(waiting_for) = canary::holds_up(view, ring, member.shard, has_canary) {
+            Err(waiting_for)
         } else {
             budget.take(view, ring, id, reason)
         };
         let waiting_for = match begins {
             Ok(()) => {
-                let template = template_for(view, id, member, reason);
+                has_canary |= needs_canary;
+                let template = template_for(view, ring, id, member, reason);
                 let like_it = match view.is_outdated(member) && template == member.template {
+                    true if view.trust != Trust::Proven => {
+                        ", by one that is made as it was: no canary of the new image has passed"
+                    }
                     true => ", by one that is made as it was: the present specification did not start",
+                    false if needs_canary => ", by a canary",
                     false => "",
                 };
                 let wanted = ReserveMember {

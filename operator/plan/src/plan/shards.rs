@@ -9,9 +9,12 @@ mod room;
 
 use std::collections::BTreeSet;
 
-use ringmaster_ring::{Command, Feature, Member, MemberId, ReserveMember, Ring, Shard, ShardId, SlotMove};
+use ringmaster_ring::{
+    Command, Feature, Member, MemberId, ReplaceReason, ReserveMember, Ring, Shard, ShardId, SlotMove,
+};
 
 use super::draft::Draft;
+use super::image;
 use super::reasons;
 use super::status::moves;
 use super::view::{View, holder};
@@ -87,7 +90,7 @@ fn add(view: &View<'_>, ring: &Ring, all: &BTreeSet<ShardId>, draft: &mut Draft)
         let wanted = ReserveMember {
             if_next_serial: MemberId(0),
             shard: Some(next),
-            template: view.spec.template.0.clone(),
+            template: image::proven_template(view, ring),
             replaces: None,
             reason: None,
         };
@@ -101,7 +104,9 @@ fn add(view: &View<'_>, ring: &Ring, all: &BTreeSet<ShardId>, draft: &mut Draft)
 fn found(view: &View<'_>, ring: &Ring, staying: &BTreeSet<ShardId>, draft: &mut Draft) {
     for shard in staying.iter().copied().filter(|shard| !ring.shards.contains_key(shard)) {
         for (id, member) in view.seats(ring, Some(shard)) {
-            if let Some(reason) = reasons::reason(view, ring, id, member) {
+            let would_be_alike =
+                |reason: &ReplaceReason| *reason == ReplaceReason::Outdated && view.is_still_made(member);
+            if let Some(reason) = reasons::reason(view, ring, id, member).filter(|reason| !would_be_alike(reason)) {
                 draft.dismissed.insert(id);
                 let command = Command::Retire { member: id, if_version: member.version };
                 draft.propose_on(Some(shard), command, format!("{} is made anew: {reason}.", view.name(id)));

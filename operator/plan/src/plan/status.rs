@@ -61,6 +61,7 @@ pub(super) fn report(view: &View<'_>, draft: &Draft) -> CacheClusterStatus {
         },
         moves: view.ring.map(|ring| moves::report(view, ring)).unwrap_or_default(),
         members,
+        canary: draft.canary.clone(),
         replacing: draft.replacing.iter().chain(&draft.postponed).map(|due| of_replacement(view, due)).collect(),
     }
 }
@@ -276,7 +277,7 @@ impl ConditionDraft {
 }
 
 /// As the API server keeps times: what is read back equals what was written.
-fn whole_seconds(time: Timestamp) -> Time {
+pub(super) fn whole_seconds(time: Timestamp) -> Time {
     Time(Timestamp::from_second(time.as_second()).unwrap_or(time))
 }
 
@@ -364,6 +365,9 @@ fn progressing(view: &View<'_>, draft: &Draft) -> ConditionDraft {
             POSTPONED,
             format!("members that are to be replaced: {postponed}; they wait for {}", first.waiting_for),
         ),
+        None if let Some(aborted) = draft.warnings.iter().find(|warning| warning.reason == ROLL_ABORTED) => {
+            ConditionDraft::new(false, ROLL_ABORTED, aborted.message.as_str())
+        }
         None if !draft.leftovers.is_empty() => {
             ConditionDraft::new(false, SETTLED, format!("{ALL_IS_WELL}; {}", draft.leftovers.join("; ")))
         }
@@ -374,6 +378,8 @@ fn progressing(view: &View<'_>, draft: &Draft) -> ConditionDraft {
 const ALL_IS_WELL: &str = "everything is as it should be";
 /// Why nothing progresses where there is nothing to do.
 pub const SETTLED: &str = "Settled";
+/// Why members stay as they are after their canary has failed.
+pub const ROLL_ABORTED: &str = "RollAborted";
 const PAUSED: &str = "Paused";
 const POSTPONED: &str = "WaitingForWindow";
 /// Why nothing progresses where nothing is wrong.

@@ -4,6 +4,7 @@ use ringmaster_ring::{
     BootId, FeatureLevel, Holder, Member, MemberId, MemberStatus, Ring, Role, Shard, ShardId, VoterId,
 };
 
+use super::image::{self, Trust};
 use super::remembered::Remembered;
 use super::shards;
 use crate::observed::{CertificateProblem, Node, Pod, StatefulSet, Workload};
@@ -25,6 +26,8 @@ pub(super) struct View<'a> {
     pub(super) ring: Option<&'a Ring>,
     pub(super) remembered: Remembered<'a>,
     pub(super) now: Timestamp,
+    /// Whether members may be made from the image of the specification.
+    pub(super) trust: Trust,
 }
 
 impl<'a> View<'a> {
@@ -34,7 +37,8 @@ impl<'a> View<'a> {
             let generation = observed.identity.as_ref().map(|identity| identity.generation);
             ring.cluster == spec.uuid && generation.is_none_or(|generation| ring.generation >= generation)
         });
-        Self { observed, spec, ring, remembered, now }
+        let view = Self { observed, spec, ring, remembered, now, trust: Trust::Proven };
+        Self { trust: ring.map_or(Trust::Proven, |ring| image::trust(&view, ring)), ..view }
     }
 
     pub(super) fn name(&self, member: MemberId) -> String {
@@ -102,6 +106,16 @@ impl<'a> View<'a> {
 
     pub(super) fn is_outdated(&self, member: &Member) -> bool {
         member.template != self.spec.template.0
+    }
+
+    /// Whether members are still made like this outdated one, because the image of the specification is not proven.
+    pub(super) fn is_still_made(&self, member: &Member) -> bool {
+        self.trust != Trust::Proven && self.is_outdated(member) && self.with_recipe(&member.template).is_some()
+    }
+
+    /// Whether a member has to go for what it was made from. After an aborted roll it stays.
+    pub(super) fn is_to_roll(&self, member: &Member) -> bool {
+        self.is_outdated(member) && !(self.trust == Trust::Refused && self.is_still_made(member))
     }
 
     /// Whether the ring has the member's process in sync, and nobody has proven that it is gone. A witness has no data:
@@ -293,6 +307,16 @@ impl<'a> View<'a> {
             true => Some(self.spec.image.clone()),
             false => self.made_from(id, template).map(|spec| spec.image),
         }
+    }
+
+    /// The specification with this template, if any member was made from it.
+    pub(super) fn spec_of(&self, template: &str) -> Option<Spec> {
+        self.made_from(self.with_recipe(template)?, template)
+    }
+
+    fn with_recipe(&self, template: &str) -> Option<MemberId> {
+        let has_it = |id: &MemberId| self.set(*id).is_some_and(|set| set.template == template && set.recipe.is_some());
+        self.observed.workloads.keys().copied().find(has_it)
     }
 
     /// The specification that a member was made from, if it is the one with this template.

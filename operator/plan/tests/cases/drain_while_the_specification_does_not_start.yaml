@@ -1,6 +1,6 @@
 claim: A drain ends although no member can be made from the present specification, by spares that are made as those they replace.
 planned: true
-spec: {shards: 2, copies: 2}
+spec: {shards: 2, copies: 2, maintenance: {canarySeconds: 0}}
 script:
   - !settle 60
   - !spec {image: bad:2}

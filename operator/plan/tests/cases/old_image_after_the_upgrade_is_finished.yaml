@@ -6,7 +6,7 @@ script:
   - !levels {"ringmaster-node:1": 1}
   - !settle 60
   - !spec {image: "ringmaster-node:2"}
-  - !settle 120
+  - !settle 240
   - !spec {image: "ringmaster-node:1"}
   - !turns 100
   - !expect {condition: Progressing, status: "False", reason: ImageTooOld}

@@ -13,4 +13,4 @@ script:
   - !expect {condition: Ready, status: "True", reason: Serving}
   - !spec {image: "ringmaster-node:2"}
   - !settle 400
-  - !expect-members [4, 5, 6]
+  - !expect-members [5, 6, 7]

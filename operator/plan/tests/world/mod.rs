@@ -11,6 +11,7 @@
 )]
 
 mod events;
+mod images;
 mod moves;
 mod scheduler;
 
@@ -28,7 +29,7 @@ use ringmaster_plan::{
 use ringmaster_ring::{
     Address, Behind, BootId, Command, FeatureLevel, Generation, Holder, MemberId, MemberStatus, OnDataLoss, Place,
     Position, Presence, Rejection, Ring, RingEpoch, Role, Seq, ShardChange, ShardEpoch, ShardId, SlotMove, SlotRange,
-    VoteMove, VoterId, next_vote_move,
+    VoteMove, VoterId, Work, next_vote_move,
 };
 
 /// Turns that a spare takes to be in sync.
@@ -75,6 +76,8 @@ pub struct World {
     pub cut_off: BTreeSet<String>,
     /// Some client reads no topology after its first, and so uses every member for ever.
     pub never_refreshes: bool,
+    /// How long a request of the clients takes a sound member.
+    pub request_ns: u64,
     /// No handover ends.
     pub holds_handovers: bool,
     /// How many bytes lie in which slots, evenly.
@@ -122,6 +125,7 @@ struct Process {
     /// The newest ring that it has heard of.
     knows_ring: Option<RingEpoch>,
     retired_at: Option<Timestamp>,
+    work: Work,
 }
 
 impl World {
@@ -160,6 +164,7 @@ impl World {
             hidden: BTreeSet::new(),
             cut_off: BTreeSet::new(),
             never_refreshes: false,
+            request_ns: 1_000,
             holds_handovers: false,
             data: Vec::new(),
             operator_image: "ringmaster-node:1".to_owned(),
@@ -448,7 +453,7 @@ impl World {
             electorates: (self.level_of(id) > FeatureLevel::FIRST).then(|| self.electorates(process)),
             imports: self.imports_of(holder),
             longest_write: None,
-            work: ringmaster_ring::Work::new(),
+            work: process.work.clone(),
         }
     }
 
@@ -465,6 +470,7 @@ impl World {
         self.start_processes();
         self.report();
         self.move_ring();
+        self.run_images();
         self.end_released();
         self.workloads.retain(|_, workload| workload.set.is_some() || workload.pod.is_some());
         let ready: Vec<MemberId> = self.workloads.keys().copied().filter(|id| self.is_ready(*id)).collect();
@@ -520,6 +526,7 @@ impl World {
                 former_boot: None,
                 knows_ring: None,
                 retired_at: None,
+                work: Work::new(),
             };
             self.processes.insert(id, process);
         }

@@ -6,7 +6,7 @@ use crate::plan::reasons::{self, Pace};
 use crate::plan::view::{View, replaced_by};
 
 /// How long the first member of a roll has to be ready before the next one is replaced.
-pub const CANARY_S: i64 = 10;
+const FIRST_READY_S: i64 = 10;
 /// How many replacements that somebody waits for may be under way in one cluster.
 pub const AT_ONCE_MAX: usize = 16;
 
@@ -25,10 +25,10 @@ impl Budget {
         };
         let at_once = AT_ONCE_MAX.saturating_sub(under_way(Pace::AtOnce));
         let rolling = under_way(Pace::InTurn);
-        let in_turn = match canary(view, ring) {
-            Canary::Passed => Ok(view.spec.surge_max.saturating_sub(rolling)),
-            Canary::None => Ok(1_usize.saturating_sub(rolling)),
-            Canary::Waiting(waiting_for) => Err(waiting_for),
+        let in_turn = match first(view, ring) {
+            First::Passed => Ok(view.spec.surge_max.saturating_sub(rolling)),
+            First::None => Ok(1_usize.saturating_sub(rolling)),
+            First::Waiting(waiting_for) => Err(waiting_for),
         };
         Self { at_once, in_turn }
     }
@@ -63,14 +63,14 @@ impl Budget {
 }
 
 /// The first member of a new specification shows whether the others may follow.
-enum Canary {
+enum First {
     /// No member has this specification yet: one may be made.
     None,
     Waiting(String),
     Passed,
 }
 
-fn canary(view: &View<'_>, ring: &Ring) -> Canary {
+fn first(view: &View<'_>, ring: &Ring) -> First {
     let mut waiting = None;
     for (id, member) in ring.members.iter().filter(|(_, m)| m.is_active() && !view.is_outdated(m)) {
         // A witness holds no data, and so shows nothing of how the others will do.
@@ -78,10 +78,10 @@ fn canary(view: &View<'_>, ring: &Ring) -> Canary {
             continue;
         }
         let ready_since = view.pod(*id).and_then(|pod| pod.ready_since);
-        if view.is_in_sync(ring, *id) && ready_since.is_some_and(|since| view.seconds_since(since) >= CANARY_S) {
-            return Canary::Passed;
+        if view.is_in_sync(ring, *id) && ready_since.is_some_and(|since| view.seconds_since(since) >= FIRST_READY_S) {
+            return First::Passed;
         }
-        waiting = Some(format!("{}, the first of its kind, to be ready for {CANARY_S} s", view.name(*id)));
+        waiting = Some(format!("{}, the first of its kind, to be ready for {FIRST_READY_S} s", view.name(*id)));
     }
-    waiting.map_or(Canary::None, Canary::Waiting)
+    waiting.map_or(First::None, First::Waiting)
 }

@@ -6,14 +6,14 @@ use super::swap::Swap;
 use super::{blocks_retirement, problem};
 use crate::plan::draft::Draft;
 use crate::plan::reasons::{self, Pace};
-use crate::plan::{copies, place};
+use crate::plan::{copies, image, place};
 
 /// How long a spare may seek a better place than that of its member, or a node without another copy.
 const PLACE_FOUND_WITHIN_S: i64 = 120;
 /// The same where an autoscaler has said that it starts a node: that takes three to five minutes.
 const NODE_STARTED_WITHIN_S: i64 = 420;
 /// How long a spare that somebody waits for may take to start before another one is made otherwise.
-const STARTED_WITHIN_S: i64 = 120;
+pub(super) const STARTED_WITHIN_S: i64 = 120;
 /// What Kubernetes calls a pod that no node takes.
 const UNSCHEDULABLE: &str = "Unschedulable";
 
@@ -56,6 +56,22 @@ impl Cancellation {
             does_not_start.or_else(|| node_to_leave(swap).map(|node| Self::DoesNotStartOn(node.to_owned())))
         };
         about_the_place().or_else(about_the_start).or_else(|| is_not_wanted(swap)).or_else(|| is_of_no_use(swap))
+    }
+
+    /// The first reason that holds for a canary, in sync or not, and says nothing about its image.
+    pub(super) fn of_canary(swap: &Swap<'_>) -> Option<Self> {
+        let Swap { view, ring, member_id, member, spare_id, spare } = *swap;
+        if has_no_own_node(swap) {
+            Some(Self::FindsNoOwnNode)
+        } else if copies::surplus(view, ring, member.shard).iter().any(|(id, _)| *id == member_id) {
+            Some(Self::MemberIsSurplus)
+        } else if reasons::is_leaving(view, spare_id, spare) {
+            Some(Self::AskedToEnd)
+        } else if reasons::stands_on_leaving_node(view, spare_id) {
+            Some(Self::NodeIsLeaving)
+        } else {
+            (view.stands_on_lost_node(spare_id) && reasons::is_lost(view, ring, spare_id)).then_some(Self::Lost)
+        }
     }
 
     /// Has the status remember what the next spare for this member must know.
@@ -139,8 +155,15 @@ fn cannot_start(swap: &Swap<'_>) -> bool {
     let Some(problem) = problem(view, spare_id) else { return false };
     // That is about the place: see `has_no_own_node`.
     let seeks_a_node = set.own_node_required && problem.reason == UNSCHEDULABLE;
+    // An image that is not proven finds no more room than the former one.
+    let would_fare_alike = || {
+        view.is_still_made(spare)
+            && image::problem(view, spare_id).is_none()
+            && view.spec_of(&spare.template).is_some_and(|former| view.spec.only_changes_image_of(&former))
+    };
     is_awaited(swap)
         && spare.present.is_none()
+        && !would_fare_alike()
         && !seeks_a_node
         && view.seconds_since(set.created_at) >= STARTED_WITHIN_S
         && (problem.reason != UNSCHEDULABLE || has_sought_for_long(swap))
@@ -189,7 +212,7 @@ fn is_of_no_use(swap: &Swap<'_>) -> Option<Cancellation> {
     let Swap { view, ring, member_id, member, spare_id, spare } = *swap;
     let reason = reasons::reason(view, ring, member_id, member);
     let is_in_turn = reason.is_some_and(|reason| reasons::pace(reason) == Pace::InTurn);
-    let is_outdated = view.is_outdated(spare);
+    let is_outdated = view.is_to_roll(spare);
     if view.is_in_sync(ring, spare_id) && !(is_in_turn && is_outdated) {
         return None;
     }
@@ -211,7 +234,7 @@ fn is_of_no_use(swap: &Swap<'_>) -> Option<Cancellation> {
 /// Whether an outdated spare that somebody waits for is on its way. One that is made as its member was is given time to start.
 fn may_come(swap: &Swap<'_>, spare: &Member) -> bool {
     let Swap { view, member_id, spare_id, .. } = *swap;
-    let is_like_its_member = || view.made_from(member_id, &spare.template).is_some();
+    let is_like_its_member = || view.is_still_made(spare) || view.made_from(member_id, &spare.template).is_some();
     spare.present.is_some() || is_like_its_member() || view.has_set(spare_id) && problem(view, spare_id).is_none()
 }
 

@@ -33,17 +33,15 @@ pub(super) fn of_primary(view: &View<'_>, ring: &Ring, id: ShardId, shard: &Shar
     });
     let stays: Vec<MemberId> = stays.map(|(member, _)| member).collect();
     let ready_since = |member: MemberId| view.pod(member)?.ready_since;
-    let is_known =
-        |member: &MemberId| ready_since(*member).is_some_and(|since| view.seconds_since(since) >= KNOWN_AFTER_S);
     let primaries_beside = |member: MemberId| {
         let node = view.node_name(member);
         ring.members.keys().filter(|other| ring.is_primary(**other) && view.node_name(**other) == node).count()
     };
-    let known = stays.iter().copied().filter(is_known);
+    let known = stays.iter().copied().filter(|member| is_known(view, *member));
     if let Some(copy) = known.min_by_key(|member| (primaries_beside(*member), ready_since(*member), *member)) {
         return Successor::Takes(copy);
     }
-    if is_known(&spare) || hurries(view, ring, shard.primary.member) {
+    if is_known(view, spare) || hurries(view, ring, shard.primary.member) {
         return Successor::Takes(spare);
     }
     // The member that has been ready for longest is known first. One that is not ready yet comes last.
@@ -52,6 +50,11 @@ pub(super) fn of_primary(view: &View<'_>, ring: &Ring, id: ShardId, shard: &Shar
         (since.is_none(), since, *member)
     });
     Successor::BecomesKnown(next.unwrap_or(spare))
+}
+
+/// Whether clients have had the time to hear of a member.
+pub(super) fn is_known(view: &View<'_>, member: MemberId) -> bool {
+    view.pod(member).and_then(|pod| pod.ready_since).is_some_and(|since| view.seconds_since(since) >= KNOWN_AFTER_S)
 }
 
 /// Whether the process of the primary was asked to end and may be killed soon.

@@ -24,7 +24,7 @@ pub(super) struct Swap<'a> {
 impl Swap<'_> {
     /// Plans the next step, and says what the replacement waits for.
     pub(super) fn step(&self, draft: &mut Draft) -> String {
-        let Self { view, ring, member_id, member, spare_id, spare } = *self;
+        let Self { view, ring, member_id, member, spare_id, .. } = *self;
         let shard = ring.shard_of_member(member_id);
         if let Some((id, _)) = shard.filter(|(_, shard)| shard.pending_from.is_some()) {
             return format!("the handover of shard {id} to end");
@@ -34,12 +34,7 @@ impl Swap<'_> {
             return self.cancel(&cancellation.why(self), draft);
         }
         if !view.is_in_sync(ring, spare_id) {
-            if let Some(problem) = problem(view, spare_id) {
-                let who = format!("{} (the spare for {})", view.name(spare_id), view.name(member_id));
-                draft.cannot_start(who, problem);
-            }
-            deadline::tell(self, draft);
-            return waiting_for(view, spare_id, spare);
+            return self.wait_for_sync(draft);
         }
         if let Some((id, shard)) = shard
             && shard.primary.member == member_id
@@ -56,13 +51,23 @@ impl Swap<'_> {
         }
     }
 
+    pub(super) fn wait_for_sync(&self, draft: &mut Draft) -> String {
+        let Self { view, member_id, spare_id, spare, .. } = *self;
+        if let Some(problem) = problem(view, spare_id) {
+            let who = format!("{} (the spare for {})", view.name(spare_id), view.name(member_id));
+            draft.cannot_start(who, problem);
+        }
+        deadline::tell(self, draft);
+        waiting_for(view, spare_id, spare)
+    }
+
     pub(super) fn is_spare_primary(&self) -> bool {
         self.ring.is_primary(self.spare_id)
     }
 
     /// The member is the primary of `shard`, and its spare is in sync.
     fn hand_over(&self, id: ShardId, shard: &Shard, draft: &mut Draft) -> String {
-        let Self { view, ring, member_id, .. } = *self;
+        let Self { view, ring, .. } = *self;
         if !view.is_serving(ring, id) {
             return format!("shard {id} to have a primary that serves");
         }
@@ -72,19 +77,32 @@ impl Swap<'_> {
                 return format!("clients to know {}, which takes shard {id} over", view.name(successor));
             }
         };
+        self.hand_to(successor, (id, shard), draft)
+    }
+
+    /// Has the primary of a shard hand over to a copy that is in sync.
+    pub(super) fn hand_to(&self, successor: MemberId, (id, shard): (ShardId, &Shard), draft: &mut Draft) -> String {
+        let Self { view, ring, .. } = *self;
+        if shard.pending_from.is_some() || !view.is_serving(ring, id) {
+            return format!("shard {id} to have a primary that serves");
+        }
         if !addresses::are_right(view, ring, successor) {
             return format!("the address of {} to lead to it", view.name(successor));
         }
         let to = ring.members.get(&successor).and_then(|member| holder(successor, member));
         if let Some(command) = to.and_then(|to| Command::on_shard(ring, id, ShardChange::Handover { to })) {
-            let why = format!("Handing shard {id} over from {} to {}.", view.name(member_id), view.name(successor));
+            let why = format!(
+                "Handing shard {id} over from {} to {}.",
+                view.name(shard.primary.member),
+                view.name(successor)
+            );
             draft.propose_on(Some(id), command, why);
         }
         format!("the handover of shard {id}")
     }
 
     /// Retires the spare, or brings about that it can be retired.
-    fn cancel(&self, why: &str, draft: &mut Draft) -> String {
+    pub(super) fn cancel(&self, why: &str, draft: &mut Draft) -> String {
         let Self { view, ring, spare_id, spare, .. } = *self;
         let name = view.name(spare_id);
         draft.dismissed.insert(spare_id);

@@ -1,0 +1,91 @@
+//! Whether members may be made from the image of the specification, and what they are made from otherwise.
+//!
+//! An image is proven once a member with data holds a seat with it. A canary is a spare until it has passed, so the ring and the StatefulSets
+//! tell this without the status.
+
+use std::collections::BTreeSet;
+
+use ringmaster_ring::{Member, MemberId, ReplaceReason, Ring};
+
+use super::view::{View, replaced_by};
+use crate::crd::CanaryPhase;
+use crate::observed::PodProblem;
+
+/// What Kubernetes says of a container that its image keeps from starting.
+const IMAGE_PROBLEMS: [&str; 9] = [
+    "ErrImagePull",
+    "ImagePullBackOff",
+    "ErrImageNeverPull",
+    "InvalidImageName",
+    "ImageInspectError",
+    "CreateContainerConfigError",
+    "CreateContainerError",
+    "RunContainerError",
+    "CrashLoopBackOff",
+];
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Trust {
+    /// Also where no canary is wanted, or nothing is known that one could go back to.
+    Proven,
+    /// Only a canary is made from it.
+    Untried,
+    /// Its canary was aborted.
+    Refused,
+}
+
+pub(super) fn trust(view: &View<'_>, ring: &Ring) -> Trust {
+    let spec = view.spec;
+    if seated(ring).all(|member| !view.is_outdated(member)) {
+        return Trust::Proven;
+    }
+    let aborted = view.remembered.canary().filter(|canary| canary.phase == CanaryPhase::Aborted);
+    if aborted.is_some_and(|canary| canary.template == spec.template.0 && canary.seconds == spec.canary_s) {
+        Trust::Refused
+    } else if needs_canary(view, ring, &spec.template.0) {
+        Trust::Untried
+    } else {
+        Trust::Proven
+    }
+}
+
+/// The spare that tries an image. The specification may name another image by now.
+pub(super) fn canary(view: &View<'_>, ring: &Ring) -> Option<MemberId> {
+    let rolls = |spare: &Member| spare.replaces.as_ref().is_some_and(|it| it.reason == ReplaceReason::Outdated);
+    let is_refused = |spare: &Member| view.trust == Trust::Refused && !view.is_outdated(spare);
+    let spares = ring.members.iter().filter(|(_, m)| m.is_active() && replaced_by(ring, m).is_some());
+    let mut spares = spares.filter(|(_, spare)| spare.shard.is_some() && rolls(spare));
+    spares.find(|(_, spare)| is_refused(spare) || needs_canary(view, ring, &spare.template)).map(|(id, _)| *id)
+}
+
+/// What a member is made from that is no canary: the present specification if its image is proven, else that of the newest member.
+pub(super) fn proven_template(view: &View<'_>, ring: &Ring) -> String {
+    let mut former = seated(ring).rev().filter(|member| view.trust != Trust::Proven && view.is_outdated(member));
+    let former = former.find(|member| view.spec_of(&member.template).is_some());
+    former.map_or(&view.spec.template.0, |member| &member.template).clone()
+}
+
+/// What keeps a member from running, if its image may be the cause.
+pub(super) fn problem<'a>(view: &View<'a>, id: MemberId) -> Option<&'a PodProblem> {
+    let problem = view.pod(id)?.problem.as_ref().filter(|_| !view.stands_on_lost_node(id));
+    problem.filter(|problem| IMAGE_PROBLEMS.contains(&problem.reason.as_str()))
+}
+
+fn needs_canary(view: &View<'_>, ring: &Ring, template: &str) -> bool {
+    let templates: BTreeSet<&str> = seated(ring).map(|member| member.template.as_str()).collect();
+    if view.spec.canary_s == 0 || templates.contains(template) {
+        return false;
+    }
+    let image_of = |template: &str| match template == view.spec.template.0 {
+        true => Some(view.spec.image.clone()),
+        false => view.spec_of(template).map(|spec| spec.image),
+    };
+    let proven: Vec<String> = templates.into_iter().filter_map(image_of).collect();
+    !proven.is_empty() && image_of(template).is_some_and(|image| !proven.contains(&image))
+}
+
+/// The members with data that hold a seat and have run.
+fn seated(ring: &Ring) -> impl DoubleEndedIterator<Item = &Member> {
+    let have_run = ring.members.values().filter(|m| m.is_active() && m.shard.is_some() && m.present.is_some());
+    have_run.filter(|member| replaced_by(ring, member).is_none())
+}

@@ -1,0 +1,165 @@
+//! The replacement whose spare is the first member of another image. Its member stays in sync beside it until it has passed, so that going back
+//! takes one handover and no sync.
+//!
+//! `trial` says how far the canary has come; this file takes the steps. A step follows from the phase that the last status named: an operator
+//! that dies before it has written a verdict has not acted on it either.
+
+mod comparison;
+mod trial;
+
+use ringmaster_ring::{MemberId, ReplaceReason, ReserveMember, Ring, Shard, ShardId};
+
+use super::cancellation::{Cancellation, STARTED_WITHIN_S};
+use super::swap::Swap;
+use super::{RetirementBlocker, blocks_retirement, successor};
+use crate::crd::{CanaryPhase, CanaryReport};
+use crate::plan::draft::Draft;
+use crate::plan::image::{self, Trust};
+use crate::plan::reasons::{self, Pace};
+use crate::plan::status::ROLL_ABORTED;
+use crate::plan::view::View;
+
+/// Plans the next step, and says what the replacement waits for.
+pub(super) fn step(swap: &Swap<'_>, draft: &mut Draft) -> String {
+    let Swap { view, ring, spare_id, spare, .. } = *swap;
+    let Some((id, shard)) = ring.shard_of_member(spare_id) else { return swap.step(draft) };
+    if has_no_way_back(swap) {
+        return swap.step(draft);
+    }
+    if view.is_outdated(spare) {
+        return take_back(swap, (id, shard), &Cancellation::Outdated.why(swap), draft);
+    }
+    if view.trust == Trust::Refused {
+        return take_back(swap, (id, shard), "the roll was aborted", draft);
+    }
+    let name = view.name(spare_id);
+    let before = view.remembered.canary().filter(|canary| canary.member == name);
+    let has_passed = before.is_some_and(|canary| canary.phase == CanaryPhase::Passed);
+    if !has_passed && let Some(why) = gives_way(swap, id, draft) {
+        return take_back(swap, (id, shard), &why, draft);
+    }
+    let report = trial::advance(swap, (id, shard), before);
+    let (phase, seconds) = (report.phase, report.seconds);
+    let is_written = before.is_some_and(|canary| canary.phase == phase);
+    draft.canary = Some(report);
+    match phase {
+        CanaryPhase::Starting => swap.wait_for_sync(draft),
+        CanaryPhase::Following if swap.is_spare_primary() && is_written => hand_back(swap, (id, shard), draft),
+        CanaryPhase::Following => format!("the canary {name} to follow its primary for up to {seconds} s"),
+        CanaryPhase::Serving if swap.is_spare_primary() || !is_written => {
+            format!("the canary {name} to serve shard {id} for {seconds} s")
+        }
+        CanaryPhase::Serving if !successor::is_known(view, spare_id) => {
+            format!("clients to know {name}, which takes shard {id} over")
+        }
+        CanaryPhase::Serving => swap.hand_to(spare_id, (id, shard), draft),
+        CanaryPhase::Passed if is_written => swap.step(draft),
+        CanaryPhase::Passed => "its retirement".to_owned(),
+        CanaryPhase::Aborted => format!("{name} to be taken back: the roll was aborted"),
+    }
+}
+
+/// What an outdated member of this shard waits for while the image is untried; none if its spare may be the canary.
+pub(super) fn holds_up(view: &View<'_>, ring: &Ring, shard: Option<ShardId>, has_canary: bool) -> Option<String> {
+    // A witness serves nobody, and so shows nothing.
+    let may_begin = !has_canary && shard.is_some_and(|shard| awaited_in(view, ring, shard).is_none());
+    (!may_begin).then(|| format!("a canary of {} to pass", view.spec.image))
+}
+
+/// Keeps what was known of a canary where this plan cannot judge it, and tells of an aborted roll.
+pub(in crate::plan) fn tell(view: &View<'_>, draft: &mut Draft) {
+    if view.trust == Trust::Refused || view.ring.is_none() || view.spec.paused {
+        draft.canary = view.remembered.canary().filter(|canary| canary.template == view.spec.template.0).cloned();
+    }
+    if let Some(CanaryReport { phase: CanaryPhase::Aborted, image, message, .. }) = &draft.canary {
+        let message = format!(
+            "the roll to {image} was aborted, and members stay as they were: {message}. Change spec.image, or maintenance.canarySeconds to try again"
+        );
+        draft.warn(ROLL_ABORTED, message);
+    }
+}
+
+/// Whether the shard needs the canary as a copy, because the former image does not start any more.
+fn has_no_way_back(swap: &Swap<'_>) -> bool {
+    let Swap { view, ring, member_id, spare_id, .. } = *swap;
+    let had_its_time = |id| view.set(id).is_some_and(|set| view.seconds_since(set.created_at) >= STARTED_WITHIN_S);
+    view.trust == Trust::Untried && image::problem(view, member_id).is_some() && view.is_in_sync(ring, spare_id)
+        || ring.spare_of(spare_id).is_some_and(|(next, _)| image::problem(view, next).is_some() && had_its_time(next))
+}
+
+/// Why the canary goes without a verdict. Another one is made later.
+fn gives_way(swap: &Swap<'_>, shard: ShardId, draft: &mut Draft) -> Option<String> {
+    let Swap { view, ring, spare_id, .. } = *swap;
+    if let Some((next, _)) = ring.spare_of(spare_id) {
+        return Some(format!("{} takes its place", view.name(next)));
+    }
+    // The canary has the address, and perhaps the node, that the spare of such a member needs.
+    if let Some(member) = awaited_in(view, ring, shard) {
+        return Some(format!("{} has to be replaced first", view.name(member)));
+    }
+    let cancellation = Cancellation::of_canary(swap)?;
+    cancellation.remember(swap, draft);
+    Some(cancellation.why(swap))
+}
+
+/// A member of the shard that is drained, deleted or lost.
+fn awaited_in(view: &View<'_>, ring: &Ring, shard: ShardId) -> Option<MemberId> {
+    let mut seats = view.seats(ring, Some(shard));
+    let found = seats.find(|(id, m)| reasons::reason(view, ring, *id, m).map(reasons::pace) == Some(Pace::AtOnce));
+    found.map(|(id, _)| id)
+}
+
+fn take_back(swap: &Swap<'_>, shard: (ShardId, &Shard), why: &str, draft: &mut Draft) -> String {
+    let Swap { view, ring, member_id, member, spare_id, spare } = *swap;
+    let name = view.name(spare_id);
+    if swap.is_spare_primary() && heir(swap, shard.1).is_some() {
+        return hand_back(swap, shard, draft);
+    }
+    if let Some((next, _)) = ring.spare_of(spare_id) {
+        return format!("{} to take the place of {name}", view.name(next));
+    }
+    // The member gets no other spare while it has this one. If it cannot take back its data or its vote, a third member has to.
+    let reason = reasons::reason(view, ring, member_id, member).filter(|it| reasons::pace(*it) == Pace::AtOnce);
+    let is_needed = match blocks_retirement(ring, spare_id, spare) {
+        None | Some(RetirementBlocker::Handover) => false,
+        Some(RetirementBlocker::Votes) if member.leaving => true,
+        Some(_) => !view.is_in_sync(ring, member_id),
+    };
+    match reason.filter(|_| is_needed) {
+        Some(reason) => replace(swap, reason, why, draft),
+        None => swap.cancel(why, draft),
+    }
+}
+
+fn replace(swap: &Swap<'_>, reason: ReplaceReason, why: &str, draft: &mut Draft) -> String {
+    let Swap { view, ring, spare_id, spare, .. } = *swap;
+    let wanted = ReserveMember {
+        if_next_serial: MemberId(0),
+        shard: spare.shard,
+        template: image::proven_template(view, ring),
+        replaces: Some(spare_id),
+        reason: Some(reason),
+    };
+    let name = view.name(spare_id);
+    draft.reserve(wanted, format!("The canary {name} is to be replaced: {why}."));
+    format!("a spare for {name} to be created")
+}
+
+fn hand_back(swap: &Swap<'_>, (id, shard): (ShardId, &Shard), draft: &mut Draft) -> String {
+    match heir(swap, shard) {
+        Some(heir) => swap.hand_to(heir, (id, shard), draft),
+        None => RetirementBlocker::Copies(id).to_string(),
+    }
+}
+
+/// Who takes the shard back from the canary: a copy that may stay, if there is one.
+fn heir(swap: &Swap<'_>, shard: &Shard) -> Option<MemberId> {
+    let Swap { view, ring, member_id, spare_id, member, .. } = *swap;
+    let left: Vec<MemberId> = view.copies_left(ring, shard).collect();
+    let copies = view.seats(ring, member.shard).filter(|(id, _)| *id != spare_id && left.contains(id));
+    let best = copies.min_by_key(|(id, copy)| {
+        let has_to_go = reasons::reason(view, ring, *id, copy).map(reasons::pace) == Some(Pace::AtOnce);
+        (has_to_go, *id == member_id, *id)
+    });
+    best.map(|(id, _)| id)
+}

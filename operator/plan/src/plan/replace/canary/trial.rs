@@ -1,0 +1,201 @@
+//! Judges a canary. In: what the last status said of it, and what is observed now. Out: what the next status says.
+//!
+//! The canary follows the primary of its shard while that is measured, and then serves the same clients itself. A fault that a busy machine
+//! or the clients may have caused has to come again before it aborts the roll.
+
+use ringmaster_ring::{Holder, Shard, ShardId, Work};
+use serde::{Deserialize, Serialize};
+
+use super::comparison::{self, COMMANDS_MIN, Comparison};
+use crate::crd::{CanaryPhase, CanaryReport};
+use crate::plan::replace::swap::Swap;
+use crate::plan::status::whole_seconds;
+use crate::plan::{image, reasons};
+
+/// For so long a canary may fail to start, or to receive anything. Kubernetes has tried to pull an image four times by then, and has
+/// noticed a lost node.
+const TROUBLE_S: i64 = 90;
+/// No primary is judged by a shorter time, unless `canarySeconds` is shorter.
+const MEASURED_S_MIN: i64 = 15;
+const DROPOUTS_MAX: u32 = 3;
+const DOUBTS_MAX: u32 = 2;
+
+/// Its name is the reason in the status.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Fault {
+    DoesNotStart,
+    Ended,
+    OutOfSync,
+    Failing,
+    Slow,
+}
+
+/// What [`CanaryReport::counters`] holds.
+#[derive(Default, PartialEq, Serialize, Deserialize)]
+struct Counters {
+    /// The primary that is being measured, and what it had done when that began.
+    start: Option<(Holder, Work)>,
+    /// What the primary did while the canary followed it.
+    baseline: Work,
+}
+
+struct Trial<'a> {
+    swap: &'a Swap<'a>,
+    id: ShardId,
+    shard: &'a Shard,
+    report: CanaryReport,
+    counters: Counters,
+}
+
+pub(super) fn advance(swap: &Swap<'_>, (id, shard): (ShardId, &Shard), before: Option<&CanaryReport>) -> CanaryReport {
+    let Swap { view, ring, spare_id, spare, .. } = *swap;
+    // An abort that still counts does not come here.
+    let before = before.filter(|before| before.phase != CanaryPhase::Aborted).cloned().unwrap_or_default();
+    let report = CanaryReport {
+        member: view.name(spare_id),
+        image: view.spec.image.clone(),
+        template: spare.template.clone(),
+        seconds: view.spec.canary_s,
+        // Another operator may have written it, by a clock that is ahead.
+        since: before.since.map(|since| whole_seconds(since.0.min(view.now))),
+        ..before
+    };
+    let counters = serde_json::from_str(&report.counters).unwrap_or_default();
+    let mut trial = Trial { swap, id, shard, report, counters };
+    let is_in_sync = view.is_in_sync(ring, spare_id);
+    match trial.report.phase {
+        _ if view.pod(spare_id).is_some_and(|pod| pod.restarts > 0) => trial.end(),
+        CanaryPhase::Starting if is_in_sync => trial.begin(CanaryPhase::Following),
+        CanaryPhase::Starting => trial.start(),
+        _ if !is_in_sync => trial.drop_out("dropped out of the in-sync set"),
+        CanaryPhase::Following => trial.follow(),
+        CanaryPhase::Serving => trial.serve(),
+        CanaryPhase::Passed | CanaryPhase::Aborted => {}
+    }
+    let counters = serde_json::to_string(&trial.counters).ok().filter(|_| trial.counters != Counters::default());
+    CanaryReport { counters: counters.unwrap_or_default(), ..trial.report }
+}
+
+impl Trial<'_> {
+    fn end(&mut self) {
+        let Swap { view, spare_id, spare, .. } = *self.swap;
+        let problem = view.pod(spare_id).and_then(|pod| pod.problem.as_ref());
+        let detail = problem.map(|problem| format!(" ({}: {})", problem.reason, problem.message)).unwrap_or_default();
+        match spare.present {
+            Some(_) => self.note(Fault::Ended, &format!("ended without being asked to{detail}")),
+            None => self.note(Fault::DoesNotStart, &format!("ended before it joined the ring{detail}")),
+        }
+        self.begin(CanaryPhase::Aborted);
+    }
+
+    fn start(&mut self) {
+        let Some((fault, what)) = self.trouble() else {
+            self.report.since = None;
+            return;
+        };
+        self.report.since.get_or_insert(whole_seconds(self.swap.view.now));
+        if self.has_lasted(TROUBLE_S) {
+            self.note(fault, &what);
+            self.begin(CanaryPhase::Aborted);
+        }
+    }
+
+    /// What keeps the canary from getting in sync, if its image may be the cause. A want of nodes and a long sync are no trouble.
+    fn trouble(&self) -> Option<(Fault, String)> {
+        let Swap { view, ring, spare_id, spare, .. } = *self.swap;
+        if let Some(problem) = image::problem(view, spare_id) {
+            return Some((Fault::DoesNotStart, format!("did not start ({}: {})", problem.reason, problem.message)));
+        }
+        let is_stuck = view.is_silent(spare_id) || reasons::is_stalled(view, ring, spare_id, 0);
+        (is_stuck && view.is_serving(ring, self.id)).then(|| match spare.present {
+            Some(_) => (Fault::OutOfSync, format!("was out of sync and received nothing for {TROUBLE_S} s")),
+            None => (Fault::DoesNotStart, format!("ran for {TROUBLE_S} s without joining the ring")),
+        })
+    }
+
+    fn follow(&mut self) {
+        if self.swap.is_spare_primary() {
+            return self.begin(CanaryPhase::Following);
+        }
+        let Some(work) = self.measure() else { return };
+        // After a doubt the canary has followed for long enough. Only a new baseline is wanted, with room for commands that are too rare to count.
+        let is_enough = self.report.doubts > 0 && comparison::commands(&work) >= 4 * COMMANDS_MIN;
+        if self.has_lasted(self.report.seconds.into()) || is_enough && self.has_lasted(MEASURED_S_MIN) {
+            self.begin(CanaryPhase::Serving);
+            self.counters.baseline = work;
+        }
+    }
+
+    fn serve(&mut self) {
+        if !self.swap.is_spare_primary() {
+            if self.report.since.is_some() {
+                self.drop_out("lost its shard to another member");
+            }
+            return;
+        }
+        // A canary may lose the shard before it is ever seen to serve.
+        self.report.since.get_or_insert(whole_seconds(self.swap.view.now));
+        let Some(work) = self.measure() else { return };
+        let is_over = self.has_lasted(self.report.seconds.into());
+        if !is_over && !self.has_lasted(MEASURED_S_MIN) {
+            return;
+        }
+        match comparison::compare(&self.counters.baseline, &work) {
+            Comparison::Failing(what) => self.doubt(Fault::Failing, &what),
+            Comparison::Slow(what) => self.doubt(Fault::Slow, &what),
+            Comparison::NoWorse(what) if is_over => {
+                self.report.reason.clear();
+                self.report.message = format!("the canary {} {what}", self.report.member);
+                self.begin(CanaryPhase::Passed);
+            }
+            Comparison::NoWorse(_) => {}
+        }
+    }
+
+    /// What the primary has done in this phase; none while it does not serve. The phase begins anew with another primary.
+    fn measure(&mut self) -> Option<Work> {
+        let (Swap { view, ring, .. }, primary) = (*self.swap, self.shard.primary);
+        let serves = self.shard.pending_from.is_none() && view.is_serving(ring, self.id);
+        let work = &view.status(primary.member).filter(|_| serves)?.work;
+        match &self.counters.start {
+            Some((measured, start)) if *measured == primary && self.report.since.is_some() => {
+                Some(comparison::since(start, work))
+            }
+            Some(_) | None => {
+                self.counters.start = Some((primary, work.clone()));
+                self.report.since = Some(whole_seconds(view.now));
+                None
+            }
+        }
+    }
+
+    fn drop_out(&mut self, what: &str) {
+        self.report.dropouts = self.report.dropouts.saturating_add(1);
+        let dropouts = self.report.dropouts;
+        self.note(Fault::OutOfSync, &format!("{what} (dropout {dropouts} of {DROPOUTS_MAX})"));
+        self.begin(if dropouts < DROPOUTS_MAX { CanaryPhase::Starting } else { CanaryPhase::Aborted });
+    }
+
+    fn doubt(&mut self, fault: Fault, what: &str) {
+        self.report.doubts = self.report.doubts.saturating_add(1);
+        let doubts = self.report.doubts;
+        self.note(fault, &format!("{what} (comparison {doubts} of {DOUBTS_MAX})"));
+        self.begin(if doubts < DOUBTS_MAX { CanaryPhase::Following } else { CanaryPhase::Aborted });
+    }
+
+    fn note(&mut self, fault: Fault, what: &str) {
+        self.report.reason = format!("{fault:?}");
+        self.report.message = format!("the canary {} {what}", self.report.member);
+    }
+
+    fn begin(&mut self, phase: CanaryPhase) {
+        let is_verdict = matches!(phase, CanaryPhase::Passed | CanaryPhase::Aborted);
+        self.report.phase = phase;
+        self.report.since = is_verdict.then(|| whole_seconds(self.swap.view.now));
+        self.counters = Counters::default();
+    }
+
+    fn has_lasted(&self, seconds: i64) -> bool {
+        self.report.since.as_ref().is_some_and(|since| self.swap.view.seconds_since(since.0) >= seconds)
+    }
+}
