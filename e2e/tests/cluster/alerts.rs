@@ -1,6 +1,6 @@
 //! Each alert fired by what it is about, and none by a drain or a roll, as a real Prometheus sees it.
 
-use std::time::Duration;
+use std::time::{Duration, UNIX_EPOCH};
 
 use anyhow::{Context, Result, ensure};
 use ringmaster_e2e::bed::{Bed, COPIES};
@@ -12,6 +12,7 @@ use ringmaster_e2e::tools::{kubectl, node_tool};
 use serde_json::json;
 
 use crate::claim;
+use crate::tls::put_secret;
 
 /// Until an alert with short times fires: it has to be scraped, to be evaluated, and to wait.
 const SOON: Duration = Duration::from_secs(90);
@@ -118,6 +119,35 @@ fn paused_maintenance_is_told() {
         cache.patch(&json!({ "maintenance": { "paused": true } })).await?;
         prometheus.fires("Paused", &cache.name, SOON).await?;
         cache.delete().await
+    });
+}
+
+#[test]
+fn a_certificate_near_its_end_is_told() {
+    claim("a_certificate_near_its_end_is_told", |bed| async move {
+        bed.with_operator().await?;
+        let prometheus = Prometheus::start(&bed.settings, Times::Short).await?;
+        // Both have certificates for an hour, of which so many minutes are left.
+        let caches = [("alerts-fresh", 55), ("alerts-expiring", 10)]
+            .map(|(name, left)| (Cache::new(&bed.kubernetes, name), left));
+        for (cache, left) in &caches {
+            let name = &cache.name;
+            let mut wanted =
+                rcgen::CertificateParams::new([name.clone(), format!("*.{name}-members.{NAMESPACE}.svc")])?;
+            wanted.not_after =
+                rcgen::date_time_ymd(1970, 1, 1) + UNIX_EPOCH.elapsed()? + Duration::from_secs(left * 60);
+            wanted.not_before = wanted.not_after - Duration::from_secs(3_600);
+            let key = rcgen::KeyPair::generate()?;
+            put_secret(name, &wanted.self_signed(&key)?.pem(), &key.serialize_pem()).await?;
+            let tls = json!({ "secretName": name, "mode": "Optional" });
+            cache.apply(&json!({ "shards": 1, "copies": 1, "memory": { "max": "64Mi" }, "tls": tls })).await?;
+            cache.settled(Duration::from_secs(120)).await?;
+        }
+        let [(fresh, _), (expiring, _)] = caches;
+        prometheus.fires("CertificateExpires", &expiring.name, SOON).await?;
+        ensure!(!prometheus.firing(&fresh.name).await?.contains("CertificateExpires"), "it fires for a fresh one, too");
+        fresh.delete().await?;
+        expiring.delete().await
     });
 }
 

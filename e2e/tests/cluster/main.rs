@@ -6,6 +6,7 @@
 
 mod addresses;
 mod alerts;
+mod canary;
 mod compare;
 mod crashes;
 mod evictions;

@@ -109,14 +109,19 @@ async fn put_certificate(bed: &Bed, days: u32) -> Result<String> {
     let made = run("openssl", &arguments).await?;
     let at = made.find("-----BEGIN CERTIFICATE-----").unwrap_or(made.len());
     let (key, certificate) = made.split_at(at);
+    put_secret(SECRET, certificate, key).await?;
+    Ok(certificate.to_owned())
+}
+
+pub(crate) async fn put_secret(name: &str, certificate: &str, key: &str) -> Result<()> {
     let secret = json!({
         "apiVersion": "v1",
         "kind": "Secret",
-        "metadata": { "name": SECRET, "namespace": NAMESPACE },
+        "metadata": { "name": name, "namespace": NAMESPACE },
         "stringData": { "tls.crt": certificate, "tls.key": key },
     });
     run_with_input("kubectl", &["apply", "-f", "-"], &secret.to_string()).await?;
-    Ok(certificate.to_owned())
+    Ok(())
 }
 
 async fn use_tls(bed: &Bed, authority: &str) -> Result<()> {
