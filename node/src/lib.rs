@@ -18,6 +18,7 @@ pub mod heap;
 mod http;
 mod link;
 mod log;
+mod memory;
 mod metrics;
 mod options;
 mod orphan;

@@ -86,6 +86,9 @@ pub struct Options {
     /// Memory for data in bytes; 0 for no limit.
     #[arg(long, env = "RINGMASTER_MEMORY_MAX", default_value_t = 0)]
     pub memory_max: u64,
+    /// Bytes of the container's memory limit that are not for data. With this, the memory for data can grow when that limit does.
+    #[arg(long, env = "RINGMASTER_MEMORY_BESIDE_DATA")]
+    pub memory_beside_data: Option<u64>,
     /// What is evicted when memory is full.
     #[arg(long, env = "RINGMASTER_POLICY", value_enum, default_value_t = Policy::Noeviction)]
     pub policy: Policy,

@@ -24,6 +24,7 @@ use crate::env::{Env, RealDisk, RealEnv, wall_now_ms};
 use crate::graveyard::{self, Graveyard};
 use crate::heap::{begin_with_small_pages, look_when_asked, suit_pages_to};
 use crate::http::{HttpOrder, ORDERS_MAX, TlsOrPlain, router};
+use crate::memory::{self, Size};
 use crate::options::{Options, OptionsError};
 use crate::orphan;
 use crate::peer::{Identity, MemberKeys, Secrets};
@@ -235,7 +236,7 @@ impl Member {
         let inbox = Inbox::new(move |message| receiver.deliver(&message));
         let mut threads = Threads::new();
         start_streams(&mut threads, Arc::clone(&control), env, streams, outgoing, inbox)?;
-        start_housekeeper(Arc::downgrade(&control), options.memory_max, graveyard)?;
+        start_housekeeper(Arc::downgrade(&control), options, graveyard)?;
         // Before the first client comes.
         let mut users = UserFiles::new(options.acl_file.clone(), options.password_file.clone());
         users.read_into(shared.acl()).context("--acl-file, --password-file")?;
@@ -250,7 +251,8 @@ impl Member {
         let (to_control, orders) = mpsc::channel(ORDERS_MAX);
         let clients: Arc<Shared> = Arc::clone(&shared);
         let former = legacy.and_then(|legacy| legacy.former.clone());
-        let reporter = Arc::new(Reporter::new(Arc::clone(&control), clients, former.clone()));
+        let reporter =
+            Arc::new(Reporter::new(Arc::clone(&control), clients, former.clone(), options.memory_beside_data));
         start_http(&mut threads, options, reporter, secrets, wants_tls.then_some(keys), to_control)?;
         if legacy.is_some_and(|legacy| legacy.is_leaving) {
             control.leave();
@@ -501,23 +503,18 @@ fn start_http(
     Ok(())
 }
 
-/// What the data may occupy: what this member was made for, or less where the cluster's specification names less by now. Its spare could not hold
-/// more. Where not every key may go, writes would be refused: there it is left to people.
-fn memory_max(own: u64, control: &Control<RealEnv>) -> u64 {
-    let evicts = control.driver().engine().eviction().takes_any_key();
-    let asked = control.view().ring().filter(|_| evicts).and_then(|ring| ring.settings.memory_bytes_max);
-    [own, asked.unwrap_or(0)].into_iter().filter(|max| *max > 0).min().unwrap_or(0)
-}
-
 /// Expires and evicts, where this member may: only a primary with a lease does.
-fn start_housekeeper(control: Weak<Control<RealEnv>>, own_max: u64, graveyard: Graveyard) -> anyhow::Result<()> {
+fn start_housekeeper(control: Weak<Control<RealEnv>>, options: &Options, graveyard: Graveyard) -> anyhow::Result<()> {
+    let (mut size, beside_data) = (Size(options.memory_max), options.memory_beside_data);
     thread::Builder::new().name("housekeeper".into()).spawn(move || {
         loop {
             thread::sleep(HOUSEKEEPING);
             let Some(control) = control.upgrade() else { return };
             let (driver, gate) = (control.driver(), control.driver().gate());
             suit_pages_to(driver.engine().used_bytes());
-            driver.engine().limit_memory(memory_max(own_max, &control));
+            let asked = control.view().ring().and_then(|ring| ring.settings.memory_bytes_max);
+            let evicts = driver.engine().eviction().takes_any_key();
+            driver.engine().limit_memory(size.limit(asked, evicts, || memory::room(beside_data)));
             let now = ringmaster_engine::UnixMs(wall_now_ms());
             let permit = |access| serve::permits(gate, access, crate::env::boot_now());
             // Where many expire at once, it takes up to a quarter of the time.

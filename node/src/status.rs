@@ -9,6 +9,7 @@ use ringmaster_ring::{Holder, LongestWrite, MemberStatus, Position, Ring, RingEp
 use crate::anew::FormerRing;
 use crate::control::Control;
 use crate::env::{Env, RealEnv};
+use crate::memory;
 use crate::metrics::{self, Connected, Labelled, Sample, SampleValue};
 use crate::serve::CommandTotals;
 
@@ -42,6 +43,7 @@ pub struct Reporter {
     control: Arc<Control<RealEnv>>,
     clients: Arc<dyn ClientStats>,
     former: Option<FormerRing>,
+    memory_beside_data: Option<u64>,
 }
 
 impl std::fmt::Debug for Reporter {
@@ -52,8 +54,13 @@ impl std::fmt::Debug for Reporter {
 
 impl Reporter {
     /// A process that has begun anew tells the ring that it knew before, until it knows another.
-    pub fn new(control: Arc<Control<RealEnv>>, clients: Arc<dyn ClientStats>, former: Option<FormerRing>) -> Self {
-        Self { control, clients, former }
+    pub fn new(
+        control: Arc<Control<RealEnv>>,
+        clients: Arc<dyn ClientStats>,
+        former: Option<FormerRing>,
+        memory_beside_data: Option<u64>,
+    ) -> Self {
+        Self { control, clients, former, memory_beside_data }
     }
 
     pub fn holder(&self) -> Holder {
@@ -73,7 +80,8 @@ impl Reporter {
     }
 
     pub fn status(&self) -> MemberStatus {
-        let status = self.control.status(&*self.clients);
+        let status =
+            MemberStatus { room_bytes: memory::room(self.memory_beside_data), ..self.control.status(&*self.clients) };
         match &self.former {
             Some(FormerRing { ring, boot }) if status.ring_epoch.is_none() => {
                 MemberStatus { ring_epoch: Some(ring.epoch), former_boot: Some(*boot), ..status }
@@ -157,6 +165,7 @@ impl<E: Env> Control<E> {
             imports: driver.import_progress(),
             longest_write: clients.longest_write(),
             work: clients.work(),
+            room_bytes: None,
         }
     }
 }

@@ -71,6 +71,9 @@ pub struct MemberStatus {
     /// What it has executed for clients. Older members do not say.
     #[serde(default, skip_serializing_if = "Work::is_empty")]
     pub work: Work,
+    /// For how much data its container has room now. None if it would not notice more room.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub room_bytes: Option<u64>,
 }
 
 fn is_none(count: &u64) -> bool {

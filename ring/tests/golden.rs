@@ -102,6 +102,7 @@ fn status() -> MemberStatus {
         imports: Vec::new(),
         longest_write: None,
         work: ringmaster_ring::Work::new(),
+        room_bytes: None,
     }
 }
 

@@ -175,6 +175,8 @@ impl World {
                 self.trace.line(format_args!("operator creates {}", new.member));
                 self.kubernetes.create(&new, Kubernetes::timestamp(self.now_ms));
             }
+            // Members without containers tell of no room, so these are never planned.
+            Step::ResizePod { .. } | Step::RecordSize { .. } => {}
             Step::DeleteMember { member, uid } => {
                 self.trace.line(format_args!("operator deletes {member}"));
                 self.kubernetes.delete(member, &uid);

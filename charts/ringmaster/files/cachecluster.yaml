@@ -874,6 +874,11 @@ spec:
                       format: int64
                       nullable: true
                       type: integer
+                    resizingSince:
+                      description: Since when its pod is to get more memory while it runs. If it has not after 30 seconds, the member is replaced.
+                      format: date-time
+                      nullable: true
+                      type: string
                     role:
                       description: What it is there for.
                       enum:

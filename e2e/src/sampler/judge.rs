@@ -320,6 +320,7 @@ mod tests {
             imports: Vec::new(),
             longest_write: None,
             work: ringmaster_ring::Work::new(),
+            room_bytes: None,
         }
     }
 

@@ -14,6 +14,7 @@ mod install;
 mod operator;
 mod outside;
 mod planned;
+mod resize;
 mod scale;
 mod specs;
 mod tenants;

@@ -1,11 +1,12 @@
 //! How a cluster looks as Kubernetes objects. Leaves that compute: a [`Spec`] in, an object out, the same each time.
 //!
-//! Services and disruption budgets are kept as rendered here. A member's StatefulSet is written once.
+//! Services and disruption budgets are kept as rendered here. A member's StatefulSet is written once; only its memory may be raised.
 
 mod addresses;
 mod arguments;
 mod budgets;
 mod outside;
+mod resize;
 mod services;
 mod stateful_set;
 
@@ -17,8 +18,9 @@ pub use addresses::addresses;
 pub use arguments::{member_arguments, member_environment};
 pub use budgets::budgets;
 pub use outside::outside;
+pub use resize::{resized_pod, resized_set};
 pub use services::services;
-pub use stateful_set::{GRACE_S, MemberMemory, stateful_set};
+pub use stateful_set::{CONTAINER, GRACE_S, MemberMemory, stateful_set};
 
 /// Metadata of an object that goes when its cluster goes.
 #[must_use]

@@ -12,7 +12,7 @@ use sha2::{Digest, Sha256};
 
 use crate::build::GRACE_S;
 use crate::crd::CacheCluster;
-use crate::{SpecProblem, Timestamp};
+use crate::{Bytes, SpecProblem, Timestamp};
 pub use own_clock::OwnClock;
 
 #[derive(Clone, Debug, PartialEq)]
@@ -194,6 +194,8 @@ pub struct Pod {
     pub problem: Option<PodProblem>,
     /// Its kubelet says that its container was never started. The kubelet reports late: the process may run by now.
     pub never_ran: bool,
+    /// What its specification allows the member's container. Its kubelet may not have followed yet.
+    pub memory_limit: Option<Bytes>,
 }
 
 impl Pod {
@@ -210,6 +212,7 @@ impl Pod {
             starting_since: None,
             problem: None,
             never_ran: false,
+            memory_limit: None,
         }
     }
 

@@ -19,6 +19,7 @@ mod recovery;
 mod remains;
 mod remembered;
 mod replace;
+mod resize;
 mod settings;
 mod shards;
 mod silence;
@@ -78,6 +79,10 @@ pub enum Step {
     Propose(Command),
     /// Create a member's StatefulSet.
     CreateMember(NewMember),
+    /// Raise the memory of a member's pod, if it still has this UID.
+    ResizePod { member: MemberId, uid: String, limit: Bytes },
+    /// Write the present specification into a member's StatefulSet, if it still has this UID. A witness gets no other limit.
+    RecordSize { member: MemberId, uid: String, limit: Option<Bytes> },
     /// Delete a member's StatefulSet, if it still has this UID.
     DeleteMember { member: MemberId, uid: String },
 }
@@ -159,6 +164,7 @@ pub fn plan(observed: &Observed, now: Timestamp) -> Plan {
 /// The same plan, with a status that tells which of its steps were refused.
 #[must_use]
 pub fn plan_refused(observed: &Observed, refused: Vec<Blocker>, now: Timestamp) -> Plan {
+    let observed = &*resize::in_force(observed);
     let remembered = Remembered::new(&observed.cluster, observed.birth.is_some(), now);
     let cluster = tls::in_force(observed);
     let spec = match Spec::of(&cluster, image_in_force(observed, remembered)) {
@@ -182,6 +188,7 @@ pub fn plan_refused(observed: &Observed, refused: Vec<Blocker>, now: Timestamp) 
                 replace::go_on(&view, ring, &mut draft);
                 copies::follow(&view, ring, &mut draft);
                 shards::follow(&view, ring, &mut draft);
+                resize::follow(&view, ring, &mut draft);
                 replace::begin(&view, ring, &mut draft);
                 remains::clear(&view, ring, &mut draft);
                 loss::tell(&view, ring, &mut draft);

@@ -257,6 +257,13 @@ impl Spec {
         Self::of(&CacheCluster { metadata: cluster.metadata.clone(), spec, status: None }, "").ok()
     }
 
+    /// Whether members of `former` differ from those of this specification by less `memory.max` alone.
+    pub(crate) fn only_adds_memory_to(&self, former: &Self) -> bool {
+        let mut raised = former.source.clone();
+        raised.memory.max = self.source.memory.max.clone();
+        former.memory_max < self.memory_max && TemplateHash::of(&raised, &former.image) == self.template
+    }
+
     pub fn shard_ids(&self) -> impl Iterator<Item = ShardId> + use<> {
         (0..self.shards).map(ShardId)
     }

@@ -6,7 +6,7 @@ use std::hash::{Hash, Hasher};
 
 use k8s_openapi::ByteString;
 use k8s_openapi::api::apps::v1::StatefulSet;
-use k8s_openapi::api::core::v1::{EnvVar, ObjectReference, Secret};
+use k8s_openapi::api::core::v1::{EnvVar, ObjectReference, Pod, Secret};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Condition;
 use kube::api::{Api, DeleteParams, Patch, PatchParams, PostParams, Preconditions, PropagationPolicy};
 use kube::runtime::events::{Event, EventType};
@@ -16,9 +16,9 @@ use ringmaster_node::LogFormat;
 use ringmaster_plan::crd::{CacheCluster, CacheClusterStatus, CanaryPhase, CanaryReport};
 use ringmaster_plan::observed::{Birth, Identity};
 use ringmaster_plan::{
-    Note, Observed, Plan, RESTING, ROLL_ABORTED, Spec, Step, Timestamp, build, names, plan_refused, standstill,
+    Bytes, Note, Observed, Plan, RESTING, ROLL_ABORTED, Spec, Step, Timestamp, build, names, plan_refused, standstill,
 };
-use ringmaster_ring::Command;
+use ringmaster_ring::{Command, MemberId};
 use serde_json::json;
 
 use super::observe::Handles;
@@ -165,6 +165,8 @@ impl Actor<'_> {
                     Err(error) => Err(error),
                 }
             }
+            Step::ResizePod { member, uid, limit } => self.resize_pod(*member, uid, *limit).await,
+            Step::RecordSize { member, uid, limit } => self.record_size(*member, uid, *limit).await,
             Step::Form { founder, formation } => {
                 let (Some(endpoint), Some(token)) = (self.handles.endpoints.get(founder), &self.handles.token) else {
                     return Ok(Taken::Refused("the founder has no address".to_owned()));
@@ -173,6 +175,26 @@ impl Actor<'_> {
             }
             Step::Propose(command) => Ok(self.propose(command).await),
         }
+    }
+
+    async fn resize_pod(&self, member: MemberId, uid: &str, limit: Bytes) -> Result<Taken, ClusterError> {
+        let api: Api<Pod> = Api::namespaced(self.context.client.clone(), &self.spec.namespace);
+        let (name, patch) = (names::pod(&self.spec.name, member), Patch::Strategic(build::resized_pod(uid, limit)));
+        match within("resize pod", api.patch_subresource("resize", &name, &own_patch(), &patch)).await {
+            Ok(_) => Ok(Taken::Done),
+            // Nothing is wrong where Kubernetes cannot do it: the member is replaced instead.
+            Err(ClusterError::Api(kube::Error::Api(status))) => Ok(Taken::Refused(status.message.clone())),
+            Err(error) => Err(error),
+        }
+    }
+
+    async fn record_size(&self, member: MemberId, uid: &str, limit: Option<Bytes>) -> Result<Taken, ClusterError> {
+        let api: Api<StatefulSet> = Api::namespaced(self.context.client.clone(), &self.spec.namespace);
+        let name = self.spec.member_name(member);
+        let set = within("get statefulset", api.get_opt(&name)).await?;
+        let Some(set) = set.filter(|set| set.metadata.uid.as_deref() == Some(uid)) else { return Ok(Taken::Already) };
+        let patch = Patch::Strategic(build::resized_set(self.spec, &set, limit));
+        within("patch statefulset", api.patch(&name, &own_patch(), &patch)).await.map(|_| Taken::Done)
     }
 
     /// Has a member log as the operator does. It is a variable, because images of older versions refuse options that they do not know.
@@ -234,6 +256,10 @@ impl Actor<'_> {
         let action = about(&note.step);
         publish(self.context, &reference(cluster), EventType::Normal, kind(&note.step), &note.why, action).await;
     }
+}
+
+fn own_patch() -> PatchParams {
+    PatchParams { field_manager: Some(names::MANAGER.to_owned()), ..PatchParams::default() }
 }
 
 /// Writes an event where a reconciliation failed before it could write the status.
@@ -343,6 +369,8 @@ pub(crate) fn kind(step: &Step) -> &'static str {
         Step::Form { .. } => "RingFormed",
         Step::CreateMember(_) => "MemberCreated",
         Step::DeleteMember { .. } => "MemberDeleted",
+        Step::ResizePod { .. } => "ResizeBegun",
+        Step::RecordSize { .. } => "MemberResized",
         Step::Propose(command) => match command {
             Command::Form(_) | Command::Succeed(_) => "RingFormed",
             Command::ReserveMember(wanted) if wanted.replaces.is_some() => "ReplacementBegun",
@@ -373,7 +401,9 @@ fn about(step: &Step) -> String {
         Step::RecordBirth(birth) => format!("Generation{}", birth.generation),
         Step::Form { formation, .. } => format!("Generation{}", formation.generation),
         Step::CreateMember(new) => format!("Member{}", new.member),
-        Step::DeleteMember { member, .. } => format!("Member{member}"),
+        Step::DeleteMember { member, .. } | Step::ResizePod { member, .. } | Step::RecordSize { member, .. } => {
+            format!("Member{member}")
+        }
         Step::Propose(command) => match command {
             Command::ReserveMember(wanted) => format!("Member{}", wanted.if_next_serial),
             Command::Place { member, .. }

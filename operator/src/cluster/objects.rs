@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use k8s_openapi::api::apps::v1::StatefulSet;
 use k8s_openapi::api::core::v1::{ContainerStatus, Node, Pod, PodCondition};
 use kube::ResourceExt;
-use ringmaster_plan::{Timestamp, names, observed};
+use ringmaster_plan::{Bytes, Timestamp, build, names, observed};
 use ringmaster_ring::Generation;
 
 /// The reasons for which a container waits without being stuck, unless it waits for too long.
@@ -63,8 +63,14 @@ pub(crate) fn pod(pod: &Pod) -> observed::Pod {
                 message: status.message.clone().unwrap_or_default(),
             })
         }),
+        memory_limit: memory_limit(pod),
         never_ran: !containers.is_empty() && containers.iter().all(was_never_started),
     }
+}
+
+fn memory_limit(pod: &Pod) -> Option<Bytes> {
+    let container = pod.spec.as_ref()?.containers.iter().find(|container| container.name == build::CONTAINER)?;
+    Bytes::parse(&container.resources.as_ref()?.limits.as_ref()?.get("memory")?.0).ok()
 }
 
 /// Whether a container was refused, for its image or the like, and never ran. As long as its node has not said so, the container may have

@@ -155,6 +155,7 @@ impl World {
                 self.birth.get_or_insert(*birth);
             }
             Step::CreateMember(new) => self.kubelet.create(spec, new, Timestamp::now()),
+            Step::ResizePod { .. } | Step::RecordSize { .. } => anyhow::bail!("a process has no pod to resize"),
             Step::DeleteMember { member, uid } => self.kubelet.delete(*member, uid),
             Step::Form { founder, formation } => {
                 let endpoints = self.kubelet.endpoints();

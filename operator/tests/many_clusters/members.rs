@@ -215,6 +215,7 @@ async fn status(State(Member(cluster, id)): State<Member>) -> Response {
         clients_over_tls: 0,
         longest_write: None,
         work: ringmaster_ring::Work::new(),
+        room_bytes: None,
     };
     Json(status).into_response()
 }

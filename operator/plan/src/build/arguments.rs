@@ -6,6 +6,8 @@ use crate::Spec;
 use crate::crd::EvictionPolicy;
 use crate::plan::NewMember;
 
+pub(super) const MEMORY_MAX: &str = "--memory-max=";
+
 #[must_use]
 pub fn member_arguments(spec: &Spec, new: &NewMember) -> Vec<String> {
     let spec = new.spec(spec);
@@ -17,7 +19,7 @@ pub fn member_arguments(spec: &Spec, new: &NewMember) -> Vec<String> {
     ];
     if let Some(shard) = new.shard {
         arguments.push(format!("--shard={shard}"));
-        arguments.push(format!("--memory-max={}", new.memory_max(spec).0));
+        arguments.push(format!("{MEMORY_MAX}{}", new.memory_max(spec).0));
         arguments.push(format!("--policy={}", policy(spec.policy)));
     }
     if let Some(limit) = spec.sync_bytes_per_second {

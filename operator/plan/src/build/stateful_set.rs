@@ -1,5 +1,5 @@
 //! A member as a StatefulSet of one replica. It is written once: what is rendered here for a present member is never
-//! applied again, and a change reaches it as a new member.
+//! applied again, and any change but more memory reaches it as a new member.
 //!
 //! **The rule**: the image is pinned, this program is not. A cluster keeps the image that it was born with, and the next
 //! operator renders the StatefulSets of its spares. So whatever is rendered for a spec must start under every image since
@@ -26,6 +26,9 @@ use super::{member_arguments, member_environment, owned};
 use crate::observed::HOSTNAME_LABEL;
 use crate::plan::NewMember;
 use crate::{Bytes, Spec, names};
+
+/// The name of a member's container.
+pub const CONTAINER: &str = "node";
 
 /// For how many seconds, at least, a member that was asked to end may wait for its replacement.
 pub const GRACE_S: i64 = 600;
@@ -81,9 +84,13 @@ impl MemberMemory {
 
     #[must_use]
     pub fn limit(self) -> Bytes {
+        self.sum().round_up_to_mebibytes()
+    }
+
+    fn sum(self) -> Bytes {
         let Self { data, copy_headroom, log, client_buffers, process } = self;
         let parts = [data, copy_headroom, log, client_buffers, process];
-        Bytes(parts.iter().fold(0, |sum, part| part.0.saturating_add(sum))).round_up_to_mebibytes()
+        Bytes(parts.iter().fold(0, |sum, part| part.0.saturating_add(sum)))
     }
 }
 
@@ -289,7 +296,7 @@ fn container(spec: &Spec, new: &NewMember) -> Container {
     ];
     let guests = has_guests(spec, new).then_some((names::PORT_OF_GUESTS, names::GUEST_PORT));
     Container {
-        name: "node".to_owned(),
+        name: CONTAINER.to_owned(),
         image: Some(spec.image.clone()),
         image_pull_policy: Some("IfNotPresent".to_owned()),
         args: Some(arguments(spec, new)),
@@ -331,7 +338,10 @@ fn has_guests(spec: &Spec, new: &NewMember) -> bool {
 }
 
 fn environment(spec: &Spec, new: &NewMember) -> Vec<EnvVar> {
-    let told = member_environment(spec, new);
+    let mut told = member_environment(spec, new);
+    // By this the process knows how much of a raised limit is for data.
+    let beside_data = MemberMemory { data: Bytes(0), copy_headroom: Bytes(0), ..memory(spec, new) }.sum();
+    told.insert(0, ("RINGMASTER_MEMORY_BESIDE_DATA", beside_data.0.to_string()));
     let told =
         told.into_iter().map(|(name, value)| EnvVar { name: name.to_owned(), value: Some(value), value_from: None });
     let of_pod = [

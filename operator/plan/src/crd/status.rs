@@ -153,6 +153,9 @@ pub struct MemberReport {
     /// The node on which its last replacement was lost or did not start. The next replacement prefers other nodes.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub spare_lost_on: String,
+    /// Since when its pod is to get more memory while it runs. If it has not after 30 seconds, the member is replaced.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub resizing_since: Option<Time>,
 }
 
 /// What a member is there for.

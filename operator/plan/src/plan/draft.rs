@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use ringmaster_ring::{Command, MemberId, ReserveMember, Ring, ShardId};
 
 use super::{Note, Step};
+use crate::Timestamp;
 use crate::crd::CanaryReport;
 use crate::observed::PodProblem;
 
@@ -24,6 +25,10 @@ pub(super) struct Draft {
     /// For a member whose spare was lost or did not start: the node of the spare.
     pub(super) lost_spares: BTreeMap<MemberId, String>,
     pub(super) replacing: Vec<Replacing>,
+    /// Members that get more memory instead of a spare.
+    pub(super) resizing: BTreeSet<MemberId>,
+    /// Since when that has been tried, also where it was given up.
+    pub(super) resizing_since: BTreeMap<MemberId, Timestamp>,
     pub(super) canary: Option<CanaryReport>,
     /// Replacements that begin once the maintenance window opens.
     pub(super) postponed: Vec<Replacing>,
@@ -90,6 +95,8 @@ impl Draft {
             failed_templates: BTreeMap::new(),
             lost_spares: BTreeMap::new(),
             replacing: Vec::new(),
+            resizing: BTreeSet::new(),
+            resizing_since: BTreeMap::new(),
             canary: None,
             postponed: Vec::new(),
             blockers: Vec::new(),
@@ -159,6 +166,7 @@ impl Draft {
         self.sought_in_vain.clear();
         self.failed_templates.clear();
         self.lost_spares.clear();
+        self.resizing_since.clear();
         self.postponed.append(&mut self.replacing);
         for replacing in &mut self.postponed {
             "the end of the pause".clone_into(&mut replacing.waiting_for);

@@ -60,6 +60,7 @@ pub fn recover(
     stale: Option<StaleCopies>,
     now: Timestamp,
 ) -> Result<Recovery, String> {
+    let observed = &*super::resize::in_force(observed);
     let remembered = Remembered::new(&observed.cluster, observed.birth.is_some(), now);
     let spec = Spec::of(&observed.cluster, image_in_force(observed, remembered)).map_err(|problems| {
         let list: Vec<String> = problems.iter().map(ToString::to_string).collect();

@@ -55,6 +55,11 @@ impl<'a> Remembered<'a> {
         self.report(id).map(|report| report.spare_lost_on.as_str()).filter(|node| !node.is_empty())
     }
 
+    /// Since when the pod of a member is to be resized. Lost: it has half a minute once more.
+    pub(super) fn resizing_since(&self, id: MemberId) -> Option<Timestamp> {
+        self.past(self.report(id)?.resizing_since.as_ref())
+    }
+
     /// How far a canary has come, or why it was aborted. Lost: its trial begins anew, and an image that was refused gets one more canary.
     pub(super) fn canary(&self) -> Option<&'a CanaryReport> {
         self.cluster.status.as_ref()?.canary.as_ref()

@@ -174,7 +174,7 @@ pub(super) fn begin(view: &View<'_>, ring: &Ring, draft: &mut Draft) {
     for place in view.places().filter(is_founded) {
         let surplus: Vec<MemberId> = copies::surplus(view, ring, place).iter().map(|(id, _)| *id).collect();
         for (id, member) in view.seats(ring, place) {
-            if surplus.contains(&id) || ring.spare_of(id).is_some() {
+            if surplus.contains(&id) || draft.resizing.contains(&id) || ring.spare_of(id).is_some() {
                 continue;
             }
             if let Some(reason) = reasons::reason(view, ring, id, member) {

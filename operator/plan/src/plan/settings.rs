@@ -5,7 +5,7 @@ use ringmaster_ring::{Author, Command, ConfigChange, Feature, FeatureLevel, Ring
 
 use super::draft::Draft;
 use super::view::View;
-use super::{tls, users};
+use super::{resize, tls, users};
 
 pub(super) fn follow(view: &View<'_>, ring: &Ring, draft: &mut Draft) {
     // Members forget a setting that they do not know: wanting it would change the ring for ever.
@@ -41,7 +41,11 @@ fn wanted(view: &View<'_>, ring: &Ring) -> Settings {
     let has_them = ring.fewest_copies() >= usize::from(spec.copies);
     let copies = if spec.copies <= ring.settings.copies || has_them { spec.copies } else { ring.settings.copies };
     let settings = spec.settings(&Settings { copies, ..ring.settings.clone() });
-    Settings { tls: tls::allowed(view, ring, settings.tls), ..settings }
+    Settings {
+        tls: tls::allowed(view, ring, settings.tls),
+        memory_bytes_max: Some(resize::allowed(view, ring)),
+        ..settings
+    }
 }
 
 /// What all members can do is used once they all can, and from then on: this is the end of a roll back.

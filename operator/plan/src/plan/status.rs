@@ -173,6 +173,7 @@ fn of_member(view: &View<'_>, draft: &Draft, ring: &Ring, id: MemberId, member: 
         placement_tried: placement_tried(view, draft, ring, id, member),
         failed_template: failed_template(view, draft, id, member),
         spare_lost_on: spare_lost_on(view, draft, id, member),
+        resizing_since: draft.resizing_since.get(&id).copied().map(whole_seconds),
     }
 }
 
@@ -225,6 +226,7 @@ fn of_founder(view: &View<'_>, id: MemberId, shard: Option<ringmaster_ring::Shar
         placement_tried: None,
         failed_template: String::new(),
         spare_lost_on: String::new(),
+        resizing_since: None,
     }
 }
 

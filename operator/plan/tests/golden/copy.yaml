@@ -109,6 +109,8 @@ spec:
               fieldPath: metadata.uid
         - name: RINGMASTER_GUEST_PORT
           value: '9379'
+        - name: RINGMASTER_MEMORY_BESIDE_DATA
+          value: '335544320'
         - name: RINGMASTER_CLIENT_MEMORY
           value: '134217728'
         image: ringmaster-node:1

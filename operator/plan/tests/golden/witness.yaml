@@ -91,6 +91,8 @@ spec:
           valueFrom:
             fieldRef:
               fieldPath: metadata.uid
+        - name: RINGMASTER_MEMORY_BESIDE_DATA
+          value: '268435456'
         image: ringmaster-node:1
         imagePullPolicy: IfNotPresent
         livenessProbe:

@@ -14,6 +14,7 @@ mod events;
 mod images;
 mod moves;
 mod scheduler;
+mod sizes;
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -78,6 +79,8 @@ pub struct World {
     pub never_refreshes: bool,
     /// How long a request of the clients takes a sound member.
     pub request_ns: u64,
+    /// Members know the limits of their containers.
+    pub tells_room: bool,
     /// No handover ends.
     pub holds_handovers: bool,
     /// How many bytes lie in which slots, evenly.
@@ -126,6 +129,8 @@ struct Process {
     knows_ring: Option<RingEpoch>,
     retired_at: Option<Timestamp>,
     work: Work,
+    /// Of its container.
+    limit: ringmaster_plan::Bytes,
 }
 
 impl World {
@@ -165,6 +170,7 @@ impl World {
             cut_off: BTreeSet::new(),
             never_refreshes: false,
             request_ns: 1_000,
+            tells_room: false,
             holds_handovers: false,
             data: Vec::new(),
             operator_image: "ringmaster-node:1".to_owned(),
@@ -339,6 +345,8 @@ impl World {
                     self.templates.insert(new.member, set.template);
                 }
             }
+            Step::ResizePod { member, limit, .. } => self.resize_pod(*member, *limit),
+            Step::RecordSize { member, .. } => self.record_size(*member),
             Step::DeleteMember { member, uid } => {
                 if let Some(workload) = self.workloads.get_mut(member)
                     && workload.set.as_ref().is_some_and(|set| set.uid == *uid)
@@ -454,6 +462,7 @@ impl World {
             imports: self.imports_of(holder),
             longest_write: None,
             work: process.work.clone(),
+            room_bytes: self.tells_room.then(|| self.room_of(id)),
         }
     }
 
@@ -514,6 +523,8 @@ impl World {
             }
             self.workloads.get_mut(&id).unwrap().pod.as_mut().unwrap().starting_since = None;
             let (boot, voter) = (BootId(self.random()), VoterId(self.random()));
+            let limit = self.first_limit(id);
+            self.workloads.get_mut(&id).unwrap().pod.as_mut().unwrap().memory_limit = Some(limit);
             let process = Process {
                 boot,
                 voter,
@@ -527,6 +538,7 @@ impl World {
                 knows_ring: None,
                 retired_at: None,
                 work: Work::new(),
+                limit,
             };
             self.processes.insert(id, process);
         }

@@ -1,0 +1,35 @@
+//! What changes in the objects of a member that gets more memory, as strategic merge patches.
+
+use k8s_openapi::api::apps::v1::StatefulSet;
+use serde_json::{Value, json};
+
+use super::arguments::MEMORY_MAX;
+use super::stateful_set::CONTAINER;
+use crate::{Bytes, Spec, names};
+
+/// For the subresource `resize` of the pod with this UID.
+#[must_use]
+pub fn resized_pod(uid: &str, limit: Bytes) -> Value {
+    json!({"metadata": {"uid": uid}, "spec": {"containers": [{"name": CONTAINER, "resources": resources(limit)}]}})
+}
+
+/// For a StatefulSet, so that its next pod begins with the size that the present one has grown to. All else stays as it was rendered.
+#[must_use]
+pub fn resized_set(spec: &Spec, set: &StatefulSet, limit: Option<Bytes>) -> Value {
+    let annotations = json!({names::ANNOTATION_TEMPLATE: spec.template.0, names::ANNOTATION_RECIPE: spec.recipe()});
+    let metadata = json!({"uid": set.metadata.uid, "annotations": annotations});
+    let Some(limit) = limit else { return json!({"metadata": metadata}) };
+    let containers = set.spec.iter().flat_map(|set| &set.template.spec).flat_map(|pod| &pod.containers);
+    let arguments = containers.filter(|it| it.name == CONTAINER).flat_map(|it| it.args.iter().flatten());
+    let resized = |argument: &String| match argument.starts_with(MEMORY_MAX) {
+        true => format!("{MEMORY_MAX}{}", spec.memory_max.0),
+        false => argument.clone(),
+    };
+    let arguments: Vec<String> = arguments.map(resized).collect();
+    let container = json!({"name": CONTAINER, "args": arguments, "resources": resources(limit)});
+    json!({"metadata": metadata, "spec": {"template": {"spec": {"containers": [container]}}}})
+}
+
+fn resources(limit: Bytes) -> Value {
+    json!({"requests": {"memory": limit.to_string()}, "limits": {"memory": limit.to_string()}})
+}

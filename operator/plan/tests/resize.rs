@@ -1,0 +1,90 @@
+//! More memory comes to members that run where their pods can grow, and by spares elsewhere.
+
+#![allow(clippy::unwrap_used, clippy::panic, clippy::indexing_slicing, reason = "a test")]
+
+mod world;
+
+use ringmaster_plan::{Bytes, Spec, Step, build};
+use ringmaster_ring::MemberId;
+use world::World;
+
+/// Two copies and a witness, which have 1Gi and are to have 2Gi.
+fn raised() -> World {
+    let nodes = [("node1", "zone-1"), ("node2", "zone-2"), ("node3", "zone-3"), ("node4", "zone-3")];
+    let spec = "{shards: 1, copies: 2, maintenance: {canarySeconds: 15}}";
+    let mut world = World::new(serde_yaml::from_str(spec).unwrap(), &nodes);
+    world.tells_room = true;
+    world.settle(100);
+    world.cluster.spec.memory.max = "2Gi".into();
+    world
+}
+
+fn members(world: &World) -> Vec<u32> {
+    world.workloads.keys().map(|id| id.0).collect()
+}
+
+fn allowed_gib(world: &World) -> u64 {
+    world.ring.as_ref().unwrap().settings.memory_bytes_max.unwrap() >> 30
+}
+
+#[test]
+fn more_memory_needs_no_new_member_and_less_does() {
+    let mut world = raised();
+    world.wiped_after.insert(world.turns + 1);
+    assert_eq!(world.settle(5).status.memory, "2Gi");
+    assert_eq!((members(&world), allowed_gib(&world)), (vec![1, 2, 3], 2));
+    world.cluster.spec.memory.max = "1Gi".into();
+    world.settle(200);
+    assert_eq!((members(&world)[0], allowed_gib(&world)), (4, 1), "none of the first three is left");
+}
+
+#[test]
+fn a_member_on_a_full_node_is_replaced_and_the_data_waits_for_it() {
+    let mut world = raised();
+    world.full.insert(world.node_of(MemberId(2)).unwrap().to_owned());
+    (0..29).for_each(|_| drop(world.turn(|| true)));
+    assert_eq!((members(&world), allowed_gib(&world)), (vec![1, 2, 3], 1));
+    world.settle(100);
+    assert_eq!((members(&world), allowed_gib(&world), world.fewest_copies), (vec![1, 3, 4], 2, 2));
+}
+
+#[test]
+fn older_members_and_another_change_beside_it_need_spares() {
+    let changes: [fn(&mut World); 2] = [|world| world.tells_room = false, |world| world.cluster.spec.threads = 2];
+    for change in changes {
+        let mut world = raised();
+        change(&mut world);
+        world.settle(200);
+        assert_eq!((members(&world)[0], allowed_gib(&world)), (4, 2), "none of the first three is left");
+        assert!(!world.log.iter().any(|line| line.starts_with("Resizing")));
+    }
+}
+
+#[test]
+fn the_former_specification_of_a_resized_member_has_its_new_size() {
+    let mut world = raised();
+    world.settle(5);
+    "slow:2".clone_into(&mut world.cluster.spec.image);
+    world.settle(200);
+    world.delete_pod(MemberId(1));
+    world.settle(200);
+    let limit = |id| world.workloads[&MemberId(id)].pod.as_ref().unwrap().memory_limit;
+    assert_eq!((world.image_of(MemberId(5)), limit(5)), ("ringmaster-node:1", limit(2)));
+}
+
+#[test]
+fn the_next_pod_of_a_resized_member_has_the_size_of_a_new_one() {
+    let mut world = World::new(serde_yaml::from_str("{shards: 1, copies: 1}").unwrap(), &[("node1", "zone-1")]);
+    let mut steps = (0..5).flat_map(|_| world.turn(|| true).steps);
+    let new = steps.find_map(|note| if let Step::CreateMember(new) = note.step { Some(new) } else { None }).unwrap();
+    let small = build::stateful_set(&Spec::of(&world.cluster, "a").unwrap(), &new);
+    world.cluster.spec.memory.max = "2Gi".into();
+    let spec = Spec::of(&world.cluster, "a").unwrap();
+    let patch = build::resized_set(&spec, &small, Some(build::MemberMemory::of(Bytes(2 << 30), None).limit()));
+    let large = serde_json::to_value(build::stateful_set(&spec, &new)).unwrap();
+    assert_eq!(patch["metadata"]["annotations"], large["metadata"]["annotations"]);
+    for field in ["name", "args", "resources/limits/memory", "resources/requests/memory"] {
+        let path = format!("/spec/template/spec/containers/0/{field}");
+        assert_eq!(patch.pointer(&path).unwrap(), large.pointer(&path).unwrap());
+    }
+}
