@@ -524,6 +524,7 @@ fn start_housekeeper(control: Weak<Control<RealEnv>>, options: &Options, graveya
             {}
             driver.engine().evict_cycle(now, HOUSEKEEPING_KEYS, &permit);
             driver.engine().serve_left_waiters(now, &permit);
+            driver.engine().refill_cycle(now, &permit);
             // A flush, or slots that went to another shard, may be gigabytes: keys expire meanwhile.
             let dropped = driver.engine().take_dropped();
             if !dropped.is_empty() {

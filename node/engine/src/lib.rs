@@ -33,8 +33,9 @@ pub use commands::{
 };
 pub use engine::{
     Access, Attempt, Called, Cause, Changed, Ctx, Dropped, Engine, EngineConfig, Eviction, Executed, Function, Import,
-    LaneBusy, Library, LibraryChange, Located, Parts, Permit, Queued, QueuedScript, QueuedScriptFn, RestFn, ScriptCall,
-    ScriptFn, ScriptId, ScriptTxn, Served, SessionFn, UnknownEviction, Waiter, Watch, What, script_id,
+    LaneBusy, Library, LibraryChange, Located, Parts, Permit, Queued, QueuedScript, QueuedScriptFn, RefillCounts,
+    RestFn, ScriptCall, ScriptFn, ScriptId, ScriptTxn, Served, SessionFn, UnknownEviction, Waiter, Watch, What,
+    script_id,
 };
 pub use log::{Batch, HeldThrough, Lag, ShardLog, Trimmed};
 pub use rdb::{dump_libraries, read_libraries};

@@ -343,7 +343,7 @@ pub(super) fn data(
     // A blocked request is served by the write that brings its data. So requests block at the primary, and a replica answers with what is
     // there.
     let may_wait = || shared.gate.may_execute(Access::Write, moment.now) != Admission::Elsewhere;
-    if spec.flags.has(Flags::BLOCKING) && session.may_wait && (access == Access::Write || may_wait()) {
+    if spec.may_block(args) && session.may_wait && (access == Access::Write || may_wait()) {
         return blocked::execute(thread, session, spec, args, (access, leads_to), moment, reply);
     }
     let mark = reply.len();

@@ -582,6 +582,8 @@ impl ClientStats for Shared {
             ),
             ("expired_keys", "Keys taken out because they had expired", self.engine.expired_keys()),
             ("evicted_keys", "Keys taken out to make room", self.engine.evicted_keys()),
+            ("refill_tokens", "Refill tokens given to clients", self.engine.refill_counts().given),
+            ("refills_refused", "Refills whose tokens were void", self.engine.refill_counts().refused),
             ("keyspace_hits", "Reads that found something", keyspace_hits),
             ("keyspace_misses", "Reads that found nothing", keyspace_misses),
             ("clients_evicted", "Connections closed because clients held too much together", self.registry.evicted()),

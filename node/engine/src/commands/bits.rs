@@ -210,8 +210,8 @@ pub(crate) fn bitop(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) -> 
     let to = txn.key(to);
     if len > 0 {
         txn.apply(&to, &Change::Put { value: &result, expires_at: None });
-    } else if txn.peek(&to).is_some() {
-        txn.apply(&to, &Change::Del);
+    } else {
+        txn.delete(&to);
     }
     reply.count(len);
     Ok(())

@@ -184,7 +184,7 @@ fn pop_many(
 }
 
 /// A timeout in seconds, with a fraction; 0 for none. Never ends early: it is rounded up to milliseconds.
-fn timeout(arg: &[u8]) -> Result<Option<Duration>, CommandError> {
+pub(super) fn timeout(arg: &[u8]) -> Result<Option<Duration>, CommandError> {
     let seconds = parse_double(arg).filter(|seconds| !seconds.is_nan()).ok_or(CommandError::BadTimeout)?;
     if seconds < 0.0 {
         return Err(CommandError::NegativeTimeout);

@@ -15,10 +15,7 @@ pub(crate) fn del(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) -> Co
     let mut gone = 0;
     for key in keys {
         let key = txn.key(key);
-        if txn.peek(&key).is_some() {
-            txn.apply(&key, &Change::Del);
-            gone += 1;
-        }
+        gone += i64::from(txn.delete(&key));
     }
     reply.integer(gone);
     Ok(())
@@ -74,6 +71,8 @@ fn expire_at(
     let conditions = ExpireConditions::parse(options)?;
     let at = unit.instant(amount, txn.now, command)?;
     let key = txn.key(key);
+    // A writer may shorten the expiry instead of deleting: the database has changed, whatever becomes of the key.
+    txn.void_tokens(&key);
     let Some(before) = txn.peek(&key).map(|entry| entry.expires_at()) else {
         reply.integer(0);
         return Ok(());

@@ -22,6 +22,7 @@ mod lcs;
 mod lists;
 mod objects;
 mod options;
+mod refills;
 mod scan;
 mod server;
 mod sets;

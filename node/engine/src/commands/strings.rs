@@ -2,8 +2,9 @@
 
 use super::expiry::{ExpiryOption, ExpiryUnit};
 use super::options::{byte_range, int, is};
+use super::refills::getex_fill;
 use super::{CommandError, CommandResult};
-use crate::engine::Txn;
+use crate::engine::{Token, Txn};
 use crate::keyspace::{Entry, Key, ValueRef};
 use crate::record::Change;
 use crate::resp::{ReplyBuf, fixed_add, parse_double, parse_int, write_int};
@@ -38,6 +39,7 @@ pub(crate) fn set(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) -> Co
             None => false,
             Some(entry) => entry.value().with_string(|old| old == expected).ok_or(CommandError::WrongType)?,
         },
+        Some(Condition::Token(token)) => txn.admit_refill(&key, token),
     };
     if holds {
         let expires_at = match options.expiry {
@@ -45,6 +47,8 @@ pub(crate) fn set(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) -> Co
             _ => given,
         };
         put(txn, &key, value, expires_at);
+    } else if matches!(options.condition, Some(Condition::Present | Condition::Equals(_))) {
+        txn.void_tokens(&key);
     }
     match (options.get, holds) {
         (true, _) => debug_assert!(reply.len() > start, "GET has replied"),
@@ -100,9 +104,7 @@ pub(crate) fn getdel(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) ->
     let [_, key] = args else { return Err(CommandError::Syntax) };
     let key = txn.key(key);
     reply_string(txn, &key, reply)?;
-    if txn.peek(&key).is_some() {
-        txn.apply(&key, &Change::Del);
-    }
+    txn.delete(&key);
     Ok(())
 }
 
@@ -110,12 +112,16 @@ pub(crate) fn getex(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) -> 
     let [_, key, options @ ..] = args else { return Err(CommandError::Syntax) };
     let expiry = match ExpiryOption::parse(options) {
         None if options.is_empty() => None,
+        None => return getex_fill(txn, key, options, reply),
         Some((ExpiryOption::Persist, [])) => Some(None),
         Some((ExpiryOption::Amount(unit, amount), [])) => Some(Some(unit.positive_instant(amount, txn.now, "getex")?)),
         _ => return Err(CommandError::Syntax),
     };
     let key = txn.key(key);
     reply_string(txn, &key, reply)?;
+    if matches!(expiry, Some(Some(_))) {
+        txn.void_tokens(&key);
+    }
     let Some(before) = txn.peek(&key).map(|entry| entry.expires_at()) else { return Ok(()) };
     match expiry {
         Some(Some(at)) if at <= txn.now => txn.apply(&key, &Change::Del),
@@ -176,8 +182,11 @@ pub(crate) fn msetex(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) ->
         None => true,
         Some(Condition::Absent) => !pairs.iter().any(is_there),
         Some(Condition::Present) => pairs.iter().all(is_there),
-        Some(Condition::Equals(_)) => return Err(CommandError::Syntax),
+        Some(Condition::Equals(_) | Condition::Token(_)) => return Err(CommandError::Syntax),
     };
+    if !holds && matches!(condition, Some(Condition::Present)) {
+        pairs.iter().for_each(|[key, _]| txn.void_tokens(&txn.key(key)));
+    }
     for [key, value] in pairs.iter().filter(|_| holds) {
         let key = txn.key(key);
         let expires_at = match expiry {
@@ -199,6 +208,8 @@ pub(crate) fn delifeq(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) -
     };
     if is_equal {
         txn.apply(&key, &Change::Del);
+    } else {
+        txn.void_tokens(&key);
     }
     reply.integer(i64::from(is_equal));
     Ok(())
@@ -300,6 +311,7 @@ enum Condition<'a> {
     Absent,
     Present,
     Equals(&'a [u8]),
+    Token(Token),
 }
 
 impl<'a> SetOptions<'a> {
@@ -310,6 +322,10 @@ impl<'a> SetOptions<'a> {
                 _ if is(word, "NX") => Some((Condition::Absent, behind)),
                 _ if is(word, "XX") => Some((Condition::Present, behind)),
                 [expected, behind @ ..] if is(word, "IFEQ") => Some((Condition::Equals(expected), behind)),
+                [token, behind @ ..] if is(word, "IFTOKEN") => {
+                    let token = Token::parse(token).ok_or(CommandError::Other("ERR invalid refill token"))?;
+                    Some((Condition::Token(token), behind))
+                }
                 _ => None,
             };
             rest = if let Some((condition, behind)) = condition {
@@ -336,9 +352,7 @@ impl<'a> SetOptions<'a> {
 fn put(txn: &mut Txn<'_>, key: &Key<'_>, value: &[u8], expires_at: Option<UnixMs>) {
     match expires_at {
         Some(at) if at <= txn.now => {
-            if txn.peek(key).is_some() {
-                txn.apply(key, &Change::Del);
-            }
+            txn.delete(key);
         }
         _ => txn.apply(key, &Change::Put { value, expires_at }),
     }

@@ -1,4 +1,4 @@
-//! Requests that wait for data: BLPOP and its kin, XREAD and XREADGROUP.
+//! Requests that wait for data: BLPOP and its kin, XREAD, XREADGROUP, and GETEX with WAIT.
 //!
 //! Owns a waiting request ([`Waiter`]) and how it is served. The waiter stands in a queue in its key's lane. An execution that brings data
 //! serves the waiters before it unlocks the lane. So no other request comes in between, and the waiter that came first is served first.
@@ -22,7 +22,7 @@ use super::{Ctx, Engine, Executed, Lanes, Permit, Txn, run};
 use crate::keyspace::{Key, Kind, lane_of};
 use crate::resp::{Protocol, ReplyBuf};
 use crate::slots::SlotState;
-use crate::table::CommandSpec;
+use crate::table::{CommandSpec, Flags};
 use crate::time::UnixMs;
 
 /// The outcome of a request that may wait.
@@ -110,6 +110,11 @@ impl Waiter {
     /// Whether the request reads from a consumer group, which may be deleted before data comes.
     pub(crate) fn reads_group(&self) -> bool {
         self.spec.name == "xreadgroup"
+    }
+
+    /// Whether the request waits for another caller's refill, which it takes over if that fails.
+    pub(crate) fn awaits_refill(&self) -> bool {
+        self.spec.flags.has(Flags::WAIT_OPTION)
     }
 
     fn waits_for(&self) -> Option<Kind> {
@@ -218,9 +223,7 @@ impl Engine {
                 if !self.may_serve(txn, &key, &waiter) {
                     place += 1;
                     if txn.peek(&key).is_none() {
-                        let next =
-                            txn.held_mut(lane_of(key.slot)).and_then(|l| l.waiting.group_reader_from(&key, place));
-                        let Some(next) = next else { break };
+                        let Some(next) = next_without_data(txn, &key, place) else { break };
                         place = next;
                     }
                     continue;
@@ -279,11 +282,12 @@ impl Engine {
                     self.leave_for_later((db, bytes));
                     break;
                 }
-                if txn.peek(&key).is_none() && !waiter.reads_group() {
-                    let lane = txn.held_mut(lane_of(key.slot));
-                    let Some(next) = lane.and_then(|lane| lane.waiting.group_reader_from(&key, place)) else { break };
-                    place = next;
-                    continue;
+                if txn.peek(&key).is_none() {
+                    let Some(next) = next_without_data(&mut txn, &key, place) else { break };
+                    if next > place {
+                        place = next;
+                        continue;
+                    }
                 }
                 if !self.may_serve(&mut txn, &key, &waiter) || !self.serve(&mut txn, &waiter) {
                     place += 1;
@@ -305,6 +309,10 @@ impl Engine {
         let there = txn.peek(key).map(|entry| entry.value().kind());
         match waiter.waits_for() {
             None => false,
+            // A key of a slot that has left is absent here, whatever its shard has.
+            Some(_) if waiter.awaits_refill() => {
+                self.slots.of(key.slot) == SlotState::Served && (there.is_some() || !txn.is_refill_held(key))
+            }
             awaited if awaited == there => true,
             Some(_) => waiter.reads_group(),
         }
@@ -353,4 +361,10 @@ impl Engine {
         (waiter.wake)();
         true
     }
+}
+
+/// The place of the next waiter, from one on, that is served although its key is absent.
+fn next_without_data(txn: &mut Txn<'_>, key: &Key<'_>, place: usize) -> Option<usize> {
+    let is_held = txn.is_refill_held(key);
+    txn.lane(key).waiting.next_without_data(key, place, is_held)
 }

@@ -20,6 +20,7 @@ impl Txn<'_> {
         self.reserve_record(bytes)?;
         for number in self.held_numbers() {
             let Some(lane) = self.held_mut(number) else { continue };
+            lane.tokens.void_where(|db, _| db == a || db == b);
             let names: Vec<(u8, Box<[u8]>)> =
                 entries_of(lane, [a, b]).map(|entry| (entry.db(), entry.key().into())).collect();
             let mut taken = Vec::with_capacity(names.len());

@@ -67,6 +67,8 @@ impl Engine {
             let Some(mut lane) = self.hold(number) else { continue };
             let among = LaneSlots::of_ranges(number, emptied.as_slice());
             if number != first && lane.len_among(among) == 0 {
+                // Slots may come back before they were emptied as leftovers, and absent keys have tokens and watchers, too.
+                lane.empty(among);
                 continue;
             }
             if !permit(Access::Write) {

@@ -13,6 +13,7 @@ mod import;
 mod lanes;
 mod long_record;
 mod observe;
+mod refills;
 mod replica;
 mod script;
 mod transaction;
@@ -44,6 +45,9 @@ pub use import::Import;
 use lanes::Lanes;
 pub(crate) use observe::ChangeObserver;
 pub use observe::{Cause, Changed, What};
+pub use refills::RefillCounts;
+use refills::Refills;
+pub(crate) use refills::Token;
 pub(crate) use script::Scripts;
 pub use script::{Called, ScriptCall, ScriptFn, ScriptId, ScriptTxn, script_id};
 pub use transaction::{Parts, Queued, QueuedScript, QueuedScriptFn, RestFn, SessionFn, Watch};
@@ -173,6 +177,7 @@ pub struct Engine {
     pub(crate) libraries: Libraries,
     /// Keys that have new data for a blocked request which could not be served yet.
     left_waiters: Mutex<Vec<(u8, Box<[u8]>)>>,
+    refills: Refills,
     pub(crate) slots: SlotStates,
     imports: Mutex<Vec<Import>>,
     /// How many threads wait for a lane in [`Engine::hold`].
@@ -203,7 +208,9 @@ impl Engine {
     pub fn new(config: EngineConfig) -> Self {
         let EngineConfig { hash_seed, maxmemory_bytes, eviction, log_bytes_max, cluster_mode } = config;
         let seed = Seed(hash_seed);
-        let lanes: Vec<Lane> = (0..LANE_COUNT).map(|number| Lane::new(seed, eviction, number)).collect();
+        let refills = Refills::default();
+        let lanes: Vec<Lane> =
+            (0..LANE_COUNT).map(|number| Lane::new(seed, eviction, number, refills.tokens_of_lane())).collect();
         Self {
             seed,
             tables_at: lanes.iter().map(Lane::tables_at).collect(),
@@ -220,6 +227,7 @@ impl Engine {
             scripts: Scripts::default(),
             libraries: Libraries::default(),
             left_waiters: Mutex::default(),
+            refills,
             slots: SlotStates::default(),
             imports: Mutex::default(),
             pressing: AtomicUsize::new(0),

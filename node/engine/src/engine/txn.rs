@@ -280,10 +280,22 @@ impl<'e> Txn<'e> {
         }
     }
 
+    /// Deletes a key, and returns whether it was there. Its refill tokens are void either way.
+    pub(crate) fn delete(&mut self, key: &Key<'_>) -> bool {
+        let now = self.now;
+        let lane = self.lane_mut(key);
+        if lane.live(key, now).is_none() {
+            lane.void_tokens(key);
+            return false;
+        }
+        self.apply(key, &Change::Del);
+        true
+    }
+
     /// Removes what a key holds before a command stores its result there. Observers are told of the result alone, if there is one.
     pub(crate) fn make_way(&mut self, key: &Key<'_>, has_result: bool) {
         match self.peek(key) {
-            None => {}
+            None => self.void_tokens(key),
             Some(_) if has_result => self.write(key, &Change::Del),
             Some(_) => self.apply(key, &Change::Del),
         }
@@ -297,6 +309,8 @@ impl<'e> Txn<'e> {
             return Ok(());
         }
         self.reserve_description(from, to)?;
+        self.void_tokens(from);
+        self.void_tokens(to);
         if self.lane(to).entry(to).is_some() {
             // Observers are told of the entry that takes its place.
             let taken = self.lane_mut(to).apply(to, &Change::Del, now);
@@ -497,7 +511,9 @@ impl<'e> Txn<'e> {
     /// Changes a key without a record. Returns whether the change fits the present value, as it has to.
     pub(super) fn change(&mut self, key: &Key<'_>, change: &Change<'_>) -> bool {
         let now = self.now;
-        let applied = self.lane_mut(key).apply(key, change, now);
+        let lane = self.lane_mut(key);
+        lane.void_tokens(key);
+        let applied = lane.apply(key, change, now);
         debug_assert!(applied.is_ok(), "{change:?} does not fit {key:?}");
         applied.is_ok()
     }
@@ -533,7 +549,7 @@ impl<'e> Txn<'e> {
         held.expect("the key's lane is held")
     }
 
-    fn lane_mut(&mut self, key: &Key<'_>) -> &mut Lane {
+    pub(super) fn lane_mut(&mut self, key: &Key<'_>) -> &mut Lane {
         #[allow(
             clippy::expect_used,
             reason = "commands touch only keys that the table names, whose lanes are held from the start"

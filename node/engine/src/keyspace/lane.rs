@@ -12,6 +12,7 @@ use super::hash::{Rng, Seed};
 use super::prefetch::prefetch;
 use super::queues::Queues;
 use super::table::HashTable;
+use super::tokens::Tokens;
 use super::usage::{Noted, Usage};
 use super::value::Value;
 use super::waiting::BlockedQueues;
@@ -35,6 +36,7 @@ pub(crate) struct Lane {
     pub(crate) record: RecordWriter,
     pub(crate) garbage: Garbage,
     pub(crate) waiting: BlockedQueues,
+    pub(crate) tokens: Tokens,
     /// No key of this lane expires before.
     pub(super) next_expiry: UnixMs,
     /// Of slots (by their place here) whose search for expired keys is not at its end: how far it has come, and the earliest expiry that it
@@ -70,7 +72,7 @@ impl Default for SlotTable {
 }
 
 impl Lane {
-    pub(crate) fn new(seed: Seed, eviction: Eviction, number: usize) -> Self {
+    pub(crate) fn new(seed: Seed, eviction: Eviction, number: usize, tokens: Tokens) -> Self {
         let Seed([k0, _]) = seed;
         Self {
             slots: (0..SLOTS_PER_LANE).map(|_| SlotTable::default()).collect(),
@@ -81,6 +83,7 @@ impl Lane {
             record: RecordWriter::default(),
             garbage: Garbage::default(),
             waiting: BlockedQueues::default(),
+            tokens,
             next_expiry: UnixMs(u64::MAX),
             sweeps: BTreeMap::new(),
             seed,
@@ -199,6 +202,14 @@ impl Lane {
         let found_expired = self.entry(key).is_some_and(|entry| entry.is_expired(now));
         self.watches.add(key, changed, found_expired);
         self.live(key, now)?.expires_at()
+    }
+
+    /// Voids the refill tokens of a key. A request that waits for its refill gets the next one.
+    #[inline]
+    pub(crate) fn void_tokens(&mut self, key: &Key<'_>) {
+        if self.tokens.void(key) && !self.waiting.is_empty() {
+            self.waiting.touch(key);
+        }
     }
 
     /// Changes a key, for a command as for a record. An error means that a record does not fit; the key may be half changed then.
@@ -325,6 +336,7 @@ impl Lane {
     /// Takes out every key of one database, or of all, in some of the slots.
     pub(crate) fn flush(&mut self, db: Option<u8>, among: LaneSlots, now: UnixMs) {
         self.waiting.touch_all(db);
+        self.tokens.void_where(|of, slot| db.is_none_or(|db| db == of) && among.contains(slot));
         if !self.watches.is_empty() {
             let mut watches = std::mem::take(&mut self.watches);
             watches.tell_all(|of, bytes| {
@@ -348,9 +360,10 @@ impl Lane {
         }
     }
 
-    /// Empties slots whose keys another shard has from now on, or sends anew. Whoever watches a key there cannot know any more whether it
-    /// changes.
+    /// Empties slots whose keys another shard has from now on, or sends anew. Whoever watches a key there, or has a token for it, cannot
+    /// know any more whether it changes.
     pub(crate) fn empty(&mut self, among: LaneSlots) {
+        self.tokens.void_where(|_, slot| among.contains(slot));
         self.watches.tell_all(|_, bytes| match among.contains(Slot::of_key(bytes)) {
             true => Fate::Changes,
             false => Fate::StaysAway,

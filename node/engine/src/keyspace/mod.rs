@@ -25,6 +25,7 @@ mod streams;
 mod table;
 mod tagged;
 mod thin;
+mod tokens;
 mod usage;
 mod value;
 mod waiting;
@@ -42,6 +43,7 @@ pub(crate) use sets::Set;
 pub(crate) use sorted_sets::SortedSet;
 pub(crate) use streams::{Consumer, Fields, Group, Pending, Stream};
 pub(crate) use table::{HashTable, SCAN_SHIFT};
+pub(crate) use tokens::{TOKEN_KEY_BYTES, Tokens};
 pub(crate) use usage::{Noted, Usage};
 pub(crate) use value::{Kind, ValueRef};
 

@@ -39,10 +39,17 @@ impl BlockedQueues {
         self.queues.get(&(key.db, key.bytes.into()))?.get(place).cloned()
     }
 
-    /// The place of the next waiter, from one on, that has to hear that its key is gone.
-    pub(crate) fn group_reader_from(&self, key: &Key<'_>, place: usize) -> Option<usize> {
+    /// The place of the next waiter, from one on, that is served although its key is absent: it has to hear that its group is gone, or
+    /// it gets a token because no other caller holds the refill.
+    pub(crate) fn next_without_data(&self, key: &Key<'_>, place: usize, is_held: bool) -> Option<usize> {
         let queue = self.queues.get(&(key.db, key.bytes.into()))?;
-        queue.iter().enumerate().skip(place).find(|(_, waiter)| waiter.reads_group()).map(|(place, _)| place)
+        let is_served = |waiter: &Waiter| waiter.reads_group() || !is_held && waiter.awaits_refill();
+        queue.iter().enumerate().skip(place).find(|(_, waiter)| is_served(waiter)).map(|(place, _)| place)
+    }
+
+    /// The keys for whose refill a request waits.
+    pub(crate) fn awaited_refills(&self) -> impl Iterator<Item = &DbKey> {
+        self.queues.iter().filter(|(_, queue)| queue.iter().any(|waiter| waiter.awaits_refill())).map(|(name, _)| name)
     }
 
     pub(crate) fn remove(&mut self, db: u8, key: &[u8], waiter: &Waiter) {

@@ -206,6 +206,8 @@ impl Flags {
     pub const PUBSUB: Self = Self(1 << 13);
     /// Each request has a subcommand.
     pub const CONTAINER: Self = Self(1 << 15);
+    /// May keep a connection waiting if a request has the option WAIT. Clients and ACL rules do not know the command as a blocking one.
+    pub const WAIT_OPTION: Self = Self(1 << 16);
 
     #[must_use]
     pub const fn and(self, other: Self) -> Self {
@@ -266,6 +268,24 @@ impl CommandSpec {
     #[must_use]
     pub fn wrong_arity(&self) -> String {
         format!("ERR wrong number of arguments for '{}' command", self.name)
+    }
+
+    /// Which argument is the timeout behind the option WAIT, if the command has that option and the request uses it.
+    #[inline]
+    #[must_use]
+    pub fn wait_option(&self, args: &[&[u8]]) -> Option<usize> {
+        if !self.flags.has(Flags::WAIT_OPTION) {
+            return None;
+        }
+        // Each option behind the key has one argument.
+        (3..args.len()).step_by(2).find(|at| args.get(at - 1).is_some_and(|word| word.eq_ignore_ascii_case(b"WAIT")))
+    }
+
+    /// Whether a request may keep its connection waiting.
+    #[inline]
+    #[must_use]
+    pub fn may_block(&self, args: &[&[u8]]) -> bool {
+        self.flags.has(Flags::BLOCKING) || self.wait_option(args).is_some()
     }
 
     /// The keys of a request. Empty for a command without keys.

@@ -18,6 +18,7 @@ const SCRIPT: Flags = Flags::SCRIPT;
 const STALE: Flags = Flags::STALE;
 const PUBSUB: Flags = Flags::PUBSUB;
 const BLOCKING: Flags = Flags::BLOCKING;
+const WAIT_OPTION: Flags = Flags::WAIT_OPTION;
 const CONTAINER: Flags = Flags::CONTAINER;
 /// Served whatever state the member's data is in.
 const ANYTIME: Flags = Flags::LOADING.and(Flags::STALE);
@@ -257,7 +258,7 @@ pub(super) static ROWS: &[CommandSpec] = rows! {
     "getdel" 2 [WRITE FAST] ONE_KEY String "6.2.0" data(run::getdel);
         "O(1)";
         "Returns the string value of a key after deleting the key.";
-    "getex" -2 [WRITE FAST] ONE_KEY String "6.2.0" data(run::getex);
+    "getex" -2 [WRITE FAST WAIT_OPTION] ONE_KEY String "6.2.0" data(run::getex);
         "O(1)";
         "Returns the string value of a key after setting its expiration time.";
     "getrange" 4 [READ] ONE_KEY String "2.4.0" data(run::getrange);

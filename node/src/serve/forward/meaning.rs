@@ -105,7 +105,8 @@ impl Forward {
             }
             _ => {
                 self.opaque |= !marks && spec.is_some_and(has_no_reply);
-                let may_wait = spec.is_some_and(|spec| spec.flags.has(Flags::BLOCKING));
+                let may_wait =
+                    spec.is_some_and(|spec| spec.flags.has(Flags::BLOCKING) || spec.flags.has(Flags::WAIT_OPTION));
                 may_wait.then(|| self.end_of_wait()).flatten().map_or(Meaning::Nothing, Meaning::Waits)
             }
         })

@@ -220,7 +220,7 @@ fn place_of_session(
 fn waits(spec: &CommandSpec, args: &[&[u8]]) -> bool {
     // Without this option XREAD and XREADGROUP do not.
     let is_asked_to = || args.iter().any(|arg| arg.eq_ignore_ascii_case(b"block"));
-    spec.flags.has(Flags::BLOCKING) && (!spec.name.starts_with("xread") || is_asked_to())
+    spec.may_block(args) && (!spec.name.starts_with("xread") || is_asked_to())
 }
 
 /// The whole request for the primary of each shard.

@@ -44,7 +44,8 @@ pub(super) fn ending_at(until: Mono, now: Mono, request: &[u8], limits: &ParseLi
 
 /// Which argument says for how long a request waits.
 fn timeout_of(args: &[&[u8]]) -> Option<(usize, Unit)> {
-    match lookup(args.first()?)?.name {
+    let spec = lookup(args.first()?)?;
+    match spec.name {
         "blmove" | "blpop" | "brpop" | "brpoplpush" | "bzpopmax" | "bzpopmin" => {
             Some((args.len().checked_sub(1)?, Unit::Seconds))
         }
@@ -62,7 +63,7 @@ fn timeout_of(args: &[&[u8]]) -> Option<(usize, Unit)> {
                 at = at.saturating_add(len);
             }
         }
-        _ => None,
+        _ => Some((spec.wait_option(args)?, Unit::Seconds)),
     }
 }
 
@@ -93,6 +94,8 @@ mod tests {
                 Some("XREADGROUP GROUP block block NOACK BLOCK 500 STREAMS s >"),
             ),
             ("XREAD STREAMS block 5", None),
+            ("GETEX wait FILL 9 WAIT 2 BELOW 5", Some("GETEX wait FILL 9 WAIT 0.500 BELOW 5")),
+            ("GETEX wait FILL 9", None),
             ("BLPOP a 0", None),
             ("BLPOP a x", None),
             ("BLPOP a -1", None),

@@ -218,6 +218,10 @@ fn stats(call: &Call<'_>, lines: &mut Lines) {
     lines.add("expired_keys", engine.expired_keys());
     lines.add("expired_stale_perc", "0.00");
     lines.add_all(0, "expired_time_cap_reached_count expire_cycle_cpu_milliseconds");
+    let refills = engine.refill_counts();
+    lines.add("refill_keys", refills.keys);
+    lines.add("refill_tokens", refills.given);
+    lines.add("refills_refused", refills.refused);
     lines.add("evicted_keys", engine.evicted_keys());
     lines.add("evicted_clients", shared.registry.evicted());
     lines.add_all(0, "evicted_scripts total_eviction_exceeded_time current_eviction_exceeded_time");

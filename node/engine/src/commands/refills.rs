@@ -1,0 +1,74 @@
+//! `GETEX key FILL hold [BELOW ttl] [WAIT timeout]`: a read that hands out a refill token. `engine::refills` has the rules.
+
+use std::time::Duration;
+
+use super::blocking::timeout;
+use super::options::is;
+use super::{CommandError, CommandResult};
+use crate::engine::{Txn, Wait};
+use crate::keyspace::Kind;
+use crate::resp::ReplyBuf;
+use crate::time::UnixMs;
+
+/// Replies with the value and a token, each of which may be null.
+pub(super) fn getex_fill(txn: &mut Txn<'_>, key: &[u8], options: &[&[u8]], reply: &mut ReplyBuf) -> CommandResult {
+    let FillOptions { hold_ms, below_ms, wait } = FillOptions::parse(options)?;
+    let (key, UnixMs(now_ms)) = (txn.key(key), txn.now);
+    reply.array(2);
+    let (is_absent, ends_soon) = match txn.entry(&key) {
+        None => {
+            reply.null();
+            (true, false)
+        }
+        Some(entry) => {
+            entry.value().with_string(|value| reply.bulk(value)).ok_or(CommandError::WrongType)?;
+            (false, entry.expires_at().is_some_and(|at| at.0.saturating_sub(now_ms) < below_ms))
+        }
+    };
+    if (is_absent || ends_soon)
+        && let Some(token) = txn.give_token(&key, UnixMs(now_ms.saturating_add(hold_ms)))
+    {
+        reply.bulk(token.to_string().as_bytes());
+        return Ok(());
+    }
+    reply.null();
+    if is_absent && let Some(timeout) = wait {
+        txn.wait = Some(Wait { kind: Kind::String, keys: 1..2, timeout, instead: None });
+    }
+    Ok(())
+}
+
+struct FillOptions {
+    hold_ms: u64,
+    below_ms: u64,
+    /// Whether the caller waits for another one's refill, and its timeout if it has one.
+    wait: Option<Option<Duration>>,
+}
+
+impl FillOptions {
+    fn parse(words: &[&[u8]]) -> Result<Self, CommandError> {
+        let (pairs, []) = words.as_chunks::<2>() else { return Err(CommandError::Syntax) };
+        let (mut hold, mut below, mut wait) = (None, None, None);
+        for [word, seconds] in pairs {
+            let option = match () {
+                () if is(word, "FILL") => &mut hold,
+                () if is(word, "BELOW") => &mut below,
+                () if is(word, "WAIT") => &mut wait,
+                () => return Err(CommandError::Syntax),
+            };
+            if option.replace(*seconds).is_some() {
+                return Err(CommandError::Syntax);
+            }
+        }
+        Ok(Self {
+            hold_ms: span_ms(hold.ok_or(CommandError::Syntax)?)?,
+            below_ms: below.map_or(Ok(0), span_ms)?,
+            wait: wait.map(timeout).transpose()?,
+        })
+    }
+}
+
+fn span_ms(seconds: &[u8]) -> Result<u64, CommandError> {
+    let span = timeout(seconds).map_err(|_| CommandError::Other("ERR FILL and BELOW take seconds, 0 or more"))?;
+    Ok(u64::try_from(span.unwrap_or_default().as_millis()).unwrap_or(u64::MAX))
+}

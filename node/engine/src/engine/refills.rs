@@ -1,0 +1,181 @@
+//! Refill tokens: a client may store what it read from its database only if the key has not changed since it missed it.
+//!
+//! Owns what a token is and for how long it lasts; `keyspace::tokens` keeps the valid ones. The rules:
+//!
+//! 1. A token is of one key and one *tenure*: the time for which this process is the primary of one epoch.
+//! 2. A command that writes or deletes a key, or sets its expiry, voids the key's tokens, also if the key is absent.
+//! 3. A new tenure voids all tokens, and a slot that leaves or comes voids its own. So tokens need no records.
+//! 4. Each caller gets a new token, and all since the key's last change are valid.
+//! 5. A key that expires or is evicted keeps its tokens: that says nothing about the database.
+
+use std::fmt;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
+
+use ringmaster_ring::{BootId, ShardEpoch, Slot};
+
+use super::{Access, Ctx, Engine, Permit, Txn};
+use crate::keyspace::{Key, LANE_COUNT, TOKEN_KEY_BYTES, Tokens};
+use crate::slots::SlotState;
+use crate::time::UnixMs;
+
+/// Tokens may take this part of the memory's limit, beside the data.
+const MEMORY_DIVISOR: u64 = 64;
+/// What they may take where memory has no limit.
+const UNLIMITED_BYTES_MAX: u64 = 64 << 20;
+/// A token counts as abandoned so long after its hold has ended.
+const ABANDONED_MS: u64 = 10 * 60 * 1_000;
+
+/// What the lanes' tokens have in common.
+#[derive(Debug, Default)]
+pub(super) struct Refills {
+    tenure: AtomicU64,
+    keys: Arc<AtomicUsize>,
+    /// Whether any lane may have tokens, or requests that wait for a refill.
+    needs_cycle: AtomicBool,
+    given: AtomicU64,
+    refused: AtomicU64,
+}
+
+impl Refills {
+    pub(super) fn tokens_of_lane(&self) -> Tokens {
+        Tokens::counted_in(Arc::clone(&self.keys))
+    }
+}
+
+/// What INFO and the metrics tell of refills.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct RefillCounts {
+    /// How many keys have tokens now.
+    pub keys: u64,
+    /// How many tokens this process gave.
+    pub given: u64,
+    /// How many refills it refused.
+    pub refused: u64,
+}
+
+/// Its text begins with a letter, so that no client takes it for a number and rounds it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Token {
+    /// A hash of the tenure, the key and the number.
+    seal: u64,
+    number: u64,
+}
+
+impl Token {
+    pub(crate) fn parse(text: &[u8]) -> Option<Self> {
+        let (seal, number) = std::str::from_utf8(text).ok()?.strip_prefix('t')?.split_at_checked(16)?;
+        Some(Self { seal: u64::from_str_radix(seal, 16).ok()?, number: u64::from_str_radix(number, 16).ok()? })
+    }
+}
+
+impl fmt::Display for Token {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "t{:016x}{:x}", self.seal, self.number)
+    }
+}
+
+impl Engine {
+    /// Voids all tokens: another primary may have changed their keys. To be called before this process serves an epoch. Waits for no lane.
+    pub fn begin_tenure(&self, boot: BootId, epoch: ShardEpoch) {
+        self.refills.tenure.store(self.hash_words([boot.0, epoch.0]), Ordering::Release);
+    }
+
+    /// Gives a token to the next waiting request where a hold has ended without a refill, and forgets abandoned tokens. To be called often.
+    pub fn refill_cycle(&self, now: UnixMs, permit: Permit<'_>) {
+        if !self.refills.needs_cycle.swap(false, Ordering::Relaxed) {
+            return;
+        }
+        let (mut due, mut needs_another) = (Vec::new(), false);
+        for number in 0..LANE_COUNT {
+            let Ok(mut lane) = self.hold_unless_busy(number) else {
+                needs_another = true;
+                continue;
+            };
+            lane.tokens.enter(self.tenure());
+            lane.tokens.forget_before(UnixMs(now.0.saturating_sub(ABANDONED_MS)));
+            needs_another |= !lane.tokens.is_empty();
+            let awaited = lane.waiting.awaited_refills();
+            due.extend(awaited.filter(|(db, key)| !lane.tokens.is_held(&Key::new(self.seed, *db, key), now)).cloned());
+        }
+        if needs_another || !due.is_empty() {
+            self.refills.needs_cycle.store(true, Ordering::Relaxed);
+        }
+        // The next cycle finds those again that cannot be served now.
+        due.retain(|(_, key)| self.slots.of(Slot::of_key(key)) == SlotState::Served);
+        if !due.is_empty() && permit(Access::Write) {
+            self.serve_apart(due, &Ctx { now, db: 0, touches: true, permit });
+        }
+    }
+
+    pub fn refill_counts(&self) -> RefillCounts {
+        let Refills { keys, given, refused, tenure: _, needs_cycle: _ } = &self.refills;
+        RefillCounts {
+            keys: keys.load(Ordering::Relaxed) as u64,
+            given: given.load(Ordering::Relaxed),
+            refused: refused.load(Ordering::Relaxed),
+        }
+    }
+
+    fn tenure(&self) -> u64 {
+        self.refills.tenure.load(Ordering::Acquire)
+    }
+
+    fn token(&self, key: &Key<'_>, number: u64) -> Token {
+        Token { seal: self.hash_words([self.tenure(), key.hash, number]), number }
+    }
+
+    fn hash_words<const N: usize>(&self, words: [u64; N]) -> u64 {
+        self.seed.hash(words.map(u64::to_le_bytes).as_flattened())
+    }
+
+    fn token_keys_max(&self) -> usize {
+        let bytes = match self.maxmemory_bytes() {
+            0 => UNLIMITED_BYTES_MAX,
+            limit => limit / MEMORY_DIVISOR,
+        };
+        usize::try_from(bytes).unwrap_or(usize::MAX) / TOKEN_KEY_BYTES
+    }
+}
+
+impl Txn<'_> {
+    /// A new token, unless another caller holds the key's refill.
+    pub(crate) fn give_token(&mut self, key: &Key<'_>, held_until: UnixMs) -> Option<Token> {
+        if self.is_refill_held(key) {
+            return None;
+        }
+        let engine = self.engine;
+        let number = self.tokens(key).give(key, held_until, engine.token_keys_max());
+        engine.refills.given.fetch_add(1, Ordering::Relaxed);
+        engine.refills.needs_cycle.store(true, Ordering::Relaxed);
+        Some(engine.token(key, number))
+    }
+
+    /// Whether a refill with this token may be stored. A refusal is counted.
+    pub(crate) fn admit_refill(&mut self, key: &Key<'_>, token: Token) -> bool {
+        let is_valid = self.tokens(key).accepts(key, token.number) && token == self.engine.token(key, token.number);
+        if !is_valid {
+            self.engine.refills.refused.fetch_add(1, Ordering::Relaxed);
+        }
+        is_valid
+    }
+
+    /// For a command that finds nothing to change, but would have changed what a refill under way is about to store. Every change voids the
+    /// key's tokens by itself.
+    #[inline]
+    pub(crate) fn void_tokens(&mut self, key: &Key<'_>) {
+        self.lane_mut(key).void_tokens(key);
+    }
+
+    pub(super) fn is_refill_held(&mut self, key: &Key<'_>) -> bool {
+        let now = self.now;
+        self.tokens(key).is_held(key, now)
+    }
+
+    fn tokens(&mut self, key: &Key<'_>) -> &mut Tokens {
+        let tenure = self.engine.tenure();
+        let tokens = &mut self.lane_mut(key).tokens;
+        tokens.enter(tenure);
+        tokens
+    }
+}

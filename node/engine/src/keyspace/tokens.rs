@@ -1,0 +1,132 @@
+//! Which refill tokens are valid for the keys of a lane.
+//!
+//! A lane numbers its tokens. For a key it keeps the first and the last number given since the key's last change, and a change removes that
+//! entry. So to forget an entry is always safe: its refills are refused. Nothing here is replicated.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+
+use ringmaster_ring::Slot;
+
+use super::{Key, LANE_COUNT};
+use crate::time::UnixMs;
+
+/// What a key with tokens takes at most in both maps, whose nodes may be half empty.
+pub(crate) const TOKEN_KEY_BYTES: usize = 160;
+
+/// Empty unless refills are under way: then a write pays one look at that for it.
+#[derive(Debug, Default)]
+pub(crate) struct Tokens {
+    of_key: BTreeMap<Name, Given>,
+    /// The same keys by the number of their last token.
+    by_age: BTreeMap<u64, Name>,
+    /// The tenure in which these tokens were given.
+    tenure: u64,
+    last_number: u64,
+    /// How many keys have tokens in all lanes.
+    total: Arc<AtomicUsize>,
+}
+
+/// A key by its hash, so that a long name costs no more than a short one. Two keys of one hash would void each other's tokens, which is safe.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct Name {
+    hash: u64,
+    db: u8,
+    slot: Slot,
+}
+
+#[derive(Debug)]
+struct Given {
+    first: u64,
+    last: u64,
+    /// No other caller gets a token before.
+    held_until: UnixMs,
+}
+
+impl Name {
+    fn of(key: &Key<'_>) -> Self {
+        Self { hash: key.hash, db: key.db, slot: key.slot }
+    }
+}
+
+impl Tokens {
+    pub(crate) fn counted_in(total: Arc<AtomicUsize>) -> Self {
+        Self { total, ..Self::default() }
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.of_key.is_empty()
+    }
+
+    /// Voids the tokens of any other tenure.
+    pub(crate) fn enter(&mut self, tenure: u64) {
+        if std::mem::replace(&mut self.tenure, tenure) != tenure {
+            self.void_where(|_, _| true);
+        }
+    }
+
+    /// Whether the last caller that got a token still has the refill to itself.
+    pub(crate) fn is_held(&self, key: &Key<'_>, now: UnixMs) -> bool {
+        self.of_key.get(&Name::of(key)).is_some_and(|given| now < given.held_until)
+    }
+
+    /// Returns the number of a new token. All lanes together keep tokens for `keys_max` keys, and each for one at least.
+    pub(crate) fn give(&mut self, key: &Key<'_>, held_until: UnixMs, keys_max: usize) -> u64 {
+        self.last_number += 1;
+        let (name, last) = (Name::of(key), self.last_number);
+        let first = self.remove(name).map_or(last, |before| before.first);
+        // Any lane may use one half of the room, since hash tags put many keys into one lane. The other half is divided among the lanes, so
+        // that a full one does not starve the others.
+        let half = keys_max / 2;
+        if self.total.load(Ordering::Relaxed) >= half
+            && self.of_key.len() >= half / LANE_COUNT
+            && let Some(oldest) = self.oldest()
+        {
+            self.remove(oldest);
+        }
+        self.of_key.insert(name, Given { first, last, held_until });
+        self.by_age.insert(last, name);
+        self.total.fetch_add(1, Ordering::Relaxed);
+        last
+    }
+
+    pub(crate) fn accepts(&self, key: &Key<'_>, number: u64) -> bool {
+        self.of_key.get(&Name::of(key)).is_some_and(|given| (given.first..=given.last).contains(&number))
+    }
+
+    /// Returns whether the key had tokens.
+    #[inline]
+    pub(super) fn void(&mut self, key: &Key<'_>) -> bool {
+        !self.is_empty() && self.remove(Name::of(key)).is_some()
+    }
+
+    /// Voids the tokens of keys by their database and slot.
+    pub(crate) fn void_where(&mut self, is_meant: impl Fn(u8, Slot) -> bool) {
+        let before = self.of_key.len();
+        self.of_key.retain(|name, _| !is_meant(name.db, name.slot));
+        self.by_age.retain(|_, name| !is_meant(name.db, name.slot));
+        self.total.fetch_sub(before - self.of_key.len(), Ordering::Relaxed);
+    }
+
+    /// Forgets the oldest keys, up to the first whose hold lasted until `instant`.
+    pub(crate) fn forget_before(&mut self, instant: UnixMs) {
+        while let Some(oldest) = self.oldest()
+            && self.of_key.get(&oldest).is_some_and(|given| given.held_until < instant)
+        {
+            self.remove(oldest);
+        }
+    }
+
+    fn oldest(&self) -> Option<Name> {
+        self.by_age.values().next().copied()
+    }
+
+    #[inline(never)]
+    fn remove(&mut self, name: Name) -> Option<Given> {
+        let given = self.of_key.remove(&name)?;
+        self.by_age.remove(&given.last);
+        self.total.fetch_sub(1, Ordering::Relaxed);
+        Some(given)
+    }
+}
