@@ -29,6 +29,7 @@ mod places;
 #[path = "../support/ports.rs"]
 mod ports;
 mod pubsub;
+mod refills;
 mod scripts;
 mod session;
 mod shared_settings;

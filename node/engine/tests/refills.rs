@@ -1,0 +1,316 @@
+//! Refill tokens without connections: the engine beside a model of the rules, and what tokens take of its memory.
+#![allow(clippy::unwrap_used, clippy::panic, clippy::indexing_slicing, reason = "a test ends where its claim does")]
+
+mod common;
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use common::{NOW, always, engine, run, show, words};
+use proptest::prelude::*;
+use proptest::test_runner::{Config, RngAlgorithm, TestRng, TestRunner};
+use ringmaster_engine::{
+    Attempt, Ctx, Engine, EngineConfig, Eviction, Import, Protocol, ReplyBuf, UnixMs, Waiter, lookup,
+};
+use ringmaster_ring::{BootId, Position, RingEpoch, ShardEpoch, ShardId, Slot, SlotRange};
+
+/// Key `n` of the model has the name `n % 2` in database `n / 2`. Both names are in one lane, and in different slots.
+const NAMES: [&str; 2] = ["b", "k166"];
+const KEYS: usize = 4;
+const LIFE_S: u64 = 6;
+
+const DELETIONS: [&str; 8] = [
+    "DEL $",
+    "UNLINK none $",
+    "GETDEL $",
+    "EXPIRE $ 0",
+    "SET $ x PXAT 1",
+    "GETEX $ PXAT 1",
+    "SUNIONSTORE $ none",
+    "BITOP OR $ none",
+];
+/// Writers whose conditions fail have changed the database all the same.
+const FAILURES: [&str; 3] = ["DELIFEQ $ other", "SET $ x IFEQ other", "MSETEX 2 $ x none x XX"];
+const READS: [&str; 4] = ["GET $", "GETEX $", "TOUCH $", "TTL $"];
+
+#[derive(Clone, Debug)]
+enum Step {
+    Ask {
+        hold_s: u64,
+        below_s: u64,
+        waits: bool,
+    },
+    /// With the token that was given so many before the last one, for its own key unless it strays.
+    Refill {
+        back: usize,
+        strays: bool,
+    },
+    Set,
+    SetIfPresent,
+    Shorten,
+    Delete(&'static str),
+    Fail(&'static str),
+    Read(&'static str),
+    Rename,
+    Flush,
+    Swap,
+    Evict,
+    Pass {
+        seconds: u64,
+        expires: bool,
+    },
+    NewTenure,
+    SlotLeaves,
+    SlotComesBack,
+}
+
+fn step() -> impl Strategy<Value = Step> {
+    use Step::*;
+    use proptest::sample::select;
+    prop_oneof![
+        12 => (0..4u64, 0..LIFE_S, any::<bool>()).prop_map(|(hold_s, below_s, waits)| Ask { hold_s, below_s, waits }),
+        8 => (0..4usize, prop::bool::weighted(0.2)).prop_map(|(back, strays)| Refill { back, strays }),
+        3 => (1..4u64, any::<bool>()).prop_map(|(seconds, expires)| Pass { seconds, expires }),
+        2 => select(&DELETIONS[..]).prop_map(Delete),
+        1 => select(&FAILURES[..]).prop_map(Fail),
+        1 => select(&READS[..]).prop_map(Read),
+        6 => select(vec![Set, SetIfPresent, Shorten, Rename, Flush, Swap, Evict, NewTenure, SlotLeaves, SlotComesBack]),
+    ]
+}
+
+#[derive(Default)]
+struct ModelKey {
+    /// The value, and the second at which it expires.
+    value: Option<(usize, u64)>,
+    valid: BTreeSet<String>,
+    held_until_s: u64,
+    /// Each with its FILL and BELOW.
+    waiting: Vec<(Arc<Waiter>, u64, u64)>,
+}
+
+struct World {
+    engine: Engine,
+    now_s: u64,
+    keys: [ModelKey; KEYS],
+    given: Vec<(usize, String)>,
+}
+
+impl World {
+    fn now(&self) -> UnixMs {
+        UnixMs(NOW.0 + self.now_s * 1_000)
+    }
+
+    fn ask(&self, key: usize, line: &str) -> Result<String, Arc<Waiter>> {
+        let owned = words(&line.replace('$', NAMES[key % 2]));
+        let args: Vec<&[u8]> = owned.iter().map(Vec::as_slice).collect();
+        let (spec, db, mut reply) = (lookup(args[0]).unwrap(), (key / 2) as u8, ReplyBuf::new(Protocol::Resp2));
+        let waiter = Waiter::new(spec, &args, db, Protocol::Resp2, || {});
+        let ctx = Ctx { now: self.now(), db, touches: true, permit: &always };
+        match self.engine.execute_or_wait(spec, &args, &ctx, &mut reply, |_| Arc::clone(&waiter)) {
+            Attempt::Done(_) => Ok(show(reply.as_bytes())),
+            Attempt::Waiting { .. } => Err(waiter),
+        }
+    }
+
+    fn run(&self, key: usize, line: &str) -> String {
+        let reply = self.ask(key, line).unwrap();
+        assert!(!reply.contains("error"), "{line}: {reply}");
+        reply
+    }
+
+    fn change(&mut self, key: usize, value: Option<(usize, u64)>) {
+        let waiting = std::mem::take(&mut self.keys[key].waiting);
+        self.keys[key] = ModelKey { value, waiting, ..ModelKey::default() };
+    }
+
+    fn write(&mut self, key: usize, line: &str, value: Option<(usize, u64)>) {
+        self.run(key, line);
+        self.change(key, value);
+    }
+
+    /// Checks what became of a GETEX FILL.
+    fn check(&mut self, key: usize, reply: Result<String, Arc<Waiter>>, hold_s: u64, below_s: u64, waits: bool) {
+        let (model, now_s) = (&mut self.keys[key], self.now_s);
+        let is_due = model.value.is_none_or(|(_, end_s)| end_s - now_s < below_s) && now_s >= model.held_until_s;
+        if waits && !is_due && model.value.is_none() {
+            return model.waiting.push((reply.unwrap_err(), hold_s, below_s));
+        }
+        let reply = reply.unwrap();
+        let (value, token) = reply.trim_matches(['[', ']']).split_once(' ').unwrap();
+        assert_eq!(value, model.value.map_or("(nil)".into(), |(value, _)| format!("\"{value}\"")));
+        assert_eq!(token != "(nil)", is_due);
+        if is_due {
+            assert!(self.given.iter().all(|(_, other)| other != token), "{token} twice");
+            model.valid.insert(token.into());
+            model.held_until_s = now_s + hold_s;
+            self.given.push((key, token.into()));
+        }
+    }
+
+    fn take(&mut self, number: usize, key: usize, step: &Step) {
+        let (before, new) = (self.keys.each_ref().map(|key| key.value), Some((number, self.now_s + LIFE_S)));
+        let set = format!("SET $ {number} EX {LIFE_S}");
+        match *step {
+            Step::Ask { hold_s, below_s, waits } => {
+                let line = format!("GETEX $ FILL {hold_s} BELOW {below_s}{}", if waits { " WAIT 0" } else { "" });
+                let end = self.engine.log().end();
+                self.check(key, self.ask(key, &line), hold_s, below_s, waits);
+                assert_eq!(self.engine.log().end(), end, "a token needs no record");
+            }
+            Step::Refill { back, strays } => {
+                let Some((own, token)) = self.given.iter().nth_back(back) else { return };
+                let key = if strays { key } else { *own };
+                let is_valid = self.keys[key].valid.contains(token);
+                assert_eq!(self.run(key, &format!("{set} IFTOKEN {token}")), if is_valid { "OK" } else { "(nil)" });
+                if is_valid {
+                    self.change(key, new);
+                }
+            }
+            Step::Set => self.write(key, &set, new),
+            Step::SetIfPresent => self.write(key, &format!("{set} XX"), before[key].and(new)),
+            Step::Shorten => self.write(key, "EXPIRE $ 2", before[key].map(|(value, _)| (value, self.now_s + 2))),
+            Step::Delete(line) => self.write(key, line, None),
+            Step::Fail(line) => self.write(key, line, before[key]),
+            Step::Read(line) => drop(self.run(key, line)),
+            Step::Rename if before[key].is_none() => {}
+            Step::Rename => {
+                self.write(key, &format!("RENAME $ {}", NAMES[(key ^ 1) % 2]), None);
+                self.change(key ^ 1, before[key]);
+            }
+            Step::Flush => {
+                self.write(key, "FLUSHDB", None);
+                self.change(key ^ 1, None);
+            }
+            Step::Swap => {
+                self.run(key, "SWAPDB 0 1");
+                (0..KEYS).for_each(|key| self.change(key, before[key ^ 2]));
+            }
+            Step::Evict => {
+                self.engine.limit_memory(1);
+                while self.engine.key_count() > 0 {
+                    self.engine.evict_cycle(self.now(), KEYS, &always);
+                }
+                self.engine.limit_memory(0);
+                self.keys.iter_mut().for_each(|key| key.value = None);
+            }
+            Step::Pass { seconds, expires } => {
+                self.now_s += seconds;
+                self.engine.expire_cycle(self.now(), if expires { 1_000 } else { 0 }, &always);
+                self.keys.iter_mut().for_each(|key| key.value = key.value.filter(|(_, end_s)| *end_s > self.now_s));
+            }
+            Step::NewTenure => {
+                self.engine.begin_tenure(BootId(1), ShardEpoch(number as u64));
+                (0..KEYS).for_each(|key| self.change(key, before[key]));
+            }
+            Step::SlotLeaves | Step::SlotComesBack => {
+                let (slot, ring) = (Slot::of_key(NAMES[key % 2].as_bytes()), RingEpoch(0));
+                if matches!(step, Step::SlotLeaves) {
+                    self.engine.empty_slots(&[SlotRange { first: slot, last: slot }], ring, &always);
+                } else {
+                    // An import passes over lanes without keys, unless it begins there.
+                    let slots = SlotRange { first: if key.is_multiple_of(2) { Slot::FIRST } else { slot }, last: slot };
+                    let import =
+                        Import { slots, begun: ring, from: ShardId(1), position: Position::default(), whole: 0, ring };
+                    self.engine.begin_import(&import, &always).unwrap();
+                }
+                self.change(key, None);
+                self.change(key ^ 2, None);
+            }
+        }
+        // After any other step, waiting requests are served at once.
+        if matches!(step, Step::Pass { .. } | Step::Swap | Step::NewTenure | Step::SlotLeaves | Step::SlotComesBack) {
+            self.engine.refill_cycle(self.now(), &always);
+        }
+        for key in 0..KEYS {
+            for (waiter, hold_s, below_s) in std::mem::take(&mut self.keys[key].waiting) {
+                let reply = waiter.take().map(|served| show(&served.reply)).ok_or(waiter);
+                self.check(key, reply, hold_s, below_s, true);
+            }
+        }
+        assert_eq!(
+            self.engine.refill_counts().keys,
+            self.keys.iter().filter(|key| !key.valid.is_empty()).count() as u64
+        );
+    }
+}
+
+#[test]
+fn tokens_are_given_and_accepted_exactly_as_the_model_says() {
+    let config = Config { failure_persistence: None, ..Config::default() };
+    let mut runner = TestRunner::new_with_rng(config, TestRng::from_seed(RngAlgorithm::ChaCha, &[24; 32]));
+    let outcome = runner.run(&prop::collection::vec((0..KEYS, step()), 1..150), |steps| {
+        let config = EngineConfig { cluster_mode: false, eviction: Eviction::AllKeysRandom, ..EngineConfig::default() };
+        let mut world = World { engine: Engine::new(config), now_s: 0, keys: Default::default(), given: Vec::new() };
+        steps.iter().enumerate().for_each(|(number, (key, step))| world.take(number, *key, step));
+        Ok(())
+    });
+    outcome.unwrap();
+}
+
+fn token(engine: &Engine, key: &str) -> String {
+    run(engine, &format!("GETEX {key} FILL 10")).split('"').nth(1).unwrap().into()
+}
+
+fn refills(engine: &Engine, key: &str, token: &str) -> bool {
+    run(engine, &format!("SET {key} v IFTOKEN {token}")) == "OK"
+}
+
+#[test]
+fn the_first_tokens_of_two_primaries_in_equal_epochs_differ() {
+    let [(_, foreign), (second, own)] = [1, 2].map(|boot| {
+        let engine = engine();
+        engine.begin_tenure(BootId(boot), ShardEpoch(1));
+        let token = token(&engine, "k");
+        (engine, token)
+    });
+    assert!(!refills(&second, "k", &foreign));
+    assert!(refills(&second, "k", &own));
+}
+
+#[test]
+fn tokens_keep_within_their_memory_and_the_oldest_go_first() {
+    const KEYS_MAX: u64 = 2_048;
+    let engine = engine();
+    engine.limit_memory(KEYS_MAX * 160 * 64);
+    let tagged: Vec<String> = (0..3_000).map(|number| token(&engine, &format!("{{a}}{number}"))).collect();
+    let others = ["{b}1", "{b}2"].map(|key| (key, token(&engine, key)));
+    assert!(others.iter().all(|(key, token)| refills(&engine, key, token)), "a full lane starves no other");
+    assert!(!refills(&engine, "{a}1900", &tagged[1_900]));
+    assert!(refills(&engine, "{a}2000", &tagged[2_000]), "one lane may take half of the room");
+    for number in 0..10_000 {
+        token(&engine, &format!("k{number}"));
+        assert!(engine.refill_counts().keys <= KEYS_MAX);
+    }
+    engine.refill_cycle(UnixMs(NOW.0 + 610_000), &always);
+    assert!(engine.refill_counts().keys > KEYS_MAX / 2);
+    engine.refill_cycle(UnixMs(NOW.0 + 610_001), &always);
+    assert_eq!(engine.refill_counts().keys, 0, "abandoned tokens go");
+}
+
+#[test]
+fn wrong_requests_neither_give_nor_void_a_token() {
+    let engine = engine();
+    let token = token(&engine, "k");
+    run(&engine, "RPUSH list a");
+    for (line, error) in [
+        ("GETEX x FILL", "syntax"),
+        ("GETEX x WAIT 1", "syntax"),
+        ("GETEX x FILL 1 FILL 1", "syntax"),
+        ("GETEX x FILL 1 EX 1", "syntax"),
+        ("GETEX x EX 1 FILL 1", "syntax"),
+        ("GETEX x FILL -1", "take seconds"),
+        ("GETEX x FILL 1 BELOW inf", "take seconds"),
+        ("GETEX x FILL 1 WAIT soon", "timeout"),
+        ("GETEX list FILL 1", "WRONGTYPE"),
+        ("SET k v IFTOKEN", "syntax"),
+        ("SET k v IFTOKEN None", "invalid refill token"),
+        ("SET k v NX IFTOKEN $", "syntax"),
+        ("SET k v IFTOKEN $ EX 0", "invalid expire"),
+        ("MSETEX 1 k v IFTOKEN $", "syntax"),
+    ] {
+        let reply = run(&engine, &line.replace('$', &token));
+        assert!(reply.starts_with("(error)") && reply.contains(error), "{line}: {reply}");
+    }
+    assert_eq!(engine.refill_counts().given, 1);
+    assert!(refills(&engine, "k", &token));
+}

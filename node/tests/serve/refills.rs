@@ -1,0 +1,117 @@
+//! Refill tokens over sockets: waits, transactions, scripts and users, and whole members that change their roles and slots.
+
+use ringmaster_ring::{ShardId, Slot, SlotRange};
+
+use crate::forwarding::{Pair, until};
+use crate::harness::{Client, Node};
+use crate::members::{Cluster, SHAPE, Shape};
+
+/// `b` is a key of the first shard.
+const ASK: &str = "GETEX b FILL 600 WAIT 600";
+const FIRST: ShardId = ShardId(0);
+
+fn token_in(reply: &str) -> String {
+    let token = reply.trim_matches(['[', ']']).strip_prefix("nil ").filter(|token| token.starts_with('t'));
+    token.unwrap_or_else(|| panic!("no token in {reply}")).to_owned()
+}
+
+fn refill(client: &mut Client, token: &str) -> String {
+    client.ask(&format!("SET b row IFTOKEN {token}"))
+}
+
+#[test]
+fn a_wait_ends_with_its_time_with_the_next_token_or_with_the_value() {
+    let node = Node::primary();
+    let [mut first, mut second, mut third] = [(); 3].map(|()| node.connect());
+    let old = token_in(&first.ask(ASK));
+    assert_eq!(second.ask("GETEX b FILL 600 WAIT 0.01"), "[nil nil]");
+    for (client, count) in [(&mut second, 1), (&mut third, 2)] {
+        client.send(ASK);
+        until("it waits", || node.engine.waiting() == count);
+    }
+    assert_eq!(first.ask("DEL b"), "0");
+    let new = token_in(&second.reply());
+    assert_eq!(refill(&mut first, &old), "nil");
+    assert_eq!(refill(&mut second, &new), "OK");
+    assert_eq!(third.reply(), "[row nil]");
+    assert!(first.ask("INFO stats").contains("refill_keys:0\r\nrefill_tokens:2\r\nrefills_refused:1"));
+}
+
+#[test]
+fn transactions_and_scripts_use_tokens_and_never_wait() {
+    let node = Node::primary();
+    let mut client = node.connect();
+    let call = "redis.call('GETEX',KEYS[1],'FILL',600,'WAIT',0)";
+    let token = token_in(&client.ask(&format!("EVAL return({call}) 1 b")));
+    assert_eq!(client.ask(&format!("EVAL return({call}) 1 b")), "[nil nil]");
+    let set = format!("SET b row IFTOKEN {token}");
+    for request in ["MULTI", ASK, &set, "DEL b", &set] {
+        client.ask(request);
+    }
+    assert_eq!(client.ask("EXEC"), "[[nil nil] OK 1 nil]");
+    let through_json = format!("cjson.decode(cjson.encode({call}))[2]");
+    assert_eq!(client.ask(&format!("EVAL return(redis.call('SET',KEYS[1],1,'IFTOKEN',{through_json})) 1 b")), "OK");
+}
+
+#[test]
+fn a_user_who_may_not_write_a_key_neither_holds_nor_stores_its_refill() {
+    let node = Node::primary();
+    let (mut admin, mut reader) = (node.connect(), node.connect());
+    assert_eq!(admin.ask("ACL SETUSER reader on nopass +@all %R~*"), "OK");
+    assert_eq!(reader.ask("AUTH reader any"), "OK");
+    assert!(reader.ask(ASK).starts_with("-NOPERM"));
+    let token = token_in(&admin.ask(ASK));
+    assert!(refill(&mut reader, &token).starts_with("-NOPERM"));
+    assert_eq!(refill(&mut admin, &token), "OK");
+}
+
+#[test]
+fn with_cluster_mode_off_a_forwarded_wait_goes_on_at_the_next_primary() {
+    let mut pair = Pair::with(|_| {});
+    let (mut holder, mut waiter) = (pair.first.connect(), pair.second.connect());
+    assert_eq!([holder.ask("SELECT 3"), waiter.ask("SELECT 3")], ["OK"; 2]);
+    token_in(&holder.ask(ASK));
+    waiter.send(ASK);
+    until("it waits", || pair.first.engine.waiting() == 1);
+    pair.hand_over();
+    let token = token_in(&waiter.reply());
+    holder.send(ASK);
+    until("it waits", || pair.second.engine.waiting() == 1);
+    assert_eq!(refill(&mut pair.first.connect(), &token), "nil", "in another database");
+    assert_eq!(refill(&mut waiter, &token), "OK");
+    assert_eq!(holder.reply(), "[row nil]");
+}
+
+/// The key is deleted while another member serves it, which leaves no record for the first one. Both clients come by the same port.
+fn there_and_back(cluster: &Cluster, port: u16, there: impl Fn(), back: impl Fn()) {
+    let (mut holder, mut waiter, home) = (Client::connect(port), Client::connect(port), cluster.primary_of(FIRST));
+    let before = token_in(&holder.ask(ASK));
+    waiter.send(ASK);
+    until("it waits", || home.engine.waiting() == 1);
+    assert_eq!(holder.ask("GET b"), "nil", "the wait holds nobody else up");
+    there();
+    let between = token_in(&waiter.reply());
+    assert_eq!(refill(&mut holder, &before), "nil");
+    assert_eq!(holder.ask("DEL b"), "0");
+    back();
+    assert_eq!(cluster.primary_of(FIRST).id, home.id);
+    let after = token_in(&holder.ask("GETEX b FILL 600"));
+    assert_eq!([before, between, after].map(|token| refill(&mut holder, &token)), ["nil", "nil", "OK"]);
+}
+
+#[test]
+fn a_primary_that_comes_back_accepts_no_old_token() {
+    let cluster = Cluster::new("tokens-handover", Shape { shards: 2, members: 2, ..SHAPE });
+    let hand_over = || cluster.hand_over(FIRST);
+    // Its clients make a detour.
+    there_and_back(&cluster, cluster.primary_of(FIRST).port(), hand_over, hand_over);
+}
+
+#[test]
+fn a_slot_that_comes_back_accepts_no_old_token() {
+    let cluster = Cluster::new("tokens-move", Shape { shards: 2, ..SHAPE });
+    let slots = SlotRange { first: Slot::new(3_200).unwrap(), last: Slot::of_key(b"b") };
+    let there = || cluster.move_slots(slots, FIRST, ShardId(1));
+    let back = || cluster.move_slots(slots, ShardId(1), FIRST);
+    there_and_back(&cluster, cluster.members[0].outside_port(), there, back);
+}
