@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use ringmaster_engine::{Protocol, ReplyBuf, commands, write_command_info};
+use ringmaster_engine::{Group, Protocol, ReplyBuf, commands, write_command_info};
 
 use crate::reply::Reply;
 use crate::target::{Command, Target};
@@ -15,7 +15,8 @@ const NOT_KEPT: [&str; 3] = ["allow_busy", "pubsub", "asking"];
 
 /// What differs, a line each.
 pub fn differences(theirs: &mut dyn Target) -> anyhow::Result<Vec<String>> {
-    let names: Vec<&str> = commands().map(|spec| spec.name).collect();
+    // Valkey has Bloom filters only with a module.
+    let names: Vec<&str> = commands().filter(|spec| spec.group != Group::Bloom).map(|spec| spec.name).collect();
     let ask: Command = ["COMMAND", "INFO"].iter().chain(&names).map(|word| word.as_bytes().to_vec()).collect();
     let theirs = theirs.ask(&[ask])?;
     let mut ours = ReplyBuf::new(Protocol::Resp2);

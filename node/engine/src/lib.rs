@@ -13,6 +13,7 @@
 //!                                 keyspace ─ Engine::walk ─ chunk ──────▶ Engine::apply_walk
 //! ```
 
+mod bloom;
 mod commands;
 mod engine;
 mod hyperloglog;

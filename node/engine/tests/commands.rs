@@ -51,6 +51,7 @@ conversations! {
     sets_reply_as_redis_does: "sets.txt",
     bits_reply_as_redis_does: "bits.txt",
     hyperloglogs_reply_as_redis_does: "hyperloglogs.txt",
+    bloom_filters_reply_as_documented: "bloom_filters.txt",
     streams_reply_as_redis_does: "streams.txt",
     stream_groups_reply_as_redis_does: "stream_groups.txt",
     dumps_reply_as_redis_does: "dumps.txt",

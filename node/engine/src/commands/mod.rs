@@ -6,6 +6,7 @@
 
 mod bits;
 mod blocking;
+mod bloom_filters;
 mod cluster_scan;
 mod databases;
 mod dump;
@@ -65,6 +66,7 @@ impl fmt::Debug for DataCommand {
 pub(crate) mod run {
     pub(crate) use super::bits::*;
     pub(crate) use super::blocking::*;
+    pub(crate) use super::bloom_filters::*;
     pub(crate) use super::databases::*;
     pub(crate) use super::dump::*;
     pub(crate) use super::geo::*;

@@ -34,7 +34,7 @@ mod watches;
 pub(crate) use entry::Entry;
 pub(crate) use expire::Names;
 pub(crate) use garbage::Garbage;
-pub(crate) use hash::{Rng, Seed};
+pub(crate) use hash::{Rng, Seed, sip};
 pub(crate) use hashes::HashRef;
 pub(crate) use lane::{Lane, SlotTable};
 pub(crate) use lists::List;

@@ -9,7 +9,7 @@ use super::subcommands::CONTAINERS;
 use super::{CommandSpec, Flags, Group, Handler, Keys, SessionCommand, commands};
 
 /// Every category, in the order in which `ACL CAT` lists them.
-pub const ACL_CATEGORIES: [&str; 21] = [
+pub const ACL_CATEGORIES: [&str; 22] = [
     "keyspace",
     "read",
     "write",
@@ -31,6 +31,7 @@ pub const ACL_CATEGORIES: [&str; 21] = [
     "connection",
     "transaction",
     "scripting",
+    "bloom",
 ];
 
 /// Commands of other groups that are about the connection.

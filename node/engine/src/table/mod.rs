@@ -159,6 +159,7 @@ pub enum Group {
     Hash,
     HyperLogLog,
     Bitmap,
+    Bloom,
     List,
     PubSub,
     Scripting,
@@ -397,6 +398,7 @@ impl Group {
             Self::Hash => "hash",
             Self::HyperLogLog => "hyperloglog",
             Self::Bitmap => "bitmap",
+            Self::Bloom => "bloom",
             Self::List => "list",
             Self::PubSub => "pubsub",
             Self::Scripting => "scripting",
@@ -416,6 +418,7 @@ impl Group {
             Self::Transactions => Some("transaction"),
             Self::Cluster | Self::Server => None,
             Self::Bitmap
+            | Self::Bloom
             | Self::Connection
             | Self::Geo
             | Self::Hash

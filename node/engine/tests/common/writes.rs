@@ -29,6 +29,7 @@ pub fn command() -> impl Strategy<Value = String> {
         1 => key().prop_map(|k| format!("INCR {k}")),
         1 => (key(), element()).prop_map(|(k, e)| format!("APPEND {k} {e}")),
         1 => (key(), 0u8..40, element()).prop_map(|(k, at, e)| format!("SETRANGE {k} {at} {e}")),
+        1 => (key(), element(), element()).prop_map(|(k, a, b)| format!("BF.INSERT {k} CAPACITY 1 ITEMS {a} {b}")),
         2 => key().prop_map(|k| format!("DEL {k}")),
         2 => (key(), 1u32..5000).prop_map(|(k, t)| format!("PEXPIRE {k} {t}")),
         1 => key().prop_map(|k| format!("PERSIST {k}")),

@@ -1,0 +1,233 @@
+//! A Bloom filter as the bytes of a string: a chain of layers, each larger and stricter than the one before (Almeida, Baquero, Preguiça and
+//! Hutchison: scalable Bloom filters).
+//!
+//! In: any string, and items. Out: what the string says, and the few bytes that are to change in it. `docs/formats.md` has the layout.
+
+use crate::keyspace::sip;
+
+/// Its last byte is the version of the layout.
+const MAGIC: [u8; 8] = *b"RMBLOOM\x01";
+const HEAD_BYTES: usize = 48;
+const LAYER_HEAD_BYTES: usize = 32;
+/// These two bound the work for one item, whatever a string claims.
+const LAYERS_MAX: usize = 128;
+const HASHES_MAX: u64 = 128;
+
+/// What a filter is made with, beside its first capacity.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub(crate) struct Settings {
+    /// The rate of false positives of all layers together.
+    pub(crate) error: f64,
+    /// A layer's rate is that of the one before, times this.
+    pub(crate) tightening: f64,
+    /// A layer's capacity is that of the one before, times this. 0 if the filter does not scale.
+    pub(crate) expansion: u64,
+    pub(crate) seed: [u64; 2],
+}
+
+/// All of a filter but its bits, which stay in the string.
+#[derive(Clone, Debug)]
+pub(crate) struct Filter {
+    pub(crate) settings: Settings,
+    full: Vec<Layer>,
+    /// The layer that takes new items.
+    last: Layer,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct Layer {
+    /// Where its head begins in the string.
+    at: usize,
+    items: u64,
+    capacity: u64,
+    hashes: u64,
+    /// How many bytes of bits follow the head.
+    bytes: usize,
+}
+
+/// Why a filter gets no further layer.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Limit {
+    NonScaling,
+    Bytes,
+    /// There would be too many layers, or the rate would need too many hashes.
+    Work,
+}
+
+/// Writes bytes into the filter's string at an offset. A gap before them is filled with zeros.
+pub(crate) type Splice<'a> = &'a mut dyn FnMut(usize, &[u8]);
+
+impl Settings {
+    pub(crate) const DEFAULT: Self = Self { error: 0.01, tightening: 0.5, expansion: 2, seed: [0; 2] };
+
+    pub(crate) fn seed_of(secret: &[u8]) -> [u64; 2] {
+        [0, 1].map(|half| sip::<1, 3>([0, half], secret))
+    }
+
+    /// The rates of the layers are a geometric series whose sum is the filter's rate.
+    fn error_of_layer(&self, number: usize) -> f64 {
+        let first = if self.expansion == 0 { self.error } else { self.error * (1.0 - self.tightening) };
+        (0..number).fold(first, |error, _| error * self.tightening)
+    }
+}
+
+/// Whether a number can be a rate of errors, or the ratio between two.
+pub(crate) fn is_ratio(number: f64) -> bool {
+    0.0 < number && number < 1.0
+}
+
+impl Filter {
+    pub(crate) fn new(settings: Settings, capacity: u64, bytes_max: usize) -> Result<Self, Limit> {
+        let last = Layer::new(HEAD_BYTES, capacity, settings.error_of_layer(0), bytes_max)?;
+        Ok(Self { settings, full: Vec::new(), last })
+    }
+
+    /// `None` if the string is no filter of this version.
+    pub(crate) fn read(string: &[u8]) -> Option<Self> {
+        let [error, tightening, expansion, k0, k1] = read_words(string.strip_prefix(&MAGIC)?)?;
+        let (error, tightening) = (f64::from_bits(error), f64::from_bits(tightening));
+        let (mut full, mut last) = (Vec::new(), Layer::read(string, HEAD_BYTES)?);
+        while last.end() < string.len() && full.len() + 1 < LAYERS_MAX {
+            full.push(last);
+            last = Layer::read(string, last.end())?;
+        }
+        let settings = Settings { error, tightening, expansion, seed: [k0, k1] };
+        (last.end() == string.len() && is_ratio(error) && is_ratio(tightening)).then_some(Self { settings, full, last })
+    }
+
+    /// Writes a new filter where there is no string.
+    pub(crate) fn write_new(&self, splice: Splice<'_>) {
+        let Settings { error, tightening, expansion, seed: [k0, k1] } = self.settings;
+        self.write_last_layer(splice);
+        let head = [u64::from_le_bytes(MAGIC), error.to_bits(), tightening.to_bits(), expansion, k0, k1];
+        splice(0, head.map(u64::to_le_bytes).as_flattened());
+    }
+
+    /// Writes the layer that [`grow`](Self::grow) has added. Its last byte stands for all its zeros.
+    pub(crate) fn write_last_layer(&self, splice: Splice<'_>) {
+        let Layer { at, items, capacity, hashes, bytes } = self.last;
+        splice(self.last.end() - 1, &[0]);
+        splice(at, [items, capacity, hashes, bytes as u64].map(u64::to_le_bytes).as_flattened());
+    }
+
+    pub(crate) fn hash(&self, item: &[u8]) -> u64 {
+        sip::<1, 3>(self.settings.seed, item)
+    }
+
+    pub(crate) fn contains(&self, string: &[u8], hash: u64) -> bool {
+        let is_set = |(at, mask): (usize, u8)| string.get(at).is_some_and(|byte| byte & mask != 0);
+        // Later layers have more items.
+        self.layers().rev().any(|layer| layer.bits_of(hash).all(is_set))
+    }
+
+    /// The bits to set for a new item, each as an offset in the string and a mask.
+    pub(crate) fn bits_of(&self, hash: u64) -> impl Iterator<Item = (usize, u8)> + use<> {
+        self.last.bits_of(hash)
+    }
+
+    /// Counts a new item. The filter must not be full.
+    pub(crate) fn count_item(&mut self, splice: Splice<'_>) {
+        self.last.items += 1;
+        splice(self.last.at, &self.last.items.to_le_bytes());
+    }
+
+    pub(crate) fn is_full(&self) -> bool {
+        self.last.items >= self.last.capacity
+    }
+
+    pub(crate) fn grow(&mut self, bytes_max: usize) -> Result<(), Limit> {
+        let number = self.layer_count();
+        if self.settings.expansion == 0 {
+            return Err(Limit::NonScaling);
+        }
+        if number == LAYERS_MAX {
+            return Err(Limit::Work);
+        }
+        let capacity = self.last.capacity.saturating_mul(self.settings.expansion);
+        let next = Layer::new(self.last.end(), capacity, self.settings.error_of_layer(number), bytes_max)?;
+        self.full.push(std::mem::replace(&mut self.last, next));
+        Ok(())
+    }
+
+    /// What the filter would be once it has this capacity, or once a limit stops it before.
+    pub(crate) fn grown_to(&self, capacity: u64, bytes_max: usize) -> (Self, Option<Limit>) {
+        let (mut grown, mut limit) = (self.clone(), None);
+        while limit.is_none() && grown.capacity() < capacity {
+            limit = grown.grow(bytes_max).err();
+        }
+        (grown, limit)
+    }
+
+    pub(crate) fn capacity(&self) -> u64 {
+        self.layers().map(|layer| layer.capacity).sum()
+    }
+
+    pub(crate) fn items(&self) -> u64 {
+        self.layers().map(|layer| layer.items).sum()
+    }
+
+    /// How many bits an item has in the layer where it has most.
+    pub(crate) fn hashes_max(&self) -> usize {
+        self.layers().map(|layer| layer.hashes as usize).max().unwrap_or(0)
+    }
+
+    pub(crate) fn layer_count(&self) -> usize {
+        self.full.len() + 1
+    }
+
+    pub(crate) fn bytes(&self) -> usize {
+        self.last.end()
+    }
+
+    fn layers(&self) -> impl DoubleEndedIterator<Item = &Layer> {
+        self.full.iter().chain([&self.last])
+    }
+}
+
+impl Layer {
+    fn new(at: usize, capacity: u64, error: f64, bytes_max: usize) -> Result<Self, Limit> {
+        let error = error.min(0.5);
+        let hashes = (-error.log2()).round();
+        if hashes > HASHES_MAX as f64 {
+            return Err(Limit::Work);
+        }
+        // False positives are not counted, so more items have been added than a full layer counts. One more makes up for the usual formula,
+        // which promises too much for few items.
+        let added = capacity as f64 / (1.0 - error) + 1.0;
+        let bits = -hashes * added / (1.0 - error.powf(hashes.recip())).ln();
+        let bytes = ((bits / 64.0).ceil() as usize).saturating_mul(8);
+        if bytes > bytes_max.saturating_sub(at + LAYER_HEAD_BYTES) {
+            return Err(Limit::Bytes);
+        }
+        Ok(Self { at, items: 0, capacity, hashes: hashes as u64, bytes })
+    }
+
+    fn read(string: &[u8], at: usize) -> Option<Self> {
+        let (head, rest) = string.get(at..)?.split_at_checked(LAYER_HEAD_BYTES)?;
+        let [items, capacity, hashes, bytes] = read_words(head)?;
+        let bytes = usize::try_from(bytes).ok().filter(|bytes| *bytes <= rest.len())?;
+        // Each item takes a bit at least, so no sum of capacities overflows.
+        let is_sound =
+            (1..=8 * bytes as u64).contains(&capacity) && items <= capacity && (1..=HASHES_MAX).contains(&hashes);
+        is_sound.then_some(Self { at, items, capacity, hashes, bytes })
+    }
+
+    fn end(&self) -> usize {
+        self.at + LAYER_HEAD_BYTES + self.bytes
+    }
+
+    /// SplitMix64 gives each bit a number of its own. Steps of one length (double hashing) would miss low rates in small layers.
+    fn bits_of(self, hash: u64) -> impl Iterator<Item = (usize, u8)> {
+        (1..=self.hashes).map(move |step| {
+            let mixed = hash.wrapping_add(step.wrapping_mul(0x9e37_79b9_7f4a_7c15));
+            let mixed = (mixed ^ mixed >> 30).wrapping_mul(0xbf58_476d_1ce4_e5b9);
+            let mixed = (mixed ^ mixed >> 27).wrapping_mul(0x94d0_49bb_1331_11eb);
+            let bit = (u128::from(mixed ^ mixed >> 31) * 8 * self.bytes as u128) >> 64;
+            (self.at + LAYER_HEAD_BYTES + (bit / 8) as usize, 1 << (bit % 8))
+        })
+    }
+}
+
+fn read_words<const N: usize>(bytes: &[u8]) -> Option<[u64; N]> {
+    Some(bytes.as_chunks::<8>().0.first_chunk::<N>()?.map(u64::from_le_bytes))
+}
