@@ -100,7 +100,7 @@ impl Bench<'_> {
                     note(&mut costs, server.kind.name(), cost);
                     note(&mut rates, server.kind.name(), operations as f64 / elapsed.as_secs_f64());
                     if let (Some(pid), Some(before)) = (server.copy, copy_before) {
-                        note(&mut copies, "Its copy", per(cpu_ns(pid)? - before, operations) / 1e3);
+                        note(&mut copies, "Its replica", per(cpu_ns(pid)? - before, operations) / 1e3);
                     }
                     eprintln!("{} P={depth} {}: {cost:.3} µs", load.name(), server.kind.name());
                 }

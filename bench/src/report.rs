@@ -8,7 +8,7 @@ const OURS: &str = "Ringmaster";
 const OURS_IN_SYNC: &str = "Ringmaster, inSync";
 const THEIRS: &str = "Valkey";
 /// The servers in the order of the columns. Others stand behind them.
-const COLUMNS: [&str; 7] = [OURS, OURS_IN_SYNC, "Its copy", "Before", THEIRS, "Redis", "memcached"];
+const COLUMNS: [&str; 7] = [OURS, OURS_IN_SYNC, "Its replica", "Before", THEIRS, "Redis", "memcached"];
 
 /// A few lines for the terminal.
 pub(crate) fn summary(results: &Results) -> String {
@@ -63,7 +63,7 @@ calls included, divided by the operations. So it does not depend on the speed of
 connection sends at once. There are 50 connections.\n\
 - Ringmaster is the program that is shipped (profile `dist`). It runs as one member with `acks: primary`. *inSync* is a primary \
 with one replica on the same machine and `acks: inSync`. Its column has the primary's process; the replica's process is *Its \
-copy*.\n\
+replica*.\n\
 - The open loop sends each request when it is due, whatever became of earlier ones, and measures the latency from that time.\n\
 - Memory is the growth of resident memory by a million items, in a process that has just started. A shard without replicas keeps \
 no log of recent writes. A shard with replicas keeps up to 64 MiB of it (`--log-bytes-max`).\n\

@@ -92,7 +92,7 @@ pub struct Options {
     /// What is evicted when memory is full.
     #[arg(long, env = "RINGMASTER_POLICY", value_enum, default_value_t = Policy::Noeviction)]
     pub policy: Policy,
-    /// Bytes of recent writes kept for copies that were away for a moment.
+    /// Bytes of recent writes kept for replicas that were away for a moment.
     #[arg(long, env = "RINGMASTER_LOG_BYTES_MAX", default_value_t = 64 << 20)]
     pub log_bytes_max: usize,
     /// Bytes per second that full syncs from this member may take together; 0 for no limit.

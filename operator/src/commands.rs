@@ -30,7 +30,7 @@ pub(crate) use port_forward::{PortForward, port_forward};
 pub(crate) use promote::{Promote, promote};
 pub(crate) use report::report;
 pub(crate) use status::status;
-pub(crate) use view::{View, view};
+pub(crate) use view::{ViewOptions, view};
 
 #[derive(Debug, Args)]
 pub(crate) struct Run {

@@ -39,7 +39,7 @@ enum Command {
     /// Show a cluster: its members, what is being replaced, and its conditions.
     Status(commands::Target),
     /// Show a cluster live on a page for the browser. It reads, and changes nothing.
-    View(commands::View),
+    View(commands::ViewOptions),
     /// Make a replica the primary of its shard. No request fails.
     Promote(commands::Promote),
     /// Talk to a cluster with redis-cli or valkey-cli, through kubectl.

@@ -173,7 +173,7 @@ spec:
                   copyLagMs:
                     default: 1000
                     description: |-
-                      For how many milliseconds writes wait for a copy that does not acknowledge them, from 250 to 60000. After that the copy
+                      For how many milliseconds writes wait for a replica that does not acknowledge them, from 250 to 60000. After that the replica
                       counts as out of sync, and they are answered without it. Default: 1000.
                     format: int32
                     type: integer

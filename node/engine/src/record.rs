@@ -301,7 +301,7 @@ fn read_change<'a>(op: u8, rest: &mut &'a [u8]) -> Result<Option<Change<'a>>, Ba
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::stream_change::StreamId;
+    use crate::stream_change::EntryId;
     use proptest::prelude::*;
     use ringmaster_ring::Slot;
 
@@ -404,7 +404,7 @@ mod tests {
     fn records_of_version_1_are_these_bytes() {
         use StreamChange as S;
         let (v, f, g, c) = (&b"v"[..], &b"f"[..], &b"g"[..], &b"c"[..]);
-        let (at, id) = (UnixMs(300), StreamId { ms: 300, seq: 1 });
+        let (at, id) = (UnixMs(300), EntryId { ms: 300, seq: 1 });
         let keyed: &[(Change<'_>, u8, &[u8])] = &[
             (Change::Put { value: v, expires_at: None }, 1, b"\x01v"),
             (Change::Put { value: v, expires_at: Some(at) }, 2, b"\xac\x02\x01v"),

@@ -6,12 +6,12 @@ use crate::record::{BadRecord, take_bytes, take_u8, take_varint, write_bytes, wr
 
 /// The place of an entry in its stream: milliseconds, and a number among the entries of that millisecond.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Default)]
-pub(crate) struct StreamId {
+pub(crate) struct EntryId {
     pub(crate) ms: u64,
     pub(crate) seq: u64,
 }
 
-impl StreamId {
+impl EntryId {
     pub(crate) const MIN: Self = Self { ms: 0, seq: 0 };
     pub(crate) const MAX: Self = Self { ms: u64::MAX, seq: u64::MAX };
 
@@ -30,7 +30,7 @@ impl StreamId {
     }
 }
 
-impl fmt::Display for StreamId {
+impl fmt::Display for EntryId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}-{}", self.ms, self.seq)
     }
@@ -42,27 +42,27 @@ pub(crate) enum StreamChange<'a> {
     /// An entry comes in, and the stream has had one more; `fields` are names and values in turn, each behind its length. It becomes the
     /// stream's last id if it is behind that.
     Add {
-        id: StreamId,
+        id: EntryId,
         fields: &'a [u8],
     },
     /// An entry goes away, which leaves a tombstone.
     Delete {
-        id: StreamId,
+        id: EntryId,
     },
     /// Every entry before this one goes away, without one.
     Trim {
-        before: StreamId,
+        before: EntryId,
     },
     /// What the stream remembers of entries that are gone.
     Meta {
-        last_id: StreamId,
+        last_id: EntryId,
         added: u64,
-        deleted_max: StreamId,
+        deleted_max: EntryId,
     },
     /// A group is made, or its place in the stream changed.
     Group {
         group: &'a [u8],
-        last_id: StreamId,
+        last_id: EntryId,
         read: Option<u64>,
     },
     GroupDelete {
@@ -84,13 +84,13 @@ pub(crate) enum StreamChange<'a> {
     Pending {
         group: &'a [u8],
         consumer: &'a [u8],
-        id: StreamId,
+        id: EntryId,
         delivered_ms: u64,
         deliveries: u64,
     },
     PendingDelete {
         group: &'a [u8],
-        id: StreamId,
+        id: EntryId,
     },
 }
 
@@ -198,13 +198,13 @@ impl<'a> StreamChange<'a> {
     }
 }
 
-fn write_id(id: StreamId, out: &mut Vec<u8>) {
+fn write_id(id: EntryId, out: &mut Vec<u8>) {
     write_varint(id.ms, out);
     write_varint(id.seq, out);
 }
 
-fn take_id(rest: &mut &[u8]) -> Option<StreamId> {
-    Some(StreamId { ms: take_varint(rest)?, seq: take_varint(rest)? })
+fn take_id(rest: &mut &[u8]) -> Option<EntryId> {
+    Some(EntryId { ms: take_varint(rest)?, seq: take_varint(rest)? })
 }
 
 fn write_option(value: Option<u64>, out: &mut Vec<u8>) {
@@ -230,7 +230,7 @@ pub(crate) mod tests {
     use proptest::prelude::*;
 
     pub(crate) fn stream_change() -> impl Strategy<Value = StreamChange<'static>> {
-        let id = || (any::<u64>(), any::<u64>()).prop_map(|(ms, seq)| StreamId { ms, seq });
+        let id = || (any::<u64>(), any::<u64>()).prop_map(|(ms, seq)| EntryId { ms, seq });
         let name = || prop_oneof![Just(&b""[..]), Just(&b"name"[..])];
         prop_oneof![
             (id(), name()).prop_map(|(id, fields)| StreamChange::Add { id, fields }),
@@ -263,7 +263,7 @@ pub(crate) mod tests {
     proptest! {
         #[test]
         fn ids_count_up_and_down(ms: u64, seq: u64) {
-            let id = StreamId { ms, seq };
+            let id = EntryId { ms, seq };
             if let Some(next) = id.next() {
                 prop_assert!(next > id);
                 prop_assert_eq!(next.previous(), Some(id));

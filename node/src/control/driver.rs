@@ -14,9 +14,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use ringmaster_engine::{Dropped, Engine, LaneBusy};
-use ringmaster_replica::{
-    AskId, Gate, GateState, Held, History, Input, MemberCore, Mono, Output, StreamId, SyncState as CoreSync,
-};
+use ringmaster_replica::{AskId, Gate, GateState, Held, History, Input, MemberCore, Mono, Output, StreamId, SyncState};
 use ringmaster_ring::{Address, Command, Holder, MemberId, Position, Ring, Seq, ShardEpoch, ShardId, SyncProgress};
 use tokio::sync::{Notify, mpsc, watch};
 
@@ -87,7 +85,7 @@ pub struct Driver<E: Env> {
     log_grew: Arc<AtomicBool>,
     /// Whether a serving thread has writes in a batch that it has not announced yet.
     has_batch: Arc<AtomicBool>,
-    sync: Mutex<Option<SyncState>>,
+    sync: Mutex<Option<SyncMeter>>,
     myself: Weak<Self>,
 }
 
@@ -112,13 +110,13 @@ struct Left {
 
 /// Data that this member receives.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct SyncState {
+pub(super) struct SyncMeter {
     started: Mono,
     bytes_done: u64,
     bytes_total: u64,
 }
 
-impl SyncState {
+impl SyncMeter {
     pub(super) fn new(started: Mono, bytes_total: u64) -> Self {
         Self { started, bytes_done: 0, bytes_total }
     }
@@ -411,7 +409,7 @@ impl<E: Env> Driver<E> {
     }
 
     pub(crate) fn begin_sync(&self, bytes_total: u64) {
-        *self.sync.lock() = Some(SyncState::new(self.env.now(), bytes_total));
+        *self.sync.lock() = Some(SyncMeter::new(self.env.now(), bytes_total));
     }
 
     pub(crate) fn note_synced(&self, bytes: usize) {
@@ -489,7 +487,7 @@ impl<E: Env> Driver<E> {
     /// What INFO, ROLE and WAIT tell clients of replication.
     pub fn replication(&self) -> Replication {
         self.tell_log_end();
-        let of_shard = self.inspect(|replica| (replica.replicas(), replica.sync_state() == CoreSync::Following));
+        let of_shard = self.inspect(|replica| (replica.replicas(), replica.sync_state() == SyncState::Following));
         let (copies, linked) = of_shard.unwrap_or_default();
         Replication { copies, sync: self.sync_progress(), linked }
     }

@@ -16,7 +16,7 @@ use ringmaster_replica::{Access, Admission, Input, Mono, Output, SlotShares, Str
 use ringmaster_ring::{Holder, ImportProgress, Position, RingEpoch, Rule, Seq, Shard, ShardEpoch, ShardId, SlotRange};
 use tokio::sync::{oneshot, watch};
 
-use super::driver::SyncState;
+use super::driver::SyncMeter;
 use super::{Control, Driver};
 use crate::env::{Env, within};
 use crate::link::{Order, ReplicaStream};
@@ -35,7 +35,7 @@ pub(super) struct Moves {
     /// What the core wants from other shards.
     imports: watch::Sender<Imports>,
     /// How far those have come that are under way.
-    progress: Mutex<BTreeMap<StreamId, SyncState>>,
+    progress: Mutex<BTreeMap<StreamId, SyncMeter>>,
     /// Held while a piece is written. Whoever takes the other side of it knows that nothing more comes of streams that were stopped before.
     writing: RwLock<()>,
     /// Until when clients' writes wait for replicas.
@@ -287,7 +287,7 @@ impl<E: Env> Driver<E> {
     }
 
     pub(crate) fn import_begins(&self, stream: StreamId, bytes_total: u64) {
-        self.moves().progress.lock().insert(stream, SyncState::new(self.env().now(), bytes_total));
+        self.moves().progress.lock().insert(stream, SyncMeter::new(self.env().now(), bytes_total));
     }
 
     pub(crate) fn note_import_bytes(&self, stream: StreamId, bytes: usize) {
@@ -299,7 +299,7 @@ impl<E: Env> Driver<E> {
     /// The slots that this member takes in.
     pub fn import_progress(&self) -> Vec<ImportProgress> {
         let (imports, progress, now) = (self.moves().imports.borrow(), self.moves().progress.lock(), self.env().now());
-        let of = |(stream, sync): (&StreamId, &SyncState)| {
+        let of = |(stream, sync): (&StreamId, &SyncMeter)| {
             let Importing { slots, from, .. } = *imports.get(stream)?;
             Some(ImportProgress { slots, from, progress: sync.progress(now) })
         };

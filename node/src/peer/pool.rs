@@ -65,7 +65,7 @@ pub struct Pool<E: Env, Q, A> {
     pub(crate) env: E,
     identity: Identity,
     purpose: Purpose,
-    connections: Arc<Mutex<BTreeMap<Address, Slot<A>>>>,
+    connections: Arc<Mutex<BTreeMap<Address, Pooled<A>>>>,
     next_id: Arc<AtomicU64>,
     asks: PhantomData<fn(Q)>,
 }
@@ -90,7 +90,7 @@ impl<E: Env, Q, A> std::fmt::Debug for Pool<E, Q, A> {
 }
 
 /// A connection is found by its address; a broken one is replaced at the next call.
-enum Slot<A> {
+enum Pooled<A> {
     /// It is being made. Calls wait for it, and may give up without ending it. They go on in the order in which they
     /// came, so that a simulation replays.
     Connecting(Shared<oneshot::Receiver<Made<A>>>),
@@ -175,12 +175,12 @@ impl<E: Env, Q: Serialize + 'static, A: DeserializeOwned + Send + 'static> Pool<
         let made = {
             let mut connections = self.connections.lock();
             match connections.get(address) {
-                Some(Slot::Open(connection)) if connection.is_open() => return Ok(Arc::clone(connection)),
-                Some(Slot::Connecting(made)) if made.peek().is_none() => made.clone(),
+                Some(Pooled::Open(connection)) if connection.is_open() => return Ok(Arc::clone(connection)),
+                Some(Pooled::Connecting(made)) if made.peek().is_none() => made.clone(),
                 _ => {
                     let (making, made) = oneshot::channel();
                     let made = made.shared();
-                    connections.insert(address.clone(), Slot::Connecting(made.clone()));
+                    connections.insert(address.clone(), Pooled::Connecting(made.clone()));
                     self.env.spawn(self.clone().make_connection(address.clone(), making));
                     made
                 }
@@ -197,7 +197,7 @@ impl<E: Env, Q: Serialize + 'static, A: DeserializeOwned + Send + 'static> Pool<
         let made = self.connect(&address).await;
         let mut connections = self.connections.lock();
         match &made {
-            Ok(connection) => drop(connections.insert(address, Slot::Open(Arc::clone(connection)))),
+            Ok(connection) => drop(connections.insert(address, Pooled::Open(Arc::clone(connection)))),
             Err(_) => drop(connections.remove(&address)),
         }
         drop(connections);

@@ -68,7 +68,7 @@ pub use flush::Flushed;
 pub use limits::{ClientLimits, OutputLimit, set_limit};
 pub use listener::{ServeError, ServeHandle, start};
 pub use pulse::Pulses;
-pub use ring_config::Answer;
+pub use ring_config::OnProposed;
 pub use stats::{CommandTotals, Stats, Times, Totals};
 pub use tls::Tls;
 
@@ -358,7 +358,7 @@ impl Shared {
 
     /// Names what proposes to the ring what clients set for all members. Without it, each member has settings of its own. Later calls change
     /// nothing.
-    pub fn propose_by(&self, propose: impl Fn(Command, Answer) + Send + Sync + 'static) {
+    pub fn propose_by(&self, propose: impl Fn(Command, OnProposed) + Send + Sync + 'static) {
         self.ring_config.propose_by(propose);
     }
 

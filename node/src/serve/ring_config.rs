@@ -24,8 +24,8 @@ use super::{ServeConfig, Shared};
 use crate::peer::Proposed;
 
 /// Takes what came of a proposal.
-pub type Answer = Box<dyn FnOnce(Proposed) + Send>;
-type Propose = Box<dyn Fn(Command, Answer) + Send + Sync>;
+pub type OnProposed = Box<dyn FnOnce(Proposed) + Send>;
+type Propose = Box<dyn Fn(Command, OnProposed) + Send + Sync>;
 
 #[derive(Default)]
 pub(super) struct RingConfig {
@@ -110,7 +110,7 @@ impl InForce {
 
 impl RingConfig {
     /// Names what proposes commands to the ring. Later calls change nothing.
-    pub(super) fn propose_by(&self, propose: impl Fn(Command, Answer) + Send + Sync + 'static) {
+    pub(super) fn propose_by(&self, propose: impl Fn(Command, OnProposed) + Send + Sync + 'static) {
         let _first_wins = self.propose.set(Box::new(propose));
     }
 

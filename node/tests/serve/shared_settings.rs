@@ -3,7 +3,7 @@
 use std::sync::mpsc::{Receiver, channel};
 
 use ringmaster_node::peer::Proposed;
-use ringmaster_node::serve::Answer;
+use ringmaster_node::serve::OnProposed;
 use ringmaster_ring::{Author, Command, ConfigChange, FeatureLevel, Ring};
 
 use crate::forwarding::Pair;
@@ -14,7 +14,7 @@ const EVENTS: &str = "CONFIG GET notify-keyspace-events";
 /// Two members, and what they propose to the ring.
 pub struct Cluster {
     pub pair: Pair,
-    pub proposals: Receiver<(Command, Answer)>,
+    pub proposals: Receiver<(Command, OnProposed)>,
 }
 
 impl Cluster {
@@ -40,7 +40,7 @@ impl Cluster {
     }
 
     /// The members hear of the ring after the answer.
-    pub fn decide(&mut self, (command, answer): (Command, Answer)) {
+    pub fn decide(&mut self, (command, answer): (Command, OnProposed)) {
         match self.ring().apply(&command) {
             Ok(next) => {
                 answer(Proposed::Applied(next.epoch));

@@ -269,7 +269,7 @@ pub struct Consistency {
     /// shard is written to for as long as it has a copy.
     #[schemars(extend("x-kubernetes-validations" = cel("self >= 1 && self <= 5", "consistency.minInSync must lie between 1 and copies")))]
     pub min_in_sync: i32,
-    /// For how many milliseconds writes wait for a copy that does not acknowledge them, from 250 to 60000. After that the copy
+    /// For how many milliseconds writes wait for a replica that does not acknowledge them, from 250 to 60000. After that the replica
     /// counts as out of sync, and they are answered without it. Default: 1000.
     #[schemars(extend("x-kubernetes-validations" = cel("self >= 250 && self <= 60000", "consistency.copyLagMs must lie between 250 and 60000")))]
     pub copy_lag_ms: i32,

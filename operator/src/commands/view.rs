@@ -23,7 +23,7 @@ use crate::members::{MemberError, Members};
 use crate::view::{self, NodeSeen, Note, Picture};
 
 #[derive(Debug, Args)]
-pub(crate) struct View {
+pub(crate) struct ViewOptions {
     #[command(flatten)]
     target: Target,
     /// The page is at this port of 127.0.0.1 or, if it is taken, at the next free one.
@@ -39,7 +39,7 @@ const NOTES_MAX: usize = 12;
 /// How many nodes are asked for at a time.
 const ASKED_AT_A_TIME: usize = 16;
 
-pub(crate) fn view(options: View) -> anyhow::Result<()> {
+pub(crate) fn view(options: ViewOptions) -> anyhow::Result<()> {
     blocking(async {
         let client = client().await?;
         let mut watched = Watched { members: members(&client), cluster: read(&client, &options.target).await?, client };

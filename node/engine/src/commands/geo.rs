@@ -1,6 +1,6 @@
 //! Places in sorted sets: their scores are geohashes.
 
-use super::geohash::{Area, LATITUDE_MAX, LONGITUDE_MAX, Place, Shape, distance_m, place_of, score_of, text_of_place};
+use super::geohash::{Area, LATITUDE_MAX, LONGITUDE_MAX, Point, Shape, distance_m, place_of, score_of, text_of_place};
 use super::options::{float, int, is};
 use super::sorted_set_ranges::store;
 use super::sorted_sets::zadd;
@@ -51,7 +51,7 @@ fn reply_places(
     txn: &mut Txn<'_>,
     args: &[&[u8]],
     reply: &mut ReplyBuf,
-    show: fn(Option<Place>, &mut ReplyBuf),
+    show: fn(Option<Point>, &mut ReplyBuf),
 ) -> CommandResult {
     let [_, key, members @ ..] = args else { return Err(CommandError::Syntax) };
     let (key, seed) = (txn.key(key), txn.engine.seed);
@@ -119,7 +119,7 @@ enum Form {
 /// What a search is asked for.
 #[derive(Debug)]
 struct Search<'a> {
-    centre: Option<Place>,
+    centre: Option<Point>,
     /// None, too, where the key is not there, so that nothing can be found.
     shape: Option<Shape>,
     /// What distances are given in, in metres.
@@ -136,7 +136,7 @@ struct Search<'a> {
 }
 
 /// The place of a member. None if the whole set is not there.
-type Locate<'a> = &'a dyn Fn(&[u8]) -> Result<Option<Place>, CommandError>;
+type Locate<'a> = &'a dyn Fn(&[u8]) -> Result<Option<Point>, CommandError>;
 
 impl<'a> Search<'a> {
     fn parse(args: &[&'a [u8]], form: Form, locate: Locate<'_>) -> Result<Self, CommandError> {
@@ -344,7 +344,7 @@ impl<'a> Search<'a> {
 struct Found<'a> {
     member: &'a [u8],
     score: f64,
-    place: Place,
+    place: Point,
     distance_m: f64,
 }
 
@@ -392,9 +392,9 @@ fn search(txn: &mut Txn<'_>, args: &[&[u8]], form: Form, reply: &mut ReplyBuf) -
     Ok(())
 }
 
-fn parse_place(longitude: &[u8], latitude: &[u8]) -> Result<Place, CommandError> {
-    let place = Place { longitude: float(longitude)?, latitude: float(latitude)? };
-    let Place { longitude, latitude } = place;
+fn parse_place(longitude: &[u8], latitude: &[u8]) -> Result<Point, CommandError> {
+    let place = Point { longitude: float(longitude)?, latitude: float(latitude)? };
+    let Point { longitude, latitude } = place;
     if longitude.abs() > LONGITUDE_MAX || latitude.abs() > LATITUDE_MAX {
         return Err(CommandError::Said(format!("ERR invalid longitude,latitude pair {longitude:.6},{latitude:.6}")));
     }
@@ -402,7 +402,7 @@ fn parse_place(longitude: &[u8], latitude: &[u8]) -> Result<Place, CommandError>
 }
 
 /// The corners of a polygon behind their count, and what is behind them.
-fn parse_corners<'a, 'b>(count: &[u8], rest: &'b [&'a [u8]]) -> Result<(Vec<Place>, &'b [&'a [u8]]), CommandError> {
+fn parse_corners<'a, 'b>(count: &[u8], rest: &'b [&'a [u8]]) -> Result<(Vec<Point>, &'b [&'a [u8]]), CommandError> {
     let count = int(count).ok().and_then(|count| i32::try_from(count).ok());
     let count = count.ok_or(CommandError::Other("ERR invalid number of vertices"))?;
     let count = usize::try_from(count).unwrap_or(0);
@@ -430,7 +430,7 @@ fn reply_distance(distance: f64, reply: &mut ReplyBuf) {
 }
 
 /// Longitude and latitude, with 17 digits behind their points.
-fn reply_place(place: Place, reply: &mut ReplyBuf) {
+fn reply_place(place: Point, reply: &mut ReplyBuf) {
     reply.array(2);
     for degrees in [place.longitude, place.latitude] {
         let text = format!("{degrees:.17}");

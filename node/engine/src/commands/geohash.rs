@@ -14,7 +14,7 @@ const EARTH_RADIUS_M: f64 = 6_372_797.560_856;
 const MERCATOR_MAX_M: f64 = 20_037_726.37;
 
 #[derive(Clone, Copy, Debug, PartialEq)]
-pub(super) struct Place {
+pub(super) struct Point {
     pub(super) longitude: f64,
     pub(super) latitude: f64,
 }
@@ -41,7 +41,7 @@ const WORLD: Bounds = Bounds { west: -LONGITUDE_MAX, south: -LATITUDE_MAX, east:
 const WHOLE_WORLD: Bounds = Bounds { south: -90.0, north: 90.0, ..WORLD };
 
 impl Cell {
-    fn of(place: Place, steps: u32, world: Bounds) -> Self {
+    fn of(place: Point, steps: u32, world: Bounds) -> Self {
         let Bounds { west, south, east, north } = world;
         let cells = (1_u64 << steps) as f64;
         Self {
@@ -119,24 +119,24 @@ fn gather(bits: u64) -> u32 {
 }
 
 /// The score of a place.
-pub(super) fn score_of(place: Place) -> u64 {
+pub(super) fn score_of(place: Point) -> u64 {
     Cell::of(place, STEPS_MAX, WORLD).bits()
 }
 
 /// The place in the middle of a score's cell. Scores that stand for no place have one all the same: negative ones count down from 2^64.
-pub(super) fn place_of(score: f64) -> Place {
+pub(super) fn place_of(score: f64) -> Point {
     let bits = if score < 0.0 { score as i64 as u64 } else { score as u64 };
     // What is beyond 64 bits has none.
     let bits = if score >= 2_f64.powi(64) { 0 } else { bits };
     let Bounds { west, south, east, north } = Cell::of_bits(bits).bounds();
-    Place {
+    Point {
         longitude: ((west + east) / 2.0).clamp(-LONGITUDE_MAX, LONGITUDE_MAX),
         latitude: ((south + north) / 2.0).clamp(-LATITUDE_MAX, LATITUDE_MAX),
     }
 }
 
 /// The geohash that other programs know, of 11 characters. The last one says nothing: there are but 52 bits.
-pub(super) fn text_of_place(place: Place) -> [u8; 11] {
+pub(super) fn text_of_place(place: Point) -> [u8; 11] {
     const DIGITS: &[u8; 32] = b"0123456789bcdefghjkmnpqrstuvwxyz";
     let bits = Cell::of(place, STEPS_MAX, WHOLE_WORLD).bits();
     let mut text = [b'0'; 11];
@@ -147,7 +147,7 @@ pub(super) fn text_of_place(place: Place) -> [u8; 11] {
 }
 
 /// How far two places are from each other, in metres.
-pub(super) fn distance_m(a: Place, b: Place) -> f64 {
+pub(super) fn distance_m(a: Point, b: Point) -> f64 {
     let v = ((b.longitude.to_radians() - a.longitude.to_radians()) / 2.0).sin();
     if v == 0.0 {
         return latitude_distance_m(a.latitude, b.latitude);
@@ -166,19 +166,19 @@ fn latitude_distance_m(a: f64, b: f64) -> f64 {
 pub(super) enum Shape {
     Circle { radius_m: f64 },
     Box { width_m: f64, height_m: f64 },
-    Polygon(Vec<Place>),
+    Polygon(Vec<Point>),
 }
 
 /// A shape around a place.
 #[derive(Clone, Debug, PartialEq)]
 pub(super) struct Area {
-    pub(super) centre: Place,
+    pub(super) centre: Point,
     pub(super) shape: Shape,
 }
 
 impl Area {
     /// A polygon, whose centre is the mean of its corners in space.
-    pub(super) fn polygon(corners: Vec<Place>) -> Self {
+    pub(super) fn polygon(corners: Vec<Point>) -> Self {
         let (mut x, mut y, mut z) = (0.0, 0.0, 0.0);
         for corner in &corners {
             let (longitude, latitude) = (corner.longitude.to_radians(), corner.latitude.to_radians());
@@ -189,18 +189,18 @@ impl Area {
         let count = corners.len() as f64;
         (x, y, z) = (x / count, y / count, z / count);
         let centre =
-            Place { longitude: y.atan2(x).to_degrees(), latitude: z.atan2((x * x + y * y).sqrt()).to_degrees() };
+            Point { longitude: y.atan2(x).to_degrees(), latitude: z.atan2((x * x + y * y).sqrt()).to_degrees() };
         Self { centre, shape: Shape::Polygon(corners) }
     }
 
     /// The distance of a place from the centre, in metres, if it is within the shape.
-    pub(super) fn distance_within_m(&self, place: Place) -> Option<f64> {
+    pub(super) fn distance_within_m(&self, place: Point) -> Option<f64> {
         let is_within = match &self.shape {
             Shape::Circle { radius_m } => {
                 return Some(distance_m(self.centre, place)).filter(|distance| distance <= radius_m);
             }
             Shape::Box { width_m, height_m } => {
-                let across = Place { longitude: self.centre.longitude, latitude: place.latitude };
+                let across = Point { longitude: self.centre.longitude, latitude: place.latitude };
                 latitude_distance_m(place.latitude, self.centre.latitude) <= height_m / 2.0
                     && distance_m(place, across) <= width_m / 2.0
             }
@@ -256,7 +256,7 @@ impl Area {
                 });
             }
         };
-        let Place { longitude, latitude } = self.centre;
+        let Point { longitude, latitude } = self.centre;
         let height = (height_m / EARTH_RADIUS_M).to_degrees();
         // A degree of longitude is shortest at the side that is nearer to a pole.
         let nearer_pole = if latitude < 0.0 { latitude - height } else { latitude + height };
@@ -273,7 +273,7 @@ impl Area {
                 let Bounds { west, south, east, north } = bounds;
                 let corners = [(west, north), (east, north), (west, south), (east, south)];
                 let distances =
-                    corners.map(|(longitude, latitude)| distance_m(self.centre, Place { longitude, latitude }));
+                    corners.map(|(longitude, latitude)| distance_m(self.centre, Point { longitude, latitude }));
                 distances.into_iter().fold(0.0, f64::max)
             }
         }
@@ -296,8 +296,8 @@ fn steps_for(reach_m: f64, latitude: f64) -> u32 {
 }
 
 /// Whether a ray from the place to the east crosses an odd number of sides.
-fn is_in_polygon(place: Place, corners: &[Place]) -> bool {
-    let Place { longitude: x, latitude: y } = place;
+fn is_in_polygon(place: Point, corners: &[Point]) -> bool {
+    let Point { longitude: x, latitude: y } = place;
     let before = corners.last().into_iter().chain(corners);
     let crossings = corners.iter().zip(before).filter(|(a, b)| {
         (a.latitude > y) != (b.latitude > y)
@@ -311,8 +311,8 @@ mod tests {
     use super::*;
     use proptest::prelude::*;
 
-    fn place() -> impl Strategy<Value = Place> {
-        (-180.0..180.0, -85.05..85.05).prop_map(|(longitude, latitude)| Place { longitude, latitude })
+    fn place() -> impl Strategy<Value = Point> {
+        (-180.0..180.0, -85.05..85.05).prop_map(|(longitude, latitude)| Point { longitude, latitude })
     }
 
     proptest! {
@@ -333,7 +333,7 @@ mod tests {
             let (north_m, east_m) = (reach_m * part * angle.sin(), reach_m * part * angle.cos());
             let latitude = centre.latitude + (north_m / EARTH_RADIUS_M).to_degrees();
             let east = (east_m / EARTH_RADIUS_M / latitude.to_radians().cos()).to_degrees();
-            let place = Place { longitude: centre.longitude + east, latitude };
+            let place = Point { longitude: centre.longitude + east, latitude };
             let area = Area { centre, shape: Shape::Circle { radius_m: reach_m } };
             let score = score_of(place) as f64;
             if area.distance_within_m(place).is_some() {
@@ -344,7 +344,7 @@ mod tests {
 
     #[test]
     fn known_places_have_their_geohash() {
-        let palermo = Place { longitude: 13.361_389, latitude: 38.115_556 };
+        let palermo = Point { longitude: 13.361_389, latitude: 38.115_556 };
         assert_eq!(score_of(palermo), 3_479_099_956_230_698);
         assert_eq!(&text_of_place(place_of(3_479_099_956_230_698.0)), b"sqc8b49rny0");
     }

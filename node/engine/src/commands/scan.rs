@@ -53,9 +53,9 @@ fn scan_before(txn: &mut Txn<'_>, args: &[&[u8]], end: u16, reply: &mut ReplyBuf
 }
 
 /// Where a scan goes on: a slot, and a hash in it.
-pub(super) type Place = (u16, u64);
+pub(super) type ScanCursor = (u16, u64);
 /// Keys, and where to go on if anything is left.
-pub(super) type Found = (Vec<Box<[u8]>>, Option<Place>);
+pub(super) type Found = (Vec<Box<[u8]>>, Option<ScanCursor>);
 
 /// Keys from a place on and in slots before `end`, after about as many as the options say.
 pub(super) fn find_keys(

@@ -7,26 +7,26 @@ use super::{CommandError, CommandResult};
 use crate::engine::Txn;
 use crate::keyspace::{Group, Key, Pending, Stream};
 use crate::resp::{ReplyBuf, text_of};
-use crate::stream_change::{StreamChange, StreamId};
+use crate::stream_change::{EntryId, StreamChange};
 use crate::table::SubcommandError;
 
 impl Stream {
     /// Whether something was deleted at an id or behind it, so that entries cannot be counted from their number ever added.
-    fn has_tombstone_from(&self, from: StreamId) -> bool {
-        self.len() > 0 && self.deleted_max != StreamId::MIN && from <= self.deleted_max
+    fn has_tombstone_from(&self, from: EntryId) -> bool {
+        self.len() > 0 && self.deleted_max != EntryId::MIN && from <= self.deleted_max
     }
 
     /// How many entries up to an id were ever added, where that can be told.
-    fn added_up_to(&self, id: StreamId) -> Option<u64> {
+    fn added_up_to(&self, id: EntryId) -> Option<u64> {
         let len = self.len() as u64;
         match self.first_id() {
             _ if self.added == 0 => Some(0),
             None if id <= self.last_id => Some(self.added),
-            _ if id != StreamId::MIN && id < self.deleted_max => None,
+            _ if id != EntryId::MIN && id < self.deleted_max => None,
             _ if id == self.last_id => Some(self.added),
             _ if id > self.last_id => None,
             // Nothing is missing among the entries that are there.
-            Some(first) if self.deleted_max == StreamId::MIN || self.deleted_max < first => match id.cmp(&first) {
+            Some(first) if self.deleted_max == EntryId::MIN || self.deleted_max < first => match id.cmp(&first) {
                 std::cmp::Ordering::Less => Some(self.added - len),
                 std::cmp::Ordering::Equal => Some(self.added - len + 1),
                 std::cmp::Ordering::Greater => None,
@@ -97,7 +97,7 @@ pub(crate) fn xgroup(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) ->
     };
     let key = txn.key(key);
     let stream = txn.stream(&key)?;
-    let (exists, last_id) = (stream.is_some(), stream.map_or(StreamId::MIN, |stream| stream.last_id));
+    let (exists, last_id) = (stream.is_some(), stream.map_or(EntryId::MIN, |stream| stream.last_id));
     let group = stream.and_then(|stream| stream.group(name));
     if !exists && !options.make {
         return Err(CommandError::Other(
@@ -196,7 +196,7 @@ const XGROUP_HELP: [&str; 10] = [
 enum Wanted {
     New,
     /// What is pending for the consumer from here on.
-    History(StreamId),
+    History(EntryId),
 }
 
 pub(crate) fn xreadgroup(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) -> CommandResult {
@@ -222,7 +222,7 @@ pub(crate) fn xreadgroup(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf
                      return an empty result set.",
                 ));
             }
-            text => Wanted::History(id(text, 0)?.next().unwrap_or(StreamId::MAX)),
+            text => Wanted::History(id(text, 0)?.next().unwrap_or(EntryId::MAX)),
         });
     }
     // How many streams have something is known at the end: one may be named twice.
@@ -266,8 +266,8 @@ fn deliver(
 ) -> CommandResult {
     let now = txn.now.0;
     let (stream, group) = group_of(txn, key, name, "")?;
-    let from = group.last_id.next().unwrap_or(StreamId::MAX);
-    let entries: Vec<_> = stream.range(from, StreamId::MAX).take(request.count).collect();
+    let from = group.last_id.next().unwrap_or(EntryId::MAX);
+    let entries: Vec<_> = stream.range(from, EntryId::MAX).take(request.count).collect();
     let (mut last_id, mut read) = (group.last_id, group.read);
     reply.array(entries.len());
     let mut ids = Vec::with_capacity(entries.len());
@@ -296,14 +296,14 @@ fn deliver_again(
     txn: &mut Txn<'_>,
     key: &Key<'_>,
     (name, consumer): (&[u8], &[u8]),
-    from: StreamId,
+    from: EntryId,
     count: usize,
     reply: &mut ReplyBuf,
 ) -> CommandResult {
     let now = txn.now.0;
     let (stream, group) = group_of(txn, key, name, "")?;
     let pending = group.consumers.get(consumer).map(|consumer| &consumer.pending);
-    let ids: Vec<StreamId> =
+    let ids: Vec<EntryId> =
         pending.into_iter().flat_map(|pending| pending.range(from..)).take(count).copied().collect();
     reply.array(ids.len());
     let mut again = Vec::with_capacity(ids.len());
@@ -333,7 +333,7 @@ pub(crate) fn xack(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) -> C
         reply.integer(0);
         return Ok(());
     }
-    let ids: Vec<StreamId> = ids.iter().map(|text| id(text, 0)).collect::<Result<_, _>>()?;
+    let ids: Vec<EntryId> = ids.iter().map(|text| id(text, 0)).collect::<Result<_, _>>()?;
     let mut acknowledged = 0;
     for id in ids {
         let group = txn.stream(&key)?.and_then(|stream| stream.group(name));
@@ -373,7 +373,7 @@ pub(crate) fn xpending(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) 
     };
     let of_consumer = |pending: &Pending| consumer.is_none_or(|consumer| *pending.consumer == **consumer);
     let range = (from <= to).then(|| group.pending.range(from..=to)).into_iter().flatten();
-    let found: Vec<(&StreamId, &Pending)> = range
+    let found: Vec<(&EntryId, &Pending)> = range
         .filter(|(_, pending)| of_consumer(pending) && now.saturating_sub(pending.delivered_ms) >= idle_ms_min)
         .take(count)
         .collect();
@@ -414,13 +414,13 @@ struct ClaimOptions {
     deliveries: Option<u64>,
     force: bool,
     only_ids: bool,
-    last_id: StreamId,
+    last_id: EntryId,
 }
 
 impl ClaimOptions {
     fn parse(mut rest: &[&[u8]], now: u64) -> Result<Self, CommandError> {
         let mut options =
-            Self { delivered_ms: now, deliveries: None, force: false, only_ids: false, last_id: StreamId::MIN };
+            Self { delivered_ms: now, deliveries: None, force: false, only_ids: false, last_id: EntryId::MIN };
         let number = |text: &[u8], name: &str| {
             int(text).map_err(|_| CommandError::Said(format!("ERR Invalid {name} option argument for XCLAIM")))
         };
@@ -472,7 +472,7 @@ pub(crate) fn xclaim(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) ->
     let idle_ms_min = u64::try_from(int(idle).map_err(|_| wrong)?).unwrap_or(0);
     let is_id = |text: &&&[u8]| id(text, 0).is_ok();
     let (ids, options) = rest.split_at_checked(rest.iter().take_while(is_id).count()).ok_or(CommandError::Syntax)?;
-    let ids: Vec<StreamId> = ids.iter().map(|text| id(text, 0)).collect::<Result<_, _>>()?;
+    let ids: Vec<EntryId> = ids.iter().map(|text| id(text, 0)).collect::<Result<_, _>>()?;
     let options = ClaimOptions::parse(options, now)?;
     let (_, group) = group_of(txn, &key, name, "")?;
     if options.last_id > group.last_id {
@@ -510,7 +510,7 @@ pub(crate) fn xclaim(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) ->
 fn reply_claimed(
     txn: &mut Txn<'_>,
     key: &Key<'_>,
-    ids: &[StreamId],
+    ids: &[EntryId],
     only_ids: bool,
     reply: &mut ReplyBuf,
 ) -> CommandResult {
@@ -560,7 +560,7 @@ pub(crate) fn xautoclaim(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf
     let mut left = count.saturating_mul(LOOKED_AT_PER_CLAIM);
     let mut pending = group.pending.range(start..);
     let next = loop {
-        let Some((&id, pending)) = pending.next() else { break StreamId::MIN };
+        let Some((&id, pending)) = pending.next() else { break EntryId::MIN };
         if left == 0 || claimed.len() + deleted.len() == count {
             break id;
         }
@@ -582,7 +582,7 @@ pub(crate) fn xautoclaim(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf
     }
     reply.array(3);
     reply_id(next, reply);
-    let claimed: Vec<StreamId> = claimed.into_iter().map(|(id, _)| id).collect();
+    let claimed: Vec<EntryId> = claimed.into_iter().map(|(id, _)| id).collect();
     reply_claimed(txn, &key, &claimed, only_ids, reply)?;
     reply.array(deleted.len());
     deleted.into_iter().for_each(|id| reply_id(id, reply));

@@ -6,7 +6,7 @@ use super::{CommandError, CommandResult};
 use crate::engine::Txn;
 use crate::keyspace::{Consumer, Group, Pending, Stream};
 use crate::resp::{ReplyBuf, text_of};
-use crate::stream_change::StreamId;
+use crate::stream_change::EntryId;
 use crate::table::SubcommandError;
 
 /// The field's tools expect a radix tree whose leaves hold so many entries; its size is what one would have.
@@ -87,7 +87,7 @@ fn head(stream: &Stream, reply: &mut ReplyBuf) {
     reply.bulk(b"entries-added");
     unsigned(stream.added, reply);
     reply.bulk(b"recorded-first-entry-id");
-    reply_id(stream.first_id().unwrap_or(StreamId::MIN), reply);
+    reply_id(stream.first_id().unwrap_or(EntryId::MIN), reply);
 }
 
 fn brief(stream: &Stream, reply: &mut ReplyBuf) {
@@ -95,9 +95,9 @@ fn brief(stream: &Stream, reply: &mut ReplyBuf) {
     head(stream, reply);
     reply.bulk(b"groups");
     reply.count(stream.groups().len());
-    let mut entries = stream.range(StreamId::MIN, StreamId::MAX);
+    let mut entries = stream.range(EntryId::MIN, EntryId::MAX);
     let first = entries.next();
-    let last = stream.range(StreamId::MIN, StreamId::MAX).next_back();
+    let last = stream.range(EntryId::MIN, EntryId::MAX).next_back();
     for (name, entry) in [("first-entry", first), ("last-entry", last)] {
         reply.bulk(name.as_bytes());
         match entry {
@@ -111,7 +111,7 @@ fn full(stream: &Stream, count: usize, reply: &mut ReplyBuf) {
     reply.map(9);
     head(stream, reply);
     reply.bulk(b"entries");
-    let entries: Vec<_> = stream.range(StreamId::MIN, StreamId::MAX).take(count).collect();
+    let entries: Vec<_> = stream.range(EntryId::MIN, EntryId::MAX).take(count).collect();
     reply.array(entries.len());
     entries.into_iter().for_each(|(id, fields)| reply_entry(id, fields, reply));
     reply.bulk(b"groups");

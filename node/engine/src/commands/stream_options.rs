@@ -3,36 +3,36 @@
 use super::CommandError;
 use super::options::{int, is, unsigned};
 use crate::keyspace::Stream;
-use crate::stream_change::StreamId;
+use crate::stream_change::EntryId;
 
 const INVALID_ID: CommandError = CommandError::Other("ERR Invalid stream ID specified as stream command argument");
 /// How many entries one approximate trimming takes away, unless LIMIT says otherwise.
 const APPROXIMATE_LIMIT: usize = 10_000;
 
 /// An id, `MS-SEQ` or `MS`; a missing number is `seq`.
-pub(super) fn id(arg: &[u8], seq: u64) -> Result<StreamId, CommandError> {
+pub(super) fn id(arg: &[u8], seq: u64) -> Result<EntryId, CommandError> {
     let number = |text: &[u8]| if text.is_empty() { None } else { unsigned(text) };
     let parsed = match arg.iter().position(|byte| *byte == b'-') {
-        None => number(arg).map(|ms| StreamId { ms, seq }),
+        None => number(arg).map(|ms| EntryId { ms, seq }),
         Some(at) => {
             let (ms, rest) = arg.split_at(at);
-            number(ms).zip(number(rest.get(1..).unwrap_or_default())).map(|(ms, seq)| StreamId { ms, seq })
+            number(ms).zip(number(rest.get(1..).unwrap_or_default())).map(|(ms, seq)| EntryId { ms, seq })
         }
     };
     parsed.ok_or(INVALID_ID)
 }
 
 /// The same, where `-` and `+` are the lowest and the highest of all.
-pub(super) fn id_or_end(arg: &[u8], seq: u64) -> Result<StreamId, CommandError> {
+pub(super) fn id_or_end(arg: &[u8], seq: u64) -> Result<EntryId, CommandError> {
     match arg {
-        b"-" => Ok(StreamId::MIN),
-        b"+" => Ok(StreamId::MAX),
+        b"-" => Ok(EntryId::MIN),
+        b"+" => Ok(EntryId::MAX),
         _ => id(arg, seq),
     }
 }
 
 /// Where an interval begins; `(` leaves the id itself out.
-pub(super) fn interval_start(arg: &[u8]) -> Result<StreamId, CommandError> {
+pub(super) fn interval_start(arg: &[u8]) -> Result<EntryId, CommandError> {
     match arg {
         [b'(', text @ ..] if !text.is_empty() => {
             id(text, 0)?.next().ok_or(CommandError::Other("ERR invalid start ID for the interval"))
@@ -41,7 +41,7 @@ pub(super) fn interval_start(arg: &[u8]) -> Result<StreamId, CommandError> {
     }
 }
 
-pub(super) fn interval_end(arg: &[u8]) -> Result<StreamId, CommandError> {
+pub(super) fn interval_end(arg: &[u8]) -> Result<EntryId, CommandError> {
     match arg {
         [b'(', text @ ..] if !text.is_empty() => {
             id(text, u64::MAX)?.previous().ok_or(CommandError::Other("ERR invalid end ID for the interval"))
@@ -57,7 +57,7 @@ pub(super) enum NewId {
     Auto,
     /// `MS-*`
     AutoSeq(u64),
-    Given(StreamId),
+    Given(EntryId),
 }
 
 impl NewId {
@@ -70,12 +70,12 @@ impl NewId {
     }
 
     /// `None` if there is no such id behind the last one.
-    pub(super) fn resolve(self, last: StreamId, now_ms: u64) -> Option<StreamId> {
+    pub(super) fn resolve(self, last: EntryId, now_ms: u64) -> Option<EntryId> {
         let chosen = match self {
-            Self::Auto if now_ms > last.ms => StreamId { ms: now_ms, seq: 0 },
+            Self::Auto if now_ms > last.ms => EntryId { ms: now_ms, seq: 0 },
             Self::Auto => last.next()?,
-            Self::AutoSeq(ms) if ms == last.ms => StreamId { ms, seq: last.seq.checked_add(1)? },
-            Self::AutoSeq(ms) => StreamId { ms, seq: 0 },
+            Self::AutoSeq(ms) if ms == last.ms => EntryId { ms, seq: last.seq.checked_add(1)? },
+            Self::AutoSeq(ms) => EntryId { ms, seq: 0 },
             Self::Given(id) => id,
         };
         (chosen > last).then_some(chosen)
@@ -85,7 +85,7 @@ impl NewId {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Threshold {
     EntriesMax(usize),
-    IdMin(StreamId),
+    IdMin(EntryId),
 }
 
 /// MAXLEN or MINID. The entries are not in nodes here, so `~` trims as exactly as `=`, only no more than its limit at a time.
@@ -97,8 +97,8 @@ pub(super) struct Trim {
 
 impl Trim {
     /// The first entry that stays, and how many go; `None` if none goes.
-    pub(super) fn plan(&self, stream: &Stream) -> Option<(StreamId, usize)> {
-        let ids = || stream.range(StreamId::MIN, StreamId::MAX).map(|(id, _)| id);
+    pub(super) fn plan(&self, stream: &Stream) -> Option<(EntryId, usize)> {
+        let ids = || stream.range(EntryId::MIN, EntryId::MAX).map(|(id, _)| id);
         let gone = match self.threshold {
             Threshold::EntriesMax(max) => stream.len().saturating_sub(max).min(self.limit),
             Threshold::IdMin(min) => ids().take_while(|id| *id < min).take(self.limit).count(),
@@ -107,8 +107,8 @@ impl Trim {
             return None;
         }
         // All of them go if none stays.
-        let first_kept = ids().nth(gone).or_else(|| stream.last_entry_id().and_then(StreamId::next));
-        Some((first_kept.unwrap_or(StreamId::MAX), gone))
+        let first_kept = ids().nth(gone).or_else(|| stream.last_entry_id().and_then(EntryId::next));
+        Some((first_kept.unwrap_or(EntryId::MAX), gone))
     }
 }
 
@@ -197,10 +197,10 @@ mod tests {
 
     #[test]
     fn ids_are_read_as_the_field_reads_them() {
-        let of = |ms, seq| Ok(StreamId { ms, seq });
+        let of = |ms, seq| Ok(EntryId { ms, seq });
         assert_eq!(id(b"5-3", 9), of(5, 3));
         assert_eq!(id(b"5", 9), of(5, 9));
-        assert_eq!(id_or_end(b"+", 0), Ok(StreamId::MAX));
+        assert_eq!(id_or_end(b"+", 0), Ok(EntryId::MAX));
         for wrong in ["", "-", "+", "5-", "-5", "a-1", "1-2-3", "1-*", "18446744073709551616"] {
             assert_eq!(id(wrong.as_bytes(), 0), Err(INVALID_ID), "{wrong}");
         }
@@ -212,12 +212,12 @@ mod tests {
 
     #[test]
     fn a_new_id_is_behind_the_last() {
-        let last = StreamId { ms: 7, seq: 3 };
-        assert_eq!(NewId::Auto.resolve(last, 9), Some(StreamId { ms: 9, seq: 0 }));
-        assert_eq!(NewId::Auto.resolve(last, 5), Some(StreamId { ms: 7, seq: 4 }));
-        assert_eq!(NewId::AutoSeq(7).resolve(last, 0), Some(StreamId { ms: 7, seq: 4 }));
+        let last = EntryId { ms: 7, seq: 3 };
+        assert_eq!(NewId::Auto.resolve(last, 9), Some(EntryId { ms: 9, seq: 0 }));
+        assert_eq!(NewId::Auto.resolve(last, 5), Some(EntryId { ms: 7, seq: 4 }));
+        assert_eq!(NewId::AutoSeq(7).resolve(last, 0), Some(EntryId { ms: 7, seq: 4 }));
         assert_eq!(NewId::AutoSeq(6).resolve(last, 0), None);
         assert_eq!(NewId::Given(last).resolve(last, 0), None);
-        assert_eq!(NewId::Auto.resolve(StreamId::MAX, 0), None);
+        assert_eq!(NewId::Auto.resolve(EntryId::MAX, 0), None);
     }
 }

@@ -11,7 +11,7 @@ use crate::engine::{Txn, Wait};
 use crate::keyspace::{Fields, Key, Kind};
 use crate::record::{Change, write_bytes};
 use crate::resp::ReplyBuf;
-use crate::stream_change::{StreamChange, StreamId};
+use crate::stream_change::{EntryId, StreamChange};
 
 pub(crate) fn xadd(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) -> CommandResult {
     let [_, key, rest @ ..] = args else { return Err(CommandError::Syntax) };
@@ -19,7 +19,7 @@ pub(crate) fn xadd(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) -> C
     if options.rest.is_empty() || !options.rest.len().is_multiple_of(2) {
         return Err(CommandError::Arity("xadd"));
     }
-    if options.id == super::stream_options::NewId::Given(StreamId::MIN) {
+    if options.id == super::stream_options::NewId::Given(EntryId::MIN) {
         return Err(CommandError::Other("ERR The ID specified in XADD must be greater than 0-0"));
     }
     let key = txn.key(key);
@@ -29,8 +29,8 @@ pub(crate) fn xadd(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) -> C
         reply.null();
         return Ok(());
     }
-    let last = stream.map_or(StreamId::MIN, |stream| stream.last_id);
-    if last == StreamId::MAX {
+    let last = stream.map_or(EntryId::MIN, |stream| stream.last_id);
+    if last == EntryId::MAX {
         return Err(CommandError::Other("ERR The stream has exhausted the last possible ID, unable to add more items"));
     }
     let id = options.id.resolve(last, now_ms).ok_or(CommandError::Other(
@@ -78,7 +78,7 @@ pub(crate) fn xdel(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) -> C
         reply.integer(0);
         return Ok(());
     }
-    let ids: Vec<StreamId> = ids.iter().map(|text| id(text, 0)).collect::<Result<_, _>>()?;
+    let ids: Vec<EntryId> = ids.iter().map(|text| id(text, 0)).collect::<Result<_, _>>()?;
     let mut gone = 0;
     for id in ids {
         if txn.stream(&key)?.is_some_and(|stream| stream.contains(id)) {
@@ -129,7 +129,7 @@ pub(crate) fn xsetid(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) ->
         ));
     }
     let (added, kept) = (added.unwrap_or(stream.added), stream.deleted_max);
-    let deleted_max = deleted_max.filter(|deleted| *deleted != StreamId::MIN).unwrap_or(kept);
+    let deleted_max = deleted_max.filter(|deleted| *deleted != EntryId::MIN).unwrap_or(kept);
     change(txn, &key, StreamChange::Meta { last_id, added, deleted_max });
     reply.ok();
     Ok(())
@@ -265,12 +265,12 @@ pub(crate) fn xread(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) -> 
         let stream = txn.stream(&key)?;
         let behind = match *text {
             b"$" => {
-                let last = stream.map_or(StreamId::MIN, |stream| stream.last_id);
+                let last = stream.map_or(EntryId::MIN, |stream| stream.last_id);
                 ids.push(last.to_string().into());
                 last.next()
             }
             // The last entry that there is.
-            b"+" => Some(stream.and_then(|stream| stream.last_entry_id()).unwrap_or(StreamId::MIN)),
+            b"+" => Some(stream.and_then(|stream| stream.last_entry_id()).unwrap_or(EntryId::MIN)),
             b">" => {
                 return Err(CommandError::Other(
                     "ERR The > ID can be specified only when calling XREADGROUP using the GROUP <group> <consumer> option.",
@@ -296,7 +296,7 @@ pub(crate) fn xread(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) -> 
         let key = txn.key(name);
         let stream = txn.stream(&key)?;
         let entries: Vec<_> =
-            stream.into_iter().flat_map(|stream| stream.range(from, StreamId::MAX)).take(request.count).collect();
+            stream.into_iter().flat_map(|stream| stream.range(from, EntryId::MAX)).take(request.count).collect();
         begin_stream(name, reply);
         reply.array(entries.len());
         entries.into_iter().for_each(|(id, fields)| reply_entry(id, fields, reply));
@@ -320,11 +320,11 @@ pub(super) fn begin_stream(name: &[u8], reply: &mut ReplyBuf) {
     reply.bulk(name);
 }
 
-pub(super) fn reply_id(id: StreamId, reply: &mut ReplyBuf) {
+pub(super) fn reply_id(id: EntryId, reply: &mut ReplyBuf) {
     reply.bulk(id.to_string().as_bytes());
 }
 
-pub(super) fn reply_entry(id: StreamId, fields: Fields<'_>, reply: &mut ReplyBuf) {
+pub(super) fn reply_entry(id: EntryId, fields: Fields<'_>, reply: &mut ReplyBuf) {
     reply.array(2);
     reply_id(id, reply);
     reply.array(fields.clone().count());

@@ -69,8 +69,7 @@ impl Sum {
             }),
             ValueRef::Hash(hash) => hash.iter().for_each(|(field, value)| self.add(&Self::of(&[field, value]).0)),
             ValueRef::Stream(stream) => {
-                for (id, fields) in
-                    stream.range(crate::stream_change::StreamId::MIN, crate::stream_change::StreamId::MAX)
+                for (id, fields) in stream.range(crate::stream_change::EntryId::MIN, crate::stream_change::EntryId::MAX)
                 {
                     self.mix(format!("{}.{}", id.ms, id.seq).as_bytes());
                     fields.for_each(|part| self.mix(part));

@@ -29,7 +29,7 @@ struct Group {
 
 /// Where an element is, or where one is to be.
 #[derive(Clone, Copy, Debug)]
-struct Place {
+struct ElementIndex {
     group: usize,
     block: usize,
     index: usize,
@@ -90,7 +90,7 @@ impl List {
     /// Elements from `start` up to, not including, `end`.
     pub(crate) fn range(&self, start: usize, end: usize) -> impl Iterator<Item = &[u8]> {
         let count = end.min(self.len).saturating_sub(start);
-        let found = self.place(start).into_iter().flat_map(move |Place { group, block, index }| {
+        let found = self.place(start).into_iter().flat_map(move |ElementIndex { group, block, index }| {
             let groups = self.groups.get(group..).unwrap_or_default().iter();
             groups.flat_map(|group| &group.blocks).skip(block).flat_map(Block::iter).skip(index)
         });
@@ -101,7 +101,7 @@ impl List {
     pub(crate) fn range_rev(&self, start: usize, end: usize) -> impl Iterator<Item = &[u8]> {
         let end = end.min(self.len);
         let last = end.checked_sub(1).and_then(|last| self.place(last));
-        let found = last.into_iter().flat_map(move |Place { group, block, index }| {
+        let found = last.into_iter().flat_map(move |ElementIndex { group, block, index }| {
             let groups = self.groups.get(..=group).unwrap_or_default();
             let (blocks, elements) = groups
                 .last()
@@ -114,7 +114,7 @@ impl List {
     }
 
     /// Where an element is. Looked for from the nearer end.
-    fn place(&self, index: usize) -> Option<Place> {
+    fn place(&self, index: usize) -> Option<ElementIndex> {
         if index >= self.len {
             return None;
         }
@@ -133,11 +133,11 @@ impl List {
             let block = blocks.len() - 1 - block;
             (block, blocks.get(block)?.len() - 1 - behind)
         };
-        Some(Place { group, block, index })
+        Some(ElementIndex { group, block, index })
     }
 
     /// Where an element at the end is to be.
-    fn end(&mut self) -> Place {
+    fn end(&mut self) -> ElementIndex {
         if self.groups.is_empty() {
             // Most lists are short.
             let group = Group { len: 0, blocks: VecDeque::with_capacity(1) };
@@ -148,12 +148,12 @@ impl List {
         let group = self.groups.len() - 1;
         let blocks = self.groups.last().map_or(0, |group| group.blocks.len());
         let last = self.groups.last().and_then(|group| group.blocks.back());
-        Place { group, block: blocks.saturating_sub(1), index: last.map_or(0, Block::len) }
+        ElementIndex { group, block: blocks.saturating_sub(1), index: last.map_or(0, Block::len) }
     }
 
     /// Has room for a value where it is to be, which may be another place then.
-    fn make_room(&mut self, place: Place, value: &[u8]) -> Place {
-        let Place { group, block, index } = place;
+    fn make_room(&mut self, place: ElementIndex, value: &[u8]) -> ElementIndex {
+        let ElementIndex { group, block, index } = place;
         let Some(blocks) = self.groups.get_mut(group).map(|group| &mut group.blocks) else { return place };
         let Some(present) = blocks.get_mut(block) else { return self.insert_block(place, Block::default()) };
         if present.has_room_for(value) {
@@ -165,46 +165,46 @@ impl List {
             if let Some(before) = block.checked_sub(1)
                 && let Some(other) = blocks.get(before).filter(|other| other.has_room_for(value))
             {
-                return Place { group, block: before, index: other.len() };
+                return ElementIndex { group, block: before, index: other.len() };
             }
             return self.insert_block(place, Block::default());
         }
-        let behind = Place { group, block: block + 1, index: 0 };
+        let behind = ElementIndex { group, block: block + 1, index: 0 };
         if index == len {
             return self.insert_block(behind, Block::default());
         }
         let Some((left, right)) = self.split(place, index) else { return place };
         if self.block(left).is_some_and(|block| block.has_room_for(value)) {
-            return Place { index, ..left };
+            return ElementIndex { index, ..left };
         }
         self.insert_block(right, Block::default())
     }
 
-    fn block(&self, place: Place) -> Option<&Block> {
+    fn block(&self, place: ElementIndex) -> Option<&Block> {
         self.groups.get(place.group)?.blocks.get(place.block)
     }
 
     /// Divides a block before one of its elements. Returns where its parts begin.
-    fn split(&mut self, place: Place, at: usize) -> Option<(Place, Place)> {
-        let Place { group, block, .. } = place;
+    fn split(&mut self, place: ElementIndex, at: usize) -> Option<(ElementIndex, ElementIndex)> {
+        let ElementIndex { group, block, .. } = place;
         let parted = self.groups.get_mut(group)?;
         let present = parted.blocks.get_mut(block)?;
         let before = present.heap_bytes();
         let right = present.split_off(at);
         self.heap_bytes = self.heap_bytes + present.heap_bytes() - before;
         parted.len -= right.len();
-        let right = self.insert_block(Place { group, block: block + 1, index: 0 }, right);
+        let right = self.insert_block(ElementIndex { group, block: block + 1, index: 0 }, right);
         // Both may be in another group now.
         let left = match right.block.checked_sub(1) {
-            Some(block) => Place { group: right.group, block, index: 0 },
-            None => Place { group, block, index: 0 },
+            Some(block) => ElementIndex { group: right.group, block, index: 0 },
+            None => ElementIndex { group, block, index: 0 },
         };
         Some((left, right))
     }
 
     /// Puts a block before the one at a place, and returns where it begins.
-    fn insert_block(&mut self, place: Place, new: Block) -> Place {
-        let Place { group: mut at, mut block, .. } = place;
+    fn insert_block(&mut self, place: ElementIndex, new: Block) -> ElementIndex {
+        let ElementIndex { group: mut at, mut block, .. } = place;
         let Some(group) = self.groups.get_mut(at) else { return place };
         if group.blocks.len() >= GROUP_BLOCKS_MAX {
             // Lists grow at their ends more often than within: a group there is left full.
@@ -228,11 +228,11 @@ impl List {
         self.heap_bytes += new.heap_bytes();
         group.blocks.insert(block, new);
         self.heap_bytes = self.heap_bytes + group.heap_bytes() - before;
-        Place { group: at, block, index: 0 }
+        ElementIndex { group: at, block, index: 0 }
     }
 
     /// An element that became long gets a block of its own, so that others do not move with it.
-    fn split_large(&mut self, place: Place) {
+    fn split_large(&mut self, place: ElementIndex) {
         let mut left = place;
         for at in [place.index + 1, place.index] {
             let Some(block) = self.block(left).filter(|block| !block.has_room_for(&[])) else { return };
@@ -245,8 +245,8 @@ impl List {
     }
 
     /// Takes out at most `count` elements of one block from a place on. Returns how many.
-    fn remove_in_block(&mut self, place: Place, count: usize) -> usize {
-        let Place { group: at, block, index } = place;
+    fn remove_in_block(&mut self, place: ElementIndex, count: usize) -> usize {
+        let ElementIndex { group: at, block, index } = place;
         let Some(present) = self.block(place) else { return count };
         let end = present.len().min(index.saturating_add(count));
         let removed = end - index;
@@ -275,7 +275,7 @@ impl List {
     }
 
     /// Changes a block, and keeps the accounts but for the elements' bytes.
-    fn change(&mut self, place: Place, change: impl FnOnce(&mut Block)) {
+    fn change(&mut self, place: ElementIndex, change: impl FnOnce(&mut Block)) {
         let Some(group) = self.groups.get_mut(place.group) else { return };
         let Some(block) = group.blocks.get_mut(place.block) else { return };
         let (heap_bytes, len) = (block.heap_bytes(), block.len());

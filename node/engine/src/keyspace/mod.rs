@@ -1,7 +1,7 @@
 //! The keyspace: 16,384 slots in 256 lanes, and the only code that changes them.
 //!
 //! Owns: entries, their tables, their expiry and their reckoning of memory. In: a [`Change`] of a key, from a command on the primary or from
-//! a record on a copy. Out: entries to read. A lane knows neither locks nor the log: `engine` wraps it in the one and writes the other.
+//! a record on a replica. Out: entries to read. A lane knows neither locks nor the log: `engine` wraps it in the one and writes the other.
 
 mod block;
 mod entry;

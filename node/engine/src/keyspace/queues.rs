@@ -9,7 +9,7 @@
 //! uses, and hits about as often as with real queues: `bench/run eviction` compares it.
 
 use super::entry::Entry;
-use super::usage::{Place, Usage};
+use super::usage::{QueueState, Usage};
 use super::{Key, Lane};
 use crate::slots::LaneSlots;
 
@@ -43,7 +43,7 @@ impl Queues {
             }
             _ => false,
         };
-        Usage::queued(Place { is_main, uses: 0, entered: self.entered })
+        Usage::queued(QueueState { is_main, uses: 0, entered: self.entered })
     }
 
     /// Notes the name of one that leaves a lane of so many entries.
@@ -93,7 +93,7 @@ impl Lane {
                 break;
             }
             let uses = if place.is_main { place.uses - 1 } else { 0 };
-            self.set_usage(&key, Usage::queued(Place { is_main: true, uses, entered }));
+            self.set_usage(&key, Usage::queued(QueueState { is_main: true, uses, entered }));
             found = Some((db, bytes));
         }
         self.rng = rng;

@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use super::value::digest_of;
 use crate::record::take_bytes;
-use crate::stream_change::{StreamChange, StreamId};
+use crate::stream_change::{EntryId, StreamChange};
 
 /// What an entry, a pending entry, a consumer and a group are reckoned to cost beside their bytes.
 const ENTRY_OVERHEAD_BYTES: usize = 56;
@@ -17,12 +17,12 @@ const GROUP_OVERHEAD_BYTES: usize = 160;
 
 #[derive(Debug, Default)]
 pub(crate) struct Stream {
-    entries: BTreeMap<StreamId, Box<[u8]>>,
-    pub(crate) last_id: StreamId,
+    entries: BTreeMap<EntryId, Box<[u8]>>,
+    pub(crate) last_id: EntryId,
     /// How many entries were ever added.
     pub(crate) added: u64,
     /// The highest id that was deleted, other than by trimming.
-    pub(crate) deleted_max: StreamId,
+    pub(crate) deleted_max: EntryId,
     groups: BTreeMap<Box<[u8]>, Group>,
     heap_bytes: usize,
 }
@@ -30,10 +30,10 @@ pub(crate) struct Stream {
 #[derive(Debug, Default)]
 pub(crate) struct Group {
     /// The last entry that was delivered.
-    pub(crate) last_id: StreamId,
+    pub(crate) last_id: EntryId,
     /// How many entries up to there were ever added, if that is known.
     pub(crate) read: Option<u64>,
-    pub(crate) pending: BTreeMap<StreamId, Pending>,
+    pub(crate) pending: BTreeMap<EntryId, Pending>,
     pub(crate) consumers: BTreeMap<Arc<[u8]>, Consumer>,
 }
 
@@ -50,7 +50,7 @@ pub(crate) struct Consumer {
     /// When it last asked, and when it last got something.
     pub(crate) seen_ms: u64,
     pub(crate) active_ms: Option<u64>,
-    pub(crate) pending: BTreeSet<StreamId>,
+    pub(crate) pending: BTreeSet<EntryId>,
 }
 
 /// The names and values of an entry, in turn.
@@ -78,26 +78,22 @@ impl Stream {
         self.heap_bytes
     }
 
-    pub(crate) fn contains(&self, id: StreamId) -> bool {
+    pub(crate) fn contains(&self, id: EntryId) -> bool {
         self.entries.contains_key(&id)
     }
 
     /// The entries from one id to another, both included.
-    pub(crate) fn range(
-        &self,
-        from: StreamId,
-        to: StreamId,
-    ) -> impl DoubleEndedIterator<Item = (StreamId, Fields<'_>)> {
+    pub(crate) fn range(&self, from: EntryId, to: EntryId) -> impl DoubleEndedIterator<Item = (EntryId, Fields<'_>)> {
         let entries = (from <= to).then(|| self.entries.range(from..=to)).into_iter().flatten();
         entries.map(|(id, fields)| (*id, Fields(fields)))
     }
 
-    pub(crate) fn first_id(&self) -> Option<StreamId> {
+    pub(crate) fn first_id(&self) -> Option<EntryId> {
         self.entries.first_key_value().map(|(id, _)| *id)
     }
 
     /// The last entry that is there, which [`last_id`](Self::last_id) need not be.
-    pub(crate) fn last_entry_id(&self) -> Option<StreamId> {
+    pub(crate) fn last_entry_id(&self) -> Option<EntryId> {
         self.entries.last_key_value().map(|(id, _)| *id)
     }
 
@@ -158,7 +154,7 @@ impl Stream {
 
     /// The changes that would make the entries from a millisecond on, and whether to stop after each.
     pub(crate) fn describe_entries(&self, from_ms: u64) -> impl Iterator<Item = (u64, StreamChange<'_>)> {
-        let from = StreamId { ms: from_ms, seq: 0 };
+        let from = EntryId { ms: from_ms, seq: 0 };
         self.entries.range(from..).map(|(id, fields)| (id.ms, StreamChange::Add { id: *id, fields }))
     }
 

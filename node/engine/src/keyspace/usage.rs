@@ -7,7 +7,7 @@ use crate::time::UnixMs;
 ///
 /// - By time: the second of the last use.
 /// - By frequency: a logarithmic counter in the low byte, over the minute of its last decay, as Redis's LFU.
-/// - By queue: the entry's [`Place`].
+/// - By queue: the entry's [`QueueState`].
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct Usage(u32);
 
@@ -21,7 +21,7 @@ pub(crate) enum Noted {
 
 /// Where an entry stands in the two queues of S3-FIFO.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Place {
+pub(crate) struct QueueState {
     pub(crate) is_main: bool,
     /// Uses since it entered the queue, as far as they count: up to [`USES_MAX`].
     pub(crate) uses: u8,
@@ -71,7 +71,7 @@ impl Usage {
             }
             Noted::Queue => {
                 let place = self.place();
-                Self::queued(Place { uses: (place.uses + 1).min(USES_MAX), ..place })
+                Self::queued(QueueState { uses: (place.uses + 1).min(USES_MAX), ..place })
             }
         };
     }
@@ -106,14 +106,14 @@ impl Usage {
         (self.0 as u8).saturating_sub(u8::try_from(minutes).unwrap_or(u8::MAX))
     }
 
-    pub(crate) fn queued(place: Place) -> Self {
-        let Place { is_main, uses, entered } = place;
+    pub(crate) fn queued(place: QueueState) -> Self {
+        let QueueState { is_main, uses, entered } = place;
         let entered = entered % (1 << ENTERED_BITS);
         Self(u32::from(is_main) << 31 | u32::from(uses.min(USES_MAX)) << ENTERED_BITS | entered)
     }
 
-    pub(crate) fn place(self) -> Place {
-        Place {
+    pub(crate) fn place(self) -> QueueState {
+        QueueState {
             is_main: self.0 >> 31 != 0,
             uses: (self.0 >> ENTERED_BITS) as u8 & USES_MAX,
             entered: self.0 % (1 << ENTERED_BITS),
@@ -121,7 +121,7 @@ impl Usage {
     }
 }
 
-impl Place {
+impl QueueState {
     /// How many entries came in since, given how many did in all.
     pub(crate) fn age(self, entered: u32) -> u32 {
         entered.wrapping_sub(self.entered) % (1 << ENTERED_BITS)
@@ -135,13 +135,13 @@ mod tests {
     #[test]
     fn a_place_is_noted_whole_and_its_age_outlives_the_numbers_end() {
         let last = (1 << ENTERED_BITS) - 1;
-        let place = Place { is_main: true, uses: USES_MAX, entered: last };
+        let place = QueueState { is_main: true, uses: USES_MAX, entered: last };
         assert_eq!(Usage::queued(place).place(), place);
         assert_eq!(place.age(last.wrapping_add(3)), 3);
-        let mut usage = Usage::queued(Place { is_main: false, uses: 0, entered: 7 });
+        let mut usage = Usage::queued(QueueState { is_main: false, uses: 0, entered: 7 });
         for uses in [1, 2, 3, 3] {
             usage.touch(Noted::Queue, UnixMs(0), || 0);
-            assert_eq!(usage.place(), Place { is_main: false, uses, entered: 7 });
+            assert_eq!(usage.place(), QueueState { is_main: false, uses, entered: 7 });
         }
     }
 }

@@ -7,7 +7,7 @@ use super::{kind, read, write};
 use crate::commands::STRING_BYTES_MAX;
 use crate::keyspace::{Consumer, Fields, Group, Pending, Stream};
 use crate::record::{Change, write_bytes};
-use crate::stream_change::{StreamChange, StreamId};
+use crate::stream_change::{EntryId, StreamChange};
 
 /// How many entries one listpack takes (`stream-node-max-entries`).
 const ENTRIES_PER_NODE: usize = 100;
@@ -17,7 +17,7 @@ const SAME_FIELDS: i64 = 2;
 const UNKNOWN: u64 = u64::MAX;
 
 pub(super) fn write(stream: &Stream, out: &mut Vec<u8>) {
-    let entries: Vec<(StreamId, Fields<'_>)> = stream.range(StreamId::MIN, StreamId::MAX).collect();
+    let entries: Vec<(EntryId, Fields<'_>)> = stream.range(EntryId::MIN, EntryId::MAX).collect();
     let nodes = entries.chunks(ENTRIES_PER_NODE);
     write::length(nodes.len() as u64, out);
     for node in nodes {
@@ -29,7 +29,7 @@ pub(super) fn write(stream: &Stream, out: &mut Vec<u8>) {
     }
     let &Stream { last_id, added, deleted_max, .. } = stream;
     write::length(stream.len() as u64, out);
-    let first_id = stream.first_id().unwrap_or(StreamId::MIN);
+    let first_id = stream.first_id().unwrap_or(EntryId::MIN);
     for number in [last_id.ms, last_id.seq, first_id.ms, first_id.seq, deleted_max.ms, deleted_max.seq, added] {
         write::length(number, out);
     }
@@ -39,7 +39,7 @@ pub(super) fn write(stream: &Stream, out: &mut Vec<u8>) {
     }
 }
 
-fn write_node(first_id: StreamId, first: &Fields<'_>, entries: &[(StreamId, Fields<'_>)]) -> Vec<u8> {
+fn write_node(first_id: EntryId, first: &Fields<'_>, entries: &[(EntryId, Fields<'_>)]) -> Vec<u8> {
     let names = |fields: &Fields<'_>| fields.clone().step_by(2).map(<[u8]>::to_vec).collect::<Vec<_>>();
     let shared = names(first);
     let count = |len: usize| i64::try_from(len).unwrap_or(i64::MAX);
@@ -90,7 +90,7 @@ fn write_group(name: &[u8], group: &Group, out: &mut Vec<u8>) {
     }
 }
 
-fn write_id(id: StreamId, out: &mut Vec<u8>) {
+fn write_id(id: EntryId, out: &mut Vec<u8>) {
     out.extend_from_slice(&id.ms.to_be_bytes());
     out.extend_from_slice(&id.seq.to_be_bytes());
 }
@@ -117,7 +117,7 @@ pub(super) fn read(kind: u8, rest: &mut Payload<'_>, visit: &mut dyn FnMut(Chang
     let len = read::length(rest)?;
     let last_id = read_lengths_id(rest)?;
     let (deleted_max, added) = if kind == kind::STREAM_LISTPACKS {
-        (StreamId::MIN, len)
+        (EntryId::MIN, len)
     } else {
         let _first_id = read_lengths_id(rest)?;
         (read_lengths_id(rest)?, read::length(rest)?)
@@ -133,11 +133,7 @@ pub(super) fn read(kind: u8, rest: &mut Payload<'_>, visit: &mut dyn FnMut(Chang
 }
 
 /// The entries of one listpack.
-fn read_node(
-    first_id: StreamId,
-    items: &[Item<'_>],
-    visit: &mut dyn FnMut(StreamId, &[u8]) -> Option<()>,
-) -> Option<()> {
+fn read_node(first_id: EntryId, items: &[Item<'_>], visit: &mut dyn FnMut(EntryId, &[u8]) -> Option<()>) -> Option<()> {
     let mut items = items.iter();
     let int = |items: &mut std::slice::Iter<'_, Item<'_>>| items.next()?.int();
     let (_count, _deleted) = (int(&mut items)?, int(&mut items)?);
@@ -150,7 +146,7 @@ fn read_node(
     while let Some(flags) = items.next() {
         let flags = flags.int()?;
         let (ms, seq) = (int(&mut items)?, int(&mut items)?);
-        let id = StreamId {
+        let id = EntryId {
             ms: first_id.ms.wrapping_add(ms.cast_unsigned()),
             seq: first_id.seq.wrapping_add(seq.cast_unsigned()),
         };
@@ -205,11 +201,11 @@ fn read_group(kind: u8, rest: &mut Payload<'_>, visit: &mut impl FnMut(StreamCha
     pending.is_empty().then_some(())
 }
 
-fn read_id(rest: &mut &[u8]) -> Option<StreamId> {
+fn read_id(rest: &mut &[u8]) -> Option<EntryId> {
     let ms = u64::from_be_bytes(take_array(rest)?);
-    Some(StreamId { ms, seq: u64::from_be_bytes(take_array(rest)?) })
+    Some(EntryId { ms, seq: u64::from_be_bytes(take_array(rest)?) })
 }
 
-fn read_lengths_id(rest: &mut &[u8]) -> Option<StreamId> {
-    Some(StreamId { ms: read::length(rest)?, seq: read::length(rest)? })
+fn read_lengths_id(rest: &mut &[u8]) -> Option<EntryId> {
+    Some(EntryId { ms: read::length(rest)?, seq: read::length(rest)? })
 }

@@ -266,7 +266,7 @@ pub(in crate::serve) struct Detour {
     /// It leads to that primary.
     pub(super) slot: Slot,
     until: Mono,
-    /// The client accepts reads from a copy, which this member may be.
+    /// The client accepts reads from a replica, which this member may be.
     readonly: bool,
     /// It is for one request of the outside port. Nobody is redirected there.
     pub(super) is_alone: bool,

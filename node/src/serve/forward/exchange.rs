@@ -74,7 +74,7 @@ pub(super) struct Part {
 }
 
 #[derive(Debug)]
-enum Answer {
+enum PartReply {
     /// It is to be sent, or was not executed.
     Back,
     UnderWay,
@@ -103,7 +103,7 @@ pub(in crate::serve) struct Exchange {
     pub(super) caller: Rc<Caller>,
     pub(super) terms: Rc<Terms>,
     parts: Vec<Part>,
-    answers: RefCell<Vec<Answer>>,
+    answers: RefCell<Vec<PartReply>>,
     /// How many parts have no reply.
     missing: Cell<usize>,
     is_lost: Cell<bool>,
@@ -125,7 +125,7 @@ pub(in crate::serve) enum Progress {
 impl Exchange {
     pub(super) fn new(caller: &Rc<Caller>, terms: &Rc<Terms>, parts: Vec<Part>, join: Join) -> Rc<Self> {
         caller.under_way.set(caller.under_way.get().saturating_add(1));
-        let answers = RefCell::new(parts.iter().map(|_| Answer::Back).collect());
+        let answers = RefCell::new(parts.iter().map(|_| PartReply::Back).collect());
         let exchange = Self {
             caller: Rc::clone(caller),
             terms: Rc::clone(terms),
@@ -158,10 +158,10 @@ impl Exchange {
     pub(super) fn take_unsent(&self) -> Vec<(usize, Slot)> {
         let mut answers = self.answers.borrow_mut();
         let unsent = self.parts.iter().zip(answers.iter_mut()).enumerate();
-        let unsent = unsent.filter(|(_, (_, answer))| matches!(answer, Answer::Back));
+        let unsent = unsent.filter(|(_, (_, answer))| matches!(answer, PartReply::Back));
         unsent
             .map(|(number, (part, answer))| {
-                *answer = Answer::UnderWay;
+                *answer = PartReply::UnderWay;
                 (number, part.slot)
             })
             .collect()
@@ -174,13 +174,13 @@ impl Exchange {
     pub(super) fn give(&self, number: usize, reply: Vec<u8>) {
         self.hold(reply.len());
         self.missing.set(self.missing.get().saturating_sub(1));
-        self.note(number, Answer::Given(reply));
+        self.note(number, PartReply::Given(reply));
     }
 
     /// A part was not executed.
     pub(super) fn take_back(&self, number: usize) {
         self.caller.has_returned.set(true);
-        self.note(number, Answer::Back);
+        self.note(number, PartReply::Back);
     }
 
     /// It is unknown what became of a part. A read is sent once more.
@@ -194,7 +194,7 @@ impl Exchange {
         self.caller.client.poke();
     }
 
-    fn note(&self, number: usize, answer: Answer) {
+    fn note(&self, number: usize, answer: PartReply) {
         if let Some(place) = self.answers.borrow_mut().get_mut(number) {
             *place = answer;
         }
@@ -209,8 +209,8 @@ impl Exchange {
         let mut replies: Vec<Vec<u8>> = answers
             .iter_mut()
             .filter_map(|answer| match answer {
-                Answer::Given(reply) => Some(std::mem::take(reply)),
-                Answer::Back | Answer::UnderWay => None,
+                PartReply::Given(reply) => Some(std::mem::take(reply)),
+                PartReply::Back | PartReply::UnderWay => None,
             })
             .collect();
         if let [only] = replies.as_mut_slice() {

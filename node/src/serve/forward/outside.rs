@@ -37,7 +37,7 @@ const LISTENS: &str =
 const TRACKS: &str = "ERR changes of keys are not told on this port: use a client with cluster support on port 6379";
 
 /// Who executes a request.
-enum Place {
+enum Executor {
     /// This member: it is about the connection.
     Here,
     /// The primary of a slot, on a way that clients share.
@@ -77,8 +77,8 @@ pub(in crate::serve) fn execute_outside(
     reply: &mut ReplyBuf,
 ) -> Option<RequestOutcome> {
     let topology = thread.rings.newest();
-    let place = place_of(session, spec, args, topology.as_deref());
-    if let Place::Here = place {
+    let executor = executor_of(session, spec, args, topology.as_deref());
+    if let Executor::Here = executor {
         return None;
     }
     thread.shared.note_use(boot_now());
@@ -92,32 +92,32 @@ pub(in crate::serve) fn execute_outside(
     }
     let may_change = [Flags::WRITE, Flags::SCRIPT, Flags::PUBSUB].into_iter().any(|flag| spec.flags.has(flag));
     let is_read = spec.flags.has(Flags::READONLY) || !may_change;
-    let (parts, join) = match place {
-        Place::Here => return None,
-        Place::Refused(error) => {
+    let (parts, join) = match executor {
+        Executor::Here => return None,
+        Executor::Refused(error) => {
             reply.error(error);
             return Some(RequestOutcome::Replied);
         }
-        Place::Nobody => {
+        Executor::Nobody => {
             reply.ok();
             return Some(RequestOutcome::Replied);
         }
-        Place::Alone(_) if session.detoured.take_refusal() => {
+        Executor::Alone(_) if session.detoured.take_refusal() => {
             reply.error(REFUSED);
             return Some(RequestOutcome::Replied);
         }
-        Place::Alone(_) if session.listens() => {
+        Executor::Alone(_) if session.listens() => {
             reply.error(LISTENS);
             return Some(RequestOutcome::Replied);
         }
-        Place::Alone(slot) => return Some(RequestOutcome::Forward(Some(slot))),
-        Place::Of(slot) => {
+        Executor::Alone(slot) => return Some(RequestOutcome::Forward(Some(slot))),
+        Executor::Of(slot) => {
             if !is_read {
                 session.detoured.last = Some(slot);
             }
             (vec![part(slot, args, is_read)], Join::First)
         }
-        Place::Parts(parts, join) => (parts, join),
+        Executor::Parts(parts, join) => (parts, join),
     };
     let terms = terms_of(session, reply.protocol());
     let caller = session.shares.caller.get_or_insert_with(|| {
@@ -151,35 +151,35 @@ fn part(slot: Slot, args: &[&[u8]], is_read: bool) -> Part {
     Part { slot, request: request.into_wire(), is_read }
 }
 
-fn place_of(session: &Session, spec: &'static CommandSpec, args: &[&[u8]], topology: Option<&Topology>) -> Place {
+fn executor_of(session: &Session, spec: &'static CommandSpec, args: &[&[u8]], topology: Option<&Topology>) -> Executor {
     match spec.handler {
-        Handler::Session(command) => place_of_session(session, command, spec, args, topology),
-        Handler::Data(_) if !spec.flags.has(Flags::READONLY) && !spec.flags.has(Flags::WRITE) => Place::Here,
+        Handler::Session(command) => executor_of_session(session, command, spec, args, topology),
+        Handler::Data(_) if !spec.flags.has(Flags::READONLY) && !spec.flags.has(Flags::WRITE) => Executor::Here,
         Handler::Data(_) => match (spec.name, slot_of(spec, args, true)) {
             ("dbsize", _) => of_all(args, true, topology, Join::Sum),
             ("keys", _) => of_all(args, true, topology, Join::Chain),
             ("randomkey", _) => of_all(args, true, topology, Join::Any),
             ("flushall" | "flushdb", _) => of_all(args, false, topology, Join::First),
-            ("scan", _) => Place::Of(args.get(1).and_then(|cursor| slot_of_scan(cursor)).unwrap_or(ANY)),
-            (_, Ok(slot)) if waits(spec, args) => Place::Alone(slot.unwrap_or(ANY)),
-            (_, Ok(slot)) => Place::Of(slot.unwrap_or(ANY)),
+            ("scan", _) => Executor::Of(args.get(1).and_then(|cursor| slot_of_scan(cursor)).unwrap_or(ANY)),
+            (_, Ok(slot)) if waits(spec, args) => Executor::Alone(slot.unwrap_or(ANY)),
+            (_, Ok(slot)) => Executor::Of(slot.unwrap_or(ANY)),
             ("mget", Err(_)) => of_slots(args, 1, true, Join::Places),
             ("exists" | "touch", Err(_)) => of_slots(args, 1, true, |_| Join::Sum),
             ("del" | "unlink", Err(_)) => of_slots(args, 1, false, |_| Join::Sum),
-            ("mset", Err(_)) if args.len().is_multiple_of(2) => Place::Refused(HALF_A_PAIR),
+            ("mset", Err(_)) if args.len().is_multiple_of(2) => Executor::Refused(HALF_A_PAIR),
             ("mset", Err(_)) => of_slots(args, 2, false, |_| Join::First),
-            (_, Err(_)) => Place::Refused(CROSS_SLOT),
+            (_, Err(_)) => Executor::Refused(CROSS_SLOT),
         },
     }
 }
 
-fn place_of_session(
+fn executor_of_session(
     session: &Session,
     command: SessionCommand,
     spec: &CommandSpec,
     args: &[&[u8]],
     topology: Option<&Topology>,
-) -> Place {
+) -> Executor {
     use SessionCommand::{
         Client, Eval, EvalRo, Evalsha, EvalshaRo, Exec, Fcall, FcallRo, Function, Info, Role, Script, Spublish,
         Ssubscribe, Wait, Watch,
@@ -188,31 +188,31 @@ fn place_of_session(
     match command {
         Eval | EvalRo | Evalsha | EvalshaRo | Fcall | FcallRo | Spublish => match slot_of(spec, args, true) {
             // A script may take long, and everybody behind it on a shared way would wait. Who listens has no other way.
-            Ok(slot) if spec.flags.has(Flags::SCRIPT) && !session.listens() => Place::Alone(slot.unwrap_or(ANY)),
-            Ok(slot) => Place::Of(slot.unwrap_or(ANY)),
-            Err(_) => Place::Refused(CROSS_SLOT),
+            Ok(slot) if spec.flags.has(Flags::SCRIPT) && !session.listens() => Executor::Alone(slot.unwrap_or(ANY)),
+            Ok(slot) => Executor::Of(slot.unwrap_or(ANY)),
+            Err(_) => Executor::Refused(CROSS_SLOT),
         },
         // Which of the members answers does not matter, as long as it is a primary: some clients write to no other server.
-        Info | Role => Place::Of(ANY),
+        Info | Role => Executor::Of(ANY),
         Script | Function if is("kill") => of_all(args, true, topology, Join::AnySuccess),
         Script if is("exists") => of_all(args, true, topology, Join::Least),
         Script if is("load") || is("flush") => of_all(args, true, topology, Join::First),
         Function if ["load", "delete", "flush", "restore"].into_iter().any(is) => {
             of_all(args, false, topology, Join::First)
         }
-        Function => Place::Of(ANY),
-        Wait => Place::Alone(session.detoured.last.unwrap_or(ANY)),
-        Exec => session.slot_of_transaction().map_or(Place::Here, |slot| Place::Alone(slot.unwrap_or(ANY))),
-        Watch if session.is_queueing() => Place::Here,
+        Function => Executor::Of(ANY),
+        Wait => Executor::Alone(session.detoured.last.unwrap_or(ANY)),
+        Exec => session.slot_of_transaction().map_or(Executor::Here, |slot| Executor::Alone(slot.unwrap_or(ANY))),
+        Watch if session.is_queueing() => Executor::Here,
         // EXEC will fail.
-        Watch if session.detoured.has_lost_watch() => Place::Nobody,
+        Watch if session.detoured.has_lost_watch() => Executor::Nobody,
         Watch => match (slot_of(spec, args, true), session.detoured.watched()) {
-            (Ok(Some(slot)), watched) if watched.is_none_or(|watched| watched == slot) => Place::Alone(slot),
-            _ => Place::Refused(WATCHES_SEVERAL),
+            (Ok(Some(slot)), watched) if watched.is_none_or(|watched| watched == slot) => Executor::Alone(slot),
+            _ => Executor::Refused(WATCHES_SEVERAL),
         },
-        Ssubscribe => Place::Refused(OF_SHARD),
-        Client if is("tracking") || is("caching") => Place::Refused(TRACKS),
-        _ => Place::Here,
+        Ssubscribe => Executor::Refused(OF_SHARD),
+        Client if is("tracking") || is("caching") => Executor::Refused(TRACKS),
+        _ => Executor::Here,
     }
 }
 
@@ -224,15 +224,15 @@ fn waits(spec: &CommandSpec, args: &[&[u8]]) -> bool {
 }
 
 /// The whole request for the primary of each shard.
-fn of_all(args: &[&[u8]], is_read: bool, topology: Option<&Topology>, join: Join) -> Place {
+fn of_all(args: &[&[u8]], is_read: bool, topology: Option<&Topology>, join: Join) -> Executor {
     let shards = topology.into_iter().flat_map(|topology| topology.ring.shards.values());
     let slots = shards.filter_map(|shard| shard.slots.first());
-    Place::Parts(slots.map(|range| part(range.first, args, is_read)).collect(), join)
+    Executor::Parts(slots.map(|range| part(range.first, args, is_read)).collect(), join)
 }
 
 /// A part for each slot, with all of its keys. Each key has `step - 1` arguments behind it.
-fn of_slots(args: &[&[u8]], step: usize, is_read: bool, join: impl FnOnce(Vec<Vec<usize>>) -> Join) -> Place {
-    let [name, keys @ ..] = args else { return Place::Here };
+fn of_slots(args: &[&[u8]], step: usize, is_read: bool, join: impl FnOnce(Vec<Vec<usize>>) -> Join) -> Executor {
+    let [name, keys @ ..] = args else { return Executor::Here };
     let mut slots: BTreeMap<Slot, (Vec<&[u8]>, Vec<usize>)> = BTreeMap::new();
     for (place, key) in keys.chunks(step).enumerate() {
         let slot = Slot::of_key(key.first().copied().unwrap_or_default());
@@ -241,7 +241,7 @@ fn of_slots(args: &[&[u8]], step: usize, is_read: bool, join: impl FnOnce(Vec<Ve
         places.push(place);
     }
     let (parts, places) = slots.into_iter().map(|(slot, (args, places))| (part(slot, &args, is_read), places)).unzip();
-    Place::Parts(parts, join(places))
+    Executor::Parts(parts, join(places))
 }
 
 /// The slot of a request that MULTI queues at the outside port, or why it cannot be a part of a transaction.

@@ -79,12 +79,12 @@ pub(super) fn run_queued(thread: &Thread, args: &[&[u8]], script: QueuedScript<'
 }
 
 /// The reply to a change that was made.
-enum Answer {
+enum ChangeReply {
     Done,
     Name(String),
 }
 
-impl Answer {
+impl ChangeReply {
     /// Writes it, unless an error stands there.
     fn write(&self, mark: usize, reply: &mut ReplyBuf) {
         match self {
@@ -96,18 +96,18 @@ impl Answer {
 }
 
 /// Writes the reply, or says what is to be changed.
-fn answer_or_change(thread: &Thread, args: &[&[u8]], reply: &mut ReplyBuf) -> Option<(LibraryChange, Answer)> {
+fn answer_or_change(thread: &Thread, args: &[&[u8]], reply: &mut ReplyBuf) -> Option<(LibraryChange, ChangeReply)> {
     let [_, subcommand, rest @ ..] = args else { return None };
     let engine = &thread.shared.engine;
     let changed = match (subcommand.to_ascii_uppercase().as_slice(), rest) {
         (b"LOAD", [options @ .., code]) => load(thread, options, code),
         (b"DELETE", [name]) => {
             let name = String::from_utf8_lossy(name).into_owned();
-            Ok((LibraryChange::Delete { name }, Answer::Done))
+            Ok((LibraryChange::Delete { name }, ChangeReply::Done))
         }
-        (b"FLUSH", []) => Ok((LibraryChange::Flush, Answer::Done)),
+        (b"FLUSH", []) => Ok((LibraryChange::Flush, ChangeReply::Done)),
         (b"FLUSH", [mode]) if mode.eq_ignore_ascii_case(b"sync") || mode.eq_ignore_ascii_case(b"async") => {
-            Ok((LibraryChange::Flush, Answer::Done))
+            Ok((LibraryChange::Flush, ChangeReply::Done))
         }
         (b"FLUSH", [_]) => Err("ERR FUNCTION FLUSH only supports SYNC|ASYNC option".into()),
         (b"FLUSH", _) => Err(SubcommandError::arguments(args).to_string()),
@@ -147,7 +147,7 @@ fn answer_or_change(thread: &Thread, args: &[&[u8]], reply: &mut ReplyBuf) -> Op
     changed.map_err(|error| reply.error(&error)).ok()
 }
 
-fn load(thread: &Thread, options: &[&[u8]], code: &[u8]) -> Result<(LibraryChange, Answer), String> {
+fn load(thread: &Thread, options: &[&[u8]], code: &[u8]) -> Result<(LibraryChange, ChangeReply), String> {
     let unknown = |option: &&&[u8]| !option.eq_ignore_ascii_case(b"replace");
     if let Some(option) = options.iter().find(unknown) {
         return Err(format!("ERR Unknown option given: {}", ringmaster_engine::text_of(option)));
@@ -155,7 +155,7 @@ fn load(thread: &Thread, options: &[&[u8]], code: &[u8]) -> Result<(LibraryChang
     let library = read_library(thread, code)?;
     let name = library.name.clone();
     let change = LibraryChange::Put { libraries: vec![library], flush: false, replace: !options.is_empty() };
-    Ok((change, Answer::Name(name)))
+    Ok((change, ChangeReply::Name(name)))
 }
 
 /// Runs the code once, to know its functions.
@@ -171,7 +171,7 @@ fn read_library(thread: &Thread, code: &[u8]) -> Result<Library, String> {
     Ok(Library { name, code: code.into(), functions: functions.collect() })
 }
 
-fn restore(thread: &Thread, payload: &[u8], policy: &[&[u8]]) -> Result<(LibraryChange, Answer), String> {
+fn restore(thread: &Thread, payload: &[u8], policy: &[&[u8]]) -> Result<(LibraryChange, ChangeReply), String> {
     let (flush, replace) = match policy {
         [] => (false, false),
         [policy] if policy.eq_ignore_ascii_case(b"append") => (false, false),
@@ -181,7 +181,7 @@ fn restore(thread: &Thread, payload: &[u8], policy: &[&[u8]]) -> Result<(Library
     };
     let codes = read_libraries(payload, thread.shared.scripts.memory_bytes_max())?;
     let libraries = codes.iter().map(|code| read_library(thread, code)).collect::<Result<_, _>>()?;
-    Ok((LibraryChange::Put { libraries, flush, replace }, Answer::Done))
+    Ok((LibraryChange::Put { libraries, flush, replace }, ChangeReply::Done))
 }
 
 fn list(thread: &Thread, mut options: &[&[u8]], reply: &mut ReplyBuf) -> Result<(), String> {

@@ -119,7 +119,7 @@ pub(super) struct Session {
     pub(super) is_outside: bool,
     pub(super) shares: Shares,
     pub(super) db: u8,
-    /// The client accepts reads from a copy.
+    /// The client accepts reads from a replica.
     pub(super) readonly: bool,
     /// Its reads count as uses of their keys: not after CLIENT NO-TOUCH.
     pub(super) touches: bool,
@@ -351,7 +351,7 @@ impl<'a> Call<'a> {
                 reply.ok();
                 return RequestOutcome::Last;
             }
-            // It says what it already is: who reads from this member may read from a copy.
+            // It says what it already is: who reads from this member may read from a replica.
             SessionCommand::Readonly | SessionCommand::Readwrite if !self.sees_cluster() => reply.ok(),
             SessionCommand::Readonly => {
                 self.session.set_readonly(true);

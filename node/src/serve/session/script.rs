@@ -32,7 +32,7 @@ struct Wanted<'a> {
     /// EVAL brought a body that is not known yet.
     new_body: Option<&'a [u8]>,
     read_only: bool,
-    /// It names no key, and runs at a copy: there it gets no data, and if it asks for some, the primary is to run it.
+    /// It names no key, and runs at a replica: there it gets no data, and if it asks for some, the primary is to run it.
     gets_no_data: bool,
     keys: &'a [&'a [u8]],
     args: &'a [&'a [u8]],
