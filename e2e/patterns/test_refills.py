@@ -171,9 +171,11 @@ def test_javascript_stores_a_refill_unless_a_writer_overtook_it(primaries):
     before = f"""import {{ Cluster }} from 'ioredis'
         const cache = new Cluster([{{ host: '127.0.0.1', port: {primaries.survivor["port"]} }}])"""
     after = """const overtaken = await cached('js', async () => { await cache.del('js'); return 'old' })
-        console.log(JSON.stringify([overtaken, await cached('js', () => 'new'), await cached('js', () => 'unused')]))
+        let loads = 0
+        const ask = () => cached('js', () => `new ${++loads}`, { hold: 60, wait: 60 })
+        console.log(JSON.stringify([overtaken, ...await Promise.all(Array.from({ length: 20 }, ask)), await ask()]))
         cache.disconnect()"""
-    assert pages.run_javascript(PAGE, before, after) == ["old", "new", "new"]
+    assert pages.run_javascript(PAGE, before, after) == ["old", *["new 1"] * 21]
 
 
 @pytest.mark.parametrize("kills", [False, True], ids=["calm", "failover"])
