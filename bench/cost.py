@@ -1,0 +1,113 @@
+"""A server's CPU time for a request of valkey-benchmark, for `tls` and `writes`."""
+
+import argparse
+import os
+import socket
+import subprocess
+import sys
+import tempfile
+import time
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
+from pathlib import Path
+from typing import NamedTuple
+
+from playground import Playground, answers, wait
+
+ROOT = Path(__file__).resolve().parent.parent
+CONNECTIONS = 50
+ONE_SHARD = """
+apiVersion: cache.ringmaster.dev/v1alpha1
+kind: CacheCluster
+metadata: {name: playground}
+spec: {shards: 1, copies: %d, threads: 1, memory: {max: 1Gi}, consistency: {acks: %s}}
+"""
+
+
+class Server(NamedTuple):
+    pid: int
+    port: int
+
+
+def parser(description: str | None) -> argparse.ArgumentParser:
+    shipped = Path(os.environ.get("CARGO_TARGET_DIR", ROOT / "target")) / "dist/ringmaster"
+    made = argparse.ArgumentParser(description=description, formatter_class=argparse.RawDescriptionHelpFormatter)
+    made.add_argument("--ringmaster", type=Path, default=shipped, help="default: %(default)s")
+    made.add_argument("--rounds", type=int, default=7)
+    made.add_argument("--seconds", type=float, default=0.7, help="of one measurement")
+    made.add_argument("--port", type=int, default=13_000, help="the first of those that the servers take")
+    return made
+
+
+def find_valkey() -> Path:
+    return Path(subprocess.check_output([ROOT / "bench/peers", "valkey"], text=True).splitlines()[-1])
+
+
+def start_ringmaster(stack: ExitStack, program: Path, port: int, copies: int, acks: str, *options: str) -> Server:
+    """The primary of one shard, with one serving thread."""
+    if not program.is_file():
+        sys.exit(f"error: no {program}: run `cargo build --profile dist --package ringmaster-operator`")
+    file = Path(stack.enter_context(tempfile.TemporaryDirectory())) / "cluster.yaml"
+    file.write_text(ONE_SHARD % (copies, acks))
+    playground = Playground(str(program.resolve()), port, options=["--file", str(file), *options])
+    stack.callback(playground.end)
+    wait(lambda: sum(one.state == "InSync" for one in playground.members() if one.shard) == copies, "all copies")
+    primary = next(member for member in playground.members() if member.role == "Primary")
+    return Server(primary.pid, primary.port)
+
+
+def start_valkey(stack: ExitStack, program: Path, port: int, *options: str) -> Server:
+    folder = stack.enter_context(tempfile.TemporaryDirectory())
+    command = [str(program), "--bind", "127.0.0.1", "--port", str(port), "--save", "", "--dir", folder, *options]
+    return Server(stack.enter_context(running(command)).pid, port)
+
+
+def fill(server: Server, load: list[str], keys: int) -> None:
+    wait(lambda: answers(server.port, b"SET begun yes\r\n", 1), f"port {server.port} to serve")
+    command = [*load, "-p", str(server.port), "-t", "SET", "-P", "16", "--sequential", "-n", str(keys)]
+    subprocess.run(command, check=True, capture_output=True)
+
+
+def cost_us(server: Server, load: list[str], seconds: float) -> float:
+    """The server's CPU time for one request of this load, which names the port."""
+    wait(lambda: info(server, "connected_clients") < CONNECTIONS, "the last clients to go")
+    begun = info(server, "total_commands_processed")
+    with running([*load, "-n", "100000000"]) as client:
+        # Clients take turns, so by then each has shaken hands.
+        warm = begun + 100 * CONNECTIONS
+        wait(lambda: client.poll() is not None or info(server, "total_commands_processed") > warm, "the load")
+        requests, cpu = info(server, "total_commands_processed"), cpu_ns(server.pid)
+        time.sleep(seconds)
+        requests, cpu = info(server, "total_commands_processed") - requests, cpu_ns(server.pid) - cpu
+        if client.poll() is not None:
+            sys.exit(f"error: the load has ended by itself: {' '.join(load)}")
+    return cpu / requests / 1_000
+
+
+def cpu_ns(pid: int) -> int:
+    """The time on a CPU of all threads, also of those that have ended."""
+    # This is the number that clock_getcpuclockid(3) gives on Linux.
+    return time.clock_gettime_ns(~pid << 3 | 2)
+
+
+def info(server: Server, name: str) -> int:
+    with socket.create_connection(("127.0.0.1", server.port), timeout=10) as client, client.makefile("rb") as reply:
+        client.sendall(b"INFO stats clients\r\n")
+        text = reply.read(int(reply.readline()[1:])).decode()
+    return int(text.split(f"\n{name}:")[1].split()[0])
+
+
+def benchmark(valkey: Path, keys: int, value_bytes: int) -> list[str]:
+    """valkey-benchmark, with the loader and the libraries that `bench/peers` has unpacked beside it."""
+    loader = next(valkey.parent.glob("usr/lib/*-linux-gnu/ld-linux-*.so.*"))
+    program = [str(loader), "--library-path", str(loader.parent), str(valkey.parent / "usr/bin/valkey-benchmark")]
+    return [*program, "-h", "127.0.0.1", "-q", "-c", str(CONNECTIONS), "-r", str(keys), "-d", str(value_bytes)]
+
+
+@contextmanager
+def running(command: list[str]) -> Iterator[subprocess.Popen[bytes]]:
+    with subprocess.Popen(command, stdout=subprocess.DEVNULL) as process:
+        try:
+            yield process
+        finally:
+            process.kill()
