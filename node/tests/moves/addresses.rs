@@ -168,6 +168,10 @@ fn replace_all(test: &'static str, times: usize, know_guests: bool, have_secret:
         let addresses = PlaceAddresses { port, hosts, names: String::new() };
         Command::NamePlaces { if_version: ring.places.version, addresses }
     });
+    // A member that has not heard of them yet would redirect a client to a member's own address, which does not stay.
+    cluster.until("every member knows the addresses", |_| {
+        cluster.members.iter().all(|member| member.control.view().ring().is_some_and(|ring| are_named(&ring)))
+    });
     let stop = Arc::new(AtomicBool::new(false));
     let clients = (0..PLACES).flat_map(|place| [host(place), host(place)]).enumerate();
     let writers: Vec<_> = clients
