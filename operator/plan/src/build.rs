@@ -18,6 +18,7 @@ pub use addresses::addresses;
 pub use arguments::{member_arguments, member_environment};
 pub use budgets::budgets;
 pub use outside::outside;
+pub(crate) use resize::has_grace_for;
 pub use resize::{resized_pod, resized_set};
 pub use services::services;
 pub use stateful_set::{CONTAINER, GRACE_S, MemberMemory, stateful_set};

@@ -6,6 +6,7 @@ mod world;
 
 use ringmaster_plan::{Bytes, Spec, Step, build};
 use ringmaster_ring::MemberId;
+use serde_json::Value;
 use world::World;
 
 /// Two copies and a witness, which have 1Gi and are to have 2Gi.
@@ -78,13 +79,36 @@ fn the_next_pod_of_a_resized_member_has_the_size_of_a_new_one() {
     let mut steps = (0..5).flat_map(|_| world.turn(|| true).steps);
     let new = steps.find_map(|note| if let Step::CreateMember(new) = note.step { Some(new) } else { None }).unwrap();
     let small = build::stateful_set(&Spec::of(&world.cluster, "a").unwrap(), &new);
-    world.cluster.spec.memory.max = "2Gi".into();
+    world.cluster.spec.memory.max = "8Gi".into();
     let spec = Spec::of(&world.cluster, "a").unwrap();
-    let patch = build::resized_set(&spec, &small, Some(build::MemberMemory::of(Bytes(2 << 30), None).limit()));
+    let patch = build::resized_set(&spec, &small, Some(build::MemberMemory::of(Bytes(8 << 30), None).limit()));
     let large = serde_json::to_value(build::stateful_set(&spec, &new)).unwrap();
     assert_eq!(patch["metadata"]["annotations"], large["metadata"]["annotations"]);
-    for field in ["name", "args", "resources/limits/memory", "resources/requests/memory"] {
-        let path = format!("/spec/template/spec/containers/0/{field}");
-        assert_eq!(patch.pointer(&path).unwrap(), large.pointer(&path).unwrap());
+    let mut patched = serde_json::to_value(small).unwrap();
+    merge(&mut patched, &patch);
+    assert_eq!(patched["spec"], large["spec"]);
+}
+
+/// Applies a strategic merge patch whose lists are merged by name, if their items have one.
+fn merge(into: &mut Value, patch: &Value) {
+    match (into, patch) {
+        (into, Value::Object(fields)) => fields.iter().for_each(|(key, value)| merge(&mut into[key], value)),
+        (Value::Array(present), Value::Array(items)) if items[0].is_object() => {
+            for item in items {
+                merge(present.iter_mut().find(|it| it["name"] == item["name"]).unwrap(), item);
+            }
+        }
+        (into, _) => into.clone_from(patch),
     }
+}
+
+#[test]
+fn members_that_outgrow_their_grace_period_are_replaced_even_after_small_steps() {
+    let mut world = raised();
+    for (max, expected) in [("4Gi", [1, 2, 3]), ("6Gi", [1, 2, 3]), ("8Gi", [3, 4, 5])] {
+        world.cluster.spec.memory.max = max.into();
+        world.settle(200);
+        assert_eq!(members(&world), expected, "{max}");
+    }
+    assert_eq!((allowed_gib(&world), world.fewest_copies), (8, 2));
 }

@@ -7,6 +7,7 @@ use crate::crd::EvictionPolicy;
 use crate::plan::NewMember;
 
 pub(super) const MEMORY_MAX: &str = "--memory-max=";
+pub(super) const CLIENT_MEMORY: &str = "RINGMASTER_CLIENT_MEMORY";
 
 #[must_use]
 pub fn member_arguments(spec: &Spec, new: &NewMember) -> Vec<String> {
@@ -36,7 +37,7 @@ pub fn member_arguments(spec: &Spec, new: &NewMember) -> Vec<String> {
 pub fn member_environment(spec: &Spec, new: &NewMember) -> Vec<(&'static str, String)> {
     let spec = new.spec(spec);
     // A witness has no data that clients could ask for.
-    let clients = new.shard.map(|_| ("RINGMASTER_CLIENT_MEMORY", memory(spec, new).client_buffers.0.to_string()));
+    let clients = new.shard.map(|_| (CLIENT_MEMORY, memory(spec, new).client_buffers.0.to_string()));
     clients.into_iter().collect()
 }
 

@@ -3,8 +3,8 @@
 use k8s_openapi::api::apps::v1::StatefulSet;
 use serde_json::{Value, json};
 
-use super::arguments::MEMORY_MAX;
-use super::stateful_set::CONTAINER;
+use super::arguments::{CLIENT_MEMORY, MEMORY_MAX};
+use super::stateful_set::{BESIDE_DATA, CONTAINER, GRACE_S, MemberMemory, grace_s};
 use crate::{Bytes, Spec, names};
 
 /// For the subresource `resize` of the pod with this UID.
@@ -26,8 +26,19 @@ pub fn resized_set(spec: &Spec, set: &StatefulSet, limit: Option<Bytes>) -> Valu
         false => argument.clone(),
     };
     let arguments: Vec<String> = arguments.map(resized).collect();
-    let container = json!({"name": CONTAINER, "args": arguments, "resources": resources(limit)});
-    json!({"metadata": metadata, "spec": {"template": {"spec": {"containers": [container]}}}})
+    let memory = MemberMemory::of(spec.memory_max, spec.client_memory);
+    let environment = [(BESIDE_DATA, memory.beside_data()), (CLIENT_MEMORY, memory.client_buffers)];
+    let environment = environment.map(|(name, bytes)| json!({"name": name, "value": bytes.0.to_string()}));
+    let container = json!({"name": CONTAINER, "args": arguments, "env": environment, "resources": resources(limit)});
+    let pod = json!({"containers": [container], "terminationGracePeriodSeconds": grace_s(spec, spec.memory_max)});
+    json!({"metadata": metadata, "spec": {"template": {"spec": pod}}})
+}
+
+/// Whether a pod of the former size has time enough to hand on the data of the present one. Its grace period cannot change, and is reckoned
+/// twice as long as needed. So it may grow between two doublings of the shortest period: fixed bounds keep small steps from adding up.
+pub(crate) fn has_grace_for(spec: &Spec, former: Bytes) -> bool {
+    let doublings = |data| (grace_s(spec, data) / GRACE_S).checked_ilog2();
+    doublings(former) == doublings(spec.memory_max)
 }
 
 fn resources(limit: Bytes) -> Value {

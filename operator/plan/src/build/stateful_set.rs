@@ -41,12 +41,15 @@ const SYNC_BYTES_PER_SECOND: u64 = 32 << 20;
 
 /// For how many seconds members of this size may wait: twice as long as a full sync of every copy takes, because all
 /// copies may have to be replaced and share one limit, and some time to find a node and start.
-fn grace_s(spec: &Spec, new: &NewMember) -> i64 {
+pub(super) fn grace_s(spec: &Spec, data: Bytes) -> i64 {
     let limit = spec.sync_bytes_per_second.map_or(SYNC_BYTES_PER_SECOND, |limit| limit.0.min(SYNC_BYTES_PER_SECOND));
-    let sync_s = new.memory_max(spec).0.div_ceil(limit.max(1));
+    let sync_s = data.0.div_ceil(limit.max(1));
     let sync_s = i64::try_from(sync_s).unwrap_or(i64::MAX).saturating_mul(i64::from(spec.copies));
     sync_s.saturating_mul(2).saturating_add(GRACE_S / 2).clamp(GRACE_S, GRACE_S_MAX)
 }
+
+/// By this variable the process knows how much of a raised limit is for data.
+pub(super) const BESIDE_DATA: &str = "RINGMASTER_MEMORY_BESIDE_DATA";
 
 /// A day.
 const GRACE_S_MAX: i64 = 86_400;
@@ -85,6 +88,10 @@ impl MemberMemory {
     #[must_use]
     pub fn limit(self) -> Bytes {
         self.sum().round_up_to_mebibytes()
+    }
+
+    pub(super) fn beside_data(self) -> Bytes {
+        Self { data: Bytes(0), copy_headroom: Bytes(0), ..self }.sum()
     }
 
     fn sum(self) -> Bytes {
@@ -168,7 +175,7 @@ fn pod(spec: &Spec, new: &NewMember) -> PodSpec {
         topology_spread_constraints: Some(spread(spec, new)),
         node_selector: Some(placement.node_selector.clone()).filter(|selector| !selector.is_empty()),
         tolerations: Some(placement.tolerations.clone()).filter(|tolerations| !tolerations.is_empty()),
-        termination_grace_period_seconds: Some(grace_s(spec, new)),
+        termination_grace_period_seconds: Some(grace_s(spec, new.memory_max(spec))),
         // The first process of its own namespace would not hear a SIGTERM that comes before it listens, and a pod that is
         // deleted while it starts would stay for the whole grace period. Here any other process is the first.
         share_process_namespace: Some(true),
@@ -339,9 +346,7 @@ fn has_guests(spec: &Spec, new: &NewMember) -> bool {
 
 fn environment(spec: &Spec, new: &NewMember) -> Vec<EnvVar> {
     let mut told = member_environment(spec, new);
-    // By this the process knows how much of a raised limit is for data.
-    let beside_data = MemberMemory { data: Bytes(0), copy_headroom: Bytes(0), ..memory(spec, new) }.sum();
-    told.insert(0, ("RINGMASTER_MEMORY_BESIDE_DATA", beside_data.0.to_string()));
+    told.insert(0, (BESIDE_DATA, memory(spec, new).beside_data().0.to_string()));
     let told =
         told.into_iter().map(|(name, value)| EnvVar { name: name.to_owned(), value: Some(value), value_from: None });
     let of_pod = [

@@ -8,7 +8,7 @@ use ringmaster_ring::{Member, MemberId, ReplaceReason, Ring};
 use super::draft::Draft;
 use super::view::{View, replaced_by};
 use super::{Step, reasons};
-use crate::build::MemberMemory;
+use crate::build::{MemberMemory, has_grace_for};
 use crate::{Bytes, Observed};
 
 /// Within this time a kubelet has resized a pod. If not, its node lacks room, a quota refuses it, or Kubernetes is too old.
@@ -74,7 +74,10 @@ fn may_grow(view: &View<'_>, ring: &Ring, id: MemberId, member: &Member, limit: 
         && replaced_by(ring, member).is_none()
         && reasons::reason(view, ring, id, member) == Some(ReplaceReason::Outdated)
         && view.pod(id).and_then(|pod| pod.memory_limit).is_some_and(|has| has <= limit || member.shard.is_none())
-        && view.made_from(id, &member.template).is_some_and(|former| view.spec.only_adds_memory_to(&former))
+        && view.made_from(id, &member.template).is_some_and(|former| {
+            view.spec.only_adds_memory_to(&former)
+                && (member.shard.is_none() || has_grace_for(view.spec, former.memory_max))
+        })
 }
 
 /// A witness holds no data, and keeps its size.
