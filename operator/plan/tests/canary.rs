@@ -8,6 +8,7 @@ use std::collections::BTreeSet;
 
 use ringmaster_plan::crd::CanaryPhase::{self, Aborted, Following, Passed, Serving, Starting};
 use ringmaster_plan::crd::CanaryReport;
+use ringmaster_plan::observed::PodProblem;
 use ringmaster_ring::MemberId;
 use world::World;
 
@@ -206,4 +207,81 @@ fn a_drain_that_waits_for_room_does_not_bring_the_refused_image_in() {
     pass(&mut world, 150);
     world.refuses_pods = false;
     ends_with(&mut world, OLD);
+}
+
+/// Keeps a member out of sync for five turns, for which Kubernetes may give a reason.
+fn keep_behind(world: &mut World, id: MemberId, reason: Option<&str>) {
+    let report = |world: &mut World, reason: Option<&str>| {
+        if let Some(pod) = world.workloads.get_mut(&id).and_then(|workload| workload.pod.as_mut()) {
+            pod.problem = reason.map(|reason| PodProblem { reason: reason.to_owned(), message: String::new() });
+        }
+    };
+    for _ in 0..5 {
+        if world.node_of(id).is_some() && world.observed().statuses.contains_key(&id) {
+            world.restart_process(id);
+        }
+        report(world, reason);
+        pass(world, 1);
+    }
+    report(world, None);
+}
+
+#[test]
+fn a_member_that_keeps_crashing_aborts_the_roll_only_if_the_canary_has_served() {
+    for (phase, image) in [(Following, GOOD), (Serving, OLD)] {
+        let mut world = rolling((2, 2), OLD, GOOD);
+        until(&mut world, phase);
+        pass(&mut world, 5);
+        let (_, member) = pair(&world);
+        keep_behind(&mut world, member, Some("CrashLoopBackOff"));
+        ends_with(&mut world, image);
+    }
+}
+
+#[test]
+fn a_canary_is_aborted_if_a_copy_twice_does_not_follow_it_or_none_does() {
+    for (shape, times, image) in [((2, 2), 1, GOOD), ((2, 2), 2, OLD), ((3, 1), 1, OLD)] {
+        let mut world = rolling(shape, OLD, GOOD);
+        for _ in 0..times {
+            until(&mut world, Serving);
+            pass(&mut world, 5);
+            let (_, member) = pair(&world);
+            keep_behind(&mut world, member, None);
+        }
+        ends_with(&mut world, image);
+    }
+}
+
+#[test]
+fn a_canary_that_serves_nobody_is_aborted() {
+    let mut world = rolling((2, 2), OLD, "deaf:2");
+    assert!(until(&mut world, Aborted).message.contains("answered 0 commands"));
+    ends_with(&mut world, OLD);
+}
+
+#[test]
+fn a_spare_that_cannot_be_pulled_does_not_bring_the_refused_image_in() {
+    let mut world = rolling((2, 2), OLD, SLOW);
+    ends_with(&mut world, OLD);
+    world.missing_images.insert(OLD.to_owned());
+    world.cordon("node1", true);
+    pass(&mut world, 300);
+    world.missing_images.clear();
+    ends_with(&mut world, OLD);
+}
+
+#[test]
+fn a_recovery_does_not_bring_the_refused_image_in() {
+    let mut world = rolling((3, 1), OLD, SLOW);
+    ends_with(&mut world, OLD);
+    for id in [MemberId(1), MemberId(2)] {
+        let node = node_of(&world, id);
+        world.kill_pod(id);
+        world.remove_node(&node);
+    }
+    world.recover(None).unwrap();
+    let members = &world.ring.as_ref().unwrap().members;
+    assert!(members.values().all(|member| member.template == members[&MemberId(3)].template));
+    assert_eq!(world.settle(300).status.shards.serving, 3);
+    assert_eq!(world.images(), BTreeSet::from([OLD]));
 }

@@ -21,8 +21,9 @@ const IMAGE_PROBLEMS: [&str; 9] = [
     "CreateContainerConfigError",
     "CreateContainerError",
     "RunContainerError",
-    "CrashLoopBackOff",
+    CRASH_LOOP,
 ];
+pub(super) const CRASH_LOOP: &str = "CrashLoopBackOff";
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Trust {

@@ -15,9 +15,9 @@ use ringmaster_ring::{
     ShardId, Succession, Survivor, VoterId,
 };
 
-use super::image_in_force;
 use super::remembered::Remembered;
 use super::view::View;
+use super::{image, image_in_force};
 use crate::observed::{Birth, Identity, OUT_OF_SERVICE};
 use crate::{Observed, Spec, Timestamp, names};
 
@@ -222,7 +222,7 @@ fn succession(
         is_former_outdated: newest > Some(ring.epoch),
         survivors: survivors.collect(),
         takes_stale: stale == Some(StaleCopies::Keep),
-        template: view.spec.template.0.clone(),
+        template: image::proven_template(view, ring),
         next_serial: view.observed.workloads.keys().next_back().map_or(ring.next_serial, |last| last.next()),
     }
 }

@@ -147,7 +147,7 @@ fn is_awaited(spare: &Member) -> bool {
 /// nowhere keeps no node from being drained.
 ///
 /// While the present image is not proven it is the other way round: the present specification is for the canary, and for a member
-/// whose own does not start any more.
+/// whose own does not start any more. Nothing is made from one that was refused.
 fn template_for(view: &View<'_>, ring: &Ring, id: MemberId, member: &Member, reason: ReplaceReason) -> String {
     let present = &view.spec.template.0;
     let is_canary = view.trust == Trust::Untried && reasons::pace(reason) == Pace::InTurn;
@@ -157,9 +157,9 @@ fn template_for(view: &View<'_>, ring: &Ring, id: MemberId, member: &Member, rea
         let is_broken = image::problem(view, id).is_some();
         let starts = match view.remembered.failed_template(id) {
             Some(failed) => failed != former || reasons::pace(reason) == Pace::InTurn,
-            None => !is_broken || view.trust == Trust::Refused,
+            None => !is_broken,
         };
-        return if starts { former } else { present.clone() };
+        return if starts || view.trust == Trust::Refused { former } else { present.clone() };
     }
     let has_failed = reasons::pace(reason) == Pace::AtOnce && view.remembered.failed_template(id) == Some(present);
     let is_known = || view.made_from(id, &member.template).is_some();

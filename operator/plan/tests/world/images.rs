@@ -1,5 +1,5 @@
 //! What members do by the names of their images: `crashing` ends after a minute, `slow` takes ten times as long, `failing` answers with
-//! errors, and `uncounted` is too old to say what it does.
+//! errors, `deaf` answers nobody, and `uncounted` is too old to say what it does.
 
 use ringmaster_ring::log_time;
 
@@ -17,12 +17,12 @@ impl World {
     /// A second of the clients' requests.
     pub(super) fn run_images(&mut self) {
         for id in self.processes.keys().copied().collect::<Vec<_>>() {
-            let [crashes, is_slow, fails, is_uncounted] =
-                ["crashing", "slow", "failing", "uncounted"].map(|name| self.image_of(id).starts_with(name));
+            let [crashes, is_slow, fails, is_deaf, is_uncounted] =
+                ["crashing", "slow", "failing", "deaf", "uncounted"].map(|name| self.image_of(id).starts_with(name));
             let process = self.processes.get_mut(&id).unwrap();
             if crashes && self.now.as_second() - process.started_at.as_second() >= 60 {
                 self.restart_process(id);
-            } else if !is_uncounted && self.ring.as_ref().is_some_and(|ring| ring.is_primary(id)) {
+            } else if !is_deaf && !is_uncounted && self.ring.as_ref().is_some_and(|ring| ring.is_primary(id)) {
                 let work = process.work.entry("get".to_owned()).or_default();
                 work.succeeded += 320;
                 work.failed += if fails { 16 } else { 0 };

@@ -7,7 +7,7 @@
 mod comparison;
 mod trial;
 
-use ringmaster_ring::{MemberId, ReplaceReason, ReserveMember, Ring, Shard, ShardId};
+use ringmaster_ring::{Member, MemberId, ReplaceReason, ReserveMember, Ring, Shard, ShardId};
 
 use super::cancellation::{Cancellation, STARTED_WITHIN_S};
 use super::swap::Swap;
@@ -23,7 +23,10 @@ use crate::plan::view::View;
 pub(super) fn step(swap: &Swap<'_>, draft: &mut Draft) -> String {
     let Swap { view, ring, spare_id, spare, .. } = *swap;
     let Some((id, shard)) = ring.shard_of_member(spare_id) else { return swap.step(draft) };
-    if has_no_way_back(swap) {
+    let name = view.name(spare_id);
+    let before = view.remembered.canary().filter(|canary| canary.member == name);
+    let has_crashed_a_copy = trial::crashed_copy(swap, before).is_some();
+    if !has_crashed_a_copy && has_no_way_back(swap) {
         return swap.step(draft);
     }
     if view.is_outdated(spare) {
@@ -32,10 +35,11 @@ pub(super) fn step(swap: &Swap<'_>, draft: &mut Draft) -> String {
     if view.trust == Trust::Refused {
         return take_back(swap, (id, shard), "the roll was aborted", draft);
     }
-    let name = view.name(spare_id);
-    let before = view.remembered.canary().filter(|canary| canary.member == name);
     let has_passed = before.is_some_and(|canary| canary.phase == CanaryPhase::Passed);
-    if !has_passed && let Some(why) = gives_way(swap, id, draft) {
+    if !has_passed
+        && !has_crashed_a_copy
+        && let Some(why) = gives_way(swap, id, draft)
+    {
         return take_back(swap, (id, shard), &why, draft);
     }
     let report = trial::advance(swap, (id, shard), before);
@@ -83,8 +87,12 @@ pub(in crate::plan) fn tell(view: &View<'_>, draft: &mut Draft) {
 fn has_no_way_back(swap: &Swap<'_>) -> bool {
     let Swap { view, ring, member_id, spare_id, .. } = *swap;
     let had_its_time = |id| view.set(id).is_some_and(|set| view.seconds_since(set.created_at) >= STARTED_WITHIN_S);
+    // One that has joined the ring did start, and may have ended over what the canary sent it.
+    let never_started = |(id, next): (MemberId, &Member)| {
+        next.present.is_none() && image::problem(view, id).is_some() && had_its_time(id)
+    };
     view.trust == Trust::Untried && image::problem(view, member_id).is_some() && view.is_in_sync(ring, spare_id)
-        || ring.spare_of(spare_id).is_some_and(|(next, _)| image::problem(view, next).is_some() && had_its_time(next))
+        || ring.spare_of(spare_id).is_some_and(never_started)
 }
 
 /// Why the canary goes without a verdict. Another one is made later.

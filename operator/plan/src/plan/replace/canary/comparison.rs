@@ -10,6 +10,8 @@ const TIMED_MIN: u64 = 8;
 const FAILED_SHARE_MAX: f64 = 0.01;
 const FAILED_TIMES_MAX: f64 = 10.0;
 const SLOWDOWN_MAX: f64 = 3.0;
+/// A canary fails if it answers less than this share of the commands a second of the primary before it.
+const RATE_SHARE_MIN: f64 = 0.05;
 
 /// Each with the end of a sentence about the canary.
 #[derive(Debug)]
@@ -42,6 +44,15 @@ pub(super) fn compare(baseline: &Work, canary: &Work) -> Comparison {
         Some(times) => Comparison::NoWorse(format!("{errors}; it took {times:.1} times as long for them")),
         None => Comparison::NoWorse(format!("{errors}; too few were alike to compare their times")),
     }
+}
+
+/// The end of a sentence about a canary that serves hardly anybody. Each side comes with the seconds for which it was measured.
+pub(super) fn collapse((baseline, baseline_s): (&Work, i64), (canary, canary_s): (&Work, i64)) -> Option<String> {
+    let (count, before) = (commands(canary), commands(baseline));
+    let is_fewer = (count as f64 * baseline_s as f64) < before as f64 * canary_s as f64 * RATE_SHARE_MIN;
+    (before >= COMMANDS_MIN && baseline_s > 0 && is_fewer).then(|| {
+        format!("answered {count} commands in {canary_s} s, and the primary before it {before} in {baseline_s} s")
+    })
 }
 
 /// What a process has done since it had done `start`, or since its counters were reset.

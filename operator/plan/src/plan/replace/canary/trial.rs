@@ -3,7 +3,7 @@
 //! The canary follows the primary of its shard while that is measured, and then serves the same clients itself. A fault that a busy machine
 //! or the clients may have caused has to come again before it aborts the roll.
 
-use ringmaster_ring::{Holder, Shard, ShardId, Work};
+use ringmaster_ring::{Holder, MemberId, Shard, ShardId, Work};
 use serde::{Deserialize, Serialize};
 
 use super::comparison::{self, COMMANDS_MIN, Comparison};
@@ -37,6 +37,9 @@ struct Counters {
     start: Option<(Holder, Work)>,
     /// What the primary did while the canary followed it.
     baseline: Work,
+    /// In how many seconds it did that.
+    #[serde(default)]
+    baseline_s: i64,
 }
 
 struct Trial<'a> {
@@ -49,6 +52,7 @@ struct Trial<'a> {
 
 pub(super) fn advance(swap: &Swap<'_>, (id, shard): (ShardId, &Shard), before: Option<&CanaryReport>) -> CanaryReport {
     let Swap { view, ring, spare_id, spare, .. } = *swap;
+    let crashed = crashed_copy(swap, before).map(|copy| view.name(copy));
     // An abort that still counts does not come here.
     let before = before.filter(|before| before.phase != CanaryPhase::Aborted).cloned().unwrap_or_default();
     let report = CanaryReport {
@@ -65,6 +69,13 @@ pub(super) fn advance(swap: &Swap<'_>, (id, shard): (ShardId, &Shard), before: O
     let is_in_sync = view.is_in_sync(ring, spare_id);
     match trial.report.phase {
         _ if view.pod(spare_id).is_some_and(|pod| pod.restarts > 0) => trial.end(),
+        _ if crashed.is_some() => {
+            trial.note(
+                Fault::OutOfSync,
+                &format!("has served, and {} keeps crashing since", crashed.unwrap_or_default()),
+            );
+            trial.begin(CanaryPhase::Aborted);
+        }
         CanaryPhase::Starting if is_in_sync => trial.begin(CanaryPhase::Following),
         CanaryPhase::Starting => trial.start(),
         _ if !is_in_sync => trial.drop_out("dropped out of the in-sync set"),
@@ -74,6 +85,24 @@ pub(super) fn advance(swap: &Swap<'_>, (id, shard): (ShardId, &Shard), before: O
     }
     let counters = serde_json::to_string(&trial.counters).ok().filter(|_| trial.counters != Counters::default());
     CanaryReport { counters: counters.unwrap_or_default(), ..trial.report }
+}
+
+/// A copy of the former image that keeps crashing since the canary has served. All were in sync before, so its stream may be the cause.
+pub(super) fn crashed_copy(swap: &Swap<'_>, report: Option<&CanaryReport>) -> Option<MemberId> {
+    let has_served = report.is_some_and(|report| match report.phase {
+        CanaryPhase::Starting | CanaryPhase::Following => report.doubts > 0,
+        CanaryPhase::Serving | CanaryPhase::Aborted => report.doubts > 0 || swap.is_spare_primary(),
+        CanaryPhase::Passed => false,
+    });
+    let crashes = |id| image::problem(swap.view, id).is_some_and(|problem| problem.reason == image::CRASH_LOOP);
+    swap.view.seats(swap.ring, swap.spare.shard).map(|(id, _)| id).find(|id| has_served && crashes(*id))
+}
+
+/// The other copies of the canary's shard that have run and are not in sync.
+fn copies_behind(swap: &Swap<'_>) -> impl Iterator<Item = MemberId> {
+    let Swap { view, ring, spare, .. } = *swap;
+    let have_run = view.seats(ring, spare.shard).filter(|(_, copy)| copy.present.is_some());
+    have_run.map(|(id, _)| id).filter(move |id| !view.is_in_sync(ring, *id))
 }
 
 impl Trial<'_> {
@@ -118,11 +147,15 @@ impl Trial<'_> {
             return self.begin(CanaryPhase::Following);
         }
         let Some(work) = self.measure() else { return };
+        if copies_behind(self.swap).next().is_some() {
+            return;
+        }
         // After a doubt the canary has followed for long enough. Only a new baseline is wanted, with room for commands that are too rare to count.
         let is_enough = self.report.doubts > 0 && comparison::commands(&work) >= 4 * COMMANDS_MIN;
         if self.has_lasted(self.report.seconds.into()) || is_enough && self.has_lasted(MEASURED_S_MIN) {
+            let baseline_s = self.lasted_s().unwrap_or(0);
             self.begin(CanaryPhase::Serving);
-            self.counters.baseline = work;
+            self.counters = Counters { start: None, baseline: work, baseline_s };
         }
     }
 
@@ -136,9 +169,18 @@ impl Trial<'_> {
         // A canary may lose the shard before it is ever seen to serve.
         self.report.since.get_or_insert(whole_seconds(self.swap.view.now));
         let Some(work) = self.measure() else { return };
+        if let Some(copy) = copies_behind(self.swap).next() {
+            return self.miss(copy);
+        }
         let is_over = self.has_lasted(self.report.seconds.into());
         if !is_over && !self.has_lasted(MEASURED_S_MIN) {
             return;
+        }
+        // Clients that come in bursts get the whole time before their silence aborts a roll.
+        let (before, now) =
+            ((&self.counters.baseline, self.counters.baseline_s), (&work, self.lasted_s().unwrap_or(0)));
+        if let Some(what) = comparison::collapse(before, now).filter(|_| is_over || self.report.doubts == 0) {
+            return self.doubt(Fault::Failing, &what);
         }
         match comparison::compare(&self.counters.baseline, &work) {
             Comparison::Failing(what) => self.doubt(Fault::Failing, &what),
@@ -150,6 +192,20 @@ impl Trial<'_> {
             }
             Comparison::NoWorse(_) => {}
         }
+    }
+
+    /// A copy does not follow the canary. If none does, nobody can take the shard back for a second try.
+    fn miss(&mut self, copy: MemberId) {
+        let Swap { view, ring, .. } = *self.swap;
+        if view.stands_on_lost_node(copy) {
+            return;
+        }
+        let what = format!("was not followed by {}", view.name(copy));
+        if view.copies_in_sync(ring, self.shard) > 1 {
+            return self.doubt(Fault::OutOfSync, &what);
+        }
+        self.note(Fault::OutOfSync, &format!("{what}, nor by any other copy"));
+        self.begin(CanaryPhase::Aborted);
     }
 
     /// What the primary has done in this phase; none while it does not serve. The phase begins anew with another primary.
@@ -196,6 +252,10 @@ impl Trial<'_> {
     }
 
     fn has_lasted(&self, seconds: i64) -> bool {
-        self.report.since.as_ref().is_some_and(|since| self.swap.view.seconds_since(since.0) >= seconds)
+        self.lasted_s() >= Some(seconds)
+    }
+
+    fn lasted_s(&self) -> Option<i64> {
+        self.report.since.as_ref().map(|since| self.swap.view.seconds_since(since.0))
     }
 }
