@@ -57,6 +57,8 @@ pub(crate) struct Kubernetes {
 
 impl Kubernetes {
     pub(crate) fn new(scenario: &Scenario) -> Result<Self, serde_json::Error> {
+        // The times of faults are random already. Another draw would change what every seed stands for.
+        let canary_s = scenario.faults.first().map_or(0, |(at_ms, _)| at_ms % 2 * 2);
         let mut cluster: CacheCluster = serde_json::from_value(serde_json::json!({
             "apiVersion": "cache.ringmaster.dev/v1alpha1",
             "kind": "CacheCluster",
@@ -70,8 +72,7 @@ impl Kubernetes {
                 "shards": scenario.shards,
                 "copies": scenario.copies,
                 "consistency": { "minInSync": scenario.min_in_sync },
-                // Processes are killed at random here, and each roll has to end all the same.
-                "maintenance": { "lingerSeconds": 1, "repairAfterSeconds": 10, "maxSurge": scenario.surge, "canarySeconds": 0 },
+                "maintenance": { "lingerSeconds": 1, "repairAfterSeconds": 10, "maxSurge": scenario.surge, "canarySeconds": canary_s },
             },
         }))?;
         let consistency = &mut cluster.spec.consistency;
@@ -246,9 +247,17 @@ impl Kubernetes {
             _ if pod.is_deleting() => Some("was asked to end"),
             None => Some("is not scheduled"),
             Some(node) if node.leaving().is_some() => Some("stands on a cordoned node"),
-            Some(_) if self.spec().is_some_and(|spec| spec.template.0 != made_from) => Some("is outdated"),
+            Some(_) if self.spec().is_some_and(|spec| self.is_to_roll(spec, made_from)) => Some("is outdated"),
             Some(_) => None,
         }
+    }
+
+    /// Processes are killed at random here, canaries too. An abort ends a roll as well.
+    fn is_to_roll(&self, spec: &Spec, made_from: &str) -> bool {
+        let canary = self.cluster.status.as_ref().and_then(|status| status.canary.as_ref());
+        let is_aborted =
+            canary.is_some_and(|it| it.phase == crd::CanaryPhase::Aborted && it.template == spec.template.0);
+        spec.template.0 != made_from && !is_aborted
     }
 
     pub(crate) fn identify(&mut self, identity: Identity) {
