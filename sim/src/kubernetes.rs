@@ -247,17 +247,19 @@ impl Kubernetes {
             _ if pod.is_deleting() => Some("was asked to end"),
             None => Some("is not scheduled"),
             Some(node) if node.leaving().is_some() => Some("stands on a cordoned node"),
-            Some(_) if self.spec().is_some_and(|spec| self.is_to_roll(spec, made_from)) => Some("is outdated"),
+            Some(_) if self.spec().is_some_and(|spec| spec.template.0 != made_from) => Some("is outdated"),
             Some(_) => None,
         }
     }
 
-    /// Processes are killed at random here, canaries too. An abort ends a roll as well.
-    fn is_to_roll(&self, spec: &Spec, made_from: &str) -> bool {
-        let canary = self.cluster.status.as_ref().and_then(|status| status.canary.as_ref());
-        let is_aborted =
-            canary.is_some_and(|it| it.phase == crd::CanaryPhase::Aborted && it.template == spec.template.0);
-        spec.template.0 != made_from && !is_aborted
+    /// Faults hit canaries, too. Once one was taken back, a person overrules the verdict: each roll has to end.
+    pub(crate) fn write_status(&mut self, status: crd::CacheClusterStatus) {
+        let aborted = status.canary.as_ref().filter(|canary| canary.phase == crd::CanaryPhase::Aborted);
+        let is_taken_back = aborted.is_some_and(|canary| status.replacing.iter().all(|it| it.spare != canary.member));
+        self.cluster.status = Some(status);
+        if is_taken_back {
+            self.change_spec(|spec| spec.maintenance.canary_seconds = 0);
+        }
     }
 
     pub(crate) fn identify(&mut self, identity: Identity) {

@@ -112,7 +112,7 @@ impl World {
                     Doing::Act { steps, status, busy }
                 }
                 None => {
-                    self.kubernetes.cluster.status = Some(*status);
+                    self.kubernetes.write_status(*status);
                     pause_ms += self.random.gen_range(if busy { 10..40 } else { 80..250 });
                     Doing::Ask
                 }

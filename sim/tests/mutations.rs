@@ -10,8 +10,8 @@ use ringmaster_sim::scenario::Weather;
 use ringmaster_sim::violation::{Promise, Violation};
 use ringmaster_sim::world::{Options, run};
 
-/// How many seeds may be needed.
-const SEEDS: u64 = 60;
+/// How many seeds may be needed. One in fifty shows the rarest fault, and any change of the members decides anew which ones do.
+const SEEDS: u64 = 300;
 
 /// Schedules of single messages, which their own tests play with and without the rule.
 const SCRIPTS: &str = concat!(
