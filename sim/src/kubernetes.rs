@@ -238,10 +238,13 @@ impl Kubernetes {
     }
 
     /// Why this member cannot be called settled, if it cannot.
-    pub(crate) fn unsettled(&self, member: MemberId, made_from: &str) -> Option<&'static str> {
+    pub(crate) fn unsettled(&self, member: MemberId, reserved_with: &str) -> Option<&'static str> {
         let Some(pod) = self.workloads.get(&member).and_then(|workload| workload.pod.as_ref()) else {
             return Some("has no pod");
         };
+        // The specification may have changed between a member's reservation and its creation.
+        let set = self.workloads.get(&member).and_then(|workload| workload.set.as_ref());
+        let made_from = set.map_or(reserved_with, |set| &set.template);
         let node = pod.node.as_ref().and_then(|node| self.nodes.get(node));
         match node {
             _ if pod.is_deleting() => Some("was asked to end"),
