@@ -7,11 +7,11 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use ringmaster_node::bus::{Message, Scope};
-use ringmaster_node::serve::{DebugCommand, Replication, ServeConfig};
+use ringmaster_node::serve::{DebugCommand, OutsidePort, Replication, ServeConfig};
 use ringmaster_replica::Phase;
 use ringmaster_ring::{FeatureLevel, MemberState, Position, ReplicaStatus, Ring, Seq, ShardEpoch, ShardId};
 
-use crate::harness::{ME, Node, OTHER, PATIENCE, SILENCE};
+use crate::harness::{Client, ME, Node, OTHER, PATIENCE, SILENCE};
 
 /// The two members of a shard; the first is its primary at the beginning.
 pub struct Pair {
@@ -380,6 +380,20 @@ fn a_retired_member_forwards_while_its_clients_work_and_lets_them_go_in_a_pause(
     client.expect_end();
     assert_eq!(late.ask("INCR a"), "51", "whatever comes is still executed");
     late.expect_end();
+}
+
+#[test]
+fn a_retired_member_lets_go_of_a_client_of_the_outside_port_that_it_has_just_answered() {
+    let mut pair = Pair::with(|config| (config.cluster_mode, config.outside_port) = (true, OutsidePort::At(0)));
+    for node in [&pair.first, &pair.second] {
+        node.shared.trust(ringmaster_node::peer::Secrets::parse("secret").unwrap());
+    }
+    pair.publish_ring(|ring| ring.feature_level = FeatureLevel::SUPPORTED);
+    pair.hand_over();
+    pair.retire_first(3);
+    let mut client = Client::connect(pair.first.handle.as_ref().unwrap().outside_port().unwrap());
+    assert_eq!(client.ask("INCR b"), "1");
+    client.expect_end();
 }
 
 #[test]

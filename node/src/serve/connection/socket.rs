@@ -62,7 +62,10 @@ impl Connection {
 
     /// Whether there is something to do once replies have left.
     fn waits_for_room(&self) -> bool {
-        self.ending || self.moves_on || self.has_said_all || matches!(self.front, Front::Full | Front::Elsewhere(_))
+        let is_halted = matches!(self.front, Front::Full | Front::Elsewhere(_));
+        // A retired member lets go of such a client only while it owes no reply.
+        let may_let_go = self.session.is_outside && self.thread.rings.newest().is_some_and(|ring| ring.is_retired());
+        self.ending || self.moves_on || self.has_said_all || is_halted || may_let_go
     }
 
     /// Whether a peer that sends nothing more is still to get replies to what was executed: it may have closed its own side alone. Whose next
