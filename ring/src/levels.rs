@@ -87,7 +87,7 @@ impl FeatureLevel {
     /// The level of 0.1.
     pub const FIRST: Self = Self(1);
     /// The highest level that this version supports.
-    pub const SUPPORTED: Self = Self(7);
+    pub const SUPPORTED: Self = Self(8);
 
     /// Whether `feature` may be used at this level.
     #[must_use]
