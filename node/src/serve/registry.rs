@@ -9,6 +9,7 @@ use std::fmt::{self, Write as _};
 use std::net::{IpAddr, SocketAddr};
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU8, AtomicU16, AtomicU64, AtomicUsize, Ordering, fence};
 use std::sync::{Arc, OnceLock};
+use std::time::Duration;
 
 use futures::task::AtomicWaker;
 use parking_lot::Mutex;
@@ -17,6 +18,7 @@ use ringmaster_engine::{CommandSpec, commands};
 use super::acl::DEFAULT;
 use super::blocked::Block;
 use super::mail::Mail;
+use super::retirement::{Pauses, SHORTEST_PAUSE_MS};
 use super::stats::row_of;
 
 /// How many bytes of a client's requests are read ahead while none of them is executed.
@@ -178,6 +180,8 @@ pub(super) struct Client {
     pub(super) laddr: SocketAddr,
     connected_ms: u64,
     last_command_ms: AtomicU64,
+    /// How long the client's last pause between two commands was; 0 before its first one.
+    last_pause_ms: AtomicU64,
     /// The row of its last command in the table of commands, plus one; 0 before its first command.
     last_command: AtomicU16,
     close: AtomicBool,
@@ -294,6 +298,7 @@ impl Client {
             laddr,
             connected_ms: now_ms,
             last_command_ms: AtomicU64::new(now_ms),
+            last_pause_ms: AtomicU64::new(0),
             last_command: AtomicU16::new(0),
             close: AtomicBool::new(false),
             stalled_ms: AtomicU64::new(0),
@@ -390,6 +395,10 @@ impl Client {
     }
 
     pub(super) fn note_command(&self, spec: &'static CommandSpec, now_ms: u64) {
+        let idle_ms = self.idle_ms(now_ms);
+        if idle_ms >= SHORTEST_PAUSE_MS {
+            self.last_pause_ms.store(idle_ms, Ordering::Relaxed);
+        }
         self.last_command_ms.store(now_ms, Ordering::Relaxed);
         let row = u16::try_from(row_of(spec)).unwrap_or(u16::MAX);
         self.last_command.store(row.saturating_add(1), Ordering::Relaxed);
@@ -487,6 +496,14 @@ impl Client {
 
     pub(super) fn idle_ms(&self, now_ms: u64) -> u64 {
         now_ms.saturating_sub(self.last_command_ms.load(Ordering::Relaxed))
+    }
+
+    pub(super) fn pauses(&self, now_ms: u64) -> Pauses {
+        let last_ms = self.last_pause_ms.load(Ordering::Relaxed);
+        Pauses {
+            present: Duration::from_millis(self.idle_ms(now_ms)),
+            last: (last_ms > 0).then(|| Duration::from_millis(last_ms)),
+        }
     }
 
     pub(super) fn age_ms(&self, now_ms: u64) -> u64 {

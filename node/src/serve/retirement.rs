@@ -14,6 +14,17 @@ use super::topology::Topology;
 const PAUSE: Duration = Duration::from_millis(100);
 /// The pause in which a forwarded connection may end is this part of the time in which it may end in a pause at all.
 const FIRST_PAUSE_PART: u32 = 4;
+/// A shorter time between two requests is no pause: the second one follows from the reply to the first.
+pub(super) const SHORTEST_PAUSE_MS: u64 = 20;
+
+/// The times in which a client sends no request.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Pauses {
+    /// For how long it has been silent now.
+    pub(super) present: Duration,
+    /// The length of the last pause that has ended.
+    pub(super) last: Option<Duration>,
+}
 
 #[derive(Debug, Default)]
 pub(super) struct Retirement(OnceLock<Mono>);
@@ -26,11 +37,11 @@ impl Retirement {
         }
     }
 
-    /// For how long a connection stays whose requests this member forwards to the primary, if its client, which has been silent for so long, stays
-    /// silent. None if the member is not retired.
-    pub(super) fn keeps_for(&self, topology: &Topology, silent: Duration, now: Mono) -> Option<Duration> {
+    /// For how long a connection stays whose requests this member forwards to the primary, if its client stays silent. None if the member is not
+    /// retired.
+    pub(super) fn keeps_for(&self, topology: &Topology, pauses: Pauses, now: Mono) -> Option<Duration> {
         let retired = topology.is_retired().then(|| self.0.get().map_or(Duration::ZERO, |at| now.since(*at)))?;
-        Some(kept_for(retired, Duration::from_secs(topology.ring.settings.linger_s.into()), silent))
+        Some(kept_for(retired, Duration::from_secs(topology.ring.settings.linger_s.into()), pauses))
     }
 }
 
@@ -48,12 +59,20 @@ pub(super) fn pause_left(silent: Duration) -> Duration {
 /// At first the member forwards as before: a pool of connections may notice by itself that they are to be exchanged. Then connections end in a pause, and at last
 /// between any two requests, so that the member can end. The longer a client has been silent, the less likely is a request that crosses with the end of
 /// its connection: so the first pauses have to be long.
-fn kept_for(retired: Duration, linger: Duration, silent: Duration) -> Duration {
+///
+/// Many clients work in a rhythm. A pause that has to be ever shorter would first be found just before their next request, at the worst moment. So a connection
+/// ends in the middle of a pause like its last one, once that is nearly long enough or half of the time is over.
+fn kept_for(retired: Duration, linger: Duration, pauses: Pauses) -> Duration {
     if retired < linger {
         return linger.saturating_sub(retired);
     }
     let left = linger.saturating_mul(2).saturating_sub(retired);
-    if left.is_zero() { left } else { (left / FIRST_PAUSE_PART).max(PAUSE).saturating_sub(silent) }
+    if left.is_zero() {
+        return left;
+    }
+    let long = (left / FIRST_PAUSE_PART).max(PAUSE);
+    let usual = pauses.last.filter(|last| *last >= long / 2 || left <= linger / 2);
+    usual.map_or(long, |usual| long.min(usual / 2)).saturating_sub(pauses.present)
 }
 
 #[cfg(test)]
@@ -72,9 +91,29 @@ mod tests {
             (ms(2_000), ms(0), ms(0)),
         ] {
             assert_eq!(
-                kept_for(retired, ms(1_000), silent),
+                kept_for(retired, ms(1_000), Pauses { present: silent, last: None }),
                 kept,
                 "{retired:?} after its retirement, silent for {silent:?}"
+            );
+        }
+    }
+
+    /// Django behind a forwarded port, with 50 ms between two pages, met the end of its connection in the middle of a page.
+    #[test]
+    fn a_client_with_a_rhythm_is_let_go_far_from_its_next_request() {
+        let ms = Duration::from_millis;
+        for (linger, pause) in
+            [15_000, 60_000].into_iter().flat_map(|linger| (20..5_000).step_by(7).map(move |pause| (linger, pause)))
+        {
+            // It sends some requests in a row, which take 5 ms, and then pauses.
+            let ended_after = (linger..).step_by(pause as usize + 5).find_map(|retired| {
+                let pauses = Pauses { present: Duration::ZERO, last: Some(ms(pause)) };
+                Some(kept_for(ms(retired), ms(linger), pauses)).filter(|kept| *kept < ms(pause))
+            });
+            let ended_after = ended_after.unwrap();
+            assert!(
+                ended_after >= ms(10) && ended_after <= ms(pause) / 2,
+                "{ended_after:?} into a pause of {pause} ms"
             );
         }
     }

@@ -277,9 +277,9 @@ impl Connection {
             return Farewell::None;
         }
         let (shared, now) = (&self.thread.shared, boot_now());
-        let silent = Duration::from_millis(self.client().idle_ms(shared.ms_of(now)));
+        let pauses = self.client().pauses(shared.ms_of(now));
         let topology = self.thread.rings.newest();
-        let kept = topology.and_then(|topology| shared.retirement.keeps_for(&topology, silent, now));
+        let kept = topology.and_then(|topology| shared.retirement.keeps_for(&topology, pauses, now));
         match kept {
             None => Farewell::None,
             Some(Duration::ZERO) => match self.stream.try_read_buf(self.input.room()) {

@@ -331,8 +331,8 @@ impl Forward {
             return false;
         }
         let (shared, now) = (&self.thread.shared, boot_now());
-        let silent = Duration::from_millis(self.client.idle_ms(shared.ms_of(now)));
-        let kept = topology.and_then(|topology| shared.retirement.keeps_for(topology, silent, now));
+        let pauses = self.client.pauses(shared.ms_of(now));
+        let kept = topology.and_then(|topology| shared.retirement.keeps_for(topology, pauses, now));
         self.farewell = kept.map(|kept| Box::pin(tokio::time::sleep(kept)));
         kept == Some(Duration::ZERO)
     }
