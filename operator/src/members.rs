@@ -20,8 +20,8 @@ use kube::ResourceExt;
 use ringmaster_node::peer::TlsFailure;
 use ringmaster_plan::names::HTTP_PORT;
 use ringmaster_ring::{
-    Applied, Command, Feature, Formation, Generation, MemberId, MemberStatus, NotApplied, Rejection, Ring, RingEpoch,
-    Succession,
+    Applied, Command, Feature, FeatureLevel, Formation, Generation, MemberId, MemberStatus, NotApplied, Rejection,
+    Ring, RingEpoch, Succession,
 };
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -195,11 +195,18 @@ impl Members {
             Err(MemberError::OtherToken(_)) => return self.read(endpoint, "/v1/ring", None).await,
             read => read?,
         };
-        let all_have_tls = endpoint.has_tls && ring.as_ref().is_some_and(|ring| ring.has(Feature::MemberTls));
-        if let Some(token) = token.filter(|_| all_have_tls) {
-            self.with_tls.note(token);
+        if let (Some(token), Some(ring)) = (token, &ring) {
+            self.note_level(token, ring.feature_level);
         }
         Ok(ring)
+    }
+
+    /// Notes which level the ring of this token has reached. Once no member can be too old for TLS, one that has a certificate and answers in plain
+    /// is not shown the token.
+    pub(crate) fn note_level(&self, token: &str, level: FeatureLevel) {
+        if level.has(Feature::MemberTls) {
+            self.with_tls.note(token);
+        }
     }
 
     /// Proposes a change of the ring through any member.
@@ -376,7 +383,7 @@ fn unexpected(endpoint: &Endpoint, status: StatusCode, body: &[u8]) -> MemberErr
 #[cfg(test)]
 mod tests {
     use super::*;
-    use ringmaster_ring::{BootId, ClusterUuid, FeatureLevel, Generation, Position, ShardId, VoterId};
+    use ringmaster_ring::{BootId, ClusterUuid, Generation, Position, ShardId, VoterId};
     use serde_json::json;
 
     fn says(member: u32, leader: Option<u32>, epoch: u64) -> (MemberId, MemberStatus) {

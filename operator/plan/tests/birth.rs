@@ -5,7 +5,7 @@
 mod world;
 
 use ringmaster_plan::{Observed, Step, plan};
-use ringmaster_ring::{Generation, MemberId, VoterId};
+use ringmaster_ring::{FeatureLevel, Generation, MemberId, VoterId};
 use world::World;
 
 const NODES: [(&str, &str); 4] = [("node1", "zone-1"), ("node2", "zone-2"), ("node3", "zone-3"), ("node4", "zone-3")];
@@ -50,4 +50,19 @@ fn a_lost_ring_is_followed_by_another_although_a_member_finds_no_node() {
 
     observed.workloads.get_mut(&first).unwrap().pod.as_mut().unwrap().node = Some("node1".to_owned());
     assert_eq!(next(&observed), None, "it may hold a vote");
+}
+
+/// An operator that has just started decides by it whether a member may be shown the ring's token in plain.
+#[test]
+fn the_status_keeps_the_rings_level_whatever_members_say() {
+    let mut world = World::new(serde_yaml::from_str("{shards: 1, copies: 3}").unwrap(), &NODES);
+    world.settle(60);
+    let mut observed = world.observed();
+    let reached = observed.ring.as_ref().unwrap().feature_level;
+    assert!(reached > FeatureLevel::FIRST);
+    observed.ring.as_mut().unwrap().feature_level = FeatureLevel::FIRST;
+    assert_eq!(plan(&observed, world.now).status.level_of(Generation(1)), Some(reached));
+    observed.ring = None;
+    let status = plan(&observed, world.now).status;
+    assert_eq!((status.level_of(Generation(1)), status.level_of(Generation(2))), (Some(reached), None));
 }

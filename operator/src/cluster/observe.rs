@@ -52,6 +52,11 @@ pub(crate) async fn observe(
     let ((endpoints, statuses), identity) =
         tokio::try_join!(ask_members(client, members, &cluster), newest_identity(client, &namespace, &name, &uid))?;
     let (identity, token) = identity.map_or((None, None), |(identity, token)| (Some(identity), Some(token)));
+    if let (Some(status), Some(identity), Some(token)) = (&cluster.status, &identity, &token)
+        && let Some(level) = status.level_of(identity.generation)
+    {
+        members.note_level(token, level);
+    }
     let ring = members.newest_ring(&endpoints, &statuses, token.as_deref()).await;
     // Pods are listed a second time. A process that the ring knows had its pod when the ring was read, so a pod that is
     // missing from this list is gone.

@@ -70,6 +70,7 @@ mod tests {
     use hyper::StatusCode;
     use ringmaster_node::env::Side;
     use ringmaster_node::peer::MemberKeys;
+    use ringmaster_ring::FeatureLevel;
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
     use tokio::net::TcpListener;
 
@@ -112,8 +113,9 @@ mod tests {
         let ((listener, endpoint), members) = (listen().await, Members::new());
         let older = axum::Router::new().route("/v1/recover", post(|| async { StatusCode::NO_CONTENT }));
         tokio::spawn(axum::serve(listener, older).into_future());
+        members.note_level("token", FeatureLevel(6));
         ask(&members, &endpoint, "token").await.unwrap();
-        members.with_tls.note("token");
+        members.note_level("token", FeatureLevel(7));
         let refused = ask(&members, &endpoint, "token").await.unwrap_err().to_string();
         assert!(refused.ends_with("it answers without TLS"), "{refused}");
     }

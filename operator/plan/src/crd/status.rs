@@ -3,6 +3,7 @@
 use std::fmt;
 
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{Condition, Time};
+use ringmaster_ring::{FeatureLevel, Generation};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
@@ -36,6 +37,9 @@ pub struct CacheClusterStatus {
     /// are left missed a change.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub ring_epoch: Option<i64>,
+    /// The feature level that the ring has reached in this generation. Members can only go back to an image that supports it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub feature_level: Option<i64>,
     /// How many copies the shards have.
     pub copies: CopyCount,
     /// How many shards there are.
@@ -50,6 +54,15 @@ pub struct CacheClusterStatus {
     /// The first member of another image while it is tried, and after it was aborted.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub canary: Option<CanaryReport>,
+}
+
+impl CacheClusterStatus {
+    /// The level that the ring of this generation is known to have reached.
+    #[must_use]
+    pub fn level_of(&self, generation: Generation) -> Option<FeatureLevel> {
+        let level = self.feature_level.filter(|_| self.ring_generation == generation.0)?;
+        u32::try_from(level).ok().map(FeatureLevel)
+    }
 }
 
 /// How many copies the shards have.

@@ -4,7 +4,7 @@
 //! that costs: time, and neither a copy nor the end of what is under way.
 
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{Condition, Time};
-use ringmaster_ring::{Generation, MemberId, RingEpoch};
+use ringmaster_ring::{FeatureLevel, Generation, MemberId, RingEpoch};
 
 use super::view::{NOT_FORMED, NOT_SERVING};
 use crate::crd::{CacheCluster, CanaryReport, MemberReport};
@@ -92,6 +92,11 @@ impl<'a> Remembered<'a> {
     pub(super) fn newest_ring(&self, generation: Generation) -> Option<RingEpoch> {
         let status = self.cluster.status.as_ref().filter(|status| status.ring_generation == generation.0)?;
         u64::try_from(status.ring_epoch?).ok().map(RingEpoch)
+    }
+
+    /// The feature level of a generation's ring. Lost: it is read from the ring again.
+    pub(super) fn feature_level(&self, generation: Generation) -> Option<FeatureLevel> {
+        self.cluster.status.as_ref()?.level_of(generation)
     }
 
     /// What members were made from that name no image, where the Secret that says so is gone. Lost: members seem outdated, and

@@ -48,6 +48,7 @@ pub(super) fn report(view: &View<'_>, draft: &Draft) -> CacheClusterStatus {
         memory: view.ring.and_then(|ring| most_memory(view, ring)).map(|memory| memory.to_string()).unwrap_or_default(),
         ring_generation: generation.map_or(0, |generation| generation.0),
         ring_epoch: generation.and_then(|generation| newest_ring(view, generation)),
+        feature_level: generation.and_then(|generation| feature_level(view, generation)),
         copies: CopyCount {
             wanted: i32::from(spec.copies),
             fewest: small(fewest),
@@ -71,6 +72,12 @@ fn newest_ring(view: &View<'_>, generation: Generation) -> Option<i64> {
     let known = view.remembered.newest_ring(generation);
     let ring = view.ring.filter(|ring| known.is_some() || !view.hears_no_majority(ring));
     known.max(ring.map(|ring| ring.epoch)).and_then(|epoch| i64::try_from(epoch.0).ok())
+}
+
+/// It never falls, whatever answers at a member's address: the operator decides by it whether the ring's token may travel in plain.
+fn feature_level(view: &View<'_>, generation: Generation) -> Option<i64> {
+    let level = view.remembered.feature_level(generation).max(view.ring.map(|ring| ring.feature_level));
+    level.map(|level| level.0.into())
 }
 
 /// The largest `memory.max` of the members in sync; none where that is not known of all.
