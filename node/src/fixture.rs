@@ -39,7 +39,7 @@ pub(crate) fn ring_that_moves(mine: ShardId) -> Ring {
 fn form(primaries: &[Holder], feature_level: FeatureLevel, settings: Settings) -> Ring {
     let founder = |(shard, holder): (u16, &Holder)| {
         let (voter, address) = (VoterId(holder.member.0.into()), address(1));
-        let presence = Presence { boot: holder.boot, voter, address, feature_level, pod: None };
+        let presence = Presence { boot: holder.boot, voter, address, feature_level, pod: None, disk: None };
         let (shard, template, placement) = (Some(ShardId(shard)), String::new(), Placement::default());
         (holder.member, FoundingMember { shard, template, placement, presence })
     };

@@ -166,6 +166,7 @@ impl<E: Env> Control<E> {
             longest_write: clients.longest_write(),
             work: clients.work(),
             room_bytes: None,
+            storage: None,
         }
     }
 }

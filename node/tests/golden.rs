@@ -26,7 +26,14 @@ const HOLDER: Holder = Holder { member: MemberId(1), boot: BootId(101) };
 
 fn presence() -> Presence {
     let address = Address { host: "10.0.0.1".into(), client_port: 6379, peer_port: 7379, http_port: 8379 };
-    Presence { boot: HOLDER.boot, voter: VoterId(u64::MAX), address, feature_level: FeatureLevel(1), pod: None }
+    Presence {
+        boot: HOLDER.boot,
+        voter: VoterId(u64::MAX),
+        address,
+        feature_level: FeatureLevel(1),
+        pod: None,
+        disk: None,
+    }
 }
 
 fn formation() -> Formation {

@@ -8,9 +8,9 @@ use std::sync::Arc;
 use crate::check::slot_without_one_owner;
 use crate::document::is_superseded;
 use crate::{
-    Command, Config, FeatureLevel, Formation, FoundingMember, Holder, Member, MemberId, MemberState, Places, Position,
-    Presence, Rejection, Replaces, ReserveMember, Ring, RingEpoch, Rule, Settings, Shard, ShardChange, ShardCondition,
-    ShardEpoch, ShardId, SlotRange, Users, Version, VoterId,
+    Command, Config, CountingDisk, FeatureLevel, Formation, FoundingMember, Holder, Member, MemberId, MemberState,
+    Places, Position, Presence, Rejection, Replaces, ReserveMember, Ring, RingEpoch, Rule, Settings, Shard,
+    ShardChange, ShardCondition, ShardEpoch, ShardId, SlotRange, Users, Version, VoterId,
 };
 
 impl Ring {
@@ -29,6 +29,12 @@ impl Ring {
         }
         if formation.members.keys().any(|id| *id >= formation.next_serial) {
             return bad("the next serial was given out already");
+        }
+        let holds_data = |founder: &FoundingMember| {
+            founder.presence.disk.as_ref().is_some_and(|disk| disk.position != Position::default())
+        };
+        if formation.members.values().any(holds_data) {
+            return bad("a founder has data on its disk");
         }
         let mut members = BTreeMap::new();
         for (id, founding) in &formation.members {
@@ -82,12 +88,14 @@ impl Ring {
             Command::Form(_) | Command::Succeed(_) => return Err(Rejection::AlreadyFormed),
             Command::ReserveMember(wanted) => next.reserve_member(wanted)?,
             Command::Place { member, placement } => next.active_mut(member)?.placement = placement,
-            Command::Announce { member, if_version, presence } => next.announce(member, if_version, presence)?,
+            Command::Announce { member, if_version, presence } => {
+                next.minding_disk(member, |next| next.announce(member, if_version, presence))?;
+            }
             Command::Leave(holder) => next.set_leaving(holder, true)?,
             Command::Stay(holder) => next.set_leaving(holder, false)?,
             Command::Retire { member, if_version } => next.retire(member, if_version)?,
             Command::Forget { member, if_version } => next.forget(member, if_version)?,
-            Command::Gone(holder) => next.mark_gone(holder)?,
+            Command::Gone(holder) => next.minding_disk(holder.member, |next| next.mark_gone(holder))?,
             Command::Configure { if_version, settings } => next.configure(if_version, settings)?,
             Command::Config(change) => next.config = self.config.after(change)?,
             Command::Users(change) => next.users = Arc::new(self.users.after(change)?),
@@ -277,6 +285,7 @@ impl Ring {
         if_version: Version,
         change: &ShardChange,
     ) -> Result<(), Rejection> {
+        let disks: Vec<CountingDisk> = self.counting_disks(id).collect();
         let members = &self.members;
         let shard = self.shards.get_mut(&id).ok_or(Rejection::UnknownShard { shard: id })?;
         if Rule::ChangesAreConditional.holds() {
@@ -337,9 +346,16 @@ impl Ring {
             ShardChange::StartEmpty { on } => {
                 shard.begin_after_loss(members, id, *on)?;
                 shard.recovered_at = Some(Position::default());
+                shard.disks.recovery = None;
+                if members.values().any(|member| member.shard == Some(id) && member.has_disk()) {
+                    shard.disks.empty_since = shard.epoch;
+                }
             }
             ShardChange::Recover { on, position } => {
-                shard.begin_after_loss(members, id, *on)?;
+                match disks.iter().find(|disk| (disk.holder, disk.position) == (*on, *position)) {
+                    Some(disk) => shard.begin_from_disk(members, id, *disk)?,
+                    None => shard.begin_after_loss(members, id, *on)?,
+                }
                 shard.recovered_at = Some(*position);
             }
         }
@@ -391,19 +407,36 @@ impl Shard {
         on: Holder,
     ) -> Result<(), Rejection> {
         announced_of_shard(members, on, id)?;
-        let survivor = self.in_sync.iter().find(|(member, boot)| {
-            // A member that the ring forgot was retired, and so is in no set.
-            !is_superseded(members, Holder { member: **member, boot: **boot })
-        });
-        if let Some((member, _)) = survivor {
-            return Err(Rejection::CopyMayExist { shard: id, member: *member });
-        }
+        self.expect_none_living(members, id)?;
         self.in_sync = BTreeMap::from([(on.member, on.boot)]);
         // Below the level of slot moves every shard has slots.
         if !self.slots.is_empty() {
             self.losses = self.losses.saturating_add(1);
         }
         self.begin_epoch(on)
+    }
+
+    /// Begins the next epoch with what one disk held. A complete disk is as good as a replica in a failover. For any other, every process that was
+    /// in sync has to be proven gone (rule D4).
+    fn begin_from_disk(
+        &mut self,
+        members: &BTreeMap<MemberId, Member>,
+        id: ShardId,
+        disk: CountingDisk,
+    ) -> Result<(), Rejection> {
+        if !disk.is_complete && Rule::RecoveryWaitsForAll.holds() {
+            self.expect_none_living(members, id)?;
+        }
+        self.in_sync = BTreeMap::from([(disk.holder.member, disk.holder.boot)]);
+        self.begin_epoch(disk.holder)?;
+        // A shard without slots has nothing to lose.
+        self.disks.note(self.epoch, CountingDisk { is_complete: disk.is_complete || self.slots.is_empty(), ..disk });
+        Ok(())
+    }
+
+    fn expect_none_living(&self, members: &BTreeMap<MemberId, Member>, id: ShardId) -> Result<(), Rejection> {
+        // A member that the ring forgot was retired, and so is in no set.
+        living(members, self).next().map_or(Ok(()), |member| Err(Rejection::CopyMayExist { shard: id, member }))
     }
 }
 

@@ -87,6 +87,7 @@ impl Ring {
             kept_through,
             losses: _,
             recovered_at: _,
+            disks: _,
         } = shard;
         if !shard.holds(*primary) {
             return Err(Broken::PrimaryNotInSync { shard: id });

@@ -33,7 +33,7 @@ pub enum Command {
     Retire { member: MemberId, if_version: Version },
     /// Deletes a retired member from the document.
     Forget { member: MemberId, if_version: Version },
-    /// The operator saw that the pod of this boot and the pod's volume are absent.
+    /// The operator saw that the pod of this boot is absent.
     Gone(Holder),
     /// Changes the settings.
     Configure { if_version: Version, settings: Settings },
@@ -85,7 +85,7 @@ pub enum ShardChange {
     Failover { to: Holder, drop_former: bool },
     /// No in-sync copy is left: `on` begins the next epoch without data.
     StartEmpty { on: Holder },
-    /// No in-sync copy is left: `on` begins the next epoch with what its disk held.
+    /// `on` begins the next epoch with what its disk held. All grants on the shard are over, and no in-sync copy is left, or that disk is complete.
     Recover { on: Holder, position: Position },
 }
 

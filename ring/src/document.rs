@@ -7,8 +7,8 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    BootId, ClusterUuid, Config, Feature, FeatureLevel, Generation, MemberId, Place, Places, Position, RingEpoch,
-    ShardEpoch, ShardId, Slot, SlotRange, Users, Version, VoterId,
+    BootId, ClusterUuid, Config, DiskClaim, Feature, FeatureLevel, Generation, MemberId, Place, Places, Position,
+    RingEpoch, ShardDisks, ShardEpoch, ShardId, Slot, SlotRange, Users, Version, VoterId,
 };
 
 /// Who serves what. Changed by [`Ring::apply`] alone; a value never changes in place.
@@ -71,6 +71,9 @@ pub struct Settings {
     /// Who uses TLS. Of level [`Feature::Tls`].
     #[serde(default, skip_serializing_if = "TlsUse::is_off")]
     pub tls: TlsUse,
+    /// How long a shard waits for disks: see [`Settings::disk_wait`]. Of level [`Feature::Storage`].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub disk_wait_s: Option<u32>,
 }
 
 impl Default for Settings {
@@ -87,6 +90,7 @@ impl Default for Settings {
             linger_s: 60,
             memory_bytes_max: None,
             tls: TlsUse::Off,
+            disk_wait_s: None,
         }
     }
 }
@@ -111,8 +115,10 @@ impl Settings {
             linger_s: _,
             memory_bytes_max: _,
             tls,
+            disk_wait_s,
         } = self;
-        Self { tls: if level.has(Feature::Tls) { tls } else { TlsUse::Off }, ..self }
+        let disk_wait_s = disk_wait_s.filter(|_| level.has(Feature::Storage));
+        Self { tls: if level.has(Feature::Tls) { tls } else { TlsUse::Off }, disk_wait_s, ..self }
     }
 
     /// Whether a retired member has redirected clients for long enough. `retired_ms` and `last_use_ms` say how long ago
@@ -181,7 +187,7 @@ pub struct Member {
     pub present: Option<Presence>,
     /// Its process was asked to end and waits for its replacement.
     pub leaving: bool,
-    /// This boot is proven gone: its pod and the pod's volume are absent.
+    /// This boot is proven gone: its pod is absent. Its disk may come back if it [lasts](DiskClaim::lasts).
     pub gone: Option<BootId>,
 }
 
@@ -242,15 +248,19 @@ pub struct Presence {
     /// [`Feature::PodOfProcess`](crate::Feature::PodOfProcess).
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub pod: Option<String>,
+    /// What it found on its disk. None if it keeps its data in memory alone, and below the level of [`Feature::Storage`].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub disk: Option<DiskClaim>,
 }
 
 impl Presence {
     /// The same as a ring of this level holds it: fields of later levels have their defaults.
     #[must_use]
     pub fn at(self, level: FeatureLevel) -> Self {
-        let Self { boot, voter, address, feature_level, pod } = self;
+        let Self { boot, voter, address, feature_level, pod, disk } = self;
         let Address { host: _, client_port: _, peer_port: _, http_port: _ } = &address;
-        Self { boot, voter, address, feature_level, pod: pod.filter(|_| level.has(Feature::PodOfProcess)) }
+        let pod = pod.filter(|_| level.has(Feature::PodOfProcess));
+        Self { boot, voter, address, feature_level, pod, disk: disk.filter(|_| level.has(Feature::Storage)) }
     }
 }
 
@@ -287,11 +297,14 @@ pub struct Shard {
     /// The position up to which the whole in-sync set held everything when this epoch's handover was done. By it the
     /// former primary answers what it executed, however soon it is retired.
     pub kept_through: Option<Position>,
-    /// How often this shard lost acknowledged writes: it started empty, or from a disk.
+    /// How often this shard lost acknowledged writes: it started empty, or from a copy that was not in sync.
     pub losses: u32,
     /// The position from which the primary of this epoch starts after a loss: what it recovered from a disk, or 0:0,
     /// so that whatever it still holds is discarded.
     pub recovered_at: Option<Position>,
+    /// Untouched while no member of the shard has had a disk.
+    #[serde(default, skip_serializing_if = "ShardDisks::is_untouched")]
+    pub disks: ShardDisks,
 }
 
 /// Slots on their way from one shard to another.
@@ -407,6 +420,12 @@ impl Member {
         self.present.as_ref().map(|p| p.voter)
     }
 
+    /// Whether its newest process keeps its data on a disk, too.
+    #[must_use]
+    pub fn has_disk(&self) -> bool {
+        self.present.as_ref().is_some_and(|present| present.disk.is_some())
+    }
+
     /// Whether the process with this boot is proven to be no more.
     #[must_use]
     pub fn is_superseded(&self, boot: BootId) -> bool {
@@ -432,6 +451,7 @@ impl Shard {
             kept_through: None,
             losses: 0,
             recovered_at: None,
+            disks: ShardDisks::default(),
         }
     }
 

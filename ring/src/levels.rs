@@ -63,6 +63,9 @@ pub enum Feature {
     /// Clients are told of addresses that stay when members change: the field [`Member::place`](crate::Member::place), and
     /// [`Command::NamePlaces`](crate::Command::NamePlaces).
     Places,
+    /// Members keep data on disks, and a shard comes back from them: the fields [`Presence::disk`](crate::Presence::disk) and
+    /// [`Settings::disk_wait_s`](crate::Settings::disk_wait_s), the rules that go by them, and the frames of a stream that are about disks.
+    Storage,
 }
 
 impl Feature {
@@ -74,6 +77,7 @@ impl Feature {
             Self::SharedConfig | Self::ForwardedListeners | Self::ExpiringFields | Self::Functions => FeatureLevel(3),
             Self::SlotMoves => FeatureLevel(4),
             Self::Tls => FeatureLevel(5),
+            Self::Storage => FeatureLevel(8),
             Self::MemberTls => FeatureLevel(7),
             Self::Detours => FeatureLevel(6),
             Self::SharedUsers => FeatureLevel(6),

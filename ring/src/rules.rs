@@ -99,6 +99,29 @@ pub enum Rule {
     ReplicasGoByNoOlderRing,
     /// A shard empties slots that it neither owns nor imports. For progress and memory, not for safety.
     LeftoversAreEmptied,
+
+    /// A disk counts only if the in-sync set names one of its boots.
+    DiskNamesBoot,
+    /// A process follows nobody while the in-sync set names an earlier boot of its disk.
+    DiskStandsInSet,
+    /// With `sync: always` a replica acknowledges only what its disk has.
+    AcksFollowSync,
+    /// With `sync: always` a primary counts as committed only what its own disk has.
+    CommitFollowsSync,
+    /// A replica joins the in-sync set only once its disk has caught up.
+    AdditionNeedsDisk,
+    /// What a disk says of data that was discarded since does not count.
+    SyncNamesLineage,
+    /// A shard goes on from a disk that is not complete only once every in-sync process is proven gone.
+    RecoveryWaitsForAll,
+    /// A shard goes on from the disk that goes furthest.
+    RecoveryTakesGreatest,
+    /// A disk that begins or ceases to count raises the version of its shard.
+    DisksRaiseVersion,
+    /// Once a shard has started empty, older data on its disks is void.
+    EmptyVoidsDisks,
+    /// The target takes slots only when the disks of its in-sync set hold them.
+    TakeNeedsDisks,
 }
 
 impl Rule {
@@ -153,6 +176,21 @@ impl Rule {
         Self::EmptyByLog,
         Self::ReplicasGoByNoOlderRing,
         Self::LeftoversAreEmptied,
+    ];
+
+    /// The rules of disks, in the order of the protocol's table.
+    pub const OF_DISKS: [Self; 11] = [
+        Self::DiskNamesBoot,
+        Self::DiskStandsInSet,
+        Self::AcksFollowSync,
+        Self::CommitFollowsSync,
+        Self::AdditionNeedsDisk,
+        Self::SyncNamesLineage,
+        Self::RecoveryWaitsForAll,
+        Self::RecoveryTakesGreatest,
+        Self::DisksRaiseVersion,
+        Self::EmptyVoidsDisks,
+        Self::TakeNeedsDisks,
     ];
 
     /// Whether this rule is kept: always, unless a test dropped it.

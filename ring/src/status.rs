@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::{
     BootId, ClusterUuid, Generation, Holder, MemberId, Position, Presence, Rejection, RingEpoch, ShardId, SlotRange,
-    VoterId, Work,
+    StorageStatus, VoterId, Work,
 };
 
 /// One member's own view. It decides nothing: the ring does.
@@ -74,6 +74,9 @@ pub struct MemberStatus {
     /// For how much data its container has room now. None if it would not notice more room.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub room_bytes: Option<u64>,
+    /// None if it keeps its data in memory alone.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub storage: Option<StorageStatus>,
 }
 
 fn is_none(count: &u64) -> bool {

@@ -23,6 +23,7 @@ fn presence(member: u64) -> Presence {
         address,
         feature_level: FeatureLevel(1),
         pod: None,
+        disk: None,
     }
 }
 
@@ -103,6 +104,7 @@ fn status() -> MemberStatus {
         longest_write: None,
         work: ringmaster_ring::Work::new(),
         room_bytes: None,
+        storage: None,
     }
 }
 

@@ -11,7 +11,14 @@ use serde_json::json;
 fn presence(member: u32, boot: u64, level: u32) -> Presence {
     let address = Address { host: format!("10.0.0.{member}"), client_port: 1, peer_port: 2, http_port: 3 };
     let pod = (level >= 2).then(|| format!("pod-{member}"));
-    Presence { boot: BootId(boot), voter: VoterId(member.into()), address, feature_level: FeatureLevel(level), pod }
+    Presence {
+        boot: BootId(boot),
+        voter: VoterId(member.into()),
+        address,
+        feature_level: FeatureLevel(level),
+        pod,
+        disk: None,
+    }
 }
 
 fn formation(levels: [u32; 2]) -> Formation {

@@ -18,7 +18,7 @@ fn slots(first: u16, last: u16) -> SlotRange {
 
 fn presence(member: u32, boot: u64, level: FeatureLevel) -> Presence {
     let address = Address { host: format!("10.0.0.{member}"), client_port: 1, peer_port: 2, http_port: 3 };
-    Presence { boot: BootId(boot), voter: VoterId(member.into()), address, feature_level: level, pod: None }
+    Presence { boot: BootId(boot), voter: VoterId(member.into()), address, feature_level: level, pod: None, disk: None }
 }
 
 fn holder(member: u32) -> Holder {

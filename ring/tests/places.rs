@@ -11,7 +11,7 @@ const SHARD: ShardId = ShardId(0);
 fn presence(member: MemberId, level: u32) -> Presence {
     let address = Address { host: format!("10.0.0.{member}"), client_port: 1, peer_port: 2, http_port: 3 };
     let (boot, voter) = (BootId(member.0.into()), VoterId(member.0.into()));
-    Presence { boot, voter, address, feature_level: FeatureLevel(level), pod: None }
+    Presence { boot, voter, address, feature_level: FeatureLevel(level), pod: None, disk: None }
 }
 
 /// One shard, whose members 1 and 2 are in sync.

@@ -36,7 +36,14 @@ impl Rng {
 
 fn presence(member: u64, boot: u64, level: u32) -> Presence {
     let address = Address { host: format!("10.0.0.{member}"), client_port: 1, peer_port: 2, http_port: 3 };
-    Presence { boot: BootId(boot), voter: VoterId(member), address, feature_level: FeatureLevel(level), pod: None }
+    Presence {
+        boot: BootId(boot),
+        voter: VoterId(member),
+        address,
+        feature_level: FeatureLevel(level),
+        pod: None,
+        disk: None,
+    }
 }
 
 fn form(shards: u16, copies: u16) -> Ring {

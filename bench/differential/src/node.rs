@@ -97,6 +97,7 @@ fn ring(port: u16) -> anyhow::Result<Ring> {
         address: Address { host: "127.0.0.1".into(), client_port: port, peer_port: 1, http_port: 2 },
         feature_level: FeatureLevel(1),
         pod: None,
+        disk: None,
     };
     let founding =
         FoundingMember { shard: Some(ShardId(0)), template: String::new(), placement: Placement::default(), presence };

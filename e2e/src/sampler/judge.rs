@@ -297,6 +297,7 @@ mod tests {
                 address: Address { host: "h".into(), client_port: 1, peer_port: 2, http_port: 3 },
                 feature_level: FeatureLevel(1),
                 pod: None,
+                disk: None,
             },
             ring_epoch: Some(RingEpoch(1)),
             ring_leader: None,
@@ -321,6 +322,7 @@ mod tests {
             longest_write: None,
             work: ringmaster_ring::Work::new(),
             room_bytes: None,
+            storage: None,
         }
     }
 

@@ -46,8 +46,12 @@ pub struct GateState {
     pub replica_mark: Seq,
     /// Raised whenever the data is discarded: sequences of one lineage mean nothing in another.
     pub lineage: u64,
-    /// Fewer in-sync copies than `minInSync`: writes are refused.
+    /// There are fewer in-sync copies than `minInSync`, or the disk has stopped.
     pub writes_refused: bool,
+    /// Writes would wait for a disk that has stopped.
+    pub disk_is_stopped: bool,
+    /// So they would, and there is no other copy: reads show the writes that wait for the disk, rather than wait with them.
+    pub reads_wait_for_nobody: bool,
     /// Until when a replica may answer READONLY reads.
     pub fresh_until: Mono,
     pub acks: Acks,
@@ -63,6 +67,8 @@ impl Default for GateState {
             replica_mark: Seq(0),
             lineage: 0,
             writes_refused: false,
+            disk_is_stopped: false,
+            reads_wait_for_nobody: false,
             fresh_until: Mono::ZERO,
             acks: Acks::InSync,
         }
@@ -86,7 +92,7 @@ pub enum Admission {
     Park,
     /// Redirect: another member serves this shard.
     Elsewhere,
-    /// Too few copies are in sync for a write.
+    /// Too few copies are in sync for a write, or [the disk has stopped](Gate::disk_is_stopped).
     Refused,
 }
 
@@ -224,6 +230,12 @@ impl Gate {
         Role(self.role.load(Ordering::Acquire)).acks_at_primary()
     }
 
+    /// See [`GateState::disk_is_stopped`].
+    #[must_use]
+    pub fn disk_is_stopped(&self) -> bool {
+        self.role.load(Ordering::Acquire) & Role::DISK_IS_STOPPED != 0
+    }
+
     /// A number that is another one whenever the phase, the epoch or the lineage is. While one role is being published for another it
     /// is neither's.
     #[must_use]
@@ -255,6 +267,8 @@ impl Gate {
             replica_mark,
             lineage,
             writes_refused: _,
+            disk_is_stopped: _,
+            reads_wait_for_nobody: _,
             fresh_until,
             acks: _,
         } = *state;
@@ -311,7 +325,7 @@ impl Look {
             (_, State::Changing) => Answer::Wait,
             _ if lineage != ticket.lineage => cannot_be_given,
             (Write | LeasedRead, State::Is(Phase::Primary)) => {
-                let is_gated = ticket.kind == Write || Rule::ReadsAreGated.holds();
+                let is_gated = ticket.kind == Write || (Rule::ReadsAreGated.holds() && !role.reads_wait_for_nobody());
                 send_if(leased && (after.0 <= committed || role.acks_at_primary() || !is_gated))
             }
             // Frozen: what this member executed came before anything that its successor does.
@@ -332,7 +346,7 @@ impl Look {
     }
 }
 
-/// Phase (3 bits), writes refused (1), acks at the primary (1), lineage (11, its lowest), epoch (48).
+/// Phase (3 bits), writes refused (1), acks at the primary (1), disk stopped (1), reads wait for nobody (1), lineage (9, its lowest), epoch (48).
 #[derive(Clone, Copy, PartialEq, Eq)]
 struct Role(u64);
 
@@ -348,8 +362,10 @@ impl Role {
     const CHANGING: u64 = 7;
     const WRITES_REFUSED: u64 = 1 << 3;
     const ACKS_AT_PRIMARY: u64 = 1 << 4;
-    const LINEAGE_SHIFT: u32 = 5;
-    const LINEAGE_MASK: u64 = (1 << 11) - 1;
+    const DISK_IS_STOPPED: u64 = 1 << 5;
+    const READS_WAIT_FOR_NOBODY: u64 = 1 << 6;
+    const LINEAGE_SHIFT: u32 = 7;
+    const LINEAGE_MASK: u64 = (1 << 9) - 1;
     const EPOCH_SHIFT: u32 = 16;
     const EPOCH_MASK: u64 = (1 << 48) - 1;
 
@@ -366,7 +382,9 @@ impl Role {
         let acks = if state.acks == Acks::Primary { Self::ACKS_AT_PRIMARY } else { 0 };
         let lineage = (state.lineage & Self::LINEAGE_MASK) << Self::LINEAGE_SHIFT;
         let epoch = (state.epoch.0 & Self::EPOCH_MASK) << Self::EPOCH_SHIFT;
-        Self(phase | refused | acks | lineage | epoch)
+        let stopped = if state.disk_is_stopped { Self::DISK_IS_STOPPED } else { 0 };
+        let reads = if state.reads_wait_for_nobody { Self::READS_WAIT_FOR_NOBODY } else { 0 };
+        Self(phase | refused | acks | stopped | reads | lineage | epoch)
     }
 
     fn changing(self) -> Self {
@@ -391,6 +409,10 @@ impl Role {
 
     fn refuses_writes(self) -> bool {
         self.0 & Self::WRITES_REFUSED != 0
+    }
+
+    fn reads_wait_for_nobody(self) -> bool {
+        self.0 & Self::READS_WAIT_FOR_NOBODY != 0
     }
 
     fn acks_at_primary(self) -> bool {

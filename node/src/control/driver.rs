@@ -4,6 +4,7 @@
 //! threads read the gate, and take that lock only for INFO, ROLE and WAIT, and to commit a batch of writes that no replica is to get. No thread
 //! waits for a command to end while it holds the lock, because Raft and the leases need it.
 
+mod disk;
 mod streams;
 
 use std::collections::BTreeMap;
@@ -14,7 +15,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use ringmaster_engine::{Dropped, Engine, LaneBusy};
-use ringmaster_replica::{AskId, Gate, GateState, Held, History, Input, MemberCore, Mono, Output, StreamId, SyncState};
+use ringmaster_replica::{AskId, Gate, Held, History, Input, MemberCore, Mono, Output, StreamId, SyncState};
 use ringmaster_ring::{Address, Command, Holder, MemberId, Position, Ring, Seq, ShardEpoch, ShardId, SyncProgress};
 use tokio::sync::{Notify, mpsc, watch};
 
@@ -86,6 +87,8 @@ pub struct Driver<E: Env> {
     /// Whether a serving thread has writes in a batch that it has not announced yet.
     has_batch: Arc<AtomicBool>,
     sync: Mutex<Option<SyncMeter>>,
+    has_disk: bool,
+    duty_news: disk::DutyNews,
     myself: Weak<Self>,
 }
 
@@ -167,6 +170,8 @@ impl<E: Env> Driver<E> {
         Arc::new_cyclic(|myself| Self {
             env,
             holder,
+            has_disk: replica.as_ref().is_some_and(|core| core.disk_duty().is_some()),
+            duty_news: disk::DutyNews::default(),
             replica: Mutex::new(replica),
             engine,
             gate,
@@ -207,7 +212,11 @@ impl<E: Env> Driver<E> {
         for output in outputs {
             self.perform(output, epoch, &mut left);
         }
+        let has_new_duty = core.disk_duty().is_some_and(|duty| self.duty_news.note(duty));
         drop(replica);
+        if has_new_duty {
+            self.duty_news.tell();
+        }
         if left.wake {
             (self.wake)();
         }
@@ -252,10 +261,13 @@ impl<E: Env> Driver<E> {
                     ends
                 });
             }
-            Output::SendAck { stream, epoch, seq, .. } => {
+            Output::SendAck { stream, epoch, seq, disk, to: _ } => {
                 if let Some((_, acks)) = self.acks.lock().as_ref().filter(|(of, _)| *of == stream) {
                     // The stream may have broken. The next stream acknowledges anew.
-                    drop(acks.send(ReplicaFrame::Ack { epoch, seq }));
+                    drop(acks.send(match disk {
+                        None => ReplicaFrame::Ack { epoch, seq },
+                        Some(disk) => ReplicaFrame::AckWithDisk { epoch, seq, disk },
+                    }));
                 }
             }
             Output::OpenStream { stream, to, .. } => {
@@ -425,12 +437,7 @@ impl<E: Env> Driver<E> {
     /// Ends this member's part for good: from here on it serves no client and takes no records. Returns what the data holds. To be called
     /// once the tasks that apply records have ended. It waits for commands that still run.
     pub fn end(&self) -> Held {
-        let core = self.replica.lock().take();
-        // A command that asks the gate from now on is refused.
-        if self.gate.publish(&GateState::default()) {
-            (self.wake)();
-        }
-        let Some(core) = core else { return Held::default() };
+        let Some(core) = self.fall_silent() else { return Held::default() };
         core.into_held(self.wait_for_commands()).unwrap_or_else(|| {
             (self.graveyard)(self.engine.clear());
             Held::default()

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use ringmaster_replica::MemberCore;
 use ringmaster_ring::{Address, Command, Holder, Placement, Ring};
 
 use super::Control;
@@ -57,7 +58,12 @@ impl<E: Env> Control<E> {
             self.driver.fail(&error.to_string());
             return true;
         }
+        // Without its claim the disk would count as lost. The core is asked last: it has gone once this member's part has ended.
+        let is_loading = self.driver.inspect(MemberCore::is_loading) == Some(true);
         let presence = self.presence().at(ring.feature_level);
+        if is_loading || (self.config.shard.is_some() && self.driver.inspect(|_| ()).is_none()) {
+            return false;
+        }
         if member.present.as_ref() != Some(&presence) {
             if self.is_superseded(ring) {
                 return true;

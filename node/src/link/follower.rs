@@ -230,7 +230,7 @@ where
     S: AsyncRead + AsyncWrite + Send + Unpin,
 {
     while let Some(mut frame) = said.recv().await {
-        while let (ReplicaFrame::Ack { .. }, Ok(newer)) = (&frame, said.try_recv()) {
+        while let (ReplicaFrame::Ack { .. } | ReplicaFrame::AckWithDisk { .. }, Ok(newer)) = (&frame, said.try_recv()) {
             frame = newer;
         }
         if write_frame(&mut writing, &frame).await.is_err() || writing.flush().await.is_err() {

@@ -2,7 +2,7 @@
 
 use bytes::BytesMut;
 use ringmaster_engine::Cursor;
-use ringmaster_replica::{History, RefuseReason, StreamId, StreamStart};
+use ringmaster_replica::{DiskAck, History, RefuseReason, StreamId, StreamStart};
 use ringmaster_ring::{Holder, Position, Seq, ShardEpoch};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -17,6 +17,8 @@ pub(crate) enum ReplicaFrame {
     Subscribe { stream: StreamId, from: Holder, epoch: ShardEpoch, last: Position, may_discard: bool },
     /// The replica holds everything up to `seq`, in this epoch.
     Ack { epoch: ShardEpoch, seq: Seq },
+    /// The same from a replica that has a disk. Of level [`Feature::Storage`](ringmaster_ring::Feature::Storage).
+    AckWithDisk { epoch: ShardEpoch, seq: Seq, disk: DiskAck },
 }
 
 /// From a primary to a replica.

@@ -93,16 +93,18 @@ async fn read_acknowledgements<E: Env>(
     progress: &Progress,
 ) -> Ended {
     loop {
-        match read_frame::<ReplicaFrame>(reading).await {
-            Ok(ReplicaFrame::Ack { epoch, seq }) => {
-                let is_repeated = progress.note_acknowledged(seq, driver.env().now());
-                driver.acknowledged(stream, from, epoch, seq);
-                if is_repeated && driver.engine().log().is_long(seq.next()) {
-                    driver.handle(Input::Busy { stream, from });
-                }
-            }
-            Ok(ReplicaFrame::Subscribe { .. }) => return Ended::Closed,
+        let (epoch, seq, disk) = match read_frame::<ReplicaFrame>(reading).await {
+            Ok(ReplicaFrame::Ack { epoch, seq }) => (epoch, seq, None),
+            Ok(ReplicaFrame::AckWithDisk { epoch, seq, disk }) => (epoch, seq, Some(disk)),
+            Ok(_) => return Ended::Closed,
             Err(error) => return error.into(),
+        };
+        // The log need not keep what the replica has in its memory.
+        let held = disk.map_or(seq, |disk| disk.held);
+        let is_repeated = progress.note_acknowledged(held, driver.env().now());
+        driver.acknowledged(stream, from, epoch, seq, disk);
+        if is_repeated && seq == held && driver.engine().log().is_long(held.next()) {
+            driver.handle(Input::Busy { stream, from });
         }
     }
 }

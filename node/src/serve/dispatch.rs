@@ -35,6 +35,8 @@ use crate::env::{boot_now, wall_now_ms};
 pub(super) const NEEDS_AUTH: &str = "NOAUTH Authentication required.";
 pub(super) const CROSS_SLOT: &str = "CROSSSLOT Keys in request don't hash to the same slot";
 const TOO_FEW_COPIES: &str = "NOREPLICAS Not enough good replicas to write.";
+const DISK_IS_STOPPED: &str =
+    "MISCONF The disk takes no writes, and storage.sync is always: see the status of the cluster.";
 const NOT_SERVED: &str = "CLUSTERDOWN Hash slot not served";
 pub(super) const NO_RING: &str = "CLUSTERDOWN The cluster is down";
 const RETIRED: &str = "CLUSTERDOWN This member is retired";
@@ -440,6 +442,7 @@ pub(super) fn gated_with_session(
         Gated::NotPermitted => {
             reply.truncate(mark);
             match verdict.get() {
+                Some(Admission::Refused) if thread.shared.gate.disk_is_stopped() => reply.error(DISK_IS_STOPPED),
                 Some(Admission::Refused) => reply.error(TOO_FEW_COPIES),
                 Some(Admission::Elsewhere) => return elsewhere(thread, session, slot, access, reply),
                 // The command was permitted, but not executed: a suspended script holds its lanes, or its record has to wait for replicas.

@@ -182,6 +182,7 @@ fn ring(port: u16) -> Ring {
         address: Address { host: "127.0.0.1".into(), client_port, peer_port: 1, http_port: 2 },
         feature_level: FeatureLevel(1),
         pod: None,
+        disk: None,
     };
     let member = |member: u32, shard: u16, client_port| {
         let founding = FoundingMember {

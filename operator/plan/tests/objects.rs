@@ -29,6 +29,7 @@ fn ring_of_one() -> Ring {
         address: Address { host: "h".into(), client_port: 1, peer_port: 2, http_port: 3 },
         feature_level: FeatureLevel::SUPPORTED,
         pod: None,
+        disk: None,
     };
     let founder =
         FoundingMember { shard: Some(ShardId(0)), template: String::new(), placement: Placement::default(), presence };

@@ -97,6 +97,7 @@ impl Cluster {
             address,
             feature_level: FeatureLevel::SUPPORTED,
             pod: Some(format!("pod-{id}")),
+            disk: None,
         };
         self.members.insert(id, (presence.at(FeatureLevel::SUPPORTED), shard));
         self.go_on();
@@ -216,6 +217,7 @@ async fn status(State(Member(cluster, id)): State<Member>) -> Response {
         longest_write: None,
         work: ringmaster_ring::Work::new(),
         room_bytes: None,
+        storage: None,
     };
     Json(status).into_response()
 }

@@ -8,7 +8,7 @@ use ringmaster_ring::*;
 pub fn ring(level: u32) -> Ring {
     let address = Address { host: "10.0.0.1".into(), client_port: 1, peer_port: 2, http_port: 3 };
     let feature_level = FeatureLevel(level);
-    let presence = Presence { boot: BootId(1), voter: VoterId(1), address, feature_level, pod: None };
+    let presence = Presence { boot: BootId(1), voter: VoterId(1), address, feature_level, pod: None, disk: None };
     let founder =
         FoundingMember { shard: Some(ShardId(0)), template: String::new(), placement: Placement::default(), presence };
     Ring::form(&Formation {

@@ -4,17 +4,19 @@
 
 mod grants;
 mod io;
+mod recover;
 mod watch;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use ringmaster_ring::{
-    BootId, Command, FeatureLevel, Holder, Member, MemberId, OnDataLoss, Position, Ring, Rule, Shard, ShardChange,
-    ShardId, Version,
+    BootId, Command, CountingDisk, FeatureLevel, Holder, Member, MemberId, OnDataLoss, Position, Ring, Rule, Shard,
+    ShardChange, ShardId, Version,
 };
 
 use self::grants::{Asks, Grants, LeaseAsk};
+use self::recover::{ByDisks, by_disks};
 use self::watch::{Patience, Watch};
 use crate::Mono;
 use crate::time::millis;
@@ -58,7 +60,9 @@ impl Failover {
         let is_announced =
             |holder: &Holder| ring.members.get(&holder.member).is_some_and(|m| m.boot() == Some(holder.boot));
         let refused = match &self.command {
-            Command::Shard { change: ShardChange::StartEmpty { on }, .. } => !is_announced(on),
+            Command::Shard { change: ShardChange::StartEmpty { on } | ShardChange::Recover { on, .. }, .. } => {
+                !is_announced(on)
+            }
             Command::Shard { change: ShardChange::Failover { to, .. }, .. } => ring.is_superseded(*to),
             _ => false,
         };
@@ -244,11 +248,16 @@ fn choose(
 ) -> Option<ShardChange> {
     let in_sync: Vec<Holder> =
         shard.in_sync.iter().map(|(member, boot)| Holder { member: *member, boot: *boot }).collect();
+    let without_replica = || {
+        let answers = |disk: &CountingDisk| watch.position(disk.holder, now, patience).is_some();
+        match (by_disks(ring, id, answers, watch.without_copy_for(id, now)), ring.settings.on_data_loss) {
+            (ByDisks::Recover(change), _) => Some(change),
+            (ByDisks::Lost, OnDataLoss::StartEmpty) => start_empty_on(ring, id, shard, watch, now, patience),
+            (ByDisks::Lost, OnDataLoss::Wait) | (ByDisks::Wait, _) => None,
+        }
+    };
     if in_sync.iter().all(|holder| ring.is_superseded(*holder)) {
-        return match ring.settings.on_data_loss {
-            OnDataLoss::StartEmpty => start_empty_on(ring, id, shard, watch, now, patience),
-            OnDataLoss::Wait => None,
-        };
+        return without_replica();
     }
     let others = || in_sync.iter().copied().filter(|holder| *holder != shard.primary && !ring.is_superseded(*holder));
     if !others().all(|holder| watch.is_known(id, holder.member, now, patience)) {
@@ -260,7 +269,7 @@ fn choose(
     let rank = |(position, holder): &(Position, Holder)| {
         (shard.pending_from == Some(*holder), *position, std::cmp::Reverse(holder.member))
     };
-    let (_, to) = alive.max_by_key(rank)?;
+    let Some((_, to)) = alive.max_by_key(rank) else { return without_replica() };
     // Whoever is promoted would wait for the acknowledgements of a member that is not there.
     let drop_former = !watch.answers(id, ring, now, patience);
     Some(ShardChange::Failover { to, drop_former })

@@ -25,6 +25,8 @@ struct Watched {
     is_replaced: bool,
     /// Since when there is reason to look for a successor.
     suspected_at: Option<Mono>,
+    /// Since when every in-sync process of the shard is proven gone.
+    without_copy_since: Option<Mono>,
 }
 
 /// What the last probe of a member found, and when.
@@ -95,8 +97,14 @@ impl Watch {
                     refusals: 0,
                     is_replaced: false,
                     suspected_at: None,
+                    without_copy_since: None,
                 };
                 self.primaries.insert(*id, watched);
+            }
+            let is_gone =
+                |(member, boot): (&MemberId, &BootId)| ring.is_superseded(Holder { member: *member, boot: *boot });
+            if let Some(watched) = self.primaries.get_mut(id).filter(|_| shard.in_sync.iter().all(is_gone)) {
+                watched.without_copy_since.get_or_insert(now);
             }
         }
         self.found.retain(|member, _| ring.members.contains_key(member));
@@ -164,6 +172,12 @@ impl Watch {
     /// Whether the primary of the shard gave a sign lately, although perhaps not the right one.
     pub(super) fn answers(&self, shard: ShardId, ring: &Ring, now: Mono, patience: Patience) -> bool {
         self.primaries.get(&shard).is_some_and(|watched| !watched.is_gone(ring, now, patience))
+    }
+
+    /// For how long this leader has known that every in-sync process of the shard is gone.
+    pub(super) fn without_copy_for(&self, shard: ShardId, now: Mono) -> Duration {
+        let since = self.primaries.get(&shard).and_then(|watched| watched.without_copy_since);
+        since.map_or(Duration::ZERO, |since| now.since(since))
     }
 
     /// How far the data of a process goes that was found alive lately.

@@ -6,15 +6,60 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use ringmaster_ring::{BootId, Holder, MemberId, Ring, Rule, Seq, Shard, ShardEpoch, ShardId, Version};
+use ringmaster_ring::{BootId, Holder, MemberId, Ring, Rule, Seq, Shard, ShardChange, ShardEpoch, ShardId, Version};
 
-use super::StreamId;
+use super::{DiskAck, StreamId};
 use crate::Mono;
 
 /// A replica whose stream broke has this part of the permitted lag to connect again. A live one does so within milliseconds.
 const LAG_PARTS_TO_RECONNECT: u32 = 4;
 /// This part of the permitted lag is left for the commit that removes a late replica: writes wait until the ring says that it is out.
 const LAG_PARTS_TO_LEAVE: u32 = 8;
+
+/// How far the disk of a replica may be behind when it joins the in-sync set: as far as `sync: everySecond` allows.
+const DISK_LAG_MAX: Duration = Duration::from_secs(2);
+/// A replica that syncs before it acknowledges is prompt if it takes so many times as long as others.
+const SYNC_TIMES: u32 = 5;
+
+/// What is known of a replica's disk.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct DiskBook {
+    said: DiskAck,
+    /// A mark that the disk has not reached, and when it was the mark.
+    goal: (Seq, Mono),
+    /// The disk has everything that was committed at this time.
+    current_at: Option<Mono>,
+}
+
+impl DiskBook {
+    fn after(before: Option<Self>, said: DiskAck, mark: Seq, now: Mono) -> Self {
+        let book = Self { said, ..before.unwrap_or(Self { said, goal: (mark, now), current_at: None }) };
+        let (goal, since) = book.goal;
+        match said.synced {
+            Some(synced) if synced >= mark => Self { goal: (mark, now), current_at: Some(now), ..book },
+            Some(synced) if synced >= goal => Self { goal: (mark, now), current_at: Some(since), ..book },
+            Some(_) | None => book,
+        }
+    }
+
+    fn has(&self, seq: Seq) -> bool {
+        self.said.synced.is_some_and(|synced| synced >= seq)
+    }
+
+    /// The replica will acknowledge nothing more.
+    fn holds_up(&self) -> bool {
+        self.said.syncs_first && self.said.is_stopped
+    }
+
+    /// Whether the disk lets its replica join (rule D7). A copy in memory alone is better than none, unless writes would wait for its disk.
+    fn has_caught_up(&self, disk_mark: Seq, now: Mono) -> bool {
+        if self.said.is_stopped {
+            return !self.said.syncs_first;
+        }
+        let is_current = self.current_at.is_some_and(|at| now.since(at) <= DISK_LAG_MAX);
+        (is_current && self.has(disk_mark)) || !Rule::AdditionNeedsDisk.holds()
+    }
+}
 
 /// What is known of one member that follows or should follow.
 #[derive(Clone, Copy, Debug)]
@@ -25,6 +70,8 @@ pub(super) struct ReplicaBook {
     pub(super) newest: StreamId,
     /// What it acknowledged in this epoch, under `boot`.
     pub(super) acked: Option<Seq>,
+    /// What came with that. None if it has no disk.
+    pub(super) disk: Option<DiskBook>,
     /// When it last said anything.
     heard_at: Mono,
     /// When its stream broke, if it has not come again.
@@ -43,6 +90,7 @@ impl ReplicaBook {
             stream: None,
             newest: StreamId(0),
             acked: None,
+            disk: None,
             heard_at: now,
             lost_at: None,
             waiting: None,
@@ -55,8 +103,14 @@ impl ReplicaBook {
         Self { must_leave: true, newest: stream, ..Self::new(boot, now) }
     }
 
-    pub(super) fn opened(boot: BootId, stream: StreamId, acked: Option<Seq>, now: Mono) -> Self {
-        Self { stream: Some(stream), newest: stream, acked, ..Self::new(boot, now) }
+    pub(super) fn opened(
+        boot: BootId,
+        stream: StreamId,
+        acked: Option<Seq>,
+        disk: Option<DiskBook>,
+        now: Mono,
+    ) -> Self {
+        Self { stream: Some(stream), newest: stream, acked, disk, ..Self::new(boot, now) }
     }
 
     fn is_late(&self, now: Mono, lag_max: Duration) -> bool {
@@ -76,6 +130,8 @@ pub(super) struct Adding {
     since: Mono,
     /// The replica is not good any more: remove it, on the same version, so that one of the two comes first.
     pub(super) withdrawn: bool,
+    /// It was chosen before it had acknowledged the mark: see [`Books::addition`].
+    is_early: bool,
 }
 
 /// The books of one epoch.
@@ -86,6 +142,8 @@ pub(super) struct Books {
     start: Seq,
     /// What a replica has to hold before it may be added (rule 3). Never goes back.
     mark: Seq,
+    /// What its disk has to hold by then, however recent that is: all from before this epoch, and all slots that the shard took (rule D7).
+    pub(super) disk_mark: Seq,
     /// The highest sequence that was ever counted as committed in this epoch.
     pub(super) committed: Seq,
     pub(super) adding: Option<Adding>,
@@ -96,7 +154,7 @@ impl Books {
     /// The books of a primary that begins `epoch` with a log that ends at `end`.
     pub(super) fn open(epoch: ShardEpoch, end: Seq, shard: &Shard, now: Mono) -> Self {
         let replicas = shard.in_sync.iter().map(|(member, boot)| (*member, ReplicaBook::new(*boot, now))).collect();
-        Self { epoch, start: end, mark: end, committed: Seq(0), adding: None, replicas }
+        Self { epoch, start: end, mark: end, disk_mark: end, committed: Seq(0), adding: None, replicas }
     }
 
     /// The last record from before this epoch.
@@ -126,12 +184,13 @@ impl Books {
         book.acked.filter(|_| same)
     }
 
-    /// Counts as committed what every needed replica has acknowledged. To be called under a valid lease only.
-    pub(super) fn count(&mut self, me: Holder, shard: &Shard, end: Seq) {
+    /// Counts as committed what every needed replica has acknowledged, as far as this member `vouches` for it. To be called under a valid lease only.
+    pub(super) fn count(&mut self, me: Holder, shard: &Shard, end: Seq, vouches: Seq) {
         let held = self.needed(me, shard).map(|replica| self.acked(replica).unwrap_or_default()).min();
         let held = held.map_or(end, |held| held.min(end));
-        self.committed = self.committed.max(held);
-        self.mark = self.mark.max(self.committed);
+        self.committed = self.committed.max(held.min(vouches));
+        // Reads may see all of it, if the disk here stops.
+        self.mark = self.mark.max(held);
     }
 
     /// Whether every needed replica acknowledged this log up to `seq`, in this epoch. One that has acknowledged nothing yet may hold anything: it is
@@ -140,21 +199,36 @@ impl Books {
         self.needed(me, shard).all(|replica| self.acked(replica).is_some_and(|acked| acked >= seq))
     }
 
+    /// Whether the disk of every needed replica that has one holds this log up to `seq`.
+    pub(super) fn all_disks_hold(&self, me: Holder, shard: &Shard, seq: Seq) -> bool {
+        self.needed(me, shard).all(|replica| self.disk(replica).is_none_or(|disk| disk.has(seq)))
+    }
+
+    fn disk(&self, replica: Holder) -> Option<&DiskBook> {
+        self.replicas.get(&replica.member)?.disk.as_ref()
+    }
+
+    fn syncs_first(&self, replica: Holder) -> bool {
+        self.disk(replica).is_some_and(|disk| disk.said.syncs_first)
+    }
+
     /// Whether no needed replica owes an acknowledgement for longer than `span`.
     pub(super) fn all_answer_within(&self, me: Holder, shard: &Shard, now: Mono, span: Duration) -> bool {
         self.needed(me, shard).all(|replica| {
             let waiting = self.replicas.get(&replica.member).and_then(|book| book.waiting);
+            let span = if self.syncs_first(replica) { span * SYNC_TIMES } else { span };
             self.acked(replica).is_some() && waiting.is_none_or(|(_, since)| now.since(since) <= span)
         })
     }
 
     /// Takes in an acknowledgement of this epoch. False if the stream is not the replica's present one: nothing is sent on it.
-    pub(super) fn ack(&mut self, from: Holder, stream: StreamId, seq: Seq, now: Mono) -> bool {
+    pub(super) fn ack(&mut self, from: Holder, stream: StreamId, seq: Seq, disk: Option<DiskAck>, now: Mono) -> bool {
         let Some(book) = self.replicas.get_mut(&from.member) else { return false };
         if book.boot != from.boot || book.stream != Some(stream) {
             return false;
         }
         book.acked = book.acked.max(Some(seq));
+        book.disk = disk.map(|said| DiskBook::after(book.disk, said, self.mark, now));
         book.heard_at = now;
         if book.waiting.is_some_and(|(waiting, _)| seq >= waiting) {
             book.waiting = None;
@@ -234,7 +308,9 @@ impl Books {
             return false;
         }
         match self.replicas.get(&replica.member) {
-            Some(book) if book.boot == replica.boot => !book.must_leave && !book.is_late(now, lag_max),
+            Some(book) if book.boot == replica.boot => {
+                !book.must_leave && !book.is_late(now, lag_max) && !book.disk.is_some_and(|disk| disk.holds_up())
+            }
             // A newer process of this member follows: the one in the set is gone, or soon will be.
             Some(_) => false,
             None => true,
@@ -261,6 +337,17 @@ impl Books {
         false
     }
 
+    /// What the ring is asked for about the addition. A replica that syncs first is behind by a sync for as long as the mark moves. So it is chosen by what
+    /// it holds in memory. From then on writes wait for it, the mark stands, and it is proposed once it has acknowledged that.
+    pub(super) fn addition(&self) -> Option<ShardChange> {
+        let Adding { replica, withdrawn, is_early, .. } = self.adding?;
+        if withdrawn {
+            return Some(ShardChange::Remove(replica));
+        }
+        let waits = is_early && self.acked(replica) < Some(self.mark) && Rule::AdditionNeedsDisk.holds();
+        (!waits).then_some(ShardChange::Add(replica))
+    }
+
     /// Chooses a replica to add: it acknowledged everything up to the mark, in this epoch, under the boot that it announced
     /// (rules 3 and 4), and would not be removed again at once.
     pub(super) fn begin_addition(
@@ -278,8 +365,16 @@ impl Books {
             let follows = book.stream.is_some() || !Rule::AcksNameBoot.holds();
             let outside = !shard.in_sync.contains_key(id) && member.gone != Some(replica.boot);
             let good = follows && !book.must_leave && !book.is_late(now, lag_max);
-            (outside && good && marked(self.acked(replica)?)).then_some(replica)
+            let held = self.acked(replica)?.max(book.disk.map_or(Seq(0), |disk| disk.said.held));
+            let is_on_disk = book.disk.is_none_or(|disk| disk.has_caught_up(self.disk_mark, now));
+            (outside && good && marked(held) && is_on_disk).then_some(replica)
         });
-        self.adding = next.map(|replica| Adding { replica, version: shard.version, since: now, withdrawn: false });
+        self.adding = next.map(|replica| Adding {
+            replica,
+            version: shard.version,
+            since: now,
+            withdrawn: false,
+            is_early: self.syncs_first(replica),
+        });
     }
 }

@@ -74,6 +74,8 @@ struct Take {
     slots: SlotRange,
     from: ShardCondition,
     to: ShardCondition,
+    /// This shard's record that brought the last of them.
+    own: Seq,
 }
 
 impl Take {
@@ -190,6 +192,9 @@ impl MemberCore {
         }
         if self.target.take.is_none() && !self.target.imports.is_empty() {
             self.target.take = self.next_take(ring, shard);
+            if let (Some(take), Some(books)) = (self.target.take, &mut self.books) {
+                books.disk_mark = books.disk_mark.max(take.own);
+            }
         }
     }
 
@@ -230,7 +235,7 @@ impl MemberCore {
         }
     }
 
-    /// The slots that can be taken now: the source has stopped them, and every in-sync copy here holds all that it had (rules M1 and M4).
+    /// The slots that can be taken now: the source has stopped them, and every in-sync copy here holds all that it had (rules M1, M4 and D8).
     fn next_take(&self, ring: &Ring, shard: &Shard) -> Option<Take> {
         let books = self.books.as_ref()?;
         let to = ring.condition(self.shard_id).filter(|_| ring.has_its_copies(self.shard_id))?;
@@ -239,13 +244,20 @@ impl MemberCore {
             let has_log = reaches(imported.position, released.last) || !Rule::TakeNeedsLog.holds();
             let is_held = books.all_hold(self.me, shard, imported.own) || !Rule::TakeNeedsCopies.holds();
             let from = ShardCondition { shard: import.from, epoch: released.epoch, version: released.version };
-            (has_log && is_held).then_some(Take { slots: *slots, from, to })
+            let own = imported.own;
+            let is_on_disks = self.is_on_disk(own) && books.all_disks_hold(self.me, shard, own);
+            (has_log && is_held && (is_on_disks || !Rule::TakeNeedsDisks.holds())).then_some(Take {
+                slots: *slots,
+                from,
+                to,
+                own,
+            })
         })
     }
 
     /// The proposal that is open. It is repeated until the ring shows what became of it.
     pub(super) fn open_take(&self) -> Option<Command> {
-        self.target.take.map(|Take { slots, from, to }| Command::TakeSlots { slots, from, to })
+        self.target.take.map(|Take { slots, from, to, own: _ }| Command::TakeSlots { slots, from, to })
     }
 
     /// Ends this side of every move. What was taken in stays in the log, for the next primary.

@@ -2,9 +2,12 @@
 
 use std::sync::Arc;
 
-use ringmaster_ring::{Command, Holder, Position, Ring, RingEpoch, Seq, ShardEpoch, ShardId, SlotRange, Version};
+use ringmaster_ring::{
+    Command, DiskBoot, Holder, Position, Ring, RingEpoch, Seq, ShardEpoch, ShardId, SlotRange, Version,
+};
 use serde::{Deserialize, Serialize};
 
+use super::{DiskAck, Held};
 use crate::{GateState, History};
 
 /// One request for a lease, unique in its process.
@@ -78,6 +81,18 @@ pub enum Input {
     /// Withdraws [`Input::Leave`].
     Stay,
 
+    /// The files are read, and the data is `held`. Before this is given in, all of it is synced and the disk names this process, unless that fails.
+    Loaded {
+        held: Held,
+        /// As in [`DiskClaim`](ringmaster_ring::DiskClaim).
+        boots: Vec<DiskBoot>,
+        written_ms: u64,
+    },
+    /// The disk names this process, and holds the data of this [lineage](super::DiskDuty::lineage) up to `seq`. That stays so while the lineage does.
+    Synced { lineage: u64, seq: Seq },
+    /// Nothing is written to the disk any more, until the next [`Input::Synced`].
+    DiskStopped,
+
     /// A replica wants to follow. `kept_after` and `log_end` are the shell's, read from the log when the request came:
     /// records after `kept_after` can still be read, and `log_end` is the last.
     Subscribe {
@@ -98,6 +113,8 @@ pub enum Input {
     ReplicaLost { stream: StreamId, from: Holder },
     /// A replica holds everything up to `seq`, said in `epoch`.
     Ack { stream: StreamId, from: Holder, epoch: ShardEpoch, seq: Seq },
+    /// The same from a replica that has a disk.
+    AckWithDisk { stream: StreamId, from: Holder, epoch: ShardEpoch, seq: Seq, disk: DiskAck },
     /// After [`Output::Barrier`]: nothing runs under the old gate any more, and the log ends at `end` for good.
     Barrier { end: Seq },
 
@@ -255,6 +272,8 @@ pub enum Output {
         to: Holder,
         epoch: ShardEpoch,
         seq: Seq,
+        /// With this it arrives as [`Input::AckWithDisk`]. None below the level of [`Feature::Storage`](ringmaster_ring::Feature::Storage).
+        disk: Option<DiskAck>,
     },
     /// Drop all data and reset the log to nothing, then give in [`Input::Discarded`].
     Discard,

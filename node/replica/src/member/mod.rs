@@ -12,10 +12,12 @@
 //! | `moves`, `import` | as primary: slots on their way to another shard, and to this one |
 //! | `slots` | which slots are served, and which are emptied |
 //! | `lease`, `log` | the lease; what is held |
+//! | `disk` | what its disk holds, and what may therefore be acknowledged |
 //! | `leave` | a process that was asked to end |
 //! | `status` | what tools and people see |
 
 mod books;
+mod disk;
 mod follow;
 mod import;
 mod io;
@@ -33,10 +35,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use ringmaster_ring::{
-    BootId, Command, Holder, MemberId, Position, Ring, Rule, Seq, Shard, ShardChange, ShardEpoch, ShardId,
+    Acks, BootId, Command, Holder, MemberId, Position, Ring, Rule, Seq, Shard, ShardChange, ShardEpoch, ShardId,
 };
 
 use self::books::Books;
+use self::disk::Disk;
 use self::follow::Follow;
 use self::import::{Imported, Released, Target};
 use self::lease::{Lease, LeaseTerms};
@@ -49,6 +52,7 @@ use crate::time::millis;
 use crate::wanted::Proposals;
 use crate::{GateState, History, Mono, Phase};
 
+pub use disk::{DiskAck, DiskDuty};
 pub use io::*;
 
 /// How long a successor waits for the release while the former primary still answers, although its lease is over. It is likely to release by
@@ -100,6 +104,8 @@ pub struct MemberCore {
     /// When each member of the shard was first seen in the in-sync set. `None` if it was there when this process first saw the shard.
     joined_at: BTreeMap<MemberId, Option<Mono>>,
     log: Log,
+    /// None if the data is in memory alone.
+    disk: Option<Disk>,
     /// The highest epoch in which this member served or accepted a stream.
     accepted: ShardEpoch,
     /// Raised whenever data is discarded.
@@ -158,6 +164,7 @@ impl MemberCore {
             epoch_seen_at: Mono::ZERO,
             joined_at: BTreeMap::new(),
             log: Log::new(held),
+            disk: None,
             accepted: ShardEpoch(0),
             lineage: 0,
             lease: Lease::default(),
@@ -215,6 +222,9 @@ impl MemberCore {
             }
             Input::Leave => self.end = Some(End::Asked(now)),
             Input::Stay => self.end = Some(End::Withdrawn),
+            Input::Loaded { held, boots, written_ms } => self.on_loaded(held, boots, written_ms),
+            Input::Synced { lineage, seq } => self.on_synced(lineage, seq, out),
+            Input::DiskStopped => self.on_disk_stopped(out),
             Input::Barrier { end } => {
                 if self.draining {
                     self.draining = false;
@@ -228,12 +238,9 @@ impl MemberCore {
                 self.subscribe(Subscription { stream, from, epoch, last, may_discard, kept_after }, out);
             }
             Input::ReplicaLost { stream, from } => self.replica_lost(stream, from, now),
-            Input::Ack { stream, from, epoch, seq } => {
-                if let Some(books) = self.books.as_mut().filter(|books| books.epoch == epoch)
-                    && !books.ack(from, stream, seq, now)
-                {
-                    out.push(Output::CloseStream { stream, to: from });
-                }
+            Input::Ack { stream, from, epoch, seq } => self.on_ack(stream, from, epoch, (seq, None), now, out),
+            Input::AckWithDisk { stream, from, epoch, seq, disk } => {
+                self.on_ack(stream, from, epoch, (seq, Some(disk)), now, out);
             }
             Input::Busy { stream, from } => {
                 if let Some(books) = &mut self.books {
@@ -281,7 +288,8 @@ impl MemberCore {
 
     /// Does everything that the facts allow.
     fn advance(&mut self, now: Mono, mut after: AfterPublish, out: &mut Vec<Output>) {
-        if let Some(ring) = self.view.clone() {
+        if let Some(ring) = self.view.clone().filter(|_| !self.is_loading()) {
+            self.mind_disk(&ring, now);
             let shard = ring.shards.get(&self.shard_id);
             match shard {
                 _ if self.is_retired => self.retire(&mut after, out),
@@ -473,10 +481,11 @@ impl MemberCore {
 
     /// Counts acknowledgements, while the lease says that nobody else does.
     fn count(&mut self, shard: &Shard, now: Mono) {
+        let vouched = self.vouched(Rule::CommitFollowsSync);
         if let Some(books) = &mut self.books {
             books.watch(self.log.end, now);
             if self.lease.is_valid(books.epoch, now) {
-                books.count(self.me, shard, self.log.end);
+                books.count(self.me, shard, self.log.end, vouched);
             }
         }
     }
@@ -510,10 +519,7 @@ impl MemberCore {
                 books.begin_addition(self.shard_id, ring, shard, now, lag_max);
             }
             changes.extend(remove.into_iter().map(ShardChange::Remove));
-            changes.extend(books.adding.map(|adding| match adding.withdrawn {
-                true => ShardChange::Remove(adding.replica),
-                false => ShardChange::Add(adding.replica),
-            }));
+            changes.extend(books.addition());
             // The former primary cannot be retired before the handover is done: it first hears that its writes were kept.
             if shard.pending_from.is_some() && books.start_is_committed() {
                 let epoch = self.log.history.epoch_at(books.start()).unwrap_or_default();
@@ -521,7 +527,7 @@ impl MemberCore {
             }
         }
         changes.extend(self.end_of_freeze(ring, now));
-        changes.extend(self.hand_over(ring, shard, now));
+        changes.extend(self.hand_over(ring, shard, now).or_else(|| self.hand_over_for_disk(ring, shard, now)));
         let of_shard = changes.into_iter().filter_map(|change| Command::on_shard(ring, self.shard_id, change));
         self.want(of_shard.chain(self.open_take()).chain(self.tell_end(ring)).collect(), now, out);
     }
@@ -553,6 +559,7 @@ impl MemberCore {
         }
         // The lineage stays: nothing is executed here any more, and what was and is kept may still be answered.
         self.log.data = Data::Discarding;
+        self.begin_lineage();
         after.discard = true;
     }
 
@@ -560,6 +567,7 @@ impl MemberCore {
     fn discard(&mut self, after: &mut AfterPublish, out: &mut Vec<Output>) {
         self.log.data = Data::Discarding;
         self.lineage = self.lineage.saturating_add(1);
+        self.begin_lineage();
         self.primary_mark = Seq(0);
         self.kept = Seq(0);
         self.close_books(out);
@@ -574,7 +582,7 @@ impl MemberCore {
         }
         let Some(ring) = &self.view else { return idle };
         let Some(shard) = ring.shards.get(&self.shard_id) else { return idle };
-        let idle = GateState { acks: ring.settings.acks, ..idle };
+        let idle = GateState { acks: if self.syncs_first() { Acks::InSync } else { ring.settings.acks }, ..idle };
         if let Some(books) = &self.books {
             let unfrozen = self.is_frozen(shard) && self.unfreezes_by_timer(ring, now);
             let phase = match () {
@@ -583,12 +591,15 @@ impl MemberCore {
                 () => None,
             };
             if let Some(phase) = phase {
+                let disk_is_stopped = self.disk_refuses_writes();
                 return GateState {
                     phase,
+                    disk_is_stopped,
+                    reads_wait_for_nobody: disk_is_stopped && books.needed(self.me, shard).next().is_none(),
                     epoch: books.epoch,
                     lease_until: self.lease.until(books.epoch),
                     committed: books.committed,
-                    writes_refused: shard.in_sync.len() < usize::from(ring.settings.min_in_sync),
+                    writes_refused: disk_is_stopped || shard.in_sync.len() < usize::from(ring.settings.min_in_sync),
                     ..idle
                 };
             }
@@ -620,6 +631,9 @@ impl MemberCore {
         self.seen_at = self.seen_at.max(now);
         if self.view.as_ref().is_some_and(|view| gap > millis(view.settings.lease_ms) / 2) {
             self.follow.forgive(gap);
+            if let Some(disk) = &mut self.disk {
+                disk.forgive(gap);
+            }
             if let Some(books) = &mut self.books {
                 books.forgive(gap);
             }

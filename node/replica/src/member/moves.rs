@@ -20,6 +20,8 @@ use crate::time::millis;
 /// from ending, up to so many times.
 const FREEZE_FIRST: Duration = Duration::from_millis(50);
 const FREEZE_DOUBLINGS_MAX: u32 = 2;
+/// The same where the target's disks have to sync before it takes the slots.
+const FREEZE_DOUBLINGS_WITH_DISKS_MAX: u32 = 4;
 /// The pause after a freeze in vain. Twice as long after each, up to so many times.
 const PAUSE_FIRST: Duration = Duration::from_millis(50);
 const PAUSE_DOUBLINGS_MAX: u32 = 5;
@@ -270,8 +272,10 @@ impl MemberCore {
     /// shard. Like each change of a shard it names a version, so it does nothing if it comes late.
     pub(super) fn end_of_freeze(&self, ring: &Ring, now: Mono) -> Option<ShardChange> {
         let freeze = self.source.freeze.filter(|_| Rule::FreezeEndsByVersion.holds())?;
-        let patience = FREEZE_FIRST * 2_u32.pow(self.source.in_vain.min(FREEZE_DOUBLINGS_MAX));
         let to = ring.moves.iter().find(|other| other.slots == freeze.slots)?.to;
+        let has_disks = ring.members_of(to).any(|(_, member)| member.has_disk());
+        let doublings_max = if has_disks { FREEZE_DOUBLINGS_WITH_DISKS_MAX } else { FREEZE_DOUBLINGS_MAX };
+        let patience = FREEZE_FIRST * 2_u32.pow(self.source.in_vain.min(doublings_max));
         let target = ring.shards.get(&to)?.primary;
         (now.since(freeze.since) > patience).then_some(ShardChange::Remove(target))
     }

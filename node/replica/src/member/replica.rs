@@ -1,6 +1,6 @@
 //! A replica: whom it follows, what it takes, and when it drops what it has.
 
-use ringmaster_ring::{Holder, Member, Position, Ring, Rule, Seq, Shard, ShardEpoch};
+use ringmaster_ring::{Feature, Holder, Member, Position, Ring, Rule, Seq, Shard, ShardEpoch};
 
 use super::follow::Stage;
 use super::log::Data;
@@ -49,7 +49,8 @@ impl MemberCore {
     fn whom_to_follow(&self, ring: &Ring, shard: &Shard) -> Option<Holder> {
         let announced = |holder: &Holder| ring.members.get(&holder.member).and_then(Member::boot) == Some(holder.boot);
         let whom = if self.is_mine(shard) { shard.pending_from? } else { shard.primary };
-        (announced(&self.me) && announced(&whom) && whom.member != self.me.member).then_some(whom)
+        (announced(&self.me) && announced(&whom) && whom.member != self.me.member && !self.disk_stands())
+            .then_some(whom)
     }
 
     /// Outside the in-sync set in this epoch, by its own view, or with nothing to lose (rule 2).
@@ -89,15 +90,13 @@ impl MemberCore {
         match start {
             StreamStart::After(seq) if seq == self.log.end => {
                 stream.stage = Stage::Following;
-                let to = stream.primary;
                 self.accept_epoch(epoch, out);
-                out.push(Output::SendAck { stream: id, to, epoch, seq });
+                self.acknowledge(out);
             }
             StreamStart::Walk if may_discard && self.log.is_empty() => {
                 stream.stage = Stage::Walking;
                 self.accept_epoch(epoch, out);
-                self.log.data = Data::Partial;
-                out.push(Output::Walk { stream: id });
+                self.begin_walk(id, out);
             }
             StreamStart::Walk if may_discard => {
                 stream.stage = Stage::Clearing;
@@ -178,10 +177,11 @@ impl MemberCore {
     }
 
     /// Tells the primary how far this member has come, in the epoch of the stream.
-    fn acknowledge(&self, out: &mut Vec<Output>) {
+    pub(super) fn acknowledge(&self, out: &mut Vec<Output>) {
         if let Some(stream) = self.follow.stream.filter(|stream| stream.stage == Stage::Following) {
-            let (to, epoch, seq) = (stream.primary, stream.epoch, self.log.end);
-            out.push(Output::SendAck { stream: stream.id, to, epoch, seq });
+            let (to, epoch, seq) = (stream.primary, stream.epoch, self.vouched(Rule::AcksFollowSync));
+            let disk = self.disk_ack().filter(|_| self.view.as_ref().is_some_and(|ring| ring.has(Feature::Storage)));
+            out.push(Output::SendAck { stream: stream.id, to, epoch, seq, disk });
         }
     }
 
@@ -211,9 +211,15 @@ impl MemberCore {
         self.log.reset(History::new(), Seq(0));
         if let Some(stream) = self.follow.stream.as_mut().filter(|stream| stream.stage == Stage::Clearing) {
             stream.stage = Stage::Walking;
-            self.log.data = Data::Partial;
-            out.push(Output::Walk { stream: stream.id });
+            let id = stream.id;
+            self.begin_walk(id, out);
         }
+    }
+
+    fn begin_walk(&mut self, stream: StreamId, out: &mut Vec<Output>) {
+        self.log.data = Data::Partial;
+        self.begin_lineage();
+        out.push(Output::Walk { stream });
     }
 
     /// Notes the release of a former primary. It may come before this member has seen the handover in the ring, and counts once it has.

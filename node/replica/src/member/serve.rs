@@ -3,7 +3,7 @@
 use ringmaster_ring::{Holder, Position, Ring, Rule, Seq, Shard, ShardEpoch};
 
 use super::books::ReplicaBook;
-use super::{MemberCore, Output, RefuseReason, StreamId, StreamStart};
+use super::{DiskAck, MemberCore, Output, RefuseReason, StreamId, StreamStart};
 use crate::Mono;
 
 /// A replica's request for a stream. It is kept until it can be answered: the successor in a handover accepts its replicas
@@ -131,7 +131,24 @@ impl MemberCore {
             StreamStart::After(_) => *acked <= last.seq,
             StreamStart::Walk => false,
         });
-        books.replicas.insert(from.member, ReplicaBook::opened(from.boot, stream, acked, now));
+        let disk = before.and_then(|book| book.disk).filter(|_| acked.is_some());
+        books.replicas.insert(from.member, ReplicaBook::opened(from.boot, stream, acked, disk, now));
+    }
+
+    pub(super) fn on_ack(
+        &mut self,
+        stream: StreamId,
+        from: Holder,
+        epoch: ShardEpoch,
+        (seq, disk): (Seq, Option<DiskAck>),
+        now: Mono,
+        out: &mut Vec<Output>,
+    ) {
+        if let Some(books) = self.books.as_mut().filter(|books| books.epoch == epoch)
+            && !books.ack(from, stream, seq, disk, now)
+        {
+            out.push(Output::CloseStream { stream, to: from });
+        }
     }
 
     pub(super) fn replica_lost(&mut self, stream: StreamId, from: Holder, now: Mono) {

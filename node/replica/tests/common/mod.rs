@@ -26,7 +26,7 @@ pub fn process(member: u32, boot: u64) -> Holder {
 pub fn presence(holder: Holder, level: u32) -> Presence {
     let address = Address { host: "h".to_owned(), client_port: 1, peer_port: 2, http_port: 3 };
     let voter = VoterId(u64::from(holder.member.0));
-    Presence { boot: holder.boot, voter, address, feature_level: FeatureLevel(level), pod: None }
+    Presence { boot: holder.boot, voter, address, feature_level: FeatureLevel(level), pod: None, disk: None }
 }
 
 /// `members` of one shard, all in sync, of which 0 is the primary.

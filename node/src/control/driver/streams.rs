@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use ringmaster_engine::HeldThrough;
-use ringmaster_replica::{Input, StreamId};
+use ringmaster_replica::{DiskAck, Input, StreamId};
 use ringmaster_ring::{Holder, Seq, ShardEpoch};
 
 use super::Driver;
@@ -56,6 +56,7 @@ impl<E: Env> Driver<E> {
 
     /// Decides whether the log keeps records: while somebody reads them, or may soon. In a shard of one member no replica does. A spare that comes
     /// later begins with a full sync in any case. The target of a slot move comes back after its stream broke, and goes on where it was.
+    /// A disk reads the log as a replica does.
     pub(crate) fn keep_log(&self) {
         // Held until the log knows, so that what was decided last holds.
         let streams = self.streams.lock();
@@ -64,7 +65,7 @@ impl<E: Env> Driver<E> {
             let is_alone = shard.is_some_and(|shard| ring.members_of(shard).count() <= 1);
             ring.settings.copies <= 1 && is_alone && ring.moves.iter().all(|other| Some(other.from) != shard)
         });
-        self.engine.log().keep(!nobody_comes || !streams.is_empty() || self.moves.has_streams());
+        self.engine.log().keep(!nobody_comes || self.has_disk || !streams.is_empty() || self.moves.has_streams());
     }
 
     pub(crate) fn unregister_stream(&self, replica: Holder, stream: StreamId) {
@@ -73,8 +74,18 @@ impl<E: Env> Driver<E> {
         self.handle(Input::ReplicaLost { stream, from: replica });
     }
 
-    pub(crate) fn acknowledged(&self, stream: StreamId, from: Holder, epoch: ShardEpoch, seq: Seq) {
+    pub(crate) fn acknowledged(
+        &self,
+        stream: StreamId,
+        from: Holder,
+        epoch: ShardEpoch,
+        seq: Seq,
+        disk: Option<DiskAck>,
+    ) {
         self.tell_log_end();
-        self.handle(Input::Ack { stream, from, epoch, seq });
+        self.handle(match disk {
+            None => Input::Ack { stream, from, epoch, seq },
+            Some(disk) => Input::AckWithDisk { stream, from, epoch, seq, disk },
+        });
     }
 }

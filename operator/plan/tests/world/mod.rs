@@ -463,6 +463,7 @@ impl World {
             longest_write: None,
             work: process.work.clone(),
             room_bytes: self.tells_room.then(|| self.room_of(id)),
+            storage: None,
         }
     }
 
@@ -729,6 +730,7 @@ fn presence(id: MemberId, process: &Process, level: FeatureLevel) -> Presence {
         address: Address { host: format!("10.0.0.{id}"), client_port: 6379, peer_port: 7379, http_port: 8379 },
         feature_level: level,
         pod: Some(process.pod_uid.clone()),
+        disk: None,
     };
     presence.at(level)
 }

@@ -117,8 +117,15 @@ impl World {
                 let kept_after = Seq(self.nodes[to].kept_after);
                 self.input(to, Input::Subscribe { stream, from, epoch, last, may_discard, kept_after, log_end });
             }
-            Packet::Ack { stream, boot, epoch, seq } => {
-                self.input(to, Input::Ack { stream, from: Holder { member, boot }, epoch, seq });
+            Packet::Ack { stream, boot, epoch, seq, disk } => {
+                let from = Holder { member, boot };
+                self.input(
+                    to,
+                    match disk {
+                        None => Input::Ack { stream, from, epoch, seq },
+                        Some(disk) => Input::AckWithDisk { stream, from, epoch, seq, disk },
+                    },
+                );
             }
             Packet::ReplicaLost { stream, boot } => {
                 let from = Holder { member, boot };
@@ -310,8 +317,8 @@ impl World {
                 let delay = self.rng.below(4) * 50_000;
                 self.local(index, delay, Packet::Applied { last: Position { epoch, seq: last } });
             }
-            Output::SendAck { stream, to, epoch, seq } => {
-                let packet = Packet::Ack { stream, boot, epoch, seq };
+            Output::SendAck { stream, to, epoch, seq, disk } => {
+                let packet = Packet::Ack { stream, boot, epoch, seq, disk };
                 self.send_on_stream(index, node_of(to), (index, boot), stream, packet);
             }
             Output::Discard => {

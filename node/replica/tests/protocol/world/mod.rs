@@ -100,6 +100,7 @@ pub enum Packet {
         boot: BootId,
         epoch: ShardEpoch,
         seq: Seq,
+        disk: Option<DiskAck>,
     },
     ReplicaLost {
         stream: StreamId,
@@ -317,7 +318,7 @@ pub struct Setup {
 
 fn presence(index: usize, boot: BootId, feature_level: FeatureLevel) -> Presence {
     let address = Address { host: format!("m{index}"), client_port: 1, peer_port: 2, http_port: 3 };
-    Presence { boot, voter: VoterId(index as u64), address, feature_level, pod: None }
+    Presence { boot, voter: VoterId(index as u64), address, feature_level, pod: None, disk: None }
 }
 
 impl World {

@@ -135,6 +135,7 @@ mod tests {
                 address: Address { host: "h".into(), client_port: 1, peer_port: 2, http_port: 3 },
                 feature_level: FeatureLevel::SUPPORTED,
                 pod: None,
+                disk: None,
             },
         };
         let mut first = 0;

@@ -1,0 +1,242 @@
+//! A member's own disk: what it held at the start, how far it has come since, and what may therefore be acknowledged.
+//!
+//! In: what the thread that writes the files says. Out: the claim that is announced, the [`DiskDuty`] of that thread, and limits for
+//! acknowledgements and commits. Rules D1 to D9 are those of "Disks" in `docs/protocol.md`.
+
+use std::time::Duration;
+
+use ringmaster_ring::{Acks, DiskBoot, DiskClaim, Holder, Ring, Rule, Seq, Shard, ShardChange, SyncMode};
+use serde::{Deserialize, Serialize};
+
+use super::leave::End;
+use super::log::Data;
+use super::{Held, MemberCore, Output};
+use crate::Mono;
+use crate::time::millis;
+
+/// What the thread that writes the files has to go by.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct DiskDuty {
+    /// The in-sync set names no earlier boot of this member, and never will again. Until then the files stay as they were found (rule D2).
+    pub may_change: bool,
+    /// Rises whenever the data is dropped or a walk begins: files of another lineage are of no use.
+    pub lineage: u64,
+    /// The data is that of a log, and no part of a walk.
+    pub is_whole: bool,
+    /// Somebody waits for [`Input::Synced`](super::Input::Synced).
+    pub is_urgent: bool,
+    /// The disk has all that this process acknowledged, and will have all that it acknowledges: see [`DiskBoot::is_complete`].
+    pub is_complete: bool,
+}
+
+/// What a replica tells its primary of its disk, with each acknowledgement.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DiskAck {
+    /// How far the data in its memory goes.
+    pub held: Seq,
+    /// How far its disk goes. None while that holds no whole copy under this boot.
+    pub synced: Option<Seq>,
+    pub is_stopped: bool,
+    /// It acknowledges only what is synced.
+    pub syncs_first: bool,
+}
+
+#[derive(Debug)]
+pub(super) struct Disk {
+    sync: SyncMode,
+    lasts: bool,
+    /// None while the files are read.
+    claim: Option<DiskClaim>,
+    may_change: bool,
+    lineage: u64,
+    synced: Option<Seq>,
+    is_stopped: bool,
+    /// Where the log ended when every copy of the shard had been asked to end. From then on this process syncs first (rule D9).
+    closes_from: Option<Seq>,
+    /// A sequence that is not synced, and since when.
+    waiting: Option<(Seq, Mono)>,
+}
+
+impl Disk {
+    fn syncs_first(&self) -> bool {
+        self.sync == SyncMode::Always || self.closes_from.is_some()
+    }
+
+    fn has(&self, seq: Seq) -> bool {
+        self.synced.is_some_and(|synced| synced >= seq)
+    }
+
+    pub(super) fn forgive(&mut self, gap: Duration) {
+        if let Some((_, since)) = &mut self.waiting {
+            *since = since.plus(gap);
+        }
+    }
+}
+
+impl MemberCore {
+    /// The same for a member that keeps its data on a disk, too. It takes no part before [`Input::Loaded`](super::Input::Loaded).
+    /// `lasts`: see [`DiskClaim::lasts`].
+    #[must_use]
+    pub fn with_disk(self, sync: SyncMode, lasts: bool) -> Self {
+        let disk = Disk {
+            sync,
+            lasts,
+            claim: None,
+            may_change: false,
+            lineage: 0,
+            synced: None,
+            is_stopped: false,
+            closes_from: None,
+            waiting: None,
+        };
+        Self { disk: Some(disk), ..self }
+    }
+
+    /// Whether the files are still being read. The process must not be announced meanwhile: its disk would count as lost.
+    #[must_use]
+    pub fn is_loading(&self) -> bool {
+        self.disk.as_ref().is_some_and(|disk| disk.claim.is_none())
+    }
+
+    /// What this process announces of its disk.
+    #[must_use]
+    pub fn disk_claim(&self) -> Option<&DiskClaim> {
+        self.disk.as_ref()?.claim.as_ref()
+    }
+
+    /// None without a disk.
+    #[must_use]
+    pub fn disk_duty(&self) -> Option<DiskDuty> {
+        let disk = self.disk.as_ref()?;
+        let imports = self.view.as_ref().is_some_and(|ring| ring.moves.iter().any(|other| other.to == self.shard_id));
+        Some(DiskDuty {
+            may_change: disk.may_change,
+            lineage: disk.lineage,
+            is_whole: self.log.data == Data::Whole,
+            is_urgent: disk.syncs_first() || imports,
+            is_complete: disk.sync == SyncMode::Always || disk.closes_from.is_some_and(|end| disk.has(end)),
+        })
+    }
+
+    /// The [lineage](DiskDuty::lineage) of the data and its log, unless it is part of a walk or is being dropped.
+    #[must_use]
+    pub fn whole(&self) -> Option<(u64, Held)> {
+        let lineage = self.disk.as_ref()?.lineage;
+        (self.log.data == Data::Whole).then(|| (lineage, Held { history: self.log.history.clone(), end: self.log.end }))
+    }
+
+    pub(super) fn on_loaded(&mut self, held: Held, boots: Vec<DiskBoot>, written_ms: u64) {
+        let Some(disk) = self.disk.as_mut().filter(|disk| disk.claim.is_none()) else { return };
+        self.log.reset(held.history, held.end);
+        disk.claim = Some(DiskClaim { lasts: disk.lasts, boots, position: self.log.position(), written_ms });
+    }
+
+    pub(super) fn on_synced(&mut self, lineage: u64, seq: Seq, out: &mut Vec<Output>) {
+        let Some(disk) = self.disk.as_mut().filter(|disk| disk.claim.is_some()) else { return };
+        if (lineage == disk.lineage && self.log.data == Data::Whole) || !Rule::SyncNamesLineage.holds() {
+            disk.synced = disk.synced.max(Some(seq));
+            disk.is_stopped = false;
+            self.acknowledge(out);
+        }
+    }
+
+    pub(super) fn on_disk_stopped(&mut self, out: &mut Vec<Output>) {
+        if let Some(disk) = &mut self.disk {
+            disk.is_stopped = true;
+            self.acknowledge(out);
+        }
+    }
+
+    /// The data is about to be another: what the disk has says nothing of it.
+    pub(super) fn begin_lineage(&mut self) {
+        if let Some(disk) = &mut self.disk {
+            disk.lineage = disk.lineage.saturating_add(1);
+            disk.synced = None;
+            disk.waiting = None;
+            disk.closes_from = disk.closes_from.map(|_| Seq(0));
+        }
+    }
+
+    /// Notes what the ring and the time mean for the disk.
+    pub(super) fn mind_disk(&mut self, ring: &Ring, now: Mono) {
+        let Some(disk) = &mut self.disk else { return };
+        let shard = ring.shards.get(&self.shard_id);
+        // An earlier boot may still enter the set until this one is announced.
+        let is_announced = ring.members.get(&self.me.member).is_some_and(|member| member.boot() == Some(self.me.boot));
+        let names_earlier =
+            shard.and_then(|shard| shard.in_sync.get(&self.me.member)).is_some_and(|boot| *boot != self.me.boot);
+        let may_count = names_earlier && disk.claim.as_ref().is_some_and(|claim| !claim.boots.is_empty());
+        disk.may_change |= self.is_retired || (is_announced && (!may_count || !Rule::DiskStandsInSet.holds()));
+
+        let end = self.log.end;
+        disk.waiting = match disk.waiting {
+            _ if !self.executing || disk.has(end) => None,
+            Some((seq, since)) if !disk.has(seq) => Some((seq, since)),
+            Some(_) | None => Some((end, now)),
+        };
+
+        let is_asked = matches!(self.end, Some(End::Asked(_)));
+        let may_close = is_asked && disk.closes_from.is_none() && disk.synced.is_some() && !disk.is_stopped;
+        if may_close && ring.settings.acks == Acks::InSync && shard.is_some_and(|shard| all_end(ring, shard, self.me)) {
+            disk.closes_from = Some(end);
+        }
+    }
+
+    /// Whether the data has to stay as it was loaded, because the shard may yet go on from it (rule D2).
+    pub(super) fn disk_stands(&self) -> bool {
+        self.disk.as_ref().is_some_and(|disk| !disk.may_change)
+    }
+
+    /// Whether nothing is acknowledged or answered here before it is synced.
+    pub(super) fn syncs_first(&self) -> bool {
+        self.disk.as_ref().is_some_and(Disk::syncs_first)
+    }
+
+    /// How much of the log this process may vouch for, to its primary or to clients (rule D3).
+    pub(super) fn vouched(&self, rule: Rule) -> Seq {
+        match &self.disk {
+            Some(disk) if disk.syncs_first() && rule.holds() => self.log.end.min(disk.synced.unwrap_or_default()),
+            Some(_) | None => self.log.end,
+        }
+    }
+
+    pub(super) fn disk_ack(&self) -> Option<DiskAck> {
+        let disk = self.disk.as_ref()?;
+        let Disk { synced, is_stopped, .. } = *disk;
+        Some(DiskAck { held: self.log.end, synced, is_stopped, syncs_first: disk.syncs_first() })
+    }
+
+    /// Whether the disk has the log up to `seq`, or there is none.
+    pub(super) fn is_on_disk(&self, seq: Seq) -> bool {
+        self.disk.as_ref().is_none_or(|disk| disk.has(seq))
+    }
+
+    /// Whether no write could be answered here, since it would never be synced.
+    pub(super) fn disk_refuses_writes(&self) -> bool {
+        self.disk.as_ref().is_some_and(|disk| disk.syncs_first() && disk.is_stopped)
+    }
+
+    /// The handover that a primary asks for whose writes wait for a disk that has stopped, or is as late as no replica may be.
+    pub(super) fn hand_over_for_disk(&self, ring: &Ring, shard: &Shard, now: Mono) -> Option<ShardChange> {
+        let disk = self.disk.as_ref().filter(|disk| disk.syncs_first())?;
+        let books = self.books.as_ref().filter(|_| self.is_primary(shard) && !ring.is_superseded(self.me))?;
+        let lag_max = millis(ring.settings.copy_lag_ms_max);
+        let is_late = disk.waiting.is_some_and(|(_, since)| now.since(since) > lag_max);
+        if !(disk.is_stopped || is_late) || shard.pending_from.is_some() {
+            return None;
+        }
+        let in_sync = shard.in_sync.iter().map(|(member, boot)| Holder { member: *member, boot: *boot });
+        let able =
+            in_sync.filter(|replica| replica.member != self.me.member && books.keeps_up(*replica, ring, now, lag_max));
+        let leaves = |replica: &Holder| ring.members.get(&replica.member).is_some_and(|member| member.leaving);
+        able.min_by_key(|replica| (leaves(replica), replica.member)).map(|to| ShardChange::Handover { to })
+    }
+}
+
+/// Whether `me` is in sync, and every process that is was asked to end or is gone.
+fn all_end(ring: &Ring, shard: &Shard, me: Holder) -> bool {
+    let ends = |holder: Holder| {
+        ring.is_superseded(holder) || ring.members.get(&holder.member).is_some_and(|member| member.leaving)
+    };
+    shard.holds(me) && shard.in_sync.iter().all(|(member, boot)| ends(Holder { member: *member, boot: *boot }))
+}
