@@ -64,6 +64,8 @@ struct Import {
     /// What came on the present stream. The data's own notes say what is there of earlier ones: a piece that did not fit has made it void.
     imported: Option<Imported>,
     released: Option<Released>,
+    /// This shard's record that had brought everything when the release came. Later ones only say how far the source's log has gone, and never end.
+    released_with: Option<Seq>,
     again_at: Mono,
     pause: Duration,
 }
@@ -117,7 +119,7 @@ impl Target {
 impl Import {
     fn new(begun: RingEpoch, from: ShardId) -> Self {
         let (again_at, pause) = (Mono::ZERO, Duration::ZERO);
-        Self { begun, from, stream: None, imported: None, released: None, again_at, pause }
+        Self { begun, from, stream: None, imported: None, released: None, released_with: None, again_at, pause }
     }
 
     fn stop(&mut self, after: &mut AfterPublish) {
@@ -162,6 +164,9 @@ impl MemberCore {
     pub(super) fn on_move_released(&mut self, id: StreamId, released: Released) {
         if let Some(import) = self.target.open(id) {
             import.released = Some(released);
+            let whole =
+                import.imported.filter(|imported| imported.is_whole && reaches(imported.position, released.last));
+            import.released_with = whole.map(|imported| imported.own);
         }
     }
 
@@ -239,12 +244,14 @@ impl MemberCore {
     fn next_take(&self, ring: &Ring, shard: &Shard) -> Option<Take> {
         let books = self.books.as_ref()?;
         let to = ring.condition(self.shard_id).filter(|_| ring.has_its_copies(self.shard_id))?;
+        let has_disks = ring.members_of(self.shard_id).any(|(_, member)| member.has_disk());
         self.target.imports.iter().find_map(|(slots, import)| {
             let (imported, released) = (import.imported.filter(|imported| imported.is_whole)?, import.released?);
             let has_log = reaches(imported.position, released.last) || !Rule::TakeNeedsLog.holds();
-            let is_held = books.all_hold(self.me, shard, imported.own) || !Rule::TakeNeedsCopies.holds();
+            // Disks are always behind the newest record.
+            let own = import.released_with.filter(|_| has_disks).unwrap_or(imported.own);
+            let is_held = books.all_hold(self.me, shard, own) || !Rule::TakeNeedsCopies.holds();
             let from = ShardCondition { shard: import.from, epoch: released.epoch, version: released.version };
-            let own = imported.own;
             let is_on_disks = self.is_on_disk(own) && books.all_disks_hold(self.me, shard, own);
             (has_log && is_held && (is_on_disks || !Rule::TakeNeedsDisks.holds())).then_some(Take {
                 slots: *slots,
