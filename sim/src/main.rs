@@ -32,7 +32,7 @@ struct Arguments {
     #[arg(long, value_parser = |text: &str| parse_name(text, &Plot::ALL))]
     plot: Option<Plot>,
     /// A rule of the protocol to do without, by its name in the code. Only in a program that was built with `--features mutations`.
-    #[arg(long, value_parser = |text: &str| parse_name(text, &[&Rule::OF_SHARDS[..], &Rule::OF_MOVES].concat()))]
+    #[arg(long, value_parser = |text: &str| parse_name(text, &[&Rule::OF_SHARDS[..], &Rule::OF_MOVES, &Rule::OF_DISKS].concat()))]
     without: Option<Rule>,
     /// Threads; each runs whole seeds.
     #[arg(long, default_value_t = 2)]

@@ -16,7 +16,8 @@ const SEEDS: u64 = 300;
 /// Schedules of single messages, which their own tests play with and without the rule.
 const SCRIPTS: &str = concat!(
     include_str!("../../node/replica/tests/protocol/scripted.rs"),
-    include_str!("../../node/replica/tests/protocol/moves.rs")
+    include_str!("../../node/replica/tests/protocol/moves.rs"),
+    include_str!("../../node/replica/tests/protocol/disks.rs")
 );
 
 /// What goes wrong without a rule.
@@ -79,6 +80,17 @@ fn finder(rule: Rule) -> Finder {
         Rule::ReleaseNeedsCopies => Finder::Plot(Plot::SourcesComeBack),
         Rule::ImportMatchesByEpoch => Finder::Plot(Plot::SourcesDie),
         Rule::ImportEmptiesFirst => Finder::Plot(Plot::ImportsBreak),
+        Rule::DiskNamesBoot
+        | Rule::DiskStandsInSet
+        | Rule::AcksFollowSync
+        | Rule::CommitFollowsSync
+        | Rule::AdditionNeedsDisk
+        | Rule::SyncNamesLineage
+        | Rule::RecoveryWaitsForAll
+        | Rule::RecoveryTakesGreatest
+        | Rule::DisksRaiseVersion
+        | Rule::EmptyVoidsDisks
+        | Rule::TakeNeedsDisks => Finder::Script,
     }
 }
 
@@ -106,7 +118,7 @@ fn check(rule: Rule) {
 
 #[test]
 fn every_rule_is_needed() {
-    let (rules, next) = ([&Rule::OF_SHARDS[..], &Rule::OF_MOVES].concat(), AtomicUsize::new(0));
+    let (rules, next) = ([&Rule::OF_SHARDS[..], &Rule::OF_MOVES, &Rule::OF_DISKS].concat(), AtomicUsize::new(0));
     let work = || {
         while let Some(rule) = rules.get(next.fetch_add(1, Ordering::Relaxed)) {
             check(*rule);

@@ -55,6 +55,10 @@ impl Writes {
         self.0.iter().map(|word| word.count_ones()).sum()
     }
 
+    pub fn iter(self) -> impl Iterator<Item = u16> {
+        (0..WRITES_MAX as u16).filter(move |id| self.has(*id))
+    }
+
     /// The highest number in it.
     pub fn last(&self) -> Option<u16> {
         let (word, ones) = self.0.iter().enumerate().rfind(|(_, ones)| **ones != 0)?;

@@ -10,6 +10,7 @@
     reason = "a test that cannot go on fails"
 )]
 
+mod disks;
 mod ledger;
 mod moves;
 mod random;

@@ -17,7 +17,7 @@ const MOVED: Region = 1;
 // --- random schedules ---
 
 /// Moves the regions in the middle to and fro, aborts some moves, and begins some again.
-fn move_some(world: &mut World, per_mille: u64) {
+pub fn move_some(world: &mut World, per_mille: u64) {
     if !world.rng.per_mille(per_mille) {
         return;
     }
@@ -30,7 +30,7 @@ fn move_some(world: &mut World, per_mille: u64) {
     }
 }
 
-fn clients(world: &mut World) {
+pub fn clients(world: &mut World) {
     for _ in 0..world.rng.below(5) {
         let region = world.rng.below(REGIONS as u64) as usize;
         let anybody = world.rng.below(world.nodes.len() as u64) as usize;

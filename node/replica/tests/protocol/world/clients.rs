@@ -122,7 +122,7 @@ impl World {
             self.ledger.acknowledged += 1;
             let mut written = Writes::NONE;
             written.insert(id);
-            return self.ledger.observe(&written);
+            return self.tell(&written);
         }
         self.note(|| format!("      read answered at {index}"));
         self.ledger.reads += 1;
@@ -130,7 +130,21 @@ impl World {
         if of_primary && let Some(missing) = pending.before.missing_in(&pending.seen) {
             self.fail(format!("stale read at {index}: it does not show write {missing}"));
         }
-        self.ledger.observe(&pending.seen);
+        // Such a read may show a write that a power cut takes away.
+        if !self.nodes[index].replica.gate_state().reads_wait_for_nobody {
+            self.tell(&pending.seen);
+        }
+    }
+
+    fn tell(&mut self, writes: &Writes) {
+        if !self.modes.is_empty() {
+            let mut news = *writes;
+            news.remove_all(&self.ledger.observed);
+            if news != Writes::NONE {
+                self.told_at.extend(news.iter().map(|write| (write, self.now)));
+            }
+        }
+        self.ledger.observe(writes);
     }
 
     pub fn unanswered(&self) -> usize {

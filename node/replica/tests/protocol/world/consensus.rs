@@ -5,14 +5,34 @@ use std::sync::Arc;
 use ringmaster_replica::*;
 use ringmaster_ring::*;
 
-use super::data::{Data, regions_in};
+use super::data::{Data, Entry, Region, regions_in};
 use super::{MS, Packet, SHARD, TICK, World};
 use crate::ledger::Writes;
+
+pub(super) fn held_of(log: &[Entry]) -> Held {
+    let mut history = History::new();
+    for (n, entry) in log.iter().enumerate() {
+        if history.last_epoch() < entry.epoch {
+            history.begin(entry.epoch, Seq(n as u64 + 1));
+        }
+    }
+    Held { history, end: Seq(log.len() as u64) }
+}
 
 impl World {
     /// What the ring says to a command, as if the leader had proposed it this moment.
     pub fn commit(&mut self, command: &Command) -> bool {
         let Ok(next) = self.ring().apply(command) else { return false };
+        if let Command::Shard {
+            shard,
+            change: change @ (ShardChange::StartEmpty { .. } | ShardChange::Recover { .. }),
+            ..
+        } = command
+            && !self.modes.is_empty()
+        {
+            self.recoveries += usize::from(matches!(change, ShardChange::Recover { .. }));
+            self.judge_disks(*shard, &next);
+        }
         if let Command::Shard { shard, change: ShardChange::StartEmpty { .. }, .. } = command {
             self.lose_everything(*shard);
         }
@@ -54,14 +74,18 @@ impl World {
         }
         self.losses += 1;
         for region in regions_in(&shard.slots) {
-            let made = (0..self.writes[region]).map(|nth| super::clients::number_of(region, nth));
-            let mut lost = Writes::NONE;
-            made.for_each(|id| lost.insert(id));
-            self.ledger.lose(&lost);
+            self.ledger.lose(&self.made_in(region));
         }
         for node in &mut self.nodes {
             node.pending.retain(|pending| pending.wrote.is_some());
         }
+    }
+
+    /// Every write that was executed in a region.
+    pub(super) fn made_in(&self, region: Region) -> Writes {
+        let mut made = Writes::NONE;
+        (0..self.writes[region]).for_each(|nth| made.insert(super::clients::number_of(region, nth)));
+        made
     }
 
     /// Makes `index` the leader. The former hears of it later, the others soon.
@@ -106,6 +130,7 @@ impl World {
     }
 
     fn stop(&mut self, index: usize, keeps_disk: bool, back_after: Option<u64>) {
+        self.leave_volume(index);
         let node = &mut self.nodes[index];
         node.alive = false;
         node.out.clear();
@@ -134,13 +159,7 @@ impl World {
             return;
         }
         let boot = BootId(self.nodes[index].boot.0 + 1);
-        let mut history = History::new();
-        for (n, entry) in self.nodes[index].log.iter().enumerate() {
-            if history.last_epoch() < entry.epoch {
-                history.begin(entry.epoch, Seq(n as u64 + 1));
-            }
-        }
-        let held = Held { history, end: Seq(self.nodes[index].log.len() as u64) };
+        let held = held_of(&self.nodes[index].log);
         let replica = self.replica(index, self.nodes[index].shard, boot, held);
         let node = &mut self.nodes[index];
         node.alive = true;
@@ -150,6 +169,7 @@ impl World {
         node.lead = Lead::default();
         node.announced_at = 0;
         node.paused_until = 0;
+        self.begin_to_load(index);
         self.note(|| format!("      restarted {index} as {boot:?}"));
         if let Some(leader) = self.leader {
             let newest = self.rings.len() - 1;

@@ -82,6 +82,9 @@ impl World {
                 }
             }
             Packet::Restart => self.boot_again(to),
+            Packet::Loaded => self.loaded(to),
+            Packet::Stored(step) => self.stored(to, step),
+            Packet::Synced { lineage, seq } => self.synced(to, lineage, seq),
             Packet::Learn { index } => {
                 let ring = self.rings[index].clone();
                 self.nodes[to].known = self.nodes[to].known.max(index);
@@ -170,9 +173,11 @@ impl World {
         let (boot, known) = (self.nodes[index].boot, self.nodes[index].known);
         let id = MemberId(index as u32);
         let Some(member) = self.rings[known].members.get(&id).filter(|m| m.is_active()) else { return };
-        if member.boot() != Some(boot) && self.now >= self.nodes[index].announced_at + 20 * MS {
+        let is_new = member.boot() != Some(boot) && !self.nodes[index].replica.is_loading();
+        if is_new && self.now >= self.nodes[index].announced_at + 20 * MS {
             self.nodes[index].announced_at = self.now;
-            let presence = presence(index, boot, self.level);
+            let disk = self.nodes[index].replica.disk_claim().cloned();
+            let presence = Presence { disk, ..presence(index, boot, self.level) };
             let command = Command::Announce { member: id, if_version: member.version, presence };
             self.propose(index, command);
         }
@@ -220,6 +225,7 @@ impl World {
         for output in outputs {
             self.output(index, output);
         }
+        self.store(index);
     }
 
     pub(super) fn output(&mut self, index: usize, output: Output) {

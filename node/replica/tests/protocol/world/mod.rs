@@ -4,6 +4,7 @@
 mod clients;
 mod consensus;
 mod data;
+mod disks;
 mod member;
 mod moves;
 mod network;
@@ -16,6 +17,7 @@ use ringmaster_replica::*;
 use ringmaster_ring::*;
 
 use self::data::{Data, Entry, Shares};
+use self::disks::{Stored, Volume};
 use self::moves::{Giving, Taking};
 use crate::ledger::{Ledger, Writes};
 use crate::rng::Rng;
@@ -62,6 +64,12 @@ pub enum Packet {
     },
     NotLeading,
     Restart,
+    Loaded,
+    Stored(Stored),
+    Synced {
+        lineage: u64,
+        seq: Seq,
+    },
     // Between members.
     Learn {
         index: usize,
@@ -213,6 +221,8 @@ pub struct Node {
     pub lead: Lead,
     log: Vec<Entry>,
     data: Data,
+    /// None if its data is in memory alone.
+    volume: Option<Volume>,
     /// Whose the slots are. Unknown where no slots can move: all are the shard's.
     shares: Option<Shares>,
     giving: Vec<Giving>,
@@ -296,6 +306,15 @@ pub struct World {
     pub trace: Option<Vec<String>>,
     pub hash: u64,
     pub losses: usize,
+    pub recoveries: usize,
+    /// Members have disks that sync in these ways, in turn.
+    modes: Vec<SyncMode>,
+    /// How long a sync takes at most.
+    pub sync_ms_max: u64,
+    /// When a client first heard of each write, where members have disks.
+    told_at: BTreeMap<u16, u64>,
+    /// Writes from before their shard started empty.
+    voided: Writes,
 }
 
 #[derive(Clone, Copy)]
@@ -323,17 +342,24 @@ fn presence(index: usize, boot: BootId, feature_level: FeatureLevel) -> Presence
 
 impl World {
     pub fn new(setup: &Setup) -> Self {
+        Self::with_disks(setup, &[])
+    }
+
+    pub fn with_disks(setup: &Setup, modes: &[SyncMode]) -> Self {
         let holders = setup.data * usize::from(setup.shards);
         let count = holders + setup.witnesses;
         let level = if setup.shards > 1 { Feature::SlotMoves.level() } else { FeatureLevel::FIRST };
+        let level = if modes.is_empty() { level } else { Feature::Storage.level() };
         let shard_of = |index: usize| (index < holders).then(|| ShardId((index / setup.data) as u16));
         let mut founders = BTreeMap::new();
         for index in 0..count {
+            let has_disk = !modes.is_empty() && index < holders;
+            let disk = has_disk.then(|| DiskClaim { lasts: true, ..DiskClaim::default() });
             let founder = FoundingMember {
                 shard: shard_of(index),
                 template: String::new(),
                 placement: Placement::default(),
-                presence: presence(index, BootId(index as u64 * 1_000 + 1), level),
+                presence: Presence { disk, ..presence(index, BootId(index as u64 * 1_000 + 1), level) },
             };
             founders.insert(MemberId(index as u32), founder);
         }
@@ -379,6 +405,11 @@ impl World {
             trace: std::env::var_os("TRACE").map(|_| Vec::new()),
             hash: 0,
             losses: 0,
+            recoveries: 0,
+            modes: modes.to_vec(),
+            sync_ms_max: 3,
+            told_at: BTreeMap::new(),
+            voided: Writes::NONE,
         };
         world.note_owners();
         for index in 0..count {
@@ -403,6 +434,7 @@ impl World {
             lead: Lead::default(),
             log: Vec::new(),
             data: Data::EMPTY,
+            volume: self.modes.iter().cycle().nth(index).filter(|_| shard.is_some()).map(|sync| Volume::new(*sync)),
             shares: None,
             giving: Vec::new(),
             taking: Vec::new(),
@@ -419,6 +451,7 @@ impl World {
             known: 0,
         };
         self.nodes.push(node);
+        self.begin_to_load(index);
         self.believed_leader.push(self.leader);
         let newest = self.rings.len() - 1;
         self.local(index, 0, Packet::Learn { index: newest });

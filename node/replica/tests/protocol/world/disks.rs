@@ -1,0 +1,241 @@
+//! Members' disks, the thread that writes them, and what a shard may lose when it goes on from one.
+
+use ringmaster_replica::*;
+use ringmaster_ring::*;
+
+use super::consensus::held_of;
+use super::data::{Data, Entry, regions_in};
+use super::{Envelope, MS, Packet, World};
+use crate::ledger::Writes;
+
+/// How often a disk is synced that nobody waits for.
+const PERIOD: u64 = 1_000 * MS;
+/// What `everySecond` may lose.
+const TAIL: u64 = 2_000 * MS;
+
+/// What outlives a process.
+pub struct Volume {
+    pub sync: SyncMode,
+    boots: Vec<DiskBoot>,
+    log: Vec<Entry>,
+    /// When its process last looked at the data for something that is on the disk now.
+    looked_at: u64,
+    /// The lineage of the present process that the files are of.
+    lineage: u64,
+    /// What is being written. A power cut may keep any beginning of it.
+    writing: Option<Stored>,
+    has_told: bool,
+    is_stopped: bool,
+    /// It was lost, or has stopped, since the in-sync set last ceased to name an earlier process.
+    was_lost: bool,
+    has_stopped: bool,
+    is_released: bool,
+}
+
+/// One step of the thread that writes the files.
+#[derive(Clone, Debug)]
+pub struct Stored {
+    duty: DiskDuty,
+    /// None if the files are deleted, since the data is of another lineage.
+    log: Option<Vec<Entry>>,
+    looked_at: u64,
+}
+
+impl Stored {
+    pub fn deletes(&self) -> bool {
+        self.log.is_none()
+    }
+
+    pub fn is_after_a_walk(&self) -> bool {
+        self.log.is_some() && self.duty.lineage > 0
+    }
+}
+
+impl Volume {
+    pub(super) fn new(sync: SyncMode) -> Self {
+        Self {
+            sync,
+            boots: Vec::new(),
+            log: Vec::new(),
+            looked_at: 0,
+            lineage: 0,
+            writing: None,
+            has_told: false,
+            is_stopped: false,
+            was_lost: false,
+            has_stopped: false,
+            is_released: false,
+        }
+    }
+}
+
+impl World {
+    /// A process begins on its volume: it has no data before it has read the files.
+    pub(super) fn begin_to_load(&mut self, index: usize) {
+        let Some(sync) = self.nodes[index].volume.as_ref().map(|volume| volume.sync) else { return };
+        let core = self.replica(index, self.nodes[index].shard, self.nodes[index].boot, Held::default());
+        let node = &mut self.nodes[index];
+        node.replica = core.with_disk(sync, true);
+        (node.log, node.data, node.kept_after) = (Vec::new(), Data::EMPTY, 0);
+        let delay = self.rng.below(self.sync_ms_max * 4) * MS;
+        self.local(index, delay, Packet::Loaded);
+    }
+
+    pub(super) fn loaded(&mut self, index: usize) {
+        let (now, has_log) = (self.now, self.rng.per_mille(700));
+        let node = &mut self.nodes[index];
+        let volume = node.volume.as_mut().unwrap();
+        let boots = volume.boots.clone();
+        if !volume.is_stopped {
+            volume.boots.push(DiskBoot { boot: node.boot, is_complete: volume.sync == SyncMode::Always });
+        }
+        if boots.is_empty() && !volume.was_lost {
+            volume.looked_at = volume.looked_at.max(now);
+        }
+        (volume.lineage, volume.has_told, volume.is_released) = (0, false, false);
+        (node.log, node.data) = (volume.log.clone(), Data::of(&volume.log));
+        node.kept_after = if has_log { 0 } else { node.log.len() as u64 };
+        let (held, written_ms) = (held_of(&node.log), volume.looked_at / MS);
+        self.input(index, Input::Loaded { held, boots, written_ms });
+        self.announce(index);
+    }
+
+    /// Begins the next step of the thread that writes the files, if one is due.
+    pub(super) fn store(&mut self, index: usize) {
+        let me = self.holder(index);
+        let names_earlier = |shard: &Shard| shard.in_sync.contains_key(&me.member) && !shard.holds(me);
+        let is_earlier_named = self.ring().shards.values().any(names_earlier);
+        let (now, node) = (self.now, &mut self.nodes[index]);
+        let (Some(volume), Some(duty)) = (&mut node.volume, node.replica.disk_duty()) else { return };
+        if node.replica.is_loading() || volume.writing.is_some() || !duty.may_change {
+            return;
+        }
+        if !is_earlier_named && !std::mem::replace(&mut volume.is_released, true) {
+            (volume.was_lost, volume.has_stopped) = (false, volume.is_stopped);
+        }
+        if volume.is_stopped {
+            if !std::mem::replace(&mut volume.has_told, true) {
+                self.input(index, Input::DiskStopped);
+            }
+            return;
+        }
+        let is_listed = volume.boots == [DiskBoot { boot: node.boot, is_complete: duty.is_complete }];
+        let is_due = !is_listed
+            || !volume.has_told
+            || now >= volume.looked_at + PERIOD
+            || (duty.is_urgent && node.log.len() > volume.log.len());
+        let log = match () {
+            () if duty.lineage != volume.lineage => None,
+            () if duty.is_whole && is_due => Some(node.log.clone()),
+            () => return,
+        };
+        volume.writing = Some(Stored { duty, log, looked_at: now });
+        let step = volume.writing.clone().unwrap();
+        self.after_a_sync(index, Packet::Stored(step));
+    }
+
+    /// Something that happens inside a member, and that a schedule may hold back.
+    fn after_a_sync(&mut self, index: usize, packet: Packet) {
+        let envelope = Envelope { from: index, to: index, to_boot: Some(self.nodes[index].boot), packet };
+        self.filter_or(envelope, |world, envelope| {
+            let at = world.now + world.rng.between(100, world.sync_ms_max * 1_000) * 1_000;
+            world.enqueue(at, envelope);
+        });
+    }
+
+    pub(super) fn stored(&mut self, index: usize, Stored { duty, log, looked_at }: Stored) {
+        let boot = self.nodes[index].boot;
+        let volume = self.nodes[index].volume.as_mut().unwrap();
+        volume.writing = None;
+        if !volume.is_stopped {
+            (volume.lineage, volume.looked_at, volume.has_told) = (duty.lineage, looked_at, log.is_some());
+            volume.boots = log.iter().map(|_| DiskBoot { boot, is_complete: duty.is_complete }).collect();
+            volume.log = log.unwrap_or_default();
+            if volume.has_told {
+                let seq = Seq(volume.log.len() as u64);
+                self.after_a_sync(index, Packet::Synced { lineage: duty.lineage, seq });
+            }
+        }
+        self.store(index);
+    }
+
+    pub(super) fn synced(&mut self, index: usize, lineage: u64, seq: Seq) {
+        // The thread says nothing of an earlier sync after it has said that it stopped.
+        if self.nodes[index].volume.as_ref().is_some_and(|volume| !volume.is_stopped) {
+            self.input(index, Input::Synced { lineage, seq });
+        }
+    }
+
+    /// The process ends. Of what was being appended, any beginning stays.
+    pub(super) fn leave_volume(&mut self, index: usize) {
+        let Some(volume) = &mut self.nodes[index].volume else { return };
+        if let Some(Stored { log: Some(log), .. }) = volume.writing.take()
+            && !volume.boots.is_empty()
+            && !volume.is_stopped
+        {
+            let kept = self.rng.between(volume.log.len() as u64, log.len() as u64);
+            volume.log = log[..kept as usize].to_vec();
+        }
+    }
+
+    /// The disk of a member that does not run is replaced by an empty one.
+    pub fn lose_disk(&mut self, index: usize) {
+        assert!(!self.nodes[index].alive);
+        self.note(|| format!("      disk of {index} is lost"));
+        if let Some(volume) = &mut self.nodes[index].volume {
+            *volume = Volume { was_lost: true, ..Volume::new(volume.sync) };
+        }
+    }
+
+    /// A disk takes no more writes, or takes them again.
+    pub fn stop_disk(&mut self, index: usize, is_stopped: bool) {
+        let volume = self.nodes[index].volume.as_mut().filter(|volume| volume.is_stopped != is_stopped);
+        let Some(volume) = volume else { return };
+        (volume.is_stopped, volume.has_told) = (is_stopped, false);
+        volume.has_stopped = true;
+        self.note(|| format!("      disk of {index} is stopped: {is_stopped}"));
+    }
+
+    /// Judges a commit by which a shard goes on from a disk, or from none, and strikes from the ledger what that may lose.
+    pub(super) fn judge_disks(&mut self, id: ShardId, next: &Ring) {
+        let (before, shard) = (self.ring().clone(), &next.shards[&id]);
+        let recovery = shard.disks.recovery.filter(|recovery| recovery.epoch == shard.epoch);
+        let kept = match recovery {
+            Some(DiskRecovery { member, position, .. }) => {
+                let log = &self.nodes[member.0 as usize].volume.as_ref().unwrap().log;
+                // A disk that was lost since its announcement shows in the next commit.
+                let Some(log) = log.get(..position.seq.0 as usize) else { return };
+                Data::of(log).set
+            }
+            None => Writes::NONE,
+        };
+        let mut lost = Writes::NONE;
+        regions_in(&shard.slots).into_iter().for_each(|region| lost.add(&self.made_in(region)));
+        if let Some(back) = kept.only(&lost).only(&self.voided).last() {
+            return self.fail(format!("write {back} is back from before the shard started empty"));
+        }
+        lost.remove_all(&kept);
+        let first_told = lost.only(&self.ledger.observed).iter().map(|write| (self.told_at[&write], write)).min();
+        if let Some((told_at, write)) = first_told {
+            let had_to_keep = |member: &&MemberId| {
+                let is_given_up = before.members[*member].gone == before.members[*member].boot();
+                let volume = self.nodes[member.0 as usize].volume.as_ref().filter(|volume| !volume.was_lost);
+                let is_old = |volume: &Volume| !volume.has_stopped && told_at + TAIL < volume.looked_at;
+                !is_given_up && volume.is_some_and(|volume| volume.sync == SyncMode::Always || is_old(volume))
+            };
+            if let Some(member) = before.shards[&id].in_sync.keys().find(had_to_keep) {
+                return self.fail(format!("lost write {write}: the disk of {member} had to keep it"));
+            }
+            if recovery.is_some_and(|recovery| recovery.is_complete) {
+                return self.fail(format!("lost write {write}: the ring says that none is"));
+            }
+        }
+        if recovery.is_none() {
+            self.voided.add(&lost);
+        }
+        if !recovery.is_some_and(|recovery| recovery.is_complete) {
+            self.ledger.lose(&lost);
+            self.nodes.iter_mut().for_each(|node| node.pending.retain(|pending| pending.wrote.is_some()));
+        }
+    }
+}
