@@ -71,6 +71,7 @@ pub fn router(reporter: Arc<Reporter>, secrets: Secrets, orders: mpsc::Sender<Ht
         .route("/readyz", get(readyz))
         .route("/metrics", get(metrics))
         .route("/v1/ring", get(ring))
+        .route("/v1/logged-ring", get(logged_ring))
         .route("/v1/rings", get(rings))
         .route("/v1/status", get(status))
         .route("/v1/digests", get(digests))
@@ -121,6 +122,17 @@ async fn ring(State(http): State<Http>, headers: HeaderMap) -> Response {
         Some(ring) => Json(ring.without_users()).into_response(),
         None => (StatusCode::NOT_FOUND, "this process knows no ring\n").into_response(),
     }
+}
+
+/// For `ringmaster recover` alone: see [`Control::logged_ring`](crate::control::Control::logged_ring).
+async fn logged_ring(State(http): State<Http>, headers: HeaderMap) -> Result<Response, Response> {
+    if !is_known(&http, &headers) {
+        return Err((StatusCode::UNAUTHORIZED, "this needs the ring's token\n").into_response());
+    }
+    Ok(match http.aside(Reporter::logged_ring).await? {
+        Some(ring) => Json(&*ring).into_response(),
+        None => (StatusCode::NOT_FOUND, "this process has no ring to tell but that of /v1/ring\n").into_response(),
+    })
 }
 
 #[derive(Deserialize)]

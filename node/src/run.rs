@@ -296,7 +296,9 @@ impl Member {
         let held = control.driver().end();
         tracing::info!(%generation, end = %held.end, "begins anew with the data that it holds");
         let boot = control.identity().boot;
-        let former = control.view().ring().map(|ring| FormerRing { ring, boot }).or(former);
+        let former_ring =
+            [control.logged_ring(), control.view().ring()].into_iter().flatten().max_by_key(|ring| ring.epoch);
+        let former = former_ring.map(|ring| FormerRing { ring, boot }).or(former);
         let engine = Arc::clone(control.driver().engine());
         Some((generation, Legacy { engine, held, former, is_leaving: control.is_leaving() }))
     }

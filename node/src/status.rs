@@ -71,6 +71,10 @@ impl Reporter {
         self.control.view().ring().or_else(|| self.former.as_ref().map(|former| Arc::clone(&former.ring)))
     }
 
+    pub fn logged_ring(&self) -> Option<Arc<Ring>> {
+        self.control.logged_ring()
+    }
+
     pub fn rings_after(&self, epoch: RingEpoch) -> Vec<Arc<Ring>> {
         self.control.rings_after(epoch)
     }

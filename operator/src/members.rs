@@ -189,6 +189,11 @@ impl Members {
         None
     }
 
+    /// The last ring in the log of a voter that was started after the ring had lost its majority. None from any other member.
+    pub(crate) async fn logged_ring(&self, endpoint: &Endpoint, token: &str) -> Result<Option<Ring>, MemberError> {
+        self.read(endpoint, "/v1/logged-ring", Some(token)).await
+    }
+
     async fn ring(&self, endpoint: &Endpoint, token: Option<&str>) -> Result<Option<Ring>, MemberError> {
         let ring = match self.read::<Ring>(endpoint, "/v1/ring", token).await {
             // A member of another generation tells what everybody may see, as it does without TLS.

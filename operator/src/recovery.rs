@@ -10,7 +10,7 @@ use anyhow::Context as _;
 use clap::ValueEnum;
 use ringmaster_plan::observed::{Birth, Identity};
 use ringmaster_plan::{Observed, Recovery, RecoveryStep, StaleCopies, Timestamp, recover};
-use ringmaster_ring::{Generation, MemberId};
+use ringmaster_ring::{Generation, Member, MemberId};
 
 use crate::members::{Endpoint, MemberError, Members};
 
@@ -72,7 +72,8 @@ pub(crate) async fn carry_out(
 ) -> anyhow::Result<()> {
     let mut begun: Option<Instant> = None;
     loop {
-        let look = site.look().await?;
+        let mut look = site.look().await?;
+        read_logs(&mut look, members).await?;
         let stale = consent.stale_copies.map(StaleCopies::from);
         let Recovery { next, outcome } = match recover(&look.observed, &look.births, stale, Timestamp::now()) {
             Ok(recovery) => recovery,
@@ -128,6 +129,29 @@ pub(crate) async fn carry_out(
             }
         }
     }
+}
+
+/// After a power cut no process has been told of the ring, unless that has a majority. Where members have disks, the voters' logs stand in.
+async fn read_logs(look: &mut Look, members: &Members) -> anyhow::Result<()> {
+    let Observed { statuses, ring: newest, .. } = &mut look.observed;
+    if statuses.values().all(|status| status.storage.is_none()) {
+        return Ok(());
+    }
+    for (id, endpoint) in look.endpoints.iter().filter(|(id, _)| statuses.contains_key(id)) {
+        let logged = match members.logged_ring(endpoint, &look.token).await {
+            Ok(logged) => logged,
+            // It is of another generation.
+            Err(MemberError::OtherToken(_)) => None,
+            Err(error) => return Err(error).with_context(|| format!("the log of member {id}: repeat the command")),
+        };
+        *newest = newest.take().into_iter().chain(logged).max_by_key(|ring| (ring.generation, ring.epoch));
+    }
+    if let Some(ring) = newest.as_ref().filter(|ring| ring.members.values().any(Member::has_disk)) {
+        for status in statuses.values_mut() {
+            status.ring_epoch.get_or_insert(ring.epoch);
+        }
+    }
+    Ok(())
 }
 
 async fn until_anew(

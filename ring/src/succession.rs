@@ -9,8 +9,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    BootId, Feature, FeatureLevel, Generation, Holder, Member, MemberId, Position, Presence, Rejection, Ring,
-    RingEpoch, Shard, ShardEpoch, ShardId, Version,
+    BootId, CountingDisk, Feature, FeatureLevel, Generation, Holder, Member, MemberId, Position, Presence, Rejection,
+    Ring, RingEpoch, Shard, ShardEpoch, ShardId, Version,
 };
 
 /// What the next generation is formed from.
@@ -51,6 +51,8 @@ pub enum Remnant {
         most_advanced: MemberId,
         copies: BTreeSet<MemberId>,
     },
+    /// The best disk of those whose process was in sync and is no more. A survivor has loaded it.
+    Disk(CountingDisk),
     /// The most advanced of the copies that were not in sync: acknowledged writes may be missing.
     Stale(MemberId),
     Nothing,
@@ -91,6 +93,14 @@ impl Succession {
         if let Some((most_advanced, _)) = of_shard().filter(was_in_sync).max_by_key(rank) {
             let copies = of_shard().filter(was_in_sync).map(|(member, _)| member).collect();
             return Remnant::InSync { most_advanced, copies };
+        }
+        let counts = |(member, survivor): (MemberId, &Survivor)| {
+            let claim = survivor.presence.disk.as_ref().filter(|claim| claim.position == survivor.position)?;
+            shard.counts(Holder { member, boot: survivor.presence.boot }, claim, self.former.settings.acks)
+        };
+        let disks = of_shard().filter(|_| !self.is_former_outdated).filter_map(counts);
+        if let Some(disk) = disks.max_by_key(CountingDisk::rank) {
+            return Remnant::Disk(disk);
         }
         let has_data = |(_, survivor): &(MemberId, &Survivor)| survivor.position > Position::default();
         match of_shard().filter(has_data).max_by_key(rank) {
@@ -142,7 +152,7 @@ impl Survivor {
 impl Ring {
     /// The first document of the next generation.
     ///
-    /// A shard goes on with its copies that were in sync, as after a failover to the most advanced one. One of which nothing is left gets a
+    /// A shard goes on with its copies that were in sync, as after a failover to the most advanced one, or else from the best disk. One of which nothing is left gets a
     /// member that has yet to be made, and is lost until [`Settings::on_data_loss`](crate::Settings::on_data_loss) has it start empty there.
     ///
     /// # Errors
@@ -189,21 +199,28 @@ impl Ring {
             let holder = |member: &MemberId| {
                 survivors.get(member).map(|survivor| Holder { member: *member, boot: survivor.presence.boot })
             };
+            let epoch = succession.epoch_after(*id, shard);
+            let mut disks = shard.disks;
             let (primary, in_sync, losses) = match succession.remnant(*id) {
+                Remnant::Disk(disk) => {
+                    disks.note(epoch, disk);
+                    (Some(disk.holder), Vec::new(), shard.losses)
+                }
                 Remnant::InSync { most_advanced, copies } => {
                     (holder(&most_advanced), copies.iter().filter_map(holder).collect(), shard.losses)
                 }
                 Remnant::Stale(member) if *takes_stale => {
+                    // Its data may be older than an empty start, and counts from now on.
+                    (disks.recovery, disks.empty_since) = (None, ShardEpoch(0));
                     (holder(&member), holder(&member).into_iter().collect(), shard.losses.saturating_add(1))
                 }
                 Remnant::Stale(_) | Remnant::Nothing => (None, Vec::new(), shard.losses),
             };
             let primary = primary.unwrap_or_else(|| next.reserve_for_lost(*id, template));
             let in_sync = in_sync.into_iter().chain([primary]).map(|copy| (copy.member, copy.boot)).collect();
-            let epoch = succession.epoch_after(*id, shard);
             // What was decided on the former ring is refused.
             let version = Version(shard.version.0.max(epoch.0)).next();
-            let shard = Shard { epoch, version, losses, ..Shard::new(shard.slots.clone(), primary, in_sync) };
+            let shard = Shard { epoch, version, losses, disks, ..Shard::new(shard.slots.clone(), primary, in_sync) };
             next.shards.insert(*id, shard);
         }
         next.give_places();

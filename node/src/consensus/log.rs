@@ -160,6 +160,11 @@ impl Store {
         self.contents.lock().electorates()
     }
 
+    pub(crate) fn entries_after(&self, index: Option<u64>) -> Vec<Entry<Types>> {
+        let contents = self.contents.lock();
+        contents.entries.values().filter(|entry| Some(entry.log_id.index) > index).cloned().collect()
+    }
+
     pub(crate) fn snapshot(&self) -> Option<StoredSnapshot> {
         self.contents.lock().snapshot.clone()
     }

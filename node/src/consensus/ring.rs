@@ -219,6 +219,12 @@ impl<E: Env> Consensus<E> {
         self.ring.clone()
     }
 
+    /// The ring by all of this voter's log. Nobody may act on it while the ring lives: its last changes may never be committed.
+    #[must_use]
+    pub fn logged_ring(&self, supported: FeatureLevel) -> Option<Arc<Ring>> {
+        StateMachine::replay(&self.store, supported)
+    }
+
     /// The rings after an epoch that this voter has applied, one for each commit, as far back as they are kept.
     #[must_use]
     pub fn rings_after(&self, epoch: RingEpoch) -> Vec<Arc<Ring>> {

@@ -58,6 +58,15 @@ impl StateMachine {
         Ok((Self { store, state, published, recent, supported }, ring))
     }
 
+    /// The ring that all of the store's log leads to, whether its last entries were committed or not.
+    pub(crate) fn replay(store: &Store, supported: FeatureLevel) -> Option<Arc<Ring>> {
+        let (mut machine, _) = Self::open(store.clone(), RecentRings::default(), supported).ok()?;
+        for entry in store.entries_after(machine.state.last_applied.map(|applied| applied.index)) {
+            machine.apply_entry(entry).ok()?;
+        }
+        machine.state.ring
+    }
+
     /// # Errors
     /// The entry leads to a ring that this process does not understand. It is not published.
     fn apply_entry(&mut self, entry: Entry<Types>) -> Result<CommandOutcome, TooNew> {

@@ -12,7 +12,7 @@ use std::fmt::Write as _;
 
 use ringmaster_ring::{
     Feature, Generation, Member, MemberId, MemberStatus, OnDataLoss, Position, Presence, Remnant, Ring, RingEpoch,
-    ShardId, Succession, Survivor, VoterId,
+    ShardId, StorageState, Succession, Survivor, VoterId,
 };
 
 use super::remembered::Remembered;
@@ -87,6 +87,7 @@ pub fn recover(
         ));
     }
     refuse_while_others_may_live(&view)?;
+    refuse_while_disks_are_read(&view)?;
     refuse_while_data_is_held_by_older_versions(&view, ring)?;
     let survivors: BTreeMap<MemberId, &MemberStatus> = survivors(&view, ring).collect();
     let generation = generation_after(&view, identity, births);
@@ -150,6 +151,15 @@ pub(super) fn way_to_start_empty(view: &View<'_>) -> String {
     format!(
         "`kubectl delete pods -n {namespace} -l {label}={uid} --force` gives up all data, and a new ring starts empty"
     )
+}
+
+/// What a member holds is not known before it has read its disk.
+fn refuse_while_disks_are_read(view: &View<'_>) -> Result<(), String> {
+    let loads = |status: &MemberStatus| status.storage.as_ref().is_some_and(|disk| disk.state == StorageState::Loading);
+    match view.observed.statuses.iter().find(|(_, status)| loads(status)) {
+        Some((id, _)) => Err(format!("{} still reads its disk: repeat the command once it is done", view.name(*id))),
+        None => Ok(()),
+    }
 }
 
 /// A member of 0.1 cannot begin anew, and would refuse after others have done so for good. One that holds no data is not needed.
@@ -285,13 +295,21 @@ fn outcome(
     let (left, all) = (ring.voters.iter().filter(is_left).count(), ring.voters.len());
     let gone = all.saturating_sub(left);
     let mut text = format!("{gone} of {all} voters of the ring are gone. Generation {generation}:\n");
-    let was_in_sync = |shard: &ShardId| matches!(succession.remnant(*shard), Remnant::InSync { .. });
+    let was_in_sync = |shard: &ShardId| matches!(succession.remnant(*shard), Remnant::InSync { .. } | Remnant::Disk(_));
     for shard in ring.shards.keys() {
         let fate = match succession.remnant(*shard) {
             Remnant::InSync { most_advanced, copies } => {
                 let others: Vec<String> = copies.iter().filter(|copy| **copy != most_advanced).map(at).collect();
                 let beside = if others.is_empty() { String::new() } else { format!(", beside {}", others.join(", ")) };
                 format!("goes on with {}, which was in sync{beside}", at(&most_advanced))
+            }
+            Remnant::Disk(disk) => {
+                let kept = match (disk.is_complete, Timestamp::from_millisecond(disk.written_ms.cast_signed())) {
+                    (true, _) => "has every acknowledged write".to_owned(),
+                    (false, Ok(last)) if disk.written_ms > 0 => format!("may lack writes after {last:.0}"),
+                    (false, _) => "may lack the last writes".to_owned(),
+                };
+                format!("goes on with the disk of {}, which was in sync and {kept}", at(&disk.holder.member))
             }
             Remnant::Stale(copy) => match stale {
                 Some(StaleCopies::Keep) => {
