@@ -40,6 +40,13 @@ impl Batch {
     pub fn end(&self) -> Position {
         Position { epoch: self.entry_epoch, seq: self.last }
     }
+
+    /// The records after `after` up to `through`, without a copy. `None` if the batch has none of them.
+    #[must_use]
+    pub fn between(&self, after: Seq, through: Seq) -> Option<Self> {
+        let first = self.first.max(after.next());
+        (first <= self.last.min(through)).then(|| runs::cut(self, first, through, usize::MAX))
+    }
 }
 
 impl fmt::Debug for Batch {

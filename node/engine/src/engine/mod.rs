@@ -187,6 +187,8 @@ pub struct Engine {
     pub(crate) observed: ChangeObserver,
     /// Raised again and again while a long record is applied, to show that it makes progress.
     steps_applied: AtomicU64,
+    /// Held while a batch is applied, and taken before any lane: see [`Engine::between_batches`].
+    applying: Mutex<()>,
     /// How many keys were removed because they had expired, and how many to make room.
     expired: AtomicU64,
     evicted: AtomicU64,
@@ -234,6 +236,7 @@ impl Engine {
             random: AtomicU64::new(0),
             observed: ChangeObserver::default(),
             steps_applied: AtomicU64::new(0),
+            applying: Mutex::default(),
             expired: AtomicU64::new(0),
             evicted: AtomicU64::new(0),
             expires_actively: AtomicBool::new(true),

@@ -1,5 +1,6 @@
 //! Being a replica: applying what a primary sends.
 
+use std::sync::PoisonError;
 use std::sync::atomic::Ordering;
 
 use ringmaster_ring::{Position, Seq, Slot};
@@ -31,13 +32,22 @@ impl Engine {
         if first.0.checked_add(found) != last.0.checked_add(1) {
             return Err(BadRecord::Count { first: first.0, last: last.0, found });
         }
-        let (mut rest, mut seq) = (&bytes[..], first);
-        while let Some((content, behind)) = record::split_frame(rest) {
-            self.apply_content(content, seq)?;
-            (rest, seq) = (behind, seq.next());
-        }
-        self.log.adopt(batch);
-        Ok(())
+        self.between_batches(|| {
+            let (mut rest, mut seq) = (&bytes[..], first);
+            while let Some((content, behind)) = record::split_frame(rest) {
+                self.apply_content(content, seq)?;
+                (rest, seq) = (behind, seq.next());
+            }
+            self.log.adopt(batch);
+            Ok(())
+        })
+    }
+
+    /// Runs `work` while no other batch is applied. In the middle of a batch the data is ahead of the log's end, so a
+    /// [`walk`](Self::walk) at a replica has to read each chunk in here.
+    pub fn between_batches<T>(&self, work: impl FnOnce() -> T) -> T {
+        let _applying = self.applying.lock().unwrap_or_else(PoisonError::into_inner);
+        work()
     }
 
     /// Changes again and again while [`apply`](Self::apply) gets on with a long record.

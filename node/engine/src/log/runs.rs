@@ -223,7 +223,7 @@ fn long_record_bytes(run: &Batch) -> usize {
 }
 
 /// The part of a run from `first` on, up to `through` and up to about `bytes_max` bytes.
-fn cut(run: &Batch, first: Seq, through: Seq, bytes_max: usize) -> Batch {
+pub(super) fn cut(run: &Batch, first: Seq, through: Seq, bytes_max: usize) -> Batch {
     if first == run.first && run.last <= through && run.bytes.len() <= bytes_max {
         return run.clone();
     }
