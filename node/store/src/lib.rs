@@ -1,0 +1,34 @@
+//! A shard's copy on a disk: its log, its snapshots, and the manifest that names them.
+//!
+//! Owns the format of these files (`docs/storage-files.md`), and the order of writes by which they survive a power cut at any instant.
+//! In: batches of the shard's log, and walks over its data. Out: the same after a restart, or the reason why the files are of no use.
+//! Pure: files come in through [`Files`], and the time as an argument.
+//!
+//! | part | job |
+//! |---|---|
+//! | [`Store`] | the files of one member: opens, loads, appends, and replaces the manifest |
+//! | [`SnapshotWriter`], [`SnapshotReader`] | a snapshot on any stream of bytes |
+//! | [`SnapshotWalk`] | writes an engine's data to a snapshot while commands run |
+//! | [`Logs`], [`LogReader`] | reads records back |
+//! | [`MemoryDisk`] | files in memory that fail as real ones do, for tests |
+
+mod block;
+mod error;
+mod files;
+mod header;
+mod log;
+mod manifest;
+mod memory;
+mod snapshot;
+mod store;
+mod walk;
+
+pub use error::{FormatError, StoreError};
+pub use files::{FileReader, FileWriter, Files, Room, Volumes};
+pub use header::Origin;
+pub use log::{LogReader, Logs};
+pub use manifest::ListedBoot;
+pub use memory::{Fault, MemoryDisk};
+pub use snapshot::{Part, SnapshotEnd, SnapshotReader, SnapshotWriter};
+pub use store::{Found, NewSnapshot, Store, StoreConfig, WrittenSnapshot};
+pub use walk::{SnapshotError, SnapshotWalk, WalkStep};

@@ -1,0 +1,143 @@
+//! Reads the files of a log: to check them and find their end, and to get records back.
+
+use std::fmt;
+use std::io::BufReader;
+use std::sync::Arc;
+
+use ringmaster_engine::Batch;
+use ringmaster_ring::Seq;
+
+use crate::block::{BlockReader, Head, Kind};
+use crate::header::FileKind;
+use crate::manifest::{LogFile, file_name};
+use crate::{FileReader, Files, FormatError, StoreError};
+
+/// How many bytes of a file are read at a time.
+pub(crate) const READ_BYTES: usize = 256 << 10;
+
+type Blocks = BlockReader<BufReader<Box<dyn FileReader>>>;
+
+fn open(files: &dyn Files, log: &LogFile) -> Result<Blocks, FormatError> {
+    let file = files.open(&file_name(FileKind::Log, log.serial))?;
+    let blocks = BlockReader::new(BufReader::with_capacity(READ_BYTES, file), FileKind::Log)?;
+    if blocks.header.serial != log.serial {
+        return Err(FormatError::Damaged { at: 0, why: "another file's header stands" });
+    }
+    Ok(blocks)
+}
+
+/// A file of the log, up to two places.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Checked {
+    /// As far as it can be read.
+    pub(crate) whole: LogFile,
+    /// As far as an fsync is known to have succeeded. The rest may be in the page cache alone.
+    pub(crate) durable: LogFile,
+}
+
+/// Checks every block of a file, and shows `found` the head of each that has records.
+///
+/// A bad block ends an open file, as a power cut leaves it. It is damage if the manifest or a later block says that it was durable.
+pub(crate) fn check(files: &dyn Files, log: &LogFile, mut found: impl FnMut(&Head)) -> Result<Checked, FormatError> {
+    let mut blocks = open(files, log)?;
+    let (mut whole, mut durable) = (LogFile { last: log.after, bytes: blocks.at, ..*log }, *log);
+    while log.is_open || whole.last < log.last {
+        let head = match blocks.block() {
+            Ok((head, _)) => head,
+            Err(bad @ FormatError::Damaged { .. }) => {
+                let is_damage = whole.last < log.last || blocks.was_synced()?;
+                return if is_damage { Err(bad) } else { Ok(Checked { whole, durable }) };
+            }
+            Err(error) => return Err(error),
+        };
+        match head.kind {
+            Kind::Synced if whole.last > durable.last => durable = whole,
+            Kind::Synced => {}
+            Kind::Records if head.first == whole.last.next() && head.first <= head.last => {
+                (whole.last, whole.bytes) = (head.last, blocks.at);
+                found(&head);
+            }
+            _ => return Err(FormatError::Damaged { at: whole.bytes, why: "records do not follow each other" }),
+        }
+    }
+    Ok(Checked { whole: *log, durable: *log })
+}
+
+/// The durable records of a store at one instant. Any thread may read them, while the store goes on.
+#[derive(Clone, Debug)]
+pub struct Logs {
+    pub(crate) files: Arc<dyn Files>,
+    pub(crate) logs: Vec<LogFile>,
+}
+
+impl Logs {
+    /// Whether the record that follows `after` is there.
+    #[must_use]
+    pub fn has_after(&self, after: Seq) -> bool {
+        self.logs.iter().any(|log| log.after <= after && after < log.last)
+    }
+
+    /// About how many bytes of records follow `after`: the file in which that lies counts in proportion.
+    #[must_use]
+    pub fn bytes_after(&self, after: Seq) -> u64 {
+        let part = |log: &LogFile| {
+            let (lacks, has) = (log.last.0.saturating_sub(after.max(log.after).0), log.last.0 - log.after.0);
+            (u128::from(log.bytes) * u128::from(lacks) / u128::from(has.max(1))) as u64
+        };
+        self.logs.iter().map(part).fold(0, u64::saturating_add)
+    }
+
+    #[must_use]
+    pub fn read_after(self, after: Seq) -> LogReader {
+        LogReader { logs: self, after, open: None }
+    }
+}
+
+pub struct LogReader {
+    logs: Logs,
+    /// The last record that was returned.
+    after: Seq,
+    open: Option<(LogFile, Blocks)>,
+}
+
+impl LogReader {
+    /// The next records; none if the logs do not have them.
+    ///
+    /// # Errors
+    /// A file cannot be read, is damaged, or was removed after a snapshot.
+    pub fn next_batch(&mut self) -> Result<Option<Batch>, StoreError> {
+        let after = self.after;
+        let Some(log) = self.logs.logs.iter().copied().find(|log| log.after <= after && after < log.last) else {
+            return Ok(None);
+        };
+        let batch = self.read(log);
+        let batch = batch.map_err(|error| StoreError::reading(&file_name(FileKind::Log, log.serial))(error))?;
+        self.after = batch.last;
+        Ok(Some(batch))
+    }
+
+    fn read(&mut self, log: LogFile) -> Result<Batch, FormatError> {
+        let mut blocks = match self.open.take() {
+            Some((of, blocks)) if of == log => blocks,
+            _ => open(&*self.logs.files, &log)?,
+        };
+        loop {
+            let (head, unread) = blocks.head()?;
+            if head.kind != Kind::Records || head.last <= self.after {
+                blocks.skip(unread)?;
+                continue;
+            }
+            let batch = head.batch(blocks.payload(unread)?).between(self.after, log.last);
+            let batch = batch.filter(|batch| batch.first == self.after.next() && batch.first <= batch.last);
+            let batch = batch.ok_or(blocks.damaged("records do not follow each other"))?;
+            self.open = Some((log, blocks));
+            return Ok(batch);
+        }
+    }
+}
+
+impl fmt::Debug for LogReader {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "LogReader(after {})", self.after)
+    }
+}

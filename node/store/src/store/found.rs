@@ -1,0 +1,270 @@
+//! What a process finds in its directories when it starts. Nothing changes there before [`Found::claim`].
+
+use std::collections::BTreeSet;
+use std::io::BufReader;
+use std::ops::ControlFlow;
+use std::sync::Arc;
+
+use ringmaster_engine::Engine;
+use ringmaster_replica::{Held, History};
+use ringmaster_ring::{Position, Seq};
+
+use super::{Store, StoreConfig};
+use crate::header::{FileKind, Header};
+use crate::log::{self, READ_BYTES};
+use crate::manifest::{ListedBoot, LogFile, MANIFEST, Manifest, SnapshotFile, file_name, serials};
+use crate::{FormatError, Logs, Origin, Part, SnapshotReader, StoreError, Volumes};
+
+/// Files whose manifest and log were checked. The snapshot is checked while it is loaded.
+#[derive(Debug)]
+pub struct Found {
+    config: StoreConfig,
+    /// With the files of the log as far as they are whole.
+    manifest: Manifest,
+    /// The part of the open file that is known to be durable.
+    durable: Option<LogFile>,
+    held: Held,
+}
+
+impl Store {
+    /// Looks at the directories, which may be empty.
+    ///
+    /// # Errors
+    /// The files are damaged, of another member or of a later version, or cannot be read.
+    pub fn open(config: StoreConfig) -> Result<Found, StoreError> {
+        let Volumes { main, log } = &config.volumes;
+        let manifest = Manifest::read(&**main)?;
+        if let Some((origin, _)) = &manifest {
+            config.check_owner(MANIFEST, origin)?;
+        }
+        let mut has_files = false;
+        // Also files that the manifest does not name: they would be removed, and the log's volume may be somebody else's.
+        for (files, kind) in [(main, FileKind::Snapshot), (log, FileKind::Log)] {
+            for serial in serials(&**files, kind)? {
+                let name = file_name(kind, serial);
+                match Header::read(&mut files.open(&name).map_err(StoreError::io(&name))?, kind) {
+                    Ok(header) => config.check_owner(&name, &header.origin)?,
+                    // A power cut may have come before the header was durable.
+                    Err(FormatError::Damaged { .. }) => {}
+                    Err(error) => return Err(StoreError::reading(&name)(error)),
+                }
+                has_files = true;
+            }
+        }
+        let manifest = match manifest {
+            Some((_, manifest)) => manifest,
+            None if !has_files => Manifest::default(),
+            None => return Err(StoreError::damaged(MANIFEST, "it is missing, though there are logs or snapshots")),
+        };
+        let mut found = Found { config, manifest, durable: None, held: Held::default() };
+        found.check_logs()?;
+        Ok(found)
+    }
+}
+
+impl StoreConfig {
+    fn check_owner(&self, file: &str, found: &Origin) -> Result<(), StoreError> {
+        let Origin { cluster, generation, shard, member, boot: _ } = self.origin;
+        let is_own = (found.cluster, found.shard, found.member) == (cluster, shard, member)
+            && (self.oldest_generation..=generation).contains(&found.generation);
+        if is_own { Ok(()) } else { Err(StoreError::Foreign { file: file.to_owned(), found: *found }) }
+    }
+}
+
+impl Found {
+    /// Where the log ends, and where its epochs began.
+    #[must_use]
+    pub fn held(&self) -> &Held {
+        &self.held
+    }
+
+    #[must_use]
+    pub fn position(&self) -> Position {
+        Position { epoch: self.held.history.epoch_at(self.held.end).unwrap_or_default(), seq: self.held.end }
+    }
+
+    /// The earlier processes under which the files are whole.
+    #[must_use]
+    pub fn boots(&self) -> &[ListedBoot] {
+        &self.manifest.boots
+    }
+
+    /// When the last record was written, in milliseconds since 1970; 0 if there is none.
+    #[must_use]
+    pub fn written_ms(&self) -> u64 {
+        self.manifest.written_ms
+    }
+
+    /// About how many bytes there are to load.
+    #[must_use]
+    pub fn bytes(&self) -> u64 {
+        let snapshot = self.manifest.snapshot.as_ref().map_or(0, |snapshot| snapshot.bytes);
+        snapshot.saturating_add(self.logs().bytes_after(self.manifest.snapshot_seq()))
+    }
+
+    /// Leaves out the records that a later primary has replaced, by that primary's history. Returns how many these are.
+    ///
+    /// The log stays as it is unless the history has a later epoch, and unless both have a position in common that the snapshot has not passed.
+    pub fn cut_to(&mut self, primary: &History) -> u64 {
+        let (own, end) = (&self.held.history, self.held.end);
+        let is_common = |seq: Seq| own.epoch_at(seq).is_some() && own.epoch_at(seq) == primary.epoch_at(seq);
+        let mut common = self.manifest.snapshot_seq();
+        if primary.last_epoch() <= self.position().epoch || is_common(end) || !is_common(common) {
+            return 0;
+        }
+        // Two logs that differ at one record differ at all later ones.
+        let mut differs = end;
+        while common.next() < differs {
+            let middle = Seq(common.0.midpoint(differs.0));
+            *(if is_common(middle) { &mut common } else { &mut differs }) = middle;
+        }
+        self.manifest.logs.retain(|log| log.after < common);
+        if let Some(last) = self.manifest.logs.last_mut() {
+            last.last = common;
+        }
+        self.held = held_through(std::mem::take(&mut self.held.history), common);
+        end.0 - common.0
+    }
+
+    /// Applies the snapshot to an empty engine. `goes_on` hears how many more bytes were loaded, and may end the work.
+    ///
+    /// # Errors
+    /// The file is damaged or cannot be read. The engine's data is of no use then.
+    pub fn load_snapshot(
+        &self,
+        engine: &Engine,
+        mut goes_on: impl FnMut(u64) -> ControlFlow<()>,
+    ) -> Result<ControlFlow<()>, StoreError> {
+        let Some(SnapshotFile { serial, end, bytes: _ }) = &self.manifest.snapshot else {
+            return Ok(ControlFlow::Continue(()));
+        };
+        let name = file_name(FileKind::Snapshot, *serial);
+        let file = self.config.volumes.main.open(&name).map_err(FormatError::from);
+        let reader = file.and_then(|file| SnapshotReader::new(BufReader::with_capacity(READ_BYTES, file)));
+        let mut reader = reader.map_err(StoreError::reading(&name))?;
+        loop {
+            let before = reader.bytes();
+            let part = reader.next_part().map_err(StoreError::reading(&name))?;
+            part.apply_to(engine).map_err(|error| StoreError::damaged(&name, error))?;
+            match part {
+                Part::End(found) if found == *end && reader.serial() == *serial => {
+                    return Ok(ControlFlow::Continue(()));
+                }
+                Part::End(_) => return Err(StoreError::damaged(&name, "it is not the one that the manifest names")),
+                _ if goes_on(reader.bytes() - before).is_break() => return Ok(ControlFlow::Break(())),
+                _ => {}
+            }
+        }
+    }
+
+    /// Applies the log to the engine that has the snapshot. Otherwise as [`Found::load_snapshot`].
+    pub fn load_log(
+        &self,
+        engine: &Engine,
+        mut goes_on: impl FnMut(u64) -> ControlFlow<()>,
+    ) -> Result<ControlFlow<()>, StoreError> {
+        let mut reader = self.logs().read_after(self.manifest.snapshot_seq());
+        while let Some(batch) = reader.next_batch()? {
+            let damaged = |error| StoreError::damaged("the log", format!("{error}, after record {}", batch.first));
+            engine.apply(&batch).map_err(damaged)?;
+            if goes_on(batch.bytes.len() as u64).is_break() {
+                return Ok(ControlFlow::Break(()));
+            }
+        }
+        Ok(ControlFlow::Continue(()))
+    }
+
+    /// Makes durable what was found, and adds this process to the manifest. `is_complete`: it acknowledges no write before it is synced.
+    ///
+    /// # Errors
+    /// The disk cannot be written now. The files hold what they held, and this may be called again.
+    pub fn claim(&self, is_complete: bool) -> Result<Store, StoreError> {
+        let mut store = self.store(is_complete)?;
+        let mut manifest = self.manifest.clone();
+        if let Some((open, durable)) = manifest.logs.pop_if(|last| last.is_open).zip(self.durable) {
+            let durable = LogFile { last: durable.last.min(open.last), is_open: false, ..durable };
+            manifest.logs.extend(Some(durable).filter(|log| log.last > log.after));
+            // The tail is copied, not synced: after a failed fsync the page cache shows bytes that no later fsync will write.
+            store.skip_to(durable.last);
+            let mut tail = self.logs().read_after(durable.last);
+            while let Some(batch) = tail.next_batch()? {
+                store.append(&batch, manifest.written_ms)?;
+            }
+            store.sync()?;
+            store.end_file();
+            manifest.logs.append(store.log_files());
+        }
+        (store.manifest, store.apart) = (manifest, None);
+        (store.end, store.synced) = (self.held.end, self.held.end);
+        store.list_own_boot();
+        store.write_manifest()?;
+        Ok(store)
+    }
+
+    /// As [`Found::claim`] and then [`Store::clear`], for a process that holds other data: no manifest lists it for these files.
+    pub fn claim_cleared(&self, is_complete: bool) -> Result<Store, StoreError> {
+        let mut store = self.store(is_complete)?;
+        store.clear()?;
+        Ok(store)
+    }
+
+    /// A store that has no data yet, and leaves alone the files that were found and those of an earlier attempt to claim them.
+    fn store(&self, is_complete: bool) -> Result<Store, StoreError> {
+        let Volumes { main, log } = &self.config.volumes;
+        // A process that was killed may have left its last manifest in the page cache alone.
+        main.sync_names().map_err(StoreError::sync(MANIFEST))?;
+        let on_disk = Manifest::read(&**main)?.unwrap_or((self.config.origin, Manifest::default())).1;
+        let named: BTreeSet<u64> = on_disk.serials().chain(self.manifest.serials()).collect();
+        let there = [serials(&**main, FileKind::Snapshot)?, serials(&**log, FileKind::Log)?].concat();
+        let mut store = Store {
+            config: self.config.clone(),
+            manifest: Manifest::default(),
+            is_unwritten: false,
+            next_serial: there.iter().chain(&named).max().map_or(1, |last| last.saturating_add(1)),
+            named,
+            apart: Some(Vec::new()),
+            writer: None,
+            end: Seq(0),
+            synced: Seq(0),
+            new_snapshot: None,
+            is_complete,
+        };
+        // Half a snapshot may take the room that the manifest needs.
+        store.remove_unused()?;
+        Ok(store)
+    }
+
+    fn logs(&self) -> Logs {
+        Logs { files: Arc::clone(&self.config.volumes.log), logs: self.manifest.logs.clone() }
+    }
+
+    /// Finds where the log ends. Files that the snapshot has replaced are not read: they are there for replicas alone.
+    fn check_logs(&mut self) -> Result<(), StoreError> {
+        let begins = self.manifest.snapshot_seq();
+        let Manifest { snapshot, logs, written_ms, boots: _ } = &mut self.manifest;
+        let mut history = snapshot.as_ref().map(|snapshot| snapshot.end.history.clone()).unwrap_or_default();
+        for file in logs.iter_mut().filter(|file| file.is_open || file.last > begins) {
+            let last = if file.is_open { Seq(u64::MAX) } else { file.last };
+            let checked = log::check(&*self.config.volumes.log, file, |head| {
+                if head.last > begins && head.first <= last {
+                    history.begin(head.epoch, head.first.max(begins.next()));
+                    *written_ms = head.wall_ms;
+                }
+            });
+            let checked = checked.map_err(StoreError::reading(&file_name(FileKind::Log, file.serial)))?;
+            (*file, self.durable) = (checked.whole, Some(checked.durable));
+        }
+        self.held = held_through(history, logs.last().map_or(begins, |last| last.last));
+        Ok(())
+    }
+}
+
+/// A log that ends at `end`, without the epochs that began later.
+fn held_through(mut history: History, end: Seq) -> Held {
+    match history.epoch_at(end) {
+        _ if end == Seq(0) => return Held::default(),
+        Some(epoch) => history.begin(epoch, end.next()),
+        None => history = History::new(),
+    }
+    Held { history, end }
+}

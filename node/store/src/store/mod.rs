@@ -1,0 +1,393 @@
+//! The files of one member, and the order in which they change.
+//!
+//! ```text
+//! Store::open ─ Found::load ─ Found::claim ─▶ append, sync, … ─ close
+//! ```
+//! Three rules keep the data whole through a power cut at any instant:
+//! - No byte of a file is ever changed. A log's tail is dropped by a manifest that says where the file ends, and a new file goes on from there.
+//! - A file is durable before a manifest names it.
+//! - A file is removed only when no manifest that may be on the disk names it.
+//!
+//! Every method may be called again after an error. The log then ends at [`Store::end`], which may have gone back to the last durable record.
+
+mod found;
+
+use std::collections::BTreeSet;
+use std::fmt;
+use std::io;
+use std::sync::Arc;
+
+use ringmaster_engine::Batch;
+use ringmaster_ring::{Generation, Position, Seq};
+
+use crate::block::{BlockWriter, Head, Kind};
+use crate::header::{FileKind, Header};
+use crate::manifest::{ListedBoot, LogFile, Manifest, SnapshotFile, file_name, serials};
+use crate::{FileWriter, Files, Logs, Origin, SnapshotEnd, SnapshotWriter, StoreError, Volumes};
+
+pub use found::Found;
+
+#[derive(Clone, Debug)]
+pub struct StoreConfig {
+    pub volumes: Volumes,
+    /// This process.
+    pub origin: Origin,
+    /// Files of this generation of the ring and of those up to the present one are accepted: their epochs follow each other.
+    pub oldest_generation: Generation,
+    /// A file of the log is closed once it has this size.
+    pub log_file_bytes: u64,
+    /// How many boots the manifest lists at most.
+    pub boots_max: usize,
+}
+
+/// The files of a process that has claimed them.
+pub struct Store {
+    config: StoreConfig,
+    /// What the manifest says, or is to say if `is_unwritten`.
+    manifest: Manifest,
+    is_unwritten: bool,
+    /// The serials that any manifest names which may be on the disk.
+    named: BTreeSet<u64>,
+    /// A log that does not follow the manifest's. It counts once a snapshot has closed the gap.
+    apart: Option<Vec<LogFile>>,
+    /// Writes the last file of the log.
+    writer: Option<BlockWriter<Box<dyn FileWriter>>>,
+    /// The last record that was appended, and the last that is durable.
+    end: Seq,
+    synced: Seq,
+    /// The serial of the snapshot that is being written.
+    new_snapshot: Option<u64>,
+    next_serial: u64,
+    /// What the manifest says of this process whenever it lists it.
+    is_complete: bool,
+}
+
+/// The file of a snapshot that is being written. Another thread than the store's may write it.
+#[derive(Debug)]
+pub struct NewSnapshot {
+    pub writer: SnapshotWriter<Box<dyn FileWriter>>,
+    serial: u64,
+    files: Arc<dyn Files>,
+}
+
+/// A durable snapshot that no manifest names yet.
+#[derive(Clone, Debug)]
+pub struct WrittenSnapshot(SnapshotFile);
+
+impl Store {
+    /// The last record that was appended.
+    #[must_use]
+    pub fn end(&self) -> Seq {
+        self.end
+    }
+
+    /// The record up to which a restart would find the data, under this process's boot. None while the log waits for a snapshot, or the
+    /// manifest could not be written.
+    #[must_use]
+    pub fn synced(&self) -> Option<Seq> {
+        (self.apart.is_none() && !self.is_unwritten).then_some(self.synced)
+    }
+
+    /// Whether the log counts only once there is a new snapshot.
+    #[must_use]
+    pub fn needs_snapshot(&self) -> bool {
+        self.apart.is_some()
+    }
+
+    /// Whether [`Store::sync`] has anything to do.
+    #[must_use]
+    pub fn is_unsynced(&self) -> bool {
+        self.end > self.synced || self.is_unwritten
+    }
+
+    /// The end of the snapshot that counts, and the size of its file.
+    #[must_use]
+    pub fn snapshot(&self) -> Option<(&SnapshotEnd, u64)> {
+        self.manifest.snapshot.as_ref().map(|snapshot| (&snapshot.end, snapshot.bytes))
+    }
+
+    /// About how many bytes of the log a restart would replay.
+    #[must_use]
+    pub fn replay_bytes(&self) -> u64 {
+        self.logs().bytes_after(self.manifest.snapshot_seq())
+    }
+
+    /// The durable records that the manifest names.
+    #[must_use]
+    pub fn logs(&self) -> Logs {
+        Logs { files: Arc::clone(&self.config.volumes.log), logs: self.manifest.logs.clone() }
+    }
+
+    /// Appends the records that follow [`Store::end`]. They are durable after [`Store::sync`].
+    pub fn append(&mut self, batch: &Batch, wall_ms: u64) -> Result<(), StoreError> {
+        if batch.filtered || batch.first != self.end.next() {
+            return Err(StoreError::OutOfOrder("these records do not follow the log's end"));
+        }
+        if self.writer.as_ref().is_some_and(|writer| writer.at >= self.config.log_file_bytes) {
+            self.sync()?;
+            self.end_file();
+        }
+        self.prepare()?;
+        self.write_block(Head { wall_ms, ..Head::of_batch(batch) }, &batch.bytes)?;
+        self.end = batch.last;
+        if self.apart.is_none() {
+            self.manifest.written_ms = wall_ms;
+        }
+        Ok(())
+    }
+
+    /// Has a file of the log ready for the next records. After an error, this shows whether the disk takes writes again.
+    pub fn prepare(&mut self) -> Result<(), StoreError> {
+        if self.writer.is_none() {
+            self.begin_file()?;
+        }
+        self.write_manifest()
+    }
+
+    /// Makes everything durable that was appended, and every change of the manifest.
+    pub fn sync(&mut self) -> Result<(), StoreError> {
+        if self.end > self.synced
+            && let Some(writer) = &mut self.writer
+        {
+            let (synced, bytes, end) = (writer.to.sync(), writer.at, self.end);
+            if let Err(error) = synced {
+                return Err(StoreError::sync(&self.give_up_file())(error));
+            }
+            self.synced = end;
+            if let Some(log) = self.log_files().last_mut() {
+                (log.last, log.bytes) = (end, bytes);
+            }
+            // Without a later block, damage of the last records would look like a torn write.
+            self.write_block(Head::of_kind(Kind::Synced), &[])?;
+        }
+        self.write_manifest()
+    }
+
+    /// Goes on after a gap, with the record that follows `after`. What the files held stays until a snapshot replaces it.
+    pub fn skip_to(&mut self, after: Seq) {
+        self.end_file();
+        self.apart = Some(Vec::new());
+        (self.end, self.synced) = (after, after);
+    }
+
+    /// Drops all data, and with it every boot. The log goes on once [`Store::skip_to`] or [`Store::begin_empty`] says where.
+    pub fn clear(&mut self) -> Result<(), StoreError> {
+        self.skip_to(Seq(0));
+        (self.manifest, self.is_unwritten, self.new_snapshot) = (Manifest::default(), true, None);
+        self.write_manifest()?;
+        self.remove_unused()
+    }
+
+    /// Has the files say that there is no data and no record, under this process alone.
+    pub fn begin_empty(&mut self) -> Result<(), StoreError> {
+        self.skip_to(Seq(0));
+        (self.manifest, self.apart, self.new_snapshot) = (Manifest::default(), None, None);
+        self.list_own_boot();
+        self.write_manifest()?;
+        self.remove_unused()
+    }
+
+    /// Makes the file of the next snapshot. One that was begun before is given up.
+    pub fn begin_snapshot(&mut self) -> Result<NewSnapshot, StoreError> {
+        let (serial, files) = (self.take_serial(), Arc::clone(&self.config.volumes.main));
+        let name = file_name(FileKind::Snapshot, serial);
+        let writer = files.create(&name).and_then(|file| SnapshotWriter::numbered(file, &self.config.origin, serial));
+        let writer = writer.map_err(StoreError::io(&name))?;
+        self.new_snapshot = Some(serial);
+        Ok(NewSnapshot { writer, serial, files })
+    }
+
+    /// Gives up the snapshot that was begun, and frees its room.
+    pub fn give_up_snapshot(&mut self) -> Result<(), StoreError> {
+        self.new_snapshot = None;
+        self.remove_unused()
+    }
+
+    /// Has the data begin with this snapshot. If the log does not have its position, the log goes on from there. Of the log before that
+    /// position, at most `keep_bytes` stay for replicas.
+    pub fn adopt(&mut self, snapshot: WrittenSnapshot, keep_bytes: u64) -> Result<(), StoreError> {
+        self.sync()?;
+        let (seq, end) = (snapshot.seq(), self.end);
+        let follows = (self.log_files().first().map_or(end, |log| log.after)..=end).contains(&seq);
+        let counted = self.manifest.logs.last().map_or(self.manifest.snapshot_seq(), |log| log.last);
+        if self.new_snapshot != Some(snapshot.0.serial) || counted > if follows { end } else { seq } {
+            return Err(StoreError::OutOfOrder("the files have gone beyond this snapshot"));
+        }
+        if !follows {
+            self.skip_to(seq);
+        }
+        if let Some(logs) = self.apart.take() {
+            self.manifest.logs = logs;
+        }
+        self.manifest.written_ms = self.manifest.written_ms.max(snapshot.0.end.wall_ms);
+        (self.manifest.snapshot, self.new_snapshot) = (Some(snapshot.0), None);
+        self.list_own_boot();
+        self.drop_old_logs(keep_bytes)
+    }
+
+    /// Drops the oldest files of the log that the snapshot has replaced, until at most `keep_bytes` of them are left.
+    pub fn drop_old_logs(&mut self, keep_bytes: u64) -> Result<(), StoreError> {
+        let seq = self.manifest.snapshot_seq();
+        let old = self.manifest.logs.iter().take_while(|log| !log.is_open && log.last <= seq);
+        let mut bytes: u64 = old.clone().map(|log| log.bytes).sum();
+        let dropped = old.take_while(|log| {
+            let is_too_much = bytes > keep_bytes;
+            bytes -= log.bytes;
+            is_too_much
+        });
+        let dropped = dropped.count();
+        self.manifest.logs.drain(..dropped);
+        self.is_unwritten |= dropped > 0;
+        self.write_manifest()?;
+        self.remove_unused()
+    }
+
+    /// Has the manifest list no other process than this one.
+    pub fn forget_former_boots(&mut self) -> Result<(), StoreError> {
+        let (own, listed) = (self.config.origin.boot, self.manifest.boots.len());
+        self.manifest.boots.retain(|listed| listed.boot == own);
+        self.is_unwritten |= self.manifest.boots.len() < listed;
+        self.write_manifest()
+    }
+
+    /// Ends the log in good order, and notes that the files lack no write which this process has acknowledged. The caller knows that: it has
+    /// appended all of them, and acknowledges no more.
+    pub fn complete(&mut self) -> Result<(), StoreError> {
+        self.sync()?;
+        if self.apart.is_some() {
+            return Err(StoreError::OutOfOrder("the log waits for a snapshot"));
+        }
+        self.end_file();
+        self.is_complete = true;
+        self.list_own_boot();
+        self.write_manifest()
+    }
+
+    /// Removes the logs and snapshots that nothing needs.
+    pub fn remove_unused(&mut self) -> Result<(), StoreError> {
+        let apart = self.apart.iter().flatten().map(|log| log.serial);
+        let used: BTreeSet<u64> = self.manifest.serials().chain(apart).chain(self.new_snapshot).collect();
+        let Volumes { main, log } = &self.config.volumes;
+        for (files, kind) in [(main, FileKind::Snapshot), (log, FileKind::Log)] {
+            for serial in serials(&**files, kind)? {
+                if !used.contains(&serial) && !self.named.contains(&serial) {
+                    let name = file_name(kind, serial);
+                    files.remove(&name).map_err(StoreError::io(&name))?;
+                }
+            }
+        }
+        Ok(())
+    }
+
+    fn list_own_boot(&mut self) {
+        let own = ListedBoot { boot: self.config.origin.boot, is_complete: self.is_complete };
+        let boots = &mut self.manifest.boots;
+        boots.retain(|listed| listed.boot != own.boot);
+        boots.push(own);
+        // The in-sync set names the first or one of the last: those between never got that far.
+        while boots.len() > self.config.boots_max.max(2) {
+            boots.remove(1);
+        }
+        self.is_unwritten = true;
+    }
+
+    fn write_manifest(&mut self) -> Result<(), StoreError> {
+        if self.is_unwritten {
+            self.named.extend(self.manifest.serials());
+            self.manifest.write(&*self.config.volumes.main, &self.config.origin)?;
+            (self.named, self.is_unwritten) = (self.manifest.serials().collect(), false);
+        }
+        Ok(())
+    }
+
+    /// The files to which records are appended.
+    fn log_files(&mut self) -> &mut Vec<LogFile> {
+        self.apart.as_mut().unwrap_or(&mut self.manifest.logs)
+    }
+
+    fn begin_file(&mut self) -> Result<(), StoreError> {
+        let (serial, files) = (self.take_serial(), &self.config.volumes.log);
+        let name = file_name(FileKind::Log, serial);
+        let header = Header { kind: FileKind::Log, origin: self.config.origin, serial };
+        let writer = files.create(&name).and_then(|file| BlockWriter::new(file, &header));
+        let mut writer = writer.map_err(StoreError::io(&name))?;
+        writer.to.sync().and_then(|()| files.sync_names()).map_err(StoreError::sync(&name))?;
+        let log = LogFile { serial, after: self.end, last: self.end, bytes: writer.at, is_open: true };
+        self.log_files().push(log);
+        self.is_unwritten |= self.apart.is_none();
+        self.writer = Some(writer);
+        Ok(())
+    }
+
+    fn write_block(&mut self, head: Head, payload: &[u8]) -> Result<(), StoreError> {
+        let synced = self.log_files().last().map_or(0, |log| log.bytes);
+        let writer = self.writer.as_mut().ok_or(StoreError::OutOfOrder("no file of the log is open"))?;
+        let written = writer.write(&Head { synced, ..head }, payload);
+        written.map_err(|error| StoreError::io(&self.give_up_file())(error))
+    }
+
+    /// Ends the open file after an error. Returns its name.
+    fn give_up_file(&mut self) -> String {
+        let serial = self.log_files().last().map_or(0, |log| log.serial);
+        self.end_file();
+        file_name(FileKind::Log, serial)
+    }
+
+    /// Ends the open file with its last durable record.
+    fn end_file(&mut self) {
+        if self.writer.take().is_none() {
+            return;
+        }
+        self.end = self.synced;
+        let logs = self.log_files();
+        if let Some(log) = logs.pop().filter(|log| log.last > log.after) {
+            logs.push(LogFile { is_open: false, ..log });
+        }
+        self.is_unwritten |= self.apart.is_none();
+    }
+
+    fn take_serial(&mut self) -> u64 {
+        self.next_serial = self.next_serial.saturating_add(1);
+        self.next_serial - 1
+    }
+}
+
+impl NewSnapshot {
+    /// Makes durable what was written so far. Otherwise the end would have gigabytes to write at once, and the log would wait for them.
+    pub fn sync(&mut self) -> Result<(), StoreError> {
+        self.writer.get_mut().sync().map_err(StoreError::sync(&file_name(FileKind::Snapshot, self.serial)))
+    }
+
+    /// Writes the summary, and makes the file durable.
+    pub fn finish(mut self, end: SnapshotEnd) -> Result<WrittenSnapshot, StoreError> {
+        self.writer.summary(&end).map_err(|error| self.failed(error))?;
+        self.sync()?;
+        self.files.sync_names().map_err(StoreError::sync(&file_name(FileKind::Snapshot, self.serial)))?;
+        Ok(WrittenSnapshot(SnapshotFile { serial: self.serial, bytes: self.writer.bytes(), end }))
+    }
+
+    /// An error of `writer`, with the file's name.
+    #[must_use]
+    pub fn failed(&self, error: io::Error) -> StoreError {
+        StoreError::io(&file_name(FileKind::Snapshot, self.serial))(error)
+    }
+}
+
+impl WrittenSnapshot {
+    #[must_use]
+    pub fn position(&self) -> Position {
+        self.0.end.position
+    }
+
+    /// The last record that it holds.
+    #[must_use]
+    pub fn seq(&self) -> Seq {
+        self.0.end.position.seq
+    }
+}
+
+impl fmt::Debug for Store {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "Store(up to {}, synced {:?}, {:?})", self.end, self.synced(), self.manifest)
+    }
+}

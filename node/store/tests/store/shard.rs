@@ -1,0 +1,161 @@
+//! A shard under seeded writes, which remembers what its data was after each record.
+
+use std::ops::ControlFlow;
+
+use ringmaster_engine::{Ctx, Engine, EngineConfig, Protocol, ReplyBuf, UnixMs, lookup};
+use ringmaster_replica::History;
+use ringmaster_ring::*;
+use ringmaster_store::*;
+
+pub const KEYS: [&str; 6] = ["{a}text", "{a}list", "{b}hash", "{c}text", "{d}list", "{e}hash"];
+pub const WALL_MS: u64 = 1_800_000_000_000;
+
+pub fn origin(boot: u64) -> Origin {
+    let (cluster, generation) = (ClusterUuid(0xc1), Generation(2));
+    Origin { cluster, generation, shard: ShardId(3), member: MemberId(4), boot: BootId(boot) }
+}
+
+pub fn config(disk: &MemoryDisk, boot: u64) -> StoreConfig {
+    let (volumes, origin) = (disk.volumes(), origin(boot));
+    StoreConfig { volumes, origin, oldest_generation: origin.generation, log_file_bytes: 24 << 10, boots_max: 8 }
+}
+
+pub fn engine() -> Engine {
+    let engine = Engine::new(EngineConfig::default());
+    engine.set_feature_level(FeatureLevel::SUPPORTED);
+    engine
+}
+
+pub fn run(engine: &Engine, line: &str) -> String {
+    let args: Vec<&[u8]> = line.split(' ').map(str::as_bytes).collect();
+    let mut reply = ReplyBuf::new(Protocol::Resp2);
+    let ctx = Ctx { now: UnixMs(WALL_MS), db: 0, touches: true, permit: &|_| true };
+    engine.execute(lookup(args[0]).unwrap(), &args, &ctx, &mut reply);
+    String::from_utf8(reply.take()).unwrap()
+}
+
+pub fn digest(engine: &Engine) -> Vec<u64> {
+    KEYS.iter().map(|key| engine.slot_digest(Slot::of_key(key.as_bytes()))).collect()
+}
+
+/// Puts what was found into an engine, in place of what that held.
+pub fn load(found: &Found, engine: &Engine) -> Result<(), StoreError> {
+    drop(engine.clear());
+    assert!(found.load_snapshot(engine, |_| ControlFlow::Continue(()))?.is_continue());
+    assert!(found.load_log(engine, |_| ControlFlow::Continue(()))?.is_continue());
+    assert_eq!(engine.log().end(), found.position());
+    Ok(())
+}
+
+pub struct Shard {
+    pub engine: Engine,
+    pub history: History,
+    /// By sequence.
+    pub digests: Vec<Vec<u64>>,
+    random: u64,
+}
+
+impl Shard {
+    pub fn new(seed: u64) -> Self {
+        let engine = engine();
+        let mut shard = Self { digests: vec![digest(&engine)], engine, history: History::new(), random: seed };
+        shard.next_epoch();
+        shard
+    }
+
+    pub fn below(&mut self, bound: u64) -> u64 {
+        self.random = self.random.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
+        (self.random >> 33) % bound
+    }
+
+    pub fn end(&self) -> Seq {
+        self.engine.log().end().seq
+    }
+
+    pub fn next_epoch(&mut self) {
+        let epoch = self.history.last_epoch().next();
+        self.history.begin(epoch, self.end().next());
+        self.engine.log().begin_epoch(epoch);
+    }
+
+    /// Writes that would show if they were applied twice. Some are longer than a page.
+    pub fn write(&mut self, records: u64) -> Seq {
+        let until = self.end().0 + records;
+        while self.end().0 < until {
+            let (key, longest) = (KEYS[self.below(6) as usize], [20, 20, 900, 9_000][self.below(4) as usize]);
+            let value = format!("{}{}", self.below(1_000), "v".repeat(self.below(longest) as usize));
+            let line = match (self.below(40), &key[3..]) {
+                (0, _) => "FLUSHALL".to_owned(),
+                (1..=4, _) => format!("DEL {key}"),
+                (5..=8, _) => format!("PEXPIRE {key} {}", 1_000 + self.below(1_000)),
+                (9..=14, "list") => format!("RPOP {key}"),
+                (_, "list") => format!("LPUSH {key} {value}"),
+                (_, "text") => format!("APPEND {key} {value}"),
+                _ => format!("HSET {key} {} {value}", self.below(5)),
+            };
+            run(&self.engine, &line);
+            self.digests.resize(self.end().0 as usize + 1, digest(&self.engine));
+        }
+        self.end()
+    }
+
+    /// The pieces of a snapshot, with writes between them.
+    pub fn snapshot(&mut self) -> Vec<Part> {
+        let mut writer = SnapshotWriter::new(Vec::new(), &origin(1)).unwrap();
+        let mut walk = SnapshotWalk::begin(&self.engine);
+        let position = loop {
+            let before = writer.bytes();
+            match walk.step(&self.engine, 100, &mut writer).unwrap() {
+                WalkStep::Done(position) => break position,
+                _ if writer.bytes() > before && self.below(3) == 0 => drop(self.write(2)),
+                _ => {}
+            }
+        };
+        let end = SnapshotEnd { position, history: self.history.clone(), keys: 0, wall_ms: WALL_MS };
+        let bytes = writer.finish(&end).unwrap();
+        let mut reader = SnapshotReader::new(&bytes[..]).unwrap();
+        let mut parts = Vec::new();
+        while !matches!(parts.last(), Some(Part::End(_))) {
+            parts.push(reader.next_part().unwrap());
+        }
+        parts
+    }
+
+    /// Appends what the store lacks, up to a record.
+    pub fn follow(&self, store: &mut Store, through: Seq) -> Result<(), StoreError> {
+        while let Some(batch) = self.engine.log().read_through(store.end(), through, 6_000).unwrap() {
+            store.append(&batch, WALL_MS)?;
+        }
+        Ok(())
+    }
+
+    /// Writes a snapshot, and has the data begin with it.
+    pub fn adopt(&self, store: &mut Store, parts: &[Part], keep_bytes: u64) -> Result<(), StoreError> {
+        let mut new = store.begin_snapshot()?;
+        for part in parts {
+            let written = match part {
+                Part::Walk(chunk) => new.writer.walk(chunk),
+                Part::Records(batch) => new.writer.records(batch),
+                Part::End(end) => {
+                    let written = new.finish(end.clone())?;
+                    // The snapshot counts also where the log cannot follow.
+                    drop(self.follow(store, written.seq()));
+                    return store.adopt(written, keep_bytes);
+                }
+            };
+            written.map_err(|error| new.failed(error))?;
+        }
+        panic!("a snapshot has an end")
+    }
+
+    /// Asserts that the files hold the data as it was after some record, and returns that.
+    pub fn check(&self, found: &Found, engine: &Engine) -> Result<Seq, StoreError> {
+        load(found, engine)?;
+        let end = found.held().end;
+        assert_eq!(digest(engine), self.digests[end.0 as usize], "the data after {end}");
+        for seq in (0..=end.0).map(Seq) {
+            assert_eq!(found.held().history.epoch_at(seq), self.history.epoch_at(seq), "the epoch of {seq}");
+        }
+        Ok(end)
+    }
+}
