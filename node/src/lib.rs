@@ -26,12 +26,13 @@ pub mod peer;
 mod run;
 pub mod serve;
 mod status;
+mod storage;
 mod threads;
 pub mod wire;
 
 pub use certificate::{Certificate, CertificateFiles, CertificateProblem};
 pub use log::LogFormat;
 pub use metrics::Sample;
-pub use options::{Options, OptionsError, Policy};
+pub use options::{Options, OptionsError, Policy, StorageSync};
 pub use run::run;
 pub use status::ClientStats;

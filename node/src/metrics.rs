@@ -12,6 +12,7 @@ use prometheus_client::metrics::MetricType;
 use prometheus_client::metrics::counter::ConstCounter;
 use prometheus_client::metrics::gauge::ConstGauge;
 use prometheus_client::registry::Registry;
+use ringmaster_ring::StorageCause;
 
 use crate::serve::{CommandTotals, Times};
 
@@ -53,6 +54,7 @@ pub(crate) struct Labelled {
     pub(crate) policy: &'static str,
     pub(crate) commands: Vec<CommandTotals>,
     pub(crate) clients: Connected,
+    pub(crate) storage_problem: Option<StorageCause>,
 }
 
 /// How many clients are connected.
@@ -87,6 +89,11 @@ impl Collector for Labelled {
                 clients.encode_family(&[("tls", "false")])?.encode_gauge(&(plain as f64))?;
                 clients.encode_family(&[("tls", "true")])?.encode_gauge(&(over_tls as f64))?;
             }
+        }
+        if let Some(cause) = self.storage_problem {
+            let help = "Why the disk does not keep the data; absent while it does";
+            let mut problem = encoder.encode_descriptor("storage_problem", help, None, MetricType::Gauge)?;
+            problem.encode_family(&[("cause", format!("{cause:?}"))])?.encode_gauge(&1_i64)?;
         }
         for (name, help, value) in OF_COMMANDS {
             let mut family = encoder.encode_descriptor(name, help, None, MetricType::Counter)?;
@@ -136,7 +143,12 @@ mod tests {
         let commands = vec![get, CommandTotals { name: "set", ..get }];
         let text = text(
             Vec::new(),
-            Labelled { policy: "noeviction", commands, clients: Connected { plain: 3, over_tls: Some(4) } },
+            Labelled {
+                policy: "noeviction",
+                commands,
+                clients: Connected { plain: 3, over_tls: Some(4) },
+                storage_problem: None,
+            },
         );
         for line in [
             &format!("ringmaster_info{{version=\"{}\",policy=\"noeviction\"}} 1", env!("CARGO_PKG_VERSION")),

@@ -10,9 +10,10 @@ use std::path::PathBuf;
 use crate::certificate::CertificateFiles;
 use crate::log::LogFormat;
 use crate::serve::{ClientLimits, DebugCommand, OutsidePort, set_limit};
+use crate::storage::StorageConfig;
 use clap::{Parser, ValueEnum};
 use ringmaster_engine::Eviction;
-use ringmaster_ring::{ClusterUuid, Generation, MemberId, ShardId};
+use ringmaster_ring::{ClusterUuid, Generation, MemberId, ShardId, SyncMode};
 
 /// The outside port where none is named.
 const OUTSIDE_PORT: u16 = 6378;
@@ -59,6 +60,18 @@ pub struct Options {
     /// Directory for the ring's log. It must not be shared.
     #[arg(long, env = "RINGMASTER_DATA_DIR")]
     pub data_dir: PathBuf,
+    /// Directory in which this member keeps its data, too: snapshots and a log. Absent: the data is in memory only.
+    #[arg(long, env = "RINGMASTER_STORAGE_DIR")]
+    pub storage_dir: Option<PathBuf>,
+    /// Directory for the log of the data. Default: --storage-dir.
+    #[arg(long, env = "RINGMASTER_STORAGE_LOG_DIR", requires = "storage_dir")]
+    pub storage_log_dir: Option<PathBuf>,
+    /// When a write is on the disk: within two seconds after its reply, or before it.
+    #[arg(long, env = "RINGMASTER_STORAGE_SYNC", value_enum, default_value_t = StorageSync::EverySecond, requires = "storage_dir")]
+    pub storage_sync: StorageSync,
+    /// Whether the directories outlive this member's pod: its shard then waits for them when all copies have ended.
+    #[arg(long, env = "RINGMASTER_STORAGE_LASTS", default_value_t = false, action = clap::ArgAction::Set)]
+    pub storage_lasts: bool,
     /// Address to listen on. Default: every one of the machine's, of IPv6 where --announce-host is one.
     #[arg(long, env = "RINGMASTER_BIND")]
     pub bind: Option<String>,
@@ -171,6 +184,13 @@ impl From<Policy> for Eviction {
     }
 }
 
+/// [`SyncMode`], as an option names it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+pub enum StorageSync {
+    EverySecond,
+    Always,
+}
+
 /// Why the options are not usable. The text names the option.
 #[derive(Debug, thiserror::Error)]
 pub enum OptionsError {
@@ -188,6 +208,17 @@ impl Options {
     pub fn certificate_files(&self) -> Option<CertificateFiles> {
         let (certificate, key) = (self.tls_certificate_file.clone()?, self.tls_key_file.clone()?);
         Some(CertificateFiles { certificate, key })
+    }
+
+    /// None where the data is in memory only, and at a witness. `first_generation` is the one that the member was made for.
+    pub(crate) fn storage(&self, first_generation: Generation) -> Option<StorageConfig> {
+        let directory = self.storage_dir.clone()?;
+        let log_directory = self.storage_log_dir.clone().unwrap_or_else(|| directory.clone());
+        let sync = match self.storage_sync {
+            StorageSync::EverySecond => SyncMode::EverySecond,
+            StorageSync::Always => SyncMode::Always,
+        };
+        Some(StorageConfig { directory, log_directory, sync, shard: self.shard?, first_generation })
     }
 
     /// The address to listen on.

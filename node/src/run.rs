@@ -20,7 +20,7 @@ use crate::anew::{self, FormerRing, Legacy};
 use crate::bus::{Bus, Inbox, Outgoing};
 use crate::consensus::{RaftTiming, leave_former_generation};
 use crate::control::{Control, MemberConfig, MemberParts};
-use crate::env::{Env, RealDisk, RealEnv, wall_now_ms};
+use crate::env::{DirectoryLocks, Env, RealDisk, RealEnv, wall_now_ms};
 use crate::graveyard::{self, Graveyard};
 use crate::heap::{begin_with_small_pages, look_when_asked, suit_pages_to};
 use crate::http::{HttpOrder, ORDERS_MAX, TlsOrPlain, router};
@@ -30,6 +30,7 @@ use crate::orphan;
 use crate::peer::{Identity, MemberKeys, Secrets};
 use crate::serve::{self, Pulses, ServeConfig, ServeHandle, Shared, Tls, UserFiles};
 use crate::status::Reporter;
+use crate::storage::{Storage, StorageConfig};
 use crate::threads::Threads;
 
 /// How far two clocks may run apart, in parts per million; leases allow for it.
@@ -86,8 +87,9 @@ pub fn run(args: impl Iterator<Item = OsString>) -> ExitCode {
 /// From the start of the process to its end, through every generation of the ring that it takes part in.
 fn live(mut options: Options) -> anyhow::Result<()> {
     let mut legacy = None;
+    let storage = options.storage(options.generation);
     loop {
-        let member = match Member::start(&options, legacy.as_ref()) {
+        let member = match Member::start(&options, storage.as_ref(), legacy.as_ref()) {
             Ok(member) => member,
             // It may hold the last copy of its shard, which would end with the process.
             Err(error) if legacy.is_some() => {
@@ -131,6 +133,8 @@ struct Member {
     orders: mpsc::Receiver<HttpOrder>,
     /// What it knew before it began anew, if it did.
     former: Option<FormerRing>,
+    storage: Option<Storage>,
+    _locks: DirectoryLocks,
 }
 
 /// What asks a process to end. Each is remembered until it is looked at.
@@ -147,7 +151,7 @@ impl Signals {
 
 impl Member {
     /// A process that begins anew brings what stays of it.
-    fn start(options: &Options, legacy: Option<&Legacy>) -> anyhow::Result<Self> {
+    fn start(options: &Options, storage: Option<&StorageConfig>, legacy: Option<&Legacy>) -> anyhow::Result<Self> {
         let control_runtime = Builder::new_current_thread().enable_all().build()?;
         // Before all else: the first process of a container does not hear what comes before it listens, and a pod may be deleted while it starts.
         let asked_to_end = control_runtime.block_on(async { Signals::listen() })?;
@@ -155,6 +159,9 @@ impl Member {
         let boot = BootId(rand::random());
         let holder = Holder { member: options.member, boot };
         let data_dir = || format!("--data-dir {}", options.data_dir.display());
+        let of_storage = storage.iter().flat_map(|storage| [&*storage.directory, &*storage.log_directory]);
+        let of_ring = (storage.is_some() || options.storage_lasts).then_some(&*options.data_dir);
+        let _locks = DirectoryLocks::take(of_storage.chain(of_ring))?;
         let disk = RealDisk::open(&options.data_dir).with_context(data_dir)?;
         let generation = control_runtime.block_on(settle_generation(&disk, options)).with_context(data_dir)?;
         let identity =
@@ -169,13 +176,17 @@ impl Member {
         let (wake_shared, held) = (Arc::clone(&shared), Arc::clone(&shared));
         let graveyard = Graveyard::open(Arc::clone(&engine))?;
         let replica = options.shard.map(|shard| {
-            MemberCore::new(MemberCoreConfig {
+            let core = MemberCore::new(MemberCoreConfig {
                 me: holder.member,
                 boot,
                 shard,
                 drift_ppm: DRIFT_PPM,
                 held: legacy.map_or_else(Held::default, |legacy| legacy.held.clone()),
-            })
+            });
+            match storage {
+                Some(storage) => core.with_disk(storage.sync, options.storage_lasts),
+                None => core,
+            }
         });
         let parts = MemberParts {
             env: env.clone(),
@@ -230,6 +241,8 @@ impl Member {
             },
             move || asked.upgrade().is_some_and(|control| control.is_leaving()),
         );
+        let report = storage.map(|storage| storage.report(Arc::clone(&engine)));
+        report.iter().for_each(|report| shared.report_storage(Arc::clone(report)));
         let (bus, outgoing) = Bus::new();
         shared.send_messages_by(bus);
         let receiver = Arc::clone(&shared);
@@ -251,9 +264,15 @@ impl Member {
         let (to_control, orders) = mpsc::channel(ORDERS_MAX);
         let clients: Arc<Shared> = Arc::clone(&shared);
         let former = legacy.and_then(|legacy| legacy.former.clone());
-        let reporter =
-            Arc::new(Reporter::new(Arc::clone(&control), clients, former.clone(), options.memory_beside_data));
+        let reporter = Reporter::new(Arc::clone(&control), clients, former.clone(), options.memory_beside_data);
+        let reporter = Arc::new(reporter.with_storage(report.clone()));
         start_http(&mut threads, options, reporter, secrets, wants_tls.then_some(keys), to_control)?;
+        // Last of all that can fail: nothing would end its thread.
+        let storage = storage.zip(report).map(|(storage, report)| {
+            let (runtime, held) = (control_runtime.handle().clone(), legacy.map(|legacy| legacy.held.clone()));
+            Storage::start(storage, control.driver(), control.identity(), runtime, held, report)
+        });
+        let storage = storage.transpose()?;
         if legacy.is_some_and(|legacy| legacy.is_leaving) {
             control.leave();
         }
@@ -265,7 +284,7 @@ impl Member {
             client_port = options.client_port,
             "started"
         );
-        Ok(Self { control_runtime, asked_to_end, control, serving, shared, threads, orders, former })
+        Ok(Self { control_runtime, asked_to_end, control, serving, shared, threads, orders, former, storage, _locks })
     }
 
     /// Serves until it may end, or is to begin anew: then returns in which generation, and with what.
@@ -277,7 +296,18 @@ impl Member {
             &mut self.orders,
             self.former.is_some(),
         ));
-        let Self { control_runtime, asked_to_end: _, control, serving, shared: _, threads, orders: _, former } = self;
+        let Self {
+            control_runtime,
+            asked_to_end: _,
+            control,
+            serving,
+            shared: _,
+            threads,
+            orders: _,
+            former,
+            storage,
+            _locks,
+        } = self;
         serving.shutdown();
         // Raft's task does not end while it waits for space on the disk.
         let stopped = control_runtime.block_on(async { tokio::time::timeout(STOPPED_WITHIN, control.stop()).await });
@@ -287,12 +317,14 @@ impl Member {
         let Some(generation) = next else {
             // Something may wait for a command that does not end.
             control_runtime.shutdown_background();
+            storage.into_iter().for_each(Storage::close_for_good);
             tracing::info!("ended");
             return None;
         };
         // Every task ends, and with them whatever could change the data or knows another ring.
         threads.end();
         drop(control_runtime);
+        storage.into_iter().for_each(Storage::close_to_begin_anew);
         let held = control.driver().end();
         tracing::info!(%generation, end = %held.end, "begins anew with the data that it holds");
         let boot = control.identity().boot;

@@ -12,6 +12,7 @@ use crate::env::{Env, RealEnv};
 use crate::memory;
 use crate::metrics::{self, Connected, Labelled, Sample, SampleValue};
 use crate::serve::CommandTotals;
+use crate::storage::StorageReport;
 
 /// What the serving side knows of its clients.
 pub trait ClientStats: Send + Sync {
@@ -44,6 +45,7 @@ pub struct Reporter {
     clients: Arc<dyn ClientStats>,
     former: Option<FormerRing>,
     memory_beside_data: Option<u64>,
+    storage: Option<Arc<StorageReport>>,
 }
 
 impl std::fmt::Debug for Reporter {
@@ -60,7 +62,11 @@ impl Reporter {
         former: Option<FormerRing>,
         memory_beside_data: Option<u64>,
     ) -> Self {
-        Self { control, clients, former, memory_beside_data }
+        Self { control, clients, former, memory_beside_data, storage: None }
+    }
+
+    pub(crate) fn with_storage(self, storage: Option<Arc<StorageReport>>) -> Self {
+        Self { storage, ..self }
     }
 
     pub fn holder(&self) -> Holder {
@@ -84,8 +90,12 @@ impl Reporter {
     }
 
     pub fn status(&self) -> MemberStatus {
-        let status =
-            MemberStatus { room_bytes: memory::room(self.memory_beside_data), ..self.control.status(&*self.clients) };
+        let storage = self.storage.as_ref().map(|storage| storage.status(self.control.driver().env().now()));
+        let status = MemberStatus {
+            room_bytes: memory::room(self.memory_beside_data),
+            storage,
+            ..self.control.status(&*self.clients)
+        };
         match &self.former {
             Some(FormerRing { ring, boot }) if status.ring_epoch.is_none() => {
                 MemberStatus { ring_epoch: Some(ring.epoch), former_boot: Some(*boot), ..status }
@@ -113,6 +123,7 @@ impl Reporter {
             gauge("ring_leader", "1 if this member leads the ring", one_if(status.ring_leader == Some(status.member))),
         ];
         samples.extend(self.clients.samples());
+        samples.extend(self.storage.iter().flat_map(|storage| storage.samples(self.control.driver().env().now())));
         if let Some((encrypted, plain)) = self.control.driver().env().opened() {
             let counter = |name, help, count| Sample { name, help, value: SampleValue::Counter(count) };
             samples.push(counter("peer_tls_connections", "Connections with other members opened with TLS", encrypted));
@@ -122,6 +133,7 @@ impl Reporter {
         let labelled = Labelled {
             policy: self.engine().eviction().name(),
             commands: self.clients.commands(),
+            storage_problem: status.storage.and_then(|storage| storage.problem).map(|problem| problem.cause),
             clients: Connected { plain: status.clients.saturating_sub(over_tls.unwrap_or(0)), over_tls },
         };
         metrics::text(samples, labelled)

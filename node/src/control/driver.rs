@@ -23,7 +23,7 @@ use super::moves::Moves;
 use super::view::KnownRing;
 use crate::batch;
 use crate::env::Env;
-use crate::link::{Order, ReplicaFrame, ReplicaStream, Writers};
+use crate::link::{DiskLink, Order, ReplicaFrame, ReplicaStream, Writers};
 use crate::serve::Replication;
 
 /// How soon a change to `acks: inSync` is noticed by the task that tells the core of appends.
@@ -89,6 +89,7 @@ pub struct Driver<E: Env> {
     sync: Mutex<Option<SyncMeter>>,
     has_disk: bool,
     duty_news: disk::DutyNews,
+    disk_link: Arc<DiskLink>,
     myself: Weak<Self>,
 }
 
@@ -172,6 +173,7 @@ impl<E: Env> Driver<E> {
             holder,
             has_disk: replica.as_ref().is_some_and(|core| core.disk_duty().is_some()),
             duty_news: disk::DutyNews::default(),
+            disk_link: Arc::default(),
             replica: Mutex::new(replica),
             engine,
             gate,
@@ -470,6 +472,10 @@ impl<E: Env> Driver<E> {
 
     pub fn holder(&self) -> Holder {
         self.holder
+    }
+
+    pub(crate) fn disk_link(&self) -> &Arc<DiskLink> {
+        &self.disk_link
     }
 
     pub(super) fn moves(&self) -> &Moves {

@@ -3,6 +3,7 @@
 //! Owns the trait [`Env`]; `real` implements it for production, the simulator implements it under a seed. No other
 //! module of the control plane opens a socket or a file, reads a clock or draws a random number.
 
+mod files;
 mod real;
 mod stream;
 
@@ -15,6 +16,7 @@ use futures::future::BoxFuture;
 use ringmaster_replica::Mono;
 use tokio::io::{AsyncRead, AsyncWrite};
 
+pub(crate) use files::{DirectoryLocks, RealFiles};
 pub(crate) use real::set_up;
 pub use real::{RealDisk, RealEnv, boot_now, wall_now_ms, wall_now_us};
 pub use stream::RealStream;

@@ -11,6 +11,7 @@ use ringmaster_ring::{Seq, ShardEpoch};
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt, ReadHalf, WriteHalf};
 use tokio::sync::{mpsc, oneshot};
 
+use super::disk::await_disk;
 use super::frame::{PIECE_BYTES, PrimaryFrame, ReplicaFrame};
 use super::receive::{Lost, reach, read_whole};
 use crate::control::{Driver, Following};
@@ -142,7 +143,10 @@ impl<E: Env> Session<E> {
                 PrimaryFrame::Heartbeat { epoch, end, committed } => {
                     self.driver.handle(Input::Heartbeat { stream, epoch, end, committed });
                 }
-                PrimaryFrame::Accepted { .. } | PrimaryFrame::Refused { .. } | PrimaryFrame::Release { .. } => {
+                PrimaryFrame::Accepted { .. }
+                | PrimaryFrame::Refused { .. }
+                | PrimaryFrame::Release { .. }
+                | PrimaryFrame::History { .. } => {
                     return Err(Broken::NotTaken);
                 }
             }
@@ -153,6 +157,7 @@ impl<E: Env> Session<E> {
         let stream = self.following.stream;
         match frame {
             PrimaryFrame::Records { epoch, entry_epoch, first, last, committed, filtered } => {
+                await_disk(&self.driver, payload.len()).await;
                 let input = Input::Records { stream, epoch, entry_epoch, first, last, committed };
                 if !self.driver.handle(input) {
                     return Err(Broken::NotTaken);
@@ -162,6 +167,7 @@ impl<E: Env> Session<E> {
                     return self.apply_apart(batch, epoch).await;
                 }
                 self.driver.engine().apply(&batch)?;
+                self.driver.disk_link().note_records();
                 self.driver.handle(Input::Applied { last: batch.end() });
             }
             PrimaryFrame::Heartbeat { epoch, end, committed } => {
@@ -172,6 +178,7 @@ impl<E: Env> Session<E> {
             }
             PrimaryFrame::Accepted { .. }
             | PrimaryFrame::Refused { .. }
+            | PrimaryFrame::History { .. }
             | PrimaryFrame::Walk { .. }
             | PrimaryFrame::WalkDone { .. } => return Err(Broken::NotTaken),
         }
@@ -186,6 +193,7 @@ impl<E: Env> Session<E> {
             // The stream may end before the record is applied. The core waits for the outcome all the same.
             let applied = driver.engine().apply(&batch);
             if applied.is_ok() {
+                driver.disk_link().note_records();
                 driver.handle(Input::Applied { last: batch.end() });
             }
             if let Err(Err(error)) = tell.send(applied) {

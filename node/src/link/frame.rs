@@ -19,6 +19,8 @@ pub(crate) enum ReplicaFrame {
     Ack { epoch: ShardEpoch, seq: Seq },
     /// The same from a replica that has a disk. Of level [`Feature::Storage`](ringmaster_ring::Feature::Storage).
     AckWithDisk { epoch: ShardEpoch, seq: Seq, disk: DiskAck },
+    /// In place of `Subscribe`, from a member that loads its disk. Answered by [`PrimaryFrame::History`], or refused. Of the same level.
+    AskHistory,
 }
 
 /// From a primary to a replica.
@@ -61,6 +63,10 @@ pub(crate) enum PrimaryFrame {
     Release {
         epoch: ShardEpoch,
         last: Position,
+    },
+    /// Where the epochs began in the log of the process that serves.
+    History {
+        history: History,
     },
 }
 
@@ -138,18 +144,32 @@ mod tests {
             PrimaryFrame::WalkDone { epoch, end: position, history },
             PrimaryFrame::Release { epoch, last: position },
         ];
+        assert_golden("frames-0.1.txt", &replicas, &primaries).await;
+    }
+
+    #[tokio::test]
+    async fn the_frames_about_disks_are_these_bytes() {
+        let (epoch, seq) = (ShardEpoch(2), Seq(300));
+        let mut history = History::new();
+        history.begin(epoch, seq);
+        let disk = DiskAck { held: Seq(301), synced: Some(seq), is_stopped: false, syncs_first: true };
+        let replicas = [ReplicaFrame::AckWithDisk { epoch, seq, disk }, ReplicaFrame::AskHistory];
+        assert_golden("frames-of-disks.txt", &replicas, &[PrimaryFrame::History { history }]).await;
+    }
+
+    async fn assert_golden(name: &str, replicas: &[ReplicaFrame], primaries: &[PrimaryFrame]) {
         let mut text = String::new();
-        for frame in &replicas {
+        for frame in replicas {
             let mut bytes = Vec::new();
             write_frame(&mut bytes, frame).await.unwrap();
             text += &format!("{frame:?}\n    {bytes:02x?}\n");
         }
-        for frame in &primaries {
+        for frame in primaries {
             let mut bytes = Vec::new();
             write_with_payload(&mut bytes, frame, b"p").await.unwrap();
             text += &format!("{frame:?}\n    {bytes:02x?}\n");
         }
-        let path = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/golden/frames-0.1.txt");
+        let path = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/golden").join(name);
         if std::env::var_os("WRITE_GOLDEN").is_some() {
             std::fs::write(&path, &text).unwrap();
         }

@@ -5,6 +5,7 @@
 //! accept is decided by the replica core; this module moves bytes.
 
 mod chunk;
+mod disk;
 mod follower;
 mod frame;
 mod limiter;
@@ -13,6 +14,7 @@ mod pace;
 mod receive;
 mod sender;
 
+pub(crate) use disk::{Appended, DiskLink, primary_history};
 pub use follower::follow;
 pub(crate) use frame::ReplicaFrame;
 pub use limiter::Bandwidth;

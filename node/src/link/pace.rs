@@ -41,6 +41,8 @@ pub(crate) struct Progress {
     /// When that last moved; 0 for never.
     moved_at: AtomicU64,
     walks: AtomicBool,
+    /// The replica is sent records from the disk. Writers cannot push those out of the log, so they do not wait for it.
+    reads_disk: AtomicBool,
 }
 
 /// The same at one instant, of a replica that takes what it is sent.
@@ -53,6 +55,10 @@ pub(crate) struct Reached {
 impl Progress {
     pub(super) fn note_walk(&self) {
         self.walks.store(true, Ordering::Relaxed);
+    }
+
+    pub(super) fn note_disk(&self, reads: bool) {
+        self.reads_disk.store(reads, Ordering::Relaxed);
     }
 
     /// Counts during the walk alone: of a peer that is gone the kernel says nothing for long, and takes what is sent.
@@ -78,7 +84,7 @@ impl Progress {
     pub(crate) fn reached(&self, now: Mono) -> Option<Reached> {
         let moved_at = Some(Mono(self.moved_at.load(Ordering::Relaxed))).filter(|at| *at > Mono::ZERO)?;
         let (seq, walks) = (Seq(self.reached.load(Ordering::Relaxed)), self.walks.load(Ordering::Relaxed));
-        (now.since(moved_at) < STILL_MAX).then_some(Reached { seq, walks })
+        (now.since(moved_at) < STILL_MAX && !self.reads_disk.load(Ordering::Relaxed)).then_some(Reached { seq, walks })
     }
 }
 

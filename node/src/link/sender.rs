@@ -14,6 +14,7 @@ use tokio::io::{AsyncWriteExt, BufWriter, ReadHalf, WriteHalf, split};
 use tokio::sync::mpsc;
 
 use super::chunk::{LANE_BUSY, next_chunk};
+use super::disk;
 use super::frame::{PrimaryFrame, ReplicaFrame, write_with_payload};
 use super::limiter::Bandwidth;
 use super::pace::{Pace, Progress};
@@ -49,8 +50,11 @@ enum Ended {
 /// Serves a replica that connected, until either side ends the stream.
 pub async fn serve_stream<E: Env>(driver: Arc<Driver<E>>, bandwidth: Bandwidth, stream: E::Stream, peer: Peer) {
     let env = driver.env().clone();
-    let (mut reading, writing) = split(stream);
+    let (mut reading, mut writing) = split(stream);
     let first = within(&env, SUBSCRIBE_LIMIT, read_frame::<ReplicaFrame>(&mut reading)).await;
+    if let Some(Ok(ReplicaFrame::AskHistory)) = first {
+        return disk::tell_history(&driver, &mut writing).await;
+    }
     let Some(Ok(ReplicaFrame::Subscribe { stream: id, from, epoch, last, may_discard })) = first else { return };
     if (from.member, from.boot) != (peer.member, peer.boot) {
         return;
@@ -61,6 +65,9 @@ pub async fn serve_stream<E: Env>(driver: Arc<Driver<E>>, bandwidth: Bandwidth, 
     driver.tell_log_end();
     let log = driver.engine().log();
     let (kept_after, log_end) = (log.kept_after(), log.end().seq);
+    let is_on_disk = last.seq < kept_after && disk::logs_after(&driver, last.seq).is_some();
+    progress.note_disk(is_on_disk);
+    let kept_after = if is_on_disk { last.seq } else { kept_after };
     driver.handle(Input::Subscribe { stream: id, from, epoch, last, may_discard, kept_after, log_end });
     let mut sender = Sender {
         driver: Arc::clone(&driver),
@@ -169,10 +176,40 @@ impl<E: Env> Sender<E> {
         let accepted = PrimaryFrame::Accepted { epoch: self.epoch, start, bytes_total };
         self.send(&accepted, &[]).await?;
         match start {
-            StreamStart::After(seq) => self.sent = seq,
+            StreamStart::After(seq) => self.send_from_disk(seq).await?,
             StreamStart::Walk => self.walk().await?,
         }
         self.follow_log().await
+    }
+
+    /// Sends the records after `after` from the disk, if the log in memory has dropped them. It goes on until that log has what follows and is
+    /// not about to drop it, or until the disk has no more.
+    async fn send_from_disk(&mut self, after: Seq) -> Result<(), Ended> {
+        let (driver, engine) = (Arc::clone(&self.driver), Arc::clone(self.driver.engine()));
+        let is_kept_well = |after| {
+            let lag = engine.log().lag_after(after);
+            after >= engine.log().kept_after() && lag.lacks_bytes < lag.room_bytes
+        };
+        self.sent = after;
+        let mut reader = None;
+        while (self.sent > after || after < engine.log().kept_after()) && !is_kept_well(self.sent) {
+            let anew = || Some(disk::logs_after(&driver, self.sent)?.read_after(self.sent));
+            let Some(reading) = reader.take().or_else(anew) else { break };
+            self.progress.note_disk(true);
+            self.to.flush().await.map_err(FrameError::from)?;
+            let Some((reading, batches)) = disk::read_some(&driver, reading, self.sent).await else { break };
+            self.obey_pending().await?;
+            // A release has sent the rest from memory.
+            if batches.first().is_some_and(|batch| batch.first != self.sent.next()) {
+                break;
+            }
+            for batch in &batches {
+                self.send_batch(batch).await?;
+            }
+            reader = (!batches.is_empty()).then_some(reading);
+        }
+        self.progress.note_disk(false);
+        Ok(())
     }
 
     /// Sends all data, and the changes of what was sent already.
@@ -180,6 +217,7 @@ impl<E: Env> Sender<E> {
         let engine = Arc::clone(self.driver.engine());
         let mut cursor = Cursor::start();
         let mut chunk = Vec::new();
+        self.progress.note_disk(false);
         self.progress.note_walk();
         self.sent = engine.log().end().seq;
         let mut heartbeat_at = self.driver.env().now();

@@ -77,6 +77,7 @@ use crate::env::boot_now;
 use crate::metrics::{Sample, SampleValue};
 use crate::peer::Secrets;
 use crate::status::ClientStats;
+use crate::storage::StorageReport;
 use command_log::CommandLogs;
 use config::Kept;
 use flush::FlushElsewhere;
@@ -187,6 +188,7 @@ pub struct Shared {
     pub(crate) gate: Arc<Gate>,
     rings: OnceLock<watch::Receiver<Option<Arc<Ring>>>>,
     replication: OnceLock<Box<dyn Fn() -> Replication + Send + Sync>>,
+    storage: OnceLock<Arc<StorageReport>>,
     leaving: OnceLock<Leaving>,
     hub: WakeHub,
     acl: Acl,
@@ -249,6 +251,7 @@ impl Shared {
             gate,
             rings: OnceLock::new(),
             replication: OnceLock::new(),
+            storage: OnceLock::new(),
             leaving: OnceLock::new(),
             hub: WakeHub::default(),
             acl: Acl::default(),
@@ -335,6 +338,11 @@ impl Shared {
     /// Names what answers questions about replication. Later calls change nothing.
     pub fn report_replication(&self, report: impl Fn() -> Replication + Send + Sync + 'static) {
         let _first_wins = self.replication.set(Box::new(report));
+    }
+
+    /// Names what answers questions about the disk. Later calls change nothing.
+    pub(crate) fn report_storage(&self, report: Arc<StorageReport>) {
+        let _first_wins = self.storage.set(report);
     }
 
     /// Names what has this member replaced, for SHUTDOWN, and what says whether that was asked for. Later calls change nothing.

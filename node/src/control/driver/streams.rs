@@ -43,6 +43,9 @@ impl<E: Env> Driver<E> {
         }
         // The log has to keep what a target lacks, as it does for a replica that is being made.
         self.moves.each_stream(|stream| consider(stream, &|_| Stage::TakesSlots));
+        if let Some((seq, for_disk)) = self.disk_link.pace(log, &writers, now, period) {
+            (all, wait) = (all.min(seq), wait.max(for_disk));
+        }
         log.note_held(HeldThrough { in_sync, all });
         if log.is_awaited() {
             (self.wake)();

@@ -113,7 +113,10 @@ pub(super) const FIXED: &[(&str, &str)] = &[
          socket-mark-id=0 supervised=no syslog-enabled=no syslog-facility=local0 syslog-ident= tcp-backlog=1024 unixsocket= \
          unixsocketgroup= unixsocketperm=0",
     ),
-    ("members keep no data on disk: the copies of a shard hold it", "appendonly=no dbfilename= dir= save="),
+    (
+        "whether members keep data on disks is set by 'storage' of the CacheCluster",
+        "appendonly=no dbfilename= dir= save=",
+    ),
     (
         "members are found by their pods' addresses and the cluster's Services",
         "availability-zone= bind= bind-source-addr= cluster-announce-bus-port=0 cluster-announce-client-ipv4= \

@@ -21,7 +21,7 @@ const SECTIONS: [(&str, &str, bool, Section); 13] = [
     ("server", "Server", true, server),
     ("clients", "Clients", true, clients),
     ("memory", "Memory", true, memory),
-    ("persistence", "Persistence", true, persistence),
+    ("persistence", "Persistence", true, super::persistence::section),
     ("stats", "Stats", true, stats),
     ("replication", "Replication", true, |call, lines| replication::section(call, &mut lines.0)),
     ("cpu", "CPU", true, cpu),
@@ -34,16 +34,16 @@ const SECTIONS: [(&str, &str, bool, Section); 13] = [
 ];
 
 #[derive(Default)]
-struct Lines(String);
+pub(super) struct Lines(String);
 
 impl Lines {
-    fn add(&mut self, name: &str, value: impl Display) {
+    pub(super) fn add(&mut self, name: &str, value: impl Display) {
         // Writing to a string does not fail.
         let _ = write!(self.0, "{name}:{value}\r\n");
     }
 
     /// Several fields with the same value.
-    fn add_all(&mut self, value: impl Display, names: &str) {
+    pub(super) fn add_all(&mut self, value: impl Display, names: &str) {
         names.split_ascii_whitespace().for_each(|name| self.add(name, &value));
     }
 
@@ -184,23 +184,6 @@ fn memory(call: &Call<'_>, lines: &mut Lines) {
 
 fn percent(part: u64, whole: u64) -> f64 {
     if whole == 0 { 100.0 } else { part as f64 * 100.0 / whole as f64 }
-}
-
-fn persistence(call: &Call<'_>, lines: &mut Lines) {
-    // Clients wait for `loading:0` before they send commands: so they do while this member knows no ring.
-    lines.add("loading", u8::from(call.topology().is_none()));
-    lines.add_all(0, "async_loading rdb_changes_since_last_save rdb_bgsave_in_progress");
-    lines.add("rdb_last_save_time", call.wall.0.saturating_sub(call.shared().uptime_ms()) / 1_000);
-    lines.add("rdb_last_bgsave_status", "ok");
-    lines.add_all(-1, "rdb_last_bgsave_time_sec rdb_current_bgsave_time_sec");
-    lines.add_all(
-        0,
-        "rdb_saves rdb_last_cow_size rdb_last_load_keys_expired rdb_last_load_keys_loaded aof_enabled aof_rewrite_in_progress \
-         aof_rewrite_scheduled",
-    );
-    lines.add_all(-1, "aof_last_rewrite_time_sec aof_current_rewrite_time_sec");
-    lines.add_all("ok", "aof_last_bgrewrite_status aof_last_write_status");
-    lines.add_all(0, "aof_last_cow_size module_fork_in_progress module_fork_last_cow_size");
 }
 
 fn stats(call: &Call<'_>, lines: &mut Lines) {

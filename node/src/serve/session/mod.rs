@@ -16,6 +16,7 @@ mod hello;
 mod info;
 mod latency;
 mod permission;
+mod persistence;
 mod process;
 mod pubsub;
 mod replication;
@@ -316,7 +317,7 @@ impl<'a> Call<'a> {
             SessionCommand::Asking if !self.sees_cluster() => reply.error(cluster::CLUSTER_MODE_OFF),
             SessionCommand::Asking => reply.ok(),
             SessionCommand::Auth => hello::auth(&mut self, reply),
-            SessionCommand::Bgsave => process::bgsave(&self, reply),
+            SessionCommand::Bgsave => persistence::bgsave(&self, reply),
             SessionCommand::Client => return client::client(&mut self, reply),
             SessionCommand::Cluster => cluster::cluster(&self, reply),
             SessionCommand::Command => command::command(self.args, reply),
@@ -333,7 +334,7 @@ impl<'a> Call<'a> {
             }
             SessionCommand::Hello => return hello::hello(&mut self, reply),
             SessionCommand::Info => info::info(&self, reply),
-            SessionCommand::Lastsave => process::lastsave(&self, reply),
+            SessionCommand::Lastsave => persistence::lastsave(&self, reply),
             SessionCommand::Latency => latency::latency(&self, reply),
             SessionCommand::Module => process::module(&self, reply),
             SessionCommand::Monitor => {
@@ -367,7 +368,7 @@ impl<'a> Call<'a> {
                 reply.simple("RESET");
             }
             SessionCommand::Role => replication::role(&self, reply),
-            SessionCommand::Save => process::save(reply),
+            SessionCommand::Save => persistence::save(&self, reply),
             SessionCommand::Clusterscan => return cluster_scan::cluster_scan(&mut self, reply),
             SessionCommand::Script => return script::script(&mut self, reply),
             SessionCommand::Function => return function::function(&mut self, reply),

@@ -1,33 +1,15 @@
-//! What clients of a single server ask of its process: SHUTDOWN, SAVE and its kin, REPLICAOF. Here most of it is for the operator to do.
+//! What clients of a single server ask of its process: SHUTDOWN, MODULE, REPLICAOF. Here most of it is for the operator to do.
 
 use ringmaster_engine::ReplyBuf;
 
+use super::persistence::NO_SNAPSHOTS;
 use super::{Call, RequestOutcome};
 
-/// Data is kept by the other copies of the shard, not by files.
-const NO_SNAPSHOTS: &str =
-    "ERR this member keeps no snapshots on disk: its data is kept by the other copies of its shard";
 const NOT_FOR_CLIENTS: &str = "ERR REPLICAOF is not allowed: the operator decides which member copies which. Change 'copies' of the CacheCluster to \
                                have more or fewer copies; cordon or drain a node to move its primaries elsewhere";
 
 pub(super) fn replicaof(reply: &mut ReplyBuf) {
     reply.error(NOT_FOR_CLIENTS);
-}
-
-pub(super) fn save(reply: &mut ReplyBuf) {
-    reply.error(NO_SNAPSHOTS);
-}
-
-/// `BGSAVE [SCHEDULE|CANCEL]`.
-pub(super) fn bgsave(call: &Call<'_>, reply: &mut ReplyBuf) {
-    match call.args_from(1) {
-        [] => reply.error(NO_SNAPSHOTS),
-        [option] if option.eq_ignore_ascii_case(b"schedule") => reply.error(NO_SNAPSHOTS),
-        [option] if option.eq_ignore_ascii_case(b"cancel") => {
-            reply.error("ERR Background saving is currently not in progress or scheduled");
-        }
-        _ => reply.error("ERR syntax error"),
-    }
 }
 
 /// `MODULE`: libraries of clients and desktop tools ask for the list, to learn what they can use.
@@ -37,12 +19,6 @@ pub(super) fn module(call: &Call<'_>, reply: &mut ReplyBuf) {
         "HELP" => super::client::write_help("MODULE", &["LIST"], reply),
         _ => reply.error("ERR members load no modules: their image has all commands that there are"),
     }
-}
-
-/// `LASTSAVE`: when the process began, as in a server that has saved nothing since.
-pub(super) fn lastsave(call: &Call<'_>, reply: &mut ReplyBuf) {
-    let started_ms = call.wall.0.saturating_sub(call.shared().uptime_ms());
-    reply.integer(i64::try_from(started_ms / 1_000).unwrap_or(i64::MAX));
 }
 
 /// `SHUTDOWN [NOSAVE|SAVE] [NOW] [FORCE] [ABORT]`: as SIGTERM. The member asks to be replaced and serves until it is; the client waits, and is
@@ -69,7 +45,8 @@ pub(super) fn shutdown(call: &Call<'_>, reply: &mut ReplyBuf) -> RequestOutcome 
         }
         _ if abort => reply.error("ERR No shutdown in progress."),
         (true, true) => reply.error("ERR syntax error"),
-        (true, false) => reply.error(NO_SNAPSHOTS),
+        // A member with a disk closes its files at its end in any case.
+        (true, false) if shared.storage.get().is_none() => reply.error(NO_SNAPSHOTS),
         _ if shared.leave() => return RequestOutcome::Parked,
         _ => reply.error("ERR Errors trying to SHUTDOWN. Check logs."),
     }

@@ -1,0 +1,166 @@
+//! Real directories for a shard's log and snapshots. Every call blocks, so only the threads of `storage` make them.
+
+use std::fs::{self, File, OpenOptions, TryLockError};
+use std::io::{self, Write};
+use std::path::{Path, PathBuf};
+use std::sync::LazyLock;
+use std::sync::mpsc::{Sender, channel};
+use std::time::{Duration, Instant};
+
+use ringmaster_store::{FileReader, FileWriter, Files, Room};
+
+/// How long a process waits for another one that has its directory, and how often it looks.
+const LOCK_LIMIT: Duration = Duration::from_secs(120);
+const LOCK_LOOK: Duration = Duration::from_millis(50);
+
+/// A larger file is closed by a thread of its own once it is removed.
+const LARGE_BYTES: u64 = 8 << 20;
+
+/// Without that thread, a file that cannot be sent is closed at once.
+static CLOSER: LazyLock<Sender<File>> = LazyLock::new(|| {
+    let (files, removed) = channel();
+    drop(std::thread::Builder::new().name("closer".into()).spawn(move || removed.into_iter().for_each(drop::<File>)));
+    files
+});
+
+/// A directory. It is made with its first file, so that one on a read-only volume is told as that.
+#[derive(Debug)]
+pub(crate) struct RealFiles {
+    directory: PathBuf,
+}
+
+impl RealFiles {
+    pub(crate) fn new(directory: &Path) -> Self {
+        Self { directory: directory.to_owned() }
+    }
+
+    /// The directory, or else the nearest one above it that is there.
+    fn nearest(&self) -> &Path {
+        self.directory.ancestors().find(|path| path.is_dir()).unwrap_or(Path::new("."))
+    }
+
+    /// Whether the two lie on one file system.
+    pub(crate) fn shares_volume_with(&self, other: &Self) -> bool {
+        let device = |files: &Self| rustix::fs::stat(files.nearest()).map(|stat| stat.st_dev).ok();
+        device(self) == device(other)
+    }
+}
+
+impl Files for RealFiles {
+    fn list(&self) -> io::Result<Vec<String>> {
+        match fs::read_dir(&self.directory) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),
+            entries => entries?.map(|entry| Ok(entry?.file_name().to_string_lossy().into_owned())).collect(),
+        }
+    }
+
+    fn open(&self, name: &str) -> io::Result<Box<dyn FileReader>> {
+        Ok(Box::new(File::open(self.directory.join(name))?))
+    }
+
+    fn create(&self, name: &str) -> io::Result<Box<dyn FileWriter>> {
+        make_directory(&self.directory)?;
+        // Not truncated: after a power cut, another name may turn out to lead to that file.
+        match self.remove(name) {
+            Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
+            Ok(()) | Err(_) => {}
+        }
+        Ok(Box::new(Written(OpenOptions::new().write(true).create_new(true).open(self.directory.join(name))?)))
+    }
+
+    fn rename(&self, from: &str, to: &str) -> io::Result<()> {
+        fs::rename(self.directory.join(from), self.directory.join(to))
+    }
+
+    fn remove(&self, name: &str) -> io::Result<()> {
+        let path = self.directory.join(name);
+        let large = File::open(&path).ok().filter(|file| file.metadata().is_ok_and(|of| of.len() > LARGE_BYTES));
+        fs::remove_file(path)?;
+        // Blocks are freed by whoever closes a file last. For gigabytes that takes seconds, in which the log would not be synced.
+        if let Some(file) = large {
+            drop(CLOSER.send(file));
+        }
+        Ok(())
+    }
+
+    fn sync_names(&self) -> io::Result<()> {
+        File::open(self.nearest())?.sync_all()
+    }
+
+    fn room(&self) -> io::Result<Room> {
+        let volume = rustix::fs::statvfs(self.nearest())?;
+        // Blocks that are reserved for root count as neither used nor free, as in `df`.
+        let blocks = volume.f_blocks.saturating_sub(volume.f_bfree).saturating_add(volume.f_bavail);
+        let bytes = |blocks: u64| blocks.saturating_mul(volume.f_frsize);
+        Ok(Room { capacity_bytes: bytes(blocks), free_bytes: bytes(volume.f_bavail) })
+    }
+}
+
+struct Written(File);
+
+impl Write for Written {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        self.0.write(bytes)
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}
+
+impl FileWriter for Written {
+    fn sync(&mut self) -> io::Result<()> {
+        self.0.sync_data()
+    }
+}
+
+/// Makes a directory and those above it, each durably.
+fn make_directory(directory: &Path) -> io::Result<()> {
+    if directory.is_dir() {
+        return Ok(());
+    }
+    let parent = directory.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."));
+    make_directory(parent)?;
+    fs::create_dir(directory)?;
+    File::open(parent)?.sync_all()
+}
+
+/// Keeps other processes out of some directories, for as long as it lives.
+#[derive(Debug)]
+pub(crate) struct DirectoryLocks(#[expect(dead_code, reason = "a lock ends when its file is closed")] Vec<File>);
+
+impl DirectoryLocks {
+    /// Waits for whoever has one of them: the process of a pod that was deleted by force may outlive the start of the next.
+    ///
+    /// # Errors
+    /// The other process does not end.
+    pub(crate) fn take<'a>(directories: impl Iterator<Item = &'a Path>) -> io::Result<Self> {
+        // Nobody writes to a directory that cannot be made. Whoever needs it says why.
+        let made = directories.filter_map(|path| make_directory(path).and_then(|()| path.canonicalize()).ok());
+        let distinct: std::collections::BTreeSet<PathBuf> = made.collect();
+        distinct.iter().map(|directory| lock(directory)).collect::<io::Result<_>>().map(Self)
+    }
+}
+
+fn lock(directory: &Path) -> io::Result<File> {
+    let (file, began, mut is_told) = (File::open(directory)?, Instant::now(), false);
+    let directory = directory.display();
+    loop {
+        match file.try_lock() {
+            Ok(()) => return Ok(file),
+            Err(TryLockError::Error(error)) => {
+                tracing::warn!(%directory, %error, "this file system has no locks: no two processes may use it");
+                return Ok(file);
+            }
+            Err(TryLockError::WouldBlock) if began.elapsed() > LOCK_LIMIT => {
+                return Err(io::Error::other(format!("another process uses {directory}")));
+            }
+            Err(TryLockError::WouldBlock) => {
+                if !std::mem::replace(&mut is_told, true) {
+                    tracing::warn!(%directory, "waits for another process that uses this directory");
+                }
+                std::thread::sleep(LOCK_LOOK);
+            }
+        }
+    }
+}

@@ -1,0 +1,258 @@
+//! The disk as one more copy of the shard. A thread of its own loads the files, and then follows the log as a replica does.
+//!
+//! In: the engine's log, and the [`DiskDuty`] that the replica core names. Out: files (`ringmaster-store`), and three inputs of the core: `Loaded`,
+//! `Synced` and `DiskStopped`. No other thread waits for this one, and a member without a disk has none of this.
+//!
+//! | file | job |
+//! |---|---|
+//! | `load` | from the files to the engine, at the start |
+//! | `keeper` | appends, syncs, decides on snapshots, and goes on after errors |
+//! | `snapshot` | the thread that writes one snapshot |
+//! | `report` | what the status, the metrics and INFO say |
+
+mod keeper;
+mod load;
+mod report;
+mod snapshot;
+#[cfg(test)]
+mod tests;
+
+use std::io;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::thread::{self, JoinHandle};
+use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
+use ringmaster_engine::Engine;
+use ringmaster_replica::{DiskDuty, Held, History, Input, MemberCore, Mono};
+use ringmaster_ring::{DISK_BOOTS_MAX, Generation, Seq, ShardId, SyncMode};
+use ringmaster_store::{Logs, Origin, StoreConfig, Volumes};
+
+use self::keeper::Keeper;
+pub(crate) use self::report::{Facts, StorageReport};
+use crate::control::Driver;
+use crate::env::{Env, RealEnv, RealFiles};
+use crate::link::{Appended, primary_history};
+use crate::peer::Identity;
+
+/// The size of one file of the log, at most.
+const LOG_FILE_BYTES: u64 = 64 << 20;
+/// How often the thread looks at the log while nobody waits for it.
+const LOOK: Duration = Duration::from_millis(10);
+/// How long a process that ends waits for its disk.
+const CLOSE_LIMIT: Duration = Duration::from_secs(20);
+
+/// Where and how a member keeps its data on a disk.
+#[derive(Clone, Debug)]
+pub(crate) struct StorageConfig {
+    pub(crate) directory: PathBuf,
+    pub(crate) log_directory: PathBuf,
+    pub(crate) sync: SyncMode,
+    pub(crate) shard: ShardId,
+    /// The generation that the member was made for. It took its data along into each later one.
+    pub(crate) first_generation: Generation,
+}
+
+impl StorageConfig {
+    /// Where the thread will say what it does.
+    pub(crate) fn report(&self, engine: Arc<Engine>) -> Arc<StorageReport> {
+        let has_log_volume = !RealFiles::new(&self.directory).shares_volume_with(&RealFiles::new(&self.log_directory));
+        Arc::new(StorageReport::new(self.sync, has_log_volume, engine))
+    }
+}
+
+/// The rest of the member, as the threads of this module see it.
+trait Host: Send + Sync + 'static {
+    fn engine(&self) -> &Engine;
+    fn now(&self) -> Mono;
+    fn wall_ms(&self) -> u64;
+    /// None once nothing may be written any more.
+    fn duty(&self) -> Option<DiskDuty>;
+    /// As [`MemberCore::whole`].
+    fn whole(&self) -> Option<(u64, Held)>;
+    /// The last record that no later primary will replace.
+    fn committed(&self) -> Seq;
+    /// The history of the process that serves the shard, if one does so soon.
+    fn primary_history(&self) -> Option<History>;
+    fn tell(&self, input: Input);
+    /// Offers the durable records of a lineage to replicas.
+    fn offer(&self, logs: Option<(u64, Logs)>);
+    /// Tells those who write to the log how far the disk has come. None while it does not follow.
+    fn note_appended(&self, appended: Option<Appended>);
+    /// Has the keeper take its next step at once.
+    fn wake(&self);
+}
+
+/// The thread that has a member's files.
+pub(crate) struct Storage {
+    host: Arc<RealHost>,
+    thread: JoinHandle<()>,
+}
+
+impl Storage {
+    /// Begins to load the files. A process that has begun anew says what its engine holds, and loads nothing.
+    ///
+    /// # Errors
+    /// The system gives no thread.
+    pub(crate) fn start(
+        config: &StorageConfig,
+        driver: &Arc<Driver<RealEnv>>,
+        identity: &Identity,
+        runtime: tokio::runtime::Handle,
+        held: Option<Held>,
+        report: Arc<StorageReport>,
+    ) -> io::Result<Self> {
+        let (main, log) = (RealFiles::new(&config.directory), RealFiles::new(&config.log_directory));
+        let Identity { cluster, generation, member, boot, .. } = *identity;
+        let volumes = Volumes { main: Arc::new(main), log: Arc::new(log) };
+        // On a small volume, files of the full size could hardly ever be dropped.
+        let capacity_bytes = volumes.log.room().map_or(u64::MAX, |room| room.capacity_bytes);
+        let store = StoreConfig {
+            volumes,
+            origin: Origin { cluster, generation, shard: config.shard, member, boot },
+            oldest_generation: config.first_generation,
+            log_file_bytes: (capacity_bytes / 32).clamp(1 << 20, LOG_FILE_BYTES),
+            boots_max: DISK_BOOTS_MAX,
+        };
+        let host = Arc::new(RealHost {
+            driver: Arc::clone(driver),
+            identity: identity.clone(),
+            runtime,
+            last_word: Mutex::default(),
+            closes: AtomicBool::new(false),
+        });
+        let woken = Arc::downgrade(driver);
+        driver.on_disk_duty(Box::new(move || woken.upgrade().iter().for_each(|driver| driver.disk_link().wake())));
+        let link = Arc::clone(driver.disk_link());
+        driver.engine().log().on_append(Box::new(move |_| link.note_records()));
+        let of_thread = Arc::clone(&host);
+        let thread = thread::Builder::new().name("storage".into()).spawn(move || {
+            of_thread.driver.disk_link().attach();
+            match load::load(Arc::clone(&of_thread) as Arc<dyn Host>, store, report, held) {
+                Ok(Some(keeper)) => of_thread.keep(keeper),
+                Ok(None) => {}
+                // To go on would tell the ring that the disk is lost. The next process may be able to read it.
+                Err(error) => of_thread.driver.fail(&format!("the disk cannot be read: {error}")),
+            }
+        })?;
+        Ok(Self { host, thread })
+    }
+
+    /// Ends the member's part in its shard, and then closes the files in good order. Does not wait for a disk that is stuck.
+    pub(crate) fn close_for_good(self) {
+        // Until the last word is there the thread has no duty, and waits.
+        let core = self.host.driver.fall_silent();
+        self.close(core.as_ref().and_then(last_word));
+    }
+
+    /// Closes the files of a process that begins anew, whose tasks have all ended. Afterwards nothing touches them.
+    pub(crate) fn close_to_begin_anew(self) {
+        self.close(self.host.driver.inspect(last_word).flatten());
+        if self.thread.join().is_err() {
+            tracing::error!("the storage thread panicked");
+        }
+    }
+
+    fn close(&self, last_word: Option<LastWord>) {
+        *self.host.last_word.lock() = Some(last_word);
+        self.host.closes.store(true, Ordering::Release);
+        self.host.wake();
+        let began = Instant::now();
+        while !self.thread.is_finished() && began.elapsed() < CLOSE_LIMIT {
+            thread::sleep(LOOK / 5);
+        }
+        if !self.thread.is_finished() {
+            tracing::warn!("the disk is too slow to be closed in good order");
+        }
+        *self.host.last_word.lock() = Some(None);
+    }
+}
+
+/// What the core said when it had acknowledged its last write.
+type LastWord = (DiskDuty, Option<(u64, Held)>);
+
+/// None while the files are loaded: there is nothing to close then.
+fn last_word(core: &MemberCore) -> Option<LastWord> {
+    Some((core.disk_duty().filter(|_| !core.is_loading())?, core.whole()))
+}
+
+struct RealHost {
+    driver: Arc<Driver<RealEnv>>,
+    identity: Identity,
+    runtime: tokio::runtime::Handle,
+    /// Once it is set, it counts in place of the core.
+    last_word: Mutex<Option<Option<LastWord>>>,
+    closes: AtomicBool,
+}
+
+impl RealHost {
+    fn keep(&self, mut keeper: Keeper) {
+        let link = self.driver.disk_link();
+        while !self.closes.load(Ordering::Acquire) {
+            let awaited_after = keeper.step();
+            link.await_records(awaited_after.is_some());
+            if awaited_after.is_none_or(|after| self.engine().log().end().seq == after) {
+                thread::park_timeout(LOOK);
+            }
+            link.await_records(false);
+        }
+        let end = self.engine().log().end().seq;
+        while keeper.close(end).is_continue() {
+            thread::park_timeout(LOOK);
+        }
+    }
+}
+
+impl Host for RealHost {
+    fn engine(&self) -> &Engine {
+        self.driver.engine()
+    }
+
+    fn now(&self) -> Mono {
+        self.driver.env().now()
+    }
+
+    fn wall_ms(&self) -> u64 {
+        self.driver.env().wall_ms()
+    }
+
+    fn duty(&self) -> Option<DiskDuty> {
+        let last_word = self.last_word.lock().clone();
+        last_word.map_or_else(|| self.driver.disk_duty(), |word| Some(word?.0))
+    }
+
+    fn whole(&self) -> Option<(u64, Held)> {
+        let last_word = self.last_word.lock().clone();
+        last_word.map_or_else(|| self.driver.inspect(MemberCore::whole).flatten(), |word| word?.1)
+    }
+
+    fn committed(&self) -> Seq {
+        self.driver.gate().committed().max(self.driver.gate().replica_mark())
+    }
+
+    fn primary_history(&self) -> Option<History> {
+        let (driver, identity) = (Arc::clone(&self.driver), self.identity.clone());
+        let (tell, told) = std::sync::mpsc::channel();
+        self.runtime.spawn(async move { drop(tell.send(primary_history(&driver, &identity).await)) });
+        told.recv().ok().flatten()
+    }
+
+    fn tell(&self, input: Input) {
+        self.driver.tell_log_end();
+        self.driver.handle(input);
+    }
+
+    fn offer(&self, logs: Option<(u64, Logs)>) {
+        self.driver.disk_link().offer(logs);
+    }
+
+    fn note_appended(&self, appended: Option<Appended>) {
+        self.driver.disk_link().note_appended(appended);
+    }
+
+    fn wake(&self) {
+        self.driver.disk_link().wake();
+    }
+}

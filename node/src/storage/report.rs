@@ -1,0 +1,145 @@
+//! What a member says of its disk: in its status, its metrics and INFO. Any thread may ask, and none waits for the disk.
+
+use std::io::ErrorKind;
+use std::sync::Arc;
+
+use parking_lot::Mutex;
+use ringmaster_engine::Engine;
+use ringmaster_replica::Mono;
+use ringmaster_ring::{Position, StorageCause, StorageProblem, StorageState, StorageStatus, SyncMode};
+use ringmaster_store::{Room, StoreError};
+
+use crate::metrics::{Sample, SampleValue};
+
+/// A disk that has not synced a write after so long is told as slow.
+const SLOW_AFTER_MS: u64 = 2_000;
+
+/// What the storage thread knew at its last step.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Facts {
+    pub(crate) state: StorageState,
+    pub(super) problem: Option<StorageProblem>,
+    pub(super) synced: Position,
+    /// Every write from before this time is durable.
+    pub(super) covered_at: Mono,
+    /// Of the snapshots' volume, and of the log's.
+    pub(super) rooms: [Room; 2],
+    /// How many bytes were loaded at the start, and of about how many.
+    pub(crate) load_bytes: (u64, u64),
+    pub(crate) keys_loaded: u64,
+    /// How many bytes of the log a restart would replay.
+    pub(crate) replay_bytes: u64,
+    /// When the snapshot that counts was taken, in milliseconds since 1970, and its size.
+    pub(crate) snapshot: Option<(u64, u64)>,
+    pub(crate) is_snapshotting: bool,
+    pub(crate) is_snapshot_asked_for: bool,
+    pub(crate) has_snapshot_failed: bool,
+    /// How many snapshots this process has written, and how many errors its disk has returned.
+    pub(crate) snapshots: u64,
+    pub(super) errors: u64,
+}
+
+#[derive(Debug)]
+pub(crate) struct StorageReport {
+    sync: SyncMode,
+    has_log_volume: bool,
+    engine: Arc<Engine>,
+    facts: Mutex<Facts>,
+}
+
+impl StorageReport {
+    pub(super) fn new(sync: SyncMode, has_log_volume: bool, engine: Arc<Engine>) -> Self {
+        Self { sync, has_log_volume, engine, facts: Mutex::default() }
+    }
+
+    pub(crate) fn facts(&self) -> Facts {
+        self.facts.lock().clone()
+    }
+
+    /// Has a snapshot written soon, unless one is being written or the disk is not. Returns whether it does.
+    pub(crate) fn ask_for_snapshot(&self) -> bool {
+        let mut facts = self.facts.lock();
+        let is_taken = facts.state == StorageState::Writing && !facts.is_snapshotting;
+        facts.is_snapshot_asked_for |= is_taken;
+        is_taken
+    }
+
+    pub(crate) fn status(&self, now: Mono) -> StorageStatus {
+        let Facts { state, mut problem, synced, covered_at, rooms: [main, log], .. } = self.facts();
+        let is_ahead = state != StorageState::Loading && self.engine.log().end().seq > synced.seq;
+        let unsynced_ms = if is_ahead { now.ms_since(covered_at) } else { 0 };
+        if problem.is_none() && state == StorageState::Writing && unsynced_ms > SLOW_AFTER_MS {
+            let message = format!("writes have been waiting for the disk for more than {SLOW_AFTER_MS} ms");
+            problem = Some(StorageProblem { cause: StorageCause::Slow, message });
+        }
+        let log = if self.has_log_volume { log } else { Room::default() };
+        StorageStatus {
+            sync: self.sync,
+            state,
+            problem,
+            synced,
+            unsynced_ms,
+            used_bytes: main.capacity_bytes.saturating_sub(main.free_bytes),
+            capacity_bytes: main.capacity_bytes,
+            log_used_bytes: log.capacity_bytes.saturating_sub(log.free_bytes),
+            log_capacity_bytes: log.capacity_bytes,
+        }
+    }
+
+    pub(crate) fn samples(&self, now: Mono) -> Vec<Sample> {
+        let (status, facts) = (self.status(now), self.facts());
+        let gauge = |name, help, value: u64| Sample { name, help, value: SampleValue::Gauge(value as f64) };
+        let counter = |name, help, count| Sample { name, help, value: SampleValue::Counter(count) };
+        let is = |state| u64::from(status.state == state);
+        let unsynced = SampleValue::Gauge(status.unsynced_ms as f64 / 1e3);
+        vec![
+            gauge("storage_loading", "1 while the data is loaded from the disk", is(StorageState::Loading)),
+            gauge("storage_writing", "1 if the disk holds a copy and follows the log", is(StorageState::Writing)),
+            gauge("storage_synced_sequence", "Sequence of the last record that is durable", status.synced.seq.0),
+            Sample { name: "storage_unsynced_seconds", help: "Age of the oldest write not durable", value: unsynced },
+            gauge("storage_used_bytes", "What is used of the volume", status.used_bytes),
+            gauge("storage_capacity_bytes", "Size of the volume", status.capacity_bytes),
+            gauge("storage_log_used_bytes", "What is used of the log's own volume", status.log_used_bytes),
+            gauge("storage_log_capacity_bytes", "Size of the log's own volume; 0 for none", status.log_capacity_bytes),
+            gauge("storage_replay_bytes", "How much of the log a restart would replay", facts.replay_bytes),
+            gauge("storage_snapshot_bytes", "Size of the last snapshot", facts.snapshot.map_or(0, |(_, bytes)| bytes)),
+            counter("storage_snapshots", "Snapshots written", facts.snapshots),
+            counter("storage_errors", "Errors of the disk", facts.errors),
+        ]
+    }
+
+    pub(super) fn sync(&self) -> SyncMode {
+        self.sync
+    }
+
+    pub(super) fn rooms(&self) -> [Room; 2] {
+        self.facts.lock().rooms
+    }
+
+    /// A volume that does not tell its size counts as large.
+    pub(super) fn log_capacity_bytes(&self) -> u64 {
+        let [_, log] = self.rooms();
+        if log.capacity_bytes == 0 { u64::MAX } else { log.capacity_bytes }
+    }
+
+    pub(super) fn is_snapshot_asked_for(&self) -> bool {
+        self.facts.lock().is_snapshot_asked_for
+    }
+
+    /// `change` must not wait for anything.
+    pub(super) fn update(&self, change: impl FnOnce(&mut Facts)) {
+        change(&mut self.facts.lock());
+    }
+}
+
+pub(super) fn problem(error: &StoreError) -> StorageProblem {
+    let cause = match (error, error.io_kind()) {
+        (StoreError::Damaged { .. }, _) => StorageCause::Damaged,
+        (StoreError::Foreign { .. }, _) => StorageCause::Foreign,
+        (StoreError::LaterVersion { .. }, _) => StorageCause::LaterVersion,
+        (_, Some(ErrorKind::StorageFull | ErrorKind::QuotaExceeded)) => StorageCause::Full,
+        (_, Some(ErrorKind::ReadOnlyFilesystem | ErrorKind::PermissionDenied)) => StorageCause::ReadOnly,
+        _ => StorageCause::IoError,
+    };
+    StorageProblem { cause, message: error.to_string() }
+}
