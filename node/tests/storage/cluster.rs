@@ -1,0 +1,192 @@
+//! Real members with storage, and clients that write down what was acknowledged.
+
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::time::Duration;
+
+use redis::{Connection, FromRedisValue, RedisResult};
+use ringmaster_ring::*;
+use rustix::process::{Pid, Signal, kill_process};
+
+use crate::nodes::{Node, PATIENCE, folder, formation, spawn, until};
+
+/// How many clients write at a time. Each has a list of its own, and pushes 0, 1, 2, … to it.
+pub const WRITERS: usize = 4;
+
+pub struct Cluster {
+    folder: PathBuf,
+    /// Two members with data, and a witness.
+    pub nodes: Vec<Node>,
+}
+
+impl Cluster {
+    /// One shard with two copies.
+    pub fn new(test: &str, more: &[&str]) -> Self {
+        Self::of_shards(test, 1, more)
+    }
+
+    /// With two shards, each has one copy.
+    pub fn of_shards(test: &str, shards: u16, more: &[&str]) -> Self {
+        let (folder, mut nodes) = (folder(&format!("storage-{test}")), Vec::<Node>::new());
+        for (member, shard) in [(1, Some(0)), (2, Some(u32::from(shards) - 1)), (3, None)] {
+            let mut arguments = vec!["--outside-port=0".to_owned(), "--storage-lasts=true".to_owned()];
+            arguments.push(format!("--storage-dir={}/{member}/shard", folder.display()));
+            // One of them has its log elsewhere.
+            arguments.extend((member == 2).then(|| format!("--storage-log-dir={}/2/shard/log", folder.display())));
+            arguments.extend(more.iter().map(|argument| (*argument).to_owned()));
+            nodes.push(Node::start_with(&folder, member, shard, "", arguments));
+        }
+        let seeds: Vec<String> = nodes.iter().map(|node| format!("127.0.0.1:{}", node.ports[1])).collect();
+        nodes.iter_mut().for_each(|node| node.arguments.push(format!("--seeds={}", seeds.join(","))));
+        let cluster = Self { folder, nodes };
+        (0..2).for_each(|node| cluster.until_writing(node));
+        let slots = SlotRange::split(shards).into_iter().zip(0..).map(|(range, shard)| (ShardId(shard), vec![range]));
+        // A member that a busy machine holds up is to keep its role.
+        let settings = Settings { copies: 2 / shards, copy_lag_ms_max: 20_000, ..Settings::default() };
+        let settings = Settings { on_data_loss: OnDataLoss::Wait, lease_ms: 500, failover_after_ms: 2_000, ..settings };
+        let formation = Formation { shards: slots.collect(), settings, ..formation(&cluster.nodes) };
+        assert_eq!(cluster.nodes[0].post("/v1/form", &formation).0, 200);
+        for node in &cluster.nodes {
+            until("three voters", || node.get("/v1/ring").filter(|ring: &Ring| ring.voters.len() == 3));
+        }
+        cluster.settle();
+        cluster
+    }
+
+    pub fn directory(&self, node: usize) -> PathBuf {
+        self.folder.join(format!("{}/shard", node + 1))
+    }
+
+    pub fn storage(&self, node: usize) -> StorageStatus {
+        self.nodes[node].status().storage.unwrap()
+    }
+
+    pub fn until_writing(&self, node: usize) {
+        until("the disk is written", || (self.storage(node).state == StorageState::Writing).then_some(()));
+    }
+
+    /// Waits until both members are in sync, and one serves. Returns that one.
+    pub fn settle(&self) -> usize {
+        (0..2).for_each(|node| until("a member in sync", || self.nodes[node].status().in_sync.then_some(())));
+        self.primary()
+    }
+
+    pub fn primary(&self) -> usize {
+        let serves = |node: &usize| self.nodes[*node].get("/v1/status").is_some_and(|it: MemberStatus| it.serves);
+        until("a primary", || (0..2).find(serves))
+    }
+
+    pub fn until_synced(&self, node: usize) {
+        let position = self.nodes[node].status().position;
+        until("an fsync", || (self.storage(node).synced >= position).then_some(()));
+    }
+
+    pub fn shard(&self) -> Shard {
+        self.nodes[self.primary()].get::<Ring>("/v1/ring").unwrap().shards[&ShardId(0)].clone()
+    }
+
+    pub fn signal(&self, node: usize, signal: Signal) {
+        kill_process(Pid::from_child(&self.nodes[node].process), signal).unwrap();
+    }
+
+    /// Kills all of them before any can notice.
+    pub fn kill_all(&self) {
+        [Signal::STOP, Signal::KILL].into_iter().for_each(|signal| (0..3).for_each(|node| self.signal(node, signal)));
+    }
+
+    pub fn restart(&mut self, node: usize) {
+        let node = &mut self.nodes[node];
+        node.process.wait().unwrap();
+        node.process = spawn(&node.arguments);
+    }
+
+    pub fn restart_all(&mut self) {
+        (0..3).for_each(|node| self.restart(node));
+    }
+
+    pub fn client(&self, node: usize) -> RedisResult<Connection> {
+        let client = redis::Client::open(("127.0.0.1", self.nodes[node].ports[0]))?;
+        let connection = client.get_connection_with_timeout(PATIENCE)?;
+        connection.set_read_timeout(Some(PATIENCE))?;
+        Ok(connection)
+    }
+
+    pub fn ask<T: FromRedisValue>(&self, node: usize, words: &[&str]) -> T {
+        redis::cmd(words[0]).arg(&words[1..]).query(&mut self.client(node).unwrap()).unwrap()
+    }
+
+    /// A field of `INFO persistence`.
+    pub fn info(&self, node: usize, field: &str) -> String {
+        let info: String = self.ask(node, &["INFO", "persistence"]);
+        info.lines().find_map(|line| line.strip_prefix(field)?.strip_prefix(':')).unwrap().to_owned()
+    }
+
+    pub fn snapshot(&self, node: usize) {
+        let before = self.info(node, "rdb_saves");
+        assert_eq!(self.ask::<String>(node, &["BGSAVE"]), "Background saving started");
+        until("a snapshot", || (self.info(node, "rdb_saves") != before).then_some(()));
+    }
+
+    pub fn assert_copies_are_equal(&self) {
+        let digests = |node: usize| self.nodes[node].get::<BTreeMap<String, serde_json::Value>>("/v1/digests").unwrap();
+        let [one, other] =
+            until("one position", || Some([0, 1].map(digests)).filter(|[a, b]| a["position"] == b["position"]));
+        assert_eq!(one["digests"], other["digests"]);
+    }
+
+    /// Has the writers push to their lists while `meanwhile` runs. Its argument waits until each has had so many more writes acknowledged.
+    /// Returns how long each list is by the acknowledgements.
+    pub fn under_writes(&self, meanwhile: impl FnOnce(&dyn Fn(u64))) -> [u64; WRITERS] {
+        let (lengths, ends) = (self.lengths().map(AtomicU64::new), AtomicBool::new(false));
+        let write = |writer: usize| -> RedisResult<()> {
+            let (mut client, length) = (self.client(self.primary())?, &lengths[writer]);
+            while !ends.load(Ordering::Relaxed) {
+                let next = length.load(Ordering::Relaxed);
+                length.store(redis::cmd("RPUSH").arg(list(writer)).arg(next).query(&mut client)?, Ordering::Relaxed);
+                std::thread::sleep(Duration::from_micros(200));
+            }
+            Ok(())
+        };
+        let now = || lengths.each_ref().map(|length| length.load(Ordering::Relaxed));
+        let await_writes = |more| {
+            let before = now();
+            until("writes", || now().iter().zip(before).all(|(now, before)| *now >= before + more).then_some(()));
+        };
+        std::thread::scope(|threads| {
+            (0..WRITERS).for_each(|writer| drop(threads.spawn(move || write(writer))));
+            let ran = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| meanwhile(&await_writes)));
+            ends.store(true, Ordering::Relaxed);
+            ran.unwrap();
+        });
+        now()
+    }
+
+    /// How long each list is. Asserts that none has a gap, or an element twice.
+    pub fn lengths(&self) -> [u64; WRITERS] {
+        let primary = self.primary();
+        std::array::from_fn(|writer| {
+            let elements: Vec<u64> = self.ask(primary, &["LRANGE", &list(writer), "0", "-1"]);
+            assert!(elements.iter().copied().eq(0..elements.len() as u64), "{}: {elements:?}", list(writer));
+            elements.len() as u64
+        })
+    }
+
+    /// Each list has what was acknowledged, and perhaps the one write that was under way.
+    pub fn assert_has(&self, acknowledged: [u64; WRITERS]) {
+        let found = self.lengths();
+        let is_kept = found.iter().zip(acknowledged).all(|(found, told)| (told..=told + 1).contains(found));
+        assert!(is_kept, "{acknowledged:?} were acknowledged, and {found:?} are there");
+    }
+}
+
+fn list(writer: usize) -> String {
+    format!("ledger-{writer}")
+}
+
+impl Drop for Cluster {
+    fn drop(&mut self) {
+        self.nodes.clear();
+        drop(std::fs::remove_dir_all(&self.folder));
+    }
+}
