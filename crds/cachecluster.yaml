@@ -158,7 +158,6 @@ spec:
                   acks: inSync
                   copyLagMs: 1000
                   minInSync: 1
-                  onDataLoss: StartEmpty
                 description: When a write is answered, and what happens when copies are missing. A change replaces no member.
                 properties:
                   acks:
@@ -191,13 +190,14 @@ spec:
                     - message: consistency.minInSync must lie between 1 and copies
                       rule: self >= 1 && self <= 5
                   onDataLoss:
-                    default: StartEmpty
                     description: |-
                       What a shard does after it has lost its last copy in sync. `StartEmpty`: it goes on without data. `Wait`: it is not served
-                      until you change this to `StartEmpty`. Default: StartEmpty, because members keep their data in memory.
+                      until you change this to `StartEmpty`. Default: Wait with `storage.type: Volume`, else StartEmpty.
                     enum:
                     - Wait
                     - StartEmpty
+                    - null
+                    nullable: true
                     type: string
                 type: object
               copies:
@@ -649,15 +649,82 @@ spec:
               storage:
                 default:
                   type: Memory
-                description: Where members keep their data.
+                description: 'Where members keep their data: in memory alone, which is the default, or on a disk as well. Example: `{type: Volume, size: 40Gi}`.'
                 properties:
+                  className:
+                    description: 'The StorageClass of the volumes. Default: that of the Kubernetes cluster. A change replaces every member, one after the other.'
+                    maxLength: 253
+                    pattern: ^[a-z0-9]([-a-z0-9.]*[a-z0-9])?$
+                    type: string
+                  logVolume:
+                    description: |-
+                      A second volume of each member, for the log of writes: then snapshots do not hold it up. Default: none. Adding or removing it replaces
+                      every member, one after the other. Example: `{size: 8Gi}`.
+                    nullable: true
+                    properties:
+                      className:
+                        description: 'Its StorageClass. Default: `storage.className`.'
+                        maxLength: 253
+                        pattern: ^[a-z0-9]([-a-z0-9.]*[a-z0-9])?$
+                        type: string
+                      size:
+                        description: 'How large it is. Default: `memory.max` and 2Gi. It grows as `storage.size` does.'
+                        maxLength: 32
+                        nullable: false
+                        x-kubernetes-int-or-string: true
+                        x-kubernetes-validations:
+                        - message: storage.logVolume.size must be a quantity of at least 64Mi, for example 8Gi
+                          rule: string(self).size() <= 32 && isQuantity(string(self)) && quantity(string(self)).compareTo(quantity('64Mi')) >= 0
+                    type: object
+                  onDelete:
+                    description: |-
+                      What becomes of the volumes when the CacheCluster is deleted: `Retain` or `Delete`. The volume of a member that was replaced is deleted
+                      in either case. Default: Retain. A change replaces no member.
+                    enum:
+                    - Retain
+                    - Delete
+                    - null
+                    nullable: true
+                    type: string
+                  size:
+                    description: |-
+                      How large the volume of each member is, at least `memory.max`. Default: three times `memory.max` and 2Gi, for two snapshots and the
+                      log. Volumes grow in place where their class allows it. Otherwise, and for a smaller size, members are replaced one after the other.
+                      With `Ephemeral` it is the `ephemeral-storage` that each pod requests, and the default is to request none.
+                    maxLength: 32
+                    nullable: false
+                    x-kubernetes-int-or-string: true
+                    x-kubernetes-validations:
+                    - message: storage.size must be a quantity of at least 64Mi, for example 40Gi
+                      rule: string(self).size() <= 32 && isQuantity(string(self)) && quantity(string(self)).compareTo(quantity('64Mi')) >= 0
+                  sync:
+                    description: |-
+                      When a write is answered. `everySecond`: once the copies hold it in memory. If all of them lose power, up to two seconds of writes are
+                      lost, deletions too. `always`: once it is on the disks of the copies. Default: everySecond. A change replaces every member, one after
+                      the other.
+                    enum:
+                    - everySecond
+                    - always
+                    - null
+                    nullable: true
+                    type: string
                   type:
                     default: Memory
-                    description: '`Memory`, which is also the default: data are in the member''s memory alone, and are gone when it ends.'
+                    description: |-
+                      `Memory`: data are in the member's memory alone, and are gone when it ends. `Ephemeral`: they are also written to an emptyDir, and
+                      outlive the process but not its pod. `Volume`: they are also written to a PersistentVolumeClaim of each member, and outlive its pod.
+                      Default: Memory. A change replaces every member, one after the other.
                     enum:
                     - Memory
+                    - Ephemeral
+                    - Volume
                     type: string
                 type: object
+                x-kubernetes-validations:
+                - message: 'storage.size and storage.sync need storage.type: Volume or Ephemeral. With Memory, the default, nothing is written to a disk'
+                  rule: self.type != 'Memory' || !(has(self.size) || has(self.sync))
+                - message: 'storage.className, storage.logVolume and storage.onDelete need storage.type: Volume'
+                  rule: self.type == 'Volume' || !(has(self.className) || has(self.logVolume) || has(self.onDelete))
               threads:
                 default: 0
                 description: |-
@@ -703,6 +770,10 @@ spec:
             x-kubernetes-validations:
             - message: 'consistency.minInSync must not be above copies: no write would ever be accepted'
               rule: '!has(self.consistency) || !has(self.consistency.minInSync) || self.consistency.minInSync <= self.copies'
+            - message: storage.size must be at least memory.max. Three times as much and 2Gi hold two snapshots and the log, and are the default
+              rule: '!has(self.storage) || !has(self.storage.size) || !has(self.memory) || !isQuantity(string(self.storage.size)) || !isQuantity(string(self.memory.max)) || quantity(string(self.storage.size)).compareTo(quantity(string(self.memory.max))) >= 0'
+            - message: 'storage.sync: always needs consistency.acks: inSync, because with primary a write is answered before the copies have it'
+              rule: '!has(self.storage) || !has(self.storage.sync) || self.storage.sync != ''always'' || !has(self.consistency) || !has(self.consistency.acks) || self.consistency.acks == ''inSync'''
             - message: 'clusterMode: false needs shards: 1, because clients that do not speak the cluster protocol see one shard'
               rule: '!has(self.clusterMode) || self.clusterMode || self.shards == 1'
             - message: 'with auth.users, the user default has to be decided, who is everybody that gives no name: give auth.passwordSecret, or list default (to keep everybody else out, with rules: off)'
@@ -777,7 +848,7 @@ spec:
                 description: |-
                   `Ready`: every shard is served. `Progressing`: the operator is changing something; where it cannot go on, the status is
                   False and the message says why. `Redundant`: every shard has all of its copies in sync. `Degraded`: something is wrong.
-                  `DataLost`: a shard has lost acknowledged writes at some time.
+                  `DataLost`: a shard has lost acknowledged writes at some time. `Persistent`, with `storage` only: every copy in sync writes to its disk.
                 items:
                   description: Condition contains details for one aspect of the current state of this API Resource.
                   properties:
@@ -870,12 +941,14 @@ spec:
                     received:
                       description: |-
                         How much it has received while it is not in sync: a number that grows with each write and each MiB. For a witness, the
-                        version of the ring that it knows. -1: it answers, and knows no ring.
+                        version of the ring that it knows. -1: it answers, and knows no ring. -2: it reads its disk, or writes all its data there.
                       format: int64
                       nullable: true
                       type: integer
                     resizingSince:
-                      description: Since when its pod is to get more memory while it runs. If it has not after 30 seconds, the member is replaced.
+                      description: |-
+                        Since when it is to get more memory or larger volumes while it runs. If it has not after 30 seconds, the member is replaced; a volume
+                        that has begun to grow gets ten minutes.
                       format: date-time
                       nullable: true
                       type: string

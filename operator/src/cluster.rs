@@ -12,6 +12,7 @@ mod surroundings;
 #[cfg(test)]
 mod tests;
 mod users;
+mod volumes;
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};

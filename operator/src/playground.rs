@@ -78,6 +78,8 @@ enum Command {
     Uncordon { node: String },
     /// Have another number of shards, as `kubectl scale` asks for it: slots move while clients use them.
     Scale { shards: i32 },
+    /// Kill every member at once with SIGKILL. They start again, and with `spec.storage` find their data on their disks.
+    PowerCut,
     /// Go on with the copies that are left, where the majority of the ring's voters was lost with their disks.
     Recover(Consent),
     /// Show the members of the playground that runs.
@@ -93,6 +95,7 @@ pub(crate) fn run(options: Playground) -> anyhow::Result<()> {
         Some(Command::Uncordon { node }) => Order::Uncordon(node),
         Some(Command::Scale { shards }) => Order::Scale(shards),
         Some(Command::Recover(consent)) => Order::Recover(consent),
+        Some(Command::PowerCut) => Order::PowerCut,
         Some(Command::Status) => Order::Status,
     };
     print!("{}", runtime.block_on(control::ask(&order))?);
@@ -173,6 +176,11 @@ async fn answer(asked: Option<control::Asked>, world: &mut World, display: &mut 
         Order::Cordon(node) => cordon(world, display, node, true),
         Order::Uncordon(node) => cordon(world, display, node, false),
         Order::Scale(shards) => scale(world, display, *shards),
+        Order::PowerCut => {
+            let said = world.cut_power().await;
+            display.note(said.trim_end());
+            Ok(said)
+        }
         Order::Recover(consent) => world.recover(*consent).await,
     };
     asked.answer(text).await;

@@ -80,10 +80,10 @@ impl Kubernetes {
             Acks::InSync => crd::Acks::InSync,
             Acks::Primary => crd::Acks::Primary,
         };
-        consistency.on_data_loss = match scenario.on_data_loss {
+        consistency.on_data_loss = Some(match scenario.on_data_loss {
             OnDataLoss::Wait => crd::OnDataLoss::Wait,
             OnDataLoss::StartEmpty => crd::OnDataLoss::StartEmpty,
-        };
+        });
         cluster.spec.image = if scenario.starts_old { OLD_IMAGE } else { "sim:1" }.to_owned();
         let node = |number: u16| {
             let labels = BTreeMap::from([(ZONE.to_owned(), format!("z{}", number % ZONES))]);
@@ -120,6 +120,7 @@ impl Kubernetes {
             identity: self.identity.clone(),
             birth: self.birth,
             workloads: self.workloads.clone(),
+            volumes: BTreeMap::new(),
             nodes: self.nodes.clone(),
             statuses,
             ring,

@@ -176,7 +176,7 @@ impl World {
                 self.kubernetes.create(&new, Kubernetes::timestamp(self.now_ms));
             }
             // Members without containers tell of no room, so these are never planned.
-            Step::ResizePod { .. } | Step::RecordSize { .. } => {}
+            Step::ResizePod { .. } | Step::RecordSize { .. } | Step::Volume(_) => {}
             Step::DeleteMember { member, uid } => {
                 self.trace.line(format_args!("operator deletes {member}"));
                 self.kubernetes.delete(member, &uid);

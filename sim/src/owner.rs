@@ -24,13 +24,13 @@ impl World {
             status.conditions.iter().any(|condition| condition.type_ == "Ready" && condition.status == "True");
         let gives_up_data = says("set that to StartEmpty");
         let gives_up_ring = says("--force") || says("delete the pods of all members");
-        let waits = self.kubernetes.cluster.spec.consistency.on_data_loss == crd::OnDataLoss::Wait;
+        let waits = self.kubernetes.cluster.spec.consistency.on_data_loss == Some(crd::OnDataLoss::Wait);
         if gives_up_data && waits {
             self.trace.line(format_args!("the owner gives up the lost data"));
-            self.kubernetes.change_spec(|spec| spec.consistency.on_data_loss = crd::OnDataLoss::StartEmpty);
+            self.kubernetes.change_spec(|spec| spec.consistency.on_data_loss = Some(crd::OnDataLoss::StartEmpty));
         } else if is_ready && !waits && self.scenario.on_data_loss == OnDataLoss::Wait {
             self.trace.line(format_args!("the owner wants to be asked again"));
-            self.kubernetes.change_spec(|spec| spec.consistency.on_data_loss = crd::OnDataLoss::Wait);
+            self.kubernetes.change_spec(|spec| spec.consistency.on_data_loss = Some(crd::OnDataLoss::Wait));
         }
         // Whoever goes back to a version that the ring has left behind sees its members fail, and comes forward again.
         let has_risen = self.checks.newest().is_some_and(|ring| ring.feature_level > FeatureLevel::FIRST);

@@ -9,6 +9,7 @@ mod outside;
 mod resize;
 mod services;
 mod stateful_set;
+mod volumes;
 
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, OwnerReference};
 
@@ -22,6 +23,7 @@ pub(crate) use resize::has_grace_for;
 pub use resize::{resized_pod, resized_set};
 pub use services::services;
 pub use stateful_set::{CONTAINER, GRACE_S, MemberMemory, stateful_set};
+pub use volumes::{grown_claim, owned_claim, storage_folders, wanted_volumes};
 
 /// Metadata of an object that goes when its cluster goes.
 #[must_use]

@@ -12,6 +12,7 @@ mod expose;
 mod maintenance;
 mod pod;
 mod status;
+mod storage;
 mod tls;
 
 use std::collections::BTreeMap;
@@ -31,6 +32,7 @@ pub use maintenance::{Day, Maintenance, OnCordon, Window};
 pub(crate) use pod::OWN_LABELS;
 pub use pod::PodSettings;
 pub use status::*;
+pub use storage::{LogVolume, OnDelete, Storage, StorageSync, StorageType};
 pub use tls::{Tls, TlsMode};
 
 /// One change may ask for half of the former `memory.max`, or for as much as the members have: so a change that has not taken
@@ -77,6 +79,10 @@ const LESS_MEMORY: &str = "!has(self.spec.memory) || !has(oldSelf.spec.memory) \
 #[x_kube(
     validation = Rule::new("!has(self.consistency) || !has(self.consistency.minInSync) || self.consistency.minInSync <= self.copies")
         .message("consistency.minInSync must not be above copies: no write would ever be accepted"),
+    validation = Rule::new(storage::ROOM_FOR_DATA)
+        .message("storage.size must be at least memory.max. Three times as much and 2Gi hold two snapshots and the log, and are the default"),
+    validation = Rule::new("!has(self.storage) || !has(self.storage.sync) || self.storage.sync != 'always' || !has(self.consistency) || !has(self.consistency.acks) || self.consistency.acks == 'inSync'")
+        .message("storage.sync: always needs consistency.acks: inSync, because with primary a write is answered before the copies have it"),
     validation = Rule::new("!has(self.clusterMode) || self.clusterMode || self.shards == 1")
         .message("clusterMode: false needs shards: 1, because clients that do not speak the cluster protocol see one shard"),
     validation = Rule::new("!has(self.auth) || !has(self.auth.users) || self.auth.users.size() == 0 || has(self.auth.passwordSecret) != self.auth.users.exists(user, user.name == 'default')")
@@ -119,7 +125,7 @@ pub struct CacheClusterSpec {
     /// When a write is answered, and what happens when copies are missing. A change replaces no member.
     #[serde(default)]
     pub consistency: Consistency,
-    /// Where members keep their data.
+    /// Where members keep their data: in memory alone, which is the default, or on a disk as well. Example: `{type: Volume, size: 40Gi}`.
     #[serde(default)]
     pub storage: Storage,
     /// On which nodes members may run. A change replaces every member, one after the other.
@@ -274,13 +280,14 @@ pub struct Consistency {
     #[schemars(extend("x-kubernetes-validations" = cel("self >= 250 && self <= 60000", "consistency.copyLagMs must lie between 250 and 60000")))]
     pub copy_lag_ms: i32,
     /// What a shard does after it has lost its last copy in sync. `StartEmpty`: it goes on without data. `Wait`: it is not served
-    /// until you change this to `StartEmpty`. Default: StartEmpty, because members keep their data in memory.
-    pub on_data_loss: OnDataLoss,
+    /// until you change this to `StartEmpty`. Default: Wait with `storage.type: Volume`, else StartEmpty.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub on_data_loss: Option<OnDataLoss>,
 }
 
 impl Default for Consistency {
     fn default() -> Self {
-        Self { acks: Acks::InSync, min_in_sync: 1, copy_lag_ms: 1_000, on_data_loss: OnDataLoss::StartEmpty }
+        Self { acks: Acks::InSync, min_in_sync: 1, copy_lag_ms: 1_000, on_data_loss: None }
     }
 }
 
@@ -295,25 +302,6 @@ pub enum Acks {
 pub enum OnDataLoss {
     Wait,
     StartEmpty,
-}
-
-/// Where members keep their data.
-#[derive(JsonSchema, Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase", default)]
-pub struct Storage {
-    /// `Memory`, which is also the default: data are in the member's memory alone, and are gone when it ends.
-    pub r#type: StorageType,
-}
-
-impl Default for Storage {
-    fn default() -> Self {
-        Self { r#type: StorageType::Memory }
-    }
-}
-
-#[derive(JsonSchema, Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum StorageType {
-    Memory,
 }
 
 /// On which nodes members may run.

@@ -10,6 +10,7 @@ pub mod build;
 pub mod crd;
 pub mod names;
 pub mod observed;
+pub mod persistence;
 mod plan;
 mod quantity;
 pub mod spec;
@@ -18,8 +19,8 @@ mod window;
 
 pub use observed::Observed;
 pub use plan::{
-    AT_ONCE_MAX, Blocker, Guards, NewMember, Note, Plan, RESTING, ROLL_ABORTED, Recovery, RecoveryStep, SETTLED,
-    StaleCopies, Step, plan, plan_refused, recover, standstill,
+    AT_ONCE_MAX, Blocker, Guards, NewMember, Note, PERSISTENT, Plan, RESTING, ROLL_ABORTED, Recovery, RecoveryStep,
+    SETTLED, StaleCopies, Step, VolumeChange, VolumeStep, plan, plan_refused, recover, standstill,
 };
 pub use quantity::{Bytes, QuantityError};
 pub use spec::{Spec, SpecProblem, parse_uid};

@@ -4,6 +4,8 @@ use std::collections::BTreeMap;
 
 use ringmaster_ring::{ANY_PLACE, ANY_SHARD, Generation, MemberId, Place, ShardId};
 
+use crate::persistence::VolumePart;
+
 pub const LABEL_SHARD: &str = "ringmaster.dev/shard";
 pub const LABEL_MEMBER: &str = "ringmaster.dev/member";
 /// The place of its shard whose address a Service gives.
@@ -23,6 +25,8 @@ pub const HOLDS_VOTE: &str = "vote";
 /// Set to [`REQUIRED`] at copies that were made to have a node without another copy of their shard.
 pub const LABEL_OWN_NODE: &str = "ringmaster.dev/own-node";
 pub const REQUIRED: &str = "required";
+/// What a volume is for: [`VolumePart::word`].
+pub const LABEL_VOLUME: &str = "ringmaster.dev/volume";
 /// The value of [`LABEL_SHARD`] at a witness.
 pub const SHARD_OF_WITNESS: &str = "witness";
 /// The field manager of everything that the operator applies.
@@ -126,6 +130,13 @@ pub fn identity_secret(cluster: &str, uid: &str, generation: Generation) -> Stri
 #[must_use]
 pub fn birth_secret(cluster: &str, uid: &str, generation: Generation) -> String {
     format!("{cluster}-birth-{}-{generation}", short(uid))
+}
+
+/// A volume in its pod. Its claim adds the name of the pod. The cluster's UID is a part of it, so that a namesake made later gets none of the claims
+/// that were retained.
+#[must_use]
+pub fn volume(uid: &str, part: VolumePart) -> String {
+    format!("{}-{}", part.word(), short(uid))
 }
 
 /// As much of a UID as tells namesakes apart.

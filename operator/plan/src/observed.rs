@@ -3,6 +3,7 @@
 
 mod affinity;
 mod own_clock;
+mod volumes;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -14,6 +15,7 @@ use crate::build::GRACE_S;
 use crate::crd::CacheCluster;
 use crate::{Bytes, SpecProblem, Timestamp};
 pub use own_clock::OwnClock;
+pub use volumes::VolumeClaim;
 
 #[derive(Clone, Debug, PartialEq)]
 pub struct Observed {
@@ -27,6 +29,8 @@ pub struct Observed {
     /// so that a pod that is missing has gone: any process that the ring knows had its pod before. What a kubelet
     /// writes into a pod's status is late all the same, and may be older than the ring.
     pub workloads: BTreeMap<MemberId, Workload>,
+    /// The volumes of each member that has some, listed after its other objects.
+    pub volumes: BTreeMap<MemberId, Vec<VolumeClaim>>,
     pub nodes: BTreeMap<String, Node>,
     /// What the members said that answered.
     pub statuses: BTreeMap<MemberId, MemberStatus>,
@@ -65,6 +69,8 @@ pub struct Surroundings {
     pub refusals: BTreeMap<MemberId, String>,
     /// Members for which an autoscaler is about to start a node.
     pub nodes_on_the_way: BTreeSet<MemberId>,
+    /// How many volumes were retained of earlier clusters of this name.
+    pub volumes_of_namesakes: usize,
 }
 
 impl Surroundings {
@@ -273,6 +279,9 @@ const KARPENTER_TAINT: &str = "karpenter.sh/disrupted";
 /// Karpenter gives it to each node that it makes.
 const KARPENTER_LABEL: &str = "karpenter.sh/nodepool";
 
+/// OpenShift gives it to each of its nodes.
+const OPENSHIFT_LABEL: &str = "node.openshift.io/os_id";
+
 /// Taints by which autoscalers, clouds and people say that a node is about to go. Where a value is named, the taint may have other
 /// values that mean something else.
 const REMOVAL_TAINTS: [(&str, Option<&str>); 8] = [
@@ -345,6 +354,11 @@ impl Node {
     #[must_use]
     pub fn is_made_for_pods(&self) -> bool {
         self.labels.contains_key(KARPENTER_LABEL)
+    }
+
+    #[must_use]
+    pub fn is_of_openshift(&self) -> bool {
+        self.labels.contains_key(OPENSHIFT_LABEL)
     }
 
     /// By this label pods are kept from a node. Autoscalers know no other way.

@@ -10,6 +10,7 @@
 mod addresses;
 mod birth;
 mod copies;
+mod disks;
 mod draft;
 mod image;
 mod loss;
@@ -27,6 +28,7 @@ mod status;
 mod tls;
 mod users;
 mod view;
+mod volumes;
 mod warnings;
 
 use std::collections::BTreeSet;
@@ -38,6 +40,7 @@ use crate::{Bytes, Observed, Spec, SpecProblem, Timestamp};
 
 use crate::observed::{Birth, Identity};
 pub use addresses::Addresses;
+pub use disks::PERSISTENT;
 pub use draft::Blocker;
 use draft::Draft;
 pub use recovery::{Recovery, RecoveryStep, StaleCopies, recover};
@@ -45,6 +48,7 @@ use remembered::Remembered;
 pub use replace::AT_ONCE_MAX;
 pub use status::{RESTING, ROLL_ABORTED, SETTLED, standstill};
 use view::View;
+pub use volumes::{VolumeChange, VolumeStep};
 
 /// What to do now, in this order, and what to show.
 #[derive(Clone, Debug, PartialEq)]
@@ -81,10 +85,12 @@ pub enum Step {
     CreateMember(NewMember),
     /// Raise the memory of a member's pod, if it still has this UID.
     ResizePod { member: MemberId, uid: String, limit: Bytes },
-    /// Write the present specification into a member's StatefulSet, if it still has this UID. A witness gets no other limit.
+    /// Write the present specification into a member's StatefulSet, if it still has this UID. Without a limit its memory stays as it is.
     RecordSize { member: MemberId, uid: String, limit: Option<Bytes> },
     /// Delete a member's StatefulSet, if it still has this UID.
     DeleteMember { member: MemberId, uid: String },
+    /// Change or delete the claim of a member's volume.
+    Volume(VolumeStep),
 }
 
 #[derive(Clone, Debug, PartialEq)]
@@ -101,6 +107,8 @@ pub struct NewMember {
     /// It may share a node with members of other shards, as long as the cluster has three nodes. An autoscaler would otherwise start
     /// a node for each member.
     pub packs: bool,
+    /// Its namespace decides which group its volumes are given to.
+    pub on_openshift: bool,
     /// The nodes that it should not go to if others take it, by their hostnames: the one on which the last spare was lost, and
     /// those of other copies.
     pub shuns: Vec<String>,
@@ -194,9 +202,11 @@ pub fn plan_refused(observed: &Observed, refused: Vec<Blocker>, now: Timestamp) 
                 loss::tell(&view, ring, &mut draft);
             }
         }
+        volumes::follow(&view, &mut draft);
     }
     replace::tell_of_canary(&view, &mut draft);
     silence::tell(&view, &mut draft);
+    disks::tell(&view, &mut draft);
     warnings::tell(&view, &mut draft);
     tls::tell(&view, &mut draft);
     if view.ring.is_some_and(|ring| !shards::with_slots(ring).all(|(shard, _)| view.is_serving(ring, shard))) {

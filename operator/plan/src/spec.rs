@@ -6,6 +6,7 @@ use k8s_openapi::api::core::v1::LocalObjectReference;
 use ringmaster_ring::{Acks, ClusterUuid, OnDataLoss, Settings, ShardId, TlsUse};
 
 use crate::crd::{self, CacheCluster, CacheClusterSpec, OnCordon};
+use crate::persistence::{Medium, Persistence, Volumes};
 use crate::window::MaintenanceWindow;
 use crate::{Bytes, TemplateHash, names};
 
@@ -34,6 +35,8 @@ pub struct Spec {
     pub acks: Acks,
     pub on_data_loss: OnDataLoss,
     pub copy_lag_ms_max: u32,
+    /// None: data are in memory alone.
+    pub persistence: Option<Persistence>,
     pub placement: crd::PlacementRules,
     pub pod: crd::PodSettings,
     pub on_cordon: OnCordon,
@@ -124,6 +127,17 @@ impl Spec {
         if memory_max.is_none() {
             no("spec.memory.max", "must be a quantity of at least 16Mi, for example 1Gi");
         }
+        let persistence = Persistence::of(&spec.storage, memory_max.unwrap_or_default()).unwrap_or_else(|problem| {
+            no(problem.field, &problem.why);
+            None
+        });
+        if spec.storage.sync == Some(crd::StorageSync::Always) && consistency.acks == crd::Acks::Primary {
+            no("spec.storage.sync", "always needs consistency.acks: inSync");
+        }
+        let on_data_loss = consistency.on_data_loss.unwrap_or(match spec.storage.r#type {
+            crd::StorageType::Volume => crd::OnDataLoss::Wait,
+            crd::StorageType::Memory | crd::StorageType::Ephemeral => crd::OnDataLoss::StartEmpty,
+        });
         let client_memory = Some(&*spec.memory.clients).filter(|own| !own.is_empty()).map(Bytes::parse).transpose();
         if !client_memory.as_ref().is_ok_and(|own| own.is_none_or(|own| own >= CLIENT_MEMORY_MIN)) {
             no("spec.memory.clients", "must be empty or a quantity of at least 64Mi, for example 256Mi");
@@ -196,11 +210,12 @@ impl Spec {
                 crd::Acks::InSync => Acks::InSync,
                 crd::Acks::Primary => Acks::Primary,
             },
-            on_data_loss: match consistency.on_data_loss {
+            on_data_loss: match on_data_loss {
                 crd::OnDataLoss::Wait => OnDataLoss::Wait,
                 crd::OnDataLoss::StartEmpty => OnDataLoss::StartEmpty,
             },
             copy_lag_ms_max: u32::try_from(consistency.copy_lag_ms).unwrap_or(1_000).max(1),
+            persistence,
             placement: spec.placement.clone(),
             pod: spec.pod.clone(),
             on_cordon: maintenance.on_cordon,
@@ -220,6 +235,7 @@ impl Spec {
             addresses: spec.addresses,
             source: CacheClusterSpec {
                 image: image.to_owned(),
+                consistency: crd::Consistency { on_data_loss: Some(on_data_loss), ..consistency.clone() },
                 // The ring has them.
                 auth: crd::Auth { users: Vec::new(), ..spec.auth.clone() },
                 config: BTreeMap::new(),
@@ -253,15 +269,37 @@ impl Spec {
     pub fn from_recipe(cluster: &CacheCluster, recipe: &str) -> Option<Self> {
         let former: CacheClusterSpec = serde_json::from_str(recipe).ok()?;
         let CacheClusterSpec { shards, copies, consistency, maintenance, expose, addresses, .. } = cluster.spec.clone();
+        // The present `acks` may not go with the former `storage.sync`. No member is made from it.
+        let acks =
+            if former.storage.sync == Some(crd::StorageSync::Always) { crd::Acks::InSync } else { consistency.acks };
+        let consistency = crd::Consistency { acks, ..consistency };
         let spec = CacheClusterSpec { shards, copies, consistency, maintenance, expose, addresses, ..former };
         Self::of(&CacheCluster { metadata: cluster.metadata.clone(), spec, status: None }, "").ok()
     }
 
-    /// Whether members of `former` differ from those of this specification by less `memory.max` alone.
-    pub(crate) fn only_adds_memory_to(&self, former: &Self) -> bool {
-        let mut raised = former.source.clone();
-        raised.memory.max = self.source.memory.max.clone();
-        former.memory_max < self.memory_max && TemplateHash::of(&raised, &former.image) == self.template
+    /// Whether members of `former` differ from those of this specification by less `memory.max` and smaller volumes alone.
+    pub(crate) fn only_adds_room_to(&self, former: &Self) -> bool {
+        let (mut raised, wanted) = (former.source.clone(), &self.source);
+        raised.memory.max = wanted.memory.max.clone();
+        if self.volumes().zip(former.volumes()).is_some_and(|(now, former)| !now.hold_as_much_as(former)) {
+            return false;
+        }
+        if self.volumes().is_some() {
+            raised.storage.size = wanted.storage.size.clone();
+            if let (Some(raised), Some(wanted)) = (&mut raised.storage.log_volume, &wanted.storage.log_volume) {
+                raised.size = wanted.size.clone();
+            }
+        }
+        former.memory_max <= self.memory_max && TemplateHash::of(&raised, &former.image) == self.template
+    }
+
+    /// The volumes of each member; none unless `storage.type` is `Volume`.
+    #[must_use]
+    pub fn volumes(&self) -> Option<&Volumes> {
+        match &self.persistence.as_ref()?.medium {
+            Medium::Volumes(volumes) => Some(volumes),
+            Medium::Ephemeral(_) => None,
+        }
     }
 
     pub fn shard_ids(&self) -> impl Iterator<Item = ShardId> + use<> {
@@ -286,6 +324,7 @@ impl Spec {
             copy_lag_ms_max: self.copy_lag_ms_max,
             linger_s: self.linger_s,
             memory_bytes_max: Some(self.memory_max.0),
+            disk_wait_s: self.volumes().map(|_| self.repair_after_s),
             tls: match self.tls.as_ref().map(|tls| tls.mode) {
                 None => TlsUse::Off,
                 Some(crd::TlsMode::Optional) => TlsUse::Optional,

@@ -12,7 +12,7 @@ use std::path::{Path, PathBuf};
 use ringmaster_plan::crd::CacheClusterSpec;
 use ringmaster_plan::observed::{PasswordDigests, PasswordProblem};
 use ringmaster_plan::plan;
-use ringmaster_ring::{FeatureLevel, MemberId};
+use ringmaster_ring::{FeatureLevel, MemberId, StorageCause};
 use serde::Deserialize;
 use world::World;
 
@@ -91,6 +91,16 @@ enum Act {
     /// As `kubectl rollout restart statefulset`.
     AskForRestart(Vec<u32>),
     KillEveryPod,
+    /// As `kubectl delete statefulsets,pods --force`.
+    KillEveryMember,
+    /// As `kubectl delete pvc`, for the volumes of this member.
+    DeleteVolumes(u32),
+    /// How many turns a process takes to read its data.
+    LoadTakes(i64),
+    /// The disks of these members have these problems, and no other has one.
+    DiskProblems(BTreeMap<u32, StorageCause>),
+    /// Each member has written so many MiB.
+    FillVolumes(u64),
     /// A Node object is deleted, and with it the pods that it had.
     DeleteNode(String),
     /// What the Secrets of these users hold. Null: there is none.
@@ -110,6 +120,8 @@ enum Act {
         reason: String,
     },
     ExpectMembers(Vec<u32>),
+    /// There are these volumes: `member:size`, and a `+` if it goes with the cluster.
+    ExpectVolumes(String),
     /// Every member is of this image.
     ExpectImage(String),
     /// To how much memory the specification may go back.
@@ -187,6 +199,7 @@ fn end_of(name: &str, case: &Case, wiped_after: BTreeSet<u32>) -> (String, u32) 
             Act::Drain(node) => world.drain(node, PATIENCE),
             // What is true at one turn may come later.
             Act::Expect { .. } | Act::ExpectMembers(_) | Act::ExpectMemory(_) | Act::ExpectImage(_) => {}
+            Act::ExpectVolumes(_) => {}
             act => perform(name, &mut world, case, act),
         }
     }
@@ -319,6 +332,17 @@ fn perform(name: &str, world: &mut World, case: &Case, act: &Act) {
         Act::KillEveryPod => {
             world.workloads.keys().copied().collect::<Vec<_>>().into_iter().for_each(|id| world.kill_pod(id))
         }
+        Act::KillEveryMember => {
+            world.workloads.keys().copied().collect::<Vec<_>>().into_iter().for_each(|id| world.kill_pod(id));
+            world.workloads.clear();
+        }
+        Act::DeleteVolumes(id) => world.delete_volumes(MemberId(*id)),
+        Act::LoadTakes(turns) => world.storage.load_turns = *turns,
+        Act::DiskProblems(causes) => {
+            world.storage.problems = causes.iter().map(|(id, cause)| (MemberId(*id), *cause)).collect();
+        }
+        Act::FillVolumes(mib) => world.storage.written_mib = *mib,
+        Act::ExpectVolumes(volumes) => assert_eq!(world.volumes().join(" "), *volumes, "{name}"),
         Act::Spec(changes) => {
             let mut spec = case.spec.as_mapping().unwrap().clone();
             spec.extend(changes.clone());

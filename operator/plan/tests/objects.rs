@@ -55,6 +55,7 @@ fn new_member(shard: Option<u16>) -> NewMember {
         own_node_required,
         zone: None,
         packs: false,
+        on_openshift: false,
         shuns: Vec::new(),
         avoids: Vec::new(),
         data: Bytes(0),

@@ -16,14 +16,15 @@ use ringmaster_node::LogFormat;
 use ringmaster_plan::crd::{CacheCluster, CacheClusterStatus, CanaryPhase, CanaryReport};
 use ringmaster_plan::observed::{Birth, Identity};
 use ringmaster_plan::{
-    Bytes, Note, Observed, Plan, RESTING, ROLL_ABORTED, Spec, Step, Timestamp, build, names, plan_refused, standstill,
+    Bytes, Note, Observed, Plan, RESTING, ROLL_ABORTED, Spec, Step, Timestamp, VolumeChange, build, names,
+    plan_refused, standstill,
 };
 use ringmaster_ring::{Command, MemberId};
 use serde_json::json;
 
 use super::observe::Handles;
 use super::refusals::Refusals;
-use super::{ClusterError, Context, addresses, guards, reference, within};
+use super::{ClusterError, Context, addresses, guards, reference, volumes, within};
 use crate::members::{ProposeError, way_to_ring};
 
 /// The outcome of the steps of a plan.
@@ -126,7 +127,7 @@ pub(super) async fn act(
     Ok(outcome)
 }
 
-enum Taken {
+pub(super) enum Taken {
     Done,
     Already,
     Refused(String),
@@ -167,6 +168,7 @@ impl Actor<'_> {
             }
             Step::ResizePod { member, uid, limit } => self.resize_pod(*member, uid, *limit).await,
             Step::RecordSize { member, uid, limit } => self.record_size(*member, uid, *limit).await,
+            Step::Volume(step) => volumes::take(&self.context.client, self.spec, step).await,
             Step::Form { founder, formation } => {
                 let (Some(endpoint), Some(token)) = (self.handles.endpoints.get(founder), &self.handles.token) else {
                     return Ok(Taken::Refused("the founder has no address".to_owned()));
@@ -258,7 +260,7 @@ impl Actor<'_> {
     }
 }
 
-fn own_patch() -> PatchParams {
+pub(super) fn own_patch() -> PatchParams {
     PatchParams { field_manager: Some(names::MANAGER.to_owned()), ..PatchParams::default() }
 }
 
@@ -371,6 +373,11 @@ pub(crate) fn kind(step: &Step) -> &'static str {
         Step::DeleteMember { .. } => "MemberDeleted",
         Step::ResizePod { .. } => "ResizeBegun",
         Step::RecordSize { .. } => "MemberResized",
+        Step::Volume(step) => match step.change {
+            VolumeChange::Grow(_) => "VolumeGrowthBegun",
+            VolumeChange::GoWithCluster(_) => "VolumeOwnerSet",
+            VolumeChange::Delete => "VolumeDeleted",
+        },
         Step::Propose(command) => match command {
             Command::Form(_) | Command::Succeed(_) => "RingFormed",
             Command::ReserveMember(wanted) if wanted.replaces.is_some() => "ReplacementBegun",
@@ -401,6 +408,7 @@ fn about(step: &Step) -> String {
         Step::RecordBirth(birth) => format!("Generation{}", birth.generation),
         Step::Form { formation, .. } => format!("Generation{}", formation.generation),
         Step::CreateMember(new) => format!("Member{}", new.member),
+        Step::Volume(step) => format!("Member{}", step.member),
         Step::DeleteMember { member, .. } | Step::ResizePod { member, .. } | Step::RecordSize { member, .. } => {
             format!("Member{member}")
         }

@@ -20,7 +20,7 @@ use ringmaster_plan::{Observed, parse_uid};
 use ringmaster_ring::{Generation, MemberId, MemberStatus};
 
 use super::surroundings::surroundings;
-use super::{ClusterError, Passwords, REQUEST_TIMEOUT, addresses, objects, within};
+use super::{ClusterError, Passwords, REQUEST_TIMEOUT, addresses, objects, volumes, within};
 use crate::members::{Endpoint, Members};
 
 /// What taking the steps of a plan needs beside the plan.
@@ -62,6 +62,7 @@ pub(crate) async fn observe(
     // missing from this list is gone.
     let (pods, sets) =
         tokio::try_join!(within("list pods", pods.list(&mine)), within("list statefulsets", sets.list(&mine)),)?;
+    let volumes = volumes::observe(client, &cluster, &sets).await?;
     let nodes = every_node(client, nodes, &pods).await?;
     let (services, budgets) = tokio::try_join!(
         within("list services", services.list(&mine)),
@@ -76,13 +77,14 @@ pub(crate) async fn observe(
     let (surroundings, passwords) = tokio::join!(surroundings(client, &cluster, &pods, &workloads), passwords);
     // Whoever cannot show a token has read a ring without its users.
     let passwords_of_users = (members.takes_tokens() && token.is_some()).then_some(passwords);
-    let surroundings = Surroundings { passwords_of_users, ..surroundings };
+    let surroundings = Surroundings { passwords_of_users, volumes_of_namesakes: volumes.of_namesakes, ..surroundings };
     let observed = Observed {
         cluster,
         defaults,
         identity,
         birth,
         workloads,
+        volumes: volumes.own,
         nodes: nodes.iter().map(|node| (node.name_any(), objects::node(node))).collect(),
         statuses,
         ring,
@@ -171,7 +173,7 @@ fn workloads(pods: &ObjectList<Pod>, sets: &ObjectList<StatefulSet>) -> BTreeMap
     workloads
 }
 
-fn member_of(labels: &BTreeMap<String, String>) -> Option<MemberId> {
+pub(super) fn member_of(labels: &BTreeMap<String, String>) -> Option<MemberId> {
     labels.get(names::LABEL_MEMBER)?.parse().ok()
 }
 

@@ -18,7 +18,7 @@ use super::{misfits, passwords, within};
 use crate::certificate;
 
 /// For so many members events are read at a time. What keeps one from starting keeps the others as well, as a rule.
-const ASKED_ABOUT_MAX: usize = 8;
+pub(super) const ASKED_ABOUT_MAX: usize = 8;
 
 pub(super) async fn surroundings(
     client: &Client,
@@ -34,7 +34,7 @@ pub(super) async fn surroundings(
         told_in_events(client, &namespace, workloads),
     );
     let misfits = misfits(cluster);
-    Surroundings { budgets, password, passwords_of_users: None, misfits, certificate, refusals, nodes_on_the_way }
+    Surroundings { budgets, password, misfits, certificate, refusals, nodes_on_the_way, ..Surroundings::default() }
 }
 
 async fn budgets_of_others(client: &Client, namespace: &str, pods: &ObjectList<Pod>) -> Vec<String> {

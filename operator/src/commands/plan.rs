@@ -178,6 +178,7 @@ mod tests {
             identity: None,
             birth: None,
             workloads: Default::default(),
+            volumes: Default::default(),
             nodes: Default::default(),
             statuses: Default::default(),
             ring: None,

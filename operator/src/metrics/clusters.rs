@@ -296,6 +296,7 @@ mod tests {
             identity: None,
             birth: None,
             workloads: BTreeMap::from([(MemberId(3), spare.clone())]),
+            volumes: BTreeMap::new(),
             nodes: BTreeMap::new(),
             statuses: BTreeMap::new(),
             ring: Some(ring.clone()),

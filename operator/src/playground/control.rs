@@ -27,6 +27,7 @@ pub(super) enum Order {
     Cordon(String),
     Uncordon(String),
     Scale(i32),
+    PowerCut,
     Recover(Consent),
     Status,
 }
@@ -46,6 +47,7 @@ impl Order {
                 };
                 format!("recover{yes}{stale}\n")
             }
+            Self::PowerCut => "power-cut\n".to_owned(),
             Self::Status => "status\n".to_owned(),
         }
     }
@@ -65,6 +67,7 @@ impl Order {
             ("cordon", Some(node)) => Some(Self::Cordon(node.to_owned())),
             ("uncordon", Some(node)) => Some(Self::Uncordon(node.to_owned())),
             ("scale", Some(shards)) => Some(Self::Scale(shards.parse().ok()?)),
+            ("power-cut", None) => Some(Self::PowerCut),
             ("status", None) => Some(Self::Status),
             _ => None,
         }
@@ -185,6 +188,7 @@ mod tests {
             Order::Uncordon("node2".to_owned()),
             Order::Scale(5),
             Order::Status,
+            Order::PowerCut,
             recover(false, None),
             recover(true, Some(Stale::Keep)),
             recover(true, Some(Stale::Drop)),

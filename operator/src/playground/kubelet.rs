@@ -8,8 +8,8 @@ use std::process::Stdio;
 use std::time::{Duration, Instant};
 
 use ringmaster_node::CertificateFiles;
-use ringmaster_plan::observed::{Node, Pod, PodProblem, StatefulSet, Workload};
-use ringmaster_plan::{NewMember, Spec, Timestamp, build};
+use ringmaster_plan::observed::{Node, Pod, PodProblem, StatefulSet, VolumeClaim, Workload};
+use ringmaster_plan::{NewMember, Spec, Timestamp, VolumeStep, build};
 use ringmaster_ring::{Generation, Holder, MemberId, MemberStatus, Ring, ShardId};
 use tokio::process::{Child, Command};
 
@@ -39,6 +39,8 @@ struct Member {
     arguments: Vec<String>,
     environment: Vec<(&'static str, String)>,
     pod: Option<PodOf>,
+    /// Each is a folder, and goes with the member.
+    volumes: Vec<VolumeClaim>,
 }
 
 struct PodOf {
@@ -89,8 +91,11 @@ impl Kubelet {
         };
         let arguments = self.arguments(spec, new);
         let NewMember { member, shard, generation, zone, .. } = new.clone();
-        let environment = build::member_environment(spec, new);
-        let made = Member { set: Some(set), shard, generation, zone, arguments, environment, pod: None };
+        let mut environment = build::member_environment(spec, new);
+        let directory = self.folder.join(member.to_string());
+        environment.extend(build::storage_folders(spec, new, |part| directory.join(part.word()).display().to_string()));
+        let volumes = VolumeClaim::created(spec, new);
+        let made = Member { set: Some(set), shard, generation, zone, arguments, environment, pod: None, volumes };
         self.members.entry(member).or_insert(made);
     }
 
@@ -99,6 +104,32 @@ impl Kubelet {
         if member.set.as_ref().is_some_and(|set| set.uid == uid) {
             member.set = None;
         }
+    }
+
+    pub(super) fn change_volume(&mut self, step: &VolumeStep) {
+        let claims = self.members.get_mut(&step.member).into_iter().flat_map(|member| &mut member.volumes);
+        claims.filter(|claim| claim.uid == step.uid).for_each(|claim| claim.change(step.change));
+    }
+
+    pub(super) fn volumes(&self) -> BTreeMap<MemberId, Vec<VolumeClaim>> {
+        let with_volumes = self.members.iter().filter(|(_, member)| !member.volumes.is_empty());
+        with_volumes.map(|(id, member)| (*id, member.volumes.clone())).collect()
+    }
+
+    /// Kills every process at once, and returns how many there were. They are started again as after any other end.
+    pub(super) async fn cut_power(&mut self) -> usize {
+        let pods = self.members.values_mut().filter_map(|member| member.pod.as_mut());
+        let mut processes: Vec<Child> = Vec::new();
+        for pod in pods {
+            pod.ended_at = pod.process.is_some().then(Instant::now).or(pod.ended_at);
+            processes.extend(pod.process.take());
+        }
+        // Killing fails only where the process has ended, and then there is nothing to wait for either.
+        processes.iter_mut().for_each(|process| drop(process.start_kill()));
+        for process in &mut processes {
+            drop(process.wait().await);
+        }
+        processes.len()
     }
 
     pub(super) fn certificate_files(&self) -> Option<&CertificateFiles> {
@@ -146,7 +177,7 @@ impl Kubelet {
         self.members.retain(|id, member| {
             let stays = member.set.is_some() || member.pod.is_some();
             if !stays {
-                // It holds a log of the ring at most: its data went with the process.
+                // The member was retired, or no ring knows it: nobody needs what it wrote.
                 drop(std::fs::remove_dir_all(folder.join(id.to_string())));
             }
             stays

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Condition;
 use ringmaster_plan::crd::{CacheClusterStatus, MemberReport};
-use ringmaster_plan::{SETTLED, Timestamp};
+use ringmaster_plan::{PERSISTENT, SETTLED, Timestamp};
 
 use super::world::World;
 use crate::view::Note;
@@ -128,6 +128,12 @@ fn table(world: &World, status: &CacheClusterStatus) -> String {
     let is_news = |condition: &&Condition| condition.type_ == "Progressing" && condition.reason != SETTLED;
     if let Some(progressing) = status.conditions.iter().find(is_news) {
         line(&mut text, &format!("{}: {}", progressing.reason, progressing.message));
+    }
+    if status.conditions.iter().any(|condition| condition.type_ == PERSISTENT) {
+        let is_about_disks = |condition: &&Condition| [PERSISTENT, "DataLost"].contains(&condition.type_.as_str());
+        for Condition { type_, status, message, .. } in status.conditions.iter().filter(is_about_disks) {
+            line(&mut text, &format!("{type_}={status}: {message}"));
+        }
     }
     text
 }

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use anyhow::Context as _;
 use rand::Rng;
 use ringmaster_node::{Certificate, CertificateFiles};
-use ringmaster_plan::crd::{CacheCluster, CacheClusterStatus, ClientAddresses, Tls, TlsMode};
+use ringmaster_plan::crd::{CacheCluster, CacheClusterStatus, ClientAddresses, StorageType, Tls, TlsMode};
 use ringmaster_plan::observed::{Birth, Defaults, Identity, Node, PasswordDigests, PasswordProblem, Surroundings};
 use ringmaster_plan::{Observed, Spec, Step, Timestamp, names};
 use ringmaster_ring::{MemberId, MemberStatus, Ring};
@@ -127,6 +127,7 @@ impl World {
             identity: self.identity.clone(),
             birth: self.birth,
             workloads: self.kubelet.workloads(),
+            volumes: self.kubelet.volumes(),
             nodes: self.nodes.clone(),
             statuses: self.statuses.clone(),
             ring: self.ring.clone(),
@@ -157,6 +158,7 @@ impl World {
             Step::CreateMember(new) => self.kubelet.create(spec, new, Timestamp::now()),
             Step::ResizePod { .. } | Step::RecordSize { .. } => anyhow::bail!("a process has no pod to resize"),
             Step::DeleteMember { member, uid } => self.kubelet.delete(*member, uid),
+            Step::Volume(step) => self.kubelet.change_volume(step),
             Step::Form { founder, formation } => {
                 let endpoints = self.kubelet.endpoints();
                 let endpoint = endpoints.get(founder).context("the founder has no address")?;
@@ -176,6 +178,16 @@ impl World {
         let mut told = String::new();
         let done = recovery::carry_out(self, &members, consent, |text| told.push_str(text)).await;
         done.map(|()| told.clone()).map_err(|error| format!("{told}{error:#}"))
+    }
+
+    /// Kills every member at once. Returns what to tell people.
+    pub(super) async fn cut_power(&mut self) -> String {
+        let killed = self.kubelet.cut_power().await;
+        let then = match self.cluster.spec.storage.r#type {
+            StorageType::Memory => "without their data: spec.storage would keep it",
+            StorageType::Ephemeral | StorageType::Volume => "from their folders",
+        };
+        format!("{killed} members were killed at once, and start again {then}.\n")
     }
 
     pub(super) fn cordon(&mut self, name: &str, cordoned: bool) -> Result<(), String> {

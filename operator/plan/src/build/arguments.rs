@@ -3,7 +3,7 @@
 
 use super::stateful_set::memory;
 use crate::Spec;
-use crate::crd::EvictionPolicy;
+use crate::crd::{EvictionPolicy, StorageSync};
 use crate::plan::NewMember;
 
 pub(super) const MEMORY_MAX: &str = "--memory-max=";
@@ -38,7 +38,14 @@ pub fn member_environment(spec: &Spec, new: &NewMember) -> Vec<(&'static str, St
     let spec = new.spec(spec);
     // A witness has no data that clients could ask for.
     let clients = new.shard.map(|_| (CLIENT_MEMORY, memory(spec, new).client_buffers.0.to_string()));
-    clients.into_iter().collect()
+    let sync = spec.persistence.as_ref().filter(|_| new.shard.is_some()).map(|persistence| match persistence.sync {
+        StorageSync::EverySecond => "every-second",
+        StorageSync::Always => "always",
+    });
+    let sync = sync.map(|sync| ("RINGMASTER_STORAGE_SYNC", sync.to_owned()));
+    // The ring waits for such a disk when its pod is gone.
+    let lasts = spec.volumes().map(|_| ("RINGMASTER_STORAGE_LASTS", true.to_string()));
+    clients.into_iter().chain(sync).chain(lasts).collect()
 }
 
 fn policy(policy: EvictionPolicy) -> String {

@@ -22,8 +22,10 @@ use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{LabelSelector, ObjectMeta};
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 
-use super::{member_arguments, member_environment, owned};
+use super::volumes::{claim_templates, mount_path};
+use super::{member_arguments, member_environment, owned, storage_folders, wanted_volumes};
 use crate::observed::HOSTNAME_LABEL;
+use crate::persistence::Medium;
 use crate::plan::NewMember;
 use crate::{Bytes, Spec, names};
 
@@ -50,6 +52,9 @@ pub(super) fn grace_s(spec: &Spec, data: Bytes) -> i64 {
 
 /// By this variable the process knows how much of a raised limit is for data.
 pub(super) const BESIDE_DATA: &str = "RINGMASTER_MEMORY_BESIDE_DATA";
+
+/// The group that volumes are given to, and that the member's process is in beside that of its image.
+const VOLUME_GROUP: i64 = 65_532;
 
 /// A day.
 const GRACE_S_MAX: i64 = 86_400;
@@ -129,6 +134,7 @@ pub fn stateful_set(spec: &Spec, new: &NewMember) -> StatefulSet {
                 ..StatefulSetUpdateStrategy::default()
             }),
             revision_history_limit: Some(1),
+            volume_claim_templates: claim_templates(spec, new, &labels),
             template: PodTemplateSpec {
                 metadata: Some(ObjectMeta {
                     labels: Some(labels),
@@ -146,7 +152,9 @@ pub fn stateful_set(spec: &Spec, new: &NewMember) -> StatefulSet {
 fn pod_annotations(spec: &Spec) -> BTreeMap<String, String> {
     let mut annotations = spec.pod.annotations.clone();
     // Without this an autoscaler never removes a node whose pods have an emptyDir. This one may be lost: its member's vote moves first.
-    annotations.insert(names::ANNOTATION_SAFE_VOLUMES.to_owned(), "data".to_owned());
+    if spec.volumes().is_none() {
+        annotations.insert(names::ANNOTATION_SAFE_VOLUMES.to_owned(), "data".to_owned());
+    }
     annotations
 }
 
@@ -187,6 +195,9 @@ fn pod(spec: &Spec, new: &NewMember) -> PodSpec {
         security_context: Some(PodSecurityContext {
             run_as_non_root: Some(true),
             seccomp_profile: Some(SeccompProfile { type_: "RuntimeDefault".to_owned(), ..SeccompProfile::default() }),
+            // A new volume is root's. OpenShift names a group itself, and admits no other.
+            fs_group: spec.volumes().filter(|_| !new.on_openshift).map(|_| VOLUME_GROUP),
+            fs_group_change_policy: spec.volumes().map(|_| "OnRootMismatch".to_owned()),
             ..PodSecurityContext::default()
         }),
         ..PodSpec::default()
@@ -321,7 +332,13 @@ fn container(spec: &Spec, new: &NewMember) -> Container {
                 .collect(),
         ),
         resources: Some(resources(spec, new)),
-        volume_mounts: Some(volume_mounts(spec)),
+        volume_mounts: Some(volume_mounts(spec, new)),
+        // A process may have to wait until the one before it has let go of the volume, and then reads all of its data.
+        startup_probe: spec.persistence.as_ref().map(|_| Probe {
+            failure_threshold: Some(i32::try_from(grace_s(spec, new.memory_max(spec))).unwrap_or(i32::MAX)),
+            termination_grace_period_seconds: Some(HUNG_GRACE_S),
+            ..probe("/livez", 1, 5)
+        }),
         liveness_probe: Some(Probe {
             failure_threshold: Some(6),
             termination_grace_period_seconds: Some(HUNG_GRACE_S),
@@ -347,6 +364,7 @@ fn has_guests(spec: &Spec, new: &NewMember) -> bool {
 fn environment(spec: &Spec, new: &NewMember) -> Vec<EnvVar> {
     let mut told = member_environment(spec, new);
     told.insert(0, (BESIDE_DATA, memory(spec, new).beside_data().0.to_string()));
+    told.extend(storage_folders(spec, new, mount_path));
     let told =
         told.into_iter().map(|(name, value)| EnvVar { name: name.to_owned(), value: Some(value), value_from: None });
     let of_pod = [
@@ -404,11 +422,14 @@ fn resources(spec: &Spec, new: &NewMember) -> ResourceRequirements {
         let cpu = cpu.as_ref().map(|cpu| ("cpu".to_owned(), Quantity(cpu.clone())));
         std::iter::once(memory).chain(cpu).collect::<BTreeMap<_, _>>()
     };
-    ResourceRequirements {
-        requests: Some(with_cpu(&spec.cpu_request)),
-        limits: Some(with_cpu(&spec.cpu_limit)),
-        claims: None,
+    let mut requests = with_cpu(&spec.cpu_request);
+    // It is no limit: a kubelet ends a pod that exceeds one without waiting for its spare.
+    if let Some(Medium::Ephemeral(Some(size))) = spec.persistence.as_ref().map(|persistence| &persistence.medium)
+        && new.shard.is_some()
+    {
+        requests.insert("ephemeral-storage".to_owned(), Quantity(size.to_string()));
     }
+    ResourceRequirements { requests: Some(requests), limits: Some(with_cpu(&spec.cpu_limit)), claims: None }
 }
 
 fn volumes(spec: &Spec, new: &NewMember) -> Vec<Volume> {
@@ -431,10 +452,11 @@ fn volumes(spec: &Spec, new: &NewMember) -> Vec<Volume> {
     let token = secret("ring", names::identity_secret(&spec.name, &spec.uid, new.generation), "token", "token");
     let password = spec.password.as_ref().map(|from| secret("auth", from.name.clone(), &from.key, "password"));
     let tls = spec.tls.as_ref().map(|tls| whole("tls", tls.secret_name.clone(), None));
-    [data, token].into_iter().chain(password).chain(tls).collect()
+    let data = spec.volumes().is_none().then_some(data);
+    data.into_iter().chain([token]).chain(password).chain(tls).collect()
 }
 
-fn volume_mounts(spec: &Spec) -> Vec<VolumeMount> {
+fn volume_mounts(spec: &Spec, new: &NewMember) -> Vec<VolumeMount> {
     let mount = |name: &str, path: &str, read_only: bool| VolumeMount {
         name: name.to_owned(),
         mount_path: path.to_owned(),
@@ -443,8 +465,15 @@ fn volume_mounts(spec: &Spec) -> Vec<VolumeMount> {
     };
     let password = spec.password.as_ref().map(|_| mount("auth", "/etc/ringmaster/auth", true));
     let tls = spec.tls.as_ref().map(|_| mount("tls", "/etc/ringmaster/tls", true));
-    let always = [mount("data", "/data", false), mount("ring", "/etc/ringmaster/ring", true)];
-    always.into_iter().chain(password).chain(tls).collect()
+    let data = spec.volumes().is_none().then(|| mount("data", "/data", false));
+    let parts = wanted_volumes(spec, new).into_iter().map(|volume| volume.part);
+    let claimed = parts.map(|part| mount(&names::volume(&spec.uid, part), &mount_path(part), false));
+    data.into_iter()
+        .chain(claimed)
+        .chain([mount("ring", "/etc/ringmaster/ring", true)])
+        .chain(password)
+        .chain(tls)
+        .collect()
 }
 
 fn probe(path: &str, period_s: i32, timeout_s: i32) -> Probe {

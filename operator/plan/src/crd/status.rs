@@ -23,7 +23,7 @@ pub struct CacheClusterStatus {
     pub message: String,
     /// `Ready`: every shard is served. `Progressing`: the operator is changing something; where it cannot go on, the status is
     /// False and the message says why. `Redundant`: every shard has all of its copies in sync. `Degraded`: something is wrong.
-    /// `DataLost`: a shard has lost acknowledged writes at some time.
+    /// `DataLost`: a shard has lost acknowledged writes at some time. `Persistent`, with `storage` only: every copy in sync writes to its disk.
     pub conditions: Vec<Condition>,
     /// The image from which members are created, once its canary has passed.
     pub image: String,
@@ -148,7 +148,7 @@ pub struct MemberReport {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub silent_since: Option<Time>,
     /// How much it has received while it is not in sync: a number that grows with each write and each MiB. For a witness, the
-    /// version of the ring that it knows. -1: it answers, and knows no ring.
+    /// version of the ring that it knows. -1: it answers, and knows no ring. -2: it reads its disk, or writes all its data there.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub received: Option<i64>,
     /// Since when `received` has not grown, although it should.
@@ -166,7 +166,8 @@ pub struct MemberReport {
     /// The node on which its last replacement was lost or did not start. The next replacement prefers other nodes.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub spare_lost_on: String,
-    /// Since when its pod is to get more memory while it runs. If it has not after 30 seconds, the member is replaced.
+    /// Since when it is to get more memory or larger volumes while it runs. If it has not after 30 seconds, the member is replaced; a volume
+    /// that has begun to grow gets ten minutes.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub resizing_since: Option<Time>,
 }

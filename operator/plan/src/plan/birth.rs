@@ -14,7 +14,7 @@ use ringmaster_ring::{
 use super::draft::Draft;
 use super::replace::new_member;
 use super::view::View;
-use super::{NewMember, Step, loss, reasons, recovery, users};
+use super::{NewMember, Step, disks, loss, reasons, recovery, users, volumes};
 use crate::names::{self, PEER_PORT};
 use crate::observed::{Birth, Identity, Pod, Workload};
 
@@ -77,6 +77,8 @@ fn found(view: &View<'_>, identity: &Identity, draft: &mut Draft) {
     let birth = view.observed.birth.filter(|birth| birth.generation == identity.generation);
     if birth.is_none() {
         drop_outdated_founders(view, identity, draft);
+    } else if volumes::await_answers(view, identity, draft) {
+        return;
     }
     let founders = founders(view, identity, birth.is_some());
     create_founders(view, identity, &founders, draft);
@@ -114,7 +116,9 @@ fn found(view: &View<'_>, identity: &Identity, draft: &mut Draft) {
 /// Whether the founder is there with its disk, and is not what is left of a ring that it formed. Asking it again is harmless
 /// as long as the other voters may come back, and in vain once they cannot.
 fn may_form(view: &View<'_>, birth: Birth, answers: &BTreeMap<MemberId, &MemberStatus>) -> bool {
-    let founder = answers.get(&birth.founder).filter(|founder| founder.presence.voter == birth.voter);
+    // Data on a disk show that the ring was formed.
+    let is_new = disks::with_data(view).next().is_none();
+    let founder = answers.get(&birth.founder).filter(|founder| is_new && founder.presence.voter == birth.voter);
     founder.is_some_and(|founder| !has_votes(founder) || !is_ring_lost(view))
 }
 
@@ -206,7 +210,8 @@ fn create_founders(view: &View<'_>, identity: &Identity, founders: &[Founder], d
     let mut zones = zones(view, founders);
     for Founder { member, shard } in founders {
         // A pod without its StatefulSet is on its way out: its name is free once it has gone.
-        if view.workload(*member).is_none() {
+        // So is a volume without one, which may be of another class.
+        if view.workload(*member).is_none() && !view.observed.volumes.contains_key(member) {
             let zone = zones.remove(member);
             let new = NewMember { zone, ..new_member(view, identity.generation, *member, *shard) };
             draft.step(Step::CreateMember(new), format!("Creating {}, one of the first members.", view.name(*member)));
@@ -255,7 +260,7 @@ fn answers_of_all<'a>(
     for founder in founders {
         let status = view.status(founder.member)?;
         let is_of_this_ring = status.cluster == identity.uuid && status.generation == identity.generation;
-        if !is_of_this_ring || view.pod(founder.member).is_none_or(Pod::is_deleting) {
+        if !is_of_this_ring || disks::is_loading(status) || view.pod(founder.member).is_none_or(Pod::is_deleting) {
             return None;
         }
         answers.insert(founder.member, status);
@@ -324,6 +329,15 @@ fn formation(view: &View<'_>, identity: &Identity, answers: &BTreeMap<MemberId, 
 /// Nobody can lead the ring again. Either it was formed and lost, or it was about to be formed: nobody can tell where the
 /// founder's disk is gone, so the next generation takes new serials.
 fn succeed_lost_generation(view: &View<'_>, lost: &Identity, draft: &mut Draft) {
+    if let Some(member) = disks::with_data(view).next() {
+        let (name, recover, give_up) =
+            (view.name(member), recovery::way_to_recover(view), recovery::way_to_start_empty(view));
+        let message = format!(
+            "most voters of the ring have lost their disks, and data are left on the disk of {name}: nothing is deleted. {recover}; {give_up}"
+        );
+        draft.block("RingLost", message);
+        return;
+    }
     if view.spec.on_data_loss == OnDataLoss::Wait && view.remembered.ring_was_known() {
         draft.block(
             loss::EVERY_COPY_LOST,
@@ -348,20 +362,23 @@ fn succeed_lost_generation(view: &View<'_>, lost: &Identity, draft: &mut Draft) 
 /// seconds, and a kubelet reports a restart within as many.
 const UNKNOWN_FOR_S: i64 = 60;
 
-fn has_known_no_ring_for_long(view: &View<'_>, id: MemberId) -> bool {
+pub(super) fn has_known_no_ring_for_long(view: &View<'_>, id: MemberId) -> bool {
     view.without_ring_since(id).is_some_and(|since| view.seconds_since(since) >= UNKNOWN_FOR_S)
 }
 
-/// Says what helps where every member that answers has known no ring for long. None of these has data to lose: data are in
-/// memory, and come with the ring.
+/// Says what helps where every member that answers has known no ring for long. None of these has data in memory to lose: those
+/// come with the ring.
 fn say_ring_stays_unknown(view: &View<'_>, identity: &Identity, draft: &mut Draft) {
     if view.observed.statuses.keys().all(|id| has_known_no_ring_for_long(view, *id)) {
+        let way_out = match disks::with_data(view).next() {
+            Some(_) => recovery::way_to_recover(view),
+            None => recovery::way_to_start_empty(view),
+        };
         draft.block(
             "RingLost",
             format!(
-                "no member knows the ring of generation {}: one of its voters may come back, or something keeps the members from port {PEER_PORT} of each other. If neither is so, {}",
+                "no member knows the ring of generation {}: one of its voters may come back, or something keeps the members from port {PEER_PORT} of each other. If neither is so, {way_out}",
                 identity.generation,
-                recovery::way_to_start_empty(view)
             ),
         );
     }
@@ -369,7 +386,7 @@ fn say_ring_stays_unknown(view: &View<'_>, identity: &Identity, draft: &mut Draf
 
 /// Whether nobody can ever lead the ring again. Who wins an election has the votes of a majority of the voters that its own
 /// log names. So the ring is lost if every pod that exists answers, and by the log of each of them that majority is
-/// missing. Nobody else can come back, because a voter's disk lives as long as its pod.
+/// missing. Nobody else can come back, because a voter's disk lives as long as its pod, or is a volume that has been heard.
 ///
 /// How often a process was restarted proves nothing by itself: a kubelet reports it late.
 fn is_ring_lost(view: &View<'_>) -> bool {

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use ringmaster_ring::{Holder, OnDataLoss, Ring, ShardId};
+use ringmaster_ring::{OnDataLoss, Prospect, Ring, ShardId};
 
 use super::draft::Draft;
 use super::view::View;
@@ -11,12 +11,9 @@ use crate::names::PEER_PORT;
 /// Why a cluster waits that may not go on without its data.
 pub(super) const EVERY_COPY_LOST: &str = "EveryCopyLost";
 
-/// Every process that held the shard's data is proven to be no more.
+/// Every process that held the shard's data is proven to be no more, and has left no disk that counts.
 pub(super) fn lost_shards(ring: &Ring) -> impl Iterator<Item = ShardId> {
-    let is_lost = |in_sync: &std::collections::BTreeMap<_, _>| {
-        in_sync.iter().all(|(member, boot)| ring.is_superseded(Holder { member: *member, boot: *boot }))
-    };
-    ring.shards.iter().filter(move |(_, shard)| is_lost(&shard.in_sync)).map(|(id, _)| *id)
+    ring.shards.keys().copied().filter(|id| ring.prospect(*id) == Some(Prospect::Lost))
 }
 
 pub(super) fn tell(view: &View<'_>, ring: &Ring, draft: &mut Draft) {
@@ -67,7 +64,7 @@ fn tell_cut_off(view: &View<'_>, ring: &Ring, draft: &mut Draft) {
     }
 }
 
-/// Members keep their data in memory: none comes back with what a lost shard held, so somebody has to decide.
+/// No member comes back with what a lost shard held, so somebody has to decide.
 fn tell_lost(ring: &Ring, draft: &mut Draft) {
     for shard in lost_shards(ring).filter(|_| ring.settings.on_data_loss == OnDataLoss::Wait) {
         draft.block(

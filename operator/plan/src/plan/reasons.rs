@@ -2,6 +2,7 @@
 
 use ringmaster_ring::{Member, MemberId, MemberStatus, ReplaceReason, Ring};
 
+use super::disks;
 use super::place::is_misplaced;
 use super::view::{View, replaced_by};
 use crate::crd::OnCordon;
@@ -27,11 +28,13 @@ pub(super) fn pace(reason: ReplaceReason) -> Pace {
 ///
 /// A node that is not ready is no reason by itself: its members may be in sync all the same, and the ring knows.
 pub(super) fn reason(view: &View<'_>, ring: &Ring, id: MemberId, member: &Member) -> Option<ReplaceReason> {
-    if is_leaving(view, id, member) {
+    if disks::is_awaited(ring, id) {
+        None
+    } else if is_leaving(view, id, member) {
         Some(ReplaceReason::Terminating)
     } else if stands_on_leaving_node(view, id) {
         Some(ReplaceReason::NodeCordoned)
-    } else if is_lost(view, ring, id) {
+    } else if is_lost(view, ring, id) || disks::is_lost(view, id) {
         Some(ReplaceReason::Lost)
     } else if let Some((_, next)) = replaced_by(ring, member).and_then(|_| ring.spare_of(id)) {
         // A canary that has a spare of its own goes for the reason of its member.
@@ -74,7 +77,11 @@ pub(super) fn is_lost(view: &View<'_>, ring: &Ring, id: MemberId) -> bool {
 /// A replica that is not in sync receives something at least this often, unless it cannot reach its primary.
 pub(super) const STALLED_S: i64 = 60;
 
+/// A disk that takes longer for all data of a member hangs.
+const DISK_DONE_WITHIN_S: i64 = 3_600;
+
 pub(super) fn is_stalled(view: &View<'_>, ring: &Ring, id: MemberId, for_s: i64) -> bool {
+    let for_s = if view.status(id).is_some_and(disks::is_at_work) { for_s.max(DISK_DONE_WITHIN_S) } else { for_s };
     view.stalled_since(ring, id).is_some_and(|since| view.seconds_since(since) >= for_s)
 }
 

@@ -17,7 +17,7 @@ use ringmaster_ring::{
 
 use super::remembered::Remembered;
 use super::view::View;
-use super::{image, image_in_force};
+use super::{image, image_in_force, volumes};
 use crate::observed::{Birth, Identity, OUT_OF_SERVICE};
 use crate::{Observed, Spec, Timestamp, names};
 
@@ -146,10 +146,19 @@ pub(super) fn is_possible(view: &View<'_>, ring: &Ring) -> bool {
 }
 
 /// The end of a sentence.
+pub(super) fn way_to_recover(view: &View<'_>) -> String {
+    let (name, namespace) = (&view.spec.name, &view.spec.namespace);
+    format!(
+        "`kubectl exec -n ringmaster-system deploy/ringmaster -- /ringmaster recover {name} -n {namespace}` goes on with the copies that are left"
+    )
+}
+
+/// The end of a sentence.
 pub(super) fn way_to_start_empty(view: &View<'_>) -> String {
     let (namespace, label, uid) = (&view.spec.namespace, names::LABEL_CLUSTER, &view.spec.uid);
+    let kinds = if view.observed.volumes.is_empty() { "pods" } else { "pvc,pods" };
     format!(
-        "`kubectl delete pods -n {namespace} -l {label}={uid} --force` gives up all data, and a new ring starts empty"
+        "`kubectl delete {kinds} -n {namespace} -l {label}={uid} --force` gives up all data, and a new ring starts empty"
     )
 }
 
@@ -262,6 +271,13 @@ fn refuse_while_others_may_live(view: &View<'_>) -> Result<(), String> {
         let state = if node.ready { "" } else { ", which is not ready" };
         // Writing to a text does not fail.
         let _ = write!(doubts, "\n  {member} on {name}{state}: `{hint}`");
+    }
+    // A volume brings back a vote and data whatever has become of its pod.
+    for id in view.observed.volumes.keys().filter(|id| view.status(**id).is_none()) {
+        for claim in volumes::kept(view, *id).filter(|claim| claim.capacity.is_some()) {
+            let (member, namespace) = (view.name(*id), &view.spec.namespace);
+            let _ = write!(doubts, "\n  {member} with its volume: `kubectl delete pvc -n {namespace} {}`", claim.name);
+        }
     }
     if doubts.is_empty() {
         return Ok(());

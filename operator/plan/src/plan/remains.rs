@@ -48,7 +48,7 @@ fn place(view: &View<'_>, id: MemberId, member: &Member, draft: &mut Draft) {
 /// How late a kubelet may report, while a member is silent, before its word is put to the test.
 const REPORTED_WITHIN_S: i64 = 60;
 
-/// Tells the ring that the process of a member is gone, and its data with it, once that is proven. Unreachable is not gone.
+/// Tells the ring that the process of a member is gone, and what it had in memory, once that is proven. Unreachable is not gone.
 ///
 /// The proof must be newer than the announcement of the process. Objects are listed after the ring was read, so it is newer that
 /// there is no pod, or another one than that of the process. What a kubelet says of a container may be older.
@@ -70,6 +70,7 @@ fn prove_gone(view: &View<'_>, ring: &Ring, id: MemberId, member: &Member, draft
     let is_silent_for_long =
         || view.absent_since(ring, id).is_some_and(|since| view.seconds_since(since) >= REPORTED_WITHIN_S);
     if let Some(set) = view.set(id).filter(|set| !set.deleting)
+        && !view.observed.volumes.contains_key(&id)
         && view.has_never_run(id, pod)
         && is_silent_for_long()
     {

@@ -19,7 +19,7 @@ use super::draft::{Draft, Replacing};
 use super::image::{self, Trust};
 use super::reasons::{self, Pace};
 use super::view::{View, replaced_by};
-use super::{NewMember, Step, copies, place, tls};
+use super::{NewMember, Step, copies, disks, place, tls};
 use crate::observed::Node;
 pub use budget::AT_ONCE_MAX;
 use budget::Budget;
@@ -68,7 +68,9 @@ fn create_members(view: &View<'_>, ring: &Ring, draft: &mut Draft) {
     for (id, member) in ring.members.iter().filter(|(_, m)| m.is_active()) {
         // A pod without a StatefulSet is on its way out, and `remains` wants to see it gone.
         let is_there = view.has_set(*id) || view.pod(*id).is_some();
-        if is_there || member.leaving || ring.spare_of(*id).is_some() {
+        // Only a pod brings back what is on its volume, whatever that pod is made from.
+        let is_missed = disks::is_awaited(ring, *id) && view.spec.volumes().is_some();
+        if is_there || !is_missed && (member.leaving || ring.spare_of(*id).is_some()) {
             continue;
         }
         let replaced = replaced_by(ring, member);
@@ -78,6 +80,7 @@ fn create_members(view: &View<'_>, ring: &Ring, draft: &mut Draft) {
                 Some(spec) => Some(Box::new(spec)),
                 None => continue,
             },
+            (true, _) if is_missed => None,
             (true, Some(replaced)) if is_awaited(member) => match view.made_from(replaced, &member.template) {
                 Some(spec) => Some(Box::new(spec)),
                 None => continue,
@@ -130,6 +133,7 @@ pub(super) fn new_member(
         own_node_required,
         zone: None,
         packs: view.observed.nodes.values().any(Node::is_made_for_pods),
+        on_openshift: view.observed.nodes.values().any(Node::is_of_openshift),
         shuns: Vec::new(),
         avoids: place::to_avoid(view),
         data: memory::to_make_room_for(view, shard),

@@ -1,5 +1,7 @@
 //! More `memory.max` for members that run: the pod is resized, the member says that it has room, and its StatefulSet is rewritten for the next
 //! pod. The ring lets the data grow once every member has come that far. A member whose pod does not grow in time is replaced.
+//!
+//! Larger volumes come the same way: the claims ask for more, and the StatefulSet gets its new template once they have it.
 
 use std::borrow::Cow;
 
@@ -7,12 +9,14 @@ use ringmaster_ring::{Member, MemberId, ReplaceReason, Ring};
 
 use super::draft::Draft;
 use super::view::{View, replaced_by};
-use super::{Step, reasons};
+use super::{Step, reasons, volumes};
 use crate::build::{MemberMemory, has_grace_for};
 use crate::{Bytes, Observed};
 
 /// Within this time a kubelet has resized a pod. If not, its node lacks room, a quota refuses it, or Kubernetes is too old.
 const RESIZED_WITHIN_S: i64 = 30;
+/// Within this time a volume has the size that its claim asks for. If not, it cannot grow while it is in use.
+const VOLUME_GROWN_WITHIN_S: i64 = 600;
 
 /// The ring names the template that a member was made from, and its StatefulSet the one that it has been resized to. The latter counts.
 pub(super) fn in_force(observed: &Observed) -> Cow<'_, Observed> {
@@ -31,22 +35,34 @@ pub(super) fn in_force(observed: &Observed) -> Cow<'_, Observed> {
 pub(super) fn follow(view: &View<'_>, ring: &Ring, draft: &mut Draft) {
     let max = view.spec.memory_max;
     let limit = MemberMemory::of(max, view.spec.client_memory).limit();
-    for (&id, member) in ring.members.iter().filter(|(id, member)| may_grow(view, ring, **id, member, limit)) {
+    for (&id, member) in &ring.members {
+        let Some(former) = memory_before_growth(view, ring, id, member, limit) else { continue };
         let (Some(set), Some(pod), name) = (view.set(id), view.pod(id), view.name(id)) else { continue };
         let since = view.remembered.resizing_since(id).unwrap_or(view.now);
         draft.resizing_since.insert(id, since);
-        if view.seconds_since(since) >= RESIZED_WITHIN_S && !has_grown(view, id, member, limit) {
+        let needs_memory = former < max;
+        let has_memory = !needs_memory || has_grown(view, id, member, limit);
+        let is_done = has_memory && volumes::too_small(view, id).next().is_none();
+        let are_growing = volumes::too_small(view, id).all(|(claim, size)| claim.requested >= size);
+        let allowed_s = if has_memory && are_growing { VOLUME_GROWN_WITHIN_S } else { RESIZED_WITHIN_S };
+        if view.seconds_since(since) >= allowed_s && !is_done {
             continue;
         }
         draft.resizing.insert(id);
-        draft.doing.push(format!("resizing {name} for {max} of data"));
-        if has_grown(view, id, member, limit) {
-            let step = Step::RecordSize { member: id, uid: set.uid.clone(), limit: member.shard.map(|_| limit) };
-            draft.step(step, format!("{name} stays: it has the room that a memory.max of {max} needs."));
-        } else if pod.memory_limit != Some(limit) {
+        let (doing, room) = match needs_memory {
+            true => (format!("resizing {name} for {max} of data"), format!("a memory.max of {max} needs")),
+            false => (format!("growing the volumes of {name}"), "storage asks for".to_owned()),
+        };
+        draft.doing.push(doing);
+        if is_done {
+            let limit = member.shard.filter(|_| needs_memory).map(|_| limit);
+            let step = Step::RecordSize { member: id, uid: set.uid.clone(), limit };
+            draft.step(step, format!("{name} stays: it has the room that {room}."));
+        } else if !has_memory && pod.memory_limit != Some(limit) {
             let step = Step::ResizePod { member: id, uid: pod.uid.clone(), limit };
             draft.step(step, format!("Resizing the pod of {name} to {limit}."));
         }
+        volumes::grow(view, id, draft);
     }
 }
 
@@ -61,23 +77,25 @@ pub(super) fn allowed(view: &View<'_>, ring: &Ring) -> u64 {
     present.filter(|present| *present < wanted.0 && ring.members.iter().any(is_smaller)).unwrap_or(wanted.0)
 }
 
-/// Whether a member lacks nothing but memory, and its process would notice more of it.
-fn may_grow(view: &View<'_>, ring: &Ring, id: MemberId, member: &Member, limit: Bytes) -> bool {
-    let notices = || match view.status(id) {
+/// The `memory.max` of a member that lacks nothing but room, and whose process would notice more of it. None for any other.
+fn memory_before_growth(view: &View<'_>, ring: &Ring, id: MemberId, member: &Member, limit: Bytes) -> Option<Bytes> {
+    let may_stay = member.is_active()
+        && view.is_outdated(member)
+        && ring.spare_of(id).is_none()
+        && replaced_by(ring, member).is_none()
+        && reasons::reason(view, ring, id, member) == Some(ReplaceReason::Outdated);
+    if !may_stay {
+        return None;
+    }
+    let former = view.made_from(id, &member.template).filter(|former| view.spec.only_adds_room_to(former))?.memory_max;
+    let notices = match view.status(id) {
         Some(status) => status.room_bytes.is_some(),
         None => view.remembered.resizing_since(id).is_some(),
     };
-    member.is_active()
-        && view.is_outdated(member)
-        && notices()
-        && ring.spare_of(id).is_none()
-        && replaced_by(ring, member).is_none()
-        && reasons::reason(view, ring, id, member) == Some(ReplaceReason::Outdated)
+    let takes_memory = notices
         && view.pod(id).and_then(|pod| pod.memory_limit).is_some_and(|has| has <= limit || member.shard.is_none())
-        && view.made_from(id, &member.template).is_some_and(|former| {
-            view.spec.only_adds_memory_to(&former)
-                && (member.shard.is_none() || has_grace_for(view.spec, former.memory_max))
-        })
+        && (member.shard.is_none() || has_grace_for(view.spec, former));
+    (former == view.spec.memory_max || takes_memory).then_some(former)
 }
 
 /// A witness holds no data, and keeps its size.

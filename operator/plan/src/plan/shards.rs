@@ -172,6 +172,10 @@ fn begin_moves(view: &View<'_>, ring: &Ring, balance: &Balance<'_>, room: &Room,
             draft.doing.push(format!("waiting for shard {} to have all of its copies in sync", moved.to));
             continue;
         }
+        if let Some(member) = super::disks::holds_up_move(view, ring, moved.to) {
+            draft.doing.push(format!("waiting for the disk of {} to work", view.name(member)));
+            continue;
+        }
         let moved = room.part(moved);
         let Move { slots, from, to } = moved;
         let why = format!("Slots {} to {} go from shard {from} to shard {to}.", slots.first, slots.last);

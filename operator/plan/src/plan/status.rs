@@ -7,12 +7,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{Condition, Time};
 use ringmaster_ring::{Generation, Member, MemberId, Ring, ShardId, VoterId};
 
-use super::draft::Draft;
+use super::draft::{Blocker, Draft};
 use super::place::Standing;
 use super::remembered::Remembered;
 use super::replace::rounded;
 use super::view::{NO_RING, NOT_FORMED, NOT_SERVING, View, replaced_by};
-use super::{loss, place, reasons, recovery, shards};
+use super::{disks, loss, place, reasons, recovery, shards};
 use crate::crd::{
     CacheCluster, CacheClusterStatus, CopyCount, MemberCondition, MemberReport, MemberRole, ReplacementReport,
     ShardCount,
@@ -304,7 +304,17 @@ fn conditions(view: &View<'_>, draft: &Draft, fewest: usize, serving: usize) -> 
         ("Degraded", degraded),
         ("DataLost", data_lost(view, draft)),
     ];
-    verdicts.into_iter().map(|(kind, verdict)| verdict.condition(kind, generation, view.remembered, view.now)).collect()
+    let without_ring = || {
+        let ConditionDraft { reason, message, .. } = no_ring(view);
+        Blocker { reason, message }
+    };
+    let persistent = disks::verdict(view, without_ring)
+        .map(|(holds, Blocker { reason, message })| (disks::PERSISTENT, ConditionDraft { holds, reason, message }));
+    verdicts
+        .into_iter()
+        .chain(persistent)
+        .map(|(kind, verdict)| verdict.condition(kind, generation, view.remembered, view.now))
+        .collect()
 }
 
 /// A ring that was known before was formed: nobody who knows it can be asked at present, which is another problem.
@@ -406,10 +416,7 @@ fn without_quorum(view: &View<'_>, ring: &Ring) -> String {
         return message;
     }
     if recovery::is_possible(view, ring) {
-        let (name, namespace) = (&view.spec.name, &view.spec.namespace);
-        return format!(
-            "{message}. If they are lost for good, `kubectl exec -n ringmaster-system deploy/ringmaster -- /ringmaster recover {name} -n {namespace}` goes on with the copies that are left"
-        );
+        return format!("{message}. If they are lost for good, {}", recovery::way_to_recover(view));
     }
     format!("{message}. If they are lost for good, {}", recovery::way_to_start_empty(view))
 }
@@ -505,9 +512,12 @@ fn data_lost(view: &View<'_>, draft: &Draft) -> ConditionDraft {
     let times = ring.shards.iter().map(|(id, shard)| (id, shard.losses + u32::from(now.contains(id))));
     let lost: Vec<String> =
         times.filter(|(_, times)| *times > 0).map(|(id, times)| format!("shard {id}: {times} times")).collect();
-    match lost.is_empty() {
+    let whole = (!lost.is_empty()).then(|| format!("every copy was lost of {}", lost.join(", ")));
+    let reason = if whole.is_some() { "NoCopyLeft" } else { "LastWritesLost" };
+    let losses: Vec<String> = whole.into_iter().chain(disks::lost_tails(view, ring)).collect();
+    match losses.is_empty() {
         true => ConditionDraft::new(false, "NothingLost", "no acknowledged write was lost"),
-        false => ConditionDraft::new(true, "NoCopyLeft", format!("every copy was lost of {}", lost.join(", "))),
+        false => ConditionDraft::new(true, reason, losses.join("; ")),
     }
 }
 

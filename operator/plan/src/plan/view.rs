@@ -6,7 +6,7 @@ use ringmaster_ring::{
 
 use super::image::{self, Trust};
 use super::remembered::Remembered;
-use super::shards;
+use super::{disks, shards};
 use crate::observed::{CertificateProblem, Node, Pod, StatefulSet, Workload};
 use crate::{Observed, Spec, Timestamp, names};
 
@@ -17,6 +17,8 @@ pub(super) const NOT_SERVING: &str = "ShardsNotServing";
 
 /// What a member has received that answers and knows no ring: less than any that knows one.
 pub(super) const NO_RING: i64 = -1;
+/// What one has received that is busy with its disk: whatever it says afterwards is news.
+const AT_DISK: i64 = -2;
 
 #[derive(Clone, Copy, Debug)]
 pub(super) struct View<'a> {
@@ -265,6 +267,9 @@ impl<'a> View<'a> {
             return (is_out_of_touch && self.refused_level(id).is_none()).then(ring_epoch);
         };
         let is_sent_to = !self.is_in_sync(ring, id) && self.refused_level(id).is_none() && self.is_serving(ring, shard);
+        if is_sent_to && disks::is_at_work(status) {
+            return Some(AT_DISK);
+        }
         let synced_mib = status.sync.map_or(0, |sync| sync.bytes_done >> 20);
         is_sent_to.then(|| i64::try_from(status.position.seq.0.saturating_add(synced_mib)).unwrap_or(i64::MAX))
     }

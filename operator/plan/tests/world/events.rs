@@ -22,7 +22,7 @@ impl World {
         self.ring = Some(self.change_shard(&ring, shard, ShardChange::Handover { to }).unwrap());
     }
 
-    /// As `kubectl delete pod --force`: process and disk are gone at once.
+    /// As `kubectl delete pod --force`: process and emptyDir are gone at once.
     pub fn kill_pod(&mut self, id: MemberId) {
         self.processes.remove(&id);
         if let Some(workload) = self.workloads.get_mut(&id) {
@@ -47,6 +47,7 @@ impl World {
             process.started_at = self.now;
             process.restarts += 1;
         }
+        self.open_disk(id);
         if let Some(pod) = self.workloads.get_mut(&id).and_then(|workload| workload.pod.as_mut()) {
             pod.ready_since = None;
         }

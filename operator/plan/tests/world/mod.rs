@@ -15,6 +15,7 @@ mod images;
 mod moves;
 mod scheduler;
 mod sizes;
+mod volumes;
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -43,6 +44,7 @@ pub struct World {
     pub birth: Option<Birth>,
     pub nodes: BTreeMap<String, Node>,
     pub workloads: BTreeMap<MemberId, Workload>,
+    pub storage: volumes::Storage,
     pub ring: Option<Ring>,
     /// Each ring that members were told of, for those that missed the later ones.
     told_rings: BTreeMap<RingEpoch, Ring>,
@@ -131,6 +133,8 @@ struct Process {
     work: Work,
     /// Of its container.
     limit: ringmaster_plan::Bytes,
+    /// What it found on its disk, if it keeps data there.
+    disk: Option<ringmaster_ring::DiskClaim>,
 }
 
 impl World {
@@ -150,6 +154,7 @@ impl World {
             birth: None,
             nodes: nodes.collect(),
             workloads: BTreeMap::new(),
+            storage: volumes::Storage::default(),
             ring: None,
             told_rings: BTreeMap::new(),
             processes: BTreeMap::new(),
@@ -205,6 +210,7 @@ impl World {
             identity: self.identity.clone().filter(|_| !self.hides_identity),
             birth: self.birth,
             workloads: self.dated_workloads(),
+            volumes: self.storage.claims.clone(),
             nodes: self.nodes.clone(),
             statuses: statuses.collect(),
             ring: known.max().and_then(|epoch| self.ring_at(epoch)).cloned(),
@@ -343,10 +349,12 @@ impl World {
                     });
                     let set = build::stateful_set(&spec, new).spec.unwrap();
                     self.templates.insert(new.member, set.template);
+                    self.note_claim_templates(&spec, new);
                 }
             }
             Step::ResizePod { member, limit, .. } => self.resize_pod(*member, *limit),
             Step::RecordSize { member, .. } => self.record_size(*member),
+            Step::Volume(step) => self.change_volume(step)?,
             Step::DeleteMember { member, uid } => {
                 if let Some(workload) = self.workloads.get_mut(member)
                     && workload.set.as_ref().is_some_and(|set| set.uid == *uid)
@@ -463,7 +471,7 @@ impl World {
             longest_write: None,
             work: process.work.clone(),
             room_bytes: self.tells_room.then(|| self.room_of(id)),
-            storage: None,
+            storage: self.storage_status(id),
         }
     }
 
@@ -476,10 +484,12 @@ impl World {
     /// A second of everybody else's work.
     fn pass(&mut self) {
         self.now = Timestamp::from_second(self.now.as_second() + 1).unwrap();
+        self.tend_volumes();
         self.schedule();
         self.start_processes();
         self.report();
         self.move_ring();
+        self.write_disks();
         self.run_images();
         self.end_released();
         self.workloads.retain(|_, workload| workload.set.is_some() || workload.pod.is_some());
@@ -540,8 +550,10 @@ impl World {
                 retired_at: None,
                 work: Work::new(),
                 limit,
+                disk: None,
             };
             self.processes.insert(id, process);
+            self.open_disk(id);
         }
     }
 
@@ -563,7 +575,7 @@ impl World {
             return;
         }
         for id in self.processes.keys().copied().filter(|id| self.takes_part(*id)).collect::<Vec<_>>() {
-            let Some(member) = ring.members.get(&id) else { continue };
+            let Some(member) = ring.members.get(&id).filter(|_| !self.is_loading(id)) else { continue };
             let presence = presence(id, &self.processes[&id], self.level_of(id)).at(ring.feature_level);
             let process = self.processes.get_mut(&id).unwrap();
             process.knows_ring = Some(ring.epoch);
@@ -629,6 +641,9 @@ impl World {
             if let Some(to) = next.into_iter().find(|holder| *holder != shard.primary && lives(self, *holder)) {
                 ring = self.change_shard(&ring, id, ShardChange::Failover { to, drop_former: true }).unwrap();
                 return ring;
+            }
+            if let Some(recovered) = self.recover_from_disk(&ring, id) {
+                return recovered;
             }
             let survivor = ring.members_of(id).map(|(member, _)| member).find(|member| self.takes_part(*member));
             if let Some(on) = survivor.filter(|_| ring.settings.on_data_loss == OnDataLoss::StartEmpty) {
@@ -730,7 +745,7 @@ fn presence(id: MemberId, process: &Process, level: FeatureLevel) -> Presence {
         address: Address { host: format!("10.0.0.{id}"), client_port: 6379, peer_port: 7379, http_port: 8379 },
         feature_level: level,
         pod: Some(process.pod_uid.clone()),
-        disk: None,
+        disk: process.disk.clone(),
     };
     presence.at(level)
 }

@@ -59,7 +59,7 @@ impl World {
         let fitting = self.nodes.iter().filter(|(name, node)| {
             let is_refused = self.members_on(name).iter().any(|other| self.keep_apart(id, *other));
             let has_room = !self.full.contains(*name) && self.members_on(name).len() < self.room;
-            node.would_take(name, &rules) && has_room && !is_refused
+            node.would_take(name, &rules) && has_room && !is_refused && self.volumes_reach(id, name)
         });
         let best = fitting.min_by_key(|(name, _)| {
             let in_zone = peers.iter().filter(|peer| zone(peer) == zone(name)).count();

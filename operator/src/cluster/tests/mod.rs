@@ -6,6 +6,7 @@ mod addresses;
 mod api;
 mod recovery;
 mod users;
+mod volumes;
 
 use std::sync::Arc;
 

@@ -6,7 +6,7 @@ use super::swap::Swap;
 use super::{blocks_retirement, problem};
 use crate::plan::draft::Draft;
 use crate::plan::reasons::{self, Pace};
-use crate::plan::{copies, image, place};
+use crate::plan::{copies, disks, image, place};
 
 /// How long a spare may seek a better place than that of its member, or a node without another copy.
 const PLACE_FOUND_WITHIN_S: i64 = 120;
@@ -14,6 +14,8 @@ const PLACE_FOUND_WITHIN_S: i64 = 120;
 const NODE_STARTED_WITHIN_S: i64 = 420;
 /// How long a spare that somebody waits for may take to start before another one is made otherwise.
 pub(super) const STARTED_WITHIN_S: i64 = 120;
+/// How long a spare with a broken disk is kept. The next one may fare no better, and each costs a full sync.
+const BROKEN_DISK_KEPT_S: i64 = 600;
 /// What Kubernetes calls a pod that no node takes.
 const UNSCHEDULABLE: &str = "Unschedulable";
 
@@ -41,6 +43,8 @@ pub(super) enum Cancellation {
     NodeIsLeaving,
     /// The spare was lost before it was in sync. The next one prefers another node.
     Lost,
+    /// The spare's disk is beyond repair. The next one gets another volume.
+    DiskIsBroken,
 }
 
 impl Cancellation {
@@ -55,7 +59,8 @@ impl Cancellation {
             let does_not_start = cannot_start(swap).then_some(Self::DoesNotStart);
             does_not_start.or_else(|| node_to_leave(swap).map(|node| Self::DoesNotStartOn(node.to_owned())))
         };
-        about_the_place().or_else(about_the_start).or_else(|| is_not_wanted(swap)).or_else(|| is_of_no_use(swap))
+        let about_the_spare = || is_of_no_use(swap).or_else(|| has_broken_disk(swap).then_some(Self::DiskIsBroken));
+        about_the_place().or_else(about_the_start).or_else(|| is_not_wanted(swap)).or_else(about_the_spare)
     }
 
     /// The first reason that holds for a canary, in sync or not, and says nothing about its image.
@@ -88,6 +93,7 @@ impl Cancellation {
             | Self::AskedToEnd
             | Self::Outdated
             | Self::NodeIsLeaving
+            | Self::DiskIsBroken
             | Self::Lost => {
                 if !reasons::is_lost(view, ring, spare_id) {
                     return;
@@ -117,6 +123,7 @@ impl Cancellation {
             Self::Outdated => format!("{spare} was made from an older specification"),
             Self::NodeIsLeaving => format!("the node of {spare} is about to go, too"),
             Self::Lost => format!("{spare} was lost before it was in sync"),
+            Self::DiskIsBroken => format!("the disk of {spare} does not work"),
         }
     }
 }
@@ -229,6 +236,14 @@ fn is_of_no_use(swap: &Swap<'_>) -> Option<Cancellation> {
     } else {
         None
     }
+}
+
+/// A spare that is in sync in the place of a member that is not is worth having without a disk.
+fn has_broken_disk(swap: &Swap<'_>) -> bool {
+    let Swap { view, ring, member_id, spare_id, .. } = *swap;
+    disks::is_lost(view, spare_id)
+        && (view.is_in_sync(ring, member_id) || !view.is_in_sync(ring, spare_id))
+        && view.set(spare_id).is_some_and(|set| view.seconds_since(set.created_at) >= BROKEN_DISK_KEPT_S)
 }
 
 /// Whether an outdated spare that somebody waits for is on its way. One that is made as its member was is given time to start.

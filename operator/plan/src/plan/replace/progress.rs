@@ -4,8 +4,8 @@ use ringmaster_ring::{Member, MemberId};
 
 use crate::names;
 use crate::observed::{Pod, PodProblem, StatefulSet, Workload};
-use crate::plan::users;
 use crate::plan::view::View;
+use crate::plan::{disks, users, volumes};
 
 /// Within this time a StatefulSet has created its pod, unless something refuses the pod.
 const POD_CREATED_WITHIN_S: i64 = 15;
@@ -16,7 +16,9 @@ const CONTAINER_CREATED_WITHIN_S: i64 = 60;
 /// What keeps a member from running, as far as Kubernetes says, or from joining the ring.
 pub(in crate::plan) fn problem(view: &View<'_>, id: MemberId) -> Option<PodProblem> {
     let workload = view.workload(id)?;
-    if let Some(refused) = refusal(view, id).or_else(|| unreadable_password(view, workload)) {
+    if let Some(refused) =
+        refusal(view, id).or_else(|| unreadable_password(view, workload)).or_else(|| volumes::unbound(view, id))
+    {
         return Some(refused);
     }
     match (&workload.pod, &workload.set) {
@@ -52,6 +54,11 @@ fn pod_not_created(view: &View<'_>, id: MemberId, set: &StatefulSet) -> Option<P
 /// What helps against a refusal of the API server, by its words.
 fn way_out(refusal: &str, namespace: &str) -> Option<String> {
     let has = |words: &str| refusal.contains(words);
+    if has("exceeded quota") && (has("requests.storage") || has("persistentvolumeclaims")) {
+        return Some(format!(
+            "The quota needs room for the volumes of a spare beside those of the members: `kubectl describe quota -n {namespace}`"
+        ));
+    }
     if has("exceeded quota") || has("failed quota") {
         return Some(format!(
             "The quota needs room for a spare beside the members: `kubectl describe quota -n {namespace}`. Less in spec.memory.max or spec.resources helps, too"
@@ -145,6 +152,10 @@ pub(in crate::plan) fn waiting_for(view: &View<'_>, id: MemberId, member: &Membe
             Some(_) => format!("{name} to start"),
         };
     };
+    if disks::is_at_work(status) {
+        let work = if disks::is_loading(status) { "read its data from" } else { "write its data to" };
+        return format!("{name} to {work} its disk");
+    }
     if member.boot() != Some(status.presence.boot) {
         return format!("{name} to join the ring");
     }

@@ -6,9 +6,9 @@ use super::cancellation::Cancellation;
 use super::deadline;
 use super::successor::{self, Successor};
 use super::{blocks_retirement, problem, waiting_for};
-use crate::plan::addresses;
 use crate::plan::draft::Draft;
 use crate::plan::view::{View, holder};
+use crate::plan::{addresses, disks};
 
 /// Both the member and its spare are active.
 #[derive(Clone, Copy)]
@@ -35,6 +35,9 @@ impl Swap<'_> {
         }
         if !view.is_in_sync(ring, spare_id) {
             return self.wait_for_sync(draft);
+        }
+        if let Some(waiting_for) = disks::holds_up_swap(view, ring, member_id, spare_id) {
+            return waiting_for;
         }
         if let Some((id, shard)) = shard
             && shard.primary.member == member_id

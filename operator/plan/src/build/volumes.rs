@@ -1,0 +1,95 @@
+//! The volumes of a member: their claims in its StatefulSet, where they are mounted, and what changes in a claim later.
+//!
+//! The StatefulSet makes the claims, so that a pod gets them again while no operator runs. It deletes none: a StatefulSet may go while the ring
+//! still needs what is on them.
+
+use std::collections::BTreeMap;
+
+use k8s_openapi::api::core::v1::{PersistentVolumeClaim, PersistentVolumeClaimSpec, VolumeResourceRequirements};
+use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, OwnerReference};
+use serde_json::{Value, json};
+
+use super::owned;
+use crate::persistence::{VolumePart, WantedVolume};
+use crate::plan::NewMember;
+use crate::{Bytes, Spec, names};
+
+/// Where a pod has a volume.
+pub(super) fn mount_path(part: VolumePart) -> String {
+    format!("/{}", part.word())
+}
+
+/// The volumes that a member gets.
+#[must_use]
+pub fn wanted_volumes(spec: &Spec, new: &NewMember) -> Vec<WantedVolume> {
+    new.spec(spec).volumes().map(|volumes| volumes.of_member(new.shard)).unwrap_or_default()
+}
+
+/// Where a member is told to write. `folder` says where a volume is.
+#[must_use]
+pub fn storage_folders(
+    spec: &Spec,
+    new: &NewMember,
+    folder: impl Fn(VolumePart) -> String,
+) -> Vec<(&'static str, String)> {
+    let spec = new.spec(spec);
+    if spec.persistence.is_none() || new.shard.is_none() {
+        return Vec::new();
+    }
+    // The root of a volume is not the member's alone: it has `lost+found`, and the ring's log.
+    let inside = |part| format!("{}/shard", folder(part));
+    let has_log = spec.volumes().is_some_and(|volumes| volumes.log.is_some());
+    let log = has_log.then(|| ("RINGMASTER_STORAGE_LOG_DIR", inside(VolumePart::Log)));
+    std::iter::once(("RINGMASTER_STORAGE_DIR", inside(VolumePart::Data))).chain(log).collect()
+}
+
+/// The claims have the `labels` of their member, by which it can be made again from them alone.
+pub(super) fn claim_templates(
+    spec: &Spec,
+    new: &NewMember,
+    labels: &BTreeMap<String, String>,
+) -> Option<Vec<PersistentVolumeClaim>> {
+    let template = |WantedVolume { part, size, class }| {
+        let mut labels = labels.clone();
+        labels.insert(names::LABEL_VOLUME.to_owned(), VolumePart::word(part).to_owned());
+        let requests = BTreeMap::from([("storage".to_owned(), Quantity(Bytes::to_string(&size)))]);
+        PersistentVolumeClaim {
+            metadata: ObjectMeta {
+                name: Some(names::volume(&spec.uid, part)),
+                labels: Some(labels),
+                ..ObjectMeta::default()
+            },
+            spec: Some(PersistentVolumeClaimSpec {
+                access_modes: Some(vec!["ReadWriteOnce".to_owned()]),
+                storage_class_name: class,
+                resources: Some(VolumeResourceRequirements { requests: Some(requests), limits: None }),
+                ..PersistentVolumeClaimSpec::default()
+            }),
+            status: None,
+        }
+    };
+    let templates: Vec<PersistentVolumeClaim> = wanted_volumes(spec, new).into_iter().map(template).collect();
+    (!templates.is_empty()).then_some(templates)
+}
+
+/// A strategic merge patch that asks for more room, for the claim with this UID.
+#[must_use]
+pub fn grown_claim(uid: &str, size: Bytes) -> Value {
+    json!({"metadata": {"uid": uid}, "spec": {"resources": {"requests": {"storage": size.to_string()}}}})
+}
+
+/// The same that has the claim go with its cluster, or stay.
+#[must_use]
+pub fn owned_claim(spec: &Spec, uid: &str, goes_with_cluster: bool) -> Value {
+    let owners = match goes_with_cluster {
+        true => {
+            // The StatefulSet's controller complains about a claim that something else controls.
+            let plain = |owner| OwnerReference { controller: None, block_owner_deletion: None, ..owner };
+            let owners = owned(spec, String::new()).owner_references.unwrap_or_default();
+            json!(owners.into_iter().map(plain).collect::<Vec<_>>())
+        }
+        false => json!([{"$patch": "delete", "uid": spec.uid}]),
+    };
+    json!({"metadata": {"uid": uid, "ownerReferences": owners}})
+}

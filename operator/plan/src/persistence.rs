@@ -1,0 +1,132 @@
+//! `spec.storage` with its defaults filled in: whether members write to a disk, and which volumes each of them gets.
+
+use ringmaster_ring::ShardId;
+
+use crate::crd::{OnDelete, Storage, StorageSync, StorageType};
+use crate::{Bytes, SpecProblem};
+
+/// A member keeps 1Gi of its log for others that restart, and lets the log grow to 1Gi before the smallest data get a snapshot.
+const LOG_BESIDE_DATA: u64 = 2 << 30;
+/// One file of the log.
+const SIZE_MIN: Bytes = Bytes(64 << 20);
+/// A witness needs next to nothing, but some classes make no volume that is smaller than this.
+const WITNESS_SIZE_MAX: Bytes = Bytes(20 << 30);
+
+/// How members keep their data on a disk.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Persistence {
+    pub sync: StorageSync,
+    pub medium: Medium,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Medium {
+    /// An emptyDir, and how much room the pod requests for it.
+    Ephemeral(Option<Bytes>),
+    Volumes(Volumes),
+}
+
+/// The volumes of a member with data.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Volumes {
+    pub data: WantedVolume,
+    pub log: Option<WantedVolume>,
+    pub on_delete: OnDelete,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct WantedVolume {
+    pub part: VolumePart,
+    pub size: Bytes,
+    /// None: the default class.
+    pub class: Option<String>,
+}
+
+/// What a volume of a member is for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum VolumePart {
+    /// The ring's log, snapshots, and the log of writes unless that has a volume of its own.
+    Data,
+    Log,
+}
+
+impl VolumePart {
+    /// In names and labels.
+    #[must_use]
+    pub fn word(self) -> &'static str {
+        match self {
+            Self::Data => "data",
+            Self::Log => "log",
+        }
+    }
+
+    /// The field of the resource that has its size and class.
+    pub(crate) fn field(self) -> &'static str {
+        match self {
+            Self::Data => "spec.storage",
+            Self::Log => "spec.storage.logVolume",
+        }
+    }
+}
+
+impl Persistence {
+    /// Reads `spec.storage`. None: data are in memory alone.
+    pub(crate) fn of(storage: &Storage, memory_max: Bytes) -> Result<Option<Self>, SpecProblem> {
+        let Storage { r#type, size, class_name, log_volume, sync, on_delete } = storage;
+        let no = |field, why: &str| Err(SpecProblem { field, why: why.to_owned() });
+        if *r#type != StorageType::Volume && (!class_name.is_empty() || log_volume.is_some() || on_delete.is_some()) {
+            return no("spec.storage.type", "must be Volume for className, logVolume and onDelete");
+        }
+        let size = named_size("spec.storage.size", size)?;
+        if size.is_some_and(|size| size < memory_max) {
+            return no("spec.storage.size", "must be at least memory.max; three times as much and 2Gi are enough");
+        }
+        let class = |name: &String| Some(name.clone()).filter(|name| !name.is_empty());
+        let times_data = |times| Bytes(memory_max.0.saturating_mul(times).saturating_add(LOG_BESIDE_DATA));
+        let medium = match r#type {
+            StorageType::Memory if size.is_none() && sync.is_none() => return Ok(None),
+            StorageType::Memory => return no("spec.storage.type", "must be Volume or Ephemeral for size and sync"),
+            StorageType::Ephemeral => Medium::Ephemeral(size),
+            StorageType::Volume => {
+                let log = match log_volume {
+                    None => None,
+                    Some(log) => Some(WantedVolume {
+                        part: VolumePart::Log,
+                        size: named_size("spec.storage.logVolume.size", &log.size)?
+                            .unwrap_or(times_data(1).round_up_to_mebibytes()),
+                        class: class(&log.class_name).or_else(|| class(class_name)),
+                    }),
+                };
+                let size = size.unwrap_or(times_data(3).round_up_to_mebibytes());
+                let data = WantedVolume { part: VolumePart::Data, size, class: class(class_name) };
+                Medium::Volumes(Volumes { data, log, on_delete: on_delete.unwrap_or_default() })
+            }
+        };
+        Ok(Some(Self { sync: sync.unwrap_or_default(), medium }))
+    }
+}
+
+impl Volumes {
+    /// Those of a member of this shard. A witness gets one, too: otherwise its vote would go with its pod.
+    #[must_use]
+    pub fn of_member(&self, shard: Option<ShardId>) -> Vec<WantedVolume> {
+        match shard {
+            Some(_) => std::iter::once(&self.data).chain(&self.log).cloned().collect(),
+            None => vec![WantedVolume { size: self.data.size.min(WITNESS_SIZE_MAX), ..self.data.clone() }],
+        }
+    }
+
+    /// Whether no volume is smaller than it was.
+    pub(crate) fn hold_as_much_as(&self, former: &Self) -> bool {
+        let size_of_log = |volumes: &Self| volumes.log.as_ref().map(|log| log.size);
+        self.data.size >= former.data.size && size_of_log(self) >= size_of_log(former)
+    }
+}
+
+fn named_size(field: &'static str, size: &str) -> Result<Option<Bytes>, SpecProblem> {
+    match Bytes::parse(size) {
+        _ if size.is_empty() => Ok(None),
+        Ok(size) if size >= SIZE_MIN => Ok(Some(size)),
+        _ => Err(SpecProblem { field, why: "must be a quantity of at least 64Mi, for example 40Gi".to_owned() }),
+    }
+}

@@ -1,0 +1,264 @@
+//! What members say of their disks: whether the data would outlive a power cut, who has to be replaced for its disk, and what a shard waits for
+//! that has lost every process.
+
+use ringmaster_ring::{
+    Feature, Member, MemberId, MemberStatus, OnDataLoss, Position, Prospect, ReplaceReason, Ring, ShardId,
+    StorageCause, StorageProblem, StorageState, StorageStatus,
+};
+
+use super::draft::{Blocker, Draft};
+use super::view::View;
+use super::{reasons, shards, volumes};
+use crate::Timestamp;
+use crate::persistence::VolumePart;
+
+/// The type of the condition that clusters with storage have.
+pub const PERSISTENT: &str = "Persistent";
+pub(super) const WAITING_FOR_VOLUMES: &str = "WaitingForVolumes";
+
+/// From this share on people are told that a volume fills up.
+const ALMOST_FULL_PERCENT: u64 = 80;
+/// Pods that were merely deleted are back within this time.
+const BACK_WITHIN_S: i64 = 30;
+
+fn storage<'a>(view: &View<'a>, id: MemberId) -> Option<&'a StorageStatus> {
+    view.status(id)?.storage.as_ref()
+}
+
+fn problem<'a>(view: &View<'a>, id: MemberId) -> Option<&'a StorageProblem> {
+    storage(view, id)?.problem.as_ref()
+}
+
+pub(super) fn is_loading(status: &MemberStatus) -> bool {
+    status.storage.as_ref().is_some_and(|storage| storage.state == StorageState::Loading)
+}
+
+/// Whether a member reads its data from its disk or writes all of it there, and for that reason does not join the in-sync set yet.
+pub(super) fn is_at_work(status: &MemberStatus) -> bool {
+    let has_data = status.sync.is_none() && status.position > Position::default();
+    let writes_snapshot = status.storage.as_ref().is_some_and(|storage| storage.state == StorageState::Snapshotting);
+    is_loading(status) || has_data && writes_snapshot
+}
+
+/// The members that have found data on their disks, or are still reading.
+pub(super) fn with_data<'a>(view: &View<'a>) -> impl Iterator<Item = MemberId> + use<'a> {
+    let has_data = |status: &MemberStatus| {
+        let found = status.presence.disk.as_ref().is_some_and(|disk| disk.position > Position::default());
+        found || is_loading(status)
+    };
+    view.observed.statuses.iter().filter(move |(_, status)| has_data(status)).map(|(id, _)| *id)
+}
+
+/// Whether a member needs another disk. Files of others, and those of a later version, are left to people: a replacement deletes the volume.
+pub(super) fn is_lost(view: &View<'_>, id: MemberId) -> bool {
+    let is_beyond_repair = |problem: &StorageProblem| match problem.cause {
+        StorageCause::Damaged | StorageCause::ReadOnly | StorageCause::Failing => true,
+        StorageCause::Full | StorageCause::Slow | StorageCause::IoError => false,
+        StorageCause::Foreign | StorageCause::LaterVersion => false,
+    };
+    volumes::is_deleted(view, id) || problem(view, id).is_some_and(is_beyond_repair)
+}
+
+/// Whether a shard has no data but what this member's volume may bring back, and may not go on without. A spare would have nobody to copy from, and
+/// might take the only node on which the volume can be used.
+pub(super) fn is_awaited(ring: &Ring, id: MemberId) -> bool {
+    let prospect = ring.shard_of_member(id).and_then(|(shard, _)| ring.prospect(shard));
+    ring.settings.on_data_loss == OnDataLoss::Wait
+        && matches!(prospect, Some(Prospect::AwaitsDisks { members, best: None }) if members.contains(&id))
+}
+
+/// What a replacement waits for whose spare is in sync, and would not outlive a power cut. A drain does not wait for a disk that has given up.
+pub(super) fn holds_up_swap(view: &View<'_>, ring: &Ring, id: MemberId, spare_id: MemberId) -> Option<String> {
+    let (member, spare) = (ring.members.get(&id)?, ring.members.get(&spare_id)?);
+    let state = storage(view, spare_id).map(|storage| storage.state);
+    let is_needless = state.is_none() && !spare.has_disk() || spare.shard.is_none() || !view.is_in_sync(ring, id);
+    let is_pressed = || {
+        let reason = reasons::reason(view, ring, id, member);
+        matches!(reason, Some(ReplaceReason::NodeCordoned | ReplaceReason::Terminating))
+    };
+    let name = view.name(spare_id);
+    match state {
+        _ if is_needless => None,
+        Some(StorageState::Writing) => None,
+        Some(StorageState::Stopped) if is_pressed() => None,
+        Some(StorageState::Stopped) => Some(format!("the disk of {name} to work")),
+        Some(StorageState::Loading | StorageState::Snapshotting) | None => {
+            Some(format!("{name} to have its data on its disk"))
+        }
+    }
+}
+
+/// A copy of the shard whose disk does not take what it is given. Slots change hands only once every disk of their new shard has them.
+pub(super) fn holds_up_move(view: &View<'_>, ring: &Ring, shard: ShardId) -> Option<MemberId> {
+    ring.members_of(shard).map(|(id, _)| id).find(|id| view.is_in_sync(ring, *id) && problem(view, *id).is_some())
+}
+
+pub(super) fn tell(view: &View<'_>, draft: &mut Draft) {
+    let Some(ring) = view.ring else { return };
+    for Blocker { reason, message } in stopped(view, ring).into_iter().chain(almost_full(view, ring)) {
+        draft.warn(&reason, message);
+    }
+    for (id, _) in with_copies(ring).filter(|(id, _)| view.status(*id).is_some_and(is_loading)) {
+        draft.doing.push(format!("waiting for {} to read its data from its disk", view.name(id)));
+    }
+    for shard in ring.shards.keys() {
+        tell_what_is_awaited(view, ring, *shard, draft);
+    }
+}
+
+fn tell_what_is_awaited(view: &View<'_>, ring: &Ring, shard: ShardId, draft: &mut Draft) {
+    let Some(Prospect::AwaitsDisks { members, best }) = ring.prospect(shard) else { return };
+    let names = members.iter().map(|id| view.name(*id)).collect::<Vec<_>>().join(", ");
+    let waits_for_ever = best.is_none() && ring.settings.on_data_loss == OnDataLoss::Wait;
+    if waits_for_ever && view.remembered.has_not_served_for(BACK_WITHIN_S) {
+        let message = format!(
+            "shard {shard} has its data on the volumes of {names} alone, and waits for them, because consistency.onDataLoss is Wait. If they are lost for good, set that to StartEmpty to have it go on without its data"
+        );
+        draft.block(WAITING_FOR_VOLUMES, message);
+    } else {
+        draft.doing.push(format!("shard {shard} waits for the volumes of {names}"));
+    }
+}
+
+/// Whether the condition [`PERSISTENT`] holds, and why. None for a cluster that has no storage and nothing left of one.
+pub(super) fn verdict(view: &View<'_>, without_ring: impl FnOnce() -> Blocker) -> Option<(bool, Blocker)> {
+    if view.spec.persistence.is_none() {
+        let message = "storage.type is Memory, and some volumes have not gone yet";
+        return (!view.observed.volumes.is_empty()).then(|| (false, said(CHANGING, message)));
+    }
+    let Some(ring) = view.ring else { return Some((false, without_ring())) };
+    if let Some(problem) = together(stopped(view, ring)).or_else(|| unwritten(view, ring)) {
+        return Some((false, problem));
+    }
+    let is_well = || said("OnDisk", "every copy in sync writes to its disk");
+    Some((true, together(almost_full(view, ring)).unwrap_or_else(is_well)))
+}
+
+/// Why members do not all have the storage of the specification while they are replaced.
+const CHANGING: &str = "StorageChanging";
+
+fn said(reason: &str, message: impl Into<String>) -> Blocker {
+    Blocker { reason: reason.to_owned(), message: message.into() }
+}
+
+/// The reason of the first, and the messages of all.
+fn together(problems: Vec<Blocker>) -> Option<Blocker> {
+    problems
+        .into_iter()
+        .reduce(|first, next| Blocker { message: format!("{}; {}", first.message, next.message), ..first })
+}
+
+fn with_copies(ring: &Ring) -> impl Iterator<Item = (MemberId, &Member)> {
+    let active = ring.members.iter().filter(|(_, member)| member.is_active() && member.shard.is_some());
+    active.map(|(id, member)| (*id, member))
+}
+
+/// What keeps members from writing that were told to.
+fn stopped(view: &View<'_>, ring: &Ring) -> Vec<Blocker> {
+    let is_deaf = |(id, member): &(MemberId, &Member)| {
+        let was_told = || match view.is_outdated(member) {
+            false => view.spec.persistence.is_some(),
+            true => view.made_from(*id, &member.template).is_some_and(|spec| spec.persistence.is_some()),
+        };
+        view.spec.persistence.is_some() && view.status(*id).is_some_and(|status| status.storage.is_none()) && was_told()
+    };
+    let too_old = with_copies(ring).find(is_deaf).map(|(id, _)| {
+        let image = view.image(id).unwrap_or_else(|| view.spec.image.clone());
+        let message = format!(
+            "data are in memory alone, because {image} does not know storage: set image to the present version"
+        );
+        said("StorageUnsupported", message)
+    });
+    let problems = with_copies(ring).filter_map(|(id, _)| Some(of_problem(view, id, problem(view, id)?)));
+    too_old.into_iter().chain(problems).collect()
+}
+
+fn of_problem(view: &View<'_>, id: MemberId, StorageProblem { cause, message }: &StorageProblem) -> Blocker {
+    let replaced = "It is replaced, spare first".to_owned();
+    let give_up = |what_else: &str| {
+        let claims: Vec<&str> = volumes::kept(view, id).map(|claim| claim.name.as_str()).collect();
+        let (kind, names) = match claims.is_empty() {
+            true => ("pod", crate::names::pod(&view.spec.name, id)),
+            false => ("pvc", claims.join(" ")),
+        };
+        let namespace = &view.spec.namespace;
+        format!(
+            "They are left as they are. {what_else}, or give them up by `kubectl delete {kind} -n {namespace} {names}`"
+        )
+    };
+    let (reason, what, help) = match cause {
+        StorageCause::Full => ("VolumeFull", "its disk is full", "Raise storage.size".to_owned()),
+        StorageCause::Slow => ("DiskTooSlow", "its disk is too slow", "Name a faster storage.className".to_owned()),
+        StorageCause::IoError => ("DiskFailing", "its disk has failed", "It tries once more".to_owned()),
+        StorageCause::Failing => ("DiskFailing", "its disk has failed again", replaced),
+        StorageCause::ReadOnly => ("VolumeReadOnly", "it may not write to its disk", replaced),
+        StorageCause::Damaged => ("FilesDamaged", "its files are damaged", replaced),
+        StorageCause::Foreign => ("ForeignFiles", "the files on its disk are not its own", give_up("Move them away")),
+        StorageCause::LaterVersion => {
+            ("FilesOfLaterVersion", "its files are of a later version", give_up("Go back to that image"))
+        }
+    };
+    said(reason, format!("{} has stopped writing, because {what}: {message}. {help}", view.name(id)))
+}
+
+fn almost_full(view: &View<'_>, ring: &Ring) -> Vec<Blocker> {
+    let mut found = Vec::new();
+    for (id, _) in with_copies(ring).filter(|(id, _)| problem(view, *id).is_none()) {
+        let Some(storage) = storage(view, id) else { continue };
+        let data = (VolumePart::Data, storage.used_bytes, storage.capacity_bytes);
+        for (part, used, capacity) in [data, (VolumePart::Log, storage.log_used_bytes, storage.log_capacity_bytes)] {
+            let percent = used.saturating_mul(100).checked_div(capacity).unwrap_or(0);
+            if percent < ALMOST_FULL_PERCENT {
+                continue;
+            }
+            let help = match view.observed.volumes.contains_key(&id) {
+                true => format!("raise {}.size", part.field()),
+                false => "make room on its node".to_owned(),
+            };
+            // The exact number changes all the time, and the status is written whenever it changes.
+            let (name, part) = (view.name(id), part.word());
+            let message = format!("the {part} volume of {name} is {ALMOST_FULL_PERCENT}% full or more: {help}");
+            found.push(said("VolumeAlmostFull", message));
+        }
+    }
+    found
+}
+
+/// Why some data would not outlive a power cut, although no disk has a problem.
+fn unwritten(view: &View<'_>, ring: &Ring) -> Option<Blocker> {
+    let wants_volumes = view.spec.volumes().is_some();
+    let lacks_disk = |(id, member): &(MemberId, &Member)| {
+        let disk = member.present.as_ref().and_then(|present| present.disk.as_ref());
+        view.is_in_sync(ring, *id) && view.is_outdated(member) && disk.is_none_or(|disk| wants_volumes && !disk.lasts)
+    };
+    if !ring.has(Feature::Storage) || with_copies(ring).any(|member| lacks_disk(&member)) {
+        return Some(said(CHANGING, "some members were made without this storage, and have not been replaced yet"));
+    }
+    shards::with_slots(ring).find_map(|(id, shard)| {
+        let states: Vec<StorageState> =
+            view.copies_left(ring, shard).filter_map(|copy| Some(storage(view, copy)?.state)).collect();
+        let is_written = !states.is_empty() && states.iter().all(|state| *state == StorageState::Writing);
+        (!is_written)
+            .then(|| said("NotWriting", format!("shard {id} has no copy in sync, or one that is not on its disk yet")))
+    })
+}
+
+/// What shards may have lost that came back from disks: a sentence for each.
+pub(super) fn lost_tails(view: &View<'_>, ring: &Ring) -> Vec<String> {
+    let with_loss = ring.shards.iter().filter(|(_, shard)| shard.disks.tails_lost > 0);
+    let tell = with_loss.map(|(id, shard)| {
+        let (times, last) = (shard.disks.tails_lost, shard.disks.recovery.filter(|recovery| !recovery.is_complete));
+        let written = last.filter(|last| last.written_ms > 0).and_then(|last| {
+            let at = Timestamp::from_millisecond(i64::try_from(last.written_ms).ok()?).ok()?;
+            Some(format!(", most recently those after {at} (the disk of {})", view.name(last.member)))
+        });
+        let loss = format!("shard {id} came back from a disk that may have lacked its last writes: {times} times");
+        // The ring forgets the time at a later recovery without loss. Another message would count as another loss.
+        let mut former = view.remembered.data_loss().into_iter().flat_map(|former| former.message.split("; "));
+        match written {
+            Some(written) => loss + &written,
+            None => former.find(|former| former.starts_with(&loss)).map_or(loss, str::to_owned),
+        }
+    });
+    tell.collect()
+}

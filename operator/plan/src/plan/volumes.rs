@@ -1,0 +1,196 @@
+//! The life of members' volumes: they grow, go with their cluster or stay, and are deleted once nobody needs what is on them.
+//!
+//! A volume is deleted for the ring's word alone, or because no ring ever knew its member. That a pod or a StatefulSet is gone proves nothing.
+
+use ringmaster_ring::{Generation, MemberId};
+
+use super::draft::Draft;
+use super::replace::{new_member, problem};
+use super::view::View;
+use super::{Step, birth, disks, recovery};
+use crate::crd::OnDelete;
+use crate::observed::{Identity, PodProblem, VolumeClaim};
+use crate::{Bytes, names};
+
+/// Within this time a volume is made, or somebody should look.
+const BOUND_WITHIN_S: i64 = 60;
+
+/// A change of one claim, if it still has this UID.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct VolumeStep {
+    pub member: MemberId,
+    pub name: String,
+    pub uid: String,
+    pub change: VolumeChange,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum VolumeChange {
+    /// Ask for this size. The class may refuse that.
+    Grow(Bytes),
+    /// Have Kubernetes delete it with the cluster, or not.
+    GoWithCluster(bool),
+    Delete,
+}
+
+pub(super) fn follow(view: &View<'_>, draft: &mut Draft) {
+    for &id in view.observed.volumes.keys() {
+        let unneeded = why_unneeded(view, id);
+        for claim in kept(view, id) {
+            match unneeded {
+                Some(why) => {
+                    let why = format!("Deleting the volume {}: {} {why}.", claim.name, view.name(id));
+                    step(draft, id, claim, VolumeChange::Delete, why);
+                }
+                None => follow_on_delete(view, id, claim, draft),
+            }
+        }
+        // A StatefulSet makes a deleted claim anew with the size that it was created with.
+        if view.set(id).is_some_and(|set| set.template == view.spec.template.0) {
+            grow(view, id, draft);
+        }
+    }
+    let (count, View { spec, .. }) = (view.observed.surroundings.volumes_of_namesakes, view);
+    if count > 0 {
+        let (name, namespace, label, uid) = (&spec.name, &spec.namespace, names::LABEL_CLUSTER, &spec.uid);
+        draft.leftovers.push(format!(
+            "{count} volumes of an earlier cluster of this name were retained, and are not used: `kubectl get pvc -n {namespace} -l 'app.kubernetes.io/instance={name},{label},{label}!={uid}'`"
+        ));
+    }
+}
+
+/// The volumes of a member that nobody has deleted.
+pub(super) fn kept<'a>(view: &View<'a>, id: MemberId) -> impl Iterator<Item = &'a VolumeClaim> + use<'a> {
+    view.observed.volumes.get(&id).into_iter().flatten().filter(|claim| !claim.deleting)
+}
+
+/// Whether somebody has deleted a volume of a member. Kubernetes keeps it until the pod ends, and no longer.
+pub(super) fn is_deleted(view: &View<'_>, id: MemberId) -> bool {
+    view.observed.volumes.get(&id).is_some_and(|claims| claims.iter().any(|claim| claim.deleting))
+}
+
+fn step(draft: &mut Draft, member: MemberId, claim: &VolumeClaim, change: VolumeChange, why: String) {
+    draft.step(Step::Volume(VolumeStep { member, name: claim.name.clone(), uid: claim.uid.clone(), change }), why);
+}
+
+/// Why nobody needs the volumes of a member any more: the end of a sentence that begins with its name.
+fn why_unneeded(view: &View<'_>, id: MemberId) -> Option<&'static str> {
+    // Its StatefulSet would make them anew.
+    if view.has_set(id) {
+        return None;
+    }
+    let identity = view.observed.identity.as_ref().filter(|identity| identity.uuid == view.spec.uuid)?;
+    let Some(ring) = view.ring else {
+        let is_unborn = view.observed.birth.is_none() && view.remembered.newest_ring(identity.generation).is_none();
+        return match belongs_to(view, id, identity) {
+            true => is_unborn.then_some("was dropped before any ring knew it"),
+            false => generation(view, id).filter(|of| *of < identity.generation).map(|_| "is of a lost generation"),
+        };
+    };
+    // Neither is ever undone, so an old copy of the ring leads to the same answer.
+    match ring.members.get(&id) {
+        Some(member) => (!member.is_active()).then_some("was retired"),
+        None => (id < ring.next_serial).then_some("is not in the ring any more"),
+    }
+}
+
+fn generation(view: &View<'_>, id: MemberId) -> Option<Generation> {
+    kept(view, id).map(|claim| claim.generation).max()
+}
+
+fn belongs_to(view: &View<'_>, id: MemberId, identity: &Identity) -> bool {
+    generation(view, id) == Some(identity.generation) || identity.recovered.contains(&id)
+}
+
+fn follow_on_delete(view: &View<'_>, id: MemberId, claim: &VolumeClaim, draft: &mut Draft) {
+    let Some(volumes) = view.spec.volumes() else { return };
+    let goes = volumes.on_delete == OnDelete::Delete;
+    if claim.goes_with_cluster != goes {
+        let fate = if goes { "goes" } else { "stays" };
+        let why = format!("The volume {} {fate} when {} is deleted.", claim.name, view.spec.name);
+        step(draft, id, claim, VolumeChange::GoWithCluster(goes), why);
+    }
+}
+
+/// The volumes of a member with data that are smaller than the specification wants, each with the size that it should have.
+pub(super) fn too_small<'a>(view: &View<'a>, id: MemberId) -> impl Iterator<Item = (&'a VolumeClaim, Bytes)> + use<'a> {
+    let volumes = view.spec.volumes();
+    kept(view, id).filter(|claim| claim.shard.is_some()).filter_map(move |claim| {
+        let wanted = volumes?.of_member(claim.shard).into_iter().find(|wanted| wanted.part == claim.part)?;
+        (claim.capacity < Some(wanted.size)).then_some((claim, wanted.size))
+    })
+}
+
+/// Asks for the room that the volumes of a member lack. A claim that is not bound takes no other size.
+pub(super) fn grow(view: &View<'_>, id: MemberId, draft: &mut Draft) {
+    for (claim, size) in too_small(view, id).filter(|(claim, size)| claim.capacity.is_some() && claim.requested < *size)
+    {
+        let why = format!("Growing the volume {} to {size}.", claim.name);
+        step(draft, id, claim, VolumeChange::Grow(size), why);
+    }
+}
+
+/// Where no ring is known although one may have been formed: whether a volume has not told yet what is on it. It may hold a vote, and data. So no
+/// member is made beside it, and the ring is not given up.
+pub(super) fn await_answers(view: &View<'_>, identity: &Identity, draft: &mut Draft) -> bool {
+    let mut awaited = Vec::new();
+    for &id in view.observed.volumes.keys().filter(|id| belongs_to(view, **id, identity)) {
+        let Some(claim) = kept(view, id).find(|claim| claim.capacity.is_some()) else { continue };
+        if view.status(id).is_some_and(|status| !disks::is_loading(status)) {
+            continue;
+        }
+        let name = view.name(id);
+        if view.workload(id).is_none() && view.spec.volumes().is_some() {
+            let new = new_member(view, identity.generation, id, claim.shard);
+            draft.step(Step::CreateMember(new), format!("Creating {name} again, for the sake of its volume."));
+        } else if view.workload(id).is_none() {
+            let message = format!(
+                "{name} is gone, and its volume may hold the ring and data: set storage.type back to Volume, or give up the volume by `kubectl delete pvc -n {} {}`",
+                view.spec.namespace, claim.name
+            );
+            draft.block(disks::WAITING_FOR_VOLUMES, message);
+        } else if let Some(problem) = problem(view, id) {
+            draft.cannot_start(name.clone(), problem);
+        }
+        awaited.push(name);
+    }
+    let Some(first) = awaited.first() else { return false };
+    let count = awaited.len();
+    draft.doing.push(format!("waiting for {count} members to come back from their volumes, {first} among them"));
+    let is_at_a_loss = |id: &MemberId| birth::has_known_no_ring_for_long(view, *id);
+    let is_reading = view.observed.statuses.values().any(disks::is_loading);
+    if !is_reading && view.observed.statuses.keys().any(is_at_a_loss) {
+        let message = format!(
+            "the ring has no majority without {}. If their volumes are lost for good, {}",
+            awaited.join(", "),
+            recovery::way_to_recover(view)
+        );
+        draft.block(disks::WAITING_FOR_VOLUMES, message);
+    }
+    true
+}
+
+/// Why a volume of a member is not there. The scheduler says no more than that a claim is unbound.
+pub(super) fn unbound(view: &View<'_>, id: MemberId) -> Option<PodProblem> {
+    let (pod, set) = (view.pod(id).filter(|pod| pod.node.is_none())?, view.set(id)?);
+    let claims = kept(view, id).filter(|claim| claim.capacity.is_none());
+    let claim = claims.max_by_key(|claim| claim.complaint.is_some())?;
+    let (field, namespace) = (claim.part.field(), &view.spec.namespace);
+    let lacks_class = |words: &str| {
+        words.contains("no storage class is set") || words.contains("storageclass") && words.contains("not found")
+    };
+    // A class that binds once the pod has a node waits for the scheduler, which then tells the cause.
+    let waits_for_a_node = pod.problem.as_ref().is_some_and(|problem| !problem.message.contains("unbound"));
+    let (reason, message) = match claim.complaint.as_deref() {
+        Some(words) if lacks_class(words) => {
+            ("StorageClassMissing", format!("{words}. Name one of `kubectl get storageclass` in {field}.className"))
+        }
+        Some(words) => ("VolumeUnbound", format!("its volume is not made: {words}. See size and className of {field}")),
+        None if waits_for_a_node || view.seconds_since(set.created_at) < BOUND_WITHIN_S => return None,
+        None => (
+            "VolumeUnbound",
+            format!("its volume is not made: see `kubectl describe pvc -n {namespace} {}`", claim.name),
+        ),
+    };
+    Some(PodProblem { reason: reason.to_owned(), message })
+}

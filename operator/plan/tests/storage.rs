@@ -1,0 +1,227 @@
+//! `spec.storage`: what is rendered for it, what is refused, and that no order of events costs a volume that is needed.
+
+#![allow(clippy::unwrap_used, clippy::panic, clippy::indexing_slicing, reason = "a test")]
+
+mod world;
+
+use proptest::prelude::*;
+use proptest::test_runner::RngSeed;
+use ringmaster_plan::crd::CacheCluster;
+use ringmaster_plan::{Observed, PERSISTENT, Spec, SpecProblem, Step, build, plan};
+use ringmaster_ring::{MemberId, OnDataLoss};
+use serde_json::{Value, json};
+use world::World;
+
+const NODES: [(&str, &str); 4] = [("node1", "zone-1"), ("node2", "zone-2"), ("node3", "zone-3"), ("node4", "zone-3")];
+
+fn read(more: &str) -> Result<Spec, Vec<SpecProblem>> {
+    let spec = serde_yaml::from_str(&format!("{{shards: 1, copies: 2, {more}}}")).unwrap();
+    let mut cluster = CacheCluster::new("sessions", spec);
+    cluster.metadata.uid = Some("6f1e5a4c-0000-4000-8000-000000000001".to_owned());
+    Spec::of(&cluster, "ringmaster-node:1")
+}
+
+fn unborn(storage: &str) -> World {
+    World::new(serde_yaml::from_str(&format!("{{shards: 1, copies: 2, storage: {storage}}}")).unwrap(), &NODES)
+}
+
+/// The StatefulSets of two copies and a witness.
+fn first_members(mut world: World) -> Vec<Value> {
+    world.turn(|| true);
+    let plan = world.turn(|| false);
+    let (spec, _) = plan.asked.unwrap();
+    let made = plan.steps.iter().filter_map(|note| match &note.step {
+        Step::CreateMember(new) => Some(serde_json::to_value(build::stateful_set(&spec, new)).unwrap()),
+        _ => None,
+    });
+    made.collect()
+}
+
+fn pod(set: &Value) -> &Value {
+    &set["spec"]["template"]["spec"]
+}
+
+fn storage_variables(set: &Value) -> Vec<String> {
+    let variables = pod(set)["containers"][0]["env"].as_array().unwrap().iter();
+    let told = |it: &Value| {
+        Some(format!("{}={}", it["name"].as_str()?.strip_prefix("RINGMASTER_STORAGE_")?, it["value"].as_str()?))
+    };
+    variables.filter_map(told).collect()
+}
+
+/// Name, size and class of each.
+fn claims(set: &Value) -> Value {
+    let claims = set["spec"]["volumeClaimTemplates"].as_array().into_iter().flatten();
+    let tell = |it: &Value| {
+        json!([it["metadata"]["name"], it["spec"]["resources"]["requests"]["storage"], it["spec"]["storageClassName"]])
+    };
+    claims.map(tell).collect()
+}
+
+#[test]
+fn each_member_claims_its_volumes_and_is_told_where_they_are() {
+    let sets = first_members(unborn("{type: Volume, size: 40Gi, className: ssd, logVolume: {}, sync: always}"));
+    let (copy, witness) = (&sets[0], &sets[2]);
+    assert_eq!(claims(copy), json!([["data-6f1e5a4c", "40Gi", "ssd"], ["log-6f1e5a4c", "3Gi", "ssd"]]));
+    assert_eq!(storage_variables(copy), ["SYNC=always", "LASTS=true", "DIR=/data/shard", "LOG_DIR=/log/shard"]);
+    let mounts = &pod(copy)["containers"][0]["volumeMounts"];
+    assert_eq!(mounts[0], json!({"name": "data-6f1e5a4c", "mountPath": "/data"}));
+    assert_eq!(mounts[1], json!({"name": "log-6f1e5a4c", "mountPath": "/log"}));
+    assert!(pod(copy)["volumes"].as_array().unwrap().iter().all(|volume| volume["emptyDir"].is_null()));
+    assert_eq!(copy["spec"]["persistentVolumeClaimRetentionPolicy"], Value::Null, "the default retains");
+    assert_eq!(pod(copy)["containers"][0]["startupProbe"]["failureThreshold"], json!(600));
+
+    assert_eq!(claims(witness), json!([["data-6f1e5a4c", "20Gi", "ssd"]]));
+    assert_eq!(storage_variables(witness), ["LASTS=true"]);
+    assert_eq!(claims(&first_members(unborn("{type: Volume}"))[0]), json!([["data-6f1e5a4c", "5Gi", null]]));
+}
+
+#[test]
+fn an_empty_dir_is_written_to_and_has_no_limit() {
+    let sets = first_members(unborn("{type: Ephemeral, size: 8Gi}"));
+    assert_eq!(claims(&sets[0]), json!([]));
+    assert_eq!(storage_variables(&sets[0]), ["SYNC=every-second", "DIR=/data/shard"]);
+    assert_eq!(pod(&sets[0])["volumes"][0], json!({"name": "data", "emptyDir": {}}));
+    let resources = &pod(&sets[0])["containers"][0]["resources"];
+    assert_eq!(resources["requests"]["ephemeral-storage"], json!("8Gi"));
+    assert_eq!(resources["limits"]["ephemeral-storage"], Value::Null);
+    assert!(storage_variables(&sets[2]).is_empty());
+}
+
+#[test]
+fn volumes_are_given_to_a_group_unless_openshift_names_one() {
+    let group = |world| pod(&first_members(world)[0])["securityContext"]["fsGroup"].clone();
+    assert_eq!(group(unborn("{type: Volume}")), json!(65_532));
+    let mut openshift = unborn("{type: Volume}");
+    let node = openshift.nodes.get_mut("node1").unwrap();
+    node.labels.insert("node.openshift.io/os_id".to_owned(), "rhcos".to_owned());
+    assert_eq!(group(openshift), Value::Null);
+}
+
+#[test]
+fn a_namesake_claims_other_volumes_and_tells_of_those_that_were_retained() {
+    let mut namesake = unborn("{type: Volume}");
+    namesake.cluster.metadata.uid = Some("0badcafe-0000-4000-8000-000000000002".to_owned());
+    namesake.surroundings.volumes_of_namesakes = 3;
+    let status = namesake.settle(60).status;
+    assert!(namesake.storage.claims.values().flatten().all(|claim| claim.name.starts_with("data-0badcafe-sessions-")));
+    assert!(status.message.contains("3 volumes of an earlier cluster"), "{}", status.message);
+}
+
+#[test]
+fn shards_wait_after_a_loss_where_they_have_volumes_and_nobody_said_otherwise() {
+    for (more, then) in [
+        ("", OnDataLoss::StartEmpty),
+        ("storage: {type: Ephemeral}", OnDataLoss::StartEmpty),
+        ("storage: {type: Volume}", OnDataLoss::Wait),
+        ("storage: {type: Volume}, consistency: {onDataLoss: StartEmpty}", OnDataLoss::StartEmpty),
+    ] {
+        assert_eq!(read(more).unwrap().on_data_loss, then, "{more}");
+    }
+}
+
+#[test]
+fn storage_that_makes_no_sense_names_its_field() {
+    for (more, field) in [
+        ("storage: {size: 4Gi}", "spec.storage.type"),
+        ("storage: {sync: always}", "spec.storage.type"),
+        ("storage: {type: Ephemeral, className: ssd}", "spec.storage.type"),
+        ("storage: {type: Volume, size: large}", "spec.storage.size"),
+        ("storage: {type: Volume, size: 512Mi}", "spec.storage.size"),
+        ("storage: {type: Volume, logVolume: {size: 1Mi}}", "spec.storage.logVolume.size"),
+        ("storage: {type: Volume, sync: always}, consistency: {acks: primary}", "spec.storage.sync"),
+    ] {
+        let problems = read(more).unwrap_err();
+        assert_eq!(problems.iter().map(|problem| problem.field).collect::<Vec<_>>(), [field], "{more}");
+    }
+}
+
+#[test]
+fn what_members_are_made_from_changes_their_template_and_the_rest_does_not() {
+    let template = |storage: &str| read(&format!("storage: {{type: Volume, {storage}}}")).unwrap().template;
+    assert_eq!(template(""), template("onDelete: Delete, sync: everySecond"));
+    assert_eq!(template("size: 8Gi"), template("size: 8192Mi"));
+    for other in ["size: 8Gi", "className: ssd", "logVolume: {}", "sync: always"] {
+        assert_ne!(template(""), template(other), "{other}");
+    }
+}
+
+#[test]
+fn a_cluster_without_storage_has_no_condition_for_it() {
+    let status = unborn("{}").settle(60).status;
+    assert!(status.conditions.iter().all(|condition| condition.type_ != PERSISTENT));
+}
+
+/// Without the record of its birth a ring looks like one that was never formed.
+#[test]
+fn no_volume_goes_because_objects_were_deleted() {
+    let mut world = unborn("{type: Volume}");
+    world.settle(60);
+    let nothing_else =
+        Observed { workloads: Default::default(), statuses: Default::default(), ring: None, ..world.observed() };
+    for observed in [Observed { birth: None, ..nothing_else.clone() }, Observed { identity: None, ..nothing_else }] {
+        let steps = plan(&observed, world.now).steps;
+        assert!(steps.iter().all(|note| !matches!(note.step, Step::Volume(_))), "{steps:#?}");
+    }
+}
+
+#[derive(Clone, Debug)]
+enum Deed {
+    Drain(usize),
+    KillEveryPod,
+    KillPod(usize),
+    Class(&'static str),
+    Size(u8),
+    Shards(i32),
+    Pass(u8),
+}
+
+fn deed() -> impl Strategy<Value = Deed> {
+    prop_oneof![
+        (0..NODES.len()).prop_map(Deed::Drain),
+        Just(Deed::KillEveryPod),
+        (0..8_usize).prop_map(Deed::KillPod),
+        prop_oneof![Just("ssd"), Just("fixed")].prop_map(Deed::Class),
+        (4..8_u8).prop_map(Deed::Size),
+        (1..4).prop_map(Deed::Shards),
+        (1..15_u8).prop_map(Deed::Pass),
+    ]
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig { cases: 32, rng_seed: RngSeed::Fixed(1), ..ProptestConfig::default() })]
+
+    /// The world itself refuses to delete the volume of an active member.
+    #[test]
+    fn power_cuts_in_any_planned_work_lose_nothing_and_leave_one_volume_a_member(
+        deeds in prop::collection::vec(deed(), 1..10),
+        mut dice in prop::collection::vec(any::<bool>(), 1..50),
+    ) {
+        let mut world = unborn("{type: Volume, size: 5Gi, sync: always}");
+        world.settle(60);
+        for deed in &deeds {
+            let members: Vec<MemberId> = world.workloads.keys().copied().collect();
+            match deed {
+                Deed::Drain(node) => NODES.iter().for_each(|(name, _)| world.cordon(name, *name == NODES[*node].0)),
+                Deed::KillEveryPod => members.iter().for_each(|id| world.kill_pod(*id)),
+                Deed::KillPod(nth) => world.kill_pod(members[nth % members.len()]),
+                Deed::Class(class) => world.cluster.spec.storage.class_name = (*class).to_owned(),
+                Deed::Size(size) => world.cluster.spec.storage.size = format!("{size}Gi").as_str().into(),
+                Deed::Shards(shards) => world.cluster.spec.shards = *shards,
+                Deed::Pass(turns) => (0..*turns).for_each(|_| {
+                    world.turn(|| {
+                        dice.rotate_left(1);
+                        dice[0]
+                    });
+                }),
+            }
+            world.turn(|| false);
+        }
+        NODES.iter().for_each(|(node, _)| world.cordon(node, false));
+        world.settle(1_500);
+        let (ring, log) = (world.ring.as_ref().unwrap(), world.log.join("\n"));
+        prop_assert_eq!(world.formed, 1, "{}", log);
+        prop_assert!(ring.shards.values().all(|shard| shard.losses + shard.disks.tails_lost == 0), "{}", log);
+        prop_assert!(world.storage.claims.keys().eq(ring.members.keys()), "{:?}\n{}", world.volumes(), log);
+    }
+}

@@ -1,0 +1,184 @@
+//! Volumes, and what members keep on them. Classes go by their names: `missing` makes no volume, `fixed` refuses a larger size, `offline` takes one
+//! and never grows, and `local` ties a pod to the node that it first had.
+
+use ringmaster_plan::observed::VolumeClaim;
+use ringmaster_plan::{NewMember, VolumeChange, VolumeStep};
+use ringmaster_ring::{
+    DiskBoot, DiskClaim, Feature, Prospect, StorageCause, StorageProblem, StorageState, StorageStatus,
+};
+
+use super::*;
+
+#[derive(Debug, Default)]
+pub struct Storage {
+    pub claims: BTreeMap<MemberId, Vec<VolumeClaim>>,
+    /// What each member's StatefulSet makes its claims from, and their class.
+    templates: BTreeMap<MemberId, (Vec<VolumeClaim>, String)>,
+    disks: BTreeMap<MemberId, Disk>,
+    /// Turns that a process takes to read its data.
+    pub load_turns: i64,
+    pub problems: BTreeMap<MemberId, StorageCause>,
+    /// How many MiB each member has written.
+    pub written_mib: u64,
+    /// For how many turns each shard has waited for disks.
+    waited: BTreeMap<ShardId, u64>,
+}
+
+#[derive(Debug)]
+struct Disk {
+    voter: VoterId,
+    /// The processes whose data it holds.
+    boots: Vec<BootId>,
+    node: String,
+    /// The pod of an emptyDir.
+    pod_uid: Option<String>,
+}
+
+impl World {
+    fn variable(&self, id: MemberId, name: &str) -> Option<&str> {
+        let mut variables = self.templates[&id].spec.as_ref().unwrap().containers[0].env.iter().flatten();
+        variables.find(|variable| variable.name == name)?.value.as_deref()
+    }
+
+    fn class_of(&self, id: MemberId) -> &str {
+        self.storage.templates.get(&id).map_or("", |(_, class)| class)
+    }
+
+    pub(super) fn note_claim_templates(&mut self, spec: &Spec, new: &NewMember) {
+        let class = build::wanted_volumes(spec, new).first().and_then(|volume| volume.class.clone());
+        self.storage.templates.insert(new.member, (VolumeClaim::created(spec, new), class.unwrap_or_default()));
+    }
+
+    pub(super) fn change_volume(&mut self, step: &VolumeStep) -> Result<(), String> {
+        if matches!(step.change, VolumeChange::Grow(_)) && self.class_of(step.member) == "fixed" {
+            return Err("its class does not allow that".to_owned());
+        }
+        if step.change == VolumeChange::Delete {
+            let is_needed = |ring: &Ring| ring.members.get(&step.member).is_some_and(|member| member.is_active());
+            let of_generation = |ring: &&Ring| ring.generation == self.identity.as_ref().unwrap().generation;
+            assert!(!self.ring.as_ref().filter(of_generation).is_some_and(is_needed), "{} is needed", step.name);
+        }
+        let claims = self.storage.claims.get_mut(&step.member).into_iter().flatten();
+        claims.filter(|claim| claim.uid == step.uid).for_each(|claim| claim.change(step.change));
+        Ok(())
+    }
+
+    /// As `kubectl delete pvc`: they stay while a pod uses them.
+    pub fn delete_volumes(&mut self, id: MemberId) {
+        self.storage.claims.get_mut(&id).unwrap().iter_mut().for_each(|claim| claim.deleting = true);
+    }
+
+    /// What controllers and provisioners do in a second.
+    pub(super) fn tend_volumes(&mut self) {
+        for (id, (templates, class)) in self.storage.templates.clone() {
+            let is_deleted = self.storage.claims.get(&id).is_some_and(|claims| claims.iter().all(|it| it.deleting));
+            if is_deleted && self.node_of(id).is_none() {
+                self.storage.claims.remove(&id);
+                self.storage.disks.remove(&id);
+                self.storage.problems.remove(&id);
+            }
+            if !templates.is_empty() && self.workloads.get(&id).is_some_and(|workload| workload.set.is_some()) {
+                self.storage.claims.entry(id).or_insert(templates);
+            }
+            for claim in self.storage.claims.get_mut(&id).into_iter().flatten() {
+                match class.as_str() {
+                    "missing" => {
+                        claim.capacity = None;
+                        claim.complaint = Some(r#"storageclass.storage.k8s.io "missing" not found"#.to_owned());
+                    }
+                    "offline" => {}
+                    _ => claim.capacity = Some(claim.requested),
+                }
+            }
+        }
+    }
+
+    /// Whether the volumes of a member let its pod go to this node.
+    pub(super) fn volumes_reach(&self, id: MemberId, node: &str) -> bool {
+        let are_bound = self.storage.claims.get(&id).into_iter().flatten().all(|claim| claim.capacity.is_some());
+        are_bound && (self.class_of(id) != "local" || self.storage.disks.get(&id).is_none_or(|disk| disk.node == node))
+    }
+
+    /// A process that has just started finds its vote on its disk, and its data.
+    pub(super) fn open_disk(&mut self, id: MemberId) {
+        let lasts = self.storage.claims.contains_key(&id);
+        let sync = self.variable(id, "RINGMASTER_STORAGE_SYNC").filter(|_| self.level_of(id).has(Feature::Storage));
+        let is_complete = sync.map(|sync| sync == "always");
+        let Some(node) = self.node_of(id).map(str::to_owned) else { return };
+        let Some(process) = self.processes.get_mut(&id) else { return };
+        let pod_uid = (!lasts).then(|| process.pod_uid.clone());
+        self.storage.disks.retain(|of, disk| *of != id || disk.pod_uid == pod_uid);
+        let disk = Disk { voter: process.voter, boots: Vec::new(), node, pod_uid };
+        let disk = self.storage.disks.entry(id).or_insert(disk);
+        process.voter = disk.voter;
+        let Some(is_complete) = is_complete else { return };
+        let boots = disk.boots.iter().map(|boot| DiskBoot { boot: *boot, is_complete }).collect();
+        let mut found = DiskClaim { lasts, boots, ..DiskClaim::default() };
+        if !disk.boots.is_empty() {
+            disk.boots.push(process.boot);
+            (found.position, found.written_ms) = (Position { epoch: ShardEpoch(1), seq: Seq(1) }, 1_800_000_000_000);
+        }
+        process.disk = Some(found);
+    }
+
+    /// Members that hold data have written it.
+    pub(super) fn write_disks(&mut self) {
+        for (id, process) in self.processes.iter().filter(|(_, process)| process.holds_data) {
+            let Some(disk) = self.storage.disks.get_mut(id).filter(|_| process.disk.is_some()) else { continue };
+            disk.boots = if self.storage.problems.contains_key(id) { Vec::new() } else { vec![process.boot] };
+        }
+    }
+
+    pub(super) fn is_loading(&self, id: MemberId) -> bool {
+        let process = &self.processes[&id];
+        let has_data = process.disk.as_ref().is_some_and(|disk| !disk.boots.is_empty());
+        has_data && self.now.as_second() - process.started_at.as_second() < self.storage.load_turns
+    }
+
+    pub(super) fn storage_status(&self, id: MemberId) -> Option<StorageStatus> {
+        self.processes[&id].disk.as_ref()?;
+        let problem = self.storage.problems.get(&id);
+        let state = match problem {
+            _ if self.is_loading(id) => StorageState::Loading,
+            Some(_) => StorageState::Stopped,
+            None if self.storage.disks[&id].boots.is_empty() => StorageState::Snapshotting,
+            None => StorageState::Writing,
+        };
+        let capacity = self.storage.claims.get(&id).and_then(|claims| claims[0].capacity);
+        Some(StorageStatus {
+            state,
+            problem: problem.map(|cause| StorageProblem { cause: *cause, message: "/data/shard/log-1".to_owned() }),
+            used_bytes: self.storage.written_mib << 20,
+            capacity_bytes: capacity.unwrap_or_default().0,
+            ..StorageStatus::default()
+        })
+    }
+
+    /// What the ring's leader does about a shard without a living copy. None: it is left to `onDataLoss`.
+    pub(super) fn recover_from_disk(&mut self, ring: &Ring, id: ShardId) -> Option<Ring> {
+        let disk = match ring.prospect(id).unwrap() {
+            Prospect::MayLive | Prospect::Lost => return None,
+            Prospect::Recovers(disk) => disk,
+            Prospect::AwaitsDisks { best, .. } => {
+                let waited = self.storage.waited.entry(id).or_default();
+                *waited += 1;
+                if *waited < ring.settings.disk_wait().as_secs() {
+                    return Some(ring.clone());
+                }
+                best?
+            }
+        };
+        self.storage.waited.remove(&id);
+        let change = ShardChange::Recover { on: disk.holder, position: disk.position };
+        Some(self.change_shard(ring, id, change).unwrap())
+    }
+
+    /// The member and size of each volume, a `+` where it goes with the cluster.
+    pub fn volumes(&self) -> Vec<String> {
+        let claims = self.storage.claims.iter().flat_map(|(id, claims)| claims.iter().map(move |claim| (id, claim)));
+        let tell = |(id, claim): (&MemberId, &VolumeClaim)| {
+            format!("{id}:{}{}", claim.capacity.unwrap_or_default(), if claim.goes_with_cluster { "+" } else { "" })
+        };
+        claims.map(tell).collect()
+    }
+}

@@ -1,0 +1,139 @@
+//! The PersistentVolumeClaims of a cluster: read, grown, tied to the cluster, and deleted.
+
+use std::collections::BTreeMap;
+
+use futures::StreamExt;
+use k8s_openapi::api::apps::v1::StatefulSet;
+use k8s_openapi::api::core::v1::{Event, PersistentVolumeClaim};
+use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
+use kube::api::{Api, DeleteParams, ListParams, ObjectList, Patch, Preconditions};
+use kube::{Client, ResourceExt};
+use ringmaster_plan::crd::{CacheCluster, StorageType};
+use ringmaster_plan::observed::{VolumeClaim, Workload};
+use ringmaster_plan::persistence::VolumePart;
+use ringmaster_plan::{Bytes, PERSISTENT, Spec, VolumeChange, VolumeStep, build, names};
+use ringmaster_ring::MemberId;
+
+use super::act::{Taken, own_patch};
+use super::observe::member_of;
+use super::surroundings::ASKED_ABOUT_MAX;
+use super::{ClusterError, objects, within};
+
+/// The reasons of the events by which Kubernetes says why a claim is not bound.
+const COMPLAINTS: [&str; 2] = ["ProvisioningFailed", "FailedBinding"];
+
+/// The volumes that have a cluster's name.
+#[derive(Debug, Default)]
+pub(super) struct Found {
+    pub(super) own: BTreeMap<MemberId, Vec<VolumeClaim>>,
+    /// How many are left of earlier clusters.
+    pub(super) of_namesakes: usize,
+}
+
+/// Reads the claims, after the StatefulSets: a claim that is missing has gone, or is about to be made.
+///
+/// # Errors
+/// Where they cannot be listed. To take them for missing would be to take data for lost.
+pub(super) async fn observe(
+    client: &Client,
+    cluster: &CacheCluster,
+    sets: &ObjectList<StatefulSet>,
+) -> Result<Found, ClusterError> {
+    let mut found = Found::default();
+    if !may_have_volumes(cluster, sets) {
+        return Ok(found);
+    }
+    let (namespace, uid) = (cluster.namespace().unwrap_or_default(), cluster.uid().unwrap_or_default());
+    let api: Api<PersistentVolumeClaim> = Api::namespaced(client.clone(), &namespace);
+    let of_name = format!(
+        "app.kubernetes.io/component=cache,app.kubernetes.io/managed-by={},app.kubernetes.io/instance={}",
+        names::MANAGER,
+        cluster.name_any()
+    );
+    let claims = within("list persistentvolumeclaims", api.list(&ListParams::default().labels(&of_name))).await?;
+    for claim in &claims {
+        if claim.labels().get(names::LABEL_CLUSTER) != Some(&uid) {
+            found.of_namesakes += 1;
+        } else if let Some((member, claim)) = member_of(claim.labels()).zip(volume_claim(claim, &uid)) {
+            found.own.entry(member).or_default().push(claim);
+        }
+    }
+    let events: Api<Event> = Api::namespaced(client.clone(), &namespace);
+    let unbound = found.own.values().flatten().filter(|claim| claim.capacity.is_none());
+    let asked: Vec<String> = unbound.take(ASKED_ABOUT_MAX).map(|claim| claim.uid.clone()).collect();
+    let answers = futures::stream::iter(asked).map(|uid| complaint(events.clone(), uid));
+    let mut complaints: BTreeMap<String, Option<String>> = answers.buffer_unordered(ASKED_ABOUT_MAX).collect().await;
+    for claim in found.own.values_mut().flatten() {
+        claim.complaint = complaints.remove(&claim.uid).flatten();
+    }
+    Ok(found)
+}
+
+/// Clusters that never had a volume cost no request, and need no right to list claims. The condition stays until the last claim has gone.
+fn may_have_volumes(cluster: &CacheCluster, sets: &ObjectList<StatefulSet>) -> bool {
+    let mut templates = sets.iter().filter_map(|set| set.spec.as_ref()?.volume_claim_templates.as_ref()).flatten();
+    let mut conditions = cluster.status.iter().flat_map(|status| &status.conditions);
+    cluster.spec.storage.r#type == StorageType::Volume
+        || templates.next().is_some()
+        || conditions.any(|condition| condition.type_ == PERSISTENT)
+}
+
+/// None for a claim that no StatefulSet of the operator has made.
+fn volume_claim(claim: &PersistentVolumeClaim, cluster_uid: &str) -> Option<VolumeClaim> {
+    let word = claim.labels().get(names::LABEL_VOLUME)?;
+    let part = [VolumePart::Data, VolumePart::Log].into_iter().find(|part| part.word() == word)?;
+    let mut of_member = Workload::default();
+    objects::labelled(&mut of_member, claim.labels());
+    let storage = |amounts: &BTreeMap<String, Quantity>| Bytes::parse(&amounts.get("storage")?.0).ok();
+    let spec = claim.spec.as_ref()?;
+    let requested = spec.resources.as_ref().and_then(|resources| storage(resources.requests.as_ref()?));
+    Some(VolumeClaim {
+        name: claim.name_any(),
+        uid: claim.uid().unwrap_or_default(),
+        part,
+        generation: of_member.generation,
+        shard: of_member.shard,
+        requested: requested.unwrap_or_default(),
+        capacity: claim.status.as_ref().and_then(|status| storage(status.capacity.as_ref()?)),
+        deleting: claim.metadata.deletion_timestamp.is_some(),
+        goes_with_cluster: claim.owner_references().iter().any(|owner| owner.uid == cluster_uid),
+        complaint: None,
+    })
+}
+
+/// Why the claim with this UID is not bound stands in events alone. No step depends on it.
+async fn complaint(events: Api<Event>, uid: String) -> (String, Option<String>) {
+    let about = ListParams::default().fields(&format!("involvedObject.uid={uid}"));
+    let events = within("list events", events.list(&about)).await.map(|events| events.items).unwrap_or_default();
+    let complaints =
+        events.into_iter().filter(|event| event.reason.as_deref().is_some_and(|it| COMPLAINTS.contains(&it)));
+    let newest = complaints.max_by_key(|event| event.last_timestamp.as_ref().map(|at| at.0));
+    (uid, newest.and_then(|event| event.message))
+}
+
+pub(super) async fn take(client: &Client, spec: &Spec, step: &VolumeStep) -> Result<Taken, ClusterError> {
+    let VolumeStep { name, uid, change, member: _ } = step;
+    let api: Api<PersistentVolumeClaim> = Api::namespaced(client.clone(), &spec.namespace);
+    let patch = async |patch| {
+        within("patch persistentvolumeclaim", api.patch(name, &own_patch(), &Patch::Strategic(patch))).await.map(drop)
+    };
+    let done = match *change {
+        VolumeChange::Grow(size) => patch(build::grown_claim(uid, size)).await,
+        VolumeChange::GoWithCluster(goes) => patch(build::owned_claim(spec, uid, goes)).await,
+        VolumeChange::Delete => {
+            let preconditions = Some(Preconditions { uid: Some(uid.clone()), resource_version: None });
+            let params = DeleteParams { preconditions, ..DeleteParams::default() };
+            within("delete persistentvolumeclaim", api.delete(name, &params)).await.map(drop)
+        }
+    };
+    match done {
+        Ok(()) => Ok(Taken::Done),
+        // The claim has gone, or another one has its name by now.
+        Err(ClusterError::Api(kube::Error::Api(status))) if [404, 409].contains(&status.code) => Ok(Taken::Already),
+        // Nothing is wrong where its class lets no volume grow: the member is replaced instead.
+        Err(ClusterError::Api(kube::Error::Api(status))) if matches!(change, VolumeChange::Grow(_)) => {
+            Ok(Taken::Refused(status.message.clone()))
+        }
+        Err(error) => Err(error),
+    }
+}
