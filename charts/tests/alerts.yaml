@@ -34,7 +34,7 @@ tests:
         exp_alerts: &lost
           - exp_labels: {namespace: shop, cachecluster: sessions, severity: critical}
             exp_annotations:
-              summary: Every copy of a shard of shop/sessions was lost, and its data with them.
+              summary: Every copy of a shard of shop/sessions was lost at once, and acknowledged writes may be gone.
               runbook_url: https://github.com/ringmaster-cache/ringmaster/blob/main/docs/runbooks/DataLost.md
       - {eval_time: 71m, alertname: DataLost}
       - {eval_time: 213m, alertname: DataLost}
@@ -95,6 +95,31 @@ tests:
             exp_annotations:
               summary: Shard 0 of shop/sessions is 92% full. It refuses writes when it is full.
               runbook_url: https://github.com/ringmaster-cache/ringmaster/blob/main/docs/runbooks/MemoryFull.md
+
+  - name: a volume that fills up fires VolumeAlmostFull and then NotPersistent, and a roll to volumes neither
+    interval: 1m
+    input_series:
+      - {series: 'ringmaster_cachecluster_condition{namespace="shop", cachecluster="sessions", type="Persistent", reason="VolumeAlmostFull"}', values: 1x14 stale}
+      - {series: 'ringmaster_cachecluster_condition{namespace="shop", cachecluster="sessions", type="Persistent", reason="VolumeFull"}', values: _x15 0x20}
+      - {series: 'ringmaster_cachecluster_condition{namespace="shop", cachecluster="rolled", type="Persistent", reason="StorageChanging"}', values: 0x35}
+      - {series: 'ringmaster_cachecluster_condition{namespace="shop", cachecluster="sound", type="Persistent", reason="OnDisk"}', values: 1x35}
+    alert_rule_test:
+      - {eval_time: 9m, alertname: VolumeAlmostFull}
+      - eval_time: 10m
+        alertname: VolumeAlmostFull
+        exp_alerts:
+          - exp_labels: {namespace: shop, cachecluster: sessions, severity: warning}
+            exp_annotations:
+              summary: A volume of shop/sessions is at least 80% full. Its member stops writing to it when it is full.
+              runbook_url: https://github.com/ringmaster-cache/ringmaster/blob/main/docs/runbooks/VolumeAlmostFull.md
+      - {eval_time: 24m, alertname: NotPersistent}
+      - eval_time: 25m
+        alertname: NotPersistent
+        exp_alerts:
+          - exp_labels: {namespace: shop, cachecluster: sessions, severity: warning}
+            exp_annotations:
+              summary: A copy of shop/sessions does not write to its disk. A power cut may cost more than storage.sync allows.
+              runbook_url: https://github.com/ringmaster-cache/ringmaster/blob/main/docs/runbooks/NotPersistent.md
 
   - name: ClientsRefused fires after ten minutes, and not for a moment's rush
     interval: 1m

@@ -23,7 +23,7 @@ groups:
           ) < 3600
         labels: {severity: critical}
         annotations:
-          summary: Every copy of a shard of {{ $labels.namespace }}/{{ $labels.cachecluster }} was lost, and its data with them.
+          summary: Every copy of a shard of {{ $labels.namespace }}/{{ $labels.cachecluster }} was lost at once, and acknowledged writes may be gone.
           runbook_url: https://github.com/ringmaster-cache/ringmaster/blob/main/docs/runbooks/DataLost.md
 
       - alert: CopiesMissing
@@ -70,6 +70,29 @@ groups:
         annotations:
           summary: Shard {{ $labels.shard }} of {{ $labels.namespace }}/{{ $labels.cachecluster }} is {{ $value | humanizePercentage }} full. It refuses writes when it is full.
           runbook_url: https://github.com/ringmaster-cache/ringmaster/blob/main/docs/runbooks/MemoryFull.md
+
+      - alert: NotPersistent
+        # Only clusters with storage have the condition. Other alerts tell of a cluster without a ring, and of a roll that does not end.
+        expr: |
+          max by (cluster, namespace, cachecluster) (
+            ringmaster_cachecluster_condition{type="Persistent", reason!~"NotFormed|RingUnknown|StorageChanging"}
+          ) == 0
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: A copy of {{ $labels.namespace }}/{{ $labels.cachecluster }} does not write to its disk. A power cut may cost more than storage.sync allows.
+          runbook_url: https://github.com/ringmaster-cache/ringmaster/blob/main/docs/runbooks/NotPersistent.md
+
+      - alert: VolumeAlmostFull
+        expr: |
+          max by (cluster, namespace, cachecluster) (
+            ringmaster_cachecluster_condition{type="Persistent", reason="VolumeAlmostFull"}
+          ) == 1
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: A volume of {{ $labels.namespace }}/{{ $labels.cachecluster }} is at least 80% full. Its member stops writing to it when it is full.
+          runbook_url: https://github.com/ringmaster-cache/ringmaster/blob/main/docs/runbooks/VolumeAlmostFull.md
 
       - alert: ClientsRefused
         expr: |
