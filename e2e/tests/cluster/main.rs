@@ -17,6 +17,7 @@ mod planned;
 mod resize;
 mod scale;
 mod specs;
+mod storage;
 mod tenants;
 mod tls;
 mod upgrade;
