@@ -1,0 +1,66 @@
+//! `ringmaster playground power-cut`, with storage. The kernel keeps what killed processes have written: pages that a real power cut loses are
+//! the simulation's to try.
+
+use super::*;
+
+fn with_storage(storage: &str) -> Playground {
+    let playground =
+        Playground::start_from(&PATIENT_CLUSTER.replace("memory:", &format!("storage: {storage}, memory:")));
+    wait_for_line(&playground, "Persistent=True");
+    playground
+}
+
+fn wait_for_line(playground: &Playground, beginning: &str) {
+    playground.wait(beginning, |_| playground.order(&["status"]).lines().any(|line| line.starts_with(beginning)));
+}
+
+/// Returns once the same members are in sync again, each as another process.
+fn cut_power(playground: &Playground) {
+    let before = playground.members();
+    let said = playground.order(&["power-cut"]);
+    assert!(said.starts_with("6 members were killed"), "{said}");
+    // The table is of the last look, which may be from before the cut. Processes are new only after later looks.
+    playground.wait("the same members to be back", |members| {
+        let is_back = |old: &Member| {
+            members.iter().any(|it| it.name == old.name && ![0, old.pid].contains(&it.pid) && it.state == "InSync")
+        };
+        before.iter().all(is_back)
+    });
+    wait_for_line(playground, "Persistent=True");
+}
+
+#[test]
+fn with_sync_always_two_power_cuts_under_writes_lose_nothing_acknowledged() {
+    let playground = with_storage("{type: Volume, sync: always, logVolume: {}}");
+    let ledger = Ledger::begin(&playground);
+    for _ in 0..2 {
+        ledger.goes_on();
+        cut_power(&playground);
+    }
+    ledger.goes_on();
+    ledger.verify(&playground);
+    wait_for_line(&playground, "DataLost=False");
+    playground.ends_without_a_trace();
+}
+
+#[test]
+fn with_sync_every_second_what_was_written_in_time_is_back_and_the_status_tells_of_the_rest() {
+    let playground = with_storage("{type: Volume}");
+    let ledger = Ledger::begin(&playground);
+    ledger.goes_on();
+    ledger.stop.store(true, Ordering::Relaxed);
+    // A spare takes over only with all data on its disk. So the copies of node1 come back from snapshots.
+    playground.order(&["cordon", "node1"]);
+    playground.wait("the members of node1 to go", |members| {
+        members.len() == 6 && members.iter().all(|member| member.node != "(cordoned)")
+    });
+    let has_synced = |member: &Member| {
+        answers(member.port, &["INFO persistence"]).is_some_and(|info| info.contains("storage_unsynced_ms:0\r\n"))
+    };
+    playground
+        .wait("every write to be synced", |members| ledger.writer.is_finished() && members.iter().all(has_synced));
+    cut_power(&playground);
+    ledger.verify(&playground);
+    wait_for_line(&playground, "DataLost=True: shard 0 came back from a disk that may have lacked its last writes");
+    playground.ends_without_a_trace();
+}
