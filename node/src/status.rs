@@ -181,6 +181,7 @@ impl<E: Env> Control<E> {
             imports: driver.import_progress(),
             longest_write: clients.longest_write(),
             work: clients.work(),
+            buckets: driver.engine().bucket_uses(),
             room_bytes: None,
             storage: None,
         }

@@ -61,6 +61,7 @@ impl Ring {
             settings_version: Version(1),
             config: Config::default(),
             users: Arc::new(Users::first(&formation.users)?),
+            buckets: Arc::default(),
             places: Places::default(),
             members,
             shards,
@@ -98,7 +99,11 @@ impl Ring {
             Command::Gone(holder) => next.minding_disk(holder.member, |next| next.mark_gone(holder))?,
             Command::Configure { if_version, settings } => next.configure(if_version, settings)?,
             Command::Config(change) => next.config = self.config.after(change)?,
-            Command::Users(change) => next.users = Arc::new(self.users.after(change)?),
+            Command::Users(change) => {
+                self.buckets.check_users(&change)?;
+                next.users = Arc::new(self.users.after(change)?);
+            }
+            Command::Buckets(change) => next.buckets = Arc::new(self.buckets.after(change, &self.users)?),
             Command::NamePlaces { if_version, addresses } => next.places = self.places.after(if_version, addresses)?,
             Command::RaiseFeatureLevel { to } => next.raise_feature_level(to)?,
             Command::Shard { shard, if_epoch, if_version, change } => {

@@ -41,6 +41,8 @@ pub enum Command {
     Config(ConfigChange),
     /// Changes who may do what.
     Users(UsersChange),
+    /// Says which buckets there are.
+    Buckets(crate::BucketsChange),
     /// Says where clients reach the places of each shard.
     NamePlaces { if_version: Version, addresses: PlaceAddresses },
     /// Raises what members may send each other.
@@ -178,6 +180,7 @@ impl Command {
                 Feature::SharedConfig.level()
             }
             Self::Users(UsersChange { author: Author::Resource | Author::Client, .. }) => Feature::SharedUsers.level(),
+            Self::Buckets(_) => Feature::Buckets.level(),
             Self::NamePlaces { .. } => Feature::Places.level(),
             Self::FoundShard { .. }
             | Self::MoveSlots { .. }
@@ -214,6 +217,7 @@ impl Command {
             | Self::RaiseFeatureLevel { to: _ } => self,
             // These came with all of their fields.
             Self::Users(UsersChange { if_version: _, author: _, users: _, deleted: _ })
+            | Self::Buckets(crate::BucketsChange { if_version: _, buckets: _ })
             | Self::FoundShard { shard: _, on: Holder { member: _, boot: _ } }
             | Self::MoveSlots { slots: SlotRange { first: _, last: _ }, from: _, to: _ }
             | Self::AbortMove { slots: SlotRange { first: _, last: _ } }

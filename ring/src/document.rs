@@ -28,6 +28,9 @@ pub struct Ring {
     /// Who may do what: shared by the rings after each other, since it may be most of them. Empty below the level of [`Feature::SharedUsers`].
     #[serde(default, skip_serializing_if = "Users::is_untouched")]
     pub users: Arc<Users>,
+    /// Empty below the level of [`Feature::Buckets`].
+    #[serde(default, skip_serializing_if = "crate::Buckets::is_untouched")]
+    pub buckets: Arc<crate::Buckets>,
     /// Where clients reach members whose addresses stay. Empty below the level of [`Feature::Places`].
     #[serde(default, skip_serializing_if = "Places::are_untouched")]
     pub places: Places,

@@ -66,6 +66,10 @@ pub enum Feature {
     /// Members keep data on disks, and a shard comes back from them: the fields [`Presence::disk`](crate::Presence::disk) and
     /// [`Settings::disk_wait_s`](crate::Settings::disk_wait_s), the rules that go by them, and the frames of a stream that are about disks.
     Storage,
+    /// Strings have marks and tags, and tags are flushed: operations in records, and a request between members.
+    Extensions,
+    /// The ring lists buckets: [`Command::Buckets`](crate::Command::Buckets).
+    Buckets,
 }
 
 impl Feature {
@@ -83,6 +87,7 @@ impl Feature {
             Self::SharedUsers => FeatureLevel(6),
             Self::FirstUsers => FeatureLevel(7),
             Self::Places => FeatureLevel(6),
+            Self::Extensions | Self::Buckets => FeatureLevel(8),
         }
     }
 }

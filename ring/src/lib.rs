@@ -5,6 +5,7 @@
 //! Pure: no clock, no randomness, no I/O; `apply` is deterministic and total.
 
 mod apply;
+mod buckets;
 mod check;
 mod command;
 mod config;
@@ -23,6 +24,7 @@ mod users;
 mod voters;
 mod work;
 
+pub use buckets::*;
 pub use check::*;
 pub use command::*;
 pub use config::*;

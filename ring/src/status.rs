@@ -71,6 +71,9 @@ pub struct MemberStatus {
     /// What it has executed for clients. Older members do not say.
     #[serde(default, skip_serializing_if = "Work::is_empty")]
     pub work: Work,
+    /// What it holds in the databases of buckets, also of deleted ones. Those without keys are left out.
+    #[serde(default, skip_serializing_if = "std::collections::BTreeMap::is_empty")]
+    pub buckets: std::collections::BTreeMap<u8, crate::BucketUse>,
     /// For how much data its container has room now. None if it would not notice more room.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub room_bytes: Option<u64>,

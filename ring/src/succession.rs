@@ -183,6 +183,7 @@ impl Ring {
             settings_version: former.settings_version.next(),
             config: former.config.clone(),
             users: former.users.clone(),
+            buckets: former.buckets.clone(),
             places: former.places.clone(),
             members: BTreeMap::new(),
             shards: BTreeMap::new(),

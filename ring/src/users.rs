@@ -153,6 +153,6 @@ impl Ring {
     /// The ring as everybody may see it.
     #[must_use]
     pub fn without_users(&self) -> Self {
-        Self { users: Arc::default(), ..self.clone() }
+        Self { users: Arc::default(), buckets: Arc::default(), ..self.clone() }
     }
 }

@@ -102,6 +102,7 @@ fn status() -> MemberStatus {
         electorates: None,
         imports: Vec::new(),
         longest_write: None,
+        buckets: Default::default(),
         work: ringmaster_ring::Work::new(),
         room_bytes: None,
         storage: None,

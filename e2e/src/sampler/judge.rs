@@ -320,6 +320,7 @@ mod tests {
             electorates: None,
             imports: Vec::new(),
             longest_write: None,
+            buckets: Default::default(),
             work: ringmaster_ring::Work::new(),
             room_bytes: None,
             storage: None,

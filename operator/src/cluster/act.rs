@@ -389,7 +389,7 @@ pub(crate) fn kind(step: &Step) -> &'static str {
             Command::Retire { .. } => "MemberRetired",
             Command::Forget { .. } => "MemberForgotten",
             Command::Gone(_) => "MemberGone",
-            Command::Configure { .. } | Command::Config(_) | Command::Users(_) => "Configured",
+            Command::Configure { .. } | Command::Config(_) | Command::Users(_) | Command::Buckets(_) => "Configured",
             Command::NamePlaces { .. } => "AddressesNamed",
             Command::RaiseFeatureLevel { .. } => "FeatureLevelRaised",
             Command::Shard { .. } => "HandoverBegun",
@@ -431,6 +431,7 @@ fn about(step: &Step) -> String {
             | Command::Configure { .. }
             | Command::Config(_)
             | Command::Users(_)
+            | Command::Buckets(_)
             | Command::NamePlaces { .. }
             | Command::RaiseFeatureLevel { .. } => "Ring".to_owned(),
         },

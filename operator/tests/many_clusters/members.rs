@@ -215,6 +215,7 @@ async fn status(State(Member(cluster, id)): State<Member>) -> Response {
         imports: Vec::new(),
         clients_over_tls: 0,
         longest_write: None,
+        buckets: Default::default(),
         work: ringmaster_ring::Work::new(),
         room_bytes: None,
         storage: None,

@@ -469,6 +469,7 @@ impl World {
             electorates: (self.level_of(id) > FeatureLevel::FIRST).then(|| self.electorates(process)),
             imports: self.imports_of(holder),
             longest_write: None,
+            buckets: Default::default(),
             work: process.work.clone(),
             room_bytes: self.tells_room.then(|| self.room_of(id)),
             storage: self.storage_status(id),

@@ -1,0 +1,165 @@
+//! The buckets of a cluster: the part of the ring from which every member takes them. A bucket is a numbered database with a user of its own,
+//! who has the bucket's name, and with limits.
+//!
+//! The operator alone changes them, as a whole. Members delete the keys of a bucket's database once the ring does not list it.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
+use std::ops::RangeInclusive;
+
+use serde::{Deserialize, Serialize};
+
+use crate::{Rejection, Ring, SLOT_COUNT, ShardId, SlotRange, Users, UsersChange, Version};
+
+/// The databases that buckets have. Clients can select none of them.
+pub const BUCKET_DATABASES: RangeInclusive<u8> = 16..=215;
+/// An open bucket has the port that is so far behind this one as its database says.
+pub const MEMCACHED_PORT: u16 = 11_211;
+const TEXT_BYTES_MAX: usize = 64;
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct Buckets {
+    /// Raised by every change.
+    pub version: Version,
+    /// By name.
+    pub buckets: BTreeMap<String, Bucket>,
+    /// The databases of deleted buckets that no other has yet, the oldest first. Members may still hold keys of them.
+    pub released: Vec<u8>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct Bucket {
+    /// Of its resource. A namesake that is made later is another bucket.
+    pub uid: String,
+    pub db: u8,
+    pub password: BucketPassword,
+    /// The password before this one, while it still holds.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub former: Option<FormerPassword>,
+    /// Over all shards.
+    pub memory_bytes: u64,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub requests_per_s: Option<u32>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub ttl_default_ms: Option<u64>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub ttl_max_ms: Option<u64>,
+    /// It has a port for memcached's clients that asks for no password.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_open: bool,
+}
+
+/// SHA-256 of a password, in hexadecimal digits.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(transparent)]
+pub struct BucketPassword(pub String);
+
+impl fmt::Debug for BucketPassword {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("#…")
+    }
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct FormerPassword {
+    pub password: BucketPassword,
+    /// When the operator takes it away, in seconds since 1970.
+    pub until_s: i64,
+}
+
+/// All buckets that there are to be, conditional on their version.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct BucketsChange {
+    pub if_version: Version,
+    pub buckets: BTreeMap<String, Bucket>,
+}
+
+/// What one member holds in a bucket's database.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct BucketUse {
+    pub keys: u64,
+    pub bytes: u64,
+}
+
+impl Bucket {
+    /// Its port without a password, if it has one.
+    #[must_use]
+    pub fn memcached_port(&self) -> Option<u16> {
+        self.is_open.then(|| MEMCACHED_PORT.saturating_add(self.db.into()))
+    }
+
+    pub fn passwords(&self) -> impl Iterator<Item = &BucketPassword> {
+        std::iter::once(&self.password).chain(self.former.as_ref().map(|former| &former.password))
+    }
+}
+
+impl Buckets {
+    pub(crate) fn is_untouched(&self) -> bool {
+        *self == Self::default()
+    }
+
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        self.buckets.is_empty()
+    }
+
+    #[must_use]
+    pub fn has_database(&self, db: u8) -> bool {
+        self.buckets.values().any(|bucket| bucket.db == db)
+    }
+
+    /// The same after a change.
+    pub(crate) fn after(&self, change: BucketsChange, users: &Users) -> Result<Self, Rejection> {
+        let BucketsChange { if_version, buckets } = change;
+        if if_version != self.version {
+            return Err(Rejection::StaleVersion { named: if_version, now: self.version });
+        }
+        let mut taken = BTreeSet::new();
+        for (name, bucket) in &buckets {
+            let bad = |why: &str| Err(Rejection::BadSettings { why: format!("the bucket {name:.64} {why}") });
+            let texts = [name, &bucket.uid].into_iter().chain(bucket.passwords().map(|password| &password.0));
+            if texts.into_iter().any(|text| text.is_empty() || text.len() > TEXT_BYTES_MAX) {
+                return bad("needs a name, a UID and digests of 1 to 64 bytes");
+            }
+            if name == "default" || users.users.contains_key(name) {
+                return bad("has the name of a user");
+            }
+            if !BUCKET_DATABASES.contains(&bucket.db) || !taken.insert(bucket.db) {
+                return bad("needs a database of its own, from 16 to 215");
+            }
+            // Members have to see a database without a bucket before another one gets it: only then do they delete its keys.
+            let kept = self.buckets.get(name).filter(|former| former.uid == bucket.uid);
+            if kept.map_or(self.has_database(bucket.db), |former| former.db != bucket.db) {
+                return bad("cannot change its database, nor take that of another one");
+            }
+        }
+        let former = self.released.iter().copied().chain(self.buckets.values().map(|bucket| bucket.db));
+        let released = former.filter(|db| !taken.contains(db)).collect();
+        Ok(Self { version: self.version.next(), buckets, released })
+    }
+
+    /// Refuses users who have the name of a bucket.
+    pub(crate) fn check_users(&self, change: &UsersChange) -> Result<(), Rejection> {
+        match change.users.keys().chain(&change.deleted).find(|name| self.buckets.contains_key(*name)) {
+            Some(name) => Err(Rejection::BadSettings { why: format!("the user {name} belongs to a bucket") }),
+            None => Ok(()),
+        }
+    }
+}
+
+impl Ring {
+    /// A shard's part of what a bucket has in all, by its slots and those on their way to it.
+    #[must_use]
+    pub fn share_of(&self, shard: ShardId, whole: u64) -> u64 {
+        let own = self.shards.get(&shard).into_iter().flat_map(|shard| &shard.slots);
+        let coming = self.moves.iter().filter(|moved| moved.to == shard).map(|moved| &moved.slots);
+        let slots: usize = own.chain(coming).map(SlotRange::count).sum();
+        let share = u128::from(whole).saturating_mul(slots as u128).div_ceil(SLOT_COUNT.into());
+        u64::try_from(share).unwrap_or(u64::MAX)
+    }
+}
