@@ -33,11 +33,12 @@ pub use commands::{
     ClusterCursor, DATABASES, DataCommand, matches_glob, matches_glob_any_case, parse_database, slot_of_scan,
 };
 pub use engine::{
-    Access, Attempt, Called, Cause, Changed, Ctx, Dropped, Engine, EngineConfig, Eviction, Executed, Function, Import,
-    LaneBusy, Library, LibraryChange, Located, Parts, Permit, Queued, QueuedScript, QueuedScriptFn, RefillCounts,
-    RestFn, ScriptCall, ScriptFn, ScriptId, ScriptTxn, Served, SessionFn, UnknownEviction, Waiter, Watch, What,
-    script_id,
+    Access, Attempt, BucketLimits, Called, Cause, Changed, Ctx, Dropped, Engine, EngineConfig, Eviction, Executed,
+    Function, Import, LaneBusy, Library, LibraryChange, Located, Parts, Permit, Queued, QueuedScript, QueuedScriptFn,
+    RefillCounts, RestFn, ScriptCall, ScriptFn, ScriptId, ScriptTxn, Served, SessionFn, UnknownEviction, Waiter, Watch,
+    What, script_id,
 };
+pub use keyspace::{Tag, tag_of};
 pub use log::{Batch, HeldThrough, Lag, ShardLog, Trimmed};
 pub use rdb::{dump_libraries, read_libraries};
 pub use record::BadRecord;

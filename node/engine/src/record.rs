@@ -18,6 +18,7 @@ mod writer;
 use ringmaster_ring::{Position, RingEpoch, Seq, ShardEpoch, ShardId, SlotRange};
 
 use crate::engine::Import;
+use crate::keyspace::{Extension, Marks, Tag};
 use crate::stream_change::StreamChange;
 use crate::time::UnixMs;
 
@@ -38,6 +39,16 @@ pub(crate) enum Change<'a> {
     Put {
         value: &'a [u8],
         expires_at: Option<UnixMs>,
+    },
+    /// The same with an extension. This and `Mark` are of [`Feature::Extensions`](ringmaster_ring::Feature::Extensions).
+    PutExtended {
+        value: &'a [u8],
+        expires_at: Option<UnixMs>,
+        extension: Extension<'a>,
+    },
+    /// A string gets these marks.
+    Mark {
+        marks: Marks,
     },
     /// Bytes are written into a string at an offset; a gap before it is filled with zeros. Absent keys begin empty.
     Splice {
@@ -94,6 +105,18 @@ pub(crate) enum Change<'a> {
     Stream(StreamChange<'a>),
 }
 
+impl<'a> Change<'a> {
+    /// The key becomes this string. Without an extension, members of every level read that.
+    #[inline]
+    pub(crate) fn put(value: &'a [u8], expires_at: Option<UnixMs>, extension: Extension<'a>) -> Self {
+        if extension.is_empty() {
+            Self::Put { value, expires_at }
+        } else {
+            Self::PutExtended { value, expires_at, extension }
+        }
+    }
+}
+
 /// One step of a record.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(crate) enum Effect<'a> {
@@ -130,6 +153,12 @@ pub(crate) enum Effect<'a> {
     Import(Import),
     /// The ring that the writer knew when it emptied slots.
     KnownRing(RingEpoch),
+    /// Ends the entries of a database that have this tag, in these slots. Of [`Feature::Extensions`](ringmaster_ring::Feature::Extensions).
+    FlushTag {
+        db: u8,
+        tag: Tag,
+        slots: SlotRange,
+    },
 }
 
 /// These bytes are not a record of this format, or do not fit the data that they should change. The replica has diverged: it must ask for a
@@ -170,6 +199,9 @@ mod op {
     pub(super) const STREAM: u8 = 18;
     pub(super) const HASH_EXPIRE: u8 = 19;
     pub(super) const HASH_PERSIST: u8 = 20;
+    /// `keyspace::extension` owns the format of an extension.
+    pub(super) const PUT_EXTENDED: u8 = 21;
+    pub(super) const MARK: u8 = 22;
     pub(super) const SCRIPT: u8 = 64;
     pub(super) const SCRIPT_THAT_STAYS: u8 = 65;
     pub(super) const FLUSH_SCRIPTS: u8 = 66;
@@ -179,6 +211,8 @@ mod op {
     pub(super) const EMPTY_SLOTS: u8 = 81;
     pub(super) const IMPORT: u8 = 82;
     pub(super) const KNOWN_RING: u8 = 83;
+    /// Of `Feature::Extensions`.
+    pub(super) const FLUSH_TAG: u8 = 84;
 }
 
 /// The effects of one record's content, in order. The iterator ends after the first error.
@@ -227,7 +261,7 @@ impl<'a> Effects<'a> {
             op::FLUSH_SCRIPTS => return Ok(Effect::FlushScripts),
             op::LIBRARIES => return Ok(Effect::Libraries { change: take_bytes(rest).ok_or(BadRecord::Short)? }),
             op::FLUSH_DB => return Ok(Effect::Flush { db: Some(take_u8(rest).ok_or(BadRecord::Short)?) }),
-            op::FLUSH_SLOTS..=op::KNOWN_RING => return read_of_slots(tagged, rest).ok_or(BadRecord::Short),
+            op::FLUSH_SLOTS..=op::FLUSH_TAG => return read_of_slots(tagged, rest).ok_or(BadRecord::Short),
             _ => {}
         }
         let (db, key) = if tagged & SAME_KEY == 0 {
@@ -247,6 +281,9 @@ fn read_of_slots(op: u8, rest: &mut &[u8]) -> Option<Effect<'static>> {
         op::FLUSH_SLOTS => {
             let db = take_varint(rest)?.checked_sub(1).map(u8::try_from).transpose().ok()?;
             Effect::FlushSlots { db, slots: take_range(rest)? }
+        }
+        op::FLUSH_TAG => {
+            Effect::FlushTag { db: take_u8(rest)?, tag: take_u64(rest)?.to_le_bytes(), slots: take_range(rest)? }
         }
         op::EMPTY_SLOTS => Effect::EmptySlots { slots: take_range(rest)? },
         op::IMPORT => Effect::Import(Import {
@@ -269,6 +306,12 @@ fn read_change<'a>(op: u8, rest: &mut &'a [u8]) -> Result<Option<Change<'a>>, Ba
                 let expires_at = Some(UnixMs(take_varint(rest)?));
                 Change::Put { value: take_bytes(rest)?, expires_at }
             }
+            op::PUT_EXTENDED => {
+                let expires_at = take_varint(rest)?.checked_sub(1).map(UnixMs);
+                let extension = Extension::read(take_bytes(rest)?)?;
+                Change::PutExtended { value: take_bytes(rest)?, expires_at, extension }
+            }
+            op::MARK => Change::Mark { marks: Extension::read(take_bytes(rest)?)?.marks },
             op::SPLICE => Change::Splice { offset: take_varint(rest)?, bytes: take_bytes(rest)? },
             op::DEL => Change::Del,
             op::EXPIRE => Change::Expire { at: Some(UnixMs(take_varint(rest)?)) },

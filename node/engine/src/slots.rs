@@ -230,6 +230,7 @@ const _: () = assert!(SLOTS_PER_LANE == u64::BITS as usize);
 
 impl LaneSlots {
     pub(crate) const ALL: Self = Self(u64::MAX);
+    pub(crate) const NONE: Self = Self(0);
 
     /// The slots of these ranges that are in a lane.
     pub(crate) fn of_ranges(lane: usize, ranges: &[SlotRange]) -> Self {
@@ -248,6 +249,29 @@ impl LaneSlots {
     /// Whether the slot at a place of the lane, from 0, is one of them.
     pub(crate) fn has(self, place: usize) -> bool {
         self.0 >> (place % SLOTS_PER_LANE) & 1 == 1
+    }
+
+    pub(crate) fn with(self, place: usize) -> Self {
+        Self(self.0 | 1 << (place % SLOTS_PER_LANE))
+    }
+
+    pub(crate) fn without(self, place: usize) -> Self {
+        Self(self.0 & !(1 << (place % SLOTS_PER_LANE)))
+    }
+
+    pub(crate) fn and(self, other: Self) -> Self {
+        Self(self.0 & other.0)
+    }
+
+    /// How many of them have a lower place.
+    pub(crate) fn count_before(self, place: usize) -> usize {
+        (self.0 & ((1 << (place % SLOTS_PER_LANE)) - 1)).count_ones() as usize
+    }
+
+    /// Their places, in order.
+    pub(crate) fn places(self) -> impl DoubleEndedIterator<Item = usize> {
+        let (first, end) = (self.0.trailing_zeros(), u64::BITS - self.0.leading_zeros());
+        (first as usize..end as usize).filter(move |place| self.has(*place))
     }
 
     pub(crate) fn overlaps(self, other: Self) -> bool {

@@ -145,7 +145,9 @@ impl Cursor {
                 return (behind > 0).then_some(Change::ListRemove { index: at, count: behind });
             }
             Change::Del => element > 0 || *index > 0,
-            Change::Put { .. } | Change::Splice { .. } | Change::Expire { .. } => false,
+            // Its tag may be flushed before the walk comes to it. Then nothing would take the place of the pieces that the receiver holds.
+            Change::PutExtended { .. } => return (element > 0 || *index > 0).then_some(Change::Del),
+            Change::Put { .. } | Change::Mark { .. } | Change::Splice { .. } | Change::Expire { .. } => false,
         };
         is_behind.then_some(change)
     }
@@ -318,6 +320,9 @@ fn part_of<'a>(slots: &SlotRange, effect: Effect<'a>) -> Option<Effect<'a>> {
         Effect::EmptySlots { slots: emptied } => {
             overlap(&emptied, slots).map(|slots| Effect::FlushSlots { db: None, slots })
         }
+        Effect::FlushTag { db, tag, slots: flushed } => {
+            overlap(&flushed, slots).map(|slots| Effect::FlushTag { db, tag, slots })
+        }
         // A script does no harm at a shard where clients did not load it.
         Effect::Script { .. } | Effect::Keyed { .. } => Some(effect),
         Effect::Libraries { change } => Libraries::adds(change).then_some(effect),
@@ -349,10 +354,10 @@ impl Chunk {
 
     /// Writes the entries of one lane from the cursor on, up to the last slot that is wanted. Returns where it stopped.
     fn fill(&mut self, lane: &Lane, number: usize, from: Cursor, last: Option<Slot>) -> Cursor {
-        let (mut cursor, seed) = (from, self.seed);
+        let mut cursor = from;
         loop {
-            let entries = lane.entries(cursor.slot).into_iter();
-            for (hash, entry) in entries.flat_map(|entries| entries.iter_from(seed, cursor.position)) {
+            let entries = lane.in_hash_order(cursor.slot, cursor.position);
+            for (hash, entry) in entries.filter(|(_, entry)| !lane.is_flushed(entry)) {
                 let here = if hash == from.position && cursor.slot == from.slot {
                     from
                 } else {
@@ -383,7 +388,7 @@ impl Chunk {
         self.entries += 1;
         let goes_on = match entry.value() {
             ValueRef::String(value) => {
-                self.push(entry, Change::Put { value, expires_at: entry.expires_at() });
+                self.push(entry, Change::put(value, entry.expires_at(), entry.extension()));
                 return None;
             }
             ValueRef::List(list) => {

@@ -49,6 +49,10 @@ enum Step {
     AtTarget(String),
     FlushSource,
     FlushTarget,
+    FlushTagAtSource(u8),
+    FlushTagAtTarget(u8),
+    /// The source and the target's replica free flushed entries before the others do.
+    SweepTags,
     Time(u32),
     Expire,
     Evict,
@@ -68,6 +72,9 @@ fn step() -> impl Strategy<Value = Step> {
         8 => command().prop_map(Step::AtTarget),
         1 => Just(Step::FlushSource),
         1 => Just(Step::FlushTarget),
+        3 => (0u8..3).prop_map(Step::FlushTagAtSource),
+        3 => (0u8..3).prop_map(Step::FlushTagAtTarget),
+        1 => Just(Step::SweepTags),
         2 => (0u32..3000).prop_map(Step::Time),
         2 => Just(Step::Expire),
         1 => Just(Step::Evict),
@@ -187,9 +194,19 @@ impl Move {
             Step::FlushTarget => {
                 [&self.target, &self.control].iter().for_each(|engine| drop(run_at(engine, "FLUSHALL", now)));
             }
+            Step::FlushTagAtSource(tag) => {
+                assert!(common::flush_tag(&self.source, 0, &common::ALL_SLOTS, &format!("t{tag}")))
+            }
+            Step::FlushTagAtTarget(tag) => {
+                for engine in [&self.target, &self.control] {
+                    assert!(common::flush_tag(engine, 0, &others(&self.slots), &format!("t{tag}")));
+                }
+            }
+            Step::SweepTags => [&self.source, &self.target_replica].into_iter().for_each(common::sweep_tags),
             Step::Time(ms) => self.now.0 += u64::from(*ms),
             Step::Expire => {
                 self.source.expire_cycle(now, 1000, &always);
+                [&self.target, &self.control].into_iter().for_each(common::sweep_tags);
                 let [gone, expected] =
                     [&self.target, &self.control].map(|engine| engine.expire_cycle(now, 10_000, &always));
                 assert_eq!(gone, expected);
@@ -290,6 +307,7 @@ proptest! {
         replicate(&world.source, &world.source_replica);
         replicate(&world.target, &world.target_replica);
         let Move { source, source_replica, target, target_replica, control, now, .. } = &world;
+        [source, target, control].into_iter().for_each(common::sweep_tags);
 
         // Nobody has seen any of it yet.
         prop_assert_eq!(keys(target, *now), keys(control, *now));

@@ -70,6 +70,16 @@ pub(crate) enum CommandError {
     TooNew,
     #[error("ERR functions can be loaded once all members run a version that supports them: an upgrade is under way")]
     FunctionsTooNew,
+    #[error(
+        "ERR keys can have tags and flags once all members run a version that supports them: an upgrade is under way"
+    )]
+    ExtensionsTooNew,
+    #[error("OOM the request is larger than the bucket's memory in this shard")]
+    LargerThanBucket,
+    #[error("OOM the bucket is full")]
+    BucketFull,
+    #[error("ERR the bucket was deleted")]
+    BucketDeleted,
     /// One that a single command gives, with what it was given.
     #[error("{0}")]
     Said(String),

@@ -87,8 +87,7 @@ fn write(txn: &mut Txn<'_>, key: &Key<'_>, before: Option<&HyperLogLog>, after: 
     let after = after.as_bytes();
     let before = before.map(HyperLogLog::as_bytes).filter(|before| before.len() == after.len());
     let Some(before) = before else {
-        let expires_at = txn.peek(key).and_then(|entry| entry.expires_at());
-        return txn.apply(key, &Change::Put { value: after, expires_at });
+        return txn.replace_string(key, after);
     };
     let mut runs: Vec<std::ops::Range<usize>> = Vec::new();
     for (at, _) in before.iter().zip(after).enumerate().filter(|(_, (a, b))| a != b) {

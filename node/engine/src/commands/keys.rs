@@ -6,6 +6,7 @@ use super::expiry::{ExpireConditions, ExpiryUnit};
 use super::options::{is, parse_database};
 use super::{CommandError, CommandResult, glob};
 use crate::engine::Txn;
+use crate::keyspace::is_bucket;
 use crate::record::Change;
 use crate::resp::ReplyBuf;
 use crate::time::UnixMs;
@@ -165,7 +166,7 @@ pub(crate) fn copy(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) -> C
             }
             [word, number, behind @ ..] if is(word, "DB") => {
                 db = parse_database(number).map_err(CommandError::Other)?;
-                if db > 0 && txn.engine.cluster_mode {
+                if db > 0 && txn.engine.cluster_mode || is_bucket(txn.db) {
                     return Err(CommandError::Other("ERR DB index is out of range"));
                 }
                 behind
@@ -191,7 +192,7 @@ pub(crate) fn keys(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) -> C
     let mut found: Vec<Vec<u8>> = Vec::new();
     txn.visit_lanes(0, |number, lane| {
         let entries =
-            lane.entries_among(slots.own_in(number)).filter(|entry| entry.db() == db && !entry.is_expired(now));
+            lane.entries_with(db, slots.own_in(number)).filter(|entry| entry.db() == db && !entry.is_expired(now));
         found.extend(entries.filter(|entry| glob::matches(pattern, entry.key())).map(|entry| entry.key().to_vec()));
         ControlFlow::Continue(())
     })?;
@@ -232,9 +233,9 @@ pub(crate) fn randomkey(txn: &mut Txn<'_>, _: &[&[u8]], reply: &mut ReplyBuf) ->
         // From the chosen lane on: it may have been emptied since it was counted.
         txn.visit_lanes(chosen, |number, lane| {
             let own = slots.own_in(number);
-            let fits = |entry: &&crate::keyspace::Entry| entry.db() == db && !entry.is_expired(now);
-            let drawn = (0..RANDOM_KEY_DRAWS).filter_map(|_| lane.sample(own, &mut rng)).find(fits);
-            found = drawn.or_else(|| lane.entries_among(own).find(fits)).map(|entry| entry.key().to_vec());
+            let fits = |entry: &&crate::keyspace::Entry| entry.db() == db && lane.is_live(entry, now);
+            let drawn = (0..RANDOM_KEY_DRAWS).filter_map(|_| lane.sample(db, own, &mut rng)).find(fits);
+            found = drawn.or_else(|| lane.entries_with(db, own).find(fits)).map(|entry| entry.key().to_vec());
             if found.is_some() { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
         })?;
     }

@@ -72,12 +72,12 @@ pub(super) fn find_keys(
         let own = slots.own_in(lane_number);
         while number < lane_end.min(end) {
             let slot = Slot::new(number).filter(|slot| own.contains(*slot));
-            let entries = slot.and_then(|slot| lane.entries(slot));
+            let entries = slot.and_then(|slot| lane.entries(db, slot));
             let stopped = entries.filter(|entries| !entries.is_empty()).and_then(|entries| {
                 entries.scan(seed, from, left, |entry| {
                     left = left.saturating_sub(1);
                     let wanted = entry.db() == db
-                        && !entry.is_expired(now)
+                        && lane.is_live(entry, now)
                         && options.kind.is_none_or(|kind| entry.value().kind() == kind)
                         && options.matches(entry.key());
                     if wanted {

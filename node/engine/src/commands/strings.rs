@@ -5,13 +5,15 @@ use super::options::{byte_range, int, is};
 use super::refills::getex_fill;
 use super::{CommandError, CommandResult};
 use crate::engine::{Token, Txn};
-use crate::keyspace::{Entry, Key, ValueRef};
+use crate::keyspace::{Entry, Extension, Key, Tag, ValueRef, tag_of};
 use crate::record::Change;
 use crate::resp::{ReplyBuf, fixed_add, parse_double, parse_int, write_int};
 use crate::time::UnixMs;
 
 /// No string is longer, whatever a command or a payload says.
 pub(crate) const STRING_BYTES_MAX: usize = 512 << 20;
+/// A read may have to look up each tag of its key.
+const TAGS_MAX: usize = 10_000;
 
 pub(crate) fn get(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) -> CommandResult {
     let [_, key] = args else { return Err(CommandError::Syntax) };
@@ -26,6 +28,9 @@ pub(crate) fn set(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) -> Co
         Some(ExpiryOption::Amount(unit, amount)) => Some(unit.positive_instant(amount, txn.now, "set")?),
         _ => None,
     };
+    if !options.tags.is_empty() {
+        txn.check_extensions()?;
+    }
     let key = txn.key(key);
     let start = reply.len();
     if options.get {
@@ -39,14 +44,19 @@ pub(crate) fn set(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) -> Co
             None => false,
             Some(entry) => entry.value().with_string(|old| old == expected).ok_or(CommandError::WrongType)?,
         },
-        Some(Condition::Token(token)) => txn.admit_refill(&key, token),
+        Some(Condition::Token(token)) => txn.admit_tagged_refill(&key, token, &options.tags),
     };
     if holds {
         let expires_at = match options.expiry {
             Some(ExpiryOption::Keep) => txn.peek(&key).and_then(|entry| entry.expires_at()),
             _ => given,
         };
-        put(txn, &key, value, expires_at);
+        if options.tags.is_empty() || expires_at.is_some_and(|at| at <= txn.now) {
+            put(txn, &key, value, expires_at);
+        } else {
+            let extension = Extension { tags: &options.tags, ..Extension::default() };
+            txn.apply(&key, &Change::PutExtended { value, expires_at, extension });
+        }
     } else if matches!(options.condition, Some(Condition::Present | Condition::Equals(_))) {
         txn.void_tokens(&key);
     }
@@ -169,9 +179,10 @@ pub(crate) fn msetex(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) ->
     let count = count.ok_or(CommandError::Other("ERR invalid numkeys value or out of range"))?;
     let len = usize::try_from(count).ok().and_then(|count| count.checked_mul(2));
     let (pairs, options) = len.and_then(|len| rest.split_at_checked(len)).ok_or(CommandError::Syntax)?;
-    let SetOptions { condition, expiry, get: false } = SetOptions::parse(options)? else {
+    let SetOptions { condition, expiry, get, tags } = SetOptions::parse(options)?;
+    if get || !tags.is_empty() {
         return Err(CommandError::Syntax);
-    };
+    }
     let given = match expiry {
         Some(ExpiryOption::Amount(unit, amount)) => Some(unit.positive_instant(amount, txn.now, "msetex")?),
         _ => None,
@@ -239,18 +250,15 @@ pub(crate) fn decrby(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) ->
 pub(crate) fn incrbyfloat(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) -> CommandResult {
     let [_, key, by] = args else { return Err(CommandError::Syntax) };
     let key = txn.key(key);
-    let (old, expires_at) = match txn.entry(&key) {
-        None => (b"0".to_vec(), None),
-        Some(entry) => {
-            let old = entry.value().with_string(<[u8]>::to_vec).ok_or(CommandError::WrongType)?;
-            (old, entry.expires_at())
-        }
+    let old = match txn.entry(&key) {
+        None => b"0".to_vec(),
+        Some(entry) => entry.value().with_string(<[u8]>::to_vec).ok_or(CommandError::WrongType)?,
     };
     if parse_double(&old).is_none() || parse_double(by).is_none() {
         return Err(CommandError::NotFloat);
     }
     let sum = fixed_add(&old, by).ok_or(CommandError::NotFinite)?;
-    txn.apply(&key, &Change::Put { value: &sum, expires_at });
+    txn.replace_string(&key, &sum);
     reply.bulk(&sum);
     Ok(())
 }
@@ -304,6 +312,7 @@ struct SetOptions<'a> {
     condition: Option<Condition<'a>>,
     expiry: Option<ExpiryOption<'a>>,
     get: bool,
+    tags: Vec<Tag>,
 }
 
 #[derive(Debug)]
@@ -336,6 +345,10 @@ impl<'a> SetOptions<'a> {
             } else if is(word, "GET") {
                 options.get = true;
                 behind
+            } else if is(word, "TAGS") && options.tags.is_empty() {
+                let (names, behind) = split_tags(behind)?;
+                options.tags = names.iter().map(|name| tag_of(name)).collect();
+                behind
             } else {
                 let (expiry, behind) = ExpiryOption::parse(rest).ok_or(CommandError::Syntax)?;
                 if expiry == ExpiryOption::Persist || options.expiry.replace(expiry).is_some() {
@@ -346,6 +359,14 @@ impl<'a> SetOptions<'a> {
         }
         Ok(options)
     }
+}
+
+/// The names that follow `TAGS count`, and the options behind them.
+fn split_tags<'a, 'b>(words: &'b [&'a [u8]]) -> Result<(&'b [&'a [u8]], &'b [&'a [u8]]), CommandError> {
+    let (count, rest) = words.split_first().ok_or(CommandError::Syntax)?;
+    let count = usize::try_from(int(count)?).ok().filter(|count| *count <= TAGS_MAX);
+    let count = count.ok_or_else(|| CommandError::Said(format!("ERR a key may have 0 to {TAGS_MAX} tags")))?;
+    rest.split_at_checked(count).ok_or(CommandError::Syntax)
 }
 
 /// Sets a string; one that has expired already deletes the key instead.
@@ -367,19 +388,24 @@ fn put_all(txn: &mut Txn<'_>, pairs: &[[&[u8]; 2]]) {
 
 fn add(txn: &mut Txn<'_>, key: &[u8], by: i64, reply: &mut ReplyBuf) -> CommandResult {
     let key = txn.key(key);
-    let (old, expires_at) = match txn.entry(&key) {
-        None => (0, None),
+    let (old, expires_at, is_plain) = match txn.entry(&key) {
+        None => (0, None, true),
         Some(entry) => {
             let old = match entry.value() {
                 ValueRef::String(bytes) => parse_int(bytes).ok_or(CommandError::NotInteger)?,
                 _ => return Err(CommandError::WrongType),
             };
-            (old, entry.expires_at())
+            (old, entry.expires_at(), entry.extension().is_empty())
         }
     };
     let sum = old.checked_add(by).ok_or(CommandError::Overflow)?;
     let mut digits = [0; 20];
-    txn.apply(&key, &Change::Put { value: write_int(sum, &mut digits), expires_at });
+    let value = write_int(sum, &mut digits);
+    if is_plain {
+        txn.apply(&key, &Change::Put { value, expires_at });
+    } else {
+        txn.replace_string(&key, value);
+    }
     reply.integer(sum);
     Ok(())
 }

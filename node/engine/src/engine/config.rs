@@ -69,6 +69,16 @@ impl Eviction {
         }
     }
 
+    /// The policy of buckets: they give up any of their keys, by what this one has entries note of their uses.
+    #[must_use]
+    pub fn in_buckets(self) -> Self {
+        match self {
+            Self::AllKeysLfu | Self::VolatileLfu => Self::AllKeysLfu,
+            Self::AllKeysS3Fifo => self,
+            _ => Self::AllKeysLru,
+        }
+    }
+
     /// The name that `CONFIG GET maxmemory-policy` shows.
     #[must_use]
     pub fn name(self) -> &'static str {

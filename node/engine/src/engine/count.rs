@@ -35,17 +35,17 @@ impl Engine {
         self.sum_over_lanes(Lane::volatile)
     }
 
-    /// How many keys a slot has; none if another shard owns it.
+    /// How many keys a slot has outside of buckets; none if another shard owns it.
     pub fn count_keys_in_slot(&self, slot: Slot) -> Result<u64, LaneBusy> {
         let lane = self.hold_unless_busy(lane_of(slot))?;
         Ok(self.own_entries(&lane, slot).map_or(0, |entries| entries.len() as u64))
     }
 
-    /// The first `count` keys of a slot in hash order; none if another shard owns it.
+    /// The first `count` of these keys in hash order; none if another shard owns it.
     pub fn keys_in_slot(&self, slot: Slot, count: usize) -> Result<Vec<Vec<u8>>, LaneBusy> {
         let lane = self.hold_unless_busy(lane_of(slot))?;
         let entries = self.own_entries(&lane, slot).into_iter().flat_map(|entries| entries.iter());
-        Ok(entries.take(count).map(|entry| entry.key().to_vec()).collect())
+        Ok(entries.filter(|entry| !lane.is_flushed(entry)).take(count).map(|entry| entry.key().to_vec()).collect())
     }
 
     /// A digest of every (database, key, value, expiry) of a slot, whatever their order: equal slots have equal digests on all members.
@@ -63,7 +63,7 @@ impl Engine {
     }
 
     fn own_entries<'l>(&self, lane: &'l Lane, slot: Slot) -> Option<&'l HashTable<Entry>> {
-        lane.entries(slot).filter(|_| self.slots.is_own(slot))
+        lane.entries(0, slot).filter(|_| self.slots.is_own(slot))
     }
 
     /// Sums up what is counted in each lane, which is given with its own slots.

@@ -7,7 +7,7 @@ use crate::record::{Change, Effect};
 use crate::slots::LaneSlots;
 
 fn entries_of(lane: &Lane, databases: [u8; 2]) -> impl Iterator<Item = &Entry> {
-    lane.entries_among(LaneSlots::ALL).filter(move |entry| databases.contains(&entry.db()))
+    lane.entries_with(0, LaneSlots::ALL).filter(move |entry| databases.contains(&entry.db()))
 }
 
 impl Txn<'_> {

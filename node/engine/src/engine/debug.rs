@@ -10,7 +10,7 @@ use ringmaster_ring::Slot;
 use sha1::{Digest, Sha1};
 
 use super::{Access, Ctx, Engine, Eviction, Executed, Lanes};
-use crate::keyspace::{Entry, Key, Lane, Tokens, ValueRef};
+use crate::keyspace::{Common, Entry, Key, Lane, Tokens, ValueRef};
 use crate::rdb;
 use crate::record::{Change, Effect, RecordWriter, effects};
 use crate::resp::ReplyBuf;
@@ -83,7 +83,7 @@ impl Sum {
 }
 
 impl Engine {
-    /// `DEBUG DIGEST`: of all databases at one moment.
+    /// `DEBUG DIGEST`: of all databases but buckets, at one moment.
     pub fn debug_digest(&self, ctx: &Ctx<'_>, reply: &mut ReplyBuf) -> Executed {
         let Ok(mut txn) = self.begin_unless_busy(Lanes::all(), ctx) else { return Executed::NotPermitted };
         if !(ctx.permit)(Access::Read) {
@@ -91,7 +91,7 @@ impl Engine {
         }
         let mut databases: BTreeMap<u8, Sum> = BTreeMap::new();
         let visited = txn.visit_lanes(0, |number, lane| {
-            for entry in lane.entries_among(self.slots.own_in(number)).filter(|entry| !entry.is_expired(ctx.now)) {
+            for entry in lane.entries_with(0, self.slots.own_in(number)).filter(|entry| !entry.is_expired(ctx.now)) {
                 let mut sum = Sum::of(&[entry.key()]);
                 sum.add_value(entry);
                 databases.entry(entry.db()).or_default().add(&sum.0);
@@ -161,8 +161,8 @@ impl Engine {
         let Ok(mut txn) = self.begin_unless_busy(Lanes::None, ctx) else { return Executed::NotPermitted };
         let mut other = None;
         let visited = txn.visit_lanes(0, |number, lane| {
-            let mut scratch = Lane::new(self.seed, Eviction::NoEviction, number, Tokens::default());
-            let mut entries = lane.entries_among(self.slots.own_in(number));
+            let mut scratch = Lane::new(self.seed, Eviction::NoEviction, number, Tokens::default(), &Common::default());
+            let mut entries = lane.entries_with(0, self.slots.own_in(number));
             other = entries.find(|entry| !self.survives(entry, &mut scratch, ctx)).map(|e| e.key().to_vec());
             if other.is_some() { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
         });

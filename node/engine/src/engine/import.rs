@@ -260,7 +260,9 @@ fn lanes_of_import(import: &Import, contents: &[&[u8]]) -> Result<Vec<usize>, Ba
                     numbers.push(number);
                 }
             }
-            Effect::FlushSlots { slots, .. } if overlap(&slots, &import.slots) == Some(slots) => {
+            Effect::FlushSlots { slots, .. } | Effect::FlushTag { slots, .. }
+                if overlap(&slots, &import.slots) == Some(slots) =>
+            {
                 numbers.extend(lanes_of(&slots));
             }
             Effect::Script { .. } | Effect::Libraries { .. } => numbers.push(0),

@@ -4,10 +4,12 @@
 //! wants another lane only tries to lock it.
 
 mod blocking;
+mod buckets;
 mod config;
 mod count;
 mod databases;
 mod debug;
+mod extensions;
 mod functions;
 mod import;
 mod lanes;
@@ -16,6 +18,7 @@ mod observe;
 mod refills;
 mod replica;
 mod script;
+mod tags;
 mod transaction;
 mod transient;
 mod txn;
@@ -28,7 +31,9 @@ use std::sync::{Arc, Mutex};
 use ringmaster_ring::{Feature, FeatureLevel, Seq, Slot};
 
 use crate::commands::CommandError;
-use crate::keyspace::{Garbage, Key, LANE_COUNT, Lane, SLOTS_PER_LANE, Seed, SlotTable, lane_of, prefetch};
+use crate::keyspace::{
+    Common, Garbage, Key, LANE_COUNT, Lane, SLOTS_PER_LANE, Seed, SlotTable, is_bucket, lane_of, prefetch,
+};
 use crate::log::ShardLog;
 use crate::resp::ReplyBuf;
 use crate::slots::{SlotState, SlotStates};
@@ -40,6 +45,7 @@ pub use functions::{Function, Library, LibraryChange};
 
 pub(crate) use blocking::Wait;
 pub use blocking::{Attempt, Served, Waiter};
+pub use buckets::BucketLimits;
 pub use config::{EngineConfig, Eviction, UnknownEviction};
 pub use import::Import;
 use lanes::Lanes;
@@ -178,6 +184,9 @@ pub struct Engine {
     /// Keys that have new data for a blocked request which could not be served yet.
     left_waiters: Mutex<Vec<(u8, Box<[u8]>)>>,
     refills: Refills,
+    common: Common,
+    tag_sweep: Mutex<tags::Sweep>,
+    buckets: buckets::Buckets,
     pub(crate) slots: SlotStates,
     imports: Mutex<Vec<Import>>,
     /// How many threads wait for a lane in [`Engine::hold`].
@@ -210,9 +219,10 @@ impl Engine {
     pub fn new(config: EngineConfig) -> Self {
         let EngineConfig { hash_seed, maxmemory_bytes, eviction, log_bytes_max, cluster_mode } = config;
         let seed = Seed(hash_seed);
-        let refills = Refills::default();
+        let (refills, common) = (Refills::default(), Common::default());
+        let tokens = || refills.tokens_of_lane(common.flushed_tags.counter());
         let lanes: Vec<Lane> =
-            (0..LANE_COUNT).map(|number| Lane::new(seed, eviction, number, refills.tokens_of_lane())).collect();
+            (0..LANE_COUNT).map(|number| Lane::new(seed, eviction, number, tokens(), &common)).collect();
         Self {
             seed,
             tables_at: lanes.iter().map(Lane::tables_at).collect(),
@@ -230,6 +240,9 @@ impl Engine {
             libraries: Libraries::default(),
             left_waiters: Mutex::default(),
             refills,
+            common,
+            tag_sweep: Mutex::default(),
+            buckets: buckets::Buckets::default(),
             slots: SlotStates::default(),
             imports: Mutex::default(),
             pressing: AtomicUsize::new(0),
@@ -321,17 +334,17 @@ impl Engine {
             return;
         }
         let mut places = [None; PREFETCH_MAX];
-        for (place, Located { slot, hash, .. }) in places.iter_mut().zip(keys) {
-            *place = Some((slot, hash));
+        for (place, Located { db, slot, hash }) in places.iter_mut().zip(keys) {
+            *place = Some((db, slot, hash));
             if let Some(tables) = self.tables_at.get(lane_of(slot)) {
                 let offset = usize::from(slot.number()) % SLOTS_PER_LANE * size_of::<SlotTable>();
                 prefetch(std::ptr::without_provenance::<SlotTable>(tables.wrapping_add(offset)));
             }
         }
-        let visit = |look: fn(&Lane, Slot, u64)| {
-            for (slot, hash) in places.iter().map_while(|place| *place) {
+        let visit = |look: fn(&Lane, u8, Slot, u64)| {
+            for (db, slot, hash) in places.iter().map_while(|place| *place) {
                 if let Some(Ok(lane)) = self.lanes.get(lane_of(slot)).map(Mutex::try_lock) {
-                    look(&lane, slot, hash);
+                    look(&lane, db, slot, hash);
                 }
             }
         };
@@ -509,7 +522,9 @@ impl Engine {
                 }
             } else {
                 let start = reply.len();
-                if let Err(error) = run(command.spec, command.args, &mut txn, reply) {
+                let grows_bucket = is_bucket(txn.db) && command.spec.flags.has(Flags::DENYOOM);
+                let room = if grows_bucket { self.check_room_in_transaction(txn.db, command.args) } else { Ok(()) };
+                if let Err(error) = room.and_then(|()| run(command.spec, command.args, &mut txn, reply)) {
                     reply.truncate(start);
                     reply.error(&error.to_string());
                 }

@@ -120,7 +120,9 @@ impl What {
     pub(crate) fn of(change: &Change<'_>) -> Self {
         #[allow(unreachable_patterns, reason = "kinds of changes are added by themselves")]
         match change {
-            Change::Put { expires_at, .. } => Self::Put { expires: expires_at.is_some() },
+            Change::Put { expires_at, .. } | Change::PutExtended { expires_at, .. } => {
+                Self::Put { expires: expires_at.is_some() }
+            }
             Change::Splice { .. } => Self::Splice,
             Change::Del => Self::Del,
             Change::Expire { at: Some(_) } => Self::Expire,

@@ -7,6 +7,7 @@
 //! 3. A new tenure voids all tokens, and a slot that leaves or comes voids its own. So tokens need no records.
 //! 4. Each caller gets a new token, and all since the key's last change are valid.
 //! 5. A key that expires or is evicted keeps its tokens: that says nothing about the database.
+//! 6. A refill is refused if one of its tags was flushed after its token was given.
 
 use std::fmt;
 use std::sync::Arc;
@@ -15,7 +16,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use ringmaster_ring::{BootId, ShardEpoch, Slot};
 
 use super::{Access, Ctx, Engine, Permit, Txn};
-use crate::keyspace::{Key, LANE_COUNT, TOKEN_KEY_BYTES, Tokens};
+use crate::keyspace::{Key, LANE_COUNT, TOKEN_KEY_BYTES, Tag, Tokens};
 use crate::slots::SlotState;
 use crate::time::UnixMs;
 
@@ -38,8 +39,8 @@ pub(super) struct Refills {
 }
 
 impl Refills {
-    pub(super) fn tokens_of_lane(&self) -> Tokens {
-        Tokens::counted_in(Arc::clone(&self.keys))
+    pub(super) fn tokens_of_lane(&self, counter: Arc<AtomicU64>) -> Tokens {
+        Tokens::counted_in(Arc::clone(&self.keys), counter)
     }
 }
 
@@ -130,11 +131,16 @@ impl Engine {
     }
 
     fn token_keys_max(&self) -> usize {
+        self.bytes_beside_data() / TOKEN_KEY_BYTES
+    }
+
+    /// What tokens may take, and flushed tags as much again.
+    pub(super) fn bytes_beside_data(&self) -> usize {
         let bytes = match self.maxmemory_bytes() {
             0 => UNLIMITED_BYTES_MAX,
             limit => limit / MEMORY_DIVISOR,
         };
-        usize::try_from(bytes).unwrap_or(usize::MAX) / TOKEN_KEY_BYTES
+        usize::try_from(bytes).unwrap_or(usize::MAX)
     }
 }
 
@@ -158,6 +164,20 @@ impl Txn<'_> {
             self.engine.refills.refused.fetch_add(1, Ordering::Relaxed);
         }
         is_valid
+    }
+
+    /// The same for a refill with tags.
+    pub(crate) fn admit_tagged_refill(&mut self, key: &Key<'_>, token: Token, tags: &[Tag]) -> bool {
+        if !self.admit_refill(key, token) {
+            return false;
+        }
+        let is_void = self.engine.common.flushed_tags.voids(token.number, key, tags);
+        if is_void {
+            self.engine.refills.refused.fetch_add(1, Ordering::Relaxed);
+            // The next caller need not wait for the end of the hold.
+            self.void_tokens(key);
+        }
+        !is_void
     }
 
     /// For a command that finds nothing to change, but would have changed what a refill under way is about to store. Every change voids the

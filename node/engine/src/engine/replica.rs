@@ -113,6 +113,9 @@ impl Engine {
                         self.observed.tell(&Changed::all_of(db, Cause::Primary));
                     }
                 }
+                Effect::FlushTag { db, tag, slots } => {
+                    self.end_tagged(lanes.iter_mut(), (db, tag, slots), is_told.then_some(Cause::Primary));
+                }
                 Effect::EmptySlots { slots } => {
                     for lane in lanes.iter_mut() {
                         let among = LaneSlots::of_ranges(lane.number, &[slots]);
@@ -164,7 +167,7 @@ fn lanes_of(content: &[u8]) -> Result<Vec<usize>, BadRecord> {
                 numbers.extend(0..LANE_COUNT);
                 continue;
             }
-            Effect::FlushSlots { slots, .. } | Effect::EmptySlots { slots } => {
+            Effect::FlushSlots { slots, .. } | Effect::FlushTag { slots, .. } | Effect::EmptySlots { slots } => {
                 numbers.extend(slots::lanes_of(&slots));
                 continue;
             }

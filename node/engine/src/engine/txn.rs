@@ -9,7 +9,7 @@ use ringmaster_ring::{Seq, Slot, SlotRange};
 use super::{Access, Cause, Changed, Ctx, Engine, Eviction, LaneBusy, Located, Permit, Wait, What};
 use crate::commands::{CommandError, STRING_BYTES_MAX};
 use crate::keyspace::{
-    Entry, HashRef, Key, LANE_COUNT, Lane, List, Rng, Set, SortedSet, Stream, Usage, ValueRef, lane_of,
+    Entry, HashRef, Key, LANE_COUNT, Lane, List, Rng, Set, SortedSet, Stream, Usage, ValueRef, is_bucket, lane_of,
 };
 use crate::log::LONG_RECORD_BYTES;
 use crate::record::{Change, Effect};
@@ -231,7 +231,8 @@ impl<'e> Txn<'e> {
     }
 
     pub(crate) fn string_bytes_max(&self) -> usize {
-        self.engine.string_bytes_max.load(Ordering::Relaxed).min(STRING_BYTES_MAX)
+        let bytes_max = self.engine.string_bytes_max.load(Ordering::Relaxed).min(STRING_BYTES_MAX);
+        if is_bucket(self.db) { bytes_max.min(self.engine.bucket_bytes_max(self.db)) } else { bytes_max }
     }
 
     /// Whether nothing else is executed with the command: it is neither in a transaction nor in a script.
@@ -257,7 +258,12 @@ impl<'e> Txn<'e> {
     }
 
     /// Changes a key and records it. The command has checked that the change fits the key's type.
+    #[inline]
     pub(crate) fn apply(&mut self, key: &Key<'_>, change: &Change<'_>) {
+        if is_bucket(key.db) { self.apply_in_bucket(key, change) } else { self.apply_as_given(key, change) }
+    }
+
+    pub(super) fn apply_as_given(&mut self, key: &Key<'_>, change: &Change<'_>) {
         let now = self.now;
         let lane = self.lane_mut(key);
         // An expired entry is gone for every reader: the write must not build on its value, nor take over its expiry.
@@ -267,7 +273,7 @@ impl<'e> Txn<'e> {
                 let (db, cause, what) = (key.db, Cause::Expired, What::Del);
                 self.engine.observed.tell(&Changed { db, key: Some(key.bytes), cause, what, is_gone: true });
             }
-            if !matches!(change, Change::Put { .. }) {
+            if !matches!(change, Change::Put { .. } | Change::PutExtended { .. }) {
                 self.write(key, &Change::Del);
             }
             if matches!(change, Change::Del) {
@@ -432,6 +438,10 @@ impl<'e> Txn<'e> {
         self.first.iter().chain(&self.others)
     }
 
+    pub(super) fn all_held_mut(&mut self) -> impl Iterator<Item = &mut HeldLane<'e>> {
+        self.first.iter_mut().chain(&mut self.others)
+    }
+
     pub(super) fn held_mut(&mut self, number: usize) -> Option<&mut HeldLane<'e>> {
         match &mut self.first {
             Some(first) if first.number == number => Some(first),
@@ -502,7 +512,7 @@ impl<'e> Txn<'e> {
         Ctx { now: self.now, db: self.db, touches: self.touches, permit: self.permit }
     }
 
-    fn write(&mut self, key: &Key<'_>, change: &Change<'_>) {
+    pub(super) fn write(&mut self, key: &Key<'_>, change: &Change<'_>) {
         if self.change(key, change) {
             self.note(&Effect::Keyed { db: key.db, key: key.bytes, change: *change });
         }

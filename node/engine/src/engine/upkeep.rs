@@ -7,7 +7,7 @@ use ringmaster_ring::Position;
 
 use super::{Access, Cause, Changed, Dropped, Engine, Eviction, HeldLane, Permit, Txn, What};
 use crate::commands::CommandError;
-use crate::keyspace::{Garbage, Key, LANE_COUNT, Names};
+use crate::keyspace::{Garbage, Key, LANE_COUNT, Names, is_bucket};
 use crate::record::{Change, Effect, RecordWriter};
 use crate::slots::LaneSlots;
 use crate::table::CommandSpec;
@@ -72,7 +72,7 @@ impl Engine {
             if !permit(Access::Write) {
                 break;
             }
-            if self.evict_one(&mut lane, now, None) {
+            if self.evict_one(&mut lane, 0, now, None) {
                 (gone, fruitless) = (gone + 1, 0);
             } else {
                 fruitless += 1;
@@ -148,12 +148,17 @@ impl Engine {
     /// Evicts before a write that needs memory, or refuses it.
     pub(super) fn make_room(&self, txn: &mut Txn<'_>, spec: &CommandSpec, args: &[&[u8]]) -> Result<(), CommandError> {
         // The record of a write that adds something is about as long as its request, unless the command knows better.
-        txn.reserve_record(args.iter().map(|arg| arg.len()).sum())?;
+        let bytes = args.iter().map(|arg| arg.len()).sum();
+        // A key that is being written is a poor choice.
+        let written = || spec.keys_of(args).ok().and_then(|mut keys| keys.next());
+        if is_bucket(txn.db) {
+            self.make_room_in_bucket(txn, bytes, written())?;
+        }
+        txn.reserve_record(bytes)?;
         if !self.is_over_limit() {
             return Ok(());
         }
-        // A key that is being written is a poor choice.
-        let spared = spec.keys_of(args).ok().and_then(|mut keys| keys.next()).map(|key| txn.key(key));
+        let spared = written().map(|key| txn.key(key));
         self.evict_for(txn, spared.as_ref())
     }
 
@@ -198,7 +203,7 @@ impl Engine {
             let is_gone = eviction >= EVICTIONS_PER_WRITE_MAX && self.evict_elsewhere(&held, now, txn);
             let mut own = held.iter().cycle().skip(eviction % held.len().max(1)).take(held.len());
             if !is_gone
-                && !own.any(|number| txn.held_mut(*number).is_some_and(|lane| self.evict_one(lane, now, spared)))
+                && !own.any(|number| txn.held_mut(*number).is_some_and(|lane| self.evict_one(lane, 0, now, spared)))
                 && !self.evict_elsewhere(&held, now, txn)
             {
                 break;
@@ -218,7 +223,7 @@ impl Engine {
             }
             if let Some(mut lane) = self.try_hold(number)
                 && txn.permits_write()
-                && self.evict_one(&mut lane, now, None)
+                && self.evict_one(&mut lane, 0, now, None)
             {
                 return true;
             }
@@ -226,9 +231,10 @@ impl Engine {
         false
     }
 
-    fn evict_one(&self, lane: &mut HeldLane<'_>, now: UnixMs, spared: Option<&Key<'_>>) -> bool {
+    /// Evicts a key of the bucket that `db` names, or else one of no bucket.
+    pub(super) fn evict_one(&self, lane: &mut HeldLane<'_>, db: u8, now: UnixMs, spared: Option<&Key<'_>>) -> bool {
         let served = self.slots.served_in(lane.number);
-        match lane.find_victim(now, served, spared) {
+        match lane.find_victim(db, now, served, spared) {
             None => false,
             Some(victim) => {
                 self.delete(lane, &[victim], Cause::Evicted, now);

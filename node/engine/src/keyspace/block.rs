@@ -1,18 +1,18 @@
 //! An entry's one allocation.
 //!
 //! ```text
-//! header (8 bytes) │ length of the key (8, if it is long) │ expiry (8, if there is room for one) │
-//! value (16, unless there is an area) │ key │ area
+//! header (8 bytes) │ lengths of key and extension (8, if the key is long or there is an extension) │
+//! expiry (8, if there is room for one) │ value (16, unless there is an area) │ key │ area │ extension
 //! ```
 //! The area is a short string, or the fields of a small hash.
 //! What is in it is said by the header alone, so a pointer of 8 bytes is all that a table holds of an entry, and a lookup that found
 //! the pointer waits for memory once more. What the table notes of the entry is in the pointer, too (`tagged`).
 //!
 //! This is one of the modules with `unsafe` code. Its invariants:
-//! 1. `tagged` points to an allocation of `layout(form, key_len, area_len)`, which no other block names. These never change after it was
+//! 1. `tagged` points to an allocation of `layout(form, key_len, area_len + extension_len)`, which no other block names. These never change after it was
 //!    made, so the layout is the same until it is freed.
 //! 2. If `form` has VALUE, a valid `Value` lies at `value_offset`, which is a multiple of 8, and it is dropped exactly once, by `drop`.
-//! 3. Every byte of the key and of the area was written before anything is lent.
+//! 3. Every byte of the key, the area and the extension was written before anything is lent.
 //! 4. References into it live no longer than the borrow of the block that they came from.
 
 #![allow(
@@ -47,8 +47,16 @@ const EXPIRY: u8 = 1;
 const VALUE: u8 = 2;
 /// The area is a hash.
 const HASH: u8 = 4;
-/// The key's length stands behind the header.
-const LONG_KEY: u8 = 8;
+/// [`Lengths`] stand behind the header.
+const LENGTHS: u8 = 8;
+
+/// What the header has no room for. Arguments are limited to 512 MiB.
+#[derive(Clone, Copy)]
+#[repr(C)]
+struct Lengths {
+    key: u32,
+    extension: u32,
+}
 
 const DB_SHIFT: u32 = 4;
 const AREA_SHIFT: u32 = 12;
@@ -59,7 +67,7 @@ const KEY_BYTES_MAX: usize = (1 << (32 - KEY_SHIFT)) - 1;
 
 impl Shape {
     fn new(form: u8, db: u8, key_len: usize, area_len: usize) -> Self {
-        let key_len = if form & LONG_KEY == 0 { key_len } else { 0 };
+        let key_len = if form & LENGTHS == 0 { key_len } else { 0 };
         Self(
             u32::from(form)
                 | u32::from(db) << DB_SHIFT
@@ -84,7 +92,7 @@ impl Shape {
         (self.0 >> AREA_SHIFT) as usize & AREA_BYTES_MAX
     }
 
-    /// Of a key that is not long.
+    /// Of a block without [`Lengths`].
     fn key_len(self) -> usize {
         (self.0 >> KEY_SHIFT) as usize
     }
@@ -98,7 +106,7 @@ pub(super) enum Area {
 }
 
 const HEADER_BYTES: usize = size_of::<Header>();
-const _: () = assert!(HEADER_BYTES == 8 && align_of::<Value>() <= 8);
+const _: () = assert!(HEADER_BYTES == 8 && size_of::<Lengths>() == 8 && align_of::<Value>() <= 8);
 
 // SAFETY: a block owns what it points to, which is bytes and a `Value`, and lends it as any owner does.
 unsafe impl Send for Block where Value: Send {}
@@ -108,19 +116,34 @@ unsafe impl Sync for Block where Value: Sync {}
 impl Block {
     /// A block whose area has these parts, one behind another. `expires` makes room for an expiry; 0 stands for none yet.
     pub(super) fn with_area(db: u8, key: &[u8], area: Area, parts: &[&[u8]], expires: Option<u64>) -> Self {
+        Self::extended_area(db, key, area, parts, expires, &[])
+    }
+
+    /// The same with an extension of these parts.
+    #[inline(always)]
+    pub(super) fn extended_area(
+        db: u8,
+        key: &[u8],
+        area: Area,
+        parts: &[&[u8]],
+        expires: Option<u64>,
+        extension: &[&[u8]],
+    ) -> Self {
         let form = if area == Area::Hash { HASH } else { 0 };
-        let block = Self::new(db, key, parts.iter().map(|part| part.len()).sum(), form, expires);
-        let mut offset = block.area_offset();
-        for part in parts {
-            // SAFETY: `new` allocated the sum of their lengths behind the key, and nobody else knows the block yet (1, 3).
-            unsafe { block.byte(offset).copy_from_nonoverlapping(part.as_ptr(), part.len()) };
-            offset += part.len();
-        }
+        let block = Self::new(db, key, len_of(parts), form, expires, extension);
+        // SAFETY: `new` allocated the sum of their lengths behind the key, and nobody else knows the block yet (1, 3).
+        unsafe { block.write_parts(block.area_offset(), parts) };
         block
     }
 
     pub(super) fn with_value(db: u8, key: &[u8], value: Value, expires: Option<u64>) -> Self {
-        let block = Self::new(db, key, 0, VALUE, expires);
+        Self::extended_value(db, key, value, expires, &[])
+    }
+
+    /// The same with an extension of these parts.
+    #[inline(always)]
+    pub(super) fn extended_value(db: u8, key: &[u8], value: Value, expires: Option<u64>, extension: &[&[u8]]) -> Self {
+        let block = Self::new(db, key, 0, VALUE, expires, extension);
         let offset = block.value_offset();
         // SAFETY: the form has VALUE, so the allocation has room for one there, suitably aligned; it holds none yet (2).
         unsafe { block.byte(offset).cast::<Value>().write(value) };
@@ -151,6 +174,28 @@ impl Block {
         (!shape.has(VALUE))
             .then(|| unsafe { std::slice::from_raw_parts_mut(self.byte(self.area_offset()), shape.area_len()) })
             .map(|bytes| (area_of(shape), bytes))
+    }
+
+    /// Whether there may be an extension. Costs a look at one bit.
+    #[inline]
+    pub(super) fn may_be_extended(&self) -> bool {
+        self.shape().has(LENGTHS)
+    }
+
+    /// Empty where there is none.
+    pub(super) fn extension(&self) -> &[u8] {
+        // SAFETY: that many bytes were written there (3).
+        unsafe { std::slice::from_raw_parts(self.byte(self.extension_offset()), self.extension_len()) }
+    }
+
+    /// Writes these parts over the extension. Says whether they are as long as it is: otherwise nothing has changed.
+    pub(super) fn overwrite_extension(&mut self, parts: &[&[u8]]) -> bool {
+        let fits = len_of(parts) == self.extension_len();
+        if fits {
+            // SAFETY: they fill the extension, and the block is borrowed alone (1, 4).
+            unsafe { self.write_parts(self.extension_offset(), parts) };
+        }
+        fits
     }
 
     pub(super) fn value(&self) -> Option<&Value> {
@@ -211,21 +256,29 @@ impl Block {
     }
 
     /// Room for everything, with all written but the area or the value.
-    fn new(db: u8, key: &[u8], area_len: usize, form: u8, expires: Option<u64>) -> Self {
-        let long_key = if key.len() > KEY_BYTES_MAX { LONG_KEY } else { 0 };
-        let form = form | long_key | if expires.is_some() { EXPIRY } else { 0 };
+    #[inline(always)]
+    fn new(db: u8, key: &[u8], area_len: usize, form: u8, expires: Option<u64>, extension: &[&[u8]]) -> Self {
+        let extension_len = len_of(extension);
+        let has_lengths = key.len() > KEY_BYTES_MAX || extension_len > 0;
+        let form = form | if has_lengths { LENGTHS } else { 0 } | if expires.is_some() { EXPIRY } else { 0 };
         debug_assert!(area_len <= AREA_BYTES_MAX, "an area of {area_len} bytes");
         let shape = Shape::new(form, db, key.len(), area_len);
-        let layout = layout(form, key.len(), shape.area_len());
+        let layout = layout(form, key.len(), shape.area_len() + extension_len);
         // SAFETY: the layout is not empty: it has the header.
         let Some(at) = NonNull::new(unsafe { alloc(layout) }) else { handle_alloc_error(layout) };
         let Some(tagged) = Tagged::new(at.cast::<Header>()) else { handle_alloc_error(layout) };
         // SAFETY: it was just allocated for a header first, aligned for it.
         unsafe { tagged.at().write(Header { usage: 0, shape }) };
         let mut block = Self { tagged };
-        if long_key != 0 {
-            // SAFETY: the layout has room for a length there, aligned as the block is.
-            unsafe { block.byte(HEADER_BYTES).cast::<usize>().write(key.len()) };
+        if has_lengths {
+            #[allow(clippy::expect_used, reason = "arguments are limited to 512 MiB, and an entry has few tags")]
+            let short = |len| u32::try_from(len).expect("keys and extensions are shorter than 4 GiB");
+            let lengths = Lengths { key: short(key.len()), extension: short(extension_len) };
+            // SAFETY: the layout has room for the lengths there, aligned as the block is, and for the extension at its end.
+            unsafe {
+                block.byte(HEADER_BYTES).cast::<Lengths>().write(lengths);
+                block.write_parts(block.extension_offset(), extension);
+            }
         }
         block.set_expires(expires.unwrap_or(0));
         // SAFETY: the layout has room for the key there.
@@ -233,16 +286,38 @@ impl Block {
         block
     }
 
+    /// Writes parts one behind another.
+    ///
+    /// # Safety
+    /// The allocation has room for them from `offset` on, and nobody borrows these bytes.
+    #[inline(always)]
+    unsafe fn write_parts(&self, mut offset: usize, parts: &[&[u8]]) {
+        for part in parts {
+            // SAFETY: the caller says so.
+            unsafe { self.byte(offset).copy_from_nonoverlapping(part.as_ptr(), part.len()) };
+            offset += part.len();
+        }
+    }
+
     fn layout(&self) -> Layout {
-        layout(self.shape().form(), self.key_len(), self.shape().area_len())
+        layout(self.shape().form(), self.key_len(), self.shape().area_len() + self.extension_len())
     }
 
     fn key_len(&self) -> usize {
-        if !self.shape().has(LONG_KEY) {
-            return self.shape().key_len();
-        }
-        // SAFETY: `new` wrote it there (3), aligned as the block is.
-        unsafe { self.byte(HEADER_BYTES).cast::<usize>().read() }
+        self.lengths().map_or(self.shape().key_len(), |lengths| lengths.key as usize)
+    }
+
+    fn extension_len(&self) -> usize {
+        self.lengths().map_or(0, |lengths| lengths.extension as usize)
+    }
+
+    fn lengths(&self) -> Option<Lengths> {
+        // SAFETY: `new` wrote them there (3), aligned as the block is.
+        self.shape().has(LENGTHS).then(|| unsafe { self.byte(HEADER_BYTES).cast::<Lengths>().read() })
+    }
+
+    fn extension_offset(&self) -> usize {
+        self.area_offset() + self.shape().area_len()
     }
 
     fn shape(&self) -> Shape {
@@ -285,12 +360,16 @@ impl Drop for Block {
     }
 }
 
+fn len_of(parts: &[&[u8]]) -> usize {
+    parts.iter().map(|part| part.len()).sum()
+}
+
 fn area_of(shape: Shape) -> Area {
     if shape.has(HASH) { Area::Hash } else { Area::String }
 }
 
 fn expiry_offset(form: u8) -> usize {
-    HEADER_BYTES + if form & LONG_KEY != 0 { size_of::<usize>() } else { 0 }
+    HEADER_BYTES + if form & LENGTHS != 0 { size_of::<Lengths>() } else { 0 }
 }
 
 fn value_offset(form: u8) -> usize {
@@ -301,9 +380,9 @@ fn key_offset(form: u8) -> usize {
     value_offset(form) + if form & VALUE != 0 { size_of::<Value>() } else { 0 }
 }
 
-fn layout(form: u8, key_len: usize, area_len: usize) -> Layout {
+fn layout(form: u8, key_len: usize, behind_key: usize) -> Layout {
     #[allow(clippy::expect_used, reason = "arguments are limited to 512 MiB, and areas are short")]
-    Layout::from_size_align(key_offset(form) + key_len + area_len, 8)
+    Layout::from_size_align(key_offset(form) + key_len + behind_key, 8)
         .expect("keys are shorter than an isize has numbers")
 }
 

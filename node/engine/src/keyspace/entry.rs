@@ -4,6 +4,7 @@ use std::fmt;
 
 use super::block::{AREA_BYTES_MAX, Area, Block};
 use super::expiring_hash::ExpiringHash;
+use super::extension::{Extension, Marks};
 use super::hash::Seed;
 use super::hashes::{Hash, HashRef};
 use super::packed::{Found, PACKED_ITEM_BYTES_MAX, PackedRef};
@@ -51,6 +52,57 @@ impl Entry {
         } else {
             Block::with_value(db, key, Value::Bytes(Box::new(string.to_vec())), expires)
         })
+    }
+
+    /// An entry with a string and an extension. `stamp` is kept if that has tags.
+    pub(super) fn extended(
+        (db, key): (u8, &[u8]),
+        string: &[u8],
+        expires_at: Option<UnixMs>,
+        extension: &Extension<'_>,
+        stamp: u64,
+    ) -> Self {
+        with_parts(extension, stamp, |parts| {
+            let expires = expires_at.map(stored);
+            Self(if string.len() <= SHORT_BYTES_MAX {
+                Block::extended_area(db, key, Area::String, &[string], expires, parts)
+            } else {
+                Block::extended_value(db, key, Value::Bytes(Box::new(string.to_vec())), expires, parts)
+            })
+        })
+    }
+
+    #[inline]
+    pub(super) fn may_be_extended(&self) -> bool {
+        self.0.may_be_extended()
+    }
+
+    #[inline]
+    pub(crate) fn extension(&self) -> Extension<'_> {
+        if self.may_be_extended() { self.stamped_extension().0 } else { Extension::default() }
+    }
+
+    pub(crate) fn marks(&self) -> Marks {
+        self.extension().marks
+    }
+
+    /// The extension, and the stamp that stands behind its tags; 0 without tags.
+    pub(super) fn stamped_extension(&self) -> (Extension<'_>, u64) {
+        let Extension { marks, tags } = Extension::read(self.0.extension()).unwrap_or_default();
+        let (stamp, tags) = tags.split_last().unwrap_or((&[0; 8], &[]));
+        (Extension { marks, tags }, u64::from_le_bytes(*stamp))
+    }
+
+    /// Gives a string other marks or another stamp.
+    pub(super) fn extend(&mut self, marks: Marks, stamp: u64) {
+        let tags = self.extension().tags.to_vec();
+        with_parts(&Extension { marks, tags: &tags }, stamp, |parts| {
+            if !self.0.overwrite_extension(parts) {
+                let (db, key, expires) = (self.0.db(), self.0.key().to_vec(), self.expires_at().map(stored));
+                let other = self.moved_with(db, &key, expires, parts);
+                drop(self.replace(other));
+            }
+        });
     }
 
     /// Has its first bytes come nearer.
@@ -242,10 +294,16 @@ impl Entry {
 
     /// Another allocation with what this one has, which is worth nothing then.
     fn moved(&mut self, db: u8, key: &[u8], expires: Option<u64>) -> Self {
+        let extension = self.0.extension().to_vec();
+        self.moved_with(db, key, expires, &[&extension])
+    }
+
+    /// The same with an extension of these parts.
+    fn moved_with(&mut self, db: u8, key: &[u8], expires: Option<u64>, extension: &[&[u8]]) -> Self {
         Self(match self.0.area() {
-            Some((area, bytes)) => Block::with_area(db, key, area, &[bytes], expires),
+            Some((area, bytes)) => Block::extended_area(db, key, area, &[bytes], expires, extension),
             None => {
-                let mut other = Block::with_value(db, key, nothing(), expires);
+                let mut other = Block::extended_value(db, key, nothing(), expires, extension);
                 if let (Some(new), Some(old)) = (other.value_mut(), self.0.value_mut()) {
                     std::mem::swap(new, old);
                 }
@@ -256,7 +314,8 @@ impl Entry {
 
     /// Becomes this string, whatever it was. Returns what it was if that takes long to drop.
     pub(crate) fn put_string(&mut self, string: &[u8], expires_at: Option<UnixMs>) -> Option<Value> {
-        if let Some((Area::String, old)) = self.0.area_mut()
+        if !self.may_be_extended()
+            && let Some((Area::String, old)) = self.0.area_mut()
             && old.len() == string.len()
         {
             old.copy_from_slice(string);
@@ -266,8 +325,28 @@ impl Entry {
         self.replace(Self::string(self.0.db(), self.0.key(), string, expires_at)).take_slow_value()
     }
 
+    /// The same for a string with an extension.
+    pub(super) fn put_extended(
+        &mut self,
+        string: &[u8],
+        expires_at: Option<UnixMs>,
+        extension: &Extension<'_>,
+        stamp: u64,
+    ) -> Option<Value> {
+        if matches!(self.0.area(), Some((Area::String, old)) if old.len() == string.len())
+            && with_parts(extension, stamp, |parts| self.0.overwrite_extension(parts))
+            && let Some((_, old)) = self.0.area_mut()
+        {
+            old.copy_from_slice(string);
+            self.set_expires_at(expires_at);
+            return None;
+        }
+        self.replace(Self::extended((self.0.db(), self.0.key()), string, expires_at, extension, stamp))
+            .take_slow_value()
+    }
+
     /// Goes on as another allocation of the same key, and returns the former.
-    fn replace(&mut self, mut other: Self) -> Self {
+    pub(super) fn replace(&mut self, mut other: Self) -> Self {
         other.0.set_usage(self.0.usage());
         other.0.set_tag(self.0.tag());
         std::mem::replace(self, other)
@@ -279,8 +358,11 @@ impl Entry {
         Some(std::mem::replace(value, nothing()))
     }
 
-    /// Writes bytes into a string at an offset; a gap before it is filled with zeros.
+    /// Writes bytes into a string at an offset; a gap before it is filled with zeros. It loses the mark `cas`, which named its value.
     pub(crate) fn splice(&mut self, offset: usize, bytes: &[u8]) -> Result<(), BadRecord> {
+        if self.marks().cas != 0 {
+            self.extend(Marks { cas: 0, ..self.marks() }, self.stamped_extension().1);
+        }
         let end = offset.checked_add(bytes.len()).ok_or(BadRecord::Diverged)?;
         let short = match self.0.area_mut() {
             Some((Area::String, short)) => short,
@@ -304,7 +386,8 @@ impl Entry {
         if let Some(place) = string.get_mut(offset..end) {
             place.copy_from_slice(bytes);
         }
-        let longer = Self::string(self.0.db(), self.0.key(), &string, self.expires_at());
+        let (extension, stamp) = self.stamped_extension();
+        let longer = Self::extended((self.0.db(), self.0.key()), &string, self.expires_at(), &extension, stamp);
         drop(self.replace(longer));
         Ok(())
     }
@@ -329,7 +412,7 @@ impl Entry {
     pub(crate) fn describe(&self, mut visit: impl FnMut(Change<'_>)) {
         let expires_at = self.expires_at();
         match self.value() {
-            ValueRef::String(value) => return visit(Change::Put { value, expires_at }),
+            ValueRef::String(value) => return visit(Change::put(value, expires_at, self.extension())),
             ValueRef::Hash(hash) => {
                 hash.iter().for_each(|(field, value)| visit(Change::HashSet { field, value }));
                 hash.expiries().for_each(|(field, at)| visit(Change::HashExpire { field, at: Some(at) }));
@@ -351,7 +434,12 @@ impl Entry {
 
     pub(crate) fn digest(&self) -> u64 {
         let expires = self.0.expires();
-        digest_of(0, &[&[self.db()], self.key(), &expires.to_le_bytes(), &self.value().digest().to_le_bytes()])
+        let plain =
+            digest_of(0, &[&[self.db()], self.key(), &expires.to_le_bytes(), &self.value().digest().to_le_bytes()]);
+        match self.extension() {
+            none if none.is_empty() => plain,
+            some => digest_of(8, &[&plain.to_le_bytes(), some.head().bytes(), some.tags.as_flattened()]),
+        }
     }
 }
 
@@ -361,6 +449,13 @@ impl fmt::Debug for Entry {
         shown.field("db", &self.db()).field("key", &self.key()).field("expires_at", &self.expires_at());
         shown.field("value", &self.value()).finish()
     }
+}
+
+/// Passes on an extension as an entry holds it.
+fn with_parts<R>(extension: &Extension<'_>, stamp: u64, write: impl FnOnce(&[&[u8]]) -> R) -> R {
+    let stamp = stamp.to_le_bytes();
+    let stamp: &[u8] = if extension.tags.is_empty() { &[] } else { &stamp };
+    write(&[extension.head().bytes(), extension.tags.as_flattened(), stamp])
 }
 
 /// The first millisecond of 1970 stands for "none"; it is as much in the past as the second.

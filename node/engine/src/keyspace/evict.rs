@@ -2,8 +2,8 @@
 
 use std::cmp::Reverse;
 
+use super::buckets::is_bucket;
 use super::entry::Entry;
-use super::hash::Rng;
 use super::usage::Noted;
 use super::{Key, Lane};
 use crate::engine::Eviction;
@@ -23,26 +23,31 @@ impl Eviction {
 
 impl Lane {
     /// The key that is best evicted, out of a few that are drawn from some of the slots, other than `spared`; `None` if the policy allows
-    /// none there.
+    /// none there. It is of the bucket that `db` names, or else of no bucket.
     pub(crate) fn find_victim(
         &mut self,
+        db: u8,
         now: UnixMs,
         among: LaneSlots,
         spared: Option<&Key<'_>>,
     ) -> Option<(u8, Box<[u8]>)> {
-        let policy = self.eviction;
-        if policy == Eviction::NoEviction || (policy.only_volatile() && self.volatile(among) == 0) {
+        let policy = if is_bucket(db) { self.eviction.in_buckets() } else { self.eviction };
+        let has_volatile = || self.tables_with(db, among).any(|table| table.entries.tally > 0);
+        if policy == Eviction::NoEviction
+            || (policy.only_volatile() && !has_volatile())
+            || self.len_with(db, among) == 0
+        {
             return None;
         }
         if policy.notes() == Noted::Queue {
-            return self.find_unused(among, spared);
+            return self.find_unused(db, among, spared);
         }
         let mut rng = self.rng.clone();
         let may_go = |entry: &&Entry| {
             (!policy.only_volatile() || entry.expires_at().is_some())
                 && spared.is_none_or(|key| !entry.is(key.db, key.bytes))
         };
-        let drawn = (0..DRAWS_MAX).filter_map(|_| self.sample(among, &mut rng)).filter(may_go).take(SAMPLES);
+        let drawn = (0..DRAWS_MAX).filter_map(|_| self.sample(db, among, &mut rng)).filter(may_go).take(SAMPLES);
         // Least first: the one that was idle longest, used least, or expires soonest.
         let victim = drawn.min_by_key(|entry| match policy {
             Eviction::AllKeysLru | Eviction::VolatileLru => Reverse(u64::from(entry.usage().idle_s(now))),
@@ -51,21 +56,9 @@ impl Lane {
             _ => Reverse(0),
         });
         // Where keys with an expiry are too rare to be drawn, the first that is met will do.
-        let victim = victim.or_else(|| self.entries_among(among).find(may_go));
+        let victim = victim.or_else(|| self.entries_with(db, among).find(may_go));
         let victim = victim.map(|entry| (entry.db(), entry.key().into()));
         self.rng = rng;
         victim
-    }
-
-    /// Any entry of some of the slots, each about as likely as any other.
-    pub(crate) fn sample(&self, among: LaneSlots, rng: &mut Rng) -> Option<&Entry> {
-        let mut rank = rng.below(self.len_among(among));
-        for table in self.tables(among) {
-            if rank < table.entries.len() {
-                return table.entries.sample(rng);
-            }
-            rank -= table.entries.len();
-        }
-        None
     }
 }

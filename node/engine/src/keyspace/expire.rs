@@ -3,7 +3,9 @@
 //! Each slot knows a time before which nothing in it expires, and each lane the earliest of these, so that lanes without anything expired cost
 //! one comparison. A slot that may have some is swept in hash order, in as many calls as the budget makes of it.
 
-use super::{Key, Lane};
+use std::collections::BTreeMap;
+
+use super::{Key, Lane, Seed, SlotTable};
 use crate::keyspace::ValueRef;
 use crate::slots::LaneSlots;
 use crate::time::UnixMs;
@@ -24,46 +26,25 @@ impl Lane {
     ///
     /// The caller deletes all of it before it lets the lane go, or says with [`look_again`](Self::look_again) which hashes it left.
     pub(crate) fn find_expired(&mut self, now: UnixMs, among: LaneSlots, budget: &mut usize) -> Expired {
-        let mut expired = Expired::default();
         if self.next_expiry > now {
-            return expired;
+            return Expired::default();
         }
-        let seed = self.seed;
-        for (place, table) in self.slots.iter_mut().enumerate() {
-            if table.next_expiry > now || !among.has(place) {
-                continue;
-            }
-            if *budget == 0 {
-                return expired;
-            }
-            let (from, mut earliest) = self.sweeps.remove(&place).unwrap_or((0, UnixMs(u64::MAX)));
-            let mut entries = table.entries.iter_from(seed, from);
-            let stopped_at = loop {
-                let Some((hash, entry)) = entries.next() else { break None };
-                if *budget == 0 {
-                    break Some(hash);
-                }
-                *budget -= 1;
-                if entry.is_expired(now) {
-                    expired.keys.push((entry.db(), entry.key().into()));
-                    continue;
-                }
-                earliest = earliest.min(entry.expires_at().unwrap_or(earliest));
-                match entry.next_field_expiry() {
-                    Some(at) if at <= now => expired.hashes.push((entry.db(), entry.key().into())),
-                    Some(at) => earliest = earliest.min(at),
-                    None => {}
-                }
-            };
-            drop(entries);
-            match stopped_at {
-                Some(hash) => {
-                    self.sweeps.insert(place, (hash, earliest));
-                }
-                None => table.next_expiry = earliest,
-            }
+        let mut search = Search { now, seed: self.seed, budget, sweeps: &mut self.sweeps, expired: Expired::default() };
+        for (place, table) in self.slots.iter_mut().enumerate().filter(|(place, _)| among.has(*place)) {
+            search.look_at((0, place), table);
         }
-        self.next_expiry = self.slots.iter().map(|table| table.next_expiry).min().unwrap_or(UnixMs(u64::MAX));
+        for (db, own) in self.buckets.of_db.iter_mut().filter(|(_, own)| own.next_expiry <= now) {
+            let mut earliest = UnixMs(u64::MAX);
+            for (place, table) in own.iter_mut() {
+                if among.has(place) {
+                    search.look_at((*db, place), table);
+                }
+                earliest = earliest.min(table.next_expiry);
+            }
+            own.next_expiry = earliest;
+        }
+        let expired = search.expired;
+        self.next_expiry = self.earliest_expiry();
         expired
     }
 
@@ -76,7 +57,44 @@ impl Lane {
     /// Has the next search come back to a hash in time.
     pub(crate) fn look_again(&mut self, key: &Key<'_>) {
         if let Some(at) = self.entry(key).and_then(|entry| entry.next_field_expiry()) {
-            self.note_expiry(key.slot, at);
+            self.note_expiry(key, at);
         }
+    }
+}
+
+struct Search<'a> {
+    now: UnixMs,
+    seed: Seed,
+    budget: &'a mut usize,
+    sweeps: &'a mut BTreeMap<(u8, usize), (u64, UnixMs)>,
+    expired: Expired,
+}
+
+impl Search<'_> {
+    /// Goes on with the sweep of a table, if something there may have expired and the budget is not spent.
+    fn look_at(&mut self, sweep: (u8, usize), table: &mut SlotTable) {
+        let Self { now, seed, ref mut budget, ref mut sweeps, ref mut expired } = *self;
+        if table.next_expiry > now || **budget == 0 {
+            return;
+        }
+        let (from, mut earliest) = sweeps.remove(&sweep).unwrap_or((0, UnixMs(u64::MAX)));
+        for (hash, entry) in table.entries.iter_from(seed, from) {
+            if **budget == 0 {
+                sweeps.insert(sweep, (hash, earliest));
+                return;
+            }
+            **budget -= 1;
+            if entry.is_expired(now) {
+                expired.keys.push((entry.db(), entry.key().into()));
+                continue;
+            }
+            earliest = earliest.min(entry.expires_at().unwrap_or(earliest));
+            match entry.next_field_expiry() {
+                Some(at) if at <= now => expired.hashes.push((entry.db(), entry.key().into())),
+                Some(at) => earliest = earliest.min(at),
+                None => {}
+            }
+        }
+        table.next_expiry = earliest;
     }
 }

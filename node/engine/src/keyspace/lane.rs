@@ -6,12 +6,16 @@ use std::sync::atomic::AtomicBool;
 
 use ringmaster_ring::{Seq, Slot};
 
+use super::buckets::{BucketTables, BucketTallies, is_bucket};
 use super::entry::Entry;
+use super::extension::Extension;
 use super::garbage::Garbage;
 use super::hash::{Rng, Seed};
 use super::prefetch::prefetch;
 use super::queues::Queues;
 use super::table::HashTable;
+use super::tables::place_of;
+use super::tags::FlushedTags;
 use super::tokens::Tokens;
 use super::usage::{Noted, Usage};
 use super::value::Value;
@@ -26,7 +30,12 @@ use crate::time::UnixMs;
 
 #[derive(Debug)]
 pub(crate) struct Lane {
+    /// The tables that databases 0 to 15 share.
     pub(super) slots: Box<[SlotTable]>,
+    pub(super) buckets: BucketTables,
+    pub(super) flushed_tags: Arc<FlushedTags>,
+    /// The slots in which entries may have tags.
+    pub(super) tagged: LaneSlots,
     /// The highest sequence of a record that touched this lane.
     pub(crate) last_seq: Seq,
     pub(crate) rng: Rng,
@@ -39,16 +48,23 @@ pub(crate) struct Lane {
     pub(crate) tokens: Tokens,
     /// No key of this lane expires before.
     pub(super) next_expiry: UnixMs,
-    /// Of slots (by their place here) whose search for expired keys is not at its end: how far it has come, and the earliest expiry that it
+    /// Of tables (see [`sweep_of`]) whose search for expired keys is not at its end: how far it has come, and the earliest expiry that it
     /// left behind.
-    pub(super) sweeps: BTreeMap<usize, (u64, UnixMs)>,
+    pub(super) sweeps: BTreeMap<(u8, usize), (u64, UnixMs)>,
     pub(super) seed: Seed,
     used_bytes: usize,
     len: usize,
-    volatile: usize,
-    /// How many keys each slot has of a database other than 0, by the database and the slot's place here. Nearly always there are none.
-    in_others: BTreeMap<(u8, usize), usize>,
-    watches: Watches,
+    pub(super) volatile: usize,
+    /// How many keys each slot has of a database from 1 to 15, by the database and the slot's place here. Nearly always there are none.
+    pub(super) in_others: BTreeMap<(u8, usize), usize>,
+    pub(super) watches: Watches,
+}
+
+/// What all lanes of an engine have in common.
+#[derive(Debug, Default)]
+pub(crate) struct Common {
+    pub(crate) flushed_tags: Arc<FlushedTags>,
+    pub(crate) tallies: Arc<BucketTallies>,
 }
 
 /// One slot's entries. It is one line of the processor's cache, so that a lookup waits for it once.
@@ -58,7 +74,7 @@ pub(crate) struct SlotTable {
     /// Its tally counts the entries that have an expiry.
     pub(super) entries: HashTable<Entry>,
     /// What the entries take: so a slot can be taken out whole, whatever its size.
-    used_bytes: usize,
+    pub(super) used_bytes: usize,
     /// No key of this slot expires before.
     pub(super) next_expiry: UnixMs,
 }
@@ -72,10 +88,13 @@ impl Default for SlotTable {
 }
 
 impl Lane {
-    pub(crate) fn new(seed: Seed, eviction: Eviction, number: usize, tokens: Tokens) -> Self {
+    pub(crate) fn new(seed: Seed, eviction: Eviction, number: usize, tokens: Tokens, common: &Common) -> Self {
         let Seed([k0, _]) = seed;
         Self {
             slots: (0..SLOTS_PER_LANE).map(|_| SlotTable::default()).collect(),
+            buckets: BucketTables::new(Arc::clone(&common.tallies)),
+            flushed_tags: Arc::clone(&common.flushed_tags),
+            tagged: LaneSlots::NONE,
             last_seq: Seq(0),
             rng: Rng::new(k0.wrapping_add(number as u64).wrapping_mul(0x9e37_79b9_7f4a_7c15)),
             eviction,
@@ -103,44 +122,10 @@ impl Lane {
         self.len
     }
 
-    /// How many keys some of the slots have.
-    pub(crate) fn len_among(&self, among: LaneSlots) -> usize {
-        if among.is_all() { self.len } else { self.tables(among).map(|table| table.entries.len()).sum() }
-    }
-
-    /// How many keys with an expiry some of the slots have.
-    pub(crate) fn volatile(&self, among: LaneSlots) -> usize {
-        if among.is_all() {
-            return self.volatile;
-        }
-        self.tables(among).map(|table| table.entries.tally as usize).sum()
-    }
-
-    /// How many keys of one database some of the slots have.
-    pub(crate) fn len_of_db(&self, db: u8, among: LaneSlots) -> usize {
-        let sum = |from, to| {
-            let counts = self.in_others.range((from, 0)..=(to, SLOTS_PER_LANE));
-            counts.filter(|((_, place), _)| among.has(*place)).map(|(_, count)| count).sum::<usize>()
-        };
-        if db == 0 { self.len_among(among) - sum(1, u8::MAX) } else { sum(db, db) }
-    }
-
-    pub(super) fn tables(&self, among: LaneSlots) -> impl Iterator<Item = &SlotTable> {
-        self.slots.iter().enumerate().filter(move |(place, _)| among.has(*place)).map(|(_, table)| table)
-    }
-
-    /// The entries of a slot of this lane.
-    pub(crate) fn entries(&self, slot: Slot) -> Option<&HashTable<Entry>> {
-        self.slots.get(usize::from(slot.number()) % SLOTS_PER_LANE).map(|table| &table.entries)
-    }
-
-    pub(crate) fn entries_among(&self, among: LaneSlots) -> impl Iterator<Item = &Entry> {
-        self.tables(among).flat_map(|table| table.entries.iter())
-    }
-
-    /// The entry of a key, expired or not.
+    /// The entry of a key, expired or not. One that is flushed is absent.
     pub(crate) fn entry(&self, key: &Key<'_>) -> Option<&Entry> {
-        self.entries(key.slot)?.get(key.hash, |entry| entry.is(key.db, key.bytes))
+        let entry = self.entries(key.db, key.slot)?.get(key.hash, |entry| entry.is(key.db, key.bytes));
+        entry.filter(|entry| !self.is_flushed(entry))
     }
 
     /// The entry of a key that has not expired.
@@ -151,9 +136,9 @@ impl Lane {
     /// The same, noted as used.
     pub(crate) fn read(&mut self, key: &Key<'_>, now: UnixMs) -> Option<&Entry> {
         let (noted, rng) = (self.eviction.notes(), &mut self.rng);
-        let table = self.slots.get_mut(usize::from(key.slot.number()) % SLOTS_PER_LANE)?;
+        let table = table_of(&mut self.slots, &mut self.buckets, key)?;
         let entry = table.entries.get_mut(key.hash, |entry| entry.is(key.db, key.bytes))?;
-        if entry.is_expired(now) {
+        if entry.is_expired(now) || self.flushed_tags.ends(entry) {
             return None;
         }
         let (usage, mut touched) = (entry.usage(), entry.usage());
@@ -167,7 +152,7 @@ impl Lane {
 
     /// Says how lately or how often a key was used, which is no change of its data.
     pub(crate) fn set_usage(&mut self, key: &Key<'_>, usage: Usage) {
-        let table = self.slots.get_mut(usize::from(key.slot.number()) % SLOTS_PER_LANE);
+        let table = table_of(&mut self.slots, &mut self.buckets, key);
         if let Some(entry) = table.and_then(|table| table.entries.get_mut(key.hash, |e| e.is(key.db, key.bytes))) {
             entry.set_usage(usage);
         }
@@ -179,15 +164,15 @@ impl Lane {
     }
 
     /// Has the part of a slot's table come nearer that says where a key is.
-    pub(crate) fn prefetch_place(&self, slot: Slot, hash: u64) {
-        if let Some(entries) = self.entries(slot) {
+    pub(crate) fn prefetch_place(&self, db: u8, slot: Slot, hash: u64) {
+        if let Some(entries) = self.entries(db, slot) {
             prefetch(entries.place(hash));
         }
     }
 
     /// The same for the entry itself.
-    pub(crate) fn prefetch_entry(&self, slot: Slot, hash: u64) {
-        if let Some(entry) = self.entries(slot).and_then(|entries| entries.get(hash, |_| true)) {
+    pub(crate) fn prefetch_entry(&self, db: u8, slot: Slot, hash: u64) {
+        if let Some(entry) = self.entries(db, slot).and_then(|entries| entries.get(hash, |_| true)) {
             entry.prefetch();
         }
     }
@@ -231,6 +216,25 @@ impl Lane {
                 self.garbage.extend(replaced);
                 Ok(())
             }
+            Change::PutExtended { value, expires_at, extension } => {
+                let (stamp, mut replaced) = (self.stamp(key, &extension), None);
+                self.change(
+                    key,
+                    now,
+                    || Entry::extended((key.db, key.bytes), value, expires_at, &extension, stamp),
+                    |entry| {
+                        replaced = entry.put_extended(value, expires_at, &extension, stamp);
+                        Ok(())
+                    },
+                )?;
+                self.garbage.extend(replaced);
+                Ok(())
+            }
+            Change::Mark { marks } => self.change_present(key, now, |entry| {
+                entry.value().string().ok_or(BadRecord::Diverged)?;
+                entry.extend(marks, entry.stamped_extension().1);
+                Ok(())
+            }),
             Change::Splice { offset, bytes } => {
                 let offset = usize::try_from(offset).map_err(|_| BadRecord::Diverged)?;
                 if self.entry(key).is_none() {
@@ -257,7 +261,7 @@ impl Lane {
                     entry.set_field_expiry(seed, field, at).then_some(()).ok_or(BadRecord::Diverged)
                 })?;
                 if let Some(at) = at {
-                    self.note_expiry(key.slot, at);
+                    self.note_expiry(key, at);
                 }
                 Ok(())
             }
@@ -351,12 +355,14 @@ impl Lane {
             self.watches = watches;
         }
         match db {
-            Some(db) if self.len_of_db(db, LaneSlots::ALL) < self.len => {
-                let of_db = self.entries_among(among).filter(|entry| entry.db() == db);
-                let doomed: Vec<Box<[u8]>> = of_db.map(|entry| entry.key().into()).collect();
+            Some(db) if is_bucket(db) => self.take_bucket(db, among),
+            Some(db) if self.len_of_db(db, LaneSlots::ALL) < self.len_with(db, LaneSlots::ALL) => {
+                let entries = self.tables_with(db, among).flat_map(|table| table.entries.iter());
+                let doomed: Vec<Box<[u8]>> = entries.filter(|e| e.db() == db).map(|entry| entry.key().into()).collect();
                 doomed.iter().for_each(|bytes| self.remove(&Key::new(self.seed, db, bytes)));
             }
-            _ => self.take_tables(among),
+            Some(_) => self.take_shared(among),
+            None => self.take_tables(among),
         }
     }
 
@@ -373,24 +379,49 @@ impl Lane {
 
     /// Takes whole slots out, in a time that does not depend on what they hold.
     fn take_tables(&mut self, among: LaneSlots) {
-        let Self { slots, used_bytes, len, volatile, in_others, sweeps, garbage, .. } = self;
-        for (place, table) in slots.iter_mut().enumerate() {
-            if !among.has(place) || table.entries.is_empty() {
-                continue;
+        let buckets: Vec<u8> = self.buckets.of_db.keys().copied().collect();
+        buckets.into_iter().for_each(|db| self.take_bucket(db, among));
+        self.take_shared(among);
+    }
+
+    fn take_shared(&mut self, among: LaneSlots) {
+        for place in among.places() {
+            if let Some(table) = self.slots.get_mut(place).filter(|table| !table.entries.is_empty()).map(std::mem::take)
+            {
+                self.discard(sweep_of(0, place), table);
             }
-            let table = std::mem::take(table);
-            *used_bytes -= table.used_bytes;
-            *len -= table.entries.len();
-            *volatile -= table.entries.tally as usize;
-            sweeps.remove(&place);
-            garbage.take_in(table.entries, table.used_bytes);
         }
-        in_others.retain(|(_, place), _| !among.has(*place));
-        self.next_expiry = self.slots.iter().map(|table| table.next_expiry).min().unwrap_or(UnixMs(u64::MAX));
+        self.in_others.retain(|(_, place), _| !among.has(*place));
+        self.next_expiry = self.earliest_expiry();
+    }
+
+    fn take_bucket(&mut self, db: u8, among: LaneSlots) {
+        self.buckets.take(db, among).into_iter().for_each(|(place, table)| self.discard((db, place), table));
+    }
+
+    /// Keeps the accounts for a table that was taken out.
+    fn discard(&mut self, sweep: (u8, usize), table: SlotTable) {
+        self.used_bytes -= table.used_bytes;
+        self.len -= table.entries.len();
+        self.volatile -= table.entries.tally as usize;
+        self.sweeps.remove(&sweep);
+        if !table.entries.is_empty() {
+            self.garbage.take_in(table.entries, table.used_bytes);
+        }
     }
 
     pub(crate) fn digest(&self, slot: Slot) -> u64 {
-        self.entries(slot).map_or(0, |entries| entries.iter().fold(0, |sum, entry| sum.wrapping_add(entry.digest())))
+        let entries = self.in_hash_order(slot, 0).filter(|(_, entry)| !self.is_flushed(entry));
+        entries.fold(0, |sum, (_, entry)| sum.wrapping_add(entry.digest()))
+    }
+
+    /// The stamp of an entry that is written now.
+    fn stamp(&mut self, key: &Key<'_>, extension: &Extension<'_>) -> u64 {
+        if extension.tags.is_empty() {
+            return 0;
+        }
+        self.tagged = self.tagged.with(place_of(key.slot));
+        self.flushed_tags.stamp()
     }
 
     /// Changes a value other than a short string, made empty if the key is absent.
@@ -436,13 +467,20 @@ impl Lane {
         make: impl FnOnce() -> Entry,
         change: impl FnOnce(&mut Entry) -> Result<(), BadRecord>,
     ) -> Result<(), BadRecord> {
-        let place = usize::from(key.slot.number()) % SLOTS_PER_LANE;
-        let Some(table) = self.slots.get_mut(place) else { return Ok(()) };
+        let place = place_of(key.slot);
+        if is_bucket(key.db) {
+            self.used_bytes += self.buckets.provide(key.db, place);
+        }
+        let Some(table) = table_of(&mut self.slots, &mut self.buckets, key) else { return Ok(()) };
         let is = |entry: &Entry| entry.is(key.db, key.bytes);
         let (before_bytes, was_volatile, expires_at, bytes) = match table.entries.get_mut(key.hash, is) {
             Some(entry) => {
                 let (before, was_volatile) = (entry.bytes(), entry.expires_at().is_some());
-                change(entry)?;
+                if self.flushed_tags.ends(entry) {
+                    self.garbage.extend(entry.replace(make()).take_slow_value());
+                } else {
+                    change(entry)?;
+                }
                 (before, was_volatile, entry.expires_at(), entry.bytes())
             }
             None => {
@@ -453,7 +491,7 @@ impl Lane {
                     Noted::Queue => self.queues.enter(key.hash),
                 });
                 self.len += 1;
-                if key.db != 0 {
+                if key.db != 0 && !is_bucket(key.db) {
                     *self.in_others.entry((key.db, place)).or_default() += 1;
                 }
                 let after = (0, false, entry.expires_at(), entry.bytes());
@@ -472,23 +510,32 @@ impl Lane {
         }
         if let Some(at) = expires_at {
             table.next_expiry = table.next_expiry.min(at);
-            self.next_expiry = self.next_expiry.min(at);
-            if let Some((_, earliest)) = self.sweeps.get_mut(&place) {
-                *earliest = (*earliest).min(at);
-            }
+            self.note_expiry_in_lane(key, at);
+        }
+        if is_bucket(key.db) {
+            self.buckets.tallies.change(key.db, (usize::from(before_bytes > 0), before_bytes), (1, bytes));
         }
         Ok(())
     }
 
-    /// Has the search for what has expired look at a slot in time.
-    pub(super) fn note_expiry(&mut self, slot: Slot, at: UnixMs) {
-        let place = usize::from(slot.number()) % SLOTS_PER_LANE;
-        if let Some(table) = self.slots.get_mut(place) {
+    /// Has the search for what has expired look at a key's table in time.
+    pub(super) fn note_expiry(&mut self, key: &Key<'_>, at: UnixMs) {
+        if let Some(table) = table_of(&mut self.slots, &mut self.buckets, key) {
             table.next_expiry = table.next_expiry.min(at);
         }
+        self.note_expiry_in_lane(key, at);
+    }
+
+    #[inline]
+    fn note_expiry_in_lane(&mut self, key: &Key<'_>, at: UnixMs) {
         self.next_expiry = self.next_expiry.min(at);
-        if let Some((_, earliest)) = self.sweeps.get_mut(&place) {
+        if let Some((_, earliest)) = self.sweeps.get_mut(&sweep_of(key.db, place_of(key.slot))) {
             *earliest = (*earliest).min(at);
+        }
+        if is_bucket(key.db)
+            && let Some(own) = self.buckets.of_db.get_mut(&key.db)
+        {
+            own.next_expiry = own.next_expiry.min(at);
         }
     }
 
@@ -522,25 +569,30 @@ impl Lane {
     }
 
     /// Puts an entry of this key where there is none.
-    pub(crate) fn put(&mut self, key: &Key<'_>, entry: Entry, now: UnixMs) {
+    pub(crate) fn put(&mut self, key: &Key<'_>, mut entry: Entry, now: UnixMs) {
         self.signal(key, &Change::Put { value: b"", expires_at: None }, now);
+        if !entry.extension().tags.is_empty() {
+            // What was flushed before in its new database or slot does not concern it.
+            let stamp = self.stamp(key, &entry.extension());
+            entry.extend(entry.marks(), stamp);
+        }
         let next_field_expiry = entry.next_field_expiry();
         let put = self.change(key, now, || entry, |_| Err(BadRecord::Diverged));
         if let Some(at) = next_field_expiry {
-            self.note_expiry(key.slot, at);
+            self.note_expiry(key, at);
         }
         debug_assert!(put.is_ok(), "{key:?} is there");
     }
 
-    fn remove(&mut self, key: &Key<'_>) {
+    pub(super) fn remove(&mut self, key: &Key<'_>) {
         if let Some(mut entry) = self.take_out(key) {
             self.garbage.extend(entry.take_slow_value());
         }
     }
 
     fn take_out(&mut self, key: &Key<'_>) -> Option<Entry> {
-        let place = usize::from(key.slot.number()) % SLOTS_PER_LANE;
-        let table = self.slots.get_mut(place)?;
+        let place = place_of(key.slot);
+        let table = table_of(&mut self.slots, &mut self.buckets, key)?;
         let entry = table.entries.remove(self.seed, key.hash, |entry| entry.is(key.db, key.bytes))?;
         let (bytes, is_volatile) = (entry.bytes(), entry.expires_at().is_some());
         self.used_bytes -= bytes;
@@ -548,7 +600,13 @@ impl Lane {
         self.len -= 1;
         self.volatile -= usize::from(is_volatile);
         table.entries.tally -= u32::from(is_volatile);
-        if key.db != 0
+        if is_bucket(key.db) {
+            let is_last = table.entries.is_empty();
+            self.buckets.tallies.change(key.db, (1, bytes), (0, 0));
+            if is_last {
+                self.take_bucket(key.db, LaneSlots::NONE.with(place));
+            }
+        } else if key.db != 0
             && let Some(count) = self.in_others.get_mut(&(key.db, place))
         {
             *count -= 1;
@@ -569,6 +627,20 @@ impl Lane {
             self.watches.tell(key, fate);
         }
     }
+}
+
+#[inline]
+fn table_of<'l>(
+    shared: &'l mut [SlotTable],
+    buckets: &'l mut BucketTables,
+    key: &Key<'_>,
+) -> Option<&'l mut SlotTable> {
+    if is_bucket(key.db) { buckets.table_mut(key.db, place_of(key.slot)) } else { shared.get_mut(place_of(key.slot)) }
+}
+
+/// Names a table: its bucket's database, or 0 for one that is shared, and its slot's place in the lane.
+fn sweep_of(db: u8, place: usize) -> (u8, usize) {
+    (if is_bucket(db) { db } else { 0 }, place)
 }
 
 /// Whether somebody who waits for a key may have to hear of a change: what consumers do about entries that they have brings nothing.

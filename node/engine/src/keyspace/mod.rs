@@ -4,10 +4,12 @@
 //! a record on a replica. Out: entries to read. A lane knows neither locks nor the log: `engine` wraps it in the one and writes the other.
 
 mod block;
+mod buckets;
 mod entry;
 mod evict;
 mod expire;
 mod expiring_hash;
+mod extension;
 mod garbage;
 mod hash;
 mod hashes;
@@ -23,7 +25,9 @@ mod size_class;
 mod sorted_sets;
 mod streams;
 mod table;
+mod tables;
 mod tagged;
+mod tags;
 mod thin;
 mod tokens;
 mod usage;
@@ -31,18 +35,22 @@ mod value;
 mod waiting;
 mod watches;
 
+pub(crate) use buckets::is_bucket;
 pub(crate) use entry::Entry;
 pub(crate) use expire::Names;
+pub(crate) use extension::{Extension, Marks};
+pub use extension::{Tag, tag_of};
 pub(crate) use garbage::Garbage;
 pub(crate) use hash::{Rng, Seed, sip};
 pub(crate) use hashes::HashRef;
-pub(crate) use lane::{Lane, SlotTable};
+pub(crate) use lane::{Common, Lane, SlotTable};
 pub(crate) use lists::List;
 pub(crate) use prefetch::prefetch;
 pub(crate) use sets::Set;
 pub(crate) use sorted_sets::SortedSet;
 pub(crate) use streams::{Consumer, Fields, Group, Pending, Stream};
 pub(crate) use table::{HashTable, SCAN_SHIFT};
+pub(crate) use tags::FLUSH_BYTES;
 pub(crate) use tokens::{TOKEN_KEY_BYTES, Tokens};
 pub(crate) use usage::{Noted, Usage};
 pub(crate) use value::{Kind, ValueRef};

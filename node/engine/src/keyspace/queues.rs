@@ -68,7 +68,12 @@ fn name_of(hash: u64) -> u16 {
 
 impl Lane {
     /// The key of some of the slots that leaves next, other than `spared`.
-    pub(super) fn find_unused(&mut self, among: LaneSlots, spared: Option<&Key<'_>>) -> Option<(u8, Box<[u8]>)> {
+    pub(super) fn find_unused(
+        &mut self,
+        db: u8,
+        among: LaneSlots,
+        spared: Option<&Key<'_>>,
+    ) -> Option<(u8, Box<[u8]>)> {
         let mut rng = self.rng.clone();
         let small_max = u32::try_from(self.len()).unwrap_or(u32::MAX) / SMALL_DIVISOR;
         let mut found = None;
@@ -81,7 +86,7 @@ impl Lane {
                 (!place.is_main && age > small_max, place.is_main, age)
             };
             let may_go = |entry: &&Entry| spared.is_none_or(|key| !entry.is(key.db, key.bytes));
-            let drawn = (0..SAMPLES).filter_map(|_| self.sample(among, &mut rng)).filter(may_go);
+            let drawn = (0..SAMPLES).filter_map(|_| self.sample(db, among, &mut rng)).filter(may_go);
             let Some(oldest) = drawn.max_by_key(rank) else { break };
             let (db, bytes, place) = (oldest.db(), Box::<[u8]>::from(oldest.key()), oldest.usage().place());
             let key = Key::new(self.seed, db, &bytes);

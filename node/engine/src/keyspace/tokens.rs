@@ -1,11 +1,11 @@
 //! Which refill tokens are valid for the keys of a lane.
 //!
-//! A lane numbers its tokens. For a key it keeps the first and the last number given since the key's last change, and a change removes that
+//! One counter numbers the tokens of all lanes, and the flushes of tags. For a key a lane keeps the first and the last number given since the key's last change, and a change removes that
 //! entry. So to forget an entry is always safe: its refills are refused. Nothing here is replicated.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 
 use ringmaster_ring::Slot;
 
@@ -23,7 +23,7 @@ pub(crate) struct Tokens {
     by_age: BTreeMap<u64, Name>,
     /// The tenure in which these tokens were given.
     tenure: u64,
-    last_number: u64,
+    counter: Arc<AtomicU64>,
     /// How many keys have tokens in all lanes.
     total: Arc<AtomicUsize>,
 }
@@ -51,8 +51,8 @@ impl Name {
 }
 
 impl Tokens {
-    pub(crate) fn counted_in(total: Arc<AtomicUsize>) -> Self {
-        Self { total, ..Self::default() }
+    pub(crate) fn counted_in(total: Arc<AtomicUsize>, counter: Arc<AtomicU64>) -> Self {
+        Self { total, counter, ..Self::default() }
     }
 
     pub(crate) fn is_empty(&self) -> bool {
@@ -73,8 +73,7 @@ impl Tokens {
 
     /// Returns the number of a new token. All lanes together keep tokens for `keys_max` keys, and each for one at least.
     pub(crate) fn give(&mut self, key: &Key<'_>, held_until: UnixMs, keys_max: usize) -> u64 {
-        self.last_number += 1;
-        let (name, last) = (Name::of(key), self.last_number);
+        let (name, last) = (Name::of(key), self.counter.fetch_add(1, Ordering::Relaxed) + 1);
         let first = self.remove(name).map_or(last, |before| before.first);
         // Any lane may use one half of the room, since hash tags put many keys into one lane. The other half is divided among the lanes, so
         // that a full one does not starve the others.
@@ -116,6 +115,11 @@ impl Tokens {
         {
             self.remove(oldest);
         }
+    }
+
+    /// The lowest of the numbers that keys were given last.
+    pub(crate) fn oldest_number(&self) -> Option<u64> {
+        self.by_age.keys().next().copied()
     }
 
     fn oldest(&self) -> Option<Name> {

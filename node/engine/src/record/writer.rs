@@ -6,6 +6,7 @@ use ringmaster_ring::{Position, RingEpoch};
 use super::encoding::{FRAME_BYTES_MAX, varint, write_bytes, write_range, write_varint};
 use super::{Change, Effect, Effects, SAME_KEY, VERSION, op};
 use crate::engine::Import;
+use crate::keyspace::Extension;
 use crate::time::UnixMs;
 
 /// Collects the effects of one command. It keeps its allocation from record to record.
@@ -108,6 +109,11 @@ impl RecordWriter {
                 self.bytes.push(op::KNOWN_RING);
                 write_varint(ring, &mut self.bytes);
             }
+            Effect::FlushTag { db, tag, slots } => {
+                self.bytes.extend_from_slice(&[op::FLUSH_TAG, db]);
+                self.bytes.extend_from_slice(&tag);
+                write_range(&slots, &mut self.bytes);
+            }
             Effect::Keyed { db, key, change } => self.push_change(db, key, &change),
         }
     }
@@ -152,6 +158,8 @@ impl RecordWriter {
         let op = match change {
             Change::Put { expires_at: None, .. } => op::PUT,
             Change::Put { expires_at: Some(_), .. } => op::PUT_EXPIRING,
+            Change::PutExtended { .. } => op::PUT_EXTENDED,
+            Change::Mark { .. } => op::MARK,
             Change::Splice { .. } => op::SPLICE,
             Change::Del => op::DEL,
             Change::Expire { at: Some(_) } => op::EXPIRE,
@@ -183,6 +191,12 @@ impl RecordWriter {
                 }
                 write_bytes(value, out);
             }
+            Change::PutExtended { value, expires_at, extension } => {
+                write_varint(expires_at.map_or(0, |UnixMs(at)| at.saturating_add(1)), out);
+                write_extension(&extension, out);
+                write_bytes(value, out);
+            }
+            Change::Mark { marks } => write_extension(&Extension { marks, tags: &[] }, out),
             Change::Splice { offset, bytes } => {
                 write_varint(offset, out);
                 write_bytes(bytes, out);
@@ -217,4 +231,11 @@ impl RecordWriter {
             Change::Stream(change) => change.write(out),
         }
     }
+}
+
+fn write_extension(extension: &Extension<'_>, out: &mut Vec<u8>) {
+    let (head, tags) = (extension.head(), extension.tags.as_flattened());
+    write_varint((head.bytes().len() + tags.len()) as u64, out);
+    out.extend_from_slice(head.bytes());
+    out.extend_from_slice(tags);
 }

@@ -68,6 +68,7 @@ pub enum SessionCommand {
     Exec,
     Fcall,
     FcallRo,
+    Flushtag,
     Function,
     Hello,
     Info,
@@ -455,7 +456,7 @@ pub fn lookup(name: &[u8]) -> Option<&'static CommandSpec> {
 }
 
 /// A power of two, several times the number of commands: most names are found at the first try.
-const INDEX_SIZE: usize = 1024;
+const INDEX_SIZE: usize = 2048;
 
 static INDEX: LazyLock<Vec<Option<u16>>> = LazyLock::new(|| {
     let mut index = vec![None; INDEX_SIZE];

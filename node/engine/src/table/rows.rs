@@ -240,6 +240,9 @@ pub(super) static ROWS: &[CommandSpec] = rows! {
     "flushdb" -1 [WRITE DANGEROUS KEYSPACE] NO_KEYS Server "1.0.0" data(run::flushdb);
         "O(1) if all keys are in this database, O(N) otherwise; the memory is reclaimed by another thread";
         "Removes all keys from the current database.";
+    "flushtag" 2 [WRITE NOSCRIPT NO_MULTI] ONE_KEY Generic "7.2.0" session(SessionCommand::Flushtag);
+        "O(1) for each shard; the memory is reclaimed by another thread";
+        "Removes the keys that were set with a tag, in all shards.";
     "function" -2 [CONTAINER NOSCRIPT] NO_KEYS Scripting "7.0.0" session(SessionCommand::Function);
         "Depends on subcommand.";
         "A container for function commands.";

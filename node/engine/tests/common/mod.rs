@@ -5,9 +5,10 @@
 pub mod writes;
 
 use ringmaster_engine::{
-    Access, Ctx, Engine, EngineConfig, Executed, Parsed, Protocol, ReplyBuf, RequestParser, UnixMs, lookup,
+    Access, Ctx, Cursor, Engine, EngineConfig, Executed, Parsed, Protocol, ReplyBuf, RequestParser, UnixMs, lookup,
+    tag_of,
 };
-use ringmaster_ring::{FeatureLevel, Slot};
+use ringmaster_ring::{FeatureLevel, Slot, SlotRange};
 
 pub const NOW: UnixMs = UnixMs(1_700_000_000_000);
 
@@ -50,6 +51,40 @@ pub fn run_at(engine: &Engine, line: &str, now: UnixMs) -> String {
 
 pub fn run(engine: &Engine, line: &str) -> String {
     run_at(engine, line, NOW)
+}
+
+/// The same in any database.
+pub fn run_in(engine: &Engine, db: u8, line: &str, now: UnixMs) -> String {
+    let owned = words(line);
+    let args: Vec<&[u8]> = owned.iter().map(Vec::as_slice).collect();
+    let mut reply = ReplyBuf::new(Protocol::Resp2);
+    engine.execute(lookup(args[0]).unwrap(), &args, &Ctx { now, db, touches: true, permit: &always }, &mut reply);
+    show(reply.as_bytes())
+}
+
+pub const ALL_SLOTS: [SlotRange; 1] = [SlotRange { first: Slot::FIRST, last: Slot::LAST }];
+
+/// Says whether it was permitted.
+pub fn flush_tag(engine: &Engine, db: u8, slots: &[SlotRange], tag: &str) -> bool {
+    let ctx = Ctx { now: NOW, db, touches: false, permit: &always };
+    engine.flush_tag(slots, tag_of(tag.as_bytes()), &ctx) != Executed::NotPermitted
+}
+
+/// Frees all entries whose tags were flushed.
+pub fn sweep_tags(engine: &Engine) {
+    // The first call ends a pass that is under way.
+    (0..2).for_each(|_| _ = engine.tag_cycle(usize::MAX));
+}
+
+/// Makes a replica by a walk in small chunks, while nothing is written.
+pub fn walk_into(primary: &Engine, copy: &Engine) {
+    let (mut cursor, end) = (Cursor::start(), primary.log().end());
+    while !cursor.is_end() {
+        let mut chunk = Vec::new();
+        cursor = primary.walk(&cursor, end.seq, 100, &mut chunk).unwrap().next;
+        copy.apply_walk(&chunk).unwrap();
+    }
+    copy.finish_walk(end);
 }
 
 pub fn run3(engine: &Engine, line: &str) -> String {

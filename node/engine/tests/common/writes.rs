@@ -26,6 +26,7 @@ pub fn command() -> impl Strategy<Value = String> {
     prop_oneof![
         3 => (key(), element()).prop_map(|(k, e)| format!("SET {k} {e}")),
         1 => (key(), element(), 1u32..5000).prop_map(|(k, e, t)| format!("SET {k} {e} PX {t}")),
+        2 => (key(), 0u8..9, 0u8..3).prop_map(|(k, v, t)| format!("SET {k} {v} TAGS 2 t{t} all")),
         1 => key().prop_map(|k| format!("INCR {k}")),
         1 => (key(), element()).prop_map(|(k, e)| format!("APPEND {k} {e}")),
         1 => (key(), 0u8..40, element()).prop_map(|(k, at, e)| format!("SETRANGE {k} {at} {e}")),

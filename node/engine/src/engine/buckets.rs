@@ -1,0 +1,219 @@
+//! What a bucket may store: how much, and for how long.
+//!
+//! In: the limits of each bucket in this shard, which follow from the ring. A bucket beyond its memory loses keys of its own, and no other
+//! eviction takes any of them.
+
+use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+
+use ringmaster_ring::{BUCKET_DATABASES, BucketUse};
+
+use super::{Access, Ctx, Engine, Lanes, Permit, Txn};
+use crate::commands::CommandError;
+use crate::keyspace::{Key, LANE_COUNT};
+use crate::record::Change;
+use crate::time::UnixMs;
+
+/// How many keys one write evicts at most. The rest is the housekeeper's.
+const EVICTIONS_PER_WRITE_MAX: usize = 2_000;
+/// A key with the default time to live ends up to this part of it early, so that keys which were written together do not end together.
+const EARLY_DIVISOR: u64 = 10;
+
+/// What holds for a bucket in one shard.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct BucketLimits {
+    pub bytes_max: u64,
+    /// For keys that are written without a time to live.
+    pub ttl_default_ms: Option<u64>,
+    pub ttl_max_ms: Option<u64>,
+}
+
+/// The limits by database. Each is 0 where there is none, and `bytes_max` where there is no bucket.
+#[derive(Debug)]
+pub(super) struct Buckets([Limits; 256]);
+
+#[derive(Debug, Default)]
+struct Limits {
+    bytes_max: AtomicU64,
+    ttl_default_ms: AtomicU64,
+    ttl_max_ms: AtomicU64,
+    /// The lane in which the next eviction looks.
+    evict_lane: AtomicUsize,
+}
+
+impl Default for Buckets {
+    fn default() -> Self {
+        Self(std::array::from_fn(|_| Limits::default()))
+    }
+}
+
+impl Buckets {
+    fn of(&self, db: u8) -> Option<BucketLimits> {
+        let Limits { bytes_max, ttl_default_ms, ttl_max_ms, evict_lane: _ } = self.0.get(usize::from(db))?;
+        let read = |limit: &AtomicU64| Some(limit.load(Ordering::Relaxed)).filter(|limit| *limit > 0);
+        Some(BucketLimits {
+            bytes_max: read(bytes_max)?,
+            ttl_default_ms: read(ttl_default_ms),
+            ttl_max_ms: read(ttl_max_ms),
+        })
+    }
+
+    fn next_lane(&self, db: u8) -> usize {
+        self.0.get(usize::from(db)).map_or(0, |limits| limits.evict_lane.fetch_add(1, Ordering::Relaxed) % LANE_COUNT)
+    }
+}
+
+impl Engine {
+    /// From now on these are the buckets, by their databases. Others take no more data.
+    pub fn set_buckets(&self, buckets: &BTreeMap<u8, BucketLimits>) {
+        for (db, limits) in (0..=u8::MAX).zip(&self.buckets.0) {
+            let given = buckets.get(&db);
+            limits.ttl_default_ms.store(given.and_then(|given| given.ttl_default_ms).unwrap_or(0), Ordering::Relaxed);
+            limits.ttl_max_ms.store(given.and_then(|given| given.ttl_max_ms).unwrap_or(0), Ordering::Relaxed);
+            limits.bytes_max.store(given.map_or(0, |given| given.bytes_max.max(1)), Ordering::Relaxed);
+        }
+    }
+
+    /// What this member holds in a bucket's database, also in slots that are on their way. Waits for no lane.
+    pub fn bucket_use(&self, db: u8) -> BucketUse {
+        BucketUse { keys: self.common.tallies.keys(db), bytes: self.common.tallies.bytes(db) }
+    }
+
+    /// The same for all such databases that have keys.
+    pub fn bucket_uses(&self) -> BTreeMap<u8, BucketUse> {
+        BUCKET_DATABASES.map(|db| (db, self.bucket_use(db))).filter(|(_, used)| used.keys > 0).collect()
+    }
+
+    /// Evicts at most about `budget` keys of each bucket that is beyond its memory, as records; primaries only. Returns how many went.
+    pub fn evict_in_buckets(&self, now: UnixMs, budget: usize, permit: Permit<'_>) -> usize {
+        let gone = BUCKET_DATABASES.map(|db| self.evict_across_lanes(db, &[], now, budget, &|| permit(Access::Write)));
+        let gone = gone.sum();
+        if gone > 0 {
+            self.log.notify();
+        }
+        gone
+    }
+
+    /// Removes what the shard's slots hold of a bucket that was deleted; primaries only. `permit` is asked while all lanes are held.
+    pub fn empty_bucket(&self, db: u8, now: UnixMs, permit: Permit<'_>) {
+        if !permit(Access::Write) || self.dbsize(db) == 0 {
+            return;
+        }
+        if let Ok(mut txn) = self.begin_unless_busy(Lanes::all(), &Ctx { now, db, touches: false, permit })
+            && permit(Access::Write)
+        {
+            txn.name_command("flushdb");
+            txn.flush(Some(db));
+            self.end(&mut txn);
+        }
+    }
+
+    /// A bucket's share of memory here; 0 where there is no such bucket.
+    pub fn bucket_bytes_max(&self, db: u8) -> usize {
+        self.buckets.of(db).map_or(0, |limits| usize::try_from(limits.bytes_max).unwrap_or(usize::MAX))
+    }
+
+    /// Evicts keys of a bucket before a write of so many bytes, or refuses that.
+    #[inline(never)]
+    pub(super) fn make_room_in_bucket(
+        &self,
+        txn: &mut Txn<'_>,
+        bytes: usize,
+        written: Option<&[u8]>,
+    ) -> Result<(), CommandError> {
+        let (db, now) = (txn.db, txn.now);
+        self.check_fits(db, bytes)?;
+        if !self.is_over_share(db) {
+            return Ok(());
+        }
+        let (spared, held) = (written.map(|key| txn.key(key)), txn.held_numbers());
+        // Lanes take turns: a bucket may have few keys in each, and those that are written to would lose their newest.
+        let mut gone = self.evict_across_lanes(db, &held, now, EVICTIONS_PER_WRITE_MAX, &|| txn.permits_write());
+        for lane in txn.all_held_mut() {
+            while gone < EVICTIONS_PER_WRITE_MAX
+                && self.is_over_share(db)
+                && self.evict_one(lane, db, now, spared.as_ref())
+            {
+                gone += 1;
+            }
+        }
+        txn.appended |= gone > 0;
+        self.check_tolerated(db)
+    }
+
+    /// Refuses a write in the middle of a transaction, where nothing can be evicted.
+    pub(super) fn check_room_in_transaction(&self, db: u8, args: &[&[u8]]) -> Result<(), CommandError> {
+        self.check_fits(db, args.iter().map(|arg| arg.len()).sum())?;
+        self.check_tolerated(db)
+    }
+
+    fn check_fits(&self, db: u8, bytes: usize) -> Result<(), CommandError> {
+        match self.bucket_bytes_max(db) {
+            0 => Err(CommandError::BucketDeleted),
+            bytes_max if bytes > bytes_max => Err(CommandError::LargerThanBucket),
+            _ => Ok(()),
+        }
+    }
+
+    /// Other threads write at the same time, and each write may be as large as the share. So writes go on up to twice the share.
+    fn check_tolerated(&self, db: u8) -> Result<(), CommandError> {
+        let tolerated = (self.bucket_bytes_max(db) as u64).saturating_mul(2);
+        if self.common.tallies.bytes(db) > tolerated { Err(CommandError::BucketFull) } else { Ok(()) }
+    }
+
+    fn is_over_share(&self, db: u8) -> bool {
+        self.buckets.of(db).is_some_and(|limits| self.common.tallies.bytes(db) > limits.bytes_max)
+    }
+
+    /// Evicts at most `budget` keys of a bucket while it is beyond its share, in lanes that nobody holds. Returns how many went.
+    fn evict_across_lanes(&self, db: u8, held: &[usize], now: UnixMs, budget: usize, may: &dyn Fn() -> bool) -> usize {
+        let (mut gone, mut fruitless) = (0, 0);
+        while gone < budget && fruitless < LANE_COUNT && self.is_over_share(db) {
+            let number = self.buckets.next_lane(db);
+            fruitless += 1;
+            // Locks of the standard library must not be tried by their holder.
+            let Some(mut lane) = Some(number).filter(|number| !held.contains(number)).and_then(|n| self.try_hold(n))
+            else {
+                continue;
+            };
+            if !may() {
+                break;
+            }
+            if self.evict_one(&mut lane, db, now, None) {
+                (gone, fruitless) = (gone + 1, 0);
+            }
+        }
+        gone
+    }
+}
+
+impl Txn<'_> {
+    /// Changes a key of a bucket, with the expiry that the bucket allows.
+    #[inline(never)]
+    pub(super) fn apply_in_bucket(&mut self, key: &Key<'_>, change: &Change<'_>) {
+        let BucketLimits { ttl_default_ms, ttl_max_ms, bytes_max: _ } =
+            self.engine.buckets.of(key.db).unwrap_or_default();
+        let UnixMs(now_ms) = self.now;
+        let Some(ttl_ms) = ttl_default_ms.or(ttl_max_ms) else { return self.apply_as_given(key, change) };
+        let early_ms = self.lane_mut(key).rng.next() % (ttl_ms / EARLY_DIVISOR + 1);
+        let latest = ttl_max_ms.map(|ttl_ms| UnixMs(now_ms.saturating_add(ttl_ms)));
+        let limited = |at: Option<UnixMs>| at.into_iter().chain(latest).min();
+        let of_new = |at: Option<UnixMs>| limited(at.or(Some(UnixMs(now_ms.saturating_add(ttl_ms - early_ms)))));
+        let mut change = *change;
+        match &mut change {
+            Change::Put { expires_at, .. } | Change::PutExtended { expires_at, .. } => {
+                *expires_at = of_new(*expires_at)
+            }
+            Change::Expire { at } => *at = limited(*at),
+            _ if self.peek(key).is_none() => {
+                self.apply_as_given(key, &change);
+                if self.peek(key).is_some() {
+                    self.write(key, &Change::Expire { at: of_new(None) });
+                }
+                return;
+            }
+            _ => {}
+        }
+        self.apply_as_given(key, &change);
+    }
+}

@@ -1,0 +1,148 @@
+//! The tables of buckets in a lane.
+//!
+//! Databases 0 to 15 share one table a slot. A bucket has tables of its own, for those slots in which it has keys. So it is scanned, sampled for
+//! eviction and flushed without a look at any other key.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use ringmaster_ring::BUCKET_DATABASES;
+
+use super::SlotTable;
+use crate::slots::LaneSlots;
+use crate::time::UnixMs;
+
+/// What a table takes before it holds anything: itself, and its first segment.
+pub(super) const TABLE_BYTES: usize = 2 * size_of::<SlotTable>();
+
+#[inline]
+pub(crate) fn is_bucket(db: u8) -> bool {
+    db >= *BUCKET_DATABASES.start()
+}
+
+/// What each bucket holds in all lanes, by its database.
+#[derive(Debug)]
+pub(crate) struct BucketTallies([Tally; 256]);
+
+#[derive(Debug, Default)]
+#[repr(align(64))]
+struct Tally {
+    keys: AtomicU64,
+    bytes: AtomicU64,
+}
+
+impl Default for BucketTallies {
+    fn default() -> Self {
+        Self(std::array::from_fn(|_| Tally::default()))
+    }
+}
+
+impl BucketTallies {
+    pub(crate) fn keys(&self, db: u8) -> u64 {
+        self.0.get(usize::from(db)).map_or(0, |tally| tally.keys.load(Ordering::Relaxed))
+    }
+
+    pub(crate) fn bytes(&self, db: u8) -> u64 {
+        self.0.get(usize::from(db)).map_or(0, |tally| tally.bytes.load(Ordering::Relaxed))
+    }
+
+    /// Notes that so many keys and bytes have become so many.
+    pub(super) fn change(&self, db: u8, before: (usize, usize), after: (usize, usize)) {
+        let Some(Tally { keys, bytes }) = self.0.get(usize::from(db)) else { return };
+        for (sum, before, after) in [(keys, before.0, after.0), (bytes, before.1, after.1)] {
+            if before != after {
+                sum.fetch_add((after as u64).wrapping_sub(before as u64), Ordering::Relaxed);
+            }
+        }
+    }
+}
+
+/// The tables of all buckets in one lane. None of them is empty.
+#[derive(Debug)]
+pub(super) struct BucketTables {
+    pub(super) of_db: BTreeMap<u8, Tables>,
+    pub(super) tallies: Arc<BucketTallies>,
+}
+
+/// The tables of one bucket.
+#[derive(Debug)]
+pub(super) struct Tables {
+    present: LaneSlots,
+    /// In the order of their slots.
+    tables: Vec<SlotTable>,
+    /// No key of these tables expires before.
+    pub(super) next_expiry: UnixMs,
+}
+
+impl Tables {
+    pub(super) fn among(&self, among: LaneSlots) -> impl Iterator<Item = &SlotTable> {
+        self.present.and(among).places().filter_map(|place| self.tables.get(self.present.count_before(place)))
+    }
+
+    /// Each with the place of its slot.
+    pub(super) fn iter_mut(&mut self) -> impl Iterator<Item = (usize, &mut SlotTable)> {
+        self.present.places().zip(&mut self.tables)
+    }
+
+    fn index_of(&self, place: usize) -> Option<usize> {
+        self.present.has(place).then(|| self.present.count_before(place))
+    }
+}
+
+impl BucketTables {
+    pub(super) fn new(tallies: Arc<BucketTallies>) -> Self {
+        Self { of_db: BTreeMap::new(), tallies }
+    }
+
+    #[inline(never)]
+    pub(super) fn table(&self, db: u8, place: usize) -> Option<&SlotTable> {
+        let own = self.of_db.get(&db)?;
+        own.tables.get(own.index_of(place)?)
+    }
+
+    #[inline(never)]
+    pub(super) fn table_mut(&mut self, db: u8, place: usize) -> Option<&mut SlotTable> {
+        let own = self.of_db.get_mut(&db)?;
+        let index = own.index_of(place)?;
+        own.tables.get_mut(index)
+    }
+
+    /// The tables of all buckets in some of the slots.
+    pub(super) fn among(&self, among: LaneSlots) -> impl Iterator<Item = &SlotTable> {
+        self.of_db.values().flat_map(move |own| own.among(among))
+    }
+
+    /// Makes a table if there is none, for a key that the caller adds at once. Returns what that takes, in bytes.
+    #[inline(never)]
+    pub(super) fn provide(&mut self, db: u8, place: usize) -> usize {
+        let none = || Tables { present: LaneSlots::NONE, tables: Vec::new(), next_expiry: UnixMs(u64::MAX) };
+        let own = self.of_db.entry(db).or_insert_with(none);
+        if own.present.has(place) {
+            return 0;
+        }
+        own.tables.reserve_exact(1);
+        own.tables
+            .insert(own.present.count_before(place), SlotTable { used_bytes: TABLE_BYTES, ..SlotTable::default() });
+        own.present = own.present.with(place);
+        self.tallies.change(db, (0, 0), (0, TABLE_BYTES));
+        TABLE_BYTES
+    }
+
+    /// Takes a bucket's tables out of some of the slots.
+    pub(super) fn take(&mut self, db: u8, among: LaneSlots) -> Vec<(usize, SlotTable)> {
+        let Some(own) = self.of_db.get_mut(&db) else { return Vec::new() };
+        let mut taken = Vec::new();
+        for place in own.present.and(among).places().rev() {
+            let table = own.tables.remove(own.present.count_before(place));
+            own.present = own.present.without(place);
+            self.tallies.change(db, (table.entries.len(), table.used_bytes), (0, 0));
+            taken.push((place, table));
+        }
+        own.tables.shrink_to_fit();
+        if own.tables.is_empty() {
+            self.of_db.remove(&db);
+        }
+        taken
+    }
+}

@@ -1,0 +1,112 @@
+//! Finding and counting the tables of a lane: those that databases 0 to 15 share, and those of buckets.
+
+use ringmaster_ring::Slot;
+
+use super::buckets::is_bucket;
+use super::hash::Rng;
+use super::{Entry, HashTable, Lane, SLOTS_PER_LANE, SlotTable};
+use crate::slots::LaneSlots;
+use crate::time::UnixMs;
+
+/// Where a slot is in its lane.
+#[inline]
+pub(super) fn place_of(slot: Slot) -> usize {
+    usize::from(slot.number()) % SLOTS_PER_LANE
+}
+
+impl Lane {
+    /// The table in which a database has the keys of a slot.
+    #[inline]
+    pub(crate) fn entries(&self, db: u8, slot: Slot) -> Option<&HashTable<Entry>> {
+        let table = if is_bucket(db) { self.buckets.table(db, place_of(slot)) } else { self.slots.get(place_of(slot)) };
+        table.map(|table| &table.entries)
+    }
+
+    /// The entries of the tables in which a database has its keys, in some of the slots. Those that are flushed are left out.
+    pub(crate) fn entries_with(&self, db: u8, among: LaneSlots) -> impl Iterator<Item = &Entry> {
+        let entries = self.tables_with(db, among).flat_map(|table| table.entries.iter());
+        entries.filter(|entry| !self.flushed_tags.ends(entry))
+    }
+
+    /// Whether commands see an entry of this lane.
+    pub(crate) fn is_live(&self, entry: &Entry, now: UnixMs) -> bool {
+        !entry.is_expired(now) && !self.is_flushed(entry)
+    }
+
+    #[inline]
+    pub(crate) fn is_flushed(&self, entry: &Entry) -> bool {
+        self.flushed_tags.ends(entry)
+    }
+
+    /// All entries of a slot from a hash on, whatever their tables.
+    pub(crate) fn in_hash_order(&self, slot: Slot, from: u64) -> impl Iterator<Item = (u64, &Entry)> {
+        let tables = self.tables(LaneSlots::NONE.with(place_of(slot))).filter(|table| !table.entries.is_empty());
+        let mut heads: Vec<_> = tables.map(|table| table.entries.iter_from(self.seed, from).peekable()).collect();
+        std::iter::from_fn(move || {
+            let heads = heads.iter_mut().filter_map(|head| Some((head.peek()?.0, head)));
+            heads.min_by_key(|(hash, _)| *hash)?.1.next()
+        })
+    }
+
+    /// How many keys some of the slots have.
+    pub(crate) fn len_among(&self, among: LaneSlots) -> usize {
+        if among.is_all() { self.len() } else { self.tables(among).map(|table| table.entries.len()).sum() }
+    }
+
+    /// How many keys with an expiry some of the slots have.
+    pub(crate) fn volatile(&self, among: LaneSlots) -> usize {
+        if among.is_all() {
+            return self.volatile;
+        }
+        self.tables(among).map(|table| table.entries.tally as usize).sum()
+    }
+
+    /// How many keys of one database some of the slots have.
+    pub(crate) fn len_of_db(&self, db: u8, among: LaneSlots) -> usize {
+        let sum = |from, to| {
+            let counts = self.in_others.range((from, 0)..=(to, SLOTS_PER_LANE));
+            counts.filter(|((_, place), _)| among.has(*place)).map(|(_, count)| count).sum::<usize>()
+        };
+        match db {
+            0 => self.len_with(0, among) - sum(1, u8::MAX),
+            _ if is_bucket(db) => self.len_with(db, among),
+            _ => sum(db, db),
+        }
+    }
+
+    /// How many keys the tables of a database have in some of the slots.
+    pub(super) fn len_with(&self, db: u8, among: LaneSlots) -> usize {
+        if !is_bucket(db) && self.buckets.of_db.is_empty() {
+            return self.len_among(among);
+        }
+        self.tables_with(db, among).map(|table| table.entries.len()).sum()
+    }
+
+    /// Any entry of the tables of a database in some of the slots, each about as likely as any other.
+    pub(crate) fn sample(&self, db: u8, among: LaneSlots, rng: &mut Rng) -> Option<&Entry> {
+        let mut rank = rng.below(self.len_with(db, among));
+        for table in self.tables_with(db, among) {
+            if rank < table.entries.len() {
+                return table.entries.sample(rng);
+            }
+            rank -= table.entries.len();
+        }
+        None
+    }
+
+    pub(super) fn tables_with(&self, db: u8, among: LaneSlots) -> impl Iterator<Item = &SlotTable> {
+        let shared = if is_bucket(db) { LaneSlots::NONE } else { among };
+        let own = self.buckets.of_db.get(&db).into_iter().flat_map(move |own| own.among(among));
+        shared.places().filter_map(|place| self.slots.get(place)).chain(own)
+    }
+
+    fn tables(&self, among: LaneSlots) -> impl Iterator<Item = &SlotTable> {
+        self.tables_with(0, among).chain(self.buckets.among(among))
+    }
+
+    /// No key of this lane expires before.
+    pub(super) fn earliest_expiry(&self) -> UnixMs {
+        let of_buckets = self.buckets.of_db.values().map(|own| own.next_expiry);
+        self.slots.iter().map(|table| table.next_expiry).chain(of_buckets).min().unwrap_or(UnixMs(u64::MAX))
+    }
+}

@@ -1,0 +1,180 @@
+//! Which tags were flushed, and which entries that has ended (docs/adr/0015).
+//!
+//! One counter numbers this process's flushes and refill tokens. An entry with tags notes the counter when it is written: its *stamp*. The entry
+//! is *flushed* if one of its tags has a later number for its slot. Then it is absent for commands, records and walks alike. Replicas apply the
+//! same records in the same order, so they agree on that with numbers of their own, and each member frees such entries without a record.
+
+use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard};
+
+use ringmaster_ring::{Slot, SlotRange};
+
+use super::extension::Tag;
+use super::watches::Fate;
+use super::{Entry, Key, Lane, SLOTS_PER_LANE};
+use crate::slots::LaneSlots;
+
+/// What a flush takes at most in both maps, whose nodes may be half empty.
+pub(crate) const FLUSH_BYTES: usize = 128;
+
+/// Shared by all lanes. Whoever notes a flush holds the lanes of its slots.
+#[derive(Debug, Default)]
+pub(crate) struct FlushedTags {
+    counter: Arc<AtomicU64>,
+    /// The number of the last flush.
+    newest: AtomicU64,
+    kept: RwLock<Kept>,
+}
+
+#[derive(Debug, Default)]
+struct Kept {
+    numbers: BTreeMap<Name, u64>,
+    by_age: BTreeMap<u64, Name>,
+    of_db: BTreeMap<u8, OfDatabase>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct Name {
+    db: u8,
+    tag: Tag,
+    first: Slot,
+    last: Slot,
+}
+
+#[derive(Clone, Copy, Debug, Default)]
+struct OfDatabase {
+    kept: usize,
+    /// The number of its last flush that is forgotten.
+    forgotten: u64,
+}
+
+impl FlushedTags {
+    pub(crate) fn counter(&self) -> Arc<AtomicU64> {
+        Arc::clone(&self.counter)
+    }
+
+    /// The stamp of an entry that is written now.
+    pub(super) fn stamp(&self) -> u64 {
+        self.counter.load(Ordering::Relaxed)
+    }
+
+    pub(crate) fn newest(&self) -> u64 {
+        self.newest.load(Ordering::Acquire)
+    }
+
+    pub(crate) fn note(&self, db: u8, tag: Tag, SlotRange { first, last }: SlotRange) {
+        let mut kept = self.kept.write().unwrap_or_else(PoisonError::into_inner);
+        let (name, number) = (Name { db, tag, first, last }, self.counter.fetch_add(1, Ordering::Relaxed) + 1);
+        match kept.numbers.insert(name, number) {
+            Some(former) => drop(kept.by_age.remove(&former)),
+            None => kept.of_db.entry(db).or_default().kept += 1,
+        }
+        kept.by_age.insert(number, name);
+        self.newest.store(number, Ordering::Release);
+    }
+
+    /// Whether an entry is flushed. One without tags pays a look at one bit.
+    #[inline]
+    pub(crate) fn ends(&self, entry: &Entry) -> bool {
+        entry.may_be_extended() && self.ends_extended(entry)
+    }
+
+    #[inline(never)]
+    fn ends_extended(&self, entry: &Entry) -> bool {
+        let (extension, stamp) = entry.stamped_extension();
+        !extension.tags.is_empty()
+            && stamp < self.newest()
+            && self.read().has_since(stamp, entry.db(), extension.tags, || Slot::of_key(entry.key()))
+    }
+
+    /// Whether one of these tags may have been flushed after the token of this number was given for a key.
+    pub(crate) fn voids(&self, number: u64, key: &Key<'_>, tags: &[Tag]) -> bool {
+        if tags.is_empty() || number > self.newest() {
+            return false;
+        }
+        let kept = self.read();
+        kept.of_db.get(&key.db).is_some_and(|of| of.forgotten > number)
+            || kept.has_since(number, key.db, tags, || key.slot)
+    }
+
+    /// How many flushes are kept.
+    pub(crate) fn len(&self) -> usize {
+        self.read().numbers.len()
+    }
+
+    pub(crate) fn len_of_db(&self, db: u8) -> usize {
+        self.read().of_db.get(&db).map_or(0, |of| of.kept)
+    }
+
+    /// Forgets at most `count` flushes up to this number. The caller has freed the entries that they ended.
+    pub(crate) fn forget_through(&self, number: u64, count: usize) {
+        let mut kept = self.kept.write().unwrap_or_else(PoisonError::into_inner);
+        for _ in 0..count {
+            let Some(oldest) = kept.by_age.first_entry().filter(|oldest| *oldest.key() <= number) else { break };
+            let (forgotten, name) = oldest.remove_entry();
+            kept.numbers.remove(&name);
+            let of = kept.of_db.entry(name.db).or_default();
+            *of = OfDatabase { kept: of.kept - 1, forgotten };
+        }
+    }
+
+    fn read(&self) -> RwLockReadGuard<'_, Kept> {
+        self.kept.read().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl Kept {
+    fn has_since(&self, since: u64, db: u8, tags: &[Tag], slot: impl Fn() -> Slot) -> bool {
+        tags.iter().any(|&tag| {
+            let at = |slot| Name { db, tag, first: slot, last: slot };
+            let mut flushes = self.numbers.range(at(Slot::FIRST)..=at(Slot::LAST));
+            flushes.any(|(name, number)| *number > since && (name.first..=name.last).contains(&slot()))
+        })
+    }
+}
+
+impl Lane {
+    /// Tells those who watch keys with a tag that these change. To be called before the flush is noted.
+    pub(crate) fn signal_flush(&mut self, db: u8, tag: Tag, slots: SlotRange) {
+        if self.watches.is_empty() {
+            return;
+        }
+        let mut watches = std::mem::take(&mut self.watches);
+        watches.tell_all(|of, bytes| {
+            let key = Key::new(self.seed, of, bytes);
+            let has_tag = self.entry(&key).is_some_and(|entry| entry.extension().tags.contains(&tag));
+            if of == db && slots.contains(key.slot) && has_tag { Fate::Changes } else { Fate::StaysAway }
+        });
+        self.watches = watches;
+    }
+
+    /// The slots in which entries may have tags.
+    pub(crate) fn tagged(&self) -> LaneSlots {
+        self.tagged
+    }
+
+    /// Frees the flushed entries of a slot from a hash on, looking at no more than `budget`; what was not used stays there. Returns where to go
+    /// on, if entries are left.
+    pub(crate) fn free_flushed(&mut self, slot: Slot, from: u64, budget: &mut usize) -> Option<u64> {
+        let place = usize::from(slot.number()) % SLOTS_PER_LANE;
+        let (mut flushed, mut has_tags, mut next) = (Vec::new(), false, None);
+        for (hash, entry) in self.in_hash_order(slot, from) {
+            if *budget == 0 {
+                next = Some(hash);
+                break;
+            }
+            *budget -= 1;
+            if self.flushed_tags.ends(entry) {
+                flushed.push((entry.db(), hash, Box::<[u8]>::from(entry.key())));
+            } else {
+                has_tags |= !entry.extension().tags.is_empty();
+            }
+        }
+        if from == 0 && next.is_none() && !has_tags {
+            self.tagged = self.tagged.without(place);
+        }
+        flushed.iter().for_each(|(db, hash, bytes)| self.remove(&Key { db: *db, slot, hash: *hash, bytes }));
+        next
+    }
+}

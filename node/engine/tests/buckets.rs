@@ -1,0 +1,165 @@
+//! Buckets without connections: each is a keyspace of its own, within its memory and its times to live.
+#![allow(clippy::unwrap_used, clippy::panic, clippy::indexing_slicing, reason = "a test ends where its claim does")]
+
+mod common;
+
+use common::writes::command;
+use common::{NOW, always, engine, engine_seeded, replicate, run_in, walk_into};
+use proptest::prelude::*;
+use proptest::test_runner::{Config, RngAlgorithm, TestRng, TestRunner};
+use ringmaster_engine::{BucketLimits, Ctx, Engine, Eviction, Protocol, Queued, ReplyBuf, UnixMs, lookup};
+use ringmaster_ring::{BucketUse, Slot};
+
+const SHOP: u8 = 16;
+const BLOG: u8 = 215;
+const ROOMY: BucketLimits = BucketLimits { bytes_max: 1 << 30, ttl_default_ms: None, ttl_max_ms: None };
+
+fn with_buckets(shop: BucketLimits) -> Engine {
+    let engine = engine();
+    engine.set_buckets(&[(SHOP, shop), (BLOG, ROOMY)].into());
+    engine
+}
+
+fn fill(engine: &Engine, db: u8, keys: std::ops::Range<usize>) {
+    keys.for_each(|n| assert_eq!(run_in(engine, db, &format!("SET k{n} {}", "x".repeat(100)), NOW), "OK"));
+}
+
+/// Of the slots of the keys that `command` uses.
+fn digests(engine: &Engine) -> [u64; 4] {
+    ["t", "k0", "k1", "k2"].map(|key| engine.slot_digest(Slot::of_key(key.as_bytes())))
+}
+
+#[test]
+fn each_database_answers_as_if_it_were_alone_and_reaches_replicas() {
+    let others = prop::sample::select(vec!["FLUSHDB", "DBSIZE", "expire"]).prop_map(str::to_owned);
+    // Which members SPOP takes depends on the engine.
+    let line = prop_oneof![10 => command().prop_filter("", |line| !line.starts_with("SPOP")), 1 => others];
+    let config = Config { cases: 25, failure_persistence: None, ..Config::default() };
+    let mut runner = TestRunner::new_with_rng(config, TestRng::deterministic_rng(RngAlgorithm::ChaCha));
+    let checked = runner.run(&prop::collection::vec((0..3usize, line), 0..120), |steps| {
+        let (shared, alone, mut now) = (with_buckets(ROOMY), [2, 3, 4].map(engine_seeded), NOW);
+        for (number, line) in &steps {
+            if line == "expire" {
+                now.0 += 2_000;
+                let expected: usize = alone.iter().map(|engine| engine.expire_cycle(now, usize::MAX, &always)).sum();
+                assert_eq!(shared.expire_cycle(now, usize::MAX, &always), expected);
+                continue;
+            }
+            assert_eq!(
+                run_in(&shared, [0, SHOP, BLOG][*number], line, now),
+                run_in(&alone[*number], 0, line, now),
+                "{line}"
+            );
+        }
+        let (by_log, by_walk) = (engine_seeded(5), engine_seeded(6));
+        replicate(&shared, &by_log);
+        walk_into(&shared, &by_walk);
+        for engine in [&by_log, &by_walk, &shared] {
+            assert_eq!(digests(engine), digests(&shared));
+            assert_eq!([SHOP, BLOG].map(|db| engine.bucket_use(db).keys), [1, 2].map(|at| alone[at].key_count()));
+            run_in(engine, 0, "FLUSHALL", now);
+            assert_eq!((engine.used_bytes(), engine.key_count(), engine.volatile_key_count()), (0, 0, 0));
+            assert_eq!([SHOP, BLOG].map(|db| engine.bucket_use(db)), [BucketUse::default(); 2]);
+        }
+        Ok(())
+    });
+    checked.unwrap();
+}
+
+#[test]
+fn scans_and_counts_show_nothing_of_others() {
+    let (crowded, alone) = (with_buckets(ROOMY), with_buckets(ROOMY));
+    [0, BLOG].into_iter().for_each(|db| fill(&crowded, db, 0..500));
+    for line in [
+        "SET k1 v",
+        "SET k2 v",
+        "SCAN 0 COUNT 1",
+        "KEYS *",
+        "DBSIZE",
+        "DEL k2",
+        "RANDOMKEY",
+        "COPY k1 k1 DB 0",
+        "FLUSHDB",
+    ] {
+        assert_eq!(run_in(&crowded, SHOP, line, NOW), run_in(&alone, SHOP, line, NOW), "{line}");
+    }
+    assert_eq!([0, BLOG].map(|db| crowded.dbsize(db)), [500; 2]);
+    assert_eq!(crowded.count_keys_in_slot(Slot::of_key(b"k1")), Ok(1));
+}
+
+#[test]
+fn a_full_bucket_loses_its_own_keys_whatever_the_policy() {
+    for policy in [Eviction::NoEviction, Eviction::VolatileLfu, Eviction::AllKeysS3Fifo] {
+        let engine = with_buckets(BucketLimits { bytes_max: 50_000, ..ROOMY });
+        engine.set_maxmemory(0, policy);
+        [0, BLOG].into_iter().for_each(|db| fill(&engine, db, 0..200));
+        fill(&engine, SHOP, 0..1_000);
+        let BucketUse { keys, bytes } = engine.bucket_use(SHOP);
+        assert!((49_000..51_000).contains(&bytes) && keys == engine.dbsize(SHOP), "{keys} keys, {bytes} bytes");
+        assert_eq!([0, BLOG].map(|db| engine.dbsize(db)), [200; 2]);
+        engine.set_buckets(&[(SHOP, BucketLimits { bytes_max: 10_000, ..ROOMY }), (BLOG, ROOMY)].into());
+        engine.evict_in_buckets(NOW, 1_000, &always);
+        assert!((9_000..=10_000).contains(&engine.bucket_use(SHOP).bytes));
+    }
+}
+
+#[test]
+fn a_full_member_takes_no_key_of_a_bucket() {
+    let engine = with_buckets(ROOMY);
+    fill(&engine, SHOP, 0..200);
+    engine.set_maxmemory(2 * engine.used_bytes(), Eviction::AllKeysLru);
+    fill(&engine, 0, 0..2_000);
+    engine.evict_cycle(NOW, 1_000, &always);
+    assert!(engine.dbsize(0) < 1_000);
+    assert_eq!(engine.dbsize(SHOP), 200);
+}
+
+#[test]
+fn no_request_grows_a_bucket_far_beyond_its_memory() {
+    let engine = with_buckets(BucketLimits { bytes_max: 10_000, ..ROOMY });
+    let refusal = run_in(&engine, SHOP, &format!("SET k {}", "x".repeat(10_001)), NOW);
+    assert_eq!(refusal, "(error) OOM the request is larger than the bucket's memory in this shard");
+    for line in ["SETRANGE k 20000 x", "SETBIT k 200000 1", "BF.RESERVE k 0.01 1000000"] {
+        assert!(run_in(&engine, SHOP, line, NOW).starts_with("(error)"), "{line}");
+    }
+    let keys: Vec<String> = (0..50).map(|n| format!("k{n}")).collect();
+    let args: Vec<[&[u8]; 4]> = keys.iter().map(|key| [b"SETRANGE", key.as_bytes(), b"9000", b"x"]).collect();
+    let queued: Vec<Queued<'_>> = args.iter().map(|args| Queued { spec: lookup(args[0]).unwrap(), args }).collect();
+    let ctx = Ctx { now: NOW, db: SHOP, touches: true, permit: &always };
+    engine.execute_transaction(&queued, &[], &ctx, &mut |_, _| None, &mut ReplyBuf::new(Protocol::Resp2));
+    assert!((10_000..=30_000).contains(&engine.bucket_use(SHOP).bytes), "{:?}", engine.bucket_use(SHOP));
+}
+
+#[test]
+fn keys_get_the_default_time_to_live_and_no_more_than_the_longest() {
+    let engine = with_buckets(BucketLimits { ttl_default_ms: Some(100_000), ttl_max_ms: Some(500_000), ..ROOMY });
+    let ttl_after = |line: &str, now: UnixMs| {
+        run_in(&engine, SHOP, line, now);
+        run_in(&engine, SHOP, &format!("TTL {}", line.split(' ').nth(1).unwrap()), now).parse::<u64>().unwrap()
+    };
+    let new =
+        ["SET a v", "SET t v TAGS 1 t", "INCR n", "HSET h f v", "RPUSH l x", "XADD x * f v", "APPEND p v", "SADD s m"];
+    let defaults = new.map(|line| ttl_after(line, NOW));
+    assert!(defaults.iter().all(|ttl| (90..=100).contains(ttl)) && defaults != [defaults[0]; 8], "{defaults:?}");
+    let later = UnixMs(NOW.0 + 50_000);
+    assert_eq!(["INCR n", "HSET h g v"].map(|line| ttl_after(line, later) + 50), defaults[2..4]);
+    let given = ["SET a v EX 7", "SET a v EX 900", "EXPIRE h 300", "PERSIST h", "EXPIRE l 900", "GETEX t PERSIST"];
+    assert_eq!(given.map(|line| ttl_after(line, NOW)), [7, 500, 300, 500, 500, 500]);
+    assert_eq!([run_in(&engine, BLOG, "SET a v", NOW), run_in(&engine, BLOG, "TTL a", NOW)], ["OK", "-1"]);
+    engine.expire_cycle(UnixMs(NOW.0 + 500_000), usize::MAX, &always);
+    assert_eq!(engine.bucket_use(SHOP), BucketUse::default());
+}
+
+#[test]
+fn a_deleted_bucket_takes_no_data_and_is_emptied_by_one_record() {
+    let (engine, replica) = (with_buckets(ROOMY), engine_seeded(2));
+    [SHOP, BLOG].into_iter().for_each(|db| fill(&engine, db, 0..500));
+    engine.set_buckets(&[(BLOG, ROOMY)].into());
+    assert_eq!(run_in(&engine, SHOP, "SET k v", NOW), "(error) ERR the bucket was deleted");
+    let before = engine.log().end().seq;
+    (0..2).for_each(|_| engine.empty_bucket(SHOP, NOW, &always));
+    assert_eq!(engine.log().end().seq, before.next());
+    assert!(engine.take_dropped().bytes() > 50_000, "another thread frees the keys");
+    replicate(&engine, &replica);
+    assert!([&engine, &replica].iter().all(|engine| engine.bucket_uses().into_keys().eq([BLOG])));
+}
