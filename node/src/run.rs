@@ -224,6 +224,11 @@ impl Member {
             }
             has_left
         });
+        let (runtime, flusher) = (control_runtime.handle().clone(), Arc::downgrade(&control));
+        shared.flush_tags_by(move |db, tag, flushed| match flusher.upgrade() {
+            Some(control) => drop(runtime.spawn(async move { flushed(control.flush_tag(db, tag).await) })),
+            None => flushed(false),
+        });
         let driver = Arc::downgrade(control.driver());
         shared.report_replication(move || driver.upgrade().map(|driver| driver.replication()).unwrap_or_default());
         let driver = Arc::downgrade(control.driver());
@@ -559,6 +564,9 @@ fn start_housekeeper(control: Weak<Control<RealEnv>>, options: &Options, graveya
             driver.engine().evict_cycle(now, HOUSEKEEPING_KEYS, &permit);
             driver.engine().serve_left_waiters(now, &permit);
             driver.engine().refill_cycle(now, &permit);
+            let until = Instant::now() + HOUSEKEEPING / 4;
+            while driver.engine().tag_cycle(HOUSEKEEPING_KEYS) && Instant::now() < until {}
+            serve::keep_buckets(driver.engine(), &|| control.view().ring(), (now, HOUSEKEEPING_KEYS), &permit);
             // A flush, or slots that went to another shard, may be gigabytes: keys expire meanwhile.
             let dropped = driver.engine().take_dropped();
             if !dropped.is_empty() {

@@ -42,6 +42,7 @@ impl<E: Env> Handler<Request, Response> for Control<E> {
                 self.disbanded.store(true, Ordering::Release);
                 Response::Done
             }
+            Request::FlushTag(asked) => Response::Flushed(self.flush_tag_here(asked).await),
             Request::FlushSlots(asked) => {
                 let from = Holder { member: from.member, boot: from.boot };
                 Response::Flushed(self.flush_for(from, asked).await)

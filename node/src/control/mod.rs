@@ -12,6 +12,7 @@ mod membership;
 mod moves;
 mod route;
 mod succeed;
+mod tags;
 mod view;
 
 use std::sync::atomic::{AtomicBool, Ordering};

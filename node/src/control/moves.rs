@@ -167,7 +167,7 @@ impl<E: Env> Driver<E> {
     }
 
     /// Whether this member may write what the core asked for while it served in this epoch.
-    fn serves_in(&self, epoch: ShardEpoch) -> bool {
+    pub(super) fn serves_in(&self, epoch: ShardEpoch) -> bool {
         let gate = self.gate();
         gate.may_execute(Access::Write, self.env().now()) == Admission::Yes && gate.ticket(Access::Write).epoch == epoch
     }
@@ -327,9 +327,9 @@ impl<E: Env> Driver<E> {
 }
 
 /// How long a shard may take to flush slots for another one, how long all of them may take, and the pause before one is asked again.
-const FLUSH_LIMIT: Duration = Duration::from_millis(500);
-const FLUSHES_LIMIT: Duration = Duration::from_secs(5);
-const FLUSH_AGAIN: Duration = Duration::from_millis(5);
+pub(super) const FLUSH_LIMIT: Duration = Duration::from_millis(500);
+pub(super) const FLUSHES_LIMIT: Duration = Duration::from_secs(5);
+pub(super) const FLUSH_AGAIN: Duration = Duration::from_millis(5);
 
 impl<E: Env> Control<E> {
     /// Has one database, or all, flushed in slots that have left this shard, wherever they are now. Says whether that is done.
@@ -372,6 +372,11 @@ impl<E: Env> Control<E> {
             let _ = tell.send(driver.flush_slots(from, &asked));
         });
         let Ok(Some(seq)) = told.await else { return false };
+        self.is_kept(seq, epoch).await
+    }
+
+    /// Waits until every copy in sync holds a record, or this member serves the epoch no more. Says whether the record is kept.
+    pub(super) async fn is_kept(&self, seq: Seq, epoch: ShardEpoch) -> bool {
         loop {
             let news = self.driver.committed_news();
             let is_committed = self.driver.committed() >= seq;

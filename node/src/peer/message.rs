@@ -32,6 +32,8 @@ pub enum Request {
     Disband,
     /// A client of another shard flushes slots that have moved from there to this member's. From the level of slot moves on.
     FlushSlots(FlushSlots),
+    /// A client flushes a tag. From the level of extensions on.
+    FlushTag(FlushTag),
 }
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -61,6 +63,16 @@ pub struct FlushSlots {
     pub epoch: ShardEpoch,
     /// Grows with each request of a process. One that comes after a later one is refused: it would remove what was written since.
     pub number: u64,
+}
+
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct FlushTag {
+    pub slots: Vec<SlotRange>,
+    pub db: u8,
+    /// The hash of its name.
+    pub tag: [u8; 8],
+    /// Of the shard that has the slots.
+    pub epoch: ShardEpoch,
 }
 
 /// A ring that was committed, and who leads it as far as the sender knows.

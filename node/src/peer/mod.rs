@@ -15,7 +15,8 @@ pub use frame::{FRAME_BYTES_MAX, FrameError, read_frame, write_frame};
 pub use handshake::{HandshakeError, Identity, Peer, Purpose, Secrets, Versions, accept, connect};
 pub use keys::{MemberKeys, TlsFailure, connect_over_tls};
 pub use message::{
-    FlushSlots, LeaseAsk, ProbeReport, Proposed, RaftRequest, RaftResponse, Request, Response, RingNews, ToVoter,
+    FlushSlots, FlushTag, LeaseAsk, ProbeReport, Proposed, RaftRequest, RaftResponse, Request, Response, RingNews,
+    ToVoter,
 };
 pub use pool::{CallError, Pool};
 pub use server::{Handler, serve_connection};

@@ -29,7 +29,7 @@ use super::stats::Counters;
 use super::thread::Thread;
 use super::topology::{Owner, Topology};
 use super::way_back::leads_back;
-use super::{Shared, blocked, gate_access, tracking};
+use super::{Shared, blocked, buckets, gate_access, tracking};
 use crate::env::{boot_now, wall_now_ms};
 
 pub(super) const NEEDS_AUTH: &str = "NOAUTH Authentication required.";
@@ -86,10 +86,20 @@ pub(super) fn request(
     if let Some(refusal) = refusal(spec, session, &thread.shared.acl, args) {
         return refused(thread, session, spec, &refusal, reply);
     }
-    if !session.is_unrestricted(&thread.shared.acl)
-        && let Some(denial) = session.denial(&thread.shared, spec, args)
-    {
-        return refused_for_rights(thread, session, spec, &denial, reply);
+    if !session.is_unrestricted(&thread.shared.acl) {
+        if let Some(denial) = session.denial(&thread.shared, spec, args) {
+            return refused_for_rights(thread, session, spec, &denial, reply);
+        }
+        match buckets::wait_ms(&thread.shared, session, spec, moment.now) {
+            None => {}
+            Some(wait_ms) if session.is_impatient => {
+                return refused(thread, session, spec, &buckets::throttled(wait_ms), reply);
+            }
+            Some(wait_ms) => {
+                session.paused_until_ms = thread.shared.ms_of(moment.now).saturating_add(wait_ms);
+                return RequestOutcome::Parked;
+            }
+        }
     }
     if session.is_confined(reply.protocol()) && !is_allowed_to_subscribers(spec) {
         counters.commands().add(1);
@@ -142,6 +152,7 @@ pub(super) fn request(
     };
     if matches!(outcome, RequestOutcome::Parked) {
         // The request will be tried again, and is counted then.
+        session.turn = buckets::Turn::At(Mono(0));
         return outcome;
     }
     if session.is_tracked() && !matches!(spec.handler, Handler::Session(SessionCommand::Client)) {

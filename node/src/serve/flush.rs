@@ -4,11 +4,13 @@
 //! came, and its former shard after it left. So the former shard has it flushed where it is now, and the client's reply waits for that.
 //!
 //! In: a flush that was executed here, by itself, in a transaction or by a script. Out: whether its reply may leave.
+//!
+//! FLUSHTAG waits in the same way, for all shards.
 
 use std::sync::{Arc, OnceLock};
 
 use parking_lot::Mutex;
-use ringmaster_engine::CommandSpec;
+use ringmaster_engine::{CommandSpec, Tag};
 
 use super::registry::Client;
 
@@ -17,14 +19,31 @@ pub type Flushed = Box<dyn FnOnce(bool) + Send>;
 /// Begins to flush a database, or all, in the slots that have left. False if there are none: nothing is told then.
 type Begin = Box<dyn Fn(Option<u8>, Flushed) -> bool + Send + Sync>;
 
+/// Begins to flush a tag of a database in all shards.
+type BeginTag = Box<dyn Fn(u8, Tag, Flushed) + Send + Sync>;
+
 #[derive(Default)]
-pub(super) struct FlushElsewhere(OnceLock<Begin>);
+pub(super) struct FlushElsewhere {
+    slots: OnceLock<Begin>,
+    tags: OnceLock<BeginTag>,
+}
 
 /// What other shards have answered: nothing yet, or whether they flushed the slots.
 #[derive(Debug, Default)]
 pub(super) struct Flushing(Mutex<Option<bool>>);
 
 impl Flushing {
+    /// A flush without an outcome, and what notes that and pokes the client.
+    fn awaited_by(client: &Arc<Client>) -> (Arc<Self>, Flushed) {
+        let (flushing, client) = (Arc::<Self>::default(), Arc::clone(client));
+        let answered = Arc::clone(&flushing);
+        let note = move |is_done| {
+            *answered.0.lock() = Some(is_done);
+            client.poke();
+        };
+        (flushing, Box::new(note))
+    }
+
     pub(super) fn outcome(&self) -> Option<bool> {
         *self.0.lock()
     }
@@ -33,21 +52,24 @@ impl Flushing {
 impl FlushElsewhere {
     /// Names what reaches other shards. Later calls change nothing.
     pub(super) fn begin_by(&self, begin: impl Fn(Option<u8>, Flushed) -> bool + Send + Sync + 'static) {
-        let _first_wins = self.0.set(Box::new(begin));
+        let _first_wins = self.slots.set(Box::new(begin));
+    }
+
+    pub(super) fn begin_tags_by(&self, begin: impl Fn(u8, Tag, Flushed) + Send + Sync + 'static) {
+        let _first_wins = self.tags.set(Box::new(begin));
+    }
+
+    /// Has a tag flushed in all shards. The client is poked once there is an outcome. None if nothing reaches them.
+    pub(super) fn begin_tag(&self, db: u8, tag: Tag, client: &Arc<Client>) -> Option<Arc<Flushing>> {
+        let (flushing, flushed) = Flushing::awaited_by(client);
+        self.tags.get()?(db, tag, flushed);
+        Some(flushing)
     }
 
     /// Has slots flushed that have left this shard. The client is poked once there is an outcome. None if there are no such slots.
     pub(super) fn begin(&self, db: Option<u8>, client: &Arc<Client>) -> Option<Arc<Flushing>> {
-        let (flushing, client) = (Arc::<Flushing>::default(), Arc::clone(client));
-        let answered = Arc::clone(&flushing);
-        let has_begun = self.0.get()?(
-            db,
-            Box::new(move |is_done| {
-                *answered.0.lock() = Some(is_done);
-                client.poke();
-            }),
-        );
-        has_begun.then_some(flushing)
+        let (flushing, flushed) = Flushing::awaited_by(client);
+        self.slots.get()?(db, flushed).then_some(flushing)
     }
 }
 
@@ -61,6 +83,12 @@ pub(super) struct Flush {
 }
 
 impl Flush {
+    /// What a transaction or a script in a database has flushed once it has executed a flush, after `before`.
+    pub(super) fn and(before: Option<Self>, spec: &CommandSpec, db: u8) -> Self {
+        let is_of_db = spec.name == "flushdb" && before.is_none_or(|before| before.db.is_some());
+        Self { db: is_of_db.then_some(db), is_alone: false }
+    }
+
     /// What the client is told if slots that have left were not flushed.
     pub(super) fn failure(self) -> &'static str {
         if self.is_alone {

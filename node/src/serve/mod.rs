@@ -16,6 +16,7 @@
 
 mod acl;
 mod blocked;
+mod buckets;
 mod command_log;
 mod config;
 mod connection;
@@ -57,12 +58,13 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use ringmaster_engine::{Changed, Engine};
+use ringmaster_engine::{Changed, Engine, Tag};
 use ringmaster_replica::{Admission, Gate, Mono};
 use ringmaster_ring::{Command, Holder, LongestWrite, ReplicaStatus, Ring, SyncProgress};
 use tokio::sync::{Notify, watch};
 
 pub use acl::{Acl, RuleError, UserFileError, UserFiles, user_problem};
+pub use buckets::keep_buckets;
 pub use config::setting_problem;
 pub use flush::Flushed;
 pub use limits::{ClientLimits, OutputLimit, set_limit};
@@ -199,6 +201,7 @@ pub struct Shared {
     notifications: Notifications,
     observing: Mutex<()>,
     pause: Pause,
+    bucket_rates: buckets::BucketRates,
     command_logs: CommandLogs,
     latency: LatencyMonitor,
     monitors: Monitors,
@@ -262,6 +265,7 @@ impl Shared {
             notifications: Notifications::default(),
             observing: Mutex::default(),
             pause: Pause::default(),
+            bucket_rates: buckets::BucketRates::default(),
             command_logs: CommandLogs::default(),
             latency: LatencyMonitor::default(),
             monitors: Monitors::default(),
@@ -314,6 +318,10 @@ impl Shared {
 
     /// A key has changed. Called while its lane is held.
     fn note_change(&self, changed: &Changed<'_>) {
+        // Whoever tracks keys or listens to their events is of no bucket.
+        if ringmaster_ring::BUCKET_DATABASES.contains(&changed.db) {
+            return;
+        }
         self.tracking.changed(changed.key, |id| self.registry.find(id));
         if self.notifications.are_on() {
             self.notifications.tell(changed, &self.pubsub);
@@ -374,6 +382,11 @@ impl Shared {
     /// nothing.
     pub fn flush_elsewhere_by(&self, begin: impl Fn(Option<u8>, Flushed) -> bool + Send + Sync + 'static) {
         self.flush_elsewhere.begin_by(begin);
+    }
+
+    /// Names what flushes a tag of a database in all shards. Later calls change nothing.
+    pub fn flush_tags_by(&self, begin: impl Fn(u8, Tag, Flushed) + Send + Sync + 'static) {
+        self.flush_elsewhere.begin_tags_by(begin);
     }
 
     /// Names the ring's secrets: members that know them may speak for their clients. Later calls change nothing.

@@ -39,6 +39,7 @@ struct InForce {
     ring: Option<(Generation, RingEpoch)>,
     config: Config,
     users: Arc<Users>,
+    buckets: Arc<ringmaster_ring::Buckets>,
     /// What settings of the ring had as their values here before the ring named them.
     defaults: BTreeMap<&'static str, String>,
     /// Clients whose changes are committed, but in no ring that came here yet.
@@ -182,6 +183,7 @@ impl RingConfig {
         in_force.ring = version;
         in_force.waiting.drain(..).for_each(|client| client.poke());
         in_force.take_users(shared, &ring.users, is_first);
+        super::buckets::take(shared, &std::mem::replace(&mut in_force.buckets, Arc::clone(&ring.buckets)), ring);
         if in_force.config == ring.config {
             return;
         }

@@ -6,6 +6,7 @@
 //!
 //! All members of a ring have the same users, which the ring keeps. [`Sources`] says what else there is, and what comes first.
 
+mod buckets;
 mod catalog;
 mod file;
 mod log;
@@ -21,6 +22,7 @@ use std::sync::{Arc, OnceLock};
 use parking_lot::{Mutex, RwLock};
 use ringmaster_ring::UserRules;
 
+pub(super) use buckets::OwnBucket;
 pub(super) use file::{AclFileAction, AclFileRequest};
 pub use file::{UserFileError, UserFiles};
 pub(super) use log::{Context, Entry as LogEntry};
@@ -41,6 +43,8 @@ pub struct Acl {
     sources: Mutex<Sources>,
     /// Those in force.
     users: RwLock<UsersByName>,
+    /// The users of buckets. They come before all others, and nothing lists, saves or changes them.
+    of_buckets: RwLock<UsersByName>,
     /// Raised after each change. Never 0.
     version: AtomicU64,
     log: Mutex<Log>,
@@ -52,6 +56,7 @@ impl Default for Acl {
         let sources = Sources::default();
         Self {
             users: RwLock::new(sources.in_force()),
+            of_buckets: RwLock::default(),
             sources: Mutex::new(sources),
             version: AtomicU64::new(1),
             log: Mutex::default(),
@@ -84,7 +89,8 @@ impl Acl {
     }
 
     pub(super) fn user(&self, name: &[u8]) -> Option<Arc<User>> {
-        self.users.read().get(name).cloned()
+        let of_bucket = self.of_buckets.read().get(name).cloned();
+        of_bucket.or_else(|| self.users.read().get(name).cloned())
     }
 
     pub(super) fn default_user(&self) -> Option<Arc<User>> {
@@ -112,7 +118,8 @@ impl Acl {
         name: &[u8],
         change: impl FnOnce(&mut User) -> Result<(), E>,
     ) -> Result<User, E> {
-        let mut user = self.user(name).map_or_else(|| User::new(name), |user| User::clone(&user));
+        let known = self.users.read().get(name).cloned();
+        let mut user = known.map_or_else(|| User::new(name), |user| User::clone(&user));
         change(&mut user)?;
         Ok(user)
     }
@@ -133,6 +140,12 @@ impl Acl {
     /// Takes the users that all members have.
     pub(super) fn take_shared(&self, users: &ringmaster_ring::Users) {
         self.change(|sources| sources.take_shared(users));
+    }
+
+    /// Takes the buckets of the ring.
+    pub(super) fn take_buckets(&self, buckets: &ringmaster_ring::Buckets) {
+        *self.of_buckets.write() = buckets::users_of(buckets);
+        self.version.fetch_add(1, Ordering::AcqRel);
     }
 
     /// What has the ring give all members a user like this one. None if the ring cannot keep it: names and rules have to be UTF-8 there.

@@ -2,6 +2,7 @@
 
 use sha2::{Digest, Sha256};
 
+use super::buckets::OwnBucket;
 use super::selector::{Asked, Denied, RuleError, Selector};
 
 /// SHA-256 of a password. Passwords themselves are never kept.
@@ -17,6 +18,8 @@ pub(in crate::serve) struct User {
     pub(super) root: Selector,
     /// Further ones, each of which suffices.
     pub(super) selectors: Vec<Selector>,
+    /// It may use the database of this bucket alone.
+    pub(super) bucket: Option<OwnBucket>,
 }
 
 /// A user as `ACL GETUSER` shows it.
@@ -37,6 +40,7 @@ impl User {
             passwords: Vec::new(),
             root: Selector::nothing(),
             selectors: Vec::new(),
+            bucket: None,
         }
     }
 
@@ -52,6 +56,14 @@ impl User {
 
     pub(in crate::serve) fn name(&self) -> &[u8] {
         &self.name
+    }
+
+    pub(in crate::serve) fn bucket(&self) -> Option<&OwnBucket> {
+        self.bucket.as_ref()
+    }
+
+    pub(in crate::serve) fn bucket_db(&self) -> Option<u8> {
+        self.bucket.as_ref().map(|bucket| bucket.db)
     }
 
     pub(in crate::serve) fn permits_everything(&self) -> bool {
@@ -125,6 +137,9 @@ impl User {
 
     /// Whether one of its sets of permissions permits all of a request. If not, why the one that came furthest does not.
     pub(in crate::serve) fn check(&self, asked: &Asked<'_>) -> Result<(), Denied> {
+        if self.bucket_db().is_some_and(|db| db != asked.db) {
+            return Err(Denied::Database { object: asked.db.to_string() });
+        }
         let mut denied = match self.root.check(asked) {
             Ok(()) => return Ok(()),
             Err(denied) => denied,

@@ -31,8 +31,8 @@ pub(in crate::serve) fn listeners_follow(thread: &Thread) -> bool {
 fn is_of_connection(command: SessionCommand, args: &[&[u8]]) -> bool {
     use SessionCommand::{
         Acl, Asking, Auth, Bgsave, Client, Cluster, Command, Debug, Discard, Eval, EvalRo, Evalsha, EvalshaRo, Exec,
-        Fcall, FcallRo, Hello, Ping, Quit, Readonly, Readwrite, Replicaof, Reset, Save, Select, Shutdown, Slaveof,
-        Unwatch, Wait, Watch,
+        Fcall, FcallRo, Flushtag, Hello, Ping, Quit, Readonly, Readwrite, Replicaof, Reset, Save, Select, Shutdown,
+        Slaveof, Unwatch, Wait, Watch,
     };
     match command {
         Client => {
@@ -42,8 +42,8 @@ fn is_of_connection(command: SessionCommand, args: &[&[u8]]) -> bool {
         }
         // HELLO is executed here first, and then by the primary.
         Acl | Asking | Auth | Bgsave | Cluster | Command | Debug | Discard | Eval | EvalRo | Evalsha | EvalshaRo
-        | Exec | Fcall | FcallRo | Hello | Ping | Quit | Readonly | Readwrite | Replicaof | Reset | Save | Select
-        | Shutdown | Slaveof | Unwatch | Wait | Watch => true,
+        | Exec | Fcall | FcallRo | Flushtag | Hello | Ping | Quit | Readonly | Readwrite | Replicaof | Reset | Save
+        | Select | Shutdown | Slaveof | Unwatch | Wait | Watch => true,
         _ => false,
     }
 }

@@ -4,7 +4,7 @@
 //! (docs/adr/0009), and to a client over TLS the names that certificates have.
 
 use ringmaster_engine::{LaneBusy, ReplyBuf, text_of};
-use ringmaster_ring::{MemberId, Slot};
+use ringmaster_ring::{MemberId, Position, Slot};
 
 use super::{Call, client, parse, shards};
 use crate::serve::scripts::BUSY;
@@ -26,7 +26,9 @@ pub(super) fn cluster(call: &Call<'_>, reply: &mut ReplyBuf) {
         "GETKEYSINSLOT" => keys_in_slot(call, reply),
         "SLOTS" => with_ring(call, reply, |topology, reply| shards::slots(topology, tls, reply)),
         "SHARDS" => with_ring(call, reply, |topology, reply| {
-            shards::shards(topology, tls, call.shared().engine.log().end(), reply);
+            // The end of the log counts everybody's writes.
+            let end = call.session.bucket().map_or_else(|| call.shared().engine.log().end(), |_| Position::default());
+            shards::shards(topology, tls, end, reply);
         }),
         "NODES" => with_ring(call, reply, |topology, reply| {
             reply.verbatim("txt", shards::nodes(topology, tls).as_bytes());

@@ -33,6 +33,18 @@ const SECTIONS: [(&str, &str, bool, Section); 13] = [
     ("keyspace", "Keyspace", true, keyspace),
 ];
 
+/// What the clients of a bucket are told instead: nothing that others do changes it.
+const OF_BUCKET: [(&str, &str, bool, Section); 6] = [
+    ("server", "Server", true, server),
+    ("memory", "Memory", true, memory_of_bucket),
+    ("persistence", "Persistence", true, |call, lines| lines.add("loading", u8::from(call.topology().is_none()))),
+    ("replication", "Replication", true, |call, lines| {
+        lines.add("role", if call.is_master() { "master" } else { "slave" })
+    }),
+    ("cluster", "Cluster", true, cluster),
+    ("keyspace", "Keyspace", true, keyspace_of_bucket),
+];
+
 #[derive(Default)]
 pub(super) struct Lines(String);
 
@@ -67,7 +79,8 @@ pub(super) fn info(call: &Call<'_>, reply: &mut ReplyBuf) {
             })
     };
     let mut lines = Lines(String::with_capacity(8 << 10));
-    for (name, title, by_default, section) in SECTIONS {
+    let sections: &[_] = if call.session.bucket().is_some() { &OF_BUCKET } else { &SECTIONS };
+    for &(name, title, by_default, section) in sections {
         if wants(name, by_default) {
             if !lines.0.is_empty() {
                 lines.0.push_str("\r\n");
@@ -279,6 +292,20 @@ fn keyspace(call: &Call<'_>, lines: &mut Lines) {
     let expires = if counts.len() == 1 { engine.volatile_key_count() } else { 0 };
     for (db, keys) in counts {
         lines.add(&format!("db{db}"), format_args!("keys={keys},expires={expires},avg_ttl=0"));
+    }
+}
+
+fn memory_of_bucket(call: &Call<'_>, lines: &mut Lines) {
+    let (engine, db) = (&call.shared().engine, call.session.db);
+    lines.add_bytes("used_memory", engine.bucket_use(db).bytes);
+    lines.add_bytes("maxmemory", engine.bucket_bytes_max(db) as u64);
+    lines.add("maxmemory_policy", engine.eviction().in_buckets());
+}
+
+fn keyspace_of_bucket(call: &Call<'_>, lines: &mut Lines) {
+    let keys = call.shared().engine.bucket_use(call.session.db).keys;
+    if keys > 0 {
+        lines.add("db0", format_args!("keys={keys},expires=0,avg_ttl=0"));
     }
 }
 

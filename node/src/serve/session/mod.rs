@@ -11,6 +11,7 @@ mod command;
 mod command_log;
 mod config;
 mod debug;
+mod flush_tag;
 mod function;
 mod hello;
 mod info;
@@ -45,8 +46,9 @@ pub(super) use transaction::{Transaction, execute as execute_transaction, is_imm
 use super::Shared;
 use super::acl::{Acl, AclFileRequest};
 use super::blocked::Blocked;
+use super::buckets::Turn;
 use super::dispatch;
-use super::flush::Flush;
+use super::flush::{Flush, Flushing};
 use super::forward::{Agreed, Carried, Detoured, Exchange, Shares};
 use super::monitors::Monitoring;
 use super::pubsub::{Kind, Subscriptions};
@@ -110,6 +112,12 @@ pub(super) struct Session {
     proposal: Option<Arc<Proposal>>,
     /// What the present request has flushed.
     pub(super) flushed: Option<Flush>,
+    /// The flush of a tag that the present request waits for.
+    flushing_tag: Option<Arc<Flushing>>,
+    /// Where the present request stands with the rate of its bucket.
+    pub(super) turn: Turn,
+    /// A request beyond that rate is refused instead of waiting.
+    pub(super) is_impatient: bool,
     /// The client is another member, which forwards requests: it is told where the primary is.
     pub(super) is_forwarded: bool,
     /// That member can tell messages from replies, and counts a reply to each request.
@@ -175,6 +183,9 @@ impl Session {
             errand: None,
             proposal: None,
             flushed: None,
+            flushing_tag: None,
+            turn: Turn::None,
+            is_impatient: false,
             is_forwarded: false,
             marks_replies: false,
             detoured: Detoured::default(),
@@ -264,7 +275,7 @@ impl Session {
         if protocol == Protocol::Resp3 {
             agreed.note(&[b"HELLO", b"3"]);
         }
-        if self.db > 0 {
+        if self.db > 0 && self.bucket().is_none() {
             agreed.note(&[b"SELECT", self.db.to_string().as_bytes()]);
         }
         let Names { user: _, name, lib_name, lib_ver } = self.client.names.lock().clone();
@@ -332,6 +343,7 @@ impl<'a> Call<'a> {
             | SessionCommand::FcallRo => {
                 return script::eval(&mut self, reply);
             }
+            SessionCommand::Flushtag => return flush_tag::flush_tag(&mut self, reply),
             SessionCommand::Hello => return hello::hello(&mut self, reply),
             SessionCommand::Info => info::info(&self, reply),
             SessionCommand::Lastsave => persistence::lastsave(&self, reply),
@@ -438,6 +450,9 @@ impl<'a> Call<'a> {
     fn select(&mut self, reply: &mut ReplyBuf) {
         let cluster_mode = self.thread.config.cluster_mode;
         match parse_database(self.arg(1)) {
+            // To its clients a bucket is database 0 of a server that has no other.
+            Ok(0) if self.session.bucket().is_some() => reply.ok(),
+            Ok(_) if self.session.bucket().is_some() => reply.error("ERR a bucket has one database, 0"),
             Ok(db) if db > 0 && cluster_mode => reply.error("ERR SELECT is not allowed in cluster mode"),
             Ok(db) => {
                 self.session.set_db(db);

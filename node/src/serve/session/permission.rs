@@ -6,10 +6,11 @@
 use std::sync::Arc;
 
 use ringmaster_engine::CommandSpec;
+use ringmaster_ring::BUCKET_DATABASES;
 
 use super::Session;
 use crate::serve::Shared;
-use crate::serve::acl::{Acl, Asked, Context, Denied, LogEntry, User};
+use crate::serve::acl::{Acl, Asked, Context, Denied, LogEntry, OwnBucket, User};
 use crate::serve::pubsub::Kind;
 use crate::serve::registry::Client;
 
@@ -47,8 +48,12 @@ impl Identity {
     fn refresh(&mut self, acl: &Acl) {
         let version = acl.version();
         if self.looked_up != version {
-            // If the user was deleted, its connections are being closed.
-            let user = acl.user(self.user.name()).unwrap_or_else(|| Arc::clone(&self.user));
+            // If the user was deleted, its connections are being closed. Those of a bucket may do nothing until then, and get nothing of a namesake.
+            let user = match acl.user(self.user.name()) {
+                Some(user) if user.bucket() == self.user.bucket() => user,
+                None if self.user.bucket().is_none() => Arc::clone(&self.user),
+                _ => Arc::new(User::nobody()),
+            };
             self.become_user(user, version);
         }
     }
@@ -93,6 +98,11 @@ impl Session {
         self.identity.user.name()
     }
 
+    /// The bucket whose user the client is.
+    pub(in crate::serve) fn bucket(&self) -> Option<&OwnBucket> {
+        self.identity.user.bucket()
+    }
+
     /// What the client authenticated with, if it had to.
     pub(super) fn credentials(&self) -> Option<(&[u8], &[u8])> {
         self.identity.credentials.as_ref().map(|(user, password)| (user.as_slice(), password.as_slice()))
@@ -106,6 +116,11 @@ impl Session {
     /// Takes over a user, as looked up at some version of the users. `credentials` are for another member, to which the client's requests
     /// may have to be forwarded.
     pub(super) fn log_in(&mut self, (user, version): (Arc<User>, u64), credentials: Option<(Vec<u8>, Vec<u8>)>) {
+        match user.bucket_db() {
+            Some(db) => self.set_db(db),
+            None if BUCKET_DATABASES.contains(&self.db) => self.set_db(0),
+            None => {}
+        }
         self.identity.become_user(user, version);
         self.identity.authenticated = true;
         self.identity.credentials = credentials;

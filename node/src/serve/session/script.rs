@@ -159,8 +159,8 @@ fn is_read_only(script: &Script, reads: bool) -> Result<bool, String> {
 struct Published {
     messages: Vec<Message>,
     bytes: usize,
-    /// It has flushed this shard.
-    has_flushed: bool,
+    /// What it has flushed of this shard.
+    flushed: Option<Flush>,
 }
 
 /// The commands that a script calls.
@@ -238,7 +238,10 @@ impl Host for Commands<'_, '_, '_, '_> {
                 note(false);
                 let mark = reply.len();
                 let called = self.txn.call(spec, args, reply);
-                self.published.has_flushed |= is_flush(spec, args) && reply.as_bytes().get(mark) == Some(&b'+');
+                if is_flush(spec, args) && reply.as_bytes().get(mark) == Some(&b'+') {
+                    // Slots move only with cluster mode on, where scripts have no other database.
+                    self.published.flushed = Some(Flush::and(self.published.flushed, spec, 0));
+                }
                 note(true);
                 if self.txn.has_written() {
                     self.watch.note_write();
@@ -406,7 +409,7 @@ pub(super) fn eval(call: &mut Call<'_>, reply: &mut ReplyBuf) -> RequestOutcome 
         dispatch::Gated::NotPermitted
     });
     if first_time && matches!(outcome, RequestOutcome::Gated { .. } | RequestOutcome::Replied) {
-        call.session.flushed = published.has_flushed.then_some(Flush { db: None, is_alone: false });
+        call.session.flushed = published.flushed;
         for message in published.messages {
             thread.shared.publish(message);
         }
@@ -464,9 +467,8 @@ pub(super) fn run_queued(
     };
     script.run(&wanted.call(), &mut run, reply);
     session.unpublished.append(&mut published.messages);
-    if published.has_flushed {
-        session.flushed = Some(Flush { db: None, is_alone: false });
-    }
+    // A flush of all databases covers any other.
+    session.flushed = session.flushed.into_iter().chain(published.flushed).min_by_key(|flush| flush.db);
 }
 
 /// `SCRIPT LOAD|EXISTS|FLUSH|KILL`.

@@ -503,11 +503,12 @@ pub(in crate::serve) fn execute(
         }
     }
     let unpublished = std::mem::take(&mut session.unpublished);
-    let has_flushed = std::mem::take(&mut session.flushed).is_some()
-        || queued.iter().any(|queued| is_flush(queued.spec, queued.args));
+    let flushes = queued.iter().filter(|queued| is_flush(queued.spec, queued.args));
+    let by_scripts = session.flushed.take();
+    let flushed = flushes.fold(by_scripts, |before, queued| Some(Flush::and(before, queued.spec, session.db)));
     let replied = reply.as_bytes().get(mark..).unwrap_or_default();
     if first_time && replied.starts_with(b"*") && !replied.starts_with(b"*-1") {
-        session.flushed = has_flushed.then_some(Flush { db: None, is_alone: false });
+        session.flushed = flushed;
         for message in unpublished {
             thread.shared.publish(message);
         }
@@ -539,7 +540,7 @@ fn deny<'a>(thread: &Thread, session: &mut Session, queued: &mut [Queued<'a>]) -
         if let Some(denial) = session.late_denial(&thread.shared, &Asked { spec, args, db }) {
             denials.insert(at, denial);
             queued.spec = nothing;
-        } else if matches!(spec.handler, Handler::Session(SessionCommand::Select)) {
+        } else if matches!(spec.handler, Handler::Session(SessionCommand::Select)) && session.bucket().is_none() {
             db = args.get(1).and_then(|db| parse(db)).unwrap_or(db);
         }
     }
