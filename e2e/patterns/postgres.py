@@ -24,7 +24,7 @@ def server() -> Iterator[str]:
             subprocess.run([max(found), "--silent", "--pgdata", "data", *words], cwd=folder, user=user, check=True)
 
         control("init", "-o", "--no-sync --auth=trust --username=postgres --no-locale --encoding=UTF8")
-        control("start", "--log", "log", "-o", f"-k {folder} -c listen_addresses= -c fsync=off -N 150")
+        control("start", "--log", "log", "-o", f"-k {folder} -c listen_addresses= -c fsync=off -N 250")
         try:
             yield f"host={folder} user=postgres"
         finally:

@@ -1,4 +1,4 @@
-"""docs/refills.md: its code in front of a real PostgreSQL, while primaries change and slots move."""
+"""docs/refills.md and docs/tags.md: their code in front of a real PostgreSQL, while primaries change and slots move."""
 
 import collections
 import concurrent.futures
@@ -17,7 +17,7 @@ import psycopg
 import pytest
 import redis
 from primaries import Primaries, port_of
-from redis.exceptions import ClusterError, RedisClusterException
+from redis.exceptions import ClusterError, RedisClusterException, TryAgainError
 
 PAGE = "refills.md"
 READERS, WRITERS, CROWD = 50, 10, 1000
@@ -57,7 +57,7 @@ def insist(work, *arguments):
     while True:
         try:
             return work(*arguments)
-        except (redis.ConnectionError, redis.TimeoutError, ClusterError, RedisClusterException):
+        except (redis.ConnectionError, redis.TimeoutError, ClusterError, RedisClusterException, TryAgainError):
             if time.monotonic() > deadline:
                 raise
             time.sleep(0.1)
@@ -66,8 +66,9 @@ def insist(work, *arguments):
 class Race:
     """Each row is updated once while readers ask for it, so no later deletion hides an old value."""
 
-    def __init__(self, table, cache, cached, connect):
+    def __init__(self, table, cache, cached, connect, forget=None):
         self.table, self.cache, self.cached, self.connect = table, cache, cached, connect
+        self.forget = forget or cache.delete
         self.numbers, self.rows, self.deleted = itertools.count(), [], set()
         self.old_reads, self.overtaken, self.over = [], [], threading.Event()
 
@@ -79,7 +80,7 @@ class Race:
                 self.rows.append(row)
                 time.sleep(random.uniform(0, 0.5))
                 database.execute(f"UPDATE {self.table} SET value = 'new' WHERE id = %s", [row])
-                insist(self.cache.delete, row)
+                insist(self.forget, row)
                 self.deleted.add(row)
 
     def read(self):
@@ -219,8 +220,27 @@ def test_keys_stay_old_with_setex_and_none_does_with_tokens(primaries, client, c
 
     plain = Race("plain", client, cached, connect)
     tokens = Race("tokens", client, pages.run_python(PAGE, client)["cached"], connect)
-    with plain.running(), tokens.running():
+    page = pages.run_python("tags.md", client)
+
+    def cached_with_tag(row, load):
+        return page["cached"](row, [f"tag of {row}", "rows"], load)
+
+    tags = Race("tags", client, cached_with_tag, connect, forget=lambda row: page["changed"](f"tag of {row}"))
+    with plain.running(), tokens.running(), tags.running():
         print(disturb(primaries), "handovers")
     assert plain.values()["old"] > 0
-    assert tokens.values().keys() - {None} == {"new"}
-    assert tokens.old_reads == []
+    for race in tokens, tags:
+        assert race.values().keys() - {None} == {"new"}
+        assert race.old_reads == []
+
+
+def test_javascript_stores_a_result_unless_one_of_its_tags_was_flushed_meanwhile(primaries):
+    before = f"""import {{ Cluster }} from 'ioredis'
+        const cache = new Cluster([{{ host: '127.0.0.1', port: {primaries.survivor["port"]} }}])"""
+    after = """const ask = (load) => cached('top10', ['row:7', 'row:9'], load)
+        const seen = [await ask(async () => { await changed('row:9'); return 'overtaken' })]
+        seen.push(await ask(() => 'first'), await ask(() => 'not loaded'))
+        await changed('row:7')
+        console.log(JSON.stringify([...seen, await ask(() => 'second')]))
+        cache.disconnect()"""
+    assert pages.run_javascript("tags.md", before, after) == ["overtaken", "first", "first", "second"]

@@ -15,6 +15,7 @@ const NOT_KEPT: [&str; 3] = ["allow_busy", "pubsub", "asking"];
 
 /// What differs, a line each.
 pub fn differences(theirs: &mut dyn Target) -> anyhow::Result<Vec<String>> {
+    let commands = || commands().filter(|spec| spec.name != "flushtag");
     // Valkey has Bloom filters only with a module.
     let names: Vec<&str> = commands().filter(|spec| spec.group != Group::Bloom).map(|spec| spec.name).collect();
     let ask: Command = ["COMMAND", "INFO"].iter().chain(&names).map(|word| word.as_bytes().to_vec()).collect();

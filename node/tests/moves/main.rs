@@ -10,12 +10,15 @@
 )]
 
 mod addresses;
+#[path = "../support/buckets.rs"]
+mod bucket;
 mod clients;
 #[allow(dead_code, reason = "other tests use the rest")]
 #[path = "../support/cluster.rs"]
 mod cluster;
 #[path = "../support/ports.rs"]
 mod ports;
+mod tags;
 
 use std::time::Duration;
 

@@ -12,6 +12,9 @@ mod abuse;
 mod acl;
 mod admin;
 mod blocking;
+#[path = "../support/buckets.rs"]
+mod bucket;
+mod buckets;
 mod cluster;
 mod detours;
 mod forwarding;

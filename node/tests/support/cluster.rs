@@ -147,6 +147,12 @@ impl Member {
             }
             has_left
         });
+        let (flusher, of_control) = (Arc::downgrade(&control), runtime.clone());
+        shared.flush_tags_by(move |db, tag, flushed| {
+            if let Some(control) = flusher.upgrade() {
+                of_control.spawn(async move { flushed(control.flush_tag(db, tag).await) });
+            }
+        });
         let driver = Arc::downgrade(control.driver());
         shared.report_replication(move || driver.upgrade().map(|driver| driver.replication()).unwrap_or_default());
         if shape.have_secret {

@@ -1,0 +1,228 @@
+//! What the user of a bucket can see and do at one member: nothing of its neighbours, whatever the command.
+
+use std::sync::Arc;
+use std::time::Instant;
+
+use ringmaster_engine::{Arity, CommandSpec, Flags, Handler, Keys, UnixMs, commands};
+use ringmaster_node::serve::keep_buckets;
+use ringmaster_ring::{Bucket, FeatureLevel, Ring, Slot};
+
+use crate::bucket::{PASSWORD, bucket};
+use crate::harness::{Client, Node, PATIENCE};
+
+const SHOP: u8 = 16;
+const BLOG: u8 = 17;
+
+fn put(ring: &mut Ring, name: &str, bucket: Bucket) {
+    Arc::make_mut(&mut ring.buckets).buckets.insert(name.to_owned(), bucket);
+}
+
+fn node_with(shop: Bucket) -> Node {
+    let node = Node::with_first_ring(
+        |config| config.cluster_mode = false,
+        |ring| {
+            put(ring, "shop", shop);
+            put(ring, "blog", bucket(BLOG));
+        },
+    );
+    node.engine.set_feature_level(FeatureLevel::SUPPORTED);
+    node
+}
+
+/// A member takes a ring a moment after it was published.
+fn client_of(node: &Node, name: &str) -> Client {
+    let (mut client, began) = (node.connect(), Instant::now());
+    while client.ask(&format!("AUTH {name} {PASSWORD}")) != "OK" {
+        assert!(began.elapsed() < PATIENCE, "{name} is not let in");
+    }
+    client
+}
+
+/// Each command and subcommand, with the words that name it.
+fn whole_table() -> Vec<(&'static CommandSpec, Vec<&'static str>)> {
+    let of = |spec: &'static CommandSpec| match spec.subcommands().next() {
+        None => vec![(spec, vec![spec.name])],
+        Some(_) => spec.subcommands().map(|subcommand| (spec, vec![spec.name, subcommand])).collect(),
+    };
+    commands().flat_map(of).collect()
+}
+
+/// Requests of each length that a command may take, and two more. Their arguments are keys of neighbours, databases, counts and patterns.
+fn requests(spec: &CommandSpec, name: &[&str]) -> Vec<String> {
+    let (least, most) = match spec.arity {
+        _ if name.len() > 1 => (2, 6),
+        Arity::Exactly(count) => (count, count),
+        Arity::AtLeast(count) => (count, count + 2),
+    };
+    let fillings =
+        [["k", "k", "k"], ["k", "0", "1"], ["k", "1", "17"], ["1", "k", "0"], ["*", "0", "*"], ["0", "17", "k"]];
+    let request = |count: usize, filling: [&str; 3]| {
+        name.iter().copied().chain(filling.into_iter().cycle()).take(count).collect::<Vec<_>>().join(" ")
+    };
+    let mut all: Vec<String> =
+        (least..=most).flat_map(|count| fillings.map(|filling| request(count, filling))).collect();
+    all.dedup();
+    all
+}
+
+/// All that a bucket may do beside commands on keys that the request names.
+const PERMITTED_WITHOUT_KEYS: &str = "asking auth client|forwarded client|getname client|id client|info client|no-touch client|reply \
+    client|setinfo client|setname cluster|info cluster|keyslot cluster|myid cluster|myshardid cluster|nodes cluster|replicas cluster|shards \
+    cluster|slaves cluster|slots clusterscan command|count command|docs command|getkeys command|help command|info command|list dbsize discard echo \
+    exec flushdb flushtag hello info keys multi ping psubscribe publish punsubscribe quit randomkey readonly readwrite reset scan select \
+    spublish ssubscribe subscribe sunsubscribe time unsubscribe unwatch wait watch";
+const REFUSED_WITH_KEYS: &str = "memory|doctor memory|help memory|purge memory|stats move";
+
+#[test]
+fn of_the_whole_table_a_bucket_may_use_its_own_keys_and_a_short_list() {
+    let node = node_with(bucket(SHOP));
+    let (mut permitted, mut refused) = (Vec::new(), Vec::new());
+    for (spec, name) in whole_table() {
+        // A transaction is refused what its user may not do, and executes nothing before EXEC.
+        let mut shop = client_of(&node, "shop");
+        shop.ask("MULTI");
+        let mut replies = requests(spec, &name).into_iter().map(|request| shop.ask(&request));
+        let reply = replies.find(|reply| !reply.starts_with("-ERR wrong number")).unwrap();
+        let has_keys = spec.keys != Keys::None && matches!(spec.handler, Handler::Data(_));
+        match (reply.starts_with("-NOPERM User shop has no permissions to run"), has_keys) {
+            (false, false) => permitted.push(name.join("|")),
+            (true, true) => refused.push(name.join("|")),
+            _ => {}
+        }
+    }
+    assert_eq!(permitted, PERMITTED_WITHOUT_KEYS.split_ascii_whitespace().collect::<Vec<_>>());
+    assert_eq!(refused.join(" "), REFUSED_WITH_KEYS);
+}
+
+#[test]
+fn no_reply_depends_on_neighbours_and_no_request_changes_them() {
+    let (crowded, alone) = (node_with(bucket(SHOP)), node_with(bucket(SHOP)));
+    let mut neighbours = [client_of(&crowded, "blog"), crowded.connect()];
+    for neighbour in &mut neighbours {
+        for request in [
+            "SET k secret TAGS 2 k 1",
+            "HSET 1 secret secret",
+            "RPUSH 0 secret",
+            "SADD 17 secret",
+            "CLIENT SETNAME secret",
+        ] {
+            assert!(!neighbour.ask(request).starts_with('-'), "{request}");
+        }
+        neighbour.ask("SUBSCRIBE blog:secret");
+    }
+    let digests = || ["k", "0", "1", "17", "*"].map(|key| crowded.engine.slot_digest(Slot::of_key(key.as_bytes())));
+    let before = digests();
+    let mut clients = [&crowded, &alone].map(|node| client_of(node, "shop"));
+    for (spec, name) in whole_table() {
+        // These tell the time, the member's address or the connection's number.
+        let may_differ = ["client", "cluster", "hello", "info", "time"].contains(&spec.name);
+        for request in requests(spec, &name) {
+            let [with_neighbours, without] = match spec.handler {
+                Handler::Session(_) => [&crowded, &alone].map(|node| client_of(node, "shop").ask(&request)),
+                // In a transaction nothing waits.
+                Handler::Data(_) if spec.flags.has(Flags::BLOCKING) => clients.each_mut().map(|client| {
+                    client.send("MULTI").send(&request).send("EXEC");
+                    [(); 3].map(|()| client.reply()).join(" ")
+                }),
+                Handler::Data(_) => clients.each_mut().map(|client| client.ask(&request)),
+            };
+            assert!(
+                !with_neighbours.contains("secret") && !with_neighbours.contains("blog"),
+                "{request}: {with_neighbours}"
+            );
+            assert!(may_differ || with_neighbours == without, "{request}: {with_neighbours} is not {without}");
+        }
+        clients.iter_mut().for_each(|client| drop(client.ask("DEL k 0 1 17 *")));
+    }
+    assert_eq!(clients[0].ask("FLUSHDB"), "OK");
+    assert_eq!(digests(), before);
+    neighbours[0].expect_silence();
+    let counts =
+        clients.map(|mut client| client.ask("INFO memory persistence replication stats clients keyspace commandstats"));
+    assert_eq!(counts[0], counts[1]);
+}
+
+#[test]
+fn a_bucket_is_database_0_to_its_clients_and_none_to_others() {
+    let node = node_with(bucket(SHOP));
+    let (mut shop, mut owner) = (client_of(&node, "shop"), node.connect());
+    assert_eq!(["SET k shop", "SELECT 0", "GET k"].map(|request| shop.ask(request)), ["OK", "OK", "shop"]);
+    for request in ["SELECT 1", "SELECT 17", "COPY k k DB 0", "COPY k l DB 17", "MOVE k 0", "SWAPDB 0 16", "FLUSHALL"] {
+        assert!(shop.ask(request).starts_with('-'), "{request}");
+    }
+    for request in ["SELECT 16", "SWAPDB 0 16", "COPY k k DB 16"] {
+        assert_eq!(owner.ask(request), "-ERR DB index is out of range");
+    }
+    assert_eq!(
+        ["GET k", "DBSIZE", "FLUSHDB", "ACL USERS"].map(|request| owner.ask(request)),
+        ["nil", "0", "OK", "[default]"]
+    );
+    assert_eq!(["MULTI", "SELECT 0", "GET k", "EXEC"].map(|request| shop.ask(request))[3], "[OK shop]");
+    // Whoever becomes another user leaves the bucket, but not in the middle of a transaction.
+    let exec = ["MULTI", "AUTH default any", "GET k", "EXEC"].map(|request| shop.ask(request));
+    assert_eq!(exec[3], "[-ERR a transaction cannot change the bucket shop]");
+    assert_eq!(["AUTH default any", "GET k"].map(|request| shop.ask(request)), ["OK", "nil"]);
+    let mut shop = client_of(&node, "shop");
+    assert_eq!(["RESET", "GET k"].map(|request| shop.ask(request)), ["RESET", "nil"]);
+}
+
+#[test]
+fn a_bucket_has_the_channels_that_begin_with_its_name() {
+    let node = node_with(bucket(SHOP));
+    let (mut listener, mut shop) = (client_of(&node, "shop"), client_of(&node, "shop"));
+    for request in [
+        "SUBSCRIBE blog:news",
+        "PSUBSCRIBE *",
+        "PSUBSCRIBE shop*",
+        "PUBLISH blog:news x",
+        "SUBSCRIBE __keyevent@0__:set",
+    ] {
+        assert_eq!(shop.ask(request), "-NOPERM No permissions to access a channel");
+    }
+    listener.ask("PSUBSCRIBE shop:*");
+    assert_eq!(shop.ask("PUBLISH shop:news x"), "1");
+    assert_eq!(listener.reply(), "[pmessage shop:* shop:news x]");
+}
+
+#[test]
+fn nobody_who_tracks_keys_or_listens_to_events_hears_of_a_bucket() {
+    let node = node_with(bucket(SHOP));
+    let (mut shop, mut owner) = (client_of(&node, "shop"), node.connect());
+    for request in ["HELLO 3", "CONFIG SET notify-keyspace-events KEA", "CLIENT TRACKING ON BCAST", "PSUBSCRIBE *"] {
+        assert!(!owner.ask(request).starts_with('-'), "{request}");
+    }
+    assert_eq!(["SET k v", "FLUSHDB"].map(|request| shop.ask(request)), ["OK", "OK"]);
+    owner.expect_silence();
+    node.connect().ask("SET own v");
+    assert!(owner.reply().contains("own"));
+}
+
+#[test]
+fn requests_beyond_the_rate_wait_or_are_refused_while_others_are_served() {
+    // This shard has half of the slots, and so one request in two seconds.
+    let node = node_with(Bucket { requests_per_s: Some(1), ..bucket(SHOP) });
+    let (mut patient, mut impatient) = (client_of(&node, "shop"), client_of(&node, "shop"));
+    assert_eq!(impatient.ask("CLIENT FORWARDED IMPATIENT"), "OK");
+    let refusal = (0..1_000).map(|_| impatient.ask("GET k")).find(|reply| reply != "nil").unwrap();
+    assert!(refusal.starts_with("-THROTTLED "), "{refusal}");
+    (0..100).for_each(|_| _ = patient.send("INCR n"));
+    let mut blog = client_of(&node, "blog");
+    (1..=200).for_each(|n| assert_eq!(blog.ask("INCR n"), n.to_string()));
+    assert_eq!(patient.reply(), "1");
+    assert!(client_of(&node, "shop").ask("CLIENT ID").parse::<u64>().is_ok(), "its clients can still connect");
+    assert_eq!((0..99).map_while(|_| patient.reply_within(std::time::Duration::from_millis(20))).nth(98), None);
+}
+
+#[test]
+fn a_deleted_bucket_loses_its_connections_and_keys_and_a_namesake_gets_neither() {
+    let mut node = node_with(bucket(SHOP));
+    let (mut shop, mut blog) = (client_of(&node, "shop"), client_of(&node, "blog"));
+    assert_eq!([&mut shop, &mut blog].map(|client| client.ask("SET k v")), ["OK", "OK"]);
+    node.publish_ring(|ring| put(ring, "shop", bucket(18)));
+    shop.expect_closed();
+    assert_eq!(client_of(&node, "shop").ask("GET k"), "nil");
+    let ring = Arc::new(node.ring.clone());
+    keep_buckets(&node.engine, &|| Some(Arc::clone(&ring)), (UnixMs(1), 100), &|_| true);
+    assert!(node.engine.bucket_uses().into_keys().eq([BLOG]));
+    assert_eq!(blog.ask("GET k"), "v");
+}

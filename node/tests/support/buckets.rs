@@ -1,0 +1,20 @@
+//! Buckets as the operator would list them.
+
+use ringmaster_ring::{Bucket, BucketPassword};
+
+pub const PASSWORD: &str = "open-sesame";
+
+/// One without limits that matter.
+pub fn bucket(db: u8) -> Bucket {
+    Bucket {
+        uid: format!("uid-{db}"),
+        db,
+        password: BucketPassword("d7ecdf25eaf3deba0f2628771dbdd22d4138ab6cf38f91ed02a2ca0dec7c8ab7".to_owned()),
+        former: None,
+        memory_bytes: 64 << 20,
+        requests_per_s: None,
+        ttl_default_ms: None,
+        ttl_max_ms: None,
+        is_open: false,
+    }
+}
