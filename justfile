@@ -39,8 +39,9 @@ chart *args:
 
 # Writes the generated files anew.
 generate:
-    cargo run -p ringmaster-operator -- crd > crds/cachecluster.yaml
-    cp crds/cachecluster.yaml charts/ringmaster/files/cachecluster.yaml
+    cargo run -p ringmaster-operator -- crd cachecluster > crds/cachecluster.yaml
+    cargo run -p ringmaster-operator -- crd cachebucket > crds/cachebucket.yaml
+    cp crds/*.yaml charts/ringmaster/files/
 
 # Undeclared .rs files and generated files that are out of date.
 tidy:

@@ -368,6 +368,11 @@ spec:
                     - hours
                     type: object
                 type: object
+              memcached:
+                description: |-
+                  Whether members speak memcached's protocol, too, on the same keys: port 11211 of the cluster's Service. Buckets have it in any case.
+                  Default: false. A change replaces every member, one after the other.
+                type: boolean
               memory:
                 default:
                   max: 1Gi

@@ -2,6 +2,7 @@
 
 mod act;
 mod addresses;
+mod buckets;
 mod deletion;
 mod guards;
 mod objects;
@@ -33,6 +34,7 @@ use crate::members::Members;
 use crate::metrics::Metrics;
 
 pub(crate) use act::{ActOutcome, kind, new_loss, tell_of_failure};
+pub(crate) use buckets::{KnownBuckets, new_password};
 pub(crate) use deletion::{Tokens, disband};
 pub(crate) use objects::{node, pod};
 pub(crate) use observe::{ask_members, list_nodes, observe, of_cluster, token};
@@ -55,6 +57,7 @@ pub(crate) struct Context {
     pub(crate) tokens: Tokens,
     pub(crate) clocks: Clocks,
     pub(crate) passwords: Passwords,
+    pub(crate) buckets: KnownBuckets,
     /// How many clusters may be reconciled at the same time.
     pub(crate) turns: Arc<Semaphore>,
 }
@@ -122,6 +125,7 @@ pub(crate) async fn reconcile(context: &Context, namespace: &str, name: &str) ->
         context.clocks.forget(namespace, name);
         context.metrics.clusters.forget(namespace, name);
         disband(context, namespace, name).await?;
+        buckets::tell_of_absence(context, namespace, name).await?;
         return Ok(ActOutcome::default());
     };
     let uid = cluster.metadata.uid.clone().unwrap_or_default();
@@ -147,7 +151,9 @@ pub(crate) async fn reconcile(context: &Context, namespace: &str, name: &str) ->
     let now = Timestamp::now();
     context.clocks.translate(namespace, name, &mut observed, now);
     let plan = ringmaster_plan::plan(&observed, now);
-    act::act(context, &observed, &handles, &plan, now).await
+    let mut outcome = act::act(context, &observed, &handles, &plan, now).await?;
+    buckets::follow(context, &observed, &handles, &mut outcome).await;
+    Ok(outcome)
 }
 
 /// Reads a cluster without its type first, so that the error names the object that cannot be decoded.

@@ -16,7 +16,7 @@ use clap::Args;
 use kube::core::CustomResourceExt;
 use kube::{Client, Config};
 use ringmaster_node::LogFormat;
-use ringmaster_plan::crd::CacheCluster;
+use ringmaster_plan::crd::{CacheBucket, CacheCluster};
 use ringmaster_plan::observed::Defaults;
 use tracing_subscriber::EnvFilter;
 
@@ -106,8 +106,16 @@ pub(crate) fn recover(options: Recover) -> anyhow::Result<()> {
     })
 }
 
-pub(crate) fn crd() -> anyhow::Result<()> {
-    print!("{}", serde_yaml::to_string(&CacheCluster::crd())?);
+#[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
+pub(crate) enum ResourceKind {
+    Cachecluster,
+    Cachebucket,
+}
+
+pub(crate) fn crd(only: Option<ResourceKind>) -> anyhow::Result<()> {
+    let all = [(ResourceKind::Cachecluster, CacheCluster::crd()), (ResourceKind::Cachebucket, CacheBucket::crd())];
+    let asked = all.iter().filter(|(kind, _)| only.is_none_or(|only| only == *kind));
+    print!("{}", asked.map(|(_, crd)| serde_yaml::to_string(crd)).collect::<Result<Vec<_>, _>>()?.join("---\n"));
     Ok(())
 }
 

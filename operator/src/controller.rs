@@ -23,12 +23,12 @@ use kube::runtime::watcher::{self, Event, watcher};
 use kube::runtime::{Controller, WatchStreamExt, reflector};
 use kube::{Client, Resource, ResourceExt};
 use ringmaster_node::LogFormat;
-use ringmaster_plan::crd::CacheCluster;
+use ringmaster_plan::crd::{CacheBucket, CacheCluster};
 use ringmaster_plan::names;
 use ringmaster_plan::observed::Defaults;
 use tokio::sync::Semaphore;
 
-use crate::cluster::{self, ActOutcome, Clocks, ClusterError, Context, Passwords, Tokens};
+use crate::cluster::{self, ActOutcome, Clocks, ClusterError, Context, KnownBuckets, Passwords, Tokens};
 use crate::lease::Elector;
 use crate::members::Members;
 use crate::metrics::{self, Metrics};
@@ -124,6 +124,7 @@ async fn lead(client: &Client, options: &Options, metrics: &Arc<Metrics>, tokens
         tokens: tokens.clone(),
         clocks: Clocks::default(),
         passwords: Passwords::default(),
+        buckets: KnownBuckets::default(),
         turns: Arc::new(Semaphore::new(TURNS)),
     });
     control(client, options, &context, nodes_writer).await;
@@ -189,18 +190,24 @@ async fn control_scope(
     let (clusters_store, writer) = reflector::store();
     // The watch reads only the metadata of clusters: a specification that cannot be decoded would end the watch of all.
     let clusters = watcher(scoped::<Trigger>(client, namespace), watcher::Config::default());
-    let clusters = where_it_matters(clusters.default_backoff().reflect(writer), what_matters_of_clusters);
+    let clusters = where_it_matters(clusters.default_backoff().reflect(writer), what_matters_of_resources);
     let sets = watcher(scoped::<PartialObjectMeta<StatefulSet>>(client, namespace), of_cluster.clone());
     let services = watcher(scoped::<PartialObjectMeta<Service>>(client, namespace), of_cluster.clone());
     let budgets = watcher(scoped::<PartialObjectMeta<PodDisruptionBudget>>(client, namespace), of_cluster.clone());
     let pods = watcher(scoped::<Pod>(client, namespace), of_cluster).default_backoff();
     let pods = where_it_matters(pods, what_matters_of_pods);
+    let (buckets, known) = (watch_buckets(scoped(client, namespace)), context.buckets.clone());
     Controller::for_stream(clusters, clusters_store)
         .with_config(ControllerConfig::default().debounce(DEBOUNCE).concurrency(0))
         .owns_stream(sets.default_backoff().touched_objects())
         .owns_stream(services.default_backoff().touched_objects())
         .owns_stream(budgets.default_backoff().touched_objects())
         .watches_stream(pods, |pod| cluster_of(&pod))
+        .watches_stream(buckets, move |bucket| {
+            let namespace = bucket.namespace()?;
+            known.note(&namespace, &bucket.spec.cluster);
+            Some(ObjectRef::new(&bucket.spec.cluster).within(&namespace))
+        })
         .reconcile_all_on(nodes)
         .run(reconcile, after_failure, context.clone())
         .for_each_concurrent(None, async |result| {
@@ -219,6 +226,21 @@ async fn control_scope(
             }
         })
         .await;
+}
+
+/// Clusters need neither the definition of buckets nor the right to see them. Without these the watch tries on, and says so once.
+fn watch_buckets(api: Api<CacheBucket>) -> impl Stream<Item = watcher::Result<CacheBucket>> + Send + use<> {
+    let mut is_said = false;
+    let events = watcher(api, watcher::Config::default()).default_backoff().filter(move |event| {
+        if let Err(error) = event
+            && !is_said
+        {
+            tracing::warn!(%error, "CacheBuckets cannot be watched: is their CRD installed, and may the operator list them?");
+        }
+        is_said = event.is_err() || is_said && matches!(event, Ok(Event::Init));
+        std::future::ready(event.is_ok())
+    });
+    where_it_matters(events, what_matters_of_resources)
 }
 
 fn scoped<K>(client: &Client, namespace: Option<&str>) -> Api<K>
@@ -308,8 +330,8 @@ where
 
 /// The status does not matter: the operator writes it, and each status that tells of progress would lead to the next
 /// reconciliation at once.
-fn what_matters_of_clusters(cluster: &Trigger) -> u64 {
-    let meta = cluster.meta();
+fn what_matters_of_resources<K: Resource>(resource: &K) -> u64 {
+    let meta = resource.meta();
     let mut hasher = DefaultHasher::new();
     (&meta.uid, meta.generation, &meta.labels, &meta.annotations).hash(&mut hasher);
     meta.deletion_timestamp.as_ref().map(|time| time.0).hash(&mut hasher);
@@ -383,7 +405,7 @@ mod tests {
 
     /// How many of these events lead to a reconciliation.
     async fn looks(events: Vec<Event<Trigger>>) -> usize {
-        where_it_matters(futures::stream::iter(events.into_iter().map(Ok)), what_matters_of_clusters).count().await
+        where_it_matters(futures::stream::iter(events.into_iter().map(Ok)), what_matters_of_resources).count().await
     }
 
     #[test]

@@ -50,8 +50,8 @@ enum Command {
     Report(commands::Target),
     /// Go on with the copies that are left of a cluster whose ring lost the majority of its voters for good.
     Recover(commands::Recover),
-    /// Print the CustomResourceDefinition.
-    Crd,
+    /// Print the CustomResourceDefinitions, or one of them.
+    Crd { kind: Option<commands::ResourceKind> },
     /// Run a member of a playground.
     #[command(hide = true, disable_help_flag = true)]
     Node {
@@ -79,7 +79,7 @@ fn main() -> ExitCode {
         Command::PortForward(options) => commands::port_forward(&options),
         Command::Report(target) => commands::report(&target),
         Command::Recover(options) => commands::recover(options),
-        Command::Crd => commands::crd(),
+        Command::Crd { kind } => commands::crd(kind),
         Command::Playground(options) => playground::run(options),
         Command::Node { args } => return playground::node(args),
     };

@@ -6,7 +6,7 @@ use std::path::Path;
 
 use anyhow::{Context as _, bail, ensure};
 use k8s_openapi::api::core::v1::Secret;
-use ringmaster_plan::crd::{CacheCluster, SecretKey};
+use ringmaster_plan::crd::{CacheBucket, CacheCluster, SecretKey};
 use ringmaster_plan::observed::{PasswordDigests, PasswordProblem};
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
@@ -23,6 +23,7 @@ pub(crate) struct Manifest {
     pub(crate) cluster: CacheCluster,
     /// The Secrets that stand beside it, by name.
     pub(crate) secrets: BTreeMap<String, Secret>,
+    pub(crate) buckets: Vec<CacheBucket>,
 }
 
 impl Manifest {
@@ -52,7 +53,7 @@ impl Manifest {
         Some([self.held(name, CERTIFICATE)?, self.held(name, KEY)?])
     }
 
-    fn held(&self, secret: &str, key: &str) -> Option<Vec<u8>> {
+    pub(crate) fn held(&self, secret: &str, key: &str) -> Option<Vec<u8>> {
         let Secret { string_data, data, .. } = self.secrets.get(secret)?;
         // As the API server merges them.
         let text = string_data.as_ref().and_then(|all| all.get(key)).map(|text| text.clone().into_bytes());
@@ -102,13 +103,14 @@ fn decode(bytes: &[u8]) -> anyhow::Result<String> {
 }
 
 pub(crate) fn parse(text: &str) -> anyhow::Result<Manifest> {
-    let mut clusters = Vec::new();
+    let (mut clusters, mut buckets) = (Vec::new(), Vec::new());
     let mut secrets = BTreeMap::new();
     for object in objects(text)? {
         match (object.kind(), object.api_version()) {
             ("CacheCluster", API_VERSION) => clusters.push(object.read::<CacheCluster>()?),
-            ("CacheCluster", version) if version.starts_with(GROUP) => {
-                bail!("the apiVersion of a CacheCluster is {API_VERSION}, not {version}")
+            ("CacheBucket", API_VERSION) => buckets.push(object.read::<CacheBucket>()?),
+            (kind @ ("CacheCluster" | "CacheBucket"), version) if version.starts_with(GROUP) => {
+                bail!("the apiVersion of a {kind} is {API_VERSION}, not {version}")
             }
             ("Secret", "v1") => {
                 let secret: Secret = object.read()?;
@@ -122,7 +124,7 @@ pub(crate) fn parse(text: &str) -> anyhow::Result<Manifest> {
     let names: Vec<&str> = clusters.iter().filter_map(|cluster| cluster.metadata.name.as_deref()).collect();
     ensure!(clusters.len() <= 1, "there are several CacheClusters ({}), and one is needed", names.join(", "));
     let cluster = clusters.pop().with_context(|| format!("there is no CacheCluster (apiVersion: {API_VERSION})"))?;
-    Ok(Manifest { cluster, secrets })
+    Ok(Manifest { cluster, secrets, buckets })
 }
 
 /// An object of a file.

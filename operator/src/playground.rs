@@ -4,6 +4,7 @@
 //! playground` command cordons a pretend node, and its members are replaced before they go.
 //! It leaves nothing behind: processes end with it, and so does its folder.
 
+mod buckets;
 mod control;
 mod kubelet;
 mod table;
@@ -19,7 +20,7 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use clap::{Args, Subcommand};
-use ringmaster_plan::{Timestamp, plan};
+use ringmaster_plan::{Step, Timestamp, plan};
 
 use control::Order;
 use tokio::net::TcpListener;
@@ -52,7 +53,7 @@ const PAGE_AFTER: u16 = 3_000;
 
 #[derive(Debug, Args)]
 pub(crate) struct Playground {
-    /// The file with the CacheCluster to run, and with the Secret of its password if it names one; `-` is the standard input.
+    /// The file with the CacheCluster to run, with its CacheBuckets, and with the Secret of its password if it names one; `-` is the standard input.
     /// Default: 3 shards with 2 copies each.
     #[arg(long, short)]
     file: Option<PathBuf>,
@@ -121,6 +122,7 @@ async fn play(file: Option<PathBuf>, tls: &[PathBuf], port: u16, metrics_at: Opt
     let mut interrupt = signal(SignalKind::interrupt())?;
     let mut terminate = signal(SignalKind::terminate())?;
     let mut orders = control::listen()?;
+    let mut buckets = buckets::PlayedBuckets::of(&manifest)?;
     let mut world = World::new(manifest, tls, port)?;
     let view = loopback::listen(port.saturating_add(PAGE_AFTER)).and_then(|listener| Ok(LivePage::open(listener)?));
     let page = match &view {
@@ -139,6 +141,13 @@ async fn play(file: Option<PathBuf>, tls: &[PathBuf], port: u16, metrics_at: Opt
                     Ok(()) => display.note(&note.why),
                     Err(error) => display.note(&format!("{} (not yet: {error:#})", note.why)),
                 }
+            }
+            let (change, news) = buckets.follow(&observed, world.outside(), now);
+            news.iter().for_each(|line| display.note(line));
+            if let Some(change) = change
+                && let Err(error) = world.take(&Step::Propose(change), spec).await
+            {
+                display.note(&format!("The buckets follow the file. (not yet: {error:#})"));
             }
         }
         world.show_status(plan.status);
@@ -201,12 +210,13 @@ fn scale(world: &mut World, display: &mut table::Display, shards: i32) -> Result
 }
 
 fn read(file: Option<&Path>) -> anyhow::Result<Manifest> {
-    let Manifest { mut cluster, secrets } = file.map_or_else(|| manifest::parse(DEFAULT_CLUSTER), manifest::read)?;
+    let Manifest { mut cluster, secrets, buckets } =
+        file.map_or_else(|| manifest::parse(DEFAULT_CLUSTER), manifest::read)?;
     let random: u128 = rand::random();
     cluster.metadata.uid = Some(format!("{random:032x}"));
     cluster.metadata.namespace.get_or_insert_with(|| "default".to_owned());
     cluster.metadata.generation = Some(1);
     cluster.status = None;
     world::check(&cluster).map_err(anyhow::Error::msg)?;
-    Ok(Manifest { cluster, secrets })
+    Ok(Manifest { cluster, secrets, buckets })
 }

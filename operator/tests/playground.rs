@@ -556,6 +556,32 @@ fn users_and_settings_of_a_file_hold_at_every_member() {
 const KNOWN_WITHIN: Duration = Duration::from_secs(2);
 
 #[test]
+fn buckets_of_a_file_have_keys_and_limits_of_their_own_through_a_replacement() {
+    let playground = Playground::start_from(include_str!("../../docs/examples/buckets.yaml"));
+    for name in ["shop", "blog"] {
+        playground.wait_until_all_say("+OK", &format!("AUTH {name} {name}-password"));
+    }
+    let [mut shop, mut blog] = ["shop:shop-password@", "blog:blog-password@"]
+        .map(|user| playground.cluster_for(user).get_connection().unwrap());
+    let value = "x".repeat(20_000);
+    for key in 0..200 {
+        let () = blog.set(key, &value).unwrap();
+        redis::cmd("SET").arg(key).arg("shop").arg("TAGS").arg(1).arg(key % 2).exec(&mut shop).unwrap();
+    }
+    assert!((3_200..=3_600).contains(&shop.ttl::<_, i64>(0).unwrap()));
+    let node = playground.members().into_iter().find(|member| member.role == "Primary").unwrap().node;
+    playground.order(&["cordon", &node]);
+    playground.wait("the node to be empty", |members| members.iter().all(|member| member.node != node));
+    redis::cmd("FLUSHTAG").arg(1).exec(&mut shop).unwrap();
+    for key in 0..200 {
+        assert_eq!(shop.get::<_, Option<String>>(key).unwrap().as_deref(), (key % 2 == 0).then_some("shop"));
+    }
+    // Its mebibyte has room for 51 of these values, and each shard may hold one more.
+    let kept = (0..200).filter(|key| blog.exists(key).unwrap()).count();
+    assert!((40..=54).contains(&kept), "{kept}");
+}
+
+#[test]
 fn users_change_at_all_members_at_once_while_members_are_replaced_and_others_write() {
     let playground = Playground::start();
     let everybody = Ledger::begin(&playground);

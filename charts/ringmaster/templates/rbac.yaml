@@ -58,6 +58,12 @@ rules:
   - apiGroups: [cache.ringmaster.dev]
     resources: [cacheclusters/status]
     verbs: [patch]
+  - apiGroups: [cache.ringmaster.dev]
+    resources: [cachebuckets]
+    verbs: [list, watch]
+  - apiGroups: [cache.ringmaster.dev]
+    resources: [cachebuckets/status]
+    verbs: [patch]
   # What blocks its owner's deletion needs a right to say so.
   - apiGroups: [cache.ringmaster.dev]
     resources: [cacheclusters/finalizers]

@@ -6,6 +6,7 @@
 mod addresses;
 mod amount;
 mod auth;
+mod bucket;
 mod canary;
 mod config;
 mod expose;
@@ -26,6 +27,7 @@ pub use addresses::ClientAddresses;
 pub use amount::Amount;
 pub use auth::{Auth, SecretKey, User};
 pub(crate) use auth::{PASSWORDS_MAX, RULES_LENGTH_MAX, USERS_MAX};
+pub use bucket::{BucketTtl, CacheBucket, CacheBucketSpec, CacheBucketStatus, MemcachedAccess};
 pub use canary::*;
 pub use expose::{Expose, ExposeType};
 pub use maintenance::{Day, Maintenance, OnCordon, Window};
@@ -156,6 +158,10 @@ pub struct CacheClusterSpec {
     /// Example: `{type: LoadBalancer}`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub expose: Option<Expose>,
+    /// Whether members speak memcached's protocol, too, on the same keys: port 11211 of the cluster's Service. Buckets have it in any case.
+    /// Default: false. A change replaces every member, one after the other.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub memcached: bool,
     /// Whether clients speak the Redis Cluster protocol. With `false`, which needs `shards: 1`, clients connect as to a single
     /// Redis server. Default: true. It cannot be changed later.
     #[serde(default = "yes")]

@@ -41,6 +41,10 @@ pub const GUEST_PORT: u16 = 9379;
 pub const PORT_OF_GUESTS: &str = "guests";
 pub const PEER_PORT: u16 = 7379;
 pub const HTTP_PORT: u16 = 8379;
+/// Where members serve keys over HTTP, once the cluster has a bucket.
+pub const HTTP_API_PORT: u16 = 8080;
+/// The name of memcached's port, at a container and at a Service.
+pub const PORT_OF_MEMCACHED: &str = "memcached";
 
 /// A member's StatefulSet; its pod adds `-0`.
 #[must_use]

@@ -46,6 +46,7 @@ use draft::Draft;
 pub use recovery::{Recovery, RecoveryStep, StaleCopies, recover};
 use remembered::Remembered;
 pub use replace::AT_ONCE_MAX;
+pub(crate) use status::whole_seconds;
 pub use status::{RESTING, ROLL_ABORTED, SETTLED, standstill};
 use view::View;
 pub use volumes::{VolumeChange, VolumeStep};

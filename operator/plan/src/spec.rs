@@ -56,6 +56,7 @@ pub struct Spec {
     pub config: BTreeMap<String, String>,
     pub tls: Option<crd::Tls>,
     pub expose: Option<crd::Expose>,
+    pub memcached: bool,
     pub cluster_mode: bool,
     pub addresses: crd::ClientAddresses,
     /// The resource's specification that this was read from, with the image that is in force.
@@ -231,6 +232,7 @@ impl Spec {
             config,
             tls: spec.tls.clone(),
             expose: spec.expose.clone(),
+            memcached: spec.memcached,
             cluster_mode: spec.cluster_mode,
             addresses: spec.addresses,
             source: CacheClusterSpec {

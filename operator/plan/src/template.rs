@@ -49,6 +49,7 @@ fn parts(spec: &CacheClusterSpec, image: &str) -> Map<String, Value> {
         config: _,
         tls,
         expose: _,
+        memcached,
         cluster_mode,
         addresses: _,
     } = spec;
@@ -78,6 +79,7 @@ fn parts(spec: &CacheClusterSpec, image: &str) -> Map<String, Value> {
         // Its mode is told to members that run.
         "tls.secretName": tls.as_ref().map(|tls| &tls.secret_name),
         "clusterMode": cluster_mode,
+        "memcached": memcached,
     });
     match value {
         Value::Object(map) => map,
@@ -117,6 +119,7 @@ fn first_defaults() -> Map<String, Value> {
         "auth.passwordSecret": null,
         "tls.secretName": null,
         "clusterMode": true,
+        "memcached": false,
     });
     match value {
         Value::Object(map) => map,

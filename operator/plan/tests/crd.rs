@@ -8,17 +8,18 @@ mod world;
 use std::collections::BTreeSet;
 
 use kube::CustomResourceExt;
-use ringmaster_plan::crd::CacheCluster;
+use ringmaster_plan::crd::{CacheBucket, CacheCluster};
 use ringmaster_ring::{MemberId, ShardId};
 use world::World;
 
-const COPIES: [&str; 2] = ["../../crds/cachecluster.yaml", "../../charts/ringmaster/files/cachecluster.yaml"];
+const COPIES: [&str; 2] = ["../../crds", "../../charts/ringmaster/files"];
 
 #[test]
 fn the_generated_resource_definition_is_up_to_date() {
-    let made = serde_yaml::to_string(&CacheCluster::crd()).unwrap();
-    for copy in COPIES {
-        let path = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join(copy);
+    let kinds = [("cachecluster", CacheCluster::crd()), ("cachebucket", CacheBucket::crd())];
+    for ((kind, crd), folder) in kinds.iter().flat_map(|kind| COPIES.map(|folder| (kind, folder))) {
+        let (made, copy) = (serde_yaml::to_string(crd).unwrap(), format!("{folder}/{kind}.yaml"));
+        let path = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join(&copy);
         if std::env::var_os("RINGMASTER_RECORD").is_some() {
             std::fs::write(&path, &made).unwrap();
         }

@@ -35,7 +35,12 @@ where
     changed
 }
 
-async fn keep_one<K>(client: &Client, owner_uid: &str, wanted: &K, listed: &[K]) -> Result<bool, ClusterError>
+pub(super) async fn keep_one<K>(
+    client: &Client,
+    owner_uid: &str,
+    wanted: &K,
+    listed: &[K],
+) -> Result<bool, ClusterError>
 where
     K: Resource<DynamicType = (), Scope = NamespaceResourceScope> + Clone + Debug + Serialize + DeserializeOwned,
 {

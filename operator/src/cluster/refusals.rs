@@ -51,7 +51,7 @@ pub(crate) fn said(error: &ClusterError) -> String {
 }
 
 /// The reason in one CamelCase word: the API server's own word, if it has one.
-fn reason(error: &ClusterError) -> String {
+pub(super) fn reason(error: &ClusterError) -> String {
     match error {
         ClusterError::NameTaken { .. } => "NameTaken".to_owned(),
         ClusterError::Api(kube::Error::Api(status)) if is_word(&status.reason) => status.reason.clone(),

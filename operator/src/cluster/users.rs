@@ -19,9 +19,9 @@ use ringmaster_plan::observed::{PasswordDigests, PasswordProblem};
 use super::within;
 
 /// Less than the time between two looks at a cluster in which nothing is under way.
-const BELIEVED: Duration = Duration::from_secs(25);
+pub(super) const BELIEVED: Duration = Duration::from_secs(25);
 /// So many Secrets of a cluster are read at a time.
-const READ_AT_A_TIME: usize = 8;
+pub(super) const READ_AT_A_TIME: usize = 8;
 
 /// By the user's name. A Secret that could not be read is missing.
 type OfUsers = BTreeMap<String, Result<PasswordDigests, PasswordProblem>>;

@@ -13,7 +13,9 @@ pub fn services(spec: &Spec) -> [Service; 2] {
     let mut data = names::selector(&spec.uid);
     data.insert(names::LABEL_HOLDS.to_owned(), names::HOLDS_DATA.to_owned());
     // By the second one, `kubectl port-forward` leads to all shards.
-    let ports = vec![port("redis", names::CLIENT_PORT), port("outside", names::OUTSIDE_PORT)];
+    let mut ports = vec![port("redis", names::CLIENT_PORT), port("outside", names::OUTSIDE_PORT)];
+    // By its name, so it leads to no member that was made without it.
+    ports.extend(spec.memcached.then(|| port(names::PORT_OF_MEMCACHED, ringmaster_ring::MEMCACHED_PORT)));
     let client = ServiceSpec { type_: Some("ClusterIP".to_owned()), ..selecting(data, ports) };
     let members = ServiceSpec {
         cluster_ip: Some("None".to_owned()),

@@ -323,6 +323,7 @@ fn container(spec: &Spec, new: &NewMember) -> Container {
             ports
                 .into_iter()
                 .chain(guests)
+                .chain(memcached_port(spec, new).map(|port| (names::PORT_OF_MEMCACHED, port)))
                 .map(|(name, number)| ContainerPort {
                     name: Some(name.to_owned()),
                     container_port: i32::from(number),
@@ -361,10 +362,15 @@ fn has_guests(spec: &Spec, new: &NewMember) -> bool {
     new.shard.is_some() && spec.cluster_mode
 }
 
+fn memcached_port(spec: &Spec, new: &NewMember) -> Option<u16> {
+    (spec.memcached && new.shard.is_some()).then_some(ringmaster_ring::MEMCACHED_PORT)
+}
+
 fn environment(spec: &Spec, new: &NewMember) -> Vec<EnvVar> {
     let mut told = member_environment(spec, new);
     told.insert(0, (BESIDE_DATA, memory(spec, new).beside_data().0.to_string()));
     told.extend(storage_folders(spec, new, mount_path));
+    told.extend(memcached_port(spec, new).map(|port| ("RINGMASTER_MEMCACHED_PORT", port.to_string())));
     let told =
         told.into_iter().map(|(name, value)| EnvVar { name: name.to_owned(), value: Some(value), value_from: None });
     let of_pod = [

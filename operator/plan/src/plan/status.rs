@@ -286,7 +286,7 @@ impl ConditionDraft {
 }
 
 /// As the API server keeps times: what is read back equals what was written.
-pub(super) fn whole_seconds(time: Timestamp) -> Time {
+pub(crate) fn whole_seconds(time: Timestamp) -> Time {
     Time(Timestamp::from_second(time.as_second()).unwrap_or(time))
 }
 

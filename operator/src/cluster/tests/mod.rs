@@ -4,6 +4,7 @@
 
 mod addresses;
 mod api;
+mod buckets;
 mod recovery;
 mod users;
 mod volumes;
@@ -18,7 +19,7 @@ use ringmaster_plan::observed::Defaults;
 use ringmaster_ring::MemberId;
 use serde_json::{Value, json};
 
-use super::{ActOutcome, Clocks, Context, Passwords, Tokens, ask_members, list_nodes, read, reconcile};
+use super::{ActOutcome, Clocks, Context, KnownBuckets, Passwords, Tokens, ask_members, list_nodes, read, reconcile};
 use crate::members::Members;
 use crate::metrics::Metrics;
 use api::FakeApi;
@@ -51,6 +52,7 @@ async fn bed() -> (FakeApi, Context) {
         tokens: Tokens::default(),
         clocks: Clocks::default(),
         passwords: Passwords::default(),
+        buckets: KnownBuckets::default(),
         turns: Arc::new(tokio::sync::Semaphore::new(1)),
     };
     (api, context)

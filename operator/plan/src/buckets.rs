@@ -1,0 +1,246 @@
+//! The buckets of one cluster: which of them the ring is to list, and what their statuses say.
+//!
+//! In: the cluster as it was observed, all of its `CacheBucket`s with their passwords, and the time. Out: at most one change of the ring, and a
+//! verdict for each bucket. A bucket that the ring has stays there for as long as its resource does, whatever is wrong with it: to leave it out
+//! would delete its keys.
+
+mod objects;
+mod status;
+
+use std::collections::BTreeMap;
+
+use k8s_openapi::jiff::SignedDuration;
+use kube::ResourceExt;
+use ringmaster_ring::{
+    Author, BUCKET_DATABASES, Bucket, BucketPassword, BucketsChange, Command, Feature, FormerPassword, Ring,
+};
+
+use crate::crd::{CacheBucket, CacheBucketSpec, CacheClusterSpec, MemcachedAccess};
+use crate::observed::PasswordDigests;
+use crate::{Blocker, Bytes, Observed, Timestamp};
+
+pub use objects::{KEY_OF_PASSWORD, secret, service};
+pub use status::{BucketVerdict, status, usage};
+
+/// For how long a password holds after its Secret has another one.
+const FORMER_PASSWORD_S: i64 = 10 * 60;
+const MEMORY_MIN: Bytes = Bytes(1 << 20);
+
+/// A resource, and the password in its Secret or why there is none.
+#[derive(Clone, Debug)]
+pub struct WantedBucket {
+    pub resource: CacheBucket,
+    pub password: Result<BucketPassword, Blocker>,
+}
+
+#[derive(Clone, Debug, PartialEq)]
+pub struct BucketsPlan {
+    pub change: Option<Command>,
+    /// In the order of the buckets that were given.
+    pub verdicts: Vec<BucketVerdict>,
+}
+
+/// The digest of what a Secret holds, unless that is empty.
+#[must_use]
+pub fn password_of(text: &[u8]) -> Option<BucketPassword> {
+    PasswordDigests::of(text)?.iter().next().map(|digest| BucketPassword(digest.to_owned()))
+}
+
+/// `wanted` are all buckets that name the cluster and are not being deleted: the ring loses any other.
+#[must_use]
+pub fn plan_buckets(observed: &Observed, wanted: &[WantedBucket], now: Timestamp) -> BucketsPlan {
+    let Some(ring) = &observed.ring else {
+        let why =
+            blocker("ClusterNotReady", format!("the CacheCluster {} is not served yet", observed.cluster.name_any()));
+        return BucketsPlan { change: None, verdicts: vec![BucketVerdict::refused(why); wanted.len()] };
+    };
+    let in_ring = |bucket: &WantedBucket| {
+        ring.buckets
+            .buckets
+            .get(&bucket.resource.name_any())
+            .filter(|known| Some(&known.uid) == bucket.resource.metadata.uid.as_ref())
+    };
+    let mut buckets: BTreeMap<String, Bucket> =
+        wanted.iter().filter_map(|bucket| Some((bucket.resource.name_any(), in_ring(bucket)?.clone()))).collect();
+    let mut oldest_first: Vec<&WantedBucket> = wanted.iter().collect();
+    oldest_first
+        .sort_by_key(|bucket| (bucket.resource.creation_timestamp().map(|time| time.0), bucket.resource.name_any()));
+    let mut refusals = BTreeMap::new();
+    for bucket in oldest_first {
+        let name = bucket.resource.name_any();
+        if let Some(known) = buckets.get_mut(&name) {
+            follow_password(known, bucket.password.as_ref().ok(), now);
+        }
+        match admit(observed, ring, &buckets, bucket) {
+            Ok(admitted) => drop(buckets.insert(name, admitted)),
+            Err(why) => drop(refusals.insert(name, why)),
+        }
+    }
+    let is_paused = observed.cluster.spec.maintenance.paused;
+    let verdicts = wanted.iter().map(|bucket| {
+        let (name, in_force) = (bucket.resource.name_any(), in_ring(bucket));
+        let pending = (in_force != buckets.get(&name)).then(|| match is_paused {
+            true => blocker("Paused", "the cluster's maintenance.paused is set".to_owned()),
+            false => blocker("Pending", "waiting for the ring to take it".to_owned()),
+        });
+        BucketVerdict {
+            in_force: in_force.cloned(),
+            refusal: refusals.remove(&name).or(pending),
+            outage: outage(observed, ring),
+        }
+    });
+    let verdicts = verdicts.collect();
+    let is_due = buckets != ring.buckets.buckets && !is_paused;
+    let change = is_due.then_some(Command::Buckets(BucketsChange { if_version: ring.buckets.version, buckets }));
+    BucketsPlan { change, verdicts }
+}
+
+/// A new password holds at once, and the one before it for a while. That goes on also where the rest of the specification is refused.
+fn follow_password(bucket: &mut Bucket, in_secret: Option<&BucketPassword>, now: Timestamp) {
+    bucket.former.take_if(|former| former.until_s <= now.as_second());
+    if let Some(new) = in_secret.filter(|new| **new != bucket.password) {
+        let password = std::mem::replace(&mut bucket.password, new.clone());
+        bucket.former = Some(FormerPassword { password, until_s: now.as_second().saturating_add(FORMER_PASSWORD_S) });
+    }
+}
+
+/// A bucket as the ring is to have it beside the `others`, among which it may be already.
+fn admit(
+    observed: &Observed,
+    ring: &Ring,
+    others: &BTreeMap<String, Bucket>,
+    wanted: &WantedBucket,
+) -> Result<Bucket, Blocker> {
+    let (name, cluster) = (wanted.resource.name_any(), &observed.cluster.spec);
+    let known = others.get(&name);
+    let CacheBucketSpec { cluster: _, memory, requests_per_second, ttl, memcached } = &wanted.resource.spec;
+    let memory = Bytes::parse(memory).ok().filter(|memory| *memory >= MEMORY_MIN);
+    let memory = memory.ok_or_else(|| invalid("memory must be a quantity of at least 1Mi, for example 256Mi"))?;
+    let requests = u32::try_from(*requests_per_second).map_err(|_| invalid("requestsPerSecond must not be below 0"))?;
+    let (ttl_default_ms, ttl_max_ms) = (duration_ms(&ttl.default, "ttl.default")?, duration_ms(&ttl.max, "ttl.max")?);
+    if ttl_default_ms.zip(ttl_max_ms).is_some_and(|(default, max)| default > max) {
+        return Err(invalid("ttl.default must not be above ttl.max"));
+    }
+    let is_label = name.len() <= 63 && name.bytes().all(|byte| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'-'));
+    if name.is_empty() || !is_label {
+        return Err(invalid("metadata.name must be at most 63 lower-case letters, digits and '-'"));
+    }
+    if !ring.has(Feature::Buckets) {
+        return Err(blocker(
+            "MembersTooOld",
+            "some members do not know buckets: set the cluster's image to the present one".to_owned(),
+        ));
+    }
+    let is_user = name == "default"
+        || ring.users.users.contains_key(&name)
+        || cluster.auth.users.iter().any(|user| user.name == name);
+    if is_user && known.is_none() {
+        return Err(blocker("NameTaken", format!("the cluster has a user {name}: name the bucket otherwise")));
+    }
+    if is_open_to_all(observed, ring) {
+        let why = "the cluster lets clients in without a password, who could watch and flush all buckets: set its auth.passwordSecret";
+        return Err(blocker("ClusterHasNoPassword", why.to_owned()));
+    }
+    if known.is_none_or(|known| known.memory_bytes < memory.0) {
+        check_room(cluster, others, &name, memory)?;
+    }
+    let password = wanted.password.clone()?;
+    Ok(Bucket {
+        uid: wanted.resource.uid().unwrap_or_default(),
+        db: known.map_or_else(|| free_database(observed, ring, others), |known| Ok(known.db))?,
+        password,
+        former: known.and_then(|known| known.former.clone()),
+        memory_bytes: memory.0,
+        requests_per_s: Some(requests).filter(|requests| *requests > 0),
+        ttl_default_ms,
+        ttl_max_ms,
+        is_open: *memcached == MemcachedAccess::Open,
+    })
+}
+
+/// Whether a client that gives no name gets in, at any member.
+fn is_open_to_all(observed: &Observed, ring: &Ring) -> bool {
+    let lacks_file = |recipe: &String| {
+        serde_json::from_str::<CacheClusterSpec>(recipe).is_ok_and(|spec| spec.auth.password_secret.is_none())
+    };
+    let mut recipes = observed.workloads.values().filter_map(|workload| workload.set.as_ref()?.recipe.as_ref());
+    let all_have_file = observed.cluster.spec.auth.password_secret.is_some() && !recipes.any(lacks_file);
+    // The file of the password has the last word over what clients have made of the user.
+    let Some(user) = ring.users.users.get("default").filter(|user| user.author == Author::Resource || !all_have_file)
+    else {
+        return !all_have_file;
+    };
+    let rules = || user.rules.0.split_ascii_whitespace();
+    let is_on = rules().rfind(|rule| ["on", "off", "reset"].contains(rule)) == Some("on");
+    is_on && rules().rfind(|rule| ["nopass", "resetpass"].contains(rule) || rule.starts_with('#')) == Some("nopass")
+}
+
+/// No eviction but a bucket's own takes its keys. So all of them together have to fit.
+fn check_room(
+    cluster: &CacheClusterSpec,
+    others: &BTreeMap<String, Bucket>,
+    name: &str,
+    memory: Bytes,
+) -> Result<(), Blocker> {
+    let whole =
+        Bytes::parse(&cluster.memory.max).unwrap_or_default().0.saturating_mul(cluster.shards.unsigned_abs().into());
+    let others = others.iter().filter(|(other, _)| *other != name);
+    let left = Bytes(others.fold(whole, |left, (_, bucket)| left.saturating_sub(bucket.memory_bytes)));
+    if memory <= left {
+        return Ok(());
+    }
+    let why = format!(
+        "other buckets leave {left} of the cluster's {}: ask for less, or raise its shards or memory.max",
+        Bytes(whole)
+    );
+    Err(blocker("NoRoom", why))
+}
+
+/// A database of which no member has keys: one that no bucket has had or, after those, the one that was released first.
+fn free_database(observed: &Observed, ring: &Ring, others: &BTreeMap<String, Bucket>) -> Result<u8, Blocker> {
+    if others.len() >= BUCKET_DATABASES.len() {
+        return Err(blocker("TooManyBuckets", format!("a cluster has {} buckets at most", BUCKET_DATABASES.len())));
+    }
+    // A member that has not heard of a deletion may still take keys of the deleted bucket, and a move may still bring some.
+    let has_heard = |member| observed.statuses.get(member).is_some_and(|status| status.ring_epoch >= Some(ring.epoch));
+    let all_have_heard =
+        ring.moves.is_empty() && ring.shards.values().flat_map(|shard| shard.in_sync.keys()).all(has_heard);
+    let released = &ring.buckets.released;
+    let mut candidates =
+        BUCKET_DATABASES.filter(|db| !released.contains(db)).chain(released.iter().copied().filter(|_| all_have_heard));
+    let is_free = |db: &u8| {
+        !ring.buckets.has_database(*db)
+            && others.values().all(|other| other.db != *db)
+            && observed.statuses.values().all(|status| !status.buckets.contains_key(db))
+    };
+    candidates
+        .find(is_free)
+        .ok_or_else(|| blocker("Pending", "waiting until the keys of a deleted bucket are gone".to_owned()))
+}
+
+/// Why buckets that the ring has are not served.
+fn outage(observed: &Observed, ring: &Ring) -> Option<Blocker> {
+    let serves = |member| observed.statuses.get(&member).is_some_and(|status| status.serves);
+    // Requests wait for a handover.
+    let mut shards = ring.shards.iter().filter(|(_, shard)| !shard.slots.is_empty() && shard.pending_from.is_none());
+    let (shard, _) = shards.find(|(_, shard)| !serves(shard.primary.member))?;
+    Some(blocker("ClusterNotReady", format!("shard {shard} of the cluster is not served")))
+}
+
+fn duration_ms(text: &str, field: &str) -> Result<Option<u64>, Blocker> {
+    if text.is_empty() {
+        return Ok(None);
+    }
+    let ms = text.parse::<SignedDuration>().ok().and_then(|span| u64::try_from(span.as_millis()).ok());
+    let ms = ms.filter(|ms| *ms >= 1_000);
+    ms.map(Some)
+        .ok_or_else(|| invalid(&format!("{field} must be a duration of at least 1s, for example 90s, 30m or 24h")))
+}
+
+fn invalid(why: &str) -> Blocker {
+    blocker("InvalidSpec", why.to_owned())
+}
+
+fn blocker(reason: &str, message: String) -> Blocker {
+    Blocker { reason: reason.to_owned(), message }
+}

@@ -1,0 +1,74 @@
+//! How a bucket looks as Kubernetes objects: a Service and a Secret of its name, which go when it goes.
+
+use k8s_openapi::ByteString;
+use k8s_openapi::api::core::v1::{Secret, Service, ServicePort, ServiceSpec};
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
+use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
+use kube::{Resource, ResourceExt};
+use ringmaster_ring::{Bucket, MEMCACHED_PORT};
+
+use crate::crd::{CacheBucket, CacheCluster, TlsMode};
+use crate::names;
+
+pub const KEY_OF_PASSWORD: &str = "password";
+
+/// It leads to ports at which any member answers for any key. They are named by their numbers, since a bucket replaces no member.
+#[must_use]
+pub fn service(resource: &CacheBucket, cluster: &CacheCluster, bucket: &Bucket) -> Service {
+    let mut selector = names::selector(&cluster.uid().unwrap_or_default());
+    selector.insert(names::LABEL_HOLDS.to_owned(), names::HOLDS_DATA.to_owned());
+    let ports = [
+        ("redis", names::CLIENT_PORT, names::OUTSIDE_PORT),
+        ("http", 80, names::HTTP_API_PORT),
+        (names::PORT_OF_MEMCACHED, MEMCACHED_PORT, bucket.memcached_port().unwrap_or(MEMCACHED_PORT)),
+    ];
+    let ports = ports.map(|(name, port, target)| ServicePort {
+        name: Some(name.to_owned()),
+        port: i32::from(port),
+        target_port: Some(IntOrString::Int(i32::from(target))),
+        protocol: Some("TCP".to_owned()),
+        ..ServicePort::default()
+    });
+    let spec = ServiceSpec { selector: Some(selector), ports: Some(ports.to_vec()), ..ServiceSpec::default() };
+    Service { metadata: owned(resource), spec: Some(spec), ..Service::default() }
+}
+
+/// With the entries that the Service Binding specification names. The password needs no escapes in a URI.
+#[must_use]
+pub fn secret(resource: &CacheBucket, cluster: &CacheCluster, password: &str) -> Secret {
+    let (name, host, port) = (resource.name_any(), host(resource), names::CLIENT_PORT.to_string());
+    let needs_tls = cluster.spec.tls.as_ref().is_some_and(|tls| tls.mode == TlsMode::Required);
+    let uri = format!("{}://{name}:{password}@{host}:{port}", if needs_tls { "rediss" } else { "redis" });
+    let entries = [
+        ("type", "redis"),
+        ("provider", names::MANAGER),
+        ("host", &host),
+        ("port", &port),
+        ("username", &name),
+        (KEY_OF_PASSWORD, password),
+        ("uri", &uri),
+    ];
+    Secret {
+        metadata: owned(resource),
+        type_: Some("servicebinding.io/redis".to_owned()),
+        data: Some(entries.map(|(key, value)| (key.to_owned(), ByteString(value.into()))).into()),
+        ..Secret::default()
+    }
+}
+
+pub(super) fn host(resource: &CacheBucket) -> String {
+    format!("{}.{}.svc", resource.name_any(), resource.namespace().unwrap_or_default())
+}
+
+/// The labels are not those of the cluster: what selects its Services, as a ServiceMonitor does, must not find this one.
+fn owned(resource: &CacheBucket) -> ObjectMeta {
+    let name = resource.name_any();
+    let labels = [("name", "ringmaster"), ("component", "bucket"), ("instance", &name), ("managed-by", names::MANAGER)];
+    ObjectMeta {
+        labels: Some(labels.map(|(key, value)| (format!("app.kubernetes.io/{key}"), value.to_owned())).into()),
+        name: Some(name),
+        namespace: resource.namespace(),
+        owner_references: resource.controller_owner_ref(&()).map(|owner| vec![owner]),
+        ..ObjectMeta::default()
+    }
+}

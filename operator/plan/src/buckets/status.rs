@@ -1,0 +1,95 @@
+//! What the status of a bucket says.
+
+use k8s_openapi::api::core::v1::LocalObjectReference;
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::Condition;
+use kube::ResourceExt;
+use ringmaster_ring::{Bucket, BucketUse};
+
+use super::blocker;
+use super::objects::host;
+use crate::crd::{CacheBucket, CacheBucketStatus};
+use crate::plan::whole_seconds;
+use crate::{Blocker, Observed, Timestamp};
+
+/// How a bucket stands.
+#[derive(Clone, Debug, PartialEq)]
+pub struct BucketVerdict {
+    /// What the ring has of it.
+    pub in_force: Option<Bucket>,
+    /// Why that is not what its specification says.
+    pub refusal: Option<Blocker>,
+    /// Why clients cannot use it, although the ring has it.
+    pub outage: Option<Blocker>,
+}
+
+impl BucketVerdict {
+    pub(super) fn refused(why: Blocker) -> Self {
+        Self { in_force: None, refusal: Some(why), outage: None }
+    }
+
+    #[must_use]
+    pub fn without_cluster(cluster: &str) -> Self {
+        Self::refused(blocker("ClusterMissing", format!("there is no CacheCluster {cluster} in this namespace")))
+    }
+
+    /// Whether it will change without anybody's help, and soon.
+    #[must_use]
+    pub fn is_pending(&self) -> bool {
+        self.refusal.as_ref().is_some_and(|why| why.reason == "Pending")
+            || self.in_force.is_some() && self.outage.is_some()
+    }
+}
+
+/// What the primaries hold of a bucket; none unless all of them have said it.
+#[must_use]
+pub fn usage(observed: &Observed, bucket: &Bucket) -> Option<BucketUse> {
+    observed.ring.as_ref()?.shards.values().try_fold(BucketUse::default(), |sum, shard| {
+        let own = observed.statuses.get(&shard.primary.member)?.buckets.get(&bucket.db).copied().unwrap_or_default();
+        Some(BucketUse { keys: sum.keys.saturating_add(own.keys), bytes: sum.bytes.saturating_add(own.bytes) })
+    })
+}
+
+/// Without `used`, the counts stay as they are.
+#[must_use]
+pub fn status(
+    resource: &CacheBucket,
+    verdict: &BucketVerdict,
+    used: Option<BucketUse>,
+    now: Timestamp,
+) -> CacheBucketStatus {
+    let former = resource.status.clone().unwrap_or_default();
+    let BucketVerdict { in_force, refusal, outage } = verdict;
+    let not_ready = if in_force.is_some() { outage } else { refusal };
+    let (served, accepted) = (
+        blocker("Served", "clients can use it".to_owned()),
+        blocker("Accepted", "its specification is in force".to_owned()),
+    );
+    let condition = |kind: &str, problem: &Option<Blocker>, fine: &Blocker| {
+        let status = if problem.is_none() { "True" } else { "False" };
+        let same = former.conditions.iter().find(|former| former.type_ == kind && former.status == status);
+        let Blocker { reason, message } = problem.as_ref().unwrap_or(fine).clone();
+        Condition {
+            type_: kind.to_owned(),
+            status: status.to_owned(),
+            reason,
+            message,
+            observed_generation: resource.metadata.generation,
+            last_transition_time: same.map_or_else(|| whole_seconds(now), |same| same.last_transition_time.clone()),
+        }
+    };
+    let Blocker { reason: state, message } = not_ready.as_ref().or(refusal.as_ref()).unwrap_or(&served).clone();
+    let count =
+        |of: fn(BucketUse) -> u64, former| used.map_or(former, |used| i64::try_from(of(used)).unwrap_or(i64::MAX));
+    // Once it had an address it keeps it, also while nobody knows the ring.
+    let has_objects = in_force.is_some() || former.binding.is_some();
+    CacheBucketStatus {
+        observed_generation: resource.metadata.generation.unwrap_or_default(),
+        state,
+        message,
+        conditions: vec![condition("Ready", not_ready, &served), condition("Accepted", refusal, &accepted)],
+        endpoint: if has_objects { host(resource) } else { String::new() },
+        binding: has_objects.then(|| LocalObjectReference { name: resource.name_any() }),
+        keys: count(|used| used.keys, former.keys),
+        bytes: count(|used| used.bytes, former.bytes),
+    }
+}

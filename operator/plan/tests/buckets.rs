@@ -1,0 +1,182 @@
+//! The ring's buckets follow their resources, and what cannot be is refused with its cause.
+
+#![allow(clippy::unwrap_used, clippy::panic, clippy::indexing_slicing, reason = "a test")]
+
+mod world;
+
+use k8s_openapi::jiff::SignedDuration;
+use ringmaster_plan::buckets::{WantedBucket, password_of, plan_buckets, service, status};
+use ringmaster_plan::crd::CacheBucket;
+use ringmaster_plan::{Bytes, NewMember, Observed, Spec, Timestamp, build};
+use ringmaster_ring::{Bucket, BucketUse, FeatureLevel, Generation, MemberId, RingEpoch, ShardId};
+use world::World;
+
+const NODES: [(&str, &str); 3] = [("node1", "zone-1"), ("node2", "zone-2"), ("node3", "zone-3")];
+const CLOSED: &str = "auth: {passwordSecret: {name: admin}}";
+
+fn world(more: &str) -> World {
+    World::new(
+        serde_yaml::from_str(&format!("{{shards: 2, copies: 2, memory: {{max: 128Mi}}, {more}}}")).unwrap(),
+        &NODES,
+    )
+}
+
+struct Bed {
+    observed: Observed,
+    now: Timestamp,
+}
+
+fn bed(more: &str) -> Bed {
+    let mut world = world(more);
+    world.settle(60);
+    let mut observed = world.observed();
+    observed.ring.as_mut().unwrap().feature_level = FeatureLevel::SUPPORTED;
+    Bed { observed, now: world.now }
+}
+
+fn wanted(name: &str, spec: &str) -> WantedBucket {
+    let mut resource = CacheBucket::new(name, serde_yaml::from_str(&format!("{{cluster: sessions, {spec}}}")).unwrap());
+    resource.metadata.uid = Some(format!("uid-{name}"));
+    WantedBucket { resource, password: Ok(password_of(b"first").unwrap()) }
+}
+
+impl Bed {
+    /// Has the ring take what is planned. Returns the state of each bucket then, and whether it is ready.
+    fn follow(&mut self, wanted: &[WantedBucket]) -> Vec<String> {
+        if let Some(change) = plan_buckets(&self.observed, wanted, self.now).change {
+            let ring = self.observed.ring.take().unwrap().apply(&change).unwrap();
+            self.observed.statuses.values_mut().for_each(|status| status.ring_epoch = Some(ring.epoch));
+            self.observed.ring = Some(ring);
+        }
+        let verdicts = plan_buckets(&self.observed, wanted, self.now).verdicts;
+        let statuses =
+            wanted.iter().zip(&verdicts).map(|(bucket, verdict)| status(&bucket.resource, verdict, None, self.now));
+        statuses.map(|status| format!("{} {}", status.conditions[0].status, status.state)).collect()
+    }
+
+    fn bucket(&self, name: &str) -> &Bucket {
+        &self.observed.ring.as_ref().unwrap().buckets.buckets[name]
+    }
+}
+
+#[test]
+fn a_bucket_comes_with_its_limits_and_a_service_and_nothing_changes_afterwards() {
+    let mut bed = bed(CLOSED);
+    let all = [
+        wanted("blog", ""),
+        wanted("shop", "memory: 100Mi, requestsPerSecond: 50, ttl: {default: 1h30m, max: 24h}, memcached: Open"),
+    ];
+    assert_eq!(bed.follow(&all), ["True Served"; 2]);
+    assert_eq!(plan_buckets(&bed.observed, &all, bed.now).change, None);
+    let shop = bed.bucket("shop");
+    let limits = (shop.memory_bytes, shop.requests_per_s, shop.ttl_default_ms, shop.ttl_max_ms);
+    assert_eq!(limits, (100 << 20, Some(50), Some(5_400_000), Some(86_400_000)));
+    let targets = [(0, "blog"), (1, "shop")].map(|(at, name)| {
+        let service =
+            serde_json::to_value(service(&all[at].resource, &bed.observed.cluster, bed.bucket(name))).unwrap();
+        [0, 1, 2].map(|port| service["spec"]["ports"][port]["targetPort"].as_u64().unwrap())
+    });
+    assert_eq!(targets, [[6378, 8080, 11211], [6378, 8080, 11228]]);
+}
+
+#[test]
+fn each_refusal_names_its_cause_and_holds_up_no_other_bucket() {
+    let users = "auth: {passwordSecret: {name: admin}, users: [{name: ann, rules: nopass}]}";
+    let all = [
+        wanted("a", "memory: 200Mi"),
+        wanted("ann", "memory: 1Mi"),
+        wanted("b", "memory: 57Mi"),
+        wanted("c", "ttl: {default: 2h, max: 1h}"),
+        wanted("d", "memory: lots"),
+        wanted("e", "memory: 56Mi"),
+    ];
+    let states =
+        ["True Served", "False NameTaken", "False NoRoom", "False InvalidSpec", "False InvalidSpec", "True Served"];
+    assert_eq!(bed(users).follow(&all), states);
+    assert_eq!(bed("").follow(&all[..1]), ["False ClusterHasNoPassword"]);
+    let mut other = bed(CLOSED);
+    other.observed.cluster.spec.maintenance.paused = true;
+    assert_eq!(other.follow(&all[..1]), ["False Paused"]);
+    other.observed.ring.as_mut().unwrap().feature_level = FeatureLevel(7);
+    assert_eq!(other.follow(&all[..1]), ["False MembersTooOld"]);
+    other.observed.ring = None;
+    assert_eq!(other.follow(&all[..1]), ["False ClusterNotReady"]);
+}
+
+#[test]
+fn a_password_that_is_on_its_way_to_the_members_does_not_count() {
+    let mut bed = bed("");
+    bed.observed.cluster.spec.auth = serde_yaml::from_str("{passwordSecret: {name: admin}}").unwrap();
+    assert_eq!(bed.follow(&[wanted("shop", "")]), ["False ClusterHasNoPassword"]);
+}
+
+#[test]
+fn a_change_that_is_refused_leaves_the_bucket_as_it_was() {
+    let mut bed = bed(CLOSED);
+    bed.follow(&[wanted("shop", "")]);
+    let before = bed.bucket("shop").clone();
+    assert_eq!(bed.follow(&[wanted("shop", "memory: 1Gi")]), ["True NoRoom"]);
+    assert_eq!(bed.follow(&[wanted("shop", "ttl: {max: soon}")]), ["True InvalidSpec"]);
+    bed.observed.cluster.spec.auth.password_secret = None;
+    assert_eq!(bed.follow(&[wanted("shop", "")]), ["True ClusterHasNoPassword"]);
+    assert_eq!(*bed.bucket("shop"), before);
+}
+
+#[test]
+fn the_former_password_holds_for_ten_minutes() {
+    let mut bed = bed(CLOSED);
+    bed.follow(&[wanted("shop", "")]);
+    let exchanged = [WantedBucket { password: Ok(password_of(b"second").unwrap()), ..wanted("shop", "") }];
+    for (after_s, valid) in [(0, &["second", "first"][..]), (599, &["second", "first"]), (1, &["second"])] {
+        bed.now += SignedDuration::from_secs(after_s);
+        bed.follow(&exchanged);
+        assert!(
+            bed.bucket("shop").passwords().cloned().eq(valid.iter().map(|text| password_of(text.as_bytes()).unwrap()))
+        );
+    }
+}
+
+#[test]
+fn a_database_is_given_again_last_and_only_once_all_copies_are_rid_of_its_keys() {
+    let mut bed = bed(CLOSED);
+    let mut all: Vec<WantedBucket> = (0..201).map(|n| wanted(&format!("b{n:03}"), "memory: 1Mi")).collect();
+    bed.follow(&all[..2]);
+    all[0].resource.metadata.uid = Some("a namesake".to_owned());
+    bed.follow(&all[..2]);
+    assert_eq!([bed.bucket("b000").db, bed.bucket("b001").db], [18, 17]);
+    let member = *bed.observed.statuses.iter().find(|(_, status)| status.in_sync).unwrap().0;
+    bed.observed.statuses.get_mut(&member).unwrap().buckets.insert(16, BucketUse { keys: 1, bytes: 200 });
+    assert_eq!(bed.follow(&all[..200])[198..], ["True Served", "False Pending"]);
+    let status = bed.observed.statuses.get_mut(&member).unwrap();
+    (status.buckets, status.ring_epoch) = ([].into(), Some(RingEpoch(1)));
+    assert_eq!(bed.follow(&all[..200])[199], "False Pending");
+    let epoch = bed.observed.ring.as_ref().unwrap().epoch;
+    bed.observed.statuses.get_mut(&member).unwrap().ring_epoch = Some(epoch);
+    assert_eq!(bed.follow(&all)[199..], ["True Served", "False TooManyBuckets"]);
+    assert_eq!(bed.bucket("b199").db, 16);
+}
+
+#[test]
+fn a_cluster_without_buckets_can_offer_memcached() {
+    let [without, spec] = ["", "memcached: true"].map(|more| Spec::of(&world(more).cluster, "image").unwrap());
+    assert_ne!(spec.template, without.template);
+    let new = NewMember {
+        member: MemberId(1),
+        shard: Some(ShardId(0)),
+        generation: Generation(1),
+        own_node_required: false,
+        zone: None,
+        packs: false,
+        shuns: Vec::new(),
+        avoids: Vec::new(),
+        data: Bytes(0),
+        former: None,
+    };
+    let set = serde_json::to_string(&build::stateful_set(&spec, &new)).unwrap();
+    assert!(
+        set.contains(r#"{"name":"RINGMASTER_MEMCACHED_PORT","value":"11211"}"#)
+            && set.contains(r#""name":"memcached""#),
+        "{set}"
+    );
+    assert!(serde_json::to_string(&build::services(&spec)[0]).unwrap().contains(r#""targetPort":"memcached""#));
+}

@@ -1,0 +1,258 @@
+//! The buckets of a cluster on Kubernetes: their Secrets and Services, the change of the ring, and their statuses.
+//!
+//! They are looked after in their cluster's reconciliation, which has read the ring. So they need no finalizer: a bucket of the ring whose resource
+//! is gone is found also if nobody saw it go. A cluster without buckets costs no request.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Instant;
+
+use futures::StreamExt;
+use k8s_openapi::api::core::v1::{Secret, Service};
+use kube::api::{Api, ListParams, Patch, PatchParams, PostParams};
+use kube::{Client, Resource, ResourceExt};
+use rand::distributions::{Alphanumeric, DistString};
+use ringmaster_plan::buckets::{self, BucketVerdict, BucketsPlan, KEY_OF_PASSWORD, WantedBucket, plan_buckets};
+use ringmaster_plan::crd::{CacheBucket, CacheBucketStatus, CacheCluster};
+use ringmaster_plan::{Blocker, Observed, Timestamp, names};
+use ringmaster_ring::BucketPassword;
+use serde_json::json;
+
+use super::guards::{belongs_to, keep_one};
+use super::observe::Handles;
+use super::refusals::{reason, said};
+use super::users::{BELIEVED, READ_AT_A_TIME};
+use super::{ActOutcome, ClusterError, Context, within};
+use crate::members::way_to_ring;
+
+/// In letters and digits: 190 bits.
+const PASSWORD_LENGTH: usize = 32;
+
+/// What spares requests. None of it decides anything.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct KnownBuckets(Arc<Mutex<Known>>);
+
+#[derive(Debug, Default)]
+struct Known {
+    /// The clusters that a bucket may name, by namespace and name.
+    named: BTreeSet<(String, String)>,
+    /// By the bucket's UID. A cluster in which something is under way is looked at every second.
+    looks: BTreeMap<String, Look>,
+}
+
+/// The last look at a bucket's Secret and Service.
+#[derive(Clone, Debug)]
+struct Look {
+    at: Instant,
+    /// Of the resource. People who cannot wait annotate it.
+    generation: Option<i64>,
+    annotations: BTreeMap<String, String>,
+    password: BucketPassword,
+    /// The Service that was kept since.
+    service: Option<Service>,
+}
+
+impl KnownBuckets {
+    /// Notes that a bucket names a cluster.
+    pub(crate) fn note(&self, namespace: &str, cluster: &str) {
+        self.lock().named.insert((namespace.to_owned(), cluster.to_owned()));
+    }
+
+    fn look_at(&self, bucket: &CacheBucket) -> Option<Look> {
+        let is_of_present = |look: &&Look| {
+            look.at.elapsed() < BELIEVED
+                && (look.generation, &look.annotations) == (bucket.metadata.generation, bucket.annotations())
+        };
+        self.lock().looks.get(&bucket.uid()?).filter(is_of_present).cloned()
+    }
+
+    fn lock(&self) -> MutexGuard<'_, Known> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+pub(crate) fn new_password() -> String {
+    Alphanumeric.sample_string(&mut rand::thread_rng(), PASSWORD_LENGTH)
+}
+
+/// Looks after the buckets of a cluster, and adds what came of it to the cluster's outcome. What fails here holds up nothing of the cluster.
+pub(super) async fn follow(context: &Context, observed: &Observed, handles: &Handles, outcome: &mut ActOutcome) {
+    if let Err(error) = try_to_follow(context, observed, handles, outcome).await {
+        tracing::warn!(cluster = %observed.cluster.name_any(), %error, "buckets: will be tried again");
+        outcome.failed.get_or_insert(error.kind());
+    }
+}
+
+/// Tells the buckets of a cluster that it is not there.
+pub(super) async fn tell_of_absence(context: &Context, namespace: &str, cluster: &str) -> Result<(), ClusterError> {
+    for bucket in list(context, namespace, cluster, false).await? {
+        let status = buckets::status(
+            &bucket,
+            &BucketVerdict::without_cluster(cluster),
+            Some(Default::default()),
+            Timestamp::now(),
+        );
+        write_status(&context.client, &bucket, &status).await?;
+    }
+    Ok(())
+}
+
+async fn try_to_follow(
+    context: &Context,
+    observed: &Observed,
+    handles: &Handles,
+    outcome: &mut ActOutcome,
+) -> Result<(), ClusterError> {
+    let cluster = &observed.cluster;
+    // Whoever has no token has read a ring without its buckets.
+    if handles.token.is_none() && observed.ring.is_some() || cluster.metadata.deletion_timestamp.is_some() {
+        return Ok(());
+    }
+    let ring_has_some = observed.ring.as_ref().is_some_and(|ring| !ring.buckets.is_empty());
+    let resources = list(context, &cluster.namespace().unwrap_or_default(), &cluster.name_any(), ring_has_some).await?;
+    let read = futures::stream::iter(resources).map(|resource| with_password(context, cluster, resource));
+    let wanted: Vec<WantedBucket> = read.buffered(READ_AT_A_TIME).collect().await;
+    let BucketsPlan { change, verdicts } = plan_buckets(observed, &wanted, Timestamp::now());
+    if let (Some(change), Some(token), Some(endpoint)) =
+        (change, &handles.token, way_to_ring(&observed.statuses, &handles.endpoints))
+    {
+        match context.members.propose(endpoint, token, &change).await {
+            Ok(_) => {
+                tracing::info!(cluster = %cluster.name_any(), namespace = ?cluster.namespace(), "The buckets follow their resources.");
+                // The statuses are written in a moment, by the ring that has the change.
+                outcome.changed = true;
+                return Ok(());
+            }
+            Err(error) => {
+                tracing::info!(cluster = %cluster.name_any(), %error, "the change of buckets was not taken");
+                outcome.busy = true;
+            }
+        }
+    }
+    outcome.busy |= verdicts.iter().any(BucketVerdict::is_pending);
+    // Passwords and counts are read twice a minute, however many clusters there are.
+    outcome.quiet &= wanted.is_empty();
+    let shown = futures::stream::iter(wanted.into_iter().zip(verdicts));
+    let shown = shown.map(|(bucket, verdict)| show(context, observed, bucket.resource, verdict));
+    shown.buffer_unordered(READ_AT_A_TIME).collect::<Vec<_>>().await.into_iter().collect()
+}
+
+/// The buckets that name a cluster and stay. They are listed, since the ring loses each one that is missing here and a watch may be behind.
+async fn list(
+    context: &Context,
+    namespace: &str,
+    cluster: &str,
+    in_any_case: bool,
+) -> Result<Vec<CacheBucket>, ClusterError> {
+    // The note is taken first: one that comes during the request stays.
+    let is_named = context.buckets.lock().named.remove(&(namespace.to_owned(), cluster.to_owned()));
+    if !is_named && !in_any_case {
+        return Ok(Vec::new());
+    }
+    let api: Api<CacheBucket> = Api::namespaced(context.client.clone(), namespace);
+    let is_wanted =
+        |bucket: &CacheBucket| bucket.spec.cluster == cluster && bucket.metadata.deletion_timestamp.is_none();
+    let listed = within("list cachebuckets", api.list(&ListParams::default())).await;
+    let listed = listed.map(|listed| listed.into_iter().filter(is_wanted).collect::<Vec<_>>());
+    if !listed.as_ref().is_ok_and(Vec::is_empty) {
+        context.buckets.note(namespace, cluster);
+    }
+    context.buckets.lock().looks.retain(|_, look| look.at.elapsed() < BELIEVED);
+    listed
+}
+
+async fn with_password(context: &Context, cluster: &CacheCluster, resource: CacheBucket) -> WantedBucket {
+    if let Some(look) = context.buckets.look_at(&resource) {
+        return WantedBucket { resource, password: Ok(look.password) };
+    }
+    let password = password(&context.client, cluster, &resource).await;
+    if let Ok(password) = &password {
+        let (generation, annotations) = (resource.metadata.generation, resource.annotations().clone());
+        let look = Look { at: Instant::now(), generation, annotations, password: password.clone(), service: None };
+        context.buckets.lock().looks.insert(resource.uid().unwrap_or_default(), look);
+    }
+    WantedBucket { resource, password }
+}
+
+/// The password in a bucket's Secret, which is made if it is missing.
+async fn password(client: &Client, cluster: &CacheCluster, bucket: &CacheBucket) -> Result<BucketPassword, Blocker> {
+    let api: Api<Secret> = Api::namespaced(client.clone(), &bucket.namespace().unwrap_or_default());
+    let name = bucket.name_any();
+    let secret = match within("get secret", api.get_opt(&name)).await.map_err(|error| refusal(&error))? {
+        Some(secret) => secret,
+        None if cluster.spec.maintenance.paused => {
+            return Err(Blocker {
+                reason: "Paused".to_owned(),
+                message: "the cluster's maintenance.paused is set".to_owned(),
+            });
+        }
+        None => {
+            let new = buckets::secret(bucket, cluster, &new_password());
+            within("create secret", api.create(&PostParams::default(), &new)).await.map_err(|error| refusal(&error))?
+        }
+    };
+    // The password of a deleted namesake, whose Secret is about to go, must not open this bucket.
+    if !belongs_to(&secret, &bucket.uid().unwrap_or_default()) {
+        return Err(refusal(&ClusterError::name_taken(&secret)));
+    }
+    let password = secret.data.as_ref().and_then(|data| buckets::password_of(&data.get(KEY_OF_PASSWORD)?.0));
+    let message = format!("the Secret {name} has nothing under {KEY_OF_PASSWORD}: delete it to get a new one");
+    password.ok_or(Blocker { reason: "PasswordMissing".to_owned(), message })
+}
+
+/// Keeps a bucket's Service, and writes its status.
+async fn show(
+    context: &Context,
+    observed: &Observed,
+    bucket: CacheBucket,
+    mut verdict: BucketVerdict,
+) -> Result<(), ClusterError> {
+    let (uid, mut used) = (bucket.uid().unwrap_or_default(), None);
+    if let Some(in_force) = &verdict.in_force {
+        let service = buckets::service(&bucket, &observed.cluster, in_force);
+        if context.buckets.look_at(&bucket).and_then(|look| look.service).as_ref() != Some(&service) {
+            // The counts change all the time. They are written as seldom as the Service is looked at.
+            used = buckets::usage(observed, in_force);
+            let is_paused = observed.cluster.spec.maintenance.paused;
+            match if is_paused { Ok(false) } else { keep_one(&context.client, &uid, &service, &[]).await } {
+                Ok(_) => {
+                    if let Some(look) = context.buckets.lock().looks.get_mut(&uid) {
+                        look.service = Some(service);
+                    }
+                }
+                Err(error) => verdict.outage = Some(refusal(&error)),
+            }
+        }
+    }
+    write_status(&context.client, &bucket, &buckets::status(&bucket, &verdict, used, Timestamp::now())).await
+}
+
+async fn write_status(client: &Client, bucket: &CacheBucket, status: &CacheBucketStatus) -> Result<(), ClusterError> {
+    if bucket.status.as_ref() == Some(status) {
+        return Ok(());
+    }
+    let api: Api<CacheBucket> = Api::namespaced(client.clone(), &bucket.namespace().unwrap_or_default());
+    let patch = json!({
+        "apiVersion": CacheBucket::api_version(&()),
+        "kind": CacheBucket::kind(&()),
+        // A new bucket with this name has another resource version, and keeps its own status.
+        "metadata": {"resourceVersion": bucket.metadata.resource_version},
+        "status": status,
+    });
+    let params = PatchParams::apply(names::MANAGER).force();
+    match within("patch status", api.patch_status(&bucket.name_any(), &params, &Patch::Apply(&patch))).await {
+        // The bucket was deleted or changed meanwhile, which leads to another reconciliation.
+        Err(ClusterError::Api(kube::Error::Api(status))) if [404, 409].contains(&status.code) => Ok(()),
+        other => other.map(drop),
+    }
+}
+
+fn refusal(error: &ClusterError) -> Blocker {
+    let message = match error {
+        ClusterError::NameTaken { kind, name } => {
+            format!("there is a {kind} {name} that is not this bucket's: delete it, or name the bucket otherwise")
+        }
+        other => said(other),
+    };
+    Blocker { reason: reason(error), message }
+}

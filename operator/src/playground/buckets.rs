@@ -1,0 +1,72 @@
+//! The buckets of the playground: those that stand in its file. Each has the password of the Secret of its name there, or one drawn at random.
+
+use anyhow::ensure;
+use kube::ResourceExt;
+use ringmaster_plan::buckets::{BucketsPlan, KEY_OF_PASSWORD, WantedBucket, password_of, plan_buckets, status};
+use ringmaster_plan::{Blocker, Observed, Timestamp};
+use ringmaster_ring::Command;
+
+use crate::cluster::new_password;
+use crate::loopback::HOST;
+use crate::manifest::Manifest;
+
+pub(super) struct PlayedBuckets {
+    wanted: Vec<WantedBucket>,
+    /// The passwords that people have to be told, and what was said last of each bucket.
+    drawn: Vec<Option<String>>,
+    said: Vec<String>,
+}
+
+impl PlayedBuckets {
+    pub(super) fn of(manifest: &Manifest) -> anyhow::Result<Self> {
+        let (mut wanted, mut drawn) = (Vec::<WantedBucket>::new(), Vec::new());
+        for mut resource in manifest.buckets.iter().cloned() {
+            let (name, cluster) = (resource.name_any(), manifest.cluster.name_any());
+            ensure!(
+                resource.spec.cluster == cluster,
+                "the CacheBucket {name} names the cluster {}, not {cluster}",
+                resource.spec.cluster
+            );
+            ensure!(wanted.iter().all(|other| other.resource.name_any() != name), "there are two CacheBuckets {name}");
+            resource.metadata.uid = Some(format!("{:032x}", rand::random::<u128>()));
+            let given = manifest.held(&name, KEY_OF_PASSWORD);
+            let new = given.is_none().then(new_password);
+            let password = password_of(&given.or(new.clone().map(String::into_bytes)).unwrap_or_default());
+            let message = format!("the Secret {name} has nothing under {KEY_OF_PASSWORD}");
+            wanted.push(WantedBucket {
+                resource,
+                password: password.ok_or(Blocker { reason: "PasswordMissing".to_owned(), message }),
+            });
+            drawn.push(new);
+        }
+        Ok(Self { said: vec![String::new(); wanted.len()], wanted, drawn })
+    }
+
+    /// The change of the ring that is due, and what is new to tell. `port` is that for clients without cluster support.
+    pub(super) fn follow(
+        &mut self,
+        observed: &Observed,
+        port: Option<u16>,
+        now: Timestamp,
+    ) -> (Option<Command>, Vec<String>) {
+        let BucketsPlan { change, verdicts } = plan_buckets(observed, &self.wanted, now);
+        let mut news = Vec::new();
+        for (((bucket, verdict), drawn), said) in self.wanted.iter().zip(verdicts).zip(&self.drawn).zip(&mut self.said)
+        {
+            let name = bucket.resource.name_any();
+            let line = match port {
+                _ if verdict.is_pending() || observed.ring.is_none() => continue,
+                None if verdict.refusal.is_none() => continue,
+                Some(port) if verdict.refusal.is_none() => {
+                    format!("Bucket {name}: redis://{name}:{}@{HOST}:{port}", drawn.as_deref().unwrap_or("PASSWORD"))
+                }
+                _ => format!("Bucket {name} is refused: {}", status(&bucket.resource, &verdict, None, now).message),
+            };
+            if *said != line {
+                said.clone_from(&line);
+                news.push(line);
+            }
+        }
+        (change, news)
+    }
+}
