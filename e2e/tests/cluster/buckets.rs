@@ -1,0 +1,179 @@
+//! A bucket from `kubectl apply` to its deletion, as its customer sees it from another pod. `buckets/client.py` is that customer.
+
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, Result, ensure};
+use k8s_openapi::api::core::v1::Secret;
+use ringmaster_e2e::bed::Bed;
+use ringmaster_e2e::cache::Cache;
+use ringmaster_e2e::figures::note;
+use ringmaster_e2e::kubernetes::processes;
+use ringmaster_e2e::settings::NAMESPACE;
+use ringmaster_e2e::tools::{kubectl, run_with_input, try_run, until};
+use serde_json::{Value, json};
+
+use crate::claim;
+
+const CLUSTER: &str = "customers";
+const CLIENT: &str = include_str!("buckets/client.py");
+const PATIENCE: Duration = Duration::from_secs(45);
+
+/// Host, user and password, from a bucket's Secret.
+type Credential = [String; 3];
+
+#[test]
+fn buckets_have_their_own_keys_credentials_and_limits() {
+    claim("buckets_have_their_own_keys_credentials_and_limits", |bed| async move {
+        bed.with_operator().await?;
+        bed.with_ledgers().await?;
+        let cache = Cache::new(&bed.kubernetes, CLUSTER);
+        clear(&cache).await?;
+        let admin = json!({
+            "apiVersion": "v1", "kind": "Secret",
+            "metadata": { "name": "customers-admin", "namespace": NAMESPACE },
+            "stringData": { "password": "admin-password" },
+        });
+        run_with_input("kubectl", &["apply", "-f", "-"], &admin.to_string()).await?;
+        // Before its cluster, as a folder of manifests may be applied.
+        apply("blog", json!({ "memory": "1Mi", "requestsPerSecond": 100, "memcached": "Open" })).await?;
+        state("blog", "ClusterMissing").await?;
+        let auth = json!({ "passwordSecret": { "name": "customers-admin" } });
+        cache.apply(&json!({ "shards": 2, "copies": 2, "memory": { "max": "64Mi" }, "auth": auth })).await?;
+        refuses_what_cannot_be().await?;
+        cache.settled(Duration::from_secs(120)).await?;
+        state("blog", "Served").await?;
+        let before = processes(&cache.pods().await?);
+        life_of_a_bucket(&bed, &cache).await?;
+        ensure!(processes(&cache.pods().await?) == before, "a bucket has replaced or restarted a member");
+        clear(&cache).await
+    });
+}
+
+async fn life_of_a_bucket(bed: &Bed, cache: &Cache) -> Result<()> {
+    let pod = bed.ledger_pod(&[]).await?;
+    let spec = json!({ "memory": "32Mi", "ttl": { "default": "1h", "max": "24h" } });
+    let began = Instant::now();
+    apply("shop", spec.clone()).await?;
+    state("shop", "Served").await?;
+    let served = began.elapsed();
+    let shop = credential("shop").await?;
+    client(&pod, "reach", &[&shop]).await?;
+    let took = format!(
+        "Ready after {:.1} s, answered in another pod after {:.1} s",
+        served.as_secs_f64(),
+        began.elapsed().as_secs_f64()
+    );
+    note(&bed.settings, "buckets", "from kubectl apply", took)?;
+
+    let blog = credential("blog").await?;
+    client(&pod, "reach", &[&blog]).await?;
+    client(&pod, "use", &[&shop, &blog]).await?;
+    note(&bed.settings, "buckets", "median of a GET over HTTP", client(&pod, "limits", &[&shop, &blog]).await?.trim())?;
+    apply("greedy", json!({ "memory": "1Gi" })).await?;
+    state("greedy", "NoRoom").await?;
+
+    // The operator reads Secrets and counts keys each half minute, and at once after the resource has changed.
+    kubectl(&["-n", NAMESPACE, "delete", "secret", "shop"]).await?;
+    kubectl(&["-n", NAMESPACE, "annotate", "--overwrite", "cachebucket", "shop", "exchanged=1"]).await?;
+    let renewed = credential("shop").await?;
+    ensure!(renewed != shop, "the new Secret has the old password");
+    client(&pod, "exchanged", &[&shop, &renewed]).await?;
+    until("the status to count the keys", PATIENCE, || async {
+        let status = object("shop").await?["status"].clone();
+        Ok(if status["keys"].as_i64() >= Some(20) { Ok(()) } else { Err(format!("it is {status}")) })
+    })
+    .await?;
+
+    delete("shop").await?;
+    until("all members to be rid of its keys", PATIENCE, || async {
+        for pod in cache.pods().await?.keys() {
+            let buckets = cache.status_of(pod).await?.buckets;
+            if buckets.len() > 1 {
+                return Ok(Err(format!("{pod} holds {buckets:?}")));
+            }
+        }
+        Ok(Ok(()))
+    })
+    .await?;
+    apply("shop", spec).await?;
+    state("shop", "Served").await?;
+    client(&pod, "replaced", &[&renewed, &credential("shop").await?]).await.map(drop)
+}
+
+/// What the API server refuses, and with which words.
+async fn refuses_what_cannot_be() -> Result<()> {
+    let wrong = [
+        ("tiny", json!({ "memory": "1Ki" }), "at least 1Mi"),
+        ("daily", json!({ "ttl": { "max": "1d" } }), "such as 90s"),
+        ("default", json!({}), "not be default"),
+        (CLUSTER, json!({}), "another name than its cluster"),
+        ("blog", json!({ "cluster": "sessions" }), "cannot be changed"),
+    ];
+    for (name, spec, why) in wrong {
+        let (code, _, said) =
+            try_run("kubectl", &["apply", "--dry-run=server", "-f", "-"], &manifest(name, spec)).await?;
+        ensure!(code != 0 && said.contains(why), "the bucket {name} is not refused for '{why}': {said}");
+    }
+    Ok(())
+}
+
+fn manifest(name: &str, mut spec: Value) -> String {
+    if spec["cluster"].is_null() {
+        spec["cluster"] = json!(CLUSTER);
+    }
+    let metadata = json!({ "name": name, "namespace": NAMESPACE });
+    json!({ "apiVersion": "cache.ringmaster.dev/v1alpha1", "kind": "CacheBucket", "metadata": metadata, "spec": spec })
+        .to_string()
+}
+
+async fn apply(name: &str, spec: Value) -> Result<()> {
+    run_with_input("kubectl", &["apply", "-f", "-"], &manifest(name, spec)).await.map(drop)
+}
+
+async fn object(name: &str) -> Result<Value> {
+    Ok(serde_json::from_str(&kubectl(&["-n", NAMESPACE, "get", "cachebucket", name, "-o", "json"]).await?)?)
+}
+
+async fn state(name: &str, wanted: &str) -> Result<()> {
+    until(&format!("the bucket {name} to be {wanted}"), PATIENCE, || async {
+        let status = object(name).await?["status"].clone();
+        Ok(if status["state"] == wanted { Ok(()) } else { Err(format!("its status is {status}")) })
+    })
+    .await
+}
+
+async fn credential(name: &str) -> Result<Credential> {
+    let text = until(&format!("the Secret {name}"), PATIENCE, || async {
+        Ok(Ok(kubectl(&["-n", NAMESPACE, "get", "secret", name, "-o", "json"]).await?))
+    });
+    let data = serde_json::from_str::<Secret>(&text.await?)?.data.unwrap_or_default();
+    let entry = |key: &str| -> Result<String> {
+        Ok(String::from_utf8(data.get(key).with_context(|| format!("the Secret {name} has no {key}"))?.0.clone())?)
+    };
+    Ok([entry("host")?, entry("username")?, entry("password")?])
+}
+
+/// Takes a step of the customer, and returns what it prints.
+async fn client(pod: &str, step: &str, buckets: &[&Credential]) -> Result<String> {
+    let mut arguments = vec!["-n", NAMESPACE, "exec", "-i", pod, "--", "/usr/bin/python3", "-", step];
+    arguments.extend(buckets.iter().flat_map(|credential| credential.iter()).map(String::as_str));
+    run_with_input("kubectl", &arguments, CLIENT).await
+}
+
+/// Deletes a bucket, and waits until its Service and its Secret have gone with it.
+async fn delete(name: &str) -> Result<()> {
+    kubectl(&["-n", NAMESPACE, "delete", "cachebucket", name, "--ignore-not-found"]).await?;
+    let (service, secret) = (format!("service/{name}"), format!("secret/{name}"));
+    until(&format!("the objects of the bucket {name} to go"), PATIENCE, || async {
+        let left = kubectl(&["-n", NAMESPACE, "get", &service, &secret, "--ignore-not-found", "-o", "name"]).await?;
+        Ok(if left.trim().is_empty() { Ok(()) } else { Err(format!("there is {left}")) })
+    })
+    .await
+}
+
+async fn clear(cache: &Cache) -> Result<()> {
+    for name in ["shop", "blog", "greedy"] {
+        delete(name).await?;
+    }
+    cache.delete().await
+}
