@@ -55,6 +55,16 @@ class Playground:
     def said(self, why):
         return f"the playground does not come up: {why}\n{''.join(self.lines[-40:])}"
 
+    def port_of(self, protocol):
+        """The port that it names for `memcached` or `HTTP API`."""
+
+        def named():
+            return re.search(rf"^{protocol}: 127\.0\.0\.1:(\d+)$", "".join(self.lines), re.MULTILINE)
+
+        with self.changed:
+            assert self.changed.wait_for(named, STARTS_WITHIN_S), self.said(f"no port for {protocol}")
+            return int(named()[1])
+
     def command(self, *words):
         result = subprocess.run(
             [program(), "playground", *words],

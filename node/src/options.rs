@@ -9,14 +9,16 @@ use std::path::PathBuf;
 
 use crate::certificate::CertificateFiles;
 use crate::log::LogFormat;
-use crate::serve::{ClientLimits, DebugCommand, OutsidePort, set_limit};
 use crate::storage::StorageConfig;
+use crate::serve::{ClientLimits, DebugCommand, OutsidePort, ProtocolPort, ServeConfig, set_limit};
 use clap::{Parser, ValueEnum};
 use ringmaster_engine::Eviction;
 use ringmaster_ring::{ClusterUuid, Generation, MemberId, ShardId, SyncMode};
 
 /// The outside port where none is named.
 const OUTSIDE_PORT: u16 = 6378;
+/// The port of the HTTP API where none is named.
+const HTTP_API_PORT: u16 = 8080;
 
 /// A member of a Ringmaster cache cluster: serves Redis clients, and copies its shard to and from its peers.
 #[derive(Clone, Debug, Parser)]
@@ -84,6 +86,15 @@ pub struct Options {
     /// Port at which the whole cluster looks like one server, for clients without cluster support; 0 for none. Default: 6378, if nobody else has it.
     #[arg(long, env = "RINGMASTER_OUTSIDE_PORT")]
     pub outside_port: Option<u16>,
+    /// Port for clients of memcached's text and meta protocols; 0 for none. Default: 11211, while the cluster has a bucket.
+    #[arg(long, env = "RINGMASTER_MEMCACHED_PORT")]
+    pub memcached_port: Option<u16>,
+    /// After how many milliseconds without a reply a request of memcached's protocols gets SERVER_ERROR. Keep it below the timeout of its clients.
+    #[arg(long, env = "RINGMASTER_MEMCACHED_PATIENCE_MS", default_value_t = ServeConfig::default().memcached_patience_ms)]
+    pub memcached_patience_ms: u64,
+    /// Port at which clients read and write keys over HTTP; 0 for none. Default: 8080, while the cluster has a bucket.
+    #[arg(long, env = "RINGMASTER_HTTP_API_PORT")]
+    pub http_api_port: Option<u16>,
     /// Another port for clients, to which addresses lead that no member has. Default: there is none.
     #[arg(long, env = "RINGMASTER_GUEST_PORT")]
     pub guest_port: Option<u16>,
@@ -236,6 +247,17 @@ impl Options {
             Some(0) => OutsidePort::None,
             Some(port) => OutsidePort::At(port),
         }
+    }
+
+    /// The ports for clients of memcached and of HTTP.
+    #[must_use]
+    pub fn protocol_ports(&self) -> [ProtocolPort; 2] {
+        let ports = [(self.memcached_port, ringmaster_ring::MEMCACHED_PORT), (self.http_api_port, HTTP_API_PORT)];
+        ports.map(|port| match port {
+            (None, usual) => ProtocolPort::ForBuckets(usual),
+            (Some(0), _) => ProtocolPort::None,
+            (Some(port), _) => ProtocolPort::At(port),
+        })
     }
 
     /// What clients may take of this member.

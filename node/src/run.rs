@@ -485,11 +485,15 @@ fn member_config(options: &Options) -> MemberConfig {
 fn serve_config(options: &Options) -> ServeConfig {
     let mut limits = options.client_limits();
     limits.connections_max = connections_max(limits.connections_max, options.cluster_mode);
+    let [memcached_port, http_api_port] = options.protocol_ports();
     ServeConfig {
         bind: options.bind().to_owned(),
         client_port: options.client_port,
         outside_port: options.outside_port(),
         guest_port: options.guest_port,
+        memcached_port,
+        http_api_port,
+        memcached_patience_ms: options.memcached_patience_ms,
         threads: usize::from(options.threads),
         busy_reply_threshold_ms: options.busy_reply_threshold,
         script_memory_bytes_max: limits.script_bytes_max(),

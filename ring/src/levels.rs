@@ -70,6 +70,8 @@ pub enum Feature {
     Extensions,
     /// The ring lists buckets: [`Command::Buckets`](crate::Command::Buckets).
     Buckets,
+    /// Members serve clients of memcached and of HTTP: the commands `MC.*` and the options for refills, which one member has another one execute.
+    OtherProtocols,
 }
 
 impl Feature {
@@ -88,6 +90,7 @@ impl Feature {
             Self::FirstUsers => FeatureLevel(7),
             Self::Places => FeatureLevel(6),
             Self::Extensions | Self::Buckets => FeatureLevel(8),
+            Self::OtherProtocols => FeatureLevel(8),
         }
     }
 }

@@ -16,8 +16,9 @@ const NOT_KEPT: [&str; 3] = ["allow_busy", "pubsub", "asking"];
 /// What differs, a line each.
 pub fn differences(theirs: &mut dyn Target) -> anyhow::Result<Vec<String>> {
     let commands = || commands().filter(|spec| spec.name != "flushtag");
-    // Valkey has Bloom filters only with a module.
-    let names: Vec<&str> = commands().filter(|spec| spec.group != Group::Bloom).map(|spec| spec.name).collect();
+    // Valkey has Bloom filters only with a module, and nothing for clients of memcached.
+    let shared = commands().filter(|spec| !matches!(spec.group, Group::Bloom | Group::Memcached));
+    let names: Vec<&str> = shared.map(|spec| spec.name).collect();
     let ask: Command = ["COMMAND", "INFO"].iter().chain(&names).map(|word| word.as_bytes().to_vec()).collect();
     let theirs = theirs.ask(&[ask])?;
     let mut ours = ReplyBuf::new(Protocol::Resp2);

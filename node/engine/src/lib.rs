@@ -20,6 +20,7 @@ mod hyperloglog;
 mod keyspace;
 mod listeners;
 mod log;
+pub mod memcached;
 mod rdb;
 mod record;
 mod resp;

@@ -20,6 +20,8 @@ use super::command_log::Stopwatch;
 use super::connection::Connection;
 use super::limits::CachedLimits;
 use super::news;
+use super::ports::Ports;
+use super::registry::Registration;
 use super::scripts::{Fibers, Runner};
 use super::stats::Totals;
 use super::stream::ClientStream;
@@ -70,6 +72,8 @@ pub enum ServeError {
 pub struct ServeHandle {
     port: u16,
     outside_port: Option<u16>,
+    memcached_port: Option<u16>,
+    http_api_port: Option<u16>,
     stop: watch::Sender<bool>,
     threads: Vec<JoinHandle<()>>,
 }
@@ -85,7 +89,11 @@ pub fn start(config: ServeConfig, shared: Arc<Shared>) -> Result<ServeHandle, Se
     let (stop, stopped) = watch::channel(false);
     let outside = listen_outside(ip, config.outside_port)?;
     let outside_port = outside.as_ref().and_then(|listener| listener.local_addr().ok()).map(|at| at.port());
-    let mut handle = ServeHandle { port: config.client_port, outside_port, stop, threads: Vec::with_capacity(count) };
+    let ports = Arc::new(Ports::new(ip, &config)?);
+    let (memcached_port, http_api_port) = (ports.memcached.fixed(), ports.http_api.fixed());
+    let threads = Vec::with_capacity(count);
+    let mut handle =
+        ServeHandle { port: config.client_port, outside_port, memcached_port, http_api_port, stop, threads };
     let parts = shared.stats.of_threads(count).iter().zip(shared.hub.bells(count));
     for (number, (counters, bell)) in parts.enumerate() {
         let address = SocketAddr::new(ip, handle.port);
@@ -98,6 +106,7 @@ pub fn start(config: ServeConfig, shared: Arc<Shared>) -> Result<ServeHandle, Se
             bell: Arc::clone(bell),
             stopped: stopped.clone(),
             outside: outside.as_ref().map(SharedListener::try_clone).transpose()?,
+            ports: Arc::clone(&ports),
         };
         let (report, reported) = mpsc::channel();
         let thread = std::thread::Builder::new().name(format!("serve-{number}")).spawn(move || seed.run(&report))?;
@@ -120,6 +129,18 @@ impl ServeHandle {
     #[must_use]
     pub fn outside_port(&self) -> Option<u16> {
         self.outside_port
+    }
+
+    /// The port for clients of memcached, if one is always open.
+    #[must_use]
+    pub fn memcached_port(&self) -> Option<u16> {
+        self.memcached_port
+    }
+
+    /// The same for the HTTP API.
+    #[must_use]
+    pub fn http_api_port(&self) -> Option<u16> {
+        self.http_api_port
     }
 
     /// Accepts nothing more, gives connections a moment to send the replies that may leave, and ends the threads.
@@ -159,12 +180,13 @@ struct ThreadSeed {
     bell: Arc<super::wake::ThreadBell>,
     stopped: watch::Receiver<bool>,
     outside: Option<SharedListener>,
+    ports: Arc<Ports>,
 }
 
 impl ThreadSeed {
     /// The thread's life. Says first which port it listens on, or why it cannot.
     fn run(self, report: &mpsc::Sender<io::Result<u16>>) {
-        let Self { number, address, config, shared, counters, bell, mut stopped, outside } = self;
+        let Self { number, address, config, shared, counters, bell, mut stopped, outside, ports } = self;
         let runtime = match Builder::new_current_thread().enable_all().build_local(LocalOptions::default()) {
             Ok(runtime) => runtime,
             Err(error) => return drop(report.send(Err(error))),
@@ -222,11 +244,12 @@ impl ThreadSeed {
                         }
                     };
                     let ip = address.ip();
-                    tokio::join!(accept_all(&thread, &listener, false), from_outside, accept_guests(&thread, ip));
+                    let (guests, others) = (accept_guests(&thread, ip), ports.follow(&thread));
+                    tokio::join!(accept_all(&thread, &listener, false), from_outside, guests, others);
                 } => {}
                 _ = stopped.wait_for(|stopped| *stopped) => {}
             }
-            drop((listener, outside));
+            drop((listener, outside, ports));
             // What may leave leaves; what is held or parked is closed with its connection.
             if thread.shared.registry.count() > 0 {
                 tokio::time::sleep(SHUTDOWN_LIMIT).await;
@@ -268,15 +291,7 @@ fn listen(address: SocketAddr) -> io::Result<TcpListener> {
 fn listen_outside(ip: IpAddr, port: OutsidePort) -> Result<Option<SharedListener>, ServeError> {
     let (OutsidePort::IfFree(number) | OutsidePort::At(number)) = port else { return Ok(None) };
     let address = SocketAddr::new(ip, number);
-    let listen = || -> io::Result<SharedListener> {
-        let socket = Socket::new(Domain::for_address(address), Type::STREAM, None)?;
-        socket.set_reuse_address(true)?;
-        socket.bind(&address.into())?;
-        socket.listen(i32::try_from(BACKLOG).unwrap_or(i32::MAX))?;
-        socket.set_nonblocking(true)?;
-        Ok(socket.into())
-    };
-    match (listen(), port) {
+    match (listen_together(address), port) {
         (Ok(listener), _) => Ok(Some(listener)),
         (Err(error), OutsidePort::IfFree(_)) => {
             tracing::info!(%error, port = number, "no outside port");
@@ -284,6 +299,16 @@ fn listen_outside(ip: IpAddr, port: OutsidePort) -> Result<Option<SharedListener
         }
         (Err(source), _) => Err(ServeError::Listen { address, source }),
     }
+}
+
+/// One socket for all threads.
+pub(super) fn listen_together(address: SocketAddr) -> io::Result<SharedListener> {
+    let socket = Socket::new(Domain::for_address(address), Type::STREAM, None)?;
+    socket.set_reuse_address(true)?;
+    socket.bind(&address.into())?;
+    socket.listen(i32::try_from(BACKLOG).unwrap_or(i32::MAX))?;
+    socket.set_nonblocking(true)?;
+    Ok(socket.into())
 }
 
 /// A process that has just started answers nobody for the moment that it needs to hear of the ring: a client that was told
@@ -314,10 +339,14 @@ async fn accept_guests(thread: &Rc<Thread>, ip: IpAddr) {
 }
 
 async fn accept_all(thread: &Rc<Thread>, listener: &TcpListener, is_outside: bool) {
+    accept_each(listener, |stream, peer| take_in(thread, stream, peer, is_outside)).await;
+}
+
+pub(super) async fn accept_each(listener: &TcpListener, take: impl Fn(TcpStream, SocketAddr)) {
     let mut accepted_in_turn = 0;
     loop {
         match listener.accept().await {
-            Ok((stream, peer)) => take_in(thread, stream, peer, is_outside),
+            Ok((stream, peer)) => take(stream, peer),
             Err(error) => {
                 tracing::warn!(%error, "a connection could not be accepted");
                 tokio::time::sleep(ACCEPT_PAUSE).await;
@@ -332,8 +361,9 @@ async fn accept_all(thread: &Rc<Thread>, listener: &TcpListener, is_outside: boo
     }
 }
 
-fn take_in(thread: &Rc<Thread>, stream: TcpStream, peer: SocketAddr, is_outside: bool) {
-    let Ok(local) = stream.local_addr() else { return };
+/// Sets a socket up, and gives its client a place. None if there is none left.
+pub(super) fn admit(thread: &Thread, stream: &TcpStream, peer: SocketAddr) -> Option<Registration> {
+    let local = stream.local_addr().ok()?;
     // A connection without these options works as well, only slower.
     let _ = stream.set_nodelay(true);
     let keepalive_s = thread.limits().keepalive_s;
@@ -341,12 +371,21 @@ fn take_in(thread: &Rc<Thread>, stream: TcpStream, peer: SocketAddr, is_outside:
         let keepalive = TcpKeepalive::new()
             .with_time(Duration::from_secs(keepalive_s))
             .with_interval(Duration::from_secs((keepalive_s / 3).max(1)));
-        let _ = SockRef::from(&stream).set_tcp_keepalive(&keepalive);
+        let _ = SockRef::from(stream).set_tcp_keepalive(&keepalive);
     }
     let shared = &thread.shared;
-    match shared.registry.admit(peer, local, shared.now_ms(), thread.limits().connections_max) {
+    let registration = shared.registry.admit(peer, local, shared.now_ms(), thread.limits().connections_max);
+    match registration {
+        Some(_) => thread.counters.connections_accepted().add(1),
+        None => thread.counters.connections_refused().add(1),
+    }
+    registration
+}
+
+fn take_in(thread: &Rc<Thread>, stream: TcpStream, peer: SocketAddr, is_outside: bool) {
+    let shared = &thread.shared;
+    match admit(thread, &stream, peer) {
         Some(registration) => {
-            thread.counters.connections_accepted().add(1);
             if is_outside {
                 registration.client.is_outside.store(true, std::sync::atomic::Ordering::Relaxed);
                 // It is to look for another member once this one is retired.
@@ -361,7 +400,6 @@ fn take_in(thread: &Rc<Thread>, stream: TcpStream, peer: SocketAddr, is_outside:
             spawn_local(Box::new(connection).run());
         }
         None => {
-            thread.counters.connections_refused().add(1);
             spawn_local(async move {
                 // The peer may have gone already. One small write into an empty socket buffer does not wait.
                 if stream.writable().await.is_ok() {

@@ -23,6 +23,7 @@ mod connection;
 mod dispatch;
 mod flush;
 mod forward;
+mod http_api;
 mod input;
 mod last_call;
 mod latency;
@@ -30,11 +31,13 @@ mod limits;
 mod listener;
 mod longest;
 mod mail;
+mod memcached;
 mod monitors;
 mod news;
 mod notifications;
 mod pause;
 mod pending;
+mod ports;
 mod process;
 mod pubsub;
 mod pulse;
@@ -69,6 +72,7 @@ pub use config::setting_problem;
 pub use flush::Flushed;
 pub use limits::{ClientLimits, OutputLimit, set_limit};
 pub use listener::{ServeError, ServeHandle, start};
+pub use ports::ProtocolPort;
 pub use pulse::Pulses;
 pub use ring_config::OnProposed;
 pub use stats::{CommandTotals, Stats, Times, Totals};
@@ -112,6 +116,12 @@ pub struct ServeConfig {
     pub outside_port: OutsidePort,
     /// Another port, for clients that came by an address that no member has: see `way_back`.
     pub guest_port: Option<u16>,
+    /// Where clients of memcached and of HTTP are served.
+    pub memcached_port: ProtocolPort,
+    pub http_api_port: ProtocolPort,
+    /// After how long without a reply their requests get an error. Clients of memcached wait for a second as a rule, and then avoid the server for long.
+    pub memcached_patience_ms: u64,
+    pub http_patience_ms: u64,
     pub threads: usize,
     /// Whether clients see Redis Cluster.
     pub cluster_mode: bool,
@@ -171,6 +181,10 @@ impl Default for ServeConfig {
             client_port: 6379,
             outside_port: OutsidePort::None,
             guest_port: None,
+            memcached_port: ProtocolPort::None,
+            http_api_port: ProtocolPort::None,
+            memcached_patience_ms: 800,
+            http_patience_ms: 3_000,
             threads: 1,
             cluster_mode: true,
             limits: ClientLimits::default(),

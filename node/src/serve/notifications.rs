@@ -100,7 +100,7 @@ fn events(changed: &Changed<'_>) -> Vec<(u8, &'static str)> {
     let mut events = match changed.what {
         What::Put { expires } => {
             let name = match command {
-                "incr" | "decr" | "incrby" | "decrby" => "incrby",
+                "incr" | "decr" | "incrby" | "decrby" | "mc.incr" => "incrby",
                 "incrbyfloat" | "append" | "setrange" | "setbit" | "pfadd" => command,
                 "rename" | "renamenx" => return vec![(b'g', "rename_to")],
                 "copy" => return vec![(b'g', "copy_to")],
@@ -115,6 +115,7 @@ fn events(changed: &Changed<'_>) -> Vec<(u8, &'static str)> {
             }
             return events;
         }
+        What::Splice if command == "mc.set" => vec![(b'$', "append")],
         What::Splice => vec![(b'$', command)],
         What::Del if matches!(command, "rename" | "renamenx") => return vec![(b'g', "rename_from")],
         What::Del if command == "move" => return vec![(b'g', "move_from")],

@@ -8,7 +8,10 @@ use std::time::Duration;
 
 use ringmaster_replica::Mono;
 
+use super::registry::Client;
+use super::thread::Thread;
 use super::topology::Topology;
+use crate::env::boot_now;
 
 /// After how long without a request a client is in a pause. What it has sent by then has arrived.
 const PAUSE: Duration = Duration::from_millis(100);
@@ -43,6 +46,13 @@ impl Retirement {
         let retired = topology.is_retired().then(|| self.0.get().map_or(Duration::ZERO, |at| now.since(*at)))?;
         Some(kept_for(retired, Duration::from_secs(topology.ring.settings.linger_s.into()), pauses))
     }
+}
+
+/// [`Retirement::keeps_for`] for a client that is between two requests now.
+pub(super) fn kept_now(thread: &Thread, client: &Client) -> Option<Duration> {
+    let topology = thread.rings.newest().filter(|topology| topology.is_retired())?;
+    let (shared, now) = (&thread.shared, boot_now());
+    shared.retirement.keeps_for(&topology, client.pauses(shared.ms_of(now)), now)
 }
 
 /// Whether a retired member answers a PING by ending the connection, with cluster mode off. The pools of Jedis ask in this way whether a connection is still good,

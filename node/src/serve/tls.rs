@@ -187,26 +187,33 @@ fn follow_files(tls: &Weak<Tls>) {
 
 /// Serves a client of a member that offers TLS, from its first byte on.
 pub(super) async fn welcome(thread: Rc<Thread>, tls: Arc<Tls>, socket: TcpStream, registration: Registration) {
-    let opened = tokio::select! {
-        biased;
-        () = asked_to_close(&registration.client) => return,
-        opened = open(&tls, socket) => opened,
-    };
-    let stream = match opened {
-        Ok(stream) => stream,
-        Err(error) => {
-            tls.failures.fetch_add(1, Ordering::Relaxed);
-            return tracing::debug!(%error, addr = %registration.client.addr, "no TLS");
-        }
-    };
-    registration.client.over_tls.store(stream.is_over_tls(), Ordering::Relaxed);
-    let is_required = || thread.rings.newest().is_some_and(|topology| topology.ring.settings.tls == TlsUse::Required);
-    if !stream.is_over_tls() && is_required() {
+    let Some(stream) = begin(&tls, socket, &registration.client).await else { return };
+    if is_lacking(&thread, &stream) {
         thread.counters.connections_refused().add(1);
         drop(tokio::time::timeout(REFUSED_FOR, turn_away(stream)).await);
         return drop(registration);
     }
     Box::new(Connection::new(thread, stream, registration)).run().await;
+}
+
+/// Waits for a client's first byte, and agrees on TLS if it wants that. None if the connection has come to nothing.
+pub(super) async fn begin(tls: &Tls, socket: TcpStream, client: &Client) -> Option<ClientStream> {
+    let opened = tokio::select! {
+        biased;
+        () = asked_to_close(client) => return None,
+        opened = open(tls, socket) => opened,
+    };
+    let stream = opened.inspect_err(|error| {
+        tls.failures.fetch_add(1, Ordering::Relaxed);
+        tracing::debug!(%error, addr = %client.addr, "no TLS");
+    });
+    stream.ok().inspect(|stream| client.over_tls.store(stream.is_over_tls(), Ordering::Relaxed))
+}
+
+/// Whether a client has to use TLS, and does not.
+pub(super) fn is_lacking(thread: &Thread, stream: &ClientStream) -> bool {
+    !stream.is_over_tls()
+        && thread.rings.newest().is_some_and(|topology| topology.ring.settings.tls == TlsUse::Required)
 }
 
 /// Answers each request by what is wrong. Most libraries send some requests of their own first, and hide that these fail.

@@ -15,16 +15,19 @@ mod blocking;
 #[path = "../support/buckets.rs"]
 mod bucket;
 mod buckets;
+mod bucket_ports;
 mod cluster;
 mod detours;
 mod forwarding;
 mod functions;
 mod gating;
 mod harness;
+mod http_api;
 mod limits;
 #[allow(dead_code, reason = "other tests use the rest")]
 #[path = "../support/cluster.rs"]
 mod members;
+mod memcached;
 mod moves;
 mod one_server;
 mod outside;

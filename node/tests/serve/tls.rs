@@ -185,6 +185,36 @@ fn where_tls_is_required_newcomers_without_it_are_told_so() {
 }
 
 #[test]
+fn clients_of_memcached_and_of_http_use_tls_as_others_do() {
+    let (mut node, files) = (crate::memcached::node(), Files::with("protocols", &["*.members.test"]));
+    files.serve(&node);
+    node.publish_ring(|ring| ring.settings.tls = TlsUse::Required);
+    let handle = node.handle.as_ref().unwrap();
+    let value: String = (0..3_000_000_u32).map(|at| char::from(b'a' + (at / 7 % 26) as u8)).collect();
+    let len = value.len();
+    let memcached = format!("set k 0 0 {len}\r\n{value}\r\nget k\r\nquit\r\n");
+    let http = format!(
+        "PUT /keys/b HTTP/1.1\r\ncontent-length: {len}\r\n\r\n{value}GET /keys/b HTTP/1.1\r\nconnection: close\r\n\r\n"
+    );
+    for (port, requests, refusal) in
+        [(handle.memcached_port(), memcached, "SERVER_ERROR "), (handle.http_api_port(), http, "HTTP/1.1 400 ")]
+    {
+        let talk = |stream: &mut dyn Stream| {
+            let mut replies = String::new();
+            stream.write_all(requests.as_bytes()).unwrap();
+            stream.read_to_string(&mut replies).unwrap();
+            replies
+        };
+        assert!(talk(&mut files.connect(port.unwrap(), "cache-1.members.test").stream).contains(&value));
+        let plain = talk(&mut Client::connect(port.unwrap()).stream);
+        assert!(plain.starts_with(refusal) && plain.contains("needs TLS"), "{plain}");
+    }
+
+    trait Stream: Read + Write {}
+    impl<T: Read + Write> Stream for T {}
+}
+
+#[test]
 fn a_renewed_certificate_is_for_newcomers_and_a_wrong_one_for_nobody() {
     let (node, files) = (Node::primary(), Files::with("renewed", &["*.members.test"]));
     let tls = files.serve(&node);

@@ -11,7 +11,7 @@ use ringmaster_node::consensus::RaftTiming;
 use ringmaster_node::control::{Control, MemberConfig, MemberParts};
 use ringmaster_node::env::{RealDisk, RealEnv};
 use ringmaster_node::peer::{Identity, Proposed, Secrets};
-use ringmaster_node::serve::{self, OutsidePort, ServeConfig, ServeHandle, Shared};
+use ringmaster_node::serve::{self, OutsidePort, ProtocolPort, ServeConfig, ServeHandle, Shared};
 use ringmaster_replica::{Gate, Held, Lead, MemberCore, MemberCoreConfig};
 use ringmaster_ring::*;
 use tokio::runtime::{Builder, Handle};
@@ -163,6 +163,10 @@ impl Member {
             client_port: port,
             outside_port: OutsidePort::At(0),
             guest_port: Some(guest_port),
+            memcached_port: ProtocolPort::At(0),
+            http_api_port: ProtocolPort::At(0),
+            memcached_patience_ms: PATIENCE.as_millis() as u64,
+            http_patience_ms: PATIENCE.as_millis() as u64,
             ..ServeConfig::default()
         };
         let serving = Some(serve::start(config, shared).unwrap());
@@ -183,6 +187,10 @@ impl Member {
 
     pub fn outside_port(&self) -> u16 {
         self.serving.as_ref().and_then(ServeHandle::outside_port).unwrap()
+    }
+
+    pub fn serving(&self) -> &ServeHandle {
+        self.serving.as_ref().unwrap()
     }
 
     pub fn shard(&self) -> ShardId {

@@ -55,14 +55,16 @@ struct PodOf {
 struct Ports {
     client: u16,
     outside: u16,
+    memcached: u16,
+    http_api: u16,
     peer: u16,
     http: u16,
 }
 
 impl Ports {
-    fn all(self) -> [u16; 4] {
-        let Self { client, outside, peer, http } = self;
-        [client, outside, peer, http]
+    fn all(self) -> [u16; 6] {
+        let Self { client, outside, memcached, http_api, peer, http } = self;
+        [client, outside, memcached, http_api, peer, http]
     }
 }
 
@@ -163,6 +165,11 @@ impl Kubelet {
     /// The port at which a member serves all shards.
     pub(super) fn outside_port(&self, id: MemberId) -> Option<u16> {
         self.members.get(&id)?.pod.as_ref().map(|pod| pod.ports.outside)
+    }
+
+    /// The ports at which a member serves clients of memcached and of HTTP.
+    pub(super) fn protocol_ports(&self, id: MemberId) -> Option<[u16; 2]> {
+        self.members.get(&id)?.pod.as_ref().map(|pod| [pod.ports.memcached, pod.ports.http_api])
     }
 
     /// Brings what runs towards what should run.
@@ -329,6 +336,8 @@ impl Kubelet {
             peer: next(self.port.saturating_add(1_000))?,
             http: next(self.port.saturating_add(2_000))?,
             outside: next(self.port.saturating_add(3_000))?,
+            memcached: next(self.port.saturating_add(3_300))?,
+            http_api: next(self.port.saturating_add(3_600))?,
         })
     }
 }
@@ -350,6 +359,8 @@ fn spawn(
         .arg(format!("--data-dir={}", data.display()))
         .arg(format!("--client-port={}", ports.client))
         .arg(format!("--outside-port={}", ports.outside))
+        .arg(format!("--memcached-port={}", ports.memcached))
+        .arg(format!("--http-api-port={}", ports.http_api))
         .arg(format!("--peer-port={}", ports.peer))
         .arg(format!("--http-port={}", ports.http))
         .arg(format!("--seeds={seeds}"))

@@ -50,11 +50,14 @@ impl Display {
             status.conditions.iter().any(|condition| condition.type_ == "Ready" && condition.status == "True");
         let entrance = world.entrance().filter(|_| is_ready);
         let outside = world.outside().filter(|_| is_ready);
+        let others = world.protocol_ports().filter(|_| is_ready);
         if !self.is_terminal {
             if let Some(port) = entrance.filter(|_| !self.announced) {
                 let outside =
                     outside.map(|port| format!("Without cluster support: 127.0.0.1:{port}\n")).unwrap_or_default();
-                print(&format!("Ready: 127.0.0.1:{port}\n{outside}{}\n", self.page));
+                let others = others
+                    .map(|(memcached, http)| format!("memcached: 127.0.0.1:{memcached}\nHTTP API: 127.0.0.1:{http}\n"));
+                print(&format!("Ready: 127.0.0.1:{port}\n{outside}{}\n{}", self.page, others.unwrap_or_default()));
                 self.announced = true;
             }
             return;
@@ -76,6 +79,10 @@ impl Display {
         }
         if let Some(port) = outside {
             line(&mut text, &format!("127.0.0.1:{port}   for clients without cluster support"));
+        }
+        if let Some((memcached, http)) = others {
+            line(&mut text, &format!("127.0.0.1:{memcached}   for clients of memcached"));
+            line(&mut text, &format!("127.0.0.1:{http}   for keys over HTTP"));
         }
         line(&mut text, &self.page);
         text.push('\n');

@@ -39,6 +39,9 @@ pub(super) struct World {
     entrance: Entrance,
     /// The same for clients without cluster support.
     outside: Entrance,
+    /// The same for clients of memcached and of HTTP.
+    memcached: Entrance,
+    http_api: Entrance,
     members: Members,
     passwords_of_users: BTreeMap<String, Result<PasswordDigests, PasswordProblem>>,
     /// What was observed last.
@@ -52,6 +55,9 @@ impl World {
         let entrance = Entrance::open(port)?;
         // On Kubernetes it is 6378, too.
         let outside = Entrance::open(port.saturating_sub(1))?;
+        // Not 11211 and 8080: developers have servers of their own there.
+        let memcached = Entrance::open(port.saturating_sub(2))?;
+        let http_api = Entrance::open(port.saturating_sub(3))?;
         let folder = std::env::temp_dir().join(format!("ringmaster-playground-{}", std::process::id()));
         private_folder(&folder)?;
         let token: [u8; 32] = rand::thread_rng().r#gen();
@@ -102,6 +108,8 @@ impl World {
             kubelet: Kubelet::new(folder.clone(), token_file, password_file, certificate_files, port),
             entrance,
             outside,
+            memcached,
+            http_api,
             members: Members::new(),
             passwords_of_users,
             statuses: BTreeMap::new(),
@@ -119,6 +127,9 @@ impl World {
         let member = self.lasting_member();
         self.entrance.lead_to(member.map(|(_, port)| port));
         self.outside.lead_to(member.and_then(|(id, _)| self.kubelet.outside_port(id)));
+        let ports = member.and_then(|(id, _)| self.kubelet.protocol_ports(id));
+        self.memcached.lead_to(ports.map(|[port, _]| port));
+        self.http_api.lead_to(ports.map(|[_, port]| port));
         self.kubelet.tend(&self.nodes).await;
         self.kubelet.note_readiness(&self.statuses, self.ring.as_ref());
         Observed {
@@ -275,6 +286,11 @@ impl World {
     /// The same for those without cluster support.
     pub(super) fn outside(&self) -> Option<u16> {
         self.outside.port()
+    }
+
+    /// The same for those of memcached and of HTTP.
+    pub(super) fn protocol_ports(&self) -> Option<(u16, u16)> {
+        self.memcached.port().zip(self.http_api.port())
     }
 
     /// A member that is ready and not about to go, and where it serves clients.

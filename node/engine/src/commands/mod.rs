@@ -21,6 +21,7 @@ mod hyperloglogs;
 mod keys;
 mod lcs;
 mod lists;
+mod memcached;
 mod objects;
 mod options;
 mod refills;
@@ -76,6 +77,7 @@ pub(crate) mod run {
     pub(crate) use super::keys::*;
     pub(crate) use super::lcs::*;
     pub(crate) use super::lists::*;
+    pub(crate) use super::memcached::memcached;
     pub(crate) use super::objects::*;
     pub(crate) use super::scan::*;
     pub(crate) use super::server::*;

@@ -15,7 +15,6 @@ impl Txn<'_> {
     }
 
     /// Makes a key this string with these marks, whatever it was.
-    #[allow(dead_code, reason = "for the commands of memcached")]
     pub(crate) fn put_marked(
         &mut self,
         key: &Key<'_>,
@@ -31,7 +30,6 @@ impl Txn<'_> {
     }
 
     /// Gives a string other marks. Its value, expiry and tags stay.
-    #[allow(dead_code, reason = "for the commands of memcached")]
     pub(crate) fn set_marks(&mut self, key: &Key<'_>, marks: Marks) -> Result<(), CommandError> {
         let entry = self.peek(key).ok_or(CommandError::NoSuchKey)?;
         entry.value().string().ok_or(CommandError::WrongType)?;

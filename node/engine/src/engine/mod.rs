@@ -5,6 +5,7 @@
 
 mod blocking;
 mod buckets;
+mod cas;
 mod config;
 mod count;
 mod databases;

@@ -33,7 +33,7 @@ pub(super) struct Refills {
     tenure: AtomicU64,
     keys: Arc<AtomicUsize>,
     /// Whether any lane may have tokens, or requests that wait for a refill.
-    needs_cycle: AtomicBool,
+    pub(super) needs_cycle: AtomicBool,
     given: AtomicU64,
     refused: AtomicU64,
 }
@@ -59,7 +59,7 @@ pub struct RefillCounts {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Token {
     /// A hash of the tenure, the key and the number.
-    seal: u64,
+    pub(super) seal: u64,
     number: u64,
 }
 
@@ -122,7 +122,7 @@ impl Engine {
         self.refills.tenure.load(Ordering::Acquire)
     }
 
-    fn token(&self, key: &Key<'_>, number: u64) -> Token {
+    pub(super) fn token(&self, key: &Key<'_>, number: u64) -> Token {
         Token { seal: self.hash_words([self.tenure(), key.hash, number]), number }
     }
 
@@ -130,7 +130,7 @@ impl Engine {
         self.seed.hash(words.map(u64::to_le_bytes).as_flattened())
     }
 
-    fn token_keys_max(&self) -> usize {
+    pub(super) fn token_keys_max(&self) -> usize {
         self.bytes_beside_data() / TOKEN_KEY_BYTES
     }
 
@@ -187,12 +187,12 @@ impl Txn<'_> {
         self.lane_mut(key).void_tokens(key);
     }
 
-    pub(super) fn is_refill_held(&mut self, key: &Key<'_>) -> bool {
+    pub(crate) fn is_refill_held(&mut self, key: &Key<'_>) -> bool {
         let now = self.now;
         self.tokens(key).is_held(key, now)
     }
 
-    fn tokens(&mut self, key: &Key<'_>) -> &mut Tokens {
+    pub(super) fn tokens(&mut self, key: &Key<'_>) -> &mut Tokens {
         let tenure = self.engine.tenure();
         let tokens = &mut self.lane_mut(key).tokens;
         tokens.enter(tenure);

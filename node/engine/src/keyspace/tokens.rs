@@ -37,7 +37,7 @@ struct Name {
 }
 
 #[derive(Debug)]
-struct Given {
+pub(crate) struct Given {
     first: u64,
     last: u64,
     /// No other caller gets a token before.
@@ -120,6 +120,26 @@ impl Tokens {
     /// The lowest of the numbers that keys were given last.
     pub(crate) fn oldest_number(&self) -> Option<u64> {
         self.by_age.keys().next().copied()
+    }
+
+    /// The number of the first token since the key's last change.
+    pub(crate) fn first(&self, key: &Key<'_>) -> Option<u64> {
+        self.of_key.get(&Name::of(key)).map(|given| given.first)
+    }
+
+    pub(crate) fn held_until(&self, key: &Key<'_>) -> Option<UnixMs> {
+        self.of_key.get(&Name::of(key)).map(|given| given.held_until)
+    }
+
+    /// Takes a key's tokens out of the way of a change that is not to void them.
+    pub(crate) fn set_aside(&mut self, key: &Key<'_>) -> Option<Given> {
+        self.remove(Name::of(key))
+    }
+
+    pub(crate) fn put_back(&mut self, key: &Key<'_>, given: Given) {
+        self.by_age.insert(given.last, Name::of(key));
+        self.of_key.insert(Name::of(key), given);
+        self.total.fetch_add(1, Ordering::Relaxed);
     }
 
     fn oldest(&self) -> Option<Name> {

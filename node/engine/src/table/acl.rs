@@ -142,6 +142,8 @@ const KEY_USES: &[(KeyUse, KeyUse, &[&str])] = &[
             "incrbyfloat",
             "lmpop",
             "lpop",
+            "mc.incr",
+            "mc.touch",
             "move",
             "rpop",
             "setbit",

@@ -162,6 +162,7 @@ pub enum Group {
     Bitmap,
     Bloom,
     List,
+    Memcached,
     PubSub,
     Scripting,
     Server,
@@ -401,6 +402,7 @@ impl Group {
             Self::Bitmap => "bitmap",
             Self::Bloom => "bloom",
             Self::List => "list",
+            Self::Memcached => "memcached",
             Self::PubSub => "pubsub",
             Self::Scripting => "scripting",
             Self::Server => "server",
@@ -415,6 +417,7 @@ impl Group {
     fn acl_category(self) -> Option<&'static str> {
         match self {
             Self::Generic => Some("keyspace"),
+            Self::Memcached => Some("string"),
             Self::SortedSet => Some("sortedset"),
             Self::Transactions => Some("transaction"),
             Self::Cluster | Self::Server => None,

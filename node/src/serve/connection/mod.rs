@@ -20,7 +20,8 @@ use ringmaster_ring::Slot;
 use ringmaster_script::is_on_fiber;
 use tokio::time::Sleep;
 
-use self::socket::{Event, let_others_execute};
+use self::socket::Event;
+pub(super) use self::socket::let_others_execute;
 use self::waits::alarm_at;
 use super::blocked::Blocked;
 use super::dispatch::{self, Moment};
@@ -30,13 +31,12 @@ use super::input::Input;
 use super::limits::OutputLimit;
 use super::pending::{Replies, Source};
 use super::registry::{Client, Holdings, Registration};
-use super::retirement::pause_left;
+use super::retirement::{kept_now, pause_left};
 use super::session::{Again, ReplyMode, RequestOutcome, Session};
 use super::stream::ClientStream;
 use super::thread::Thread;
 use super::wake::Waiter;
 use super::way_back::is_to_connect_again;
-use crate::env::boot_now;
 
 /// A request of up to this many arguments is executed without an allocation.
 const ARGS_INLINE: usize = 16;
@@ -276,11 +276,7 @@ impl Connection {
         if !self.session.is_outside || !is_idle || !self.replies.are_done() {
             return Farewell::None;
         }
-        let (shared, now) = (&self.thread.shared, boot_now());
-        let pauses = self.client().pauses(shared.ms_of(now));
-        let topology = self.thread.rings.newest();
-        let kept = topology.and_then(|topology| shared.retirement.keeps_for(&topology, pauses, now));
-        match kept {
+        match kept_now(&self.thread, self.client()) {
             None => Farewell::None,
             Some(Duration::ZERO) => match self.stream.try_read_buf(self.input.room()) {
                 // The next request has come while this thread was busy.

@@ -108,7 +108,7 @@ impl Connection {
 
 /// Lets the other connections that have something to do have their turns. Replies of all of them then leave one right after another: a peer
 /// on the same machine that reads several is woken for the first of them, and that costs as much as the request did.
-pub(super) async fn let_others_execute() {
+pub(in crate::serve) async fn let_others_execute() {
     let mut is_first = true;
     std::future::poll_fn(|cx| {
         if std::mem::replace(&mut is_first, false) {

@@ -22,6 +22,7 @@ enum Setting {
     Evict,
     Touch,
     Database,
+    Impatience,
 }
 
 type Request = Vec<Vec<u8>>;
@@ -94,6 +95,11 @@ impl Agreed {
     /// Notes who the client is, whether it has given a password or not.
     pub(in crate::serve) fn become_user(&mut self, user: &[u8]) {
         self.user = Some(user.to_vec());
+    }
+
+    /// Has requests beyond the rate of the client's bucket refused.
+    pub(super) fn be_impatient(&mut self) {
+        self.set(Setting::Impatience, &[b"CLIENT", b"FORWARDED", b"IMPATIENT"]);
     }
 
     pub(super) fn user(&self) -> Option<&[u8]> {

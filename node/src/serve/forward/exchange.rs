@@ -308,7 +308,7 @@ mod tests {
     }
 
     fn terms(touches: bool) -> Rc<Terms> {
-        Rc::new(Terms { user: None, protocol: Protocol::Resp2, touches, over_tls: false })
+        Rc::new(Terms { user: None, protocol: Protocol::Resp2, touches, over_tls: false, is_impatient: false })
     }
 
     #[test]

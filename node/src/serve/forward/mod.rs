@@ -14,6 +14,7 @@
 //!         └──────────── `sent[..answered]`        └──── `sent[..]` ────┘
 //! ```
 
+mod agent;
 mod agreed;
 mod detour;
 mod encryption;
@@ -57,6 +58,7 @@ use super::thread::Thread;
 use super::topology::Topology;
 use crate::env::boot_now;
 use crate::peer::keys::ToMembers;
+pub(super) use agent::{Agent, Closed, Refusal, Route, Values};
 pub(super) use agreed::Agreed;
 use detour::Failure;
 pub(super) use detour::{Detour, Detoured, Detours, Returned, detour_without_keys, makes_detour, note_ring};
@@ -607,7 +609,7 @@ async fn ends_at(sleep: &mut Option<Pin<Box<Sleep>>>) {
     }
 }
 
-async fn ring_changes(rings: &mut Option<watch::Receiver<Option<Arc<Ring>>>>) {
+pub(super) async fn ring_changes(rings: &mut Option<watch::Receiver<Option<Arc<Ring>>>>) {
     let ended = match rings {
         Some(rings) => rings.changed().await.is_err(),
         None => std::future::pending().await,

@@ -133,19 +133,21 @@ pub(in crate::serve) fn execute_outside(
 }
 
 /// The terms of a client; the same as for the request before it, as a rule.
-fn terms_of(session: &mut Session, protocol: Protocol) -> Rc<Terms> {
+pub(super) fn terms_of(session: &mut Session, protocol: Protocol) -> Rc<Terms> {
     let user = session.has_authenticated().then(|| session.user_name());
     let over_tls = session.client.over_tls.load(Ordering::Relaxed);
+    let is_impatient = session.is_impatient;
     if let Some(terms) = &session.shares.terms
         && (terms.user.as_deref(), terms.protocol, terms.touches) == (user, protocol, session.touches)
+        && terms.is_impatient == is_impatient
     {
         return Rc::clone(terms);
     }
-    let terms = Terms { user: user.map(<[u8]>::to_vec), protocol, touches: session.touches, over_tls };
+    let terms = Terms { user: user.map(<[u8]>::to_vec), protocol, touches: session.touches, over_tls, is_impatient };
     Rc::clone(session.shares.terms.insert(Rc::new(terms)))
 }
 
-fn part(slot: Slot, args: &[&[u8]], is_read: bool) -> Part {
+pub(super) fn part(slot: Slot, args: &[&[u8]], is_read: bool) -> Part {
     let mut request = Requests::default();
     request.add(args);
     Part { slot, request: request.into_wire(), is_read }

@@ -15,7 +15,7 @@ use tokio::sync::Notify;
 
 use super::agreed::Agreed;
 use super::encryption::lacks_tls;
-use super::exchange::Exchange;
+use super::exchange::{Caller, Exchange};
 use super::upstream::{self, Arrived, Broken, DIAL_LIMIT, Destination, Reply, Upstream, Wants};
 use super::{Introduction, PATIENCE, READ_AHEAD_BYTES_MAX, RETRY, Requests, ends_at, ring_changes, tls_to_members};
 use crate::serve::Shared;
@@ -37,6 +37,8 @@ pub(in crate::serve) struct Terms {
     pub(super) protocol: Protocol,
     pub(super) touches: bool,
     pub(super) over_tls: bool,
+    /// A request beyond the rate of the client's bucket is refused instead of waiting.
+    pub(super) is_impatient: bool,
 }
 
 impl Terms {
@@ -50,6 +52,9 @@ impl Terms {
         }
         if !self.touches {
             agreed.note(&[b"CLIENT", b"NO-TOUCH", b"ON"]);
+        }
+        if self.is_impatient {
+            agreed.be_impatient();
         }
         agreed
     }
@@ -100,6 +105,16 @@ impl Ways {
             let way = self.to(to, exchange, &thread.shared, ring);
             way.asked.borrow_mut().push_back((Rc::clone(exchange), number));
             way.has_more.notify_one();
+        }
+    }
+
+    /// Forgets the requests of a caller that have not left yet. Nobody waits for them any more, and a primary that is stuck would have them pile up.
+    pub(super) fn withdraw(&self, caller: &Rc<Caller>) {
+        for way in self.open.borrow().values().flatten() {
+            let mut asked = way.asked.borrow_mut();
+            let sent = way.sent.get().min(asked.len());
+            let unsent = asked.split_off(sent);
+            asked.extend(unsent.into_iter().filter(|(exchange, _)| !Rc::ptr_eq(&exchange.caller, caller)));
         }
     }
 

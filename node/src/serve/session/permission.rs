@@ -133,6 +133,19 @@ impl Session {
         self.show_user();
     }
 
+    /// The same for a client of HTTP, each of whose requests may be of another user.
+    pub(in crate::serve) fn start_anew(&mut self, shared: &Shared) {
+        self.set_db(0);
+        self.log_out(&shared.acl);
+    }
+
+    /// Makes the client the user of an open bucket, without a password. Returns whether there is such a user.
+    pub(in crate::serve) fn enter_bucket(&mut self, name: &str, db: u8, shared: &Shared) -> bool {
+        let version = shared.acl.version();
+        let user = shared.acl.user(name.as_bytes()).filter(|user| user.bucket_db() == Some(db));
+        user.map(|user| self.log_in((user, version), None)).is_some()
+    }
+
     fn show_user(&self) {
         self.client.names.lock().user = self.identity.user.name().to_vec();
     }

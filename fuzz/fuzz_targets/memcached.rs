@@ -1,0 +1,57 @@
+//! The bytes of a client of memcached: however they are cut they give the same requests, and the engine executes each that the parser takes.
+
+#![no_main]
+
+use libfuzzer_sys::fuzz_target;
+use ringmaster_engine::memcached::{Data, Frame, FrameLimits, Framer, Request, Words};
+use ringmaster_engine::{Ctx, Engine, EngineConfig, ReplyBuf, UnixMs, lookup};
+use ringmaster_ring::FeatureLevel;
+
+const LIMITS: FrameLimits = FrameLimits { line_bytes_max: 1 << 14, data_bytes_max: 1 << 8 };
+
+/// The frames in a stream of which ever longer beginnings are shown, up to one that ends it.
+fn frames<'a>(bytes: &'a [u8], pieces: &[usize]) -> Vec<Frame<'a>> {
+    let (mut framer, mut found, mut begin, mut end) = (Framer::default(), Vec::new(), 0, 0);
+    let mut pieces = pieces.iter().copied().cycle();
+    loop {
+        match framer.next(&bytes[begin..end], LIMITS) {
+            Frame::Incomplete(_) if end == bytes.len() => return found,
+            Frame::Incomplete(_) => end = bytes.len().min(end + pieces.next().unwrap_or(1).max(1)),
+            Frame::Dropped(len) => begin += len,
+            frame @ Frame::Request { len, .. } => {
+                assert!(len > 0 && begin + len <= end, "a request is in what was shown");
+                found.push(frame);
+                begin += len;
+            }
+            last @ (Frame::Binary(_) | Frame::Endless) => {
+                found.push(last);
+                return found;
+            }
+        }
+    }
+}
+
+fuzz_target!(|input: &[u8]| {
+    let Some((pieces, bytes)) = input.split_first_chunk::<3>() else { return };
+    let whole = frames(bytes, &[bytes.len()]);
+    assert_eq!(frames(bytes, &pieces.map(usize::from)), whole, "it does not matter how bytes arrive");
+    let engine = Engine::new(EngineConfig::default());
+    engine.set_feature_level(FeatureLevel::SUPPORTED);
+    for (number, frame) in whole.into_iter().enumerate() {
+        let Frame::Request { text, line, data, .. } = frame else { return };
+        let commands: Vec<Vec<&[u8]>> = match (line.request, data) {
+            (Ok(Request::Retrieve { operation, keys }), _) => {
+                Words(keys).map(|key| vec![operation.command().as_bytes(), key, &text[..text.len() - keys.len()]]).collect()
+            }
+            (Ok(Request::Keyed(one)), Data::None) => vec![vec![one.command().as_bytes(), one.key, text]],
+            (Ok(Request::Keyed(one)), Data::Block(data)) => vec![vec![one.command().as_bytes(), one.key, text, data]],
+            _ => Vec::new(),
+        };
+        for args in commands {
+            let now = UnixMs(1_800_000_000_000 + 700 * number as u64);
+            let mut reply = ReplyBuf::default();
+            let _ = engine.execute(lookup(args[0]).unwrap(), &args, &Ctx { now, db: 0, touches: true, permit: &|_| true }, &mut reply);
+            assert!(!reply.is_empty() && !reply.as_bytes().starts_with(b"-ERR"), "{reply:?}");
+        }
+    }
+});

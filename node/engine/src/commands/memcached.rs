@@ -1,0 +1,133 @@
+//! `MC.GET`, `MC.TOUCH`, `MC.SET`, `MC.INCR`, `MC.DEL`: a memcached command about one key, at the key's primary.
+//!
+//! In: `key line [data [token]]`, where `line` is the client's own and `token` makes a `set` a refill. Out: null for a miss or a quiet reply; a
+//! reply line; or `[line, data, token]`, of which the last two may be null.
+//!
+//! An item is a string with [`Marks`]. Each write of these commands gives it a new CAS value, which is replicated with it. A string that a
+//! Redis command has written has none, and neither has an absent key: their CAS value stands for their refill tokens.
+
+mod read;
+mod write;
+
+use super::options::is;
+use super::{CommandError, CommandResult};
+use crate::engine::{Token, Txn};
+use crate::keyspace::{Key, Marks};
+use crate::memcached::{Line, Operation, Request, Verb, Words};
+use crate::record::Change;
+use crate::resp::ReplyBuf;
+use crate::time::UnixMs;
+
+/// The bit in [`Marks::bits`] of an item that may be read while one client refills it.
+const STALE: u8 = 1;
+
+pub(crate) fn memcached(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) -> CommandResult {
+    let [name, key, line, rest @ ..] = args else { return Err(CommandError::Syntax) };
+    let operation = match Line::parse(line).request {
+        Ok(Request::Keyed(operation)) => operation,
+        Ok(Request::Retrieve { operation, keys }) if Words(keys).next().is_none() => operation,
+        _ => return Err(CommandError::Syntax),
+    };
+    // The gate and the user's rights have gone by the name.
+    if !is(name, operation.command()) {
+        return Err(CommandError::Syntax);
+    }
+    let key = txn.key(key);
+    match (operation.verb, rest) {
+        (Verb::Get, []) => read::get(txn, &key, &operation, reply),
+        (Verb::Debug, []) => read::debug(txn, &key, &operation, reply),
+        (Verb::Store, [data]) => write::store(txn, &key, &operation, (data, None), reply),
+        (Verb::Store, [data, token]) => {
+            let token = Token::parse(token).ok_or(CommandError::Syntax)?;
+            write::store(txn, &key, &operation, (data, Some(token)), reply)
+        }
+        (Verb::Count, []) => write::count(txn, &key, &operation, reply),
+        (Verb::Delete, []) => write::delete(txn, &key, &operation, reply),
+        (Verb::Touch, []) => write::touch(txn, &key, &operation, reply),
+        _ => Err(CommandError::Syntax),
+    }
+}
+
+/// What is known of a string besides its bytes.
+#[derive(Clone, Copy, Debug, Default)]
+struct Item {
+    marks: Marks,
+    expires_at: Option<UnixMs>,
+    len: usize,
+}
+
+impl Item {
+    fn find(txn: &Txn<'_>, key: &Key<'_>) -> Result<Option<Self>, CommandError> {
+        let Some(entry) = txn.peek(key) else { return Ok(None) };
+        let len = entry.value().with_string(<[u8]>::len).ok_or(CommandError::WrongType)?;
+        Ok(Some(Self { marks: entry.marks(), expires_at: entry.expires_at(), len }))
+    }
+
+    fn is_stale(&self) -> bool {
+        self.marks.bits & STALE != 0
+    }
+
+    fn cas(&self, txn: &mut Txn<'_>, key: &Key<'_>) -> u64 {
+        if self.marks.cas == 0 { txn.give_cas_of_tokens(key) } else { self.marks.cas }
+    }
+
+    fn has_cas(&self, txn: &mut Txn<'_>, key: &Key<'_>, cas: u64) -> bool {
+        if self.marks.cas == 0 { txn.cas_of_tokens(key) == Some(cas) } else { self.marks.cas == cas }
+    }
+}
+
+/// The CAS value that a write gives to its item.
+fn next_cas(txn: &Txn<'_>, key: &Key<'_>, operation: &Operation<'_>) -> u64 {
+    operation.new_cas.unwrap_or_else(|| txn.new_cas(key))
+}
+
+fn has_ended(at: Option<UnixMs>, now: UnixMs) -> bool {
+    at.is_some_and(|at| at <= now)
+}
+
+/// Gives an item another expiry. A longer life invalidates nothing, so a refill under way goes on.
+fn expire(txn: &mut Txn<'_>, key: &Key<'_>, before: Option<UnixMs>, at: Option<UnixMs>) {
+    let change = Change::Expire { at };
+    match (before, at) {
+        _ if has_ended(at, txn.now) => txn.apply(key, &Change::Del),
+        _ if before == at => {}
+        (_, None) => txn.apply_keeping_tokens(key, &change),
+        (Some(before), Some(at)) if before < at => txn.apply_keeping_tokens(key, &change),
+        _ => txn.apply(key, &change),
+    }
+}
+
+/// Adds ` t` and the seconds that are left, rounded up; -1 for ever.
+fn push_ttl(line: &mut Vec<u8>, expires_at: Option<UnixMs>, now: UnixMs) {
+    match expires_at {
+        None => line.extend_from_slice(b" t-1"),
+        Some(at) => push_number(line, b" t", seconds_until(at, now)),
+    }
+}
+
+fn seconds_until(at: UnixMs, now: UnixMs) -> u64 {
+    at.0.saturating_sub(now.0).div_ceil(1_000)
+}
+
+fn push_number(line: &mut Vec<u8>, before: &[u8], mut number: u64) {
+    line.extend_from_slice(before);
+    let start = line.len();
+    loop {
+        line.push(b'0' + (number % 10) as u8);
+        number /= 10;
+        if number == 0 {
+            break;
+        }
+    }
+    line.get_mut(start..).unwrap_or_default().reverse();
+}
+
+/// The code of a meta reply, with the length of the value if the client wants that.
+fn code_of(operation: &Operation<'_>, len: usize) -> Vec<u8> {
+    let mut code = Vec::with_capacity(16);
+    match operation.has(b'v') {
+        true => push_number(&mut code, b"VA ", len as u64),
+        false => code.extend_from_slice(b"HD"),
+    }
+    code
+}

@@ -1,0 +1,287 @@
+//! The storage commands and `ms`; `incr`, `decr` and `ma`; `delete` and `md`; `touch`.
+//!
+//! A command that misses its key voids the key's refill tokens, as `SET … XX` does: it would have changed what the refill is about to store. A
+//! CAS value that does not match voids nothing.
+
+use super::{Item, STALE, code_of, expire, has_ended, next_cas, push_number, push_ttl};
+use crate::commands::{CommandError, CommandResult};
+use crate::engine::{Token, Txn};
+use crate::keyspace::{Key, Marks};
+use crate::memcached::{Mode, Operation, instant_of, number};
+use crate::record::Change;
+use crate::resp::ReplyBuf;
+use crate::time::UnixMs;
+
+const NOT_NUMERIC: CommandError = CommandError::Other("CLIENT_ERROR cannot increment or decrement non-numeric value");
+
+/// Why nothing was changed.
+#[derive(Clone, Copy, Debug)]
+enum Unchanged {
+    NotStored,
+    Exists,
+    NotFound,
+}
+
+impl Unchanged {
+    fn word(self, operation: &Operation<'_>) -> &'static [u8] {
+        match (self, operation.meta.is_some()) {
+            (Self::NotStored, false) => b"NOT_STORED",
+            (Self::NotStored, true) => b"NS",
+            (Self::Exists, false) => b"EXISTS",
+            (Self::Exists, true) => b"EX",
+            (Self::NotFound, false) => b"NOT_FOUND",
+            (Self::NotFound, true) => b"NF",
+        }
+    }
+
+    fn reply(self, operation: &Operation<'_>, reply: &mut ReplyBuf) -> CommandResult {
+        reply.bulk(&operation.reply_line(self.word(operation), |_, _| {}));
+        Ok(())
+    }
+}
+
+pub(super) fn store(
+    txn: &mut Txn<'_>,
+    key: &Key<'_>,
+    operation: &Operation<'_>,
+    (data, token): (&[u8], Option<Token>),
+    reply: &mut ReplyBuf,
+) -> CommandResult {
+    let old = Item::find(txn, key)?;
+    let marks = Marks { flags: operation.client_flags, bits: 0, cas: next_cas(txn, key, operation) };
+    let stored = match operation.mode {
+        // The value may be older than a deletion. Or it is a new one, and the refill was given up: then the item is the older one. Neither may stay.
+        _ if token.is_some_and(|token| !txn.admit_refill(key, token)) => {
+            if old.is_some() {
+                txn.delete(key);
+            }
+            Ok(data.len())
+        }
+        Mode::Append | Mode::Prepend => extend(txn, key, operation, old, (data, marks))?,
+        _ => replace(txn, key, operation, old, (data, marks))?,
+    };
+    let (word, cas, len): (&[u8], _, _) = match stored {
+        Ok(_) if operation.meta.is_none() => {
+            reply.bulk(b"STORED");
+            return Ok(());
+        }
+        Ok(_) if operation.has(b'q') => {
+            reply.null();
+            return Ok(());
+        }
+        Ok(len) => (b"HD", marks.cas, len),
+        Err(why) => (why.word(operation), 0, data.len()),
+    };
+    reply.bulk(&operation.reply_line(word, |letter, line| match letter {
+        b'c' => push_number(line, b" c", cas),
+        b's' => push_number(line, b" s", len as u64),
+        _ => {}
+    }));
+    Ok(())
+}
+
+/// The length of what is stored, or why nothing is.
+type Stored = Result<usize, Unchanged>;
+
+/// `set`, `add`, `replace` and `cas`.
+fn replace(
+    txn: &mut Txn<'_>,
+    key: &Key<'_>,
+    operation: &Operation<'_>,
+    old: Option<Item>,
+    (data, mut marks): (&[u8], Marks),
+) -> Result<Stored, CommandError> {
+    let mut expires_at = operation.exptime.and_then(|exptime| instant_of(exptime, txn.now));
+    match (operation.mode, operation.compare, old) {
+        (Mode::Add, _, Some(_)) => {
+            txn.entry(key);
+            return Ok(Err(Unchanged::NotStored));
+        }
+        (Mode::Add, _, None) => {}
+        // Only the empty item that `mg` shows with `N` can be replaced although it is not stored.
+        (_, Some(cas), None) if operation.meta.is_none() || txn.cas_of_tokens(key) != Some(cas) => {
+            return Ok(Err(Unchanged::NotFound));
+        }
+        (_, Some(cas), Some(old)) if !old.has_cas(txn, key, cas) => {
+            if !operation.has(b'I') || cas >= old.marks.cas {
+                return Ok(Err(Unchanged::Exists));
+            }
+            // A refill that came too late is kept until a better one comes.
+            (marks.bits, expires_at) = (STALE, old.expires_at);
+        }
+        (Mode::Replace, None, None) => {
+            txn.void_tokens(key);
+            return Ok(Err(Unchanged::NotStored));
+        }
+        _ => {}
+    }
+    put(txn, key, data, expires_at, marks)?;
+    Ok(Ok(data.len()))
+}
+
+/// `append` and `prepend`: the item keeps its flags and its expiry.
+fn extend(
+    txn: &mut Txn<'_>,
+    key: &Key<'_>,
+    operation: &Operation<'_>,
+    old: Option<Item>,
+    (data, marks): (&[u8], Marks),
+) -> Result<Stored, CommandError> {
+    let Some(old) = old else {
+        let Some(vivify) = operation.vivify else {
+            txn.void_tokens(key);
+            return Ok(Err(Unchanged::NotStored));
+        };
+        put(txn, key, data, instant_of(vivify, txn.now), marks)?;
+        return Ok(Ok(data.len()));
+    };
+    if has_other_cas(txn, key, operation, &old) {
+        return Ok(Err(Unchanged::Exists));
+    }
+    let len = txn.check_length(old.len.checked_add(data.len()))?;
+    txn.check_extensions()?;
+    if operation.mode == Mode::Append {
+        txn.apply(key, &Change::Splice { offset: old.len as u64, bytes: data });
+    } else {
+        txn.reserve_record(len)?;
+        let joined = txn.peek(key).and_then(|entry| entry.value().with_string(|value| [data, value].concat()));
+        txn.replace_string(key, &joined.unwrap_or_default());
+    }
+    txn.set_marks(key, Marks { flags: old.marks.flags, ..marks })?;
+    Ok(Ok(len))
+}
+
+pub(super) fn count(
+    txn: &mut Txn<'_>,
+    key: &Key<'_>,
+    operation: &Operation<'_>,
+    reply: &mut ReplyBuf,
+) -> CommandResult {
+    let (now, cas) = (txn.now, next_cas(txn, key, operation));
+    let mut digits = Vec::with_capacity(20);
+    let old = Item::find(txn, key)?;
+    let before = match (old, operation.vivify) {
+        (None, None) => {
+            txn.void_tokens(key);
+            return Unchanged::NotFound.reply(operation, reply);
+        }
+        (None, Some(vivify)) => {
+            push_number(&mut digits, b"", operation.initial);
+            // Of the two times the one that is written last counts.
+            let exptime = operation.exptime.filter(|_| operation.precedes_touch(b'N')).unwrap_or(vivify);
+            put(txn, key, &digits, instant_of(exptime, now), Marks { cas, ..Marks::default() })?;
+            instant_of(vivify, now)
+        }
+        (Some(old), _) if has_other_cas(txn, key, operation, &old) => return Unchanged::Exists.reply(operation, reply),
+        (Some(old), _) => {
+            let present = txn.peek(key).and_then(|entry| entry.value().with_string(counter)).flatten();
+            let present = present.ok_or(NOT_NUMERIC)?;
+            let next = match operation.mode {
+                Mode::Decrement => present.saturating_sub(operation.delta),
+                _ => present.wrapping_add(operation.delta),
+            };
+            push_number(&mut digits, b"", next);
+            txn.check_extensions()?;
+            txn.replace_string(key, &digits);
+            txn.set_marks(key, Marks { cas, ..old.marks })?;
+            if let Some(exptime) = operation.exptime {
+                expire(txn, key, old.expires_at, instant_of(exptime, now));
+            }
+            old.expires_at
+        }
+    };
+    if operation.meta.is_none() {
+        reply.bulk(&digits);
+        return Ok(());
+    }
+    // memcached tells of a new counter whatever the client wants.
+    if operation.has(b'q') && old.is_some() {
+        reply.null();
+        return Ok(());
+    }
+    let after = txn.peek(key).map_or(Some(now), |entry| entry.expires_at());
+    let shown = if operation.exptime.is_some() && operation.precedes_touch(b't') { before } else { after };
+    let line = operation.reply_line(&code_of(operation, digits.len()), |letter, line| match letter {
+        b'c' => push_number(line, b" c", cas),
+        b't' => push_ttl(line, shown, now),
+        _ => {}
+    });
+    if operation.has(b'v') {
+        reply.array(3);
+        reply.bulk(&line);
+        reply.bulk(&digits);
+        reply.null();
+    } else {
+        reply.bulk(&line);
+    }
+    Ok(())
+}
+
+/// The number with which a value begins. Spaces may stand around it: memcached pads numbers that have become shorter.
+fn counter(value: &[u8]) -> Option<u64> {
+    number(value.trim_ascii_start().split(u8::is_ascii_whitespace).next()?)
+}
+
+pub(super) fn delete(
+    txn: &mut Txn<'_>,
+    key: &Key<'_>,
+    operation: &Operation<'_>,
+    reply: &mut ReplyBuf,
+) -> CommandResult {
+    let Some(old) = Item::find(txn, key)? else {
+        // With the CAS value of the empty item that `N` showed, a client gives up its refill.
+        if operation.compare.is_none_or(|cas| txn.cas_of_tokens(key) == Some(cas)) {
+            txn.void_tokens(key);
+        }
+        return Unchanged::NotFound.reply(operation, reply);
+    };
+    if operation.compare.is_some_and(|cas| !old.has_cas(txn, key, cas)) {
+        return Unchanged::Exists.reply(operation, reply);
+    }
+    let expires_at = operation.exptime.map_or(old.expires_at, |exptime| instant_of(exptime, txn.now));
+    let (bits, cas) = (if operation.has(b'I') { STALE } else { 0 }, next_cas(txn, key, operation));
+    if operation.has(b'x') {
+        put(txn, key, b"", expires_at, Marks { flags: operation.client_flags, bits, cas })?;
+    } else if operation.has(b'I') {
+        txn.set_marks(key, Marks { flags: old.marks.flags, bits, cas })?;
+        expire(txn, key, old.expires_at, expires_at);
+    } else {
+        txn.apply(key, &Change::Del);
+    }
+    match operation.meta {
+        None => reply.bulk(b"DELETED"),
+        Some(_) if operation.has(b'q') => reply.null(),
+        Some(_) => reply.bulk(&operation.reply_line(b"HD", |_, _| {})),
+    }
+    Ok(())
+}
+
+pub(super) fn touch(
+    txn: &mut Txn<'_>,
+    key: &Key<'_>,
+    operation: &Operation<'_>,
+    reply: &mut ReplyBuf,
+) -> CommandResult {
+    let Some(old) = Item::find(txn, key)? else {
+        txn.void_tokens(key);
+        return Unchanged::NotFound.reply(operation, reply);
+    };
+    txn.touch(key);
+    expire(txn, key, old.expires_at, operation.exptime.and_then(|exptime| instant_of(exptime, txn.now)));
+    reply.bulk(b"TOUCHED");
+    Ok(())
+}
+
+/// For the commands that take a CAS value of 0 for none.
+fn has_other_cas(txn: &mut Txn<'_>, key: &Key<'_>, operation: &Operation<'_>, item: &Item) -> bool {
+    operation.compare.is_some_and(|cas| cas != 0 && !item.has_cas(txn, key, cas))
+}
+
+/// Stores an item. One that has expired already deletes the key instead.
+fn put(txn: &mut Txn<'_>, key: &Key<'_>, value: &[u8], expires_at: Option<UnixMs>, marks: Marks) -> CommandResult {
+    if has_ended(expires_at, txn.now) {
+        txn.delete(key);
+        return Ok(());
+    }
+    txn.put_marked(key, value, expires_at, marks)
+}

@@ -1,0 +1,92 @@
+//! Where the requests in a client's bytes begin and end.
+//!
+//! In: the bytes that were not consumed yet, however they were cut. Out: one [`Frame`] at a time. A data block that is too large is never held.
+
+use super::{Line, takes_many_keys};
+
+/// The longest line of a command that has one key at most.
+const LINE_BYTES_MAX: usize = 8 << 10;
+/// The first byte of each request of the binary protocol, and the length of its header.
+const BINARY_MAGIC: u8 = 0x80;
+const BINARY_HEADER_BYTES: usize = 24;
+
+#[derive(Clone, Copy, Debug)]
+pub struct FrameLimits {
+    /// The longest line with many keys.
+    pub line_bytes_max: usize,
+    pub data_bytes_max: usize,
+}
+
+#[derive(Debug, Default)]
+pub struct Framer {
+    /// So many bytes are known to hold no end of a line.
+    scanned: usize,
+    /// What is still to come of a data block that is dropped.
+    dropping: usize,
+}
+
+#[derive(Debug, PartialEq, Eq)]
+#[allow(clippy::large_enum_variant, reason = "nearly every frame is a request, and none is kept")]
+pub enum Frame<'a> {
+    /// More bytes have to come: at least so many.
+    Incomplete(usize),
+    /// So many bytes are to be consumed, and mean nothing.
+    Dropped(usize),
+    /// A request of `len` bytes, which are to be consumed. `text` is its line without the end.
+    Request { text: &'a [u8], line: Line<'a>, data: Data<'a>, len: usize },
+    /// The client speaks the binary protocol. This is the header of its request.
+    Binary(&'a [u8; BINARY_HEADER_BYTES]),
+    /// The line is too long. Nothing behind it can be understood.
+    Endless,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Data<'a> {
+    None,
+    Block(&'a [u8]),
+    /// It is dropped as it arrives: it is too large, or its line is refused.
+    Dropped,
+    /// It does not end where its line says.
+    BadEnd,
+}
+
+impl Framer {
+    /// The frame with which these bytes begin. They begin where the last frame ended.
+    pub fn next<'a>(&mut self, bytes: &'a [u8], limits: FrameLimits) -> Frame<'a> {
+        match bytes.first() {
+            None => return Frame::Incomplete(1),
+            Some(_) if self.dropping > 0 => {
+                let len = self.dropping.min(bytes.len());
+                self.dropping -= len;
+                return Frame::Dropped(len);
+            }
+            Some(&BINARY_MAGIC) => return bytes.first_chunk().map_or(Frame::Incomplete(1), Frame::Binary),
+            Some(_) => {}
+        }
+        let found = bytes.get(self.scanned..).and_then(|new| new.iter().position(|byte| *byte == b'\n'));
+        self.scanned = found.map_or(bytes.len(), |found| self.scanned + found);
+        if self.scanned > LINE_BYTES_MAX
+            && (self.scanned > limits.line_bytes_max || !bytes.get(..LINE_BYTES_MAX).is_some_and(takes_many_keys))
+        {
+            return Frame::Endless;
+        }
+        let Some((text, [_, behind @ ..])) = bytes.split_at_checked(self.scanned) else { return Frame::Incomplete(1) };
+        let mut len = text.len() + 1;
+        let text = text.strip_suffix(b"\r").unwrap_or(text);
+        let line = Line::parse(text);
+        let data = match line.data_bytes {
+            None => Data::None,
+            Some(count) if count > limits.data_bytes_max || line.request.is_err() => {
+                self.dropping = count + 2;
+                Data::Dropped
+            }
+            Some(count) => {
+                let Some(block) = behind.get(..count + 2) else { return Frame::Incomplete(count + 2 - behind.len()) };
+                len += block.len();
+                block.strip_suffix(b"\r\n").map_or(Data::BadEnd, Data::Block)
+            }
+        };
+        self.scanned = 0;
+        Frame::Request { text, line, data, len }
+    }
+}

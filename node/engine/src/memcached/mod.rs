@@ -1,0 +1,213 @@
+//! The requests of memcached's text and meta protocols.
+//!
+//! Owns their syntax and the texts of their errors. In: a client's bytes ([`Framer`]). Out: lines, what each asks for, and their data blocks. The
+//! member that a client reaches reads a line to find its key. The key's primary reads it again to execute it (`commands::memcached`).
+
+mod framer;
+mod meta;
+mod operation;
+
+pub use framer::{Data, Frame, FrameLimits, Framer};
+pub(crate) use operation::{Mode, instant_of};
+pub use operation::{Operation, Verb};
+
+/// The longest key, as it is written in a line.
+pub const KEY_BYTES_MAX: usize = 250;
+
+const UNKNOWN: &str = "ERROR";
+const BAD_FORMAT: &str = "CLIENT_ERROR bad command line format";
+const BAD_EXPTIME: &str = "CLIENT_ERROR invalid exptime argument";
+const BAD_DELTA: &str = "CLIENT_ERROR invalid numeric delta argument";
+const BAD_DELETE: &str = "CLIENT_ERROR bad command line format.  Usage: delete <key> [noreply]";
+const DELAYED_FLUSH: &str = "CLIENT_ERROR flush_all with a delay is not supported";
+
+/// What one line says.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Line<'a> {
+    /// The request, or the reply that refuses it.
+    pub request: Result<Request<'a>, &'static str>,
+    /// The length of the data block behind the line, without its end. A refused request has one, too: data must not be taken for commands.
+    pub data_bytes: Option<usize>,
+    /// The client wants no reply, not even an error.
+    pub noreply: bool,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Request<'a> {
+    /// `get`, `gets`, `gat`, `gats`. The operation is for each of the keys, which are the end of the line.
+    Retrieve {
+        operation: Operation<'a>,
+        keys: &'a [u8],
+    },
+    /// A command about one key.
+    Keyed(Operation<'a>),
+    FlushAll,
+    /// `stats`, with its argument.
+    Stats(Option<&'a [u8]>),
+    Verbosity,
+    Version,
+    /// `mn`.
+    Noop,
+    Quit,
+}
+
+/// The words of a line. Only spaces separate them.
+#[derive(Clone, Debug)]
+pub struct Words<'a>(pub &'a [u8]);
+
+impl<'a> Iterator for Words<'a> {
+    type Item = &'a [u8];
+
+    fn next(&mut self) -> Option<&'a [u8]> {
+        let rest = self.0.get(self.0.iter().position(|byte| *byte != b' ')?..)?;
+        let (word, rest) = rest.split_at_checked(rest.iter().position(|byte| *byte == b' ').unwrap_or(rest.len()))?;
+        self.0 = rest;
+        Some(word)
+    }
+}
+
+impl<'a> Line<'a> {
+    #[must_use]
+    pub fn parse(line: &'a [u8]) -> Self {
+        let mut words = Words(line);
+        let name = words.next().unwrap_or_default();
+        let plain = |request| Self { request, data_bytes: None, noreply: false };
+        match name {
+            b"get" | b"gets" | b"gat" | b"gats" => plain(retrieval(name, words)),
+            b"mg" => plain(meta::parse(Verb::Get, words).map(Request::Keyed)),
+            b"md" => plain(meta::parse(Verb::Delete, words).map(Request::Keyed)),
+            b"ma" => plain(meta::parse(Verb::Count, words).map(Request::Keyed)),
+            b"me" => plain(meta::parse(Verb::Debug, words).map(Request::Keyed)),
+            b"ms" => {
+                let data_bytes = words.clone().nth(1).and_then(data_length);
+                Self { request: meta::parse(Verb::Store, words).map(Request::Keyed), data_bytes, noreply: false }
+            }
+            b"mn" => plain(Ok(Request::Noop)),
+            b"stats" => plain(Ok(Request::Stats(words.next()))),
+            b"version" => plain(Ok(Request::Version)),
+            b"quit" => plain(Ok(Request::Quit)),
+            _ => with_noreply(name, words).unwrap_or(plain(Err(UNKNOWN))),
+        }
+    }
+}
+
+/// Whether a line that begins with these bytes may have any number of keys, and so any length.
+fn takes_many_keys(beginning: &[u8]) -> bool {
+    matches!(Words(beginning).next(), Some(b"get" | b"gets" | b"gat" | b"gats"))
+}
+
+fn retrieval<'a>(name: &[u8], mut words: Words<'a>) -> Result<Request<'a>, &'static str> {
+    let mut operation = Operation::new(Verb::Get, b"");
+    if name.starts_with(b"gat") {
+        operation.exptime = Some(number(words.next().ok_or(UNKNOWN)?).ok_or(BAD_EXPTIME)?);
+    }
+    if name.ends_with(b"s") {
+        operation.add(b'c');
+    }
+    if words.clone().any(|key| key.len() > KEY_BYTES_MAX) {
+        return Err(BAD_FORMAT);
+    }
+    Ok(Request::Retrieve { operation, keys: words.0 })
+}
+
+/// A command that may end with `noreply`. `None` if there is no such command with so many words.
+fn with_noreply<'a>(name: &[u8], words: Words<'a>) -> Option<Line<'a>> {
+    let (mut room, mut count): ([&[u8]; 6], usize) = Default::default();
+    for word in words {
+        *room.get_mut(count)? = word;
+        count += 1;
+    }
+    let args = room.get(..count)?;
+    let mut noreply = args.last().is_some_and(|last| *last == b"noreply");
+    let mut data_bytes = None;
+    let operation = match (name, args) {
+        (b"set" | b"add" | b"replace" | b"append" | b"prepend", &[key, flags, exptime, bytes, ref rest @ ..])
+            if rest.len() <= 1 =>
+        {
+            data_bytes = data_length(bytes);
+            data_bytes.and(storage(name, key, flags, exptime)).ok_or(BAD_FORMAT)
+        }
+        (b"cas", &[key, flags, exptime, bytes, cas, ..]) => {
+            data_bytes = data_length(bytes);
+            let stored = data_bytes.and(storage(name, key, flags, exptime)).zip(number(cas));
+            stored.map(|(operation, cas)| Operation { compare: Some(cas), ..operation }).ok_or(BAD_FORMAT)
+        }
+        (b"incr" | b"decr", &[key, delta] | &[key, delta, _]) => {
+            let mode = if name == b"incr" { Mode::Increment } else { Mode::Decrement };
+            number(delta).map(|delta| Operation { mode, delta, ..Operation::new(Verb::Count, key) }).ok_or(BAD_DELTA)
+        }
+        (b"touch", &[key, exptime] | &[key, exptime, _]) => {
+            let touch = |exptime| Operation { exptime: Some(exptime), ..Operation::new(Verb::Touch, key) };
+            number(exptime).map(touch).ok_or(BAD_EXPTIME)
+        }
+        (b"delete", &[key, ref rest @ ..]) if rest.len() <= 2 => {
+            // The key itself may be that word. Old clients send a time of 0.
+            noreply &= !rest.is_empty();
+            let is_valid = matches!(rest, [] | [b"0" | b"noreply"] | [b"0", b"noreply"]);
+            is_valid.then(|| Operation::new(Verb::Delete, key)).ok_or(BAD_DELETE)
+        }
+        (b"flush_all", [] | [b"noreply"]) => return Some(Line { request: Ok(Request::FlushAll), data_bytes, noreply }),
+        (b"flush_all", &[delay] | &[delay, _]) => {
+            let request = match number::<i64>(delay) {
+                None => Err(BAD_EXPTIME),
+                Some(..=0) => Ok(Request::FlushAll),
+                Some(_) => Err(DELAYED_FLUSH),
+            };
+            return Some(Line { request, data_bytes, noreply });
+        }
+        (b"verbosity", &[level] | &[level, _]) => {
+            let request = number::<u32>(level).map(|_| Request::Verbosity).ok_or(BAD_FORMAT);
+            return Some(Line { request, data_bytes, noreply });
+        }
+        _ => return None,
+    };
+    let is_too_long = args.first().is_some_and(|key| key.len() > KEY_BYTES_MAX);
+    let request = if is_too_long { Err(BAD_FORMAT) } else { operation.map(Request::Keyed) };
+    Some(Line { request, data_bytes, noreply })
+}
+
+fn storage<'a>(name: &[u8], key: &'a [u8], flags: &[u8], exptime: &[u8]) -> Option<Operation<'a>> {
+    let mode = match name {
+        b"add" => Mode::Add,
+        b"replace" => Mode::Replace,
+        b"append" => Mode::Append,
+        b"prepend" => Mode::Prepend,
+        _ => Mode::Set,
+    };
+    let (client_flags, exptime) = (number(flags)?, Some(number(exptime)?));
+    Some(Operation { mode, client_flags, exptime, ..Operation::new(Verb::Store, key) })
+}
+
+fn data_length(word: &[u8]) -> Option<usize> {
+    usize::try_from(number::<i32>(word)?).ok()
+}
+
+pub(crate) fn number<T: std::str::FromStr>(word: &[u8]) -> Option<T> {
+    std::str::from_utf8(word).ok()?.parse().ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_data_block_of_a_refused_request_is_known() {
+        let long = "k".repeat(KEY_BYTES_MAX + 1);
+        for line in ["set k x 0 7", "cas k 0 0 7 x", "ms k 7 !", &format!("add {long} 0 0 7"), &format!("ms {long} 7")]
+        {
+            let Line { request, data_bytes, .. } = Line::parse(line.as_bytes());
+            assert!(request.is_err() && data_bytes == Some(7), "{line}");
+        }
+        for line in ["set k 0 0 -1", "set k 0 0 2147483648", "ms k", "ms k x"] {
+            let Line { request, data_bytes, .. } = Line::parse(line.as_bytes());
+            assert_eq!((request, data_bytes), (Err(BAD_FORMAT), None), "{line}");
+        }
+    }
+
+    #[test]
+    fn a_key_may_be_called_noreply() {
+        for (line, noreply) in [("delete noreply", false), ("delete noreply noreply", true), ("get noreply", false)] {
+            assert_eq!(Line::parse(line.as_bytes()).noreply, noreply, "{line}");
+        }
+    }
+}

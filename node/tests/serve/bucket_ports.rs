@@ -1,0 +1,100 @@
+//! Buckets over memcached and HTTP: their ports come and go with them, and the credential or the port decides whose keys a client sees.
+
+use std::net::TcpStream;
+use std::sync::Arc;
+
+use ringmaster_node::serve::ProtocolPort;
+use ringmaster_ring::{Bucket, BucketsChange, Command, Ring, ShardId};
+
+use crate::bucket::{PASSWORD, bucket};
+use crate::forwarding::until;
+use crate::harness::Client;
+use crate::http_api::Http;
+use crate::members::{Cluster, SHAPE, Shape};
+use crate::memcached::{Memcached, node_with};
+use crate::ports::free_port;
+
+/// The users `shop` and `blog` with [`PASSWORD`].
+const SHOP: &str = "|Authorization: Basic c2hvcDpvcGVuLXNlc2FtZQ==";
+const BLOG: &str = "|Authorization: Basic YmxvZzpvcGVuLXNlc2FtZQ==";
+
+fn listens(port: u16) -> bool {
+    TcpStream::connect(("127.0.0.1", port)).is_ok()
+}
+
+#[test]
+fn ports_are_open_while_a_bucket_needs_them() {
+    // The bucket's own port is as far behind the common one as its database says.
+    let (http, mut free) = (free_port(), Vec::new());
+    let open = std::iter::repeat_with(free_port).find(|port| {
+        free.push(*port);
+        free.contains(&(port - 16))
+    });
+    let open = open.unwrap();
+    let mut node = node_with(|config| {
+        config.memcached_port = ProtocolPort::ForBuckets(open - 16);
+        config.http_api_port = ProtocolPort::ForBuckets(http);
+    });
+    assert_eq!(node.connect().ask("SET k unrelated"), "OK");
+    assert!(!listens(open) && !listens(http));
+    let list = |ring: &mut Ring, is_open| {
+        Arc::make_mut(&mut ring.buckets)
+            .buckets
+            .insert("shop".to_owned(), Bucket { is_open, ttl_max_ms: Some(4_999_000), ..bucket(16) });
+    };
+    node.publish_ring(|ring| list(ring, true));
+    until("the ports are open", || [open - 16, open, http].into_iter().all(listens));
+    let mut client = Memcached::connect(open);
+    assert_eq!(client.ask("get k|set k 0 0 4|shop"), "END|STORED");
+    assert!(client.ask("mg k t").starts_with("HD t4"), "its longest TTL holds");
+    assert_eq!(Http::connect(http).ask(&format!("GET /keys/k{SHOP}"), ""), "200 shop");
+    assert_eq!(Http::connect(http).ask("GET /keys/k", ""), "200 unrelated");
+    let mut common = Memcached::connect(open - 16);
+    assert_eq!(common.ask("get k"), "VALUE k 0 9|unrelated|END");
+    node.shared.acl().set_passwords(["other"]);
+    let logged_in = Memcached::connect(open - 16).ask(&format!("set x 0 0 16|shop {PASSWORD}|get k"));
+    assert_eq!(logged_in, "STORED|VALUE k 0 4|shop|END");
+    node.publish_ring(|ring| list(ring, false));
+    client.expect_end();
+    until("the bucket's own port is closed", || !listens(open));
+    node.publish_ring(|ring| Arc::make_mut(&mut ring.buckets).buckets.clear());
+    until("all ports are closed", || !listens(http));
+}
+
+#[test]
+fn each_bucket_has_its_own_keys_and_limits_at_every_member() {
+    let cluster = Cluster::new("bucket-ports", Shape { members: 1, copies: 1, ..SHAPE });
+    let shop = Bucket { memory_bytes: 1 << 20, ..bucket(16) };
+    let blog = Bucket { requests_per_s: Some(40), ..bucket(17) };
+    let buckets = [("shop".to_owned(), shop), ("blog".to_owned(), blog)];
+    cluster.insist(
+        "the ring has buckets",
+        |ring| !ring.buckets.is_empty(),
+        |ring| Command::Buckets(BucketsChange { if_version: ring.buckets.version, buckets: buckets.clone().into() }),
+    );
+    for member in &cluster.members {
+        until("the member knows them", || Client::connect(member.port()).ask(&format!("AUTH blog {PASSWORD}")) == "OK");
+    }
+    let mut web = Http::connect(cluster.primary_of(ShardId(0)).serving().http_api_port().unwrap());
+    // This member has the first key, and the other one the second.
+    for key in ["b", "a"] {
+        assert_eq!(web.ask(&format!("PUT /keys/{key}{SHOP}"), "shop"), "204");
+        assert_eq!(
+            [BLOG, "", SHOP].map(|user| web.send(&format!("GET /keys/{key}{user}"), "").status),
+            [404, 404, 200]
+        );
+        assert_eq!(web.send(&format!("PUT /keys/{key}{SHOP}"), &"x".repeat(1 << 20)).status, 413);
+        let refused =
+            (0..100_000).map(|_| web.send(&format!("GET /keys/{key}{BLOG}"), "")).find(|got| got.status != 404);
+        let refused = refused.unwrap();
+        assert_eq!((refused.status, refused.header("retry-after")), (429, Some("1")));
+        assert_eq!(web.ask(&format!("GET /keys/{key}{SHOP}"), ""), "200 shop");
+    }
+    // It is longer than what the rate allows at once.
+    let batch = serde_json::json!({ "keys": vec!["a"; 25] }).to_string();
+    let mut answers = std::iter::repeat_with(|| web.send(&format!("POST /get{BLOG}"), &batch).status);
+    assert_eq!(answers.find(|status| *status != 429), Some(200));
+    assert_eq!(web.ask("PUT /keys/a", "unrelated"), "204");
+    assert_eq!([web.ask(&format!("DELETE /keys{SHOP}"), ""), web.ask("GET /keys/a", "")], ["204", "200 unrelated"]);
+    assert_eq!(web.ask(&format!("GET /keys/a{SHOP}"), ""), "404");
+}

@@ -1,0 +1,180 @@
+//! The HTTP API: its statuses, and the same keys as over RESP. `e2e/patterns/test_http.py` runs the lines of its page.
+
+use std::io::{BufRead, BufReader, Read, Write};
+use std::net::TcpStream;
+
+use ringmaster_replica::Phase;
+
+use crate::harness::{Client, Node};
+use crate::members::{Cluster, PATIENCE, SHAPE};
+use crate::memcached::{node, node_with};
+
+/// One connection for all its requests.
+pub struct Http(BufReader<TcpStream>);
+
+#[derive(Debug)]
+pub struct Response {
+    pub status: u16,
+    head: String,
+    pub body: String,
+}
+
+impl Response {
+    pub fn header(&self, name: &str) -> Option<&str> {
+        self.head.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(": "))
+    }
+}
+
+impl Http {
+    pub fn connect(port: u16) -> Self {
+        let stream = Client::connect(port).stream;
+        stream.set_read_timeout(Some(PATIENCE)).unwrap();
+        Self(BufReader::new(stream))
+    }
+
+    fn of(node: &Node) -> Self {
+        Self::connect(node.handle.as_ref().unwrap().http_api_port().unwrap())
+    }
+
+    /// `request` is the method and the path. Headers follow, each behind a `|`.
+    pub fn send(&mut self, request: &str, body: &str) -> Response {
+        let (line, headers) = request.split_at(request.find('|').unwrap_or(request.len()));
+        let head = format!("{line} HTTP/1.1{headers}|content-length: {}||", body.len()).replace('|', "\r\n");
+        self.0.get_mut().write_all([head.as_str(), body].concat().as_bytes()).unwrap();
+        let mut head = String::new();
+        while !head.ends_with("\r\n\r\n") {
+            assert!(self.0.read_line(&mut head).unwrap() > 0, "the connection was closed");
+        }
+        let mut response = Response { status: head[9..12].parse().unwrap(), head, body: String::new() };
+        let len = response.header("content-length").map_or(0, |len| len.parse().unwrap());
+        (&mut self.0).take(len).read_to_string(&mut response.body).unwrap();
+        response
+    }
+
+    /// The status and the body.
+    pub fn ask(&mut self, request: &str, body: &str) -> String {
+        let response = self.send(request, body);
+        format!("{} {}", response.status, response.body).trim_end().to_owned()
+    }
+}
+
+#[test]
+fn every_member_serves_single_keys_and_batches_of_all_shards() {
+    let cluster = Cluster::new("http-every", SHAPE);
+    let mut resp = Client::connect(cluster.members[0].outside_port());
+    for member in &cluster.members {
+        let mut client = Http::connect(member.serving().http_api_port().unwrap());
+        assert_eq!(client.ask("PUT /keys/a/b%20%C3%A4?ttl=500", "one"), "204");
+        assert_eq!(resp.send_args(&[b"GET", "a/b ä".as_bytes()]).reply(), "one");
+        assert!(resp.send_args(&[b"TTL", "a/b ä".as_bytes()]).reply().parse::<u32>().unwrap() > 400);
+        let items: Vec<String> = (0..1_000).map(|n| format!(r#"{{"key":"k{}","value":"\"{n}"}}"#, n % 500)).collect();
+        assert_eq!(client.ask("POST /put", &format!(r#"{{"items":[{}]}}"#, items.join(","))), "204");
+        let keys: Vec<String> = (0..1_000).map(|n| format!("k{n}")).collect();
+        let due: Vec<_> = (0..1_000).map(|n| (n < 500).then(|| format!("\"{}", n + 500))).collect();
+        let got = client.send("POST /get", &serde_json::json!({ "keys": keys }).to_string());
+        assert!(
+            got.body.trim_end() == serde_json::json!({ "values": due }).to_string(),
+            "the last item of a key counts"
+        );
+        assert_eq!(client.ask("PUT /keys/tagged?tag=row%3A7", "x"), "204");
+        assert_eq!([client.ask("DELETE /tags/row:7", ""), client.ask("GET /keys/tagged", "")], ["204", "404"]);
+        assert_eq!([client.ask("GET /keys/k1", ""), client.ask("DELETE /keys/k1", "")], ["200 \"501", "204"]);
+        assert_eq!([client.ask("GET /keys/k1", ""), client.ask("DELETE /keys/k1", "")], ["404", "204"]);
+        assert_eq!([client.ask("DELETE /keys", ""), resp.ask("DBSIZE")], ["204", "0"]);
+    }
+}
+
+#[test]
+fn a_wrong_request_is_refused_as_a_whole_and_the_connection_stays() {
+    let node = node_with(|config| config.limits.argument_bytes_max = 1 << 20);
+    let (mut client, mut resp) = (Http::of(&node), node.connect());
+    assert_eq!([resp.send_args(&[b"SET", b"k", b"\xff"]).reply(), resp.ask("HSET {k}h f v")], ["OK", "1"]);
+    let (large, many) = ("x".repeat((1 << 20) + 1), serde_json::json!({ "keys": vec!["k"; 1_001] }).to_string());
+    for (request, body, status) in [
+        ("DELETE /keys/", "", 400),
+        ("DELETE /keys?prefix=k", "", 400),
+        ("DELETE /keys/k|If-Match: \"x\"", "", 400),
+        ("PUT /keys/b?tll=5", "x", 400),
+        ("PUT /keys/b?ttl=0", "x", 400),
+        ("PUT /keys/b?ttl=-1", "x", 400),
+        ("PUT /keys/b?ttl=1e17", "x", 400),
+        ("GET /keys/b?wait=1", "", 400),
+        ("GET /keys/b?fill=1&wait=61", "", 400),
+        ("POST /put", r#"{"items":[{"key":"b","value":"x"},{"key":"b","value":"x","ttl":0}]}"#, 400),
+        ("POST /put?base64", r#"{"items":[{"key":"b","value":"eA=="},{"key":"b","value":"?"}]}"#, 400),
+        ("POST /get", "[", 400),
+        ("GET /", "", 404),
+        ("POST /keys/b", "x", 405),
+        ("GET /keys/%7Bk%7Dh", "", 409),
+        ("PUT /keys/b|If-Match: *", "x", 412),
+        ("PUT /keys/b|If-Match: \"none\"", "x", 412),
+        ("PUT /keys/k|If-None-Match: *", "x", 412),
+        ("PUT /keys/b", &large, 413),
+        ("POST /get", &many, 413),
+        ("POST /get", r#"{"keys":["k"]}"#, 422),
+    ] {
+        let response = client.send(request, body);
+        assert_eq!(response.status, status, "{request}: {response:?}");
+    }
+    assert_eq!(client.ask("POST /get?base64", r#"{"keys":["k","b","{k}h"]}"#), r#"200 {"values":["/w==",null,null]}"#);
+    assert_eq!(resp.ask("CONFIG SET maxmemory-policy noeviction maxmemory 1"), "OK");
+    assert_eq!(client.send("PUT /keys/b", "x").status, 507);
+}
+
+#[test]
+fn each_request_has_its_own_user() {
+    let node = node();
+    let (mut client, mut resp) = (Http::of(&node), node.connect());
+    assert_eq!(resp.ask("ACL SETUSER reader on >secret ~* +@read"), "OK");
+    node.shared.acl().set_passwords(["other"]);
+    let [reader, wrong, default] =
+        ["cmVhZGVyOnNlY3JldA==", "cmVhZGVyOnN0aWxs", "Om90aGVy"].map(|basic| format!("|Authorization: Basic {basic}"));
+    for (request, user, status) in [
+        ("PUT /keys/k", "", 401),
+        ("PUT /keys/k", &default, 204),
+        ("GET /keys/k", &wrong, 401),
+        ("GET /keys/k", &default, 200),
+        ("GET /keys/k", "", 401),
+        ("GET /keys/k", "|Authorization: Bearer other", 401),
+        ("PUT /keys/k", &reader, 403),
+        ("GET /keys/k", &reader, 200),
+    ] {
+        let response = client.send(&format!("{request}{user}"), "x");
+        assert_eq!((response.status, response.header("www-authenticate").is_some()), (status, status == 401), "{user}");
+    }
+    assert_eq!(resp.ask("ACL SETUSER reader resetpass >next"), "OK");
+    assert_eq!(client.send(&format!("GET /keys/k{reader}"), "").status, 401, "a password is checked for each request");
+}
+
+#[test]
+fn a_refill_is_stored_once_and_not_after_a_deletion() {
+    let node = node();
+    let (mut client, mut other) = (Http::of(&node), Http::of(&node));
+    let mut refill = || {
+        let missed = client.send("GET /keys/k?fill=90", "");
+        assert_eq!(missed.status, 404);
+        format!("PUT /keys/k|If-Match: {}", missed.header("etag").unwrap())
+    };
+    let put = refill();
+    assert_eq!(other.send("GET /keys/k?fill=90&wait=0.02", "").header("etag"), None);
+    assert_eq!([other.send("DELETE /keys/k", "").status, other.send(&put, "old").status], [204, 412]);
+    let put = refill();
+    let waiting = std::thread::spawn(move || other.ask("GET /keys/k?fill=90&wait=50", ""));
+    assert_eq!([client.send(&put, "new").status, client.send(&put, "again").status], [204, 412]);
+    assert_eq!(waiting.join().unwrap(), "200 new");
+}
+
+#[test]
+fn without_a_primary_clients_are_told_to_try_again_and_a_retired_member_sends_them_away() {
+    let mut node = node_with(|config| config.http_patience_ms = 50);
+    let mut client = Http::of(&node);
+    node.publish(|state| state.phase = Phase::Pending);
+    for key in ["k", "a"] {
+        let response = client.send(&format!("PUT /keys/{key}"), "x");
+        assert_eq!((response.status, response.header("retry-after")), (503, Some("1")), "{key}");
+    }
+    node.publish(|state| state.phase = Phase::Primary);
+    assert_eq!(client.ask("GET /keys/k", ""), "404");
+    node.retire_me();
+    assert_eq!(client.send("GET /", "").header("connection"), Some("close"));
+}

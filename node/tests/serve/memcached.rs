@@ -1,0 +1,301 @@
+//! Clients of memcached: what they share with clients of RESP, and what they are told while roles change. `e2e/frameworks/test_memcached.py` compares
+//! the replies with those of memcached itself.
+
+use std::io::{BufRead, BufReader, Read, Write};
+use std::net::TcpStream;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use ringmaster_node::serve::{ProtocolPort, ServeConfig};
+use ringmaster_replica::Phase;
+use ringmaster_ring::{FeatureLevel, Seq, ShardId, SlotRange};
+
+use crate::forwarding::until;
+use crate::harness::{Client, Node};
+use crate::members::{Cluster, Member, PATIENCE, SHAPE, Shape};
+
+pub struct Memcached(BufReader<TcpStream>);
+
+impl Memcached {
+    pub fn connect(port: u16) -> Self {
+        let stream = Client::connect(port).stream;
+        stream.set_read_timeout(Some(PATIENCE)).unwrap();
+        Self(BufReader::new(stream))
+    }
+
+    fn of(node: &Node) -> Self {
+        Self::connect(node.handle.as_ref().unwrap().memcached_port().unwrap())
+    }
+
+    fn at(member: &Member) -> Self {
+        Self::connect(member.serving().memcached_port().unwrap())
+    }
+
+    /// Sends lines, which `|` separates.
+    fn send(&mut self, lines: &str) -> &mut Self {
+        self.0.get_mut().write_all(format!("{}\r\n", lines.replace('|', "\r\n")).as_bytes()).unwrap();
+        self
+    }
+
+    fn line(&mut self) -> String {
+        let mut line = String::new();
+        assert!(self.0.read_line(&mut line).unwrap() > 0, "the connection was closed");
+        line.strip_suffix("\r\n").unwrap().to_owned()
+    }
+
+    /// All reply lines, in the same form.
+    pub fn ask(&mut self, lines: &str) -> String {
+        self.send(&format!("{lines}|mn"));
+        std::iter::repeat_with(|| self.line()).take_while(|line| line != "MN").collect::<Vec<_>>().join("|")
+    }
+
+    pub fn expect_end(&mut self) {
+        assert_eq!(self.0.read(&mut [0]).unwrap(), 0);
+    }
+
+    fn cas_of(&mut self, key: &str) -> String {
+        self.ask(&format!("mg {key} c")).strip_prefix("HD c").unwrap().to_owned()
+    }
+}
+
+/// A primary with both ports. Of the keys here `a` is the other shard's, whose member is not there.
+pub fn node() -> Node {
+    node_with(|_| {})
+}
+
+pub fn node_with(configure: impl FnOnce(&mut ServeConfig)) -> Node {
+    let ports = |config: &mut ServeConfig| {
+        (config.memcached_port, config.http_api_port) = (ProtocolPort::At(0), ProtocolPort::At(0));
+        configure(config);
+    };
+    let nowhere = crate::ports::free_port();
+    let node = Node::with_first_ring(ports, |ring| {
+        ring.feature_level = FeatureLevel::SUPPORTED;
+        ring.members
+            .values_mut()
+            .skip(1)
+            .for_each(|other| other.present.as_mut().unwrap().address.client_port = nowhere);
+    });
+    node.engine.set_feature_level(FeatureLevel::SUPPORTED);
+    node
+}
+
+#[test]
+fn items_are_the_strings_that_clients_of_resp_see() {
+    let node = node();
+    let (mut client, mut resp) = (Memcached::of(&node), node.connect());
+    assert_eq!(client.ask("set k 4294967295 100 2|41"), "STORED");
+    assert_eq!((resp.ask("INCR k"), resp.ask("EXPIRE k 200 XX")), ("42".into(), "1".into()));
+    assert_eq!(client.ask("get k"), "VALUE k 4294967295 2|42|END");
+    assert_eq!(resp.ask("SET k 18446744073709551615"), "OK");
+    assert_eq!(client.ask("mg k f t|incr k 2|decr k 5"), "HD f0 t-1|1|0");
+    assert_eq!(client.ask("ms Yg== 1 b k|x"), "HD kYg== b");
+    assert_eq!((resp.ask("GETDEL b"), resp.ask("HSET b f v")), ("x".into(), "1".into()));
+    let refused = "CLIENT_ERROR the key holds a Redis type other than a string";
+    assert_eq!(client.ask("get b|mg b v N9|set b 0 0 1|x|delete b"), format!("END|EN|{refused}|{refused}"));
+}
+
+#[test]
+fn every_change_of_either_protocol_ends_a_cas_value() {
+    let node = node();
+    let (mut client, mut resp) = (Memcached::of(&node), node.connect());
+    for is_by_resp in [false, true] {
+        for change in ["APPEND k 0", "INCR k", "SET k 1", "SETRANGE k 0 2", "SETBIT k 7 0", "INCRBYFLOAT k 1"] {
+            let stored = if is_by_resp { resp.ask("SET k 1") } else { client.ask("set k 0 0 1|1") };
+            assert!(stored == "OK" || stored == "STORED");
+            let cas = client.cas_of("k");
+            assert_eq!(client.cas_of("k"), cas);
+            assert!(!resp.ask(change).starts_with('-'));
+            assert_eq!(client.ask(&format!("cas k 0 0 1 {cas}|x")), "EXISTS", "{change}");
+            let cas = client.cas_of("k");
+            assert_eq!(client.ask(&format!("cas k 0 0 1 {cas}|x|cas k 0 0 1 {cas}|y")), "STORED|EXISTS", "{change}");
+        }
+    }
+}
+
+#[test]
+fn a_refill_never_brings_back_what_was_deleted() {
+    let node = node();
+    let (mut winner, mut other, mut resp) = (Memcached::of(&node), Memcached::of(&node), node.connect());
+    assert_eq!((winner.ask("mg k v N90"), other.ask("mg k v N90|get k")), ("VA 0 W|".into(), "VA 0 Z||END".into()));
+    assert_eq!(resp.ask("GETEX k FILL 9"), "[nil nil]", "one client refills, whichever protocol it speaks");
+    assert_eq!(winner.ask("set k 0 0 3|new|get k|delete k"), "STORED|VALUE k 0 3|new|END|DELETED");
+    // Without a CAS value.
+    assert_eq!((winner.ask("mg k N90"), resp.ask("DEL k")), ("HD W".into(), "0".into()));
+    assert_eq!(winner.ask("set k 0 0 3|old|get k"), "STORED|END");
+    // With one.
+    for (deletes, reply) in [(true, "NF|EN"), (false, "HD|VA 1|x")] {
+        let won = winner.ask("mg k c N90");
+        let cas = won.strip_prefix("HD c").unwrap().strip_suffix(" W").unwrap();
+        assert!(!deletes || other.ask("delete k") == "NOT_FOUND");
+        assert_eq!(other.ask(&format!("ms k 1 C{cas}|x|mg k v")), reply);
+    }
+}
+
+#[test]
+fn a_stale_item_is_read_while_one_client_refills_it() {
+    let node = node();
+    let (mut winner, mut other) = (Memcached::of(&node), Memcached::of(&node));
+    assert_eq!(other.ask("ms k 3 F7 T100|old"), "HD");
+    let before = other.cas_of("k");
+    assert_eq!((other.ask("md k I"), winner.ask("mg k v f")), ("HD".into(), "VA 3 f7 X W|old".into()));
+    assert_eq!(other.ask("mg k T200|mg k"), "HD Z X|HD Z X", "a longer life voids nothing");
+    assert_eq!(winner.ask("ms k 3|new|mg k v"), "HD|VA 3|new");
+    assert_eq!(other.ask(&format!("ms k 4 C{before}|late|ms k 4 I C{before}|late|mg k v")), "EX|HD|VA 4 X W|late");
+    assert_eq!(winner.ask("ms k 1 E77 c|x|md k x C77 E78|mg k s c"), "HD c77|HD|HD s0 c78");
+}
+
+#[test]
+fn a_request_that_waits_in_vain_gets_an_error_and_the_connection_stays() {
+    let mut node = node_with(|config| config.memcached_patience_ms = 50);
+    let mut client = Memcached::of(&node);
+    assert_eq!(client.ask("set k 0 0 1|1"), "STORED");
+    let lacking = client.ask("get a k");
+    assert!(lacking.starts_with("VALUE k 0 1|1|SERVER_ERROR ") && !lacking.ends_with("END"), "{lacking}");
+    node.publish(|state| state.phase = Phase::Pending);
+    let parked = client.ask("incr k 1|incr k 1 noreply");
+    assert!(parked.starts_with("SERVER_ERROR ") && parked.ends_with("was not executed"), "{parked}");
+    node.publish(|state| (state.phase, state.committed) = (Phase::Primary, Seq(0)));
+    for request in ["incr k 10", "get k"] {
+        let unconfirmed = client.ask(request);
+        assert!(unconfirmed.starts_with("SERVER_ERROR ") && unconfirmed.ends_with("may have been executed"));
+    }
+    node.publish(|state| state.committed = Seq(u64::MAX));
+    assert_eq!(client.ask("get k"), "VALUE k 0 2|11|END");
+}
+
+#[test]
+fn a_reply_waits_for_the_replicas() {
+    let mut node = node_with(|config| config.memcached_patience_ms = 60_000);
+    node.publish(|state| state.committed = Seq(0));
+    let mut client = Memcached::of(&node);
+    client.send("set k 0 0 1|1");
+    until("the client waits", || node.connect().ask("INFO clients").contains("blocked_clients:1"));
+    client.0.get_ref().set_nonblocking(true).unwrap();
+    assert!(client.0.fill_buf().is_err(), "no reply was due");
+    client.0.get_ref().set_nonblocking(false).unwrap();
+    node.publish(|state| state.committed = Seq(1));
+    assert_eq!(client.line(), "STORED");
+}
+
+#[test]
+fn clients_are_users_with_their_rights() {
+    let node = node();
+    let mut resp = node.connect();
+    assert_eq!(resp.ask("ACL SETUSER reader on >secret ~k* +@read"), "OK");
+    assert_eq!(resp.ask("SET k v"), "OK");
+    node.shared.acl().set_passwords(["other"]);
+    let mut client = Memcached::of(&node);
+    for (request, reply) in [
+        ("get k", "CLIENT_ERROR unauthenticated"),
+        ("ms k 5|get k", "CLIENT_ERROR unauthenticated"),
+        ("set x 0 0 12|reader wrong", "CLIENT_ERROR authentication failure"),
+        ("set x 0 0 6|secret", "CLIENT_ERROR bad authentication token format"),
+        ("set x 0 0 13|reader secret", "STORED"),
+    ] {
+        assert_eq!(client.send(request).line(), reply, "{request}");
+    }
+    assert_eq!(client.ask("get k"), "VALUE k 0 1|v|END");
+    for request in ["get b", "set k 0 0 1|x", "delete k", "touch k 1", "mg k T1", "incr k 1"] {
+        let refusal = client.ask(request);
+        assert!(refusal.starts_with("CLIENT_ERROR ") && refusal.contains("o permissions"), "{request}: {refusal}");
+    }
+    // No write passes for a read.
+    assert_eq!(resp.send_args(&[b"MC.GET", b"k", b"delete k"]).reply(), "-ERR syntax error");
+}
+
+#[test]
+fn what_is_too_large_or_malformed_is_refused_and_its_data_is_no_command() {
+    let node = node_with(|config| config.limits.argument_bytes_max = 1 << 20);
+    let mut client = Memcached::of(&node);
+    let most = "x".repeat(1 << 20);
+    assert!(client.ask(&format!("set k 0 0 {}|{most}|mg k v", most.len())) == format!("STORED|VA 1048576|{most}"));
+    assert_eq!(client.ask("set k x 0 8|delete k|mg k s"), "CLIENT_ERROR bad command line format|HD s1048576");
+    let too_large = format!("set k 0 0 {}|{most}x|get k", most.len() + 1);
+    assert_eq!(client.ask(&too_large), "SERVER_ERROR object too large for cache|END");
+    assert_eq!(client.ask("flush_all 10"), "CLIENT_ERROR flush_all with a delay is not supported");
+    assert_eq!(client.send(&format!("mg k {most}")).line(), "CLIENT_ERROR line too long");
+
+    let mut binary = Memcached::of(&node);
+    binary.0.get_mut().write_all(&[&[0x80, 0x0b][..], &[0; 10], &[1, 2, 3, 4], &[0; 8]].concat()).unwrap();
+    let mut response = Vec::new();
+    binary.0.read_to_end(&mut response).unwrap();
+    let (header, text) = response.split_at(24);
+    assert_eq!(header[..16], [0x81, 0x0b, 0, 0, 0, 0, 0, 0x81, 0, 0, 0, text.len() as u8, 1, 2, 3, 4]);
+    assert!(text.starts_with(b"the binary protocol is not supported"));
+}
+
+#[test]
+fn a_set_without_room_leaves_no_old_value() {
+    let node = node();
+    let (mut client, mut resp) = (Memcached::of(&node), node.connect());
+    assert_eq!(client.ask("set k 0 0 3|old|set b 0 0 3|old"), "STORED|STORED");
+    assert_eq!(resp.ask("CONFIG SET maxmemory-policy noeviction maxmemory 1"), "OK");
+    assert_eq!(client.ask("set k 0 0 3|new"), "SERVER_ERROR out of memory storing object");
+    assert_eq!(client.ask("get k b"), "VALUE b 0 3|old|END");
+}
+
+#[test]
+fn the_port_serves_no_data_before_all_members_know_it() {
+    let mut node = node();
+    node.publish_ring(|ring| ring.feature_level = FeatureLevel(7));
+    assert!(Memcached::of(&node).ask("get k").starts_with("SERVER_ERROR this port serves data once"));
+}
+
+#[test]
+fn every_member_serves_the_keys_of_all_shards_and_cas_values_outlast_a_handover() {
+    let cluster = Cluster::new("memcached-every", SHAPE);
+    let keys: Vec<String> = (0..1_500).map(|number| format!("key-{number}")).collect();
+    let mut first = Memcached::at(&cluster.members[0]);
+    let sets: Vec<String> = keys.iter().map(|key| format!("set {key} 5 0 {} noreply|{key}", key.len())).collect();
+    assert_eq!(first.ask(&sets.join("|")), "");
+    let values: String = keys.iter().map(|key| format!("VALUE {key} 5 {}|{key}|", key.len())).collect();
+    for member in &cluster.members {
+        let mut client = Memcached::at(member);
+        assert!(client.ask(&format!("get none {}", keys.join(" "))) == format!("{values}END"));
+        assert!(client.ask("stats").contains("|STAT curr_items 1500|"));
+    }
+    let cas = first.cas_of("key-0");
+    [0, 1].into_iter().for_each(|shard| cluster.hand_over(ShardId(shard)));
+    assert_eq!(first.ask(&format!("cas key-0 0 0 1 {cas}|x|mg key-1 f")), "STORED|HD f5");
+    assert_eq!(first.ask(&format!("flush_all|get {}", keys.join(" "))), "OK|END");
+}
+
+#[test]
+fn pipelines_are_executed_once_and_in_order_while_primaries_change_and_slots_move() {
+    let cluster = Cluster::new("memcached-moves", Shape { shards: 2, ..SHAPE });
+    let is_over = AtomicBool::new(false);
+    std::thread::scope(|scope| {
+        for (number, member) in cluster.members.iter().enumerate() {
+            let (mut client, is_over) = (Memcached::at(member), &is_over);
+            scope.spawn(move || {
+                let keys = ["a", "b", "c"].map(|tag| format!("{{{tag}}}{number}"));
+                keys.iter().for_each(|key| assert_eq!(client.ask(&format!("set {key} 0 0 1|0")), "STORED"));
+                let requests: Vec<String> = keys.iter().cycle().take(12).map(|key| format!("incr {key} 1")).collect();
+                for round in (0..).take_while(|_| !is_over.load(Ordering::Relaxed)) {
+                    let due: Vec<String> = (0..12).map(|at| (round * 4 + at / 3 + 1).to_string()).collect();
+                    assert_eq!(client.ask(&requests.join("|")), due.join("|"));
+                }
+            });
+        }
+        let changes = scope.spawn(|| {
+            let slots = SlotRange::split(4)[0];
+            for (from, to) in [(0, 1), (1, 0)] {
+                [0, 1, 0].into_iter().for_each(|shard| cluster.hand_over(ShardId(shard)));
+                cluster.move_slots(slots, ShardId(from), ShardId(to));
+                cluster.until("the move is over", |ring| ring.moves.is_empty());
+            }
+        });
+        let changed = changes.join();
+        is_over.store(true, Ordering::Relaxed);
+        changed.unwrap();
+    });
+}
+
+#[test]
+fn a_connection_outlasts_the_death_of_another_member() {
+    let mut cluster = Cluster::new("memcached-death", SHAPE);
+    let mut client = Memcached::at(cluster.primary_of(ShardId(0)));
+    assert_eq!(client.ask("set a 9 0 1|x"), "STORED");
+    cluster.kill_primary_of(ShardId(1));
+    assert_eq!(client.ask("get a"), "VALUE a 9 1|x|END");
+}
