@@ -21,7 +21,7 @@ const ORIGIN: Origin =
 /// Where the log ends that was loaded.
 fn load(disk: &MemoryDisk) -> Result<Seq, StoreError> {
     let (volumes, engine, before) = (disk.volumes(), Engine::new(EngineConfig::default()), disk.files());
-    let found = Store::open(StoreConfig { volumes, origin: ORIGIN, oldest_generation: Generation(2), log_file_bytes: 1 << 10, boots_max: 8 });
+    let found = Store::open(StoreConfig { volumes, origin: ORIGIN, log_file_bytes: 1 << 10, boots_max: 8 });
     assert!(disk.files() == before, "opening has changed the files");
     let found = found?;
     let _ = found.load_snapshot(&engine, |_| ControlFlow::Continue(()))?;

@@ -221,15 +221,15 @@ impl Options {
         Some(CertificateFiles { certificate, key })
     }
 
-    /// None where the data is in memory only, and at a witness. `first_generation` is the one that the member was made for.
-    pub(crate) fn storage(&self, first_generation: Generation) -> Option<StorageConfig> {
+    /// None where the data is in memory only, and at a witness.
+    pub(crate) fn storage(&self) -> Option<StorageConfig> {
         let directory = self.storage_dir.clone()?;
         let log_directory = self.storage_log_dir.clone().unwrap_or_else(|| directory.clone());
         let sync = match self.storage_sync {
             StorageSync::EverySecond => SyncMode::EverySecond,
             StorageSync::Always => SyncMode::Always,
         };
-        Some(StorageConfig { directory, log_directory, sync, shard: self.shard?, first_generation })
+        Some(StorageConfig { directory, log_directory, sync, shard: self.shard?, is_abandoned: Default::default() })
     }
 
     /// The address to listen on.

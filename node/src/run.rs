@@ -87,7 +87,7 @@ pub fn run(args: impl Iterator<Item = OsString>) -> ExitCode {
 /// From the start of the process to its end, through every generation of the ring that it takes part in.
 fn live(mut options: Options) -> anyhow::Result<()> {
     let mut legacy = None;
-    let storage = options.storage(options.generation);
+    let storage = options.storage();
     loop {
         let member = match Member::start(&options, storage.as_ref(), legacy.as_ref()) {
             Ok(member) => member,

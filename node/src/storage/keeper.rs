@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use ringmaster_engine::Trimmed;
 use ringmaster_replica::{DiskDuty, Input, Mono};
-use ringmaster_ring::{Position, Seq, StorageCause, StorageProblem, StorageState, SyncMode};
+use ringmaster_ring::{Position, Seq, StorageCause, StorageProblem, StorageState};
 use ringmaster_store::{Found, Store, StoreError, Volumes, WrittenSnapshot};
 
 use super::report::problem;
@@ -185,7 +185,7 @@ impl Keeper {
 
     fn try_claim(&mut self, duty: DiskDuty) -> Result<(), Failure> {
         let Files::Found { found, lineage } = &self.files else { return Ok(()) };
-        let is_complete = self.report.sync() == SyncMode::Always;
+        let is_complete = duty.is_complete;
         let store = if *lineage == Some(duty.lineage) {
             let store = found.claim(is_complete)?;
             (self.lineage, self.appended) = (*lineage, found.position());

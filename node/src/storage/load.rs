@@ -2,69 +2,103 @@
 
 use std::ops::ControlFlow;
 use std::sync::Arc;
+use std::time::Duration;
 
 use ringmaster_replica::{Held, Input};
-use ringmaster_ring::{DiskBoot, Seq};
+use ringmaster_ring::{DiskBoot, Seq, StorageCause, StorageProblem, StorageState};
 use ringmaster_store::{Found, ListedBoot, Store, StoreConfig, StoreError};
 
 use super::keeper::{Files, Keeper};
+use super::report::problem;
 use super::{Host, StorageReport};
 use crate::graveyard;
+
+/// For how long a disk that returns errors is read again, and how often. The shard may have no other copy. But until this process is announced,
+/// the shard cannot go on from another disk either.
+const READ_LIMIT: Duration = Duration::from_secs(60);
+const READ_EVERY: Duration = Duration::from_secs(2);
 
 /// Loads the files, claims them, and tells the core what they held. `in_memory` is what the engine of a process holds that has begun anew.
 /// Returns none if the process ends meanwhile.
 ///
-/// Files that are damaged, foreign or of a later version stay as they are, and the member goes on without them.
-///
-/// # Errors
-/// The disk cannot be read. The core was told nothing.
+/// Files that are damaged, foreign, unreadable or of a later version stay as they are, and the member goes on without them.
 pub(super) fn load(
     host: Arc<dyn Host>,
     config: StoreConfig,
     report: Arc<StorageReport>,
     in_memory: Option<Held>,
-) -> Result<Option<Keeper>, StoreError> {
-    let (volumes, began) = (config.volumes.clone(), host.now());
-    let Some(duty) = host.duty() else { return Ok(None) };
+) -> Option<Keeper> {
+    let (volumes, began, duty) = (config.volumes.clone(), host.now(), host.duty()?);
     // A process may have begun anew in the middle of a load. If it holds no record, its disk may hold more.
     let in_memory = in_memory.filter(|held| held.end > Seq(0));
-    if in_memory.is_none() {
-        graveyard::drop_at_once(host.engine().clear());
-    }
-    let found = Store::open(config).and_then(|mut found| match in_memory {
-        Some(_) => Ok(Some(found)),
-        None => Ok(fill_engine(&*host, &mut found, &report)?.is_continue().then_some(found)),
-    });
-    let (files, loaded) = match found {
-        Ok(None) => return Ok(None),
-        Ok(Some(found)) => {
-            let held = in_memory.unwrap_or_else(|| found.held().clone());
-            let (position, written_ms) = (found.position(), found.written_ms());
-            let is_beginning = *found.held() == held || held.history.is_prefix(position, held.end);
-            let boots = found.boots().iter().filter(|_| is_beginning);
-            let boots = boots.map(|&ListedBoot { boot, is_complete }| DiskBoot { boot, is_complete }).collect();
-            let (keys, took_ms) = (host.engine().key_count(), host.now().ms_since(began));
-            tracing::info!(%position, keys, took_ms, "the disk is loaded");
-            report.update(|facts| facts.keys_loaded = keys);
-            let lineage = is_beginning.then_some(duty.lineage);
-            (Files::Found { found, lineage }, Input::Loaded { held, boots, written_ms })
-        }
-        // The data in memory may be the shard's last copy.
-        Err(error) if error.io_kind().is_some() && in_memory.is_none() => return Err(error),
-        Err(error) => {
-            tracing::error!(%error, "the files are left as they are, and this member keeps its data in memory alone");
-            if in_memory.is_none() {
-                graveyard::drop_at_once(host.engine().clear());
-            }
-            report.update(|facts| facts.problem = Some(super::report::problem(&error)));
-            (Files::Unusable, Input::Loaded { held: in_memory.unwrap_or_default(), boots: Vec::new(), written_ms: 0 })
+    let found = match read(&*host, &config, &report, in_memory.is_none())? {
+        Ok(found) => found,
+        Err(problem) => {
+            go_without(&*host, &report, problem, in_memory);
+            return Some(Keeper::new(host, volumes, Files::Unusable, report));
         }
     };
+    let held = in_memory.unwrap_or_else(|| found.held().clone());
+    let (position, written_ms) = (found.position(), found.written_ms());
+    let is_beginning = *found.held() == held || held.history.is_prefix(position, held.end);
+    let boots = found.boots().iter().filter(|_| is_beginning);
+    let boots = boots.map(|&ListedBoot { boot, is_complete }| DiskBoot { boot, is_complete }).collect();
+    let (keys, took_ms) = (host.engine().key_count(), host.now().ms_since(began));
+    tracing::info!(%position, keys, took_ms, "the disk is loaded");
+    report.update(|facts| (facts.keys_loaded, facts.problem) = (keys, None));
+    let files = Files::Found { found, lineage: is_beginning.then_some(duty.lineage) };
     let mut keeper = Keeper::new(Arc::clone(&host), volumes, files, report);
     // The ring may have the shard go on from this disk as soon as it hears of it. By then the disk has to list this process.
     keeper.claim(duty);
-    host.tell(loaded);
-    Ok(Some(keeper))
+    host.tell(Input::Loaded { held, boots, written_ms });
+    Some(keeper)
+}
+
+/// Tells the core that the disk holds nothing, and takes nothing.
+pub(super) fn go_without(host: &dyn Host, report: &StorageReport, problem: StorageProblem, in_memory: Option<Held>) {
+    tracing::error!(
+        why = problem.message,
+        "the files are left as they are: this member keeps its data in memory alone"
+    );
+    let held = in_memory.unwrap_or_default();
+    if held.end == Seq(0) {
+        graveyard::drop_at_once(host.engine().clear());
+    }
+    report.update(|facts| (facts.state, facts.problem) = (StorageState::Stopped, Some(problem)));
+    host.tell(Input::Loaded { held, boots: Vec::new(), written_ms: 0 });
+    host.tell(Input::DiskStopped);
+}
+
+/// Opens the files, and puts their data into the engine if it `fills` that. None if the process ends meanwhile.
+fn read(
+    host: &dyn Host,
+    config: &StoreConfig,
+    report: &StorageReport,
+    fills: bool,
+) -> Option<Result<Found, StorageProblem>> {
+    let mut failed_at = None;
+    loop {
+        host.duty()?;
+        let found = Store::open(config.clone()).and_then(|mut found| {
+            if !fills {
+                return Ok(Some(found));
+            }
+            graveyard::drop_at_once(host.engine().clear());
+            Ok(fill_engine(host, &mut found, report)?.is_continue().then_some(found))
+        });
+        let error = match found {
+            Ok(found) => return found.map(Ok),
+            // Data that is in memory already does not wait for the disk.
+            Err(error) if error.io_kind().is_none() || !fills => return Some(Err(problem(&error))),
+            Err(error) => error,
+        };
+        if host.now().since(*failed_at.get_or_insert(host.now())) >= READ_LIMIT {
+            return Some(Err(StorageProblem { cause: StorageCause::Failing, message: error.to_string() }));
+        }
+        tracing::error!(%error, "the disk cannot be read, and is tried again");
+        report.update(|facts| (facts.errors, facts.problem) = (facts.errors + 1, Some(problem(&error))));
+        host.pause(READ_EVERY);
+    }
 }
 
 fn fill_engine(host: &dyn Host, found: &mut Found, report: &StorageReport) -> Result<ControlFlow<()>, StoreError> {

@@ -27,7 +27,7 @@ use std::time::{Duration, Instant};
 use parking_lot::Mutex;
 use ringmaster_engine::Engine;
 use ringmaster_replica::{DiskDuty, Held, History, Input, MemberCore, Mono};
-use ringmaster_ring::{DISK_BOOTS_MAX, Generation, Seq, ShardId, SyncMode};
+use ringmaster_ring::{DISK_BOOTS_MAX, Seq, ShardId, StorageCause, StorageProblem, SyncMode};
 use ringmaster_store::{Logs, Origin, StoreConfig, Volumes};
 
 use self::keeper::Keeper;
@@ -43,6 +43,8 @@ const LOG_FILE_BYTES: u64 = 64 << 20;
 const LOOK: Duration = Duration::from_millis(10);
 /// How long a process that ends waits for its disk.
 const CLOSE_LIMIT: Duration = Duration::from_secs(20);
+/// The same for one that begins anew. It answers no probe meanwhile, and its memory may hold the shard's last copy.
+const ANEW_LIMIT: Duration = Duration::from_secs(2);
 
 /// Where and how a member keeps its data on a disk.
 #[derive(Clone, Debug)]
@@ -51,8 +53,8 @@ pub(crate) struct StorageConfig {
     pub(crate) log_directory: PathBuf,
     pub(crate) sync: SyncMode,
     pub(crate) shard: ShardId,
-    /// The generation that the member was made for. It took its data along into each later one.
-    pub(crate) first_generation: Generation,
+    /// The thread of an earlier generation is stuck in a call, and may yet change a file. No other thread of this process touches them.
+    pub(crate) is_abandoned: Arc<AtomicBool>,
 }
 
 impl StorageConfig {
@@ -83,12 +85,15 @@ trait Host: Send + Sync + 'static {
     fn note_appended(&self, appended: Option<Appended>);
     /// Has the keeper take its next step at once.
     fn wake(&self);
+    /// Waits for so long, or until [`Host::wake`].
+    fn pause(&self, span: Duration);
 }
 
 /// The thread that has a member's files.
 pub(crate) struct Storage {
     host: Arc<RealHost>,
     thread: JoinHandle<()>,
+    is_abandoned: Arc<AtomicBool>,
 }
 
 impl Storage {
@@ -112,7 +117,6 @@ impl Storage {
         let store = StoreConfig {
             volumes,
             origin: Origin { cluster, generation, shard: config.shard, member, boot },
-            oldest_generation: config.first_generation,
             log_file_bytes: (capacity_bytes / 32).clamp(1 << 20, LOG_FILE_BYTES),
             boots_max: DISK_BOOTS_MAX,
         };
@@ -127,46 +131,52 @@ impl Storage {
         driver.on_disk_duty(Box::new(move || woken.upgrade().iter().for_each(|driver| driver.disk_link().wake())));
         let link = Arc::clone(driver.disk_link());
         driver.engine().log().on_append(Box::new(move |_| link.note_records()));
-        let of_thread = Arc::clone(&host);
+        let (of_thread, is_abandoned) = (Arc::clone(&host), config.is_abandoned.load(Ordering::Acquire));
         let thread = thread::Builder::new().name("storage".into()).spawn(move || {
             of_thread.driver.disk_link().attach();
-            match load::load(Arc::clone(&of_thread) as Arc<dyn Host>, store, report, held) {
-                Ok(Some(keeper)) => of_thread.keep(keeper),
-                Ok(None) => {}
-                // To go on would tell the ring that the disk is lost. The next process may be able to read it.
-                Err(error) => of_thread.driver.fail(&format!("the disk cannot be read: {error}")),
+            let host = Arc::clone(&of_thread) as Arc<dyn Host>;
+            if is_abandoned {
+                let message = "a call to the disk has not returned".to_owned();
+                load::go_without(&*host, &report, StorageProblem { cause: StorageCause::Failing, message }, held);
+            } else if let Some(keeper) = load::load(host, store, report, held) {
+                of_thread.keep(keeper);
             }
         })?;
-        Ok(Self { host, thread })
+        Ok(Self { host, thread, is_abandoned: Arc::clone(&config.is_abandoned) })
     }
 
     /// Ends the member's part in its shard, and then closes the files in good order. Does not wait for a disk that is stuck.
     pub(crate) fn close_for_good(self) {
         // Until the last word is there the thread has no duty, and waits.
         let core = self.host.driver.fall_silent();
-        self.close(core.as_ref().and_then(last_word));
+        self.close(core.as_ref().and_then(last_word), CLOSE_LIMIT);
     }
 
-    /// Closes the files of a process that begins anew, whose tasks have all ended. Afterwards nothing touches them.
+    /// Closes the files of a process that begins anew, whose tasks have all ended. Does not wait for a disk that is stuck either.
     pub(crate) fn close_to_begin_anew(self) {
-        self.close(self.host.driver.inspect(last_word).flatten());
-        if self.thread.join().is_err() {
-            tracing::error!("the storage thread panicked");
+        self.close(self.host.driver.inspect(last_word).flatten(), ANEW_LIMIT);
+        // Without a duty the thread ends as soon as its present call returns.
+        if !self.ends_within(ANEW_LIMIT) {
+            self.is_abandoned.store(true, Ordering::Release);
         }
     }
 
-    fn close(&self, last_word: Option<LastWord>) {
+    fn close(&self, last_word: Option<LastWord>, limit: Duration) {
         *self.host.last_word.lock() = Some(last_word);
         self.host.closes.store(true, Ordering::Release);
         self.host.wake();
-        let began = Instant::now();
-        while !self.thread.is_finished() && began.elapsed() < CLOSE_LIMIT {
-            thread::sleep(LOOK / 5);
-        }
-        if !self.thread.is_finished() {
+        if !self.ends_within(limit) {
             tracing::warn!("the disk is too slow to be closed in good order");
         }
         *self.host.last_word.lock() = Some(None);
+    }
+
+    fn ends_within(&self, limit: Duration) -> bool {
+        let began = Instant::now();
+        while !self.thread.is_finished() && began.elapsed() < limit {
+            thread::sleep(LOOK / 5);
+        }
+        self.thread.is_finished()
     }
 }
 
@@ -250,6 +260,10 @@ impl Host for RealHost {
 
     fn note_appended(&self, appended: Option<Appended>) {
         self.driver.disk_link().note_appended(appended);
+    }
+
+    fn pause(&self, span: Duration) {
+        thread::park_timeout(span);
     }
 
     fn wake(&self) {

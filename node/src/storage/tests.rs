@@ -4,10 +4,12 @@ use std::io::ErrorKind;
 use std::sync::atomic::AtomicU64;
 
 use ringmaster_engine::{Ctx, EngineConfig, Protocol, ReplyBuf, UnixMs, lookup};
-use ringmaster_ring::{BootId, ClusterUuid, MemberId, ShardEpoch, StorageCause, StorageState, StorageStatus};
+use ringmaster_replica::{MemberCoreConfig, Output};
+use ringmaster_ring::{BootId, ClusterUuid, FeatureLevel, MemberId, Ring, ShardEpoch, StorageState, StorageStatus};
 use ringmaster_store::{Fault, Found, MemoryDisk, Store};
 
 use super::*;
+use crate::fixture::{ME, ring_of_one};
 
 const DUTY: DiskDuty = DiskDuty { may_change: true, lineage: 0, is_whole: true, is_urgent: true, is_complete: false };
 
@@ -15,6 +17,8 @@ struct TestHost {
     engine: Arc<Engine>,
     now_ms: AtomicU64,
     duty: Mutex<DiskDuty>,
+    /// A real core, which then names the duty. It gets every lease that it asks for.
+    core: Option<Mutex<MemberCore>>,
     committed: AtomicU64,
     told: Mutex<Vec<Input>>,
 }
@@ -33,7 +37,7 @@ impl Host for TestHost {
     }
 
     fn duty(&self) -> Option<DiskDuty> {
-        Some(*self.duty.lock())
+        self.core.as_ref().map_or_else(|| Some(*self.duty.lock()), |core| core.lock().disk_duty())
     }
 
     fn whole(&self) -> Option<(u64, Held)> {
@@ -51,7 +55,15 @@ impl Host for TestHost {
     }
 
     fn tell(&self, input: Input) {
-        self.told.lock().push(input);
+        self.told.lock().push(input.clone());
+        let Some(core) = &self.core else { return };
+        let mut outputs = Vec::new();
+        core.lock().handle(input, self.now(), &mut outputs);
+        for output in outputs {
+            if let Output::AskLease { ask, .. } = output {
+                self.tell(Input::LeaseGranted { ask, prev_over: true });
+            }
+        }
     }
 
     fn offer(&self, _: Option<(u64, Logs)>) {}
@@ -59,6 +71,10 @@ impl Host for TestHost {
     fn note_appended(&self, _: Option<Appended>) {}
 
     fn wake(&self) {}
+
+    fn pause(&self, span: Duration) {
+        self.now_ms.fetch_add(span.as_millis() as u64, Ordering::Relaxed);
+    }
 }
 
 struct Process {
@@ -71,13 +87,7 @@ struct Process {
 fn config(disk: &MemoryDisk, boot: u64) -> StoreConfig {
     let (cluster, generation) = (ClusterUuid(1), Generation(1));
     let origin = Origin { cluster, generation, shard: ShardId(0), member: MemberId(1), boot: BootId(boot) };
-    StoreConfig {
-        volumes: disk.volumes(),
-        origin,
-        oldest_generation: generation,
-        log_file_bytes: 64 << 10,
-        boots_max: 8,
-    }
+    StoreConfig { volumes: disk.volumes(), origin, log_file_bytes: 64 << 10, boots_max: 8 }
 }
 
 fn found(disk: &MemoryDisk) -> Found {
@@ -85,18 +95,19 @@ fn found(disk: &MemoryDisk) -> Found {
 }
 
 impl Process {
-    fn try_start(disk: &MemoryDisk, boot: u64) -> Result<Self, ringmaster_store::StoreError> {
+    fn start(disk: &MemoryDisk, boot: u64) -> Self {
+        Self::start_with(disk, boot, None)
+    }
+
+    fn start_with(disk: &MemoryDisk, boot: u64, core: Option<MemberCore>) -> Self {
         let engine = Arc::new(Engine::new(EngineConfig { log_bytes_max: 256 << 10, ..EngineConfig::default() }));
         engine.log().begin_epoch(ShardEpoch(1));
         let report = Arc::new(StorageReport::new(SyncMode::EverySecond, false, Arc::clone(&engine)));
         let (now_ms, committed) = (AtomicU64::new(1), AtomicU64::new(u64::MAX));
-        let host = Arc::new(TestHost { engine, now_ms, duty: Mutex::new(DUTY), committed, told: Mutex::default() });
-        let keeper = load::load(Arc::clone(&host) as Arc<dyn Host>, config(disk, boot), Arc::clone(&report), None)?;
-        Ok(Self { host, report, keeper: keeper.unwrap(), disk: disk.clone() })
-    }
-
-    fn start(disk: &MemoryDisk, boot: u64) -> Self {
-        Self::try_start(disk, boot).unwrap()
+        let (duty, core) = (Mutex::new(DUTY), core.map(Mutex::new));
+        let host = Arc::new(TestHost { engine, now_ms, duty, core, committed, told: Mutex::default() });
+        let keeper = load::load(Arc::clone(&host) as Arc<dyn Host>, config(disk, boot), Arc::clone(&report), None);
+        Self { host, report, keeper: keeper.unwrap(), disk: disk.clone() }
     }
 
     fn run(&self, words: &[&str]) -> String {
@@ -298,10 +309,45 @@ fn a_failed_fsync_is_followed_by_new_files_and_a_second_one_ends_the_writing() {
 }
 
 #[test]
-fn a_disk_that_cannot_be_read_is_not_told_as_lost() {
-    let process = process();
-    process.disk.fail_after(1, Fault::Error(ErrorKind::Other, 0));
-    assert!(Process::try_start(&process.disk, 2).is_err());
+fn a_disk_that_cannot_be_read_is_tried_again_for_a_minute_and_then_left_alone() {
+    let mut first = process();
+    first.write(5);
+    first.until_synced();
+    first.disk.fail_after(1, Fault::Error(ErrorKind::Other, 5));
+    assert_eq!(Process::start(&first.disk, 2).end(), Seq(5));
+    let files = first.disk.files();
+    first.disk.fail_after(1, Fault::Error(ErrorKind::Other, 1_000));
+    let mut process = Process::start(&first.disk, 3);
+    process.disk.restart();
+    process.pass(5_000);
+    assert_eq!((process.end(), process.trouble()), (Seq(0), (StorageState::Stopped, Some(StorageCause::Failing))));
+    assert!(process.disk.files() == files);
+}
+
+/// A process that is killed leaves its page cache. Only here does the real core meet a disk that loses pages.
+#[test]
+fn with_always_a_power_cut_at_any_call_loses_nothing_that_the_core_has_committed() {
+    let ring = Arc::new(Ring { feature_level: FeatureLevel::SUPPORTED, ..ring_of_one() });
+    let mut most = Seq(0);
+    for call in 0..60 {
+        let (me, boot, held) = (ME.member, ME.boot, Held::default());
+        let core = MemberCore::new(MemberCoreConfig { me, boot, shard: ShardId(0), drift_ppm: 0, held });
+        let mut process = Process::start_with(&MemoryDisk::new(call), 1, Some(core.with_disk(SyncMode::Always, true)));
+        process.host.tell(Input::Ring(Arc::clone(&ring)));
+        process.disk.fail_after(call, Fault::End);
+        let mut committed = Seq(0);
+        for round in 0..20 {
+            process.write(9);
+            process.host.tell(Input::LogEnd(process.end()));
+            if round % 2 == 0 {
+                process.pass(5);
+            }
+            committed = committed.max(process.host.core.as_ref().unwrap().lock().gate_state().committed);
+        }
+        assert!(process.cut_power() >= committed, "call {call}");
+        most = most.max(committed);
+    }
+    assert!(most >= Seq(100), "only {most} were ever committed");
 }
 
 #[test]

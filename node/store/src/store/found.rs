@@ -65,8 +65,8 @@ impl Store {
 impl StoreConfig {
     fn check_owner(&self, file: &str, found: &Origin) -> Result<(), StoreError> {
         let Origin { cluster, generation, shard, member, boot: _ } = self.origin;
-        let is_own = (found.cluster, found.shard, found.member) == (cluster, shard, member)
-            && (self.oldest_generation..=generation).contains(&found.generation);
+        let is_own =
+            (found.cluster, found.shard, found.member) == (cluster, shard, member) && found.generation <= generation;
         if is_own { Ok(()) } else { Err(StoreError::Foreign { file: file.to_owned(), found: *found }) }
     }
 }

@@ -18,7 +18,7 @@ use std::io;
 use std::sync::Arc;
 
 use ringmaster_engine::Batch;
-use ringmaster_ring::{Generation, Position, Seq};
+use ringmaster_ring::{Position, Seq};
 
 use crate::block::{BlockWriter, Head, Kind};
 use crate::header::{FileKind, Header};
@@ -30,10 +30,8 @@ pub use found::Found;
 #[derive(Clone, Debug)]
 pub struct StoreConfig {
     pub volumes: Volumes,
-    /// This process.
+    /// This process. Files of its member are accepted from earlier generations, too: no generation gives a serial out again.
     pub origin: Origin,
-    /// Files of this generation of the ring and of those up to the present one are accepted: their epochs follow each other.
-    pub oldest_generation: Generation,
     /// A file of the log is closed once it has this size.
     pub log_file_bytes: u64,
     /// How many boots the manifest lists at most.

@@ -92,10 +92,8 @@ fn files_of_anybody_else_are_refused() {
         Origin { shard: ShardId(7), ..own },
         Origin { member: MemberId(7), ..own },
         Origin { generation: Generation(1), ..own },
-        Origin { generation: Generation(3), ..own },
     ] {
-        let error =
-            refusal(&disk, StoreConfig { origin: other, oldest_generation: other.generation, ..config(&disk, 2) });
+        let error = refusal(&disk, StoreConfig { origin: other, ..config(&disk, 2) });
         assert!(matches!(error, StoreError::Foreign { found, .. } if found == origin(1)), "{error}");
     }
     let successor = Origin { generation: Generation(3), ..own };

@@ -17,7 +17,7 @@ pub fn origin(boot: u64) -> Origin {
 
 pub fn config(disk: &MemoryDisk, boot: u64) -> StoreConfig {
     let (volumes, origin) = (disk.volumes(), origin(boot));
-    StoreConfig { volumes, origin, oldest_generation: origin.generation, log_file_bytes: 24 << 10, boots_max: 8 }
+    StoreConfig { volumes, origin, log_file_bytes: 24 << 10, boots_max: 8 }
 }
 
 pub fn engine() -> Engine {
