@@ -1,14 +1,17 @@
 //! What the user of a bucket can see and do at one member: nothing of its neighbours, whatever the command.
 
+use std::io::Read;
 use std::sync::Arc;
 use std::time::Instant;
 
 use ringmaster_engine::{Arity, CommandSpec, Flags, Handler, Keys, UnixMs, commands};
-use ringmaster_node::serve::keep_buckets;
+use ringmaster_node::peer::Secrets;
+use ringmaster_node::serve::{OutsidePort, ServeConfig, keep_buckets};
 use ringmaster_ring::{Bucket, FeatureLevel, Ring, Slot};
 
 use crate::bucket::{PASSWORD, bucket};
-use crate::harness::{Client, Node, PATIENCE};
+use crate::forwarding::Pair;
+use crate::harness::{Client, Node, PATIENCE, SILENCE};
 
 const SHOP: u8 = 16;
 const BLOG: u8 = 17;
@@ -160,7 +163,7 @@ fn a_bucket_is_database_0_to_its_clients_and_none_to_others() {
     assert_eq!(["MULTI", "SELECT 0", "GET k", "EXEC"].map(|request| shop.ask(request))[3], "[OK shop]");
     // Whoever becomes another user leaves the bucket, but not in the middle of a transaction.
     let exec = ["MULTI", "AUTH default any", "GET k", "EXEC"].map(|request| shop.ask(request));
-    assert_eq!(exec[3], "[-ERR a transaction cannot change the bucket shop]");
+    assert_eq!(exec[3], "-EXECABORT Transaction discarded because of previous errors.");
     assert_eq!(["AUTH default any", "GET k"].map(|request| shop.ask(request)), ["OK", "nil"]);
     let mut shop = client_of(&node, "shop");
     assert_eq!(["RESET", "GET k"].map(|request| shop.ask(request)), ["RESET", "nil"]);
@@ -225,4 +228,40 @@ fn a_deleted_bucket_loses_its_connections_and_keys_and_a_namesake_gets_neither()
     keep_buckets(&node.engine, &|| Some(Arc::clone(&ring)), (UnixMs(1), 100), &|_| true);
     assert!(node.engine.bucket_uses().into_keys().eq([BLOG]));
     assert_eq!(blog.ask("GET k"), "v");
+}
+
+#[test]
+fn a_member_whose_ring_is_behind_brings_no_client_into_a_namesake() {
+    let modes: [fn(&mut ServeConfig); 2] =
+        [|_| {}, |config| (config.cluster_mode, config.outside_port) = (true, OutsidePort::At(0))];
+    for mode in modes {
+        let mut pair = Pair::with(mode);
+        pair.publish_ring(|ring| ring.feature_level = FeatureLevel::SUPPORTED);
+        pair.publish_ring(|ring| put(ring, "shop", bucket(SHOP)));
+        for node in [&pair.first, &pair.second] {
+            node.shared.trust(Secrets::parse("ring").unwrap());
+            client_of(node, "shop");
+        }
+        let port = pair.second.handle.as_ref().unwrap().outside_port().unwrap_or(pair.second.port());
+        let (mut far, mut near) = (Client::connect(port), client_of(&pair.first, "shop"));
+        assert_eq!([far.ask(&format!("AUTH shop {PASSWORD}")), far.ask("SET b first")], ["OK", "OK"]);
+        pair.hand_over();
+        assert_eq!(far.ask("SET b first"), "OK", "its own bucket takes it at the next primary");
+        assert_eq!(client_of(&pair.second, "shop").ask("GET b"), "first");
+
+        let port = pair.first.handle.as_ref().unwrap().outside_port();
+        if let Some(port) = port {
+            near = Client::connect(port);
+            assert_eq!(near.ask(&format!("AUTH shop {PASSWORD}")), "OK");
+        }
+        assert_eq!(near.ask("GET b"), "first");
+        let mut witness = client_of(&pair.second, "shop");
+        pair.second.publish_ring(|ring| put(ring, "shop", bucket(18)));
+        witness.expect_closed();
+        assert_eq!(client_of(&pair.second, "shop").ask("SET b second"), "OK");
+        let mut heard = Vec::new();
+        near.send("GET b").stream.set_read_timeout(Some(SILENCE * 3)).unwrap();
+        let _ = near.stream.read_to_end(&mut heard);
+        assert!(!String::from_utf8_lossy(&heard).contains("second"));
+    }
 }

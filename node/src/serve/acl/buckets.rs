@@ -33,7 +33,8 @@ static PERMITTED: LazyLock<Selector> = LazyLock::new(|| {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(in crate::serve) struct OwnBucket {
     pub(in crate::serve) db: u8,
-    uid: String,
+    /// Its name, a zero byte and its UID.
+    pub(super) full_name: Vec<u8>,
 }
 
 pub(super) fn users_of(buckets: &Buckets) -> UsersByName {
@@ -41,7 +42,7 @@ pub(super) fn users_of(buckets: &Buckets) -> UsersByName {
 }
 
 fn user_of(name: &str, bucket: &Bucket) -> User {
-    let own = OwnBucket { db: bucket.db, uid: bucket.uid.clone() };
+    let own = OwnBucket { db: bucket.db, full_name: format!("{name}\0{}", bucket.uid).into_bytes() };
     let mut user = User { on: true, root: PERMITTED.clone(), bucket: Some(own), ..User::new(name.as_bytes()) };
     // Channels belong to no database. No name of a bucket has a colon, so no two buckets have a channel in common.
     let is_plain = name.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'-');

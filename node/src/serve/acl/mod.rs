@@ -93,6 +93,12 @@ impl Acl {
         of_bucket.or_else(|| self.users.read().get(name).cloned())
     }
 
+    /// The user with this [`User::full_name`].
+    pub(super) fn user_by_full_name(&self, full_name: &[u8]) -> Option<Arc<User>> {
+        let user = self.user(full_name).or_else(|| self.user(full_name.split(|byte| *byte == 0).next()?));
+        user.filter(|user| user.full_name() == full_name)
+    }
+
     pub(super) fn default_user(&self) -> Option<Arc<User>> {
         self.user(DEFAULT)
     }

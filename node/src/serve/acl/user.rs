@@ -58,6 +58,11 @@ impl User {
         &self.name
     }
 
+    /// As what one member introduces it to another. That one may have another ring, in which a bucket's name is a namesake's.
+    pub(in crate::serve) fn full_name(&self) -> &[u8] {
+        self.bucket.as_ref().map_or(self.name(), |bucket| &bucket.full_name)
+    }
+
     pub(in crate::serve) fn bucket(&self) -> Option<&OwnBucket> {
         self.bucket.as_ref()
     }

@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use ringmaster_engine::Protocol;
 
 use super::Requests;
-use crate::serve::acl::DEFAULT;
+use crate::serve::acl::{Acl, DEFAULT};
 use crate::serve::pubsub::Kind;
 
 /// What has one value at a time, in the order in which it is set at the next member.
@@ -90,6 +90,16 @@ impl Agreed {
     fn log_in(&mut self, user: &[u8], auth: &[&[u8]]) {
         self.become_user(user);
         self.set(Setting::User, auth);
+    }
+
+    /// Notes which bucket the client's password opens. By its bare name no member lets a client into a bucket.
+    pub(super) fn find_bucket(&mut self, acl: &Acl) {
+        if let Some([_, name, password]) = self.settings.get(&Setting::User).map(Vec::as_slice)
+            && self.user.as_ref() == Some(name)
+            && let Some(user) = acl.authenticate(name, password)
+        {
+            self.become_user(user.full_name());
+        }
     }
 
     /// Notes who the client is, whether it has given a password or not.

@@ -162,7 +162,10 @@ impl Forward {
             Meaning::Unwatches => self.watches &= self.in_transaction,
             // EXEC may set it, or not.
             Meaning::Agrees(_) if self.in_transaction => self.agreed.bind(),
-            Meaning::Agrees(args) => self.agreed.note(&args.iter().map(Vec::as_slice).collect::<Vec<_>>()),
+            Meaning::Agrees(args) => {
+                self.agreed.note(&args.iter().map(Vec::as_slice).collect::<Vec<_>>());
+                self.agreed.find_bucket(&self.thread.shared.acl);
+            }
             Meaning::Resets => {
                 ends = true;
                 self.watches = false;

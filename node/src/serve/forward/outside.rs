@@ -134,7 +134,7 @@ pub(in crate::serve) fn execute_outside(
 
 /// The terms of a client; the same as for the request before it, as a rule.
 pub(super) fn terms_of(session: &mut Session, protocol: Protocol) -> Rc<Terms> {
-    let user = session.has_authenticated().then(|| session.user_name());
+    let user = session.has_authenticated().then(|| session.full_user_name());
     let over_tls = session.client.over_tls.load(Ordering::Relaxed);
     let is_impatient = session.is_impatient;
     if let Some(terms) = &session.shares.terms

@@ -100,7 +100,7 @@ fn forwarded(call: &mut Call<'_>, reply: &mut ReplyBuf) {
     match secrets.and_then(|secrets| Introduction::read(call.args_from(3), shared.holder, secrets)) {
         Some(Introduction { user, addr }) => {
             if let Some(name) = user {
-                let Some(user) = shared.acl.user(&name) else { return reply.error(NEEDS_AUTH) };
+                let Some(user) = shared.acl.user_by_full_name(&name) else { return reply.error(NEEDS_AUTH) };
                 call.session.log_in((user, version), None);
             }
             // The member itself needs some of the files that its own clients leave.

@@ -120,10 +120,6 @@ fn admit(call: &mut Call<'_>, user: &[u8], password: &[u8]) -> Option<&'static s
     // Before the user is looked up: if users change in between, it is looked up again.
     let version = acl.version();
     if let Some(found) = acl.authenticate(user, password) {
-        // The queued commands were permitted in one database, and would be executed in another.
-        if call.session.in_transaction && found.bucket() != call.session.bucket() {
-            return Some("ERR a transaction cannot change the bucket");
-        }
         // Also where this member asks for none: the one that requests are forwarded to may, while a password is introduced.
         let is_kept = !call.thread.config.cluster_mode;
         call.session.log_in((found, version), is_kept.then(|| (user.to_vec(), password.to_vec())));

@@ -266,11 +266,11 @@ impl Session {
             return None;
         }
         let mut agreed = Agreed::default();
-        if self.has_authenticated() {
-            agreed.become_user(self.user().name());
-        }
         if let Some((user, password)) = self.credentials() {
             agreed.note(&[b"AUTH", user, password]);
+        }
+        if self.has_authenticated() {
+            agreed.become_user(self.full_user_name());
         }
         if protocol == Protocol::Resp3 {
             agreed.note(&[b"HELLO", b"3"]);

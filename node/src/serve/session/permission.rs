@@ -94,8 +94,8 @@ impl Session {
         &self.identity.user
     }
 
-    pub(in crate::serve) fn user_name(&self) -> &[u8] {
-        self.identity.user.name()
+    pub(in crate::serve) fn full_user_name(&self) -> &[u8] {
+        self.identity.user.full_name()
     }
 
     /// The bucket whose user the client is.
