@@ -115,6 +115,14 @@ fn a_full_member_takes_no_key_of_a_bucket() {
 }
 
 #[test]
+fn buckets_that_no_longer_fit_into_the_member_evict_and_go_on() {
+    let engine = with_buckets(ROOMY);
+    engine.set_maxmemory(400_000, Eviction::NoEviction);
+    [SHOP, BLOG].into_iter().for_each(|db| fill(&engine, db, 0..4_000));
+    assert!([SHOP, BLOG].iter().all(|db| (170_000..190_000).contains(&engine.bucket_use(*db).bytes)));
+}
+
+#[test]
 fn no_request_grows_a_bucket_far_beyond_its_memory() {
     let engine = with_buckets(BucketLimits { bytes_max: 10_000, ..ROOMY });
     let refusal = run_in(&engine, SHOP, &format!("SET k {}", "x".repeat(10_001)), NOW);

@@ -18,6 +18,8 @@ use crate::time::UnixMs;
 const EVICTIONS_PER_WRITE_MAX: usize = 2_000;
 /// A key with the default time to live ends up to this part of it early, so that keys which were written together do not end together.
 const EARLY_DIVISOR: u64 = 10;
+/// Buckets leave this part of a member's memory free, since they evict only once they are beyond their shares.
+const HEADROOM_DIVISOR: u64 = 10;
 
 /// What holds for a bucket in one shard.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -30,7 +32,11 @@ pub struct BucketLimits {
 
 /// The limits by database. Each is 0 where there is none, and `bytes_max` where there is no bucket.
 #[derive(Debug)]
-pub(super) struct Buckets([Limits; 256]);
+pub(super) struct Buckets {
+    limits: [Limits; 256],
+    /// The sum of all `bytes_max`.
+    promised_bytes: AtomicU64,
+}
 
 #[derive(Debug, Default)]
 struct Limits {
@@ -43,13 +49,13 @@ struct Limits {
 
 impl Default for Buckets {
     fn default() -> Self {
-        Self(std::array::from_fn(|_| Limits::default()))
+        Self { limits: std::array::from_fn(|_| Limits::default()), promised_bytes: AtomicU64::new(0) }
     }
 }
 
 impl Buckets {
     fn of(&self, db: u8) -> Option<BucketLimits> {
-        let Limits { bytes_max, ttl_default_ms, ttl_max_ms, evict_lane: _ } = self.0.get(usize::from(db))?;
+        let Limits { bytes_max, ttl_default_ms, ttl_max_ms, evict_lane: _ } = self.limits.get(usize::from(db))?;
         let read = |limit: &AtomicU64| Some(limit.load(Ordering::Relaxed)).filter(|limit| *limit > 0);
         Some(BucketLimits {
             bytes_max: read(bytes_max)?,
@@ -59,14 +65,18 @@ impl Buckets {
     }
 
     fn next_lane(&self, db: u8) -> usize {
-        self.0.get(usize::from(db)).map_or(0, |limits| limits.evict_lane.fetch_add(1, Ordering::Relaxed) % LANE_COUNT)
+        self.limits
+            .get(usize::from(db))
+            .map_or(0, |limits| limits.evict_lane.fetch_add(1, Ordering::Relaxed) % LANE_COUNT)
     }
 }
 
 impl Engine {
     /// From now on these are the buckets, by their databases. Others take no more data.
     pub fn set_buckets(&self, buckets: &BTreeMap<u8, BucketLimits>) {
-        for (db, limits) in (0..=u8::MAX).zip(&self.buckets.0) {
+        let promised_bytes = buckets.values().map(|given| given.bytes_max).fold(0, u64::saturating_add);
+        self.buckets.promised_bytes.store(promised_bytes, Ordering::Relaxed);
+        for (db, limits) in (0..=u8::MAX).zip(&self.buckets.limits) {
             let given = buckets.get(&db);
             limits.ttl_default_ms.store(given.and_then(|given| given.ttl_default_ms).unwrap_or(0), Ordering::Relaxed);
             limits.ttl_max_ms.store(given.and_then(|given| given.ttl_max_ms).unwrap_or(0), Ordering::Relaxed);
@@ -108,9 +118,13 @@ impl Engine {
         }
     }
 
-    /// A bucket's share of memory here; 0 where there is no such bucket.
+    /// A bucket's share of memory here; 0 where there is no such bucket. All shares shrink alike where the member has too little for them.
     pub fn bucket_bytes_max(&self, db: u8) -> usize {
-        self.buckets.of(db).map_or(0, |limits| usize::try_from(limits.bytes_max).unwrap_or(usize::MAX))
+        let Some(BucketLimits { bytes_max, .. }) = self.buckets.of(db) else { return 0 };
+        let (limit, promised) = (self.maxmemory_bytes(), self.buckets.promised_bytes.load(Ordering::Relaxed));
+        let room = limit - limit / HEADROOM_DIVISOR;
+        let (part, whole) = if limit > 0 && promised > room { (room, promised) } else { (1, 1) };
+        usize::try_from(u128::from(bytes_max) * u128::from(part) / u128::from(whole)).unwrap_or(usize::MAX).max(1)
     }
 
     /// Evicts keys of a bucket before a write of so many bytes, or refuses that.
@@ -162,7 +176,8 @@ impl Engine {
     }
 
     fn is_over_share(&self, db: u8) -> bool {
-        self.buckets.of(db).is_some_and(|limits| self.common.tallies.bytes(db) > limits.bytes_max)
+        let bytes_max = self.bucket_bytes_max(db) as u64;
+        bytes_max > 0 && self.common.tallies.bytes(db) > bytes_max
     }
 
     /// Evicts at most `budget` keys of a bucket while it is beyond its share, in lanes that nobody holds. Returns how many went.
