@@ -42,6 +42,13 @@ impl Txn<'_> {
         Ok(())
     }
 
+    /// For a value that came from another key: its `cas` may be one that a client holds for this key.
+    pub(super) fn forget_cas(&mut self, key: &Key<'_>) {
+        if let Some(marks) = self.peek(key).map(|entry| entry.marks()).filter(|marks| marks.cas != 0) {
+            self.write(key, &Change::Mark { marks: Marks { cas: 0, ..marks } });
+        }
+    }
+
     /// Gives a key a value that was worked out from its present one. Its expiry, tags and marks stay, but for `cas`, which names a value.
     pub(crate) fn replace_string(&mut self, key: &Key<'_>, value: &[u8]) {
         let kept = self.peek(key).map(|entry| (entry.expires_at(), entry.marks(), entry.extension().tags.to_vec()));

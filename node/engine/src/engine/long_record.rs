@@ -68,6 +68,7 @@ impl Txn<'_> {
         if let Some(first) = &mut self.first {
             first.record = record;
         }
+        self.forget_cas(to);
         Ok(())
     }
 }

@@ -328,6 +328,7 @@ impl<'e> Txn<'e> {
         let entry = entry.renamed(to.db, to.bytes);
         entry.describe(|change| self.note(&Effect::Keyed { db: to.db, key: to.bytes, change }));
         self.lane_mut(to).put(to, entry, now);
+        self.forget_cas(to);
         if self.engine.observed.is_on() {
             self.tell(from, &Change::Del);
             self.tell(to, &Change::Put { value: b"", expires_at: None });
