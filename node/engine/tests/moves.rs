@@ -341,6 +341,7 @@ proptest! {
             prop_assert_eq!((engine.used_bytes(), engine.imports()), (0, vec![]));
         }
         replicate(target, target_replica);
+        common::sweep_tags(target_replica);
         prop_assert_eq!((target_replica.used_bytes(), target_replica.imports()), (0, vec![]));
     }
 }

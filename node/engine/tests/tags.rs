@@ -348,5 +348,5 @@ fn records_with_tags_have_the_bytes_that_they_always_had() {
     flush_tag(&engine, 3, &ALL_SLOTS, "row:7");
     let batch = engine.log().read_after(before, 1 << 20).unwrap().unwrap();
     let text: String = batch.bytes.iter().map(|byte| format!("{byte:02x}")).collect();
-    assert_eq!(text, "GOLDEN");
+    assert_eq!(text, "17011500016b82d095ffbc3109007dba4f78d99f875201760e0154037dba4f78d99f875200ff7f");
 }
