@@ -104,6 +104,20 @@ fn each_refusal_names_its_cause_and_holds_up_no_other_bucket() {
 }
 
 #[test]
+fn a_user_with_the_name_of_a_bucket_holds_up_no_other_user() {
+    let (mut bed, mut world) = (bed(CLOSED), world(CLOSED));
+    bed.follow(&[wanted("shop", "")]);
+    world.settle(60);
+    world.ring = bed.observed.ring;
+    world.surroundings.passwords_of_users = Some(Default::default());
+    world.cluster.spec.auth.users =
+        serde_yaml::from_str("[{name: ann, rules: nopass}, {name: shop, rules: nopass}]").unwrap();
+    let conditions = world.settle(10).status.conditions;
+    assert!(conditions.iter().any(|condition| condition.reason == "NameTaken"), "{conditions:?}");
+    assert!(world.ring.unwrap().users.users.keys().eq(["ann"]));
+}
+
+#[test]
 fn a_password_that_is_on_its_way_to_the_members_does_not_count() {
     let mut bed = bed("");
     bed.observed.cluster.spec.auth = serde_yaml::from_str("{passwordSecret: {name: admin}}").unwrap();

@@ -38,6 +38,9 @@ fn of_resource<'a>(ring: &'a Ring, name: &str) -> Option<&'a RingUser> {
 pub(super) fn follow(view: &View<'_>, ring: &Ring, draft: &mut Draft) {
     let Some(passwords) = &view.observed.surroundings.passwords_of_users else { return };
     for User { name, password_secret, .. } in &view.spec.users {
+        if ring.buckets.buckets.contains_key(name) {
+            draft.warn("NameTaken", format!("the user {name} is left out, because a bucket has that name: rename it"));
+        }
         if let (Some(wanted), Some(Err(problem))) = (password_secret, of(name, passwords)) {
             let missing = what_is_missing(&problem, wanted, &view.spec.namespace, "auth.users");
             draft.warn("PasswordMissing", format!("the user {name} has no new password: {missing}"));
@@ -118,7 +121,8 @@ fn wanted(view: &View<'_>, ring: &Ring, passwords: &Passwords) -> BTreeMap<Strin
         let rules = rules_of(user, passwords).or_else(former).or_else(|| shut_out(user).filter(|_| is_new))?;
         Some((user.name.clone(), rules))
     });
-    let mut wanted: BTreeMap<_, _> = rules.collect();
+    // The ring would refuse the whole change.
+    let mut wanted: BTreeMap<_, _> = rules.filter(|(name, _)| !ring.buckets.buckets.contains_key(name)).collect();
     // A member that was made without the file of `auth.passwordSecret` would ask for no password at all.
     let lacks_file = ring.members.values().any(|member| member.is_active() && view.is_outdated(member));
     if let Some(user) = of_resource(ring, DEFAULT).filter(|_| view.spec.password.is_some() && lacks_file) {
