@@ -907,6 +907,11 @@ spec:
                     format: int32
                     type: integer
                 type: object
+              featureLevel:
+                description: The feature level that the ring has reached in this generation. Members can only go back to an image that supports it.
+                format: int64
+                nullable: true
+                type: integer
               image:
                 default: ''
                 description: The image from which members are created, once its canary has passed.
