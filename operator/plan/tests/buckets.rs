@@ -181,6 +181,7 @@ fn a_cluster_without_buckets_can_offer_memcached() {
         own_node_required: false,
         zone: None,
         packs: false,
+        on_openshift: false,
         shuns: Vec::new(),
         avoids: Vec::new(),
         data: Bytes(0),
