@@ -31,10 +31,10 @@ impl Ring {
             return bad("the next serial was given out already");
         }
         let holds_data = |founder: &FoundingMember| {
-            founder.presence.disk.as_ref().is_some_and(|disk| disk.position != Position::default())
+            founder.presence.disk.as_ref().is_some_and(|disk| disk.is_loading || disk.position != Position::default())
         };
         if formation.members.values().any(holds_data) {
-            return bad("a founder has data on its disk");
+            return bad("a founder has data on its disk, or still reads it");
         }
         let mut members = BTreeMap::new();
         for (id, founding) in &formation.members {

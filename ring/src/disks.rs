@@ -8,7 +8,9 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use crate::{Acks, BootId, Holder, MemberId, Position, Rejection, Ring, Rule, Settings, Shard, ShardEpoch, ShardId};
+use crate::{
+    Acks, BootId, Holder, Member, MemberId, Position, Rejection, Ring, Rule, Settings, Shard, ShardEpoch, ShardId,
+};
 
 /// How many boots a disk names at most. A process that adds one more drops the second: the first is the last that changed the files.
 pub const DISK_BOOTS_MAX: usize = 32;
@@ -26,12 +28,15 @@ pub enum SyncMode {
     Always,
 }
 
-/// What a process found on its disk. It stays the same for as long as the process lives.
+/// What a process found on its disk. Once that is loaded, it stays the same for as long as the process lives.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct DiskClaim {
     /// The disk outlives the member's pod: a later process may bring it back.
     pub lasts: bool,
+    /// The process still reads the disk, and will announce what it found.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_loading: bool,
     /// The earlier processes whose data the disk holds. None where it is new, damaged, another member's, or in the middle of a full sync.
     pub boots: Vec<DiskBoot>,
     /// How far that data goes.
@@ -93,8 +98,9 @@ pub struct CountingDisk {
 pub enum Prospect {
     /// A process of the in-sync set is not proven gone.
     MayLive,
-    /// The processes of these in-sync members are gone, and their disks may come back. If none does within [`Settings::disk_wait`], the shard goes on
-    /// from `best`. Without one [`Settings::on_data_loss`] decides then.
+    /// The processes of these in-sync members are gone, and their disks may come back, or are being loaded. If none comes within
+    /// [`Settings::disk_wait`], the shard goes on from `best`. Without one [`Settings::on_data_loss`] decides then. That time does not run
+    /// [while a disk is loaded](Ring::loads_disk).
     AwaitsDisks { members: Vec<MemberId>, best: Option<CountingDisk> },
     /// The ring's leader has it go on from this disk.
     Recovers(CountingDisk),
@@ -133,11 +139,18 @@ impl Settings {
     }
 }
 
+impl Member {
+    fn loads_disk(&self) -> bool {
+        let present = self.present.as_ref().filter(|present| self.gone != Some(present.boot));
+        present.and_then(|present| present.disk.as_ref()).is_some_and(|claim| claim.is_loading)
+    }
+}
+
 impl Shard {
     /// The disk of the process `holder`, if it counts: the in-sync set names one of its boots (rule D1), and its data is not void (rule D6).
     #[must_use]
     pub fn counts(&self, holder: Holder, claim: &DiskClaim, acks: Acks) -> Option<CountingDisk> {
-        let DiskClaim { lasts: _, boots, position, written_ms } = claim;
+        let DiskClaim { lasts: _, is_loading: _, boots, position, written_ms } = claim;
         let is_named = |of: &&DiskBoot| self.holds(Holder { member: holder.member, boot: of.boot });
         let is_complete = match boots.iter().find(|of| is_named(of) || !Rule::DiskNamesBoot.holds()) {
             Some(named) => named.is_complete,
@@ -191,26 +204,39 @@ impl Ring {
         })
     }
 
-    /// Whether the member's newest process is gone, and has left a disk that would count.
+    /// Whether a member of the shard's in-sync set has a process that reads its disk, and is not known to be gone.
+    #[must_use]
+    pub fn loads_disk(&self, shard: &Shard) -> bool {
+        shard.in_sync.keys().filter_map(|id| self.members.get(id)).any(Member::loads_disk)
+    }
+
+    /// Whether the member's newest process reads its disk, or is gone and has left one that may count.
     fn awaits_disk(&self, id: MemberId, shard: &Shard) -> bool {
         let Some(member) = self.members.get(&id) else { return false };
+        if member.loads_disk() {
+            return true;
+        }
         let Some(present) = member.present.as_ref().filter(|present| member.gone == Some(present.boot)) else {
             return false;
         };
         let holder = Holder { member: id, boot: present.boot };
         let would_count = |claim| shard.holds(holder) || shard.counts(holder, claim, self.settings.acks).is_some();
-        present.disk.as_ref().is_some_and(|claim| claim.lasts && would_count(claim))
+        present.disk.as_ref().is_some_and(|claim| claim.lasts && (claim.is_loading || would_count(claim)))
     }
 
-    /// Changes a member. If that adds a disk that counts or takes one away, what was decided about its shard before is refused (rule D5).
+    /// Changes a member. If that adds a disk that counts or is loaded, or takes one away, what was decided about its shard before is refused (rule D5).
     pub(crate) fn minding_disk(
         &mut self,
         member: MemberId,
         change: impl FnOnce(&mut Self) -> Result<(), Rejection>,
     ) -> Result<(), Rejection> {
-        let before = self.counting_disk(member);
+        let disk = |ring: &Self| {
+            let is_in_sync = ring.shard_of_member(member).is_some_and(|(_, shard)| shard.in_sync.contains_key(&member));
+            (ring.counting_disk(member), is_in_sync && ring.members.get(&member).is_some_and(Member::loads_disk))
+        };
+        let before = disk(self);
         change(self)?;
-        if self.counting_disk(member) != before
+        if disk(self) != before
             && Rule::DisksRaiseVersion.holds()
             && let Some(shard) = self.members.get(&member).and_then(|member| self.shards.get_mut(&member.shard?))
         {
@@ -241,7 +267,7 @@ pub struct StorageStatus {
 /// What a member does with its disk.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum StorageState {
-    /// Reads what an earlier process left. The member is not announced before that is done.
+    /// Reads what an earlier process left.
     #[default]
     Loading,
     /// The disk holds a whole copy, and follows the log.

@@ -20,7 +20,7 @@ fn process(member: u32, nth: u64) -> Holder {
 /// A volume that holds what the member's first process had, up to `position`.
 fn claim(member: u32, position: Position, is_complete: bool) -> DiskClaim {
     let boots = vec![DiskBoot { boot: process(member, 1).boot, is_complete }];
-    DiskClaim { lasts: true, boots, position, written_ms: 1_800_000_000_000 }
+    DiskClaim { lasts: true, is_loading: false, boots, position, written_ms: 1_800_000_000_000 }
 }
 
 fn presence(holder: Holder, disk: DiskClaim, level: FeatureLevel) -> Presence {

@@ -58,10 +58,10 @@ impl<E: Env> Control<E> {
             self.driver.fail(&error.to_string());
             return true;
         }
-        // Without its claim the disk would count as lost. The core is asked last: it has gone once this member's part has ended.
         let is_loading = self.driver.inspect(MemberCore::is_loading) == Some(true);
         let presence = self.presence().at(ring.feature_level);
-        if is_loading || (self.config.shard.is_some() && self.driver.inspect(|_| ()).is_none()) {
+        // The core has gone once this member's part has ended, and with it the claim: the disk would count as lost.
+        if self.config.shard.is_some() && self.driver.inspect(|_| ()).is_none() {
             return false;
         }
         if member.present.as_ref() != Some(&presence) {
@@ -87,7 +87,8 @@ impl<E: Env> Control<E> {
             tracing::info!(?proposed, "asked to be replaced");
             return false;
         }
-        true
+        // What the disk held is to be announced soon.
+        !is_loading
     }
 
     /// Whether a later process of this member has announced itself. This one holds no role any more, and proposes nothing.

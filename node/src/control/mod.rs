@@ -433,7 +433,7 @@ impl<E: Env> Control<E> {
             address: address.clone(),
             feature_level: *feature_level,
             pod: pod.clone(),
-            disk: self.driver.inspect(|core| core.disk_claim().cloned()).flatten(),
+            disk: self.driver.inspect(MemberCore::disk_claim).flatten(),
         };
         presence.at(*feature_level)
     }

@@ -4,6 +4,9 @@ use std::time::Duration;
 
 use ringmaster_ring::{CountingDisk, Prospect, Ring, Rule, ShardChange, ShardId};
 
+/// How long a shard that has a disk to go on from waits for another one that is being loaded. That process may end in each attempt.
+const LOAD_WAIT: Duration = Duration::from_secs(15 * 60);
+
 /// What the disks of a shard allow.
 #[derive(Debug)]
 pub(super) enum ByDisks {
@@ -19,7 +22,10 @@ pub(super) fn by_disks(ring: &Ring, id: ShardId, answers: impl Fn(&CountingDisk)
     let there = ring.counting_disks(id).filter(answers).max_by_key(CountingDisk::rank);
     let recover =
         |disk: CountingDisk| ByDisks::Recover(ShardChange::Recover { on: disk.holder, position: disk.position });
-    let has_waited = waited >= ring.settings.disk_wait();
+    let has_waited = match ring.shards.get(&id).is_some_and(|shard| ring.loads_disk(shard)) {
+        true => there.is_some() && waited >= ring.settings.disk_wait().max(LOAD_WAIT),
+        false => waited >= ring.settings.disk_wait(),
+    };
     match (ring.prospect(id), there) {
         (_, Some(disk)) if disk.is_complete => recover(disk),
         (Some(Prospect::MayLive), Some(disk)) if !Rule::RecoveryWaitsForAll.holds() => recover(disk),

@@ -25,8 +25,8 @@ struct Watched {
     is_replaced: bool,
     /// Since when there is reason to look for a successor.
     suspected_at: Option<Mono>,
-    /// Since when every in-sync process of the shard is proven gone.
-    without_copy_since: Option<Mono>,
+    /// Since when every in-sync process of the shard is proven gone, and whether a disk has been loaded all that time or none of it.
+    without_copy_since: Option<(Mono, bool)>,
 }
 
 /// What the last probe of a member found, and when.
@@ -104,7 +104,9 @@ impl Watch {
             let is_gone =
                 |(member, boot): (&MemberId, &BootId)| ring.is_superseded(Holder { member: *member, boot: *boot });
             if let Some(watched) = self.primaries.get_mut(id).filter(|_| shard.in_sync.iter().all(is_gone)) {
-                watched.without_copy_since.get_or_insert(now);
+                let loads = ring.loads_disk(shard);
+                let before = watched.without_copy_since.filter(|(_, loaded)| *loaded == loads);
+                watched.without_copy_since = before.or(Some((now, loads)));
             }
         }
         self.found.retain(|member, _| ring.members.contains_key(member));
@@ -177,7 +179,7 @@ impl Watch {
     /// For how long this leader has known that every in-sync process of the shard is gone.
     pub(super) fn without_copy_for(&self, shard: ShardId, now: Mono) -> Duration {
         let since = self.primaries.get(&shard).and_then(|watched| watched.without_copy_since);
-        since.map_or(Duration::ZERO, |since| now.since(since))
+        since.map_or(Duration::ZERO, |(since, _)| now.since(since))
     }
 
     /// How far the data of a process goes that was found alive lately.

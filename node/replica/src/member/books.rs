@@ -46,6 +46,10 @@ impl DiskBook {
         self.said.synced.is_some_and(|synced| synced >= seq)
     }
 
+    fn is_current(&self, now: Mono) -> bool {
+        !self.said.is_stopped && self.current_at.is_some_and(|at| now.since(at) <= DISK_LAG_MAX)
+    }
+
     /// The replica will acknowledge nothing more.
     fn holds_up(&self) -> bool {
         self.said.syncs_first && self.said.is_stopped
@@ -56,8 +60,7 @@ impl DiskBook {
         if self.said.is_stopped {
             return !self.said.syncs_first;
         }
-        let is_current = self.current_at.is_some_and(|at| now.since(at) <= DISK_LAG_MAX);
-        (is_current && self.has(disk_mark)) || !Rule::AdditionNeedsDisk.holds()
+        (self.is_current(now) && self.has(disk_mark)) || !Rule::AdditionNeedsDisk.holds()
     }
 }
 
@@ -204,6 +207,11 @@ impl Books {
         self.needed(me, shard).all(|replica| self.disk(replica).is_none_or(|disk| disk.has(seq)))
     }
 
+    /// Whether the replica has a disk, and that is no further behind than `everySecond` allows.
+    pub(super) fn disk_keeps_up(&self, replica: Holder, now: Mono) -> bool {
+        self.disk(replica).is_some_and(|disk| disk.is_current(now))
+    }
+
     fn disk(&self, replica: Holder) -> Option<&DiskBook> {
         self.replicas.get(&replica.member)?.disk.as_ref()
     }
@@ -227,7 +235,9 @@ impl Books {
         if book.boot != from.boot || book.stream != Some(stream) {
             return false;
         }
-        book.acked = book.acked.max(Some(seq));
+        // A replica that begins to sync first has acknowledged more than its disk has.
+        let begins = disk.is_some_and(|said| said.syncs_first) && !book.disk.is_some_and(|disk| disk.said.syncs_first);
+        book.acked = book.acked.filter(|_| !begins).max(Some(seq));
         book.disk = disk.map(|said| DiskBook::after(book.disk, said, self.mark, now));
         book.heard_at = now;
         if book.waiting.is_some_and(|(waiting, _)| seq >= waiting) {

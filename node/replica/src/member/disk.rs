@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use ringmaster_ring::{Acks, DiskBoot, DiskClaim, Holder, Ring, Rule, Seq, Shard, ShardChange, SyncMode};
+use ringmaster_ring::{Acks, DiskBoot, DiskClaim, Feature, Holder, Ring, Rule, Seq, Shard, ShardChange, SyncMode};
 use serde::{Deserialize, Serialize};
 
 use super::leave::End;
@@ -13,6 +13,11 @@ use super::log::Data;
 use super::{Held, MemberCore, Output};
 use crate::Mono;
 use crate::time::millis;
+
+/// With `everySecond`, a primary hands over once a write has waited so long for its disk.
+const UNSYNCED_MAX: Duration = Duration::from_secs(3);
+/// A disk that writes have waited for so many times `copyLagMs` counts as stopped: its thread cannot say so from within a call.
+const LAGS_TO_HANG: u32 = 5;
 
 /// What the thread that writes the files has to go by.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -51,19 +56,25 @@ pub(super) struct Disk {
     lineage: u64,
     synced: Option<Seq>,
     is_stopped: bool,
-    /// Where the log ended when every copy of the shard had been asked to end. From then on this process syncs first (rule D9).
-    closes_from: Option<Seq>,
+    is_hung: bool,
+    /// Where the log ended when this process began to sync first: with `always` once the ring knows of disks (rule D3), and otherwise once every copy
+    /// of the shard was asked to end (rule D9).
+    syncs_first_from: Option<Seq>,
     /// A sequence that is not synced, and since when.
     waiting: Option<(Seq, Mono)>,
 }
 
 impl Disk {
     fn syncs_first(&self) -> bool {
-        self.sync == SyncMode::Always || self.closes_from.is_some()
+        self.syncs_first_from.is_some()
     }
 
     fn has(&self, seq: Seq) -> bool {
         self.synced.is_some_and(|synced| synced >= seq)
+    }
+
+    fn has_waited(&self, now: Mono, span: Duration) -> bool {
+        self.waiting.is_some_and(|(_, since)| now.since(since) > span)
     }
 
     pub(super) fn forgive(&mut self, gap: Duration) {
@@ -86,13 +97,14 @@ impl MemberCore {
             lineage: 0,
             synced: None,
             is_stopped: false,
-            closes_from: None,
+            is_hung: false,
+            syncs_first_from: None,
             waiting: None,
         };
         Self { disk: Some(disk), ..self }
     }
 
-    /// Whether the files are still being read. The process must not be announced meanwhile: its disk would count as lost.
+    /// Whether the files are still being read.
     #[must_use]
     pub fn is_loading(&self) -> bool {
         self.disk.as_ref().is_some_and(|disk| disk.claim.is_none())
@@ -100,8 +112,9 @@ impl MemberCore {
 
     /// What this process announces of its disk.
     #[must_use]
-    pub fn disk_claim(&self) -> Option<&DiskClaim> {
-        self.disk.as_ref()?.claim.as_ref()
+    pub fn disk_claim(&self) -> Option<DiskClaim> {
+        let Disk { claim, lasts, .. } = self.disk.as_ref()?;
+        claim.clone().or(Some(DiskClaim { lasts: *lasts, is_loading: true, ..DiskClaim::default() }))
     }
 
     /// None without a disk.
@@ -114,7 +127,7 @@ impl MemberCore {
             lineage: disk.lineage,
             is_whole: self.log.data == Data::Whole,
             is_urgent: disk.syncs_first() || imports,
-            is_complete: disk.sync == SyncMode::Always || disk.closes_from.is_some_and(|end| disk.has(end)),
+            is_complete: disk.syncs_first_from.is_some_and(|end| disk.has(end)),
         })
     }
 
@@ -128,7 +141,8 @@ impl MemberCore {
     pub(super) fn on_loaded(&mut self, held: Held, boots: Vec<DiskBoot>, written_ms: u64) {
         let Some(disk) = self.disk.as_mut().filter(|disk| disk.claim.is_none()) else { return };
         self.log.reset(held.history, held.end);
-        disk.claim = Some(DiskClaim { lasts: disk.lasts, boots, position: self.log.position(), written_ms });
+        let position = self.log.position();
+        disk.claim = Some(DiskClaim { lasts: disk.lasts, is_loading: false, boots, position, written_ms });
     }
 
     pub(super) fn on_synced(&mut self, lineage: u64, seq: Seq, out: &mut Vec<Output>) {
@@ -153,7 +167,7 @@ impl MemberCore {
             disk.lineage = disk.lineage.saturating_add(1);
             disk.synced = None;
             disk.waiting = None;
-            disk.closes_from = disk.closes_from.map(|_| Seq(0));
+            disk.syncs_first_from = disk.syncs_first_from.map(|_| Seq(0));
         }
     }
 
@@ -175,10 +189,14 @@ impl MemberCore {
             Some(_) | None => Some((end, now)),
         };
 
+        disk.is_hung = disk.has_waited(now, millis(ring.settings.copy_lag_ms_max) * LAGS_TO_HANG);
+
         let is_asked = matches!(self.end, Some(End::Asked(_)));
-        let may_close = is_asked && disk.closes_from.is_none() && disk.synced.is_some() && !disk.is_stopped;
-        if may_close && ring.settings.acks == Acks::InSync && shard.is_some_and(|shard| all_end(ring, shard, self.me)) {
-            disk.closes_from = Some(end);
+        let may_close = is_asked && disk.synced.is_some() && !disk.is_stopped && ring.settings.acks == Acks::InSync;
+        let closes = may_close && shard.is_some_and(|shard| all_end(ring, shard, self.me));
+        // An older primary would never find a replica in sync that is always behind by a sync.
+        if ring.has(Feature::Storage) && (disk.sync == SyncMode::Always || closes) {
+            disk.syncs_first_from.get_or_insert(end);
         }
     }
 
@@ -213,21 +231,26 @@ impl MemberCore {
 
     /// Whether no write could be answered here, since it would never be synced.
     pub(super) fn disk_refuses_writes(&self) -> bool {
-        self.disk.as_ref().is_some_and(|disk| disk.syncs_first() && disk.is_stopped)
+        self.disk.as_ref().is_some_and(|disk| disk.syncs_first() && (disk.is_stopped || disk.is_hung))
     }
 
-    /// The handover that a primary asks for whose writes wait for a disk that has stopped, or is as late as no replica may be.
+    /// The handover that a primary asks for whose disk has stopped or is late. Otherwise its writes would wait, or a disk that is far behind might
+    /// be the last in the set.
     pub(super) fn hand_over_for_disk(&self, ring: &Ring, shard: &Shard, now: Mono) -> Option<ShardChange> {
-        let disk = self.disk.as_ref().filter(|disk| disk.syncs_first())?;
+        let disk = self.disk.as_ref()?;
         let books = self.books.as_ref().filter(|_| self.is_primary(shard) && !ring.is_superseded(self.me))?;
         let lag_max = millis(ring.settings.copy_lag_ms_max);
-        let is_late = disk.waiting.is_some_and(|(_, since)| now.since(since) > lag_max);
-        if !(disk.is_stopped || is_late) || shard.pending_from.is_some() {
+        let is_late = match disk.syncs_first() {
+            true => disk.is_stopped || disk.has_waited(now, lag_max),
+            false => disk.has_waited(now, UNSYNCED_MAX),
+        };
+        if !is_late || shard.pending_from.is_some() {
             return None;
         }
         let in_sync = shard.in_sync.iter().map(|(member, boot)| Holder { member: *member, boot: *boot });
         let able =
             in_sync.filter(|replica| replica.member != self.me.member && books.keeps_up(*replica, ring, now, lag_max));
+        let able = able.filter(|replica| disk.syncs_first() || books.disk_keeps_up(*replica, now));
         let leaves = |replica: &Holder| ring.members.get(&replica.member).is_some_and(|member| member.leaving);
         able.min_by_key(|replica| (leaves(replica), replica.member)).map(|to| ShardChange::Handover { to })
     }

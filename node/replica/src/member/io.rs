@@ -82,6 +82,7 @@ pub enum Input {
     Stay,
 
     /// The files are read, and the data is `held`. Before this is given in, all of it is synced and the disk names this process, unless that fails.
+    /// It names it as complete only with `sync: always`, and if an earlier boot is: the ring knows of disks then.
     Loaded {
         held: Held,
         /// As in [`DiskClaim`](ringmaster_ring::DiskClaim).

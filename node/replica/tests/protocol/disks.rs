@@ -97,7 +97,7 @@ const SEEDS: u64 = 60;
 #[test]
 fn with_sync_always_no_power_cut_loses_a_write() {
     let (recoveries, inexact) = run_seeds(&[Always], "with_sync_always");
-    assert!(inexact <= recoveries / 10, "only a disk that could not name its process is not complete");
+    assert!(inexact <= recoveries / 10, "only a disk that has not named its process as complete yet is not");
 }
 
 #[test]
@@ -175,9 +175,13 @@ fn configure(world: &mut World, change: impl FnOnce(&mut Settings)) {
 }
 
 fn acknowledged_write(world: &mut World, at: usize) {
+    acknowledged_write_within(world, at, 50);
+}
+
+fn acknowledged_write_within(world: &mut World, at: usize, ms: u64) {
     let before = world.ledger.acknowledged;
     world.write(at);
-    world.run_ms(50);
+    world.run_ms(ms);
     assert_eq!(world.ledger.acknowledged, before + 1, "{}", told(world));
 }
 
@@ -410,4 +414,61 @@ fn with_sync_always_a_spare_joins_while_clients_write_without_a_pause() {
         world.run_ms(3);
     }
     assert!(world.shard().holds(world.holder(spare)), "{}", told(&world));
+}
+
+#[test]
+fn a_disk_that_takes_long_to_load_is_not_given_up() {
+    let mut world = begun(1, Always);
+    world.filter(Fate::Hold, |e| e.to == 0 && matches!(e.packet, Packet::Loaded));
+    [0, 1].into_iter().for_each(|index| world.power_off(index, 300 * MS));
+    world.lose_disk(1);
+    assert!(world.commit(&Command::Gone(world.holder(0))));
+    world.run_ms(5_000);
+    assert_eq!((recovery(&world), world.serving()), ((None, 0, 0), vec![]));
+    world.release_held();
+    world.run_ms(2_000);
+    assert_eq!((recovery(&world), world.serving()), ((Some(true), 0, 0), vec![0]));
+}
+
+#[test]
+fn with_sync_always_a_spare_joins_a_ring_that_knows_of_no_disks_yet_and_is_complete_once_it_does() {
+    let setup =
+        Setup { shards: 1, data: 1, copies: 2, witnesses: 2, drift_ppm: 1_000, failover_after_ms: 150, seed: 1 };
+    let mut world = World::at_level(&setup, &[Always], FeatureLevel(7));
+    world.sync_ms_max = 30;
+    world.run_ms(500);
+    let spare = world.reserve().unwrap();
+    for _ in 0..200 {
+        world.write(0);
+        world.run_ms(3);
+    }
+    assert!(world.shard().holds(world.holder(spare)), "{}", told(&world));
+    world.level = Feature::Storage.level();
+    world.run_ms(1_000);
+    acknowledged_write_within(&mut world, 0, 200);
+    cut(&mut world, &[0, spare], 1);
+    assert_eq!(recovery(&world), (Some(true), 0, 0));
+}
+
+#[test]
+fn with_sync_every_second_a_primary_whose_disk_has_stopped_hands_over_to_a_disk_that_works() {
+    let mut world = begun(1, EverySecond);
+    world.stop_disk(0, true);
+    acknowledged_write(&mut world, 0);
+    world.run_ms(4_000);
+    assert_eq!((world.serving(), world.shard().in_sync.len(), world.shard().epoch), (vec![1], 2, ShardEpoch(2)));
+}
+
+#[test]
+fn with_sync_always_reads_are_served_while_every_disk_hangs() {
+    let mut world = begun(1, Always);
+    [0, 1].into_iter().for_each(|index| world.filter(Fate::Hold, stores(index)));
+    world.write(0);
+    world.run_ms(8_000);
+    let primary = world.shard().primary.member.0 as usize;
+    let now = world.clock(primary);
+    assert_eq!(world.nodes[primary].gate.may_execute(Access::Write, now), Admission::Refused);
+    assert!(world.read(primary, Access::Read, now));
+    world.run_ms(10);
+    assert_eq!((world.ledger.reads, world.unanswered()), (1, 1));
 }

@@ -24,6 +24,7 @@ pub struct Volume {
     lineage: u64,
     /// What is being written. A power cut may keep any beginning of it.
     writing: Option<Stored>,
+    is_complete: bool,
     has_told: bool,
     is_stopped: bool,
     /// It was lost, or has stopped, since the in-sync set last ceased to name an earlier process.
@@ -60,6 +61,7 @@ impl Volume {
             looked_at: 0,
             lineage: 0,
             writing: None,
+            is_complete: false,
             has_told: false,
             is_stopped: false,
             was_lost: false,
@@ -77,8 +79,7 @@ impl World {
         let node = &mut self.nodes[index];
         node.replica = core.with_disk(sync, true);
         (node.log, node.data, node.kept_after) = (Vec::new(), Data::EMPTY, 0);
-        let delay = self.rng.below(self.sync_ms_max * 4) * MS;
-        self.local(index, delay, Packet::Loaded);
+        self.after_a_sync(index, Packet::Loaded);
     }
 
     pub(super) fn loaded(&mut self, index: usize) {
@@ -86,8 +87,9 @@ impl World {
         let node = &mut self.nodes[index];
         let volume = node.volume.as_mut().unwrap();
         let boots = volume.boots.clone();
+        volume.is_complete = volume.sync == SyncMode::Always && boots.iter().any(|boot| boot.is_complete);
         if !volume.is_stopped {
-            volume.boots.push(DiskBoot { boot: node.boot, is_complete: volume.sync == SyncMode::Always });
+            volume.boots.push(DiskBoot { boot: node.boot, is_complete: volume.is_complete });
         }
         if boots.is_empty() && !volume.was_lost {
             volume.looked_at = volume.looked_at.max(now);
@@ -119,6 +121,8 @@ impl World {
             }
             return;
         }
+        volume.is_complete |= duty.is_complete;
+        let duty = DiskDuty { is_complete: volume.is_complete, ..duty };
         let is_listed = volume.boots == [DiskBoot { boot: node.boot, is_complete: duty.is_complete }];
         let is_due = !is_listed
             || !volume.has_told

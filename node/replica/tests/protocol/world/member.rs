@@ -173,11 +173,11 @@ impl World {
         let (boot, known) = (self.nodes[index].boot, self.nodes[index].known);
         let id = MemberId(index as u32);
         let Some(member) = self.rings[known].members.get(&id).filter(|m| m.is_active()) else { return };
-        let is_new = member.boot() != Some(boot) && !self.nodes[index].replica.is_loading();
+        let disk = self.nodes[index].replica.disk_claim();
+        let presence = Presence { disk, ..presence(index, boot, self.level) }.at(self.rings[known].feature_level);
+        let is_new = member.present.as_ref() != Some(&presence);
         if is_new && self.now >= self.nodes[index].announced_at + 20 * MS {
             self.nodes[index].announced_at = self.now;
-            let disk = self.nodes[index].replica.disk_claim().cloned();
-            let presence = Presence { disk, ..presence(index, boot, self.level) };
             let command = Command::Announce { member: id, if_version: member.version, presence };
             self.propose(index, command);
         }

@@ -296,7 +296,7 @@ pub struct World {
     /// So many writes were made in each region.
     writes: [u16; REGIONS],
     /// The level of every member.
-    level: FeatureLevel,
+    pub level: FeatureLevel,
     /// How far each import is, where a test dropped the rule that the log says so.
     beside: BTreeMap<(Region, RingEpoch), Position>,
     /// Nothing but planned work happens: the number of copies never falls below what is wanted.
@@ -346,10 +346,15 @@ impl World {
     }
 
     pub fn with_disks(setup: &Setup, modes: &[SyncMode]) -> Self {
+        Self::at_level(setup, modes, Feature::Storage.level())
+    }
+
+    /// With a level of its own where members have disks.
+    pub fn at_level(setup: &Setup, modes: &[SyncMode], with_disks: FeatureLevel) -> Self {
         let holders = setup.data * usize::from(setup.shards);
         let count = holders + setup.witnesses;
         let level = if setup.shards > 1 { Feature::SlotMoves.level() } else { FeatureLevel::FIRST };
-        let level = if modes.is_empty() { level } else { Feature::Storage.level() };
+        let level = if modes.is_empty() { level } else { with_disks };
         let shard_of = |index: usize| (index < holders).then(|| ShardId((index / setup.data) as u16));
         let mut founders = BTreeMap::new();
         for index in 0..count {
