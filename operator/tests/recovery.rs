@@ -41,13 +41,13 @@ struct Member {
 }
 
 impl Playground {
-    fn start() -> Self {
-        let scratch = std::env::temp_dir().join(format!("ringmaster-recovery-{}", std::process::id()));
+    fn start(cluster: &str, port: u16) -> Self {
+        let scratch = std::env::temp_dir().join(format!("ringmaster-recovery-{}-{port}", std::process::id()));
         std::fs::create_dir_all(&scratch).unwrap();
         let file = scratch.join("sessions.yaml");
-        std::fs::write(&file, CLUSTER).unwrap();
+        std::fs::write(&file, cluster).unwrap();
         let mut command = command(&scratch);
-        command.args(["--port", &PORT.to_string(), "--file"]).arg(file).stdout(Stdio::piped());
+        command.args(["--port", &port.to_string(), "--file"]).arg(file).stdout(Stdio::piped());
         let mut process = command.spawn().unwrap();
         let mut lines = BufReader::new(process.stdout.take().unwrap()).lines();
         assert!(lines.any(|line| line.unwrap().starts_with("Ready: ")), "the playground ended before it was ready");
@@ -101,10 +101,27 @@ impl Playground {
 
     /// kill -9, and its disk is gone before anybody starts it again.
     fn lose(&self, member: &Member) {
-        assert!(member.pid > 0, "{member:?}");
-        assert!(Command::new("kill").args(["-9", &member.pid.to_string()]).status().unwrap().success());
+        signal(member, "-9");
         let folder = self.scratch.join(format!("ringmaster-playground-{}", self.process.id()));
-        std::fs::remove_dir_all(folder.join(member.name.trim_start_matches("sessions-")).join("data")).unwrap();
+        for entry in std::fs::read_dir(folder.join(member.name.trim_start_matches("sessions-"))).unwrap() {
+            let path = entry.unwrap().path();
+            if path.is_dir() {
+                std::fs::remove_dir_all(path).unwrap();
+            }
+        }
+    }
+
+    /// What `recover` would do. Processes on other disks take the places of lost ones: until they answer, the former ones might live.
+    fn outlook(&self) -> String {
+        let begin = Instant::now();
+        loop {
+            let output = self.order(&["recover"]);
+            if output.status.success() {
+                return String::from_utf8(output.stdout).unwrap();
+            }
+            assert!(begin.elapsed() < PATIENCE, "{output:?}");
+            thread::sleep(Duration::from_millis(200));
+        }
     }
 }
 
@@ -120,6 +137,11 @@ fn command(scratch: &PathBuf) -> Command {
     let mut command = Command::new(env!("CARGO_BIN_EXE_ringmaster"));
     command.arg("playground").env("TMPDIR", scratch).env("XDG_RUNTIME_DIR", scratch).stdin(Stdio::null());
     command
+}
+
+fn signal(member: &Member, signal: &str) {
+    assert!(member.pid > 0, "{member:?}");
+    assert!(Command::new("kill").args([signal, &member.pid.to_string()]).status().unwrap().success());
 }
 
 fn client(members: &[Member]) -> redis::cluster::ClusterConnection {
@@ -140,7 +162,7 @@ fn are_two_in_sync(members: &[Member]) -> bool {
 
 #[test]
 fn every_acknowledged_write_outlives_the_primary_the_witness_and_their_disks() {
-    let playground = Playground::start();
+    let playground = Playground::start(CLUSTER, PORT);
     let members = playground.wait("two copies and a witness", |members| {
         are_two_in_sync(members) && members.iter().any(|member| member.role == "Witness" && member.pid > 0)
     });
@@ -153,16 +175,7 @@ fn every_acknowledged_write_outlives_the_primary_the_witness_and_their_disks() {
     for role in ["Primary", "Witness"] {
         playground.lose(members.iter().find(|member| member.role == role).unwrap());
     }
-    // Processes on other disks take their places. Until they answer, the former ones might live.
-    let begin = Instant::now();
-    let outlook = loop {
-        let output = playground.order(&["recover"]);
-        if output.status.success() {
-            break String::from_utf8(output.stdout).unwrap();
-        }
-        assert!(begin.elapsed() < PATIENCE, "{output:?}");
-        thread::sleep(Duration::from_millis(200));
-    };
+    let outlook = playground.outlook();
     assert!(outlook.contains("which was in sync") && outlook.contains("--yes"), "{outlook}");
     assert!(playground.refusal(&["cordon", "node9"]).contains("there is no node9"), "it still runs");
 
@@ -177,4 +190,35 @@ fn every_acknowledged_write_outlives_the_primary_the_witness_and_their_disks() {
     after.set::<_, _, ()>("after", 1).unwrap();
     let refusal = playground.refusal(&["recover", "--yes"]);
     assert!(refusal.contains("nothing has to be recovered"), "{refusal}");
+}
+
+#[test]
+fn every_acknowledged_write_outlives_all_processes_on_the_one_volume_that_is_left() {
+    let playground = Playground::start(&format!("{CLUSTER}  storage: {{type: Volume, sync: always}}\n"), PORT + 200);
+    let members = playground.wait("two copies and a witness", |members| {
+        are_two_in_sync(members) && members.iter().any(|member| member.role == "Witness" && member.pid > 0)
+    });
+    let mut before = client(&members);
+    (0..200).for_each(|number| before.set(format!("key-{number}"), number).unwrap());
+    drop(before);
+    // None of them may see the others end.
+    members.iter().for_each(|member| signal(member, "-STOP"));
+    for member in &members {
+        if member.role == "Copy" { signal(member, "-9") } else { playground.lose(member) }
+    }
+    let outlook = playground.outlook();
+    assert!(
+        outlook.contains("goes on with the disk of") && outlook.contains("has every acknowledged write"),
+        "{outlook}"
+    );
+
+    let output = playground.order(&["recover", "--yes"]);
+    assert!(output.status.success(), "{output:?}");
+    let members = playground.wait("two copies in sync", are_two_in_sync);
+    let mut after = client(&members);
+    for number in 0..200 {
+        let found: Option<u32> = after.get(format!("key-{number}")).unwrap();
+        assert_eq!(found, Some(number), "key-{number} was acknowledged");
+    }
+    after.set::<_, _, ()>("after", 1).unwrap();
 }
