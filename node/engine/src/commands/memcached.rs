@@ -11,7 +11,7 @@ mod write;
 
 use super::options::is;
 use super::{CommandError, CommandResult};
-use crate::engine::{Token, Txn};
+use crate::engine::{Shown, Token, Txn};
 use crate::keyspace::{Key, Marks};
 use crate::memcached::{Line, Operation, Request, Verb, Words};
 use crate::record::Change;
@@ -54,13 +54,16 @@ struct Item {
     marks: Marks,
     expires_at: Option<UnixMs>,
     len: usize,
+    /// Clients of memcached cannot name tags, so the flush of one would not stop their refill.
+    has_tags: bool,
 }
 
 impl Item {
     fn find(txn: &Txn<'_>, key: &Key<'_>) -> Result<Option<Self>, CommandError> {
         let Some(entry) = txn.peek(key) else { return Ok(None) };
         let len = entry.value().with_string(<[u8]>::len).ok_or(CommandError::WrongType)?;
-        Ok(Some(Self { marks: entry.marks(), expires_at: entry.expires_at(), len }))
+        let has_tags = !entry.extension().tags.is_empty();
+        Ok(Some(Self { marks: entry.marks(), expires_at: entry.expires_at(), len, has_tags }))
     }
 
     fn is_stale(&self) -> bool {
@@ -68,11 +71,11 @@ impl Item {
     }
 
     fn cas(&self, txn: &mut Txn<'_>, key: &Key<'_>) -> u64 {
-        if self.marks.cas == 0 { txn.give_cas_of_tokens(key) } else { self.marks.cas }
+        if self.marks.cas == 0 { txn.give_cas_of_tokens(key, Shown::StoredItem) } else { self.marks.cas }
     }
 
     fn has_cas(&self, txn: &mut Txn<'_>, key: &Key<'_>, cas: u64) -> bool {
-        if self.marks.cas == 0 { txn.cas_of_tokens(key) == Some(cas) } else { self.marks.cas == cas }
+        if self.marks.cas == 0 { txn.cas_of_tokens(key, Shown::StoredItem) == Some(cas) } else { self.marks.cas == cas }
     }
 }
 

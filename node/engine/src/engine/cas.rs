@@ -15,6 +15,14 @@ const SEQUENCE_BITS: u32 = 20;
 /// A time since 2004 makes a larger value than this many bits hold.
 const TOKEN_BITS: u32 = 60;
 
+/// What a client was shown with a value that stands for tokens. Tokens outlast an item that expires, is evicted or loses a tag, and its CAS value must not.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Shown {
+    StoredItem = 1,
+    /// The one that `mg` with `N` shows for an absent key.
+    EmptyItem = 2,
+}
+
 impl Txn<'_> {
     /// A value that no earlier write of the key has had: each one advanced the lane's sequence.
     pub(crate) fn new_cas(&self, key: &Key<'_>) -> u64 {
@@ -22,20 +30,20 @@ impl Txn<'_> {
     }
 
     /// A value that lasts for as long as the key's present tokens do. `None` if it has none.
-    pub(crate) fn cas_of_tokens(&mut self, key: &Key<'_>) -> Option<u64> {
+    pub(crate) fn cas_of_tokens(&mut self, key: &Key<'_>, shown: Shown) -> Option<u64> {
         let first = self.tokens(key).first(key)?;
-        Some((self.engine.token(key, first).seal >> (u64::BITS - TOKEN_BITS)).max(1))
+        Some(self.engine.token(key, first).seal >> (u64::BITS - TOKEN_BITS) & !3 | shown as u64)
     }
 
     /// The same for any key. A token that is made for this holds up nobody's refill.
-    pub(crate) fn give_cas_of_tokens(&mut self, key: &Key<'_>) -> u64 {
+    pub(crate) fn give_cas_of_tokens(&mut self, key: &Key<'_>, shown: Shown) -> u64 {
         let (engine, now) = (self.engine, self.now);
         if self.tokens(key).first(key).is_none() {
             // The time is a little past, since other threads may have read theirs before this one did.
             self.tokens(key).give(key, UnixMs(now.0.saturating_sub(1_000)), engine.token_keys_max());
             engine.refills.needs_cycle.store(true, Ordering::Relaxed);
         }
-        self.cas_of_tokens(key).unwrap_or(0)
+        self.cas_of_tokens(key, shown).unwrap_or(0)
     }
 
     pub(crate) fn refill_held_until(&mut self, key: &Key<'_>) -> Option<UnixMs> {

@@ -47,6 +47,7 @@ pub use functions::{Function, Library, LibraryChange};
 pub(crate) use blocking::Wait;
 pub use blocking::{Attempt, Served, Waiter};
 pub use buckets::BucketLimits;
+pub(crate) use cas::Shown;
 pub use config::{EngineConfig, Eviction, UnknownEviction};
 pub use import::Import;
 use lanes::Lanes;

@@ -2,8 +2,8 @@
 
 use super::{Item, code_of, expire, has_ended, push_number, push_ttl, seconds_until};
 use crate::commands::CommandResult;
-use crate::engine::{Token, Txn};
-use crate::keyspace::{Entry, Key, Noted};
+use crate::engine::{Shown, Token, Txn};
+use crate::keyspace::{Entry, Key, Marks, Noted};
 use crate::memcached::{Operation, instant_of};
 use crate::resp::ReplyBuf;
 use crate::time::UnixMs;
@@ -40,7 +40,8 @@ pub(super) fn get(txn: &mut Txn<'_>, key: &Key<'_>, operation: &Operation<'_>, r
         let ends_soon = limit.is_some_and(|limit| expiry_for(b'R').is_some_and(|at| at < limit));
         let is_held = txn.is_refill_held(key);
         let held_until = UnixMs(now.0.saturating_add(HOLD_MS));
-        let token = if item.is_stale() || ends_soon { txn.give_token(key, held_until) } else { None };
+        let is_due = (item.is_stale() || ends_soon) && !item.has_tags;
+        let token = if is_due { txn.give_token(key, held_until) } else { None };
         let shown = Item { expires_at: expiry_for(b't'), ..item };
         let mut line = describe(txn, key, operation, &shown, Some(idle_s));
         for (holds, flag) in [(is_held, b" Z"), (item.is_stale(), b" X"), (token.is_some(), b" W")] {
@@ -73,7 +74,8 @@ fn miss(txn: &mut Txn<'_>, key: &Key<'_>, operation: &Operation<'_>, reply: &mut
     };
     let held_until = instant_of(vivify, txn.now).unwrap_or(UnixMs(txn.now.0.saturating_add(HOLD_MS)));
     let token = txn.give_token(key, held_until);
-    let empty = Item { expires_at: txn.refill_held_until(key), ..Item::default() };
+    let marks = Marks { cas: txn.give_cas_of_tokens(key, Shown::EmptyItem), ..Marks::default() };
+    let empty = Item { marks, expires_at: txn.refill_held_until(key), ..Item::default() };
     let mut line = describe(txn, key, operation, &empty, None);
     line.extend_from_slice(if token.is_some() { b" W" } else { b" Z" });
     give(operation, &line, b"", token, reply);

@@ -5,7 +5,7 @@
 
 use super::{Item, STALE, code_of, expire, has_ended, next_cas, push_number, push_ttl};
 use crate::commands::{CommandError, CommandResult};
-use crate::engine::{Token, Txn};
+use crate::engine::{Shown, Token, Txn};
 use crate::keyspace::{Key, Marks};
 use crate::memcached::{Mode, Operation, instant_of, number};
 use crate::record::Change;
@@ -99,7 +99,7 @@ fn replace(
         }
         (Mode::Add, _, None) => {}
         // Only the empty item that `mg` shows with `N` can be replaced although it is not stored.
-        (_, Some(cas), None) if operation.meta.is_none() || txn.cas_of_tokens(key) != Some(cas) => {
+        (_, Some(cas), None) if operation.meta.is_none() || txn.cas_of_tokens(key, Shown::EmptyItem) != Some(cas) => {
             return Ok(Err(Unchanged::NotFound));
         }
         (_, Some(cas), Some(old)) if !old.has_cas(txn, key, cas) => {
@@ -230,7 +230,7 @@ pub(super) fn delete(
 ) -> CommandResult {
     let Some(old) = Item::find(txn, key)? else {
         // With the CAS value of the empty item that `N` showed, a client gives up its refill.
-        if operation.compare.is_none_or(|cas| txn.cas_of_tokens(key) == Some(cas)) {
+        if operation.compare.is_none_or(|cas| txn.cas_of_tokens(key, Shown::EmptyItem) == Some(cas)) {
             txn.void_tokens(key);
         }
         return Unchanged::NotFound.reply(operation, reply);
@@ -242,7 +242,7 @@ pub(super) fn delete(
     let (bits, cas) = (if operation.has(b'I') { STALE } else { 0 }, next_cas(txn, key, operation));
     if operation.has(b'x') {
         put(txn, key, b"", expires_at, Marks { flags: operation.client_flags, bits, cas })?;
-    } else if operation.has(b'I') {
+    } else if operation.has(b'I') && !old.has_tags {
         txn.set_marks(key, Marks { flags: old.marks.flags, bits, cas })?;
         expire(txn, key, old.expires_at, expires_at);
     } else {
