@@ -145,8 +145,9 @@ async fn state(name: &str, wanted: &str) -> Result<()> {
 async fn credential(name: &str) -> Result<Credential> {
     let text = until(&format!("the Secret {name}"), PATIENCE, || async {
         Ok(Ok(kubectl(&["-n", NAMESPACE, "get", "secret", name, "-o", "json"]).await?))
-    });
-    let data = serde_json::from_str::<Secret>(&text.await?)?.data.unwrap_or_default();
+    })
+    .await?;
+    let data = serde_json::from_str::<Secret>(&text)?.data.unwrap_or_default();
     let entry = |key: &str| -> Result<String> {
         Ok(String::from_utf8(data.get(key).with_context(|| format!("the Secret {name} has no {key}"))?.0.clone())?)
     };
