@@ -20,7 +20,8 @@ const ERROR_CODES_MAX: usize = 128;
 const ERROR_CODE_BYTES_MAX: usize = 32;
 
 /// Errors by which a healthy member has clients send a request again, elsewhere or later. Each handover brings some.
-const ASKS_AGAIN: [&[u8]; 6] = [b"-MOVED ", b"-ASK ", b"-TRYAGAIN ", b"-CLUSTERDOWN ", b"-READONLY ", b"-NOSCRIPT "];
+const ASKS_AGAIN: [&[u8]; 7] =
+    [b"-MOVED ", b"-ASK ", b"-TRYAGAIN ", b"-CLUSTERDOWN ", b"-READONLY ", b"-NOSCRIPT ", b"-THROTTLED "];
 
 /// The counters of all serving threads.
 #[derive(Debug, Default)]

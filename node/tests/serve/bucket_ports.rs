@@ -98,3 +98,32 @@ fn each_bucket_has_its_own_keys_and_limits_at_every_member() {
     assert_eq!([web.ask(&format!("DELETE /keys{SHOP}"), ""), web.ask("GET /keys/a", "")], ["204", "200 unrelated"]);
     assert_eq!(web.ask(&format!("GET /keys/a{SHOP}"), ""), "404");
 }
+
+#[test]
+fn beyond_its_rate_a_bucket_s_pipelines_wait_and_keep_their_order() {
+    let cluster = Cluster::new("bucket-pipelines", Shape { members: 1, copies: 1, ..SHAPE });
+    let shop = Bucket { memory_bytes: 1 << 20, requests_per_s: Some(400), ..bucket(16) };
+    let buckets = [("shop".to_owned(), shop)];
+    cluster.insist(
+        "the ring has the bucket",
+        |ring| !ring.buckets.is_empty(),
+        |ring| Command::Buckets(BucketsChange { if_version: ring.buckets.version, buckets: buckets.clone().into() }),
+    );
+    for member in &cluster.members {
+        until("the member knows it", || Client::connect(member.port()).ask(&format!("AUTH shop {PASSWORD}")) == "OK");
+        member.shared().acl().set_passwords(["other"]);
+    }
+    let member = cluster.primary_of(ShardId(0));
+    let mut client = Memcached::connect(member.serving().memcached_port().unwrap());
+    assert_eq!(client.ask(&format!("set x 0 0 16|shop {PASSWORD}")), "STORED");
+    // This member has the first key, and the other one the second. Each shard admits 200 requests at once.
+    for key in ["b", "a"] {
+        let requests: Vec<String> = (0..130).map(|n| format!("set {key} 0 0 3 noreply|{n:03}|mg {key} v")).collect();
+        let due: Vec<String> = (0..130).map(|n| format!("VA 3|{n:03}")).collect();
+        assert_eq!(client.ask(&requests.join("|")), due.join("|"));
+    }
+    // A value that finds no room takes the old one with it, and no later one.
+    let large = format!("set b 0 0 {} noreply|{}", 600 << 10, "x".repeat(600 << 10));
+    assert_eq!(client.ask(&format!("{large}|set b 0 0 1|y")), "STORED");
+    assert_eq!([client.ask("mg b v"), client.ask(&large), client.ask("mg b v")], ["VA 1|y", "", "EN"]);
+}

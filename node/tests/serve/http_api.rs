@@ -3,6 +3,7 @@
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::TcpStream;
 
+use ringmaster_engine::Eviction;
 use ringmaster_replica::Phase;
 
 use crate::harness::{Client, Node};
@@ -117,7 +118,7 @@ fn a_wrong_request_is_refused_as_a_whole_and_the_connection_stays() {
         assert_eq!(response.status, status, "{request}: {response:?}");
     }
     assert_eq!(client.ask("POST /get?base64", r#"{"keys":["k","b","{k}h"]}"#), r#"200 {"values":["/w==",null,null]}"#);
-    assert_eq!(resp.ask("CONFIG SET maxmemory-policy noeviction maxmemory 1"), "OK");
+    node.engine.set_maxmemory(1, Eviction::NoEviction);
     assert_eq!(client.send("PUT /keys/b", "x").status, 507);
 }
 

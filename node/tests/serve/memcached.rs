@@ -5,6 +5,7 @@ use std::io::{BufRead, BufReader, Read, Write};
 use std::net::TcpStream;
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use ringmaster_engine::Eviction;
 use ringmaster_node::serve::{ProtocolPort, ServeConfig};
 use ringmaster_replica::Phase;
 use ringmaster_ring::{FeatureLevel, Seq, ShardId, SlotRange};
@@ -110,6 +111,46 @@ fn every_change_of_either_protocol_ends_a_cas_value() {
             assert_eq!(client.ask(&format!("cas k 0 0 1 {cas}|x|cas k 0 0 1 {cas}|y")), "STORED|EXISTS", "{change}");
         }
     }
+}
+
+#[test]
+fn a_cas_value_ends_with_its_item() {
+    let cluster = Cluster::new("memcached-ends", Shape { shards: 1, members: 1, copies: 1, ..SHAPE });
+    let (mut client, mut resp) = (Memcached::at(&cluster.members[0]), Client::connect(cluster.members[0].port()));
+    assert_eq!(resp.ask("SET k old EX 500 TAGS 1 row"), "OK");
+    assert_eq!(client.ask("mg k R900"), "HD", "its refill would outlast a flush of the tag");
+    let cas = client.cas_of("k");
+    assert_eq!(resp.ask("FLUSHTAG row"), "OK");
+    assert_eq!(client.ask(&format!("ms k 1 C{cas}|x|cas k 0 0 1 {cas}|x")), "NF|NOT_FOUND");
+    assert_eq!(resp.ask("SET k old TAGS 1 row"), "OK");
+    assert_eq!(client.ask("md k I|mg k"), "HD|EN");
+}
+
+#[test]
+fn a_refill_that_is_sent_again_is_still_a_refill() {
+    let mut node = node_with(|config| config.memcached_patience_ms = 50);
+    let mut client = Memcached::of(&node);
+    assert_eq!((client.ask("mg k N90"), node.connect().ask("DEL k")), ("HD W".into(), "0".into()));
+    node.publish(|state| state.phase = Phase::Pending);
+    assert!(client.ask("set k 0 0 3|old").starts_with("SERVER_ERROR "));
+    node.publish(|state| state.phase = Phase::Primary);
+    assert_eq!(client.ask("set k 0 0 3|old|get k"), "STORED|END");
+}
+
+#[test]
+fn requests_that_had_to_wait_hold_no_more_memory_than_others() {
+    let mut node = node_with(|config| {
+        (config.memcached_patience_ms, config.limits.replies.hard_bytes) = (60_000, 8 << 20);
+    });
+    let mut client = Memcached::of(&node);
+    assert_eq!(client.ask(&format!("set k 0 0 {}|{}", 1 << 20, "x".repeat(1 << 20))), "STORED");
+    let many = format!("get{}", " k".repeat(30));
+    assert!(client.ask(&many).len() > 30 << 20, "a few at a time are never too much");
+    node.publish(|state| state.phase = Phase::Pending);
+    client.send(&many);
+    until("the client waits", || node.connect().ask("INFO clients").contains("blocked_clients:1"));
+    node.publish(|state| state.phase = Phase::Primary);
+    client.expect_end();
 }
 
 #[test]
@@ -227,9 +268,9 @@ fn what_is_too_large_or_malformed_is_refused_and_its_data_is_no_command() {
 #[test]
 fn a_set_without_room_leaves_no_old_value() {
     let node = node();
-    let (mut client, mut resp) = (Memcached::of(&node), node.connect());
+    let mut client = Memcached::of(&node);
     assert_eq!(client.ask("set k 0 0 3|old|set b 0 0 3|old"), "STORED|STORED");
-    assert_eq!(resp.ask("CONFIG SET maxmemory-policy noeviction maxmemory 1"), "OK");
+    node.engine.set_maxmemory(1, Eviction::NoEviction);
     assert_eq!(client.ask("set k 0 0 3|new"), "SERVER_ERROR out of memory storing object");
     assert_eq!(client.ask("get k b"), "VALUE b 0 3|old|END");
 }

@@ -33,6 +33,7 @@ pub struct Member {
     /// Where clients come by an address that no member has.
     pub guest_port: u16,
     runtime: Handle,
+    shared: Arc<Shared>,
     serving: Option<ServeHandle>,
     ends: watch::Sender<bool>,
     threads: Vec<JoinHandle<()>>,
@@ -169,9 +170,9 @@ impl Member {
             http_patience_ms: PATIENCE.as_millis() as u64,
             ..ServeConfig::default()
         };
-        let serving = Some(serve::start(config, shared).unwrap());
+        let serving = Some(serve::start(config, Arc::clone(&shared)).unwrap());
         let threads = vec![control_thread, streams_thread];
-        Self { id, control, engine, port, guest_port, runtime, serving, ends, threads, failure }
+        Self { id, control, engine, port, guest_port, runtime, shared, serving, ends, threads, failure }
     }
 
     /// Ends it as a killed process ends: nobody hears of it.
@@ -187,6 +188,10 @@ impl Member {
 
     pub fn outside_port(&self) -> u16 {
         self.serving.as_ref().and_then(ServeHandle::outside_port).unwrap()
+    }
+
+    pub fn shared(&self) -> &Shared {
+        &self.shared
     }
 
     pub fn serving(&self) -> &ServeHandle {

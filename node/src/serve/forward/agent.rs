@@ -31,8 +31,10 @@ use crate::serve::topology::Topology;
 use crate::serve::wake::{Until, Waiter};
 pub(in crate::serve) use reply::{Refusal, Values};
 
-const NOT_EXECUTED: &str = "TRYAGAIN the request waited too long for the key's primary, and was not executed";
+const NOT_EXECUTED: &str =
+    "TRYAGAIN the request waited too long for the key's primary or for its bucket's rate, and was not executed";
 const UNKNOWN: &str = "TRYAGAIN the key's primary has not confirmed the request, which may have been executed";
+const UNFINISHED: &str = "TRYAGAIN the request has waited too long, and may have been executed in part";
 const TOO_EARLY: &str = "TRYAGAIN this port serves data once all members have a version that knows it";
 
 /// A batch is full with so many bytes of requests and replies.
@@ -40,6 +42,8 @@ const BATCH_BYTES: usize = 1 << 20;
 /// How many requests a batch takes at first, and at most. Nobody knows how long the replies of other members will be, so it grows while they are short.
 const BATCH_STEPS_FIRST: usize = 32;
 const BATCH_STEPS_MAX: usize = 512;
+/// So many requests are under way at a time in a batch that has met the rate of its bucket.
+const THROTTLED_STEPS: usize = 8;
 /// Large values need time to travel: each byte of a batch adds so many nanoseconds to its patience.
 const NS_A_BYTE: u64 = 50;
 /// Buffers that grew beyond this are freed after their batch.
@@ -50,7 +54,7 @@ const FIXED_BYTES: usize = 2 << 10;
 /// Who executes a request.
 #[derive(Clone, Copy, Debug)]
 pub(in crate::serve) enum Route {
-    /// This member, since it is about the connection. Such a request is alone in its batch.
+    /// This member, since any member can. Such a request is alone in its batch.
     Here,
     /// The primary of a slot. The request is about a key of it, and never waits for data.
     Key(Slot),
@@ -65,6 +69,8 @@ pub(in crate::serve) struct Closed;
 pub(in crate::serve) struct Agent {
     pub(in crate::serve) thread: Rc<Thread>,
     pub(in crate::serve) session: Session,
+    /// The next batch is refused beyond the rate of its bucket, instead of waiting.
+    pub(in crate::serve) is_impatient: bool,
     /// How long a batch waits while none of its requests gets a reply.
     patience: Duration,
     caller: Rc<Caller>,
@@ -79,6 +85,10 @@ pub(in crate::serve) struct Agent {
     began: Option<(Moment, Option<RingEpoch>)>,
     /// Some request could not begin at once. Those behind it have to look at their order.
     is_behind: bool,
+    /// The client's bucket has a rate. Another member may then refuse a request and execute the next one, so a slot has one under way at a time.
+    has_rate: bool,
+    /// If the batch has met that rate: when it may go on.
+    resumes_at: Option<Mono>,
     /// How long its requests are together.
     request_bytes: usize,
     /// What the connection holds besides the batch.
@@ -127,6 +137,7 @@ impl Agent {
         session.is_forwarded = true;
         Self {
             session,
+            is_impatient: false,
             patience,
             caller: Caller::new(Arc::clone(client)),
             waiter: Waiter::new(Arc::clone(client)),
@@ -138,6 +149,8 @@ impl Agent {
             ends: Vec::new(),
             began: None,
             is_behind: false,
+            has_rate: false,
+            resumes_at: None,
             request_bytes: 0,
             others_bytes: 0,
         }
@@ -151,8 +164,17 @@ impl Agent {
     pub(in crate::serve) fn add(&mut self, route: Route, args: &[&[u8]]) -> usize {
         let topology = self.thread.rings.newest();
         let ring = topology.as_ref().map(|topology| topology.ring.epoch);
+        if self.began.is_none() {
+            let db = self.session.bucket().map(|bucket| bucket.db);
+            // Requests wait for the rate here. At the primary they would go on waiting after their client was told an error, and take the turns of later ones.
+            self.session.is_impatient = db.is_some();
+            let mut buckets =
+                topology.iter().filter(|_| db.is_some()).flat_map(|topology| topology.ring.buckets.buckets.values());
+            self.has_rate = buckets.any(|bucket| Some(bucket.db) == db && bucket.requests_per_s.is_some());
+        }
         let (moment, first_ring) = *self.began.get_or_insert_with(|| (Moment::read(), ring));
-        self.is_behind |= ring != first_ring;
+        let is_under_way = |step: &Step| step.route.slot() == route.slot() && matches!(step.state, State::Asked { .. });
+        self.is_behind |= ring != first_ring || self.has_rate && self.steps.iter().any(is_under_way);
         self.request_bytes += args.iter().map(|arg| arg.len()).sum::<usize>();
         let state = if self.is_behind { State::Due } else { self.begin(route, args, topology.as_deref(), moment) };
         self.is_behind |= matches!(state, State::Due);
@@ -186,7 +208,9 @@ impl Agent {
     }
 
     pub(in crate::serve) fn is_full(&self) -> bool {
-        self.steps.len() >= self.steps_max || self.request_bytes + self.replies.len() >= BATCH_BYTES
+        // The replies of requests that have to wait are not known either.
+        let steps_max = if self.is_behind { self.steps_max.min(BATCH_STEPS_FIRST) } else { self.steps_max };
+        self.steps.len() >= steps_max || self.request_bytes + self.replies.len() >= BATCH_BYTES
     }
 
     /// Waits until each request of the batch has a reply.
@@ -199,6 +223,9 @@ impl Agent {
             // The time is read anew: a lease may have run out during the execution.
             let moment = Moment::read();
             let waits = self.advance(moment);
+            if client.is_to_close() {
+                break Err(Closed);
+            }
             if waits.open == 0 {
                 break Ok(());
             }
@@ -231,10 +258,8 @@ impl Agent {
                 if is_woken { Poll::Ready(()) } else { alarm.as_mut().poll(cx) }
             })
             .await;
-            if client.is_to_close() {
-                break Err(Closed);
-            }
         };
+        self.is_impatient = false;
         self.waiter.stop();
         client.blocked.store(false, Ordering::Relaxed);
         outcome
@@ -271,7 +296,7 @@ impl Agent {
         self.ends.clear();
         self.kept.clear();
         self.replies.clear();
-        (self.began, self.is_behind, self.request_bytes) = (None, false, 0);
+        (self.began, self.is_behind, self.resumes_at, self.request_bytes) = (None, false, None, 0);
         if self.kept.capacity().max(self.replies.capacity()) > KEPT_BYTES {
             self.shrink();
         }
@@ -322,7 +347,7 @@ impl Agent {
         let mark = replies.len();
         session.request_bytes = args.iter().map(|arg| arg.len()).sum();
         match dispatch::request(thread, session, (args, None), moment, replies) {
-            RequestOutcome::Replied => State::Replied(mark..replies.len()),
+            RequestOutcome::Replied => self.take_reply(mark, moment.now),
             RequestOutcome::Gated { ticket, after, .. } => State::Gated { ticket, after, reply: mark..replies.len() },
             // It is parked, or another member has become the primary.
             _ => {
@@ -330,6 +355,17 @@ impl Agent {
                 State::Due
             }
         }
+    }
+
+    /// What becomes of the request whose reply is at the end of the buffer, from `mark` on.
+    fn take_reply(&mut self, mark: usize, now: Mono) -> State {
+        let reply = self.replies.as_bytes().get(mark..).unwrap_or_default();
+        let wait =
+            if reply.starts_with(b"-") { reply::read(reply).err().and_then(Refusal::throttled_for) } else { None };
+        let Some(wait) = wait.filter(|_| !self.is_impatient) else { return State::Replied(mark..self.replies.len()) };
+        self.resumes_at = Some(now.plus(wait));
+        self.replies.truncate(mark);
+        State::Due
     }
 
     fn fail(&mut self, error: &str) -> State {
@@ -395,7 +431,10 @@ impl Agent {
                     Progress::Answered => {
                         let mark = self.replies.len();
                         self.replies.raw(&exchange.reply());
-                        Some(State::Replied(mark..self.replies.len()))
+                        match self.take_reply(mark, now) {
+                            State::Due if is_overtaken() => Some(self.fail(NOT_EXECUTED)),
+                            next => Some(next),
+                        }
                     }
                     // Once only: its reply may be what ends the way.
                     Progress::Lost if step.is_read && !step.was_lost && !is_overtaken() => {
@@ -420,7 +459,13 @@ impl Agent {
         // For each slot the member that has its earlier requests. `None` if one of them is still due.
         let mut earlier: BTreeMap<Option<Slot>, Option<Holder>> = BTreeMap::new();
         let mut has_begun = false;
+        let mut under_way = steps.iter().filter(|step| matches!(step.state, State::Asked { .. })).count();
         for step in steps {
+            if self.resumes_at.is_some_and(|at| moment.now < at || under_way >= THROTTLED_STEPS)
+                || self.holds_too_much()
+            {
+                break;
+            }
             let slot = step.route.slot();
             let primary = || topology.as_ref()?.owner_of(slot?).map(|owner| owner.primary);
             if matches!(step.state, State::Due) && earlier.get(&slot).is_none_or(|to| to.is_some() && *to == primary())
@@ -430,9 +475,11 @@ impl Agent {
                 let args: Vec<&[u8]> = step.args.clone().map(arg).collect();
                 step.state = self.begin(step.route, &args, topology.as_deref(), moment);
                 has_begun |= !matches!(step.state, State::Due);
+                under_way += usize::from(matches!(step.state, State::Asked { .. }));
             }
             match step.state {
                 State::Due => drop(earlier.insert(slot, None)),
+                State::Asked { .. } if self.has_rate => drop(earlier.insert(slot, None)),
                 State::Asked { to, .. } => drop(earlier.entry(slot).or_insert(Some(to))),
                 State::Gated { .. } | State::Replied(_) => {}
             }
@@ -441,13 +488,26 @@ impl Agent {
         has_begun
     }
 
+    /// Whether the connection is to end. Requests that had to wait may have replies of any length, which count as those of a RESP client do.
+    fn holds_too_much(&mut self) -> bool {
+        if self.replies.len() > BATCH_BYTES {
+            self.note_holdings(self.others_bytes, 0);
+            if self.replies.len() > self.thread.limits().replies.hard_bytes() {
+                self.session.client.ask_to_close();
+            }
+        }
+        self.session.client.is_to_close()
+    }
+
     /// Gives an error to each request that has no reply.
     fn give_up(&mut self) {
+        self.session.give_up_flush_of_tag();
         self.thread.ways.withdraw(&self.caller);
         let mut steps = std::mem::take(&mut self.steps);
         for step in &mut steps {
             match step.state {
                 State::Replied(_) => {}
+                State::Due if matches!(step.route, Route::Here) => step.state = self.fail(UNFINISHED),
                 State::Due => step.state = self.fail(NOT_EXECUTED),
                 State::Gated { .. } | State::Asked { .. } => step.state = self.fail(UNKNOWN),
             }

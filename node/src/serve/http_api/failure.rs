@@ -63,8 +63,7 @@ impl From<Refusal<'_>> for Failure {
             b"OOM" if text.starts_with("the request is larger") => Self::too_large(text),
             b"OOM" => Self::new(StatusCode::INSUFFICIENT_STORAGE, text),
             b"THROTTLED" => {
-                let wait_ms: u64 = text.split(' ').next().and_then(|ms| ms.parse().ok()).unwrap_or(1);
-                let wait_s = wait_ms.div_ceil(1_000).max(1);
+                let wait_s = refusal.throttled_for().unwrap_or_default().as_secs_f64().ceil().max(1.0) as u64;
                 Self::new(StatusCode::TOO_MANY_REQUESTS, text).with(header::RETRY_AFTER, wait_s.into())
             }
             b"ERR" if text.starts_with("invalid refill token") => Self::new(StatusCode::PRECONDITION_FAILED, text),

@@ -63,7 +63,7 @@ impl Api {
         let (first, name) = path.split_once('/').map_or((path, None), |(first, name)| (first, Some(name)));
         let name: Option<Cow<'_, [u8]>> = name.map(|name| percent_decode_str(name).into());
         // Beyond its bucket's rate a request is refused, until a part of it was executed.
-        self.agent.session.is_impatient = self.agent.session.bucket().is_some();
+        self.agent.is_impatient = self.agent.session.bucket().is_some();
         match (first, name.as_deref(), &head.method) {
             // As a rule the client has an empty variable, and must not delete all keys for that.
             ("keys" | "tags", Some([]), _) => Err(Failure::bad("the name behind the slash is empty")),
@@ -90,14 +90,14 @@ impl Api {
             ("keys", None, &Method::DELETE) => {
                 query(&[])?;
                 self.agent.clear();
-                let steps = self.agent.add_for_all_shards(&[b"FLUSHDB", b"ASYNC"]);
+                let mut steps = self.agent.add_for_all_shards(&[b"FLUSHDB", b"ASYNC"]);
                 self.agent.settle().await?;
-                steps.into_iter().try_for_each(|step| self.agent.reply(step).map(drop))?;
+                steps.try_for_each(|step| self.agent.reply(step).map(drop))?;
                 Ok(done())
             }
             ("tags", Some(tag), &Method::DELETE) => {
                 query(&[])?;
-                self.agent.ask(Route::Way(Slot::of_key(tag)), &[b"FLUSHTAG", tag]).await??;
+                self.agent.ask(Route::Here, &[b"FLUSHTAG", tag]).await??;
                 Ok(done())
             }
             ("keys", None, _) | ("tags", Some(_), _) => Err(Failure::not_allowed("DELETE")),
@@ -138,7 +138,6 @@ impl Api {
             if values != Values::default() || left.is_zero() {
                 return Ok(found(values));
             }
-            self.agent.session.is_impatient = false;
             tokio::time::sleep(pause.min(left)).await;
             pause = (pause * 2).min(PAUSE_MAX);
         }
@@ -206,7 +205,7 @@ impl Api {
                 let key = command.get(1).map_or(&[][..], |key| key);
                 count = 1 + self.agent.add(route_of(key), &words(command));
                 // Only the first one may be refused for its bucket's rate: else a long batch would never get through.
-                if std::mem::take(&mut self.agent.session.is_impatient) || self.agent.is_full() {
+                if self.agent.is_impatient || self.agent.is_full() {
                     break;
                 }
             }

@@ -214,10 +214,11 @@ impl Connection {
     ) -> Result<(), &'static str> {
         let key = key_of(operation).ok_or("CLIENT_ERROR error decoding key")?;
         let (route, command) = (Route::Key(Slot::of_key(&key)), operation.command().as_bytes());
+        let token = if matches!(data, Data::Block(_)) { self.wins.take(&key) } else { None };
         let step = match data {
             Data::None => self.agent.add(route, &[command, &key, text]),
-            Data::Block(data) => match self.wins.take(&key).filter(|_| operation.is_plain_set()) {
-                Some(token) => self.agent.add(route, &[command, &key, text, data, &token]),
+            Data::Block(data) => match token.as_deref().filter(|_| operation.is_plain_set()) {
+                Some(token) => self.agent.add(route, &[command, &key, text, data, token]),
                 None => self.agent.add(route, &[command, &key, text, data]),
             },
             Data::BadEnd => return Err("CLIENT_ERROR bad data chunk"),
@@ -229,7 +230,7 @@ impl Connection {
                 return Err("SERVER_ERROR object too large for cache");
             }
         };
-        self.owed.push(Owed::Keyed { step, line: start..start + text.len(), noreply });
+        self.owed.push(Owed::Keyed { step, line: start..start + text.len(), noreply, token });
         Ok(())
     }
 

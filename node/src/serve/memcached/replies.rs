@@ -1,5 +1,6 @@
 //! The replies to a batch, in memcached's words and in the order of the requests.
 
+use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::ops::Range;
 
@@ -23,11 +24,12 @@ pub(super) enum Owed {
         step: usize,
     },
     End,
-    /// `line` is where the request is in the input.
+    /// `line` is where the request is in the input. `token` is that of the refill which it stores.
     Keyed {
         step: usize,
         line: Range<usize>,
         noreply: bool,
+        token: Option<Vec<u8>>,
     },
 }
 
@@ -66,8 +68,16 @@ impl Connection {
             Ok(Request::Keyed(operation)) => Some(operation),
             _ => None,
         };
-        let mut unstored = Vec::new();
+        let mut unstored: Vec<Cow<'_, [u8]>> = Vec::new();
         for owed in owed.drain(..) {
+            if let Owed::Keyed { step, line, .. } = &owed
+                && !unstored.is_empty()
+                && agent.reply(*step).is_ok()
+                && let Some(key) = operation_at(line.clone()).filter(Operation::is_plain_set).as_ref().and_then(key_of)
+            {
+                // The old value is gone, and this one is to stay.
+                unstored.retain(|other| *other != key);
+            }
             match owed {
                 Owed::Nothing => {}
                 Owed::Line(line) => write_line(line.as_bytes(), output),
@@ -78,7 +88,7 @@ impl Connection {
                     Err(_) => {}
                 },
                 Owed::End => output.extend_from_slice(failure.take().as_deref().unwrap_or(b"END\r\n")),
-                Owed::Keyed { step, line, noreply } => match agent.reply(step) {
+                Owed::Keyed { step, line, noreply, token } => match agent.reply(step) {
                     Ok(_) if noreply => {}
                     Ok([None, ..]) => {
                         let read = operation_at(line).filter(|read| matches!(read.verb, Verb::Get | Verb::Debug));
@@ -95,6 +105,12 @@ impl Connection {
                     Err(refusal) => {
                         if !noreply {
                             write_refusal(refusal, output);
+                        }
+                        // The client may send its refill again.
+                        if let Some(token) = token
+                            && let Some(key) = operation_at(line.clone()).as_ref().and_then(key_of)
+                        {
+                            wins.note(key.into_owned(), &token);
                         }
                         if refusal.code() == b"OOM" {
                             let set = operation_at(line).filter(Operation::is_plain_set);

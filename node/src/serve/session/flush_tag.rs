@@ -11,6 +11,13 @@ const TOO_NEW: &str =
 const NOT_EVERYWHERE: &str =
     "TRYAGAIN The tag was not flushed in all shards: one is not served, or has no room for more flushes yet";
 
+impl super::Session {
+    /// Nobody waits for the present request any more. The next FLUSHTAG must not take its outcome.
+    pub(in crate::serve) fn give_up_flush_of_tag(&mut self) {
+        self.flushing_tag = None;
+    }
+}
+
 /// The request is parked while the shards are asked.
 pub(super) fn flush_tag(call: &mut Call<'_>, reply: &mut ReplyBuf) -> RequestOutcome {
     if let Some(flushing) = &call.session.flushing_tag {

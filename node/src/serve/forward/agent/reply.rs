@@ -1,6 +1,7 @@
 //! What a reply in RESP2 says, for the commands that an agent asks for: one value, or an array of three at most.
 
 use std::borrow::Cow;
+use std::time::Duration;
 
 /// The values of a reply. `None` stands for null, and for what the reply does not have.
 pub(in crate::serve) type Values<'a> = [Option<&'a [u8]>; 3];
@@ -12,6 +13,12 @@ pub(in crate::serve) struct Refusal<'a>(pub(super) &'a [u8]);
 impl<'a> Refusal<'a> {
     pub(in crate::serve) fn code(self) -> &'a [u8] {
         self.0.split(|byte| *byte == b' ').next().unwrap_or_default()
+    }
+
+    /// If the request was beyond the rate of its bucket: how long it is until another one may come.
+    pub(in crate::serve) fn throttled_for(self) -> Option<Duration> {
+        let wait_ms = self.text().split(' ').next()?.parse().ok();
+        wait_ms.filter(|_| self.code() == b"THROTTLED").map(Duration::from_millis)
     }
 
     pub(in crate::serve) fn text(self) -> Cow<'a, str> {
