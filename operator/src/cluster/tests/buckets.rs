@@ -56,6 +56,16 @@ async fn a_cluster_without_buckets_asks_for_none() {
 }
 
 #[tokio::test]
+async fn a_list_of_buckets_that_fails_does_not_count_as_empty() {
+    let (api, context) = bed().await;
+    let (observed, handles) = with_bucket_in_ring(&api, &context).await;
+    api.refuse(Method::GET, "cachebuckets");
+    let mut outcome = ActOutcome::default();
+    buckets::follow(&context, &observed, &handles, &mut outcome).await;
+    assert!(outcome.failed.is_some() && !outcome.changed && !outcome.busy);
+}
+
+#[tokio::test]
 async fn a_bucket_says_that_its_cluster_is_missing() {
     let (api, context) = bed().await;
     apply_bucket(&api, &context, "sesions");
