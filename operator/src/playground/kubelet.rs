@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 
 use ringmaster_node::CertificateFiles;
 use ringmaster_plan::observed::{Node, Pod, PodProblem, StatefulSet, VolumeClaim, Workload};
+use ringmaster_plan::persistence::VolumePart;
 use ringmaster_plan::{NewMember, Spec, Timestamp, VolumeStep, build};
 use ringmaster_ring::{Generation, Holder, MemberId, MemberStatus, Ring, ShardId};
 use tokio::process::{Child, Command};
@@ -95,7 +96,9 @@ impl Kubelet {
         let NewMember { member, shard, generation, zone, .. } = new.clone();
         let mut environment = build::member_environment(spec, new);
         let directory = self.folder.join(member.to_string());
-        environment.extend(build::storage_folders(spec, new, |part| directory.join(part.word()).display().to_string()));
+        // The file `log` has what the process prints.
+        let folder = |part| directory.join(if part == VolumePart::Log { "log-volume" } else { "data" });
+        environment.extend(build::storage_folders(spec, new, |part| folder(part).display().to_string()));
         let volumes = VolumeClaim::created(spec, new);
         let made = Member { set: Some(set), shard, generation, zone, arguments, environment, pod: None, volumes };
         self.members.entry(member).or_insert(made);

@@ -1,5 +1,5 @@
-//! `ringmaster playground power-cut`, with storage. The kernel keeps what killed processes have written: pages that a real power cut loses are
-//! the simulation's to try.
+//! `ringmaster playground power-cut`, with storage. The kernel keeps what killed processes have written: so these tests do not show that
+//! anything was synced.
 
 use super::*;
 
