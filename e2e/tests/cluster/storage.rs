@@ -37,6 +37,7 @@ fn all_pods_deleted_by_force_at_once_lose_nothing_acknowledged() {
         trial.control().await?;
         trial.phase("cut").await?;
         let began = Instant::now();
+        // The processes get SIGTERM before they are killed, and the kernel keeps what they wrote: this tries volumes and recovery, not fsync.
         kubectl(&["-n", NAMESPACE, "delete", "pods", "-l", &of(&cache), "--force", "--grace-period=0"]).await?;
         cache.settled(SETTLES).await?;
         note(&bed.settings, "power-cut", "every copy back after", format!("{} s", began.elapsed().as_secs()))?;

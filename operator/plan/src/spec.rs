@@ -258,6 +258,18 @@ impl Spec {
         Self { template: TemplateHash::of(&source, &self.image), password: Some(password), source, ..self }
     }
 
+    /// The same for a member that has volumes already, with or without one for the log. None if it fits as it is.
+    pub(crate) fn with_volumes(&self, has_log: bool) -> Option<Self> {
+        if self.volumes().is_some_and(|volumes| volumes.log.is_some() == has_log) {
+            return None;
+        }
+        let (r#type, log_volume) = (crd::StorageType::Volume, has_log.then(crd::LogVolume::default));
+        let storage = crd::Storage { r#type, log_volume, ..self.source.storage.clone() };
+        let persistence = Persistence::of(&storage, self.memory_max).ok()?;
+        let source = CacheClusterSpec { storage, ..self.source.clone() };
+        Some(Self { template: TemplateHash::of(&source, &self.image), persistence, source, ..self.clone() })
+    }
+
     /// The specification in a form that can be kept with a member, so that a later member can be made like it: see
     /// [`Spec::from_recipe`].
     #[must_use]

@@ -5,7 +5,7 @@ use ringmaster_ring::{Command, Member, MemberId, ReserveMember, Ring, ShardId};
 
 use super::draft::Draft;
 use super::view::{View, holder};
-use super::{image, reasons, replace};
+use super::{disks, image, reasons, replace};
 
 pub(super) fn follow(view: &View<'_>, ring: &Ring, draft: &mut Draft) {
     for place in view.places() {
@@ -16,8 +16,16 @@ pub(super) fn follow(view: &View<'_>, ring: &Ring, draft: &mut Draft) {
                 add(view, ring, place, draft);
             }
         } else {
-            for (id, member) in surplus(view, ring, place) {
-                remove(view, ring, id, member, draft);
+            let surplus = surplus(view, ring, place);
+            let stays = |id: &MemberId| surplus.iter().all(|(other, _)| other != id);
+            let mut staying = view.seats(ring, place).map(|(id, _)| id).filter(stays);
+            let keeps_a_disk = staying.any(|id| view.is_in_sync(ring, id) && disks::is_writing(view, id));
+            for &(id, member) in &surplus {
+                if !keeps_a_disk && view.spec.persistence.is_some() && disks::is_writing(view, id) {
+                    draft.doing.push(format!("keeping {} until a copy that stays writes to its disk", view.name(id)));
+                } else {
+                    remove(view, ring, id, member, draft);
+                }
             }
         }
     }
@@ -46,7 +54,13 @@ pub(super) fn surplus<'r>(view: &View<'_>, ring: &'r Ring, place: Option<ShardId
     seats.retain(|(id, _)| !ring.is_primary(*id));
     seats.sort_by_key(|(id, member)| {
         let is_unwanted = reasons::reason(view, ring, *id, member).is_some();
-        (!member.leaving, view.is_in_sync(ring, *id), !is_unwanted, std::cmp::Reverse(*id))
+        (
+            !member.leaving,
+            view.is_in_sync(ring, *id),
+            disks::is_writing(view, *id),
+            !is_unwanted,
+            std::cmp::Reverse(*id),
+        )
     });
     seats.truncate(too_many);
     seats

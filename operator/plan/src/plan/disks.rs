@@ -8,7 +8,7 @@ use ringmaster_ring::{
 
 use super::draft::{Blocker, Draft};
 use super::view::View;
-use super::{reasons, shards, volumes};
+use super::{image, reasons, shards, volumes};
 use crate::Timestamp;
 use crate::persistence::VolumePart;
 
@@ -93,6 +93,17 @@ pub(super) fn holds_up_move(view: &View<'_>, ring: &Ring, shard: ShardId) -> Opt
     ring.members_of(shard).map(|(id, _)| id).find(|id| view.is_in_sync(ring, *id) && problem(view, *id).is_some())
 }
 
+/// A copy of the shard that will not write to its disk again soon. Slots that move to the shard would be stopped again and again, and never taken.
+pub(super) fn thwarts_move(view: &View<'_>, ring: &Ring, shard: ShardId) -> Option<MemberId> {
+    let has_stopped = |id| problem(view, id).is_some_and(|problem| problem.cause != StorageCause::Slow);
+    ring.members_of(shard).map(|(id, _)| id).find(|id| view.is_in_sync(ring, *id) && has_stopped(*id))
+}
+
+/// Whether a member's disk holds a whole copy, and follows its writes.
+pub(super) fn is_writing(view: &View<'_>, id: MemberId) -> bool {
+    storage(view, id).is_some_and(|storage| storage.state == StorageState::Writing)
+}
+
 pub(super) fn tell(view: &View<'_>, draft: &mut Draft) {
     let Some(ring) = view.ring else { return };
     for Blocker { reason, message } in stopped(view, ring).into_iter().chain(almost_full(view, ring)) {
@@ -109,7 +120,19 @@ pub(super) fn tell(view: &View<'_>, draft: &mut Draft) {
 fn tell_what_is_awaited(view: &View<'_>, ring: &Ring, shard: ShardId, draft: &mut Draft) {
     let Some(Prospect::AwaitsDisks { members, best }) = ring.prospect(shard) else { return };
     let names = members.iter().map(|id| view.name(*id)).collect::<Vec<_>>().join(", ");
-    let waits_for_ever = best.is_none() && ring.settings.on_data_loss == OnDataLoss::Wait;
+    let is_read = ring.shards.get(&shard).is_some_and(|shard| ring.loads_disk(shard));
+    // Each new process says that it reads its disk, and the shard's time for waiting does not run meanwhile.
+    let crashes =
+        |id: &&MemberId| image::problem(view, **id).is_some_and(|problem| problem.reason == image::CRASH_LOOP);
+    for id in members.iter().filter(crashes).filter(|_| is_read) {
+        let (name, namespace, uid) = (view.name(*id), &view.spec.namespace, &view.spec.uid);
+        let (cluster, member) = (crate::names::LABEL_CLUSTER, crate::names::LABEL_MEMBER);
+        let message = format!(
+            "shard {shard} waits for {name}, which ends while it reads its disk: see `kubectl logs --previous`. `kubectl delete pvc,pods -n {namespace} -l {cluster}={uid},{member}={id}` gives up that disk"
+        );
+        draft.block(WAITING_FOR_VOLUMES, message);
+    }
+    let waits_for_ever = !is_read && best.is_none() && ring.settings.on_data_loss == OnDataLoss::Wait;
     if waits_for_ever && view.remembered.has_not_served_for(BACK_WITHIN_S) {
         let message = format!(
             "shard {shard} has its data on the volumes of {names} alone, and waits for them, because consistency.onDataLoss is Wait. If they are lost for good, set that to StartEmpty to have it go on without its data"

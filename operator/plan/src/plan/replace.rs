@@ -19,7 +19,7 @@ use super::draft::{Draft, Replacing};
 use super::image::{self, Trust};
 use super::reasons::{self, Pace};
 use super::view::{View, replaced_by};
-use super::{NewMember, Step, copies, disks, place, tls};
+use super::{NewMember, Step, copies, disks, place, tls, volumes};
 use crate::observed::Node;
 pub use budget::AT_ONCE_MAX;
 use budget::Budget;
@@ -69,7 +69,7 @@ fn create_members(view: &View<'_>, ring: &Ring, draft: &mut Draft) {
         // A pod without a StatefulSet is on its way out, and `remains` wants to see it gone.
         let is_there = view.has_set(*id) || view.pod(*id).is_some();
         // Only a pod brings back what is on its volume, whatever that pod is made from.
-        let is_missed = disks::is_awaited(ring, *id) && view.spec.volumes().is_some();
+        let is_missed = disks::is_awaited(ring, *id);
         if is_there || !is_missed && (member.leaving || ring.spare_of(*id).is_some()) {
             continue;
         }
@@ -80,7 +80,7 @@ fn create_members(view: &View<'_>, ring: &Ring, draft: &mut Draft) {
                 Some(spec) => Some(Box::new(spec)),
                 None => continue,
             },
-            (true, _) if is_missed => None,
+            (true, _) if is_missed => volumes::fitting_spec(view, *id),
             (true, Some(replaced)) if is_awaited(member) => match view.made_from(replaced, &member.template) {
                 Some(spec) => Some(Box::new(spec)),
                 None => continue,

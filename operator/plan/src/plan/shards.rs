@@ -137,6 +137,12 @@ fn move_slots(view: &View<'_>, ring: &Ring, staying: &BTreeSet<ShardId>, draft: 
             let why = format!("Slots {} to {} stay in shard {}.", moved.slots.first, moved.slots.last, moved.from);
             draft.propose_on_both(moved.from, moved.to, Command::AbortMove { slots: moved.slots }, why);
         }
+        for &Move { slots, from, to } in &moving {
+            let Some(member) = super::disks::thwarts_move(view, ring, to) else { continue };
+            let (first, last, name) = (slots.first, slots.last, view.name(member));
+            let why = format!("Slots {first} to {last} stay in shard {from} until the disk of {name} works.");
+            draft.propose_on_both(from, to, Command::AbortMove { slots }, why);
+        }
         if let Some(shortage) = moving.iter().find_map(|moved| room.shortage_of(moved)) {
             say_what_is_short(view, &shortage, draft);
         } else {

@@ -266,6 +266,10 @@ impl<'a> View<'a> {
             let is_out_of_touch = status.ring_epoch < Some(ring.epoch) || (is_led && status.ring_leader.is_none());
             return (is_out_of_touch && self.refused_level(id).is_none()).then(ring_epoch);
         };
+        // With `sync: always` its disk keeps it out of the set. Whether it is replaced depends on what is wrong there.
+        if status.storage.as_ref().is_some_and(|storage| storage.problem.is_some()) {
+            return None;
+        }
         let is_sent_to = !self.is_in_sync(ring, id) && self.refused_level(id).is_none() && self.is_serving(ring, shard);
         if is_sent_to && disks::is_at_work(status) {
             return Some(AT_DISK);

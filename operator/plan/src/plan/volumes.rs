@@ -7,10 +7,11 @@ use ringmaster_ring::{Generation, MemberId};
 use super::draft::Draft;
 use super::replace::{new_member, problem};
 use super::view::View;
-use super::{Step, birth, disks, recovery};
+use super::{NewMember, Step, birth, disks, recovery};
 use crate::crd::OnDelete;
 use crate::observed::{Identity, PodProblem, VolumeClaim};
-use crate::{Bytes, names};
+use crate::persistence::VolumePart;
+use crate::{Bytes, Spec, names};
 
 /// Within this time a volume is made, or somebody should look.
 const BOUND_WITHIN_S: i64 = 60;
@@ -140,15 +141,10 @@ pub(super) fn await_answers(view: &View<'_>, identity: &Identity, draft: &mut Dr
             continue;
         }
         let name = view.name(id);
-        if view.workload(id).is_none() && view.spec.volumes().is_some() {
-            let new = new_member(view, identity.generation, id, claim.shard);
+        if view.workload(id).is_none() {
+            let new =
+                NewMember { former: fitting_spec(view, id), ..new_member(view, identity.generation, id, claim.shard) };
             draft.step(Step::CreateMember(new), format!("Creating {name} again, for the sake of its volume."));
-        } else if view.workload(id).is_none() {
-            let message = format!(
-                "{name} is gone, and its volume may hold the ring and data: set storage.type back to Volume, or give up the volume by `kubectl delete pvc -n {} {}`",
-                view.spec.namespace, claim.name
-            );
-            draft.block(disks::WAITING_FOR_VOLUMES, message);
         } else if let Some(problem) = problem(view, id) {
             draft.cannot_start(name.clone(), problem);
         }
@@ -168,6 +164,14 @@ pub(super) fn await_answers(view: &View<'_>, identity: &Identity, draft: &mut Dr
         draft.block(disks::WAITING_FOR_VOLUMES, message);
     }
     true
+}
+
+/// What a member is made from again whose volumes are not those of the present specification. With other volumes it would miss its files.
+pub(super) fn fitting_spec(view: &View<'_>, id: MemberId) -> Option<Box<Spec>> {
+    let is_witness = kept(view, id).next()?.shard.is_none();
+    let has_log = kept(view, id).any(|claim| claim.part == VolumePart::Log);
+    let fits = is_witness && view.spec.volumes().is_some();
+    view.spec.with_volumes(has_log).filter(|_| !fits).map(Box::new)
 }
 
 /// Why a volume of a member is not there. The scheduler says no more than that a claim is unbound.

@@ -439,7 +439,7 @@ impl World {
             generation: process.generation,
             member: id,
             shard,
-            presence: presence(id, process, self.level_of(id)),
+            presence: self.presence(id),
             ring_epoch: process.knows_ring,
             ring_leader: ring.filter(|ring| self.takes_part(id) && self.has_quorum(ring)).map(|_| id),
             role: match (retired, is_primary, shard) {
@@ -576,8 +576,8 @@ impl World {
             return;
         }
         for id in self.processes.keys().copied().filter(|id| self.takes_part(*id)).collect::<Vec<_>>() {
-            let Some(member) = ring.members.get(&id).filter(|_| !self.is_loading(id)) else { continue };
-            let presence = presence(id, &self.processes[&id], self.level_of(id)).at(ring.feature_level);
+            let Some(member) = ring.members.get(&id) else { continue };
+            let presence = self.presence(id).at(ring.feature_level);
             let process = self.processes.get_mut(&id).unwrap();
             process.knows_ring = Some(ring.epoch);
             if !member.is_active() {
@@ -664,6 +664,9 @@ impl World {
             let copy = Holder { member, boot: process.boot };
             let is_let_in = ring.members[&member].boot() == Some(process.boot);
             if !self.takes_part(member) || !is_let_in || ring.shards[&id].holds(copy) || ring.is_superseded(copy) {
+                continue;
+            }
+            if self.is_kept_out_by_disk(member) {
                 continue;
             }
             self.processes.get_mut(&member).unwrap().synced_turns += 1;

@@ -46,6 +46,8 @@ impl World {
 
     pub(super) fn note_claim_templates(&mut self, spec: &Spec, new: &NewMember) {
         let class = build::wanted_volumes(spec, new).first().and_then(|volume| volume.class.clone());
+        let (parts, kept) = (VolumeClaim::created(spec, new).len(), self.storage.claims.get(&new.member));
+        assert!(kept.is_none_or(|kept| kept.len() == parts), "{} would miss its files", new.member);
         self.storage.templates.insert(new.member, (VolumeClaim::created(spec, new), class.unwrap_or_default()));
     }
 
@@ -129,7 +131,21 @@ impl World {
         }
     }
 
-    pub(super) fn is_loading(&self, id: MemberId) -> bool {
+    pub(super) fn is_kept_out_by_disk(&self, id: MemberId) -> bool {
+        let syncs_first = self.variable(id, "RINGMASTER_STORAGE_SYNC") == Some("always");
+        self.is_loading(id) || syncs_first && self.storage.problems.contains_key(&id)
+    }
+
+    /// What a process announces. It knows what is on its disk once it has read it.
+    pub(super) fn presence(&self, id: MemberId) -> Presence {
+        let mut presence = presence(id, &self.processes[&id], self.level_of(id));
+        if let Some(disk) = presence.disk.as_mut().filter(|_| self.is_loading(id)) {
+            *disk = DiskClaim { lasts: disk.lasts, is_loading: true, ..DiskClaim::default() };
+        }
+        presence
+    }
+
+    fn is_loading(&self, id: MemberId) -> bool {
         let process = &self.processes[&id];
         let has_data = process.disk.as_ref().is_some_and(|disk| !disk.boots.is_empty());
         has_data && self.now.as_second() - process.started_at.as_second() < self.storage.load_turns
@@ -161,7 +177,7 @@ impl World {
             Prospect::Recovers(disk) => disk,
             Prospect::AwaitsDisks { best, .. } => {
                 let waited = self.storage.waited.entry(id).or_default();
-                *waited += 1;
+                *waited += u64::from(!ring.loads_disk(&ring.shards[&id]));
                 if *waited < ring.settings.disk_wait().as_secs() {
                     return Some(ring.clone());
                 }
