@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use ringmaster_engine::Trimmed;
 use ringmaster_replica::{DiskDuty, Input, Mono};
-use ringmaster_ring::{Position, Seq, StorageCause, StorageProblem, StorageState};
+use ringmaster_ring::{Position, Seq, StorageCause, StorageProblem, StorageState, SyncMode};
 use ringmaster_store::{Found, Store, StoreError, Volumes, WrittenSnapshot};
 
 use super::report::problem;
@@ -36,7 +36,7 @@ const AGAIN_AFTER_MAX: Duration = Duration::from_secs(60);
 pub(super) enum Files {
     /// Not claimed yet. They hold a beginning of the data of this lineage, if of any.
     Found {
-        found: Found,
+        found: Box<Found>,
         lineage: Option<u64>,
     },
     Claimed(Box<Store>),
@@ -185,7 +185,9 @@ impl Keeper {
 
     fn try_claim(&mut self, duty: DiskDuty) -> Result<(), Failure> {
         let Files::Found { found, lineage } = &self.files else { return Ok(()) };
-        let is_complete = duty.is_complete;
+        // The core does not know the ring yet. A process that goes on from a complete disk is to leave one, however soon it ends.
+        let goes_on_so = self.report.sync() == SyncMode::Always && found.boots().iter().any(|boot| boot.is_complete);
+        let is_complete = duty.is_complete || goes_on_so;
         let store = if *lineage == Some(duty.lineage) {
             let store = found.claim(is_complete)?;
             (self.lineage, self.appended) = (*lineage, found.position());

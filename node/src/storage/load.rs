@@ -1,4 +1,4 @@
-//! From the files to the engine, when a member starts. The member is not announced before this is done.
+//! From the files to the engine, when a member starts. The ring waits for this disk meanwhile, and the member has no role.
 
 use std::ops::ControlFlow;
 use std::sync::Arc;
@@ -13,8 +13,8 @@ use super::report::problem;
 use super::{Host, StorageReport};
 use crate::graveyard;
 
-/// For how long a disk that returns errors is read again, and how often. The shard may have no other copy. But until this process is announced,
-/// the shard cannot go on from another disk either.
+/// For how long a disk that returns errors is read again, and how often. The shard may have no other copy. But the shard may wait for this disk
+/// meanwhile, and not go on from another one.
 const READ_LIMIT: Duration = Duration::from_secs(60);
 const READ_EVERY: Duration = Duration::from_secs(2);
 
@@ -46,7 +46,7 @@ pub(super) fn load(
     let (keys, took_ms) = (host.engine().key_count(), host.now().ms_since(began));
     tracing::info!(%position, keys, took_ms, "the disk is loaded");
     report.update(|facts| (facts.keys_loaded, facts.problem) = (keys, None));
-    let files = Files::Found { found, lineage: is_beginning.then_some(duty.lineage) };
+    let files = Files::Found { found: Box::new(found), lineage: is_beginning.then_some(duty.lineage) };
     let mut keeper = Keeper::new(Arc::clone(&host), volumes, files, report);
     // The ring may have the shard go on from this disk as soon as it hears of it. By then the disk has to list this process.
     keeper.claim(duty);
@@ -107,7 +107,7 @@ fn fill_engine(host: &dyn Host, found: &mut Found, report: &StorageReport) -> Re
         report.update(|facts| facts.load_bytes.0 += bytes);
         if host.duty().is_some() { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
     };
-    let mut fill = || {
+    let fill = || {
         if found.load_snapshot(host.engine(), goes_on)?.is_break() {
             return Ok(ControlFlow::Break(()));
         }
@@ -123,7 +123,7 @@ fn fill_engine(host: &dyn Host, found: &mut Found, report: &StorageReport) -> Re
     };
     // Memory stays with the heap of the thread that allocated it. When that thread ends, those that serve can use what they free of it.
     std::thread::scope(|threads| {
-        let loader = std::thread::Builder::new().name("loader".into()).spawn_scoped(threads, &mut fill);
+        let loader = std::thread::Builder::new().name("loader".into()).spawn_scoped(threads, fill);
         let failed = |error| StoreError::Io { file: "the thread that loads".to_owned(), error };
         loader.map_err(failed)?.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
     })

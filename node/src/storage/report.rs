@@ -108,6 +108,10 @@ impl StorageReport {
         ]
     }
 
+    pub(super) fn sync(&self) -> SyncMode {
+        self.sync
+    }
+
     pub(super) fn rooms(&self) -> [Room; 2] {
         self.facts.lock().rooms
     }

@@ -5,7 +5,9 @@ use std::sync::atomic::AtomicU64;
 
 use ringmaster_engine::{Ctx, EngineConfig, Protocol, ReplyBuf, UnixMs, lookup};
 use ringmaster_replica::{MemberCoreConfig, Output};
-use ringmaster_ring::{BootId, ClusterUuid, FeatureLevel, MemberId, Ring, ShardEpoch, StorageState, StorageStatus};
+use ringmaster_ring::{
+    BootId, ClusterUuid, FeatureLevel, Generation, MemberId, Ring, ShardEpoch, StorageState, StorageStatus,
+};
 use ringmaster_store::{Fault, Found, MemoryDisk, Store};
 
 use super::*;
@@ -185,18 +187,18 @@ fn records_that_wait_together_share_an_fsync_which_comes_within_a_second() {
     let mut process = process();
     process.host.duty.lock().is_urgent = false;
     for _ in 0..8 {
-        process.write(10);
+        process.write(5);
         process.pass(100);
     }
     assert_eq!((process.synced(), process.status().unsynced_ms), (Some(Seq(0)), 800));
     process.pass(100);
-    assert_eq!((process.synced(), process.status().unsynced_ms), (Some(Seq(80)), 0));
+    assert_eq!((process.synced(), process.status().unsynced_ms), (Some(Seq(40)), 0));
     assert_eq!(process.host.told.lock().len(), 3, "loaded, and synced twice");
     // A disk that does not return is told as slow all the same.
     process.write(1);
     process.host.now_ms.fetch_add(2_001, Ordering::Relaxed);
     assert_eq!(process.trouble(), (StorageState::Writing, Some(StorageCause::Slow)));
-    assert_eq!(process.cut_power(), Seq(80));
+    assert_eq!(process.cut_power(), Seq(40));
 }
 
 #[test]

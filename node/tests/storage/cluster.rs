@@ -38,7 +38,11 @@ impl Cluster {
             nodes.push(Node::start_with(&folder, member, shard, "", arguments));
         }
         let seeds: Vec<String> = nodes.iter().map(|node| format!("127.0.0.1:{}", node.ports[1])).collect();
-        nodes.iter_mut().for_each(|node| node.arguments.push(format!("--seeds={}", seeds.join(","))));
+        // For the processes that follow. Raft would log every message to a voter that is not back yet.
+        for node in &mut nodes {
+            node.arguments.retain(|argument| !argument.starts_with("--log="));
+            node.arguments.extend([format!("--seeds={}", seeds.join(",")), "--log=warn,openraft=off".to_owned()]);
+        }
         let cluster = Self { folder, nodes };
         (0..2).for_each(|node| cluster.until_writing(node));
         let slots = SlotRange::split(shards).into_iter().zip(0..).map(|(range, shard)| (ShardId(shard), vec![range]));
