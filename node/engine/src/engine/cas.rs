@@ -29,6 +29,11 @@ impl Txn<'_> {
         self.now.0 << SEQUENCE_BITS | self.lane(key).last_seq.0 & ((1 << SEQUENCE_BITS) - 1)
     }
 
+    /// A value for an item that has expired before it was stored. That advanced no sequence, so the next write may get what `new_cas` gave.
+    pub(crate) fn unused_cas(&self) -> u64 {
+        1 << 62 | self.engine.random() >> 2
+    }
+
     /// A value that lasts for as long as the key's present tokens do. `None` if it has none.
     pub(crate) fn cas_of_tokens(&mut self, key: &Key<'_>, shown: Shown) -> Option<u64> {
         let first = self.tokens(key).first(key)?;

@@ -69,7 +69,7 @@ pub(super) fn store(
             reply.null();
             return Ok(());
         }
-        Ok(len) => (b"HD", marks.cas, len),
+        Ok(len) => (b"HD", shown_cas(txn, key, operation, marks.cas), len),
         Err(why) => (why.word(operation), 0, data.len()),
     };
     reply.bulk(&operation.reply_line(word, |letter, line| match letter {
@@ -202,7 +202,7 @@ pub(super) fn count(
     let after = txn.peek(key).map_or(Some(now), |entry| entry.expires_at());
     let shown = if operation.exptime.is_some() && operation.precedes_touch(b't') { before } else { after };
     let line = operation.reply_line(&code_of(operation, digits.len()), |letter, line| match letter {
-        b'c' => push_number(line, b" c", cas),
+        b'c' => push_number(line, b" c", shown_cas(txn, key, operation, cas)),
         b't' => push_ttl(line, shown, now),
         _ => {}
     });
@@ -270,6 +270,11 @@ pub(super) fn touch(
     expire(txn, key, old.expires_at, operation.exptime.and_then(|exptime| instant_of(exptime, txn.now)));
     reply.bulk(b"TOUCHED");
     Ok(())
+}
+
+/// The CAS value that the client is told after its write, which may have left no item.
+fn shown_cas(txn: &Txn<'_>, key: &Key<'_>, operation: &Operation<'_>, cas: u64) -> u64 {
+    if txn.peek(key).is_some() || operation.new_cas.is_some() { cas } else { txn.unused_cas() }
 }
 
 /// For the commands that take a CAS value of 0 for none.
