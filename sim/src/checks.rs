@@ -10,7 +10,8 @@ use std::sync::Arc;
 use ringmaster_engine::SlotState;
 use ringmaster_replica::{Access, Admission};
 use ringmaster_ring::{
-    Acks, Generation, Holder, MemberId, OnDataLoss, Ring, RingEpoch, Seq, Shard, ShardEpoch, ShardId, SlotRange,
+    Acks, DiskRecovery, Generation, Holder, MemberId, OnDataLoss, Ring, RingEpoch, Seq, Shard, ShardEpoch, ShardId,
+    SlotRange,
 };
 
 use crate::ledger::{Counts, Ledger};
@@ -18,6 +19,7 @@ use crate::net::HostId;
 use crate::process::{Machine, Process};
 use crate::scenario::{Scenario, Weather, parts};
 use crate::violation::{Promise, Violation};
+use crate::volume::Owed;
 
 /// How many ring documents are kept for comparison.
 const RINGS_KEPT: usize = 512;
@@ -37,6 +39,11 @@ pub(crate) struct Machines<'a> {
 impl<'a> Machines<'a> {
     fn all(self) -> impl Iterator<Item = &'a Machine> {
         self.present.values().chain(self.left_behind)
+    }
+
+    /// What the volumes of the in-sync set had to keep, as far as they are there.
+    fn owed(self, shard: &Shard) -> impl Iterator<Item = Owed> {
+        shard.in_sync.iter().filter_map(move |(member, boot)| self.present.get(member)?.volume.as_ref()?.owed_by(*boot))
     }
 
     /// The process that has this role, if it lives and Kubernetes knows of it.
@@ -72,6 +79,8 @@ pub(crate) struct Checks {
     spares: BTreeSet<MemberId>,
     /// How often a part of the slots got another shard.
     moved: usize,
+    /// How often a shard went on from a disk.
+    recoveries: usize,
     violations: Vec<Violation>,
 }
 
@@ -104,6 +113,11 @@ impl Checks {
     #[must_use]
     pub(crate) fn moved(&self) -> usize {
         self.moved
+    }
+
+    #[must_use]
+    pub(crate) fn recoveries(&self) -> usize {
+        self.recoveries
     }
 
     /// What was found so far.
@@ -226,11 +240,18 @@ impl Checks {
             let has_failed_over = former.epoch != shard.epoch && !is_handover(former, shard);
             if before.generation != ring.generation || former.losses != shard.losses {
                 self.look_at_loss(*id, former, machines);
+                if let Some(before_ms) = machines.owed(former).map(|owed| owed.before_ms).max() {
+                    ledger.expect_kept(&former.slots, before_ms, |_| 0);
+                }
                 if before.generation == ring.generation && before.settings.on_data_loss == OnDataLoss::Wait {
                     let what = format!("shard {id} started empty although its owner wants it to wait");
                     self.report(Promise::KeepsData, what);
                 }
                 ledger.slots_lost(*id, &SlotRange::union(&former.slots, &shard.slots));
+            }
+            if let Some(recovery) = shard.disks.recovery.filter(|_| shard.disks.recovery != former.disks.recovery) {
+                self.recoveries += 1;
+                look_at_recovery(*id, former, recovery, machines, ledger);
             }
             if self.planned_only && has_failed_over {
                 self.report(Promise::PlannedIsUnnoticed, format!("shard {id} failed over although nothing was wrong"));
@@ -335,6 +356,21 @@ impl Checks {
                 }
             }
         }
+    }
+}
+
+/// A shard has gone on from a disk. Unless the ring says that nothing was lost, clients take other keys.
+fn look_at_recovery(id: ShardId, former: &Shard, recovery: DiskRecovery, machines: Machines<'_>, ledger: &mut Ledger) {
+    let DiskRecovery { member, boot, is_complete, .. } = recovery;
+    let before_ms = machines.owed(former).map(|owed| owed.before_ms).max().unwrap_or(0);
+    if let Some(process) = machines.process(Holder { member, boot }) {
+        let before_ms = if is_complete { u64::MAX } else { before_ms };
+        ledger.expect_kept(&former.slots, before_ms, |key| process.value_of(key));
+    }
+    // A primary without replicas whose disk has stopped shows writes that wait for it.
+    let may_have_shown_more = former.in_sync.len() == 1 && machines.owed(former).all(|owed| owed.has_failed);
+    if !is_complete || may_have_shown_more {
+        ledger.slots_lost(id, &former.slots);
     }
 }
 

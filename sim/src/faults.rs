@@ -1,7 +1,9 @@
 //! What goes wrong, or is done on purpose, and how it ends: the scenario's faults, inflicted on the members that there are at the time.
 
 use std::collections::BTreeSet;
+use std::io::ErrorKind;
 
+use rand::Rng;
 use rand::seq::{IteratorRandom, SliceRandom};
 use ringmaster_engine::SlotState;
 use ringmaster_node::consensus::Leadership;
@@ -43,7 +45,9 @@ impl World {
         for (at_ms, fault) in faults {
             let pause_ms = (began_ms + at_ms).saturating_sub(self.now_ms);
             self.run_until(pause_ms, true, |_| false)?;
+            // Nobody waits for copies in the middle of a power cut.
             if self.scenario.weather == Weather::Showers
+                && self.scenario.sync.is_none()
                 && !self.run_until(HEAL_LIMIT_MS, true, |world| world.has_every_copy())?
             {
                 self.fail("a shard does not get its copies back");
@@ -147,6 +151,18 @@ impl World {
                 }
             }
             Fault::PowerCut { back_after_ms, disks } => self.cut_power(back_after_ms, disks),
+            Fault::DiskFails { target, after_calls, calls, is_full } => {
+                let volume = self.find(target).and_then(|member| self.machines.get(&member)?.volume.as_ref());
+                let kind = if is_full { ErrorKind::StorageFull } else { ErrorKind::Other };
+                if let Some(volume) = volume {
+                    volume.files.fail_after(after_calls, ringmaster_store::Fault::Error(kind, calls));
+                }
+            }
+            Fault::DisksEnd { within_calls } => {
+                for volume in self.machines.values().filter_map(|machine| machine.volume.as_ref()) {
+                    volume.files.fail_after(self.random.gen_range(0..within_calls), ringmaster_store::Fault::End);
+                }
+            }
             Fault::LeaveBehind { target, for_ms, is_cut_off } => {
                 let Some(member) = self.find(target) else { return };
                 self.leave_behind(member, for_ms, is_cut_off);

@@ -102,7 +102,11 @@ impl Kubernetes {
             images: BTreeMap::new(),
             due: BTreeMap::new(),
             next_uid: 0,
-            level: if scenario.moves_slots { Feature::SlotMoves.level() } else { FeatureLevel::SUPPORTED },
+            level: if scenario.moves_slots && scenario.sync.is_none() {
+                Feature::SlotMoves.level()
+            } else {
+                FeatureLevel::SUPPORTED
+            },
         })
     }
 

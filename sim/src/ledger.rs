@@ -79,6 +79,8 @@ struct Key {
     unknown: u64,
     /// Replies to increments.
     replies: BTreeSet<u64>,
+    /// When each write was acknowledged, and its value.
+    written: Vec<(u64, u64)>,
 }
 
 /// An acknowledged write.
@@ -125,6 +127,7 @@ pub struct Ledger {
     shown: BTreeMap<String, Shown>,
     /// How often each region lost data.
     eras: BTreeMap<ShardId, u32>,
+    now_ms: u64,
     counts: Counts,
     violations: Vec<String>,
 }
@@ -159,6 +162,7 @@ impl Ledger {
             acknowledged: 0,
             unknown: 0,
             replies: BTreeSet::new(),
+            written: Vec::new(),
         });
         match deed {
             Deed::Increment => entry.ceiling += 1,
@@ -275,6 +279,7 @@ impl Ledger {
         key.floor = key.floor.max(value);
         let Executing { by, shard, epoch, after, wrote, .. } = executed;
         if *wrote {
+            key.written.push((self.now_ms, value));
             let write = Write { key: name.clone(), deed: *deed, value, by: *by };
             if let Some(other) = self.numbers.insert((*shard, *epoch, *after), write) {
                 let Write { key, deed, value, by } = other;
@@ -307,6 +312,26 @@ impl Ledger {
         let greatest = self.shown.entry(name.to_owned()).or_default().entry(by).or_default();
         *greatest = (*greatest).max(value);
         key.floor = key.floor.max(value);
+    }
+
+    pub fn set_time(&mut self, now_ms: u64) {
+        self.now_ms = now_ms;
+    }
+
+    /// Finds the keys of these slots that lack a write which was acknowledged before `before_ms`. `value_of` reads what is left: 0 for nothing.
+    pub fn expect_kept(&mut self, slots: &[SlotRange], before_ms: u64, value_of: impl Fn(&str) -> u64) {
+        for (name, key) in self.keys.iter().filter(|(_, key)| slots.iter().any(|range| range.contains(key.slot))) {
+            let old = key.written.iter().filter(|(at_ms, _)| *at_ms < before_ms);
+            let least = old.map(|(_, value)| *value).max().unwrap_or(0);
+            let value = match (key.kind, value_of(name)) {
+                (Kind::Register, 0) => least.next_multiple_of(DELETED_EVERY),
+                (_, value) => value,
+            };
+            if value < least || value > key.ceiling {
+                let most = key.ceiling;
+                self.violations.push(format!("{name} is {value} after a loss: a disk had to keep {least} to {most}"));
+            }
+        }
     }
 
     /// The shard lost data, and may: what clients were told of these slots before binds nobody any more.
@@ -452,6 +477,20 @@ mod tests {
             let read = ledger.begin("r", Kind::Register, ShardId(0), Deed::Get);
             ledger.complete(&read, 0, &Executing { epoch: ShardEpoch(2), ..executed(0, false) });
             assert_eq!(ledger.take_violations().len(), violations);
+        }
+    }
+
+    #[test]
+    fn a_disk_has_to_keep_old_writes_and_may_lack_recent_ones() {
+        for (left, fine) in [(0, false), (1, true), (2, true), (3, false)] {
+            let mut ledger = Ledger::default();
+            for (number, at_ms) in [(1, 10), (2, 30)] {
+                ledger.set_time(at_ms);
+                let write = ledger.begin("r", Kind::Register, ShardId(0), Deed::Set(number));
+                ledger.complete(&write, number, &executed(number, true));
+            }
+            ledger.expect_kept(&[SlotRange::ALL], 20, |_| left);
+            assert_eq!(ledger.take_violations().is_empty(), fine, "{left}");
         }
     }
 

@@ -29,4 +29,5 @@ pub mod time;
 pub mod trace;
 mod turns;
 pub mod violation;
+pub mod volume;
 pub mod world;

@@ -8,6 +8,7 @@ use std::time::Instant;
 use anyhow::Context as _;
 use clap::Parser;
 use ringmaster_replica::{Mutations, Rule};
+use ringmaster_ring::SyncMode;
 use ringmaster_sim::plot::Plot;
 use ringmaster_sim::scenario::Weather;
 use ringmaster_sim::world::{Options, Report, run};
@@ -31,6 +32,9 @@ struct Arguments {
     /// Have this happen in every run, by its name in the code.
     #[arg(long, value_parser = |text: &str| parse_name(text, &Plot::ALL))]
     plot: Option<Plot>,
+    /// Give members volumes that sync in this way, and cut the power of all.
+    #[arg(long, value_parser = |text: &str| parse_name(text, &[SyncMode::Always, SyncMode::EverySecond]))]
+    storage: Option<SyncMode>,
     /// A rule of the protocol to do without, by its name in the code. Only in a program that was built with `--features mutations`.
     #[arg(long, value_parser = |text: &str| parse_name(text, &[&Rule::OF_SHARDS[..], &Rule::OF_MOVES, &Rule::OF_DISKS].concat()))]
     without: Option<Rule>,
@@ -63,8 +67,8 @@ fn main() -> anyhow::Result<ExitCode> {
                         if seed >= end {
                             break;
                         }
-                        let Arguments { weather, plot, trace: prints, .. } = arguments;
-                        let options = Options { prints, mutations, weather, plot, ..Options::of_seed(seed) };
+                        let Arguments { weather, plot, storage, trace: prints, .. } = arguments;
+                        let options = Options { prints, mutations, weather, plot, storage, ..Options::of_seed(seed) };
                         let report = run(&options).with_context(|| format!("seed {seed}"))?;
                         let failed = !report.violations.is_empty();
                         tell(&report, &arguments);
@@ -88,10 +92,10 @@ fn main() -> anyhow::Result<ExitCode> {
         })
     })?;
     let sum = sum.into_inner().unwrap_or_default();
-    let Sum { runs, failed, writes, reads, unknown, losses, moved, faults, simulated_ms } = sum;
+    let Sum { runs, failed, writes, reads, unknown, losses, recoveries, moved, faults, simulated_ms } = sum;
     println!(
         "{runs} runs, {failed} failed, in {:.1} s: {} s simulated, {faults} faults and planned changes, {writes} writes and {reads} reads \
-         acknowledged, {unknown} writes of unknown outcome, {losses} declared losses, {moved} parts of the slots moved",
+         acknowledged, {unknown} writes of unknown outcome, {losses} declared losses, {recoveries} recoveries from disks, {moved} parts of the slots moved",
         began.elapsed().as_secs_f32(),
         simulated_ms / 1_000,
     );
@@ -106,6 +110,7 @@ struct Sum {
     reads: u64,
     unknown: u64,
     losses: u64,
+    recoveries: usize,
     moved: usize,
     faults: u64,
     simulated_ms: u64,
@@ -119,6 +124,7 @@ impl Sum {
         self.reads += report.counts.reads;
         self.unknown += report.counts.unknown;
         self.losses += u64::from(report.losses);
+        self.recoveries += report.recoveries;
         self.moved += report.moved;
         self.faults += report.faults;
         self.simulated_ms += report.simulated_ms;
@@ -137,11 +143,12 @@ fn tell(report: &Report, arguments: &Arguments) {
     for violation in report.violations.iter().take(5) {
         println!("  {violation}");
     }
-    let Arguments { weather, plot, without, .. } = arguments;
+    let Arguments { weather, plot, storage, without, .. } = arguments;
     let feature = if without.is_some() { " --features mutations" } else { "" };
     let mut command = format!("cargo run --release -p ringmaster-sim{feature} -- --seed {}", report.seed);
     command.extend(weather.map(|weather| format!(" --weather {weather:?}")));
     command.extend(plot.map(|plot| format!(" --plot {plot:?}")));
+    command.extend(storage.map(|sync| format!(" --storage {sync:?}")));
     command.extend(without.map(|rule| format!(" --without {rule:?}")));
     println!("  {command} --trace");
 }

@@ -6,7 +6,7 @@
 use std::sync::Arc;
 
 use parking_lot::Mutex;
-use ringmaster_engine::{Engine, EngineConfig, Eviction};
+use ringmaster_engine::{Ctx, Engine, EngineConfig, Eviction, Protocol, ReplyBuf, UnixMs, lookup};
 use ringmaster_node::consensus::RaftTiming;
 use ringmaster_node::control::{Control, MemberConfig, MemberParts};
 use ringmaster_node::env::Env as _;
@@ -16,6 +16,7 @@ use ringmaster_ring::{
     Address, BootId, ClusterUuid, FeatureLevel, Generation, Holder, MemberId, MemberStatus, Ring, Seq, ShardEpoch,
     ShardId, VoterId,
 };
+use ringmaster_store::Origin;
 use tokio::sync::Notify;
 
 use crate::client::MEMBERS;
@@ -25,6 +26,7 @@ use crate::net::{HostId, Net, ProcessId};
 use crate::serve::{CLIENT_PORT, Clients, Serving};
 use crate::time::TrueTime;
 use crate::turns::Turns;
+use crate::volume::Volume;
 
 const PEER_PORT: u16 = 7379;
 const HTTP_PORT: u16 = 8379;
@@ -58,6 +60,8 @@ pub struct Machine {
     pub pod: String,
     pub clock: Clock,
     pub disk: SimDisk,
+    /// None if its data is in memory alone. It ends with the pod.
+    pub volume: Option<Volume>,
     pub process: Option<Process>,
     /// The voter whose log is on the disk, once a process told.
     pub voter: Option<VoterId>,
@@ -72,6 +76,7 @@ pub struct Process {
     pub holder: Holder,
     turns: Turns,
     clock: Clock,
+    volume: Option<Volume>,
     node: Arc<NodeParts>,
 }
 
@@ -144,15 +149,18 @@ impl Machine {
             feature_level: self.feature_level,
             pod: self.pod.clone(),
             address: self.address(),
+            volume: self.volume.clone(),
+            time,
         };
         turns.spawn(run_member(env, holder, place, settings, Arc::clone(&node)));
-        self.process = Some(Process { holder, turns, clock: self.clock, node });
+        self.process = Some(Process { holder, turns, clock: self.clock, volume: self.volume.clone(), node });
         Ok(())
     }
 
     /// The process is killed. Its machine answers that nothing listens there.
     pub fn kill(&mut self, net: &Net) {
         net.process_died(self.host);
+        self.volume.iter().for_each(|volume| volume.files.restart());
         self.disk.crash();
         self.process = None;
     }
@@ -160,6 +168,7 @@ impl Machine {
     /// The machine stops, and answers nothing.
     pub fn power_off(&mut self, net: &Net) {
         net.host_down(self.host);
+        self.volume.iter().for_each(|volume| volume.files.cut_power());
         self.disk.crash();
         self.process = None;
         self.is_down = true;
@@ -168,6 +177,7 @@ impl Machine {
     /// The disk is lost, and the machine with it.
     pub fn lose_disk(&mut self) {
         self.disk.lose();
+        self.volume = None;
         self.voter = None;
         self.is_lost = true;
     }
@@ -201,6 +211,8 @@ struct Place {
     feature_level: FeatureLevel,
     pod: String,
     address: Address,
+    volume: Option<Volume>,
+    time: TrueTime,
 }
 
 fn address_of(host: HostId) -> Address {
@@ -210,7 +222,7 @@ fn address_of(host: HostId) -> Address {
 async fn run_member(
     env: SimEnv,
     holder: Holder,
-    Place { generation, shard, feature_level, pod, address }: Place,
+    Place { generation, shard, feature_level, pod, address, volume, time }: Place,
     settings: MemberSettings,
     node: Arc<NodeParts>,
 ) {
@@ -223,6 +235,10 @@ async fn run_member(
     let (dying, held, holding) = (Arc::downgrade(&node), Arc::downgrade(&node), env.clone());
     let replica = shard
         .map(|shard| MemberCore::new(MemberCoreConfig { me: member, boot, shard, drift_ppm, held: Held::default() }));
+    let replica = replica.map(|core| match &volume {
+        Some(volume) => core.with_disk(volume.sync, false),
+        None => core,
+    });
     let parts = MemberParts {
         env: env.clone(),
         identity: Identity { cluster: CLUSTER, generation, member, boot, secrets },
@@ -266,6 +282,15 @@ async fn run_member(
         }
     };
     *node.control.lock() = Some(Arc::clone(&control));
+    if let (Some(shard), Some(volume)) = (shard, volume) {
+        let origin = Origin { cluster: CLUSTER, generation, shard, member, boot };
+        let (kept, node) = (volume.keep(Arc::clone(control.driver()), origin, time), Arc::clone(&node));
+        tokio::spawn(async move {
+            if let Err(error) = kept.await {
+                *node.failed.lock() = Some(error.to_string());
+            }
+        });
+    }
     if let Some(shard) = shard {
         let view = control.view().clone();
         let serving = Serving {
@@ -310,7 +335,8 @@ impl Process {
     #[must_use]
     pub fn status(&self) -> Option<MemberStatus> {
         let control = self.control()?;
-        Some(self.turns.enter(|| control.status(&self.node.clients)))
+        let storage = self.volume.as_ref().map(Volume::status);
+        Some(MemberStatus { storage, ..self.turns.enter(|| control.status(&self.node.clients)) })
     }
 
     /// SIGTERM.
@@ -352,6 +378,15 @@ impl Process {
         let control = self.node.control.lock();
         let of_copy = control.as_ref().and_then(|control| control.driver().inspect(|r| r.history().epoch_at(seq)));
         of_copy.is_some_and(|found| found == Some(epoch)) && self.node.engine.log().end().seq >= seq
+    }
+
+    /// The number that its data has under a key; 0 for none.
+    pub(crate) fn value_of(&self, key: &str) -> u64 {
+        let Some(get) = lookup(b"GET") else { return 0 };
+        let context = Ctx { now: UnixMs(1), db: 0, touches: false, permit: &|_| true };
+        let mut reply = ReplyBuf::new(Protocol::Resp2);
+        self.node.engine.execute(get, &[b"GET", key.as_bytes()], &context, &mut reply);
+        String::from_utf8_lossy(reply.as_bytes()).lines().nth(1).and_then(|text| text.parse().ok()).unwrap_or(0)
     }
 
     /// Why the process could not begin.

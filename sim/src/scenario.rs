@@ -1,8 +1,10 @@
 //! What happens in a run: its members, its settings, its clocks, and a list of faults with their times, all drawn from the seed.
 
+mod storage;
+
 use rand::Rng;
 use rand::rngs::StdRng;
-use ringmaster_ring::{Acks, OnDataLoss, Settings, SlotRange};
+use ringmaster_ring::{Acks, OnDataLoss, Settings, SlotRange, SyncMode};
 
 /// Into how many parts of equal size all slots are cut. A part moves as a whole.
 const PARTS: u16 = 8;
@@ -79,6 +81,10 @@ pub enum Fault {
     PowerOff { target: Target, back_after_ms: u64, loses_disk: bool },
     /// Every machine loses its power at once. Those that come back have another address.
     PowerCut { back_after_ms: u64, disks: Disks },
+    /// After so many calls of its volume, one more than `calls` fail: there is no room, or an I/O error.
+    DiskFails { target: Target, after_calls: u64, calls: u64, is_full: bool },
+    /// Every volume loses its power in the middle of one of its next calls, a moment before its machine does.
+    DisksEnd { within_calls: u64 },
     /// The pod is deleted by force while its machine is out of touch: for a while its process lives on beside the one that follows it.
     LeaveBehind { target: Target, for_ms: u64, is_cut_off: bool },
     /// SIGSTOP, then SIGCONT.
@@ -131,6 +137,8 @@ pub struct Scenario {
     pub acks: Acks,
     pub min_in_sync: u16,
     pub on_data_loss: OnDataLoss,
+    /// None if data is in memory alone.
+    pub sync: Option<SyncMode>,
     /// The first members are of a version that knows the first feature level alone. They are rolled to the present one.
     pub starts_old: bool,
     /// Slots move between the shards. The members are of the level that this needs.
@@ -214,6 +222,7 @@ impl Scenario {
             acks: if !moves_slots && random.gen_bool(0.2) { Acks::Primary } else { Acks::InSync },
             min_in_sync: if random.gen_bool(0.3) { 2 } else { 1 },
             on_data_loss: if random.gen_bool(0.3) { OnDataLoss::Wait } else { OnDataLoss::StartEmpty },
+            sync: None,
             starts_old,
             moves_slots,
             begins_early: weather != Weather::Planned,
@@ -250,6 +259,8 @@ impl Fault {
             | Self::OperatorPauses { for_ms } => for_ms,
             Self::BreakConnections { .. }
             | Self::ForgetLog { .. }
+            | Self::DiskFails { .. }
+            | Self::DisksEnd { .. }
             | Self::LinksHeal
             | Self::Await { .. }
             | Self::Cordon { .. }

@@ -8,7 +8,7 @@ use rand::seq::SliceRandom;
 use rand::{Rng, RngCore, SeedableRng};
 use ringmaster_node::consensus::RaftTiming;
 use ringmaster_replica::Mutations;
-use ringmaster_ring::{BootId, FeatureLevel, Holder, MemberId, Ring, SlotMove, wanted_voters};
+use ringmaster_ring::{BootId, FeatureLevel, Holder, MemberId, Ring, SlotMove, SyncMode, wanted_voters};
 
 use crate::checks::{Checks, Machines};
 use crate::client::{Client, MEMBERS, Mode, Workload};
@@ -27,6 +27,7 @@ use crate::time::TrueTime;
 use crate::trace::Trace;
 use crate::turns::Turns;
 use crate::violation::{Promise, Violation};
+use crate::volume::Volume;
 
 pub(crate) const CLIENTS_HOST: HostId = HostId(60_000);
 /// How long a ring may take to form and to serve.
@@ -55,13 +56,23 @@ pub struct Options {
     pub fault: Option<Fault>,
     /// Let this happen rather than the seed's faults.
     pub plot: Option<Plot>,
+    /// Give members volumes, and cut the power of all beside the other faults.
+    pub storage: Option<SyncMode>,
 }
 
 impl Options {
     /// A run under every rule.
     #[must_use]
     pub fn of_seed(seed: u64) -> Self {
-        Self { seed, prints: false, mutations: Mutations::none(), weather: None, fault: None, plot: None }
+        Self {
+            seed,
+            prints: false,
+            mutations: Mutations::none(),
+            weather: None,
+            fault: None,
+            plot: None,
+            storage: None,
+        }
     }
 }
 
@@ -77,6 +88,8 @@ pub struct Report {
     pub simulated_ms: u64,
     /// How often a shard was declared lost.
     pub losses: u32,
+    /// How often a shard went on from a disk.
+    pub recoveries: usize,
     /// The ring's last epoch.
     pub ring_epoch: u64,
     /// Whether the ring rose from the first feature level.
@@ -160,6 +173,9 @@ impl World {
         }
         if let Some(plot) = options.plot {
             plot.rewrite(&mut scenario, &mut random);
+        }
+        if let Some(sync) = options.storage {
+            scenario.add_storage(sync, &mut random);
         }
         let time = TrueTime::default();
         let trace = Trace::new(time.clone(), options.prints);
@@ -275,6 +291,8 @@ impl World {
             wall_ms: 1_800_000_000_000 + self.random.gen_range(0..2_000),
         };
         let disk = SimDisk::new(self.random.next_u64(), self.scenario.slow_syncs_per_mille);
+        let sync = self.scenario.sync.filter(|_| shard.is_some());
+        let volume = sync.map(|sync| Volume::new(sync, self.random.next_u64()));
         let host = self.new_host();
         let (process, voter, is_down, is_lost) = Default::default();
         let machine = Machine {
@@ -286,6 +304,7 @@ impl World {
             pod,
             clock,
             disk,
+            volume,
             process,
             voter,
             is_down,
@@ -340,6 +359,7 @@ impl World {
 
     /// One millisecond.
     pub(crate) fn step(&mut self, operator_works: bool) -> std::io::Result<()> {
+        self.workload.ledger.lock().set_time(self.now_ms);
         self.net.deliver(self.now_ms);
         self.end_faults()?;
         let due = self.machines.iter().filter(|(_, machine)| machine.is_due());
@@ -477,6 +497,7 @@ impl World {
             rose: self.scenario.starts_old && ring.is_some_and(|ring| ring.feature_level > FeatureLevel::FIRST),
             primaries_changed: ring.map_or(0, |ring| ring.shards.values().map(|s| s.epoch.0.saturating_sub(1)).sum()),
             spares: self.checks.spares(),
+            recoveries: self.checks.recoveries(),
             moved: self.checks.moved(),
             faults: self.faults,
         }

@@ -2,6 +2,7 @@
 
 #![allow(clippy::expect_used, reason = "a test fails by panicking")]
 
+use ringmaster_ring::SyncMode;
 use ringmaster_sim::plot::Plot;
 use ringmaster_sim::scenario::{Disks, Fault, Weather};
 use ringmaster_sim::world::{Options, Report, run};
@@ -32,6 +33,19 @@ fn plots_of_slot_moves_hold_every_invariant() {
             let report = run(&Options { plot: Some(plot), ..Options::of_seed(seed) }).expect("a runtime");
             assert!(report.violations.is_empty(), "{plot:?}, seed {seed}: {:#?}", report.violations);
         }
+    }
+}
+
+#[test]
+fn with_volumes_a_power_cut_loses_no_more_than_sync_allows() {
+    for sync in [SyncMode::Always, SyncMode::EverySecond] {
+        let mut recoveries = 0;
+        for seed in 0..8 {
+            let report = run(&Options { storage: Some(sync), ..Options::of_seed(seed) }).expect("a runtime");
+            assert!(report.violations.is_empty(), "--storage {sync:?} --seed {seed}: {:#?}", report.violations);
+            recoveries += report.recoveries;
+        }
+        assert!(recoveries >= 4, "{sync:?}: only {recoveries} shards went on from a disk");
     }
 }
 

@@ -73,6 +73,8 @@ fn faulty(seed: u64, modes: &[SyncMode]) -> World {
         world.run_ms(SLICE_MS);
     }
     (0..world.nodes.len()).for_each(|index| world.stop_disk(index, false));
+    // A pause puts off a restart, and a member that does not run cannot be made the leader.
+    world.run_ms(1_000);
     world
 }
 

@@ -1,0 +1,236 @@
+//! A machine's volume for data: the production store on files in memory, and a task that keeps it a copy of the shard.
+//!
+//! The task stands in for the node's storage thread, which has a second thread for snapshots. It follows the same contract with the replica core.
+//! Each fsync takes time, in which the process may die with pages that are not durable.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::ops::ControlFlow;
+use std::sync::Arc;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use ringmaster_node::control::Driver;
+use ringmaster_node::env::Env as _;
+use ringmaster_replica::{DiskDuty, Input, MemberCore, Mono};
+use ringmaster_ring::{BootId, DISK_BOOTS_MAX, DiskBoot, Position, Seq, StorageState, StorageStatus, SyncMode};
+use ringmaster_store::{
+    Found, ListedBoot, MemoryDisk, NewSnapshot, Origin, SnapshotEnd, SnapshotError, SnapshotWalk, Store, StoreConfig,
+    StoreError, WalkStep,
+};
+
+use crate::env::SimEnv;
+use crate::time::TrueTime;
+
+/// As in the node.
+const SYNC_AFTER: Duration = Duration::from_millis(900);
+/// How often the task looks for records, if somebody waits for them and if not.
+const LOOKS_WHEN_URGENT: Duration = Duration::from_millis(1);
+const LOOKS_EVERY: Duration = Duration::from_millis(5);
+const AGAIN_AFTER: Duration = Duration::from_millis(100);
+/// Small, so that a run has several files of the log, and snapshots.
+const LOG_FILE_BYTES: u64 = 16 << 10;
+const REPLAY_BYTES_MAX: u64 = 24 << 10;
+const CHUNK_BYTES: usize = 256;
+
+/// What outlives the processes of a machine.
+#[derive(Clone, Debug)]
+pub struct Volume {
+    pub sync: SyncMode,
+    pub files: MemoryDisk,
+    /// What its present process does with it.
+    state: Arc<Mutex<StorageState>>,
+    /// For the checks: until when each process kept the files up, in true time. None if they have failed it.
+    kept_until_ms: Arc<Mutex<BTreeMap<BootId, Option<u64>>>>,
+}
+
+/// Which acknowledged writes a volume has to have, if the in-sync set names one of its processes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Owed {
+    /// Those from before this time.
+    pub(crate) before_ms: u64,
+    pub(crate) has_failed: bool,
+}
+
+impl Volume {
+    /// How much `everySecond` may lose.
+    const TAIL_MS: u64 = 2_000;
+
+    #[must_use]
+    pub fn new(sync: SyncMode, seed: u64) -> Self {
+        Self { sync, files: MemoryDisk::new(seed), state: Arc::default(), kept_until_ms: Arc::default() }
+    }
+
+    /// As much as the planner needs.
+    pub(crate) fn status(&self) -> StorageStatus {
+        StorageStatus { sync: self.sync, state: *self.state.lock(), ..StorageStatus::default() }
+    }
+
+    /// None if that process did not run on this volume.
+    pub(crate) fn owed_by(&self, boot: BootId) -> Option<Owed> {
+        let until_ms = *self.kept_until_ms.lock().get(&boot)?;
+        let before_ms = match self.sync {
+            SyncMode::Always => u64::MAX,
+            SyncMode::EverySecond => until_ms.map_or(0, |until_ms| until_ms.saturating_sub(Self::TAIL_MS)),
+        };
+        Some(Owed { before_ms, has_failed: until_ms.is_none() })
+    }
+
+    /// Loads the files, and keeps them for as long as the process lives.
+    ///
+    /// # Errors
+    /// The files are damaged, which no fault of the simulation may bring about.
+    pub(crate) async fn keep(
+        self,
+        driver: Arc<Driver<SimEnv>>,
+        origin: Origin,
+        time: TrueTime,
+    ) -> Result<(), StoreError> {
+        let env = driver.env().clone();
+        *self.state.lock() = StorageState::Loading;
+        self.kept_until_ms.lock().insert(origin.boot, Some(0));
+        env.sleep(Duration::from_millis(env.random() % 40)).await;
+        let found = loop {
+            match self.load(&driver, origin) {
+                Ok(found) => break found,
+                // The node ends its process, and the next one tries again.
+                Err(error) if error.io_kind().is_some() => env.sleep(AGAIN_AFTER).await,
+                Err(error) => return Err(error),
+            }
+        };
+        let boots = found.boots().iter().map(|&ListedBoot { boot, is_complete }| DiskBoot { boot, is_complete });
+        let loaded =
+            Input::Loaded { held: found.held().clone(), boots: boots.collect(), written_ms: found.written_ms() };
+        let is_complete = self.sync == SyncMode::Always && found.boots().iter().any(|boot| boot.is_complete);
+        let mut store = found.claim(is_complete).ok();
+        driver.handle(loaded);
+        let mut keeper =
+            Keeper { driver, lineage: Some(0), is_complete, snapshot: None, synced_at: env.now(), told: None };
+        while let Some(duty) = keeper.driver.disk_duty() {
+            let kept = match &mut store {
+                Some(store) => keeper.step(store, duty).await,
+                None if duty.lineage == 0 => found.claim(is_complete).map(|claimed| store = Some(claimed)),
+                None => found.claim_cleared(is_complete).map(|claimed| (store, keeper.lineage) = (Some(claimed), None)),
+            };
+            if let Some(until_ms) = self.kept_until_ms.lock().get_mut(&origin.boot) {
+                *until_ms = until_ms.filter(|_| kept.is_ok()).map(|_| time.ms());
+            }
+            *self.state.lock() = match store.as_ref().and_then(Store::synced) {
+                _ if kept.is_err() => StorageState::Stopped,
+                Some(_) => StorageState::Writing,
+                None => StorageState::Snapshotting,
+            };
+            if kept.is_err() {
+                (keeper.snapshot, keeper.told) = (None, None);
+                keeper.driver.handle(Input::DiskStopped);
+                env.sleep(AGAIN_AFTER).await;
+            }
+            env.sleep(if duty.is_urgent { LOOKS_WHEN_URGENT } else { LOOKS_EVERY }).await;
+        }
+        Ok(())
+    }
+
+    fn load(&self, driver: &Driver<SimEnv>, origin: Origin) -> Result<Found, StoreError> {
+        let engine = driver.engine();
+        drop(engine.clear());
+        let found = Store::open(StoreConfig {
+            volumes: self.files.volumes(),
+            origin,
+            log_file_bytes: LOG_FILE_BYTES,
+            boots_max: DISK_BOOTS_MAX,
+        })?;
+        let _whole = found.load_snapshot(engine, |_| ControlFlow::Continue(()))?;
+        let _whole = found.load_log(engine, |_| ControlFlow::Continue(()))?;
+        Ok(found)
+    }
+}
+
+struct Keeper {
+    driver: Arc<Driver<SimEnv>>,
+    /// Of the data that the files follow. None while they wait for whole data.
+    lineage: Option<u64>,
+    is_complete: bool,
+    snapshot: Option<(SnapshotWalk, NewSnapshot)>,
+    synced_at: Mono,
+    told: Option<(u64, Seq)>,
+}
+
+impl Keeper {
+    async fn step(&mut self, store: &mut Store, duty: DiskDuty) -> Result<(), StoreError> {
+        let driver = Arc::clone(&self.driver);
+        let (env, log) = (driver.env(), driver.engine().log());
+        if !duty.may_change {
+            return Ok(());
+        }
+        if self.lineage.is_some_and(|lineage| lineage != duty.lineage) {
+            (self.lineage, self.snapshot) = (None, None);
+            store.clear()?;
+        }
+        if !duty.is_whole {
+            return store.sync();
+        }
+        if self.lineage.replace(duty.lineage).is_none() {
+            if log.kept_after() == Seq(0) { store.begin_empty()? } else { store.skip_to(log.end().seq) }
+        }
+        store.prepare()?;
+        store.forget_former_boots()?;
+        if duty.is_complete && !self.is_complete && !store.needs_snapshot() {
+            store.complete()?;
+            self.is_complete = true;
+        }
+        loop {
+            match log.read_through(store.end(), log.end().seq, LOG_FILE_BYTES as usize) {
+                Ok(Some(batch)) => store.append(&batch, env.wall_ms())?,
+                Ok(None) => break,
+                Err(_trimmed) => {
+                    store.sync()?;
+                    store.skip_to(log.end().seq);
+                    return Err(StoreError::OutOfOrder("the log has lost touch"));
+                }
+            }
+        }
+        self.write_snapshot(store)?;
+        if store.is_unsynced() && (duty.is_urgent || env.now().since(self.synced_at) >= SYNC_AFTER) {
+            self.synced_at = env.now();
+            let is_slow = env.random().is_multiple_of(50);
+            env.sleep(Duration::from_millis(1 + env.random() % if is_slow { 40 } else { 3 })).await;
+            store.sync()?;
+        }
+        if let Some(seq) = store.synced().filter(|seq| self.told != Some((duty.lineage, *seq))) {
+            self.told = Some((duty.lineage, seq));
+            driver.handle(Input::Synced { lineage: duty.lineage, seq });
+        }
+        Ok(())
+    }
+
+    /// One chunk of the snapshot that is due, if one is.
+    fn write_snapshot(&mut self, store: &mut Store) -> Result<(), StoreError> {
+        let engine = self.driver.engine();
+        let (mut walk, mut new) = match self.snapshot.take() {
+            Some(begun) => begun,
+            None if store.needs_snapshot() || store.replay_bytes() > REPLAY_BYTES_MAX => {
+                (SnapshotWalk::begin(engine), store.begin_snapshot()?)
+            }
+            None => return Ok(()),
+        };
+        match walk.step(engine, CHUNK_BYTES, &mut new.writer) {
+            Ok(WalkStep::GoesOn | WalkStep::Busy) => self.snapshot = Some((walk, new)),
+            Ok(WalkStep::Done(position)) => {
+                if let Some(end) = self.end_at(position) {
+                    store.adopt(new.finish(end)?, 0)?;
+                }
+            }
+            Err(SnapshotError::Io(error)) => return Err(new.failed(error)),
+            Err(SnapshotError::Walk(error)) => return Err(new.failed(io::Error::other(error))),
+        }
+        Ok(())
+    }
+
+    /// None if the core has not heard of that record yet.
+    fn end_at(&self, position: Position) -> Option<SnapshotEnd> {
+        let (_, held) = self.driver.inspect(MemberCore::whole)??;
+        let (keys, wall_ms) = (self.driver.engine().key_count(), self.driver.env().wall_ms());
+        let is_known = held.history.epoch_at(position.seq) == Some(position.epoch);
+        is_known.then_some(SnapshotEnd { position, history: held.history, keys, wall_ms })
+    }
+}
