@@ -114,6 +114,17 @@ fn every_change_of_either_protocol_ends_a_cas_value() {
 }
 
 #[test]
+fn a_cas_value_does_not_go_to_another_key() {
+    let node = node();
+    let (mut client, mut resp) = (Memcached::of(&node), node.connect());
+    for change in ["RENAME {k}2 k", "COPY {k}2 k REPLACE"] {
+        assert_eq!(client.ask("ms k 1 E7|a|ms {k}2 1 E7 F5|b"), "HD|HD");
+        assert!(!resp.ask(change).starts_with('-'));
+        assert_eq!(client.ask("cas k 0 0 1 7|x|get k"), "EXISTS|VALUE k 5 1|b|END", "{change}");
+    }
+}
+
+#[test]
 fn a_cas_value_ends_with_its_item() {
     let cluster = Cluster::new("memcached-ends", Shape { shards: 1, members: 1, copies: 1, ..SHAPE });
     let (mut client, mut resp) = (Memcached::at(&cluster.members[0]), Client::connect(cluster.members[0].port()));
