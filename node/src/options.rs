@@ -9,8 +9,8 @@ use std::path::PathBuf;
 
 use crate::certificate::CertificateFiles;
 use crate::log::LogFormat;
-use crate::storage::StorageConfig;
 use crate::serve::{ClientLimits, DebugCommand, OutsidePort, ProtocolPort, ServeConfig, set_limit};
+use crate::storage::StorageConfig;
 use clap::{Parser, ValueEnum};
 use ringmaster_engine::Eviction;
 use ringmaster_ring::{ClusterUuid, Generation, MemberId, ShardId, SyncMode};

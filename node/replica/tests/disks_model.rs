@@ -6,8 +6,6 @@
 
 #![allow(clippy::unwrap_used, clippy::panic, clippy::indexing_slicing, reason = "a test that cannot go on fails")]
 
-use std::collections::HashSet;
-
 use ringmaster_ring::{Rule, SyncMode};
 
 /// A set of writes or of boots, a bit each. A log is a set of writes too: they are numbered in the order in which they were made.
@@ -322,7 +320,8 @@ impl Model {
         let member = Member { is_alive: true, boot: 1, in_sync: 1, disk, synced: Some(0), ..Member::default() };
         let first = State { members: [member; 2], crashes, lost_disks, removals, ..State::default() };
         let mut found = vec![(first, 0, "", 0)];
-        let mut seen = HashSet::from([first]);
+        #[allow(clippy::disallowed_types, reason = "it is never iterated, so its random seed decides nothing")]
+        let mut seen = std::collections::HashSet::from([first]);
         let mut steps = Steps::new();
         let mut at = 0;
         while let Some((state, ..)) = found.get(at).copied() {

@@ -115,13 +115,11 @@ impl Writer {
         loop {
             self.check_wanted()?;
             match self.host.whole() {
-                Some((lineage, held)) if lineage == self.lineage => {
-                    if held.history.epoch_at(position.seq) == Some(position.epoch) {
-                        return Ok(held.history);
-                    }
+                Some((lineage, _)) if lineage != self.lineage => return Err(Failure::Outdated),
+                Some((_, held)) if held.history.epoch_at(position.seq) == Some(position.epoch) => {
+                    return Ok(held.history);
                 }
-                Some(_) => return Err(Failure::Outdated),
-                None => {}
+                _ => {}
             }
             thread::sleep(SLICE);
         }

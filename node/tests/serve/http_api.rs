@@ -73,10 +73,8 @@ fn every_member_serves_single_keys_and_batches_of_all_shards() {
         let keys: Vec<String> = (0..1_000).map(|n| format!("k{n}")).collect();
         let due: Vec<_> = (0..1_000).map(|n| (n < 500).then(|| format!("\"{}", n + 500))).collect();
         let got = client.send("POST /get", &serde_json::json!({ "keys": keys }).to_string());
-        assert!(
-            got.body.trim_end() == serde_json::json!({ "values": due }).to_string(),
-            "the last item of a key counts"
-        );
+        let expected = serde_json::json!({ "values": due }).to_string();
+        assert!(got.body.trim_end() == expected, "the last item of a key counts");
         assert_eq!(client.ask("PUT /keys/tagged?tag=row%3A7", "x"), "204");
         assert_eq!([client.ask("DELETE /tags/row:7", ""), client.ask("GET /keys/tagged", "")], ["204", "404"]);
         assert_eq!([client.ask("GET /keys/k1", ""), client.ask("DELETE /keys/k1", "")], ["200 \"501", "204"]);

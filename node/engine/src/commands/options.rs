@@ -3,6 +3,9 @@
 use super::CommandError;
 use crate::resp::{ReplyBuf, parse_double, parse_int};
 
+/// Arguments of a request.
+pub(super) type Words<'a, 'b> = &'b [&'a [u8]];
+
 pub(super) fn int(arg: &[u8]) -> Result<i64, CommandError> {
     parse_int(arg).ok_or(CommandError::NotInteger)
 }

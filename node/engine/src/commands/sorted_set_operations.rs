@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use super::options::{int, is};
+use super::options::{Words, int, is};
 use super::sorted_set_ranges::store;
 use super::sorted_sets::reply_scored;
 use super::{CommandError, CommandResult};
@@ -184,8 +184,6 @@ impl<'a, 'b> Request<'a, 'b> {
         }
     }
 }
-
-type Words<'a, 'b> = &'b [&'a [u8]];
 
 /// The keys behind their number, and what follows them.
 fn counted_keys<'a, 'b>(

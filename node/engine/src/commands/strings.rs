@@ -1,7 +1,7 @@
 //! Strings.
 
 use super::expiry::{ExpiryOption, ExpiryUnit};
-use super::options::{byte_range, int, is};
+use super::options::{Words, byte_range, int, is};
 use super::refills::getex_fill;
 use super::{CommandError, CommandResult};
 use crate::engine::{Token, Txn};
@@ -362,7 +362,7 @@ impl<'a> SetOptions<'a> {
 }
 
 /// The names that follow `TAGS count`, and the options behind them.
-fn split_tags<'a, 'b>(words: &'b [&'a [u8]]) -> Result<(&'b [&'a [u8]], &'b [&'a [u8]]), CommandError> {
+fn split_tags<'a, 'b>(words: Words<'a, 'b>) -> Result<(Words<'a, 'b>, Words<'a, 'b>), CommandError> {
     let (count, rest) = words.split_first().ok_or(CommandError::Syntax)?;
     let count = usize::try_from(int(count)?).ok().filter(|count| *count <= TAGS_MAX);
     let count = count.ok_or_else(|| CommandError::Said(format!("ERR a key may have 0 to {TAGS_MAX} tags")))?;
