@@ -14,8 +14,8 @@ mod admin;
 mod blocking;
 #[path = "../support/buckets.rs"]
 mod bucket;
-mod buckets;
 mod bucket_ports;
+mod buckets;
 mod cluster;
 mod detours;
 mod forwarding;
