@@ -145,6 +145,15 @@ impl Cache {
         Err(last)
     }
 
+    /// Waits until clients are told of addresses that stay for so many shards.
+    pub async fn names_addresses_of(&self, shards: usize) -> Result<()> {
+        until("the ring to name the addresses", Duration::from_secs(60), || async {
+            let named = self.ring().await?.places.addresses.hosts.len();
+            Ok(if named == shards { Ok(()) } else { Err(format!("those of {named} shards are named")) })
+        })
+        .await
+    }
+
     pub async fn status_of(&self, pod: &str) -> Result<MemberStatus> {
         serde_json::from_str(&self.ask(pod, "v1/status").await?).context("a status cannot be read")
     }

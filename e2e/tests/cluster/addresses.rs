@@ -87,12 +87,7 @@ impl Side {
             }))
             .await?;
         cache.settled(SETTLES).await?;
-        let shards_named = if addresses == "Services" { SHARDS } else { 0 };
-        until("the ring to name the addresses", Duration::from_secs(60), || async {
-            let named = cache.ring().await?.places.addresses.hosts.len();
-            Ok(if named == shards_named { Ok(()) } else { Err(format!("those of {named} shards are named")) })
-        })
-        .await?;
+        cache.names_addresses_of(if addresses == "Services" { SHARDS } else { 0 }).await?;
         let host =
             kubectl(&["-n", NAMESPACE, "get", "service", &cache.name, "-o", "jsonpath={.spec.clusterIP}"]).await?;
         let start = |name| Application::start(&bed.settings, name, Network::Cluster, &host, 6379);
