@@ -11,7 +11,8 @@ use ringmaster_engine::{Ctx, Engine, EngineConfig, Protocol, ReplyBuf, UnixMs, l
 static CRC_TABLE: LazyLock<[u64; 256]> = LazyLock::new(|| {
     let mut table = [0; 256];
     for (byte, entry) in (0..).zip(&mut table) {
-        *entry = (0..8).fold(byte, |crc: u64, _| if crc & 1 == 1 { crc >> 1 ^ 0x95ac_9329_ac4b_c9b5 } else { crc >> 1 });
+        *entry =
+            (0..8).fold(byte, |crc: u64, _| if crc & 1 == 1 { crc >> 1 ^ 0x95ac_9329_ac4b_c9b5 } else { crc >> 1 });
     }
     table
 });

@@ -3,27 +3,27 @@
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;
-use ringmaster_engine::memcached::{Data, Frame, FrameLimits, Framer, Request, Words};
+use ringmaster_engine::memcached::{Arrival, FrameLimits, Framer, Request, ValueBlock, Words};
 use ringmaster_engine::{Ctx, Engine, EngineConfig, ReplyBuf, UnixMs, lookup};
 use ringmaster_ring::FeatureLevel;
 
 const LIMITS: FrameLimits = FrameLimits { line_bytes_max: 1 << 14, data_bytes_max: 1 << 8 };
 
 /// The frames in a stream of which ever longer beginnings are shown, up to one that ends it.
-fn frames<'a>(bytes: &'a [u8], pieces: &[usize]) -> Vec<Frame<'a>> {
+fn frames<'a>(bytes: &'a [u8], pieces: &[usize]) -> Vec<Arrival<'a>> {
     let (mut framer, mut found, mut begin, mut end) = (Framer::default(), Vec::new(), 0, 0);
     let mut pieces = pieces.iter().copied().cycle();
     loop {
         match framer.next(&bytes[begin..end], LIMITS) {
-            Frame::Incomplete(_) if end == bytes.len() => return found,
-            Frame::Incomplete(_) => end = bytes.len().min(end + pieces.next().unwrap_or(1).max(1)),
-            Frame::Dropped(len) => begin += len,
-            frame @ Frame::Request { len, .. } => {
+            Arrival::Incomplete(_) if end == bytes.len() => return found,
+            Arrival::Incomplete(_) => end = bytes.len().min(end + pieces.next().unwrap_or(1).max(1)),
+            Arrival::Dropped(len) => begin += len,
+            frame @ Arrival::Request { len, .. } => {
                 assert!(len > 0 && begin + len <= end, "a request is in what was shown");
                 found.push(frame);
                 begin += len;
             }
-            last @ (Frame::Binary(_) | Frame::Endless) => {
+            last @ (Arrival::Binary(_) | Arrival::Endless) => {
                 found.push(last);
                 return found;
             }
@@ -38,19 +38,26 @@ fuzz_target!(|input: &[u8]| {
     let engine = Engine::new(EngineConfig::default());
     engine.set_feature_level(FeatureLevel::SUPPORTED);
     for (number, frame) in whole.into_iter().enumerate() {
-        let Frame::Request { text, line, data, .. } = frame else { return };
+        let Arrival::Request { text, line, data, .. } = frame else { return };
         let commands: Vec<Vec<&[u8]>> = match (line.request, data) {
-            (Ok(Request::Retrieve { operation, keys }), _) => {
-                Words(keys).map(|key| vec![operation.command().as_bytes(), key, &text[..text.len() - keys.len()]]).collect()
+            (Ok(Request::Retrieve { operation, keys }), _) => Words(keys)
+                .map(|key| vec![operation.command().as_bytes(), key, &text[..text.len() - keys.len()]])
+                .collect(),
+            (Ok(Request::Keyed(one)), ValueBlock::None) => vec![vec![one.command().as_bytes(), one.key, text]],
+            (Ok(Request::Keyed(one)), ValueBlock::Block(data)) => {
+                vec![vec![one.command().as_bytes(), one.key, text, data]]
             }
-            (Ok(Request::Keyed(one)), Data::None) => vec![vec![one.command().as_bytes(), one.key, text]],
-            (Ok(Request::Keyed(one)), Data::Block(data)) => vec![vec![one.command().as_bytes(), one.key, text, data]],
             _ => Vec::new(),
         };
         for args in commands {
             let now = UnixMs(1_800_000_000_000 + 700 * number as u64);
             let mut reply = ReplyBuf::default();
-            let _ = engine.execute(lookup(args[0]).unwrap(), &args, &Ctx { now, db: 0, touches: true, permit: &|_| true }, &mut reply);
+            let _ = engine.execute(
+                lookup(args[0]).unwrap(),
+                &args,
+                &Ctx { now, db: 0, touches: true, permit: &|_| true },
+                &mut reply,
+            );
             assert!(!reply.is_empty() && !reply.as_bytes().starts_with(b"-ERR"), "{reply:?}");
         }
     }

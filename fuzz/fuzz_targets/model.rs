@@ -427,8 +427,10 @@ impl Model {
                 say(&[b"ZRANGE", key, start.to_string().as_bytes(), end.to_string().as_bytes(), b"WITHSCORES"]);
                 let set = of_type!(self, key, Sorted, BTreeMap::new());
                 let members = in_order(set);
-                let shown: Vec<Vec<u8>> =
-                    members[range(start, end, members.len())].iter().flat_map(|(m, score)| [m.clone(), number(*score)]).collect();
+                let shown: Vec<Vec<u8>> = members[range(start, end, members.len())]
+                    .iter()
+                    .flat_map(|(m, score)| [m.clone(), number(*score)])
+                    .collect();
                 array(shown.iter().map(Vec::as_slice))
             }
         })

@@ -34,7 +34,12 @@ fn requests(bytes: &[u8], pieces: &[usize], limits: &ParseLimits) -> (Vec<Vec<Ve
 
 fuzz_target!(|input: &[u8]| {
     let Some((&[pieces @ .., flags], bytes)) = input.split_first_chunk::<4>() else { return };
-    let limits = ParseLimits { bulk_bytes_max: 1 << 16, args_max: 1 << 10, inline_bytes_max: 1 << 10, ..ParseLimits::AUTHENTICATED };
+    let limits = ParseLimits {
+        bulk_bytes_max: 1 << 16,
+        args_max: 1 << 10,
+        inline_bytes_max: 1 << 10,
+        ..ParseLimits::AUTHENTICATED
+    };
     let limits = if flags & 1 == 1 { limits.unauthenticated() } else { limits };
     let whole = requests(bytes, &[bytes.len().max(1)], &limits);
     assert_eq!(requests(bytes, &pieces.map(usize::from), &limits), whole, "it does not matter how bytes arrive");

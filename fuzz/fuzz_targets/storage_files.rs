@@ -7,7 +7,9 @@ use std::ops::ControlFlow;
 use libfuzzer_sys::fuzz_target;
 use ringmaster_engine::{Batch, Engine, EngineConfig};
 use ringmaster_ring::{BootId, ClusterUuid, Generation, MemberId, Seq, ShardEpoch, ShardId};
-use ringmaster_store::{MemoryDisk, Origin, Part, SnapshotEnd, SnapshotReader, SnapshotWriter, Store, StoreConfig, StoreError};
+use ringmaster_store::{
+    MemoryDisk, Origin, SnapshotEnd, SnapshotPart, SnapshotReader, SnapshotWriter, Store, StoreConfig, StoreError,
+};
 
 const GOLDEN: [(&str, &[u8]); 4] = [
     ("MANIFEST", include_bytes!("../../node/store/tests/golden/version-1/MANIFEST")),
@@ -15,8 +17,13 @@ const GOLDEN: [(&str, &[u8]); 4] = [
     ("snap-0000000002", include_bytes!("../../node/store/tests/golden/version-1/snap-0000000002")),
     ("log-0000000003", include_bytes!("../../node/store/tests/golden/version-1/log-0000000003")),
 ];
-const ORIGIN: Origin =
-    Origin { cluster: ClusterUuid(0xc1), generation: Generation(2), shard: ShardId(3), member: MemberId(4), boot: BootId(9) };
+const ORIGIN: Origin = Origin {
+    cluster: ClusterUuid(0xc1),
+    generation: Generation(2),
+    shard: ShardId(3),
+    member: MemberId(4),
+    boot: BootId(9),
+};
 
 /// Where the log ends that was loaded.
 fn load(disk: &MemoryDisk) -> Result<Seq, StoreError> {
@@ -54,7 +61,11 @@ fn wrap_in_a_snapshot(records: u8, bytes: &[u8]) {
     writer.records(&batch).unwrap();
     let written = writer.finish(&SnapshotEnd::default()).unwrap();
     let mut reader = SnapshotReader::new(&written[..]).unwrap();
-    for part in [Part::Walk(batch.bytes.clone()), Part::Records(batch), Part::End(SnapshotEnd::default())] {
+    for part in [
+        SnapshotPart::Walk(batch.bytes.clone()),
+        SnapshotPart::Records(batch),
+        SnapshotPart::End(SnapshotEnd::default()),
+    ] {
         assert_eq!(reader.next_part().unwrap(), part);
     }
 }

@@ -19,14 +19,14 @@ const API_VERSION: &str = "cache.ringmaster.dev/v1alpha1";
 
 /// What a file says of one cluster.
 #[derive(Debug)]
-pub(crate) struct Manifest {
+pub(crate) struct Documents {
     pub(crate) cluster: CacheCluster,
     /// The Secrets that stand beside it, by name.
     pub(crate) secrets: BTreeMap<String, Secret>,
     pub(crate) buckets: Vec<CacheBucket>,
 }
 
-impl Manifest {
+impl Documents {
     /// What the Secret holds that `auth.passwordSecret` names, if both are there.
     pub(crate) fn password(&self) -> Option<Vec<u8>> {
         let SecretKey { name, key } = self.cluster.spec.auth.password_secret.as_ref()?;
@@ -62,7 +62,7 @@ impl Manifest {
 }
 
 /// Reads a file, or the standard input where it is called `-`.
-pub(crate) fn read(path: &Path) -> anyhow::Result<Manifest> {
+pub(crate) fn read(path: &Path) -> anyhow::Result<Documents> {
     let mut bytes = Vec::new();
     let name = match path.as_os_str() == "-" {
         true => {
@@ -102,7 +102,7 @@ fn decode(bytes: &[u8]) -> anyhow::Result<String> {
     }
 }
 
-pub(crate) fn parse(text: &str) -> anyhow::Result<Manifest> {
+pub(crate) fn parse(text: &str) -> anyhow::Result<Documents> {
     let (mut clusters, mut buckets) = (Vec::new(), Vec::new());
     let mut secrets = BTreeMap::new();
     for object in objects(text)? {
@@ -124,7 +124,7 @@ pub(crate) fn parse(text: &str) -> anyhow::Result<Manifest> {
     let names: Vec<&str> = clusters.iter().filter_map(|cluster| cluster.metadata.name.as_deref()).collect();
     ensure!(clusters.len() <= 1, "there are several CacheClusters ({}), and one is needed", names.join(", "));
     let cluster = clusters.pop().with_context(|| format!("there is no CacheCluster (apiVersion: {API_VERSION})"))?;
-    Ok(Manifest { cluster, secrets, buckets })
+    Ok(Documents { cluster, secrets, buckets })
 }
 
 /// An object of a file.
@@ -189,7 +189,7 @@ mod tests {
     const PLAIN: &str = "apiVersion: cache.ringmaster.dev/v1alpha1\nkind: CacheCluster\nmetadata: {name: größe}\nspec:\n  shards: 1\n  copies: 2\n  memory: {max: 268435456}\n  resources: {requests: {cpu: 0.5}, limits: {cpu: 2}}\n";
     const SECRET: &str = "apiVersion: v1\nkind: Secret\nmetadata: {name: password}\nstringData: {password: secret}\n";
 
-    fn read(bytes: &[u8]) -> anyhow::Result<Manifest> {
+    fn read(bytes: &[u8]) -> anyhow::Result<Documents> {
         decode(bytes).and_then(|text| parse(&text))
     }
 

@@ -27,7 +27,7 @@ use tokio::net::TcpListener;
 use world::World;
 
 use crate::loopback;
-use crate::manifest::{self, Manifest};
+use crate::manifest::{self, Documents};
 use crate::metrics::{self, Metrics};
 use crate::recovery::Consent;
 use crate::view::LivePage;
@@ -209,8 +209,8 @@ fn scale(world: &mut World, display: &mut table::Display, shards: i32) -> Result
     Ok(said)
 }
 
-fn read(file: Option<&Path>) -> anyhow::Result<Manifest> {
-    let Manifest { mut cluster, secrets, buckets } =
+fn read(file: Option<&Path>) -> anyhow::Result<Documents> {
+    let Documents { mut cluster, secrets, buckets } =
         file.map_or_else(|| manifest::parse(DEFAULT_CLUSTER), manifest::read)?;
     let random: u128 = rand::random();
     cluster.metadata.uid = Some(format!("{random:032x}"));
@@ -218,5 +218,5 @@ fn read(file: Option<&Path>) -> anyhow::Result<Manifest> {
     cluster.metadata.generation = Some(1);
     cluster.status = None;
     world::check(&cluster).map_err(anyhow::Error::msg)?;
-    Ok(Manifest { cluster, secrets, buckets })
+    Ok(Documents { cluster, secrets, buckets })
 }

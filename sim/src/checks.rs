@@ -19,7 +19,7 @@ use crate::net::HostId;
 use crate::process::{Machine, Process};
 use crate::scenario::{Scenario, Weather, parts};
 use crate::violation::{Promise, Violation};
-use crate::volume::Owed;
+use crate::volume::MustSurvive;
 
 /// How many ring documents are kept for comparison.
 const RINGS_KEPT: usize = 512;
@@ -42,7 +42,7 @@ impl<'a> Machines<'a> {
     }
 
     /// What the volumes of the in-sync set had to keep, as far as they are there.
-    fn owed(self, shard: &Shard) -> impl Iterator<Item = Owed> {
+    fn owed(self, shard: &Shard) -> impl Iterator<Item = MustSurvive> {
         shard.in_sync.iter().filter_map(move |(member, boot)| self.present.get(member)?.volume.as_ref()?.owed_by(*boot))
     }
 

@@ -46,7 +46,7 @@ pub struct Volume {
 
 /// Which acknowledged writes a volume has to have, if the in-sync set names one of its processes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Owed {
+pub(crate) struct MustSurvive {
     /// Those from before this time.
     pub(crate) before_ms: u64,
     pub(crate) has_failed: bool,
@@ -67,13 +67,13 @@ impl Volume {
     }
 
     /// None if that process did not run on this volume.
-    pub(crate) fn owed_by(&self, boot: BootId) -> Option<Owed> {
+    pub(crate) fn owed_by(&self, boot: BootId) -> Option<MustSurvive> {
         let until_ms = *self.kept_until_ms.lock().get(&boot)?;
         let before_ms = match self.sync {
             SyncMode::Always => u64::MAX,
             SyncMode::EverySecond => until_ms.map_or(0, |until_ms| until_ms.saturating_sub(Self::TAIL_MS)),
         };
-        Some(Owed { before_ms, has_failed: until_ms.is_none() })
+        Some(MustSurvive { before_ms, has_failed: until_ms.is_none() })
     }
 
     /// Loads the files, and keeps them for as long as the process lives.

@@ -5,7 +5,7 @@
 //! identity is the first record. It is lost with the disk: a voter that lost its disk comes back as a new voter.
 //!
 //! **A full disk** makes every change wait until there is space. Meanwhile this voter neither votes nor acknowledges, and says so
-//! ([`Store::is_full`]), but the process goes on. Any other error of the disk is passed to Raft, which ends because of it.
+//! ([`RaftStore::is_full`]), but the process goes on. Any other error of the disk is passed to Raft, which ends because of it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Debug;
@@ -55,7 +55,7 @@ pub(crate) struct StoredSnapshot {
 }
 
 #[derive(Debug, thiserror::Error)]
-pub enum StoreError {
+pub enum RaftStoreError {
     #[error("the data directory cannot be used: {0}")]
     Disk(#[from] io::Error),
     #[error("the data belongs to cluster {cluster} generation {generation}: it is left untouched")]
@@ -78,7 +78,7 @@ struct Contents {
 
 /// One handle on the store; clones share it.
 #[derive(Clone, Debug)]
-pub(crate) struct Store {
+pub(crate) struct RaftStore {
     disk: Arc<dyn Disk>,
     identity: StoreIdentity,
     contents: Arc<Mutex<Contents>>,
@@ -93,9 +93,9 @@ pub(crate) struct Store {
 /// How many votes may be appended before the file is rewritten: without a leader nothing else is appended, for as long as that lasts.
 const VOTES_MAX: u32 = 2_000;
 
-impl Store {
+impl RaftStore {
     /// Opens the file, or creates it with the identity `fresh`.
-    pub(crate) async fn open(disk: Arc<dyn Disk>, fresh: StoreIdentity) -> Result<Self, StoreError> {
+    pub(crate) async fn open(disk: Arc<dyn Disk>, fresh: StoreIdentity) -> Result<Self, RaftStoreError> {
         let bytes = disk.read(FILE).await?.unwrap_or_default();
         let (records, whole) = decode_all(&bytes)?;
         let mut contents = Contents::default();
@@ -105,7 +105,7 @@ impl Store {
         }
         let identity = match identity {
             Some(found) if (found.cluster, found.generation) != (fresh.cluster, fresh.generation) => {
-                return Err(StoreError::Foreign { cluster: found.cluster, generation: found.generation });
+                return Err(RaftStoreError::Foreign { cluster: found.cluster, generation: found.generation });
             }
             Some(found) if contents.is_whole() => found,
             Some(found) => {
@@ -226,7 +226,7 @@ pub(crate) async fn leave_former_generation(
     disk: &dyn Disk,
     cluster: ClusterUuid,
     generation: Generation,
-) -> Result<(), StoreError> {
+) -> Result<(), RaftStoreError> {
     let bytes = disk.read(FILE).await?.unwrap_or_default();
     let (records, _) = decode_all(&bytes)?;
     let is_former = records.iter().any(
@@ -311,7 +311,7 @@ fn encode(record: &Record) -> io::Result<Vec<u8>> {
 
 /// The whole records, and how many bytes they take. What follows them is a torn tail, unless there are whole records in it. A whole record
 /// of an unknown kind is not a torn tail: it may be a vote that was given.
-fn decode_all(bytes: &[u8]) -> Result<(Vec<Record>, usize), StoreError> {
+fn decode_all(bytes: &[u8]) -> Result<(Vec<Record>, usize), RaftStoreError> {
     let mut records = Vec::new();
     let mut offset = 0;
     while let Some(rest) = bytes.get(offset..).filter(|rest| !rest.is_empty()) {
@@ -320,9 +320,9 @@ fn decode_all(bytes: &[u8]) -> Result<(Vec<Record>, usize), StoreError> {
             // length, too.
             let mut later = (1..rest.len()).filter_map(|begin| rest.get(begin..));
             let is_last = !later.any(|rest| body_of(rest).is_some());
-            return if is_last { Ok((records, offset)) } else { Err(StoreError::Damaged { offset }) };
+            return if is_last { Ok((records, offset)) } else { Err(RaftStoreError::Damaged { offset }) };
         };
-        records.push(wire::decode(body).map_err(|_| StoreError::OtherFormat { what: "record" })?);
+        records.push(wire::decode(body).map_err(|_| RaftStoreError::OtherFormat { what: "record" })?);
         offset += 8 + body.len();
     }
     Ok((records, offset))
@@ -340,7 +340,7 @@ fn failed(error: &io::Error) -> StorageError<u64> {
     StorageIOError::write_logs(error).into()
 }
 
-impl RaftLogReader<Types> for Store {
+impl RaftLogReader<Types> for RaftStore {
     async fn try_get_log_entries<RB: RangeBounds<u64> + Clone + Debug + OptionalSend>(
         &mut self,
         range: RB,
@@ -349,7 +349,7 @@ impl RaftLogReader<Types> for Store {
     }
 }
 
-impl RaftLogStorage<Types> for Store {
+impl RaftLogStorage<Types> for RaftStore {
     type LogReader = Self;
 
     async fn get_log_state(&mut self) -> Result<LogState<Types>, StorageError<u64>> {
@@ -413,7 +413,7 @@ mod tests {
         let open = async |voter| {
             let disk = Arc::new(RealDisk::open(&directory).unwrap());
             let (cluster, generation) = (ClusterUuid(1), Generation(1));
-            Store::open(disk, StoreIdentity { cluster, generation, voter: VoterId(voter) }).await.unwrap()
+            RaftStore::open(disk, StoreIdentity { cluster, generation, voter: VoterId(voter) }).await.unwrap()
         };
         let log_id = |index| LogId::new(CommittedLeaderId::new(1, 1), index);
         let entry = |index| Entry { log_id: log_id(index), payload: EntryPayload::Blank };
@@ -438,14 +438,14 @@ mod tests {
         let open = async |voter| {
             let disk = Arc::new(RealDisk::open(&directory).unwrap());
             let (cluster, generation) = (ClusterUuid(1), Generation(1));
-            Store::open(disk, StoreIdentity { cluster, generation, voter: VoterId(voter) }).await.unwrap()
+            RaftStore::open(disk, StoreIdentity { cluster, generation, voter: VoterId(voter) }).await.unwrap()
         };
         let log_id = |index| LogId::new(CommittedLeaderId::new(1, 1), index);
         let up_to = |index| {
             let meta = SnapshotMeta { last_log_id: Some(log_id(index)), ..SnapshotMeta::default() };
             StoredSnapshot { meta, data: Vec::new() }
         };
-        let kept = |store: &Store| store.snapshot().and_then(|snapshot| snapshot.meta.last_log_id);
+        let kept = |store: &RaftStore| store.snapshot().and_then(|snapshot| snapshot.meta.last_log_id);
         let mut store = open(1).await;
         store.keep_snapshot(up_to(9)).await.unwrap();
         store.purge(log_id(9)).await.unwrap();
@@ -500,7 +500,7 @@ mod tests {
             bytes.extend(encode(record).unwrap());
         }
         bytes[9] ^= 0xff;
-        assert!(matches!(decode_all(&bytes), Err(StoreError::Damaged { offset: 0 })));
+        assert!(matches!(decode_all(&bytes), Err(RaftStoreError::Damaged { offset: 0 })));
     }
 
     #[test]
@@ -531,6 +531,6 @@ mod tests {
         bytes.extend(4_u32.to_le_bytes());
         bytes.extend(crc32fast::hash(&body).to_le_bytes());
         bytes.extend(body);
-        assert!(matches!(decode_all(&bytes), Err(StoreError::OtherFormat { .. })));
+        assert!(matches!(decode_all(&bytes), Err(RaftStoreError::OtherFormat { .. })));
     }
 }

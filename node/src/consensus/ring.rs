@@ -15,7 +15,7 @@ use ringmaster_ring::{Address, Command, FeatureLevel, Rejection, Ring, RingEpoch
 use tokio::sync::watch;
 
 use super::elections::Elections;
-use super::log::{Store, StoreError, StoreIdentity};
+use super::log::{RaftStore, RaftStoreError, StoreIdentity};
 use super::network::{Found, LastHeard, Network};
 use super::recent::RecentRings;
 use super::state::StateMachine;
@@ -86,7 +86,7 @@ pub enum Leadership {
 #[derive(Debug, thiserror::Error)]
 pub enum ConsensusError {
     #[error(transparent)]
-    Store(#[from] StoreError),
+    RaftStore(#[from] RaftStoreError),
     #[error("the timing is not usable: {0}")]
     Timing(String),
     #[error("Raft stopped: {0}")]
@@ -105,7 +105,7 @@ pub struct Consensus<E: Env> {
     pub(super) voter: VoterId,
     ring: watch::Receiver<Option<Arc<Ring>>>,
     recent: RecentRings,
-    pub(super) store: Store,
+    pub(super) store: RaftStore,
     pub(super) network: Network,
     pub(super) elections: Arc<Elections>,
     last_heard: LastHeard,
@@ -122,7 +122,7 @@ fn start(
     voter: VoterId,
     config: Config,
     network: Network,
-    store: Store,
+    store: RaftStore,
     state: StateMachine,
 ) -> BoxFuture<'static, Result<Raft<Types>, ConsensusError>> {
     Box::pin(async move {
@@ -156,7 +156,7 @@ impl<E: Env> Consensus<E> {
     ) -> Result<Self, ConsensusError> {
         let fresh =
             StoreIdentity { cluster: identity.cluster, generation: identity.generation, voter: VoterId(env.random()) };
-        let store = Store::open(env.disk(), fresh).await?;
+        let store = RaftStore::open(env.disk(), fresh).await?;
         let voter = store.identity().voter;
         let was_voter = !store.is_blank();
         let recent = RecentRings::default();

@@ -12,7 +12,7 @@ use ringmaster_ring::{Command, FeatureLevel, Rejection, Ring, RingEpoch, TooNew,
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 
-use super::log::{Store, StoreError, StoredSnapshot};
+use super::log::{RaftStore, RaftStoreError, StoredSnapshot};
 use super::recent::RecentRings;
 use super::{CommandOutcome, RaftNode, Types};
 use crate::wire;
@@ -35,7 +35,7 @@ impl State {
 
 #[derive(Debug)]
 pub(crate) struct StateMachine {
-    store: Store,
+    store: RaftStore,
     state: State,
     published: watch::Sender<Option<Arc<Ring>>>,
     recent: RecentRings,
@@ -46,20 +46,21 @@ pub(crate) struct StateMachine {
 impl StateMachine {
     /// Starts from the snapshot in the store, if there is one.
     pub(crate) fn open(
-        store: Store,
+        store: RaftStore,
         recent: RecentRings,
         supported: FeatureLevel,
-    ) -> Result<(Self, Newest), StoreError> {
+    ) -> Result<(Self, Newest), RaftStoreError> {
         let stored = store.snapshot().map(|snapshot| wire::decode::<State>(&snapshot.data));
         // Without it the ring would be empty, and the log that led to it is purged.
-        let state = stored.transpose().map_err(|_| StoreError::OtherFormat { what: "snapshot" })?.unwrap_or_default();
+        let state =
+            stored.transpose().map_err(|_| RaftStoreError::OtherFormat { what: "snapshot" })?.unwrap_or_default();
         state.check_supported(supported)?;
         let (published, ring) = watch::channel(state.ring.clone());
         Ok((Self { store, state, published, recent, supported }, ring))
     }
 
     /// The ring that all of the store's log leads to, whether its last entries were committed or not.
-    pub(crate) fn replay(store: &Store, supported: FeatureLevel) -> Option<Arc<Ring>> {
+    pub(crate) fn replay(store: &RaftStore, supported: FeatureLevel) -> Option<Arc<Ring>> {
         let (mut machine, _) = Self::open(store.clone(), RecentRings::default(), supported).ok()?;
         for entry in store.entries_after(machine.state.last_applied.map(|applied| applied.index)) {
             machine.apply_entry(entry).ok()?;
@@ -189,7 +190,7 @@ fn into_snapshot(stored: StoredSnapshot) -> Snapshot<Types> {
 /// Keeps the state as it was when the builder was made.
 #[derive(Debug)]
 pub(crate) struct SnapshotBuilder {
-    store: Store,
+    store: RaftStore,
     snapshot: Result<StoredSnapshot, StorageError<u64>>,
 }
 
@@ -218,7 +219,7 @@ mod tests {
         let directory = std::env::temp_dir().join(format!("ringmaster-state-{}", std::process::id()));
         let disk = Arc::new(RealDisk::open(&directory).unwrap());
         let identity = StoreIdentity { cluster: ClusterUuid(1), generation: Generation(1), voter: VoterId(1) };
-        let store = Store::open(disk, identity).await.unwrap();
+        let store = RaftStore::open(disk, identity).await.unwrap();
         let open = |supported| StateMachine::open(store.clone(), RecentRings::default(), FeatureLevel(supported));
         let (mut later, _) = open(8).unwrap();
         later.state.ring = Some(Arc::new(Ring { feature_level: FeatureLevel(8), ..ring_of_one() }));

@@ -7,7 +7,7 @@ use std::sync::LazyLock;
 use std::sync::mpsc::{Sender, channel};
 use std::time::{Duration, Instant};
 
-use ringmaster_store::{FileReader, FileWriter, Files, Room};
+use ringmaster_store::{DiskSpace, FileReader, FileWriter, Files};
 
 /// How long a process waits for another one that has its directory, and how often it looks.
 const LOCK_LIMIT: Duration = Duration::from_secs(120);
@@ -87,12 +87,12 @@ impl Files for RealFiles {
         File::open(self.nearest())?.sync_all()
     }
 
-    fn room(&self) -> io::Result<Room> {
+    fn room(&self) -> io::Result<DiskSpace> {
         let volume = rustix::fs::statvfs(self.nearest())?;
         // Blocks that are reserved for root count as neither used nor free, as in `df`.
         let blocks = volume.f_blocks.saturating_sub(volume.f_bfree).saturating_add(volume.f_bavail);
         let bytes = |blocks: u64| blocks.saturating_mul(volume.f_frsize);
-        Ok(Room { capacity_bytes: bytes(blocks), free_bytes: bytes(volume.f_bavail) })
+        Ok(DiskSpace { capacity_bytes: bytes(blocks), free_bytes: bytes(volume.f_bavail) })
     }
 }
 

@@ -33,7 +33,7 @@ struct Rate {
 
 /// Where a request stands with its bucket's rate.
 #[derive(Clone, Copy, Debug)]
-pub(super) enum Turn {
+pub(super) enum RateTurn {
     None,
     /// It was counted, and may be executed from then on.
     At(Mono),
@@ -69,14 +69,14 @@ impl Rate {
 /// Counts a request for its bucket, if it has one. Returns how long it has to wait, if it has to. To be called again when it is tried again.
 pub(super) fn wait_ms(shared: &Shared, session: &mut Session, spec: &CommandSpec, now: Mono) -> Option<u64> {
     let rate = shared.bucket_rates.0.get(usize::from(session.bucket()?.db))?;
-    let due = match std::mem::replace(&mut session.turn, Turn::None) {
-        Turn::At(due) => due,
-        Turn::None if is_free(session, spec) => return None,
-        Turn::None => rate.take_turn(now, !session.is_impatient),
+    let due = match std::mem::replace(&mut session.turn, RateTurn::None) {
+        RateTurn::At(due) => due,
+        RateTurn::None if is_free(session, spec) => return None,
+        RateTurn::None => rate.take_turn(now, !session.is_impatient),
     };
     let wait_ns = due.0.checked_sub(now.0).filter(|wait_ns| *wait_ns > 0)?;
     if !session.is_impatient {
-        session.turn = Turn::At(due);
+        session.turn = RateTurn::At(due);
     }
     Some(wait_ns.div_ceil(NS_PER_MS))
 }

@@ -152,7 +152,7 @@ pub(super) fn request(
     };
     if matches!(outcome, RequestOutcome::Parked) {
         // The request will be tried again, and is counted then.
-        session.turn = buckets::Turn::At(Mono(0));
+        session.turn = buckets::RateTurn::At(Mono(0));
         return outcome;
     }
     if session.is_tracked() && !matches!(spec.handler, Handler::Session(SessionCommand::Client)) {

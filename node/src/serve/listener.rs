@@ -20,7 +20,7 @@ use super::command_log::Stopwatch;
 use super::connection::Connection;
 use super::limits::CachedLimits;
 use super::news;
-use super::ports::Ports;
+use super::ports::ProtocolPorts;
 use super::registry::Registration;
 use super::scripts::{Fibers, Runner};
 use super::stats::Totals;
@@ -89,7 +89,7 @@ pub fn start(config: ServeConfig, shared: Arc<Shared>) -> Result<ServeHandle, Se
     let (stop, stopped) = watch::channel(false);
     let outside = listen_outside(ip, config.outside_port)?;
     let outside_port = outside.as_ref().and_then(|listener| listener.local_addr().ok()).map(|at| at.port());
-    let ports = Arc::new(Ports::new(ip, &config)?);
+    let ports = Arc::new(ProtocolPorts::new(ip, &config)?);
     let (memcached_port, http_api_port) = (ports.memcached.fixed(), ports.http_api.fixed());
     let threads = Vec::with_capacity(count);
     let mut handle =
@@ -180,7 +180,7 @@ struct ThreadSeed {
     bell: Arc<super::wake::ThreadBell>,
     stopped: watch::Receiver<bool>,
     outside: Option<SharedListener>,
-    ports: Arc<Ports>,
+    ports: Arc<ProtocolPorts>,
 }
 
 impl ThreadSeed {

@@ -47,7 +47,7 @@ enum Dialect {
 }
 
 #[derive(Debug)]
-pub(super) struct Ports {
+pub(super) struct ProtocolPorts {
     ip: IpAddr,
     /// The same as in the configuration, with the numbers that the system has chosen.
     pub(super) memcached: ProtocolPort,
@@ -81,7 +81,7 @@ impl ProtocolPort {
     }
 }
 
-impl Ports {
+impl ProtocolPorts {
     /// Opens the ports that are always open.
     pub(super) fn new(ip: IpAddr, config: &ServeConfig) -> Result<Self, ServeError> {
         let (mut open, mut always_open) = (BTreeMap::new(), Vec::new());

@@ -18,7 +18,7 @@ use ringmaster_engine::{CommandSpec, commands};
 use super::acl::DEFAULT;
 use super::blocked::Block;
 use super::mail::Mail;
-use super::retirement::{Pauses, SHORTEST_PAUSE_MS};
+use super::retirement::{ClientPauses, SHORTEST_PAUSE_MS};
 use super::stats::row_of;
 
 /// How many bytes of a client's requests are read ahead while none of them is executed.
@@ -498,9 +498,9 @@ impl Client {
         now_ms.saturating_sub(self.last_command_ms.load(Ordering::Relaxed))
     }
 
-    pub(super) fn pauses(&self, now_ms: u64) -> Pauses {
+    pub(super) fn pauses(&self, now_ms: u64) -> ClientPauses {
         let last_ms = self.last_pause_ms.load(Ordering::Relaxed);
-        Pauses {
+        ClientPauses {
             present: Duration::from_millis(self.idle_ms(now_ms)),
             last: (last_ms > 0).then(|| Duration::from_millis(last_ms)),
         }

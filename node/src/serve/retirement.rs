@@ -22,7 +22,7 @@ pub(super) const SHORTEST_PAUSE_MS: u64 = 20;
 
 /// The times in which a client sends no request.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Pauses {
+pub(super) struct ClientPauses {
     /// For how long it has been silent now.
     pub(super) present: Duration,
     /// The length of the last pause that has ended.
@@ -42,7 +42,7 @@ impl Retirement {
 
     /// For how long a connection stays whose requests this member forwards to the primary, if its client stays silent. None if the member is not
     /// retired.
-    pub(super) fn keeps_for(&self, topology: &Topology, pauses: Pauses, now: Mono) -> Option<Duration> {
+    pub(super) fn keeps_for(&self, topology: &Topology, pauses: ClientPauses, now: Mono) -> Option<Duration> {
         let retired = topology.is_retired().then(|| self.0.get().map_or(Duration::ZERO, |at| now.since(*at)))?;
         Some(kept_for(retired, Duration::from_secs(topology.ring.settings.linger_s.into()), pauses))
     }
@@ -72,7 +72,7 @@ pub(super) fn pause_left(silent: Duration) -> Duration {
 ///
 /// Many clients work in a rhythm. A pause that has to be ever shorter would first be found just before their next request, at the worst moment. So a connection
 /// ends in the middle of a pause like its last one, once that is nearly long enough or half of the time is over.
-fn kept_for(retired: Duration, linger: Duration, pauses: Pauses) -> Duration {
+fn kept_for(retired: Duration, linger: Duration, pauses: ClientPauses) -> Duration {
     if retired < linger {
         return linger.saturating_sub(retired);
     }
@@ -101,7 +101,7 @@ mod tests {
             (ms(2_000), ms(0), ms(0)),
         ] {
             assert_eq!(
-                kept_for(retired, ms(1_000), Pauses { present: silent, last: None }),
+                kept_for(retired, ms(1_000), ClientPauses { present: silent, last: None }),
                 kept,
                 "{retired:?} after its retirement, silent for {silent:?}"
             );
@@ -117,7 +117,7 @@ mod tests {
         {
             // It sends some requests in a row, which take 5 ms, and then pauses.
             let ended_after = (linger..).step_by(pause as usize + 5).find_map(|retired| {
-                let pauses = Pauses { present: Duration::ZERO, last: Some(ms(pause)) };
+                let pauses = ClientPauses { present: Duration::ZERO, last: Some(ms(pause)) };
                 Some(kept_for(ms(retired), ms(linger), pauses)).filter(|kept| *kept < ms(pause))
             });
             let ended_after = ended_after.unwrap();

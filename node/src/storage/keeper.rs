@@ -33,7 +33,7 @@ const RESERVE_BYTES: u64 = 32 << 20;
 const AGAIN_AFTER: Duration = Duration::from_secs(1);
 const AGAIN_AFTER_MAX: Duration = Duration::from_secs(60);
 
-pub(super) enum Files {
+pub(super) enum FileState {
     /// Not claimed yet. They hold a beginning of the data of this lineage, if of any.
     Found {
         found: Box<Found>,
@@ -74,7 +74,7 @@ pub(super) struct Keeper {
     host: Arc<dyn Host>,
     volumes: Volumes,
     report: Arc<StorageReport>,
-    files: Files,
+    files: FileState,
     /// The lineage of the data that the log follows. None while the files are cleared, and wait for whole data.
     lineage: Option<u64>,
     /// The last record that was appended, with its epoch, and how many bytes wait for an fsync.
@@ -99,7 +99,7 @@ pub(super) struct Keeper {
 }
 
 impl Keeper {
-    pub(super) fn new(host: Arc<dyn Host>, volumes: Volumes, files: Files, report: Arc<StorageReport>) -> Self {
+    pub(super) fn new(host: Arc<dyn Host>, volumes: Volumes, files: FileState, report: Arc<StorageReport>) -> Self {
         Self {
             synced_at: host.now(),
             covered_at: host.now(),
@@ -129,7 +129,7 @@ impl Keeper {
         self.work(duty, false);
         let follows = duty.is_urgent && duty.may_change && self.log.problem.is_none() && self.is_of(duty);
         match &self.files {
-            Files::Claimed(store) if follows => Some(store.end()),
+            FileState::Claimed(store) if follows => Some(store.end()),
             _ => None,
         }
     }
@@ -139,7 +139,7 @@ impl Keeper {
         let Some(duty) = self.host.duty().filter(|duty| duty.is_whole) else { return ControlFlow::Break(()) };
         self.work(DiskDuty { is_urgent: true, ..duty }, true);
         let (is_of_data, is_healthy) = (self.is_of(duty), self.log.problem.is_none());
-        let Files::Claimed(store) = &mut self.files else { return ControlFlow::Break(()) };
+        let FileState::Claimed(store) = &mut self.files else { return ControlFlow::Break(()) };
         if is_of_data && store.synced().is_some_and(|synced| synced >= end) {
             self.snapshot = Snapshot::None;
             match store.complete().and_then(|()| store.give_up_snapshot()) {
@@ -160,7 +160,7 @@ impl Keeper {
     }
 
     fn work(&mut self, duty: DiskDuty, closes: bool) {
-        if self.host.now() >= self.log.again_at && !matches!(self.files, Files::Unusable) {
+        if self.host.now() >= self.log.again_at && !matches!(self.files, FileState::Unusable) {
             match self.try_claim(duty).and_then(|()| self.tend_log(duty)) {
                 Ok(()) if self.log.problem.take().is_some() => tracing::info!("the disk takes writes again"),
                 Ok(()) => {}
@@ -184,7 +184,7 @@ impl Keeper {
     }
 
     fn try_claim(&mut self, duty: DiskDuty) -> Result<(), Failure> {
-        let Files::Found { found, lineage } = &self.files else { return Ok(()) };
+        let FileState::Found { found, lineage } = &self.files else { return Ok(()) };
         // The core does not know the ring yet. A process that goes on from a complete disk is to leave one, however soon it ends.
         let goes_on_so = self.report.sync() == SyncMode::Always && found.boots().iter().any(|boot| boot.is_complete);
         let is_complete = duty.is_complete || goes_on_so;
@@ -197,12 +197,12 @@ impl Keeper {
         } else {
             return Ok(());
         };
-        (self.files, self.is_listed_as_complete) = (Files::Claimed(Box::new(store)), is_complete);
+        (self.files, self.is_listed_as_complete) = (FileState::Claimed(Box::new(store)), is_complete);
         Ok(())
     }
 
     fn tend_log(&mut self, duty: DiskDuty) -> Result<(), Failure> {
-        let Files::Claimed(store) = &mut self.files else { return Ok(()) };
+        let FileState::Claimed(store) = &mut self.files else { return Ok(()) };
         if !duty.may_change {
             return Ok(());
         }
@@ -244,7 +244,7 @@ impl Keeper {
 
     /// Appends what the log has now, and syncs it if that is due.
     fn follow(&mut self, duty: DiskDuty) -> Result<(), Failure> {
-        let Files::Claimed(store) = &mut self.files else { return Ok(()) };
+        let FileState::Claimed(store) = &mut self.files else { return Ok(()) };
         let (log, now) = (self.host.engine().log(), self.host.now());
         let through = log.end();
         if through.seq > store.end() {
@@ -290,7 +290,7 @@ impl Keeper {
     }
 
     fn tend_snapshot(&mut self, lineage: u64, closes: bool) -> Result<(), Failure> {
-        let Files::Claimed(store) = &mut self.files else { return Ok(()) };
+        let FileState::Claimed(store) = &mut self.files else { return Ok(()) };
         let is_needed = store.needs_snapshot() || self.log.problem.is_some();
         if let Snapshot::Written(snapshotting) = &self.snapshot {
             if is_needed {
@@ -346,7 +346,7 @@ impl Keeper {
         if self.log.problem.as_ref().is_none_or(|before| before.cause != problem.cause) {
             tracing::error!(%failure, "the log is not written to the disk");
             // A snapshot makes the log's files superfluous, and with them their room and what a failed fsync may have done to them.
-            let has_log = matches!(&self.files, Files::Claimed(store) if store.replay_bytes() > 0);
+            let has_log = matches!(&self.files, FileState::Claimed(store) if store.replay_bytes() > 0);
             self.wants_snapshot |= has_log && problem.cause != StorageCause::ReadOnly;
         }
         self.log = Trouble { problem: Some(problem), again_at: self.host.now().plus(AGAIN_AFTER) };
@@ -366,7 +366,7 @@ impl Keeper {
             self.put_off_snapshots();
         }
         // If this fails, the next snapshot removes the file.
-        if let Files::Claimed(store) = &mut self.files {
+        if let FileState::Claimed(store) = &mut self.files {
             drop(store.give_up_snapshot());
         }
         self.make_room();
@@ -381,7 +381,7 @@ impl Keeper {
     fn make_room(&mut self) {
         let mut problems = [&self.log, &self.snapshots].into_iter().flat_map(|trouble| &trouble.problem);
         if problems.any(|problem| problem.cause == StorageCause::Full)
-            && let Files::Claimed(store) = &mut self.files
+            && let FileState::Claimed(store) = &mut self.files
         {
             drop(store.drop_old_logs(0));
         }
@@ -399,7 +399,7 @@ impl Keeper {
         let is_bad_sync = matches!(error, StoreError::Sync { .. }) && problem.cause == StorageCause::IoError;
         if is_bad_sync && std::mem::replace(&mut self.has_sync_failed, true) {
             tracing::error!(%error, "a second fsync has failed: this member writes to its disk no more");
-            (self.snapshot, self.files) = (Snapshot::None, Files::Unusable);
+            (self.snapshot, self.files) = (Snapshot::None, FileState::Unusable);
             let failing = StorageProblem { cause: StorageCause::Failing, message: problem.message.clone() };
             self.report.update(|facts| facts.problem = Some(failing));
         }
@@ -409,11 +409,11 @@ impl Keeper {
     /// Tells the core what has changed.
     fn tell(&mut self) {
         let store = match &self.files {
-            Files::Claimed(store) => Some(store),
-            Files::Found { .. } | Files::Unusable => None,
+            FileState::Claimed(store) => Some(store),
+            FileState::Found { .. } | FileState::Unusable => None,
         };
         let synced = self.lineage.zip(store.and_then(|store| store.synced()));
-        let is_stopped = matches!(self.files, Files::Unusable)
+        let is_stopped = matches!(self.files, FileState::Unusable)
             || self.log.problem.is_some()
             || self.is_behind
             || (synced.is_none() && self.snapshots.problem.is_some());
@@ -440,12 +440,12 @@ impl Keeper {
             (facts.covered_at, facts.state) = (self.covered_at, StorageState::Stopped);
             facts.is_snapshotting = !matches!(self.snapshot, Snapshot::None);
             facts.has_snapshot_failed = self.snapshots.problem.is_some();
-            if matches!(self.files, Files::Unusable) {
+            if matches!(self.files, FileState::Unusable) {
                 return;
             }
             let trouble = self.log.problem.as_ref().or(self.snapshots.problem.as_ref());
             facts.problem = trouble.cloned().or_else(|| self.is_behind.then(lost_touch));
-            let Files::Claimed(store) = &self.files else { return };
+            let FileState::Claimed(store) = &self.files else { return };
             facts.state = match store.synced() {
                 _ if self.log.problem.is_some() => StorageState::Stopped,
                 Some(_) => StorageState::Writing,

@@ -8,7 +8,7 @@ use ringmaster_replica::{Held, Input};
 use ringmaster_ring::{DiskBoot, Seq, StorageCause, StorageProblem, StorageState};
 use ringmaster_store::{Found, ListedBoot, Store, StoreConfig, StoreError};
 
-use super::keeper::{Files, Keeper};
+use super::keeper::{FileState, Keeper};
 use super::report::problem;
 use super::{Host, StorageReport};
 use crate::graveyard;
@@ -35,7 +35,7 @@ pub(super) fn load(
         Ok(found) => found,
         Err(problem) => {
             go_without(&*host, &report, problem, in_memory);
-            return Some(Keeper::new(host, volumes, Files::Unusable, report));
+            return Some(Keeper::new(host, volumes, FileState::Unusable, report));
         }
     };
     let held = in_memory.unwrap_or_else(|| found.held().clone());
@@ -46,7 +46,7 @@ pub(super) fn load(
     let (keys, took_ms) = (host.engine().key_count(), host.now().ms_since(began));
     tracing::info!(%position, keys, took_ms, "the disk is loaded");
     report.update(|facts| (facts.keys_loaded, facts.problem) = (keys, None));
-    let files = Files::Found { found: Box::new(found), lineage: is_beginning.then_some(duty.lineage) };
+    let files = FileState::Found { found: Box::new(found), lineage: is_beginning.then_some(duty.lineage) };
     let mut keeper = Keeper::new(Arc::clone(&host), volumes, files, report);
     // The ring may have the shard go on from this disk as soon as it hears of it. By then the disk has to list this process.
     keeper.claim(duty);

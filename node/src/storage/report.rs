@@ -7,7 +7,7 @@ use parking_lot::Mutex;
 use ringmaster_engine::Engine;
 use ringmaster_replica::Mono;
 use ringmaster_ring::{Position, StorageCause, StorageProblem, StorageState, StorageStatus, SyncMode};
-use ringmaster_store::{Room, StoreError};
+use ringmaster_store::{DiskSpace, StoreError};
 
 use crate::metrics::{Sample, SampleValue};
 
@@ -23,7 +23,7 @@ pub(crate) struct Facts {
     /// Every write from before this time is durable.
     pub(super) covered_at: Mono,
     /// Of the snapshots' volume, and of the log's.
-    pub(super) rooms: [Room; 2],
+    pub(super) rooms: [DiskSpace; 2],
     /// How many bytes were loaded at the start, and of about how many.
     pub(crate) load_bytes: (u64, u64),
     pub(crate) keys_loaded: u64,
@@ -72,7 +72,7 @@ impl StorageReport {
             let message = format!("writes have been waiting for the disk for more than {SLOW_AFTER_MS} ms");
             problem = Some(StorageProblem { cause: StorageCause::Slow, message });
         }
-        let log = if self.has_log_volume { log } else { Room::default() };
+        let log = if self.has_log_volume { log } else { DiskSpace::default() };
         StorageStatus {
             sync: self.sync,
             state,
@@ -112,7 +112,7 @@ impl StorageReport {
         self.sync
     }
 
-    pub(super) fn rooms(&self) -> [Room; 2] {
+    pub(super) fn rooms(&self) -> [DiskSpace; 2] {
         self.facts.lock().rooms
     }
 

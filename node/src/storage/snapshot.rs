@@ -27,11 +27,11 @@ const SLICE: Duration = Duration::from_millis(2);
 pub(super) struct Snapshotting {
     thread: Option<JoinHandle<()>>,
     outcome: std::sync::mpsc::Receiver<Result<WrittenSnapshot, Failure>>,
-    orders: Arc<Orders>,
+    orders: Arc<SnapshotOrders>,
 }
 
 #[derive(Default)]
-struct Orders {
+struct SnapshotOrders {
     ends: AtomicBool,
     hurries: AtomicBool,
 }
@@ -44,8 +44,8 @@ impl Snapshotting {
         new: NewSnapshot,
         lineage: u64,
     ) -> io::Result<Self> {
-        let ((tell, outcome), orders) = (std::sync::mpsc::channel(), Arc::<Orders>::default());
-        let writer = Writer { host: Arc::clone(&host), files, lineage, orders: Arc::clone(&orders) };
+        let ((tell, outcome), orders) = (std::sync::mpsc::channel(), Arc::<SnapshotOrders>::default());
+        let writer = SnapshotThread { host: Arc::clone(&host), files, lineage, orders: Arc::clone(&orders) };
         let thread = thread::Builder::new().name("snapshot".into()).spawn(move || {
             // The keeper may have given the snapshot up.
             drop(tell.send(writer.write(new)));
@@ -73,14 +73,14 @@ impl Drop for Snapshotting {
     }
 }
 
-struct Writer {
+struct SnapshotThread {
     host: Arc<dyn Host>,
     files: Arc<dyn Files>,
     lineage: u64,
-    orders: Arc<Orders>,
+    orders: Arc<SnapshotOrders>,
 }
 
-impl Writer {
+impl SnapshotThread {
     fn write(&self, mut new: NewSnapshot) -> Result<WrittenSnapshot, Failure> {
         let engine = self.host.engine();
         let (mut walk, mut synced_bytes, mut rested_at) = (SnapshotWalk::begin(engine), 0, Instant::now());

@@ -10,7 +10,7 @@ use ringmaster_engine::Batch;
 use ringmaster_ring::{Seq, ShardEpoch};
 
 use crate::FormatError;
-use crate::header::{FileKind, HEADER_BYTES, Header};
+use crate::header::{FileHeader, FileKind, HEADER_BYTES};
 
 pub(crate) const HEAD_BYTES: usize = 60;
 const MARKER: [u8; 4] = *b"\xf5RMB";
@@ -98,7 +98,7 @@ pub(crate) struct BlockWriter<W> {
 }
 
 impl<W: Write> BlockWriter<W> {
-    pub(crate) fn new(mut to: W, header: &Header) -> io::Result<Self> {
+    pub(crate) fn new(mut to: W, header: &FileHeader) -> io::Result<Self> {
         to.write_all(&header.encode())?;
         Ok(Self { to, at: HEADER_BYTES as u64, salt: header.salt(), buffer: Vec::new() })
     }
@@ -128,7 +128,7 @@ impl<W: Write> BlockWriter<W> {
 /// Reads a header, and then blocks: the head of each, and then its payload.
 pub(crate) struct BlockReader<R> {
     from: R,
-    pub(crate) header: Header,
+    pub(crate) header: FileHeader,
     salt: u32,
     /// Where the block begins that is being read, or is next.
     pub(crate) at: u64,
@@ -136,7 +136,7 @@ pub(crate) struct BlockReader<R> {
 
 impl<R: Read> BlockReader<R> {
     pub(crate) fn new(mut from: R, kind: FileKind) -> Result<Self, FormatError> {
-        let header = Header::read(&mut from, kind)?;
+        let header = FileHeader::read(&mut from, kind)?;
         Ok(Self { from, header, salt: header.salt(), at: HEADER_BYTES as u64 })
     }
 

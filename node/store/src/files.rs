@@ -16,7 +16,7 @@ pub trait Files: Debug + Send + Sync {
     fn remove(&self, name: &str) -> io::Result<()>;
     /// Makes durable which files there are, and under which names.
     fn sync_names(&self) -> io::Result<()>;
-    fn room(&self) -> io::Result<Room>;
+    fn room(&self) -> io::Result<DiskSpace>;
 }
 
 pub trait FileReader: Read + Seek + Send {}
@@ -30,7 +30,7 @@ pub trait FileWriter: Write + Send {
 
 /// The size of a volume, and how much of it can still be written.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Room {
+pub struct DiskSpace {
     pub capacity_bytes: u64,
     pub free_bytes: u64,
 }

@@ -48,14 +48,14 @@ impl FileKind {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Header {
+pub(crate) struct FileHeader {
     pub(crate) kind: FileKind,
     pub(crate) origin: Origin,
     /// The number in the file's name; 0 where it has none.
     pub(crate) serial: u64,
 }
 
-impl Header {
+impl FileHeader {
     pub(crate) fn encode(&self) -> Vec<u8> {
         let Origin { cluster, generation, shard, member, boot } = self.origin;
         let mut bytes = Vec::with_capacity(HEADER_BYTES);

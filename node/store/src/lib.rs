@@ -24,11 +24,11 @@ mod store;
 mod walk;
 
 pub use error::{FormatError, StoreError};
-pub use files::{FileReader, FileWriter, Files, Room, Volumes};
+pub use files::{DiskSpace, FileReader, FileWriter, Files, Volumes};
 pub use header::Origin;
 pub use log::{LogReader, Logs};
 pub use manifest::ListedBoot;
 pub use memory::{Fault, MemoryDisk};
-pub use snapshot::{Part, SnapshotEnd, SnapshotReader, SnapshotWriter};
+pub use snapshot::{SnapshotEnd, SnapshotPart, SnapshotReader, SnapshotWriter};
 pub use store::{Found, NewSnapshot, Store, StoreConfig, WrittenSnapshot};
 pub use walk::{SnapshotError, SnapshotWalk, WalkStep};

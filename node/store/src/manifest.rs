@@ -6,7 +6,7 @@ use ringmaster_ring::{BootId, Seq};
 use serde::{Deserialize, Serialize};
 
 use crate::block::{BlockReader, BlockWriter, Head, Kind};
-use crate::header::{FileKind, Header};
+use crate::header::{FileHeader, FileKind};
 use crate::{Files, FormatError, Origin, SnapshotEnd, StoreError};
 
 pub(crate) const MANIFEST: &str = "MANIFEST";
@@ -89,7 +89,7 @@ impl Manifest {
 
     /// Afterwards it is durable. After an error either this manifest or the one before is.
     pub(crate) fn write(&self, files: &dyn Files, origin: &Origin) -> Result<(), StoreError> {
-        let header = Header { kind: FileKind::Manifest, origin: *origin, serial: 0 };
+        let header = FileHeader { kind: FileKind::Manifest, origin: *origin, serial: 0 };
         let write = || -> io::Result<_> {
             let mut blocks = BlockWriter::new(files.create(NEXT_MANIFEST)?, &header)?;
             blocks.write(&Head::of_kind(Kind::Summary), &serde_json::to_vec(self)?)?;

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::io::{self, Read, Seek, SeekFrom, Write};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use crate::{FileReader, FileWriter, Files, Room, Volumes};
+use crate::{DiskSpace, FileReader, FileWriter, Files, Volumes};
 
 const PAGE_BYTES: usize = 4 << 10;
 
@@ -262,9 +262,9 @@ impl Files for Directory {
         Ok(())
     }
 
-    fn room(&self) -> io::Result<Room> {
+    fn room(&self) -> io::Result<DiskSpace> {
         let state = self.disk.lock();
-        Ok(Room { capacity_bytes: state.capacity_bytes, free_bytes: state.free_bytes() })
+        Ok(DiskSpace { capacity_bytes: state.capacity_bytes, free_bytes: state.free_bytes() })
     }
 }
 

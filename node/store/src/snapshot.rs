@@ -12,7 +12,7 @@ use ringmaster_ring::Position;
 use serde::{Deserialize, Serialize};
 
 use crate::block::{BlockReader, BlockWriter, Head, Kind};
-use crate::header::{FileKind, Header};
+use crate::header::{FileHeader, FileKind};
 use crate::{FormatError, Origin};
 
 /// What a snapshot says of itself at its end.
@@ -30,14 +30,14 @@ pub struct SnapshotEnd {
 
 /// A piece of a snapshot. Applied in order to an empty engine, the pieces make the data.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Part {
+pub enum SnapshotPart {
     /// What [`Engine::walk`] wrote.
     Walk(Bytes),
     Records(Batch),
     End(SnapshotEnd),
 }
 
-impl Part {
+impl SnapshotPart {
     /// # Errors
     /// The piece does not fit the engine's data, which is of no use then.
     pub fn apply_to(&self, engine: &Engine) -> Result<(), BadRecord> {
@@ -63,7 +63,7 @@ impl<W: Write> SnapshotWriter<W> {
     }
 
     pub(crate) fn numbered(to: W, origin: &Origin, serial: u64) -> io::Result<Self> {
-        Ok(Self { blocks: BlockWriter::new(to, &Header { kind: FileKind::Snapshot, origin: *origin, serial })? })
+        Ok(Self { blocks: BlockWriter::new(to, &FileHeader { kind: FileKind::Snapshot, origin: *origin, serial })? })
     }
 
     pub fn walk(&mut self, chunk: &[u8]) -> io::Result<()> {
@@ -121,18 +121,18 @@ impl<R: Read> SnapshotReader<R> {
         self.blocks.at
     }
 
-    /// The next piece. [`Part::End`] is the last.
+    /// The next piece. [`SnapshotPart::End`] is the last.
     ///
     /// # Errors
     /// The stream fails, is damaged, or ends before its summary.
-    pub fn next_part(&mut self) -> Result<Part, FormatError> {
+    pub fn next_part(&mut self) -> Result<SnapshotPart, FormatError> {
         let at = self.blocks.at;
         let (head, payload) = self.blocks.block()?;
         match head.kind {
-            Kind::Walk => Ok(Part::Walk(payload)),
-            Kind::Records | Kind::Filtered => Ok(Part::Records(head.batch(payload))),
+            Kind::Walk => Ok(SnapshotPart::Walk(payload)),
+            Kind::Records | Kind::Filtered => Ok(SnapshotPart::Records(head.batch(payload))),
             Kind::Summary => match serde_json::from_slice(&payload) {
-                Ok(end) => Ok(Part::End(end)),
+                Ok(end) => Ok(SnapshotPart::End(end)),
                 Err(_) => Err(FormatError::Damaged { at, why: "the summary cannot be read" }),
             },
             Kind::Synced => Err(FormatError::Damaged { at, why: "a block of a log stands" }),

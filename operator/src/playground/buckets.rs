@@ -8,7 +8,7 @@ use ringmaster_ring::Command;
 
 use crate::cluster::new_password;
 use crate::loopback::HOST;
-use crate::manifest::Manifest;
+use crate::manifest::Documents;
 
 pub(super) struct PlayedBuckets {
     wanted: Vec<WantedBucket>,
@@ -18,7 +18,7 @@ pub(super) struct PlayedBuckets {
 }
 
 impl PlayedBuckets {
-    pub(super) fn of(manifest: &Manifest) -> anyhow::Result<Self> {
+    pub(super) fn of(manifest: &Documents) -> anyhow::Result<Self> {
         let (mut wanted, mut drawn) = (Vec::<WantedBucket>::new(), Vec::new());
         for mut resource in manifest.buckets.iter().cloned() {
             let (name, cluster) = (resource.name_any(), manifest.cluster.name_any());

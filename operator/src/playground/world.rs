@@ -16,7 +16,7 @@ use crate::certificate::{self, CERTIFICATE, KEY};
 use crate::cluster::misfits;
 use crate::entrance::Entrance;
 use crate::loopback::HOST;
-use crate::manifest::Manifest;
+use crate::manifest::Documents;
 use crate::members::{Endpoint, Members, way_to_ring};
 use crate::recovery::{self, Consent, Look, Site};
 use crate::view::{NodeSeen, Note, PartInRing, Picture};
@@ -51,7 +51,7 @@ pub(super) struct World {
 }
 
 impl World {
-    pub(super) fn new(manifest: Manifest, tls: &[PathBuf], port: u16) -> anyhow::Result<Self> {
+    pub(super) fn new(manifest: Documents, tls: &[PathBuf], port: u16) -> anyhow::Result<Self> {
         let entrance = Entrance::open(port)?;
         // On Kubernetes it is 6378, too.
         let outside = Entrance::open(port.saturating_sub(1))?;
@@ -350,7 +350,7 @@ pub(super) fn check(cluster: &CacheCluster) -> Result<(), String> {
 
 /// Where members find their certificate, if they are to have one: in the files that somebody named, or in the Secret of the manifest.
 fn certificate_files(
-    manifest: &Manifest,
+    manifest: &Documents,
     named: &[PathBuf],
     folder: &Path,
 ) -> anyhow::Result<Option<CertificateFiles>> {

@@ -32,7 +32,7 @@ pub struct BucketLimits {
 
 /// The limits by database. Each is 0 where there is none, and `bytes_max` where there is no bucket.
 #[derive(Debug)]
-pub(super) struct Buckets {
+pub(super) struct BucketStates {
     limits: [Limits; 256],
     /// The sum of all `bytes_max`.
     promised_bytes: AtomicU64,
@@ -47,13 +47,13 @@ struct Limits {
     evict_lane: AtomicUsize,
 }
 
-impl Default for Buckets {
+impl Default for BucketStates {
     fn default() -> Self {
         Self { limits: std::array::from_fn(|_| Limits::default()), promised_bytes: AtomicU64::new(0) }
     }
 }
 
-impl Buckets {
+impl BucketStates {
     fn of(&self, db: u8) -> Option<BucketLimits> {
         let Limits { bytes_max, ttl_default_ms, ttl_max_ms, evict_lane: _ } = self.limits.get(usize::from(db))?;
         let read = |limit: &AtomicU64| Some(limit.load(Ordering::Relaxed)).filter(|limit| *limit > 0);

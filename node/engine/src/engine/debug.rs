@@ -10,7 +10,7 @@ use ringmaster_ring::Slot;
 use sha1::{Digest, Sha1};
 
 use super::{Access, Ctx, Engine, Eviction, Executed, Lanes};
-use crate::keyspace::{Common, Entry, Key, Lane, Tokens, ValueRef};
+use crate::keyspace::{Entry, Key, Lane, LaneCommons, Tokens, ValueRef};
 use crate::rdb;
 use crate::record::{Change, Effect, RecordWriter, effects};
 use crate::resp::ReplyBuf;
@@ -161,7 +161,8 @@ impl Engine {
         let Ok(mut txn) = self.begin_unless_busy(Lanes::None, ctx) else { return Executed::NotPermitted };
         let mut other = None;
         let visited = txn.visit_lanes(0, |number, lane| {
-            let mut scratch = Lane::new(self.seed, Eviction::NoEviction, number, Tokens::default(), &Common::default());
+            let mut scratch =
+                Lane::new(self.seed, Eviction::NoEviction, number, Tokens::default(), &LaneCommons::default());
             let mut entries = lane.entries_with(0, self.slots.own_in(number));
             other = entries.find(|entry| !self.survives(entry, &mut scratch, ctx)).map(|e| e.key().to_vec());
             if other.is_some() { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }

@@ -33,7 +33,7 @@ use ringmaster_ring::{Feature, FeatureLevel, Seq, Slot};
 
 use crate::commands::CommandError;
 use crate::keyspace::{
-    Common, Garbage, Key, LANE_COUNT, Lane, SLOTS_PER_LANE, Seed, SlotTable, is_bucket, lane_of, prefetch,
+    Garbage, Key, LANE_COUNT, Lane, LaneCommons, SLOTS_PER_LANE, Seed, SlotTable, is_bucket, lane_of, prefetch,
 };
 use crate::log::ShardLog;
 use crate::resp::ReplyBuf;
@@ -186,9 +186,9 @@ pub struct Engine {
     /// Keys that have new data for a blocked request which could not be served yet.
     left_waiters: Mutex<Vec<(u8, Box<[u8]>)>>,
     refills: Refills,
-    common: Common,
+    common: LaneCommons,
     tag_sweep: Mutex<tags::Sweep>,
-    buckets: buckets::Buckets,
+    buckets: buckets::BucketStates,
     pub(crate) slots: SlotStates,
     imports: Mutex<Vec<Import>>,
     /// How many threads wait for a lane in [`Engine::hold`].
@@ -221,7 +221,7 @@ impl Engine {
     pub fn new(config: EngineConfig) -> Self {
         let EngineConfig { hash_seed, maxmemory_bytes, eviction, log_bytes_max, cluster_mode } = config;
         let seed = Seed(hash_seed);
-        let (refills, common) = (Refills::default(), Common::default());
+        let (refills, common) = (Refills::default(), LaneCommons::default());
         let tokens = || refills.tokens_of_lane(common.flushed_tags.counter());
         let lanes: Vec<Lane> =
             (0..LANE_COUNT).map(|number| Lane::new(seed, eviction, number, tokens(), &common)).collect();
@@ -244,7 +244,7 @@ impl Engine {
             refills,
             common,
             tag_sweep: Mutex::default(),
-            buckets: buckets::Buckets::default(),
+            buckets: buckets::BucketStates::default(),
             slots: SlotStates::default(),
             imports: Mutex::default(),
             pressing: AtomicUsize::new(0),

@@ -29,7 +29,8 @@ impl Lane {
         if self.next_expiry > now {
             return Expired::default();
         }
-        let mut search = Search { now, seed: self.seed, budget, sweeps: &mut self.sweeps, expired: Expired::default() };
+        let mut search =
+            ExpirySearch { now, seed: self.seed, budget, sweeps: &mut self.sweeps, expired: Expired::default() };
         for (place, table) in self.slots.iter_mut().enumerate().filter(|(place, _)| among.has(*place)) {
             search.look_at((0, place), table);
         }
@@ -62,7 +63,7 @@ impl Lane {
     }
 }
 
-struct Search<'a> {
+struct ExpirySearch<'a> {
     now: UnixMs,
     seed: Seed,
     budget: &'a mut usize,
@@ -70,7 +71,7 @@ struct Search<'a> {
     expired: Expired,
 }
 
-impl Search<'_> {
+impl ExpirySearch<'_> {
     /// Goes on with the sweep of a table, if something there may have expired and the budget is not spent.
     fn look_at(&mut self, sweep: (u8, usize), table: &mut SlotTable) {
         let Self { now, seed, ref mut budget, ref mut sweeps, ref mut expired } = *self;

@@ -35,7 +35,7 @@ pub(crate) struct Extension<'a> {
 }
 
 /// The bytes of an extension before its tags.
-pub(crate) struct Head {
+pub(crate) struct ExtensionHead {
     bytes: [u8; HEAD_BYTES_MAX],
     len: usize,
 }
@@ -56,9 +56,9 @@ impl<'a> Extension<'a> {
     }
 
     /// No bytes for an empty extension.
-    pub(crate) fn head(&self) -> Head {
+    pub(crate) fn head(&self) -> ExtensionHead {
         let Marks { flags, bits, cas } = self.marks;
-        let mut head = Head { bytes: [0; HEAD_BYTES_MAX], len: usize::from(!self.is_empty()) };
+        let mut head = ExtensionHead { bytes: [0; HEAD_BYTES_MAX], len: usize::from(!self.is_empty()) };
         head.add(FLAGS, flags.to_le_bytes());
         head.add(BITS, [bits]);
         head.add(CAS, cas.to_le_bytes());
@@ -66,7 +66,7 @@ impl<'a> Extension<'a> {
     }
 }
 
-impl Head {
+impl ExtensionHead {
     pub(crate) fn bytes(&self) -> &[u8] {
         self.bytes.get(..self.len).unwrap_or_default()
     }

@@ -62,7 +62,7 @@ pub(crate) struct Lane {
 
 /// What all lanes of an engine have in common.
 #[derive(Debug, Default)]
-pub(crate) struct Common {
+pub(crate) struct LaneCommons {
     pub(crate) flushed_tags: Arc<FlushedTags>,
     pub(crate) tallies: Arc<BucketTallies>,
 }
@@ -88,7 +88,7 @@ impl Default for SlotTable {
 }
 
 impl Lane {
-    pub(crate) fn new(seed: Seed, eviction: Eviction, number: usize, tokens: Tokens, common: &Common) -> Self {
+    pub(crate) fn new(seed: Seed, eviction: Eviction, number: usize, tokens: Tokens, common: &LaneCommons) -> Self {
         let Seed([k0, _]) = seed;
         Self {
             slots: (0..SLOTS_PER_LANE).map(|_| SlotTable::default()).collect(),

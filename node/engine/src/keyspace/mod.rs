@@ -43,7 +43,7 @@ pub use extension::{Tag, tag_of};
 pub(crate) use garbage::Garbage;
 pub(crate) use hash::{Rng, Seed, sip};
 pub(crate) use hashes::HashRef;
-pub(crate) use lane::{Common, Lane, SlotTable};
+pub(crate) use lane::{Lane, LaneCommons, SlotTable};
 pub(crate) use lists::List;
 pub(crate) use prefetch::prefetch;
 pub(crate) use sets::Set;

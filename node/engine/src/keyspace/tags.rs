@@ -29,13 +29,13 @@ pub(crate) struct FlushedTags {
 
 #[derive(Debug, Default)]
 struct Kept {
-    numbers: BTreeMap<Name, u64>,
-    by_age: BTreeMap<u64, Name>,
+    numbers: BTreeMap<TagName, u64>,
+    by_age: BTreeMap<u64, TagName>,
     of_db: BTreeMap<u8, OfDatabase>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-struct Name {
+struct TagName {
     db: u8,
     tag: Tag,
     first: Slot,
@@ -65,7 +65,7 @@ impl FlushedTags {
 
     pub(crate) fn note(&self, db: u8, tag: Tag, SlotRange { first, last }: SlotRange) {
         let mut kept = self.kept.write().unwrap_or_else(PoisonError::into_inner);
-        let (name, number) = (Name { db, tag, first, last }, self.counter.fetch_add(1, Ordering::Relaxed) + 1);
+        let (name, number) = (TagName { db, tag, first, last }, self.counter.fetch_add(1, Ordering::Relaxed) + 1);
         match kept.numbers.insert(name, number) {
             Some(former) => drop(kept.by_age.remove(&former)),
             None => kept.of_db.entry(db).or_default().kept += 1,
@@ -127,7 +127,7 @@ impl FlushedTags {
 impl Kept {
     fn has_since(&self, since: u64, db: u8, tags: &[Tag], slot: impl Fn() -> Slot) -> bool {
         tags.iter().any(|&tag| {
-            let at = |slot| Name { db, tag, first: slot, last: slot };
+            let at = |slot| TagName { db, tag, first: slot, last: slot };
             let mut flushes = self.numbers.range(at(Slot::FIRST)..=at(Slot::LAST));
             flushes.any(|(name, number)| *number > since && (name.first..=name.last).contains(&slot()))
         })

@@ -1,6 +1,6 @@
 //! Where the requests in a client's bytes begin and end.
 //!
-//! In: the bytes that were not consumed yet, however they were cut. Out: one [`Frame`] at a time. A data block that is too large is never held.
+//! In: the bytes that were not consumed yet, however they were cut. Out: one [`Arrival`] at a time. A data block that is too large is never held.
 
 use super::{Line, takes_many_keys};
 
@@ -27,13 +27,13 @@ pub struct Framer {
 
 #[derive(Debug, PartialEq, Eq)]
 #[allow(clippy::large_enum_variant, reason = "nearly every frame is a request, and none is kept")]
-pub enum Frame<'a> {
+pub enum Arrival<'a> {
     /// More bytes have to come: at least so many.
     Incomplete(usize),
     /// So many bytes are to be consumed, and mean nothing.
     Dropped(usize),
     /// A request of `len` bytes, which are to be consumed. `text` is its line without the end.
-    Request { text: &'a [u8], line: Line<'a>, data: Data<'a>, len: usize },
+    Request { text: &'a [u8], line: Line<'a>, data: ValueBlock<'a>, len: usize },
     /// The client speaks the binary protocol. This is the header of its request.
     Binary(&'a [u8; BINARY_HEADER_BYTES]),
     /// The line is too long. Nothing behind it can be understood.
@@ -41,7 +41,7 @@ pub enum Frame<'a> {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Data<'a> {
+pub enum ValueBlock<'a> {
     None,
     Block(&'a [u8]),
     /// It is dropped as it arrives: it is too large, or its line is refused.
@@ -52,15 +52,15 @@ pub enum Data<'a> {
 
 impl Framer {
     /// The frame with which these bytes begin. They begin where the last frame ended.
-    pub fn next<'a>(&mut self, bytes: &'a [u8], limits: FrameLimits) -> Frame<'a> {
+    pub fn next<'a>(&mut self, bytes: &'a [u8], limits: FrameLimits) -> Arrival<'a> {
         match bytes.first() {
-            None => return Frame::Incomplete(1),
+            None => return Arrival::Incomplete(1),
             Some(_) if self.dropping > 0 => {
                 let len = self.dropping.min(bytes.len());
                 self.dropping -= len;
-                return Frame::Dropped(len);
+                return Arrival::Dropped(len);
             }
-            Some(&BINARY_MAGIC) => return bytes.first_chunk().map_or(Frame::Incomplete(1), Frame::Binary),
+            Some(&BINARY_MAGIC) => return bytes.first_chunk().map_or(Arrival::Incomplete(1), Arrival::Binary),
             Some(_) => {}
         }
         let found = bytes.get(self.scanned..).and_then(|new| new.iter().position(|byte| *byte == b'\n'));
@@ -68,25 +68,27 @@ impl Framer {
         if self.scanned > LINE_BYTES_MAX
             && (self.scanned > limits.line_bytes_max || !bytes.get(..LINE_BYTES_MAX).is_some_and(takes_many_keys))
         {
-            return Frame::Endless;
+            return Arrival::Endless;
         }
-        let Some((text, [_, behind @ ..])) = bytes.split_at_checked(self.scanned) else { return Frame::Incomplete(1) };
+        let Some((text, [_, behind @ ..])) = bytes.split_at_checked(self.scanned) else {
+            return Arrival::Incomplete(1);
+        };
         let mut len = text.len() + 1;
         let text = text.strip_suffix(b"\r").unwrap_or(text);
         let line = Line::parse(text);
         let data = match line.data_bytes {
-            None => Data::None,
+            None => ValueBlock::None,
             Some(count) if count > limits.data_bytes_max || line.request.is_err() => {
                 self.dropping = count + 2;
-                Data::Dropped
+                ValueBlock::Dropped
             }
             Some(count) => {
-                let Some(block) = behind.get(..count + 2) else { return Frame::Incomplete(count + 2 - behind.len()) };
+                let Some(block) = behind.get(..count + 2) else { return Arrival::Incomplete(count + 2 - behind.len()) };
                 len += block.len();
-                block.strip_suffix(b"\r\n").map_or(Data::BadEnd, Data::Block)
+                block.strip_suffix(b"\r\n").map_or(ValueBlock::BadEnd, ValueBlock::Block)
             }
         };
         self.scanned = 0;
-        Frame::Request { text, line, data, len }
+        Arrival::Request { text, line, data, len }
     }
 }

@@ -1,6 +1,6 @@
 //! The words behind the name of a meta command: the key, the length of the data for `ms`, and flags.
 
-use super::{BAD_FORMAT, KEY_BYTES_MAX, Mode, Operation, UNKNOWN, Verb, Words, data_length, number};
+use super::{BAD_FORMAT, KEY_BYTES_MAX, Operation, StoreMode, UNKNOWN, Verb, Words, data_length, number};
 
 /// The longest flag `O`, with its letter.
 const OPAQUE_BYTES_MAX: usize = 32;
@@ -33,14 +33,14 @@ pub(super) fn parse(verb: Verb, mut words: Words<'_>) -> Result<Operation<'_>, &
         }
     }
     operation.mode = match (verb, mode) {
-        (Verb::Store, Some(b'E')) => Mode::Add,
-        (Verb::Store, Some(b'A')) => Mode::Append,
-        (Verb::Store, Some(b'P')) => Mode::Prepend,
-        (Verb::Store, Some(b'R')) => Mode::Replace,
-        (Verb::Store, Some(b'S')) => Mode::Set,
+        (Verb::Store, Some(b'E')) => StoreMode::Add,
+        (Verb::Store, Some(b'A')) => StoreMode::Append,
+        (Verb::Store, Some(b'P')) => StoreMode::Prepend,
+        (Verb::Store, Some(b'R')) => StoreMode::Replace,
+        (Verb::Store, Some(b'S')) => StoreMode::Set,
         (Verb::Store, Some(_)) => return Err("CLIENT_ERROR invalid mode for ms M token"),
-        (Verb::Count, Some(b'I' | b'+')) => Mode::Increment,
-        (Verb::Count, Some(b'D' | b'-')) => Mode::Decrement,
+        (Verb::Count, Some(b'I' | b'+')) => StoreMode::Increment,
+        (Verb::Count, Some(b'D' | b'-')) => StoreMode::Decrement,
         (Verb::Count, Some(_)) => return Err("CLIENT_ERROR invalid mode for ma M token"),
         _ => operation.mode,
     };

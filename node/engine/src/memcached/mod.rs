@@ -7,9 +7,9 @@ mod framer;
 mod meta;
 mod operation;
 
-pub use framer::{Data, Frame, FrameLimits, Framer};
-pub(crate) use operation::{Mode, instant_of};
+pub use framer::{Arrival, FrameLimits, Framer, ValueBlock};
 pub use operation::{Operation, Verb};
+pub(crate) use operation::{StoreMode, instant_of};
 
 /// The longest key, as it is written in a line.
 pub const KEY_BYTES_MAX: usize = 250;
@@ -133,7 +133,7 @@ fn with_noreply<'a>(name: &[u8], words: Words<'a>) -> Option<Line<'a>> {
             stored.map(|(operation, cas)| Operation { compare: Some(cas), ..operation }).ok_or(BAD_FORMAT)
         }
         (b"incr" | b"decr", &[key, delta] | &[key, delta, _]) => {
-            let mode = if name == b"incr" { Mode::Increment } else { Mode::Decrement };
+            let mode = if name == b"incr" { StoreMode::Increment } else { StoreMode::Decrement };
             number(delta).map(|delta| Operation { mode, delta, ..Operation::new(Verb::Count, key) }).ok_or(BAD_DELTA)
         }
         (b"touch", &[key, exptime] | &[key, exptime, _]) => {
@@ -168,11 +168,11 @@ fn with_noreply<'a>(name: &[u8], words: Words<'a>) -> Option<Line<'a>> {
 
 fn storage<'a>(name: &[u8], key: &'a [u8], flags: &[u8], exptime: &[u8]) -> Option<Operation<'a>> {
     let mode = match name {
-        b"add" => Mode::Add,
-        b"replace" => Mode::Replace,
-        b"append" => Mode::Append,
-        b"prepend" => Mode::Prepend,
-        _ => Mode::Set,
+        b"add" => StoreMode::Add,
+        b"replace" => StoreMode::Replace,
+        b"append" => StoreMode::Append,
+        b"prepend" => StoreMode::Prepend,
+        _ => StoreMode::Set,
     };
     let (client_flags, exptime) = (number(flags)?, Some(number(exptime)?));
     Some(Operation { mode, client_flags, exptime, ..Operation::new(Verb::Store, key) })

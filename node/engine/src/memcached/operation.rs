@@ -19,7 +19,7 @@ pub enum Verb {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Mode {
+pub(crate) enum StoreMode {
     Set,
     Add,
     Replace,
@@ -38,7 +38,7 @@ pub struct Operation<'a> {
     pub(crate) meta: Option<&'a [u8]>,
     /// A bit for each flag, by its letter.
     pub(super) letters: u64,
-    pub(crate) mode: Mode,
+    pub(crate) mode: StoreMode,
     /// `T`.
     pub(crate) exptime: Option<i64>,
     /// `N`: the exptime of an item that is made on a miss.
@@ -64,7 +64,7 @@ impl<'a> Operation<'a> {
             key,
             meta: None,
             letters: 0,
-            mode: if verb == Verb::Count { Mode::Increment } else { Mode::Set },
+            mode: if verb == Verb::Count { StoreMode::Increment } else { StoreMode::Set },
             exptime: None,
             vivify: None,
             recache: None,
@@ -102,7 +102,7 @@ impl<'a> Operation<'a> {
     /// Whether it stores its value whatever the key holds.
     #[must_use]
     pub fn is_plain_set(&self) -> bool {
-        self.verb == Verb::Store && self.mode == Mode::Set && self.compare.is_none()
+        self.verb == Verb::Store && self.mode == StoreMode::Set && self.compare.is_none()
     }
 
     /// The reply line of an `mg` or `me` that found nothing. `None` where a miss has no reply.

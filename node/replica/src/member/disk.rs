@@ -47,7 +47,7 @@ pub struct DiskAck {
 }
 
 #[derive(Debug)]
-pub(super) struct Disk {
+pub(super) struct OwnDisk {
     sync: SyncMode,
     lasts: bool,
     /// None while the files are read.
@@ -64,7 +64,7 @@ pub(super) struct Disk {
     waiting: Option<(Seq, Mono)>,
 }
 
-impl Disk {
+impl OwnDisk {
     fn syncs_first(&self) -> bool {
         self.syncs_first_from.is_some()
     }
@@ -89,7 +89,7 @@ impl MemberCore {
     /// `lasts`: see [`DiskClaim::lasts`].
     #[must_use]
     pub fn with_disk(self, sync: SyncMode, lasts: bool) -> Self {
-        let disk = Disk {
+        let disk = OwnDisk {
             sync,
             lasts,
             claim: None,
@@ -113,7 +113,7 @@ impl MemberCore {
     /// What this process announces of its disk.
     #[must_use]
     pub fn disk_claim(&self) -> Option<DiskClaim> {
-        let Disk { claim, lasts, .. } = self.disk.as_ref()?;
+        let OwnDisk { claim, lasts, .. } = self.disk.as_ref()?;
         claim.clone().or(Some(DiskClaim { lasts: *lasts, is_loading: true, ..DiskClaim::default() }))
     }
 
@@ -207,7 +207,7 @@ impl MemberCore {
 
     /// Whether nothing is acknowledged or answered here before it is synced.
     pub(super) fn syncs_first(&self) -> bool {
-        self.disk.as_ref().is_some_and(Disk::syncs_first)
+        self.disk.as_ref().is_some_and(OwnDisk::syncs_first)
     }
 
     /// How much of the log this process may vouch for, to its primary or to clients (rule D3).
@@ -220,7 +220,7 @@ impl MemberCore {
 
     pub(super) fn disk_ack(&self) -> Option<DiskAck> {
         let disk = self.disk.as_ref()?;
-        let Disk { synced, is_stopped, .. } = *disk;
+        let OwnDisk { synced, is_stopped, .. } = *disk;
         Some(DiskAck { held: self.log.end, synced, is_stopped, syncs_first: disk.syncs_first() })
     }
 

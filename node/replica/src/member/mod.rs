@@ -39,7 +39,7 @@ use ringmaster_ring::{
 };
 
 use self::books::Books;
-use self::disk::Disk;
+use self::disk::OwnDisk;
 use self::follow::Follow;
 use self::import::{Imported, Released, Target};
 use self::lease::{Lease, LeaseTerms};
@@ -105,7 +105,7 @@ pub struct MemberCore {
     joined_at: BTreeMap<MemberId, Option<Mono>>,
     log: Log,
     /// None if the data is in memory alone.
-    disk: Option<Disk>,
+    disk: Option<OwnDisk>,
     /// The highest epoch in which this member served or accepted a stream.
     accepted: ShardEpoch,
     /// Raised whenever data is discarded.

@@ -34,7 +34,7 @@ type Command<'a> = Vec<Cow<'a, [u8]>>;
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
-struct Keys {
+struct AskedKeys {
     #[serde(deserialize_with = "bounded")]
     keys: Vec<String>,
 }
@@ -103,7 +103,7 @@ impl Api {
             ("keys", None, _) | ("tags", Some(_), _) => Err(Failure::not_allowed("DELETE")),
             ("get", None, &Method::POST) => {
                 let base64 = query(&["base64"])?.base64;
-                let Keys { keys } = json(&self.read(body).await?)?;
+                let AskedKeys { keys } = json(&self.read(body).await?)?;
                 self.get_many(&keys, base64).await
             }
             ("put", None, &Method::POST) => {
@@ -282,9 +282,9 @@ fn json<T: DeserializeOwned>(body: &[u8]) -> Result<T, Failure> {
 
 /// Reads a list, and stops at the first item too many: a body of empty strings would take eight times its size.
 fn bounded<'de, D: Deserializer<'de>, T: Deserialize<'de>>(deserializer: D) -> Result<Vec<T>, D::Error> {
-    struct List<T>(Vec<T>);
+    struct Bounded<T>(Vec<T>);
 
-    impl<'de, T: Deserialize<'de>> Visitor<'de> for List<T> {
+    impl<'de, T: Deserialize<'de>> Visitor<'de> for Bounded<T> {
         type Value = Vec<T>;
 
         fn expecting(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
@@ -302,5 +302,5 @@ fn bounded<'de, D: Deserializer<'de>, T: Deserialize<'de>>(deserializer: D) -> R
         }
     }
 
-    deserializer.deserialize_seq(List(Vec::new()))
+    deserializer.deserialize_seq(Bounded(Vec::new()))
 }

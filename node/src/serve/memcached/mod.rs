@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
-use ringmaster_engine::memcached::{Data, Frame, FrameLimits, Framer, Line, Operation, Request, Words};
+use ringmaster_engine::memcached::{Arrival, FrameLimits, Framer, Line, Operation, Request, ValueBlock, Words};
 use ringmaster_ring::Slot;
 
 use self::replies::{Owed, Wins, binary_refusal, write_line, write_refusal};
@@ -58,7 +58,7 @@ struct Retrieval {
 }
 
 /// What follows a batch.
-enum Next {
+enum AfterBatch {
     /// More bytes: at least so many.
     Read(usize),
     Batch,
@@ -113,17 +113,17 @@ impl Connection {
                 self.give_replies().await?;
             }
             match &next {
-                Next::LogIn(credentials) => self.log_in(credentials).await?,
-                Next::FlushAll { noreply } => self.flush_all(*noreply).await?,
-                Next::Stats(kind) => stats::write(&mut self.agent, kind.as_deref(), &mut self.output).await?,
-                Next::Read(_) | Next::Batch | Next::Quit | Next::Refuse(_) => {}
+                AfterBatch::LogIn(credentials) => self.log_in(credentials).await?,
+                AfterBatch::FlushAll { noreply } => self.flush_all(*noreply).await?,
+                AfterBatch::Stats(kind) => stats::write(&mut self.agent, kind.as_deref(), &mut self.output).await?,
+                AfterBatch::Read(_) | AfterBatch::Batch | AfterBatch::Quit | AfterBatch::Refuse(_) => {}
             }
             self.agent.clear();
             self.write().await?;
             match next {
-                Next::Read(wanted) => self.read(wanted).await?,
-                Next::Quit => return Err(Closed),
-                Next::Refuse(refusal) => return Ok(refusal),
+                AfterBatch::Read(wanted) => self.read(wanted).await?,
+                AfterBatch::Quit => return Err(Closed),
+                AfterBatch::Refuse(refusal) => return Ok(refusal),
                 // Other connections have their turns.
                 _ => tokio::task::yield_now().await,
             }
@@ -131,7 +131,7 @@ impl Connection {
     }
 
     /// Takes the requests that have arrived, as far as one batch holds them.
-    fn take_requests(&mut self) -> Next {
+    fn take_requests(&mut self) -> AfterBatch {
         let input = std::mem::take(&mut self.input);
         let is_authenticated = self.agent.is_authenticated();
         let of_clients = self.agent.thread.limits();
@@ -144,21 +144,21 @@ impl Connection {
         };
         let next = loop {
             if self.agent.is_full() || self.owed.len() >= OWED_MAX {
-                break Next::Batch;
+                break AfterBatch::Batch;
             }
             if self.take_key(&input) {
                 continue;
             }
             let start = self.at;
             let next = match self.framer.next(input.get(start..).unwrap_or_default(), limits) {
-                Frame::Incomplete(wanted) => Some(Next::Read(wanted)),
-                Frame::Dropped(len) => {
+                Arrival::Incomplete(wanted) => Some(AfterBatch::Read(wanted)),
+                Arrival::Dropped(len) => {
                     self.at += len;
                     None
                 }
-                Frame::Binary(header) => Some(Next::Refuse(binary_refusal(header))),
-                Frame::Endless => Some(Next::Refuse(b"CLIENT_ERROR line too long\r\n".to_vec())),
-                Frame::Request { text, line, data, len } => {
+                Arrival::Binary(header) => Some(AfterBatch::Refuse(binary_refusal(header))),
+                Arrival::Endless => Some(AfterBatch::Refuse(b"CLIENT_ERROR line too long\r\n".to_vec())),
+                Arrival::Request { text, line, data, len } => {
                     self.at += len;
                     match is_authenticated {
                         true => self.take_request((start, text), line, data),
@@ -175,7 +175,12 @@ impl Connection {
     }
 
     /// Takes one request, whose line begins at `start` in the input. Returns what follows the batch, if the request ends it.
-    fn take_request(&mut self, (start, text): (usize, &[u8]), line: Line<'_>, data: Data<'_>) -> Option<Next> {
+    fn take_request(
+        &mut self,
+        (start, text): (usize, &[u8]),
+        line: Line<'_>,
+        data: ValueBlock<'_>,
+    ) -> Option<AfterBatch> {
         let Line { request, noreply, .. } = line;
         let reply = match request {
             Err(error) => error,
@@ -189,9 +194,9 @@ impl Connection {
                 "ERROR"
             }
             Ok(Request::Keyed(operation)) => self.take_keyed(&operation, (start, text), data, noreply).err()?,
-            Ok(Request::FlushAll) => return Some(Next::FlushAll { noreply }),
-            Ok(Request::Stats(kind)) => return Some(Next::Stats(kind.map(<[u8]>::to_vec))),
-            Ok(Request::Quit) => return Some(Next::Quit),
+            Ok(Request::FlushAll) => return Some(AfterBatch::FlushAll { noreply }),
+            Ok(Request::Stats(kind)) => return Some(AfterBatch::Stats(kind.map(<[u8]>::to_vec))),
+            Ok(Request::Quit) => return Some(AfterBatch::Quit),
             Ok(Request::Version) => {
                 self.owed.push(Owed::Version);
                 return None;
@@ -209,20 +214,20 @@ impl Connection {
         &mut self,
         operation: &Operation<'_>,
         (start, text): (usize, &[u8]),
-        data: Data<'_>,
+        data: ValueBlock<'_>,
         noreply: bool,
     ) -> Result<(), &'static str> {
         let key = key_of(operation).ok_or("CLIENT_ERROR error decoding key")?;
         let (route, command) = (Route::Key(Slot::of_key(&key)), operation.command().as_bytes());
-        let token = if matches!(data, Data::Block(_)) { self.wins.take(&key) } else { None };
+        let token = if matches!(data, ValueBlock::Block(_)) { self.wins.take(&key) } else { None };
         let step = match data {
-            Data::None => self.agent.add(route, &[command, &key, text]),
-            Data::Block(data) => match token.as_deref().filter(|_| operation.is_plain_set()) {
+            ValueBlock::None => self.agent.add(route, &[command, &key, text]),
+            ValueBlock::Block(data) => match token.as_deref().filter(|_| operation.is_plain_set()) {
                 Some(token) => self.agent.add(route, &[command, &key, text, data, token]),
                 None => self.agent.add(route, &[command, &key, text, data]),
             },
-            Data::BadEnd => return Err("CLIENT_ERROR bad data chunk"),
-            Data::Dropped => {
+            ValueBlock::BadEnd => return Err("CLIENT_ERROR bad data chunk"),
+            ValueBlock::Dropped => {
                 if operation.is_plain_set() {
                     remove(&mut self.agent, &key);
                     self.owed.push(Owed::Nothing);
@@ -255,11 +260,11 @@ impl Connection {
     }
 
     /// A client that has to authenticate sends `user password` as the value of any `set`.
-    fn take_credentials(&mut self, text: &[u8], data: Data<'_>) -> Option<Next> {
+    fn take_credentials(&mut self, text: &[u8], data: ValueBlock<'_>) -> Option<AfterBatch> {
         let error = match (Words(text).next(), data) {
-            (Some(b"set"), Data::Block(credentials)) => return Some(Next::LogIn(credentials.to_vec())),
-            (Some(b"set"), Data::BadEnd) => "CLIENT_ERROR bad command line termination",
-            (Some(b"quit"), _) => return Some(Next::Quit),
+            (Some(b"set"), ValueBlock::Block(credentials)) => return Some(AfterBatch::LogIn(credentials.to_vec())),
+            (Some(b"set"), ValueBlock::BadEnd) => "CLIENT_ERROR bad command line termination",
+            (Some(b"quit"), _) => return Some(AfterBatch::Quit),
             _ => "CLIENT_ERROR unauthenticated",
         };
         self.owed.push(Owed::Line(error));

@@ -46,7 +46,7 @@ pub(super) use transaction::{Transaction, execute as execute_transaction, is_imm
 use super::Shared;
 use super::acl::{Acl, AclFileRequest};
 use super::blocked::Blocked;
-use super::buckets::Turn;
+use super::buckets::RateTurn;
 use super::dispatch;
 use super::flush::{Flush, Flushing};
 use super::forward::{Agreed, Carried, Detoured, Exchange, Shares};
@@ -115,7 +115,7 @@ pub(super) struct Session {
     /// The flush of a tag that the present request waits for.
     flushing_tag: Option<Arc<Flushing>>,
     /// Where the present request stands with the rate of its bucket.
-    pub(super) turn: Turn,
+    pub(super) turn: RateTurn,
     /// A request beyond that rate is refused instead of waiting.
     pub(super) is_impatient: bool,
     /// The client is another member, which forwards requests: it is told where the primary is.
@@ -184,7 +184,7 @@ impl Session {
             proposal: None,
             flushed: None,
             flushing_tag: None,
-            turn: Turn::None,
+            turn: RateTurn::None,
             is_impatient: false,
             is_forwarded: false,
             marks_replies: false,

@@ -10,10 +10,10 @@ use ringmaster_replica::{Held, History};
 use ringmaster_ring::{Position, Seq};
 
 use super::{Store, StoreConfig};
-use crate::header::{FileKind, Header};
+use crate::header::{FileHeader, FileKind};
 use crate::log::{self, READ_BYTES};
 use crate::manifest::{ListedBoot, LogFile, MANIFEST, Manifest, SnapshotFile, file_name, serials};
-use crate::{FormatError, Logs, Origin, Part, SnapshotReader, StoreError, Volumes};
+use crate::{FormatError, Logs, Origin, SnapshotPart, SnapshotReader, StoreError, Volumes};
 
 /// Files whose manifest and log were checked. The snapshot is checked while it is loaded.
 #[derive(Debug)]
@@ -42,7 +42,7 @@ impl Store {
         for (files, kind) in [(main, FileKind::Snapshot), (log, FileKind::Log)] {
             for serial in serials(&**files, kind)? {
                 let name = file_name(kind, serial);
-                match Header::read(&mut files.open(&name).map_err(StoreError::io(&name))?, kind) {
+                match FileHeader::read(&mut files.open(&name).map_err(StoreError::io(&name))?, kind) {
                     Ok(header) => config.check_owner(&name, &header.origin)?,
                     // A power cut may have come before the header was durable.
                     Err(FormatError::Damaged { .. }) => {}
@@ -147,10 +147,12 @@ impl Found {
             let part = reader.next_part().map_err(StoreError::reading(&name))?;
             part.apply_to(engine).map_err(|error| StoreError::damaged(&name, error))?;
             match part {
-                Part::End(found) if found == *end && reader.serial() == *serial => {
+                SnapshotPart::End(found) if found == *end && reader.serial() == *serial => {
                     return Ok(ControlFlow::Continue(()));
                 }
-                Part::End(_) => return Err(StoreError::damaged(&name, "it is not the one that the manifest names")),
+                SnapshotPart::End(_) => {
+                    return Err(StoreError::damaged(&name, "it is not the one that the manifest names"));
+                }
                 _ if goes_on(reader.bytes() - before).is_break() => return Ok(ControlFlow::Break(())),
                 _ => {}
             }

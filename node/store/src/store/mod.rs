@@ -21,7 +21,7 @@ use ringmaster_engine::Batch;
 use ringmaster_ring::{Position, Seq};
 
 use crate::block::{BlockWriter, Head, Kind};
-use crate::header::{FileKind, Header};
+use crate::header::{FileHeader, FileKind};
 use crate::manifest::{ListedBoot, LogFile, Manifest, SnapshotFile, file_name, serials};
 use crate::{FileWriter, Files, Logs, Origin, SnapshotEnd, SnapshotWriter, StoreError, Volumes};
 
@@ -306,7 +306,7 @@ impl Store {
     fn begin_file(&mut self) -> Result<(), StoreError> {
         let (serial, files) = (self.take_serial(), &self.config.volumes.log);
         let name = file_name(FileKind::Log, serial);
-        let header = Header { kind: FileKind::Log, origin: self.config.origin, serial };
+        let header = FileHeader { kind: FileKind::Log, origin: self.config.origin, serial };
         let writer = files.create(&name).and_then(|file| BlockWriter::new(file, &header));
         let mut writer = writer.map_err(StoreError::io(&name))?;
         writer.to.sync().and_then(|()| files.sync_names()).map_err(StoreError::sync(&name))?;

@@ -18,7 +18,7 @@ enum Step {
     Skip(Seq),
     /// A full sync has replaced the data.
     Clear(Seq),
-    Snapshot(Vec<Part>, u64),
+    Snapshot(Vec<SnapshotPart>, u64),
     Complete,
     /// The process is killed, and the next one begins.
     Restart(Seq),

@@ -100,7 +100,7 @@ impl Shard {
     }
 
     /// The pieces of a snapshot, with writes between them.
-    pub fn snapshot(&mut self) -> Vec<Part> {
+    pub fn snapshot(&mut self) -> Vec<SnapshotPart> {
         let mut writer = SnapshotWriter::new(Vec::new(), &origin(1)).unwrap();
         let mut walk = SnapshotWalk::begin(&self.engine);
         let position = loop {
@@ -115,7 +115,7 @@ impl Shard {
         let bytes = writer.finish(&end).unwrap();
         let mut reader = SnapshotReader::new(&bytes[..]).unwrap();
         let mut parts = Vec::new();
-        while !matches!(parts.last(), Some(Part::End(_))) {
+        while !matches!(parts.last(), Some(SnapshotPart::End(_))) {
             parts.push(reader.next_part().unwrap());
         }
         parts
@@ -130,13 +130,13 @@ impl Shard {
     }
 
     /// Writes a snapshot, and has the data begin with it.
-    pub fn adopt(&self, store: &mut Store, parts: &[Part], keep_bytes: u64) -> Result<(), StoreError> {
+    pub fn adopt(&self, store: &mut Store, parts: &[SnapshotPart], keep_bytes: u64) -> Result<(), StoreError> {
         let mut new = store.begin_snapshot()?;
         for part in parts {
             let written = match part {
-                Part::Walk(chunk) => new.writer.walk(chunk),
-                Part::Records(batch) => new.writer.records(batch),
-                Part::End(end) => {
+                SnapshotPart::Walk(chunk) => new.writer.walk(chunk),
+                SnapshotPart::Records(batch) => new.writer.records(batch),
+                SnapshotPart::End(end) => {
                     let written = new.finish(end.clone())?;
                     // The snapshot counts also where the log cannot follow.
                     drop(self.follow(store, written.seq()));

@@ -7,7 +7,7 @@ use super::{Item, STALE, code_of, expire, has_ended, next_cas, push_number, push
 use crate::commands::{CommandError, CommandResult};
 use crate::engine::{Shown, Token, Txn};
 use crate::keyspace::{Key, Marks};
-use crate::memcached::{Mode, Operation, instant_of, number};
+use crate::memcached::{Operation, StoreMode, instant_of, number};
 use crate::record::Change;
 use crate::resp::ReplyBuf;
 use crate::time::UnixMs;
@@ -57,7 +57,7 @@ pub(super) fn store(
             }
             Ok(data.len())
         }
-        Mode::Append | Mode::Prepend => extend(txn, key, operation, old, (data, marks))?,
+        StoreMode::Append | StoreMode::Prepend => extend(txn, key, operation, old, (data, marks))?,
         _ => replace(txn, key, operation, old, (data, marks))?,
     };
     let (word, cas, len): (&[u8], _, _) = match stored {
@@ -93,11 +93,11 @@ fn replace(
 ) -> Result<Stored, CommandError> {
     let mut expires_at = operation.exptime.and_then(|exptime| instant_of(exptime, txn.now));
     match (operation.mode, operation.compare, old) {
-        (Mode::Add, _, Some(_)) => {
+        (StoreMode::Add, _, Some(_)) => {
             txn.entry(key);
             return Ok(Err(Unchanged::NotStored));
         }
-        (Mode::Add, _, None) => {}
+        (StoreMode::Add, _, None) => {}
         // Only the empty item that `mg` shows with `N` can be replaced although it is not stored.
         (_, Some(cas), None) if operation.meta.is_none() || txn.cas_of_tokens(key, Shown::EmptyItem) != Some(cas) => {
             return Ok(Err(Unchanged::NotFound));
@@ -109,7 +109,7 @@ fn replace(
             // A refill that came too late is kept until a better one comes.
             (marks.bits, expires_at) = (STALE, old.expires_at);
         }
-        (Mode::Replace, None, None) => {
+        (StoreMode::Replace, None, None) => {
             txn.void_tokens(key);
             return Ok(Err(Unchanged::NotStored));
         }
@@ -140,7 +140,7 @@ fn extend(
     }
     let len = txn.check_length(old.len.checked_add(data.len()))?;
     txn.check_extensions()?;
-    if operation.mode == Mode::Append {
+    if operation.mode == StoreMode::Append {
         txn.apply(key, &Change::Splice { offset: old.len as u64, bytes: data });
     } else {
         txn.reserve_record(len)?;
@@ -177,7 +177,7 @@ pub(super) fn count(
             let present = txn.peek(key).and_then(|entry| entry.value().with_string(counter)).flatten();
             let present = present.ok_or(NOT_NUMERIC)?;
             let next = match operation.mode {
-                Mode::Decrement => present.saturating_sub(operation.delta),
+                StoreMode::Decrement => present.saturating_sub(operation.delta),
                 _ => present.wrapping_add(operation.delta),
             };
             push_number(&mut digits, b"", next);
