@@ -68,7 +68,7 @@ class Race:
 
     def __init__(self, table, cache, cached, connect, forget=None):
         self.table, self.cache, self.cached, self.connect = table, cache, cached, connect
-        self.forget = forget or cache.delete
+        self.forget = forget or (lambda row: cache.delete(row))
         self.numbers, self.rows, self.deleted = itertools.count(), [], set()
         self.old_reads, self.overtaken, self.over = [], [], threading.Event()
 
@@ -141,10 +141,24 @@ def disturb(primaries):
     return sum(begun)
 
 
+def new_client(primaries):
+    options = {"decode_responses": True, "dynamic_startup_nodes": False, "driver_info": DRIVER}
+    return insist(lambda: redis.RedisCluster("127.0.0.1", int(primaries.survivor["port"]), **options))
+
+
+class ClientOfThread(threading.local):
+    """Each thread has a client of its own. When members change, one that is shared can close a socket that another thread reads."""
+
+    def __init__(self, primaries):
+        self.client = new_client(primaries)
+
+    def __getattr__(self, name):
+        return getattr(self.client, name)
+
+
 @pytest.fixture
 def client(primaries):
-    options = {"decode_responses": True, "dynamic_startup_nodes": False, "driver_info": DRIVER}
-    with insist(lambda: redis.RedisCluster("127.0.0.1", int(primaries.survivor["port"]), **options)) as client:
+    with new_client(primaries) as client:
         yield client
 
 
@@ -212,7 +226,9 @@ def test_a_crowd_that_misses_one_key_reads_the_database_once_for_each_primary(pr
     assert reads <= 1 + failovers
 
 
-def test_keys_stay_old_with_setex_and_none_does_with_tokens(primaries, client, connect):
+def test_keys_stay_old_with_setex_and_none_does_with_tokens(primaries, connect):
+    client = ClientOfThread(primaries)
+
     def cached(key, load):
         if (value := client.get(key)) is None:
             client.execute_command("SETEX", key, LONG_S, value := load())
