@@ -24,6 +24,8 @@ proptest! {
     fn a_value_survives_its_dump(writes in prop::collection::vec(command(), 0..120)) {
         let (from, to) = (engine(), engine_seeded(99));
         for line in &writes {
+            // A dump has Valkey's format, which has no place for tags.
+            let line = line.split(" TAGS ").next().unwrap();
             execute(&from, &words(line), NOW, Protocol::Resp2);
         }
         for key in Slot::all().flat_map(|slot| from.keys_in_slot(slot, usize::MAX).unwrap()) {
