@@ -132,10 +132,8 @@ fn behind_a_request_for_another_member_nothing_is_executed() {
     for requests in [&["SET a 1"][..], &["MULTI", "SET a 1", "EXEC"], &["WATCH a"]] {
         let mut member = pair.first.connect();
         assert_eq!(member.ask("CLIENT FORWARDED MARKED"), "OK");
-        for request in requests {
-            member.send(request);
-        }
-        member.send("INCR b");
+        // In one piece: the connection may be closed before a later write.
+        member.send_bytes(format!("{}\r\nINCR b\r\n", requests.join("\r\n")).as_bytes());
         if requests.len() > 1 {
             assert_eq!(member.reply(), "OK");
         }
