@@ -334,12 +334,14 @@ impl Kubelet {
         let taken: BTreeSet<u16> = pods.map(|pod| pod.ports).flat_map(Ports::all).collect();
         let is_free = |port: &u16| !taken.contains(port) && TcpListener::bind((HOST, *port)).is_ok();
         let next = |begin: u16| (begin.saturating_add(1)..begin.saturating_add(1_000)).find(is_free);
+        // An open bucket has the port of memcached plus the number of its database, which is below 256. No two members may meet there.
+        let apart = (self.port.saturating_add(4_000)..u16::MAX - 255).step_by(256).find(is_free);
         Some(Ports {
             client: next(self.port)?,
             peer: next(self.port.saturating_add(1_000))?,
             http: next(self.port.saturating_add(2_000))?,
             outside: next(self.port.saturating_add(3_000))?,
-            memcached: next(self.port.saturating_add(3_300))?,
+            memcached: apart.or_else(|| next(self.port.saturating_add(3_300)))?,
             http_api: next(self.port.saturating_add(3_600))?,
         })
     }
