@@ -64,3 +64,39 @@ fn with_sync_every_second_what_was_written_in_time_is_back_and_the_status_tells_
     wait_for_line(&playground, "DataLost=True: shard 0 came back from a disk that may have lacked its last writes");
     playground.ends_without_a_trace();
 }
+
+#[test]
+fn buckets_and_tags_come_back_from_snapshots_and_logs_and_what_was_flushed_stays_away() {
+    let stored = "  shards: 3\n  storage: {type: Volume, sync: always}";
+    let playground =
+        Playground::start_from(&include_str!("../../../docs/examples/buckets.yaml").replace("  shards: 2", stored));
+    wait_for_line(&playground, "Persistent=True");
+    let connect = |name: &str| {
+        playground.wait_until_all_say("+OK", &format!("AUTH {name} {name}-password"));
+        playground.cluster_for(&format!("{name}:{name}-password@")).get_connection().unwrap()
+    };
+    let (mut shop, mut blog) = (connect("shop"), connect("blog"));
+    let flush = |shop: &mut ClusterConnection, tag: u32| redis::cmd("FLUSHTAG").arg(tag).exec(shop).unwrap();
+    for key in 0..200 {
+        redis::cmd("SET").arg(key).arg("shop").arg("TAGS").arg(1).arg(key % 4).exec(&mut shop).unwrap();
+        let () = blog.set(key, "flushed").unwrap();
+    }
+    flush(&mut shop, 0);
+    for member in playground.members() {
+        let ask = |request| answers(member.port, &["AUTH admin-password", request]).unwrap();
+        assert!(ask("BGSAVE").ends_with("+Background saving started\r\n"));
+        playground.wait("the snapshot", |_| ask("INFO persistence").contains("rdb_bgsave_in_progress:0\r\n"));
+    }
+    flush(&mut shop, 1);
+    redis::cmd("FLUSHDB").exec(&mut blog).unwrap();
+    let () = blog.set(7, "blog").unwrap();
+
+    cut_power(&playground);
+    let (mut shop, mut blog) = (connect("shop"), connect("blog"));
+    flush(&mut shop, 2);
+    for key in 0..200 {
+        assert_eq!(shop.get::<_, Option<String>>(key).unwrap().as_deref(), (key % 4 == 3).then_some("shop"), "{key}");
+        assert_eq!(blog.get::<_, Option<String>>(key).unwrap().as_deref(), (key == 7).then_some("blog"), "{key}");
+    }
+    assert!(shop.ttl::<_, i64>(3).unwrap() > 0);
+}
