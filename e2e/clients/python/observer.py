@@ -80,13 +80,16 @@ class Connection:
 
     @classmethod
     async def to(cls, address: Address) -> "Connection":
-        return cls(*await asyncio.wait_for(asyncio.open_connection(*address), CONNECT_S))
+        # Not `wait_for`: before Python 3.12 it can swallow the cancellation by which the observer's tasks end.
+        async with asyncio.timeout(CONNECT_S):
+            return cls(*await asyncio.open_connection(*address))
 
     async def ask(self, *words: str) -> str:
         request = f"*{len(words)}\r\n" + "".join(f"${len(word)}\r\n{word}\r\n" for word in words)
         self.writer.write(request.encode())
         try:
-            return await asyncio.wait_for(self.answer(), PATIENCE_S)
+            async with asyncio.timeout(PATIENCE_S):
+                return await self.answer()
         except asyncio.IncompleteReadError as error:
             raise ConnectionResetError from error
 
