@@ -16,8 +16,9 @@ import json
 import sys
 import time
 from collections import deque
-from collections.abc import Iterator
+from collections.abc import Awaitable, Iterator
 from dataclasses import dataclass, field
+from typing import TypeVar
 
 SLOTS = 16_384
 LOOK_EVERY_S = 0.1
@@ -30,6 +31,7 @@ CONNECT_S = 0.2
 PATIENCE_S = 1.0
 
 Address = tuple[str, int]
+T = TypeVar("T")
 
 
 @dataclass
@@ -72,6 +74,18 @@ class Seen:
             phase.fewest_copies = copies if phase.fewest_copies is None else min(phase.fewest_copies, copies)
 
 
+async def within(limit_s: float, work: Awaitable[T]) -> T:
+    """As `asyncio.wait_for`, which before Python 3.12 can swallow the cancellation by which the observer's tasks end."""
+    task = asyncio.ensure_future(work)
+    try:
+        done, _ = await asyncio.wait([task], timeout=limit_s)
+    finally:
+        task.cancel()
+    if not done:
+        raise TimeoutError
+    return task.result()
+
+
 class Connection:
     """One request at a time. Whatever goes wrong is an OSError."""
 
@@ -80,16 +94,13 @@ class Connection:
 
     @classmethod
     async def to(cls, address: Address) -> "Connection":
-        # Not `wait_for`: before Python 3.12 it can swallow the cancellation by which the observer's tasks end.
-        async with asyncio.timeout(CONNECT_S):
-            return cls(*await asyncio.open_connection(*address))
+        return cls(*await within(CONNECT_S, asyncio.open_connection(*address)))
 
     async def ask(self, *words: str) -> str:
         request = f"*{len(words)}\r\n" + "".join(f"${len(word)}\r\n{word}\r\n" for word in words)
         self.writer.write(request.encode())
         try:
-            async with asyncio.timeout(PATIENCE_S):
-                return await self.answer()
+            return await within(PATIENCE_S, self.answer())
         except asyncio.IncompleteReadError as error:
             raise ConnectionResetError from error
 
