@@ -20,7 +20,8 @@ const RUN: &str = "release-and-back";
 /// A canary goes through its phases among members of the release, and no time is spent on watching it.
 const CANARY_S: u32 = 2;
 const SETTLES: Duration = Duration::from_secs(120);
-const ROLLS: Duration = Duration::from_secs(300);
+/// A roll takes two minutes on two quiet cores, and has taken more than five on a busy host.
+const ROLLS: Duration = Duration::from_secs(600);
 
 #[test]
 fn a_roll_from_the_newest_release_and_back_is_not_noticed() {
