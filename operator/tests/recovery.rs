@@ -36,6 +36,7 @@ struct Member {
     name: String,
     role: String,
     state: String,
+    votes: bool,
     port: u16,
     pid: u32,
 }
@@ -79,6 +80,7 @@ impl Playground {
                     name: words[0].to_owned(),
                     role: words[at].to_owned(),
                     state: words[at + 1].to_owned(),
+                    votes: ["leads", "votes"].iter().any(|part| words.contains(part)),
                     port: numbers.first().map_or(0, |port| u16::try_from(*port).unwrap()),
                     pid: numbers.get(1).copied().unwrap_or(0),
                 }
@@ -160,12 +162,15 @@ fn are_two_in_sync(members: &[Member]) -> bool {
     copies.filter(|member| member.state == "InSync").count() == 2
 }
 
+/// A new cluster serves before its founder has handed out the votes, and only voters keep the ring's log.
+fn is_whole(members: &[Member]) -> bool {
+    are_two_in_sync(members) && members.iter().filter(|member| member.votes).count() == 3
+}
+
 #[test]
 fn every_acknowledged_write_outlives_the_primary_the_witness_and_their_disks() {
     let playground = Playground::start(CLUSTER, PORT);
-    let members = playground.wait("two copies and a witness", |members| {
-        are_two_in_sync(members) && members.iter().any(|member| member.role == "Witness" && member.pid > 0)
-    });
+    let members = playground.wait("two copies and a witness that vote", is_whole);
     let refusal = playground.refusal(&["recover", "--yes"]);
     assert!(refusal.contains("nothing has to be recovered"), "{refusal}");
 
@@ -195,9 +200,7 @@ fn every_acknowledged_write_outlives_the_primary_the_witness_and_their_disks() {
 #[test]
 fn every_acknowledged_write_outlives_all_processes_on_the_one_volume_that_is_left() {
     let playground = Playground::start(&format!("{CLUSTER}  storage: {{type: Volume, sync: always}}\n"), PORT + 200);
-    let members = playground.wait("two copies and a witness", |members| {
-        are_two_in_sync(members) && members.iter().any(|member| member.role == "Witness" && member.pid > 0)
-    });
+    let members = playground.wait("two copies and a witness that vote", is_whole);
     let mut before = client(&members);
     (0..200).for_each(|number| before.set(format!("key-{number}"), number).unwrap());
     drop(before);
