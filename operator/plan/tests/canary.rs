@@ -93,6 +93,19 @@ fn deleted_pods_do_not_wait_for_a_canary() {
     at_any_time(&SHAPES, true, |world, _, member| delete(world, member));
 }
 
+/// Such a canary may have its member's vote, and then needs a spare of its own.
+#[test]
+fn a_deleted_pod_goes_although_only_the_nodes_of_its_shard_have_room() {
+    at_any_time(&[(1, 3)], true, |world, _, member| {
+        let empty = world.nodes.keys().filter(|node| world.members_on(node).is_empty());
+        world.full = empty.cloned().collect();
+        world.delete_pod(member);
+        pass(world, 300);
+        assert!(!world.workloads.contains_key(&member), "{}", world.log.join("\n"));
+        world.full.clear();
+    });
+}
+
 #[test]
 fn a_lost_node_is_repaired_and_decides_nothing() {
     at_any_time(&SHAPES[..2], false, |world, canary, _| world.lose_node(&node_of(world, canary)));

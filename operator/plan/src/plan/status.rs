@@ -212,7 +212,10 @@ fn placement_tried(view: &View<'_>, draft: &Draft, ring: &Ring, id: MemberId, me
 }
 
 fn is_unsettled(view: &View<'_>, ring: &Ring, id: MemberId, member: &Member) -> bool {
-    place::is_misplaced(view, ring, id, member) || reasons::reason(view, ring, id, member).is_some()
+    // A canary has no reason of its own to go between two of its spares, and the next one must know why the last one failed.
+    replaced_by(ring, member).is_some()
+        || place::is_misplaced(view, ring, id, member)
+        || reasons::reason(view, ring, id, member).is_some()
 }
 
 fn of_founder(view: &View<'_>, id: MemberId, shard: Option<ringmaster_ring::ShardId>) -> MemberReport {
