@@ -9,6 +9,7 @@ mod objects;
 mod observe;
 mod recovery;
 mod refusals;
+mod status;
 mod surroundings;
 #[cfg(test)]
 mod tests;

@@ -123,6 +123,24 @@ pub struct NewMember {
 }
 
 impl NewMember {
+    /// A member of the present specification that any node may take.
+    #[must_use]
+    pub fn anywhere(member: MemberId, shard: Option<ShardId>, generation: Generation) -> Self {
+        Self {
+            member,
+            shard,
+            generation,
+            own_node_required: false,
+            zone: None,
+            packs: false,
+            on_openshift: false,
+            shuns: Vec::new(),
+            avoids: Vec::new(),
+            data: Bytes(0),
+            former: None,
+        }
+    }
+
     /// The specification that it is made from.
     #[must_use]
     pub fn spec<'a>(&'a self, present: &'a Spec) -> &'a Spec {

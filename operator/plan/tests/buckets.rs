@@ -174,19 +174,7 @@ fn a_database_is_given_again_last_and_only_once_all_copies_are_rid_of_its_keys()
 fn a_cluster_without_buckets_can_offer_memcached() {
     let [without, spec] = ["", "memcached: true"].map(|more| Spec::of(&world(more).cluster, "image").unwrap());
     assert_ne!(spec.template, without.template);
-    let new = NewMember {
-        member: MemberId(1),
-        shard: Some(ShardId(0)),
-        generation: Generation(1),
-        own_node_required: false,
-        zone: None,
-        packs: false,
-        on_openshift: false,
-        shuns: Vec::new(),
-        avoids: Vec::new(),
-        data: Bytes(0),
-        former: None,
-    };
+    let new = NewMember::anywhere(MemberId(1), Some(ShardId(0)), Generation(1));
     let set = serde_json::to_string(&build::stateful_set(&spec, &new)).unwrap();
     assert!(
         set.contains(r#"{"name":"RINGMASTER_MEMCACHED_PORT","value":"11211"}"#)

@@ -46,20 +46,9 @@ fn ring_of_one() -> Ring {
 }
 
 fn new_member(shard: Option<u16>) -> NewMember {
-    let own_node_required = shard.is_some();
-    let (shard, generation) = (shard.map(ShardId), Generation(1));
     NewMember {
-        member: MemberId(7),
-        shard,
-        generation,
-        own_node_required,
-        zone: None,
-        packs: false,
-        on_openshift: false,
-        shuns: Vec::new(),
-        avoids: Vec::new(),
-        data: Bytes(0),
-        former: None,
+        own_node_required: shard.is_some(),
+        ..NewMember::anywhere(MemberId(7), shard.map(ShardId), Generation(1))
     }
 }
 

@@ -10,7 +10,7 @@ use k8s_openapi::api::core::v1::{EnvVar, ObjectReference, Pod, Secret};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Condition;
 use kube::api::{Api, DeleteParams, Patch, PatchParams, PostParams, Preconditions, PropagationPolicy};
 use kube::runtime::events::{Event, EventType};
-use kube::{Client, Resource, ResourceExt};
+use kube::{Resource, ResourceExt};
 use rand::Rng;
 use ringmaster_node::LogFormat;
 use ringmaster_plan::crd::{CacheCluster, CacheClusterStatus, CanaryPhase, CanaryReport};
@@ -20,10 +20,10 @@ use ringmaster_plan::{
     plan_refused, standstill,
 };
 use ringmaster_ring::{Command, MemberId};
-use serde_json::json;
 
 use super::observe::Handles;
 use super::refusals::Refusals;
+use super::status::write_status;
 use super::{ClusterError, Context, addresses, guards, reference, volumes, within};
 use crate::members::{ProposeError, way_to_ring};
 
@@ -476,33 +476,10 @@ fn secret(spec: &Spec, name: String, fields: &[(&str, String)]) -> Secret {
     }
 }
 
-/// Writes the status if it has changed.
-async fn write_status(
-    client: &Client,
-    cluster: &CacheCluster,
-    status: &CacheClusterStatus,
-) -> Result<(), ClusterError> {
-    if cluster.status.as_ref() == Some(status) || cluster.metadata.deletion_timestamp.is_some() {
-        return Ok(());
-    }
-    let api: Api<CacheCluster> = Api::namespaced(client.clone(), &cluster.namespace().unwrap_or_default());
-    let patch = json!({
-        "apiVersion": CacheCluster::api_version(&()),
-        "kind": CacheCluster::kind(&()),
-        // A new cluster with this name has another resource version, and keeps its own status.
-        "metadata": {"resourceVersion": cluster.metadata.resource_version},
-        "status": status,
-    });
-    let params = PatchParams::apply(names::MANAGER).force();
-    match within("patch status", api.patch_status(&cluster.name_any(), &params, &Patch::Apply(&patch))).await {
-        // The cluster was deleted or changed meanwhile, which leads to another reconciliation.
-        Err(ClusterError::Api(kube::Error::Api(status))) if [404, 409].contains(&status.code) => Ok(()),
-        other => other.map(drop),
-    }
-}
-
 #[cfg(test)]
 mod tests {
+    use serde_json::json;
+
     use super::*;
 
     fn status(lost: &str, message: &str) -> CacheClusterStatus {

@@ -9,18 +9,18 @@ use std::time::Instant;
 
 use futures::StreamExt;
 use k8s_openapi::api::core::v1::{Secret, Service};
-use kube::api::{Api, ListParams, Patch, PatchParams, PostParams};
-use kube::{Client, Resource, ResourceExt};
+use kube::api::{Api, ListParams, PostParams};
+use kube::{Client, ResourceExt};
 use rand::distributions::{Alphanumeric, DistString};
 use ringmaster_plan::buckets::{self, BucketVerdict, BucketsPlan, KEY_OF_PASSWORD, WantedBucket, plan_buckets};
-use ringmaster_plan::crd::{CacheBucket, CacheBucketStatus, CacheCluster};
-use ringmaster_plan::{Blocker, Observed, Timestamp, names};
+use ringmaster_plan::crd::{CacheBucket, CacheCluster};
+use ringmaster_plan::{Blocker, Observed, Timestamp};
 use ringmaster_ring::BucketPassword;
-use serde_json::json;
 
 use super::guards::{belongs_to, keep_one};
 use super::observe::Handles;
 use super::refusals::{reason, said};
+use super::status::write_status;
 use super::users::{BELIEVED, READ_AT_A_TIME};
 use super::{ActOutcome, ClusterError, Context, within};
 use crate::members::way_to_ring;
@@ -225,26 +225,6 @@ async fn show(
         }
     }
     write_status(&context.client, &bucket, &buckets::status(&bucket, &verdict, used, Timestamp::now())).await
-}
-
-async fn write_status(client: &Client, bucket: &CacheBucket, status: &CacheBucketStatus) -> Result<(), ClusterError> {
-    if bucket.status.as_ref() == Some(status) {
-        return Ok(());
-    }
-    let api: Api<CacheBucket> = Api::namespaced(client.clone(), &bucket.namespace().unwrap_or_default());
-    let patch = json!({
-        "apiVersion": CacheBucket::api_version(&()),
-        "kind": CacheBucket::kind(&()),
-        // A new bucket with this name has another resource version, and keeps its own status.
-        "metadata": {"resourceVersion": bucket.metadata.resource_version},
-        "status": status,
-    });
-    let params = PatchParams::apply(names::MANAGER).force();
-    match within("patch status", api.patch_status(&bucket.name_any(), &params, &Patch::Apply(&patch))).await {
-        // The bucket was deleted or changed meanwhile, which leads to another reconciliation.
-        Err(ClusterError::Api(kube::Error::Api(status))) if [404, 409].contains(&status.code) => Ok(()),
-        other => other.map(drop),
-    }
 }
 
 fn refusal(error: &ClusterError) -> Blocker {

@@ -125,19 +125,13 @@ pub(super) fn new_member(
     member: MemberId,
     shard: Option<ShardId>,
 ) -> NewMember {
-    let own_node_required = shard.is_some() && view.has_nodes_to_spare();
     NewMember {
-        member,
-        shard,
-        generation,
-        own_node_required,
-        zone: None,
+        own_node_required: shard.is_some() && view.has_nodes_to_spare(),
         packs: view.observed.nodes.values().any(Node::is_made_for_pods),
         on_openshift: view.observed.nodes.values().any(Node::is_of_openshift),
-        shuns: Vec::new(),
         avoids: place::to_avoid(view),
         data: memory::to_make_room_for(view, shard),
-        former: None,
+        ..NewMember::anywhere(member, shard, generation)
     }
 }
 

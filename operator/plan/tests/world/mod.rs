@@ -13,6 +13,7 @@
 mod events;
 mod images;
 mod moves;
+mod ring;
 mod scheduler;
 mod sizes;
 mod volumes;
@@ -29,9 +30,8 @@ use ringmaster_plan::{
     Observed, Plan, Recovery, RecoveryStep, Spec, StaleCopies, Step, Timestamp, build, plan, recover,
 };
 use ringmaster_ring::{
-    Address, Behind, BootId, Command, FeatureLevel, Generation, Holder, MemberId, MemberStatus, OnDataLoss, Place,
-    Position, Presence, Rejection, Ring, RingEpoch, Role, Seq, ShardChange, ShardEpoch, ShardId, SlotMove, SlotRange,
-    VoteMove, VoterId, Work, next_vote_move,
+    Address, Behind, BootId, Command, FeatureLevel, Generation, Holder, MemberId, MemberStatus, Place, Position,
+    Presence, Ring, RingEpoch, Role, Seq, ShardChange, ShardEpoch, ShardId, SlotMove, SlotRange, VoterId, Work,
 };
 
 /// Turns that a spare takes to be in sync.
@@ -567,132 +567,6 @@ impl World {
                 (pod.problem, pod.never_ran, pod.restarts) = (None, false, process.restarts);
             }
         }
-    }
-
-    /// What members and the ring's leader do by themselves.
-    fn move_ring(&mut self) {
-        let Some(mut ring) = self.ring.clone() else { return };
-        if !self.has_quorum(&ring) {
-            return;
-        }
-        for id in self.processes.keys().copied().filter(|id| self.takes_part(*id)).collect::<Vec<_>>() {
-            let Some(member) = ring.members.get(&id) else { continue };
-            let presence = self.presence(id).at(ring.feature_level);
-            let process = self.processes.get_mut(&id).unwrap();
-            process.knows_ring = Some(ring.epoch);
-            if !member.is_active() {
-                process.retired_at.get_or_insert(self.now);
-            }
-            let holder = Holder { member: id, boot: process.boot };
-            if member.is_active() && member.present.as_ref() != Some(&presence) {
-                let is_new = member.boot() != Some(process.boot);
-                let announce = Command::Announce { member: id, if_version: member.version, presence };
-                ring = match ring.apply(&announce) {
-                    Err(Rejection::FeatureUnsupported { .. }) => continue,
-                    applied => applied.unwrap(),
-                };
-                process.synced_turns = if is_new { 0 } else { process.synced_turns };
-            }
-            let is_asked = self.workloads[&id].pod.as_ref().is_some_and(Pod::is_deleting);
-            if is_asked && ring.members[&id].is_active() && !ring.members[&id].leaving {
-                ring = ring.apply(&Command::Leave(holder)).unwrap();
-            }
-        }
-        let active = ring.members.values().filter(|member| member.is_active());
-        let levels: Option<Vec<FeatureLevel>> = active.map(|m| Some(m.present.as_ref()?.feature_level)).collect();
-        if let Some(to) = levels.into_iter().flatten().min().filter(|lowest| *lowest > ring.feature_level) {
-            ring = ring.apply(&Command::RaiseFeatureLevel { to }).unwrap();
-        }
-        for shard in ring.shards.keys().copied().collect::<Vec<_>>() {
-            ring = self.move_shard(ring, shard);
-        }
-        ring = self.carry_slots(ring);
-        let alive: BTreeSet<VoterId> =
-            ring.members.values().filter_map(|m| m.voter()).filter(|v| self.is_voter_alive(*v)).collect();
-        match next_vote_move(&ring, VoterId(0), |voter| alive.contains(&voter)) {
-            Some(VoteMove::Give { to, from }) => {
-                let voters = ring.voters.iter().copied().filter(|voter| Some(*voter) != from).chain([to]).collect();
-                ring = ring.with_voters(voters);
-            }
-            Some(VoteMove::Take { from }) => {
-                let voters = ring.voters.iter().copied().filter(|voter| *voter != from).collect();
-                ring = ring.with_voters(voters);
-            }
-            None => {}
-        }
-        for id in self.processes.keys().copied().filter(|id| self.takes_part(*id)).collect::<Vec<_>>() {
-            let process = self.processes.get_mut(&id).unwrap();
-            process.knows_ring = Some(ring.epoch);
-            process.holds_data |= ring.is_ready(Holder { member: id, boot: process.boot });
-        }
-        self.told_rings.insert(ring.epoch, ring.clone());
-        self.ring = Some(ring);
-    }
-
-    fn move_shard(&mut self, mut ring: Ring, id: ShardId) -> Ring {
-        let shard = ring.shards[&id].clone();
-        if shard.pending_from.is_some() && !self.holds_handovers {
-            ring = self.change_shard(&ring, id, ShardChange::HandoverDone { start: Position::default() }).unwrap();
-        }
-        let lives = |world: &Self, holder: Holder| {
-            world.takes_part(holder.member) && world.processes[&holder.member].boot == holder.boot
-        };
-        if !lives(self, shard.primary) {
-            let next = shard.in_sync.iter().map(|(member, boot)| Holder { member: *member, boot: *boot });
-            if let Some(to) = next.into_iter().find(|holder| *holder != shard.primary && lives(self, *holder)) {
-                ring = self.change_shard(&ring, id, ShardChange::Failover { to, drop_former: true }).unwrap();
-                return ring;
-            }
-            if let Some(recovered) = self.recover_from_disk(&ring, id) {
-                return recovered;
-            }
-            let survivor = ring.members_of(id).map(|(member, _)| member).find(|member| self.takes_part(*member));
-            if let Some(on) = survivor.filter(|_| ring.settings.on_data_loss == OnDataLoss::StartEmpty) {
-                let on = Holder { member: on, boot: self.processes[&on].boot };
-                ring = self.change_shard(&ring, id, ShardChange::StartEmpty { on }).unwrap_or(ring);
-            }
-            return ring;
-        }
-        for (member, boot) in ring.shards[&id].in_sync.clone() {
-            let copy = Holder { member, boot };
-            if !lives(self, copy) && copy != ring.shards[&id].primary {
-                ring = self.change_shard(&ring, id, ShardChange::Remove(copy)).unwrap();
-            }
-        }
-        for (member, _) in ring.clone().members_of(id) {
-            let Some(process) = self.processes.get(&member).cloned() else { continue };
-            let copy = Holder { member, boot: process.boot };
-            let is_let_in = ring.members[&member].boot() == Some(process.boot);
-            if !self.takes_part(member) || !is_let_in || ring.shards[&id].holds(copy) || ring.is_superseded(copy) {
-                continue;
-            }
-            if self.is_kept_out_by_disk(member) {
-                continue;
-            }
-            self.processes.get_mut(&member).unwrap().synced_turns += 1;
-            if process.synced_turns >= SYNC_TURNS {
-                if ring.shards[&id].in_sync.contains_key(&member) {
-                    let former = Holder { member, boot: ring.shards[&id].in_sync[&member] };
-                    ring = self.change_shard(&ring, id, ShardChange::Remove(former)).unwrap();
-                }
-                ring = self.change_shard(&ring, id, ShardChange::Add(copy)).unwrap();
-            }
-        }
-        ring
-    }
-
-    fn change_shard(&mut self, ring: &Ring, id: ShardId, change: ShardChange) -> Result<Ring, Rejection> {
-        let ring = ring.apply(&Command::on_shard(ring, id, change).unwrap())?;
-        self.count_copies(&ring);
-        Ok(ring)
-    }
-
-    fn has_quorum(&self, ring: &Ring) -> bool {
-        ring.voters.iter().filter(|voter| self.is_voter_alive(**voter)).count() * 2 > ring.voters.len()
-    }
-
-    fn is_voter_alive(&self, voter: VoterId) -> bool {
-        self.processes.iter().any(|(id, process)| process.voter == voter && self.takes_part(*id))
     }
 
     /// Pods that were asked to end do so once the ring has released them, or their grace period is over.
