@@ -1,4 +1,4 @@
-"""A server's CPU time for a request of valkey-benchmark, for `tls` and `writes`."""
+"""A server's CPU time for a request of valkey-benchmark, and the servers of `tls`, `writes` and `flushes`."""
 
 import argparse
 import os
@@ -45,10 +45,15 @@ def find_valkey() -> Path:
 
 def start_ringmaster(stack: ExitStack, program: Path, port: int, copies: int, acks: str, *options: str) -> Server:
     """The primary of one shard, with one serving thread."""
+    return start_cluster(stack, program, port, ONE_SHARD % (copies, acks), copies, *options)
+
+
+def start_cluster(stack: ExitStack, program: Path, port: int, manifest: str, copies: int, *options: str) -> Server:
+    """The primary of a cluster of one shard."""
     if not program.is_file():
         sys.exit(f"error: no {program}: run `cargo build --profile dist --package ringmaster-operator`")
     file = Path(stack.enter_context(tempfile.TemporaryDirectory())) / "cluster.yaml"
-    file.write_text(ONE_SHARD % (copies, acks))
+    file.write_text(manifest)
     playground = Playground(str(program.resolve()), port, options=["--file", str(file), *options])
     stack.callback(playground.end)
     wait(lambda: sum(one.state == "InSync" for one in playground.members() if one.shard) == copies, "all copies")

@@ -30,6 +30,8 @@ pub(crate) const LIMITER_SHA: &str = "d44204219b72b4f0624df1859a0509113544f432";
 pub(crate) enum Load {
     Set,
     Get,
+    /// Of a key that is there: each number may come once.
+    Del,
     Incr,
     Hset,
     Lpush,
@@ -67,6 +69,7 @@ impl Load {
         match self {
             Self::Set => "SET",
             Self::Get => "GET",
+            Self::Del => "DEL",
             Self::Incr => "INCR",
             Self::Hset => "HSET",
             Self::Lpush => "LPUSH",
@@ -102,6 +105,10 @@ impl Load {
             Self::Get => {
                 command(out, &[b"GET", &key_of(key)]);
                 Expect::Value(key)
+            }
+            Self::Del => {
+                command(out, &[b"DEL", &key_of(key)]);
+                Expect::Exactly(b":1\r\n")
             }
             Self::Incr => {
                 command(out, &[b"INCR", &named(b"counter:", collection)]);

@@ -108,9 +108,10 @@ fn main() -> anyhow::Result<()> {
             results.write(&folder.join(format!("{piece}.json")))?;
         }
     }
-    if recorded {
-        let all: Vec<Results> =
-            PIECES.iter().filter_map(|piece| Results::read(&folder.join(format!("{piece}.json")))).collect();
+    // A page of some pieces would drop the figures of the others.
+    let all: Option<Vec<Results>> =
+        PIECES.iter().map(|piece| Results::read(&folder.join(format!("{piece}.json")))).collect();
+    if let Some(all) = all.filter(|_| recorded) {
         fs::write(options.docs.join("bench.md"), report::page(&all))?;
         fs::write(options.docs.join("bench.svg"), picture::ratios(&all))?;
     }

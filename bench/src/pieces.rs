@@ -44,6 +44,9 @@ pub(crate) const PIECES: [&str; 12] = [
     "abuse",
 ];
 
+/// Pieces that run by their names alone, and are not on the page: memcached's protocol beside memcached, and the plainest commands for `--before`.
+const ASIDE: [&str; 2] = ["memcached", "plain"];
+
 /// How thoroughly to measure.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Effort {
@@ -67,9 +70,9 @@ type Rounds = BTreeMap<String, Vec<f64>>;
 impl Bench<'_> {
     pub(crate) fn run(&self, piece: &str) -> anyhow::Result<Vec<Measure>> {
         match piece {
-            "cpu-p1" => self.cpu(1, &[Load::Set, Load::Get]),
-            "cpu-p16" => self.cpu(16, &[Load::Set, Load::Get, Load::Incr, Load::Limit]),
-            "cpu-p16-collections" => self.cpu(16, &[Load::Hset, Load::Lpush, Load::Zadd]),
+            "cpu-p1" => self.cpu(&self.start(1)?, 1, &[Load::Set, Load::Get]),
+            "cpu-p16" => self.cpu(&self.start(1)?, 16, &[Load::Set, Load::Get, Load::Incr, Load::Limit]),
+            "cpu-p16-collections" => self.cpu(&self.start(1)?, 16, &[Load::Hset, Load::Lpush, Load::Zadd]),
             "threads" => self.threads(),
             "latency-get" => self.latency(Load::Get),
             "latency-set" => self.latency(Load::Set),
@@ -79,23 +82,36 @@ impl Bench<'_> {
             "memory-hashes" => self.memory(&[&[Load::FillHash], &[Load::FillHash, Load::ExpireHash]]),
             "memory-elements" => self.memory(&[&[Load::FillSortedSet], &[Load::FillSet], &[Load::FillList]]),
             "abuse" => self.abuse(),
-            other => anyhow::bail!("there is no {other}, only {}", PIECES.join(", ")),
+            "memcached" => self.memcached(),
+            "plain" => self.at_both_depths(&self.start(1)?, &[Load::Set, Load::Get, Load::Del]),
+            other => anyhow::bail!("there is no {other}, only {}, {}", PIECES.join(", "), ASIDE.join(", ")),
         }
     }
 
+    fn memcached(&self) -> anyhow::Result<Vec<Measure>> {
+        let setting = Setting { threads: 1, memory: None };
+        let mut member = self.programs.start(Kind::Ringmaster, setting)?;
+        member.turn_to_memcached()?;
+        self.at_both_depths(&[member, self.programs.start(Kind::Memcached, setting)?], &[Load::Set, Load::Get])
+    }
+
+    fn at_both_depths(&self, servers: &[Server], loads: &[Load]) -> anyhow::Result<Vec<Measure>> {
+        Ok([self.cpu(servers, 1, loads)?, self.cpu(servers, 16, loads)?].concat())
+    }
+
     /// Server CPU per operation, with one thread and every connection `depth` requests deep.
-    fn cpu(&self, depth: usize, loads: &[Load]) -> anyhow::Result<Vec<Measure>> {
-        let servers = self.start(1)?;
+    fn cpu(&self, servers: &[Server], depth: usize, loads: &[Load]) -> anyhow::Result<Vec<Measure>> {
         let mut measures = Vec::new();
         for &load in loads.iter().filter(|load| self.measures(**load)) {
             let (mut costs, mut rates, mut copies) = (Rounds::new(), Rounds::new(), Rounds::new());
             for round in 0..self.effort.rounds {
-                for server in servers.iter().filter(|server| load.is_known_to(server.kind.dialect())) {
+                for server in servers.iter().filter(|server| load.is_known_to(server.dialect)) {
                     self.prepare(server, load, depth)?;
                     let mut client = server.client(CONNECTIONS, seed(round))?;
                     let copy_before = server.copy.map(cpu_ns).transpose()?;
                     let before = cpu_ns(server.pid)?;
-                    let Done { operations, elapsed } = client.closed(load, depth, Until::Time(self.effort.span))?;
+                    let until = if load == Load::Del { Until::Count(KEYS) } else { Until::Time(self.effort.span) };
+                    let Done { operations, elapsed } = client.closed(load, depth, until)?;
                     let cost = per(cpu_ns(server.pid)? - before, operations) / 1e3;
                     note(&mut costs, server.kind.name(), cost);
                     note(&mut rates, server.kind.name(), operations as f64 / elapsed.as_secs_f64());
@@ -187,7 +203,7 @@ impl Bench<'_> {
         let servers = self.start(1)?;
         let [mut before, mut meanwhile, mut gone] = [Rounds::new(), Rounds::new(), Rounds::new()];
         for round in 0..self.effort.rounds {
-            for server in servers.iter().filter(|server| server.kind.dialect() == Dialect::Resp) {
+            for server in servers.iter().filter(|server| server.dialect == Dialect::Resp) {
                 self.prepare(server, Load::Get, 1)?;
                 let begins = SystemTime::now() + EXPIRY_LEAD;
                 let from_ms = u64::try_from(begins.duration_since(UNIX_EPOCH)?.as_millis())?;
@@ -324,8 +340,12 @@ impl Bench<'_> {
             anyhow::ensure!(sha.contains(LIMITER_SHA), "{} names the script {sha}", server.kind.name());
         }
         let mut client = server.client(CONNECTIONS, 7)?;
-        if matches!(load, Load::Get | Load::Set) {
+        if matches!(load, Load::Get | Load::Set | Load::Del) {
             client.closed(Load::FillString, 16, Until::Count(KEYS))?;
+        }
+        if load == Load::Del {
+            // Warming up would take keys away.
+            return Ok(());
         }
         client.closed(load, depth, Until::Time(self.effort.span / 10)).map(drop)
     }

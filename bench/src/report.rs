@@ -10,16 +10,17 @@ const THEIRS: &str = "Valkey";
 /// The servers in the order of the columns. Others stand behind them.
 const COLUMNS: [&str; 7] = [OURS, OURS_IN_SYNC, "Its replica", "Before", THEIRS, "Redis", "memcached"];
 
-/// A few lines for the terminal.
+/// A few lines for the terminal. Without Valkey, ratios are to the other build, or to memcached.
 pub(crate) fn summary(results: &Results) -> String {
     let mut text = String::new();
     for measure in &results.measures {
         // Writing to a string cannot fail.
         let _ = writeln!(text, "{}, {} [{}]", measure.table, measure.name, measure.unit);
+        let peers = [THEIRS, "Before", "memcached"];
+        let peer = peers.into_iter().find(|peer| measure.rounds.contains_key(*peer)).unwrap_or(THEIRS);
         for server in columns(&[measure]) {
             let Some(spread) = measure.spread(server) else { continue };
-            let ratio =
-                measure.ratio(server, THEIRS).map(|ratio| format!("  ×{}", shown(ratio, 2))).unwrap_or_default();
+            let ratio = measure.ratio(server, peer).map(|ratio| format!("  ×{}", shown(ratio, 2))).unwrap_or_default();
             let _ = writeln!(text, "    {server:20} {}{ratio}", shown(spread, digits(spread)));
         }
     }

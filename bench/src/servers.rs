@@ -59,6 +59,8 @@ pub(crate) struct Memory {
 pub(crate) struct Server {
     pub(crate) kind: Kind,
     pub(crate) port: u16,
+    /// What is spoken at that port.
+    pub(crate) dialect: Dialect,
     /// The process that clients speak to.
     pub(crate) pid: u32,
     /// The process that holds the copy.
@@ -143,7 +145,7 @@ impl Programs {
             }
         }
         let child = command.stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log).spawn()?;
-        let mut server = Server { kind, port, pid: child.id(), copy: None, child };
+        let mut server = Server { kind, port, dialect: kind.dialect(), pid: child.id(), copy: None, child };
         server.wait_until_it_serves()?;
         Ok(server)
     }
@@ -151,12 +153,19 @@ impl Programs {
 
 impl Server {
     pub(crate) fn client(&self, connections: usize, seed: u64) -> anyhow::Result<Client> {
-        Client::connect(self.port, self.kind.dialect(), connections, seed)
+        Client::connect(self.port, self.dialect, connections, seed)
+    }
+
+    /// Has a member spoken to at its port for clients of memcached from now on.
+    pub(crate) fn turn_to_memcached(&mut self) -> anyhow::Result<()> {
+        self.port = port_of(self.pid, "--memcached-port=").context("the member has no port for memcached")?;
+        self.dialect = Dialect::Memcached;
+        Ok(())
     }
 
     /// Empties the server, as far as its protocol has a way.
     pub(crate) fn flush(&self) -> anyhow::Result<()> {
-        let command: &[u8] = match self.kind.dialect() {
+        let command: &[u8] = match self.dialect {
             Dialect::Resp => b"FLUSHALL\r\n",
             Dialect::Memcached => b"flush_all\r\n",
         };
@@ -213,7 +222,7 @@ impl Server {
             }
             (self.pid, self.port) = (pid, port);
         }
-        let mut client = Client::connect(self.port, self.kind.dialect(), 1, 1)?;
+        let mut client = Client::connect(self.port, self.dialect, 1, 1)?;
         client.closed(Load::Set, 1, Until::Count(1)).map(drop)
     }
 }
@@ -250,12 +259,13 @@ fn cluster(kind: Kind, Setting { threads, memory }: Setting) -> String {
 fn members_of(playground: u32) -> anyhow::Result<Vec<(u32, u16)>> {
     let children = fs::read_to_string(format!("/proc/{playground}/task/{playground}/children"))?;
     let pids = children.split_whitespace().filter_map(|pid| pid.parse::<u32>().ok());
-    let members = pids.filter_map(|pid| {
-        let line = fs::read_to_string(Path::new("/proc").join(pid.to_string()).join("cmdline")).ok()?;
-        let port = line.split('\0').find_map(|argument| argument.strip_prefix("--client-port="))?;
-        Some((pid, port.parse().ok()?))
-    });
-    Ok(members.collect())
+    Ok(pids.filter_map(|pid| Some((pid, port_of(pid, "--client-port=")?))).collect())
+}
+
+/// The port that a member was given by this option.
+fn port_of(pid: u32, option: &str) -> Option<u16> {
+    let line = fs::read_to_string(Path::new("/proc").join(pid.to_string()).join("cmdline")).ok()?;
+    line.split('\0').find_map(|argument| argument.strip_prefix(option))?.parse().ok()
 }
 
 /// Sends one line and returns what comes back first.
