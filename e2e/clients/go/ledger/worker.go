@@ -196,8 +196,8 @@ func (w *Worker) setBatch() {
 	for n, answer := range answers {
 		err := answer.Err()
 		var refusal redis.Error
-		if err != nil && !errors.As(err, &refusal) {
-			// It may have been tried before.
+		if err != nil && (!errors.As(err, &refusal) || redis.HasErrorPrefix(err, "MOVED")) {
+			// It may have been tried before. go-redis keeps the first redirection as the error, whatever came of later attempts.
 			err = unknown{err}
 		}
 		w.ended("SET", batch[n].name, true, took, batch[n].wrote(values[n], err))

@@ -27,8 +27,8 @@ use crate::serve::stream::ClientStream;
 use crate::serve::thread::Thread;
 use crate::serve::topology::Topology;
 
-/// For how long after a handover nobody is redirected. By then the clients that read the topology by themselves have read it: Redisson does so every 5 s, and
-/// go-redis with the first request after 10 s.
+/// For how long after a handover nobody is redirected. By then Redisson has read the topology, which it does every 5 s. No other library suffers
+/// as much from a redirection.
 const UNNOTICED: Duration = Duration::from_secs(10);
 /// Within how long after that all connections are redirected, each from a moment of its own on. Some clients read the topology only then, and they are not to do
 /// so all at once.

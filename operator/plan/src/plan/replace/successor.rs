@@ -9,7 +9,7 @@ use ringmaster_ring::{MemberId, Ring, Shard, ShardId};
 use crate::plan::reasons;
 use crate::plan::view::{View, replaced_by};
 
-/// Clients that read the topology by themselves do so more often than this. go-redis reads it every 10 s.
+/// Clients that read the topology every 10 s, as the guide advises, know a member after this time. A whole minute would hold up each drain.
 const KNOWN_AFTER_S: i64 = 12;
 /// If a pod is killed sooner than this, there is no time for clients to learn of its successor.
 const HURRIES_BELOW_S: i64 = 60;
