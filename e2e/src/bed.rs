@@ -20,6 +20,8 @@ pub const SHARDS: u16 = 3;
 pub const COPIES: usize = 2;
 /// How long retired members redirect: longer than go-redis holds a topology, which it reads again every 10 s.
 pub const LINGER_S: u32 = 15;
+/// How long the replacement of all its members may take on a busy machine.
+pub const ROLLS: Duration = Duration::from_secs(600);
 
 /// An annotation on the shared cluster: it holds the preloaded keys.
 const PRELOADED: &str = "e2e.ringmaster.dev/preloaded";

@@ -11,6 +11,8 @@ use kube::{Api, Client, Config};
 use crate::settings::{NAMESPACE, OPERATOR_NAMESPACE, Settings};
 use crate::tools::{kubectl, node_tool, until};
 
+const WORKERS: &str = "!node-role.kubernetes.io/control-plane";
+
 /// The way to the API server. Nothing is retried behind the tests' backs.
 #[derive(Clone)]
 pub struct Kubernetes {
@@ -37,8 +39,7 @@ impl Kubernetes {
     }
 
     pub async fn workers(&self) -> Result<Vec<String>> {
-        let not_control_plane = ListParams::default().labels("!node-role.kubernetes.io/control-plane");
-        let nodes = Api::<Node>::all(self.client.clone()).list(&not_control_plane).await?;
+        let nodes = Api::<Node>::all(self.client.clone()).list(&ListParams::default().labels(WORKERS)).await?;
         Ok(nodes.into_iter().filter_map(|node| node.metadata.name).collect())
     }
 
@@ -47,6 +48,10 @@ impl Kubernetes {
         let selector = format!("app.kubernetes.io/component=cache,app.kubernetes.io/instance={cluster}");
         let pods = self.pods().list(&ListParams::default().labels(&selector)).await?;
         Ok(pods.into_iter().filter_map(|pod| Some((pod.metadata.name.clone()?, pod))).collect())
+    }
+
+    pub async fn cordon_all(&self) -> Result<()> {
+        kubectl(&["cordon", "--selector", WORKERS]).await.map(drop)
     }
 
     pub async fn uncordon_all(&self) -> Result<()> {

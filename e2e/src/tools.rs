@@ -7,8 +7,8 @@ use anyhow::{Context, Result, bail};
 use tokio::process::Command;
 use tokio::time::timeout;
 
-/// No command takes longer: the longest are drains, rolls and full preloads, which have shorter limits of their own.
-const COMMAND_LIMIT: Duration = Duration::from_secs(600);
+/// No command takes longer: the longest is a client that writes through a whole roll, which has a shorter limit of its own.
+const COMMAND_LIMIT: Duration = Duration::from_secs(900);
 
 /// Runs a command to its end and gives its output; fails with all that it said.
 pub async fn run(program: impl AsRef<std::ffi::OsStr>, arguments: &[&str]) -> Result<String> {

@@ -3,7 +3,7 @@
 use std::time::{Duration, UNIX_EPOCH};
 
 use anyhow::{Context, Result, ensure};
-use ringmaster_e2e::bed::{Bed, COPIES};
+use ringmaster_e2e::bed::{Bed, COPIES, ROLLS};
 use ringmaster_e2e::cache::Cache;
 use ringmaster_e2e::prometheus::{Prometheus, Times};
 use ringmaster_e2e::run::Run;
@@ -57,10 +57,16 @@ fn a_selector_that_no_node_has_is_told() {
         let (cache, prometheus) = watched(&bed, "alerts-selector", "StartEmpty").await?;
         cache.patch(&json!({ "placement": { "nodeSelector": { "e2e.ringmaster.dev/nowhere": "true" } } })).await?;
         prometheus.fires("ReplacementStuck", &cache.name, SOON).await?;
-        // A copy that is lost now finds no node either.
         let (_, copy) = cache.primary_and_copy(0).await?;
-        kubectl(&["-n", NAMESPACE, "delete", "pod", &cache.pod_name(copy), "--force", "--grace-period=0"]).await?;
-        prometheus.fires("CopiesMissing", &cache.name, SOON).await?;
+        let told = async {
+            // The copy's StatefulSet has no such selector, and would bring its pod back within seconds.
+            bed.kubernetes.cordon_all().await?;
+            kubectl(&["-n", NAMESPACE, "delete", "pod", &cache.pod_name(copy), "--force", "--grace-period=0"]).await?;
+            prometheus.fires("CopiesMissing", &cache.name, SOON).await
+        };
+        let told = told.await;
+        bed.kubernetes.uncordon_all().await?;
+        told?;
         cache.delete().await
     });
 }
@@ -188,7 +194,7 @@ fn no_alert_fires_in_a_drain_and_a_roll_and_the_dashboard_shows_them() {
         let again =
             json!({ "pod": { "annotations": { "e2e.ringmaster.dev/rolled-by": std::process::id().to_string() } } });
         bed.cache.patch(&again).await?;
-        bed.cache.settled(Duration::from_secs(400)).await?;
+        bed.cache.settled(ROLLS).await?;
         let fired = prometheus.query(r#"count_over_time(ALERTS{alertstate="firing"}[1h])"#).await?;
         ensure!(fired.is_empty(), "{fired:?}");
         let empty = prometheus.empty_panels(&bed.settings.root, &bed.cache.name).await?;

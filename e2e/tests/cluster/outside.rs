@@ -78,14 +78,25 @@ async fn has_service(bed: &Bed, holds: impl Fn(&Value) -> bool) -> Result<Value>
     Ok(service)
 }
 
-/// `kubectl ringmaster port-forward`, and its port.
-async fn port_forward(bed: &Bed) -> Result<(Child, u16)> {
-    let mut process = Command::new(format!("{}/ringmaster", std::env::var("E2E_PROGRAMS")?))
+/// The process of `kubectl ringmaster port-forward`. It is ended by SIGTERM: SIGKILL would leave its kubectl behind.
+struct Plugin(Child);
+
+impl Drop for Plugin {
+    fn drop(&mut self) {
+        if let Some(pid) = self.0.id() {
+            drop(std::process::Command::new("sh").args(["-c", &format!("kill -TERM {pid}")]).status());
+        }
+    }
+}
+
+/// Starts the plugin, and gives its port.
+async fn port_forward(bed: &Bed) -> Result<(Plugin, u16)> {
+    let process = Command::new(format!("{}/ringmaster", std::env::var("E2E_PROGRAMS")?))
         .args(["port-forward", &bed.cache.name, "-n", NAMESPACE])
         .stdout(Stdio::piped())
-        .kill_on_drop(true)
         .spawn()?;
-    let line = BufReader::new(process.stdout.take().context("no output")?).lines().next_line().await?;
+    let mut plugin = Plugin(process);
+    let line = BufReader::new(plugin.0.stdout.take().context("no output")?).lines().next_line().await?;
     let port = line.as_deref().and_then(|line| line.strip_prefix("127.0.0.1:")?.split(' ').next()?.parse().ok());
-    Ok((process, port.with_context(|| format!("it names no port: {line:?}"))?))
+    Ok((plugin, port.with_context(|| format!("it names no port: {line:?}"))?))
 }

@@ -1,10 +1,8 @@
 //! Users come, change and go, and a password is exchanged, while members are replaced and others write: it holds at all members at once, and nobody
 //! else notices.
 
-use std::time::Duration;
-
 use anyhow::{Context, Result, ensure};
-use ringmaster_e2e::bed::{Bed, COPIES};
+use ringmaster_e2e::bed::{Bed, COPIES, ROLLS};
 use ringmaster_e2e::figures::note;
 use ringmaster_e2e::run::Run;
 use ringmaster_e2e::settings::NAMESPACE;
@@ -26,14 +24,17 @@ sys.path.insert(0, '/clients/python')
 import redis
 host, command, user, password, wanted = sys.argv[1:]
 
+# By default redis-py repeats a refused AUTH for seconds.
+once = {'retry': redis.retry.Retry(redis.backoff.NoBackoff(), 0), 'socket_connect_timeout': 2, 'socket_timeout': 2}
+
 def admits(address):
     try:
-        redis.Redis(host=address[0], port=address[1], username=user, password=password, socket_timeout=2).ping()
+        redis.Redis(host=address[0], port=address[1], username=user, password=password, **once).ping()
         return 'yes'
     except redis.AuthenticationError:
         return 'no'
     except (redis.ConnectionError, redis.TimeoutError):
-        return wanted  # It was replaced.
+        return None  # The member was replaced.
 
 def answers():
     ranges = redis.Redis(host=host, socket_timeout=5).execute_command('CLUSTER SLOTS')
@@ -41,7 +42,7 @@ def answers():
     nodes = set()
     for row in ranges:
         nodes |= {row['primary'], *row['replicas']} if isinstance(row, dict) else {(node[0].decode(), node[1]) for node in row[2:]}
-    return {admits(node[:2]) for node in nodes}
+    return {admits(node[:2]) for node in nodes} - {None}
 
 began = None
 if command:
@@ -111,7 +112,7 @@ fn users_hold_everywhere_at_once_while_members_are_replaced() {
             put_passwords("second").await?;
             users.look_again().await?;
             let agreed = users.agree("first password withdrawn", "", "first", "no").await;
-            let settled = bed.cache.settled(Duration::from_secs(480)).await;
+            let settled = bed.cache.settled(ROLLS).await;
             users.stop("second").await.and(agreed).and(settled)
         });
         exchanged?;
