@@ -17,24 +17,26 @@ use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
 use tokio::process::{Child, ChildStdin, Command};
 use tokio::task::JoinHandle;
 
+use crate::bed::Bed;
+use crate::figures::note;
 use crate::settings::{NAMESPACE, Settings};
 use crate::tools::until;
 
 /// A ledger: its name, its command, its share of the writes in percent, its workers.
-pub(crate) type Writer = (&'static str, &'static [&'static str], u64, &'static str);
+pub(crate) type Writer<'a> = (&'static str, &'a [&'a str], u64, &'static str);
 
 /// Clients that speak cluster. go-redis does the bulk.
-pub(crate) const WRITERS: [Writer; 3] = [
+pub(crate) const WRITERS: [Writer<'static>; 3] = [
     ("go", &["/clients/bin/ledger"], 85, "40"),
     ("node", &["node", "/clients/node/ledger.mjs"], 10, "8"),
     ("python", &["python3", "/clients/python/ledger.py"], 5, "4"),
 ];
 /// The client of a cluster with `clusterMode: false`.
-pub(crate) const PLAIN_WRITERS: [Writer; 1] =
+pub(crate) const PLAIN_WRITERS: [Writer<'static>; 1] =
     [("python", &["python3", "/clients/python/ledger.py", "--plain"], 5, "4")];
 
 /// The client of the Service by which all shards have one address.
-pub(crate) const OUTSIDE_WRITERS: [Writer; 1] =
+pub(crate) const OUTSIDE_WRITERS: [Writer<'static>; 1] =
     [("python", &["python3", "/clients/python/ledger.py", "--plain", "--port", "6378"], 5, "4")];
 
 /// All ledgers of a run.
@@ -42,7 +44,7 @@ pub(crate) const OUTSIDE_WRITERS: [Writer; 1] =
 pub(crate) struct Ledgers(BTreeMap<&'static str, Program>);
 
 impl Ledgers {
-    pub(crate) fn start(settings: &Settings, run: &str, pod: &str, host: &str, chosen: &[Writer]) -> Result<Self> {
+    pub(crate) fn start(settings: &Settings, run: &str, pod: &str, host: &str, chosen: &[Writer<'_>]) -> Result<Self> {
         ensure!(!run.contains(' '), "{run:?} is a part of keys, which ledgers write down with spaces between them");
         let prefix = format!("{run}-{}", std::process::id());
         let mut writers = BTreeMap::new();
@@ -100,6 +102,44 @@ impl Ledgers {
     }
 }
 
+/// One ledger that writes to the shared cluster over TLS. No sampler runs beside it, since the sampler has no TLS.
+#[derive(Debug)]
+pub struct TlsLedger {
+    ledgers: Ledgers,
+    settings: Settings,
+}
+
+impl TlsLedger {
+    const NAME: &str = "over-tls";
+
+    /// Waits until it writes. It trusts `certificates`, which are PEM.
+    pub async fn start(bed: &Bed, certificates: &str) -> Result<Self> {
+        let command = ["python3", "/clients/python/ledger.py", &format!("--trust={certificates}")];
+        let (pod, writer) = (bed.ledger_pod(&[]).await?, ("python", &command[..], 15, "4"));
+        let ledgers = Ledgers::start(&bed.settings, Self::NAME, &pod, &bed.cache.name, &[writer])?;
+        ledgers.writing().await?;
+        Ok(Self { ledgers, settings: bed.settings.clone() })
+    }
+
+    pub async fn phase(&mut self, name: &str) -> Result<()> {
+        eprintln!("    {}: {name}", Self::NAME);
+        self.ledgers.phase(name).await
+    }
+
+    /// Stops the load and reads everything back. Fails if a write was lost, or the client has noticed anything.
+    pub async fn finish_flawless(self) -> Result<()> {
+        self.ledgers.writing().await?;
+        for (writer, summary) in self.ledgers.finish().await? {
+            let WriterSummary { acknowledged, lost, doubled, errors, .. } = summary;
+            let line = format!("{acknowledged} acknowledged, {lost} lost, {doubled} doubled, {errors} errors");
+            note(&self.settings, Self::NAME, "ledger", line)?;
+            summary.must_have_kept_all(&writer)?;
+            summary.must_have_noticed_nothing(&writer)?;
+        }
+        Ok(())
+    }
+}
+
 #[derive(Clone, Debug, Deserialize)]
 pub struct WriterSummary {
     pub acknowledged: u64,
@@ -118,6 +158,26 @@ pub struct WriterSummary {
     /// How many writes that is: each read of a lost one finds it again.
     #[serde(skip)]
     pub writes_lost: usize,
+}
+
+impl WriterSummary {
+    pub(crate) fn must_have_kept_all(&self, writer: &str) -> Result<()> {
+        ensure!(self.lost == 0, "{writer}: {} acknowledged writes lost", self.lost);
+        ensure!(self.unverified == 0, "{writer}: {} could not be read back", self.unverified);
+        ensure!(self.doubled == 0, "{writer}: {} doubled effects", self.doubled);
+        ensure!(self.acknowledged > 0 && self.verified > 0, "{writer} wrote nothing: {self:?}");
+        Ok(())
+    }
+
+    pub(crate) fn must_have_noticed_nothing(&self, writer: &str) -> Result<()> {
+        let Self { repeated, errors, error_texts, .. } = self;
+        ensure!(
+            *repeated == 0,
+            "{writer}: {repeated} effects came twice, because its client had to send requests again"
+        );
+        ensure!(*errors == 0, "{writer}: {errors} errors reached the application: {error_texts:?}");
+        Ok(())
+    }
 }
 
 #[derive(Clone, Debug, Deserialize)]

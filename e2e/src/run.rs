@@ -59,7 +59,7 @@ impl Run {
         (cache, host): (&Cache, &str),
         name: &str,
         avoided_nodes: &[&str],
-        chosen: &[Writer],
+        chosen: &[Writer<'_>],
     ) -> Result<Self> {
         let pod = bed.ledger_pod(avoided_nodes).await?;
         let settings = bed.settings.clone();
@@ -111,17 +111,7 @@ impl RunOutcome {
     pub fn must_be_flawless(&self, copies: usize) -> Result<()> {
         self.must_have_kept_all()?;
         for (writer, summary) in &self.writers {
-            ensure!(
-                summary.repeated == 0,
-                "{writer}: {} effects came twice, because its client had to send requests again",
-                summary.repeated
-            );
-            ensure!(
-                summary.errors == 0,
-                "{writer}: {} errors reached the application: {:?}",
-                summary.errors,
-                summary.error_texts
-            );
+            summary.must_have_noticed_nothing(writer)?;
         }
         // Before the first phase the sampler may not have looked yet.
         for phase in self.sampled.phases.iter().skip(1) {
@@ -143,10 +133,7 @@ impl RunOutcome {
     /// Whatever happened: no acknowledged write is lost, never two writers, and the copies are equal at rest.
     pub fn must_have_kept_all(&self) -> Result<()> {
         for (writer, summary) in &self.writers {
-            ensure!(summary.lost == 0, "{writer}: {} acknowledged writes lost", summary.lost);
-            ensure!(summary.unverified == 0, "{writer}: {} could not be read back", summary.unverified);
-            ensure!(summary.doubled == 0, "{writer}: {} doubled effects", summary.doubled);
-            ensure!(summary.acknowledged > 0 && summary.verified > 0, "{writer} wrote nothing: {summary:?}");
+            summary.must_have_kept_all(writer)?;
         }
         let two: u64 = self.sampled.phases.iter().map(|phase| phase.two_primaries).sum();
         ensure!(two == 0, "two primaries at a time: {:?}", self.sampled.findings);

@@ -9,7 +9,7 @@ import threading
 import time
 from collections.abc import Callable
 from functools import partial
-from typing import TypeAlias, TypeVar
+from typing import Any, TypeAlias, TypeVar
 
 import redis
 from memory import Counter, Register
@@ -70,24 +70,27 @@ def arguments() -> argparse.Namespace:
     parser.add_argument("--keys-prefix", default="ledger")
     parser.add_argument("--workers", type=int, default=4)
     parser.add_argument("--plain", action="store_true", help="for a server that does not speak cluster")
+    parser.add_argument("--trust", metavar="PEM", help="use TLS, and trust these certificates")
     return parser.parse_args()
 
 
 def connect(flags: argparse.Namespace) -> Client:
+    shared: dict[str, Any] = {"password": flags.password or None, "decode_responses": True}
+    if flags.trust:
+        shared |= {"ssl": True, "ssl_ca_data": flags.trust}
     while True:
         try:
             if flags.plain:
-                client = redis.Redis(flags.host, flags.port, password=flags.password, decode_responses=True)
+                client = redis.Redis(flags.host, flags.port, **shared)
                 client.ping()
                 return client
             return redis.RedisCluster(
                 host=flags.host,
                 port=flags.port,
-                password=flags.password or None,
-                decode_responses=True,
                 retry=Retry(NoBackoff(), 0),
                 # As its manual says for names that lead to changing addresses: it would ask members that are gone.
                 dynamic_startup_nodes=False,
+                **shared,
             )
         except (redis.RedisError, RedisClusterException) as error:
             # A client that finds no cluster has promised nothing yet; whoever started it sees why it waits.

@@ -18,11 +18,13 @@ use crate::claim;
 /// From the change of the image until its canary has no role any more, with the default of `canarySeconds`.
 const TAKEN_BACK_WITHIN: Duration = Duration::from_secs(180);
 const SETTLES: Duration = Duration::from_secs(120);
+/// The epoch of a shard that was just formed.
+const FIRST_EPOCH: u64 = 1;
 
 /// Each image has a cluster of its own, so that their minutes pass together.
 #[test]
-fn bad_images_are_taken_back_unnoticed_and_a_sound_one_passes() {
-    claim("bad_images_are_taken_back_unnoticed_and_a_sound_one_passes", |mut bed| async move {
+fn bad_images_are_taken_back_without_loss_and_a_sound_one_passes() {
+    claim("bad_images_are_taken_back_without_loss_and_a_sound_one_passes", |mut bed| async move {
         bed.needs_nodes_at_hand()?;
         bed.with_operator().await?;
         bed.with_ledgers().await?;
@@ -36,7 +38,13 @@ fn bad_images_are_taken_back_unnoticed_and_a_sound_one_passes() {
                 passes(&bed, &prometheus, broken, &mut run).await?;
                 was_not_noticed(run).await
             },
-            async { was_not_noticed(is_taken_back(&bed, &prometheus, crashing, ("crashing", "Ended")).await?).await },
+            async {
+                let run = is_taken_back(&bed, &prometheus, crashing, ("crashing", "Ended")).await?;
+                crashed_as_primary(crashing).await?;
+                run.writing().await?;
+                // Requests fail during the failover. The figures say how many.
+                run.finish().await?.must_have_kept_all()
+            },
             async { was_not_noticed(is_taken_back(&bed, &prometheus, slow, ("slow", "Slow")).await?).await },
         );
         let verdicts = caches.iter().zip(<[Result<()>; 3]>::from(verdicts));
@@ -109,6 +117,18 @@ async fn passes(bed: &Bed, prometheus: &Prometheus, cache: &Cache, run: &mut Run
     let images = cache.images().await?;
     ensure!(images.values().all(|found| *found == image("sound")), "{images:?}");
     ensure!(!prometheus.firing(&cache.name).await?.contains("RollAborted"), "RollAborted goes on firing");
+    Ok(())
+}
+
+/// The canary has served, and has not handed its shard back: a crash of a replica would show nothing of a failover.
+async fn crashed_as_primary(cache: &Cache) -> Result<()> {
+    let (report, ring) = (cache.object().await?["status"]["canary"].take(), cache.ring().await?);
+    let changes = ring.shards.values().map(|shard| shard.epoch.0.saturating_sub(FIRST_EPOCH)).sum::<u64>();
+    let doubts = report["doubts"].as_u64().unwrap_or(0);
+    ensure!(
+        changes >= 2 && doubts == 0,
+        "the canary did not crash as primary, which changed {changes} times: {report}"
+    );
     Ok(())
 }
 

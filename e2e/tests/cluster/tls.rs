@@ -1,9 +1,11 @@
-//! TLS comes to a cluster that is written to, its certificate is renewed, and it leaves again: nobody who goes without notices.
+//! TLS comes to a cluster that is written to, is required, gets a renewed certificate, and leaves again: no client notices, with TLS or without.
 
 use std::time::Duration;
 
-use anyhow::{Result, ensure};
-use ringmaster_e2e::bed::{Bed, COPIES};
+use anyhow::{Context, Result, ensure};
+use ringmaster_e2e::bed::{Bed, COPIES, ROLLS};
+use ringmaster_e2e::kubernetes::node_of;
+use ringmaster_e2e::ledgers::TlsLedger;
 use ringmaster_e2e::run::Run;
 use ringmaster_e2e::settings::NAMESPACE;
 use ringmaster_e2e::tools::{kubectl, run, run_with_input, until};
@@ -29,32 +31,60 @@ for at in range(100):
 fn tls_comes_and_goes_while_clients_write() {
     claim("tls_comes_and_goes_while_clients_write", |bed| async move {
         bed.preloaded().await?;
-        let first = put_certificate(&bed, 30).await?;
-        let mut run = Run::start(&bed, &bed.cache, "tls", &[]).await?;
+        let (first, second) = (Certificate::new(&bed, 30).await?, Certificate::new(&bed, 60).await?);
+        first.put().await?;
+        let mut run = Run::start(&bed, &bed.cache, "tls-comes", &[]).await?;
         run.control().await?;
         run.phase("TLS comes").await?;
         bed.cache.patch(&json!({ "tls": { "secretName": SECRET, "mode": "Optional" } })).await?;
         in_ring(&bed, TlsUse::Optional).await?;
-        bed.cache.settled(Duration::from_secs(300)).await?;
-        use_tls(&bed, &first).await?;
+        bed.cache.settled(ROLLS).await?;
+        use_tls(&bed, &first.pem).await?;
         members_use_tls(&bed).await?;
-        run.phase("renewal").await?;
-        let second = put_certificate(&bed, 60).await?;
-        until("the renewed certificate to be shown", Duration::from_secs(180), || async {
-            Ok(use_tls(&bed, &second).await.map_err(|error| format!("{error:#}")))
-        })
-        .await?;
+        run.finish().await?.must_be_flawless(COPIES)?;
+
+        let ledger = require_renew_and_drain(&bed, &first, &second).await;
+        // The claims after this one have clients without TLS, also if it fails.
+        set_mode(&bed, TlsUse::Optional).await?;
+        let over_tls = ledger?.finish_flawless().await;
+
+        let mut run = Run::start(&bed, &bed.cache, "tls-goes", &[]).await?;
         run.phase("TLS goes").await?;
         bed.cache.patch(&json!({ "tls": Value::Null })).await?;
         in_ring(&bed, TlsUse::Off).await?;
-        bed.cache.settled(Duration::from_secs(300)).await?;
-        ensure!(use_tls(&bed, &second).await.is_err(), "there is TLS without a certificate");
-        run.finish().await?.must_be_flawless(COPIES)
+        bed.cache.settled(ROLLS).await?;
+        ensure!(use_tls(&bed, &second.pem).await.is_err(), "there is TLS without a certificate");
+        run.finish().await?.must_be_flawless(COPIES).and(over_tls)
     });
 }
 
+/// Gives the ledger that has written through all of it. The drain fills the time that Kubernetes takes to bring the renewed Secret to the pods.
+async fn require_renew_and_drain(bed: &Bed, first: &Certificate, second: &Certificate) -> Result<TlsLedger> {
+    let mut ledger = TlsLedger::start(bed, &format!("{}{}", first.pem, second.pem)).await?;
+    ledger.phase("TLS is required").await?;
+    set_mode(bed, TlsUse::Required).await?;
+    ledger.phase("renewal and drain").await?;
+    second.put().await?;
+    let (primary, _) = bed.cache.primary_and_copy(0).await?;
+    let pod = bed.cache.pod(primary).await?;
+    let drained = bed.kubernetes.drain(node_of(&pod).context("the primary has no node")?, 300).await;
+    bed.kubernetes.uncordon_all().await?;
+    drained?;
+    bed.cache.settled(ROLLS).await?;
+    until("the renewed certificate to be shown", Duration::from_secs(180), || async {
+        Ok(use_tls(bed, &second.pem).await.map_err(|error| format!("{error:#}")))
+    })
+    .await?;
+    Ok(ledger)
+}
+
+async fn set_mode(bed: &Bed, mode: TlsUse) -> Result<()> {
+    bed.cache.patch(&json!({ "tls": { "mode": format!("{mode:?}") } })).await?;
+    in_ring(bed, mode).await
+}
+
 async fn in_ring(bed: &Bed, wanted: TlsUse) -> Result<()> {
-    until(&format!("TLS to be {wanted:?} by the ring"), Duration::from_secs(300), || async {
+    until(&format!("TLS to be {wanted:?} by the ring"), ROLLS, || async {
         let tls = bed.cache.ring().await?.settings.tls;
         Ok(if tls == wanted { Ok(()) } else { Err(format!("it is {tls:?}")) })
     })
@@ -82,35 +112,45 @@ async fn members_use_tls(bed: &Bed) -> Result<()> {
     Ok(())
 }
 
-/// Makes a certificate that is its own authority, as the guide does, and puts it into the Secret. Returns it.
-async fn put_certificate(bed: &Bed, days: u32) -> Result<String> {
-    let cluster = &bed.cache.name;
-    let names = format!("subjectAltName=DNS:{cluster},DNS:*.{cluster}-members.{NAMESPACE}.svc");
-    let days = days.to_string();
-    let arguments = [
-        "req",
-        "-x509",
-        "-newkey",
-        "ec",
-        "-pkeyopt",
-        "ec_paramgen_curve:prime256v1",
-        "-nodes",
-        "-days",
-        &days,
-        "-subj",
-        "/CN=sessions",
-        "-addext",
-        &names,
-        "-keyout",
-        "-",
-        "-out",
-        "-",
-    ];
-    let made = run("openssl", &arguments).await?;
-    let at = made.find("-----BEGIN CERTIFICATE-----").unwrap_or(made.len());
-    let (key, certificate) = made.split_at(at);
-    put_secret(SECRET, certificate, key).await?;
-    Ok(certificate.to_owned())
+struct Certificate {
+    pem: String,
+    key: String,
+}
+
+impl Certificate {
+    /// Makes one that is its own authority, as the guide does.
+    async fn new(bed: &Bed, days: u32) -> Result<Self> {
+        let cluster = &bed.cache.name;
+        let names = format!("subjectAltName=DNS:{cluster},DNS:*.{cluster}-members.{NAMESPACE}.svc");
+        let days = days.to_string();
+        let arguments = [
+            "req",
+            "-x509",
+            "-newkey",
+            "ec",
+            "-pkeyopt",
+            "ec_paramgen_curve:prime256v1",
+            "-nodes",
+            "-days",
+            &days,
+            "-subj",
+            "/CN=sessions",
+            "-addext",
+            &names,
+            "-keyout",
+            "-",
+            "-out",
+            "-",
+        ];
+        let made = run("openssl", &arguments).await?;
+        let at = made.find("-----BEGIN CERTIFICATE-----").unwrap_or(made.len());
+        let (key, pem) = made.split_at(at);
+        Ok(Self { pem: pem.to_owned(), key: key.to_owned() })
+    }
+
+    async fn put(&self) -> Result<()> {
+        put_secret(SECRET, &self.pem, &self.key).await
+    }
 }
 
 pub(crate) async fn put_secret(name: &str, certificate: &str, key: &str) -> Result<()> {
