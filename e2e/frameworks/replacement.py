@@ -14,6 +14,12 @@ JAVA = ["java", "-XX:+UseSerialGC", "-XX:TieredStopAtLevel=1", "-cp", f"{LIBRARI
 PATIENCE_S = 150
 
 
+def dalli():
+    """The command that runs Ruby with Dalli."""
+    (library,) = (LIBRARIES / "ruby").glob("usr/share/rubygems-integration/all/gems/dalli-*/lib")
+    return ["ruby", "-I", library]
+
+
 def until(holds, what, within_s=PATIENCE_S):
     """What `holds` returns, once that is true."""
     deadline = time.monotonic() + within_s
