@@ -22,6 +22,15 @@ CLIENTS = {
     "Lettuce": [*JAVA, HERE / "java" / "LettuceTls.java"],
 }
 
+# How each says that the certificate is of another host.
+REFUSALS = {
+    "redis-py": "Hostname mismatch, certificate is not valid for 'localhost'",
+    "ioredis": "ERR_TLS_CERT_ALTNAME_INVALID",
+    "go-redis": "certificate is valid for elsewhere.test, not localhost",
+    "Jedis": "No subject alternative DNS name matching localhost",
+    "Lettuce": "No subject alternative DNS name matching localhost",
+}
+
 CLUSTER = """
 apiVersion: cache.ringmaster.dev/v1alpha1
 kind: CacheCluster
@@ -78,6 +87,7 @@ def test_client_finds_every_member_by_its_name(client, served):
 def test_client_refuses_a_certificate_of_another_host(client, served):
     result = run(client, served["elsewhere.test"])
     assert result.returncode != 0 and "passed" not in result.stdout, result.stdout + result.stderr
+    assert REFUSALS[client] in result.stderr, result.stderr
 
 
 def test_client_without_tls_is_told_what_to_use(served):
