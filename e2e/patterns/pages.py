@@ -11,19 +11,23 @@ DOCS = pathlib.Path(__file__).resolve().parents[2] / "docs"
 LIBRARIES = pathlib.Path(os.environ.get("FRAMEWORKS", "~/.cache/ringmaster/tools/frameworks")).expanduser()
 
 
-def code(page: str, language: str) -> str:
-    return "\n".join(re.findall(rf"^```{language}\n(.*?)^```$", (DOCS / page).read_text(), re.MULTILINE | re.DOTALL))
+def code(page: str, language: str, ports: dict[int, int] | None = None) -> str:
+    """`ports` says which port stands for each one that the page names."""
+    text = "\n".join(re.findall(rf"^```{language}\n(.*?)^```$", (DOCS / page).read_text(), re.MULTILINE | re.DOTALL))
+    for named, port in (ports or {}).items():
+        text = text.replace(str(named), str(port))
+    return text
 
 
-def run_python(page: str, cache: object) -> dict[str, Any]:
+def run_python(page: str, cache: object = None, ports: dict[int, int] | None = None) -> dict[str, Any]:
     """The names that the page's code defines."""
     names = {"cache": cache}
-    exec(compile(code(page, "python"), page, "exec"), names)  # noqa: S102
+    exec(compile(code(page, "python", ports), page, "exec"), names)  # noqa: S102
     return names
 
 
-def run_javascript(page: str, before: str, after: str) -> Any:
+def run_javascript(page: str, before: str, after: str, ports: dict[int, int] | None = None) -> Any:
     """What the page's code and the lines around it print, read as JSON."""
-    program = "\n".join([before, code(page, "js"), after])
+    program = "\n".join([before, code(page, "js", ports), after])
     words = ["node", "--input-type=module", "--eval", program]
     return json.loads(subprocess.check_output(words, cwd=LIBRARIES / "node", timeout=60))
