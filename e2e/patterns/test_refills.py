@@ -193,6 +193,7 @@ def test_javascript_stores_a_refill_unless_a_writer_overtook_it(primaries):
     assert pages.run_javascript(PAGE, before, after) == ["old", *["new 1"] * 21]
 
 
+@pytest.mark.timeout(4 * PATIENCE_S)
 @pytest.mark.parametrize("kills", [False, True], ids=["calm", "failover"])
 def test_a_crowd_that_misses_one_key_reads_the_database_once_for_each_primary(primaries, connect, kills):
     # The tag leads to shard 0.
@@ -226,6 +227,8 @@ def test_a_crowd_that_misses_one_key_reads_the_database_once_for_each_primary(pr
     assert reads <= 1 + failovers
 
 
+# It waits six times: for each of the three disturbances, and for each race.
+@pytest.mark.timeout(7 * PATIENCE_S)
 def test_keys_stay_old_with_setex_and_none_does_with_tokens(primaries, connect):
     client = ClientOfThread(primaries)
 

@@ -561,8 +561,11 @@ fn buckets_of_a_file_have_keys_and_limits_of_their_own_through_a_replacement() {
     for name in ["shop", "blog"] {
         playground.wait_until_all_say("+OK", &format!("AUTH {name} {name}-password"));
     }
-    let [mut shop, mut blog] = ["shop:shop-password@", "blog:blog-password@"]
-        .map(|user| playground.cluster_for(user).get_connection().unwrap());
+    let connect = || {
+        ["shop:shop-password@", "blog:blog-password@"]
+            .map(|user| playground.cluster_for(user).get_connection().unwrap())
+    };
+    let [mut shop, mut blog] = connect();
     let value = "x".repeat(20_000);
     for key in 0..200 {
         let () = blog.set(key, &value).unwrap();
@@ -571,7 +574,11 @@ fn buckets_of_a_file_have_keys_and_limits_of_their_own_through_a_replacement() {
     assert!((3_200..=3_600).contains(&shop.ttl::<_, i64>(0).unwrap()));
     let node = playground.members().into_iter().find(|member| member.role == "Primary").unwrap().node;
     playground.order(&["cordon", &node]);
-    playground.wait("the node to be empty", |members| members.iter().all(|member| member.node != node));
+    // The table names a cordoned node `node1 (cordoned)`, of which `members` takes the last word.
+    let is_elsewhere = |member: &Member| member.node != node && member.node != "(cordoned)";
+    playground.wait("the node to be empty", |members| members.len() == 4 && members.iter().all(is_elsewhere));
+    // The blocking client of redis-rs fails on a connection whose member has ended.
+    let [mut shop, mut blog] = connect();
     redis::cmd("FLUSHTAG").arg(1).exec(&mut shop).unwrap();
     for key in 0..200 {
         assert_eq!(shop.get::<_, Option<String>>(key).unwrap().as_deref(), (key % 2 == 0).then_some("shop"));

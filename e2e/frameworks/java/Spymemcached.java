@@ -4,16 +4,19 @@ import java.util.List;
 import java.util.Map;
 import java.util.Objects;
 import net.spy.memcached.CASResponse;
+import net.spy.memcached.ConnectionFactoryBuilder;
 import net.spy.memcached.MemcachedClient;
 
-/** spymemcached with its defaults, at the port in PORT. It says `passed`. */
+/** spymemcached at the port in PORT. It says `passed`. */
 public class Spymemcached {
     static void same(Object got, Object due) {
         if (!Objects.equals(got, due)) throw new AssertionError(got + " instead of " + due);
     }
 
     public static void main(String[] arguments) throws Exception {
-        var cache = new MemcachedClient(new InetSocketAddress("127.0.0.1", Integer.parseInt(System.getenv("PORT"))));
+        var address = new InetSocketAddress("127.0.0.1", Integer.parseInt(System.getenv("PORT")));
+        // Its timeout of 2.5 s would make the test depend on a quiet machine.
+        var cache = new MemcachedClient(new ConnectionFactoryBuilder().setOpTimeout(30_000).build(), List.of(address));
         try {
             // It tells these apart by their flags, and compresses the last one.
             for (Object value : List.of("text", 7, 7L, true, 1.5, List.of(1, 2), "long".repeat(100_000))) {

@@ -7,7 +7,7 @@ use redis::{Connection, RedisResult, Value};
 use ringmaster_ring::{BucketsChange, Command, Ring};
 
 use crate::bucket::{PASSWORD, bucket};
-use crate::cluster::{Cluster, PATIENCE, SHAPE};
+use crate::cluster::{Cluster, PATIENCE, SHAPE, Shape};
 use crate::{SOURCE, TARGET, slots};
 
 const KEYS: usize = 40;
@@ -26,7 +26,7 @@ fn connect(cluster: &Cluster, member: usize, user: &str) -> Connection {
 }
 
 fn with_buckets(test: &'static str) -> (Cluster, [String; 2]) {
-    let cluster = Cluster::new(test, SHAPE);
+    let cluster = Cluster::new(test, Shape { is_patient: true, ..SHAPE });
     let buckets = || [("shop".to_owned(), bucket(16)), ("blog".to_owned(), bucket(17))].into();
     let change = |ring: &Ring| Command::Buckets(BucketsChange { if_version: ring.buckets.version, buckets: buckets() });
     cluster.insist("there are buckets", |ring| !ring.buckets.is_empty(), change);
@@ -66,13 +66,18 @@ fn a_flushed_tag_leaves_no_key_and_takes_no_later_one_while_slots_move_and_prima
             }
             rounds
         });
-        for (first, last) in [(0, 2_047), (2_048, 6_000)] {
-            cluster.move_slots(slots(first, last), SOURCE, TARGET);
-            cluster.hand_over(TARGET);
-        }
-        cluster.hand_over(SOURCE);
-        cluster.move_slots(slots(1_000, 5_000), TARGET, SOURCE);
+        // The writer has to end also if a change fails.
+        let changes = scope.spawn(|| {
+            for (first, last) in [(0, 2_047), (2_048, 6_000)] {
+                cluster.move_slots(slots(first, last), SOURCE, TARGET);
+                cluster.hand_over(TARGET);
+            }
+            cluster.hand_over(SOURCE);
+            cluster.move_slots(slots(1_000, 5_000), TARGET, SOURCE);
+        });
+        let changed = changes.join();
         is_over.store(true, Ordering::Relaxed);
+        changed.unwrap();
         rounds.join().unwrap()
     });
     println!("{rounds} flushes");

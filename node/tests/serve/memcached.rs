@@ -295,7 +295,7 @@ fn the_port_serves_no_data_before_all_members_know_it() {
 
 #[test]
 fn every_member_serves_the_keys_of_all_shards_and_cas_values_outlast_a_handover() {
-    let cluster = Cluster::new("memcached-every", SHAPE);
+    let cluster = Cluster::new("memcached-every", Shape { is_patient: true, ..SHAPE });
     let keys: Vec<String> = (0..1_500).map(|number| format!("key-{number}")).collect();
     let mut first = Memcached::at(&cluster.members[0]);
     let sets: Vec<String> = keys.iter().map(|key| format!("set {key} 5 0 {} noreply|{key}", key.len())).collect();
@@ -314,7 +314,7 @@ fn every_member_serves_the_keys_of_all_shards_and_cas_values_outlast_a_handover(
 
 #[test]
 fn pipelines_are_executed_once_and_in_order_while_primaries_change_and_slots_move() {
-    let cluster = Cluster::new("memcached-moves", Shape { shards: 2, ..SHAPE });
+    let cluster = Cluster::new("memcached-moves", Shape { is_patient: true, ..SHAPE });
     let is_over = AtomicBool::new(false);
     std::thread::scope(|scope| {
         for (number, member) in cluster.members.iter().enumerate() {

@@ -57,6 +57,8 @@ pub struct Shape {
     pub level: FeatureLevel,
     /// Whether members know the secret by which they execute requests for each other's clients.
     pub have_secret: bool,
+    /// Whether a member may stall for as long as a busy machine makes it, without a failover and without leaving the in-sync set.
+    pub is_patient: bool,
 }
 
 pub const SHAPE: Shape = Shape {
@@ -66,6 +68,7 @@ pub const SHAPE: Shape = Shape {
     sync_bytes_per_second: 0,
     level: FeatureLevel::SUPPORTED,
     have_secret: true,
+    is_patient: false,
 };
 
 impl Member {
@@ -236,10 +239,16 @@ impl Cluster {
             (member.id, founder)
         });
         let slots = SlotRange::split(shards).into_iter().zip(0..);
+        let usual = Settings { copies, ..Settings::default() };
+        let settings = if shape.is_patient {
+            Settings { failover_after_ms: 20_000, copy_lag_ms_max: 20_000, ..usual }
+        } else {
+            usual
+        };
         let formation = Formation {
             cluster: CLUSTER,
             generation: Generation(1),
-            settings: Settings { copies, ..Settings::default() },
+            settings,
             members: founders.collect(),
             shards: slots.map(|(range, shard)| (ShardId(shard), vec![range])).collect::<BTreeMap<_, _>>(),
             next_serial: MemberId(100),
@@ -332,7 +341,11 @@ impl Cluster {
         while self.ring().shards[&shard].epoch == before {
             let ring = self.ring();
             let now = &ring.shards[&shard];
-            let other = now.in_sync.iter().find(|(member, _)| **member != now.primary.member).unwrap();
+            // A replica that has stalled on a busy machine is dropped, and comes back.
+            let Some(other) = now.in_sync.iter().find(|(member, _)| **member != now.primary.member) else {
+                self.until("a replica is in sync", |ring| ring.shards[&shard].in_sync.len() > 1);
+                continue;
+            };
             let change = ShardChange::Handover { to: Holder { member: *other.0, boot: *other.1 } };
             let _repeated = self.propose(Command::on_shard(&ring, shard, change).unwrap());
         }

@@ -124,12 +124,13 @@ def limits(shop: Bucket, blog: Bucket) -> None:
     refused, over = threading.Event(), threading.Event()
 
     def flood(number: int) -> None:
+        """The hash tag leads all threads to one shard, whose share of the rate they exceed on a slow machine, too."""
         own = blog.anew()
         while not over.wait(0.005):
-            if own.status("PUT", f"/keys/flood-{number}", value) == 429 and own.retry_after:
+            if own.status("PUT", f"/keys/%7Bflood%7D{number}", value) == 429 and own.retry_after:
                 refused.set()
 
-    threads = [threading.Thread(target=flood, args=[number], daemon=True) for number in range(4)]
+    threads = [threading.Thread(target=flood, args=[number], daemon=True) for number in range(8)]
     for thread in threads:
         thread.start()
     assert refused.wait(PATIENCE_S), "no request got 429 with Retry-After"
