@@ -231,6 +231,7 @@ impl ThreadSeed {
                 spawn_local(news::follow(Rc::clone(&thread)));
                 spawn_local(tell_of_moved_keys(Rc::clone(&thread)));
                 spawn_local(ring_config::follow(Rc::clone(&thread)));
+                spawn_local(ring_config::hand_over_settings(Rc::clone(&thread)));
                 spawn_local(ring_config::hand_over_users(Rc::clone(&thread)));
             }
             tokio::select! {

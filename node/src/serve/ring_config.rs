@@ -2,26 +2,33 @@
 //!
 //! Owns what of the ring's [`Config`] and [`Users`] is in force here, and what held before the ring named it. In: changes that a client asks for, and
 //! rings. Out: a proposal to the ring, and settings and users of this member. Changes are never made on the way to the ring: a member that proposed
-//! one makes it when it comes back, as every other member does.
+//! one makes it when it comes back, as every other member does. Those of transactions are the exception ([`owed`]).
 
+mod owed;
 mod users;
 
+pub(super) use owed::hand_over_settings;
 pub(super) use users::hand_over_users;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::sync::{Arc, OnceLock, Weak};
+use std::time::Duration;
 
 use parking_lot::Mutex;
 use ringmaster_ring::{
     Author, Command, Config, ConfigChange, Feature, Generation, Rejection, Ring, RingEpoch, Users, Version,
 };
+use tokio::sync::Notify;
 
 use super::config::{self, Change};
 use super::registry::Client;
 use super::thread::Thread;
 use super::{ServeConfig, Shared};
 use crate::peer::Proposed;
+
+/// How long a proposal waits that found no leader.
+const WITHOUT_LEADER: Duration = Duration::from_secs(1);
 
 /// Takes what came of a proposal.
 pub type OnProposed = Box<dyn FnOnce(Proposed) + Send>;
@@ -31,6 +38,7 @@ type Propose = Box<dyn Fn(Command, OnProposed) + Send + Sync>;
 pub(super) struct RingConfig {
     propose: OnceLock<Propose>,
     in_force: Mutex<InForce>,
+    owes_more: Notify,
 }
 
 #[derive(Default)]
@@ -42,6 +50,8 @@ struct InForce {
     buckets: Arc<ringmaster_ring::Buckets>,
     /// What settings of the ring had as their values here before the ring named them.
     defaults: BTreeMap<&'static str, String>,
+    /// Settings that hold here, and that the ring is still to take.
+    owed: BTreeMap<String, String>,
     /// Clients whose changes are committed, but in no ring that came here yet.
     waiting: Vec<Arc<Client>>,
     /// Clients who delete users. Who deletes itself is told so before its connection ends.
@@ -107,6 +117,52 @@ impl InForce {
             _ => false,
         }
     }
+
+    /// What the ring has to take of a client's changes, or why it will not.
+    fn news(
+        &self,
+        shared: &Shared,
+        config: &ServeConfig,
+        changes: &[Change],
+    ) -> Result<BTreeMap<String, String>, Rejection> {
+        // Applications set the same at each start, and the resource may have written it otherwise.
+        let holds = |change: &Change| {
+            let set = self.config.settings.get(change.name).filter(|_| !self.owed.contains_key(change.name));
+            set.is_some_and(|set| Change::parse(shared, config, change.name, &set.value).as_ref() == Ok(change))
+        };
+        // What is not made holds as it is, at every member.
+        let settings = changes.iter().filter(|change| change.is_made() && !holds(change));
+        let settings: BTreeMap<String, String> =
+            settings.map(|change| (change.name.to_owned(), change.value.clone())).collect();
+        match settings.keys().find(|name| self.config.is_of_resource(name)) {
+            Some(name) => Err(Rejection::SetByResource { name: name.clone() }),
+            None => Ok(settings),
+        }
+    }
+
+    /// Makes a change, and keeps what held before the first one.
+    fn make(&mut self, shared: &Shared, config: &ServeConfig, change: &Change) {
+        if !self.defaults.contains_key(change.name)
+            && let Some(value) = config::all(shared, config).remove(change.name)
+        {
+            self.defaults.insert(change.name, value);
+        }
+        change.make(shared);
+    }
+
+    /// Gives a setting the ring's value, or its default where the ring has none.
+    fn follow_ring(&mut self, shared: &Shared, config: &ServeConfig, name: &str) {
+        match self.config.settings.get(name).map(|set| Change::parse(shared, config, name, &set.value)) {
+            Some(Ok(change)) => self.make(shared, config, &change),
+            // A later version knows it.
+            Some(Err(refusal)) => tracing::warn!(%name, ?refusal, "a setting of the ring does not hold here"),
+            None => {
+                if let Some((name, value)) = self.defaults.remove_entry(name) {
+                    Change { name, value }.make(shared);
+                }
+            }
+        }
+    }
 }
 
 impl RingConfig {
@@ -138,21 +194,11 @@ impl RingConfig {
         if let Some(standing) = in_force.standing(client, under_way) {
             return standing;
         }
-        // Applications set the same at each start, and the resource may have written it otherwise.
-        let holds = |change: &Change| {
-            let set = in_force.config.settings.get(change.name);
-            set.is_some_and(|set| Change::parse(shared, config, change.name, &set.value).as_ref() == Ok(change))
+        let settings = match in_force.news(shared, config, changes) {
+            Ok(settings) if settings.is_empty() => return Standing::Holds,
+            Ok(settings) => settings,
+            Err(rejection) => return Standing::Refused(rejection.to_string()),
         };
-        // What is not made holds as it is, at every member.
-        let settings = changes.iter().filter(|change| change.is_made() && !holds(change));
-        let settings: BTreeMap<String, String> =
-            settings.map(|change| (change.name.to_owned(), change.value.clone())).collect();
-        if settings.is_empty() {
-            return Standing::Holds;
-        }
-        if let Some(name) = settings.keys().find(|name| in_force.config.is_of_resource(name)) {
-            return Standing::Refused(Rejection::SetByResource { name: name.clone() }.to_string());
-        }
         let change = ConfigChange { if_version: in_force.config.version, author: Author::Client, settings };
         drop(in_force);
         *under_way = Some(self.propose(Command::Config(change), client));
@@ -188,28 +234,15 @@ impl RingConfig {
             return;
         }
         let former = std::mem::replace(&mut in_force.config, ring.config.clone());
-        for name in former.settings.keys().filter(|name| !ring.config.settings.contains_key(*name)) {
-            if let Some((name, value)) = in_force.defaults.remove_entry(name.as_str()) {
-                Change { name, value }.make(shared);
-            }
-        }
-        for (name, set) in &ring.config.settings {
-            if former.settings.get(name).is_some_and(|former| former.value == set.value) {
-                continue;
-            }
-            match Change::parse(shared, config, name, &set.value) {
-                Ok(change) => {
-                    if !in_force.defaults.contains_key(change.name)
-                        && let Some(value) = config::all(shared, config).remove(change.name)
-                    {
-                        in_force.defaults.insert(change.name, value);
-                    }
-                    change.make(shared);
-                }
-                // A later version knows it.
-                Err(refusal) => tracing::warn!(%name, ?refusal, "a setting of the ring does not hold here"),
-            }
-        }
+        let differs = |name: &&String| {
+            let [before, now] = [&former, &ring.config].map(|it| it.settings.get(*name).map(|set| &set.value));
+            before != now
+        };
+        let mut due: BTreeSet<String> =
+            former.settings.keys().chain(ring.config.settings.keys()).filter(differs).cloned().collect();
+        due.extend(in_force.settle());
+        due.retain(|name| !in_force.owed.contains_key(name));
+        due.iter().for_each(|name| in_force.follow_ring(shared, config, name));
     }
 }
 

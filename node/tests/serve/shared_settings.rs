@@ -4,9 +4,9 @@ use std::sync::mpsc::{Receiver, channel};
 
 use ringmaster_node::peer::Proposed;
 use ringmaster_node::serve::OnProposed;
-use ringmaster_ring::{Author, Command, ConfigChange, FeatureLevel, Ring};
+use ringmaster_ring::{Author, Command, ConfigChange, FeatureLevel, Rejection, Ring};
 
-use crate::forwarding::Pair;
+use crate::forwarding::{Pair, until};
 use crate::harness::{Client, Node, PATIENCE, SILENCE};
 
 const EVENTS: &str = "CONFIG GET notify-keyspace-events";
@@ -164,4 +164,58 @@ fn a_transaction_does_not_wait_for_the_ring() {
     assert_eq!(client.ask("CONFIG GET timeout"), "[timeout 9]");
     cluster.lead();
     assert_eq!(cluster.ring().config.settings["timeout"].value, "9");
+}
+
+/// Has one transaction set each of these.
+fn set_in_transaction(client: &mut Client, settings: &[&str]) -> String {
+    assert_eq!(client.ask("MULTI"), "OK");
+    settings.iter().for_each(|words| assert_eq!(client.ask(&format!("CONFIG SET {words}")), "QUEUED"));
+    client.ask("EXEC")
+}
+
+impl Cluster {
+    fn lead_until(&mut self, name: &str, value: &str) {
+        while self.ring().config.settings.get(name).is_none_or(|set| set.value != value) {
+            self.lead();
+        }
+    }
+}
+
+#[test]
+fn all_that_a_transaction_sets_reaches_the_ring_also_without_a_leader_at_first() {
+    let mut cluster = Cluster::new();
+    let mut client = cluster.pair.first.connect();
+    assert_eq!(set_in_transaction(&mut client, &["timeout 900", "notify-keyspace-events Ex"]), "[OK OK]");
+    cluster.proposals.recv_timeout(PATIENCE).unwrap().1(Proposed::Unknown);
+    let stale = cluster.proposals.recv_timeout(PATIENCE).unwrap();
+    let (if_version, settings) = (cluster.ring().config.version, [("hz".to_owned(), "10".to_owned())].into());
+    cluster.decide((Command::Config(ConfigChange { if_version, author: Author::Client, settings }), Box::new(drop)));
+    cluster.decide(stale);
+    cluster.lead_until("timeout", "900");
+    cluster.lead_until("notify-keyspace-events", "Ex");
+}
+
+#[test]
+fn the_last_value_holds_although_the_ring_had_it_before_the_transaction() {
+    let mut cluster = Cluster::new();
+    let mut client = cluster.pair.first.connect();
+    assert_eq!(cluster.set(&mut client, "timeout 500"), "OK");
+    assert_eq!(set_in_transaction(&mut client, &["timeout 900"]), "[OK]");
+    let of_transaction = cluster.proposals.recv_timeout(PATIENCE).unwrap();
+    assert_eq!(client.ask("CONFIG SET timeout 500"), "OK");
+    cluster.decide(of_transaction);
+    cluster.lead_until("timeout", "500");
+    assert_eq!(client.ask("CONFIG GET timeout"), "[timeout 500]");
+}
+
+#[test]
+fn what_the_ring_refuses_of_a_transaction_is_taken_back() {
+    let cluster = Cluster::new();
+    let mut client = cluster.pair.first.connect();
+    let before = client.ask("CONFIG GET timeout");
+    assert_eq!(set_in_transaction(&mut client, &["timeout 900"]), "[OK]");
+    let too_many = Rejection::BadSettings { why: "too many".to_owned() };
+    cluster.proposals.recv_timeout(PATIENCE).unwrap().1(Proposed::Rejected(too_many));
+    let client = std::cell::RefCell::new(client);
+    until("it has its default", || client.borrow_mut().ask("CONFIG GET timeout") == before);
 }

@@ -3,20 +3,16 @@
 use std::collections::BTreeSet;
 use std::rc::Rc;
 use std::sync::Arc;
-use std::time::Duration;
 
 use ringmaster_ring::{Author, Command, Feature, Rejection, Ring, Users, UsersChange};
 use tokio::sync::oneshot;
 
-use super::{InForce, Proposal, RingConfig, Standing};
+use super::{InForce, Proposal, RingConfig, Standing, WITHOUT_LEADER};
 use crate::peer::Proposed;
 use crate::serve::Shared;
 use crate::serve::acl::{Acl, DEFAULT};
 use crate::serve::registry::Client;
 use crate::serve::thread::Thread;
-
-/// How long a proposal waits that found no leader.
-const WITHOUT_LEADER: Duration = Duration::from_secs(1);
 
 impl RingConfig {
     /// Whether changes of users go through a ring. An older ring has no place for them, and a member with an ACL file has its own.

@@ -48,23 +48,23 @@ fn set(call: &mut Call<'_>, reply: &mut ReplyBuf) -> RequestOutcome {
         }
     };
     let (shared, session) = (&call.thread.shared, &mut *call.session);
-    let is_shared = call.thread.rings.newest().is_some_and(|topology| shared.ring_config.is_shared(&topology.ring));
-    if is_shared {
-        let (config, proposal) = (&call.thread.config, &mut session.proposal);
-        match shared.ring_config.change(shared, config, &changes, &session.client, proposal) {
-            Standing::UnderWay if !session.in_transaction => return RequestOutcome::Parked,
-            Standing::Refused(why) => {
-                reply.error(&format!("ERR CONFIG SET failed - {why}"));
-                return RequestOutcome::Replied;
-            }
-            Standing::Holds | Standing::UnderWay => session.proposal = None,
+    let (ring_config, config) = (&shared.ring_config, &call.thread.config);
+    let standing = match call.thread.rings.newest().filter(|topology| ring_config.is_shared(&topology.ring)) {
+        None => {
+            changes.iter().for_each(|change| change.make(shared));
+            Standing::Holds
         }
+        // EXEC cannot wait for the ring, and no change may overtake that of a transaction.
+        Some(topology) if session.in_transaction || session.proposal.is_none() && ring_config.owes_any(&changes) => {
+            ring_config.change_at_once(shared, config, &topology.ring, &changes)
+        }
+        Some(_) => ring_config.change(shared, config, &changes, &session.client, &mut session.proposal),
+    };
+    match standing {
+        Standing::Holds => reply.ok(),
+        Standing::UnderWay => return RequestOutcome::Parked,
+        Standing::Refused(why) => reply.error(&format!("ERR CONFIG SET failed - {why}")),
     }
-    if !is_shared || session.in_transaction {
-        // EXEC does not wait for the ring.
-        changes.iter().for_each(|change| change.make(shared));
-    }
-    reply.ok();
     RequestOutcome::Replied
 }
 
