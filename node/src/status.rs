@@ -22,6 +22,10 @@ pub trait ClientStats: Send + Sync {
     fn clients_over_tls(&self) -> Option<u64> {
         None
     }
+    /// The same, but at least 1 if such a client has left in the last `_within_ms`.
+    fn clients_lately_over_tls(&self, _within_ms: u64) -> u64 {
+        0
+    }
     /// How long ago a client last sent a command, in ms.
     fn last_use_ms(&self) -> Option<u64>;
     /// The longest write of the last minute.
@@ -153,6 +157,7 @@ impl<E: Env> Control<E> {
         let of_witness = || (witness_role(ring.as_deref(), holder), Position::default(), 0, Vec::new());
         let (role, position, lag_records, copies) = of_shard.unwrap_or_else(of_witness);
         let serves = driver.gate().may_execute(Access::Write, driver.env().now()) == Admission::Yes;
+        let linger_ms = ring.as_ref().map_or(0, |ring| u64::from(ring.settings.linger_s).saturating_mul(1_000));
         MemberStatus {
             cluster: identity.cluster,
             generation: identity.generation,
@@ -171,7 +176,7 @@ impl<E: Env> Control<E> {
             keys: driver.engine().key_count(),
             used_bytes: driver.engine().used_bytes(),
             clients: clients.clients(),
-            clients_over_tls: clients.clients_over_tls().unwrap_or(0),
+            clients_over_tls: clients.clients_lately_over_tls(linger_ms),
             last_client_use_ms: self.last_use_ms(clients),
             retired_ms: self.retired_ms(),
             terminating: self.is_leaving(),

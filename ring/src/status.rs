@@ -40,7 +40,7 @@ pub struct MemberStatus {
     pub keys: u64,
     pub used_bytes: u64,
     pub clients: u64,
-    /// How many of them use TLS.
+    /// How many of them use TLS. It is at least 1 until `linger_s` after the last one has left: some clients connect for each request.
     #[serde(default, skip_serializing_if = "is_none")]
     pub clients_over_tls: u64,
     /// How many ms ago a client last sent a command, or the member was retired, whichever was later. None if neither

@@ -564,6 +564,10 @@ impl ClientStats for Shared {
         self.tls.get().map(|_| self.registry.over_tls() as u64)
     }
 
+    fn clients_lately_over_tls(&self, within_ms: u64) -> u64 {
+        self.tls.get().map_or(0, |_| self.registry.lately_over_tls(within_ms) as u64)
+    }
+
     fn last_use_ms(&self) -> Option<u64> {
         Self::last_use_ms(self)
     }
@@ -623,11 +627,7 @@ impl ClientStats for Shared {
             ("keyspace_misses", "Reads that found nothing", keyspace_misses),
             ("clients_evicted", "Connections closed because clients held too much together", self.registry.evicted()),
         ];
-        let handshakes = self
-            .tls
-            .get()
-            .map(|tls| ("tls_handshake_failures", "Connections that ended while they agreed on TLS", tls.failures()));
-        let counters = counters.into_iter().chain(handshakes);
+        let counters = counters.into_iter().chain(self.tls.get().into_iter().flat_map(|tls| tls.counters()));
         let counters = counters.map(|(name, help, value)| Sample { name, help, value: SampleValue::Counter(value) });
         let waiting = "Connections whose oldest request waits for a role or for acknowledgements";
         let longest_write_s = self.longest_write().map_or(0.0, |write| write.took_us as f64 / 1e6);

@@ -190,7 +190,7 @@ async fn welcome(thread: Rc<Thread>, socket: TcpStream, peer: SocketAddr, dialec
         Some(tls) => match tls::begin(tls, socket, &registration.client).await {
             None => return,
             Some(stream) if tls::is_lacking(&thread, &stream) => {
-                thread.counters.connections_refused().add(1);
+                tls.count_refusal();
                 return turn_away(stream, needs_tls).await;
             }
             Some(stream) => stream,

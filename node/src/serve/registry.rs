@@ -14,12 +14,14 @@ use std::time::Duration;
 use futures::task::AtomicWaker;
 use parking_lot::Mutex;
 use ringmaster_engine::{CommandSpec, commands};
+use ringmaster_replica::Mono;
 
 use super::acl::DEFAULT;
 use super::blocked::Block;
 use super::mail::Mail;
 use super::retirement::{ClientPauses, SHORTEST_PAUSE_MS};
 use super::stats::row_of;
+use crate::env::boot_now;
 
 /// How many bytes of a client's requests are read ahead while none of them is executed.
 pub(super) const READ_AHEAD_BYTES_MAX: usize = 64 << 10;
@@ -33,6 +35,8 @@ pub(super) struct Registry {
     introduced: AtomicUsize,
     clients: Mutex<BTreeMap<u64, Arc<Client>>>,
     memory: Arc<Memory>,
+    /// When a connection with TLS last ended.
+    tls_ended: Mutex<Option<Mono>>,
 }
 
 /// The memory that all clients hold together.
@@ -140,6 +144,13 @@ impl Registry {
         self.clients.lock().values().filter(|client| client.over_tls.load(Ordering::Relaxed)).count()
     }
 
+    /// The same, but at least 1 if such a connection has ended in the last `within_ms`.
+    pub(super) fn lately_over_tls(&self, within_ms: u64) -> usize {
+        let open = self.over_tls();
+        let has_ended = self.tls_ended.lock().is_some_and(|ended| boot_now().ms_since(ended) < within_ms);
+        open.max(has_ended.into())
+    }
+
     /// How many connections wait for the member's role, for acknowledgements or for data.
     pub(super) fn blocked(&self) -> usize {
         self.clients.lock().values().filter(|client| client.blocked.load(Ordering::Relaxed)).count()
@@ -155,6 +166,9 @@ pub(super) struct Registration {
 
 impl Drop for Registration {
     fn drop(&mut self) {
+        if self.client.over_tls.load(Ordering::Relaxed) {
+            *self.registry.tls_ended.lock() = Some(boot_now());
+        }
         self.registry.clients.lock().remove(&self.client.id);
         let Registry { count, introduced, .. } = &*self.registry;
         let counted = if self.client.is_introduced.load(Ordering::Relaxed) { introduced } else { count };

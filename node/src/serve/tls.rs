@@ -50,6 +50,7 @@ pub struct Tls {
     for_members: Arc<ServerConfig>,
     pub(super) to_members: ToMembers,
     failures: AtomicU64,
+    refusals: AtomicU64,
 }
 
 /// The certificate that clients are shown. Without one their handshakes come to nothing, and the member is of use for all else: its data and its
@@ -87,6 +88,7 @@ impl Tls {
             for_members,
             to_members,
             failures: AtomicU64::new(0),
+            refusals: AtomicU64::new(0),
         };
         let problem = match tls.read_again() {
             Ok(_) => tls.shown.0.lock().as_ref().and_then(|certificate| tls.problem(certificate)),
@@ -123,9 +125,17 @@ impl Tls {
         self.shown.0.lock().as_ref().map(|shown| (shown.not_before_s, shown.not_after_s))
     }
 
-    /// How many handshakes came to nothing.
-    pub(super) fn failures(&self) -> u64 {
-        self.failures.load(Ordering::Relaxed)
+    /// Name, help and value of what it counts.
+    pub(super) fn counters(&self) -> [(&'static str, &'static str, u64); 2] {
+        let [failures, refusals] = [&self.failures, &self.refusals].map(|count| count.load(Ordering::Relaxed));
+        [
+            ("tls_handshake_failures", "Connections that ended while they agreed on TLS", failures),
+            ("tls_refusals", "Connections turned away: without TLS", refusals),
+        ]
+    }
+
+    pub(super) fn count_refusal(&self) {
+        self.refusals.fetch_add(1, Ordering::Relaxed);
     }
 
     fn problem(&self, certificate: &Certificate) -> Option<CertificateProblem> {
@@ -189,7 +199,7 @@ fn follow_files(tls: &Weak<Tls>) {
 pub(super) async fn welcome(thread: Rc<Thread>, tls: Arc<Tls>, socket: TcpStream, registration: Registration) {
     let Some(stream) = begin(&tls, socket, &registration.client).await else { return };
     if is_lacking(&thread, &stream) {
-        thread.counters.connections_refused().add(1);
+        tls.count_refusal();
         drop(tokio::time::timeout(REFUSED_FOR, turn_away(stream)).await);
         return drop(registration);
     }

@@ -136,6 +136,19 @@ fn clients_with_and_without_tls_share_a_port_and_are_told_what_they_can_use() {
 }
 
 #[test]
+fn a_client_that_connects_for_each_request_counts_between_two_of_them() {
+    let (node, files) = (Node::primary(), Files::with("lately", &["*.members.test"]));
+    files.serve(&node);
+    let hour_ms = 3_600_000;
+    assert_eq!(node.connect().ask("PING"), "PONG");
+    until("it has left", || node.shared.clients() == 0);
+    assert_eq!(node.shared.clients_lately_over_tls(hour_ms), 0);
+    assert_eq!(files.connect(node.port(), "cache-1.members.test").ask("SET k v"), "OK");
+    until("it has left", || node.shared.clients() == 0);
+    assert_eq!([hour_ms, 0].map(|within_ms| node.shared.clients_lately_over_tls(within_ms)), [1, 0]);
+}
+
+#[test]
 fn clients_over_tls_are_told_of_places_whose_names_are_in_the_certificate() {
     for (names, told, free) in [
         (&["*.members.test"][..], "cache-3.members.test:7003", 0),
@@ -180,6 +193,8 @@ fn where_tls_is_required_newcomers_without_it_are_told_so() {
     for request in ["CLIENT SETINFO LIB-NAME redis-py", "SET k v"] {
         assert_eq!(plain.ask(request), "-ERR this cluster needs TLS: use rediss://");
     }
+    let refusals = node.shared.samples().into_iter().find(|sample| sample.name == "tls_refusals").unwrap();
+    assert_eq!((format!("{:?}", refusals.value).as_str(), node.shared.stats().connections_refused), ("Counter(1)", 0));
     assert_eq!(before.ask("GET k"), "nil", "who is connected stays");
     assert_eq!(files.connect(node.port(), "cache-1.members.test").ask("SET k v"), "OK");
 }
@@ -209,6 +224,7 @@ fn clients_of_memcached_and_of_http_use_tls_as_others_do() {
         let plain = talk(&mut Client::connect(port.unwrap()).stream);
         assert!(plain.starts_with(refusal) && plain.contains("needs TLS"), "{plain}");
     }
+    assert_eq!(node.shared.stats().connections_refused, 0, "there are not too many");
 
     trait Stream: Read + Write {}
     impl<T: Read + Write> Stream for T {}
