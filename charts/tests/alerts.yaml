@@ -153,6 +153,21 @@ tests:
               summary: The certificate of shop/sessions is about to expire (19% of its time is left). Nobody can connect after that.
               runbook_url: https://github.com/ringmaster-cache/ringmaster/blob/main/docs/runbooks/CertificateExpires.md
 
+  - name: CertificateWrong fires after ten minutes, and not while a certificate is being issued
+    interval: 1m
+    input_series:
+      - {series: 'ringmaster_cachecluster_certificate_wrong{namespace="shop", cachecluster="sessions"}', values: 0x2 1x20}
+      - {series: 'ringmaster_cachecluster_certificate_wrong{namespace="shop", cachecluster="new"}', values: 1x3 0x20}
+    alert_rule_test:
+      - {eval_time: 12m, alertname: CertificateWrong}
+      - eval_time: 14m
+        alertname: CertificateWrong
+        exp_alerts:
+          - exp_labels: {namespace: shop, cachecluster: sessions, severity: warning}
+            exp_annotations:
+              summary: The Secret with the certificate of shop/sessions is missing or wrong. Clients over TLS may not reach new members.
+              runbook_url: https://github.com/ringmaster-cache/ringmaster/blob/main/docs/runbooks/CertificateWrong.md
+
   - name: MetricsMissing fires after ten minutes without an answer, also where Prometheus knows no member, and not for a lost node
     interval: 1m
     input_series:

@@ -50,7 +50,7 @@ impl Metrics {
         Self { registry, clusters, reconciliations, steps, leads }
     }
 
-    fn text(&self) -> Result<String, std::fmt::Error> {
+    pub(crate) fn text(&self) -> Result<String, std::fmt::Error> {
         let mut text = String::new();
         encode(&mut text, &self.registry).map(|()| text)
     }

@@ -135,7 +135,7 @@ async fn play(file: Option<PathBuf>, tls: &[PathBuf], port: u16, metrics_at: Opt
         let now = Timestamp::now();
         let plan = plan(&observed, now);
         metrics.clusters.note_look(&observed, &plan.status, now);
-        if let Some((spec, _)) = &plan.asked {
+        if let Some(spec) = plan.spec() {
             for note in &plan.steps {
                 match world.take(&note.step, spec).await {
                     Ok(()) => display.note(&note.why),

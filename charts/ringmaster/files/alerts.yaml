@@ -116,6 +116,16 @@ groups:
           summary: The certificate of {{ $labels.namespace }}/{{ $labels.cachecluster }} is about to expire ({{ $value | humanizePercentage }} of its time is left). Nobody can connect after that.
           runbook_url: https://github.com/ringmaster-cache/ringmaster/blob/main/docs/runbooks/CertificateExpires.md
 
+      - alert: CertificateWrong
+        # Members keep their certificate, so nothing else shows it before they are replaced.
+        expr: |
+          max by (cluster, namespace, cachecluster) (ringmaster_cachecluster_certificate_wrong) == 1
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: The Secret with the certificate of {{ $labels.namespace }}/{{ $labels.cachecluster }} is missing or wrong. Clients over TLS may not reach new members.
+          runbook_url: https://github.com/ringmaster-cache/ringmaster/blob/main/docs/runbooks/CertificateWrong.md
+
       - alert: MetricsMissing
         # Compared with the members that the operator knows to be in sync: a pod on a lost node answers nobody, and need not.
         expr: |

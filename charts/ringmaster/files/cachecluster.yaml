@@ -306,7 +306,7 @@ spec:
                   paused:
                     description: |-
                       With `true` the operator leaves everything as it is: no member is added, replaced or removed, also where somebody drains its
-                      node. The members go on by themselves, with failovers, too. Default: false.
+                      node. The members go on by themselves, with failovers, too. Users and passwords still follow. Default: false.
                     type: boolean
                   repairAfterSeconds:
                     default: 60

@@ -1,6 +1,6 @@
 //! The buckets of one cluster: which of them the ring is to list, and what their statuses say.
 //!
-//! In: the cluster as it was observed, all of its `CacheBucket`s with their passwords, and the time. Out: at most one change of the ring, and a
+//! In: the cluster as it was observed, all of its `CacheBucket`s with their passwords, their Services, and the time. Out: at most one change of the ring, and a
 //! verdict for each bucket. A bucket that the ring has stays there for as long as its resource does, whatever is wrong with it: to leave it out
 //! would delete its keys.
 
@@ -9,6 +9,7 @@ mod status;
 
 use std::collections::BTreeMap;
 
+use k8s_openapi::api::core::v1::Service;
 use k8s_openapi::jiff::SignedDuration;
 use kube::ResourceExt;
 use ringmaster_ring::{
@@ -19,7 +20,7 @@ use crate::crd::{CacheBucket, CacheBucketSpec, CacheClusterSpec, MemcachedAccess
 use crate::observed::PasswordDigests;
 use crate::{Blocker, Bytes, Observed, Timestamp};
 
-pub use objects::{KEY_OF_PASSWORD, secret, service};
+pub use objects::{KEY_OF_PASSWORD, LABEL_SELECTOR, secret, service};
 pub use status::{BucketVerdict, status, usage};
 
 /// For how long a password holds after its Secret has another one.
@@ -46,9 +47,10 @@ pub fn password_of(text: &[u8]) -> Option<BucketPassword> {
     PasswordDigests::of(text)?.iter().next().map(|digest| BucketPassword(digest.to_owned()))
 }
 
-/// `wanted` are all buckets that name the cluster and are not being deleted: the ring loses any other.
+/// `wanted` are all buckets that name the cluster and are not being deleted: the ring loses any other. `services` are those of buckets in the
+/// namespace; they are needed only where the ring lacks a bucket.
 #[must_use]
-pub fn plan_buckets(observed: &Observed, wanted: &[WantedBucket], now: Timestamp) -> BucketsPlan {
+pub fn plan_buckets(observed: &Observed, wanted: &[WantedBucket], services: &[Service], now: Timestamp) -> BucketsPlan {
     let Some(ring) = &observed.ring else {
         let why =
             blocker("ClusterNotReady", format!("the CacheCluster {} is not served yet", observed.cluster.name_any()));
@@ -62,24 +64,30 @@ pub fn plan_buckets(observed: &Observed, wanted: &[WantedBucket], now: Timestamp
     };
     let mut buckets: BTreeMap<String, Bucket> =
         wanted.iter().filter_map(|bucket| Some((bucket.resource.name_any(), in_ring(bucket)?.clone()))).collect();
+    for bucket in wanted {
+        if let Some(known) = buckets.get_mut(&bucket.resource.name_any()) {
+            follow_password(known, bucket.password.as_ref().ok(), now);
+        }
+    }
+    let is_paused = observed.cluster.spec.maintenance.paused;
+    // A pause holds up everything but passwords.
+    let in_pause =
+        is_paused.then(|| ring.buckets.buckets.clone().into_iter().chain(buckets.clone()).collect::<BTreeMap<_, _>>());
     let mut oldest_first: Vec<&WantedBucket> = wanted.iter().collect();
     oldest_first
         .sort_by_key(|bucket| (bucket.resource.creation_timestamp().map(|time| time.0), bucket.resource.name_any()));
     let mut refusals = BTreeMap::new();
     for bucket in oldest_first {
         let name = bucket.resource.name_any();
-        if let Some(known) = buckets.get_mut(&name) {
-            follow_password(known, bucket.password.as_ref().ok(), now);
-        }
-        match admit(observed, ring, &buckets, bucket) {
+        match admit(observed, ring, &buckets, bucket, services) {
             Ok(admitted) => drop(buckets.insert(name, admitted)),
             Err(why) => drop(refusals.insert(name, why)),
         }
     }
-    let is_paused = observed.cluster.spec.maintenance.paused;
     let verdicts = wanted.iter().map(|bucket| {
         let (name, in_force) = (bucket.resource.name_any(), in_ring(bucket));
-        let pending = (in_force != buckets.get(&name)).then(|| match is_paused {
+        let is_held = in_pause.as_ref().is_some_and(|next| next.get(&name) != buckets.get(&name));
+        let pending = (in_force != buckets.get(&name)).then(|| match is_held {
             true => blocker("Paused", "the cluster's maintenance.paused is set".to_owned()),
             false => blocker("Pending", "waiting for the ring to take it".to_owned()),
         });
@@ -90,7 +98,8 @@ pub fn plan_buckets(observed: &Observed, wanted: &[WantedBucket], now: Timestamp
         }
     });
     let verdicts = verdicts.collect();
-    let is_due = buckets != ring.buckets.buckets && !is_paused;
+    let buckets = in_pause.unwrap_or(buckets);
+    let is_due = buckets != ring.buckets.buckets;
     let change = is_due.then_some(Command::Buckets(BucketsChange { if_version: ring.buckets.version, buckets }));
     BucketsPlan { change, verdicts }
 }
@@ -110,6 +119,7 @@ fn admit(
     ring: &Ring,
     others: &BTreeMap<String, Bucket>,
     wanted: &WantedBucket,
+    services: &[Service],
 ) -> Result<Bucket, Blocker> {
     let (name, cluster) = (wanted.resource.name_any(), &observed.cluster.spec);
     let known = others.get(&name);
@@ -147,7 +157,8 @@ fn admit(
     let password = wanted.password.clone()?;
     Ok(Bucket {
         uid: wanted.resource.uid().unwrap_or_default(),
-        db: known.map_or_else(|| free_database(observed, ring, others), |known| Ok(known.db))?,
+        db: known
+            .map_or_else(|| free_database(observed, ring, others, &wanted.resource, services), |known| Ok(known.db))?,
         password,
         former: known.and_then(|known| known.former.clone()),
         memory_bytes: memory.0,
@@ -170,7 +181,12 @@ fn is_open_to_all(observed: &Observed, ring: &Ring) -> bool {
     else {
         return !all_have_file;
     };
-    let rules = || user.rules.0.split_ascii_whitespace();
+    needs_no_password(&user.rules.0)
+}
+
+/// Whether a user with these rules gets in without a password.
+pub(crate) fn needs_no_password(rules: &str) -> bool {
+    let rules = || rules.split_ascii_whitespace();
     let is_on = rules().rfind(|rule| ["on", "off", "reset"].contains(rule)) == Some("on");
     is_on && rules().rfind(|rule| ["nopass", "resetpass"].contains(rule) || rule.starts_with('#')) == Some("nopass")
 }
@@ -197,25 +213,49 @@ fn check_room(
 }
 
 /// A database of which no member has keys: one that no bucket has had or, after those, the one that was released first.
-fn free_database(observed: &Observed, ring: &Ring, others: &BTreeMap<String, Bucket>) -> Result<u8, Blocker> {
+///
+/// Services outlive a ring. So a bucket takes the database to which its own still leads, and none to which another one does.
+fn free_database(
+    observed: &Observed,
+    ring: &Ring,
+    others: &BTreeMap<String, Bucket>,
+    resource: &CacheBucket,
+    services: &[Service],
+) -> Result<u8, Blocker> {
     if others.len() >= BUCKET_DATABASES.len() {
         return Err(blocker("TooManyBuckets", format!("a cluster has {} buckets at most", BUCKET_DATABASES.len())));
     }
     // A member that has not heard of a deletion may still take keys of the deleted bucket, and a move may still bring some.
     let has_heard = |member| observed.statuses.get(member).is_some_and(|status| status.ring_epoch >= Some(ring.epoch));
-    let all_have_heard =
-        ring.moves.is_empty() && ring.shards.values().flat_map(|shard| shard.in_sync.keys()).all(has_heard);
+    // The disk of a member that is out of sync may hold such keys, too, and its shard may go on from there.
+    let is_in_sync = |member| observed.statuses.get(member).is_some_and(|status| status.in_sync);
+    let mut with_volume = observed
+        .volumes
+        .keys()
+        .filter(|id| ring.members.get(id).is_some_and(|it| it.is_active() && it.shard.is_some()));
+    let all_have_heard = ring.moves.is_empty()
+        && ring.shards.values().flat_map(|shard| shard.in_sync.keys()).all(has_heard)
+        && with_volume.all(|member| has_heard(member) && is_in_sync(member));
+    let (mut own, mut of_others) = (None, Vec::new());
+    for service in services {
+        let Some(db) = objects::open_database(service, &observed.cluster) else { continue };
+        match service.owner_references().iter().any(|owner| Some(&owner.uid) == resource.metadata.uid.as_ref()) {
+            true => own = Some(db),
+            false => of_others.push(db),
+        }
+    }
     let released = &ring.buckets.released;
-    let mut candidates =
-        BUCKET_DATABASES.filter(|db| !released.contains(db)).chain(released.iter().copied().filter(|_| all_have_heard));
+    let unused = own.into_iter().chain(BUCKET_DATABASES).filter(|db| !released.contains(db));
+    let mut candidates = unused.chain(released.iter().copied().filter(|_| all_have_heard));
     let is_free = |db: &u8| {
         !ring.buckets.has_database(*db)
+            && !of_others.contains(db)
             && others.values().all(|other| other.db != *db)
             && observed.statuses.values().all(|status| !status.buckets.contains_key(db))
     };
-    candidates
-        .find(is_free)
-        .ok_or_else(|| blocker("Pending", "waiting until the keys of a deleted bucket are gone".to_owned()))
+    candidates.find(is_free).ok_or_else(|| {
+        blocker("Pending", "waiting until the keys and the Service of a deleted bucket are gone".to_owned())
+    })
 }
 
 /// Why buckets that the ring has are not served.

@@ -71,6 +71,8 @@ pub struct Surroundings {
     pub nodes_on_the_way: BTreeSet<MemberId>,
     /// How many volumes were retained of earlier clusters of this name.
     pub volumes_of_namesakes: usize,
+    /// All members are known as `localhost`, so no name of theirs has to reach DNS.
+    pub is_one_machine: bool,
 }
 
 impl Surroundings {

@@ -63,6 +63,16 @@ pub struct Plan {
     pub asked: Option<(Spec, Guards)>,
     /// The Services that give places their addresses; none where those that there are stay.
     pub addresses: Option<Addresses>,
+    /// What the resource asks for while it is paused.
+    paused: Option<Spec>,
+}
+
+impl Plan {
+    /// The specification by which the steps are taken; none where the resource cannot be read.
+    #[must_use]
+    pub fn spec(&self) -> Option<&Spec> {
+        self.asked.as_ref().map(|(spec, _)| spec).or(self.paused.as_ref())
+    }
 }
 
 /// A step, and why it is taken: a sentence for events, logs and `ringmaster plan`.
@@ -228,6 +238,7 @@ pub fn plan_refused(observed: &Observed, refused: Vec<Blocker>, now: Timestamp) 
     disks::tell(&view, &mut draft);
     warnings::tell(&view, &mut draft);
     tls::tell(&view, &mut draft);
+    users::tell(&view, &mut draft);
     if view.ring.is_some_and(|ring| !shards::with_slots(ring).all(|(shard, _)| view.is_serving(ring, shard))) {
         draft.doing.push("waiting for every shard to be served".to_owned());
     }
@@ -248,8 +259,8 @@ pub fn plan_refused(observed: &Observed, refused: Vec<Blocker>, now: Timestamp) 
     };
     let busy = draft.is_busy();
     let addresses = view.ring.map(|ring| addresses::wanted(&view, ring));
-    let asked = (!spec.paused).then_some((spec, guards));
-    Plan { steps: draft.steps, status, busy, asked, addresses }
+    let (asked, paused) = if spec.paused { (None, Some(spec)) } else { (Some((spec, guards)), None) };
+    Plan { steps: draft.steps, status, busy, asked, addresses, paused }
 }
 
 /// The image from which members are made if the resource names none. It was written down at birth; if that Secret is
@@ -274,5 +285,5 @@ fn is_unborn(observed: &Observed) -> bool {
 /// Where the resource cannot be read, nothing is done, and the status says why.
 fn unreadable(observed: &Observed, problems: &[SpecProblem], now: Timestamp) -> Plan {
     let status = status::refusal(&observed.cluster, problems, now);
-    Plan { steps: Vec::new(), status, busy: false, asked: None, addresses: None }
+    Plan { steps: Vec::new(), status, busy: false, asked: None, addresses: None, paused: None }
 }

@@ -4,11 +4,12 @@
 
 mod world;
 
+use k8s_openapi::api::core::v1::Service;
 use k8s_openapi::jiff::SignedDuration;
 use ringmaster_plan::buckets::{WantedBucket, password_of, plan_buckets, service, status};
 use ringmaster_plan::crd::CacheBucket;
-use ringmaster_plan::{Bytes, NewMember, Observed, Spec, Timestamp, build};
-use ringmaster_ring::{Bucket, BucketUse, FeatureLevel, Generation, MemberId, RingEpoch, ShardId};
+use ringmaster_plan::{NewMember, Observed, Spec, Timestamp, build};
+use ringmaster_ring::{Bucket, BucketUse, FeatureLevel, Generation, MemberId, MemberStatus, RingEpoch, ShardId};
 use world::World;
 
 const NODES: [(&str, &str); 3] = [("node1", "zone-1"), ("node2", "zone-2"), ("node3", "zone-3")];
@@ -23,6 +24,7 @@ fn world(more: &str) -> World {
 
 struct Bed {
     observed: Observed,
+    services: Vec<Service>,
     now: Timestamp,
 }
 
@@ -31,7 +33,7 @@ fn bed(more: &str) -> Bed {
     world.settle(60);
     let mut observed = world.observed();
     observed.ring.as_mut().unwrap().feature_level = FeatureLevel::SUPPORTED;
-    Bed { observed, now: world.now }
+    Bed { observed, services: Vec::new(), now: world.now }
 }
 
 fn wanted(name: &str, spec: &str) -> WantedBucket {
@@ -43,12 +45,12 @@ fn wanted(name: &str, spec: &str) -> WantedBucket {
 impl Bed {
     /// Has the ring take what is planned. Returns the state of each bucket then, and whether it is ready.
     fn follow(&mut self, wanted: &[WantedBucket]) -> Vec<String> {
-        if let Some(change) = plan_buckets(&self.observed, wanted, self.now).change {
+        if let Some(change) = plan_buckets(&self.observed, wanted, &self.services, self.now).change {
             let ring = self.observed.ring.take().unwrap().apply(&change).unwrap();
             self.observed.statuses.values_mut().for_each(|status| status.ring_epoch = Some(ring.epoch));
             self.observed.ring = Some(ring);
         }
-        let verdicts = plan_buckets(&self.observed, wanted, self.now).verdicts;
+        let verdicts = plan_buckets(&self.observed, wanted, &self.services, self.now).verdicts;
         let statuses =
             wanted.iter().zip(&verdicts).map(|(bucket, verdict)| status(&bucket.resource, verdict, None, self.now));
         statuses.map(|status| format!("{} {}", status.conditions[0].status, status.state)).collect()
@@ -67,7 +69,7 @@ fn a_bucket_comes_with_its_limits_and_a_service_and_nothing_changes_afterwards()
         wanted("shop", "memory: 100Mi, requestsPerSecond: 50, ttl: {default: 1h30m, max: 24h}, memcached: Open"),
     ];
     assert_eq!(bed.follow(&all), ["True Served"; 2]);
-    assert_eq!(plan_buckets(&bed.observed, &all, bed.now).change, None);
+    assert_eq!(plan_buckets(&bed.observed, &all, &[], bed.now).change, None);
     let shop = bed.bucket("shop");
     let limits = (shop.memory_bytes, shop.requests_per_s, shop.ttl_default_ms, shop.ttl_max_ms);
     assert_eq!(limits, (100 << 20, Some(50), Some(5_400_000), Some(86_400_000)));
@@ -168,6 +170,77 @@ fn a_database_is_given_again_last_and_only_once_all_copies_are_rid_of_its_keys()
     bed.observed.statuses.get_mut(&member).unwrap().ring_epoch = Some(epoch);
     assert_eq!(bed.follow(&all)[199..], ["True Served", "False TooManyBuckets"]);
     assert_eq!(bed.bucket("b199").db, 16);
+}
+
+#[test]
+fn no_database_is_given_again_while_a_disk_may_hold_its_keys() {
+    let mut bed = bed(&format!("{CLOSED}, storage: {{type: Volume}}"));
+    let all: Vec<WantedBucket> = (0..201).map(|n| wanted(&format!("b{n:03}"), "memory: 1Mi")).collect();
+    bed.follow(&all[..200]);
+    let shard = bed.observed.ring.as_mut().unwrap().shards.values_mut().next().unwrap();
+    let replica = *shard.in_sync.keys().find(|member| **member != shard.primary.member).unwrap();
+    shard.in_sync.remove(&replica);
+    let status = bed.observed.statuses.remove(&replica).unwrap();
+    bed.follow(&all[1..200]);
+    assert_eq!(bed.follow(&all[1..])[199], "False Pending");
+    let ring_epoch = bed.observed.ring.as_ref().map(|ring| ring.epoch);
+    bed.observed.statuses.insert(replica, MemberStatus { ring_epoch, ..status });
+    assert_eq!(bed.follow(&all[1..])[199], "True Served");
+}
+
+#[test]
+fn in_a_new_ring_no_service_leads_into_another_bucket() {
+    let mut bed = bed(CLOSED);
+    let all = ["a", "b", "c", "d"].map(|name| wanted(name, if name == "c" { "" } else { "memcached: Open" }));
+    bed.follow(&all);
+    // The Service of a is still there after its bucket was deleted.
+    let of = |it: &WantedBucket| {
+        service(&it.resource, &bed.observed.cluster, bed.bucket(it.resource.metadata.name.as_ref().unwrap()))
+    };
+    bed.services = all.iter().map(of).collect();
+    bed.observed.ring.as_mut().unwrap().buckets = Default::default();
+    bed.follow(&[all[1].clone(), all[3].clone(), wanted("e", ""), wanted("f", "")]);
+    assert_eq!(["b", "d", "e", "f"].map(|name| bed.bucket(name).db), [17, 19, 18, 20]);
+}
+
+#[test]
+fn nobody_gets_in_without_a_password_while_there_are_buckets() {
+    let open = "{users: [{name: default, rules: 'nopass ~* +@all'}]}";
+    for closed in [CLOSED, "auth: {users: [{name: default, rules: 'off'}]}"] {
+        for opened in ["{}", open] {
+            let mut world = world(closed);
+            world.surroundings.passwords_of_users = Some(Default::default());
+            world.settle(60);
+            let mut bed = Bed { observed: world.observed(), services: Vec::new(), now: world.now };
+            assert_eq!(bed.follow(&[wanted("shop", "")]), ["True Served"]);
+            world.ring = bed.observed.ring;
+            let guards = |world: &World| {
+                let ring = world.ring.as_ref().unwrap();
+                (ring.users.clone(), ring.members.keys().copied().collect::<Vec<_>>())
+            };
+            let before = guards(&world);
+            world.cluster.spec.auth = serde_yaml::from_str(opened).unwrap();
+            assert_eq!(world.settle(10).status.state, "BucketsNeedPassword");
+            assert_eq!(guards(&world), before);
+            world.ring.as_mut().unwrap().buckets = Default::default();
+            assert_ne!(world.turn(|| true).status.state, "BucketsNeedPassword");
+            assert_ne!(guards(&world), before);
+        }
+    }
+}
+
+#[test]
+fn a_pause_holds_up_everything_but_passwords() {
+    let mut bed = bed(CLOSED);
+    bed.follow(&[wanted("blog", ""), wanted("shop", "")]);
+    bed.observed.cluster.spec.maintenance.paused = true;
+    let second = password_of(b"second").unwrap();
+    let shop = WantedBucket { password: Ok(second.clone()), ..wanted("shop", "memory: 1Mi") };
+    assert_eq!(bed.follow(&[shop]), ["True Paused"]);
+    assert_eq!(
+        (&bed.bucket("shop").password, bed.bucket("shop").memory_bytes),
+        (&second, bed.bucket("blog").memory_bytes)
+    );
 }
 
 #[test]

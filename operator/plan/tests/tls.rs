@@ -100,6 +100,48 @@ fn a_certificate_that_clients_would_refuse_replaces_no_member() {
     assert_eq!(in_ring(&world), TlsUse::Optional);
 }
 
+#[test]
+fn a_roll_keeps_the_last_good_certificate_and_a_drain_goes_on() {
+    let mut world = settled();
+    ask(&mut world, Some(TlsMode::Required));
+    world.settle(400);
+    let before = members(&world);
+    let (reason, message) = ("CertificateMismatched".to_owned(), "it is wrong".to_owned());
+    world.surroundings.certificate = Some(CertificateProblem { reason, message, is_tolerable: false });
+    world.cluster.spec.threads = 2;
+    (0..50).for_each(|_| drop(world.turn(|| true)));
+    assert_eq!(members(&world), before);
+    let node = world.node_of(before[0]).unwrap().to_owned();
+    world.nodes.get_mut(&node).unwrap().unschedulable = true;
+    (0..200).for_each(|_| drop(world.turn(|| true)));
+    assert_eq!(members(&world)[..2], before[1..]);
+    world.nodes.get_mut(&node).unwrap().unschedulable = false;
+    world.surroundings.certificate = None;
+    world.settle(600);
+    assert!(members(&world).iter().all(|id| !before.contains(id)));
+}
+
+#[test]
+fn no_client_is_sent_to_a_member_whose_name_dns_may_still_deny() {
+    let mut world = settled();
+    ask(&mut world, Some(TlsMode::Required));
+    world.settle(400);
+    let before = members(&world);
+    (world.cluster.spec.threads, world.cluster.spec.maintenance.max_surge) = (2, 3);
+    for shards in [1, 2] {
+        world.cluster.spec.shards = shards;
+        for _ in 0..300 {
+            world.turn(|| true);
+            let shards = world.ring.as_ref().unwrap().shards.values().filter(|shard| !shard.slots.is_empty());
+            for primary in shards.map(|shard| shard.primary.member).filter(|id| !before.contains(id)) {
+                let ready_since = world.workloads[&primary].pod.as_ref().unwrap().ready_since.unwrap();
+                assert!(world.now.duration_since(ready_since).as_secs() > 30, "member {primary}");
+            }
+        }
+        assert_eq!(progressing(&world), "Settled");
+    }
+}
+
 /// Older members drop the setting when they read the ring. Whoever wanted it all the same would change the ring at each look.
 #[test]
 fn what_older_members_do_not_know_is_not_asked_of_the_ring_again_and_again() {

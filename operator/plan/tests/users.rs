@@ -86,6 +86,19 @@ fn a_password_is_exchanged_in_its_secret_and_replaces_nobody() {
 }
 
 #[test]
+fn a_pause_holds_up_no_withdrawal_of_a_password() {
+    let mut world = settled("");
+    ask(&mut world, &format!("auth: {{users: [{SHOP}, {NOBODY_ELSE}]}}"));
+    hold(&mut world, Ok("old\nnew"));
+    world.settle(10);
+    (world.cluster.spec.maintenance.paused, world.cluster.spec.threads) = (true, 2);
+    hold(&mut world, Ok("new"));
+    let plan = world.turn(|| true);
+    assert_eq!((plan.steps.len(), plan.spec().is_some(), plan.asked), (1, true, None));
+    assert_eq!(users(&world)[1].1, format!("on ~shop:* +@read {NEW}"));
+}
+
+#[test]
 fn a_secret_that_is_missing_is_named_and_locks_nobody_out() {
     let mut world = settled("");
     ask(&mut world, &format!("auth: {{users: [{SHOP}, {NOBODY_ELSE}]}}"));
@@ -160,7 +173,8 @@ fn no_member_is_open_while_the_password_of_everybody_moves() {
     assert_eq!(users(&world), [("default", "on off")]);
     let before = members(&world);
     ask(&mut world, "auth: {passwordSecret: {name: everybody}}");
-    while ring(&world).members.iter().any(|(id, member)| member.is_active() && before.contains(id)) {
+    // Retired members take clients in, too.
+    while world.observed().statuses.keys().any(|id| before.contains(id)) {
         assert_eq!(users(&world), [("default", "on off")], "a member without the file would ask for no password");
         world.turn(|| true);
     }

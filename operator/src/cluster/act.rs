@@ -69,6 +69,8 @@ pub(super) async fn act(
             outcome.changed |= guards::remove(client, uid, &name, &handles.services, &mut refusals).await;
         }
         outcome.changed |= guards::keep(client, uid, &budgets, &handles.budgets, &mut refusals).await;
+    }
+    if let (Some(spec), None) = (plan.spec(), &cluster.metadata.deletion_timestamp) {
         let actor = Actor { context, observed, handles, spec };
         let mut ring_answers = true;
         let mut taken = Vec::new();

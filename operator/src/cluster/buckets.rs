@@ -112,7 +112,8 @@ async fn try_to_follow(
     let resources = list(context, &cluster.namespace().unwrap_or_default(), &cluster.name_any(), ring_has_some).await?;
     let read = futures::stream::iter(resources).map(|resource| with_password(context, cluster, resource));
     let wanted: Vec<WantedBucket> = read.buffered(READ_AT_A_TIME).collect().await;
-    let BucketsPlan { change, verdicts } = plan_buckets(observed, &wanted, Timestamp::now());
+    let services = services(&context.client, observed, &wanted).await?;
+    let BucketsPlan { change, verdicts } = plan_buckets(observed, &wanted, &services, Timestamp::now());
     if let (Some(change), Some(token), Some(endpoint)) =
         (change, &handles.token, way_to_ring(&observed.statuses, &handles.endpoints))
     {
@@ -161,6 +162,20 @@ async fn list(
     listed
 }
 
+/// The Services of the buckets in the namespace, if a bucket may be given a database.
+async fn services(client: &Client, observed: &Observed, wanted: &[WantedBucket]) -> Result<Vec<Service>, ClusterError> {
+    let Some(ring) = &observed.ring else { return Ok(Vec::new()) };
+    let is_in_ring = |bucket: &WantedBucket| {
+        let known = ring.buckets.buckets.get(&bucket.resource.name_any());
+        known.is_some_and(|known| Some(&known.uid) == bucket.resource.metadata.uid.as_ref())
+    };
+    if wanted.iter().all(is_in_ring) {
+        return Ok(Vec::new());
+    }
+    let api: Api<Service> = Api::namespaced(client.clone(), &observed.cluster.namespace().unwrap_or_default());
+    Ok(within("list services", api.list(&ListParams::default().labels(buckets::LABEL_SELECTOR))).await?.items)
+}
+
 async fn with_password(context: &Context, cluster: &CacheCluster, resource: CacheBucket) -> WantedBucket {
     if let Some(look) = context.buckets.look_at(&resource) {
         return WantedBucket { resource, password: Ok(look.password) };
@@ -178,9 +193,11 @@ async fn with_password(context: &Context, cluster: &CacheCluster, resource: Cach
 async fn password(client: &Client, cluster: &CacheCluster, bucket: &CacheBucket) -> Result<BucketPassword, Blocker> {
     let api: Api<Secret> = Api::namespaced(client.clone(), &bucket.namespace().unwrap_or_default());
     let name = bucket.name_any();
+    // Deleting the Secret of a bucket that is in use withdraws its password, which no pause holds up.
+    let is_in_use = bucket.status.as_ref().is_some_and(|status| status.binding.is_some());
     let secret = match within("get secret", api.get_opt(&name)).await.map_err(|error| refusal(&error))? {
         Some(secret) => secret,
-        None if cluster.spec.maintenance.paused => {
+        None if cluster.spec.maintenance.paused && !is_in_use => {
             return Err(Blocker {
                 reason: "Paused".to_owned(),
                 message: "the cluster's maintenance.paused is set".to_owned(),

@@ -33,6 +33,8 @@ struct Told {
     /// Type, reason, and whether it is True.
     conditions: Vec<(String, String, bool)>,
     data_lost: Option<Timestamp>,
+    /// `Degraded` has one reason, and another problem may come first.
+    has_wrong_certificate: bool,
     /// How many replacements ended, by reason and outcome.
     replacements: BTreeMap<(String, Outcome), u64>,
     replacement_seconds: Histogram,
@@ -53,6 +55,7 @@ impl Default for Told {
             numbers: [0; 8],
             conditions: Vec::new(),
             data_lost: None,
+            has_wrong_certificate: false,
             replacements: ends.collect(),
             replacement_seconds: Histogram::new(REPLACEMENT_BUCKETS_S),
         }
@@ -76,6 +79,8 @@ impl Clusters {
     pub(crate) fn note_look(&self, observed: &Observed, status: &CacheClusterStatus, now: Timestamp) {
         self.note(&observed.cluster, status, now);
         self.count_replacements(observed, status, now);
+        self.lock().entry(key(&observed.cluster)).or_default().has_wrong_certificate =
+            observed.surroundings.certificate.is_some();
     }
 
     /// Notes a status. The cluster still has the one before.
@@ -174,6 +179,12 @@ impl Collector for Clusters {
                 let labels = [namespace, cluster, ("type", kind.as_str()), ("reason", reason.as_str())];
                 family.encode_family(&labels)?.encode_gauge(&i64::from(*holds))?;
             }
+        }
+        let (name, help) =
+            ("cachecluster_certificate_wrong", "1 while something is wrong with the Secret of tls.secretName");
+        let mut family = encoder.encode_descriptor(name, help, None, MetricType::Gauge)?;
+        for (labels, told) in labelled() {
+            family.encode_family(&labels)?.encode_gauge(&i64::from(told.has_wrong_certificate))?;
         }
         let (name, help) = ("cachecluster_data_lost_timestamp_seconds", "When a shard last lost all of its copies");
         let mut family = encoder.encode_descriptor(name, help, None, MetricType::Gauge)?;

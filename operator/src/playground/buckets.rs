@@ -49,7 +49,7 @@ impl PlayedBuckets {
         port: Option<u16>,
         now: Timestamp,
     ) -> (Option<Command>, Vec<String>) {
-        let BucketsPlan { change, verdicts } = plan_buckets(observed, &self.wanted, now);
+        let BucketsPlan { change, verdicts } = plan_buckets(observed, &self.wanted, &[], now);
         let mut news = Vec::new();
         for (((bucket, verdict), drawn), said) in self.wanted.iter().zip(verdicts).zip(&self.drawn).zip(&mut self.said)
         {

@@ -144,6 +144,7 @@ impl World {
             ring: self.ring.clone(),
             addresses: BTreeMap::new(),
             surroundings: Surroundings {
+                is_one_machine: true,
                 certificate: self
                     .kubelet
                     .certificate_files()

@@ -5,12 +5,14 @@ use k8s_openapi::api::core::v1::{Secret, Service, ServicePort, ServiceSpec};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use kube::{Resource, ResourceExt};
-use ringmaster_ring::{Bucket, MEMCACHED_PORT};
+use ringmaster_ring::{BUCKET_DATABASES, Bucket, MEMCACHED_PORT};
 
 use crate::crd::{CacheBucket, CacheCluster, TlsMode};
 use crate::names;
 
 pub const KEY_OF_PASSWORD: &str = "password";
+/// Finds the objects of buckets.
+pub const LABEL_SELECTOR: &str = "app.kubernetes.io/name=ringmaster,app.kubernetes.io/component=bucket";
 
 /// It leads to ports at which any member answers for any key. They are named by their numbers, since a bucket replaces no member.
 #[must_use]
@@ -31,6 +33,17 @@ pub fn service(resource: &CacheBucket, cluster: &CacheCluster, bucket: &Bucket) 
     });
     let spec = ServiceSpec { selector: Some(selector), ports: Some(ports.to_vec()), ..ServiceSpec::default() };
     Service { metadata: owned(resource), spec: Some(spec), ..Service::default() }
+}
+
+/// The database of this cluster into which a Service leads without a password.
+pub(super) fn open_database(service: &Service, cluster: &CacheCluster) -> Option<u8> {
+    let spec = service.spec.as_ref()?;
+    if spec.selector.as_ref()?.get(names::LABEL_CLUSTER) != cluster.metadata.uid.as_ref() {
+        return None;
+    }
+    let port = spec.ports.as_ref()?.iter().find(|port| port.port == i32::from(MEMCACHED_PORT))?;
+    let Some(IntOrString::Int(target)) = port.target_port else { return None };
+    u8::try_from(target.saturating_sub(MEMCACHED_PORT.into())).ok().filter(|db| BUCKET_DATABASES.contains(db))
 }
 
 /// With the entries that the Service Binding specification names. The password needs no escapes in a URI.

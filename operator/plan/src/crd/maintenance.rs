@@ -35,7 +35,7 @@ pub struct Maintenance {
     #[serde(skip_serializing_if = "is_default_canary")]
     pub canary_seconds: i32,
     /// With `true` the operator leaves everything as it is: no member is added, replaced or removed, also where somebody drains its
-    /// node. The members go on by themselves, with failovers, too. Default: false.
+    /// node. The members go on by themselves, with failovers, too. Users and passwords still follow. Default: false.
     #[serde(skip_serializing_if = "is_false")]
     pub paused: bool,
     /// When members may be replaced that nobody waits for, as after a change of the specification. Drains and the repair of lost

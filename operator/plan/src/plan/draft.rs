@@ -159,9 +159,9 @@ impl Draft {
         self.warnings.push(Blocker { reason: reason.to_owned(), message: message.into() });
     }
 
-    /// Leaves everything as it is. What the next plan would be told of steps that are not taken is dropped with them.
+    /// Leaves everything as it is but the users: a password that has leaked cannot wait. What the next plan would be told of steps that are not taken is dropped with them.
     pub(super) fn pause(&mut self) {
-        self.steps.clear();
+        self.steps.retain(|note| matches!(note.step, Step::Propose(Command::Users(_))));
         self.doing.clear();
         self.sought_in_vain.clear();
         self.failed_templates.clear();

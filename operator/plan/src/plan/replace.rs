@@ -197,7 +197,7 @@ pub(super) fn begin(view: &View<'_>, ring: &Ring, draft: &mut Draft) {
         let needs_canary = view.trust == Trust::Untried && reasons::pace(reason) == Pace::InTurn;
         let begins = if is_outdated && memory::is_exceeded(view, member.shard, draft) {
             Err("less data".to_owned())
-        } else if is_outdated && tls::would_lose_by_it(view, id, member) {
+        } else if reasons::pace(reason) == Pace::InTurn && tls::is_unusable(view) {
             Err("a certificate that clients accept".to_owned())
         } else if needs_canary && let Some(waiting_for) = canary::holds_up(view, ring, member.shard, has_canary) {
             Err(waiting_for)

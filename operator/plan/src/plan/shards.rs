@@ -178,6 +178,10 @@ fn begin_moves(view: &View<'_>, ring: &Ring, balance: &Balance<'_>, room: &Room,
             draft.doing.push(format!("waiting for shard {} to have all of its copies in sync", moved.to));
             continue;
         }
+        if target.is_some_and(|to| to.slots.is_empty() && super::tls::is_name_in_doubt(view, to.primary.member)) {
+            draft.doing.push(format!("waiting for DNS to know the primary of shard {}", moved.to));
+            continue;
+        }
         if let Some(member) = super::disks::holds_up_move(view, ring, moved.to) {
             draft.doing.push(format!("waiting for the disk of {} to work", view.name(member)));
             continue;

@@ -6,9 +6,11 @@ use ringmaster_ring::{Holder, Member, MemberId, Ring, TlsUse};
 
 use super::draft::Draft;
 use super::view::View;
-use crate::Spec;
 use crate::crd::{CacheCluster, CacheClusterSpec, Tls, TlsMode};
 use crate::observed::Observed;
+
+/// DNS has a member's name about when its pod is ready, and CoreDNS keeps an earlier "no such name" for 30 s.
+const NAME_FOUND_AFTER_S: i64 = 35;
 
 /// The resource as it is in force. TLS that was taken out of it stays until no client uses it. Once members without a certificate are made, it goes,
 /// whoever comes.
@@ -59,11 +61,19 @@ pub(super) fn allowed(view: &View<'_>, ring: &Ring, wanted: TlsUse) -> TlsUse {
     }
 }
 
-/// Whether a member has a better certificate than a new one would get, or needs none: then it stays until the Secret is mended.
-pub(super) fn would_lose_by_it(view: &View<'_>, id: MemberId, member: &Member) -> bool {
-    let secret = |spec: &Spec| spec.tls.as_ref().map(|tls| tls.secret_name.clone());
-    let is_bad = view.certificate_problem().is_some_and(|problem| !problem.is_tolerable);
-    is_bad && view.made_from(id, &member.template).is_none_or(|former| secret(&former) != secret(view.spec))
+/// Whether clients would refuse what a new member finds in the Secret. Members that run may hold the last good certificate, which is nowhere else:
+/// they stay until the Secret is mended.
+pub(super) fn is_unusable(view: &View<'_>) -> bool {
+    view.certificate_problem().is_some_and(|problem| !problem.is_tolerable)
+}
+
+/// Whether clients over TLS may fail to find a member by its name. They may have asked for it before DNS had it.
+pub(super) fn is_name_in_doubt(view: &View<'_>, member: MemberId) -> bool {
+    let are_names_told = view.spec.cluster_mode && view.ring.is_some_and(|ring| ring.settings.tls != TlsUse::Off);
+    let ready_since = view.pod(member).and_then(|pod| pod.ready_since);
+    are_names_told
+        && !view.observed.surroundings.is_one_machine
+        && ready_since.is_none_or(|since| view.seconds_since(since) < NAME_FOUND_AFTER_S)
 }
 
 /// Says what keeps TLS as it is.
@@ -72,7 +82,7 @@ pub(super) fn tell(view: &View<'_>, draft: &mut Draft) {
         let connections: u64 = view.observed.statuses.values().map(|status| status.clients_over_tls).sum();
         let users = match connections {
             0 => "a member does not say whether clients use it".to_owned(),
-            _ => format!("{connections} connections use it"),
+            _ => format!("{connections} connections use it, or did within maintenance.lingerSeconds"),
         };
         draft.block(
             "ClientsUseTLS",

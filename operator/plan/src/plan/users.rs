@@ -2,11 +2,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use ringmaster_ring::{Author, Command, Feature, Ring, RingUser, UserRules, UsersChange};
+use ringmaster_ring::{Author, Command, Feature, Member, MemberId, Ring, RingUser, UserRules, UsersChange};
 
 use super::draft::Draft;
 use super::view::View;
 use crate::Spec;
+use crate::buckets::needs_no_password;
 use crate::crd::{CacheClusterSpec, PASSWORDS_MAX, SecretKey, User};
 use crate::observed::{Observed, PasswordDigests, PasswordProblem};
 
@@ -17,10 +18,12 @@ const DEFAULT: &str = "default";
 type Passwords = BTreeMap<String, Result<PasswordDigests, PasswordProblem>>;
 
 /// The specification as it is in force. While the resource moves `default` from `auth.passwordSecret` into its list, members are made with the file of
-/// the password until the ring has the user: without either, they would ask nobody for one.
+/// the password until the ring has the user: without either, they would ask nobody for one. They are also made with it while the
+/// ring has buckets.
 pub(super) fn in_force(observed: &Observed, spec: Spec) -> Spec {
     let has_default = |ring: &Ring| of_resource(ring, DEFAULT).is_some();
-    if spec.users.is_empty() || spec.password.is_some() || observed.ring.as_ref().is_some_and(has_default) {
+    let is_needed = !spec.users.is_empty() || observed.ring.as_ref().is_some_and(|ring| !ring.buckets.is_empty());
+    if !is_needed || spec.password.is_some() || observed.ring.as_ref().is_some_and(has_default) {
         return spec;
     }
     let mut recipes = observed.workloads.values().rev().filter_map(|workload| workload.set.as_ref()?.recipe.as_ref());
@@ -33,6 +36,27 @@ pub(super) fn in_force(observed: &Observed, spec: Spec) -> Spec {
 
 fn of_resource<'a>(ring: &'a Ring, name: &str) -> Option<&'a RingUser> {
     ring.users.users.get(name).filter(|user| user.author == Author::Resource)
+}
+
+/// Whether `default` stays closed against the resource: whoever came in could watch and flush all buckets.
+fn is_kept_for_buckets(view: &View<'_>, ring: &Ring) -> bool {
+    let auth = &view.observed.cluster.spec.auth;
+    let listed = auth.users.iter().find(|user| user.name == DEFAULT);
+    let opens =
+        auth.of_default().is_none() && listed.is_none_or(|user| needs_no_password(&format!("on {}", user.rules)));
+    let is_closed =
+        of_resource(ring, DEFAULT).map_or(view.spec.password.is_some(), |user| !needs_no_password(&user.rules.0));
+    !ring.buckets.is_empty() && opens && is_closed
+}
+
+/// Says what keeps the password of `default`.
+pub(super) fn tell(view: &View<'_>, draft: &mut Draft) {
+    if view.ring.is_some_and(|ring| is_kept_for_buckets(view, ring)) {
+        draft.block(
+            "BucketsNeedPassword",
+            "auth would let clients in without a password, who could watch and flush all buckets: the user default stays as it was until the cluster has no bucket",
+        );
+    }
 }
 
 pub(super) fn follow(view: &View<'_>, ring: &Ring, draft: &mut Draft) {
@@ -123,10 +147,16 @@ fn wanted(view: &View<'_>, ring: &Ring, passwords: &Passwords) -> BTreeMap<Strin
     });
     // The ring would refuse the whole change.
     let mut wanted: BTreeMap<_, _> = rules.filter(|(name, _)| !ring.buckets.buckets.contains_key(name)).collect();
-    // A member that was made without the file of `auth.passwordSecret` would ask for no password at all.
-    let lacks_file = ring.members.values().any(|member| member.is_active() && view.is_outdated(member));
-    if let Some(user) = of_resource(ring, DEFAULT).filter(|_| view.spec.password.is_some() && lacks_file) {
-        wanted.insert(DEFAULT.to_owned(), user.rules.clone());
+    // A member that was made without the file of `auth.passwordSecret` would ask for no password at all. A retired one still takes clients in.
+    let may_run = |id: MemberId| view.status(id).is_some() || view.pod(id).is_some() && !view.stands_on_lost_node(id);
+    let lacks_file =
+        |(id, member): (&MemberId, &Member)| view.is_outdated(member) && (member.is_active() || may_run(*id));
+    let former = of_resource(ring, DEFAULT).map(|user| (DEFAULT.to_owned(), user.rules.clone()));
+    if is_kept_for_buckets(view, ring) {
+        wanted.remove(DEFAULT);
+        wanted.extend(former);
+    } else if view.spec.password.is_some() && ring.members.iter().any(lacks_file) {
+        wanted.extend(former);
     }
     wanted
 }

@@ -114,3 +114,28 @@ async fn objects_of_others_that_have_the_name_of_a_bucket_are_left_alone() {
         assert_eq!((api.object(path), &api.object(BUCKET)["status"]["message"]), (theirs, &json!(said)));
     }
 }
+
+#[tokio::test]
+async fn no_database_is_given_while_nobody_knows_where_services_lead() {
+    let (api, context) = bed().await;
+    let (mut observed, handles) = with_bucket_in_ring(&api, &context).await;
+    observed.ring.as_mut().unwrap().buckets = Default::default();
+    api.refuse(Method::GET, "services");
+    let mut outcome = ActOutcome::default();
+    buckets::follow(&context, &observed, &handles, &mut outcome).await;
+    assert!(outcome.failed.is_some() && !outcome.changed);
+}
+
+#[tokio::test]
+async fn a_deleted_secret_is_made_anew_in_a_pause() {
+    let (api, context) = bed().await;
+    let mut seen = with_bucket_in_ring(&api, &context).await;
+    follow(&context, &seen).await;
+    let first = password(&api);
+    seen.0.cluster.spec.maintenance.paused = true;
+    let secrets = kube::Api::<k8s_openapi::api::core::v1::Secret>::namespaced(context.client.clone(), "shop");
+    secrets.delete("cart", &Default::default()).await.unwrap();
+    api.change(BUCKET, |bucket| bucket["metadata"]["annotations"] = json!({"exchanged": "1"}));
+    follow(&context, &seen).await;
+    assert_ne!(password(&api), first);
+}

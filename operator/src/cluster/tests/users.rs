@@ -70,3 +70,14 @@ async fn no_object_and_no_event_tells_a_password_and_wrong_rules_are_named() {
         assert!(!told.contains(PASSWORD) && !told.contains(DIGEST), "{}: {told}", change.path);
     }
 }
+
+#[tokio::test]
+async fn prometheus_is_told_of_a_wrong_certificate() {
+    let (api, context) = bed().await;
+    for (tls, wrong) in [(json!({"secretName": "missing"}), 1), (json!(null), 0)] {
+        api.change(CLUSTER, |cluster| cluster["spec"]["tls"] = tls.clone());
+        look(&context).await;
+        let series = format!("cachecluster_certificate_wrong{{namespace=\"shop\",cachecluster=\"sessions\"}} {wrong}");
+        assert!(context.metrics.text().unwrap().contains(&series), "{series}");
+    }
+}

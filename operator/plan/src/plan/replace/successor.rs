@@ -6,8 +6,8 @@
 
 use ringmaster_ring::{MemberId, Ring, Shard, ShardId};
 
-use crate::plan::reasons;
 use crate::plan::view::{View, replaced_by};
+use crate::plan::{reasons, tls};
 
 /// Clients that read the topology every 10 s, as the guide advises, know a member after this time. A whole minute would hold up each drain.
 const KNOWN_AFTER_S: i64 = 12;
@@ -52,9 +52,10 @@ pub(super) fn of_primary(view: &View<'_>, ring: &Ring, id: ShardId, shard: &Shar
     Successor::BecomesKnown(next.unwrap_or(spare))
 }
 
-/// Whether clients have had the time to hear of a member.
+/// Whether clients have had the time to hear of a member, and can find it.
 pub(super) fn is_known(view: &View<'_>, member: MemberId) -> bool {
-    view.pod(member).and_then(|pod| pod.ready_since).is_some_and(|since| view.seconds_since(since) >= KNOWN_AFTER_S)
+    let ready_since = view.pod(member).and_then(|pod| pod.ready_since);
+    ready_since.is_some_and(|since| view.seconds_since(since) >= KNOWN_AFTER_S) && !tls::is_name_in_doubt(view, member)
 }
 
 /// Whether the process of the primary was asked to end and may be killed soon.
