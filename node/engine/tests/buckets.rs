@@ -4,11 +4,11 @@
 mod common;
 
 use common::writes::command;
-use common::{NOW, always, engine, engine_seeded, replicate, run_in, walk_into};
+use common::{ALL_SLOTS, NOW, always, engine, engine_seeded, replicate, run_in, walk_into};
 use proptest::prelude::*;
 use proptest::test_runner::{Config, RngAlgorithm, TestRng, TestRunner};
 use ringmaster_engine::{BucketLimits, Ctx, Engine, Eviction, Protocol, Queued, ReplyBuf, UnixMs, lookup};
-use ringmaster_ring::{BucketUse, Slot};
+use ringmaster_ring::{BucketUse, RingEpoch, Slot, SlotRange};
 
 const SHOP: u8 = 16;
 const BLOG: u8 = 215;
@@ -136,6 +136,108 @@ fn no_request_grows_a_bucket_far_beyond_its_memory() {
     let ctx = Ctx { now: NOW, db: SHOP, touches: true, permit: &always };
     engine.execute_transaction(&queued, &[], &ctx, &mut |_, _| None, &mut ReplyBuf::new(Protocol::Resp2));
     assert!((10_000..=30_000).contains(&engine.bucket_use(SHOP).bytes), "{:?}", engine.bucket_use(SHOP));
+}
+
+const TOO_LARGE: &str = "(error) OOM the request is larger than the bucket's memory in this shard";
+
+#[test]
+fn a_short_request_stores_no_result_that_is_larger_than_the_bucket() {
+    let engine = with_buckets(BucketLimits { bytes_max: 10_000, ..ROOMY });
+    run_in(&engine, SHOP, &format!("SET {{a}}v {}", "x".repeat(3_000)), NOW);
+    run_in(&engine, SHOP, &format!("RPUSH {{a}}l {}", "v ".repeat(400)), NOW);
+    // Names of fields stand once in the dump of a stream.
+    (0..100).for_each(|_| _ = run_in(&engine, BLOG, &format!("XADD s * {} v", "f".repeat(500)), NOW));
+    let dump = run_in(&engine, BLOG, "DUMP s", NOW).replace("\\'", "'");
+    assert_eq!(run_in(&engine, BLOG, &format!("RESTORE t 0 {dump}"), NOW), "OK");
+    let before = engine.bucket_use(SHOP);
+    for line in [
+        "SORT {a}l BY nosort LIMIT 0 10 GET {a}* STORE {a}x",
+        "SORT {a}l BY {a}* ALPHA",
+        &format!("RESTORE t 0 {dump}"),
+        &format!("RPUSH l {}", "\"\" ".repeat(10_000)),
+    ] {
+        assert_eq!(run_in(&engine, SHOP, line, NOW), TOO_LARGE, "{line:.40}");
+    }
+    assert_eq!(engine.bucket_use(SHOP), before);
+    assert_eq!(run_in(&engine, SHOP, "SORT {a}l BY nosort LIMIT 0 1 GET {a}* STORE {a}x", NOW), "1");
+}
+
+#[test]
+fn long_names_of_a_group_make_no_record_of_many_times_the_bucket() {
+    let engine = with_buckets(BucketLimits { bytes_max: 200_000, ..ROOMY });
+    let run = |line: &str| run_in(&engine, SHOP, &line.replace('%', &"g".repeat(20_000)), NOW);
+    (1..=100).for_each(|id| _ = run(&format!("XADD {{a}}s {id} f v")));
+    assert_eq!(run("XGROUP CREATE {a}s % 0"), "OK");
+    assert_eq!(run("XREADGROUP GROUP % c STREAMS {a}s >"), TOO_LARGE);
+    (0..4).for_each(|_| assert!(run("XREADGROUP GROUP % c COUNT 25 STREAMS {a}s >").starts_with('[')));
+    let ids = (1..=100).map(|id| format!("{id} ")).collect::<String>();
+    for line in [
+        "XREADGROUP GROUP % c COUNT 30 STREAMS {a}s {a}s 0 0",
+        "XAUTOCLAIM {a}s % d 0 0",
+        &format!("XCLAIM {{a}}s % d 0 {ids}"),
+        &format!("XACK {{a}}s % {ids}"),
+        "COPY {a}s {a}t",
+    ] {
+        assert_eq!(run(line), TOO_LARGE, "{line:.40}");
+    }
+}
+
+#[test]
+fn no_live_key_is_evicted_for_the_leftovers_of_slots_that_have_moved() {
+    let engine = with_buckets(ROOMY);
+    fill(&engine, SHOP, 0..1_000);
+    let share = |bytes_max| engine.set_buckets(&[(SHOP, BucketLimits { bytes_max, ..ROOMY })].into());
+    let (bytes, left) = (engine.bucket_use(SHOP).bytes, [SlotRange::new(4_000, 16_383).unwrap()]);
+    let stay = SlotRange::difference(&ALL_SLOTS, &left);
+    let write = || {
+        engine.evict_in_buckets(NOW, 1_000, &always);
+        assert_eq!(run_in(&engine, SHOP, "SET b v", NOW), "OK");
+    };
+    engine.slots().set(RingEpoch(1), &stay, &left);
+    share(bytes / 3);
+    write();
+    engine.slots().set(RingEpoch(2), &stay, &[]);
+    write();
+    assert_eq!(engine.bucket_use(SHOP).keys, 1_001);
+    engine.empty_slots(&left, RingEpoch(2), &always);
+    share(bytes / 10);
+    write();
+    assert!(engine.bucket_use(SHOP).bytes <= bytes / 9, "then the smaller share holds");
+}
+
+fn token(engine: &Engine, db: u8, key: &str) -> String {
+    run_in(engine, db, &format!("GETEX {key} FILL 0"), NOW).split('"').nth(1).unwrap().into()
+}
+
+#[test]
+fn a_bucket_with_many_tokens_pushes_out_its_own() {
+    const KEYS_MAX: u64 = 2_048;
+    let engine = with_buckets(ROOMY);
+    engine.limit_memory(KEYS_MAX * 160 * 64);
+    let take = |db, keys: std::ops::Range<usize>| -> Vec<_> {
+        keys.map(|n| format!("{{a}}{n}")).map(|key| (db, token(&engine, db, &key), key)).collect()
+    };
+    let early = [take(0, 0..10), take(BLOG, 0..10)].concat();
+    (0..3_000).for_each(|n| _ = token(&engine, SHOP, &format!("{{b}}{n}")));
+    take(SHOP, 0..3_000);
+    let late = take(BLOG, 10..11);
+    assert!(engine.refill_counts().keys <= KEYS_MAX);
+    for (db, token, key) in early.iter().chain(&late) {
+        assert_eq!(run_in(&engine, *db, &format!("SET {key} v IFTOKEN {token}"), NOW), "OK", "{key} in {db}");
+    }
+}
+
+#[test]
+fn tokens_and_cas_values_do_not_count_what_neighbours_do() {
+    let (crowded, alone) = (with_buckets(ROOMY), with_buckets(ROOMY));
+    for _ in 0..3 {
+        fill(&crowded, BLOG, 0..5);
+        let [with, without] = [&crowded, &alone].map(|engine| run_in(engine, SHOP, "MC.SET k1 \"ms k1 1 c\" v", NOW));
+        assert!(with.contains("HD c") && with == without, "{with} is not {without}");
+    }
+    let number = |_| u64::from_str_radix(&token(&crowded, SHOP, "k")[17..], 16).unwrap();
+    let [first, second] = [0, 1].map(number);
+    assert!(first.abs_diff(second) > 1 << 32, "{first:x} and {second:x}");
 }
 
 #[test]

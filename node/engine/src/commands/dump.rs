@@ -6,7 +6,7 @@ use super::options::{int, is};
 use super::{CommandError, CommandResult};
 use crate::engine::Txn;
 use crate::keyspace::{Noted, Usage};
-use crate::rdb;
+use crate::rdb::{self, BadPayload};
 use crate::record::{Change, Effect, RecordWriter, effects};
 use crate::resp::ReplyBuf;
 use crate::time::UnixMs;
@@ -69,15 +69,24 @@ pub(crate) fn restore(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) -
     let wrong = |_| CommandError::Other("ERR Invalid TTL value, must be >= 0");
     let ttl = u64::try_from(int(ttl)?).map_err(wrong)?;
     // All of it is read before anything is changed.
-    let mut description = RecordWriter::default();
-    let mut describe = |change: Change<'_>| description.push(&Effect::Keyed { db: key.db, key: key.bytes, change });
-    rdb::restore(payload, txn.string_bytes_max(), &mut describe)
-        .map_err(|error| CommandError::Said(error.to_string()))?;
+    let (mut description, mut elements) = (RecordWriter::default(), 0);
+    let (bytes_max, too_large) = txn.result_bytes_max();
+    let mut describe = |change: Change<'_>| {
+        if description.len() <= bytes_max {
+            description.push(&Effect::Keyed { db: key.db, key: key.bytes, change });
+            elements += 1;
+        }
+    };
+    match rdb::restore(payload, txn.string_bytes_max(), bytes_max, &mut describe) {
+        Ok(()) if description.len() <= bytes_max => {}
+        Ok(()) | Err(BadPayload::TooLarge) => return Err(too_large),
+        Err(error) => return Err(CommandError::Said(error.to_string())),
+    }
     let expires_fields = |effect| matches!(effect, Ok(Effect::Keyed { change: Change::HashExpire { .. }, .. }));
     if !txn.engine.has(Feature::ExpiringFields) && effects(description.content()).any(expires_fields) {
         return Err(CommandError::TooNew);
     }
-    txn.reserve_record(description.len())?;
+    txn.reserve_result(elements, description.len())?;
     let now = txn.now;
     let at = match ttl {
         0 => None,

@@ -32,6 +32,7 @@ mod sort;
 mod sorted_set_operations;
 mod sorted_set_ranges;
 mod sorted_sets;
+mod stream_copies;
 mod stream_groups;
 mod stream_info;
 mod stream_options;

@@ -229,7 +229,7 @@ fn store_combined(txn: &mut Txn<'_>, args: &[&[u8]], operation: Operation, reply
     let [_, to, keys @ ..] = args else { return Err(CommandError::Syntax) };
     let members = combine(txn, keys, operation, reply)?;
     // An operation and a length go with each.
-    txn.reserve_record(members.iter().map(|member| member.len() + 4).sum())?;
+    txn.reserve_result(members.len(), members.iter().map(|member| member.len() + 4).sum())?;
     let to = txn.key(to);
     txn.make_way(&to, !members.is_empty());
     reply.count(members.len());
@@ -265,7 +265,7 @@ fn combine(
     operation: Operation,
     reply: &ReplyBuf,
 ) -> Result<Vec<Vec<u8>>, CommandError> {
-    let (seed, mut transient) = (txn.engine.seed, Transient::new(txn.engine, reply));
+    let (seed, mut transient) = (txn.engine.seed, Transient::new(txn, reply));
     // A key of another type is an error even where it could not matter.
     let mut keys: Vec<(usize, &[u8])> = keys
         .iter()

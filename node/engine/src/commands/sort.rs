@@ -164,7 +164,7 @@ pub(crate) fn sort_ro(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) -
 fn sort_elements(txn: &mut Txn<'_>, args: &[&[u8]], may_store: bool, reply: &mut ReplyBuf) -> CommandResult {
     let [_, name, options @ ..] = args else { return Err(CommandError::Syntax) };
     let mut options = SortOptions::parse(txn, name, options, may_store)?;
-    let (key, mut transient) = (txn.key(name), Transient::new(txn.engine, reply));
+    let (key, mut transient) = (txn.key(name), Transient::new(txn, reply));
     let mut copy = |element| transient.copy(element);
     let (elements, is_set): (Result<Vec<_>, _>, bool) = match txn.entry(&key).map(Entry::value) {
         None => (Ok(Vec::new()), false),
@@ -204,7 +204,7 @@ fn sort_elements(txn: &mut Txn<'_>, args: &[&[u8]], may_store: bool, reply: &mut
     });
     let values: Vec<Vec<u8>> = values.collect::<Result<_, _>>()?;
     // An operation, an index and a length go with each.
-    txn.reserve_record(values.iter().map(|value| value.len() + 12).sum())?;
+    txn.reserve_result(values.len(), values.iter().map(|value| value.len() + 12).sum())?;
     let to = txn.key(to);
     txn.make_way(&to, !values.is_empty());
     reply.count(values.len());

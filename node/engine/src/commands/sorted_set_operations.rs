@@ -250,7 +250,7 @@ impl<'a> Source<'a> {
 
 /// The resulting members in the order of (score, member).
 fn combine(txn: &Txn<'_>, request: &Request<'_, '_>, reply: &ReplyBuf) -> Result<Vec<(Vec<u8>, f64)>, CommandError> {
-    let (seed, mut transient) = (txn.engine.seed, Transient::new(txn.engine, reply));
+    let (seed, mut transient) = (txn.engine.seed, Transient::new(txn, reply));
     let sources = request.keys.iter().zip(&request.weights);
     let mut sources: Vec<Source<'_>> = sources
         .map(|(key, weight)| Source { value: txn.peek(&txn.key(key)).map(Entry::value), weight: *weight })

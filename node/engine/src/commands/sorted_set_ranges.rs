@@ -114,7 +114,7 @@ pub(crate) fn zrangestore(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBu
     let options = RangeOptions::parse(options, OptionsOf::Zrangestore)?;
     let stretch = options.stretch(first, last)?;
     let (from, to) = (txn.key(from), txn.key(to));
-    let mut transient = Transient::new(txn.engine, reply);
+    let mut transient = Transient::new(txn, reply);
     let members: Vec<(Vec<u8>, f64)> = match txn.sorted_set(&from)? {
         None => Vec::new(),
         Some(set) => {
@@ -134,7 +134,7 @@ pub(super) fn store(
     reply: &mut ReplyBuf,
 ) -> CommandResult {
     // An operation, a score and a length go with each.
-    txn.reserve_record(members.iter().map(|(member, _)| member.len() + 12).sum())?;
+    txn.reserve_result(members.len(), members.iter().map(|(member, _)| member.len() + 12).sum())?;
     reply.count(members.len());
     txn.make_way(to, !members.is_empty());
     // Each goes as soon as it is stored: there may be many.

@@ -1,6 +1,7 @@
 //! Streams: groups of consumers, what is pending for them, and who takes it over.
 
 use super::options::{int, is, reply_help};
+use super::stream_copies::{check_delivery, check_pending};
 use super::stream_options::{id, interval_end, interval_start};
 use super::streams::{ReadRequest, begin_stream, begin_streams, change, reply_entry, reply_id};
 use super::{CommandError, CommandResult};
@@ -193,7 +194,7 @@ const XGROUP_HELP: [&str; 10] = [
 ];
 
 /// What XREADGROUP wants of one stream.
-enum Wanted {
+pub(super) enum Wanted {
     New,
     /// What is pending for the consumer from here on.
     History(EntryId),
@@ -225,6 +226,7 @@ pub(crate) fn xreadgroup(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf
             text => Wanted::History(id(text, 0)?.next().unwrap_or(EntryId::MAX)),
         });
     }
+    check_delivery(txn, request.keys.iter().copied().zip(&wanted), (group, consumer), request.count)?;
     // How many streams have something is known at the end: one may be named twice.
     let (mut served, mut streams) = (0, ReplyBuf::new(reply.protocol()));
     for (name, wanted) in request.keys.iter().zip(wanted) {
@@ -334,6 +336,7 @@ pub(crate) fn xack(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) -> C
         return Ok(());
     }
     let ids: Vec<EntryId> = ids.iter().map(|text| id(text, 0)).collect::<Result<_, _>>()?;
+    check_pending(txn, ids.len(), (name, b""))?;
     let mut acknowledged = 0;
     for id in ids {
         let group = txn.stream(&key)?.and_then(|stream| stream.group(name));
@@ -474,6 +477,7 @@ pub(crate) fn xclaim(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) ->
     let (ids, options) = rest.split_at_checked(rest.iter().take_while(is_id).count()).ok_or(CommandError::Syntax)?;
     let ids: Vec<EntryId> = ids.iter().map(|text| id(text, 0)).collect::<Result<_, _>>()?;
     let options = ClaimOptions::parse(options, now)?;
+    check_pending(txn, ids.len(), (name, consumer))?;
     let (_, group) = group_of(txn, &key, name, "")?;
     if options.last_id > group.last_id {
         let read = group.read;
@@ -553,7 +557,8 @@ pub(crate) fn xautoclaim(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf
     }
     let key = txn.key(key);
     let now = txn.now.0;
-    group_of(txn, &key, name, "")?;
+    let pending_count = group_of(txn, &key, name, "")?.1.pending.len();
+    check_pending(txn, count.min(pending_count), (name, consumer))?;
     see_consumer(txn, &key, name, consumer, false)?;
     let (stream, group) = group_of(txn, &key, name, "")?;
     let (mut claimed, mut deleted) = (Vec::new(), Vec::new());

@@ -10,7 +10,8 @@ use ringmaster_ring::{BUCKET_DATABASES, BucketUse};
 
 use super::{Access, Ctx, Engine, Lanes, Permit, Txn};
 use crate::commands::CommandError;
-use crate::keyspace::{Key, LANE_COUNT};
+use crate::keyspace::{ELEMENT_BYTES, Key, LANE_COUNT, is_bucket};
+use crate::log::LONG_RECORD_BYTES;
 use crate::record::Change;
 use crate::time::UnixMs;
 
@@ -20,6 +21,8 @@ const EVICTIONS_PER_WRITE_MAX: usize = 2_000;
 const EARLY_DIVISOR: u64 = 10;
 /// Buckets leave this part of a member's memory free, since they evict only once they are beyond their shares.
 const HEADROOM_DIVISOR: u64 = 10;
+/// One request may copy so many times the bucket's share: a sort holds elements, weights and values at once.
+const COPIES_FACTOR: usize = 4;
 
 /// What holds for a bucket in one shard.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -45,6 +48,10 @@ struct Limits {
     ttl_max_ms: AtomicU64,
     /// The lane in which the next eviction looks.
     evict_lane: AtomicUsize,
+    /// The share before it shrank, for as long as the tally may count leftovers; else 0. Live keys must not be evicted for those.
+    former_bytes_max: AtomicU64,
+    /// Counts the CAS values that were made.
+    cas_count: AtomicU64,
 }
 
 impl Default for BucketStates {
@@ -55,13 +62,22 @@ impl Default for BucketStates {
 
 impl BucketStates {
     fn of(&self, db: u8) -> Option<BucketLimits> {
-        let Limits { bytes_max, ttl_default_ms, ttl_max_ms, evict_lane: _ } = self.limits.get(usize::from(db))?;
-        let read = |limit: &AtomicU64| Some(limit.load(Ordering::Relaxed)).filter(|limit| *limit > 0);
+        let Limits { bytes_max, ttl_default_ms, ttl_max_ms, evict_lane: _, former_bytes_max: _, cas_count: _ } =
+            self.limits.get(usize::from(db))?;
+        let read = |limit: &AtomicU64| Some(limit.load(Ordering::Acquire)).filter(|limit| *limit > 0);
         Some(BucketLimits {
             bytes_max: read(bytes_max)?,
             ttl_default_ms: read(ttl_default_ms),
             ttl_max_ms: read(ttl_max_ms),
         })
+    }
+
+    pub(super) fn next_cas_count(&self, db: u8) -> u64 {
+        self.limits.get(usize::from(db)).map_or(0, |limits| limits.cas_count.fetch_add(1, Ordering::Relaxed))
+    }
+
+    fn former_bytes_max(&self, db: u8) -> u64 {
+        self.limits.get(usize::from(db)).map_or(0, |limits| limits.former_bytes_max.load(Ordering::Relaxed))
     }
 
     fn next_lane(&self, db: u8) -> usize {
@@ -80,7 +96,13 @@ impl Engine {
             let given = buckets.get(&db);
             limits.ttl_default_ms.store(given.and_then(|given| given.ttl_default_ms).unwrap_or(0), Ordering::Relaxed);
             limits.ttl_max_ms.store(given.and_then(|given| given.ttl_max_ms).unwrap_or(0), Ordering::Relaxed);
-            limits.bytes_max.store(given.map_or(0, |given| given.bytes_max.max(1)), Ordering::Relaxed);
+            let bytes_max = given.map_or(0, |given| given.bytes_max.max(1));
+            let before = limits.bytes_max.load(Ordering::Relaxed);
+            if (1..before).contains(&bytes_max) {
+                limits.former_bytes_max.fetch_max(before, Ordering::Relaxed);
+            }
+            // A thread that sees the smaller share sees the former one, too.
+            limits.bytes_max.store(bytes_max, Ordering::Release);
         }
     }
 
@@ -96,6 +118,7 @@ impl Engine {
 
     /// Evicts at most about `budget` keys of each bucket that is beyond its memory, as records; primaries only. Returns how many went.
     pub fn evict_in_buckets(&self, now: UnixMs, budget: usize, permit: Permit<'_>) -> usize {
+        self.end_former_shares();
         let gone = BUCKET_DATABASES.map(|db| self.evict_across_lanes(db, &[], now, budget, &|| permit(Access::Write)));
         let gone = gone.sum();
         if gone > 0 {
@@ -120,23 +143,51 @@ impl Engine {
 
     /// A bucket's share of memory here; 0 where there is no such bucket. All shares shrink alike where the member has too little for them.
     pub fn bucket_bytes_max(&self, db: u8) -> usize {
-        let Some(BucketLimits { bytes_max, .. }) = self.buckets.of(db) else { return 0 };
+        self.buckets.of(db).map_or(0, |limits| self.fit_into_member(limits.bytes_max))
+    }
+
+    /// How many bytes a bucket keeps without an eviction: its share, or the former one while that holds.
+    fn kept_bytes_max(&self, db: u8) -> u64 {
+        let kept = |limits: BucketLimits| limits.bytes_max.max(self.buckets.former_bytes_max(db));
+        self.buckets.of(db).map_or(0, |limits| self.fit_into_member(kept(limits)) as u64)
+    }
+
+    /// Puts shares in force that have shrunk, once the tallies count nothing but the shard's own slots.
+    fn end_former_shares(&self) {
+        let former = BUCKET_DATABASES.map(|db| (db, self.buckets.former_bytes_max(db)));
+        let former: Vec<(u8, u64)> = former.filter(|(_, bytes_max)| *bytes_max > 0).collect();
+        let has_only_own = |number| {
+            let own = self.slots.own_in(number);
+            own.is_all() || self.hold_unless_busy(number).is_ok_and(|lane| lane.len_among(own) == lane.len())
+        };
+        // Slots are parked before they leave, and the ring may bring the share before it brings their states.
+        if former.is_empty() || self.slots.has_parked() || !(0..LANE_COUNT).all(has_only_own) {
+            return;
+        }
+        for (db, seen) in former {
+            if let Some(Limits { former_bytes_max, .. }) = self.buckets.limits.get(usize::from(db)) {
+                let _unless_raised = former_bytes_max.compare_exchange(seen, 0, Ordering::Relaxed, Ordering::Relaxed);
+            }
+        }
+    }
+
+    fn fit_into_member(&self, bytes_max: u64) -> usize {
         let (limit, promised) = (self.maxmemory_bytes(), self.buckets.promised_bytes.load(Ordering::Relaxed));
         let room = limit - limit / HEADROOM_DIVISOR;
         let (part, whole) = if limit > 0 && promised > room { (room, promised) } else { (1, 1) };
         usize::try_from(u128::from(bytes_max) * u128::from(part) / u128::from(whole)).unwrap_or(usize::MAX).max(1)
     }
 
-    /// Evicts keys of a bucket before a write of so many bytes, or refuses that.
+    /// Evicts keys of a bucket before a request that writes, or refuses that.
     #[inline(never)]
     pub(super) fn make_room_in_bucket(
         &self,
         txn: &mut Txn<'_>,
-        bytes: usize,
+        args: &[&[u8]],
         written: Option<&[u8]>,
     ) -> Result<(), CommandError> {
         let (db, now) = (txn.db, txn.now);
-        self.check_fits(db, bytes)?;
+        self.check_fits(db, stored_bytes(args))?;
         if !self.is_over_share(db) {
             return Ok(());
         }
@@ -157,7 +208,7 @@ impl Engine {
 
     /// Refuses a write in the middle of a transaction, where nothing can be evicted.
     pub(super) fn check_room_in_transaction(&self, db: u8, args: &[&[u8]]) -> Result<(), CommandError> {
-        self.check_fits(db, args.iter().map(|arg| arg.len()).sum())?;
+        self.check_fits(db, stored_bytes(args))?;
         self.check_tolerated(db)
     }
 
@@ -171,12 +222,12 @@ impl Engine {
 
     /// Other threads write at the same time, and each write may be as large as the share. So writes go on up to twice the share.
     fn check_tolerated(&self, db: u8) -> Result<(), CommandError> {
-        let tolerated = (self.bucket_bytes_max(db) as u64).saturating_mul(2);
+        let tolerated = self.kept_bytes_max(db).saturating_mul(2);
         if self.common.tallies.bytes(db) > tolerated { Err(CommandError::BucketFull) } else { Ok(()) }
     }
 
     fn is_over_share(&self, db: u8) -> bool {
-        let bytes_max = self.bucket_bytes_max(db) as u64;
+        let bytes_max = self.kept_bytes_max(db);
         bytes_max > 0 && self.common.tallies.bytes(db) > bytes_max
     }
 
@@ -202,7 +253,31 @@ impl Engine {
     }
 }
 
+/// What a request is reckoned to store. Short elements take more than their bytes.
+fn stored_bytes(args: &[&[u8]]) -> usize {
+    args.iter().map(|arg| arg.len() + ELEMENT_BYTES).sum()
+}
+
 impl Txn<'_> {
+    /// Refuses a result that is larger than the bucket's share, however short its request was. Other databases have no share.
+    pub(crate) fn check_result(&self, elements: usize, bytes: usize) -> Result<(), CommandError> {
+        if !is_bucket(self.db) {
+            return Ok(());
+        }
+        self.engine.check_fits(self.db, bytes.saturating_add(elements.saturating_mul(ELEMENT_BYTES)))
+    }
+
+    /// How many bytes one request of a bucket may copy, for itself or into its record. `None` in other databases.
+    pub(crate) fn copied_bytes_max(&self) -> Option<usize> {
+        let share = is_bucket(self.db).then(|| self.engine.bucket_bytes_max(self.db))?;
+        Some(share.saturating_mul(COPIES_FACTOR).max(LONG_RECORD_BYTES))
+    }
+
+    pub(crate) fn check_copies(&self, bytes: usize) -> Result<(), CommandError> {
+        let is_beyond = self.copied_bytes_max().is_some_and(|bytes_max| bytes > bytes_max);
+        if is_beyond { Err(CommandError::LargerThanBucket) } else { Ok(()) }
+    }
+
     /// Changes a key of a bucket, with the expiry that the bucket allows.
     #[inline(never)]
     pub(super) fn apply_in_bucket(&mut self, key: &Key<'_>, change: &Change<'_>) {

@@ -6,7 +6,7 @@
 use std::sync::atomic::Ordering;
 
 use super::Txn;
-use crate::keyspace::Key;
+use crate::keyspace::{Key, is_bucket};
 use crate::record::Change;
 use crate::time::UnixMs;
 
@@ -24,9 +24,16 @@ pub(crate) enum Shown {
 }
 
 impl Txn<'_> {
-    /// A value that no earlier write of the key has had: each one advanced the lane's sequence.
+    /// A value that no earlier write of the key has had: each one advanced the lane's sequence, or the count of its bucket.
     pub(crate) fn new_cas(&self, key: &Key<'_>) -> u64 {
-        self.now.0 << SEQUENCE_BITS | self.lane(key).last_seq.0 & ((1 << SEQUENCE_BITS) - 1)
+        // The sequence would show a bucket how much its neighbours write. Each process begins the count elsewhere, since the clock of the
+        // next primary may repeat a millisecond.
+        let count = if is_bucket(key.db) {
+            self.engine.buckets.next_cas_count(key.db).wrapping_add(self.engine.mask(key.db.into()))
+        } else {
+            self.lane(key).last_seq.0
+        };
+        self.now.0 << SEQUENCE_BITS | count & ((1 << SEQUENCE_BITS) - 1)
     }
 
     /// A value for an item that has expired before it was stored. That advanced no sequence, so the next write may get what `new_cas` gave.

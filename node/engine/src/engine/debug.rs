@@ -185,7 +185,7 @@ impl Engine {
         let key = Key { slot: Slot::of_key(entry.key()), ..Key::new(self.seed, entry.db(), entry.key()) };
         let mut description = RecordWriter::default();
         let payload = rdb::dump(entry.value());
-        let read = rdb::restore(&payload, usize::MAX, &mut |change| {
+        let read = rdb::restore(&payload, usize::MAX, usize::MAX, &mut |change| {
             description.push(&Effect::Keyed { db: key.db, key: key.bytes, change });
         });
         let applied = effects(description.content()).all(|effect| match effect {

@@ -7,7 +7,7 @@
 
 use super::{Engine, Txn};
 use crate::commands::CommandError;
-use crate::keyspace::{Entry, Key};
+use crate::keyspace::{Entry, Key, ValueRef, is_bucket};
 use crate::log::LONG_RECORD_BYTES;
 use crate::record::{Change, Effect, RecordWriter};
 
@@ -34,15 +34,35 @@ impl Txn<'_> {
         Ok(())
     }
 
-    /// The same for a record that describes what a key holds, as another key.
+    /// The same for the elements of a result that is stored, which have to fit into a bucket, too.
+    pub(crate) fn reserve_result(&mut self, elements: usize, bytes: usize) -> Result<(), CommandError> {
+        self.check_result(elements, bytes)?;
+        self.reserve_record(bytes)
+    }
+
+    /// No longer result is stored, and why. A command that cannot measure its result beforehand stops there.
+    pub(crate) fn result_bytes_max(&self) -> (usize, CommandError) {
+        if is_bucket(self.db) {
+            return (self.engine.bucket_bytes_max(self.db), CommandError::LargerThanBucket);
+        }
+        let room = usize::try_from(self.engine.room_bytes(0)).unwrap_or(usize::MAX);
+        (room.min(RECORD_BYTES_MAX), CommandError::OutOfMemory)
+    }
+
+    /// Makes room for a record that describes what a key holds, as another key.
     pub(super) fn reserve_description(&mut self, from: &Key<'_>, to: &Key<'_>) -> Result<(), CommandError> {
-        let entry = self.peek(from).filter(|entry| entry.bytes() > LONG_RECORD_BYTES / DESCRIPTION_FACTOR_MAX);
-        let bytes = entry.map_or(0, |entry| description_bytes(entry, to));
+        // The description of a stream repeats two names for each pending entry.
+        let may_be_long = |entry: &&Entry| {
+            entry.bytes() > LONG_RECORD_BYTES / DESCRIPTION_FACTOR_MAX || matches!(entry.value(), ValueRef::Stream(_))
+        };
+        let bytes = self.peek(from).filter(may_be_long).map_or(0, |entry| description_bytes(entry, to));
+        self.check_copies(bytes)?;
         self.reserve_record(bytes)
     }
 
     /// Makes `to` what `from` is.
     pub(crate) fn copy(&mut self, from: &Key<'_>, to: &Key<'_>) -> Result<(), CommandError> {
+        self.check_result(0, self.peek(from).map_or(0, Entry::bytes))?;
         self.reserve_description(from, to)?;
         // Also where it has expired: it must lend nothing to what comes.
         if self.peek(to).is_some() {
@@ -102,10 +122,14 @@ impl Engine {
     }
 
     fn lacks_memory(&self, bytes: u64, beside_budget: usize) -> bool {
+        bytes > self.room_bytes(beside_budget)
+    }
+
+    fn room_bytes(&self, beside_budget: usize) -> u64 {
         let limit = self.maxmemory_bytes();
         let beside = (limit / BESIDE_DATA_DIVISOR).max(BESIDE_DATA_BYTES_MIN);
         let taken = self.used_bytes().saturating_add(beside_budget as u64);
-        limit > 0 && bytes > limit.saturating_sub(taken) + 2 * beside
+        if limit == 0 { u64::MAX } else { limit.saturating_sub(taken).saturating_add(2 * beside) }
     }
 }
 

@@ -11,12 +11,12 @@
 
 use std::fmt;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use ringmaster_ring::{BootId, ShardEpoch, Slot};
 
 use super::{Access, Ctx, Engine, Permit, Txn};
-use crate::keyspace::{Key, LANE_COUNT, TOKEN_KEY_BYTES, Tag, Tokens};
+use crate::keyspace::{Key, LANE_COUNT, TOKEN_KEY_BYTES, Tag, TokenCounts, Tokens};
 use crate::slots::SlotState;
 use crate::time::UnixMs;
 
@@ -31,7 +31,7 @@ const ABANDONED_MS: u64 = 10 * 60 * 1_000;
 #[derive(Debug, Default)]
 pub(super) struct Refills {
     tenure: AtomicU64,
-    keys: Arc<AtomicUsize>,
+    keys: Arc<TokenCounts>,
     /// Whether any lane may have tokens, or requests that wait for a refill.
     pub(super) needs_cycle: AtomicBool,
     given: AtomicU64,
@@ -60,19 +60,20 @@ pub struct RefillCounts {
 pub(crate) struct Token {
     /// A hash of the tenure, the key and the number.
     pub(super) seal: u64,
-    number: u64,
+    /// The number behind a mask that follows from the seal: it counts the tokens of all databases, which is no business of a bucket.
+    masked: u64,
 }
 
 impl Token {
     pub(crate) fn parse(text: &[u8]) -> Option<Self> {
         let (seal, number) = std::str::from_utf8(text).ok()?.strip_prefix('t')?.split_at_checked(16)?;
-        Some(Self { seal: u64::from_str_radix(seal, 16).ok()?, number: u64::from_str_radix(number, 16).ok()? })
+        Some(Self { seal: u64::from_str_radix(seal, 16).ok()?, masked: u64::from_str_radix(number, 16).ok()? })
     }
 }
 
 impl fmt::Display for Token {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "t{:016x}{:x}", self.seal, self.number)
+        write!(f, "t{:016x}{:016x}", self.seal, self.masked)
     }
 }
 
@@ -112,7 +113,7 @@ impl Engine {
     pub fn refill_counts(&self) -> RefillCounts {
         let Refills { keys, given, refused, tenure: _, needs_cycle: _ } = &self.refills;
         RefillCounts {
-            keys: keys.load(Ordering::Relaxed) as u64,
+            keys: keys.total() as u64,
             given: given.load(Ordering::Relaxed),
             refused: refused.load(Ordering::Relaxed),
         }
@@ -123,7 +124,17 @@ impl Engine {
     }
 
     pub(super) fn token(&self, key: &Key<'_>, number: u64) -> Token {
-        Token { seal: self.hash_words([self.tenure(), key.hash, number]), number }
+        let seal = self.hash_words([self.tenure(), key.hash, number]);
+        Token { seal, masked: number ^ self.mask(seal) }
+    }
+
+    fn number_of(&self, token: Token) -> u64 {
+        token.masked ^ self.mask(token.seal)
+    }
+
+    /// A hash that no client can learn. Cursors show the hashes of keys, so it is made in a database that has none.
+    pub(super) fn mask(&self, word: u64) -> u64 {
+        self.seed.hash_key(u8::MAX, &word.to_le_bytes())
     }
 
     fn hash_words<const N: usize>(&self, words: [u64; N]) -> u64 {
@@ -159,7 +170,8 @@ impl Txn<'_> {
 
     /// Whether a refill with this token may be stored. A refusal is counted.
     pub(crate) fn admit_refill(&mut self, key: &Key<'_>, token: Token) -> bool {
-        let is_valid = self.tokens(key).accepts(key, token.number) && token == self.engine.token(key, token.number);
+        let number = self.engine.number_of(token);
+        let is_valid = self.tokens(key).accepts(key, number) && token == self.engine.token(key, number);
         if !is_valid {
             self.engine.refills.refused.fetch_add(1, Ordering::Relaxed);
         }
@@ -171,7 +183,7 @@ impl Txn<'_> {
         if !self.admit_refill(key, token) {
             return false;
         }
-        let is_void = self.engine.common.flushed_tags.voids(token.number, key, tags);
+        let is_void = self.engine.common.flushed_tags.voids(self.engine.number_of(token), key, tags);
         if is_void {
             self.engine.refills.refused.fetch_add(1, Ordering::Relaxed);
             // The next caller need not wait for the end of the hold.

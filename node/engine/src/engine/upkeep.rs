@@ -152,7 +152,7 @@ impl Engine {
         // A key that is being written is a poor choice.
         let written = || spec.keys_of(args).ok().and_then(|mut keys| keys.next());
         if is_bucket(txn.db) {
-            self.make_room_in_bucket(txn, bytes, written())?;
+            self.make_room_in_bucket(txn, args, written())?;
         }
         txn.reserve_record(bytes)?;
         if !self.is_over_limit() {

@@ -16,6 +16,9 @@ use crate::time::UnixMs;
 /// What a table takes before it holds anything: itself, and its first segment.
 pub(super) const TABLE_BYTES: usize = 2 * size_of::<SlotTable>();
 
+/// What an element is reckoned to take beside its bytes, before it is stored.
+pub(crate) const ELEMENT_BYTES: usize = 16;
+
 #[inline]
 pub(crate) fn is_bucket(db: u8) -> bool {
     db >= *BUCKET_DATABASES.start()

@@ -35,7 +35,7 @@ mod value;
 mod waiting;
 mod watches;
 
-pub(crate) use buckets::is_bucket;
+pub(crate) use buckets::{ELEMENT_BYTES, is_bucket};
 pub(crate) use entry::Entry;
 pub(crate) use expire::Names;
 pub(crate) use extension::{Extension, Marks};
@@ -51,7 +51,7 @@ pub(crate) use sorted_sets::SortedSet;
 pub(crate) use streams::{Consumer, Fields, Group, Pending, Stream};
 pub(crate) use table::{HashTable, SCAN_SHIFT};
 pub(crate) use tags::FLUSH_BYTES;
-pub(crate) use tokens::{TOKEN_KEY_BYTES, Tokens};
+pub(crate) use tokens::{TOKEN_KEY_BYTES, TokenCounts, Tokens};
 pub(crate) use usage::{Noted, Usage};
 pub(crate) use value::{Kind, ValueRef};
 

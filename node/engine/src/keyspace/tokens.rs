@@ -19,13 +19,47 @@ pub(crate) const TOKEN_KEY_BYTES: usize = 160;
 #[derive(Debug, Default)]
 pub(crate) struct Tokens {
     of_key: BTreeMap<Name, Given>,
-    /// The same keys by the number of their last token.
-    by_age: BTreeMap<u64, Name>,
+    /// The same keys by their database and the number of their last token.
+    by_age: BTreeMap<(u8, u64), Name>,
     /// The tenure in which these tokens were given.
     tenure: u64,
     counter: Arc<AtomicU64>,
-    /// How many keys have tokens in all lanes.
-    total: Arc<AtomicUsize>,
+    counts: Arc<TokenCounts>,
+}
+
+/// How many keys have tokens in all lanes.
+#[derive(Debug)]
+pub(crate) struct TokenCounts {
+    total: AtomicUsize,
+    of_db: [AtomicUsize; 256],
+}
+
+impl Default for TokenCounts {
+    fn default() -> Self {
+        Self { total: AtomicUsize::new(0), of_db: [const { AtomicUsize::new(0) }; 256] }
+    }
+}
+
+impl TokenCounts {
+    pub(crate) fn total(&self) -> usize {
+        self.total.load(Ordering::Relaxed)
+    }
+
+    fn of(&self, db: u8) -> usize {
+        self.of_db.get(usize::from(db)).map_or(0, |count| count.load(Ordering::Relaxed))
+    }
+
+    fn add(&self, db: u8) {
+        for count in self.of_db.get(usize::from(db)).into_iter().chain([&self.total]) {
+            count.fetch_add(1, Ordering::Relaxed);
+        }
+    }
+
+    fn subtract(&self, db: u8) {
+        for count in self.of_db.get(usize::from(db)).into_iter().chain([&self.total]) {
+            count.fetch_sub(1, Ordering::Relaxed);
+        }
+    }
 }
 
 /// A key by its hash, so that a long name costs no more than a short one. Two keys of one hash would void each other's tokens, which is safe.
@@ -51,8 +85,8 @@ impl Name {
 }
 
 impl Tokens {
-    pub(crate) fn counted_in(total: Arc<AtomicUsize>, counter: Arc<AtomicU64>) -> Self {
-        Self { total, counter, ..Self::default() }
+    pub(crate) fn counted_in(counts: Arc<TokenCounts>, counter: Arc<AtomicU64>) -> Self {
+        Self { of_key: BTreeMap::new(), by_age: BTreeMap::new(), tenure: 0, counter, counts }
     }
 
     pub(crate) fn is_empty(&self) -> bool {
@@ -71,23 +105,31 @@ impl Tokens {
         self.of_key.get(&Name::of(key)).is_some_and(|given| now < given.held_until)
     }
 
-    /// Returns the number of a new token. All lanes together keep tokens for `keys_max` keys, and each for one at least.
+    /// Returns the number of a new token. All lanes together keep tokens for `keys_max` keys, and each for one of each database at least.
     pub(crate) fn give(&mut self, key: &Key<'_>, held_until: UnixMs, keys_max: usize) -> u64 {
         let (name, last) = (Name::of(key), self.counter.fetch_add(1, Ordering::Relaxed) + 1);
         let first = self.remove(name).map_or(last, |before| before.first);
         // Any lane may use one half of the room, since hash tags put many keys into one lane. The other half is divided among the lanes, so
         // that a full one does not starve the others.
         let half = keys_max / 2;
-        if self.total.load(Ordering::Relaxed) >= half
-            && self.of_key.len() >= half / LANE_COUNT
-            && let Some(oldest) = self.oldest()
-        {
-            self.remove(oldest);
+        if self.counts.total() >= half && self.of_key.len() >= half / LANE_COUNT {
+            self.push_out_for(name.db);
+            // A database that found nothing to push out has left the lane one key too many.
+            if self.counts.total() >= keys_max {
+                self.push_out_for(name.db);
+            }
         }
-        self.of_key.insert(name, Given { first, last, held_until });
-        self.by_age.insert(last, name);
-        self.total.fetch_add(1, Ordering::Relaxed);
+        self.put_back(key, Given { first, last, held_until });
         last
+    }
+
+    /// Forgets the oldest key of the database that has the most tokens, but none of a database that has fewer than `db`.
+    fn push_out_for(&mut self, db: u8) {
+        let own = self.counts.of(db);
+        let counted = self.oldest_of_each().map(|(_, name)| (self.counts.of(name.db), name));
+        if let Some((_, name)) = counted.filter(|(count, name)| name.db == db || *count > own).max() {
+            self.remove(name);
+        }
     }
 
     pub(crate) fn accepts(&self, key: &Key<'_>, number: u64) -> bool {
@@ -102,24 +144,31 @@ impl Tokens {
 
     /// Voids the tokens of keys by their database and slot.
     pub(crate) fn void_where(&mut self, is_meant: impl Fn(u8, Slot) -> bool) {
-        let before = self.of_key.len();
-        self.of_key.retain(|name, _| !is_meant(name.db, name.slot));
         self.by_age.retain(|_, name| !is_meant(name.db, name.slot));
-        self.total.fetch_sub(before - self.of_key.len(), Ordering::Relaxed);
+        self.of_key.retain(|name, _| {
+            let is_void = is_meant(name.db, name.slot);
+            if is_void {
+                self.counts.subtract(name.db);
+            }
+            !is_void
+        });
     }
 
-    /// Forgets the oldest keys, up to the first whose hold lasted until `instant`.
+    /// Forgets the oldest keys of each database, up to the first whose hold lasted until `instant`.
     pub(crate) fn forget_before(&mut self, instant: UnixMs) {
-        while let Some(oldest) = self.oldest()
-            && self.of_key.get(&oldest).is_some_and(|given| given.held_until < instant)
-        {
-            self.remove(oldest);
+        let mut db = Some(0);
+        while let Some((_, oldest)) = db.and_then(|db| self.oldest_from(db)) {
+            if self.of_key.get(&oldest).is_some_and(|given| given.held_until < instant) {
+                self.remove(oldest);
+            } else {
+                db = oldest.db.checked_add(1);
+            }
         }
     }
 
     /// The lowest of the numbers that keys were given last.
     pub(crate) fn oldest_number(&self) -> Option<u64> {
-        self.by_age.keys().next().copied()
+        self.oldest_of_each().map(|(number, _)| number).min()
     }
 
     /// The number of the first token since the key's last change.
@@ -137,20 +186,25 @@ impl Tokens {
     }
 
     pub(crate) fn put_back(&mut self, key: &Key<'_>, given: Given) {
-        self.by_age.insert(given.last, Name::of(key));
+        self.by_age.insert((key.db, given.last), Name::of(key));
         self.of_key.insert(Name::of(key), given);
-        self.total.fetch_add(1, Ordering::Relaxed);
+        self.counts.add(key.db);
     }
 
-    fn oldest(&self) -> Option<Name> {
-        self.by_age.values().next().copied()
+    /// The oldest key of the first database from `db` on that has any, with its number.
+    fn oldest_from(&self, db: u8) -> Option<(u64, Name)> {
+        self.by_age.range((db, 0)..).next().map(|((_, number), name)| (*number, *name))
+    }
+
+    fn oldest_of_each(&self) -> impl Iterator<Item = (u64, Name)> {
+        std::iter::successors(self.oldest_from(0), |(_, name)| self.oldest_from(name.db.checked_add(1)?))
     }
 
     #[inline(never)]
     fn remove(&mut self, name: Name) -> Option<Given> {
         let given = self.of_key.remove(&name)?;
-        self.by_age.remove(&given.last);
-        self.total.fetch_sub(1, Ordering::Relaxed);
+        self.by_age.remove(&(name.db, given.last));
+        self.counts.subtract(name.db);
         Some(given)
     }
 }

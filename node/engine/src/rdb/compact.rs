@@ -44,14 +44,14 @@ fn take_int(rest: &mut &[u8], len: usize) -> Option<i64> {
 }
 
 /// An item takes several times its bytes here, and payloads may be compressed. Servers keep such forms to some hundred items.
-const ITEMS_MAX: usize = 16 << 20;
+pub(super) const ITEMS_MAX: usize = 16 << 20;
 
-fn push<'a>(items: &mut Vec<Item<'a>>, item: Item<'a>) -> Option<()> {
-    (items.len() < ITEMS_MAX).then(|| items.push(item))
+fn push<'a>(items: &mut Vec<Item<'a>>, item: Item<'a>, items_max: usize) -> Option<()> {
+    (items.len() < items_max).then(|| items.push(item))
 }
 
 /// The items of a listpack: a header of 6 bytes, items each with its length behind it, an end of 0xff.
-pub(super) fn listpack(bytes: &[u8]) -> Option<Vec<Item<'_>>> {
+pub(super) fn listpack(bytes: &[u8], items_max: usize) -> Option<Vec<Item<'_>>> {
     let (mut rest, mut items) = (bytes, Vec::new());
     let [a, b, c, d, _, _] = take_array::<6>(&mut rest)?;
     if u32::from_le_bytes([a, b, c, d]) as usize != bytes.len() {
@@ -85,7 +85,7 @@ pub(super) fn listpack(bytes: &[u8]) -> Option<Vec<Item<'_>>> {
         };
         let len = before - rest.len();
         take(&mut rest, back_length_bytes(len))?;
-        push(&mut items, item)?;
+        push(&mut items, item, items_max)?;
     }
 }
 
@@ -169,7 +169,7 @@ impl ListpackWriter {
 }
 
 /// The items of a ziplist: a header of 10 bytes, items each behind the length of the one before, an end of 0xff.
-pub(super) fn ziplist(bytes: &[u8]) -> Option<Vec<Item<'_>>> {
+pub(super) fn ziplist(bytes: &[u8], items_max: usize) -> Option<Vec<Item<'_>>> {
     let (mut rest, mut items) = (bytes, Vec::new());
     take(&mut rest, 10)?;
     loop {
@@ -198,23 +198,23 @@ pub(super) fn ziplist(bytes: &[u8]) -> Option<Vec<Item<'_>>> {
             0xf1..=0xfd => Item::Int(i64::from(first & 0x0f) - 1),
             _ => return None,
         };
-        push(&mut items, item)?;
+        push(&mut items, item, items_max)?;
     }
 }
 
 /// The items of an intset: how wide each is, how many there are, and they.
-pub(super) fn intset(bytes: &[u8]) -> Option<Vec<Item<'static>>> {
+pub(super) fn intset(bytes: &[u8], items_max: usize) -> Option<Vec<Item<'static>>> {
     let mut rest = bytes;
     let width = u32::from_le_bytes(take_array(&mut rest)?) as usize;
     let count = u32::from_le_bytes(take_array(&mut rest)?) as usize;
-    if !matches!(width, 2 | 4 | 8) || rest.len() != count.checked_mul(width)? || count > ITEMS_MAX {
+    if !matches!(width, 2 | 4 | 8) || rest.len() != count.checked_mul(width)? || count > items_max {
         return None;
     }
     (0..count).map(|_| take_int(&mut rest, width).map(Item::Int)).collect()
 }
 
 /// The items of a zipmap, names and values in turn: how many pairs, each item behind its length, values with some room behind them.
-pub(super) fn zipmap(bytes: &[u8]) -> Option<Vec<Item<'_>>> {
+pub(super) fn zipmap(bytes: &[u8], items_max: usize) -> Option<Vec<Item<'_>>> {
     let (mut rest, mut items) = (bytes, Vec::new());
     take(&mut rest, 1)?;
     loop {
@@ -226,7 +226,7 @@ pub(super) fn zipmap(bytes: &[u8]) -> Option<Vec<Item<'_>>> {
         };
         let is_value = !items.len().is_multiple_of(2);
         let room = if is_value { usize::from(take_array::<1>(&mut rest)?[0]) } else { 0 };
-        push(&mut items, Item::Bytes(take(&mut rest, len)?))?;
+        push(&mut items, Item::Bytes(take(&mut rest, len)?), items_max)?;
         take(&mut rest, room)?;
     }
 }
@@ -247,7 +247,7 @@ mod tests {
             let strings: Vec<Vec<u8>> = lens.iter().map(|len| vec![b'x'; *len]).collect();
             strings.iter().for_each(|string| writer.push(string));
             let bytes = writer.finish();
-            let items = listpack(&bytes).unwrap();
+            let items = listpack(&bytes, ITEMS_MAX).unwrap();
             let expected = ints.iter().map(|int| Item::Int(*int)).chain(strings.iter().map(|string| Item::Bytes(string)));
             prop_assert!(items.into_iter().eq(expected));
         }

@@ -38,6 +38,8 @@ pub(crate) enum BadPayload {
     Format,
     #[error("{}", CommandError::StringTooLong)]
     TooLong,
+    #[error("{}", CommandError::OutOfMemory)]
+    TooLarge,
 }
 
 /// A value with its type in front and the footer behind.
@@ -56,18 +58,15 @@ pub(crate) fn dump(value: ValueRef<'_>) -> Vec<u8> {
 }
 
 /// Passes the changes that make the value to `visit`; none of them is an expiry. After an error, some of them may have been passed. No
-/// string in the value may be longer than `string_bytes_max`.
+/// string in the value may be longer than `string_bytes_max`, and all that is unpacked no longer than `bytes_max`.
 pub(crate) fn restore(
     payload: &[u8],
     string_bytes_max: usize,
+    bytes_max: usize,
     visit: &mut dyn FnMut(Change<'_>),
 ) -> Result<(), BadPayload> {
-    let mut payload = read::Payload { rest: checked_body(payload)?, string_bytes_max, has_long_string: false };
-    read::value(&mut payload, visit).ok_or(if payload.has_long_string {
-        BadPayload::TooLong
-    } else {
-        BadPayload::Format
-    })
+    let mut payload = read::Payload::new(checked_body(payload)?, string_bytes_max, bytes_max);
+    read::value(&mut payload, visit).ok_or(payload.fault)
 }
 
 /// The code of libraries, as FUNCTION DUMP writes it.
@@ -90,7 +89,7 @@ pub fn dump_libraries<'a>(codes: impl IntoIterator<Item = &'a [u8]>) -> Vec<u8> 
 /// What the reply says.
 pub fn read_libraries(payload: &[u8], string_bytes_max: usize) -> Result<Vec<Vec<u8>>, String> {
     let body = checked_body(payload).map_err(|error| error.to_string())?;
-    let mut payload = read::Payload { rest: body, string_bytes_max, has_long_string: false };
+    let mut payload = read::Payload::new(body, string_bytes_max, usize::MAX);
     let mut codes = Vec::new();
     while let Some((&kind, behind)) = payload.rest.split_first() {
         if kind != kind::LIBRARY {
@@ -186,7 +185,7 @@ mod tests {
         let crc = crc64(&payload);
         payload.extend_from_slice(&crc.to_le_bytes());
         let mut writer = RecordWriter::default();
-        restore(&payload, 1 << 20, &mut |change| writer.push(&Effect::Keyed { db: 0, key: b"", change }))?;
+        restore(&payload, 1 << 20, 1 << 10, &mut |change| writer.push(&Effect::Keyed { db: 0, key: b"", change }))?;
         Ok(effects(writer.content())
             .map(|effect| match effect.unwrap() {
                 Effect::Keyed { change: Change::Put { value, .. }, .. } => format!("put {}", value.escape_ascii()),
@@ -220,6 +219,14 @@ mod tests {
         let scores = b"\x03\x02\x01a\xfe\x01b\x031.5";
         assert_eq!(restored(scores).unwrap(), ["score a inf", "score b 1.5"]);
         assert_eq!(restored(b"\0\xc1\x39\x30").unwrap(), ["put 12345"]);
+    }
+
+    #[test]
+    fn what_is_unpacked_counts_together() {
+        // Each member is 265 times `a`, in 5 bytes.
+        let set = |count: u8| [&[2, count][..], &b"\xc3\x05\x41\x09\0a\xe0\xff\0".repeat(count.into())].concat();
+        assert_eq!(restored(&set(3)).unwrap().len(), 3);
+        assert_eq!(restored(&set(4)), Err(BadPayload::TooLarge));
     }
 
     proptest! {

@@ -2,8 +2,9 @@
 
 use std::ops::{Deref, DerefMut};
 
-use super::compact::{Item, intset, listpack, take, take_array, ziplist, zipmap};
-use super::{STAYS, kind, stream};
+use super::compact::{ITEMS_MAX, Item, intset, listpack, take, take_array, ziplist, zipmap};
+use super::{BadPayload, STAYS, kind, stream};
+use crate::keyspace::ELEMENT_BYTES;
 use crate::record::Change;
 use crate::time::UnixMs;
 
@@ -11,9 +12,23 @@ use crate::time::UnixMs;
 pub(super) struct Payload<'a> {
     pub(super) rest: &'a [u8],
     /// How long a string may be that is compressed: it says itself how long it is.
-    pub(super) string_bytes_max: usize,
-    /// One was longer.
-    pub(super) has_long_string: bool,
+    string_bytes_max: usize,
+    /// How long the whole value may be, and what its compressed strings have made so far.
+    pub(super) bytes_max: usize,
+    unpacked_bytes: usize,
+    /// Why the payload is refused, if it is.
+    pub(super) fault: BadPayload,
+}
+
+impl<'a> Payload<'a> {
+    pub(super) fn new(rest: &'a [u8], string_bytes_max: usize, bytes_max: usize) -> Self {
+        Self { rest, string_bytes_max, bytes_max, unpacked_bytes: 0, fault: BadPayload::Format }
+    }
+
+    /// How many items one of the compact forms may have.
+    pub(super) fn items_max(&self) -> usize {
+        (self.bytes_max / ELEMENT_BYTES).min(ITEMS_MAX)
+    }
 }
 
 impl<'a> Deref for Payload<'a> {
@@ -35,14 +50,14 @@ pub(super) fn value(rest: &mut Payload<'_>, visit: &mut dyn FnMut(Change<'_>)) -
     match kind {
         kind::STRING => visit(Change::Put { value: &string(rest)?, expires_at: None }),
         kind::LIST | kind::LIST_QUICKLIST | kind::LIST_QUICKLIST_2 => list(kind, rest, visit)?,
-        kind::LIST_ZIPLIST => push_items(&mut 0, &ziplist(&string(rest)?)?, visit),
+        kind::LIST_ZIPLIST => push_items(&mut 0, &ziplist(&string(rest)?, rest.items_max())?, visit),
         kind::SET => {
             for _ in 0..count(rest)? {
                 visit(Change::SetAdd { member: &string(rest)? });
             }
         }
-        kind::SET_INTSET => add_items(&intset(&string(rest)?)?, visit),
-        kind::SET_LISTPACK => add_items(&listpack(&string(rest)?)?, visit),
+        kind::SET_INTSET => add_items(&intset(&string(rest)?, rest.items_max())?, visit),
+        kind::SET_LISTPACK => add_items(&listpack(&string(rest)?, rest.items_max())?, visit),
         kind::HASH | kind::HASH_2 => {
             for _ in 0..count(rest)? {
                 let (field, value) = (string(rest)?, string(rest)?);
@@ -56,9 +71,9 @@ pub(super) fn value(rest: &mut Payload<'_>, visit: &mut dyn FnMut(Change<'_>)) -
                 }
             }
         }
-        kind::HASH_ZIPMAP => set_items(&zipmap(&string(rest)?)?, visit)?,
-        kind::HASH_ZIPLIST => set_items(&ziplist(&string(rest)?)?, visit)?,
-        kind::HASH_LISTPACK => set_items(&listpack(&string(rest)?)?, visit)?,
+        kind::HASH_ZIPMAP => set_items(&zipmap(&string(rest)?, rest.items_max())?, visit)?,
+        kind::HASH_ZIPLIST => set_items(&ziplist(&string(rest)?, rest.items_max())?, visit)?,
+        kind::HASH_LISTPACK => set_items(&listpack(&string(rest)?, rest.items_max())?, visit)?,
         kind::ZSET | kind::ZSET_2 => {
             for _ in 0..count(rest)? {
                 let member = string(rest)?;
@@ -66,8 +81,8 @@ pub(super) fn value(rest: &mut Payload<'_>, visit: &mut dyn FnMut(Change<'_>)) -
                 score_member(&member, score, visit)?;
             }
         }
-        kind::ZSET_ZIPLIST => score_items(&ziplist(&string(rest)?)?, visit)?,
-        kind::ZSET_LISTPACK => score_items(&listpack(&string(rest)?)?, visit)?,
+        kind::ZSET_ZIPLIST => score_items(&ziplist(&string(rest)?, rest.items_max())?, visit)?,
+        kind::ZSET_LISTPACK => score_items(&listpack(&string(rest)?, rest.items_max())?, visit)?,
         kind::STREAM_LISTPACKS | kind::STREAM_LISTPACKS_2 | kind::STREAM_LISTPACKS_3 => {
             stream::read(kind, rest, visit)?;
         }
@@ -94,8 +109,8 @@ fn list(kind: u8, rest: &mut Payload<'_>, visit: &mut dyn FnMut(Change<'_>)) -> 
         let node = string(rest)?;
         match kind {
             _ if is_plain => push_items(&mut index, &[Item::Bytes(&node)], visit),
-            kind::LIST_QUICKLIST_2 => push_items(&mut index, &listpack(&node)?, visit),
-            _ => push_items(&mut index, &ziplist(&node)?, visit),
+            kind::LIST_QUICKLIST_2 => push_items(&mut index, &listpack(&node, rest.items_max())?, visit),
+            _ => push_items(&mut index, &ziplist(&node, rest.items_max())?, visit),
         }
     }
     (index > 0).then_some(())
@@ -187,8 +202,9 @@ pub(super) fn string(rest: &mut Payload<'_>) -> Option<Vec<u8>> {
         Length::Encoded(2) => i64::from(i32::from_le_bytes(take_array(rest)?)),
         Length::Encoded(3) => {
             let (packed, len) = (length(rest)?, usize::try_from(length(rest)?).ok()?);
-            rest.has_long_string |= len > rest.string_bytes_max;
-            if rest.has_long_string {
+            rest.unpacked_bytes = rest.unpacked_bytes.saturating_add(len);
+            if len > rest.string_bytes_max || rest.unpacked_bytes > rest.bytes_max {
+                rest.fault = if len > rest.string_bytes_max { BadPayload::TooLong } else { BadPayload::TooLarge };
                 return None;
             }
             return decompress(take(rest, usize::try_from(packed).ok()?)?, len);

@@ -3,7 +3,7 @@
 
 use super::compact::{Item, ListpackWriter, listpack, take_array};
 use super::read::Payload;
-use super::{kind, read, write};
+use super::{BadPayload, kind, read, write};
 use crate::commands::STRING_BYTES_MAX;
 use crate::keyspace::{Consumer, Fields, Group, Pending, Stream};
 use crate::record::{Change, write_bytes};
@@ -102,9 +102,13 @@ pub(super) fn read(kind: u8, rest: &mut Payload<'_>, visit: &mut dyn FnMut(Chang
         let key = read::string(rest)?;
         let first_id = read_id(&mut key.as_slice())?;
         let node = read::string(rest)?;
-        read_node(first_id, &listpack(&node)?, &mut |id, fields| {
+        read_node(first_id, &listpack(&node, rest.items_max())?, &mut |id, fields| {
             // Names that entries share stand once in the payload: they could fill any memory.
             bytes += fields.len();
+            if bytes > rest.bytes_max {
+                rest.fault = BadPayload::TooLarge;
+                return None;
+            }
             // In order, and each once.
             if last.is_some_and(|last| id <= last) || bytes > STRING_BYTES_MAX {
                 return None;

@@ -1,0 +1,50 @@
+//! What the commands of a group of consumers copy, measured for a bucket before anything is changed.
+//!
+//! A record names the group and the consumer once for each pending entry, and XREADGROUP may name one stream many times. So a short request can
+//! ask for many times what the bucket holds.
+
+use super::CommandResult;
+use super::stream_groups::Wanted;
+use crate::engine::Txn;
+use crate::keyspace::{ELEMENT_BYTES, Entry, Fields, ValueRef};
+use crate::stream_change::EntryId;
+
+/// For a command that changes so many pending entries at most.
+pub(super) fn check_pending(txn: &Txn<'_>, count: usize, names: (&[u8], &[u8])) -> CommandResult {
+    txn.check_copies(count.saturating_mul(pending_bytes(names)))
+}
+
+/// For XREADGROUP, which takes at most `count` entries of each stream.
+pub(super) fn check_delivery<'a>(
+    txn: &Txn<'_>,
+    streams: impl Iterator<Item = (&'a [u8], &'a Wanted)>,
+    names @ (group, consumer): (&[u8], &[u8]),
+    count: usize,
+) -> CommandResult {
+    if txn.copied_bytes_max().is_none() {
+        return Ok(());
+    }
+    let entry_bytes = |(_, fields): (EntryId, Fields<'_>)| fields.map(<[u8]>::len).sum::<usize>();
+    let (each, mut bytes) = (pending_bytes(names), 0usize);
+    for (key, wanted) in streams {
+        let Some(ValueRef::Stream(stream)) = txn.peek(&txn.key(key)).map(Entry::value) else { continue };
+        let Some(group) = stream.group(group) else { continue };
+        let delivered: usize = match wanted {
+            Wanted::New => {
+                let new = stream.range(group.last_id.next().unwrap_or(EntryId::MAX), EntryId::MAX);
+                new.take(count).map(|entry| each + entry_bytes(entry)).sum()
+            }
+            Wanted::History(from) => {
+                let ids = group.consumers.get(consumer).into_iter().flat_map(|known| known.pending.range(*from..));
+                ids.take(count).map(|id| each + stream.range(*id, *id).next().map_or(0, entry_bytes)).sum()
+            }
+        };
+        bytes = bytes.saturating_add(each).saturating_add(delivered);
+        txn.check_copies(bytes)?;
+    }
+    Ok(())
+}
+
+fn pending_bytes((group, consumer): (&[u8], &[u8])) -> usize {
+    group.len() + consumer.len() + ELEMENT_BYTES
+}
