@@ -7,7 +7,7 @@ use std::time::Instant;
 use ringmaster_engine::{Arity, CommandSpec, Flags, Handler, Keys, UnixMs, commands};
 use ringmaster_node::peer::Secrets;
 use ringmaster_node::serve::{OutsidePort, ServeConfig, keep_buckets};
-use ringmaster_ring::{Bucket, FeatureLevel, Ring, Slot};
+use ringmaster_ring::{BootId, Bucket, FeatureLevel, Holder, MemberId, Ring, Slot, SlotRange};
 
 use crate::bucket::{PASSWORD, bucket};
 use crate::forwarding::Pair;
@@ -264,4 +264,33 @@ fn a_member_whose_ring_is_behind_brings_no_client_into_a_namesake() {
         let _ = near.stream.read_to_end(&mut heard);
         assert!(!String::from_utf8_lossy(&heard).contains("second"));
     }
+}
+
+#[test]
+fn a_flush_reaches_a_shard_whose_first_slots_leave_meanwhile() {
+    let configure = |config: &mut ServeConfig| config.outside_port = OutsidePort::At(0);
+    let holder = Holder { member: MemberId(3), boot: BootId(103) };
+    let (mut source, mut target) = (Node::with(configure), Node::of(holder, configure, |_| {}));
+    let ports = [(MemberId(1), source.port()), (holder.member, target.port())];
+    for node in [&mut source, &mut target] {
+        node.shared.trust(Secrets::parse("ring").unwrap());
+        node.publish_ring(|ring| {
+            ring.feature_level = FeatureLevel::SUPPORTED;
+            put(ring, "shop", bucket(SHOP));
+            for (member, port) in ports {
+                ring.members.get_mut(&member).unwrap().present.as_mut().unwrap().address.client_port = port;
+            }
+        });
+        client_of(node, "shop");
+    }
+    let mut client = Client::connect(source.handle.as_ref().unwrap().outside_port().unwrap());
+    assert_eq!([client.ask(&format!("AUTH shop {PASSWORD}")), client.ask("SET c v")], ["OK", "OK"]);
+    // The flush stands on the way behind a request for these slots, and comes back with it. The slot of `c` stays.
+    let leaving = SlotRange::new(0, 3_999).unwrap();
+    source.share_slots(&[leaving]);
+    client.send("GET b").send("FLUSHDB").expect_silence();
+    source.give_away(leaving);
+    target.publish_ring(|ring| ring.shards = source.ring.shards.clone());
+    assert_eq!([client.reply(), client.reply()], ["nil", "OK"]);
+    assert_eq!(source.engine.dbsize(SHOP), 0);
 }

@@ -18,10 +18,10 @@ use std::time::Duration;
 
 use ringmaster_engine::{Flags, Protocol, ReplyBuf, lookup};
 use ringmaster_replica::{Answer, Mono, Ticket, TicketKind};
-use ringmaster_ring::{Feature, Holder, RingEpoch, Seq, Slot};
+use ringmaster_ring::{Feature, Holder, RingEpoch, Seq, ShardId, Slot};
 
 use super::RETRY;
-use super::exchange::{Caller, Exchange, Join, Progress};
+use super::exchange::{Caller, Exchange, Join, Progress, SHARD_GONE, slot_of_shard};
 use super::outside::{part, terms_of};
 use crate::serve::dispatch::{self, Moment};
 use crate::serve::registry::{Client, Holdings};
@@ -58,8 +58,9 @@ pub(in crate::serve) enum Route {
     Here,
     /// The primary of a slot. The request is about a key of it, and never waits for data.
     Key(Slot),
-    /// The same on a way, also if that leads to this member: some commands need all that a RESP connection can do.
-    Way(Slot),
+    /// The primary of a shard, on a way also if that leads to this member: some commands need all that a RESP connection can do. The slot
+    /// keeps such requests in their order, and may leave the shard meanwhile.
+    Shard(ShardId, Slot),
 }
 
 /// The client's connection is to end.
@@ -125,7 +126,7 @@ impl Route {
     fn slot(self) -> Option<Slot> {
         match self {
             Self::Here => None,
-            Self::Key(slot) | Self::Way(slot) => Some(slot),
+            Self::Key(slot) | Self::Shard(_, slot) => Some(slot),
         }
     }
 }
@@ -194,10 +195,10 @@ impl Agent {
     /// Adds a request for the primary of each shard, and returns their numbers.
     pub(in crate::serve) fn add_for_all_shards(&mut self, args: &[&[u8]]) -> Range<usize> {
         let topology = self.thread.rings.newest();
-        let shards = topology.iter().flat_map(|topology| topology.ring.shards.values());
+        let shards = topology.iter().flat_map(|topology| &topology.ring.shards);
         let first = self.steps.len();
-        for range in shards.filter_map(|shard| shard.slots.first()) {
-            self.add(Route::Way(range.first), args);
+        for (id, range) in shards.filter_map(|(id, shard)| Some((*id, shard.slots.first()?))) {
+            self.add(Route::Shard(id, range.first), args);
         }
         if self.steps.len() == first {
             // A ring that comes later has shards which would not be asked.
@@ -320,7 +321,12 @@ impl Agent {
 
     /// Executes a request, or sends it to the member that does.
     fn begin(&mut self, route: Route, args: &[&[u8]], topology: Option<&Topology>, moment: Moment) -> State {
-        let Some(slot) = route.slot() else { return self.execute(args, moment) };
+        let slot = match (route, topology) {
+            (Route::Here, _) => return self.execute(args, moment),
+            (Route::Key(slot), _) | (Route::Shard(_, slot), None) => Some(slot),
+            (Route::Shard(shard, _), Some(topology)) => slot_of_shard(&topology.ring, shard),
+        };
+        let Some(slot) = slot else { return self.fail(SHARD_GONE) };
         let Some((topology, owner)) = topology.and_then(|topology| Some((topology, topology.owner_of(slot)?))) else {
             return State::Due;
         };

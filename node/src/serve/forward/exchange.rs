@@ -9,7 +9,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use ringmaster_engine::{Protocol, parse_int};
-use ringmaster_ring::{RingEpoch, Slot};
+use ringmaster_ring::{Ring, RingEpoch, ShardId, Slot};
 
 use super::frames::Frames;
 use super::ways::Terms;
@@ -63,14 +63,35 @@ impl Caller {
     }
 }
 
+/// The reply to a request for a shard that has given away its last slots. Their new shards may have been asked before these came.
+pub(super) const SHARD_GONE: &str =
+    "TRYAGAIN a shard has been removed meanwhile, and the request was executed in the others only";
+
+/// A slot that leads to a shard by this ring. None if the shard has none.
+pub(super) fn slot_of_shard(ring: &Ring, shard: ShardId) -> Option<Slot> {
+    Some(ring.shards.get(&shard)?.slots.first()?.first)
+}
+
 /// What one member is asked for.
 #[derive(Debug)]
 pub(super) struct Part {
     /// It leads to the member that is asked.
     pub(super) slot: Slot,
+    /// The part is for this shard as a whole, wherever `slot` has moved when it is sent again.
+    pub(super) shard: Option<ShardId>,
     pub(super) request: Vec<u8>,
     /// It changes nothing, so it may be executed twice.
     pub(super) is_read: bool,
+}
+
+impl Part {
+    /// The slot that leads to its member by this ring. None if it has to change a shard that is gone.
+    pub(super) fn slot_by(&self, ring: Option<&Ring>) -> Option<Slot> {
+        match self.shard.zip(ring) {
+            Some((shard, ring)) => slot_of_shard(ring, shard).or(self.is_read.then_some(self.slot)),
+            None => Some(self.slot),
+        }
+    }
 }
 
 #[derive(Debug)]
@@ -155,14 +176,14 @@ impl Exchange {
     }
 
     /// The parts that are to be sent, by their numbers. They count as sent then.
-    pub(super) fn take_unsent(&self) -> Vec<(usize, Slot)> {
+    pub(super) fn take_unsent(&self) -> Vec<(usize, &Part)> {
         let mut answers = self.answers.borrow_mut();
         let unsent = self.parts.iter().zip(answers.iter_mut()).enumerate();
         let unsent = unsent.filter(|(_, (_, answer))| matches!(answer, PartReply::Back));
         unsent
             .map(|(number, (part, answer))| {
                 *answer = PartReply::UnderWay;
-                (number, part.slot)
+                (number, part)
             })
             .collect()
     }
@@ -324,13 +345,24 @@ mod tests {
 
     #[test]
     fn a_read_is_asked_for_again_once() {
-        let parts = vec![Part { slot: Slot::FIRST, request: Vec::new(), is_read: true }];
+        let parts = vec![Part { slot: Slot::FIRST, shard: None, request: Vec::new(), is_read: true }];
         let exchange = Exchange::new(&caller(), &terms(true), parts, Join::First);
         assert_eq!(exchange.take_unsent().len(), 1);
         exchange.lose(0);
         assert_eq!((exchange.progress(), exchange.take_unsent().len()), (Progress::UnderWay, 1));
         exchange.lose(0);
         assert_eq!(exchange.progress(), Progress::Lost, "its reply may be what ends the way");
+    }
+
+    #[test]
+    fn a_part_for_a_shard_follows_the_shard_and_no_other_is_changed_in_its_place() {
+        let mut ring = crate::fixture::ring_that_moves(ShardId(0));
+        let part = |shard, is_read| Part { slot: Slot::FIRST, shard, request: Vec::new(), is_read };
+        let parts = [part(None, false), part(Some(ShardId(0)), true), part(Some(ShardId(0)), false)];
+        ring.shards.get_mut(&ShardId(0)).unwrap().slots = vec![ringmaster_ring::SlotRange::new(100, 200).unwrap()];
+        assert_eq!(parts.each_ref().map(|part| part.slot_by(Some(&ring))), [0, 100, 100].map(Slot::new));
+        ring.shards.remove(&ShardId(0));
+        assert_eq!(parts.each_ref().map(|part| part.slot_by(Some(&ring))), [Slot::new(0), Slot::new(0), None]);
     }
 
     fn joined(by: &Join, replies: &[&str]) -> String {

@@ -150,7 +150,7 @@ pub(super) fn terms_of(session: &mut Session, protocol: Protocol) -> Rc<Terms> {
 pub(super) fn part(slot: Slot, args: &[&[u8]], is_read: bool) -> Part {
     let mut request = Requests::default();
     request.add(args);
-    Part { slot, request: request.into_wire(), is_read }
+    Part { slot, shard: None, request: request.into_wire(), is_read }
 }
 
 fn executor_of(session: &Session, spec: &'static CommandSpec, args: &[&[u8]], topology: Option<&Topology>) -> Executor {
@@ -227,9 +227,9 @@ fn waits(spec: &CommandSpec, args: &[&[u8]]) -> bool {
 
 /// The whole request for the primary of each shard.
 fn of_all(args: &[&[u8]], is_read: bool, topology: Option<&Topology>, join: Join) -> Executor {
-    let shards = topology.into_iter().flat_map(|topology| topology.ring.shards.values());
-    let slots = shards.filter_map(|shard| shard.slots.first());
-    Executor::Parts(slots.map(|range| part(range.first, args, is_read)).collect(), join)
+    let shards = topology.into_iter().flat_map(|topology| &topology.ring.shards);
+    let slots = shards.filter_map(|(id, shard)| Some((*id, shard.slots.first()?.first)));
+    Executor::Parts(slots.map(|(id, slot)| Part { shard: Some(id), ..part(slot, args, is_read) }).collect(), join)
 }
 
 /// A part for each slot, with all of its keys. Each key has `step - 1` arguments behind it.

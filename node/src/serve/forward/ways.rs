@@ -15,7 +15,7 @@ use tokio::sync::Notify;
 
 use super::agreed::Agreed;
 use super::encryption::lacks_tls;
-use super::exchange::{Caller, Exchange};
+use super::exchange::{Caller, Exchange, SHARD_GONE};
 use super::upstream::{self, Arrived, Broken, DIAL_LIMIT, Destination, Reply, Upstream, Wants};
 use super::{Introduction, PATIENCE, READ_AHEAD_BYTES_MAX, RETRY, Requests, ends_at, ring_changes, tls_to_members};
 use crate::serve::Shared;
@@ -99,9 +99,13 @@ impl Ways {
         topology: Option<&Topology>,
         exchange: &Rc<Exchange>,
     ) {
-        for (number, slot) in exchange.take_unsent() {
+        let ring = topology.map(|topology| &topology.ring);
+        for (number, part) in exchange.take_unsent() {
+            let Some(slot) = part.slot_by(ring.map(Arc::as_ref)) else {
+                exchange.give(number, format!("-{SHARD_GONE}\r\n").into());
+                continue;
+            };
             let to = topology.and_then(|topology| topology.owner_of(slot)).map(|owner| owner.primary);
-            let ring = topology.map(|topology| &topology.ring);
             let way = self.to(to, exchange, &thread.shared, ring);
             way.asked.borrow_mut().push_back((Rc::clone(exchange), number));
             way.has_more.notify_one();
