@@ -21,6 +21,8 @@ pub(super) struct Topology {
     owners: Vec<Owner>,
     /// A bit for each slot whose shard this member holds a copy of: every request asks, and the owners take more cache than there is.
     mine: Vec<u64>,
+    /// The primary of that shard.
+    my_primary: Option<Holder>,
 }
 
 /// Who serves a shard.
@@ -67,7 +69,9 @@ impl Topology {
                 owner_of_slot.get_mut(first..=last).unwrap_or_default().fill(place);
             }
         }
-        let mut topology = Self { ring, me, owner_of_slot, owners, mine: vec![0; usize::from(SLOT_COUNT) / 64] };
+        let my_primary = owners.iter().find(|owner| owner.mine).map(|owner| owner.primary);
+        let mine = vec![0; usize::from(SLOT_COUNT) / 64];
+        let mut topology = Self { ring, me, owner_of_slot, owners, mine, my_primary };
         for slot in Slot::all() {
             let is_mine = topology.owner_of(slot).is_some_and(|owner| owner.mine);
             if let Some(bits) = topology.mine.get_mut(usize::from(slot.number()) / 64) {
@@ -81,6 +85,10 @@ impl Topology {
     fn is_mine(&self, slot: Slot) -> bool {
         let number = usize::from(slot.number());
         self.mine.get(number / 64).is_some_and(|bits| bits >> (number % 64) & 1 == 1)
+    }
+
+    pub(super) fn primary_of(&self, slot: Slot) -> Option<Holder> {
+        if self.is_mine(slot) { self.my_primary } else { self.owner_of(slot).map(|owner| owner.primary) }
     }
 
     pub(super) fn owner_of(&self, slot: Slot) -> Option<&Owner> {

@@ -1,7 +1,7 @@
 //! `MC.GET`, `MC.TOUCH`, `MC.SET`, `MC.INCR`, `MC.DEL`: a memcached command about one key, at the key's primary.
 //!
 //! In: `key line [data [token]]`, where `line` is the client's own and `token` makes a `set` a refill. Out: null for a miss or a quiet reply; a
-//! reply line; or `[line, data, token]`, of which the last two may be null.
+//! reply line, with its data behind it for `get`; or `[line, data, token]`, of which the last two may be null.
 //!
 //! An item is a string with [`Marks`]. Each write of these commands gives it a new CAS value, which is replicated with it. A string that a
 //! Redis command has written has none, and neither has an absent key: their CAS value stands for their refill tokens.
@@ -12,7 +12,7 @@ mod write;
 use super::options::is;
 use super::{CommandError, CommandResult};
 use crate::engine::{Shown, Token, Txn};
-use crate::keyspace::{Key, Marks};
+use crate::keyspace::{Extension, Key, Marks};
 use crate::memcached::{Line, Operation, Request, Verb, Words};
 use crate::record::Change;
 use crate::resp::ReplyBuf;
@@ -23,6 +23,11 @@ const STALE: u8 = 1;
 
 pub(crate) fn memcached(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) -> CommandResult {
     let [name, key, line, rest @ ..] = args else { return Err(CommandError::Syntax) };
+    // Most requests are this one, which needs no parsing and one look at its key.
+    if *line == b"get" && rest.is_empty() && is(name, "mc.get") {
+        read::plain_get(txn, &txn.key(key), reply);
+        return Ok(());
+    }
     let operation = match Line::parse(line).request {
         Ok(Request::Keyed(operation)) => operation,
         Ok(Request::Retrieve { operation, keys }) if Words(keys).next().is_none() => operation,
@@ -62,8 +67,8 @@ impl Item {
     fn find(txn: &Txn<'_>, key: &Key<'_>) -> Result<Option<Self>, CommandError> {
         let Some(entry) = txn.peek(key) else { return Ok(None) };
         let len = entry.value().with_string(<[u8]>::len).ok_or(CommandError::WrongType)?;
-        let has_tags = !entry.extension().tags.is_empty();
-        Ok(Some(Self { marks: entry.marks(), expires_at: entry.expires_at(), len, has_tags }))
+        let Extension { marks, tags } = entry.extension();
+        Ok(Some(Self { marks, expires_at: entry.expires_at(), len, has_tags: !tags.is_empty() }))
     }
 
     fn is_stale(&self) -> bool {

@@ -2,7 +2,7 @@
 //!
 //! In: the bytes that were not consumed yet, however they were cut. Out: one [`Arrival`] at a time. A data block that is too large is never held.
 
-use super::{Line, takes_many_keys};
+use super::{Line, find, takes_many_keys};
 
 /// The longest line of a command that has one key at most.
 const LINE_BYTES_MAX: usize = 8 << 10;
@@ -63,7 +63,7 @@ impl Framer {
             Some(&BINARY_MAGIC) => return bytes.first_chunk().map_or(Arrival::Incomplete(1), Arrival::Binary),
             Some(_) => {}
         }
-        let found = bytes.get(self.scanned..).and_then(|new| new.iter().position(|byte| *byte == b'\n'));
+        let found = bytes.get(self.scanned..).and_then(|new| find(b'\n', new));
         self.scanned = found.map_or(bytes.len(), |found| self.scanned + found);
         if self.scanned > LINE_BYTES_MAX
             && (self.scanned > limits.line_bytes_max || !bytes.get(..LINE_BYTES_MAX).is_some_and(takes_many_keys))

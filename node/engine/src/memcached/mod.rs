@@ -4,10 +4,12 @@
 //! member that a client reaches reads a line to find its key. The key's primary reads it again to execute it (`commands::memcached`).
 
 mod framer;
+mod likely_keys;
 mod meta;
 mod operation;
 
 pub use framer::{Arrival, FrameLimits, Framer, ValueBlock};
+pub use likely_keys::LikelyKeys;
 pub use operation::{Operation, Verb};
 pub(crate) use operation::{StoreMode, instant_of};
 
@@ -60,10 +62,25 @@ impl<'a> Iterator for Words<'a> {
 
     fn next(&mut self) -> Option<&'a [u8]> {
         let rest = self.0.get(self.0.iter().position(|byte| *byte != b' ')?..)?;
-        let (word, rest) = rest.split_at_checked(rest.iter().position(|byte| *byte == b' ').unwrap_or(rest.len()))?;
+        let (word, rest) = rest.split_at_checked(find(b' ', rest).unwrap_or(rest.len()))?;
         self.0 = rest;
         Some(word)
     }
+}
+
+/// Where a byte is first. Words and lines are too short for a call of `memchr`, and too long to go byte by byte.
+fn find(wanted: u8, bytes: &[u8]) -> Option<usize> {
+    const EACH: u64 = u64::from_le_bytes([1; 8]);
+    let (chunks, rest) = bytes.as_chunks::<8>();
+    for (number, chunk) in chunks.iter().enumerate() {
+        // That byte becomes zero, and the first zero is the first byte that borrows.
+        let word = u64::from_le_bytes(*chunk) ^ (EACH * u64::from(wanted));
+        let borrows = word.wrapping_sub(EACH) & !word & (EACH << 7);
+        if borrows != 0 {
+            return Some(number * 8 + borrows.trailing_zeros() as usize / 8);
+        }
+    }
+    Some(chunks.len() * 8 + rest.iter().position(|byte| *byte == wanted)?)
 }
 
 impl<'a> Line<'a> {
@@ -104,7 +121,7 @@ fn retrieval<'a>(name: &[u8], mut words: Words<'a>) -> Result<Request<'a>, &'sta
     if name.ends_with(b"s") {
         operation.add(b'c');
     }
-    if words.clone().any(|key| key.len() > KEY_BYTES_MAX) {
+    if words.0.len() > KEY_BYTES_MAX && words.clone().any(|key| key.len() > KEY_BYTES_MAX) {
         return Err(BAD_FORMAT);
     }
     Ok(Request::Retrieve { operation, keys: words.0 })
@@ -182,7 +199,11 @@ fn data_length(word: &[u8]) -> Option<usize> {
     usize::try_from(number::<i32>(word)?).ok()
 }
 
-pub(crate) fn number<T: std::str::FromStr>(word: &[u8]) -> Option<T> {
+pub(crate) fn number<T: std::str::FromStr + TryFrom<u32>>(word: &[u8]) -> Option<T> {
+    // Nearly all numbers are a few digits, for which the check of the encoding would take longest.
+    if (1..=9).contains(&word.len()) && word.iter().all(u8::is_ascii_digit) {
+        return T::try_from(word.iter().fold(0, |number, digit| number * 10 + u32::from(digit - b'0'))).ok();
+    }
     std::str::from_utf8(word).ok()?.parse().ok()
 }
 
@@ -201,6 +222,17 @@ mod tests {
         for line in ["set k 0 0 -1", "set k 0 0 2147483648", "ms k", "ms k x"] {
             let Line { request, data_bytes, .. } = Line::parse(line.as_bytes());
             assert_eq!((request, data_bytes), (Err(BAD_FORMAT), None), "{line}");
+        }
+    }
+
+    #[test]
+    fn a_word_ends_at_its_first_space_whatever_its_bytes() {
+        for (byte, len) in
+            (0..=u8::MAX).filter(|byte| *byte != b' ').flat_map(|byte| (0..20).map(move |len| (byte, len)))
+        {
+            let word = vec![byte; len];
+            assert_eq!(find(b' ', &word), None);
+            assert_eq!(find(b' ', &[&word[..], b" !  behind"].concat()), Some(len));
         }
     }
 

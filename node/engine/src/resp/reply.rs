@@ -175,6 +175,19 @@ impl ReplyBuf {
         self.bytes.extend_from_slice(b"\r\n");
     }
 
+    /// One bulk string of all these bytes.
+    #[inline]
+    pub(crate) fn bulk_of<const N: usize>(&mut self, parts: [&[u8]; N]) {
+        if self.is_too_long() {
+            return;
+        }
+        let len = parts.iter().map(|part| part.len()).sum();
+        reserve_for(&mut self.bytes, len + FRAME_BYTES_MAX);
+        self.header(b'$', len);
+        parts.into_iter().for_each(|part| self.bytes.extend_from_slice(part));
+        self.bytes.extend_from_slice(b"\r\n");
+    }
+
     /// The null bulk string of RESP2, the null of RESP3.
     pub fn null(&mut self) {
         self.bytes.extend_from_slice(match self.protocol {

@@ -16,7 +16,7 @@ use std::sync::atomic::Ordering;
 use std::task::Poll;
 use std::time::Duration;
 
-use ringmaster_engine::{Flags, Protocol, ReplyBuf, lookup};
+use ringmaster_engine::{Flags, Located, Protocol, ReplyBuf, lookup};
 use ringmaster_replica::{Answer, Mono, Ticket, TicketKind};
 use ringmaster_ring::{Feature, Holder, RingEpoch, Seq, ShardId, Slot};
 
@@ -62,6 +62,9 @@ pub(in crate::serve) enum Route {
     /// keeps such requests in their order, and may leave the shard meanwhile.
     Shard(ShardId, Slot),
 }
+
+/// The arguments of a request, and the place of the first one if it was located as a key.
+type Request<'a> = (&'a [&'a [u8]], Option<Located>);
 
 /// The client's connection is to end.
 #[derive(Clone, Copy, Debug)]
@@ -163,6 +166,15 @@ impl Agent {
 
     /// Adds a request to the batch, and returns its number. Nothing may be awaited between the requests of one batch.
     pub(in crate::serve) fn add(&mut self, route: Route, args: &[&[u8]]) -> usize {
+        self.add_request(route, (args, None))
+    }
+
+    /// The same for a request whose first argument is this key.
+    pub(in crate::serve) fn add_for_key(&mut self, key: Located, args: &[&[u8]]) -> usize {
+        self.add_request(Route::Key(key.slot()), (args, Some(key)))
+    }
+
+    fn add_request(&mut self, route: Route, request @ (args, _): Request<'_>) -> usize {
         let topology = self.thread.rings.newest();
         let ring = topology.as_ref().map(|topology| topology.ring.epoch);
         if self.began.is_none() {
@@ -177,7 +189,7 @@ impl Agent {
         let is_under_way = |step: &Step| step.route.slot() == route.slot() && matches!(step.state, State::Asked { .. });
         self.is_behind |= ring != first_ring || self.has_rate && self.steps.iter().any(is_under_way);
         self.request_bytes += args.iter().map(|arg| arg.len()).sum::<usize>();
-        let state = if self.is_behind { State::Due } else { self.begin(route, args, topology.as_deref(), moment) };
+        let state = if self.is_behind { State::Due } else { self.begin(route, request, topology.as_deref(), moment) };
         self.is_behind |= matches!(state, State::Due);
         let has_written = matches!(state, State::Gated { ticket, .. } if ticket.kind == TicketKind::Write);
         let first = self.ends.len();
@@ -320,22 +332,29 @@ impl Agent {
     }
 
     /// Executes a request, or sends it to the member that does.
-    fn begin(&mut self, route: Route, args: &[&[u8]], topology: Option<&Topology>, moment: Moment) -> State {
+    fn begin(
+        &mut self,
+        route: Route,
+        request @ (args, _): Request<'_>,
+        topology: Option<&Topology>,
+        moment: Moment,
+    ) -> State {
         let slot = match (route, topology) {
-            (Route::Here, _) => return self.execute(args, moment),
+            (Route::Here, _) => return self.execute(request, moment),
             (Route::Key(slot), _) | (Route::Shard(_, slot), None) => Some(slot),
             (Route::Shard(shard, _), Some(topology)) => slot_of_shard(&topology.ring, shard),
         };
         let Some(slot) = slot else { return self.fail(SHARD_GONE) };
-        let Some((topology, owner)) = topology.and_then(|topology| Some((topology, topology.owner_of(slot)?))) else {
+        let Some((topology, primary)) = topology.and_then(|topology| Some((topology, topology.primary_of(slot)?)))
+        else {
             return State::Due;
         };
         if !topology.ring.has(Feature::OtherProtocols) {
             return self.fail(TOO_EARLY);
         }
         let shared = &self.thread.shared;
-        if owner.primary == shared.holder && matches!(route, Route::Key(_)) {
-            return self.execute(args, moment);
+        if primary == shared.holder && matches!(route, Route::Key(_)) {
+            return self.execute(request, moment);
         }
         shared.note_use(moment.now);
         if let Some(spec) = args.first().and_then(|name| lookup(name)) {
@@ -345,14 +364,14 @@ impl Agent {
         // The exchange repeats nothing by itself: this member may be the next primary.
         let exchange = Exchange::new(&self.caller, &terms, vec![part(slot, args, false)], Join::First);
         self.thread.ways.send(&self.thread, Some(topology), &exchange);
-        State::Asked { exchange, to: owner.primary }
+        State::Asked { exchange, to: primary }
     }
 
-    fn execute(&mut self, args: &[&[u8]], moment: Moment) -> State {
+    fn execute(&mut self, request @ (args, _): Request<'_>, moment: Moment) -> State {
         let Self { thread, session, replies, .. } = self;
         let mark = replies.len();
         session.request_bytes = args.iter().map(|arg| arg.len()).sum();
-        match dispatch::request(thread, session, (args, None), moment, replies) {
+        match dispatch::request(thread, session, request, moment, replies) {
             RequestOutcome::Replied => self.take_reply(mark, moment.now),
             RequestOutcome::Gated { ticket, after, .. } => State::Gated { ticket, after, reply: mark..replies.len() },
             // It is parked, or another member has become the primary.
@@ -473,13 +492,13 @@ impl Agent {
                 break;
             }
             let slot = step.route.slot();
-            let primary = || topology.as_ref()?.owner_of(slot?).map(|owner| owner.primary);
+            let primary = || topology.as_ref()?.primary_of(slot?);
             if matches!(step.state, State::Due) && earlier.get(&slot).is_none_or(|to| to.is_some() && *to == primary())
             {
                 let start = |number: usize| number.checked_sub(1).and_then(|last| ends.get(last).copied()).unwrap_or(0);
                 let arg = |number: usize| kept.get(start(number)..start(number + 1)).unwrap_or_default();
                 let args: Vec<&[u8]> = step.args.clone().map(arg).collect();
-                step.state = self.begin(step.route, &args, topology.as_deref(), moment);
+                step.state = self.begin(step.route, (&args, None), topology.as_deref(), moment);
                 has_begun |= !matches!(step.state, State::Due);
                 under_way += usize::from(matches!(step.state, State::Asked { .. }));
             }

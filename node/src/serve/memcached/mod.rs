@@ -3,6 +3,7 @@
 //! Owns the loop: read, hand a batch of requests to an [`Agent`], write their replies. What a command does to its key is the engine's part
 //! (`commands::memcached`); this file has the commands about the connection and the server.
 
+mod ahead;
 mod replies;
 mod socket;
 mod stats;
@@ -14,9 +15,12 @@ use std::time::Duration;
 
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
-use ringmaster_engine::memcached::{Arrival, FrameLimits, Framer, Line, Operation, Request, ValueBlock, Words};
+use ringmaster_engine::memcached::{
+    Arrival, FrameLimits, Framer, LikelyKeys, Line, Operation, Request, ValueBlock, Words,
+};
 use ringmaster_ring::Slot;
 
+use self::ahead::KeysAhead;
 use self::replies::{Owed, Wins, binary_refusal, write_line, write_refusal};
 use super::forward::{Agent, Closed, Route};
 use super::registry::Registration;
@@ -142,11 +146,15 @@ impl Connection {
             },
             false => UNAUTHENTICATED,
         };
+        let thread = Rc::clone(&self.agent.thread);
+        let keys = self.retrieval.as_ref().and_then(|retrieval| input.get(retrieval.keys.clone())).unwrap_or_default();
+        let coming = LikelyKeys { keys: Words(keys), requests: input.get(self.at..).unwrap_or_default() };
+        let ahead = &mut KeysAhead::new(&thread.shared.engine, self.agent.session.db, coming);
         let next = loop {
             if self.agent.is_full() || self.owed.len() >= OWED_MAX {
                 break AfterBatch::Batch;
             }
-            if self.take_key(&input) {
+            if self.take_key(&input, ahead) {
                 continue;
             }
             let start = self.at;
@@ -161,7 +169,7 @@ impl Connection {
                 Arrival::Request { text, line, data, len } => {
                     self.at += len;
                     match is_authenticated {
-                        true => self.take_request((start, text), line, data),
+                        true => self.take_request((start, text), line, data, ahead),
                         false => self.take_credentials(text, data),
                     }
                 }
@@ -180,6 +188,7 @@ impl Connection {
         (start, text): (usize, &[u8]),
         line: Line<'_>,
         data: ValueBlock<'_>,
+        ahead: &mut KeysAhead<'_>,
     ) -> Option<AfterBatch> {
         let Line { request, noreply, .. } = line;
         let reply = match request {
@@ -193,7 +202,7 @@ impl Connection {
                 }
                 "ERROR"
             }
-            Ok(Request::Keyed(operation)) => self.take_keyed(&operation, (start, text), data, noreply).err()?,
+            Ok(Request::Keyed(operation)) => self.take_keyed(&operation, (start, text), data, noreply, ahead).err()?,
             Ok(Request::FlushAll) => return Some(AfterBatch::FlushAll { noreply }),
             Ok(Request::Stats(kind)) => return Some(AfterBatch::Stats(kind.map(<[u8]>::to_vec))),
             Ok(Request::Quit) => return Some(AfterBatch::Quit),
@@ -216,15 +225,16 @@ impl Connection {
         (start, text): (usize, &[u8]),
         data: ValueBlock<'_>,
         noreply: bool,
+        ahead: &mut KeysAhead<'_>,
     ) -> Result<(), &'static str> {
         let key = key_of(operation).ok_or("CLIENT_ERROR error decoding key")?;
-        let (route, command) = (Route::Key(Slot::of_key(&key)), operation.command().as_bytes());
+        let (located, command) = (ahead.locate(&key), operation.command().as_bytes());
         let token = if matches!(data, ValueBlock::Block(_)) { self.wins.take(&key) } else { None };
         let step = match data {
-            ValueBlock::None => self.agent.add(route, &[command, &key, text]),
+            ValueBlock::None => self.agent.add_for_key(located, &[command, &key, text]),
             ValueBlock::Block(data) => match token.as_deref().filter(|_| operation.is_plain_set()) {
-                Some(token) => self.agent.add(route, &[command, &key, text, data, token]),
-                None => self.agent.add(route, &[command, &key, text, data]),
+                Some(token) => self.agent.add_for_key(located, &[command, &key, text, data, token]),
+                None => self.agent.add_for_key(located, &[command, &key, text, data]),
             },
             ValueBlock::BadEnd => return Err("CLIENT_ERROR bad data chunk"),
             ValueBlock::Dropped => {
@@ -240,7 +250,7 @@ impl Connection {
     }
 
     /// Takes the next key of a request with many, or its end. Returns whether there is such a request.
-    fn take_key(&mut self, input: &[u8]) -> bool {
+    fn take_key(&mut self, input: &[u8], ahead: &mut KeysAhead<'_>) -> bool {
         let Some(Retrieval { command, head, keys }) = &mut self.retrieval else { return false };
         let mut words = Words(input.get(keys.clone()).unwrap_or_default());
         // After a failure each further batch would wait as long.
@@ -248,7 +258,7 @@ impl Connection {
             Some(key) => {
                 keys.start = keys.end - words.0.len();
                 let head = input.get(head.clone()).unwrap_or_default();
-                let step = self.agent.add(Route::Key(Slot::of_key(key)), &[command.as_bytes(), key, head]);
+                let step = self.agent.add_for_key(ahead.locate(key), &[command.as_bytes(), key, head]);
                 self.owed.push(Owed::Value { step });
             }
             None => {

@@ -5,11 +5,26 @@ use crate::commands::CommandResult;
 use crate::engine::{Shown, Token, Txn};
 use crate::keyspace::{Entry, Key, Marks, Noted};
 use crate::memcached::{Operation, instant_of};
-use crate::resp::ReplyBuf;
+use crate::resp::{ReplyBuf, write_int};
 use crate::time::UnixMs;
 
 /// For how long the client that was told `W` has the refill to itself, unless `N` names a time.
 const HOLD_MS: u64 = 30_000;
+
+/// `get`, which changes nothing and shows no CAS value.
+pub(super) fn plain_get(txn: &mut Txn<'_>, key: &Key<'_>, reply: &mut ReplyBuf) {
+    let shown = txn.entry(key).and_then(|entry| {
+        let (mut flags, mut len) = ([0; 20], [0; 20]);
+        let flags = write_int(entry.marks().flags.into(), &mut flags);
+        entry.value().with_string(|value| {
+            let len = write_int(i64::try_from(value.len()).unwrap_or(i64::MAX), &mut len);
+            reply.bulk_of([b"VALUE ", key.bytes, b" ", flags, b" ", len, b"\r\n", value]);
+        })
+    });
+    if shown.is_none() {
+        reply.null();
+    }
+}
 
 pub(super) fn get(txn: &mut Txn<'_>, key: &Key<'_>, operation: &Operation<'_>, reply: &mut ReplyBuf) -> CommandResult {
     let now = txn.now;

@@ -48,12 +48,17 @@ fn value(bytes: &[u8]) -> Option<(Option<&[u8]>, &[u8])> {
     match line(bytes)? {
         (b'$', b"-1", behind) => Some((None, behind)),
         (b'$', len, behind) => {
-            let (value, behind) = behind.split_at_checked(std::str::from_utf8(len).ok()?.parse().ok()?)?;
+            let (value, behind) = behind.split_at_checked(length(len)?)?;
             Some((Some(value), behind.strip_prefix(b"\r\n")?))
         }
         (b'+' | b':', text, behind) => Some((Some(text), behind)),
         _ => None,
     }
+}
+
+fn length(digits: &[u8]) -> Option<usize> {
+    let add = |sum: usize, digit: &u8| sum.checked_mul(10)?.checked_add(char::from(*digit).to_digit(10)? as usize);
+    digits.iter().try_fold(0, add).filter(|_| !digits.is_empty())
 }
 
 /// The first byte of the first line, the rest of that line, and what is behind it.
