@@ -87,6 +87,7 @@ pub struct Control<E: Env> {
     consensus: Consensus<E>,
     peers: Pool<E, Request, Response>,
     leader: leader::LeaderDuty,
+    flush_turns: tags::FlushTurns,
     /// The process was asked to end.
     leaving: watch::Sender<bool>,
     /// The cluster is being deleted: nobody waits for a replacement.
@@ -152,6 +153,7 @@ impl<E: Env> Control<E> {
             leader: leader::LeaderDuty::new(lead),
             leaving: watch::Sender::new(false),
             disbanded: AtomicBool::new(false),
+            flush_turns: tags::FlushTurns::new(),
             was_announced: AtomicBool::new(false),
             is_stopping: AtomicBool::new(false),
             retired_at: OnceLock::new(),

@@ -22,24 +22,21 @@ use crate::peer::{FlushTag, Request, Response};
 const ASKED_OF_DATABASE_MAX: usize = 8;
 const ASKED_MAX: usize = 32;
 
-/// The turns of this process.
-static TURNS: Turns = Turns::new();
-
 /// Each kind of turn is given in the order in which it was asked for.
 #[derive(Debug)]
-struct Turns {
+pub(super) struct FlushTurns {
     asking_of_database: [Semaphore; 256],
     asking: Semaphore,
     /// A flush holds all lanes of its slots, so a second thread would only wait for the first.
-    flushing: Semaphore,
+    flushing: Arc<Semaphore>,
 }
 
-impl Turns {
-    const fn new() -> Self {
+impl FlushTurns {
+    pub(super) fn new() -> Self {
         Self {
             asking_of_database: [const { Semaphore::const_new(ASKED_OF_DATABASE_MAX) }; 256],
             asking: Semaphore::const_new(ASKED_MAX),
-            flushing: Semaphore::const_new(1),
+            flushing: Arc::new(Semaphore::new(1)),
         }
     }
 
@@ -55,7 +52,7 @@ impl<E: Env> Control<E> {
     pub async fn flush_tag(&self, db: u8, tag: Tag) -> bool {
         let mut left = vec![SlotRange { first: Slot::FIRST, last: Slot::LAST }];
         let until = self.env.now().plus(FLUSHES_LIMIT);
-        let Some(Some(_turn)) = within(&self.env, FLUSHES_LIMIT, TURNS.ask(db)).await else { return false };
+        let Some(Some(_turn)) = within(&self.env, FLUSHES_LIMIT, self.flush_turns.ask(db)).await else { return false };
         while self.env.now() < until {
             let Some(ring) = self.view.ring() else { return false };
             let asked = ring.shards.values().filter_map(|shard| {
@@ -91,7 +88,11 @@ impl<E: Env> Control<E> {
     /// Flushes a tag in slots of this shard. Says whether that was done and is kept.
     pub(super) async fn flush_tag_here(&self, FlushTag { slots, db, tag, epoch }: FlushTag) -> bool {
         // After this time the member that asked has given up, and asks anew.
-        let Some(Ok(turn)) = within(&self.env, FLUSH_LIMIT, TURNS.flushing.acquire()).await else { return false };
+        let Some(Ok(turn)) =
+            within(&self.env, FLUSH_LIMIT, Arc::clone(&self.flush_turns.flushing).acquire_owned()).await
+        else {
+            return false;
+        };
         let (driver, now, (tell, told)) = (Arc::clone(&self.driver), UnixMs(self.env.wall_ms()), oneshot::channel());
         self.env.spawn_blocking(move || {
             let ctx = Ctx { now, db, touches: false, permit: &|_| driver.serves_in(epoch) };
@@ -113,7 +114,7 @@ mod tests {
 
     #[test]
     fn a_database_with_many_flushes_waits_for_itself_and_all_together_are_few() {
-        let turns = Turns::new();
+        let turns = FlushTurns::new();
         let take = |db| std::iter::from_fn(|| turns.ask(db).now_or_never()).take(1_000).collect::<Vec<_>>();
         let busy = take(16);
         let mut next = Box::pin(turns.ask(16));

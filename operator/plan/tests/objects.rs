@@ -4,7 +4,7 @@
 
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use ringmaster_plan::crd::CacheCluster;
-use ringmaster_plan::{Bytes, Guards, NewMember, Spec, build, names};
+use ringmaster_plan::{Guards, NewMember, Spec, build, names};
 use ringmaster_ring::{
     Address, BootId, ClusterUuid, Feature, FeatureLevel, Formation, FoundingMember, Generation, MemberId, Placement,
     Presence, Ring, Settings, ShardId, SlotRange, VoterId,
