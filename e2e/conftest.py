@@ -57,13 +57,16 @@ class Playground:
 
     def port_of(self, protocol):
         """The port that it names for `memcached` or `HTTP API`."""
+        return self.named(rf"^{protocol}: 127\.0\.0\.1:(\d+)$")
 
-        def named():
-            return re.search(rf"^{protocol}: 127\.0\.0\.1:(\d+)$", "".join(self.lines), re.MULTILINE)
-
+    def named(self, pattern):
+        """The number in a line of this pattern, once it has printed one."""
         with self.changed:
-            assert self.changed.wait_for(named, STARTS_WITHIN_S), self.said(f"no port for {protocol}")
-            return int(named()[1])
+            found = self.changed.wait_for(
+                lambda: re.search(pattern, "".join(self.lines), re.MULTILINE), STARTS_WITHIN_S
+            )
+            assert found, self.said(f"no line is like {pattern}")
+            return int(found[1])
 
     def command(self, *words):
         result = subprocess.run(
