@@ -23,8 +23,8 @@ const FIRST_EPOCH: u64 = 1;
 
 /// Each image has a cluster of its own, so that their minutes pass together.
 #[test]
-fn bad_images_are_taken_back_without_loss_and_a_sound_one_passes() {
-    claim("bad_images_are_taken_back_without_loss_and_a_sound_one_passes", |mut bed| async move {
+fn bad_images_are_taken_back_unnoticed_and_a_sound_one_passes() {
+    claim("bad_images_are_taken_back_unnoticed_and_a_sound_one_passes", |mut bed| async move {
         bed.needs_nodes_at_hand()?;
         bed.with_operator().await?;
         bed.with_ledgers().await?;
@@ -38,13 +38,7 @@ fn bad_images_are_taken_back_without_loss_and_a_sound_one_passes() {
                 passes(&bed, &prometheus, broken, &mut run).await?;
                 was_not_noticed(run).await
             },
-            async {
-                let run = is_taken_back(&bed, &prometheus, crashing, ("crashing", "Ended")).await?;
-                crashed_as_primary(crashing).await?;
-                run.writing().await?;
-                // Requests fail during the failover. The figures say how many.
-                run.finish().await?.must_have_kept_all()
-            },
+            async { was_not_noticed(is_taken_back(&bed, &prometheus, crashing, ("crashing", "Ended")).await?).await },
             async { was_not_noticed(is_taken_back(&bed, &prometheus, slow, ("slow", "Slow")).await?).await },
         );
         let verdicts = caches.iter().zip(<[Result<()>; 3]>::from(verdicts));
@@ -52,6 +46,25 @@ fn bad_images_are_taken_back_without_loss_and_a_sound_one_passes() {
             verdicts.filter_map(|(cache, verdict)| Some(format!("{}: {:#}", cache.name, verdict.err()?))).collect();
         ensure!(failures.is_empty(), "{}", failures.join("\n"));
         futures::future::try_join_all(caches.iter().map(Cache::delete)).await.map(drop)
+    });
+}
+
+/// An image that crashes after a minute does so as a replica. This one lives long enough to serve.
+#[test]
+fn a_canary_that_crashes_as_primary_loses_no_write() {
+    claim("a_canary_that_crashes_as_primary_loses_no_write", |mut bed| async move {
+        bed.needs_nodes_at_hand()?;
+        bed.with_operator().await?;
+        bed.with_ledgers().await?;
+        bed.settings.writes_per_s /= 5;
+        let prometheus = Prometheus::start(&bed.settings, Times::Real).await?;
+        let cache = Cache::new(&bed.kubernetes, "canary-crashing-later");
+        let run = is_taken_back(&bed, &prometheus, &cache, ("crashing-later", "Ended")).await?;
+        crashed_as_primary(&cache).await?;
+        run.writing().await?;
+        // Requests may fail during the failover. The figures say how many.
+        run.finish().await?.must_have_kept_all()?;
+        cache.delete().await
     });
 }
 
