@@ -1,6 +1,10 @@
 //! One address for clients on this machine, as a Service gives one: whoever connects is passed on to a
 //! member that is ready and stays.
 
+mod conversation;
+mod relay;
+
+use std::io;
 use std::time::Duration;
 
 use tokio::io::copy_bidirectional;
@@ -29,13 +33,25 @@ impl Drop for Entrance {
 impl Entrance {
     /// Opens at the first free port, `from` this one on.
     pub(crate) fn open(from: u16) -> anyhow::Result<Self> {
+        Self::open_with(from, pass_on)
+    }
+
+    /// The same for clients of RESP, whose connections follow [`lead_to`](Self::lead_to), too.
+    pub(crate) fn open_as_relay(from: u16) -> anyhow::Result<Self> {
+        Self::open_with(from, relay::relay)
+    }
+
+    fn open_with<F>(from: u16, serve: fn(TcpStream, watch::Receiver<Option<u16>>) -> F) -> anyhow::Result<Self>
+    where
+        F: Future<Output = io::Result<()>> + Send + 'static,
+    {
         let listener = listen(from)?;
         let port = listener.local_addr()?.port();
         let (member, newest) = watch::channel(None);
         let accepting = tokio::spawn(async move {
             loop {
                 match listener.accept().await {
-                    Ok((client, _)) => drop(tokio::spawn(pass_on(client, *newest.borrow()))),
+                    Ok((client, _)) => drop(tokio::spawn(serve(client, newest.clone()))),
                     Err(_) => tokio::time::sleep(ACCEPT_PAUSE).await,
                 }
             }
@@ -54,11 +70,16 @@ impl Entrance {
 }
 
 /// Until either side closes. A client that is turned away tries again.
-async fn pass_on(mut client: TcpStream, member: Option<u16>) {
-    let Some(port) = member else { return };
-    let Ok(mut member) = TcpStream::connect((HOST, port)).await else { return };
+async fn pass_on(mut client: TcpStream, newest: watch::Receiver<Option<u16>>) -> io::Result<()> {
+    let Some(port) = *newest.borrow() else { return Ok(()) };
+    let mut member = connect(port).await?;
+    client.set_nodelay(true)?;
+    copy_bidirectional(&mut client, &mut member).await.map(drop)
+}
+
+async fn connect(port: u16) -> io::Result<TcpStream> {
+    let member = TcpStream::connect((HOST, port)).await?;
     // A request is sent on as it comes, or an answer waits for the next one.
-    if client.set_nodelay(true).and_then(|()| member.set_nodelay(true)).is_ok() {
-        drop(copy_bidirectional(&mut client, &mut member).await);
-    }
+    member.set_nodelay(true)?;
+    Ok(member)
 }

@@ -70,6 +70,7 @@ pub use acl::{Acl, RuleError, UserFileError, UserFiles, user_problem};
 pub use buckets::keep_buckets;
 pub use config::setting_problem;
 pub use flush::Flushed;
+pub use forward::frames::{Frames, NoReply, Piece};
 pub use limits::{ClientLimits, OutputLimit, set_limit};
 pub use listener::{ServeError, ServeHandle, start};
 pub use ports::ProtocolPort;

@@ -1,7 +1,7 @@
 //! `ringmaster port-forward`: a port of this machine at which the whole cluster looks like one server.
 //!
-//! `kubectl port-forward` chooses one pod, and ends with it. This command starts another one before that pod goes, and leads new connections there. Those
-//! that are open stay where they are, until their member lets go of them.
+//! `kubectl port-forward` chooses one pod, and ends with it. This command starts another one before that pod goes, and leads connections there, also
+//! those that are open.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -44,7 +44,7 @@ pub(crate) fn port_forward(options: &PortForward) -> anyhow::Result<()> {
 /// Fails if the cluster cannot be reached at first. Later failures are reported, and it tries again.
 async fn keep_open(options: &PortForward) -> anyhow::Result<()> {
     let client = client().await?;
-    let entrance = Entrance::open(options.port)?;
+    let entrance = Entrance::open_as_relay(options.port)?;
     let mut forwards = Forwards::default();
     let mut follow = async || {
         entrance.lead_to(Some(forwards.follow(&read(&client, &options.target).await?).await?));

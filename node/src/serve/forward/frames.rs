@@ -4,7 +4,7 @@
 
 /// A place between two replies, or within one.
 #[derive(Debug, Default)]
-pub(super) struct Frames {
+pub struct Frames {
     /// Values that the present reply still lacks; 0 between replies.
     missing: u64,
     /// Bytes that the present string still lacks, its end of line included.
@@ -13,17 +13,17 @@ pub(super) struct Frames {
 
 /// Bytes that belong to one reply.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Piece {
-    pub(super) len: usize,
+pub struct Piece {
+    pub len: usize,
     /// The reply begins here; with a whole line at least.
     pub(super) begins: bool,
-    pub(super) ends: bool,
+    pub ends: bool,
 }
 
 /// What came is no reply.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("a member sent what is no reply")]
-pub(super) struct NoReply;
+pub struct NoReply;
 
 impl Frames {
     /// Whether a reply has begun and not ended.
@@ -37,7 +37,10 @@ impl Frames {
     }
 
     /// The piece with which these bytes begin; none if more of them must come first.
-    pub(super) fn next(&mut self, bytes: &[u8]) -> Result<Option<Piece>, NoReply> {
+    ///
+    /// # Errors
+    /// They are not RESP.
+    pub fn next(&mut self, bytes: &[u8]) -> Result<Option<Piece>, NoReply> {
         if self.string_bytes > 0 {
             let len = usize::try_from(self.string_bytes).unwrap_or(usize::MAX).min(bytes.len());
             if len == 0 {

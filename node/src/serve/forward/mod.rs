@@ -19,7 +19,7 @@ mod agreed;
 mod detour;
 mod encryption;
 mod exchange;
-mod frames;
+pub(super) mod frames;
 mod introduction;
 mod listening;
 mod meaning;

@@ -1,0 +1,173 @@
+//! What a client and a member have said to each other, as far as it decides whether another member could go on with the client.
+//!
+//! It only watches: whatever it does not understand, as TLS or inline commands, binds the client to its member.
+
+use std::collections::VecDeque;
+
+use ringmaster_node::serve::Frames;
+
+/// So much is kept of a message. Requests that set up a connection are shorter.
+const HEAD_BYTES_MAX: usize = 4 << 10;
+/// So many requests that set up a connection are kept.
+const GREETING_MAX: usize = 64;
+
+#[derive(Debug, Default)]
+pub(super) struct Conversation {
+    requests: Messages,
+    replies: Messages,
+    /// The requests without a reply. Those that set up the connection have their bytes.
+    owed: VecDeque<Option<Vec<u8>>>,
+    /// The requests that have set up the connection.
+    greeting: Vec<Vec<u8>>,
+    in_transaction: bool,
+    watches_keys: bool,
+    /// The member holds something of this client that cannot be made again.
+    is_bound: bool,
+}
+
+impl Conversation {
+    pub(super) fn note_requests(&mut self, bytes: &[u8]) {
+        if self.is_bound {
+            return;
+        }
+        match self.requests.take(bytes) {
+            Some(heads) => heads.into_iter().for_each(|head| self.note_request(head)),
+            None => self.is_bound = true,
+        }
+    }
+
+    pub(super) fn note_replies(&mut self, bytes: &[u8]) {
+        if self.is_bound {
+            return;
+        }
+        let Some(heads) = self.replies.take(bytes) else { return self.is_bound = true };
+        for head in heads {
+            match self.owed.pop_front() {
+                Some(request) => self.greeting.extend(request.filter(|_| !is_error(&head))),
+                None => self.is_bound = true,
+            }
+        }
+        self.is_bound |= self.greeting.len() > GREETING_MAX;
+    }
+
+    /// What another member has to be told to go on with the client. `None` while none can.
+    pub(super) fn greeting(&self) -> Option<&[Vec<u8>]> {
+        let is_busy = !self.owed.is_empty() || self.requests.is_amid() || self.replies.is_amid();
+        (!(is_busy || self.in_transaction || self.watches_keys || self.is_bound)).then_some(&self.greeting)
+    }
+
+    fn note_request(&mut self, head: Vec<u8>) {
+        // Each argument follows the line with its length.
+        let mut words = head.split(|byte| *byte == b'\n').skip(2).step_by(2);
+        let [name, sub] = [(); 2].map(|()| words.next().unwrap_or_default().trim_ascii().to_ascii_lowercase());
+        let mut greets = false;
+        match (name.as_slice(), sub.as_slice()) {
+            (b"auth" | b"hello" | b"select" | b"readonly" | b"readwrite", _)
+            | (b"client", b"setname" | b"setinfo" | b"no-evict" | b"no-touch") => greets = true,
+            (b"multi", _) => self.in_transaction = true,
+            (b"exec" | b"discard", _) if self.in_transaction => {
+                (self.in_transaction, self.watches_keys) = (false, false)
+            }
+            (b"watch", _) => self.watches_keys = true,
+            (b"unwatch", _) if !self.in_transaction => self.watches_keys = false,
+            (b"monitor" | b"reset", _) | (b"client", b"reply" | b"tracking") => self.is_bound = true,
+            _ => self.is_bound |= name.ends_with(b"subscribe"),
+        }
+        self.is_bound |= greets && (self.in_transaction || head.len() >= HEAD_BYTES_MAX);
+        self.owed.push_back(greets.then_some(head));
+    }
+}
+
+pub(super) fn is_error(reply: &[u8]) -> bool {
+    matches!(reply.first(), Some(b'-' | b'!'))
+}
+
+/// The messages of one direction.
+#[derive(Debug, Default)]
+pub(super) struct Messages {
+    frames: Frames,
+    /// A line without its end.
+    rest: Vec<u8>,
+    /// The beginning of the present message.
+    head: Vec<u8>,
+}
+
+impl Messages {
+    /// The beginnings of the messages that end in these bytes. `None` if they are not RESP.
+    pub(super) fn take(&mut self, bytes: &[u8]) -> Option<Vec<Vec<u8>>> {
+        self.rest.extend_from_slice(bytes);
+        let (mut heads, mut rest) = (Vec::new(), self.rest.as_slice());
+        while let Some(piece) = self.frames.next(rest).ok()? {
+            let (own, behind) = rest.split_at_checked(piece.len)?;
+            self.head.extend(own.iter().take(HEAD_BYTES_MAX.saturating_sub(self.head.len())));
+            if piece.ends {
+                heads.push(std::mem::take(&mut self.head));
+            }
+            rest = behind;
+        }
+        self.rest = rest.to_vec();
+        (self.rest.len() <= HEAD_BYTES_MAX).then_some(heads)
+    }
+
+    fn is_amid(&self) -> bool {
+        !self.rest.is_empty() || !self.head.is_empty()
+    }
+}
+
+#[cfg(test)]
+pub(super) mod tests {
+    use super::*;
+
+    pub(in crate::entrance) fn request(line: &str) -> Vec<u8> {
+        redis::cmd(line.split(' ').next().unwrap())
+            .arg(line.split(' ').skip(1).collect::<Vec<_>>())
+            .get_packed_command()
+    }
+
+    /// Each byte comes by itself, and no other member can go on before the last one.
+    fn after(exchanges: &[(&str, &str)]) -> Option<Vec<Vec<u8>>> {
+        let mut conversation = Conversation::default();
+        for (line, reply) in exchanges {
+            for byte in request(line) {
+                conversation.note_requests(&[byte]);
+                assert_eq!(conversation.greeting(), None);
+            }
+            for byte in reply.bytes() {
+                assert_eq!(conversation.greeting(), None);
+                conversation.note_replies(&[byte]);
+            }
+        }
+        conversation.greeting().map(<[_]>::to_vec)
+    }
+
+    const OK: &str = "+OK\r\n";
+
+    #[test]
+    fn the_greeting_is_what_has_set_up_the_connection() {
+        let exchanges = [
+            ("AUTH wrong", "-WRONGPASS\r\n"),
+            ("HELLO 3 AUTH shop right", "%1\r\n+proto\r\n:3\r\n"),
+            ("SET auth hello", OK),
+            ("client SetName shop", OK),
+            ("WATCH a", OK),
+            ("MULTI", OK),
+            ("EXEC", "*0\r\n"),
+        ];
+        assert_eq!(after(&exchanges), Some(vec![request(exchanges[1].0), request(exchanges[3].0)]));
+    }
+
+    #[test]
+    fn what_a_member_holds_of_a_client_binds_it() {
+        for lines in
+            [&["MULTI"][..], &["WATCH a", "EXEC"], &["PSUBSCRIBE *"], &["MONITOR"], &["MULTI", "SELECT 0", "EXEC"]]
+        {
+            assert_eq!(after(&lines.iter().map(|line| (*line, OK)).collect::<Vec<_>>()), None, "{lines:?}");
+        }
+        for unknown in [&b"PING\r\n"[..], b"\x16\x03\x01\n"] {
+            let mut conversation = Conversation::default();
+            conversation.note_requests(unknown);
+            conversation.note_replies(OK.as_bytes());
+            assert_eq!(conversation.greeting(), None);
+        }
+    }
+}
