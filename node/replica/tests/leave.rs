@@ -113,11 +113,14 @@ fn a_replica_that_stays_takes_over_rather_than_one_that_is_being_replaced() {
 
 #[test]
 fn a_spare_takes_over_by_itself_only_once_an_operator_would_have_had_it_do_so() {
-    let (mut member, ring) = leaving(1);
-    assert_eq!(handovers(&mut member, &[], 5_000), []);
-    with_spare(&mut member, &ring, 0);
-    assert_eq!(handovers(&mut member, &[1], 19_000), []);
-    assert_eq!(handovers(&mut member, &[1], 2_000), to(1));
+    for (tls, too_early_ms) in [(TlsUse::Off, 19_000), (TlsUse::Optional, 44_000)] {
+        let (mut member, mut ring) = leaving(1);
+        Arc::make_mut(&mut ring).settings.tls = tls;
+        assert_eq!(handovers(&mut member, &[], 5_000), []);
+        with_spare(&mut member, &ring, 0);
+        assert_eq!(handovers(&mut member, &[1], too_early_ms), []);
+        assert_eq!(handovers(&mut member, &[1], 2_000), to(1));
+    }
 }
 
 /// Both members of a shard are deleted: the spare of the replica is there first, and is nobody's spare once that replica is retired.

@@ -6,7 +6,7 @@
 
 use std::time::Duration;
 
-use ringmaster_ring::{Command, Holder, MemberId, Ring, Shard, ShardChange};
+use ringmaster_ring::{Command, Holder, MemberId, Ring, Shard, ShardChange, TlsUse};
 
 use super::MemberCore;
 use crate::Mono;
@@ -18,6 +18,8 @@ const OPERATOR_FIRST: Duration = Duration::from_secs(3);
 /// How long ago a new member must have joined the in-sync set before it takes over in this way. Clients need a while to learn of a new member. An
 /// operator waits for that and then hands over: it comes first here as well, unless it is gone.
 const KNOWN_AFTER: Duration = Duration::from_secs(20);
+/// The same with TLS, where an operator also waits until DNS knows the new member's name.
+const KNOWN_OVER_TLS_AFTER: Duration = Duration::from_secs(45);
 
 /// What the process was told about its end.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -57,7 +59,8 @@ impl MemberCore {
     fn may_take_over(&self, replica: Holder, ring: &Ring, now: Mono) -> bool {
         let (Some(books), Some(member)) = (&self.books, ring.members.get(&replica.member)) else { return false };
         let joined_at = self.joined_at.get(&replica.member).copied().flatten();
-        let is_known = joined_at.is_none_or(|at| now.since(at) >= KNOWN_AFTER);
+        let known_after = if ring.settings.tls == TlsUse::Off { KNOWN_AFTER } else { KNOWN_OVER_TLS_AFTER };
+        let is_known = joined_at.is_none_or(|at| now.since(at) >= known_after);
         let lag_max = millis(ring.settings.copy_lag_ms_max);
         replica.member != self.me.member && !member.leaving && is_known && books.keeps_up(replica, ring, now, lag_max)
     }
