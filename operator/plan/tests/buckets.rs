@@ -9,7 +9,10 @@ use k8s_openapi::jiff::SignedDuration;
 use ringmaster_plan::buckets::{WantedBucket, password_of, plan_buckets, service, status};
 use ringmaster_plan::crd::CacheBucket;
 use ringmaster_plan::{NewMember, Observed, Spec, Timestamp, build};
-use ringmaster_ring::{Bucket, BucketUse, FeatureLevel, Generation, MemberId, MemberStatus, RingEpoch, ShardId};
+use ringmaster_ring::{
+    Author, Bucket, BucketUse, FeatureLevel, Generation, MemberId, MemberStatus, RingEpoch, RingUser, ShardId,
+    UserRules,
+};
 use world::World;
 
 const NODES: [(&str, &str); 3] = [("node1", "zone-1"), ("node2", "zone-2"), ("node3", "zone-3")];
@@ -222,11 +225,30 @@ fn nobody_gets_in_without_a_password_while_there_are_buckets() {
             world.cluster.spec.auth = serde_yaml::from_str(opened).unwrap();
             assert_eq!(world.settle(10).status.state, "BucketsNeedPassword");
             assert_eq!(guards(&world), before);
+            bed.observed = world.observed();
+            assert_eq!(bed.follow(&[wanted("shop", "memory: 1Mi")]), ["True Served"]);
             world.ring.as_mut().unwrap().buckets = Default::default();
             assert_ne!(world.turn(|| true).status.state, "BucketsNeedPassword");
             assert_ne!(guards(&world), before);
         }
     }
+}
+
+#[test]
+fn the_resource_does_not_open_what_a_client_has_closed_while_there_are_buckets() {
+    let mut world = world("");
+    world.surroundings.passwords_of_users = Some(Default::default());
+    world.settle(60);
+    let closed = RingUser { rules: UserRules("off".to_owned()), author: Author::Client };
+    std::sync::Arc::make_mut(&mut world.ring.as_mut().unwrap().users)
+        .users
+        .insert("default".to_owned(), closed.clone());
+    let mut bed = Bed { observed: world.observed(), services: Vec::new(), now: world.now };
+    assert_eq!(bed.follow(&[wanted("shop", "")]), ["True Served"]);
+    world.ring = bed.observed.ring;
+    world.cluster.spec.auth = serde_yaml::from_str("{users: [{name: default, rules: 'nopass ~* +@all'}]}").unwrap();
+    assert_eq!(world.settle(10).status.state, "BucketsNeedPassword");
+    assert_eq!(world.ring.unwrap().users.users["default"], closed);
 }
 
 #[test]

@@ -44,8 +44,10 @@ fn is_kept_for_buckets(view: &View<'_>, ring: &Ring) -> bool {
     let listed = auth.users.iter().find(|user| user.name == DEFAULT);
     let opens =
         auth.of_default().is_none() && listed.is_none_or(|user| needs_no_password(&format!("on {}", user.rules)));
-    let is_closed =
-        of_resource(ring, DEFAULT).map_or(view.spec.password.is_some(), |user| !needs_no_password(&user.rules.0));
+    let has_password = |user: &RingUser| !needs_no_password(&user.rules.0);
+    // A user that the resource lists takes the place of what a client has made of it.
+    let by_client = listed.is_some() && ring.users.users.get(DEFAULT).is_some_and(has_password);
+    let is_closed = of_resource(ring, DEFAULT).map_or(view.spec.password.is_some() || by_client, has_password);
     !ring.buckets.is_empty() && opens && is_closed
 }
 
