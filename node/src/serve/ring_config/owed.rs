@@ -55,9 +55,10 @@ impl RingConfig {
         (!settings.is_empty()).then_some(ConfigChange { if_version, author: Author::Client, settings })
     }
 
-    fn take_back(&self, thread: &Thread, refused: &BTreeMap<String, String>) {
+    /// Has settings follow the ring again that it has taken or refused, unless another value is owed by now.
+    fn release(&self, thread: &Thread, proposed: &BTreeMap<String, String>) {
         let mut in_force = self.in_force.lock();
-        for (name, value) in refused {
+        for (name, value) in proposed {
             if in_force.owed.get(name) == Some(value) {
                 in_force.owed.remove(name);
                 in_force.follow_ring(&thread.shared, &thread.config, name);
@@ -93,14 +94,24 @@ pub(in crate::serve) async fn hand_over_settings(thread: Rc<Thread>) {
         let (answered, answer) = oneshot::channel();
         propose(Command::Config(change.clone()), Box::new(move |proposed| drop(answered.send(proposed))));
         match answer.await {
-            Ok(Proposed::Applied(_) | Proposed::Rejected(Rejection::StaleVersion { .. })) => {
+            // The next ring that comes here may already have a later client's value, which must not be undone.
+            Ok(Proposed::Applied(epoch)) => {
+                while thread.rings.newest().is_none_or(|topology| topology.ring.epoch < epoch) {
+                    if rings.changed().await.is_err() {
+                        return;
+                    }
+                }
+                super::take_newest(&thread);
+                ring_config.release(&thread, &change.settings);
+            }
+            Ok(Proposed::Rejected(Rejection::StaleVersion { .. })) => {
                 if rings.changed().await.is_err() {
                     return;
                 }
             }
             Ok(Proposed::Rejected(rejection)) => {
                 tracing::warn!(%rejection, "what a transaction has set with CONFIG SET is taken back");
-                ring_config.take_back(&thread, &change.settings);
+                ring_config.release(&thread, &change.settings);
             }
             Ok(Proposed::Unknown) | Err(_) => tokio::time::sleep(WITHOUT_LEADER).await,
         }
