@@ -26,10 +26,13 @@ pub(crate) enum Shown {
 impl Txn<'_> {
     /// A value that no earlier write of the key has had: each one advanced the lane's sequence, or the count of its bucket.
     pub(crate) fn new_cas(&self, key: &Key<'_>) -> u64 {
-        // The sequence would show a bucket how much its neighbours write. Each process begins the count elsewhere, since the clock of the
+        // The sequence would show a bucket how much its neighbours write. Each tenure begins the count elsewhere, since the clock of the
         // next primary may repeat a millisecond.
         let count = if is_bucket(key.db) {
-            self.engine.buckets.next_cas_count(key.db).wrapping_add(self.engine.mask(key.db.into()))
+            self.engine
+                .buckets
+                .next_cas_count(key.db)
+                .wrapping_add(self.engine.mask(self.engine.tenure() ^ u64::from(key.db)))
         } else {
             self.lane(key).last_seq.0
         };

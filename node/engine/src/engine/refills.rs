@@ -119,7 +119,7 @@ impl Engine {
         }
     }
 
-    fn tenure(&self) -> u64 {
+    pub(super) fn tenure(&self) -> u64 {
         self.refills.tenure.load(Ordering::Acquire)
     }
 
