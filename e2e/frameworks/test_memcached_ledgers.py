@@ -17,6 +17,8 @@ from replacement import HERE, JAVA, all_ended, dalli, replace_everybody, until
 
 # After so long without a reply a request over HTTP gets 503, also where only the machine is busy.
 HTTP_PATIENCE_S = 3
+# The same for SERVER_ERROR.
+PATIENCE_S = 0.8
 # After so long without a reply Dalli sends a request again by itself.
 DALLI_REPEATS_AFTER_S = 1
 
@@ -181,5 +183,7 @@ def test_no_acknowledged_write_is_lost_while_every_member_is_replaced(start_play
     ends = [error for error, _ in python.errors if isinstance(error, (MemcacheUnexpectedCloseError, OSError))]
     assert len(ends) <= len(replaced)
     assert all(error in ends or isinstance(error, (MemcacheServerError, NotAcknowledged)) for error, _ in python.errors)
+    # Only a machine that stalls explains a refusal.
+    assert all(took_s >= PATIENCE_S for error, took_s in python.errors if isinstance(error, MemcacheServerError))
     assert all(took_s >= HTTP_PATIENCE_S for _, took_s in web.errors)
     playground.end()

@@ -18,7 +18,7 @@ use crate::tools::{kubectl, node_tool, run, run_with_input, until};
 /// Shards and copies of the shared cluster.
 pub const SHARDS: u16 = 3;
 pub const COPIES: usize = 2;
-/// How long retired members redirect: longer than go-redis holds a topology, which it reads again every 10 s.
+/// How long retired members redirect: longer than the ledger in Go holds a topology, which it reads again every 10 s.
 pub const LINGER_S: u32 = 15;
 /// How long the replacement of all its members may take on a busy machine.
 pub const ROLLS: Duration = Duration::from_secs(600);
