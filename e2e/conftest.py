@@ -93,9 +93,8 @@ class Playground:
         assert self.process.wait(30) == 0, self.said("Ctrl-C ended it badly")
 
 
-@pytest.fixture(scope="session")
-def start_playground(tmp_path_factory):
-    """Starts a playground of its own, which ends with the session."""
+def playgrounds(tmp_path_factory):
+    """Gives a function that starts a playground, and ends those afterwards. Idle ones would take the processor from later tests."""
     started = []
 
     def start(*arguments):
@@ -107,9 +106,24 @@ def start_playground(tmp_path_factory):
         playground.end()
 
 
+@pytest.fixture
+def start_playground(tmp_path_factory):
+    yield from playgrounds(tmp_path_factory)
+
+
+@pytest.fixture(scope="module")
+def start_for_module(tmp_path_factory):
+    yield from playgrounds(tmp_path_factory)
+
+
 @pytest.fixture(scope="session")
-def playground(start_playground):
-    return start_playground()
+def start_for_session(tmp_path_factory):
+    yield from playgrounds(tmp_path_factory)
+
+
+@pytest.fixture(scope="session")
+def playground(start_for_session):
+    return start_for_session()
 
 
 @pytest.fixture(scope="session")

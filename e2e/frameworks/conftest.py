@@ -53,11 +53,11 @@ def cluster(request):
 
 
 @pytest.fixture(scope="session")
-def standalone(start_playground):
+def standalone(start_for_session):
     """The port of a member without the cluster protocol: of the copy, so that all requests go on to the primary."""
     if given := os.environ.get("PORT"):
         return int(given)
-    _, _, copy = start_standalone(start_playground)
+    _, _, copy = start_standalone(start_for_session)
     return copy
 
 

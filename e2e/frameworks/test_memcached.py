@@ -16,12 +16,12 @@ from replacement import HERE, JAVA, dalli, until
 
 
 @pytest.fixture(scope="module")
-def own(start_playground):
+def own(start_for_module):
     """A playground whose keys may be flushed."""
     with pytest.MonkeyPatch.context() as patch:
         # On a busy machine 800 ms may pass without a failover.
         patch.setenv("RINGMASTER_MEMCACHED_PATIENCE_MS", "30000")
-        return start_playground("-f", str(HERE / "memcached.yaml"))
+        return start_for_module("-f", str(HERE / "memcached.yaml"))
 
 
 @pytest.fixture(scope="module")

@@ -186,4 +186,3 @@ def test_no_acknowledged_write_is_lost_while_every_member_is_replaced(start_play
     # Only a machine that stalls explains a refusal.
     assert all(took_s >= PATIENCE_S for error, took_s in python.errors if isinstance(error, MemcacheServerError))
     assert all(took_s >= HTTP_PATIENCE_S for _, took_s in web.errors)
-    playground.end()

@@ -56,7 +56,7 @@ def certificate(folder, name):
 
 
 @pytest.fixture(scope="module")
-def served(start_playground, tmp_path_factory):
+def served(start_for_module, tmp_path_factory):
     """Playgrounds that require TLS, by the host that their certificates name."""
 
     def serve(name):
@@ -64,7 +64,7 @@ def served(start_playground, tmp_path_factory):
         files = certificate(folder, name)
         (folder / "sessions.yaml").write_text(CLUSTER)
         words = ["-f", folder / "sessions.yaml", "--tls", files["crt"], files["key"]]
-        playground = start_playground(*map(str, words))
+        playground = start_for_module(*map(str, words))
         return {"TLS_PORT": playground.port, "CA": files["crt"], "TRUST_STORE": files["p12"]}
 
     return {name: serve(name) for name in ("localhost", "elsewhere.test")}

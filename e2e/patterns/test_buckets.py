@@ -11,11 +11,10 @@ PATIENCE_S = 60
 
 
 @pytest.fixture(scope="module")
-def uris(start_playground):
-    playground = start_playground("-f", str(pages.DOCS / "examples" / "buckets.yaml"))
+def uris(start_for_module):
+    playground = start_for_module("-f", str(pages.DOCS / "examples" / "buckets.yaml"))
     port = playground.named(r"^Bucket shop: redis://.*:(\d+)$")
-    yield {name: f"redis://{name}:{name}-password@127.0.0.1:{port}" for name in ("shop", "blog")}
-    playground.end()
+    return {name: f"redis://{name}:{name}-password@127.0.0.1:{port}" for name in ("shop", "blog")}
 
 
 def emptied(uri):

@@ -35,13 +35,12 @@ def connect():
 
 
 @pytest.fixture(scope="module")
-def primaries(start_playground):
+def primaries(start_for_module):
     # The crowd needs more sockets than a process may have by default, here and at the members.
     _, most = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (most, most))
-    playground = start_playground("--port", "17400", "-f", str(pathlib.Path(__file__).with_name("refills.yaml")))
-    yield Primaries(playground)
-    playground.end()
+    playground = start_for_module("--port", "17400", "-f", str(pathlib.Path(__file__).with_name("refills.yaml")))
+    return Primaries(playground)
 
 
 def until(holds, what, every_s=0.05):
