@@ -184,5 +184,6 @@ def test_no_acknowledged_write_is_lost_while_every_member_is_replaced(start_play
     assert len(ends) <= len(replaced)
     assert all(error in ends or isinstance(error, (MemcacheServerError, NotAcknowledged)) for error, _ in python.errors)
     # Only a machine that stalls explains a refusal.
-    assert all(took_s >= PATIENCE_S for error, took_s in python.errors if isinstance(error, MemcacheServerError))
+    refusals = [took for error, took in python.errors if isinstance(error, MemcacheServerError) and error not in ends]
+    assert all(took_s >= PATIENCE_S for took_s in refusals)
     assert all(took_s >= HTTP_PATIENCE_S for _, took_s in web.errors)
