@@ -175,9 +175,7 @@ fn is_open_to_all(observed: &Observed, ring: &Ring) -> bool {
         serde_json::from_str::<CacheClusterSpec>(recipe).is_ok_and(|spec| spec.auth.password_secret.is_none())
     };
     let mut recipes = observed.workloads.values().filter_map(|workload| workload.set.as_ref()?.recipe.as_ref());
-    // While there are buckets, new members get the file of the old ones, whatever the resource says.
-    let is_kept = !ring.buckets.is_empty() && recipes.clone().next().is_some();
-    let all_have_file = (observed.cluster.spec.auth.password_secret.is_some() || is_kept) && !recipes.any(lacks_file);
+    let all_have_file = observed.cluster.spec.auth.password_secret.is_some() && !recipes.any(lacks_file);
     // The file of the password has the last word over what clients have made of the user.
     let Some(user) = ring.users.users.get("default").filter(|user| user.author == Author::Resource || !all_have_file)
     else {

@@ -225,8 +225,6 @@ fn nobody_gets_in_without_a_password_while_there_are_buckets() {
             world.cluster.spec.auth = serde_yaml::from_str(opened).unwrap();
             assert_eq!(world.settle(10).status.state, "BucketsNeedPassword");
             assert_eq!(guards(&world), before);
-            bed.observed = world.observed();
-            assert_eq!(bed.follow(&[wanted("shop", "memory: 1Mi")]), ["True Served"]);
             world.ring.as_mut().unwrap().buckets = Default::default();
             assert_ne!(world.turn(|| true).status.state, "BucketsNeedPassword");
             assert_ne!(guards(&world), before);
