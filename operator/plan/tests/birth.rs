@@ -23,16 +23,25 @@ fn no_member_is_made_beside_a_ring_whose_members_have_all_just_restarted() {
     assert!(!steps.iter().any(|note| matches!(note.step, Step::CreateMember(_))), "{steps:?}");
 }
 
-/// A power cut took the disks of two voters of three. A third member has not found a node since: it has no disk that could tell of the ring.
 #[test]
 fn a_lost_ring_is_followed_by_another_although_a_member_finds_no_node() {
+    lose_ring(&[MemberId(3)]);
+}
+
+#[test]
+fn a_lost_ring_is_followed_by_another_although_no_disk_tells_of_it() {
+    lose_ring(&[]);
+}
+
+/// A power cut takes the disks of all voters but these. The founder has not found a node since.
+fn lose_ring(with_disks: &[MemberId]) {
     let mut world = World::new(serde_yaml::from_str("{shards: 1, copies: 3}").unwrap(), &NODES);
     world.settle(60);
     let mut observed = world.observed();
     observed.ring = None;
     for (id, status) in &mut observed.statuses {
         status.ring_epoch = None;
-        if *id != MemberId(3) {
+        if !with_disks.contains(id) {
             status.presence.voter = VoterId(1_000 + u64::from(id.0));
             status.electorates = Some(Vec::new());
         }
