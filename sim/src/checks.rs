@@ -249,6 +249,10 @@ impl Checks {
                 }
                 ledger.slots_lost(*id, &SlotRange::union(&former.slots, &shard.slots));
             }
+            // A shard without slots begins anew without a loss. What it had acknowledged is another shard's to keep.
+            if has_failed_over && shard.slots.is_empty() && !former.holds(shard.primary) {
+                ledger.slots_lost(*id, &[]);
+            }
             if let Some(recovery) = shard.disks.recovery.filter(|_| shard.disks.recovery != former.disks.recovery) {
                 self.recoveries += 1;
                 look_at_recovery(*id, former, recovery, machines, ledger);

@@ -262,6 +262,16 @@ fn a_shard_whose_only_copy_restarted_starts_empty_unless_its_owner_wants_to_wait
 }
 
 #[test]
+fn a_shard_without_slots_starts_empty_although_its_owner_wants_to_wait() {
+    let mut before = ring(1, Settings { copies: 1, on_data_loss: OnDataLoss::Wait, ..quick() });
+    Arc::make_mut(&mut before).shards.values_mut().for_each(|shard| shard.slots.clear());
+    let mut leader = Leader::of(before.clone());
+    leader.give(LeadInput::Ring(announced(&before, process(0, 2), 1)), 2_010);
+    let (_, change) = change_of(leader.run(2_020, 3_000, |_| alive(process(0, 2), 0)));
+    assert_eq!(change, ShardChange::StartEmpty { on: process(0, 2) });
+}
+
+#[test]
 fn an_empty_start_on_a_process_that_is_no_more_is_given_up_for_another() {
     let before = ring(1, Settings { copies: 1, ..quick() });
     let mut leader = Leader::of(before.clone());

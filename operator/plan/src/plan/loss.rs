@@ -5,15 +5,16 @@ use std::collections::BTreeSet;
 use ringmaster_ring::{OnDataLoss, Prospect, Ring, ShardId};
 
 use super::draft::Draft;
+use super::shards;
 use super::view::View;
 use crate::names::PEER_PORT;
 
 /// Why a cluster waits that may not go on without its data.
 pub(super) const EVERY_COPY_LOST: &str = "EveryCopyLost";
 
-/// Every process that held the shard's data is proven to be no more, and has left no disk that counts.
+/// Every process that held the shard's data is proven to be no more, and has left no disk that counts. A shard without slots has nothing to lose.
 pub(super) fn lost_shards(ring: &Ring) -> impl Iterator<Item = ShardId> {
-    ring.shards.keys().copied().filter(|id| ring.prospect(*id) == Some(Prospect::Lost))
+    shards::with_slots(ring).map(|(id, _)| id).filter(|id| ring.prospect(*id) == Some(Prospect::Lost))
 }
 
 pub(super) fn tell(view: &View<'_>, ring: &Ring, draft: &mut Draft) {
