@@ -29,6 +29,8 @@ const ASK_EVERY: Duration = Duration::from_millis(25);
 /// Nobody waits for a disk that has taken nothing for so long, and how often one is looked at that somebody waits for.
 const STILL_MAX: Duration = Duration::from_secs(1);
 const DISK_LOOK: Duration = Duration::from_millis(1);
+/// A replica that is not in sync yet gives its disk longer: one fsync of all that it has missed may take seconds.
+const STILL_MAX_BEHIND: Duration = Duration::from_secs(5);
 /// About how many bytes of records are read from the disk at a time.
 const READ_BYTES: usize = 1 << 20;
 /// A replica that lacks more of the log than the data has, and more than this, gets the data.
@@ -80,15 +82,15 @@ impl DiskLink {
         now: Mono,
         period: Duration,
     ) -> Option<(Seq, Duration)> {
-        let Appended { seq, is_urgent, .. } = self.follows(log, now)?;
+        let Appended { seq, is_urgent, .. } = self.follows(log, now, STILL_MAX)?;
         let wait = is_urgent.then(|| self.pace.lock().wait(Stage::InSync, log.lag_after(seq), writers, now, period));
         Some((seq, wait.unwrap_or_default()))
     }
 
     /// None for a disk that has stopped, lost touch or is stuck: nobody waits for that.
-    fn follows(&self, log: &ShardLog, now: Mono) -> Option<Appended> {
+    fn follows(&self, log: &ShardLog, now: Mono, still_max: Duration) -> Option<Appended> {
         let appended = (*self.appended.lock())?;
-        (now.since(appended.at) < STILL_MAX && appended.seq >= log.kept_after()).then_some(appended)
+        (now.since(appended.at) < still_max && appended.seq >= log.kept_after()).then_some(appended)
     }
 
     pub(crate) fn wake(&self) {
@@ -117,10 +119,11 @@ pub(super) async fn await_disk<E: Env>(driver: &Driver<E>, bytes: usize) {
     if link.thread.get().is_none() {
         return;
     }
-    while let Some(Appended { seq, is_urgent, .. }) = link.follows(log, env.now()) {
+    while let Some(Appended { seq, at, is_urgent }) = link.follows(log, env.now(), STILL_MAX_BEHIND) {
         let Lag { lacks_bytes, room_bytes, .. } = log.lag_after(seq);
         let has_room = lacks_bytes == 0 || lacks_bytes + 2 * bytes <= room_bytes;
-        if has_room || (!is_urgent && driver.inspect(MemberCore::is_in_sync) != Some(false)) {
+        let is_awaited = is_urgent && env.now().since(at) < STILL_MAX;
+        if has_room || (!is_awaited && driver.inspect(MemberCore::is_in_sync) != Some(false)) {
             return;
         }
         link.wake();

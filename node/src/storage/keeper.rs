@@ -191,6 +191,8 @@ impl Keeper {
         let store = if *lineage == Some(duty.lineage) {
             let store = found.claim(is_complete)?;
             (self.lineage, self.appended) = (*lineage, found.position());
+            // What this member has missed may come before the first step, and must not outrun the disk.
+            self.host.note_appended(Some(Appended { seq: store.end(), at: self.host.now(), is_urgent: false }));
             store
         } else if duty.may_change {
             found.claim_cleared(is_complete)?

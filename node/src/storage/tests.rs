@@ -23,6 +23,7 @@ struct TestHost {
     core: Option<Mutex<MemberCore>>,
     committed: AtomicU64,
     told: Mutex<Vec<Input>>,
+    appended: Mutex<Option<Appended>>,
 }
 
 impl Host for TestHost {
@@ -70,7 +71,9 @@ impl Host for TestHost {
 
     fn offer(&self, _: Option<(u64, Logs)>) {}
 
-    fn note_appended(&self, _: Option<Appended>) {}
+    fn note_appended(&self, appended: Option<Appended>) {
+        *self.appended.lock() = appended;
+    }
 
     fn wake(&self) {}
 
@@ -107,7 +110,8 @@ impl Process {
         let report = Arc::new(StorageReport::new(SyncMode::EverySecond, false, Arc::clone(&engine)));
         let (now_ms, committed) = (AtomicU64::new(1), AtomicU64::new(u64::MAX));
         let (duty, core) = (Mutex::new(DUTY), core.map(Mutex::new));
-        let host = Arc::new(TestHost { engine, now_ms, duty, core, committed, told: Mutex::default() });
+        let (told, appended) = Default::default();
+        let host = Arc::new(TestHost { engine, now_ms, duty, core, committed, told, appended });
         let keeper = load::load(Arc::clone(&host) as Arc<dyn Host>, config(disk, boot), Arc::clone(&report), None);
         Self { host, report, keeper: keeper.unwrap(), disk: disk.clone() }
     }
@@ -213,6 +217,17 @@ fn a_log_that_lost_touch_is_followed_by_a_snapshot_and_the_old_files_count_until
     process.write(5);
     process.until_synced();
     assert_eq!(process.cut_power(), Seq(1_010));
+}
+
+#[test]
+fn streams_know_how_far_the_disk_is_as_soon_as_it_is_loaded() {
+    let mut process = process();
+    process.write(5);
+    process.until_synced();
+    let Process { disk, keeper, .. } = process;
+    drop(keeper);
+    let next = Process::start(&disk, 2);
+    assert_eq!(next.host.appended.lock().map(|appended| appended.seq), Some(Seq(5)));
 }
 
 #[test]
