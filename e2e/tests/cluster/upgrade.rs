@@ -25,7 +25,9 @@ const ROLLS: Duration = Duration::from_secs(600);
 
 #[test]
 fn a_roll_from_the_newest_release_and_back_is_not_noticed() {
-    claim("a_roll_from_the_newest_release_and_back_is_not_noticed", |bed| async move {
+    claim("a_roll_from_the_newest_release_and_back_is_not_noticed", |mut bed| async move {
+        // Two clusters roll at once, each under ledgers. At the rate of the other claims two cores fall so far behind that members fail over.
+        bed.settings.writes_per_s /= 3;
         let Some(old) = bed.settings.released_chart() else {
             bail!("{SKIPPED}: E2E_RELEASED names no release");
         };
