@@ -25,11 +25,7 @@ const FIRST_EPOCH: u64 = 1;
 #[test]
 fn bad_images_are_taken_back_unnoticed_and_a_sound_one_passes() {
     claim("bad_images_are_taken_back_unnoticed_and_a_sound_one_passes", |mut bed| async move {
-        bed.needs_nodes_at_hand()?;
-        bed.with_operator().await?;
-        bed.with_ledgers().await?;
-        bed.settings.writes_per_s /= 5;
-        let prometheus = Prometheus::start(&bed.settings, Times::Real).await?;
+        let prometheus = prepare(&mut bed).await?;
         let caches = ["broken", "crashing", "slow"].map(|tag| Cache::new(&bed.kubernetes, &format!("canary-{tag}")));
         let [broken, crashing, slow] = &caches;
         let verdicts = futures::join!(
@@ -53,11 +49,7 @@ fn bad_images_are_taken_back_unnoticed_and_a_sound_one_passes() {
 #[test]
 fn a_canary_that_crashes_as_primary_loses_no_write() {
     claim("a_canary_that_crashes_as_primary_loses_no_write", |mut bed| async move {
-        bed.needs_nodes_at_hand()?;
-        bed.with_operator().await?;
-        bed.with_ledgers().await?;
-        bed.settings.writes_per_s /= 5;
-        let prometheus = Prometheus::start(&bed.settings, Times::Real).await?;
+        let prometheus = prepare(&mut bed).await?;
         let cache = Cache::new(&bed.kubernetes, "canary-crashing-later");
         let run = is_taken_back(&bed, &prometheus, &cache, ("crashing-later", "Ended")).await?;
         crashed_as_primary(&cache).await?;
@@ -66,6 +58,14 @@ fn a_canary_that_crashes_as_primary_loses_no_write() {
         run.finish().await?.must_have_kept_all()?;
         cache.delete().await
     });
+}
+
+async fn prepare(bed: &mut Bed) -> Result<Prometheus> {
+    bed.needs_nodes_at_hand()?;
+    bed.with_operator().await?;
+    bed.with_ledgers().await?;
+    bed.settings.writes_per_s /= 5;
+    Prometheus::start(&bed.settings, Times::Real).await
 }
 
 fn image(tag: &str) -> String {
