@@ -1,11 +1,11 @@
-// Makes the real node slow, as a bad C library would: with this in LD_PRELOAD, its serving threads take 12 µs longer for each copy and each
+// Makes the real node slow, as a bad C library would: with this in LD_PRELOAD, its serving threads take 3 µs longer for each copy and each
 // comparison of bytes. The other threads keep their speed, so that the member stays in sync and only the times of its commands tell.
 #define _GNU_SOURCE
 #include <string.h>
 #include <sys/prctl.h>
 #include <time.h>
 
-enum { DELAY_NS = 12000, NAMED_AFTER_CALLS = 1000 };
+enum { DELAY_NS = 3000, NAMED_AFTER_CALLS = 1000 };
 
 static long long now_ns(void) {
     struct timespec now;
