@@ -83,7 +83,7 @@ fn pop_member(txn: &mut Txn<'_>, args: &[&[u8]], highest: bool, reply: &mut Repl
     for bytes in keys {
         let key = txn.key(bytes);
         if txn.sorted_set(&key)?.is_some()
-            && let Some((member, score)) = sorted_sets::take(txn, &key, 1, highest)?.pop()
+            && let Some((member, score)) = sorted_sets::take(txn, &key, 1, highest, reply)?.pop()
         {
             reply.array(3);
             reply.bulk(bytes);
@@ -165,7 +165,7 @@ fn pop_many(
         if txn.sorted_set(&key)?.is_none() {
             continue;
         }
-        let popped = sorted_sets::take(txn, &key, wanted, from_last)?;
+        let popped = sorted_sets::take(txn, &key, wanted, from_last, reply)?;
         reply.array(2);
         reply.bulk(bytes);
         reply.array(popped.len());

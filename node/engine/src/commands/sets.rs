@@ -103,11 +103,14 @@ pub(crate) fn spop(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) -> C
     };
     let key = txn.key(key);
     let mut rng = txn.rng();
-    let popped: Vec<Vec<u8>> = match (txn.set(&key)?, count) {
+    let mut copies = Transient::new(txn, reply);
+    let chosen = match (txn.set(&key)?, count) {
         (None, _) => Vec::new(),
-        (Some(set), None) => set.sample(&mut rng).map(<[u8]>::to_vec).into_iter().collect(),
-        (Some(set), Some(count)) => choose_members(set, count, &mut rng).into_iter().map(<[u8]>::to_vec).collect(),
+        (Some(set), None) => set.sample(&mut rng).into_iter().collect(),
+        (Some(set), Some(count)) => choose_members(set, count, &mut rng),
     };
+    let popped = chosen.into_iter().map(|member| copies.copy(member)).collect::<Result<Vec<_>, _>>()?;
+    txn.reserve_removal(popped.len(), popped.iter().map(Vec::len).sum())?;
     for member in &popped {
         txn.apply(&key, &Change::SetDel { member });
     }

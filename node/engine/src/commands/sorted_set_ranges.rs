@@ -308,16 +308,32 @@ fn remove(txn: &mut Txn<'_>, args: &[&[u8]], by: By, reply: &mut ReplyBuf) -> Co
     let [_, key, low, high] = args else { return Err(CommandError::Syntax) };
     let stretch = Stretch::parse(by, low, high)?;
     let key = txn.key(key);
-    let doomed: Vec<Vec<u8>> = match txn.sorted_set(&key)? {
-        None => Vec::new(),
-        Some(set) => {
-            let ranks = stretch.ranks(set, false);
-            set.range(ranks.start, ranks.end, false).map(|(member, _)| member.to_vec()).collect()
-        }
-    };
-    for member in &doomed {
-        txn.apply(&key, &Change::ZDel { member });
+    let (ranks, len) = txn.sorted_set(&key)?.map_or((0..0, 0), |set| (stretch.ranks(set, false), set.len()));
+    if ranks.len() == len && len > 1 {
+        // The record stays short. The first member goes by itself, so that subscribers hear of the removal, too.
+        remove_ranks(txn, &key, 0..1)?;
+        txn.apply(&key, &Change::Del);
+    } else {
+        remove_ranks(txn, &key, ranks.clone())?;
     }
-    reply.count(doomed.len());
+    reply.count(ranks.len());
+    Ok(())
+}
+
+/// So many members are copied at a time to be removed.
+const REMOVED_AT_ONCE: usize = 64;
+
+fn remove_ranks(txn: &mut Txn<'_>, key: &Key<'_>, ranks: Range<usize>) -> CommandResult {
+    let Some(set) = txn.sorted_set(key)?.filter(|_| !ranks.is_empty()) else { return Ok(()) };
+    let bytes = set.range(ranks.start, ranks.end, false).map(|(member, _)| member.len()).sum();
+    txn.reserve_removal(ranks.len(), bytes)?;
+    for removed in (0..ranks.len()).step_by(REMOVED_AT_ONCE) {
+        let Some(set) = txn.sorted_set(key)? else { break };
+        let end = ranks.start + REMOVED_AT_ONCE.min(ranks.len() - removed);
+        let doomed: Vec<Vec<u8>> = set.range(ranks.start, end, false).map(|(member, _)| member.to_vec()).collect();
+        for member in &doomed {
+            txn.apply(key, &Change::ZDel { member });
+        }
+    }
     Ok(())
 }

@@ -2,7 +2,7 @@
 
 use super::options::{float, is, positive, random_count, random_pair_count};
 use super::{CommandError, CommandResult};
-use crate::engine::Txn;
+use crate::engine::{Transient, Txn};
 use crate::keyspace::Key;
 use crate::record::Change;
 use crate::resp::{Protocol, ReplyBuf};
@@ -211,7 +211,7 @@ fn pop(txn: &mut Txn<'_>, args: &[&[u8]], highest: bool, reply: &mut ReplyBuf) -
         _ => return Err(CommandError::Syntax),
     };
     let key = txn.key(key);
-    let popped = take(txn, &key, count.unwrap_or(1), highest)?;
+    let popped = take(txn, &key, count.unwrap_or(1), highest, reply)?;
     // One pair stands alone if no count was given; RESP3 nests pairs if one was.
     reply_scored(
         popped.iter().map(|(member, score)| (member.as_slice(), *score)),
@@ -228,15 +228,19 @@ pub(super) fn take(
     key: &Key<'_>,
     count: usize,
     highest: bool,
+    reply: &ReplyBuf,
 ) -> Result<Vec<(Vec<u8>, f64)>, CommandError> {
+    let mut copies = Transient::new(txn, reply);
     let popped: Vec<(Vec<u8>, f64)> = match txn.sorted_set(key)? {
         None => Vec::new(),
         Some(set) => {
             let wanted = count.min(set.len());
             let range = if highest { set.len() - wanted..set.len() } else { 0..wanted };
-            set.range(range.start, range.end, highest).map(|(member, score)| (member.to_vec(), score)).collect()
+            let chosen = set.range(range.start, range.end, highest);
+            chosen.map(|(member, score)| Ok((copies.copy(member)?, score))).collect::<Result<_, CommandError>>()?
         }
     };
+    txn.reserve_removal(popped.len(), popped.iter().map(|(member, _)| member.len()).sum())?;
     for (member, _) in &popped {
         txn.apply(key, &Change::ZDel { member });
     }

@@ -19,6 +19,8 @@ const BESIDE_DATA_DIVISOR: u64 = 16;
 const BESIDE_DATA_BYTES_MIN: u64 = (32 << 20) + LONG_RECORD_BYTES as u64;
 /// A description takes no more than so many times what its entry takes in memory.
 const DESCRIPTION_FACTOR_MAX: usize = 8;
+/// About what the removal of a member takes in a record beside the member: its kind and the member's length.
+const REMOVAL_BYTES: usize = 3;
 
 impl Txn<'_> {
     /// Makes room for so many more bytes of the record. To be called before the command changes anything, where the record may be long.
@@ -38,6 +40,11 @@ impl Txn<'_> {
     pub(crate) fn reserve_result(&mut self, elements: usize, bytes: usize) -> Result<(), CommandError> {
         self.check_result(elements, bytes)?;
         self.reserve_record(bytes)
+    }
+
+    /// The same for the removal of members that the request does not name.
+    pub(crate) fn reserve_removal(&mut self, members: usize, bytes: usize) -> Result<(), CommandError> {
+        self.reserve_record(bytes.saturating_add(members.saturating_mul(REMOVAL_BYTES)))
     }
 
     /// No longer result is stored, and why. A command that cannot measure its result beforehand stops there.

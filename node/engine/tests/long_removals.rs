@@ -1,0 +1,61 @@
+//! Commands that remove more members than their record has room for, at a member whose memory is full.
+
+#![allow(clippy::unwrap_used, clippy::panic, clippy::indexing_slicing, reason = "a test ends where its claim does")]
+
+mod common;
+
+use common::{NOW, digests, execute, replicate, run};
+use ringmaster_engine::{Engine, EngineConfig, HeldThrough, Protocol};
+
+const MEMBERS: usize = 1_000;
+const MEMBER_BYTES: usize = 60_000;
+
+/// A primary with 60 MB in one collection, and its replica.
+fn filled(add: &[&str]) -> (Engine, Engine) {
+    let member = || Engine::new(EngineConfig { maxmemory_bytes: 72 << 20, ..EngineConfig::default() });
+    let (primary, replica) = (member(), member());
+    for number in 0..MEMBERS {
+        let member = format!("{number:04}{}", "m".repeat(MEMBER_BYTES));
+        let args: Vec<Vec<u8>> = add.iter().chain([&member.as_str()]).map(|word| word.as_bytes().to_vec()).collect();
+        execute(&primary, &args, NOW, Protocol::Resp2);
+    }
+    replicate(&primary, &replica);
+    let held = replica.log().end().seq;
+    primary.log().note_held(HeldThrough { in_sync: held, all: held });
+    (primary, replica)
+}
+
+fn assert_refused(primary: &Engine, line: &str) {
+    let before = primary.log().end();
+    let reply = run(primary, line);
+    assert!(reply.starts_with("(error) OOM"), "{line}: {reply:.60}");
+    assert_eq!(primary.log().end(), before, "{line}");
+}
+
+#[test]
+fn most_of_a_sorted_set_goes_in_parts_and_all_of_it_at_once() {
+    let (primary, replica) = filled(&["ZADD", "k", "1"]);
+    for line in ["ZREMRANGEBYRANK k 1 -1", "ZPOPMIN k 999", "ZMPOP 1 k MAX COUNT 999"] {
+        assert_refused(&primary, line);
+    }
+    assert_eq!(run(&primary, "ZREMRANGEBYRANK k 10 109"), "100");
+    assert_eq!(run(&primary, "ZLEXCOUNT k [0010 (0110"), "0");
+    replicate(&primary, &replica);
+    assert_eq!(digests(&replica), digests(&primary));
+
+    let before = primary.log().end().seq;
+    assert_eq!(run(&primary, "ZREMRANGEBYSCORE k -inf +inf"), "900");
+    let record = primary.log().read_after(before, usize::MAX).unwrap().unwrap();
+    assert!(record.bytes.len() < 2 * MEMBER_BYTES, "{} bytes", record.bytes.len());
+    replicate(&primary, &replica);
+    assert_eq!([primary.key_count(), replica.key_count()], [0, 0]);
+}
+
+#[test]
+fn most_of_a_set_goes_in_parts() {
+    let (primary, replica) = filled(&["SADD", "k"]);
+    assert_refused(&primary, "SPOP k 999");
+    run(&primary, "SPOP k 100");
+    replicate(&primary, &replica);
+    assert_eq!(run(&replica, "SCARD k"), "900");
+}
