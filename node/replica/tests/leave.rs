@@ -123,6 +123,18 @@ fn a_spare_takes_over_by_itself_only_once_an_operator_would_have_had_it_do_so() 
     }
 }
 
+#[test]
+fn a_new_replica_takes_over_within_half_a_minute_also_with_tls() {
+    let (mut member, mut ring) = primary(1);
+    Arc::make_mut(&mut ring).settings.tls = TlsUse::Optional;
+    let ring = with_spare(&mut member, &ring, 0);
+    assert_eq!(handovers(&mut member, &[1], 1_000), []);
+    member.give(Input::Leave);
+    member.learn(&after(&ring, &Command::Leave(first(0))));
+    assert_eq!(handovers(&mut member, &[1], 24_000), []);
+    assert_eq!(handovers(&mut member, &[1], 2_000), to(1));
+}
+
 /// Both members of a shard are deleted: the spare of the replica is there first, and is nobody's spare once that replica is retired.
 #[test]
 fn a_new_member_is_no_better_known_because_the_one_it_replaced_is_gone() {

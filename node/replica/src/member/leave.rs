@@ -20,6 +20,9 @@ const OPERATOR_FIRST: Duration = Duration::from_secs(3);
 const KNOWN_AFTER: Duration = Duration::from_secs(20);
 /// The same with TLS, where an operator also waits until DNS knows the new member's name.
 const KNOWN_OVER_TLS_AFTER: Duration = Duration::from_secs(45);
+/// A replica that was in sync when the primary was asked to end takes over within this time, however new it is. Most pods that are in a hurry
+/// have 30 s.
+const ANY_REPLICA_AFTER: Duration = Duration::from_secs(25);
 
 /// What the process was told about its end.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -47,7 +50,7 @@ impl MemberCore {
             return None;
         }
         let in_sync = shard.in_sync.iter().map(|(member, boot)| Holder { member: *member, boot: *boot });
-        let able = in_sync.filter(|replica| self.may_take_over(*replica, ring, now));
+        let able = in_sync.filter(|replica| self.may_take_over(*replica, ring, at, now));
         // As an operator chooses: rather one that stays, and of those the one whose node serves the fewest shards.
         let to = able.min_by_key(|replica| {
             (ring.spare_of(replica.member).is_some(), primaries_beside(ring, replica.member), replica.member)
@@ -56,11 +59,12 @@ impl MemberCore {
     }
 
     /// A replica that leaves, too, is no help: nobody knows which of the two is killed first.
-    fn may_take_over(&self, replica: Holder, ring: &Ring, now: Mono) -> bool {
+    fn may_take_over(&self, replica: Holder, ring: &Ring, asked_at: Mono, now: Mono) -> bool {
         let (Some(books), Some(member)) = (&self.books, ring.members.get(&replica.member)) else { return false };
         let joined_at = self.joined_at.get(&replica.member).copied().flatten();
         let known_after = if ring.settings.tls == TlsUse::Off { KNOWN_AFTER } else { KNOWN_OVER_TLS_AFTER };
-        let is_known = joined_at.is_none_or(|at| now.since(at) >= known_after);
+        let is_late = now.since(asked_at) >= ANY_REPLICA_AFTER;
+        let is_known = joined_at.is_none_or(|at| now.since(at) >= known_after || (is_late && at <= asked_at));
         let lag_max = millis(ring.settings.copy_lag_ms_max);
         replica.member != self.me.member && !member.leaving && is_known && books.keeps_up(replica, ring, now, lag_max)
     }
