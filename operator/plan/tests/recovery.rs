@@ -69,6 +69,19 @@ fn a_copy_that_knows_the_newest_ring_is_in_sync() {
     let recovery = recover(&world.observed(), &[], None, world.now).unwrap();
     assert!(recovery.outcome.contains("which was in sync"), "{}", recovery.outcome);
     assert!(!recovery.outcome.contains("cannot be known"), "{}", recovery.outcome);
+    assert!(recovery.outcome.contains("If the operator was away"), "{}", recovery.outcome);
+}
+
+#[test]
+fn a_process_that_the_ring_knows_may_live_although_its_kubelet_has_not_reported_it() {
+    let mut world = World::new(serde_yaml::from_str("{shards: 2, copies: 2}").unwrap(), &NODES);
+    world.settle(60);
+    [1, 3].into_iter().for_each(|id| world.kill_pod(MemberId(id)));
+    let mut observed = world.observed();
+    observed.statuses.remove(&MemberId(4));
+    observed.workloads.get_mut(&MemberId(4)).unwrap().pod.as_mut().unwrap().starting_since = Some(world.now);
+    let refusal = recover(&observed, &[], None, world.now).unwrap_err();
+    assert!(refusal.contains("may still live") && refusal.contains("sessions-4 on"), "{refusal}");
 }
 
 /// In a roll that was under way. Members 1 and 3 are lost with their disks, and so is the majority.

@@ -259,7 +259,7 @@ fn refuse_while_others_may_live(view: &View<'_>) -> Result<(), String> {
         let Some(name) = pod.node.as_deref() else { continue };
         let Some(node) = view.observed.nodes.get(name) else { continue };
         // Nothing has run in a pod whose container is not made yet, as far as a node can tell that answers.
-        let is_new = node.ready && pod.starting_since.is_some();
+        let is_new = node.ready && pod.starting_since.is_some() && !view.has_announced(*id, pod);
         if is_new || node.taints.iter().any(|taint| taint.key == OUT_OF_SERVICE) {
             continue;
         }
@@ -350,6 +350,11 @@ fn outcome(
         let _ = writeln!(
             text,
             "  whether the lost members had changed the ring since cannot be known, because the status does not tell: a copy that was cut off before they were lost may lack acknowledged writes"
+        );
+    } else if ring.shards.iter().any(|(id, shard)| was_in_sync(id) && !survivors.contains_key(&shard.primary.member)) {
+        let _ = writeln!(
+            text,
+            "  this is the ring as the operator saw it last. If the operator was away when a primary was lost, a replica that was cut off before may lack acknowledged writes"
         );
     }
     let gone = ring.members.iter().filter(|(id, member)| member.is_active() && !survivors.contains_key(id));

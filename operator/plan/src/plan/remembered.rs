@@ -1,7 +1,7 @@
 //! What the operator wrote into the status with an earlier plan and reads again: the only thing that it remembers.
 //!
 //! The status may be lost at any time, as where somebody restores a `CacheCluster` from a backup. Each function says what
-//! that costs: time, and neither a copy nor the end of what is under way.
+//! that costs: mostly time, and neither a copy nor the end of what is under way.
 
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{Condition, Time};
 use ringmaster_ring::{FeatureLevel, Generation, MemberId, RingEpoch};

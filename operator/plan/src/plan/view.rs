@@ -295,8 +295,12 @@ impl<'a> View<'a> {
     /// Whether nothing ever ran in the pod of a member. Its kubelet says so, and the ring does not know better: a process may
     /// announce itself long before the kubelet reports that it runs.
     pub(super) fn has_never_run(&self, id: MemberId, pod: &Pod) -> bool {
-        let announced = self.ring.and_then(|ring| ring.members.get(&id)?.present.as_ref()?.pod.as_ref());
-        pod.never_ran && announced != Some(&pod.uid)
+        pod.never_ran && !self.has_announced(id, pod)
+    }
+
+    /// Whether the ring knows of a process in this pod.
+    pub(super) fn has_announced(&self, id: MemberId, pod: &Pod) -> bool {
+        self.ring.and_then(|ring| ring.members.get(&id)?.present.as_ref()?.pod.as_ref()) == Some(&pod.uid)
     }
 
     /// Whether a member does not answer although its pod runs.
