@@ -195,7 +195,7 @@ impl Cache {
     }
 
     /// The primary of a shard and one of its copies.
-    pub async fn primary_and_copy(&self, shard: u16) -> Result<(MemberId, MemberId)> {
+    pub async fn primary_and_replica(&self, shard: u16) -> Result<(MemberId, MemberId)> {
         let ring = self.ring().await?;
         let state = ring.shards.get(&ShardId(shard)).with_context(|| format!("no shard {shard}"))?;
         let primary = state.primary.member;

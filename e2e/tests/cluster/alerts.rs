@@ -57,7 +57,7 @@ fn a_selector_that_no_node_has_is_told() {
         let (cache, prometheus) = watched(&bed, "alerts-selector", "StartEmpty").await?;
         cache.patch(&json!({ "placement": { "nodeSelector": { "e2e.ringmaster.dev/nowhere": "true" } } })).await?;
         prometheus.fires("ReplacementStuck", &cache.name, SOON).await?;
-        let (_, copy) = cache.primary_and_copy(0).await?;
+        let (_, copy) = cache.primary_and_replica(0).await?;
         let told = async {
             // The copy's StatefulSet has no such selector, and would bring its pod back within seconds.
             bed.kubernetes.cordon_all().await?;
@@ -76,7 +76,7 @@ fn a_full_shard_and_refused_clients_are_told() {
     claim("a_full_shard_and_refused_clients_are_told", |bed| async move {
         bed.preloaded().await?;
         let (cache, prometheus) = watched(&bed, "alerts-full", "StartEmpty").await?;
-        let (primary, _) = cache.primary_and_copy(0).await?;
+        let (primary, _) = cache.primary_and_replica(0).await?;
         let used = async || Ok::<_, anyhow::Error>(cache.status_of(&cache.pod_name(primary)).await?.used_bytes);
         let (max, sample) = (64_u64 << 20, 10_000);
         let before = used().await?;

@@ -54,7 +54,7 @@ async fn kill(bed: &Bed, name: &str, victim: MemberId) -> Result<()> {
 fn a_primary_deleted_by_force_loses_nothing_acknowledged() {
     claim("a_primary_deleted_by_force_loses_nothing_acknowledged", |bed| async move {
         bed.preloaded().await?;
-        let (primary, _) = bed.cache.primary_and_copy(1).await?;
+        let (primary, _) = bed.cache.primary_and_replica(1).await?;
         let mut run = Run::start(&bed, &bed.cache, "force-delete", &[]).await?;
         run.control().await?;
         run.phase("crash").await?;

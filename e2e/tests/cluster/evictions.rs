@@ -16,7 +16,7 @@ use crate::claim;
 fn an_eviction_is_refused_until_the_spare_is_in_sync() {
     claim("an_eviction_is_refused_until_the_spare_is_in_sync", |bed| async move {
         bed.preloaded().await?;
-        let (_, copy) = bed.cache.primary_and_copy(1).await?;
+        let (_, copy) = bed.cache.primary_and_replica(1).await?;
         let pod = bed.cache.pod(copy).await?;
         let (name, node) = (bed.cache.pod_name(copy), node_of(&pod).unwrap_or_default().to_owned());
         let mut run = Run::start(&bed, &bed.cache, "eviction", &[]).await?;

@@ -85,7 +85,7 @@ fn a_deleted_cluster_leaves_at_once_and_a_namesake_forms() {
 fn a_restarted_stateful_set_gets_its_spare_first() {
     claim("a_restarted_stateful_set_gets_its_spare_first", |bed| async move {
         bed.preloaded().await?;
-        let (_, copy) = bed.cache.primary_and_copy(0).await?;
+        let (_, copy) = bed.cache.primary_and_replica(0).await?;
         let set = format!("statefulset/{}-{copy}", bed.cache.name);
         let mut run = Run::start(&bed, &bed.cache, "restart", &[]).await?;
         run.control().await?;

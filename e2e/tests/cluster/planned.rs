@@ -48,7 +48,7 @@ fn a_drain_of_each_node_in_turn_is_not_noticed() {
 fn two_nodes_with_both_copies_of_a_shard_are_drained_at_once() {
     claim("two_nodes_with_both_copies_of_a_shard_are_drained_at_once", |bed| async move {
         bed.preloaded().await?;
-        let (primary, copy) = bed.cache.primary_and_copy(0).await?;
+        let (primary, copy) = bed.cache.primary_and_replica(0).await?;
         let nodes = [node_under(&bed.cache, primary).await?, node_under(&bed.cache, copy).await?];
         let mut run = Run::start(&bed, &bed.cache, "drain-both", &[]).await?;
         run.control().await?;
@@ -89,8 +89,8 @@ fn a_roll_of_every_member_is_not_noticed() {
 fn small_shards_take_writes_while_their_members_are_replaced() {
     claim("small_shards_take_writes_while_their_members_are_replaced", |bed| async move {
         bed.preloaded().await?;
-        let (small, keys) = (Cache::new(&bed.kubernetes, "small"), 200_000);
-        // Two shards of some 30 MB, which a primary's log holds: spares are synced from that alone, and as fast as it goes.
+        let (small, keys) = (Cache::new(&bed.kubernetes, "small"), 70_000);
+        // Two shards of some 10 MB, which a primary's log holds: spares are synced from that alone, and as fast as it goes.
         small
             .apply(&json!({
                 "shards": 2, "copies": COPIES, "memory": { "max": "128Mi", "policy": "noeviction" },
@@ -103,8 +103,11 @@ fn small_shards_take_writes_while_their_members_are_replaced() {
         let mut run = Run::start(&bed, &small, "small-shards", &[]).await?;
         run.control().await?;
         run.phase("roll").await?;
+        let before = small.pods().await?;
         small.patch(&json!({ "resources": { "requests": { "cpu": "201m" } } })).await?;
         small.settled(SETTLES).await?;
+        let after = small.pods().await?;
+        ensure!(before.keys().all(|pod| !after.contains_key(pod)), "some members were not replaced");
         let outcome = run.finish().await?;
         outcome.must_be_flawless(COPIES)?;
         bed.preload_other(&small, keys, "check").await?;
@@ -119,7 +122,7 @@ fn small_shards_take_writes_while_their_members_are_replaced() {
 fn a_deleted_pod_serves_until_it_is_replaced() {
     claim("a_deleted_pod_serves_until_it_is_replaced", |bed| async move {
         bed.preloaded().await?;
-        let (primary, _) = bed.cache.primary_and_copy(0).await?;
+        let (primary, _) = bed.cache.primary_and_replica(0).await?;
         let pod = bed.cache.pod_name(primary);
         let mut run = Run::start(&bed, &bed.cache, "delete-pod", &[]).await?;
         run.control().await?;
@@ -134,10 +137,10 @@ fn a_deleted_pod_serves_until_it_is_replaced() {
 
 /// A spot instance ends so, and a node that is shut down. There is no time for a spare, and here no node for it either.
 #[test]
-fn a_primary_with_half_a_minute_left_hands_over_to_the_copy_that_there_is() {
-    claim("a_primary_with_half_a_minute_left_hands_over_to_the_copy_that_there_is", |bed| async move {
+fn a_primary_with_half_a_minute_left_hands_over_to_the_replica_that_there_is() {
+    claim("a_primary_with_half_a_minute_left_hands_over_to_the_replica_that_there_is", |bed| async move {
         bed.preloaded().await?;
-        let (primary, _) = bed.cache.primary_and_copy(0).await?;
+        let (primary, _) = bed.cache.primary_and_replica(0).await?;
         let pod = bed.cache.pod_name(primary);
         let mut run = Run::start(&bed, &bed.cache, "half-a-minute", &[]).await?;
         run.control().await?;

@@ -31,7 +31,7 @@ fn memory_is_raised_under_load_without_a_new_pod() {
         cache.apply(&json!({ "shards": 1, "copies": COPIES, "memory": { "max": BEFORE.to_string(), "policy": "noeviction" } })).await?;
         cache.settled(SETTLES).await?;
         let before = processes(&cache.pods().await?);
-        let (primary, copy) = cache.primary_and_copy(0).await?;
+        let (primary, copy) = cache.primary_and_replica(0).await?;
         let (primary, copy) = (cache.pod_name(primary), cache.pod_name(copy));
         ensure!(
             cache.status_of(&primary).await?.room_bytes == Some(BEFORE),

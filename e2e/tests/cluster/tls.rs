@@ -50,8 +50,15 @@ fn tls_comes_and_goes_while_clients_write() {
 
         let mut run = Run::start(&bed, &bed.cache, "tls-goes", &[]).await?;
         run.phase("TLS goes").await?;
+        let with_certificate = bed.cache.pods().await?;
         bed.cache.patch(&json!({ "tls": Value::Null })).await?;
         in_ring(&bed, TlsUse::Off).await?;
+        // The ring changes first. The status may not tell of the roll yet.
+        until("the members with a certificate to go", ROLLS, || async {
+            let left = bed.cache.pods().await?.into_keys().filter(|pod| with_certificate.contains_key(pod)).count();
+            Ok(if left == 0 { Ok(()) } else { Err(format!("{left} are left")) })
+        })
+        .await?;
         bed.cache.settled(ROLLS).await?;
         ensure!(use_tls(&bed, &second.pem).await.is_err(), "there is TLS without a certificate");
         run.finish().await?.must_be_flawless(COPIES).and(over_tls)
@@ -65,7 +72,7 @@ async fn require_renew_and_drain(bed: &Bed, first: &Certificate, second: &Certif
     set_mode(bed, TlsUse::Required).await?;
     ledger.phase("renewal and drain").await?;
     second.put().await?;
-    let (primary, _) = bed.cache.primary_and_copy(0).await?;
+    let (primary, _) = bed.cache.primary_and_replica(0).await?;
     let pod = bed.cache.pod(primary).await?;
     let drained = bed.kubernetes.drain(node_of(&pod).context("the primary has no node")?, 300).await;
     bed.kubernetes.uncordon_all().await?;

@@ -98,6 +98,7 @@ fn a_roll_from_the_newest_release_and_back_is_not_noticed() {
             cache.settled(ROLLS).await?;
             all_run(cache, &new.node_image).await?;
             let risen = highest_level(cache).await?;
+            ensure!(risen == FeatureLevel::SUPPORTED, "{} stays at feature level {risen}", cache.name);
             note(&bed.settings, RUN, &format!("feature level of {}", cache.name), format!("{level}, then {risen}"))?;
         }
         note(&bed.settings, RUN, "all members", format!("took {} s", began.elapsed().as_secs()))?;

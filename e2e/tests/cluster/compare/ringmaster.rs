@@ -28,7 +28,7 @@ impl Contestant for Ringmaster {
     }
 
     async fn primary(&self) -> Result<Pod> {
-        let (primary, _) = self.0.primary_and_copy(0).await?;
+        let (primary, _) = self.0.primary_and_replica(0).await?;
         self.0.pod(primary).await
     }
 
