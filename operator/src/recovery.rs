@@ -47,7 +47,7 @@ impl From<Stale> for StaleCopies {
 }
 
 /// One look at a cluster that is to be recovered.
-pub(crate) struct Look {
+pub(crate) struct Survey {
     pub(crate) observed: Observed,
     pub(crate) endpoints: BTreeMap<MemberId, Endpoint>,
     /// The secret of the ring's generation.
@@ -58,7 +58,7 @@ pub(crate) struct Look {
 
 /// Where a cluster runs. What is written down is written once: a second attempt changes nothing.
 pub(crate) trait Site {
-    async fn look(&mut self) -> anyhow::Result<Look>;
+    async fn look(&mut self) -> anyhow::Result<Survey>;
     async fn record_birth(&mut self, birth: Birth) -> anyhow::Result<()>;
     async fn write_identity(&mut self, identity: Identity, token: &str) -> anyhow::Result<()>;
 }
@@ -93,7 +93,7 @@ pub(crate) async fn carry_out(
             return Ok(());
         }
         begun.get_or_insert_with(Instant::now);
-        let Look { observed: _, endpoints, token, births: _ } = look;
+        let Survey { observed: _, endpoints, token, births: _ } = look;
         let endpoint = |member: &MemberId| {
             endpoints
                 .get(member)
@@ -132,7 +132,7 @@ pub(crate) async fn carry_out(
 }
 
 /// After a power cut no process has been told of the ring, unless that has a majority. Where members have disks, the voters' logs stand in.
-async fn read_logs(look: &mut Look, members: &Members) -> anyhow::Result<()> {
+async fn read_logs(look: &mut Survey, members: &Members) -> anyhow::Result<()> {
     let Observed { statuses, ring: newest, .. } = &mut look.observed;
     if statuses.values().all(|status| status.storage.is_none()) {
         return Ok(());

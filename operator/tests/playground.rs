@@ -321,7 +321,7 @@ fn a_killed_primary_loses_no_acknowledged_write() {
 }
 
 #[test]
-fn a_killed_copy_loses_no_acknowledged_write() {
+fn a_killed_replica_loses_no_acknowledged_write() {
     kill(|members| members.iter().find(|member| member.role == "Copy" && !member.leads));
 }
 

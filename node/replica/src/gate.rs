@@ -140,7 +140,7 @@ pub enum Answer {
 /// The state of one shard's member, shared with the threads that serve it. One thread publishes.
 #[derive(Debug)]
 pub struct Gate {
-    /// Phase, flags, the low bits of the lineage and the epoch in one word: see [`Role`].
+    /// Phase, flags, the low bits of the lineage and the epoch in one word: see [`PackedRole`].
     role: AtomicU64,
     lease_until: AtomicU64,
     committed: AtomicU64,
@@ -154,7 +154,7 @@ impl Default for Gate {
     fn default() -> Self {
         let state = GateState::default();
         Self {
-            role: AtomicU64::new(Role::of(&state).0),
+            role: AtomicU64::new(PackedRole::of(&state).0),
             lease_until: AtomicU64::new(0),
             committed: AtomicU64::new(0),
             replica_mark: AtomicU64::new(0),
@@ -168,7 +168,7 @@ impl Gate {
     /// Takes a ticket for a command that is about to run. If the role changes before it does, its reply is withheld or the command runs again.
     #[must_use]
     pub fn ticket(&self, access: Access) -> Ticket {
-        let role = Role(self.role.load(Ordering::Acquire));
+        let role = PackedRole(self.role.load(Ordering::Acquire));
         let lineage = self.lineage.load(Ordering::Acquire);
         let kind = match access {
             Access::Write => TicketKind::Write,
@@ -182,7 +182,7 @@ impl Gate {
     /// once, nothing runs any more under a state published before.
     #[must_use]
     pub fn may_execute(&self, access: Access, now: Mono) -> Admission {
-        let role = Role(self.role.load(Ordering::Acquire));
+        let role = PackedRole(self.role.load(Ordering::Acquire));
         match role.state() {
             State::Changing | State::Is(Phase::Pending | Phase::Frozen) => Admission::Park,
             State::Is(Phase::Primary) => {
@@ -213,7 +213,7 @@ impl Gate {
     /// execution of all of them.
     #[must_use]
     pub fn look(&self, now: Mono) -> Look {
-        let role = Role(self.role.load(Ordering::Acquire));
+        let role = PackedRole(self.role.load(Ordering::Acquire));
         let lineage = self.lineage.load(Ordering::Acquire);
         let leased = now.0 < self.lease_until.load(Ordering::Acquire) || !Rule::LeaseAtFlush.holds();
         let committed = self.committed.load(Ordering::Acquire);
@@ -227,13 +227,13 @@ impl Gate {
     /// Whether this member answers writes as soon as it executed them, so that nobody waits for acknowledgements.
     #[must_use]
     pub fn acks_at_primary(&self) -> bool {
-        Role(self.role.load(Ordering::Acquire)).acks_at_primary()
+        PackedRole(self.role.load(Ordering::Acquire)).acks_at_primary()
     }
 
     /// See [`GateState::disk_is_stopped`].
     #[must_use]
     pub fn disk_is_stopped(&self) -> bool {
-        self.role.load(Ordering::Acquire) & Role::DISK_IS_STOPPED != 0
+        self.role.load(Ordering::Acquire) & PackedRole::DISK_IS_STOPPED != 0
     }
 
     /// A number that is another one whenever the phase, the epoch or the lineage is. While one role is being published for another it
@@ -272,7 +272,7 @@ impl Gate {
             fresh_until,
             acks: _,
         } = *state;
-        let (role, before) = (Role::of(state), Role(self.role.load(Ordering::Relaxed)));
+        let (role, before) = (PackedRole::of(state), PackedRole(self.role.load(Ordering::Relaxed)));
         if role != before {
             // No reader may take a value of the new role for one of the old: it compares the role before and after.
             self.role.store(role.changing().0, Ordering::Release);
@@ -293,7 +293,7 @@ impl Gate {
 /// What the gate said at one instant.
 #[derive(Clone, Copy)]
 pub struct Look {
-    role: Role,
+    role: PackedRole,
     lineage: u64,
     leased: bool,
     committed: u64,
@@ -348,7 +348,7 @@ impl Look {
 
 /// Phase (3 bits), writes refused (1), acks at the primary (1), disk stopped (1), reads wait for nobody (1), lineage (9, its lowest), epoch (48).
 #[derive(Clone, Copy, PartialEq, Eq)]
-struct Role(u64);
+struct PackedRole(u64);
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum State {
@@ -357,7 +357,7 @@ enum State {
     Changing,
 }
 
-impl Role {
+impl PackedRole {
     const PHASE: u64 = 0b111;
     const CHANGING: u64 = 7;
     const WRITES_REFUSED: u64 = 1 << 3;

@@ -22,12 +22,12 @@ use corosensei::{Coroutine, CoroutineResult, Yielder};
 const STACK_BYTES: usize = 8 << 20;
 
 thread_local! {
-    static PLACE: Cell<Option<NonNull<Yielder<Pace, ()>>>> = const { Cell::new(None) };
+    static PLACE: Cell<Option<NonNull<Yielder<AfterRest, ()>>>> = const { Cell::new(None) };
 }
 
 /// How work goes on after a rest.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Pace {
+pub enum AfterRest {
     GoOn,
     /// Nobody waits for its result: it is to end as soon as it can.
     End,
@@ -53,7 +53,7 @@ impl std::fmt::Debug for Stack {
 /// Work that was begun and may be half-way.
 pub struct Fiber<T: 'static> {
     /// None once it has ended.
-    work: Option<Coroutine<Pace, (), T>>,
+    work: Option<Coroutine<AfterRest, (), T>>,
 }
 
 /// How far work has come.
@@ -67,7 +67,7 @@ pub enum Progress<T> {
 
 impl<T: 'static> Fiber<T> {
     pub fn new(stack: Stack, work: impl FnOnce() -> T + 'static) -> Self {
-        let work = Coroutine::with_stack(stack.0, move |way_back: &Yielder<Pace, ()>, _| {
+        let work = Coroutine::with_stack(stack.0, move |way_back: &Yielder<AfterRest, ()>, _| {
             PLACE.set(Some(NonNull::from(way_back)));
             let result = work();
             PLACE.set(None);
@@ -78,13 +78,13 @@ impl<T: 'static> Fiber<T> {
 
     /// Runs the work until it rests or ends. None if it has ended before.
     pub fn go_on(&mut self) -> Option<Progress<T>> {
-        self.resume(Pace::GoOn)
+        self.resume(AfterRest::GoOn)
     }
 
-    fn resume(&mut self, pace: Pace) -> Option<Progress<T>> {
+    fn resume(&mut self, next: AfterRest) -> Option<Progress<T>> {
         // One fiber may run another: its own place is kept for it.
         let outer = PLACE.take();
-        let progress = self.work.as_mut()?.resume(pace);
+        let progress = self.work.as_mut()?.resume(next);
         PLACE.set(outer);
         Some(match progress {
             CoroutineResult::Yield(()) => Progress::HalfWay,
@@ -97,7 +97,7 @@ impl<T: 'static> Drop for Fiber<T> {
     fn drop(&mut self) {
         // What has not begun is only dropped.
         if self.work.as_ref().is_some_and(Coroutine::started) {
-            while let Some(Progress::HalfWay) = self.resume(Pace::End) {}
+            while let Some(Progress::HalfWay) = self.resume(AfterRest::End) {}
         }
     }
 }
@@ -115,12 +115,12 @@ pub fn is_on_fiber() -> bool {
 }
 
 /// Leaves the present fiber until its thread goes on with it, and says how it is to go on then. Elsewhere it returns at once.
-pub fn rest() -> Pace {
-    let Some(way_back) = PLACE.take() else { return Pace::GoOn };
+pub fn rest() -> AfterRest {
+    let Some(way_back) = PLACE.take() else { return AfterRest::GoOn };
     // SAFETY: the pointer was there, so this runs on the fiber that it leads back from, whose stack holds what it points to (1).
-    let pace = unsafe { way_back.as_ref() }.suspend(());
+    let next = unsafe { way_back.as_ref() }.suspend(());
     PLACE.set(Some(way_back));
-    pace
+    next
 }
 
 #[cfg(test)]
@@ -130,13 +130,13 @@ mod tests {
     use super::*;
 
     /// Counts to `end`, resting after each number, from some depth.
-    fn count(seen: &Cell<u32>, end: u32) -> Pace {
-        let mut pace = Pace::GoOn;
-        while seen.get() < end && pace == Pace::GoOn {
+    fn count(seen: &Cell<u32>, end: u32) -> AfterRest {
+        let mut next = AfterRest::GoOn;
+        while seen.get() < end && next == AfterRest::GoOn {
             seen.set(seen.get() + 1);
-            pace = rest();
+            next = rest();
         }
-        pace
+        next
     }
 
     #[test]
@@ -151,7 +151,7 @@ mod tests {
             assert_eq!(counters.clone().map(|seen| seen.get()), [turn; 2]);
         }
         for fiber in &mut fibers {
-            assert!(matches!(fiber.go_on(), Some(Progress::Done(Pace::GoOn, _))));
+            assert!(matches!(fiber.go_on(), Some(Progress::Done(AfterRest::GoOn, _))));
             assert!(fiber.go_on().is_none());
         }
     }
@@ -178,7 +178,7 @@ mod tests {
             assert!(matches!(inner.go_on(), Some(Progress::HalfWay)));
             assert!(is_on_fiber());
             rest();
-            matches!(inner.go_on(), Some(Progress::Done((Pace::GoOn, true), _)))
+            matches!(inner.go_on(), Some(Progress::Done((AfterRest::GoOn, true), _)))
         };
         let mut stack = Stack::new().unwrap();
         for _ in 0..3 {

@@ -22,5 +22,5 @@ mod random;
 mod reply;
 mod work;
 
-pub use fiber::{Fiber, Pace, Progress, Stack, is_on_fiber, rest};
+pub use fiber::{AfterRest, Fiber, Progress, Stack, is_on_fiber, rest};
 pub use interpreter::{Declared, Host, HostReply, Interpreter, LibraryFunction, Limits, Script, Tick, library_name};

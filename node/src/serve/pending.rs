@@ -32,12 +32,12 @@ pub(super) struct Replies {
     written: usize,
     /// How many bytes at the front of the buffer may leave.
     ready: usize,
-    held: VecDeque<Held>,
+    held: VecDeque<HeldReply>,
 }
 
 /// A reply, or several in a row, that may not leave yet.
 #[derive(Debug)]
-struct Held {
+struct HeldReply {
     bytes: usize,
     /// When the member turned to what it answers, if the gate decides about it.
     since: Mono,
@@ -107,8 +107,8 @@ impl Replies {
         let bytes = self.buf.len().saturating_sub(mark);
         match self.held.back_mut() {
             None => self.ready = self.buf.len(),
-            Some(Held { bytes: last, cause: Cause::Order, .. }) => *last = last.saturating_add(bytes),
-            Some(_) => self.held.push_back(Held { bytes, since: Mono::ZERO, cause: Cause::Order }),
+            Some(HeldReply { bytes: last, cause: Cause::Order, .. }) => *last = last.saturating_add(bytes),
+            Some(_) => self.held.push_back(HeldReply { bytes, since: Mono::ZERO, cause: Cause::Order }),
         }
     }
 
@@ -122,13 +122,13 @@ impl Replies {
         since: Mono,
     ) {
         let bytes = self.buf.len().saturating_sub(mark);
-        self.held.push_back(Held { bytes, since, cause: Cause::Gate { ticket, after, source } });
+        self.held.push_back(HeldReply { bytes, since, cause: Cause::Gate { ticket, after, source } });
     }
 
     /// The next reply is that of an exchange, once all replies before it have left.
     pub(super) fn hold_for_exchange(&mut self, exchange: Rc<Exchange>, silent: bool) {
         let cause = Cause::Elsewhere { exchange, silent };
-        self.held.push_back(Held { bytes: 0, since: Mono::ZERO, cause });
+        self.held.push_back(HeldReply { bytes: 0, since: Mono::ZERO, cause });
     }
 
     /// Sends again what other members were asked for and have not executed, in the order in which the client sent it.
@@ -214,13 +214,14 @@ impl Replies {
     /// The front reply has to be made anew from its source. The new reply would show what later requests have changed, so this is
     /// impossible if one of them wrote.
     fn void(&self, source: Source) -> Settled {
-        let wrote = |held: &Held| matches!(held.cause, Cause::Gate { ticket, .. } if ticket.kind == TicketKind::Write);
+        let wrote =
+            |held: &HeldReply| matches!(held.cause, Cause::Gate { ticket, .. } if ticket.kind == TicketKind::Write);
         if self.held.iter().skip(1).any(wrote) { Settled::Unanswerable } else { Settled::Void(source) }
     }
 
     /// Whether the front reply still has to be made anew.
     pub(super) fn is_void(&self) -> bool {
-        matches!(self.held.front(), Some(Held { cause: Cause::Void { .. }, .. }))
+        matches!(self.held.front(), Some(HeldReply { cause: Cause::Void { .. }, .. }))
     }
 
     /// Replaces the front reply by another one. Without a ticket the new reply may leave at once.
@@ -248,7 +249,7 @@ impl Replies {
     /// Takes back all replies that are held, if each answers a request that changed nothing and was executed in this database. Returns the
     /// offset of the first of these requests.
     pub(super) fn take_back(&mut self, present_db: u8) -> Option<u64> {
-        let request_of = |held: &Held| match held.cause {
+        let request_of = |held: &HeldReply| match held.cause {
             Cause::Gate { source: Some(Source::Request { offset, db }), .. }
             | Cause::Void { source: Source::Request { offset, db } }
                 if db == present_db =>

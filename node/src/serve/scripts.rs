@@ -22,7 +22,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use ringmaster_engine::ScriptTxn;
 use ringmaster_replica::{Access, Admission, Gate, Mono};
-use ringmaster_script::{Fiber, Interpreter, Limits, Pace, Progress, Stack, Tick, rest};
+use ringmaster_script::{AfterRest, Fiber, Interpreter, Limits, Progress, Stack, Tick, rest};
 
 use super::registry::Client;
 use super::{REDIS_VERSION, Shared, tracking};
@@ -183,13 +183,13 @@ impl<'a> Slices<'a> {
 
     /// Lets other connections have their turns. The engine must know before that the execution rests, so that no thread waits for its
     /// lanes.
-    pub(super) fn rest(&mut self) -> Pace {
+    pub(super) fn rest(&mut self) -> AfterRest {
         self.has_rested = true;
         let actor = tracking::actor();
-        let pace = rest();
+        let next = rest();
         tracking::set_actor(actor);
         self.began = Some(boot_now());
-        pace
+        next
     }
 }
 
@@ -341,8 +341,8 @@ impl<'a, 's> Watch<'a, 's> {
         }
         txn.rest();
         match self.slices.rest() {
-            Pace::GoOn => Tick::GoOn,
-            Pace::End => Tick::End(ROLE_LOST),
+            AfterRest::GoOn => Tick::GoOn,
+            AfterRest::End => Tick::End(ROLE_LOST),
         }
     }
 

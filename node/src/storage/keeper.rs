@@ -65,7 +65,7 @@ enum Snapshot {
 
 /// What the log or the snapshots last failed with, and when they are tried again.
 #[derive(Default)]
-struct Trouble {
+struct Setback {
     problem: Option<StorageProblem>,
     again_at: Mono,
 }
@@ -85,9 +85,9 @@ pub(super) struct Keeper {
     covered_at: Mono,
     is_listed_as_complete: bool,
     has_sync_failed: bool,
-    log: Trouble,
+    log: Setback,
     snapshot: Snapshot,
-    snapshots: Trouble,
+    snapshots: Setback,
     snapshot_pause: Duration,
     /// A snapshot is wanted whatever the size of the log.
     wants_snapshot: bool,
@@ -112,9 +112,9 @@ impl Keeper {
             unsynced_bytes: 0,
             is_listed_as_complete: false,
             has_sync_failed: false,
-            log: Trouble::default(),
+            log: Setback::default(),
             snapshot: Snapshot::None,
-            snapshots: Trouble::default(),
+            snapshots: Setback::default(),
             snapshot_pause: AGAIN_AFTER,
             wants_snapshot: false,
             is_behind: false,
@@ -211,7 +211,7 @@ impl Keeper {
         let log = self.host.engine().log();
         if self.lineage.is_some_and(|lineage| lineage != duty.lineage) {
             (self.lineage, self.snapshot, self.is_behind) = (None, Snapshot::None, false);
-            (self.snapshots, self.appended) = (Trouble::default(), Position::default());
+            (self.snapshots, self.appended) = (Setback::default(), Position::default());
             self.host.note_appended(None);
             store.clear()?;
         }
@@ -351,7 +351,7 @@ impl Keeper {
             let has_log = matches!(&self.files, FileState::Claimed(store) if store.replay_bytes() > 0);
             self.wants_snapshot |= has_log && problem.cause != StorageCause::ReadOnly;
         }
-        self.log = Trouble { problem: Some(problem), again_at: self.host.now().plus(AGAIN_AFTER) };
+        self.log = Setback { problem: Some(problem), again_at: self.host.now().plus(AGAIN_AFTER) };
         self.unsynced_bytes = 0;
         self.host.note_appended(None);
         self.make_room();
@@ -381,7 +381,7 @@ impl Keeper {
 
     /// On a full volume, drops what was kept for replicas alone.
     fn make_room(&mut self) {
-        let mut problems = [&self.log, &self.snapshots].into_iter().flat_map(|trouble| &trouble.problem);
+        let mut problems = [&self.log, &self.snapshots].into_iter().flat_map(|setback| &setback.problem);
         if problems.any(|problem| problem.cause == StorageCause::Full)
             && let FileState::Claimed(store) = &mut self.files
         {
@@ -445,8 +445,8 @@ impl Keeper {
             if matches!(self.files, FileState::Unusable) {
                 return;
             }
-            let trouble = self.log.problem.as_ref().or(self.snapshots.problem.as_ref());
-            facts.problem = trouble.cloned().or_else(|| self.is_behind.then(lost_touch));
+            let problem = self.log.problem.as_ref().or(self.snapshots.problem.as_ref());
+            facts.problem = problem.cloned().or_else(|| self.is_behind.then(lost_touch));
             let FileState::Claimed(store) = &self.files else { return };
             facts.state = match store.synced() {
                 _ if self.log.problem.is_some() => StorageState::Stopped,

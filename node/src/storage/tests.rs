@@ -157,7 +157,7 @@ impl Process {
         self.report.status(self.host.now())
     }
 
-    fn trouble(&self) -> (StorageState, Option<StorageCause>) {
+    fn health(&self) -> (StorageState, Option<StorageCause>) {
         (self.status().state, self.status().problem.map(|problem| problem.cause))
     }
 
@@ -201,7 +201,7 @@ fn records_that_wait_together_share_an_fsync_which_comes_within_a_second() {
     // A disk that does not return is told as slow all the same.
     process.write(1);
     process.host.now_ms.fetch_add(2_001, Ordering::Relaxed);
-    assert_eq!(process.trouble(), (StorageState::Writing, Some(StorageCause::Slow)));
+    assert_eq!(process.health(), (StorageState::Writing, Some(StorageCause::Slow)));
     assert_eq!(process.cut_power(), Seq(40));
 }
 
@@ -212,7 +212,7 @@ fn a_log_that_lost_touch_is_followed_by_a_snapshot_and_the_old_files_count_until
     process.until_synced();
     process.write(1_000);
     process.pass(1);
-    assert_eq!((process.synced(), process.trouble()), (None, (StorageState::Snapshotting, Some(StorageCause::Slow))));
+    assert_eq!((process.synced(), process.health()), (None, (StorageState::Snapshotting, Some(StorageCause::Slow))));
     assert_eq!(found(&process.disk).held().end, Seq(5));
     process.write(5);
     process.until_synced();
@@ -238,7 +238,7 @@ fn a_small_volume_takes_many_times_its_size_of_writes() {
         process.write(100);
         process.pass(100);
         process.until("the snapshot", |it| !it.report.facts().is_snapshotting);
-        assert_eq!(process.trouble(), (StorageState::Writing, None));
+        assert_eq!(process.health(), (StorageState::Writing, None));
     }
     assert!(process.report.facts().snapshots >= 5);
     assert_eq!(process.cut_power(), Seq(15_000));
@@ -274,7 +274,7 @@ fn a_full_disk_stops_before_its_last_byte_and_goes_on_when_it_has_grown() {
         process.write(10);
         process.pass(1);
     }
-    assert_eq!(process.trouble(), (StorageState::Stopped, Some(StorageCause::Full)));
+    assert_eq!(process.health(), (StorageState::Stopped, Some(StorageCause::Full)));
     assert!(process.disk.volumes().main.room().unwrap().free_bytes > 32 << 10);
     process.write(1_000);
     process.pass(5_000);
@@ -293,7 +293,7 @@ fn a_read_only_disk_is_loaded_and_claimed_once_it_takes_writes() {
     let mut process = Process::start(&first.disk, 2);
     process.pass(1);
     assert_eq!((process.end(), process.synced()), (Seq(5), None));
-    assert_eq!(process.trouble(), (StorageState::Stopped, Some(StorageCause::ReadOnly)));
+    assert_eq!(process.health(), (StorageState::Stopped, Some(StorageCause::ReadOnly)));
     process.disk.set_read_only(false);
     process.write(5);
     process.until_synced();
@@ -312,16 +312,13 @@ fn a_failed_fsync_is_followed_by_new_files_and_a_second_one_ends_the_writing() {
         assert!(process.status().problem.unwrap().message.contains("fsync"));
     };
     fail_an_fsync(&mut process);
-    assert_eq!((process.synced(), process.trouble()), (None, (StorageState::Stopped, Some(StorageCause::IoError))));
+    assert_eq!((process.synced(), process.health()), (None, (StorageState::Stopped, Some(StorageCause::IoError))));
     process.until("a new snapshot", |it| it.report.facts().snapshots == 1);
     fail_an_fsync(&mut process);
     let calls = process.disk.calls();
     process.write(5);
     process.pass(100_000);
-    assert_eq!(
-        (process.trouble(), process.disk.calls()),
-        ((StorageState::Stopped, Some(StorageCause::Failing)), calls)
-    );
+    assert_eq!((process.health(), process.disk.calls()), ((StorageState::Stopped, Some(StorageCause::Failing)), calls));
     assert_eq!(process.cut_power(), Seq(11));
 }
 
@@ -337,7 +334,7 @@ fn a_disk_that_cannot_be_read_is_tried_again_for_a_minute_and_then_left_alone() 
     let mut process = Process::start(&first.disk, 3);
     process.disk.restart();
     process.pass(5_000);
-    assert_eq!((process.end(), process.trouble()), (Seq(0), (StorageState::Stopped, Some(StorageCause::Failing))));
+    assert_eq!((process.end(), process.health()), (Seq(0), (StorageState::Stopped, Some(StorageCause::Failing))));
     assert!(process.disk.files() == files);
 }
 
@@ -420,7 +417,7 @@ fn whichever_call_fails_a_power_cut_loses_nothing_that_the_core_was_told() {
             promised = promised.max(process.synced().unwrap_or_default());
         }
         process.disk.restart();
-        if call % 4 < 2 && process.trouble().1 != Some(StorageCause::Failing) {
+        if call % 4 < 2 && process.health().1 != Some(StorageCause::Failing) {
             process.until_synced();
             promised = process.end();
         }

@@ -37,12 +37,12 @@ struct Known {
     /// The clusters that a bucket may name, by namespace and name.
     named: BTreeSet<(String, String)>,
     /// By the bucket's UID. A cluster in which something is under way is looked at every second.
-    looks: BTreeMap<String, Look>,
+    looks: BTreeMap<String, LastRead>,
 }
 
 /// The last look at a bucket's Secret and Service.
 #[derive(Clone, Debug)]
-struct Look {
+struct LastRead {
     at: Instant,
     /// Of the resource. People who cannot wait annotate it.
     generation: Option<i64>,
@@ -58,8 +58,8 @@ impl KnownBuckets {
         self.lock().named.insert((namespace.to_owned(), cluster.to_owned()));
     }
 
-    fn look_at(&self, bucket: &CacheBucket) -> Option<Look> {
-        let is_of_present = |look: &&Look| {
+    fn look_at(&self, bucket: &CacheBucket) -> Option<LastRead> {
+        let is_of_present = |look: &&LastRead| {
             look.at.elapsed() < BELIEVED
                 && (look.generation, &look.annotations) == (bucket.metadata.generation, bucket.annotations())
         };
@@ -183,7 +183,7 @@ async fn with_password(context: &Context, cluster: &CacheCluster, resource: Cach
     let password = password(&context.client, cluster, &resource).await;
     if let Ok(password) = &password {
         let (generation, annotations) = (resource.metadata.generation, resource.annotations().clone());
-        let look = Look { at: Instant::now(), generation, annotations, password: password.clone(), service: None };
+        let look = LastRead { at: Instant::now(), generation, annotations, password: password.clone(), service: None };
         context.buckets.lock().looks.insert(resource.uid().unwrap_or_default(), look);
     }
     WantedBucket { resource, password }

@@ -10,7 +10,7 @@ use super::act::{birth_secret, identity_secret};
 use super::observe::Handles;
 use super::{ClusterError, Passwords, list_nodes, observe, read, within};
 use crate::members::Members;
-use crate::recovery::{Look, Site};
+use crate::recovery::{Site, Survey};
 
 pub(crate) struct KubernetesSite {
     client: Client,
@@ -43,7 +43,7 @@ impl KubernetesSite {
 }
 
 impl Site for KubernetesSite {
-    async fn look(&mut self) -> anyhow::Result<Look> {
+    async fn look(&mut self) -> anyhow::Result<Survey> {
         let (namespace, name) = (&self.namespace, &self.name);
         let cluster = read(&self.client, namespace, name).await?;
         let cluster =
@@ -62,7 +62,7 @@ impl Site for KubernetesSite {
                 generation = generation.next();
             }
         }
-        Ok(Look { observed, endpoints, token: token.unwrap_or_default(), births })
+        Ok(Survey { observed, endpoints, token: token.unwrap_or_default(), births })
     }
 
     async fn record_birth(&mut self, birth: Birth) -> anyhow::Result<()> {

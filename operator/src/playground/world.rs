@@ -18,7 +18,7 @@ use crate::entrance::Entrance;
 use crate::loopback::HOST;
 use crate::manifest::Documents;
 use crate::members::{Endpoint, Members, way_to_ring};
-use crate::recovery::{self, Consent, Look, Site};
+use crate::recovery::{self, Consent, Site, Survey};
 use crate::view::{NodeSeen, Note, PartInRing, Picture};
 
 /// Stands for the program that runs the playground.
@@ -320,10 +320,10 @@ impl World {
 }
 
 impl Site for World {
-    async fn look(&mut self) -> anyhow::Result<Look> {
+    async fn look(&mut self) -> anyhow::Result<Survey> {
         let observed = self.observe().await;
         let (endpoints, births) = (self.kubelet.endpoints(), self.next_births.clone());
-        Ok(Look { observed, endpoints, token: self.token.clone(), births })
+        Ok(Survey { observed, endpoints, token: self.token.clone(), births })
     }
 
     async fn record_birth(&mut self, birth: Birth) -> anyhow::Result<()> {

@@ -1,7 +1,7 @@
 use ringmaster_engine::script_id;
 
 use super::*;
-use crate::{Fiber, Pace, Progress, Stack, rest};
+use crate::{AfterRest, Fiber, Progress, Stack, rest};
 
 /// Answers every command with the reply that its first argument encodes, or with its arguments.
 struct Echo;
@@ -27,8 +27,8 @@ impl Host for Echo {
 
     fn tick(&mut self, _: usize) -> Tick {
         match rest() {
-            Pace::GoOn => Tick::GoOn,
-            Pace::End => Tick::End("nobody waits for it"),
+            AfterRest::GoOn => Tick::GoOn,
+            AfterRest::End => Tick::End("nobody waits for it"),
         }
     }
 }

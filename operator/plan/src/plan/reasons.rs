@@ -10,17 +10,17 @@ use crate::observed::Pod;
 
 /// How soon a replacement begins.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Pace {
+pub(super) enum Urgency {
     /// Somebody waits for the node or the pod, or a copy is missing: the replacement begins at once.
     AtOnce,
     /// Only the operator wants it: one member after the other, and only while nothing else is wrong.
     InTurn,
 }
 
-pub(super) fn pace(reason: ReplaceReason) -> Pace {
+pub(super) fn urgency(reason: ReplaceReason) -> Urgency {
     match reason {
-        ReplaceReason::NodeCordoned | ReplaceReason::Terminating | ReplaceReason::Lost => Pace::AtOnce,
-        ReplaceReason::Outdated | ReplaceReason::Misplaced => Pace::InTurn,
+        ReplaceReason::NodeCordoned | ReplaceReason::Terminating | ReplaceReason::Lost => Urgency::AtOnce,
+        ReplaceReason::Outdated | ReplaceReason::Misplaced => Urgency::InTurn,
     }
 }
 

@@ -17,7 +17,7 @@ use ringmaster_ring::{Generation, Member, MemberId, ReplaceReason, ReserveMember
 
 use super::draft::{Draft, Replacing};
 use super::image::{self, Trust};
-use super::reasons::{self, Pace};
+use super::reasons::{self, Urgency};
 use super::view::{View, replaced_by};
 use super::{NewMember, Step, copies, disks, place, tls, volumes};
 use crate::observed::Node;
@@ -137,7 +137,7 @@ pub(super) fn new_member(
 
 /// Whether somebody waits for the member to go that this spare was made for.
 fn is_awaited(spare: &Member) -> bool {
-    spare.replaces.as_ref().is_some_and(|replaces| reasons::pace(replaces.reason) == Pace::AtOnce)
+    spare.replaces.as_ref().is_some_and(|replaces| reasons::urgency(replaces.reason) == Urgency::AtOnce)
 }
 
 /// What the next spare of a member is made from: the present specification as a rule. If the last spare did not start from
@@ -148,18 +148,19 @@ fn is_awaited(spare: &Member) -> bool {
 /// whose own does not start any more. Nothing is made from one that was refused.
 fn template_for(view: &View<'_>, ring: &Ring, id: MemberId, member: &Member, reason: ReplaceReason) -> String {
     let present = &view.spec.template.0;
-    let is_canary = view.trust == Trust::Untried && reasons::pace(reason) == Pace::InTurn;
+    let is_canary = view.trust == Trust::Untried && reasons::urgency(reason) == Urgency::InTurn;
     if view.trust != Trust::Proven && !is_canary {
         let former =
             if view.is_still_made(member) { member.template.clone() } else { image::proven_template(view, ring) };
         let is_broken = image::problem(view, id).is_some();
         let starts = match view.remembered.failed_template(id) {
-            Some(failed) => failed != former || reasons::pace(reason) == Pace::InTurn,
+            Some(failed) => failed != former || reasons::urgency(reason) == Urgency::InTurn,
             None => !is_broken,
         };
         return if starts || view.trust == Trust::Refused { former } else { present.clone() };
     }
-    let has_failed = reasons::pace(reason) == Pace::AtOnce && view.remembered.failed_template(id) == Some(present);
+    let has_failed =
+        reasons::urgency(reason) == Urgency::AtOnce && view.remembered.failed_template(id) == Some(present);
     let is_known = || view.made_from(id, &member.template).is_some();
     if has_failed && is_known() { member.template.clone() } else { present.clone() }
 }
@@ -187,17 +188,17 @@ pub(super) fn begin(view: &View<'_>, ring: &Ring, draft: &mut Draft) {
     let mut has_canary = image::canary(view, ring).is_some();
     let opens = view.spec.window.as_ref().and_then(|window| window.opens(view.now));
     for (id, member, reason) in due {
-        if let Some(opens) = opens.as_ref().filter(|_| reasons::pace(reason) == Pace::InTurn) {
+        if let Some(opens) = opens.as_ref().filter(|_| reasons::urgency(reason) == Urgency::InTurn) {
             let waiting_for =
                 format!("the maintenance window, which opens on {}", opens.strftime("%a %Y-%m-%d at %H:%M (%Q)"));
             draft.postponed.push(Replacing { member: id, spare: None, reason: reason.to_string(), waiting_for });
             continue;
         }
         let is_outdated = reason == ReplaceReason::Outdated;
-        let needs_canary = view.trust == Trust::Untried && reasons::pace(reason) == Pace::InTurn;
+        let needs_canary = view.trust == Trust::Untried && reasons::urgency(reason) == Urgency::InTurn;
         let begins = if is_outdated && memory::is_exceeded(view, member.shard, draft) {
             Err("less data".to_owned())
-        } else if reasons::pace(reason) == Pace::InTurn && tls::is_unusable(view) {
+        } else if reasons::urgency(reason) == Urgency::InTurn && tls::is_unusable(view) {
             Err("a certificate that clients accept".to_owned())
         } else if needs_canary && let Some(waiting_for) = canary::holds_up(view, ring, member.shard, has_canary) {
             Err(waiting_for)

@@ -2,7 +2,7 @@
 
 use ringmaster_ring::{MemberId, ReplaceReason, Ring};
 
-use crate::plan::reasons::{self, Pace};
+use crate::plan::reasons::{self, Urgency};
 use crate::plan::view::{View, replaced_by};
 
 /// How long the first member of a roll has to be ready before the next one is replaced.
@@ -18,13 +18,13 @@ pub(super) struct Budget {
 
 impl Budget {
     pub(super) fn of(view: &View<'_>, ring: &Ring) -> Self {
-        let under_way = |wanted: Pace| {
+        let under_way = |wanted: Urgency| {
             let spares = ring.members.values().filter(|m| m.is_active() && replaced_by(ring, m).is_some());
             let reasons = spares.filter_map(|m| m.replaces.as_ref().map(|r| r.reason));
-            reasons.filter(|reason| reasons::pace(*reason) == wanted).count()
+            reasons.filter(|reason| reasons::urgency(*reason) == wanted).count()
         };
-        let at_once = AT_ONCE_MAX.saturating_sub(under_way(Pace::AtOnce));
-        let rolling = under_way(Pace::InTurn);
+        let at_once = AT_ONCE_MAX.saturating_sub(under_way(Urgency::AtOnce));
+        let rolling = under_way(Urgency::InTurn);
         let in_turn = match first(view, ring) {
             First::Passed => Ok(view.spec.surge_max.saturating_sub(rolling)),
             First::None => Ok(1_usize.saturating_sub(rolling)),
@@ -41,9 +41,9 @@ impl Budget {
         id: MemberId,
         reason: ReplaceReason,
     ) -> Result<(), String> {
-        let left = match reasons::pace(reason) {
-            Pace::AtOnce => &mut self.at_once,
-            Pace::InTurn => {
+        let left = match reasons::urgency(reason) {
+            Urgency::AtOnce => &mut self.at_once,
+            Urgency::InTurn => {
                 // A member that is out of sync costs no copy. Any other member goes only while every copy is there.
                 if view.is_in_sync(ring, id) {
                     let short = ring.shards.iter().find(|(_, s)| s.in_sync.len() < usize::from(ring.settings.copies));

@@ -15,7 +15,7 @@ use super::{RetirementBlocker, blocks_retirement, successor};
 use crate::crd::{CanaryPhase, CanaryReport};
 use crate::plan::draft::Draft;
 use crate::plan::image::{self, Trust};
-use crate::plan::reasons::{self, Pace};
+use crate::plan::reasons::{self, Urgency};
 use crate::plan::status::ROLL_ABORTED;
 use crate::plan::view::View;
 
@@ -113,7 +113,8 @@ fn gives_way(swap: &Swap<'_>, shard: ShardId, draft: &mut Draft) -> Option<Strin
 /// A member of the shard that is drained, deleted or lost.
 fn awaited_in(view: &View<'_>, ring: &Ring, shard: ShardId) -> Option<MemberId> {
     let mut seats = view.seats(ring, Some(shard));
-    let found = seats.find(|(id, m)| reasons::reason(view, ring, *id, m).map(reasons::pace) == Some(Pace::AtOnce));
+    let found =
+        seats.find(|(id, m)| reasons::reason(view, ring, *id, m).map(reasons::urgency) == Some(Urgency::AtOnce));
     found.map(|(id, _)| id)
 }
 
@@ -127,7 +128,7 @@ fn take_back(swap: &Swap<'_>, shard: (ShardId, &Shard), why: &str, draft: &mut D
         return format!("{} to take the place of {name}", view.name(next));
     }
     // The member gets no other spare while it has this one. If it cannot take back its data or its vote, a third member has to.
-    let reason = reasons::reason(view, ring, member_id, member).filter(|it| reasons::pace(*it) == Pace::AtOnce);
+    let reason = reasons::reason(view, ring, member_id, member).filter(|it| reasons::urgency(*it) == Urgency::AtOnce);
     let is_needed = match blocks_retirement(ring, spare_id, spare) {
         None | Some(RetirementBlocker::Handover) => false,
         Some(RetirementBlocker::Votes) if member.leaving => true,
@@ -166,7 +167,7 @@ fn heir(swap: &Swap<'_>, shard: &Shard) -> Option<MemberId> {
     let left: Vec<MemberId> = view.copies_left(ring, shard).collect();
     let copies = view.seats(ring, member.shard).filter(|(id, _)| *id != spare_id && left.contains(id));
     let best = copies.min_by_key(|(id, copy)| {
-        let has_to_go = reasons::reason(view, ring, *id, copy).map(reasons::pace) == Some(Pace::AtOnce);
+        let has_to_go = reasons::reason(view, ring, *id, copy).map(reasons::urgency) == Some(Urgency::AtOnce);
         (has_to_go, *id == member_id, *id)
     });
     best.map(|(id, _)| id)

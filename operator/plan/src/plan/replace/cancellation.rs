@@ -5,7 +5,7 @@ use ringmaster_ring::{Member, ReplaceReason};
 use super::swap::Swap;
 use super::{blocks_retirement, problem};
 use crate::plan::draft::Draft;
-use crate::plan::reasons::{self, Pace};
+use crate::plan::reasons::{self, Urgency};
 use crate::plan::{copies, disks, image, place};
 
 /// How long a spare may seek a better place than that of its member, or a node without another copy.
@@ -218,7 +218,7 @@ fn is_not_wanted(swap: &Swap<'_>) -> Option<Cancellation> {
 fn is_of_no_use(swap: &Swap<'_>) -> Option<Cancellation> {
     let Swap { view, ring, member_id, member, spare_id, spare } = *swap;
     let reason = reasons::reason(view, ring, member_id, member);
-    let is_in_turn = reason.is_some_and(|reason| reasons::pace(reason) == Pace::InTurn);
+    let is_in_turn = reason.is_some_and(|reason| reasons::urgency(reason) == Urgency::InTurn);
     let is_outdated = view.is_to_roll(spare);
     if view.is_in_sync(ring, spare_id) && !(is_in_turn && is_outdated) {
         return None;
@@ -256,5 +256,5 @@ fn may_come(swap: &Swap<'_>, spare: &Member) -> bool {
 /// Whether somebody waits for the member to go.
 fn is_awaited(swap: &Swap<'_>) -> bool {
     let reason = reasons::reason(swap.view, swap.ring, swap.member_id, swap.member);
-    reason.is_some_and(|reason| reasons::pace(reason) == Pace::AtOnce)
+    reason.is_some_and(|reason| reasons::urgency(reason) == Urgency::AtOnce)
 }

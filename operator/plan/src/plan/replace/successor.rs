@@ -24,12 +24,12 @@ pub(super) enum Successor {
 /// The member that the primary of `shard` hands over to: a replica that stays or, if there is none, `spare`, which
 /// takes the place of the primary.
 pub(super) fn of_primary(view: &View<'_>, ring: &Ring, id: ShardId, shard: &Shard, spare: MemberId) -> Successor {
-    let copies = view.seats(ring, Some(id)).filter(|(member, _)| *member != shard.primary.member);
-    let stays = copies.filter(|(member, copy)| {
+    let replicas = view.seats(ring, Some(id)).filter(|(member, _)| *member != shard.primary.member);
+    let stays = replicas.filter(|(member, replica)| {
         view.is_in_sync(ring, *member)
             && ring.spare_of(*member).is_none()
-            && replaced_by(ring, copy).is_none()
-            && reasons::reason(view, ring, *member, copy).is_none()
+            && replaced_by(ring, replica).is_none()
+            && reasons::reason(view, ring, *member, replica).is_none()
     });
     let stays: Vec<MemberId> = stays.map(|(member, _)| member).collect();
     let ready_since = |member: MemberId| view.pod(member)?.ready_since;
@@ -38,8 +38,8 @@ pub(super) fn of_primary(view: &View<'_>, ring: &Ring, id: ShardId, shard: &Shar
         ring.members.keys().filter(|other| ring.is_primary(**other) && view.node_name(**other) == node).count()
     };
     let known = stays.iter().copied().filter(|member| is_known(view, *member));
-    if let Some(copy) = known.min_by_key(|member| (primaries_beside(*member), ready_since(*member), *member)) {
-        return Successor::Takes(copy);
+    if let Some(replica) = known.min_by_key(|member| (primaries_beside(*member), ready_since(*member), *member)) {
+        return Successor::Takes(replica);
     }
     if is_known(view, spare) || hurries(view, ring, shard.primary.member) {
         return Successor::Takes(spare);

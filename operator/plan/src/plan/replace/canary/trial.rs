@@ -14,7 +14,7 @@ use crate::plan::{image, reasons};
 
 /// For so long a canary may fail to start, or to receive anything. Kubernetes has tried to pull an image four times by then, and has
 /// noticed a lost node.
-const TROUBLE_S: i64 = 90;
+const FAULT_S: i64 = 90;
 /// No primary is judged by a shorter time, unless `canarySeconds` is shorter.
 const MEASURED_S_MIN: i64 = 15;
 const DROPOUTS_MAX: u32 = 3;
@@ -118,27 +118,27 @@ impl Trial<'_> {
     }
 
     fn start(&mut self) {
-        let Some((fault, what)) = self.trouble() else {
+        let Some((fault, what)) = self.fault() else {
             self.report.since = None;
             return;
         };
         self.report.since.get_or_insert(whole_seconds(self.swap.view.now));
-        if self.has_lasted(TROUBLE_S) {
+        if self.has_lasted(FAULT_S) {
             self.note(fault, &what);
             self.begin(CanaryPhase::Aborted);
         }
     }
 
-    /// What keeps the canary from getting in sync, if its image may be the cause. A want of nodes and a long sync are no trouble.
-    fn trouble(&self) -> Option<(Fault, String)> {
+    /// What keeps the canary from getting in sync, if its image may be the cause. A want of nodes and a long sync are no fault.
+    fn fault(&self) -> Option<(Fault, String)> {
         let Swap { view, ring, spare_id, spare, .. } = *self.swap;
         if let Some(problem) = image::problem(view, spare_id) {
             return Some((Fault::DoesNotStart, format!("did not start ({}: {})", problem.reason, problem.message)));
         }
         let is_stuck = view.is_silent(spare_id) || reasons::is_stalled(view, ring, spare_id, 0);
         (is_stuck && view.is_serving(ring, self.id)).then(|| match spare.present {
-            Some(_) => (Fault::OutOfSync, format!("was out of sync and received nothing for {TROUBLE_S} s")),
-            None => (Fault::DoesNotStart, format!("ran for {TROUBLE_S} s without joining the ring")),
+            Some(_) => (Fault::OutOfSync, format!("was out of sync and received nothing for {FAULT_S} s")),
+            None => (Fault::DoesNotStart, format!("ran for {FAULT_S} s without joining the ring")),
         })
     }
 
