@@ -332,6 +332,15 @@ impl Engine {
     /// Loads the places of these keys into the processor's caches, for requests that are executed soon: their waits for memory then
     /// overlap. Keys whose lanes are busy are left out.
     pub fn prefetch(&self, keys: impl Iterator<Item = Located>) {
+        self.prefetch_lines::<2>(keys);
+    }
+
+    /// The same for items of memcached. Their flags and CAS values stand behind the value, which is often in a third cache line.
+    pub fn prefetch_items(&self, keys: impl Iterator<Item = Located>) {
+        self.prefetch_lines::<3>(keys);
+    }
+
+    fn prefetch_lines<const LINES: usize>(&self, keys: impl Iterator<Item = Located>) {
         if self.used_bytes() < NEAR_BYTES {
             return;
         }
@@ -351,7 +360,7 @@ impl Engine {
             }
         };
         visit(Lane::prefetch_place);
-        visit(Lane::prefetch_entry);
+        visit(Lane::prefetch_entry::<LINES>);
     }
 
     /// Checks a command's form, locks its lanes, and asks for the permit.

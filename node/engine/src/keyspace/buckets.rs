@@ -132,20 +132,22 @@ impl BucketTables {
         TABLE_BYTES
     }
 
-    /// Takes a bucket's tables out of some of the slots.
-    pub(super) fn take(&mut self, db: u8, among: LaneSlots) -> Vec<(usize, SlotTable)> {
-        let Some(own) = self.of_db.get_mut(&db) else { return Vec::new() };
-        let mut taken = Vec::new();
-        for place in own.present.and(among).places().rev() {
-            let table = own.tables.remove(own.present.count_before(place));
-            own.present = own.present.without(place);
-            self.tallies.change(db, (table.entries.len(), table.used_bytes), (0, 0));
-            taken.push((place, table));
-        }
-        own.tables.shrink_to_fit();
-        if own.tables.is_empty() {
-            self.of_db.remove(&db);
-        }
-        taken
+    /// Takes a bucket's tables out of some of the slots. Returns the slots that had one, and the tables in their order.
+    pub(super) fn take(&mut self, db: u8, among: LaneSlots) -> (LaneSlots, Vec<SlotTable>) {
+        let Some(own) = self.of_db.get_mut(&db) else { return (LaneSlots::NONE, Vec::new()) };
+        let slots = own.present.and(among);
+        // A flush of the whole bucket allocates nothing: fresh pages would cost it milliseconds.
+        let taken = if slots == own.present {
+            self.of_db.remove(&db).map(|own| own.tables).unwrap_or_default()
+        } else {
+            let mut places = own.present.places();
+            let taken = own.tables.extract_if(.., |_| places.next().is_some_and(|place| slots.has(place))).collect();
+            own.tables.shrink_to_fit();
+            own.present = slots.places().fold(own.present, LaneSlots::without);
+            taken
+        };
+        let sum = |of: fn(&SlotTable) -> usize| taken.iter().map(of).sum();
+        self.tallies.change(db, (sum(|table| table.entries.len()), sum(|table| table.used_bytes)), (0, 0));
+        (slots, taken)
     }
 }

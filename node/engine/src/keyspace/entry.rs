@@ -105,11 +105,11 @@ impl Entry {
         });
     }
 
-    /// Has its first bytes come nearer.
-    pub(crate) fn prefetch(&self) {
+    /// Has its first cache lines come nearer.
+    #[inline]
+    pub(crate) fn prefetch(&self, lines: usize) {
         let at = self.0.place();
-        prefetch(at);
-        prefetch(at.wrapping_add(CACHE_LINE_BYTES));
+        (0..lines).for_each(|line| prefetch(at.wrapping_add(line * CACHE_LINE_BYTES)));
     }
 
     pub(crate) fn is(&self, db: u8, key: &[u8]) -> bool {

@@ -1,5 +1,6 @@
 //! What left the keyspace and is still to be dropped: as much at a time as its owner likes, since gigabytes may leave at once.
 
+use super::SlotTable;
 use super::entry::Entry;
 use super::table::HashTable;
 use super::value::Value;
@@ -8,14 +9,23 @@ use super::value::Value;
 pub(crate) struct Garbage {
     values: Vec<Value>,
     tables: Vec<HashTable<Entry>>,
+    /// Tables that came together, and stay in their list until their turn.
+    lists: Vec<Vec<SlotTable>>,
     /// What all of it took when it left.
     bytes: usize,
 }
 
 impl Garbage {
-    pub(super) fn take_in(&mut self, table: HashTable<Entry>, bytes: usize) {
-        self.tables.push(table);
-        self.bytes += bytes;
+    pub(super) fn take_in(&mut self, table: SlotTable) {
+        self.bytes += table.used_bytes;
+        self.tables.push(table.entries);
+    }
+
+    pub(super) fn take_in_all(&mut self, tables: Vec<SlotTable>) {
+        if !tables.is_empty() {
+            self.bytes += tables.iter().map(|table| table.used_bytes).sum::<usize>();
+            self.lists.push(tables);
+        }
     }
 
     pub(super) fn extend(&mut self, value: Option<Value>) {
@@ -26,6 +36,7 @@ impl Garbage {
     pub(crate) fn append(&mut self, mut other: Self) {
         self.values.append(&mut other.values);
         self.tables.append(&mut other.tables);
+        self.lists.append(&mut other.lists);
         self.bytes += other.bytes;
     }
 
@@ -34,7 +45,7 @@ impl Garbage {
     }
 
     pub(crate) fn is_empty(&self) -> bool {
-        self.values.is_empty() && self.tables.is_empty()
+        self.values.is_empty() && self.tables.is_empty() && self.lists.is_empty()
     }
 
     /// Drops about so many entries and elements. Returns how many it dropped, which is 0 only if nothing is left.
@@ -57,6 +68,8 @@ impl Garbage {
                 dropped += entries.len();
                 // Large collections have their turn next.
                 self.values.extend(entries.into_iter().filter_map(|mut entry| entry.take_slow_value()));
+            } else if let Some(list) = self.lists.pop() {
+                self.tables.extend(list.into_iter().map(|table| table.entries));
             } else {
                 break;
             }

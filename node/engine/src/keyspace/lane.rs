@@ -170,10 +170,10 @@ impl Lane {
         }
     }
 
-    /// The same for the entry itself.
-    pub(crate) fn prefetch_entry(&self, db: u8, slot: Slot, hash: u64) {
+    /// The same for so many cache lines of the entry itself.
+    pub(crate) fn prefetch_entry<const LINES: usize>(&self, db: u8, slot: Slot, hash: u64) {
         if let Some(entry) = self.entries(db, slot).and_then(|entries| entries.get(hash, |_| true)) {
-            entry.prefetch();
+            entry.prefetch(LINES);
         }
     }
 
@@ -388,7 +388,8 @@ impl Lane {
         for place in among.places() {
             if let Some(table) = self.slots.get_mut(place).filter(|table| !table.entries.is_empty()).map(std::mem::take)
             {
-                self.discard(sweep_of(0, place), table);
+                self.discount(sweep_of(0, place), &table);
+                self.garbage.take_in(table);
             }
         }
         self.in_others.retain(|(_, place), _| !among.has(*place));
@@ -396,18 +397,17 @@ impl Lane {
     }
 
     fn take_bucket(&mut self, db: u8, among: LaneSlots) {
-        self.buckets.take(db, among).into_iter().for_each(|(place, table)| self.discard((db, place), table));
+        let (slots, tables) = self.buckets.take(db, among);
+        slots.places().zip(&tables).for_each(|(place, table)| self.discount((db, place), table));
+        self.garbage.take_in_all(tables);
     }
 
     /// Keeps the accounts for a table that was taken out.
-    fn discard(&mut self, sweep: (u8, usize), table: SlotTable) {
+    fn discount(&mut self, sweep: (u8, usize), table: &SlotTable) {
         self.used_bytes -= table.used_bytes;
         self.len -= table.entries.len();
         self.volatile -= table.entries.tally as usize;
         self.sweeps.remove(&sweep);
-        if !table.entries.is_empty() {
-            self.garbage.take_in(table.entries, table.used_bytes);
-        }
     }
 
     pub(crate) fn digest(&self, slot: Slot) -> u64 {

@@ -42,7 +42,7 @@ impl<'a> KeysAhead<'a> {
         located.fill_with(|| keys.next());
         *next = 0;
         if let [_, Some(_), ..] = located {
-            engine.prefetch(located.iter().map_while(|place| Some(place.as_ref()?.1)));
+            engine.prefetch_items(located.iter().map_while(|place| Some(place.as_ref()?.1)));
         }
     }
 }
