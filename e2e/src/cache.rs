@@ -194,7 +194,7 @@ impl Cache {
         anyhow::bail!("no member of {} knows a leader of the ring", self.name)
     }
 
-    /// The primary of a shard and one of its copies.
+    /// The primary of a shard and one of its replicas.
     pub async fn primary_and_replica(&self, shard: u16) -> Result<(MemberId, MemberId)> {
         let ring = self.ring().await?;
         let state = ring.shards.get(&ShardId(shard)).with_context(|| format!("no shard {shard}"))?;
