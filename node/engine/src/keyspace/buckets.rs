@@ -136,7 +136,7 @@ impl BucketTables {
     pub(super) fn take(&mut self, db: u8, among: LaneSlots) -> (LaneSlots, Vec<SlotTable>) {
         let Some(own) = self.of_db.get_mut(&db) else { return (LaneSlots::NONE, Vec::new()) };
         let slots = own.present.and(among);
-        // A flush of the whole bucket allocates nothing: fresh pages would cost it milliseconds.
+        // A flush of the whole bucket hands on the list as it is: fresh pages for a new one would cost it milliseconds.
         let taken = if slots == own.present {
             self.of_db.remove(&db).map(|own| own.tables).unwrap_or_default()
         } else {

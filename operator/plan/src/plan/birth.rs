@@ -84,7 +84,7 @@ fn found(view: &View<'_>, identity: &Identity, draft: &mut Draft) {
     create_founders(view, identity, &founders, draft);
     let Some(answers) = answers_of_all(view, identity, &founders) else {
         // Whoever finds no node has no disk, and nothing to say about the ring.
-        let is_past_forming = |birth| was_formed(view, identity) || !has_founder(view, birth);
+        let is_past_forming = |birth| was_formed(view, identity) || !view.has_founder(birth);
         if birth.is_some_and(is_past_forming) && is_ring_lost(view) {
             succeed_lost_generation(view, identity, draft);
         } else {
@@ -121,11 +121,6 @@ fn may_form(view: &View<'_>, birth: Birth, answers: &BTreeMap<MemberId, &MemberS
     let is_new = disks::with_data(view).next().is_none();
     let founder = answers.get(&birth.founder).filter(|founder| is_new && founder.presence.voter == birth.voter);
     founder.is_some_and(|founder| !has_votes(founder) || !is_ring_lost(view))
-}
-
-/// Whether the only voter that may form the ring answers.
-fn has_founder(view: &View<'_>, birth: Birth) -> bool {
-    view.status(birth.founder).is_some_and(|founder| founder.presence.voter == birth.voter)
 }
 
 /// Whether the disk of a member tells of votes: then the ring of its generation was formed.

@@ -211,9 +211,7 @@ fn those_left<'a>(view: &View<'a>, ring: &Ring) -> impl Iterator<Item = (MemberI
 /// A founder that was lost before it formed its generation leaves that to nobody.
 fn generation_after(view: &View<'_>, identity: &Identity, births: &[Birth]) -> Generation {
     match births.last() {
-        Some(birth) if view.status(birth.founder).is_some_and(|founder| founder.presence.voter == birth.voter) => {
-            birth.generation
-        }
+        Some(birth) if view.has_founder(*birth) => birth.generation,
         Some(birth) => birth.generation.next(),
         None => identity.generation.next(),
     }

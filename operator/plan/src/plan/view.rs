@@ -7,7 +7,7 @@ use ringmaster_ring::{
 use super::image::{self, Trust};
 use super::remembered::Remembered;
 use super::{disks, shards};
-use crate::observed::{CertificateProblem, Node, Pod, StatefulSet, Workload};
+use crate::observed::{Birth, CertificateProblem, Node, Pod, StatefulSet, Workload};
 use crate::{Observed, Spec, Timestamp, names};
 
 /// Why a cluster is not ready that never had a ring.
@@ -296,6 +296,11 @@ impl<'a> View<'a> {
     /// announce itself long before the kubelet reports that it runs.
     pub(super) fn has_never_run(&self, id: MemberId, pod: &Pod) -> bool {
         pod.never_ran && !self.has_announced(id, pod)
+    }
+
+    /// Whether the only voter that may form the ring answers.
+    pub(super) fn has_founder(&self, birth: Birth) -> bool {
+        self.status(birth.founder).is_some_and(|founder| founder.presence.voter == birth.voter)
     }
 
     /// Whether the ring knows of a process in this pod.
