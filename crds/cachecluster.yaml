@@ -799,13 +799,13 @@ spec:
                   doubts:
                     default: 0
                     description: How often it has done worse than the primary before it.
-                    format: uint32
+                    format: int64
                     minimum: 0.0
                     type: integer
                   dropouts:
                     default: 0
                     description: How often it has dropped out of the in-sync set or lost its shard.
-                    format: uint32
+                    format: int64
                     minimum: 0.0
                     type: integer
                   image:
@@ -835,7 +835,7 @@ spec:
                   seconds:
                     default: 0
                     description: '`maintenance.canarySeconds` as it was for this canary.'
-                    format: uint32
+                    format: int64
                     minimum: 0.0
                     type: integer
                   since:
@@ -1088,7 +1088,7 @@ spec:
               ringGeneration:
                 default: 0
                 description: How many times the cache was started empty as a whole. Above 1, all data were lost at some time.
-                format: uint32
+                format: int64
                 minimum: 0.0
                 type: integer
               shards:
@@ -1116,6 +1116,55 @@ spec:
                     format: int32
                     type: integer
                 type: object
+              stalls:
+                description: The moves that stand still because the shard that gets the slots is full, and those that were given up for that.
+                items:
+                  description: |-
+                    A move of slots that found the shard full which was to get them. Once it is given up, it begins again only with room for `neededBytes`, or
+                    after a change of the specification.
+                  properties:
+                    arrivedBytes:
+                      description: How much had arrived by then.
+                      format: int64
+                      type: integer
+                    from:
+                      description: The shard that has the slots.
+                      format: int32
+                      type: integer
+                    givenUp:
+                      description: Whether the move was given up.
+                      type: boolean
+                    lastSlot:
+                      description: The last hash slot of the move.
+                      format: int32
+                      type: integer
+                    neededBytes:
+                      description: How much room the slots are taken to need.
+                      format: int64
+                      type: integer
+                    since:
+                      description: Since when nothing has arrived.
+                      format: date-time
+                      type: string
+                    sourceBytes:
+                      description: How much the shard that has the slots held then. What it has freed since is taken off `neededBytes`.
+                      format: int64
+                      type: integer
+                    to:
+                      description: The shard that is full.
+                      format: int32
+                      type: integer
+                  required:
+                  - arrivedBytes
+                  - from
+                  - givenUp
+                  - lastSlot
+                  - neededBytes
+                  - since
+                  - sourceBytes
+                  - to
+                  type: object
+                type: array
               state:
                 description: The reason of the condition that matters most at present, in one word.
                 type: string

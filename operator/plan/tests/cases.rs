@@ -77,6 +77,10 @@ enum Act {
     HoldData(u64),
     /// The same for the members of some shards. Those of others hold nothing.
     HoldDataIn(BTreeMap<u16, u64>),
+    /// Whether every key expires, or none.
+    KeysExpire(bool),
+    /// So many moves of slots are under way.
+    ExpectMoves(usize),
     /// Some client reads the topology once and never again.
     NeverRefresh(bool),
     /// Somebody deletes the ring's Secret, or restores it.
@@ -199,7 +203,7 @@ fn end_of(name: &str, case: &Case, wiped_after: BTreeSet<u32>) -> (String, u32) 
             Act::Drain(node) => world.drain(node, PATIENCE),
             // What is true at one turn may come later.
             Act::Expect { .. } | Act::ExpectMembers(_) | Act::ExpectMemory(_) | Act::ExpectImage(_) => {}
-            Act::ExpectVolumes(_) => {}
+            Act::ExpectVolumes(_) | Act::ExpectMoves(_) => {}
             act => perform(name, &mut world, case, act),
         }
     }
@@ -297,6 +301,8 @@ fn perform(name: &str, world: &mut World, case: &Case, act: &Act) {
         Act::BreakNode(node) => drop(world.broken.insert(node.clone())),
         Act::CutOff(nodes) => world.cut_off = nodes.iter().cloned().collect(),
         Act::NeverRefresh(never) => world.never_refreshes = *never,
+        Act::KeysExpire(expire) => world.keys_expire = *expire,
+        Act::ExpectMoves(count) => assert_eq!(world.ring.as_ref().unwrap().moves.len(), *count, "{name}"),
         Act::HoldData(mib) => world.hold_data(|_| *mib),
         Act::HoldDataIn(mib) => world.hold_data(|shard| mib.get(&shard.0).copied().unwrap_or(0)),
         Act::HoldHandovers(holds) => world.holds_handovers = *holds,

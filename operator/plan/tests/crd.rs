@@ -50,3 +50,11 @@ fn an_autoscaler_finds_the_shards_and_one_pod_of_each() {
     assert_eq!((members.len(), shards.len()), (3, 3), "{selector}");
     assert!(members.iter().all(|id| ring.is_primary(*id)), "{selector}");
 }
+
+/// The API server warns of any other format at each installation.
+#[test]
+fn every_format_is_known_to_the_api_server() {
+    let text = serde_yaml::to_string(&[CacheCluster::crd(), CacheBucket::crd()]).unwrap();
+    let formats: BTreeSet<&str> = text.lines().filter_map(|line| line.trim().strip_prefix("format: ")).collect();
+    assert_eq!(formats, BTreeSet::from(["date-time", "int32", "int64"]));
+}

@@ -15,6 +15,7 @@ pub struct CanaryReport {
     /// A hash of the specification that it was made from.
     pub template: String,
     /// `maintenance.canarySeconds` as it was for this canary.
+    #[schemars(with = "i64", range(min = 0))]
     pub seconds: u32,
     /// How far it has come.
     pub phase: CanaryPhase,
@@ -28,8 +29,10 @@ pub struct CanaryReport {
     #[serde(skip_serializing_if = "String::is_empty")]
     pub message: String,
     /// How often it has dropped out of the in-sync set or lost its shard.
+    #[schemars(with = "i64", range(min = 0))]
     pub dropouts: u32,
     /// How often it has done worse than the primary before it.
+    #[schemars(with = "i64", range(min = 0))]
     pub doubts: u32,
     /// Counters of members, which the operator reads again. Their form may change.
     #[serde(skip_serializing_if = "String::is_empty")]

@@ -32,6 +32,7 @@ pub struct CacheClusterStatus {
     #[serde(skip_serializing_if = "String::is_empty")]
     pub memory: String,
     /// How many times the cache was started empty as a whole. Above 1, all data were lost at some time.
+    #[schemars(with = "i64", range(min = 0))]
     pub ring_generation: u32,
     /// The newest version of the ring that was seen in this generation. After the loss of a majority it tells whether the members that
     /// are left missed a change.
@@ -51,6 +52,9 @@ pub struct CacheClusterStatus {
     /// The slots that move from one shard to another, because `shards` was changed.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub moves: Vec<MoveReport>,
+    /// The moves that stand still because the shard that gets the slots is full, and those that were given up for that.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub stalls: Vec<StallReport>,
     /// The first member of another image while it is tried, and after it was aborted.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub canary: Option<CanaryReport>,
@@ -118,6 +122,29 @@ impl fmt::Display for MoveReport {
             None => f.write_str(")"),
         }
     }
+}
+
+/// A move of slots that found the shard full which was to get them. Once it is given up, it begins again only with room for `neededBytes`, or
+/// after a change of the specification.
+#[derive(JsonSchema, Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct StallReport {
+    /// The shard that has the slots.
+    pub from: i32,
+    /// The shard that is full.
+    pub to: i32,
+    /// The last hash slot of the move.
+    pub last_slot: i32,
+    /// Since when nothing has arrived.
+    pub since: Time,
+    /// Whether the move was given up.
+    pub given_up: bool,
+    /// How much had arrived by then.
+    pub arrived_bytes: i64,
+    /// How much room the slots are taken to need.
+    pub needed_bytes: i64,
+    /// How much the shard that has the slots held then. What it has freed since is taken off `neededBytes`.
+    pub source_bytes: i64,
 }
 
 /// One member.

@@ -6,7 +6,7 @@ use ringmaster_ring::{Command, MemberId, ReserveMember, Ring, ShardId};
 
 use super::{Note, Step};
 use crate::Timestamp;
-use crate::crd::CanaryReport;
+use crate::crd::{CanaryReport, StallReport};
 use crate::observed::PodProblem;
 
 #[derive(Debug)]
@@ -30,6 +30,8 @@ pub(super) struct Draft {
     /// Since when that has been tried, also where it was given up.
     pub(super) resizing_since: BTreeMap<MemberId, Timestamp>,
     pub(super) canary: Option<CanaryReport>,
+    /// Moves whose target is full, and those that were given up for that.
+    pub(super) stalls: Vec<StallReport>,
     /// Replacements that begin once the maintenance window opens.
     pub(super) postponed: Vec<Replacing>,
     /// What keeps the plan from going on until time passes or a person acts.
@@ -98,6 +100,7 @@ impl Draft {
             resizing: BTreeSet::new(),
             resizing_since: BTreeMap::new(),
             canary: None,
+            stalls: Vec::new(),
             postponed: Vec::new(),
             blockers: Vec::new(),
             not_starting: Vec::new(),
@@ -118,12 +121,20 @@ impl Draft {
         }
     }
 
-    /// Proposes a change that concerns two shards, unless another change of one of them is proposed already.
-    pub(super) fn propose_on_both(&mut self, one: ShardId, other: ShardId, command: Command, why: impl Into<String>) {
-        if !self.touched.contains(&Some(other)) && self.touched.insert(Some(one)) {
+    /// Proposes a change that concerns two shards, unless another change of one of them is proposed already. Says whether it did.
+    pub(super) fn propose_on_both(
+        &mut self,
+        one: ShardId,
+        other: ShardId,
+        command: Command,
+        why: impl Into<String>,
+    ) -> bool {
+        let are_free = !self.touched.contains(&Some(other)) && self.touched.insert(Some(one));
+        if are_free {
             self.touched.insert(Some(other));
             self.step(Step::Propose(command), why);
         }
+        are_free
     }
 
     pub(super) fn reserve(&mut self, wanted: ReserveMember, why: impl Into<String>) {

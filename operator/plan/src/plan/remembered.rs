@@ -7,7 +7,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::{Condition, Time};
 use ringmaster_ring::{FeatureLevel, Generation, MemberId, RingEpoch};
 
 use super::view::{NOT_FORMED, NOT_SERVING};
-use crate::crd::{CacheCluster, CanaryReport, MemberReport};
+use crate::crd::{CacheCluster, CanaryReport, MemberReport, StallReport};
 use crate::{Timestamp, names};
 
 #[derive(Clone, Copy, Debug)]
@@ -63,6 +63,13 @@ impl<'a> Remembered<'a> {
     /// How far a canary has come, or why it was aborted. Lost: its trial begins anew, and an image that was refused gets one more canary.
     pub(super) fn canary(&self) -> Option<&'a CanaryReport> {
         self.cluster.status.as_ref()?.canary.as_ref()
+    }
+
+    /// The moves that found their target full under the present specification. Lost: each is tried once more.
+    pub(super) fn stalls(&self) -> &'a [StallReport] {
+        let generation = self.cluster.metadata.generation.unwrap_or_default();
+        let status = self.cluster.status.as_ref().filter(|status| status.observed_generation == generation);
+        status.map(|status| status.stalls.as_slice()).unwrap_or_default()
     }
 
     /// Whether some shard has not been served for so long. Lost: people are told so much later.

@@ -6,6 +6,7 @@
 
 mod balance;
 mod room;
+mod stall;
 
 use std::collections::BTreeSet;
 
@@ -18,10 +19,9 @@ use super::image;
 use super::reasons;
 use super::status::moves;
 use super::view::{View, holder};
-use crate::crd::EvictionPolicy;
 use balance::Balance;
 pub(super) use balance::Move;
-use room::{Room, Shortage, room_without_eviction};
+use room::{Evicts, Room, Shortage, room_without_eviction};
 
 /// The shards of the ring, and those whose first members are being made.
 pub(super) fn all(ring: &Ring) -> BTreeSet<ShardId> {
@@ -143,7 +143,7 @@ fn move_slots(view: &View<'_>, ring: &Ring, staying: &BTreeSet<ShardId>, draft: 
             let why = format!("Slots {first} to {last} stay in shard {from} until the disk of {name} works.");
             draft.propose_on_both(from, to, Command::AbortMove { slots }, why);
         }
-        if let Some(shortage) = moving.iter().find_map(|moved| room.shortage_of(moved)) {
+        if let Some(shortage) = stall::follow(view, ring, &room, &moving, draft) {
             say_what_is_short(view, &shortage, draft);
         } else {
             moving.extend(begin_moves(view, ring, &balance, &room, draft));
@@ -189,8 +189,11 @@ fn begin_moves(view: &View<'_>, ring: &Ring, balance: &Balance<'_>, room: &Room,
         let moved = room.part(moved);
         let Move { slots, from, to } = moved;
         let why = format!("Slots {} to {} go from shard {from} to shard {to}.", slots.first, slots.last);
-        draft.propose_on_both(from, to, Command::MoveSlots { slots, from, to }, why);
-        begun.push(moved);
+        if draft.propose_on_both(from, to, Command::MoveSlots { slots, from, to }, why) {
+            begun.push(moved);
+        } else {
+            draft.doing.push(format!("waiting for another change of shard {from} or {to} before slots move"));
+        }
     }
     begun
 }
@@ -198,7 +201,7 @@ fn begin_moves(view: &View<'_>, ring: &Ring, balance: &Balance<'_>, room: &Room,
 fn say_what_is_short(view: &View<'_>, shortage: &Shortage, draft: &mut Draft) {
     let (wanted, room) = (view.spec.shards, room_without_eviction(view.spec.memory_max));
     // Some members may still be as they were before the specification allowed more.
-    if shortage.expected <= room || view.spec.policy != EvictionPolicy::Noeviction {
+    if shortage.expected <= room || Evicts::from(view.spec.policy) > shortage.evicts {
         draft.doing.push(format!("waiting for members to be replaced, because {shortage}"));
         return;
     }

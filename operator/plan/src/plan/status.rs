@@ -61,6 +61,7 @@ pub(super) fn report(view: &View<'_>, draft: &Draft) -> CacheClusterStatus {
             selector: view.ring.map(|ring| one_pod_a_shard(view, ring)).unwrap_or_default(),
         },
         moves: view.ring.map(|ring| moves::report(view, ring)).unwrap_or_default(),
+        stalls: draft.stalls.clone(),
         members,
         canary: draft.canary.clone(),
         replacing: draft.replacing.iter().chain(&draft.postponed).map(|due| of_replacement(view, due)).collect(),

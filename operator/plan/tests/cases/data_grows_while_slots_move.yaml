@@ -1,4 +1,4 @@
-claim: Without eviction, slots wait for room in the shard that they move to, and its clients' writes are not refused for them.
+claim: Without eviction, a move whose target fills up is given up, so that its clients have room. It begins again once there is room for it.
 planned: true
 spec: {shards: 3, copies: 1, memory: {max: 1Gi, policy: noeviction}}
 script:
@@ -8,6 +8,9 @@ script:
   - !turns 3
   - !hold-data 900
   - !turns 10
+  - !expect {condition: Progressing, status: "False", reason: TooLittleMemory}
+  - !turns 30
+  - !expect-moves 0
   - !expect {condition: Progressing, status: "False", reason: TooLittleMemory}
   - !hold-data 500
   - !settle 200

@@ -79,6 +79,8 @@ pub struct World {
     pub cut_off: BTreeSet<String>,
     /// Some client reads no topology after its first, and so uses every member for ever.
     pub never_refreshes: bool,
+    /// Every key may be evicted, so that no member holds more than its limit.
+    pub keys_expire: bool,
     /// How long a request of the clients takes a sound member.
     pub request_ns: u64,
     /// Members know the limits of their containers.
@@ -174,6 +176,7 @@ impl World {
             hidden: BTreeSet::new(),
             cut_off: BTreeSet::new(),
             never_refreshes: false,
+            keys_expire: false,
             request_ns: 1_000,
             tells_room: false,
             holds_handovers: false,

@@ -40,7 +40,12 @@ impl World {
     fn is_full(&self, shard: ShardId) -> bool {
         let spec = Spec::of(&self.cluster, &self.operator_image).unwrap();
         let room = spec.memory_max.0 - spec.memory_max.0 / 16;
-        spec.policy == EvictionPolicy::Noeviction && self.used_bytes(Some(shard)) > room
+        let used = self.used_bytes(Some(shard));
+        match spec.policy {
+            EvictionPolicy::Noeviction => used > room,
+            EvictionPolicy::VolatileLru => used > spec.memory_max.0,
+            _ => false,
+        }
     }
 
     /// Each member of these shards holds so many MiB from now on. They stay in their slots when these move.
@@ -54,7 +59,9 @@ impl World {
         let Some((id, ring)) = shard.zip(self.ring.as_ref()).filter(|_| !self.data.is_empty()) else { return 0 };
         let owned = ring.shards.get(&id).map_or(0, |shard| self.bytes_in(&shard.slots));
         let arriving = self.carried.iter().filter(|(moved, _)| moved.to == id && ring.moves.contains(moved));
-        owned + arriving.map(|(moved, turns)| self.bytes_in(&[moved.slots]) * turns / MOVE_TURNS).sum::<u64>()
+        let arrived: u64 = arriving.map(|(moved, turns)| self.bytes_in(&[moved.slots]) * turns / MOVE_TURNS).sum();
+        let evicts_to = self.keys_expire.then(|| Spec::of(&self.cluster, &self.operator_image).unwrap().memory_max.0);
+        (owned + arrived).min(evicts_to.unwrap_or(u64::MAX))
     }
 
     fn bytes_in(&self, slots: &[SlotRange]) -> u64 {

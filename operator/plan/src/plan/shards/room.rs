@@ -30,8 +30,29 @@ struct Contents {
     used: Bytes,
     slots: usize,
     max: Bytes,
-    /// Whether it evicts keys where it is full, or refuses writes.
-    evicts: bool,
+    evicts: Evicts,
+}
+
+/// Which keys a full shard evicts. Without such keys it refuses writes.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Evicts {
+    Nothing,
+    /// Members do not say how much of their data that is, so only a move shows whether there is room.
+    KeysThatExpire,
+    AnyKey,
+}
+
+impl From<EvictionPolicy> for Evicts {
+    fn from(policy: EvictionPolicy) -> Self {
+        use EvictionPolicy as Policy;
+        match policy {
+            Policy::Noeviction => Self::Nothing,
+            Policy::VolatileLru | Policy::VolatileLfu | Policy::VolatileRandom | Policy::VolatileTtl => {
+                Self::KeysThatExpire
+            }
+            Policy::AllkeysLru | Policy::AllkeysLfu | Policy::AllkeysS3Fifo | Policy::AllkeysRandom => Self::AnyKey,
+        }
+    }
 }
 
 impl Room {
@@ -48,29 +69,33 @@ impl Room {
     /// The shard that lacks most for the slots that it is to get, if it would refuse writes for that.
     pub(super) fn shortage(&self, balance: &Balance<'_>) -> Option<Shortage> {
         let short = balance.lacks().filter_map(|(shard, lacks)| {
-            let target = self.shards.get(&shard).filter(|target| !target.evicts)?;
+            self.shards.get(&shard).filter(|target| target.evicts == Evicts::Nothing)?;
             // From which shards they will come is decided with each move.
             let arriving = balance.givers().map(|giver| self.bytes_in(giver, lacks)).max()?;
-            let (expected, room) = (Bytes(target.used.0.saturating_add(arriving)), target.room());
-            (expected > room).then_some(Shortage { shard, expected, room })
+            self.shortage_for(shard, arriving)
         });
         short.max_by_key(|short| (short.expected.0 - short.room.0, std::cmp::Reverse(short.shard)))
     }
 
-    /// The same for a move that is under way: more was written meanwhile, or its slots hold more than others. It waits.
+    /// What a shard lacks for so many bytes more, unless it can evict any key for them.
+    pub(super) fn shortage_for(&self, shard: ShardId, arriving: u64) -> Option<Shortage> {
+        let target = self.shards.get(&shard).filter(|target| target.evicts != Evicts::AnyKey)?;
+        let (expected, room) = (Bytes(target.used.0.saturating_add(arriving)), target.room());
+        (expected > room).then_some(Shortage { shard, expected, room, evicts: target.evicts })
+    }
+
+    /// The same for a move under way whose target is full.
     pub(super) fn shortage_of(&self, moved: &Move) -> Option<Shortage> {
-        let target = self.shards.get(&moved.to).filter(|target| !target.evicts && target.used >= target.room())?;
+        self.shards.get(&moved.to).filter(|target| target.is_full())?;
         // How much of the slots has arrived is counted already. At least one more is to come.
-        let more = self.bytes_in(moved.from, 1).max(1);
-        let expected = Bytes(target.used.0.saturating_add(more));
-        Some(Shortage { shard: moved.to, expected, room: target.room() })
+        self.shortage_for(moved.to, self.bytes_in(moved.from, 1).max(1))
     }
 
     /// Whether keys are evicted for a move.
     pub(super) fn evicts_for(&self, moved: &Move) -> bool {
         let arriving = self.bytes_in(moved.from, moved.slots.count());
         let is_full = |target: &Contents| target.used.0.saturating_add(arriving) > target.max.0;
-        self.shards.get(&moved.to).is_some_and(|target| target.evicts && is_full(target))
+        self.shards.get(&moved.to).is_some_and(|target| target.evicts != Evicts::Nothing && is_full(target))
     }
 
     /// As many slots of a move as the target should take at a time.
@@ -83,7 +108,11 @@ impl Room {
         Move { slots: SlotRange { first, ..moved.slots }, ..moved }
     }
 
-    fn bytes_in(&self, shard: ShardId, slots: usize) -> u64 {
+    pub(super) fn used(&self, shard: ShardId) -> Option<u64> {
+        self.shards.get(&shard).map(|contents| contents.used.0)
+    }
+
+    pub(super) fn bytes_in(&self, shard: ShardId, slots: usize) -> u64 {
         let Some(Contents { used, slots: owned, .. }) = self.shards.get(&shard) else { return 0 };
         let slots = u64::try_from(slots).unwrap_or(u64::MAX);
         used.0.saturating_mul(slots) / u64::try_from(*owned).unwrap_or(u64::MAX).max(1)
@@ -100,6 +129,15 @@ impl Contents {
         room_without_eviction(self.max)
     }
 
+    /// Whether it may have stopped taking slots in.
+    fn is_full(&self) -> bool {
+        match self.evicts {
+            Evicts::Nothing => self.used >= self.room(),
+            Evicts::KeysThatExpire => self.used > self.max,
+            Evicts::AnyKey => false,
+        }
+    }
+
     fn of(view: &View<'_>, ring: &Ring, id: ShardId, shard: &Shard) -> Option<Self> {
         // Under an older ring it held other slots.
         let status = view.status(shard.primary.member).filter(|status| status.ring_epoch >= Some(ring.epoch))?;
@@ -111,7 +149,7 @@ impl Contents {
             used: Bytes(status.used_bytes),
             slots: shard.slots.iter().map(SlotRange::count).sum(),
             max: made_from().map(|spec| spec.memory_max).min()?,
-            evicts: made_from().all(|spec| spec.policy != EvictionPolicy::Noeviction),
+            evicts: made_from().map(|spec| Evicts::from(spec.policy)).min()?,
         })
     }
 }
@@ -121,11 +159,16 @@ pub(super) struct Shortage {
     pub(super) shard: ShardId,
     pub(super) expected: Bytes,
     pub(super) room: Bytes,
+    pub(super) evicts: Evicts,
 }
 
 impl fmt::Display for Shortage {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { shard, expected, room } = self;
-        write!(f, "shard {shard} would hold {} and has room for {room}", expected.round_up_to_mebibytes())
+        let Self { shard, expected, room, evicts } = self;
+        write!(f, "shard {shard} would hold {} and has room for {room}", expected.round_up_to_mebibytes())?;
+        match evicts {
+            Evicts::KeysThatExpire => f.write_str(", and too few of its keys expire"),
+            Evicts::Nothing | Evicts::AnyKey => Ok(()),
+        }
     }
 }

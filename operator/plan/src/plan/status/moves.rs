@@ -15,10 +15,15 @@ pub(super) fn report(view: &View<'_>, ring: &Ring) -> Vec<MoveReport> {
     moves.map(|moved| of_move(view, ring, &moved)).collect()
 }
 
-pub(in crate::plan) fn of_move(view: &View<'_>, ring: &Ring, moved: &Move) -> MoveReport {
+/// What the target's primary says of a move.
+pub(in crate::plan) fn progress(view: &View<'_>, ring: &Ring, moved: &Move) -> Option<SyncProgress> {
     let target = ring.shards.get(&moved.to).and_then(|shard| view.status(shard.primary.member));
     let import = target.and_then(|status| status.imports.iter().find(|import| import.slots == moved.slots));
-    let progress = import.map(|import| import.progress);
+    import.map(|import| import.progress)
+}
+
+pub(in crate::plan) fn of_move(view: &View<'_>, ring: &Ring, moved: &Move) -> MoveReport {
+    let progress = progress(view, ring, moved);
     MoveReport {
         slots: format!("{}-{}", moved.slots.first, moved.slots.last),
         from: i32::from(moved.from.0),

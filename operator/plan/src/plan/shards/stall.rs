@@ -1,0 +1,107 @@
+//! Moves that stand still because their target is full: more was written meanwhile, their slots hold more than others, or too few keys expire.
+//!
+//! Such a move is given up, so that the target drops what has arrived and has room for its clients again. What was measured is remembered in
+//! the status: the estimate that let the move begin would let it begin again at once.
+
+use ringmaster_ring::{Command, Ring, ShardId, Slot, SlotRange};
+
+use super::balance::Move;
+use super::room::{Evicts, Room, Shortage};
+use crate::crd::StallReport;
+use crate::plan::draft::Draft;
+use crate::plan::status::{moves, whole_seconds};
+use crate::plan::view::View;
+
+/// For so long nothing has to arrive at a full target. Its evictor may be late, or keys may be about to be freed.
+const GIVEN_UP_AFTER_S: i64 = 10;
+
+/// Gives up the moves that have stood still for long enough. Returns the first shortage that keeps moves from beginning.
+pub(super) fn follow(
+    view: &View<'_>,
+    ring: &Ring,
+    room: &Room,
+    moving: &[Move],
+    draft: &mut Draft,
+) -> Option<Shortage> {
+    let remembered: Vec<&StallReport> = view.remembered.stalls().iter().filter(|stall| is_open(ring, stall)).collect();
+    let mut shortages = Vec::new();
+    for moved in moving {
+        let former = remembered.iter().copied().find(|stall| is_about(stall, moved));
+        let Some(shortage) = room.shortage_of(moved) else {
+            let is_kept = |stall: &&StallReport| stall.given_up || room.unknown(moved).is_some();
+            draft.stalls.extend(former.filter(is_kept).cloned());
+            continue;
+        };
+        let stall = measure(view, ring, room, moved, former);
+        let is_over = view.now.as_second().saturating_sub(stall.since.0.as_second()) >= GIVEN_UP_AFTER_S;
+        if is_over {
+            let Move { slots, from, to } = *moved;
+            let (first, last) = (slots.first, slots.last);
+            let why = format!("Slots {first} to {last} stay in shard {from} until shard {to} has room for them.");
+            draft.propose_on_both(from, to, Command::AbortMove { slots }, why);
+        }
+        // A shard that evicts is beyond its limit for moments while all goes well.
+        if is_over || shortage.evicts == Evicts::Nothing {
+            shortages.push(shortage);
+        }
+        draft.stalls.push(stall);
+    }
+    for stall in remembered.into_iter().filter(|stall| !moving.iter().any(|moved| is_about(stall, moved))) {
+        shortages.extend(shortage_now(room, stall));
+        draft.stalls.push(StallReport { given_up: true, ..stall.clone() });
+    }
+    shortages.into_iter().next()
+}
+
+/// The report stays as it is while nothing arrives: a status that changes with each write would be written all the time.
+fn measure(view: &View<'_>, ring: &Ring, room: &Room, moved: &Move, former: Option<&StallReport>) -> StallReport {
+    let (arrived, total) = moves::progress(view, ring, moved).map_or((0, 0), |it| (it.bytes_done, it.bytes_total));
+    let at_least = match former {
+        // The last figure was too low, since the move began again by it: data take less on their way than in memory.
+        Some(former) if former.given_up => former.needed_bytes.saturating_add(former.needed_bytes / 2),
+        Some(former) if former.arrived_bytes == signed(arrived) => {
+            return StallReport { since: whole_seconds(former.since.0.min(view.now)), ..former.clone() };
+        }
+        Some(former) => former.needed_bytes,
+        None => 0,
+    };
+    let estimate = room.bytes_in(moved.from, moved.slots.count());
+    StallReport {
+        from: moved.from.0.into(),
+        to: moved.to.0.into(),
+        last_slot: moved.slots.last.number().into(),
+        since: whole_seconds(view.now),
+        given_up: false,
+        arrived_bytes: signed(arrived),
+        needed_bytes: signed(arrived.max(total).max(estimate)).max(at_least),
+        source_bytes: signed(room.used(moved.from).unwrap_or(0)),
+    }
+}
+
+/// What the target lacks for a move that was given up. Whatever was deleted at the source since may have been in its slots.
+fn shortage_now(room: &Room, stall: &StallReport) -> Option<Shortage> {
+    let (from, to) = (shard(stall.from)?, shard(stall.to)?);
+    let freed = room.used(from).map_or(0, |used| stall.source_bytes.saturating_sub(signed(used)).max(0));
+    room.shortage_for(to, u64::try_from(stall.needed_bytes.saturating_sub(freed)).unwrap_or(0))
+}
+
+/// Whether the slots are still at the source.
+fn is_open(ring: &Ring, stall: &StallReport) -> bool {
+    let slot = u16::try_from(stall.last_slot).ok().and_then(Slot::new);
+    let source = shard(stall.from).and_then(|from| ring.shards.get(&from));
+    let has = |slot: Slot, range: &SlotRange| (range.first..=range.last).contains(&slot);
+    slot.zip(source).is_some_and(|(slot, source)| source.slots.iter().any(|range| has(slot, range)))
+}
+
+/// A move that begins again ends with the same slot, and may be shorter.
+fn is_about(stall: &StallReport, moved: &Move) -> bool {
+    stall.to == i32::from(moved.to.0) && stall.last_slot == i32::from(moved.slots.last.number())
+}
+
+fn shard(number: i32) -> Option<ShardId> {
+    u16::try_from(number).ok().map(ShardId)
+}
+
+fn signed(bytes: u64) -> i64 {
+    i64::try_from(bytes).unwrap_or(i64::MAX)
+}
