@@ -5,6 +5,7 @@
 
 mod driver;
 mod errands;
+mod flushes;
 mod handler;
 mod leader;
 mod lost;

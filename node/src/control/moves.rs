@@ -5,22 +5,19 @@
 
 use std::cell::Cell;
 use std::collections::BTreeMap;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::Duration;
 
 use bytes::Bytes;
 use parking_lot::{Mutex, RwLock};
-use ringmaster_engine::{BadRecord, Batch, Ctx, Eviction, Executed, Import, SlotState, UnixMs};
+use ringmaster_engine::{BadRecord, Batch, Eviction, Import, SlotState};
 use ringmaster_replica::{Access, Admission, Input, Mono, Output, SlotShares, StreamId};
-use ringmaster_ring::{Holder, ImportProgress, Position, RingEpoch, Rule, Seq, Shard, ShardEpoch, ShardId, SlotRange};
-use tokio::sync::{oneshot, watch};
+use ringmaster_ring::{Holder, ImportProgress, Position, RingEpoch, Rule, Seq, ShardEpoch, ShardId, SlotRange};
+use tokio::sync::watch;
 
+use super::Driver;
 use super::driver::SyncMeter;
-use super::{Control, Driver};
-use crate::env::{Env, within};
+use super::flushes::Flushes;
+use crate::env::Env;
 use crate::link::{Order, ReplicaStream};
-use crate::peer::{FlushSlots, Request, Response};
 
 /// How much the own replicas may lack before nothing more is taken in. What clients write has to reach them soon.
 const AHEAD_BYTES_MAX: usize = 2 << 20;
@@ -40,9 +37,7 @@ pub(super) struct Moves {
     writing: RwLock<()>,
     /// Until when clients' writes wait for replicas.
     writers_wait_until: Mutex<Mono>,
-    /// The number of the last request to flush slots elsewhere, and the last that was carried out for each process of other shards.
-    last_flush: AtomicU64,
-    flushed_for: Mutex<BTreeMap<Holder, u64>>,
+    pub(super) flushes: Flushes,
 }
 
 /// The task of a stream to a target.
@@ -87,8 +82,7 @@ impl Default for Moves {
             progress: Mutex::default(),
             writing: RwLock::default(),
             writers_wait_until: Mutex::default(),
-            last_flush: AtomicU64::new(0),
-            flushed_for: Mutex::default(),
+            flushes: Flushes::default(),
         }
     }
 }
@@ -204,30 +198,6 @@ impl<E: Env> Driver<E> {
         WritePause { driver: self, slots }
     }
 
-    /// Slots that a client means, too, which flushes this shard: they left it a moment ago.
-    pub fn slots_that_left(&self) -> Vec<SlotRange> {
-        let now = self.env().now();
-        self.inspect(|replica| replica.slots_that_left(now)).unwrap_or_default()
-    }
-
-    /// Flushes slots, if this member serves them in the epoch that the request names. Returns the record that has to be kept.
-    fn flush_slots(&self, from: Holder, asked: &FlushSlots) -> Option<Seq> {
-        let FlushSlots { slots, db, epoch, number } = asked;
-        let mut flushed_for = self.moves().flushed_for.lock();
-        if flushed_for.get(&from).is_some_and(|last| last >= number) {
-            return None;
-        }
-        let permit = |_| self.serves_in(*epoch);
-        let ctx = Ctx { now: UnixMs(self.env().wall_ms()), db: 0, touches: false, permit: &permit };
-        match self.engine().flush_slots(slots, *db, &ctx) {
-            Executed::Replied { after, .. } => {
-                flushed_for.insert(from, *number);
-                Some(after)
-            }
-            Executed::NotPermitted => None,
-        }
-    }
-
     // ---- what the streams from sources need
 
     pub(crate) fn imports(&self) -> watch::Receiver<Imports> {
@@ -271,9 +241,9 @@ impl<E: Env> Driver<E> {
         let ring = self.ring().map_or(begun, |ring| ring.epoch);
         let import = Import { slots, begun, from, position, whole, ring };
         // Slots that this member asked to take are parked. They stay as they are until it is known what became of that (rule M6): the source may
-        // have seen that they were taken, and have emptied them.
+        // have seen that they were taken, and have emptied them. Once they are served, a piece that still waits for its lane comes too late.
         let stands_still =
-            || self.engine().slots().of(slots.first) == SlotState::Parked && Rule::ImportStandsWhileTaking.holds();
+            || self.engine().slots().of(slots.first) != SlotState::Elsewhere && Rule::ImportStandsWhileTaking.holds();
         let permit = |_| self.serves_in(own_epoch) && !stands_still();
         let own = match piece {
             Piece::Beginning => self.engine().begin_import(&import, &permit),
@@ -326,68 +296,6 @@ impl<E: Env> Driver<E> {
     }
 }
 
-/// How long a shard may take to flush slots for another one, how long all of them may take, and the pause before one is asked again.
-pub(super) const FLUSH_LIMIT: Duration = Duration::from_millis(500);
-pub(super) const FLUSHES_LIMIT: Duration = Duration::from_secs(5);
-pub(super) const FLUSH_AGAIN: Duration = Duration::from_millis(5);
-
-impl<E: Env> Control<E> {
-    /// Has one database, or all, flushed in slots that have left this shard, wherever they are now. Says whether that is done.
-    pub async fn flush_elsewhere(&self, mut left: Vec<SlotRange>, db: Option<u8>) -> bool {
-        let until = self.env.now().plus(FLUSHES_LIMIT);
-        while self.env.now() < until {
-            let Some(ring) = self.view.ring() else { return false };
-            for shard in ring.shards.values() {
-                let slots = SlotRange::difference(&left, &SlotRange::difference(&left, &shard.slots));
-                let is_done = slots.is_empty() || self.ask_to_flush(shard, slots.clone(), db).await;
-                if is_done {
-                    left = SlotRange::difference(&left, &slots);
-                }
-            }
-            if left.is_empty() {
-                return true;
-            }
-            self.env.sleep(FLUSH_AGAIN).await;
-        }
-        false
-    }
-
-    async fn ask_to_flush(&self, shard: &Shard, slots: Vec<SlotRange>, db: Option<u8>) -> bool {
-        let number = self.driver.moves().last_flush.fetch_add(1, Ordering::Relaxed) + 1;
-        let asked = FlushSlots { slots, db, epoch: shard.epoch, number };
-        if shard.primary == self.driver.holder() {
-            // They have come back.
-            return self.flush_for(shard.primary, asked).await;
-        }
-        let Some(address) = self.address_of(shard.primary.member) else { return false };
-        let answer = self.peers.call(&address, &Request::FlushSlots(asked), FLUSH_LIMIT).await;
-        matches!(answer, Ok(Response::Flushed(true)))
-    }
-
-    /// Flushes slots of this shard for a member of another one. Says whether that was done and is kept.
-    pub(super) async fn flush_for(&self, from: Holder, asked: FlushSlots) -> bool {
-        let (epoch, driver, (tell, told)) = (asked.epoch, Arc::clone(&self.driver), oneshot::channel());
-        self.env.spawn_blocking(move || {
-            // Whoever asked may have hung up.
-            let _ = tell.send(driver.flush_slots(from, &asked));
-        });
-        let Ok(Some(seq)) = told.await else { return false };
-        self.is_kept(seq, epoch).await
-    }
-
-    /// Waits until every copy in sync holds a record, or this member serves the epoch no more. Says whether the record is kept.
-    pub(super) async fn is_kept(&self, seq: Seq, epoch: ShardEpoch) -> bool {
-        loop {
-            let news = self.driver.committed_news();
-            let is_committed = self.driver.committed() >= seq;
-            if is_committed || !self.driver.serves_in(epoch) {
-                return is_committed && self.driver.serves_in(epoch);
-            }
-            within(&self.env, FLUSH_AGAIN, news).await;
-        }
-    }
-}
-
 /// Slots of which the target lacks too much: see [`Driver::pause_writes`].
 pub(crate) struct WritePause<'a, E: Env> {
     driver: &'a Driver<E>,
@@ -408,7 +316,9 @@ pub(crate) fn is_whole(slots: SlotRange, whole: u16) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use ringmaster_engine::{Cursor, Engine, EngineConfig, Protocol, ReplyBuf, lookup};
+    use std::sync::Arc;
+
+    use ringmaster_engine::{Ctx, Cursor, Engine, EngineConfig, Protocol, ReplyBuf, UnixMs, lookup};
     use ringmaster_replica::{Gate, Held, MemberCore, MemberCoreConfig, MoveStart};
     use ringmaster_ring::{BootId, Command, MemberId, Ring, Slot};
     use tokio::sync::mpsc;
@@ -519,6 +429,11 @@ mod tests {
         source.empty_slots(&[moving()], ring.epoch, &|_| true).unwrap();
         let emptied = source.log().read_after(Seq(1), 1 << 20).unwrap().unwrap();
         let emptied = Piece::Log(source.filter_slots(&moving(), &emptied, &mut Cursor::end()).unwrap());
+        assert!(!driver.write_import(stream, (at(2), 100), &emptied).unwrap());
+        assert_eq!(driver.engine().key_count(), 1);
+
+        // Slots that were taken are served a moment before their import is stopped.
+        driver.engine().slots().set(ring.epoch, &[moving()], &[]);
         assert!(!driver.write_import(stream, (at(2), 100), &emptied).unwrap());
         assert_eq!(driver.engine().key_count(), 1);
 

@@ -14,7 +14,7 @@ use ringmaster_ring::{Shard, Slot, SlotRange};
 use tokio::sync::{Semaphore, SemaphorePermit, oneshot};
 
 use super::Control;
-use super::moves::{FLUSH_AGAIN, FLUSH_LIMIT, FLUSHES_LIMIT};
+use super::flushes::{FLUSH_AGAIN, FLUSH_LIMIT, FLUSHES_LIMIT};
 use crate::env::{Env, within};
 use crate::peer::{FlushTag, Request, Response};
 
