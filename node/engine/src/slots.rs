@@ -114,8 +114,8 @@ impl SlotStates {
     pub fn set(&self, ring: RingEpoch, served: &[SlotRange], parked: &[SlotRange]) -> bool {
         let _setting = self.setting.lock().unwrap_or_else(PoisonError::into_inner);
         let mut states = [u64::MAX / bits::MASK * bits::NOT_OWN; WORDS];
-        for slot in served.iter().flat_map(slots_of) {
-            put(&mut states, slot, bits::SERVED);
+        for range in served {
+            serve(&mut states, range);
         }
         for slot in parked.iter().flat_map(slots_of) {
             put(&mut states, slot, bits::PARKED | self.bits(slot) & bits::NOT_OWN);
@@ -219,6 +219,17 @@ fn put(words: &mut [u64; WORDS], slot: Slot, state: u64) {
     let (word, shift) = place_of(slot);
     if let Some(word) = words.get_mut(word) {
         *word = *word & !(bits::MASK << shift) | state << shift;
+    }
+}
+
+/// Marks a range as served, a word at a time: each new ring sets all slots.
+fn serve(words: &mut [u64; WORDS], range: &SlotRange) {
+    let ((first, from), (last, to)) = (place_of(range.first), place_of(range.last));
+    for (place, word) in words.iter_mut().enumerate().take(last + 1).skip(first) {
+        let begun = if place == first { u64::MAX << from } else { u64::MAX };
+        let unended = if place == last { u64::MAX >> (u64::BITS as usize - 2 - to) } else { u64::MAX };
+        // The bits of a served slot are zeros.
+        *word &= !(begun & unended);
     }
 }
 

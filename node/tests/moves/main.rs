@@ -20,7 +20,7 @@ mod cluster;
 mod ports;
 mod tags;
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use ringmaster_node::peer::Proposed;
 use ringmaster_ring::{Command, ImportProgress, ShardId, Slot, SlotRange};
@@ -110,6 +110,12 @@ fn until_half_way(cluster: &Cluster) {
     assert!(progress.bytes_done > 0 && progress.bytes_total > 0, "{progress:?}");
 }
 
+/// How many whole slots each living member of the target has.
+fn wholes(cluster: &Cluster) -> impl Iterator<Item = u16> {
+    let members = cluster.members.iter().filter(|member| !member.is_killed() && member.shard() == TARGET);
+    members.map(|member| member.engine.imports().iter().map(|import| import.whole).max().unwrap_or(0))
+}
+
 fn a_failover_in_the_middle(test: &'static str, of: ShardId) {
     let mut cluster = slow(test);
     // While only two members vote, the ring does not outlive the loss of one.
@@ -118,8 +124,13 @@ fn a_failover_in_the_middle(test: &'static str, of: ShardId) {
     let moving = slots(0, 8_191);
     cluster.begin_move(moving, SOURCE, TARGET);
     until_half_way(&cluster);
+    cluster.until("the target's replicas have them, too", |_| wholes(&cluster).all(|whole| whole > 500));
     cluster.kill_primary_of(of);
-    cluster.until("the slots have moved", |ring| owns(ring, TARGET, moving));
+    cluster.until("the slots have moved", |ring| {
+        // Behind a new source the import may begin anew: it may hold records that the new one never had.
+        assert!(of == SOURCE || wholes(&cluster).any(|whole| whole > 500), "the import began anew");
+        owns(ring, TARGET, moving)
+    });
     let acknowledged = check(&writers.stop(), &cluster.ports());
     assert!(acknowledged > 0);
     check_filled(&cluster);
@@ -173,8 +184,9 @@ fn long_values_and_long_collections_move_while_they_change() {
     assert_eq!(client.ask(&push).unwrap(), ":20000");
     let moving = slots(0, 8_191);
     cluster.begin_move(moving, SOURCE, TARGET);
-    let mut changes = 0;
+    let (mut changes, began) = (0, Instant::now());
     while !owns(&cluster.ring(), TARGET, moving) || changes < 10 {
+        assert!(began.elapsed() < Duration::from_secs(120), "the move does not end");
         client.ask(&["APPEND", &names[0], "y"]).unwrap();
         client.ask(&["LPUSH", &names[1], "first"]).unwrap();
         changes += 1;

@@ -167,7 +167,7 @@ async fn read_reports<E: Env>(
     progress: &Progress,
     sent: &Sent,
 ) -> Ended {
-    let mut was_close = false;
+    let (mut was_close, mut last) = (false, None);
     let mut tell = |is_close| {
         if std::mem::replace(&mut was_close, is_close) != is_close {
             driver.tell_log_end();
@@ -177,13 +177,18 @@ async fn read_reports<E: Env>(
     loop {
         let mut next = pin!(read_frame::<TargetFrame>(reading));
         let mut report = within(driver.env(), PROMPT, &mut next).await;
-        if report.is_none() {
+        let is_late = report.is_none();
+        if is_late {
             sent.is_prompt.store(false, Ordering::Relaxed);
             tell(false);
             report = within(driver.env(), SILENCE_MAX, next).await;
         }
         match report {
             Some(Ok(TargetFrame::Reached { seq, pieces })) => {
+                // A target that cannot go on repeats itself, to show that it lives. No writer is to pause for it.
+                if last.replace((seq, pieces)) == Some((seq, pieces)) && is_late {
+                    continue;
+                }
                 let (seq, is_whole) = sent.reached(seq, pieces);
                 if is_whole {
                     progress.note_acknowledged(seq, driver.env().now());

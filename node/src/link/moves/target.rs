@@ -1,16 +1,16 @@
 //! The target's side: it takes slots in for as long as the replica core wants them, each move by a task of its own.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeSet, VecDeque};
 use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use ringmaster_engine::{BadRecord, Batch};
-use ringmaster_replica::{Input, MoveStart};
+use ringmaster_replica::{Input, MoveStart, StreamId};
 use ringmaster_ring::Seq;
 use tokio::io::{AsyncWriteExt, ReadHalf, WriteHalf};
-use tokio::sync::{mpsc, oneshot, watch};
+use tokio::sync::{Semaphore, SemaphorePermit, mpsc, oneshot, watch};
 
 use super::frame::{SourceFrame, Taken, TargetFrame};
 use crate::control::{Driver, Importing, Imports, Piece, is_whole};
@@ -22,6 +22,10 @@ use crate::peer::{Identity, Purpose, write_frame};
 const STILL_THERE: Duration = Duration::from_millis(500);
 /// How soon a piece is tried again that may not be written now, and how often a target looks whether its own replicas have caught up.
 const LOOK_AGAIN: Duration = Duration::from_millis(2);
+/// How many bytes may have been read and not written yet. A longer piece is read alone.
+const READ_AHEAD_BYTES: u32 = 2 << 20;
+/// What a frame counts as at least, so that those without a payload are bounded, too.
+const FRAME_BYTES: u32 = 1 << 10;
 
 #[derive(Debug, thiserror::Error)]
 enum Broken {
@@ -55,6 +59,17 @@ pub async fn import_slots<E: Env>(driver: Arc<Driver<E>>, identity: Identity) {
         }
     }
 }
+
+/// A frame that was read ahead.
+struct Arrived<'a> {
+    frame: SourceFrame,
+    payload: Bytes,
+    /// Its part of [`READ_AHEAD_BYTES`].
+    room: SemaphorePermit<'a>,
+}
+
+/// Pieces in their order, each with what the target has once it is written.
+type Pieces = VecDeque<(Taken, Piece)>;
 
 /// One stream from one source.
 struct Session<E: Env> {
@@ -114,53 +129,116 @@ impl<E: Env> Session<E> {
             drop(self.wanted.wait_for(|imports| imports.get(&id).is_some_and(|import| import.may_begin)).await);
         }
         tracing::info!(%slots, from = %shard, ?start, whole, "slots are taken in");
-        let mut taken_in = Taken { position: at, whole };
+        let taken_in = Taken { position: at, whole };
         if is_whole(slots, whole) {
             driver.note_imported(id, at, true, driver.engine().log().end().seq);
         } else {
             // A slot that is there in part is sent once more as a whole.
-            self.write(taken_in, Piece::Beginning).await?;
+            self.write(VecDeque::from([(taken_in, Piece::Beginning)])).await?;
         }
+        // Writing takes most of the time, since it touches new memory. The next frames are read meanwhile.
+        let room = Semaphore::new(READ_AHEAD_BYTES as usize);
+        let (hand_on, arrived) = mpsc::unbounded_channel();
+        tokio::select! {
+            biased;
+            never = self.read_ahead(&mut reading, &room, hand_on) => match never {},
+            broken = self.take_in(arrived, taken_in.position.seq, &say) => broken,
+        }
+    }
+
+    /// Hands on each frame, and in the end why no more comes: what has arrived until then is still taken in.
+    async fn read_ahead<'a>(
+        &self,
+        reading: &mut ReadHalf<E::Stream>,
+        room: &'a Semaphore,
+        hand_on: mpsc::UnboundedSender<Result<Arrived<'a>, Lost>>,
+    ) -> Infallible {
+        // Nobody closes the semaphore, and the receiver lives as long as this does.
+        while room.acquire_many(FRAME_BYTES).await.is_ok() {
+            match self.read(reading).await {
+                Ok((frame, payload)) => {
+                    let bytes = u32::try_from(payload.len()).unwrap_or(u32::MAX).clamp(FRAME_BYTES, READ_AHEAD_BYTES);
+                    let Ok(room) = room.acquire_many(bytes).await else { break };
+                    drop(hand_on.send(Ok(Arrived { frame, payload, room })));
+                }
+                Err(lost) => {
+                    drop(hand_on.send(Err(lost)));
+                    break;
+                }
+            }
+        }
+        std::future::pending().await
+    }
+
+    /// Writes the pieces that have arrived, several at a time, and tells the source how far that is. `reached` is where the import begins.
+    async fn take_in(
+        &self,
+        mut arrived: mpsc::UnboundedReceiver<Result<Arrived<'_>, Lost>>,
+        mut reached: Seq,
+        say: &mpsc::UnboundedSender<TargetFrame>,
+    ) -> Result<Infallible, Broken> {
+        let stream = self.importing.stream;
         let mut pieces = 0;
         loop {
-            let (frame, payload) = self.read(&mut reading).await?;
-            driver.note_import_bytes(id, payload.len());
-            let seq = match frame {
-                SourceFrame::Walk { now } => {
-                    self.write(now, Piece::Walk(payload)).await?;
-                    (taken_in, pieces) = (now, pieces + 1);
-                    now.position.seq
+            let mut next = Some(arrived.recv().await.ok_or(Broken::Stopped)?);
+            let (mut together, mut taken_room, mut bytes) = (VecDeque::new(), Vec::new(), 0);
+            // What follows the pieces counts once they are written.
+            let mut behind = Ok(None);
+            while let Some(one) = next.take() {
+                let Arrived { frame, payload, room } = match one {
+                    Ok(one) => one,
+                    Err(lost) => {
+                        behind = Err(lost);
+                        break;
+                    }
+                };
+                bytes += payload.len();
+                together.push_back(match frame {
+                    SourceFrame::Walk { now } => (now, Piece::Walk(payload)),
+                    SourceFrame::Records { entry_epoch, first, last, now } => {
+                        (now, Piece::Log(Batch { entry_epoch, first, last, filtered: true, bytes: payload }))
+                    }
+                    other => {
+                        behind = Ok(Some(other));
+                        break;
+                    }
+                });
+                taken_room.push(room);
+                // The other half is for what is read meanwhile.
+                if bytes < READ_AHEAD_BYTES as usize / 2 {
+                    next = arrived.try_recv().ok();
                 }
-                SourceFrame::Records { entry_epoch, first, last, now } => {
-                    let batch = Batch { entry_epoch, first, last, filtered: true, bytes: payload };
-                    self.write(now, Piece::Log(batch)).await?;
-                    (taken_in, pieces) = (now, pieces + 1);
-                    now.position.seq
+            }
+            self.driver.note_import_bytes(stream, bytes);
+            if let Some((now, _)) = together.back() {
+                (reached, pieces) = (now.position.seq, pieces + together.len() as u64);
+                self.write(together).await?;
+            }
+            drop(taken_room);
+            let seq = match behind? {
+                None => reached,
+                Some(SourceFrame::Passed { seq }) => seq.max(reached),
+                Some(SourceFrame::Released { epoch, version, last }) => {
+                    self.driver.handle(Input::MoveReleased { stream, epoch, version, last });
+                    reached
                 }
-                SourceFrame::Passed { seq } => seq,
-                SourceFrame::Released { epoch, version, last } => {
-                    driver.handle(Input::MoveReleased { stream: id, epoch, version, last });
-                    continue;
-                }
-                SourceFrame::Accepted { .. } | SourceFrame::Refused => return Err(Broken::NotTaken),
+                Some(_) => return Err(Broken::NotTaken),
             };
-            let _ = say.send(TargetFrame::Reached { seq: seq.max(taken_in.position.seq), pieces });
+            let _ = say.send(TargetFrame::Reached { seq, pieces });
             tokio::task::yield_now().await;
         }
     }
 
-    /// Writes a piece to the own log and data, as soon as that is permitted and the own replicas keep up. The work is done on another thread:
+    /// Writes pieces to the own log and data, as soon as that is permitted and the own replicas keep up. The work is done on another thread:
     /// this one brings the own replicas their records, and a script may hold a lane for long.
-    async fn write(&self, now: Taken, piece: Piece) -> Result<(), Broken> {
+    async fn write(&self, mut pieces: Pieces) -> Result<(), Broken> {
         let Importing { stream, .. } = self.importing;
         loop {
             while !self.driver.has_room_for_import() {
                 self.driver.env().sleep(LOOK_AGAIN).await;
             }
-            let piece = piece.clone();
-            let written =
-                self.apart(move |driver| driver.write_import(stream, (now.position, now.whole), &piece)).await?;
-            if written? {
+            pieces = self.apart(move |driver| write_permitted(driver, stream, pieces)).await??;
+            if pieces.is_empty() {
                 return Ok(());
             }
             self.driver.env().sleep(LOOK_AGAIN).await;
@@ -178,6 +256,21 @@ impl<E: Env> Session<E> {
     async fn read(&self, reading: &mut ReadHalf<E::Stream>) -> Result<(SourceFrame, Bytes), Lost> {
         read_whole(self.driver.env(), reading, |_| {}).await
     }
+}
+
+/// Writes pieces for as long as there is room and the gate permits it. Returns those that are left.
+fn write_permitted<E: Env>(driver: &Driver<E>, stream: StreamId, mut pieces: Pieces) -> Result<Pieces, BadRecord> {
+    while let Some((now, piece)) = pieces.front()
+        && driver.write_import(stream, (now.position, now.whole), piece)?
+    {
+        pieces.pop_front();
+        if pieces.is_empty() || !driver.has_room_for_import() {
+            break;
+        }
+        // Where processors are few, a thread that serves clients may be waiting for this one's.
+        std::thread::yield_now();
+    }
+    Ok(pieces)
 }
 
 /// Writes the target's frames, and repeats the last one while there is no other: the source would take a silent target for a dead one.
