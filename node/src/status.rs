@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use ringmaster_engine::Engine;
 use ringmaster_replica::{Access, Admission};
-use ringmaster_ring::{Holder, LongestWrite, MemberStatus, Position, Ring, RingEpoch, Role, Work};
+use ringmaster_ring::{Holder, LongestWrite, MemberStatus, Position, Ring, RingEpoch, Role, SyncProgress, Work};
 
 use crate::anew::FormerRing;
 use crate::control::Control;
@@ -111,6 +111,9 @@ impl Reporter {
     /// Metrics in the OpenMetrics text format.
     pub fn metrics(&self) -> String {
         let status = self.status();
+        let of_imports = |figure: fn(&SyncProgress) -> u64| {
+            status.imports.iter().map(|import| figure(&import.progress)).sum::<u64>() as f64
+        };
         let mut samples = vec![
             gauge("keys", "Keys held", status.keys as f64),
             gauge("used_bytes", "Memory that the data occupies", status.used_bytes as f64),
@@ -120,6 +123,9 @@ impl Reporter {
             gauge("serves", "1 if it is primary and would execute a write now", one_if(status.serves)),
             gauge("lag_records", "Records behind the primary", status.lag_records as f64),
             gauge("imports", "Moves of slots to this shard under way", status.imports.len() as f64),
+            gauge("import_done_bytes", "What has arrived of these slots", of_imports(|sync| sync.bytes_done)),
+            gauge("import_size_bytes", "About how much they hold", of_imports(|sync| sync.bytes_total)),
+            gauge("import_bytes_per_second", "How fast they arrive", of_imports(|sync| sync.bytes_per_second)),
             gauge("sequence", "Sequence of the last record held", status.position.seq.0 as f64),
             gauge("shard_epoch", "Shard epoch of the last record held", status.position.epoch.0 as f64),
             gauge("ring_epoch", "Newest ring known", status.ring_epoch.map_or(0.0, |epoch| epoch.0 as f64)),
