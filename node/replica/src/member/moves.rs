@@ -140,6 +140,10 @@ impl MemberCore {
     /// Does everything for the moves away from this shard that the facts allow.
     pub(super) fn give_slots(&mut self, ring: &Ring, shard: &Shard, now: Mono, after: &mut AfterPublish) {
         self.end_freeze(shard, now);
+        if ring.moves.iter().all(|moved| moved.from != self.shard_id) {
+            // What held up a move that was given up says nothing of the next one.
+            self.source.in_vain = 0;
+        }
         self.close_moves(Some((ring, shard)), after);
         self.answer_targets(ring, shard, after);
         self.freeze_slots(ring, shard, now, after);
