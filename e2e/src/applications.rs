@@ -40,6 +40,8 @@ pub struct Application {
 pub struct Tally {
     pub errors: Vec<String>,
     answers_ms: Vec<f64>,
+    /// How many answers had come before the last error.
+    answers_before_error: usize,
     answered_at: Instant,
     longest_silence: Duration,
 }
@@ -69,11 +71,16 @@ impl Application {
         Ok(Self { name, process, tally })
     }
 
-    /// Waits until it has got some more answers.
+    /// Waits until it has got some more answers in a row. Keys take turns, so these are answers of all shards.
     pub async fn works(&self) -> Result<()> {
-        let wanted = lock(&self.tally).answers_ms.len() + WARM;
-        until(&format!("{} to get answers", self.name), Duration::from_secs(90), || async {
+        self.works_within(Duration::from_secs(90)).await
+    }
+
+    pub async fn works_within(&self, patience: Duration) -> Result<()> {
+        let before = lock(&self.tally).answers_ms.len();
+        until(&format!("{} to get answers", self.name), patience, || async {
             let tally = lock(&self.tally);
+            let wanted = before.max(tally.answers_before_error) + WARM;
             Ok(if tally.answers_ms.len() >= wanted { Ok(()) } else { Err(tally.to_string()) })
         })
         .await
@@ -93,6 +100,7 @@ impl Tally {
         Self {
             errors: Vec::new(),
             answers_ms: Vec::new(),
+            answers_before_error: 0,
             answered_at: Instant::now(),
             longest_silence: Duration::ZERO,
         }
@@ -104,7 +112,10 @@ impl Tally {
                 self.answers_ms.push(took_ms);
                 self.end_silence();
             }
-            Err(_) => self.errors.push(line),
+            Err(_) => {
+                self.errors.push(line);
+                self.answers_before_error = self.answers_ms.len();
+            }
         }
     }
 

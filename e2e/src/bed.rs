@@ -113,8 +113,9 @@ impl Bed {
         self.with_operator().await?;
         self.make_ledger_pods().await?;
         let mut object = self.cache.object().await?;
-        if !object.is_null() && object["spec"]["shards"] != SHARDS {
-            self.cache.scale(SHARDS).await?;
+        if !object.is_null() && self.has_another_shape(&object) {
+            self.cache.delete().await?;
+            object = Value::Null;
         }
         if !object.is_null() && self.cache.settled(Duration::from_secs(90)).await.is_err() {
             eprintln!("    {} does not come to rest: making it anew", self.cache.name);
@@ -134,6 +135,29 @@ impl Bed {
             self.cache.settled(Duration::from_secs(60)).await?;
             let done = format!("{PRELOADED}={}", self.settings.keys);
             kubectl(&["-n", NAMESPACE, "annotate", "cachecluster", &self.cache.name, &done, "--overwrite"]).await?;
+        }
+        Ok(())
+    }
+
+    /// Whether the shared cluster was left with other shards, or was made for another speed of syncs, which its members keep for life. To make it anew
+    /// is quicker than to move its slots back.
+    fn has_another_shape(&self, object: &Value) -> bool {
+        let (spec, status) = (&object["spec"], &object["status"]);
+        let speed = &spec["maintenance"]["syncBytesPerSecond"];
+        let is_limited = speed.as_str().is_some_and(|speed| !speed.is_empty());
+        spec["shards"] != SHARDS
+            || status["shards"]["serving"].as_u64() > Some(u64::from(SHARDS))
+            || status["moves"].as_array().is_some_and(|moves| !moves.is_empty())
+            || (is_limited && *speed != self.spec()["maintenance"]["syncBytesPerSecond"])
+    }
+
+    /// The operator runs, and the tests have no clusters but these: what another claim has left takes the processor, and has a past.
+    pub async fn with_no_clusters_but(&self, kept: &[&str]) -> Result<()> {
+        self.with_operator().await?;
+        let names =
+            kubectl(&["-n", NAMESPACE, "get", "cacheclusters", "-o", "jsonpath={.items[*].metadata.name}"]).await?;
+        for name in names.split_whitespace().filter(|name| !kept.contains(name)) {
+            Cache::new(&self.kubernetes, name).delete().await?;
         }
         Ok(())
     }

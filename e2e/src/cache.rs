@@ -11,7 +11,7 @@ use serde_json::Value;
 
 use crate::kubernetes::{Kubernetes, is_ready};
 use crate::settings::NAMESPACE;
-use crate::tools::{kubectl, run_with_input, until};
+use crate::tools::{kubectl, run_with_input, try_run, until};
 
 /// A cluster by its name.
 #[derive(Clone, Debug)]
@@ -75,6 +75,17 @@ impl Cache {
         })
         .await?;
         self.settled(patience).await
+    }
+
+    /// Makes a replica the primary of its shard, as a person does.
+    pub async fn promote(&self, member: MemberId) -> Result<()> {
+        let program = format!("{}/ringmaster", std::env::var("E2E_PROGRAMS").context("E2E_PROGRAMS")?);
+        let name = format!("{}-{member}", self.name);
+        until(&format!("{name} to take over"), Duration::from_secs(30), || async {
+            let (code, _, said) = try_run(&program, &["promote", "-n", NAMESPACE, &name], "").await?;
+            Ok(if code == 0 || self.ring().await?.is_primary(member) { Ok(()) } else { Err(said) })
+        })
+        .await
     }
 
     pub async fn delete(&self) -> Result<()> {

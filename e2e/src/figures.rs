@@ -1,6 +1,7 @@
 //! The figures that a suite leaves behind: one line of JSON each as they come, and a table of all at the end (`run` prints
 //! it). In: a claim's name, what was measured, the value with its unit.
 
+use std::fmt;
 use std::fs::{self, OpenOptions};
 use std::io::Write;
 
@@ -10,11 +11,35 @@ use serde_json::json;
 use crate::settings::Settings;
 
 /// Notes one figure.
-pub fn note(settings: &Settings, test: &str, what: &str, value: impl std::fmt::Display) -> Result<()> {
+pub fn note(settings: &Settings, test: &str, what: &str, value: impl fmt::Display) -> Result<()> {
     let value = value.to_string();
     eprintln!("    {test}: {what}: {value}");
     fs::create_dir_all(&settings.out)?;
     let mut file = OpenOptions::new().create(true).append(true).open(settings.out.join("figures.jsonl"))?;
     writeln!(file, "{}", json!({ "test": test, "what": what, "value": value }))?;
     Ok(())
+}
+
+/// What several measurements of one thing have given.
+#[derive(Clone, Copy, Debug)]
+pub struct Spread {
+    count: usize,
+    median_ms: f64,
+    worst_ms: f64,
+}
+
+impl Spread {
+    /// None without any measurement.
+    pub fn of(measured_ms: impl IntoIterator<Item = f64>) -> Option<Self> {
+        let mut sorted: Vec<f64> = measured_ms.into_iter().collect();
+        sorted.sort_by(f64::total_cmp);
+        Some(Self { count: sorted.len(), median_ms: *sorted.get(sorted.len() / 2)?, worst_ms: *sorted.last()? })
+    }
+}
+
+impl fmt::Display for Spread {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self { count, median_ms, worst_ms } = self;
+        write!(f, "median {median_ms:.0} ms, worst {worst_ms:.0} ms of {count}")
+    }
 }

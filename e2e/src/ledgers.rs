@@ -11,6 +11,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
+use ringmaster_ring::Slot;
 use serde::Deserialize;
 use serde_json::Value;
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
@@ -31,6 +32,12 @@ pub(crate) const WRITERS: [Writer<'static>; 3] = [
     ("node", &["node", "/clients/node/ledger.mjs"], 10, "8"),
     ("python", &["python3", "/clients/python/ledger.py"], 5, "4"),
 ];
+/// The same, where a sixth of all writes is left to `ON_ONE_SLOT`.
+pub(crate) const SPREAD_WRITERS: [Writer<'static>; 3] =
+    [("go", &["/clients/bin/ledger"], 68, "32"), WRITERS[1], WRITERS[2]];
+const ON_ONE_SLOT: Writer<'static> = ("go-on-one-slot", &["/clients/bin/ledger"], 17, "8");
+/// The ledger that takes the least of the processor for a write.
+pub(crate) const LIGHT_WRITERS: [Writer<'static>; 1] = [("go", &["/clients/bin/ledger"], 100, "40")];
 /// The client of a cluster with `clusterMode: false`.
 pub(crate) const PLAIN_WRITERS: [Writer<'static>; 1] =
     [("python", &["python3", "/clients/python/ledger.py", "--plain"], 5, "4")];
@@ -47,14 +54,17 @@ impl Ledgers {
     pub(crate) fn start(settings: &Settings, run: &str, pod: &str, host: &str, chosen: &[Writer<'_>]) -> Result<Self> {
         ensure!(!run.contains(' '), "{run:?} is a part of keys, which ledgers write down with spaces between them");
         let prefix = format!("{run}-{}", std::process::id());
-        let mut writers = BTreeMap::new();
-        for &(writer, command, share, workers) in chosen {
-            let rate = (settings.writes_per_s * share / 100).to_string();
-            let mut words = command.to_vec();
-            words.extend(["--host", host, "--rate", &rate, "--keys-prefix", &prefix, "--workers", workers]);
-            writers.insert(writer, Program::start(settings, run, writer, pod, &words)?);
-        }
-        Ok(Self(writers))
+        let start = |writer: &Writer<'_>| Ok((writer.0, start_writer(settings, run, (pod, host), *writer, &prefix)?));
+        Ok(Self(chosen.iter().map(start).collect::<Result<_>>()?))
+    }
+
+    /// Adds a ledger whose keys all have this slot.
+    pub(crate) fn add_on(&mut self, slot: Slot, settings: &Settings, run: &str, place: (&str, &str)) -> Result<()> {
+        let tag = (0..u32::MAX).find(|tag| Slot::of_key(tag.to_string().as_bytes()) == slot).context("no tag")?;
+        // The first tag of a key counts.
+        let prefix = format!("{{{tag}}}{run}-{}", std::process::id());
+        self.0.insert(ON_ONE_SLOT.0, start_writer(settings, run, place, ON_ONE_SLOT, &prefix)?);
+        Ok(())
     }
 
     pub(crate) async fn phase(&mut self, name: &str) -> Result<()> {
@@ -100,6 +110,19 @@ impl Ledgers {
         }
         Ok(summaries)
     }
+}
+
+fn start_writer(
+    settings: &Settings,
+    run: &str,
+    (pod, host): (&str, &str),
+    (name, command, share, workers): Writer<'_>,
+    prefix: &str,
+) -> Result<Program> {
+    let rate = (settings.writes_per_s * share / 100).to_string();
+    let mut words = command.to_vec();
+    words.extend(["--host", host, "--rate", &rate, "--keys-prefix", prefix, "--workers", workers]);
+    Program::start(settings, run, name, pod, &words)
 }
 
 /// One ledger that writes to the shared cluster over TLS. No sampler runs beside it, since the sampler has no TLS.

@@ -102,6 +102,21 @@ impl Prometheus {
         Ok(found.iter().filter_map(|labels| Some(labels["alertname"].as_str()?.to_owned())).collect())
     }
 
+    /// Waits until a cluster's members were read, and no alert fires for it or is about to.
+    pub async fn is_quiet(&self, cluster: &str) -> Result<()> {
+        // Between two scrapes the rules are evaluated.
+        let read = format!(r#"sum_over_time(up{{cachecluster="{cluster}"}}[1m]) >= 2"#);
+        let alerts = format!(r#"ALERTS{{cachecluster=~"|{cluster}"}}"#);
+        until(&format!("no alert for {cluster}"), Duration::from_secs(60), || async {
+            if self.query(&read).await?.is_empty() {
+                return Ok(Err("its members were not read".to_owned()));
+            }
+            let alerts = self.query(&alerts).await?;
+            Ok(if alerts.is_empty() { Ok(()) } else { Err(format!("there are {alerts:?}")) })
+        })
+        .await
+    }
+
     /// Waits until an alert fires.
     pub async fn fires(&self, alert: &str, cluster: &str, patience: Duration) -> Result<()> {
         until(&format!("{alert} to fire for {cluster}"), patience, || async {

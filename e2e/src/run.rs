@@ -5,12 +5,16 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
+use ringmaster_ring::ShardId;
 use serde_json::Value;
 
 use crate::bed::Bed;
 use crate::cache::Cache;
 use crate::figures::note;
-use crate::ledgers::{Ledgers, OUTSIDE_WRITERS, PLAIN_WRITERS, PhaseFigures, Program, WRITERS, Writer, WriterSummary};
+use crate::ledgers::{
+    LIGHT_WRITERS, Ledgers, OUTSIDE_WRITERS, PLAIN_WRITERS, PhaseFigures, Program, SPREAD_WRITERS, WRITERS, Writer,
+    WriterSummary,
+};
 use crate::sampler;
 use crate::settings::{NAMESPACE, Settings};
 use crate::tools::run;
@@ -41,6 +45,22 @@ impl Run {
     /// Starts all writers and the sampler on a node that is none of `avoided_nodes`, and waits until every writer writes.
     pub async fn start(bed: &Bed, cache: &Cache, name: &str, avoided_nodes: &[&str]) -> Result<Self> {
         Self::start_writers(bed, (cache, &cache.name), name, avoided_nodes, &WRITERS).await
+    }
+
+    /// The same with half of the writes on slots that move when three shards become five. Those are two fifths of all slots, and one more ledger writes to
+    /// one of them alone.
+    pub async fn start_on_moving_slots(bed: &Bed, cache: &Cache, name: &str) -> Result<Self> {
+        let ring = cache.ring().await?;
+        let slot = ring.shards.values().find_map(sampler::first_to_move).context("no shard has slots")?;
+        let mut run = Self::start_writers(bed, (cache, &cache.name), name, &[], &SPREAD_WRITERS).await?;
+        run.ledgers.add_on(slot, &run.settings, name, (&run.pod, &cache.name))?;
+        run.writing().await?;
+        Ok(run)
+    }
+
+    /// The same with one ledger that takes little of the processor: for figures that are to be the members' own.
+    pub async fn start_light(bed: &Bed, cache: &Cache, name: &str) -> Result<Self> {
+        Self::start_writers(bed, (cache, &cache.name), name, &[], &LIGHT_WRITERS).await
     }
 
     /// The same for a cluster with `clusterMode: false`.
@@ -93,6 +113,13 @@ impl Run {
 
     /// Stops the load, reads everything back, compares the copies.
     pub async fn finish(self) -> Result<RunOutcome> {
+        let outcome = self.finish_briefly().await?;
+        outcome.note_phases()?;
+        Ok(outcome)
+    }
+
+    /// The same without a line of figures for each phase.
+    pub async fn finish_briefly(self) -> Result<RunOutcome> {
         let writers = self.ledgers.finish().await?;
         let sampled = serde_json::from_value(self.sampler.finish().await.context("the sampler")?)?;
         let seed = format!("{}-members:8379", self.cache.name);
@@ -101,7 +128,7 @@ impl Run {
         let compared: Value = serde_json::from_str(compared.trim())?;
         let equal_pairs = compared["pairs"].as_u64().unwrap_or(0);
         let outcome = RunOutcome { name: self.name, writers, sampled, equal_pairs, settings: self.settings };
-        outcome.note_figures()?;
+        outcome.note_ledgers()?;
         Ok(outcome)
     }
 }
@@ -130,13 +157,15 @@ impl RunOutcome {
         Ok(())
     }
 
-    /// Whatever happened: no acknowledged write is lost, never two writers, and the copies are equal at rest.
+    /// Whatever happened: no acknowledged write is lost, never two writers, each slot has one owner, and the copies are equal at rest.
     pub fn must_have_kept_all(&self) -> Result<()> {
         for (writer, summary) in &self.writers {
             summary.must_have_kept_all(writer)?;
         }
         let two: u64 = self.sampled.phases.iter().map(|phase| phase.two_primaries).sum();
         ensure!(two == 0, "two primaries at a time: {:?}", self.sampled.findings);
+        let astray: u64 = self.sampled.phases.iter().map(|phase| phase.slots_astray).sum();
+        ensure!(astray == 0, "slots without an owner, or with two: {:?}", self.sampled.findings);
         let falls: u64 = self.sampled.phases.iter().map(|phase| phase.level_falls).sum();
         ensure!(falls == 0, "the ring's feature level fell: {:?}", self.sampled.findings);
         ensure!(self.sampled.phases.iter().any(|phase| phase.rings > 0), "the sampler saw nothing");
@@ -160,6 +189,23 @@ impl RunOutcome {
         self.phases(phase).map(|(_, figures)| figures.writes as f64 / figures.seconds.max(0.001)).sum()
     }
 
+    /// The errors that reached the applications in a phase.
+    #[must_use]
+    pub fn errors(&self, phase: &str) -> u64 {
+        self.phases(phase).map(|(_, figures)| figures.errors).sum()
+    }
+
+    /// What the sampler saw in a phase.
+    pub fn sampled_in(&self, phase: &str) -> Result<&sampler::PhaseSummary> {
+        self.sampled.phases.iter().find(|sampled| sampled.name == phase).with_context(|| format!("no phase {phase}"))
+    }
+
+    /// The longest that a shard took no write in a phase.
+    pub fn longest_pulse_ms(&self, phase: &str, shard: ShardId) -> Result<f64> {
+        let longest = self.sampled_in(phase)?.longest_pulses_ms.get(&shard);
+        longest.copied().with_context(|| format!("phase {phase}: shard {shard} took no write"))
+    }
+
     /// How often a shard took no writes in a phase while another one took many.
     #[must_use]
     pub fn stops(&self, phase: &str) -> u64 {
@@ -172,7 +218,7 @@ impl RunOutcome {
         })
     }
 
-    fn note_figures(&self) -> Result<()> {
+    fn note_ledgers(&self) -> Result<()> {
         let total = |count: fn(&WriterSummary) -> u64| self.writers.values().map(count).sum::<u64>();
         let line = format!(
             "{} acknowledged, {} lost, {} doubled, {} repeated by clients, {} errors, {} unknown, {} read back, {} (slot, copy) pairs equal",
@@ -185,7 +231,10 @@ impl RunOutcome {
             total(|s| s.verified),
             self.equal_pairs,
         );
-        note(&self.settings, &self.name, "ledger", line)?;
+        note(&self.settings, &self.name, "ledger", line)
+    }
+
+    fn note_phases(&self) -> Result<()> {
         let names: Vec<String> = self.sampled.phases.iter().map(|phase| phase.name.clone()).collect();
         for (name, sampled) in names.iter().zip(&self.sampled.phases).skip(1) {
             let slowest = |of: fn(&PhaseFigures) -> f64| self.phases(name).map(|(_, f)| of(f)).fold(0.0, f64::max);

@@ -22,6 +22,8 @@ pub struct Settings {
     pub control_s: u64,
     /// How long a quiet cluster is watched.
     pub quiet_s: u64,
+    /// How long the sync of one shard of the shared cluster takes at least.
+    pub sync_s: u64,
     pub operator_image: String,
     pub node_image: String,
     pub ledger_image: String,
@@ -47,6 +49,7 @@ impl Settings {
             writes_per_s: number("E2E_WRITES_PER_S", 2_500),
             control_s: number("E2E_SECONDS", 20),
             quiet_s: number("E2E_QUIET_SECONDS", 60),
+            sync_s: 6,
             operator_image: text("E2E_OPERATOR_IMAGE", "localhost/ringmaster:e2e"),
             node_image: text("E2E_NODE_IMAGE", "localhost/ringmaster-node:e2e"),
             ledger_image: text("E2E_LEDGER_IMAGE", "localhost/ringmaster-ledger:e2e"),
@@ -77,10 +80,10 @@ impl Settings {
         })
     }
 
-    /// So slow that the sync of one of `shards` takes at least six seconds.
+    /// So slow that the sync of one of `shards` takes at least `sync_s`.
     #[must_use]
     pub fn sync_bytes_per_s(&self, shards: u64) -> u64 {
-        (self.keys * self.value_bytes / shards / 6).max(64 << 10)
+        (self.keys * self.value_bytes / shards / self.sync_s).max(64 << 10)
     }
 }
 

@@ -4,7 +4,7 @@
 use std::fmt;
 use std::time::Duration;
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result};
 use serde::Deserialize;
 
 use crate::bed::Bed;
@@ -26,6 +26,10 @@ pub struct Score {
     pub acknowledged: u64,
     pub lost: usize,
     pub failed: u64,
+    /// Acknowledged writes that could not be read back: nobody knows whether they are lost.
+    pub unverified: u64,
+    /// Why not every writer wrote again at the end.
+    pub silence: Option<String>,
     /// By phase, as they came.
     pub phases: Vec<Observed>,
 }
@@ -66,19 +70,16 @@ impl Trial {
 
     /// Waits until every writer writes again, stops the load and reads everything back.
     pub async fn finish(self) -> Result<Score> {
-        self.ledgers.writing().await?;
+        let silence = self.ledgers.writing().await.err().map(|error| format!("{error:#}"));
         let writers = self.ledgers.finish().await?;
         let mut summary = self.observer.finish().await.context("the observer")?;
         let phases: Vec<Observed> = serde_json::from_value(summary["phases"].take())?;
-        let unverified: u64 = writers.values().map(|writer| writer.unverified).sum();
-        ensure!(
-            unverified == 0,
-            "{unverified} acknowledged writes could not be read back, so nobody knows whether they are lost"
-        );
         Ok(Score {
             acknowledged: writers.values().map(|writer| writer.acknowledged).sum(),
             lost: writers.values().map(|writer| writer.writes_lost).sum(),
             failed: writers.values().map(|writer| writer.errors).sum(),
+            unverified: writers.values().map(|writer| writer.unverified).sum(),
+            silence,
             phases,
         })
     }
@@ -94,6 +95,12 @@ impl Score {
 impl fmt::Display for Score {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "of {} acknowledged writes {} lost, {} requests failed", self.acknowledged, self.lost, self.failed)?;
+        if self.unverified > 0 {
+            write!(f, ", {} writes could not be read back", self.unverified)?;
+        }
+        if let Some(silence) = &self.silence {
+            write!(f, "; {silence}")?;
+        }
         // Before the first phase the writers were starting.
         for phase in self.phases.iter().skip(1) {
             let copies = phase.fewest_copies.map_or_else(|| "?".to_owned(), |copies| copies.to_string());

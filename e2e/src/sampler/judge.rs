@@ -1,10 +1,10 @@
 //! The judgement on what was sampled. In: rings and statuses with the time at which they were asked for and came. Out: by
-//! phase, the fewest copies, and every instant at which two members surely served one shard.
+//! phase, the fewest copies, slots that have not one owner, and every instant at which two members surely served one shard.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use ringmaster_ring::{BootId, FeatureLevel, MemberId, MemberStatus, Ring, Role, ShardEpoch, ShardId};
+use ringmaster_ring::{BootId, FeatureLevel, MemberId, MemberStatus, Ring, Role, ShardEpoch, ShardId, SlotRange};
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
@@ -20,6 +20,8 @@ pub struct Judge {
     phases: Vec<PhaseSummary>,
     ring_epoch: u64,
     feature_level: FeatureLevel,
+    /// The primaries of the shards that sent or took slots in the last ring.
+    movers: BTreeMap<ShardId, MemberId>,
     absent: BTreeMap<MemberId, Instant>,
     /// The processes of each member that answered, in their order.
     boots: BTreeMap<MemberId, Vec<BootId>>,
@@ -64,6 +66,10 @@ pub struct PhaseSummary {
     /// Rings in which a shard had fewer than the ring's settings want.
     pub short: u64,
     pub two_primaries: u64,
+    /// Rings in which a slot had no owner, or two.
+    pub slots_astray: u64,
+    /// How often a shard got another primary while it sent or took slots.
+    pub takeovers_in_moves: u64,
     /// Rings of a lower feature level than the one before.
     pub level_falls: u64,
     /// Writes of the sampler's own that were acknowledged, and the longest from one to the next in one shard.
@@ -95,6 +101,7 @@ impl Judge {
             phases: vec![first],
             ring_epoch: 0,
             feature_level: FeatureLevel(0),
+            movers: BTreeMap::new(),
             absent: BTreeMap::new(),
             boots: BTreeMap::new(),
             primaries: Vec::new(),
@@ -164,6 +171,25 @@ impl Judge {
         }
         for finding in short {
             self.find(finding);
+        }
+        self.note_slots(ring);
+    }
+
+    fn note_slots(&mut self, ring: &Ring) {
+        let mut owned: Vec<SlotRange> = ring.shards.values().flat_map(|shard| shard.slots.iter().copied()).collect();
+        owned.sort_by_key(|range| range.first.number());
+        let follows =
+            |next: usize, range: &SlotRange| (usize::from(range.first.number()) == next).then(|| next + range.count());
+        if owned.iter().try_fold(0, follows) != Some(SlotRange::ALL.count()) {
+            self.count(|phase| phase.slots_astray += 1);
+            let owned: Vec<String> = owned.iter().map(ToString::to_string).collect();
+            self.find(format!("the shards own the slots {} (ring epoch {})", owned.join(", "), ring.epoch));
+        }
+        let moving = ring.moves.iter().flat_map(|moved| [moved.from, moved.to]);
+        let movers = moving.filter_map(|shard| Some((shard, ring.shards.get(&shard)?.primary.member))).collect();
+        for (shard, former) in std::mem::replace(&mut self.movers, movers) {
+            let has_changed = self.movers.get(&shard).is_some_and(|primary| *primary != former);
+            self.count(|phase| phase.takeovers_in_moves += u64::from(has_changed));
         }
     }
 
@@ -280,7 +306,7 @@ impl Judge {
 mod tests {
     use ringmaster_ring::{
         Address, BootId, ClusterUuid, Formation, FoundingMember, Generation, Placement, Position, Presence, RingEpoch,
-        Seq, Settings, SlotRange, VoterId,
+        Seq, Settings, SlotMove, VoterId,
     };
 
     use super::*;
@@ -400,6 +426,35 @@ mod tests {
         judge.saw_ring(&ring, Instant::now());
         assert_eq!(fewest(&judge), (Some(2), Some(2)));
         assert!(judge.summary().findings.is_empty());
+    }
+
+    #[test]
+    fn a_slot_without_an_owner_or_with_two_is_a_finding() {
+        for (first, last, astray) in
+            [(100, 16_383, 0), (101, 16_383, 1), (99, 16_383, 1), (99, 16_382, 1), (100, 16_382, 1)]
+        {
+            let mut ring = ring(1, &[1, 2]);
+            let mut other = ring.shards[&ShardId(0)].clone();
+            other.slots = vec![SlotRange::new(0, 99).unwrap()];
+            ring.shards.get_mut(&ShardId(0)).unwrap().slots = vec![SlotRange::new(first, last).unwrap()];
+            ring.shards.insert(ShardId(1), other);
+            let mut judge = Judge::new();
+            judge.saw_former_ring(&ring);
+            assert_eq!(judge.summary().phases[0].slots_astray, astray, "{first} to {last}");
+        }
+    }
+
+    #[test]
+    fn a_takeover_counts_as_one_in_a_move_if_slots_move_before_and_after_it() {
+        let moved = SlotMove { slots: SlotRange::ALL, from: ShardId(0), to: ShardId(1), begun: RingEpoch(1) };
+        let mut judge = Judge::new();
+        for (primary, moves, counted) in [(1, false, 0), (2, true, 0), (2, true, 0), (1, true, 1), (2, false, 1)] {
+            let mut ring = ring(1, &[1, 2]);
+            ring.shards.get_mut(&ShardId(0)).unwrap().primary.member = MemberId(primary);
+            ring.moves.extend(moves.then(|| moved.clone()));
+            judge.saw_former_ring(&ring);
+            assert_eq!(judge.summary().phases[0].takeovers_in_moves, counted);
+        }
     }
 
     #[test]

@@ -20,6 +20,7 @@ use tokio::time::Instant;
 pub use digests::compare_digests;
 pub use http::{Http, Missed};
 pub use judge::{Judge, PhaseSummary, Summary};
+pub(crate) use pulse::first_to_move;
 
 /// How long an answer may take before the member counts as silent.
 const PATIENCE: Duration = Duration::from_millis(1_000);

@@ -50,10 +50,14 @@ pub(super) async fn beat(shard: ShardId, mut rings: watch::Receiver<Ring>, judge
 
 /// A write to a key of the shard, as it is sent, and the key's slot.
 fn request_for(ring: &Ring, shard: ShardId) -> Option<(Slot, Vec<u8>)> {
-    let slots = &ring.shards.get(&shard)?.slots;
-    let mut keys = (0..u32::MAX).map(|n| format!("pulse:{n}")).map(|key| (Slot::of_key(key.as_bytes()), key));
-    let (slot, key) = keys.find(|(slot, _)| slots.iter().any(|range| range.contains(*slot)))?;
+    let slot = first_to_move(ring.shards.get(&shard)?)?;
+    let key = (0..u32::MAX).map(|n| format!("pulse:{n}")).find(|key| Slot::of_key(key.as_bytes()) == slot)?;
     Some((slot, format!("*3\r\n$3\r\nSET\r\n${}\r\n{key}\r\n$1\r\n1\r\n", key.len()).into_bytes()))
+}
+
+/// A shard gives the last slots of its longest range away first.
+pub(crate) fn first_to_move(shard: &Shard) -> Option<Slot> {
+    shard.slots.iter().max_by_key(|range| range.count()).map(|range| range.last)
 }
 
 struct Pulse {

@@ -21,7 +21,7 @@ const ADDRESS: &str = r#"jsonpath={.items[0].status.addresses[?(@.type=="Interna
 
 /// A small cluster of its own, which nobody else needs afterwards.
 async fn watched(bed: &Bed, name: &str, on_data_loss: &str) -> Result<(Cache, Prometheus)> {
-    bed.with_operator().await?;
+    bed.with_no_clusters_but(&[&bed.cache.name]).await?;
     let cache = Cache::new(&bed.kubernetes, name);
     let spec = json!({
         "shards": 1, "copies": 2, "memory": { "max": "64Mi", "policy": "noeviction" },
@@ -30,8 +30,7 @@ async fn watched(bed: &Bed, name: &str, on_data_loss: &str) -> Result<(Cache, Pr
     cache.apply(&spec).await?;
     cache.settled(Duration::from_secs(120)).await?;
     let prometheus = Prometheus::start(&bed.settings, Times::Short).await?;
-    let firing = prometheus.firing(name).await?;
-    ensure!(firing.is_empty(), "{firing:?} fire where nothing is wrong");
+    prometheus.is_quiet(name).await?;
     Ok((cache, prometheus))
 }
 
@@ -41,11 +40,16 @@ fn the_loss_of_every_copy_is_told_while_its_shard_waits_and_when_it_goes_on_empt
         bed.needs_nodes_at_hand()?;
         let (cache, prometheus) = watched(&bed, "alerts-loss", "Wait").await?;
         let ring = cache.ring().await?;
-        for member in ring.shards.values().flat_map(|shard| shard.in_sync.keys()) {
-            bed.kubernetes.signal(&bed.settings, &cache.pod(*member).await?, "KILL").await?;
+        // A copy that is killed first would be back in sync before the second one's turn.
+        for signal in ["STOP", "KILL"] {
+            for member in ring.shards.values().flat_map(|shard| shard.in_sync.keys()) {
+                bed.kubernetes.signal(&bed.settings, &cache.pod(*member).await?, signal).await?;
+            }
         }
+        cache.condition("Ready", "False", SOON).await?;
         prometheus.fires("ShardNotServed", &cache.name, SOON).await?;
         cache.patch(&json!({ "consistency": { "onDataLoss": "StartEmpty" } })).await?;
+        cache.condition("Ready", "True", SOON).await?;
         prometheus.fires("DataLost", &cache.name, SOON).await?;
         cache.delete().await
     });
@@ -71,32 +75,36 @@ fn a_selector_that_no_node_has_is_told() {
     });
 }
 
+/// None of these causes hides another, so their alerts wait at the same time.
 #[test]
-fn a_full_shard_and_refused_clients_are_told() {
-    claim("a_full_shard_and_refused_clients_are_told", |bed| async move {
-        bed.preloaded().await?;
+fn a_full_shard_refused_clients_and_paused_maintenance_are_told() {
+    claim("a_full_shard_refused_clients_and_paused_maintenance_are_told", |bed| async move {
+        bed.with_ledgers().await?;
         let (cache, prometheus) = watched(&bed, "alerts-full", "StartEmpty").await?;
         let (primary, _) = cache.primary_and_replica(0).await?;
         let used = async || Ok::<_, anyhow::Error>(cache.status_of(&cache.pod_name(primary)).await?.used_bytes);
-        let (max, sample) = (64_u64 << 20, 10_000);
+        // Keys with more digits may take a larger block, so the sample has to be most of them.
+        let (max, sample) = (64_u64 << 20, 100_000);
         let before = used().await?;
         bed.preload_other(&cache, sample, "load").await?;
         let bytes_per_key = (used().await?.saturating_sub(before)) / sample;
         let room = (max * 94 / 100).saturating_sub(before);
         let keys = room.checked_div(bytes_per_key).context("keys take no memory")?;
         bed.preload_other(&cache, keys, "load").await?;
-        prometheus.fires("MemoryFull", &cache.name, SOON).await?;
+        cache.patch(&json!({ "maintenance": { "paused": true } })).await?;
         let ledger = bed.ledger_pod(&[]).await?;
         let program = format!(
             "import socket, time
 first = socket.create_connection(('{name}', 6379)); first.sendall(b'CONFIG SET maxclients 10\\r\\n'); first.recv(99)
-kept = []
-for _ in range(60):
+kept = [socket.create_connection(('{name}', 6379)) for _ in range(40)]
+for _ in range(15):
     kept.append(socket.create_connection(('{name}', 6379))); time.sleep(1)",
             name = cache.name
         );
         kubectl(&["-n", NAMESPACE, "exec", &ledger, "--", "/usr/bin/python3", "-c", &program]).await?;
-        prometheus.fires("ClientsRefused", &cache.name, SOON).await?;
+        for alert in ["MemoryFull", "Paused", "ClientsRefused"] {
+            prometheus.fires(alert, &cache.name, SOON).await?;
+        }
         cache.delete().await
     });
 }
@@ -119,19 +127,9 @@ fn a_missing_operator_is_told() {
 }
 
 #[test]
-fn paused_maintenance_is_told() {
-    claim("paused_maintenance_is_told", |bed| async move {
-        let (cache, prometheus) = watched(&bed, "alerts-paused", "StartEmpty").await?;
-        cache.patch(&json!({ "maintenance": { "paused": true } })).await?;
-        prometheus.fires("Paused", &cache.name, SOON).await?;
-        cache.delete().await
-    });
-}
-
-#[test]
 fn a_certificate_near_its_end_is_told() {
     claim("a_certificate_near_its_end_is_told", |bed| async move {
-        bed.with_operator().await?;
+        bed.with_no_clusters_but(&[&bed.cache.name]).await?;
         let prometheus = Prometheus::start(&bed.settings, Times::Short).await?;
         // Both have certificates for an hour, of which so many minutes are left.
         let caches = [("alerts-fresh", 55), ("alerts-expiring", 10)]
@@ -182,6 +180,7 @@ fn members_that_prometheus_cannot_read_are_told() {
 #[test]
 fn no_alert_fires_in_a_drain_and_a_roll_and_the_dashboard_shows_them() {
     claim("no_alert_fires_in_a_drain_and_a_roll_and_the_dashboard_shows_them", |bed| async move {
+        bed.with_no_clusters_but(&[&bed.cache.name]).await?;
         bed.preloaded().await?;
         let prometheus = Prometheus::start(&bed.settings, Times::Real).await?;
         let mut run = Run::start(&bed, &bed.cache, "alerts", &[]).await?;
@@ -195,8 +194,12 @@ fn no_alert_fires_in_a_drain_and_a_roll_and_the_dashboard_shows_them() {
             json!({ "pod": { "annotations": { "e2e.ringmaster.dev/rolled-by": std::process::id().to_string() } } });
         bed.cache.patch(&again).await?;
         bed.cache.settled(ROLLS).await?;
-        let fired = prometheus.query(r#"count_over_time(ALERTS{alertstate="firing"}[1h])"#).await?;
-        ensure!(fired.is_empty(), "{fired:?}");
+        // Most alerts wait for longer than this claim lasts. None may have waited for more than a minute in all, which is twelve evaluations.
+        for (state, evaluations) in [("firing", 0), ("pending", 12)] {
+            let alerts = format!(r#"ALERTS{{alertstate="{state}", cachecluster=~"|{}"}}"#, bed.cache.name);
+            let found = prometheus.query(&format!("count_over_time({alerts}[1h]) > {evaluations}")).await?;
+            ensure!(found.is_empty(), "{found:?}");
+        }
         let empty = prometheus.empty_panels(&bed.settings.root, &bed.cache.name).await?;
         ensure!(empty.is_empty(), "the dashboard shows nothing for {empty:?}");
         run.finish().await?.must_be_flawless(COPIES)

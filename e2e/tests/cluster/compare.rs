@@ -6,7 +6,7 @@ mod valkey;
 
 use std::time::{Duration, Instant};
 
-use anyhow::{Result, ensure};
+use anyhow::{Context, Result, ensure};
 use k8s_openapi::api::core::v1::Pod;
 use ringmaster_e2e::bed::{Bed, COPIES};
 use ringmaster_e2e::figures::note;
@@ -52,7 +52,8 @@ trait Contestant {
 fn ringmaster_loses_nothing_and_fails_no_request_in_maintenance() {
     claim("ringmaster_loses_nothing_and_fails_no_request_in_maintenance", |bed| async move {
         for (event, score) in scores::<Ringmaster>(&bed).await? {
-            ensure!(score.lost == 0, "{event:?}: {score}");
+            let score = score.with_context(|| format!("{event:?}"))?;
+            ensure!(score.lost == 0 && score.unverified == 0 && score.silence.is_none(), "{event:?}: {score}");
             if event != Event::Kill {
                 let fewest = score.phase(event.name()).fewest_copies;
                 ensure!(score.failed == 0 && fewest >= Some(COPIES), "{event:?}: {score}");
@@ -65,36 +66,66 @@ fn ringmaster_loses_nothing_and_fails_no_request_in_maintenance() {
 #[test]
 fn valkey_in_a_stateful_set_is_measured() {
     claim("valkey_in_a_stateful_set_is_measured", |bed| async move {
-        for (event, score) in scores::<Valkey>(&bed).await? {
+        // An event from which it does not recover has that as its figure.
+        let scores = scores::<Valkey>(&bed).await?;
+        let scores: Vec<_> = scores.into_iter().filter_map(|(event, score)| Some((event, score.ok()?))).collect();
+        ensure!(!scores.is_empty(), "no event was measured");
+        for (event, score) in scores {
             ensure!(score.acknowledged > 0 && score.phase(event.name()).longest_stall_ms > 0.0, "{event:?}: {score}");
         }
         Ok(())
     });
 }
 
-async fn scores<C: Contestant>(bed: &Bed) -> Result<Vec<(Event, Score)>> {
+/// An event that fails is noted as that, and the next one gets a new cluster.
+async fn scores<C: Contestant>(bed: &Bed) -> Result<Vec<(Event, Result<Score>)>> {
     bed.needs_nodes_at_hand()?;
-    bed.with_ledgers().await?;
-    let contestant = C::make(bed).await?;
+    let mut sound: Option<C> = None;
     let mut scores = Vec::new();
     for event in [Event::Drain, Event::Roll, Event::DeletePod, Event::Kill] {
-        contestant.whole().await?;
-        let primary = contestant.primary().await?;
-        let node = node_of(&primary).unwrap_or_default();
-        let name = event.name();
-        let mut trial = Trial::start(bed, C::HOST, &format!("{}-{name}", C::HOST), &[node]).await?;
-        trial.control().await?;
-        trial.phase(name).await?;
-        let began = Instant::now();
-        happen(bed, &contestant, event, &primary).await?;
-        contestant.whole().await?;
-        let took_s = began.elapsed().as_secs();
-        let score = trial.finish().await?;
-        note(&bed.settings, C::HOST, name, format!("{score}; whole again after {took_s} s"))?;
+        let contestant = match sound.take() {
+            Some(contestant) => contestant,
+            None => alone(bed).await?,
+        };
+        let score = score(bed, &contestant, event).await;
+        match &score {
+            Ok(_) => sound = Some(contestant),
+            Err(error) => note(&bed.settings, C::HOST, event.name(), format!("failed: {error:#}"))?,
+        }
         scores.push((event, score));
     }
-    contestant.delete().await?;
+    if let Some(contestant) = sound {
+        contestant.delete().await?;
+    }
     Ok(scores)
+}
+
+/// Makes a cluster beside which no other one runs.
+async fn alone<C: Contestant>(bed: &Bed) -> Result<C> {
+    bed.with_no_clusters_but(&[]).await?;
+    Valkey::clear_away(bed).await?;
+    bed.with_ledgers().await?;
+    C::make(bed).await
+}
+
+async fn score<C: Contestant>(bed: &Bed, contestant: &C, event: Event) -> Result<Score> {
+    contestant.whole().await?;
+    let primary = contestant.primary().await?;
+    let node = node_of(&primary).unwrap_or_default();
+    let name = event.name();
+    let mut trial = Trial::start(bed, C::HOST, &format!("{}-{name}", C::HOST), &[node]).await?;
+    trial.control().await?;
+    trial.phase(name).await?;
+    let began = Instant::now();
+    let recovered = match happen(bed, contestant, event, &primary).await {
+        Ok(()) => contestant.whole().await,
+        failed => failed,
+    };
+    let took_s = began.elapsed().as_secs();
+    let score = trial.finish().await?;
+    let end = if recovered.is_ok() { "whole again" } else { "not whole" };
+    note(&bed.settings, C::HOST, name, format!("{score}; {end} after {took_s} s"))?;
+    recovered.map(|()| score)
 }
 
 async fn happen(bed: &Bed, contestant: &impl Contestant, event: Event, primary: &Pod) -> Result<()> {

@@ -19,6 +19,7 @@ mod resize;
 mod scale;
 mod specs;
 mod storage;
+mod takeovers;
 mod tenants;
 mod tls;
 mod upgrade;

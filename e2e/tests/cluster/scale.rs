@@ -1,16 +1,20 @@
 //! More shards and fewer, as `kubectl scale` asks for them. Slots move while clients write to them: no client may notice it, whatever else
 //! is done to the cluster meanwhile, and after a crash nothing acknowledged may be missing.
 
+use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use k8s_openapi::api::core::v1::Pod;
+use kube::api::ListParams;
 use ringmaster_e2e::bed::{Bed, COPIES, SHARDS};
 use ringmaster_e2e::figures::note;
 use ringmaster_e2e::kubernetes::node_of;
-use ringmaster_e2e::run::Run;
-use ringmaster_e2e::tools::until;
+use ringmaster_e2e::run::{Run, RunOutcome};
+use ringmaster_e2e::settings::NAMESPACE;
+use ringmaster_e2e::tools::{kubectl, run_with_input, until};
 use ringmaster_ring::SlotMove;
+use serde_json::{Value, json};
 
 use crate::claim;
 
@@ -18,6 +22,10 @@ use crate::claim;
 const MORE: u16 = 5;
 /// New members have to start and to be filled, and those that go redirect clients for a while.
 const PATIENCE: Duration = Duration::from_secs(240);
+/// Where a shard's sync takes so long, the first move takes 11 s: time enough to see it and to act, also on a busy machine.
+const SLOW_SYNC_S: u64 = 14;
+/// The load that a cluster is to bear meanwhile. Whether the ledgers reach it is the machine's matter.
+const WRITES_PER_S_GOAL: u64 = 2_000;
 
 #[test]
 fn shards_are_added_and_removed_unnoticed() {
@@ -34,62 +42,91 @@ fn shards_are_added_and_removed_unnoticed() {
 }
 
 #[test]
-fn a_number_of_shards_that_is_changed_back_while_slots_move_is_not_noticed() {
-    claim("a_number_of_shards_that_is_changed_back_while_slots_move_is_not_noticed", |bed| async move {
+fn an_autoscaler_adds_and_removes_shards_unnoticed() {
+    claim("an_autoscaler_adds_and_removes_shards_unnoticed", |bed| async move {
         bed.preloaded().await?;
-        let mut run = Run::start(&bed, &bed.cache, "scale-back", &[]).await?;
+        let mut run = Run::start_on_moving_slots(&bed, &bed.cache, "scale-hpa").await?;
         run.control().await?;
+        let scaled = async {
+            for shards in [MORE, SHARDS] {
+                run.phase(&format!("{shards} shards")).await?;
+                bound_autoscaler(&bed, shards).await?;
+                bed.cache.resized(shards, PATIENCE).await?;
+                autoscalers_find_the_primaries(&bed).await?;
+            }
+            Ok::<_, anyhow::Error>(())
+        };
+        let scaled = scaled.await;
+        kubectl(&["-n", NAMESPACE, "delete", "hpa", &bed.cache.name, "--ignore-not-found"]).await?;
+        scaled?;
+        finish(&bed, run).await?.must_be_flawless(COPIES)?;
+        bed.preload("check").await
+    });
+}
+
+#[test]
+fn a_number_of_shards_that_is_changed_back_while_slots_move_is_not_noticed() {
+    claim("a_number_of_shards_that_is_changed_back_while_slots_move_is_not_noticed", |mut bed| async move {
+        let mut run = with_slow_moves(&mut bed, "scale-back").await?;
         run.phase("changed back").await?;
         bed.cache.scale(MORE).await?;
-        a_move_is_under_way(&bed).await?;
-        resize(&bed, &mut run, SHARDS).await?;
-        run.finish().await?.must_be_flawless(COPIES)?;
+        let moved = a_move_is_under_way(&bed).await?;
+        bed.cache.scale(SHARDS).await?;
+        was_in_the_middle(&bed, &moved).await?;
+        bed.cache.resized(SHARDS, PATIENCE).await?;
+        finish(&bed, run).await?.must_be_flawless(COPIES)?;
         bed.preload("check").await
     });
 }
 
 #[test]
 fn a_node_is_drained_while_slots_move() {
-    claim("a_node_is_drained_while_slots_move", |bed| async move {
-        bed.preloaded().await?;
-        let mut run = Run::start(&bed, &bed.cache, "scale-drain", &[]).await?;
-        run.control().await?;
+    claim("a_node_is_drained_while_slots_move", |mut bed| async move {
+        let mut run = with_slow_moves(&mut bed, "scale-drain").await?;
         for shards in [MORE, SHARDS] {
             run.phase(&format!("{shards} shards and a drain")).await?;
             let began = Instant::now();
             bed.cache.scale(shards).await?;
             let moved = a_move_is_under_way(&bed).await?;
-            let source = bed.cache.ring().await?.shards.get(&moved.from).context("no source")?.primary.member;
-            let node = node_of(&bed.cache.pod(source).await?).context("a member without a node")?.to_owned();
-            bed.kubernetes.drain(&node, PATIENCE.as_secs()).await?;
+            let source = Victim::Source.pod(&bed, &moved).await?;
+            let node = node_of(&source).context("a member without a node")?;
+            // A drain begins so, and the operator acts on it.
+            kubectl(&["cordon", node]).await?;
+            was_in_the_middle(&bed, &moved).await?;
+            bed.kubernetes.drain(node, PATIENCE.as_secs()).await?;
             bed.kubernetes.uncordon_all().await?;
             bed.cache.resized(shards, PATIENCE).await?;
             let took = format!("took {} s", began.elapsed().as_secs());
             note(&bed.settings, "scale-drain", &format!("{shards} shards and a drain"), took)?;
         }
-        run.finish().await?.must_be_flawless(COPIES)?;
+        finish(&bed, run).await?.must_be_flawless(COPIES)?;
         bed.preload("check").await
     });
 }
 
+/// A member's crash breaks connections, which redis-py without retries tells its application. The operator's crash is nobody's matter.
 #[test]
 fn a_process_that_is_killed_while_slots_move_loses_nothing_acknowledged() {
-    claim("a_process_that_is_killed_while_slots_move_loses_nothing_acknowledged", |bed| async move {
+    claim("a_process_that_is_killed_while_slots_move_loses_nothing_acknowledged", |mut bed| async move {
         bed.needs_nodes_at_hand()?;
-        bed.preloaded().await?;
-        let mut run = Run::start(&bed, &bed.cache, "scale-kill", &[]).await?;
-        run.control().await?;
+        let mut run = with_slow_moves(&mut bed, "scale-kill").await?;
+        let phase = |victim: Victim| format!("{victim:?} killed");
+        // The operator comes first: no client has a broken connection from a crash before.
         for (victim, shards) in
-            [(Victim::Source, MORE), (Victim::Target, SHARDS), (Victim::RingLeader, MORE), (Victim::Operator, SHARDS)]
+            [(Victim::Operator, MORE), (Victim::Source, SHARDS), (Victim::Target, MORE), (Victim::RingLeader, SHARDS)]
         {
-            run.phase(&format!("{shards} shards, {victim:?} killed")).await?;
+            run.phase(&phase(victim)).await?;
             bed.cache.scale(shards).await?;
             let moved = a_move_is_under_way(&bed).await?;
             bed.kubernetes.signal(&bed.settings, &victim.pod(&bed, &moved).await?, "KILL").await?;
+            was_in_the_middle(&bed, &moved).await?;
             run.writing().await?;
             bed.cache.resized(shards, PATIENCE).await?;
         }
-        run.finish().await?.must_have_kept_all()?;
+        let outcome = finish(&bed, run).await?;
+        outcome.must_have_kept_all()?;
+        let errors = outcome.errors(&phase(Victim::Operator));
+        ensure!(errors == 0, "{errors} errors reached applications, though only the operator was killed");
         bed.preload("check").await
     });
 }
@@ -128,9 +165,77 @@ async fn resize(bed: &Bed, run: &mut Run, shards: u16) -> Result<()> {
     Ok(())
 }
 
+/// A run on a cluster whose moves last, after its control.
+async fn with_slow_moves(bed: &mut Bed, name: &str) -> Result<Run> {
+    bed.settings.sync_s = SLOW_SYNC_S;
+    bed.preloaded().await?;
+    let mut run = Run::start_on_moving_slots(bed, &bed.cache, name).await?;
+    run.control().await?;
+    Ok(run)
+}
+
+/// Of the first moves the largest, which lasts longest.
 async fn a_move_is_under_way(bed: &Bed) -> Result<SlotMove> {
     until("slots to move", Duration::from_secs(120), || async {
-        Ok(bed.cache.ring().await?.moves.first().cloned().ok_or_else(|| "none do".to_owned()))
+        let moves = bed.cache.ring().await?.moves;
+        Ok(moves.into_iter().max_by_key(|moved| moved.slots.count()).ok_or_else(|| "none do".to_owned()))
+    })
+    .await
+}
+
+/// Fails if the slots have arrived: then nobody knows whether they were on their way at what was done just now.
+async fn was_in_the_middle(bed: &Bed, moved: &SlotMove) -> Result<()> {
+    let ring = until("a ring", Duration::from_secs(10), || async { Ok(Ok(bed.cache.ring().await?)) }).await?;
+    let owner = ring.shard_of_slot(moved.slots.first).map(|(shard, _)| shard);
+    ensure!(owner == Some(moved.from), "the claim came too late: the slots {} have moved already", moved.slots);
+    Ok(())
+}
+
+/// Ends a run, and notes how hard each phase was.
+async fn finish(bed: &Bed, run: Run) -> Result<RunOutcome> {
+    let outcome = run.finish().await?;
+    for phase in outcome.sampled.phases.iter().skip(1) {
+        let (name, takeovers) = (&phase.name, phase.takeovers_in_moves);
+        let (rate, errors) = (outcome.writes_per_s(name), outcome.errors(name));
+        let line = format!(
+            "{rate:.0} writes/s (goal: {WRITES_PER_S_GOAL}), {errors} errors, {takeovers} takeovers in mid move"
+        );
+        note(&bed.settings, &outcome.name, name, line)?;
+    }
+    Ok(outcome)
+}
+
+/// An autoscaler keeps to its bounds before it reads any metric, so this needs no server of metrics.
+async fn bound_autoscaler(bed: &Bed, shards: u16) -> Result<()> {
+    let name = &bed.cache.name;
+    let manifest = json!({
+        "apiVersion": "autoscaling/v2", "kind": "HorizontalPodAutoscaler",
+        "metadata": { "name": name, "namespace": NAMESPACE },
+        "spec": {
+            "scaleTargetRef": { "apiVersion": "cache.ringmaster.dev/v1alpha1", "kind": "CacheCluster", "name": name },
+            "minReplicas": shards, "maxReplicas": shards,
+            "metrics": [{
+                "type": "Resource",
+                "resource": { "name": "cpu", "target": { "type": "AverageValue", "averageValue": "700m" } },
+            }],
+        },
+    });
+    run_with_input("kubectl", &["apply", "-f", "-"], &manifest.to_string()).await.map(drop)
+}
+
+/// An autoscaler takes the average of the pods that the subresource `scale` selects.
+async fn autoscalers_find_the_primaries(bed: &Bed) -> Result<()> {
+    let path =
+        format!("/apis/cache.ringmaster.dev/v1alpha1/namespaces/{NAMESPACE}/cacheclusters/{}/scale", bed.cache.name);
+    until("the selector to find the primaries", Duration::from_secs(30), || async {
+        let scale: Value = serde_json::from_str(&kubectl(&["get", "--raw", &path]).await?)?;
+        let selector = scale["status"]["selector"].as_str().context("there is no selector")?;
+        let pods = bed.kubernetes.pods().list(&ListParams::default().labels(selector)).await?;
+        let found: BTreeSet<String> = pods.into_iter().filter_map(|pod| pod.metadata.name).collect();
+        let ring = bed.cache.ring().await?;
+        let primaries: BTreeSet<String> =
+            ring.shards.values().map(|shard| bed.cache.pod_name(shard.primary.member)).collect();
+        Ok(if found == primaries { Ok(()) } else { Err(format!("it finds {found:?}, and not {primaries:?}")) })
     })
     .await
 }

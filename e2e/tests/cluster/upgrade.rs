@@ -6,12 +6,12 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
 use ringmaster_e2e::bed::{Bed, COPIES, LINGER_S, SHARDS, SKIPPED};
-use ringmaster_e2e::cache::Cache;
+use ringmaster_e2e::cache::{Cache, condition};
 use ringmaster_e2e::figures::note;
 use ringmaster_e2e::kubernetes::processes;
 use ringmaster_e2e::run::Run;
 use ringmaster_e2e::tools::until;
-use ringmaster_ring::{FeatureLevel, MemberId};
+use ringmaster_ring::{Feature, FeatureLevel, MemberId};
 use serde_json::json;
 
 use crate::claim;
@@ -62,6 +62,9 @@ fn a_roll_from_the_newest_release_and_back_is_not_noticed() {
             // It has looked at a cluster when it has observed a change, and this one concerns no member.
             cache.patch(&json!({ "maintenance": { "lingerSeconds": LINGER_S + 1 } })).await?;
             cache.settled(SETTLES).await?;
+        }
+        if !level.has(Feature::SlotMoves) {
+            no_slots_move_among_old_members(&bed.cache).await?;
         }
         let after = [processes(&bed.cache.pods().await?), processes(&plain.pods().await?)];
         ensure!(before == after, "members were touched: {before:?} -> {after:?}");
@@ -122,6 +125,24 @@ fn manifests(bed: &Bed) -> Result<[PathBuf; 2]> {
     let released = bed.settings.released.as_ref().context("no release")?;
     let plain = bed.settings.root.join("e2e/tests/cluster/upgrade/plain.yaml");
     Ok([released.join("docs/examples/sessions.yaml"), plain])
+}
+
+/// Asks for one more shard, and takes that back once the status says why there is none.
+async fn no_slots_move_among_old_members(cache: &Cache) -> Result<()> {
+    cache.patch(&json!({ "shards": SHARDS + 1 })).await?;
+    until("the status to say that members are too old", SETTLES, || async {
+        let object = cache.object().await?;
+        Ok(match condition(&object, "Progressing") {
+            Some(found) if found["status"] == "False" && found["reason"] == "MembersTooOld" => Ok(()),
+            other => Err(format!("Progressing is {other:?}")),
+        })
+    })
+    .await?;
+    let ring = until("a ring", SETTLES, || async { Ok(Ok(cache.ring().await?)) }).await?;
+    let (shards, moves) = (ring.shards.len(), ring.moves);
+    ensure!(shards == usize::from(SHARDS) && moves.is_empty(), "there are {shards} shards, and the moves {moves:?}");
+    cache.patch(&json!({ "shards": SHARDS })).await?;
+    cache.settled(SETTLES).await
 }
 
 async fn begin(runs: &mut [Run], phase: &str) -> Result<()> {

@@ -14,7 +14,6 @@ impl Contestant for Ringmaster {
     const HOST: &str = "ringmaster";
 
     async fn make(bed: &Bed) -> Result<Self> {
-        bed.with_operator().await?;
         let cache = Cache::new(&bed.kubernetes, Self::HOST);
         let requests = json!({ "requests": { "cpu": "200m" } });
         cache.apply(&json!({ "shards": SHARDS, "copies": COPIES, "resources": requests })).await?;

@@ -9,7 +9,7 @@ use kube::api::ListParams;
 use ringmaster_e2e::bed::Bed;
 use ringmaster_e2e::kubernetes::{Kubernetes, is_ready, node_of};
 use ringmaster_e2e::settings::NAMESPACE;
-use ringmaster_e2e::tools::{kubectl, run_with_input, until};
+use ringmaster_e2e::tools::{kubectl, node_tool, run_with_input, until};
 
 use super::{Contestant, RECOVERS};
 
@@ -60,13 +60,18 @@ impl Contestant for Valkey {
     }
 
     async fn delete(self) -> Result<()> {
-        kubectl(&["-n", NAMESPACE, "delete", "--wait", "statefulset,service,pdb,pvc", "valkey"]).await?;
-        kubectl(&["-n", NAMESPACE, "delete", "service/valkey-nodes", "pv/valkey"]).await?;
-        Ok(())
+        remove().await
     }
 }
 
 impl Valkey {
+    /// Leaves nothing of a former cluster. Its disks outlast it, and a node that finds its `nodes.conf` joins no new cluster.
+    pub(super) async fn clear_away(bed: &Bed) -> Result<()> {
+        remove().await?;
+        let worker = bed.kubernetes.workers().await?.into_iter().next().context("no worker")?;
+        node_tool(&bed.settings.root, &["sh", &worker, "rm -rf /disks/valkey-[0-9]"]).await.map(drop)
+    }
+
     /// As its own guide has it: primaries first, on nodes of their own, then for each a replica that stands on another node.
     async fn form(&self) -> Result<()> {
         let pods = until("the pods of valkey", Duration::from_secs(120), || async {
@@ -145,6 +150,12 @@ fn address_of(pod: &Pod) -> Option<&str> {
 
 fn has_started(pod: &Pod) -> bool {
     pod.status.as_ref().is_some_and(|status| status.phase.as_deref() == Some("Running"))
+}
+
+/// The claim of the volume goes only after the pods that use it, so these have ended then.
+async fn remove() -> Result<()> {
+    let delete = ["-n", NAMESPACE, "delete", "--ignore-not-found", "--wait", "--timeout=180s", "-f", "-"];
+    run_with_input("kubectl", &delete, MANIFEST).await.map(drop)
 }
 
 /// In a pod of the cluster.

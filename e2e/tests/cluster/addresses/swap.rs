@@ -1,0 +1,84 @@
+//! How long a node takes to follow when a Service is to lead to another member: from the change of its selector, as the operator makes it, to the first
+//! new connection that arrives there.
+
+use std::time::{Duration, UNIX_EPOCH};
+
+use anyhow::{Context, Result};
+use k8s_openapi::api::core::v1::Service;
+use kube::api::{Api, Patch, PatchParams};
+use ringmaster_e2e::applications::CONTROL_PLANE;
+use ringmaster_e2e::cache::Cache;
+use ringmaster_e2e::figures::{Spread, note};
+use ringmaster_e2e::settings::NAMESPACE;
+use ringmaster_e2e::tools::{kubectl, node_tool};
+use serde_json::json;
+
+use super::SETTLES;
+use crate::claim;
+
+const SERVICE: &str = "swapped";
+const SWAPS: u32 = 8;
+/// Longer than the second that kube-proxy lets pass between two changes, and no multiple of it.
+const APART: Duration = Duration::from_millis(2_300);
+/// Until the client runs, and the Service leads somewhere.
+const STARTS: Duration = Duration::from_secs(6);
+
+/// Connects again and again for some seconds, and prints the time whenever another member answers than before.
+const CLIENT: &str = r"
+import socket, sys, time
+last, end = None, time.time() + float(sys.argv[2])
+while time.time() < end:
+    try:
+        with socket.create_connection((sys.argv[1], 6379), 0.2) as connection:
+            connection.sendall(b'CLUSTER MYID\r\n')
+            member = connection.recv(99) or last
+    except OSError:
+        member = last
+    if last and member != last:
+        print(time.time())
+    last = member
+    time.sleep(0.01)
+";
+
+#[test]
+fn an_address_follows_its_selector_to_another_member() {
+    claim("an_address_follows_its_selector_to_another_member", |bed| async move {
+        bed.needs_nodes_at_hand()?;
+        bed.with_no_clusters_but(&[]).await?;
+        let cache = Cache::new(&bed.kubernetes, "swap");
+        cache.apply(&json!({ "shards": 1, "copies": 2, "memory": { "max": "64Mi" } })).await?;
+        cache.settled(SETTLES).await?;
+        let (primary, replica) = cache.primary_and_replica(0).await?;
+        let services = Api::<Service>::namespaced(bed.kubernetes.client.clone(), NAMESPACE);
+        let lead_to = async |member| {
+            let manifest = json!({
+                "apiVersion": "v1", "kind": "Service", "metadata": { "name": SERVICE },
+                "spec": {
+                    "ports": [{ "port": 6379, "protocol": "TCP" }], "publishNotReadyAddresses": true,
+                    "selector": { "statefulset.kubernetes.io/pod-name": cache.pod_name(member) },
+                },
+            });
+            services.patch(SERVICE, &PatchParams::apply("e2e").force(), &Patch::Apply(manifest)).await
+        };
+        let host = lead_to(primary).await?.spec.and_then(|spec| spec.cluster_ip).context("it has no address")?;
+        let seconds = (STARTS + APART * (SWAPS + 1)).as_secs().to_string();
+        let client = ["beside", CONTROL_PLANE, "python3", "-c", CLIENT, &host, &seconds];
+        let swap = async {
+            tokio::time::sleep(STARTS).await;
+            let mut asked_s = Vec::new();
+            for (_, member) in (0..SWAPS).zip([replica, primary].into_iter().cycle()) {
+                asked_s.push(UNIX_EPOCH.elapsed()?.as_secs_f64());
+                lead_to(member).await?;
+                tokio::time::sleep(APART).await;
+            }
+            Ok::<_, anyhow::Error>(asked_s)
+        };
+        let (printed, asked_s) = tokio::try_join!(node_tool(&bed.settings.root, &client), swap)?;
+        let followed_s = printed.lines().map(str::parse).collect::<Result<Vec<f64>, _>>()?;
+        let delay_ms = |asked_s: &f64| Some((followed_s.iter().find(|at_s| *at_s > asked_s)? - asked_s) * 1_000.0);
+        let delays_ms = Spread::of(asked_s.iter().filter_map(delay_ms)).context("the address never followed")?;
+        note(&bed.settings, "addresses", "from a changed selector to the first connection that follows it", delays_ms)?;
+        kubectl(&["-n", NAMESPACE, "delete", "service", SERVICE]).await?;
+        cache.delete().await
+    });
+}
