@@ -195,6 +195,23 @@ fn handovers_do_not_prolong_a_wait_for_data() {
 }
 
 #[test]
+fn a_wait_whose_time_ends_during_a_handover_leaves_later_waits_their_time() {
+    let mut pair = pair();
+    let mut client = client_of(&pair);
+    client.send("BLPOP {b}list 0.5");
+    std::thread::sleep(Duration::from_millis(100));
+    pair.begin_handover();
+    std::thread::sleep(Duration::from_millis(700));
+    pair.end_handover();
+    assert_eq!(client.reply(), "nil");
+    hand_back(&mut pair);
+    assert_eq!(client.ask("CLUSTER KEYSLOT b"), "3300");
+    client.send("BLPOP {b}list 0").expect_silence();
+    assert_eq!(pair.first.connect().ask("RPUSH {b}list x"), "1");
+    assert_eq!(client.reply(), "[{b}list x]");
+}
+
+#[test]
 fn who_accepts_reads_from_a_copy_gets_them_there() {
     let mut pair = pair();
     let mut client = client_of(&pair);

@@ -466,10 +466,9 @@ impl Connection {
     /// Executes the request at the front of the input, of `len` bytes. Returns whether the next request may follow.
     fn execute_one(&mut self, len: usize, moment: Moment) -> bool {
         let Self { thread, session, input, replies, waits_until, .. } = self;
-        if let Some((offset, until)) = *waits_until {
-            // The request has waited before, and was parked since: it may wait only until its first deadline.
-            session.may_wait = offset != input.offset() || until.is_none_or(|until| moment.now < until);
-        }
+        // A request that has waited before may wait only until its first deadline. Any other has its whole time, wherever the last one ended.
+        session.may_wait = waits_until
+            .is_none_or(|(offset, until)| offset != input.offset() || until.is_none_or(|until| moment.now < until));
         let mark = replies.mark();
         let (mode, db) = (session.reply_mode, session.db);
         let located = input.located();
