@@ -8,7 +8,7 @@
 mod common;
 
 use common::{NOW, engine, execute, words};
-use ringmaster_engine::{Ctx, Protocol, ReplyBuf, UnixMs, lookup};
+use ringmaster_engine::{Ctx, Engine, EngineConfig, Protocol, ReplyBuf, UnixMs, lookup};
 
 fn converse(name: &str, script: &str) {
     let (engine, mut now, mut failures) = (engine(), NOW, Vec::new());
@@ -70,4 +70,31 @@ fn a_client_that_wants_to_leave_no_trace_leaves_none_but_by_touch() {
         engine.execute(lookup(args[0]).unwrap(), args, &ctx, &mut ReplyBuf::default());
         assert_eq!(common::run_at(&engine, "OBJECT IDLETIME k", later), idle_s, "after {}", args[0].escape_ascii());
     }
+}
+
+#[test]
+fn keys_that_expire_are_counted_for_each_database() {
+    let engine = Engine::new(EngineConfig { cluster_mode: false, ..EngineConfig::default() });
+    for (db, line, expected) in [
+        (0, "SET a 1 PX 1000", [1, 0, 0]),
+        (3, "SET a 1 PX 3000", [1, 1, 0]),
+        (3, "SET b 1", [1, 1, 0]),
+        (3, "PEXPIRE b 5000", [1, 2, 0]),
+        (3, "SET b 2 PX 7000", [1, 2, 0]),
+        (3, "RENAME b c", [1, 2, 0]),
+        (3, "MOVE c 5", [1, 1, 1]),
+        (3, "COPY a d", [1, 2, 1]),
+        (3, "PERSIST d", [1, 1, 1]),
+        (3, "SET a 2", [1, 0, 1]),
+        (0, "SWAPDB 0 3", [0, 1, 1]),
+        (5, "DEL c", [0, 1, 0]),
+        (3, "FLUSHDB", [0, 0, 0]),
+        (5, "SET a 1 PX 1000", [0, 0, 1]),
+        (5, "SET b 1 PX 3000", [0, 0, 2]),
+    ] {
+        common::run_in(&engine, db, line, NOW);
+        assert_eq!([0, 3, 5].map(|db| engine.volatile_in(db)), expected, "{line}");
+    }
+    assert_eq!([0, 5].map(|db| engine.mean_ttl_ms(db, NOW)), [0, 2_000]);
+    assert_eq!(engine.mean_ttl_ms(5, UnixMs(NOW.0 + 2_000)), 1_000, "without the key that has expired");
 }

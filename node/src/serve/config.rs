@@ -47,8 +47,15 @@ struct Live {
 
 const MAX: i64 = i64::MAX;
 const PERCENTILES: &str = "latency-tracking-info-percentiles";
+const TRACKING: &str = "latency-tracking";
 
-const LIVE: [Live; 11] = [
+const LIVE: [Live; 13] = [
+    Live {
+        name: "acllog-max-len",
+        form: Form::Integer(0, MAX),
+        show: |shared| shared.acl.log_len_max().to_string(),
+        set: |shared, len| shared.acl.set_log_len_max(number(len)),
+    },
     Live {
         name: "busy-reply-threshold",
         form: Form::Integer(0, MAX),
@@ -96,6 +103,12 @@ const LIVE: [Live; 11] = [
         form: Form::Integer(0, MAX),
         show: |shared| shared.command_logs.latency_threshold_ms().to_string(),
         set: |shared, ms| shared.command_logs.set_latency_threshold_ms(number(ms)),
+    },
+    Live {
+        name: TRACKING,
+        form: Form::YesNo,
+        show: |shared| if tracks_latency(shared) { "yes" } else { "no" }.to_owned(),
+        set: |shared, tracks| shared.kept.put(TRACKING, tracks),
     },
     Live {
         name: PERCENTILES,
@@ -165,6 +178,11 @@ pub(super) fn all(shared: &Shared, config: &ServeConfig) -> BTreeMap<&'static st
         }
     }
     all
+}
+
+/// Whether INFO shows each command's times. They are taken anyway, for the metrics.
+pub(super) fn tracks_latency(shared: &Shared) -> bool {
+    shared.kept.get(TRACKING).is_none_or(|tracks| tracks == "yes")
 }
 
 /// The percentiles that INFO shows of each command's times.

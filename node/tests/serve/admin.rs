@@ -198,6 +198,7 @@ fn settings_are_taken_where_they_change_nothing_and_refused_with_a_reason_where_
     for (refused, why) in [
         ("hz 20 appendonly yes", "is set by 'storage'"),
         ("maxmemory 100mb", "it is memory.max of the CacheCluster"),
+        ("cluster-slot-stats-enabled yes", "no figures for single slots"),
         ("hz fast", "couldn't be parsed into an integer"),
         ("activedefrag 1", "argument must be 'yes' or 'no'"),
         ("hz 1 hz 2", "duplicate parameter"),
@@ -207,6 +208,21 @@ fn settings_are_taken_where_they_change_nothing_and_refused_with_a_reason_where_
         assert!(reply.starts_with("-ERR CONFIG SET failed") && reply.contains(why), "{refused}: {reply}");
     }
     assert_eq!(client.ask("CONFIG GET hz"), "[hz 50]", "all or nothing");
+}
+
+#[test]
+fn settings_shorten_the_log_of_refusals_and_hide_the_times_of_commands() {
+    let node = Node::primary();
+    let mut client = node.connect();
+    assert_eq!(client.ask("CONFIG SET acllog-max-len 1 latency-tracking no"), "OK");
+    for user in ["earlier", "later"] {
+        assert!(client.ask(&format!("AUTH {user} secret")).starts_with("-WRONGPASS"));
+    }
+    let log = client.ask("ACL LOG");
+    assert!(log.contains("later") && !log.contains("earlier"), "{log}");
+    assert!(!client.ask("INFO latencystats").contains("p50"));
+    assert_eq!(client.ask("CONFIG SET latency-tracking yes"), "OK");
+    assert!(client.ask("INFO latencystats").contains("p50"));
 }
 
 /// Status pages and exporters read these without asking whether they are there.

@@ -69,12 +69,12 @@ fn requests(spec: &CommandSpec, name: &[&str]) -> Vec<String> {
 }
 
 /// All that a bucket may do beside commands on keys that the request names.
-const PERMITTED_WITHOUT_KEYS: &str = "asking auth client|forwarded client|getname client|id client|info client|no-touch client|reply \
+const PERMITTED_WITHOUT_KEYS: &str = "asking auth client|capa client|forwarded client|getname client|id client|info client|no-touch client|reply \
     client|setinfo client|setname cluster|info cluster|keyslot cluster|myid cluster|myshardid cluster|nodes cluster|replicas cluster|shards \
-    cluster|slaves cluster|slots clusterscan command|count command|docs command|getkeys command|help command|info command|list dbsize discard echo \
+    cluster|slaves cluster|slots clusterscan command|count command|docs command|getkeys command|getkeysandflags command|help command|info command|list dbsize discard echo \
     exec flushdb flushtag hello info keys multi ping psubscribe publish punsubscribe quit randomkey readonly readwrite reset scan select \
     spublish ssubscribe subscribe sunsubscribe time unsubscribe unwatch wait watch";
-const REFUSED_WITH_KEYS: &str = "memory|doctor memory|help memory|purge memory|stats move";
+const REFUSED_WITH_KEYS: &str = "memory|doctor memory|help memory|malloc-stats memory|purge memory|stats move";
 
 #[test]
 fn of_the_whole_table_a_bucket_may_use_its_own_keys_and_a_short_list() {

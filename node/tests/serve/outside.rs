@@ -87,6 +87,7 @@ fn requests_about_keys_of_several_shards_are_divided() {
         assert_eq!(client.ask(&format!("EVALSHA {id} 1 {key}")), "1");
     }
     assert_eq!(client.ask(&format!("SCRIPT EXISTS {id} {}", "0".repeat(40))), "[1 0]");
+    assert_eq!(client.ask(&format!("SCRIPT SHOW {id}")), "return redis.call('INCR', KEYS[1])");
 }
 
 #[test]

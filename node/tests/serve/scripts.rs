@@ -405,3 +405,29 @@ fn what_transactions_refuse_scripts_are_refused_too() {
     let reply = client.send_args(&[b"EVAL", b"return redis.pcall('PING', 'a', 'b')", b"0"]).reply();
     assert_eq!(reply, "-ERR wrong number of arguments for 'ping' command");
 }
+
+#[test]
+fn a_script_may_ask_about_its_member_where_that_needs_no_lane() {
+    let node = Node::primary();
+    let mut client = node.connect();
+    for request in ["CLUSTER KEYSLOT b", "CLUSTER MYID", "SLOWLOG GET 0", "COMMANDLOG LEN large-reply", "LASTSAVE"] {
+        let body = format!("return redis.call('{}')", request.replace(' ', "', '"));
+        let expected = client.ask(request);
+        assert!(!expected.starts_with('-'), "{request}: {expected}");
+        assert_eq!(eval(&mut client, &body, &["1", "b"]), expected, "{request}");
+    }
+    for call in ["'CLUSTER', 'COUNTKEYSINSLOT', 3300", "'CLUSTER', 'GETKEYSINSLOT', 3300, 1", "'WAIT', 0, 0"] {
+        let reply = eval(&mut client, &format!("return redis.pcall({call})"), &["1", "b"]);
+        assert_eq!(reply, "-ERR This Valkey command is not allowed from script", "{call}");
+    }
+}
+
+#[test]
+fn a_script_is_shown_by_its_id() {
+    let node = Node::primary();
+    let mut client = node.connect();
+    let id = client.send_args(&[b"SCRIPT", b"LOAD", b"return 1"]).reply();
+    assert_eq!(client.ask(&format!("SCRIPT SHOW {id}")), "return 1");
+    assert_eq!(client.ask("SCRIPT FLUSH"), "OK");
+    assert_eq!(client.ask(&format!("SCRIPT SHOW {id}")), "-NOSCRIPT No matching script.");
+}

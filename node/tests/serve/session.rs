@@ -52,6 +52,7 @@ fn connections_can_be_named_listed_and_killed() {
     assert_eq!(one.ask("CLIENT SETNAME worker"), "OK");
     assert_eq!(one.ask("CLIENT SETINFO LIB-NAME redis-py"), "OK");
     assert_eq!(one.ask("CLIENT SETINFO LIB-VER 8.1"), "OK");
+    assert_eq!(one.ask("CLIENT CAPA redirect"), "OK");
     assert!(
         one.send_args(&[b"CLIENT", b"SETNAME", b"a b"]).reply().starts_with("-ERR Client names cannot contain spaces")
     );
@@ -89,6 +90,8 @@ fn commands_are_described() {
     assert!(count > 100, "{count}");
     assert!(client.ask("COMMAND INFO get").starts_with("[[get 2 [readonly fast] 1 1 1 "));
     assert_eq!(client.ask("COMMAND GETKEYS MSET a 1 b 2"), "[a b]");
+    assert_eq!(client.ask("COMMAND GETKEYSANDFLAGS LMOVE a b LEFT LEFT"), "[[a [RW access delete]] [b [RW insert]]]");
+    assert_eq!(client.ask("COMMAND GETKEYSANDFLAGS SPUBLISH a b"), "-ERR The command has no key arguments");
     assert_eq!(client.ask("COMMAND LIST FILTERBY PATTERN hget*"), "[hget hgetall hgetdel hgetex]");
     assert!(client.ask("COMMAND DOCS get").contains("summary"));
     client.send("COMMAND");
@@ -153,6 +156,38 @@ fn the_copies_are_shown_and_waited_for() {
     assert_eq!(client.ask("WAIT 1 -1"), "-ERR timeout is negative");
     assert!(client.ask("INFO replication").contains("slave0:ip=127.0.0.1,port=7002,state=online,offset=1,lag=0"));
     assert_eq!(client.ask("ROLE"), "[master 1 [[127.0.0.1 7002 1]]]");
+}
+
+#[test]
+fn a_copy_that_is_not_in_sync_is_neither_named_nor_counted() {
+    let node = Node::primary();
+    node.shared.report_replication(|| Replication {
+        copies: vec![ReplicaStatus {
+            copy: OTHER,
+            acknowledged: Position::default(),
+            lag_records: 0,
+            in_sync: false,
+            follows: true,
+        }],
+        ..Replication::default()
+    });
+    let mut client = node.connect();
+    let info = client.ask("INFO replication");
+    assert!(info.contains("connected_slaves:0") && !info.contains("slave0:"), "{info}");
+    assert_eq!(client.ask("ROLE"), "[master 0 []]");
+}
+
+#[test]
+fn info_counts_the_keys_that_expire_in_each_database() {
+    let node = Node::with(|config| config.cluster_mode = false);
+    let mut client = node.connect();
+    for request in ["SET a 1", "SELECT 3", "SET a 1 EX 100000", "SET b 1"] {
+        assert_eq!(client.ask(request), "OK");
+    }
+    let info = client.ask("INFO keyspace");
+    assert!(info.contains("db0:keys=1,expires=0,avg_ttl=0"), "{info}");
+    let mean_ms = info.lines().find_map(|line| line.strip_prefix("db3:keys=2,expires=1,avg_ttl="));
+    assert!(mean_ms.is_some_and(|ms| ms.parse::<u64>().unwrap() > 0), "{info}");
 }
 
 #[test]

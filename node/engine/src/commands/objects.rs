@@ -60,6 +60,8 @@ pub(crate) fn memory(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) ->
         [] if is(subcommand, "DOCTOR") => {
             reply.verbatim("txt", b"Sam, I can't find any memory issue in your instance.")
         }
+        // Valkey says the same unless it is built with jemalloc.
+        [] if is(subcommand, "MALLOC-STATS") => reply.bulk(b"Stats not supported for the current allocator"),
         // The allocator gives back of itself what is free.
         [] if is(subcommand, "PURGE") => reply.ok(),
         [] if is(subcommand, "STATS") => return stats(txn, reply),
@@ -105,9 +107,11 @@ fn stats(txn: &mut Txn<'_>, reply: &mut ReplyBuf) -> CommandResult {
     Ok(())
 }
 
-const MEMORY_HELP: [&str; 8] = [
+const MEMORY_HELP: [&str; 10] = [
     "DOCTOR",
     "    Return memory problems reports.",
+    "MALLOC-STATS",
+    "    Say that the allocator has no report of its own.",
     "PURGE",
     "    Attempt to purge dirty pages for reclamation by the allocator.",
     "STATS",

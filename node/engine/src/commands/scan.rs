@@ -139,12 +139,15 @@ pub(crate) fn zscan(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) -> 
     let (key, seed) = (txn.key(key), txn.engine.seed);
     let mut bytes = Vec::new();
     let Some(set) = txn.sorted_set(&key)? else { return reply_elements(None, &[], reply) };
-    let options = ScanOptions::parse(options, ScanOf::Members)?;
+    let options = ScanOptions::parse(options, ScanOf::ScoredMembers)?;
     let next = set.scan(seed, from, options.count, |member, score| {
         if options.matches(member) {
-            let mut text = Vec::new();
-            write_double(score, &mut text);
-            bytes.extend([member.to_vec(), text]);
+            bytes.push(member.to_vec());
+            if !options.no_values {
+                let mut text = Vec::new();
+                write_double(score, &mut text);
+                bytes.push(text);
+            }
         }
     });
     reply_elements(next, &bytes, reply)
@@ -155,12 +158,14 @@ pub(super) enum ScanOf {
     Keys,
     Fields,
     Members,
+    ScoredMembers,
 }
 
 pub(super) struct ScanOptions<'a> {
     pattern: Option<&'a [u8]>,
     count: usize,
     kind: Option<Kind>,
+    /// NOVALUES or NOSCORES.
     no_values: bool,
 }
 
@@ -188,6 +193,16 @@ impl<'a> ScanOptions<'a> {
                 [word, behind @ ..] if is(word, "NOVALUES") && of == ScanOf::Fields => {
                     options.no_values = true;
                     behind
+                }
+                [word, behind @ ..] if is(word, "NOSCORES") && of == ScanOf::ScoredMembers => {
+                    options.no_values = true;
+                    behind
+                }
+                [word, ..] if is(word, "NOVALUES") => {
+                    return Err(CommandError::Other("ERR NOVALUES option can only be used in HSCAN"));
+                }
+                [word, ..] if is(word, "NOSCORES") => {
+                    return Err(CommandError::Other("ERR NOSCORES option can only be used in ZSCAN"));
                 }
                 _ => return Err(CommandError::Syntax),
             }

@@ -11,7 +11,7 @@ pub(crate) fn echo(_: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) -> Com
     Ok(())
 }
 
-/// No member writes data to files, and none will: to wait for that would be in vain.
+/// Counts no disk, so it promises nothing that does not hold. Whether writes wait for disks is decided for all clients, by `storage.sync`.
 pub(crate) fn waitaof(_: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) -> CommandResult {
     let [_, local, copies, timeout] = args else { return Err(CommandError::Syntax) };
     let local = int(local)?;

@@ -82,7 +82,11 @@ fn see_consumer(
         return Ok(());
     }
     let active_ms = if is_active { Some(now) } else { known.and_then(|consumer| consumer.active_ms) };
-    change(txn, key, StreamChange::Consumer { group, consumer, seen_ms: now, active_ms });
+    let seen = StreamChange::Consumer { group, consumer, seen_ms: now, active_ms };
+    match known {
+        Some(_) => change(txn, key, seen),
+        None => txn.change_as("xgroup-createconsumer", |txn| change(txn, key, seen)),
+    }
     Ok(())
 }
 
@@ -132,7 +136,6 @@ pub(crate) fn xgroup(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) ->
         }
         () if is(subcommand, "CREATECONSUMER") => {
             if known.is_none() {
-                txn.name_command("xgroup-createconsumer");
                 see_consumer(txn, &key, name, consumer, false)?;
             }
             reply.integer(i64::from(known.is_none()));

@@ -7,6 +7,10 @@ use ringmaster_ring::Slot;
 use super::{Engine, LaneBusy};
 use crate::keyspace::{Entry, HashTable, LANE_COUNT, Lane, lane_of};
 use crate::slots::LaneSlots;
+use crate::time::UnixMs;
+
+/// From so many entries of each lane the mean time to live is estimated.
+const SAMPLES_PER_LANE: usize = 4;
 
 impl Engine {
     /// How many keys a database has in the slots that the shard owns. Keys that have expired but were not deleted yet count, too (as in
@@ -33,6 +37,22 @@ impl Engine {
     /// How many keys with an expiry are in the slots that the shard owns.
     pub fn volatile_key_count(&self) -> u64 {
         self.sum_over_lanes(Lane::volatile)
+    }
+
+    /// How many keys of a database have an expiry in the slots that the shard owns.
+    pub fn volatile_in(&self, db: u8) -> u64 {
+        self.sum_over_lanes(|lane, own| lane.volatile_of_db(db, own))
+    }
+
+    /// An estimate of how long these keys have to live on average. 0 if the sample has none of them.
+    pub fn mean_ttl_ms(&self, db: u8, now: UnixMs) -> u64 {
+        let (mut sum_ms, mut count) = (0u128, 0);
+        for lane in (0..LANE_COUNT).filter_map(|number| self.hold_unless_busy(number).ok()) {
+            for at in lane.some_expiries(db, self.slots.own_in(lane.number), SAMPLES_PER_LANE).filter(|at| *at > now) {
+                (sum_ms, count) = (sum_ms + u128::from(at.0 - now.0), count + 1);
+            }
+        }
+        sum_ms.checked_div(count).and_then(|mean_ms| u64::try_from(mean_ms).ok()).unwrap_or(0)
     }
 
     /// How many keys a slot has outside of buckets; none if another shard owns it.

@@ -363,6 +363,14 @@ impl<'e> Txn<'e> {
         self.command = name;
     }
 
+    /// Makes changes of which observers hear under another name than the command's, whatever they have heard of it so far.
+    pub(crate) fn change_as(&mut self, name: &'static str, change: impl FnOnce(&mut Self)) {
+        let command = std::mem::replace(&mut self.command, name);
+        self.told = None;
+        change(self);
+        self.command = command;
+    }
+
     /// Removes every key of one database, or of all, in the slots that the shard owns. Every lane must be held. What the member holds of
     /// other slots is on its way here, or is emptied as a whole.
     pub(crate) fn flush(&mut self, db: Option<u8>) {

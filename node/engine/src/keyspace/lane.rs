@@ -14,7 +14,7 @@ use super::hash::{Rng, Seed};
 use super::prefetch::prefetch;
 use super::queues::Queues;
 use super::table::HashTable;
-use super::tables::place_of;
+use super::tables::{KeyCounts, place_of};
 use super::tags::FlushedTags;
 use super::tokens::Tokens;
 use super::usage::{Noted, Usage};
@@ -56,7 +56,7 @@ pub(crate) struct Lane {
     len: usize,
     pub(super) volatile: usize,
     /// How many keys each slot has of a database from 1 to 15, by the database and the slot's place here. Nearly always there are none.
-    pub(super) in_others: BTreeMap<(u8, usize), usize>,
+    pub(super) in_others: BTreeMap<(u8, usize), KeyCounts>,
     pub(super) watches: Watches,
 }
 
@@ -492,7 +492,9 @@ impl Lane {
                 });
                 self.len += 1;
                 if key.db != 0 && !is_bucket(key.db) {
-                    *self.in_others.entry((key.db, place)).or_default() += 1;
+                    let counts = self.in_others.entry((key.db, place)).or_default();
+                    counts.keys += 1;
+                    counts.volatile += usize::from(entry.expires_at().is_some());
                 }
                 let after = (0, false, entry.expires_at(), entry.bytes());
                 table.entries.insert(self.seed, key.hash, entry);
@@ -507,6 +509,12 @@ impl Lane {
         if expires_at.is_some() != was_volatile {
             self.volatile = self.volatile + usize::from(expires_at.is_some()) - usize::from(was_volatile);
             table.entries.tally = table.entries.tally + u32::from(expires_at.is_some()) - u32::from(was_volatile);
+            if key.db != 0
+                && before_bytes > 0
+                && let Some(counts) = self.in_others.get_mut(&(key.db, place))
+            {
+                counts.volatile = counts.volatile + usize::from(expires_at.is_some()) - usize::from(was_volatile);
+            }
         }
         if let Some(at) = expires_at {
             table.next_expiry = table.next_expiry.min(at);
@@ -607,10 +615,11 @@ impl Lane {
                 self.take_bucket(key.db, LaneSlots::NONE.with(place));
             }
         } else if key.db != 0
-            && let Some(count) = self.in_others.get_mut(&(key.db, place))
+            && let Some(counts) = self.in_others.get_mut(&(key.db, place))
         {
-            *count -= 1;
-            if *count == 0 {
+            counts.keys -= 1;
+            counts.volatile -= usize::from(is_volatile);
+            if counts.keys == 0 {
                 self.in_others.remove(&(key.db, place));
             }
         }

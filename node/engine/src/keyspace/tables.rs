@@ -14,6 +14,13 @@ pub(super) fn place_of(slot: Slot) -> usize {
     usize::from(slot.number()) % SLOTS_PER_LANE
 }
 
+/// How many keys there are, and how many of them have an expiry.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct KeyCounts {
+    pub(super) keys: usize,
+    pub(super) volatile: usize,
+}
+
 impl Lane {
     /// The table in which a database has the keys of a slot.
     #[inline]
@@ -63,15 +70,37 @@ impl Lane {
 
     /// How many keys of one database some of the slots have.
     pub(crate) fn len_of_db(&self, db: u8, among: LaneSlots) -> usize {
-        let sum = |from, to| {
-            let counts = self.in_others.range((from, 0)..=(to, SLOTS_PER_LANE));
-            counts.filter(|((_, place), _)| among.has(*place)).map(|(_, count)| count).sum::<usize>()
-        };
+        let sum = |from, to| self.counts_of_others(from, to, among).map(|counts| counts.keys).sum::<usize>();
         match db {
             0 => self.len_with(0, among) - sum(1, u8::MAX),
             _ if is_bucket(db) => self.len_with(db, among),
             _ => sum(db, db),
         }
+    }
+
+    /// How many of these keys have an expiry.
+    pub(crate) fn volatile_of_db(&self, db: u8, among: LaneSlots) -> usize {
+        let sum = |from, to| self.counts_of_others(from, to, among).map(|counts| counts.volatile).sum::<usize>();
+        let in_tables = || self.tables_with(db, among).map(|table| table.entries.tally as usize).sum::<usize>();
+        match db {
+            0 if self.buckets.of_db.is_empty() => self.volatile(among) - sum(1, u8::MAX),
+            0 => in_tables() - sum(1, u8::MAX),
+            _ if is_bucket(db) => in_tables(),
+            _ => sum(db, db),
+        }
+    }
+
+    /// The expiries of a database among the first `count` entries of its tables. They are in hash order, so these are as good as any.
+    pub(crate) fn some_expiries(&self, db: u8, among: LaneSlots, count: usize) -> impl Iterator<Item = UnixMs> {
+        let tables = self.tables_with(db, among).filter(|table| table.entries.tally > 0);
+        let entries = tables.flat_map(|table| table.entries.iter()).take(count);
+        entries.filter(move |entry| entry.db() == db).filter_map(Entry::expires_at)
+    }
+
+    /// The counts of some of the slots in the databases `from` to `to`, which share their tables with database 0.
+    fn counts_of_others(&self, from: u8, to: u8, among: LaneSlots) -> impl Iterator<Item = &KeyCounts> {
+        let counts = self.in_others.range((from, 0)..=(to, SLOTS_PER_LANE));
+        counts.filter(move |((_, place), _)| among.has(*place)).map(|(_, counts)| counts)
     }
 
     /// How many keys the tables of a database have in some of the slots.

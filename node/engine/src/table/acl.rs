@@ -175,7 +175,7 @@ const KEY_USES: &[(KeyUse, KeyUse, &[&str])] = &[
 ];
 
 /// The subcommands of MEMORY that are about the process.
-const MEMORY_WITHOUT_KEY: [&str; 3] = ["doctor", "purge", "stats"];
+const MEMORY_WITHOUT_KEY: [&str; 4] = ["doctor", "malloc-stats", "purge", "stats"];
 
 /// The channels that a request names.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -4,6 +4,7 @@
 //! their function; those that act on a connection, the ring or the process carry a [`SessionCommand`], which the node's shell executes.
 
 mod acl;
+mod key_flags;
 mod reply;
 mod rows;
 mod subcommands;
@@ -16,8 +17,8 @@ use crate::commands::DataCommand;
 
 pub use acl::{ACL_CATEGORIES, Channels, KeyUse, commands_of_category, is_command_of_valkey};
 pub use reply::{
-    write_command, write_command_count, write_command_docs, write_command_getkeys, write_command_info,
-    write_command_list,
+    write_command, write_command_count, write_command_docs, write_command_getkeys, write_command_getkeysandflags,
+    write_command_info, write_command_list,
 };
 pub use subcommands::SubcommandError;
 

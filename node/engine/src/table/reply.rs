@@ -1,5 +1,6 @@
 //! The replies of `COMMAND` and its subcommands, written from the table.
 
+use super::key_flags::key_flags;
 use super::{Arity, CommandSpec, Flags, Keys, KeysError, commands, lookup};
 use crate::resp::ReplyBuf;
 
@@ -58,27 +59,54 @@ pub fn write_command_docs(names: &[&[u8]], reply: &mut ReplyBuf) {
 
 /// `COMMAND GETKEYS name arg…`, given what follows `GETKEYS`.
 pub fn write_command_getkeys(request: &[&[u8]], reply: &mut ReplyBuf) {
-    let Some(spec) = request.first().and_then(|name| lookup(name)) else {
-        return reply.error("ERR Invalid command specified");
+    match find_keys(request) {
+        Ok((_, keys)) => {
+            reply.array(keys.len());
+            keys.iter().for_each(|key| reply.bulk(key));
+        }
+        Err(error) => reply.error(&error),
+    }
+}
+
+/// `COMMAND GETKEYSANDFLAGS name arg…`, given what follows `GETKEYSANDFLAGS`.
+pub fn write_command_getkeysandflags(request: &[&[u8]], reply: &mut ReplyBuf) {
+    let (spec, keys) = match find_keys(request) {
+        Ok(found) => found,
+        Err(error) => return reply.error(&error),
     };
-    if spec.keys == Keys::None {
+    let uses: Vec<_> = spec.key_uses(request).collect();
+    if uses.len() < keys.len() {
+        // A channel or a cursor decides the slot, and is no key.
         return reply.error(&KeysError::NoKeys.to_string());
     }
+    reply.array(uses.len());
+    for (key, used) in uses {
+        reply.array(2);
+        reply.bulk(key);
+        let flags = key_flags(spec, request, used);
+        reply.set(flags.len());
+        flags.iter().for_each(|flag| reply.simple(flag));
+    }
+}
+
+/// The command of a request and its keys, or the error that says why they cannot be found.
+fn find_keys<'a>(request: &[&'a [u8]]) -> Result<(&'static CommandSpec, Vec<&'a [u8]>), String> {
+    let spec = request.first().and_then(|name| lookup(name)).ok_or("ERR Invalid command specified")?;
+    if spec.keys == Keys::None {
+        return Err(KeysError::NoKeys.to_string());
+    }
     if !spec.accepts(request.len()) {
-        return reply.error("ERR Invalid number of arguments specified for command");
+        return Err("ERR Invalid number of arguments specified for command".to_owned());
     }
     let runs_a_script = spec.flags.has(Flags::SCRIPT);
     match spec.keys_of(request).map(Iterator::collect::<Vec<_>>) {
         // It may have none, and says itself what is wrong with their number.
-        Err(_) if runs_a_script => reply.array(0),
-        Err(error) => reply.error(&error.to_string()),
+        Err(_) if runs_a_script => Ok((spec, Vec::new())),
+        Err(error) => Err(error.to_string()),
         Ok(keys) if keys.is_empty() && !runs_a_script && matches!(spec.keys, Keys::Counted { .. }) => {
-            reply.error(&KeysError::Arguments.to_string());
+            Err(KeysError::Arguments.to_string())
         }
-        Ok(keys) => {
-            reply.array(keys.len());
-            keys.iter().for_each(|key| reply.bulk(key));
-        }
+        Ok(keys) => Ok((spec, keys)),
     }
 }
 

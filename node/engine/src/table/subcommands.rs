@@ -37,6 +37,7 @@ pub(super) const CONTAINERS: &[(&str, Subcommands)] = &[
         "client",
         &[
             exactly("caching", 3),
+            at_least("capa", 3),
             // Between members: see `serve/forward` of the node.
             at_least("forwarded", 2),
             exactly("getname", 2),
@@ -97,6 +98,7 @@ pub(super) const CONTAINERS: &[(&str, Subcommands)] = &[
             exactly("count", 2),
             at_least("docs", 2),
             at_least("getkeys", 3),
+            at_least("getkeysandflags", 3),
             exactly("help", 2),
             at_least("info", 2),
             at_least("list", 2),
@@ -135,7 +137,14 @@ pub(super) const CONTAINERS: &[(&str, Subcommands)] = &[
     ),
     (
         "memory",
-        &[exactly("doctor", 2), exactly("help", 2), exactly("purge", 2), exactly("stats", 2), at_least("usage", 3)],
+        &[
+            exactly("doctor", 2),
+            exactly("help", 2),
+            exactly("malloc-stats", 2),
+            exactly("purge", 2),
+            exactly("stats", 2),
+            at_least("usage", 3),
+        ],
     ),
     (
         "module",
@@ -164,7 +173,14 @@ pub(super) const CONTAINERS: &[(&str, Subcommands)] = &[
     ),
     (
         "script",
-        &[at_least("exists", 3), at_least("flush", 2), exactly("help", 2), exactly("kill", 2), exactly("load", 3)],
+        &[
+            at_least("exists", 3),
+            at_least("flush", 2),
+            exactly("help", 2),
+            exactly("kill", 2),
+            exactly("load", 3),
+            exactly("show", 3),
+        ],
     ),
     ("slowlog", &[at_least("get", 2), exactly("help", 2), exactly("len", 2), exactly("reset", 2)]),
     (

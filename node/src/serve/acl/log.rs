@@ -2,7 +2,9 @@
 
 use std::collections::VecDeque;
 
-const ENTRIES_MAX: usize = 128;
+const LEN_MAX_DEFAULT: usize = 128;
+/// Only so many of the newest entries are compared with a new one, so that a long log makes no refusal slow.
+const COMPARED_MAX: usize = 128;
 /// What is refused again within so long is counted, not listed again.
 const SAME_WITHIN_MS: u64 = 60_000;
 
@@ -39,10 +41,17 @@ pub(in crate::serve) struct Entry {
     pub(in crate::serve) updated_ms: u64,
 }
 
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(super) struct Log {
     entries: VecDeque<Entry>,
     next_id: u64,
+    len_max: usize,
+}
+
+impl Default for Log {
+    fn default() -> Self {
+        Self { entries: VecDeque::new(), next_id: 0, len_max: LEN_MAX_DEFAULT }
+    }
 }
 
 impl Log {
@@ -55,7 +64,9 @@ impl Log {
                 && other.user == entry.user
                 && entry.updated_ms.saturating_sub(other.updated_ms) <= SAME_WITHIN_MS
         };
-        if let Some(same) = self.entries.iter().position(is_same).and_then(|at| self.entries.remove(at)) {
+        if let Some(same) =
+            self.entries.iter().take(COMPARED_MAX).position(is_same).and_then(|at| self.entries.remove(at))
+        {
             entry.count = same.count;
             (entry.id, entry.created_ms) = (same.id, same.created_ms);
         } else {
@@ -64,7 +75,16 @@ impl Log {
         }
         entry.count = entry.count.saturating_add(1);
         self.entries.push_front(entry);
-        self.entries.truncate(ENTRIES_MAX);
+        self.entries.truncate(self.len_max);
+    }
+
+    pub(super) fn len_max(&self) -> usize {
+        self.len_max
+    }
+
+    /// A log that is longer gets shorter with its next entry, as in Valkey.
+    pub(super) fn set_len_max(&mut self, len_max: usize) {
+        self.len_max = len_max;
     }
 
     /// The newest first.

@@ -203,6 +203,14 @@ impl Acl {
         self.log.lock().newest(count)
     }
 
+    pub(super) fn log_len_max(&self) -> usize {
+        self.log.lock().len_max()
+    }
+
+    pub(super) fn set_log_len_max(&self, len_max: usize) {
+        self.log.lock().set_len_max(len_max);
+    }
+
     pub(super) fn reset_log(&self) {
         self.log.lock().reset();
     }

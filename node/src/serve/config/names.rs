@@ -7,10 +7,9 @@ use super::Form::{self, Bytes, Integer, OneOf, Text, YesNo};
 
 const MAX: i64 = i64::MAX;
 
-/// Settings of how Valkey works inside: how it stores, expires, evicts, saves, copies and logs. No reply depends on them here, so every valid
-/// value is taken and shown.
+/// Settings of how Valkey works inside: how it stores, expires, evicts, saves, copies, finds failures and logs. They tune what members do in
+/// their own way, and no application is wrong without them, so every valid value is taken and shown.
 pub(super) const WITHOUT_EFFECT: &[(&str, &str, Form)] = &[
-    ("acllog-max-len", "128", Integer(0, MAX)),
     ("active-defrag-cycle-max", "25", Integer(1, 99)),
     ("active-defrag-cycle-min", "1", Integer(1, 99)),
     ("active-defrag-cycle-us", "500", Integer(0, 100_000)),
@@ -37,7 +36,6 @@ pub(super) const WITHOUT_EFFECT: &[(&str, &str, Form)] = &[
     ("cluster-node-timeout", "15000", Integer(0, MAX)),
     ("cluster-replica-validity-factor", "10", Integer(0, MAX)),
     ("cluster-slot-migration-log-max-len", "1000", Integer(0, MAX)),
-    ("cluster-slot-stats-enabled", "no", YesNo),
     ("crash-log-enabled", "yes", YesNo),
     ("crash-memcheck-enabled", "yes", YesNo),
     ("dual-channel-replication-enabled", "no", YesNo),
@@ -49,7 +47,6 @@ pub(super) const WITHOUT_EFFECT: &[(&str, &str, Form)] = &[
     ("hz", "10", Integer(0, MAX)),
     ("ignore-warnings", "", Text),
     ("jemalloc-bg-thread", "yes", YesNo),
-    ("latency-tracking", "yes", YesNo),
     ("lazyfree-lazy-eviction", "yes", YesNo),
     ("lazyfree-lazy-expire", "yes", YesNo),
     ("lazyfree-lazy-server-del", "yes", YesNo),
@@ -152,6 +149,7 @@ pub(super) const FIXED: &[(&str, &str)] = &[
     ("it is consistency.minInSync of the CacheCluster", "min-replicas-to-write=0"),
     ("it is consistency.copyLagMs of the CacheCluster", "min-replicas-max-lag=10"),
     ("users hear only the channels that their rules name", "acl-pubsub-default=resetchannels"),
+    ("members keep no figures for single slots", "cluster-slot-stats-enabled=no"),
     ("texts are compared byte by byte", "locale-collate="),
 ];
 

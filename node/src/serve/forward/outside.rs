@@ -197,6 +197,7 @@ fn executor_of_session(
         // Which of the members answers does not matter, as long as it is a primary: some clients write to no other server.
         Info | Role => Executor::Of(ANY),
         Script | Function if is("kill") => of_all(args, true, topology, Join::AnySuccess),
+        Script if is("show") => of_all(args, true, topology, Join::AnySuccess),
         Script if is("exists") => of_all(args, true, topology, Join::Least),
         Script if is("load") || is("flush") => of_all(args, true, topology, Join::First),
         Function if ["load", "delete", "flush", "restore"].into_iter().any(is) => {

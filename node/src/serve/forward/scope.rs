@@ -36,8 +36,17 @@ fn is_of_connection(command: SessionCommand, args: &[&[u8]]) -> bool {
     };
     match command {
         Client => {
-            let own: [&[u8]; 8] =
-                [b"forwarded", b"getname", b"help", b"no-evict", b"no-touch", b"reply", b"setinfo", b"setname"];
+            let own: [&[u8]; 9] = [
+                b"capa",
+                b"forwarded",
+                b"getname",
+                b"help",
+                b"no-evict",
+                b"no-touch",
+                b"reply",
+                b"setinfo",
+                b"setname",
+            ];
             args.get(1).is_some_and(|sub| own.iter().any(|own| sub.eq_ignore_ascii_case(own)))
         }
         // HELLO is executed here first, and then by the primary.

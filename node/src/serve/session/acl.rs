@@ -259,17 +259,14 @@ fn dry_run(call: &Call<'_>, reply: &mut ReplyBuf) {
         return reply.error(&format!("ERR User '{}' not found", String::from_utf8_lossy(call.arg(2))));
     };
     let args = call.args_from(3);
-    let Some(spec) = args.first().and_then(|name| lookup(name)) else {
-        return reply.error(&format!("ERR Command '{}' not found", String::from_utf8_lossy(call.arg(3))));
-    };
+    let not_found = || format!("ERR Command '{}' not found", String::from_utf8_lossy(call.arg(3)));
+    let Some(spec) = args.first().and_then(|name| lookup(name)) else { return reply.error(&not_found()) };
     if !spec.accepts(args.len()) {
         return reply.error(&spec.wrong_arity());
     }
     match spec.check_subcommand(args) {
         Ok(()) => {}
-        Err(SubcommandError::Unknown { given, .. }) => {
-            return reply.error(&format!("ERR Command '{}' not found", [spec.name, &given].join("|")));
-        }
+        Err(SubcommandError::Unknown { .. }) => return reply.error(&not_found()),
         Err(error) => return reply.error(&error.to_string()),
     }
     match user.check(&Asked { spec, args, db: call.session.db }) {

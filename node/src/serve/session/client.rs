@@ -32,6 +32,8 @@ pub(super) fn client(call: &mut Call<'_>, reply: &mut ReplyBuf) -> RequestOutcom
             name => reply.bulk(name.as_bytes()),
         },
         "SETINFO" => set_info(call, reply),
+        // The one capability is to follow a redirection to the primary, and members forward instead. Valkey, too, takes any word.
+        "CAPA" => reply.ok(),
         "REPLY" => reply_mode(call, reply),
         "NO-EVICT" => match on_or_off(call.arg(2)) {
             Some(on) => {
@@ -70,6 +72,7 @@ pub(super) fn client(call: &mut Call<'_>, reply: &mut ReplyBuf) -> RequestOutcom
 }
 
 const HELP: &[&str] = &[
+    "CAPA <capability> [<capability> ...]",
     "GETNAME",
     "GETREDIR",
     "ID",

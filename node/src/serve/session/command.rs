@@ -2,7 +2,7 @@
 
 use ringmaster_engine::{
     ReplyBuf, commands, matches_glob_any_case, write_command, write_command_count, write_command_docs,
-    write_command_getkeys, write_command_info, write_command_list,
+    write_command_getkeys, write_command_getkeysandflags, write_command_info, write_command_list,
 };
 
 pub(super) fn command(args: &[&[u8]], reply: &mut ReplyBuf) {
@@ -12,6 +12,7 @@ pub(super) fn command(args: &[&[u8]], reply: &mut ReplyBuf) {
         b"DOCS" => write_command_docs(rest, reply),
         b"INFO" => write_command_info(rest, reply),
         b"GETKEYS" => write_command_getkeys(rest, reply),
+        b"GETKEYSANDFLAGS" => write_command_getkeysandflags(rest, reply),
         b"LIST" => list(rest, reply),
         _ => super::client::write_help(
             "COMMAND",
@@ -19,6 +20,7 @@ pub(super) fn command(args: &[&[u8]], reply: &mut ReplyBuf) {
                 "COUNT",
                 "DOCS [<command> ...]",
                 "GETKEYS <command> [<arg> ...]",
+                "GETKEYSANDFLAGS <command> [<arg> ...]",
                 "INFO [<command> ...]",
                 "LIST [FILTERBY ...]",
             ],

@@ -25,6 +25,11 @@ pub(super) fn commandlog(call: &Call<'_>, reply: &mut ReplyBuf) {
     if subcommand == "HELP" {
         return super::client::write_help("COMMANDLOG", &["GET <count> <type>", "LEN <type>", "RESET <type>"], reply);
     }
+    if subcommand == "GET"
+        && let Err(error) = count_of(Some(call.arg(2)))
+    {
+        return reply.error(error);
+    }
     let measure = match call.args.last().map(|word| word.to_ascii_lowercase()).as_deref() {
         Some(b"slow") => Measure::Time,
         Some(b"large-request") => Measure::Request,
@@ -45,14 +50,21 @@ fn reset(log: &CommandLog, reply: &mut ReplyBuf) {
     reply.ok();
 }
 
+/// How many entries are asked for.
+fn count_of(arg: Option<&[u8]>) -> Result<usize, &'static str> {
+    match arg.map(parse::<i64>) {
+        None => Ok(SHOWN),
+        Some(Some(-1)) => Ok(usize::MAX),
+        Some(Some(count)) if count >= 0 => Ok(usize::try_from(count).unwrap_or(usize::MAX)),
+        Some(_) => Err("ERR count should be greater than or equal to -1"),
+    }
+}
+
 fn show(log: &CommandLog, count: Option<&[u8]>, reply: &mut ReplyBuf) {
-    let count = match count.map(parse::<i64>) {
-        None => SHOWN,
-        Some(Some(-1)) => usize::MAX,
-        Some(Some(count)) if count >= 0 => usize::try_from(count).unwrap_or(usize::MAX),
-        Some(_) => return reply.error("ERR count should be greater than or equal to -1"),
+    let entries = match count_of(count) {
+        Ok(count) => log.newest(count),
+        Err(error) => return reply.error(error),
     };
-    let entries = log.newest(count);
     reply.array(entries.len());
     for entry in entries {
         reply.array(6);

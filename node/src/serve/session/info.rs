@@ -268,6 +268,9 @@ fn errorstats(call: &Call<'_>, lines: &mut Lines) {
 }
 
 fn latencystats(call: &Call<'_>, lines: &mut Lines) {
+    if !config::tracks_latency(call.shared()) {
+        return;
+    }
     let percentiles = config::percentiles(call.shared());
     for command in call.shared().stats.by_command() {
         let times = percentiles.iter().map(|p| format!("p{p}={}.000", command.times.percentile(*p)));
@@ -279,7 +282,6 @@ fn cluster(call: &Call<'_>, lines: &mut Lines) {
     lines.add("cluster_enabled", u8::from(call.sees_cluster()));
 }
 
-/// Keys that expire are counted over all databases together: with keys in several, none is said to have any.
 fn keyspace(call: &Call<'_>, lines: &mut Lines) {
     let engine = &call.shared().engine;
     if call.session.holds_lanes {
@@ -287,12 +289,21 @@ fn keyspace(call: &Call<'_>, lines: &mut Lines) {
         return;
     }
     let databases = if call.thread.config.cluster_mode { 1 } else { DATABASES };
-    let counts: Vec<(u8, u64)> =
-        (0..databases).map(|db| (db, engine.dbsize(db))).filter(|(_, keys)| *keys > 0).collect();
-    let expires = if counts.len() == 1 { engine.volatile_key_count() } else { 0 };
-    for (db, keys) in counts {
-        lines.add(&format!("db{db}"), format_args!("keys={keys},expires={expires},avg_ttl=0"));
+    for db in 0..databases {
+        database(call, &format!("db{db}"), (db, engine.dbsize(db)), lines);
     }
+}
+
+/// The line of a database with so many keys, if it has any.
+fn database(call: &Call<'_>, name: &str, (db, keys): (u8, u64), lines: &mut Lines) {
+    if keys == 0 {
+        return;
+    }
+    let engine = &call.shared().engine;
+    // Others write between the two counts.
+    let expires = engine.volatile_in(db).min(keys);
+    let mean_ms = if expires > 0 { engine.mean_ttl_ms(db, call.wall) } else { 0 };
+    lines.add(name, format_args!("keys={keys},expires={expires},avg_ttl={mean_ms}"));
 }
 
 fn memory_of_bucket(call: &Call<'_>, lines: &mut Lines) {
@@ -303,10 +314,8 @@ fn memory_of_bucket(call: &Call<'_>, lines: &mut Lines) {
 }
 
 fn keyspace_of_bucket(call: &Call<'_>, lines: &mut Lines) {
-    let keys = call.shared().engine.bucket_use(call.session.db).keys;
-    if keys > 0 {
-        lines.add("db0", format_args!("keys={keys},expires=0,avg_ttl=0"));
-    }
+    let db = call.session.db;
+    database(call, "db0", (db, call.shared().engine.bucket_use(db).keys), lines);
 }
 
 /// A number of bytes as Redis shortens it.

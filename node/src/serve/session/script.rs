@@ -250,8 +250,10 @@ impl Host for Commands<'_, '_, '_, '_> {
                     return HostReply::Abandon;
                 }
             }
-            Handler::Session(SessionCommand::Info) => self.info(spec, args, reply),
-            Handler::Session(command) => self.without_data(command, args, reply),
+            Handler::Session(command) => match about_member(command, args) {
+                Some(answer) => self.ask(answer, spec, args, reply),
+                None => self.without_data(command, args, reply),
+            },
         }
         HostReply::Replied
     }
@@ -269,6 +271,23 @@ impl Host for Commands<'_, '_, '_, '_> {
         let tick = self.watch.tick(self.txn, memory_bytes);
         self.is_abandoned |= tick == Tick::Abandon;
         tick
+    }
+}
+
+type Answer = fn(&Call<'_>, &mut ReplyBuf);
+
+/// What answers a command about the member, if a script may call it.
+fn about_member(command: SessionCommand, args: &[&[u8]]) -> Option<Answer> {
+    let is = |word: &[u8]| args.get(1).is_some_and(|given| given.eq_ignore_ascii_case(word));
+    match command {
+        // These lock a lane, and the script may hold it.
+        SessionCommand::Cluster if is(b"countkeysinslot") || is(b"getkeysinslot") => None,
+        SessionCommand::Cluster => Some(super::cluster::cluster),
+        SessionCommand::Commandlog => Some(super::command_log::commandlog),
+        SessionCommand::Info => Some(super::info::info),
+        SessionCommand::Lastsave => Some(super::persistence::lastsave),
+        SessionCommand::Slowlog => Some(super::command_log::slowlog),
+        _ => None,
     }
 }
 
@@ -305,12 +324,12 @@ impl Commands<'_, '_, '_, '_> {
         self.published.bytes = bytes;
     }
 
-    /// `INFO`, as if a connection of its own asked.
-    fn info(&self, spec: &'static CommandSpec, args: &[&[u8]], reply: &mut ReplyBuf) {
+    /// Answers a command as if a connection of its own asked.
+    fn ask(&self, answer: Answer, spec: &'static CommandSpec, args: &[&[u8]], reply: &mut ReplyBuf) {
         let mut session = Session::new(Arc::clone(self.watch.client()), &self.thread.shared.acl);
         session.holds_lanes = true;
         let Moment { now, wall } = Moment::read();
-        super::info::info(&Call { thread: self.thread, session: &mut session, spec, args, now, wall }, reply);
+        answer(&Call { thread: self.thread, session: &mut session, spec, args, now, wall }, reply);
     }
 
     fn without_data(&mut self, command: SessionCommand, args: &[&[u8]], reply: &mut ReplyBuf) {
@@ -471,7 +490,7 @@ pub(super) fn run_queued(
     session.flushed = session.flushed.into_iter().chain(published.flushed).min_by_key(|flush| flush.db);
 }
 
-/// `SCRIPT LOAD|EXISTS|FLUSH|KILL`.
+/// `SCRIPT LOAD|EXISTS|SHOW|FLUSH|KILL`.
 pub(super) fn script(call: &mut Call<'_>, reply: &mut ReplyBuf) -> RequestOutcome {
     let mark = reply.len();
     let Some(wanted) = answer_or_change(call.thread, call.args, reply) else { return RequestOutcome::Replied };
@@ -525,6 +544,10 @@ fn answer_or_change<'a>(thread: &Thread, args: &'a [&'a [u8]], reply: &mut Reply
                 reply.integer(known.into());
             }
         }
+        (b"SHOW", [id]) => match parse_id(id).and_then(|id| thread.shared.engine.script(&id)) {
+            Some(body) => reply.bulk(&body),
+            None => reply.error(NO_SCRIPT),
+        },
         (b"FLUSH", rest) => {
             let is_mode = |mode: &[u8]| mode.eq_ignore_ascii_case(b"sync") || mode.eq_ignore_ascii_case(b"async");
             if matches!(rest, []) || matches!(rest, [mode] if is_mode(mode)) {
@@ -536,7 +559,7 @@ fn answer_or_change<'a>(thread: &Thread, args: &'a [&'a [u8]], reply: &mut Reply
         (b"KILL", _) => kill(thread, reply),
         _ => super::client::write_help(
             "SCRIPT",
-            &["EXISTS <sha1> [<sha1> ...]", "FLUSH [ASYNC|SYNC]", "KILL", "LOAD <script>"],
+            &["EXISTS <sha1> [<sha1> ...]", "FLUSH [ASYNC|SYNC]", "KILL", "LOAD <script>", "SHOW <sha1>"],
             reply,
         ),
     }
