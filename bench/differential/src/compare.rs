@@ -3,8 +3,8 @@
 //! Most must be equal to the letter. Some have an order or a choice that no documentation promises, some tell a time; those are compared
 //! by what they do promise. Whatever else may differ stands in [`KNOWN`], with its reason.
 //!
-//! Not sent at all, because it is meant to differ: what tells of memory, of how a value is stored or how long it was idle (MEMORY USAGE,
-//! OBJECT ENCODING and IDLETIME); ids that the clock makes (XADD with `*`); and trimming by `~`, which here trims exactly where Valkey keeps
+//! Not sent at all, because it is meant to differ: what tells of memory or of how a value is stored (MEMORY USAGE,
+//! OBJECT ENCODING); ids that the clock makes (XADD with `*`); and trimming by `~`, which here trims exactly where Valkey keeps
 //! whole nodes. PFCOUNT is sent with two keys, for with one Valkey writes its estimate into the value; here it is a read. Sorted sets are asked
 //! for members in their order only where all have one score, as the documentation wants it. Scripts are not given commands that choose, or
 //! tell a time, or may differ as known: what they make of such a reply could not be compared.
@@ -267,11 +267,16 @@ fn normal(command: &Command, reply: Reply) -> Reply {
         // Elements of the same weight have no order, nor have those of a set that is not sorted.
         "SORT" | "SORT_RO" if sorts_by_text(command) => reply.sort_all(),
         "SCAN" | "SSCAN" => sort_scanned(&mut reply, 1),
-        "HSCAN" => {
-            let no_values = command.iter().any(|word| word.eq_ignore_ascii_case(b"NOVALUES"));
-            sort_scanned(&mut reply, if no_values { 1 } else { 2 });
+        "HSCAN" | "ZSCAN" => {
+            let is_option =
+                |word: &Vec<u8>| word.eq_ignore_ascii_case(b"NOVALUES") || word.eq_ignore_ascii_case(b"NOSCORES");
+            sort_scanned(&mut reply, if command.iter().any(is_option) { 1 } else { 2 });
         }
-        "ZSCAN" => sort_scanned(&mut reply, 2),
+        // Each side counts by its own clock.
+        "OBJECT" if command.get(1).is_some_and(|word| word == b"IDLETIME") && reply.integer().is_some() => {
+            reply = Reply::Integer(0);
+        }
+        "INFO" if command.get(1).is_some_and(|word| word == b"keyspace") => reply = without_estimates(&reply),
         "EVAL" | "EVAL_RO" if command[1].ends_with(b"any order") => reply.sort_all(),
         // Who gets a message first means nothing, nor does the order in which subscriptions end.
         "MESSAGES" => reply.sort_all(),
@@ -310,6 +315,13 @@ fn sorts_by_text(command: &Command) -> bool {
     let has = |option: &str| command.iter().position(|word| word.eq_ignore_ascii_case(option.as_bytes()));
     let pattern = has("BY").and_then(|at| command.get(at + 1));
     pattern.is_some_and(|pattern| !pattern.contains(&b'*') || has("ALPHA").is_some())
+}
+
+/// The lines of `INFO keyspace` up to the mean time to live, which each side estimates.
+fn without_estimates(reply: &Reply) -> Reply {
+    let text = String::from_utf8_lossy(reply.text());
+    let lines = text.lines().map(|line| line.split_once(",avg_ttl=").map_or(line, |(counts, _)| counts));
+    Reply::Array(lines.map(|line| Reply::Simple(line.to_owned())).collect())
 }
 
 fn sort_scanned(reply: &mut Reply, run: usize) {

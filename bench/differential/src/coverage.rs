@@ -7,13 +7,10 @@ use ringmaster_engine::commands;
 use crate::target::{Target, command};
 
 /// Commands that are not generated, and why.
-const LEFT_OUT: [(&str, &str); 13] = [
+const LEFT_OUT: [(&str, &str); 10] = [
     ("BGSAVE", SAYS_WHY_NOT),
-    ("COMMANDLOG", "tells of the process"),
     ("DEBUG", "is for tests of each server"),
-    ("INFO", "tells of the process"),
     ("LASTSAVE", "tells when the process began"),
-    ("LATENCY", "tells of the process"),
     ("LOLWUT", "draws another picture"),
     ("MODULE", "tells what the server was built with"),
     ("MONITOR", "shows what other clients do"),
@@ -24,9 +21,10 @@ const LEFT_OUT: [(&str, &str); 13] = [
 ];
 const SAYS_WHY_NOT: &str = "is refused here, as documented";
 
-/// Commands that only Valkey has. `docs/compatibility.md` names them.
-const NOT_HERE: [&str; 9] =
-    ["BGREWRITEAOF", "FAILOVER", "MIGRATE", "PFDEBUG", "PFSELFTEST", "PSYNC", "REPLCONF", "RESTORE-ASKING", "SYNC"];
+/// Commands and subcommands that only Valkey has. `docs/compatibility.md` names them.
+const NOT_HERE: &str = "BGREWRITEAOF FAILOVER MIGRATE PFDEBUG PFSELFTEST PSYNC REPLCONF RESTORE-ASKING SYNC \
+    CLIENT|IMPORT-SOURCE CLUSTER|CANCELSLOTMIGRATIONS CLUSTER|FLUSHSLOT CLUSTER|GETSLOTMIGRATIONS CLUSTER|MIGRATESLOTS \
+    CLUSTER|SLOT-STATS CLUSTER|SYNCSLOTS SCRIPT|DEBUG";
 
 /// Prints how often each command was compared. Returns those that were not, without those left out: of those that both servers have, and of
 /// those that only Valkey has and that nobody has written down.
@@ -52,7 +50,10 @@ pub fn report(
     }
     let is_left_out = |name: &str| LEFT_OUT.iter().any(|(other, _)| *other == name);
     let not_compared = both.into_iter().filter(|name| count(compared, name) == 0 && !is_left_out(name));
+    let subcommands = commands().flat_map(|spec| spec.subcommands().map(|name| format!("{}|{name}", spec.name)));
+    let subcommands: Vec<String> = subcommands.map(|name| name.to_ascii_uppercase()).collect();
+    let is_not_here = |name: &str| NOT_HERE.split_ascii_whitespace().any(|other| other == name);
     let unknown =
-        theirs.iter().filter(|name| !name.contains('|') && !ours.contains(name) && !NOT_HERE.contains(&name.as_str()));
+        theirs.iter().filter(|name| !ours.contains(name) && !subcommands.contains(name) && !is_not_here(name));
     Ok(not_compared.chain(unknown).cloned().collect())
 }

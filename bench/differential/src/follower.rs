@@ -5,7 +5,7 @@
 //! told UNBLOCKED, but only where a handover came in between. A connection that is closed is a failure: no crash was ordered.
 //!
 //! What names no key any member may answer. Copies keep the scripts that they are told for themselves, so whoever means the shard asks its
-//! primary: what is about scripts goes right behind a question about a key, which finds it.
+//! primary. A former primary forwards questions about keys, but redirects WATCH: so WATCH finds the primary for what is about scripts.
 
 use std::collections::BTreeMap;
 
@@ -82,17 +82,10 @@ impl<'a> Follower<'a> {
             if left.is_empty() {
                 return Ok(replies.into_iter().flatten().collect());
             }
-            let finds_primary = commands.iter().any(is_about_scripts).then(|| command(&[b"EXISTS", b"{k}"]));
-            let asked = left.iter().map(|at| commands[*at].clone());
+            let asked: Vec<Command> = left.iter().map(|at| commands[*at].clone()).collect();
             let connection = &mut self.connections()?[which];
-            connection.send(&finds_primary.iter().cloned().chain(asked).collect::<Vec<_>>())?;
-            let found = finds_primary.map(|_| connection.reply()).transpose()?;
+            connection.send(&asked)?;
             let came: Vec<Reply> = left.iter().map(|_| connection.reply()).collect::<anyhow::Result<_>>()?;
-            if let Some(found) = found
-                && self.follows(&found)?
-            {
-                continue;
-            }
             for (at, reply) in left.into_iter().zip(came) {
                 if !self.follows(&reply)? {
                     replies[at] = Some(reply);
@@ -106,8 +99,40 @@ impl<'a> Follower<'a> {
         replies.into_iter().next().context("no reply")
     }
 
+    /// Whether the member that is taken for the primary is it. If not, the next one is taken.
+    fn is_at_primary(&mut self) -> anyhow::Result<bool> {
+        let [connection, _] = self.connections()?;
+        let watching = watch(connection, &[b"{k}".to_vec()])?;
+        connection.ask(&command(&[b"UNWATCH"]))?;
+        Ok(!self.follows(&watching)?)
+    }
+
+    fn find_primary(&mut self) -> anyhow::Result<()> {
+        while !self.is_at_primary()? {}
+        Ok(())
+    }
+
+    /// Has the primary execute what is about scripts. After a handover just then, nobody knows whether a copy has answered.
+    fn about_scripts(&mut self, request: &Command) -> anyhow::Result<Reply> {
+        self.find_primary()?;
+        let reply = self.single(0, request)?;
+        match request.as_slice() {
+            _ if self.is_at_primary()? => Ok(reply),
+            [name, ..] if name == b"SCRIPT" => self.about_scripts(request),
+            // It may have written, so it is not executed again. The shard is to know it all the same.
+            [name, body, ..] if name == b"EVAL" => {
+                self.about_scripts(&command(&[b"SCRIPT", b"LOAD", body]))?;
+                Ok(reply)
+            }
+            _ => Ok(reply),
+        }
+    }
+
     fn transaction(&mut self, commands: &[Command]) -> anyhow::Result<Done> {
         loop {
+            if commands.iter().any(is_about_scripts) {
+                self.find_primary()?;
+            }
             let mark = self.cluster.handovers().ended();
             let (refused, exec) = self.connections()?[0].transaction(commands)?;
             if !self.was_refused(mark, &refused, &exec)? {
@@ -183,6 +208,7 @@ impl Target for Follower<'_> {
             }
             match step {
                 Step::One(command) if has_keys(command) => together.push(command.clone()),
+                Step::One(command) if is_about_scripts(command) => done.push(Done::One(self.about_scripts(command)?)),
                 Step::One(command) => done.push(Done::One(self.single(0, command)?)),
                 Step::Transaction(commands) => done.push(self.transaction(commands)?),
                 Step::Watched { keys, meanwhile, commands } => {
@@ -208,5 +234,6 @@ fn has_keys(command: &Command) -> bool {
 
 /// Whether a command changes or asks which scripts are known, without a key that leads to the primary.
 fn is_about_scripts(command: &Command) -> bool {
-    lookup(&command[0]).is_some_and(|spec| spec.name == "script" || spec.flags.has(Flags::SCRIPT)) && !has_keys(command)
+    lookup(&command[0]).is_some_and(|spec| matches!(spec.name, "script" | "function") || spec.flags.has(Flags::SCRIPT))
+        && !has_keys(command)
 }

@@ -24,6 +24,8 @@ const WAITING_ONE_IN: u32 = 200;
 const CHANNELS_ONE_IN: u32 = 300;
 /// One in so many commands is about scripts.
 const SCRIPT_ONE_IN: u32 = 10;
+/// Of one in so many commands on keys the servers are asked what it would do to them.
+const DESCRIBED_ONE_IN: u32 = 100;
 /// Some transactions are in another database.
 pub const OTHER_DATABASE: &[u8] = b"3";
 
@@ -108,6 +110,7 @@ impl<'g> Generator<'g> {
             // What ends the transaction, or the conversation, has steps of its own.
             commands.retain(|command| {
                 !matches!(command[0].as_slice(), b"RESET" | b"HELLO" | b"AUTH" | b"EXEC" | b"DISCARD" | b"CLUSTERSCAN")
+                    && !changes_users(command)
             });
             if self.one_in(30) {
                 let key = self.word("k");
@@ -267,6 +270,9 @@ impl<'g> Generator<'g> {
         let rule = rules.pick(self.rng.gen_range(0..rules.total()));
         let mut command = Vec::new();
         self.expand(rule, &mut command);
+        if self.one_in(DESCRIBED_ONE_IN) && has_keys(&command) {
+            return [vec![b"COMMAND".to_vec(), b"GETKEYSANDFLAGS".to_vec()], command].concat();
+        }
         // Spoilt, a score could get into a set that is to have only one, and a choice become random.
         let one_score = command[0] == b"ZADD" && command[1].get(self.key_prefix().len()) == Some(&b'y');
         // These would change how the connection or the server goes on.
@@ -276,7 +282,8 @@ impl<'g> Generator<'g> {
         ];
         // Nor may one wait that would wait for ever.
         let waits = lookup(&command[0]).is_some_and(|spec| spec.flags.has(Flags::BLOCKING));
-        if !one_score && !waits && !NEVER.contains(&command[0].as_slice()) && self.one_in(SPOILT_ONE_IN) {
+        let lasts = NEVER.contains(&command[0].as_slice()) || changes_users(&command);
+        if !one_score && !waits && !lasts && self.one_in(SPOILT_ONE_IN) {
             let whole = command.clone();
             self.spoil(&mut command);
             if self.setting.in_cluster && !self.is_in_one_slot(&command) {
@@ -300,7 +307,9 @@ impl<'g> Generator<'g> {
     fn is_in_one_slot(&self, command: &Command) -> bool {
         let args: Vec<&[u8]> = command.iter().map(Vec::as_slice).collect();
         let keys = lookup(&command[0]).and_then(|spec| spec.keys_of(&args).ok()).map(Iterator::collect::<Vec<_>>);
-        keys.unwrap_or_default().iter().all(|key| key.starts_with(self.key_prefix().as_bytes()))
+        // SORT makes further keys from its patterns.
+        let patterns = args.iter().copied().filter(|arg| args[0].starts_with(b"SORT") && arg.contains(&b'*'));
+        keys.unwrap_or_default().into_iter().chain(patterns).all(|key| key.starts_with(self.key_prefix().as_bytes()))
     }
 
     pub(crate) fn is_key(&self, word: &[u8]) -> bool {
@@ -507,4 +516,15 @@ impl<'g> Generator<'g> {
     pub(crate) fn one_in(&mut self, count: u32) -> bool {
         self.rng.gen_ratio(1, count)
     }
+}
+
+fn changes_users(command: &Command) -> bool {
+    command[0] == b"ACL" && matches!(command[1].as_slice(), b"SETUSER" | b"DELUSER")
+}
+
+/// Whether a request is well formed as far as its keys go, and has some.
+fn has_keys(command: &Command) -> bool {
+    let args: Vec<&[u8]> = command.iter().map(Vec::as_slice).collect();
+    let spec = lookup(args[0]).filter(|spec| spec.accepts(args.len()) && spec.check_subcommand(&args).is_ok());
+    spec.is_some_and(|spec| spec.key_uses(&args).next().is_some())
 }

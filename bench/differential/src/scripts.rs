@@ -54,6 +54,10 @@ impl Generator<'_> {
                 let ids = ids.collect();
                 [words(&["SCRIPT", "EXISTS"]), ids].concat()
             }
+            2 if self.one_in(2) => {
+                let script = self.remembered();
+                [words(&["SCRIPT", "SHOW"]), vec![self.id(script.as_ref())]].concat()
+            }
             2 => match self.rng.gen_range(0..6) {
                 0 => words(&["SCRIPT", "KILL"]),
                 1 => words(&["SCRIPT", "NOTHING"]),
@@ -262,7 +266,7 @@ impl Generator<'_> {
 
 /// Whether both servers give a command the same reply to the letter: neither a choice nor an order nor a time.
 fn is_the_same_every_time(command: &Command) -> bool {
-    const NOT_THESE: [&str; 44] = [
+    const NOT_THESE: [&str; 42] = [
         "SRANDMEMBER",
         "HRANDFIELD",
         "ZRANDMEMBER",
@@ -302,11 +306,9 @@ fn is_the_same_every_time(command: &Command) -> bool {
         "LCS",
         // Not to be called by scripts here.
         "CLUSTERSCAN",
-        "CLUSTER",
         "READONLY",
         "READWRITE",
         "ASKING",
-        "SLOWLOG",
         "PUBSUB",
         "ROLE",
     ];
@@ -323,6 +325,8 @@ fn is_the_same_every_time(command: &Command) -> bool {
         // These give zeros a sign.
         || command.iter().any(|word| word.eq_ignore_ascii_case(b"WEIGHTS"))
         || (name == b"XREAD" && command.iter().any(|word| word == b"+"))
+        // In RESP3 each flag becomes a table, which a script can show only by its address.
+        || command.iter().any(|word| word == b"GETKEYSANDFLAGS")
         || command.iter().any(|word| word.eq_ignore_ascii_case(b"HELP"));
     !is_other
 }

@@ -175,7 +175,9 @@ impl<'a> Sequence<'a> {
             self.ask_both(vec![command(&[b"SELECT", OTHER_DATABASE])])?;
             same &= self.look_at_database()?;
             self.ask_both(vec![command(&[b"SELECT", b"0"])])?;
+            same &= self.ask_both(vec![command(&[b"INFO", b"keyspace"])])?;
         }
+        same &= self.restore_libraries_crosswise()?;
         let lagging = match &mut self.ours {
             Ours::Node(node, _) => node.diverged_slots()?,
             Ours::Address(_) => Vec::new(),
@@ -197,6 +199,10 @@ impl<'a> Sequence<'a> {
             };
             let (a, b) = (only(&theirs, &ours), only(&ours, &theirs));
             self.differs("keys", &format!("only Valkey has {a:?}, only Ringmaster has {b:?}"));
+        }
+        if !self.in_cluster && !state::scanned(self.ours.target())?.iter().eq(ours.iter().map(|(key, _)| key)) {
+            self.differs("SCAN", "a scan in steps finds other keys than KEYS");
+            same = false;
         }
         self.tally.keys += theirs.len() as u64;
         same &= self.ask_both(state::questions_about(&theirs))?;
@@ -228,13 +234,32 @@ impl<'a> Sequence<'a> {
         Ok(self.ask_both(state::questions_about(keys))? && same)
     }
 
+    /// The same for the libraries of functions: both sides restore the dump of one, then that of the other.
+    fn restore_libraries_crosswise(&mut self) -> anyhow::Result<bool> {
+        let dump = [command(&[b"FUNCTION", b"DUMP"])];
+        let list = command(&[b"FUNCTION", b"LIST", b"WITHCODE"]);
+        let mut commands = vec![list.clone()];
+        for dump in [self.theirs.ask(&dump)?, self.ours.target().ask(&dump)?].concat() {
+            let restore = |policy: &[u8]| command(&[b"FUNCTION", b"RESTORE", dump.text(), policy]);
+            commands.extend([restore(b"FLUSH"), restore(b"REPLACE"), list.clone()]);
+        }
+        self.ask_both(commands)
+    }
+
     fn differs(&mut self, name: &str, text: &str) {
         let text = format!("seed {}, after {}: {text}", self.seed, self.done);
         self.tally.differs(name, &text);
     }
 
     fn clear(&mut self) -> anyhow::Result<()> {
-        let empty = [command(&[b"FLUSHALL"]), command(&[b"SCRIPT", b"FLUSH"]), command(&[b"FUNCTION", b"FLUSH"])];
+        let mut empty = vec!["FLUSHALL", "SCRIPT FLUSH", "FUNCTION FLUSH"];
+        if !self.in_cluster {
+            empty.extend([
+                "ACL DELUSER someone",
+                "CONFIG SET acllog-max-len 128 maxmemory-samples 5 latency-tracking yes",
+            ]);
+        }
+        let empty: Vec<Command> = empty.iter().map(|words| words.split(' ').map(Vec::from).collect()).collect();
         self.theirs.ask(&empty)?;
         self.ours.target().ask(&empty)?;
         Ok(())

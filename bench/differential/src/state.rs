@@ -35,6 +35,21 @@ pub fn keys(target: &mut dyn Target) -> anyhow::Result<Vec<(Vec<u8>, String)>> {
         .collect())
 }
 
+/// The keys that a SCAN in short steps finds from its beginning to its end, in the order of their names.
+pub fn scanned(target: &mut dyn Target) -> anyhow::Result<Vec<Vec<u8>>> {
+    let (mut cursor, mut keys) = (b"0".to_vec(), Vec::new());
+    loop {
+        let replies = target.ask(&[command(&[b"SCAN", &cursor, b"COUNT", b"3"])])?;
+        let [next, found] = replies[0].elements() else { anyhow::bail!("SCAN replies {}", replies[0]) };
+        keys.extend(found.elements().iter().map(|key| key.text().to_vec()));
+        cursor = next.text().to_vec();
+        if cursor == b"0" {
+            keys.sort();
+            return Ok(keys);
+        }
+    }
+}
+
 /// The questions about some keys.
 pub fn questions_about(keys: &[(Vec<u8>, String)]) -> Vec<Command> {
     keys.iter().flat_map(|(key, kind)| questions(key, kind)).collect()

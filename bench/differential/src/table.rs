@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use ringmaster_engine::{Group, Protocol, ReplyBuf, commands, write_command_info};
+use ringmaster_engine::{Flags, Group, Protocol, ReplyBuf, commands, lookup, write_command_info};
 
 use crate::reply::Reply;
 use crate::target::{Command, Target};
@@ -12,6 +12,13 @@ const INTERNAL: [&str; 6] =
     ["no_mandatory_keys", "no_async_loading", "skip_monitor", "skip_slowlog", "skip_commandlog", "may_replicate"];
 /// Flags that the table here has no word for yet.
 const NOT_KEPT: [&str; 3] = ["allow_busy", "pubsub", "asking"];
+/// Flags that commands have only here. `docs/compatibility.md` names them.
+const ONLY_HERE: [(&str, &[&str]); 4] = [
+    ("admin", &["role"]),
+    ("loading", &["ping"]),
+    ("no_multi", &["auth", "clusterscan", "discard", "exec", "hello", "quit", "reset"]),
+    ("stale", &["ping"]),
+];
 
 /// What differs, a line each.
 pub fn differences(theirs: &mut dyn Target) -> anyhow::Result<Vec<String>> {
@@ -31,8 +38,14 @@ pub fn differences(theirs: &mut dyn Target) -> anyhow::Result<Vec<String>> {
             lines.push(format!("{name}: Valkey has no such command"));
             continue;
         }
+        // A container has the keys and flags of its subcommands here, as documented.
+        let is_container = lookup(name.as_bytes()).is_some_and(|spec| spec.flags.has(Flags::CONTAINER));
+        let is_meant = |flag: &str| {
+            is_container && !flag.starts_with('@')
+                || ONLY_HERE.iter().any(|(other, names)| *other == flag && names.contains(name))
+        };
         for (at, what) in [(1, "arity"), (3, "first key"), (4, "last key"), (5, "step")] {
-            if theirs[at] != ours[at] {
+            if theirs[at] != ours[at] && (at == 1 || !is_container) {
                 lines.push(format!("{name}: {what} is {} in Valkey, {} here", theirs[at], ours[at]));
             }
         }
@@ -43,7 +56,7 @@ pub fn differences(theirs: &mut dyn Target) -> anyhow::Result<Vec<String>> {
             };
             let (theirs, ours) = (words(&theirs[at]), words(&ours[at]));
             let missing: Vec<&String> = theirs.difference(&ours).collect();
-            let extra: Vec<&String> = ours.difference(&theirs).collect();
+            let extra: Vec<&String> = ours.difference(&theirs).filter(|flag| !is_meant(flag)).collect();
             if !missing.is_empty() || !extra.is_empty() {
                 lines.push(format!("{name}: {what} lack {missing:?} and have {extra:?} beside Valkey's"));
             }
