@@ -397,7 +397,7 @@ fn stop(choose: impl Fn(&[Member]) -> Option<&Member>) {
 
 #[test]
 fn shards_are_added_and_removed_under_writes_without_an_error() {
-    let playground = Playground::start();
+    let (playground, values) = start_with_values(PATIENT_CLUSTER);
     let ledger = Ledger::begin(&playground);
     for shards in ["5", "3"] {
         playground.order(&["scale", shards]);
@@ -406,12 +406,13 @@ fn shards_are_added_and_removed_under_writes_without_an_error() {
     }
     let (count, errors) = ledger.verify(&playground);
     assert!(errors.is_empty(), "{errors:?} in {count} writes");
+    values.verify(&playground);
     playground.ends_without_a_trace();
 }
 
 #[test]
 fn a_number_of_shards_that_is_changed_back_while_slots_move_costs_nothing() {
-    let (playground, values) = start_with_values();
+    let (playground, values) = start_with_values(SLOW_CLUSTER);
     let ledger = Ledger::begin(&playground);
     playground.order(&["scale", "5"]);
     playground.wait_for_a_move();
@@ -436,14 +437,11 @@ fn a_primary_that_is_killed_while_slots_come_to_it_loses_no_acknowledged_write()
 
 /// kill -9 of one shard's primary while slots move, on the way to more shards and on the way back.
 fn kill_in_a_move(of_shard: fn(&(String, String)) -> &String) {
-    let (playground, values) = start_with_values();
+    let (playground, values) = start_with_values(SLOW_CLUSTER);
     let ledger = Ledger::begin(&playground);
     for shards in ["4", "3"] {
         playground.order(&["scale", shards]);
-        let moved = playground.wait_for_a_move();
-        let is_victim = |member: &&Member| member.role == "Primary" && member.shard == *of_shard(&moved);
-        let members = playground.wait("a victim", |members| members.iter().any(|member| is_victim(&member)));
-        signal(members.iter().find(is_victim).unwrap().pid, "KILL");
+        signal(stop_in_a_move(&playground, of_shard), "KILL");
         playground.wait_for_shards(shards.parse().unwrap());
         ledger.goes_on();
     }
@@ -452,11 +450,28 @@ fn kill_in_a_move(of_shard: fn(&(String, String)) -> &String) {
     playground.ends_without_a_trace();
 }
 
+/// Stops the primary of one of a move's shards, and returns its pid. The move still stands then: one that ended before is not counted.
+fn stop_in_a_move(playground: &Playground, of_shard: fn(&(String, String)) -> &String) -> i32 {
+    let begin = Instant::now();
+    loop {
+        assert!(begin.elapsed() < PATIENCE, "no primary was stopped in a move");
+        let moved = playground.wait_for_a_move();
+        let is_victim = |member: &&Member| member.role == "Primary" && member.shard == *of_shard(&moved);
+        let members = playground.wait("a victim", |members| members.iter().any(|member| is_victim(&member)));
+        let victim = members.iter().find(is_victim).unwrap().pid;
+        signal(victim, "STOP");
+        if playground.order(&["status"]).contains(&format!(" from shard {} to shard {} ", moved.0, moved.1)) {
+            return victim;
+        }
+        signal(victim, "CONT");
+    }
+}
+
 /// What was there before the slots moved.
 struct Values(Vec<String>);
 
-fn start_with_values() -> (Playground, Values) {
-    let playground = Playground::start_from(SLOW_CLUSTER);
+fn start_with_values(cluster: &str) -> (Playground, Values) {
+    let playground = Playground::start_from(cluster);
     let mut client = playground.client();
     let values = Values((0..200).map(|number| format!("value-{number}")).collect());
     for key in &values.0 {
