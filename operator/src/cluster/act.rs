@@ -19,7 +19,7 @@ use ringmaster_plan::{
     Bytes, Note, Observed, Plan, RESTING, ROLL_ABORTED, Spec, Step, Timestamp, VolumeChange, build, names,
     plan_refused, standstill,
 };
-use ringmaster_ring::{Command, MemberId};
+use ringmaster_ring::{Command, Member, MemberId, Ring};
 
 use super::observe::Handles;
 use super::refusals::Refusals;
@@ -258,7 +258,8 @@ impl Actor<'_> {
         // Kubernetes counts events with the same action as one, whatever their notes say. So the action names the
         // member.
         let action = about(&note.step);
-        publish(self.context, &reference(cluster), EventType::Normal, kind(&note.step), &note.why, action).await;
+        let reason = reason(&note.step, self.observed.ring.as_ref());
+        publish(self.context, &reference(cluster), EventType::Normal, reason, &note.why, action).await;
     }
 }
 
@@ -365,7 +366,17 @@ fn taken<T>(result: Result<T, ProposeError>) -> Taken {
     }
 }
 
-/// The kind of a step: the reason of its event, and the label of its metric.
+/// The reason of a step's event: its kind, unless it retires a spare whose member stays.
+pub(super) fn reason(step: &Step, ring: Option<&Ring>) -> &'static str {
+    let (Step::Propose(Command::Retire { member, .. }), Some(ring)) = (step, ring) else { return kind(step) };
+    let replaces = ring.members.get(member).and_then(|spare| spare.replaces.as_ref());
+    match replaces.and_then(|replaces| ring.members.get(&replaces.member)).is_some_and(Member::is_active) {
+        true => "ReplacementGivenUp",
+        false => kind(step),
+    }
+}
+
+/// The kind of a step: the label of its metric.
 pub(crate) fn kind(step: &Step) -> &'static str {
     match step {
         Step::CreateIdentity(_) => "IdentityWritten",

@@ -355,3 +355,23 @@ async fn a_port_that_somebody_added_to_our_service_stays_and_costs_no_request() 
     assert_eq!((outcome.changed, api.take_writes()), (false, Vec::new()));
     assert_eq!(ports(), own + 1);
 }
+
+#[test]
+fn a_replacement_that_is_given_up_has_another_event_than_one_that_ends() {
+    use ringmaster_ring::{Command, ReplaceReason, ReserveMember, Ring};
+    let ring: Ring = serde_json::from_str(include_str!("../../../../ring/tests/golden/ring-0.1.json")).unwrap();
+    let (member, spare) = (MemberId(2), ring.next_serial);
+    let wanted = ReserveMember {
+        if_next_serial: spare,
+        shard: ring.members[&member].shard,
+        template: String::new(),
+        replaces: Some(member),
+        reason: Some(ReplaceReason::NodeCordoned),
+    };
+    let ring = ring.apply(&Command::ReserveMember(wanted)).unwrap();
+    let reason = |member: MemberId| {
+        let retire = Command::Retire { member, if_version: ring.members[&member].version };
+        super::act::reason(&ringmaster_plan::Step::Propose(retire), Some(&ring))
+    };
+    assert_eq!((reason(member), reason(spare)), ("MemberRetired", "ReplacementGivenUp"));
+}
