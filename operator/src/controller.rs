@@ -40,8 +40,8 @@ const WHILE_BUSY: Duration = Duration::from_secs(1);
 /// The next reconciliation of a cluster in which nothing is under way.
 const IN_ANY_CASE: Duration = Duration::from_secs(30);
 /// The time between two such reconciliations, whichever clusters they are about, where there are many. So a thousand quiet clusters keep
-/// neither the operator nor the API server busy.
-const APART: Duration = Duration::from_millis(150);
+/// neither the operator nor the API server busy: each takes a dozen requests, and 1% of a core allows 4 ms for them.
+const APART: Duration = Duration::from_millis(400);
 /// The next reconciliation after a failure.
 const AFTER_FAILURE: Duration = Duration::from_secs(2);
 /// Events that come within this time lead to one reconciliation.
@@ -410,7 +410,7 @@ mod tests {
 
     #[test]
     fn the_more_clusters_are_quiet_the_later_each_is_looked_at() {
-        assert_eq!([1, 200, 1_000].map(in_any_case), [30, 30, 150].map(Duration::from_secs));
+        assert_eq!([1, 75, 1_000].map(in_any_case), [30, 30, 400].map(Duration::from_secs));
     }
 
     #[tokio::test]

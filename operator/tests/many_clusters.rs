@@ -1,7 +1,8 @@
 //! Many clusters, and nothing happens: the operator writes nothing, and takes little memory and time.
 //!
 //! The operator runs as it is, beside an API server and members that are made up here (`members`): these follow the ring's rules and answer as real
-//! ones do. Alone, with 20 clusters, this takes some seconds; `RINGMASTER_CLUSTERS=1000 RINGMASTER_QUIET_S=120` measures.
+//! ones do. Alone, with 20 clusters, this takes some seconds; `RINGMASTER_CLUSTERS=1000` with `--release` measures. Then the clusters
+//! rest for as long as the operator takes to look at each of them once, unless `RINGMASTER_QUIET_S` says otherwise.
 
 #![allow(clippy::unwrap_used, clippy::panic, clippy::indexing_slicing, reason = "a test")]
 
@@ -21,6 +22,10 @@ use serde_json::{Value, json};
 
 /// For all clusters together: 60 MB.
 const MEMORY_KB_MAX: u64 = 60_000;
+/// Of one core. It is printed and not asserted: a busy machine takes more.
+const CPU_PERCENT_GOAL: u32 = 1;
+/// The operator looks at one quiet cluster in so many ms (`APART` in controller.rs), and at each one at most every 30 s.
+const APART_MS: usize = 400;
 const IN_A_NAMESPACE: usize = 10;
 /// Nobody makes all of them in one second.
 const MADE_AT_A_TIME: usize = 20;
@@ -28,7 +33,9 @@ const PATIENCE: Duration = Duration::from_secs(120);
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn clusters_at_rest_cost_no_write_and_little_memory() {
-    let (count, quiet_s) = (number("RINGMASTER_CLUSTERS", 20), number("RINGMASTER_QUIET_S", 3));
+    let count = number("RINGMASTER_CLUSTERS", 20);
+    let round_s = (count * APART_MS).div_ceil(1_000).max(30);
+    let quiet_s = number("RINGMASTER_QUIET_S", if count > 20 { round_s } else { 3 });
     let api = FakeApi::default();
     let ready = json!([{"type": "Ready", "status": "True"}]);
     for node in 1..=3 {
@@ -62,10 +69,11 @@ async fn clusters_at_rest_cost_no_write_and_little_memory() {
     let writes: Vec<String> = api.take_writes().into_iter().filter(|write| !write.contains("/leases/")).collect();
     let memory_kb = operator.memory_kb();
     println!(
-        "{count} clusters at rest for {quiet_s} s: {} writes, {requests} requests to the API server, {cpu_ms} ms of CPU ({:.2}% of a core), {:.1} MB",
+        "{count} clusters at rest for {quiet_s} s (a round takes {round_s} s): {} writes, {requests} requests to the API server, {cpu_ms} ms of CPU ({:.2}% of a core, goal {CPU_PERCENT_GOAL}%), {:.1} MB (goal {} MB)",
         writes.len(),
         cpu_ms as f64 / 10.0 / quiet_s as f64,
         memory_kb as f64 / 1_000.0,
+        MEMORY_KB_MAX / 1_000,
     );
     assert_eq!(writes, Vec::<String>::new());
     assert!(memory_kb <= MEMORY_KB_MAX, "the operator takes {memory_kb} kB");
