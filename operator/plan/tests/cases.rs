@@ -356,9 +356,13 @@ fn perform(name: &str, world: &mut World, case: &Case, act: &Act) {
             *world.cluster.metadata.generation.as_mut().unwrap() += 1;
         }
         Act::Expect { condition, status, reason } => {
-            let conditions = world.cluster.status.clone().unwrap_or_default().conditions;
-            let found = conditions.iter().find(|c| c.type_ == *condition).unwrap();
+            let told = world.cluster.status.clone().unwrap_or_default();
+            let found = told.conditions.iter().find(|c| c.type_ == *condition).unwrap();
             assert_eq!((&found.status, &found.reason), (status, reason), "{name}: {}", found.message);
+            if condition == "Degraded" && status == "True" {
+                let columns = (&told.state, &told.message);
+                assert_eq!(columns, (reason, &found.message), "{name}: the columns show the worst condition");
+            }
         }
         Act::ExpectImage(image) => assert_eq!(world.images(), BTreeSet::from([image.as_str()]), "{name}"),
         Act::ExpectMemory(memory) => {
