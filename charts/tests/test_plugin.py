@@ -150,6 +150,8 @@ def environment(tmp_path_factory):
         )
         (folder / "kubectl").write_text(forward)
         (folder / "kubectl").chmod(0o755)
+        (folder / "valkey-cli").write_text('#!/bin/sh\necho "$* as ${REDISCLI_AUTH:-anybody}"\n')
+        (folder / "valkey-cli").chmod(0o755)
         (folder / "kubectl-ringmaster").symlink_to(os.environ["RINGMASTER"])
         path = f"{folder}:{os.environ['PATH']}"
         yield {**os.environ, "PATH": path, "KUBECONFIG": str(folder / "kubeconfig")}
@@ -196,10 +198,26 @@ def test_a_status_has_the_memory_of_each_member(plugin):
 def test_a_plan_says_what_the_drain_of_a_node_does(plugin):
     text = plugin("plan", "--drain", "node1")
     moved = re.findall(
-        r"^default/playground-\d+ \(shard \d, (?:primary|replica)\): spare on .*, \d+ MiB to sync$", text, re.MULTILINE
+        r"^default/playground-\d+ \(shard \d, (?:primary|replica)\): spare on .*, \d+ MiB to sync, about 1 s$",
+        text,
+        re.MULTILINE,
     )
     on_node = [member for member in Api.objects[PODS]["items"] if member["spec"]["nodeName"] == "node1"]
     assert len(moved) == len(on_node) > 0, text
+
+
+def test_a_client_starts_at_the_primary_of_a_shard_with_the_first_password(plugin, monkeypatch):
+    cluster = Api.objects["/apis/cache.ringmaster.dev/v1alpha1/namespaces/default/cacheclusters/playground"]
+    [primary] = [it for it in cluster["status"]["members"] if (it["role"], it["shard"]) == ("Primary", 1)]
+    port = Api.members[f"{primary['name']}-0"]
+    words = ["cli", "playground", "--shard", "1", "--", "INFO", "clients"]
+    assert plugin(*words) == f"-p {port} INFO clients as anybody\n"
+
+    secret = {"metadata": {}, "data": {"password": base64.b64encode(b"first\nsecond\n").decode()}}
+    monkeypatch.setitem(Api.objects, "/api/v1/namespaces/default/secrets/shop", secret)
+    monkeypatch.setitem(cluster["spec"], "auth", {"passwordSecret": {"name": "shop", "key": "password"}})
+    monkeypatch.setitem(cluster["spec"], "tls", {"secretName": "tls"})
+    assert plugin(*words) == f"-p {port} --tls --insecure INFO clients as first\n"
 
 
 def test_a_replica_becomes_the_primary(plugin):

@@ -30,6 +30,12 @@ pub(crate) fn of_secret(
     judge(&format!("the Secret {name}"), Certificate::parse(&chain.0, &key.0), host, now)
 }
 
+/// When the certificate in such a Secret expires.
+pub(crate) fn end_of(secret: &BTreeMap<String, ByteString>) -> Option<Timestamp> {
+    let certificate = Certificate::parse(&secret.get(CERTIFICATE)?.0, &secret.get(KEY)?.0).ok()?;
+    Timestamp::from_second(i64::try_from(certificate.not_after_s).ok()?).ok()
+}
+
 /// Judges the files of a member that runs here.
 pub(crate) fn of_files(files: &CertificateFiles, host: &str, now: Timestamp) -> Option<CertificateProblem> {
     let read = files.read().and_then(|(chain, key)| Certificate::parse(&chain, &key));
@@ -95,6 +101,16 @@ mod tests {
         let problem = judge("it", Ok(read), HOST, later).unwrap();
         assert_eq!((&*problem.reason, problem.is_tolerable), ("CertificateExpired", false));
         assert!(problem.message.contains("expired"), "{}", problem.message);
+    }
+
+    #[test]
+    fn the_end_of_a_certificate_is_read_from_its_secret() {
+        let (mut wanted, key) = (rcgen::CertificateParams::default(), rcgen::KeyPair::generate().unwrap());
+        wanted.not_after = rcgen::date_time_ymd(2031, 5, 1);
+        let held = [(CERTIFICATE, wanted.self_signed(&key).unwrap().pem()), (KEY, key.serialize_pem())];
+        let secret = BTreeMap::from(held.map(|(key, text)| (key.to_owned(), ByteString(text.into_bytes()))));
+        assert_eq!(end_of(&secret), Some("2031-05-01T00:00:00Z".parse().unwrap()));
+        assert_eq!(end_of(&BTreeMap::new()), None);
     }
 
     #[test]

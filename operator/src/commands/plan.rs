@@ -10,7 +10,7 @@ use kube::runtime::reflector::Store;
 use kube::{Client, ResourceExt};
 use ringmaster_plan::crd::CacheCluster;
 use ringmaster_plan::observed::{Defaults, OwnClock};
-use ringmaster_plan::{Observed, SETTLED, Timestamp, names};
+use ringmaster_plan::{Bytes, Observed, SETTLED, Timestamp, names};
 use ringmaster_ring::{Member, MemberId, Ring};
 
 use super::status::{mebibytes, waiting};
@@ -35,6 +35,9 @@ pub(crate) struct Plan {
 
 /// Stands for the image that the operator brings, which is not known here: nothing is made from it.
 const OPERATORS_IMAGE: &str = "the operator's own image";
+
+/// The speed that a sync is taken to have where the resource allows as much: that of a network with 1 Gbit/s.
+const SYNC_BYTES_PER_SECOND: u64 = 125_000_000;
 
 pub(crate) fn plan(options: &Plan) -> anyhow::Result<()> {
     blocking(async {
@@ -136,9 +139,18 @@ fn drained(mut observed: Observed, node: &str, now: Timestamp) -> String {
     if lines.is_empty() {
         return lines;
     }
-    let obstacles = obstacles(&ringmaster_plan::plan(&observed, now));
-    let verdict = if obstacles.is_empty() { "Nothing blocks the drain.\n" } else { obstacles.as_str() };
-    lines + verdict
+    lines + &verdict(&observed, &ringmaster_plan::plan(&observed, now))
+}
+
+/// What blocks a drain, and what else is wrong. Budgets of others keep the operator from nothing, and the eviction fails all the same.
+fn verdict(observed: &Observed, plan: &ringmaster_plan::Plan) -> String {
+    let mut text = obstacles(plan);
+    let is_blocked = !text.is_empty() || !observed.surroundings.budgets.is_empty();
+    let degraded = plan.status.conditions.iter().find(|found| found.type_ == "Degraded" && found.status == "True");
+    if let Some(degraded) = degraded.filter(|degraded| !text.contains(&degraded.message)) {
+        text += &format!("{}: {}\n", degraded.reason, degraded.message);
+    }
+    if is_blocked { text } else { text + "Nothing blocks the drain.\n" }
 }
 
 fn stands_on(observed: &Observed, id: MemberId, node: &str) -> bool {
@@ -161,8 +173,14 @@ fn line(observed: &Observed, ring: &Ring, namespace: &str, id: MemberId, member:
         true => "no other node is free of copies, so the spare shares one after two minutes".to_owned(),
         false => format!("spare on {}", free.join(" or ")),
     };
-    let size = observed.statuses.get(&id).map(|said| format!(", {} to sync", mebibytes(said.used_bytes)));
+    let size = observed.statuses.get(&id).map(|said| to_sync(&observed.cluster, said.used_bytes));
     format!("{namespace}/{name} (shard {shard}, {role}): {place}{}\n", size.unwrap_or_default())
+}
+
+fn to_sync(cluster: &CacheCluster, bytes: u64) -> String {
+    let limit = Bytes::parse(&cluster.spec.maintenance.sync_bytes_per_second).map_or(u64::MAX, |limit| limit.0);
+    let seconds = bytes.div_ceil(limit.clamp(1, SYNC_BYTES_PER_SECOND)).max(1);
+    format!(", {} to sync, about {seconds} s", mebibytes(bytes))
 }
 
 #[cfg(test)]
@@ -200,6 +218,25 @@ mod tests {
     fn a_plan_for_a_specification_that_is_not_usable_says_what_is_wrong_with_it() {
         let text = plan_of("{shards: 0, copies: 2}");
         assert!(text.contains("InvalidSpec: spec.shards: must lie between 1 and 200"), "{text}");
+    }
+
+    #[test]
+    fn a_budget_of_somebody_else_blocks_a_drain() {
+        let mut observed = observed("{shards: 1, copies: 2}");
+        let told = |observed: &Observed| verdict(observed, &ringmaster_plan::plan(observed, Timestamp::UNIX_EPOCH));
+        assert_eq!(told(&observed), "Nothing blocks the drain.\n");
+        observed.surroundings.budgets.push("everything".to_owned());
+        let text = told(&observed);
+        assert!(text.starts_with("SeveralBudgets: ") && text.contains("delete everything"), "{text}");
+        assert!(!text.contains("Nothing blocks"), "{text}");
+    }
+
+    #[test]
+    fn a_sync_takes_as_long_as_the_network_or_the_resource_allows() {
+        let told = |spec: &str| to_sync(&observed(spec).cluster, 1 << 30);
+        assert_eq!(told("{shards: 1, copies: 2}"), ", 1.0 GiB to sync, about 9 s");
+        let limited = "{shards: 1, copies: 2, maintenance: {syncBytesPerSecond: 16Mi}}";
+        assert_eq!(told(limited), ", 1.0 GiB to sync, about 64 s");
     }
 
     #[test]

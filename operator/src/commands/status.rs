@@ -2,13 +2,16 @@
 
 use std::collections::BTreeMap;
 
-use kube::ResourceExt;
+use k8s_openapi::api::core::v1::Secret;
+use kube::{Api, Client, ResourceExt};
 use ringmaster_plan::crd::{CacheCluster, CacheClusterStatus};
-use ringmaster_plan::{Bytes, names};
+use ringmaster_plan::{Bytes, Timestamp, names};
 use ringmaster_ring::{MemberId, MemberStatus};
 
 use super::{Target, blocking, client, members, read};
-use crate::cluster;
+use crate::{certificate, cluster};
+
+const DAY_S: i64 = 86_400;
 
 pub(crate) fn status(target: &Target) -> anyhow::Result<()> {
     blocking(async {
@@ -16,18 +19,39 @@ pub(crate) fn status(target: &Target) -> anyhow::Result<()> {
         let cluster = read(&client, target).await?;
         // Whoever may not ask members sees everything else.
         let said = cluster::ask_members(&client, &members(&client), &cluster).await.map(|(_, said)| said);
-        print!("{}", overview(&cluster, &said.unwrap_or_default()));
+        let left_s = certificate_left_s(&client, &cluster).await;
+        print!("{}", overview(&cluster, &said.unwrap_or_default(), left_s));
         Ok(())
     })
 }
 
-fn overview(cluster: &CacheCluster, said: &BTreeMap<MemberId, MemberStatus>) -> String {
+/// For how long the certificate is still valid; none for a user who may not read its Secret.
+async fn certificate_left_s(client: &Client, cluster: &CacheCluster) -> Option<i64> {
+    let name = &cluster.spec.tls.as_ref()?.secret_name;
+    let secrets: Api<Secret> = Api::namespaced(client.clone(), &cluster.namespace()?);
+    let secret = cluster::within("get secret", secrets.get(name)).await.ok()?;
+    Some(certificate::end_of(&secret.data?)?.as_second().saturating_sub(Timestamp::now().as_second()))
+}
+
+fn overview(
+    cluster: &CacheCluster,
+    said: &BTreeMap<MemberId, MemberStatus>,
+    certificate_left_s: Option<i64>,
+) -> String {
     let (name, status) = (cluster.name_any(), cluster.status.clone().unwrap_or_default());
     let ready = status.conditions.iter().find(|condition| condition.type_ == "Ready");
     let ready = ready.map_or("NotReady", |ready| if ready.status == "True" { "Ready" } else { &ready.reason });
+    let tls = cluster
+        .spec
+        .tls
+        .as_ref()
+        .map(|tls| format!("TLS {:?}{}  ", tls.mode, certificate_left_s.map(time_left).unwrap_or_default()));
     let mut text = format!(
-        "{name}  {ready}  shards {}  copies {}  {}\n\n",
-        status.shards.summary, status.copies.summary, status.image
+        "{name}  {ready}  shards {}  copies {}  {}{}\n\n",
+        status.shards.summary,
+        status.copies.summary,
+        tls.unwrap_or_default(),
+        with_newer(&status.image, env!("CARGO_PKG_VERSION"))
     );
     let row = |cells: [&str; 7]| {
         let [member, shard, role, state, zone, node, memory] = cells;
@@ -57,6 +81,27 @@ fn overview(cluster: &CacheCluster, said: &BTreeMap<MemberId, MemberStatus>) -> 
             &format!("{:<12} {:<6} {}: {}\n", condition.type_, condition.status, condition.reason, condition.message);
     }
     text
+}
+
+fn time_left(seconds: i64) -> String {
+    match seconds {
+        ..=0 => ", expired".to_owned(),
+        _ if seconds < 2 * DAY_S => format!(", {} h left", seconds / 3_600),
+        _ => format!(", {} days left", seconds / DAY_S),
+    }
+}
+
+/// The image, and the version of this program if that is newer than the image's tag: members are released with it.
+fn with_newer(image: &str, own: &str) -> String {
+    let numbers = |version: &str| {
+        let numbers: Option<Vec<u64>> = version.trim_start_matches('v').split('.').map(|it| it.parse().ok()).collect();
+        <[u64; 3]>::try_from(numbers?).ok()
+    };
+    let tag = image.split('@').next().and_then(|name| name.rsplit_once(':')).and_then(|(_, tag)| numbers(tag));
+    match tag.zip(numbers(own)).is_some_and(|(tag, own)| tag < own) {
+        true => format!("{image} ({own} available)"),
+        false => image.to_owned(),
+    }
 }
 
 /// How much of its memory a member uses, or how much it uses where that is not known.
@@ -101,20 +146,42 @@ mod tests {
                 "shards": {"summary": "1/1"}, "copies": {"summary": "2/2"}, "image": "node:1", "memory": "256Mi",
                 "members": [{"name": "sessions-1", "shard": 0, "role": "Primary", "state": "InSync", "node": "worker1", "lag": 0}],
                 "replacing": [{"member": "sessions-1", "reason": "NodeCordoned", "waitingFor": "its spare to be created"}],
+                "moves": [{"slots": "0-99", "from": 0, "to": 1, "percent": 50}],
                 "conditions": [{
                     "type": "Ready", "status": "True", "reason": "Serving", "message": "all 1 shards are served", "lastTransitionTime": since,
                 }],
             },
         }))
         .unwrap();
-        let text = overview(&cluster, &BTreeMap::new());
+        let text = overview(&cluster, &BTreeMap::new(), None);
         let lines: Vec<Vec<&str>> = text.lines().map(|line| line.split_whitespace().collect()).collect();
         assert_eq!(lines[0].join(" "), "sessions Ready shards 1/1 copies 2/2 node:1");
         assert_eq!(lines[3].join(" "), "sessions-1 0 Primary InSync worker1");
         assert!(
             text.contains("replacing sessions-1 (NodeCordoned) by no spare yet: waits for its spare to be created")
         );
+        assert!(text.contains("moving slots 0-99 from shard 0 to shard 1 (50%)\n"), "{text}");
         assert!(text.ends_with("Ready        True   Serving: all 1 shards are served\n"), "{text}");
+    }
+
+    #[test]
+    fn an_overview_says_for_how_long_the_certificate_is_valid() {
+        let spec = serde_yaml::from_str("{shards: 1, copies: 2, tls: {secretName: tls}}").unwrap();
+        let cluster = CacheCluster::new("sessions", spec);
+        let days = (Some(62 * DAY_S + 5), ", 62 days left");
+        for (left_s, told) in [days, (Some(7_300), ", 2 h left"), (Some(-1), ", expired"), (None, "")] {
+            let text = overview(&cluster, &BTreeMap::new(), left_s);
+            assert!(text.contains(&format!("  TLS Required{told}  ")), "{text}");
+        }
+    }
+
+    #[test]
+    fn a_newer_version_is_told_beside_an_image_whose_tag_is_a_version() {
+        assert_eq!(with_newer("host:5000/node:0.9.0", "0.10.0"), "host:5000/node:0.9.0 (0.10.0 available)");
+        assert_eq!(with_newer("node:v0.1.0@sha256:12", "0.2.0"), "node:v0.1.0@sha256:12 (0.2.0 available)");
+        for image in ["node:0.2.0", "node:0.3.0", "node:latest", "host:5000/node", "node:0", ""] {
+            assert_eq!(with_newer(image, "0.2.0"), image);
+        }
     }
 
     #[test]
