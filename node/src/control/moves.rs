@@ -217,8 +217,12 @@ impl<E: Env> Driver<E> {
         let (engine, limit) = (self.engine(), self.engine().maxmemory_bytes());
         let part = limit / OVERSHOOT_DIVISOR;
         // What is taken in counts for clients, too: where nothing is evicted, their writes would be refused for it.
-        let evicts = engine.eviction() != Eviction::NoEviction;
-        let most = if evicts { limit.saturating_add(part) } else { limit - part };
+        let most = match engine.eviction() {
+            Eviction::NoEviction => limit - part,
+            policy if policy.takes_any_key() => limit.saturating_add(part),
+            // Beyond the limit there may be no key left that could make room.
+            _ => limit,
+        };
         (limit == 0 || engine.used_bytes() <= most)
             && engine.log().lag_after(self.committed()).lacks_bytes <= AHEAD_BYTES_MAX
             && self.env().now() >= *self.moves().writers_wait_until.lock()
