@@ -154,6 +154,9 @@ impl Checks {
         for what in ledger.take_violations() {
             self.report(Promise::OneHistory, what);
         }
+        for what in ledger.cache.take_violations() {
+            self.report(Promise::NothingStale, what);
+        }
         if self.planned_only {
             self.look_what_clients_noticed(ledger.counts());
         }
@@ -210,6 +213,7 @@ impl Checks {
         }
         if self.newest.as_ref().is_none_or(|newest| (newest.generation, newest.epoch) < version) {
             let before = self.newest.replace(Arc::clone(ring));
+            ledger.cache.note_moves(&ring.moves);
             self.compare(before.as_deref(), ring, machines, ledger);
         }
     }

@@ -18,7 +18,7 @@ use tokio::io::AsyncWriteExt;
 use crate::env::{Directory, SimEnv};
 use crate::ledger::{Deed, Kind, Ledger, Operation};
 use crate::net::SimStream;
-use crate::scenario::{Scenario, Weather};
+use crate::scenario::{ROUNDS, Scenario, Weather};
 use crate::serve::{Ask, CLIENT_PORT, Executing, Told};
 use crate::trace::Trace;
 
@@ -35,8 +35,6 @@ const BURST: u64 = 10;
 /// For how long a client rests at most within a burst, and after one.
 const PAUSE_MS: u64 = 8;
 const REST_MS: u64 = 300;
-/// One of so many rounds is a read at any member, which may be a replica.
-const REPLICAS_ASKED: u64 = 8;
 /// How often requests that were not executed are sent again before the client takes up others.
 const HOPS_MAX: u32 = 40;
 
@@ -59,6 +57,7 @@ pub struct Workload {
     pipeline_max: u64,
     /// Replicas may be asked: nothing that they show is lost again.
     asks_replicas: bool,
+    replica_rounds: u64,
     /// The slots of each shard, as the ring was formed.
     shards: Mutex<Option<Arc<Ring>>>,
     mode: AtomicU8,
@@ -70,13 +69,14 @@ pub struct Workload {
 impl Workload {
     #[must_use]
     pub fn new(directory: Directory, trace: Trace, scenario: &Scenario) -> Arc<Self> {
-        let Scenario { weather, acks, pipeline_max, .. } = *scenario;
+        let Scenario { weather, acks, pipeline_max, replica_rounds, .. } = *scenario;
         Arc::new(Self {
             ledger: Mutex::new(Ledger::new(acks == Acks::Primary && weather != Weather::Planned)),
             directory,
             trace,
             pipeline_max,
             asks_replicas: acks == Acks::InSync,
+            replica_rounds,
             shards: Mutex::default(),
             mode: AtomicU8::new(Mode::Wait as u8),
             settled: Mutex::default(),
@@ -105,7 +105,11 @@ impl Workload {
         *self.settled.lock()
     }
 
-    fn mode(&self) -> Mode {
+    pub(crate) fn note_settled(&self) {
+        *self.settled.lock() += 1;
+    }
+
+    pub(crate) fn mode(&self) -> Mode {
         match self.mode.load(Ordering::Acquire) {
             1 => Mode::Work,
             2 => Mode::Settle,
@@ -167,7 +171,7 @@ impl Client {
                 (Mode::Settle, Some(_)) if !settled => {
                     self.settle().await;
                     settled = true;
-                    *self.workload.settled.lock() += 1;
+                    self.workload.note_settled();
                 }
                 _ => {
                     if !std::mem::replace(&mut rested, true) {
@@ -184,7 +188,7 @@ impl Client {
         let shards: Vec<ShardId> = ring.shards.keys().copied().collect();
         let picked = usize::try_from(self.below(shards.len() as u64)).unwrap_or(0);
         let Some(shard) = shards.get(picked).copied() else { return };
-        if self.workload.asks_replicas && self.below(REPLICAS_ASKED) == 0 {
+        if self.workload.asks_replicas && self.below(ROUNDS) < self.workload.replica_rounds {
             return self.ask_replica(ring, shard).await;
         }
         let count = 1 + self.below(self.workload.pipeline_max);
@@ -204,7 +208,7 @@ impl Client {
         let Some(server) = self.any_member() else { return };
         let Some(mut stream) = self.connection(&server).await else { return };
         let shown = self.workload.ledger.lock().shown(&key);
-        let ask = Ask { args: vec![b"GET".to_vec(), key.clone().into_bytes()], at_replica: true };
+        let ask = Ask { args: vec![b"GET".to_vec(), key.clone().into_bytes()], db: 0, at_replica: true };
         if write_frame(&mut stream, &ask).await.is_err() || stream.flush().await.is_err() {
             return;
         }
@@ -286,7 +290,7 @@ impl Client {
             let mut sent = std::mem::take(&mut errands).into_iter();
             while let Some(errand) = sent.next() {
                 match answers.next() {
-                    None => self.give_up(&errand),
+                    None | Some(Told::Flushed(_)) => self.give_up(&errand),
                     Some(Told::Reply(executed)) => {
                         value = self.finish(&errand, &executed);
                         if let Some(seen) = value {
@@ -410,7 +414,7 @@ fn ask_of(operation: &Operation) -> Ask {
         Deed::Delete(_) => vec![b"DEL".to_vec(), key],
         Deed::Get => vec![b"GET".to_vec(), key],
     };
-    Ask { args, at_replica: false }
+    Ask { args, db: 0, at_replica: false }
 }
 
 /// A key with this name that belongs to the shard.

@@ -14,7 +14,7 @@ use ringmaster_plan::observed::{
     Birth, Defaults, Identity, Node, Pod, PodProblem, StatefulSet, Surroundings, Workload,
 };
 use ringmaster_plan::{NewMember, Observed, Spec, Timestamp};
-use ringmaster_ring::{Acks, Feature, FeatureLevel, Generation, MemberId, MemberStatus, OnDataLoss, Ring, ShardId};
+use ringmaster_ring::{Acks, FeatureLevel, Generation, MemberId, MemberStatus, OnDataLoss, Ring, ShardId};
 
 use crate::process::Process;
 use crate::scenario::Scenario;
@@ -51,8 +51,6 @@ pub(crate) struct Kubernetes {
     /// When the next step of a pod's life is done.
     due: BTreeMap<MemberId, u64>,
     next_uid: u64,
-    /// What the present version supports.
-    level: FeatureLevel,
 }
 
 impl Kubernetes {
@@ -102,11 +100,6 @@ impl Kubernetes {
             images: BTreeMap::new(),
             due: BTreeMap::new(),
             next_uid: 0,
-            level: if scenario.moves_slots && scenario.sync.is_none() {
-                Feature::SlotMoves.level()
-            } else {
-                FeatureLevel::SUPPORTED
-            },
         })
     }
 
@@ -234,7 +227,7 @@ impl Kubernetes {
     pub(crate) fn make_of(&self, member: MemberId) -> Option<(Generation, Option<ShardId>, FeatureLevel, String)> {
         let workload = self.workloads.get(&member)?;
         let is_old = self.images.get(&member).is_some_and(|image| image == OLD_IMAGE);
-        let level = if is_old { FeatureLevel::FIRST } else { self.level };
+        let level = if is_old { FeatureLevel::FIRST } else { FeatureLevel::SUPPORTED };
         Some((workload.generation, workload.shard, level, workload.pod.as_ref()?.uid.clone()))
     }
 

@@ -19,6 +19,7 @@ use std::time::Duration;
 
 use ringmaster_ring::{Holder, Seq, ShardEpoch, ShardId, Slot, SlotRange};
 
+use crate::cache::ledger::CacheLedger;
 use crate::serve::Executing;
 
 /// What a key is used for.
@@ -114,6 +115,8 @@ pub(crate) type Shown = BTreeMap<Holder, u64>;
 /// All keys of one run.
 #[derive(Debug, Default)]
 pub struct Ledger {
+    /// The keys with tags and tokens, which are lost with the others.
+    pub(crate) cache: CacheLedger,
     keys: BTreeMap<String, Key>,
     /// Who holds each number of acknowledged writes.
     numbers: BTreeMap<(ShardId, ShardEpoch, Seq), Write>,
@@ -336,6 +339,7 @@ impl Ledger {
 
     /// The shard lost data, and may: what clients were told of these slots before binds nobody any more.
     pub fn slots_lost(&mut self, shard: ShardId, slots: &[SlotRange]) {
+        self.cache.lose(slots);
         self.lost(shard, |key| slots.iter().any(|range| range.contains(key.slot)));
     }
 

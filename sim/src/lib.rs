@@ -9,6 +9,7 @@
 //! clock goes on. The world moves time on by one millisecond after the other, and gives a turn to each process that has something to do, in an
 //! order that the seed draws.
 
+mod cache;
 mod checks;
 pub mod client;
 pub mod disk;
@@ -31,3 +32,5 @@ mod turns;
 pub mod violation;
 pub mod volume;
 pub mod world;
+
+pub use cache::ledger::CacheCounts;

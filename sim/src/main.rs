@@ -35,6 +35,9 @@ struct Arguments {
     /// Give members volumes that sync in this way, and cut the power of all.
     #[arg(long, value_parser = |text: &str| parse_name(text, &[SyncMode::Always, SyncMode::EverySecond]))]
     storage: Option<SyncMode>,
+    /// Have slots move in every run, in a storm unless --weather says otherwise, under a client of tags, refill tokens and buckets.
+    #[arg(long)]
+    moves: bool,
     /// A rule of the protocol to do without, by its name in the code. Only in a program that was built with `--features mutations`.
     #[arg(long, value_parser = |text: &str| parse_name(text, &[&Rule::OF_SHARDS[..], &Rule::OF_MOVES, &Rule::OF_DISKS].concat()))]
     without: Option<Rule>,
@@ -67,8 +70,9 @@ fn main() -> anyhow::Result<ExitCode> {
                         if seed >= end {
                             break;
                         }
-                        let Arguments { weather, plot, storage, trace: prints, .. } = arguments;
-                        let options = Options { prints, mutations, weather, plot, storage, ..Options::of_seed(seed) };
+                        let Arguments { weather, plot, storage, moves, trace: prints, .. } = arguments;
+                        let options =
+                            Options { prints, mutations, weather, plot, storage, moves, ..Options::of_seed(seed) };
                         let report = run(&options).with_context(|| format!("seed {seed}"))?;
                         let failed = !report.violations.is_empty();
                         tell(&report, &arguments);
@@ -92,10 +96,12 @@ fn main() -> anyhow::Result<ExitCode> {
         })
     })?;
     let sum = sum.into_inner().unwrap_or_default();
-    let Sum { runs, failed, writes, reads, unknown, losses, recoveries, moved, faults, simulated_ms } = sum;
+    let Sum { runs, failed, writes, reads, unknown, losses, recoveries, moved, flushed, refills, faults, simulated_ms } =
+        sum;
     println!(
         "{runs} runs, {failed} failed, in {:.1} s: {} s simulated, {faults} faults and planned changes, {writes} writes and {reads} reads \
-         acknowledged, {unknown} writes of unknown outcome, {losses} declared losses, {recoveries} recoveries from disks, {moved} parts of the slots moved",
+         acknowledged, {unknown} writes of unknown outcome, {losses} declared losses, {recoveries} recoveries from disks, {moved} parts of the slots moved, \
+         {flushed} keys flushed by tags, {refills} void refills refused",
         began.elapsed().as_secs_f32(),
         simulated_ms / 1_000,
     );
@@ -112,6 +118,8 @@ struct Sum {
     losses: u64,
     recoveries: usize,
     moved: usize,
+    flushed: u64,
+    refills: u64,
     faults: u64,
     simulated_ms: u64,
 }
@@ -126,6 +134,8 @@ impl Sum {
         self.losses += u64::from(report.losses);
         self.recoveries += report.recoveries;
         self.moved += report.moved;
+        self.flushed += report.cache.flushed;
+        self.refills += report.cache.refills_void;
         self.faults += report.faults;
         self.simulated_ms += report.simulated_ms;
     }
@@ -143,12 +153,13 @@ fn tell(report: &Report, arguments: &Arguments) {
     for violation in report.violations.iter().take(5) {
         println!("  {violation}");
     }
-    let Arguments { weather, plot, storage, without, .. } = arguments;
+    let Arguments { weather, plot, storage, moves, without, .. } = arguments;
     let feature = if without.is_some() { " --features mutations" } else { "" };
     let mut command = format!("cargo run --release -p ringmaster-sim{feature} -- --seed {}", report.seed);
     command.extend(weather.map(|weather| format!(" --weather {weather:?}")));
     command.extend(plot.map(|plot| format!(" --plot {plot:?}")));
     command.extend(storage.map(|sync| format!(" --storage {sync:?}")));
+    command.extend(moves.then_some(" --moves"));
     command.extend(without.map(|rule| format!(" --without {rule:?}")));
     println!("  {command} --trace");
 }

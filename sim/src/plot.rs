@@ -9,7 +9,7 @@ use rand::Rng;
 use rand::rngs::StdRng;
 use ringmaster_ring::Acks;
 
-use crate::scenario::{Fault, Scenario, Target, Weather};
+use crate::scenario::{Fault, ROUNDS, Scenario, Target, Weather};
 
 /// What happens again and again.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -38,6 +38,8 @@ pub enum Plot {
     SlotsMoveInStorm,
     /// Slots move, and a member of either shard hears of it late.
     RingsComeLate,
+    /// Slots move while clients read at replicas, and the replica of the source hears of it late.
+    ReplicasAreRead,
     /// Slots move, and the proposal to take them is slow, while the move is ended, its stream breaks, or a primary hands over.
     TakesAreSlow,
     /// Slots move from a shard without replicas, whose last records before a freeze are slow.
@@ -53,7 +55,7 @@ pub enum Plot {
 }
 
 impl Plot {
-    pub const ALL: [Self; 18] = [
+    pub const ALL: [Self; 19] = [
         Self::PrimariesCutOff,
         Self::ClocksApart,
         Self::Naps,
@@ -66,6 +68,7 @@ impl Plot {
         Self::SlotsMove,
         Self::SlotsMoveInStorm,
         Self::RingsComeLate,
+        Self::ReplicasAreRead,
         Self::TakesAreSlow,
         Self::TailsComeLate,
         Self::TargetsDie,
@@ -93,6 +96,9 @@ impl Plot {
             // Without replicas nobody waits for their acknowledgements, and a freeze is short.
             scenario.copies = if self == Self::TailsComeLate { 1 } else { 2 };
             scenario.min_in_sync = 1;
+        }
+        if self == Self::ReplicasAreRead {
+            (scenario.clients, scenario.replica_rounds) = (8, ROUNDS - 1);
         }
         scenario.slow_packets_per_mille = match self {
             Self::Handovers | Self::SlowReplicas | Self::SlotsMove => 100,

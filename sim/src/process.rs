@@ -19,6 +19,7 @@ use ringmaster_ring::{
 use ringmaster_store::Origin;
 use tokio::sync::Notify;
 
+use crate::cache::keep_house;
 use crate::client::MEMBERS;
 use crate::disk::SimDisk;
 use crate::env::{Clock, Directory, EnvParts, SimEnv};
@@ -45,6 +46,8 @@ pub struct MemberSettings {
     pub drift_ppm: u32,
     /// Of 1,000 turns of a serving thread, so many are interrupted for long.
     pub naps_per_mille: u32,
+    /// Members have buckets, and free flushed keys.
+    pub keeps_house: bool,
 }
 
 /// A machine with a disk and clocks, for one member.
@@ -228,7 +231,8 @@ async fn run_member(
 ) {
     let Some(secrets) = Secrets::parse(SECRET) else { return };
     let Holder { member, boot } = holder;
-    let MemberSettings { raft, log_bytes_max: _, sync_bytes_per_second, drift_ppm, naps_per_mille } = settings;
+    let MemberSettings { raft, log_bytes_max: _, sync_bytes_per_second, drift_ppm, naps_per_mille, keeps_house } =
+        settings;
     let bell = Arc::new(Notify::new());
     let (rung, held_rung) = (Arc::clone(&bell), Arc::clone(&bell));
     // Weak, or the process would keep itself, with all its data, after its end.
@@ -292,6 +296,9 @@ async fn run_member(
         });
     }
     if let Some(shard) = shard {
+        if keeps_house {
+            tokio::spawn(keep_house(env.clone(), Arc::clone(&node.engine)));
+        }
         let view = control.view().clone();
         let serving = Serving {
             env: env.clone(),
@@ -300,6 +307,7 @@ async fn run_member(
             engine: Arc::clone(&node.engine),
             gate: Arc::clone(&node.gate),
             ring: Box::new(move || view.ring()),
+            control: Arc::clone(&control),
             bell,
             naps_per_mille,
             node: Arc::clone(&node),

@@ -2,6 +2,7 @@
 
 use ringmaster_ring::{Slot, SlotMove};
 
+use crate::cache::ledger::DATABASES;
 use crate::client::Mode;
 use crate::process::Process;
 use crate::violation::Promise;
@@ -70,6 +71,7 @@ impl World {
             return Ok(());
         }
         self.workload.set_mode(Mode::Settle);
+        let clients = clients + u32::from(self.scenario.has_cache_client);
         if !self.run_until(SETTLE_LIMIT_MS, true, |world| world.workload.settled() == clients)? {
             self.fail("not every key could be read");
             return Ok(());
@@ -100,7 +102,7 @@ impl World {
                 return Some(format!("member {member} still imports {}, which is not of its shard {id}", import.slots));
             }
             // To look at each slot takes long, and is only needed where there is something to find.
-            if engine.key_count() > engine.dbsize(0)
+            if engine.key_count() > DATABASES.into_iter().map(|db| engine.dbsize(db)).sum::<u64>()
                 && let Some(slot) = Slot::all().find(|slot| is_elsewhere(*slot) && engine.slot_digest(*slot) != 0)
             {
                 return Some(format!("member {member} keeps keys of slot {slot}, which is not of its shard {id}"));
@@ -113,6 +115,7 @@ impl World {
     fn unlike_copies(&self) -> Option<String> {
         let ring = self.checks.newest()?;
         let keys = self.workload.ledger.lock().keys();
+        let of_cache = self.workload.ledger.lock().cache.slots();
         for (id, shard) in &ring.shards {
             let Some(primary) = self.machines.get(&shard.primary.member).and_then(|machine| machine.process.as_ref())
             else {
@@ -126,7 +129,7 @@ impl World {
                 if ours != theirs {
                     return Some(format!("copy {member} of shard {id} ends at {theirs}, its primary at {ours}"));
                 }
-                let slots = keys.iter().map(|(key, ..)| Slot::of_key(key.as_bytes()));
+                let slots = keys.iter().map(|(key, ..)| Slot::of_key(key.as_bytes())).chain(of_cache.iter().copied());
                 for slot in slots.filter(|slot| ring.shard_of_slot(*slot).is_some_and(|(owner, _)| owner == *id)) {
                     if primary.engine().slot_digest(slot) != copy.engine().slot_digest(slot) {
                         return Some(format!("slot {slot} of copy {member} of shard {id} differs from its primary's"));

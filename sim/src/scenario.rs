@@ -7,7 +7,9 @@ use rand::rngs::StdRng;
 use ringmaster_ring::{Acks, OnDataLoss, Settings, SlotRange, SyncMode};
 
 /// Into how many parts of equal size all slots are cut. A part moves as a whole.
-const PARTS: u16 = 8;
+pub(crate) const PARTS: u16 = 8;
+/// Of how many rounds of a client [`Scenario::replica_rounds`] speaks.
+pub(crate) const ROUNDS: u64 = 8;
 /// How many shards there may be where slots move.
 const SHARDS_MAX: u16 = 3;
 
@@ -141,11 +143,15 @@ pub struct Scenario {
     pub sync: Option<SyncMode>,
     /// The first members are of a version that knows the first feature level alone. They are rolled to the present one.
     pub starts_old: bool,
-    /// Slots move between the shards. The members are of the level that this needs.
+    /// Slots move between the shards.
     pub moves_slots: bool,
     /// What goes wrong begins while the first votes still move.
     pub begins_early: bool,
     pub clients: u32,
+    /// One more client uses tags, refill tokens and buckets.
+    pub has_cache_client: bool,
+    /// Of eight rounds of a client, so many are a read at any member, which may be a replica.
+    pub replica_rounds: u64,
     /// How many requests a client may have under way on one connection.
     pub pipeline_max: u64,
     pub nodes: u16,
@@ -227,6 +233,8 @@ impl Scenario {
             moves_slots,
             begins_early: weather != Weather::Planned,
             clients: random.gen_range(3..=6),
+            has_cache_client: false,
+            replica_rounds: 1,
             pipeline_max: if random.gen_bool(0.5) { random.gen_range(2..=6) } else { 1 },
             nodes: if moves_slots { SHARDS_MAX } else { shards } * copies + random.gen_range(3..6),
             surge: random.gen_range(1..=2),
@@ -240,6 +248,12 @@ impl Scenario {
             drift_ppm: if is_storm && random.gen_bool(0.3) { 50_000 } else { 1_000 },
             naps_per_mille: if is_storm && random.gen_bool(0.3) { random.gen_range(1..10) } else { 0 },
         }
+    }
+
+    /// Whether somebody has slots move between shards that are there from the start, and of the present version.
+    pub(crate) fn is_about_moves(&self) -> bool {
+        let asks = self.faults.iter().any(|(_, fault)| matches!(fault, Fault::MoveSlots { .. }));
+        asks && self.shards > 1 && !self.starts_old
     }
 }
 

@@ -6,11 +6,12 @@
 
 use std::cell::Cell;
 use std::collections::VecDeque;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use ringmaster_engine::{Ctx, Engine, Executed, Protocol, ReplyBuf, SlotState, UnixMs, lookup};
+use ringmaster_engine::{Ctx, Engine, Executed, Protocol, ReplyBuf, SlotState, UnixMs, lookup, tag_of};
+use ringmaster_node::control::Control;
 use ringmaster_node::env::{Env, Listener};
 use ringmaster_node::peer::{read_frame, write_frame};
 use ringmaster_node::{ClientStats, Sample};
@@ -30,11 +31,16 @@ pub(crate) const CLIENT_PORT: u16 = 6379;
 const LOOKS_FOR_RING: Duration = Duration::from_millis(5);
 /// How long a thread may be interrupted, in ms.
 const NAP_MS: std::ops::Range<u64> = 1..1_000;
+/// Any member has all shards flush the tag that follows.
+pub(crate) const FLUSH_EVERYWHERE: &str = "FLUSHTAG";
+/// The primary of a key's slot flushes the tag that is the key's name: its part in a FLUSHTAG, but exactly once.
+pub(crate) const FLUSH_HERE: &str = "FLUSHTAG.HERE";
 
 /// A command from a client. Its first argument is its name, its second its key.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct Ask {
     pub(crate) args: Vec<Vec<u8>>,
+    pub(crate) db: u8,
     /// It is a read, and a replica may answer it.
     pub(crate) at_replica: bool,
 }
@@ -50,6 +56,8 @@ pub(crate) enum Told {
     Down,
     /// Too few copies are in sync. Nothing was executed.
     Refused,
+    /// Whether a tag was flushed in all shards. If not, it may be in some.
+    Flushed(bool),
 }
 
 /// An executed command, with what the ledger wants to know of it.
@@ -71,7 +79,8 @@ pub(crate) struct Serving {
     pub(crate) engine: Arc<Engine>,
     pub(crate) gate: Arc<Gate>,
     pub(crate) ring: Box<dyn Fn() -> Option<Arc<Ring>> + Send + Sync>,
-    /// Rung when the gate was published.
+    pub(crate) control: Arc<Control<SimEnv>>,
+    /// Rung when the gate was published, or a flush has ended.
     pub(crate) bell: Arc<Notify>,
     /// Of 1,000 turns, so many are interrupted after the thread read the clock.
     pub(crate) naps_per_mille: u32,
@@ -190,15 +199,28 @@ impl Serving {
         if said == Admission::Yes && waits { Admission::Park } else { said }
     }
 
+    fn flush_everywhere(&self, db: u8, tag: &[u8]) -> State {
+        let (control, bell, tag) = (Arc::clone(&self.control), Arc::clone(&self.bell), tag_of(tag));
+        let outcome = Arc::new(OnceLock::new());
+        let awaited = Arc::clone(&outcome);
+        self.env.spawn(async move {
+            let is_done = control.flush_tag(db, tag).await;
+            outcome.get_or_init(|| is_done);
+            bell.notify_waiters();
+        });
+        State::Flushing(awaited)
+    }
+
     /// Runs one command, or says why not. `looked_at` is the time as the thread knows it. None: not now.
     fn execute(&self, ask: &Ask, looked_at: Mono) -> Option<State> {
         let Some(ring) = (self.ring)() else { return Some(State::Told(Told::Down)) };
         let key = ask.args.get(1).map(Vec::as_slice).unwrap_or_default();
         let name = ask.args.first().map(Vec::as_slice).unwrap_or_default();
+        if name == FLUSH_EVERYWHERE.as_bytes() {
+            return Some(self.flush_everywhere(ask.db, key));
+        }
         let slot = Slot::of_key(key);
-        let (Some((shard, _)), Some(spec)) = (ring.shard_of_slot(slot), lookup(name)) else {
-            return Some(State::Told(Told::Down));
-        };
+        let Some((shard, owner)) = ring.shard_of_slot(slot) else { return Some(State::Told(Told::Down)) };
         if shard != self.shard {
             return Some(State::Told(self.moved(&ring, shard)));
         }
@@ -217,9 +239,22 @@ impl Serving {
             verdict.get() == Admission::Yes
         };
         let args: Vec<&[u8]> = ask.args.iter().map(Vec::as_slice).collect();
-        let context = Ctx { now: UnixMs(self.env.wall_ms()), db: 0, touches: true, permit: &permit };
+        let context = Ctx { now: UnixMs(self.env.wall_ms()), db: ask.db, touches: true, permit: &permit };
         let mut reply = ReplyBuf::new(Protocol::Resp2);
-        match self.engine.execute(spec, &args, &context, &mut reply) {
+        let executed = match lookup(name) {
+            Some(spec) => self.engine.execute(spec, &args, &context, &mut reply),
+            None if name == FLUSH_HERE.as_bytes() => {
+                reply.ok();
+                // The engine refuses slots that are not served before it asks for a permit, and the client has to learn where they are.
+                if permit(ringmaster_engine::Access::Write) {
+                    self.engine.flush_tag(&owner.slots, tag_of(key), &context)
+                } else {
+                    Executed::NotPermitted
+                }
+            }
+            None => return Some(State::Told(Told::Down)),
+        };
+        match executed {
             Executed::Replied { after, wrote } => {
                 let bytes = reply.as_bytes().to_vec();
                 let (by, epoch) = (self.holder, ticket.epoch);
@@ -253,6 +288,8 @@ enum State {
         ticket: Ticket,
         executing: Executing,
     },
+    /// The shards are asked to flush a tag; this is the outcome.
+    Flushing(Arc<OnceLock<bool>>),
     /// May be answered in its turn.
     Told(Told),
 }
@@ -294,6 +331,10 @@ impl Connection {
         while let Some(item) = self.queue.front_mut() {
             let told = match &item.state {
                 State::ToRun => return Ok(()),
+                State::Flushing(outcome) => match outcome.get() {
+                    Some(is_done) => Told::Flushed(*is_done),
+                    None => return Ok(()),
+                },
                 State::Told(told) => told.clone(),
                 State::Held { ticket, executing } => {
                     match self.node.gate.answer(ticket, executing.after, self.node.env.now()) {

@@ -9,6 +9,8 @@ pub enum Promise {
     OneServes,
     /// One history explains all that clients were told.
     OneHistory,
+    /// Flushed keys stay away and others stay, void refills are refused, and databases are apart.
+    NothingStale,
     /// All members know the same ring, and one that can come to be.
     OneRing,
     /// Data is given up only once no copy of it lives, and copies in sync are equal.

@@ -8,8 +8,10 @@ use rand::seq::SliceRandom;
 use rand::{Rng, RngCore, SeedableRng};
 use ringmaster_node::consensus::RaftTiming;
 use ringmaster_replica::Mutations;
-use ringmaster_ring::{BootId, FeatureLevel, Holder, MemberId, Ring, SlotMove, SyncMode, wanted_voters};
+use ringmaster_ring::{Acks, BootId, FeatureLevel, Holder, MemberId, Ring, SlotMove, SyncMode, wanted_voters};
 
+use crate::cache::CacheClient;
+use crate::cache::ledger::CacheCounts;
 use crate::checks::{Checks, Machines};
 use crate::client::{Client, MEMBERS, Mode, Workload};
 use crate::disk::SimDisk;
@@ -38,6 +40,8 @@ pub(crate) const HEAL_LIMIT_MS: u64 = 30_000;
 const ONLY_FAULT_AT_MS: u64 = 500;
 /// How soon a process that ended itself is started again.
 const RESTART_MS: u64 = 200;
+/// One of so many ordinary seeds has the cache's client.
+const CACHE_EVERY: u64 = 4;
 
 /// How often scheduler, controllers and kubelets look at the pods.
 const PODS_EVERY_MS: u64 = 4;
@@ -58,6 +62,8 @@ pub struct Options {
     pub plot: Option<Plot>,
     /// Give members volumes, and cut the power of all beside the other faults.
     pub storage: Option<SyncMode>,
+    /// Have slots move, under the cache's client, and in a storm unless another weather is asked for.
+    pub moves: bool,
 }
 
 impl Options {
@@ -72,7 +78,33 @@ impl Options {
             fault: None,
             plot: None,
             storage: None,
+            moves: false,
         }
+    }
+
+    /// The seed's scenario, as these options have it.
+    fn draw(&self, random: &mut StdRng) -> Scenario {
+        let Self { seed, weather, fault, plot, storage, moves, prints: _, mutations: _ } = *self;
+        let wanted = weather.or(moves.then_some(Weather::Storm));
+        let mut scenario = Scenario::draw(random);
+        while wanted.is_some_and(|wanted| scenario.weather != wanted) || (moves && !scenario.is_about_moves()) {
+            scenario = Scenario::draw(random);
+        }
+        if let Some(fault) = fault {
+            scenario.faults = vec![(ONLY_FAULT_AT_MS, fault)];
+            scenario.begins_early = false;
+        }
+        if let Some(plot) = plot {
+            plot.rewrite(&mut scenario, random);
+        }
+        if let Some(sync) = storage {
+            scenario.add_storage(sync, random);
+        }
+        let is_ordinary = weather.is_none() && fault.is_none() && plot.is_none();
+        // Tags need the present feature level, and their guarantee needs `acks: inSync`.
+        let may_cache = !scenario.starts_old && scenario.acks == Acks::InSync;
+        scenario.has_cache_client = may_cache && (moves || (is_ordinary && seed.is_multiple_of(CACHE_EVERY)));
+        scenario
     }
 }
 
@@ -85,6 +117,7 @@ pub struct Report {
     /// Why the run failed; empty for a good one.
     pub violations: Vec<Violation>,
     pub counts: Counts,
+    pub cache: CacheCounts,
     pub simulated_ms: u64,
     /// How often a shard was declared lost.
     pub losses: u32,
@@ -161,22 +194,7 @@ pub(crate) struct World {
 impl World {
     pub(crate) fn new(options: &Options) -> std::io::Result<Self> {
         let mut random = StdRng::seed_from_u64(options.seed);
-        let mut scenario = Scenario::draw(&mut random);
-        if let Some(weather) = options.weather {
-            while scenario.weather != weather {
-                scenario = Scenario::draw(&mut random);
-            }
-        }
-        if let Some(fault) = options.fault {
-            scenario.faults = vec![(ONLY_FAULT_AT_MS, fault)];
-            scenario.begins_early = false;
-        }
-        if let Some(plot) = options.plot {
-            plot.rewrite(&mut scenario, &mut random);
-        }
-        if let Some(sync) = options.storage {
-            scenario.add_storage(sync, &mut random);
-        }
+        let scenario = options.draw(&mut random);
         let time = TrueTime::default();
         let trace = Trace::new(time.clone(), options.prints);
         let slow_per_mille = scenario.slow_packets_per_mille;
@@ -189,10 +207,11 @@ impl World {
             sync_bytes_per_second: 0,
             drift_ppm: scenario.drift_ppm,
             naps_per_mille: scenario.naps_per_mille,
+            keeps_house: scenario.has_cache_client,
         };
         let is_cut = scenario.faults.iter().any(|(_, fault)| matches!(fault, Fault::PowerCut { .. }));
         let checks = Checks::new(&scenario, scenario.weather != Weather::Storm && !is_cut);
-        let clients = start_clients(&net, &directory, &workload, &time, scenario.clients, random.next_u64())?;
+        let clients = start_clients(&net, &directory, &workload, &time, &scenario, random.next_u64())?;
         let kubernetes = Kubernetes::new(&scenario)?;
         trace.line(format_args!(
             "{:?}: {} shards of {} copies on {} nodes, acks {:?}, minInSync {}, onDataLoss {:?}",
@@ -483,8 +502,10 @@ impl World {
         if self.is_broken() && self.trace.prints() {
             self.describe();
         }
+        let cache = self.workload.ledger.lock().cache.counts();
         Report {
             seed,
+            cache,
             hash: self.trace.hash(),
             violations: self.checks.violations().to_vec(),
             counts: self.workload.ledger.lock().counts(),
@@ -532,15 +553,15 @@ fn start_clients(
     directory: &Directory,
     workload: &Arc<Workload>,
     time: &TrueTime,
-    clients: u32,
+    scenario: &Scenario,
     seed: u64,
 ) -> std::io::Result<Turns> {
     let turns = Turns::new(time)?;
     let process = ProcessId(0);
     net.host_up(CLIENTS_HOST);
     net.process_started(CLIENTS_HOST, process);
-    for number in 0..clients {
-        let env = SimEnv::new(EnvParts {
+    let env_of = |number: u32| {
+        SimEnv::new(EnvParts {
             net: net.clone(),
             host: CLIENTS_HOST,
             process,
@@ -549,8 +570,14 @@ fn start_clients(
             timers: turns.timers().clone(),
             directory: Arc::clone(directory),
             seed: seed.wrapping_add(u64::from(number)),
-        });
-        turns.spawn(Client::new(env, Arc::clone(workload), number, clients).run());
+        })
+    };
+    let clients = scenario.clients;
+    for number in 0..clients {
+        turns.spawn(Client::new(env_of(number), Arc::clone(workload), number, clients).run());
+    }
+    if scenario.has_cache_client {
+        turns.spawn(CacheClient::new(env_of(clients), Arc::clone(workload)).run());
     }
     Ok(turns)
 }

@@ -37,6 +37,20 @@ fn plots_of_slot_moves_hold_every_invariant() {
 }
 
 #[test]
+fn tags_refills_and_buckets_hold_while_slots_move_in_a_storm() {
+    let (mut moved, mut flushed, mut stored, mut void) = (0, 0, 0, 0);
+    for seed in 0..12 {
+        let report = run(&Options { moves: true, ..Options::of_seed(seed) }).expect("a runtime");
+        assert!(report.violations.is_empty(), "--moves --seed {seed}: {:#?}", report.violations);
+        moved += report.moved;
+        flushed += report.cache.flushed;
+        stored += report.cache.refills_stored;
+        void += report.cache.refills_void;
+    }
+    assert!([moved as u64, flushed, stored, void].iter().all(|count| *count >= 6), "{moved} {flushed} {stored} {void}");
+}
+
+#[test]
 fn with_volumes_a_power_cut_loses_no_more_than_sync_allows() {
     for sync in [SyncMode::Always, SyncMode::EverySecond] {
         let mut recoveries = 0;

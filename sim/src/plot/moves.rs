@@ -24,6 +24,7 @@ impl Plot {
             Self::SlotsMove
                 | Self::SlotsMoveInStorm
                 | Self::RingsComeLate
+                | Self::ReplicasAreRead
                 | Self::TakesAreSlow
                 | Self::TailsComeLate
                 | Self::TargetsDie
@@ -78,6 +79,14 @@ impl Plot {
                     course.extend(others.map(|other| (0, late(other, source))));
                 }
                 (course, 500)
+            }
+            // The record that empties the slots reaches the replica before the ring that took them away.
+            Self::ReplicasAreRead => {
+                let mut course = alone(500);
+                let ms = random.gen_range(100..250);
+                let late = Fault::Delay { from: Target::RingLeader, to: replica_of_source, ms, for_ms: 300 };
+                course.extend([(0, begins), (0, taking), (0, late)]);
+                (course, 350)
             }
             // The destination's proposal is under way for long, and something comes in between.
             Self::TakesAreSlow => {

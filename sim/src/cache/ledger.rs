@@ -1,0 +1,384 @@
+//! What the cache's client was told of tags, refills and buckets, and whether the manual allows it.
+//!
+//! The client has one request under way and its keys to itself, so the ledger knows what each key holds. Each part of the slots has one name,
+//! which is a key in each of the [`DATABASES`]. A name is given up after a write of unknown outcome, which may take effect at any later time,
+//! and when its slot is declared lost. Every value is written once, and names its database.
+//!
+//! A key with tags has two. Its *own* tag is its name. The primary of its slot flushes that once, so the key has to stay when it is written
+//! again. The *shared* tag is flushed in all shards, as by FLUSHTAG. That flush may arrive once more after its reply (docs/adr/0015), so the
+//! database takes another shared tag afterwards.
+//!
+//! A refill may always be refused: a failover or a move voids its token unseen.
+
+use std::collections::BTreeMap;
+use std::fmt;
+
+use ringmaster_ring::{BUCKET_DATABASES, Slot, SlotMove, SlotRange};
+
+use crate::scenario::parts;
+use crate::serve::{FLUSH_EVERYWHERE, FLUSH_HERE};
+
+/// The default database and two buckets.
+pub(crate) const DATABASES: [u8; 3] = [0, *BUCKET_DATABASES.start(), *BUCKET_DATABASES.start() + 1];
+
+/// What a request does.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Deed {
+    Get,
+    Set {
+        has_tags: bool,
+    },
+    Delete,
+    /// Reads the key, and gets a token if it is absent.
+    Fill,
+    /// Sets the key with its last token, and with the tags that it had to have when that was given.
+    Refill,
+    FlushOwn,
+    FlushShared,
+}
+
+/// A request under way.
+#[derive(Clone, Debug)]
+pub(crate) struct Step {
+    part: u16,
+    db: u8,
+    name: String,
+    deed: Deed,
+    /// What it writes, if it does.
+    value: String,
+    /// The number of the shared tag that it names.
+    shared: u64,
+    /// Empty but for a refill.
+    token: String,
+}
+
+impl Step {
+    pub(crate) fn args(&self) -> Vec<Vec<u8>> {
+        let Self { name, value, token, .. } = self;
+        let shared = format!("shared{}", self.shared);
+        let words: &[&str] = match self.deed {
+            Deed::Get => &["GET", name],
+            Deed::Set { has_tags: false } => &["SET", name, value],
+            Deed::Set { has_tags: true } => &["SET", name, value, "TAGS", "2", name, &shared],
+            Deed::Delete => &["DEL", name],
+            Deed::Fill => &["GETEX", name, "FILL", "0"],
+            Deed::Refill => &["SET", name, value, "IFTOKEN", token, "TAGS", "2", name, &shared],
+            Deed::FlushOwn => &[FLUSH_HERE, name],
+            Deed::FlushShared => &[FLUSH_EVERYWHERE, &shared],
+        };
+        words.iter().map(|word| word.as_bytes().to_vec()).collect()
+    }
+}
+
+impl fmt::Display for Step {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{} in database {}", String::from_utf8_lossy(&self.args().join(&b' ')), self.db)
+    }
+}
+
+/// How many requests ended which way.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct CacheCounts {
+    pub answers: u64,
+    /// Keys that an acknowledged flush has ended.
+    pub flushed: u64,
+    pub refills_stored: u64,
+    /// Refills that had to be refused.
+    pub refills_void: u64,
+}
+
+#[derive(Debug)]
+struct Name {
+    text: String,
+    slot: Slot,
+    /// By their databases.
+    keys: BTreeMap<u8, Key>,
+}
+
+#[derive(Debug, Default)]
+struct Key {
+    value: Option<Value>,
+    token: Option<Token>,
+}
+
+#[derive(Debug)]
+struct Value {
+    text: String,
+    /// The number of its shared tag; none if it has no tags.
+    shared: Option<u64>,
+}
+
+#[derive(Debug)]
+struct Token {
+    text: String,
+    /// The number of the shared tag when it was given.
+    shared: u64,
+    is_void: bool,
+}
+
+/// The cache's keys of one run.
+#[derive(Debug, Default)]
+pub(crate) struct CacheLedger {
+    /// By their parts of the slots.
+    names: BTreeMap<u16, Name>,
+    /// The number of each database's shared tag. A value that still has an earlier one met a flush of unknown outcome.
+    shared: BTreeMap<u8, u64>,
+    /// Makes names and values differ.
+    steps: u64,
+    moved_last: Vec<u16>,
+    counts: CacheCounts,
+    violations: Vec<String>,
+}
+
+impl CacheLedger {
+    /// Begins a request. None for a refill without a token.
+    pub(crate) fn begin(&mut self, part: u16, db: u8, deed: Deed) -> Option<Step> {
+        self.steps += 1;
+        let (number, shared) = (self.steps, self.shared_of(db));
+        let name = match self.names.remove(&part) {
+            Some(name) => name,
+            None => Name::in_part(part, number)?,
+        };
+        let name = self.names.entry(part).or_insert(name);
+        let key = name.keys.entry(db).or_default();
+        let (token, shared) = match deed {
+            Deed::Refill => key.token.as_ref().map(|token| (token.text.clone(), token.shared))?,
+            _ => (String::new(), shared),
+        };
+        Some(Step { part, db, name: name.text.clone(), deed, value: format!("{number}in{db}"), shared, token })
+    }
+
+    /// The request was answered with `reply`, in RESP2.
+    pub(crate) fn complete(&mut self, step: &Step, reply: &str) {
+        self.counts.answers += 1;
+        if step.deed == Deed::FlushShared {
+            for key in self.names.values_mut().filter_map(|name| name.keys.get_mut(&step.db)) {
+                self.counts.flushed += key.flush(|shared| shared == step.shared);
+            }
+            self.shared.insert(step.db, step.shared + 1);
+            return;
+        }
+        let shared = self.shared_of(step.db);
+        // Its slot may have been lost meanwhile.
+        let name = self.names.get_mut(&step.part).filter(|name| name.text == step.name);
+        let Some(key) = name.and_then(|name| name.keys.get_mut(&step.db)) else { return };
+        if let Err(wrong) = key.take_reply(step, reply, shared, &mut self.counts) {
+            self.violations.push(format!("{step} was answered with {reply:?}: {wrong}"));
+        }
+    }
+
+    /// Nobody will know whether the request took effect, or when it will.
+    pub(crate) fn give_up(&mut self, step: &Step) {
+        match step.deed {
+            Deed::Get | Deed::Fill => {}
+            Deed::FlushShared => {
+                self.shared.insert(step.db, step.shared + 1);
+            }
+            Deed::Set { .. } | Deed::Delete | Deed::Refill | Deed::FlushOwn => {
+                self.names.remove(&step.part);
+            }
+        }
+    }
+
+    /// These slots lost data, and may.
+    pub(crate) fn lose(&mut self, slots: &[SlotRange]) {
+        self.names.retain(|_, name| !slots.iter().any(|range| range.contains(name.slot)));
+    }
+
+    /// Takes note of the moves that a ring has.
+    pub(crate) fn note_moves(&mut self, moves: &[SlotMove]) {
+        if !moves.is_empty() {
+            let is_moving = |part: &SlotRange| {
+                moves.iter().any(|SlotMove { slots, .. }| slots.first <= part.last && part.first <= slots.last)
+            };
+            self.moved_last = (0..).zip(parts()).filter(|(_, part)| is_moving(part)).map(|(part, _)| part).collect();
+        }
+    }
+
+    /// The parts of the slots that move, or did so last.
+    pub(crate) fn moved_last(&self) -> &[u16] {
+        &self.moved_last
+    }
+
+    pub(crate) fn has_token(&self, part: u16, db: u8) -> bool {
+        self.names.get(&part).and_then(|name| name.keys.get(&db)).is_some_and(|key| key.token.is_some())
+    }
+
+    /// The part and the database of every key, for a last look.
+    pub(crate) fn used(&self) -> Vec<(u16, u8)> {
+        self.names.iter().flat_map(|(part, name)| name.keys.keys().map(|db| (*part, *db))).collect()
+    }
+
+    pub(crate) fn slots(&self) -> Vec<Slot> {
+        self.names.values().map(|name| name.slot).collect()
+    }
+
+    pub(crate) fn counts(&self) -> CacheCounts {
+        self.counts
+    }
+
+    /// What the manual does not allow, once.
+    pub(crate) fn take_violations(&mut self) -> Vec<String> {
+        std::mem::take(&mut self.violations)
+    }
+
+    fn shared_of(&self, db: u8) -> u64 {
+        self.shared.get(&db).copied().unwrap_or(0)
+    }
+}
+
+impl Name {
+    fn in_part(part: u16, number: u64) -> Option<Self> {
+        let slots = *parts().get(usize::from(part))?;
+        (0..1_000).map(|salt| format!("k{number}#{salt}")).find_map(|text| {
+            let slot = Slot::of_key(text.as_bytes());
+            slots.contains(slot).then(|| Self { text, slot, keys: BTreeMap::new() })
+        })
+    }
+}
+
+impl Key {
+    /// `shared` is the number of the database's present shared tag.
+    fn take_reply(&mut self, step: &Step, reply: &str, shared: u64, counts: &mut CacheCounts) -> Result<(), String> {
+        // The lengths of strings say nothing more.
+        let words: Vec<&str> = reply.lines().filter(|line| *line == "$-1" || !line.starts_with('$')).collect();
+        let value = |has_tags: bool| Some(Value { text: step.value.clone(), shared: has_tags.then_some(step.shared) });
+        match (step.deed, words.as_slice()) {
+            (Deed::Get, ["$-1"]) | (Deed::Fill, ["*2", "$-1", "$-1"]) => self.expect_absent(shared)?,
+            (Deed::Get, [text]) | (Deed::Fill, ["*2", text, "$-1"]) => match &self.value {
+                Some(value) if value.text == *text => {}
+                other => return Err(format!("the key holds {other:?}")),
+            },
+            (Deed::Fill, ["*2", "$-1", token]) => {
+                self.expect_absent(shared)?;
+                self.token = Some(Token { text: (*token).to_owned(), shared, is_void: false });
+            }
+            (Deed::Set { has_tags }, ["+OK"]) => self.write(value(has_tags)),
+            (Deed::Delete, [":0"]) => {
+                self.expect_absent(shared)?;
+                self.write(None);
+            }
+            (Deed::Delete, [":1"]) if self.value.is_some() => self.write(None),
+            (Deed::Delete, [":1"]) => return Err("the key was gone".to_owned()),
+            (Deed::Refill, ["$-1"]) => counts.refills_void += u64::from(self.token.take().is_some_and(|t| t.is_void)),
+            (Deed::Refill, ["+OK"]) => {
+                if self.token.take().is_none_or(|token| token.is_void) {
+                    return Err("the key was written, deleted or flushed after the token was given".to_owned());
+                }
+                counts.refills_stored += 1;
+                self.write(value(true));
+            }
+            (Deed::FlushOwn, ["+OK"]) => counts.flushed += self.flush(|_| true),
+            _ => return Err("the command has no such reply".to_owned()),
+        }
+        Ok(())
+    }
+
+    fn expect_absent(&self, present_shared: u64) -> Result<(), String> {
+        match &self.value {
+            Some(Value { text, shared }) if shared.is_none_or(|shared| shared == present_shared) => {
+                Err(format!("the key holds {text}, which nothing has deleted or flushed"))
+            }
+            _ => Ok(()),
+        }
+    }
+
+    fn write(&mut self, value: Option<Value>) {
+        self.value = value;
+        if let Some(token) = &mut self.token {
+            token.is_void = true;
+        }
+    }
+
+    /// A flush was acknowledged, which hits what has tags and whose shared one is as `is_hit` asks. Returns how many values it has ended.
+    fn flush(&mut self, is_hit: impl Fn(u64) -> bool) -> u64 {
+        if let Some(token) = &mut self.token {
+            token.is_void |= is_hit(token.shared);
+        }
+        u64::from(self.value.take_if(|value| value.shared.is_some_and(&is_hit)).is_some())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::Deed::{Delete, Fill, FlushOwn, FlushShared, Get, Refill};
+    use super::*;
+
+    const TAGGED: Deed = Deed::Set { has_tags: true };
+    const PLAIN: Deed = Deed::Set { has_tags: false };
+    const OK: &str = "+OK\r\n";
+    const NULL: &str = "$-1\r\n";
+    const TOKEN: &str = "*2\r\n$-1\r\n$2\r\nt1\r\n";
+    /// What the first request writes, in the default database.
+    const FIRST: &str = "$4\r\n1in0\r\n";
+    /// No reply came.
+    const UNKNOWN: &str = "";
+    const BUCKET: u8 = DATABASES[1];
+
+    /// Whether the last reply is allowed. All others have to be.
+    fn allows(history: &[(u8, Deed, &str)]) -> bool {
+        let mut ledger = CacheLedger::default();
+        for &(db, deed, reply) in history {
+            assert_eq!(ledger.take_violations(), Vec::<String>::new());
+            let step = ledger.begin(0, db, deed).unwrap();
+            if reply == UNKNOWN { ledger.give_up(&step) } else { ledger.complete(&step, reply) }
+        }
+        ledger.take_violations().is_empty()
+    }
+
+    #[test]
+    fn a_flushed_key_is_never_read_again() {
+        for flush in [FlushOwn, FlushShared] {
+            let then = |deed, reply| allows(&[(0, TAGGED, OK), (0, flush, OK), (0, deed, reply)]);
+            assert!(then(Get, NULL) && then(Delete, ":0\r\n") && then(Fill, TOKEN));
+            assert!(!then(Get, FIRST) && !then(Delete, ":1\r\n") && !then(Fill, &format!("*2\r\n{FIRST}{NULL}")));
+        }
+    }
+
+    #[test]
+    fn a_flush_spares_later_keys_and_those_without_tags_or_of_another_database() {
+        for flush in [FlushOwn, FlushShared] {
+            assert!(!allows(&[(0, flush, OK), (0, TAGGED, OK), (0, Get, NULL)]));
+            assert!(!allows(&[(0, PLAIN, OK), (0, flush, OK), (0, Get, NULL)]));
+            assert!(!allows(&[(0, TAGGED, OK), (BUCKET, flush, OK), (0, Get, NULL)]));
+        }
+    }
+
+    #[test]
+    fn a_flush_of_unknown_outcome_may_end_earlier_keys_at_any_time_and_no_later_one() {
+        assert!(allows(&[(0, TAGGED, OK), (0, FlushShared, UNKNOWN), (0, Get, FIRST), (0, Get, NULL)]));
+        assert!(allows(&[(0, Fill, TOKEN), (0, FlushShared, UNKNOWN), (0, Refill, OK), (0, Get, NULL)]));
+        assert!(allows(&[(0, TAGGED, OK), (0, FlushShared, UNKNOWN), (0, FlushShared, OK), (0, Get, FIRST)]));
+        assert!(!allows(&[(0, FlushShared, UNKNOWN), (0, TAGGED, OK), (0, Get, NULL)]));
+    }
+
+    #[test]
+    fn a_key_never_shows_in_another_database() {
+        assert!(allows(&[(0, PLAIN, OK), (BUCKET, Get, NULL), (0, Get, FIRST)]));
+        assert!(!allows(&[(0, PLAIN, OK), (BUCKET, Get, FIRST)]));
+        assert!(!allows(&[(0, PLAIN, OK), (BUCKET, PLAIN, OK), (BUCKET, Get, FIRST)]));
+    }
+
+    #[test]
+    fn a_refill_is_never_stored_after_a_change_and_may_always_be_refused() {
+        for (change, reply) in [(PLAIN, OK), (Delete, ":0\r\n"), (FlushOwn, OK), (FlushShared, OK)] {
+            let refill = |db, outcome| allows(&[(0, Fill, TOKEN), (db, change, reply), (0, Refill, outcome)]);
+            assert!(!refill(0, OK), "{change:?}");
+            assert!(refill(0, NULL) && refill(BUCKET, OK) && refill(BUCKET, NULL), "{change:?}");
+        }
+    }
+
+    #[test]
+    fn a_name_is_given_up_after_a_write_of_unknown_outcome_or_a_loss() {
+        let mut ledger = CacheLedger::default();
+        let unknown = ledger.begin(0, 0, PLAIN).unwrap();
+        ledger.give_up(&unknown);
+        let lost = ledger.begin(0, 0, PLAIN).unwrap();
+        ledger.lose(&[SlotRange::ALL]);
+        let read = ledger.begin(0, 0, Get).unwrap();
+        ledger.complete(&lost, OK);
+        ledger.complete(&read, NULL);
+        assert!(unknown.name != lost.name && lost.name != read.name);
+        assert!(ledger.take_violations().is_empty());
+    }
+}
