@@ -53,12 +53,18 @@ def cluster(request):
 
 
 @pytest.fixture(scope="session")
-def standalone(start_for_session):
-    """The port of a member without the cluster protocol: of the copy, so that all requests go on to the primary."""
+def standalone_ports(start_for_session):
+    """The ports of the primary and the replica of a shard without the cluster protocol."""
     if given := os.environ.get("PORT"):
-        return int(given)
-    _, _, copy = start_standalone(start_for_session)
-    return copy
+        return {"primary": int(given), "replica": int(given)}
+    _, primary, replica = start_standalone(start_for_session)
+    return {"primary": primary, "replica": replica}
+
+
+@pytest.fixture(scope="session")
+def standalone(standalone_ports):
+    """The port of a member without the cluster protocol: of the replica, so that all requests go on to the primary."""
+    return standalone_ports["replica"]
 
 
 @pytest.fixture
