@@ -1,4 +1,16 @@
-"""Subscribers of many libraries, while every member is replaced: each of them hears what is published afterwards. The libraries have their defaults."""
+"""Subscribers of many libraries, while every member is replaced: each of them hears what is published afterwards.
+
+The libraries have their defaults, but five get an aid in a cluster, which their programs mark. They do not read the topology for a subscriber. In their defaults
+they go deaf in a cluster of Valkey, too, once all nodes that they knew first have gone. The playground has no addresses that stay.
+
+| library  | aid                                     |
+|----------|-----------------------------------------|
+| ioredis  | `slotsRefreshInterval`                  |
+| Lettuce  | the adaptive refresh                    |
+| Jedis    | a new `JedisCluster` after an error     |
+| phpredis | a new `RedisCluster` after an error     |
+| redis-py | a request for some key after an error   |
+"""
 
 import itertools
 import subprocess

@@ -3,7 +3,6 @@ import io.lettuce.core.cluster.ClusterClientOptions;
 import io.lettuce.core.cluster.ClusterTopologyRefreshOptions;
 import io.lettuce.core.cluster.RedisClusterClient;
 import io.lettuce.core.pubsub.RedisPubSubAdapter;
-import java.time.Duration;
 import org.redisson.Redisson;
 import org.redisson.client.codec.StringCodec;
 import org.redisson.config.Config;
@@ -30,12 +29,12 @@ public class Listener {
         Thread.currentThread().join();
     }
 
-    /** Its subscribe() lasts as long as the connection, so applications call it in a loop. A JedisCluster of this version subscribes only at the primaries that
-     * it knew first. */
+    /** Its subscribe() lasts as long as the connection, so applications call it in a loop. */
     static void jedis() throws InterruptedException {
         var address = HostAndPort.from(ADDRESS.substring("redis://".length()));
+        UnifiedJedis client = CLUSTER_PORT != null ? new JedisCluster(address) : new JedisPooled(address);
         for (;;) {
-            try (UnifiedJedis client = CLUSTER_PORT != null ? new JedisCluster(address) : new JedisPooled(address)) {
+            try {
                 client.subscribe(new JedisPubSub() {
                     @Override
                     public void onMessage(String channel, String message) {
@@ -46,6 +45,11 @@ public class Listener {
             } catch (JedisException error) {
                 System.err.println(error);
                 Thread.sleep(100);
+                if (CLUSTER_PORT != null) {
+                    // The aid: a JedisCluster subscribes only at the primaries that it knew first.
+                    client.close();
+                    client = new JedisCluster(address);
+                }
             }
         }
     }
@@ -64,8 +68,8 @@ public class Listener {
             return;
         }
         var client = RedisClusterClient.create(ADDRESS);
-        // As docs/kubernetes.md has it: this library reads the topology once and never again unless it is told to.
-        var refresh = ClusterTopologyRefreshOptions.builder().enablePeriodicRefresh(Duration.ofSeconds(5)).enableAllAdaptiveRefreshTriggers();
+        // The aid: this library reads the topology once and never again unless it is told to.
+        var refresh = ClusterTopologyRefreshOptions.builder().enableAllAdaptiveRefreshTriggers();
         client.setOptions(ClusterClientOptions.builder().topologyRefreshOptions(refresh.build()).build());
         var connection = client.connectPubSub();
         connection.addListener(listener);

@@ -7,6 +7,7 @@ for (;;) {
             $client->connect('127.0.0.1', (int) getenv('PORT'));
             $client->setOption(Redis::OPT_READ_TIMEOUT, -1);
         } else {
+            // The aid: a new one each time, which asks the Service again.
             $client = new RedisCluster(null, ['127.0.0.1:' . getenv('CLUSTER_PORT')]);
         }
         $client->subscribe(['news'], function ($client, $channel, $message) {

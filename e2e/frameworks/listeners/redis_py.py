@@ -24,4 +24,6 @@ while True:
     except redis.RedisError as error:
         print(error, file=sys.stderr, flush=True)
         time.sleep(0.1)
-        client.get("news")
+        if isinstance(client, redis.RedisCluster):
+            # The aid: only a request for a key has it follow a redirection or read the topology again.
+            client.get("news")

@@ -10,12 +10,12 @@ const report = (error) => console.error(String(error))
 
 const listen = {
   async ioredis() {
-    const client = CLUSTER_PORT ? new Cluster([{ host: '127.0.0.1', port: Number(CLUSTER_PORT) }]) : new Redis(Number(PORT))
+    // The aid: a Cluster that only subscribes never reads the topology again.
+    const aid = { slotsRefreshInterval: 10_000 }
+    const client = CLUSTER_PORT ? new Cluster([{ host: '127.0.0.1', port: Number(CLUSTER_PORT) }], aid) : new Redis(Number(PORT))
     client.on('error', report)
     client.on('message', (channel, message) => hear(message))
     await client.subscribe('news')
-    // Of a cluster it reads the topology again only if a request was redirected or failed.
-    setInterval(() => client.get('news').catch(report), 1_000)
   },
   async 'node-redis'() {
     const client = CLUSTER_PORT
