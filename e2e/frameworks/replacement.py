@@ -1,6 +1,7 @@
 """Replaces every member of a playground, as a roll of all nodes does, and stands for the Service that leads clients to its members."""
 
 import itertools
+import json
 import os
 import pathlib
 import socket
@@ -75,6 +76,7 @@ class Service:
 
     def __init__(self, playground):
         self.playground, self.turn = playground, itertools.count()
+        self.lock, self.ready, self.known_until = threading.Lock(), [], 0
         self.listener = socket.create_server(("127.0.0.1", 0))
         self.port = self.listener.getsockname()[1]
         threading.Thread(target=self.accept, daemon=True).start()
@@ -87,8 +89,16 @@ class Service:
                 return
             threading.Thread(target=self.lead, args=[client], daemon=True).start()
 
+    def endpoints(self):
+        """Each look at the playground starts a process, and pools make dozens of connections at once."""
+        with self.lock:
+            if time.monotonic() > self.known_until:
+                self.ready = ready_ports(self.playground)
+                self.known_until = time.monotonic() + 0.5
+            return self.ready
+
     def lead(self, client):
-        ready = ready_ports(self.playground)
+        ready = self.endpoints()
         with client:
             try:
                 member = socket.create_connection(("127.0.0.1", ready[next(self.turn) % len(ready)]))
@@ -140,6 +150,7 @@ class Program:
                 self.said.extend(map(str.strip, self.process.stdout))
                 if self.process.wait() == 0:
                     return
+                print(f"ended with status {self.process.returncode}", file=log)
 
     def end(self):
         self.is_ended = True
@@ -148,12 +159,12 @@ class Program:
         self.thread.join()
 
 
-def start_pair(start_playground, folder, mode, linger_s):
+def start_pair(start_playground, folder, mode, **maintenance):
     """A playground with one shard of two copies, and the Service that leads to it."""
     text = (
         (HERE / "standalone.yaml")
         .read_text()
-        .replace("lingerSeconds: 2, repairAfterSeconds: 10", f"lingerSeconds: {linger_s}")
+        .replace("{lingerSeconds: 2, repairAfterSeconds: 10}", json.dumps(maintenance))
     )
     if mode == "cluster":
         text = text.replace("clusterMode: false", "clusterMode: true")

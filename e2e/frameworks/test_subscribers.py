@@ -61,7 +61,7 @@ def test_subscribers_hear_on_after_every_member_was_replaced(mode, start_playgro
     programs = {**LISTENERS, "go-redis": [tmp_path / "listener"]}
     if mode == "standalone":
         programs["ActionCable"] = ["ruby", HERE / "listeners" / "action_cable.rb"]
-    playground, service, where = start_pair(start_playground, tmp_path, mode, linger_s=15)
+    playground, service, where = start_pair(start_playground, tmp_path, mode, lingerSeconds=15)
 
     def publish(message):
         with redis.Redis(port=service.port) as client:

@@ -1,57 +1,158 @@
 """Applications that work while every member is replaced. Each counts in a key of its own, one request at a time: no request is executed twice or lost, and
-but for Jedis, and Redisson without the cluster protocol, the application hears of no error. The libraries have their defaults."""
+the application hears of no error but those of `ALLOWED`. The libraries have their defaults, but for valkey-glide's
+timeout. The Service leads them to any member."""
 
+import re
 import sys
 
 import pytest
-from replacement import HERE, JAVA, LIBRARIES, Program, all_ended, replace_everybody, start_pair, until
+import redis
+from replacement import HERE, JAVA, LIBRARIES, Program, all_ended, ready_ports, replace, start_pair, until
 
 NODE = ["node", LIBRARIES / "node" / "worker.mjs"]
+REDISSON = [*JAVA, HERE / "java" / "Worker.java", "Redisson"]
 WORKERS = {
-    "cluster": {"Redisson": [*JAVA, HERE / "java" / "Worker.java", "Redisson"]},
+    "cluster": {"Redisson": REDISSON},
     "standalone": {
-        "Redisson": [*JAVA, HERE / "java" / "Worker.java", "Redisson"],
-        "Jedis": [*JAVA, HERE / "java" / "Worker.java", "Jedis"],
+        "Redisson": REDISSON,
         "Lettuce": [*JAVA, HERE / "java" / "Worker.java", "Lettuce"],
+        "Spring Session": [*JAVA, HERE / "java" / "SpringSessions.java"],
+        "publisher": [sys.executable, HERE / "workers" / "publisher.py"],
+        "imitation of StackExchange.Redis": [sys.executable, HERE / "workers" / "stackexchange_imitation.py"],
+        "Jedis": [*JAVA, HERE / "java" / "Worker.java", "Jedis"],
         "ioredis": [*NODE, "ioredis"],
         "node-redis": [*NODE, "node-redis"],
         "redis-rb": ["ruby", HERE / "workers" / "redis_rb.rb"],
         "phpredis": ["php", HERE / "workers" / "phpredis.php"],
         "redis-py": [sys.executable, HERE / "workers" / "redis_py.py"],
+        "valkey-glide": [sys.executable, HERE / "workers" / "valkey_glide.py"],
     },
+}
+MEMBERS = 2
+# Without the cluster protocol a retired member has to end each connection. For each library: how many errors that may cause, and what they say.
+ALLOWED = {
+    # It looks whether a connection has ended only when it uses it.
+    "Jedis": (MEMBERS, "JedisConnectionException"),
+    # These do not send a request again that has crossed with the end of its connection. That takes a busy machine, which shifts their pauses.
+    "phpredis": (MEMBERS, "read error on connection|Connection lost"),
+    "node-redis": (MEMBERS, "Socket closed unexpectedly|ECONNRESET|EPIPE"),
+    "valkey-glide": (MEMBERS, "(?i)connection|broken pipe"),
+    "imitation of StackExchange.Redis": (MEMBERS, "ConnectionError"),
+    # Nor does Redisson, which waits 3 s for the reply. Its 4 threads take turns with each connection, and leave it hardly a pause.
+    "Redisson": (4 * MEMBERS, "RedisResponseTimeoutException|RedisConnectionException"),
 }
 
 
-@pytest.mark.timeout(600)
-@pytest.mark.parametrize("mode", WORKERS)
-def test_applications_work_on_while_every_member_is_replaced(mode, start_playground, tmp_path):
-    playground, service, where = start_pair(start_playground, tmp_path, mode, linger_s=4)
-    workers = {name: Program(words, tmp_path / f"{name}.log", **where) for name, words in WORKERS[mode].items()}
+class Applications(dict):
+    """The workers of a mode by their names."""
 
-    def all_go_on():
-        before = {name: len(one.said) for name, one in workers.items()}
+    def counts(self, name):
+        return [int(line) for line in list(self[name].said) if line.isdigit()]
+
+    def sessions(self, word):
+        """The numbers of the sessions that Spring says `began` or `expired` of."""
+        found = (re.fullmatch(rf"{word} (\d+)", line) for line in list(self["Spring Session"].said))
+        return [int(number[1]) for number in found if number]
+
+    def go_on(self):
+        def progress():
+            counts = {name: len(self.counts(name)) // 25 for name in self}
+            if "Spring Session" in self:
+                counts["Spring Session"] = len(self.sessions("began"))
+                counts["kin of Redisson's lock"] = self["Redisson"].said.count("released all")
+            return counts
+
+        before = progress()
+
+        def stuck():
+            for name, lines in self.errors().items():
+                assert len(lines) < 20, f"{name} only fails: {lines[:3]}"
+            return [name for name, count in progress().items() if count < before[name] + 2]
+
+        until(lambda: not stuck(), lambda: f"{stuck()} do not go on: {self.errors()}")
+
+    def hear_that_sessions_end(self):
+        """Of sessions that begin from now on."""
+        begun = max(self.sessions("began"))
         until(
-            lambda: all(len(one.said) > before[name] + 50 for name, one in workers.items()), f"{before}: not all go on"
+            lambda: any(number > begun for number in self.sessions("expired")),
+            lambda: f"Spring Session: {self['Spring Session'].said[-5:]}",
         )
 
-    try:
-        all_go_on()
-        all_ended(playground, replace_everybody(playground))
-        all_go_on()
-    finally:
-        for one in workers.values():
+    def errors(self):
+        errors = {name: [line for line in list(one.said) if line.startswith("!")] for name, one in self.items()}
+        return {name: lines for name, lines in errors.items() if lines}
+
+    def end(self):
+        for one in self.values():
             one.end()
-        service.end()
-    errors = {}
-    for name, one in workers.items():
-        said = one.said[:-1]  # It may have been ended in the middle of a line.
-        errors[name] = [line for line in said if line.startswith("!")]
-        counts = [int(line) for line in said if not line.startswith("!")]
-        assert counts == list(range(1, len(counts) + 1)), f"{name}: each exactly once, {errors[name]}"
-    # Jedis looks whether a connection has ended only when it uses it: once for each member.
-    assert len(errors.pop("Jedis", [])) <= 2
-    if mode == "standalone":
-        # Its threads take turns with each connection, without a pause. Redisson does not send a request again that crosses with the end of one. What the
-        # lock protects is right all the same.
-        errors.pop("Redisson")
-    assert not any(errors.values()), errors
+
+    def judge(self, allowed):
+        self.end()
+        for one in self.values():
+            one.said.pop()  # It may have been ended in the middle of a line.
+        errors = self.errors()
+        for name in self:
+            counts = self.counts(name)
+            assert counts == list(range(1, len(counts) + 1)), f"{name}: each exactly once, {errors.get(name)}"
+        for name, lines in errors.items():
+            most, kind = allowed.get(name, (0, ""))
+            assert len(lines) <= most and all(re.search(kind, line) for line in lines), f"{name}: {lines}"
+
+
+@pytest.fixture
+def start(start_playground, tmp_path):
+    """Starts a playground and the workers of a mode, and ends the workers afterwards."""
+    started = []
+
+    def start(mode):
+        playground, service, where = start_pair(start_playground, tmp_path, mode, lingerSeconds=4)
+        programs = {name: Program(words, tmp_path / f"{name}.log", **where) for name, words in WORKERS[mode].items()}
+        started.extend([applications := Applications(programs), service])
+        applications.go_on()
+        return playground, applications
+
+    yield start
+    for one in started:
+        one.end()
+
+
+def primary_and_replica(playground):
+    members = playground.members()
+    return [{member["member"] for member in members if member["role"] == role} for role in ("Primary", "Copy")]
+
+
+def primary_of(playground):
+    return redis.Redis(port=ready_ports(playground)[0], decode_responses=True)
+
+
+def hear(playground, channel, beginning=""):
+    """Waits at the primary for a message that begins so."""
+    with primary_of(playground).pubsub(ignore_subscribe_messages=True) as subscriber:
+        subscriber.subscribe(channel)
+
+        def is_heard():
+            return any(message["data"].startswith(beginning) for message in iter(subscriber.get_message, None))
+
+        until(is_heard, f"nothing is published to {channel}")
+
+
+@pytest.mark.timeout(600)
+def test_applications_of_one_server_work_on_while_every_member_is_replaced(start):
+    playground, applications = start("standalone")
+    applications.hear_that_sessions_end()
+    primary, replica = primary_and_replica(playground)
+    all_ended(playground, replace(playground, primary) | replace(playground, replica))
+    applications.go_on()
+    applications.hear_that_sessions_end()
+    hear(playground, "numbers")
+    applications.judge(ALLOWED)
+
+
+@pytest.mark.timeout(600)
+def test_applications_of_a_cluster_work_on_while_every_member_is_replaced(start):
+    playground, applications = start("cluster")
+    primary, replica = primary_and_replica(playground)
+    all_ended(playground, replace(playground, primary) | replace(playground, replica))
+    applications.go_on()
+    applications.judge({})

@@ -1,6 +1,4 @@
 import java.time.Duration;
-import java.util.Set;
-import java.util.concurrent.ConcurrentHashMap;
 import org.springframework.context.ApplicationListener;
 import org.springframework.context.annotation.AnnotationConfigApplicationContext;
 import org.springframework.context.annotation.Bean;
@@ -11,10 +9,9 @@ import org.springframework.session.SessionRepository;
 import org.springframework.session.data.redis.config.annotation.web.http.EnableRedisIndexedHttpSession;
 import org.springframework.session.events.SessionExpiredEvent;
 
-/** A Spring application that begins a session five times a second, and prints the number of each one of whose end it is told. PORT is that of the Service. */
+/** A Spring application that begins a session five times a second, and prints the number of each one of whose end it is told; errors after a `!`. In:
+ * PORT, and no cluster protocol. */
 public class SpringSessions {
-    static final Set<String> numbers = ConcurrentHashMap.newKeySet();
-
     @Configuration
     @EnableRedisIndexedHttpSession
     static class Application {
@@ -37,7 +34,7 @@ public class SpringSessions {
                 begin(sessions, number);
             } catch (RuntimeException error) {
                 // An application would answer with an error page.
-                System.out.println("failed " + number + " " + error);
+                System.out.println("! " + error + " " + error.getCause());
             }
             Thread.sleep(200);
         }

@@ -1,7 +1,11 @@
 import io.lettuce.core.RedisClient;
+import java.util.Objects;
+import java.util.UUID;
 import java.util.concurrent.Callable;
+import java.util.concurrent.TimeUnit;
 import org.redisson.Redisson;
 import org.redisson.api.RedissonClient;
+import org.redisson.api.TransactionOptions;
 import org.redisson.client.codec.LongCodec;
 import org.redisson.config.Config;
 import redis.clients.jedis.JedisPooled;
@@ -10,6 +14,7 @@ import redis.clients.jedis.JedisPooled;
  * cluster protocol. */
 public class Worker {
     static final String PORT = System.getenv("PORT");
+    static final String ADDRESS = "redis://127.0.0.1:" + (PORT != null ? PORT : System.getenv("CLUSTER_PORT"));
 
     public static void main(String[] arguments) throws Exception {
         switch (arguments[0]) {
@@ -18,15 +23,16 @@ public class Worker {
                 work(() -> client.incr("Jedis"));
             }
             case "Lettuce" -> {
-                var commands = RedisClient.create("redis://127.0.0.1:" + PORT).connect().sync();
+                var commands = RedisClient.create(ADDRESS).connect().sync();
                 work(() -> commands.incr("Lettuce"));
             }
             case "Redisson" -> {
                 var config = new Config();
-                if (PORT != null) config.useSingleServer().setAddress("redis://127.0.0.1:" + PORT);
-                else config.useClusterServers().addNodeAddress("redis://127.0.0.1:" + System.getenv("CLUSTER_PORT"));
+                if (PORT != null) config.useSingleServer().setAddress(ADDRESS);
+                else config.useClusterServers().addNodeAddress(ADDRESS);
                 var client = Redisson.create(config);
                 for (int worker = 0; worker < 3; worker++) new Thread(() -> work(() -> countUnderLock(client))).start();
+                if (PORT != null) work(() -> useKinOfLocks(client));
             }
             default -> throw new IllegalArgumentException(arguments[0]);
         }
@@ -46,6 +52,43 @@ public class Worker {
             lock.unlock();
         }
         return null;
+    }
+
+    /** Each of these is released by a script that publishes. Each round has names of its own, so that one error stays one error. */
+    static Long useKinOfLocks(RedissonClient client) throws InterruptedException {
+        var name = UUID.randomUUID() + ":";
+        var shared = client.getReadWriteLock(name + "shared");
+        shared.readLock().lock();
+        shared.readLock().unlock();
+        shared.writeLock().lock();
+        shared.writeLock().unlock();
+        check("RReadWriteLock", shared.writeLock().isLocked(), false);
+
+        var semaphore = client.getSemaphore(name + "semaphore");
+        semaphore.trySetPermits(1);
+        semaphore.acquire();
+        semaphore.release();
+        check("RSemaphore", semaphore.availablePermits(), 1);
+
+        var latch = client.getCountDownLatch(name + "latch");
+        latch.trySetCount(1);
+        latch.countDown();
+        check("RCountDownLatch", latch.getCount(), 0L);
+
+        // By default a transaction that takes 5 s is given up, as on a busy machine.
+        var transaction = client.createTransaction(TransactionOptions.defaults().timeout(1, TimeUnit.MINUTES));
+        transaction.getMap(name + "map").put("field", "value");
+        transaction.commit();
+        check("RTransaction", client.getMap(name + "map").get("field"), "value");
+
+        client.getKeys().delete(name + "semaphore", name + "map");
+        System.out.println("released all");
+        Thread.sleep(200);
+        return null;
+    }
+
+    static void check(String what, Object found, Object expected) {
+        if (!Objects.equals(found, expected)) throw new IllegalStateException(what + " has " + found + ", not " + expected);
     }
 
     static void work(Callable<Long> count) {
