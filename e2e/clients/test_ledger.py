@@ -25,15 +25,14 @@ PATIENCE_S = 20
 pytestmark = pytest.mark.timeout(3 * PATIENCE_S)
 
 
-class Ledger:
-    """A writer at work, whose keys can be tampered with."""
+class Program:
+    """A program at work that prints lines of JSON, and a summary when its input ends."""
 
-    def __init__(self, writer, port, prefix):
-        self.writer, self.prefix = writer, prefix
+    def __init__(self, name, command):
+        self.name = name
         self.process = subprocess.Popen(
-            [*COMMANDS[writer], "--port", str(port), "--keys-prefix", prefix, "--rate", "300", "--workers", "2"],
-            stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True,
-        )  # fmt: skip
+            command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True
+        )
         self.lines, self.coming = [], queue.SimpleQueue()
         threading.Thread(target=self.listen, daemon=True).start()
 
@@ -60,10 +59,7 @@ class Ledger:
                 return self.lines[-1]
 
     def said(self, why):
-        return f"{self.writer}: {why}\n" + "\n".join(map(str, self.lines[-20:]))
-
-    def key(self, name):
-        return f"{self.prefix}:{self.writer}:0:{name}"
+        return f"{self.name}: {why}\n" + "\n".join(map(str, self.lines[-20:]))
 
     def tell(self, line):
         self.process.stdin.write(f"{line}\n")
@@ -74,6 +70,18 @@ class Ledger:
         summary = self.until(lambda line: line["kind"] == "summary", "summary")
         assert self.process.wait(PATIENCE_S) == 0
         return summary
+
+
+class Ledger(Program):
+    """A writer at work, whose keys can be tampered with."""
+
+    def __init__(self, writer, port, prefix, rate=300, workers=2):
+        self.writer, self.prefix = writer, prefix
+        options = ["--port", str(port), "--keys-prefix", prefix, "--rate", str(rate), "--workers", str(workers)]
+        super().__init__(writer, [*COMMANDS[writer], *options])
+
+    def key(self, name):
+        return f"{self.prefix}:{self.writer}:0:{name}"
 
 
 @pytest.fixture

@@ -1,0 +1,241 @@
+"""The playground goes from 3 shards to 5 and back under the ledgers, also while a node is drained or a member is killed. It takes minutes and the whole
+machine, so it runs only where it is named:
+
+    cargo build --release --workspace && e2e/frameworks/run -s e2e/clients/resharding.py
+
+In: E2E_KEYS (default: 1,000,000 of 300 bytes), E2E_WRITES_PER_S (2,500), and `sampler` beside the program. Out: the figures of each phase. The operator is no
+process of its own here: `e2e/run scale` kills it."""
+
+import contextlib
+import itertools
+import json
+import os
+import pathlib
+import signal
+import subprocess
+import time
+import urllib.request
+
+import pytest
+from redis.crc import key_slot
+from test_ledger import CLIENTS, Ledger, Program, summaries
+
+KEYS = int(os.environ.get("E2E_KEYS", "1000000"))
+WRITES_PER_S = int(os.environ.get("E2E_WRITES_PER_S", "2500"))
+PATIENCE_S = 240
+# A member serves HTTP so many ports after that of its clients.
+HTTP_OFFSET = 2_000
+# The first move has 2/15 of the data and half of this speed, so it lasts for 4 s: time enough to act in its middle.
+SYNC_BYTES_PER_S = max(KEYS * 20, 64 << 10)
+CLUSTER = f"""
+apiVersion: cache.ringmaster.dev/v1alpha1
+kind: CacheCluster
+metadata: {{name: playground}}
+spec:
+  shards: 3
+  copies: 2
+  memory: {{max: 768Mi, policy: noeviction}}
+  maintenance: {{lingerSeconds: 15, syncBytesPerSecond: "{SYNC_BYTES_PER_S}"}}
+"""
+
+pytestmark = pytest.mark.timeout(6 * PATIENCE_S)
+
+
+class Cluster:
+    """A playground with its keys."""
+
+    def __init__(self, playground):
+        self.playground, self.ports = playground, []
+
+    def preload(self, what):
+        command = [CLIENTS / "bin/preload", what, "--port", str(self.playground.port), "--keys", str(KEYS)]
+        done = subprocess.run(command, check=False, capture_output=True, text=True)
+        assert done.returncode == 0, done.stdout + done.stderr
+
+    def until(self, holds, what):
+        deadline = time.monotonic() + PATIENCE_S
+        while time.monotonic() < deadline:
+            try:
+                if result := holds():
+                    return result
+            except AssertionError as error:
+                # It answers between two plans, and on a busy machine one plan may outlast a command's patience.
+                if "the playground does not answer" not in str(error):
+                    raise
+            time.sleep(0.3)
+        pytest.fail(f"waited in vain for {what}:\n{self.playground.command('status')}")
+
+    def order(self, *words):
+        self.until(lambda: self.playground.command(*words), f"an answer to {words}")
+
+    def member(self, **cells):
+        def fits(member):
+            return all(member[name] == str(value) for name, value in cells.items())
+
+        return self.until(lambda: next(filter(fits, self.playground.members()), None), f"a member with {cells}")
+
+    def ring(self):
+        """As one of the members knows it that were there when it was last at rest."""
+
+        def ask():
+            for port in self.ports:
+                url = f"http://127.0.0.1:{port + HTTP_OFFSET}/v1/ring"
+                with contextlib.suppress(OSError), urllib.request.urlopen(url, timeout=2) as answer:
+                    return json.load(answer)
+            return None
+
+        return self.until(ask, "a ring")
+
+    def scale(self, shards):
+        self.order("scale", str(shards))
+
+    def has(self, shards):
+        """Waits for so many shards with all their copies, and for nothing else to be under way."""
+
+        def is_done():
+            _, *rows = self.playground.command("status").splitlines()
+            if len(rows) != 2 * shards or not all(" InSync " in row for row in rows):
+                return False
+            self.ports = [int(member["port"]) for member in self.playground.members()]
+            ring = self.ring()
+            return len(ring["shards"]) == shards and not ring["moves"]
+
+        self.until(is_done, f"{shards} shards")
+
+    @contextlib.contextmanager
+    def in_mid_move(self, shards):
+        """Scales, and gives the largest of the first moves. Its slots must not have arrived when the block ends."""
+        self.scale(shards)
+        moves = self.until(lambda: self.ring()["moves"], "slots to move")
+        move = max(moves, key=lambda move: length(move["slots"]))
+        yield move
+        owned = self.ring()["shards"][str(move["from"])]["slots"]
+        assert any(slots["first"] <= move["slots"]["first"] <= slots["last"] for slots in owned), f"too late for {move}"
+
+
+def length(slots):
+    return slots["last"] - slots["first"] + 1
+
+
+class Run:
+    """The ledgers and the sampler at work."""
+
+    def __init__(self, cluster, name, ends):
+        # Two fifths of the slots move. With a sixth of the writes on one of them, half of all writes are on moving slots.
+        first_shard = next(iter(cluster.ring()["shards"].values()))
+        slot = max(first_shard["slots"], key=length)["last"]
+        tag = next(tag for tag in itertools.count() if key_slot(str(tag).encode()) == slot)
+        shares = [
+            ("go", name, 68, 32),
+            ("node", name, 10, 8),
+            ("python", name, 5, 4),
+            ("go", f"{{{tag}}}{name}", 17, 8),
+        ]
+        self.cluster, self.ledgers = cluster, []
+        for writer, prefix, percent, workers in shares:
+            self.ledgers.append(Ledger(writer, cluster.playground.port, prefix, WRITES_PER_S * percent // 100, workers))
+            ends.callback(self.ledgers[-1].process.kill)
+        seed = f"127.0.0.1:{cluster.ports[0] + HTTP_OFFSET}"
+        sampler = pathlib.Path(cluster.playground.process.args[0]).with_name("sampler")
+        self.sampler = Program("sampler", [sampler, "watch", "--seed", seed])
+        ends.callback(self.sampler.process.kill)
+        self.phase("control")
+        time.sleep(2)
+
+    def phase(self, name):
+        """Begins one, and waits until every ledger has written in it."""
+        for program in [*self.ledgers, self.sampler]:
+            program.tell(f"phase {name}")
+        for ledger in self.ledgers:
+            ledger.until(lambda line: line.get("phase") == name and line["writes"] > 0, f"write in {name}")
+
+    def must_have_kept_all(self):
+        """Ends the run. Returns the summaries of the ledgers, and the phases of the sampler."""
+        self.phase("afterwards")
+        ended, sampled = summaries(self.ledgers), self.sampler.summary()
+        for phase in sampled["phases"][1:]:
+            same = [each for _, summary in ended for each in summary["phases"] if each["name"] == phase["name"]]
+            print(
+                f"\n{phase['name']}: {sum(each['writes'] / each['seconds'] for each in same):.0f} writes/s (goal: 2000),",
+                f"{sum(each['errors'] for each in same)} errors, longest request {max(each['max_ms'] for each in same):.0f} ms,",
+                f"{phase['takeovers_in_moves']} takeovers in mid move",
+                end="",
+            )
+        for ledger, summary in ended:
+            assert summary["acknowledged"] > 0 and summary["verified"] > 0, ledger.said("nothing was written")
+            assert [summary[name] for name in ("lost", "doubled", "unverified")] == [0] * 3, ledger.said(summary)
+        assert sum(phase["rings"] for phase in sampled["phases"]) > 0, "the sampler saw nothing"
+        for name in ("slots_astray", "two_primaries", "unread"):
+            assert not any(phase[name] for phase in sampled["phases"]), (name, sampled["findings"])
+        self.cluster.preload("check")
+        return ended, sampled["phases"][1:]
+
+    def must_be_flawless(self):
+        ended, phases = self.must_have_kept_all()
+        for ledger, summary in ended:
+            assert (summary["errors"], summary.get("repeated", 0)) == (0, 0), ledger.said(summary)
+        assert all(phase["fewest_in_sync"] >= 2 for phase in phases), phases
+
+
+@pytest.fixture(scope="module")
+def cluster(start_for_module, tmp_path_factory):
+    file = tmp_path_factory.mktemp("resharding") / "cluster.yaml"
+    file.write_text(CLUSTER)
+    cluster = Cluster(start_for_module("--file", str(file), "--port", "17400"))
+    cluster.preload("load")
+    return cluster
+
+
+@pytest.fixture
+def run(cluster):
+    # A test that failed may have left more.
+    cluster.scale(3)
+    cluster.has(3)
+    with contextlib.ExitStack() as ends:
+        yield Run(cluster, f"run-{time.time_ns()}", ends)
+
+
+def test_shards_are_added_and_removed_unnoticed(cluster, run):
+    for shards in (5, 3):
+        run.phase(f"{shards} shards")
+        cluster.scale(shards)
+        cluster.has(shards)
+    run.must_be_flawless()
+
+
+def test_a_number_of_shards_that_is_changed_back_in_mid_move_is_not_noticed(cluster, run):
+    run.phase("changed back")
+    with cluster.in_mid_move(5):
+        cluster.scale(3)
+    cluster.has(3)
+    run.must_be_flawless()
+
+
+def test_a_drain_in_mid_move_is_not_noticed(cluster, run):
+    playground = cluster.playground
+    for shards in (5, 3):
+        run.phase(f"{shards} shards and a drain")
+        with contextlib.ExitStack() as ends:
+            with cluster.in_mid_move(shards) as move:
+                node = cluster.member(shard=move["from"], role="Primary")["node"]
+                cluster.order("cordon", node)
+                ends.callback(cluster.order, "uncordon", node)
+            cluster.until(lambda: "(cordoned)" not in playground.command("status"), f"{node} to be empty")
+        cluster.has(shards)
+    run.must_be_flawless()
+
+
+@pytest.mark.parametrize("victim", ["source", "target", "leader"])
+def test_a_kill_in_mid_move_loses_nothing_acknowledged(cluster, run, victim):
+    """The crash breaks connections, which redis-py without retries tells its application: errors are counted, and allowed."""
+    for shards in (5, 3):
+        run.phase(f"{shards} shards, {victim} killed")
+        with cluster.in_mid_move(shards) as move:
+            cells = {
+                "source": {"shard": move["from"], "role": "Primary"},
+                "target": {"shard": move["to"], "role": "Primary"},
+                "leader": {"ring": "leads"},
+            }
+            os.kill(int(cluster.member(**cells[victim])["pid"]), signal.SIGKILL)
+        cluster.has(shards)
+    run.must_have_kept_all()
