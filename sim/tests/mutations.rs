@@ -70,8 +70,7 @@ fn finder(rule: Rule) -> Finder {
         | Rule::LeftoversAreEmptied => Finder::Plot(Plot::SlotsMove),
         Rule::FreezeStopsReads => Finder::Either(Plot::RingsComeLate, Plot::TakesAreSlow),
         Rule::EmptyByLog => Finder::Plot(Plot::RingsComeLate),
-        // Late rings show it in too few seeds.
-        Rule::ReplicasGoByNoOlderRing => Finder::Script,
+        Rule::ReplicasGoByNoOlderRing => Finder::Plot(Plot::ReplicasAreRead),
         Rule::TakeNamesTarget | Rule::ImportStandsWhileTaking | Rule::EmptyAfterTake => {
             Finder::Plot(Plot::TakesAreSlow)
         }
