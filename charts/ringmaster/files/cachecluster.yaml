@@ -43,13 +43,11 @@ spec:
             description: The cache that is wanted. Every field but `shards` and `copies` has a default.
             properties:
               addresses:
-                description: |-
-                  Which addresses clients of the Redis Cluster protocol are told. `Pods`: those of the members, which change when members are replaced.
-                  `Services`: some Services for each shard, each of which leads to the member that is there. They stay when members are replaced. For
-                  clients that reach Services. Default: Pods. A change replaces no member.
+                description: Which addresses clients of the Redis Cluster protocol are told.
                 enum:
                 - Pods
                 - Services
+                nullable: true
                 type: string
               auth:
                 default: {}

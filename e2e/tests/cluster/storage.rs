@@ -31,8 +31,7 @@ const LABEL: &str = "e2e.ringmaster.dev/storage";
 fn all_pods_deleted_by_force_at_once_lose_nothing_acknowledged() {
     claim("all_pods_deleted_by_force_at_once_lose_nothing_acknowledged", |bed| async move {
         let cache = filled(&bed, json!({ "sync": "always" })).await?;
-        // As the guide advises: go-redis takes minutes to find a cluster of which it knew only the addresses of pods that are gone.
-        cache.patch(&json!({ "addresses": "Services" })).await?;
+        // go-redis would take minutes to find a cluster of which it knew only the addresses of pods that are gone.
         cache.names_addresses_of(SHARDS).await?;
         let (claims, before) = (claims_of(&cache).await?, processes(&cache.pods().await?));
         // The sampler of a `Run` follows members by their addresses, and all of these change.

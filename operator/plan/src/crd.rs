@@ -169,9 +169,9 @@ pub struct CacheClusterSpec {
     pub cluster_mode: bool,
     /// Which addresses clients of the Redis Cluster protocol are told. `Pods`: those of the members, which change when members are replaced.
     /// `Services`: some Services for each shard, each of which leads to the member that is there. They stay when members are replaced. For
-    /// clients that reach Services. Default: Pods. A change replaces no member.
-    #[serde(default, skip_serializing_if = "ClientAddresses::is_default")]
-    pub addresses: ClientAddresses,
+    /// clients that reach Services. Default: Services, but a cluster that was made without these keeps Pods. A change replaces no member.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub addresses: Option<ClientAddresses>,
 }
 
 fn yes() -> bool {

@@ -258,7 +258,10 @@ pub fn plan_refused(observed: &Observed, refused: Vec<Blocker>, now: Timestamp) 
         None => Guards::of_spec(&spec, 0, false),
     };
     let busy = draft.is_busy();
-    let addresses = view.ring.map(|ring| addresses::wanted(&view, ring));
+    let addresses = match view.ring {
+        Some(ring) => Some(addresses::wanted(&view, ring)),
+        None => addresses::at_birth(&view).filter(|_| is_unborn(observed)),
+    };
     let (asked, paused) = if spec.paused { (None, Some(spec)) } else { (Some((spec, guards)), None) };
     Plan { steps: draft.steps, status, busy, asked, addresses, paused }
 }

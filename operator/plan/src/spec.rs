@@ -58,7 +58,7 @@ pub struct Spec {
     pub expose: Option<crd::Expose>,
     pub memcached: bool,
     pub cluster_mode: bool,
-    pub addresses: crd::ClientAddresses,
+    pub addresses: Option<crd::ClientAddresses>,
     /// The resource's specification that this was read from, with the image that is in force.
     source: CacheClusterSpec,
 }

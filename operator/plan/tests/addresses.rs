@@ -56,11 +56,59 @@ fn addresses_stay_while_every_member_is_replaced() {
     }
 }
 
+#[test]
+fn a_new_cluster_tells_of_services_by_the_time_that_it_is_ready() {
+    let mut world = world("{shards: 2, copies: 2}");
+    let mut before_the_ring = BTreeMap::new();
+    for turn in 0.. {
+        assert!(turn < 60, "it does not get ready");
+        let plan = world.turn(|| true);
+        if world.ring.is_none() {
+            before_the_ring = plan.addresses.unwrap_or(before_the_ring);
+        }
+        if plan.status.conditions.iter().any(|condition| condition.type_ == "Ready" && condition.status == "True") {
+            break;
+        }
+    }
+    assert_eq!(counts(&world), [3, 3]);
+    assert_eq!(plan(&world.observed(), world.now).addresses, Some(before_the_ring), "none had to be led elsewhere");
+}
+
+#[test]
+fn a_cluster_that_was_made_without_services_keeps_telling_of_pods() {
+    let mut world = settled("{shards: 2, copies: 2, addresses: Pods}");
+    world.cluster.spec.addresses = None;
+    world.cluster.spec.shards = 3;
+    world.settle(200);
+    assert_eq!((counts(&world).len(), world.addresses.len()), (0, 0));
+}
+
+#[test]
+fn services_that_are_deleted_come_back_where_clients_know_them() {
+    let mut world = settled("{shards: 2, copies: 2}");
+    world.addresses.clear();
+    (0..20).for_each(|_| drop(world.turn(|| true)));
+    assert_eq!((counts(&world), world.addresses.len()), (vec![3, 3], 6));
+}
+
+#[test]
+fn a_new_cluster_that_cannot_get_all_its_services_is_ready_in_the_end() {
+    let mut world = world("{shards: 1, copies: 2}");
+    let mut reasons = Vec::new();
+    for _ in 0..60 {
+        world.addresses.remove(&(ShardId(0), Place(2)));
+        let conditions = world.turn(|| true).status.conditions;
+        reasons.extend(conditions.into_iter().filter(|it| it.type_ == "Ready").map(|it| it.reason));
+    }
+    reasons.dedup();
+    assert!(reasons.ends_with(&["NoAddressesYet".to_owned(), "Serving".to_owned()]), "{reasons:?}");
+}
+
 /// Until the nodes have followed, nobody would answer there.
 #[test]
 fn clients_are_told_of_a_service_once_it_has_been_there_for_a_while() {
-    let mut world = settled("{shards: 2, copies: 2}");
-    world.cluster.spec.addresses = ClientAddresses::Services;
+    let mut world = settled("{shards: 2, copies: 2, addresses: Pods}");
+    world.cluster.spec.addresses = Some(ClientAddresses::Services);
     while counts(&world).is_empty() {
         world.turn(|| true);
     }
@@ -112,11 +160,11 @@ fn clients_are_told_of_members_where_one_is_too_old_or_no_client_knows_the_clust
 
 #[test]
 fn a_cluster_comes_to_these_addresses_and_back_without_another_member() {
-    let mut world = settled("{shards: 1, copies: 2}");
+    let mut world = settled("{shards: 1, copies: 2, addresses: Pods}");
     let before = members(&world);
-    assert_eq!((counts(&world).len(), world.addresses.len()), (0, 0), "pods are the default");
+    assert_eq!((counts(&world).len(), world.addresses.len()), (0, 0));
     for (addresses, told) in [(ClientAddresses::Services, 3), (ClientAddresses::Pods, 0)] {
-        world.cluster.spec.addresses = addresses;
+        world.cluster.spec.addresses = Some(addresses);
         (0..20).for_each(|_| drop(world.turn(|| true)));
         assert_eq!((counts(&world).iter().sum::<usize>(), world.addresses.len()), (told, 3));
     }

@@ -62,7 +62,8 @@ async fn certificate_problem(client: &Client, namespace: &str, cluster: &CacheCl
     let secret = secret.map(|secret| secret.data.unwrap_or_default());
     let problem = |host: &str| certificate::of_secret(name, secret.as_ref(), host, Timestamp::now());
     let host = names::tls_host(&cluster.name_any(), namespace, cluster.spec.cluster_mode);
-    let are_told_of_services = cluster.spec.cluster_mode && cluster.spec.addresses == ClientAddresses::Services;
+    // Where nobody asked for Services, a certificate without their names is no fault: clients over TLS are told of pods then.
+    let are_told_of_services = cluster.spec.cluster_mode && cluster.spec.addresses == Some(ClientAddresses::Services);
     let of_address = || names::host_of_address(&cluster.name_any(), namespace);
     problem(&host).or_else(|| are_told_of_services.then(of_address).and_then(|host| problem(&host)))
 }

@@ -70,7 +70,7 @@ impl World {
         let certificate_files = certificate_files.inspect_err(|_| drop(std::fs::remove_dir_all(&folder)))?;
         let mut cluster = manifest.cluster;
         // There are no Services here, and members keep their addresses.
-        cluster.spec.addresses = ClientAddresses::Pods;
+        cluster.spec.addresses = Some(ClientAddresses::Pods);
         if certificate_files.is_some() {
             cluster.spec.tls.get_or_insert(Tls { secret_name: "files".to_owned(), mode: TlsMode::Optional });
         } else if let Some(wanted) = cluster.spec.tls.take() {

@@ -2,6 +2,9 @@
 //!
 //! A Service gives the address, and leads to the one member that the ring has there; a free one leads to the shard's primary. Clients are told of
 //! these addresses once there is one for each place, and then no member takes over before its own leads to it.
+//!
+//! A cluster that names no `addresses` gets the Services at its birth, and has them from then on. One that was born without them keeps telling of pods:
+//! its clients may reach no Service.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -16,9 +19,29 @@ use crate::observed::PlaceAddress;
 
 /// How old a Service has to be before clients are told of its address: the nodes need a moment to follow, and until then nobody answers there.
 const FOLLOWED_S: i64 = 10;
+/// For so long a new cluster waits for its addresses before it counts as ready without them. A quota may keep it from ever getting all.
+const AWAITED_S: i64 = 40;
 
 /// To whom the Service of each place is to lead.
 pub type Addresses = BTreeMap<(ShardId, Place), Behind>;
+
+/// The Services of a cluster that has no ring yet. They are made while its pods start, and lead where the first ring will have them lead.
+pub(super) fn at_birth(view: &View<'_>) -> Option<Addresses> {
+    if !view.spec.cluster_mode || view.spec.addresses == Some(ClientAddresses::Pods) {
+        return None;
+    }
+    let mut addresses = Addresses::new();
+    for shard in view.spec.shard_ids() {
+        let of_shard = view.observed.workloads.iter().filter(|(_, workload)| workload.shard == Some(shard));
+        let founders: Vec<MemberId> = of_shard.map(|(id, _)| *id).collect();
+        let stand_in = Behind { member: *founders.first()?, stands_in: true };
+        for place in 0..=view.spec.copies {
+            let own = founders.get(usize::from(place)).map(|&member| Behind { member, stands_in: false });
+            addresses.insert((shard, Place(place)), own.unwrap_or(stand_in));
+        }
+    }
+    Some(addresses)
+}
 
 /// The Services that there have to be. A retired member still redirects clients, so those of a dissolved shard stay until its members have gone.
 /// Where clients are told of pods again, some still know the Services, so those that are there stay until a person deletes them.
@@ -32,7 +55,8 @@ pub(super) fn wanted(view: &View<'_>, ring: &Ring) -> Addresses {
         (0..count).map(move |place| (shard, Place(place)))
     });
     let present = view.observed.addresses.keys().copied();
-    let still_known = present.filter(|(shard, _)| !have_addresses(view, ring) && shards.contains(shard));
+    let were_told = ring.has(Feature::Places) && !have_addresses(view, ring);
+    let still_known = present.filter(|(shard, _)| were_told && shards.contains(shard));
     let places: BTreeSet<(ShardId, Place)> = places.chain(still_known).collect();
     let known = places.into_iter().filter_map(|(shard, place)| Some(((shard, place), leads_to(ring, shard, place)?)));
     // The ring may be one of before: it never gives the number of a shard out twice, so a later shard is not one that was dissolved.
@@ -74,9 +98,22 @@ pub(super) fn are_right(view: &View<'_>, ring: &Ring, id: MemberId) -> bool {
     address.is_some_and(|address| address.host == host && address.leads_to == leads_there)
 }
 
+/// Whether a cluster that is not ready yet is about to tell of its Services. A client that came now would know pods, and some never ask again.
+pub(super) fn are_awaited(view: &View<'_>, ring: &Ring) -> bool {
+    let is_new = |address: &PlaceAddress| view.seconds_since(address.created_at) < AWAITED_S;
+    have_addresses(view, ring)
+        && ring.places.addresses.hosts.is_empty()
+        && view.observed.addresses.values().any(is_new)
+        && !view.remembered.was_ready()
+}
+
 /// Clients without cluster support are told of no member.
 fn have_addresses(view: &View<'_>, ring: &Ring) -> bool {
-    view.spec.cluster_mode && view.spec.addresses == ClientAddresses::Services && ring.has(Feature::Places)
+    let are_wanted = match view.spec.addresses {
+        Some(named) => named == ClientAddresses::Services,
+        None => !view.observed.addresses.is_empty() || !ring.places.addresses.hosts.is_empty(),
+    };
+    are_wanted && view.spec.cluster_mode && ring.has(Feature::Places)
 }
 
 /// How many places of a shard have an address: one more than copies, and as many as its members need that are left of more copies.

@@ -79,6 +79,11 @@ impl<'a> Remembered<'a> {
         since.is_some_and(|since| self.now.as_second().saturating_sub(since.as_second()) >= seconds)
     }
 
+    /// Whether clients could use the cluster. Lost: one whose Services were made a moment ago is not ready until clients are told of these.
+    pub(super) fn was_ready(&self) -> bool {
+        self.condition("Ready").is_some_and(|ready| ready.status == "True")
+    }
+
     /// Whether this cluster had a ring before: then it exists, whoever can be asked now. Lost: the record of who may form a
     /// ring counts instead, so that a ring that was about to be formed is taken for one that was.
     pub(super) fn ring_was_known(&self) -> bool {

@@ -349,6 +349,11 @@ fn ready(view: &View<'_>, serving: usize) -> ConditionDraft {
             "NoPodReady",
             "every shard is served, and clients cannot connect before a pod is ready",
         ),
+        true if super::addresses::are_awaited(view, ring) => ConditionDraft::new(
+            false,
+            "NoAddressesYet",
+            "every shard is served, and clients are about to be told of addresses that stay",
+        ),
         true => ConditionDraft::new(true, "Serving", format!("all {serving} shards are served")),
         false => ConditionDraft::new(false, NOT_SERVING, format!("not served: {}", not_serving.join(", "))),
     }
