@@ -286,7 +286,11 @@ impl<'g> Generator<'g> {
         if !one_score && !waits && !lasts && self.one_in(SPOILT_ONE_IN) {
             let whole = command.clone();
             self.spoil(&mut command);
-            if self.setting.in_cluster && !self.is_in_one_slot(&command) {
+            // Without its section INFO tells of the process, and so does MEMORY of a key that is there.
+            let tells_of_process = matches!(command[0].as_slice(), b"INFO" | b"MEMORY");
+            // A cluster refuses patterns of SORT that may name other slots. The Valkey is a single server.
+            let needs_one_server = command[0].starts_with(b"SORT") || !self.is_in_one_slot(&command);
+            if tells_of_process || self.setting.in_cluster && needs_one_server {
                 return whole;
             }
         }
