@@ -125,7 +125,7 @@ pub(crate) async fn reconcile(context: &Context, namespace: &str, name: &str) ->
     let Some(cluster) = read(&context.client, namespace, name).await? else {
         context.clocks.forget(namespace, name);
         context.metrics.clusters.forget(namespace, name);
-        disband(context, namespace, name).await?;
+        disband(context, namespace, name, None).await?;
         buckets::tell_of_absence(context, namespace, name).await?;
         return Ok(ActOutcome::default());
     };
@@ -142,17 +142,21 @@ pub(crate) async fn reconcile(context: &Context, namespace: &str, name: &str) ->
         };
     if let (Some(identity), Some(token)) = (&observed.identity, &handles.token) {
         let (namespace, name) = (namespace.to_owned(), name.to_owned());
-        let origin = deletion::Origin { namespace, name, uid, generation: identity.generation };
+        let origin = deletion::Origin { namespace, name, uid: uid.clone(), generation: identity.generation };
         context.tokens.remember(origin, token);
     }
     if is_going || observed.ring.is_none() {
         // Members of a former cluster with this name may still hold the names of the new one's objects.
-        disband(context, namespace, name).await?;
+        disband(context, namespace, name, None).await?;
     }
     let now = Timestamp::now();
     context.clocks.translate(namespace, name, &mut observed, now);
     let plan = ringmaster_plan::plan(&observed, now);
     let mut outcome = act::act(context, &observed, &handles, &plan, now).await?;
+    if outcome.namespace_ends {
+        // Kubernetes deletes the resource only once the pods of its namespace have gone, and these would wait for spares.
+        disband(context, namespace, name, Some(&uid)).await?;
+    }
     buckets::follow(context, &observed, &handles, &mut outcome).await;
     Ok(outcome)
 }

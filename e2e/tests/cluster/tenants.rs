@@ -68,6 +68,8 @@ async fn under_rules(bed: &Bed) -> Result<()> {
     kubectl(&["-n", ringmaster_e2e::settings::NAMESPACE, "delete", "cacheclusters", "elsewhere"]).await?;
     let (code, ..) = try_run("kubectl", &["--as=dev", "get", "cacheclusters", "--all-namespaces"], "").await?;
     ensure!(code != 0, "the team sees other namespaces");
+    // Its pods are deleted first, and have ten minutes for spares that cannot be made any more.
+    kubectl(&["delete", "namespace", TEAM, "--timeout=90s"]).await?;
     Ok(())
 }
 

@@ -40,6 +40,8 @@ pub(crate) struct ActOutcome {
     pub(crate) quiet: bool,
     /// Something was refused and is tried again. This is the kind of error.
     pub(crate) failed: Option<&'static str>,
+    /// The cluster's namespace is being deleted.
+    pub(crate) namespace_ends: bool,
 }
 
 /// Takes the steps and writes the status. A step that is refused keeps no other step from being taken.
@@ -125,6 +127,7 @@ pub(super) async fn act(
     let is_as_before = cluster.status.as_ref() == Some(&status);
     outcome.stuck = is_as_before && status.conditions.iter().any(is_kept);
     outcome.quiet = is_as_before && !status.conditions.iter().any(is_problem);
+    outcome.namespace_ends = refusals.namespace_ends();
     outcome.failed = refusals.first().map(ClusterError::kind);
     Ok(outcome)
 }

@@ -49,8 +49,13 @@ impl Tokens {
 }
 
 /// Tells the pods of deleted clusters with this name that they may leave at once. The pods of the cluster that has the name now are left
-/// out.
-pub(crate) async fn disband(context: &Context, namespace: &str, name: &str) -> Result<(), ClusterError> {
+/// out, unless its UID is `doomed`.
+pub(crate) async fn disband(
+    context: &Context,
+    namespace: &str,
+    name: &str,
+    doomed: Option<&str>,
+) -> Result<(), ClusterError> {
     let selector = format!(
         "app.kubernetes.io/component=cache,app.kubernetes.io/managed-by={},app.kubernetes.io/instance={name}",
         names::MANAGER
@@ -61,7 +66,7 @@ pub(crate) async fn disband(context: &Context, namespace: &str, name: &str) -> R
     let cluster = super::read(&context.client, namespace, name).await?;
     let cluster = cluster.filter(|cluster| cluster.metadata.deletion_timestamp.is_none());
     let living = cluster.and_then(|cluster| cluster.metadata.uid);
-    let living = living.as_deref();
+    let living = living.as_deref().filter(|uid| doomed != Some(uid));
     let is_left = |uid: &str| {
         living == Some(uid) || pods.iter().any(|pod| pod.labels().get(names::LABEL_CLUSTER).is_some_and(|of| of == uid))
     };

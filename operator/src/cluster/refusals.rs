@@ -13,6 +13,7 @@ pub(super) struct Refusals {
     told: Vec<Blocker>,
     untold: usize,
     first: Option<ClusterError>,
+    namespace_ends: bool,
 }
 
 impl Refusals {
@@ -24,7 +25,13 @@ impl Refusals {
         } else {
             self.untold += 1;
         }
+        self.namespace_ends |= is_for_end_of_namespace(&error);
         self.first.get_or_insert(error);
+    }
+
+    /// Whether something was refused because its namespace is being deleted. That cannot be taken back.
+    pub(super) fn namespace_ends(&self) -> bool {
+        self.namespace_ends
     }
 
     /// The refusals for the status. The same refusals have the same text each time.
@@ -40,6 +47,11 @@ impl Refusals {
     pub(super) fn first(&self) -> Option<&ClusterError> {
         self.first.as_ref()
     }
+}
+
+fn is_for_end_of_namespace(error: &ClusterError) -> bool {
+    let ClusterError::Api(kube::Error::Api(status)) = error else { return false };
+    status.details.iter().flat_map(|details| &details.causes).any(|cause| cause.reason == "NamespaceTerminating")
 }
 
 /// As people are told of it.
