@@ -61,6 +61,18 @@ fn a_client_goes_on_through_a_handover_and_may_learn_of_it() {
     assert_eq!((stats.forwarded, stats.moved), (2, 1));
 }
 
+/// Libraries load a script when they hear that it is not known, and give up if they hear that again.
+#[test]
+fn a_script_that_is_loaded_at_the_former_primary_is_known_where_it_runs() {
+    let mut pair = pair();
+    let mut client = client_of(&pair);
+    pair.hand_over();
+    let id = client.ask("SCRIPT LOAD return{redis.call('INCR',KEYS[1])}");
+    assert_eq!(client.ask(&format!("EVALSHA {id} 1 b")), "[1]");
+    assert_eq!(client.ask("SCRIPT FLUSH"), "OK");
+    assert!(client.ask(&format!("EVALSHA {id} 1 b")).starts_with("-NOSCRIPT"));
+}
+
 #[test]
 fn a_retired_member_forwards_as_well() {
     let mut pair = pair();

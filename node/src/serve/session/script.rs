@@ -20,6 +20,7 @@ use crate::env::wall_now_us;
 use crate::serve::acl::Asked;
 use crate::serve::dispatch::{self, Moment};
 use crate::serve::flush::{Flush, is_flush};
+use crate::serve::forward::detour_without_keys;
 use crate::serve::pubsub::Kind;
 use crate::serve::scripts::{BUSY, Lent, NotKilled, Slices, Watch};
 use crate::serve::thread::Thread;
@@ -496,7 +497,8 @@ pub(super) fn script(call: &mut Call<'_>, reply: &mut ReplyBuf) -> RequestOutcom
     let Some(wanted) = answer_or_change(call.thread, call.args, reply) else { return RequestOutcome::Replied };
     let thread = call.thread;
     let engine = &thread.shared.engine;
-    if call.asks_copy() {
+    // A former primary has the next one run this client's scripts, so that one has to know them.
+    if call.asks_copy() && detour_without_keys(thread, call.session).is_none() {
         // Clients tell every member, one after the other. What the shard knows is the primary's to say.
         if let Change::Load { body, .. } = wanted {
             engine.keep_script(body);
