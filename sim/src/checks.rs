@@ -229,6 +229,7 @@ impl Checks {
                 self.look_at_loss(*id, former, machines);
                 ledger.slots_lost(*id, &former.slots);
             }
+            ledger.forget_shards();
         }
         for (id, shard) in &ring.shards {
             let wanted = usize::from(ring.settings.copies);
@@ -385,4 +386,30 @@ fn look_at_recovery(id: ShardId, former: &Shard, recovery: DiskRecovery, machine
 /// Whether the epoch of `shard` followed that of `former` by a handover.
 fn is_handover(former: &Shard, shard: &Shard) -> bool {
     shard.epoch == former.epoch.next() && (shard.pending_from.is_some() || shard.kept_through.is_some())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::ledger::{Deed, Kind};
+    use crate::serve::Executing;
+    use crate::world::{Options, World};
+
+    #[test]
+    fn a_write_of_a_dissolved_shard_binds_no_shard_of_the_next_generation() {
+        let mut world = World::new(&Options::of_seed(1)).unwrap();
+        assert!(world.form().unwrap());
+        let ring = world.checks.newest().unwrap();
+        let (dissolved, by) = (ShardId(99), ring.shards[&ShardId(0)].primary);
+        let executed =
+            Executing { bytes: Vec::new(), by, shard: dissolved, epoch: ShardEpoch(2), after: Seq(7), wrote: true };
+        let nobody = Machines { present: &BTreeMap::new(), left_behind: &[] };
+        for (generation, binds) in [(ring.generation, true), (ring.generation.next(), false)] {
+            let mut ledger = Ledger::default();
+            let write = ledger.begin("r", Kind::Register, dissolved, Deed::Set(1));
+            ledger.complete(&write, 1, &executed);
+            Checks::default().compare(Some(ring), &Ring { generation, ..Ring::clone(ring) }, nobody, &mut ledger);
+            assert_eq!(ledger.last_write(dissolved).is_some(), binds);
+        }
+    }
 }

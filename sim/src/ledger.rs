@@ -343,6 +343,13 @@ impl Ledger {
         self.lost(shard, |key| slots.iter().any(|range| range.contains(key.slot)));
     }
 
+    /// There is another generation of the ring. It gives out the numbers of shards anew, also of those that had been dissolved.
+    pub(crate) fn forget_shards(&mut self) {
+        self.numbers.clear();
+        self.last.clear();
+        self.epochs.clear();
+    }
+
     fn lost(&mut self, shard: ShardId, is_lost: impl Fn(&Key) -> bool) {
         let regions: BTreeSet<ShardId> = self.keys.values().filter(|key| is_lost(key)).map(|key| key.region).collect();
         regions.into_iter().for_each(|region| *self.eras.entry(region).or_default() += 1);
