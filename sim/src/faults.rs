@@ -16,6 +16,9 @@ use crate::process::{Machine, Process};
 use crate::scenario::{Disks, Fault, Moment, Target, Weather, parts};
 use crate::world::{CLIENTS_HOST, HEAL_LIMIT_MS, World};
 
+/// How much longer a process that was left behind lives while the ring needs its vote.
+const REPRIEVE_MS: u64 = 100;
+
 /// The end of a fault.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Ending {
@@ -314,9 +317,12 @@ impl World {
     /// `kubectl delete pod --force` of a pod that runs: another one takes its place at once.
     fn leave_behind(&mut self, member: MemberId, for_ms: u64, is_cut_off: bool) {
         let runs = self.machines.get(&member).is_some_and(|machine| machine.process.is_some());
-        if !runs || !self.may_lose_disk(member) {
-            return;
+        if runs && self.may_lose_disk(member) {
+            self.forget_machine(member, for_ms, is_cut_off);
         }
+    }
+
+    fn forget_machine(&mut self, member: MemberId, for_ms: u64, is_cut_off: bool) {
         let Some(machine) = self.machines.remove(&member) else { return };
         self.trace.line(format_args!("leave the process of {member} behind"));
         if is_cut_off {
@@ -449,7 +455,9 @@ impl World {
                 self.net.heal();
             }
             Ending::LeftBehindEnds { host } => {
-                if let Some(index) = self.left_behind.iter().position(|machine| machine.host == host) {
+                if self.left_behind.iter().any(|machine| machine.host == host && self.may_decide_majority(machine)) {
+                    self.end_later(REPRIEVE_MS, ending);
+                } else if let Some(index) = self.left_behind.iter().position(|machine| machine.host == host) {
                     self.left_behind.remove(index).power_off(&self.net);
                 }
             }
@@ -483,9 +491,24 @@ impl World {
         let survives = |voters: &BTreeSet<VoterId>| {
             voters.len() >= 3 && voters.iter().all(|voter| Some(*voter) == lost || kept.contains(voter))
         };
+        self.electorates(ring).iter().all(survives)
+    }
+
+    /// Whether a ring that lives has too few voters to lose this machine, which was left behind and has a vote or may get one. The ring may be
+    /// younger than the fault, so that `may_lose_disk` has judged another one.
+    fn may_decide_majority(&self, machine: &Machine) -> bool {
+        let (Some(ring), Some(voter)) = (self.checks.newest(), machine.voter) else { return false };
+        let kept: BTreeSet<VoterId> =
+            self.machines.values().chain(&self.left_behind).filter_map(|machine| machine.voter).collect();
+        (ring.voters.contains(&voter) || ring.member_of_voter(voter).is_some())
+            && self.electorates(ring).iter().any(|voters| voters.len() < 3 && voters.is_subset(&kept))
+    }
+
+    /// The ring's voters, and each set of voters by which one of them still goes.
+    fn electorates(&self, ring: &Ring) -> Vec<BTreeSet<VoterId>> {
         let votes = |machine: &&Machine| machine.voter.is_some_and(|voter| ring.voters.contains(&voter));
         let controls = self.machines.values().filter(votes).filter_map(|machine| machine.process.as_ref()?.control());
-        survives(&ring.voters) && controls.flat_map(|control| control.consensus().electorates()).all(|of| survives(&of))
+        controls.flat_map(|control| control.consensus().electorates()).chain([ring.voters.clone()]).collect()
     }
 
     /// Whether so many disks of voters are lost that the others are no majority.
@@ -494,5 +517,57 @@ impl World {
         let kept = self.machines.values().filter_map(|machine| machine.voter);
         let kept = kept.filter(|voter| ring.voters.contains(voter)).count();
         !ring.voters.is_empty() && kept * 2 <= ring.voters.len()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::plot::Plot;
+    use crate::world::Options;
+
+    fn world() -> World {
+        World::new(&Options { plot: Some(Plot::PrimariesLeftBehind), ..Options::of_seed(2) }).unwrap()
+    }
+
+    fn reach(world: &mut World, what: &str, is_so: impl Fn(&World, &Ring) -> bool) {
+        let done = |world: &mut World| world.checks.newest().is_some_and(|ring| is_so(world, ring));
+        assert!(world.run_until(HEAL_LIMIT_MS, true, done).unwrap(), "never {what}: {:?}", world.checks.violations());
+    }
+
+    #[test]
+    fn a_member_comes_back_after_a_process_in_its_deleted_pod_announced_itself_last() {
+        let mut world = world();
+        assert!(world.form().unwrap());
+        reach(&mut world, "three voters", |world, _| world.machines.keys().all(|id| world.may_lose_disk(*id)));
+        let member = world.find(Target::Replica { shard: 0 }).unwrap();
+        let is_in_sync = |world: &World, ring: &Ring| {
+            let process = world.machines.get(&member).and_then(|machine| machine.process.as_ref());
+            process.is_some_and(|process| ring.is_ready(process.holder))
+        };
+        // The pod is deleted while a process begins in it.
+        world.machines.get_mut(&member).unwrap().kill(&world.net);
+        world.start(member).unwrap();
+        world.forget_machine(member, 10 * HEAL_LIMIT_MS, false);
+        let late = world.left_behind[0].process.as_mut().unwrap();
+        late.stop();
+        let boot = late.holder.boot;
+        reach(&mut world, "the next pod in sync", is_in_sync);
+        world.left_behind[0].process.as_mut().unwrap().go_on();
+        reach(&mut world, "announced late", |_, ring| ring.members[&member].boot() == Some(boot));
+        world.clear_up().unwrap();
+        reach(&mut world, "in sync again", is_in_sync);
+    }
+
+    #[test]
+    fn what_was_left_behind_outlives_a_ring_of_two_voters() {
+        let mut world = world();
+        reach(&mut world, "two voters", |_, ring| ring.voters.len() == 2);
+        let ring = world.checks.newest().unwrap();
+        let voters = ring.voters.iter().map(|voter| ring.member_of_voter(*voter).unwrap().0);
+        let second = voters.max().unwrap();
+        world.forget_machine(second, 0, false);
+        reach(&mut world, "switched off", |world, _| world.left_behind.is_empty());
+        assert!(!world.is_ring_lost());
     }
 }

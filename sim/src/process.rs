@@ -200,6 +200,13 @@ impl Machine {
         }
     }
 
+    /// Whether the ring names a process of another pod for its member, and has that process as gone.
+    pub(crate) fn is_displaced(&self, ring: &Ring) -> bool {
+        let Some(member) = ring.members.get(&self.member) else { return false };
+        let Some(named) = member.present.as_ref().filter(|named| member.gone == Some(named.boot)) else { return false };
+        named.pod.as_ref().is_some_and(|pod| *pod != self.pod)
+    }
+
     /// The address that its member announces.
     #[must_use]
     pub fn address(&self) -> Address {

@@ -442,13 +442,15 @@ impl World {
         !self.checks.violations().is_empty()
     }
 
-    /// No process has a reason to end itself here, but one of an older version that comes when the ring has risen.
+    /// Two processes have a reason to end themselves here: one of an older version that comes when the ring has risen, and one whose place
+    /// a process in a deleted pod has taken.
     fn bury_the_failed(&mut self) {
         let level = self.checks.newest().map(|ring| ring.feature_level);
         for (member, machine) in &mut self.machines {
             let Some(why) = machine.process.as_ref().and_then(Process::failure) else { continue };
             self.trace.line(format_args!("{member} ended itself: {why}"));
-            if Some(machine.feature_level) >= level {
+            let is_displaced = self.checks.newest().is_some_and(|ring| machine.is_displaced(ring));
+            if Some(machine.feature_level) >= level && !is_displaced {
                 self.checks.report(Promise::NoPanic, format!("{member} ended itself: {why}"));
             }
             machine.kill(&self.net);

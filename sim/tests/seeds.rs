@@ -7,16 +7,20 @@ use ringmaster_sim::plot::Plot;
 use ringmaster_sim::scenario::{Disks, Fault, Weather};
 use ringmaster_sim::world::{Options, Report, run};
 
-fn run_seed(seed: u64) -> Report {
-    let report = run(&Options::of_seed(seed)).expect("a runtime");
-    let Report { violations, .. } = &report;
-    assert!(violations.is_empty(), "{violations:#?}\ncargo run --release -p ringmaster-sim -- --seed {seed} --trace");
+fn run_well(options: &Options) -> Report {
+    let report = run(options).expect("a runtime");
+    let Report { violations, seed, .. } = &report;
+    let moves = if options.moves { " --moves" } else { "" };
+    assert!(
+        violations.is_empty(),
+        "{violations:#?}\ncargo run --release -p ringmaster-sim -- --seed {seed}{moves} --trace"
+    );
     report
 }
 
 #[test]
 fn a_hundred_seeds_hold_every_invariant() {
-    let reports: Vec<Report> = (0..100).map(run_seed).collect();
+    let reports: Vec<Report> = (0..100).map(|seed| run_well(&Options::of_seed(seed))).collect();
     let writes: u64 = reports.iter().map(|report| report.counts.writes).sum();
     assert!(writes > 30_000, "only {writes} writes were acknowledged: the simulation has come to prove little");
     let rose = reports.iter().filter(|report| report.rose).count();
@@ -66,9 +70,11 @@ fn with_volumes_a_power_cut_loses_no_more_than_sync_allows() {
 #[test]
 fn seeds_that_once_failed_pass() {
     for line in include_str!("../seeds.txt").lines() {
-        let seed = line.split('#').next().unwrap_or_default().trim();
-        if !seed.is_empty() {
-            run_seed(seed.parse().expect("a seed at the beginning of the line"));
+        let mut words = line.split('#').next().unwrap_or_default().split_whitespace();
+        if let Some(seed) = words.next() {
+            let seed = seed.parse().expect("a seed at the beginning of the line");
+            let moves = words.next().inspect(|flag| assert_eq!(*flag, "--moves")).is_some();
+            run_well(&Options { moves, ..Options::of_seed(seed) });
         }
     }
 }

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use ringmaster_replica::MemberCore;
-use ringmaster_ring::{Address, Command, Holder, Placement, Ring};
+use ringmaster_ring::{Address, Command, Holder, Member, Placement, Ring};
 
 use super::Control;
 use crate::env::{Env, within};
@@ -18,6 +18,9 @@ const PULL_EVERY: Duration = Duration::from_millis(500);
 const CUT_OFF_AFTER: Duration = Duration::from_secs(2);
 /// How long a peer may take to answer.
 const PULL_LIMIT: Duration = Duration::from_secs(1);
+/// Why a process ends that has outlived its successor.
+const DISPLACED: &str =
+    "a process in a deleted pod took the place of this one, which can take part only after a restart";
 
 impl<E: Env> Control<E> {
     /// Looks for the ring until it knows it, announces itself until the ring says so, then keeps up to date.
@@ -66,14 +69,17 @@ impl<E: Env> Control<E> {
         }
         if member.present.as_ref() != Some(&presence) {
             if self.is_superseded(ring) {
+                if self.has_outlived_successor(ring, member) {
+                    self.driver.fail(DISPLACED);
+                }
                 return true;
             }
             let announce = Command::Announce { member: id, if_version: member.version, presence };
             let proposed = self.propose(announce).await;
             tracing::info!(?proposed, "announced");
-            if matches!(proposed, Proposed::Applied(_)) {
+            if let Proposed::Applied(epoch) = proposed {
                 // The ring that said so may have been followed by another at once, and never come here.
-                self.was_announced.store(true, std::sync::atomic::Ordering::Release);
+                self.announced_in.get_or_init(|| epoch);
             }
             return false;
         }
@@ -93,8 +99,16 @@ impl<E: Env> Control<E> {
 
     /// Whether a later process of this member has announced itself. This one holds no role any more, and proposes nothing.
     fn is_superseded(&self, ring: &Ring) -> bool {
-        self.was_announced.load(std::sync::atomic::Ordering::Acquire)
+        self.announced_in.get().is_some()
             && ring.members.get(&self.identity.member).and_then(|m| m.boot()) != Some(self.identity.boot)
+    }
+
+    /// Whether the process that superseded this one is proven to be gone. It ran in a pod that was deleted by force, and announced itself late.
+    /// A superseded boot never counts again, so only a restart brings the member back.
+    fn has_outlived_successor(&self, ring: &Ring, member: &Member) -> bool {
+        // A ring from before the announcement names the predecessor of this process, which may be gone as well.
+        let is_later = self.announced_in.get().is_some_and(|announced_in| ring.epoch > *announced_in);
+        is_later && ring.generation == self.identity.generation && member.gone.is_some() && member.gone == member.boot()
     }
 
     /// Without a leader no new address can be committed, and the known ones may all be wrong, as after a power cut that gave every member another
@@ -178,7 +192,7 @@ impl<E: Env> Control<E> {
     /// Remembers that the ring once knew this very process.
     pub(super) fn note_announced(&self, ring: &Ring) {
         if ring.members.get(&self.identity.member).and_then(|m| m.boot()) == Some(self.identity.boot) {
-            self.was_announced.store(true, std::sync::atomic::Ordering::Release);
+            self.announced_in.get_or_init(|| ring.epoch);
         }
     }
 }

@@ -23,7 +23,7 @@ use std::time::Duration;
 use ringmaster_engine::{Dropped, Engine};
 use ringmaster_replica::{Gate, Input, Lead, MemberCore, Mono};
 use ringmaster_ring::{
-    Address, Command, FeatureLevel, Formation, Holder, MemberId, Presence, Rejection, Ring, ShardId,
+    Address, Command, FeatureLevel, Formation, Holder, MemberId, Presence, Rejection, Ring, RingEpoch, ShardId,
 };
 use tokio::sync::{mpsc, watch};
 
@@ -93,8 +93,8 @@ pub struct Control<E: Env> {
     leaving: watch::Sender<bool>,
     /// The cluster is being deleted: nobody waits for a replacement.
     disbanded: AtomicBool,
-    /// The ring once knew this very process.
-    was_announced: AtomicBool,
+    /// A ring that knew this very process, if one ever did.
+    announced_in: OnceLock<RingEpoch>,
     is_stopping: AtomicBool,
     /// When this process heard that it is retired.
     retired_at: OnceLock<Mono>,
@@ -155,7 +155,7 @@ impl<E: Env> Control<E> {
             leaving: watch::Sender::new(false),
             disbanded: AtomicBool::new(false),
             flush_turns: tags::FlushTurns::new(),
-            was_announced: AtomicBool::new(false),
+            announced_in: OnceLock::new(),
             is_stopping: AtomicBool::new(false),
             retired_at: OnceLock::new(),
             message_connections: OnceLock::new(),

@@ -1,7 +1,6 @@
 //! The end of a ring that lost its majority for good, as its survivors see it: each begins anew in the next generation, and one forms that.
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 
 use ringmaster_ring::{Command, Generation, Member, Ring, Succession};
 
@@ -39,7 +38,7 @@ impl<E: Env> Control<E> {
     /// The last ring in this voter's log, where members have disks and this process began after the ring had lost its majority. Only a leader could
     /// tell it how much of its log is committed, so it knows no ring, or an old one. The disks that are left are judged by this one.
     pub fn logged_ring(&self) -> Option<Arc<Ring>> {
-        if self.was_announced.load(Ordering::Acquire) {
+        if self.announced_in.get().is_some() {
             return None;
         }
         self.consensus.logged_ring(self.config.feature_level).filter(|ring| ring.members.values().any(Member::has_disk))

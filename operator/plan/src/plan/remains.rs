@@ -1,7 +1,7 @@
 //! Keeps the ring and Kubernetes in step about members: on which node each runs, whose process is gone, and which
 //! objects are left of members that were retired.
 
-use ringmaster_ring::{Command, Holder, Member, MemberId, Placement, Ring, Role};
+use ringmaster_ring::{Command, Holder, Member, MemberId, MemberStatus, Placement, Ring, Role};
 
 use super::Step;
 use super::draft::Draft;
@@ -54,11 +54,17 @@ const REPORTED_WITHIN_S: i64 = 60;
 /// there is no pod, or another one than that of the process. What a kubelet says of a container may be older.
 fn prove_gone(view: &View<'_>, ring: &Ring, id: MemberId, member: &Member, draft: &mut Draft) {
     let Some(present) = member.present.as_ref().filter(|present| member.gone != Some(present.boot)) else { return };
-    if view.status(id).is_some() {
+    let is_another = |pod: &Pod| present.pod.as_ref().is_some_and(|of_process| *of_process != pod.uid);
+    // A process that answers announces itself, unless one in a deleted pod has superseded it: then it waits for this proof, and restarts.
+    let may_be_displaced = |status: &MemberStatus| {
+        status.presence.pod != present.pod
+            && status.ring_epoch >= Some(ring.epoch)
+            && view.pod(id).is_some_and(is_another)
+    };
+    if view.status(id).is_some_and(|status| !may_be_displaced(status)) {
         return;
     }
     let name = view.name(id);
-    let is_another = |pod: &Pod| present.pod.as_ref().is_some_and(|of_process| *of_process != pod.uid);
     // A pod without a node is another one, too: a pod never leaves its node.
     let Some(pod) = view.pod(id).filter(|pod| pod.node.is_some() && !is_another(pod)) else {
         let process = Holder { member: id, boot: present.boot };
