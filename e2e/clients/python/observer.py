@@ -63,12 +63,15 @@ class Seen:
     epoch: int = 0
     counts: deque[int] = field(default_factory=lambda: deque(maxlen=COUNTS_THAT_LAST))
 
+    def copies_of(self, shard: Shard) -> int:
+        """Two addresses may lead to one process."""
+        processes = (self.processes.get(node, Process()) for node in shard.nodes)
+        return len({process.run for process in processes if process.is_copy})
+
     def count(self) -> None:
         if not self.shards:
             return
-        self.counts.append(
-            min(sum(self.processes.get(node, Process()).is_copy for node in shard.nodes) for shard in self.shards)
-        )
+        self.counts.append(min(map(self.copies_of, self.shards)))
         if len(self.counts) == COUNTS_THAT_LAST:
             copies, phase = max(self.counts), self.phases[-1]
             phase.fewest_copies = copies if phase.fewest_copies is None else min(phase.fewest_copies, copies)
@@ -177,6 +180,10 @@ async def follow(node: Address, seen: Seen) -> None:
             connection = connection or await Connection.to(node)
             note_process(await connection.ask("INFO"), process)
             note_nodes(await connection.ask("CLUSTER", "NODES"), seen)
+            if sum(other.run == process.run for other in seen.processes.values()) > 1:
+                # One of the addresses is about to lead to another process, which only a new connection reaches.
+                connection.close()
+                connection = None
             await asyncio.sleep(LOOK_EVERY_S)
         except OSError:
             # A connection may break; a process that takes no new one is gone.
@@ -211,7 +218,9 @@ def note_nodes(text: str, seen: Seen) -> None:
 def nodes_of(lines: list[list[str]], primary: str) -> Iterator[Address]:
     for line in lines:
         host, _, port = line[1].partition("@")[0].rpartition(":")
-        if host and primary in (line[0], line[3]):
+        # Ringmaster names an address that has no member as a replica that has failed.
+        has_failed = {"slave", "fail"} <= set(line[2].split(","))
+        if host and primary in (line[0], line[3]) and not has_failed:
             yield host, int(port)
 
 
