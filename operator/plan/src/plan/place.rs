@@ -160,12 +160,22 @@ pub(super) fn is_improved(view: &View<'_>, ring: &Ring, id: MemberId, spare_id: 
     })
 }
 
-/// The zone of a member that has it for itself. Its spare should stay there, since the other zones have a copy each in
-/// most clusters.
-pub(super) fn zone_to_keep(view: &View<'_>, ring: &Ring, id: MemberId) -> Option<String> {
+/// The zone for the spare of a member that has its zone for itself. It should stay there, since the other zones have a copy each in
+/// most clusters. Where no other node there takes it, a zone without a copy comes next: anywhere else it would be replaced at once.
+pub(super) fn zone_for_spare(view: &View<'_>, ring: &Ring, id: MemberId) -> Option<String> {
     let others = ring.members_of(ring.members.get(&id)?.shard?).map(|(other, _)| other).filter(|other| *other != id);
-    let stands_apart =
-        standing(view, id, &others.collect::<Vec<_>>()) == Some(Standing::Apart) && !crowds_votes(view, ring, id);
-    let zone = view.node(id)?.zone(&view.spec.placement).to_owned();
-    (stands_apart && !zone.is_empty()).then_some(zone)
+    let others: Vec<MemberId> = others.collect();
+    let stands_apart = standing(view, id, &others) == Some(Standing::Apart) && !crowds_votes(view, ring, id);
+    let own = view.node(id)?.zone(&view.spec.placement);
+    let free = view.observed.nodes.iter().filter(|(name, node)| {
+        node.admits(name, &view.spec.placement)
+            && view.node_name(id) != Some(name.as_str())
+            && standing_on(view, name, Some(node), &others) == Standing::Apart
+    });
+    let members_on = |node: &str| ring.members.keys().filter(|id| view.node_name(**id) == Some(node)).count();
+    let zones = free.map(|(name, node)| (node.zone(&view.spec.placement), members_on(name)));
+    // A sole copy has no zone to avoid: the scheduler finds a node with room for it.
+    let best = zones.min_by_key(|(zone, members)| (*zone != own, *members)).filter(|_| !others.is_empty());
+    let zone = best.map_or(own, |(zone, _)| zone);
+    (stands_apart && !zone.is_empty()).then(|| zone.to_owned())
 }

@@ -94,7 +94,7 @@ fn create_members(view: &View<'_>, ring: &Ring, draft: &mut Draft) {
             }
             None => format!("Creating {name}."),
         };
-        let zone = replaced.and_then(|replaced| place::zone_to_keep(view, ring, replaced));
+        let zone = replaced.and_then(|replaced| place::zone_for_spare(view, ring, replaced));
         let was_sought = replaced.is_some_and(|replaced| reasons::was_sought_lately(view, replaced));
         // A spare that needs a node of its own may still go to a copy that was made without this rule, but not to the member that
         // it replaces.
