@@ -4,6 +4,8 @@
 
 mod world;
 
+use std::time::Duration;
+
 use ringmaster_plan::observed::{Node, Taint};
 use ringmaster_plan::{Observed, plan};
 use ringmaster_ring::{MemberId, SyncProgress};
@@ -44,6 +46,21 @@ fn members_for_which_karpenter_does_not_wait_are_told_of_where_it_runs() {
     assert_eq!(condition(&world, &world.observed(), "Degraded"), is("False", "AsExpected"));
     world.nodes.get_mut("node1").unwrap().labels.insert("karpenter.sh/nodepool".to_owned(), "default".to_owned());
     assert_eq!(condition(&world, &world.observed(), "Degraded"), is("True", "DrainsDoNotWait"));
+}
+
+#[test]
+fn a_spare_is_missed_only_after_some_seconds() {
+    let mut world = settled("{shards: 1, copies: 3}");
+    world.cordon("node1", true);
+    (0..3).for_each(|_| drop(world.turn(|| true)));
+    let mut observed = world.observed();
+    let spare = MemberId(4);
+    observed.statuses.remove(&spare).unwrap();
+    observed.ring.as_mut().unwrap().shards.values_mut().for_each(|shard| _ = shard.in_sync.remove(&spare));
+    assert_eq!(condition(&world, &observed, "Degraded"), is("False", "AsExpected"));
+    observed.cluster.status = Some(plan(&observed, world.now).status);
+    world.now += Duration::from_secs(10);
+    assert_eq!(condition(&world, &observed, "Degraded"), is("True", "MemberAbsent"));
 }
 
 #[test]

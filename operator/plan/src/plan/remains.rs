@@ -115,7 +115,10 @@ fn clear_retired(view: &View<'_>, ring: &Ring, id: MemberId, member: &Member, dr
             draft.step(Step::DeleteMember { member: id, uid: set.uid.clone() }, why);
         }
         Some(set) if may_be_deleted(view, ring, id) => {
-            let why = format!("{name} was retired, and has redirected its clients for long enough.");
+            let why = match view.pod(id).is_some_and(Pod::is_deleting) {
+                true => format!("{name} was retired, and its pod ends once it has redirected its last client."),
+                false => format!("{name} was retired, and has redirected its clients for long enough."),
+            };
             draft.step(Step::DeleteMember { member: id, uid: set.uid.clone() }, why);
         }
         Some(_) | None => {}
@@ -125,7 +128,7 @@ fn clear_retired(view: &View<'_>, ring: &Ring, id: MemberId, member: &Member, dr
         // reconciliation.
         let node = view.node_name(id).unwrap_or_default();
         draft.leftovers.push(format!("{name} is retired, and its pod is left on {node}, which is not ready"));
-    } else if workload.set.as_ref().is_none_or(|set| set.deleting) || view.status(id).is_none() {
+    } else if view.status(id).is_none_or(|it| ring.settings.has_lingered(it.retired_ms, it.last_client_use_ms)) {
         draft.doing.push(format!("{name} is retired and ends"));
     } else {
         draft.doing.push(format!("{name} is retired and waits for its last client"));

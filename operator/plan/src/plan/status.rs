@@ -442,6 +442,9 @@ fn redundant(view: &View<'_>, fewest: usize) -> ConditionDraft {
     ConditionDraft::new(false, "CopiesMissing", format!("{wanted} copies are wanted: {}", list.join(", ")))
 }
 
+/// For so long a spare may be out of reach before people are told.
+const SPARE_MISSED_S: i64 = 10;
+
 fn degraded(view: &View<'_>, draft: &Draft) -> ConditionDraft {
     let mut problems: Vec<(&str, String)> = Vec::new();
     if let Some(ring) = view.ring {
@@ -469,7 +472,12 @@ fn degraded(view: &View<'_>, draft: &Draft) -> ConditionDraft {
             );
             problems.push(("CopiesShareNode", message));
         }
-        for id in ring.members.keys().filter(|id| view.is_absent(ring, **id)) {
+        // A spare may join the ring before Kubernetes has told its address.
+        let is_missed = |id: MemberId, member: &Member| match member.replaces {
+            Some(_) => view.absent_since(ring, id).is_some_and(|since| view.seconds_since(since) >= SPARE_MISSED_S),
+            None => view.is_absent(ring, id),
+        };
+        for (id, _) in ring.members.iter().filter(|(id, member)| is_missed(**id, member)) {
             problems.push(("MemberAbsent", format!("{} cannot be reached", view.name(*id))));
         }
         for id in ring.members.keys().filter(|id| reasons::is_stalled(view, ring, **id, reasons::STALLED_S)) {
