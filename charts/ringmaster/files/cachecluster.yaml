@@ -398,7 +398,7 @@ spec:
                     nullable: false
                     x-kubernetes-int-or-string: true
                     x-kubernetes-validations:
-                    - message: memory.max must be a quantity of at least 16Mi, for example 1Gi
+                    - message: memory.max must be a quantity of at least 16Mi, in units such as Mi or Gi, for example 1Gi
                       rule: string(self).size() <= 32 && isQuantity(string(self)) && quantity(string(self)).compareTo(quantity('16Mi')) >= 0
                   policy:
                     default: allkeys-lru

@@ -195,7 +195,7 @@ pub struct Memory {
     /// limit of a member's container is higher, since it has room for buffers, too. Default: 1Gi. If you lower it, keys that
     /// have no room are evicted; so one change may halve it at most.
     #[schemars(extend("x-kubernetes-validations" = cels([
-        ("string(self).size() <= 32 && isQuantity(string(self)) && quantity(string(self)).compareTo(quantity('16Mi')) >= 0", "memory.max must be a quantity of at least 16Mi, for example 1Gi"),
+        ("string(self).size() <= 32 && isQuantity(string(self)) && quantity(string(self)).compareTo(quantity('16Mi')) >= 0", "memory.max must be a quantity of at least 16Mi, in units such as Mi or Gi, for example 1Gi"),
     ])))]
     pub max: Amount,
     /// How much memory the clients of a member may take together: for requests, replies that they have not read, queued

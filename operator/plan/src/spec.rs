@@ -126,7 +126,7 @@ impl Spec {
         }
         let memory_max = Bytes::parse(&spec.memory.max).ok().filter(|max| *max >= Bytes(16 << 20));
         if memory_max.is_none() {
-            no("spec.memory.max", "must be a quantity of at least 16Mi, for example 1Gi");
+            no("spec.memory.max", "must be a quantity of at least 16Mi, in units such as Mi or Gi, for example 1Gi");
         }
         let persistence = Persistence::of(&spec.storage, memory_max.unwrap_or_default()).unwrap_or_else(|problem| {
             no(problem.field, &problem.why);
