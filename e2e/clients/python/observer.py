@@ -1,8 +1,9 @@
 """Watches any Redis Cluster from outside, whoever runs it: how many copies each shard has, and for how long it takes no write.
 
 Each node is asked ten times a second for its own word (CLUSTER NODES, INFO). A process is a copy of its shard while it answers and is the shard's
-primary, or has been in sync with it and has not begun to fetch all data anew. Nodes hear of a change one after the other, so a number of copies
-counts once it has lasted for half a second. Each shard gets one small write after the other, sent to whoever takes it: no client library's pauses
+primary, or has been in sync with it and has not begun to fetch all data anew. So is a replica that its primary calls online.
+Nodes hear of a change one after the other, so a number of copies counts once it has lasted for half a second.
+Each shard gets one small write after the other, sent to whoever takes it: no client library's pauses
 and retries are in that figure.
 
     observer --host HOST [--port PORT]     until standard input ends; a line `phase NAME` there begins a phase
@@ -47,6 +48,7 @@ class Process:
 
     run: str = ""
     is_copy: bool = False
+    replicas: int = 0
 
 
 @dataclass
@@ -64,9 +66,10 @@ class Seen:
     counts: deque[int] = field(default_factory=lambda: deque(maxlen=COUNTS_THAT_LAST))
 
     def copies_of(self, shard: Shard) -> int:
-        """Two addresses may lead to one process."""
+        """Two addresses may lead to one process, and none to a new replica yet: its primary tells of that one."""
         processes = (self.processes.get(node, Process()) for node in shard.nodes)
-        return len({process.run for process in processes if process.is_copy})
+        copies = {process.run: process for process in processes if process.is_copy}
+        return max([len(copies), *(1 + process.replicas for process in copies.values())])
 
     def count(self) -> None:
         if not self.shards:
@@ -199,6 +202,7 @@ def note_process(info: str, process: Process) -> None:
     facts = dict(line.split(":", 1) for line in info.splitlines() if ":" in line)
     if facts.get("run_id", "") != process.run:
         process.run, process.is_copy = facts.get("run_id", ""), False
+    process.replicas = info.count("state=online") if facts.get("role") == "master" else 0
     if facts.get("loading", "0") != "0" or facts.get("master_sync_in_progress", "0") != "0":
         process.is_copy = False
     elif facts.get("role") == "master" or facts.get("master_link_status") == "up":
