@@ -92,7 +92,7 @@ fn services_that_are_deleted_come_back_where_clients_know_them() {
 }
 
 #[test]
-fn a_new_cluster_that_cannot_get_all_its_services_is_ready_in_the_end() {
+fn a_new_cluster_that_cannot_get_all_its_services_does_without_them() {
     let mut world = world("{shards: 1, copies: 2}");
     let mut reasons = Vec::new();
     for _ in 0..60 {
@@ -102,6 +102,8 @@ fn a_new_cluster_that_cannot_get_all_its_services_is_ready_in_the_end() {
     }
     reasons.dedup();
     assert!(reasons.ends_with(&["NoAddressesYet".to_owned(), "Serving".to_owned()]), "{reasons:?}");
+    assert_eq!((counts(&world).len(), world.addresses.len()), (0, 0));
+    assert_eq!(plan(&world.observed(), world.now).status.state, "Settled");
 }
 
 /// Until the nodes have followed, nobody would answer there.

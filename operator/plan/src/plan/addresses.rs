@@ -4,11 +4,11 @@
 //! these addresses once there is one for each place, and then no member takes over before its own leads to it.
 //!
 //! A cluster that names no `addresses` gets the Services at its birth, and has them from then on. One that was born without them keeps telling of pods:
-//! its clients may reach no Service.
+//! its clients may reach no Service. So does one that cannot get all of them.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use ringmaster_ring::{Behind, Command, Feature, MemberId, Place, PlaceAddresses, Ring, ShardId};
+use ringmaster_ring::{Behind, Command, Feature, MemberId, Place, PlaceAddresses, Ring, ShardId, Version};
 
 use super::draft::Draft;
 use super::view::View;
@@ -55,7 +55,7 @@ pub(super) fn wanted(view: &View<'_>, ring: &Ring) -> Addresses {
         (0..count).map(move |place| (shard, Place(place)))
     });
     let present = view.observed.addresses.keys().copied();
-    let were_told = ring.has(Feature::Places) && !have_addresses(view, ring);
+    let were_told = has_told(ring) && !have_addresses(view, ring);
     let still_known = present.filter(|(shard, _)| were_told && shards.contains(shard));
     let places: BTreeSet<(ShardId, Place)> = places.chain(still_known).collect();
     let known = places.into_iter().filter_map(|(shard, place)| Some(((shard, place), leads_to(ring, shard, place)?)));
@@ -100,18 +100,30 @@ pub(super) fn are_right(view: &View<'_>, ring: &Ring, id: MemberId) -> bool {
 
 /// Whether a cluster that is not ready yet is about to tell of its Services. A client that came now would know pods, and some never ask again.
 pub(super) fn are_awaited(view: &View<'_>, ring: &Ring) -> bool {
-    let is_new = |address: &PlaceAddress| view.seconds_since(address.created_at) < AWAITED_S;
-    have_addresses(view, ring)
-        && ring.places.addresses.hosts.is_empty()
-        && view.observed.addresses.values().any(is_new)
-        && !view.remembered.was_ready()
+    have_addresses(view, ring) && !has_told(ring) && is_any_new(view) && !view.remembered.was_ready()
+}
+
+/// Whether clients were ever told of Services.
+fn has_told(ring: &Ring) -> bool {
+    ring.places.version != Version::default()
+}
+
+fn is_any_new(view: &View<'_>) -> bool {
+    view.observed.addresses.values().any(|address| view.seconds_since(address.created_at) < AWAITED_S)
 }
 
 /// Clients without cluster support are told of no member.
 fn have_addresses(view: &View<'_>, ring: &Ring) -> bool {
     let are_wanted = match view.spec.addresses {
         Some(named) => named == ClientAddresses::Services,
-        None => !view.observed.addresses.is_empty() || !ring.places.addresses.hosts.is_empty(),
+        None if has_told(ring) => !view.observed.addresses.is_empty() || !ring.places.addresses.hosts.is_empty(),
+        // Nobody has asked for them: where some are refused, the others only take up the quota.
+        None => {
+            let has_all = |shard: &ShardId| {
+                (0..=view.spec.copies).all(|place| view.observed.addresses.contains_key(&(*shard, Place(place))))
+            };
+            is_any_new(view) || ring.shards.keys().all(has_all)
+        }
     };
     are_wanted && view.spec.cluster_mode && ring.has(Feature::Places)
 }
