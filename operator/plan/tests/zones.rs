@@ -29,5 +29,6 @@ fn a_spare_stays_in_its_zone_or_goes_to_one_without_a_copy() {
     let zone = |name: &str| Some(name.to_owned());
     assert_eq!(zone_of_spare(&[("node3", "zone-2"), ("node4", "zone-3"), ("node5", "zone-1")]), zone("zone-1"));
     assert_eq!(zone_of_spare(&[("node3", "zone-2"), ("node4", "zone-3")]), zone("zone-3"));
+    assert_eq!(zone_of_spare(&[("node3", ""), ("node4", "zone-3")]), zone("zone-3"), "a node without a zone");
     assert_eq!(zone_of_spare(&[("node3", "zone-2")]), zone("zone-1"), "an autoscaler may start a node there");
 }

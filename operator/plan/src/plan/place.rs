@@ -163,13 +163,14 @@ pub(super) fn is_improved(view: &View<'_>, ring: &Ring, id: MemberId, spare_id: 
 /// The zone for the spare of a member that has its zone for itself. It should stay there, since the other zones have a copy each in
 /// most clusters. Where no other node there takes it, a zone without a copy comes next: anywhere else it would be replaced at once.
 pub(super) fn zone_for_spare(view: &View<'_>, ring: &Ring, id: MemberId) -> Option<String> {
-    let others = ring.members_of(ring.members.get(&id)?.shard?).map(|(other, _)| other).filter(|other| *other != id);
-    let others: Vec<MemberId> = others.collect();
+    ring.members.get(&id)?.shard?;
+    let others = kept_apart_from(ring, id);
     let stands_apart = standing(view, id, &others) == Some(Standing::Apart) && !crowds_votes(view, ring, id);
     let own = view.node(id)?.zone(&view.spec.placement);
     let free = view.observed.nodes.iter().filter(|(name, node)| {
         node.admits(name, &view.spec.placement)
-            && view.node_name(id) != Some(name.as_str())
+            && !node.zone(&view.spec.placement).is_empty()
+            && ![view.node_name(id), view.remembered.spare_lost_on(id)].contains(&Some(name.as_str()))
             && standing_on(view, name, Some(node), &others) == Standing::Apart
     });
     let members_on = |node: &str| ring.members.keys().filter(|id| view.node_name(**id) == Some(node)).count();
