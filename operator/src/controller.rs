@@ -40,8 +40,8 @@ const WHILE_BUSY: Duration = Duration::from_secs(1);
 /// The next reconciliation of a cluster in which nothing is under way.
 const IN_ANY_CASE: Duration = Duration::from_secs(30);
 /// The time between two such reconciliations, whichever clusters they are about, where there are many. So a thousand quiet clusters keep
-/// neither the operator nor the API server busy: each takes a dozen requests, and 1% of a core allows 4 ms for them.
-const APART: Duration = Duration::from_millis(400);
+/// neither the operator nor the API server busy: each takes a dozen requests, and 1% of a core allows 5 ms for them.
+const APART: Duration = Duration::from_millis(500);
 /// The next reconciliation after a failure.
 const AFTER_FAILURE: Duration = Duration::from_secs(2);
 /// Events that come within this time lead to one reconciliation.

@@ -25,10 +25,10 @@ const MEMORY_KB_MAX: u64 = 60_000;
 /// Of one core. It is printed and not asserted: a busy machine takes more.
 const CPU_PERCENT_GOAL: u32 = 1;
 /// The operator looks at one quiet cluster in so many ms (`APART` in controller.rs), and at each one at most every 30 s.
-const APART_MS: usize = 400;
+const APART_MS: usize = 500;
 const IN_A_NAMESPACE: usize = 10;
 /// Nobody makes all of them in one second.
-const MADE_AT_A_TIME: usize = 20;
+const MADE_AT_A_TIME: usize = 50;
 const PATIENCE: Duration = Duration::from_secs(120);
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -37,6 +37,7 @@ async fn clusters_at_rest_cost_no_write_and_little_memory() {
     let round_s = (count * APART_MS).div_ceil(1_000).max(30);
     let quiet_s = number("RINGMASTER_QUIET_S", if count > 20 { round_s } else { 3 });
     let api = FakeApi::default();
+    api.give_addresses();
     let ready = json!([{"type": "Ready", "status": "True"}]);
     for node in 1..=3 {
         let name = format!("node{node}");
@@ -59,6 +60,8 @@ async fn clusters_at_rest_cost_no_write_and_little_memory() {
         }
     }
     println!("{count} clusters are made and settled after {} s", began.elapsed().as_secs());
+    let free_place = api.object("/api/v1/namespaces/team0/services/cache0-shard-0-2");
+    assert!(free_place["spec"]["clusterIP"].is_string(), "clusters have the Services of their places");
     // What is under way when the last one settles ends.
     tokio::time::sleep(Duration::from_secs(2)).await;
 

@@ -77,3 +77,25 @@ pub(super) fn reason(error: &ClusterError) -> String {
 fn is_word(reason: &str) -> bool {
     reason.starts_with(|c: char| c.is_ascii_alphabetic()) && reason.chars().all(|c| c.is_ascii_alphanumeric())
 }
+
+#[cfg(test)]
+mod tests {
+    use serde_json::{Value, json};
+
+    use super::*;
+
+    fn ends_namespace(causes: &Value) -> bool {
+        let status = json!({"status": "Failure", "code": 403, "reason": "Forbidden", "details": {"causes": causes}});
+        let mut refusals = Refusals::default();
+        refusals.note("Creating.", kube::Error::Api(serde_json::from_value(status).unwrap()).into());
+        refusals.namespace_ends()
+    }
+
+    /// Members that are told so leave without a spare.
+    #[test]
+    fn only_the_api_servers_own_word_says_that_a_namespace_ends() {
+        assert!(ends_namespace(&json!([{"reason": "NamespaceTerminating", "field": "metadata.namespace"}])));
+        assert!(!ends_namespace(&json!([{"reason": "FieldValueForbidden", "message": "NamespaceTerminating"}])));
+        assert!(!ends_namespace(&json!([])));
+    }
+}

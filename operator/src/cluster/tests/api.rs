@@ -24,6 +24,8 @@ struct Kept {
     refused: Vec<(Method, String)>,
     /// Methods and paths of what was written since it was asked last.
     writes: Vec<String>,
+    /// Services get an address, as from a real API server.
+    gives_addresses: bool,
     /// How many requests were answered.
     requests: u64,
     version: u64,
@@ -90,6 +92,11 @@ impl FakeApi {
 
     pub(super) fn refuse(&self, method: Method, part_of_path: &str) {
         self.kept().refused.push((method, part_of_path.to_owned()));
+    }
+
+    #[allow(dead_code, reason = "the test of many clusters uses it")]
+    pub(super) fn give_addresses(&self) {
+        self.kept().gives_addresses = true;
     }
 
     pub(super) fn refuse_nothing(&self) {
@@ -166,6 +173,10 @@ impl Kept {
     fn keep(&mut self, path: &str, mut object: Value) -> Value {
         self.version += 1;
         object["metadata"]["resourceVersion"] = json!(self.version.to_string());
+        if self.gives_addresses && path.contains("/services/") && object["spec"]["clusterIP"].is_null() {
+            let [.., a, b, c] = self.version.to_be_bytes();
+            object["spec"]["clusterIP"] = json!(format!("10.{a}.{b}.{c}"));
+        }
         let kind = if self.objects.insert(path.to_owned(), object.clone()).is_some() { "MODIFIED" } else { "ADDED" };
         self.changes.push(Change {
             version: self.version,
