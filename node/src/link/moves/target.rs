@@ -22,7 +22,7 @@ use crate::peer::{Identity, Purpose, write_frame};
 const STILL_THERE: Duration = Duration::from_millis(500);
 /// How soon a piece is tried again that may not be written now, and how often a target looks whether its own replicas have caught up.
 const LOOK_AGAIN: Duration = Duration::from_millis(2);
-/// How many bytes may have been read and not written yet. A longer piece is read alone.
+/// How many bytes may have been read and not written yet, beside one more piece of any length.
 const READ_AHEAD_BYTES: u32 = 2 << 20;
 /// What a frame counts as at least, so that those without a payload are bounded, too.
 const FRAME_BYTES: u32 = 1 << 10;
