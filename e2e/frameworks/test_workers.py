@@ -1,7 +1,8 @@
 """Applications that work while every member is replaced. Each counts in a key of its own, one request at a time: no request is executed twice or lost, and
-the application hears of no error but those of `ALLOWED`. The libraries have their defaults, but for valkey-glide's
+the application hears of no error but those of `ALLOWED`. The libraries have their defaults, but for Lettuce's refresh in a cluster and valkey-glide's
 timeout. The Service leads them to any member."""
 
+import os
 import re
 import sys
 
@@ -10,15 +11,17 @@ import redis
 from replacement import HERE, JAVA, LIBRARIES, Program, all_ended, ready_ports, replace, start_pair, until
 
 NODE = ["node", LIBRARIES / "node" / "worker.mjs"]
-REDISSON = [*JAVA, HERE / "java" / "Worker.java", "Redisson"]
+IN_BOTH_MODES = {
+    "Redisson": [*JAVA, HERE / "java" / "Worker.java", "Redisson"],
+    "Lettuce": [*JAVA, HERE / "java" / "Worker.java", "Lettuce"],
+    "Spring Session": [*JAVA, HERE / "java" / "SpringSessions.java"],
+    "publisher": [sys.executable, HERE / "workers" / "publisher.py"],
+    "imitation of StackExchange.Redis": [sys.executable, HERE / "workers" / "stackexchange_imitation.py"],
+}
 WORKERS = {
-    "cluster": {"Redisson": REDISSON},
+    "cluster": IN_BOTH_MODES,
     "standalone": {
-        "Redisson": REDISSON,
-        "Lettuce": [*JAVA, HERE / "java" / "Worker.java", "Lettuce"],
-        "Spring Session": [*JAVA, HERE / "java" / "SpringSessions.java"],
-        "publisher": [sys.executable, HERE / "workers" / "publisher.py"],
-        "imitation of StackExchange.Redis": [sys.executable, HERE / "workers" / "stackexchange_imitation.py"],
+        **IN_BOTH_MODES,
         "Jedis": [*JAVA, HERE / "java" / "Worker.java", "Jedis"],
         "ioredis": [*NODE, "ioredis"],
         "node-redis": [*NODE, "node-redis"],
@@ -41,6 +44,8 @@ ALLOWED = {
     # Nor does Redisson, which waits 3 s for the reply. Its 4 threads take turns with each connection, and leave it hardly a pause.
     "Redisson": (4 * MEMBERS, "RedisResponseTimeoutException|RedisConnectionException"),
 }
+# A sync of so much takes 6 s at the lowest rate, and Redisson reads the topology every 5 s.
+SYNC_BYTES_PER_SECOND, BALLAST_BYTES = 64 << 10, 7 * 64 << 10
 
 
 class Applications(dict):
@@ -59,8 +64,7 @@ class Applications(dict):
             counts = {name: len(self.counts(name)) // 25 for name in self}
             if "Spring Session" in self:
                 counts["Spring Session"] = len(self.sessions("began"))
-                counts["kin of Redisson's lock"] = self["Redisson"].said.count("released all")
-            return counts
+            return {**counts, "kin of Redisson's lock": self["Redisson"].said.count("released all")}
 
         before = progress()
 
@@ -105,8 +109,8 @@ def start(start_playground, tmp_path):
     """Starts a playground and the workers of a mode, and ends the workers afterwards."""
     started = []
 
-    def start(mode):
-        playground, service, where = start_pair(start_playground, tmp_path, mode, lingerSeconds=4)
+    def start(mode, **maintenance):
+        playground, service, where = start_pair(start_playground, tmp_path, mode, lingerSeconds=4, **maintenance)
         programs = {name: Program(words, tmp_path / f"{name}.log", **where) for name, words in WORKERS[mode].items()}
         started.extend([applications := Applications(programs), service])
         applications.go_on()
@@ -151,8 +155,27 @@ def test_applications_of_one_server_work_on_while_every_member_is_replaced(start
 
 @pytest.mark.timeout(600)
 def test_applications_of_a_cluster_work_on_while_every_member_is_replaced(start):
-    playground, applications = start("cluster")
+    playground, applications = start("cluster", syncBytesPerSecond=SYNC_BYTES_PER_SECOND)
+    # Redisson reads at each replica that it is told of: it must not be told of one that syncs.
+    with primary_of(playground) as client:
+        for number in range(64):
+            client.set(f"ballast:{number}", os.urandom(BALLAST_BYTES // 64))
     primary, replica = primary_and_replica(playground)
-    all_ended(playground, replace(playground, primary) | replace(playground, replica))
+    replace(playground, primary)
+    all_ended(playground, replace(playground, replica))
     applications.go_on()
+
+    # PUBLISH is never redirected. So the publisher keeps the first primary, which was retired before the replica, and is heard from there.
+    assert primary <= {member["member"] for member in playground.members()}
+    hear(playground, "numbers")
+    assert "publisher" not in applications.errors()
+    applications.pop("publisher").end()
+    all_ended(playground, primary)
+    applications.go_on()
+
+    # Spring Session listens at one member of its own choice, so it hears of few sessions of any cluster. What it has switched on holds at the new members.
+    hear(playground, "__keyevent@0__:expired", "spring:session:")
     applications.judge({})
+    # A member may end while it is asked. Every answer has to be of use.
+    refreshes = re.findall(r"Cannot (?:determine|refresh|retrieve).*", applications["Lettuce"].log.read_text())
+    assert not [line for line in refreshes if not re.search("[Cc]onnect|[Tt]ime", line)]

@@ -1,8 +1,13 @@
+import io.lettuce.core.cluster.ClusterClientOptions;
+import io.lettuce.core.cluster.ClusterTopologyRefreshOptions;
 import java.time.Duration;
+import java.util.List;
 import org.springframework.context.ApplicationListener;
 import org.springframework.context.annotation.AnnotationConfigApplicationContext;
 import org.springframework.context.annotation.Bean;
 import org.springframework.context.annotation.Configuration;
+import org.springframework.data.redis.connection.RedisClusterConfiguration;
+import org.springframework.data.redis.connection.lettuce.LettuceClientConfiguration;
 import org.springframework.data.redis.connection.lettuce.LettuceConnectionFactory;
 import org.springframework.session.Session;
 import org.springframework.session.SessionRepository;
@@ -10,14 +15,19 @@ import org.springframework.session.data.redis.config.annotation.web.http.EnableR
 import org.springframework.session.events.SessionExpiredEvent;
 
 /** A Spring application that begins a session five times a second, and prints the number of each one of whose end it is told; errors after a `!`. In:
- * PORT, and no cluster protocol. */
+ * CLUSTER_PORT, or PORT without the cluster protocol. */
 public class SpringSessions {
     @Configuration
     @EnableRedisIndexedHttpSession
     static class Application {
         @Bean
         LettuceConnectionFactory connectionFactory() {
-            return new LettuceConnectionFactory("127.0.0.1", Integer.parseInt(System.getenv("PORT")));
+            if (System.getenv("PORT") != null) return new LettuceConnectionFactory("127.0.0.1", Integer.parseInt(System.getenv("PORT")));
+            // Lettuce reads the topology once and never again unless it is told to.
+            var refresh = ClusterTopologyRefreshOptions.builder().enablePeriodicRefresh(Duration.ofSeconds(2)).enableAllAdaptiveRefreshTriggers().closeStaleConnections(false);
+            var options = ClusterClientOptions.builder().topologyRefreshOptions(refresh.build()).build();
+            var cluster = new RedisClusterConfiguration(List.of("127.0.0.1:" + System.getenv("CLUSTER_PORT")));
+            return new LettuceConnectionFactory(cluster, LettuceClientConfiguration.builder().clientOptions(options).build());
         }
 
         @Bean

@@ -1,4 +1,8 @@
 import io.lettuce.core.RedisClient;
+import io.lettuce.core.cluster.ClusterClientOptions;
+import io.lettuce.core.cluster.ClusterTopologyRefreshOptions;
+import io.lettuce.core.cluster.RedisClusterClient;
+import java.time.Duration;
 import java.util.Objects;
 import java.util.UUID;
 import java.util.concurrent.Callable;
@@ -23,7 +27,7 @@ public class Worker {
                 work(() -> client.incr("Jedis"));
             }
             case "Lettuce" -> {
-                var commands = RedisClient.create(ADDRESS).connect().sync();
+                var commands = PORT != null ? RedisClient.create(ADDRESS).connect().sync() : lettuceCluster().connect().sync();
                 work(() -> commands.incr("Lettuce"));
             }
             case "Redisson" -> {
@@ -32,10 +36,20 @@ public class Worker {
                 else config.useClusterServers().addNodeAddress(ADDRESS);
                 var client = Redisson.create(config);
                 for (int worker = 0; worker < 3; worker++) new Thread(() -> work(() -> countUnderLock(client))).start();
-                if (PORT != null) work(() -> useKinOfLocks(client));
+                work(() -> useKinOfLocks(client));
             }
             default -> throw new IllegalArgumentException(arguments[0]);
         }
+    }
+
+    /** This library reads the topology once and never again unless it is told to. Each reading asks all members that it knows, retired ones too. */
+    static RedisClusterClient lettuceCluster() {
+        var client = RedisClusterClient.create(ADDRESS);
+        var refresh = ClusterTopologyRefreshOptions.builder().enablePeriodicRefresh(Duration.ofSeconds(1)).enableAllAdaptiveRefreshTriggers();
+        // Else it ends the connection to a member that it no longer finds there, also with a request under way.
+        refresh.closeStaleConnections(false);
+        client.setOptions(ClusterClientOptions.builder().topologyRefreshOptions(refresh.build()).build());
+        return client;
     }
 
     /** Nobody else may count between the two requests. Who waits for the lock is told of its release by a message. */
