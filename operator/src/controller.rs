@@ -410,7 +410,7 @@ mod tests {
 
     #[test]
     fn the_more_clusters_are_quiet_the_later_each_is_looked_at() {
-        assert_eq!([1, 75, 1_000].map(in_any_case), [30, 30, 400].map(Duration::from_secs));
+        assert_eq!([1, 60, 1_000].map(in_any_case), [30, 30, 500].map(Duration::from_secs));
     }
 
     #[tokio::test]
