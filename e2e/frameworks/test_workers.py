@@ -41,8 +41,8 @@ ALLOWED = {
     "node-redis": (MEMBERS, "Socket closed unexpectedly|ECONNRESET|EPIPE"),
     "valkey-glide": (MEMBERS, "(?i)connection|broken pipe"),
     "imitation of StackExchange.Redis": (MEMBERS, "ConnectionError"),
-    # Nor does Redisson, which waits 3 s for the reply. Its 4 threads take turns with each connection, and leave it hardly a pause.
-    "Redisson": (4 * MEMBERS, "RedisResponseTimeoutException|RedisConnectionException"),
+    # Nor does Redisson. On a busy machine it also uses connections whose end it has not seen yet: each of the 24 in its pool may cost an error.
+    "Redisson": (24 * MEMBERS, "RedisResponseTimeoutException|RedisConnectionException|ClosedChannelException"),
 }
 # A sync of so much takes 6 s at the lowest rate, and Redisson reads the topology every 5 s.
 SYNC_BYTES_PER_SECOND, BALLAST_BYTES = 64 << 10, 7 * 64 << 10
