@@ -38,7 +38,6 @@ ALLOWED = {
     "Jedis": (MEMBERS, "JedisConnectionException"),
     # These do not send a request again that has crossed with the end of its connection. That takes a busy machine, which shifts their pauses.
     "phpredis": (MEMBERS, "read error on connection|Connection lost"),
-    "node-redis": (MEMBERS, "Socket closed unexpectedly|ECONNRESET|EPIPE"),
     "valkey-glide": (MEMBERS, "(?i)connection|broken pipe"),
     "imitation of StackExchange.Redis": (MEMBERS, "ConnectionError"),
     # Nor does Redisson. On a busy machine it also uses connections whose end it has not seen yet: each of the 24 in its pool may cost an error.
