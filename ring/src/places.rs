@@ -43,7 +43,9 @@ pub const ANY_SHARD: &str = "{shard}";
 pub const ANY_PLACE: &str = "{place}";
 
 impl Places {
-    pub(crate) fn are_untouched(&self) -> bool {
+    /// Whether clients were never told of addresses that stay.
+    #[must_use]
+    pub fn are_untouched(&self) -> bool {
         self.version == Version::default()
     }
 

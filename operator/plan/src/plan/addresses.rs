@@ -8,7 +8,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use ringmaster_ring::{Behind, Command, Feature, MemberId, Place, PlaceAddresses, Ring, ShardId, Version};
+use ringmaster_ring::{Behind, Command, Feature, MemberId, Place, PlaceAddresses, Ring, ShardId};
 
 use super::draft::Draft;
 use super::view::View;
@@ -105,7 +105,7 @@ pub(super) fn are_awaited(view: &View<'_>, ring: &Ring) -> bool {
 
 /// Whether clients were ever told of Services.
 fn has_told(ring: &Ring) -> bool {
-    ring.places.version != Version::default()
+    !ring.places.are_untouched()
 }
 
 fn is_any_new(view: &View<'_>) -> bool {

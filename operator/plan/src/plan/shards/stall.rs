@@ -3,7 +3,7 @@
 //! Such a move is given up, so that the target drops what has arrived and has room for its clients again. What was measured is remembered in
 //! the status: the estimate that let the move begin would let it begin again at once.
 
-use ringmaster_ring::{Command, Ring, ShardId, Slot, SlotRange};
+use ringmaster_ring::{Command, Ring, ShardId, Slot};
 
 use super::balance::Move;
 use super::room::{Evicts, Room, Shortage};
@@ -33,7 +33,7 @@ pub(super) fn follow(
             continue;
         };
         let stall = measure(view, ring, room, moved, former);
-        let is_over = view.now.as_second().saturating_sub(stall.since.0.as_second()) >= GIVEN_UP_AFTER_S;
+        let is_over = view.seconds_since(stall.since.0) >= GIVEN_UP_AFTER_S;
         if is_over {
             let Move { slots, from, to } = *moved;
             let (first, last) = (slots.first, slots.last);
@@ -89,8 +89,7 @@ fn shortage_now(room: &Room, stall: &StallReport) -> Option<Shortage> {
 fn is_open(ring: &Ring, stall: &StallReport) -> bool {
     let slot = u16::try_from(stall.last_slot).ok().and_then(Slot::new);
     let source = shard(stall.from).and_then(|from| ring.shards.get(&from));
-    let has = |slot: Slot, range: &SlotRange| (range.first..=range.last).contains(&slot);
-    slot.zip(source).is_some_and(|(slot, source)| source.slots.iter().any(|range| has(slot, range)))
+    slot.zip(source).is_some_and(|(slot, source)| source.slots.iter().any(|range| range.contains(slot)))
 }
 
 /// A move that begins again ends with the same slot, and may be shorter.
