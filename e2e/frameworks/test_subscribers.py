@@ -1,7 +1,8 @@
 """Subscribers of many libraries, while every member is replaced: each of them hears what is published afterwards.
 
 The libraries have their defaults, but five get an aid in a cluster, which their programs mark. They do not read the topology for a subscriber. In their defaults
-they go deaf in a cluster of Valkey, too, once all nodes that they knew first have gone. The playground has no addresses that stay.
+they go deaf in a cluster of Valkey, too, once all nodes that they knew first have gone. The playground has no addresses that stay:
+`e2e/run addresses::subscribers` runs them without an aid on Kubernetes.
 
 | library  | aid                                     |
 |----------|-----------------------------------------|
@@ -13,24 +14,12 @@ they go deaf in a cluster of Valkey, too, once all nodes that they knew first ha
 """
 
 import itertools
-import subprocess
-import sys
 
 import pytest
 import redis
-from replacement import HERE, JAVA, LIBRARIES, Program, all_ended, replace, start_pair, until
+from replacement import HERE, Program, all_ended, replace, start_pair, until
 
-NODE = ["node", LIBRARIES / "node" / "listener.mjs"]
-LISTENERS = {
-    "ioredis": [*NODE, "ioredis"],
-    "node-redis": [*NODE, "node-redis"],
-    "Jedis": [*JAVA, HERE / "java" / "Listener.java", "jedis"],
-    "Lettuce": [*JAVA, HERE / "java" / "Listener.java", "lettuce"],
-    "Redisson": [*JAVA, HERE / "java" / "Listener.java", "redisson"],
-    "redis-rb": ["ruby", HERE / "listeners" / "redis_rb.rb"],
-    "phpredis": ["php", HERE / "listeners" / "phpredis.php"],
-    "redis-py": [sys.executable, HERE / "listeners" / "redis_py.py"],
-}
+LISTENERS = ["ioredis", "node-redis", "Jedis", "Lettuce", "Redisson", "redis-rb", "phpredis", "redis-py", "go-redis"]
 
 
 def everybody_hears(listeners, publish, when):
@@ -57,17 +46,18 @@ def everybody_hears(listeners, publish, when):
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("mode", ["cluster", "standalone"])
 def test_subscribers_hear_on_after_every_member_was_replaced(mode, start_playground, tmp_path):
-    subprocess.run(["go", "build", "-o", tmp_path / "listener", "./listener"], cwd=HERE / "go", check=True)
-    programs = {**LISTENERS, "go-redis": [tmp_path / "listener"]}
-    if mode == "standalone":
-        programs["ActionCable"] = ["ruby", HERE / "listeners" / "action_cable.rb"]
     playground, service, where = start_pair(start_playground, tmp_path, mode, lingerSeconds=15)
+    names = LISTENERS
+    if mode == "standalone":
+        names = [*names, "ActionCable"]
+    else:
+        where["AIDED"] = "yes"
 
     def publish(message):
         with redis.Redis(port=service.port) as client:
             client.publish("news", message)
 
-    listeners = {name: Program(words, tmp_path / f"{name}.log", **where) for name, words in programs.items()}
+    listeners = {name: Program([HERE / "listen", name], tmp_path / f"{name}.log", **where) for name in names}
     try:
         everybody_hears(listeners, publish, "before")
         # The hardest order: when the primary ends, no member is left that its subscribers knew at first.

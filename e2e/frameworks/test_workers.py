@@ -1,6 +1,6 @@
 """Applications that work while every member is replaced. Each counts in a key of its own, one request at a time: no request is executed twice or lost, and
 the application hears of no error but those of `ALLOWED`. The libraries have their defaults, but for Lettuce's refresh in a cluster and valkey-glide's
-timeout. The Service leads them to any member."""
+timeout, which is the default, too, with QUIET=1. The Service leads them to any member."""
 
 import os
 import re

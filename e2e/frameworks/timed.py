@@ -44,13 +44,23 @@ def redis_cli(host: str, port: int) -> Request:
     return write
 
 
+def publisher(host: str, port: int) -> Request:
+    def publish(_key: str, number: int) -> None:
+        # A connection that stayed would keep its member for as long as it publishes.
+        with redis.Redis(host=host, port=port) as client:
+            client.publish("news", number)
+
+    return publish
+
+
 def expect(found: object, expected: object) -> None:
     if found != expected:
         raise ValueError(f"{found!r} instead of {expected!r}")
 
 
 def main(application: str, host: str, port: str) -> None:
-    request = {"redis-py": redis_py, "Django": django, "redis-cli": redis_cli}[application](host, int(port))
+    applications = {"redis-py": redis_py, "Django": django, "redis-cli": redis_cli, "publisher": publisher}
+    request = applications[application](host, int(port))
     for number in itertools.count():
         began_s = time.monotonic()
         try:

@@ -43,7 +43,7 @@ pub struct Tally {
     /// How many answers had come before the last error.
     answers_before_error: usize,
     answered_at: Instant,
-    longest_silence: Duration,
+    pub longest_silence: Duration,
 }
 
 impl Application {

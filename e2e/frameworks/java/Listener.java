@@ -14,10 +14,12 @@ import redis.clients.jedis.UnifiedJedis;
 import redis.clients.jedis.exceptions.JedisException;
 
 /** Subscribes with the library that it is told, and writes down each message that it hears. In: the library; CLUSTER_PORT, or PORT without the
- * cluster protocol. */
+ * cluster protocol; HOST; AIDED. */
 public class Listener {
     static final String CLUSTER_PORT = System.getenv("CLUSTER_PORT");
-    static final String ADDRESS = "redis://127.0.0.1:" + (CLUSTER_PORT != null ? CLUSTER_PORT : System.getenv("PORT"));
+    static final boolean AIDED = System.getenv("AIDED") != null;
+    static final String HOST = System.getenv().getOrDefault("HOST", "127.0.0.1");
+    static final String ADDRESS = "redis://" + HOST + ":" + (CLUSTER_PORT != null ? CLUSTER_PORT : System.getenv("PORT"));
 
     public static void main(String[] arguments) throws Exception {
         switch (arguments[0]) {
@@ -45,7 +47,7 @@ public class Listener {
             } catch (JedisException error) {
                 System.err.println(error);
                 Thread.sleep(100);
-                if (CLUSTER_PORT != null) {
+                if (AIDED) {
                     // The aid: a JedisCluster subscribes only at the primaries that it knew first.
                     client.close();
                     client = new JedisCluster(address);
@@ -68,9 +70,11 @@ public class Listener {
             return;
         }
         var client = RedisClusterClient.create(ADDRESS);
-        // The aid: this library reads the topology once and never again unless it is told to.
-        var refresh = ClusterTopologyRefreshOptions.builder().enableAllAdaptiveRefreshTriggers();
-        client.setOptions(ClusterClientOptions.builder().topologyRefreshOptions(refresh.build()).build());
+        if (AIDED) {
+            // The aid: this library reads the topology once and never again unless it is told to.
+            var refresh = ClusterTopologyRefreshOptions.builder().enableAllAdaptiveRefreshTriggers();
+            client.setOptions(ClusterClientOptions.builder().topologyRefreshOptions(refresh.build()).build());
+        }
         var connection = client.connectPubSub();
         connection.addListener(listener);
         connection.sync().subscribe("news");

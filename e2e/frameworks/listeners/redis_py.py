@@ -1,4 +1,4 @@
-"""redis-py. In: CLUSTER_PORT, or PORT without the cluster protocol."""
+"""redis-py. In: CLUSTER_PORT, or PORT without the cluster protocol; HOST; AIDED."""
 
 import os
 import sys
@@ -6,11 +6,13 @@ import time
 
 import redis
 
+HOST = os.environ.get("HOST", "127.0.0.1")
+
 
 def connect():
     if port := os.environ.get("PORT"):
-        return redis.Redis(port=int(port), decode_responses=True)
-    return redis.RedisCluster(host="127.0.0.1", port=int(os.environ["CLUSTER_PORT"]), decode_responses=True)
+        return redis.Redis(host=HOST, port=int(port), decode_responses=True)
+    return redis.RedisCluster(host=HOST, port=int(os.environ["CLUSTER_PORT"]), decode_responses=True)
 
 
 client = connect()
@@ -24,6 +26,6 @@ while True:
     except redis.RedisError as error:
         print(error, file=sys.stderr, flush=True)
         time.sleep(0.1)
-        if isinstance(client, redis.RedisCluster):
+        if "AIDED" in os.environ:
             # The aid: only a request for a key has it follow a redirection or read the topology again.
             client.get("news")

@@ -1,11 +1,13 @@
-# redis-rb: its subscribe() lasts as long as the connection, so applications call it in a loop. In: CLUSTER_PORT, or PORT without the cluster protocol.
+# redis-rb: its subscribe() lasts as long as the connection, so applications call it in a loop. In: CLUSTER_PORT, or PORT without the cluster protocol;
+# HOST.
 require "redis"
 
 $stdout.sync = true
+HOST = ENV.fetch("HOST", "127.0.0.1")
 
 def connect
-  return Redis.new(port: ENV["PORT"]) if ENV["PORT"]
-  Redis.new(cluster: ["redis://127.0.0.1:#{ENV["CLUSTER_PORT"]}"])
+  return Redis.new(host: HOST, port: ENV["PORT"]) if ENV["PORT"]
+  Redis.new(cluster: ["redis://#{HOST}:#{ENV["CLUSTER_PORT"]}"])
 end
 
 client = connect

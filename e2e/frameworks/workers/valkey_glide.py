@@ -1,4 +1,4 @@
-"""Counts with valkey-glide, and writes down each answer; errors after a `!`. In: PORT, and no cluster protocol."""
+"""Counts with valkey-glide, and writes down each answer; errors after a `!`. In: PORT, and no cluster protocol; QUIET."""
 
 import asyncio
 import os
@@ -9,7 +9,8 @@ from glide import GlideClient, GlideClientConfiguration, NodeAddress
 async def main():
     address = NodeAddress("127.0.0.1", int(os.environ["PORT"]))
     # A busy machine takes longer than the default of 250 ms.
-    client = await GlideClient.create(GlideClientConfiguration([address], request_timeout=60_000))
+    timeout_ms = None if "QUIET" in os.environ else 60_000
+    client = await GlideClient.create(GlideClientConfiguration([address], request_timeout=timeout_ms))
     while True:
         try:
             print(await client.incr("glide"), flush=True)

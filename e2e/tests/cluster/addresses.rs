@@ -1,6 +1,7 @@
 //! What cluster clients in their defaults notice of a roll and of a lost node, with both values of `addresses` side by side. `e2e/run addresses` runs it
 //! by hand: its figures are what docs/adr/0009 decides by.
 
+mod subscribers;
 mod swap;
 
 use std::time::{Duration, Instant};

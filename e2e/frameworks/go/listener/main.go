@@ -1,7 +1,8 @@
-// Listener subscribes with go-redis, and writes down each message that it hears. In: CLUSTER_PORT, or PORT without the cluster protocol.
+// Listener subscribes with go-redis, and writes down each message that it hears. In: CLUSTER_PORT, or PORT without the cluster protocol; HOST.
 package main
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 	"os"
@@ -10,10 +11,7 @@ import (
 )
 
 func main() {
-	address := "127.0.0.1:" + os.Getenv("PORT")
-	if port := os.Getenv("CLUSTER_PORT"); port != "" {
-		address = "127.0.0.1:" + port
-	}
+	address := cmp.Or(os.Getenv("HOST"), "127.0.0.1") + ":" + cmp.Or(os.Getenv("CLUSTER_PORT"), os.Getenv("PORT"))
 	client := redis.NewUniversalClient(&redis.UniversalOptions{Addrs: []string{address}, IsClusterMode: os.Getenv("CLUSTER_PORT") != ""})
 	for message := range client.Subscribe(context.Background(), "news").Channel() {
 		fmt.Println(message.Payload)
