@@ -116,7 +116,7 @@ static ARE_SMALL: AtomicBool = AtomicBool::new(false);
 
 /// Has the system give small pages at first: each thread would begin with some of 2 MiB, which it hardly uses while there is no data. To be called
 /// as early as can be, since what a process has touched stays as it is.
-pub(crate) fn begin_with_small_pages() {
+pub fn begin_with_small_pages() {
     // Where the kernel knows no such switch, a member takes some more memory. Whoever started this process may want small pages throughout.
     let are_large = transparent_huge_pages_are_disabled().is_ok_and(|disabled| !disabled);
     ARE_SMALL.store(are_large && disable_transparent_huge_pages(true).is_ok(), Ordering::Relaxed);

@@ -78,6 +78,7 @@ pub(crate) struct Recover {
 }
 
 pub(crate) fn run(options: Run) -> anyhow::Result<()> {
+    ringmaster_node::heap::begin_with_small_pages();
     let log = tracing_subscriber::fmt()
         .with_env_filter(EnvFilter::try_new(&options.log)?)
         .with_target(false)

@@ -190,7 +190,8 @@ async fn control_scope(
     let (clusters_store, writer) = reflector::store();
     // The watch reads only the metadata of clusters: a specification that cannot be decoded would end the watch of all.
     let clusters = watcher(scoped::<Trigger>(client, namespace), watcher::Config::default());
-    let clusters = where_it_matters(clusters.default_backoff().reflect(writer), what_matters_of_resources);
+    let clusters = clusters.default_backoff().modify(|cluster| cluster.meta_mut().managed_fields = None);
+    let clusters = where_it_matters(clusters.reflect(writer), what_matters_of_resources);
     let sets = watcher(scoped::<PartialObjectMeta<StatefulSet>>(client, namespace), of_cluster.clone());
     let services = watcher(scoped::<PartialObjectMeta<Service>>(client, namespace), of_cluster.clone());
     let budgets = watcher(scoped::<PartialObjectMeta<PodDisruptionBudget>>(client, namespace), of_cluster.clone());
@@ -258,11 +259,12 @@ async fn reconcile(cluster: Arc<Trigger>, context: Arc<Context>) -> Result<Actio
     // again.)
     let _turn = context.turns.acquire().await;
     let (namespace, name) = (cluster.namespace().unwrap_or_default(), cluster.name_any());
-    let outcome = match cluster::reconcile(&context, &namespace, &name).await {
+    // Boxed, or each cluster that waits for its turn would hold the room of a whole pass.
+    let outcome = match Box::pin(cluster::reconcile(&context, &namespace, &name)).await {
         Ok(outcome) => outcome,
         Err(error) => {
             // The status may still say that all is well, so an event tells of the failure.
-            cluster::tell_of_failure(&context, &cluster.object_ref(&()), &error).await;
+            Box::pin(cluster::tell_of_failure(&context, &cluster.object_ref(&()), &error)).await;
             return Err(error);
         }
     };

@@ -1,7 +1,7 @@
 //! Many clusters, and nothing happens: the operator writes nothing, and takes little memory and time.
 //!
 //! The operator runs as it is, beside an API server and members that are made up here (`members`): these follow the ring's rules and answer as real
-//! ones do. Alone, with 20 clusters, this takes some seconds; `RINGMASTER_CLUSTERS=1000` with `--release` measures. Then the clusters
+//! ones do. Alone, with 20 clusters, this takes some seconds; `RINGMASTER_CLUSTERS=1000` measures, best of a `dist` build that `RINGMASTER` names. Then the clusters
 //! rest for as long as the operator takes to look at each of them once, unless `RINGMASTER_QUIET_S` says otherwise.
 
 #![allow(clippy::unwrap_used, clippy::panic, clippy::indexing_slicing, reason = "a test")]
@@ -70,12 +70,14 @@ async fn clusters_at_rest_cost_no_write_and_little_memory() {
     tokio::time::sleep(Duration::from_secs(quiet_s as u64)).await;
     let (requests, cpu_ms) = (api.requests() - requests, operator.cpu_ms() - cpu_ms);
     let writes: Vec<String> = api.take_writes().into_iter().filter(|write| !write.contains("/leases/")).collect();
-    let memory_kb = operator.memory_kb();
+    // The size of the program's code depends on how it was built, so the bound is for the rest.
+    let (memory_kb, with_code_kb) = (operator.memory_kb("RssAnon:"), operator.memory_kb("VmRSS:"));
     println!(
-        "{count} clusters at rest for {quiet_s} s (a round takes {round_s} s): {} writes, {requests} requests to the API server, {cpu_ms} ms of CPU ({:.2}% of a core, goal {CPU_PERCENT_GOAL}%), {:.1} MB (goal {} MB)",
+        "{count} clusters at rest for {quiet_s} s (a round takes {round_s} s): {} writes, {requests} requests to the API server, {cpu_ms} ms of CPU ({:.2}% of a core, goal {CPU_PERCENT_GOAL}%), {:.1} MB, {:.1} MB with the code (goal {} MB)",
         writes.len(),
         cpu_ms as f64 / 10.0 / quiet_s as f64,
         memory_kb as f64 / 1_000.0,
+        with_code_kb as f64 / 1_000.0,
         MEMORY_KB_MAX / 1_000,
     );
     assert_eq!(writes, Vec::<String>::new());
@@ -144,7 +146,8 @@ impl Operator {
             "clusters": cluster, "contexts": contexts, "users": users,
         });
         std::fs::write(&config, text.to_string()).unwrap();
-        let mut command = Command::new(env!("CARGO_BIN_EXE_ringmaster"));
+        let program = std::env::var_os("RINGMASTER").unwrap_or_else(|| env!("CARGO_BIN_EXE_ringmaster").into());
+        let mut command = Command::new(program);
         command.args(["run", "--node-image", "ringmaster-node:1", "--listen", "127.0.0.1:0", "--log", "warn"]);
         Self(command.env("KUBECONFIG", config).spawn().unwrap())
     }
@@ -156,10 +159,9 @@ impl Operator {
         fields[11..13].iter().map(|ticks| ticks.parse::<u64>().unwrap() * 10).sum()
     }
 
-    /// What it has in memory, without the program's own file.
-    fn memory_kb(&self) -> u64 {
+    fn memory_kb(&self, field: &str) -> u64 {
         let status = std::fs::read_to_string(format!("/proc/{}/status", self.0.id())).unwrap();
-        let line = status.lines().find(|line| line.starts_with("RssAnon:")).unwrap();
+        let line = status.lines().find(|line| line.starts_with(field)).unwrap();
         line.split_whitespace().nth(1).unwrap().parse().unwrap()
     }
 }
