@@ -319,6 +319,21 @@ fn nothing_is_taken_in_while_the_slots_are_emptied() {
 }
 
 #[test]
+fn an_import_that_is_given_up_right_after_other_slots_were_emptied_is_emptied_too() {
+    let idle = after(&moving(), &Command::AbortMove { slots: slots(0, 99) });
+    let mut member = Member::of(TARGET, first(2), Held::default());
+    member.learn(&idle);
+    member.give(Input::Emptied { is_done: true });
+    let begun = after(&idle, &begin());
+    assert!(has(&member.learn(&begun), |output| matches!(output, Output::Import { .. })));
+    let mut out = member.learn(&after(&begun, &Command::AbortMove { slots: slots(0, 99) }));
+    member.ms += 10;
+    out.extend(member.give(Input::Tick));
+    let left = |output: &Output| matches!(output, Output::Empty { slots: left, .. } if left == &[slots(0, 99)]);
+    assert!(has(&out, left), "{out:?}");
+}
+
+#[test]
 fn the_members_of_a_shard_that_ends_give_up_their_data_and_still_answer() {
     let all = slots(0, 8191);
     let ring = moving();

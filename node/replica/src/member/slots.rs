@@ -84,7 +84,7 @@ impl MemberCore {
         let empties = self.is_primary(shard) || !Rule::EmptyByLog.holds();
         let may = empties && ring.has(Feature::SlotMoves) && Rule::LeftoversAreEmptied.holds();
         let Leftovers { epoch, clean, emptying, settled: before, again_at } = &mut self.leftovers;
-        if !may || emptying.is_some() || *before == settled || now < *again_at {
+        if !may || *before == settled {
             return;
         }
         if *epoch != shard.epoch {
@@ -94,7 +94,11 @@ impl MemberCore {
         let imports = ring.moves.iter().filter(|other| other.to == self.shard_id);
         let imported: Vec<SlotRange> = imports.map(|import| import.slots).collect();
         let used = SlotRange::union(&shard.slots, &imported);
+        // Before any waiting: an import may begin and be given up while other slots are emptied.
         *clean = SlotRange::difference(clean, &used);
+        if emptying.is_some() || now < *again_at {
+            return;
+        }
         let kept = if Rule::ImportsAreNoLeftovers.holds() { used } else { shard.slots.clone() };
         let kept = SlotRange::difference(&kept, early.as_slice());
         let slots = SlotRange::difference(&SlotRange::difference(&[SlotRange::ALL], &kept), clean);
