@@ -71,6 +71,46 @@ struct Arrived<'a> {
 /// Pieces in their order, each with what the target has once it is written.
 type Pieces = VecDeque<(Taken, Piece)>;
 
+/// Pieces that have arrived, and are written together.
+struct Gathered<'a> {
+    together: Pieces,
+    room: Vec<SemaphorePermit<'a>>,
+    bytes: usize,
+    /// What follows the pieces. It counts once they are written.
+    behind: Result<Option<SourceFrame>, Lost>,
+}
+
+impl<'a> Gathered<'a> {
+    fn beginning_with(
+        first: Result<Arrived<'a>, Lost>,
+        arrived: &mut mpsc::UnboundedReceiver<Result<Arrived<'a>, Lost>>,
+    ) -> Self {
+        let mut gathered = Self { together: VecDeque::new(), room: Vec::new(), bytes: 0, behind: Ok(None) };
+        let mut next = Some(first);
+        while let Some(one) = next {
+            gathered.behind = one.map(|one| gathered.add(one));
+            // The other half is for what is read meanwhile.
+            let goes_on = matches!(gathered.behind, Ok(None)) && gathered.bytes < READ_AHEAD_BYTES as usize / 2;
+            next = if goes_on { arrived.try_recv().ok() } else { None };
+        }
+        gathered
+    }
+
+    /// Gives the frame back if it is no piece.
+    fn add(&mut self, Arrived { frame, payload, room }: Arrived<'a>) -> Option<SourceFrame> {
+        self.bytes += payload.len();
+        self.together.push_back(match frame {
+            SourceFrame::Walk { now } => (now, Piece::Walk(payload)),
+            SourceFrame::Records { entry_epoch, first, last, now } => {
+                (now, Piece::Log(Batch { entry_epoch, first, last, filtered: true, bytes: payload }))
+            }
+            other => return Some(other),
+        });
+        self.room.push(room);
+        None
+    }
+}
+
 /// One stream from one source.
 struct Session<E: Env> {
     driver: Arc<Driver<E>>,
@@ -180,41 +220,14 @@ impl<E: Env> Session<E> {
         let stream = self.importing.stream;
         let mut pieces = 0;
         loop {
-            let mut next = Some(arrived.recv().await.ok_or(Broken::Stopped)?);
-            let (mut together, mut taken_room, mut bytes) = (VecDeque::new(), Vec::new(), 0);
-            // What follows the pieces counts once they are written.
-            let mut behind = Ok(None);
-            while let Some(one) = next.take() {
-                let Arrived { frame, payload, room } = match one {
-                    Ok(one) => one,
-                    Err(lost) => {
-                        behind = Err(lost);
-                        break;
-                    }
-                };
-                bytes += payload.len();
-                together.push_back(match frame {
-                    SourceFrame::Walk { now } => (now, Piece::Walk(payload)),
-                    SourceFrame::Records { entry_epoch, first, last, now } => {
-                        (now, Piece::Log(Batch { entry_epoch, first, last, filtered: true, bytes: payload }))
-                    }
-                    other => {
-                        behind = Ok(Some(other));
-                        break;
-                    }
-                });
-                taken_room.push(room);
-                // The other half is for what is read meanwhile.
-                if bytes < READ_AHEAD_BYTES as usize / 2 {
-                    next = arrived.try_recv().ok();
-                }
-            }
+            let first = arrived.recv().await.ok_or(Broken::Stopped)?;
+            let Gathered { together, room, bytes, behind } = Gathered::beginning_with(first, &mut arrived);
             self.driver.note_import_bytes(stream, bytes);
             if let Some((now, _)) = together.back() {
                 (reached, pieces) = (now.position.seq, pieces + together.len() as u64);
                 self.write(together).await?;
             }
-            drop(taken_room);
+            drop(room);
             let seq = match behind? {
                 None => reached,
                 Some(SourceFrame::Passed { seq }) => seq.max(reached),
