@@ -253,10 +253,14 @@ impl Checks {
                     self.report(Promise::KeepsData, what);
                 }
                 ledger.slots_lost(*id, &SlotRange::union(&former.slots, &shard.slots));
+                if before.generation == ring.generation {
+                    ledger.log_lost(*id, former.epoch);
+                }
             }
             // A shard without slots begins anew without a loss. What it had acknowledged is another shard's to keep.
             if has_failed_over && shard.slots.is_empty() && !former.holds(shard.primary) {
                 ledger.slots_lost(*id, &[]);
+                ledger.log_lost(*id, former.epoch);
             }
             if let Some(recovery) = shard.disks.recovery.filter(|_| shard.disks.recovery != former.disks.recovery) {
                 self.recoveries += 1;

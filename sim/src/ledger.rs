@@ -122,6 +122,8 @@ pub struct Ledger {
     numbers: BTreeMap<(ShardId, ShardEpoch, Seq), Write>,
     /// The last of them in each shard.
     last: BTreeMap<ShardId, (ShardEpoch, Seq)>,
+    /// The last epoch of each shard whose log it has lost.
+    lost_logs: BTreeMap<ShardId, ShardEpoch>,
     /// Whether a primary may acknowledge what its successor never hears of.
     primaries_forget: bool,
     /// The last epoch of each shard in which a client was answered.
@@ -290,8 +292,11 @@ impl Ledger {
                     "number {epoch}:{after} of shard {shard} is also that of {key} {deed:?} = {value} by {by:?}"
                 ));
             }
-            let last = self.last.entry(*shard).or_default();
-            *last = (*last).max((*epoch, *after));
+            // A reply may arrive after its shard's loss, for a key that had moved away before. Its value binds, and its number does not.
+            if self.lost_logs.get(shard).is_none_or(|lost| lost < epoch) {
+                let last = self.last.entry(*shard).or_default();
+                *last = (*last).max((*epoch, *after));
+            }
         }
         self.violations.extend(wrong.into_iter().map(|wrong| format!("{name} {deed:?} answered by {by:?}: {wrong}")));
         value
@@ -343,10 +348,16 @@ impl Ledger {
         self.lost(shard, |key| slots.iter().any(|range| range.contains(key.slot)));
     }
 
+    /// The shard has begun anew after this epoch.
+    pub(crate) fn log_lost(&mut self, shard: ShardId, epoch: ShardEpoch) {
+        self.lost_logs.insert(shard, epoch);
+    }
+
     /// There is another generation of the ring. It gives out the numbers of shards anew, also of those that had been dissolved.
     pub(crate) fn forget_shards(&mut self) {
         self.numbers.clear();
         self.last.clear();
+        self.lost_logs.clear();
         self.epochs.clear();
     }
 
@@ -489,6 +500,19 @@ mod tests {
             ledger.complete(&read, 0, &Executing { epoch: ShardEpoch(2), ..executed(0, false) });
             assert_eq!(ledger.take_violations().len(), violations);
         }
+    }
+
+    #[test]
+    fn a_reply_that_comes_after_the_loss_of_its_log_binds_the_value_and_no_copy() {
+        let mut ledger = Ledger::default();
+        let write = ledger.begin("r", Kind::Register, ShardId(0), Deed::Set(1));
+        ledger.slots_lost(ShardId(0), &[]);
+        ledger.log_lost(ShardId(0), ShardEpoch(1));
+        ledger.complete(&write, 1, &executed(1, true));
+        assert_eq!(ledger.last_write(ShardId(0)), None);
+        let read = ledger.begin("r", Kind::Register, ShardId(0), Deed::Get);
+        ledger.complete(&read, 0, &executed(0, false));
+        assert_eq!(ledger.take_violations().len(), 1);
     }
 
     #[test]

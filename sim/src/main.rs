@@ -12,6 +12,7 @@ use ringmaster_ring::SyncMode;
 use ringmaster_sim::plot::Plot;
 use ringmaster_sim::scenario::Weather;
 use ringmaster_sim::world::{Options, Report, run};
+use tracing_subscriber::EnvFilter;
 
 /// Seeded simulation of a Ringmaster cluster. Every failure prints the command that repeats it.
 #[derive(Debug, Parser)]
@@ -26,6 +27,9 @@ struct Arguments {
     /// Print what happens.
     #[arg(long, requires = "seed")]
     trace: bool,
+    /// Print what the members log as well, by a filter such as `info` or `info,openraft=debug`.
+    #[arg(long, requires = "trace")]
+    log: Option<String>,
     /// Have this weather in every run, by its name in the code.
     #[arg(long, value_parser = |text: &str| parse_name(text, &[Weather::Planned, Weather::Showers, Weather::Storm]))]
     weather: Option<Weather>,
@@ -51,6 +55,9 @@ struct Arguments {
 
 fn main() -> anyhow::Result<ExitCode> {
     let arguments = Arguments::parse();
+    if let Some(filter) = &arguments.log {
+        tracing_subscriber::fmt().with_env_filter(EnvFilter::try_new(filter)?).with_ansi(false).without_time().init();
+    }
     let mutations = match arguments.without {
         Some(rule) => Mutations::without(rule)
             .context("--without: this program keeps every rule; build it with --features mutations")?,
