@@ -27,6 +27,8 @@ pub enum VoteMove {
 #[must_use]
 pub fn next_vote_move(ring: &Ring, leader: VoterId, is_alive: impl Fn(VoterId) -> bool) -> Option<VoteMove> {
     let wanted = wanted_voters(ring);
+    // A member may be back with a new disk before its former voter has been silent for long.
+    let is_alive = |voter| ring.member_of_voter(voter).is_some() && is_alive(voter);
     let silent: Vec<VoterId> = ring.voters.iter().copied().filter(|voter| !is_alive(*voter)).collect();
     let to = wanted.iter().copied().find(|voter| !ring.voters.contains(voter) && is_alive(*voter));
     let mut unwanted: Vec<VoterId> = ring.voters.difference(&wanted).copied().collect();

@@ -419,6 +419,18 @@ fn two_voters_that_lose_their_disks_at_once_get_their_votes_back() {
 }
 
 #[test]
+fn a_lost_vote_goes_first_although_its_voter_was_heard_a_moment_ago() {
+    let settled = with_settled_voters(3, 1);
+    for lost in settled.voters.iter().copied() {
+        let mut ring = lose_disk(&settled, lost);
+        // With two members left, one vote is wanted.
+        let (back, _) = settled.member_of_voter(lost).unwrap();
+        ring.members.get_mut(&back).unwrap().state = MemberState::Retired;
+        assert_eq!(next_vote_move(&ring, NO_LEADER, |_| true), Some(VoteMove::Take { from: lost }));
+    }
+}
+
+#[test]
 fn a_lost_vote_moves_although_another_voter_is_silent_for_a_while() {
     let mut ring = with_settled_voters(3, 2);
     let [lost, paused] = [0, 1].map(|nth| *ring.voters.iter().nth(nth).unwrap());
