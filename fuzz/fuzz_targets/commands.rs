@@ -12,7 +12,7 @@ use ringmaster_ring::Slot;
 fuzz_target!(|input: &[u8]| {
     let config = || EngineConfig { hash_seed: [3, 4], ..EngineConfig::default() };
     let (engine, copy) = (Engine::new(config()), Engine::new(config()));
-    let ctx = Ctx { now: UnixMs(1_700_000_000_000), db: 0, touches: true, permit: &|_| true };
+    let ctx = Ctx { now: UnixMs(1_700_000_000_000), db: 0, touches: true, permit: &|_| true, fetches: None };
     let mut source = Source(input);
     let mut model = Model::default();
     while let Some((args, expected)) = model.step(&mut source) {

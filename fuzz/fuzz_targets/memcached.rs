@@ -55,7 +55,7 @@ fuzz_target!(|input: &[u8]| {
             let _ = engine.execute(
                 lookup(args[0]).unwrap(),
                 &args,
-                &Ctx { now, db: 0, touches: true, permit: &|_| true },
+                &Ctx { now, db: 0, touches: true, permit: &|_| true, fetches: None },
                 &mut reply,
             );
             assert!(!reply.is_empty() && !reply.as_bytes().starts_with(b"-ERR"), "{reply:?}");

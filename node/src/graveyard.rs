@@ -187,7 +187,7 @@ mod tests {
 
     fn run(engine: &Engine, line: &str) {
         let args: Vec<&[u8]> = line.split(' ').map(str::as_bytes).collect();
-        let ctx = Ctx { now: UnixMs(1), db: 0, touches: true, permit: &|_| true };
+        let ctx = Ctx { now: UnixMs(1), db: 0, touches: true, permit: &|_| true, fetches: None };
         engine.execute(lookup(args[0]).unwrap(), &args, &ctx, &mut ReplyBuf::new(Protocol::Resp2));
     }
 

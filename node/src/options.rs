@@ -74,6 +74,9 @@ pub struct Options {
     /// Whether the directories outlive this member's pod: its shard then waits for them when all copies have ended.
     #[arg(long, env = "RINGMASTER_STORAGE_LASTS", default_value_t = false, action = clap::ArgAction::Set)]
     pub storage_lasts: bool,
+    /// By how many bytes the data may exceed --memory-max: the values that are used least then lie in --storage-dir alone. 0 for no disk tier.
+    #[arg(long, env = "RINGMASTER_STORAGE_TIER_SIZE", default_value_t = 0, requires = "storage_dir")]
+    pub storage_tier_size: u64,
     /// Address to listen on. Default: every one of the machine's, of IPv6 where --announce-host is one.
     #[arg(long, env = "RINGMASTER_BIND")]
     pub bind: Option<String>,
@@ -229,7 +232,9 @@ impl Options {
             StorageSync::EverySecond => SyncMode::EverySecond,
             StorageSync::Always => SyncMode::Always,
         };
-        Some(StorageConfig { directory, log_directory, sync, shard: self.shard?, is_abandoned: Default::default() })
+        let (tier_bytes, (is_abandoned, tier)) =
+            (Some(self.storage_tier_size).filter(|bytes| *bytes > 0), Default::default());
+        Some(StorageConfig { directory, log_directory, sync, shard: self.shard?, is_abandoned, tier_bytes, tier })
     }
 
     /// The address to listen on.

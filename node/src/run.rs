@@ -171,6 +171,7 @@ impl Member {
         let env = RealEnv::new(options.bind(), disk).with_tls(keys.clone(), wants_tls);
         let engine = legacy.map(|legacy| Arc::clone(&legacy.engine));
         let engine = engine.unwrap_or_else(|| Arc::new(Engine::new(engine_config(options, &secrets))));
+        storage.map_or(Ok(()), |storage| storage.start_tier(&engine, &identity))?;
         let gate = Arc::new(Gate::default());
         let shared = Shared::new(holder, Arc::clone(&engine), Arc::clone(&gate));
         let (wake_shared, held) = (Arc::clone(&shared), Arc::clone(&shared));
@@ -370,6 +371,10 @@ async fn serve_on(
                     if !control.is_disbanded() {
                         tokio::time::sleep(shared.send_subscribers_on()).await;
                     }
+                    return None;
+                }
+                if shared.storage().is_some_and(|storage| storage.watch_tier()) && !is_awaited {
+                    tracing::error!("the tier has lost a value: this process ends, and the next one loads it from the files");
                     return None;
                 }
                 if pulses.is_any_stuck(shared) && !control.is_leaving() {

@@ -69,8 +69,12 @@ fn fill(engine: &Engine, count: u64) {
 fn run(engine: &Engine, args: &[&[u8]]) {
     let spec = lookup(args.first().unwrap()).unwrap();
     let mut reply = ReplyBuf::new(Protocol::Resp2);
-    let executed =
-        engine.execute(spec, args, &Ctx { now: UnixMs(1), db: 0, touches: true, permit: &|_| true }, &mut reply);
+    let executed = engine.execute(
+        spec,
+        args,
+        &Ctx { now: UnixMs(1), db: 0, touches: true, permit: &|_| true, fetches: None },
+        &mut reply,
+    );
     assert!(matches!(executed, Executed::Replied { .. }) && !reply.as_bytes().starts_with(b"-"));
 }
 

@@ -262,6 +262,21 @@ pub struct StorageStatus {
     /// Of the log's volume; 0 unless it has one of its own.
     pub log_used_bytes: u64,
     pub log_capacity_bytes: u64,
+    /// None without a disk tier.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub tier: Option<TierStatus>,
+}
+
+/// What a member says of its disk tier.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub struct TierStatus {
+    /// By how much the data may exceed the memory.
+    pub size_bytes: u64,
+    /// How much more memory the data would take without the tier.
+    pub used_bytes: u64,
+    /// Memory is full of keys and of values that do not move, so the rest of the tier is of no use.
+    pub is_exhausted: bool,
 }
 
 /// What a member does with its disk.

@@ -398,7 +398,7 @@ impl Process {
     /// The number that its data has under a key; 0 for none.
     pub(crate) fn value_of(&self, key: &str) -> u64 {
         let Some(get) = lookup(b"GET") else { return 0 };
-        let context = Ctx { now: UnixMs(1), db: 0, touches: false, permit: &|_| true };
+        let context = Ctx { now: UnixMs(1), db: 0, touches: false, permit: &|_| true, fetches: None };
         let mut reply = ReplyBuf::new(Protocol::Resp2);
         self.node.engine.execute(get, &[b"GET", key.as_bytes()], &context, &mut reply);
         String::from_utf8_lossy(reply.as_bytes()).lines().nth(1).and_then(|text| text.parse().ok()).unwrap_or(0)

@@ -239,7 +239,8 @@ impl Serving {
             verdict.get() == Admission::Yes
         };
         let args: Vec<&[u8]> = ask.args.iter().map(Vec::as_slice).collect();
-        let context = Ctx { now: UnixMs(self.env.wall_ms()), db: ask.db, touches: true, permit: &permit };
+        let context =
+            Ctx { now: UnixMs(self.env.wall_ms()), db: ask.db, touches: true, permit: &permit, fetches: None };
         let mut reply = ReplyBuf::new(Protocol::Resp2);
         let executed = match lookup(name) {
             Some(spec) => self.engine.execute(spec, &args, &context, &mut reply),

@@ -39,7 +39,8 @@ pub use engine::{
     RefillCounts, RestFn, ScriptCall, ScriptFn, ScriptId, ScriptTxn, Served, SessionFn, UnknownEviction, Waiter, Watch,
     What, script_id,
 };
-pub use keyspace::{Tag, tag_of};
+pub use engine::{Choice, ColdStore, Fetch, Fetches, ReadAhead, TierConfig, TierCounts, Unreadable};
+pub use keyspace::{Leaving, Locator, Segment, Tag, tag_of};
 pub use log::{Batch, HeldThrough, Lag, ShardLog, Trimmed};
 pub use rdb::{dump_libraries, read_libraries};
 pub use record::BadRecord;
@@ -54,4 +55,4 @@ pub use table::{
     write_command_docs, write_command_getkeys, write_command_getkeysandflags, write_command_info, write_command_list,
 };
 pub use time::UnixMs;
-pub use walk::{Cursor, WalkError, Walked};
+pub use walk::{BegunChunk, Cursor, WalkError, Walked};

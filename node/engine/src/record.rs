@@ -175,6 +175,9 @@ pub enum BadRecord {
     Count { first: u64, last: u64, found: u64 },
     #[error("a record does not fit the data it changes")]
     Diverged,
+    /// Nothing is wrong with the record itself.
+    #[error("a record builds on a value that cannot be read from the disk tier")]
+    Unreadable,
 }
 
 mod op {

@@ -25,10 +25,14 @@
 //! A walk over a range of slots ([`Engine::walk_slots`], [`Engine::filter_slots`]) leaves out all others. The receiver may go on with another
 //! sender, whose tables have another hash order. So a walk can go on only where a slot begins ([`Cursor::behind`]).
 
+mod cold;
+
 use ringmaster_ring::{Position, RingEpoch, SLOT_COUNT, Seq, Slot, SlotRange};
 use serde::{Deserialize, Serialize};
 
-use crate::engine::{Engine, Import, Libraries};
+pub use self::cold::BegunChunk;
+use self::cold::ColdEntry;
+use crate::engine::{Engine, Import, Libraries, Unreadable};
 use crate::keyspace::{Entry, Key, LANE_COUNT, Lane, SLOTS_PER_LANE, Seed, ValueRef, lane_of};
 use crate::log::{Batch, LONG_RECORD_BYTES, Trimmed};
 use crate::record::{self, BadRecord, Change, Effect, RecordWriter};
@@ -163,6 +167,8 @@ pub enum WalkError {
     Trimmed(#[from] Trimmed),
     #[error(transparent)]
     BadRecord(#[from] BadRecord),
+    #[error(transparent)]
+    Unreadable(#[from] Unreadable),
 }
 
 impl Engine {
@@ -170,9 +176,9 @@ impl Engine {
     ///
     /// Locks one lane, without waiting for it, and never goes beyond it. An empty lane is a chunk of its own, with nothing in it. `sent` is
     /// the last record that the cursor has passed: the last one that was filtered with it, or the one at which the chunk before was taken.
-    /// On an error nothing was written.
+    /// On an error nothing was written. Values in the disk tier are waited for once the lane is unlocked.
     pub fn walk(&self, cursor: &Cursor, sent: Seq, bytes_max: usize, out: &mut Vec<u8>) -> Result<Walked, WalkError> {
-        self.walk_some(None, *cursor, sent, bytes_max, out)
+        self.begin_chunk(None, cursor, sent, bytes_max)?.finish(out)
     }
 
     /// As [`walk`](Self::walk), over a range of slots for another shard. It begins at [`Cursor::behind`], and comes to [`Cursor::end`] where the
@@ -185,28 +191,30 @@ impl Engine {
         bytes_max: usize,
         out: &mut Vec<u8>,
     ) -> Result<Walked, WalkError> {
-        let begins = Cursor::behind(0, slots);
-        self.walk_some(Some(slots), begins.max(*cursor), sent, bytes_max, out)
+        self.begin_chunk(Some(slots), cursor, sent, bytes_max)?.finish(out)
     }
 
-    fn walk_some(
+    /// The first half of [`walk`](Self::walk), or of [`walk_slots`](Self::walk_slots) with `only`: all but the wait for the disk tier.
+    pub fn begin_chunk(
         &self,
         only: Option<&SlotRange>,
-        mut cursor: Cursor,
+        cursor: &Cursor,
         mut sent: Seq,
         bytes_max: usize,
-        out: &mut Vec<u8>,
-    ) -> Result<Walked, WalkError> {
+    ) -> Result<BegunChunk, WalkError> {
+        let mut cursor = only.map_or(*cursor, |slots| Cursor::behind(0, slots).max(*cursor));
         let number = lane_of(cursor.slot);
         if cursor.is_end() {
-            return Ok(Walked { next: Cursor::end(), at: self.end_of_log(), entries: 0 });
+            let walked = Walked { next: Cursor::end(), at: self.end_of_log(), entries: 0 };
+            return Ok(BegunChunk::new(self, walked, RecordWriter::default(), Vec::new()));
         }
         // Most of the records are read before the lane is locked: few come meanwhile.
         self.move_index(&mut cursor, &mut sent, self.end_of_log().seq)?;
         let lane = self.try_hold(number).ok_or(WalkError::Busy)?;
         let at = self.end_of_log();
         self.move_index(&mut cursor, &mut sent, at.seq)?;
-        let mut chunk = Chunk { writer: RecordWriter::default(), bytes_max, entries: 0, seed: self.seed };
+        let (writer, seed) = (RecordWriter::default(), self.seed);
+        let mut chunk = Chunk { writer, bytes_max, entries: 0, seed, cold: Vec::new(), cold_bytes: 0 };
         // What belongs to no slot comes first. Whoever changes it does so before the record is appended: it is in this chunk, or in the
         // records behind it.
         if cursor == only.map_or(Cursor::start(), |slots| Cursor::behind(0, slots)) {
@@ -220,8 +228,7 @@ impl Engine {
             chunk.describe_imports(&self.imports(), self.slots().named_ring());
         }
         drop(lane);
-        out.extend_from_slice(chunk.writer.content());
-        Ok(Walked { next, at, entries: chunk.entries })
+        Ok(BegunChunk::new(self, Walked { next, at, entries: chunk.entries }, chunk.writer, chunk.cold))
     }
 
     /// Moves the cursor as filtering the records after `sent` would, if the cursor stands in a list.
@@ -337,11 +344,14 @@ struct Chunk {
     bytes_max: usize,
     entries: usize,
     seed: Seed,
+    /// The entries whose values are still to be read, and how long these are.
+    cold: Vec<ColdEntry>,
+    cold_bytes: usize,
 }
 
 impl Chunk {
     fn is_full(&self) -> bool {
-        self.entries > 0 && self.writer.content().len() >= self.bytes_max
+        self.entries > 0 && self.writer.content().len() + self.cold_bytes >= self.bytes_max
     }
 
     /// Writes what a replica has to know of slots that are on their way from other shards, or have gone to them.
@@ -389,6 +399,12 @@ impl Chunk {
         let goes_on = match entry.value() {
             ValueRef::String(value) => {
                 self.push(entry, Change::put(value, entry.expires_at(), entry.extension()));
+                return None;
+            }
+            // It travels whole, in place of any pieces that the receiver has of it.
+            ValueRef::Cold(cold) => {
+                self.cold_bytes += cold.locator().len as usize;
+                self.cold.push(ColdEntry::new(entry, cold.locator().clone()));
                 return None;
             }
             ValueRef::List(list) => {

@@ -133,7 +133,7 @@ fn no_request_grows_a_bucket_far_beyond_its_memory() {
     let keys: Vec<String> = (0..50).map(|n| format!("k{n}")).collect();
     let args: Vec<[&[u8]; 4]> = keys.iter().map(|key| [b"SETRANGE", key.as_bytes(), b"9000", b"x"]).collect();
     let queued: Vec<Queued<'_>> = args.iter().map(|args| Queued { spec: lookup(args[0]).unwrap(), args }).collect();
-    let ctx = Ctx { now: NOW, db: SHOP, touches: true, permit: &always };
+    let ctx = Ctx { now: NOW, db: SHOP, touches: true, permit: &always, fetches: None };
     engine.execute_transaction(&queued, &[], &ctx, &mut |_, _| None, &mut ReplyBuf::new(Protocol::Resp2));
     assert!((10_000..=30_000).contains(&engine.bucket_use(SHOP).bytes), "{:?}", engine.bucket_use(SHOP));
 }

@@ -10,7 +10,8 @@ mod common;
 use common::{NOW, engine, execute, words};
 use ringmaster_engine::{Ctx, Engine, EngineConfig, Protocol, ReplyBuf, UnixMs, lookup};
 
-fn converse(name: &str, script: &str) {
+/// Where `is_cold`, each command finds all values in a disk tier that can be there.
+fn converse(name: &str, script: &str, is_cold: bool) {
     let (engine, mut now, mut failures) = (engine(), NOW, Vec::new());
     let mut lines = script.lines().enumerate().filter(|(_, line)| !line.trim().is_empty() && !line.starts_with('#'));
     while let Some((number, line)) = lines.next() {
@@ -25,19 +26,23 @@ fn converse(name: &str, script: &str) {
             }
         };
         let (_, expected) = lines.next().unwrap();
+        if is_cold {
+            common::tier::cool_all(&engine);
+        }
         let (_, reply) = execute(&engine, &words(command), now, protocol);
-        if reply != expected {
+        // It tells what a key takes in memory.
+        if reply != expected && !(is_cold && command.starts_with("MEMORY USAGE")) {
             failures.push(format!("{name}:{}: {command}\n  expected {expected}\n  got      {reply}", number + 1));
         }
     }
-    assert!(failures.is_empty(), "\n{}", failures.join("\n"));
+    assert!(failures.is_empty(), "cold: {is_cold}\n{}", failures.join("\n"));
 }
 
 macro_rules! conversations {
     ($($name:ident: $file:literal,)*) => {
         $(#[test]
         fn $name() {
-            converse($file, include_str!(concat!("cases/", $file)));
+            [false, true].into_iter().for_each(|is_cold| converse($file, include_str!(concat!("cases/", $file)), is_cold));
         })*
     };
 }
@@ -65,7 +70,7 @@ conversations! {
 fn a_client_that_wants_to_leave_no_trace_leaves_none_but_by_touch() {
     let (engine, later) = (engine(), UnixMs(NOW.0 + 10_000));
     assert_eq!(common::run(&engine, "SET k v"), "OK");
-    let ctx = Ctx { now: later, db: 0, touches: false, permit: &|_| true };
+    let ctx = Ctx { now: later, db: 0, touches: false, permit: &|_| true, fetches: None };
     for (args, idle_s) in [(&[&b"get"[..], b"k"][..], "10"), (&[b"strlen", b"k"], "10"), (&[b"touch", b"k"], "0")] {
         engine.execute(lookup(args[0]).unwrap(), args, &ctx, &mut ReplyBuf::default());
         assert_eq!(common::run_at(&engine, "OBJECT IDLETIME k", later), idle_s, "after {}", args[0].escape_ascii());

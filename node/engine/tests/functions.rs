@@ -17,7 +17,7 @@ fn library(name: &str, function: &str) -> Library {
 
 fn change(engine: &Engine, change: &LibraryChange) -> String {
     let mut reply = ReplyBuf::default();
-    let ctx = Ctx { now: NOW, db: 0, touches: true, permit: &always };
+    let ctx = Ctx { now: NOW, db: 0, touches: true, permit: &always, fetches: None };
     assert!(matches!(engine.change_libraries(change, &ctx, &mut reply), Executed::Replied { .. }));
     String::from_utf8(reply.take()).unwrap()
 }

@@ -56,6 +56,8 @@ enum Step {
     Time(u32),
     Expire,
     Evict,
+    /// All values move to a disk tier that can, at one of the four copies.
+    Cool(usize),
     /// The import goes on by one chunk of about so many bytes.
     Chunk(usize),
     ConnectionBreaks,
@@ -78,6 +80,7 @@ fn step() -> impl Strategy<Value = Step> {
         2 => (0u32..3000).prop_map(Step::Time),
         2 => Just(Step::Expire),
         1 => Just(Step::Evict),
+        4 => (0usize..4).prop_map(Step::Cool),
         14 => (0usize..2000).prop_map(Step::Chunk),
         2 => Just(Step::ConnectionBreaks),
         1 => Just(Step::SourceFails),
@@ -215,6 +218,9 @@ impl Move {
                 self.source.set_maxmemory(1, Eviction::AllKeysRandom);
                 self.source.evict_cycle(now, 1, &always);
                 self.source.set_maxmemory(0, Eviction::NoEviction);
+            }
+            Step::Cool(copy) => {
+                common::tier::cool_all([&self.source, &self.source_replica, &self.target, &self.target_replica][*copy]);
             }
             Step::Chunk(bytes_max) => self.chunk(*bytes_max),
             Step::ConnectionBreaks => self.resume(),
@@ -425,7 +431,8 @@ fn transact(engine: &Engine, lines: &[&str], watches: &[Watch]) -> (Executed, St
     let lines: Vec<Vec<Vec<u8>>> = lines.iter().map(|line| words(line)).collect();
     let args: Vec<Vec<&[u8]>> = lines.iter().map(|args| args.iter().map(Vec::as_slice).collect()).collect();
     let queued: Vec<Queued<'_>> = args.iter().map(|args| Queued { spec: lookup(args[0]).unwrap(), args }).collect();
-    let (ctx, mut reply) = (Ctx { now: NOW, db: 0, touches: true, permit: &always }, ReplyBuf::new(Protocol::Resp2));
+    let (ctx, mut reply) =
+        (Ctx { now: NOW, db: 0, touches: true, permit: &always, fetches: None }, ReplyBuf::new(Protocol::Resp2));
     let executed = engine.execute_transaction(&queued, watches, &ctx, &mut |_, _| None, &mut reply);
     let reply = reply.take();
     (executed, if reply.is_empty() { String::new() } else { common::show(&reply) })
@@ -491,7 +498,7 @@ fn what_does_not_fit_an_import_is_refused_and_leaves_replicas_equal() {
 #[test]
 fn scripts_and_functions_come_along_and_those_of_the_target_stay() {
     let (source, target, slots) = (engine(), engine(), slot_of("moved"));
-    let ctx = Ctx { now: NOW, db: 0, touches: true, permit: &always };
+    let ctx = Ctx { now: NOW, db: 0, touches: true, permit: &always, fetches: None };
     source.load_script(b"return 1", &ctx);
     target.load_script(b"return 2", &ctx);
     let change = |engine: &Engine, change| {
@@ -539,7 +546,8 @@ fn a_script_does_not_reach_keys_of_another_shard_that_it_did_not_declare() {
     let mut script = |txn: &mut ScriptTxn<'_, '_>, reply: &mut ReplyBuf| {
         let _replied_once_it_has_its_lane = txn.call(lookup(b"del").unwrap(), &[b"del", b"{moved}a"], reply);
     };
-    let (ctx, mut reply) = (Ctx { now: NOW, db: 0, touches: true, permit: &always }, ReplyBuf::new(Protocol::Resp2));
+    let (ctx, mut reply) =
+        (Ctx { now: NOW, db: 0, touches: true, permit: &always, fetches: None }, ReplyBuf::new(Protocol::Resp2));
     target.execute_script(&call, &ctx, &mut script, &mut reply);
     let expected = "(error) ERR Script attempted to access a non local key in a cluster node";
     assert_eq!(common::show(&reply.take()), expected);

@@ -105,7 +105,7 @@ impl World {
         let args: Vec<&[u8]> = owned.iter().map(Vec::as_slice).collect();
         let (spec, db, mut reply) = (lookup(args[0]).unwrap(), (key / 2) as u8, ReplyBuf::new(Protocol::Resp2));
         let waiter = Waiter::new(spec, &args, db, Protocol::Resp2, || {});
-        let ctx = Ctx { now: self.now(), db, touches: true, permit: &always };
+        let ctx = Ctx { now: self.now(), db, touches: true, permit: &always, fetches: None };
         match self.engine.execute_or_wait(spec, &args, &ctx, &mut reply, |_| Arc::clone(&waiter)) {
             Attempt::Done(_) => Ok(show(reply.as_bytes())),
             Attempt::Waiting { .. } => Err(waiter),

@@ -17,7 +17,7 @@ const CALL: ScriptCall<'_> =
     ScriptCall { keys: &[], new_body: None, access: Access::Write, uses_declared_keys_alone: true, one_slot: false };
 
 fn ctx() -> Ctx<'static> {
-    Ctx { now: NOW, db: 0, touches: true, permit: &always }
+    Ctx { now: NOW, db: 0, touches: true, permit: &always, fetches: None }
 }
 
 #[test]

@@ -19,6 +19,8 @@ enum Step {
     Flush,
     Time(u32),
     Expire,
+    /// All values move to a disk tier that can.
+    Cool,
     /// The walk goes on by one chunk of about so many bytes.
     Chunk(usize),
 }
@@ -29,6 +31,7 @@ fn step() -> impl Strategy<Value = Step> {
         1 => Just(Step::Flush),
         2 => (0u32..3000).prop_map(Step::Time),
         2 => Just(Step::Expire),
+        2 => Just(Step::Cool),
         12 => (0usize..2000).prop_map(Step::Chunk),
     ]
 }
@@ -113,6 +116,7 @@ fn perform(primary: &Engine, step: &Step, now: &mut UnixMs) {
         Step::Flush => drop(run_at(primary, "FLUSHALL", *now)),
         Step::Time(ms) => now.0 += u64::from(*ms),
         Step::Expire => drop(primary.expire_cycle(*now, 1000, &always)),
+        Step::Cool => drop(common::tier::cool_all(primary)),
         Step::Chunk(_) => {}
     }
 }
@@ -136,6 +140,7 @@ proptest! {
                     stream.chunk(&primary, &copy, *bytes_max);
                     stream.skip_empty(&primary, &copy);
                 }
+                Step::Cool => [&primary, &copy].into_iter().for_each(|engine| perform(engine, step, &mut now)),
                 step => perform(&primary, step, &mut now),
             }
         }
@@ -311,7 +316,7 @@ fn a_walk_does_not_wait_for_a_command_that_runs() {
         during.set(Some(walk()));
         true
     };
-    let ctx = Ctx { now: NOW, db: 0, touches: true, permit: &permit };
+    let ctx = Ctx { now: NOW, db: 0, touches: true, permit: &permit, fetches: None };
     let mut reply = ReplyBuf::new(Protocol::Resp2);
     primary.execute(lookup(b"SET").unwrap(), &[b"SET", b"a", b"1"], &ctx, &mut reply);
     assert_eq!(during.get(), Some(Err(WalkError::Busy)));

@@ -296,7 +296,7 @@ fn a_transaction_that_watches_a_flushed_key_fails() {
         flush_tag(&engine, 0, &ALL_SLOTS, tag);
         let queued = [Queued { spec: lookup(b"get").unwrap(), args: &[b"GET", b"k"] }];
         let (ctx, mut reply) =
-            (Ctx { now: NOW, db: 0, touches: true, permit: &always }, ReplyBuf::new(Protocol::Resp2));
+            (Ctx { now: NOW, db: 0, touches: true, permit: &always, fetches: None }, ReplyBuf::new(Protocol::Resp2));
         engine.execute_transaction(&queued, &[watch], &ctx, &mut |_, _| None, &mut reply);
         assert_eq!(reply.as_bytes(), expected.as_bytes());
     }

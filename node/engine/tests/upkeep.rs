@@ -88,7 +88,7 @@ fn without_a_permit_nothing_expires_is_evicted_or_happens() {
         let args = words(line);
         let args: Vec<&[u8]> = args.iter().map(Vec::as_slice).collect();
         let mut reply = ReplyBuf::new(Protocol::Resp2);
-        let ctx = Ctx { now: NOW, db: 0, touches: true, permit: &never };
+        let ctx = Ctx { now: NOW, db: 0, touches: true, permit: &never, fetches: None };
         let executed = engine.execute(lookup(args[0]).unwrap(), &args, &ctx, &mut reply);
         assert_eq!(executed, Executed::NotPermitted, "{line}");
         assert!(reply.is_empty(), "{line}");
@@ -113,7 +113,7 @@ fn the_permit_is_asked_for_what_the_command_does() {
         asked.set(None);
         let args = words(line);
         let args: Vec<&[u8]> = args.iter().map(Vec::as_slice).collect();
-        let ctx = Ctx { now: NOW, db: 0, touches: true, permit: &permit };
+        let ctx = Ctx { now: NOW, db: 0, touches: true, permit: &permit, fetches: None };
         engine.execute(lookup(args[0]).unwrap(), &args, &ctx, &mut ReplyBuf::new(Protocol::Resp2));
         assert_eq!(asked.get(), expected, "{line}");
     }
@@ -308,7 +308,7 @@ fn a_short_request_cannot_ask_for_copies_that_there_is_no_memory_for() {
     let args: Vec<&[u8]> = args.iter().map(Vec::as_slice).collect();
     let mut reply = ReplyBuf::default();
     reply.limit(64 << 20);
-    let ctx = Ctx { now: NOW, db: 0, touches: true, permit: &always };
+    let ctx = Ctx { now: NOW, db: 0, touches: true, permit: &always, fetches: None };
     engine.execute(lookup(args[0]).unwrap(), &args, &ctx, &mut reply);
     assert!(reply.as_bytes().starts_with(b"*1\r\n$1044480\r\n"));
 }
@@ -411,7 +411,7 @@ fn transact(engine: &Engine, lines: &[&str], watches: &[ringmaster_engine::Watch
     let args: Vec<Vec<&[u8]>> = args.iter().map(|args| args.iter().map(Vec::as_slice).collect()).collect();
     let queued: Vec<Queued<'_>> = args.iter().map(|args| Queued { spec: lookup(args[0]).unwrap(), args }).collect();
     let mut reply = ReplyBuf::new(Protocol::Resp2);
-    let ctx = Ctx { now: NOW, db: 0, touches: true, permit: &|_| true };
+    let ctx = Ctx { now: NOW, db: 0, touches: true, permit: &|_| true, fetches: None };
     let mut session = |command: &Queued<'_>, reply: &mut ReplyBuf| {
         reply.simple("SESSION");
         (command.spec.name == "select").then_some(1)
@@ -572,7 +572,7 @@ fn a_script_that_has_begun_goes_on_whatever_a_spare_lacks() {
         }
     };
     let mut reply = ReplyBuf::new(Protocol::Resp2);
-    let ctx = Ctx { now: NOW, db: 0, touches: true, permit: &|_| true };
+    let ctx = Ctx { now: NOW, db: 0, touches: true, permit: &|_| true, fetches: None };
     assert!(matches!(primary.execute_script(&call, &ctx, &mut script, &mut reply), Executed::Replied { .. }));
     assert_eq!(reply.as_bytes(), b"+OK\r\n".repeat(4));
 }

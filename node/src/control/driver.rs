@@ -563,7 +563,7 @@ mod tests {
                 runs.send(()).unwrap();
                 ended.recv().is_ok()
             };
-            let ctx = Ctx { now: UnixMs(1), db: 0, touches: true, permit: &permit };
+            let ctx = Ctx { now: UnixMs(1), db: 0, touches: true, permit: &permit, fetches: None };
             executing.execute(lookup(b"SET").unwrap(), &[b"SET", b"a", b"1"], &ctx, &mut ReplyBuf::new(Protocol::Resp2))
         });
         running.recv_timeout(PATIENCE).unwrap();

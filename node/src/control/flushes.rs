@@ -43,7 +43,7 @@ impl<E: Env> Driver<E> {
             return None;
         }
         let permit = |_| self.serves_in(*epoch);
-        let ctx = Ctx { now: UnixMs(self.env().wall_ms()), db: 0, touches: false, permit: &permit };
+        let ctx = Ctx { now: UnixMs(self.env().wall_ms()), db: 0, touches: false, permit: &permit, fetches: None };
         match self.engine().flush_slots(slots, *db, &ctx) {
             Executed::Replied { after, .. } => {
                 flushed_for.insert(from, *number);

@@ -223,7 +223,8 @@ impl<E: Env> Driver<E> {
             // Beyond the limit there may be no key left that could make room.
             _ => limit,
         };
-        (limit == 0 || engine.used_bytes() <= most)
+        (limit == 0 || engine.counted_bytes() <= most)
+            && !engine.awaits_round()
             && engine.log().lag_after(self.committed()).lacks_bytes <= AHEAD_BYTES_MAX
             && self.env().now() >= *self.moves().writers_wait_until.lock()
     }
@@ -394,7 +395,7 @@ mod tests {
     }
 
     fn write(engine: &Engine, key: &str) {
-        let ctx = Ctx { now: UnixMs(1), db: 0, touches: true, permit: &|_| true };
+        let ctx = Ctx { now: UnixMs(1), db: 0, touches: true, permit: &|_| true, fetches: None };
         engine.execute(
             lookup(b"SET").unwrap(),
             &[b"SET", key.as_bytes(), b"1"],

@@ -95,7 +95,7 @@ impl<E: Env> Control<E> {
         };
         let (driver, now, (tell, told)) = (Arc::clone(&self.driver), UnixMs(self.env.wall_ms()), oneshot::channel());
         self.env.spawn_blocking(move || {
-            let ctx = Ctx { now, db, touches: false, permit: &|_| driver.serves_in(epoch) };
+            let ctx = Ctx { now, db, touches: false, permit: &|_| driver.serves_in(epoch), fetches: None };
             let executed = driver.engine().flush_tag(&slots, tag, &ctx);
             drop(turn);
             // Whoever asked may have hung up.

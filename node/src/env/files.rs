@@ -2,12 +2,14 @@
 
 use std::fs::{self, File, OpenOptions, TryLockError};
 use std::io::{self, Write};
+use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::LazyLock;
 use std::sync::mpsc::{Sender, channel};
 use std::time::{Duration, Instant};
 
 use ringmaster_store::{DiskSpace, FileReader, FileWriter, Files};
+use rustix::fs::{Advice, OFlags};
 
 /// How long a process waits for another one that has its directory, and how often it looks.
 const LOCK_LIMIT: Duration = Duration::from_secs(120);
@@ -15,6 +17,9 @@ const LOCK_LOOK: Duration = Duration::from_millis(50);
 
 /// A larger file is closed by a thread of its own once it is removed.
 const LARGE_BYTES: u64 = 8 << 20;
+
+/// A read that passes the page cache by has its offset, its length and its buffer at multiples of this.
+const DIRECT_BYTES: usize = 4 << 10;
 
 /// Without that thread, a file that cannot be sent is closed at once.
 static CLOSER: LazyLock<Sender<File>> = LazyLock::new(|| {
@@ -56,6 +61,22 @@ impl Files for RealFiles {
 
     fn open(&self, name: &str) -> io::Result<Box<dyn FileReader>> {
         Ok(Box::new(File::open(self.directory.join(name))?))
+    }
+
+    /// Reads past the page cache, which would count against the container's memory, where the file system can do that.
+    fn read_at<'b>(&self, name: &str, offset: u64, len: usize, buffer: &'b mut Vec<u8>) -> io::Result<&'b [u8]> {
+        let (path, before) = (self.directory.join(name), (offset % DIRECT_BYTES as u64) as usize);
+        let pages_bytes = (before + len).next_multiple_of(DIRECT_BYTES);
+        buffer.resize(buffer.len().max(pages_bytes + DIRECT_BYTES), 0);
+        let start = buffer.as_ptr().addr().wrapping_neg() % DIRECT_BYTES;
+        let pages = buffer.get_mut(start..start + pages_bytes).unwrap_or_default();
+        let mut read = |file: File| file.read_exact_at(pages, offset - before as u64);
+        let direct = OpenOptions::new().read(true).custom_flags(OFlags::DIRECT.bits().cast_signed()).open(&path);
+        match direct.and_then(&mut read) {
+            Err(error) if error.kind() == io::ErrorKind::InvalidInput => read(File::open(path)?)?,
+            outcome => outcome?,
+        }
+        Ok(pages.get(before..before + len).unwrap_or_default())
     }
 
     fn create(&self, name: &str) -> io::Result<Box<dyn FileWriter>> {
@@ -111,6 +132,10 @@ impl Write for Written {
 impl FileWriter for Written {
     fn sync(&mut self) -> io::Result<()> {
         self.0.sync_data()
+    }
+
+    fn leave_cache(&mut self) {
+        let _only_advice = rustix::fs::fadvise(&self.0, 0, None, Advice::DontNeed);
     }
 }
 

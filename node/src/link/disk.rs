@@ -112,6 +112,21 @@ impl DiskLink {
     }
 }
 
+/// Waits while data comes faster than the disk tier takes it. A replica cannot refuse it, and would run out of memory.
+pub(super) async fn await_tier<E: Env>(driver: &Driver<E>) {
+    while driver.engine().outruns_tier() {
+        driver.env().sleep(DISK_LOOK).await;
+    }
+}
+
+/// Brings the values back from the disk tier that a batch builds on. Other streams go on meanwhile.
+pub(super) async fn read_ahead<E: Env>(driver: &Driver<E>, batch: &Batch) {
+    if let Some(ahead) = driver.engine().read_ahead(batch) {
+        std::future::poll_fn(|cx| ahead.poll(cx)).await;
+        ahead.finish();
+    }
+}
+
 /// Waits while `bytes` more would push records out of this replica's log that its disk lacks: a replica that catches up gets them faster than a
 /// disk may take them. It does not wait where that would delay replies which do not wait for the disk.
 pub(super) async fn await_disk<E: Env>(driver: &Driver<E>, bytes: usize) {
@@ -135,7 +150,7 @@ pub(super) async fn await_disk<E: Env>(driver: &Driver<E>, bytes: usize) {
 pub(super) fn logs_after<E: Env>(driver: &Driver<E>, after: Seq) -> Option<Logs> {
     let link = driver.disk_link();
     let (lineage, logs) = link.logs.lock().clone()?;
-    let is_worth_it = logs.bytes_after(after) <= driver.engine().used_bytes().max(REPLAY_BYTES_MIN);
+    let is_worth_it = logs.bytes_after(after) <= driver.engine().data_bytes().max(REPLAY_BYTES_MIN);
     let is_there = after > Seq(0) && after.0 >= link.unreadable.load(Ordering::Relaxed) && logs.has_after(after);
     (is_there && is_worth_it && driver.disk_duty()?.lineage == lineage).then_some(logs)
 }

@@ -11,7 +11,7 @@ use ringmaster_ring::{Seq, ShardEpoch};
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt, ReadHalf, WriteHalf};
 use tokio::sync::{mpsc, oneshot};
 
-use super::disk::await_disk;
+use super::disk::{await_disk, await_tier, read_ahead};
 use super::frame::{PIECE_BYTES, PrimaryFrame, ReplicaFrame};
 use super::receive::{Lost, reach, read_whole};
 use crate::control::{Driver, Following};
@@ -125,6 +125,7 @@ impl<E: Env> Session<E> {
         loop {
             let (frame, payload) = self.read(reading).await?;
             self.driver.note_synced(payload.len());
+            await_tier(driver).await;
             match frame {
                 PrimaryFrame::Walk { .. } => {
                     driver.while_walking(stream, |engine| engine.apply_walk(&payload)).ok_or(Broken::NotTaken)??;
@@ -158,11 +159,15 @@ impl<E: Env> Session<E> {
         match frame {
             PrimaryFrame::Records { epoch, entry_epoch, first, last, committed, filtered } => {
                 await_disk(&self.driver, payload.len()).await;
+                await_tier(&self.driver).await;
+                let batch = Batch { entry_epoch, first, last, filtered, bytes: payload };
+                if batch.bytes.len() <= PIECE_BYTES {
+                    read_ahead(&self.driver, &batch).await;
+                }
                 let input = Input::Records { stream, epoch, entry_epoch, first, last, committed };
                 if !self.driver.handle(input) {
                     return Err(Broken::NotTaken);
                 }
-                let batch = Batch { entry_epoch, first, last, filtered, bytes: payload };
                 if batch.bytes.len() > PIECE_BYTES {
                     return self.apply_apart(batch, epoch).await;
                 }

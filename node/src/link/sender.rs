@@ -172,7 +172,7 @@ impl<E: Env> Sender<E> {
                 Order::Broken => return Err(Ended::Closed),
             }
         };
-        let bytes_total = self.driver.engine().used_bytes();
+        let bytes_total = self.driver.engine().data_bytes();
         let accepted = PrimaryFrame::Accepted { epoch: self.epoch, start, bytes_total };
         self.send(&accepted, &[]).await?;
         match start {
@@ -230,7 +230,8 @@ impl<E: Env> Sender<E> {
             chunk.clear();
             let bytes_max = self.log_bytes.clamp(WALK_BYTES_MIN, WALK_BYTES_MAX);
             let (from, sent) = (cursor, self.sent);
-            let Some(walked) = next_chunk(|| engine.walk(&from, sent, bytes_max, &mut chunk)).await? else {
+            let Some(walked) = next_chunk(|| engine.begin_chunk(None, &from, sent, bytes_max), &mut chunk).await?
+            else {
                 self.drain_log_for(LANE_BUSY, &mut cursor).await?;
                 continue;
             };

@@ -320,7 +320,7 @@ pub(super) fn data(
     let cluster_mode = thread.config.cluster_mode;
     let Some(access) = access_of(spec, session, cluster_mode) else {
         // The command touches no data: any member may answer.
-        let ctx = Ctx { now: moment.wall, db: session.db, touches: true, permit: &|_| true };
+        let ctx = Ctx { now: moment.wall, db: session.db, touches: true, permit: &|_| true, fetches: None };
         let _nothing_to_wait_for = shared.engine.execute(spec, args, &ctx, reply);
         return RequestOutcome::Replied;
     };
@@ -437,7 +437,9 @@ pub(super) fn gated_with_session(
         said == Admission::Yes
     };
     let mark = reply.len();
-    let ctx = Ctx { now: moment.wall, db: session.db, touches: session.touches, permit: &permit };
+    let fetches = thread.shared.engine.has_tier().then(|| session.fetches());
+    let ctx =
+        Ctx { now: moment.wall, db: session.db, touches: session.touches, permit: &permit, fetches: fetches.as_ref() };
     match execute(&ctx, session, reply) {
         // The engine refused the command for its form, before it looked at any data.
         Gated::Replied { .. } if verdict.get().is_none() => RequestOutcome::Replied,
@@ -456,6 +458,7 @@ pub(super) fn gated_with_session(
                 Some(Admission::Refused) if thread.shared.gate.disk_is_stopped() => reply.error(DISK_IS_STOPPED),
                 Some(Admission::Refused) => reply.error(TOO_FEW_COPIES),
                 Some(Admission::Elsewhere) => return elsewhere(thread, session, slot, access, reply),
+                Some(Admission::Yes) if session.waits_for_tier() => return RequestOutcome::Parked,
                 // The command was permitted, but not executed: a suspended script holds its lanes, or its record has to wait for replicas.
                 Some(Admission::Yes) | None if thread.shared.scripts.are_busy() => reply.error(BUSY),
                 Some(Admission::Park | Admission::Yes) | None => return RequestOutcome::Parked,

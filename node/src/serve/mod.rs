@@ -368,6 +368,10 @@ impl Shared {
         let _first_wins = self.storage.set(report);
     }
 
+    pub(crate) fn storage(&self) -> Option<&StorageReport> {
+        self.storage.get().map(Arc::as_ref)
+    }
+
     /// Names what has this member replaced, for SHUTDOWN, and what says whether that was asked for. Later calls change nothing.
     pub fn leave_by(
         &self,

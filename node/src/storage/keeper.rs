@@ -320,7 +320,7 @@ impl Keeper {
             }
             return Ok(());
         }
-        let data_bytes = self.host.engine().used_bytes();
+        let data_bytes = self.host.engine().data_bytes();
         let is_long = store.replay_bytes() > data_bytes.max(LOG_BYTES).min(capacity_bytes / 4).max(1 << 20);
         self.wants_snapshot |= self.report.is_snapshot_asked_for();
         let is_due = store.needs_snapshot() || (!closes && (is_long || self.wants_snapshot));

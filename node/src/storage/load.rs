@@ -17,6 +17,8 @@ use crate::graveyard;
 /// meanwhile, and not go on from another one.
 const READ_LIMIT: Duration = Duration::from_secs(60);
 const READ_EVERY: Duration = Duration::from_secs(2);
+/// How often a load looks whether the disk tier has made room.
+const TIER_LOOK: Duration = Duration::from_millis(1);
 
 /// Loads the files, claims them, and tells the core what they held. `in_memory` is what the engine of a process holds that has begun anew.
 /// Returns none if the process ends meanwhile.
@@ -105,6 +107,9 @@ fn fill_engine(host: &dyn Host, found: &mut Found, report: &StorageReport) -> Re
     report.update(|facts| facts.load_bytes = (0, found.bytes()));
     let goes_on = |bytes| {
         report.update(|facts| facts.load_bytes.0 += bytes);
+        while host.engine().outruns_tier() && host.duty().is_some() {
+            std::thread::sleep(TIER_LOOK);
+        }
         if host.duty().is_some() { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
     };
     let fill = || {

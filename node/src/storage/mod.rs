@@ -8,6 +8,7 @@
 //! | `load` | from the files to the engine, at the start |
 //! | `keeper` | appends, syncs, decides on snapshots, and goes on after errors |
 //! | `snapshot` | the thread that writes one snapshot |
+//! | `tier` | the threads that move values out of memory and read them back |
 //! | `report` | what the status, the metrics and INFO say |
 
 mod keeper;
@@ -16,11 +17,12 @@ mod report;
 mod snapshot;
 #[cfg(test)]
 mod tests;
+mod tier;
 
 use std::io;
 use std::path::PathBuf;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
@@ -32,6 +34,7 @@ use ringmaster_store::{Logs, Origin, StoreConfig, Volumes};
 
 use self::keeper::Keeper;
 pub(crate) use self::report::{Facts, StorageReport};
+use self::tier::Tier;
 use crate::control::Driver;
 use crate::env::{Env, RealEnv, RealFiles};
 use crate::link::{Appended, primary_history};
@@ -55,13 +58,34 @@ pub(crate) struct StorageConfig {
     pub(crate) shard: ShardId,
     /// The thread of an earlier generation is stuck in a call, and may yet change a file. No other thread of this process touches them.
     pub(crate) is_abandoned: Arc<AtomicBool>,
+    /// By how much the data may exceed the memory. None without a disk tier.
+    pub(crate) tier_bytes: Option<u64>,
+    /// The tier once it has begun. It stays with the engine when the process begins anew.
+    pub(crate) tier: OnceLock<Arc<Tier>>,
 }
 
 impl StorageConfig {
+    /// Gives the engine its tier, if it is to have one and has none. The caller has locked the directory.
+    ///
+    /// # Errors
+    /// The system gives no thread.
+    pub(crate) fn start_tier(&self, engine: &Arc<Engine>, identity: &Identity) -> io::Result<()> {
+        let Some(size_bytes) = self.tier_bytes.filter(|_| !engine.has_tier()) else { return Ok(()) };
+        let files = Arc::new(RealFiles::new(&self.directory.join("tier")));
+        let tier = Tier::start(engine, files, self.origin(identity), size_bytes)?;
+        self.tier.get_or_init(|| tier);
+        Ok(())
+    }
+
+    fn origin(&self, identity: &Identity) -> Origin {
+        let Identity { cluster, generation, member, boot, .. } = *identity;
+        Origin { cluster, generation, shard: self.shard, member, boot }
+    }
+
     /// Where the thread will say what it does.
     pub(crate) fn report(&self, engine: Arc<Engine>) -> Arc<StorageReport> {
         let has_log_volume = !RealFiles::new(&self.directory).shares_volume_with(&RealFiles::new(&self.log_directory));
-        Arc::new(StorageReport::new(self.sync, has_log_volume, engine))
+        Arc::new(StorageReport::new(self.sync, has_log_volume, engine).with_tier(self.tier.get().cloned()))
     }
 }
 
@@ -110,13 +134,12 @@ impl Storage {
         report: Arc<StorageReport>,
     ) -> io::Result<Self> {
         let (main, log) = (RealFiles::new(&config.directory), RealFiles::new(&config.log_directory));
-        let Identity { cluster, generation, member, boot, .. } = *identity;
         let volumes = Volumes { main: Arc::new(main), log: Arc::new(log) };
         // On a small volume, files of the full size could hardly ever be dropped.
         let capacity_bytes = volumes.log.room().map_or(u64::MAX, |room| room.capacity_bytes);
         let store = StoreConfig {
             volumes,
-            origin: Origin { cluster, generation, shard: config.shard, member, boot },
+            origin: config.origin(identity),
             log_file_bytes: (capacity_bytes / 32).clamp(1 << 20, LOG_FILE_BYTES),
             boots_max: DISK_BOOTS_MAX,
         };

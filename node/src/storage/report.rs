@@ -6,9 +6,10 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 use ringmaster_engine::Engine;
 use ringmaster_replica::Mono;
-use ringmaster_ring::{Position, StorageCause, StorageProblem, StorageState, StorageStatus, SyncMode};
+use ringmaster_ring::{Position, StorageCause, StorageProblem, StorageState, StorageStatus, SyncMode, TierStatus};
 use ringmaster_store::{DiskSpace, StoreError};
 
+use super::tier::Tier;
 use crate::metrics::{Sample, SampleValue};
 
 /// A disk that has not synced a write after so long is told as slow.
@@ -45,11 +46,40 @@ pub(crate) struct StorageReport {
     has_log_volume: bool,
     engine: Arc<Engine>,
     facts: Mutex<Facts>,
+    tier: Option<Arc<Tier>>,
 }
 
 impl StorageReport {
     pub(super) fn new(sync: SyncMode, has_log_volume: bool, engine: Arc<Engine>) -> Self {
-        Self { sync, has_log_volume, engine, facts: Mutex::default() }
+        Self { sync, has_log_volume, engine, facts: Mutex::default(), tier: None }
+    }
+
+    pub(super) fn with_tier(self, tier: Option<Arc<Tier>>) -> Self {
+        Self { tier, ..self }
+    }
+
+    /// Looks after the tier. Says whether the process should end: it has lost a value, which the next one will load from the files.
+    pub(crate) fn watch_tier(&self) -> bool {
+        let Some(tier) = &self.tier else { return false };
+        tier.watch();
+        tier.needs_reload() && self.facts.lock().state == StorageState::Writing
+    }
+
+    /// The figures of the tier; none without one. INFO has the same names.
+    pub(crate) fn tier_samples(&self) -> Vec<Sample> {
+        let Some((tier, counts)) = self.tier.as_ref().zip(self.engine.tier_counts()) else { return Vec::new() };
+        let facts = tier.facts();
+        vec![
+            gauge("tier_size_bytes", "By how much the data may exceed the memory", counts.size_bytes),
+            gauge("tier_used_bytes", "Memory that the values in the tier would take", counts.saved_bytes),
+            gauge("tier_values", "Values in the tier", counts.values),
+            gauge("tier_file_bytes", "Size of the tier's segments", facts.file_bytes),
+            gauge("tier_exhausted", "1 if memory is full of what does not move", counts.is_exhausted.into()),
+            counter("tier_writes", "Values moved to the tier", facts.values_written),
+            counter("tier_reads", "Values read from the tier", tier.values_read()),
+            counter("tier_held_reads", "Waits for the tier with lanes held", counts.held_reads),
+            counter("tier_errors", "Errors of the disk under the tier", facts.errors),
+        ]
     }
 
     pub(crate) fn facts(&self) -> Facts {
@@ -68,6 +98,10 @@ impl StorageReport {
         let Facts { state, mut problem, synced, covered_at, rooms: [main, log], .. } = self.facts();
         let is_ahead = state != StorageState::Loading && self.engine.log().end().seq > synced.seq;
         let unsynced_ms = if is_ahead { now.ms_since(covered_at) } else { 0 };
+        if let Some(of_tier) = self.tier.as_ref().and_then(|tier| tier.problem()) {
+            // A snapshot fails for a value that the tier has lost, and the tier knows why.
+            problem = problem.filter(|problem| problem.cause != StorageCause::IoError).or(Some(of_tier));
+        }
         if problem.is_none() && state == StorageState::Writing && unsynced_ms > SLOW_AFTER_MS {
             let message = format!("writes have been waiting for the disk for more than {SLOW_AFTER_MS} ms");
             problem = Some(StorageProblem { cause: StorageCause::Slow, message });
@@ -83,16 +117,19 @@ impl StorageReport {
             capacity_bytes: main.capacity_bytes,
             log_used_bytes: log.capacity_bytes.saturating_sub(log.free_bytes),
             log_capacity_bytes: log.capacity_bytes,
+            tier: self.engine.tier_counts().map(|counts| TierStatus {
+                size_bytes: counts.size_bytes,
+                used_bytes: counts.saved_bytes,
+                is_exhausted: counts.is_exhausted,
+            }),
         }
     }
 
     pub(crate) fn samples(&self, now: Mono) -> Vec<Sample> {
         let (status, facts) = (self.status(now), self.facts());
-        let gauge = |name, help, value: u64| Sample { name, help, value: SampleValue::Gauge(value as f64) };
-        let counter = |name, help, count| Sample { name, help, value: SampleValue::Counter(count) };
         let is = |state| u64::from(status.state == state);
         let unsynced = SampleValue::Gauge(status.unsynced_ms as f64 / 1e3);
-        vec![
+        let mut samples = vec![
             gauge("storage_loading", "1 while the data is loaded from the disk", is(StorageState::Loading)),
             gauge("storage_writing", "1 if the disk holds a copy and follows the log", is(StorageState::Writing)),
             gauge("storage_synced_sequence", "Sequence of the last record that is durable", status.synced.seq.0),
@@ -105,7 +142,9 @@ impl StorageReport {
             gauge("storage_snapshot_bytes", "Size of the last snapshot", facts.snapshot.map_or(0, |(_, bytes)| bytes)),
             counter("storage_snapshots", "Snapshots written", facts.snapshots),
             counter("storage_errors", "Errors of the disk", facts.errors),
-        ]
+        ];
+        samples.extend(self.tier_samples());
+        samples
     }
 
     pub(super) fn sync(&self) -> SyncMode {
@@ -130,6 +169,14 @@ impl StorageReport {
     pub(super) fn update(&self, change: impl FnOnce(&mut Facts)) {
         change(&mut self.facts.lock());
     }
+}
+
+fn gauge(name: &'static str, help: &'static str, value: u64) -> Sample {
+    Sample { name, help, value: SampleValue::Gauge(value as f64) }
+}
+
+fn counter(name: &'static str, help: &'static str, count: u64) -> Sample {
+    Sample { name, help, value: SampleValue::Counter(count) }
 }
 
 pub(super) fn problem(error: &StoreError) -> StorageProblem {

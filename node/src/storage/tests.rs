@@ -118,7 +118,7 @@ impl Process {
 
     fn run(&self, words: &[&str]) -> String {
         let (args, mut reply) = (words.iter().map(|word| word.as_bytes()), ReplyBuf::new(Protocol::Resp2));
-        let ctx = Ctx { now: UnixMs(1), db: 0, touches: true, permit: &|_| true };
+        let ctx = Ctx { now: UnixMs(1), db: 0, touches: true, permit: &|_| true, fetches: None };
         self.host.engine.execute(lookup(words[0].as_bytes()).unwrap(), &args.collect::<Vec<_>>(), &ctx, &mut reply);
         String::from_utf8(reply.take()).unwrap()
     }

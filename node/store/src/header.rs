@@ -35,6 +35,7 @@ pub(crate) enum FileKind {
     Manifest,
     Log,
     Snapshot,
+    Segment,
 }
 
 impl FileKind {
@@ -43,6 +44,7 @@ impl FileKind {
             Self::Manifest => b"RMMANIF\n",
             Self::Log => b"RMSHLOG\n",
             Self::Snapshot => b"RMSNAPS\n",
+            Self::Segment => b"RMTIERS\n",
         }
     }
 }

@@ -10,6 +10,7 @@
 //! | [`SnapshotWriter`], [`SnapshotReader`] | a snapshot on any stream of bytes |
 //! | [`SnapshotWalk`] | writes an engine's data to a snapshot while commands run |
 //! | [`Logs`], [`LogReader`] | reads records back |
+//! | [`Segments`], [`SegmentReader`] | the files of the disk tier, which end with their process |
 //! | [`MemoryDisk`] | files in memory that fail as real ones do, for tests |
 
 mod block;
@@ -19,8 +20,10 @@ mod header;
 mod log;
 mod manifest;
 mod memory;
+mod segment;
 mod snapshot;
 mod store;
+mod tier;
 mod walk;
 
 pub use error::{FormatError, StoreError};
@@ -31,4 +34,5 @@ pub use manifest::ListedBoot;
 pub use memory::{Fault, MemoryDisk};
 pub use snapshot::{SnapshotEnd, SnapshotPart, SnapshotReader, SnapshotWriter};
 pub use store::{Found, NewSnapshot, Store, StoreConfig, WrittenSnapshot};
+pub use tier::{SegmentReader, Segments};
 pub use walk::{SnapshotError, SnapshotWalk, WalkStep};

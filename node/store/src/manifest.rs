@@ -59,6 +59,7 @@ pub(crate) fn file_name(kind: FileKind, serial: u64) -> String {
         FileKind::Manifest => MANIFEST.to_owned(),
         FileKind::Log => format!("log-{serial:010}"),
         FileKind::Snapshot => format!("snap-{serial:010}"),
+        FileKind::Segment => format!("tier-{serial:010}"),
     }
 }
 

@@ -54,10 +54,10 @@ impl SnapshotWalk {
         to: &mut SnapshotWriter<W>,
     ) -> Result<WalkStep, SnapshotError> {
         self.chunk.clear();
-        let read = || engine.walk(&self.cursor, self.passed.seq, bytes_max, &mut self.chunk);
+        let read = || engine.begin_chunk(None, &self.cursor, self.passed.seq, bytes_max);
         let walked = match engine.between_batches(read) {
             Err(WalkError::Busy) => return self.pass(engine, engine.log().end(), to).map(|()| WalkStep::Busy),
-            walked => walked?,
+            begun => begun?.finish(&mut self.chunk)?,
         };
         self.pass(engine, walked.at, to)?;
         self.cursor = walked.next;

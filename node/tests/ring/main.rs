@@ -294,7 +294,7 @@ async fn slow_line(port: u16, bytes_per_second: u32) {
 
 /// Writes ever more, five times as fast as the line to the copy is, for as long as nobody has it wait.
 fn write_until(stop: &AtomicBool, engine: &Engine, held_until: &Mutex<Instant>) {
-    let (ctx, value) = (Ctx { now: UnixMs(1), db: 0, touches: true, permit: &|_| true }, [b'x'; 1_000]);
+    let (ctx, value) = (Ctx { now: UnixMs(1), db: 0, touches: true, permit: &|_| true, fetches: None }, [b'x'; 1_000]);
     let mut keys = (0..KEYS).cycle().map(|key| key.to_string());
     while !stop.load(Ordering::Relaxed) {
         std::thread::sleep(Duration::from_millis(1));
@@ -362,8 +362,10 @@ async fn a_replica_that_gets_long_records_stays_in_sync() {
     let gate = primary.control.driver().gate();
     until("the first member serves", || gate.may_execute(Access::Write, boot_now()) == Admission::Yes).await;
     let run = async |args: &[&[u8]]| {
-        let (ctx, mut reply) =
-            (Ctx { now: UnixMs(1), db: 0, touches: true, permit: &|_| true }, ReplyBuf::new(Protocol::Resp2));
+        let (ctx, mut reply) = (
+            Ctx { now: UnixMs(1), db: 0, touches: true, permit: &|_| true, fetches: None },
+            ReplyBuf::new(Protocol::Resp2),
+        );
         let executed = loop {
             match primary.engine.execute(lookup(args[0]).unwrap(), args, &ctx, &mut reply) {
                 // As clients' requests, it is asked again.

@@ -113,7 +113,7 @@ fn the_slow_log_has_short_commands_that_took_long_for_once() {
         };
         std::thread::scope(|scope| {
             scope.spawn(|| {
-                let ctx = Ctx { now: UnixMs(1), db: 0, touches: true, permit: &permit };
+                let ctx = Ctx { now: UnixMs(1), db: 0, touches: true, permit: &permit, fetches: None };
                 node.engine.execute(lookup(b"del").unwrap(), &[b"del", b"b"], &ctx, &mut ReplyBuf::default())
             });
             has_begun.recv().unwrap();

@@ -44,7 +44,7 @@ impl Node {
     /// Changes its data, whoever serves: as if that had come from its primary.
     pub fn execute(&self, args: &[Vec<u8>]) {
         let args: Vec<&[u8]> = args.iter().map(Vec::as_slice).collect();
-        let ctx = Ctx { now: UnixMs(1), db: 0, touches: true, permit: &|_| true };
+        let ctx = Ctx { now: UnixMs(1), db: 0, touches: true, permit: &|_| true, fetches: None };
         self.engine.execute(lookup(args[0]).unwrap(), &args, &ctx, &mut ReplyBuf::default());
     }
 

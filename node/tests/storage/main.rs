@@ -5,6 +5,7 @@
 mod cluster;
 #[path = "../support/nodes.rs"]
 mod nodes;
+mod tier;
 
 use std::collections::BTreeMap;
 use std::path::Path;

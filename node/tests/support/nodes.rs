@@ -12,7 +12,7 @@ use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
-use ports::free_port;
+pub use ports::free_port;
 use ringmaster_ring::*;
 use serde::Serialize;
 use serde::de::DeserializeOwned;

@@ -80,6 +80,8 @@ pub(crate) enum CommandError {
     BucketFull,
     #[error("ERR the bucket was deleted")]
     BucketDeleted,
+    #[error("IOERR the value cannot be read from the disk tier: see the status of the cluster")]
+    Unreadable,
     /// One that a single command gives, with what it was given.
     #[error("{0}")]
     Said(String),

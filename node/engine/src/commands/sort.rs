@@ -39,6 +39,19 @@ impl<'a> Pattern<'a> {
         }
     }
 
+    /// Brings the values that it finds for some elements back from the disk tier. The request does not name their keys.
+    fn warm(self, txn: &mut Txn<'_>, home: Option<Slot>, elements: &[Vec<u8>]) -> CommandResult {
+        let (Self::Key { before, behind, .. }, true) = (self, txn.engine.has_tier()) else { return Ok(()) };
+        let is_cold = |name: &Vec<u8>| {
+            home.is_none_or(|home| home == Slot::of_key(name))
+                && !txn.cold_among([txn.key(name)].into_iter()).is_empty()
+        };
+        let names: Vec<Vec<u8>> =
+            elements.iter().map(|element| [before, element, behind].concat()).filter(is_cold).collect();
+        let keys: Vec<_> = names.iter().map(|name| txn.key(name)).collect();
+        txn.warm(&keys).map(drop)
+    }
+
     /// Reads what it finds for an element. In a cluster, the key must be in `home`, the slot of the sorted key.
     fn with_value<R>(
         self,
@@ -174,6 +187,11 @@ fn sort_elements(txn: &mut Txn<'_>, args: &[&[u8]], may_store: bool, reply: &mut
         Some(_) => return Err(CommandError::WrongType),
     };
     let mut elements = elements?;
+    let names_keys = |pattern: &Pattern<'_>| matches!(pattern, Pattern::Key { .. });
+    if txn.engine.has_tier() && options.by.iter().chain(&options.get).any(names_keys) {
+        txn.admit_warming()?;
+    }
+    options.by.iter().try_for_each(|by| by.warm(txn, options.home, &elements))?;
     let keeps_order = matches!(options.by, Some(Pattern::Nothing | Pattern::Element));
     // What is stored, and what a script gets, does not hang on how a set is kept.
     if keeps_order && is_set && (options.store.is_some() || !txn.is_alone()) {
@@ -185,6 +203,7 @@ fn sort_elements(txn: &mut Txn<'_>, args: &[&[u8]], may_store: bool, reply: &mut
         elements.reverse();
     }
     let elements = elements.get(options.limit(elements.len())).unwrap_or_default();
+    options.get.iter().try_for_each(|get| get.warm(txn, options.home, elements))?;
     let values = elements.iter().flat_map(|element| {
         let patterns = if options.get.is_empty() { &[Pattern::Element] } else { options.get.as_slice() };
         patterns.iter().map(move |pattern| (*pattern, element))

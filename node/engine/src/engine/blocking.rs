@@ -157,7 +157,7 @@ impl Engine {
             Err(executed) => return Attempt::Done(executed),
         };
         if !self.attempt(spec, args, &mut txn, reply) {
-            return Attempt::Done(Executed::NotPermitted);
+            return Attempt::Done(self.put_off(txn));
         }
         let Some(wait) = txn.wait.take() else { return Attempt::Done(self.end(&mut txn)) };
         reply.truncate(start);
@@ -247,7 +247,7 @@ impl Engine {
     pub fn serve_left_waiters(&self, now: UnixMs, permit: Permit<'_>) {
         let keys = std::mem::take(&mut *self.left_waiters.lock().unwrap_or_else(PoisonError::into_inner));
         if !keys.is_empty() {
-            self.serve_apart(keys, &Ctx { now, db: 0, touches: true, permit });
+            self.serve_apart(keys, &Ctx { now, db: 0, touches: true, permit, fetches: None });
         }
     }
 

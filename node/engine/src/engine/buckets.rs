@@ -132,7 +132,8 @@ impl Engine {
         if !permit(Access::Write) || self.dbsize(db) == 0 {
             return;
         }
-        if let Ok(mut txn) = self.begin_unless_busy(Lanes::all(), &Ctx { now, db, touches: false, permit })
+        if let Ok(mut txn) =
+            self.begin_unless_busy(Lanes::all(), &Ctx { now, db, touches: false, permit, fetches: None })
             && permit(Access::Write)
         {
             txn.name_command("flushdb");

@@ -16,6 +16,9 @@ impl Txn<'_> {
     /// The record holds all of that data. It cannot tell a replica to swap: a replica that is being filled has only a part of each database.
     pub(crate) fn swap(&mut self, a: u8, b: u8) -> Result<(), CommandError> {
         let (now, seed) = (self.now, self.engine.seed);
+        if self.engine.has_tier() {
+            self.warm_databases([a, b])?;
+        }
         let bytes = self.held().flat_map(|lane| entries_of(lane, [a, b])).map(Entry::bytes).sum();
         self.reserve_record(bytes)?;
         for number in self.held_numbers() {
@@ -46,5 +49,20 @@ impl Txn<'_> {
             }
         }
         Ok(())
+    }
+
+    /// Brings all values of two databases back to memory, if there is room for them.
+    fn warm_databases(&mut self, databases: [u8; 2]) -> Result<(), CommandError> {
+        let cold = || self.held().flat_map(|lane| entries_of(lane, databases)).filter(|entry| entry.cold().is_some());
+        let saved_bytes = cold().filter_map(Entry::cold).map(|cold| cold.saved_bytes()).sum();
+        if self.engine.lacks_memory_for_copies(saved_bytes) {
+            return Err(CommandError::OutOfMemory);
+        }
+        let names: Vec<(u8, Box<[u8]>)> = cold().map(|entry| (entry.db(), entry.key().into())).collect();
+        let keys = self.cold_among(names.iter().map(|(db, name)| self.key_in(*db, name)));
+        if !keys.is_empty() {
+            self.admit_warming()?;
+        }
+        self.warm(&keys).map(drop)
     }
 }

@@ -9,8 +9,9 @@ use std::ops::ControlFlow;
 use ringmaster_ring::Slot;
 use sha1::{Digest, Sha1};
 
-use super::{Access, Ctx, Engine, Eviction, Executed, Lanes};
-use crate::keyspace::{Entry, Key, Lane, LaneCommons, Tokens, ValueRef};
+use super::{Access, Ctx, Engine, Eviction, Executed, Lanes, Unreadable};
+use crate::commands::CommandError;
+use crate::keyspace::{Entry, Key, Kind, Lane, LaneCommons, Tokens, ValueRef};
 use crate::rdb;
 use crate::record::{Change, Effect, RecordWriter, effects};
 use crate::resp::ReplyBuf;
@@ -51,13 +52,13 @@ impl Sum {
     /// Adds a value to what is known of its key.
     fn add_value(&mut self, entry: &Entry) {
         let value = entry.value();
-        let number: u32 = match value {
-            ValueRef::String(_) => 0,
-            ValueRef::List(_) => 1,
-            ValueRef::Set(_) => 2,
-            ValueRef::SortedSet(_) => 3,
-            ValueRef::Hash(_) => 4,
-            ValueRef::Stream(_) => 6,
+        let number: u32 = match value.kind() {
+            Kind::String => 0,
+            Kind::List => 1,
+            Kind::Set => 2,
+            Kind::SortedSet => 3,
+            Kind::Hash => 4,
+            Kind::Stream => 6,
         };
         self.mix(&number.to_be_bytes());
         match value {
@@ -75,6 +76,7 @@ impl Sum {
                     fields.for_each(|part| self.mix(part));
                 }
             }
+            ValueRef::Cold(_) => debug_assert!(false, "{entry:?} is summed up without its value"),
         }
         if entry.expires_at().is_some() {
             self.add(b"!!expire!!");
@@ -90,10 +92,14 @@ impl Engine {
             return Executed::NotPermitted;
         }
         let mut databases: BTreeMap<u8, Sum> = BTreeMap::new();
+        let mut is_unreadable = false;
         let visited = txn.visit_lanes(0, |number, lane| {
             for entry in lane.entries_with(0, self.slots.own_in(number)).filter(|entry| !entry.is_expired(ctx.now)) {
                 let mut sum = Sum::of(&[entry.key()]);
-                sum.add_value(entry);
+                is_unreadable = self.with_value(entry, |entry| sum.add_value(entry)).is_err();
+                if is_unreadable {
+                    return ControlFlow::Break(());
+                }
                 databases.entry(entry.db()).or_default().add(&sum.0);
             }
             ControlFlow::Continue(())
@@ -106,7 +112,11 @@ impl Engine {
         if visited.is_err() {
             return Executed::NotPermitted;
         }
-        reply.simple(&all.text());
+        if is_unreadable {
+            reply.error(&CommandError::Unreadable.to_string());
+        } else {
+            reply.simple(&all.text());
+        }
         self.end(&mut txn)
     }
 
@@ -121,10 +131,10 @@ impl Engine {
         reply.array(keys.len());
         for key in keys {
             let mut sum = Sum::default();
-            if let Some(entry) = txn.peek(&txn.key(key)) {
-                sum.add_value(entry);
+            match txn.peek(&txn.key(key)).map(|entry| self.with_value(entry, |entry| sum.add_value(entry))) {
+                Some(Err(Unreadable)) => reply.error(&CommandError::Unreadable.to_string()),
+                Some(Ok(())) | None => reply.simple(&sum.text()),
             }
-            reply.simple(&sum.text());
         }
         self.end(&mut txn)
     }
@@ -137,21 +147,20 @@ impl Engine {
         if !(ctx.permit)(Access::Read) {
             return Executed::NotPermitted;
         }
-        match txn.peek(&txn.key(key)) {
+        let describe = |entry: &Entry| {
+            let value = entry.value();
+            let length = match fast {
+                true => String::new(),
+                false => format!(" serializedlength:{}", rdb::dump(value).len().saturating_sub(FOOTER_BYTES)),
+            };
+            let (encoding, idle_s) = (value.encoding(), entry.usage().idle_s(ctx.now));
+            // Where it is tells nobody anything, so it is not told.
+            format!("Value at:0x0 refcount:1 encoding:{encoding}{length} lru:0 lru_seconds_idle:{idle_s}")
+        };
+        match txn.peek(&txn.key(key)).map(|entry| self.with_value(entry, describe)) {
             None => reply.error(NO_SUCH_KEY),
-            Some(entry) => {
-                let value = entry.value();
-                let length = match fast {
-                    true => String::new(),
-                    false => format!(" serializedlength:{}", rdb::dump(value).len().saturating_sub(FOOTER_BYTES)),
-                };
-                // Where it is tells nobody anything, so it is not told.
-                reply.simple(&format!(
-                    "Value at:0x0 refcount:1 encoding:{}{length} lru:0 lru_seconds_idle:{}",
-                    value.encoding(),
-                    entry.usage().idle_s(ctx.now)
-                ));
-            }
+            Some(Ok(description)) => reply.simple(&description),
+            Some(Err(Unreadable)) => reply.error(&CommandError::Unreadable.to_string()),
         }
         self.end(&mut txn)
     }
@@ -164,7 +173,8 @@ impl Engine {
             let mut scratch =
                 Lane::new(self.seed, Eviction::NoEviction, number, Tokens::default(), &LaneCommons::default());
             let mut entries = lane.entries_with(0, self.slots.own_in(number));
-            other = entries.find(|entry| !self.survives(entry, &mut scratch, ctx)).map(|e| e.key().to_vec());
+            let mut survives = |entry| self.with_value(entry, |entry| self.survives(entry, &mut scratch, ctx));
+            other = entries.find(|entry| survives(entry) != Ok(true)).map(|e| e.key().to_vec());
             if other.is_some() { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
         });
         if visited.is_err() {

@@ -161,6 +161,9 @@ impl Engine {
     }
 
     fn import(&self, import: &Import, contents: &[&[u8]], permit: Permit<'_>) -> Result<Option<Seq>, BadRecord> {
+        if let Some(ahead) = self.read_ahead_of(contents.iter().copied()) {
+            ahead.finish();
+        }
         let mut lanes = self.hold_together(&lanes_of_import(import, contents)?);
         if !permit(Access::Write) {
             return Ok(None);

@@ -11,6 +11,7 @@ mod count;
 mod databases;
 mod debug;
 mod extensions;
+mod fetch;
 mod functions;
 mod import;
 mod lanes;
@@ -20,14 +21,16 @@ mod refills;
 mod replica;
 mod script;
 mod tags;
+mod tier;
 mod transaction;
 mod transient;
 mod txn;
 mod upkeep;
+mod warm;
 
 use std::fmt;
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, OnceLock};
 
 use ringmaster_ring::{Feature, FeatureLevel, Seq, Slot};
 
@@ -49,6 +52,7 @@ pub use blocking::{Attempt, Served, Waiter};
 pub use buckets::BucketLimits;
 pub(crate) use cas::Shown;
 pub use config::{EngineConfig, Eviction, UnknownEviction};
+pub use fetch::{ColdStore, Fetch, Fetches, Unreadable};
 pub use import::Import;
 use lanes::Lanes;
 pub(crate) use observe::ChangeObserver;
@@ -58,9 +62,13 @@ use refills::Refills;
 pub(crate) use refills::Token;
 pub(crate) use script::Scripts;
 pub use script::{Called, ScriptCall, ScriptFn, ScriptId, ScriptTxn, script_id};
+use tier::Tier;
+pub use tier::{Choice, TierConfig, TierCounts};
 pub use transaction::{Parts, Queued, QueuedScript, QueuedScriptFn, RestFn, SessionFn, Watch};
 pub(crate) use transient::Transient;
 pub(crate) use txn::{HeldLane, Txn};
+use warm::Lent;
+pub use warm::ReadAhead;
 
 /// A long transaction may rest each time after this many commands.
 const COMMANDS_A_LOOK: usize = 64;
@@ -109,11 +117,14 @@ pub struct Ctx<'a> {
     pub touches: bool,
     /// Called while the lanes are held, before any effect. If it returns `false`, nothing is done and nothing is replied.
     pub permit: Permit<'a>,
+    /// With a disk tier: a request that needs the disk is not permitted, and these wake its client when it should be executed again. Without
+    /// them the execution waits for the disk.
+    pub fetches: Option<&'a Fetches>,
 }
 
 impl fmt::Debug for Ctx<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { now, db, touches, permit: _ } = self;
+        let Self { now, db, touches, permit: _, fetches: _ } = self;
         f.debug_struct("Ctx").field("now", now).field("db", db).field("touches", touches).finish_non_exhaustive()
     }
 }
@@ -208,6 +219,7 @@ pub struct Engine {
     /// The ring's feature level: what replicas understand.
     feature_level: AtomicU32,
     pub(crate) cluster_mode: bool,
+    tier: OnceLock<Tier>,
 }
 
 impl fmt::Debug for Engine {
@@ -257,6 +269,7 @@ impl Engine {
             expires_actively: AtomicBool::new(true),
             feature_level: AtomicU32::new(FeatureLevel::FIRST.0),
             cluster_mode,
+            tier: OnceLock::new(),
         }
     }
 
@@ -315,6 +328,11 @@ impl Engine {
         if self.attempt(spec, args, &mut txn, reply) {
             return self.end(&mut txn);
         }
+        self.put_off(txn)
+    }
+
+    /// Ends an execution that has done nothing but evict.
+    fn put_off(&self, txn: Txn<'_>) -> Executed {
         let has_evicted = txn.appended;
         drop(txn);
         if has_evicted {
@@ -499,18 +517,21 @@ impl Engine {
             let first = queued.iter().find(|command| command.spec.flags.has(Flags::DENYOOM));
             first.map_or(Ok(()), |command| self.make_room(&mut txn, command.spec, command.args))
         });
-        match room {
-            Ok(()) => txn.may_put_off = false,
-            Err(CommandError::NotPermitted) => return Executed::NotPermitted,
+        let warm = |()| if self.has_tier() { txn.warm_for_transaction(queued, writes) } else { Ok(Lent::default()) };
+        let lent = match room.and_then(warm) {
+            Ok(lent) => lent,
+            Err(CommandError::NotPermitted) => return self.put_off(txn),
             Err(error) => {
                 reply.error(&format!("EXECABORT Transaction discarded because of: {error}"));
                 return self.end(&mut txn);
             }
-        }
+        };
+        txn.may_put_off = false;
         // Who serves the slot of a watched key elsewhere may have changed it.
         let has_gone = |watch: &Watch| self.slots.of(watch.slot) == SlotState::Elsewhere;
         if watches.iter().any(|watch| watch.has_changed(ctx.now) || has_gone(watch)) {
             reply.null_array();
+            txn.give_back(lent);
             return self.end(&mut txn);
         }
         reply.array(queued.len());
@@ -544,6 +565,7 @@ impl Engine {
                 ended(number);
             }
         }
+        txn.give_back(lent);
         self.end(&mut txn)
     }
 
@@ -609,6 +631,9 @@ fn access_of(spec: &CommandSpec) -> Option<Access> {
 fn run(spec: &CommandSpec, args: &[&[u8]], txn: &mut Txn<'_>, reply: &mut ReplyBuf) -> Result<(), CommandError> {
     txn.begin_command(spec.name);
     match spec.handler {
+        Handler::Data(command) if txn.engine.has_tier() => {
+            txn.run_warm(spec, args, |txn| (command.0)(txn, args, reply))
+        }
         Handler::Data(command) => (command.0)(txn, args, reply),
         Handler::Session(_) => Err(CommandError::NotData(spec.name)),
     }

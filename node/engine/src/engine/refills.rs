@@ -106,7 +106,7 @@ impl Engine {
         // The next cycle finds those again that cannot be served now.
         due.retain(|(_, key)| self.slots.of(Slot::of_key(key)) == SlotState::Served);
         if !due.is_empty() && permit(Access::Write) {
-            self.serve_apart(due, &Ctx { now, db: 0, touches: true, permit });
+            self.serve_apart(due, &Ctx { now, db: 0, touches: true, permit, fetches: None });
         }
     }
 

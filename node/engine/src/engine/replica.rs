@@ -5,7 +5,7 @@ use std::sync::atomic::Ordering;
 
 use ringmaster_ring::{Position, Seq, Slot};
 
-use super::{Cause, Changed, Engine, HeldLane, What};
+use super::{Cause, Changed, Engine, HeldLane, Unreadable, What};
 use crate::keyspace::{Key, LANE_COUNT, lane_of};
 use crate::log::{Batch, LONG_RECORD_BYTES};
 use crate::record::{self, BadRecord, Effect};
@@ -136,6 +136,9 @@ impl Engine {
                     let key = Key::new(self.seed, db, key);
                     let at = lanes.binary_search_by_key(&lane_of(key.slot), |lane| lane.number);
                     let lane = at.ok().and_then(|at| lanes.get_mut(at)).ok_or(BadRecord::Diverged)?;
+                    if self.has_tier() && change.needs_value() {
+                        self.warm_for_record(lane, &key, now).map_err(|Unreadable| BadRecord::Unreadable)?;
+                    }
                     lane.apply(&key, &change, now)?;
                     if is_long && !lane.garbage.is_empty() {
                         // What a long record replaces may be as large as what it brings: there is no room for both.

@@ -19,7 +19,7 @@ use std::sync::{Arc, PoisonError, RwLock};
 use ringmaster_ring::Slot;
 use sha1::{Digest, Sha1};
 
-use super::{Access, Ctx, Engine, Executed, Lanes, Txn, access_of, run};
+use super::{Access, Ctx, Engine, Executed, Lanes, Lent, Txn, access_of, run};
 use crate::commands::CommandError;
 use crate::keyspace::{LANE_COUNT, lane_of};
 use crate::record::Effect;
@@ -463,7 +463,18 @@ impl Engine {
             if txn.holds_lanes() && !(ctx.permit)(call.access) {
                 return Executed::NotPermitted;
             }
+            let writes = call.access == Access::Write;
+            let lent = match if self.has_tier() { txn.warm_for_script(call.keys, writes) } else { Ok(Lent::default()) }
+            {
+                Ok(lent) => lent,
+                Err(CommandError::NotPermitted) => return Executed::NotPermitted,
+                Err(error) => {
+                    reply.error(&error.to_string());
+                    return self.end(&mut txn);
+                }
+            };
             if self.run_script(&mut txn, call, wide, script, reply) {
+                txn.give_back(lent);
                 return match call.new_body {
                     // The script touched no data and held no lane, but the record of its body needs a lane.
                     Some(body) if !txn.holds_lanes() && call.access == Access::Write => {
@@ -472,6 +483,7 @@ impl Engine {
                     _ => self.end(&mut txn),
                 };
             }
+            txn.give_back(lent);
             reply.truncate(start);
             wide = true;
         }

@@ -6,7 +6,7 @@ use std::sync::{MutexGuard, PoisonError};
 
 use ringmaster_ring::{Seq, Slot, SlotRange};
 
-use super::{Access, Cause, Changed, Ctx, Engine, Eviction, LaneBusy, Located, Permit, Wait, What};
+use super::{Access, Cause, Changed, Ctx, Engine, Eviction, Fetches, LaneBusy, Located, Permit, Wait, What};
 use crate::commands::{CommandError, STRING_BYTES_MAX};
 use crate::keyspace::{
     Entry, HashRef, Key, LANE_COUNT, Lane, List, Rng, Set, SortedSet, Stream, Usage, ValueRef, is_bucket, lane_of,
@@ -74,6 +74,7 @@ pub(crate) struct Txn<'e> {
     /// Whether [`Txn::entry`] counts as a use of the key.
     touches: bool,
     permit: Permit<'e>,
+    pub(super) fetches: Option<&'e Fetches>,
     /// The slot of all keys that are touched, if it is known beforehand.
     pub(super) slot: Option<Slot>,
     /// The locked lanes in ascending order of their numbers. There is nearly always one, which needs no allocation.
@@ -121,13 +122,14 @@ impl<'e> Txn<'e> {
         others: Vec<HeldLane<'e>>,
         ctx: &Ctx<'e>,
     ) -> Self {
-        let Ctx { now, db, touches, permit } = *ctx;
+        let Ctx { now, db, touches, permit, fetches } = *ctx;
         Self {
             engine,
             now,
             db,
             touches,
             permit,
+            fetches,
             slot: None,
             first,
             others,
@@ -518,7 +520,7 @@ impl<'e> Txn<'e> {
 
     /// The context for another execution on the same terms.
     pub(super) fn ctx(&self) -> Ctx<'e> {
-        Ctx { now: self.now, db: self.db, touches: self.touches, permit: self.permit }
+        Ctx { now: self.now, db: self.db, touches: self.touches, permit: self.permit, fetches: self.fetches }
     }
 
     pub(super) fn write(&mut self, key: &Key<'_>, change: &Change<'_>) {
@@ -552,20 +554,23 @@ impl<'e> Txn<'e> {
         self.engine.observed.tell(&Changed { db: key.db, key: Some(key.bytes), cause, what, is_gone });
     }
 
-    pub(super) fn lane(&self, key: &Key<'_>) -> &Lane {
-        let number = lane_of(key.slot);
-        let held = match &self.first {
+    #[inline]
+    pub(super) fn held_lane(&self, number: usize) -> Option<&HeldLane<'e>> {
+        match &self.first {
             Some(first) if first.number == number => Some(first),
             _ => {
                 let at = self.others.binary_search_by_key(&number, |lane| lane.number).ok();
                 at.and_then(|at| self.others.get(at))
             }
-        };
+        }
+    }
+
+    pub(super) fn lane(&self, key: &Key<'_>) -> &Lane {
         #[allow(
             clippy::expect_used,
             reason = "commands touch only keys that the table names, whose lanes are held from the start"
         )]
-        held.expect("the key's lane is held")
+        self.held_lane(lane_of(key.slot)).expect("the key's lane is held")
     }
 
     pub(super) fn lane_mut(&mut self, key: &Key<'_>) -> &mut Lane {

@@ -5,9 +5,9 @@ use std::sync::atomic::Ordering;
 
 use ringmaster_ring::Position;
 
-use super::{Access, Cause, Changed, Dropped, Engine, Eviction, HeldLane, Permit, Txn, What};
+use super::{Access, Cause, Changed, Dropped, Engine, Eviction, HeldLane, Permit, Tier, Txn, What};
 use crate::commands::CommandError;
-use crate::keyspace::{Garbage, Key, LANE_COUNT, Names, is_bucket};
+use crate::keyspace::{Garbage, Key, LANE_COUNT, Names, Spared, is_bucket};
 use crate::record::{Change, Effect, RecordWriter};
 use crate::slots::LaneSlots;
 use crate::table::CommandSpec;
@@ -154,6 +154,9 @@ impl Engine {
         if is_bucket(txn.db) {
             self.make_room_in_bucket(txn, args, written())?;
         }
+        if self.has_tier() {
+            txn.await_room()?;
+        }
         txn.reserve_record(bytes)?;
         if !self.is_over_limit() {
             return Ok(());
@@ -178,7 +181,7 @@ impl Engine {
     }
 
     fn refuse_beyond(&self, tolerated_bytes: u64) -> Result<(), CommandError> {
-        if self.used_bytes() > tolerated_bytes { Err(CommandError::OutOfMemory) } else { Ok(()) }
+        if self.counted_bytes() > tolerated_bytes { Err(CommandError::OutOfMemory) } else { Ok(()) }
     }
 
     /// Up to where writes are accepted: who evicts may be a little late.
@@ -195,7 +198,7 @@ impl Engine {
         let now = txn.now;
         for eviction in 0..EVICTIONS_AT_ONCE_MAX {
             // A few for each write are enough, unless the keys are much smaller than what is written.
-            let has_done_its_share = eviction >= EVICTIONS_PER_WRITE_MAX && self.used_bytes() <= tolerated;
+            let has_done_its_share = eviction >= EVICTIONS_PER_WRITE_MAX && self.counted_bytes() <= tolerated;
             if !self.is_over_limit() || has_done_its_share {
                 break;
             }
@@ -234,7 +237,10 @@ impl Engine {
     /// Evicts a key of the bucket that `db` names, or else one of no bucket.
     pub(super) fn evict_one(&self, lane: &mut HeldLane<'_>, db: u8, now: UnixMs, spared: Option<&Key<'_>>) -> bool {
         let served = self.slots.served_in(lane.number);
-        match lane.find_victim(db, now, served, spared) {
+        // While the disk takes nothing, a cold key makes next to no room in memory.
+        let cold = self.tier.get().is_some_and(Tier::is_stopped) && self.is_beyond_memory();
+        let mut find = |cold| lane.find_victim(db, now, served, Spared { key: spared, cold });
+        match find(cold).or_else(|| cold.then(|| find(false))?) {
             None => false,
             Some(victim) => {
                 self.delete(lane, &[victim], Cause::Evicted, now);
@@ -299,6 +305,6 @@ impl Engine {
 
     fn is_over_limit(&self) -> bool {
         let limit = self.maxmemory_bytes();
-        limit > 0 && self.used_bytes() > limit
+        limit > 0 && self.counted_bytes() > limit
     }
 }

@@ -3,6 +3,7 @@
 use std::fmt;
 
 use super::block::{AREA_BYTES_MAX, Area, Block};
+use super::cold::Cold;
 use super::expiring_hash::ExpiringHash;
 use super::extension::{Extension, Marks};
 use super::hash::Seed;
@@ -130,6 +131,33 @@ impl Entry {
             (Some((Area::Hash, area)), None) => ValueRef::Hash(HashRef::Packed(fields_of(area))),
             (area, None) => ValueRef::String(area.unwrap_or((Area::String, &[])).1),
         }
+    }
+
+    /// What it has in place of its value, if that lies in the disk tier.
+    #[inline]
+    pub(crate) fn cold(&self) -> Option<&Cold> {
+        match self.0.value() {
+            Some(Value::Cold(cold)) => Some(cold),
+            _ => None,
+        }
+    }
+
+    pub(crate) fn cold_mut(&mut self) -> Option<&mut Cold> {
+        match self.0.value_mut() {
+            Some(Value::Cold(cold)) => Some(cold),
+            _ => None,
+        }
+    }
+
+    /// The same key, expiry and extension with another value.
+    pub(super) fn with_value(&self, value: Value) -> Self {
+        Self(Block::extended_value(self.db(), self.key(), value, self.expires_at().map(stored), &[self.0.extension()]))
+    }
+
+    /// The same with a string.
+    pub(super) fn with_string(&self, string: &[u8]) -> Self {
+        let (extension, stamp) = self.stamped_extension();
+        Self::extended((self.db(), self.key()), string, self.expires_at(), &extension, stamp)
     }
 
     /// An entry with a hash of one field.
@@ -426,6 +454,7 @@ impl Entry {
             ValueRef::List(list) => (0..).zip(list.range(0, usize::MAX)).for_each(|(index, value)| {
                 visit(Change::ListInsert { index, value });
             }),
+            ValueRef::Cold(_) => debug_assert!(false, "{self:?} is described without its value"),
         }
         if expires_at.is_some() {
             visit(Change::Expire { at: expires_at });

@@ -15,6 +15,20 @@ const SAMPLES: usize = 5;
 /// How many draws that may take where only keys with an expiry may go, and few have one.
 const DRAWS_MAX: usize = 64;
 
+/// The entries that are not to be evicted.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Spared<'a, 'k> {
+    pub(crate) key: Option<&'a Key<'k>>,
+    /// Those whose values lie in the disk tier.
+    pub(crate) cold: bool,
+}
+
+impl Spared<'_, '_> {
+    pub(super) fn has(self, entry: &Entry) -> bool {
+        self.key.is_some_and(|key| entry.is(key.db, key.bytes)) || self.cold && entry.cold().is_some()
+    }
+}
+
 impl Eviction {
     fn only_volatile(self) -> bool {
         matches!(self, Self::VolatileLru | Self::VolatileLfu | Self::VolatileRandom | Self::VolatileTtl)
@@ -29,7 +43,7 @@ impl Lane {
         db: u8,
         now: UnixMs,
         among: LaneSlots,
-        spared: Option<&Key<'_>>,
+        spared: Spared<'_, '_>,
     ) -> Option<(u8, Box<[u8]>)> {
         let policy = if is_bucket(db) { self.eviction.in_buckets() } else { self.eviction };
         let has_volatile = || self.tables_with(db, among).any(|table| table.entries.tally > 0);
@@ -43,10 +57,7 @@ impl Lane {
             return self.find_unused(db, among, spared);
         }
         let mut rng = self.rng.clone();
-        let may_go = |entry: &&Entry| {
-            (!policy.only_volatile() || entry.expires_at().is_some())
-                && spared.is_none_or(|key| !entry.is(key.db, key.bytes))
-        };
+        let may_go = |entry: &&Entry| (!policy.only_volatile() || entry.expires_at().is_some()) && !spared.has(entry);
         let drawn = (0..DRAWS_MAX).filter_map(|_| self.sample(db, among, &mut rng)).filter(may_go).take(SAMPLES);
         // Least first: the one that was idle longest, used least, or expires soonest.
         let victim = drawn.min_by_key(|entry| match policy {
@@ -55,8 +66,10 @@ impl Lane {
             Eviction::VolatileTtl => Reverse(entry.expires_at().map_or(0, |at| u64::MAX - at.0)),
             _ => Reverse(0),
         });
+        // A lane may have cold values alone.
+        let looks_max = if spared.cold { DRAWS_MAX } else { usize::MAX };
         // Where keys with an expiry are too rare to be drawn, the first that is met will do.
-        let victim = victim.or_else(|| self.entries_with(db, among).find(may_go));
+        let victim = victim.or_else(|| self.entries_with(db, among).take(looks_max).find(may_go));
         let victim = victim.map(|entry| (entry.db(), entry.key().into()));
         self.rng = rng;
         victim

@@ -7,6 +7,7 @@ use std::sync::atomic::AtomicBool;
 use ringmaster_ring::{Seq, Slot};
 
 use super::buckets::{BucketTables, BucketTallies, is_bucket};
+use super::cold::{Cold, ColdCounts, ColdTally};
 use super::entry::Entry;
 use super::extension::Extension;
 use super::garbage::Garbage;
@@ -18,7 +19,7 @@ use super::tables::{KeyCounts, place_of};
 use super::tags::FlushedTags;
 use super::tokens::Tokens;
 use super::usage::{Noted, Usage};
-use super::value::Value;
+use super::value::{Kind, Value};
 use super::waiting::BlockedQueues;
 use super::watches::{Fate, Watches};
 use super::{Key, SLOTS_PER_LANE};
@@ -52,7 +53,8 @@ pub(crate) struct Lane {
     /// left behind.
     pub(super) sweeps: BTreeMap<(u8, usize), (u64, UnixMs)>,
     pub(super) seed: Seed,
-    used_bytes: usize,
+    pub(super) used_bytes: usize,
+    pub(super) cold: ColdCounts,
     len: usize,
     pub(super) volatile: usize,
     /// How many keys each slot has of a database from 1 to 15, by the database and the slot's place here. Nearly always there are none.
@@ -65,6 +67,7 @@ pub(crate) struct Lane {
 pub(crate) struct LaneCommons {
     pub(crate) flushed_tags: Arc<FlushedTags>,
     pub(crate) tallies: Arc<BucketTallies>,
+    pub(crate) cold: Arc<ColdTally>,
 }
 
 /// One slot's entries. It is one line of the processor's cache, so that a lookup waits for it once.
@@ -107,6 +110,7 @@ impl Lane {
             sweeps: BTreeMap::new(),
             seed,
             used_bytes: 0,
+            cold: ColdCounts::new(Arc::clone(&common.cold)),
             len: 0,
             volatile: 0,
             in_others: BTreeMap::new(),
@@ -231,7 +235,7 @@ impl Lane {
                 Ok(())
             }
             Change::Mark { marks } => self.change_present(key, now, |entry| {
-                entry.value().string().ok_or(BadRecord::Diverged)?;
+                (entry.value().kind() == Kind::String).then_some(()).ok_or(BadRecord::Diverged)?;
                 entry.extend(marks, entry.stamped_extension().1);
                 Ok(())
             }),
@@ -389,6 +393,7 @@ impl Lane {
             if let Some(table) = self.slots.get_mut(place).filter(|table| !table.entries.is_empty()).map(std::mem::take)
             {
                 self.discount(sweep_of(0, place), &table);
+                self.cold.remove_all(place);
                 self.garbage.take_in(table);
             }
         }
@@ -476,10 +481,14 @@ impl Lane {
         let (before_bytes, was_volatile, expires_at, bytes) = match table.entries.get_mut(key.hash, is) {
             Some(entry) => {
                 let (before, was_volatile) = (entry.bytes(), entry.expires_at().is_some());
+                let saved_bytes = entry.cold().map(Cold::saved_bytes);
                 if self.flushed_tags.ends(entry) {
                     self.garbage.extend(entry.replace(make()).take_slow_value());
                 } else {
                     change(entry)?;
+                }
+                if let Some(saved_bytes) = saved_bytes.filter(|_| entry.cold().is_none()) {
+                    self.cold.remove(place, saved_bytes);
                 }
                 (before, was_volatile, entry.expires_at(), entry.bytes())
             }
@@ -608,6 +617,9 @@ impl Lane {
         self.len -= 1;
         self.volatile -= usize::from(is_volatile);
         table.entries.tally -= u32::from(is_volatile);
+        if let Some(cold) = entry.cold() {
+            self.cold.remove(place, cold.saved_bytes());
+        }
         if is_bucket(key.db) {
             let is_last = table.entries.is_empty();
             self.buckets.tallies.change(key.db, (1, bytes), (0, 0));

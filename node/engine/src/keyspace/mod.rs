@@ -5,6 +5,7 @@
 
 mod block;
 mod buckets;
+mod cold;
 mod entry;
 mod evict;
 mod expire;
@@ -36,7 +37,10 @@ mod waiting;
 mod watches;
 
 pub(crate) use buckets::{ELEMENT_BYTES, is_bucket};
+pub use cold::{Leaving, Locator, Segment};
+pub(crate) use cold::{Movable, describe_cold};
 pub(crate) use entry::Entry;
+pub(crate) use evict::Spared;
 pub(crate) use expire::Names;
 pub(crate) use extension::{Extension, Marks};
 pub use extension::{Tag, tag_of};

@@ -10,7 +10,7 @@
 
 use super::entry::Entry;
 use super::usage::{QueueState, Usage};
-use super::{Key, Lane};
+use super::{Key, Lane, Spared};
 use crate::slots::LaneSlots;
 
 /// How many entries are drawn at a time.
@@ -46,6 +46,11 @@ impl Queues {
         Usage::queued(QueueState { is_main, uses: 0, entered: self.entered })
     }
 
+    /// The greater, the sooner an entry would leave: first by its uses, then by its age.
+    pub(super) fn idleness(&self, place: QueueState) -> u32 {
+        !(u32::from(place.uses) << 30) & (3 << 30) | place.age(self.entered)
+    }
+
     /// Notes the name of one that leaves a lane of so many entries.
     fn remember(&mut self, hash: u64, len: usize) {
         if self.gone.len() < len / 2 || self.gone.is_empty() {
@@ -68,12 +73,7 @@ fn name_of(hash: u64) -> u16 {
 
 impl Lane {
     /// The key of some of the slots that leaves next, other than `spared`.
-    pub(super) fn find_unused(
-        &mut self,
-        db: u8,
-        among: LaneSlots,
-        spared: Option<&Key<'_>>,
-    ) -> Option<(u8, Box<[u8]>)> {
+    pub(super) fn find_unused(&mut self, db: u8, among: LaneSlots, spared: Spared<'_, '_>) -> Option<(u8, Box<[u8]>)> {
         let mut rng = self.rng.clone();
         let small_max = u32::try_from(self.len()).unwrap_or(u32::MAX) / SMALL_DIVISOR;
         let mut found = None;
@@ -85,7 +85,7 @@ impl Lane {
                 let age = place.age(entered);
                 (!place.is_main && age > small_max, place.is_main, age)
             };
-            let may_go = |entry: &&Entry| spared.is_none_or(|key| !entry.is(key.db, key.bytes));
+            let may_go = |entry: &&Entry| !spared.has(entry);
             let drawn = (0..SAMPLES).filter_map(|_| self.sample(db, among, &mut rng)).filter(may_go);
             let Some(oldest) = drawn.max_by_key(rank) else { break };
             let (db, bytes, place) = (oldest.db(), Box::<[u8]>::from(oldest.key()), oldest.usage().place());

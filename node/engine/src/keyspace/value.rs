@@ -1,5 +1,6 @@
 //! Values: what a key can hold.
 
+use super::cold::Cold;
 use super::expiring_hash::ExpiringHash;
 use super::hash::Seed;
 use super::hashes::{Hash, HashRef};
@@ -30,6 +31,8 @@ pub(crate) enum Value {
     Set(Box<Set>),
     SortedSet(Box<SortedSet>),
     Stream(Box<Stream>),
+    /// A value that lies in the disk tier.
+    Cold(Box<Cold>),
 }
 
 /// A value, wherever it is stored.
@@ -41,6 +44,8 @@ pub(crate) enum ValueRef<'a> {
     Set(&'a Set),
     SortedSet(&'a SortedSet),
     Stream(&'a Stream),
+    /// Tells its kind and its digest alone. No command meets it that needs more: see `engine::warm`.
+    Cold(&'a Cold),
 }
 
 /// The names that TYPE gives.
@@ -79,6 +84,7 @@ impl Value {
             Self::Set(set) => ValueRef::Set(set),
             Self::SortedSet(set) => ValueRef::SortedSet(set),
             Self::Stream(stream) => ValueRef::Stream(stream),
+            Self::Cold(cold) => ValueRef::Cold(cold),
         }
     }
 
@@ -92,13 +98,14 @@ impl Value {
             Self::Set(set) => size_of::<Set>() + set.heap_bytes(),
             Self::SortedSet(set) => size_of::<SortedSet>() + set.heap_bytes(),
             Self::Stream(stream) => size_of::<Stream>() + stream.heap_bytes(),
+            Self::Cold(_) => size_of::<Cold>(),
         }
     }
 
     /// Whether a thread that serves nobody should drop it.
     pub(crate) fn is_slow_to_drop(&self) -> bool {
         let pieces = match self {
-            Self::Bytes(_) => 1,
+            Self::Bytes(_) | Self::Cold(_) => 1,
             Self::Hash(hash) => hash.len(),
             Self::ExpiringHash(hash) => hash.fields.len(),
             Self::List(list) => list.len(),
@@ -118,7 +125,7 @@ impl Value {
             Self::SortedSet(set) => set.drop_some(count),
             Self::Stream(stream) => stream.drop_some(count),
             // A block of a list has many elements.
-            Self::Bytes(_) | Self::List(_) => 0,
+            Self::Bytes(_) | Self::List(_) | Self::Cold(_) => 0,
         }
     }
 
@@ -126,7 +133,7 @@ impl Value {
     pub(crate) fn is_empty_collection(&self) -> bool {
         match self {
             // A stream without entries still knows its last id and its groups.
-            Self::Bytes(_) | Self::Stream(_) => false,
+            Self::Bytes(_) | Self::Stream(_) | Self::Cold(_) => false,
             Self::Hash(hash) => hash.len() == 0,
             Self::ExpiringHash(hash) => hash.fields.len() == 0,
             Self::List(list) => list.len() == 0,
@@ -145,6 +152,7 @@ impl<'a> ValueRef<'a> {
             Self::Set(_) => Kind::Set,
             Self::SortedSet(_) => Kind::SortedSet,
             Self::Stream(_) => Kind::Stream,
+            Self::Cold(cold) => cold.kind,
         }
     }
 
@@ -164,6 +172,7 @@ impl<'a> ValueRef<'a> {
             Self::SortedSet(set) if set.is_packed() => "listpack",
             Self::SortedSet(_) => "skiplist",
             Self::Stream(_) => "stream",
+            Self::Cold(_) => "cold",
         }
     }
 
@@ -194,6 +203,7 @@ impl<'a> ValueRef<'a> {
                 sum(set.iter().map(|(member, score)| digest_of(4, &[&score.to_le_bytes(), member])))
             }
             Self::Stream(stream) => stream.digest(),
+            Self::Cold(cold) => cold.digest,
             Self::List(list) => sum(list
                 .range(0, usize::MAX)
                 .zip(0u64..)

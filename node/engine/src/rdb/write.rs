@@ -41,6 +41,7 @@ pub(super) fn value(value: ValueRef<'_>, out: &mut Vec<u8>) {
                 out.extend_from_slice(&score.to_le_bytes());
             }
         }
+        ValueRef::Cold(_) => debug_assert!(false, "a value is dumped that lies in the disk tier"),
         ValueRef::Stream(stream) => {
             out.push(kind::STREAM_LISTPACKS_3);
             stream::write(stream, out);

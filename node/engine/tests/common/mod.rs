@@ -2,6 +2,7 @@
 #![allow(clippy::unwrap_used, clippy::panic, clippy::indexing_slicing, reason = "a test ends where its claim does")]
 #![allow(dead_code, reason = "each test file uses a part of this")]
 
+pub mod tier;
 pub mod writes;
 
 use ringmaster_engine::{
@@ -41,7 +42,8 @@ pub fn execute_raw(engine: &Engine, args: &[Vec<u8>], now: UnixMs, protocol: Pro
     let args: Vec<&[u8]> = args.iter().map(Vec::as_slice).collect();
     let spec = lookup(args[0]).unwrap_or_else(|| panic!("no command {}", args[0].escape_ascii()));
     let mut reply = ReplyBuf::new(protocol);
-    let executed = engine.execute(spec, &args, &Ctx { now, db: 0, touches: true, permit: &|_| true }, &mut reply);
+    let executed =
+        engine.execute(spec, &args, &Ctx { now, db: 0, touches: true, permit: &|_| true, fetches: None }, &mut reply);
     (executed, reply.take())
 }
 
@@ -58,7 +60,12 @@ pub fn run_in(engine: &Engine, db: u8, line: &str, now: UnixMs) -> String {
     let owned = words(line);
     let args: Vec<&[u8]> = owned.iter().map(Vec::as_slice).collect();
     let mut reply = ReplyBuf::new(Protocol::Resp2);
-    engine.execute(lookup(args[0]).unwrap(), &args, &Ctx { now, db, touches: true, permit: &always }, &mut reply);
+    engine.execute(
+        lookup(args[0]).unwrap(),
+        &args,
+        &Ctx { now, db, touches: true, permit: &always, fetches: None },
+        &mut reply,
+    );
     show(reply.as_bytes())
 }
 
@@ -66,7 +73,7 @@ pub const ALL_SLOTS: [SlotRange; 1] = [SlotRange { first: Slot::FIRST, last: Slo
 
 /// Says whether it was permitted.
 pub fn flush_tag(engine: &Engine, db: u8, slots: &[SlotRange], tag: &str) -> bool {
-    let ctx = Ctx { now: NOW, db, touches: false, permit: &always };
+    let ctx = Ctx { now: NOW, db, touches: false, permit: &always, fetches: None };
     engine.flush_tag(slots, tag_of(tag.as_bytes()), &ctx) != Executed::NotPermitted
 }
 

@@ -279,7 +279,7 @@ impl<E: Env> Source<'_, E> {
         let shard = ring.as_ref().and_then(|ring| ring.shard_of_slot(self.slots.first));
         let owned: usize = shard.map_or(1, |(_, shard)| shard.slots.iter().map(SlotRange::count).sum());
         let missing = self.slots.count().saturating_sub(whole.into());
-        self.driver.engine().used_bytes() * missing as u64 / owned.max(1) as u64
+        self.driver.engine().data_bytes() * missing as u64 / owned.max(1) as u64
     }
 
     /// Sends the slots' data, and the changes of what was sent already.
@@ -292,8 +292,8 @@ impl<E: Env> Source<'_, E> {
             self.heartbeat_if_due().await?;
             chunk.clear();
             let (slots, from, sent) = (self.slots, self.cursor, self.passed.seq);
-            let read = || engine.walk_slots(&slots, &from, sent, WALK_BYTES, &mut chunk);
-            let Some(walked) = next_chunk(read).await? else {
+            let read = || engine.begin_chunk(Some(&slots), &from, sent, WALK_BYTES);
+            let Some(walked) = next_chunk(read, &mut chunk).await? else {
                 self.send_log_for(LANE_BUSY).await?;
                 continue;
             };

@@ -192,7 +192,7 @@ impl Connection {
                 self.end_in_pause();
             }
             let is_halted = matches!(self.front, Front::Full | Front::Elsewhere(_) | Front::Flushing { .. });
-            let has_said_all = self.has_said_all && !self.is_cut_short && !is_halted;
+            let has_said_all = self.has_said_all && !self.is_cut_short && !is_halted && !self.waits_for_tier();
             if (self.ending || has_said_all) && self.replies.are_done() {
                 break;
             }
@@ -308,6 +308,11 @@ impl Connection {
         }
     }
 
+    /// Whether the front request waits for the disk tier, which is over in a moment.
+    fn waits_for_tier(&self) -> bool {
+        matches!(self.front, Front::Parked) && self.session.waits_for_tier()
+    }
+
     fn client(&self) -> &Client {
         &self.registration.client
     }
@@ -408,10 +413,13 @@ impl Connection {
                 self.reads_ahead = self.may_read_ahead();
                 return;
             }
-            if self.input.must_look_ahead() && self.input.look_ahead(&limits(&self.thread, &self.session)) {
-                let (engine, db) = (&self.thread.shared.engine, self.session.db);
-                self.input.locate_ahead(|key| engine.locate(db, key));
-                engine.prefetch(self.input.located_ahead());
+            if self.input.must_look_ahead() {
+                self.session.forget_fetched();
+                if self.input.look_ahead(&limits(&self.thread, &self.session)) {
+                    let (engine, db) = (&self.thread.shared.engine, self.session.db);
+                    self.input.locate_ahead(|key| engine.locate(db, key));
+                    engine.prefetch(self.input.located_ahead());
+                }
             }
             match self.input.request() {
                 Ok(None) => return,
@@ -425,6 +433,10 @@ impl Connection {
                     if !self.execute_one(len, moment) {
                         let is_parked = matches!(self.front, Front::Parked) && !self.session.needs_fiber;
                         let newly_parked = is_parked && !(was_parked && requests == 0);
+                        if newly_parked && self.session.waits_for_tier() {
+                            let ahead = self.input.located_ahead();
+                            return self.thread.shared.engine.fetch_ahead(ahead, &self.session.fetches());
+                        }
                         self.thread.counters.parked().add(newly_parked.into());
                         return;
                     }

@@ -71,7 +71,7 @@ impl Connection {
     /// Whether a peer that sends nothing more is still to get replies to what was executed: it may have closed its own side alone. Whose next
     /// request has to wait is taken for gone: such connections could become many.
     fn owes(&self) -> bool {
-        matches!(self.front, Front::Free | Front::Full) && !self.replies.are_done()
+        matches!(self.front, Front::Free | Front::Full) && !self.replies.are_done() || self.waits_for_tier()
     }
 
     /// Whether more input may be taken. While requests are not executed only a little is, enough to notice that the peer has gone. It is more if

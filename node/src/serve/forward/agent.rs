@@ -273,6 +273,7 @@ impl Agent {
             .await;
         };
         self.is_impatient = false;
+        self.session.forget_fetched();
         self.waiter.stop();
         client.blocked.store(false, Ordering::Relaxed);
         outcome

@@ -23,6 +23,7 @@ mod pubsub;
 mod replication;
 mod script;
 mod shards;
+mod tier;
 mod tracking;
 mod transaction;
 
@@ -32,7 +33,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use ringmaster_engine::{
-    CommandSpec, Protocol, ReplyBuf, SessionCommand, SubcommandError, UnixMs, parse_database, text_of,
+    CommandSpec, Fetches, Protocol, ReplyBuf, SessionCommand, SubcommandError, UnixMs, parse_database, text_of,
 };
 use ringmaster_replica::{Mono, Ticket};
 use ringmaster_ring::{Seq, Slot};
@@ -162,6 +163,8 @@ pub(super) struct Session {
     /// What MULTI keeps for EXEC.
     transaction: Option<Box<Transaction>>,
     watched: transaction::Watched,
+    /// With a disk tier: the values that were read for the present requests.
+    fetches: Option<Fetches>,
 }
 
 /// One session command, being executed.
@@ -181,6 +184,7 @@ impl Session {
             client,
             identity: Identity::new(acl),
             errand: None,
+            fetches: None,
             proposal: None,
             flushed: None,
             flushing_tag: None,
@@ -218,7 +222,8 @@ impl Session {
     pub(super) fn held_bytes(&self) -> usize {
         let transaction = self.transaction.as_ref().map_or(0, |transaction| transaction.held_bytes());
         let subscriptions = self.subscriptions.as_ref().map_or(0, |subscriptions| subscriptions.held_bytes());
-        transaction.saturating_add(subscriptions).saturating_add(self.watched.held_bytes())
+        let fetched = self.fetches.as_ref().map_or(0, Fetches::held_bytes);
+        transaction.saturating_add(subscriptions).saturating_add(self.watched.held_bytes()).saturating_add(fetched)
     }
 
     fn set_readonly(&mut self, readonly: bool) {

@@ -6,6 +6,7 @@ use ringmaster_ring::{StorageState, StorageStatus, SyncMode};
 use super::Call;
 use super::info::Lines;
 use crate::env::boot_now;
+use crate::metrics::{Sample, SampleValue};
 use crate::storage::Facts;
 
 /// Without a disk, data is kept by the other copies of the shard.
@@ -76,6 +77,12 @@ pub(super) fn section(call: &Call<'_>, lines: &mut Lines) {
     lines.add_all(0, "aof_last_cow_size module_fork_in_progress module_fork_last_cow_size");
     if let Some(status) = status {
         of_disk(status, &facts, lines);
+    }
+    for Sample { name, value, .. } in storage.iter().flat_map(|storage| storage.tier_samples()) {
+        match value {
+            SampleValue::Gauge(value) => lines.add(name, value),
+            SampleValue::Counter(count) => lines.add(name, count),
+        }
     }
 }
 

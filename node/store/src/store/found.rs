@@ -5,7 +5,7 @@ use std::io::BufReader;
 use std::ops::ControlFlow;
 use std::sync::Arc;
 
-use ringmaster_engine::Engine;
+use ringmaster_engine::{BadRecord, Engine};
 use ringmaster_replica::{Held, History};
 use ringmaster_ring::{Position, Seq};
 
@@ -145,7 +145,7 @@ impl Found {
         loop {
             let before = reader.bytes();
             let part = reader.next_part().map_err(StoreError::reading(&name))?;
-            part.apply_to(engine).map_err(|error| StoreError::damaged(&name, error))?;
+            part.apply_to(engine).map_err(|error| not_applied(&name, error, error))?;
             match part {
                 SnapshotPart::End(found) if found == *end && reader.serial() == *serial => {
                     return Ok(ControlFlow::Continue(()));
@@ -167,7 +167,7 @@ impl Found {
     ) -> Result<ControlFlow<()>, StoreError> {
         let mut reader = self.logs().read_after(self.manifest.snapshot_seq());
         while let Some(batch) = reader.next_batch()? {
-            let damaged = |error| StoreError::damaged("the log", format!("{error}, after record {}", batch.first));
+            let damaged = |error| not_applied("the log", error, format!("{error}, after record {}", batch.first));
             engine.apply(&batch).map_err(damaged)?;
             if goes_on(batch.bytes.len() as u64).is_break() {
                 return Ok(ControlFlow::Break(()));
@@ -269,4 +269,12 @@ fn held_through(mut history: History, end: Seq) -> Held {
         None => history = History::new(),
     }
     Held { history, end }
+}
+
+/// A record that fails for the disk tier says nothing about its file, which may be loaded again.
+fn not_applied(file: &str, error: BadRecord, why: impl ToString) -> StoreError {
+    match error {
+        BadRecord::Unreadable => StoreError::io(file)(std::io::Error::other(error)),
+        _ => StoreError::damaged(file, why),
+    }
 }

@@ -1,0 +1,372 @@
+//! Values that lie in the disk tier: what memory keeps of one, the bytes that it becomes, and how a lane swaps the two.
+//!
+//! ```text
+//! payload of a string = its bytes
+//! of a hash = (bytes(field) bytes(value))*      of a set = bytes(member)*      of a sorted set = (bytes(member) score:f64)*
+//! ```
+//! A swap changes no data: it writes no record, and tells neither watchers nor waiters. Keys of buckets stay in memory, and so do lists and
+//! streams, whose waiters are served in the middle of another request.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use ringmaster_ring::Slot;
+
+use super::hash::Seed;
+use super::table::Element;
+use super::tables::place_of;
+use super::usage::Noted;
+use super::value::Value;
+use super::{Entry, Extension, Key, Kind, Lane, SLOTS_PER_LANE, ValueRef, is_bucket};
+use crate::record::{Change, take_bytes, take_u64, write_bytes};
+use crate::time::UnixMs;
+
+/// Longer strings stay in memory, and so do collections that take more: both are copied while their lane is held.
+const STRING_BYTES_MAX: usize = 8 << 20;
+const COLLECTION_BYTES_MAX: usize = 64 << 10;
+
+/// One file of the tier. It has to stay for as long as anybody holds this.
+#[derive(Debug)]
+pub struct Segment {
+    serial: u64,
+    live_bytes: AtomicU64,
+}
+
+impl Segment {
+    /// No two segments of one engine may have the same serial.
+    #[must_use]
+    pub fn new(serial: u64) -> Arc<Self> {
+        Arc::new(Self { serial, live_bytes: AtomicU64::new(0) })
+    }
+
+    pub fn serial(&self) -> u64 {
+        self.serial
+    }
+
+    /// How many of its bytes entries still name.
+    pub fn live_bytes(&self) -> u64 {
+        self.live_bytes.load(Ordering::Relaxed)
+    }
+}
+
+/// Where a value lies in the tier. The bytes there never change.
+#[derive(Clone, Debug)]
+pub struct Locator {
+    pub segment: Arc<Segment>,
+    pub offset: u32,
+    pub len: u32,
+}
+
+impl Locator {
+    /// What tells it from all others.
+    pub(crate) fn id(&self) -> (u64, u32) {
+        (self.segment.serial, self.offset)
+    }
+}
+
+/// What an entry has in place of a value that lies in the tier. However the entry ends, its segment learns of that.
+#[derive(Debug)]
+pub(crate) struct Cold {
+    locator: Locator,
+    pub(super) kind: Kind,
+    pub(super) digest: u64,
+    /// How much more memory the entry took with its value.
+    saved_bytes: u32,
+    /// The low bits of the second in which it was last read; 0 for never.
+    read_at_s: u16,
+}
+
+impl Cold {
+    fn new(locator: Locator, kind: Kind, digest: u64) -> Self {
+        locator.segment.live_bytes.fetch_add(locator.len.into(), Ordering::Relaxed);
+        Self { locator, kind, digest, saved_bytes: 0, read_at_s: 0 }
+    }
+
+    pub(crate) fn locator(&self) -> &Locator {
+        &self.locator
+    }
+
+    pub(crate) fn saved_bytes(&self) -> usize {
+        self.saved_bytes as usize
+    }
+
+    /// Notes a read. Returns how many seconds ago the one before it was, if there was one.
+    pub(crate) fn note_read(&mut self, now: UnixMs) -> Option<u16> {
+        let now_s = ((now.0 / 1_000) as u16).max(1);
+        Some(std::mem::replace(&mut self.read_at_s, now_s)).filter(|at| *at > 0).map(|at| now_s.wrapping_sub(at))
+    }
+}
+
+impl Drop for Cold {
+    fn drop(&mut self) {
+        self.locator.segment.live_bytes.fetch_sub(self.locator.len.into(), Ordering::Relaxed);
+    }
+}
+
+/// How many values of all lanes are cold, and how much memory that saves.
+#[derive(Debug, Default)]
+pub(crate) struct ColdTally {
+    pub(crate) values: AtomicU64,
+    pub(crate) saved_bytes: AtomicU64,
+}
+
+/// The same for each slot of one lane, so that a slot can be taken out whole.
+#[derive(Debug)]
+pub(super) struct ColdCounts {
+    /// Empty until a value of the lane is cold.
+    of_slots: Vec<(u64, u64)>,
+    tally: Arc<ColdTally>,
+}
+
+impl ColdCounts {
+    pub(super) fn new(tally: Arc<ColdTally>) -> Self {
+        Self { of_slots: Vec::new(), tally }
+    }
+
+    fn add(&mut self, place: usize, saved_bytes: usize) {
+        self.of_slots.resize(SLOTS_PER_LANE, (0, 0));
+        if let Some((values, bytes)) = self.of_slots.get_mut(place) {
+            (*values, *bytes) = (*values + 1, *bytes + saved_bytes as u64);
+            self.tally.values.fetch_add(1, Ordering::Relaxed);
+            self.tally.saved_bytes.fetch_add(saved_bytes as u64, Ordering::Relaxed);
+        }
+    }
+
+    #[cold]
+    pub(super) fn remove(&mut self, place: usize, saved_bytes: usize) {
+        self.subtract(place, (1, saved_bytes as u64));
+    }
+
+    pub(super) fn remove_all(&mut self, place: usize) {
+        if let Some(all) = self.of_slots.get(place).copied() {
+            self.subtract(place, all);
+        }
+    }
+
+    fn subtract(&mut self, place: usize, gone: (u64, u64)) {
+        if let Some((values, bytes)) = self.of_slots.get_mut(place) {
+            (*values, *bytes) = (*values - gone.0, *bytes - gone.1);
+            self.tally.values.fetch_sub(gone.0, Ordering::Relaxed);
+            self.tally.saved_bytes.fetch_sub(gone.1, Ordering::Relaxed);
+        }
+    }
+}
+
+/// An entry whose value could move to the tier.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Movable {
+    pub(crate) slot: Slot,
+    pub(crate) hash: u64,
+    pub(crate) bytes: usize,
+    /// The greater, the less it is used.
+    pub(crate) idleness: u32,
+}
+
+/// A copy of a value that is on its way to the tier. Slot and hash find its entry again.
+#[derive(Debug)]
+pub struct Leaving {
+    pub slot: Slot,
+    pub hash: u64,
+    pub payload: Vec<u8>,
+    kind: Kind,
+    digest: u64,
+}
+
+impl Leaving {
+    /// Works out the digest of a string, which may be long. No lane should be held.
+    pub(crate) fn finish(mut self) -> Self {
+        if self.kind == Kind::String {
+            self.digest = ValueRef::String(&self.payload).digest();
+        }
+        self
+    }
+}
+
+impl Change<'_> {
+    /// Whether it builds on the value that its key has.
+    pub(crate) fn needs_value(&self) -> bool {
+        !matches!(
+            self,
+            Self::Put { .. } | Self::PutExtended { .. } | Self::Mark { .. } | Self::Del | Self::Expire { .. }
+        )
+    }
+}
+
+impl Entry {
+    /// What a cold entry is with its value. `None` if it is not cold, or if these bytes are no value of its kind.
+    pub(crate) fn warmed(&self, seed: Seed, payload: &[u8]) -> Option<Self> {
+        let mut warm = match self.cold()?.kind {
+            Kind::String => self.with_string(payload),
+            kind => self.with_value(collection(seed, kind, payload)?),
+        };
+        warm.set_usage(self.usage());
+        Some(warm)
+    }
+}
+
+impl Lane {
+    /// The cold value of a key, expired or not.
+    pub(crate) fn cold(&self, key: &Key<'_>) -> Option<&Cold> {
+        self.entry(key)?.cold()
+    }
+
+    /// Adds the entries of a slot that could move. Returns how many entries it has looked at.
+    pub(crate) fn find_movable(&self, slot: Slot, bytes_min: usize, now: UnixMs, found: &mut Vec<Movable>) -> usize {
+        let Some(entries) = self.entries(0, slot) else { return 0 };
+        let movable = entries.iter().filter(|entry| is_movable(entry, bytes_min) && !self.is_flushed(entry));
+        found.extend(movable.map(|entry| {
+            let usage = entry.usage();
+            let idleness = match self.eviction.notes() {
+                Noted::Time => usage.idle_s(now).cast_signed().max(0).cast_unsigned(),
+                Noted::Frequency => u32::from(u8::MAX - usage.frequency(now)),
+                Noted::Queue => self.queues.idleness(usage.place()),
+            };
+            Movable { slot, hash: entry.hash(self.seed), bytes: entry.bytes(), idleness }
+        }));
+        entries.len()
+    }
+
+    /// Copies a value that was found, if it still could move.
+    pub(crate) fn copy_movable(&self, Movable { slot, hash, .. }: Movable, bytes_min: usize) -> Option<Leaving> {
+        let entry = self.entries(0, slot)?.get(hash, |entry| entry.hash(self.seed) == hash);
+        let value = entry.filter(|entry| is_movable(entry, bytes_min))?.value();
+        let digest = if value.kind() == Kind::String { 0 } else { value.digest() };
+        Some(Leaving { slot, hash, payload: payload_of(value)?, kind: value.kind(), digest })
+    }
+
+    /// Has an entry name a place in the tier instead of holding its value, unless that has changed since it was copied. Returns what the entry
+    /// was.
+    pub(crate) fn cool(&mut self, leaving: &Leaving, locator: Locator) -> Option<Entry> {
+        let (seed, &Leaving { slot, hash, ref payload, kind, digest }) = (self.seed, leaving);
+        let entry = self.entries(0, slot)?.get(hash, |entry| entry.hash(seed) == hash)?;
+        let is_same = match entry.value() {
+            value if value.kind() != kind || !is_movable(entry, 0) => false,
+            ValueRef::String(bytes) => bytes == payload,
+            value => payload_of(value).is_some_and(|now| now == *payload),
+        };
+        let mut stub = is_same.then(|| entry.with_value(Value::Cold(Box::new(Cold::new(locator, kind, digest)))))?;
+        let saved_bytes = u32::try_from(entry.bytes().saturating_sub(stub.bytes())).ok()?;
+        stub.cold_mut()?.saved_bytes = saved_bytes;
+        self.swap_entry(slot, hash, stub)
+    }
+
+    /// Gives a cold key its value. Returns what the entry was; `None` if it was not cold, or if these bytes are no value of its kind.
+    pub(crate) fn warm(&mut self, key: &Key<'_>, payload: &[u8]) -> Option<Entry> {
+        debug_assert!(!is_bucket(key.db), "{key:?} is of a bucket");
+        let warm = self.entry(key)?.warmed(self.seed, payload)?;
+        self.swap_entry(key.slot, key.hash, warm)
+    }
+
+    /// Puts an entry in the place of the one of its key, if there is one. Both must hold the same data. Returns the former.
+    pub(crate) fn swap_entry(&mut self, slot: Slot, hash: u64, other: Entry) -> Option<Entry> {
+        let place = place_of(slot);
+        let table = self.slots.get_mut(place)?;
+        let entry = table.entries.get_mut(hash, |entry| entry.is(other.db(), other.key()))?;
+        let (bytes, saved_bytes) = (other.bytes(), other.cold().map(Cold::saved_bytes));
+        let former = entry.replace(other);
+        table.used_bytes = table.used_bytes + bytes - former.bytes();
+        self.used_bytes = self.used_bytes + bytes - former.bytes();
+        if let Some(cold) = former.cold() {
+            self.cold.remove(place, cold.saved_bytes());
+        }
+        if let Some(saved_bytes) = saved_bytes {
+            self.cold.add(place, saved_bytes);
+        }
+        Some(former)
+    }
+
+    /// Whether an entry of this slot and hash names a place in the tier.
+    pub(crate) fn names(&self, slot: Slot, hash: u64, locator: &Locator) -> bool {
+        self.entries(0, slot).is_some_and(|entries| entries.get(hash, |entry| lies_at(entry, locator)).is_some())
+    }
+
+    /// Has the entry that names `from`, if there still is one, name a copy of those bytes.
+    pub(crate) fn relocate(&mut self, slot: Slot, hash: u64, from: &Locator, to: Locator) {
+        let table = self.slots.get_mut(place_of(slot));
+        let entry = table.and_then(|table| table.entries.get_mut(hash, |entry| lies_at(entry, from)));
+        if let Some(cold) = entry.and_then(Entry::cold_mut) {
+            let mut moved = Cold::new(to, cold.kind, cold.digest);
+            (moved.saved_bytes, moved.read_at_s) = (cold.saved_bytes, cold.read_at_s);
+            *cold = moved;
+        }
+    }
+}
+
+/// The changes that would make a cold entry under an absent key, as [`Entry::describe`] tells them. `None` if the bytes are no value of its kind.
+pub(crate) fn describe_cold(
+    (kind, payload): (Kind, &[u8]),
+    expires_at: Option<UnixMs>,
+    extension: Extension<'_>,
+    mut visit: impl FnMut(Change<'_>),
+) -> Option<()> {
+    if kind == Kind::String {
+        visit(Change::put(payload, expires_at, extension));
+        return Some(());
+    }
+    elements(kind, payload, &mut visit)?;
+    if expires_at.is_some() {
+        visit(Change::Expire { at: expires_at });
+    }
+    Some(())
+}
+
+fn lies_at(entry: &Entry, locator: &Locator) -> bool {
+    entry.cold().is_some_and(|cold| cold.locator.id() == locator.id())
+}
+
+fn is_movable(entry: &Entry, bytes_min: usize) -> bool {
+    match entry.value() {
+        ValueRef::String(bytes) => (bytes_min..=STRING_BYTES_MAX).contains(&bytes.len()),
+        // The search for expired fields would have to read it.
+        ValueRef::Hash(hash) if hash.is_expiring() => false,
+        ValueRef::Hash(_) | ValueRef::Set(_) | ValueRef::SortedSet(_) => {
+            (bytes_min..=COLLECTION_BYTES_MAX).contains(&entry.bytes().saturating_sub(entry.key().len()))
+        }
+        ValueRef::List(_) | ValueRef::Stream(_) | ValueRef::Cold(_) => false,
+    }
+}
+
+fn payload_of(value: ValueRef<'_>) -> Option<Vec<u8>> {
+    let mut out = Vec::new();
+    match value {
+        ValueRef::String(bytes) => return Some(bytes.to_vec()),
+        ValueRef::Hash(hash) => hash.iter().flat_map(<[_; 2]>::from).for_each(|item| write_bytes(item, &mut out)),
+        ValueRef::Set(set) => set.iter().for_each(|member| write_bytes(member, &mut out)),
+        ValueRef::SortedSet(set) => set.iter().for_each(|(member, score)| {
+            write_bytes(member, &mut out);
+            out.extend_from_slice(&score.to_le_bytes());
+        }),
+        ValueRef::List(_) | ValueRef::Stream(_) | ValueRef::Cold(_) => return None,
+    }
+    Some(out)
+}
+
+/// Tells the elements of a collection's payload, each as the change that adds it.
+fn elements<'a>(kind: Kind, mut rest: &'a [u8], mut visit: impl FnMut(Change<'a>)) -> Option<()> {
+    while !rest.is_empty() {
+        let name = take_bytes(&mut rest)?;
+        visit(match kind {
+            Kind::Hash => Change::HashSet { field: name, value: take_bytes(&mut rest)? },
+            Kind::Set => Change::SetAdd { member: name },
+            Kind::SortedSet => Change::ZSet { member: name, score: f64::from_bits(take_u64(&mut rest)?) },
+            Kind::String | Kind::List | Kind::Stream => return None,
+        });
+    }
+    Some(())
+}
+
+fn collection(seed: Seed, kind: Kind, payload: &[u8]) -> Option<Value> {
+    let mut value = match kind {
+        Kind::Hash => Value::Hash(Box::default()),
+        Kind::Set => Value::Set(Box::default()),
+        Kind::SortedSet => Value::SortedSet(Box::default()),
+        Kind::String | Kind::List | Kind::Stream => return None,
+    };
+    elements(kind, payload, |change| match (&mut value, change) {
+        (Value::Hash(hash), Change::HashSet { field, value }) => hash.set(seed, field, value),
+        (Value::Set(set), Change::SetAdd { member }) => set.add(seed, member),
+        (Value::SortedSet(set), Change::ZSet { member, score }) => set.set(seed, member, score),
+        _ => {}
+    })?;
+    Some(value)
+}

@@ -1,0 +1,70 @@
+//! The cold values of a chunk. Their places are noted while the lane is held, and they are read after that: what lies there never changes.
+
+use std::task::{Context, Poll};
+use std::time::Duration;
+
+use super::{WalkError, Walked};
+use crate::engine::{Engine, Fetches, Unreadable};
+use crate::keyspace::{Entry, Extension, Kind, Locator, Marks, Tag, describe_cold};
+use crate::record::{Change, Effect, RecordWriter};
+use crate::time::UnixMs;
+
+/// A cold entry as it was when its chunk was begun.
+#[derive(Debug)]
+pub(super) struct ColdEntry {
+    db: u8,
+    key: Box<[u8]>,
+    kind: Kind,
+    expires_at: Option<UnixMs>,
+    marks: Marks,
+    tags: Box<[Tag]>,
+    locator: Locator,
+}
+
+impl ColdEntry {
+    pub(super) fn new(entry: &Entry, locator: Locator) -> Self {
+        let (Extension { marks, tags }, kind) = (entry.extension(), entry.value().kind());
+        let (db, key, expires_at) = (entry.db(), entry.key().into(), entry.expires_at());
+        Self { db, key, kind, expires_at, marks, tags: tags.into(), locator }
+    }
+}
+
+/// A chunk that lacks nothing but the values that are being read from the disk tier.
+#[derive(Debug)]
+pub struct BegunChunk {
+    walked: Walked,
+    writer: RecordWriter,
+    cold: Vec<ColdEntry>,
+    fetches: Fetches,
+}
+
+impl BegunChunk {
+    pub(super) fn new(engine: &Engine, walked: Walked, writer: RecordWriter, mut cold: Vec<ColdEntry>) -> Self {
+        // Values that left memory together are neighbours on the disk, and can be read at once.
+        cold.sort_unstable_by_key(|entry| entry.locator.id());
+        let fetches = Fetches::default();
+        cold.iter().for_each(|entry| engine.fetch_for_walk(&entry.locator, &fetches));
+        Self { walked, writer, cold, fetches }
+    }
+
+    /// Ready once [`finish`](Self::finish) would not wait.
+    pub fn poll(&self, cx: &Context<'_>) -> Poll<()> {
+        self.fetches.poll(cx)
+    }
+
+    /// Writes the chunk behind what `out` holds. On an error nothing was written.
+    pub fn finish(self, out: &mut Vec<u8>) -> Result<Walked, WalkError> {
+        let Self { walked, mut writer, cold, fetches } = self;
+        fetches.wait(Duration::MAX);
+        for ColdEntry { db, key, kind, expires_at, marks, tags, locator } in &cold {
+            let mut push = |change: Change<'_>| writer.push(&Effect::Keyed { db: *db, key, change });
+            if *kind != Kind::String {
+                push(Change::Del);
+            }
+            let (payload, extension) = (fetches.payload(locator)?, Extension { marks: *marks, tags });
+            describe_cold((*kind, &payload), *expires_at, extension, push).ok_or(Unreadable)?;
+        }
+        out.extend_from_slice(writer.content());
+        Ok(walked)
+    }
+}

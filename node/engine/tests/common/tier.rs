@@ -1,0 +1,80 @@
+//! A disk tier in memory, to which every value moves that can, however small.
+
+use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex};
+
+use bytes::Bytes;
+use ringmaster_engine::{ColdStore, Engine, Fetch, Locator, Segment, TierConfig};
+
+use super::NOW;
+
+/// The values of all engines, by segment and offset.
+static VALUES: Mutex<BTreeMap<(u64, u32), Bytes>> = Mutex::new(BTreeMap::new());
+static SERIALS: AtomicU64 = AtomicU64::new(0);
+
+/// Reads at once, unless it is held.
+#[derive(Clone, Default)]
+pub struct Disk(Arc<Mutex<Option<Vec<Fetch>>>>);
+
+impl ColdStore for Disk {
+    fn fetch(&self, fetch: Fetch) {
+        match &mut *self.0.lock().unwrap() {
+            Some(held) => held.push(fetch),
+            None => read(fetch),
+        }
+    }
+
+    fn hurry(&self) {}
+}
+
+impl Disk {
+    pub fn attach(engine: &Engine, size_bytes: u64) -> Self {
+        let disk = Self::default();
+        engine.attach_tier(TierConfig { size_bytes, value_bytes_min: 0 }, Box::new(disk.clone()));
+        disk
+    }
+
+    /// From now on reads wait.
+    pub fn hold(&self) {
+        self.0.lock().unwrap().get_or_insert_default();
+    }
+
+    /// Ends the reads that wait, and returns how many they were.
+    pub fn answer(&self) -> usize {
+        self.take().into_iter().map(read).count()
+    }
+
+    /// The same, but they fail.
+    pub fn fail(&self) -> usize {
+        self.take().len()
+    }
+
+    fn take(&self) -> Vec<Fetch> {
+        self.0.lock().unwrap().as_mut().map(std::mem::take).unwrap_or_default()
+    }
+}
+
+fn read(fetch: Fetch) {
+    let payload = VALUES.lock().unwrap()[&(fetch.locator.segment.serial(), fetch.locator.offset)].clone();
+    fetch.finish(&payload);
+}
+
+/// Makes cold whatever can be. An engine without a tier gets one.
+pub fn cool_all(engine: &Engine) -> Arc<Segment> {
+    Disk::attach(engine, u64::MAX);
+    cool(engine, usize::MAX, || {})
+}
+
+/// One round that moves about so many bytes, to a segment of its own. `meanwhile` runs while they are written.
+pub fn cool(engine: &Engine, bytes: usize, meanwhile: impl FnOnce()) -> Arc<Segment> {
+    let segment = Segment::new(SERIALS.fetch_add(1, Ordering::Relaxed));
+    let choice = engine.choose_leaving(bytes, NOW);
+    meanwhile();
+    for (offset, value) in (0..).zip(&choice.values) {
+        VALUES.lock().unwrap().insert((segment.serial(), offset), value.payload.clone().into());
+        engine.cool(value, Locator { segment: Arc::clone(&segment), offset, len: value.payload.len() as u32 });
+    }
+    engine.end_round(choice.is_short);
+    segment
+}

@@ -1,0 +1,389 @@
+//! An engine with a disk tier: nobody can tell a cold value from another, and memory stays within its limit. `commands`, `stream` and `moves`
+//! make values cold, too.
+
+#![allow(clippy::unwrap_used, clippy::panic, clippy::indexing_slicing, reason = "a test ends where its claim does")]
+
+mod common;
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::task::{Context, Wake, Waker};
+
+use common::tier::{Disk, cool, cool_all};
+use common::writes::{command, key};
+use common::{NOW, always, digests, engine, engine_seeded, replicate, run, run_at, run_in, show, words};
+use proptest::prelude::*;
+use ringmaster_engine::*;
+use ringmaster_ring::{FeatureLevel, Seq};
+
+const MIB: u64 = 1 << 20;
+
+/// A client whose requests are put off for the disk.
+struct Client {
+    fetches: Fetches,
+    wakes: Arc<Wakes>,
+    now: UnixMs,
+}
+
+#[derive(Default)]
+struct Wakes(AtomicUsize);
+
+impl Wake for Wakes {
+    fn wake(self: Arc<Self>) {
+        self.0.fetch_add(1, Ordering::Relaxed);
+    }
+}
+
+impl Client {
+    fn new() -> Self {
+        let wakes = Arc::<Wakes>::default();
+        Self { fetches: Fetches::waking(Arc::clone(&wakes).into()), wakes, now: NOW }
+    }
+
+    fn ctx(&self) -> Ctx<'_> {
+        Ctx { now: self.now, db: 0, touches: true, permit: &always, fetches: Some(&self.fetches) }
+    }
+
+    /// One command, or several as a transaction. None if it was put off.
+    fn attempt(&self, engine: &Engine, lines: &[&str]) -> Option<String> {
+        let owned: Vec<Vec<Vec<u8>>> = lines.iter().map(|line| words(line)).collect();
+        let args: Vec<Vec<&[u8]>> = owned.iter().map(|words| words.iter().map(Vec::as_slice).collect()).collect();
+        let queued: Vec<Queued<'_>> = args.iter().map(|args| Queued { spec: lookup(args[0]).unwrap(), args }).collect();
+        let (mut reply, end) = (ReplyBuf::default(), engine.log().end());
+        let executed = match &queued[..] {
+            [Queued { spec, args }] => engine.execute(spec, args, &self.ctx(), &mut reply),
+            queued => engine.execute_transaction(queued, &[], &self.ctx(), &mut |_, _| None, &mut reply),
+        };
+        if executed == Executed::NotPermitted {
+            assert_eq!((reply.as_bytes(), engine.log().end()), (&b""[..], end), "{lines:?} did something");
+            return None;
+        }
+        self.fetches.clear();
+        Some(show(reply.as_bytes()))
+    }
+
+    /// The same until it is executed. It has to be woken each time, and whatever can be cold is so again by then.
+    fn ask(&self, engine: &Engine, disk: &Disk, lines: &[&str]) -> String {
+        for _ in 0..4 {
+            if let Some(reply) = self.attempt(engine, lines) {
+                return reply;
+            }
+            assert!(disk.answer() > 0 && self.was_woken(), "{lines:?}");
+            cool_all(engine);
+        }
+        panic!("{lines:?} is put off for ever");
+    }
+
+    fn was_woken(&self) -> bool {
+        self.wakes.0.swap(0, Ordering::Relaxed) > 0
+    }
+}
+
+fn with_held_disk(engine: Engine) -> (Engine, Disk, Client) {
+    let disk = Disk::attach(&engine, u64::MAX);
+    disk.hold();
+    (engine, disk, Client::new())
+}
+
+fn without_slots() -> Engine {
+    let engine = Engine::new(EngineConfig { cluster_mode: false, ..EngineConfig::default() });
+    engine.set_feature_level(FeatureLevel::SUPPORTED);
+    engine
+}
+
+fn counts(engine: &Engine) -> TierCounts {
+    engine.tier_counts().unwrap()
+}
+
+fn text(number: usize) -> String {
+    format!("{number:01000}")
+}
+
+fn read() -> impl Strategy<Value = String> {
+    let lines = [
+        "GET #",
+        "DUMP #",
+        "TYPE #",
+        "PTTL #",
+        "STRLEN #",
+        "HGETALL #",
+        "SMEMBERS #",
+        "ZRANGE # 0 -1 WITHSCORES",
+        "BITCOUNT #",
+        "PFCOUNT #",
+        "GETDEL #",
+        "SET # 1 GET",
+        "SET # 2 IFEQ 1",
+        "SET # 3 XX KEEPTTL",
+        "MC.GET # get",
+        "SORT # ALPHA BY {t}* GET {t}* GET {t}*->e1",
+        "SADD # 0 1 2 3 4",
+        "MOVE # 1",
+        "SWAPDB 0 1",
+        "MGET # k0 k1",
+    ];
+    (prop::sample::select(lines.to_vec()), key()).prop_map(|(line, key)| line.replace('#', &key))
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig::with_cases(60))]
+
+    #[test]
+    fn an_engine_whose_values_are_all_cold_replies_and_replicates_as_one_without_a_tier(
+        steps in prop::collection::vec((prop::collection::vec(prop_oneof![2 => command(), 1 => read()], 1..3), 0u64..200), 0..80),
+    ) {
+        let (plain, copy) = (without_slots(), engine_seeded(99));
+        let (tiered, disk, mut client) = with_held_disk(without_slots());
+        let mut other = Client::new();
+        for (lines, ms) in &steps {
+            // Which members SPOP takes depends on the order in which a set holds them.
+            let lines: Vec<&str> = lines.iter().map(String::as_str).filter(|line| !line.starts_with("SPOP")).collect();
+            // In a transaction these two would wait for the disk with their lanes held.
+            let names_all_keys = |line: &&str| !["SORT", "SWAPDB"].iter().any(|name| line.starts_with(name));
+            let lines = if lines.iter().all(names_all_keys) { &lines[..] } else { &lines[..1] };
+            (client.now.0, other.now.0) = (client.now.0 + ms, other.now.0 + ms);
+            prop_assert_eq!(Some(client.ask(&tiered, &disk, lines)), other.attempt(&plain, lines), "{:?}", lines);
+            replicate(&tiered, &copy);
+            [&tiered, &copy].into_iter().for_each(|engine| drop(cool_all(engine)));
+        }
+        prop_assert_eq!(counts(&tiered).held_reads, 0);
+        prop_assert_eq!(digests(&tiered), digests(&plain));
+        prop_assert_eq!(digests(&copy), digests(&plain));
+        run(&tiered, "FLUSHALL");
+        prop_assert_eq!((counts(&tiered).values, tiered.data_bytes()), (0, 0));
+    }
+}
+
+#[test]
+fn commands_that_do_not_look_at_a_value_read_nothing() {
+    let (engine, disk, client) = with_held_disk(engine());
+    for (line, expected) in [
+        ("EXISTS k", "1"),
+        ("TYPE k", "string"),
+        ("PEXPIRE k 5000", "1"),
+        ("TTL k", "-1"),
+        ("SCAN 0 COUNT 20000 TYPE string", r#"["0" ["k"]]"#),
+        ("SET k other NX", "(nil)"),
+        ("SET k other", "OK"),
+        ("DEL k", "1"),
+    ] {
+        run(&engine, &format!("SET k {}", text(1)));
+        cool_all(&engine);
+        assert_eq!(client.attempt(&engine, &[line]).as_deref(), Some(expected), "{line}");
+    }
+    assert_eq!(disk.answer(), 0);
+}
+
+#[test]
+fn a_value_that_changes_while_it_is_written_stays_in_memory() {
+    let engine = engine();
+    Disk::attach(&engine, u64::MAX);
+    ["SET text old", "HSET hash f old", "SET gone old", "SET same old"]
+        .iter()
+        .for_each(|line| drop(run(&engine, line)));
+    let lines = ["SET text new", "HSET hash f new", "DEL gone", "PEXPIRE same 100"];
+    let segment = cool(&engine, usize::MAX, || lines.iter().for_each(|line| drop(run(&engine, line))));
+    assert_eq!((counts(&engine).values, segment.live_bytes()), (1, 3));
+    let replies = ["GET text", "HGET hash f", "GET gone", "PTTL same", "GET same"].map(|line| run(&engine, line));
+    assert_eq!(replies, ["\"new\"", "\"new\"", "(nil)", "100", "\"old\""]);
+}
+
+#[test]
+fn however_a_cold_key_ends_its_segment_and_the_accounts_know() {
+    type End = fn(&Engine);
+    let ends: [End; 6] = [
+        |engine| drop(run(engine, "DEL k")),
+        |engine| drop(run(engine, "SET k short")),
+        |engine| drop(run(engine, "FLUSHALL")),
+        |engine| assert_eq!(engine.expire_cycle(UnixMs(NOW.0 + 100), 100, &always), 1),
+        |engine| drop(engine.clear()),
+        |engine| {
+            common::flush_tag(engine, 0, &common::ALL_SLOTS, "t");
+            assert_eq!(run(engine, "GET k"), "(nil)");
+            common::sweep_tags(engine);
+        },
+    ];
+    for end in ends {
+        let engine = engine();
+        run(&engine, &format!("SET k {} PX 100 TAGS 1 t", text(1)));
+        let data_bytes = engine.used_bytes();
+        let segment = cool_all(&engine);
+        assert_eq!((segment.live_bytes(), engine.data_bytes()), (1_000, data_bytes));
+        assert!(engine.used_bytes() < 150, "{}", engine.used_bytes());
+        end(&engine);
+        assert_eq!((counts(&engine).values, counts(&engine).saved_bytes), (0, 0));
+        drop(engine.take_dropped());
+        assert_eq!((segment.live_bytes(), Arc::strong_count(&segment)), (0, 1));
+    }
+}
+
+#[test]
+fn a_value_that_cannot_be_read_is_an_error_that_changes_nothing() {
+    let (engine, disk, client) = with_held_disk(engine());
+    run(&engine, "SET {t}a cold");
+    cool_all(&engine);
+    for lines in [&["APPEND {t}a more"][..], &["MGET {t}b {t}a"], &["SET {t}b 1", "GET {t}a"]] {
+        assert_eq!((client.attempt(&engine, lines), disk.fail()), (None, 1));
+        assert!(client.was_woken());
+        assert!(client.attempt(&engine, lines).unwrap().contains("IOERR"), "{lines:?}");
+    }
+    let begun =
+        engine.begin_chunk(None, &Cursor { slot: ringmaster_ring::Slot::of_key(b"t"), ..Cursor::start() }, Seq(1), 100);
+    let (begun, mut chunk) = (begun.unwrap(), Vec::new());
+    assert!(begun.poll(&Context::from_waker(Waker::noop())).is_pending());
+    disk.fail();
+    assert_eq!((begun.finish(&mut chunk), chunk.len()), (Err(WalkError::Unreadable(Unreadable)), 0));
+    assert_eq!(client.ask(&engine, &disk, &["MGET {t}b {t}a"]), r#"[(nil) "cold"]"#);
+}
+
+#[test]
+fn a_replica_reads_ahead_and_then_applies_without_the_disk() {
+    let (primary, (copy, disk, _)) = (engine(), with_held_disk(engine()));
+    ["SET text a", "HSET hash f 1", "SET other a"].iter().for_each(|line| drop(run(&primary, line)));
+    replicate(&primary, &copy);
+    cool_all(&copy);
+    ["APPEND text b", "HSET hash g 2", "SET other b"].iter().for_each(|line| drop(run(&primary, line)));
+    let batch = primary.log().read_after(copy.log().end().seq, 1_000).unwrap().unwrap();
+    let ahead = copy.read_ahead(&batch).unwrap();
+    assert_eq!(disk.answer(), 2);
+    ahead.finish();
+    copy.apply(&batch).unwrap();
+    assert_eq!((digests(&copy), counts(&copy).held_reads), (digests(&primary), 0));
+}
+
+#[test]
+fn a_script_waits_for_its_declared_keys_beforehand_and_for_others_with_its_lanes() {
+    let (engine, client) = (engine(), Client::new());
+    run(&engine, "MSET {t}declared a {t}other b");
+    cool_all(&engine);
+    let call = ScriptCall {
+        keys: &[b"{t}declared"],
+        new_body: None,
+        access: Access::Write,
+        uses_declared_keys_alone: false,
+        one_slot: false,
+    };
+    let (mut runs, mut reply) = (0, ReplyBuf::default());
+    let mut script = |txn: &mut ScriptTxn<'_, '_>, reply: &mut ReplyBuf| {
+        runs += 1;
+        txn.call(lookup(b"mget").unwrap(), &[b"mget", b"{t}declared", b"{t}other"], reply);
+    };
+    assert_eq!(engine.execute_script(&call, &client.ctx(), &mut script, &mut reply), Executed::NotPermitted);
+    assert_ne!(engine.execute_script(&call, &client.ctx(), &mut script, &mut reply), Executed::NotPermitted);
+    assert_eq!((show(reply.as_bytes()), runs, counts(&engine).held_reads), (r#"["a" "b"]"#.to_owned(), 1, 1));
+}
+
+#[test]
+fn debug_sees_cold_values() {
+    let engine = engine();
+    ["SET text a", "HSET hash f 1", "SADD set m", "ZADD zset 1.5 m"].iter().for_each(|line| drop(run(&engine, line)));
+    let look = || {
+        let (client, mut reply) = (Client::new(), ReplyBuf::default());
+        engine.debug_digest(&client.ctx(), &mut reply);
+        engine.debug_digests_of(&[b"text", b"zset"], &client.ctx(), &mut reply);
+        engine.debug_object(b"hash", false, &client.ctx(), &mut reply);
+        engine.debug_reload(&client.ctx(), &mut reply);
+        String::from_utf8(reply.take()).unwrap()
+    };
+    let warm = look();
+    cool_all(&engine);
+    assert_eq!((look(), counts(&engine).values), (warm, 4));
+}
+
+#[test]
+fn buckets_lists_streams_and_fields_that_expire_stay_in_memory() {
+    let engine = engine();
+    engine.set_buckets(&[(16, BucketLimits { bytes_max: MIB, ..BucketLimits::default() })].into());
+    assert_eq!(run_in(&engine, 16, "SET k v", NOW), "OK");
+    ["RPUSH list a", "XADD stream 1-1 f v", "HSETEX hash PX 100 FIELDS 1 f v"]
+        .iter()
+        .for_each(|line| drop(run(&engine, line)));
+    cool_all(&engine);
+    assert_eq!((engine.key_count(), counts(&engine).values), (4, 0));
+}
+
+/// One MiB of memory and three of a tier.
+fn small(eviction: Eviction) -> (Engine, Client) {
+    let engine = Engine::new(EngineConfig { maxmemory_bytes: MIB, eviction, ..EngineConfig::default() });
+    Disk::attach(&engine, 3 * MIB);
+    (engine, Client::new())
+}
+
+/// Writes keys as long as that is not refused, with a round whenever a write waits for one. Returns how many were written.
+fn fill(engine: &Engine, client: &Client, keys: std::ops::Range<usize>, line: impl Fn(usize) -> String) -> usize {
+    let write = |number: &usize| loop {
+        match client.attempt(engine, &[&line(*number)]) {
+            Some(reply) => {
+                assert!(engine.used_bytes() < MIB + MIB / 8, "{}", engine.used_bytes());
+                return !reply.contains("OOM");
+            }
+            None => drop(cool(engine, engine.bytes_to_cool(), || assert!(!client.was_woken()))),
+        }
+        assert!(client.was_woken());
+    };
+    keys.take_while(write).count()
+}
+
+fn set(number: usize) -> String {
+    format!("SET k{number} {}", text(number))
+}
+
+#[test]
+fn without_eviction_writes_wait_for_the_tier_and_are_refused_once_both_are_full() {
+    let (engine, client) = small(Eviction::NoEviction);
+    let written = fill(&engine, &client, 0..10_000, set);
+    assert!((4 * MIB..4 * MIB + 2_000).contains(&engine.data_bytes()), "{}", engine.data_bytes());
+    assert_eq!(engine.key_count(), written as u64);
+    (0..written)
+        .for_each(|number| assert_eq!(run(&engine, &format!("GET k{number}")), format!("\"{}\"", text(number))));
+    run(&engine, "DEL k0");
+    run(&engine, "DEL k1");
+    assert_eq!(fill(&engine, &client, 0..1, set), 1);
+}
+
+#[test]
+fn keys_are_evicted_only_once_the_tier_is_full_too() {
+    let (engine, client) = small(Eviction::AllKeysLru);
+    assert_eq!((fill(&engine, &client, 0..3_500, set), engine.evicted_keys()), (3_500, 0));
+    let write = |number| {
+        while engine.bytes_to_cool() > 0 {
+            cool(&engine, engine.bytes_to_cool(), || {});
+        }
+        assert_eq!(run(&engine, &set(number)), "OK");
+    };
+    (3_500..5_000).for_each(write);
+    assert!((4 * MIB - 2_000..4 * MIB + 2_000).contains(&engine.data_bytes()), "{}", engine.data_bytes());
+}
+
+#[test]
+fn memory_is_the_limit_where_nothing_can_move_or_the_disk_takes_nothing() {
+    let (engine, client) = small(Eviction::NoEviction);
+    assert!(fill(&engine, &client, 0..2_000, |number| format!("RPUSH k{number} {}", text(number))) < 1_000);
+    assert!(counts(&engine).is_exhausted && !engine.outruns_tier());
+
+    let (engine, client) = small(Eviction::AllKeysLru);
+    fill(&engine, &client, 0..2_000, set);
+    engine.set_tier_stopped(true);
+    let cold = counts(&engine).values;
+    (2_000..3_000).for_each(|number| assert_eq!(client.attempt(&engine, &[&set(number)]).as_deref(), Some("OK")));
+    assert!(
+        engine.used_bytes() < MIB + 2_000 && counts(&engine).values > cold * 9 / 10,
+        "{:?} of {cold}",
+        counts(&engine)
+    );
+}
+
+#[test]
+fn the_least_used_values_leave_and_one_read_brings_none_back() {
+    let (engine, _) = small(Eviction::AllKeysLru);
+    let is_cold = |number: usize| run(&engine, &format!("MEMORY USAGE k{number}")).parse::<u32>().unwrap() < 200;
+    (0..1_000).for_each(|number| drop(run_at(&engine, &set(number), UnixMs(NOW.0 - 60_000))));
+    (0..500).for_each(|number| drop(run(&engine, &format!("GET k{number}"))));
+    cool(&engine, engine.bytes_to_cool(), || {});
+    let cold: Vec<usize> = (0..1_000).filter(|number| is_cold(*number)).collect();
+    assert!(cold.len() > 50 && cold[0] >= 500, "{cold:?}");
+    for (after_ms, stays_cold) in [(0, true), (10_000, true), (11_000, false)] {
+        run_at(&engine, &format!("GET k{}", cold[0]), UnixMs(NOW.0 + after_ms));
+        assert_eq!(is_cold(cold[0]), stays_cold, "after {after_ms} ms");
+    }
+}

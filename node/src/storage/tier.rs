@@ -1,0 +1,244 @@
+//! The threads of the disk tier. One moves values out of memory and rewrites segments; the others read for whoever needs a value.
+//!
+//! They live as long as the engine does, which may be through several generations of the ring. In: the engine's wishes, as a `ColdStore`. Out:
+//! segments (`ringmaster-store`), and what [`Tier`] tells of them.
+
+mod reads;
+
+use std::io;
+use std::sync::{Arc, OnceLock, Weak};
+use std::thread::{self, Thread};
+use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
+use ringmaster_engine::{ColdStore, Engine, Fetch, TierConfig, UnixMs};
+use ringmaster_ring::{StorageCause, StorageProblem};
+use ringmaster_store::{Files, Origin, SegmentReader, Segments, StoreError};
+
+use self::reads::Reads;
+use super::keeper::check_room;
+use super::report::problem;
+use crate::env::wall_now_ms;
+
+/// A smaller value would free less than twice of what its key keeps in memory.
+const VALUE_BYTES_MIN: usize = 256;
+/// A segment has this part of the tier's size, within these bounds.
+const SEGMENT_DIVISOR: u64 = 32;
+const SEGMENT_BYTES_MIN: u64 = 1 << 20;
+const SEGMENT_BYTES_MAX: u64 = 64 << 20;
+/// How often the thread looks at the memory while nobody waits for it, and how soon it tries again after an error.
+const LOOK: Duration = Duration::from_millis(10);
+const AGAIN_AFTER: Duration = Duration::from_secs(1);
+/// After a round that has found too little to move, the thread rests so many times as long as the search took.
+const REST_FACTOR: u32 = 10;
+/// How many steps of rewriting may follow one round. Together they read several times what a round writes.
+const REWRITES_MAX: usize = 8;
+/// A disk that takes longer for one write or read is told as slow, and writes of clients wait for it no more.
+const SLOW_AFTER: Duration = Duration::from_secs(5);
+/// For how long a process that has lost a value goes on, so that the operator hears of it.
+const LOST_TOLD_FOR: Duration = Duration::from_secs(30);
+
+/// What is known of a member's tier. Any thread may ask, and none waits for the disk.
+#[derive(Debug)]
+pub(crate) struct Tier {
+    engine: Weak<Engine>,
+    reads: Reads,
+    mover: OnceLock<Thread>,
+    facts: Mutex<TierFacts>,
+}
+
+#[derive(Clone, Debug, Default)]
+pub(super) struct TierFacts {
+    pub(super) file_bytes: u64,
+    /// How many values have left memory, and how many errors the disk has returned.
+    pub(super) values_written: u64,
+    pub(super) errors: u64,
+    /// Why no value leaves memory now.
+    stopped: Option<StorageProblem>,
+    /// The first value that could not be read, and when that was.
+    lost: Option<(StorageProblem, Instant)>,
+    /// Since when the thread that moves values has been waiting for the disk.
+    writes_since: Option<Instant>,
+}
+
+/// What the engine holds. The threads end when it is dropped.
+struct Handle(Arc<Tier>);
+
+impl ColdStore for Handle {
+    fn fetch(&self, fetch: Fetch) {
+        self.0.reads.ask(fetch);
+    }
+
+    fn hurry(&self) {
+        self.0.mover.get().into_iter().for_each(Thread::unpark);
+    }
+}
+
+impl Drop for Handle {
+    fn drop(&mut self) {
+        self.0.reads.end();
+    }
+}
+
+impl Tier {
+    /// Gives an engine a tier of this size in a directory of its own.
+    ///
+    /// # Errors
+    /// The system gives no thread.
+    pub(super) fn start(
+        engine: &Arc<Engine>,
+        files: Arc<dyn Files>,
+        origin: Origin,
+        size_bytes: u64,
+    ) -> io::Result<Arc<Self>> {
+        let (reads, mover, facts) = Default::default();
+        let tier = Arc::new(Self { engine: Arc::downgrade(engine), reads, mover, facts });
+        let config = TierConfig { size_bytes, value_bytes_min: VALUE_BYTES_MIN };
+        engine.attach_tier(config, Box::new(Handle(Arc::clone(&tier))));
+        let reader = SegmentReader::new(Arc::clone(&files), origin);
+        for number in 0..reads::THREADS {
+            let (tier, reader) = (Arc::clone(&tier), reader.clone());
+            let read = move || tier.reads.serve(number, &reader, |error| tier.note_loss(error));
+            thread::Builder::new().name("tier-read".into()).spawn(read)?;
+        }
+        let segment_bytes = (size_bytes / SEGMENT_DIVISOR).clamp(SEGMENT_BYTES_MIN, SEGMENT_BYTES_MAX) as u32;
+        let mover = Mover { tier: Arc::clone(&tier), files, reader, segment_bytes, segments: None, rests_until: None };
+        let thread = thread::Builder::new().name("tier".into()).spawn(move || mover.run())?;
+        tier.mover.get_or_init(|| thread.thread().clone());
+        Ok(tier)
+    }
+
+    /// Has writes go on without a disk that hangs. To be called often.
+    pub(super) fn watch(&self) {
+        // The thread that moves values takes this lock before it says that the disk works again.
+        let facts = self.facts.lock();
+        if facts.writes_since.is_some_and(|since| since.elapsed() > SLOW_AFTER)
+            && let Some(engine) = self.engine.upgrade()
+        {
+            engine.set_tier_stopped(true);
+        }
+    }
+
+    /// Whether a value is lost that only the snapshot and the log can bring back, and that has been told for long enough.
+    pub(super) fn needs_reload(&self) -> bool {
+        self.facts.lock().lost.as_ref().is_some_and(|(_, at)| at.elapsed() > LOST_TOLD_FOR)
+    }
+
+    pub(super) fn problem(&self) -> Option<StorageProblem> {
+        let TierFacts { lost, stopped, writes_since, .. } = self.facts();
+        let is_slow =
+            [writes_since, self.reads.oldest()].into_iter().flatten().any(|since| since.elapsed() > SLOW_AFTER);
+        let slow = is_slow.then(|| StorageProblem {
+            cause: StorageCause::Slow,
+            message: format!("the tier has been waiting for the disk for more than {} s", SLOW_AFTER.as_secs()),
+        });
+        lost.map(|(problem, _)| problem).or(stopped).or(slow)
+    }
+
+    pub(super) fn facts(&self) -> TierFacts {
+        self.facts.lock().clone()
+    }
+
+    /// How many values were read.
+    pub(super) fn values_read(&self) -> u64 {
+        self.reads.count()
+    }
+
+    fn note_loss(&self, error: &StoreError) {
+        let cause = if error.io_kind().is_some() { StorageCause::Failing } else { StorageCause::Damaged };
+        let mut facts = self.facts.lock();
+        facts.errors += 1;
+        if facts.lost.is_none() {
+            facts.lost = Some((StorageProblem { cause, message: error.to_string() }, Instant::now()));
+            drop(facts);
+            tracing::error!(%error, "a value cannot be read from the tier");
+        }
+    }
+}
+
+/// The thread that moves values out of memory.
+struct Mover {
+    tier: Arc<Tier>,
+    files: Arc<dyn Files>,
+    reader: SegmentReader,
+    segment_bytes: u32,
+    /// None until the segments of earlier processes are removed.
+    segments: Option<Segments>,
+    /// The last round has found too little. No other begins before this time, unless a write waits for it.
+    rests_until: Option<Instant>,
+}
+
+impl Mover {
+    fn run(mut self) {
+        while let Some(engine) = self.tier.engine.upgrade() {
+            let outcome = self.step(&engine);
+            self.publish(&engine, outcome.as_ref().err());
+            drop(engine);
+            match outcome {
+                Ok(true) => {}
+                Ok(false) => thread::park_timeout(LOOK),
+                Err(_) => thread::sleep(AGAIN_AFTER),
+            }
+        }
+    }
+
+    /// Does what is due. Says whether the next step should follow at once.
+    fn step(&mut self, engine: &Engine) -> Result<bool, StoreError> {
+        let Self { tier, files, rests_until, .. } = self;
+        let segments = match &mut self.segments {
+            Some(segments) => segments,
+            none => none.insert(on_disk(tier, || Segments::begin(self.reader.clone(), self.segment_bytes))?),
+        };
+        on_disk(tier, || segments.remove_unused())?;
+        let (bytes, began) = (engine.bytes_to_cool(), Instant::now());
+        let is_resting = rests_until.is_some_and(|until| began < until) && !engine.awaits_round();
+        let mut cooled = Ok(0);
+        if bytes == 0 {
+            engine.end_round(false);
+        } else if !is_resting {
+            // The log and a snapshot have the first claims to the room that is left, and rewriting has the next.
+            cooled = check_room(&**files, 4, "the tier").and_then(|()| {
+                let choice = engine.choose_leaving(bytes, UnixMs(wall_now_ms()));
+                *rests_until = choice.is_short.then(|| Instant::now() + began.elapsed() * REST_FACTOR);
+                let cooled = on_disk(tier, || segments.cool(engine, &choice.values))?;
+                engine.end_round(choice.is_short);
+                tier.facts.lock().values_written += cooled as u64;
+                Ok(cooled)
+            });
+        }
+        // Also after an error: it may make the room that is missing.
+        let mut rewrites = 0;
+        while rewrites < REWRITES_MAX && segments.wants_rewrite() {
+            check_room(&**files, 3, "the tier")?;
+            match on_disk(tier, || segments.rewrite_some(engine)) {
+                Ok(true) => rewrites += 1,
+                Ok(false) => break,
+                Err(error @ StoreError::Damaged { .. }) => tier.note_loss(&error),
+                Err(error) => return Err(error),
+            }
+        }
+        Ok(cooled? > 0 && rests_until.is_none() || rewrites > 0)
+    }
+
+    fn publish(&self, engine: &Engine, error: Option<&StoreError>) {
+        let mut facts = self.tier.facts.lock();
+        let was_stopped = std::mem::replace(&mut facts.stopped, error.map(problem)).is_some();
+        facts.errors += u64::from(error.is_some());
+        facts.file_bytes = self.segments.as_ref().map_or(0, Segments::file_bytes);
+        engine.set_tier_stopped(error.is_some());
+        drop(facts);
+        match error {
+            Some(error) if !was_stopped => tracing::error!(%error, "no more values move to the tier"),
+            None if was_stopped => tracing::info!("the tier goes on"),
+            Some(_) | None => {}
+        }
+    }
+}
+
+/// Notes for how long `work` waits for the disk.
+fn on_disk<T>(tier: &Tier, work: impl FnOnce() -> T) -> T {
+    tier.facts.lock().writes_since = Some(Instant::now());
+    let outcome = work();
+    tier.facts.lock().writes_since = None;
+    outcome
+}

@@ -1,0 +1,116 @@
+//! The values that are to be read from the tier, and the threads' part in that. Clients come before walks.
+
+use std::collections::VecDeque;
+use std::time::Instant;
+
+use parking_lot::{Condvar, Mutex};
+use ringmaster_engine::Fetch;
+use ringmaster_store::{SegmentReader, StoreError};
+
+/// How many reads a disk has at a time. A volume that takes half a millisecond for each then gives 32,000 values a second.
+pub(super) const THREADS: usize = 16;
+/// How many of them may be for walks.
+const FOR_WALKS_MAX: usize = THREADS / 2;
+/// A walk's values are read at once if no more than so many bytes lie between each two, and if that read is no longer than so many.
+const GAP_BYTES_MAX: u32 = 16 << 10;
+const RUN_BYTES_MAX: u32 = 256 << 10;
+
+#[derive(Debug, Default)]
+pub(super) struct Reads {
+    queues: Mutex<Queues>,
+    asked: Condvar,
+}
+
+#[derive(Debug, Default)]
+struct Queues {
+    urgent: VecDeque<Fetch>,
+    of_walks: VecDeque<Fetch>,
+    /// For each thread that reads: since when, and whether for a client.
+    under_way: [Option<(Instant, bool)>; THREADS],
+    count: u64,
+    has_ended: bool,
+}
+
+impl Reads {
+    pub(super) fn ask(&self, fetch: Fetch) {
+        let mut queues = self.queues.lock();
+        let wakes = fetch.is_urgent || queues.of_walks.len() < FOR_WALKS_MAX;
+        if fetch.is_urgent { &mut queues.urgent } else { &mut queues.of_walks }.push_back(fetch);
+        drop(queues);
+        if wakes {
+            self.asked.notify_one();
+        }
+    }
+
+    pub(super) fn end(&self) {
+        self.queues.lock().has_ended = true;
+        self.asked.notify_all();
+    }
+
+    pub(super) fn count(&self) -> u64 {
+        self.queues.lock().count
+    }
+
+    /// When the oldest read began that has not ended.
+    pub(super) fn oldest(&self) -> Option<Instant> {
+        self.queues.lock().under_way.iter().flatten().map(|(since, _)| *since).min()
+    }
+
+    /// The life of the thread with this number.
+    pub(super) fn serve(&self, number: usize, reader: &SegmentReader, note_loss: impl Fn(&StoreError)) {
+        let mut buffer = Vec::new();
+        while let Some(mut run) = self.next(number) {
+            run.retain(Fetch::is_wanted);
+            match reader.read_run(&run.iter().map(|fetch| &fetch.locator).collect::<Vec<_>>(), &mut buffer) {
+                Ok(payloads) => run.into_iter().zip(payloads).for_each(|(fetch, payload)| fetch.finish(payload)),
+                // A value counts as lost once it has failed twice more by itself.
+                Err(_) => run.into_iter().for_each(|fetch| {
+                    let mut read = || reader.read(&fetch.locator, &mut buffer).map(<[u8]>::to_vec);
+                    match read().or_else(|_| read()) {
+                        Ok(payload) => fetch.finish(&payload),
+                        Err(error) => note_loss(&error),
+                    }
+                }),
+            }
+            if buffer.capacity() > 2 * RUN_BYTES_MAX as usize {
+                buffer = Vec::new();
+            }
+        }
+    }
+
+    /// Waits for what this thread reads next. None once the engine is gone.
+    fn next(&self, number: usize) -> Option<Vec<Fetch>> {
+        let mut queues = self.queues.lock();
+        *queues.under_way.get_mut(number)? = None;
+        while !queues.has_ended {
+            let run = queues.urgent.pop_front().map_or_else(|| queues.run_of_walk(), |fetch| vec![fetch]);
+            if let Some(first) = run.first() {
+                *queues.under_way.get_mut(number)? = Some((Instant::now(), first.is_urgent));
+                queues.count += run.len() as u64;
+                return Some(run);
+            }
+            self.asked.wait(&mut queues);
+        }
+        None
+    }
+}
+
+impl Queues {
+    /// The next values of a walk that lie close behind each other. None while walks have their share of the threads.
+    fn run_of_walk(&mut self) -> Vec<Fetch> {
+        if self.under_way.iter().flatten().filter(|(_, is_urgent)| !is_urgent).count() >= FOR_WALKS_MAX {
+            return Vec::new();
+        }
+        let mut run: Vec<Fetch> = Vec::new();
+        while let Some(next) = self.of_walks.pop_front_if(|next| {
+            let (Some(first), Some(last)) = (run.first(), run.last()) else { return true };
+            let (first, last, next) = (&first.locator, &last.locator, &next.locator);
+            next.segment.serial() == first.segment.serial()
+                && next.offset.checked_sub(last.offset + last.len).is_some_and(|gap| gap <= GAP_BYTES_MAX)
+                && next.offset + next.len - first.offset <= RUN_BYTES_MAX
+        }) {
+            run.push(next);
+        }
+        run
+    }
+}

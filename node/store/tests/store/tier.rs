@@ -1,0 +1,163 @@
+//! The segments of the disk tier: rewritten, damaged, on a disk that fails at every call, and in their first version.
+
+use std::io::ErrorKind;
+use std::path::Path;
+
+use ringmaster_engine::{ColdStore, Engine, Fetch, TierConfig, UnixMs};
+use ringmaster_store::*;
+
+use crate::shard::{WALL_MS, engine, origin, run};
+
+const SEGMENT_BYTES: u32 = 64 << 10;
+const FIRST: &str = "tier-0000000001";
+
+struct ReadsAtOnce(SegmentReader);
+
+impl ColdStore for ReadsAtOnce {
+    fn fetch(&self, fetch: Fetch) {
+        if let Ok(payload) = self.0.read(&fetch.locator, &mut Vec::new()) {
+            fetch.finish(payload);
+        }
+    }
+
+    fn hurry(&self) {}
+}
+
+struct Tiered {
+    disk: MemoryDisk,
+    engine: Engine,
+    segments: Segments,
+}
+
+impl Tiered {
+    fn new(disk: &MemoryDisk) -> Self {
+        let (engine, reader) = (engine(), SegmentReader::new(disk.volumes().main, origin(1)));
+        engine.attach_tier(
+            TierConfig { size_bytes: u64::MAX, value_bytes_min: 0 },
+            Box::new(ReadsAtOnce(reader.clone())),
+        );
+        // With no memory to spare, a value that is read stays cold.
+        engine.limit_memory(1);
+        Self { disk: disk.clone(), engine, segments: Segments::begin(reader, SEGMENT_BYTES).unwrap() }
+    }
+
+    fn write(&self, numbers: impl Iterator<Item = usize>) {
+        numbers.for_each(|number| assert_eq!(run(&self.engine, &format!("SET k{number} {}", text(number))), "+OK\r\n"));
+    }
+
+    fn cool(&mut self) -> Result<usize, StoreError> {
+        self.segments.cool(&self.engine, &self.engine.choose_leaving(usize::MAX, UnixMs(WALL_MS)).values)
+    }
+
+    fn tidy(&mut self) -> Result<(), StoreError> {
+        while self.segments.rewrite_some(&self.engine)? {}
+        self.segments.remove_unused()
+    }
+
+    /// Whether the key has its value. Any other reply than that has to be an error.
+    fn has(&self, number: usize) -> bool {
+        let reply = run(&self.engine, &format!("GET k{number}"));
+        assert!(reply.starts_with("-IOERR") || reply.lines().nth(1) == Some(&text(number)), "k{number}: {reply}");
+        reply.starts_with('$')
+    }
+
+    /// Writes four segments, deletes all but every fifth key, and tidies up.
+    fn thin_out(&mut self) -> Vec<Result<(), StoreError>> {
+        let mut outcomes = Vec::new();
+        for round in 0..4 {
+            self.write(round * 25..(round + 1) * 25);
+            outcomes.push(self.cool().map(drop));
+        }
+        (0..100).filter(|number| number % 5 > 0).for_each(|number| drop(run(&self.engine, &format!("DEL k{number}"))));
+        outcomes.push(self.tidy());
+        outcomes
+    }
+}
+
+fn text(number: usize) -> String {
+    format!("{number:03000}")
+}
+
+#[test]
+fn segments_that_are_mostly_dead_are_rewritten_and_removed() {
+    let mut tiered = Tiered::new(&MemoryDisk::new(0));
+    assert!(tiered.thin_out().iter().all(Result::is_ok));
+    let file_bytes = tiered.disk.files().values().map(Vec::len).sum::<usize>();
+    assert_eq!(file_bytes as u64, tiered.segments.file_bytes());
+    assert!(file_bytes < 20 * 3_018 * 14 / 10 + 2 * SEGMENT_BYTES as usize, "{file_bytes}");
+    assert!((0..100).step_by(5).all(|number| tiered.has(number)));
+    assert_eq!(tiered.engine.tier_counts().unwrap().values, 20);
+    drop(tiered.engine.clear());
+    tiered.tidy().unwrap();
+    assert_eq!(tiered.disk.files().len(), 0);
+}
+
+#[test]
+fn a_value_that_is_longer_than_a_step_is_rewritten_too() {
+    let mut tiered = Tiered::new(&MemoryDisk::new(0));
+    ["SETRANGE long 3000000 end", "SETRANGE dead 4000000 end"].iter().for_each(|line| drop(run(&tiered.engine, line)));
+    assert_eq!(tiered.cool().unwrap(), 2);
+    run(&tiered.engine, "DEL dead");
+    tiered.tidy().unwrap();
+    assert!(!tiered.disk.files().contains_key(FIRST));
+    assert_eq!(run(&tiered.engine, "GETRANGE long -3 -1"), "$3\r\nend\r\n");
+}
+
+#[test]
+fn no_value_is_lost_whichever_call_fails() {
+    let whole = MemoryDisk::new(0);
+    Tiered::new(&whole).thin_out();
+    for (call, kind) in
+        (0..whole.calls() - 1).flat_map(|call| [(call, ErrorKind::StorageFull), (call, ErrorKind::Other)])
+    {
+        let mut tiered = Tiered::new(&MemoryDisk::new(call));
+        tiered.disk.fail_after(call, Fault::Error(kind, 0));
+        assert!(tiered.thin_out().iter().any(Result::is_err), "call {call}");
+        tiered.cool().and_then(|_| tiered.tidy()).unwrap();
+        assert!((0..100).step_by(5).all(|number| tiered.has(number)), "call {call}");
+        assert_eq!(tiered.engine.tier_counts().unwrap().values, 20);
+    }
+}
+
+#[test]
+fn changed_bytes_are_an_error_and_never_a_value() {
+    let mut tiered = Tiered::new(&MemoryDisk::new(0));
+    tiered.write(0..2);
+    tiered.cool().unwrap();
+    let file = tiered.disk.files()[FIRST].clone();
+    let readable = |bytes: Option<&[u8]>| {
+        tiered.disk.put(FIRST, bytes);
+        (0..2).filter(|number| tiered.has(*number)).count()
+    };
+    for at in (60..100).chain(3_060..3_110) {
+        let mut changed = file.clone();
+        changed[at] ^= 1;
+        assert_eq!(readable(Some(&changed)), 1, "byte {at}");
+    }
+    let swapped = [&file[..60], &file[3_078..6_096], &file[60..3_078], &file[6_096..]].concat();
+    assert_eq!([Some(&swapped[..]), Some(&file[..4_000]), None, Some(&file)].map(readable), [0, 1, 0, 2]);
+}
+
+#[test]
+fn the_segments_of_an_earlier_process_are_removed_and_nothing_else() {
+    let disk = MemoryDisk::new(0);
+    [FIRST, "tier-0000000007", "notes"].iter().for_each(|name| disk.put(name, Some(b"old")));
+    Tiered::new(&disk);
+    assert_eq!(disk.files().into_keys().collect::<Vec<_>>(), ["notes"]);
+}
+
+/// No later program reads this file. It is here so that the format does not change unnoticed while its version stays.
+#[test]
+fn a_segment_of_version_1_has_the_bytes_that_it_always_had() {
+    let mut tiered = Tiered::new(&MemoryDisk::new(0));
+    ["SET text one", "HSET hash f v", "SADD set m", "ZADD zset 1.5 m"]
+        .iter()
+        .for_each(|line| drop(run(&tiered.engine, line)));
+    assert_eq!(tiered.cool().unwrap(), 4);
+    let (golden, written) =
+        (Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/golden").join(FIRST), tiered.disk.files());
+    if std::env::var_os("WRITE_GOLDEN").is_some() {
+        std::fs::write(&golden, &written[FIRST]).unwrap();
+    }
+    assert!(std::fs::read(golden).unwrap() == written[FIRST], "this program writes other bytes");
+}
