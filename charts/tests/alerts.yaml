@@ -86,6 +86,12 @@ tests:
       - {series: 'ringmaster_used_bytes{namespace="shop", cachecluster="unlimited", shard="0", pod="c"}', values: 99x30}
       - {series: 'ringmaster_max_bytes{namespace="shop", cachecluster="unlimited", shard="0", pod="c"}', values: 0x30}
       - {series: 'ringmaster_info{namespace="shop", cachecluster="unlimited", shard="0", pod="c", policy="noeviction", version="0.1.0"}', values: 1x30}
+      - {series: 'ringmaster_used_bytes{namespace="shop", cachecluster="tiered", shard="0", pod="d"}', values: 94x30}
+      - {series: 'ringmaster_max_bytes{namespace="shop", cachecluster="tiered", shard="0", pod="d"}', values: 100x30}
+      - {series: 'ringmaster_info{namespace="shop", cachecluster="tiered", shard="0", pod="d", policy="noeviction", version="0.1.0"}', values: 1x30}
+      - {series: 'ringmaster_tier_used_bytes{namespace="shop", cachecluster="tiered", shard="0", pod="d"}', values: 200x30}
+      - {series: 'ringmaster_tier_size_bytes{namespace="shop", cachecluster="tiered", shard="0", pod="d"}', values: 400x30}
+      - {series: 'ringmaster_tier_exhausted{namespace="shop", cachecluster="tiered", shard="0", pod="d"}', values: 0x30}
     alert_rule_test:
       - {eval_time: 9m, alertname: MemoryFull}
       - eval_time: 10m

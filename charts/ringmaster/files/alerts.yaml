@@ -59,11 +59,12 @@ groups:
           runbook_url: https://github.com/ringmaster-cache/ringmaster/blob/main/docs/runbooks/RollAborted.md
 
       - alert: MemoryFull
-        # Where keys may be evicted, a full cache is a good one.
+        # Where keys may be evicted, a full cache is a good one. So is full memory while a disk tier has room.
         expr: |
           max by (cluster, namespace, cachecluster, shard) (
             ringmaster_used_bytes / (ringmaster_max_bytes > 0)
               and ignoring (version, policy) ringmaster_info{policy="noeviction"}
+              unless (ringmaster_tier_used_bytes / ringmaster_tier_size_bytes < 0.9 and ringmaster_tier_exhausted == 0)
           ) > 0.9
         for: 10m
         labels: {severity: warning}

@@ -671,7 +671,7 @@ spec:
                         pattern: ^[a-z0-9]([-a-z0-9.]*[a-z0-9])?$
                         type: string
                       size:
-                        description: 'How large it is. Default: `memory.max` and 2Gi. It grows as `storage.size` does.'
+                        description: 'How large it is. Default: `memory.max`, `tier.size` and 2Gi. It grows as `storage.size` does.'
                         maxLength: 32
                         nullable: false
                         x-kubernetes-int-or-string: true
@@ -692,7 +692,7 @@ spec:
                   size:
                     description: |-
                       How large the volume of each member is, at least `memory.max`. Default: three times `memory.max` and 2Gi, for two snapshots and the
-                      log. Volumes grow in place where their class allows it. Otherwise, and for a smaller size, members are replaced one after the other.
+                      log; with `tier`, four and a half times its size more. Volumes grow in place where their class allows it. Otherwise, and for a smaller size, members are replaced one after the other.
                       With `Ephemeral` it is the `ephemeral-storage` that each pod requests, and the default is to request none.
                     maxLength: 32
                     nullable: false
@@ -711,6 +711,25 @@ spec:
                     - null
                     nullable: true
                     type: string
+                  tier:
+                    description: |-
+                      Lets a shard hold more data than memory: the values that are used least lie on the disk alone, and are read when they are asked for. All
+                      keys stay in memory. Default: none. A change replaces every member, one after the other. Example: `{size: 40Gi}`.
+                    nullable: true
+                    properties:
+                      size:
+                        description: |-
+                          How much data each shard holds beyond `memory.max`. Keys are evicted, or writes refused, once both are full. A `storage.size` has to be at
+                          least `memory.max` and three times this.
+                        maxLength: 32
+                        nullable: false
+                        x-kubernetes-int-or-string: true
+                        x-kubernetes-validations:
+                        - message: storage.tier.size must be a quantity of at least 64Mi, for example 40Gi
+                          rule: string(self).size() <= 32 && isQuantity(string(self)) && quantity(string(self)).compareTo(quantity('64Mi')) >= 0
+                    required:
+                    - size
+                    type: object
                   type:
                     default: Memory
                     description: |-
@@ -726,6 +745,8 @@ spec:
                 x-kubernetes-validations:
                 - message: 'storage.size and storage.sync need storage.type: Volume or Ephemeral. With Memory, the default, nothing is written to a disk'
                   rule: self.type != 'Memory' || !(has(self.size) || has(self.sync))
+                - message: 'storage.tier needs storage.type: Volume or Ephemeral'
+                  rule: self.type != 'Memory' || !has(self.tier)
                 - message: 'storage.className, storage.logVolume and storage.onDelete need storage.type: Volume'
                   rule: self.type == 'Volume' || !(has(self.className) || has(self.logVolume) || has(self.onDelete))
               threads:

@@ -34,7 +34,7 @@ pub use maintenance::{Day, Maintenance, OnCordon, Window};
 pub(crate) use pod::OWN_LABELS;
 pub use pod::PodSettings;
 pub use status::*;
-pub use storage::{LogVolume, OnDelete, Storage, StorageSync, StorageType};
+pub use storage::{LogVolume, OnDelete, Storage, StorageSync, StorageType, Tier};
 pub use tls::{Tls, TlsMode};
 
 /// One change may ask for half of the former `memory.max`, or for as much as the members have: so a change that has not taken

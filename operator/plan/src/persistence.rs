@@ -17,6 +17,8 @@ const WITNESS_SIZE_MAX: Bytes = Bytes(20 << 30);
 pub struct Persistence {
     pub sync: StorageSync,
     pub medium: Medium,
+    /// By how much the data of a shard may exceed its memory. None without a disk tier.
+    pub tier: Option<Bytes>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -72,7 +74,7 @@ impl VolumePart {
 impl Persistence {
     /// Reads `spec.storage`. None: data are in memory alone.
     pub(crate) fn of(storage: &Storage, memory_max: Bytes) -> Result<Option<Self>, SpecProblem> {
-        let Storage { r#type, size, class_name, log_volume, sync, on_delete } = storage;
+        let Storage { r#type, size, class_name, log_volume, sync, on_delete, tier } = storage;
         let no = |field, why: &str| Err(SpecProblem { field, why: why.to_owned() });
         if *r#type != StorageType::Volume && (!class_name.is_empty() || log_volume.is_some() || on_delete.is_some()) {
             return no("spec.storage.type", "must be Volume for className, logVolume and onDelete");
@@ -81,9 +83,25 @@ impl Persistence {
         if size.is_some_and(|size| size < memory_max) {
             return no("spec.storage.size", "must be at least memory.max; three times as much and 2Gi are enough");
         }
+        let tier = match tier.as_ref().map(|tier| named_size("spec.storage.tier.size", &tier.size)).transpose()? {
+            Some(None) => return no("spec.storage.tier.size", "must be named, for example 40Gi"),
+            named => named.flatten(),
+        };
+        let Bytes(tier_bytes) = tier.unwrap_or_default();
+        // Segments, which are up to a third dead, and one snapshot.
+        if size.is_some_and(|size| size.0 < memory_max.0.saturating_add(tier_bytes.saturating_mul(3))) {
+            return no(
+                "spec.storage.size",
+                "must be at least memory.max and three times tier.size; the default is enough",
+            );
+        }
         let class = |name: &String| Some(name.clone()).filter(|name| !name.is_empty());
-        let times_data = |times| Bytes(memory_max.0.saturating_mul(times).saturating_add(LOG_BESIDE_DATA));
+        let data_bytes = memory_max.0.saturating_add(tier_bytes);
+        let times_data = |times| Bytes(data_bytes.saturating_mul(times).saturating_add(LOG_BESIDE_DATA));
         let medium = match r#type {
+            StorageType::Memory if tier.is_some() => {
+                return no("spec.storage.type", "must be Volume or Ephemeral for tier");
+            }
             StorageType::Memory if size.is_none() && sync.is_none() => return Ok(None),
             StorageType::Memory => return no("spec.storage.type", "must be Volume or Ephemeral for size and sync"),
             StorageType::Ephemeral => Medium::Ephemeral(size),
@@ -97,12 +115,13 @@ impl Persistence {
                         class: class(&log.class_name).or_else(|| class(class_name)),
                     }),
                 };
-                let size = size.unwrap_or(times_data(3).round_up_to_mebibytes());
+                let segment_bytes = tier_bytes.saturating_add(tier_bytes / 2);
+                let size = size.unwrap_or(Bytes(times_data(3).0.saturating_add(segment_bytes)).round_up_to_mebibytes());
                 let data = WantedVolume { part: VolumePart::Data, size, class: class(class_name) };
                 Medium::Volumes(Volumes { data, log, on_delete: on_delete.unwrap_or_default() })
             }
         };
-        Ok(Some(Self { sync: sync.unwrap_or_default(), medium }))
+        Ok(Some(Self { sync: sync.unwrap_or_default(), medium, tier }))
     }
 }
 

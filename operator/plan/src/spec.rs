@@ -291,6 +291,16 @@ impl Spec {
         Self::of(&CacheCluster { metadata: cluster.metadata.clone(), spec, status: None }, "").ok()
     }
 
+    /// By how much the data of a shard may exceed its memory. None without a disk tier.
+    pub(crate) fn tier(&self) -> Option<Bytes> {
+        self.persistence.as_ref()?.tier
+    }
+
+    /// How much data a shard may hold, in memory and in its disk tier.
+    pub(crate) fn data_max(&self) -> Bytes {
+        Bytes(self.memory_max.0.saturating_add(self.tier().unwrap_or_default().0))
+    }
+
     /// Whether members of `former` differ from those of this specification by less `memory.max` and smaller volumes alone.
     pub(crate) fn only_adds_room_to(&self, former: &Self) -> bool {
         let (mut raised, wanted) = (former.source.clone(), &self.source);

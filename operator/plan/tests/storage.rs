@@ -77,6 +77,29 @@ fn each_member_claims_its_volumes_and_is_told_where_they_are() {
 }
 
 #[test]
+fn a_tier_is_told_to_members_with_data_and_their_volumes_have_room_for_it() {
+    let sets = first_members(unborn("{type: Volume, logVolume: {}, tier: {size: 10Gi}}"));
+    assert_eq!(claims(&sets[0]), json!([["data-6f1e5a4c", "50Gi", null], ["log-6f1e5a4c", "13Gi", null]]));
+    assert_eq!(pod(&sets[0])["containers"][0]["resources"]["limits"]["memory"], json!("1664Mi"));
+    assert!(storage_variables(&sets[0]).contains(&format!("TIER_SIZE={}", 10u64 << 30)));
+    assert_eq!(storage_variables(&sets[2]), ["LASTS=true"]);
+}
+
+#[test]
+fn an_image_that_does_not_know_the_tier_is_named() {
+    for (knows_no_tier, reason) in [(false, "OnDisk"), (true, "TierUnsupported")] {
+        let mut world = unborn("{type: Volume, tier: {size: 10Gi}}");
+        world.storage.knows_no_tier = knows_no_tier;
+        let conditions = world.settle(60).status.conditions;
+        assert_eq!(conditions.iter().find(|condition| condition.type_ == PERSISTENT).unwrap().reason, reason);
+        assert_eq!(
+            conditions.iter().any(|condition| condition.type_ == "Degraded" && condition.reason == reason),
+            knows_no_tier
+        );
+    }
+}
+
+#[test]
 fn an_empty_dir_is_written_to_and_has_no_limit() {
     let sets = first_members(unborn("{type: Ephemeral, size: 8Gi}"));
     assert_eq!(claims(&sets[0]), json!([]));
@@ -129,6 +152,10 @@ fn storage_that_makes_no_sense_names_its_field() {
         ("storage: {type: Volume, size: large}", "spec.storage.size"),
         ("storage: {type: Volume, size: 512Mi}", "spec.storage.size"),
         ("storage: {type: Volume, logVolume: {size: 1Mi}}", "spec.storage.logVolume.size"),
+        ("storage: {tier: {size: 4Gi}}", "spec.storage.type"),
+        ("storage: {type: Volume, tier: {size: 1Mi}}", "spec.storage.tier.size"),
+        ("storage: {type: Volume, tier: {size: ''}}", "spec.storage.tier.size"),
+        ("storage: {type: Volume, size: 12Gi, tier: {size: 4Gi}}", "spec.storage.size"),
         ("storage: {type: Volume, sync: always}, consistency: {acks: primary}", "spec.storage.sync"),
     ] {
         let problems = read(more).unwrap_err();
@@ -141,7 +168,7 @@ fn what_members_are_made_from_changes_their_template_and_the_rest_does_not() {
     let template = |storage: &str| read(&format!("storage: {{type: Volume, {storage}}}")).unwrap().template;
     assert_eq!(template(""), template("onDelete: Delete, sync: everySecond"));
     assert_eq!(template("size: 8Gi"), template("size: 8192Mi"));
-    for other in ["size: 8Gi", "className: ssd", "logVolume: {}", "sync: always"] {
+    for other in ["size: 8Gi", "className: ssd", "logVolume: {}", "sync: always", "tier: {size: 8Gi}"] {
         assert_ne!(template(""), template(other), "{other}");
     }
 }

@@ -173,7 +173,10 @@ fn line(observed: &Observed, ring: &Ring, namespace: &str, id: MemberId, member:
         true => "no other node is free of copies, so the spare shares one after two minutes".to_owned(),
         false => format!("spare on {}", free.join(" or ")),
     };
-    let size = observed.statuses.get(&id).map(|said| to_sync(&observed.cluster, said.used_bytes));
+    let size = observed.statuses.get(&id).map(|said| {
+        let in_tier = said.storage.as_ref().and_then(|storage| storage.tier).map_or(0, |tier| tier.used_bytes);
+        to_sync(&observed.cluster, said.used_bytes.saturating_add(in_tier))
+    });
     format!("{namespace}/{name} (shard {shard}, {role}): {place}{}\n", size.unwrap_or_default())
 }
 

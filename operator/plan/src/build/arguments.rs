@@ -45,7 +45,9 @@ pub fn member_environment(spec: &Spec, new: &NewMember) -> Vec<(&'static str, St
     let sync = sync.map(|sync| ("RINGMASTER_STORAGE_SYNC", sync.to_owned()));
     // The ring waits for such a disk when its pod is gone.
     let lasts = spec.volumes().map(|_| ("RINGMASTER_STORAGE_LASTS", true.to_string()));
-    clients.into_iter().chain(sync).chain(lasts).collect()
+    let tier = spec.tier().filter(|_| new.shard.is_some());
+    let tier = tier.map(|size| ("RINGMASTER_STORAGE_TIER_SIZE", size.0.to_string()));
+    clients.into_iter().chain(sync).chain(lasts).chain(tier).collect()
 }
 
 fn policy(policy: EvictionPolicy) -> String {

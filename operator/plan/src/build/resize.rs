@@ -26,7 +26,7 @@ pub fn resized_set(spec: &Spec, set: &StatefulSet, limit: Option<Bytes>) -> Valu
         false => argument.clone(),
     };
     let arguments: Vec<String> = arguments.map(resized).collect();
-    let memory = MemberMemory::of(spec.memory_max, spec.client_memory);
+    let memory = MemberMemory::for_spec(spec, spec.memory_max);
     let environment = [(BESIDE_DATA, memory.beside_data()), (CLIENT_MEMORY, memory.client_buffers)];
     let environment = environment.map(|(name, bytes)| json!({"name": name, "value": bytes.0.to_string()}));
     let container = json!({"name": CONTAINER, "args": arguments, "env": environment, "resources": resources(limit)});

@@ -45,7 +45,7 @@ const SYNC_BYTES_PER_SECOND: u64 = 32 << 20;
 /// copies may have to be replaced and share one limit, and some time to find a node and start.
 pub(super) fn grace_s(spec: &Spec, data: Bytes) -> i64 {
     let limit = spec.sync_bytes_per_second.map_or(SYNC_BYTES_PER_SECOND, |limit| limit.0.min(SYNC_BYTES_PER_SECOND));
-    let sync_s = data.0.div_ceil(limit.max(1));
+    let sync_s = data.0.saturating_add(spec.tier().unwrap_or_default().0).div_ceil(limit.max(1));
     let sync_s = i64::try_from(sync_s).unwrap_or(i64::MAX).saturating_mul(i64::from(spec.copies));
     sync_s.saturating_mul(2).saturating_add(GRACE_S / 2).clamp(GRACE_S, GRACE_S_MAX)
 }
@@ -61,6 +61,8 @@ const GRACE_S_MAX: i64 = 86_400;
 
 /// What clients have at least where the specification names nothing: two that each move 40 MB at a time leave room for others.
 const CLIENT_BUFFERS_MIN: u64 = 128 << 20;
+/// What the threads of a disk tier hold of the values that they write and read.
+const TIER_BUFFERS: u64 = 64 << 20;
 
 /// What a container's memory limit is made of.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -88,6 +90,12 @@ impl MemberMemory {
             client_buffers: client_buffers.unwrap_or(Bytes((data.0 / 8).max(CLIENT_BUFFERS_MIN))),
             process: Bytes(128 << 20),
         }
+    }
+
+    /// The same for a member of this specification.
+    pub(crate) fn for_spec(spec: &Spec, data: Bytes) -> Self {
+        let memory = Self::of(data, spec.client_memory);
+        Self { process: Bytes(memory.process.0 + spec.tier().map_or(0, |_| TIER_BUFFERS)), ..memory }
     }
 
     #[must_use]
@@ -415,7 +423,7 @@ fn arguments(spec: &Spec, new: &NewMember) -> Vec<String> {
 /// What a member has memory for.
 pub(super) fn memory(spec: &Spec, new: &NewMember) -> MemberMemory {
     match new.shard {
-        Some(_) => MemberMemory::of(new.memory_max(spec), spec.client_memory),
+        Some(_) => MemberMemory::for_spec(spec, new.memory_max(spec)),
         // A witness holds the ring alone, and clients only ask it where the data are.
         None => MemberMemory { client_buffers: Bytes(64 << 20), ..MemberMemory::of(Bytes(0), None) },
     }

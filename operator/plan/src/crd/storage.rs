@@ -26,6 +26,7 @@ const CLASS_NAME: &str = r"^[a-z0-9]([-a-z0-9.]*[a-z0-9])?$";
         "self.type != 'Memory' || !(has(self.size) || has(self.sync))",
         "storage.size and storage.sync need storage.type: Volume or Ephemeral. With Memory, the default, nothing is written to a disk",
     ),
+    ("self.type != 'Memory' || !has(self.tier)", "storage.tier needs storage.type: Volume or Ephemeral"),
     (
         "self.type == 'Volume' || !(has(self.className) || has(self.logVolume) || has(self.onDelete))",
         "storage.className, storage.logVolume and storage.onDelete need storage.type: Volume",
@@ -37,7 +38,7 @@ pub struct Storage {
     /// Default: Memory. A change replaces every member, one after the other.
     pub r#type: StorageType,
     /// How large the volume of each member is, at least `memory.max`. Default: three times `memory.max` and 2Gi, for two snapshots and the
-    /// log. Volumes grow in place where their class allows it. Otherwise, and for a smaller size, members are replaced one after the other.
+    /// log; with `tier`, four and a half times its size more. Volumes grow in place where their class allows it. Otherwise, and for a smaller size, members are replaced one after the other.
     /// With `Ephemeral` it is the `ephemeral-storage` that each pod requests, and the default is to request none.
     #[schemars(extend("x-kubernetes-validations" = cel(IS_SIZE, "storage.size must be a quantity of at least 64Mi, for example 40Gi")))]
     #[serde(skip_serializing_if = "Amount::is_none")]
@@ -59,6 +60,10 @@ pub struct Storage {
     /// in either case. Default: Retain. A change replaces no member.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub on_delete: Option<OnDelete>,
+    /// Lets a shard hold more data than memory: the values that are used least lie on the disk alone, and are read when they are asked for. All
+    /// keys stay in memory. Default: none. A change replaces every member, one after the other. Example: `{size: 40Gi}`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub tier: Option<Tier>,
 }
 
 impl Default for Storage {
@@ -70,6 +75,7 @@ impl Default for Storage {
             log_volume: None,
             sync: None,
             on_delete: None,
+            tier: None,
         }
     }
 }
@@ -81,11 +87,21 @@ pub enum StorageType {
     Volume,
 }
 
+/// Room on the disk for values that memory has no room for.
+#[derive(JsonSchema, Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct Tier {
+    /// How much data each shard holds beyond `memory.max`. Keys are evicted, or writes refused, once both are full. A `storage.size` has to be at
+    /// least `memory.max` and three times this.
+    #[schemars(extend("x-kubernetes-validations" = cel(IS_SIZE, "storage.tier.size must be a quantity of at least 64Mi, for example 40Gi")))]
+    pub size: Amount,
+}
+
 /// A volume for the log of writes.
 #[derive(JsonSchema, Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct LogVolume {
-    /// How large it is. Default: `memory.max` and 2Gi. It grows as `storage.size` does.
+    /// How large it is. Default: `memory.max`, `tier.size` and 2Gi. It grows as `storage.size` does.
     #[schemars(extend("x-kubernetes-validations" = cel(IS_SIZE, "storage.logVolume.size must be a quantity of at least 64Mi, for example 8Gi")))]
     #[serde(skip_serializing_if = "Amount::is_none")]
     pub size: Amount,

@@ -3,14 +3,14 @@
 
 use ringmaster_ring::{
     Feature, Member, MemberId, MemberStatus, OnDataLoss, Position, Prospect, ReplaceReason, Ring, ShardId,
-    StorageCause, StorageProblem, StorageState, StorageStatus,
+    StorageCause, StorageProblem, StorageState, StorageStatus, TierStatus,
 };
 
 use super::draft::{Blocker, Draft};
 use super::view::View;
 use super::{image, reasons, shards, volumes};
-use crate::Timestamp;
 use crate::persistence::VolumePart;
+use crate::{Bytes, Timestamp};
 
 /// The type of the condition that clusters with storage have.
 pub const PERSISTENT: &str = "Persistent";
@@ -27,6 +27,15 @@ fn storage<'a>(view: &View<'a>, id: MemberId) -> Option<&'a StorageStatus> {
 
 fn problem<'a>(view: &View<'a>, id: MemberId) -> Option<&'a StorageProblem> {
     storage(view, id)?.problem.as_ref()
+}
+
+pub(super) fn tier(status: &MemberStatus) -> Option<TierStatus> {
+    status.storage.as_ref()?.tier
+}
+
+/// What a member's data would take if all of it were in memory.
+pub(super) fn data_bytes(status: &MemberStatus) -> Bytes {
+    Bytes(status.used_bytes.saturating_add(tier(status).map_or(0, |tier| tier.used_bytes)))
 }
 
 pub(super) fn is_loading(status: &MemberStatus) -> bool {
@@ -106,7 +115,9 @@ pub(super) fn is_writing(view: &View<'_>, id: MemberId) -> bool {
 
 pub(super) fn tell(view: &View<'_>, draft: &mut Draft) {
     let Some(ring) = view.ring else { return };
-    for Blocker { reason, message } in stopped(view, ring).into_iter().chain(almost_full(view, ring)) {
+    for Blocker { reason, message } in
+        stopped(view, ring).into_iter().chain(almost_full(view, ring)).chain(without_tier(view, ring))
+    {
         draft.warn(&reason, message);
     }
     for (id, _) in with_copies(ring).filter(|(id, _)| view.status(*id).is_some_and(is_loading)) {
@@ -154,7 +165,7 @@ pub(super) fn verdict(view: &View<'_>, without_ring: impl FnOnce() -> Blocker) -
         return Some((false, problem));
     }
     let is_well = || said("OnDisk", "every copy in sync writes to its disk");
-    Some((true, together(almost_full(view, ring)).unwrap_or_else(is_well)))
+    Some((true, together(almost_full(view, ring)).or_else(|| without_tier(view, ring)).unwrap_or_else(is_well)))
 }
 
 /// Why members do not all have the storage of the specification while they are replaced.
@@ -194,6 +205,19 @@ fn stopped(view: &View<'_>, ring: &Ring) -> Vec<Blocker> {
     });
     let problems = with_copies(ring).filter_map(|(id, _)| Some(of_problem(view, id, problem(view, id)?)));
     too_old.into_iter().chain(problems).collect()
+}
+
+/// Says so if a member was made for a disk tier and has none.
+fn without_tier(view: &View<'_>, ring: &Ring) -> Option<Blocker> {
+    view.spec.tier()?;
+    let is_deaf = |(id, member): &(MemberId, &Member)| {
+        !view.is_outdated(member) && storage(view, *id).is_some_and(|storage| storage.tier.is_none())
+    };
+    let image = view.image(with_copies(ring).find(is_deaf)?.0).unwrap_or_else(|| view.spec.image.clone());
+    let message = format!(
+        "a shard holds no more than memory.max, because {image} does not know storage.tier: set image to the present version"
+    );
+    Some(said("TierUnsupported", message))
 }
 
 fn of_problem(view: &View<'_>, id: MemberId, StorageProblem { cause, message }: &StorageProblem) -> Blocker {

@@ -34,7 +34,7 @@ pub(super) fn in_force(observed: &Observed) -> Cow<'_, Observed> {
 
 pub(super) fn follow(view: &View<'_>, ring: &Ring, draft: &mut Draft) {
     let max = view.spec.memory_max;
-    let limit = MemberMemory::of(max, view.spec.client_memory).limit();
+    let limit = MemberMemory::for_spec(view.spec, max).limit();
     for (&id, member) in &ring.members {
         let Some(former) = memory_before_growth(view, ring, id, member, limit) else { continue };
         let (Some(set), Some(pod), name) = (view.set(id), view.pod(id), view.name(id)) else { continue };

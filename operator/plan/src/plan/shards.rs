@@ -14,6 +14,7 @@ use ringmaster_ring::{
     Command, Feature, Member, MemberId, ReplaceReason, ReserveMember, Ring, Shard, ShardId, SlotMove,
 };
 
+use super::disks;
 use super::draft::Draft;
 use super::image;
 use super::reasons;
@@ -199,13 +200,18 @@ fn begin_moves(view: &View<'_>, ring: &Ring, balance: &Balance<'_>, room: &Room,
 }
 
 fn say_what_is_short(view: &View<'_>, shortage: &Shortage, draft: &mut Draft) {
-    let (wanted, room) = (view.spec.shards, room_without_eviction(view.spec.memory_max));
+    // No replacement helps a shard whose memory is full of what does not move to its tier.
+    let of_shard = view.observed.statuses.values().filter(|status| status.shard == Some(shortage.shard));
+    let is_exhausted = of_shard.filter_map(disks::tier).any(|tier| tier.is_exhausted);
+    let max = if is_exhausted { view.spec.memory_max } else { view.spec.data_max() };
+    let (wanted, room) = (view.spec.shards, room_without_eviction(max));
     // Some members may still be as they were before the specification allowed more.
     if shortage.expected <= room || Evicts::from(view.spec.policy) > shortage.evicts {
         draft.doing.push(format!("waiting for members to be replaced, because {shortage}"));
         return;
     }
-    let message = format!("with {wanted} shards, {shortage}: keep more shards, name more memory.max, or delete keys");
+    let more = if max > view.spec.memory_max { "memory.max or storage.tier.size" } else { "memory.max" };
+    let message = format!("with {wanted} shards, {shortage}: keep more shards, name more {more}, or delete keys");
     draft.block("TooLittleMemory", message);
 }
 

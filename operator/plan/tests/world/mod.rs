@@ -461,7 +461,7 @@ impl World {
             sync: None,
             copies: Vec::new(),
             keys: 0,
-            used_bytes: self.used_bytes(shard),
+            used_bytes: self.used_bytes(shard) - self.tier_status(id).map_or(0, |tier| tier.used_bytes),
             clients: 0,
             last_client_use_ms: self.never_refreshes.then_some(0),
             retired_ms: process.retired_at.map(|at| (self.now.as_second() - at.as_second()).unsigned_abs() * 1_000),

@@ -39,7 +39,8 @@ impl World {
     /// Whether a shard takes no more of what moves to it, because its clients' writes would be refused.
     fn is_full(&self, shard: ShardId) -> bool {
         let spec = Spec::of(&self.cluster, &self.operator_image).unwrap();
-        let room = spec.memory_max.0 - spec.memory_max.0 / 16;
+        let tier = spec.persistence.as_ref().and_then(|persistence| persistence.tier).unwrap_or_default();
+        let room = tier.0 + spec.memory_max.0 - spec.memory_max.0 / 16;
         let used = self.used_bytes(Some(shard));
         match spec.policy {
             EvictionPolicy::Noeviction => used > room,

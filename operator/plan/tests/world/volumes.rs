@@ -4,7 +4,7 @@
 use ringmaster_plan::observed::VolumeClaim;
 use ringmaster_plan::{NewMember, VolumeChange, VolumeStep};
 use ringmaster_ring::{
-    DiskBoot, DiskClaim, Feature, Prospect, StorageCause, StorageProblem, StorageState, StorageStatus,
+    DiskBoot, DiskClaim, Feature, Prospect, StorageCause, StorageProblem, StorageState, StorageStatus, TierStatus,
 };
 
 use super::*;
@@ -20,6 +20,8 @@ pub struct Storage {
     pub problems: BTreeMap<MemberId, StorageCause>,
     /// How many MiB each member has written.
     pub written_mib: u64,
+    /// Members are of a version that has storage and no disk tier.
+    pub knows_no_tier: bool,
     /// For how many turns each shard has waited for disks.
     waited: BTreeMap<ShardId, u64>,
 }
@@ -166,8 +168,17 @@ impl World {
             problem: problem.map(|cause| StorageProblem { cause: *cause, message: "/data/shard/log-1".to_owned() }),
             used_bytes: self.storage.written_mib << 20,
             capacity_bytes: capacity.unwrap_or_default().0,
+            tier: self.tier_status(id),
             ..StorageStatus::default()
         })
+    }
+
+    /// What exceeds the memory of a member lies in its tier.
+    pub(super) fn tier_status(&self, id: MemberId) -> Option<TierStatus> {
+        let size = self.variable(id, "RINGMASTER_STORAGE_TIER_SIZE").filter(|_| !self.storage.knows_no_tier)?;
+        let memory_max = Spec::of(&self.cluster, &self.operator_image).unwrap().memory_max;
+        let used_bytes = self.used_bytes(self.workloads[&id].shard).saturating_sub(memory_max.0);
+        Some(TierStatus { size_bytes: size.parse().unwrap(), used_bytes, is_exhausted: false })
     }
 
     /// What the ring's leader does about a shard without a living copy. None: it is left to `onDataLoss`.

@@ -3,6 +3,7 @@
 use ringmaster_ring::ShardId;
 
 use crate::Bytes;
+use crate::plan::disks;
 use crate::plan::draft::Draft;
 use crate::plan::view::View;
 
@@ -16,10 +17,20 @@ pub(super) fn to_make_room_for(view: &View<'_>, shard: Option<ShardId>) -> Bytes
     }
 }
 
-/// How much data a shard has: the most that any of its members says.
+/// How much of a shard's data the disk tier of the present specification has no room for: the most that any of its members says.
 fn used_bytes(view: &View<'_>, shard: Option<ShardId>) -> Bytes {
     let of_shard = view.observed.statuses.values().filter(|status| shard.is_some() && status.shard == shard);
-    Bytes(of_shard.map(|status| status.used_bytes).max().unwrap_or(0))
+    let Bytes(tier_bytes) = view.spec.tier().unwrap_or_default();
+    let for_memory = |status| match disks::tier(status) {
+        // What is in its memory now cannot move to any tier.
+        Some(tier) if tier.is_exhausted => {
+            disks::data_bytes(status).0.saturating_sub(tier_bytes).max(status.used_bytes)
+        }
+        Some(_) => disks::data_bytes(status).0.saturating_sub(tier_bytes),
+        // Nobody knows how much of this could move.
+        None => status.used_bytes,
+    };
+    Bytes(of_shard.map(for_memory).max().unwrap_or(0))
 }
 
 /// Whether this is more than a member of the present specification holds. A copy may have more for a moment than its primary.
@@ -34,8 +45,17 @@ pub(super) fn is_exceeded(view: &View<'_>, shard: Option<ShardId>, draft: &mut D
     let Some(shard) = shard else { return false };
     let used = used_bytes(view, Some(shard));
     let exceeds = exceeds(view, used);
-    if exceeds {
-        let (used, max) = (used.round_up_to_mebibytes(), view.spec.memory_max);
+    let (used, max) = (used.round_up_to_mebibytes(), view.spec.memory_max);
+    let has_tier =
+        view.observed.statuses.values().any(|status| status.shard == Some(shard) && disks::tier(status).is_some());
+    if exceeds && has_tier {
+        draft.block(
+            "DataExceedsMemory",
+            format!(
+                "shard {shard} needs {used} of memory with this storage.tier, and memory.max is {max}: its members are replaced once it holds less. Delete keys, or name a larger tier or more memory"
+            ),
+        );
+    } else if exceeds {
         draft.block(
             "DataExceedsMemory",
             format!(

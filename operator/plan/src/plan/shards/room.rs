@@ -9,6 +9,7 @@ use ringmaster_ring::{Ring, Shard, ShardId, Slot, SlotRange};
 
 use super::balance::{Balance, Move};
 use crate::crd::EvictionPolicy;
+use crate::plan::disks;
 use crate::plan::view::View;
 use crate::{Bytes, Spec};
 
@@ -145,10 +146,14 @@ impl Contents {
         let outdated = ring.members_of(id).filter(|(_, member)| view.is_outdated(member));
         let former: Vec<Spec> = outdated.filter_map(|(id, member)| view.made_from(id, &member.template)).collect();
         let made_from = || former.iter().chain([view.spec]);
+        // A tier counts as far as the primary has one, and has values that can move there.
+        let tier_bytes =
+            disks::tier(status).map_or(0, |tier| if tier.is_exhausted { tier.used_bytes } else { tier.size_bytes });
+        let max = |spec: &Spec| spec.data_max().min(Bytes(spec.memory_max.0.saturating_add(tier_bytes)));
         Some(Self {
-            used: Bytes(status.used_bytes),
+            used: disks::data_bytes(status),
             slots: shard.slots.iter().map(SlotRange::count).sum(),
-            max: made_from().map(|spec| spec.memory_max).min()?,
+            max: made_from().map(max).min()?,
             evicts: made_from().map(|spec| Evicts::from(spec.policy)).min()?,
         })
     }
