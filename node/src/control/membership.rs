@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use ringmaster_replica::MemberCore;
-use ringmaster_ring::{Address, Command, Holder, Member, Placement, Ring};
+use ringmaster_ring::{Address, Command, Holder, Member, Placement, Presence, Ring};
 
 use super::Control;
 use crate::env::{Env, within};
@@ -18,6 +18,8 @@ const PULL_EVERY: Duration = Duration::from_millis(500);
 const CUT_OFF_AFTER: Duration = Duration::from_secs(2);
 /// How long a peer may take to answer.
 const PULL_LIMIT: Duration = Duration::from_secs(1);
+/// How long another process of this member may take to answer. The address of a pod that is gone mostly stays silent, and this one waits meanwhile.
+const ASK_OTHER_LIMIT: Duration = Duration::from_millis(400);
 /// Why a process ends that has outlived its successor.
 const DISPLACED: &str =
     "a process in a deleted pod took the place of this one, which can take part only after a restart";
@@ -74,6 +76,9 @@ impl<E: Env> Control<E> {
                 }
                 return true;
             }
+            if self.would_displace_copy(ring, member, &presence).await {
+                return false;
+            }
             let announce = Command::Announce { member: id, if_version: member.version, presence };
             let proposed = self.propose(announce).await;
             tracing::info!(?proposed, "announced");
@@ -95,6 +100,19 @@ impl<E: Env> Control<E> {
         }
         // What the disk held is to be announced soon.
         !is_loading
+    }
+
+    /// Whether the member's announced process is a copy in sync that runs in another pod, and answers. One of the two pods was deleted by force, and
+    /// only the operator can tell which. Until it does, the process with the data keeps its place.
+    async fn would_displace_copy(&self, ring: &Ring, member: &Member, own: &Presence) -> bool {
+        let Some(other) = member.present.as_ref().filter(|other| other.pod != own.pod) else { return false };
+        let holder = Holder { member: self.identity.member, boot: other.boot };
+        let is_copy = !ring.is_superseded(holder) && ring.shards.values().any(|shard| shard.holds(holder));
+        if !is_copy || other.pod.is_none() || self.is_own(&other.address) {
+            return false;
+        }
+        let answer = self.peers.call(&other.address, &Request::Identify, ASK_OTHER_LIMIT).await;
+        matches!(answer, Ok(Response::Identified(found)) if found.boot == other.boot)
     }
 
     /// Whether a later process of this member has announced itself. This one holds no role any more, and proposes nothing.
