@@ -1,4 +1,4 @@
-"""A server's CPU time for a request of valkey-benchmark, and the servers of `tls`, `writes` and `flushes`."""
+"""A server's CPU time for a request of valkey-benchmark, and the servers of `tls` and `flushes`."""
 
 import argparse
 import os

@@ -8,7 +8,7 @@ use std::net::TcpStream;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use crate::load::Load;
+use crate::load::{Load, Request};
 use crate::servers::{Kind, Memory, Server};
 
 /// What the server has for data, as a pod would.
@@ -17,7 +17,7 @@ pub(crate) const MEMORY: Memory = Memory { max_bytes: 1 << 30, policy: "allkeys-
 pub(crate) const RATE: u64 = 2_000;
 pub(crate) const CONNECTIONS: usize = 20;
 /// What it does: what it would read may have been evicted.
-pub(crate) const LOAD: Load = Load::Set;
+pub(crate) const LOAD: Load = Load { keys: 100_000, ..Request::Set.load() };
 
 const IDLE_CONNECTIONS: usize = 9_900;
 const VALUE_BYTES: usize = 512 << 20;

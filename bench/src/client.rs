@@ -7,10 +7,11 @@
 use std::collections::VecDeque;
 use std::io::{ErrorKind, Read, Write};
 use std::net::TcpStream;
+use std::num::NonZeroU64;
 use std::time::{Duration, Instant};
 
 use anyhow::Context as _;
-use rustix::event::{Timespec, epoll};
+use rustix::event::{PollFd, PollFlags, Timespec, epoll, poll};
 
 use crate::load::{Dialect, Expect, Load};
 
@@ -74,17 +75,11 @@ impl Client {
         let mut active: Vec<usize> = (0..self.connections.len()).collect();
         let mut heard = Instant::now();
         loop {
+            open &= !matches!(until, Until::Time(limit) if began.elapsed() >= limit);
             for &at in &active {
                 let connection = self.connections.get_mut(at).context("no such connection")?;
-                if !connection.pending.is_empty() {
-                    continue;
-                }
-                for _ in 0..depth {
-                    open = open
-                        && match until {
-                            Until::Time(limit) => began.elapsed() < limit,
-                            Until::Count(count) => next < count,
-                        };
+                for _ in 0..if connection.pending.is_empty() { depth } else { 0 } {
+                    open &= !matches!(until, Until::Count(count) if next >= count);
                     if !open {
                         break;
                     }
@@ -101,7 +96,7 @@ impl Client {
             if !open && self.connections.iter().all(|connection| connection.pending.is_empty()) {
                 return Ok(Done { operations, elapsed: began.elapsed() });
             }
-            let (ready, answered) = self.read(Some(Duration::from_millis(100)), |_| {})?;
+            let (ready, answered) = self.read(Duration::from_millis(100), |_| {})?;
             active = ready;
             operations += answered;
             if answered > 0 {
@@ -114,26 +109,35 @@ impl Client {
         }
     }
 
-    /// Sends `rate` requests a second, one connection after another, for so long. Returns the latencies, in nanoseconds.
-    pub(crate) fn open(&mut self, load: Load, rate: u64, limit: Duration) -> anyhow::Result<Vec<u64>> {
+    /// Sends `rate` requests a second in batches of `depth`, one connection after another, for so long. Returns the latencies, in
+    /// nanoseconds.
+    pub(crate) fn open(&mut self, load: Load, depth: u64, rate: u64, limit: Duration) -> anyhow::Result<Vec<u64>> {
+        // The kernel would otherwise end each wait up to 50 µs late.
+        rustix::thread::set_current_timer_slack(Some(NonZeroU64::MIN))?;
         let began = Instant::now();
-        let total = rate * u64::try_from(limit.as_millis())? / 1_000;
+        let total = (rate * u64::try_from(limit.as_millis())? / 1_000).next_multiple_of(depth);
         let due_at = |number: u64| began + Duration::from_nanos(number.saturating_mul(1_000_000_000) / rate.max(1));
         let mut latencies = Vec::with_capacity(usize::try_from(total)?);
         let mut sent = 0;
         while (latencies.len() as u64) < total {
             let now = Instant::now();
             while sent < total && due_at(sent) <= now {
-                let at = usize::try_from(sent)? % self.connections.len();
-                let number = next_random(&mut self.random);
+                let at = usize::try_from(sent / depth)? % self.connections.len();
                 let connection = self.connections.get_mut(at).context("no such connection")?;
-                let expect = load.request(self.dialect, number, &mut connection.out);
-                connection.pending.push_back((expect, Some(due_at(sent))));
+                for _ in 0..depth {
+                    let expect = load.request(self.dialect, next_random(&mut self.random), &mut connection.out);
+                    connection.pending.push_back((expect, Some(due_at(sent))));
+                }
                 connection.write()?;
-                sent += 1;
+                sent += depth;
             }
             let wait = if sent < total { due_at(sent).saturating_duration_since(Instant::now()) } else { SILENCE_MAX };
-            self.read(Some(wait), |due| {
+            // The timeout of epoll counts in milliseconds, which would send requests that much too late.
+            match poll(&mut [PollFd::new(&self.epoll, PollFlags::IN)], Some(&Timespec::try_from(wait)?)) {
+                Ok(_) | Err(rustix::io::Errno::INTR) => {}
+                Err(error) => return Err(error.into()),
+            }
+            self.read(Duration::ZERO, |due| {
                 let latency = due.map_or(0, |due| due.elapsed().as_nanos());
                 latencies.push(u64::try_from(latency).unwrap_or(u64::MAX));
             })?;
@@ -143,14 +147,10 @@ impl Client {
     }
 
     /// Waits for input and takes the replies in it. Returns which connections had some, and how many replies there were.
-    fn read(
-        &mut self,
-        wait: Option<Duration>,
-        mut answered: impl FnMut(Option<Instant>),
-    ) -> anyhow::Result<(Vec<usize>, u64)> {
-        let timeout = wait.map(Timespec::try_from).transpose()?;
+    fn read(&mut self, wait: Duration, mut answered: impl FnMut(Option<Instant>)) -> anyhow::Result<(Vec<usize>, u64)> {
+        let timeout = Timespec::try_from(wait)?;
         let mut events = Vec::with_capacity(self.connections.len());
-        match epoll::wait(&self.epoll, rustix::buffer::spare_capacity(&mut events), timeout.as_ref()) {
+        match epoll::wait(&self.epoll, rustix::buffer::spare_capacity(&mut events), Some(&timeout)) {
             Ok(_) | Err(rustix::io::Errno::INTR) => {}
             Err(error) => return Err(error.into()),
         }
@@ -206,6 +206,7 @@ fn next_random(state: &mut u64) -> u64 {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::load::Request;
     use std::net::TcpListener;
 
     /// A server that answers every 5 bytes of input, whatever they are, with +OK, after a pause.
@@ -232,7 +233,7 @@ mod tests {
     fn a_stall_counts_for_the_requests_that_were_due_meanwhile() {
         let pause = Duration::from_millis(50);
         let mut client = Client::connect(serve(pause), Dialect::Resp, 1, 1).unwrap();
-        let latencies = client.open(Load::Set, 200, Duration::from_millis(300)).unwrap();
+        let latencies = client.open(Request::Set.load(), 1, 200, Duration::from_millis(300)).unwrap();
         assert_eq!(latencies.len(), 60);
         let over = latencies.iter().filter(|ns| **ns >= 40_000_000).count();
         assert!(over > 10, "{over} of 60 waited for most of a pause");
@@ -241,7 +242,7 @@ mod tests {
     #[test]
     fn a_closed_loop_asks_each_number_once() {
         let mut client = Client::connect(serve(Duration::ZERO), Dialect::Resp, 1, 1).unwrap();
-        let done = client.closed(Load::FillString, 3, Until::Count(10)).unwrap();
+        let done = client.closed(Request::Set.load(), 3, Until::Count(10)).unwrap();
         assert_eq!(done.operations, 10);
     }
 }

@@ -129,8 +129,7 @@ pub(crate) fn compare(programs: &Programs, span: Duration) -> anyhow::Result<Vec
                 asked.collect::<anyhow::Result<_>>()
             })?;
             eprintln!("{}: done", shape.name());
-            let (table, unit) = ("Hits by eviction policy".to_owned(), "of requests".to_owned());
-            Ok(Measure { table, name: shape.name().to_owned(), unit, goal: None, rounds })
+            Ok(Measure { rounds, ..Measure::new(shape.name()) })
         })
         .collect()
 }
@@ -207,10 +206,7 @@ impl Cache {
         if line == "$-1" {
             return Ok(false);
         }
-        anyhow::ensure!(
-            line.as_bytes() == [b"$", decimal(VALUE_BYTES as u64).as_slice()].concat(),
-            "unexpected reply: {line}"
-        );
+        anyhow::ensure!(line.as_bytes() == [b"$", &*decimal(VALUE_BYTES as u64)].concat(), "unexpected reply: {line}");
         self.stream.read_exact(&mut [0; VALUE_BYTES + 2])?;
         Ok(true)
     }

@@ -1,8 +1,10 @@
 //! The loads: what is asked of a server, and what it has to answer.
 //!
-//! Keys, values and members follow from a number, so every reply can be checked to the byte wherever the protocol determines it.
+//! Keys, values and members follow from a number, so every reply can be checked to the byte wherever the protocol determines it. Nothing
+//! here allocates: a client that is slower than the server lets that sleep between requests, which costs it CPU.
 
-use std::io::Write as _;
+use std::ops::Deref;
+use std::sync::LazyLock;
 
 /// How a server is spoken to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -12,12 +14,16 @@ pub(crate) enum Dialect {
     Memcached,
 }
 
-/// How many different keys the loads on strings use.
-pub(crate) const KEYS: u64 = 100_000;
-/// How many different collections and counters the other loads use.
-const COLLECTIONS: u64 = 1_000;
-/// How many fields or members each collection is given, lists apart.
-const ELEMENTS: u64 = 100;
+/// How many fields or members each hash or sorted set is given.
+const ELEMENTS: u64 = 4;
+/// The exponent of Zipf's law, as in YCSB (Cooper et al., SoCC 2010).
+const ZIPF_EXPONENT: f64 = 0.99;
+const VALUE_BYTES_MAX: usize = 16 << 10;
+/// A value is its key and then a part of these letters, which begins at one of so many places.
+const LETTER_PLACES: usize = 251;
+static LETTERS: LazyLock<Vec<u8>> = LazyLock::new(|| {
+    (0..(VALUE_BYTES_MAX + LETTER_PLACES) as u64).map(|at| b'a' + (scrambled(at) % 26) as u8).collect()
+});
 
 /// Counts calls in a window of ARGV[1] ms and says whether ARGV[2] of them are not exceeded. One line, without double quotes.
 pub(crate) const LIMITER: &str = "local n = redis.call('INCR', KEYS[1]) if n == 1 then redis.call('PEXPIRE', KEYS[1], ARGV[1]) end \
@@ -25,11 +31,24 @@ pub(crate) const LIMITER: &str = "local n = redis.call('INCR', KEYS[1]) if n == 
 /// What EVALSHA calls it.
 pub(crate) const LIMITER_SHA: &str = "d44204219b72b4f0624df1859a0509113544f432";
 
-/// One kind of request, made from a number.
+/// Requests, each made from a number.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Load {
+pub(crate) struct Load {
+    pub(crate) request: Request,
+    /// How many different keys there are. The numbers below this stand for one each, unless `is_zipf`.
+    pub(crate) keys: u64,
+    /// Whether some keys are more popular than others, by Zipf's law.
+    pub(crate) is_zipf: bool,
+    /// Of strings: from 16 to 16,384.
+    pub(crate) value_bytes: usize,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Request {
     Set,
     Get,
+    /// So many GET for one SET.
+    Mix(u64),
     /// Of a key that is there: each number may come once.
     Del,
     Incr,
@@ -38,13 +57,12 @@ pub(crate) enum Load {
     Zadd,
     /// A rate limiter, as a script.
     Limit,
-    /// Fills: one new item a number.
-    FillString,
-    FillStringTtl,
-    /// Keys of their own, which expire one after another within a second from this time on, in unix ms.
-    FillExpiring {
+    SetWithExpiry,
+    /// Keys beside those of the other requests, which expire one after another within a second from this time on, in unix ms.
+    SetExpiring {
         from_ms: u64,
     },
+    /// This and the following make one new item a number.
     FillHash,
     /// An expiry for what `FillHash` made.
     ExpireHash,
@@ -58,32 +76,61 @@ pub(crate) enum Load {
 pub(crate) enum Expect {
     /// These bytes.
     Exactly(&'static [u8]),
-    /// The value of a key.
-    Value(u64),
+    /// The value of a key, of so many bytes.
+    Value(u64, usize),
     /// Any integer.
     Integer,
 }
 
-impl Load {
-    pub(crate) fn name(self) -> &'static str {
-        match self {
+impl Request {
+    /// With a million keys that are equally popular, and values of 64 bytes.
+    pub(crate) const fn load(self) -> Load {
+        Load { request: self, keys: 1_000_000, is_zipf: false, value_bytes: 64 }
+    }
+
+    pub(crate) fn name(self) -> String {
+        let name = match self {
             Self::Set => "SET",
             Self::Get => "GET",
+            Self::Mix(reads) => return format!("GET and SET {reads}:1"),
             Self::Del => "DEL",
             Self::Incr => "INCR",
             Self::Hset => "HSET",
             Self::Lpush => "LPUSH",
             Self::Zadd => "ZADD",
             Self::Limit => "EVALSHA of a rate limiter",
-            Self::FillString => "strings of 16 + 64 bytes",
-            Self::FillStringTtl => "strings of 16 + 64 bytes with an expiry",
-            Self::FillExpiring { .. } => "strings that expire within a second",
-            Self::FillHash => "hashes of five 16-byte fields",
-            Self::ExpireHash => "hashes of five 16-byte fields with an expiry",
-            Self::FillSortedSet => "members of one sorted set, 16 bytes each",
-            Self::FillSet => "members of one set, 16 bytes each",
-            Self::FillList => "elements of one list, 16 bytes each",
-        }
+            Self::SetWithExpiry => "SET with an expiry",
+            Self::SetExpiring { .. } => "SET that expires within a second",
+            Self::FillHash => "HSET of five fields",
+            Self::ExpireHash => "EXPIRE",
+            Self::FillSortedSet => "ZADD to one key",
+            Self::FillSet => "SADD to one key",
+            Self::FillList => "RPUSH to one key",
+        };
+        name.to_owned()
+    }
+
+    pub(crate) fn is_known_to(self, dialect: Dialect) -> bool {
+        dialect == Dialect::Resp || matches!(self, Self::Set | Self::Get | Self::Mix(_) | Self::SetWithExpiry)
+    }
+}
+
+impl Load {
+    /// The load that makes each key of this one, given each number below `keys`.
+    pub(crate) fn fill(self) -> Self {
+        let is_on_strings = matches!(self.request, Request::Get | Request::Mix(_) | Request::Del);
+        Self { request: if is_on_strings { Request::Set } else { self.request }, is_zipf: false, ..self }
+    }
+
+    /// The request that a number stands for, which is no mix, and its key.
+    pub(crate) fn draw(self, number: u64) -> (Request, u64) {
+        let request = match self.request {
+            Request::Mix(reads) if scrambled(!number).is_multiple_of(reads + 1) => Request::Set,
+            Request::Mix(_) => Request::Get,
+            other => other,
+        };
+        // Popular keys were not made one after another, so they do not lie side by side.
+        (request, if self.is_zipf { scrambled(zipf_rank(number, self.keys)) } else { number } % self.keys)
     }
 
     /// Appends the request that the number stands for.
@@ -95,116 +142,70 @@ impl Load {
     }
 
     fn resp(self, number: u64, out: &mut Vec<u8>) -> Expect {
-        let key = number % KEYS;
-        let (collection, element) = (number % COLLECTIONS, number / COLLECTIONS % ELEMENTS);
-        match self {
-            Self::Set => {
-                command(out, &[b"SET", &key_of(key), &value_of(key)]);
-                Expect::Exactly(b"+OK\r\n")
+        let (request, key) = self.draw(number);
+        let (name, element) = (&key_of(key), number / self.keys % ELEMENTS);
+        let (args, expect): (&[&[u8]], Expect) = match request {
+            Request::Set => return self.set(key, &[], out),
+            Request::SetWithExpiry => return self.set(key, &[b"EX", b"86400"], out),
+            Request::SetExpiring { from_ms } => {
+                return self.set(self.keys + key, &[b"PXAT", &decimal(from_ms + scrambled(number) % 1_000)], out);
             }
-            Self::Get => {
-                command(out, &[b"GET", &key_of(key)]);
-                Expect::Value(key)
+            Request::Get | Request::Mix(_) => (&[b"GET", name], Expect::Value(key, self.value_bytes)),
+            Request::Del => (&[b"DEL", name], Expect::Exactly(b":1\r\n")),
+            Request::Incr => (&[b"INCR", name], Expect::Integer),
+            Request::Hset => {
+                (&[b"HSET", name, &short(element), &short(scrambled(number) % 100_000_000)], Expect::Integer)
             }
-            Self::Del => {
-                command(out, &[b"DEL", &key_of(key)]);
-                Expect::Exactly(b":1\r\n")
+            Request::Lpush => (&[b"LPUSH", name, &short(key)], Expect::Integer),
+            Request::Zadd => {
+                (&[b"ZADD", name, &decimal(scrambled(number) % 1_000_000), &short(element)], Expect::Integer)
             }
-            Self::Incr => {
-                command(out, &[b"INCR", &named(b"counter:", collection)]);
-                Expect::Integer
+            Request::Limit => (&[b"EVALSHA", LIMITER_SHA.as_bytes(), b"1", name, b"600000", b"100"], Expect::Integer),
+            Request::FillHash => {
+                let [a, b, c, d, e] = &[0, 1, 2, 3, 4].map(|field| short(key * 5 + field));
+                command(out, &[b"HSET", name, b"field1", a, b"field2", b, b"field3", c, b"field4", d, b"field5", e]);
+                return Expect::Exactly(b":5\r\n");
             }
-            Self::Hset => {
-                command(out, &[b"HSET", &named(b"hash:", collection), &named(b"field:", element), &short(number)]);
-                Expect::Integer
-            }
-            Self::Lpush => {
-                command(out, &[b"LPUSH", &named(b"list:", collection), &short(number)]);
-                Expect::Integer
-            }
-            Self::Zadd => {
-                let score = scrambled(number) % 1_000_000;
-                command(out, &[b"ZADD", &named(b"board:", collection), &decimal(score), &short(element)]);
-                Expect::Integer
-            }
-            Self::Limit => {
-                let sha = LIMITER_SHA.as_bytes();
-                command(out, &[b"EVALSHA", sha, b"1", &named(b"limit:", collection), b"60000", b"100"]);
-                Expect::Integer
-            }
-            Self::FillString => {
-                command(out, &[b"SET", &key_of(number), &value_of(number)]);
-                Expect::Exactly(b"+OK\r\n")
-            }
-            Self::FillStringTtl => {
-                command(out, &[b"SET", &key_of(number), &value_of(number), b"EX", b"86400"]);
-                Expect::Exactly(b"+OK\r\n")
-            }
-            Self::FillExpiring { from_ms } => {
-                let at_ms = decimal(from_ms + scrambled(number) % 1_000);
-                command(out, &[b"SET", &key_of(KEYS + number), &value_of(number), b"PXAT", &at_ms]);
-                Expect::Exactly(b"+OK\r\n")
-            }
-            Self::FillHash => {
-                let key = key_of(number);
-                let values = [0, 1, 2, 3, 4].map(|field| short(number.wrapping_mul(5).wrapping_add(field)));
-                let [a, b, c, d, e] = &values;
-                command(out, &[b"HSET", &key, b"field1", a, b"field2", b, b"field3", c, b"field4", d, b"field5", e]);
-                Expect::Exactly(b":5\r\n")
-            }
-            Self::ExpireHash => {
-                command(out, &[b"EXPIRE", &key_of(number), b"86400"]);
-                Expect::Exactly(b":1\r\n")
-            }
-            Self::FillSortedSet => {
-                command(out, &[b"ZADD", b"board", &decimal(scrambled(number) % 1_000_000_000), &short(number)]);
-                Expect::Exactly(b":1\r\n")
-            }
-            Self::FillSet => {
-                command(out, &[b"SADD", b"set", &short(number)]);
-                Expect::Exactly(b":1\r\n")
-            }
-            Self::FillList => {
-                command(out, &[b"RPUSH", b"list", &short(number)]);
-                Expect::Integer
-            }
-        }
+            Request::ExpireHash => (&[b"EXPIRE", name, b"86400"], Expect::Exactly(b":1\r\n")),
+            Request::FillSortedSet => (
+                &[b"ZADD", b"board", &decimal(scrambled(key) % 1_000_000_000), &short(key)],
+                Expect::Exactly(b":1\r\n"),
+            ),
+            Request::FillSet => (&[b"SADD", b"set", &short(key)], Expect::Exactly(b":1\r\n")),
+            Request::FillList => (&[b"RPUSH", b"list", &short(key)], Expect::Integer),
+        };
+        command(out, args);
+        expect
+    }
+
+    fn set(self, key: u64, options: &[&[u8]], out: &mut Vec<u8>) -> Expect {
+        let (name, letters) = value_of(key, self.value_bytes);
+        append(out, &[b"*", &decimal(3 + options.len() as u64), b"\r\n$3\r\nSET\r\n$16\r\n", &name, b"\r\n$"]);
+        append(out, &[&decimal(self.value_bytes as u64), b"\r\n", &name, letters, b"\r\n"]);
+        options.iter().for_each(|option| argument(out, option));
+        Expect::Exactly(b"+OK\r\n")
     }
 
     /// Only what memcached has; the others stand for a set.
     fn memcached(self, number: u64, out: &mut Vec<u8>) -> Expect {
-        let (key, ttl) = match self {
-            Self::Get => {
-                let key = number % KEYS;
-                out.extend_from_slice(b"get ");
-                out.extend_from_slice(&key_of(key));
-                out.extend_from_slice(b"\r\n");
-                return Expect::Value(key);
-            }
-            Self::FillString => (number, "0"),
-            Self::FillStringTtl => (number, "86400"),
-            _ => (number % KEYS, "0"),
-        };
-        out.extend_from_slice(b"set ");
-        out.extend_from_slice(&key_of(key));
-        // Writing to a vector cannot fail.
-        let _ = write!(out, " 0 {ttl} 64\r\n");
-        out.extend_from_slice(&value_of(key));
-        out.extend_from_slice(b"\r\n");
+        let (request, key) = self.draw(number);
+        let (name, letters) = value_of(key, self.value_bytes);
+        if request == Request::Get {
+            append(out, &[b"get ", &name, b"\r\n"]);
+            return Expect::Value(key, self.value_bytes);
+        }
+        let flags_and_life: &[u8] = if request == Request::SetWithExpiry { b" 0 86400 " } else { b" 0 0 " };
+        let length = decimal(self.value_bytes as u64);
+        append(out, &[b"set ", &name, flags_and_life, &length, b"\r\n", &name, letters, b"\r\n"]);
         Expect::Exactly(b"STORED\r\n")
-    }
-
-    pub(crate) fn is_known_to(self, dialect: Dialect) -> bool {
-        let strings = matches!(self, Self::Set | Self::Get | Self::FillString | Self::FillStringTtl);
-        dialect == Dialect::Resp || strings
     }
 }
 
 impl Expect {
     /// How long the reply at the front of `input` is, once all of it is there. An error shows what came instead.
     pub(crate) fn check(&self, dialect: Dialect, input: &[u8]) -> anyhow::Result<Option<usize>> {
-        match self {
-            Self::Exactly(bytes) => begins_with(input, bytes),
+        match *self {
+            Self::Exactly(bytes) => begins_with(input, &[bytes]),
             Self::Integer => match input.iter().position(|&byte| byte == b'\n') {
                 None => Ok(None),
                 Some(end) => match input.get(..end) {
@@ -212,33 +213,32 @@ impl Expect {
                     _ => Err(unexpected(input)),
                 },
             },
-            Self::Value(key) => {
-                let mut reply = Vec::with_capacity(128);
+            Self::Value(key, bytes) => {
+                let ((name, letters), length) = (value_of(key, bytes), decimal(bytes as u64));
                 match dialect {
-                    Dialect::Resp => reply.extend_from_slice(b"$64\r\n"),
-                    Dialect::Memcached => {
-                        reply.extend_from_slice(b"VALUE ");
-                        reply.extend_from_slice(&key_of(*key));
-                        reply.extend_from_slice(b" 0 64\r\n");
-                    }
+                    Dialect::Resp => begins_with(input, &[b"$", &length, b"\r\n", &name, letters, b"\r\n"]),
+                    Dialect::Memcached => begins_with(
+                        input,
+                        &[b"VALUE ", &name, b" 0 ", &length, b"\r\n", &name, letters, b"\r\nEND\r\n"],
+                    ),
                 }
-                reply.extend_from_slice(&value_of(*key));
-                reply.extend_from_slice(match dialect {
-                    Dialect::Resp => b"\r\n",
-                    Dialect::Memcached => b"\r\nEND\r\n",
-                });
-                begins_with(input, &reply)
             }
         }
     }
 }
 
-fn begins_with(input: &[u8], reply: &[u8]) -> anyhow::Result<Option<usize>> {
-    let there = reply.len().min(input.len());
-    if input.get(..there) != reply.get(..there) {
-        return Err(unexpected(input));
+/// The length of the reply that has these parts, if the input has all of it.
+#[inline(always)]
+fn begins_with(input: &[u8], reply: &[&[u8]]) -> anyhow::Result<Option<usize>> {
+    let mut rest = input;
+    for part in reply {
+        match rest.strip_prefix(*part) {
+            Some(behind) => rest = behind,
+            None if part.starts_with(rest) => return Ok(None),
+            None => return Err(unexpected(input)),
+        }
     }
-    Ok((there == reply.len()).then_some(there))
+    Ok(Some(input.len() - rest.len()))
 }
 
 fn unexpected(input: &[u8]) -> anyhow::Error {
@@ -247,15 +247,17 @@ fn unexpected(input: &[u8]) -> anyhow::Error {
 
 /// Appends a request.
 pub(crate) fn command(out: &mut Vec<u8>, args: &[&[u8]]) {
-    out.push(b'*');
-    out.extend_from_slice(&decimal(args.len() as u64));
-    for arg in args {
-        out.extend_from_slice(b"\r\n$");
-        out.extend_from_slice(&decimal(arg.len() as u64));
-        out.extend_from_slice(b"\r\n");
-        out.extend_from_slice(arg);
-    }
-    out.extend_from_slice(b"\r\n");
+    append(out, &[b"*", &decimal(args.len() as u64), b"\r\n"]);
+    args.iter().for_each(|arg| argument(out, arg));
+}
+
+fn argument(out: &mut Vec<u8>, bytes: &[u8]) {
+    append(out, &[b"$", &decimal(bytes.len() as u64), b"\r\n", bytes, b"\r\n"]);
+}
+
+#[inline(always)]
+fn append(out: &mut Vec<u8>, parts: &[&[u8]]) {
+    parts.iter().for_each(|part| out.extend_from_slice(part));
 }
 
 /// A well mixed number for each number (the finaliser of SplitMix64).
@@ -265,8 +267,15 @@ pub(crate) fn scrambled(number: u64) -> u64 {
     mixed ^ (mixed >> 31)
 }
 
+/// A rank from 1 to `ranks`, by the inverse of the law's integral. A table of ten million sums would make the client wait for memory.
+fn zipf_rank(number: u64, ranks: u64) -> u64 {
+    let (share, power) = (scrambled(number) as f64 / u64::MAX as f64, 1.0 - ZIPF_EXPONENT);
+    let (first, last) = (0.5f64.powf(power), (ranks as f64 + 0.5).powf(power));
+    ((first + share * (last - first)).powf(power.recip()) + 0.5) as u64
+}
+
 /// 16 bytes.
-fn key_of(number: u64) -> [u8; 16] {
+pub(crate) fn key_of(number: u64) -> [u8; 16] {
     let mut key = *b"key:000000000000";
     write_digits(&mut key, number);
     key
@@ -279,36 +288,47 @@ fn short(number: u64) -> [u8; 16] {
     text
 }
 
-/// 64 bytes that no other number gives.
-fn value_of(number: u64) -> [u8; 64] {
-    let mut value = [0; 64];
-    let digits = scrambled(number.wrapping_add(1));
-    for (place, index) in value.iter_mut().zip(0u32..) {
-        let digit = (digits.rotate_left(index * 5) & 0xf) as u8;
-        *place = b'a' + digit;
-    }
-    value
+/// A value of so many bytes, in two parts. The first is its key, so no other number gives it.
+pub(crate) fn value_of(number: u64, bytes: usize) -> ([u8; 16], &'static [u8]) {
+    let (key, from) = (key_of(number), number as usize % LETTER_PLACES);
+    (key, LETTERS.get(from..from + bytes.saturating_sub(key.len())).unwrap_or_default())
 }
 
 pub(crate) fn named(prefix: &[u8], number: u64) -> Vec<u8> {
-    let mut name = prefix.to_vec();
-    name.extend_from_slice(&decimal(number));
-    name
+    [prefix, &decimal(number)].concat()
 }
 
-pub(crate) fn decimal(number: u64) -> Vec<u8> {
-    number.to_string().into_bytes()
+/// The digits of a number.
+pub(crate) struct Decimal {
+    digits: [u8; 20],
+    count: usize,
 }
 
-/// Puts the number's digits at the end of the text.
-fn write_digits(text: &mut [u8], mut number: u64) {
+impl Deref for Decimal {
+    type Target = [u8];
+
+    fn deref(&self) -> &[u8] {
+        self.digits.get(self.digits.len() - self.count..).unwrap_or_default()
+    }
+}
+
+pub(crate) fn decimal(number: u64) -> Decimal {
+    let mut digits = [b'0'; 20];
+    let count = write_digits(&mut digits, number).max(1);
+    Decimal { digits, count }
+}
+
+/// Puts the number's digits at the end of the text. Returns how many these are; none for 0.
+fn write_digits(text: &mut [u8], mut number: u64) -> usize {
+    let mut count = 0;
     for place in text.iter_mut().rev() {
         if number == 0 {
             break;
         }
         *place = b'0' + (number % 10) as u8;
-        number /= 10;
+        (number, count) = (number / 10, count + 1);
     }
+    count
 }
 
 #[cfg(test)]
@@ -317,13 +337,12 @@ mod tests {
 
     #[test]
     fn a_reply_is_checked_to_the_byte_and_waited_for() {
-        let mut reply = b"$64\r\n".to_vec();
-        reply.extend_from_slice(&value_of(7));
-        reply.extend_from_slice(b"\r\n+OK\r\n");
+        let (key, letters) = value_of(7, 64);
+        let reply = [&b"$64\r\n"[..], &key, letters, b"\r\n+OK\r\n"].concat();
         let check = |expect: Expect, input: &[u8]| expect.check(Dialect::Resp, input).ok();
-        assert_eq!(check(Expect::Value(7), &reply), Some(Some(71)));
-        assert_eq!(check(Expect::Value(7), &reply[..40]), Some(None));
-        assert_eq!(check(Expect::Value(8), &reply), None);
+        assert_eq!(check(Expect::Value(7, 64), &reply), Some(Some(71)));
+        assert_eq!(check(Expect::Value(7, 64), &reply[..40]), Some(None));
+        assert_eq!(check(Expect::Value(8, 64), &reply), None);
         assert_eq!(check(Expect::Integer, b":12\r\n"), Some(Some(5)));
         assert_eq!(check(Expect::Integer, b"-ERR no\r\n"), None);
         assert_eq!(check(Expect::Exactly(b"+OK\r\n"), b"-E"), None);
@@ -331,9 +350,28 @@ mod tests {
 
     #[test]
     fn requests_have_the_sizes_that_their_names_promise() {
-        assert_eq!((key_of(999_999).len(), short(5).len(), value_of(3).len()), (16, 16, 64));
+        assert_eq!((key_of(9_999_999).len(), short(5).len()), (16, 16));
+        for bytes in [64, 1_024, VALUE_BYTES_MAX] {
+            assert_eq!(16 + value_of(LETTER_PLACES as u64 - 1, bytes).1.len(), bytes);
+        }
         let mut out = Vec::new();
-        Load::Get.request(Dialect::Resp, 12, &mut out);
+        Request::Get.load().request(Dialect::Resp, 12, &mut out);
         assert_eq!(out, b"*2\r\n$3\r\nGET\r\n$16\r\nkey:000000000012\r\n");
+    }
+
+    #[test]
+    fn a_mix_has_its_share_of_writes_and_popular_keys_theirs_of_requests() {
+        let load = Load { is_zipf: true, ..Request::Mix(9).load() };
+        let drawn: Vec<(Request, u64)> = (0..100_000).map(|number| load.draw(number)).collect();
+        let writes = drawn.iter().filter(|(request, _)| *request == Request::Set).count();
+        assert!((9_500..10_500).contains(&writes), "{writes} writes");
+        // The law gives the first of a million keys 6.5%, and the tenth 0.67%.
+        let times = |rank| drawn.iter().filter(|(_, key)| *key == scrambled(rank) % load.keys).count();
+        assert!(
+            (6_000..7_500).contains(&times(1)) && (550..800).contains(&times(10)),
+            "{} and {}",
+            times(1),
+            times(10)
+        );
     }
 }

@@ -1,62 +1,78 @@
 //! `ringmaster-bench`: the same loads on Ringmaster, Valkey, Redis and memcached, in turn and for several rounds.
 //!
 //! In: paths of the servers' programs (`bench/run` finds them) and which pieces to run. Out: the raw values of each piece as JSON in a
-//! folder, and from all that are there a table and a picture. Compared are ratios of rounds that ran beside each other: the absolute
-//! figures are this machine's.
+//! folder, and from those that are there the tables and the picture under `docs/`. Compared are ratios of rounds that ran beside each
+//! other: the absolute figures are this machine's.
 //!
 //! ```text
-//! pieces ─ servers (start, find the process) ─ client (loads, replies checked) ─ accounts (CPU, RSS)
+//! pieces (cpu, generators, latency, memory, stress) ─ servers ─ client (loads, replies checked) ─ accounts (CPU, RSS)
 //!    └── results ─ report (markdown) ─ picture (SVG)
 //! ```
 
 mod abuse;
 mod accounts;
 mod client;
+mod cpu;
 mod eviction;
+mod generators;
+mod latency;
 mod load;
+mod memory;
 mod picture;
 mod pieces;
 mod ports;
 mod report;
 mod results;
 mod servers;
+mod stress;
 
 use std::fs;
-use std::path::PathBuf;
-use std::time::Duration;
+use std::path::{PathBuf, absolute};
+use std::time::{Duration, Instant};
 
 use clap::Parser;
+use clap::builder::PossibleValuesParser;
 
-use pieces::{Bench, Effort, PIECES};
+use pieces::{Bench, PIECES};
 use results::Results;
 use servers::{Kind, Programs};
 
-/// Measures Ringmaster beside its peers.
+/// How long one measurement takes, unless another time is asked for.
+const SPAN_MS: u64 = 500;
+
+/// Measures Ringmaster beside its peers. A run with --quick, --only, --row or --before is a look: it changes no page.
 #[derive(Debug, Parser)]
 struct Options {
-    /// Which pieces to run; all without a name, none with `report`.
+    /// Which pieces to run; without a name those of docs/bench.md. `report` runs none, and writes the tables anew.
+    #[arg(value_parser = PossibleValuesParser::new(PIECES.iter().map(|piece| piece.name).chain(["report"])))]
     pieces: Vec<String>,
-    /// Shorter and fewer rounds: for a look, not for the record.
+    /// Two rounds.
     #[arg(long)]
     quick: bool,
     #[arg(long)]
     rounds: Option<usize>,
     /// How long one measurement takes.
-    #[arg(long)]
-    span_ms: Option<u64>,
-    /// Only servers of these names, for a look at some of them.
+    #[arg(long, default_value_t = SPAN_MS)]
+    span_ms: u64,
+    /// Only servers of these names.
     #[arg(long)]
     only: Vec<String>,
-    /// Only loads whose names begin with one of these, for a look at some of them.
+    /// Only rows of CPU and memory whose names begin with one of these.
     #[arg(long)]
-    load: Vec<String>,
+    row: Vec<String>,
+    /// `ringmaster`. Its playground starts the members, and is not measured.
     #[arg(long)]
-    ringmaster: PathBuf,
-    /// Another build of the same, measured beside it: for a look at what a change brought.
+    playground: PathBuf,
+    /// `ringmaster-node`.
+    #[arg(long)]
+    node: PathBuf,
+    /// Another build of the node, measured beside it.
     #[arg(long)]
     before: Option<PathBuf>,
     #[arg(long)]
     valkey: PathBuf,
+    #[arg(long)]
+    valkey_benchmark: PathBuf,
     #[arg(long)]
     redis: PathBuf,
     #[arg(long)]
@@ -64,7 +80,7 @@ struct Options {
     /// For raw results and logs.
     #[arg(long)]
     folder: PathBuf,
-    /// For the table and the picture.
+    /// Where the pages are.
     #[arg(long)]
     docs: PathBuf,
 }
@@ -72,48 +88,38 @@ struct Options {
 fn main() -> anyhow::Result<()> {
     let options = Options::parse();
     fs::create_dir_all(&options.folder)?;
-    let Options { ringmaster, before, valkey, redis, memcached, folder, .. } = &options;
     let programs = Programs {
-        ringmaster: ringmaster.clone(),
-        before: before.clone(),
-        valkey: valkey.clone(),
-        redis: redis.clone(),
-        memcached: memcached.clone(),
-        folder: folder.clone(),
+        playground: options.playground,
+        node: absolute(options.node)?,
+        before: options.before.map(absolute).transpose()?,
+        valkey: options.valkey,
+        valkey_benchmark: options.valkey_benchmark,
+        redis: options.redis,
+        memcached: options.memcached,
+        folder: options.folder,
     };
     let kinds: Vec<Kind> = Kind::ALL
         .into_iter()
-        .filter(|kind| *kind != Kind::Before || options.before.is_some())
+        .filter(|kind| *kind != Kind::Before || programs.before.is_some())
         .filter(|kind| options.only.is_empty() || options.only.iter().any(|name| kind.name() == name))
         .collect();
-    let effort = Effort {
-        rounds: options.rounds.unwrap_or(if options.quick { 2 } else { 5 }),
-        span: Duration::from_millis(options.span_ms.unwrap_or(if options.quick { 500 } else { 1_500 })),
-        items: if options.quick { 200_000 } else { 1_000_000 },
-    };
-    let bench = Bench { programs: &programs, kinds: &kinds, loads: &options.load, effort };
-    let wanted: Vec<&str> = match options.pieces.as_slice() {
-        [] => PIECES.to_vec(),
-        names => names.iter().map(String::as_str).filter(|name| *name != "report").collect(),
-    };
-    let is_whole = options.only.is_empty() && options.load.is_empty() && options.before.is_none();
-    let recorded = !options.quick && is_whole;
-    for piece in wanted {
-        let measures = bench.run(piece)?;
-        let mut versions = kinds.iter().map(|kind| programs.version(*kind)).collect::<anyhow::Result<Vec<_>>>()?;
-        versions.dedup();
-        let results = Results { machine: machine(), date: today(), versions, measures };
-        print!("{}", report::summary(&results));
-        if recorded {
-            results.write(&folder.join(format!("{piece}.json")))?;
+    let mut versions = kinds.iter().map(|kind| programs.version(*kind)).collect::<anyhow::Result<Vec<_>>>()?;
+    versions.dedup();
+    let (rounds, span) = (options.rounds.or(options.quick.then_some(2)), Duration::from_millis(options.span_ms));
+    let bench = Bench { programs: &programs, kinds: &kinds, rows: &options.row, rounds, span };
+    let is_recorded = !options.quick && options.only.is_empty() && options.row.is_empty() && programs.before.is_none();
+    let is_named = |name: &str| options.pieces.iter().any(|named| named == name);
+    for piece in PIECES.iter().filter(|piece| is_named(piece.name) || options.pieces.is_empty() && piece.is_usual) {
+        let began = Instant::now();
+        let measures = (piece.run)(&bench)?;
+        let results = Results { machine: machine(), date: today(), versions: versions.clone(), measures };
+        println!("== {}, in {} s\n{}", piece.name, began.elapsed().as_secs(), report::summary(&results));
+        if is_recorded {
+            results.write(&programs.folder, piece.name)?;
         }
     }
-    // A page of some pieces would drop the figures of the others.
-    let all: Option<Vec<Results>> =
-        PIECES.iter().map(|piece| Results::read(&folder.join(format!("{piece}.json")))).collect();
-    if let Some(all) = all.filter(|_| recorded) {
-        fs::write(options.docs.join("bench.md"), report::page(&all))?;
-        fs::write(options.docs.join("bench.svg"), picture::ratios(&all))?;
+    if is_recorded {
+        report::write_pages(&programs.folder, &options.docs)?;
     }
     Ok(())
 }

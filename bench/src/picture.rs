@@ -1,10 +1,10 @@
-//! The picture: what Ringmaster takes as a part of what Valkey does, as bars with their spread, beside the goals.
+//! The picture: what Ringmaster takes as a part of what the best peer does, as bars with their spread, beside the goals.
 
 use std::fmt::Write as _;
 
-use crate::results::{Measure, Results, Spread};
+use crate::results::{Measure, Spread};
 
-const ROW_PX: f64 = 26.0;
+const ROW_PX: f64 = 22.0;
 const BAR_PX: f64 = 14.0;
 /// Above the first row, and below the last.
 const HEAD_PX: f64 = 78.0;
@@ -20,13 +20,12 @@ const REACHED: &str = "#2f8f5b";
 const BETTER: &str = "#6ea8d8";
 const WORSE: &str = "#d98a4b";
 
-/// One row for each measure that has a goal, and for all of memory.
-pub(crate) fn ratios(all: &[Results]) -> String {
-    let measures = all.iter().flat_map(|results| &results.measures);
-    let shown = measures.filter(|measure| measure.goal.is_some() || measure.table.starts_with("Memory"));
-    let rows: Vec<(&Measure, Spread)> =
-        shown.filter_map(|measure| Some((measure, measure.ratio("Ringmaster", "Valkey")?))).collect();
-    let mut tables: Vec<&str> = rows.iter().map(|(measure, _)| measure.table.as_str()).collect();
+/// One row for each of these measures that has a goal, under the title that it comes with.
+pub(crate) fn ratios(measures: &[(&str, Measure)]) -> String {
+    let shown = measures.iter().filter(|(_, measure)| measure.goal.is_some());
+    let rows: Vec<(&str, &Measure, Spread)> =
+        shown.filter_map(|(title, measure)| Some((*title, measure, measure.verdict()?.1))).collect();
+    let mut tables: Vec<&str> = rows.iter().map(|(title, ..)| *title).collect();
     tables.dedup();
     // Each table has a row for its name.
     let height = HEAD_PX + (rows.len() + tables.len()) as f64 * ROW_PX + FOOT_PX;
@@ -34,14 +33,14 @@ pub(crate) fn ratios(all: &[Results]) -> String {
         "<svg xmlns=\"http://www.w3.org/2000/svg\" viewBox=\"0 0 {WIDTH_PX} {height}\" width=\"{WIDTH_PX}\" height=\"{height}\" \
          font-family=\"system-ui, sans-serif\" font-size=\"13\" fill=\"#24292f\">\n\
          <rect width=\"100%\" height=\"100%\" fill=\"white\"/>\n\
-         <text x=\"20\" y=\"30\" font-size=\"18\" font-weight=\"600\">What Ringmaster takes, as a part of what Valkey takes</text>\n\
+         <text x=\"20\" y=\"30\" font-size=\"18\" font-weight=\"600\">What Ringmaster takes, as a part of what the best peer takes</text>\n\
          <text x=\"20\" y=\"50\" fill=\"#57606a\">Shorter is better. Bars are medians, thin lines go from the least to the greatest round.</text>\n"
     );
     legend(&mut svg);
     let (top, bottom) = (HEAD_PX, height - FOOT_PX + 6.0);
     for ratio in [0.0, 0.25, 0.5, 0.75, 1.0] {
         let (colour, dashes) = if ratio < 1.0 { ("#d8dee4", "2 3") } else { ("#57606a", "none") };
-        let (x, label) = (x_of(ratio), if ratio < 1.0 { ratio.to_string() } else { "Valkey".to_owned() });
+        let (x, label) = (x_of(ratio), if ratio < 1.0 { ratio.to_string() } else { "best peer".to_owned() });
         // Writing to a string cannot fail.
         let _ = writeln!(
             svg,
@@ -51,9 +50,9 @@ pub(crate) fn ratios(all: &[Results]) -> String {
         );
     }
     let (mut y, mut table) = (HEAD_PX, "");
-    for (measure, ratio) in rows {
-        if measure.table != table {
-            table = &measure.table;
+    for (title, measure, ratio) in rows {
+        if title != table {
+            table = title;
             let _ = writeln!(svg, "<text x=\"20\" y=\"{}\" font-weight=\"600\">{table}</text>", y + 18.0);
             y += ROW_PX;
         }
@@ -65,7 +64,7 @@ pub(crate) fn ratios(all: &[Results]) -> String {
 }
 
 fn legend(svg: &mut String) {
-    let entries = [(REACHED, "goal reached"), (BETTER, "less than Valkey"), (WORSE, "more than Valkey")];
+    let entries = [(REACHED, "goal reached"), (BETTER, "less than any peer"), (WORSE, "more than a peer")];
     for (place, (colour, text)) in entries.into_iter().enumerate() {
         let x = 20.0 + place as f64 * 130.0;
         let _ = writeln!(

@@ -1,139 +1,183 @@
-//! The table: every measure of every server with its spread, and its ratio to Valkey.
+//! Results as text: lines for the terminal, and the tables of the pages under `docs/`.
+//!
+//! People write the pages. What stands between `<!-- bench: NAME -->` and `<!-- end -->` is written here, once all its pieces have results.
 
 use std::fmt::Write as _;
+use std::fs;
+use std::path::Path;
 
+use anyhow::Context as _;
+
+use crate::cpu::REPLICA;
+use crate::picture;
 use crate::results::{Measure, Results, Spread};
+use crate::servers::Kind;
 
-const OURS: &str = "Ringmaster";
-const OURS_IN_SYNC: &str = "Ringmaster, inSync";
-const THEIRS: &str = "Valkey";
-/// The servers in the order of the columns. Others stand behind them.
-const COLUMNS: [&str; 7] = [OURS, OURS_IN_SYNC, "Its replica", "Before", THEIRS, "Redis", "memcached"];
+/// A table: its name on the page, and the pieces whose rows it has.
+type Table = (&'static str, &'static [&'static str]);
 
-/// A few lines for the terminal. Without Valkey, ratios are to the other build, or to memcached.
+const PAGES: [(&str, &[Table]); 2] = [
+    (
+        "bench.md",
+        &[
+            ("cpu", &["strings", "commands"]),
+            ("valkey-benchmark", &["valkey-benchmark"]),
+            ("other loads", &["mixes", "sizes", "large", "library"]),
+            ("copies", &["copies"]),
+            ("threads", &["threads"]),
+            ("latency", &["latency"]),
+            ("memory", &["memory"]),
+            ("idle", &["idle"]),
+        ],
+    ),
+    ("bench-stress.md", &[("expiry", &["expiry"]), ("eviction", &["eviction"]), ("abuse", &["abuse"])]),
+];
+/// The titles in the picture, and the pieces under them.
+const PICTURED: [Table; 4] = [
+    ("CPU for an operation", &["strings", "commands"]),
+    ("The same under valkey-benchmark", &["valkey-benchmark"]),
+    ("Latency", &["latency"]),
+    ("Memory", &["memory"]),
+];
+
+/// Every server's median with its spread, and what Ringmaster takes of it.
 pub(crate) fn summary(results: &Results) -> String {
     let mut text = String::new();
     for measure in &results.measures {
+        let verdict = measure.verdict().map(|(to, ratio)| format!(": {} of {to}", spread(ratio)));
         // Writing to a string cannot fail.
-        let _ = writeln!(text, "{}, {} [{}]", measure.table, measure.name, measure.unit);
-        let peers = [THEIRS, "Before", "memcached"];
-        let peer = peers.into_iter().find(|peer| measure.rounds.contains_key(*peer)).unwrap_or(THEIRS);
-        for server in columns(&[measure]) {
-            let Some(spread) = measure.spread(server) else { continue };
-            let ratio = measure.ratio(server, peer).map(|ratio| format!("  ×{}", shown(ratio, 2))).unwrap_or_default();
-            let _ = writeln!(text, "    {server:20} {}{ratio}", shown(spread, digits(spread)));
+        let _ = writeln!(text, "{}{}", measure.name, verdict.unwrap_or_default());
+        for server in columns(std::slice::from_ref(measure)) {
+            let Some(values) = measure.spread(server) else { continue };
+            let ratio = measure.ratio(Kind::Ringmaster.name(), server).filter(|_| server != Kind::Ringmaster.name());
+            let ratio = ratio.map(|ratio| format!("Ringmaster takes {}", spread(ratio))).unwrap_or_default();
+            let _ = writeln!(text, "    {server:26} {:24} {ratio}", spread(values));
         }
     }
     text
 }
 
-/// The page for `docs/`.
-pub(crate) fn page(all: &[Results]) -> String {
-    let mut text = String::from(
-        "# Ringmaster beside its peers\n\n\
-         `bench/run` measures this and writes the page. Each value is the median over the rounds, with the smallest and the greatest value \
-         in brackets. A ratio divides each round of Ringmaster by Valkey's of the same round: below 1, Ringmaster needs less. The goal \
-         belongs to the ratio before it.\n\n![Ratios to Valkey](bench.svg)\n\n",
-    );
-    if let Some(first) = all.first() {
-        let mut versions: Vec<&str> = all.iter().flat_map(|results| &results.versions).map(String::as_str).collect();
-        versions.sort_unstable();
-        versions.dedup();
-        let _ = writeln!(text, "{}; {}; {}.\n", first.machine, first.date, versions.join(", "));
-    }
-    let mut tables: Vec<&str> = Vec::new();
-    for measure in all.iter().flat_map(|results| &results.measures) {
-        if !tables.contains(&measure.table.as_str()) {
-            tables.push(&measure.table);
+/// Brings the pages in `docs` up to date with the results in `folder`.
+pub(crate) fn write_pages(folder: &Path, docs: &Path) -> anyhow::Result<()> {
+    let read = |pieces: &[&str]| pieces.iter().map(|piece| Results::read(folder, piece)).collect::<Option<Vec<_>>>();
+    let rows = |all: Vec<Results>| all.into_iter().flat_map(|results| results.measures);
+    for (name, tables) in PAGES {
+        let path = docs.join(name);
+        let mut page = fs::read_to_string(&path).with_context(|| path.display().to_string())?;
+        let mut conditions = Vec::new();
+        for (name, pieces) in tables {
+            let Some(all) = read(pieces) else { continue };
+            conditions.extend(all.iter().cloned());
+            page = with_part(&page, name, &table(&rows(all).collect::<Vec<_>>()))?;
+        }
+        if !conditions.is_empty() {
+            fs::write(&path, with_part(&page, "conditions", &conditions_of(&conditions))?)?;
         }
     }
-    for table in tables {
-        let measures = all.iter().flat_map(|results| &results.measures).filter(|measure| measure.table == table);
-        write_table(&mut text, table, &measures.collect::<Vec<_>>());
+    let pictured =
+        PICTURED.map(|(title, pieces)| Some(rows(read(pieces)?).map(|row| (title, row)).collect::<Vec<_>>()));
+    if let Some(pictured) = pictured.into_iter().collect::<Option<Vec<_>>>() {
+        fs::write(docs.join("bench.svg"), picture::ratios(&pictured.concat()))?;
     }
-    text.push_str(NOTES);
-    text
+    Ok(())
 }
 
-const NOTES: &str = "## How it is measured\n\n\
-- All servers of a group run at once. One is measured at a time, in turn and for several rounds, while the others are idle. The \
-load generator checks every reply. It runs on the same machine, so the rates of the closed loop are those of a machine that both \
-share.\n\
-- CPU per operation is the time that all threads of the server's process were on a CPU (`/proc/PID/task/*/schedstat`), system \
-calls included, divided by the operations. So it does not depend on the speed of the client. `P` is the number of requests that a \
-connection sends at once. There are 50 connections.\n\
-- Ringmaster is the program that is shipped (profile `dist`). It runs as one member with `acks: primary`. *inSync* is a primary \
-with one replica on the same machine and `acks: inSync`. Its column has the primary's process; the replica's process is *Its \
-replica*.\n\
-- The open loop sends each request when it is due, whatever became of earlier ones, and measures the latency from that time.\n\
-- Memory is the growth of resident memory by a million items, in a process that has just started. A shard without replicas keeps \
-no log of recent writes. A shard with replicas keeps up to 64 MiB of it (`--log-bytes-max`).\n\
-- Where a peer has no value beside abuse, it refused the requests of the well-behaved client, or answered none.\n\
-- The brackets show the noise. Two runs on the same quiet machine differ by about as much.\n\n\
-## Where a goal is missed\n\n\
-What `perf` shows of a member with one thread under these loads:\n\n\
-- With one request at a time, the kernel takes nearly three quarters of the CPU: for each request a read, a write and a share of \
-an `epoll_wait`, as with every server here. The member's own part is a fifth.\n\
-- With 16 requests at a time, the kernel still takes half of a GET or a SET, although there is one read and one write for all 16. \
-The rest is spread out: no function takes more than 8%. Half of Valkey's cost would leave next to nothing for it.\n\
-- A GET among 16 takes about 2,700 instructions outside the kernel, counted by single steps. Removing 400 before that changed the \
-CPU time by 0 to 7% in seven pairs of rounds, which is within the noise. So most of the time is probably spent waiting, for memory \
-or for locked instructions. Reading from all sockets before anything is executed changed nothing.\n\
-- INCR waits for memory: 14% of it was the first access to its key, while other programs used the processor's caches, too. Keys \
-are prefetched only if the data is larger than 1 MiB.\n\
-- A string of 16 + 64 bytes and its header of 8 take one of the allocator's places of 96 bytes, and 10 bytes in a table.\n\
-- Resident memory grows in steps of 2 MiB, so a million items show the size of one only to within 2 to 4 bytes. By the member's \
-own account, a member of a sorted set takes 52.\n\
-- Latencies at the 99.9th percentile differ from run to run, and more so on a shared machine. On a quiet one, on 2026-12-19, GET \
-and SET at half of Valkey's top rate took 0.80 (0.54–0.98) and 0.88 (0.87–0.94) times as long as with Valkey. On a shared one, \
-five rounds do not settle it: on 2026-12-21 they gave 2.37 (0.83–5.34) for GET; later that day, with no other peer running, 25 \
-rounds gave 0.90 (0.11–22.74).\n";
+fn with_part(page: &str, name: &str, part: &str) -> anyhow::Result<String> {
+    let (begin, end) = (format!("<!-- bench: {name} -->\n"), "<!-- end -->");
+    let (before, rest) = page.split_once(&begin).with_context(|| format!("the page has no place for {name}"))?;
+    let (_, behind) = rest.split_once(end).with_context(|| format!("the place for {name} does not end"))?;
+    Ok(format!("{before}{begin}\n{part}\n{end}{behind}"))
+}
 
-fn write_table(text: &mut String, table: &str, measures: &[&Measure]) {
+fn conditions_of(all: &[Results]) -> String {
+    let each_once = |mut words: Vec<&str>| {
+        words.sort_unstable();
+        words.dedup();
+        words.join(", ")
+    };
+    let machines = each_once(all.iter().map(|results| results.machine.as_str()).collect());
+    let dates = each_once(all.iter().map(|results| results.date.as_str()).collect());
+    let versions = each_once(all.iter().flat_map(|results| &results.versions).map(String::as_str).collect());
+    format!("{machines}; {dates}; {versions}.\n")
+}
+
+/// Medians, of which the one that the ratio refers to is bold.
+fn table(measures: &[Measure]) -> String {
     let columns = columns(measures);
-    let has_ratios = measures.iter().any(|measure| measure.ratio(OURS, THEIRS).is_some());
-    let (ratio_head, ratio_columns) = if has_ratios { (" ratio to Valkey | goal |", 2) } else { ("", 0) };
-    let _ = writeln!(text, "## {table}\n\n| | {} |{ratio_head}", columns.join(" | "));
-    let _ = writeln!(text, "|---|{}", "---|".repeat(columns.len() + ratio_columns));
+    let has_ratios = measures.iter().any(|measure| measure.verdict().is_some());
+    let has_goals = measures.iter().any(|measure| measure.goal.is_some());
+    let mut heads = [&[""], &columns[..]].concat();
+    heads.extend(has_ratios.then_some("ratio").into_iter().chain(has_goals.then_some("goal")));
+    let mut text = format!("| {} |\n|---|{}\n", heads.join(" | "), "--:|".repeat(heads.len() - 1));
     for measure in measures {
-        let _ = write!(text, "| {} [{}] |", measure.name, measure.unit);
-        for server in &columns {
-            let cell = measure.spread(server).map(|spread| shown(spread, digits(spread))).unwrap_or_default();
-            let _ = write!(text, " {cell} |");
-        }
+        let verdict = measure.verdict();
+        let mut cells = vec![measure.name.clone()];
+        cells.extend(columns.iter().map(|server| match (measure.spread(server), verdict) {
+            (Some(values), Some((to, _))) if to == *server => format!("**{}**", number(values.median)),
+            (values, _) => values.map(|values| number(values.median)).unwrap_or_default(),
+        }));
         if has_ratios {
-            let ratio = measure.ratio(OURS, THEIRS).map(|ratio| shown(ratio, 2)).unwrap_or_default();
-            let goal = measure.goal.map(|goal| format!("≤ {goal}")).unwrap_or_default();
-            let _ = write!(text, " {ratio} | {goal} |");
+            cells.push(verdict.map(|(_, ratio)| spread(ratio)).unwrap_or_default());
         }
-        text.push('\n');
+        if has_goals {
+            let judged = |(goal, (_, ratio)): (f64, (_, Spread))| {
+                format!("≤ {goal}{}", if ratio.median <= goal { "" } else { ", missed" })
+            };
+            cells.push(measure.goal.zip(verdict).map(judged).unwrap_or_default());
+        }
+        let _ = writeln!(text, "| {} |", cells.join(" | "));
     }
-    text.push('\n');
+    text
 }
 
-fn columns<'a>(measures: &[&'a Measure]) -> Vec<&'a str> {
+fn columns(measures: &[Measure]) -> Vec<&str> {
     let present = measures.iter().flat_map(|measure| measure.rounds.keys()).map(String::as_str);
     let mut columns: Vec<&str> = present.collect();
-    let place = |name: &str| COLUMNS.iter().position(|column| *column == name).unwrap_or(COLUMNS.len());
-    columns.sort_by_key(|name| (place(name), *name));
+    columns.sort_by_key(|&name| {
+        let beside = if name == REPLICA { Kind::RingmasterInSync.name() } else { name };
+        (Kind::ALL.iter().position(|kind| kind.name() == beside).unwrap_or(Kind::ALL.len()), name)
+    });
     columns.dedup();
     columns
 }
 
-fn digits(spread: Spread) -> usize {
-    match spread.median {
-        large if large >= 1_000.0 => 0,
-        large if large >= 100.0 => 1,
-        small if small < 1.0 => 3,
+fn number(value: f64) -> String {
+    let digits = match value {
+        200.0.. => 0,
+        10.0.. => 1,
         _ => 2,
-    }
+    };
+    format!("{value:.digits$}")
 }
 
-fn shown(Spread { median, min, max }: Spread, digits: usize) -> String {
-    // One round has no spread.
-    if min < max {
-        format!("{median:.digits$} ({min:.digits$}–{max:.digits$})")
-    } else {
-        format!("{median:.digits$}")
+fn spread(Spread { median, min, max }: Spread) -> String {
+    let [median, min, max] = [median, min, max].map(number);
+    if min == max { median } else { format!("{median} ({min}–{max})") }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_table_replaces_the_one_before_and_leaves_the_words_around_it() {
+        let mut measure = Measure::of_cost("GET", Some(0.5));
+        for (server, value) in [("Redis", 4.0), ("Valkey", 5.0), ("Ringmaster", 3.0)] {
+            measure.note(server, value);
+        }
+        let page = "a\n<!-- bench: one -->\nold\n<!-- end -->\nb\n<!-- bench: two -->\nstays\n<!-- end -->\n";
+        let new = "\n|  | Ringmaster | Valkey | Redis | ratio | goal |\n|---|--:|--:|--:|--:|--:|\n\
+                   | GET | 3.00 | 5.00 | **4.00** | 0.75 | ≤ 0.5, missed |\n\n";
+        assert_eq!(with_part(page, "one", &table(&[measure])).unwrap(), page.replace("old\n", new));
+    }
+
+    #[test]
+    fn the_pages_have_a_place_for_each_table() {
+        for (name, tables) in PAGES {
+            let page = fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs").join(name)).unwrap();
+            for part in tables.iter().map(|(name, _)| *name).chain(["conditions"]) {
+                with_part(&page, part, "").unwrap();
+            }
+        }
     }
 }

@@ -6,6 +6,8 @@ use std::path::Path;
 
 use serde::{Deserialize, Serialize};
 
+use crate::servers::Kind;
+
 /// The results of one piece of the benchmark.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct Results {
@@ -18,14 +20,22 @@ pub(crate) struct Results {
 /// One measure of all servers.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct Measure {
-    /// Which table it belongs to.
-    pub(crate) table: String,
     pub(crate) name: String,
-    pub(crate) unit: String,
-    /// The ratio to Valkey that Ringmaster is to reach, where one is set.
+    /// The ratio that is to be reached, where one is set.
     pub(crate) goal: Option<f64>,
+    pub(crate) compared: Compared,
     /// By server; one value a round. Rounds of one number ran beside each other.
     pub(crate) rounds: BTreeMap<String, Vec<f64>>,
+}
+
+/// Which ratio sums a measure up.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) enum Compared {
+    /// That of Ringmaster to the peer with the least median.
+    WithBestPeer,
+    /// That of the first of these to the second.
+    Pair(String, String),
+    Not,
 }
 
 /// A median and what it was found among.
@@ -49,6 +59,37 @@ impl Spread {
 }
 
 impl Measure {
+    /// Without values, and without a ratio.
+    pub(crate) fn new(name: impl Into<String>) -> Self {
+        Self { name: name.into(), goal: None, compared: Compared::Not, rounds: BTreeMap::new() }
+    }
+
+    /// Of something of which less is better.
+    pub(crate) fn of_cost(name: impl Into<String>, goal: Option<f64>) -> Self {
+        Self { goal, compared: Compared::WithBestPeer, ..Self::new(name) }
+    }
+
+    /// Adds a server's next round.
+    pub(crate) fn note(&mut self, server: &str, value: f64) {
+        self.rounds.entry(server.to_owned()).or_default().push(value);
+    }
+
+    /// The server that the ratio refers to, and the ratio.
+    pub(crate) fn verdict(&self) -> Option<(&str, Spread)> {
+        let (server, to) = match &self.compared {
+            Compared::WithBestPeer => (Kind::Ringmaster.name(), self.best_peer()?),
+            Compared::Pair(server, to) => (server.as_str(), to.as_str()),
+            Compared::Not => return None,
+        };
+        Some((to, self.ratio(server, to)?))
+    }
+
+    fn best_peer(&self) -> Option<&'static str> {
+        let peers = Kind::ALL.into_iter().filter(|kind| kind.is_peer()).map(Kind::name);
+        let medians = peers.filter_map(|peer| Some((peer, self.spread(peer)?.median)));
+        Some(medians.min_by(|(_, one), (_, other)| one.total_cmp(other))?.0)
+    }
+
     pub(crate) fn spread(&self, server: &str) -> Option<Spread> {
         Spread::of(self.rounds.get(server)?.iter().copied())
     }
@@ -61,12 +102,12 @@ impl Measure {
 }
 
 impl Results {
-    pub(crate) fn write(&self, path: &Path) -> anyhow::Result<()> {
-        Ok(fs::write(path, serde_json::to_vec_pretty(self)?)?)
+    pub(crate) fn write(&self, folder: &Path, piece: &str) -> anyhow::Result<()> {
+        Ok(fs::write(folder.join(piece).with_extension("json"), serde_json::to_vec_pretty(self)?)?)
     }
 
-    pub(crate) fn read(path: &Path) -> Option<Self> {
-        serde_json::from_slice(&fs::read(path).ok()?).ok()
+    pub(crate) fn read(folder: &Path, piece: &str) -> Option<Self> {
+        serde_json::from_slice(&fs::read(folder.join(piece).with_extension("json")).ok()?).ok()
     }
 }
 
@@ -77,9 +118,18 @@ mod tests {
     #[test]
     fn ratios_pair_the_rounds_that_ran_beside_each_other() {
         let rounds = BTreeMap::from([("a".to_owned(), vec![1.0, 4.0, 3.0]), ("b".to_owned(), vec![2.0, 4.0, 1.0])]);
-        let measure = Measure { table: String::new(), name: String::new(), unit: String::new(), goal: None, rounds };
+        let measure = Measure { rounds, ..Measure::new("") };
         assert_eq!(measure.ratio("a", "b"), Some(Spread { median: 1.0, min: 0.5, max: 3.0 }));
         assert_eq!(Spread::of([1.0, 2.0].into_iter()).map(|spread| spread.median), Some(1.5));
         assert_eq!(Spread::of(std::iter::empty()), None);
+    }
+
+    #[test]
+    fn a_cost_is_compared_with_the_peer_that_has_the_least() {
+        let mut measure = Measure::of_cost("", None);
+        for (server, value) in [("Ringmaster", 2.0), ("Before", 1.0), ("Valkey", 5.0), ("memcached", 4.0)] {
+            measure.note(server, value);
+        }
+        assert_eq!(measure.verdict().map(|(peer, ratio)| (peer, ratio.median)), Some(("memcached", 0.5)));
     }
 }

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use anyhow::Context as _;
 
 use crate::client::{Client, Until};
-use crate::load::{Dialect, Load};
+use crate::load::{Dialect, Request};
 use crate::ports::free_port;
 
 /// How long a server may take until it serves.
@@ -19,11 +19,15 @@ const START_MAX: Duration = Duration::from_secs(30);
 pub(crate) enum Kind {
     /// One member, `acks: primary`.
     Ringmaster,
-    /// A primary and a copy, `acks: inSync`.
+    /// A primary and a replica, `acks: primary`.
+    RingmasterCopied,
+    /// A primary and a replica, `acks: inSync`.
     RingmasterInSync,
     /// Another build, as [`Kind::Ringmaster`]: to see what a change brought, in pairs.
     Before,
     Valkey,
+    /// With at least two `io-threads`.
+    ValkeyThreads,
     Redis,
     Memcached,
 }
@@ -31,9 +35,13 @@ pub(crate) enum Kind {
 /// Where the programs are.
 #[derive(Clone, Debug)]
 pub(crate) struct Programs {
-    pub(crate) ringmaster: PathBuf,
+    /// `ringmaster`, whose playground starts the members.
+    pub(crate) playground: PathBuf,
+    /// `ringmaster-node`, and another build of it.
+    pub(crate) node: PathBuf,
     pub(crate) before: Option<PathBuf>,
     pub(crate) valkey: PathBuf,
+    pub(crate) valkey_benchmark: PathBuf,
     pub(crate) redis: PathBuf,
     pub(crate) memcached: PathBuf,
     /// For logs and configuration.
@@ -46,6 +54,10 @@ pub(crate) struct Setting {
     pub(crate) threads: u16,
     /// None: all that it wants.
     pub(crate) memory: Option<Memory>,
+}
+
+impl Setting {
+    pub(crate) const PLAIN: Self = Self { threads: 1, memory: None };
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -69,19 +81,34 @@ pub(crate) struct Server {
 }
 
 impl Kind {
-    pub(crate) const ALL: [Self; 6] =
-        [Self::Ringmaster, Self::RingmasterInSync, Self::Before, Self::Valkey, Self::Redis, Self::Memcached];
+    /// In the order of columns.
+    pub(crate) const ALL: [Self; 8] = [
+        Self::Ringmaster,
+        Self::RingmasterCopied,
+        Self::RingmasterInSync,
+        Self::Before,
+        Self::Valkey,
+        Self::ValkeyThreads,
+        Self::Redis,
+        Self::Memcached,
+    ];
 
     pub(crate) fn is_peer(self) -> bool {
-        matches!(self, Self::Valkey | Self::Redis | Self::Memcached)
+        matches!(self, Self::Valkey | Self::ValkeyThreads | Self::Redis | Self::Memcached)
+    }
+
+    fn has_replica(self) -> bool {
+        matches!(self, Self::RingmasterCopied | Self::RingmasterInSync)
     }
 
     pub(crate) fn name(self) -> &'static str {
         match self {
             Self::Ringmaster => "Ringmaster",
+            Self::RingmasterCopied => "Ringmaster, acks: primary",
             Self::RingmasterInSync => "Ringmaster, inSync",
             Self::Before => "Before",
             Self::Valkey => "Valkey",
+            Self::ValkeyThreads => "Valkey, io-threads",
             Self::Redis => "Redis",
             Self::Memcached => "memcached",
         }
@@ -95,9 +122,9 @@ impl Kind {
 impl Programs {
     fn program(&self, kind: Kind) -> anyhow::Result<&Path> {
         let program = match kind {
-            Kind::Ringmaster | Kind::RingmasterInSync => Some(&self.ringmaster),
+            Kind::Ringmaster | Kind::RingmasterCopied | Kind::RingmasterInSync => Some(&self.node),
             Kind::Before => self.before.as_ref(),
-            Kind::Valkey => Some(&self.valkey),
+            Kind::Valkey | Kind::ValkeyThreads => Some(&self.valkey),
             Kind::Redis => Some(&self.redis),
             Kind::Memcached => Some(&self.memcached),
         };
@@ -120,9 +147,9 @@ impl Programs {
         let name = [kind.name(), memory.map_or("", |memory| memory.policy)].join(" ");
         let log = fs::File::create(self.folder.join(format!("{}.log", name.trim_end())))?;
         let port = free_port()?;
-        let mut command = Command::new(self.program(kind)?);
+        let mut command = Command::new(if kind.is_peer() { self.program(kind)? } else { &self.playground });
         match kind {
-            Kind::Ringmaster | Kind::RingmasterInSync | Kind::Before => {
+            Kind::Ringmaster | Kind::RingmasterCopied | Kind::RingmasterInSync | Kind::Before => {
                 // Two playgrounds of one user need two places for their sockets.
                 let place = self.folder.join(name.trim_end());
                 fs::create_dir_all(&place)?;
@@ -130,9 +157,10 @@ impl Programs {
                 fs::write(&file, cluster(kind, setting))?;
                 command.arg("playground").arg("--file").arg(file).arg("--port").arg(port.to_string());
                 command.env("TMPDIR", &place).env("XDG_RUNTIME_DIR", &place);
+                command.env("RINGMASTER_PLAYGROUND_NODE", self.program(kind)?);
             }
-            Kind::Valkey | Kind::Redis => {
-                let threads = threads.to_string();
+            Kind::Valkey | Kind::ValkeyThreads | Kind::Redis => {
+                let threads = threads.max(if kind == Kind::ValkeyThreads { 2 } else { 1 }).to_string();
                 command.args(["--bind", "127.0.0.1", "--save", "", "--appendonly", "no", "--io-threads", &threads]);
                 command.arg("--port").arg(port.to_string()).arg("--dir").arg(&self.folder);
                 if let Some(Memory { max_bytes, policy }) = memory {
@@ -207,14 +235,14 @@ impl Server {
     }
 
     fn try_it(&mut self) -> anyhow::Result<()> {
-        if matches!(self.kind, Kind::Ringmaster | Kind::RingmasterInSync | Kind::Before) {
+        if !self.kind.is_peer() {
             let members = members_of(self.child.id())?;
             let primary = members.iter().find(|(_, port)| {
                 let said = ask(*port, b"SET begun yes\r\n");
                 said.is_ok_and(|reply| reply.starts_with("+OK"))
             });
             let &(pid, port) = primary.context("no primary yet")?;
-            if self.kind == Kind::RingmasterInSync {
+            if self.kind.has_replica() {
                 let &(copy, _) = members.iter().find(|(other, _)| *other != pid).context("no copy yet")?;
                 let info = ask(port, b"INFO replication\r\n")?;
                 anyhow::ensure!(info.contains("state=online"), "no copy in sync yet");
@@ -223,7 +251,7 @@ impl Server {
             (self.pid, self.port) = (pid, port);
         }
         let mut client = Client::connect(self.port, self.dialect, 1, 1)?;
-        client.closed(Load::Set, 1, Until::Count(1)).map(drop)
+        client.closed(Request::Set.load(), 1, Until::Count(1)).map(drop)
     }
 }
 
@@ -247,7 +275,8 @@ impl Drop for Server {
 }
 
 fn cluster(kind: Kind, Setting { threads, memory }: Setting) -> String {
-    let (copies, acks) = if kind == Kind::RingmasterInSync { (2, "inSync") } else { (1, "primary") };
+    let copies = if kind.has_replica() { 2 } else { 1 };
+    let acks = if kind == Kind::RingmasterInSync { "inSync" } else { "primary" };
     let Memory { max_bytes, policy } = memory.unwrap_or(Memory { max_bytes: 8 << 30, policy: "noeviction" });
     format!(
         "apiVersion: cache.ringmaster.dev/v1alpha1\nkind: CacheCluster\nmetadata: {{name: bench}}\nspec:\n  shards: 1\n  \
@@ -272,7 +301,7 @@ fn port_of(pid: u32, option: &str) -> Option<u16> {
 fn ask(port: u16, line: &[u8]) -> anyhow::Result<String> {
     use std::io::{Read as _, Write as _};
     let mut stream = TcpStream::connect(("127.0.0.1", port))?;
-    stream.set_read_timeout(Some(Duration::from_secs(5)))?;
+    stream.set_read_timeout(Some(START_MAX))?;
     stream.write_all(line)?;
     let mut reply = vec![0; 8 << 10];
     let count = stream.read(&mut reply)?;

@@ -13,6 +13,7 @@ mod world;
 use std::ffi::OsString;
 use std::io::IsTerminal;
 use std::net::SocketAddr;
+use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::sync::Arc;
@@ -47,6 +48,9 @@ spec:
 /// How often the world is looked at while something is under way, and otherwise.
 const WHILE_BUSY: Duration = Duration::from_millis(100);
 const SETTLED: Duration = Duration::from_millis(500);
+
+/// Names a `ringmaster-node` that members run in place of the one in this program. `bench/run` measures the program of pods so.
+const NODE_VARIABLE: &str = "RINGMASTER_PLAYGROUND_NODE";
 
 /// How far behind the playground's port its page is: members have those between.
 const PAGE_AFTER: u16 = 3_000;
@@ -110,6 +114,12 @@ pub(crate) fn node(args: Vec<OsString>) -> ExitCode {
     // The playground may have ended before the line above.
     let is_orphan = getppid().is_none_or(|parent| parent.is_init());
     if bound.is_err() || (is_orphan && std::process::id() != 1) {
+        return ExitCode::FAILURE;
+    }
+    if let Some(program) = std::env::var_os(NODE_VARIABLE) {
+        // The process stays bound to its playground.
+        let error = std::process::Command::new(&program).args(args).exec();
+        eprintln!("error: {NODE_VARIABLE}={}: {error}", program.display());
         return ExitCode::FAILURE;
     }
     ringmaster_node::run(std::iter::once(OsString::from("ringmaster-node")).chain(args))

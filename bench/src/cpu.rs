@@ -1,0 +1,194 @@
+//! The pieces that measure a server's CPU time for an operation of our own load generator, in microseconds.
+
+use std::time::Instant;
+
+use crate::accounts::cpu_ns;
+use crate::client::Until;
+use crate::load::{Load, Request};
+use crate::pieces::{ALONE, ALONE_IN_RESP, Bench, CONNECTIONS, fill, per, seed, turns};
+use crate::results::{Compared, Measure};
+use crate::servers::{Kind, Server, Setting};
+
+pub(crate) const ROUNDS: usize = 7;
+/// The column of the replica of a primary with `acks: inSync`.
+pub(crate) const REPLICA: &str = "its replica";
+/// Requests a second at which threads are compared: every server takes that many with one thread.
+const FIXED_RATE: u64 = 200_000;
+
+/// A row of a table.
+struct Row {
+    load: Load,
+    /// How many requests a connection sends at once.
+    depth: usize,
+    /// What its name says beside the request and the depth.
+    detail: &'static str,
+    goal: Option<f64>,
+}
+
+impl Row {
+    fn new(load: Load, depth: usize, detail: &'static str) -> Self {
+        Self { load, depth, detail, goal: None }
+    }
+
+    fn with_goal(request: Request, depth: usize) -> Self {
+        Self { goal: goal(request, depth), ..Self::new(request.load(), depth, "") }
+    }
+
+    fn name(&self) -> String {
+        format!("{}{}, P={}", self.load.request.name(), self.detail, self.depth)
+    }
+}
+
+/// The part of the best peer's CPU that Ringmaster is to take, with a million random keys.
+pub(crate) fn goal(request: Request, depth: usize) -> Option<f64> {
+    match (request, depth) {
+        (Request::Set, 1) => Some(0.8),
+        (Request::Get, 1) => Some(0.7),
+        (Request::Get, 16) => Some(0.5),
+        (Request::Set | Request::Incr | Request::Hset | Request::Lpush | Request::Zadd, 16) => Some(0.6),
+        _ => None,
+    }
+}
+
+pub(crate) fn strings(bench: &Bench<'_>) -> anyhow::Result<Vec<Measure>> {
+    let servers = bench.start(&[&ALONE[..], &[Kind::ValkeyThreads]].concat(), Setting::PLAIN)?;
+    measure(bench, &servers, &at_both_depths(&[Request::Set, Request::Get]))
+}
+
+pub(crate) fn commands(bench: &Bench<'_>) -> anyhow::Result<Vec<Measure>> {
+    let requests = [Request::Incr, Request::Hset, Request::Lpush, Request::Zadd, Request::Limit];
+    let mut measures = Vec::new();
+    for row in requests.map(|request| Row::with_goal(request, 16)) {
+        // New servers for each: one that frees flushed data in the background would have that counted.
+        if bench.measures(&row.name()) {
+            measures.extend(measure(bench, &bench.start(&ALONE_IN_RESP, Setting::PLAIN)?, &[row])?);
+        }
+    }
+    Ok(measures)
+}
+
+pub(crate) fn mixes(bench: &Bench<'_>) -> anyhow::Result<Vec<Measure>> {
+    let popular = Load { is_zipf: true, ..Request::Mix(9).load() };
+    let rows = [
+        Row::new(Request::Mix(1).load(), 16, ""),
+        Row::new(Request::Mix(9).load(), 16, ""),
+        Row::new(popular, 16, ", Zipf"),
+        Row::new(popular, 1, ", Zipf"),
+    ];
+    measure(bench, &bench.start(&ALONE, Setting::PLAIN)?, &rows)
+}
+
+pub(crate) fn sizes(bench: &Bench<'_>) -> anyhow::Result<Vec<Measure>> {
+    let mut measures = Vec::new();
+    // About a gigabyte in each server.
+    for (keys, value_bytes, depth, detail) in
+        [(1_000_000, 1 << 10, 16, " of 1 KiB"), (50_000, 16 << 10, 1, " of 16 KiB")]
+    {
+        let row = |request: Request| Row::new(Load { keys, value_bytes, ..request.load() }, depth, detail);
+        let servers = bench.start(&ALONE, Setting::PLAIN)?;
+        measures.extend(measure(bench, &servers, &[Request::Set, Request::Get].map(row))?);
+    }
+    Ok(measures)
+}
+
+pub(crate) fn large(bench: &Bench<'_>) -> anyhow::Result<Vec<Measure>> {
+    let load = |request: Request, is_zipf| Load { keys: 10_000_000, is_zipf, ..request.load() };
+    let rows = [
+        Row::new(load(Request::Set, false), 16, ", 10M keys"),
+        Row::new(load(Request::Get, false), 16, ", 10M keys"),
+        Row::new(load(Request::Mix(9), true), 16, ", Zipf, 10M keys"),
+    ];
+    measure(bench, &bench.start(&ALONE, Setting::PLAIN)?, &rows)
+}
+
+/// What a write costs a primary that has a replica, by who has to acknowledge it.
+pub(crate) fn copies(bench: &Bench<'_>) -> anyhow::Result<Vec<Measure>> {
+    let servers = bench.start(&[Kind::Ringmaster, Kind::RingmasterCopied, Kind::RingmasterInSync], Setting::PLAIN)?;
+    let compared = Compared::Pair(Kind::RingmasterInSync.name().to_owned(), Kind::RingmasterCopied.name().to_owned());
+    let measures = measure(bench, &servers, &at_both_depths(&[Request::Set]))?;
+    Ok(measures.into_iter().map(|measure| Measure { goal: Some(1.5), compared: compared.clone(), ..measure }).collect())
+}
+
+/// memcached's protocol at a member, beside memcached.
+pub(crate) fn memcached(bench: &Bench<'_>) -> anyhow::Result<Vec<Measure>> {
+    let mut servers = bench.start(&[Kind::Ringmaster, Kind::Before, Kind::Memcached], Setting::PLAIN)?;
+    servers.iter_mut().filter(|server| !server.kind.is_peer()).try_for_each(Server::turn_to_memcached)?;
+    let row = |row: Row| Row::new(Load { keys: 100_000, ..row.load }, row.depth, "");
+    let rows: Vec<Row> = at_both_depths(&[Request::Set, Request::Get]).into_iter().map(row).collect();
+    measure(bench, &servers, &rows)
+}
+
+/// The plainest commands, for a look at what a change brought.
+pub(crate) fn plain(bench: &Bench<'_>) -> anyhow::Result<Vec<Measure>> {
+    let servers = bench.start(&[Kind::Ringmaster, Kind::Before], Setting::PLAIN)?;
+    let rows = at_both_depths(&[Request::Set, Request::Get]).into_iter().chain([Row::with_goal(Request::Del, 16)]);
+    measure(bench, &servers, &rows.collect::<Vec<_>>())
+}
+
+/// CPU at one rate with one, two and four threads. And at full speed: the rate, and how much of a CPU the client takes for it.
+pub(crate) fn threads(bench: &Bench<'_>) -> anyhow::Result<Vec<Measure>> {
+    let load = Request::Mix(1).load();
+    let (mut costs, mut rates, mut shares) = (Vec::new(), Vec::new(), Vec::new());
+    for (threads, name) in [(1, "1 thread"), (2, "2 threads"), (4, "4 threads")] {
+        let servers = bench.start(&ALONE, Setting { threads, memory: None })?;
+        fill(&servers, load)?;
+        let mut cost = Measure::of_cost(format!("{name}: µs at {FIXED_RATE} a second"), None);
+        for (round, server) in turns(&servers, bench.rounds(ROUNDS)) {
+            let mut client = server.client(CONNECTIONS, seed(round))?;
+            client.open(load, 16, FIXED_RATE, bench.span / 10)?;
+            let before = cpu_ns(server.pid)?;
+            let operations = client.open(load, 16, FIXED_RATE, bench.span)?.len();
+            cost.note(server.kind.name(), per(cpu_ns(server.pid)? - before, operations as u64) / 1e3);
+        }
+        let mut rate = Measure::new(format!("{name}: thousands a second at full speed"));
+        let mut share = Measure::new(format!("{name}: % of a CPU that the client takes for it"));
+        for (round, server) in turns(&servers, bench.rounds(3)) {
+            let mut client = server.client(CONNECTIONS, seed(round))?;
+            let (before, began) = (cpu_ns(std::process::id())?, Instant::now());
+            let done = client.closed(load, 16, Until::Time(bench.span))?;
+            let taken_ns = cpu_ns(std::process::id())? - before;
+            rate.note(server.kind.name(), done.operations as f64 / done.elapsed.as_secs_f64() / 1e3);
+            share.note(server.kind.name(), taken_ns as f64 / 1e7 / began.elapsed().as_secs_f64());
+        }
+        costs.push(cost);
+        rates.push(rate);
+        shares.push(share);
+    }
+    Ok([costs, rates, shares].concat())
+}
+
+fn at_both_depths(requests: &[Request]) -> Vec<Row> {
+    requests.iter().flat_map(|request| [1, 16].map(|depth| Row::with_goal(*request, depth))).collect()
+}
+
+/// The servers are filled anew only for a row that needs other data than the one before.
+fn measure(bench: &Bench<'_>, servers: &[Server], rows: &[Row]) -> anyhow::Result<Vec<Measure>> {
+    let (mut measures, mut filled) = (Vec::new(), None);
+    for row in rows.iter().filter(|row| bench.measures(&row.name())) {
+        let Row { load, depth, goal, .. } = *row;
+        if filled.replace(load.fill()) != Some(load.fill()) {
+            fill(servers, load)?;
+        }
+        let mut measure = Measure::of_cost(row.name(), goal);
+        for (round, server) in turns(servers, bench.rounds(ROUNDS)) {
+            let mut client = server.client(CONNECTIONS, seed(round))?;
+            let until = if load.request == Request::Del {
+                client.closed(load.fill(), depth, Until::Count(load.keys))?;
+                filled = None;
+                Until::Count(load.keys)
+            } else {
+                client.closed(load, depth, Until::Time(bench.span / 10))?;
+                Until::Time(bench.span)
+            };
+            let replica = server.copy.filter(|_| server.kind == Kind::RingmasterInSync);
+            let (replica_before, before) = (replica.map(cpu_ns).transpose()?, cpu_ns(server.pid)?);
+            let operations = client.closed(load, depth, until)?.operations;
+            measure.note(server.kind.name(), per(cpu_ns(server.pid)? - before, operations) / 1e3);
+            if let Some((pid, before)) = replica.zip(replica_before) {
+                measure.note(REPLICA, per(cpu_ns(pid)? - before, operations) / 1e3);
+            }
+        }
+        measures.push(measure);
+    }
+    Ok(measures)
+}

@@ -1,0 +1,97 @@
+//! The pieces whose load is not of our making: that of `valkey-benchmark`, and that of an application with the library redis-rs. Both
+//! measure a server's CPU time for an operation, in microseconds.
+
+use std::process::Command;
+use std::time::{Duration, Instant};
+
+use redis::Commands as _;
+
+use crate::accounts::cpu_ns;
+use crate::cpu::{ROUNDS, goal};
+use crate::load::{Load, Request, key_of, scrambled, value_of};
+use crate::pieces::{ALONE_IN_RESP, Bench, CONNECTIONS, at_once, fill, per, seed, turns};
+use crate::results::Measure;
+use crate::servers::{Server, Setting};
+
+/// About how many requests a second servers take, one and 16 at a time. The tool ends after a number of requests, not after a time.
+const RATES: [u64; 2] = [100_000, 600_000];
+
+/// Its HSET, LPUSH and ZADD go to one key each, which has up to a million elements.
+pub(crate) fn valkey_benchmark(bench: &Bench<'_>) -> anyhow::Result<Vec<Measure>> {
+    let strings = [(Request::Set, 1), (Request::Set, 16), (Request::Get, 1), (Request::Get, 16)];
+    let others = [Request::Incr, Request::Hset, Request::Lpush, Request::Zadd].map(|request| (request, 16));
+    let (mut measures, mut servers, mut filled) = (Vec::new(), Vec::new(), None);
+    for (request, depth) in [strings, others].concat() {
+        let mut measure = Measure::of_cost(format!("{}, P={depth}", request.name()), goal(request, depth));
+        if !bench.measures(&measure.name) {
+            continue;
+        }
+        let filling = request.load().fill();
+        if filled.replace(filling) != Some(filling) {
+            servers.clear();
+            servers.extend(bench.start(&ALONE_IN_RESP, Setting::PLAIN)?);
+            at_once(&servers, |server| run_tool(bench, server, filling, filling.keys, &["-P", "64", "--sequential"]))?;
+        }
+        let [single, pipelined] = RATES;
+        let count = ((if depth == 1 { single } else { pipelined }) as f64 * bench.span.as_secs_f64()) as u64;
+        for (round, server) in turns(&servers, bench.rounds(ROUNDS)) {
+            let before = cpu_ns(server.pid)?;
+            run_tool(
+                bench,
+                server,
+                request.load(),
+                count,
+                &["-P", &depth.to_string(), "--seed", &(round + 1).to_string()],
+            )?;
+            measure.note(server.kind.name(), per(cpu_ns(server.pid)? - before, count) / 1e3);
+        }
+        measures.push(measure);
+    }
+    Ok(measures)
+}
+
+/// The tool fails if a reply is an error.
+fn run_tool(bench: &Bench<'_>, server: &Server, load: Load, count: u64, options: &[&str]) -> anyhow::Result<()> {
+    let mut command = Command::new(&bench.programs.valkey_benchmark);
+    command.args(["-h", "127.0.0.1", "-p", &server.port.to_string(), "-q", "-c", &CONNECTIONS.to_string()]);
+    command.args(["-t", &load.request.name(), "-r", &load.keys.to_string(), "-d", &load.value_bytes.to_string()]);
+    let output = command.args(["-n", &count.to_string()]).args(options).output()?;
+    let said = String::from_utf8_lossy(&output.stderr);
+    anyhow::ensure!(output.status.success(), "valkey-benchmark failed at {}: {said}", server.kind.name());
+    Ok(())
+}
+
+/// An application with a thread for each connection, each of which waits for its reply.
+pub(crate) fn library(bench: &Bench<'_>) -> anyhow::Result<Vec<Measure>> {
+    let load = Load { is_zipf: true, ..Request::Mix(9).load() };
+    let servers = bench.start(&ALONE_IN_RESP, Setting::PLAIN)?;
+    fill(&servers, load)?;
+    let mut measure =
+        Measure::of_cost(format!("{}, Zipf, {CONNECTIONS} threads of redis-rs", load.request.name()), None);
+    for (round, server) in turns(&servers, bench.rounds(ROUNDS)) {
+        let client = redis::Client::open(("127.0.0.1", server.port))?;
+        let firsts: Vec<u64> = (0..CONNECTIONS as u64).map(|thread| scrambled(seed(round) + thread) >> 8).collect();
+        let before = cpu_ns(server.pid)?;
+        let counts = at_once(&firsts, |first| use_library(&client, load, *first, bench.span))?;
+        measure.note(server.kind.name(), per(cpu_ns(server.pid)? - before, counts.iter().sum()) / 1e3);
+    }
+    Ok(vec![measure])
+}
+
+/// Makes the requests of the numbers from `first` on, for so long. Returns how many.
+fn use_library(client: &redis::Client, load: Load, first: u64, span: Duration) -> anyhow::Result<u64> {
+    let (mut connection, began, mut count) = (client.get_connection()?, Instant::now(), 0);
+    while began.elapsed() < span {
+        let (request, number) = load.draw(first + count);
+        let (key, (head, letters)) = (key_of(number), value_of(number, load.value_bytes));
+        let value = [&head[..], letters].concat();
+        if request == Request::Set {
+            let () = connection.set(&key[..], value)?;
+        } else {
+            let found: Vec<u8> = connection.get(&key[..])?;
+            anyhow::ensure!(found == value, "unexpected value: {}", found.escape_ascii());
+        }
+        count += 1;
+    }
+    Ok(count)
+}

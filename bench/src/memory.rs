@@ -1,0 +1,82 @@
+//! The pieces that measure resident memory: that of an item, and that of a server that has nothing to do, with its CPU.
+
+use std::thread::sleep;
+use std::time::{Duration, Instant};
+
+use crate::accounts::{cpu_ns, rss_bytes};
+use crate::client::Until;
+use crate::cpu::{REPLICA, ROUNDS};
+use crate::load::Request;
+use crate::pieces::{ALONE, Bench, at_once, per};
+use crate::results::Measure;
+use crate::servers::{Kind, Server, Setting};
+
+/// How many items a server is given, and forgets again, before its memory is measured: code and buffers are there then.
+const WARM_UP_ITEMS: u64 = 1_000;
+/// An item, the requests that make it, and the goal.
+const ITEMS: [(&str, &[Request], Option<f64>); 7] = [
+    ("string of 16 + 64 bytes", &[Request::Set], Some(0.85)),
+    ("string with an expiry", &[Request::SetWithExpiry], None),
+    ("hash of five 16-byte fields", &[Request::FillHash], None),
+    ("hash with an expiry", &[Request::FillHash, Request::ExpireHash], None),
+    ("member of a sorted set, 16 bytes", &[Request::FillSortedSet], Some(0.6)),
+    ("member of a set, 16 bytes", &[Request::FillSet], None),
+    ("element of a list, 16 bytes", &[Request::FillList], None),
+];
+/// How long servers have after their start before they count as idle.
+const SETTLES: Duration = Duration::from_secs(3);
+
+/// The growth of resident memory for each item, in bytes, in servers that were just started. Whatever they take for it counts.
+pub(crate) fn of_items(bench: &Bench<'_>) -> anyhow::Result<Vec<Measure>> {
+    let mut measures = Vec::new();
+    for (name, requests, goal) in ITEMS.into_iter().filter(|(name, ..)| bench.measures(name)) {
+        let knows_them = |kind: &Kind| requests.iter().all(|request| request.is_known_to(kind.dialect()));
+        let kinds: Vec<Kind> = ALONE.into_iter().filter(knows_them).collect();
+        let mut measure = Measure::of_cost(name, goal);
+        // Rounds differ by a page or two.
+        for _ in 0..bench.rounds(if goal.is_some() { ROUNDS } else { 1 }) {
+            let servers = bench.start(&kinds, Setting::PLAIN)?;
+            for (server, bytes) in servers.iter().zip(at_once(&servers, |server| growth(server, requests))?) {
+                measure.note(server.kind.name(), bytes);
+            }
+        }
+        measures.push(measure);
+    }
+    Ok(measures)
+}
+
+fn growth(server: &Server, requests: &[Request]) -> anyhow::Result<f64> {
+    let (mut client, items) = (server.client(4, 1)?, Request::Set.load().keys);
+    let mut make = |count| {
+        requests.iter().try_for_each(|request| client.closed(request.load(), 64, Until::Count(count)).map(drop))
+    };
+    // A key was set to find out whether it serves.
+    server.flush()?;
+    make(WARM_UP_ITEMS)?;
+    server.flush()?;
+    sleep(Duration::from_millis(300));
+    let before = rss_bytes(server.pid)?;
+    make(items)?;
+    // Tables that grow step by step come to rest.
+    sleep(Duration::from_millis(500));
+    Ok(per(rss_bytes(server.pid)?.saturating_sub(before), items))
+}
+
+/// Servers without clients, with one key.
+pub(crate) fn when_idle(bench: &Bench<'_>) -> anyhow::Result<Vec<Measure>> {
+    let servers = bench.start(&[&ALONE[..], &[Kind::RingmasterInSync]].concat(), Setting::PLAIN)?;
+    let replicas = servers.iter().filter_map(|server| Some((REPLICA, server.copy?)));
+    let processes: Vec<_> = servers.iter().map(|server| (server.kind.name(), server.pid)).chain(replicas).collect();
+    let [mut resident, mut busy] = ["resident memory, MiB", "CPU, % of one"].map(|name| Measure::of_cost(name, None));
+    sleep(SETTLES);
+    for _ in 0..bench.rounds(ROUNDS) {
+        let began = Instant::now();
+        let before = processes.iter().map(|(_, pid)| cpu_ns(*pid)).collect::<anyhow::Result<Vec<_>>>()?;
+        sleep(bench.span * 4);
+        for ((name, pid), before) in processes.iter().zip(before) {
+            busy.note(name, cpu_ns(*pid)?.saturating_sub(before) as f64 / 1e7 / began.elapsed().as_secs_f64());
+            resident.note(name, per(rss_bytes(*pid)?, 1 << 20));
+        }
+    }
+    Ok(vec![resident, busy])
+}
