@@ -26,8 +26,6 @@ use crate::env::Env;
 use crate::link::{DiskLink, Order, ReplicaFrame, ReplicaStream, Writers};
 use crate::serve::Replication;
 
-/// How soon a change to `acks: inSync` is noticed by the task that tells the core of appends.
-const WHILE_NOBODY_WAITS: Duration = Duration::from_millis(20);
 /// How long a barrier leaves a lane alone that a suspended script holds.
 const LOOK_AGAIN: Duration = Duration::from_millis(1);
 
@@ -82,6 +80,8 @@ pub struct Driver<E: Env> {
     acks: Mutex<Option<(StreamId, mpsc::UnboundedSender<ReplicaFrame>)>>,
     appended: Arc<Notify>,
     committed_moved: Arc<Notify>,
+    /// Replies have begun to wait for replicas. One task listens, so a notification is kept until it does.
+    acks_wait: Notify,
     /// Whether the log has grown since the core was told of it.
     log_grew: Arc<AtomicBool>,
     /// Whether a serving thread has writes in a batch that it has not announced yet.
@@ -191,6 +191,7 @@ impl<E: Env> Driver<E> {
             acks: Mutex::default(),
             appended,
             committed_moved: Arc::default(),
+            acks_wait: Notify::new(),
             log_grew,
             has_batch,
             sync: Mutex::default(),
@@ -228,10 +229,13 @@ impl<E: Env> Driver<E> {
     fn perform(&self, output: Output, epoch: ShardEpoch, left: &mut Left) {
         match output {
             Output::Publish(state) => {
-                let before = self.gate.committed();
+                let (before, nobody_waited) = (self.gate.committed(), self.gate.acks_at_primary());
                 left.wake |= self.gate.publish(&state);
                 if self.gate.committed() != before {
                     self.committed_moved.notify_waiters();
+                }
+                if nobody_waited && !self.gate.acks_at_primary() {
+                    self.acks_wait.notify_one();
                 }
             }
             Output::Serve { epoch, start } => {
@@ -367,7 +371,7 @@ impl<E: Env> Driver<E> {
         loop {
             if self.gate.acks_at_primary() {
                 // Being woken by each write would cost a serving thread more than most writes do.
-                self.env.sleep(WHILE_NOBODY_WAITS).await;
+                self.acks_wait.notified().await;
                 continue;
             }
             let news = self.log_news();

@@ -226,8 +226,6 @@ impl<E: Env> Control<E> {
                 Err(error) => {
                     tracing::warn!(%error, "a peer's connection could not be accepted");
                     self.env.sleep(TICK).await;
-                    // A long command may keep a batch from ending. Replicas would count as late for writes that nobody has sent them.
-                    self.driver.announce_batch();
                     continue;
                 }
             };
@@ -297,6 +295,8 @@ impl<E: Env> Control<E> {
     async fn tick(self: Arc<Self>) {
         loop {
             self.env.sleep(TICK).await;
+            // A long command may keep a batch from ending. Replicas would count as late for writes that nobody has sent them.
+            self.driver.announce_batch();
             self.driver.tell_log_end();
             self.driver.handle(Input::Tick);
             self.driver.pace_writers(TICK);
