@@ -8,7 +8,7 @@ use bytes::Bytes;
 use ringmaster_engine::Batch;
 use ringmaster_replica::{Input, StreamStart};
 use ringmaster_ring::{Seq, ShardEpoch};
-use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt, ReadHalf, WriteHalf};
+use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt, BufReader, ReadHalf, WriteHalf};
 use tokio::sync::{mpsc, oneshot};
 
 use super::disk::{await_disk, await_tier, read_ahead};
@@ -20,6 +20,10 @@ use crate::peer::{Identity, Purpose, write_frame};
 
 /// How often a replica reports that it is still applying a long record: several times within the shortest `copyLagMs`.
 const STILL_APPLIES: Duration = Duration::from_millis(50);
+/// How many bytes are read at a time: a frame and its records take one system call, unless they are longer.
+const READ_BYTES: usize = 64 << 10;
+
+type Reading<E> = BufReader<ReadHalf<<E as Env>::Stream>>;
 
 #[derive(Debug, thiserror::Error)]
 enum Broken {
@@ -90,7 +94,8 @@ impl<E: Env> Session<E> {
 
     async fn try_run(&self, identity: &Identity) -> Result<std::convert::Infallible, Broken> {
         let Following { stream: id, primary, epoch, last, may_discard } = self.following;
-        let (mut reading, writing) = reach(&self.driver, identity, primary, Purpose::Stream).await?;
+        let (reading, writing) = reach(&self.driver, identity, primary, Purpose::Stream).await?;
+        let mut reading = BufReader::with_capacity(READ_BYTES, reading);
         let (say, said) = mpsc::unbounded_channel();
         self.driver.env().spawn(write_frames(writing, said));
         let from = self.driver.holder();
@@ -119,7 +124,7 @@ impl<E: Env> Session<E> {
     }
 
     /// Takes the walk and the records between its pieces. None of it is acknowledged before all of it has arrived.
-    async fn receive_walk(&self, reading: &mut ReadHalf<E::Stream>) -> Result<(), Broken> {
+    async fn receive_walk(&self, reading: &mut Reading<E>) -> Result<(), Broken> {
         let Following { stream, primary, .. } = self.following;
         let driver = &self.driver;
         loop {
@@ -220,7 +225,7 @@ impl<E: Env> Session<E> {
         }
     }
 
-    async fn read(&self, reading: &mut ReadHalf<E::Stream>) -> Result<(PrimaryFrame, Bytes), Lost> {
+    async fn read(&self, reading: &mut Reading<E>) -> Result<(PrimaryFrame, Bytes), Lost> {
         read_whole(self.driver.env(), reading, |frame| {
             if let PrimaryFrame::Records { epoch, .. } | PrimaryFrame::Walk { epoch, .. } = frame {
                 self.still_there(*epoch);

@@ -6,7 +6,7 @@ use std::time::Duration;
 use bytes::{Bytes, BytesMut};
 use ringmaster_ring::Holder;
 use serde::de::DeserializeOwned;
-use tokio::io::{ReadHalf, WriteHalf, split};
+use tokio::io::{AsyncRead, ReadHalf, WriteHalf, split};
 
 use super::frame::{read_head, read_piece};
 use crate::control::Driver;
@@ -57,7 +57,7 @@ pub(super) async fn reach<E: Env>(
 /// Reads a frame and its payload. `goes_on` is told of the frame whenever a piece of a long payload has come and more is to follow.
 pub(super) async fn read_whole<E: Env, F: DeserializeOwned>(
     env: &E,
-    reading: &mut ReadHalf<E::Stream>,
+    reading: &mut (impl AsyncRead + Unpin),
     goes_on: impl Fn(&F),
 ) -> Result<(F, Bytes), Lost> {
     let (frame, length) = unless_silent(env, read_head(reading)).await?;

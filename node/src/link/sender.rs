@@ -10,7 +10,7 @@ use std::time::Duration;
 use ringmaster_engine::{Batch, Cursor, Trimmed, WalkError};
 use ringmaster_replica::{Input, Output, StreamId, StreamStart};
 use ringmaster_ring::{Holder, Position, Seq, ShardEpoch};
-use tokio::io::{AsyncWriteExt, BufWriter, ReadHalf, WriteHalf, split};
+use tokio::io::{AsyncWriteExt, BufReader, BufWriter, ReadHalf, WriteHalf, split};
 use tokio::sync::mpsc;
 
 use super::chunk::{LANE_BUSY, next_chunk};
@@ -28,6 +28,8 @@ const RECORDS_BYTES_MAX: usize = 256 << 10;
 /// writers never have the stream to themselves.
 const WALK_BYTES_MIN: usize = 128 << 10;
 const WALK_BYTES_MAX: usize = 1 << 20;
+/// How many bytes of acknowledgements are read at a time.
+const ACKS_BYTES: usize = 1 << 10;
 /// How often an idle stream sends a heartbeat.
 const HEARTBEAT: Duration = Duration::from_millis(50);
 /// How long a replica may take to say where it stands.
@@ -99,8 +101,10 @@ async fn read_acknowledgements<E: Env>(
     from: Holder,
     progress: &Progress,
 ) -> Ended {
+    // Without a buffer each frame would take three system calls: for its length, for its bytes, and to learn that no more has come.
+    let mut reading = BufReader::with_capacity(ACKS_BYTES, reading);
     loop {
-        let (epoch, seq, disk) = match read_frame::<ReplicaFrame>(reading).await {
+        let (epoch, seq, disk) = match read_frame::<ReplicaFrame>(&mut reading).await {
             Ok(ReplicaFrame::Ack { epoch, seq }) => (epoch, seq, None),
             Ok(ReplicaFrame::AckWithDisk { epoch, seq, disk }) => (epoch, seq, Some(disk)),
             Ok(_) => return Ended::Closed,
