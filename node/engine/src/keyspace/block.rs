@@ -20,9 +20,9 @@
     reason = "one allocation of a length and form that only its header knows; the invariants stand above"
 )]
 
-use std::alloc::{Layout, alloc, dealloc, handle_alloc_error};
-use std::ptr::NonNull;
+use std::alloc::{Layout, handle_alloc_error};
 
+use super::slabs;
 use super::tagged::Tagged;
 use super::value::Value;
 
@@ -265,7 +265,7 @@ impl Block {
         let shape = Shape::new(form, db, key.len(), area_len);
         let layout = layout(form, key.len(), shape.area_len() + extension_len);
         // SAFETY: the layout is not empty: it has the header.
-        let Some(at) = NonNull::new(unsafe { alloc(layout) }) else { handle_alloc_error(layout) };
+        let at = unsafe { slabs::take(layout) };
         let Some(tagged) = Tagged::new(at.cast::<Header>()) else { handle_alloc_error(layout) };
         // SAFETY: it was just allocated for a header first, aligned for it.
         unsafe { tagged.at().write(Header { usage: 0, shape }) };
@@ -356,7 +356,7 @@ impl Drop for Block {
             unsafe { std::ptr::drop_in_place(value) };
         }
         // SAFETY: it was allocated with this layout (1).
-        unsafe { dealloc(self.at().cast::<u8>(), layout) };
+        unsafe { slabs::give_back(self.at().cast::<u8>(), layout) };
     }
 }
 

@@ -23,6 +23,7 @@ mod queues;
 mod sequence;
 mod sets;
 mod size_class;
+mod slabs;
 mod sorted_sets;
 mod streams;
 mod table;

@@ -14,13 +14,13 @@
 
 #![allow(unsafe_code, reason = "one allocation of a length that only it knows; the invariants stand above")]
 
-use std::alloc::{Layout, alloc, dealloc, handle_alloc_error};
+use std::alloc::{Layout, handle_alloc_error};
 use std::fmt;
 use std::marker::PhantomData;
-use std::ptr::NonNull;
 use std::sync::atomic::{AtomicU32, Ordering, fence};
 
 use super::size_class::allocated;
+use super::slabs;
 use super::tagged::Tagged;
 
 /// One handle of an element.
@@ -48,7 +48,7 @@ impl<H: Copy> Thin<H> {
         let len = u32::try_from(parts.iter().map(|part| part.len()).sum::<usize>()).unwrap_or(u32::MAX);
         let layout = layout::<H>(len);
         // SAFETY: the layout is not empty: it has the count.
-        let Some(at) = NonNull::new(unsafe { alloc(layout) }) else { handle_alloc_error(layout) };
+        let at = unsafe { slabs::take(layout) };
         let Some(tagged) = Tagged::new(at.cast::<Inner<H>>()) else { handle_alloc_error(layout) };
         // SAFETY: it was just allocated for an `Inner` first, aligned for it.
         unsafe { tagged.at().write(Inner { head, handles: AtomicU32::new(1), len }) };
@@ -129,7 +129,7 @@ impl<H: Copy> Drop for Thin<H> {
         // What other handles did with it comes before its end.
         fence(Ordering::Acquire);
         // SAFETY: it was allocated with this layout, and this was the last handle (1, 2); a head that is `Copy` needs no drop.
-        unsafe { dealloc(self.at().cast::<u8>(), layout::<H>(len)) };
+        unsafe { slabs::give_back(self.at().cast::<u8>(), layout::<H>(len)) };
     }
 }
 
