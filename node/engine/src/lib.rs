@@ -35,9 +35,9 @@ pub use commands::{
 };
 pub use engine::{
     Access, Attempt, BucketLimits, Called, Cause, Changed, Ctx, Dropped, Engine, EngineConfig, Eviction, Executed,
-    Function, Import, LaneBusy, Library, LibraryChange, Located, Parts, Permit, Queued, QueuedScript, QueuedScriptFn,
-    RefillCounts, RestFn, ScriptCall, ScriptFn, ScriptId, ScriptTxn, Served, SessionFn, UnknownEviction, Waiter, Watch,
-    What, script_id,
+    Function, Import, LaneBusy, Library, LibraryChange, Located, PREFETCH_MAX, Parts, Permit, Queued, QueuedScript,
+    QueuedScriptFn, RefillCounts, RestFn, ScriptCall, ScriptFn, ScriptId, ScriptTxn, Served, SessionFn,
+    UnknownEviction, Waiter, Watch, What, script_id,
 };
 pub use engine::{Choice, ColdStore, Fetch, Fetches, ReadAhead, TierConfig, TierCounts, Unreadable};
 pub use keyspace::{Leaving, Locator, Segment, Tag, tag_of};

@@ -1,5 +1,6 @@
 //! The serving threads: each has a listener of its own on the same port, and keeps the connections that the kernel gives it.
 
+use std::cell::RefCell;
 use std::io;
 use std::net::{IpAddr, SocketAddr, TcpListener as SharedListener};
 use std::rc::Rc;
@@ -215,6 +216,7 @@ impl ThreadSeed {
             fibers: Fibers::default(),
             stopwatch: Stopwatch::default(),
             ways: Rc::default(),
+            noted_keys: RefCell::default(),
             limits_seen: CachedLimits::default(),
             shared,
             config,

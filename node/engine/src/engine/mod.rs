@@ -17,6 +17,7 @@ mod import;
 mod lanes;
 mod long_record;
 mod observe;
+mod prefetch;
 mod refills;
 mod replica;
 mod script;
@@ -35,9 +36,7 @@ use std::sync::{Arc, Mutex, OnceLock};
 use ringmaster_ring::{Feature, FeatureLevel, Seq, Slot};
 
 use crate::commands::CommandError;
-use crate::keyspace::{
-    Garbage, Key, LANE_COUNT, Lane, LaneCommons, SLOTS_PER_LANE, Seed, SlotTable, is_bucket, lane_of, prefetch,
-};
+use crate::keyspace::{Garbage, Key, LANE_COUNT, Lane, LaneCommons, Seed, is_bucket, lane_of};
 use crate::log::ShardLog;
 use crate::resp::ReplyBuf;
 use crate::slots::{SlotState, SlotStates};
@@ -57,6 +56,7 @@ pub use import::Import;
 use lanes::Lanes;
 pub(crate) use observe::ChangeObserver;
 pub use observe::{Cause, Changed, What};
+pub use prefetch::PREFETCH_MAX;
 pub use refills::RefillCounts;
 use refills::Refills;
 pub(crate) use refills::Token;
@@ -72,11 +72,6 @@ pub use warm::ReadAhead;
 
 /// A long transaction may rest each time after this many commands.
 const COMMANDS_A_LOOK: usize = 64;
-
-/// How many keys are prefetched at once.
-const PREFETCH_MAX: usize = 32;
-/// Data of fewer bytes is near in any case: processors have caches of a megabyte or two.
-const NEAR_BYTES: u64 = 1 << 20;
 
 /// Where a key is: its database, its slot and its hash.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -345,40 +340,6 @@ impl Engine {
     #[must_use]
     pub fn locate(&self, db: u8, key: &[u8]) -> Located {
         Located { db, slot: Slot::of_key(key), hash: self.seed.hash_key(db, key) }
-    }
-
-    /// Loads the places of these keys into the processor's caches, for requests that are executed soon: their waits for memory then
-    /// overlap. Keys whose lanes are busy are left out.
-    pub fn prefetch(&self, keys: impl Iterator<Item = Located>) {
-        self.prefetch_lines::<2>(keys);
-    }
-
-    /// The same for items of memcached. Their flags and CAS values stand behind the value, which is often in a third cache line.
-    pub fn prefetch_items(&self, keys: impl Iterator<Item = Located>) {
-        self.prefetch_lines::<3>(keys);
-    }
-
-    fn prefetch_lines<const LINES: usize>(&self, keys: impl Iterator<Item = Located>) {
-        if self.used_bytes() < NEAR_BYTES {
-            return;
-        }
-        let mut places = [None; PREFETCH_MAX];
-        for (place, Located { db, slot, hash }) in places.iter_mut().zip(keys) {
-            *place = Some((db, slot, hash));
-            if let Some(tables) = self.tables_at.get(lane_of(slot)) {
-                let offset = usize::from(slot.number()) % SLOTS_PER_LANE * size_of::<SlotTable>();
-                prefetch(std::ptr::without_provenance::<SlotTable>(tables.wrapping_add(offset)));
-            }
-        }
-        let visit = |look: fn(&Lane, u8, Slot, u64)| {
-            for (db, slot, hash) in places.iter().map_while(|place| *place) {
-                if let Some(Ok(lane)) = self.lanes.get(lane_of(slot)).map(Mutex::try_lock) {
-                    look(&lane, db, slot, hash);
-                }
-            }
-        };
-        visit(Lane::prefetch_place);
-        visit(Lane::prefetch_entry::<LINES>);
     }
 
     /// Checks a command's form, locks its lanes, and asks for the permit.

@@ -5,7 +5,8 @@ use std::sync::atomic::Ordering;
 
 use ringmaster_ring::{Position, Seq, Slot};
 
-use super::{Cause, Changed, Engine, HeldLane, Unreadable, What};
+use super::lanes::Lanes;
+use super::{Cause, Changed, Engine, HeldLane, Located, PREFETCH_MAX, Unreadable, What};
 use crate::keyspace::{Key, LANE_COUNT, lane_of};
 use crate::log::{Batch, LONG_RECORD_BYTES};
 use crate::record::{self, BadRecord, Effect};
@@ -35,11 +36,23 @@ impl Engine {
         self.between_batches(|| {
             let (mut rest, mut seq) = (&bytes[..], first);
             while let Some((content, behind)) = record::split_frame(rest) {
+                if ((seq.0 - first.0) as usize).is_multiple_of(PREFETCH_MAX) && !behind.is_empty() {
+                    self.prefetch(self.first_keys(rest));
+                }
                 self.apply_content(content, seq)?;
                 (rest, seq) = (behind, seq.next());
             }
             self.log.adopt(batch);
             Ok(())
+        })
+    }
+
+    /// Where the first key of each of the next few records is.
+    fn first_keys(&self, records: &[u8]) -> impl Iterator<Item = Located> {
+        let frames = std::iter::successors(record::split_frame(records), |(_, behind)| record::split_frame(behind));
+        frames.take(PREFETCH_MAX).filter_map(|(content, _)| match record::effects(content).next()? {
+            Ok(Effect::Keyed { db, key, .. }) => Some(self.locate(db, key)),
+            _ => None,
         })
     }
 
@@ -73,9 +86,19 @@ impl Engine {
     /// Applies one record's effects while it holds every lane that they touch. They are read twice, and never kept: one record may hold
     /// millions.
     fn apply_content(&self, content: &[u8], seq: Seq) -> Result<(), BadRecord> {
-        let mut lanes: Vec<HeldLane<'_>> =
-            lanes_of(content)?.into_iter().filter_map(|number| self.hold(number)).collect();
-        self.carry_out(content, &mut lanes, self.observed.is_on())?;
+        // Nearly every record has one lane, which needs no allocation.
+        let (mut one, mut many);
+        let lanes: &mut [HeldLane<'_>] = match lanes_of(content)? {
+            Lanes::One(number) => {
+                one = self.hold(number);
+                one.as_mut_slice()
+            }
+            lanes => {
+                many = lanes.numbers().filter_map(|number| self.hold(number)).collect::<Vec<_>>();
+                &mut many
+            }
+        };
+        self.carry_out(content, lanes, self.observed.is_on())?;
         lanes.iter_mut().for_each(|lane| {
             lane.last_seq = lane.last_seq.max(seq);
             // Nobody is served at a replica.
@@ -162,8 +185,8 @@ impl Engine {
 }
 
 /// The lanes that a record's effects touch, in ascending order. Nothing of a record that does not decode is applied.
-fn lanes_of(content: &[u8]) -> Result<Vec<usize>, BadRecord> {
-    let mut numbers = Vec::new();
+fn lanes_of(content: &[u8]) -> Result<Lanes, BadRecord> {
+    let (mut numbers, mut last) = (Vec::new(), None);
     for effect in record::effects(content) {
         let number = match effect? {
             Effect::Flush { .. } => {
@@ -180,11 +203,13 @@ fn lanes_of(content: &[u8]) -> Result<Vec<usize>, BadRecord> {
             Effect::Keyed { key, .. } => lane_of(Slot::of_key(key)),
         };
         // Effects of one lane come one behind another.
-        if numbers.last() != Some(&number) {
-            numbers.push(number);
-        }
+        numbers.extend(last.replace(number).filter(|before| *before != number));
     }
-    numbers.sort_unstable();
-    numbers.dedup();
-    Ok(numbers)
+    Ok(match last {
+        Some(number) if numbers.is_empty() => Lanes::One(number),
+        _ => {
+            numbers.extend(last);
+            Lanes::many(numbers)
+        }
+    })
 }

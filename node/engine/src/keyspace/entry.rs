@@ -111,6 +111,13 @@ impl Entry {
     pub(crate) fn prefetch(&self, lines: usize) {
         let at = self.0.place();
         (0..lines).for_each(|line| prefetch(at.wrapping_add(line * CACHE_LINE_BYTES)));
+        // An entry that begins late in its line ends in one more.
+        prefetch(at.wrapping_add(lines * CACHE_LINE_BYTES - CACHE_LINE_BYTES / 2 - 1));
+    }
+
+    /// The same for a step of the way to a value that lies elsewhere. Returns whether another step follows.
+    pub(crate) fn prefetch_value(&self, step: u8) -> bool {
+        self.0.value().is_some_and(|value| value.prefetch(step))
     }
 
     pub(crate) fn is(&self, db: u8, key: &[u8]) -> bool {

@@ -12,7 +12,6 @@ use super::entry::Entry;
 use super::extension::Extension;
 use super::garbage::Garbage;
 use super::hash::{Rng, Seed};
-use super::prefetch::prefetch;
 use super::queues::Queues;
 use super::table::HashTable;
 use super::tables::{KeyCounts, place_of};
@@ -167,18 +166,14 @@ impl Lane {
         self.slots.as_ptr().addr()
     }
 
-    /// Has the part of a slot's table come nearer that says where a key is.
-    pub(crate) fn prefetch_place(&self, db: u8, slot: Slot, hash: u64) {
-        if let Some(entries) = self.entries(db, slot) {
-            prefetch(entries.place(hash));
-        }
+    /// Has a step of the way through a slot's table come nearer: see [`HashTable::prefetch`].
+    pub(crate) fn prefetch_place(&self, db: u8, slot: Slot, hash: u64, step: u8) -> bool {
+        self.entries(db, slot).is_some_and(|entries| entries.prefetch(hash, step))
     }
 
-    /// The same for so many cache lines of the entry itself.
-    pub(crate) fn prefetch_entry<const LINES: usize>(&self, db: u8, slot: Slot, hash: u64) {
-        if let Some(entry) = self.entries(db, slot).and_then(|entries| entries.get(hash, |_| true)) {
-            entry.prefetch(LINES);
-        }
+    /// The entry that a key most likely has. To find it reads no entry.
+    pub(crate) fn likely_entry(&self, db: u8, slot: Slot, hash: u64) -> Option<&Entry> {
+        self.entries(db, slot)?.get(hash, |_| true)
     }
 
     /// Whether a key of this lane can have expired. Cheap, and rarely true without reason.

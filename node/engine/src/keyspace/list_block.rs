@@ -9,6 +9,8 @@
 
 use std::ops::Range;
 
+use super::prefetch::prefetch;
+
 /// A block is not let grow beyond this.
 pub(super) const BLOCK_BYTES_MAX: usize = 2 << 10;
 /// Allocations grow by a quarter, in steps of so many bytes: a list that doubled would waste a third of its memory.
@@ -25,6 +27,10 @@ pub(super) struct Block {
 }
 
 impl Block {
+    pub(super) fn prefetch(&self) {
+        prefetch(self.bytes.as_ptr().wrapping_add(self.gap as usize));
+    }
+
     /// Elements, not bytes.
     pub(super) fn len(&self) -> usize {
         self.len as usize

@@ -5,6 +5,7 @@
 use std::collections::VecDeque;
 
 use super::list_block::Block;
+use super::prefetch::prefetch;
 
 /// So many blocks fill the queue of a group exactly.
 const GROUP_BLOCKS_MAX: usize = 128;
@@ -36,6 +37,17 @@ struct ElementIndex {
 }
 
 impl List {
+    /// Has the next thing come nearer on the way to its first block. Returns whether another step follows.
+    pub(super) fn prefetch(&self, step: u8) -> bool {
+        let first = || self.groups.first()?.blocks.front();
+        match step {
+            0 => prefetch(self.groups.as_ptr()),
+            1 => first().into_iter().for_each(|block| prefetch(block)),
+            _ => first().into_iter().for_each(Block::prefetch),
+        }
+        step < 2
+    }
+
     pub(crate) fn len(&self) -> usize {
         self.len
     }

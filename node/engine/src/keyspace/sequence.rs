@@ -3,12 +3,18 @@
 //! Sorted sets keep one in score order, where [`Sequence::partition_point`] turns a score into a rank. All operations on one element take
 //! logarithmic time.
 
+use super::size_class::shrink;
+
 /// A node splits when it has more. Its allocation has room for one more then, which is a multiple of the step.
 const LEAF_ITEMS_MAX: usize = 63;
 const CHILDREN_MAX: usize = 31;
 /// Nodes that doubled would waste a third of their memory, and nodes that split half of it.
 const LEAF_ITEMS_STEP: usize = 8;
 const CHILDREN_STEP: usize = 4;
+/// What a sequence is reckoned to take for an item that is a pointer: that, and a share of its nodes.
+pub(super) const HANDLE_BYTES: usize = 8 + 2;
+/// Into how many parts each round of a search divides a node.
+const SEARCH_PARTS: usize = 8;
 
 #[derive(Debug)]
 pub(crate) struct Sequence<T> {
@@ -96,9 +102,9 @@ impl<T> Sequence<T> {
         let (mut node, mut before) = (&self.root, 0);
         loop {
             match node {
-                Node::Leaf(items) => return before + items.partition_point(holds),
+                Node::Leaf(items) => return before + search(items, holds),
                 Node::Inner(children) => {
-                    let after = children.partition_point(|child| child.node.first().is_some_and(&holds));
+                    let after = search(children, |child| child.node.first().is_some_and(&holds));
                     let at = after.saturating_sub(1);
                     before += children.iter().take(at).map(|child| child.count).sum::<usize>();
                     let Some(child) = children.get(at) else { return before };
@@ -173,7 +179,7 @@ impl<T> Node<T> {
                 items.insert(rank.min(items.len()), item);
                 (items.len() > LEAF_ITEMS_MAX).then(|| {
                     let right = items.split_off(grows.split_at(items.len()));
-                    items.shrink_to(items.len().next_multiple_of(LEAF_ITEMS_STEP));
+                    shrink(items, items.len().next_multiple_of(LEAF_ITEMS_STEP));
                     Self::Leaf(right)
                 })
             }
@@ -191,7 +197,7 @@ impl<T> Node<T> {
                 }
                 (children.len() > CHILDREN_MAX).then(|| {
                     let right = children.split_off(grows.split_at(children.len()));
-                    children.shrink_to(children.len().next_multiple_of(CHILDREN_STEP));
+                    shrink(children, children.len().next_multiple_of(CHILDREN_STEP));
                     Self::Inner(right)
                 })
             }
@@ -282,6 +288,20 @@ fn join_neighbours<T>(children: &mut Vec<Child<T>>, at: usize) {
     if let Some(rest) = rest {
         children.insert(at + 1, Child::of(rest));
     }
+}
+
+/// As [`slice::partition_point`]. Each look at a part of a node waits for memory, and those of a binary search wait one after another. Here the
+/// looks of a round do not depend on each other, so their waits overlap.
+fn search<T>(parts: &[T], holds: impl Fn(&T) -> bool) -> usize {
+    let (mut before, mut open) = (0, parts);
+    while !open.is_empty() {
+        let step = open.len() / SEARCH_PARTS + 1;
+        let looks = open.iter().skip(step - 1).step_by(step);
+        let passed = step * looks.map(|part| usize::from(holds(part))).sum::<usize>();
+        before += passed;
+        open = open.get(passed..open.len().min(passed + step - 1)).unwrap_or_default();
+    }
+    before
 }
 
 #[cfg(test)]

@@ -5,7 +5,7 @@ use std::cmp::Ordering;
 
 use super::hash::{Rng, Seed};
 use super::packed::{Found, PACKED_ELEMENTS_MAX, PACKED_ITEM_BYTES_MAX, Packed};
-use super::sequence::Sequence;
+use super::sequence::{HANDLE_BYTES, Sequence};
 use super::table::{Element, HashTable, POINTER_BYTES, in_hash_order};
 use super::thin::Thin;
 
@@ -253,7 +253,7 @@ fn order(a: (f64, &[u8]), b: (f64, &[u8])) -> Ordering {
 
 /// What a member of a large sorted set is reckoned to take: the table and the sequence name it.
 fn taken_by(member: &[u8]) -> usize {
-    Thin::<f64>::allocated(member.len()) + 2 * POINTER_BYTES
+    Thin::<f64>::allocated(member.len()) + POINTER_BYTES + HANDLE_BYTES
 }
 
 /// A packed member and its score.

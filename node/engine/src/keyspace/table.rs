@@ -13,17 +13,22 @@
 use std::cmp::Ordering;
 
 use super::hash::{Rng, Seed};
+use super::prefetch::prefetch;
+use super::size_class::shrink;
 
 const SEGMENT_ITEMS_MAX: usize = 64;
-/// Room grows by this many items: a segment that doubled would waste a quarter of its memory.
+/// Room grows by this many items up to half a segment, and then at once to a whole one. All segments of a large table grow at about the same time, and
+/// the allocator keeps pages of each size that they have passed through: more steps would waste more than they save.
 const SEGMENT_ITEMS_STEP: usize = 8;
-/// What a table is reckoned to take for an item that is a pointer: that, and a share of the segment's slack.
-pub(super) const POINTER_BYTES: usize = 8 + 2;
+/// What a table is reckoned to take for an item that is a pointer: that, and a share of the segment's slack. Segments are two thirds full on average.
+pub(super) const POINTER_BYTES: usize = 8 + 4;
 /// A segment that all hashes fall into is let grow beyond its size rather than the directory beyond 2^28. With a keyed hash of 64 bits this
 /// is never reached.
 const DEPTH_MAX: u8 = 28;
 /// Segments live in pages, so that a new one never moves the others.
 const PAGE_SEGMENTS: usize = 64;
+/// By how many places an item is off its guessed one, as a rule at most.
+const GUESS_ERROR: usize = 4;
 
 #[derive(Debug)]
 pub(crate) struct HashTable<T> {
@@ -99,10 +104,27 @@ impl<T: Element> HashTable<T> {
         segment.items.get_mut(at)
     }
 
-    /// About where an item of this hash would be.
-    pub(crate) fn place(&self, hash: u64) -> *const T {
-        self.segment(self.number_of(hash))
-            .map_or(std::ptr::null(), |segment| segment.items.as_ptr().wrapping_add(segment.guess(hash)))
+    /// Has the next thing come nearer that a lookup of this hash waits for. A step reads only what the steps before it have asked for, from 0
+    /// on. Returns whether another step follows.
+    #[inline]
+    pub(crate) fn prefetch(&self, hash: u64, step: u8) -> bool {
+        match (self.more.as_deref(), step) {
+            (Some(more), 0) => prefetch(more),
+            (Some(more), 1) => {
+                prefetch(more.directory.as_ptr().wrapping_add(more.place_of(hash)));
+                prefetch(more.pages.as_ptr());
+            }
+            (Some(_), 2) => self.segment(self.number_of(hash)).into_iter().for_each(|segment| prefetch(segment)),
+            _ => {
+                if let Some(segment) = self.segment(self.number_of(hash)) {
+                    let guessed = segment.items.as_ptr().wrapping_add(segment.guess(hash));
+                    prefetch(guessed.wrapping_sub(GUESS_ERROR));
+                    prefetch(guessed.wrapping_add(GUESS_ERROR));
+                }
+                return false;
+            }
+        }
+        true
     }
 
     /// Adds an item. The caller knows that no equal one is there.
@@ -211,8 +233,7 @@ impl<T: Element> HashTable<T> {
 
     fn number_of(&self, hash: u64) -> usize {
         let Some(more) = &self.more else { return 0 };
-        let place = hash.checked_shr(64 - u32::from(more.depth)).unwrap_or(0);
-        more.directory.get(place as usize).map_or(0, |&number| number as usize)
+        more.directory.get(more.place_of(hash)).map_or(0, |&number| number as usize)
     }
 
     fn segment(&self, number: usize) -> Option<&Segment<T>> {
@@ -230,7 +251,9 @@ impl<T: Element> HashTable<T> {
         let Some(low) = self.segment_mut(number) else { return };
         let high = low.split(seed);
         let (prefix, depth) = (high.prefix(), high.depth());
-        let more = self.more.get_or_insert_with(|| Box::new(More { depth: 0, directory: vec![0], pages: Vec::new() }));
+        let more = self
+            .more
+            .get_or_insert_with(|| Box::new(More { depth: 0, directory: vec![0], pages: Vec::with_capacity(1) }));
         if depth > more.depth {
             more.directory = more.directory.iter().flat_map(|&number| [number, number]).collect();
             more.depth += 1;
@@ -290,6 +313,11 @@ impl<T: Element> HashTable<T> {
 }
 
 impl<T> More<T> {
+    /// Where a hash is in the directory.
+    fn place_of(&self, hash: u64) -> usize {
+        hash.checked_shr(64 - u32::from(self.depth)).unwrap_or(0) as usize
+    }
+
     fn push_segment(&mut self, segment: Segment<T>) -> usize {
         match self.pages.last_mut() {
             Some(page) if page.len() < PAGE_SEGMENTS => page.push(segment),
@@ -306,7 +334,7 @@ impl<T> More<T> {
 
     /// Makes every place of the directory that belongs to a prefix name one segment.
     fn name(&mut self, prefix: u64, depth: u8, number: usize) {
-        let first = prefix.checked_shr(64 - u32::from(self.depth)).unwrap_or(0) as usize;
+        let first = self.place_of(prefix);
         let places = 1usize << (self.depth - depth);
         let Ok(number) = u32::try_from(number) else { return };
         for place in self.directory.iter_mut().skip(first).take(places) {
@@ -410,8 +438,9 @@ impl<T: Element> Segment<T> {
 
     fn remove(&mut self, at: usize) -> T {
         let item = self.items.remove(at);
-        if self.items.capacity() - self.items.len() > 2 * SEGMENT_ITEMS_STEP {
-            self.items.shrink_to(roomy(self.items.len()));
+        if roomy(self.items.len() + SEGMENT_ITEMS_STEP) < self.items.capacity() {
+            let capacity = roomy(self.items.len());
+            shrink(&mut self.items, capacity);
         }
         item
     }
@@ -421,8 +450,10 @@ impl<T: Element> Segment<T> {
         let depth = self.depth() + 1;
         let prefix = self.prefix() | 1 << (64 - u32::from(depth));
         let at = self.place_of(prefix, |item| item.hash(seed) < prefix);
-        let mut high = Self { bounds: prefix | u64::from(self.depth()), items: self.items.split_off(at) };
-        self.items.shrink_to(roomy(at));
+        let mut items = Vec::with_capacity(roomy(self.items.len() - at));
+        items.extend(self.items.drain(at..));
+        let mut high = Self { bounds: prefix | u64::from(self.depth()), items };
+        shrink(&mut self.items, roomy(at));
         self.set_depth(seed, depth);
         high.set_depth(seed, depth);
         high
@@ -446,7 +477,7 @@ impl<T: Element> Segment<T> {
 
 /// The capacity for one more than so many items.
 fn roomy(items: usize) -> usize {
-    (items + 1).next_multiple_of(SEGMENT_ITEMS_STEP)
+    (items + 1).next_multiple_of(if items < SEGMENT_ITEMS_MAX / 2 { SEGMENT_ITEMS_STEP } else { SEGMENT_ITEMS_MAX })
 }
 
 /// What a table would give, for a few elements that are in none.

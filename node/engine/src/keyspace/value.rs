@@ -5,6 +5,7 @@ use super::expiring_hash::ExpiringHash;
 use super::hash::Seed;
 use super::hashes::{Hash, HashRef};
 use super::lists::List;
+use super::prefetch::prefetch;
 use super::sets::Set;
 use super::sorted_sets::SortedSet;
 use super::streams::Stream;
@@ -75,6 +76,30 @@ impl Kind {
 }
 
 impl Value {
+    /// Has the next thing come nearer on the way to its first bytes, as a table does for a lookup. Returns whether another step follows.
+    pub(super) fn prefetch(&self, step: u8) -> bool {
+        match (self, step) {
+            (Self::Bytes(bytes), 0) => prefetch(&**bytes),
+            (Self::Hash(hash), 0) => prefetch(&**hash),
+            (Self::List(list), 0) => prefetch(&**list),
+            (Self::Set(set), 0) => prefetch(&**set),
+            (Self::SortedSet(set), 0) => prefetch(&**set),
+            (Self::List(list), _) => return list.prefetch(step - 1),
+            _ => {
+                let bytes = match self.view() {
+                    ValueRef::String(bytes) => bytes,
+                    ValueRef::Hash(HashRef::Packed(fields)) => fields.bytes(),
+                    ValueRef::Set(Set::Packed(members)) => members.view().bytes(),
+                    ValueRef::SortedSet(SortedSet::Packed(members)) => members.view().bytes(),
+                    _ => return false,
+                };
+                prefetch(bytes.as_ptr());
+                return false;
+            }
+        }
+        true
+    }
+
     pub(crate) fn view(&self) -> ValueRef<'_> {
         match self {
             Self::Bytes(bytes) => ValueRef::String(bytes),

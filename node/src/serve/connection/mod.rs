@@ -3,6 +3,7 @@
 //! Owns the loop: read what has arrived, execute the requests, release the replies that may leave, write them at once, wait. The connection
 //! waits for its socket, for the gate if a request is parked or a reply is held, and for a request to close.
 
+mod ahead;
 mod rerun;
 mod socket;
 mod waits;
@@ -224,6 +225,10 @@ impl Connection {
                 Event::Go => self.turns = self.turns.saturating_add(1),
                 Event::Gone => break,
             }
+            if self.notes_its_key() {
+                let_others_execute().await;
+                self.thread.prefetch_noted();
+            }
         }
         self.waiter.stop();
         if self.session.marks_replies && self.replies.bytes() == 0 && !matches!(self.front, Front::Flushing { .. }) {
@@ -414,12 +419,7 @@ impl Connection {
                 return;
             }
             if self.input.must_look_ahead() {
-                self.session.forget_fetched();
-                if self.input.look_ahead(&limits(&self.thread, &self.session)) {
-                    let (engine, db) = (&self.thread.shared.engine, self.session.db);
-                    self.input.locate_ahead(|key| engine.locate(db, key));
-                    engine.prefetch(self.input.located_ahead());
-                }
+                self.look_ahead();
             }
             match self.input.request() {
                 Ok(None) => return,

@@ -1,0 +1,81 @@
+//! Loading keys into the processor's caches before their requests are executed.
+//!
+//! A lookup is a chain of waits for memory. Here each link is asked for, for all keys, before any key's next link is read: so the keys of a batch wait
+//! together, once for each link.
+
+use std::sync::Mutex;
+
+use ringmaster_ring::Slot;
+
+use super::{Engine, Located};
+use crate::keyspace::{Lane, SLOTS_PER_LANE, SlotTable, lane_of, prefetch};
+
+/// How many keys are prefetched at once.
+pub const PREFETCH_MAX: usize = 32;
+/// Data of fewer bytes is near in any case: processors have caches of a megabyte or two.
+const NEAR_BYTES: u64 = 1 << 20;
+
+impl Engine {
+    /// Prefetches the first [`PREFETCH_MAX`] of these keys, for requests that are executed soon. Keys whose lanes are busy are left out.
+    pub fn prefetch(&self, keys: impl Iterator<Item = Located>) {
+        self.prefetch_lines::<2>(keys);
+    }
+
+    /// The same for items of memcached. Their flags and CAS values stand behind the value, which is often in a third cache line.
+    pub fn prefetch_items(&self, keys: impl Iterator<Item = Located>) {
+        self.prefetch_lines::<3>(keys);
+    }
+
+    /// Whether there is so much data that prefetching pays.
+    pub fn is_far(&self) -> bool {
+        self.used_bytes() >= NEAR_BYTES
+    }
+
+    fn prefetch_lines<const LINES: usize>(&self, keys: impl Iterator<Item = Located>) {
+        if !self.is_far() {
+            return;
+        }
+        let (mut places, mut count) = ([Located { db: 0, slot: Slot::FIRST, hash: 0 }; PREFETCH_MAX], 0);
+        for (place, key) in places.iter_mut().zip(keys) {
+            (*place, count) = (key, count + 1);
+            if let Some(tables) = self.tables_at.get(lane_of(key.slot)) {
+                let offset = usize::from(key.slot.number()) % SLOTS_PER_LANE * size_of::<SlotTable>();
+                prefetch(std::ptr::without_provenance::<SlotTable>(tables.wrapping_add(offset)));
+            }
+        }
+        let keys = places.get_mut(..count).unwrap_or_default();
+        let first = keys.first().copied();
+        self.in_steps(keys, |lane, Located { db, slot, hash }, step| lane.prefetch_place(db, slot, hash, step));
+        self.in_steps(keys, |lane, Located { db, slot, hash }, _| {
+            lane.likely_entry(db, slot, hash).into_iter().for_each(|entry| entry.prefetch(LINES));
+            false
+        });
+        let to_value = |lane: &Lane, Located { db, slot, hash }, step| {
+            lane.likely_entry(db, slot, hash).is_some_and(|entry| entry.prefetch_value(step))
+        };
+        // The keys of a batch are alike as a rule, and short strings are not to pay for another look.
+        if first.is_some_and(|first| self.take_step(first, 0, to_value)) {
+            self.in_steps(keys, to_value);
+        }
+    }
+
+    /// Takes step 0 for all keys, then step 1 for those that said that another follows, and so on. Changes the order of the keys.
+    #[inline(always)]
+    fn in_steps(&self, mut keys: &mut [Located], take: impl Fn(&Lane, Located, u8) -> bool) {
+        let mut step = 0;
+        while !keys.is_empty() {
+            let mut left = 0;
+            for at in 0..keys.len() {
+                let goes_on = keys.get(at).is_some_and(|key| self.take_step(*key, step, &take));
+                keys.swap(left, at);
+                left += usize::from(goes_on);
+            }
+            (keys, step) = (keys.get_mut(..left).unwrap_or_default(), step + 1);
+        }
+    }
+
+    #[inline(always)]
+    fn take_step(&self, key: Located, step: u8, take: impl Fn(&Lane, Located, u8) -> bool) -> bool {
+        matches!(self.lanes.get(lane_of(key.slot)).map(Mutex::try_lock), Some(Ok(lane)) if take(&lane, key, step))
+    }
+}

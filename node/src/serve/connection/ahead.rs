@@ -1,0 +1,29 @@
+//! What a connection does with requests before it executes them: it parses them, and has their keys prefetched.
+
+use super::{Connection, Front, limits};
+
+impl Connection {
+    /// Parses what has arrived. If that is several requests, their keys are prefetched. Returns whether it is.
+    pub(super) fn look_ahead(&mut self) -> bool {
+        self.session.forget_fetched();
+        let are_several = self.input.look_ahead(&limits(&self.thread, &self.session));
+        if are_several {
+            let (engine, db) = (&self.thread.shared.engine, self.session.db);
+            self.input.locate_ahead(|key| engine.locate(db, key));
+            engine.prefetch(self.input.located_ahead());
+        }
+        are_several
+    }
+
+    /// If a single request has arrived, notes its key at the thread, which prefetches those of all connections together. Returns whether it
+    /// did.
+    pub(super) fn notes_its_key(&mut self) -> bool {
+        let is_new = matches!(self.front, Front::Free) && !self.ending && self.input.must_look_ahead();
+        if !is_new || self.input.unparsed() == 0 || !self.thread.shared.engine.is_far() || self.look_ahead() {
+            return false;
+        }
+        let (engine, db) = (&self.thread.shared.engine, self.session.db);
+        self.input.locate_ahead(|key| engine.locate(db, key));
+        self.input.located().inspect(|key| self.thread.noted_keys.borrow_mut().push(*key)).is_some()
+    }
+}
