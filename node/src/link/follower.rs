@@ -137,6 +137,7 @@ impl<E: Env> Session<E> {
                 }
                 PrimaryFrame::Records { entry_epoch, first, last, filtered, .. } => {
                     let batch = Batch { entry_epoch, first, last, filtered, bytes: payload };
+                    read_ahead(driver, &batch).await;
                     driver.while_walking(stream, |engine| engine.apply(&batch)).ok_or(Broken::NotTaken)??;
                 }
                 PrimaryFrame::WalkDone { epoch, end, history } => {

@@ -21,6 +21,9 @@ use crate::record::{self, Effect};
 use crate::table::{CommandSpec, Flags};
 use crate::time::UnixMs;
 
+/// A batch of short records may concern thousands of large values. Those beyond this are read one by one.
+const READ_AHEAD_BYTES_MAX: u32 = 16 << 20;
+
 /// A value that is read twice within about so many seconds stays in memory.
 const READ_AGAIN_S: u16 = 2;
 /// How long a command waits for the disk with its lanes held. It gets an error then.
@@ -202,6 +205,7 @@ impl Engine {
     pub(super) fn read_ahead_of<'a>(&self, contents: impl Iterator<Item = &'a [u8]>) -> Option<ReadAhead<'_>> {
         let tier = self.tier.get().filter(|_| self.common.cold.values.load(Ordering::Relaxed) > 0)?;
         let (mut ahead, mut last) = (ReadAhead { engine: self, fetches: Fetches::default(), keys: Vec::new() }, None);
+        let mut room = READ_AHEAD_BYTES_MAX;
         for effect in contents.flat_map(record::effects) {
             let Ok(Effect::Keyed { db, key: name, change }) = effect else { continue };
             if last.replace((db, name)) == Some((db, name)) || !change.needs_value() {
@@ -209,6 +213,8 @@ impl Engine {
             }
             let key = Key::new(self.seed, db, name);
             if let Some(cold) = self.hold(lane_of(key.slot))?.cold(&key) {
+                let Some(left) = room.checked_sub(cold.locator().len) else { break };
+                room = left;
                 ahead.fetches.want(&*tier.store, cold.locator(), true);
                 ahead.keys.push((db, name.into()));
             }

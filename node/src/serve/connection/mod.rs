@@ -449,6 +449,7 @@ impl Connection {
                     (self.ending, self.is_refused) = (true, true);
                 }
             }
+            self.session.forget_large_fetched();
             requests += 1;
             // A script may have been suspended for long.
             if requests % REQUESTS_A_MOMENT == 0 || is_on_fiber() {

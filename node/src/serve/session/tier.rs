@@ -8,6 +8,9 @@ use ringmaster_engine::Fetches;
 use super::Session;
 use crate::serve::registry::Client;
 
+/// What was read for a client counts as its memory, so a pipeline keeps no more than this from one request to the next.
+const KEPT_BYTES_MAX: usize = 4 << 20;
+
 struct Poke(Arc<Client>);
 
 impl Wake for Poke {
@@ -26,6 +29,14 @@ impl Session {
     /// Whether one of the requests that were parsed together has had to wait for the tier.
     pub(in crate::serve) fn waits_for_tier(&self) -> bool {
         self.fetches.as_ref().is_some_and(Fetches::has_waited)
+    }
+
+    /// To be called after each request.
+    #[inline]
+    pub(in crate::serve) fn forget_large_fetched(&self) {
+        if let Some(fetches) = self.fetches.as_ref().filter(|fetches| fetches.held_bytes() > KEPT_BYTES_MAX) {
+            fetches.clear();
+        }
     }
 
     /// To be called once these requests are executed.

@@ -1,11 +1,15 @@
 //! The values that are to be read from the tier, and the threads' part in that. Clients come before walks.
 
 use std::collections::VecDeque;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use parking_lot::{Condvar, Mutex};
 use ringmaster_engine::Fetch;
 use ringmaster_store::{SegmentReader, StoreError};
+
+/// A process may lack descriptors or memory for a moment, which is no reason to give its disk up.
+const PAUSES_BEFORE_RETRIES: [Duration; 3] =
+    [Duration::from_millis(10), Duration::from_millis(100), Duration::from_millis(500)];
 
 /// How many reads a disk has at a time. A volume that takes half a millisecond for each then gives 32,000 values a second.
 pub(super) const THREADS: usize = 16;
@@ -63,10 +67,17 @@ impl Reads {
             run.retain(Fetch::is_wanted);
             match reader.read_run(&run.iter().map(|fetch| &fetch.locator).collect::<Vec<_>>(), &mut buffer) {
                 Ok(payloads) => run.into_iter().zip(payloads).for_each(|(fetch, payload)| fetch.finish(payload)),
-                // A value counts as lost once it has failed twice more by itself.
+                // A value counts as lost once it has failed by itself, again and again.
                 Err(_) => run.into_iter().for_each(|fetch| {
                     let mut read = || reader.read(&fetch.locator, &mut buffer).map(<[u8]>::to_vec);
-                    match read().or_else(|_| read()) {
+                    let outcome = PAUSES_BEFORE_RETRIES.into_iter().fold(read(), |outcome, pause| match outcome {
+                        Err(error) if error.io_kind().is_some() => {
+                            std::thread::sleep(pause);
+                            read()
+                        }
+                        settled => settled,
+                    });
+                    match outcome {
                         Ok(payload) => fetch.finish(&payload),
                         Err(error) => note_loss(&error),
                     }
