@@ -54,6 +54,15 @@ fn tags_refills_and_buckets_hold_while_slots_move_in_a_storm() {
     assert!([moved as u64, flushed, stored, void].iter().all(|count| *count >= 6), "{moved} {flushed} {stored} {void}");
 }
 
+/// In turn: an import that is given up in a pause, a reply that outlives its shard's log, a lost voter that was heard lately, and a process that
+/// announces itself from a deleted pod.
+#[test]
+fn storms_that_met_rare_orders_of_events_hold_every_invariant() {
+    for seed in [4_094, 6_232, 7_758, 8_591] {
+        run_well(&Options { moves: true, ..Options::of_seed(seed) });
+    }
+}
+
 #[test]
 fn with_volumes_a_power_cut_loses_no_more_than_sync_allows() {
     for sync in [SyncMode::Always, SyncMode::EverySecond] {
