@@ -1,8 +1,9 @@
-//! HTTP: health, readiness, metrics, the ring, this member's status, and authenticated proposals.
+//! HTTP: health, readiness, metrics, the ring, this member's status, authenticated proposals, and data for backups.
 //!
 //! It runs on a thread of its own, and asks the control plane by messages. What has to look into the data, and so may wait
 //! for a command that runs long, is done aside: health is told meanwhile.
 
+mod backup;
 mod listener;
 
 use std::sync::Arc;
@@ -49,6 +50,7 @@ struct Http {
     ready: Arc<AtomicBool>,
     /// One digest of the data at a time: it reads all of it.
     digesting: Arc<Semaphore>,
+    backups: Arc<backup::Backups>,
 }
 
 impl Http {
@@ -65,7 +67,8 @@ impl Http {
 
 /// The routes of a member.
 pub fn router(reporter: Arc<Reporter>, secrets: Secrets, orders: mpsc::Sender<HttpOrder>) -> Router {
-    let http = Http { reporter, secrets, orders, ready: Arc::default(), digesting: Arc::new(Semaphore::new(1)) };
+    let digesting = Arc::new(Semaphore::new(1));
+    let http = Http { reporter, secrets, orders, ready: Arc::default(), digesting, backups: Arc::default() };
     Router::new()
         .route("/livez", get(|| async { "ok\n" }))
         .route("/readyz", get(readyz))
@@ -80,6 +83,8 @@ pub fn router(reporter: Arc<Reporter>, secrets: Secrets, orders: mpsc::Sender<Ht
         .route("/v1/disband", post(disband))
         .route("/v1/recover", post(recover))
         .route("/v1/succeed", post(succeed))
+        .route("/v1/snapshot", post(backup::snapshot))
+        .route("/v1/restore", post(backup::restore))
         .layer(axum::extract::DefaultBodyLimit::max(BODY_BYTES_MAX))
         .with_state(http)
 }
@@ -298,6 +303,6 @@ fn refuse_stranger(http: &Http, headers: &HeaderMap) -> Option<Response> {
     if is_known(http, headers) {
         return None;
     }
-    let message = "proposals need the ring's secret: `Authorization: Bearer TOKEN`\n";
+    let message = "this needs the ring's secret: `Authorization: Bearer TOKEN`\n";
     Some((StatusCode::UNAUTHORIZED, message).into_response())
 }

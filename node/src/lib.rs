@@ -5,6 +5,7 @@
 //! Decisions are made in `ringmaster-replica` and `ringmaster-ring`; this crate carries them out.
 
 mod anew;
+pub mod backup;
 mod batch;
 pub mod bus;
 mod certificate;

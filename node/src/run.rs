@@ -564,7 +564,9 @@ fn start_housekeeper(control: Weak<Control<RealEnv>>, options: &Options, graveya
             let evicts = driver.engine().eviction().takes_any_key();
             driver.engine().limit_memory(size.limit(asked, evicts, || memory::room(beside_data)));
             let now = ringmaster_engine::UnixMs(wall_now_ms());
-            let permit = |access| serve::permits(gate, access, crate::env::boot_now());
+            // The later pieces of a restore rest on the keys that the earlier ones brought.
+            let has_its_data = control.view().ring().is_some_and(|ring| ring.settings.restoring.is_none());
+            let permit = |access| has_its_data && serve::permits(gate, access, crate::env::boot_now());
             // Where many expire at once, it takes up to a quarter of the time.
             let until = Instant::now() + HOUSEKEEPING / 4;
             while driver.engine().expire_cycle(now, HOUSEKEEPING_KEYS, &permit) > HOUSEKEEPING_KEYS / 10

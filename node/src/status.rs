@@ -7,7 +7,7 @@ use ringmaster_replica::{Access, Admission};
 use ringmaster_ring::{Holder, LongestWrite, MemberStatus, Position, Ring, RingEpoch, Role, SyncProgress, Work};
 
 use crate::anew::FormerRing;
-use crate::control::Control;
+use crate::control::{Control, Driver};
 use crate::env::{Env, RealEnv};
 use crate::memory;
 use crate::metrics::{self, Connected, Labelled, Sample, SampleValue};
@@ -87,6 +87,10 @@ impl Reporter {
 
     pub fn rings_after(&self, epoch: RingEpoch) -> Vec<Arc<Ring>> {
         self.control.rings_after(epoch)
+    }
+
+    pub(crate) fn driver(&self) -> &Arc<Driver<RealEnv>> {
+        self.control.driver()
     }
 
     pub fn engine(&self) -> &Arc<Engine> {

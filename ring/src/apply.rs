@@ -268,6 +268,9 @@ impl Ring {
         if settings.lease_ms != self.settings.lease_ms {
             return Err(Rejection::BadSettings { why: "leaseMs is fixed when the ring is formed".to_owned() });
         }
+        if settings.restoring.is_some() && self.settings.restoring.is_none() {
+            return Err(Rejection::BadSettings { why: "a restore begins only when the ring is formed".to_owned() });
+        }
         self.settings = settings;
         self.settings_version = self.settings_version.next();
         Ok(())

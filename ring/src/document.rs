@@ -77,6 +77,10 @@ pub struct Settings {
     /// How long a shard waits for disks: see [`Settings::disk_wait`]. Of level [`Feature::Storage`].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub disk_wait_s: Option<u32>,
+    /// The cluster waits for the data of a backup, and serves none. Primaries take pieces from the run with this number alone, so each run
+    /// raises it first. Only the first ring can begin so. Of level [`Feature::Backups`].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub restoring: Option<u32>,
 }
 
 impl Default for Settings {
@@ -94,6 +98,7 @@ impl Default for Settings {
             memory_bytes_max: None,
             tls: TlsUse::Off,
             disk_wait_s: None,
+            restoring: None,
         }
     }
 }
@@ -119,9 +124,11 @@ impl Settings {
             memory_bytes_max: _,
             tls,
             disk_wait_s,
+            restoring,
         } = self;
+        let restoring = restoring.filter(|_| level.has(Feature::Backups));
         let disk_wait_s = disk_wait_s.filter(|_| level.has(Feature::Storage));
-        Self { tls: if level.has(Feature::Tls) { tls } else { TlsUse::Off }, disk_wait_s, ..self }
+        Self { tls: if level.has(Feature::Tls) { tls } else { TlsUse::Off }, disk_wait_s, restoring, ..self }
     }
 
     /// Whether a retired member has redirected clients for long enough. `retired_ms` and `last_use_ms` say how long ago

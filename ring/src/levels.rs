@@ -72,6 +72,8 @@ pub enum Feature {
     Buckets,
     /// Members serve clients of memcached and of HTTP: the commands `MC.*` and the options for refills, which one member has another one execute.
     OtherProtocols,
+    /// Members send snapshots for backups, and a ring may begin with a restore: the field [`Settings::restoring`](crate::Settings::restoring).
+    Backups,
 }
 
 impl Feature {
@@ -91,6 +93,7 @@ impl Feature {
             Self::Places => FeatureLevel(6),
             Self::Extensions | Self::Buckets => FeatureLevel(8),
             Self::OtherProtocols => FeatureLevel(8),
+            Self::Backups => FeatureLevel(9),
         }
     }
 }
@@ -99,7 +102,7 @@ impl FeatureLevel {
     /// The level of 0.1.
     pub const FIRST: Self = Self(1);
     /// The highest level that this version supports.
-    pub const SUPPORTED: Self = Self(8);
+    pub const SUPPORTED: Self = Self(9);
 
     /// Whether `feature` may be used at this level.
     #[must_use]

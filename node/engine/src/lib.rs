@@ -34,9 +34,9 @@ pub use commands::{
     ClusterCursor, DATABASES, DataCommand, matches_glob, matches_glob_any_case, parse_database, slot_of_scan,
 };
 pub use engine::{
-    Access, Attempt, BucketLimits, Called, Cause, Changed, Ctx, Dropped, Engine, EngineConfig, Eviction, Executed,
-    Function, Import, LaneBusy, Library, LibraryChange, Located, PREFETCH_MAX, Parts, Permit, Queued, QueuedScript,
-    QueuedScriptFn, RefillCounts, RestFn, ScriptCall, ScriptFn, ScriptId, ScriptTxn, Served, SessionFn,
+    Access, Attempt, BadPiece, BucketLimits, Called, Cause, Changed, Ctx, Cut, Dropped, Engine, EngineConfig, Eviction,
+    Executed, Function, Import, LaneBusy, Library, LibraryChange, Located, PREFETCH_MAX, Parts, Permit, Queued,
+    QueuedScript, QueuedScriptFn, RefillCounts, RestFn, ScriptCall, ScriptFn, ScriptId, ScriptTxn, Served, SessionFn,
     UnknownEviction, Waiter, Watch, What, script_id,
 };
 pub use engine::{Choice, ColdStore, Fetch, Fetches, ReadAhead, TierConfig, TierCounts, Unreadable};

@@ -318,7 +318,7 @@ impl Engine {
 }
 
 /// What an effect that concerns more than one key means to a shard that receives some of the slots.
-fn part_of<'a>(slots: &SlotRange, effect: Effect<'a>) -> Option<Effect<'a>> {
+pub(crate) fn part_of<'a>(slots: &SlotRange, effect: Effect<'a>) -> Option<Effect<'a>> {
     match effect {
         Effect::Flush { db } => Some(Effect::FlushSlots { db, slots: *slots }),
         Effect::FlushSlots { db, slots: flushed } => {

@@ -9,7 +9,7 @@ mod streams;
 
 use std::collections::BTreeMap;
 use std::future::Future;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -25,6 +25,7 @@ use crate::batch;
 use crate::env::Env;
 use crate::link::{DiskLink, Order, ReplicaFrame, ReplicaStream, Writers};
 use crate::serve::Replication;
+pub(crate) use streams::LogKept;
 
 /// How long a barrier leaves a lane alone that a suspended script holds.
 const LOOK_AGAIN: Duration = Duration::from_millis(1);
@@ -72,6 +73,8 @@ pub struct Driver<E: Env> {
     following: watch::Sender<Option<Following>>,
     /// The streams to replicas. The core says which one is in use for each replica; the others are about to end.
     streams: Mutex<BTreeMap<(Holder, StreamId), ReplicaStream>>,
+    /// How many others read the log: see [`LogKept`].
+    log_readers: AtomicUsize,
     writers: Mutex<Writers>,
     moves: Moves,
     /// The stream whose walk may be applied now. It is borrowed while a piece of the walk is applied, so that it cannot change meanwhile.
@@ -185,6 +188,7 @@ impl<E: Env> Driver<E> {
             fatal,
             following: watch::Sender::new(None),
             streams: Mutex::default(),
+            log_readers: AtomicUsize::new(0),
             writers: Mutex::default(),
             moves: Moves::default(),
             walking: watch::Sender::new(None),

@@ -35,6 +35,7 @@ use crate::peer::{Identity, Peer, Pool, Proposed, Purpose, Request, Response, ac
 use crate::status::ClientStats;
 
 pub(crate) use driver::Following;
+pub(crate) use driver::LogKept;
 pub use driver::{Driver, DriverParts, RingRequest};
 pub(crate) use moves::{Importing, Imports, Piece, is_whole};
 pub use view::KnownRing;

@@ -37,6 +37,7 @@ pub(super) const CROSS_SLOT: &str = "CROSSSLOT Keys in request don't hash to the
 const TOO_FEW_COPIES: &str = "NOREPLICAS Not enough good replicas to write.";
 const DISK_IS_STOPPED: &str =
     "MISCONF The disk takes no writes, and storage.sync is always: see the status of the cluster.";
+const LOADING: &str = "LOADING The cluster is being restored from a backup";
 const NOT_SERVED: &str = "CLUSTERDOWN Hash slot not served";
 pub(super) const NO_RING: &str = "CLUSTERDOWN The cluster is down";
 const RETIRED: &str = "CLUSTERDOWN This member is retired";
@@ -455,6 +456,7 @@ pub(super) fn gated_with_session(
         Gated::NotPermitted => {
             reply.truncate(mark);
             match verdict.get() {
+                Some(Admission::Refused) if thread.rings.was_restoring() => reply.error(LOADING),
                 Some(Admission::Refused) if thread.shared.gate.disk_is_stopped() => reply.error(DISK_IS_STOPPED),
                 Some(Admission::Refused) => reply.error(TOO_FEW_COPIES),
                 Some(Admission::Elsewhere) => return elsewhere(thread, session, slot, access, reply),
@@ -472,6 +474,9 @@ pub(super) fn gated_with_session(
 /// asked for: slots may leave this shard, or join it, at any time. The engine itself has those wait that are about all keys.
 pub(super) fn admission(thread: &Thread, slot: Option<Slot>, access: Access, now: Mono) -> Admission {
     let said = thread.shared.gate.may_execute(access, now);
+    if matches!(said, Admission::Yes | Admission::Refused) && thread.rings.is_restoring() {
+        return Admission::Refused;
+    }
     if said != Admission::Yes || !thread.config.cluster_mode {
         return said;
     }

@@ -2,7 +2,7 @@
 //!
 //! Owns what is derived from one ring document ([`Topology`]), and each thread's handle on the newest one ([`Rings`]).
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 use std::sync::Arc;
 
@@ -197,6 +197,8 @@ fn address(ring: &Ring, member: MemberId) -> Option<(&str, u16)> {
 pub(super) struct Rings {
     me: Holder,
     followed: RefCell<Followed>,
+    /// What the ring said when it was last asked. Once it has said no, it never says yes again.
+    restoring: Cell<Option<bool>>,
 }
 
 #[derive(Debug)]
@@ -209,7 +211,11 @@ struct Followed {
 impl Rings {
     pub(super) fn new(me: Holder, mut rings: watch::Receiver<Option<Arc<Ring>>>) -> Self {
         rings.mark_changed();
-        Self { me, followed: RefCell::new(Followed { rings, is_current: false, newest: None }) }
+        Self {
+            me,
+            followed: RefCell::new(Followed { rings, is_current: false, newest: None }),
+            restoring: Cell::new(None),
+        }
     }
 
     /// What was published last before this call; none before the first ring that names this process.
@@ -220,6 +226,23 @@ impl Rings {
     /// Whether this member holds a copy of a slot's shard, by the newest ring.
     pub(super) fn is_mine(&self, slot: Slot) -> bool {
         self.followed.borrow_mut().newest(self.me).is_some_and(|topology| topology.is_mine(slot))
+    }
+
+    /// Whether the cluster waits for the data of a backup. To be asked after the gate, which is never ahead of the ring.
+    #[inline]
+    pub(super) fn is_restoring(&self) -> bool {
+        self.restoring.get() != Some(false) && self.ask_if_restoring()
+    }
+
+    /// The last answer of [`Self::is_restoring`].
+    pub(super) fn was_restoring(&self) -> bool {
+        self.restoring.get() == Some(true)
+    }
+
+    #[cold]
+    fn ask_if_restoring(&self) -> bool {
+        self.restoring.set(self.newest().map(|topology| topology.ring.settings.restoring.is_some()));
+        self.was_restoring()
     }
 
     /// The first slot of the shard that this member holds a copy of.

@@ -11,8 +11,10 @@
 //! | [`SnapshotWalk`] | writes an engine's data to a snapshot while commands run |
 //! | [`Logs`], [`LogReader`] | reads records back |
 //! | [`Segments`], [`SegmentReader`] | the files of the disk tier, which end with their process |
+//! | [`BackupIndex`] | says which snapshots a backup consists of |
 //! | [`MemoryDisk`] | files in memory that fail as real ones do, for tests |
 
+mod backup;
 mod block;
 mod error;
 mod files;
@@ -26,6 +28,7 @@ mod store;
 mod tier;
 mod walk;
 
+pub use backup::{BackupIndex, BackupPart, BadIndex, PART_BYTES_MAX, ShardBackup};
 pub use error::{FormatError, StoreError};
 pub use files::{DiskSpace, FileReader, FileWriter, Files, Volumes};
 pub use header::Origin;

@@ -68,6 +68,9 @@ mod op {
 }
 
 impl Libraries {
+    /// The change that removes all libraries, as a record holds it.
+    pub(super) const FLUSH: &[u8] = &[op::FLUSH];
+
     pub(super) fn bytes(&self) -> u64 {
         self.bytes.load(Ordering::Relaxed)
     }

@@ -191,7 +191,7 @@ impl Engine {
     }
 
     /// Empties slots of a lane that is held, and forgets the imports of which they are a part.
-    fn empty(&self, lane: &mut HeldLane<'_>, among: LaneSlots, record: &mut RecordWriter) {
+    pub(super) fn empty(&self, lane: &mut HeldLane<'_>, among: LaneSlots, record: &mut RecordWriter) {
         lane.empty(among);
         for slots in among.ranges(lane.number) {
             record.push(&Effect::EmptySlots { slots });
@@ -216,7 +216,7 @@ impl Engine {
     }
 
     /// Appends a record that no command has written, and lets its lanes go. The caller notifies the log's readers.
-    fn append_apart(&self, mut lanes: Vec<HeldLane<'_>>, mut record: RecordWriter) -> Seq {
+    pub(super) fn append_apart(&self, mut lanes: Vec<HeldLane<'_>>, mut record: RecordWriter) -> Seq {
         let seq = if record.len() > COPIED_BYTES_MAX {
             self.log.append_long(record.take(), false)
         } else {
@@ -231,7 +231,7 @@ impl Engine {
     }
 
     /// Locks all of these lanes. It never waits for one while it holds another, since clients may need that other one.
-    fn hold_together(&self, numbers: &[usize]) -> Vec<HeldLane<'_>> {
+    pub(super) fn hold_together(&self, numbers: &[usize]) -> Vec<HeldLane<'_>> {
         if let [number] = numbers {
             return self.hold(*number).into_iter().collect();
         }

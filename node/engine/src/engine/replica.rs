@@ -185,7 +185,7 @@ impl Engine {
 }
 
 /// The lanes that a record's effects touch, in ascending order. Nothing of a record that does not decode is applied.
-fn lanes_of(content: &[u8]) -> Result<Lanes, BadRecord> {
+pub(super) fn lanes_of(content: &[u8]) -> Result<Lanes, BadRecord> {
     let (mut numbers, mut last) = (Vec::new(), None);
     for effect in record::effects(content) {
         let number = match effect? {

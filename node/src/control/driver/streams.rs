@@ -1,5 +1,7 @@
 //! The streams to replicas and to the targets of slot moves, as those see them who write: how long they wait, and what the log keeps.
 
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use ringmaster_engine::HeldThrough;
@@ -10,7 +12,23 @@ use super::Driver;
 use crate::env::Env;
 use crate::link::{Reached, ReplicaStream, Stage};
 
+/// While this lives the log keeps records, also in a shard of one member. No writer waits for its holder.
+pub(crate) struct LogKept<E: Env>(Arc<Driver<E>>);
+
+impl<E: Env> Drop for LogKept<E> {
+    fn drop(&mut self) {
+        self.0.log_readers.fetch_sub(1, Ordering::SeqCst);
+        self.0.keep_log();
+    }
+}
+
 impl<E: Env> Driver<E> {
+    pub(crate) fn keep_log_for_reader(self: &Arc<Self>) -> LogKept<E> {
+        self.log_readers.fetch_add(1, Ordering::SeqCst);
+        self.keep_log();
+        LogKept(Arc::clone(self))
+    }
+
     pub(crate) fn register_stream(&self, replica: Holder, id: StreamId, stream: ReplicaStream) {
         self.streams.lock().insert((replica, id), stream);
         self.keep_log();
@@ -68,7 +86,8 @@ impl<E: Env> Driver<E> {
             let is_alone = shard.is_some_and(|shard| ring.members_of(shard).count() <= 1);
             ring.settings.copies <= 1 && is_alone && ring.moves.iter().all(|other| Some(other.from) != shard)
         });
-        self.engine.log().keep(!nobody_comes || self.has_disk || !streams.is_empty() || self.moves.has_streams());
+        let is_read = !streams.is_empty() || self.moves.has_streams() || self.log_readers.load(Ordering::SeqCst) > 0;
+        self.engine.log().keep(!nobody_comes || self.has_disk || is_read);
     }
 
     pub(crate) fn unregister_stream(&self, replica: Holder, stream: StreamId) {

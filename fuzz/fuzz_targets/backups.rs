@@ -1,0 +1,38 @@
+//! What a restore reads: any bytes are refused as `backup.json` or mean what is written again, and whatever a cut makes of a chunk leaves a
+//! primary with the same data as its replica.
+
+#![no_main]
+
+use std::collections::BTreeMap;
+
+use libfuzzer_sys::fuzz_target;
+use ringmaster_engine::{Cut, Engine, EngineConfig};
+use ringmaster_ring::{Slot, SlotRange};
+use ringmaster_store::BackupIndex;
+
+/// The checksum would keep nearly every change from what lies behind it, so it is made to fit.
+fn with_checksum(data: &[u8]) -> Option<Vec<u8>> {
+    let mut envelope: serde_json::Value = serde_json::from_slice(data).ok()?;
+    let sum = crc32fast::hash(envelope.get("backup")?.to_string().as_bytes());
+    envelope["crc32"] = sum.into();
+    Some(envelope.to_string().into_bytes())
+}
+
+fuzz_target!(|data: &[u8]| {
+    if let Ok(index) = BackupIndex::decode(&with_checksum(data).unwrap_or_else(|| data.to_vec())) {
+        assert_eq!(BackupIndex::decode(&index.encode()), Ok(index));
+    }
+    let mut cut = Cut::new(SlotRange::split(1), BTreeMap::from([(16, 17)]));
+    if cut.add_walk(data).is_err() {
+        return;
+    }
+    let [primary, replica] = [(); 2].map(|()| Engine::new(EngineConfig::default()));
+    let _ = primary.restore(&cut.take_piece(), &|_| true);
+    while let Some(batch) = primary.log().read_after(replica.log().end().seq, 1 << 20).unwrap() {
+        replica.apply(&batch).unwrap();
+    }
+    assert_eq!(primary.key_count(), replica.key_count());
+    if primary.key_count() > 0 {
+        assert!(Slot::all().all(|slot| primary.slot_digest(slot) == replica.slot_digest(slot)));
+    }
+});

@@ -1,0 +1,170 @@
+//! Data that comes from a backup: cut to the slots of one shard, and written to that shard's log.
+//!
+//! A backup holds a walk over each shard, with the records between its chunks. Their effects make the data if they are carried out in order,
+//! and those of one slot do so without the others. So any shard can take any part of them, whatever its hash seed. No key may expire or be
+//! evicted meanwhile: later effects rest on it.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use bytes::Bytes;
+use ringmaster_ring::{BUCKET_DATABASES, Seq, Slot, SlotRange};
+
+use super::replica::lanes_of;
+use super::{Access, Engine, Libraries, Permit};
+use crate::log::Batch;
+use crate::record::{self, BadRecord, Effect, RecordWriter};
+use crate::slots::{LaneSlots, SlotState};
+use crate::walk::part_of;
+
+/// Collects what a snapshot says of some slots, as pieces for [`Engine::restore`].
+#[derive(Debug)]
+pub struct Cut {
+    slots: Vec<SlotRange>,
+    /// The database that each bucket's keys go to. Those of other buckets are left out.
+    buckets: BTreeMap<u8, u8>,
+    databases: BTreeSet<u8>,
+    writer: RecordWriter,
+}
+
+/// Why a piece was not restored.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum BadPiece {
+    #[error(transparent)]
+    Record(#[from] BadRecord),
+    #[error("it holds a key of slot {0}, which this shard does not serve")]
+    Slot(Slot),
+    #[error("it holds keys of database {0}, which clients can select only with clusterMode: false")]
+    Database(u8),
+}
+
+impl Cut {
+    #[must_use]
+    pub fn new(slots: Vec<SlotRange>, buckets: BTreeMap<u8, u8>) -> Self {
+        Self { slots, buckets, databases: BTreeSet::new(), writer: RecordWriter::default() }
+    }
+
+    /// Takes a chunk that [`Engine::walk`] wrote.
+    pub fn add_walk(&mut self, chunk: &[u8]) -> Result<(), BadRecord> {
+        record::effects(chunk).try_for_each(|effect| effect.map(|effect| self.add(effect)))
+    }
+
+    pub fn add_records(&mut self, batch: &Batch) -> Result<(), BadRecord> {
+        let mut rest = &batch.bytes[..];
+        while let Some((content, behind)) = record::split_frame(rest) {
+            self.add_walk(content)?;
+            rest = behind;
+        }
+        if rest.is_empty() { Ok(()) } else { Err(BadRecord::Short) }
+    }
+
+    /// How long the next piece is so far.
+    #[must_use]
+    pub fn bytes(&self) -> usize {
+        self.writer.content().len()
+    }
+
+    /// Returns what was added since the last piece.
+    pub fn take_piece(&mut self) -> Bytes {
+        let length = self.bytes();
+        let framed = self.writer.take();
+        framed.slice(framed.len().saturating_sub(length)..)
+    }
+
+    /// The databases in which the snapshot has changed keys of these slots so far, by its own numbers.
+    #[must_use]
+    pub fn databases(&self) -> &BTreeSet<u8> {
+        &self.databases
+    }
+
+    fn add(&mut self, effect: Effect<'_>) {
+        let Self { slots, buckets, databases, writer } = self;
+        let renumbered = |db: u8| if BUCKET_DATABASES.contains(&db) { buckets.get(&db).copied() } else { Some(db) };
+        match effect {
+            Effect::Keyed { db, key, change } => {
+                let slot = Slot::of_key(key);
+                if slots.iter().any(|range| range.contains(slot)) {
+                    databases.insert(db);
+                    renumbered(db).into_iter().for_each(|db| writer.push(&Effect::Keyed { db, key, change }));
+                }
+            }
+            Effect::Script { .. } | Effect::FlushScripts | Effect::Libraries { .. } => writer.push(&effect),
+            _ => {
+                for part in slots.iter().filter_map(|range| part_of(range, effect)) {
+                    let part = match part {
+                        Effect::FlushSlots { db: Some(db), slots } => {
+                            renumbered(db).map(|db| Effect::FlushSlots { db: Some(db), slots })
+                        }
+                        Effect::FlushTag { db, tag, slots } => {
+                            renumbered(db).map(|db| Effect::FlushTag { db, tag, slots })
+                        }
+                        other => Some(other),
+                    };
+                    part.iter().for_each(|part| writer.push(part));
+                }
+            }
+        }
+    }
+}
+
+impl Engine {
+    /// Removes all keys, scripts and functions by one record: an earlier restore may have broken off. Returns as [`restore`](Self::restore).
+    pub fn begin_restore(&self, permit: Permit<'_>) -> Result<Option<Seq>, BadPiece> {
+        let mut piece = RecordWriter::default();
+        let effects =
+            [Effect::Flush { db: None }, Effect::FlushScripts, Effect::Libraries { change: Libraries::FLUSH }];
+        effects.iter().for_each(|effect| piece.push(effect));
+        self.restore(piece.content(), permit)
+    }
+
+    /// Carries out a piece of a [`Cut`], and appends it to the log. Returns the number of its record, or `None` if it is not permitted: then
+    /// nothing was done.
+    ///
+    /// # Errors
+    /// The piece does not fit. What was restored before is void, and some of it may be gone.
+    pub fn restore(&self, piece: &[u8], permit: Permit<'_>) -> Result<Option<Seq>, BadPiece> {
+        self.check_piece(piece)?;
+        let mut numbers: Vec<usize> = lanes_of(piece)?.numbers().collect();
+        if numbers.is_empty() {
+            // A barrier waits only for writers that hold a lane.
+            numbers.push(0);
+        }
+        let mut lanes = self.hold_together(&numbers);
+        if !permit(Access::Write) {
+            return Ok(None);
+        }
+        let mut record = RecordWriter::default();
+        let carried_out = self.carry_out(piece, &mut lanes, false);
+        match carried_out {
+            Ok(()) => {
+                record.reserve(piece.len());
+                record.push_content(piece);
+            }
+            // Some of it may have been carried out. Replicas have seen none of it, so none of it stays.
+            Err(_) => lanes.iter_mut().for_each(|lane| self.empty(lane, LaneSlots::ALL, &mut record)),
+        }
+        let seq = self.append_apart(lanes, record);
+        self.log.notify();
+        Ok(carried_out.map(|()| Some(seq))?)
+    }
+
+    fn check_piece(&self, piece: &[u8]) -> Result<(), BadPiece> {
+        for effect in record::effects(piece) {
+            match effect? {
+                Effect::Keyed { db, .. } if self.cluster_mode && db > 0 && !BUCKET_DATABASES.contains(&db) => {
+                    return Err(BadPiece::Database(db));
+                }
+                Effect::Keyed { key, .. } => {
+                    let slot = Slot::of_key(key);
+                    if self.slots.of(slot) != SlotState::Served {
+                        return Err(BadPiece::Slot(slot));
+                    }
+                }
+                Effect::Import(_) | Effect::KnownRing(_) | Effect::EmptySlots { .. } => {
+                    return Err(BadRecord::Diverged.into());
+                }
+                _ => {}
+            }
+        }
+        Ok(())
+    }
+}

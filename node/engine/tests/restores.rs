@@ -1,0 +1,103 @@
+//! Walks and records of one engine that are cut, and restored into others.
+
+#![allow(clippy::unwrap_used, clippy::indexing_slicing, reason = "a test ends where its claim does")]
+
+mod common;
+
+use std::collections::BTreeMap;
+
+use common::*;
+use proptest::prelude::*;
+use ringmaster_engine::{BadPiece, BadRecord, BucketLimits, Cursor, Cut, Engine, EngineConfig};
+use ringmaster_ring::{Seq, Slot, SlotRange};
+
+/// All that an engine has done so far, for these slots.
+fn log_of(source: &Engine, slots: SlotRange, buckets: &[(u8, u8)]) -> bytes::Bytes {
+    let (mut cut, mut seq) = (Cut::new(vec![slots], buckets.iter().copied().collect()), Seq(0));
+    while let Some(batch) = source.log().read_after(seq, 1_000).unwrap() {
+        cut.add_records(&batch).unwrap();
+        seq = batch.last;
+    }
+    cut.take_piece()
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig::with_cases(24))]
+
+    #[test]
+    fn shards_of_another_seed_and_their_replicas_get_the_data_as_of_the_end_of_the_walk(
+        before in prop::collection::vec(writes::command(), 0..20),
+        meanwhile in prop::collection::vec(writes::command(), 0..60),
+    ) {
+        let (source, thirds) = (engine(), SlotRange::split(3));
+        let targets = [2, 3, 4].map(engine_seeded);
+        let mut cuts: Vec<Cut> = thirds.iter().map(|slots| Cut::new(vec![*slots], BTreeMap::new())).collect();
+        before.iter().for_each(|line| drop(run(&source, line)));
+        let (mut cursor, mut sent, mut meanwhile) = (Cursor::start(), source.log().end().seq, meanwhile.iter());
+        while !cursor.is_end() {
+            let mut chunk = Vec::new();
+            let walked = source.walk(&cursor, sent, 300, &mut chunk).unwrap();
+            while let Some(batch) = source.log().read_through(sent, walked.at.seq, 1_000).unwrap() {
+                let filtered = source.filter(&batch, &mut cursor).unwrap();
+                cuts.iter_mut().for_each(|cut| cut.add_records(&filtered).unwrap());
+                sent = batch.last;
+            }
+            cursor = walked.next;
+            for (cut, target) in cuts.iter_mut().zip(&targets) {
+                cut.add_walk(&chunk).unwrap();
+                target.restore(&cut.take_piece(), &always).unwrap().unwrap();
+            }
+            if walked.entries > 0 && !cursor.is_end() {
+                meanwhile.by_ref().take(2).for_each(|line| drop(run(&source, line)));
+            }
+        }
+        for (slots, target) in thirds.iter().zip(&targets) {
+            let own = Slot::all().map(|slot| if slots.contains(slot) { source.slot_digest(slot) } else { 0 });
+            let replica = engine_seeded(5);
+            replicate(target, &replica);
+            prop_assert!(digests(target) == own.collect::<Vec<_>>() && digests(&replica) == digests(target));
+        }
+    }
+}
+
+#[test]
+fn a_flush_concerns_only_the_slots_of_its_shard_and_a_bucket_gets_its_new_database() {
+    let (other, source, target, halves) = (engine(), engine(), engine(), SlotRange::split(2));
+    let limits = BucketLimits { bytes_max: 1 << 20, ttl_default_ms: None, ttl_max_ms: None };
+    source.set_buckets(&[(16, limits), (17, limits)].into());
+    // The keys b and c lie in the first half, and a in the second.
+    run(&other, "SET a kept");
+    for (db, line) in
+        [(0, "SET b flushed"), (0, "FLUSHALL"), (16, "SET b 1 TAGS 1 t"), (16, "SET c 2"), (17, "SET b left-out")]
+    {
+        assert_eq!(run_in(&source, db, line, NOW), "OK");
+    }
+    assert!(flush_tag(&source, 16, &ALL_SLOTS, "t"));
+    target.restore(&log_of(&other, halves[1], &[]), &always).unwrap();
+    target.restore(&log_of(&source, halves[0], &[(16, 20)]), &always).unwrap();
+    let found = [(0, "GET a"), (0, "GET b"), (20, "GET b"), (20, "GET c"), (16, "GET c"), (17, "GET b")];
+    assert_eq!(
+        found.map(|(db, line)| run_in(&target, db, line, NOW)),
+        ["\"kept\"", "(nil)", "(nil)", "\"2\"", "(nil)", "(nil)"]
+    );
+    target.begin_restore(&always).unwrap();
+    assert_eq!(target.key_count(), 0);
+}
+
+#[test]
+fn keys_that_no_client_could_reach_are_refused() {
+    let (source, target) = (engine(), Engine::new(EngineConfig { cluster_mode: true, ..EngineConfig::default() }));
+    run_in(&source, 3, "SET a 1", NOW);
+    assert_eq!(target.restore(&log_of(&source, ALL_SLOTS[0], &[]), &always), Err(BadPiece::Database(3)));
+}
+
+#[test]
+fn a_piece_that_does_not_fit_leaves_the_primary_with_what_its_replicas_have() {
+    let (list, text, target, replica) = (engine(), engine(), engine(), engine());
+    run(&text, "SET a text");
+    ["SET b 1", "RPUSH a element"].iter().for_each(|line| drop(run(&list, line)));
+    target.restore(&log_of(&text, ALL_SLOTS[0], &[]), &always).unwrap();
+    assert_eq!(target.restore(&log_of(&list, ALL_SLOTS[0], &[]), &always), Err(BadRecord::Diverged.into()));
+    replicate(&target, &replica);
+    assert!(digests(&replica) == digests(&target));
+}

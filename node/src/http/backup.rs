@@ -1,0 +1,131 @@
+//! The routes by which a backup reads a shard and a restore writes it. Both need the ring's token.
+
+use std::convert::Infallible;
+use std::io::{self, BufWriter, Write};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use axum::Json;
+use axum::body::Body;
+use axum::extract::{Query, State};
+use axum::http::{HeaderMap, HeaderValue, StatusCode, header};
+use axum::response::{IntoResponse, Response};
+use bytes::Bytes;
+use http_body_util::StreamBody;
+use hyper::body::Frame;
+use tokio::sync::Semaphore;
+use tokio::sync::mpsc::{self, error::TrySendError};
+
+use super::{Http, refuse_stranger};
+use crate::backup::{OUTCOME, PieceError, PiecePlace, Restoring, Snapshot, WHOLE, WantedSnapshot};
+
+/// How many snapshots a member sends at a time.
+const SNAPSHOTS_MAX: usize = 2;
+/// A snapshot leaves in frames of this length at most, of which so many may wait for the socket.
+const FRAME_BYTES: usize = 128 << 10;
+const FRAMES_WAITING: usize = 8;
+/// A reader that takes nothing for so long may be gone with its node.
+const READER_SILENT_MAX: Duration = Duration::from_secs(120);
+const LOOK_AGAIN: Duration = Duration::from_millis(1);
+/// A piece holds at least one record, and no stream between members carries a longer one.
+const PIECE_BYTES_MAX: usize = 2 << 30;
+
+#[derive(Debug)]
+pub(super) struct Backups {
+    snapshots: Arc<Semaphore>,
+    restoring: Restoring,
+}
+
+impl Default for Backups {
+    fn default() -> Self {
+        Self { snapshots: Arc::new(Semaphore::new(SNAPSHOTS_MAX)), restoring: Restoring::default() }
+    }
+}
+
+pub(super) async fn snapshot(
+    State(http): State<Http>,
+    headers: HeaderMap,
+    Json(wanted): Json<WantedSnapshot>,
+) -> Response {
+    if let Some(refused) = refuse_stranger(&http, &headers) {
+        return refused;
+    }
+    let Ok(turn) = Arc::clone(&http.backups.snapshots).try_acquire_owned() else {
+        return (StatusCode::SERVICE_UNAVAILABLE, "this member sends other snapshots").into_response();
+    };
+    let snapshot = match Snapshot::begin(Arc::clone(http.reporter.driver()), wanted) {
+        Ok(snapshot) => snapshot,
+        Err(refusal) => return (StatusCode::CONFLICT, refusal.to_string()).into_response(),
+    };
+    let (sender, mut frames) = mpsc::channel(FRAMES_WAITING);
+    tokio::task::spawn_blocking(move || {
+        let (_turn, socket) = (turn, Socket(sender));
+        let written = snapshot.write(BufWriter::with_capacity(FRAME_BYTES, &socket));
+        let outcome = written.map_or_else(|broken| broken.to_string(), |()| WHOLE.to_owned());
+        tracing::info!(outcome, "a snapshot for a backup has ended");
+        let mut trailers = HeaderMap::new();
+        trailers.insert(OUTCOME, outcome.parse().unwrap_or(HeaderValue::from_static("broken")));
+        // The reader may have gone.
+        drop(socket.send(Frame::trailers(trailers)));
+    });
+    let frames = futures::stream::poll_fn(move |cx| frames.poll_recv(cx).map(|frame| frame.map(Ok::<_, Infallible>)));
+    ([(header::TRAILER, OUTCOME)], Body::new(StreamBody::new(frames))).into_response()
+}
+
+/// The body of an answer, for a thread that may block.
+struct Socket(mpsc::Sender<Frame<Bytes>>);
+
+impl Socket {
+    fn send(&self, mut frame: Frame<Bytes>) -> io::Result<()> {
+        let began = Instant::now();
+        loop {
+            match self.0.try_send(frame) {
+                Ok(()) => return Ok(()),
+                Err(TrySendError::Closed(_)) => return Err(io::ErrorKind::BrokenPipe.into()),
+                Err(TrySendError::Full(_)) if began.elapsed() > READER_SILENT_MAX => {
+                    return Err(io::ErrorKind::TimedOut.into());
+                }
+                Err(TrySendError::Full(again)) => frame = again,
+            }
+            std::thread::sleep(LOOK_AGAIN);
+        }
+    }
+}
+
+impl Write for &Socket {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        let taken = bytes.get(..FRAME_BYTES).unwrap_or(bytes);
+        self.send(Frame::data(Bytes::copy_from_slice(taken)))?;
+        Ok(taken.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}
+
+pub(super) async fn restore(
+    State(http): State<Http>,
+    headers: HeaderMap,
+    Query(place): Query<PiecePlace>,
+    body: Body,
+) -> Result<StatusCode, Response> {
+    // The body is read only after this.
+    if let Some(refused) = refuse_stranger(&http, &headers) {
+        return Err(refused);
+    }
+    let piece = axum::body::to_bytes(body, PIECE_BYTES_MAX).await;
+    let piece = piece.map_err(|error| (StatusCode::BAD_REQUEST, error.to_string()).into_response())?;
+    let backups = Arc::clone(&http.backups);
+    let taken = http.aside(move |reporter| backups.restoring.take(reporter.driver(), place, &piece)).await?;
+    taken.map(|()| StatusCode::NO_CONTENT).map_err(|error| {
+        let status = match error {
+            PieceError::NoRoom(_) => StatusCode::INSUFFICIENT_STORAGE,
+            PieceError::Bad(_) => StatusCode::UNPROCESSABLE_ENTITY,
+            PieceError::NotRestoring | PieceError::NotPrimary | PieceError::OutOfOrder | PieceError::NotCommitted => {
+                StatusCode::CONFLICT
+            }
+        };
+        (status, error.to_string()).into_response()
+    })
+}
