@@ -41,6 +41,7 @@ chart *args:
 generate:
     cargo run -p ringmaster-operator -- crd cachecluster > crds/cachecluster.yaml
     cargo run -p ringmaster-operator -- crd cachebucket > crds/cachebucket.yaml
+    cargo run -p ringmaster-operator -- crd cachebackup > crds/cachebackup.yaml
     cp crds/*.yaml charts/ringmaster/files/
 
 # Undeclared .rs files and generated files that are out of date.

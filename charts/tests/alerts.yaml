@@ -234,6 +234,21 @@ tests:
               runbook_url: https://github.com/ringmaster-cache/ringmaster/blob/main/docs/runbooks/RollAborted.md
       - {eval_time: 14m, alertname: RollAborted}
 
+  - name: BackupFailed fires ten minutes after a backup has failed, and ends with the next one that is completed
+    interval: 1m
+    input_series:
+      - {series: 'ringmaster_cachecluster_backup_failed{namespace="shop", cachecluster="sessions"}', values: 0x4 1x15 0x10}
+    alert_rule_test:
+      - {eval_time: 14m, alertname: BackupFailed}
+      - eval_time: 16m
+        alertname: BackupFailed
+        exp_alerts:
+          - exp_labels: {namespace: shop, cachecluster: sessions, severity: warning}
+            exp_annotations:
+              summary: The last backup of shop/sessions has failed.
+              runbook_url: https://github.com/ringmaster-cache/ringmaster/blob/main/docs/runbooks/BackupFailed.md
+      - {eval_time: 22m, alertname: BackupFailed}
+
   - name: Paused fires after a day, whichever operator tells of it
     interval: 5m
     input_series:

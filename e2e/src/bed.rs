@@ -97,7 +97,15 @@ impl Bed {
             kubectl(&["-n", NAMESPACE, "wait", "pod", "--for=delete", "-l", members, "--timeout=120s"]).await?;
         }
         run("helm", &["-n", OPERATOR_NAMESPACE, "uninstall", RELEASE, "--ignore-not-found", "--wait"]).await?;
-        kubectl(&["delete", "crd", crd, "cachebuckets.cache.ringmaster.dev", "--ignore-not-found"]).await?;
+        kubectl(&[
+            "delete",
+            "crd",
+            crd,
+            "cachebuckets.cache.ringmaster.dev",
+            "cachebackups.cache.ringmaster.dev",
+            "--ignore-not-found",
+        ])
+        .await?;
         Ok(())
     }
 

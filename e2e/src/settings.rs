@@ -27,6 +27,8 @@ pub struct Settings {
     pub operator_image: String,
     pub node_image: String,
     pub ledger_image: String,
+    /// SeaweedFS' program as `/weed`.
+    pub s3_image: String,
     /// What `e2e/released` made of the newest release, whose images the nodes have.
     pub released: Option<PathBuf>,
     /// The repository.
@@ -53,6 +55,7 @@ impl Settings {
             operator_image: text("E2E_OPERATOR_IMAGE", "localhost/ringmaster:e2e"),
             node_image: text("E2E_NODE_IMAGE", "localhost/ringmaster-node:e2e"),
             ledger_image: text("E2E_LEDGER_IMAGE", "localhost/ringmaster-ledger:e2e"),
+            s3_image: text("E2E_S3_IMAGE", "localhost/seaweedfs:e2e"),
             released: env::var_os("E2E_RELEASED").map(PathBuf::from),
             out: root.join("target/e2e/results"),
             root,

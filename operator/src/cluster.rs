@@ -2,6 +2,7 @@
 
 mod act;
 mod addresses;
+mod backups;
 mod buckets;
 mod deletion;
 mod guards;
@@ -26,6 +27,7 @@ use kube::runtime::events::Recorder;
 use kube::runtime::reflector::Store;
 use kube::{Client, ResourceExt};
 use ringmaster_node::LogFormat;
+use ringmaster_plan::backups::JobSettings;
 use ringmaster_plan::crd::CacheCluster;
 use ringmaster_plan::observed::{Defaults, OwnClock};
 use ringmaster_plan::{Observed, Timestamp};
@@ -35,6 +37,7 @@ use crate::members::Members;
 use crate::metrics::Metrics;
 
 pub(crate) use act::{ActOutcome, kind, new_loss, tell_of_failure};
+pub(crate) use backups::KnownBackups;
 pub(crate) use buckets::{KnownBuckets, new_password};
 pub(crate) use deletion::{Tokens, disband};
 pub(crate) use objects::{node, pod};
@@ -59,6 +62,8 @@ pub(crate) struct Context {
     pub(crate) clocks: Clocks,
     pub(crate) passwords: Passwords,
     pub(crate) buckets: KnownBuckets,
+    pub(crate) backups: KnownBackups,
+    pub(crate) jobs: JobSettings,
     /// How many clusters may be reconciled at the same time.
     pub(crate) turns: Arc<Semaphore>,
 }
@@ -127,6 +132,7 @@ pub(crate) async fn reconcile(context: &Context, namespace: &str, name: &str) ->
         context.metrics.clusters.forget(namespace, name);
         disband(context, namespace, name, None).await?;
         buckets::tell_of_absence(context, namespace, name).await?;
+        backups::tell_of_absence(context, namespace, name).await?;
         return Ok(ActOutcome::default());
     };
     let uid = cluster.metadata.uid.clone().unwrap_or_default();
@@ -149,6 +155,7 @@ pub(crate) async fn reconcile(context: &Context, namespace: &str, name: &str) ->
         // Members of a former cluster with this name may still hold the names of the new one's objects.
         disband(context, namespace, name, None).await?;
     }
+    let backups = backups::observe(context, &mut observed).await;
     let now = Timestamp::now();
     context.clocks.translate(namespace, name, &mut observed, now);
     let plan = ringmaster_plan::plan(&observed, now);
@@ -158,6 +165,7 @@ pub(crate) async fn reconcile(context: &Context, namespace: &str, name: &str) ->
         disband(context, namespace, name, Some(&uid)).await?;
     }
     buckets::follow(context, &observed, &handles, &mut outcome).await;
+    backups::follow(context, (&observed, &plan), backups, &mut outcome).await;
     Ok(outcome)
 }
 

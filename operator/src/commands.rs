@@ -1,5 +1,6 @@
 //! The commands that talk to Kubernetes. Outside of a cluster they are `kubectl ringmaster`: the same program by another name.
 
+mod backup;
 mod cli;
 mod forward;
 mod plan;
@@ -16,7 +17,7 @@ use clap::Args;
 use kube::core::CustomResourceExt;
 use kube::{Client, Config};
 use ringmaster_node::LogFormat;
-use ringmaster_plan::crd::{CacheBucket, CacheCluster};
+use ringmaster_plan::crd::{CacheBackup, CacheBucket, CacheCluster};
 use ringmaster_plan::observed::Defaults;
 use tracing_subscriber::EnvFilter;
 
@@ -24,6 +25,7 @@ use crate::members::Members;
 use crate::recovery::{self, Consent};
 use crate::{cluster, controller};
 
+pub(crate) use backup::{Backup, backup};
 pub(crate) use cli::{Cli, cli};
 pub(crate) use plan::{Plan, plan};
 pub(crate) use port_forward::{PortForward, port_forward};
@@ -37,6 +39,9 @@ pub(crate) struct Run {
     /// The node's image for clusters that name none and are made from now on.
     #[arg(long, env = "RINGMASTER_NODE_IMAGE", default_value = "")]
     node_image: String,
+    /// The image of this program, which the Jobs of backups and restores run.
+    #[arg(long, env = "RINGMASTER_OPERATOR_IMAGE", default_value = "")]
+    operator_image: String,
     /// Look after these namespaces only, separated by commas. Default: all.
     #[arg(long = "namespace", env = "RINGMASTER_NAMESPACE", value_delimiter = ',')]
     namespaces: Vec<String>,
@@ -85,14 +90,32 @@ pub(crate) fn run(options: Run) -> anyhow::Result<()> {
         .with_ansi(std::io::stdout().is_terminal());
     options.log_format.begin(log);
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build()?;
-    let Run { node_image, namespaces, lease_namespace, lease, identity, listen, log: _, log_format } = options;
+    let Run {
+        node_image,
+        operator_image: own_image,
+        namespaces,
+        lease_namespace,
+        lease,
+        identity,
+        listen,
+        log: _,
+        log_format,
+    } = options;
     runtime.block_on(async {
         let client = client().await?;
         let defaults = Defaults { image: node_image };
         // Two processes of one name must not take each other for themselves.
         let identity = format!("{identity}-{:08x}", rand::random::<u32>());
-        let options =
-            controller::Options { namespaces, lease_namespace, lease, identity, listen, defaults, log_format };
+        let options = controller::Options {
+            namespaces,
+            lease_namespace,
+            lease,
+            identity,
+            listen,
+            defaults,
+            own_image,
+            log_format,
+        };
         controller::run(client, options).await
     })
 }
@@ -111,10 +134,15 @@ pub(crate) fn recover(options: Recover) -> anyhow::Result<()> {
 pub(crate) enum ResourceKind {
     Cachecluster,
     Cachebucket,
+    Cachebackup,
 }
 
 pub(crate) fn crd(only: Option<ResourceKind>) -> anyhow::Result<()> {
-    let all = [(ResourceKind::Cachecluster, CacheCluster::crd()), (ResourceKind::Cachebucket, CacheBucket::crd())];
+    let all = [
+        (ResourceKind::Cachecluster, CacheCluster::crd()),
+        (ResourceKind::Cachebucket, CacheBucket::crd()),
+        (ResourceKind::Cachebackup, CacheBackup::crd()),
+    ];
     let asked = all.iter().filter(|(kind, _)| only.is_none_or(|only| only == *kind));
     print!("{}", asked.map(|(_, crd)| serde_yaml::to_string(crd)).collect::<Result<Vec<_>, _>>()?.join("---\n"));
     Ok(())

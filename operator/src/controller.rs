@@ -23,12 +23,13 @@ use kube::runtime::watcher::{self, Event, watcher};
 use kube::runtime::{Controller, WatchStreamExt, reflector};
 use kube::{Client, Resource, ResourceExt};
 use ringmaster_node::LogFormat;
-use ringmaster_plan::crd::{CacheBucket, CacheCluster};
+use ringmaster_plan::backups::JobSettings;
+use ringmaster_plan::crd::{CacheBackup, CacheBucket, CacheCluster};
 use ringmaster_plan::names;
 use ringmaster_plan::observed::Defaults;
 use tokio::sync::Semaphore;
 
-use crate::cluster::{self, ActOutcome, Clocks, ClusterError, Context, KnownBuckets, Passwords, Tokens};
+use crate::cluster::{self, ActOutcome, Clocks, ClusterError, Context, KnownBackups, KnownBuckets, Passwords, Tokens};
 use crate::lease::Elector;
 use crate::members::Members;
 use crate::metrics::{self, Metrics};
@@ -65,6 +66,8 @@ pub(crate) struct Options {
     /// Where metrics and health are served; port 8080 of every address if there is none.
     pub(crate) listen: Option<SocketAddr>,
     pub(crate) defaults: Defaults,
+    /// This program's image, which Jobs run.
+    pub(crate) own_image: String,
     pub(crate) log_format: LogFormat,
 }
 
@@ -125,6 +128,8 @@ async fn lead(client: &Client, options: &Options, metrics: &Arc<Metrics>, tokens
         clocks: Clocks::default(),
         passwords: Passwords::default(),
         buckets: KnownBuckets::default(),
+        backups: KnownBackups::default(),
+        jobs: JobSettings { image: options.own_image.clone(), logs_json: options.log_format == LogFormat::Json },
         turns: Arc::new(Semaphore::new(TURNS)),
     });
     control(client, options, &context, nodes_writer).await;
@@ -197,7 +202,8 @@ async fn control_scope(
     let budgets = watcher(scoped::<PartialObjectMeta<PodDisruptionBudget>>(client, namespace), of_cluster.clone());
     let pods = watcher(scoped::<Pod>(client, namespace), of_cluster).default_backoff();
     let pods = where_it_matters(pods, what_matters_of_pods);
-    let (buckets, known) = (watch_buckets(scoped(client, namespace)), context.buckets.clone());
+    let (buckets, known) = (watch_optional::<CacheBucket>(scoped(client, namespace)), context.buckets.clone());
+    let (backups, known_backups) = (watch_optional::<CacheBackup>(scoped(client, namespace)), context.backups.clone());
     Controller::for_stream(clusters, clusters_store)
         .with_config(ControllerConfig::default().debounce(DEBOUNCE).concurrency(0))
         .owns_stream(sets.default_backoff().touched_objects())
@@ -208,6 +214,11 @@ async fn control_scope(
             let namespace = bucket.namespace()?;
             known.note(&namespace, &bucket.spec.cluster);
             Some(ObjectRef::new(&bucket.spec.cluster).within(&namespace))
+        })
+        .watches_stream(backups, move |backup| {
+            let namespace = backup.namespace()?;
+            known_backups.note(&namespace, &backup.spec.cluster);
+            Some(ObjectRef::new(&backup.spec.cluster).within(&namespace))
         })
         .reconcile_all_on(nodes)
         .run(reconcile, after_failure, context.clone())
@@ -229,14 +240,17 @@ async fn control_scope(
         .await;
 }
 
-/// Clusters need neither the definition of buckets nor the right to see them. Without these the watch tries on, and says so once.
-fn watch_buckets(api: Api<CacheBucket>) -> impl Stream<Item = watcher::Result<CacheBucket>> + Send + use<> {
+/// Clusters need neither the definitions of buckets and backups nor the right to see them. Without these the watch tries on, and says so once.
+fn watch_optional<K>(api: Api<K>) -> impl Stream<Item = watcher::Result<K>> + Send + use<K>
+where
+    K: Resource<DynamicType = ()> + Clone + std::fmt::Debug + serde::de::DeserializeOwned + Send + 'static,
+{
     let mut is_said = false;
     let events = watcher(api, watcher::Config::default()).default_backoff().filter(move |event| {
         if let Err(error) = event
             && !is_said
         {
-            tracing::warn!(%error, "CacheBuckets cannot be watched: is their CRD installed, and may the operator list them?");
+            tracing::warn!(%error, "{}s cannot be watched: is their CRD installed, and may the operator list them?", K::kind(&()));
         }
         is_said = event.is_err() || is_said && matches!(event, Ok(Event::Init));
         std::future::ready(event.is_ok())
@@ -269,15 +283,16 @@ async fn reconcile(cluster: Arc<Trigger>, context: Arc<Context>) -> Result<Actio
         }
     };
     context.metrics.reconciled(outcome.failed.unwrap_or("ok"));
-    Ok(match outcome {
-        ActOutcome { changed: true, .. } => Action::requeue(SOON),
+    let after = match outcome {
+        ActOutcome { changed: true, .. } => SOON,
         // This comes before `failed`: a step that is refused again and again is not tried more often.
-        ActOutcome { stuck: true, .. } => Action::requeue(WHILE_STUCK),
-        ActOutcome { failed: Some(_), .. } => Action::requeue(AFTER_FAILURE),
-        ActOutcome { busy: true, .. } => Action::requeue(WHILE_BUSY),
-        ActOutcome { quiet: true, .. } => Action::requeue(in_any_case(context.clocks.clusters())),
-        ActOutcome { .. } => Action::requeue(IN_ANY_CASE),
-    })
+        ActOutcome { stuck: true, .. } => WHILE_STUCK,
+        ActOutcome { failed: Some(_), .. } => AFTER_FAILURE,
+        ActOutcome { busy: true, .. } => WHILE_BUSY,
+        ActOutcome { quiet: true, .. } => in_any_case(context.clocks.clusters()),
+        ActOutcome { .. } => IN_ANY_CASE,
+    };
+    Ok(Action::requeue(outcome.due_in.map_or(after, |due_in| due_in.min(after))))
 }
 
 fn in_any_case(clusters: usize) -> Duration {

@@ -1,5 +1,6 @@
 //! `ringmaster`: the controller, and the commands for people.
 
+mod backup;
 mod certificate;
 mod cluster;
 mod commands;
@@ -50,6 +51,13 @@ enum Command {
     Report(commands::Target),
     /// Go on with the copies that are left of a cluster whose ring lost the majority of its voters for good.
     Recover(commands::Recover),
+    /// Take a backup of a cluster: create a CacheBackup, and wait for it.
+    Backup(commands::Backup),
+    /// Read all of a backup in object storage, and say whether it is whole.
+    VerifyBackup(backup::Verify),
+    /// Take a backup or restore one, as the operator's Jobs do.
+    #[command(hide = true)]
+    Job(backup::JobOptions),
     /// Print the CustomResourceDefinitions, or one of them.
     Crd { kind: Option<commands::ResourceKind> },
     /// Run a member of a playground.
@@ -79,6 +87,12 @@ fn main() -> ExitCode {
         Command::PortForward(options) => commands::port_forward(&options),
         Command::Report(target) => commands::report(&target),
         Command::Recover(options) => commands::recover(options),
+        Command::Backup(options) => commands::backup(options),
+        Command::VerifyBackup(options) => backup::verify(&options),
+        Command::Job(options) => match backup::job(options) {
+            Ok(code) => return code,
+            Err(error) => Err(error),
+        },
         Command::Crd { kind } => commands::crd(kind),
         Command::Playground(options) => playground::run(options),
         Command::Node { args } => return playground::node(args),

@@ -2,6 +2,7 @@
 //!
 //! In: an endpoint. Out: an answer within a named time, or an error that says what did and did not happen.
 
+mod data;
 mod tls;
 
 use std::collections::BTreeMap;
@@ -26,6 +27,7 @@ use ringmaster_ring::{
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
+pub(crate) use data::SnapshotBody;
 use tls::RingsWithTls;
 pub(crate) use tls::has_certificate;
 
@@ -54,6 +56,10 @@ impl Endpoint {
         let address = if host.contains(':') { format!("[{host}]:{port}") } else { format!("{host}:{port}") };
         Self { address, has_tls }
     }
+
+    pub(crate) fn address(&self) -> &str {
+        &self.address
+    }
 }
 
 /// After each of these errors, the member may have done what it was asked, or not.
@@ -67,6 +73,8 @@ pub(crate) enum MemberError {
     Unexpected { endpoint: String, status: StatusCode, body: String },
     #[error("{0} obeys another token")]
     OtherToken(String),
+    #[error("the snapshot of {endpoint} broke off: {why}")]
+    BrokeOff { endpoint: String, why: String },
 }
 
 /// Why a proposal is not known to be applied.
@@ -194,7 +202,7 @@ impl Members {
         self.read(endpoint, "/v1/logged-ring", Some(token)).await
     }
 
-    async fn ring(&self, endpoint: &Endpoint, token: Option<&str>) -> Result<Option<Ring>, MemberError> {
+    pub(crate) async fn ring(&self, endpoint: &Endpoint, token: Option<&str>) -> Result<Option<Ring>, MemberError> {
         let ring = match self.read::<Ring>(endpoint, "/v1/ring", token).await {
             // A member of another generation tells what everybody may see, as it does without TLS.
             Err(MemberError::OtherToken(_)) => return self.read(endpoint, "/v1/ring", None).await,

@@ -4,6 +4,7 @@
 //! playground` command cordons a pretend node, and its members are replaced before they go.
 //! It leaves nothing behind: processes end with it, and so does its folder.
 
+mod backups;
 mod buckets;
 mod control;
 mod kubelet;
@@ -87,6 +88,8 @@ enum Command {
     PowerCut,
     /// Go on with the copies that are left, where the majority of the ring's voters was lost with their disks.
     Recover(Consent),
+    /// Take a backup into object storage. A playground whose file has `spec.restoreFrom` begins with its data.
+    Backup(backups::BackupOptions),
     /// Show the members of the playground that runs.
     Status,
 }
@@ -101,6 +104,7 @@ pub(crate) fn run(options: Playground) -> anyhow::Result<()> {
         Some(Command::Scale { shards }) => Order::Scale(shards),
         Some(Command::Recover(consent)) => Order::Recover(consent),
         Some(Command::PowerCut) => Order::PowerCut,
+        Some(Command::Backup(options)) => return runtime.block_on(backups::take(options)),
         Some(Command::Status) => Order::Status,
     };
     print!("{}", runtime.block_on(control::ask(&order))?);
@@ -133,6 +137,7 @@ async fn play(file: Option<PathBuf>, tls: &[PathBuf], port: u16, metrics_at: Opt
     let mut terminate = signal(SignalKind::terminate())?;
     let mut orders = control::listen()?;
     let mut buckets = buckets::PlayedBuckets::of(&manifest)?;
+    let mut backups = backups::PlayedBackups::of(&manifest)?;
     let mut world = World::new(manifest, tls, port)?;
     let view = loopback::listen(port.saturating_add(PAGE_AFTER)).and_then(|listener| Ok(LivePage::open(listener)?));
     let page = match &view {
@@ -141,7 +146,8 @@ async fn play(file: Option<PathBuf>, tls: &[PathBuf], port: u16, metrics_at: Opt
     };
     let mut display = table::Display::new(std::io::stdout().is_terminal(), page);
     loop {
-        let observed = world.observe().await;
+        let mut observed = world.observe().await;
+        backups.follow(&mut observed, &world).await.iter().for_each(|line| display.note(line));
         let now = Timestamp::now();
         let plan = plan(&observed, now);
         metrics.clusters.note_look(&observed, &plan.status, now);
@@ -168,7 +174,7 @@ async fn play(file: Option<PathBuf>, tls: &[PathBuf], port: u16, metrics_at: Opt
         let pause = if plan.busy { WHILE_BUSY } else { SETTLED };
         tokio::select! {
             () = tokio::time::sleep(pause) => {}
-            order = orders.next() => answer(order, &mut world, &mut display).await,
+            order = orders.next() => answer(order, &mut world, &mut backups, &mut display).await,
             _ = interrupt.recv() => break,
             _ = terminate.recv() => break,
         }
@@ -188,7 +194,12 @@ async fn serve_metrics(address: Option<SocketAddr>) -> anyhow::Result<Arc<Metric
     Ok(metrics)
 }
 
-async fn answer(asked: Option<control::Asked>, world: &mut World, display: &mut table::Display) {
+async fn answer(
+    asked: Option<control::Asked>,
+    world: &mut World,
+    backups: &mut backups::PlayedBackups,
+    display: &mut table::Display,
+) {
     let Some(asked) = asked else { return };
     let text = match asked.order() {
         Order::Status => table::status(world),
@@ -200,6 +211,7 @@ async fn answer(asked: Option<control::Asked>, world: &mut World, display: &mut 
             display.note(said.trim_end());
             Ok(said)
         }
+        Order::Backup { process } => backups.admit(*process, world),
         Order::Recover(consent) => world.recover(*consent).await,
     };
     asked.answer(text).await;

@@ -104,7 +104,10 @@ pub(crate) async fn carry_out(
                 for member in &survivors {
                     match members.begin_anew(endpoint(member)?, &token, generation).await {
                         // Whether it has heard it shows below: it may have ended its connections before the answer left.
-                        Ok(()) | Err(MemberError::Timeout(_) | MemberError::Unreachable { .. }) => {}
+                        Ok(())
+                        | Err(
+                            MemberError::Timeout(_) | MemberError::Unreachable { .. } | MemberError::BrokeOff { .. },
+                        ) => {}
                         Err(refused @ (MemberError::Unexpected { .. } | MemberError::OtherToken(_))) => {
                             return Err(refused).with_context(|| format!("member {member} does not begin anew"));
                         }

@@ -3,8 +3,12 @@
 
 #![allow(clippy::unwrap_used, clippy::panic, clippy::indexing_slicing, reason = "a test")]
 
+#[path = "playground/backups.rs"]
+mod backups;
 #[path = "playground/power_cut.rs"]
 mod power_cut;
+#[path = "playground/s3.rs"]
+mod s3;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{BufRead, BufReader, Read, Write};
@@ -72,14 +76,22 @@ impl Playground {
     }
 
     fn start_from(cluster: &str) -> Self {
-        static FILES: AtomicU16 = AtomicU16::new(0);
-        let name = format!("cluster-{}.yaml", FILES.fetch_add(1, Ordering::Relaxed));
-        let file = PathBuf::from(env!("CARGO_TARGET_TMPDIR")).join(name);
-        std::fs::write(&file, cluster).unwrap();
-        Self::start_with(&["--file", file.to_str().unwrap()])
+        Self::start_with(&["--file", &file_with(cluster)])
     }
 
     fn start_with(options: &[&str]) -> Self {
+        let (mut playground, line) = Self::run_until("Ready: 127.0.0.1:", options);
+        playground.port = line.parse().unwrap();
+        playground
+    }
+
+    /// Returns once it has made its first members. It may never be ready.
+    fn begin_from(cluster: &str) -> Self {
+        Self::run_until("Creating ", &["--file", &file_with(cluster)]).0
+    }
+
+    /// Also returns the rest of the first line that begins so.
+    fn run_until(beginning: &str, options: &[&str]) -> (Self, String) {
         let alone = ALONE.lock().unwrap_or_else(PoisonError::into_inner);
         let base = NEXT_PORT.fetch_add(100, Ordering::Relaxed);
         let scratch = std::env::temp_dir().join(format!("ringmaster-test-{}-{base}", std::process::id()));
@@ -88,12 +100,12 @@ impl Playground {
         let mut process =
             command(&scratch).args(["--port", &port]).args(options).stdout(Stdio::piped()).spawn().unwrap();
         let mut lines = BufReader::new(process.stdout.take().unwrap()).lines();
-        let Some(port) = lines.find_map(|line| line.unwrap().strip_prefix("Ready: 127.0.0.1:")?.parse().ok()) else {
-            panic!("the playground ended before it was ready");
+        let Some(rest) = lines.find_map(|line| line.unwrap().strip_prefix(beginning).map(str::to_owned)) else {
+            panic!("the playground ended before it said {beginning}");
         };
         // What it says later is of no interest, but it must be able to say it.
         thread::spawn(move || lines.for_each(drop));
-        Self { process, port, scratch, _alone: alone }
+        (Self { process, port: base, scratch, _alone: alone }, rest)
     }
 
     fn client(&self) -> ClusterConnection {
@@ -209,6 +221,13 @@ impl Drop for Playground {
         drop(self.process.kill());
         drop(self.process.wait());
     }
+}
+
+fn file_with(cluster: &str) -> String {
+    static FILES: AtomicU16 = AtomicU16::new(0);
+    let file = format!("{}/cluster-{}.yaml", env!("CARGO_TARGET_TMPDIR"), FILES.fetch_add(1, Ordering::Relaxed));
+    std::fs::write(&file, cluster).unwrap();
+    file
 }
 
 fn command(scratch: &PathBuf) -> Command {

@@ -4,10 +4,10 @@ groups:
   - name: ringmaster
     rules:
       - alert: ShardNotServed
-        # A cluster that was never formed has lost nothing yet: see CopiesMissing.
+        # A cluster that was never formed, or is being restored, has lost nothing yet: see CopiesMissing.
         expr: |
           max by (cluster, namespace, cachecluster) (
-            ringmaster_cachecluster_condition{type="Ready", reason!="NotFormed"}
+            ringmaster_cachecluster_condition{type="Ready", reason!~"NotFormed|Restoring"}
           ) == 0
         for: 1m
         labels: {severity: critical}
@@ -94,6 +94,15 @@ groups:
         annotations:
           summary: A volume of {{ $labels.namespace }}/{{ $labels.cachecluster }} is at least 80% full. Its member stops writing to it when it is full.
           runbook_url: https://github.com/ringmaster-cache/ringmaster/blob/main/docs/runbooks/VolumeAlmostFull.md
+
+      - alert: BackupFailed
+        expr: |
+          max by (cluster, namespace, cachecluster) (ringmaster_cachecluster_backup_failed) == 1
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: The last backup of {{ $labels.namespace }}/{{ $labels.cachecluster }} has failed.
+          runbook_url: https://github.com/ringmaster-cache/ringmaster/blob/main/docs/runbooks/BackupFailed.md
 
       - alert: ClientsRefused
         expr: |

@@ -133,6 +133,48 @@ spec:
                     - message: 'auth.users[].rules may hold no passwords: put passwords into a Secret, and name it in passwordSecret'
                       rule: self.all(user, !user.rules.matches('(^|[[:space:](])[<>#!]'))
                 type: object
+              backup:
+                description: |-
+                  Backups in object storage. Default: none. A change replaces no member. Example:
+                  `{to: s3://bucket/path, secretName: s3, schedule: "0 3 * * *", keep: 7}`.
+                nullable: true
+                properties:
+                  deadlineSeconds:
+                    description: 'After how many seconds a backup is given up, from 10 to 86400. A scheduled one also ends when the next one is due. Default: 3600.'
+                    format: int32
+                    nullable: true
+                    type: integer
+                    x-kubernetes-validations:
+                    - message: backup.deadlineSeconds must lie between 10 and 86400
+                      rule: self >= 10 && self <= 86400
+                  keep:
+                    default: 7
+                    description: 'How many scheduled backups stay, at least 1. Each one that is completed deletes the older ones of this cluster. Default: 7.'
+                    format: int32
+                    type: integer
+                    x-kubernetes-validations:
+                    - message: backup.keep must lie between 1 and 1000
+                      rule: self >= 1 && self <= 1000
+                  schedule:
+                    description: 'When a backup is taken: the five fields of cron, in UTC. Default: only when a CacheBackup is created. Example: `0 3 * * *`.'
+                    maxLength: 256
+                    type: string
+                  secretName:
+                    description: |-
+                      The Secret of this namespace with `AWS_ACCESS_KEY_ID` and `AWS_SECRET_ACCESS_KEY` and, where needed, `AWS_REGION` and `AWS_ENDPOINT_URL`.
+                      Default: none, for a `pod.serviceAccountName` that has a role at AWS.
+                    maxLength: 253
+                    type: string
+                  to:
+                    description: 'Each backup gets a folder `CLUSTER/NAME` below this. Example: `s3://bucket/path`.'
+                    maxLength: 512
+                    type: string
+                    x-kubernetes-validations:
+                    - message: backup.to must be like s3://bucket/path
+                      rule: self.matches('^s3://[a-zA-Z0-9][-a-zA-Z0-9._]*(/[-a-zA-Z0-9._=]+)*/?$')
+                required:
+                - to
+                type: object
               clusterMode:
                 default: true
                 description: |-
@@ -639,6 +681,33 @@ spec:
                         x-kubernetes-preserve-unknown-fields: true
                     type: object
                 type: object
+              restoreFrom:
+                description: |-
+                  The backup with whose data the cluster begins, whatever number of shards that had. Clients get `LOADING` until all of it is there. It can
+                  be given only when the cluster is created, and means nothing afterwards, not even after a loss. Default: none.
+                nullable: true
+                properties:
+                  buckets:
+                    additionalProperties:
+                      type: string
+                    description: |-
+                      For a CacheBucket in the backup, the CacheBucket of this cluster that gets its keys; `""` leaves them out. Default: the one of the same
+                      name, for which the restore waits. Example: `{shop: shop-copy, blog: ""}`.
+                    type: object
+                  secretName:
+                    description: The Secret with the credentials, as for `backup.secretName`, which is the default.
+                    maxLength: 253
+                    type: string
+                  url:
+                    description: 'The `status.url` of a CacheBackup. Example: `s3://bucket/path/sessions/20261222-0300`.'
+                    maxLength: 1024
+                    type: string
+                    x-kubernetes-validations:
+                    - message: restoreFrom.url must be like s3://bucket/path/sessions/20261222-0300
+                      rule: self.matches('^s3://[a-zA-Z0-9][-a-zA-Z0-9._]*(/[-a-zA-Z0-9._=]+)*/?$')
+                required:
+                - url
+                type: object
               shards:
                 description: |-
                   Into how many parts the keys are split, from 1 to 200. The cache holds `shards` times `memory.max`. A change moves keys between
@@ -804,6 +873,8 @@ spec:
               rule: '!has(self.auth) || !has(self.auth.users) || self.auth.users.size() == 0 || has(self.auth.passwordSecret) != self.auth.users.exists(user, user.name == ''default'')'
             - message: 'tls comes and goes only with mode: Optional, because connected clients would fail: use Optional until all have moved'
               rule: 'has(self.tls) == has(oldSelf.tls) || (has(self.tls) ? self.tls.mode : oldSelf.tls.mode) == ''Optional'''
+            - message: 'restoreFrom can be given only when a cluster is created: make a second CacheCluster and move over'
+              rule: '!has(self.restoreFrom) || has(oldSelf.restoreFrom)'
           status:
             description: What the operator last found out about the cache.
             nullable: true

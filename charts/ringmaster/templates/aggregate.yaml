@@ -1,4 +1,4 @@
-{{- /* Lets whoever may view, edit or administer a namespace do the same with its CacheClusters and CacheBuckets. */ -}}
+{{- /* Lets whoever may view, edit or administer a namespace do the same with its CacheClusters, CacheBuckets and CacheBackups. */ -}}
 {{- if ne (toString (.Values.rbac | default dict).aggregate) "false" }}
 {{- $name := printf "%s-%s" .Release.Namespace (include "ringmaster.fullname" .) }}
 {{- $labels := include "ringmaster.labels" . | fromYaml }}
@@ -11,7 +11,7 @@ metadata:
     {{- merge $reach $labels | toYaml | nindent 4 }}
 rules:
   - apiGroups: [cache.ringmaster.dev]
-    resources: [cacheclusters, cacheclusters/status, cacheclusters/scale, cachebuckets, cachebuckets/status]
+    resources: [cacheclusters, cacheclusters/status, cacheclusters/scale, cachebuckets, cachebuckets/status, cachebackups, cachebackups/status]
     verbs: [get, list, watch]
 ---
 apiVersion: rbac.authorization.k8s.io/v1
@@ -23,7 +23,7 @@ metadata:
     {{- merge $reach $labels | toYaml | nindent 4 }}
 rules:
   - apiGroups: [cache.ringmaster.dev]
-    resources: [cacheclusters, cachebuckets]
+    resources: [cacheclusters, cachebuckets, cachebackups]
     verbs: [create, update, patch, delete, deletecollection]
   - apiGroups: [cache.ringmaster.dev]
     resources: [cacheclusters/scale]

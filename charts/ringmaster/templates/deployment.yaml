@@ -39,6 +39,8 @@ spec:
                   fieldPath: metadata.namespace
             - name: RINGMASTER_LEASE
               value: {{ include "ringmaster.lease" . | quote }}
+            - name: RINGMASTER_OPERATOR_IMAGE
+              value: {{ include "ringmaster.image" (dict "image" .Values.image.operator "context" .) | quote }}
             - name: RINGMASTER_NODE_IMAGE
               value: {{ include "ringmaster.image" (dict "image" .Values.image.node "context" .) | quote }}
             {{- with include "ringmaster.namespaces" . | fromYamlArray }}

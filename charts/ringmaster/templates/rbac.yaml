@@ -62,8 +62,15 @@ rules:
     resources: [cachebuckets]
     verbs: [list, watch]
   - apiGroups: [cache.ringmaster.dev]
-    resources: [cachebuckets/status]
+    resources: [cachebuckets/status, cachebackups/status]
     verbs: [patch]
+  # A schedule creates them, and deletes those that it keeps no longer.
+  - apiGroups: [cache.ringmaster.dev]
+    resources: [cachebackups]
+    verbs: [list, watch, create, delete]
+  - apiGroups: [batch]
+    resources: [jobs]
+    verbs: [get, list, create, delete]
   # What blocks its owner's deletion needs a right to say so.
   - apiGroups: [cache.ringmaster.dev]
     resources: [cacheclusters/finalizers]

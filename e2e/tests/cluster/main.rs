@@ -6,6 +6,7 @@
 
 mod addresses;
 mod alerts;
+mod backups;
 mod buckets;
 mod canary;
 mod compare;

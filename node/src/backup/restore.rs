@@ -69,9 +69,10 @@ fn write(driver: &Driver<RealEnv>, place: PiecePlace, piece: &[u8]) -> Result<Se
     written.ok_or(PieceError::NotPrimary)
 }
 
+/// A disk tier may make room in a moment.
 fn is_full(engine: &Engine) -> bool {
     let limit = engine.maxmemory_bytes();
-    limit > 0 && engine.used_bytes() > limit.saturating_add(limit / OVERSHOOT_DIVISOR)
+    engine.outruns_tier() || limit > 0 && engine.counted_bytes() > limit.saturating_add(limit / OVERSHOOT_DIVISOR)
 }
 
 /// Tries again for as long as that may help.

@@ -260,6 +260,9 @@ fn free_database(
 
 /// Why buckets that the ring has are not served.
 fn outage(observed: &Observed, ring: &Ring) -> Option<Blocker> {
+    if ring.settings.restoring.is_some() {
+        return Some(blocker("ClusterNotReady", "the cluster is being restored".to_owned()));
+    }
     let serves = |member| observed.statuses.get(&member).is_some_and(|status| status.serves);
     // Requests wait for a handover.
     let mut shards = ring.shards.iter().filter(|(_, shard)| !shard.slots.is_empty() && shard.pending_from.is_none());

@@ -23,6 +23,7 @@ pub(crate) use resize::has_grace_for;
 pub use resize::{resized_pod, resized_set};
 pub use services::services;
 pub use stateful_set::{CONTAINER, GRACE_S, MemberMemory, stateful_set};
+pub(crate) use stateful_set::{restricted_container, restricted_pod, token_volume};
 pub use volumes::{grown_claim, owned_claim, storage_folders, wanted_volumes};
 
 /// Metadata of an object that goes when its cluster goes.

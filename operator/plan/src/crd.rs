@@ -6,6 +6,7 @@
 mod addresses;
 mod amount;
 mod auth;
+mod backup;
 mod bucket;
 mod canary;
 mod config;
@@ -27,6 +28,7 @@ pub use addresses::ClientAddresses;
 pub use amount::Amount;
 pub use auth::{Auth, SecretKey, User};
 pub(crate) use auth::{PASSWORDS_MAX, RULES_LENGTH_MAX, USERS_MAX};
+pub use backup::{BackupPhase, BackupSettings, CacheBackup, CacheBackupSpec, CacheBackupStatus, RestoreFrom};
 pub use bucket::{BucketTtl, CacheBucket, CacheBucketSpec, CacheBucketStatus, MemcachedAccess};
 pub use canary::*;
 pub use expose::{Expose, ExposeType};
@@ -91,6 +93,8 @@ const LESS_MEMORY: &str = "!has(self.spec.memory) || !has(oldSelf.spec.memory) \
         .message("with auth.users, the user default has to be decided, who is everybody that gives no name: give auth.passwordSecret, or list default (to keep everybody else out, with rules: off)"),
     validation = Rule::new("has(self.tls) == has(oldSelf.tls) || (has(self.tls) ? self.tls.mode : oldSelf.tls.mode) == 'Optional'")
         .message("tls comes and goes only with mode: Optional, because connected clients would fail: use Optional until all have moved"),
+    validation = Rule::new("!has(self.restoreFrom) || has(oldSelf.restoreFrom)")
+        .message("restoreFrom can be given only when a cluster is created: make a second CacheCluster and move over"),
 )]
 pub struct CacheClusterSpec {
     /// Into how many parts the keys are split, from 1 to 200. The cache holds `shards` times `memory.max`. A change moves keys between
@@ -172,6 +176,14 @@ pub struct CacheClusterSpec {
     /// clients that reach Services. Default: Services, but a cluster that was made without these keeps Pods. A change replaces no member.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub addresses: Option<ClientAddresses>,
+    /// Backups in object storage. Default: none. A change replaces no member. Example:
+    /// `{to: s3://bucket/path, secretName: s3, schedule: "0 3 * * *", keep: 7}`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub backup: Option<BackupSettings>,
+    /// The backup with whose data the cluster begins, whatever number of shards that had. Clients get `LOADING` until all of it is there. It can
+    /// be given only when the cluster is created, and means nothing afterwards, not even after a loss. Default: none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub restore_from: Option<RestoreFrom>,
 }
 
 fn yes() -> bool {

@@ -6,6 +6,7 @@
 //! nothing is remembered between two plans but the status that the last one wrote, and that may be lost. So an operator
 //! may be killed at any instruction.
 
+pub mod backups;
 pub mod buckets;
 pub mod build;
 pub mod crd;

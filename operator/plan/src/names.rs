@@ -13,6 +13,8 @@ pub const LABEL_PLACE: &str = "ringmaster.dev/place";
 pub const LABEL_GENERATION: &str = "ringmaster.dev/generation";
 /// The UID of the `CacheCluster`: a namesake made later selects nothing of its predecessor.
 pub const LABEL_CLUSTER: &str = "ringmaster.dev/cluster";
+/// On a `CacheBackup` that a schedule has created: the UID of its `CacheCluster`.
+pub const LABEL_SCHEDULED_FOR: &str = "ringmaster.dev/scheduled-for";
 pub const ANNOTATION_TEMPLATE: &str = "ringmaster.dev/template";
 /// The specification that a member was made from, on its StatefulSet.
 pub const ANNOTATION_RECIPE: &str = "ringmaster.dev/recipe";

@@ -13,7 +13,7 @@ use sha2::{Digest, Sha256};
 
 use crate::build::GRACE_S;
 use crate::crd::CacheCluster;
-use crate::{Bytes, SpecProblem, Timestamp};
+use crate::{Blocker, Bytes, SpecProblem, Timestamp};
 pub use own_clock::OwnClock;
 pub use volumes::VolumeClaim;
 
@@ -73,6 +73,10 @@ pub struct Surroundings {
     pub volumes_of_namesakes: usize,
     /// All members are known as `localhost`, so no name of theirs has to reach DNS.
     pub is_one_machine: bool,
+    /// The name of a backup that is being taken.
+    pub running_backup: Option<String>,
+    /// Why the last attempt to restore the cluster has failed, or none can begin.
+    pub restore_problem: Option<Blocker>,
 }
 
 impl Surroundings {

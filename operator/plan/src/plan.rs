@@ -8,6 +8,7 @@
 //! each of them a spare, and `remains` deletes them once the ring has retired them.
 
 mod addresses;
+mod backups;
 mod birth;
 mod copies;
 mod disks;
@@ -236,6 +237,7 @@ pub fn plan_refused(observed: &Observed, refused: Vec<Blocker>, now: Timestamp) 
     replace::tell_of_canary(&view, &mut draft);
     silence::tell(&view, &mut draft);
     disks::tell(&view, &mut draft);
+    backups::tell(&view, &mut draft);
     warnings::tell(&view, &mut draft);
     tls::tell(&view, &mut draft);
     users::tell(&view, &mut draft);

@@ -241,6 +241,9 @@ impl Spec {
                 // The ring has them.
                 auth: crd::Auth { users: Vec::new(), ..spec.auth.clone() },
                 config: BTreeMap::new(),
+                // Members know nothing of them.
+                backup: None,
+                restore_from: None,
                 ..spec.clone()
             },
         })

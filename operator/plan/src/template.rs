@@ -52,6 +52,8 @@ fn parts(spec: &CacheClusterSpec, image: &str) -> Map<String, Value> {
         memcached,
         cluster_mode,
         addresses: _,
+        backup: _,
+        restore_from: _,
     } = spec;
     let value = json!({
         "image": image,

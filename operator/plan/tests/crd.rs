@@ -8,7 +8,7 @@ mod world;
 use std::collections::BTreeSet;
 
 use kube::CustomResourceExt;
-use ringmaster_plan::crd::{CacheBucket, CacheCluster};
+use ringmaster_plan::crd::{CacheBackup, CacheBucket, CacheCluster};
 use ringmaster_ring::{MemberId, ShardId};
 use world::World;
 
@@ -16,7 +16,11 @@ const COPIES: [&str; 2] = ["../../crds", "../../charts/ringmaster/files"];
 
 #[test]
 fn the_generated_resource_definition_is_up_to_date() {
-    let kinds = [("cachecluster", CacheCluster::crd()), ("cachebucket", CacheBucket::crd())];
+    let kinds = [
+        ("cachecluster", CacheCluster::crd()),
+        ("cachebucket", CacheBucket::crd()),
+        ("cachebackup", CacheBackup::crd()),
+    ];
     for ((kind, crd), folder) in kinds.iter().flat_map(|kind| COPIES.map(|folder| (kind, folder))) {
         let (made, copy) = (serde_yaml::to_string(crd).unwrap(), format!("{folder}/{kind}.yaml"));
         let path = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join(&copy);
@@ -54,7 +58,7 @@ fn an_autoscaler_finds_the_shards_and_one_pod_of_each() {
 /// The API server warns of any other format at each installation.
 #[test]
 fn every_format_is_known_to_the_api_server() {
-    let text = serde_yaml::to_string(&[CacheCluster::crd(), CacheBucket::crd()]).unwrap();
+    let text = serde_yaml::to_string(&[CacheCluster::crd(), CacheBucket::crd(), CacheBackup::crd()]).unwrap();
     let formats: BTreeSet<&str> = text.lines().filter_map(|line| line.trim().strip_prefix("format: ")).collect();
     assert_eq!(formats, BTreeSet::from(["date-time", "int32", "int64"]));
 }

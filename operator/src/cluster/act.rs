@@ -42,6 +42,8 @@ pub(crate) struct ActOutcome {
     pub(crate) failed: Option<&'static str>,
     /// The cluster's namespace is being deleted.
     pub(crate) namespace_ends: bool,
+    /// The next reconciliation has to come within this time, whatever else is said here.
+    pub(crate) due_in: Option<std::time::Duration>,
 }
 
 /// Takes the steps and writes the status. A step that is refused keeps no other step from being taken.
@@ -291,7 +293,7 @@ pub(super) async fn tell_standstill(context: &Context, cluster: &CacheCluster, e
     }
 }
 
-async fn publish(
+pub(super) async fn publish(
     context: &Context,
     about: &ObjectReference,
     type_: EventType,

@@ -11,7 +11,7 @@ use prometheus_client::collector::Collector;
 use prometheus_client::encoding::{DescriptorEncoder, EncodeMetric, NoLabelSet};
 use prometheus_client::metrics::MetricType;
 use prometheus_client::metrics::histogram::Histogram;
-use ringmaster_plan::crd::{CacheCluster, CacheClusterStatus, CanaryPhase, MemberRole};
+use ringmaster_plan::crd::{BackupPhase, CacheBackup, CacheCluster, CacheClusterStatus, CanaryPhase, MemberRole};
 use ringmaster_plan::{Observed, Timestamp, names};
 use ringmaster_ring::ReplaceReason;
 
@@ -38,6 +38,7 @@ struct Told {
     /// How many replacements ended, by reason and outcome.
     replacements: BTreeMap<(String, Outcome), u64>,
     replacement_seconds: Histogram,
+    backups: [Option<i64>; 3],
 }
 
 /// How a replacement ended: the spare has taken its member's place, or was taken back.
@@ -58,6 +59,7 @@ impl Default for Told {
             has_wrong_certificate: false,
             replacements: ends.collect(),
             replacement_seconds: Histogram::new(REPLACEMENT_BUCKETS_S),
+            backups: [None; 3],
         }
     }
 }
@@ -74,7 +76,27 @@ const NUMBERS: [(&str, &str); 8] = [
     ("roll_aborted", "1 while the specification names an image whose canary was aborted"),
 ];
 
+/// Name and help of each of [`Told::backups`].
+const OF_BACKUPS: [(&str, &str); 3] = [
+    ("backup_timestamp_seconds", "When the newest backup that is there was completed"),
+    ("backup_bytes", "How much that backup takes in object storage"),
+    ("backup_failed", "1 if the backup that ended last has failed"),
+];
+
 impl Clusters {
+    /// Notes all backups that name a cluster.
+    pub(crate) fn note_backups(&self, cluster: &CacheCluster, backups: &[CacheBackup]) {
+        let statuses = backups.iter().filter_map(|backup| backup.status.as_ref());
+        let ended = statuses.filter_map(|status| Some((status.finished_at.as_ref()?.0.as_second(), status)));
+        let completed = ended.clone().filter(|(_, status)| status.phase == BackupPhase::Completed);
+        let (newest, last) = (completed.max_by_key(|(at, _)| *at), ended.max_by_key(|(at, _)| *at));
+        self.lock().entry(key(cluster)).or_default().backups = [
+            newest.map(|(at, _)| at),
+            newest.and_then(|(_, status)| status.bytes),
+            last.map(|(_, status)| (status.phase == BackupPhase::Failed).into()),
+        ];
+    }
+
     /// Notes the status that a look at a cluster led to, and which replacements have ended since the one before.
     pub(crate) fn note_look(&self, observed: &Observed, status: &CacheClusterStatus, now: Timestamp) {
         self.note(&observed.cluster, status, now);
@@ -169,6 +191,14 @@ impl Collector for Clusters {
             let mut family = encoder.encode_descriptor(&name, help, None, MetricType::Gauge)?;
             for (labels, told) in labelled() {
                 let number = told.numbers.get(place).copied().unwrap_or_default();
+                family.encode_family(&labels)?.encode_gauge(&number)?;
+            }
+        }
+        for (place, (name, help)) in OF_BACKUPS.into_iter().enumerate() {
+            let name = format!("cachecluster_{name}");
+            let mut family = encoder.encode_descriptor(&name, help, None, MetricType::Gauge)?;
+            for (labels, number) in labelled().filter_map(|(labels, told)| Some((labels, (*told.backups.get(place)?)?)))
+            {
                 family.encode_family(&labels)?.encode_gauge(&number)?;
             }
         }

@@ -29,6 +29,10 @@ pub(super) enum Order {
     Scale(i32),
     PowerCut,
     Recover(Consent),
+    /// This process is about to take a backup, and asks for the way to the members.
+    Backup {
+        process: i32,
+    },
     Status,
 }
 
@@ -47,6 +51,7 @@ impl Order {
                 };
                 format!("recover{yes}{stale}\n")
             }
+            Self::Backup { process } => format!("backup {process}\n"),
             Self::PowerCut => "power-cut\n".to_owned(),
             Self::Status => "status\n".to_owned(),
         }
@@ -67,6 +72,7 @@ impl Order {
             ("cordon", Some(node)) => Some(Self::Cordon(node.to_owned())),
             ("uncordon", Some(node)) => Some(Self::Uncordon(node.to_owned())),
             ("scale", Some(shards)) => Some(Self::Scale(shards.parse().ok()?)),
+            ("backup", Some(process)) => Some(Self::Backup { process: process.parse().ok()? }),
             ("power-cut", None) => Some(Self::PowerCut),
             ("status", None) => Some(Self::Status),
             _ => None,
@@ -187,6 +193,7 @@ mod tests {
             Order::Cordon("node1".to_owned()),
             Order::Uncordon("node2".to_owned()),
             Order::Scale(5),
+            Order::Backup { process: 7 },
             Order::Status,
             Order::PowerCut,
             recover(false, None),

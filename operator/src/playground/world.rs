@@ -11,6 +11,7 @@ use ringmaster_plan::observed::{Birth, Defaults, Identity, Node, PasswordDigests
 use ringmaster_plan::{Observed, Spec, Step, Timestamp, names};
 use ringmaster_ring::{MemberId, MemberStatus, Ring};
 
+use super::backups::WayToMembers;
 use super::kubelet::Kubelet;
 use crate::certificate::{self, CERTIFICATE, KEY};
 use crate::cluster::misfits;
@@ -217,6 +218,17 @@ impl World {
         check(&cluster)?;
         self.cluster = cluster;
         Ok(())
+    }
+
+    /// How a backup or a restore reaches the members; none before there is a ring.
+    pub(super) fn way_to_members(&self) -> Option<WayToMembers> {
+        Some(WayToMembers {
+            name: self.cluster.metadata.name.clone()?,
+            cluster: self.ring.as_ref()?.cluster,
+            token: self.token.clone(),
+            members: self.kubelet.endpoints().values().map(|endpoint| endpoint.address().to_owned()).collect(),
+            has_tls: self.kubelet.certificate_files().is_some(),
+        })
     }
 
     pub(super) fn asks_for_password(&self) -> bool {

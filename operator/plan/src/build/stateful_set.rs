@@ -182,16 +182,28 @@ fn labels_of(new: &NewMember) -> BTreeMap<String, String> {
 }
 
 fn pod(spec: &Spec, new: &NewMember) -> PodSpec {
-    let placement = &spec.placement;
+    let mut restricted = restricted_pod(spec);
+    let security = restricted.security_context.get_or_insert_default();
+    // A new volume is root's. OpenShift names a group itself, and admits no other.
+    security.fs_group = spec.volumes().filter(|_| !new.on_openshift).map(|_| VOLUME_GROUP);
+    security.fs_group_change_policy = spec.volumes().map(|_| "OnRootMismatch".to_owned());
     PodSpec {
         containers: vec![container(spec, new)],
         volumes: Some(volumes(spec, new)),
-        image_pull_secrets: Some(spec.image_pull_secrets.clone()).filter(|secrets| !secrets.is_empty()),
         affinity: Some(affinity(spec, new)),
         topology_spread_constraints: Some(spread(spec, new)),
+        termination_grace_period_seconds: Some(grace_s(spec, new.memory_max(spec))),
+        ..restricted
+    }
+}
+
+/// What all pods of a cluster have in common, those of its Jobs too.
+pub(crate) fn restricted_pod(spec: &Spec) -> PodSpec {
+    let placement = &spec.placement;
+    PodSpec {
+        image_pull_secrets: Some(spec.image_pull_secrets.clone()).filter(|secrets| !secrets.is_empty()),
         node_selector: Some(placement.node_selector.clone()).filter(|selector| !selector.is_empty()),
         tolerations: Some(placement.tolerations.clone()).filter(|tolerations| !tolerations.is_empty()),
-        termination_grace_period_seconds: Some(grace_s(spec, new.memory_max(spec))),
         // The first process of its own namespace would not hear a SIGTERM that comes before it listens, and a pod that is
         // deleted while it starts would stay for the whole grace period. Here any other process is the first.
         share_process_namespace: Some(true),
@@ -203,12 +215,19 @@ fn pod(spec: &Spec, new: &NewMember) -> PodSpec {
         security_context: Some(PodSecurityContext {
             run_as_non_root: Some(true),
             seccomp_profile: Some(SeccompProfile { type_: "RuntimeDefault".to_owned(), ..SeccompProfile::default() }),
-            // A new volume is root's. OpenShift names a group itself, and admits no other.
-            fs_group: spec.volumes().filter(|_| !new.on_openshift).map(|_| VOLUME_GROUP),
-            fs_group_change_policy: spec.volumes().map(|_| "OnRootMismatch".to_owned()),
             ..PodSecurityContext::default()
         }),
         ..PodSpec::default()
+    }
+}
+
+pub(crate) fn restricted_container() -> SecurityContext {
+    SecurityContext {
+        allow_privilege_escalation: Some(false),
+        read_only_root_filesystem: Some(true),
+        run_as_non_root: Some(true),
+        capabilities: Some(Capabilities { drop: Some(vec!["ALL".to_owned()]), add: None }),
+        ..SecurityContext::default()
     }
 }
 
@@ -354,13 +373,7 @@ fn container(spec: &Spec, new: &NewMember) -> Container {
             ..probe("/livez", 10, 5)
         }),
         readiness_probe: Some(Probe { failure_threshold: Some(2), ..probe("/readyz", 1, 1) }),
-        security_context: Some(SecurityContext {
-            allow_privilege_escalation: Some(false),
-            read_only_root_filesystem: Some(true),
-            run_as_non_root: Some(true),
-            capabilities: Some(Capabilities { drop: Some(vec!["ALL".to_owned()]), add: None }),
-            ..SecurityContext::default()
-        }),
+        security_context: Some(restricted_container()),
         ..Container::default()
     }
 }
@@ -446,26 +459,32 @@ fn resources(spec: &Spec, new: &NewMember) -> ResourceRequirements {
     ResourceRequirements { requests: Some(requests), limits: Some(with_cpu(&spec.cpu_limit)), claims: None }
 }
 
-fn volumes(spec: &Spec, new: &NewMember) -> Vec<Volume> {
-    let whole = |name: &str, secret: String, items: Option<Vec<KeyToPath>>| Volume {
+/// All of a Secret, or one of its keys under a path.
+fn secret_volume(name: &str, secret: String, only: Option<(&str, &str)>) -> Volume {
+    Volume {
         name: name.to_owned(),
         secret: Some(SecretVolumeSource {
             secret_name: Some(secret),
             // The files are root's, and the member's user is not known here. Nobody else is in the pod.
             default_mode: Some(0o444),
-            items,
+            items: only.map(|(key, path)| vec![KeyToPath { key: key.to_owned(), path: path.to_owned(), mode: None }]),
             optional: None,
         }),
         ..Volume::default()
-    };
-    let secret = |name: &str, secret: String, key: &str, path: &str| {
-        whole(name, secret, Some(vec![KeyToPath { key: key.to_owned(), path: path.to_owned(), mode: None }]))
-    };
+    }
+}
+
+pub(crate) fn token_volume(spec: &Spec, generation: ringmaster_ring::Generation) -> Volume {
+    secret_volume("ring", names::identity_secret(&spec.name, &spec.uid, generation), Some(("token", "token")))
+}
+
+fn volumes(spec: &Spec, new: &NewMember) -> Vec<Volume> {
     let data =
         Volume { name: "data".to_owned(), empty_dir: Some(EmptyDirVolumeSource::default()), ..Volume::default() };
-    let token = secret("ring", names::identity_secret(&spec.name, &spec.uid, new.generation), "token", "token");
-    let password = spec.password.as_ref().map(|from| secret("auth", from.name.clone(), &from.key, "password"));
-    let tls = spec.tls.as_ref().map(|tls| whole("tls", tls.secret_name.clone(), None));
+    let token = token_volume(spec, new.generation);
+    let password =
+        spec.password.as_ref().map(|from| secret_volume("auth", from.name.clone(), Some((&from.key, "password"))));
+    let tls = spec.tls.as_ref().map(|tls| secret_volume("tls", tls.secret_name.clone(), None));
     let data = spec.volumes().is_none().then_some(data);
     data.into_iter().chain([token]).chain(password).chain(tls).collect()
 }

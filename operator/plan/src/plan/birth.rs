@@ -14,7 +14,7 @@ use ringmaster_ring::{
 use super::draft::Draft;
 use super::replace::new_member;
 use super::view::View;
-use super::{NewMember, Step, disks, loss, reasons, recovery, users, volumes};
+use super::{NewMember, Step, backups, disks, loss, reasons, recovery, users, volumes};
 use crate::names::{self, PEER_PORT};
 use crate::observed::{Birth, Identity, Pod, Workload};
 
@@ -92,6 +92,12 @@ fn found(view: &View<'_>, identity: &Identity, draft: &mut Draft) {
         }
         return;
     };
+    let level = answers.values().map(|status| status.presence.feature_level).min();
+    if birth.is_none()
+        && level.is_some_and(|level| backups::refuse_old_founders(view, identity.generation, level, draft))
+    {
+        return;
+    }
     match birth {
         None => {
             let Some((founder, status)) = answers.first_key_value() else { return };
@@ -302,7 +308,8 @@ fn say_who_is_missing(
 /// All founding members hold no data, and so all of them are in sync.
 fn formation(view: &View<'_>, identity: &Identity, answers: &BTreeMap<MemberId, &MemberStatus>) -> Formation {
     let spec = view.spec;
-    let defaults = Settings { copies: spec.copies, ..Settings::default() };
+    let restoring = backups::at_birth(view, identity.generation);
+    let defaults = Settings { copies: spec.copies, restoring, ..Settings::default() };
     let members = answers.iter().map(|(id, status)| {
         let set = view.set(*id);
         let node = view.pod(*id).and_then(|pod| pod.node.clone()).unwrap_or_default();

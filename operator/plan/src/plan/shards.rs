@@ -164,6 +164,10 @@ fn begin_moves(view: &View<'_>, ring: &Ring, balance: &Balance<'_>, room: &Room,
     if next.is_empty() {
         return Vec::new();
     }
+    if let Some(holder) = super::backups::holding_slots(view, ring) {
+        draft.doing.push(format!("waiting for {holder} to end before slots move"));
+        return Vec::new();
+    }
     if let Some(shortage) = room.shortage(balance) {
         say_what_is_short(view, &shortage, draft);
         return Vec::new();

@@ -12,7 +12,7 @@ use super::place::Standing;
 use super::remembered::Remembered;
 use super::replace::rounded;
 use super::view::{NO_RING, NOT_FORMED, NOT_SERVING, View, replaced_by};
-use super::{disks, loss, place, reasons, recovery, shards};
+use super::{backups, disks, loss, place, reasons, recovery, shards};
 use crate::crd::{
     CacheCluster, CacheClusterStatus, CopyCount, MemberCondition, MemberReport, MemberRole, ReplacementReport,
     ShardCount,
@@ -343,6 +343,9 @@ fn ready(view: &View<'_>, serving: usize) -> ConditionDraft {
         .collect();
     let can_connect = || ring.members.iter().any(|(id, member)| member.shard.is_some() && view.is_ready(*id));
     match not_serving.is_empty() {
+        true if ring.settings.restoring.is_some() => {
+            ConditionDraft::new(false, backups::RESTORING, "clients get LOADING until all data of the backup are there")
+        }
         // The Service leads nowhere before a kubelet has probed a member.
         true if !can_connect() => ConditionDraft::new(
             false,

@@ -4,6 +4,7 @@
 
 mod addresses;
 mod api;
+mod backups;
 mod buckets;
 mod recovery;
 mod users;
@@ -14,6 +15,7 @@ use std::sync::Arc;
 use axum::http::Method;
 use kube::runtime::events::{Recorder, Reporter};
 use ringmaster_node::LogFormat;
+use ringmaster_plan::backups::JobSettings;
 use ringmaster_plan::crd::CacheClusterStatus;
 use ringmaster_plan::observed::Defaults;
 use ringmaster_ring::MemberId;
@@ -53,6 +55,8 @@ async fn bed() -> (FakeApi, Context) {
         clocks: Clocks::default(),
         passwords: Passwords::default(),
         buckets: KnownBuckets::default(),
+        backups: super::KnownBackups::default(),
+        jobs: JobSettings { image: "ringmaster:1".to_owned(), logs_json: true },
         turns: Arc::new(tokio::sync::Semaphore::new(1)),
     };
     (api, context)

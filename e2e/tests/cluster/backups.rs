@@ -1,0 +1,238 @@
+//! Backups by hand and by schedule in a real S3 server, and a cluster that begins with one. `backups/s3.yaml` is that server.
+
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, Result, ensure};
+use ringmaster_e2e::bed::Bed;
+use ringmaster_e2e::cache::{Cache, condition};
+use ringmaster_e2e::figures::note;
+use ringmaster_e2e::kubernetes::processes;
+use ringmaster_e2e::settings::NAMESPACE;
+use ringmaster_e2e::tools::{kubectl, run, run_with_input, try_run, until};
+use serde_json::{Value, json};
+
+use crate::claim;
+
+const ORIGIN: &str = "origin";
+const KEYS: u64 = 50_000;
+const PATIENCE: Duration = Duration::from_secs(180);
+
+#[test]
+fn a_backup_by_hand_is_restored_into_twice_the_shards() {
+    claim("a_backup_by_hand_is_restored_into_twice_the_shards", |bed| async move {
+        let origin = with_origin(&bed).await?;
+        bed.with_ledgers().await?;
+        bed.preload_other(&origin, KEYS, "load").await?;
+        let began = Instant::now();
+        let program = format!("{}/ringmaster", std::env::var("E2E_PROGRAMS").context("E2E_PROGRAMS")?);
+        run(program, &["backup", ORIGIN, "-n", NAMESPACE]).await?;
+        let status = backups().await?.into_values().next().context("the command has made no CacheBackup")?;
+        ensure!(status["verified"] == true && status["keys"] == KEYS, "its status is {status}");
+        let size = status["size"].as_str().context("it has no size")?;
+        note(
+            &bed.settings,
+            "backups",
+            "a backup of 50,000 keys",
+            format!("{size} in {} s", began.elapsed().as_secs()),
+        )?;
+        let table = kubectl(&["-n", NAMESPACE, "get", "cachebackups"]).await?;
+        ensure!(
+            ["VERIFIED", "Completed", size, "true"].iter().all(|word| table.contains(word)),
+            "kubectl says:\n{table}"
+        );
+        let before = digests(&origin).await?;
+        let from = json!({ "restoreFrom": { "url": status["url"], "secretName": "s3-late" } });
+        let refusal = origin.patch(&from).await.err().context("restoreFrom was added to a cluster")?;
+        ensure!(refusal.to_string().contains("only when a cluster is created"), "{refusal}");
+        origin.delete().await?;
+
+        // Its credentials are wrong at first. It must not serve meanwhile, and goes on by itself once they are right.
+        apply_secret("s3-late", "wrong").await?;
+        let restored = Cache::new(&bed.kubernetes, "restored");
+        let mut spec = spec_of(4);
+        spec["restoreFrom"] = from["restoreFrom"].clone();
+        restored.apply(&spec).await?;
+        until("the status to name the credentials", PATIENCE, || async {
+            let object = restored.object().await?;
+            let said =
+                |kind, field: &str| condition(&object, kind).and_then(|it| it[field].as_str()).unwrap_or_default();
+            let is_told =
+                said("Ready", "reason") == "Restoring" && said("Progressing", "reason") == "CredentialsRefused";
+            Ok(if is_told { Ok(()) } else { Err(format!("it is {}", object["status"]["conditions"])) })
+        })
+        .await?;
+        apply_secret("s3-late", "secret").await?;
+        restored.settled(PATIENCE).await?;
+        ensure!(digests(&restored).await? == before, "the restored cluster holds other data");
+        bed.preload_other(&restored, KEYS, "check").await?;
+        clear(&bed).await
+    });
+}
+
+#[test]
+fn a_schedule_keeps_the_newest_and_leaves_other_backups_alone() {
+    claim("a_schedule_keeps_the_newest_and_leaves_other_backups_alone", |bed| async move {
+        let origin = with_origin(&bed).await?;
+        // Its name comes before those of the schedule.
+        apply_backup("0-by-hand", json!({})).await?;
+        ended("0-by-hand", "Completed").await?;
+        let pods = kubectl(&[
+            "-n",
+            NAMESPACE,
+            "get",
+            "pods",
+            "-l",
+            "app.kubernetes.io/component=backup,team=payments",
+            "-o",
+            "name",
+        ]);
+        ensure!(!pods.await?.trim().is_empty(), "the pod of the Job lacks the labels of spec.pod");
+        let before = processes(&origin.pods().await?);
+        origin.patch(&json!({ "backup": { "schedule": "* * * * *", "keep": 1 } })).await?;
+        let completed = || async {
+            let mut all = backups().await?;
+            all.retain(|name, status| name != "0-by-hand" && status["phase"] == "Completed");
+            anyhow::Ok(all.into_keys().collect::<Vec<_>>())
+        };
+        let first = until("a scheduled backup", PATIENCE, || async {
+            Ok(completed().await?.into_iter().next().ok_or_else(|| "none is completed".to_owned()))
+        })
+        .await?;
+        let later = until("the next one to take its place", PATIENCE, || async {
+            Ok(match &completed().await?[..] {
+                [only] if *only != first => Ok(only.clone()),
+                others => Err(format!("{others:?} are completed")),
+            })
+        })
+        .await?;
+        origin.patch(&json!({ "backup": { "schedule": null } })).await?;
+        let folder_of = |name: &str| name.trim_start_matches("origin-").to_owned();
+        for (name, stays) in [(folder_of(&first), false), (folder_of(&later), true), ("0-by-hand".to_owned(), true)] {
+            let objects = weed(&format!("fs.ls /buckets/backups/e2e/{ORIGIN}/{name}")).await?;
+            ensure!(
+                objects.contains("backup.json") == stays && objects.contains(".zst") == stays,
+                "{name} holds: {objects}"
+            );
+        }
+        ensure!(backups().await?.contains_key("0-by-hand"), "the resource of the backup by hand is gone");
+        ensure!(processes(&origin.pods().await?) == before, "backups have replaced or restarted a member");
+        clear(&bed).await
+    });
+}
+
+#[test]
+fn wrong_credentials_and_a_wrong_bucket_are_named() {
+    claim("wrong_credentials_and_a_wrong_bucket_are_named", |bed| async move {
+        let origin = with_origin(&bed).await?;
+        apply_secret("s3-wrong", "wrong").await?;
+        apply_backup("credentials", json!({ "secretName": "s3-wrong" })).await?;
+        apply_backup("bucket", json!({ "to": "s3://absent" })).await?;
+        apply_backup("secret", json!({ "secretName": "s3-absent", "deadlineSeconds": 45 })).await?;
+        for (name, reason, word) in [
+            ("credentials", "CredentialsRefused", "SignatureDoesNotMatch"),
+            ("bucket", "NoSuchBucket", "absent"),
+            ("secret", "DeadlineExceeded", "s3-absent"),
+        ] {
+            let status = ended(name, "Failed").await?;
+            let is_named =
+                status["reason"] == reason && status["message"].as_str().is_some_and(|said| said.contains(word));
+            ensure!(is_named && status["verified"] == false, "the status of {name} is {status}");
+        }
+        for (name, spec, why) in
+            [("new", json!({ "to": "gs://bucket" }), "like s3://"), ("bucket", json!({}), "cannot be changed")]
+        {
+            let (code, _, said) =
+                try_run("kubectl", &["apply", "--dry-run=server", "-f", "-"], &manifest(name, spec)).await?;
+            ensure!(code != 0 && said.contains(why), "{name} is not refused for '{why}': {said}");
+        }
+        origin.settled(PATIENCE).await?;
+        clear(&bed).await
+    });
+}
+
+fn spec_of(shards: u16) -> Value {
+    json!({ "shards": shards, "copies": 2, "memory": { "max": "64Mi" }, "pod": { "labels": { "team": "payments" } } })
+}
+
+/// An empty S3 server with the bucket `backups`, and a cluster that names it.
+async fn with_origin(bed: &Bed) -> Result<Cache> {
+    bed.with_operator().await?;
+    clear(bed).await?;
+    let server = include_str!("backups/s3.yaml").replace("IMAGE", &bed.settings.s3_image);
+    run_with_input("kubectl", &["-n", NAMESPACE, "apply", "-f", "-"], &server).await?;
+    apply_secret("s3", "secret").await?;
+    let (origin, mut spec) = (Cache::new(&bed.kubernetes, ORIGIN), spec_of(2));
+    spec["backup"] = json!({ "to": "s3://backups/e2e", "secretName": "s3" });
+    origin.apply(&spec).await?;
+    kubectl(&["-n", NAMESPACE, "wait", "--for=condition=Ready", "--timeout=120s", "pod/s3"]).await?;
+    weed("s3.bucket.create -name backups").await?;
+    origin.settled(PATIENCE).await?;
+    Ok(origin)
+}
+
+/// What the S3 server's own shell says to a command.
+async fn weed(command: &str) -> Result<String> {
+    let shell = ["-n", NAMESPACE, "exec", "-i", "s3", "--", "/weed", "shell", "-master=127.0.0.1:9333"];
+    run_with_input("kubectl", &shell, &format!("{command}\n")).await
+}
+
+async fn apply_secret(name: &str, key: &str) -> Result<()> {
+    let endpoint = format!("http://s3.{NAMESPACE}.svc:8333");
+    let secret = json!({
+        "apiVersion": "v1", "kind": "Secret",
+        "metadata": { "name": name, "namespace": NAMESPACE },
+        "stringData": { "AWS_ACCESS_KEY_ID": "id", "AWS_SECRET_ACCESS_KEY": key, "AWS_ENDPOINT_URL": endpoint },
+    });
+    run_with_input("kubectl", &["apply", "-f", "-"], &secret.to_string()).await.map(drop)
+}
+
+fn manifest(name: &str, mut spec: Value) -> String {
+    spec["cluster"] = json!(ORIGIN);
+    let metadata = json!({ "name": name, "namespace": NAMESPACE });
+    json!({ "apiVersion": "cache.ringmaster.dev/v1alpha1", "kind": "CacheBackup", "metadata": metadata, "spec": spec })
+        .to_string()
+}
+
+async fn apply_backup(name: &str, spec: Value) -> Result<()> {
+    run_with_input("kubectl", &["apply", "-f", "-"], &manifest(name, spec)).await.map(drop)
+}
+
+/// The status of each backup, by its name.
+async fn backups() -> Result<BTreeMap<String, Value>> {
+    let list: Value = serde_json::from_str(&kubectl(&["-n", NAMESPACE, "get", "cachebackups", "-o", "json"]).await?)?;
+    let named = |item: &Value| Some((item["metadata"]["name"].as_str()?.to_owned(), item["status"].clone()));
+    Ok(list["items"].as_array().into_iter().flatten().filter_map(named).collect())
+}
+
+async fn ended(name: &str, phase: &str) -> Result<Value> {
+    let status = until(&format!("the backup {name} to end"), PATIENCE, || async {
+        let status = backups().await?.remove(name).unwrap_or_default();
+        Ok(if status["finishedAt"].is_string() { Ok(status) } else { Err(format!("its status is {status}")) })
+    })
+    .await?;
+    ensure!(status["phase"] == phase, "the status of {name} is {status}");
+    Ok(status)
+}
+
+/// The digest of each slot that has keys, at the primaries.
+async fn digests(cache: &Cache) -> Result<serde_json::Map<String, Value>> {
+    until("the digests", PATIENCE, || async {
+        let mut all = serde_json::Map::new();
+        for shard in cache.ring().await?.shards.values() {
+            let said: Value =
+                serde_json::from_str(&cache.ask(&cache.pod_name(shard.primary.member), "v1/digests").await?)?;
+            all.extend(said["digests"].as_object().context("there are no digests")?.clone());
+        }
+        Ok(Ok(all))
+    })
+    .await
+}
+
+async fn clear(bed: &Bed) -> Result<()> {
+    for name in [ORIGIN, "restored"] {
+        Cache::new(&bed.kubernetes, name).delete().await?;
+    }
+    kubectl(&["-n", NAMESPACE, "delete", "cachebackups", "--all"]).await?;
+    kubectl(&["-n", NAMESPACE, "delete", "pod/s3", "service/s3", "configmap/s3", "--ignore-not-found"]).await.map(drop)
+}

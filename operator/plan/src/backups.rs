@@ -1,0 +1,237 @@
+//! The backups of one cluster: when each begins, and what its status says.
+//!
+//! In: a `CacheBackup`, its cluster as it was observed and planned for, how far its Job is, and the time. Out: the Job to create, and the
+//! status. The Job does the work, and is right whatever happens to the cluster meanwhile: what is waited for here only spares it attempts.
+
+mod job;
+mod location;
+mod schedule;
+
+use k8s_openapi::api::batch::v1::Job;
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::Condition;
+use kube::ResourceExt;
+use ringmaster_ring::{Command, Feature};
+
+use crate::crd::{BackupPhase, BackupSettings, CacheBackup, CacheBackupStatus, CacheCluster};
+use crate::plan::whole_seconds;
+use crate::{Blocker, Observed, Plan, Spec, Step, Timestamp};
+
+use job::JobMaker;
+pub use job::{EXIT_FAILED, Figures, JobReport, JobSettings, JobState, job_name, restore_selector};
+pub use location::{BadLocation, Location};
+pub use schedule::{Schedule, over};
+
+/// After how many seconds a backup is given up, unless it or its cluster says otherwise.
+pub const DEADLINE_S: i32 = 3_600;
+
+/// The cluster of a backup in this pass.
+#[derive(Clone, Copy, Debug)]
+pub struct Ground<'a> {
+    pub observed: &'a Observed,
+    pub plan: &'a Plan,
+    pub jobs: &'a JobSettings,
+}
+
+#[derive(Clone, Debug, PartialEq)]
+pub struct BackupPlan {
+    /// To be created before the status is written.
+    pub job: Option<Job>,
+    pub status: CacheBackupStatus,
+}
+
+#[must_use]
+pub fn phase_of(backup: &CacheBackup) -> BackupPhase {
+    backup.status.as_ref().map(|status| status.phase).unwrap_or_default()
+}
+
+/// What to do about a backup that has not ended. `ground` is none if its cluster does not exist, and `job` if its Job does not.
+#[must_use]
+pub fn plan_backup(
+    backup: &CacheBackup,
+    ground: Option<Ground<'_>>,
+    job: Option<JobState>,
+    now: Timestamp,
+) -> BackupPlan {
+    let has_job = job.is_some();
+    let mut plan = next_step(backup, ground, job, now);
+    // The status that told of a new Job may not have been written.
+    if (has_job || plan.job.is_some()) && plan.status.url.is_empty() {
+        let at = ground.and_then(|ground| folder(backup, &ground.observed.cluster).ok());
+        plan.status.url = at.map(|at| at.to_string()).unwrap_or_default();
+    }
+    plan
+}
+
+fn next_step(backup: &CacheBackup, ground: Option<Ground<'_>>, job: Option<JobState>, now: Timestamp) -> BackupPlan {
+    let former = backup.status.clone().unwrap_or_default();
+    let only = |phase, why| BackupPlan { job: None, status: status(backup, phase, why, now) };
+    let cluster = ground.map(|ground| &ground.observed.cluster);
+    let left_s = deadline(backup, cluster) - now.as_second();
+    let waits_for = match (job, ground) {
+        (Some(JobState::Done(figures)), _) => return BackupPlan { job: None, status: completed(backup, figures, now) },
+        (Some(JobState::Failed(why)), _) => return only(BackupPhase::Failed, why),
+        (Some(_), None) => return only(BackupPhase::Failed, blocker("ClusterMissing", "its cluster was deleted")),
+        (Some(JobState::Runs), _) if left_s + 2 * job::AFTER_DEADLINE_S > 0 => {
+            return only(BackupPhase::Running, running(backup));
+        }
+        (Some(JobState::Runs), _) => running(backup),
+        (Some(JobState::Stuck(why)), _) => why,
+        (None, None) => {
+            blocker("ClusterMissing", format!("there is no CacheCluster {} in this namespace", backup.spec.cluster))
+        }
+        (None, Some(_)) if left_s <= 0 => blocker(&former.reason, former.message),
+        (None, Some(ground)) => match (folder(backup, &ground.observed.cluster), job_maker(ground)) {
+            (Err(why), _) => return only(BackupPhase::Failed, why),
+            (Ok(_), Err(why)) => why,
+            (Ok(at), Ok(maker)) => {
+                let status = status(backup, BackupPhase::Running, running(backup), now);
+                let job = job_of(backup, &ground.observed.cluster, maker, &at, left_s);
+                return BackupPlan { job: Some(job), status };
+            }
+        },
+    };
+    if left_s > 0 {
+        return only(BackupPhase::Pending, waits_for);
+    }
+    let message = format!("it was not done within deadlineSeconds: {}", waits_for.message);
+    only(BackupPhase::Failed, blocker("DeadlineExceeded", message.trim_end_matches([':', ' '])))
+}
+
+/// The status of a backup in a phase. Where it goes stays as it was said.
+#[must_use]
+pub fn status(backup: &CacheBackup, phase: BackupPhase, why: Blocker, now: Timestamp) -> CacheBackupStatus {
+    let former = backup.status.clone().unwrap_or_default();
+    let holds = if phase == BackupPhase::Completed { "True" } else { "False" };
+    let same = former.conditions.iter().find(|former| former.status == holds);
+    let complete = Condition {
+        type_: "Complete".to_owned(),
+        status: holds.to_owned(),
+        reason: if why.reason.is_empty() { format!("{phase:?}") } else { why.reason.clone() },
+        message: why.message.clone(),
+        observed_generation: backup.metadata.generation,
+        last_transition_time: same.map_or_else(|| whole_seconds(now), |same| same.last_transition_time.clone()),
+    };
+    CacheBackupStatus {
+        phase,
+        reason: why.reason,
+        message: why.message,
+        conditions: vec![complete],
+        url: former.url,
+        finished_at: phase.is_final().then(|| whole_seconds(now)),
+        ..CacheBackupStatus::default()
+    }
+}
+
+fn completed(backup: &CacheBackup, figures: Option<Figures>, now: Timestamp) -> CacheBackupStatus {
+    let why = match figures.as_ref().filter(|figures| !figures.warning.is_empty()) {
+        Some(figures) => blocker("OlderOnesStay", format!("it was read back and is whole, but {}", figures.warning)),
+        None => blocker("", "it was read back and is whole"),
+    };
+    let signed = |count: u64| i64::try_from(count).unwrap_or(i64::MAX);
+    CacheBackupStatus {
+        bytes: figures.as_ref().map(|figures| signed(figures.bytes)),
+        size: figures.as_ref().map(|figures| size(figures.bytes)).unwrap_or_default(),
+        keys: figures.as_ref().map(|figures| signed(figures.keys)),
+        verified: true,
+        oldest_kept: figures.map(|figures| figures.oldest_kept).unwrap_or_default(),
+        ..status(backup, BackupPhase::Completed, why, now)
+    }
+}
+
+/// For people: `1.5Gi`.
+#[must_use]
+pub fn size(bytes: u64) -> String {
+    let units = [(40, "Ti"), (30, "Gi"), (20, "Mi")];
+    let (shift, unit) = units.into_iter().find(|(shift, _)| bytes >> shift > 0).unwrap_or((10, "Ki"));
+    format!("{:.1}{unit}", bytes as f64 / (1u64 << shift) as f64)
+}
+
+fn running(backup: &CacheBackup) -> Blocker {
+    blocker("", format!("the Job {} takes it", job_name(backup)))
+}
+
+/// In seconds since 1970.
+fn deadline(backup: &CacheBackup, cluster: Option<&CacheCluster>) -> i64 {
+    let of_cluster = cluster.and_then(|cluster| cluster.spec.backup.as_ref()?.deadline_seconds);
+    let created = backup.creation_timestamp().map_or(0, |created| created.0.as_second());
+    created + i64::from(backup.spec.deadline_seconds.or(of_cluster).unwrap_or(DEADLINE_S))
+}
+
+/// What a backup says itself, or else its cluster.
+fn own_or<'a>(own: &'a str, cluster: &'a CacheCluster, field: fn(&BackupSettings) -> &String) -> &'a str {
+    cluster.spec.backup.as_ref().filter(|_| own.is_empty()).map_or(own, |settings| field(settings))
+}
+
+/// Where a backup goes. The folder of a scheduled one is named by its time alone.
+fn folder(backup: &CacheBackup, cluster: &CacheCluster) -> Result<Location, Blocker> {
+    let to = own_or(&backup.spec.to, cluster, |settings| &settings.to);
+    if to.is_empty() {
+        return Err(blocker("NoDestination", "neither its to nor the cluster's backup.to says where it goes"));
+    }
+    let to: Location = to.parse().map_err(|error: BadLocation| blocker("InvalidSpec", error.to_string()))?;
+    let (name, cluster_name) = (backup.name_any(), cluster.name_any());
+    let time = name.strip_prefix(&format!("{cluster_name}-")).filter(|_| schedule::is_scheduled(backup, cluster));
+    Ok(to.child(&cluster_name).child(time.unwrap_or(&name)))
+}
+
+fn job_of(backup: &CacheBackup, cluster: &CacheCluster, maker: JobMaker<'_>, at: &Location, left_s: i64) -> Job {
+    let mut arguments = vec![format!("--url={at}"), format!("--deadline-seconds={left_s}")];
+    // A scheduled resource that is deleted and made again finds its backup, since the folder alone tells which run it is.
+    match cluster.spec.backup.as_ref().filter(|_| schedule::is_scheduled(backup, cluster)) {
+        Some(settings) => arguments.push(format!("--keep={}", settings.keep.max(1))),
+        None => arguments.push(format!("--run={}", backup.uid().unwrap_or_default())),
+    }
+    maker.backup(backup, arguments, own_or(&backup.spec.secret_name, cluster, |settings| &settings.secret_name), left_s)
+}
+
+/// What makes the Job of a backup, or what that waits for.
+fn job_maker(ground: Ground<'_>) -> Result<JobMaker<'_>, Blocker> {
+    let maker = maker_for(ground.observed, ground.plan.spec(), ground.jobs)?;
+    let begins_move =
+        ground.plan.steps.iter().any(|note| matches!(note.step, Step::Propose(Command::MoveSlots { .. })));
+    if !maker.ring.has(Feature::Backups) {
+        Err(blocker("MembersTooOld", "some members do not know backups: set the cluster's image to the present one"))
+    } else if maker.ring.settings.restoring.is_some() {
+        Err(blocker("ClusterNotReady", "the cluster is being restored"))
+    } else if begins_move || !maker.ring.moves.is_empty() {
+        Err(blocker("SlotsMove", "waiting until no slots move between shards"))
+    } else {
+        Ok(maker)
+    }
+}
+
+/// The Job that a cluster needs which waits for the data of a backup; none if it names no backup any more.
+///
+/// # Errors
+/// Why no Job can be made now.
+pub fn restore_job(observed: &Observed, settings: &JobSettings) -> Result<Option<Job>, Blocker> {
+    let cluster = &observed.cluster;
+    let Some(from) = cluster.spec.restore_from.as_ref().filter(|_| cluster.metadata.deletion_timestamp.is_none())
+    else {
+        return Ok(None);
+    };
+    from.url.parse::<Location>().map_err(|error| blocker("InvalidSpec", error.to_string()))?;
+    // Which image members run means nothing to a Job.
+    let spec = Spec::of(cluster, &settings.image).ok();
+    let secret = own_or(&from.secret_name, cluster, |settings| &settings.secret_name);
+    Ok(Some(maker_for(observed, spec.as_ref(), settings)?.restore(from, secret)))
+}
+
+fn maker_for<'a>(
+    observed: &'a Observed,
+    spec: Option<&'a Spec>,
+    settings: &'a JobSettings,
+) -> Result<JobMaker<'a>, Blocker> {
+    if settings.image.is_empty() {
+        let message = "the operator does not know its own image, which Jobs run: set RINGMASTER_OPERATOR_IMAGE, as the chart does";
+        return Err(blocker("ImageUnknown", message));
+    }
+    match (spec, &observed.ring) {
+        (Some(spec), Some(ring)) => Ok(JobMaker { spec, ring, settings }),
+        _ => Err(blocker("ClusterNotReady", format!("the CacheCluster {} is not served", observed.cluster.name_any()))),
+    }
+}
+
+fn blocker(reason: &str, message: impl Into<String>) -> Blocker {
+    Blocker { reason: reason.to_owned(), message: message.into() }
+}

@@ -1,0 +1,266 @@
+//! The Jobs that take a backup and restore one, and what their pods tell of them. They run the operator's program, and alone hold the credentials.
+
+use std::collections::BTreeMap;
+
+use k8s_openapi::api::batch::v1::{
+    Job, JobSpec, PodFailurePolicy, PodFailurePolicyOnExitCodesRequirement, PodFailurePolicyOnPodConditionsPattern,
+    PodFailurePolicyRule,
+};
+use k8s_openapi::api::core::v1::{
+    Affinity, Container, ContainerStateTerminated, EnvFromSource, Pod, PodSpec, PodTemplateSpec, ResourceRequirements,
+    SecretEnvSource, VolumeMount,
+};
+use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, OwnerReference};
+use kube::{Resource, ResourceExt};
+use ringmaster_ring::{Ring, TlsUse};
+use serde::{Deserialize, Serialize};
+use sha2::{Digest, Sha256};
+
+use crate::build::{MemberMemory, owned, restricted_container, restricted_pod, token_volume};
+use crate::crd::{CacheBackup, RestoreFrom};
+use crate::{Blocker, Bytes, Spec, Timestamp, names};
+
+/// The values of `app.kubernetes.io/component`. No Service and no disruption budget selects them.
+const BACKUP: &str = "backup";
+const RESTORE: &str = "restore";
+/// A Job's program ends so when it has found out that it cannot succeed, and has said why.
+pub const EXIT_FAILED: u8 = 3;
+/// The program watches its deadline itself, so that it can say where it stood. Kubernetes ends it so many seconds later.
+pub(super) const AFTER_DEADLINE_S: i64 = 30;
+/// What a Job holds beside the longest records: some parts of two shards.
+const MEMORY: Bytes = Bytes(256 << 20);
+/// A Job stays for its logs, and for an operator that is away when it ends.
+const KEPT_S: i32 = 86_400;
+/// A Job that has had no pod for so many seconds is refused one.
+const WITHOUT_POD_S: i64 = 30;
+/// A restore that has run for so many seconds has probably got past what it failed at before.
+const PAST_FAILURE_S: i64 = 30;
+
+/// What a Job's program leaves as its container's termination message.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub enum JobReport {
+    Done(Figures),
+    Failed { reason: String, message: String },
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub struct Figures {
+    pub bytes: u64,
+    pub keys: u64,
+    /// The URL of the oldest scheduled backup that is left, if all before it were deleted.
+    pub oldest_kept: String,
+    /// What went wrong beside the backup itself.
+    pub warning: String,
+}
+
+/// How far a Job is.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum JobState {
+    Runs,
+    /// Its program does not run, and may yet.
+    Stuck(Blocker),
+    /// Without figures if its pod is gone.
+    Done(Option<Figures>),
+    Failed(Blocker),
+}
+
+impl JobState {
+    /// `stuck` is what keeps one of its pods from starting.
+    #[must_use]
+    pub fn of(job: &Job, pods: &[Pod], stuck: Option<Blocker>, now: Timestamp) -> Self {
+        let states = pods.iter().filter_map(|pod| pod.status.as_ref()?.container_statuses.as_ref()?.first());
+        let ends = states.filter_map(|container| {
+            let state = container.state.as_ref()?;
+            let since = state.running.as_ref().and_then(|running| running.started_at.as_ref());
+            let is_past = since.is_some_and(|since| now.as_second() - since.0.as_second() > PAST_FAILURE_S);
+            state
+                .terminated
+                .as_ref()
+                .or_else(|| container.last_state.as_ref()?.terminated.as_ref().filter(|_| !is_past))
+        });
+        let last_end = ends.max_by_key(|end| end.finished_at.as_ref().map(|at| at.0));
+        let conditions = job.status.iter().flat_map(|status| status.conditions.iter().flatten());
+        let holds = |kind: &str| conditions.clone().find(|it| it.type_ == kind && it.status == "True");
+        let age_s = job.creation_timestamp().map_or(0, |created| now.as_second() - created.0.as_second());
+        match last_end.and_then(|end| serde_json::from_str(end.message.as_ref()?).ok()) {
+            Some(JobReport::Done(figures)) => Self::Done(Some(figures)),
+            Some(JobReport::Failed { reason, message }) => Self::Failed(Blocker { reason, message }),
+            None if holds("Complete").is_some() => Self::Done(None),
+            None if let Some(failed) = holds("Failed") => Self::Failed(Blocker {
+                reason: failed.reason.clone().unwrap_or_else(|| "JobFailed".to_owned()),
+                message: last_end.map(said_of).or(failed.message.clone()).unwrap_or_default(),
+            }),
+            None if let Some(Blocker { reason, message }) = stuck => {
+                let ended = last_end.map(|end| format!("; {}", said_of(end))).unwrap_or_default();
+                let message = format!("the pod of the Job {} cannot start: {message}{ended}", job.name_any());
+                Self::Stuck(Blocker { reason, message })
+            }
+            None if pods.is_empty() && age_s > WITHOUT_POD_S => Self::Stuck(Blocker {
+                reason: "PodRefused".to_owned(),
+                message: format!("its Job has no pod: `kubectl describe job {}` says why", job.name_any()),
+            }),
+            None => Self::Runs,
+        }
+    }
+}
+
+fn said_of(end: &ContainerStateTerminated) -> String {
+    format!("its program ended with status {} ({})", end.exit_code, end.reason.as_deref().unwrap_or("Error"))
+}
+
+/// What Jobs take over from the operator.
+#[derive(Clone, Debug, Default)]
+pub struct JobSettings {
+    pub image: String,
+    pub logs_json: bool,
+}
+
+/// What the Jobs of a cluster are made from.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct JobMaker<'a> {
+    pub(super) spec: &'a Spec,
+    pub(super) ring: &'a Ring,
+    pub(super) settings: &'a JobSettings,
+}
+
+#[must_use]
+pub fn job_name(backup: &CacheBackup) -> String {
+    format!("{}-{BACKUP}-{}", backup.spec.cluster, digest(&backup.uid().unwrap_or_default()))
+}
+
+/// Selects the Jobs that restore a cluster.
+#[must_use]
+pub fn restore_selector(uid: &str) -> String {
+    format!("app.kubernetes.io/component={RESTORE},{}={uid}", names::LABEL_CLUSTER)
+}
+
+impl JobMaker<'_> {
+    /// It goes with its resource. A pod that is evicted or lost is followed by another one.
+    pub(super) fn backup(&self, backup: &CacheBackup, arguments: Vec<String>, secret: &str, left_s: i64) -> Job {
+        let mut job = self.job(BACKUP, job_name(backup), arguments, secret, "Never");
+        // Whoever blocks an owner's deletion needs a right for it.
+        let owner =
+            backup.controller_owner_ref(&()).map(|owner| OwnerReference { block_owner_deletion: None, ..owner });
+        job.metadata.owner_references = owner.map(|owner| vec![owner]);
+        let failed = PodFailurePolicyRule {
+            action: "FailJob".to_owned(),
+            on_exit_codes: Some(PodFailurePolicyOnExitCodesRequirement {
+                container_name: None,
+                operator: "In".to_owned(),
+                values: vec![EXIT_FAILED.into()],
+            }),
+            on_pod_conditions: None,
+        };
+        let evicted = PodFailurePolicyRule {
+            action: "Ignore".to_owned(),
+            on_exit_codes: None,
+            on_pod_conditions: Some(vec![PodFailurePolicyOnPodConditionsPattern {
+                type_: "DisruptionTarget".to_owned(),
+                status: "True".to_owned().into(),
+            }]),
+        };
+        let spec = job.spec.get_or_insert_default();
+        spec.active_deadline_seconds = Some(left_s + AFTER_DEADLINE_S);
+        spec.backoff_limit = Some(2);
+        spec.pod_failure_policy = Some(PodFailurePolicy { rules: vec![failed, evicted] });
+        job
+    }
+
+    /// It tries until it succeeds, and reads its Secret anew each time. Its name changes with all that it is made from.
+    pub(super) fn restore(&self, from: &RestoreFrom, secret: &str) -> Job {
+        let buckets = from.buckets.iter().map(|(old, new)| format!("--bucket={old}={new}"));
+        let arguments = std::iter::once(format!("--url={}", from.url)).chain(buckets).collect();
+        let mut job = self.job(RESTORE, String::new(), arguments, secret, "OnFailure");
+        let made_from = digest(&serde_json::to_string(&job).unwrap_or_default());
+        job.metadata.name = Some(format!("{}-{RESTORE}-{made_from}", self.spec.name));
+        job.spec.get_or_insert_default().backoff_limit = Some(i32::MAX);
+        job
+    }
+
+    fn job(&self, task: &str, name: String, arguments: Vec<String>, secret: &str, restart_policy: &str) -> Job {
+        let spec = self.spec;
+        let mut labels = spec.pod.labels.clone();
+        labels.extend(names::labels(&spec.name, &spec.uid));
+        labels.insert("app.kubernetes.io/component".to_owned(), task.to_owned());
+        let node_affinity = spec.placement.node_affinity.clone();
+        let pod = PodSpec {
+            containers: vec![self.container(task, arguments, secret)],
+            volumes: Some(vec![token_volume(spec, self.ring.generation)]),
+            restart_policy: Some(restart_policy.to_owned()),
+            affinity: node_affinity.is_some().then(|| Affinity { node_affinity, ..Affinity::default() }),
+            ..restricted_pod(spec)
+        };
+        let annotations = Some(spec.pod.annotations.clone()).filter(|annotations| !annotations.is_empty());
+        let metadata = Some(ObjectMeta { labels: Some(labels.clone()), annotations, ..ObjectMeta::default() });
+        Job {
+            metadata: ObjectMeta { labels: Some(labels), ..owned(spec, name) },
+            spec: Some(JobSpec {
+                template: PodTemplateSpec { metadata, spec: Some(pod) },
+                ttl_seconds_after_finished: Some(KEPT_S),
+                ..JobSpec::default()
+            }),
+            status: None,
+        }
+    }
+
+    fn container(&self, task: &str, own_arguments: Vec<String>, secret: &str) -> Container {
+        let spec = self.spec;
+        let mut arguments = vec![
+            "job".to_owned(),
+            format!("--cluster={}", spec.uuid),
+            format!("--members={}.{}.svc:{}", names::member_service(&spec.name), spec.namespace, names::HTTP_PORT),
+            "--token-file=/etc/ringmaster/ring/token".to_owned(),
+            "--report-file=/dev/termination-log".to_owned(),
+        ];
+        // The ring says so once every member has a certificate.
+        arguments.extend((self.ring.settings.tls != TlsUse::Off).then(|| "--tls".to_owned()));
+        arguments.extend(self.settings.logs_json.then(|| "--log-format=json".to_owned()));
+        arguments.push(task.to_owned());
+        arguments.extend(own_arguments);
+        let credentials = EnvFromSource {
+            secret_ref: Some(SecretEnvSource { name: secret.to_owned(), optional: None }),
+            ..EnvFromSource::default()
+        };
+        let token = VolumeMount {
+            name: "ring".to_owned(),
+            mount_path: "/etc/ringmaster/ring".to_owned(),
+            read_only: Some(true),
+            ..VolumeMount::default()
+        };
+        Container {
+            name: task.to_owned(),
+            image: Some(self.settings.image.clone()),
+            image_pull_policy: Some("IfNotPresent".to_owned()),
+            args: Some(arguments),
+            env_from: (!secret.is_empty()).then(|| vec![credentials]),
+            resources: Some(resources(spec)),
+            volume_mounts: Some(vec![token]),
+            security_context: Some(restricted_container()),
+            ..Container::default()
+        }
+    }
+}
+
+/// A record is held as a whole, and may be as long as what one client may send. A quota that demands a limit of processor time of members
+/// demands it here, too.
+fn resources(spec: &Spec) -> ResourceRequirements {
+    let records = MemberMemory::of(spec.memory_max, spec.client_memory).client_buffers;
+    let limit = Bytes(MEMORY.0.saturating_add(records.0.saturating_mul(2))).round_up_to_mebibytes();
+    let of = |memory: Bytes, cpu: Option<String>| {
+        let amounts = [("memory", Some(memory.to_string())), ("cpu", cpu)].into_iter();
+        amounts.filter_map(|(name, amount)| Some((name.to_owned(), Quantity(amount?)))).collect::<BTreeMap<_, _>>()
+    };
+    let cpu_request = if spec.cpu_limit.is_some() { spec.cpu_request.clone() } else { Some("100m".to_owned()) };
+    ResourceRequirements {
+        requests: Some(of(MEMORY, cpu_request)),
+        limits: Some(of(limit, spec.cpu_limit.clone())),
+        claims: None,
+    }
+}
+
+fn digest(text: &str) -> String {
+    Sha256::digest(text).iter().take(4).map(|byte| format!("{byte:02x}")).collect()
+}

@@ -1,0 +1,105 @@
+//! Which backups a cluster's schedule asks for, and which resources of earlier ones are over.
+
+use std::collections::BTreeMap;
+
+use chrono::DateTime;
+use croner::Cron;
+use croner::parser::{CronParser, Seconds, Year};
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
+use kube::ResourceExt;
+
+use super::{DEADLINE_S, Location, phase_of};
+use crate::crd::{BackupPhase, CacheBackup, CacheBackupSpec, CacheCluster};
+use crate::{Timestamp, names};
+
+/// A backup that the operator has missed is taken up to so many seconds late.
+const LATE_S_MAX: i64 = 3_600;
+/// A run that is late still gets so many seconds, or the time between two runs.
+const LEFT_S_MIN: i64 = 30;
+/// How many resources of scheduled backups that failed stay.
+const FAILED_KEPT: usize = 3;
+
+/// The five fields of cron, in UTC.
+#[derive(Clone, Debug)]
+pub struct Schedule(Cron);
+
+impl Schedule {
+    /// The schedule of a cluster; none if it has none.
+    ///
+    /// # Errors
+    /// A sentence that says what is wrong with it.
+    pub fn of(cluster: &CacheCluster, now: Timestamp) -> Result<Option<Self>, String> {
+        let text = cluster.spec.backup.as_ref().map(|backup| backup.schedule.as_str()).unwrap_or_default();
+        if text.is_empty() {
+            return Ok(None);
+        }
+        let parser = CronParser::builder().seconds(Seconds::Disallowed).year(Year::Disallowed).sloppy_ranges(true);
+        let wrong = |why: &dyn std::fmt::Display| {
+            format!("backup.schedule must be like \"0 3 * * *\", and {text:?} is not: {why}")
+        };
+        let schedule = Self(parser.build().parse(text).map_err(|error| wrong(&error))?);
+        schedule.next(now).ok_or_else(|| wrong(&"that time never comes"))?;
+        Ok(Some(schedule))
+    }
+
+    /// The first time after `now`.
+    #[must_use]
+    pub fn next(&self, now: Timestamp) -> Option<Timestamp> {
+        let next = self.0.find_next_occurrence(&DateTime::from_timestamp(now.as_second(), 0)?, false).ok()?;
+        Timestamp::from_second(next.timestamp()).ok()
+    }
+
+    fn last(&self, now: Timestamp) -> Option<Timestamp> {
+        let last = self.0.find_previous_occurrence(&DateTime::from_timestamp(now.as_second(), 0)?, true).ok()?;
+        Timestamp::from_second(last.timestamp()).ok()
+    }
+
+    /// The resource to create now. Its name says its time, so it is created once however often it is asked for.
+    #[must_use]
+    pub fn due(&self, cluster: &CacheCluster, present: &[CacheBackup], now: Timestamp) -> Option<CacheBackup> {
+        let (settings, last) = (cluster.spec.backup.as_ref()?, self.last(now)?);
+        let left_s = self.next(now).map_or(i64::MAX, |next| next.as_second() - now.as_second());
+        let name = format!("{}-{}", cluster.name_any(), last.strftime("%Y%m%d-%H%M"));
+        let is_due = now.as_second() - last.as_second() <= LATE_S_MAX
+            && left_s >= LEFT_S_MIN
+            && cluster.creation_timestamp().is_some_and(|created| created.0 < last)
+            && present.iter().all(|backup| backup.name_any() != name);
+        let deadline_s = settings.deadline_seconds.unwrap_or(DEADLINE_S).min(i32::try_from(left_s).unwrap_or(i32::MAX));
+        // It has no owner: people look for it when the cluster is gone.
+        let metadata = ObjectMeta {
+            name: Some(name),
+            namespace: cluster.namespace(),
+            labels: Some(BTreeMap::from([(names::LABEL_SCHEDULED_FOR.to_owned(), cluster.uid()?)])),
+            ..ObjectMeta::default()
+        };
+        let spec = CacheBackupSpec {
+            cluster: cluster.name_any(),
+            to: settings.to.clone(),
+            secret_name: settings.secret_name.clone(),
+            deadline_seconds: Some(deadline_s),
+        };
+        is_due.then_some(CacheBackup { metadata, spec, status: None })
+    }
+}
+
+/// Whether the schedule of this very cluster has created a resource.
+pub(super) fn is_scheduled(backup: &CacheBackup, cluster: &CacheCluster) -> bool {
+    backup.labels().get(names::LABEL_SCHEDULED_FOR).is_some_and(|uid| Some(uid) == cluster.metadata.uid.as_ref())
+}
+
+/// The resources of scheduled backups that a later one has deleted, and of those that failed long ago.
+#[must_use]
+pub fn over<'a>(cluster: &CacheCluster, present: &'a [CacheBackup]) -> Vec<&'a CacheBackup> {
+    let mut scheduled: Vec<&CacheBackup> = present.iter().filter(|backup| is_scheduled(backup, cluster)).collect();
+    scheduled.sort_by_key(|backup| std::cmp::Reverse(backup.name_any()));
+    let statuses = scheduled.iter().filter_map(|backup| backup.status.as_ref());
+    let kept: Vec<Location> = statuses.filter_map(|status| status.oldest_kept.parse().ok()).collect();
+    let is_deleted = |backup: &&CacheBackup| {
+        let Some(at) = backup.status.as_ref().and_then(|status| status.url.parse::<Location>().ok()) else {
+            return false;
+        };
+        kept.iter().any(|kept| at.split().0 == kept.split().0 && at < *kept)
+    };
+    let in_phase = |phase| scheduled.iter().copied().filter(move |backup| phase_of(backup) == phase);
+    in_phase(BackupPhase::Completed).filter(is_deleted).chain(in_phase(BackupPhase::Failed).skip(FAILED_KEPT)).collect()
+}

@@ -1,0 +1,206 @@
+//! Backups and restores as the planner sees them: their Jobs, their statuses, and what they hold up.
+
+#![allow(clippy::unwrap_used, clippy::panic, clippy::indexing_slicing, reason = "a test")]
+
+mod world;
+
+use k8s_openapi::api::batch::v1::Job;
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
+use ringmaster_plan::backups::{BackupPlan, Ground, JobSettings, JobState, Schedule, over, plan_backup, restore_job};
+use ringmaster_plan::crd::{BackupPhase, CacheBackup};
+use ringmaster_plan::{Blocker, Timestamp, plan};
+use ringmaster_ring::{Command, FeatureLevel, Generation, Settings};
+use serde_json::{Value, json};
+use world::World;
+
+const NODES: [(&str, &str); 3] = [("node1", "zone-1"), ("node2", "zone-2"), ("node3", "zone-3")];
+const WITH_BACKUP: &str = "{shards: 2, copies: 2, pod: {labels: {team: shop}}, backup: {to: 's3://b/p', secretName: s3, schedule: '0 3 * * *', keep: 2}}";
+const RESTORED: &str =
+    "{shards: 2, copies: 2, restoreFrom: {url: 's3://b/p/old/1', secretName: s3, buckets: {shop: copy}}}";
+
+fn world_of(spec: &str, level: FeatureLevel) -> World {
+    let mut world = World::new(serde_yaml::from_str(spec).unwrap(), &NODES);
+    world.cluster.metadata.creation_timestamp = Some(Time(world.now));
+    world.level = level;
+    turns(&mut world, 40);
+    world
+}
+
+fn turns(world: &mut World, count: u32) {
+    (0..count).for_each(|_| drop(world.turn(|| true)));
+}
+
+fn settings() -> JobSettings {
+    JobSettings { image: "ringmaster:1".to_owned(), logs_json: false }
+}
+
+fn by_hand(world: &World) -> CacheBackup {
+    let metadata = json!({"name": "now", "namespace": "default", "uid": "u", "creationTimestamp": Time(world.now)});
+    serde_json::from_value(json!({"metadata": metadata, "spec": {"cluster": "sessions"}})).unwrap()
+}
+
+fn planned(world: &World, backup: &CacheBackup, job: Option<JobState>) -> BackupPlan {
+    let observed = world.observed();
+    let ground = Ground { observed: &observed, plan: &plan(&observed, world.now), jobs: &settings() };
+    plan_backup(backup, Some(ground), job, world.now)
+}
+
+fn arguments(job: &Job) -> String {
+    job.spec.as_ref().unwrap().template.spec.as_ref().unwrap().containers[0].args.as_ref().unwrap().join(" ")
+}
+
+fn condition(world: &World, kind: &str) -> (String, String) {
+    let conditions = &world.cluster.status.as_ref().unwrap().conditions;
+    conditions.iter().find(|it| it.type_ == kind).map(|it| (it.status.clone(), it.reason.clone())).unwrap()
+}
+
+fn set_restoring(world: &mut World, restoring: Option<u32>) -> Result<(), String> {
+    let ring = world.ring.as_ref().unwrap();
+    let settings = Settings { restoring, ..ring.settings.clone() };
+    world.take(&ringmaster_plan::Step::Propose(Command::Configure { if_version: ring.settings_version, settings }))
+}
+
+#[test]
+fn the_job_of_a_backup_is_restricted_has_the_users_labels_and_is_no_member() {
+    let world = world_of(WITH_BACKUP, FeatureLevel::SUPPORTED);
+    let BackupPlan { job, status } = planned(&world, &by_hand(&world), None);
+    assert_eq!((status.phase, &*status.url), (BackupPhase::Running, "s3://b/p/sessions/now"));
+    assert!(
+        arguments(job.as_ref().unwrap())
+            .ends_with("backup --url=s3://b/p/sessions/now --deadline-seconds=3600 --run=u")
+    );
+    let template = &json!(job)["spec"]["template"];
+    let (labels, pod) = (&template["metadata"]["labels"], &template["spec"]);
+    assert_eq!((&labels["team"], &labels["app.kubernetes.io/component"]), (&json!("shop"), &json!("backup")));
+    assert_eq!(pod["securityContext"], json!({"runAsNonRoot": true, "seccompProfile": {"type": "RuntimeDefault"}}));
+    assert_eq!(pod["containers"][0]["securityContext"]["capabilities"], json!({"drop": ["ALL"]}));
+    assert_eq!(pod["containers"][0]["envFrom"], json!([{"secretRef": {"name": "s3"}}]));
+}
+
+#[test]
+fn slots_wait_for_a_backup_and_a_backup_waits_for_slots() {
+    let mut world = world_of(WITH_BACKUP, FeatureLevel::SUPPORTED);
+    world.surroundings.running_backup = Some("now".to_owned());
+    world.cluster.spec.shards = 3;
+    turns(&mut world, 40);
+    assert!(world.log.iter().all(|line| !line.starts_with("Slots")), "{:?}", world.log);
+    assert!(world.cluster.status.as_ref().unwrap().message.contains("waiting for the backup now"));
+    world.surroundings.running_backup = None;
+    for _ in 0..2 {
+        let BackupPlan { job, status } = planned(&world, &by_hand(&world), None);
+        assert_eq!((job, status.phase, &*status.reason), (None, BackupPhase::Pending, "SlotsMove"));
+        turns(&mut world, 1);
+    }
+    world.settle(200);
+    assert!(planned(&world, &by_hand(&world), None).job.is_some());
+}
+
+#[test]
+fn a_backup_that_cannot_begin_says_why_also_after_its_deadline() {
+    let mut world = world_of(WITH_BACKUP, FeatureLevel(8));
+    let mut backup = by_hand(&world);
+    backup.spec.deadline_seconds = Some(10);
+    backup.status = Some(planned(&world, &backup, None).status);
+    assert_eq!(backup.status.as_ref().unwrap().reason, "MembersTooOld");
+    turns(&mut world, 10);
+    let status = planned(&world, &backup, None).status;
+    assert_eq!((status.phase, &*status.reason), (BackupPhase::Failed, "DeadlineExceeded"));
+    assert!(status.message.contains("do not know backups"), "{}", status.message);
+}
+
+#[test]
+fn a_job_is_judged_by_what_its_last_pod_has_said() {
+    let now = Timestamp::from_second(1_800_000_000).unwrap();
+    let state = |condition: &str, states: &[Value]| {
+        let job = json!({"metadata": {"name": "j"}, "status": {"conditions": [{"type": condition, "status": "True"}]}});
+        let pod = |state: &Value| {
+            let container =
+                json!({"name": "c", "image": "i", "imageID": "i", "ready": false, "restartCount": 0, "state": state});
+            serde_json::from_value(json!({"status": {"containerStatuses": [container]}})).unwrap()
+        };
+        JobState::of(&serde_json::from_value(job).unwrap(), &states.iter().map(pod).collect::<Vec<_>>(), None, now)
+    };
+    let killed = json!({"terminated": {"exitCode": 137, "reason": "OOMKilled", "finishedAt": "2027-01-15T07:00:00Z"}});
+    let said = |report: Value| json!({"terminated": {"exitCode": 0, "message": report.to_string(), "finishedAt": "2027-01-15T07:01:00Z"}});
+    let failed =
+        |reason: &str, message: &str| JobState::Failed(Blocker { reason: reason.into(), message: message.into() });
+    assert_eq!(state("Other", &[killed.clone(), json!({"running": {}})]), JobState::Runs);
+    assert_eq!(
+        state("Failed", std::slice::from_ref(&killed)),
+        failed("JobFailed", "its program ended with status 137 (OOMKilled)")
+    );
+    assert_eq!(state("Other", &[said(json!({"failed": {"reason": "A", "message": "b"}}))]), failed("A", "b"));
+    assert_eq!(state("Complete", &[]), JobState::Done(None));
+    let world = world_of(WITH_BACKUP, FeatureLevel::SUPPORTED);
+    let done = state("Other", &[said(json!({"done": {"bytes": 3 << 19, "keys": 5}})), killed]);
+    let status = planned(&world, &by_hand(&world), Some(done)).status;
+    assert_eq!(
+        (status.phase, &*status.size, status.keys, status.verified),
+        (BackupPhase::Completed, "1.5Mi", Some(5), true)
+    );
+}
+
+#[test]
+fn a_schedule_makes_each_backup_once_and_loses_the_resources_of_those_that_were_deleted() {
+    let mut world = world_of(WITH_BACKUP, FeatureLevel::SUPPORTED);
+    let (cluster, schedule) = (world.cluster.clone(), Schedule::of(&world.cluster, world.now).unwrap().unwrap());
+    let due = |time: &str, present: &[CacheBackup]| schedule.due(&cluster, present, time.parse().unwrap());
+    // The cluster was created on 15 January at 08:00.
+    assert_eq!(
+        ["2027-01-15T03:00:01Z", "2027-01-16T02:59:59Z", "2027-01-16T04:00:01Z"].map(|time| due(time, &[])),
+        [None, None, None]
+    );
+    let mut made: Vec<CacheBackup> =
+        (16..24).map(|day| due(&format!("2027-01-{day}T03:00:02Z"), &[]).unwrap()).collect();
+    assert_eq!(due("2027-01-16T03:10:00Z", &made), None);
+    made[0].metadata.creation_timestamp = Some(Time(world.now));
+    let job = planned(&world, &made[0], None).job.unwrap();
+    assert!(arguments(&job).ends_with("--url=s3://b/p/sessions/20270116-0300 --deadline-seconds=3600 --keep=2"));
+
+    made.push(by_hand(&world));
+    for (backup, day) in made.iter_mut().zip([16, 17, 18, 19, 20, 21, 22, 23, 10]) {
+        let url = |day| format!("s3://b/p/sessions/202701{day}-0300");
+        let (phase, kept) =
+            if (18..22).contains(&day) { ("Failed", String::new()) } else { ("Completed", url(day.min(17))) };
+        backup.status = serde_json::from_value(json!({"phase": phase, "url": url(day), "oldestKept": kept})).unwrap();
+    }
+    let names: Vec<_> = over(&cluster, &made).into_iter().map(|backup| backup.metadata.name.clone().unwrap()).collect();
+    assert_eq!(names, ["sessions-20270116-0300", "sessions-20270118-0300"]);
+
+    for wrong in ["daily", "* * * * * *", "0 0 30 2 *"] {
+        world.cluster.spec.backup.as_mut().unwrap().schedule = wrong.to_owned();
+        turns(&mut world, 1);
+        assert_eq!(
+            (condition(&world, "Ready").0, condition(&world, "Degraded").1),
+            ("True".into(), "InvalidSpec".into()),
+            "{wrong}"
+        );
+    }
+}
+
+#[test]
+fn a_cluster_is_restored_when_it_is_created_and_never_after_a_loss() {
+    let mut world = world_of(RESTORED, FeatureLevel::SUPPORTED);
+    assert_eq!(condition(&world, "Ready"), ("False".into(), "Restoring".into()));
+    let job = restore_job(&world.observed(), &settings()).unwrap().unwrap();
+    assert!(arguments(&job).ends_with("restore --url=s3://b/p/old/1 --bucket=shop=copy"));
+    world.surroundings.restore_problem = Some(Blocker { reason: "BackupDamaged".into(), message: String::new() });
+    turns(&mut world, 1);
+    assert_eq!(condition(&world, "Degraded").1, "BackupDamaged");
+    set_restoring(&mut world, None).unwrap();
+    world.settle(60);
+    assert_eq!(condition(&world, "Ready").0, "True");
+    assert!(set_restoring(&mut world, Some(5)).is_err());
+
+    world.workloads.keys().copied().collect::<Vec<_>>().into_iter().for_each(|id| world.kill_pod(id));
+    turns(&mut world, 200);
+    let ring = world.ring.as_ref().unwrap();
+    assert_eq!((ring.generation, ring.settings.restoring), (Generation(2), None));
+}
+
+#[test]
+fn members_that_would_serve_without_waiting_for_the_data_form_no_ring() {
+    let world = world_of(RESTORED, FeatureLevel(8));
+    assert!(world.ring.is_none());
+    assert_eq!(condition(&world, "Progressing").1, "MembersTooOld");
+}

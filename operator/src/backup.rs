@@ -1,0 +1,73 @@
+//! The work of backups and restores, between members and object storage. Jobs and the playground run it; the controller does not.
+//!
+//! ```text
+//! take:     member ─ snapshot ─ zstd ─ parts ─▶ folder ─ read back ─ backup.json ─ prune
+//! restore:  folder ─ parts ─ zstd ─ snapshot ─ cut to a shard's slots ─ pieces ─▶ its primary
+//! ```
+//! Memory holds some parts of [`SHARDS_AT_A_TIME`] shards, and their longest records, however large the backup is.
+
+mod folder;
+mod job;
+mod parts;
+mod prune;
+mod reach;
+mod restore;
+mod storage;
+mod take;
+mod transport;
+
+use std::time::Duration;
+
+pub(crate) use job::{JobOptions, Verify, job, verify};
+pub(crate) use reach::Reach;
+pub(crate) use restore::restore;
+pub(crate) use storage::Credentials;
+pub(crate) use take::{Occasion, take};
+
+const SHARDS_AT_A_TIME: usize = 2;
+/// How often a shard is begun. The pauses between add up to a minute, which outlasts a failover and the restart of a member.
+const ATTEMPTS: u32 = 12;
+
+/// Why a backup or a restore has failed, as its status says it.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{reason}: {message}")]
+pub(crate) struct Failure {
+    /// One CamelCase word.
+    pub(crate) reason: &'static str,
+    pub(crate) message: String,
+}
+
+impl Failure {
+    fn new(reason: &'static str, message: impl Into<String>) -> Self {
+        Self { reason, message: message.into() }
+    }
+
+    fn damaged(message: impl Into<String>) -> Self {
+        Self::new("BackupDamaged", message)
+    }
+
+    /// A member cannot do its part now. Another member or another moment may.
+    fn of_member(why: &impl ToString) -> Self {
+        Self::new(MEMBER_FAILED, why.to_string())
+    }
+}
+
+const MEMBER_FAILED: &str = "MemberFailed";
+
+/// Repeats what fails at members. `work` gets the number of its attempt.
+async fn with_attempts<T, F>(work: impl Fn(u32) -> F) -> Result<T, Failure>
+where
+    F: Future<Output = Result<T, Failure>>,
+{
+    let mut attempt = 0;
+    loop {
+        match work(attempt).await {
+            Err(failure) if failure.reason == MEMBER_FAILED && attempt + 1 < ATTEMPTS => {
+                tracing::warn!("will be tried again: {}", failure.message);
+            }
+            done => return done,
+        }
+        attempt += 1;
+        tokio::time::sleep(Duration::from_secs(attempt.into())).await;
+    }
+}

@@ -1,0 +1,127 @@
+//! The commands that work on object storage with the credentials of their environment: what a Job runs, and the check of a backup.
+
+use std::path::PathBuf;
+use std::process::ExitCode;
+use std::time::Duration;
+
+use anyhow::Context as _;
+use clap::{Args, Subcommand};
+use ringmaster_node::LogFormat;
+use ringmaster_plan::Timestamp;
+use ringmaster_plan::backups::{EXIT_FAILED, JobReport, Location, size};
+use ringmaster_ring::ClusterUuid;
+
+use super::{Credentials, Failure, Occasion, Reach, restore, take};
+
+/// Kubernetes keeps 4,096 bytes of a termination message.
+const MESSAGE_LENGTH_MAX: usize = 600;
+
+#[derive(Debug, Args)]
+pub(crate) struct JobOptions {
+    #[arg(long)]
+    cluster: ClusterUuid,
+    /// Where members answer HTTP, as `host:port`.
+    #[arg(long, required = true, value_delimiter = ',')]
+    members: Vec<String>,
+    #[arg(long)]
+    token_file: PathBuf,
+    /// Members have certificates.
+    #[arg(long)]
+    tls: bool,
+    /// Where the outcome is written for the operator.
+    #[arg(long)]
+    report_file: PathBuf,
+    #[arg(long, env = "RINGMASTER_LOG_FORMAT", value_enum, default_value_t)]
+    log_format: LogFormat,
+    #[command(subcommand)]
+    task: Task,
+}
+
+#[derive(Debug, Subcommand)]
+enum Task {
+    Backup {
+        #[arg(long)]
+        url: Location,
+        #[arg(long)]
+        deadline_seconds: u64,
+        /// Of a backup by hand: what tells it from others.
+        #[arg(long, required_unless_present = "keep", conflicts_with = "keep")]
+        run: Option<String>,
+        /// Of a scheduled backup: how many stay.
+        #[arg(long)]
+        keep: Option<usize>,
+    },
+    Restore {
+        #[arg(long)]
+        url: Location,
+        /// `OLD=NEW`
+        #[arg(long)]
+        bucket: Vec<String>,
+    },
+}
+
+pub(crate) fn job(options: JobOptions) -> anyhow::Result<ExitCode> {
+    let JobOptions { cluster, members, token_file, tls, report_file, log_format, task } = options;
+    log_format.begin(
+        tracing_subscriber::fmt()
+            .with_env_filter(tracing_subscriber::EnvFilter::new("info"))
+            .with_target(false)
+            .with_ansi(false),
+    );
+    let token = std::fs::read_to_string(&token_file).with_context(|| token_file.display().to_string())?;
+    let outcome = run(async {
+        let (reach, credentials) = (Reach::new(cluster, &token, members, tls), Credentials::of_environment());
+        match task {
+            Task::Backup { url, deadline_seconds, run, keep } => {
+                let occasion = run.map_or(Occasion::Schedule { keep: keep.unwrap_or(usize::MAX) }, Occasion::Once);
+                take(&reach, &credentials, &url, &occasion, Duration::from_secs(deadline_seconds)).await
+            }
+            Task::Restore { url, bucket } => {
+                let renamed = bucket.iter().filter_map(|pair| pair.split_once('='));
+                restore(
+                    &reach,
+                    &credentials,
+                    &url,
+                    &renamed.map(|(old, new)| (old.to_owned(), new.to_owned())).collect(),
+                )
+                .await
+            }
+        }
+    })?;
+    let short = |text: &str| text.chars().take(MESSAGE_LENGTH_MAX).collect();
+    let (report, code) = match outcome {
+        Ok(mut figures) => {
+            tracing::info!(bytes = figures.bytes, keys = figures.keys, "done {}", figures.warning);
+            figures.warning = short(&figures.warning);
+            (JobReport::Done(figures), ExitCode::SUCCESS)
+        }
+        Err(Failure { reason, message }) => {
+            tracing::error!(reason, "{message}");
+            (JobReport::Failed { reason: reason.to_owned(), message: short(&message) }, ExitCode::from(EXIT_FAILED))
+        }
+    };
+    std::fs::write(&report_file, serde_json::to_vec(&report)?).with_context(|| report_file.display().to_string())?;
+    Ok(code)
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct Verify {
+    /// The backup, as s3://bucket/path/CLUSTER/NAME. Credentials are taken from AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY, AWS_REGION and
+    /// AWS_ENDPOINT_URL.
+    url: Location,
+}
+
+pub(crate) fn verify(Verify { url }: &Verify) -> anyhow::Result<()> {
+    let index = run(async { take::verify(&Credentials::of_environment(), url).await })??;
+    let taken = Timestamp::from_millisecond(i64::try_from(index.verified_ms)?)?.strftime("%Y-%m-%d %H:%M:%S UTC");
+    println!("{url} is whole: {}, about {} keys, completed {taken}.", size(index.bytes()), index.keys());
+    for shard in &index.shards {
+        println!("shard {} as of {}: about {} keys", shard.shard, shard.position, shard.keys);
+    }
+    index.buckets.keys().for_each(|name| println!("bucket {name}"));
+    Ok(())
+}
+
+fn run<T>(work: impl Future<Output = T>) -> std::io::Result<T> {
+    Ok(tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build()?.block_on(work))
+}

@@ -1,0 +1,139 @@
+//! A shard's snapshot as compressed parts in a folder: on its way there, and back.
+
+use std::io::{self, Read, Write};
+
+use bytes::{Buf, Bytes};
+use ringmaster_engine::Cut;
+use ringmaster_ring::ShardId;
+use ringmaster_store::{BackupPart, SnapshotEnd, SnapshotPart, SnapshotReader};
+use sha2::{Digest, Sha256};
+use tokio::sync::mpsc;
+
+use super::Failure;
+use super::folder::Folder;
+use crate::members::SnapshotBody;
+
+/// A part ends once it has so many bytes. The member's log has to keep what clients write while one is stored.
+const PART_BYTES: usize = 16 << 20;
+const ZSTD_LEVEL: i32 = 1;
+/// A piece of a restore ends once it has so many bytes.
+const PIECE_BYTES: usize = 1 << 20;
+
+/// Stores a snapshot. One part is filled while the one before is on its way.
+pub(super) async fn write(
+    folder: &Folder,
+    shard: ShardId,
+    mut snapshot: SnapshotBody,
+) -> Result<Vec<BackupPart>, Failure> {
+    let (hand_on, mut filled) = mpsc::channel::<Bytes>(1);
+    let fill = async move {
+        let failed = |error: io::Error| Failure::new("CompressionFailed", error.to_string());
+        let mut encoder = zstd::Encoder::new(Vec::new(), ZSTD_LEVEL).map_err(failed)?;
+        while let Some(bytes) = snapshot.next().await.map_err(|error| Failure::of_member(&error))? {
+            encoder.write_all(&bytes).map_err(failed)?;
+            if encoder.get_ref().len() >= PART_BYTES {
+                // The receiver ends only by a failure, which ends this, too.
+                drop(hand_on.send(std::mem::take(encoder.get_mut()).into()).await);
+            }
+        }
+        drop(hand_on.send(encoder.finish().map_err(failed)?.into()).await);
+        Ok(())
+    };
+    let store = async {
+        let (attempt, mut parts) = (rand::random(), Vec::new());
+        while let Some(bytes) = filled.recv().await {
+            let name = BackupPart::name(shard, attempt, parts.len());
+            let part = BackupPart { name, bytes: bytes.len() as u64, sha256: sha256(&bytes) };
+            folder.storage.put(&folder.at.child(&part.name), bytes).await?;
+            parts.push(part);
+        }
+        Ok(parts)
+    };
+    tokio::try_join!(fill, store).map(|((), parts)| parts)
+}
+
+/// Reads a snapshot back, checks all of it, and sends on the pieces that `cut` makes of it. Without a receiver they are dropped.
+pub(super) async fn read(
+    folder: &Folder,
+    shard: ShardId,
+    parts: &[BackupPart],
+    mut cut: Cut,
+    pieces: Option<mpsc::Sender<Bytes>>,
+) -> Result<(SnapshotEnd, Cut), Failure> {
+    let (hand_on, fetched) = mpsc::channel(1);
+    let fetch = async move {
+        for part in parts {
+            let Ok(place) = hand_on.reserve().await else { break };
+            place.send(fetch(folder, part).await?);
+        }
+        Ok(())
+    };
+    let decoding = tokio::task::spawn_blocking(move || {
+        let end = decode(Fetched { parts: fetched, rest: Bytes::new() }, shard, &mut cut, pieces.as_ref())?;
+        anyhow::Ok((end, cut))
+    });
+    // A part that cannot be fetched is the cause, and the snapshot that ends early only its effect.
+    let (fetched, decoded): (Result<(), Failure>, _) = tokio::join!(fetch, decoding);
+    fetched?;
+    let decoded = decoded.unwrap_or_else(|ended| Err(ended.into()));
+    decoded.map_err(|error| {
+        Failure::damaged(format!("the snapshot of shard {shard} in {} is damaged: {error:#}", folder.at))
+    })
+}
+
+async fn fetch(folder: &Folder, part: &BackupPart) -> Result<Bytes, Failure> {
+    let at = folder.at.child(&part.name);
+    let why = match folder.storage.get(&at).await? {
+        None => "is missing".to_owned(),
+        Some(bytes) if bytes.len() as u64 != part.bytes => {
+            format!("has {} bytes in place of {}", bytes.len(), part.bytes)
+        }
+        Some(bytes) if sha256(&bytes) != part.sha256 => "has a wrong checksum".to_owned(),
+        Some(bytes) => return Ok(bytes),
+    };
+    Err(Failure::damaged(format!("{at} {why}")))
+}
+
+fn decode(
+    from: Fetched,
+    shard: ShardId,
+    cut: &mut Cut,
+    pieces: Option<&mpsc::Sender<Bytes>>,
+) -> anyhow::Result<SnapshotEnd> {
+    let mut snapshot = SnapshotReader::new(zstd::Decoder::new(from)?)?;
+    anyhow::ensure!(snapshot.origin().shard == shard, "it is that of {}", snapshot.origin());
+    loop {
+        let end = match snapshot.next_part()? {
+            SnapshotPart::Walk(chunk) => cut.add_walk(&chunk).map(|()| None)?,
+            SnapshotPart::Records(batch) => cut.add_records(&batch).map(|()| None)?,
+            SnapshotPart::End(end) => Some(end),
+        };
+        if cut.bytes() >= if end.is_some() { 1 } else { PIECE_BYTES } {
+            let piece = cut.take_piece();
+            pieces.map(|pieces| pieces.blocking_send(piece)).transpose()?;
+        }
+        if let Some(end) = end {
+            return Ok(end);
+        }
+    }
+}
+
+/// The parts one behind another, for a thread that may block.
+struct Fetched {
+    parts: mpsc::Receiver<Bytes>,
+    rest: Bytes,
+}
+
+impl Read for Fetched {
+    fn read(&mut self, into: &mut [u8]) -> io::Result<usize> {
+        while self.rest.is_empty() {
+            let Some(next) = self.parts.blocking_recv() else { return Ok(0) };
+            self.rest = next;
+        }
+        (&mut self.rest).reader().read(into)
+    }
+}
+
+fn sha256(bytes: &[u8]) -> String {
+    format!("{:x}", Sha256::digest(bytes))
+}

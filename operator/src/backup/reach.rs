@@ -1,0 +1,98 @@
+//! How a backup or a restore finds the members of its cluster, while they come and go. It needs no API server for that.
+
+use std::collections::BTreeSet;
+use std::sync::{Arc, Mutex, PoisonError};
+
+use futures::StreamExt;
+use rand::seq::SliceRandom;
+use ringmaster_ring::{ClusterUuid, Command, MemberId, Ring, Settings};
+
+use super::Failure;
+use crate::members::{Endpoint, Members};
+
+/// The newest ring of so many answers counts. Whatever is done by an outdated one is refused, and tried again.
+const ANSWERS: usize = 5;
+const ASKED_AT_A_TIME: usize = 16;
+
+pub(crate) struct Reach {
+    pub(super) cluster: ClusterUuid,
+    pub(super) token: String,
+    pub(super) members: Members,
+    /// `host:port` of members' HTTP. A name may stand for many.
+    seeds: Vec<String>,
+    has_tls: bool,
+    newest: Mutex<Option<Arc<Ring>>>,
+}
+
+impl Reach {
+    pub(crate) fn new(cluster: ClusterUuid, token: &str, seeds: Vec<String>, has_tls: bool) -> Self {
+        let (members, token) = (Members::new(), token.trim().to_owned());
+        // No member that knows backups is too old for TLS.
+        members.note_level(&token, ringmaster_ring::Feature::Backups.level());
+        Self { cluster, token, members, seeds, has_tls, newest: Mutex::default() }
+    }
+
+    /// The ring as members tell it now.
+    pub(super) async fn ring(&self) -> Result<Arc<Ring>, Failure> {
+        let (endpoints, mut problem) = self.candidates().await;
+        let asked = futures::stream::iter(endpoints).map(|endpoint| self.ring_of(endpoint));
+        let (mut answers, mut rings) = (asked.buffer_unordered(ASKED_AT_A_TIME), Vec::new());
+        while rings.len() < ANSWERS
+            && let Some(answer) = answers.next().await
+        {
+            match answer {
+                Ok(ring) => rings.extend(ring.map(Arc::new)),
+                Err(why) => problem = why,
+            }
+        }
+        if rings.is_empty() {
+            return Err(Failure::of_member(&format!(
+                "no member tells its ring; does a NetworkPolicy keep Jobs from them? {problem}"
+            )));
+        }
+        let mut newest = self.newest.lock().unwrap_or_else(PoisonError::into_inner);
+        *newest = rings.into_iter().chain(newest.take()).max_by_key(|ring| (ring.generation, ring.epoch));
+        newest.clone().ok_or_else(|| Failure::of_member(&problem))
+    }
+
+    pub(super) fn endpoint(&self, ring: &Ring, member: MemberId) -> Option<Endpoint> {
+        let address = &ring.members.get(&member)?.present.as_ref()?.address;
+        Some(Endpoint::new(&address.host, address.http_port, self.has_tls))
+    }
+
+    /// Changes the settings of `ring`, unless they have changed since.
+    pub(super) async fn configure(&self, ring: &Ring, settings: Settings) -> Result<(), Failure> {
+        let primaries: Vec<MemberId> = ring.shards.values().map(|shard| shard.primary.member).collect();
+        let endpoint = primaries.choose(&mut rand::thread_rng()).and_then(|member| self.endpoint(ring, *member));
+        let endpoint = endpoint.ok_or_else(|| Failure::of_member(&"the ring names no primary"))?;
+        let command = Command::Configure { if_version: ring.settings_version, settings };
+        self.members
+            .propose(&endpoint, &self.token, &command)
+            .await
+            .map(drop)
+            .map_err(|error| Failure::of_member(&error))
+    }
+
+    async fn ring_of(&self, endpoint: Endpoint) -> Result<Option<Ring>, String> {
+        let ring = self.members.ring(&endpoint, Some(&self.token)).await.map_err(|error| error.to_string())?;
+        Ok(ring.filter(|ring| ring.cluster == self.cluster))
+    }
+
+    /// Where members may answer, and why a name stands for none. The addresses in the last ring serve where the seeds have been replaced.
+    async fn candidates(&self) -> (Vec<Endpoint>, String) {
+        let (mut endpoints, mut problem) = (BTreeSet::new(), String::new());
+        for seed in &self.seeds {
+            match tokio::net::lookup_host(seed).await {
+                Ok(found) => {
+                    endpoints.extend(found.map(|at| Endpoint::new(&at.ip().to_string(), at.port(), self.has_tls)))
+                }
+                Err(error) => problem = format!("{seed}: {error}"),
+            }
+        }
+        if let Some(ring) = &*self.newest.lock().unwrap_or_else(PoisonError::into_inner) {
+            let in_sync = ring.shards.values().flat_map(|shard| shard.in_sync.keys());
+            endpoints.extend(in_sync.filter_map(|member| self.endpoint(ring, *member)));
+        }
+        (endpoints.into_iter().collect(), problem)
+    }
+}

@@ -1,0 +1,203 @@
+//! Fills a cluster that waits for the data of a backup, and then has it serve.
+//!
+//! A run first raises the ring's `restoring`, after which primaries take nothing from any earlier run. Each shard is emptied and filled within
+//! one of its epochs, or else anew. So a run may end at any instruction, and the next one begins from nothing.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU32, Ordering};
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use futures::{StreamExt, TryStreamExt, stream};
+use hyper::StatusCode;
+use ringmaster_engine::Cut;
+use ringmaster_node::backup::PiecePlace;
+use ringmaster_plan::backups::{Figures, Location};
+use ringmaster_ring::{Ring, Settings, ShardEpoch, ShardId, SlotRange};
+use ringmaster_store::BackupIndex;
+use tokio::sync::mpsc;
+
+use super::folder::Folder;
+use super::{Credentials, Failure, Reach, SHARDS_AT_A_TIME, parts, with_attempts};
+use crate::members::{Endpoint, MemberError};
+
+/// Buckets that were applied with their cluster are in its ring within so long.
+const BUCKETS_WITHIN: Duration = Duration::from_secs(10);
+const LOOK_AGAIN: Duration = Duration::from_millis(250);
+
+/// Restores the backup in the folder `at`. `renamed` says for a bucket of the backup which one gets its keys; none if that name is empty.
+pub(crate) async fn restore(
+    reach: &Reach,
+    credentials: &Credentials,
+    at: &Location,
+    renamed: &BTreeMap<String, String>,
+) -> Result<Figures, Failure> {
+    let folder = Folder::open(at, credentials)?;
+    let index = folder.index().await?;
+    let figures = Figures { bytes: index.bytes(), keys: index.keys(), ..Figures::default() };
+    let Some(number) = with_attempts(|_| begin(reach, &index, renamed)).await? else { return Ok(figures) };
+    let run = Run { reach, folder: &folder, index: &index, renamed, number, attempts: AtomicU32::new(0) };
+    let mut filled = BTreeMap::new();
+    while let Some(missing) = with_attempts(|_| run.end_if_filled(&filled)).await? {
+        let run = &run;
+        let filling = stream::iter(missing).map(|shard| with_attempts(move |_| run.fill(shard)));
+        filled.extend(filling.buffer_unordered(SHARDS_AT_A_TIME).try_collect::<Vec<_>>().await?);
+    }
+    Ok(figures)
+}
+
+/// Returns the number of this run; none if the cluster has its data.
+async fn begin(reach: &Reach, index: &BackupIndex, renamed: &BTreeMap<String, String>) -> Result<Option<u32>, Failure> {
+    let began = Instant::now();
+    loop {
+        let ring = reach.ring().await?;
+        let Some(number) = ring.settings.restoring.map(|last| last.saturating_add(1)) else { return Ok(None) };
+        if index.feature_level > ring.feature_level {
+            return Err(Failure::new("MembersTooOld", "it was taken of members of a later version: change spec.image"));
+        }
+        match databases(index, renamed, &ring) {
+            Err(_) if began.elapsed() < BUCKETS_WITHIN => tokio::time::sleep(LOOK_AGAIN).await,
+            Err(failure) => return Err(failure),
+            Ok(_) => {
+                reach.configure(&ring, Settings { restoring: Some(number), ..ring.settings.clone() }).await?;
+                return Ok(Some(number));
+            }
+        }
+    }
+}
+
+/// For the database of each bucket in the backup, that of the bucket in `ring` which gets its keys.
+fn databases(
+    index: &BackupIndex,
+    renamed: &BTreeMap<String, String>,
+    ring: &Ring,
+) -> Result<BTreeMap<u8, u8>, Failure> {
+    let mut databases = BTreeMap::new();
+    for (old, db) in &index.buckets {
+        let new = renamed.get(old).unwrap_or(old);
+        match ring.buckets.buckets.get(new) {
+            _ if new.is_empty() => {}
+            Some(bucket) if databases.values().any(|taken| *taken == bucket.db) => {
+                return Err(Failure::new(
+                    "InvalidSpec",
+                    format!("restoreFrom.buckets gives {new} the keys of two buckets"),
+                ));
+            }
+            Some(bucket) => drop(databases.insert(*db, bucket.db)),
+            None => {
+                let message = format!(
+                    "it has keys of the bucket {old}: create the CacheBucket {new} for this cluster, or name another one or \"\" in restoreFrom.buckets"
+                );
+                return Err(Failure::new("BucketMissing", message));
+            }
+        }
+    }
+    Ok(databases)
+}
+
+struct Run<'a> {
+    reach: &'a Reach,
+    folder: &'a Folder,
+    index: &'a BackupIndex,
+    renamed: &'a BTreeMap<String, String>,
+    number: u32,
+    attempts: AtomicU32,
+}
+
+/// What a shard was filled for. Where any of it has changed since, the shard may lack data.
+#[derive(Debug, PartialEq, Eq)]
+struct Filled {
+    epoch: ShardEpoch,
+    slots: Vec<SlotRange>,
+    databases: BTreeMap<u8, u8>,
+}
+
+impl Run<'_> {
+    /// Has the cluster serve if every shard is filled. Otherwise it returns those that are not.
+    async fn end_if_filled(&self, filled: &BTreeMap<ShardId, Filled>) -> Result<Option<Vec<ShardId>>, Failure> {
+        let ring = self.reach.ring().await?;
+        if ring.settings.restoring.is_none() {
+            return Ok(None);
+        }
+        let mut missing = Vec::new();
+        for (id, _) in ring.shards.iter().filter(|(_, shard)| !shard.slots.is_empty()) {
+            if filled.get(id) != Some(&self.due(&ring, *id)?) {
+                missing.push(*id);
+            }
+        }
+        if missing.is_empty() {
+            self.reach.configure(&ring, Settings { restoring: None, ..ring.settings.clone() }).await?;
+        }
+        Ok(Some(missing).filter(|missing| !missing.is_empty()))
+    }
+
+    fn due(&self, ring: &Ring, id: ShardId) -> Result<Filled, Failure> {
+        match ring.settings.restoring {
+            Some(number) if number == self.number => {}
+            Some(number) if number < self.number => {
+                return Err(Failure::of_member(&"members have not heard of this run yet"));
+            }
+            _ => return Err(Failure::new("Superseded", "another run has taken the restore over")),
+        }
+        let shard = ring.shards.get(&id).ok_or_else(|| Failure::of_member(&format!("there is no shard {id}")))?;
+        Ok(Filled {
+            epoch: shard.epoch,
+            slots: shard.slots.clone(),
+            databases: databases(self.index, self.renamed, ring)?,
+        })
+    }
+
+    async fn fill(&self, id: ShardId) -> Result<(ShardId, Filled), Failure> {
+        let ring: Arc<Ring> = self.reach.ring().await?;
+        let due = self.due(&ring, id)?;
+        let primary = ring.shards.get(&id).and_then(|shard| self.reach.endpoint(&ring, shard.primary.member));
+        let primary = primary.ok_or_else(|| Failure::of_member(&format!("shard {id} has no primary")))?;
+        tracing::info!("filling shard {id}");
+        let attempt = self.attempts.fetch_add(1, Ordering::Relaxed);
+        let mut place = PiecePlace { run: self.number, attempt, epoch: due.epoch, piece: 0 };
+        self.send(id, &primary, place, Bytes::new()).await?;
+        for source in &self.index.shards {
+            let common = SlotRange::difference(&source.slots, &SlotRange::difference(&source.slots, &due.slots));
+            if common.is_empty() {
+                continue;
+            }
+            let (hand_on, mut pieces) = mpsc::channel(1);
+            let read = parts::read(
+                self.folder,
+                source.shard,
+                &source.parts,
+                Cut::new(common, due.databases.clone()),
+                Some(hand_on),
+            );
+            let send = async {
+                while let Some(piece) = pieces.recv().await {
+                    place.piece += 1;
+                    self.send(id, &primary, place, piece).await?;
+                }
+                Ok(())
+            };
+            let ((end, _), ()) = tokio::try_join!(read, send)?;
+            if end.position != source.position {
+                return Err(Failure::damaged(format!(
+                    "the snapshot of shard {} is not the one that backup.json names",
+                    source.shard
+                )));
+            }
+        }
+        Ok((id, due))
+    }
+
+    async fn send(&self, id: ShardId, primary: &Endpoint, place: PiecePlace, piece: Bytes) -> Result<(), Failure> {
+        self.reach.members.restore(primary, &self.reach.token, place, piece).await.map_err(|error| match error {
+            MemberError::Unexpected { status: StatusCode::INSUFFICIENT_STORAGE, body, .. } => Failure::new(
+                "TooLittleMemory",
+                format!("in shard {id} {body}: raise memory.max, or make the cluster anew with more shards"),
+            ),
+            MemberError::Unexpected { status: StatusCode::UNPROCESSABLE_ENTITY, body, .. } => {
+                Failure::new("BackupDoesNotFit", format!("shard {id} refuses it: {body}"))
+            }
+            other => Failure::of_member(&other),
+        })
+    }
+}

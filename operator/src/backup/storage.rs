@@ -1,0 +1,188 @@
+//! Objects in an S3 bucket. Each error says in the user's terms what is wrong: credentials, rights, bucket or network.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use bytes::Bytes;
+use object_store::aws::{AmazonS3, AmazonS3Builder};
+use object_store::path::Path;
+use object_store::{BackoffConfig, ObjectStore, ObjectStoreExt, RetryConfig};
+use ringmaster_plan::backups::Location;
+
+use super::Failure;
+use super::transport::Transport;
+
+/// Authorities to trust beside those of the system, in PEM.
+const AUTHORITIES: &str = "RINGMASTER_S3_CA";
+/// The ways to sign requests, each by the variables that it needs. Without any of them `object_store` would ask the machine for its role,
+/// which is not this namespace's to use.
+const WAYS_TO_SIGN: [[&str; 2]; 3] = [
+    ["AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY"],
+    ["AWS_ROLE_ARN", "AWS_WEB_IDENTITY_TOKEN_FILE"],
+    ["AWS_CONTAINER_CREDENTIALS_FULL_URI", "AWS_CONTAINER_AUTHORIZATION_TOKEN_FILE"],
+];
+const RETRIES: usize = 8;
+const RETRY_PAUSE_MAX: Duration = Duration::from_secs(5);
+const RETRIED_FOR: Duration = Duration::from_secs(300);
+
+/// The variables that say where S3 is and who asks it.
+#[derive(Clone)]
+pub(crate) struct Credentials(BTreeMap<String, String>);
+
+impl Credentials {
+    pub(crate) fn of_environment() -> Self {
+        Self::of(std::env::vars_os().filter_map(|(name, value)| name.into_string().ok().zip(value.into_string().ok())))
+    }
+
+    /// A Secret that was made from files has a line's end behind each value.
+    pub(crate) fn of(variables: impl Iterator<Item = (String, String)>) -> Self {
+        let own = variables.filter(|(name, _)| name.starts_with("AWS_") || name == AUTHORITIES);
+        Self(own.map(|(name, value)| (name, value.trim().to_owned())).filter(|(_, value)| !value.is_empty()).collect())
+    }
+
+    fn check(&self) -> Result<(), Failure> {
+        if !WAYS_TO_SIGN.iter().any(|way| way.iter().all(|name| self.0.contains_key(*name))) {
+            let message =
+                "there is no AWS_ACCESS_KEY_ID with an AWS_SECRET_ACCESS_KEY, and no role of a ServiceAccount";
+            return Err(Failure::new("CredentialsMissing", message));
+        }
+        // These go into the headers and addresses of requests, where `object_store` takes them for granted.
+        let is_wrong = |name: &str, value: &str| match name {
+            "AWS_ENDPOINT" | "AWS_ENDPOINT_URL" | "AWS_ENDPOINT_URL_S3" => {
+                !value.parse::<hyper::Uri>().is_ok_and(|url| {
+                    matches!(url.scheme_str(), Some("http" | "https"))
+                        && url.host().is_some_and(|host| !host.is_empty())
+                })
+            }
+            "AWS_REGION" | "AWS_DEFAULT_REGION" => {
+                !value.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_".contains(&byte))
+            }
+            "AWS_ACCESS_KEY_ID" | "AWS_SESSION_TOKEN" => !value.bytes().all(|byte| byte.is_ascii_graphic()),
+            _ => false,
+        };
+        match self.0.iter().find(|(name, value)| is_wrong(name, value)) {
+            Some((name, _)) if name.contains("ENDPOINT") => {
+                Err(invalid(name, &"it has to be like https://s3.example.com"))
+            }
+            Some((name, _)) => Err(invalid(name, &"it holds characters that have no place there")),
+            None => Ok(()),
+        }
+    }
+}
+
+fn invalid(name: &str, why: &dyn std::fmt::Display) -> Failure {
+    Failure::new("CredentialsInvalid", format!("{name} cannot be used: {why}"))
+}
+
+/// One bucket.
+#[derive(Clone)]
+pub(super) struct Storage(AmazonS3);
+
+/// The names of what lies right in a folder.
+pub(super) struct Listing {
+    pub(super) folders: Vec<String>,
+    pub(super) objects: Vec<String>,
+}
+
+impl Storage {
+    /// Sends no request yet.
+    pub(super) fn open(bucket: &str, credentials: &Credentials) -> Result<Self, Failure> {
+        credentials.check()?;
+        let transport = Transport::new(credentials.0.get(AUTHORITIES).map(String::as_str));
+        let backoff = BackoffConfig { max_backoff: RETRY_PAUSE_MAX, ..BackoffConfig::default() };
+        let mut builder = AmazonS3Builder::new()
+            .with_http_connector(transport.map_err(|error| invalid(AUTHORITIES, &error))?)
+            .with_retry(RetryConfig { backoff, max_retries: RETRIES, retry_timeout: RETRIED_FOR })
+            // Not every server that speaks S3 deletes in bulk.
+            .with_disable_bulk_delete(true);
+        for (name, value) in &credentials.0 {
+            if let Ok(key) = name.to_ascii_lowercase().parse() {
+                builder = builder.with_config(key, value);
+            }
+        }
+        builder.with_bucket_name(bucket).build().map(Self).map_err(|error| invalid("a variable of AWS", &error))
+    }
+
+    pub(super) async fn put(&self, at: &Location, bytes: Bytes) -> Result<(), Failure> {
+        self.0.put(&path(at), bytes.into()).await.map(drop).map_err(|error| failure("write", at, &error))
+    }
+
+    /// None if the bucket has no such object.
+    pub(super) async fn get(&self, at: &Location) -> Result<Option<Bytes>, Failure> {
+        match async { self.0.get(&path(at)).await?.bytes().await }.await {
+            Ok(bytes) => Ok(Some(bytes)),
+            Err(error) if is_absent(&error) => Ok(None),
+            Err(error) => Err(failure("read", at, &error)),
+        }
+    }
+
+    pub(super) async fn delete(&self, at: &Location) -> Result<(), Failure> {
+        match self.0.delete(&path(at)).await {
+            Err(error) if !is_absent(&error) => Err(failure("delete", at, &error)),
+            _ => Ok(()),
+        }
+    }
+
+    pub(super) async fn list(&self, at: &Location) -> Result<Listing, Failure> {
+        let listed = self.0.list_with_delimiter(Some(&path(at))).await.map_err(|error| failure("list", at, &error))?;
+        let name = |path: &Path| path.filename().map(str::to_owned);
+        Ok(Listing {
+            folders: listed.common_prefixes.iter().filter_map(name).collect(),
+            objects: listed.objects.iter().filter_map(|object| name(&object.location)).collect(),
+        })
+    }
+}
+
+fn path(at: &Location) -> Path {
+    Path::from(at.path.as_str())
+}
+
+fn is_absent(error: &object_store::Error) -> bool {
+    matches!(error, object_store::Error::NotFound { .. }) && element(&error.to_string(), "Code") != Some("NoSuchBucket")
+}
+
+/// The text of an element in the XML by which S3 refuses a request. `object_store` passes it on as a part of its message alone.
+fn element<'a>(said: &'a str, name: &str) -> Option<&'a str> {
+    Some(said.split_once(&format!("<{name}>"))?.1.split_once('<')?.0)
+}
+
+/// Of a refusal only code and message are told: the rest repeats the request, with its token.
+fn failure(verb: &str, at: &Location, error: &object_store::Error) -> Failure {
+    let said = error.to_string();
+    let code = element(&said, "Code");
+    let reason = match (code, error) {
+        (Some("NoSuchBucket"), _) => {
+            return Failure::new("NoSuchBucket", format!("the object storage has no bucket {}", at.bucket));
+        }
+        (Some("InvalidAccessKeyId" | "SignatureDoesNotMatch" | "ExpiredToken" | "InvalidToken"), _)
+        | (_, object_store::Error::Unauthenticated { .. }) => "CredentialsRefused",
+        (_, object_store::Error::PermissionDenied { .. }) => "AccessDenied",
+        (None, _) if said.contains("HTTP error") => "StorageUnreachable",
+        _ => "StorageFailed",
+    };
+    let why = code.map_or(said.clone(), |code| format!("{code}: {}", element(&said, "Message").unwrap_or_default()));
+    Failure::new(reason, format!("cannot {verb} {at}: {why}"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn refusal(variables: &[(&str, &str)]) -> Option<String> {
+        let credentials =
+            Credentials::of(variables.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned())));
+        credentials.check().err().map(|failure| failure.to_string())
+    }
+
+    #[test]
+    fn credentials_that_are_missing_or_malformed_are_named_before_any_request() {
+        let keys = [("AWS_ACCESS_KEY_ID", "id\n"), ("AWS_SECRET_ACCESS_KEY", "secret\n")];
+        assert_eq!(refusal(&keys), None);
+        assert!(refusal(&[]).unwrap().starts_with("CredentialsMissing"));
+        assert!(refusal(&[keys[0], ("AWS_SECRET_ACCESS_KEY", "")]).unwrap().starts_with("CredentialsMissing"));
+        for wrong in [("AWS_ENDPOINT_URL", "127.0.0.1:9"), ("AWS_REGION", "eu west"), ("AWS_SESSION_TOKEN", "a\nb")] {
+            let said = refusal(&[keys[0], keys[1], wrong]).unwrap();
+            assert!(said.starts_with(&format!("CredentialsInvalid: {}", wrong.0)), "{said}");
+        }
+    }
+}

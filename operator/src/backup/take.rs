@@ -1,0 +1,171 @@
+//! Takes one backup: a snapshot of each shard while no slots move, read back before it counts.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::{StreamExt, TryStreamExt, stream};
+use ringmaster_engine::Cut;
+use ringmaster_node::backup::WantedSnapshot;
+use ringmaster_plan::Timestamp;
+use ringmaster_plan::backups::{Figures, Location};
+use ringmaster_ring::{Feature, Ring};
+use ringmaster_store::{BackupIndex, BackupPart, ShardBackup};
+
+use super::folder::{Folder, Owner};
+use super::{Credentials, Failure, Reach, SHARDS_AT_A_TIME, parts, prune, with_attempts};
+
+/// A copy of the shards that ends for this reason is begun anew once the slots stand still.
+const SLOTS_MOVE: &str = "SlotsMove";
+const LOOK_AGAIN: Duration = Duration::from_secs(1);
+/// How long a run may go on beyond its deadline to delete what it has written in vain, or older backups.
+const TIDY_LIMIT: Duration = Duration::from_secs(20);
+
+/// Why a backup is taken.
+#[derive(Clone, Debug)]
+pub(crate) enum Occasion {
+    /// By hand. The text tells this run from all others, and stays the same if it is begun again.
+    Once(String),
+    /// By a schedule that keeps so many.
+    Schedule { keep: usize },
+}
+
+/// Takes a backup into the folder `at`. If the same run has completed it before, that one is told of.
+pub(crate) async fn take(
+    reach: &Reach,
+    credentials: &Credentials,
+    at: &Location,
+    occasion: &Occasion,
+    limit: Duration,
+) -> Result<Figures, Failure> {
+    let folder = Folder::open(at, credentials)?;
+    let run = match occasion {
+        Occasion::Once(run) => run.clone(),
+        Occasion::Schedule { .. } => "schedule".to_owned(),
+    };
+    let (owner, deadline) = (Owner { cluster: reach.cluster, run }, tokio::time::Instant::now() + limit);
+    let late = |_| {
+        Failure::new(
+            "DeadlineExceeded",
+            format!("it was not done within the {} s that were left for it", limit.as_secs()),
+        )
+    };
+    let begun = async { folder.claim(&owner).await.map(|()| folder.is_complete())?.await };
+    let index = if tokio::time::timeout_at(deadline, begun).await.map_err(late)?? {
+        folder.index().await?
+    } else {
+        let filled = tokio::time::timeout_at(deadline, fill(reach, &folder)).await.map_err(late).flatten();
+        if filled.is_err() && !matches!(tokio::time::timeout(TIDY_LIMIT, folder.delete()).await, Ok(Ok(()))) {
+            tracing::warn!("an incomplete backup stays in {at}");
+        }
+        filled?
+    };
+    let mut figures = Figures { bytes: index.bytes(), keys: index.keys(), ..Figures::default() };
+    if let Occasion::Schedule { keep } = occasion {
+        match tokio::time::timeout_at(deadline + TIDY_LIMIT, prune::older(&folder, &owner, *keep)).await {
+            Ok(Ok(oldest)) => figures.oldest_kept = oldest.to_string(),
+            Ok(Err(failure)) => figures.warning = format!("older ones are not deleted: {}", failure.message),
+            Err(_) => figures.warning = "the next one goes on to delete older ones".to_owned(),
+        }
+    }
+    Ok(figures)
+}
+
+async fn fill(reach: &Reach, folder: &Folder) -> Result<BackupIndex, Failure> {
+    let (first, copied) = loop {
+        let ring = with_attempts(|_| reach.ring()).await?;
+        match copy_all(reach, folder, &ring).await {
+            Err(failure) if failure.reason == SLOTS_MOVE => tracing::info!("{}", failure.message),
+            copied => break (ring, copied?),
+        }
+        tokio::time::sleep(LOOK_AGAIN).await;
+    };
+    let last = with_attempts(|_| reach.ring()).await?;
+    // Attempts that broke off have left some. Who may not delete still gets a backup.
+    if let Err(failure) = folder.delete_parts(&copied.iter().flat_map(|(_, parts)| parts).collect::<Vec<_>>()).await {
+        tracing::warn!("parts of earlier attempts stay: {}", failure.message);
+    }
+    let read = stream::iter(copied).map(|(wanted, parts)| read_back(folder, wanted, parts));
+    let read: Vec<(ShardBackup, BTreeSet<u8>)> = read.buffered(SHARDS_AT_A_TIME).try_collect().await?;
+    let databases: BTreeSet<u8> = read.iter().flat_map(|(_, databases)| databases).copied().collect();
+    let index = BackupIndex {
+        cluster: reach.cluster,
+        feature_level: last.feature_level,
+        verified_ms: u64::try_from(Timestamp::now().as_millisecond()).unwrap_or_default(),
+        buckets: lasting_buckets(&first, &last).filter(|(_, db)| databases.contains(db)).collect(),
+        shards: read.into_iter().map(|(shard, _)| shard).collect(),
+    };
+    folder.complete(&index).await?;
+    folder.index().await
+}
+
+/// Only of a bucket that was there all the time is it known that the keys in its database are its own.
+fn lasting_buckets<'a>(first: &'a Ring, last: &'a Ring) -> impl Iterator<Item = (String, u8)> + 'a {
+    let buckets = first.buckets.buckets.iter();
+    let lasting =
+        buckets.filter(|(name, bucket)| last.buckets.buckets.get(*name).is_some_and(|now| now.uid == bucket.uid));
+    lasting.map(|(name, bucket)| (name.clone(), bucket.db))
+}
+
+async fn copy_all(
+    reach: &Reach,
+    folder: &Folder,
+    ring: &Arc<Ring>,
+) -> Result<Vec<(WantedSnapshot, Vec<BackupPart>)>, Failure> {
+    if !ring.has(Feature::Backups) {
+        return Err(Failure::new("MembersTooOld", "some members do not know backups: run a later image"));
+    }
+    if ring.settings.restoring.is_some() {
+        return Err(Failure::new("ClusterNotReady", "the cluster is being restored"));
+    }
+    let with_slots = ring.shards.iter().filter(|(_, shard)| !shard.slots.is_empty());
+    let wanted: Vec<_> =
+        with_slots.map(|(id, shard)| WantedSnapshot { shard: *id, slots: shard.slots.clone() }).collect();
+    let copies = stream::iter(wanted).map(|wanted| async move {
+        let parts = with_attempts(|attempt| copy(reach, folder, &wanted, attempt)).await?;
+        Ok((wanted, parts))
+    });
+    copies.buffered(SHARDS_AT_A_TIME).try_collect().await
+}
+
+/// Replicas are asked first, so that the primary's clients notice nothing. Each attempt turns to the next copy.
+async fn copy(
+    reach: &Reach,
+    folder: &Folder,
+    wanted: &WantedSnapshot,
+    attempt: u32,
+) -> Result<Vec<BackupPart>, Failure> {
+    let (ring, id) = (reach.ring().await?, wanted.shard);
+    let shard = ring.shards.get(&id).filter(|shard| shard.slots == wanted.slots && ring.moves.is_empty());
+    let shard = shard.ok_or_else(|| Failure::new(SLOTS_MOVE, "waiting until no slots move between shards"))?;
+    let mut copies: Vec<_> = shard.in_sync.keys().copied().collect();
+    copies.sort_by_key(|member| (*member == shard.primary.member, ring.spare_of(*member).is_some()));
+    let chosen = copies.iter().cycle().nth(attempt as usize);
+    let Some((member, endpoint)) = chosen.and_then(|member| Some((member, reach.endpoint(&ring, *member)?))) else {
+        return Err(Failure::of_member(&format!("shard {id} has no copy in sync")));
+    };
+    tracing::info!("copying shard {id} from member {member}");
+    let snapshot = reach.members.snapshot(&endpoint, &reach.token, wanted).await;
+    parts::write(folder, id, snapshot.map_err(|error| Failure::of_member(&error))?).await
+}
+
+/// Also returns the databases that have keys.
+async fn read_back(
+    folder: &Folder,
+    WantedSnapshot { shard, slots }: WantedSnapshot,
+    parts: Vec<BackupPart>,
+) -> Result<(ShardBackup, BTreeSet<u8>), Failure> {
+    let (end, cut) = parts::read(folder, shard, &parts, Cut::new(slots.clone(), BTreeMap::new()), None).await?;
+    tracing::info!("shard {shard} is stored as of {}, and was read back", end.position);
+    Ok((ShardBackup { shard, slots, position: end.position, keys: end.keys, parts }, cut.databases().clone()))
+}
+
+/// Reads all of a backup, as a restore would.
+pub(super) async fn verify(credentials: &Credentials, at: &Location) -> Result<BackupIndex, Failure> {
+    let folder = Folder::open(at, credentials)?;
+    let index = folder.index().await?;
+    for ShardBackup { shard, slots, parts, .. } in index.shards.iter().cloned() {
+        read_back(&folder, WantedSnapshot { shard, slots }, parts).await?;
+    }
+    Ok(index)
+}

@@ -1,0 +1,75 @@
+//! HTTP for `object_store`, by the client and the TLS that the program has anyway.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use http_body_util::{BodyExt, Limited};
+use hyper_rustls::{HttpsConnector, HttpsConnectorBuilder};
+use hyper_util::client::legacy::{Client, connect};
+use hyper_util::rt::{TokioExecutor, TokioTimer};
+use object_store::ClientOptions;
+use object_store::client::{
+    HttpClient, HttpConnector, HttpError, HttpErrorKind, HttpRequest, HttpRequestBody, HttpResponse, HttpService,
+};
+use ringmaster_store::PART_BYTES_MAX;
+use rustls::pki_types::CertificateDer;
+use rustls::pki_types::pem::PemObject;
+use rustls::{ClientConfig, RootCertStore};
+
+const CONNECT_LIMIT: Duration = Duration::from_secs(5);
+/// How long a request may take with its answer: a part needs about 1 Mbit/s.
+const REQUEST_LIMIT: Duration = Duration::from_secs(120);
+/// S3 closes a connection after about 20 idle seconds.
+const IDLE_LIMIT: Duration = Duration::from_secs(10);
+
+#[derive(Clone, Debug)]
+pub(super) struct Transport(Client<HttpsConnector<connect::HttpConnector>, HttpRequestBody>);
+
+impl Transport {
+    /// It trusts the system's authorities, of which there may be none, and those in `authorities` (PEM).
+    pub(super) fn new(authorities: Option<&str>) -> anyhow::Result<Self> {
+        let mut roots = RootCertStore::empty();
+        for certificate in CertificateDer::pem_slice_iter(authorities.unwrap_or_default().as_bytes()) {
+            roots.add(certificate?)?;
+        }
+        anyhow::ensure!(authorities.is_none() || !roots.is_empty(), "it holds no certificate in PEM");
+        roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
+        let tls = ClientConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()));
+        let tls = tls.with_safe_default_protocol_versions()?.with_root_certificates(roots).with_no_client_auth();
+        let mut plain = connect::HttpConnector::new();
+        plain.enforce_http(false);
+        plain.set_connect_timeout(Some(CONNECT_LIMIT));
+        plain.set_nodelay(true);
+        let connector = HttpsConnectorBuilder::new().with_tls_config(tls).https_or_http().enable_http1();
+        let mut client = Client::builder(TokioExecutor::new());
+        Ok(Self(
+            client.pool_timer(TokioTimer::new()).pool_idle_timeout(IDLE_LIMIT).build(connector.wrap_connector(plain)),
+        ))
+    }
+
+    async fn exchange(&self, request: HttpRequest) -> Result<HttpResponse, HttpError> {
+        let response = self.0.request(request).await.map_err(|error| {
+            let kind = if error.is_connect() { HttpErrorKind::Connect } else { HttpErrorKind::Request };
+            // Its own text does not say what has gone wrong.
+            HttpError::new_boxed(kind, format!("{:#}", anyhow::Error::new(error)).into())
+        })?;
+        let (head, body) = response.into_parts();
+        let body = Limited::new(body, usize::try_from(PART_BYTES_MAX).unwrap_or(usize::MAX)).collect().await;
+        let body = body.map_err(|error| HttpError::new_boxed(HttpErrorKind::Interrupted, error))?;
+        Ok(HttpResponse::from_parts(head, body.to_bytes().into()))
+    }
+}
+
+impl HttpConnector for Transport {
+    fn connect(&self, _: &ClientOptions) -> object_store::Result<HttpClient> {
+        Ok(HttpClient::new(self.clone()))
+    }
+}
+
+#[async_trait::async_trait]
+impl HttpService for Transport {
+    async fn call(&self, request: HttpRequest) -> Result<HttpResponse, HttpError> {
+        let answer = tokio::time::timeout(REQUEST_LIMIT, self.exchange(request)).await;
+        answer.map_err(|late| HttpError::new(HttpErrorKind::Timeout, late))?
+    }
+}

@@ -1,0 +1,230 @@
+//! The backups of a cluster on Kubernetes: their resources, Jobs and statuses, and the Job that restores the cluster.
+//!
+//! They are looked after in their cluster's reconciliation, whose plan has to know of them. What fails here holds up nothing else of the
+//! cluster. A cluster without backups costs no request.
+
+use std::collections::BTreeSet;
+use std::fmt::Debug;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use k8s_openapi::api::batch::v1::Job;
+use k8s_openapi::api::core::v1::Pod;
+use kube::api::{Api, DeleteParams, ListParams, PostParams, Preconditions};
+use kube::runtime::events::EventType;
+use kube::{Resource, ResourceExt};
+use ringmaster_plan::backups::{self, BackupPlan, Ground, JobState, Schedule, job_name, phase_of, plan_backup};
+use ringmaster_plan::crd::{BackupPhase, CacheBackup, CacheBackupStatus};
+use ringmaster_plan::observed::PodProblem;
+use ringmaster_plan::{Blocker, Observed, Plan, Timestamp};
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+
+use super::act::publish;
+use super::refusals::{reason, said};
+use super::status::write_status;
+use super::{ActOutcome, ClusterError, Context, objects, within};
+
+/// How often a Job is looked at. No watch tells of it.
+const WHILE_UNDER_WAY: Duration = Duration::from_secs(2);
+
+/// The clusters that a backup may name, by namespace and name. This spares requests, and decides nothing.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct KnownBackups(Arc<Mutex<BTreeSet<(String, String)>>>);
+
+impl KnownBackups {
+    pub(crate) fn note(&self, namespace: &str, cluster: &str) {
+        self.lock().insert((namespace.to_owned(), cluster.to_owned()));
+    }
+
+    fn lock(&self) -> MutexGuard<'_, BTreeSet<(String, String)>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// What the plan of a cluster has to know of its backups. The Job of a restore is kept here, too, so that the plan can tell of a refusal.
+pub(super) async fn observe(context: &Context, observed: &mut Observed) -> Result<Vec<CacheBackup>, ClusterError> {
+    if is_restoring(observed) {
+        let problem = keep_restoring(context, observed).await.unwrap_or_else(|error| Some(refusal(&error)));
+        observed.surroundings.restore_problem = problem;
+    }
+    let cluster = &observed.cluster;
+    let namespace = cluster.namespace().unwrap_or_default();
+    let present = list(context, &namespace, &cluster.name_any(), cluster.spec.backup.is_some()).await?;
+    let running = present.iter().find(|backup| phase_of(backup) == BackupPhase::Running);
+    observed.surroundings.running_backup = running.map(ResourceExt::name_any);
+    Ok(present)
+}
+
+/// Looks after the backups that [`observe`] has found, and adds what came of it to the cluster's outcome.
+pub(super) async fn follow(
+    context: &Context,
+    (observed, plan): (&Observed, &Plan),
+    present: Result<Vec<CacheBackup>, ClusterError>,
+    outcome: &mut ActOutcome,
+) {
+    let ground = Ground { observed, plan, jobs: &context.jobs };
+    if let Err(error) = async { try_to_follow(context, ground, present?, outcome).await }.await {
+        tracing::warn!(cluster = %observed.cluster.name_any(), %error, "backups: will be tried again");
+        outcome.failed.get_or_insert(error.kind());
+    }
+}
+
+/// Tells the backups of a cluster that it is not there.
+pub(super) async fn tell_of_absence(context: &Context, namespace: &str, cluster: &str) -> Result<(), ClusterError> {
+    for mut backup in list(context, namespace, cluster, false).await? {
+        advance(context, None, &mut backup).await?;
+    }
+    Ok(())
+}
+
+async fn try_to_follow(
+    context: &Context,
+    ground: Ground<'_>,
+    mut present: Vec<CacheBackup>,
+    outcome: &mut ActOutcome,
+) -> Result<(), ClusterError> {
+    let (cluster, now) = (&ground.observed.cluster, Timestamp::now());
+    if cluster.metadata.deletion_timestamp.is_some() {
+        return Ok(());
+    }
+    let api: Api<CacheBackup> = Api::namespaced(context.client.clone(), &cluster.namespace().unwrap_or_default());
+    // The cluster's status tells of a schedule that cannot be read.
+    if let Ok(Some(schedule)) = Schedule::of(cluster, now) {
+        outcome.due_in = schedule.next(now).and_then(|next| next.duration_since(now).try_into().ok());
+        if let Some(due) = schedule.due(cluster, &present, now) {
+            present.extend(create(&api, &due).await?);
+        }
+    }
+    for backup in &mut present {
+        advance(context, Some(ground), backup).await?;
+    }
+    if is_restoring(ground.observed) || present.iter().any(|backup| !phase_of(backup).is_final()) {
+        outcome.due_in = Some(outcome.due_in.map_or(WHILE_UNDER_WAY, |due_in| due_in.min(WHILE_UNDER_WAY)));
+    }
+    context.metrics.clusters.note_backups(cluster, &present);
+    for over in backups::over(cluster, &present) {
+        delete(&api, over).await?;
+    }
+    Ok(())
+}
+
+/// Takes the next step of a backup that has not ended, and writes its status.
+async fn advance(context: &Context, ground: Option<Ground<'_>>, backup: &mut CacheBackup) -> Result<(), ClusterError> {
+    if phase_of(backup).is_final() {
+        return Ok(());
+    }
+    let jobs: Api<Job> = Api::namespaced(context.client.clone(), &backup.namespace().unwrap_or_default());
+    let state = match within("get job", jobs.get_opt(&job_name(backup))).await? {
+        Some(job) => Some(state_of(context, &job).await?),
+        None => None,
+    };
+    let now = Timestamp::now();
+    let BackupPlan { job, mut status } = plan_backup(backup, ground, state, now);
+    if let Some(job) = job
+        && let Err(error) = create(&jobs, &job).await
+    {
+        // The Job may be there although the answer is not. So the status says where it would write.
+        status = CacheBackupStatus {
+            url: status.url,
+            ..backups::status(backup, BackupPhase::Pending, refusal(&error), now)
+        };
+    }
+    write_status(&context.client, backup, &status).await?;
+    if status.phase.is_final() {
+        let kind = if status.phase == BackupPhase::Failed { EventType::Warning } else { EventType::Normal };
+        let (phase, name) = (format!("{:?}", status.phase), backup.name_any());
+        tracing::info!(backup = %name, namespace = ?backup.namespace(), %phase, "{}", status.message);
+        publish(context, &backup.object_ref(&()), kind, &phase, &status.message, "Backup".to_owned()).await;
+    }
+    backup.status = Some(status);
+    Ok(())
+}
+
+/// Sees to it that exactly the Job runs which `restoreFrom` asks for. Returns what is wrong with it.
+async fn keep_restoring(context: &Context, observed: &Observed) -> Result<Option<Blocker>, ClusterError> {
+    let cluster = &observed.cluster;
+    let wanted = match backups::restore_job(observed, &context.jobs) {
+        Ok(wanted) => wanted,
+        Err(why) => return Ok(Some(why)),
+    };
+    let api: Api<Job> = Api::namespaced(context.client.clone(), &cluster.namespace().unwrap_or_default());
+    let of_restore = ListParams::default().labels(&backups::restore_selector(&cluster.uid().unwrap_or_default()));
+    let present = within("list jobs", api.list(&of_restore)).await?;
+    let is_wanted = |job: &&Job| wanted.as_ref().is_some_and(|wanted| wanted.metadata.name == job.metadata.name);
+    for other in present.iter().filter(|job| !is_wanted(job)) {
+        delete(&api, other).await?;
+    }
+    match (present.iter().find(is_wanted), &wanted) {
+        (Some(job), _) => Ok(match state_of(context, job).await? {
+            JobState::Stuck(why) | JobState::Failed(why) => Some(why),
+            JobState::Runs | JobState::Done(_) => None,
+        }),
+        (None, Some(wanted)) => create(&api, wanted).await.map(|_| None),
+        (None, None) => Ok(None),
+    }
+}
+
+async fn state_of(context: &Context, job: &Job) -> Result<JobState, ClusterError> {
+    let api: Api<Pod> = Api::namespaced(context.client.clone(), &job.namespace().unwrap_or_default());
+    let of_job = format!("batch.kubernetes.io/controller-uid={}", job.uid().unwrap_or_default());
+    let pods = within("list pods", api.list(&ListParams::default().labels(&of_job))).await?.items;
+    let has_failed = |pod: &&Pod| pod.status.as_ref().is_some_and(|status| status.phase.as_deref() == Some("Failed"));
+    let stuck = pods.iter().filter(|pod| !has_failed(pod)).find_map(|pod| objects::pod(pod).problem);
+    let stuck = stuck.map(|PodProblem { reason, message }| Blocker { reason, message });
+    Ok(JobState::of(job, &pods, stuck, Timestamp::now()))
+}
+
+/// The backups that name a cluster and stay.
+async fn list(
+    context: &Context,
+    namespace: &str,
+    cluster: &str,
+    in_any_case: bool,
+) -> Result<Vec<CacheBackup>, ClusterError> {
+    // The note is taken first: one that comes during the request stays.
+    let is_named = context.backups.lock().remove(&(namespace.to_owned(), cluster.to_owned()));
+    if !is_named && !in_any_case {
+        return Ok(Vec::new());
+    }
+    let api: Api<CacheBackup> = Api::namespaced(context.client.clone(), namespace);
+    let listed =
+        within("list cachebackups", api.list(&ListParams::default().fields(&format!("spec.cluster={cluster}")))).await;
+    if !listed.as_ref().is_ok_and(|listed| listed.items.is_empty()) {
+        context.backups.note(namespace, cluster);
+    }
+    Ok(listed?.into_iter().filter(|backup| backup.metadata.deletion_timestamp.is_none()).collect())
+}
+
+/// None if there is one of that name already.
+async fn create<K: Clone + Debug + Serialize + DeserializeOwned>(
+    api: &Api<K>,
+    object: &K,
+) -> Result<Option<K>, ClusterError> {
+    match within("create", api.create(&PostParams::default(), object)).await {
+        Err(ClusterError::Api(kube::Error::Api(status))) if status.code == 409 => Ok(None),
+        created => created.map(Some),
+    }
+}
+
+/// Deletes this very object, and what it owns.
+async fn delete<K: Resource + Clone + Debug + DeserializeOwned>(api: &Api<K>, object: &K) -> Result<(), ClusterError> {
+    let preconditions = Some(Preconditions { uid: object.uid(), resource_version: None });
+    match within(
+        "delete",
+        api.delete(&object.name_any(), &DeleteParams { preconditions, ..DeleteParams::background() }),
+    )
+    .await
+    {
+        Err(ClusterError::Api(kube::Error::Api(status))) if [404, 409].contains(&status.code) => Ok(()),
+        deleted => deleted.map(drop),
+    }
+}
+
+fn is_restoring(observed: &Observed) -> bool {
+    observed.ring.as_ref().is_some_and(|ring| ring.settings.restoring.is_some())
+}
+
+fn refusal(error: &ClusterError) -> Blocker {
+    Blocker { reason: reason(error), message: format!("its Job cannot be made. {}", said(error)) }
+}

@@ -1,0 +1,110 @@
+//! The Jobs and the status of backups. The ring is a document here: `tests/playground/backups.rs` has real members and a real S3 server.
+
+use axum::http::Method;
+use ringmaster_plan::backups::job_name;
+use ringmaster_plan::{Observed, Timestamp, plan};
+use ringmaster_ring::{FeatureLevel, Ring};
+use serde_json::{Value, json};
+
+use super::super::{ActOutcome, Context, backups, observe, read, reconcile};
+use super::{CLUSTER, FakeApi, bed, look};
+
+const BACKUPS: &str = "/apis/cache.ringmaster.dev/v1alpha1/namespaces/shop/cachebackups";
+const JOBS: &str = "/apis/batch/v1/namespaces/shop/jobs";
+
+/// Returns the path of its Job.
+fn apply_backup(api: &FakeApi, context: &Context, cluster: &str) -> String {
+    let created = Timestamp::now().strftime("%Y-%m-%dT%H:%M:%SZ").to_string();
+    let metadata = json!({"name": "now", "namespace": "shop", "uid": "uid-now", "creationTimestamp": created});
+    let backup = json!({"apiVersion": "cache.ringmaster.dev/v1alpha1", "kind": "CacheBackup", "metadata": metadata, "spec": {"cluster": cluster, "to": "s3://b"}});
+    api.put(&format!("{BACKUPS}/now"), backup.clone());
+    context.backups.note("shop", cluster);
+    format!("{JOBS}/{}", job_name(&serde_json::from_value(backup).unwrap()))
+}
+
+fn status(api: &FakeApi) -> Value {
+    api.object(&format!("{BACKUPS}/now"))["status"].clone()
+}
+
+/// One pass over the backups of a cluster that has a ring.
+async fn pass(context: &Context, restoring: Option<u32>) -> (Observed, ActOutcome) {
+    let cluster = read(&context.client, "shop", "sessions").await.unwrap().unwrap();
+    let Context { client, members, nodes, passwords, defaults, .. } = context;
+    let (mut observed, _) = observe(client, members, nodes, passwords, cluster, defaults.clone()).await.unwrap();
+    let mut ring: Ring = serde_json::from_str(include_str!("../../../../ring/tests/golden/ring-0.1.json")).unwrap();
+    (ring.feature_level, ring.settings.restoring) = (FeatureLevel::SUPPORTED, restoring);
+    observed.ring = Some(ring);
+    let (present, mut outcome) = (backups::observe(context, &mut observed).await, ActOutcome::default());
+    backups::follow(context, (&observed, &plan(&observed, Timestamp::now())), present, &mut outcome).await;
+    (observed, outcome)
+}
+
+fn end_pod_of(api: &FakeApi, job: &str, report: &Value) {
+    let labels = json!({"batch.kubernetes.io/controller-uid": api.object(job)["metadata"]["uid"]});
+    let state = json!({"terminated": {"exitCode": 0, "message": report.to_string()}});
+    let container =
+        json!({"name": "c", "image": "i", "imageID": "i", "ready": false, "restartCount": 0, "state": state});
+    let pod = json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": "job", "labels": labels}, "status": {"containerStatuses": [container]}});
+    api.put("/api/v1/namespaces/shop/pods/job", pod);
+}
+
+#[tokio::test]
+async fn a_cluster_without_backups_asks_for_none() {
+    let (api, context) = bed().await;
+    ["cachebackups", "jobs"].iter().for_each(|kind| api.refuse(Method::GET, kind));
+    let outcome = look(&context).await;
+    assert_eq!((outcome.failed, outcome.due_in), (None, None));
+}
+
+#[tokio::test]
+async fn a_backup_gets_one_job_and_its_status_and_the_metrics_say_what_came_of_it() {
+    let (api, context) = bed().await;
+    let job = apply_backup(&api, &context, "sessions");
+    api.refuse(Method::POST, "jobs");
+    pass(&context, None).await;
+    assert!(status(&api)["phase"] == "Pending" && status(&api)["message"].as_str().unwrap().contains("exceeded quota"));
+    api.refuse_nothing();
+    pass(&context, None).await;
+    api.take_writes();
+    let (observed, outcome) = pass(&context, None).await;
+    assert_eq!(api.take_writes(), Vec::<String>::new());
+    assert!(observed.surroundings.running_backup.is_some() && outcome.due_in.is_some());
+
+    end_pod_of(&api, &job, &json!({"done": {"bytes": 2_048, "keys": 3}}));
+    assert_eq!(pass(&context, None).await.1.due_in, None);
+    assert_eq!(
+        ["phase", "url", "size"].map(|field| status(&api)[field].clone()),
+        ["Completed", "s3://b/sessions/now", "2.0Ki"]
+    );
+    let metrics = context.metrics.text().unwrap();
+    for (name, value) in [("bytes", 2_048), ("failed", 0)] {
+        let line =
+            format!("ringmaster_cachecluster_backup_{name}{{namespace=\"shop\",cachecluster=\"sessions\"}} {value}\n");
+        assert!(metrics.contains(&line), "{metrics}");
+    }
+}
+
+#[tokio::test]
+async fn a_backup_of_no_cluster_says_so() {
+    let (api, context) = bed().await;
+    apply_backup(&api, &context, "other");
+    reconcile(&context, "shop", "other").await.unwrap();
+    assert_eq!(status(&api)["reason"], "ClusterMissing");
+}
+
+#[tokio::test]
+async fn a_restore_has_one_job_which_follows_the_specification_and_whose_failure_the_plan_is_told() {
+    let (api, context) = bed().await;
+    let jobs = || api.take_writes().into_iter().filter(|write| write.contains("/jobs")).collect::<Vec<_>>();
+    api.change(CLUSTER, |cluster| cluster["spec"]["restoreFrom"] = json!({"url": "s3://b/wrong"}));
+    pass(&context, None).await;
+    assert!(jobs().is_empty());
+    let (observed, _) = pass(&context, Some(0)).await;
+    assert_eq!(jobs(), [format!("POST {JOBS}")]);
+    let name = ringmaster_plan::backups::restore_job(&observed, &context.jobs).unwrap().unwrap().metadata.name.unwrap();
+    end_pod_of(&api, &format!("{JOBS}/{name}"), &json!({"failed": {"reason": "BackupMissing", "message": ""}}));
+    assert_eq!(pass(&context, Some(0)).await.0.surroundings.restore_problem.unwrap().reason, "BackupMissing");
+    api.change(CLUSTER, |cluster| cluster["spec"]["restoreFrom"] = json!({"url": "s3://b/right"}));
+    assert_eq!(pass(&context, Some(0)).await.0.surroundings.restore_problem, None);
+    assert_eq!(jobs(), [format!("DELETE {JOBS}/{name}"), format!("POST {JOBS}")]);
+}

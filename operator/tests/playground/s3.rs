@@ -1,0 +1,108 @@
+//! An S3 server on loopback: SeaweedFS. Tests look at its objects, and damage them, by its second interface, which asks for no credentials.
+
+use bytes::Bytes;
+use http_body_util::{BodyExt, Full};
+use hyper_util::client::legacy::Client;
+use hyper_util::rt::TokioExecutor;
+use serde_json::{Value, json};
+
+use super::*;
+
+/// Its ports lie below those that the kernel gives to clients, and beside those of playgrounds.
+static NEXT_PORT: AtomicU16 = AtomicU16::new(20_500);
+
+pub struct S3 {
+    process: Child,
+    folder: PathBuf,
+    port: u16,
+}
+
+impl S3 {
+    /// It has the bucket `backups`.
+    pub fn start() -> Self {
+        let found = Command::new(concat!(env!("CARGO_MANIFEST_DIR"), "/../e2e/seaweedfs")).output().unwrap();
+        assert!(found.status.success(), "{}", String::from_utf8_lossy(&found.stderr));
+        let port = NEXT_PORT.fetch_add(10, Ordering::Relaxed);
+        let folder = std::env::temp_dir().join(format!("ringmaster-s3-{}-{port}", std::process::id()));
+        std::fs::create_dir_all(&folder).unwrap();
+        let user = json!({"name": "jobs", "credentials": [{"accessKey": "id", "secretKey": "secret"}], "actions": ["Read", "Write", "List"]});
+        std::fs::write(folder.join("users.json"), json!({ "identities": [user] }).to_string()).unwrap();
+        let ports = ["s3", "filer", "master", "volume"].into_iter().zip((port..).step_by(2));
+        let process =
+            Command::new(String::from_utf8(found.stdout).unwrap().trim())
+                .args([
+                    "server",
+                    "-dir=.",
+                    "-ip=127.0.0.1",
+                    "-ip.bind=127.0.0.1",
+                    "-master.peers=none",
+                    "-master.telemetry=false",
+                ])
+                .args([
+                    "-s3",
+                    "-s3.config=users.json",
+                    "-s3.port.iceberg=0",
+                    "-master.volumeSizeLimitMB=256",
+                    "-volume.max=32",
+                ])
+                .args(ports.flat_map(|(part, port)| {
+                    [format!("-{part}.port={port}"), format!("-{part}.port.grpc={}", port + 1)]
+                }))
+                .current_dir(&folder)
+                .stdout(Stdio::null())
+                .stderr(Stdio::null())
+                .spawn()
+                .unwrap();
+        let (s3, began) = (Self { process, folder, port }, Instant::now());
+        while TcpStream::connect(("127.0.0.1", port)).is_err() {
+            assert!(began.elapsed() < PATIENCE, "the S3 server does not start");
+            thread::sleep(Duration::from_millis(100));
+        }
+        s3.ask("POST", "", b"");
+        s3
+    }
+
+    pub fn credentials(&self) -> BTreeMap<&'static str, String> {
+        let endpoint = format!("http://127.0.0.1:{}", self.port);
+        [("AWS_ACCESS_KEY_ID", "id".into()), ("AWS_SECRET_ACCESS_KEY", "secret".into()), ("AWS_ENDPOINT_URL", endpoint)]
+            .into()
+    }
+
+    pub fn signal(&self, name: &str) {
+        signal(i32::try_from(self.process.id()).unwrap(), name);
+    }
+
+    /// A request about an object or a folder of the bucket.
+    pub fn ask(&self, method: &str, path: &str, body: &[u8]) -> Vec<u8> {
+        http(self.port + 2, method, &format!("/buckets/backups/{path}"), body)
+    }
+
+    /// The names in a folder.
+    pub fn list(&self, folder: &str) -> Vec<String> {
+        let listed: Value = serde_json::from_slice(&self.ask("GET", &format!("{folder}/"), b"")).unwrap_or_default();
+        let entries = listed["Entries"].as_array().into_iter().flatten();
+        entries.map(|entry| entry["FullPath"].as_str().unwrap().rsplit('/').next().unwrap().to_owned()).collect()
+    }
+}
+
+impl Drop for S3 {
+    fn drop(&mut self) {
+        drop(self.process.kill());
+        drop(self.process.wait());
+        drop(std::fs::remove_dir_all(&self.folder));
+    }
+}
+
+/// The body of the answer, whatever its status.
+pub fn http(port: u16, method: &str, path: &str, body: &[u8]) -> Vec<u8> {
+    let mut request = hyper::Request::builder().method(method).uri(format!("http://127.0.0.1:{port}{path}"));
+    request = request.header("accept", "application/json");
+    if !body.is_empty() {
+        request = request.header("content-type", "application/octet-stream");
+    }
+    let request = request.body(Full::new(Bytes::copy_from_slice(body))).unwrap();
+    tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap().block_on(async {
+        let answer = Client::builder(TokioExecutor::new()).build_http().request(request).await.unwrap();
+        answer.into_body().collect().await.unwrap().to_bytes().to_vec()
+    })
+}
