@@ -19,7 +19,7 @@ jobs:
       - uses: actions/checkout@v4
       - run: rustup toolchain install nightly --profile minimal --component miri,rust-src
       # Lua is C, which Miri does not run: of the script crate only the module that lends the host.
-      - run: cargo +nightly miri test --package ringmaster-engine --lib -- keyspace::block keyspace::thin keyspace::tagged keyspace::table keyspace::entry
+      - run: cargo +nightly miri test --package ringmaster-engine --lib -- keyspace::block keyspace::thin keyspace::tagged keyspace::table keyspace::entry keyspace::slabs
         env:
           PROPTEST_CASES: 4
       - run: cargo +nightly miri test --package ringmaster-script --lib -- current::

@@ -12,8 +12,8 @@ use crate::keyspace::{Lane, SLOTS_PER_LANE, SlotTable, lane_of, prefetch};
 
 /// How many keys are prefetched at once.
 pub const PREFETCH_MAX: usize = 32;
-/// Data of fewer bytes is near in any case: processors have caches of a megabyte or two.
-const NEAR_BYTES: u64 = 1 << 20;
+/// Data of fewer bytes is near in any case: processors have caches of a megabyte or two. Tests have little data, and are to prefetch, too.
+const NEAR_BYTES: u64 = if cfg!(debug_assertions) { 1 << 10 } else { 1 << 20 };
 
 impl Engine {
     /// Prefetches the first [`PREFETCH_MAX`] of these keys, for requests that are executed soon. Keys whose lanes are busy are left out.

@@ -29,7 +29,14 @@ const SLAB_BYTES: usize = 64 << 10;
 const SLAB: Layout = unsafe { Layout::from_size_align_unchecked(SLAB_BYTES, SLAB_BYTES) };
 
 const SHELF_COUNT: usize = (CELL_BYTES_MAX - CELL_BYTES_MIN) / (2 * WORD_BYTES) + 1;
-static SHELVES: [Mutex<Shelf>; SHELF_COUNT] = [const { Mutex::new(Shelf::EMPTY) }; SHELF_COUNT];
+static SHELVES: [Apart; SHELF_COUNT] = [const { Apart(Mutex::new(Shelf::EMPTY)) }; SHELF_COUNT];
+
+/// Checkers of memory see no border between two cells, so `ci/asan`, `ci/valgrind` and Miri do without slabs.
+const HAS_SLABS: bool = !cfg!(miri) && option_env!("RINGMASTER_NO_SLABS").is_none();
+
+/// A lock in a line of the cache of its own, so that threads which take different sizes do not slow each other.
+#[repr(align(64))]
+struct Apart(Mutex<Shelf>);
 
 /// The slabs of one size that have a cell to give.
 struct Shelf {
@@ -84,8 +91,8 @@ pub(super) unsafe fn give_back(at: *mut u8, layout: Layout) {
 
 #[inline]
 fn shelf_of(layout: Layout) -> Option<(&'static Mutex<Shelf>, usize)> {
-    let cell = cell_bytes(layout.size()).filter(|_| layout.align() <= WORD_BYTES)?;
-    Some((SHELVES.get((cell - CELL_BYTES_MIN) / (2 * WORD_BYTES))?, cell))
+    let cell = cell_bytes(layout.size()).filter(|_| HAS_SLABS && layout.align() <= WORD_BYTES)?;
+    Some((&SHELVES.get((cell - CELL_BYTES_MIN) / (2 * WORD_BYTES))?.0, cell))
 }
 
 impl Head {

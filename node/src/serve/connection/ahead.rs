@@ -18,7 +18,10 @@ impl Connection {
     /// If a single request has arrived, notes its key at the thread, which prefetches those of all connections together. Returns whether it
     /// did.
     pub(super) fn notes_its_key(&mut self) -> bool {
-        let is_new = matches!(self.front, Front::Free) && !self.ending && self.input.must_look_ahead();
+        let is_new = matches!(self.front, Front::Free)
+            && !self.ending
+            && !self.replies.is_void()
+            && self.input.must_look_ahead();
         if !is_new || self.input.unparsed() == 0 || !self.thread.shared.engine.is_far() || self.look_ahead() {
             return false;
         }
