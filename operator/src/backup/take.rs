@@ -41,7 +41,7 @@ pub(crate) async fn take(
     let folder = Folder::open(at, credentials)?;
     let run = match occasion {
         Occasion::Once(run) => run.clone(),
-        Occasion::Schedule { .. } => "schedule".to_owned(),
+        Occasion::Schedule { .. } => run_of_schedule(&*with_attempts(|_| reach.ring()).await?),
     };
     let (owner, deadline) = (Owner { cluster: reach.cluster, run }, tokio::time::Instant::now() + limit);
     let late = |_| {
@@ -61,7 +61,9 @@ pub(crate) async fn take(
         filled?
     };
     let mut figures = Figures { bytes: index.bytes(), keys: index.keys(), ..Figures::default() };
-    if let Occasion::Schedule { keep } = occasion {
+    if let Occasion::Schedule { keep } = occasion
+        && reach.ring().await.is_ok_and(|ring| run_of_schedule(&ring) == owner.run)
+    {
         match tokio::time::timeout_at(deadline + TIDY_LIMIT, prune::older(&folder, &owner, *keep)).await {
             Ok(Ok(oldest)) => figures.oldest_kept = oldest.to_string(),
             Ok(Err(failure)) => figures.warning = format!("older ones are not deleted: {}", failure.message),
@@ -69,6 +71,15 @@ pub(crate) async fn take(
         }
     }
     Ok(figures)
+}
+
+/// A schedule deletes only what has its own name, and each loss of data gives it another one: else backups of the emptied cluster would push the
+/// good ones out.
+fn run_of_schedule(ring: &Ring) -> String {
+    match (ring.generation.0, ring.shards.values().map(|shard| shard.losses).sum::<u32>()) {
+        (1, 0) => "schedule".to_owned(),
+        (generation, losses) => format!("schedule-{generation}-{losses}"),
+    }
 }
 
 async fn fill(reach: &Reach, folder: &Folder) -> Result<BackupIndex, Failure> {

@@ -67,6 +67,10 @@ pub(super) async fn follow(
     if let Err(error) = async { try_to_follow(context, ground, present?, outcome).await }.await {
         tracing::warn!(cluster = %observed.cluster.name_any(), %error, "backups: will be tried again");
         outcome.failed.get_or_insert(error.kind());
+        if observed.cluster.spec.backup.is_some() {
+            let (about, why) = (observed.cluster.object_ref(&()), said(&error));
+            publish(context, &about, EventType::Warning, "BackupsNotTaken", &why, "Backup".to_owned()).await;
+        }
     }
 }
 
@@ -89,15 +93,17 @@ async fn try_to_follow(
         return Ok(());
     }
     let api: Api<CacheBackup> = Api::namespaced(context.client.clone(), &cluster.namespace().unwrap_or_default());
+    // One refusal must not keep a backup that runs from ending: no slots move until it has.
+    let mut result = Ok(());
     // The cluster's status tells of a schedule that cannot be read.
     if let Ok(Some(schedule)) = Schedule::of(cluster, now) {
         outcome.due_in = schedule.next(now).and_then(|next| next.duration_since(now).try_into().ok());
         if let Some(due) = schedule.due(cluster, &present, now) {
-            present.extend(create(&api, &due).await?);
+            result = create(&api, &due).await.map(|made| present.extend(made));
         }
     }
     for backup in &mut present {
-        advance(context, Some(ground), backup).await?;
+        result = result.and(advance(context, Some(ground), backup).await);
     }
     if is_restoring(ground.observed) || present.iter().any(|backup| !phase_of(backup).is_final()) {
         outcome.due_in = Some(outcome.due_in.map_or(WHILE_UNDER_WAY, |due_in| due_in.min(WHILE_UNDER_WAY)));
@@ -106,7 +112,7 @@ async fn try_to_follow(
     for over in backups::over(cluster, &present) {
         delete(&api, over).await?;
     }
-    Ok(())
+    result
 }
 
 /// Takes the next step of a backup that has not ended, and writes its status.

@@ -71,7 +71,9 @@ impl JobState {
     /// `stuck` is what keeps one of its pods from starting.
     #[must_use]
     pub fn of(job: &Job, pods: &[Pod], stuck: Option<Blocker>, now: Timestamp) -> Self {
-        let states = pods.iter().filter_map(|pod| pod.status.as_ref()?.container_statuses.as_ref()?.first());
+        let containers = pods.iter().filter_map(|pod| pod.status.as_ref()?.container_statuses.as_ref()).flatten();
+        // Sidecars may have been added.
+        let states = containers.filter(|container| [BACKUP, RESTORE].contains(&container.name.as_str()));
         let ends = states.filter_map(|container| {
             let state = container.state.as_ref()?;
             let since = state.running.as_ref().and_then(|running| running.started_at.as_ref());
