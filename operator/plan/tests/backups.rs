@@ -114,8 +114,7 @@ fn a_job_is_judged_by_what_its_last_pod_has_said() {
     let state = |condition: &str, states: &[Value]| {
         let job = json!({"metadata": {"name": "j"}, "status": {"conditions": [{"type": condition, "status": "True"}]}});
         let pod = |state: &Value| {
-            let container =
-                json!({"name": "c", "image": "i", "imageID": "i", "ready": false, "restartCount": 0, "state": state});
+            let container = json!({"name": "backup", "image": "i", "imageID": "i", "ready": false, "restartCount": 0, "state": state});
             serde_json::from_value(json!({"status": {"containerStatuses": [container]}})).unwrap()
         };
         JobState::of(&serde_json::from_value(job).unwrap(), &states.iter().map(pod).collect::<Vec<_>>(), None, now)

@@ -43,7 +43,7 @@ fn end_pod_of(api: &FakeApi, job: &str, report: &Value) {
     let labels = json!({"batch.kubernetes.io/controller-uid": api.object(job)["metadata"]["uid"]});
     let state = json!({"terminated": {"exitCode": 0, "message": report.to_string()}});
     let container =
-        json!({"name": "c", "image": "i", "imageID": "i", "ready": false, "restartCount": 0, "state": state});
+        json!({"name": "backup", "image": "i", "imageID": "i", "ready": false, "restartCount": 0, "state": state});
     let pod = json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": "job", "labels": labels}, "status": {"containerStatuses": [container]}});
     api.put("/api/v1/namespaces/shop/pods/job", pod);
 }
