@@ -27,12 +27,11 @@ pub enum VoteMove {
 #[must_use]
 pub fn next_vote_move(ring: &Ring, leader: VoterId, is_alive: impl Fn(VoterId) -> bool) -> Option<VoteMove> {
     let wanted = wanted_voters(ring);
-    // A member may be back with a new disk before its former voter has been silent for long.
-    let is_alive = |voter| ring.member_of_voter(voter).is_some() && is_alive(voter);
     let silent: Vec<VoterId> = ring.voters.iter().copied().filter(|voter| !is_alive(*voter)).collect();
     let to = wanted.iter().copied().find(|voter| !ring.voters.contains(voter) && is_alive(*voter));
     let mut unwanted: Vec<VoterId> = ring.voters.difference(&wanted).copied().collect();
-    unwanted.sort_by_key(|voter| (*voter == leader, *voter));
+    // A member may be back with a new disk before its former voter has been silent for long. The ring must not come to depend on that voter.
+    unwanted.sort_by_key(|voter| (ring.member_of_voter(*voter).is_some(), *voter == leader, *voter));
     // A voter never comes back if its member is known under another voter id, or not at all.
     let comes_back = |voter: &VoterId| ring.member_of_voter(*voter).is_some_and(|(_, member)| member.is_active());
     let lost = silent.iter().filter(|voter| !wanted.contains(voter)).min_by_key(|voter| (comes_back(voter), **voter));
