@@ -522,6 +522,8 @@ impl World {
 
 #[cfg(test)]
 mod tests {
+    use ringmaster_ring::BootId;
+
     use super::*;
     use crate::plot::Plot;
     use crate::world::Options;
@@ -535,28 +537,43 @@ mod tests {
         assert!(world.run_until(HEAL_LIMIT_MS, true, done).unwrap(), "never {what}: {:?}", world.checks.violations());
     }
 
-    #[test]
-    fn a_member_comes_back_after_a_process_in_its_deleted_pod_announced_itself_last() {
+    fn is_in_sync(world: &World, ring: &Ring, member: MemberId) -> bool {
+        let process = world.machines.get(&member).and_then(|machine| machine.process.as_ref());
+        process.is_some_and(|process| ring.is_ready(process.holder))
+    }
+
+    /// A member whose pod was deleted while a process began in it. That process, whose boot this gives, goes on only now that the next pod is in sync.
+    fn with_late_process() -> (World, MemberId, BootId) {
         let mut world = world();
         assert!(world.form().unwrap());
         reach(&mut world, "three voters", |world, _| world.machines.keys().all(|id| world.may_lose_disk(*id)));
         let member = world.find(Target::Replica { shard: 0 }).unwrap();
-        let is_in_sync = |world: &World, ring: &Ring| {
-            let process = world.machines.get(&member).and_then(|machine| machine.process.as_ref());
-            process.is_some_and(|process| ring.is_ready(process.holder))
-        };
-        // The pod is deleted while a process begins in it.
         world.machines.get_mut(&member).unwrap().kill(&world.net);
         world.start(member).unwrap();
         world.forget_machine(member, 10 * HEAL_LIMIT_MS, false);
         let late = world.left_behind[0].process.as_mut().unwrap();
         late.stop();
         let boot = late.holder.boot;
-        reach(&mut world, "the next pod in sync", is_in_sync);
+        reach(&mut world, "the next pod in sync", |world, ring| is_in_sync(world, ring, member));
         world.left_behind[0].process.as_mut().unwrap().go_on();
+        (world, member, boot)
+    }
+
+    #[test]
+    fn a_process_in_a_deleted_pod_does_not_displace_a_copy_that_answers() {
+        let (mut world, member, _) = with_late_process();
+        let is_displaced = |world: &mut World| !is_in_sync(world, world.checks.newest().unwrap(), member);
+        assert!(!world.run_until(3_000, true, is_displaced).unwrap());
+    }
+
+    #[test]
+    fn a_member_comes_back_after_a_process_in_its_deleted_pod_announced_itself_last() {
+        let (mut world, member, boot) = with_late_process();
+        world.machines.get_mut(&member).unwrap().process.as_mut().unwrap().stop();
         reach(&mut world, "announced late", |_, ring| ring.members[&member].boot() == Some(boot));
+        world.machines.get_mut(&member).unwrap().process.as_mut().unwrap().go_on();
         world.clear_up().unwrap();
-        reach(&mut world, "in sync again", is_in_sync);
+        reach(&mut world, "in sync again", |world, ring| is_in_sync(world, ring, member));
     }
 
     #[test]
