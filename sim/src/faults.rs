@@ -522,8 +522,6 @@ impl World {
 
 #[cfg(test)]
 mod tests {
-    use ringmaster_ring::BootId;
-
     use super::*;
     use crate::plot::Plot;
     use crate::world::Options;
