@@ -252,6 +252,20 @@ fn a_replica_reads_ahead_and_then_applies_without_the_disk() {
 }
 
 #[test]
+fn a_batch_of_short_records_has_no_more_than_16_mib_read_ahead() {
+    let (primary, (copy, disk, _)) = (engine(), with_held_disk(engine()));
+    for number in 0..6 {
+        run(&primary, &format!("SETRANGE k{number} {} end", 5 * MIB));
+        replicate(&primary, &copy);
+    }
+    cool_all(&copy);
+    (0..6).for_each(|number| drop(run(&primary, &format!("APPEND k{number} more"))));
+    let batch = primary.log().read_after(copy.log().end().seq, 10_000).unwrap().unwrap();
+    let _ahead = copy.read_ahead(&batch).unwrap();
+    assert_eq!((counts(&copy).values, disk.answer()), (6, 3));
+}
+
+#[test]
 fn a_script_waits_for_its_declared_keys_beforehand_and_for_others_with_its_lanes() {
     let (engine, client) = (engine(), Client::new());
     run(&engine, "MSET {t}declared a {t}other b");
@@ -371,6 +385,32 @@ fn memory_is_the_limit_where_nothing_can_move_or_the_disk_takes_nothing() {
         "{:?} of {cold}",
         counts(&engine)
     );
+}
+
+#[test]
+fn where_lists_fill_the_memory_they_are_evicted_and_not_the_cold_keys() {
+    let (engine, mut client) = small(Eviction::AllKeysLru);
+    fill(&engine, &client, 0..1_500, set);
+    cool_all(&engine);
+    client.now.0 += 60_000;
+    assert_eq!(fill(&engine, &client, 0..2_000, |number| format!("RPUSH l{number} {}", text(number))), 2_000);
+    let counts = counts(&engine);
+    assert!(counts.is_exhausted && counts.values > 1_350, "{counts:?}");
+}
+
+#[test]
+fn where_cold_keys_fill_the_memory_the_oldest_of_them_make_room_for_new_keys() {
+    let engine =
+        Engine::new(EngineConfig { maxmemory_bytes: MIB, eviction: Eviction::AllKeysLru, ..EngineConfig::default() });
+    Disk::attach(&engine, u64::MAX);
+    let (mut client, key) = (Client::new(), |number: usize| format!("{number:0400}"));
+    for first in (0..3_000).step_by(20) {
+        client.now.0 += 1_000;
+        fill(&engine, &client, first..first + 20, |number| format!("SET {} {number:0400}", key(number)));
+        cool(&engine, engine.bytes_to_cool(), || {});
+    }
+    let kept = (2_800..3_000).filter(|number| run(&engine, &format!("EXISTS {}", key(*number))) == "1").count();
+    assert!(engine.evicted_keys() > 500 && kept >= 195, "{kept} of the newest 200, {} evicted", engine.evicted_keys());
 }
 
 #[test]

@@ -210,10 +210,18 @@ impl Mover {
         let mut rewrites = 0;
         while rewrites < REWRITES_MAX && segments.wants_rewrite() {
             check_room(&**files, 3, "the tier")?;
-            match on_disk(tier, || segments.rewrite_some(engine)) {
+            let rewritten = on_disk(tier, || segments.rewrite_some(engine));
+            if let Some(error) = segments.take_loss() {
+                tier.note_loss(&error);
+            }
+            match rewritten {
                 Ok(true) => rewrites += 1,
                 Ok(false) => break,
-                Err(error @ StoreError::Damaged { .. }) => tier.note_loss(&error),
+                // The bytes may be those of a dead value: then nothing is lost.
+                Err(error @ StoreError::Damaged { .. }) => {
+                    tier.facts.lock().errors += 1;
+                    tracing::warn!(%error, "the live values of a segment are copied one by one");
+                }
                 Err(error) => return Err(error),
             }
         }

@@ -4,9 +4,11 @@
 //! them (docs/adr/0016). A value leaves memory only after its bytes were synced, so a disk that refuses them loses nothing.
 
 use std::io::{self, Write};
+use std::ops::Range;
 use std::sync::Arc;
 
 use ringmaster_engine::{Engine, LaneBusy, Leaving, Locator, Segment};
+use ringmaster_ring::{SLOT_COUNT, Slot};
 
 use crate::header::{FileHeader, FileKind, HEADER_BYTES};
 use crate::manifest::{file_name, serials};
@@ -17,6 +19,11 @@ use crate::{FileWriter, Files, FormatError, Origin, StoreError};
 const FILE_TENTHS_MAX: u64 = 14;
 /// About how much of a segment is written anew in one step.
 const STEP_BYTES: usize = 2 << 20;
+/// Where values are found by their keys, one step looks at so many slots and reads so many values at most.
+const STEP_SLOTS: u16 = 64;
+const STEP_READS: usize = 256;
+/// An error of a read may pass. So many steps in one segment are repeated for it before a value counts as lost.
+const REPEATS_MAX: u8 = 3;
 
 /// Reads values. Any number of threads may do so at a time.
 #[derive(Clone, Debug)]
@@ -35,14 +42,37 @@ pub struct Segments {
     open: Option<Box<dyn FileWriter>>,
     next_serial: u64,
     /// The serial of the segment that is being written anew, and how far that has come.
-    rewriting: Option<(u64, u32)>,
+    rewriting: Option<(u64, Progress)>,
+    /// Why a live value could not be written anew, until somebody has asked.
+    loss: Option<StoreError>,
 }
+
+/// Where the rewriting of a segment goes on.
+#[derive(Clone, Copy)]
+enum Progress {
+    /// At this offset. The head of each value tells where the next one begins.
+    At(u32),
+    /// Some bytes could not be read, so only the keys tell where live values lie.
+    ByKeys(Search),
+    Done,
+}
+
+/// The values of earlier slots have had their turn, and so have those of this slot before the offset.
+#[derive(Clone, Copy, Default)]
+struct Search {
+    slot: u16,
+    offset: u32,
+    repeats: u8,
+}
+
+/// The slot and the hash of a key, and where its value lies.
+type Found = ((Slot, u64), Locator);
 
 struct Written {
     segment: Arc<Segment>,
     /// How many of its bytes are synced.
     bytes: u32,
-    /// It is not written anew: its live values have been copied, or it cannot be read.
+    /// It is not written anew: its live values have been copied, as far as they can be read.
     is_done: bool,
 }
 
@@ -108,7 +138,7 @@ impl Segments {
             let name = file_name(FileKind::Segment, serial);
             reader.files.remove(&name).map_err(StoreError::io(&name))?;
         }
-        Ok(Self { reader, segment_bytes, written: Vec::new(), open: None, next_serial: 1, rewriting: None })
+        Ok(Self { reader, segment_bytes, written: Vec::new(), open: None, next_serial: 1, rewriting: None, loss: None })
     }
 
     /// How long all segments are together.
@@ -156,28 +186,33 @@ impl Segments {
     /// Copies the next live values of the emptiest segment to the open one, if too much of the files is dead. Says whether it has come further.
     ///
     /// # Errors
-    /// The disk fails. The values stay where they are. A segment that is damaged is not tried again.
+    /// The disk fails, or has other bytes than were written. The values stay where they are, and the next call goes on: after an error of a read,
+    /// with the live values alone. [`take_loss`](Self::take_loss) tells of those that cannot be read.
     pub fn rewrite_some(&mut self, engine: &Engine) -> Result<bool, StoreError> {
-        let Some((segment, from, end)) =
-            self.next_to_rewrite().map(|(of, from)| (Arc::clone(&of.segment), from, of.bytes))
+        let Some((segment, mut progress, end)) =
+            self.next_to_rewrite().map(|(of, progress)| (Arc::clone(&of.segment), progress, of.bytes))
         else {
             return Ok(false);
         };
-        let copied = self.copy_live(engine, &segment, from, end);
-        let next = match copied {
-            Ok(Some(next)) => next,
-            Err(StoreError::Damaged { .. }) => end,
-            Ok(None) | Err(_) => from,
+        let copied = match progress {
+            Progress::At(from) => self.copy_in_order(engine, &segment, from..end, &mut progress),
+            Progress::ByKeys(search) => self.copy_by_keys(engine, &segment, search, &mut progress),
+            Progress::Done => Ok(true),
         };
-        self.rewriting = (next < end).then_some((segment.serial(), next));
+        self.rewriting = Some((segment.serial(), progress));
         if let Some(written) = self.written.iter_mut().find(|written| written.segment.serial() == segment.serial()) {
-            written.is_done = next >= end;
+            written.is_done = matches!(progress, Progress::Done);
         }
-        copied.map(|next| next.is_some())
+        copied
     }
 
-    /// The segment that is to be written anew, and from which offset on.
-    fn next_to_rewrite(&self) -> Option<(&Written, u32)> {
+    /// Why a live value could not be written anew, if there was one since the last call. Its segment stays for as long as its key names it.
+    pub fn take_loss(&mut self) -> Option<StoreError> {
+        self.loss.take()
+    }
+
+    /// The segment that is to be written anew, and from where on.
+    fn next_to_rewrite(&self) -> Option<(&Written, Progress)> {
         let closed = self.written.iter().take(self.written.len().saturating_sub(self.open.is_some().into()));
         let wanted = closed.filter(|written| !written.is_done && written.bytes > 0);
         if let Some((serial, from)) = self.rewriting
@@ -190,17 +225,21 @@ impl Segments {
             sum(|written| written.segment.live_bytes()) * FILE_TENTHS_MAX / 10 + u64::from(self.segment_bytes);
         let emptiest =
             wanted.clone().min_by_key(|written| (written.segment.live_bytes() << 16) / u64::from(written.bytes));
-        emptiest.filter(|_| sum(|written| written.bytes.into()) > allowed).map(|written| (written, HEADER_BYTES as u32))
+        emptiest
+            .filter(|_| sum(|written| written.bytes.into()) > allowed)
+            .map(|written| (written, Progress::At(HEADER_BYTES as u32)))
     }
 
-    /// Returns where to go on. `None` if a script holds a lane: the same values have their turn again.
-    fn copy_live(
+    /// One step through the bytes that are left of a segment.
+    fn copy_in_order(
         &mut self,
         engine: &Engine,
         segment: &Arc<Segment>,
-        from: u32,
-        end: u32,
-    ) -> Result<Option<u32>, StoreError> {
+        Range { start: from, end }: Range<u32>,
+        progress: &mut Progress,
+    ) -> Result<bool, StoreError> {
+        // This holds if the function ends early, which only an error of a read makes it do.
+        *progress = Progress::ByKeys(Search::default());
         let (name, salt, left) = (name_of(segment), self.reader.header(segment).salt(), (end - from) as usize);
         let mut buffer = Vec::new();
         let mut bytes = self.reader.read_bytes(&name, from, left.min(STEP_BYTES), &mut buffer)?;
@@ -211,21 +250,64 @@ impl Segments {
         if first > bytes.len() {
             bytes = self.reader.read_bytes(&name, from, first, &mut buffer)?;
         }
-        let (mut rest, mut offset, mut live, mut origins) = (bytes, from, Vec::new(), Vec::new());
+        let (mut rest, mut offset, mut values) = (bytes, from, Vec::new());
         while let Some((value, behind)) = segment::length(rest).and_then(|len| rest.split_at_checked(len)) {
             let stored = segment::decode(salt, offset, value).map_err(StoreError::reading(&name))?;
-            let locator = Locator { segment: Arc::clone(segment), offset, len: value.len() as u32 };
-            (rest, offset) = (behind, offset + locator.len);
+            let len = value.len() as u32;
+            values.push((stored, Locator { segment: Arc::clone(segment), offset, len }));
+            (rest, offset) = (behind, offset + len);
+        }
+        let copied = self.copy_live(engine, values);
+        *progress = match copied {
+            Ok(true) if offset < end => Progress::At(offset),
+            Ok(true) => Progress::Done,
+            Ok(false) | Err(_) => Progress::At(from),
+        };
+        copied
+    }
+
+    /// One step through the keys. Each value is read by itself, so that bad bytes cost only the values that they belong to.
+    fn copy_by_keys(
+        &mut self,
+        engine: &Engine,
+        segment: &Segment,
+        search: Search,
+        progress: &mut Progress,
+    ) -> Result<bool, StoreError> {
+        let Ok((found, next)) = search.step(engine, segment) else { return Ok(false) };
+        let (mut buffer, mut read, mut failure) = (Vec::new(), Vec::new(), None);
+        for (owner, locator) in found {
+            match self.reader.read(&locator, &mut buffer) {
+                Ok(payload) => read.push((owner, payload.to_vec(), locator)),
+                Err(error) if error.io_kind().is_some() && search.repeats < REPEATS_MAX => failure = Some(error),
+                Err(error) => self.loss = Some(error),
+            }
+        }
+        let values = read.iter().map(|(owner, payload, at)| (Stored { owner: Some(*owner), payload }, at.clone()));
+        let is_copied = self.copy_live(engine, values.collect())?;
+        if let Some(error) = failure {
+            *progress = Progress::ByKeys(Search { repeats: search.repeats + 1, ..search });
+            return Err(error);
+        }
+        if is_copied {
+            *progress = if next.slot < SLOT_COUNT { Progress::ByKeys(next) } else { Progress::Done };
+        }
+        Ok(is_copied)
+    }
+
+    /// Copies the values that are live to the open segment. False if a script holds a lane: the same values have their turn again.
+    fn copy_live(&mut self, engine: &Engine, values: Vec<(Stored<'_>, Locator)>) -> Result<bool, StoreError> {
+        let (mut live, mut origins) = (Vec::new(), Vec::new());
+        for (stored, locator) in values {
             let Some((slot, hash)) = stored.owner else { continue };
-            let Ok(is_live) = engine.is_cold_at(slot, hash, &locator) else { return Ok(None) };
+            let Ok(is_live) = engine.is_cold_at(slot, hash, &locator) else { return Ok(false) };
             if is_live {
                 live.push(stored);
                 origins.push((slot, hash, locator));
             }
         }
         let mut moves = origins.into_iter().zip(self.append(&live)?);
-        let moved = moves.try_for_each(|((slot, hash, from), to)| engine.relocate(slot, hash, &from, to));
-        Ok(moved.map_or_else(|LaneBusy| None, |()| Some(offset)))
+        Ok(moves.try_for_each(|((slot, hash, from), to)| engine.relocate(slot, hash, &from, to)).is_ok())
     }
 
     /// Appends values and syncs them. Returns where each of them lies.
@@ -260,6 +342,26 @@ impl Segments {
         // A call that fails may have made the file, which is then removed as any unused one.
         self.written.push(Written { segment, bytes: 0, is_done: false });
         self.reader.files.create(&name).map_err(StoreError::io(&name))
+    }
+}
+
+impl Search {
+    /// The values of the segment whose turn it is, and the search that finds those after them.
+    fn step(self, engine: &Engine, segment: &Segment) -> Result<(Vec<Found>, Self), LaneBusy> {
+        let (mut found, mut bytes, end) = (Vec::new(), 0, SLOT_COUNT.min(self.slot + STEP_SLOTS));
+        for slot in (self.slot..end).filter_map(Slot::new) {
+            let mut of_slot = engine.cold_in(slot, segment)?;
+            of_slot.retain(|(_, locator)| (slot.number(), locator.offset) >= (self.slot, self.offset));
+            of_slot.sort_unstable_by_key(|(_, locator)| locator.offset);
+            for (hash, locator) in of_slot {
+                if bytes >= STEP_BYTES || found.len() >= STEP_READS {
+                    return Ok((found, Self { slot: slot.number(), offset: locator.offset, ..self }));
+                }
+                bytes += locator.len as usize;
+                found.push(((slot, hash), locator));
+            }
+        }
+        Ok((found, Self { slot: end, offset: 0, ..self }))
     }
 }
 

@@ -15,7 +15,7 @@ use std::task::Waker;
 use ringmaster_ring::{SLOT_COUNT, Slot};
 
 use super::{ColdStore, Engine, Fetches, LaneBusy};
-use crate::keyspace::{Leaving, Locator, Movable, SLOTS_PER_LANE, lane_of};
+use crate::keyspace::{Leaving, Locator, Movable, SLOTS_PER_LANE, Seen, Segment, lane_of};
 use crate::time::UnixMs;
 
 const SLOTS: usize = SLOT_COUNT as usize;
@@ -71,6 +71,8 @@ pub(super) struct Tier {
     is_stopped: AtomicBool,
     /// No round would help while the memory in use is at most this; 0 if one would.
     exhausted_through: AtomicU64,
+    /// The keys of cold values took most of the memory when a round last found too little to move.
+    is_mostly_cold: AtomicBool,
     /// The clients whose requests wait for room.
     awaiting: Mutex<Vec<Waker>>,
     /// The slot in which the next round begins.
@@ -82,6 +84,12 @@ impl Tier {
     /// Whether the next round will free memory.
     pub(super) fn makes_room(&self, used_bytes: u64) -> bool {
         !self.is_stopped() && !self.is_exhausted(used_bytes)
+    }
+
+    /// Whether other keys than cold ones should go where memory is short: a cold key makes next to no room there. Where cold keys themselves
+    /// fill it, they take their turn, or each new key would be evicted before the oldest.
+    pub(super) fn spares_cold(&self, used_bytes: u64) -> bool {
+        self.is_stopped() || self.is_exhausted(used_bytes) && !self.is_mostly_cold.load(Ordering::Relaxed)
     }
 
     pub(super) fn is_stopped(&self) -> bool {
@@ -111,6 +119,7 @@ impl Engine {
             store,
             is_stopped: AtomicBool::new(false),
             exhausted_through: AtomicU64::new(0),
+            is_mostly_cold: AtomicBool::new(false),
             awaiting: Mutex::default(),
             next_slot: AtomicUsize::new(0),
             held_reads: AtomicU64::new(0),
@@ -183,10 +192,10 @@ impl Engine {
     pub fn choose_leaving(&self, bytes: usize, now: UnixMs) -> Choice {
         let Some(tier) = self.tier.get() else { return Choice::default() };
         let bytes_min = tier.config.value_bytes_min;
-        let (mut found, mut found_bytes, mut looks, mut was_busy) = (Vec::<Movable>::new(), 0, 0, false);
+        let (mut found, mut found_bytes, mut seen, mut was_busy) = (Vec::<Movable>::new(), 0, Seen::default(), false);
         let first = tier.next_slot.load(Ordering::Relaxed);
         let mut next = first;
-        while next < first + SLOTS && found_bytes < bytes.saturating_mul(CHOICE_FACTOR) && looks < LOOKS_MAX {
+        while next < first + SLOTS && found_bytes < bytes.saturating_mul(CHOICE_FACTOR) && seen.entries < LOOKS_MAX {
             let Some(slot) = u16::try_from(next % SLOTS).ok().and_then(Slot::new) else { break };
             let lane = self.hold_unless_busy(lane_of(slot));
             was_busy |= lane.is_err();
@@ -196,10 +205,14 @@ impl Engine {
                 continue;
             };
             let known = found.len();
-            looks += lane.find_movable(slot, bytes_min, now, &mut found);
+            lane.find_movable(slot, bytes_min, now, &mut found, &mut seen);
             found_bytes += found.iter().skip(known).map(|movable| movable.bytes).sum::<usize>();
         }
         tier.next_slot.store(next % SLOTS, Ordering::Relaxed);
+        let is_short = found_bytes < bytes && !was_busy;
+        if is_short {
+            tier.is_mostly_cold.store(seen.cold_bytes > seen.other_bytes, Ordering::Relaxed);
+        }
         // Among values that are used alike the hash decides, so that all slots give some.
         found.sort_unstable_by_key(|movable| (std::cmp::Reverse(movable.idleness), movable.hash));
         let mut chosen_bytes = 0;
@@ -213,7 +226,7 @@ impl Engine {
         let copy =
             |movable: Movable| self.hold_unless_busy(lane_of(movable.slot)).ok()?.copy_movable(movable, bytes_min);
         let values = found.into_iter().filter_map(copy).map(Leaving::finish).collect();
-        Choice { values, is_short: found_bytes < bytes && !was_busy }
+        Choice { values, is_short }
     }
 
     /// Frees the memory of a value whose copy is on the disk, unless the value has changed meanwhile. Says whether it did.
@@ -245,6 +258,11 @@ impl Engine {
     /// Whether the value of this slot and hash that was written at `locator` is still wanted there.
     pub fn is_cold_at(&self, slot: Slot, hash: u64, locator: &Locator) -> Result<bool, LaneBusy> {
         Ok(self.hold_unless_busy(lane_of(slot))?.names(slot, hash, locator))
+    }
+
+    /// The hash and the place of each value of a slot that lies in this segment. It looks at every key of the slot.
+    pub fn cold_in(&self, slot: Slot, segment: &Segment) -> Result<Vec<(u64, Locator)>, LaneBusy> {
+        Ok(self.hold_unless_busy(lane_of(slot))?.cold_in(slot, segment))
     }
 
     /// Tells that the bytes at `from` are at `to` as well, so that their segment can go.

@@ -5,7 +5,7 @@ use std::sync::atomic::Ordering;
 
 use ringmaster_ring::Position;
 
-use super::{Access, Cause, Changed, Dropped, Engine, Eviction, HeldLane, Permit, Tier, Txn, What};
+use super::{Access, Cause, Changed, Dropped, Engine, Eviction, HeldLane, Permit, Txn, What};
 use crate::commands::CommandError;
 use crate::keyspace::{Garbage, Key, LANE_COUNT, Names, Spared, is_bucket};
 use crate::record::{Change, Effect, RecordWriter};
@@ -237,8 +237,7 @@ impl Engine {
     /// Evicts a key of the bucket that `db` names, or else one of no bucket.
     pub(super) fn evict_one(&self, lane: &mut HeldLane<'_>, db: u8, now: UnixMs, spared: Option<&Key<'_>>) -> bool {
         let served = self.slots.served_in(lane.number);
-        // While the disk takes nothing, a cold key makes next to no room in memory.
-        let cold = self.tier.get().is_some_and(Tier::is_stopped) && self.is_beyond_memory();
+        let cold = self.tier.get().is_some_and(|tier| tier.spares_cold(self.used_bytes())) && self.is_beyond_memory();
         let mut find = |cold| lane.find_victim(db, now, served, Spared { key: spared, cold });
         match find(cold).or_else(|| cold.then(|| find(false))?) {
             None => false,

@@ -162,6 +162,21 @@ pub(crate) struct Movable {
     pub(crate) idleness: u32,
 }
 
+/// The entries that a search for movable ones has looked at, and the memory that they take.
+#[derive(Debug, Default)]
+pub(crate) struct Seen {
+    pub(crate) entries: usize,
+    pub(crate) cold_bytes: usize,
+    pub(crate) other_bytes: usize,
+}
+
+impl Seen {
+    fn add(&mut self, entry: &Entry) {
+        self.entries += 1;
+        *if entry.cold().is_some() { &mut self.cold_bytes } else { &mut self.other_bytes } += entry.bytes();
+    }
+}
+
 /// A copy of a value that is on its way to the tier. Slot and hash find its entry again.
 #[derive(Debug)]
 pub struct Leaving {
@@ -210,10 +225,18 @@ impl Lane {
         self.entry(key)?.cold()
     }
 
-    /// Adds the entries of a slot that could move. Returns how many entries it has looked at.
-    pub(crate) fn find_movable(&self, slot: Slot, bytes_min: usize, now: UnixMs, found: &mut Vec<Movable>) -> usize {
-        let Some(entries) = self.entries(0, slot) else { return 0 };
-        let movable = entries.iter().filter(|entry| is_movable(entry, bytes_min) && !self.is_flushed(entry));
+    /// Adds the entries of a slot that could move, and counts all that it has looked at.
+    pub(crate) fn find_movable(
+        &self,
+        slot: Slot,
+        bytes_min: usize,
+        now: UnixMs,
+        found: &mut Vec<Movable>,
+        seen: &mut Seen,
+    ) {
+        let Some(entries) = self.entries(0, slot) else { return };
+        let entries = entries.iter().inspect(|entry| seen.add(entry));
+        let movable = entries.filter(|entry| is_movable(entry, bytes_min) && !self.is_flushed(entry));
         found.extend(movable.map(|entry| {
             let usage = entry.usage();
             let idleness = match self.eviction.notes() {
@@ -223,7 +246,6 @@ impl Lane {
             };
             Movable { slot, hash: entry.hash(self.seed), bytes: entry.bytes(), idleness }
         }));
-        entries.len()
     }
 
     /// Copies a value that was found, if it still could move.
@@ -278,6 +300,14 @@ impl Lane {
     /// Whether an entry of this slot and hash names a place in the tier.
     pub(crate) fn names(&self, slot: Slot, hash: u64, locator: &Locator) -> bool {
         self.entries(0, slot).is_some_and(|entries| entries.get(hash, |entry| lies_at(entry, locator)).is_some())
+    }
+
+    /// The hash and the place of each entry of a slot whose value lies in this segment.
+    pub(crate) fn cold_in(&self, slot: Slot, segment: &Segment) -> Vec<(u64, Locator)> {
+        let Some(entries) = self.entries(0, slot) else { return Vec::new() };
+        let located = entries.iter().filter_map(|entry| Some((entry, &entry.cold()?.locator)));
+        let there = located.filter(|(_, locator)| locator.segment.serial == segment.serial);
+        there.map(|(entry, locator)| (entry.hash(self.seed), locator.clone())).collect()
     }
 
     /// Has the entry that names `from`, if there still is one, name a copy of those bytes.

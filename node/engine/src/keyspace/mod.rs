@@ -39,7 +39,7 @@ mod watches;
 
 pub(crate) use buckets::{ELEMENT_BYTES, is_bucket};
 pub use cold::{Leaving, Locator, Segment};
-pub(crate) use cold::{Movable, describe_cold};
+pub(crate) use cold::{Movable, Seen, describe_cold};
 pub(crate) use entry::Entry;
 pub(crate) use evict::Spared;
 pub(crate) use expire::Names;

@@ -69,15 +69,7 @@ impl Reads {
                 Ok(payloads) => run.into_iter().zip(payloads).for_each(|(fetch, payload)| fetch.finish(payload)),
                 // A value counts as lost once it has failed by itself, again and again.
                 Err(_) => run.into_iter().for_each(|fetch| {
-                    let mut read = || reader.read(&fetch.locator, &mut buffer).map(<[u8]>::to_vec);
-                    let outcome = PAUSES_BEFORE_RETRIES.into_iter().fold(read(), |outcome, pause| match outcome {
-                        Err(error) if error.io_kind().is_some() => {
-                            std::thread::sleep(pause);
-                            read()
-                        }
-                        settled => settled,
-                    });
-                    match outcome {
+                    match with_retries(|| reader.read(&fetch.locator, &mut buffer).map(<[u8]>::to_vec)) {
                         Ok(payload) => fetch.finish(&payload),
                         Err(error) => note_loss(&error),
                     }
@@ -123,5 +115,38 @@ impl Queues {
             run.push(next);
         }
         run
+    }
+}
+
+/// Bytes that were read and are wrong are not read again.
+fn with_retries<T>(mut read: impl FnMut() -> Result<T, StoreError>) -> Result<T, StoreError> {
+    PAUSES_BEFORE_RETRIES.into_iter().fold(read(), |outcome, pause| match outcome {
+        Err(error) if error.io_kind().is_some() => {
+            std::thread::sleep(pause);
+            read()
+        }
+        settled => settled,
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Whether a value is read whose first reads fail, and how often that is tried.
+    fn outcome(failures: usize, error: fn() -> StoreError) -> (bool, usize) {
+        let mut reads = 0;
+        let read = with_retries(|| {
+            reads += 1;
+            if reads > failures { Ok(()) } else { Err(error()) }
+        });
+        (read.is_ok(), reads)
+    }
+
+    #[test]
+    fn an_error_that_passes_loses_no_value_and_one_that_stays_does() {
+        let io = || StoreError::Io { file: "tier".to_owned(), error: std::io::ErrorKind::OutOfMemory.into() };
+        let damage = || StoreError::Damaged { file: "tier".to_owned(), why: "a wrong checksum".to_owned() };
+        assert_eq!([outcome(3, io), outcome(4, io), outcome(1, damage)], [(true, 4), (false, 4), (false, 1)]);
     }
 }

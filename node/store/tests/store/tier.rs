@@ -1,7 +1,8 @@
 //! The segments of the disk tier: rewritten, damaged, on a disk that fails at every call, and in their first version.
 
-use std::io::ErrorKind;
+use std::io::{self, ErrorKind};
 use std::path::Path;
+use std::sync::{Arc, Mutex};
 
 use ringmaster_engine::{ColdStore, Engine, Fetch, TierConfig, UnixMs};
 use ringmaster_store::*;
@@ -23,22 +24,68 @@ impl ColdStore for ReadsAtOnce {
     fn hurry(&self) {}
 }
 
+/// A disk on which one byte of the first segment may be unreadable.
+#[derive(Debug)]
+struct Worn {
+    files: Arc<dyn Files>,
+    bad_byte: Mutex<Option<u64>>,
+}
+
+impl Files for Worn {
+    fn read_at<'b>(&self, name: &str, offset: u64, len: usize, buffer: &'b mut Vec<u8>) -> io::Result<&'b [u8]> {
+        match *self.bad_byte.lock().unwrap() {
+            Some(at) if name == FIRST && (offset..offset + len as u64).contains(&at) => Err(io::Error::other("EIO")),
+            _ => self.files.read_at(name, offset, len, buffer),
+        }
+    }
+
+    fn list(&self) -> io::Result<Vec<String>> {
+        self.files.list()
+    }
+
+    fn open(&self, name: &str) -> io::Result<Box<dyn FileReader>> {
+        self.files.open(name)
+    }
+
+    fn create(&self, name: &str) -> io::Result<Box<dyn FileWriter>> {
+        self.files.create(name)
+    }
+
+    fn rename(&self, from: &str, to: &str) -> io::Result<()> {
+        self.files.rename(from, to)
+    }
+
+    fn remove(&self, name: &str) -> io::Result<()> {
+        self.files.remove(name)
+    }
+
+    fn sync_names(&self) -> io::Result<()> {
+        self.files.sync_names()
+    }
+
+    fn room(&self) -> io::Result<DiskSpace> {
+        self.files.room()
+    }
+}
+
 struct Tiered {
     disk: MemoryDisk,
+    worn: Arc<Worn>,
     engine: Engine,
     segments: Segments,
 }
 
 impl Tiered {
     fn new(disk: &MemoryDisk) -> Self {
-        let (engine, reader) = (engine(), SegmentReader::new(disk.volumes().main, origin(1)));
+        let worn = Arc::new(Worn { files: disk.volumes().main, bad_byte: Mutex::default() });
+        let (engine, reader) = (engine(), SegmentReader::new(Arc::<Worn>::clone(&worn), origin(1)));
         engine.attach_tier(
             TierConfig { size_bytes: u64::MAX, value_bytes_min: 0 },
             Box::new(ReadsAtOnce(reader.clone())),
         );
         // With no memory to spare, a value that is read stays cold.
         engine.limit_memory(1);
-        Self { disk: disk.clone(), engine, segments: Segments::begin(reader, SEGMENT_BYTES).unwrap() }
+        Self { disk: disk.clone(), worn, engine, segments: Segments::begin(reader, SEGMENT_BYTES).unwrap() }
     }
 
     fn write(&self, numbers: impl Iterator<Item = usize>) {
@@ -136,6 +183,64 @@ fn changed_bytes_are_an_error_and_never_a_value() {
     }
     let swapped = [&file[..60], &file[3_078..6_096], &file[60..3_078], &file[6_096..]].concat();
     assert_eq!([Some(&swapped[..]), Some(&file[..4_000]), None, Some(&file)].map(readable), [0, 1, 0, 2]);
+}
+
+/// One segment of which every fifth value is live, and the offset of a byte in the value of this number.
+fn mostly_dead(number: usize) -> (Tiered, usize) {
+    let mut tiered = Tiered::new(&MemoryDisk::new(0));
+    tiered.write(0..100);
+    tiered.cool().unwrap();
+    (0..100).filter(|number| number % 5 > 0).for_each(|number| drop(run(&tiered.engine, &format!("DEL k{number}"))));
+    let value = text(number);
+    let end = tiered.disk.files()[FIRST].windows(8).position(|bytes| bytes == &value.as_bytes()[2_992..]).unwrap();
+    (tiered, end)
+}
+
+#[test]
+fn a_bad_sector_costs_a_rewrite_only_the_value_that_lies_in_it() {
+    for (number, is_live, is_eio) in [(55, true, true), (55, true, false), (77, false, true), (77, false, false)] {
+        let ((mut tiered, at), case) = (mostly_dead(number), format!("k{number}, EIO: {is_eio}"));
+        if is_eio {
+            *tiered.worn.bad_byte.lock().unwrap() = Some(at as u64);
+        } else {
+            let mut file = tiered.disk.files()[FIRST].clone();
+            file[at] ^= 1;
+            tiered.disk.put(FIRST, Some(&file));
+        }
+        assert!(tiered.tidy().is_err() && (0..4).any(|_| tiered.tidy().is_ok()), "{case}");
+        assert!(!tiered.segments.wants_rewrite(), "{case}");
+        assert_eq!(tiered.segments.take_loss().is_some(), is_live, "{case}");
+        assert_eq!(tiered.disk.files().contains_key(FIRST), is_live, "{case}");
+        run(&tiered.engine, &format!("DEL k{number}"));
+        tiered.tidy().unwrap();
+        assert!(!tiered.disk.files().contains_key(FIRST), "{case}");
+        assert!((0..100).step_by(5).all(|other| other == number || tiered.has(other)), "{case}");
+    }
+}
+
+#[test]
+fn an_error_that_passes_costs_a_rewrite_no_value() {
+    let (mut tiered, at) = mostly_dead(55);
+    *tiered.worn.bad_byte.lock().unwrap() = Some(at as u64);
+    assert!((0..3).all(|_| tiered.tidy().is_err()));
+    *tiered.worn.bad_byte.lock().unwrap() = None;
+    tiered.tidy().unwrap();
+    assert!(tiered.segments.take_loss().is_none() && !tiered.disk.files().contains_key(FIRST));
+    assert!((0..100).step_by(5).all(|number| tiered.has(number)));
+}
+
+#[test]
+fn the_values_of_one_slot_are_saved_from_a_bad_segment_in_several_steps() {
+    let mut tiered = Tiered::new(&MemoryDisk::new(0));
+    (0..600).for_each(|number| drop(run(&tiered.engine, &format!("SET {{t}}{number} {number}"))));
+    run(&tiered.engine, "SETRANGE dead 400000 end");
+    assert_eq!(tiered.cool().unwrap(), 601);
+    run(&tiered.engine, "DEL dead");
+    *tiered.worn.bad_byte.lock().unwrap() = Some(200_000);
+    assert!(tiered.tidy().is_err() && tiered.tidy().is_ok() && !tiered.disk.files().contains_key(FIRST));
+    for number in 0..600 {
+        assert!(run(&tiered.engine, &format!("GET {{t}}{number}")).ends_with(&format!("\n{number}\r\n")));
+    }
 }
 
 #[test]
