@@ -9,12 +9,14 @@ use ringmaster_e2e::cache::{Cache, condition};
 use ringmaster_e2e::figures::note;
 use ringmaster_e2e::kubernetes::processes;
 use ringmaster_e2e::settings::NAMESPACE;
-use ringmaster_e2e::tools::{kubectl, run, run_with_input, try_run, until};
+use ringmaster_e2e::tools::{kubectl, run, run_with_input, until};
 use serde_json::{Value, json};
 
 use crate::claim;
+use crate::resources::Resources;
 
 const ORIGIN: &str = "origin";
+const BACKUPS: Resources = Resources { kind: "CacheBackup", cluster: ORIGIN };
 const KEYS: u64 = 50_000;
 const PATIENCE: Duration = Duration::from_secs(180);
 
@@ -75,7 +77,7 @@ fn a_schedule_keeps_the_newest_and_leaves_other_backups_alone() {
     claim("a_schedule_keeps_the_newest_and_leaves_other_backups_alone", |bed| async move {
         let origin = with_origin(&bed).await?;
         // Its name comes before those of the schedule.
-        apply_backup("0-by-hand", json!({})).await?;
+        BACKUPS.apply("0-by-hand", json!({})).await?;
         ended("0-by-hand", "Completed").await?;
         let pods = kubectl(&[
             "-n",
@@ -126,9 +128,9 @@ fn wrong_credentials_and_a_wrong_bucket_are_named() {
     claim("wrong_credentials_and_a_wrong_bucket_are_named", |bed| async move {
         let origin = with_origin(&bed).await?;
         apply_secret("s3-wrong", "wrong").await?;
-        apply_backup("credentials", json!({ "secretName": "s3-wrong" })).await?;
-        apply_backup("bucket", json!({ "to": "s3://absent" })).await?;
-        apply_backup("secret", json!({ "secretName": "s3-absent", "deadlineSeconds": 45 })).await?;
+        BACKUPS.apply("credentials", json!({ "secretName": "s3-wrong" })).await?;
+        BACKUPS.apply("bucket", json!({ "to": "s3://absent" })).await?;
+        BACKUPS.apply("secret", json!({ "secretName": "s3-absent", "deadlineSeconds": 45 })).await?;
         for (name, reason, word) in [
             ("credentials", "CredentialsRefused", "SignatureDoesNotMatch"),
             ("bucket", "NoSuchBucket", "absent"),
@@ -142,9 +144,7 @@ fn wrong_credentials_and_a_wrong_bucket_are_named() {
         for (name, spec, why) in
             [("new", json!({ "to": "gs://bucket" }), "like s3://"), ("bucket", json!({}), "cannot be changed")]
         {
-            let (code, _, said) =
-                try_run("kubectl", &["apply", "--dry-run=server", "-f", "-"], &manifest(name, spec)).await?;
-            ensure!(code != 0 && said.contains(why), "{name} is not refused for '{why}': {said}");
+            BACKUPS.ensure_refused(name, spec, why).await?;
         }
         origin.settled(PATIENCE).await?;
         clear(&bed).await
@@ -185,17 +185,6 @@ async fn apply_secret(name: &str, key: &str) -> Result<()> {
         "stringData": { "AWS_ACCESS_KEY_ID": "id", "AWS_SECRET_ACCESS_KEY": key, "AWS_ENDPOINT_URL": endpoint },
     });
     run_with_input("kubectl", &["apply", "-f", "-"], &secret.to_string()).await.map(drop)
-}
-
-fn manifest(name: &str, mut spec: Value) -> String {
-    spec["cluster"] = json!(ORIGIN);
-    let metadata = json!({ "name": name, "namespace": NAMESPACE });
-    json!({ "apiVersion": "cache.ringmaster.dev/v1alpha1", "kind": "CacheBackup", "metadata": metadata, "spec": spec })
-        .to_string()
-}
-
-async fn apply_backup(name: &str, spec: Value) -> Result<()> {
-    run_with_input("kubectl", &["apply", "-f", "-"], &manifest(name, spec)).await.map(drop)
 }
 
 /// The status of each backup, by its name.

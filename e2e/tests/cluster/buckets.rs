@@ -9,12 +9,14 @@ use ringmaster_e2e::cache::Cache;
 use ringmaster_e2e::figures::note;
 use ringmaster_e2e::kubernetes::processes;
 use ringmaster_e2e::settings::NAMESPACE;
-use ringmaster_e2e::tools::{kubectl, run_with_input, try_run, until};
+use ringmaster_e2e::tools::{kubectl, run_with_input, until};
 use serde_json::{Value, json};
 
 use crate::claim;
+use crate::resources::Resources;
 
 const CLUSTER: &str = "customers";
+const BUCKETS: Resources = Resources { kind: "CacheBucket", cluster: CLUSTER };
 const CLIENT: &str = include_str!("buckets/client.py");
 const PATIENCE: Duration = Duration::from_secs(45);
 
@@ -35,7 +37,7 @@ fn buckets_have_their_own_keys_credentials_and_limits() {
         });
         run_with_input("kubectl", &["apply", "-f", "-"], &admin.to_string()).await?;
         // Before its cluster, as a folder of manifests may be applied.
-        apply("blog", json!({ "memory": "1Mi", "requestsPerSecond": 100, "memcached": "Open" })).await?;
+        BUCKETS.apply("blog", json!({ "memory": "1Mi", "requestsPerSecond": 100, "memcached": "Open" })).await?;
         state("blog", "ClusterMissing").await?;
         let auth = json!({ "passwordSecret": { "name": "customers-admin" } });
         cache.apply(&json!({ "shards": 2, "copies": 2, "memory": { "max": "64Mi" }, "auth": auth })).await?;
@@ -53,7 +55,7 @@ async fn life_of_a_bucket(bed: &Bed, cache: &Cache) -> Result<()> {
     let pod = bed.ledger_pod(&[]).await?;
     let spec = json!({ "memory": "32Mi", "ttl": { "default": "1h", "max": "24h" } });
     let began = Instant::now();
-    apply("shop", spec.clone()).await?;
+    BUCKETS.apply("shop", spec.clone()).await?;
     state("shop", "Served").await?;
     let served = began.elapsed();
     let shop = credential("shop").await?;
@@ -69,7 +71,7 @@ async fn life_of_a_bucket(bed: &Bed, cache: &Cache) -> Result<()> {
     client(&pod, "reach", &[&blog]).await?;
     client(&pod, "use", &[&shop, &blog]).await?;
     note(&bed.settings, "buckets", "median of a GET over HTTP", client(&pod, "limits", &[&shop, &blog]).await?.trim())?;
-    apply("greedy", json!({ "memory": "1Gi" })).await?;
+    BUCKETS.apply("greedy", json!({ "memory": "1Gi" })).await?;
     state("greedy", "NoRoom").await?;
 
     // The operator reads Secrets and counts keys each half minute, and at once after the resource has changed.
@@ -95,7 +97,7 @@ async fn life_of_a_bucket(bed: &Bed, cache: &Cache) -> Result<()> {
         Ok(Ok(()))
     })
     .await?;
-    apply("shop", spec).await?;
+    BUCKETS.apply("shop", spec).await?;
     state("shop", "Served").await?;
     client(&pod, "replaced", &[&renewed, &credential("shop").await?]).await.map(drop)
 }
@@ -110,24 +112,9 @@ async fn refuses_what_cannot_be() -> Result<()> {
         ("blog", json!({ "cluster": "sessions" }), "cannot be changed"),
     ];
     for (name, spec, why) in wrong {
-        let (code, _, said) =
-            try_run("kubectl", &["apply", "--dry-run=server", "-f", "-"], &manifest(name, spec)).await?;
-        ensure!(code != 0 && said.contains(why), "the bucket {name} is not refused for '{why}': {said}");
+        BUCKETS.ensure_refused(name, spec, why).await?;
     }
     Ok(())
-}
-
-fn manifest(name: &str, mut spec: Value) -> String {
-    if spec["cluster"].is_null() {
-        spec["cluster"] = json!(CLUSTER);
-    }
-    let metadata = json!({ "name": name, "namespace": NAMESPACE });
-    json!({ "apiVersion": "cache.ringmaster.dev/v1alpha1", "kind": "CacheBucket", "metadata": metadata, "spec": spec })
-        .to_string()
-}
-
-async fn apply(name: &str, spec: Value) -> Result<()> {
-    run_with_input("kubectl", &["apply", "-f", "-"], &manifest(name, spec)).await.map(drop)
 }
 
 async fn object(name: &str) -> Result<Value> {

@@ -17,6 +17,7 @@ mod operator;
 mod outside;
 mod planned;
 mod resize;
+mod resources;
 mod scale;
 mod specs;
 mod storage;

@@ -1,0 +1,110 @@
+//! Slots that move to more shards and to fewer, under writes and while primaries are killed.
+
+use super::*;
+
+/// Data takes seconds to move, so that there is time to do something to the members meanwhile.
+const SLOW_CLUSTER: &str = "
+apiVersion: cache.ringmaster.dev/v1alpha1
+kind: CacheCluster
+metadata: {name: playground}
+spec:
+  shards: 3
+  copies: 2
+  memory: {max: 256Mi}
+  maintenance: {lingerSeconds: 2, repairAfterSeconds: 10, syncBytesPerSecond: 1Mi}
+";
+
+#[test]
+fn shards_are_added_and_removed_under_writes_without_an_error() {
+    let (playground, values) = start_with_values(PATIENT_CLUSTER);
+    let ledger = Ledger::begin(&playground);
+    for shards in ["5", "3"] {
+        playground.order(&["scale", shards]);
+        playground.wait_for_shards(shards.parse().unwrap());
+        ledger.goes_on();
+    }
+    let (count, errors) = ledger.verify(&playground);
+    assert!(errors.is_empty(), "{errors:?} in {count} writes");
+    values.verify(&playground);
+    playground.ends_without_a_trace();
+}
+
+#[test]
+fn a_number_of_shards_that_is_changed_back_while_slots_move_costs_nothing() {
+    let (playground, values) = start_with_values(SLOW_CLUSTER);
+    let ledger = Ledger::begin(&playground);
+    playground.order(&["scale", "5"]);
+    playground.wait_for_a_move();
+    playground.order(&["scale", "3"]);
+    playground.wait_for_shards(3);
+    ledger.goes_on();
+    let (count, errors) = ledger.verify(&playground);
+    assert!(errors.is_empty(), "{errors:?} in {count} writes");
+    values.verify(&playground);
+    playground.ends_without_a_trace();
+}
+
+#[test]
+fn a_primary_that_is_killed_while_its_slots_leave_loses_no_acknowledged_write() {
+    kill_in_a_move(|(from, _)| from);
+}
+
+#[test]
+fn a_primary_that_is_killed_while_slots_come_to_it_loses_no_acknowledged_write() {
+    kill_in_a_move(|(_, to)| to);
+}
+
+/// kill -9 of one shard's primary while slots move, on the way to more shards and on the way back.
+fn kill_in_a_move(of_shard: fn(&(String, String)) -> &String) {
+    let (playground, values) = start_with_values(SLOW_CLUSTER);
+    let ledger = Ledger::begin(&playground);
+    for shards in ["4", "3"] {
+        playground.order(&["scale", shards]);
+        signal(stop_in_a_move(&playground, of_shard), "KILL");
+        playground.wait_for_shards(shards.parse().unwrap());
+        ledger.goes_on();
+    }
+    ledger.verify(&playground);
+    values.verify(&playground);
+    playground.ends_without_a_trace();
+}
+
+/// Stops the primary of one of a move's shards, and returns its pid. The move still stands then: one that ended before is not counted.
+fn stop_in_a_move(playground: &Playground, of_shard: fn(&(String, String)) -> &String) -> i32 {
+    let begin = Instant::now();
+    loop {
+        assert!(begin.elapsed() < PATIENCE, "no primary was stopped in a move");
+        let moved = playground.wait_for_a_move();
+        let is_victim = |member: &&Member| member.role == "Primary" && member.shard == *of_shard(&moved);
+        let members = playground.wait("a victim", |members| members.iter().any(|member| is_victim(&member)));
+        let victim = members.iter().find(is_victim).unwrap().pid;
+        signal(victim, "STOP");
+        if playground.order(&["status"]).contains(&format!(" from shard {} to shard {} ", moved.0, moved.1)) {
+            return victim;
+        }
+        signal(victim, "CONT");
+    }
+}
+
+/// What was there before the slots moved.
+struct Values(Vec<String>);
+
+fn start_with_values(cluster: &str) -> (Playground, Values) {
+    let playground = Playground::start_from(cluster);
+    let mut client = playground.client();
+    let values = Values((0..200).map(|number| format!("value-{number}")).collect());
+    for key in &values.0 {
+        client.set::<_, _, ()>(key, key.repeat(8_000)).unwrap();
+    }
+    (playground, values)
+}
+
+impl Values {
+    fn verify(self, playground: &Playground) {
+        let mut client = playground.client();
+        for key in &self.0 {
+            let found: String = client.get(key).unwrap();
+            assert!(found == key.repeat(8_000), "{key} is not what it was");
+        }
+    }
+}
