@@ -789,7 +789,7 @@ spec:
                       size:
                         description: |-
                           How much data each shard holds beyond `memory.max`. Keys are evicted, or writes refused, once both are full. A `storage.size` has to be at
-                          least `memory.max` and three times this.
+                          least its default or, with `logVolume`, 2.25 times `memory.max`, 3.5 times this and 512Mi.
                         maxLength: 32
                         nullable: false
                         x-kubernetes-int-or-string: true
@@ -944,6 +944,7 @@ spec:
                   `Ready`: every shard is served. `Progressing`: the operator is changing something; where it cannot go on, the status is
                   False and the message says why. `Redundant`: every shard has all of its copies in sync. `Degraded`: something is wrong.
                   `DataLost`: a shard has lost acknowledged writes at some time. `Persistent`, with `storage` only: every copy in sync writes to its disk.
+                  `Restored`, with `restoreFrom` only: the restore has ended.
                 items:
                   description: Condition contains details for one aspect of the current state of this API Resource.
                   properties:

@@ -6,6 +6,7 @@ mod backups;
 mod buckets;
 mod deletion;
 mod guards;
+mod named;
 mod objects;
 mod observe;
 mod recovery;
@@ -37,9 +38,9 @@ use crate::members::Members;
 use crate::metrics::Metrics;
 
 pub(crate) use act::{ActOutcome, kind, new_loss, tell_of_failure};
-pub(crate) use backups::KnownBackups;
 pub(crate) use buckets::{KnownBuckets, new_password};
 pub(crate) use deletion::{Tokens, disband};
+pub(crate) use named::NamedClusters;
 pub(crate) use objects::{node, pod};
 pub(crate) use observe::{ask_members, list_nodes, observe, of_cluster, token};
 pub(crate) use recovery::KubernetesSite;
@@ -62,7 +63,8 @@ pub(crate) struct Context {
     pub(crate) clocks: Clocks,
     pub(crate) passwords: Passwords,
     pub(crate) buckets: KnownBuckets,
-    pub(crate) backups: KnownBackups,
+    /// The clusters that have backups.
+    pub(crate) backups: NamedClusters,
     pub(crate) jobs: JobSettings,
     /// How many clusters may be reconciled at the same time.
     pub(crate) turns: Arc<Semaphore>,

@@ -29,7 +29,7 @@ use ringmaster_plan::names;
 use ringmaster_plan::observed::Defaults;
 use tokio::sync::Semaphore;
 
-use crate::cluster::{self, ActOutcome, Clocks, ClusterError, Context, KnownBackups, KnownBuckets, Passwords, Tokens};
+use crate::cluster::{self, ActOutcome, Clocks, ClusterError, Context, KnownBuckets, NamedClusters, Passwords, Tokens};
 use crate::lease::Elector;
 use crate::members::Members;
 use crate::metrics::{self, Metrics};
@@ -128,7 +128,7 @@ async fn lead(client: &Client, options: &Options, metrics: &Arc<Metrics>, tokens
         clocks: Clocks::default(),
         passwords: Passwords::default(),
         buckets: KnownBuckets::default(),
-        backups: KnownBackups::default(),
+        backups: NamedClusters::default(),
         jobs: JobSettings { image: options.own_image.clone(), logs_json: options.log_format == LogFormat::Json },
         turns: Arc::new(Semaphore::new(TURNS)),
     });
@@ -202,7 +202,7 @@ async fn control_scope(
     let budgets = watcher(scoped::<PartialObjectMeta<PodDisruptionBudget>>(client, namespace), of_cluster.clone());
     let pods = watcher(scoped::<Pod>(client, namespace), of_cluster).default_backoff();
     let pods = where_it_matters(pods, what_matters_of_pods);
-    let (buckets, known) = (watch_optional::<CacheBucket>(scoped(client, namespace)), context.buckets.clone());
+    let (buckets, known) = (watch_optional::<CacheBucket>(scoped(client, namespace)), context.buckets.named.clone());
     let (backups, known_backups) = (watch_optional::<CacheBackup>(scoped(client, namespace)), context.backups.clone());
     Controller::for_stream(clusters, clusters_store)
         .with_config(ControllerConfig::default().debounce(DEBOUNCE).concurrency(0))

@@ -52,7 +52,7 @@ pub fn plan_backup(
     job: Option<JobState>,
     now: Timestamp,
 ) -> BackupPlan {
-    let has_job = job.is_some();
+    let has_job = !matches!(job, None | Some(JobState::Hidden(_)));
     let mut plan = next_step(backup, ground, job, now);
     // The status that told of a new Job may not have been written.
     if (has_job || plan.job.is_some()) && plan.status.url.is_empty() {
@@ -70,6 +70,13 @@ fn next_step(backup: &CacheBackup, ground: Option<Ground<'_>>, job: Option<JobSt
     let waits_for = match (job, ground) {
         (Some(JobState::Done(figures)), _) => return BackupPlan { job: None, status: completed(backup, figures, now) },
         (Some(JobState::Failed(why)), _) => return only(BackupPhase::Failed, why),
+        // A Job that was made may still run, so slots go on waiting for it.
+        (Some(JobState::Hidden(why)), _)
+            if former.phase == BackupPhase::Running && left_s + 2 * job::AFTER_DEADLINE_S > 0 =>
+        {
+            return only(BackupPhase::Running, why);
+        }
+        (Some(JobState::Hidden(why)), _) => why,
         (Some(_), None) => return only(BackupPhase::Failed, blocker("ClusterMissing", "its cluster was deleted")),
         (Some(JobState::Runs), _) if left_s + 2 * job::AFTER_DEADLINE_S > 0 => {
             return only(BackupPhase::Running, running(backup));

@@ -15,6 +15,8 @@ pub const LABEL_GENERATION: &str = "ringmaster.dev/generation";
 pub const LABEL_CLUSTER: &str = "ringmaster.dev/cluster";
 /// On a `CacheBackup` that a schedule has created: the UID of its `CacheCluster`.
 pub const LABEL_SCHEDULED_FOR: &str = "ringmaster.dev/scheduled-for";
+/// Beside that label: a digest of the name that the schedule gave. A copy under another name has a wrong one.
+pub const ANNOTATION_SCHEDULED_AS: &str = "ringmaster.dev/scheduled-as";
 pub const ANNOTATION_TEMPLATE: &str = "ringmaster.dev/template";
 /// The specification that a member was made from, on its StatefulSet.
 pub const ANNOTATION_RECIPE: &str = "ringmaster.dev/recipe";

@@ -7,6 +7,8 @@ use crate::{Bytes, SpecProblem};
 
 /// A member keeps 1Gi of its log for others that restart, and lets the log grow to 1Gi before the smallest data get a snapshot.
 const LOG_BESIDE_DATA: u64 = 2 << 30;
+/// A tier leaves 128Mi of its volume free, and needs room for the segment that is open and for one that is written anew.
+const KEPT_FREE: u64 = 512 << 20;
 /// One file of the log.
 const SIZE_MIN: Bytes = Bytes(64 << 20);
 /// A witness needs next to nothing, but some classes make no volume that is smaller than this.
@@ -88,16 +90,22 @@ impl Persistence {
             named => named.flatten(),
         };
         let Bytes(tier_bytes) = tier.unwrap_or_default();
-        // Segments, which are up to a third dead, and one snapshot.
-        if size.is_some_and(|size| size.0 < memory_max.0.saturating_add(tier_bytes.saturating_mul(3))) {
-            return no(
-                "spec.storage.size",
-                "must be at least memory.max and three times tier.size; the default is enough",
-            );
-        }
         let class = |name: &String| Some(name.clone()).filter(|name| !name.is_empty());
         let data_bytes = memory_max.0.saturating_add(tier_bytes);
         let times_data = |times| Bytes(data_bytes.saturating_mul(times).saturating_add(LOG_BESIDE_DATA));
+        // Up to a third of the segments is dead.
+        let segment_bytes = tier_bytes.saturating_add(tier_bytes / 2);
+        let default_size = Bytes(times_data(3).0.saturating_add(segment_bytes)).round_up_to_mebibytes();
+        // A snapshot stays until the next one is whole. Some values are cold although memory would hold them, since a part of it is kept free.
+        let without_log = [data_bytes, data_bytes, segment_bytes, memory_max.0 / 4, KEPT_FREE];
+        let least = match log_volume {
+            Some(_) => Bytes(without_log.into_iter().fold(0, u64::saturating_add)).round_up_to_mebibytes(),
+            None => default_size,
+        };
+        if tier.is_some() && size.is_some_and(|size| size < least) {
+            let why = format!("must be at least {least} with this tier and memory.max; the default is enough");
+            return no("spec.storage.size", &why);
+        }
         let medium = match r#type {
             StorageType::Memory if tier.is_some() => {
                 return no("spec.storage.type", "must be Volume or Ephemeral for tier");
@@ -115,8 +123,7 @@ impl Persistence {
                         class: class(&log.class_name).or_else(|| class(class_name)),
                     }),
                 };
-                let segment_bytes = tier_bytes.saturating_add(tier_bytes / 2);
-                let size = size.unwrap_or(Bytes(times_data(3).0.saturating_add(segment_bytes)).round_up_to_mebibytes());
+                let size = size.unwrap_or(default_size);
                 let data = WantedVolume { part: VolumePart::Data, size, class: class(class_name) };
                 Medium::Volumes(Volumes { data, log, on_delete: on_delete.unwrap_or_default() })
             }

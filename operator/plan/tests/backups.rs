@@ -109,6 +109,53 @@ fn a_backup_that_cannot_begin_says_why_also_after_its_deadline() {
 }
 
 #[test]
+fn a_backup_whose_job_may_not_be_looked_at_says_so_and_ends() {
+    let hidden = || Some(JobState::Hidden(Blocker { reason: "Forbidden".into(), message: "no right on jobs".into() }));
+    for phase in [BackupPhase::Pending, BackupPhase::Running] {
+        let world = world_of(WITH_BACKUP, FeatureLevel::SUPPORTED);
+        let mut backup = by_hand(&world);
+        backup.status = (phase == BackupPhase::Running).then(|| planned(&world, &backup, None).status);
+        let BackupPlan { job, status } = planned(&world, &backup, hidden());
+        assert_eq!((job, status.phase, &*status.reason), (None, phase, "Forbidden"));
+        assert_eq!(status.url.is_empty(), phase == BackupPhase::Pending);
+        backup.status = Some(status);
+        backup.metadata.creation_timestamp = Some(Time(Timestamp::from_second(world.now.as_second() - 3_700).unwrap()));
+        let status = planned(&world, &backup, hidden()).status;
+        assert_eq!((status.phase, &*status.reason), (BackupPhase::Failed, "DeadlineExceeded"));
+        assert!(status.message.contains("no right on jobs"), "{}", status.message);
+    }
+}
+
+#[test]
+fn a_sidecar_that_ends_says_nothing_of_a_job() {
+    let container = |name: &str, state: Value| json!({"name": name, "image": "i", "imageID": "i", "ready": false, "restartCount": 0, "state": state});
+    let said = |report: Value| json!({"terminated": {"exitCode": 0, "message": report.to_string()}});
+    let sidecar = container("a-proxy", said(json!({"failed": {"reason": "A", "message": "b"}})));
+    let state = |own: Value| {
+        let pod = json!({"status": {"containerStatuses": [sidecar, container("backup", own)]}});
+        JobState::of(&Job::default(), &[serde_json::from_value(pod).unwrap()], None, Timestamp::UNIX_EPOCH)
+    };
+    assert_eq!(state(json!({"running": {}})), JobState::Runs);
+    assert!(matches!(state(said(json!({"done": {}}))), JobState::Done(Some(_))));
+}
+
+#[test]
+fn a_copy_of_a_scheduled_resource_is_a_backup_by_hand() {
+    let world = world_of(WITH_BACKUP, FeatureLevel::SUPPORTED);
+    let schedule = Schedule::of(&world.cluster, world.now).unwrap().unwrap();
+    let scheduled = schedule.due(&world.cluster, &[], "2027-01-16T03:00:02Z".parse().unwrap()).unwrap();
+    for name in ["urgent", "sessions-20270116-0300-copy", "sessions-20270117-0300"] {
+        let mut copy = scheduled.clone();
+        copy.metadata.name = Some(name.to_owned());
+        (copy.metadata.uid, copy.metadata.creation_timestamp) = (Some("u".to_owned()), Some(Time(world.now)));
+        let arguments = arguments(&planned(&world, &copy, None).job.unwrap());
+        assert!(arguments.ends_with(&format!("/sessions/{name} --deadline-seconds=3600 --run=u")), "{arguments}");
+        copy.status = serde_json::from_value(json!({"phase": "Failed"})).unwrap();
+        assert!(over(&world.cluster, &vec![copy; 5]).is_empty());
+    }
+}
+
+#[test]
 fn a_job_is_judged_by_what_its_last_pod_has_said() {
     let now = Timestamp::from_second(1_800_000_000).unwrap();
     let state = |condition: &str, states: &[Value]| {
@@ -191,10 +238,42 @@ fn a_cluster_is_restored_when_it_is_created_and_never_after_a_loss() {
     assert_eq!(condition(&world, "Ready").0, "True");
     assert!(set_restoring(&mut world, Some(5)).is_err());
 
+    assert_eq!(lose_ring(&mut world), (Generation(2), None));
+}
+
+/// Returns the generation of the next ring, and whether that waits for a restore.
+fn lose_ring(world: &mut World) -> (Generation, Option<u32>) {
     world.workloads.keys().copied().collect::<Vec<_>>().into_iter().for_each(|id| world.kill_pod(id));
-    turns(&mut world, 200);
-    let ring = world.ring.as_ref().unwrap();
-    assert_eq!((ring.generation, ring.settings.restoring), (Generation(2), None));
+    turns(world, 200);
+    world.ring.as_ref().map(|ring| (ring.generation, ring.settings.restoring)).unwrap()
+}
+
+#[test]
+fn a_ring_that_is_lost_during_a_restore_is_followed_by_one_that_restores_again() {
+    let mut world = world_of(RESTORED, FeatureLevel::SUPPORTED);
+    let job = |world: &World| restore_job(&world.observed(), &settings()).unwrap().unwrap().metadata.name;
+    for generation in [2, 3] {
+        let former = job(&world);
+        set_restoring(&mut world, Some(1)).unwrap();
+        assert_eq!(lose_ring(&mut world), (Generation(generation), Some(0)));
+        for kind in ["Ready", "Restored"] {
+            assert_eq!(condition(&world, kind), ("False".into(), "Restoring".into()));
+        }
+        assert_ne!(job(&world), former, "the Job of the lost ring has its token");
+    }
+    set_restoring(&mut world, None).unwrap();
+    world.settle(60);
+    assert_eq!(["Ready", "Restored"].map(|kind| condition(&world, kind).0), ["True", "True"]);
+    assert_eq!(lose_ring(&mut world), (Generation(4), None));
+}
+
+#[test]
+fn a_cluster_that_loses_its_status_with_its_ring_does_not_claim_to_be_restored() {
+    let mut world = world_of(RESTORED, FeatureLevel::SUPPORTED);
+    world.cluster.status = None;
+    assert_eq!(lose_ring(&mut world), (Generation(2), None));
+    assert_eq!(condition(&world, "DataLost").0, "True");
+    assert!(world.cluster.status.unwrap().conditions.iter().all(|condition| condition.type_ != "Restored"));
 }
 
 #[test]

@@ -85,6 +85,29 @@ fn a_tier_is_told_to_members_with_data_and_their_volumes_have_room_for_it() {
     assert_eq!(storage_variables(&sets[2]), ["LASTS=true"]);
 }
 
+/// What a member writes at most is taken from docs/storage-files.md. All figures are in MiB.
+#[test]
+fn the_smallest_volume_that_is_accepted_holds_a_full_tier() {
+    for (memory, tier) in [(64, 64), (1_024, 4_096), (10_240, 40_960), (102_400, 1_024), (1_024, 1_024_000)] {
+        for log_volume in ["", "logVolume: {}, "] {
+            let with = |size: u64| {
+                let storage = format!("{{type: Volume, {log_volume}size: {size}Mi, tier: {{size: {tier}Mi}}}}");
+                read(&format!("memory: {{max: {memory}Mi}}, storage: {storage}"))
+            };
+            let (mut refused, mut size) = (0, 1 << 24);
+            while refused + 1 < size {
+                let middle = (refused + size) / 2;
+                *if with(middle).is_ok() { &mut size } else { &mut refused } = middle;
+            }
+            let data: u64 = memory + tier;
+            let segments = (tier + memory / 16) * 14 / 10 + 3 * (tier / 32).min(64);
+            let log = if log_volume.is_empty() { data.max(1_024).min(size / 4) + (size / 16).min(1_024) } else { 0 };
+            let needed = 2 * data + segments + log + (size / 8).min(128);
+            assert!(needed <= size && with(size).is_ok(), "{log_volume}{memory} + {tier} need {needed} of {size}");
+        }
+    }
+}
+
 #[test]
 fn an_image_that_does_not_know_the_tier_is_named() {
     for (knows_no_tier, reason) in [(false, "OnDisk"), (true, "TierUnsupported")] {

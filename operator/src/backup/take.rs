@@ -180,3 +180,21 @@ pub(super) async fn verify(credentials: &Credentials, at: &Location) -> Result<B
     }
     Ok(index)
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_loss_of_data_gives_the_schedule_another_name() {
+        let mut ring: Ring = serde_json::from_str(include_str!("../../../ring/tests/golden/ring-0.1.json")).unwrap();
+        let mut name = |generation, losses| {
+            ring.generation.0 = generation;
+            ring.shards.values_mut().for_each(|shard| shard.losses = losses);
+            run_of_schedule(&ring)
+        };
+        let names = [name(1, 0), name(1, 1), name(1, 2), name(2, 0), name(2, 1)];
+        assert_eq!(names.iter().collect::<BTreeSet<_>>().len(), names.len(), "{names:?}");
+        assert_eq!(name(1, 0), "schedule", "backups that exist have this name");
+    }
+}

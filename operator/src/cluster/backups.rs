@@ -3,9 +3,7 @@
 //! They are looked after in their cluster's reconciliation, whose plan has to know of them. What fails here holds up nothing else of the
 //! cluster. A cluster without backups costs no request.
 
-use std::collections::BTreeSet;
 use std::fmt::Debug;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use k8s_openapi::api::batch::v1::Job;
@@ -27,20 +25,6 @@ use super::{ActOutcome, ClusterError, Context, objects, within};
 
 /// How often a Job is looked at. No watch tells of it.
 const WHILE_UNDER_WAY: Duration = Duration::from_secs(2);
-
-/// The clusters that a backup may name, by namespace and name. This spares requests, and decides nothing.
-#[derive(Clone, Debug, Default)]
-pub(crate) struct KnownBackups(Arc<Mutex<BTreeSet<(String, String)>>>);
-
-impl KnownBackups {
-    pub(crate) fn note(&self, namespace: &str, cluster: &str) {
-        self.lock().insert((namespace.to_owned(), cluster.to_owned()));
-    }
-
-    fn lock(&self) -> MutexGuard<'_, BTreeSet<(String, String)>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-}
 
 /// What the plan of a cluster has to know of its backups. The Job of a restore is kept here, too, so that the plan can tell of a refusal.
 pub(super) async fn observe(context: &Context, observed: &mut Observed) -> Result<Vec<CacheBackup>, ClusterError> {
@@ -121,10 +105,18 @@ async fn advance(context: &Context, ground: Option<Ground<'_>>, backup: &mut Cac
         return Ok(());
     }
     let jobs: Api<Job> = Api::namespaced(context.client.clone(), &backup.namespace().unwrap_or_default());
-    let state = match within("get job", jobs.get_opt(&job_name(backup))).await? {
-        Some(job) => Some(state_of(context, &job).await?),
-        None => None,
+    let state = match within("get job", jobs.get_opt(&job_name(backup))).await {
+        Ok(Some(job)) => state_of(context, &job).await.map(Some),
+        other => other.map(|_| None),
     };
+    // Only a missing right ends a backup: any other error passes, and may hide a Job that has succeeded.
+    let state = state.or_else(|error| match &error {
+        ClusterError::Api(kube::Error::Api(status)) if status.code == 403 => {
+            let message = format!("its Job cannot be looked at. {}", said(&error));
+            Ok(Some(JobState::Hidden(Blocker { reason: reason(&error), message })))
+        }
+        _ => Err(error),
+    })?;
     let now = Timestamp::now();
     let BackupPlan { job, mut status } = plan_backup(backup, ground, state, now);
     if let Some(job) = job
@@ -163,7 +155,7 @@ async fn keep_restoring(context: &Context, observed: &Observed) -> Result<Option
     }
     match (present.iter().find(is_wanted), &wanted) {
         (Some(job), _) => Ok(match state_of(context, job).await? {
-            JobState::Stuck(why) | JobState::Failed(why) => Some(why),
+            JobState::Stuck(why) | JobState::Hidden(why) | JobState::Failed(why) => Some(why),
             JobState::Runs | JobState::Done(_) => None,
         }),
         (None, Some(wanted)) => create(&api, wanted).await.map(|_| None),
@@ -188,18 +180,13 @@ async fn list(
     cluster: &str,
     in_any_case: bool,
 ) -> Result<Vec<CacheBackup>, ClusterError> {
-    // The note is taken first: one that comes during the request stays.
-    let is_named = context.backups.lock().remove(&(namespace.to_owned(), cluster.to_owned()));
-    if !is_named && !in_any_case {
-        return Ok(Vec::new());
-    }
-    let api: Api<CacheBackup> = Api::namespaced(context.client.clone(), namespace);
-    let listed =
-        within("list cachebackups", api.list(&ListParams::default().fields(&format!("spec.cluster={cluster}")))).await;
-    if !listed.as_ref().is_ok_and(|listed| listed.items.is_empty()) {
-        context.backups.note(namespace, cluster);
-    }
-    Ok(listed?.into_iter().filter(|backup| backup.metadata.deletion_timestamp.is_none()).collect())
+    let request = async {
+        let api: Api<CacheBackup> = Api::namespaced(context.client.clone(), namespace);
+        let of_cluster = ListParams::default().fields(&format!("spec.cluster={cluster}"));
+        let listed = within("list cachebackups", api.list(&of_cluster)).await?;
+        Ok(listed.into_iter().filter(|backup| backup.metadata.deletion_timestamp.is_none()).collect())
+    };
+    context.backups.list(namespace, cluster, in_any_case, request).await
 }
 
 /// None if there is one of that name already.

@@ -3,7 +3,7 @@
 //! They are looked after in their cluster's reconciliation, which has read the ring. So they need no finalizer: a bucket of the ring whose resource
 //! is gone is found also if nobody saw it go. A cluster without buckets costs no request.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Instant;
 
@@ -18,6 +18,7 @@ use ringmaster_plan::{Blocker, Observed, Timestamp};
 use ringmaster_ring::BucketPassword;
 
 use super::guards::{belongs_to, keep_one};
+use super::named::NamedClusters;
 use super::observe::Handles;
 use super::refusals::{reason, said};
 use super::status::write_status;
@@ -30,14 +31,10 @@ const PASSWORD_LENGTH: usize = 32;
 
 /// What spares requests. None of it decides anything.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct KnownBuckets(Arc<Mutex<Known>>);
-
-#[derive(Debug, Default)]
-struct Known {
-    /// The clusters that a bucket may name, by namespace and name.
-    named: BTreeSet<(String, String)>,
+pub(crate) struct KnownBuckets {
+    pub(crate) named: NamedClusters,
     /// By the bucket's UID. A cluster in which something is under way is looked at every second.
-    looks: BTreeMap<String, LastRead>,
+    looks: Arc<Mutex<BTreeMap<String, LastRead>>>,
 }
 
 /// The last look at a bucket's Secret and Service.
@@ -53,21 +50,16 @@ struct LastRead {
 }
 
 impl KnownBuckets {
-    /// Notes that a bucket names a cluster.
-    pub(crate) fn note(&self, namespace: &str, cluster: &str) {
-        self.lock().named.insert((namespace.to_owned(), cluster.to_owned()));
-    }
-
     fn look_at(&self, bucket: &CacheBucket) -> Option<LastRead> {
         let is_of_present = |look: &&LastRead| {
             look.at.elapsed() < BELIEVED
                 && (look.generation, &look.annotations) == (bucket.metadata.generation, bucket.annotations())
         };
-        self.lock().looks.get(&bucket.uid()?).filter(is_of_present).cloned()
+        self.looks().get(&bucket.uid()?).filter(is_of_present).cloned()
     }
 
-    fn lock(&self) -> MutexGuard<'_, Known> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    fn looks(&self) -> MutexGuard<'_, BTreeMap<String, LastRead>> {
+        self.looks.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -145,21 +137,14 @@ async fn list(
     cluster: &str,
     in_any_case: bool,
 ) -> Result<Vec<CacheBucket>, ClusterError> {
-    // The note is taken first: one that comes during the request stays.
-    let is_named = context.buckets.lock().named.remove(&(namespace.to_owned(), cluster.to_owned()));
-    if !is_named && !in_any_case {
-        return Ok(Vec::new());
-    }
-    let api: Api<CacheBucket> = Api::namespaced(context.client.clone(), namespace);
-    let is_wanted =
-        |bucket: &CacheBucket| bucket.spec.cluster == cluster && bucket.metadata.deletion_timestamp.is_none();
-    let listed = within("list cachebuckets", api.list(&ListParams::default())).await;
-    let listed = listed.map(|listed| listed.into_iter().filter(is_wanted).collect::<Vec<_>>());
-    if !listed.as_ref().is_ok_and(Vec::is_empty) {
-        context.buckets.note(namespace, cluster);
-    }
-    context.buckets.lock().looks.retain(|_, look| look.at.elapsed() < BELIEVED);
-    listed
+    let request = async {
+        context.buckets.looks().retain(|_, look| look.at.elapsed() < BELIEVED);
+        let api: Api<CacheBucket> = Api::namespaced(context.client.clone(), namespace);
+        let is_wanted =
+            |bucket: &CacheBucket| bucket.spec.cluster == cluster && bucket.metadata.deletion_timestamp.is_none();
+        Ok(within("list cachebuckets", api.list(&ListParams::default())).await?.into_iter().filter(is_wanted).collect())
+    };
+    context.buckets.named.list(namespace, cluster, in_any_case, request).await
 }
 
 /// The Services of the buckets in the namespace, if a bucket may be given a database.
@@ -184,7 +169,7 @@ async fn with_password(context: &Context, cluster: &CacheCluster, resource: Cach
     if let Ok(password) = &password {
         let (generation, annotations) = (resource.metadata.generation, resource.annotations().clone());
         let look = LastRead { at: Instant::now(), generation, annotations, password: password.clone(), service: None };
-        context.buckets.lock().looks.insert(resource.uid().unwrap_or_default(), look);
+        context.buckets.looks().insert(resource.uid().unwrap_or_default(), look);
     }
     WantedBucket { resource, password }
 }
@@ -233,7 +218,7 @@ async fn show(
             let is_paused = observed.cluster.spec.maintenance.paused;
             match if is_paused { Ok(false) } else { keep_one(&context.client, &uid, &service, &[]).await } {
                 Ok(_) => {
-                    if let Some(look) = context.buckets.lock().looks.get_mut(&uid) {
+                    if let Some(look) = context.buckets.looks().get_mut(&uid) {
                         look.service = Some(service);
                     }
                 }

@@ -62,6 +62,8 @@ pub enum JobState {
     Runs,
     /// Its program does not run, and may yet.
     Stuck(Blocker),
+    /// The operator is not allowed to find out, and so does not know whether there is a Job.
+    Hidden(Blocker),
     /// Without figures if its pod is gone.
     Done(Option<Figures>),
     Failed(Blocker),
@@ -263,6 +265,6 @@ fn resources(spec: &Spec) -> ResourceRequirements {
     }
 }
 
-fn digest(text: &str) -> String {
+pub(super) fn digest(text: &str) -> String {
     Sha256::digest(text).iter().take(4).map(|byte| format!("{byte:02x}")).collect()
 }

@@ -8,6 +8,7 @@ use croner::parser::{CronParser, Seconds, Year};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use kube::ResourceExt;
 
+use super::job::digest;
 use super::{DEADLINE_S, Location, phase_of};
 use crate::crd::{BackupPhase, CacheBackup, CacheBackupSpec, CacheCluster};
 use crate::{Timestamp, names};
@@ -67,6 +68,7 @@ impl Schedule {
         let deadline_s = settings.deadline_seconds.unwrap_or(DEADLINE_S).min(i32::try_from(left_s).unwrap_or(i32::MAX));
         // It has no owner: people look for it when the cluster is gone.
         let metadata = ObjectMeta {
+            annotations: Some(BTreeMap::from([(names::ANNOTATION_SCHEDULED_AS.to_owned(), digest(&name))])),
             name: Some(name),
             namespace: cluster.namespace(),
             labels: Some(BTreeMap::from([(names::LABEL_SCHEDULED_FOR.to_owned(), cluster.uid()?)])),
@@ -82,9 +84,10 @@ impl Schedule {
     }
 }
 
-/// Whether the schedule of this very cluster has created a resource.
+/// Whether the schedule of this very cluster has created a resource. People copy one with its labels to take a backup by hand.
 pub(super) fn is_scheduled(backup: &CacheBackup, cluster: &CacheCluster) -> bool {
     backup.labels().get(names::LABEL_SCHEDULED_FOR).is_some_and(|uid| Some(uid) == cluster.metadata.uid.as_ref())
+        && backup.annotations().get(names::ANNOTATION_SCHEDULED_AS) == Some(&digest(&backup.name_any()))
 }
 
 /// The resources of scheduled backups that a later one has deleted, and of those that failed long ago.

@@ -24,6 +24,7 @@ pub struct CacheClusterStatus {
     /// `Ready`: every shard is served. `Progressing`: the operator is changing something; where it cannot go on, the status is
     /// False and the message says why. `Redundant`: every shard has all of its copies in sync. `Degraded`: something is wrong.
     /// `DataLost`: a shard has lost acknowledged writes at some time. `Persistent`, with `storage` only: every copy in sync writes to its disk.
+    /// `Restored`, with `restoreFrom` only: the restore has ended.
     pub conditions: Vec<Condition>,
     /// The image from which members are created, once its canary has passed.
     pub image: String,

@@ -9,10 +9,33 @@ use crate::backups::Schedule;
 /// Why a cluster is not ready that waits for the data of a backup.
 pub(super) const RESTORING: &str = "Restoring";
 
-/// What [`Settings::restoring`](ringmaster_ring::Settings::restoring) is when a generation is formed. A later one follows a loss: the data of
-/// the backup may be months old by then, and nobody has asked for them.
+/// The condition that tells whether the restore has ended. It outlives the ring.
+pub(super) const RESTORED: &str = "Restored";
+
+/// What [`Settings::restoring`](ringmaster_ring::Settings::restoring) is when a generation is formed. A later one follows a loss, and takes over
+/// only a restore that had not ended: otherwise the data of the backup may be months old, and nobody has asked for them.
 pub(super) fn at_birth(view: &View<'_>, generation: Generation) -> Option<u32> {
-    (view.observed.cluster.spec.restore_from.is_some() && generation == Generation(1)).then_some(0)
+    let is_due = generation == Generation(1) || view.remembered.was_restored() == Some(false);
+    (view.observed.cluster.spec.restore_from.is_some() && is_due).then_some(0)
+}
+
+/// Whether the restore has ended, and why people should think so. None without `restoreFrom`, and where nobody can tell any more.
+pub(super) fn verdict(view: &View<'_>) -> Option<(bool, Blocker)> {
+    let url = &view.observed.cluster.spec.restore_from.as_ref()?.url;
+    let (observed, before) = (view.observed, view.remembered.was_restored());
+    let is_first = observed.identity.as_ref().is_none_or(|identity| identity.generation == Generation(1));
+    let has_ended = match view.ring {
+        // A member that is behind may tell of a restore that has ended.
+        Some(ring) if ring.settings.restoring.is_some() => before == Some(true),
+        Some(ring) => before.map(|_| true).or((ring.generation == Generation(1)).then_some(true))?,
+        None if is_first && observed.birth.is_none() && observed.workloads.is_empty() => false,
+        None => before.or((!view.remembered.ring_was_known()).then_some(false))?,
+    };
+    let (reason, message) = match has_ended {
+        true => (RESTORED, "the cluster has begun with all data of its backup".to_owned()),
+        false => (RESTORING, format!("the cluster does not have all data of {url} yet")),
+    };
+    Some((has_ended, Blocker { reason: reason.to_owned(), message }))
 }
 
 /// Keeps a ring from being formed that would not know that it has to wait for data, and so would serve without them. Returns whether it did.

@@ -347,9 +347,11 @@ fn succeed_lost_generation(view: &View<'_>, lost: &Identity, draft: &mut Draft) 
         return;
     }
     if view.spec.on_data_loss == OnDataLoss::Wait && view.remembered.ring_was_known() {
+        let restores = backups::at_birth(view, lost.generation.next()).is_some();
+        let then = if restores { "restore its backup once more" } else { "begin anew without its data" };
         draft.block(
             loss::EVERY_COPY_LOST,
-            "every member was lost, and the cluster waits, because consistency.onDataLoss is Wait: set that to StartEmpty to have it begin anew without its data",
+            format!("every member was lost, and the cluster waits, because consistency.onDataLoss is Wait: set that to StartEmpty to have it {then}"),
         );
         return;
     }

@@ -6,6 +6,7 @@
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{Condition, Time};
 use ringmaster_ring::{FeatureLevel, Generation, MemberId, RingEpoch};
 
+use super::backups::RESTORED;
 use super::view::{NOT_FORMED, NOT_SERVING};
 use crate::crd::{CacheCluster, CanaryReport, MemberReport, StallReport};
 use crate::{Timestamp, names};
@@ -97,6 +98,12 @@ impl<'a> Remembered<'a> {
     /// it can be asked again.
     pub(super) fn data_loss(&self) -> Option<&'a Condition> {
         self.condition("DataLost").filter(|condition| condition.status == "True")
+    }
+
+    /// Whether the restore of a backup had ended. Lost: the first ring tells it again. If that is lost as well, the next one begins empty and
+    /// says `DataLost`.
+    pub(super) fn was_restored(&self) -> Option<bool> {
+        self.condition(RESTORED).map(|condition| condition.status == "True")
     }
 
     /// The newest ring of a generation that was seen. Lost: it is learnt anew from a majority of the voters. Without one, a recovery says

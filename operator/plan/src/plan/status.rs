@@ -312,11 +312,14 @@ fn conditions(view: &View<'_>, draft: &Draft, fewest: usize, serving: usize) -> 
         let ConditionDraft { reason, message, .. } = no_ring(view);
         Blocker { reason, message }
     };
-    let persistent = disks::verdict(view, without_ring)
-        .map(|(holds, Blocker { reason, message })| (disks::PERSISTENT, ConditionDraft { holds, reason, message }));
+    let optional =
+        [(disks::PERSISTENT, disks::verdict(view, without_ring)), (backups::RESTORED, backups::verdict(view))];
+    let optional = optional.into_iter().filter_map(|(kind, verdict)| {
+        verdict.map(|(holds, Blocker { reason, message })| (kind, ConditionDraft { holds, reason, message }))
+    });
     verdicts
         .into_iter()
-        .chain(persistent)
+        .chain(optional)
         .map(|(kind, verdict)| verdict.condition(kind, generation, view.remembered, view.now))
         .collect()
 }

@@ -85,6 +85,37 @@ async fn a_backup_gets_one_job_and_its_status_and_the_metrics_say_what_came_of_i
 }
 
 #[tokio::test]
+async fn without_the_right_on_jobs_a_backup_says_so_and_fails_at_its_deadline() {
+    let (api, context) = bed().await;
+    apply_backup(&api, &context, "sessions");
+    api.refuse(Method::GET, "jobs");
+    pass(&context, None).await;
+    assert_eq!(["phase", "reason"].map(|field| status(&api)[field].clone()), ["Pending", "Forbidden"]);
+    api.change(&format!("{BACKUPS}/now"), |it| it["metadata"]["creationTimestamp"] = json!("2020-01-01T00:00:00Z"));
+    pass(&context, None).await;
+    assert!(status(&api)["phase"] == "Failed" && status(&api)["message"].as_str().unwrap().contains("refuses"));
+}
+
+#[tokio::test]
+async fn a_scheduled_resource_that_is_refused_is_told_and_keeps_no_other_backup_from_ending() {
+    let (api, context) = bed().await;
+    let job = apply_backup(&api, &context, "sessions");
+    pass(&context, None).await;
+    end_pod_of(&api, &job, &json!({"done": {}}));
+    api.change(CLUSTER, |cluster| {
+        cluster["metadata"]["creationTimestamp"] = json!("2020-01-01T00:00:00Z");
+        cluster["spec"]["backup"] =
+            json!({"to": "s3://b", "schedule": Timestamp::now().strftime("%M * * * *").to_string()});
+    });
+    api.refuse(Method::POST, "cachebackups");
+    api.take_writes();
+    assert_eq!(pass(&context, None).await.1.failed, Some("api"));
+    assert_eq!(status(&api)["phase"], "Completed");
+    // One event is the backup's, and the other one the cluster's.
+    assert_eq!(api.take_writes().iter().filter(|write| write.ends_with("/events")).count(), 2);
+}
+
+#[tokio::test]
 async fn a_backup_of_no_cluster_says_so() {
     let (api, context) = bed().await;
     apply_backup(&api, &context, "other");

@@ -18,7 +18,7 @@ fn apply_bucket(api: &FakeApi, context: &Context, cluster: &str) {
     let metadata = json!({"name": "cart", "namespace": "shop", "uid": "uid-cart", "generation": 1});
     let spec = json!({"cluster": cluster});
     api.put(BUCKET, json!({"apiVersion": "cache.ringmaster.dev/v1alpha1", "kind": "CacheBucket", "metadata": metadata, "spec": spec}));
-    context.buckets.note("shop", cluster);
+    context.buckets.named.note("shop", cluster);
 }
 
 fn password(api: &FakeApi) -> Vec<u8> {

@@ -55,7 +55,7 @@ async fn bed() -> (FakeApi, Context) {
         clocks: Clocks::default(),
         passwords: Passwords::default(),
         buckets: KnownBuckets::default(),
-        backups: super::KnownBackups::default(),
+        backups: super::NamedClusters::default(),
         jobs: JobSettings { image: "ringmaster:1".to_owned(), logs_json: true },
         turns: Arc::new(tokio::sync::Semaphore::new(1)),
     };
