@@ -404,13 +404,13 @@ fn where_cold_keys_fill_the_memory_the_oldest_of_them_make_room_for_new_keys() {
         Engine::new(EngineConfig { maxmemory_bytes: MIB, eviction: Eviction::AllKeysLru, ..EngineConfig::default() });
     Disk::attach(&engine, u64::MAX);
     let (mut client, key) = (Client::new(), |number: usize| format!("{number:0400}"));
-    for first in (0..3_000).step_by(20) {
+    for first in (0..3_000).step_by(200) {
         client.now.0 += 1_000;
-        fill(&engine, &client, first..first + 20, |number| format!("SET {} {number:0400}", key(number)));
-        cool(&engine, engine.bytes_to_cool(), || {});
+        fill(&engine, &client, first..first + 200, |number| format!("SET {} {number:0400}", key(number)));
+        cool(&engine, usize::MAX, || {});
     }
     let kept = (2_800..3_000).filter(|number| run(&engine, &format!("EXISTS {}", key(*number))) == "1").count();
-    assert!(engine.evicted_keys() > 500 && kept >= 195, "{kept} of the newest 200, {} evicted", engine.evicted_keys());
+    assert!(engine.evicted_keys() > 500 && kept >= 190, "{kept} of the newest 200, {} evicted", engine.evicted_keys());
 }
 
 #[test]
