@@ -75,6 +75,8 @@ pub struct Driver<E: Env> {
     streams: Mutex<BTreeMap<(Holder, StreamId), ReplicaStream>>,
     /// How many others read the log: see [`LogKept`].
     log_readers: AtomicUsize,
+    /// Whether anything but the disk reads the log, or may soon.
+    has_readers: AtomicBool,
     writers: Mutex<Writers>,
     moves: Moves,
     /// The stream whose walk may be applied now. It is borrowed while a piece of the walk is applied, so that it cannot change meanwhile.
@@ -189,6 +191,7 @@ impl<E: Env> Driver<E> {
             following: watch::Sender::new(None),
             streams: Mutex::default(),
             log_readers: AtomicUsize::new(0),
+            has_readers: AtomicBool::new(true),
             writers: Mutex::default(),
             moves: Moves::default(),
             walking: watch::Sender::new(None),
@@ -352,7 +355,7 @@ impl<E: Env> Driver<E> {
         if !self.has_batch.swap(false, Ordering::AcqRel) {
             return;
         }
-        if self.engine.log().is_kept() {
+        if self.has_readers.load(Ordering::SeqCst) {
             self.appended.notify_waiters();
         } else {
             self.tell_log_end();

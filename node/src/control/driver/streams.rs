@@ -87,7 +87,8 @@ impl<E: Env> Driver<E> {
             ring.settings.copies <= 1 && is_alone && ring.moves.iter().all(|other| Some(other.from) != shard)
         });
         let is_read = !streams.is_empty() || self.moves.has_streams() || self.log_readers.load(Ordering::SeqCst) > 0;
-        self.engine.log().keep(!nobody_comes || self.has_disk || is_read);
+        self.has_readers.store(!nobody_comes || is_read, Ordering::SeqCst);
+        self.engine.log().keep(!nobody_comes || is_read || self.has_disk);
     }
 
     pub(crate) fn unregister_stream(&self, replica: Holder, stream: StreamId) {
