@@ -10,6 +10,7 @@
 use std::ops::Range;
 
 use super::prefetch::prefetch;
+use super::size_class::shrink;
 
 /// A block is not let grow beyond this.
 pub(super) const BLOCK_BYTES_MAX: usize = 2 << 10;
@@ -78,7 +79,8 @@ impl Block {
         self.len -= count as u32;
         if self.bytes.capacity() / 2 > self.elements().len() + STEP_BYTES {
             self.close_gap();
-            self.bytes.shrink_to(roomy(self.bytes.len()));
+            let capacity = roomy(self.bytes.len());
+            shrink(&mut self.bytes, capacity);
         }
     }
 
@@ -87,7 +89,7 @@ impl Block {
         let at = self.offset_of(index);
         let right = Self { bytes: self.bytes.split_off(at), gap: 0, len: self.len.saturating_sub(index as u32) };
         self.len = self.len.min(index as u32);
-        self.bytes.shrink_to(roomy(at));
+        shrink(&mut self.bytes, roomy(at));
         right
     }
 
