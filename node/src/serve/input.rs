@@ -9,10 +9,12 @@ use std::ops::Range;
 
 use ringmaster_engine::{Located, ParseLimits, Parsed, ProtocolError, RequestParser, short_request};
 
+use super::spare::{self, LONG_BYTES};
+
 /// How many bytes one read asks the socket for: at first, and at most, unless a large argument is on its way.
 const READ_BYTES_MIN: usize = 4 << 10;
 const READ_BYTES_MAX: usize = 64 << 10;
-/// A buffer that grew beyond this is freed once it is empty.
+/// An input that holds more than this is freed once it is empty.
 const KEPT_BYTES: usize = 16 << 10;
 /// Bytes that are no longer needed are dropped from the front of the buffer once there are this many.
 const COMPACT_BYTES: usize = 16 << 10;
@@ -161,6 +163,16 @@ impl Input {
         self.ahead.iter().filter_map(|request| request.located)
     }
 
+    /// The same places, for the requests that have arguments behind the key, with the first and the last of these.
+    pub(super) fn elements_ahead(&self) -> impl Iterator<Item = (Located, [&[u8]; 2])> {
+        let (mut start, mut ranges) = (self.at, self.ranges.get(self.ranges_at..).unwrap_or_default());
+        self.ahead.iter().filter_map(move |request| {
+            let ((own, behind), bytes) = (ranges.split_at_checked(request.args?)?, self.buf.get(start..)?);
+            (start, ranges) = (start.saturating_add(request.len), behind);
+            Some((request.located?, [bytes.get(own.get(2)?.clone())?, bytes.get(own.last()?.clone())?]))
+        })
+    }
+
     /// The place that it found for the present request.
     pub(super) fn located(&self) -> Option<Located> {
         self.ahead.front()?.located
@@ -246,6 +258,9 @@ impl Input {
         }
         self.base = self.base.saturating_add(done as u64);
         self.at = self.at.saturating_sub(done);
+        if self.buf.is_empty() && self.buf.capacity() > LONG_BYTES {
+            spare::give_back(std::mem::take(&mut self.buf));
+        }
         if self.buf.is_empty() && self.held_bytes() > KEPT_BYTES {
             self.shrink();
         }
@@ -283,6 +298,9 @@ impl Input {
     /// The buffer, with room for the next read behind its bytes. The room grows after reads that filled it. While a large argument is on
     /// its way, the room is at once as large as the part that is still missing, within what the peer has shown that it sends.
     pub(super) fn room(&mut self) -> &mut Vec<u8> {
+        if self.has_no_buffer() && self.read_bytes > LONG_BYTES {
+            self.buf = spare::take();
+        }
         let behind = self.at.saturating_add(self.ahead_bytes);
         let wanted = self.parser.bytes_wanted().unwrap_or(0).saturating_add(behind).saturating_sub(self.buf.len());
         // The length of an argument is only the peer's claim: reserve at most as much again as has arrived.
@@ -365,6 +383,19 @@ mod tests {
         );
         assert!(!input.look_ahead(&ParseLimits::default()));
         assert_eq!(input.request(), Err(ProtocolError::InvalidMultibulkLength));
+    }
+
+    #[test]
+    fn what_stands_behind_the_keys_ahead_is_found() {
+        let mut input = Input::new();
+        input.room().extend_from_slice(b"*2\r\n$3\r\nGET\r\n$1\r\na\r\n");
+        input.room().extend_from_slice(b"*4\r\n$4\r\nZADD\r\n$1\r\nz\r\n$1\r\n7\r\n$1\r\nm\r\n");
+        input.room().extend_from_slice(b"*3\r\n$4\r\nHGET\r\n$1\r\nh\r\n$1\r\nf\r\nHGET h inline\r\n");
+        input.look_ahead(&ParseLimits::default());
+        let engine = Engine::new(EngineConfig::default());
+        input.locate_ahead(|key| engine.locate(0, key));
+        let expected = [(engine.locate(0, b"z"), [&b"7"[..], b"m"]), (engine.locate(0, b"h"), [&b"f"[..], b"f"])];
+        assert_eq!(input.elements_ahead().collect::<Vec<_>>(), expected);
     }
 
     #[test]

@@ -46,6 +46,7 @@ mod retirement;
 mod ring_config;
 mod scripts;
 mod session;
+mod spare;
 mod stats;
 mod stream;
 mod thread;

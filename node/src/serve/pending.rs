@@ -18,12 +18,11 @@ use ringmaster_ring::Seq;
 use super::forward::{Exchange, Progress};
 use super::longest::LongestWrites;
 use super::session::Transaction;
+use super::spare::{self, LONG_BYTES};
 use super::thread::Thread;
 
 /// Written bytes are dropped from the front of the buffer once there are this many.
 const COMPACT_BYTES: usize = 64 << 10;
-/// A buffer that grew beyond this is freed once it is empty.
-const KEPT_BYTES: usize = 64 << 10;
 
 #[derive(Debug)]
 pub(super) struct Replies {
@@ -33,6 +32,8 @@ pub(super) struct Replies {
     /// How many bytes at the front of the buffer may leave.
     ready: usize,
     held: VecDeque<HeldReply>,
+    /// The replies that were written last were long together.
+    were_long: bool,
 }
 
 /// A reply, or several in a row, that may not leave yet.
@@ -89,7 +90,14 @@ pub(super) enum Settled {
 
 impl Replies {
     pub(super) fn new() -> Self {
-        Self { buf: ReplyBuf::new(Protocol::Resp2), written: 0, ready: 0, held: VecDeque::new() }
+        Self { buf: ReplyBuf::new(Protocol::Resp2), written: 0, ready: 0, held: VecDeque::new(), were_long: false }
+    }
+
+    /// To be called before requests are executed. A client that got long replies last is likely to get such again.
+    pub(super) fn prepare(&mut self) {
+        if self.were_long && self.buf.capacity() == 0 {
+            self.buf.reuse(spare::take());
+        }
     }
 
     /// The buffer to write the next reply to. Call one of the `hold_` methods afterwards: it says what the reply waits for.
@@ -276,8 +284,9 @@ impl Replies {
     pub(super) fn advance(&mut self, count: usize) {
         self.written = self.written.saturating_add(count).min(self.ready);
         if self.written == self.buf.len() {
-            if self.written > KEPT_BYTES {
-                drop(self.buf.take());
+            let are_long = self.written >= LONG_BYTES;
+            if std::mem::replace(&mut self.were_long, are_long) || are_long {
+                spare::give_back(self.buf.take());
             } else {
                 self.buf.clear();
             }

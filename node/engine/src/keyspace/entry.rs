@@ -9,7 +9,7 @@ use super::extension::{Extension, Marks};
 use super::hash::Seed;
 use super::hashes::{Hash, HashRef};
 use super::packed::{Found, PACKED_ITEM_BYTES_MAX, PackedRef};
-use super::prefetch::prefetch;
+use super::prefetch::prefetch_lines;
 use super::size_class::allocated;
 use super::table::{Element, POINTER_BYTES};
 use super::usage::Usage;
@@ -22,7 +22,6 @@ const SHORT_BYTES_MAX: usize = 1 << 10;
 /// So is a hash whose fields need more than this.
 const SMALL_HASH_BYTES_MAX: usize = 255;
 const _: () = assert!(SHORT_BYTES_MAX <= AREA_BYTES_MAX && SMALL_HASH_BYTES_MAX <= AREA_BYTES_MAX);
-const CACHE_LINE_BYTES: usize = 64;
 
 pub(crate) struct Entry(Block);
 
@@ -109,15 +108,13 @@ impl Entry {
     /// Has its first cache lines come nearer.
     #[inline]
     pub(crate) fn prefetch(&self, lines: usize) {
-        let at = self.0.place();
-        (0..lines).for_each(|line| prefetch(at.wrapping_add(line * CACHE_LINE_BYTES)));
-        // An entry that begins late in its line ends in one more.
-        prefetch(at.wrapping_add(lines * CACHE_LINE_BYTES - CACHE_LINE_BYTES / 2 - 1));
+        prefetch_lines(self.0.place(), lines);
     }
 
-    /// The same for a step of the way to a value that lies elsewhere. Returns whether another step follows.
-    pub(crate) fn prefetch_value(&self, step: u8) -> bool {
-        self.0.value().is_some_and(|value| value.prefetch(step))
+    /// The value, unless it lies in the entry's own allocation.
+    #[inline]
+    pub(crate) fn value_apart(&self) -> Option<&Value> {
+        self.0.value()
     }
 
     pub(crate) fn is(&self, db: u8, key: &[u8]) -> bool {
@@ -297,7 +294,7 @@ impl Entry {
         Self(Block::with_area(self.0.db(), self.0.key(), area, parts, self.expires_at().map(stored)))
     }
 
-    /// The value, unless it lies in the entry's own allocation.
+    /// As [`Entry::value_apart`], to change it.
     pub(crate) fn value_mut(&mut self) -> Option<&mut Value> {
         self.0.value_mut()
     }
@@ -350,7 +347,7 @@ impl Entry {
     /// Becomes this string, whatever it was. Returns what it was if that takes long to drop.
     pub(crate) fn put_string(&mut self, string: &[u8], expires_at: Option<UnixMs>) -> Option<Value> {
         if !self.may_be_extended()
-            && let Some((Area::String, old)) = self.0.area_mut()
+            && let Some(old) = self.string_mut()
             && old.len() == string.len()
         {
             old.copy_from_slice(string);
@@ -360,7 +357,16 @@ impl Entry {
         self.replace(Self::string(self.0.db(), self.0.key(), string, expires_at)).take_slow_value()
     }
 
-    /// The same for a string with an extension.
+    /// The bytes of a string that has no room to spare. Room that APPEND has left is to be freed with the next value.
+    fn string_mut(&mut self) -> Option<&mut [u8]> {
+        if self.0.value().is_none() {
+            return self.0.area_mut().filter(|(area, _)| *area == Area::String).map(|(_, bytes)| bytes);
+        }
+        let Some(Value::Bytes(long)) = self.0.value_mut() else { return None };
+        (long.len() == long.capacity()).then_some(long.as_mut_slice())
+    }
+
+    /// As [`Entry::put_string`], for a string with an extension.
     pub(super) fn put_extended(
         &mut self,
         string: &[u8],

@@ -58,7 +58,7 @@ pub(crate) use table::{HashTable, SCAN_SHIFT};
 pub(crate) use tags::FLUSH_BYTES;
 pub(crate) use tokens::{TOKEN_KEY_BYTES, TokenCounts, Tokens};
 pub(crate) use usage::{Noted, Usage};
-pub(crate) use value::{Kind, ValueRef};
+pub(crate) use value::{Kind, Value, ValueRef};
 
 use ringmaster_ring::{SLOT_COUNT, Slot};
 

@@ -4,6 +4,8 @@
 
 #![allow(unsafe_code, reason = "an instruction that has no other name; it touches nothing")]
 
+const CACHE_LINE_BYTES: usize = 64;
+
 /// Has what begins at this address come nearer. The address may be of anything, or of nothing any more.
 pub(crate) fn prefetch<T>(place: *const T) {
     #[cfg(all(target_arch = "x86_64", not(miri)))]
@@ -13,4 +15,12 @@ pub(crate) fn prefetch<T>(place: *const T) {
     }
     #[cfg(not(all(target_arch = "x86_64", not(miri))))]
     let _ = place;
+}
+
+/// The same for about so many lines of the cache.
+#[inline]
+pub(super) fn prefetch_lines(place: *const u8, lines: usize) {
+    (0..lines).for_each(|line| prefetch(place.wrapping_add(line * CACHE_LINE_BYTES)));
+    // What begins late in its line ends in one more.
+    prefetch(place.wrapping_add(lines * CACHE_LINE_BYTES - CACHE_LINE_BYTES / 2 - 1));
 }

@@ -39,6 +39,10 @@ impl Scored {
         self.0.bytes()
     }
 
+    pub(super) fn place(&self) -> *const u8 {
+        self.0.place()
+    }
+
     fn show(&self) -> (&[u8], f64) {
         (self.member(), self.score())
     }

@@ -96,6 +96,11 @@ impl<H: Copy> Thin<H> {
         self.tagged.set_tag(tag);
     }
 
+    /// Where it lies.
+    pub(super) fn place(&self) -> *const u8 {
+        self.at().cast()
+    }
+
     fn at(&self) -> *mut Inner<H> {
         self.tagged.at()
     }

@@ -1,14 +1,17 @@
 //! Values: what a key can hold.
 
+use std::ptr::from_ref;
+
 use super::cold::Cold;
 use super::expiring_hash::ExpiringHash;
 use super::hash::Seed;
 use super::hashes::{Hash, HashRef};
 use super::lists::List;
-use super::prefetch::prefetch;
+use super::prefetch::{prefetch, prefetch_lines};
 use super::sets::Set;
-use super::sorted_sets::SortedSet;
+use super::sorted_sets::{Scored, SortedSet};
 use super::streams::Stream;
+use super::thin::Thin;
 use crate::resp::parse_int;
 
 /// A value in more pieces, or of more bytes, than these is dropped by a thread that serves nobody.
@@ -77,7 +80,7 @@ impl Kind {
 
 impl Value {
     /// Has the next thing come nearer on the way to its first bytes, as a table does for a lookup. Returns whether another step follows.
-    pub(super) fn prefetch(&self, step: u8) -> bool {
+    pub(crate) fn prefetch(&self, step: u8) -> bool {
         match (self, step) {
             (Self::Bytes(bytes), 0) => prefetch(&**bytes),
             (Self::Hash(hash), 0) => prefetch(&**hash),
@@ -86,18 +89,54 @@ impl Value {
             (Self::SortedSet(set), 0) => prefetch(&**set),
             (Self::List(list), _) => return list.prefetch(step - 1),
             _ => {
-                let bytes = match self.view() {
-                    ValueRef::String(bytes) => bytes,
-                    ValueRef::Hash(HashRef::Packed(fields)) => fields.bytes(),
-                    ValueRef::Set(Set::Packed(members)) => members.view().bytes(),
-                    ValueRef::SortedSet(SortedSet::Packed(members)) => members.view().bytes(),
+                let place = match self.view() {
+                    ValueRef::String(bytes) => bytes.as_ptr(),
+                    ValueRef::Hash(HashRef::Packed(fields)) => fields.bytes().as_ptr(),
+                    ValueRef::Hash(HashRef::Table(fields)) => from_ref(fields).cast(),
+                    ValueRef::Set(Set::Packed(members)) => members.view().bytes().as_ptr(),
+                    ValueRef::Set(Set::Table { members, .. }) => from_ref(&**members).cast(),
+                    ValueRef::SortedSet(SortedSet::Packed(members)) => members.view().bytes().as_ptr(),
+                    ValueRef::SortedSet(SortedSet::Indexed { by_member, .. }) => from_ref(&**by_member).cast(),
                     _ => return false,
                 };
-                prefetch(bytes.as_ptr());
+                prefetch(place);
                 return false;
             }
         }
         true
+    }
+
+    /// Whether it is a collection that finds its elements by their hashes.
+    pub(crate) fn has_table(&self) -> bool {
+        matches!(
+            self.view(),
+            ValueRef::Hash(HashRef::Table(_))
+                | ValueRef::Set(Set::Table { .. })
+                | ValueRef::SortedSet(SortedSet::Indexed { .. })
+        )
+    }
+
+    /// Has a step of the way through that table come nearer: see [`HashTable::prefetch`](super::HashTable::prefetch).
+    pub(crate) fn prefetch_place(&self, hash: u64, step: u8) -> bool {
+        match self.view() {
+            ValueRef::Hash(HashRef::Table(fields)) => fields.prefetch(hash, step),
+            ValueRef::Set(Set::Table { members, .. }) => members.prefetch(hash, step),
+            ValueRef::SortedSet(SortedSet::Indexed { by_member, .. }) => by_member.prefetch(hash, step),
+            _ => false,
+        }
+    }
+
+    /// Has the element come nearer that this hash most likely is of.
+    pub(crate) fn prefetch_element(&self, hash: u64) {
+        let place = match self.view() {
+            ValueRef::Hash(HashRef::Table(fields)) => fields.get(hash, |_| true).map(Thin::place),
+            ValueRef::Set(Set::Table { members, .. }) => members.get(hash, |_| true).map(Thin::place),
+            ValueRef::SortedSet(SortedSet::Indexed { by_member, .. }) => {
+                by_member.get(hash, |_| true).map(Scored::place)
+            }
+            _ => None,
+        };
+        place.into_iter().for_each(|place| prefetch_lines(place, 2));
     }
 
     pub(crate) fn view(&self) -> ValueRef<'_> {

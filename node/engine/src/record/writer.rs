@@ -1,5 +1,7 @@
 //! Writing records.
 
+use std::cell::Cell;
+
 use bytes::Bytes;
 use ringmaster_ring::{Position, RingEpoch};
 
@@ -9,7 +11,15 @@ use crate::engine::Import;
 use crate::keyspace::Extension;
 use crate::time::UnixMs;
 
-/// Collects the effects of one command. It keeps its allocation from record to record.
+/// A thread keeps no longer buffer for its next record.
+const SPARE_BYTES_MAX: usize = 64 << 10;
+
+thread_local! {
+    /// The buffer of this thread's last record. It is still in the processor's cache, which one for each lane would not be.
+    static SPARE: Cell<Vec<u8>> = const { Cell::new(Vec::new()) };
+}
+
+/// Collects the effects of one command.
 #[derive(Debug, Default)]
 pub(crate) struct RecordWriter {
     /// Room for the frame, and then the content. Empty as long as there is no content.
@@ -70,6 +80,9 @@ impl RecordWriter {
 
     fn begin(&mut self) {
         if self.bytes.is_empty() {
+            if self.bytes.capacity() == 0 {
+                self.bytes = SPARE.take();
+            }
             self.bytes.extend_from_slice(&[0; FRAME_BYTES_MAX]);
             self.bytes.push(VERSION);
         }
@@ -122,8 +135,11 @@ impl RecordWriter {
     pub(crate) fn finish<R>(&mut self, sink: impl FnOnce(&[u8]) -> R) -> R {
         let start = self.write_frame();
         let result = sink(self.bytes.get(start..).unwrap_or_default());
-        self.bytes.clear();
-        self.bytes.shrink_to(4096);
+        let mut bytes = std::mem::take(&mut self.bytes);
+        if bytes.capacity() <= SPARE_BYTES_MAX {
+            bytes.clear();
+            SPARE.set(bytes);
+        }
         self.last_key = None;
         result
     }

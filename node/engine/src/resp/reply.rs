@@ -126,6 +126,12 @@ impl ReplyBuf {
         self.bytes = Vec::new();
     }
 
+    /// Empties it, and has it go on in the memory of this buffer.
+    pub fn reuse(&mut self, buffer: Vec<u8>) {
+        self.bytes = buffer;
+        self.bytes.clear();
+    }
+
     /// Takes everything out. The protocol stays.
     #[must_use]
     pub fn take(&mut self) -> Vec<u8> {

@@ -34,6 +34,7 @@ use super::pending::{Replies, Source};
 use super::registry::{Client, Holdings, Registration};
 use super::retirement::{kept_now, pause_left};
 use super::session::{Again, ReplyMode, RequestOutcome, Session};
+use super::spare::LONG_BYTES;
 use super::stream::ClientStream;
 use super::thread::Thread;
 use super::wake::Waiter;
@@ -218,7 +219,7 @@ impl Connection {
                 self.turns = 0;
                 tokio::task::yield_now().await;
             }
-            if !self.replies.writable().is_empty() {
+            if (1..LONG_BYTES).contains(&self.replies.writable().len()) {
                 let_others_execute().await;
             }
             match std::future::poll_fn(|cx| self.poll_event(cx)).await {
@@ -406,6 +407,9 @@ impl Connection {
         self.front = Front::Free;
         self.alarm = None;
         self.session.spent = Duration::ZERO;
+        if self.input.unparsed() > 0 {
+            self.replies.prepare();
+        }
         let mut requests = 0;
         while !self.ending {
             if self.replies.is_void() {
