@@ -1,15 +1,15 @@
-//! Data on volumes: it outlives all pods at once, and members get other volumes without a copy less.
+//! Data on volumes: it outlives all pods at once and the node of its only copy, members get other volumes without a copy less, and a full volume grows.
 //!
 //! The volumes are folders of the workers, each tied to its node. Those of the cluster's own class are not: they would be empty on the next node.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use anyhow::{Result, bail, ensure};
+use anyhow::{Context, Result, bail, ensure};
 use ringmaster_e2e::bed::{Bed, COPIES, LINGER_S};
 use ringmaster_e2e::cache::Cache;
 use ringmaster_e2e::figures::note;
-use ringmaster_e2e::kubernetes::processes;
+use ringmaster_e2e::kubernetes::{node_of, processes};
 use ringmaster_e2e::run::Run;
 use ringmaster_e2e::settings::NAMESPACE;
 use ringmaster_e2e::tools::{kubectl, node_tool, run_with_input, until};
@@ -26,6 +26,15 @@ const VOLUMES: usize = SHARDS * COPIES;
 const FOLDER: &str = "/var/ringmaster-e2e-volumes";
 /// On the classes and volumes that are made here.
 const LABEL: &str = "e2e.ringmaster.dev/storage";
+
+/// What the volumes are made of.
+#[derive(Clone, Copy)]
+enum Medium {
+    /// Folders of the node's disk, which outlive a restart of the node. They claim 1Gi, and nothing holds them to it.
+    Folders,
+    /// File systems in memory, which have exactly so many MiB.
+    Limited(u32),
+}
 
 #[test]
 fn all_pods_deleted_by_force_at_once_lose_nothing_acknowledged() {
@@ -84,6 +93,84 @@ fn members_get_volumes_of_another_class_and_no_copy_is_ever_missing() {
 }
 
 #[test]
+fn the_only_copy_of_a_shard_comes_back_with_its_node() {
+    claim("the_only_copy_of_a_shard_comes_back_with_its_node", |bed| async move {
+        let cache = with_volumes(&bed, Medium::Folders).await?;
+        let mut spec = spec(json!({ "sync": "always" }));
+        spec["copies"] = json!(1);
+        fill(&bed, &cache, &spec).await?;
+        cache.names_addresses_of(SHARDS).await?;
+        let node = node_of_a_primary(&bed, &cache).await?;
+        let claims = claims_of(&cache).await?;
+        let mut trial = Trial::start(&bed, &cache.name, "node-power-cut", &[&node]).await?;
+        trial.control().await?;
+        trial.phase("cut").await?;
+        // The node's processes end without a signal that they could act on. The kernel is the machine's, and keeps what they wrote.
+        node_tool(&bed.settings.root, &["kill", &node]).await?;
+        let noticed = cache.condition("Ready", "False", SETTLES).await;
+        let began = Instant::now();
+        node_tool(&bed.settings.root, &["start", &node]).await?;
+        noticed?;
+        cache.settled(SETTLES).await?;
+        let back = format!("{} s", began.elapsed().as_secs());
+        note(&bed.settings, "node-power-cut", "settled after the node's start", back)?;
+        let score = trial.finish().await?;
+        note(&bed.settings, "node-power-cut", "ledger", &score)?;
+        ensure!(score.acknowledged > 0 && score.lost == 0 && score.silence.is_none(), "{score}");
+        bed.preload_other(&cache, keys(&bed), "check").await?;
+        cache.condition("DataLost", "False", Duration::ZERO).await?;
+        let after = claims_of(&cache).await?;
+        ensure!(claims.keys().all(|claim| after.contains_key(claim)), "volumes have gone: {claims:?} -> {after:?}");
+        clear(&cache).await
+    });
+}
+
+#[test]
+fn a_full_volume_is_named_and_written_again_once_it_has_grown() {
+    claim("a_full_volume_is_named_and_written_again_once_it_has_grown", |bed| async move {
+        let cache = with_volumes(&bed, Medium::Limited(64)).await?;
+        let mut spec = spec(json!({ "size": "64Mi" }));
+        (spec["shards"], spec["memory"]["max"]) = (json!(1), json!("64Mi"));
+        cache.apply(&spec).await?;
+        cache.settled(SETTLES).await?;
+        // They fit the memory, but no volume holds them twice, as a snapshot beside the log or beside the next snapshot.
+        let keys = (40 << 20) / (bed.settings.value_bytes + 40);
+        let before = processes(&cache.pods().await?);
+        for _ in 0..3 {
+            bed.preload_other(&cache, keys, "load").await?;
+        }
+        let (reason, message) = cache.condition("Persistent", "False", SETTLES).await?;
+        ensure!(reason == "VolumeFull" && message.contains("storage.size"), "{reason}: {message}");
+        note(&bed.settings, "full-volume", "the status says", message)?;
+        bed.preload_other(&cache, keys, "check").await?;
+
+        let began = Instant::now();
+        cache.patch(&json!({ "storage": { "size": "256Mi" } })).await?;
+        grow_volumes(&bed, &cache, 256).await?;
+        cache.condition("Persistent", "True", SETTLES).await?;
+        note(&bed.settings, "full-volume", "written again after", format!("{} s", began.elapsed().as_secs()))?;
+        cache.settled(SETTLES).await?;
+        let pods = cache.pods().await?;
+        ensure!(processes(&pods) == before, "a pod was restarted or replaced");
+
+        // No copy in memory is left, so what comes back was on the volumes.
+        for signal in ["STOP", "KILL"] {
+            for pod in pods.values() {
+                bed.kubernetes.signal(&bed.settings, pod, signal).await?;
+            }
+        }
+        until("every process to have restarted", SETTLES, || async {
+            let are_new = before.is_disjoint(&processes(&cache.pods().await?));
+            Ok(if are_new { Ok(()) } else { Err("one has not".to_owned()) })
+        })
+        .await?;
+        cache.settled(SETTLES).await?;
+        bed.preload_other(&cache, keys, "check").await?;
+        clear(&cache).await
+    });
+}
+
+#[test]
 fn storage_that_cannot_be_is_refused_or_named() {
     claim("storage_that_cannot_be_is_refused_or_named", |bed| async move {
         bed.with_operator().await?;
@@ -112,39 +199,95 @@ fn storage_that_cannot_be_is_refused_or_named() {
 }
 
 /// A new cluster with keys in it, on volumes of the first class.
-async fn filled(bed: &Bed, mut storage: Value) -> Result<Cache> {
+async fn filled(bed: &Bed, storage: Value) -> Result<Cache> {
+    let cache = with_volumes(bed, Medium::Folders).await?;
+    fill(bed, &cache, &spec(storage)).await?;
+    Ok(cache)
+}
+
+/// A cluster that does not exist yet, and free volumes for it.
+async fn with_volumes(bed: &Bed, medium: Medium) -> Result<Cache> {
     bed.needs_nodes_at_hand()?;
     bed.with_operator().await?;
     bed.with_ledgers().await?;
     let cache = Cache::new(&bed.kubernetes, "stored");
     clear(&cache).await?;
-    make_volumes(bed).await?;
-    (storage["type"], storage["size"], storage["className"]) = (json!("Volume"), json!("1Gi"), json!(CLASSES[0]));
-    let spec = json!({
+    make_volumes(bed, medium).await?;
+    Ok(cache)
+}
+
+fn spec(mut storage: Value) -> Value {
+    (storage["type"], storage["className"]) = (json!("Volume"), json!(CLASSES[0]));
+    if storage["size"].is_null() {
+        storage["size"] = json!("1Gi");
+    }
+    json!({
         "shards": SHARDS,
         "copies": COPIES,
         "memory": { "max": "256Mi", "policy": "noeviction" },
         "resources": { "requests": { "cpu": "200m" } },
         "maintenance": { "lingerSeconds": LINGER_S, "maxSurge": SHARDS },
         "storage": storage,
-    });
-    cache.apply(&spec).await?;
+    })
+}
+
+async fn fill(bed: &Bed, cache: &Cache, spec: &Value) -> Result<()> {
+    cache.apply(spec).await?;
     cache.settled(SETTLES).await?;
-    bed.preload_other(&cache, keys(bed), "load").await?;
-    cache.condition("Persistent", "True", SETTLES).await?;
-    Ok(cache)
+    bed.preload_other(cache, keys(bed), "load").await?;
+    cache.condition("Persistent", "True", SETTLES).await.map(drop)
+}
+
+/// Not a node of the operator, which is to see what happens.
+async fn node_of_a_primary(bed: &Bed, cache: &Cache) -> Result<String> {
+    let operators = bed.kubernetes.operator_pods().await?;
+    let mut nodes = Vec::new();
+    for shard in cache.ring().await?.shards.values() {
+        nodes.extend(node_of(&cache.pod(shard.primary.member).await?).map(str::to_owned));
+    }
+    let is_apart = |node: &String| operators.iter().all(|pod| node_of(pod) != Some(node));
+    nodes.into_iter().find(is_apart).context("all primaries stand beside the operator")
+}
+
+/// Does what a provider of storage does once the claims of one shard's members ask for so many MiB. A witness needs no more.
+async fn grow_volumes(bed: &Bed, cache: &Cache, mib: u32) -> Result<()> {
+    let size = format!("{mib}Mi");
+    let claims = until(&format!("claims of {size}"), Duration::from_secs(60), || async {
+        let listed = kubectl(&["-n", NAMESPACE, "get", "pvc", "-l", &of(cache), "-o", "json"]).await?;
+        let mut claims: Vec<Value> = serde_json::from_value(serde_json::from_str::<Value>(&listed)?["items"].take())?;
+        claims.retain(|claim| claim["spec"]["resources"]["requests"]["storage"] == size);
+        Ok(if claims.len() == COPIES { Ok(claims) } else { Err(format!("{} ask for that", claims.len())) })
+    })
+    .await?;
+    for node in bed.kubernetes.workers().await? {
+        let grow = format!("for path in {FOLDER}/*; do mount -o remount,size={mib}m $path || exit; done");
+        node_tool(&bed.settings.root, &["sh", &node, &grow]).await?;
+    }
+    let grown = |part: &str| json!({ part: { "capacity": { "storage": size } } }).to_string();
+    for claim in &claims {
+        let name = claim["metadata"]["name"].as_str().context("a claim without a name")?;
+        let volume = claim["spec"]["volumeName"].as_str().context("a claim without a volume")?;
+        kubectl(&["patch", "pv", volume, "-p", &grown("spec")]).await?;
+        kubectl(&["-n", NAMESPACE, "patch", "pvc", name, "--subresource=status", "-p", &grown("status")]).await?;
+    }
+    Ok(())
 }
 
 fn keys(bed: &Bed) -> u64 {
     bed.settings.keys / 10
 }
 
-async fn make_volumes(bed: &Bed) -> Result<()> {
+async fn make_volumes(bed: &Bed, medium: Medium) -> Result<()> {
+    let (size, make_one) = match medium {
+        Medium::Folders => ("1Gi".to_owned(), "true".to_owned()),
+        Medium::Limited(mib) => (format!("{mib}Mi"), format!("mount -t tmpfs -o size={mib}m,mode=755 volume $path")),
+    };
     let metadata = |name: &str| json!({ "name": name, "labels": { LABEL: "true" } });
     let class = |name: &str| {
         json!({
             "apiVersion": "storage.k8s.io/v1", "kind": "StorageClass", "metadata": metadata(name),
             "provisioner": "kubernetes.io/no-provisioner", "volumeBindingMode": "WaitForFirstConsumer",
+            "allowVolumeExpansion": true,
         })
     };
     let mut items = CLASSES.map(class).to_vec();
@@ -157,7 +300,7 @@ async fn make_volumes(bed: &Bed) -> Result<()> {
             items.push(json!({
                 "apiVersion": "v1", "kind": "PersistentVolume", "metadata": metadata(&name),
                 "spec": {
-                    "capacity": { "storage": "1Gi" }, "accessModes": ["ReadWriteOnce"], "storageClassName": class,
+                    "capacity": { "storage": size }, "accessModes": ["ReadWriteOnce"], "storageClassName": class,
                     "local": { "path": path },
                     "nodeAffinity": { "required": { "nodeSelectorTerms": [{ "matchExpressions": [on_node] }] } },
                 },
@@ -165,7 +308,10 @@ async fn make_volumes(bed: &Bed) -> Result<()> {
             paths.push(path);
         }
         // They are root's, as a new disk is: members can write to them only by their fsGroup.
-        let make = format!("rm -rf {FOLDER} && mkdir -p -m 755 {}", paths.join(" "));
+        let make = format!(
+            "umount {FOLDER}/* 2>/dev/null; rm -rf {FOLDER} && for path in {}; do mkdir -p -m 755 $path && {make_one} || exit; done",
+            paths.join(" ")
+        );
         node_tool(&bed.settings.root, &["sh", &node, &make]).await?;
     }
     let list = json!({ "apiVersion": "v1", "kind": "List", "items": items });
