@@ -5,6 +5,9 @@ use super::{write_double, write_int};
 
 /// Buffers of so many bytes grow slowly.
 const LONG_BYTES: usize = 1 << 20;
+/// A long string is copied in pieces of this size. For longer ones glibc takes an instruction that on AMD's processors needs nearly twice the time for
+/// bytes that are in no cache.
+const PIECE_BYTES: usize = 2 << 10;
 /// What a bulk string has around it, at most.
 const FRAME_BYTES_MAX: usize = 25;
 
@@ -177,7 +180,12 @@ impl ReplyBuf {
         }
         reserve_for(&mut self.bytes, bytes.len() + FRAME_BYTES_MAX);
         self.header(b'$', bytes.len());
-        self.bytes.extend_from_slice(bytes);
+        if bytes.len() <= PIECE_BYTES {
+            self.bytes.extend_from_slice(bytes);
+        } else {
+            self.bytes.reserve(bytes.len() + 2);
+            bytes.chunks(PIECE_BYTES).for_each(|piece| self.bytes.extend_from_slice(piece));
+        }
         self.bytes.extend_from_slice(b"\r\n");
     }
 
