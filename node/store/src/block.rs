@@ -14,8 +14,8 @@ use crate::header::{FileHeader, FileKind, HEADER_BYTES};
 
 pub(crate) const HEAD_BYTES: usize = 60;
 const MARKER: [u8; 4] = *b"\xf5RMB";
-/// A payload up to this length is copied behind its head, so that both take one write.
-const COPIED_BYTES_MAX: usize = 256 << 10;
+/// A payload up to this length is copied behind its head, so that both take one write. For a longer one a second write costs less.
+const COPIED_BYTES_MAX: usize = 16 << 10;
 /// How many bytes the search for later blocks reads at a time.
 const WINDOW_BYTES: u64 = 1 << 20;
 
