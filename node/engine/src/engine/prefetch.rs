@@ -14,6 +14,8 @@ use crate::keyspace::{Entry, Kind, Lane, SLOTS_PER_LANE, SlotTable, Value, lane_
 pub const PREFETCH_MAX: usize = 32;
 /// Data of fewer bytes is near in any case: processors have caches of a megabyte or two. Tests have little data, and are to prefetch, too.
 const NEAR_BYTES: u64 = if cfg!(debug_assertions) { 1 << 10 } else { 1 << 20 };
+/// A longer argument is a value as a rule, and takes longer to hash than a wait for memory does.
+const ELEMENT_BYTES_MAX: usize = 256;
 const NOWHERE: Located = Located { db: 0, slot: Slot::FIRST, hash: 0 };
 
 impl Engine {
@@ -79,6 +81,7 @@ impl Engine {
 
     fn prefetch_elements<'a>(&self, elements: impl Iterator<Item = (Located, &'a [u8])>) {
         let (mut places, mut count) = ([(NOWHERE, 0); PREFETCH_MAX], 0);
+        let elements = elements.filter(|(_, element)| element.len() <= ELEMENT_BYTES_MAX);
         for (place, (key, element)) in places.iter_mut().zip(elements) {
             (*place, count) = ((key, self.seed.hash(element)), count + 1);
         }
