@@ -102,7 +102,7 @@ fn the_only_copy_of_a_shard_comes_back_with_its_node() {
         cache.names_addresses_of(SHARDS).await?;
         let node = node_of_a_primary(&bed, &cache).await?;
         let claims = claims_of(&cache).await?;
-        let mut trial = Trial::start(&bed, &cache.name, "node-power-cut", &[&node]).await?;
+        let mut trial = Trial::start(&bed, &cache.name, "node-killed", &[&node]).await?;
         trial.control().await?;
         trial.phase("cut").await?;
         // The node's processes end without a signal that they could act on. The kernel is the machine's, and keeps what they wrote.
@@ -113,9 +113,9 @@ fn the_only_copy_of_a_shard_comes_back_with_its_node() {
         noticed?;
         cache.settled(SETTLES).await?;
         let back = format!("{} s", began.elapsed().as_secs());
-        note(&bed.settings, "node-power-cut", "settled after the node's start", back)?;
+        note(&bed.settings, "node-killed", "settled after the node's start", back)?;
         let score = trial.finish().await?;
-        note(&bed.settings, "node-power-cut", "ledger", &score)?;
+        note(&bed.settings, "node-killed", "ledger", &score)?;
         ensure!(score.acknowledged > 0 && score.lost == 0 && score.silence.is_none(), "{score}");
         bed.preload_other(&cache, keys(&bed), "check").await?;
         cache.condition("DataLost", "False", Duration::ZERO).await?;
@@ -153,6 +153,10 @@ fn a_full_volume_is_named_and_written_again_once_it_has_grown() {
         let pods = cache.pods().await?;
         ensure!(processes(&pods) == before, "a pod was restarted or replaced");
 
+        // The snapshot lacks these: the log has to take them, within the two seconds of `everySecond`.
+        let keys = keys + keys / 10;
+        bed.preload_other(&cache, keys, "load").await?;
+        tokio::time::sleep(Duration::from_secs(2)).await;
         // No copy in memory is left, so what comes back was on the volumes.
         for signal in ["STOP", "KILL"] {
             for pod in pods.values() {
@@ -166,7 +170,12 @@ fn a_full_volume_is_named_and_written_again_once_it_has_grown() {
         .await?;
         cache.settled(SETTLES).await?;
         bed.preload_other(&cache, keys, "check").await?;
-        clear(&cache).await
+        clear(&cache).await?;
+        // They hold memory of the machine.
+        for node in bed.kubernetes.workers().await? {
+            node_tool(&bed.settings.root, &["sh", &node, &format!("umount --lazy {FOLDER}/*")]).await?;
+        }
+        Ok(())
     });
 }
 
