@@ -103,10 +103,18 @@ pub(crate) fn large(bench: &Bench<'_>) -> anyhow::Result<Vec<Measure>> {
 
 /// What a write costs a primary that has a replica, by who has to acknowledge it.
 pub(crate) fn copies(bench: &Bench<'_>) -> anyhow::Result<Vec<Measure>> {
-    let servers = bench.start(&[Kind::Ringmaster, Kind::RingmasterCopied, Kind::RingmasterInSync], Setting::PLAIN)?;
-    let compared = Compared::Pair(Kind::RingmasterInSync.name().to_owned(), Kind::RingmasterCopied.name().to_owned());
-    let measures = measure(bench, &servers, &at_both_depths(&[Request::Set]))?;
-    Ok(measures.into_iter().map(|measure| Measure { goal: Some(1.5), compared: compared.clone(), ..measure }).collect())
+    writes_of_pair(bench, &[Kind::Ringmaster, Kind::RingmasterCopied, Kind::RingmasterInSync], 1.5)
+}
+
+/// SETs at these servers. The ratio is that of the last one to the one before it.
+pub(crate) fn writes_of_pair(bench: &Bench<'_>, kinds: &[Kind], goal: f64) -> anyhow::Result<Vec<Measure>> {
+    let [.., without, with] = kinds else { anyhow::bail!("a pair takes two servers") };
+    let compared = Compared::Pair(with.name().to_owned(), without.name().to_owned());
+    let measures = measure(bench, &bench.start(kinds, Setting::PLAIN)?, &at_both_depths(&[Request::Set]))?;
+    Ok(measures
+        .into_iter()
+        .map(|measure| Measure { goal: Some(goal), compared: compared.clone(), ..measure })
+        .collect())
 }
 
 /// memcached's protocol at a member, beside memcached.

@@ -5,7 +5,7 @@
 //! other: the absolute figures are this machine's.
 //!
 //! ```text
-//! pieces (cpu, generators, latency, memory, stress) ─ servers ─ client (loads, replies checked) ─ accounts (CPU, RSS)
+//! pieces (cpu, disk, generators, latency, memory, stress) ─ servers ─ client (loads, replies checked) ─ accounts (CPU, RSS)
 //!    └── results ─ report (markdown) ─ picture (SVG)
 //! ```
 
@@ -13,6 +13,7 @@ mod abuse;
 mod accounts;
 mod client;
 mod cpu;
+mod disk;
 mod eviction;
 mod generators;
 mod latency;

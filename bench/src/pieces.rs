@@ -7,7 +7,7 @@ use crate::client::Until;
 use crate::load::{LIMITER, LIMITER_SHA, Load, Request};
 use crate::results::Measure;
 use crate::servers::{Kind, Programs, Server, Setting};
-use crate::{cpu, generators, latency, memory, stress};
+use crate::{cpu, disk, generators, latency, memory, stress};
 
 pub(crate) const CONNECTIONS: usize = 50;
 /// Ringmaster without a replica, and its peers with one thread.
@@ -22,7 +22,7 @@ pub(crate) struct Piece {
     pub(crate) run: fn(&Bench<'_>) -> anyhow::Result<Vec<Measure>>,
 }
 
-pub(crate) const PIECES: [Piece; 17] = [
+pub(crate) const PIECES: [Piece; 20] = [
     Piece { name: "strings", is_usual: true, run: cpu::strings },
     Piece { name: "commands", is_usual: true, run: cpu::commands },
     Piece { name: "valkey-benchmark", is_usual: true, run: generators::valkey_benchmark },
@@ -38,6 +38,9 @@ pub(crate) const PIECES: [Piece; 17] = [
     Piece { name: "expiry", is_usual: false, run: stress::expiry },
     Piece { name: "eviction", is_usual: false, run: stress::eviction },
     Piece { name: "abuse", is_usual: false, run: stress::abuse },
+    Piece { name: "volume", is_usual: false, run: disk::writes },
+    Piece { name: "snapshot", is_usual: false, run: disk::snapshot },
+    Piece { name: "tier", is_usual: false, run: disk::tier },
     Piece { name: "memcached", is_usual: false, run: cpu::memcached },
     Piece { name: "plain", is_usual: false, run: cpu::plain },
 ];

@@ -16,7 +16,7 @@ use crate::servers::Kind;
 /// A table: its name on the page, and the pieces whose rows it has.
 type Table = (&'static str, &'static [&'static str]);
 
-const PAGES: [(&str, &[Table]); 2] = [
+const PAGES: [(&str, &[Table]); 3] = [
     (
         "bench.md",
         &[
@@ -31,6 +31,7 @@ const PAGES: [(&str, &[Table]); 2] = [
         ],
     ),
     ("bench-stress.md", &[("expiry", &["expiry"]), ("eviction", &["eviction"]), ("abuse", &["abuse"])]),
+    ("bench-storage.md", &[("volume", &["volume"]), ("snapshot", &["snapshot"]), ("tier", &["tier"])]),
 ];
 /// The titles in the picture, and the pieces under them.
 const PICTURED: [Table; 4] = [

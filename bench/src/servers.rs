@@ -14,6 +14,8 @@ use crate::ports::free_port;
 
 /// How long a server may take until it serves.
 const START_MAX: Duration = Duration::from_secs(30);
+/// A disk tier has so many times the size of the memory.
+pub(crate) const TIER_FACTOR: u64 = 4;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Kind {
@@ -23,6 +25,10 @@ pub(crate) enum Kind {
     RingmasterCopied,
     /// A primary and a replica, `acks: inSync`.
     RingmasterInSync,
+    /// As [`Kind::Ringmaster`], with a volume and `sync: everySecond`.
+    RingmasterStored,
+    /// The same with a disk tier.
+    RingmasterTiered,
     /// Another build, as [`Kind::Ringmaster`]: to see what a change brought, in pairs.
     Before,
     Valkey,
@@ -82,10 +88,12 @@ pub(crate) struct Server {
 
 impl Kind {
     /// In the order of columns.
-    pub(crate) const ALL: [Self; 8] = [
+    pub(crate) const ALL: [Self; 10] = [
         Self::Ringmaster,
         Self::RingmasterCopied,
         Self::RingmasterInSync,
+        Self::RingmasterStored,
+        Self::RingmasterTiered,
         Self::Before,
         Self::Valkey,
         Self::ValkeyThreads,
@@ -106,6 +114,8 @@ impl Kind {
             Self::Ringmaster => "Ringmaster",
             Self::RingmasterCopied => "Ringmaster, acks: primary",
             Self::RingmasterInSync => "Ringmaster, inSync",
+            Self::RingmasterStored => "Ringmaster, with a volume",
+            Self::RingmasterTiered => "Ringmaster, with a tier",
             Self::Before => "Before",
             Self::Valkey => "Valkey",
             Self::ValkeyThreads => "Valkey, io-threads",
@@ -122,7 +132,11 @@ impl Kind {
 impl Programs {
     fn program(&self, kind: Kind) -> anyhow::Result<&Path> {
         let program = match kind {
-            Kind::Ringmaster | Kind::RingmasterCopied | Kind::RingmasterInSync => Some(&self.node),
+            Kind::Ringmaster
+            | Kind::RingmasterCopied
+            | Kind::RingmasterInSync
+            | Kind::RingmasterStored
+            | Kind::RingmasterTiered => Some(&self.node),
             Kind::Before => self.before.as_ref(),
             Kind::Valkey | Kind::ValkeyThreads => Some(&self.valkey),
             Kind::Redis => Some(&self.redis),
@@ -149,7 +163,12 @@ impl Programs {
         let port = free_port()?;
         let mut command = Command::new(if kind.is_peer() { self.program(kind)? } else { &self.playground });
         match kind {
-            Kind::Ringmaster | Kind::RingmasterCopied | Kind::RingmasterInSync | Kind::Before => {
+            Kind::Ringmaster
+            | Kind::RingmasterCopied
+            | Kind::RingmasterInSync
+            | Kind::RingmasterStored
+            | Kind::RingmasterTiered
+            | Kind::Before => {
                 // Two playgrounds of one user need two places for their sockets.
                 let place = self.folder.join(name.trim_end());
                 fs::create_dir_all(&place)?;
@@ -160,6 +179,8 @@ impl Programs {
                 command.env("RINGMASTER_PLAYGROUND_NODE", self.program(kind)?);
             }
             Kind::Valkey | Kind::ValkeyThreads | Kind::Redis => {
+                // It would load the snapshot of an earlier piece, if there is one.
+                drop(fs::remove_file(self.folder.join("dump.rdb")));
                 let threads = threads.max(if kind == Kind::ValkeyThreads { 2 } else { 1 }).to_string();
                 command.args(["--bind", "127.0.0.1", "--save", "", "--appendonly", "no", "--io-threads", &threads]);
                 command.arg("--port").arg(port.to_string()).arg("--dir").arg(&self.folder);
@@ -278,9 +299,15 @@ fn cluster(kind: Kind, Setting { threads, memory }: Setting) -> String {
     let copies = if kind.has_replica() { 2 } else { 1 };
     let acks = if kind == Kind::RingmasterInSync { "inSync" } else { "primary" };
     let Memory { max_bytes, policy } = memory.unwrap_or(Memory { max_bytes: 8 << 30, policy: "noeviction" });
+    let storage = match kind {
+        Kind::RingmasterStored => "type: Volume".to_owned(),
+        Kind::RingmasterTiered => format!("type: Volume, tier: {{size: \"{}\"}}", TIER_FACTOR * max_bytes),
+        _ => "type: Memory".to_owned(),
+    };
     format!(
         "apiVersion: cache.ringmaster.dev/v1alpha1\nkind: CacheCluster\nmetadata: {{name: bench}}\nspec:\n  shards: 1\n  \
-         copies: {copies}\n  threads: {threads}\n  memory: {{max: \"{max_bytes}\", policy: {policy}}}\n  consistency: {{acks: {acks}}}\n"
+         copies: {copies}\n  threads: {threads}\n  memory: {{max: \"{max_bytes}\", policy: {policy}}}\n  consistency: {{acks: {acks}}}\n  \
+         storage: {{{storage}}}\n"
     )
 }
 
