@@ -789,7 +789,7 @@ spec:
                       size:
                         description: |-
                           How much data each shard holds beyond `memory.max`. Keys are evicted, or writes refused, once both are full. A `storage.size` has to be at
-                          least its default or, with `logVolume`, 2.25 times `memory.max`, 3.5 times this and 512Mi.
+                          least `memory.max` and three times this. A full tier needs the default size or, with `logVolume`, 2.25 times `memory.max`, 3.5 times this and 512Mi.
                         maxLength: 32
                         nullable: false
                         x-kubernetes-int-or-string: true

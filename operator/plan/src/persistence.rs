@@ -90,22 +90,15 @@ impl Persistence {
             named => named.flatten(),
         };
         let Bytes(tier_bytes) = tier.unwrap_or_default();
-        let class = |name: &String| Some(name.clone()).filter(|name| !name.is_empty());
-        let data_bytes = memory_max.0.saturating_add(tier_bytes);
-        let times_data = |times| Bytes(data_bytes.saturating_mul(times).saturating_add(LOG_BESIDE_DATA));
-        // Up to a third of the segments is dead.
-        let segment_bytes = tier_bytes.saturating_add(tier_bytes / 2);
-        let default_size = Bytes(times_data(3).0.saturating_add(segment_bytes)).round_up_to_mebibytes();
-        // A snapshot stays until the next one is whole. Some values are cold although memory would hold them, since a part of it is kept free.
-        let without_log = [data_bytes, data_bytes, segment_bytes, memory_max.0 / 4, KEPT_FREE];
-        let least = match log_volume {
-            Some(_) => Bytes(without_log.into_iter().fold(0, u64::saturating_add)).round_up_to_mebibytes(),
-            None => default_size,
-        };
-        if tier.is_some() && size.is_some_and(|size| size < least) {
-            let why = format!("must be at least {least} with this tier and memory.max; the default is enough");
-            return no("spec.storage.size", &why);
+        // Segments, which are up to a third dead, and one snapshot. This must never rise: existing clusters and their recipes would be unreadable.
+        if size.is_some_and(|size| size.0 < memory_max.0.saturating_add(tier_bytes.saturating_mul(3))) {
+            return no(
+                "spec.storage.size",
+                "must be at least memory.max and three times tier.size; the default is enough",
+            );
         }
+        let class = |name: &String| Some(name.clone()).filter(|name| !name.is_empty());
+        let default_log_size = Bytes(memory_max.0.saturating_add(tier_bytes).saturating_add(LOG_BESIDE_DATA));
         let medium = match r#type {
             StorageType::Memory if tier.is_some() => {
                 return no("spec.storage.type", "must be Volume or Ephemeral for tier");
@@ -119,16 +112,33 @@ impl Persistence {
                     Some(log) => Some(WantedVolume {
                         part: VolumePart::Log,
                         size: named_size("spec.storage.logVolume.size", &log.size)?
-                            .unwrap_or(times_data(1).round_up_to_mebibytes()),
+                            .unwrap_or(default_log_size.round_up_to_mebibytes()),
                         class: class(&log.class_name).or_else(|| class(class_name)),
                     }),
                 };
-                let size = size.unwrap_or(default_size);
+                let size = size.unwrap_or(default_size(memory_max, Bytes(tier_bytes)));
                 let data = WantedVolume { part: VolumePart::Data, size, class: class(class_name) };
                 Medium::Volumes(Volumes { data, log, on_delete: on_delete.unwrap_or_default() })
             }
         };
         Ok(Some(Self { sync: sync.unwrap_or_default(), medium, tier }))
+    }
+
+    /// The `size` that a full tier needs, if the specification names a smaller one.
+    pub(crate) fn advised_size(&self, memory_max: Bytes) -> Option<Bytes> {
+        let tier = self.tier?;
+        let (size, has_log_volume) = match &self.medium {
+            Medium::Ephemeral(size) => ((*size)?, false),
+            Medium::Volumes(volumes) => (volumes.data.size, volumes.log.is_some()),
+        };
+        let data_bytes = memory_max.0.saturating_add(tier.0);
+        // A snapshot stays until the next one is whole. Some values are cold although memory would hold them, since a part of it is kept free.
+        let without_log = [data_bytes, data_bytes, segment_bytes(tier), memory_max.0 / 4, KEPT_FREE];
+        let advised = match has_log_volume {
+            true => Bytes(without_log.into_iter().fold(0, u64::saturating_add)).round_up_to_mebibytes(),
+            false => default_size(memory_max, tier),
+        };
+        (size < advised).then_some(advised)
     }
 }
 
@@ -147,6 +157,17 @@ impl Volumes {
         let size_of_log = |volumes: &Self| volumes.log.as_ref().map(|log| log.size);
         self.data.size >= former.data.size && size_of_log(self) >= size_of_log(former)
     }
+}
+
+/// Two snapshots, the log, and the segments of a tier.
+fn default_size(memory_max: Bytes, tier: Bytes) -> Bytes {
+    let parts = [memory_max.0.saturating_add(tier.0).saturating_mul(3), LOG_BESIDE_DATA, segment_bytes(tier)];
+    Bytes(parts.into_iter().fold(0, u64::saturating_add)).round_up_to_mebibytes()
+}
+
+/// Up to a third of the segments is dead.
+fn segment_bytes(Bytes(tier_bytes): Bytes) -> u64 {
+    tier_bytes.saturating_add(tier_bytes / 2)
 }
 
 fn named_size(field: &'static str, size: &str) -> Result<Option<Bytes>, SpecProblem> {

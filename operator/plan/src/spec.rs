@@ -299,6 +299,12 @@ impl Spec {
         self.persistence.as_ref()?.tier
     }
 
+    /// The `storage.size` that a full tier needs, if the specification names a smaller one.
+    #[must_use]
+    pub fn advised_storage_size(&self) -> Option<Bytes> {
+        self.persistence.as_ref()?.advised_size(self.memory_max)
+    }
+
     /// How much data a shard may hold, in memory and in its disk tier.
     pub(crate) fn data_max(&self) -> Bytes {
         Bytes(self.memory_max.0.saturating_add(self.tier().unwrap_or_default().0))

@@ -268,6 +268,21 @@ fn a_ring_that_is_lost_during_a_restore_is_followed_by_one_that_restores_again()
 }
 
 #[test]
+fn a_status_that_is_lost_while_the_next_ring_is_formed_brings_no_old_backup_back() {
+    let mut world = world_of(RESTORED, FeatureLevel::SUPPORTED);
+    set_restoring(&mut world, None).unwrap();
+    world.settle(60);
+    world.workloads.keys().copied().collect::<Vec<_>>().into_iter().for_each(|id| world.kill_pod(id));
+    assert!((0..200).any(|_| {
+        turns(&mut world, 1);
+        world.identity.as_ref().unwrap().generation == Generation(2)
+    }));
+    world.cluster.status = None;
+    turns(&mut world, 200);
+    assert_eq!(world.ring.map(|ring| (ring.generation, ring.settings.restoring)), Some((Generation(2), None)));
+}
+
+#[test]
 fn a_cluster_that_loses_its_status_with_its_ring_does_not_claim_to_be_restored() {
     let mut world = world_of(RESTORED, FeatureLevel::SUPPORTED);
     world.cluster.status = None;

@@ -87,25 +87,34 @@ fn a_tier_is_told_to_members_with_data_and_their_volumes_have_room_for_it() {
 
 /// What a member writes at most is taken from docs/storage-files.md. All figures are in MiB.
 #[test]
-fn the_smallest_volume_that_is_accepted_holds_a_full_tier() {
+fn the_smallest_volume_that_gets_no_advice_holds_a_full_tier() {
     for (memory, tier) in [(64, 64), (1_024, 4_096), (10_240, 40_960), (102_400, 1_024), (1_024, 1_024_000)] {
         for log_volume in ["", "logVolume: {}, "] {
-            let with = |size: u64| {
+            let is_enough = |size: u64| {
                 let storage = format!("{{type: Volume, {log_volume}size: {size}Mi, tier: {{size: {tier}Mi}}}}");
                 read(&format!("memory: {{max: {memory}Mi}}, storage: {storage}"))
+                    .is_ok_and(|spec| spec.advised_storage_size().is_none())
             };
-            let (mut refused, mut size) = (0, 1 << 24);
-            while refused + 1 < size {
-                let middle = (refused + size) / 2;
-                *if with(middle).is_ok() { &mut size } else { &mut refused } = middle;
+            let (mut too_small, mut size) = (0, 1 << 24);
+            while too_small + 1 < size {
+                let middle = (too_small + size) / 2;
+                *if is_enough(middle) { &mut size } else { &mut too_small } = middle;
             }
             let data: u64 = memory + tier;
             let segments = (tier + memory / 16) * 14 / 10 + 3 * (tier / 32).min(64);
             let log = if log_volume.is_empty() { data.max(1_024).min(size / 4) + (size / 16).min(1_024) } else { 0 };
             let needed = 2 * data + segments + log + (size / 8).min(128);
-            assert!(needed <= size && with(size).is_ok(), "{log_volume}{memory} + {tier} need {needed} of {size}");
+            assert!(needed <= size && is_enough(size), "{log_volume}{memory} + {tier} need {needed} of {size}");
         }
     }
+}
+
+#[test]
+fn a_volume_that_is_too_small_for_a_full_tier_is_accepted_with_advice() {
+    let conditions = unborn("{type: Volume, size: 13Gi, tier: {size: 4Gi}}").settle(60).status.conditions;
+    let persistent = conditions.iter().find(|condition| condition.type_ == PERSISTENT).unwrap();
+    assert_eq!((&*persistent.status, &*persistent.reason), ("True", "OnDisk"));
+    assert!(persistent.message.ends_with("a full tier needs a storage.size of 23Gi"), "{}", persistent.message);
 }
 
 #[test]

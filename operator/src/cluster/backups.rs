@@ -105,18 +105,16 @@ async fn advance(context: &Context, ground: Option<Ground<'_>>, backup: &mut Cac
         return Ok(());
     }
     let jobs: Api<Job> = Api::namespaced(context.client.clone(), &backup.namespace().unwrap_or_default());
+    // Only a missing right on Jobs ends a backup: any other error passes, and may hide a Job that has succeeded.
     let state = match within("get job", jobs.get_opt(&job_name(backup))).await {
-        Ok(Some(job)) => state_of(context, &job).await.map(Some),
-        other => other.map(|_| None),
-    };
-    // Only a missing right ends a backup: any other error passes, and may hide a Job that has succeeded.
-    let state = state.or_else(|error| match &error {
-        ClusterError::Api(kube::Error::Api(status)) if status.code == 403 => {
+        Ok(Some(job)) => Some(state_of(context, &job).await?),
+        Ok(None) => None,
+        Err(error) if matches!(&error, ClusterError::Api(kube::Error::Api(status)) if status.code == 403) => {
             let message = format!("its Job cannot be looked at. {}", said(&error));
-            Ok(Some(JobState::Hidden(Blocker { reason: reason(&error), message })))
+            Some(JobState::Hidden(Blocker { reason: reason(&error), message }))
         }
-        _ => Err(error),
-    })?;
+        Err(error) => return Err(error),
+    };
     let now = Timestamp::now();
     let BackupPlan { job, mut status } = plan_backup(backup, ground, state, now);
     if let Some(job) = job

@@ -92,7 +92,7 @@ pub enum StorageType {
 #[serde(rename_all = "camelCase")]
 pub struct Tier {
     /// How much data each shard holds beyond `memory.max`. Keys are evicted, or writes refused, once both are full. A `storage.size` has to be at
-    /// least its default or, with `logVolume`, 2.25 times `memory.max`, 3.5 times this and 512Mi.
+    /// least `memory.max` and three times this. A full tier needs the default size or, with `logVolume`, 2.25 times `memory.max`, 3.5 times this and 512Mi.
     #[schemars(extend("x-kubernetes-validations" = cel(IS_SIZE, "storage.tier.size must be a quantity of at least 64Mi, for example 40Gi")))]
     pub size: Amount,
 }

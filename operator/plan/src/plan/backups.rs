@@ -29,7 +29,8 @@ pub(super) fn verdict(view: &View<'_>) -> Option<(bool, Blocker)> {
         Some(ring) if ring.settings.restoring.is_some() => before == Some(true),
         Some(ring) => before.map(|_| true).or((ring.generation == Generation(1)).then_some(true))?,
         None if is_first && observed.birth.is_none() && observed.workloads.is_empty() => false,
-        None => before.or((!view.remembered.ring_was_known()).then_some(false))?,
+        // A later generation may be about to be formed, too, and that says nothing of the rings before it.
+        None => before.or((is_first && !view.remembered.ring_was_known()).then_some(false))?,
     };
     let (reason, message) = match has_ended {
         true => (RESTORED, "the cluster has begun with all data of its backup".to_owned()),

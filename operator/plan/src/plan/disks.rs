@@ -164,7 +164,11 @@ pub(super) fn verdict(view: &View<'_>, without_ring: impl FnOnce() -> Blocker) -
     if let Some(problem) = together(stopped(view, ring)).or_else(|| unwritten(view, ring)) {
         return Some((false, problem));
     }
-    let is_well = || said("OnDisk", "every copy in sync writes to its disk");
+    let is_well = || {
+        let advice =
+            view.spec.advised_storage_size().map(|size| format!("; a full tier needs a storage.size of {size}"));
+        said("OnDisk", format!("every copy in sync writes to its disk{}", advice.unwrap_or_default()))
+    };
     Some((true, together(almost_full(view, ring)).or_else(|| without_tier(view, ring)).unwrap_or_else(is_well)))
 }
 

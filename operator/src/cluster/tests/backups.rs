@@ -97,6 +97,22 @@ async fn without_the_right_on_jobs_a_backup_says_so_and_fails_at_its_deadline() 
 }
 
 #[tokio::test]
+async fn a_refused_list_of_pods_fails_no_backup_whose_job_has_succeeded() {
+    let (api, context) = bed().await;
+    let job = apply_backup(&api, &context, "sessions");
+    let (mut observed, mut outcome) = pass(&context, None).await;
+    end_pod_of(&api, &job, &json!({"done": {}}));
+    api.change(&format!("{BACKUPS}/now"), |it| it["metadata"]["creationTimestamp"] = json!("2020-01-01T00:00:00Z"));
+    api.refuse(Method::GET, "pods");
+    let present = backups::observe(&context, &mut observed).await;
+    backups::follow(&context, (&observed, &plan(&observed, Timestamp::now())), present, &mut outcome).await;
+    assert_eq!((outcome.failed, &status(&api)["phase"]), (Some("api"), &json!("Running")));
+    api.refuse_nothing();
+    pass(&context, None).await;
+    assert_eq!(status(&api)["phase"], "Completed");
+}
+
+#[tokio::test]
 async fn a_scheduled_resource_that_is_refused_is_told_and_keeps_no_other_backup_from_ending() {
     let (api, context) = bed().await;
     let job = apply_backup(&api, &context, "sessions");
