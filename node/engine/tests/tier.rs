@@ -389,28 +389,41 @@ fn memory_is_the_limit_where_nothing_can_move_or_the_disk_takes_nothing() {
 
 #[test]
 fn where_lists_fill_the_memory_they_are_evicted_and_not_the_cold_keys() {
-    let (engine, mut client) = small(Eviction::AllKeysLru);
-    fill(&engine, &client, 0..1_500, set);
-    cool_all(&engine);
-    client.now.0 += 60_000;
-    assert_eq!(fill(&engine, &client, 0..2_000, |number| format!("RPUSH l{number} {}", text(number))), 2_000);
-    let counts = counts(&engine);
-    assert!(counts.is_exhausted && counts.values > 1_350, "{counts:?}");
+    for policy in Eviction::ALL.into_iter().filter(|policy| *policy != Eviction::NoEviction) {
+        let (engine, mut client) = small(policy);
+        fill(&engine, &client, 0..1_500, |number| format!("{} EX 9000", set(number)));
+        cool_all(&engine);
+        client.now.0 += 60_000;
+        let list = |step: usize| match step % 2 {
+            0 => format!("RPUSH l{} {}", step / 2, text(step)),
+            _ => format!("EXPIRE l{} 9000", step / 2),
+        };
+        assert_eq!(fill(&engine, &client, 0..4_000, list), 4_000, "{policy:?}");
+        let counts = counts(&engine);
+        assert!(counts.is_exhausted && counts.values > 1_350, "{policy:?}: {counts:?}");
+    }
 }
 
+/// The other policies do not go by age. Lists without an expiry take most of the memory where the policy may not evict them.
 #[test]
 fn where_cold_keys_fill_the_memory_the_oldest_of_them_make_room_for_new_keys() {
-    let engine =
-        Engine::new(EngineConfig { maxmemory_bytes: MIB, eviction: Eviction::AllKeysLru, ..EngineConfig::default() });
-    Disk::attach(&engine, u64::MAX);
-    let (mut client, key) = (Client::new(), |number: usize| format!("{number:0400}"));
-    for first in (0..3_000).step_by(200) {
-        client.now.0 += 1_000;
-        fill(&engine, &client, first..first + 200, |number| format!("SET {} {number:0400}", key(number)));
-        cool(&engine, usize::MAX, || {});
+    use Eviction::{AllKeysLru, AllKeysS3Fifo, VolatileLru, VolatileTtl};
+    // Beside the lists a lane has so few keys that its samples are more often all new.
+    let cases = [(AllKeysLru, 0, 190), (AllKeysS3Fifo, 0, 190), (VolatileLru, 460, 165), (VolatileTtl, 460, 165)];
+    for (eviction, lists, kept_min) in cases {
+        let engine = Engine::new(EngineConfig { maxmemory_bytes: MIB, eviction, ..EngineConfig::default() });
+        Disk::attach(&engine, u64::MAX);
+        let (mut client, key) = (Client::new(), |number: usize| format!("{number:0400}"));
+        fill(&engine, &client, 0..lists, |number| format!("RPUSH l{number} {}", text(number)));
+        for first in (0..3_000).step_by(200) {
+            client.now.0 += 1_000;
+            fill(&engine, &client, first..first + 200, |number| format!("SET {} {number:0400} EX 9000", key(number)));
+            cool(&engine, usize::MAX, || {});
+        }
+        let kept = (2_800..3_000).filter(|number| run(&engine, &format!("EXISTS {}", key(*number))) == "1").count();
+        let evicted = engine.evicted_keys();
+        assert!(evicted > 500 && kept >= kept_min, "{eviction:?}: {kept} of the newest 200, {evicted} evicted");
     }
-    let kept = (2_800..3_000).filter(|number| run(&engine, &format!("EXISTS {}", key(*number))) == "1").count();
-    assert!(engine.evicted_keys() > 500 && kept >= 190, "{kept} of the newest 200, {} evicted", engine.evicted_keys());
 }
 
 #[test]

@@ -102,7 +102,15 @@ impl Tier {
             thread::Builder::new().name("tier-read".into()).spawn(read)?;
         }
         let segment_bytes = (size_bytes / SEGMENT_DIVISOR).clamp(SEGMENT_BYTES_MIN, SEGMENT_BYTES_MAX) as u32;
-        let mover = Mover { tier: Arc::clone(&tier), files, reader, segment_bytes, segments: None, rests_until: None };
+        let mover = Mover {
+            tier: Arc::clone(&tier),
+            files,
+            reader,
+            segment_bytes,
+            segments: None,
+            rests_until: None,
+            rewrites_from: Instant::now(),
+        };
         let thread = thread::Builder::new().name("tier".into()).spawn(move || mover.run())?;
         tier.mover.get_or_init(|| thread.thread().clone());
         Ok(tier)
@@ -166,6 +174,8 @@ struct Mover {
     segments: Option<Segments>,
     /// The last round has found too little. No other begins before this time, unless a write waits for it.
     rests_until: Option<Instant>,
+    /// After an error of a read no segment is written anew before this time, so that the error can pass.
+    rewrites_from: Instant,
 }
 
 impl Mover {
@@ -184,7 +194,7 @@ impl Mover {
 
     /// Does what is due. Says whether the next step should follow at once.
     fn step(&mut self, engine: &Engine) -> Result<bool, StoreError> {
-        let Self { tier, files, rests_until, .. } = self;
+        let Self { tier, files, rests_until, rewrites_from, .. } = self;
         let segments = match &mut self.segments {
             Some(segments) => segments,
             none => none.insert(on_disk(tier, || Segments::begin(self.reader.clone(), self.segment_bytes))?),
@@ -208,22 +218,22 @@ impl Mover {
         }
         // Also after an error: it may make the room that is missing.
         let mut rewrites = 0;
-        while rewrites < REWRITES_MAX && segments.wants_rewrite() {
+        while rewrites < REWRITES_MAX && Instant::now() >= *rewrites_from && segments.wants_rewrite() {
             check_room(&**files, 3, "the tier")?;
             let rewritten = on_disk(tier, || segments.rewrite_some(engine));
             if let Some(error) = segments.take_loss() {
                 tier.note_loss(&error);
             }
-            match rewritten {
-                Ok(true) => rewrites += 1,
-                Ok(false) => break,
-                // The bytes may be those of a dead value: then nothing is lost.
-                Err(error @ StoreError::Damaged { .. }) => {
-                    tier.facts.lock().errors += 1;
-                    tracing::warn!(%error, "the live values of a segment are copied one by one");
-                }
-                Err(error) => return Err(error),
+            // The disk may well take writes, and the bytes may be those of a dead value: then nothing is lost.
+            if let Some(error) = segments.take_read_error() {
+                tier.facts.lock().errors += 1;
+                tracing::warn!(%error, "the live values of a segment are copied one by one");
+                *rewrites_from = Instant::now() + AGAIN_AFTER;
             }
+            if !rewritten? {
+                break;
+            }
+            rewrites += 1;
         }
         Ok(cooled? > 0 && rests_until.is_none() || rewrites > 0)
     }
@@ -249,4 +259,47 @@ fn on_disk<T>(tier: &Tier, work: impl FnOnce() -> T) -> T {
     let outcome = work();
     tier.facts.lock().writes_since = None;
     outcome
+}
+
+#[cfg(test)]
+mod tests {
+    use ringmaster_engine::{Ctx, EngineConfig, ReplyBuf, lookup};
+    use ringmaster_ring::{BootId, ClusterUuid, Generation, MemberId, ShardId};
+    use ringmaster_store::{Fault, MemoryDisk};
+
+    use super::*;
+
+    #[test]
+    fn an_error_of_a_read_pauses_the_rewriting_and_nothing_else() {
+        let (engine, disk) = (Arc::new(Engine::new(EngineConfig::default())), MemoryDisk::new(0));
+        let run = |line: &str| {
+            let args: Vec<&[u8]> = line.split(' ').map(str::as_bytes).collect();
+            let ctx = Ctx { now: UnixMs(1), db: 0, touches: true, permit: &|_| true, fetches: None };
+            engine.execute(lookup(args[0]).unwrap(), &args, &ctx, &mut ReplyBuf::default());
+        };
+        let (reads, mover, facts) = Default::default();
+        let tier = Arc::new(Tier { engine: Arc::downgrade(&engine), reads, mover, facts });
+        engine
+            .attach_tier(TierConfig { size_bytes: u64::MAX, value_bytes_min: 0 }, Box::new(Handle(Arc::clone(&tier))));
+        let (cluster, generation, files) = (ClusterUuid(1), Generation(1), disk.volumes().main);
+        let origin = Origin { cluster, generation, shard: ShardId(0), member: MemberId(1), boot: BootId(1) };
+        let (reader, segment_bytes) = (SegmentReader::new(Arc::clone(&files), origin), 64 << 10);
+        let mut segments = Segments::begin(reader.clone(), segment_bytes).unwrap();
+        run("SET live value");
+        run("SETRANGE dead 100000 end");
+        assert_eq!(segments.cool(&engine, &engine.choose_leaving(usize::MAX, UnixMs(1)).values).unwrap(), 2);
+        run("DEL dead");
+        let (segments, began) = (Some(segments), Instant::now());
+        let mut mover = Mover { tier, files, reader, segment_bytes, segments, rests_until: None, rewrites_from: began };
+
+        disk.fail_after(0, Fault::Error(io::ErrorKind::Other, u64::MAX));
+        assert!(!mover.step(&engine).unwrap());
+        assert!(mover.rewrites_from >= began + AGAIN_AFTER);
+        assert_eq!((mover.tier.facts().errors, mover.tier.problem()), (1, None));
+
+        disk.restart();
+        mover.rewrites_from = began;
+        while mover.step(&engine).unwrap() {}
+        assert!(mover.tier.problem().is_none() && !disk.files().contains_key("tier-0000000001"));
+    }
 }

@@ -3,6 +3,7 @@
 //! Segments mean something only to the engine that names their values, so they end with its process: snapshots and the log hold all data without
 //! them (docs/adr/0016). A value leaves memory only after its bytes were synced, so a disk that refuses them loses nothing.
 
+use std::collections::VecDeque;
 use std::io::{self, Write};
 use std::ops::Range;
 use std::sync::Arc;
@@ -22,7 +23,7 @@ const STEP_BYTES: usize = 2 << 20;
 /// Where values are found by their keys, one step looks at so many slots and reads so many values at most.
 const STEP_SLOTS: u16 = 64;
 const STEP_READS: usize = 256;
-/// An error of a read may pass. So many steps in one segment are repeated for it before a value counts as lost.
+/// An error of a read may pass. The read of a value is repeated so often for it before the value counts as lost.
 const REPEATS_MAX: u8 = 3;
 
 /// Reads values. Any number of threads may do so at a time.
@@ -45,10 +46,11 @@ pub struct Segments {
     rewriting: Option<(u64, Progress)>,
     /// Why a live value could not be written anew, until somebody has asked.
     loss: Option<StoreError>,
+    /// Why a step could not read what it was to write anew, until somebody has asked.
+    read_error: Option<StoreError>,
 }
 
 /// Where the rewriting of a segment goes on.
-#[derive(Clone, Copy)]
 enum Progress {
     /// At this offset. The head of each value tells where the next one begins.
     At(u32),
@@ -57,16 +59,22 @@ enum Progress {
     Done,
 }
 
-/// The values of earlier slots have had their turn, and so have those of this slot before the offset.
-#[derive(Clone, Copy, Default)]
+/// The keys of each slot are looked at once, since that holds their lane.
+#[derive(Default)]
 struct Search {
-    slot: u16,
-    offset: u32,
-    repeats: u8,
+    next_slot: u16,
+    /// The values of earlier slots that have not been copied yet.
+    waiting: VecDeque<Found>,
 }
 
-/// The slot and the hash of a key, and where its value lies.
-type Found = ((Slot, u64), Locator);
+/// The slot and the hash of a key, and where its value lay. It is no [`Locator`], which would keep a dead segment from being removed.
+#[derive(Clone, Copy)]
+struct Found {
+    owner: (Slot, u64),
+    offset: u32,
+    len: u32,
+    repeats: u8,
+}
 
 struct Written {
     segment: Arc<Segment>,
@@ -138,7 +146,16 @@ impl Segments {
             let name = file_name(FileKind::Segment, serial);
             reader.files.remove(&name).map_err(StoreError::io(&name))?;
         }
-        Ok(Self { reader, segment_bytes, written: Vec::new(), open: None, next_serial: 1, rewriting: None, loss: None })
+        Ok(Self {
+            reader,
+            segment_bytes,
+            written: Vec::new(),
+            open: None,
+            next_serial: 1,
+            rewriting: None,
+            loss: None,
+            read_error: None,
+        })
     }
 
     /// How long all segments are together.
@@ -186,24 +203,34 @@ impl Segments {
     /// Copies the next live values of the emptiest segment to the open one, if too much of the files is dead. Says whether it has come further.
     ///
     /// # Errors
-    /// The disk fails, or has other bytes than were written. The values stay where they are, and the next call goes on: after an error of a read,
-    /// with the live values alone. [`take_loss`](Self::take_loss) tells of those that cannot be read.
+    /// The disk does not take the copies. The values stay where they are, and the next call goes on.
     pub fn rewrite_some(&mut self, engine: &Engine) -> Result<bool, StoreError> {
-        let Some((segment, mut progress, end)) =
-            self.next_to_rewrite().map(|(of, progress)| (Arc::clone(&of.segment), progress, of.bytes))
-        else {
+        let Some((segment, end)) = self.next_to_rewrite().map(|of| (Arc::clone(&of.segment), of.bytes)) else {
             return Ok(false);
         };
+        let begun = self.rewriting.take().filter(|(serial, _)| *serial == segment.serial());
+        let mut progress = begun.map_or(Progress::At(HEADER_BYTES as u32), |(_, progress)| progress);
         let copied = match progress {
             Progress::At(from) => self.copy_in_order(engine, &segment, from..end, &mut progress),
-            Progress::ByKeys(search) => self.copy_by_keys(engine, &segment, search, &mut progress),
+            Progress::ByKeys(ref mut search) => self.copy_by_keys(engine, &segment, search),
             Progress::Done => Ok(true),
         };
-        self.rewriting = Some((segment.serial(), progress));
+        let is_done = match &progress {
+            Progress::At(_) => false,
+            Progress::ByKeys(search) => search.next_slot == SLOT_COUNT && search.waiting.is_empty(),
+            Progress::Done => true,
+        };
         if let Some(written) = self.written.iter_mut().find(|written| written.segment.serial() == segment.serial()) {
-            written.is_done = matches!(progress, Progress::Done);
+            written.is_done = is_done;
         }
+        self.rewriting = Some((segment.serial(), progress));
         copied
+    }
+
+    /// Why the rewriting could not read some bytes, if that has happened since the last call. It goes on with the live values alone, best after a
+    /// pause: the error may pass, or the bytes may be those of a dead value.
+    pub fn take_read_error(&mut self) -> Option<StoreError> {
+        self.read_error.take()
     }
 
     /// Why a live value could not be written anew, if there was one since the last call. Its segment stays for as long as its key names it.
@@ -211,23 +238,21 @@ impl Segments {
         self.loss.take()
     }
 
-    /// The segment that is to be written anew, and from where on.
-    fn next_to_rewrite(&self) -> Option<(&Written, Progress)> {
+    /// The segment that is to be written anew.
+    fn next_to_rewrite(&self) -> Option<&Written> {
         let closed = self.written.iter().take(self.written.len().saturating_sub(self.open.is_some().into()));
         let wanted = closed.filter(|written| !written.is_done && written.bytes > 0);
-        if let Some((serial, from)) = self.rewriting
+        if let Some((serial, _)) = self.rewriting
             && let Some(begun) = wanted.clone().find(|written| written.segment.serial() == serial)
         {
-            return Some((begun, from));
+            return Some(begun);
         }
         let sum = |of: fn(&Written) -> u64| wanted.clone().map(of).sum::<u64>();
         let allowed =
             sum(|written| written.segment.live_bytes()) * FILE_TENTHS_MAX / 10 + u64::from(self.segment_bytes);
         let emptiest =
             wanted.clone().min_by_key(|written| (written.segment.live_bytes() << 16) / u64::from(written.bytes));
-        emptiest
-            .filter(|_| sum(|written| written.bytes.into()) > allowed)
-            .map(|written| (written, Progress::At(HEADER_BYTES as u32)))
+        emptiest.filter(|_| sum(|written| written.bytes.into()) > allowed)
     }
 
     /// One step through the bytes that are left of a segment.
@@ -238,18 +263,37 @@ impl Segments {
         Range { start: from, end }: Range<u32>,
         progress: &mut Progress,
     ) -> Result<bool, StoreError> {
-        // This holds if the function ends early, which only an error of a read makes it do.
-        *progress = Progress::ByKeys(Search::default());
-        let (name, salt, left) = (name_of(segment), self.reader.header(segment).salt(), (end - from) as usize);
         let mut buffer = Vec::new();
-        let mut bytes = self.reader.read_bytes(&name, from, left.min(STEP_BYTES), &mut buffer)?;
-        let Some(first) = segment::length(bytes).filter(|first| *first <= left) else {
+        let values = match self.read_in_order(segment, from..end, &mut buffer) {
+            Ok(values) => values,
+            Err(error) => {
+                (*progress, self.read_error) = (Progress::ByKeys(Search::default()), Some(error));
+                return Ok(false);
+            }
+        };
+        let offset = values.last().map_or(from, |(_, last)| last.offset + last.len);
+        let is_copied = self.copy_live(engine, values)?;
+        if is_copied {
+            *progress = if offset < end { Progress::At(offset) } else { Progress::Done };
+        }
+        Ok(is_copied)
+    }
+
+    /// The first values in these bytes of a segment, live or dead.
+    fn read_in_order<'b>(
+        &self,
+        segment: &Arc<Segment>,
+        Range { start: from, end }: Range<u32>,
+        buffer: &'b mut Vec<u8>,
+    ) -> Result<Vec<(Stored<'b>, Locator)>, StoreError> {
+        let (name, salt, left) = (name_of(segment), self.reader.header(segment).salt(), (end - from) as usize);
+        // A value begins with its length, and the first one may be longer than a step.
+        let head = self.reader.read_bytes(&name, from, left.min(size_of::<u32>()), buffer)?;
+        let Some(first) = segment::length(head).filter(|first| *first <= left) else {
             let damage = FormatError::Damaged { at: from.into(), why: "a value goes beyond the end" };
             return Err(StoreError::damaged(&name, damage));
         };
-        if first > bytes.len() {
-            bytes = self.reader.read_bytes(&name, from, first, &mut buffer)?;
-        }
+        let bytes = self.reader.read_bytes(&name, from, left.min(STEP_BYTES).max(first), buffer)?;
         let (mut rest, mut offset, mut values) = (bytes, from, Vec::new());
         while let Some((value, behind)) = segment::length(rest).and_then(|len| rest.split_at_checked(len)) {
             let stored = segment::decode(salt, offset, value).map_err(StoreError::reading(&name))?;
@@ -257,42 +301,43 @@ impl Segments {
             values.push((stored, Locator { segment: Arc::clone(segment), offset, len }));
             (rest, offset) = (behind, offset + len);
         }
-        let copied = self.copy_live(engine, values);
-        *progress = match copied {
-            Ok(true) if offset < end => Progress::At(offset),
-            Ok(true) => Progress::Done,
-            Ok(false) | Err(_) => Progress::At(from),
-        };
-        copied
+        Ok(values)
     }
 
     /// One step through the keys. Each value is read by itself, so that bad bytes cost only the values that they belong to.
     fn copy_by_keys(
         &mut self,
         engine: &Engine,
-        segment: &Segment,
-        search: Search,
-        progress: &mut Progress,
+        segment: &Arc<Segment>,
+        search: &mut Search,
     ) -> Result<bool, StoreError> {
-        let Ok((found, next)) = search.step(engine, segment) else { return Ok(false) };
-        let (mut buffer, mut read, mut failure) = (Vec::new(), Vec::new(), None);
-        for (owner, locator) in found {
+        let Ok(turn) = search.turn(engine, segment) else { return Ok(false) };
+        let (mut buffer, mut read, mut again) = (Vec::new(), Vec::new(), Vec::new());
+        for &found in &turn {
+            let Found { owner: (slot, hash), offset, len, repeats } = found;
+            let locator = Locator { segment: Arc::clone(segment), offset, len };
+            // A value that has died since it was found is no loss.
+            match engine.is_cold_at(slot, hash, &locator) {
+                Ok(true) => {}
+                Ok(false) => continue,
+                Err(_) => return Ok(false),
+            }
             match self.reader.read(&locator, &mut buffer) {
-                Ok(payload) => read.push((owner, payload.to_vec(), locator)),
-                Err(error) if error.io_kind().is_some() && search.repeats < REPEATS_MAX => failure = Some(error),
+                Ok(payload) => read.push((found.owner, payload.to_vec(), locator)),
+                Err(error) if error.io_kind().is_some() && repeats < REPEATS_MAX => {
+                    again.push(Found { repeats: repeats + 1, ..found });
+                    self.read_error = Some(error);
+                }
                 Err(error) => self.loss = Some(error),
             }
         }
         let values = read.iter().map(|(owner, payload, at)| (Stored { owner: Some(*owner), payload }, at.clone()));
-        let is_copied = self.copy_live(engine, values.collect())?;
-        if let Some(error) = failure {
-            *progress = Progress::ByKeys(Search { repeats: search.repeats + 1, ..search });
-            return Err(error);
+        if !self.copy_live(engine, values.collect())? {
+            return Ok(false);
         }
-        if is_copied {
-            *progress = if next.slot < SLOT_COUNT { Progress::ByKeys(next) } else { Progress::Done };
-        }
-        Ok(is_copied)
+        search.waiting.drain(..turn.len());
+        again.iter().for_each(|found| search.waiting.push_front(*found));
+        Ok(again.is_empty())
     }
 
     /// Copies the values that are live to the open segment. False if a script holds a lane: the same values have their turn again.
@@ -346,22 +391,26 @@ impl Segments {
 }
 
 impl Search {
-    /// The values of the segment whose turn it is, and the search that finds those after them.
-    fn step(self, engine: &Engine, segment: &Segment) -> Result<(Vec<Found>, Self), LaneBusy> {
-        let (mut found, mut bytes, end) = (Vec::new(), 0, SLOT_COUNT.min(self.slot + STEP_SLOTS));
-        for slot in (self.slot..end).filter_map(Slot::new) {
-            let mut of_slot = engine.cold_in(slot, segment)?;
-            of_slot.retain(|(_, locator)| (slot.number(), locator.offset) >= (self.slot, self.offset));
-            of_slot.sort_unstable_by_key(|(_, locator)| locator.offset);
-            for (hash, locator) in of_slot {
-                if bytes >= STEP_BYTES || found.len() >= STEP_READS {
-                    return Ok((found, Self { slot: slot.number(), offset: locator.offset, ..self }));
-                }
-                bytes += locator.len as usize;
-                found.push(((slot, hash), locator));
+    /// The first of the values that wait, after a look at further slots if they are few. They go on waiting.
+    fn turn(&mut self, engine: &Engine, segment: &Segment) -> Result<Vec<Found>, LaneBusy> {
+        for slot in (self.next_slot..SLOT_COUNT.min(self.next_slot + STEP_SLOTS)).filter_map(Slot::new) {
+            if self.waiting.len() >= STEP_READS {
+                break;
             }
+            let mut of_slot = engine.cold_in(slot, segment)?;
+            of_slot.sort_unstable_by_key(|(_, locator)| locator.offset);
+            let found =
+                |(hash, at): (u64, Locator)| Found { owner: (slot, hash), offset: at.offset, len: at.len, repeats: 0 };
+            self.waiting.extend(of_slot.into_iter().map(found));
+            self.next_slot += 1;
         }
-        Ok((found, Self { slot: end, offset: 0, ..self }))
+        let mut bytes = 0;
+        let fits = |found: &Found| {
+            let has_room = bytes < STEP_BYTES;
+            bytes += found.len as usize;
+            has_room
+        };
+        Ok(self.waiting.iter().copied().take(STEP_READS).take_while(fits).collect())
     }
 }
 

@@ -71,7 +71,7 @@ pub(super) struct Tier {
     is_stopped: AtomicBool,
     /// No round would help while the memory in use is at most this; 0 if one would.
     exhausted_through: AtomicU64,
-    /// The keys of cold values took most of the memory when a round last found too little to move.
+    /// The keys of cold values took most of the memory that the policy may free when a round last found too little to move.
     is_mostly_cold: AtomicBool,
     /// The clients whose requests wait for room.
     awaiting: Mutex<Vec<Waker>>,

@@ -18,6 +18,7 @@ use super::tables::place_of;
 use super::usage::Noted;
 use super::value::Value;
 use super::{Entry, Extension, Key, Kind, Lane, SLOTS_PER_LANE, ValueRef, is_bucket};
+use crate::engine::Eviction;
 use crate::record::{Change, take_bytes, take_u64, write_bytes};
 use crate::time::UnixMs;
 
@@ -162,7 +163,7 @@ pub(crate) struct Movable {
     pub(crate) idleness: u32,
 }
 
-/// The entries that a search for movable ones has looked at, and the memory that they take.
+/// The entries that a search for movable ones has looked at, and the memory that those of them take which the policy may evict.
 #[derive(Debug, Default)]
 pub(crate) struct Seen {
     pub(crate) entries: usize,
@@ -171,9 +172,11 @@ pub(crate) struct Seen {
 }
 
 impl Seen {
-    fn add(&mut self, entry: &Entry) {
+    fn add(&mut self, entry: &Entry, policy: Eviction) {
         self.entries += 1;
-        *if entry.cold().is_some() { &mut self.cold_bytes } else { &mut self.other_bytes } += entry.bytes();
+        if policy.covers(entry) {
+            *if entry.cold().is_some() { &mut self.cold_bytes } else { &mut self.other_bytes } += entry.bytes();
+        }
     }
 }
 
@@ -235,7 +238,7 @@ impl Lane {
         seen: &mut Seen,
     ) {
         let Some(entries) = self.entries(0, slot) else { return };
-        let entries = entries.iter().inspect(|entry| seen.add(entry));
+        let entries = entries.iter().inspect(|entry| seen.add(entry, self.eviction));
         let movable = entries.filter(|entry| is_movable(entry, bytes_min) && !self.is_flushed(entry));
         found.extend(movable.map(|entry| {
             let usage = entry.usage();

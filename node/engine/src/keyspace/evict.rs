@@ -12,8 +12,8 @@ use crate::time::UnixMs;
 
 /// How many entries are compared for one that goes. Redis's default.
 const SAMPLES: usize = 5;
-/// How many draws that may take where only keys with an expiry may go, and few have one.
-const DRAWS_MAX: usize = 64;
+/// How many draws that may take where few keys may go: only those with an expiry, or none that is cold.
+pub(super) const DRAWS_MAX: usize = 64;
 
 /// The entries that are not to be evicted.
 #[derive(Clone, Copy, Debug)]
@@ -32,6 +32,11 @@ impl Spared<'_, '_> {
 impl Eviction {
     fn only_volatile(self) -> bool {
         matches!(self, Self::VolatileLru | Self::VolatileLfu | Self::VolatileRandom | Self::VolatileTtl)
+    }
+
+    /// Whether a policy that evicts may take this entry.
+    pub(super) fn covers(self, entry: &Entry) -> bool {
+        !self.only_volatile() || entry.expires_at().is_some()
     }
 }
 
@@ -57,7 +62,7 @@ impl Lane {
             return self.find_unused(db, among, spared);
         }
         let mut rng = self.rng.clone();
-        let may_go = |entry: &&Entry| (!policy.only_volatile() || entry.expires_at().is_some()) && !spared.has(entry);
+        let may_go = |entry: &&Entry| policy.covers(entry) && !spared.has(entry);
         let drawn = (0..DRAWS_MAX).filter_map(|_| self.sample(db, among, &mut rng)).filter(may_go).take(SAMPLES);
         // Least first: the one that was idle longest, used least, or expires soonest.
         let victim = drawn.min_by_key(|entry| match policy {

@@ -9,6 +9,7 @@
 //! uses, and hits about as often as with real queues: `bench/run eviction` compares it.
 
 use super::entry::Entry;
+use super::evict::DRAWS_MAX;
 use super::usage::{QueueState, Usage};
 use super::{Key, Lane, Spared};
 use crate::slots::LaneSlots;
@@ -86,7 +87,7 @@ impl Lane {
                 (!place.is_main && age > small_max, place.is_main, age)
             };
             let may_go = |entry: &&Entry| !spared.has(entry);
-            let drawn = (0..SAMPLES).filter_map(|_| self.sample(db, among, &mut rng)).filter(may_go);
+            let drawn = (0..DRAWS_MAX).filter_map(|_| self.sample(db, among, &mut rng)).filter(may_go).take(SAMPLES);
             let Some(oldest) = drawn.max_by_key(rank) else { break };
             let (db, bytes, place) = (oldest.db(), Box::<[u8]>::from(oldest.key()), oldest.usage().place());
             let key = Key::new(self.seed, db, &bytes);

@@ -98,6 +98,7 @@ impl Tiered {
 
     fn tidy(&mut self) -> Result<(), StoreError> {
         while self.segments.rewrite_some(&self.engine)? {}
+        self.segments.take_read_error().map_or(Ok(()), Err)?;
         self.segments.remove_unused()
     }
 
@@ -227,6 +228,35 @@ fn an_error_that_passes_costs_a_rewrite_no_value() {
     tiered.tidy().unwrap();
     assert!(tiered.segments.take_loss().is_none() && !tiered.disk.files().contains_key(FIRST));
     assert!((0..100).step_by(5).all(|number| tiered.has(number)));
+}
+
+#[test]
+fn errors_that_have_passed_do_not_count_against_the_next_value() {
+    let mut tiered = Tiered::new(&MemoryDisk::new(0));
+    // The slot of b comes long before that of a.
+    for line in ["SET b earlier", "SET a further", "SETRANGE dead 400000 end"] {
+        run(&tiered.engine, line);
+    }
+    assert_eq!(tiered.cool().unwrap(), 3);
+    run(&tiered.engine, "DEL dead");
+    for (value, errors) in [(b"earlier", 4), (b"further", 3)] {
+        let at = tiered.disk.files()[FIRST].windows(7).position(|bytes| bytes == value).unwrap();
+        *tiered.worn.bad_byte.lock().unwrap() = Some(at as u64);
+        assert!((0..errors).all(|_| tiered.tidy().is_err()));
+    }
+    *tiered.worn.bad_byte.lock().unwrap() = None;
+    tiered.tidy().unwrap();
+    assert!(tiered.segments.take_loss().is_none() && !tiered.disk.files().contains_key(FIRST));
+}
+
+#[test]
+fn a_value_that_is_deleted_while_it_waits_for_its_next_read_is_no_loss() {
+    let (mut tiered, at) = mostly_dead(55);
+    *tiered.worn.bad_byte.lock().unwrap() = Some(at as u64);
+    assert!((0..4).all(|_| tiered.tidy().is_err()));
+    run(&tiered.engine, "DEL k55");
+    tiered.tidy().unwrap();
+    assert!(tiered.segments.take_loss().is_none() && !tiered.disk.files().contains_key(FIRST));
 }
 
 #[test]
