@@ -15,13 +15,18 @@ use super::Host;
 use super::keeper::{Failure, check_room};
 
 /// About how much of a lane is read while it is held.
-const CHUNK_BYTES: usize = 128 << 10;
+const CHUNK_BYTES: usize = 64 << 10;
 /// How many bytes may wait in the page cache. More would delay the log's next fsync, and count against the container's memory.
 const UNSYNCED_BYTES_MAX: u64 = 8 << 20;
+/// The same for a snapshot that nobody waits for. An fsync keeps a processor for as long as it hands pages to the disk.
+const UNSYNCED_BYTES_AT_LEISURE: u64 = 2 << 20;
 /// How long a lane is left alone in which a command runs.
 const LANE_BUSY: Duration = Duration::from_micros(200);
-/// A snapshot that nobody waits for works for so long and then rests as long, so that it takes half a processor at most.
-const SLICE: Duration = Duration::from_millis(2);
+/// A snapshot that nobody waits for works for so long and then rests as long, so that it takes half a processor at most. The system may leave a
+/// serving thread waiting for that processor, so clients see this time.
+const SLICE: Duration = Duration::from_micros(100);
+/// How often the core is asked whether it has heard of the snapshot's last record.
+const CORE_LOOK: Duration = Duration::from_millis(2);
 
 /// A snapshot that is being written. Dropping it ends the thread.
 pub(super) struct Snapshotting {
@@ -96,11 +101,13 @@ impl SnapshotThread {
                 Err(SnapshotError::Walk(WalkError::Trimmed(_))) => return Err(Failure::LostTouch),
                 Err(SnapshotError::Walk(error)) => return Err(new.failed(io::Error::other(error)).into()),
             }
-            if rested_at.elapsed() > SLICE && !self.orders.hurries.load(Ordering::Relaxed) {
+            let hurries = self.orders.hurries.load(Ordering::Relaxed);
+            if !hurries && rested_at.elapsed() > SLICE {
                 thread::sleep(SLICE);
                 rested_at = Instant::now();
             }
-            if new.writer.bytes() - synced_bytes > UNSYNCED_BYTES_MAX {
+            let unsynced_bytes_max = if hurries { UNSYNCED_BYTES_MAX } else { UNSYNCED_BYTES_AT_LEISURE };
+            if new.writer.bytes() - synced_bytes > unsynced_bytes_max {
                 new.sync()?;
                 synced_bytes = new.writer.bytes();
             }
@@ -121,7 +128,7 @@ impl SnapshotThread {
                 }
                 _ => {}
             }
-            thread::sleep(SLICE);
+            thread::sleep(CORE_LOOK);
         }
     }
 
