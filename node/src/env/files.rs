@@ -1,13 +1,15 @@
 //! Real directories for a shard's log and snapshots. Every call blocks, so only the threads of `storage` make them.
 
+use std::collections::BTreeMap;
 use std::fs::{self, File, OpenOptions, TryLockError};
 use std::io::{self, Write};
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
-use std::sync::LazyLock;
 use std::sync::mpsc::{Sender, channel};
+use std::sync::{Arc, LazyLock};
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use ringmaster_store::{DiskSpace, FileReader, FileWriter, Files};
 use rustix::fs::{Advice, OFlags};
 
@@ -20,6 +22,8 @@ const LARGE_BYTES: u64 = 8 << 20;
 
 /// A read that passes the page cache by has its offset, its length and its buffer at multiples of this.
 const DIRECT_BYTES: usize = 4 << 10;
+/// So many files stay open for such reads. Opening one adds a sixth to the processor's time for a read.
+const OPEN_MAX: usize = 64;
 
 /// Without that thread, a file that cannot be sent is closed at once.
 static CLOSER: LazyLock<Sender<File>> = LazyLock::new(|| {
@@ -32,11 +36,26 @@ static CLOSER: LazyLock<Sender<File>> = LazyLock::new(|| {
 #[derive(Debug)]
 pub(crate) struct RealFiles {
     directory: PathBuf,
+    direct: Mutex<BTreeMap<String, Arc<File>>>,
 }
 
 impl RealFiles {
     pub(crate) fn new(directory: &Path) -> Self {
-        Self { directory: directory.to_owned() }
+        Self { directory: directory.to_owned(), direct: Mutex::default() }
+    }
+
+    /// A file for reads that pass the page cache by.
+    fn open_direct(&self, name: &str) -> io::Result<Arc<File>> {
+        if let Some(file) = self.direct.lock().get(name) {
+            return Ok(Arc::clone(file));
+        }
+        let direct = OFlags::DIRECT.bits().cast_signed();
+        let file = Arc::new(OpenOptions::new().read(true).custom_flags(direct).open(self.directory.join(name))?);
+        let mut open = self.direct.lock();
+        if open.len() < OPEN_MAX {
+            open.insert(name.to_owned(), Arc::clone(&file));
+        }
+        Ok(file)
     }
 
     /// The directory, or else the nearest one above it that is there.
@@ -65,15 +84,14 @@ impl Files for RealFiles {
 
     /// Reads past the page cache, which would count against the container's memory, where the file system can do that.
     fn read_at<'b>(&self, name: &str, offset: u64, len: usize, buffer: &'b mut Vec<u8>) -> io::Result<&'b [u8]> {
-        let (path, before) = (self.directory.join(name), (offset % DIRECT_BYTES as u64) as usize);
+        let before = (offset % DIRECT_BYTES as u64) as usize;
         let pages_bytes = (before + len).next_multiple_of(DIRECT_BYTES);
         buffer.resize(buffer.len().max(pages_bytes + DIRECT_BYTES), 0);
         let start = buffer.as_ptr().addr().wrapping_neg() % DIRECT_BYTES;
         let pages = buffer.get_mut(start..start + pages_bytes).unwrap_or_default();
-        let mut read = |file: File| file.read_exact_at(pages, offset - before as u64);
-        let direct = OpenOptions::new().read(true).custom_flags(OFlags::DIRECT.bits().cast_signed()).open(&path);
-        match direct.and_then(&mut read) {
-            Err(error) if error.kind() == io::ErrorKind::InvalidInput => read(File::open(path)?)?,
+        let mut read = |file: &File| file.read_exact_at(pages, offset - before as u64);
+        match self.open_direct(name).and_then(|file| read(&file)) {
+            Err(error) if error.kind() == io::ErrorKind::InvalidInput => read(&File::open(self.directory.join(name))?)?,
             outcome => outcome?,
         }
         Ok(pages.get(before..before + len).unwrap_or_default())
@@ -90,10 +108,12 @@ impl Files for RealFiles {
     }
 
     fn rename(&self, from: &str, to: &str) -> io::Result<()> {
+        self.direct.lock().retain(|name, _| name != from && name != to);
         fs::rename(self.directory.join(from), self.directory.join(to))
     }
 
     fn remove(&self, name: &str) -> io::Result<()> {
+        self.direct.lock().remove(name);
         let path = self.directory.join(name);
         let large = File::open(&path).ok().filter(|file| file.metadata().is_ok_and(|of| of.len() > LARGE_BYTES));
         fs::remove_file(path)?;
@@ -187,5 +207,27 @@ fn lock(directory: &Path) -> io::Result<File> {
                 std::thread::sleep(LOCK_LOOK);
             }
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_file_that_was_read_is_not_kept_once_another_has_its_name() {
+        let folder = std::env::temp_dir().join(format!("ringmaster-files-{}", std::process::id()));
+        let (files, mut buffer) = (RealFiles::new(&folder), Vec::new());
+        let write = |name, byte| files.create(name).unwrap().write_all(&[byte; DIRECT_BYTES]).unwrap();
+        for byte in [1, 2] {
+            write("one", byte);
+            assert_eq!(files.read_at("one", 7, 2, &mut buffer).unwrap(), [byte; 2]);
+        }
+        write("other", 3);
+        files.rename("other", "one").unwrap();
+        assert_eq!(files.read_at("one", 7, 2, &mut buffer).unwrap(), [3; 2]);
+        files.remove("one").unwrap();
+        assert_eq!(files.read_at("one", 7, 2, &mut buffer).unwrap_err().kind(), io::ErrorKind::NotFound);
+        fs::remove_dir(folder).unwrap();
     }
 }

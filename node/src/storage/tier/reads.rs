@@ -22,7 +22,8 @@ const RUN_BYTES_MAX: u32 = 256 << 10;
 #[derive(Debug, Default)]
 pub(super) struct Reads {
     queues: Mutex<Queues>,
-    asked: Condvar,
+    /// One for each thread.
+    asked: [Condvar; THREADS],
 }
 
 #[derive(Debug, Default)]
@@ -31,6 +32,8 @@ struct Queues {
     of_walks: VecDeque<Fetch>,
     /// For each thread that reads: since when, and whether for a client.
     under_way: [Option<(Instant, bool)>; THREADS],
+    /// The threads that wait. The last one is woken first: its stack and buffer are still in the processor's cache.
+    idle: Vec<usize>,
     count: u64,
     has_ended: bool,
 }
@@ -40,15 +43,18 @@ impl Reads {
         let mut queues = self.queues.lock();
         let wakes = fetch.is_urgent || queues.of_walks.len() < FOR_WALKS_MAX;
         if fetch.is_urgent { &mut queues.urgent } else { &mut queues.of_walks }.push_back(fetch);
+        let woken = queues.idle.pop_if(|_| wakes);
         drop(queues);
-        if wakes {
-            self.asked.notify_one();
+        if let Some(asked) = woken.and_then(|number| self.asked.get(number)) {
+            asked.notify_one();
         }
     }
 
     pub(super) fn end(&self) {
         self.queues.lock().has_ended = true;
-        self.asked.notify_all();
+        for asked in &self.asked {
+            asked.notify_one();
+        }
     }
 
     pub(super) fn count(&self) -> u64 {
@@ -92,7 +98,9 @@ impl Reads {
                 queues.count += run.len() as u64;
                 return Some(run);
             }
-            self.asked.wait(&mut queues);
+            // This condition variable wakes nobody without a cause, so no thread is listed twice.
+            queues.idle.push(number);
+            self.asked.get(number)?.wait(&mut queues);
         }
         None
     }
