@@ -2,7 +2,10 @@
 FROM rust:1.95-bookworm AS build
 WORKDIR /src
 COPY . .
-RUN cargo build --profile dist --locked --package ringmaster-node --package ringmaster-operator
+# `--build-arg GUIDED=no` compiles the node once and does not run it, as a build under emulation wants. Pipelines then take more CPU.
+ARG GUIDED=yes
+RUN if [ "$GUIDED" = yes ]; then rustup component add llvm-tools && ci/guided; \
+    else cargo build --profile dist --locked --package ringmaster-node --package ringmaster-operator; fi
 
 FROM gcr.io/distroless/cc-debian12:nonroot AS node
 COPY --from=build /src/target/dist/ringmaster-node /ringmaster-node

@@ -26,6 +26,7 @@ mod report;
 mod results;
 mod servers;
 mod stress;
+mod training;
 
 use std::fs;
 use std::path::{PathBuf, absolute};
@@ -70,13 +71,13 @@ struct Options {
     /// Another build of the node, measured beside it.
     #[arg(long)]
     before: Option<PathBuf>,
-    #[arg(long)]
+    #[arg(long, default_value = "valkey-server")]
     valkey: PathBuf,
-    #[arg(long)]
+    #[arg(long, default_value = "valkey-benchmark")]
     valkey_benchmark: PathBuf,
-    #[arg(long)]
+    #[arg(long, default_value = "redis-server")]
     redis: PathBuf,
-    #[arg(long)]
+    #[arg(long, default_value = "memcached")]
     memcached: PathBuf,
     /// For raw results and logs.
     #[arg(long)]

@@ -7,6 +7,7 @@ use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
 use anyhow::Context as _;
+use rustix::process::{Pid, Signal, kill_process, test_kill_process};
 
 use crate::client::{Client, Until};
 use crate::load::{Dialect, Request};
@@ -14,6 +15,8 @@ use crate::ports::free_port;
 
 /// How long a server may take until it serves.
 const START_MAX: Duration = Duration::from_secs(30);
+/// How long a member may take until it is replaced.
+const END_MAX: Duration = Duration::from_secs(180);
 /// A disk tier has so many times the size of the memory.
 pub(crate) const TIER_FACTOR: u64 = 4;
 
@@ -239,6 +242,20 @@ impl Server {
         ask(self.port, line)
     }
 
+    /// Has its members replaced, and returns once their processes have ended by themselves. A playground that ends kills them.
+    pub(crate) fn end_members(&self) -> anyhow::Result<()> {
+        for pid in self.copy.into_iter().chain([self.pid]) {
+            let process = Pid::from_raw(i32::try_from(pid)?).context("a member without a process")?;
+            kill_process(process, Signal::TERM)?;
+            let began = Instant::now();
+            while test_kill_process(process).is_ok() {
+                anyhow::ensure!(began.elapsed() < END_MAX, "a member of {} does not end", self.kind.name());
+                std::thread::sleep(Duration::from_millis(100));
+            }
+        }
+        Ok(())
+    }
+
     fn wait_until_it_serves(&mut self) -> anyhow::Result<()> {
         let began = Instant::now();
         loop {
@@ -279,9 +296,9 @@ impl Server {
 impl Drop for Server {
     fn drop(&mut self) {
         // A playground takes its members and its folder along when it is asked to end.
-        if let Some(pid) = i32::try_from(self.child.id()).ok().and_then(rustix::process::Pid::from_raw) {
+        if let Some(pid) = i32::try_from(self.child.id()).ok().and_then(Pid::from_raw) {
             // It may have ended already.
-            let _ = rustix::process::kill_process(pid, rustix::process::Signal::TERM);
+            let _ = kill_process(pid, Signal::TERM);
         }
         let began = Instant::now();
         while began.elapsed() < Duration::from_secs(10) {
@@ -307,7 +324,7 @@ fn cluster(kind: Kind, Setting { threads, memory }: Setting) -> String {
     format!(
         "apiVersion: cache.ringmaster.dev/v1alpha1\nkind: CacheCluster\nmetadata: {{name: bench}}\nspec:\n  shards: 1\n  \
          copies: {copies}\n  threads: {threads}\n  memory: {{max: \"{max_bytes}\", policy: {policy}}}\n  consistency: {{acks: {acks}}}\n  \
-         storage: {{{storage}}}\n"
+         storage: {{{storage}}}\n  maintenance: {{lingerSeconds: 1}}\n"
     )
 }
 

@@ -1,0 +1,39 @@
+//! The loads by which `ci/guided` has the node compiled. What they never ask for is compiled to be small rather than fast.
+
+use crate::client::Until;
+use crate::load::{Load, Request};
+use crate::pieces::{Bench, CONNECTIONS, fill, seed};
+use crate::results::Measure;
+use crate::servers::{Kind, Setting};
+
+/// More than fit the processor's caches, so that keys are prefetched.
+const KEYS: u64 = 200_000;
+
+/// Measures nothing.
+pub(crate) fn run(bench: &Bench<'_>) -> anyhow::Result<Vec<Measure>> {
+    use Request::{FillHash, FillSet, FillSortedSet, Get, Hset, Incr, Limit, Lpush, Mix, Set, SetWithExpiry, Zadd};
+    let short = |request: Request| Load { keys: KEYS, ..request.load() };
+    let long = |keys, value_bytes| Load { keys, value_bytes, ..Mix(1).load() };
+    let all = [Set, Get, Mix(9), SetWithExpiry, Incr, Hset, Lpush, Zadd, Limit].map(short);
+    let all = [&all[..], &[long(KEYS, 1 << 10), long(KEYS / 20, 16 << 10)]].concat();
+    let copied = [Set, Mix(9), Hset].map(short);
+    for (kind, loads) in
+        [(Kind::Ringmaster, &all[..]), (Kind::RingmasterInSync, &copied), (Kind::RingmasterStored, &copied)]
+    {
+        let servers = bench.start(&[kind], Setting::PLAIN)?;
+        for server in &servers {
+            for (round, load) in loads.iter().enumerate() {
+                fill(&servers, *load)?;
+                for depth in [1, 16] {
+                    server.client(CONNECTIONS, seed(round))?.closed(*load, depth, Until::Time(bench.span))?;
+                }
+            }
+            // The last of them stays for the spares' full sync.
+            for request in [FillHash, FillSet, FillSortedSet] {
+                fill(&servers, short(request))?;
+            }
+            server.end_members()?;
+        }
+    }
+    Ok(Vec::new())
+}
