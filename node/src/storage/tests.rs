@@ -343,7 +343,7 @@ fn a_disk_that_cannot_be_read_is_tried_again_for_a_minute_and_then_left_alone() 
 fn with_always_a_power_cut_at_any_call_loses_nothing_that_the_core_has_committed() {
     let ring = Arc::new(Ring { feature_level: FeatureLevel::SUPPORTED, ..ring_of_one() });
     let mut most = Seq(0);
-    for call in 0..60 {
+    for call in 0..90 {
         let (me, boot, held) = (ME.member, ME.boot, Held::default());
         let core = MemberCore::new(MemberCoreConfig { me, boot, shard: ShardId(0), drift_ppm: 0, held });
         let mut process = Process::start_with(&MemoryDisk::new(call), 1, Some(core.with_disk(SyncMode::Always, true)));

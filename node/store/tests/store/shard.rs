@@ -40,7 +40,7 @@ pub fn digest(engine: &Engine) -> Vec<u64> {
 
 /// Puts what was found into an engine, in place of what that held.
 pub fn load(found: &Found, engine: &Engine) -> Result<(), StoreError> {
-    drop(engine.clear());
+    drop((engine.clear(), engine.take_dropped()));
     assert!(found.load_snapshot(engine, |_| ControlFlow::Continue(()))?.is_continue());
     assert!(found.load_log(engine, |_| ControlFlow::Continue(()))?.is_continue());
     assert_eq!(engine.log().end(), found.position());
