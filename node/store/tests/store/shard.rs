@@ -38,9 +38,14 @@ pub fn digest(engine: &Engine) -> Vec<u64> {
     KEYS.iter().map(|key| engine.slot_digest(Slot::of_key(key.as_bytes()))).collect()
 }
 
-/// Puts what was found into an engine, in place of what that held.
+/// Puts what was found into an engine, in place of the [`KEYS`] that it held.
 pub fn load(found: &Found, engine: &Engine) -> Result<(), StoreError> {
-    drop((engine.clear(), engine.take_dropped()));
+    // `clear` would go through all slots, which takes longer than the rest of a life.
+    for key in KEYS {
+        run(engine, &format!("DEL {key}"));
+    }
+    engine.finish_walk(Position::default());
+    drop(engine.take_dropped());
     assert!(found.load_snapshot(engine, |_| ControlFlow::Continue(()))?.is_continue());
     assert!(found.load_log(engine, |_| ControlFlow::Continue(()))?.is_continue());
     assert_eq!(engine.log().end(), found.position());
