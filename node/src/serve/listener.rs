@@ -194,6 +194,7 @@ impl ThreadSeed {
         };
         // TcpListener registers with the runtime that is entered.
         let entered = runtime.enter();
+        let guests = config.guest_port.and_then(|port| listen_for_guests(SocketAddr::new(address.ip(), port)));
         let listening = || {
             let listener = listen(address)?;
             let port = listener.local_addr()?.port();
@@ -246,13 +247,16 @@ impl ThreadSeed {
                             accept_all(&thread, listener, is_outside).await;
                         }
                     };
-                    let ip = address.ip();
-                    let (guests, others) = (accept_guests(&thread, ip), ports.follow(&thread));
-                    tokio::join!(accept_all(&thread, &listener, false), from_outside, guests, others);
+                    let of_guests = async {
+                        if let Some(listener) = &guests {
+                            accept_all(&thread, listener, false).await;
+                        }
+                    };
+                    tokio::join!(accept_all(&thread, &listener, false), from_outside, of_guests, ports.follow(&thread));
                 } => {}
                 _ = stopped.wait_for(|stopped| *stopped) => {}
             }
-            drop((listener, outside, ports));
+            drop((listener, outside, guests, ports));
             // What may leave leaves; what is held or parked is closed with its connection.
             if thread.shared.registry.count() > 0 {
                 tokio::time::sleep(SHUTDOWN_LIMIT).await;
@@ -332,13 +336,10 @@ async fn until_the_ring_is_known(thread: &Rc<Thread>) {
     drop(tokio::time::timeout(RING_LIMIT, known).await);
 }
 
-/// Accepts clients that came by an address that no member has. Without them the member serves all the same: something else in its pod may have the port.
-async fn accept_guests(thread: &Rc<Thread>, ip: IpAddr) {
-    let Some(port) = thread.config.guest_port else { return };
-    match listen(SocketAddr::new(ip, port)) {
-        Ok(listener) => accept_all(thread, &listener, false).await,
-        Err(error) => tracing::error!(%error, port, "cannot listen on the port for guests"),
-    }
+/// Listens for clients that came by an address that no member has. Without them the member serves all the same: something else in its pod may have
+/// the port.
+fn listen_for_guests(address: SocketAddr) -> Option<TcpListener> {
+    listen(address).inspect_err(|error| tracing::error!(%error, %address, "cannot listen on the port for guests")).ok()
 }
 
 async fn accept_all(thread: &Rc<Thread>, listener: &TcpListener, is_outside: bool) {

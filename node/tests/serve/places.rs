@@ -1,13 +1,12 @@
 //! What clients are told where addresses stay when members change.
 
 use std::collections::BTreeMap;
-use std::net::{TcpListener, TcpStream};
 
 use ringmaster_node::serve::ServeConfig;
 use ringmaster_ring::{MemberId, Place, PlaceAddresses, ShardId, Version};
 
-use crate::forwarding::until;
 use crate::harness::{Client, Node};
+use crate::ports::free_port;
 
 /// Two copies and a free place in the first shard, and one copy and a free place in the second.
 pub fn with_places() -> Node {
@@ -66,10 +65,8 @@ fn a_free_place_is_a_replica_that_has_failed() {
 
 /// A node with a port for guests.
 fn with_guests() -> (Node, u16) {
-    let port = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port();
+    let port = free_port();
     let node = with_places_and(|config| config.guest_port = Some(port));
-    until("the node listens for guests", || TcpStream::connect(("127.0.0.1", port)).is_ok());
-    node.wait_for_clients(0);
     (node, port)
 }
 
