@@ -190,8 +190,8 @@ impl Connection {
             if goes_on.is_break() {
                 break;
             }
-            if self.lets_go {
-                self.end_in_pause();
+            if self.lets_go && self.end_in_pause().is_continue() {
+                continue;
             }
             let is_halted = matches!(self.front, Front::Full | Front::Elsewhere(_) | Front::Flushing { .. });
             let has_said_all = self.has_said_all && !self.is_cut_short && !is_halted && !self.waits_for_tier();
@@ -284,14 +284,8 @@ impl Connection {
         }
         match kept_now(&self.thread, self.client()) {
             None => Farewell::None,
-            Some(Duration::ZERO) => match self.stream.try_read_buf(self.input.room()) {
-                // The next request has come while this thread was busy.
-                Ok(count) if count > 0 => {
-                    self.input.note_read(count);
-                    Farewell::HasMore
-                }
-                _ => Farewell::Now,
-            },
+            Some(Duration::ZERO) if self.has_read_more() => Farewell::HasMore,
+            Some(Duration::ZERO) => Farewell::Now,
             Some(kept) => {
                 self.alarm = Some(Box::pin(tokio::time::sleep(kept)));
                 Farewell::None
@@ -299,19 +293,29 @@ impl Connection {
         }
     }
 
-    /// Ends the connection if its client is in a pause. Otherwise the connection looks again later.
-    fn end_in_pause(&mut self) {
+    /// Whether the next request has come while this thread was busy. Then its client only seems to be silent.
+    fn has_read_more(&mut self) -> bool {
+        let Ok(count @ 1..) = self.stream.try_read_buf(self.input.room()) else { return false };
+        self.input.note_read(count);
+        true
+    }
+
+    /// Ends the connection if its client is in a pause. Otherwise the connection looks again later, or continues with a request that has come.
+    fn end_in_pause(&mut self) -> ControlFlow<()> {
         if self.input.unparsed() > 0 || !matches!(self.front, Front::Free) {
-            return;
+            return ControlFlow::Break(());
         }
         let silent = Duration::from_millis(self.client().idle_ms(self.thread.shared.now_ms()));
         let left = pause_left(silent);
-        if left.is_zero() {
+        if !left.is_zero() {
+            self.alarm = Some(Box::pin(tokio::time::sleep(left)));
+        } else if !self.ending && self.has_read_more() {
+            return ControlFlow::Continue(());
+        } else {
             self.session.end_subscriptions();
             self.ending = true;
-        } else {
-            self.alarm = Some(Box::pin(tokio::time::sleep(left)));
         }
+        ControlFlow::Break(())
     }
 
     /// Whether the front request waits for the disk tier, which is over in a moment.
