@@ -80,3 +80,34 @@ fn nobody_leaves_a_ring_that_has_a_leader() {
     drop(nodes);
     std::fs::remove_dir_all(folder).unwrap();
 }
+
+/// While the majority lives, the leader waits for a voter to come back. That may take minutes.
+#[test]
+fn a_voter_that_is_gone_is_not_called_without_a_pause() {
+    let (folder, mut nodes) = cluster("gone", 0);
+    let leader = until("a leader", || nodes[0].status().ring_leader);
+    let gone = nodes.iter().rposition(|node| node.member != leader).unwrap();
+    nodes[gone].kill();
+    let port = std::net::TcpListener::bind(("127.0.0.1", nodes[gone].ports[1])).unwrap();
+    // From now on the voter lacks an entry.
+    let placement = Placement { zone: "elsewhere".to_owned(), node: String::new() };
+    let place = Command::Place { member: leader, placement: placement.clone() };
+    until("the entry", || {
+        nodes[0].post("/v1/propose", &place);
+        nodes[0].get("/v1/ring").filter(|ring: &Ring| ring.members[&leader].placement == placement)
+    });
+
+    port.set_nonblocking(true).unwrap();
+    while port.accept().is_ok() {}
+    let (began, mut calls) = (std::time::Instant::now(), 0);
+    while began.elapsed().as_secs() < 2 {
+        match port.accept() {
+            Ok(_) => calls += 1,
+            Err(_) => std::thread::sleep(std::time::Duration::from_micros(100)),
+        }
+    }
+    // A slow machine only makes them fewer.
+    assert!((1..400).contains(&calls), "{calls} calls in two seconds");
+    drop(nodes);
+    std::fs::remove_dir_all(folder).unwrap();
+}

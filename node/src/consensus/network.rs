@@ -5,8 +5,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::BoxFuture;
-use openraft::error::{InstallSnapshotError, NetworkError, RPCError, RaftError};
-use openraft::network::{RPCOption, RaftNetwork, RaftNetworkFactory};
+use openraft::error::{InstallSnapshotError, NetworkError, RPCError, RaftError, Unreachable};
+use openraft::network::{Backoff, RPCOption, RaftNetwork, RaftNetworkFactory};
 use parking_lot::Mutex;
 use ringmaster_replica::Mono;
 use ringmaster_ring::{Address, Ring, VoterId};
@@ -18,6 +18,10 @@ use super::{
 };
 use crate::env::Env;
 use crate::peer::{CallError, Pool, RaftRequest, RaftResponse, ToVoter};
+
+/// How long the leader leaves a voter alone that has refused, at first and at most. Raft itself would wait for half a second, or not at all.
+const PAUSE_MIN: Duration = Duration::from_millis(5);
+const PAUSE_MAX: Duration = Duration::from_millis(40);
 
 /// When each voter last answered this process.
 pub(crate) type LastHeard = Arc<Mutex<BTreeMap<VoterId, Mono>>>;
@@ -135,11 +139,14 @@ impl OtherVoter {
         limit: Duration,
         pick: impl FnOnce(RaftResponse) -> Option<T>,
     ) -> Result<T, RPCError<u64, RaftNode, X>> {
-        // `Unreachable` would make Raft wait half a second before it tries again.
         let request = ToVoter { voter: self.voter, request };
         let answer = self.network.transport.call(&self.address(), &request, limit).await;
-        let answer = answer.map_err(|error| RPCError::Network(NetworkError::new(&error)))?;
-        let picked = pick(answer).ok_or_else(|| RPCError::Network(NetworkError::new(&NoAnswer)))?;
+        let answer = answer.map_err(|error| match error {
+            // The first has taken its time, and after the second a new connection may well work.
+            CallError::TimedOut | CallError::Broken => RPCError::Network(NetworkError::new(&error)),
+            _ => RPCError::Unreachable(Unreachable::new(&error)),
+        })?;
+        let picked = pick(answer).ok_or_else(|| RPCError::Unreachable(Unreachable::new(&NoAnswer)))?;
         self.network.last_heard.lock().insert(self.voter, self.network.transport.now());
         Ok(picked)
     }
@@ -180,6 +187,10 @@ impl RaftNetwork<Types> for OtherVoter {
             _ => None,
         })
         .await
+    }
+
+    fn backoff(&self) -> Backoff {
+        Backoff::new(std::iter::successors(Some(PAUSE_MIN), |pause| Some(pause.saturating_mul(2).min(PAUSE_MAX))))
     }
 }
 
