@@ -114,8 +114,9 @@ fn allow_files() {
 
 /// How many clients there are files for, beside the member's own; a client that is forwarded takes two.
 fn connections_max(wanted: usize, cluster_mode: bool) -> usize {
-    let files = getrlimit(Resource::Nofile).current.and_then(|files| usize::try_from(files).ok()).unwrap_or(usize::MAX);
-    let possible = files.saturating_sub(FILES_KEPT) / if cluster_mode { 1 } else { 2 };
+    let files = crate::env::files_allowed();
+    let possible =
+        files.saturating_sub(FILES_KEPT + files / crate::env::OPEN_DIVISOR) / if cluster_mode { 1 } else { 2 };
     if possible < wanted {
         tracing::warn!(files, "there are files for {possible} clients, not for {wanted}");
     }

@@ -12,6 +12,9 @@ use std::time::{Duration, Instant};
 use parking_lot::Mutex;
 use ringmaster_store::{DiskSpace, FileReader, FileWriter, Files};
 use rustix::fs::{Advice, OFlags};
+use rustix::process::{Resource, getrlimit};
+
+use super::pages::Pages;
 
 /// How long a process waits for another one that has its directory, and how often it looks.
 const LOCK_LIMIT: Duration = Duration::from_secs(120);
@@ -20,10 +23,11 @@ const LOCK_LOOK: Duration = Duration::from_millis(50);
 /// A larger file is closed by a thread of its own once it is removed.
 const LARGE_BYTES: u64 = 8 << 20;
 
-/// A read that passes the page cache by has its offset, its length and its buffer at multiples of this.
-const DIRECT_BYTES: usize = 4 << 10;
-/// So many files stay open for such reads. Opening one adds a sixth to the processor's time for a read.
-const OPEN_MAX: usize = 64;
+/// Files stay open for direct reads: opening one adds a sixth to the processor's time for a read. They take this part of the files that the process
+/// may have, within these bounds.
+pub(crate) const OPEN_DIVISOR: usize = 128;
+const OPEN_MIN: usize = 64;
+const OPEN_MAX: usize = 8_192;
 
 /// Without that thread, a file that cannot be sent is closed at once.
 static CLOSER: LazyLock<Sender<File>> = LazyLock::new(|| {
@@ -32,29 +36,42 @@ static CLOSER: LazyLock<Sender<File>> = LazyLock::new(|| {
     files
 });
 
+/// How many files, and so sockets, this process may have.
+pub(crate) fn files_allowed() -> usize {
+    getrlimit(Resource::Nofile).current.and_then(|files| usize::try_from(files).ok()).unwrap_or(usize::MAX)
+}
+
 /// A directory. It is made with its first file, so that one on a read-only volume is told as that.
 #[derive(Debug)]
 pub(crate) struct RealFiles {
     directory: PathBuf,
     direct: Mutex<BTreeMap<String, Arc<File>>>,
+    open_max: usize,
 }
 
 impl RealFiles {
     pub(crate) fn new(directory: &Path) -> Self {
-        Self { directory: directory.to_owned(), direct: Mutex::default() }
+        let open_max = (files_allowed() / OPEN_DIVISOR).clamp(OPEN_MIN, OPEN_MAX);
+        Self { directory: directory.to_owned(), direct: Mutex::default(), open_max }
     }
 
-    /// A file for reads that pass the page cache by.
-    fn open_direct(&self, name: &str) -> io::Result<Arc<File>> {
-        if let Some(file) = self.direct.lock().get(name) {
-            return Ok(Arc::clone(file));
+    /// A file that is still open from a read that passed the page cache by.
+    pub(crate) fn opened_direct(&self, name: &str) -> Option<Arc<File>> {
+        self.direct.lock().get(name).cloned()
+    }
+
+    /// A file for such reads.
+    pub(super) fn open_direct(&self, name: &str) -> io::Result<Arc<File>> {
+        if let Some(file) = self.opened_direct(name) {
+            return Ok(file);
         }
         let direct = OFlags::DIRECT.bits().cast_signed();
         let file = Arc::new(OpenOptions::new().read(true).custom_flags(direct).open(self.directory.join(name))?);
         let mut open = self.direct.lock();
-        if open.len() < OPEN_MAX {
-            open.insert(name.to_owned(), Arc::clone(&file));
-        }
+        // Names follow each other as files were made, and the values of the oldest are read least.
+        let _closed = (open.len() >= self.open_max).then(|| open.pop_first());
+        open.insert(name.to_owned(), Arc::clone(&file));
+        drop(open);
         Ok(file)
     }
 
@@ -84,17 +101,15 @@ impl Files for RealFiles {
 
     /// Reads past the page cache, which would count against the container's memory, where the file system can do that.
     fn read_at<'b>(&self, name: &str, offset: u64, len: usize, buffer: &'b mut Vec<u8>) -> io::Result<&'b [u8]> {
-        let before = (offset % DIRECT_BYTES as u64) as usize;
-        let pages_bytes = (before + len).next_multiple_of(DIRECT_BYTES);
-        buffer.resize(buffer.len().max(pages_bytes + DIRECT_BYTES), 0);
-        let start = buffer.as_ptr().addr().wrapping_neg() % DIRECT_BYTES;
-        let pages = buffer.get_mut(start..start + pages_bytes).unwrap_or_default();
-        let mut read = |file: &File| file.read_exact_at(pages, offset - before as u64);
+        let pages = Pages::around(offset, len, buffer);
+        let to = pages.within(buffer);
+        let read_bytes = to.len();
+        let mut read = |file: &File| file.read_exact_at(to, pages.offset);
         match self.open_direct(name).and_then(|file| read(&file)) {
             Err(error) if error.kind() == io::ErrorKind::InvalidInput => read(&File::open(self.directory.join(name))?)?,
             outcome => outcome?,
         }
-        Ok(pages.get(before..before + len).unwrap_or_default())
+        pages.wanted(buffer, read_bytes)
     }
 
     fn create(&self, name: &str) -> io::Result<Box<dyn FileWriter>> {
@@ -213,12 +228,13 @@ fn lock(directory: &Path) -> io::Result<File> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::env::pages::PAGE_BYTES;
 
     #[test]
     fn a_file_that_was_read_is_not_kept_once_another_has_its_name() {
         let folder = std::env::temp_dir().join(format!("ringmaster-files-{}", std::process::id()));
         let (files, mut buffer) = (RealFiles::new(&folder), Vec::new());
-        let write = |name, byte| files.create(name).unwrap().write_all(&[byte; DIRECT_BYTES]).unwrap();
+        let write = |name, byte| files.create(name).unwrap().write_all(&[byte; PAGE_BYTES]).unwrap();
         for byte in [1, 2] {
             write("one", byte);
             assert_eq!(files.read_at("one", 7, 2, &mut buffer).unwrap(), [byte; 2]);
@@ -229,5 +245,17 @@ mod tests {
         files.remove("one").unwrap();
         assert_eq!(files.read_at("one", 7, 2, &mut buffer).unwrap_err().kind(), io::ErrorKind::NotFound);
         fs::remove_dir(folder).unwrap();
+    }
+
+    #[test]
+    fn the_newest_files_stay_open() {
+        let folder = std::env::temp_dir().join(format!("ringmaster-open-{}", std::process::id()));
+        let files = RealFiles { open_max: 2, ..RealFiles::new(&folder) };
+        for name in ["1", "2", "3", "4"] {
+            files.create(name).unwrap();
+            files.open_direct(name).unwrap();
+        }
+        assert!(files.direct.lock().keys().eq(["3", "4"]));
+        fs::remove_dir_all(folder).unwrap();
     }
 }

@@ -3,7 +3,9 @@
 //! Owns the trait [`Env`]; `real` implements it for production, the simulator implements it under a seed. No other
 //! module of the control plane opens a socket or a file, reads a clock or draws a random number.
 
+mod aio;
 mod files;
+mod pages;
 mod real;
 mod stream;
 
@@ -16,7 +18,8 @@ use futures::future::BoxFuture;
 use ringmaster_replica::Mono;
 use tokio::io::{AsyncRead, AsyncWrite};
 
-pub(crate) use files::{DirectoryLocks, RealFiles};
+pub(crate) use aio::{Aio, Wanted};
+pub(crate) use files::{DirectoryLocks, OPEN_DIVISOR, RealFiles, files_allowed};
 pub(crate) use real::set_up;
 pub use real::{RealDisk, RealEnv, boot_now, wall_now_ms, wall_now_us};
 pub use stream::RealStream;

@@ -230,6 +230,7 @@ impl ThreadSeed {
             spawn_local(keep_house(Rc::clone(&thread)));
             spawn_local(look_when_asked());
             if number == 0 {
+                spawn_local(finish_tier_reads(Rc::clone(&thread)));
                 spawn_local(sweep(Rc::clone(&thread)));
                 spawn_local(news::follow(Rc::clone(&thread)));
                 spawn_local(tell_of_moved_keys(Rc::clone(&thread)));
@@ -268,6 +269,12 @@ impl ThreadSeed {
 async fn announce_writes(thread: Rc<Thread>) {
     if let Some(announce) = thread.shared.announce_writes.get() {
         batch::after_each(announce).await;
+    }
+}
+
+async fn finish_tier_reads(thread: Rc<Thread>) {
+    if let Some(storage) = thread.shared.storage() {
+        storage.finish_tier_reads().await;
     }
 }
 

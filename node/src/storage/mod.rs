@@ -9,9 +9,11 @@
 //! | `keeper` | appends, syncs, decides on snapshots, and goes on after errors |
 //! | `snapshot` | the thread that writes one snapshot |
 //! | `tier` | the threads that move values out of memory and read them back |
+//! | `leisure` | the pace of work that nobody waits for |
 //! | `report` | what the status, the metrics and INFO say |
 
 mod keeper;
+mod leisure;
 mod load;
 mod report;
 mod snapshot;

@@ -65,6 +65,13 @@ impl StorageReport {
         tier.needs_reload() && self.facts.lock().state == StorageState::Writing
     }
 
+    /// See [`Tier::finish_reads`]. Returns at once without a tier.
+    pub(crate) async fn finish_tier_reads(&self) {
+        if let Some(tier) = &self.tier {
+            tier.finish_reads().await;
+        }
+    }
+
     /// The figures of the tier; none without one. INFO has the same names.
     pub(crate) fn tier_samples(&self) -> Vec<Sample> {
         let Some((tier, counts)) = self.tier.as_ref().zip(self.engine.tier_counts()) else { return Vec::new() };
@@ -77,6 +84,7 @@ impl StorageReport {
             gauge("tier_exhausted", "1 if memory is full of what does not move", counts.is_exhausted.into()),
             counter("tier_writes", "Values moved to the tier", facts.values_written),
             counter("tier_reads", "Values read from the tier", tier.values_read()),
+            counter("tier_async_reads", "Of these, values for which no thread waited", tier.values_read_quickly()),
             counter("tier_held_reads", "Waits for the tier with lanes held", counts.held_reads),
             counter("tier_errors", "Errors of the disk under the tier", facts.errors),
         ]

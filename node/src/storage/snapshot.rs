@@ -4,7 +4,7 @@ use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::{self, JoinHandle};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use ringmaster_engine::WalkError;
 use ringmaster_replica::History;
@@ -13,6 +13,7 @@ use ringmaster_store::{Files, NewSnapshot, SnapshotEnd, SnapshotError, SnapshotW
 
 use super::Host;
 use super::keeper::{Failure, check_room};
+use super::leisure::Leisure;
 
 /// About how much of a lane is read while it is held.
 const CHUNK_BYTES: usize = 64 << 10;
@@ -22,9 +23,6 @@ const UNSYNCED_BYTES_MAX: u64 = 8 << 20;
 const UNSYNCED_BYTES_AT_LEISURE: u64 = 2 << 20;
 /// How long a lane is left alone in which a command runs.
 const LANE_BUSY: Duration = Duration::from_micros(200);
-/// A snapshot that nobody waits for works for so long and then rests as long, so that it takes half a processor at most. The system may leave a
-/// serving thread waiting for that processor, so clients see this time.
-const SLICE: Duration = Duration::from_micros(100);
 /// How often the core is asked whether it has heard of the snapshot's last record.
 const CORE_LOOK: Duration = Duration::from_millis(2);
 
@@ -88,7 +86,7 @@ struct SnapshotThread {
 impl SnapshotThread {
     fn write(&self, mut new: NewSnapshot) -> Result<WrittenSnapshot, Failure> {
         let engine = self.host.engine();
-        let (mut walk, mut synced_bytes, mut rested_at) = (SnapshotWalk::begin(engine), 0, Instant::now());
+        let (mut walk, mut synced_bytes, mut leisure) = (SnapshotWalk::begin(engine), 0, Leisure::begin());
         let position = loop {
             self.check_wanted()?;
             // The log has the first claim to the room that is left.
@@ -102,9 +100,8 @@ impl SnapshotThread {
                 Err(SnapshotError::Walk(error)) => return Err(new.failed(io::Error::other(error)).into()),
             }
             let hurries = self.orders.hurries.load(Ordering::Relaxed);
-            if !hurries && rested_at.elapsed() > SLICE {
-                thread::sleep(SLICE);
-                rested_at = Instant::now();
+            if !hurries {
+                leisure.rest_if_due();
             }
             let unsynced_bytes_max = if hurries { UNSYNCED_BYTES_MAX } else { UNSYNCED_BYTES_AT_LEISURE };
             if new.writer.bytes() - synced_bytes > unsynced_bytes_max {

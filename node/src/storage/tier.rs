@@ -3,6 +3,7 @@
 //! They live as long as the engine does, which may be through several generations of the ring. In: the engine's wishes, as a `ColdStore`. Out:
 //! segments (`ringmaster-store`), and what [`Tier`] tells of them.
 
+mod quick;
 mod reads;
 
 use std::io;
@@ -15,10 +16,12 @@ use ringmaster_engine::{ColdStore, Engine, Fetch, TierConfig, UnixMs};
 use ringmaster_ring::{StorageCause, StorageProblem};
 use ringmaster_store::{Files, Origin, SegmentReader, Segments, StoreError};
 
+use self::quick::QuickReads;
 use self::reads::Reads;
 use super::keeper::check_room;
+use super::leisure::Leisure;
 use super::report::problem;
-use crate::env::wall_now_ms;
+use crate::env::{RealFiles, wall_now_ms};
 
 /// A smaller value would free less than twice of what its key keeps in memory.
 const VALUE_BYTES_MIN: usize = 256;
@@ -42,7 +45,9 @@ const LOST_TOLD_FOR: Duration = Duration::from_secs(30);
 #[derive(Debug)]
 pub(crate) struct Tier {
     engine: Weak<Engine>,
-    reads: Reads,
+    reads: Arc<Reads>,
+    /// None where the system has no such reads.
+    quick: Option<QuickReads>,
     mover: OnceLock<Thread>,
     facts: Mutex<TierFacts>,
 }
@@ -66,7 +71,10 @@ struct Handle(Arc<Tier>);
 
 impl ColdStore for Handle {
     fn fetch(&self, fetch: Fetch) {
-        self.0.reads.ask(fetch);
+        match &self.0.quick {
+            Some(quick) => quick.ask(fetch),
+            None => self.0.reads.ask(fetch),
+        }
     }
 
     fn hurry(&self) {
@@ -76,6 +84,7 @@ impl ColdStore for Handle {
 
 impl Drop for Handle {
     fn drop(&mut self) {
+        self.0.quick.iter().for_each(QuickReads::end);
         self.0.reads.end();
     }
 }
@@ -87,15 +96,22 @@ impl Tier {
     /// The system gives no thread.
     pub(super) fn start(
         engine: &Arc<Engine>,
-        files: Arc<dyn Files>,
+        files: Arc<RealFiles>,
         origin: Origin,
         size_bytes: u64,
     ) -> io::Result<Arc<Self>> {
         let (reads, mover, facts) = Default::default();
-        let tier = Arc::new(Self { engine: Arc::downgrade(engine), reads, mover, facts });
+        let reader = SegmentReader::new(Arc::clone(&files) as Arc<dyn Files>, origin);
+        let quick = QuickReads::new(Arc::clone(&files), reader.clone(), Arc::clone(&reads))
+            .inspect_err(|error| tracing::info!(%error, "on this system a thread waits for each read of the tier"))
+            .ok();
+        let tier = Arc::new(Self { engine: Arc::downgrade(engine), reads, quick, mover, facts });
         let config = TierConfig { size_bytes, value_bytes_min: VALUE_BYTES_MIN };
         engine.attach_tier(config, Box::new(Handle(Arc::clone(&tier))));
-        let reader = SegmentReader::new(Arc::clone(&files), origin);
+        let own = Arc::clone(&tier);
+        thread::Builder::new()
+            .name("tier-ask".into())
+            .spawn(move || own.quick.iter().for_each(QuickReads::begin_all))?;
         for number in 0..reads::THREADS {
             let (tier, reader) = (Arc::clone(&tier), reader.clone());
             let read = move || tier.reads.serve(number, &reader, |error| tier.note_loss(error));
@@ -116,6 +132,13 @@ impl Tier {
         Ok(tier)
     }
 
+    /// Takes in the values that are read for parked clients. One serving thread runs this beside its connections.
+    pub(super) async fn finish_reads(&self) {
+        if let Some(quick) = &self.quick {
+            quick.finish_all().await;
+        }
+    }
+
     /// Has writes go on without a disk that hangs. To be called often.
     pub(super) fn watch(&self) {
         // The thread that moves values takes this lock before it says that the disk works again.
@@ -134,8 +157,8 @@ impl Tier {
 
     pub(super) fn problem(&self) -> Option<StorageProblem> {
         let TierFacts { lost, stopped, writes_since, .. } = self.facts();
-        let is_slow =
-            [writes_since, self.reads.oldest()].into_iter().flatten().any(|since| since.elapsed() > SLOW_AFTER);
+        let waits_since = [writes_since, self.reads.oldest(), self.quick.as_ref().and_then(QuickReads::oldest)];
+        let is_slow = waits_since.into_iter().flatten().any(|since| since.elapsed() > SLOW_AFTER);
         let slow = is_slow.then(|| StorageProblem {
             cause: StorageCause::Slow,
             message: format!("the tier has been waiting for the disk for more than {} s", SLOW_AFTER.as_secs()),
@@ -149,7 +172,12 @@ impl Tier {
 
     /// How many values were read.
     pub(super) fn values_read(&self) -> u64 {
-        self.reads.count()
+        self.reads.count() + self.quick.as_ref().map_or(0, QuickReads::count)
+    }
+
+    /// For how many of them no thread had to wait.
+    pub(super) fn values_read_quickly(&self) -> u64 {
+        self.quick.as_ref().map_or(0, QuickReads::count_in_time)
     }
 
     fn note_loss(&self, error: &StoreError) {
@@ -208,7 +236,12 @@ impl Mover {
         } else if !is_resting {
             // The log and a snapshot have the first claims to the room that is left, and rewriting has the next.
             cooled = check_room(&**files, 4, "the tier").and_then(|()| {
-                let choice = engine.choose_leaving(bytes, UnixMs(wall_now_ms()));
+                let mut leisure = Leisure::begin();
+                let choice = engine.choose_leaving_in_steps(bytes, UnixMs(wall_now_ms()), || {
+                    if !engine.needs_round_soon() {
+                        leisure.rest_if_due();
+                    }
+                });
                 *rests_until = choice.is_short.then(|| Instant::now() + began.elapsed() * REST_FACTOR);
                 let cooled = on_disk(tier, || segments.cool(engine, &choice.values))?;
                 engine.end_round(choice.is_short);
@@ -278,7 +311,7 @@ mod tests {
             engine.execute(lookup(args[0]).unwrap(), &args, &ctx, &mut ReplyBuf::default());
         };
         let (reads, mover, facts) = Default::default();
-        let tier = Arc::new(Tier { engine: Arc::downgrade(&engine), reads, mover, facts });
+        let tier = Arc::new(Tier { engine: Arc::downgrade(&engine), reads, quick: None, mover, facts });
         engine
             .attach_tier(TierConfig { size_bytes: u64::MAX, value_bytes_min: 0 }, Box::new(Handle(Arc::clone(&tier))));
         let (cluster, generation, files) = (ClusterUuid(1), Generation(1), disk.volumes().main);

@@ -105,17 +105,31 @@ impl SegmentReader {
     /// As [`read`](Self::read), for any of them.
     pub fn read_run<'b>(&self, run: &[&Locator], buffer: &'b mut Vec<u8>) -> Result<Vec<&'b [u8]>, StoreError> {
         let Some((first, last)) = run.first().zip(run.last()) else { return Ok(Vec::new()) };
-        let (name, salt) = (name_of(&first.segment), self.header(&first.segment).salt());
         let len = (last.offset + last.len).saturating_sub(first.offset);
-        let bytes = self.read_bytes(&name, first.offset, len as usize, buffer)?;
+        let bytes = self.read_bytes(&Self::file_of(first), first.offset, len as usize, buffer)?;
         let payload = |locator: &&Locator| {
             let Locator { segment, offset, len } = locator;
             let at = offset.checked_sub(first.offset).filter(|_| segment.serial() == first.segment.serial());
             let value = at.and_then(|at| bytes.get(at as usize..)?.get(..*len as usize));
             let value = value.ok_or(StoreError::OutOfOrder("values that are read at once do not follow each other"))?;
-            Ok(segment::decode(salt, *offset, value).map_err(StoreError::reading(&name))?.payload)
+            self.payload(locator, value)
         };
         run.iter().map(payload).collect()
+    }
+
+    /// The name of the file in which a value lies.
+    #[must_use]
+    pub fn file_of(locator: &Locator) -> String {
+        name_of(&locator.segment)
+    }
+
+    /// The payload of a value whose bytes the caller has read from that file.
+    ///
+    /// # Errors
+    /// They are not those that were written.
+    pub fn payload<'b>(&self, locator: &Locator, bytes: &'b [u8]) -> Result<&'b [u8], StoreError> {
+        let stored = segment::decode(self.header(&locator.segment).salt(), locator.offset, bytes);
+        Ok(stored.map_err(|error| StoreError::reading(&Self::file_of(locator))(error))?.payload)
     }
 
     fn read_bytes<'b>(

@@ -93,6 +93,9 @@ fn every_kind_of_request_gets_cold_values_and_the_replica_follows() {
         assert_eq!(redis::cmd("APPEND").arg(next().0).arg("!").query::<u64>(&mut client).unwrap(), 4_001);
     }
     assert_eq!(count(&cluster, primary, "tier_held_reads"), 0);
+    // Other file systems may have no such reads.
+    let is_ext4 = rustix::fs::statfs(cluster.directory(primary)).unwrap().f_type == libc::EXT4_SUPER_MAGIC;
+    assert!(count(&cluster, primary, "tier_async_reads") >= 200 || !is_ext4);
     let (key, value) = next();
     assert_eq!(cluster.ask::<String>(primary, &["EVAL", "return redis.call('GET', ARGV[1])", "0", &key]), value);
     assert!(count(&cluster, 1 - primary, "tier_reads") > 0);
@@ -157,10 +160,11 @@ fn a_damaged_segment_is_told_and_the_next_process_has_its_values_again() {
     fill(&cluster, 0..KEYS);
     let primary = cluster.primary();
     assert_is_tiered(&cluster, primary);
-    for (path, bytes) in crate::files(&cluster.directory(primary).join("tier")) {
-        std::fs::write(path, vec![b'7'; bytes.len()]).unwrap();
-    }
+    // More values may still leave memory, so the key is chosen first, and no file gets shorter.
     let lost = key(cold(&cluster, primary).next().unwrap());
+    for (path, bytes) in crate::files(&cluster.directory(primary).join("tier")) {
+        std::fs::File::options().write(true).open(path).unwrap().write_all(&vec![b'7'; bytes.len()]).unwrap();
+    }
     let error = redis::cmd("GET").arg(lost).query::<String>(&mut cluster.client(primary).unwrap()).unwrap_err();
     assert_eq!(error.code(), Some("IOERR"));
     let problem = cluster.storage(primary).problem.unwrap();

@@ -34,6 +34,8 @@ pub struct Fetch {
     pub locator: Locator,
     /// A client waits for it, and not just a walk.
     pub is_urgent: bool,
+    /// That client is parked, and its thread serves others meanwhile.
+    pub is_for_parked: bool,
     group: Weak<Group>,
     /// Allocated by the one who asked: an allocator would keep memory of every size for each thread that reads.
     payload: Vec<u8>,
@@ -139,9 +141,10 @@ impl Fetches {
             Entry::Vacant(unknown) => drop(unknown.insert(None)),
         }
         (state.open, state.bytes) = (state.open + 1, state.bytes + locator.len as usize);
+        let is_for_parked = is_urgent && state.waker.is_some();
         drop(state);
         let (group, payload) = (Arc::downgrade(&self.0), Vec::with_capacity(locator.len as usize));
-        store.fetch(Fetch { locator: locator.clone(), is_urgent, group, payload, is_read: false });
+        store.fetch(Fetch { locator: locator.clone(), is_urgent, is_for_parked, group, payload, is_read: false });
         false
     }
 

@@ -182,6 +182,12 @@ impl Engine {
         (limit / ROUND_DIVISOR).clamp(ROUND_BYTES_MIN, ROUND_BYTES_MAX) as usize
     }
 
+    /// Whether half of the memory that rounds keep free is gone. Writes then come faster than rounds at leisure make room.
+    pub fn needs_round_soon(&self) -> bool {
+        let limit = self.maxmemory_bytes();
+        self.used_bytes() > limit - limit / KEPT_FREE_DIVISOR / 2
+    }
+
     /// Whether a write waits for the next round.
     pub fn awaits_round(&self) -> bool {
         let used = self.used_bytes();
@@ -190,6 +196,11 @@ impl Engine {
 
     /// Copies values that take about so much memory: the least used of those in the slots whose turn it is.
     pub fn choose_leaving(&self, bytes: usize, now: UnixMs) -> Choice {
+        self.choose_leaving_in_steps(bytes, now, || {})
+    }
+
+    /// The same, which takes milliseconds. `between` is called every few microseconds, with no lane held.
+    pub fn choose_leaving_in_steps(&self, bytes: usize, now: UnixMs, mut between: impl FnMut()) -> Choice {
         let Some(tier) = self.tier.get() else { return Choice::default() };
         let bytes_min = tier.config.value_bytes_min;
         let (mut found, mut found_bytes, mut seen, mut was_busy) = (Vec::<Movable>::new(), 0, Seen::default(), false);
@@ -197,6 +208,7 @@ impl Engine {
         let mut next = first;
         while next < first + SLOTS && found_bytes < bytes.saturating_mul(CHOICE_FACTOR) && seen.entries < LOOKS_MAX {
             let Some(slot) = u16::try_from(next % SLOTS).ok().and_then(Slot::new) else { break };
+            between();
             let lane = self.hold_unless_busy(lane_of(slot));
             was_busy |= lane.is_err();
             next += 1;
@@ -223,8 +235,10 @@ impl Engine {
         });
         // In the order of a walk, which then reads neighbours one after the other.
         found.sort_unstable_by_key(|movable| (movable.slot, movable.hash));
-        let copy =
-            |movable: Movable| self.hold_unless_busy(lane_of(movable.slot)).ok()?.copy_movable(movable, bytes_min);
+        let copy = |movable: Movable| {
+            between();
+            self.hold_unless_busy(lane_of(movable.slot)).ok()?.copy_movable(movable, bytes_min)
+        };
         let values = found.into_iter().filter_map(copy).map(Leaving::finish).collect();
         Choice { values, is_short }
     }

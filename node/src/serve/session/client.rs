@@ -4,7 +4,6 @@ use std::sync::Arc;
 
 use ringmaster_engine::{ReplyBuf, text_of};
 use ringmaster_ring::Feature;
-use rustix::process::{Resource, getrlimit};
 
 use super::{Call, ReplyMode, RequestOutcome, is_plain, parse, set_name, tracking};
 use crate::serve::acl::Acl;
@@ -107,7 +106,7 @@ fn forwarded(call: &mut Call<'_>, reply: &mut ReplyBuf) {
                 call.session.log_in((user, version), None);
             }
             // The member itself needs some of the files that its own clients leave.
-            let spare_files = files().saturating_sub(call.thread.limits().connections_max) / 2;
+            let spare_files = crate::env::files_allowed().saturating_sub(call.thread.limits().connections_max) / 2;
             shared.registry.introduce(&call.session.client, addr, spare_files);
         }
         None if !call.session.is_authenticated(&shared.acl) => return reply.error(NEEDS_AUTH),
@@ -120,11 +119,6 @@ fn forwarded(call: &mut Call<'_>, reply: &mut ReplyBuf) {
         reply.mark_pushes();
     }
     reply.ok();
-}
-
-/// How many files, and so sockets, this process may have.
-fn files() -> usize {
-    getrlimit(Resource::Nofile).current.and_then(|files| usize::try_from(files).ok()).unwrap_or(usize::MAX)
 }
 
 /// Whether members of this ring forward requests at all.

@@ -1,0 +1,38 @@
+//! A read that passes the page cache by takes whole pages, into memory that begins at a page.
+
+use std::io;
+
+pub(super) const PAGE_BYTES: usize = 4 << 10;
+
+/// The pages of a file around some bytes, and their place in one buffer.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Pages {
+    /// Where they begin in the file, and where in the buffer.
+    pub(super) offset: u64,
+    start: usize,
+    /// The bytes that are wanted: how many lie before them in the first page, and how many they are.
+    before: usize,
+    len: usize,
+}
+
+impl Pages {
+    /// The buffer grows as needed.
+    pub(super) fn around(offset: u64, len: usize, buffer: &mut Vec<u8>) -> Self {
+        let before = (offset % PAGE_BYTES as u64) as usize;
+        buffer.resize(buffer.len().max((before + len).next_multiple_of(PAGE_BYTES) + PAGE_BYTES), 0);
+        let start = buffer.as_ptr().addr().wrapping_neg() % PAGE_BYTES;
+        Self { offset: offset - before as u64, start, before, len }
+    }
+
+    /// The part of the buffer to read into.
+    pub(super) fn within(self, buffer: &mut [u8]) -> &mut [u8] {
+        let end = self.start + (self.before + self.len).next_multiple_of(PAGE_BYTES);
+        buffer.get_mut(self.start..end).unwrap_or_default()
+    }
+
+    /// The bytes that are wanted, after so many were read.
+    pub(super) fn wanted(self, buffer: &[u8], read_bytes: usize) -> io::Result<&[u8]> {
+        let read = buffer.get(self.start..self.start + read_bytes);
+        read.and_then(|read| read.get(self.before..self.before + self.len)).ok_or(io::ErrorKind::UnexpectedEof.into())
+    }
+}

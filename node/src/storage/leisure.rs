@@ -1,0 +1,26 @@
+//! The pace of work that nobody waits for.
+
+use std::thread;
+use std::time::{Duration, Instant};
+
+/// Such work goes on for so long and then rests as long, so that it takes half a processor at most. The system may leave a serving thread waiting
+/// for that processor, so clients see this time.
+const SLICE: Duration = Duration::from_micros(100);
+
+pub(super) struct Leisure {
+    rested_at: Instant,
+}
+
+impl Leisure {
+    pub(super) fn begin() -> Self {
+        Self { rested_at: Instant::now() }
+    }
+
+    /// To be called between two short steps, with no lane held.
+    pub(super) fn rest_if_due(&mut self) {
+        if self.rested_at.elapsed() > SLICE {
+            thread::sleep(SLICE);
+            self.rested_at = Instant::now();
+        }
+    }
+}
