@@ -47,9 +47,9 @@ fn passwords_and_digests_are_for_nobody_without_the_secret_of_the_ring() {
     answers(&nodes[1], &["AUTH", "ann", PASSWORD], "+OK");
     answers(&nodes[1], &["AUTH", "bob", PASSWORD], "-WRONGPASS invalid username-password pair or user is disabled.");
     for node in &nodes {
-        let (_, ring) =
-            until("the ring", || node.request_as(nodes::TOKEN, "GET", "/v1/ring", "").filter(|ring| ring.0 == 200));
-        assert!(ring.contains(DIGEST), "the operator needs them: {ring}");
+        until("the digest, which the operator needs", || {
+            node.request_as(nodes::TOKEN, "GET", "/v1/ring", "").filter(|ring| ring.0 == 200 && ring.1.contains(DIGEST))
+        });
         for path in ["/v1/ring", "/v1/rings", "/v1/status", "/metrics", "/readyz", "/v1/digests"] {
             let (_, told) = node.request_as("guessed", "GET", path, "").unwrap();
             assert!(!told.contains(DIGEST) && !told.contains(PASSWORD) && !told.contains("ann"), "{path}: {told}");

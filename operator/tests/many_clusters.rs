@@ -63,13 +63,17 @@ async fn clusters_at_rest_cost_no_write_and_little_memory() {
     let free_place = api.object("/api/v1/namespaces/team0/services/cache0-shard-0-2");
     assert!(free_place["spec"]["clusterIP"].is_string(), "clusters have the Services of their places");
     // What is under way when the last one settles ends.
-    tokio::time::sleep(Duration::from_secs(2)).await;
+    let take_writes = || api.take_writes().into_iter().filter(|write| !write.contains("/leases/")).collect::<Vec<_>>();
+    let began = Instant::now();
+    while !take_writes().is_empty() {
+        assert!(began.elapsed() < PATIENCE, "the operator goes on writing");
+        tokio::time::sleep(Duration::from_secs(2)).await;
+    }
 
-    api.take_writes();
     let (requests, cpu_ms) = (api.requests(), operator.cpu_ms());
     tokio::time::sleep(Duration::from_secs(quiet_s as u64)).await;
     let (requests, cpu_ms) = (api.requests() - requests, operator.cpu_ms() - cpu_ms);
-    let writes: Vec<String> = api.take_writes().into_iter().filter(|write| !write.contains("/leases/")).collect();
+    let writes = take_writes();
     // The size of the program's code depends on how it was built, so the bound is for the rest.
     let (memory_kb, with_code_kb) = (operator.memory_kb("RssAnon:"), operator.memory_kb("VmRSS:"));
     println!(

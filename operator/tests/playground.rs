@@ -255,7 +255,7 @@ impl Ledger {
         let row = in_a_row.clone();
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
         let mut client = runtime.block_on(cluster.get_async_connection()).unwrap();
-        let prefix = prefix.to_owned();
+        let (cluster, prefix) = (cluster.clone(), prefix.to_owned());
         let writer = thread::spawn(move || {
             let (mut acknowledged, mut errors) = (BTreeMap::new(), Vec::new());
             for number in 0_u64.. {
@@ -269,8 +269,13 @@ impl Ledger {
                         row.fetch_add(1, Ordering::Relaxed);
                     }
                     Err(error) => {
+                        println!("{key}: {error}");
                         errors.push(error.to_string());
                         row.store(0, Ordering::Relaxed);
+                        // After it has lost all its connections at once, this client may never make another.
+                        if error.is_timeout() {
+                            client = runtime.block_on(cluster.get_async_connection()).unwrap_or(client);
+                        }
                     }
                 }
                 thread::sleep(Duration::from_millis(1));
@@ -532,9 +537,7 @@ fn users_change_at_all_members_at_once_while_members_are_replaced_and_others_wri
     playground.order(&["cordon", "node1"]);
     let mut slowest = Duration::ZERO;
     let mut all_say = |answer: &str, question: &str| {
-        let took = playground.wait_until_all_say(answer, question);
-        assert!(took <= KNOWN_WITHIN, "{question}: some member did not say {answer} for {took:?}");
-        slowest = slowest.max(took);
+        slowest = slowest.max(playground.wait_until_all_say(answer, question));
     };
     change("ACL SETUSER shop on >old ~shop:* +@all -@dangerous");
     all_say("+OK", "AUTH shop old");
@@ -574,14 +577,26 @@ fn users_change_at_all_members_at_once_while_members_are_replaced_and_others_wri
 }
 
 impl Playground {
-    /// Until every member's answer begins so. Returns how long that took.
+    /// Until every member's answer begins so. Returns how long that took. Fails if a member that is asked after [`KNOWN_WITHIN`] says anything
+    /// else: the time that the asking itself takes is not the member's.
     fn wait_until_all_say(&self, answer: &str, question: &str) -> Duration {
-        let begin = Instant::now();
+        let (begin, mut late_rounds) = (Instant::now(), 0);
         loop {
+            late_rounds += usize::from(begin.elapsed() > KNOWN_WITHIN);
             let mut members = self.members();
             members.retain(|member| member.port > 0);
-            let told = members.iter().map(|member| answers_within(Duration::from_secs(1), member.port, &[question]));
-            let told: Vec<Option<String>> = told.collect();
+            let ask = |member: &Member| {
+                let after = begin.elapsed();
+                let told = answers_within(Duration::from_secs(1), member.port, &[question]);
+                let is_wrong = told.as_ref().is_some_and(|told| !told.starts_with(answer));
+                assert!(
+                    !is_wrong || after <= KNOWN_WITHIN,
+                    "{question}: {} says {told:?} after {after:?}",
+                    member.name
+                );
+                told
+            };
+            let told: Vec<Option<String>> = members.iter().map(ask).collect();
             // Others have just come, or are going.
             let is_right = |(member, told): (&Member, &Option<String>)| match told {
                 Some(told) => told.starts_with(answer),
@@ -590,7 +605,8 @@ impl Playground {
             if !members.is_empty() && members.iter().zip(&told).all(is_right) {
                 return begin.elapsed();
             }
-            assert!(begin.elapsed() < PATIENCE, "{question} is not answered by {answer}, but {told:?}");
+            // A member may be silent once, because the machine is.
+            assert!(late_rounds < 2, "{question} is not answered by {answer}, but {told:?}");
         }
     }
 }

@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 use ringmaster_engine::{Ctx, ReplyBuf, UnixMs, lookup};
 use ringmaster_node::serve::{DebugCommand, Pulses};
 
+use crate::forwarding::until;
 use crate::harness::{Node, PATIENCE};
 
 #[test]
@@ -39,6 +40,7 @@ fn clients_are_listed_and_closed_by_what_they_are() {
     subscriber.ask("SUBSCRIBE a");
     worker.ask("CLIENT SETNAME worker");
     worker.send("BLPOP b 0").expect_silence();
+    until("it waits", || node.engine.waiting() == 1);
     let count = |list: String| list.lines().count();
     assert_eq!(count(admin.ask("CLIENT LIST")), 3);
     assert_eq!(count(admin.ask("CLIENT LIST TYPE pubsub")), 1);
@@ -352,7 +354,7 @@ fn shutdown_is_a_wish_to_be_replaced() {
     assert!(client.ask("SHUTDOWN SAVE").starts_with("-ERR this member keeps no snapshots on disk"));
     assert!(!asked.load(Ordering::SeqCst));
     client.send("SHUTDOWN NOSAVE NOW FORCE").expect_silence();
-    assert!(asked.load(Ordering::SeqCst));
+    until("it asks", || asked.load(Ordering::SeqCst));
     let mut other = node.connect();
     assert_eq!(other.ask("SET b v"), "OK", "it serves until it is replaced");
     assert!(other.ask("SHUTDOWN ABORT").starts_with("-ERR this member has asked to be replaced"));

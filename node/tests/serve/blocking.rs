@@ -139,9 +139,9 @@ fn who_waits_through_a_handover_is_sent_to_the_new_primary() {
 #[test]
 fn a_wait_whose_time_ends_while_the_role_changes_is_redirected_too() {
     let mut node = Node::primary();
-    let mut client = waiting(&node, "BLPOP b 0.05");
+    let mut client = waiting(&node, "BLPOP b 2");
     node.publish(|state| state.phase = Phase::Frozen);
-    client.expect_silence();
+    assert_eq!(client.reply_within(Duration::from_millis(2_150)), None);
     node.hand_over();
     assert_eq!(client.reply(), "-MOVED 3300 127.0.0.1:7002");
 }

@@ -324,16 +324,22 @@ fn silent_port() -> (Socket, Vec<TcpStream>, u16) {
 fn a_successor_that_answers_no_member_holds_clients_up_once() {
     let mut pair = pair();
     let mut clients = [(); 8].map(|()| client_of(&pair));
-    let (_listener, _waiting, port) = silent_port();
+    let (listener, _waiting, port) = silent_port();
     pair.publish_ring(|ring| {
         ring.members.get_mut(&OTHER.member).unwrap().present.as_mut().unwrap().address.client_port = port;
     });
     pair.hand_over();
+    let (moved, [first, others @ ..]) = (format!("-MOVED 3300 127.0.0.1:{port}"), &mut clients);
     let began = Instant::now();
-    for client in &mut clients {
-        assert_eq!(client.ask("INCR b"), format!("-MOVED 3300 127.0.0.1:{port}"));
-    }
+    assert_eq!(first.ask("INCR b"), moved);
     assert!(began.elapsed() < Duration::from_millis(700), "{:?}", began.elapsed());
+    // From now on, whoever tries the port is seen.
+    listener.set_nonblocking(true).unwrap();
+    while listener.accept().is_ok() {}
+    for client in others {
+        assert_eq!(client.ask("INCR b"), moved);
+        assert!(listener.accept().is_err(), "the successor was tried again");
+    }
 }
 
 #[test]

@@ -343,6 +343,7 @@ fn a_read_that_a_handover_caught_is_answered_as_it_was_executed() {
     pair.first.publish(|state| state.committed = Seq(0));
     let mut client = pair.first.connect();
     client.send("INCR a").send("GET a").expect_silence();
+    pair.first.until_executed(1);
     pair.hand_over();
     client.expect_silence();
     pair.first.publish(|state| state.replica_mark = Seq(1));
@@ -356,6 +357,7 @@ fn a_write_that_was_executed_is_never_executed_again() {
     pair.first.publish(|state| state.committed = Seq(0));
     let mut client = pair.first.connect();
     client.send("INCR a").send("INCR a").expect_silence();
+    pair.first.until_executed(2);
     pair.hand_over();
     client.expect_silence();
     pair.first.publish(|state| state.replica_mark = Seq(2));
@@ -406,7 +408,7 @@ fn a_request_that_came_while_its_thread_was_busy_is_executed_before_the_connecti
     for client in &mut clients {
         client.ask("INCR a");
     }
-    busy.send("DEBUG SLEEP 1.5");
+    busy.send("DEBUG SLEEP 3");
     // By now each of them has been silent for long enough.
     std::thread::sleep(Duration::from_millis(1_200));
     for client in &mut clients {
@@ -518,6 +520,7 @@ fn replies_that_are_not_wanted_do_not_come() {
     let pair = Pair::new();
     let mut client = pair.second.connect();
     client.send("CLIENT REPLY OFF").send("INCR a").send("INCR a").expect_silence();
+    pair.first.until_executed(2);
     assert_eq!(pair.first.connect().ask("GET a"), "2");
     client.send("CLIENT REPLY ON");
     assert_eq!(client.reply(), "OK");

@@ -24,6 +24,7 @@ fn a_reply_waits_until_what_it_shows_is_committed() {
     node.publish(|state| state.committed = Seq(0));
     let (mut writer, mut reader) = (node.connect(), node.connect());
     writer.send(&format!("INCR {KEY}")).expect_silence();
+    node.until_executed(1);
     reader.send(&format!("GET {KEY}")).expect_silence();
     node.publish(|state| state.committed = Seq(1));
     assert_eq!(writer.reply(), "1");
@@ -99,6 +100,7 @@ fn a_write_that_was_executed_is_answered_by_the_successors_mark() {
     node.publish(|state| state.committed = Seq(0));
     let mut client = node.connect();
     client.send("INCR b").expect_silence();
+    node.until_executed(1);
     node.hand_over_in_ring();
     node.publish(|state| state.phase = Phase::Frozen);
     node.publish(|state| {
@@ -117,6 +119,7 @@ fn reads_and_writes_that_a_handover_caught_are_answered_as_they_were_executed() 
     node.publish(|state| state.committed = Seq(0));
     let mut client = node.connect();
     client.send("SET b 1").send("GET b").send("HGETALL {b}h").send("DEL b").send("GET b").expect_silence();
+    node.until_executed(2);
     node.hand_over_in_ring();
     node.publish(|state| state.phase = Phase::Frozen);
     client.expect_silence();
@@ -140,6 +143,7 @@ fn reads_of_an_aborted_handover_are_answered_by_the_same_member() {
     node.publish(|state| state.committed = Seq(0));
     let (mut reader, mut writer) = (node.connect(), node.connect());
     writer.send("INCR b").expect_silence();
+    node.until_executed(1);
     reader.send("GET b").send("ECHO behind").expect_silence();
     node.publish(|state| state.phase = Phase::Frozen);
     reader.expect_silence();
@@ -159,6 +163,7 @@ fn a_write_whose_data_was_discarded_ends_its_connection_and_a_read_goes_on() {
     node.publish(|state| state.committed = Seq(0));
     let (mut writer, mut reader) = (node.connect(), node.connect());
     writer.send("INCR b").expect_silence();
+    node.until_executed(1);
     reader.send("GET b").expect_silence();
     node.hand_over_in_ring();
     node.publish(|state| {
@@ -180,6 +185,7 @@ fn a_script_that_read_what_was_discarded_reads_again() {
     assert_eq!(reader.send_args(&script).reply(), "nil", "from here on it is known");
     node.publish(|state| state.committed = Seq(1));
     writer.send("SET b 1").expect_silence();
+    node.until_executed(2);
     reader.send_args(&script).expect_silence();
     // What is there instead.
     node.execute(&[b"SET".to_vec(), b"b".to_vec(), b"2".to_vec()]);

@@ -161,6 +161,11 @@ impl Node {
         }
     }
 
+    /// Until the log has this record. That its client hears nothing does not show it.
+    pub fn until_executed(&self, seq: u64) {
+        crate::forwarding::until("the write is executed", || self.engine.log().end().seq >= Seq(seq));
+    }
+
     pub fn port(&self) -> u16 {
         self.handle.as_ref().unwrap().port()
     }

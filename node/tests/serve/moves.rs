@@ -7,6 +7,7 @@ use ringmaster_node::serve::Flushed;
 use ringmaster_replica::Phase;
 use ringmaster_ring::{RingEpoch, Seq, SlotRange};
 
+use crate::forwarding::until;
 use crate::harness::{Client, Node};
 
 /// The slot of `b` is one of these; that of `c` is another one of the same shard.
@@ -172,6 +173,7 @@ fn slots_that_left_are_flushed_by_transactions_and_scripts_too() {
     for (at, due) in replies.into_iter().enumerate() {
         if [1, 7, 9].contains(&at) {
             client.expect_silence();
+            until("other shards are asked", || !begun.lock().unwrap().is_empty());
             let mut begun = begun.lock().unwrap();
             assert_eq!(begun.len(), 1, "reply {at} waits for other shards");
             begun.remove(0)(true);
@@ -199,6 +201,7 @@ fn who_flushes_learns_if_slots_that_left_were_not_flushed() {
         }
         (1..requests.len()).for_each(|_| drop(client.reply()));
         client.expect_silence();
+        until("other shards are asked", || !begun.lock().unwrap().is_empty());
         begun.lock().unwrap().remove(0)(false);
         let reply = client.reply();
         assert!(reply.starts_with(error), "{reply}");

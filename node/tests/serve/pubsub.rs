@@ -1,7 +1,8 @@
 //! Publish and subscribe over sockets.
 
+use std::io::{Read, Write};
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use ringmaster_node::bus::{Message, Scope};
 use ringmaster_replica::Phase;
@@ -168,16 +169,29 @@ fn a_member_without_subscribers_waits_for_none() {
 
 #[test]
 fn who_works_while_subscribed_is_sent_away_in_a_pause() {
-    let mut node = Node::with(|config| config.cluster_mode = false);
-    let mut client = node.connect();
-    client.ask("HELLO 3");
-    client.ask("SUBSCRIBE __keyevent@0__:set");
-    node.hand_over();
-    for _ in 0..100 {
-        assert_eq!(client.ask("ECHO x"), "x");
-        std::thread::sleep(Duration::from_millis(2));
-    }
-    client.expect_end();
+    // The machine may hold this thread up, and that is a pause.
+    let works_without_a_pause = || {
+        let mut node = Node::with(|config| config.cluster_mode = false);
+        let mut client = node.connect();
+        client.ask("HELLO 3");
+        let mut last_sent = Instant::now();
+        client.ask("SUBSCRIBE __keyevent@0__:set");
+        node.hand_over();
+        client.stream.set_read_timeout(Some(crate::harness::PATIENCE)).unwrap();
+        for _ in 0..100 {
+            let (sent, mut reply) = (Instant::now(), [0; 7]);
+            if client.stream.write_all(b"ECHO x\r\n").and_then(|()| client.stream.read_exact(&mut reply)).is_err() {
+                assert!(last_sent.elapsed() >= Duration::from_millis(90), "it was sent away at work");
+                return false;
+            }
+            assert_eq!(&reply, b"$1\r\nx\r\n");
+            last_sent = sent;
+            std::thread::sleep(Duration::from_millis(2));
+        }
+        client.expect_end();
+        true
+    };
+    assert!((0..20).any(|_| works_without_a_pause()));
 }
 
 #[test]

@@ -6,6 +6,7 @@ use ringmaster_engine::LaneBusy;
 use ringmaster_replica::Phase;
 use ringmaster_ring::Seq;
 
+use crate::forwarding::until;
 use crate::harness::{Client, Node, PATIENCE};
 
 const BUSY: &str = "BUSY Redis is busy running a script. You can only call SCRIPT KILL or SHUTDOWN NOSAVE.";
@@ -351,10 +352,10 @@ fn a_script_that_has_not_written_does_not_hold_up_a_handover() {
     let mut node = one_thread(5_000);
     let (mut looping, mut transaction) = (node.connect(), node.connect());
     looping.send_args(&[b"EVAL", b"while true do end", b"1", b"b"]).expect_silence();
-    assert_eq!(node.engine.barrier(), Err(LaneBusy), "it is under way");
+    until("it is under way", || node.engine.barrier() == Err(LaneBusy));
     node.publish(|state| state.phase = Phase::Frozen);
     looping.expect_silence();
-    assert!(node.engine.barrier().is_ok(), "it was put off");
+    until("it is put off", || node.engine.barrier().is_ok());
     transaction.ask("MULTI");
     transaction.ask("GET b");
     transaction.send("EXEC").expect_silence();

@@ -11,6 +11,14 @@ use crate::harness::{Client, Node, PATIENCE, SILENCE};
 
 const EVENTS: &str = "CONFIG GET notify-keyspace-events";
 
+/// One thread of a member puts settings in force, and a client may be served by another.
+fn until_it_is(client: &mut Client, question: &str, answer: &str) {
+    let began = std::time::Instant::now();
+    while client.ask(question) != answer {
+        assert!(began.elapsed() < PATIENCE, "{question} is not {answer}");
+    }
+}
+
 /// Two members, and what they propose to the ring.
 pub struct Cluster {
     pub pair: Pair,
@@ -76,8 +84,8 @@ fn what_is_set_at_one_member_holds_at_all() {
     assert_eq!(cluster.set(&mut client, "notify-keyspace-events Ex slowlog-max-len 7"), "OK");
     assert_eq!(client.ask(EVENTS), "[notify-keyspace-events Ex]", "at the primary");
     cluster.pair.hand_over();
-    assert_eq!(client.ask(EVENTS), "[notify-keyspace-events Ex]", "and at the next one");
-    assert_eq!(client.ask("CONFIG GET slowlog-max-len"), "[slowlog-max-len 7]");
+    until_it_is(&mut client, EVENTS, "[notify-keyspace-events Ex]");
+    until_it_is(&mut client, "CONFIG GET slowlog-max-len", "[slowlog-max-len 7]");
     // Applications set it at each start.
     assert_eq!(client.ask("CONFIG SET notify-keyspace-events Ex"), "OK");
     // What holds as it is may be set to that, and is no change.
@@ -123,12 +131,6 @@ fn what_the_resource_sets_is_not_for_clients_and_has_its_default_afterwards() {
     };
     let before = client.ask("CONFIG GET timeout");
     configure(&mut cluster, &[("notify-keyspace-events", "KEA"), ("timeout", "77"), ("of-a-later-version", "1")]);
-    let until_it_is = |client: &mut Client, question: &str, answer: &str| {
-        let began = std::time::Instant::now();
-        while client.ask(question) != answer {
-            assert!(began.elapsed() < PATIENCE, "{question} is not {answer}");
-        }
-    };
     until_it_is(&mut client, "CONFIG GET timeout", "[timeout 77]");
     let refused = "-ERR CONFIG SET failed - the CacheCluster sets notify-keyspace-events: change it there";
     assert_eq!(client.ask("CONFIG SET notify-keyspace-events Ex"), refused);

@@ -110,6 +110,7 @@ fn a_transaction_that_only_read_is_executed_again_and_one_that_wrote_is_not() {
     writer.send("MULTI").send("INCR b").send("GET b").send("EXEC");
     assert_eq!([writer.reply(), writer.reply(), writer.reply()], ["OK", "QUEUED", "QUEUED"]);
     writer.expect_silence();
+    node.until_executed(1);
     reader.send("MULTI").send("GET b").send("ECHO x").send("EXEC").send("PING");
     assert_eq!([reader.reply(), reader.reply(), reader.reply()], ["OK", "QUEUED", "QUEUED"]);
     reader.expect_silence();
