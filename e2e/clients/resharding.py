@@ -140,7 +140,8 @@ class Run:
         self.sampler = Program("sampler", [sampler, "watch", "--seed", seed])
         ends.callback(self.sampler.process.kill)
         self.phase("control")
-        time.sleep(2)
+        # By then every ledger deletes keys, too.
+        time.sleep(25)
 
     def phase(self, name):
         """Begins one, and waits until every ledger has written in it."""

@@ -13,7 +13,7 @@ const WRITERS = ["go", "node", "python"];
 const WORKERS_OF_NOTES = 2;
 const KEPT_KEYS = 100;
 // How many deleted keys a worker remembers, to see that they stay deleted.
-const DROPPED_KEYS = 300;
+const DROPPED_KEYS = 5000;
 const ELEMENTS = 32;
 const WRITES_PER_CYCLE = 8;
 const VERIFY_MS = 60_000;

@@ -23,7 +23,7 @@ WRITERS = ("go", "node", "python")
 WORKERS_OF_NOTES = 2
 KEPT_KEYS = 100
 # How many deleted keys a worker remembers, to see that they stay deleted.
-DROPPED_KEYS = 300
+DROPPED_KEYS = 5_000
 ELEMENTS = 32
 WRITES_PER_CYCLE = 8
 VERIFY_S = 60

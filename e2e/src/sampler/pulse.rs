@@ -76,7 +76,11 @@ impl Pulse {
             Some((address, stream)) if address == to => stream,
             _ => {
                 let target = (to.host.as_str(), to.client_port);
-                let stream = timeout(PATIENCE, TcpStream::connect(target)).await??;
+                let Ok(Ok(stream)) = timeout(PATIENCE, TcpStream::connect(target)).await else {
+                    // The next ring comes only when the sampler asks for it, and that time is not the shard's.
+                    self.moved_to = other_copy(&rings.borrow(), self.slot, &to);
+                    bail!("nobody listens");
+                };
                 stream.set_nodelay(true)?;
                 stream
             }
@@ -105,6 +109,12 @@ fn primary_of(ring: &Ring, slot: Slot) -> Option<Address> {
     let serves = |shard: &&Shard| shard.slots.iter().any(|range| range.contains(slot));
     let primary = ring.shards.values().find(serves)?.primary.member;
     Some(ring.members.get(&primary)?.present.as_ref()?.address.clone())
+}
+
+fn other_copy(ring: &Ring, slot: Slot, gone: &Address) -> Option<Address> {
+    let (_, shard) = ring.shard_of_slot(slot)?;
+    let present = shard.in_sync.keys().filter_map(|id| ring.members.get(id)?.present.as_ref());
+    present.map(|present| &present.address).find(|address| address.host != gone.host).cloned()
 }
 
 /// The answer of a member that is the primary no more may still come, and often does.

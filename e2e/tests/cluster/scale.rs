@@ -31,12 +31,12 @@ const WRITES_PER_S_GOAL: u64 = 2_000;
 fn shards_are_added_and_removed_unnoticed() {
     claim("shards_are_added_and_removed_unnoticed", |bed| async move {
         bed.preloaded().await?;
-        let mut run = Run::start(&bed, &bed.cache, "scale", &[]).await?;
+        let mut run = Run::start_on_moving_slots(&bed, &bed.cache, "scale").await?;
         run.control().await?;
         for shards in [MORE, SHARDS] {
             resize(&bed, &mut run, shards).await?;
         }
-        run.finish().await?.must_be_flawless(COPIES)?;
+        finish(&bed, run).await?.must_be_flawless(COPIES)?;
         bed.preload("check").await
     });
 }
@@ -127,6 +127,9 @@ fn a_process_that_is_killed_while_slots_move_loses_nothing_acknowledged() {
         outcome.must_have_kept_all()?;
         let errors = outcome.errors(&phase(Victim::Operator));
         ensure!(errors == 0, "{errors} errors reached applications, though only the operator was killed");
+        for victim in [Victim::Source, Victim::Target] {
+            ensure!(outcome.sampled_in(&phase(victim))?.takeovers_in_moves > 0, "{victim:?}: no takeover in mid move");
+        }
         bed.preload("check").await
     });
 }

@@ -19,7 +19,7 @@ const (
 	// keptKeys is how many fresh keys a worker keeps; older ones are compared and deleted.
 	keptKeys = 100
 	// droppedKeys is how many deleted keys a worker remembers, to see that they stay deleted.
-	droppedKeys = 300
+	droppedKeys = 5000
 	// elements is how many fields and members a worker's hash and sorted set have.
 	elements = 32
 	// batchKeys is how many fresh keys are written in one pipeline.
@@ -229,6 +229,7 @@ func (w *Worker) dropBatch() {
 		removed, err := w.client.Del(ctx, names...).Result()
 		if err == nil && certain {
 			w.judgeDel(names[0], batchKeys, removed, tried)
+			w.dropped = append(w.dropped, register{name: names[0]})
 		}
 		return err
 	})
