@@ -12,7 +12,7 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import NamedTuple
 
-SETTLES_S = 60
+SETTLES_S = 180
 NODES = ["node1", "node2", "node3", "node4"]
 VALUE_BYTES = 1_000
 ONE_SHARD = """
@@ -23,7 +23,7 @@ spec:
   shards: 1
   copies: 2
   clusterMode: false
-  memory: {max: 512Mi}
+  memory: {max: 4Gi, policy: noeviction}
   maintenance: {lingerSeconds: 2, repairAfterSeconds: 10}
 """
 

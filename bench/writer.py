@@ -9,6 +9,7 @@ from multiprocessing.connection import Connection
 from typing import NamedTuple
 
 CONNECT_S = 0.5
+PATIENCE_S = 60
 # Between two attempts while no server takes writes.
 PAUSE_S = 0.0005
 OK = b"+OK"
@@ -27,6 +28,8 @@ class Writer:
     def longest_ms(self) -> float:
         """The longest write since the last call, with those that are still under way: it waits for these."""
         self.orders.send("longest")
+        if not self.orders.poll(PATIENCE_S):
+            raise TimeoutError(f"no write was acknowledged for {PATIENCE_S} s")
         return float(self.orders.recv())
 
     def end(self) -> None:
@@ -165,8 +168,10 @@ def ask(port: int, *words: bytes) -> bytes:
 def keys_at(port: int, count: int) -> list[bytes]:
     """Keys that this primary serves."""
     keys: list[bytes] = []
-    number = 0
+    number, until = 0, time.monotonic() + PATIENCE_S
     while len(keys) < count:
+        if time.monotonic() > until:
+            raise TimeoutError(f"port {port} takes no writes")
         key = b"written:%d" % number
         if ask(port, b"SET", key, b"") == OK:
             keys.append(key)
