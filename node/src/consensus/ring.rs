@@ -95,6 +95,8 @@ pub enum ConsensusError {
     NotLeader,
     #[error("the ring is being formed by another voter")]
     NotFounder,
+    #[error("of the voters that would be left, no majority answers")]
+    TooFewLeft,
 }
 
 /// One voter, or a process that may become one.
@@ -309,12 +311,18 @@ impl<E: Env> Consensus<E> {
 
     /// Whether a quorum, this process included, agrees to a question.
     pub(super) async fn quorum_agrees(&self, question: &RaftRequest, limit: Duration) -> bool {
+        self.majority_agrees(None, question, limit).await
+    }
+
+    /// The same for a majority of these voters, if any are named.
+    async fn majority_agrees(&self, of: Option<&BTreeSet<u64>>, question: &RaftRequest, limit: Duration) -> bool {
         let membership = self.raft.metrics().borrow().membership_config.membership().clone();
+        let configurations = of.map_or(membership.get_joint_config().as_slice(), std::slice::from_ref);
         let others = membership.nodes().filter(|(id, _)| VoterId(**id) != self.voter);
         let mut answers: FuturesUnordered<_> =
             others.map(|(id, node)| self.network.other(VoterId(*id), node).agrees(question.clone(), limit)).collect();
         let mut agreed = BTreeSet::from([self.voter.0]);
-        while !is_quorum(membership.get_joint_config(), &agreed) {
+        while !is_quorum(configurations, &agreed) {
             match answers.next().await {
                 Some(answer) => agreed.extend(answer.map(|voter| voter.0)),
                 None => return false,
@@ -479,6 +487,12 @@ impl<E: Env> Consensus<E> {
             }
             VoteMove::Take { from } => {
                 voters.remove(&from.0);
+                // A voter counts as alive for a while after its end. From the next entry on the ring would need it, and could not go back.
+                let question =
+                    RaftRequest::Confirm { leader: self.voter, term: self.raft.metrics().borrow().current_term };
+                if !self.majority_agrees(Some(&voters), &question, CONFIRM_LIMIT).await {
+                    return Err(ConsensusError::TooFewLeft);
+                }
             }
         }
         let change = self.raft.change_membership(ChangeMembers::ReplaceAllVoters(voters), false);

@@ -21,7 +21,7 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use ringmaster_engine::{Ctx, Engine, EngineConfig, Executed, Protocol, ReplyBuf, UnixMs, lookup};
-use ringmaster_node::consensus::{Leadership, RaftTiming};
+use ringmaster_node::consensus::{ConsensusError, Leadership, RaftTiming};
 use ringmaster_node::control::{Control, MemberConfig, MemberParts};
 use ringmaster_node::env::{RealEnv, boot_now};
 use ringmaster_node::peer::{Identity, Proposed, Secrets};
@@ -234,6 +234,22 @@ async fn a_vote_that_moved_by_half_moves_all_the_way() {
     assert_eq!((half.voters.len(), half.epoch), (3, before.epoch.next()), "both the former voters and the new ones");
     until("the vote was taken", || leader.rings_after(half.epoch).iter().any(|ring| ring.voters.len() == 2)).await;
     remove_directories("halves");
+}
+
+#[tokio::test]
+async fn a_vote_is_not_taken_if_the_ring_would_depend_on_a_voter_that_has_just_gone() {
+    let members = formed("just-gone").await;
+    let leads = |member: &&TestMember| matches!(member.control.consensus().leadership(), Leadership::Leading { .. });
+    let has_three = |member: &TestMember| member.control.consensus().electorates().iter().map(BTreeSet::len).eq([3]);
+    until("three vote", || members.iter().all(has_three) && members.iter().any(|member| leads(&member))).await;
+    let (leader, others): (Vec<_>, Vec<_>) = members.iter().partition(leads);
+    let (consensus, address) = (leader[0].control.consensus(), &leader[0].control.config().address);
+    let [gone, from] = [0, 1].map(|other| others[other].control.consensus().voter());
+    consensus.found_at(gone, Address { peer_port: free_port(), ..address.clone() });
+    let moved = tokio::time::timeout(LIMIT, consensus.move_vote(VoteMove::Take { from }, address)).await;
+    assert!(matches!(moved, Ok(Err(ConsensusError::TooFewLeft))), "{moved:?}");
+    place(leader[0], "goes on").await;
+    remove_directories("just-gone");
 }
 
 #[tokio::test]
