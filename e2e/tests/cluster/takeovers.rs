@@ -48,7 +48,14 @@ fn handovers_under_load_lose_nothing_and_are_measured() {
         let outcome = run.finish_briefly().await?;
         outcome.must_have_kept_all()?;
         let (mut controls, mut writes, mut pulses, mut rate) = (Vec::new(), Vec::new(), Vec::new(), 0.0);
+        let mut beside_others = Vec::new();
         for (shard, handover, control) in &rounds {
+            // The program that asks for a handover, and the Services that follow it, take the processor from all shards.
+            let mut of_others = 0.0;
+            for other in (0..SHARDS).map(ShardId).filter(|other| other != shard) {
+                of_others += outcome.longest_pulse_ms(handover, other)? / f64::from(SHARDS - 1);
+            }
+            beside_others.push(outcome.longest_pulse_ms(handover, *shard)? - of_others);
             controls.push(outcome.longest_stall_ms(control));
             writes.push(outcome.longest_stall_ms(handover) - outcome.longest_stall_ms(control));
             pulses.push(outcome.longest_pulse_ms(handover, *shard)? - outcome.longest_pulse_ms(control, *shard)?);
@@ -64,6 +71,7 @@ fn handovers_under_load_lose_nothing_and_are_measured() {
             " (goal: median 20 ms)",
         )?;
         note_spread(&bed, "handovers", "longest without a write above the control", pulses, " (goal: median 20 ms)")?;
+        note_spread(&bed, "handovers", "longest without a write above the other shards' then", beside_others, "")?;
         bed.preload("check").await
     });
 }
