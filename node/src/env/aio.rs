@@ -3,7 +3,7 @@
 //! This is one of the modules with `unsafe` code. Its invariant: the kernel writes to a read's pages from `io_submit` until `io_getevents` has
 //! told of that read, or `io_destroy` has returned. For that long the pages lie in `Places::taken`, where nobody reads, grows or frees them.
 
-#![allow(unsafe_code, reason = "no crate that is kept up has these calls")]
+#![allow(unsafe_code, reason = "neither the C library nor rustix has these calls")]
 
 use std::convert::Infallible;
 use std::fmt;
