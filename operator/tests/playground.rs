@@ -537,7 +537,7 @@ fn users_change_at_all_members_at_once_while_members_are_replaced_and_others_wri
     playground.order(&["cordon", "node1"]);
     let mut slowest = Duration::ZERO;
     let mut all_say = |answer: &str, question: &str| {
-        slowest = slowest.max(playground.wait_until_all_say(answer, question));
+        slowest = slowest.max(playground.all_say_within(KNOWN_WITHIN, answer, question));
     };
     change("ACL SETUSER shop on >old ~shop:* +@all -@dangerous");
     all_say("+OK", "AUTH shop old");
@@ -577,23 +577,24 @@ fn users_change_at_all_members_at_once_while_members_are_replaced_and_others_wri
 }
 
 impl Playground {
-    /// Until every member's answer begins so. Returns how long that took. Fails if a member that is asked after [`KNOWN_WITHIN`] says anything
-    /// else: the time that the asking itself takes is not the member's.
-    fn wait_until_all_say(&self, answer: &str, question: &str) -> Duration {
+    /// Until every member's answer begins so.
+    fn wait_until_all_say(&self, answer: &str, question: &str) {
+        self.all_say_within(PATIENCE, answer, question);
+    }
+
+    /// Returns how long that took. Fails if a member that is asked after `limit` says anything else: the time that the asking itself takes is not
+    /// the member's.
+    fn all_say_within(&self, limit: Duration, answer: &str, question: &str) -> Duration {
         let (begin, mut late_rounds) = (Instant::now(), 0);
         loop {
-            late_rounds += usize::from(begin.elapsed() > KNOWN_WITHIN);
+            late_rounds += usize::from(begin.elapsed() > limit);
             let mut members = self.members();
             members.retain(|member| member.port > 0);
             let ask = |member: &Member| {
                 let after = begin.elapsed();
                 let told = answers_within(Duration::from_secs(1), member.port, &[question]);
                 let is_wrong = told.as_ref().is_some_and(|told| !told.starts_with(answer));
-                assert!(
-                    !is_wrong || after <= KNOWN_WITHIN,
-                    "{question}: {} says {told:?} after {after:?}",
-                    member.name
-                );
+                assert!(!is_wrong || after <= limit, "{question}: {} says {told:?} after {after:?}", member.name);
                 told
             };
             let told: Vec<Option<String>> = members.iter().map(ask).collect();
