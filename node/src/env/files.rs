@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::fs::{self, File, OpenOptions, TryLockError};
-use std::io::{self, Write};
+use std::io;
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::mpsc::{Sender, channel};
@@ -11,9 +11,10 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 use ringmaster_store::{DiskSpace, FileReader, FileWriter, Files};
-use rustix::fs::{Advice, OFlags};
+use rustix::fs::OFlags;
 use rustix::process::{Resource, getrlimit};
 
+use super::appender::Appender;
 use super::pages::Pages;
 
 /// How long a process waits for another one that has its directory, and how often it looks.
@@ -119,7 +120,7 @@ impl Files for RealFiles {
             Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
             Ok(()) | Err(_) => {}
         }
-        Ok(Box::new(Written(OpenOptions::new().write(true).create_new(true).open(self.directory.join(name))?)))
+        Ok(Box::new(Appender::new(OpenOptions::new().write(true).create_new(true).open(self.directory.join(name))?)))
     }
 
     fn rename(&self, from: &str, to: &str) -> io::Result<()> {
@@ -149,28 +150,6 @@ impl Files for RealFiles {
         let blocks = volume.f_blocks.saturating_sub(volume.f_bfree).saturating_add(volume.f_bavail);
         let bytes = |blocks: u64| blocks.saturating_mul(volume.f_frsize);
         Ok(DiskSpace { capacity_bytes: bytes(blocks), free_bytes: bytes(volume.f_bavail) })
-    }
-}
-
-struct Written(File);
-
-impl Write for Written {
-    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        self.0.write(bytes)
-    }
-
-    fn flush(&mut self) -> io::Result<()> {
-        Ok(())
-    }
-}
-
-impl FileWriter for Written {
-    fn sync(&mut self) -> io::Result<()> {
-        self.0.sync_data()
-    }
-
-    fn leave_cache(&mut self) {
-        let _only_advice = rustix::fs::fadvise(&self.0, 0, None, Advice::DontNeed);
     }
 }
 
@@ -234,7 +213,10 @@ mod tests {
     fn a_file_that_was_read_is_not_kept_once_another_has_its_name() {
         let folder = std::env::temp_dir().join(format!("ringmaster-files-{}", std::process::id()));
         let (files, mut buffer) = (RealFiles::new(&folder), Vec::new());
-        let write = |name, byte| files.create(name).unwrap().write_all(&[byte; PAGE_BYTES]).unwrap();
+        let write = |name, byte| {
+            let mut file = files.create(name).unwrap();
+            file.write_all(&[byte; PAGE_BYTES]).and_then(|()| file.flush()).unwrap();
+        };
         for byte in [1, 2] {
             write("one", byte);
             assert_eq!(files.read_at("one", 7, 2, &mut buffer).unwrap(), [byte; 2]);

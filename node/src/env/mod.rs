@@ -4,6 +4,7 @@
 //! module of the control plane opens a socket or a file, reads a clock or draws a random number.
 
 mod aio;
+mod appender;
 mod files;
 mod pages;
 mod real;

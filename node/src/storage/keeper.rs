@@ -276,6 +276,7 @@ impl Keeper {
                 }
             }
         }
+        store.flush()?;
         self.host.note_appended(Some(Appended { seq: store.end(), at: self.host.now(), is_urgent: duty.is_urgent }));
         let is_late = now.since(self.synced_at) >= SYNC_AFTER || self.unsynced_bytes >= UNSYNCED_BYTES_MAX;
         if duty.is_urgent || is_late || self.log.problem.is_some() {

@@ -31,6 +31,7 @@ pub trait FileReader: Read + Seek + Send {}
 
 impl<T: Read + Seek + Send> FileReader for T {}
 
+/// Until it is flushed or synced, what was written may lie in the memory of this process alone.
 pub trait FileWriter: Write + Send {
     /// Makes durable what was written. After an error a later success says nothing about those bytes.
     fn sync(&mut self) -> io::Result<()>;

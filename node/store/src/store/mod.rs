@@ -142,8 +142,15 @@ impl Store {
         self.write_manifest()
     }
 
+    /// Hands what was appended to the system, where it outlives this process.
+    pub fn flush(&mut self) -> Result<(), StoreError> {
+        let flushed = self.writer.as_mut().map_or(Ok(()), |writer| writer.to.flush());
+        flushed.map_err(|error| StoreError::io(&self.give_up_file())(error))
+    }
+
     /// Makes everything durable that was appended, and every change of the manifest.
     pub fn sync(&mut self) -> Result<(), StoreError> {
+        self.flush()?;
         if self.end > self.synced
             && let Some(writer) = &mut self.writer
         {
@@ -157,6 +164,7 @@ impl Store {
             }
             // Without a later block, damage of the last records would look like a torn write.
             self.write_block(Head::of_kind(Kind::Synced), &[])?;
+            self.flush()?;
         }
         self.write_manifest()
     }
