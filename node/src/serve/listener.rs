@@ -242,18 +242,12 @@ impl ThreadSeed {
                 () = async {
                     until_the_ring_is_known(&thread).await;
                     ring_config::take_newest(&thread);
-                    let is_outside = thread.config.cluster_mode;
-                    let from_outside = async {
-                        if let Some(listener) = &outside {
-                            accept_all(&thread, listener, is_outside).await;
-                        }
-                    };
-                    let of_guests = async {
-                        if let Some(listener) = &guests {
-                            accept_all(&thread, listener, false).await;
-                        }
-                    };
-                    tokio::join!(accept_all(&thread, &listener, false), from_outside, of_guests, ports.follow(&thread));
+                    tokio::join!(
+                        accept_all(&thread, Some(&listener), false),
+                        accept_all(&thread, outside.as_ref(), thread.config.cluster_mode),
+                        accept_all(&thread, guests.as_ref(), false),
+                        ports.follow(&thread),
+                    );
                 } => {}
                 _ = stopped.wait_for(|stopped| *stopped) => {}
             }
@@ -349,7 +343,8 @@ fn listen_for_guests(address: SocketAddr) -> Option<TcpListener> {
     listen(address).inspect_err(|error| tracing::error!(%error, %address, "cannot listen on the port for guests")).ok()
 }
 
-async fn accept_all(thread: &Rc<Thread>, listener: &TcpListener, is_outside: bool) {
+async fn accept_all(thread: &Rc<Thread>, listener: Option<&TcpListener>, is_outside: bool) {
+    let Some(listener) = listener else { return };
     accept_each(listener, |stream, peer| take_in(thread, stream, peer, is_outside)).await;
 }
 

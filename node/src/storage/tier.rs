@@ -237,7 +237,7 @@ impl Mover {
             // The log and a snapshot have the first claims to the room that is left, and rewriting has the next.
             cooled = check_room(&**files, 4, "the tier").and_then(|()| {
                 let mut leisure = Leisure::begin();
-                let choice = engine.choose_leaving_in_steps(bytes, UnixMs(wall_now_ms()), || {
+                let choice = engine.choose_leaving(bytes, UnixMs(wall_now_ms()), || {
                     if !engine.needs_round_soon() {
                         leisure.rest_if_due();
                     }
@@ -320,7 +320,7 @@ mod tests {
         let mut segments = Segments::begin(reader.clone(), segment_bytes).unwrap();
         run("SET live value");
         run("SETRANGE dead 100000 end");
-        assert_eq!(segments.cool(&engine, &engine.choose_leaving(usize::MAX, UnixMs(1)).values).unwrap(), 2);
+        assert_eq!(segments.cool(&engine, &engine.choose_leaving(usize::MAX, UnixMs(1), || {}).values).unwrap(), 2);
         run("DEL dead");
         let (segments, began) = (Some(segments), Instant::now());
         let mut mover = Mover { tier, files, reader, segment_bytes, segments, rests_until: None, rewrites_from: began };

@@ -12,10 +12,14 @@ use crate::harness::{Client, Node, PATIENCE, SILENCE};
 const EVENTS: &str = "CONFIG GET notify-keyspace-events";
 
 /// One thread of a member puts settings in force, and a client may be served by another.
-fn until_it_is(client: &mut Client, question: &str, answer: &str) {
+pub fn until_it_is(client: &mut Client, question: &str, answer: &str) {
     let began = std::time::Instant::now();
-    while client.ask(question) != answer {
-        assert!(began.elapsed() < PATIENCE, "{question} is not {answer}");
+    loop {
+        let given = client.ask(question);
+        if given == answer {
+            return;
+        }
+        assert!(began.elapsed() < PATIENCE, "{question} is {given}, not {answer}");
     }
 }
 

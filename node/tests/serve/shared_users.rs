@@ -5,7 +5,7 @@ use ringmaster_node::serve::UserFiles;
 use ringmaster_ring::{Author, Command, Feature, FeatureLevel, UserRules, UsersChange};
 
 use crate::harness::{Client, Node, PATIENCE};
-use crate::shared_settings::Cluster;
+use crate::shared_settings::{Cluster, until_it_is};
 
 const WRONG: &str = "-WRONGPASS invalid username-password pair or user is disabled.";
 
@@ -23,17 +23,6 @@ fn name_in_resource(cluster: &mut Cluster, users: &[(&str, &str)]) {
     let change = UsersChange { if_version, author, users: users.collect(), deleted: Default::default() };
     let next = cluster.ring().apply(&Command::Users(change)).unwrap();
     cluster.publish(&next);
-}
-
-fn until_it_is(client: &mut Client, question: &str, answer: &str) {
-    let began = std::time::Instant::now();
-    loop {
-        let given = client.ask(question);
-        if given == answer {
-            return;
-        }
-        assert!(began.elapsed() < PATIENCE, "{question} is {given}, not {answer}");
-    }
 }
 
 #[test]

@@ -5,7 +5,6 @@
 mod world;
 
 use proptest::prelude::*;
-use proptest::test_runner::RngSeed;
 use ringmaster_plan::crd::CacheClusterSpec;
 use ringmaster_plan::{Observed, Step, plan};
 use ringmaster_ring::{Command, Feature, MemberId, Shard, SlotRange};
@@ -98,7 +97,7 @@ fn holds_as_planned(world: &World, copies: i32) -> Result<(), TestCaseError> {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { cases: 64, rng_seed: RngSeed::Fixed(1), ..ProptestConfig::default() })]
+    #![proptest_config(ProptestConfig { cases: 64, ..ProptestConfig::default() })]
 
     /// Planned work of any kind in any order, by an operator that dies between any two steps and loses its status now and then:
     /// no copy is ever missing, and in the end everything is as the specification says.

@@ -5,7 +5,6 @@
 mod world;
 
 use proptest::prelude::*;
-use proptest::test_runner::RngSeed;
 use ringmaster_plan::crd::CacheCluster;
 use ringmaster_plan::{Observed, PERSISTENT, Spec, SpecProblem, Step, build, plan};
 use ringmaster_ring::{MemberId, OnDataLoss};
@@ -248,7 +247,7 @@ fn deed() -> impl Strategy<Value = Deed> {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { cases: 32, rng_seed: RngSeed::Fixed(1), ..ProptestConfig::default() })]
+    #![proptest_config(ProptestConfig { cases: 32, ..ProptestConfig::default() })]
 
     /// The world itself refuses to delete the volume of an active member.
     #[test]

@@ -195,12 +195,8 @@ impl Engine {
     }
 
     /// Copies values that take about so much memory: the least used of those in the slots whose turn it is.
-    pub fn choose_leaving(&self, bytes: usize, now: UnixMs) -> Choice {
-        self.choose_leaving_in_steps(bytes, now, || {})
-    }
-
-    /// The same, which takes milliseconds. `between` is called every few microseconds, with no lane held.
-    pub fn choose_leaving_in_steps(&self, bytes: usize, now: UnixMs, mut between: impl FnMut()) -> Choice {
+    /// That takes milliseconds: `between` is called every few microseconds, with no lane held.
+    pub fn choose_leaving(&self, bytes: usize, now: UnixMs, mut between: impl FnMut()) -> Choice {
         let Some(tier) = self.tier.get() else { return Choice::default() };
         let bytes_min = tier.config.value_bytes_min;
         let (mut found, mut found_bytes, mut seen, mut was_busy) = (Vec::<Movable>::new(), 0, Seen::default(), false);

@@ -69,7 +69,7 @@ pub fn cool_all(engine: &Engine) -> Arc<Segment> {
 /// One round that moves about so many bytes, to a segment of its own. `meanwhile` runs while they are written.
 pub fn cool(engine: &Engine, bytes: usize, meanwhile: impl FnOnce()) -> Arc<Segment> {
     let segment = Segment::new(SERIALS.fetch_add(1, Ordering::Relaxed));
-    let choice = engine.choose_leaving(bytes, NOW);
+    let choice = engine.choose_leaving(bytes, NOW, || {});
     meanwhile();
     for (offset, value) in (0..).zip(&choice.values) {
         VALUES.lock().unwrap().insert((segment.serial(), offset), value.payload.clone().into());

@@ -190,7 +190,8 @@ impl Connection {
             if goes_on.is_break() {
                 break;
             }
-            if self.lets_go && self.end_in_pause().is_continue() {
+            let has_request = self.lets_go && self.end_in_pause();
+            if has_request {
                 continue;
             }
             let is_halted = matches!(self.front, Front::Full | Front::Elsewhere(_) | Front::Flushing { .. });
@@ -300,22 +301,22 @@ impl Connection {
         true
     }
 
-    /// Ends the connection if its client is in a pause. Otherwise the connection looks again later, or continues with a request that has come.
-    fn end_in_pause(&mut self) -> ControlFlow<()> {
+    /// Ends the connection if its client is in a pause. Otherwise it looks again later. Says whether a request has come meanwhile.
+    fn end_in_pause(&mut self) -> bool {
         if self.input.unparsed() > 0 || !matches!(self.front, Front::Free) {
-            return ControlFlow::Break(());
+            return false;
         }
         let silent = Duration::from_millis(self.client().idle_ms(self.thread.shared.now_ms()));
         let left = pause_left(silent);
         if !left.is_zero() {
             self.alarm = Some(Box::pin(tokio::time::sleep(left)));
         } else if !self.ending && self.has_read_more() {
-            return ControlFlow::Continue(());
+            return true;
         } else {
             self.session.end_subscriptions();
             self.ending = true;
         }
-        ControlFlow::Break(())
+        false
     }
 
     /// Whether the front request waits for the disk tier, which is over in a moment.

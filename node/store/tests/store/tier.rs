@@ -93,7 +93,7 @@ impl Tiered {
     }
 
     fn cool(&mut self) -> Result<usize, StoreError> {
-        self.segments.cool(&self.engine, &self.engine.choose_leaving(usize::MAX, UnixMs(WALL_MS)).values)
+        self.segments.cool(&self.engine, &self.engine.choose_leaving(usize::MAX, UnixMs(WALL_MS), || {}).values)
     }
 
     fn tidy(&mut self) -> Result<(), StoreError> {
