@@ -120,7 +120,7 @@ def length(slots):
 class Run:
     """The ledgers and the sampler at work."""
 
-    def __init__(self, cluster, name, ends):
+    def __init__(self, cluster, name, ends, flags):
         # Two fifths of the slots move. With a sixth of the writes on one of them, half of all writes are on moving slots.
         first_shard = next(iter(cluster.ring()["shards"].values()))
         slot = max(first_shard["slots"], key=length)["last"]
@@ -133,7 +133,8 @@ class Run:
         ]
         self.cluster, self.ledgers = cluster, []
         for writer, prefix, percent, workers in shares:
-            self.ledgers.append(Ledger(writer, cluster.playground.port, prefix, WRITES_PER_S * percent // 100, workers))
+            rate = WRITES_PER_S * percent // 100
+            self.ledgers.append(Ledger(writer, cluster.playground.port, prefix, rate, workers, flags))
             ends.callback(self.ledgers[-1].process.kill)
         seed = f"127.0.0.1:{cluster.ports[0] + HTTP_OFFSET}"
         sampler = pathlib.Path(cluster.playground.process.args[0]).with_name("sampler")
@@ -162,6 +163,7 @@ class Run:
                 f"{phase['takeovers_in_moves']} takeovers in mid move",
                 end="",
             )
+        print(f"\n{sum(summary['repeated'] for _, summary in ended)} effects of repeated requests came twice", end="")
         for ledger, summary in ended:
             assert summary["acknowledged"] > 0 and summary["verified"] > 0, ledger.said("nothing was written")
             assert [summary[name] for name in ("lost", "doubled", "unverified")] == [0] * 3, ledger.said(summary)
@@ -174,7 +176,7 @@ class Run:
     def must_be_flawless(self):
         ended, phases = self.must_have_kept_all()
         for ledger, summary in ended:
-            assert (summary["errors"], summary.get("repeated", 0)) == (0, 0), ledger.said(summary)
+            assert (summary["errors"], summary["repeated"]) == (0, 0), ledger.said(summary)
         assert all(phase["fewest_in_sync"] >= 2 for phase in phases), phases
 
 
@@ -188,12 +190,12 @@ def cluster(start_for_module, tmp_path_factory):
 
 
 @pytest.fixture
-def run(cluster):
+def run(request, cluster):
     # A test that failed may have left more.
     cluster.scale(3)
     cluster.has(3)
     with contextlib.ExitStack() as ends:
-        yield Run(cluster, f"run-{time.time_ns()}", ends)
+        yield Run(cluster, f"run-{time.time_ns()}", ends, getattr(request, "param", ()))
 
 
 def test_shards_are_added_and_removed_unnoticed(cluster, run):
@@ -227,8 +229,9 @@ def test_a_drain_in_mid_move_is_not_noticed(cluster, run):
 
 
 @pytest.mark.parametrize("victim", ["source", "target", "leader"])
-def test_a_kill_in_mid_move_loses_nothing_acknowledged(cluster, run, victim):
-    """The crash breaks connections, which redis-py without retries tells its application: errors are counted, and allowed."""
+@pytest.mark.parametrize("run", [["--patient"]], indirect=True, ids=["patient"])
+def test_a_kill_in_mid_move_loses_nothing_and_reaches_no_application(cluster, run, victim):
+    """The crash breaks connections, so clients send requests again, which may then have their effect twice."""
     for shards in (5, 3):
         run.phase(f"{shards} shards, {victim} killed")
         with cluster.in_mid_move(shards) as move:
@@ -239,4 +242,6 @@ def test_a_kill_in_mid_move_loses_nothing_acknowledged(cluster, run, victim):
             }
             os.kill(int(cluster.member(**cells[victim])["pid"]), signal.SIGKILL)
         cluster.has(shards)
-    run.must_have_kept_all()
+    ended, _ = run.must_have_kept_all()
+    for ledger, summary in ended:
+        assert summary["errors"] == 0, ledger.said(summary)

@@ -75,10 +75,10 @@ class Program:
 class Ledger(Program):
     """A writer at work, whose keys can be tampered with."""
 
-    def __init__(self, writer, port, prefix, rate=300, workers=2):
+    def __init__(self, writer, port, prefix, rate=300, workers=2, flags=()):
         self.writer, self.prefix = writer, prefix
         options = ["--port", str(port), "--keys-prefix", prefix, "--rate", str(rate), "--workers", str(workers)]
-        super().__init__(writer, [*COMMANDS[writer], *options])
+        super().__init__(writer, [*COMMANDS[writer], *options, *flags])
 
     def key(self, name):
         return f"{self.prefix}:{self.writer}:0:{name}"
@@ -87,8 +87,8 @@ class Ledger(Program):
 @pytest.fixture
 def ledgers(request, playground, cache):
     """One of each language, each of which has written for a while."""
-    prefix = f"{request.node.name}-{time.time_ns()}"
-    ledgers = [Ledger(writer, playground.port, prefix) for writer in COMMANDS]
+    prefix = f"{request.node.originalname}-{time.time_ns()}"
+    ledgers = [Ledger(writer, playground.port, prefix, flags=getattr(request, "param", ())) for writer in COMMANDS]
     try:
         for ledger in ledgers:
             ledger.until(lambda line: line["kind"] == "second" and line["writes"] >= 50, "second with 50 writes")
@@ -158,13 +158,12 @@ def test_a_doubled_increment_is_found(ledgers, cache):
         assert (summary["doubled"], summary["lost"]) == (1, 0), ledger.said(summary)
 
 
+@pytest.mark.parametrize("ledgers", [["--patient"]], indirect=True, ids=["patient"])
 def test_a_request_that_the_client_itself_sent_twice_is_told_apart(ledgers, playground, cache):
     """Its connection breaks after the effect and before the answer, which waits for a copy that stands still."""
     copies = [cache.info("server", target_nodes=node)["process_id"] for node in cache.get_replicas()]
     assert copies
     for ledger in ledgers:
-        if ledger.writer == "python":
-            continue
         deadline = time.monotonic() + PATIENCE_S
         while not any(line["kind"] == "wrong" for line in ledger.lines):
             assert time.monotonic() < deadline, ledger.said("no request came twice")
@@ -180,7 +179,7 @@ def test_a_request_that_the_client_itself_sent_twice_is_told_apart(ledgers, play
             ledger.until(lambda line: line["kind"] == "second", "second")
     for ledger, summary in summaries(ledgers):
         assert (summary["lost"], summary["doubled"]) == (0, 0), ledger.said(summary)
-        assert (summary.get("repeated", 0) > 0) == (ledger.writer != "python"), ledger.said(summary)
+        assert summary["repeated"] > 0, ledger.said(summary)
 
 
 def test_an_error_that_reaches_the_application_is_counted(ledgers, cache):

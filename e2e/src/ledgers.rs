@@ -122,6 +122,7 @@ fn start_writer(
     let rate = (settings.writes_per_s * share / 100).to_string();
     let mut words = command.to_vec();
     words.extend(["--host", host, "--rate", &rate, "--keys-prefix", prefix, "--workers", workers]);
+    words.extend(settings.is_patient.then_some("--patient"));
     Program::start(settings, run, name, pod, &words)
 }
 
@@ -171,8 +172,6 @@ pub struct WriterSummary {
     pub lost: u64,
     pub doubled: u64,
     /// Effects that came twice because the client had sent the request again by itself, after its connection had broken.
-    /// redis-py, as it is set here, never does.
-    #[serde(default)]
     pub repeated: u64,
     pub verified: u64,
     pub unverified: u64,

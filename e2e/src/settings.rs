@@ -24,6 +24,8 @@ pub struct Settings {
     pub quiet_s: u64,
     /// How long the sync of one shard of the shared cluster takes at least.
     pub sync_s: u64,
+    /// Whether the ledgers' clients have the settings by which a request outlasts a crash.
+    pub is_patient: bool,
     pub operator_image: String,
     pub node_image: String,
     pub ledger_image: String,
@@ -52,6 +54,7 @@ impl Settings {
             control_s: number("E2E_SECONDS", 20),
             quiet_s: number("E2E_QUIET_SECONDS", 60),
             sync_s: 6,
+            is_patient: false,
             operator_image: text("E2E_OPERATOR_IMAGE", "localhost/ringmaster:e2e"),
             node_image: text("E2E_NODE_IMAGE", "localhost/ringmaster-node:e2e"),
             ledger_image: text("E2E_LEDGER_IMAGE", "localhost/ringmaster-ledger:e2e"),

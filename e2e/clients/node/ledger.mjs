@@ -29,6 +29,7 @@ async function main() {
       rate: { type: "string", default: "300" },
       "keys-prefix": { type: "string", default: "ledger" },
       workers: { type: "string", default: "8" },
+      patient: { type: "boolean", default: false },
     },
   });
   const seconds = Number(flags.seconds);
@@ -41,6 +42,7 @@ async function main() {
 
   const client = new Cluster([{ host: flags.host, port: Number(flags.port) }], {
     redisOptions: { password: flags.password || undefined },
+    ...(flags.patient && { maxRedirections: 50 }),
   });
   // Errors of connections; those that reach the application come back from its commands.
   client.on("error", (error) => process.stderr.write(`${error}\n`));

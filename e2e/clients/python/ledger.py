@@ -1,4 +1,4 @@
-"""ledger-python is the ledger's writer on redis-py's cluster client, with retries off beyond redirections, or on its plain client. See
+"""ledger-python is the ledger's writer on redis-py's cluster client, with retries off beyond redirections unless it is patient, or on its plain client. See
 ../README.md for its flags, its work and its output."""
 
 import argparse
@@ -28,11 +28,33 @@ ELEMENTS = 32
 WRITES_PER_CYCLE = 8
 VERIFY_S = 60
 PADDING = "v" * 64
+# The cluster client does not pause between two attempts, whatever its backoff says: it only reads the topology.
+PATIENT_RETRIES = 1_000
 
 Client: TypeAlias = redis.RedisCluster | redis.Redis
 Answer = TypeVar("Answer")
 # Reads a thing by the key that holds it ("" for a key itself) and its name; None: it is absent.
 Read = Callable[[str, str], str | None]
+
+
+class Attempts(threading.local):
+    """How many attempts at this thread's request have ended without the server's answer: each may have had its effect."""
+
+    unanswered = 0
+
+
+ATTEMPTS = Attempts()
+
+
+class WatchedCluster(redis.RedisCluster):
+    """Counts the attempts. The library tells only of the last one."""
+
+    def _execute_command(self, target_node: object, *args: object, **kwargs: object) -> object:
+        try:
+            return super()._execute_command(target_node, *args, **kwargs)  # type: ignore[no-untyped-call]
+        except Exception as error:
+            ATTEMPTS.unanswered += is_unanswered(error)
+            raise
 
 
 def main() -> None:
@@ -69,6 +91,7 @@ def arguments() -> argparse.Namespace:
     parser.add_argument("--rate", type=float, default=150, help="writes per second, of all workers")
     parser.add_argument("--keys-prefix", default="ledger")
     parser.add_argument("--workers", type=int, default=4)
+    parser.add_argument("--patient", action="store_true", help="have requests outlast a crash")
     parser.add_argument("--plain", action="store_true", help="for a server that does not speak cluster")
     parser.add_argument("--trust", metavar="PEM", help="use TLS, and trust these certificates")
     return parser.parse_args()
@@ -84,10 +107,10 @@ def connect(flags: argparse.Namespace) -> Client:
                 client = redis.Redis(flags.host, flags.port, **shared)
                 client.ping()
                 return client
-            return redis.RedisCluster(
+            return WatchedCluster(
                 host=flags.host,
                 port=flags.port,
-                retry=Retry(NoBackoff(), 0),
+                retry=Retry(NoBackoff(), PATIENT_RETRIES if flags.patient else 0),
                 # As its manual says for names that lead to changing addresses: it would ask members that are gone.
                 dynamic_startup_nodes=False,
                 **shared,
@@ -136,8 +159,10 @@ class Worker:
     def increment(self) -> None:
         key = self.key("counter")
         value, error = self.do("INCR", key, True, lambda: int(self.client.incr(key)))
+        is_open = bool(error and is_unknown(error))
+        self.counter.repeats += max(0, ATTEMPTS.unanswered - is_open)
         if error or value is None:
-            self.counter.slack += bool(error and is_unknown(error))
+            self.counter.slack += is_open
             return
         self.counter.judge(self.record, "INCR", key, value)
         now_s = time.monotonic()
@@ -174,7 +199,7 @@ class Worker:
             self.compare("GET", "", old, self.get)
             removed, error = self.do("DEL", old.name, True, partial(self.client.delete, old.name))
             if not error and removed != 1 and old.value and not old.maybe:
-                self.record.wrong("lost", "DEL", old.name, "1", str(removed))
+                self.record.wrong("repeated" if ATTEMPTS.unanswered else "lost", "DEL", old.name, "1", str(removed))
             if not error and not old.maybe:
                 self.dropped = [*self.dropped, Register(old.name)][-DROPPED_KEYS:]
 
@@ -251,7 +276,7 @@ class Worker:
     def do(
         self, op: str, key: str, write: bool, command: Callable[[], Answer]
     ) -> tuple[Answer, None] | tuple[None, Exception]:
-        began_s = time.monotonic()
+        began_s, ATTEMPTS.unanswered = time.monotonic(), 0
         try:
             answer = command()
         # Not all that redis-py raises is a RedisError: "Redis Cluster cannot be connected" is none.
@@ -276,7 +301,12 @@ def written(registers: list[Register]) -> list[Register]:
 
 
 def is_unknown(error: Exception) -> bool:
-    """Whether the command may have had its effect: whatever is no answer of the server."""
+    """Whether this thread's request, which has failed, may have had its effect."""
+    return ATTEMPTS.unanswered > 0 or is_unanswered(error)
+
+
+def is_unanswered(error: Exception) -> bool:
+    """Whether an attempt may have had its effect: whatever is no answer of the server."""
     if isinstance(error, redis.ConnectionError) and "connecting to" in str(error):
         return False
     return not isinstance(error, redis.ResponseError)

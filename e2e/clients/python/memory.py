@@ -9,14 +9,20 @@ class Counter:
     def __init__(self) -> None:
         # The value that was last answered, and the INCRs of unknown effect that no answer has shown since.
         self.floor, self.slack = 0, 0
+        # How often the client sent an INCR again by itself, of which no answer has shown the effect since.
+        self.repeats = 0
 
     def judge(self, record: Record, op: str, key: str, value: int) -> None:
         least = self.floor + 1 if op == "INCR" else self.floor
         expected = f"{least}..{least + self.slack}" if self.slack else str(least)
         if value < least:
             record.wrong("lost", op, key, expected, str(value))
-        elif value > least + self.slack:
+        elif value > least + self.slack + self.repeats:
             record.wrong("doubled", op, key, expected, str(value))
+            self.slack = self.repeats = 0
+        elif value > least + self.slack:
+            record.wrong("repeated", op, key, expected, str(value))
+            self.repeats -= value - least - self.slack
             self.slack = 0
         else:
             self.slack -= value - least

@@ -44,7 +44,7 @@ class Phase:
 class Record:
     def __init__(self, writer: str) -> None:
         self.writer, self.lock = writer, threading.Lock()
-        self.errors = self.unknown = self.lost = self.doubled = self.verified = self.unverified = 0
+        self.errors = self.unknown = self.lost = self.doubled = self.repeated = self.verified = self.unverified = 0
         self.texts: dict[str, int] = {}
         self.lines = 0
         self.phases: list[Phase] = []
@@ -98,10 +98,12 @@ class Record:
                 self.print(kind="error", op=op, key=key, unknown=unknown, ms=round(took_ms, 2), text=text)
 
     def wrong(self, what: str, op: str, key: str, expected: str, found: str) -> None:
-        """Notes an answer that no kept promise explains: `what` is "lost" or "doubled"."""
+        """Notes an answer that no kept promise explains: `what` is "lost", "doubled" or, if the client itself sent the request twice, "repeated"."""
         with self.lock:
             if what == "doubled":
                 self.doubled += 1
+            elif what == "repeated":
+                self.repeated += 1
             else:
                 self.lost += 1
             self.second["wrong"] += 1
@@ -134,6 +136,7 @@ class Record:
                 unknown=self.unknown,
                 lost=self.lost,
                 doubled=self.doubled,
+                repeated=self.repeated,
                 verified=self.verified,
                 unverified=self.unverified,
                 error_texts=self.texts,

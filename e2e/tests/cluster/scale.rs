@@ -104,34 +104,49 @@ fn a_node_is_drained_while_slots_move() {
     });
 }
 
-/// A member's crash breaks connections, which redis-py without retries tells its application. The operator's crash is nobody's matter.
 #[test]
-fn a_process_that_is_killed_while_slots_move_loses_nothing_acknowledged() {
-    claim("a_process_that_is_killed_while_slots_move_loses_nothing_acknowledged", |mut bed| async move {
-        bed.needs_nodes_at_hand()?;
-        let mut run = with_slow_moves(&mut bed, "scale-kill").await?;
-        let phase = |victim: Victim| format!("{victim:?} killed");
-        // The operator comes first: no client has a broken connection from a crash before.
-        for (victim, shards) in
-            [(Victim::Operator, MORE), (Victim::Source, SHARDS), (Victim::Target, MORE), (Victim::RingLeader, SHARDS)]
-        {
-            run.phase(&phase(victim)).await?;
-            bed.cache.scale(shards).await?;
-            let moved = a_move_is_under_way(&bed).await?;
-            bed.kubernetes.signal(&bed.settings, &victim.pod(&bed, &moved).await?, "KILL").await?;
-            was_in_the_middle(&bed, &moved).await?;
-            run.writing().await?;
-            bed.cache.resized(shards, PATIENCE).await?;
-        }
-        let outcome = finish(&bed, run).await?;
+fn an_operator_that_is_killed_while_slots_move_is_not_noticed() {
+    claim("an_operator_that_is_killed_while_slots_move_is_not_noticed", |mut bed| async move {
+        let kills = [(Victim::Operator, MORE), (Victim::Operator, SHARDS)];
+        kill_in_moves(&mut bed, "scale-operator", &kills).await?.must_be_flawless(COPIES)?;
+        bed.preload("check").await
+    });
+}
+
+/// The crash breaks connections, so clients send requests again, which may then have their effect twice.
+#[test]
+fn a_member_that_is_killed_while_slots_move_loses_nothing_and_reaches_no_application() {
+    claim("a_member_that_is_killed_while_slots_move_loses_nothing_and_reaches_no_application", |mut bed| async move {
+        bed.settings.is_patient = true;
+        let kills =
+            [(Victim::Target, MORE), (Victim::Source, SHARDS), (Victim::RingLeader, MORE), (Victim::Target, SHARDS)];
+        let outcome = kill_in_moves(&mut bed, "scale-kill", &kills).await?;
         outcome.must_have_kept_all()?;
-        let errors = outcome.errors(&phase(Victim::Operator));
-        ensure!(errors == 0, "{errors} errors reached applications, though only the operator was killed");
-        for victim in [Victim::Source, Victim::Target] {
-            ensure!(outcome.sampled_in(&phase(victim))?.takeovers_in_moves > 0, "{victim:?}: no takeover in mid move");
+        for (writer, summary) in &outcome.writers {
+            ensure!(summary.errors == 0, "{writer}: errors reached the application: {:?}", summary.error_texts);
+        }
+        for (victim, shards) in kills.into_iter().filter(|(victim, _)| !matches!(victim, Victim::RingLeader)) {
+            let phase = victim.phase(shards);
+            ensure!(outcome.sampled_in(&phase)?.takeovers_in_moves > 0, "{phase}: no takeover in mid move");
         }
         bed.preload("check").await
     });
+}
+
+/// Goes to each number of shards in turn, and kills a process on the way there.
+async fn kill_in_moves(bed: &mut Bed, name: &str, kills: &[(Victim, u16)]) -> Result<RunOutcome> {
+    bed.needs_nodes_at_hand()?;
+    let mut run = with_slow_moves(bed, name).await?;
+    for &(victim, shards) in kills {
+        run.phase(&victim.phase(shards)).await?;
+        bed.cache.scale(shards).await?;
+        let moved = a_move_is_under_way(bed).await?;
+        bed.kubernetes.signal(&bed.settings, &victim.pod(bed, &moved).await?, "KILL").await?;
+        was_in_the_middle(bed, &moved).await?;
+        run.writing().await?;
+        bed.cache.resized(shards, PATIENCE).await?;
+    }
+    finish(bed, run).await
 }
 
 /// Whose process ends in the middle of a move.
@@ -144,6 +159,10 @@ enum Victim {
 }
 
 impl Victim {
+    fn phase(self, shards: u16) -> String {
+        format!("{shards} shards, {self:?} killed")
+    }
+
     async fn pod(self, bed: &Bed, moved: &SlotMove) -> Result<Pod> {
         let shard = match self {
             Self::Source => moved.from,

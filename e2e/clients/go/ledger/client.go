@@ -13,15 +13,21 @@ type Target struct {
 	Host     string
 	Port     int
 	Password string
+	// IsPatient has requests outlast a crash, by the settings that the guide names for that.
+	IsPatient bool
 }
 
 // Client gives a cluster client with the library's defaults, but for the one setting that the guide advises.
 func (t Target) Client() *redis.ClusterClient {
-	client := redis.NewClusterClient(&redis.ClusterOptions{
+	options := &redis.ClusterOptions{
 		Addrs:                      []string{net.JoinHostPort(t.Host, strconv.Itoa(t.Port))},
 		Password:                   t.Password,
 		ClusterStateReloadInterval: 10 * time.Second,
-	})
+	}
+	if t.IsPatient {
+		options.MaxRedirects, options.ClusterStateReloadInterval = 20, time.Second
+	}
+	client := redis.NewClusterClient(options)
 	watchAttempts(client)
 	return client
 }

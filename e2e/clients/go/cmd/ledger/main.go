@@ -20,6 +20,7 @@ func main() {
 	flag.StringVar(&target.Host, "host", "127.0.0.1", "any member of the cluster, or a name of all")
 	flag.IntVar(&target.Port, "port", 6379, "its port")
 	flag.StringVar(&target.Password, "password", "", "the cluster's password")
+	flag.BoolVar(&target.IsPatient, "patient", false, "have requests outlast a crash")
 	seconds := flag.Float64("seconds", 0, "how long to write; 0: until standard input ends")
 	rate := flag.Float64("rate", 1000, "writes per second, of all workers")
 	prefix := flag.String("keys-prefix", "ledger", "what the keys of this run begin with")
