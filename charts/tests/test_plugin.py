@@ -204,6 +204,7 @@ def test_a_plan_says_what_the_drain_of_a_node_does(plugin):
     )
     on_node = [member for member in Api.objects[PODS]["items"] if member["spec"]["nodeName"] == "node1"]
     assert len(moved) == len(on_node) > 0, text
+    assert re.search(r"the drain then waits until no client has come to them for \d+ s$", text, re.MULTILINE), text
 
 
 def test_a_client_starts_at_the_primary_of_a_shard_with_the_first_password(plugin, monkeypatch):

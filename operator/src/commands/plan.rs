@@ -139,7 +139,9 @@ fn drained(mut observed: Observed, node: &str, now: Timestamp) -> String {
     if lines.is_empty() {
         return lines;
     }
-    lines + &verdict(&observed, &ringmaster_plan::plan(&observed, now))
+    let linger_s = ring.settings.linger_s;
+    let end = format!("{namespace}/{name}: the drain then waits until no client has come to them for {linger_s} s\n");
+    lines + &end + &verdict(&observed, &ringmaster_plan::plan(&observed, now))
 }
 
 /// What blocks a drain, and what else is wrong. Budgets of others keep the operator from nothing, and the eviction fails all the same.

@@ -131,7 +131,8 @@ fn clear_retired(view: &View<'_>, ring: &Ring, id: MemberId, member: &Member, dr
     } else if view.status(id).is_none_or(|it| ring.settings.has_lingered(it.retired_ms, it.last_client_use_ms)) {
         draft.doing.push(format!("{name} is retired and ends"));
     } else {
-        draft.doing.push(format!("{name} is retired and waits for its last client"));
+        let linger_s = ring.settings.linger_s;
+        draft.doing.push(format!("{name} is retired and stays until no client has come for {linger_s} s"));
     }
 }
 
