@@ -12,9 +12,9 @@ use rustix::fs::{Advice, OFlags, fcntl_setfl};
 use super::pages::PAGE_BYTES;
 
 /// So many bytes are gathered for one write.
-const RUN_BYTES_MAX: usize = 1 << 20;
+const GATHERED_BYTES_MAX: usize = 1 << 20;
 /// The writer waits for the disk with each run, which is not worth it for a shorter one.
-const RUN_BYTES_MIN: usize = 256 << 10;
+pub(crate) const DIRECT_BYTES_MIN: usize = 256 << 10;
 
 /// What is neither flushed nor synced when it is dropped is lost. After an error it is of no further use.
 pub(super) struct Appender {
@@ -22,7 +22,7 @@ pub(super) struct Appender {
     /// It never grows, and from `start` on it has the bytes that wait. They lie at the same place in a page of memory as in a page of the file.
     buffer: Vec<u8>,
     start: usize,
-    /// The file system has no such writes.
+    /// A direct write has failed, so no other is tried on this file.
     is_refused: bool,
 }
 
@@ -30,7 +30,7 @@ impl Appender {
     /// The file is empty.
     pub(super) fn new(file: File) -> Self {
         let mut appender =
-            Self { file, buffer: Vec::with_capacity(RUN_BYTES_MAX + PAGE_BYTES), start: 0, is_refused: false };
+            Self { file, buffer: Vec::with_capacity(GATHERED_BYTES_MAX + PAGE_BYTES), start: 0, is_refused: false };
         appender.begin_in_page(0);
         appender
     }
@@ -46,7 +46,7 @@ impl Appender {
     }
 
     fn room(&self) -> usize {
-        self.first_page() + RUN_BYTES_MAX - self.buffer.len()
+        self.first_page() + GATHERED_BYTES_MAX - self.buffer.len()
     }
 }
 
@@ -64,7 +64,7 @@ impl Write for Appender {
         let mut left = self.buffer.get(self.start..).unwrap_or_default();
         let (before, pages) = left.split_at((left.as_ptr().addr().wrapping_neg() % PAGE_BYTES).min(left.len()));
         let run = pages.split_at(pages.len() - pages.len() % PAGE_BYTES).0;
-        if run.len() >= RUN_BYTES_MIN && !self.is_refused {
+        if run.len() >= DIRECT_BYTES_MIN && !self.is_refused {
             self.file.write_all(before)?;
             let written = write_directly(&self.file, run)?;
             self.is_refused = written.is_none();
@@ -87,19 +87,15 @@ impl FileWriter for Appender {
     }
 }
 
-/// Says how many of the bytes were written, and none if the file system cannot do it in this way.
+/// Says how many of the bytes were written, and none if that has failed. The page cache then takes them, so a full disk is told by that write and a bad
+/// one by the next fsync, as for short writes.
 fn write_directly(mut file: &File, run: &[u8]) -> io::Result<Option<usize>> {
     if fcntl_setfl(file, OFlags::DIRECT).is_err() {
         return Ok(None);
     }
     let written = file.write(run);
     fcntl_setfl(file, OFlags::empty())?;
-    match written {
-        Ok(written) => Ok(Some(written)),
-        Err(error) if error.kind() == io::ErrorKind::Interrupted => Ok(Some(0)),
-        Err(error) if matches!(error.kind(), io::ErrorKind::InvalidInput | io::ErrorKind::Unsupported) => Ok(None),
-        Err(error) => Err(error),
-    }
+    Ok(written.ok())
 }
 
 #[cfg(test)]
@@ -112,7 +108,14 @@ mod tests {
 
     /// Lengths at and around every bound, and whether a flush follows.
     fn writes() -> impl Iterator<Item = (usize, bool)> {
-        let bounds = [1, PAGE_BYTES, RUN_BYTES_MIN, RUN_BYTES_MIN + PAGE_BYTES, RUN_BYTES_MAX, 2 * RUN_BYTES_MAX];
+        let bounds = [
+            1,
+            PAGE_BYTES,
+            DIRECT_BYTES_MIN,
+            DIRECT_BYTES_MIN + PAGE_BYTES,
+            GATHERED_BYTES_MAX,
+            2 * GATHERED_BYTES_MAX,
+        ];
         let lengths = bounds.into_iter().flat_map(|bound| [bound, bound - 1, bound + 1, bound + 61]);
         [true, false].into_iter().flat_map(move |flushes| lengths.clone().map(move |length| (length, flushes)))
     }
@@ -140,6 +143,16 @@ mod tests {
         std::fs::remove_file(path).unwrap();
         assert!(read.unwrap() == content);
         assert!(!(is_ext4 && appender.is_refused), "a run did not begin at a page");
+    }
+
+    #[test]
+    fn an_error_of_a_long_write_is_told() {
+        let path = std::env::temp_dir().join(format!("ringmaster-unwritable-{}", std::process::id()));
+        File::create(&path).unwrap();
+        let mut appender = Appender::new(File::open(&path).unwrap());
+        std::fs::remove_file(path).unwrap();
+        appender.write_all(&vec![1; DIRECT_BYTES_MIN]).unwrap();
+        assert_eq!(appender.sync().unwrap_err().raw_os_error(), Some(libc::EBADF));
     }
 
     #[test]

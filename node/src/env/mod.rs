@@ -20,6 +20,7 @@ use ringmaster_replica::Mono;
 use tokio::io::{AsyncRead, AsyncWrite};
 
 pub(crate) use aio::{Aio, Wanted};
+pub(crate) use appender::DIRECT_BYTES_MIN;
 pub(crate) use files::{DirectoryLocks, OPEN_DIVISOR, RealFiles, files_allowed};
 pub(crate) use real::set_up;
 pub use real::{RealDisk, RealEnv, boot_now, wall_now_ms, wall_now_us};

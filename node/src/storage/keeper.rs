@@ -11,7 +11,8 @@ use std::time::Duration;
 use ringmaster_engine::Trimmed;
 use ringmaster_replica::{DiskDuty, Input, Mono};
 use ringmaster_ring::{Position, Seq, StorageCause, StorageProblem, StorageState, SyncMode};
-use ringmaster_store::{Found, Store, StoreError, Volumes, WrittenSnapshot};
+use ringmaster_store::{Files, Found, Store, StoreError, Volumes, WrittenSnapshot};
+use rustix::io::Errno;
 
 use super::report::problem;
 use super::snapshot::Snapshotting;
@@ -256,11 +257,16 @@ impl Keeper {
             let read = log.read_through(store.end(), through.seq, BLOCK_BYTES);
             // The lineage rises before the data is dropped, so whatever was read before this look is of the right one.
             if !matches!(read, Ok(None)) && self.host.duty().is_none_or(|now| now.lineage != duty.lineage) {
-                return Ok(());
+                return Ok(store.flush()?);
             }
             match read {
                 Ok(None) => break,
                 Ok(Some(batch)) => {
+                    if batch.bytes.len() > BLOCK_BYTES {
+                        // One record can be longer than the reserve.
+                        store.flush()?;
+                        check_room_after(&*self.volumes.log, batch.bytes.len() as u64, 1, "the log")?;
+                    }
                     store.append(&batch, self.host.wall_ms())?;
                     self.appended = batch.end();
                     self.unsynced_bytes += batch.bytes.len();
@@ -295,14 +301,16 @@ impl Keeper {
     fn tend_snapshot(&mut self, lineage: u64, closes: bool) -> Result<(), Failure> {
         let FileState::Claimed(store) = &mut self.files else { return Ok(()) };
         let is_needed = store.needs_snapshot() || self.log.problem.is_some();
+        let (capacity_bytes, data_bytes) = (self.report.log_capacity_bytes(), self.host.engine().data_bytes());
+        let long_bytes = data_bytes.max(LOG_BYTES).min(capacity_bytes / 4).max(1 << 20);
         if let Snapshot::Written(snapshotting) = &self.snapshot {
-            if is_needed {
+            // At leisure it could be so much slower than the writes that the log fills the volume meanwhile.
+            if is_needed || store.replay_bytes() > long_bytes + long_bytes / 4 {
                 snapshotting.hurry();
             }
             let Some(outcome) = snapshotting.outcome() else { return Ok(()) };
             self.snapshot = Snapshot::Waits(outcome?);
         }
-        let capacity_bytes = self.report.log_capacity_bytes();
         if let Snapshot::Waits(written) = &self.snapshot {
             let is_reached = store.end() >= written.seq() || self.log.problem.is_some();
             if is_reached && (is_needed || self.host.committed() >= written.seq()) {
@@ -321,8 +329,7 @@ impl Keeper {
             }
             return Ok(());
         }
-        let data_bytes = self.host.engine().data_bytes();
-        let is_long = store.replay_bytes() > data_bytes.max(LOG_BYTES).min(capacity_bytes / 4).max(1 << 20);
+        let is_long = store.replay_bytes() > long_bytes;
         self.wants_snapshot |= self.report.is_snapshot_asked_for();
         let is_due = store.needs_snapshot() || (!closes && (is_long || self.wants_snapshot));
         if is_due && self.host.now() >= self.snapshots.again_at {
@@ -399,7 +406,7 @@ impl Keeper {
         };
         self.report.update(|facts| facts.errors += 1);
         let problem = problem(error);
-        let is_bad_sync = matches!(error, StoreError::Sync { .. }) && problem.cause == StorageCause::IoError;
+        let is_bad_sync = is_of_fsync(error) && problem.cause == StorageCause::IoError;
         if is_bad_sync && std::mem::replace(&mut self.has_sync_failed, true) {
             tracing::error!(%error, "a second fsync has failed: this member writes to its disk no more");
             (self.snapshot, self.files) = (Snapshot::None, FileState::Unusable);
@@ -464,14 +471,26 @@ impl Keeper {
     }
 }
 
+/// A directory is opened to be synced. That the process has no descriptor for it says nothing of the disk.
+fn is_of_fsync(error: &StoreError) -> bool {
+    let StoreError::Sync { error, .. } = error else { return false };
+    !matches!(Errno::from_io_error(error), Some(Errno::MFILE | Errno::NFILE))
+}
+
 fn lost_touch() -> StorageProblem {
     StorageProblem { cause: StorageCause::Slow, message: Failure::LostTouch.to_string() }
 }
 
 /// Fails unless a volume has `times` its reserve free. A volume that does not tell its size is written until it refuses.
-pub(super) fn check_room(files: &dyn ringmaster_store::Files, times: u64, what: &str) -> Result<(), StoreError> {
+pub(super) fn check_room(files: &dyn Files, times: u64, what: &str) -> Result<(), StoreError> {
+    check_room_after(files, 0, times, what)
+}
+
+/// The same once so many more bytes are written.
+fn check_room_after(files: &dyn Files, bytes: u64, times: u64, what: &str) -> Result<(), StoreError> {
     let room = files.room().unwrap_or_default();
-    let has_room = room.free_bytes >= times * RESERVE_BYTES.min(room.capacity_bytes / 32);
+    let reserve_bytes = times * RESERVE_BYTES.min(room.capacity_bytes / 32);
+    let has_room = room.capacity_bytes == 0 || room.free_bytes >= bytes + reserve_bytes;
     if has_room { Ok(()) } else { Err(no_room(what, room.free_bytes)) }
 }
 

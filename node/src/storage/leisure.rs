@@ -3,9 +3,10 @@
 use std::thread;
 use std::time::{Duration, Instant};
 
-/// Such work goes on for so long and then rests as long, so that it takes half a processor at most. The system may leave a serving thread waiting
-/// for that processor, so clients see this time.
-const SLICE: Duration = Duration::from_micros(100);
+/// Such work goes on for so long. The system may leave a serving thread waiting for that processor, so clients see this time.
+const SLICE: Duration = Duration::from_micros(50);
+/// Then it rests, so that few requests meet it.
+const REST: Duration = Duration::from_micros(200);
 
 pub(super) struct Leisure {
     rested_at: Instant,
@@ -19,7 +20,7 @@ impl Leisure {
     /// To be called between two short steps, with no lane held.
     pub(super) fn rest_if_due(&mut self) {
         if self.rested_at.elapsed() > SLICE {
-            thread::sleep(SLICE);
+            thread::sleep(REST);
             self.rested_at = Instant::now();
         }
     }

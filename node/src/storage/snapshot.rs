@@ -1,6 +1,6 @@
 //! The thread that writes one snapshot. It is not the keeper's, so that no fsync of the log waits for it.
 
-use std::io;
+use std::io::{self, Write};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::{self, JoinHandle};
@@ -14,13 +14,15 @@ use ringmaster_store::{Files, NewSnapshot, SnapshotEnd, SnapshotError, SnapshotW
 use super::Host;
 use super::keeper::{Failure, check_room};
 use super::leisure::Leisure;
+use crate::env::DIRECT_BYTES_MIN;
 
-/// About how much of a lane is read while it is held.
+/// About how much of a lane is read while it is held; and the same for a snapshot that nobody waits for.
 const CHUNK_BYTES: usize = 64 << 10;
-/// How many bytes may wait in the page cache. More would delay the log's next fsync, and count against the container's memory.
+const CHUNK_BYTES_AT_LEISURE: usize = 16 << 10;
+/// How many bytes may wait for an fsync. More would delay the log's next one.
 const UNSYNCED_BYTES_MAX: u64 = 8 << 20;
-/// The same for a snapshot that nobody waits for. An fsync keeps a processor for as long as it hands pages to the disk.
-const UNSYNCED_BYTES_AT_LEISURE: u64 = 2 << 20;
+/// A write keeps a processor for as long as it hands pages to the disk. So at leisure each is just long enough to pass the page cache by.
+const WRITE_BYTES_AT_LEISURE: u64 = (DIRECT_BYTES_MIN + CHUNK_BYTES_AT_LEISURE) as u64;
 /// How long a lane is left alone in which a command runs.
 const LANE_BUSY: Duration = Duration::from_micros(200);
 /// How often the core is asked whether it has heard of the snapshot's last record.
@@ -57,7 +59,7 @@ impl Snapshotting {
         Ok(Self { thread: Some(thread), outcome, orders })
     }
 
-    /// From now on it does not rest: the disk holds no whole copy without it.
+    /// From now on it does not rest.
     pub(super) fn hurry(&self) {
         self.orders.hurries.store(true, Ordering::Relaxed);
     }
@@ -86,12 +88,14 @@ struct SnapshotThread {
 impl SnapshotThread {
     fn write(&self, mut new: NewSnapshot) -> Result<WrittenSnapshot, Failure> {
         let engine = self.host.engine();
-        let (mut walk, mut synced_bytes, mut leisure) = (SnapshotWalk::begin(engine), 0, Leisure::begin());
+        let (mut walk, mut leisure) = (SnapshotWalk::begin(engine), Leisure::begin());
+        let (mut flushed_bytes, mut synced_bytes) = (0, 0);
         let position = loop {
             self.check_wanted()?;
             // The log has the first claim to the room that is left.
             check_room(&*self.files, 2, "the snapshot")?;
-            match walk.step(engine, CHUNK_BYTES, &mut new.writer) {
+            let hurries = self.orders.hurries.load(Ordering::Relaxed);
+            match walk.step(engine, if hurries { CHUNK_BYTES } else { CHUNK_BYTES_AT_LEISURE }, &mut new.writer) {
                 Ok(WalkStep::Done(position)) => break position,
                 Ok(WalkStep::GoesOn) => {}
                 Ok(WalkStep::Busy) => thread::sleep(LANE_BUSY),
@@ -99,14 +103,18 @@ impl SnapshotThread {
                 Err(SnapshotError::Walk(WalkError::Trimmed(_))) => return Err(Failure::LostTouch),
                 Err(SnapshotError::Walk(error)) => return Err(new.failed(io::Error::other(error)).into()),
             }
-            let hurries = self.orders.hurries.load(Ordering::Relaxed);
-            if !hurries {
-                leisure.rest_if_due();
-            }
-            let unsynced_bytes_max = if hurries { UNSYNCED_BYTES_MAX } else { UNSYNCED_BYTES_AT_LEISURE };
-            if new.writer.bytes() - synced_bytes > unsynced_bytes_max {
+            let bytes = new.writer.bytes();
+            if bytes - synced_bytes > UNSYNCED_BYTES_MAX {
                 new.sync()?;
-                synced_bytes = new.writer.bytes();
+                (flushed_bytes, synced_bytes) = (bytes, bytes);
+            } else if !hurries && bytes - flushed_bytes > WRITE_BYTES_AT_LEISURE {
+                new.writer.get_mut().flush().map_err(|error| new.failed(error))?;
+                flushed_bytes = bytes;
+            }
+            if !hurries {
+                // A serving thread that waits for this processor gets it now, and not only at the next rest.
+                thread::yield_now();
+                leisure.rest_if_due();
             }
         };
         let (keys, wall_ms) = (engine.key_count(), self.host.wall_ms());

@@ -206,6 +206,33 @@ fn records_that_wait_together_share_an_fsync_which_comes_within_a_second() {
 }
 
 #[test]
+fn a_process_that_is_killed_loses_no_record_that_the_disk_has_seen() {
+    let mut process = process();
+    process.host.duty.lock().is_urgent = false;
+    process.run(&["SET", "short", "record"]);
+    process.pass(1);
+    assert_eq!(process.synced(), Some(Seq(0)));
+    let Process { disk, keeper, .. } = process;
+    drop(keeper);
+    assert_eq!(Process::start(&disk, 2).end(), Seq(1));
+}
+
+#[test]
+fn a_record_that_is_longer_than_the_room_leaves_the_reserve_alone() {
+    let mut process = process();
+    process.disk.resize(1 << 20);
+    process.write(1);
+    process.until_synced();
+    process.run(&["SET", "long", &"x".repeat(1 << 20)]);
+    process.pass(1);
+    assert_eq!(process.health(), (StorageState::Stopped, Some(StorageCause::Full)));
+    let logs = process.disk.files().into_iter().filter(|(name, _)| name.starts_with("log-"));
+    assert!(logs.map(|(_, bytes)| bytes.len()).sum::<usize>() < 2_000);
+    process.disk.resize(64 << 20);
+    process.until_synced();
+}
+
+#[test]
 fn a_log_that_lost_touch_is_followed_by_a_snapshot_and_the_old_files_count_until_then() {
     let mut process = process();
     process.write(5);

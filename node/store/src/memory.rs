@@ -10,6 +10,8 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use crate::{DiskSpace, FileReader, FileWriter, Files, Volumes};
 
 const PAGE_BYTES: usize = 4 << 10;
+/// So many bytes of a file can wait in the process, and end with it. Real files keep more, but those of tests are short.
+const GATHERED_BYTES_MAX: usize = 512;
 
 /// What happens to a call.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -81,7 +83,7 @@ impl MemoryDisk {
         self.lock().is_read_only = is_read_only;
     }
 
-    /// Another process begins on the same kernel: no write is lost, and no fault is left.
+    /// Another process begins on the same kernel: no flushed write is lost, and no fault is left.
     pub fn restart(&self) {
         self.lock().fault = None;
     }
@@ -232,7 +234,7 @@ impl Files for Directory {
 
     fn open(&self, name: &str) -> io::Result<Box<dyn FileReader>> {
         let inode = self.disk.call()?.find(&self.path(name))?;
-        Ok(Box::new(Handle { disk: self.disk.clone(), inode, at: 0 }))
+        Ok(Box::new(Handle { disk: self.disk.clone(), inode, at: 0, gathered: Vec::new() }))
     }
 
     fn create(&self, name: &str) -> io::Result<Box<dyn FileWriter>> {
@@ -240,7 +242,7 @@ impl Files for Directory {
         let inode = state.inodes.len();
         state.inodes.push(Inode::default());
         state.change(vec![(self.path(name), Some(inode))])?;
-        Ok(Box::new(Handle { disk: self.disk.clone(), inode, at: 0 }))
+        Ok(Box::new(Handle { disk: self.disk.clone(), inode, at: 0, gathered: Vec::new() }))
     }
 
     fn rename(&self, from: &str, to: &str) -> io::Result<()> {
@@ -272,6 +274,7 @@ struct Handle {
     disk: MemoryDisk,
     inode: usize,
     at: u64,
+    gathered: Vec<u8>,
 }
 
 impl Read for Handle {
@@ -296,7 +299,18 @@ impl Seek for Handle {
 
 impl Write for Handle {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        let mut state = self.disk.lock();
+        self.gathered.extend_from_slice(bytes);
+        if self.gathered.len() > GATHERED_BYTES_MAX {
+            self.flush()?;
+        }
+        Ok(bytes.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        let (bytes, mut state) = (std::mem::take(&mut self.gathered), self.disk.lock());
+        if bytes.is_empty() {
+            return Ok(());
+        }
         state.check_writable()?;
         let called = state.call();
         let taken = match called {
@@ -306,16 +320,13 @@ impl Write for Handle {
         };
         state.inode(self.inode)?.cached.extend(bytes.iter().take(taken));
         called?;
-        if taken == 0 && !bytes.is_empty() { Err(io::ErrorKind::StorageFull.into()) } else { Ok(taken) }
-    }
-
-    fn flush(&mut self) -> io::Result<()> {
-        Ok(())
+        if taken < bytes.len() { Err(io::ErrorKind::StorageFull.into()) } else { Ok(()) }
     }
 }
 
 impl FileWriter for Handle {
     fn sync(&mut self) -> io::Result<()> {
+        self.flush()?;
         self.disk.lock().sync(self.inode)
     }
 }

@@ -78,6 +78,7 @@ fn a_hole_in_records_that_were_never_synced_ends_the_log() {
         let end = shard.write(1);
         shard.follow(&mut store, end).unwrap();
     }
+    store.flush().unwrap();
     let mut bytes = disk.files()["log-0000000001"].clone();
     bytes[length..length + HEADER].fill(0);
     disk.put("log-0000000001", Some(&bytes));
