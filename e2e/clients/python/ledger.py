@@ -46,12 +46,12 @@ class Attempts(threading.local):
 ATTEMPTS = Attempts()
 
 
-class WatchedCluster(redis.RedisCluster):
+class WatchedCluster(redis.RedisCluster):  # type: ignore[misc]  # The linter does not have the library.
     """Counts the attempts. The library tells only of the last one."""
 
     def _execute_command(self, target_node: object, *args: object, **kwargs: object) -> object:
         try:
-            return super()._execute_command(target_node, *args, **kwargs)  # type: ignore[no-untyped-call]
+            return super()._execute_command(target_node, *args, **kwargs)
         except Exception as error:
             ATTEMPTS.unanswered += is_unanswered(error)
             raise
@@ -112,7 +112,8 @@ def connect(flags: argparse.Namespace) -> Client:
                 port=flags.port,
                 retry=Retry(NoBackoff(), PATIENT_RETRIES if flags.patient else 0),
                 # As its manual says for names that lead to changing addresses: it would ask members that are gone.
-                dynamic_startup_nodes=False,
+                # But it gives up if all that it asks fail, and the one name may lead to the member that has crashed.
+                dynamic_startup_nodes=flags.patient,
                 **shared,
             )
         except (redis.RedisError, RedisClusterException) as error:
