@@ -45,6 +45,7 @@ fn write() -> BTreeMap<String, Vec<u8>> {
     follow(&mut store, &["INCR count"]);
     store.sync().unwrap();
     follow(&mut store, &["INCR count"]);
+    store.flush().unwrap();
     disk.files()
 }
 
