@@ -29,7 +29,10 @@ func watched() (context.Context, *attempts) {
 // only of the last: a write may have had its effect although the last address refused the connection.
 func watchAttempts(client *redis.ClusterClient) {
 	client.AddHook(around(request))
-	client.OnNewNode(func(node *redis.Client) { node.AddHook(around(attempt)) })
+	client.OnNewNode(func(node *redis.Client) {
+		node.AddHook(around(attempt))
+		node.AddHook(pipelineAttempts{})
+	})
 }
 
 // request tells of all attempts at a command.
@@ -50,12 +53,26 @@ func request(next redis.ProcessHook) redis.ProcessHook {
 // attempt notes how one attempt at a member ended.
 func attempt(next redis.ProcessHook) redis.ProcessHook {
 	return func(ctx context.Context, command redis.Cmder) error {
-		err := next(ctx, command)
-		if tried, ok := ctx.Value(attemptsKey{}).(*attempts); ok && isUnknown(err) {
-			tried.unanswered++
-		}
-		return err
+		return noted(ctx, next(ctx, command))
 	}
+}
+
+func noted(ctx context.Context, err error) error {
+	if tried, ok := ctx.Value(attemptsKey{}).(*attempts); ok && isUnknown(err) {
+		tried.unanswered++
+	}
+	return err
+}
+
+// pipelineAttempts notes how each attempt at a pipeline ended. Pipelines that are watched have keys of one slot, so their attempts follow each other.
+type pipelineAttempts struct{}
+
+func (pipelineAttempts) ProcessHook(next redis.ProcessHook) redis.ProcessHook { return next }
+
+func (pipelineAttempts) DialHook(next redis.DialHook) redis.DialHook { return next }
+
+func (pipelineAttempts) ProcessPipelineHook(next redis.ProcessPipelineHook) redis.ProcessPipelineHook {
+	return func(ctx context.Context, commands []redis.Cmder) error { return noted(ctx, next(ctx, commands)) }
 }
 
 // around is a hook for single commands alone.

@@ -191,12 +191,13 @@ func (w *Worker) setBatch() {
 	}
 	began := time.Now()
 	// Each command has an answer of its own.
-	_, _ = pipeline.Exec(context.Background())
+	ctx, tried := watched()
+	_, _ = pipeline.Exec(ctx)
 	took := time.Since(began)
 	for n, answer := range answers {
 		err := answer.Err()
 		var refusal redis.Error
-		if err != nil && (!errors.As(err, &refusal) || redis.HasErrorPrefix(err, "MOVED")) {
+		if err != nil && (tried.unanswered > 0 || !errors.As(err, &refusal) || redis.HasErrorPrefix(err, "MOVED")) {
 			// It may have been tried before. go-redis keeps the first redirection as the error, whatever came of later attempts.
 			err = unknown{err}
 		}
