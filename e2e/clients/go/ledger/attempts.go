@@ -1,7 +1,12 @@
 package ledger
 
 import (
+	"cmp"
 	"context"
+	"errors"
+	"fmt"
+	"slices"
+	"strings"
 
 	"github.com/redis/go-redis/v9"
 )
@@ -15,6 +20,22 @@ func (u unknown) Unwrap() error { return u.error }
 type attempts struct {
 	// unanswered is how many ended without the server's answer: each may have had its effect.
 	unanswered int64
+	ends       []end
+}
+
+// end is where one attempt was made, and how it failed. A redirection of a pipeline is no failure.
+type end struct {
+	member member
+	err    error
+}
+
+// explained adds to the error of a pipeline what became of its attempts: go-redis keeps the first error, whatever came of later ones.
+func (a *attempts) explained(err error) error {
+	texts := make([]string, len(a.ends))
+	for n, end := range a.ends {
+		texts[n] = fmt.Sprintf("%s: %v", end.member, cmp.Or(end.err, errors.New("answered")))
+	}
+	return fmt.Errorf("%w (%d attempts: %s)", err, len(texts), strings.Join(slices.Compact(texts), "; "))
 }
 
 type attemptsKey struct{}
@@ -28,10 +49,10 @@ func watched() (context.Context, *attempts) {
 // watchAttempts has the client remember how each attempt of a request ended. go-redis tries again by itself, and tells
 // only of the last: a write may have had its effect although the last address refused the connection.
 func watchAttempts(client *redis.ClusterClient) {
-	client.AddHook(around(request))
+	client.AddHook(hooks{command: request})
 	client.OnNewNode(func(node *redis.Client) {
-		node.AddHook(around(attempt))
-		node.AddHook(pipelineAttempts{})
+		member := member(node.Options().Addr)
+		node.AddHook(hooks{command: member.attempt, pipeline: member.pipelineAttempt})
 	})
 }
 
@@ -50,38 +71,44 @@ func request(next redis.ProcessHook) redis.ProcessHook {
 	}
 }
 
-// attempt notes how one attempt at a member ended.
-func attempt(next redis.ProcessHook) redis.ProcessHook {
-	return func(ctx context.Context, command redis.Cmder) error {
-		return noted(ctx, next(ctx, command))
-	}
+// member is the address at which attempts are made.
+type member string
+
+// attempt notes how one attempt at a command ended.
+func (m member) attempt(next redis.ProcessHook) redis.ProcessHook {
+	return func(ctx context.Context, command redis.Cmder) error { return m.noted(ctx, next(ctx, command)) }
 }
 
-func noted(ctx context.Context, err error) error {
-	if tried, ok := ctx.Value(attemptsKey{}).(*attempts); ok && isUnknown(err) {
+// pipelineAttempt does the same for a pipeline. Those that are watched have keys of one slot, so their attempts follow each other.
+func (m member) pipelineAttempt(next redis.ProcessPipelineHook) redis.ProcessPipelineHook {
+	return func(ctx context.Context, commands []redis.Cmder) error { return m.noted(ctx, next(ctx, commands)) }
+}
+
+func (m member) noted(ctx context.Context, err error) error {
+	tried, isWatched := ctx.Value(attemptsKey{}).(*attempts)
+	if !isWatched {
+		return err
+	}
+	if isUnknown(err) {
 		tried.unanswered++
 	}
+	tried.ends = append(tried.ends, end{m, err})
 	return err
 }
 
-// pipelineAttempts notes how each attempt at a pipeline ended. Pipelines that are watched have keys of one slot, so their attempts follow each other.
-type pipelineAttempts struct{}
-
-func (pipelineAttempts) ProcessHook(next redis.ProcessHook) redis.ProcessHook { return next }
-
-func (pipelineAttempts) DialHook(next redis.DialHook) redis.DialHook { return next }
-
-func (pipelineAttempts) ProcessPipelineHook(next redis.ProcessPipelineHook) redis.ProcessPipelineHook {
-	return func(ctx context.Context, commands []redis.Cmder) error { return noted(ctx, next(ctx, commands)) }
+// hooks are what go-redis calls around a command and, if there is one for it, around a pipeline.
+type hooks struct {
+	command  func(redis.ProcessHook) redis.ProcessHook
+	pipeline func(redis.ProcessPipelineHook) redis.ProcessPipelineHook
 }
 
-// around is a hook for single commands alone.
-type around func(redis.ProcessHook) redis.ProcessHook
+func (h hooks) ProcessHook(next redis.ProcessHook) redis.ProcessHook { return h.command(next) }
 
-func (a around) ProcessHook(next redis.ProcessHook) redis.ProcessHook { return a(next) }
+func (hooks) DialHook(next redis.DialHook) redis.DialHook { return next }
 
-func (around) DialHook(next redis.DialHook) redis.DialHook { return next }
-
-func (around) ProcessPipelineHook(next redis.ProcessPipelineHook) redis.ProcessPipelineHook {
-	return next
+func (h hooks) ProcessPipelineHook(next redis.ProcessPipelineHook) redis.ProcessPipelineHook {
+	if h.pipeline == nil {
+		return next
+	}
+	return h.pipeline(next)
 }

@@ -198,8 +198,8 @@ func (w *Worker) setBatch() {
 		err := answer.Err()
 		var refusal redis.Error
 		if err != nil && (tried.unanswered > 0 || !errors.As(err, &refusal) || redis.HasErrorPrefix(err, "MOVED")) {
-			// It may have been tried before. go-redis keeps the first redirection as the error, whatever came of later attempts.
-			err = unknown{err}
+			// It may have been tried before, whatever the error says.
+			err = unknown{tried.explained(err)}
 		}
 		w.ended("SET", batch[n].name, true, took, batch[n].wrote(values[n], err))
 	}
