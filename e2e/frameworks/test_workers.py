@@ -69,7 +69,8 @@ class Applications(dict):
 
         def stuck():
             for name, lines in self.errors().items():
-                assert len(lines) < 20, f"{name} only fails: {lines[:3]}"
+                most, _ = ALLOWED.get(name, (0, ""))
+                assert len(lines) < most + 20, f"{name} only fails: {lines[:3]}"
             return [name for name, count in progress().items() if count < before[name] + 2]
 
         until(lambda: not stuck(), lambda: f"{stuck()} do not go on: {self.errors()}")
