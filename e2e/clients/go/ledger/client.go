@@ -25,7 +25,8 @@ func (t Target) Client() *redis.ClusterClient {
 		ClusterStateReloadInterval: 10 * time.Second,
 	}
 	if t.IsPatient {
-		options.MaxRedirects, options.ClusterStateReloadInterval = 20, time.Second
+		options.MaxRedirects, options.ClusterStateReloadInterval = 20, 2*time.Second
+		options.DialTimeout, options.DialerRetries = 500*time.Millisecond, 1
 	}
 	client := redis.NewClusterClient(options)
 	watchAttempts(client)
