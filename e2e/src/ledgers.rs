@@ -32,10 +32,11 @@ pub(crate) const WRITERS: [Writer<'static>; 3] = [
     ("node", &["node", "/clients/node/ledger.mjs"], 10, "8"),
     ("python", &["python3", "/clients/python/ledger.py"], 5, "4"),
 ];
-/// The same, where a sixth of all writes is left to `ON_ONE_SLOT`.
+/// The same, where a sixth of all writes is left to `ON_ONE_SLOT`. A worker waits for each answer, so it takes many to keep the rate on a
+/// machine that starts pods and moves slots meanwhile.
 pub(crate) const SPREAD_WRITERS: [Writer<'static>; 3] =
-    [("go", &["/clients/bin/ledger"], 68, "32"), WRITERS[1], WRITERS[2]];
-const ON_ONE_SLOT: Writer<'static> = ("go-on-one-slot", &["/clients/bin/ledger"], 17, "8");
+    [("go", &["/clients/bin/ledger"], 68, "96"), WRITERS[1], WRITERS[2]];
+const ON_ONE_SLOT: Writer<'static> = ("go-on-one-slot", &["/clients/bin/ledger"], 17, "24");
 /// The ledger that takes the least of the processor for a write.
 pub(crate) const LIGHT_WRITERS: [Writer<'static>; 1] = [("go", &["/clients/bin/ledger"], 100, "40")];
 /// The client of a cluster with `clusterMode: false`.
