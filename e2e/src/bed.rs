@@ -225,10 +225,13 @@ impl Bed {
 
     /// A pod that ledgers can run in, on a worker that is none of these.
     pub async fn ledger_pod(&self, avoided_nodes: &[&str]) -> Result<String> {
-        let pods = self.ledger_pods().await?;
-        let usable =
-            pods.iter().find(|pod| is_ready(pod) && node_of(pod).is_some_and(|node| !avoided_nodes.contains(&node)));
-        usable.and_then(|pod| pod.metadata.name.clone()).context("no ledger pod runs on any other node")
+        self.ledger_pods_but_on(avoided_nodes).await?.into_iter().next().context("no ledger pod runs on any other node")
+    }
+
+    /// All such pods.
+    pub(crate) async fn ledger_pods_but_on(&self, avoided_nodes: &[&str]) -> Result<Vec<String>> {
+        let is_usable = |pod: &Pod| is_ready(pod) && node_of(pod).is_some_and(|node| !avoided_nodes.contains(&node));
+        Ok(self.ledger_pods().await?.into_iter().filter(is_usable).filter_map(|pod| pod.metadata.name).collect())
     }
 
     /// Starts and ends pods that have nothing to do with the cache, one on each of two nodes at a time: what their

@@ -32,10 +32,11 @@ pub(crate) const WRITERS: [Writer<'static>; 3] = [
     ("node", &["node", "/clients/node/ledger.mjs"], 10, "8"),
     ("python", &["python3", "/clients/python/ledger.py"], 5, "4"),
 ];
-/// The same, where a sixth of all writes is left to `ON_ONE_SLOT`. A worker waits for each answer, so it takes many to keep the rate on a
+/// Those of them that are not in Go.
+pub(crate) const SMALL_WRITERS: [Writer<'static>; 2] = [WRITERS[1], WRITERS[2]];
+/// The bulk in two parts: a sixth of all writes goes to one slot. A worker waits for each answer, so it takes many to keep the rate on a
 /// machine that starts pods and moves slots meanwhile.
-pub(crate) const SPREAD_WRITERS: [Writer<'static>; 3] =
-    [("go", &["/clients/bin/ledger"], 68, "96"), WRITERS[1], WRITERS[2]];
+const ON_ALL_SLOTS: Writer<'static> = ("go", &["/clients/bin/ledger"], 68, "96");
 const ON_ONE_SLOT: Writer<'static> = ("go-on-one-slot", &["/clients/bin/ledger"], 17, "24");
 /// The ledger that takes the least of the processor for a write.
 pub(crate) const LIGHT_WRITERS: [Writer<'static>; 1] = [("go", &["/clients/bin/ledger"], 100, "40")];
@@ -54,17 +55,26 @@ pub(crate) struct Ledgers(BTreeMap<&'static str, Program>);
 impl Ledgers {
     pub(crate) fn start(settings: &Settings, run: &str, pod: &str, host: &str, chosen: &[Writer<'_>]) -> Result<Self> {
         ensure!(!run.contains(' '), "{run:?} is a part of keys, which ledgers write down with spaces between them");
-        let prefix = format!("{run}-{}", std::process::id());
+        let prefix = prefix_of(run);
         let start = |writer: &Writer<'_>| Ok((writer.0, start_writer(settings, run, (pod, host), *writer, &prefix)?));
         Ok(Self(chosen.iter().map(start).collect::<Result<_>>()?))
     }
 
-    /// Adds a ledger whose keys all have this slot.
-    pub(crate) fn add_on(&mut self, slot: Slot, settings: &Settings, run: &str, place: (&str, &str)) -> Result<()> {
+    /// Adds the bulk to `SMALL_WRITERS`: in one pod a ledger on all slots, and in the other a ledger whose keys all have this slot.
+    pub(crate) fn add_bulk(
+        &mut self,
+        slot: Slot,
+        settings: &Settings,
+        run: &str,
+        host: &str,
+        pods: [&str; 2],
+    ) -> Result<()> {
         let tag = (0..u32::MAX).find(|tag| Slot::of_key(tag.to_string().as_bytes()) == slot).context("no tag")?;
         // The first tag of a key counts.
-        let prefix = format!("{{{tag}}}{run}-{}", std::process::id());
-        self.0.insert(ON_ONE_SLOT.0, start_writer(settings, run, place, ON_ONE_SLOT, &prefix)?);
+        let prefixes = [prefix_of(run), format!("{{{tag}}}{}", prefix_of(run))];
+        for ((writer, pod), prefix) in [ON_ALL_SLOTS, ON_ONE_SLOT].into_iter().zip(pods).zip(prefixes) {
+            self.0.insert(writer.0, start_writer(settings, run, (pod, host), writer, &prefix)?);
+        }
         Ok(())
     }
 
@@ -111,6 +121,11 @@ impl Ledgers {
         }
         Ok(summaries)
     }
+}
+
+/// How the keys of a run begin.
+fn prefix_of(run: &str) -> String {
+    format!("{run}-{}", std::process::id())
 }
 
 fn start_writer(

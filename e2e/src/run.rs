@@ -12,7 +12,7 @@ use crate::bed::Bed;
 use crate::cache::Cache;
 use crate::figures::note;
 use crate::ledgers::{
-    LIGHT_WRITERS, Ledgers, OUTSIDE_WRITERS, PLAIN_WRITERS, PhaseFigures, Program, SPREAD_WRITERS, WRITERS, Writer,
+    LIGHT_WRITERS, Ledgers, OUTSIDE_WRITERS, PLAIN_WRITERS, PhaseFigures, Program, SMALL_WRITERS, WRITERS, Writer,
     WriterSummary,
 };
 use crate::sampler;
@@ -52,8 +52,11 @@ impl Run {
     pub async fn start_on_moving_slots(bed: &Bed, cache: &Cache, name: &str) -> Result<Self> {
         let ring = cache.ring().await?;
         let slot = ring.shards.values().find_map(sampler::first_to_move).context("no shard has slots")?;
-        let mut run = Self::start_writers(bed, (cache, &cache.name), name, &[], &SPREAD_WRITERS).await?;
-        run.ledgers.add_on(slot, &run.settings, name, (&run.pod, &cache.name))?;
+        let mut run = Self::start_writers(bed, (cache, &cache.name), name, &[], &SMALL_WRITERS).await?;
+        // The nodes of kind share a busy machine in equal parts, and one part is too little for all ledgers.
+        let pods = bed.ledger_pods_but_on(&[]).await?;
+        let others = [1, 2].map(|place| pods.get(place).unwrap_or(&run.pod).as_str());
+        run.ledgers.add_bulk(slot, &run.settings, name, &cache.name, others)?;
         run.writing().await?;
         Ok(run)
     }
