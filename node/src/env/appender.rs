@@ -9,7 +9,7 @@ use std::io::{self, Write};
 use ringmaster_store::FileWriter;
 use rustix::fs::{Advice, OFlags, fcntl_setfl};
 
-use super::pages::PAGE_BYTES;
+use super::pages::{PAGE_BYTES, bytes_before_page};
 
 /// So many bytes are gathered for one write.
 const GATHERED_BYTES_MAX: usize = 1 << 20;
@@ -37,7 +37,7 @@ impl Appender {
 
     /// Where the first whole page of the buffer begins.
     fn first_page(&self) -> usize {
-        self.buffer.as_ptr().addr().wrapping_neg() % PAGE_BYTES
+        bytes_before_page(&self.buffer)
     }
 
     fn begin_in_page(&mut self, offset: usize) {
@@ -62,7 +62,7 @@ impl Write for Appender {
 
     fn flush(&mut self) -> io::Result<()> {
         let mut left = self.buffer.get(self.start..).unwrap_or_default();
-        let (before, pages) = left.split_at((left.as_ptr().addr().wrapping_neg() % PAGE_BYTES).min(left.len()));
+        let (before, pages) = left.split_at(bytes_before_page(left).min(left.len()));
         let run = pages.split_at(pages.len() - pages.len() % PAGE_BYTES).0;
         if run.len() >= DIRECT_BYTES_MIN && !self.is_refused {
             self.file.write_all(before)?;

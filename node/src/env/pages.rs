@@ -4,6 +4,11 @@ use std::io;
 
 pub(super) const PAGE_BYTES: usize = 4 << 10;
 
+/// How many bytes after the beginning of this memory a page begins.
+pub(super) fn bytes_before_page(memory: &[u8]) -> usize {
+    memory.as_ptr().addr().wrapping_neg() % PAGE_BYTES
+}
+
 /// The pages of a file around some bytes, and their place in one buffer.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Pages {
@@ -20,8 +25,7 @@ impl Pages {
     pub(super) fn around(offset: u64, len: usize, buffer: &mut Vec<u8>) -> Self {
         let before = (offset % PAGE_BYTES as u64) as usize;
         buffer.resize(buffer.len().max((before + len).next_multiple_of(PAGE_BYTES) + PAGE_BYTES), 0);
-        let start = buffer.as_ptr().addr().wrapping_neg() % PAGE_BYTES;
-        Self { offset: offset - before as u64, start, before, len }
+        Self { offset: offset - before as u64, start: bytes_before_page(buffer), before, len }
     }
 
     /// The part of the buffer to read into.
