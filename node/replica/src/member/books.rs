@@ -196,6 +196,13 @@ impl Books {
         self.mark = self.mark.max(held);
     }
 
+    /// Slots are to be taken that came with the log up to `own`. Their writes were acknowledged at the source, so whoever is added from now on must have
+    /// them. A take needs no lease, and without one nothing else raises the mark.
+    pub(super) fn note_take(&mut self, own: Seq) {
+        self.mark = self.mark.max(own);
+        self.disk_mark = self.disk_mark.max(own);
+    }
+
     /// Whether every needed replica acknowledged this log up to `seq`, in this epoch. One that has acknowledged nothing yet may hold anything: it is
     /// not taken for one that acknowledged an empty log (rule M3).
     pub(super) fn all_hold(&self, me: Holder, shard: &Shard, seq: Seq) -> bool {

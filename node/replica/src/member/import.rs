@@ -198,7 +198,7 @@ impl MemberCore {
         if self.target.take.is_none() && !self.target.imports.is_empty() {
             self.target.take = self.next_take(ring, shard);
             if let (Some(take), Some(books)) = (self.target.take, &mut self.books) {
-                books.disk_mark = books.disk_mark.max(take.own);
+                books.note_take(take.own);
             }
         }
     }

@@ -7,7 +7,7 @@ use ringmaster_ring::*;
 
 use crate::random::{SLICE_MS, SLICES, fault, judge, operate, seeds, weather};
 use crate::scripted::{frames, learn, removal, run_until_serves, told};
-use crate::world::{Envelope, Fate, Given, Network, Packet, REGIONS, Region, Setup, World, slots_of};
+use crate::world::{Envelope, Fate, Frame, Given, Network, Packet, REGIONS, Region, Setup, World, slots_of};
 
 const FIRST: ShardId = ShardId(0);
 const SECOND: ShardId = ShardId(1);
@@ -181,6 +181,31 @@ const SCRIPTS: &[Script] = &[
 fn each_dropped_rule_of_moves_fails_and_no_schedule_fails_with_all_rules() {
     let wrong: Vec<String> = Rule::OF_MOVES.into_iter().filter_map(|rule| what_is_wrong(rule).err()).collect();
     assert!(wrong.is_empty(), "{}", wrong.join("\n\n"));
+}
+
+/// The target takes the slots without a lease, and so without counting its replica's acknowledgements.
+#[test]
+fn nobody_is_added_without_the_slots_that_were_taken() {
+    let setup =
+        Setup { shards: 2, data: 2, copies: 2, witnesses: 2, drift_ppm: 1_000, failover_after_ms: 150, seed: 1 };
+    let mut world = World::new(&setup);
+    world.run_ms(500);
+    write_and_see(&mut world);
+    world.filter(Fate::Lose, removal);
+    world.filter(Fate::Lose, |e| e.to == 2 && matches!(e.packet, Packet::LeaseAnswer { .. }));
+    world.filter(Fate::Hold, frames(2, 3));
+    begin(&mut world);
+    world.run_ms(450);
+    world.release_where(frames(2, 3));
+    world.run_ms(30);
+    assert_eq!(world.owner(MOVED), SECOND, "{}", told(&world));
+
+    let spare = world.reserve_for(SECOND).unwrap();
+    world.filter(Fate::Hold, move |e| {
+        e.to == spare && matches!(e.packet, Packet::Stream { what: Frame::Records { .. } | Frame::Walk { .. }, .. })
+    });
+    world.run_ms(200);
+    assert!(world.held() > 0 && !world.ring().shards[&SECOND].holds(world.holder(spare)), "{}", told(&world));
 }
 
 fn what_is_wrong(rule: Rule) -> Result<(), String> {
