@@ -90,13 +90,6 @@ impl SlotStates {
         }
     }
 
-    /// As [`of`](Self::of), for a read at a replica. `None` if the replica's data is newer than its ring ([`is_current`](Self::is_current)).
-    #[must_use]
-    pub fn of_current(&self, slot: Slot) -> Option<SlotState> {
-        // In this order: the ring may become current in between, and the state is then the new one.
-        self.is_current().then(|| self.of(slot))
-    }
-
     /// Whether any slot is parked. Commands that concern all keys wait meanwhile.
     #[must_use]
     pub fn has_parked(&self) -> bool {
@@ -162,13 +155,19 @@ impl SlotStates {
     }
 
     /// The newest ring that a record named.
-    pub(crate) fn named_ring(&self) -> RingEpoch {
+    #[must_use]
+    pub fn named_ring(&self) -> RingEpoch {
         RingEpoch(self.named_ring.load(Ordering::Acquire))
     }
 
     /// Forgets which ring records named, since the data is discarded.
     pub(crate) fn forget_named_ring(&self) {
         self.named_ring.store(0, Ordering::Release);
+    }
+
+    /// Whether the shard owns any slot.
+    pub(crate) fn owns_any(&self) -> bool {
+        Slot::all().any(|slot| self.is_own(slot))
     }
 
     /// Whether the shard owns a slot, parked or not.
@@ -379,12 +378,12 @@ mod tests {
     #[test]
     fn a_replica_does_not_answer_by_a_ring_that_is_older_than_its_data() {
         let (states, slot) = (SlotStates::default(), Slot::of_key(b"a"));
-        assert_eq!(states.of_current(slot), Some(SlotState::Served));
+        assert!(states.is_current() && states.of(slot) == SlotState::Served);
         states.note_ring(RingEpoch(7));
-        assert_eq!(states.of_current(slot), None);
+        assert!(!states.is_current());
         states.set(RingEpoch(6), &[range(0, 16_383)], &[]);
         assert!(!states.is_current());
         states.set(RingEpoch(7), &[], &[]);
-        assert_eq!(states.of_current(slot), Some(SlotState::Elsewhere));
+        assert!(states.is_current() && states.of(slot) == SlotState::Elsewhere);
     }
 }

@@ -32,7 +32,7 @@ use serde::{Deserialize, Serialize};
 
 pub use self::cold::BegunChunk;
 use self::cold::ColdEntry;
-use crate::engine::{Engine, Import, Libraries, Unreadable};
+use crate::engine::{Engine, Import, Unreadable};
 use crate::keyspace::{Entry, Key, LANE_COUNT, Lane, SLOTS_PER_LANE, Seed, ValueRef, lane_of};
 use crate::log::{Batch, LONG_RECORD_BYTES, Trimmed};
 use crate::record::{self, BadRecord, Change, Effect, RecordWriter};
@@ -332,8 +332,9 @@ pub(crate) fn part_of<'a>(slots: &SlotRange, effect: Effect<'a>) -> Option<Effec
         }
         // A script does no harm at a shard where clients did not load it.
         Effect::Script { .. } | Effect::Keyed { .. } => Some(effect),
-        Effect::Libraries { change } => Libraries::adds(change).then_some(effect),
-        // Clients flush the scripts and libraries of each shard themselves, and may have loaded others there since. What other shards this one imports from
+        // Which of these count is for the receiver to say.
+        Effect::Libraries { .. } => Some(effect),
+        // Clients flush the scripts of each shard themselves, and may have loaded others there since. What other shards this one imports from
         // is its own concern.
         Effect::FlushScripts | Effect::Import(_) | Effect::KnownRing(_) => None,
     }

@@ -497,7 +497,19 @@ fn what_does_not_fit_an_import_is_refused_and_leaves_replicas_equal() {
 
 #[test]
 fn scripts_and_functions_come_along_and_those_of_the_target_stay() {
+    assert_eq!(libraries_after_a_move(&others(&slot_of("moved"))), ["a", "b", "c"]);
+}
+
+/// No client knows it, so nobody else would delete them there.
+#[test]
+fn a_shard_without_slots_has_no_functions_but_those_of_the_source() {
+    assert_eq!(libraries_after_a_move(&[]), ["c"]);
+}
+
+/// The source has the library `a`, and the target `b`. In mid move the source's are flushed, and it gets `c`.
+fn libraries_after_a_move(of_target: &[SlotRange]) -> Vec<String> {
     let (source, target, slots) = (engine(), engine(), slot_of("moved"));
+    let names = |engine: &Engine| engine.libraries().iter().map(|library| library.name.clone()).collect::<Vec<_>>();
     let ctx = Ctx { now: NOW, db: 0, touches: true, permit: &always, fetches: None };
     source.load_script(b"return 1", &ctx);
     target.load_script(b"return 2", &ctx);
@@ -511,11 +523,13 @@ fn scripts_and_functions_come_along_and_those_of_the_target_stay() {
     };
     load(&source, "a");
     load(&target, "b");
-    target.slots().set(BEGUN, &others(&slots), &[]);
+    target.slots().set(BEGUN, of_target, &[]);
     let (mut chunk, mut cursor) = (Vec::new(), Cursor::behind(0, &slots));
     let walked = source.walk_slots(&slots, &cursor, source.log().end().seq, 1000, &mut chunk).unwrap();
     let import = Import { slots, begun: BEGUN, from: ShardId(0), position: walked.at, whole: 1, ring: BEGUN };
+    target.begin_import(&Import { whole: 0, ..import }, &always).unwrap();
     target.import_walk(&import, &chunk, &always).unwrap().unwrap();
+    assert_eq!(names(&target).len(), if of_target.is_empty() { 1 } else { 2 });
     source.flush_scripts(&ctx);
     source.load_script(b"return 3", &ctx);
     change(&source, LibraryChange::Flush);
@@ -528,9 +542,37 @@ fn scripts_and_functions_come_along_and_those_of_the_target_stay() {
     for body in [&b"return 1"[..], b"return 2", b"return 3"] {
         assert!([&target, &replica].iter().all(|engine| engine.script(&script_id(body)).is_some()));
     }
-    for engine in [&target, &replica] {
-        assert_eq!(engine.libraries().iter().map(|library| &*library.name).collect::<Vec<_>>(), ["a", "b", "c"]);
-    }
+    assert_eq!(names(&replica), names(&target));
+    names(&target)
+}
+
+#[test]
+fn a_script_waits_for_a_parked_slot_that_it_did_not_declare() {
+    let (source, declared) = (engine(), Slot::of_key(b"declared"));
+    let is_in_same_lane = |key: &String| {
+        let slot = Slot::of_key(key.as_bytes());
+        slot != declared && slot.number() / 64 == declared.number() / 64
+    };
+    let other = (0..).map(|number: u32| number.to_string()).find(is_in_same_lane).unwrap();
+    run(&source, &format!("SET {other} 1"));
+    let call = ScriptCall {
+        keys: &[b"declared"],
+        new_body: None,
+        access: Access::Read,
+        uses_declared_keys_alone: false,
+        one_slot: false,
+    };
+    let read = |key: &str| {
+        let mut script = |txn: &mut ScriptTxn<'_, '_>, reply: &mut ReplyBuf| {
+            let _replied_once_it_has_its_lane = txn.call(lookup(b"get").unwrap(), &[b"get", key.as_bytes()], reply);
+        };
+        let ctx = Ctx { now: NOW, db: 0, touches: true, permit: &always, fetches: None };
+        source.execute_script(&call, &ctx, &mut script, &mut ReplyBuf::default())
+    };
+    assert!(matches!(read(&other), Executed::Replied { .. }));
+    source.slots().set(BEGUN, &others(&slot_of(&other)), &[slot_of(&other)]);
+    assert!(matches!(read(&other), Executed::NotPermitted));
+    assert!(matches!(read("declared"), Executed::Replied { .. }));
 }
 
 #[test]

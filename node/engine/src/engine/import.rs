@@ -15,7 +15,7 @@ use std::sync::{MutexGuard, PoisonError};
 
 use ringmaster_ring::{Position, RingEpoch, Rule, Seq, ShardId, Slot, SlotRange};
 
-use super::{Access, Ctx, Engine, Executed, HeldLane, Lanes, Permit};
+use super::{Access, Ctx, Engine, Executed, HeldLane, Lanes, Libraries, Permit};
 use crate::keyspace::lane_of;
 use crate::log::Batch;
 use crate::record::{self, BadRecord, Effect, RecordWriter};
@@ -59,6 +59,9 @@ impl Engine {
     /// Begins an import, or has one go on: empties the slots that are not whole, and notes the import. Returns the number of its last record, or
     /// `None` if it is not permitted: then some of these slots may have been emptied, as if their import had broken off.
     pub fn begin_import(&self, import: &Import, permit: Permit<'_>) -> Option<Seq> {
+        if import.whole == 0 && !self.forget_libraries_unless_known(permit) {
+            return None;
+        }
         let first = lane_of(import.slots.first);
         let emptied = import.missing().filter(|_| Rule::ImportEmptiesFirst.holds());
         let mut begun = None;
@@ -164,7 +167,12 @@ impl Engine {
         if let Some(ahead) = self.read_ahead_of(contents.iter().copied()) {
             ahead.finish();
         }
-        let mut lanes = self.hold_together(&lanes_of_import(import, contents)?);
+        let numbers = lanes_of_import(import, contents)?;
+        // Changes of libraries take the first lane.
+        let rewritten = if numbers.first() == Some(&0) { self.sparing_own_libraries(contents)? } else { None };
+        let rewritten = rewritten.as_ref().map(|writer| [writer.content()]);
+        let contents = rewritten.as_ref().map_or(contents, |contents| &contents[..]);
+        let mut lanes = self.hold_together(&numbers);
         if !permit(Access::Write) {
             return Ok(None);
         }
@@ -188,6 +196,41 @@ impl Engine {
         let seq = self.append_apart(lanes, record);
         self.log.notify();
         Ok(Some(seq))
+    }
+
+    /// Clients load and delete libraries at each shard that they know, and they know those that have slots. Such a shard keeps its libraries whatever
+    /// is deleted at the source: these are the contents without that, if there is any. A shard without slots follows the source in everything.
+    fn sparing_own_libraries(&self, contents: &[&[u8]]) -> Result<Option<RecordWriter>, BadRecord> {
+        let effects = || contents.iter().flat_map(|content| record::effects(content));
+        let removes = |effect: &Effect<'_>| matches!(effect, Effect::Libraries { change } if !Libraries::adds(change));
+        if !effects().any(|effect| effect.as_ref().is_ok_and(removes)) || !self.slots.owns_any() {
+            return Ok(None);
+        }
+        let mut writer = RecordWriter::default();
+        for effect in effects() {
+            let effect = effect?;
+            if !removes(&effect) {
+                writer.push(&effect);
+            }
+        }
+        Ok(Some(writer))
+    }
+
+    /// A shard without slots has its libraries from an import that came to nothing, or from before clients forgot it. Says whether that was permitted.
+    fn forget_libraries_unless_known(&self, permit: Permit<'_>) -> bool {
+        if self.libraries().is_empty() || self.slots.owns_any() {
+            return true;
+        }
+        let lanes = self.hold_together(&[0]);
+        let is_permitted = permit(Access::Write);
+        if is_permitted {
+            let mut record = RecordWriter::default();
+            self.libraries.clear();
+            record.push(&Effect::Libraries { change: Libraries::FLUSH });
+            self.append_apart(lanes, record);
+            self.log.notify();
+        }
+        is_permitted
     }
 
     /// Empties slots of a lane that is held, and forgets the imports of which they are a part.

@@ -24,6 +24,7 @@ use crate::commands::CommandError;
 use crate::keyspace::{LANE_COUNT, lane_of};
 use crate::record::Effect;
 use crate::resp::ReplyBuf;
+use crate::slots::SlotState;
 use crate::table::{CommandSpec, Flags, Handler, Keys};
 
 /// How many bodies that EVAL brought are kept: clients that generate scripts would fill the memory. Bodies that SCRIPT LOAD brought stay.
@@ -270,6 +271,8 @@ pub struct ScriptTxn<'t, 'e> {
     cluster_mode: bool,
     /// In cluster mode: the slot of the first key.
     slot: Option<Slot>,
+    /// The slot of the keys that the script declared. It was served when its lane was taken.
+    declared: Option<Slot>,
     one_slot: bool,
     read_only: bool,
     out_of_memory: bool,
@@ -337,7 +340,10 @@ impl ScriptTxn<'_, '_> {
             return Err(CommandError::OutOfMemory);
         }
         let lanes = self.lanes_of(spec, args)?;
-        if !self.has_all && !lanes.numbers().all(|number| self.txn.held_mut(number).is_some()) {
+        // Another shard may serve a parked slot by now. Who asks for all lanes waits until that is known.
+        let is_in_doubt = |slot: Slot| Some(slot) != self.declared && self.engine.slots.of(slot) == SlotState::Parked;
+        let waits = self.txn.slot.is_some_and(is_in_doubt);
+        if !self.has_all && (waits || !lanes.numbers().all(|number| self.txn.held_mut(number).is_some())) {
             if self.wrote {
                 return Err(CommandError::Other("ERR this command must come before the first write of a script"));
             }
@@ -505,10 +511,12 @@ impl Engine {
             Some(body) if txn.holds_lanes() => self.keep_evaluated(txn, body),
             _ => {}
         }
+        let declared = call.keys.first().map(|key| Slot::of_key(key));
         let mut script_txn = ScriptTxn {
             engine: self,
             cluster_mode: self.cluster_mode,
-            slot: call.keys.first().map(|key| Slot::of_key(key)),
+            declared,
+            slot: declared,
             one_slot: call.one_slot,
             read_only: call.access == Access::Read,
             out_of_memory,
