@@ -4,6 +4,7 @@
 //! ring; the streams thread moves records between members; HTTP, the housekeeper and the graveyard have one each.
 //! Decisions are made in `ringmaster-replica` and `ringmaster-ring`; this crate carries them out.
 
+mod admission;
 mod anew;
 pub mod backup;
 mod batch;
@@ -31,6 +32,7 @@ mod storage;
 mod threads;
 pub mod wire;
 
+pub use admission::admission_to_slot;
 pub use certificate::{Certificate, CertificateFiles, CertificateProblem};
 pub use log::LogFormat;
 pub use metrics::Sample;

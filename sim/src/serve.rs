@@ -10,13 +10,13 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use ringmaster_engine::{Ctx, Engine, Executed, Protocol, ReplyBuf, SlotState, UnixMs, lookup, tag_of};
+use ringmaster_engine::{Ctx, Engine, Executed, Protocol, ReplyBuf, UnixMs, lookup, tag_of};
 use ringmaster_node::control::Control;
 use ringmaster_node::env::{Env, Listener};
 use ringmaster_node::peer::{read_frame, write_frame};
-use ringmaster_node::{ClientStats, Sample};
+use ringmaster_node::{ClientStats, Sample, admission_to_slot};
 use ringmaster_replica::{Access, Admission, Answer, Gate, Mono, Ticket};
-use ringmaster_ring::{Holder, Ring, Rule, Seq, ShardEpoch, ShardId, Slot};
+use ringmaster_ring::{Holder, Ring, Seq, ShardEpoch, ShardId, Slot};
 use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncWriteExt, WriteHalf, split};
 use tokio::sync::{Notify, mpsc};
@@ -188,14 +188,7 @@ impl Serving {
     /// where the slots' states do not, they are about to follow.
     fn admission(&self, access: Access, slot: Slot, looked_at: Mono) -> Admission {
         let said = self.gate.may_execute(access, looked_at);
-        let slots = self.engine.slots();
-        let waits = match slots.of(slot) {
-            // A replica's data may be newer than its ring, which alone says whether it has this slot.
-            _ if access == Access::ReplicaRead && !slots.is_current() && Rule::ReplicasGoByNoOlderRing.holds() => true,
-            SlotState::Served => false,
-            SlotState::Parked => access == Access::Write || Rule::FreezeStopsReads.holds(),
-            SlotState::Elsewhere => true,
-        };
+        let waits = admission_to_slot(self.engine.slots(), Some(slot), access) != Admission::Yes;
         if said == Admission::Yes && waits { Admission::Park } else { said }
     }
 

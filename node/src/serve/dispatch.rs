@@ -30,6 +30,7 @@ use super::thread::Thread;
 use super::topology::{Owner, Topology};
 use super::way_back::leads_back;
 use super::{Shared, blocked, buckets, gate_access, tracking};
+use crate::admission_to_slot;
 use crate::env::{boot_now, wall_now_ms};
 
 pub(super) const NEEDS_AUTH: &str = "NOAUTH Authentication required.";
@@ -480,20 +481,7 @@ pub(super) fn admission(thread: &Thread, slot: Option<Slot>, access: Access, now
     if said != Admission::Yes || !thread.config.cluster_mode {
         return said;
     }
-    let slots = thread.shared.engine.slots();
-    if access == Access::ReplicaRead && !slots.is_current() {
-        // The primary knew a later ring when it emptied or took in some slots: only that ring says whether they are to be read here.
-        return Admission::Park;
-    }
-    match slot.map(|slot| slots.of(slot)) {
-        // The slot is on its way to another shard, which has to catch up.
-        Some(SlotState::Served) if access == Access::Write && slot.is_some_and(|slot| slots.pauses_writes(slot)) => {
-            Admission::Park
-        }
-        Some(SlotState::Served) | None => Admission::Yes,
-        Some(SlotState::Parked) => Admission::Park,
-        Some(SlotState::Elsewhere) => Admission::Elsewhere,
-    }
+    admission_to_slot(thread.shared.engine.slots(), slot, access)
 }
 
 /// Whether this member is a replica in cluster mode. A client that names no key then means this very member.
