@@ -462,8 +462,11 @@ impl Shared {
         if self.role.swap(role, Ordering::SeqCst) != role || has_other_slots {
             self.registry.poke_role_listeners();
         }
-        if has_other_slots && self.tracking.is_active() {
-            self.slots_shared_out.notify_one();
+        if has_other_slots {
+            self.tracking.note_slots(self.engine.slots(), |id| self.registry.find(id));
+            if self.tracking.is_active() {
+                self.slots_shared_out.notify_one();
+            }
         }
     }
 

@@ -10,6 +10,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use parking_lot::{Mutex, RwLock};
+use ringmaster_engine::{SlotState, SlotStates};
+use ringmaster_ring::{SLOT_COUNT, Slot};
 
 use super::mail::{Message, encode};
 use super::registry::Client;
@@ -58,6 +60,8 @@ pub(super) struct Tracking {
     active: AtomicUsize,
     clients: RwLock<BTreeMap<u64, Tracked>>,
     keys: Mutex<BTreeMap<Box<[u8]>, BTreeSet<u64>>>,
+    /// For each slot, whether it was served here and has not left since. Also while nobody tracks: the first who does is to hear of no earlier move.
+    were_served: Mutex<Vec<bool>>,
     pub(super) keys_max: AtomicUsize,
 }
 
@@ -67,6 +71,7 @@ impl Default for Tracking {
             active: AtomicUsize::new(0),
             clients: RwLock::default(),
             keys: Mutex::default(),
+            were_served: Mutex::new(vec![false; usize::from(SLOT_COUNT)]),
             keys_max: AtomicUsize::new(1_000_000),
         }
     }
@@ -158,6 +163,22 @@ impl Tracking {
             self.tell_readers(&readers, &key, 0, &find);
         }
         looked_at.into_iter().nth(count.saturating_sub(1))
+    }
+
+    /// The slots were shared out anew. If any has left, those that hear of all keys must rely on none: nobody knows which of its keys they keep.
+    pub(super) fn note_slots(&self, slots: &SlotStates, find: impl Fn(u64) -> Option<Arc<Client>>) {
+        let mut has_any_left = false;
+        for (slot, was_served) in Slot::all().zip(self.were_served.lock().iter_mut()) {
+            match slots.of(slot) {
+                SlotState::Served => *was_served = true,
+                SlotState::Parked => {}
+                SlotState::Elsewhere => has_any_left |= std::mem::take(was_served),
+            }
+        }
+        if has_any_left {
+            let clients = self.clients.read();
+            clients.values().filter(|tracked| tracked.options.broadcast).for_each(|tracked| tell(tracked, None, &find));
+        }
     }
 
     /// One connection must not rely on anything that it has read here.

@@ -118,6 +118,20 @@ fn who_keeps_keys_of_slots_that_went_is_told_not_to_rely_on_them() {
 }
 
 #[test]
+fn who_hears_of_all_keys_is_told_to_rely_on_none_when_slots_go() {
+    let mut node = Node::primary();
+    node.share_slots(&[]);
+    let mut reader = node.connect();
+    reader.ask("HELLO 3");
+    reader.ask("CLIENT TRACKING ON BCAST");
+    node.share_slots(&[leaving()]);
+    reader.expect_silence();
+    node.give_away(leaving());
+    assert_eq!(reader.reply(), "[invalidate nil]");
+    reader.expect_silence();
+}
+
+#[test]
 fn subscriptions_to_channels_of_slots_that_went_end() {
     let mut node = Node::primary();
     let mut subscriber = node.connect();
