@@ -159,7 +159,7 @@ impl<E: Env> Control<E> {
     pub fn status(&self, clients: &dyn ClientStats) -> MemberStatus {
         let (driver, ring) = (self.driver(), self.view().ring());
         driver.tell_log_end();
-        let identity = self.identity();
+        let (identity, slots) = (self.identity(), driver.engine().slots());
         let shard = self.config().shard;
         let of_shard =
             driver.inspect(|replica| (replica.role(), replica.position(), replica.lag_records(), replica.replicas()));
@@ -175,6 +175,7 @@ impl<E: Env> Control<E> {
             shard,
             presence: self.presence(),
             ring_epoch: ring.as_ref().map(|ring| ring.epoch),
+            ring_epoch_of_data: (!slots.is_current()).then(|| slots.named_ring()),
             ring_leader: self.ring_leader().filter(|_| self.ring_leader_is_known()),
             role,
             serves,

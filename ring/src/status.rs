@@ -21,6 +21,9 @@ pub struct MemberStatus {
     pub presence: Presence,
     /// The newest ring that it knows; none before the ring was formed or found.
     pub ring_epoch: Option<RingEpoch>,
+    /// A later ring, which its primary knew when it emptied or took in slots. Older members do not say.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub ring_epoch_of_data: Option<RingEpoch>,
     /// The member that it takes for the ring's leader.
     pub ring_leader: Option<MemberId>,
     pub role: Role,

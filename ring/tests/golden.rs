@@ -82,6 +82,7 @@ fn status() -> MemberStatus {
         shard: Some(ShardId(0)),
         presence: presence(1),
         ring_epoch: Some(RingEpoch(5)),
+        ring_epoch_of_data: None,
         ring_leader: Some(MemberId(2)),
         role: Role::Primary,
         serves: true,

@@ -326,6 +326,7 @@ mod tests {
                 disk: None,
             },
             ring_epoch: Some(RingEpoch(1)),
+            ring_epoch_of_data: None,
             ring_leader: None,
             role,
             serves: role == Role::Primary,

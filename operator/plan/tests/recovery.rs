@@ -58,6 +58,23 @@ fn without_the_status_the_outlook_says_what_cannot_be_known() {
     assert!(recovery.outcome.contains("cannot be known"), "{}", recovery.outcome);
 }
 
+/// Its primary has given slots away and emptied them, and neither the copy nor the operator has heard of that ring.
+#[test]
+fn a_copy_whose_data_is_newer_than_every_ring_is_used_with_consent_alone() {
+    let mut world = World::new(serde_yaml::from_str("{shards: 1, copies: 2}").unwrap(), &NODES);
+    world.settle(60);
+    for node in ["node1", "node3"] {
+        world.members_on(node).into_iter().for_each(|id| world.kill_pod(id));
+        world.remove_node(node);
+    }
+    let (mut observed, known) = (world.observed(), world.ring.as_ref().unwrap().epoch);
+    observed.statuses.values_mut().for_each(|status| status.ring_epoch_of_data = Some(known));
+    assert!(recover(&observed, &[], None, world.now).is_ok());
+    observed.statuses.values_mut().for_each(|status| status.ring_epoch_of_data = Some(known.next()));
+    let refusal = recover(&observed, &[], None, world.now).unwrap_err();
+    assert!(refusal.contains("missed the last changes") && refusal.contains("--stale-copies"), "{refusal}");
+}
+
 #[test]
 fn a_copy_that_knows_the_newest_ring_is_in_sync() {
     let mut world = World::new(serde_yaml::from_str("{shards: 1, copies: 2}").unwrap(), &NODES);

@@ -191,6 +191,7 @@ async fn status(State(Member(cluster, id)): State<Member>) -> Response {
         shard: *shard,
         presence: presence.clone(),
         ring_epoch: ring.map(|ring| ring.epoch),
+        ring_epoch_of_data: None,
         ring_leader: ring.map(|_| id),
         role: match (is_primary, shard) {
             (true, _) => Role::Primary,

@@ -91,7 +91,9 @@ pub fn recover(
     refuse_while_data_is_held_by_older_versions(&view, ring)?;
     let survivors: BTreeMap<MemberId, &MemberStatus> = survivors(&view, ring).collect();
     let generation = generation_after(&view, identity, births);
-    let newest = view.remembered.newest_ring(ring.generation);
+    // Data that was written under a later ring may lack slots which this one still gives to its shard.
+    let of_data = survivors.values().filter_map(|status| status.ring_epoch_of_data).max();
+    let newest = view.remembered.newest_ring(ring.generation).max(of_data.filter(|epoch| *epoch > ring.epoch));
     let succession = succession(&view, ring, newest, generation, &survivors, stale);
     let outcome = outcome(&view, &succession, newest, stale)?;
     let behind: Vec<MemberId> =

@@ -444,6 +444,7 @@ impl World {
             shard,
             presence: self.presence(id),
             ring_epoch: process.knows_ring,
+            ring_epoch_of_data: None,
             ring_leader: ring.filter(|ring| self.takes_part(id) && self.has_quorum(ring)).map(|_| id),
             role: match (retired, is_primary, shard) {
                 (true, _, _) => Role::Retired,
