@@ -132,23 +132,22 @@ fn move_slots(view: &View<'_>, ring: &Ring, staying: &BTreeSet<ShardId>, draft: 
     let room = Room::of(view, ring);
     // Slots are shared out once, among all shards that stay.
     let are_founded = staying.iter().all(|shard| ring.shards.contains_key(shard));
-    if staying.len() == usize::from(view.spec.shards) && are_founded {
-        let balance = Balance::of(ring, staying);
-        for moved in balance.to_abort() {
-            let why = format!("Slots {} to {} stay in shard {}.", moved.slots.first, moved.slots.last, moved.from);
-            draft.propose_on_both(moved.from, moved.to, Command::AbortMove { slots: moved.slots }, why);
-        }
-        for &Move { slots, from, to } in &moving {
-            let Some(member) = super::disks::thwarts_move(view, ring, to) else { continue };
-            let (first, last, name) = (slots.first, slots.last, view.name(member));
-            let why = format!("Slots {first} to {last} stay in shard {from} until the disk of {name} works.");
-            draft.propose_on_both(from, to, Command::AbortMove { slots }, why);
-        }
-        if let Some(shortage) = stall::follow(view, ring, &room, &moving, draft) {
-            say_what_is_short(view, &shortage, draft);
-        } else {
-            moving.extend(begin_moves(view, ring, &balance, &room, draft));
-        }
+    let balance = (staying.len() == usize::from(view.spec.shards) && are_founded).then(|| Balance::of(ring, staying));
+    for moved in balance.iter().flat_map(Balance::to_abort) {
+        let why = format!("Slots {} to {} stay in shard {}.", moved.slots.first, moved.slots.last, moved.from);
+        draft.propose_on_both(moved.from, moved.to, Command::AbortMove { slots: moved.slots }, why);
+    }
+    // A move that is stuck harms its target, and new shards may never start: it does not wait for them.
+    for &Move { slots, from, to } in &moving {
+        let Some(member) = super::disks::thwarts_move(view, ring, to) else { continue };
+        let (first, last, name) = (slots.first, slots.last, view.name(member));
+        let why = format!("Slots {first} to {last} stay in shard {from} until the disk of {name} works.");
+        draft.propose_on_both(from, to, Command::AbortMove { slots }, why);
+    }
+    match (stall::follow(view, ring, &room, &moving, draft), &balance) {
+        (Some(shortage), Some(_)) => say_what_is_short(view, &shortage, draft),
+        (None, Some(balance)) => moving.extend(begin_moves(view, ring, balance, &room, draft)),
+        (_, None) => {}
     }
     if !moving.is_empty() {
         let reports: Vec<String> = moving.iter().map(|moved| moves::of_move(view, ring, moved).to_string()).collect();

@@ -45,6 +45,7 @@ impl World {
         match spec.policy {
             EvictionPolicy::Noeviction => used > room,
             EvictionPolicy::VolatileLru => used > spec.memory_max.0,
+            EvictionPolicy::AllkeysLru => self.keys_expire && used > spec.memory_max.0 + spec.memory_max.0 / 16,
             _ => false,
         }
     }
@@ -62,7 +63,8 @@ impl World {
         let arriving = self.carried.iter().filter(|(moved, _)| moved.to == id && ring.moves.contains(moved));
         let arrived: u64 = arriving.map(|(moved, turns)| self.bytes_in(&[moved.slots]) * turns / MOVE_TURNS).sum();
         let evicts_to = self.keys_expire.then(|| Spec::of(&self.cluster, &self.operator_image).unwrap().memory_max.0);
-        (owned + arrived).min(evicts_to.unwrap_or(u64::MAX))
+        // What has arrived is not evicted.
+        (owned + arrived).min(evicts_to.unwrap_or(u64::MAX).max(arrived))
     }
 
     fn bytes_in(&self, slots: &[SlotRange]) -> u64 {

@@ -78,18 +78,18 @@ impl Room {
         short.max_by_key(|short| (short.expected.0 - short.room.0, std::cmp::Reverse(short.shard)))
     }
 
-    /// What a shard lacks for so many bytes more, unless it can evict any key for them.
+    /// What a shard lacks for so many bytes more, beside those of its own that it may be unable to evict.
     pub(super) fn shortage_for(&self, shard: ShardId, arriving: u64) -> Option<Shortage> {
-        let target = self.shards.get(&shard).filter(|target| target.evicts != Evicts::AnyKey)?;
-        let (expected, room) = (Bytes(target.used.0.saturating_add(arriving)), target.room());
-        (expected > room).then_some(Shortage { shard, expected, room, evicts: target.evicts })
+        let target = self.shards.get(&shard)?;
+        let kept = if target.evicts == Evicts::AnyKey { 0 } else { target.used.0 };
+        target.shortage(shard, kept.saturating_add(arriving))
     }
 
     /// The same for a move under way whose target is full.
     pub(super) fn shortage_of(&self, moved: &Move) -> Option<Shortage> {
-        self.shards.get(&moved.to).filter(|target| target.is_full())?;
+        let target = self.shards.get(&moved.to).filter(|target| target.is_full())?;
         // How much of the slots has arrived is counted already. At least one more is to come.
-        self.shortage_for(moved.to, self.bytes_in(moved.from, 1).max(1))
+        target.shortage(moved.to, target.used.0.saturating_add(self.bytes_in(moved.from, 1).max(1)))
     }
 
     /// Whether keys are evicted for a move.
@@ -130,12 +130,18 @@ impl Contents {
         room_without_eviction(self.max)
     }
 
+    fn shortage(&self, shard: ShardId, expected: u64) -> Option<Shortage> {
+        let (expected, room) = (Bytes(expected), self.room());
+        (expected > room).then_some(Shortage { shard, expected, room, evicts: self.evicts })
+    }
+
     /// Whether it may have stopped taking slots in.
     fn is_full(&self) -> bool {
         match self.evicts {
             Evicts::Nothing => self.used >= self.room(),
             Evicts::KeysThatExpire => self.used > self.max,
-            Evicts::AnyKey => false,
+            // What has arrived cannot be evicted, and may alone be too much. Its members stop at a sixteenth more than they may hold.
+            Evicts::AnyKey => self.used.0 > self.max.0.saturating_add(self.max.0 / KEPT_FREE / 2),
         }
     }
 

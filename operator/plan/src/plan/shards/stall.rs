@@ -32,7 +32,12 @@ pub(super) fn follow(
             draft.stalls.extend(former.filter(is_kept).cloned());
             continue;
         };
-        let stall = measure(view, ring, room, moved, former);
+        let mut stall = measure(view, ring, room, moved, former);
+        // Where any key is evicted, `memory.max` may have been lowered in mid move, and the source has evicted as much. So it is tried once more.
+        if shortage.evicts == Evicts::AnyKey && former.is_none_or(|former| !former.given_up && former.needed_bytes == 0)
+        {
+            stall.needed_bytes = 0;
+        }
         let is_over = view.seconds_since(stall.since.0) >= GIVEN_UP_AFTER_S;
         if is_over {
             let Move { slots, from, to } = *moved;
