@@ -86,6 +86,17 @@ class Cluster:
 
         return self.until(ask, "a ring")
 
+    def some_has_arrived(self, move):
+        """Only then is there something that whoever follows a killed member has to go on from."""
+        port = int(self.member(shard=move["to"], role="Primary")["port"])
+
+        def has_some():
+            with urllib.request.urlopen(f"http://127.0.0.1:{port + HTTP_OFFSET}/v1/status", timeout=2) as answer:
+                imports = json.load(answer).get("imports", [])
+            return any(each["progress"]["bytesDone"] > each["progress"]["bytesTotal"] / 10 for each in imports)
+
+        self.until(has_some, "a part of the slots to arrive")
+
     def scale(self, shards):
         self.order("scale", str(shards))
 
@@ -240,8 +251,12 @@ def test_a_kill_in_mid_move_loses_nothing_and_reaches_no_application(cluster, ru
                 "target": {"shard": move["to"], "role": "Primary"},
                 "leader": {"ring": "leads"},
             }
-            os.kill(int(cluster.member(**cells[victim])["pid"]), signal.SIGKILL)
+            pid = int(cluster.member(**cells[victim])["pid"])
+            cluster.some_has_arrived(move)
+            os.kill(pid, signal.SIGKILL)
         cluster.has(shards)
-    ended, _ = run.must_have_kept_all()
+    ended, phases = run.must_have_kept_all()
+    if victim != "leader":
+        assert all(phase["takeovers_in_moves"] > 0 for phase in phases if phase["name"].endswith("killed")), phases
     for ledger, summary in ended:
         assert summary["errors"] == 0, ledger.said(summary)

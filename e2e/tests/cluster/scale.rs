@@ -141,7 +141,9 @@ async fn kill_in_moves(bed: &mut Bed, name: &str, kills: &[(Victim, u16)]) -> Re
         run.phase(&victim.phase(shards)).await?;
         bed.cache.scale(shards).await?;
         let moved = a_move_is_under_way(bed).await?;
-        bed.kubernetes.signal(&bed.settings, &victim.pod(bed, &moved).await?, "KILL").await?;
+        let pod = victim.pod(bed, &moved).await?;
+        some_has_arrived(bed, &moved).await?;
+        bed.kubernetes.signal(&bed.settings, &pod, "KILL").await?;
         was_in_the_middle(bed, &moved).await?;
         run.writing().await?;
         bed.cache.resized(shards, PATIENCE).await?;
@@ -201,6 +203,21 @@ async fn a_move_is_under_way(bed: &Bed) -> Result<SlotMove> {
     until("slots to move", Duration::from_secs(120), || async {
         let moves = bed.cache.ring().await?.moves;
         Ok(moves.into_iter().max_by_key(|moved| moved.slots.count()).ok_or_else(|| "none do".to_owned()))
+    })
+    .await
+}
+
+/// Only then is there something that whoever follows a killed process has to go on from.
+async fn some_has_arrived(bed: &Bed, moved: &SlotMove) -> Result<()> {
+    until("a part of the slots to arrive", Duration::from_secs(60), || async {
+        let moves = bed.cache.object().await?["status"]["moves"].clone();
+        let has_some =
+            |report: &Value| report["slots"] == moved.slots.to_string() && report["percent"].as_u64() > Some(0);
+        Ok(if moves.as_array().is_some_and(|moves| moves.iter().any(has_some)) {
+            Ok(())
+        } else {
+            Err(moves.to_string())
+        })
     })
     .await
 }
