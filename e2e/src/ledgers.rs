@@ -189,6 +189,9 @@ pub struct WriterSummary {
     pub doubled: u64,
     /// Effects that came twice because the client had sent the request again by itself, after its connection had broken.
     pub repeated: u64,
+    /// What became of the attempts at the first such requests, if the ledger can tell.
+    #[serde(default)]
+    pub sent_again: String,
     pub verified: u64,
     pub unverified: u64,
     pub error_texts: BTreeMap<String, u64>,
@@ -208,10 +211,10 @@ impl WriterSummary {
     }
 
     pub(crate) fn must_have_noticed_nothing(&self, writer: &str) -> Result<()> {
-        let Self { repeated, errors, error_texts, .. } = self;
+        let Self { repeated, sent_again, errors, error_texts, .. } = self;
         ensure!(
             *repeated == 0,
-            "{writer}: {repeated} effects came twice, because its client had to send requests again"
+            "{writer}: {repeated} effects came twice, because its client had to send requests again. {sent_again}"
         );
         ensure!(*errors == 0, "{writer}: {errors} errors reached the application: {error_texts:?}");
         Ok(())

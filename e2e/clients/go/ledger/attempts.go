@@ -30,12 +30,14 @@ type end struct {
 }
 
 // explained adds to the error of a pipeline what became of its attempts: go-redis keeps the first error, whatever came of later ones.
-func (a *attempts) explained(err error) error {
+func (a *attempts) explained(err error) error { return fmt.Errorf("%w (%s)", err, a) }
+
+func (a *attempts) String() string {
 	texts := make([]string, len(a.ends))
 	for n, end := range a.ends {
 		texts[n] = fmt.Sprintf("%s: %v", end.member, cmp.Or(end.err, errors.New("answered")))
 	}
-	return fmt.Errorf("%w (%d attempts: %s)", err, len(texts), strings.Join(slices.Compact(texts), "; "))
+	return fmt.Sprintf("%d attempts: %s", len(texts), strings.Join(slices.Compact(texts), "; "))
 }
 
 type attemptsKey struct{}

@@ -2,8 +2,10 @@ package ledger
 
 import (
 	"encoding/json"
+	"fmt"
 	"io"
 	"sort"
+	"strings"
 	"sync"
 	"time"
 )
@@ -25,6 +27,7 @@ type Record struct {
 	verified   int
 	unverified int
 	texts      map[string]int
+	sentAgain  []string
 	lines      int
 }
 
@@ -46,6 +49,9 @@ const linesMax = 2000
 
 // textsMax bounds the different error texts that are kept apart.
 const textsMax = 50
+
+// sentAgainMax bounds the requests of which it is kept why they were sent again.
+const sentAgainMax = 3
 
 func NewRecord(writer string, out io.Writer) *Record {
 	record := &Record{writer: writer, out: json.NewEncoder(out), texts: map[string]int{}}
@@ -141,6 +147,19 @@ func (r *Record) Wrong(what, op, key, expected, found string) {
 	r.print(line{"kind": "wrong", "what": what, "op": op, "key": key, "expected": expected, "found": found})
 }
 
+// sawAttempts keeps what became of the attempts at a request, if one had no answer. That tells who broke the connection.
+func (r *Record) sawAttempts(tried *attempts) {
+	if tried.unanswered == 0 {
+		return
+	}
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	if len(r.sentAgain) < sentAgainMax {
+		when := time.Now().UTC().Format("15:04:05.000")
+		r.sentAgain = append(r.sentAgain, fmt.Sprintf("%s in %s, %s", when, r.current().name, tried))
+	}
+}
+
 // Verified notes how an acknowledged thing was found at the end.
 func (r *Record) Verified(read bool) {
 	r.mu.Lock()
@@ -182,7 +201,7 @@ func (r *Record) Summary() {
 	}
 	r.print(line{"kind": "summary", "acknowledged": acknowledged, "errors": r.errors, "unknown": r.unknown,
 		"lost": r.lost, "doubled": r.doubled, "repeated": r.repeated, "verified": r.verified, "unverified": r.unverified,
-		"error_texts": r.texts, "phases": phases})
+		"error_texts": r.texts, "sent_again": strings.Join(r.sentAgain, " | "), "phases": phases})
 }
 
 func (p *phase) percentile(share float64) float64 {

@@ -102,6 +102,7 @@ func (w *Worker) increment() {
 	w.do("INCR", key, true, func() error {
 		ctx, tried := watched()
 		value, err := w.client.Incr(ctx, key).Result()
+		w.record.sawAttempts(tried)
 		if isUnknown(err) {
 			w.counter.slack++
 			w.counter.repeats += max(0, tried.unanswered-1)
@@ -238,6 +239,7 @@ func (w *Worker) dropBatch() {
 
 // judgeDel judges the answer to a DEL of keys that were all there.
 func (w *Worker) judgeDel(key string, keys, removed int64, tried *attempts) {
+	w.record.sawAttempts(tried)
 	if removed == keys {
 		return
 	}
