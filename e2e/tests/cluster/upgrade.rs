@@ -19,6 +19,9 @@ use crate::claim;
 const RUN: &str = "release-and-back";
 /// A canary goes through its phases among members of the release, and no time is spent on watching it.
 const CANARY_S: u32 = 2;
+/// That of the release's example. Its members tell clients of pods, and go-redis asks a pod for the topology for a minute after it has left the ring. If
+/// nobody answers there, it closes connections to members that it does not know yet, and sends their requests again (docs/kubernetes.md, "Clients").
+const DEFAULT_LINGER_S: u32 = 60;
 const SETTLES: Duration = Duration::from_secs(120);
 /// A roll takes two minutes on two quiet cores, and has taken more than five on a busy host.
 const ROLLS: Duration = Duration::from_secs(600);
@@ -37,6 +40,7 @@ fn a_roll_from_the_newest_release_and_back_is_not_noticed() {
         let values = ["-f", values.to_str().context("its folder is no text")?];
         let plain = Cache::new(&bed.kubernetes, "plain");
         let manifests = manifests(&bed)?;
+        let lingers_s = [DEFAULT_LINGER_S, LINGER_S];
 
         bed.uninstall().await?;
         bed.install(&old, &values).await?;
@@ -58,9 +62,9 @@ fn a_roll_from_the_newest_release_and_back_is_not_noticed() {
         let before = [processes(&bed.cache.pods().await?), processes(&plain.pods().await?)];
         bed.install(&new, &values).await?;
         bed.kubernetes.operator_ready().await?;
-        for cache in [&bed.cache, &plain] {
+        for (cache, linger_s) in [&bed.cache, &plain].into_iter().zip(lingers_s) {
             // It has looked at a cluster when it has observed a change, and this one concerns no member.
-            cache.patch(&json!({ "maintenance": { "lingerSeconds": LINGER_S + 1 } })).await?;
+            cache.patch(&json!({ "maintenance": { "lingerSeconds": linger_s + 1 } })).await?;
             cache.settled(SETTLES).await?;
         }
         if !level.has(Feature::SlotMoves) {
@@ -91,9 +95,9 @@ fn a_roll_from_the_newest_release_and_back_is_not_noticed() {
 
         begin(&mut runs, "all members new").await?;
         let began = Instant::now();
-        for cache in [&bed.cache, &plain] {
+        for (cache, linger_s) in [&bed.cache, &plain].into_iter().zip(lingers_s) {
             // With the time that the manifests say.
-            let maintenance = json!({ "lingerSeconds": LINGER_S, "canarySeconds": CANARY_S });
+            let maintenance = json!({ "lingerSeconds": linger_s, "canarySeconds": CANARY_S });
             let to_new = json!({ "image": new.node_image, "maintenance": maintenance });
             cache.patch(&to_new).await?;
         }
