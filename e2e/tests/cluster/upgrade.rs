@@ -29,7 +29,7 @@ const ROLLS: Duration = Duration::from_secs(600);
 #[test]
 fn a_roll_from_the_newest_release_and_back_is_not_noticed() {
     claim("a_roll_from_the_newest_release_and_back_is_not_noticed", |mut bed| async move {
-        // Two clusters roll at once, each under ledgers. At the rate of the other claims two cores fall so far behind that members fail over.
+        // Two clusters roll, each under ledgers. At the rate of the other claims two cores fall so far behind that members fail over.
         bed.settings.writes_per_s /= 3;
         let Some(old) = bed.settings.released_chart() else {
             bail!("{SKIPPED}: E2E_RELEASED names no release");
@@ -85,21 +85,18 @@ fn a_roll_from_the_newest_release_and_back_is_not_noticed() {
 
         begin(&mut runs, "back").await?;
         bed.cache.patch(&json!({ "image": old.node_image })).await?;
-        until("the release's members alone", ROLLS, || async {
-            let (old, others) = serving(&bed.cache, &old.node_image).await?;
-            let all = usize::from(SHARDS) * COPIES;
-            Ok(if others.is_empty() && old.len() == all { Ok(()) } else { Err(format!("{others:?} serve, too")) })
-        })
-        .await?;
+        served_alone_by(&bed.cache, &old.node_image, SHARDS).await?;
         ensure!(bed.cache.ring().await?.feature_level == level, "old members serve at a higher level");
 
         begin(&mut runs, "all members new").await?;
         let began = Instant::now();
-        for (cache, linger_s) in [&bed.cache, &plain].into_iter().zip(lingers_s) {
+        for ((cache, shards), linger_s) in [(&bed.cache, SHARDS), (&plain, 1)].into_iter().zip(lingers_s) {
             // With the time that the manifests say.
             let maintenance = json!({ "lingerSeconds": linger_s, "canarySeconds": CANARY_S });
             let to_new = json!({ "image": new.node_image, "maintenance": maintenance });
             cache.patch(&to_new).await?;
+            // One rolls while the other's members linger. The pods of both at once keep members from running for seconds, which is a failure.
+            served_alone_by(cache, &new.node_image, shards).await?;
         }
         for cache in [&bed.cache, &plain] {
             cache.settled(ROLLS).await?;
@@ -161,6 +158,16 @@ async fn serving(cache: &Cache, image: &str) -> Result<(Vec<MemberId>, Vec<Membe
     let (ring, images) = (cache.ring().await?, cache.images().await?);
     let in_sync = ring.shards.values().flat_map(|shard| shard.in_sync.keys().copied());
     Ok(in_sync.partition(|id| images.get(&cache.pod_name(*id)).is_some_and(|found| found == image)))
+}
+
+/// Waits until all copies of so many shards are on members from this image.
+async fn served_alone_by(cache: &Cache, image: &str, shards: u16) -> Result<()> {
+    until(&format!("members of {image} alone in {}", cache.name), ROLLS, || async {
+        let (wanted, others) = serving(cache, image).await?;
+        let is_done = others.is_empty() && wanted.len() == usize::from(shards) * COPIES;
+        Ok(if is_done { Ok(()) } else { Err(format!("{others:?} serve, too")) })
+    })
+    .await
 }
 
 async fn all_run(cache: &Cache, image: &str) -> Result<()> {
