@@ -23,6 +23,23 @@ fn no_member_is_made_beside_a_ring_whose_members_have_all_just_restarted() {
     assert!(!steps.iter().any(|note| matches!(note.step, Step::CreateMember(_))), "{steps:?}");
 }
 
+/// It was made while every member was silent, and the ring has given out its number since.
+#[test]
+fn a_member_that_runs_for_another_shard_than_the_rings_is_deleted() {
+    let mut world = World::new(serde_yaml::from_str("{shards: 1, copies: 3}").unwrap(), &NODES);
+    world.settle(60);
+    let mut observed = world.observed();
+    let deleted = |observed: &Observed| -> Vec<MemberId> {
+        let steps = plan(observed, world.now).steps.into_iter();
+        steps
+            .filter_map(|note| if let Step::DeleteMember { member, .. } = note.step { Some(member) } else { None })
+            .collect()
+    };
+    assert_eq!(deleted(&observed), []);
+    observed.statuses.get_mut(&MemberId(3)).unwrap().shard = None;
+    assert_eq!(deleted(&observed), [MemberId(3)]);
+}
+
 #[test]
 fn a_lost_ring_is_followed_by_another_although_a_member_finds_no_node() {
     lose_ring(&[MemberId(3)]);

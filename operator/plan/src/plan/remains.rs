@@ -16,6 +16,7 @@ pub(super) fn clear(view: &View<'_>, ring: &Ring, draft: &mut Draft) {
             place(view, *id, member, draft);
             prove_gone(view, ring, *id, member, draft);
             drop_outlived(view, ring, *id, draft);
+            drop_namesake(view, ring, *id, member, draft);
         } else {
             clear_retired(view, ring, *id, member, draft);
         }
@@ -91,6 +92,16 @@ fn drop_outlived(view: &View<'_>, ring: &Ring, id: MemberId, draft: &mut Draft) 
     let is_outlived = view.status(id).is_some_and(|status| status.generation < ring.generation);
     if let Some(set) = view.set(id).filter(|set| is_outlived && !set.deleting) {
         let why = format!("{} was started for a generation of the ring that is no more.", view.name(id));
+        draft.step(Step::DeleteMember { member: id, uid: set.uid.clone() }, why);
+    }
+}
+
+/// Deletes a member that runs for another shard than the ring has given its number to. It was made as a founder, when nobody could tell that the ring
+/// was formed already, and it can hold nothing of either shard.
+fn drop_namesake(view: &View<'_>, ring: &Ring, id: MemberId, member: &Member, draft: &mut Draft) {
+    let is_other = |status: &MemberStatus| status.generation == ring.generation && status.shard != member.shard;
+    if let Some(set) = view.set(id).filter(|set| view.status(id).is_some_and(is_other) && !set.deleting) {
+        let why = format!("{} was started for another shard than the ring has it in.", view.name(id));
         draft.step(Step::DeleteMember { member: id, uid: set.uid.clone() }, why);
     }
 }
