@@ -267,8 +267,10 @@ impl<E: Env> Consensus<E> {
 
     /// Answers [`RaftRequest::Canvass`]: whether this voter would vote for a process whose log ends at `last_log`.
     pub(super) fn would_vote(&self, last_log: Option<LogId>, leader_resigns: bool) -> bool {
-        let may_vote = match self.raft.metrics().borrow().state {
-            ServerState::Leader => leader_resigns && self.elections.is_resigning(),
+        let state = self.raft.metrics().borrow().state;
+        let may_vote = match state {
+            // A leader leads again after a restart. If the voters that it knew have gone since, nobody ever tells it of a later term.
+            ServerState::Leader => leader_resigns && self.elections.is_resigning() || !self.hears_majority(),
             _ => self.elections.may_vote(leader_resigns, self.env.now()),
         };
         may_vote && last_log >= self.store.last_log()

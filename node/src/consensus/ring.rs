@@ -445,14 +445,19 @@ impl<E: Env> Consensus<E> {
     /// # Errors
     /// As [`Self::move_vote`].
     pub async fn finish_moving_vote(&self) -> Result<bool, ConsensusError> {
-        let configurations = {
-            let metrics = self.raft.metrics();
-            let metrics = metrics.borrow();
-            metrics.membership_config.membership().get_joint_config().clone()
-        };
-        let [_, .., voters] = configurations.as_slice() else { return Ok(false) };
-        let change = self.raft.change_membership(ChangeMembers::ReplaceAllVoters(voters.clone()), false);
+        let Some(voters) = self.voters_to_come() else { return Ok(false) };
+        let voters = voters.into_iter().map(|voter| voter.0).collect();
+        let change = self.raft.change_membership(ChangeMembers::ReplaceAllVoters(voters), false);
         change.await.map(|_| true).map_err(|error| ConsensusError::Stopped(error.to_string()))
+    }
+
+    /// Who votes once the vote has moved that is on its way, if one is.
+    #[must_use]
+    pub fn voters_to_come(&self) -> Option<BTreeSet<VoterId>> {
+        let metrics = self.raft.metrics();
+        let metrics = metrics.borrow();
+        let [_, .., voters] = metrics.membership_config.membership().get_joint_config().as_slice() else { return None };
+        Some(voters.iter().copied().map(VoterId).collect())
     }
 
     /// Moves one vote. Only the ring's leader can.
@@ -522,6 +527,13 @@ impl<E: Env> Consensus<E> {
     /// Notes where a voter listens now, although the ring says something else. The note counts until the ring changes what it says.
     pub fn found_at(&self, voter: VoterId, address: Address) {
         self.network.found_at(voter, address);
+    }
+
+    /// Whether a majority of the voters that this process knows has answered it lately.
+    pub(super) fn hears_majority(&self) -> bool {
+        let membership = self.raft.metrics().borrow().membership_config.membership().clone();
+        let alive = membership.voter_ids().filter(|id| self.is_alive(VoterId(*id))).collect();
+        is_quorum(membership.get_joint_config(), &alive)
     }
 
     /// A leader counts as leading once it has applied what was in its log when it began to lead.

@@ -231,6 +231,13 @@ impl<E: Env> Control<E> {
             if !self.leads() {
                 continue;
             }
+            // A leader that took its own vote and crashed before others had the entry could not be elected, and would vote for nobody.
+            let others = self.consensus.voters_to_come().filter(|voters| !voters.contains(&self.consensus.voter()));
+            if let Some(others) = others
+                && self.let_lead(&others, &mut resigned_in_vain).await
+            {
+                continue;
+            }
             match within(&self.env, VOTE_LIMIT, self.consensus.finish_moving_vote()).await {
                 Some(Ok(false)) => {}
                 finished => {
@@ -250,7 +257,15 @@ impl<E: Env> Control<E> {
             }
             let reachable = self.reachable_candidates(&ring).await;
             let is_alive = |voter| self.consensus.is_alive(voter) || reachable.contains(&voter);
-            let Some(step) = next_vote_move(&ring, self.consensus.voter(), is_alive) else { continue };
+            let Some(step) = next_vote_move(&ring, self.consensus.voter(), is_alive) else {
+                // Where the others cannot reach this leader, only another one helps. They may have yet to find each other.
+                if self.is_retired(&ring)
+                    && self.address_of(self.identity.member).as_ref() != Some(&self.config.address)
+                {
+                    resigned_in_vain = 0;
+                }
+                continue;
+            };
             let (to, from) = match step {
                 VoteMove::Give { to, from } => (ring.member_of_voter(to), from),
                 VoteMove::Take { from } => (ring.member_of_voter(from), Some(from)),
