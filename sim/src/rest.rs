@@ -97,7 +97,10 @@ impl World {
         for (id, member) in in_sync {
             let process = self.machines.get(&member).and_then(|machine| machine.process.as_ref());
             let Some(engine) = process.map(Process::engine) else { continue };
-            let is_elsewhere = |slot: Slot| ring.shard_of_slot(slot).is_some_and(|(owner, _)| owner != id);
+            // The operator may have begun a move with its last step. It is kept away now, and the move may wait for a copy.
+            let is_coming = |slot: Slot| ring.moves.iter().any(|moved| moved.to == id && moved.slots.contains(slot));
+            let is_elsewhere =
+                |slot: Slot| ring.shard_of_slot(slot).is_some_and(|(owner, _)| owner != id) && !is_coming(slot);
             if let Some(import) = engine.imports().iter().find(|import| is_elsewhere(import.slots.first)) {
                 return Some(format!("member {member} still imports {}, which is not of its shard {id}", import.slots));
             }
