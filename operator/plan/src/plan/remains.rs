@@ -1,6 +1,8 @@
 //! Keeps the ring and Kubernetes in step about members: on which node each runs, whose process is gone, and which
 //! objects are left of members that were retired.
 
+use std::cmp::Ordering;
+
 use ringmaster_ring::{Command, Holder, Member, MemberId, MemberStatus, Placement, Ring, Role};
 
 use super::Step;
@@ -15,8 +17,7 @@ pub(super) fn clear(view: &View<'_>, ring: &Ring, draft: &mut Draft) {
             withdraw_mark(view, ring, *id, member, draft);
             place(view, *id, member, draft);
             prove_gone(view, ring, *id, member, draft);
-            drop_outlived(view, ring, *id, draft);
-            drop_namesake(view, ring, *id, member, draft);
+            drop_misfit(view, ring, *id, member, draft);
         } else {
             clear_retired(view, ring, *id, member, draft);
         }
@@ -86,24 +87,18 @@ fn prove_gone(view: &View<'_>, ring: &Ring, id: MemberId, member: &Member, draft
     }
 }
 
-/// Deletes a member whose pod was made for an earlier generation, and made anew after the recovery: its process looks for a ring
-/// that is no more.
-fn drop_outlived(view: &View<'_>, ring: &Ring, id: MemberId, draft: &mut Draft) {
-    let is_outlived = view.status(id).is_some_and(|status| status.generation < ring.generation);
-    if let Some(set) = view.set(id).filter(|set| is_outlived && !set.deleting) {
-        let why = format!("{} was started for a generation of the ring that is no more.", view.name(id));
-        draft.step(Step::DeleteMember { member: id, uid: set.uid.clone() }, why);
-    }
-}
-
-/// Deletes a member that runs for another shard than the ring has given its number to. It was made as a founder, when nobody could tell that the ring
-/// was formed already, and it can hold nothing of either shard.
-fn drop_namesake(view: &View<'_>, ring: &Ring, id: MemberId, member: &Member, draft: &mut Draft) {
-    let is_other = |status: &MemberStatus| status.generation == ring.generation && status.shard != member.shard;
-    if let Some(set) = view.set(id).filter(|set| view.status(id).is_some_and(is_other) && !set.deleting) {
-        let why = format!("{} was started for another shard than the ring has it in.", view.name(id));
-        draft.step(Step::DeleteMember { member: id, uid: set.uid.clone() }, why);
-    }
+/// Deletes a member whose process was started for another place than the ring has for it, and so can never join.
+fn drop_misfit(view: &View<'_>, ring: &Ring, id: MemberId, member: &Member, draft: &mut Draft) {
+    let (Some(status), Some(set)) = (view.status(id), view.set(id).filter(|set| !set.deleting)) else { return };
+    let started_for = match status.generation.cmp(&ring.generation) {
+        // Its pod was made before a recovery, and made anew after it.
+        Ordering::Less => "a generation of the ring that is no more",
+        // It was made as a founder, when nobody could tell that the ring was formed already. It holds nothing of either shard.
+        Ordering::Equal if status.shard != member.shard => "another shard than the ring has it in",
+        Ordering::Equal | Ordering::Greater => return,
+    };
+    let why = format!("{} was started for {started_for}.", view.name(id));
+    draft.step(Step::DeleteMember { member: id, uid: set.uid.clone() }, why);
 }
 
 /// Removes a retired member. It redirects clients until the last one has left; then its objects are deleted, and then
