@@ -64,10 +64,11 @@ fn storms_that_met_rare_orders_of_events_hold_every_invariant() {
 }
 
 /// In turn: a move that begins with the operator's last step, two founders that were made beside a ring, a leader that restarts among voters that are
-/// gone, a retired leader at an address that the ring does not know, and a leader that is elected while its vote moves away.
+/// gone, a retired leader at an address that the ring does not know, a leader that is elected while its vote moves away, and a burst of records
+/// after which writers are held.
 #[test]
 fn storms_after_which_a_cluster_stayed_stuck_end_well() {
-    for seed in [23_255, 23_491, 46_415, 31_290, 37_814, 45_632] {
+    for seed in [23_255, 23_491, 46_415, 31_290, 37_814, 45_632, 53_000] {
         run_well(&Options { moves: true, ..Options::of_seed(seed) });
     }
 }

@@ -160,7 +160,8 @@ impl Pace {
                 }
             }
         };
-        let share = share.min(safe);
+        // Writers that have no time cannot show that they have become slower, and a replica that has everything makes no more room.
+        let share = share.min(safe).max(if lacks_bytes == 0 { SHARE_MIN } else { 0.0 });
         // All of it is a little more: whoever asks for the next period may be late.
         if share < SHARE_MIN { period * 5 / 4 } else { period.mul_f64(1.0 - share) }
     }
@@ -390,6 +391,21 @@ mod tests {
         let mut pace = Pace::default();
         let lag = Lag { taken_bytes: 0, lacks_bytes: 4 << 20, room_bytes: 0 };
         assert!(pace.wait(Stage::CatchesUp, lag, &busy_writers(), Mono(1), PERIOD) > PERIOD, "all of the time");
+    }
+
+    #[test]
+    fn one_long_record_in_a_short_moment_does_not_stop_writers_for_good() {
+        let (mut pace, mut writers, mut now) = (Pace::default(), busy_writers(), Mono(1).plus(PERIOD * 4));
+        writers.note_held(PERIOD - Duration::from_micros(100));
+        let lag = Lag { taken_bytes: 34 * MB, lacks_bytes: 0, room_bytes: LOG_BYTES_MAX as usize };
+        let waits = [(); 2].map(|()| {
+            now = now.plus(PERIOD);
+            writers.note(lag.taken_bytes, now);
+            let wait = pace.wait(Stage::InSync, lag, &writers, now, PERIOD);
+            writers.note_held(wait);
+            wait
+        });
+        assert!(waits[0] > PERIOD / 2 && waits[1].is_zero(), "{waits:?}");
     }
 
     fn busy_writers() -> Writers {
