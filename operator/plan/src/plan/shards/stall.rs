@@ -33,7 +33,8 @@ pub(super) fn follow(
             continue;
         };
         let mut stall = measure(view, ring, room, moved, former);
-        // Where any key is evicted, `memory.max` may have been lowered in mid move, and the source has evicted as much. So it is tried once more.
+        // Where any key is evicted, `memory.max` may have been lowered in mid move, and the source has evicted as much. So the first
+        // stall leaves no figure, which is 0, and the move begins again. Later stalls leave one.
         if shortage.evicts == Evicts::AnyKey && former.is_none_or(|former| !former.given_up && former.needed_bytes == 0)
         {
             stall.needed_bytes = 0;
