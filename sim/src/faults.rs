@@ -1,13 +1,12 @@
 //! What goes wrong, or is done on purpose, and how it ends: the scenario's faults, inflicted on the members that there are at the time.
 
-use std::collections::BTreeSet;
 use std::io::ErrorKind;
 
 use rand::Rng;
 use rand::seq::{IteratorRandom, SliceRandom};
 use ringmaster_engine::SlotState;
 use ringmaster_node::consensus::Leadership;
-use ringmaster_ring::{BootId, Command, FeatureLevel, Holder, MemberId, Ring, ShardChange, ShardId, VoterId};
+use ringmaster_ring::{BootId, Command, FeatureLevel, Holder, MemberId, Ring, ShardChange, ShardId};
 
 use crate::kubernetes::Kubernetes;
 use crate::net::HostId;
@@ -476,47 +475,6 @@ impl World {
             self.kubernetes.roll(1);
         }
         Ok(())
-    }
-
-    /// Whether this member's disk may be lost: the ring survives it, or is lost already. It survives while every other vote's disk is
-    /// there, and there are enough. While a vote moves, that has to hold of the former voters, too. Only a power cut takes more.
-    pub(crate) fn may_lose_disk(&self, member: MemberId) -> bool {
-        let Some(ring) = self.checks.newest() else { return false };
-        if self.is_ring_lost() {
-            return true;
-        }
-        let lost = self.machines.get(&member).and_then(|machine| machine.voter);
-        let kept: BTreeSet<VoterId> =
-            self.machines.iter().filter(|(id, _)| **id != member).filter_map(|(_, machine)| machine.voter).collect();
-        let survives = |voters: &BTreeSet<VoterId>| {
-            voters.len() >= 3 && voters.iter().all(|voter| Some(*voter) == lost || kept.contains(voter))
-        };
-        self.electorates(ring).iter().all(survives)
-    }
-
-    /// Whether a ring that lives has too few voters to lose this machine, which was left behind and has a vote or may get one. The ring may be
-    /// younger than the fault, so that `may_lose_disk` has judged another one.
-    fn may_decide_majority(&self, machine: &Machine) -> bool {
-        let (Some(ring), Some(voter)) = (self.checks.newest(), machine.voter) else { return false };
-        let kept: BTreeSet<VoterId> =
-            self.machines.values().chain(&self.left_behind).filter_map(|machine| machine.voter).collect();
-        (ring.voters.contains(&voter) || ring.member_of_voter(voter).is_some())
-            && self.electorates(ring).iter().any(|voters| voters.len() < 3 && voters.is_subset(&kept))
-    }
-
-    /// The ring's voters, and each set of voters by which one of them still goes.
-    fn electorates(&self, ring: &Ring) -> Vec<BTreeSet<VoterId>> {
-        let votes = |machine: &&Machine| machine.voter.is_some_and(|voter| ring.voters.contains(&voter));
-        let controls = self.machines.values().filter(votes).filter_map(|machine| machine.process.as_ref()?.control());
-        controls.flat_map(|control| control.consensus().electorates()).chain([ring.voters.clone()]).collect()
-    }
-
-    /// Whether so many disks of voters are lost that the others are no majority.
-    pub(crate) fn is_ring_lost(&self) -> bool {
-        let Some(ring) = self.checks.newest() else { return false };
-        let kept = self.machines.values().filter_map(|machine| machine.voter);
-        let kept = kept.filter(|voter| ring.voters.contains(voter)).count();
-        !ring.voters.is_empty() && kept * 2 <= ring.voters.len()
     }
 }
 

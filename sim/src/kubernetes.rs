@@ -358,7 +358,9 @@ impl World {
         match &machine.process {
             // A ring that would not survive the loss of this disk is beyond the fault model: somebody deletes the pod later.
             Some(process) if process.may_end() && process.ring().is_some() => Some(Next::End),
-            Some(process) if process.may_end() => self.may_lose_disk(member).then_some(Next::End),
+            Some(process) if process.may_end() => {
+                (self.may_lose_disk(member) || self.is_vote_stranded()).then_some(Next::End)
+            }
             Some(_) => Some(Next::AskToEnd),
             // A kubelet that does not answer removes no pod.
             None if machine.is_down => None,

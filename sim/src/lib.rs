@@ -17,6 +17,7 @@ pub mod env;
 mod faults;
 mod kubernetes;
 pub mod ledger;
+mod majority;
 pub mod net;
 mod operator;
 mod owner;
