@@ -310,6 +310,7 @@ impl World {
             }
             self.end_later(back_after_ms, ending);
         }
+        self.was_cut = true;
         self.publish_members();
     }
 

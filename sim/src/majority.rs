@@ -33,7 +33,8 @@ impl World {
         let others = kept.iter().copied().filter(|other| *other != voter).collect();
         let needs_it = |voters: &BTreeSet<VoterId>| match voters.len() {
             ..3 => voters.is_subset(&kept),
-            _ => is_majority(&kept, voters) && !is_majority(&others, voters),
+            // After a power cut the operator may give the ring up, on the word of whoever deleted this pod by force.
+            _ => !self.was_cut && is_majority(&kept, voters) && !is_majority(&others, voters),
         };
         (ring.voters.contains(&voter) || ring.member_of_voter(voter).is_some())
             && self.electorates(ring).iter().any(needs_it)

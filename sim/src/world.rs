@@ -171,6 +171,8 @@ pub(crate) struct World {
     pub(crate) machines: BTreeMap<MemberId, Machine>,
     /// Where pods were deleted by force while their processes lived.
     pub(crate) left_behind: Vec<Machine>,
+    /// The power of all was cut, which may take the ring's majority.
+    pub(crate) was_cut: bool,
     next_host: u32,
     settings: MemberSettings,
     clients: Turns,
@@ -233,6 +235,7 @@ impl World {
             directory,
             machines: BTreeMap::new(),
             left_behind: Vec::new(),
+            was_cut: false,
             next_host: 1,
             settings,
             clients,

@@ -73,10 +73,11 @@ fn storms_after_which_a_cluster_stayed_stuck_end_well() {
     }
 }
 
-/// In turn: two voters that were left behind at once, and three times a power cut while a second vote is given, with the first voter's pod deleted.
+/// In turn: two voters that were left behind at once, one that outlives a power cut, and three times a power cut while a second vote is given, with the
+/// first voter's pod deleted.
 #[test]
 fn storms_at_the_bounds_of_the_fault_model_end_well() {
-    for seed in [57_683, 65_286, 67_042, 96_148] {
+    for seed in [57_683, 4_076, 65_286, 67_042, 96_148] {
         run_well(&Options { moves: true, ..Options::of_seed(seed) });
     }
 }
