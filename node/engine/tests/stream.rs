@@ -5,7 +5,7 @@
 mod common;
 
 use std::cell::Cell;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::mpsc::sync_channel;
 
 use common::writes::command;
 use common::{NOW, always, digests, engine, engine_seeded, execute, replicate, run, run_at, words};
@@ -277,29 +277,36 @@ fn a_queue_in_use_arrives_as_it_is() {
     for n in 0..20_000 {
         run(&primary, &format!("RPUSH queue job-{n}"));
     }
-    let is_over = AtomicBool::new(false);
     std::thread::scope(|scope| {
-        let user = scope.spawn(|| {
+        // The two run side by side, but the scheduler may let either rest for the whole of the other's work. So each
+        // piece waits for a round, and the user is at most a few rounds ahead.
+        let (round_ended, ended_rounds) = sync_channel(16);
+        let primary = &primary;
+        let user = scope.spawn(move || {
             // Its end by number is for a walk that fails.
             for n in 0..50_000 {
-                if is_over.load(Ordering::Relaxed) {
+                run(primary, &format!("LPUSH queue urgent-{n} urgent"));
+                run(primary, "LPOP queue 3");
+                run(primary, &format!("LINSERT queue AFTER job-{} between", 200 + n));
+                run(primary, &format!("RPUSH queue job-{}", 20_000 + n));
+                if round_ended.send(()).is_err() {
                     return n;
                 }
-                run(&primary, &format!("LPUSH queue urgent-{n} urgent"));
-                run(&primary, "LPOP queue 3");
-                run(&primary, &format!("LINSERT queue AFTER job-{} between", 200 + n));
-                run(&primary, &format!("RPUSH queue job-{}", 20_000 + n));
             }
             panic!("the walk did not end");
         });
-        let (mut stream, mut pieces) = (Stream::start(&primary, &copy), 0);
+        let (mut stream, mut pieces) = (Stream::start(primary, &copy), 0);
         while !stream.cursor.is_end() {
-            stream.chunk(&primary, &copy, 4000);
-            pieces += u32::from(stream.cursor.index > 0);
+            stream.chunk(primary, &copy, 4000);
+            if stream.cursor.index > 0 {
+                pieces += 1;
+                ended_rounds.recv().unwrap();
+                ended_rounds.try_iter().take(16).for_each(drop);
+            }
         }
-        is_over.store(true, Ordering::Relaxed);
+        drop(ended_rounds);
         let rounds = user.join().unwrap();
-        assert!(pieces > 10 && rounds > 0, "{pieces} pieces beside {rounds} rounds");
+        assert!(pieces > 10 && rounds >= pieces, "{pieces} pieces beside {rounds} rounds");
     });
     replicate(&primary, &copy);
     assert_eq!(digests(&copy), digests(&primary));
