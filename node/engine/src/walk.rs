@@ -33,13 +33,17 @@ use serde::{Deserialize, Serialize};
 pub use self::cold::BegunChunk;
 use self::cold::ColdEntry;
 use crate::engine::{Engine, Import, Unreadable};
-use crate::keyspace::{Entry, Key, LANE_COUNT, Lane, SLOTS_PER_LANE, Seed, ValueRef, lane_of};
+use crate::keyspace::{Entry, Key, LANE_COUNT, Lane, SLOTS_PER_LANE, Seed, ValueRef, lane_of, prefetch_bytes};
 use crate::log::{Batch, LONG_RECORD_BYTES, Trimmed};
 use crate::record::{self, BadRecord, Change, Effect, RecordWriter};
 use crate::slots::overlap;
 
 /// How many bytes of records the walk reads at a time to see how they moved the cursor.
 const MOVE_BYTES_MAX: usize = 256 << 10;
+/// How much of the next string is prefetched while one is copied. The processor finds the rest of a longer one by itself.
+const STRING_PREFETCH_BYTES: usize = 2 << 10;
+/// A chunk's buffer is made at once up to this size, and grows only beyond it.
+const RESERVED_BYTES_MAX: usize = 1 << 20;
 
 /// How far a walk has come. Everything before the cursor, in the order of the cursor's fields, is behind it.
 ///
@@ -213,7 +217,12 @@ impl Engine {
         let lane = self.try_hold(number).ok_or(WalkError::Busy)?;
         let at = self.end_of_log();
         self.move_index(&mut cursor, &mut sent, at.seq)?;
-        let (writer, seed) = (RecordWriter::default(), self.seed);
+        let (mut writer, seed) = (RecordWriter::default(), self.seed);
+        if lane.len() > 0 {
+            // A buffer that doubles would copy the chunk twice more. The last entry goes beyond `bytes_max`.
+            let bytes = bytes_max.min(RESERVED_BYTES_MAX);
+            writer.reserve(bytes + bytes / 8);
+        }
         let mut chunk = Chunk { writer, bytes_max, entries: 0, seed, cold: Vec::new(), cold_bytes: 0 };
         // What belongs to no slot comes first. Whoever changes it does so before the record is appended: it is in this chunk, or in the
         // records behind it.
@@ -368,7 +377,11 @@ impl Chunk {
         let mut cursor = from;
         loop {
             let entries = lane.in_hash_order(cursor.slot, cursor.position);
-            for (hash, entry) in entries.filter(|(_, entry)| !lane.is_flushed(entry)) {
+            let mut entries = entries.filter(|(_, entry)| !lane.is_flushed(entry)).peekable();
+            while let Some((hash, entry)) = entries.next() {
+                if let Some(ValueRef::String(next)) = entries.peek().map(|(_, next)| next.value()) {
+                    prefetch_bytes(next, STRING_PREFETCH_BYTES);
+                }
                 let here = if hash == from.position && cursor.slot == from.slot {
                     from
                 } else {

@@ -1,6 +1,6 @@
 //! The frames of a stream. If a frame has a payload, the payload follows as raw bytes, so that records are not copied.
 
-use bytes::BytesMut;
+use bytes::{BufMut, BytesMut};
 use ringmaster_engine::Cursor;
 use ringmaster_replica::{DiskAck, History, RefuseReason, StreamId, StreamStart};
 use ringmaster_ring::{Holder, Position, Seq, ShardEpoch};
@@ -105,10 +105,15 @@ pub(crate) async fn read_piece(
     payload: &mut BytesMut,
     length: usize,
 ) -> Result<(), FrameError> {
-    let start = payload.len();
-    payload.resize(length.min(start + PIECE_BYTES), 0);
-    let piece = payload.get_mut(start..).unwrap_or_default();
-    from.read_exact(piece).await?;
+    let piece_bytes = length.saturating_sub(payload.len()).min(PIECE_BYTES);
+    payload.reserve(piece_bytes);
+    // `read_exact` would want the piece filled with zeroes first.
+    let mut piece = payload.limit(piece_bytes);
+    while piece.has_remaining_mut() {
+        if from.read_buf(&mut piece).await? == 0 {
+            return Err(std::io::Error::from(std::io::ErrorKind::UnexpectedEof).into());
+        }
+    }
     Ok(())
 }
 
@@ -116,6 +121,21 @@ pub(crate) async fn read_piece(
 mod tests {
     use super::*;
     use ringmaster_ring::{BootId, MemberId, Slot};
+
+    #[tokio::test]
+    async fn a_payload_is_read_to_its_end_and_no_further() {
+        let bytes: Vec<u8> = (0..=250).cycle().take(PIECE_BYTES + 100).collect();
+        let (first, second) = bytes.split_at(7);
+        let (mut from, mut payload, length) = (AsyncReadExt::chain(first, second), BytesMut::new(), PIECE_BYTES + 60);
+        read_piece(&mut from, &mut payload, length).await.unwrap();
+        assert_eq!(payload.len(), PIECE_BYTES);
+        read_piece(&mut from, &mut payload, length).await.unwrap();
+        assert!(payload == bytes[..length]);
+        // 40 bytes are left.
+        let mut cut = BytesMut::new();
+        assert!(read_piece(&mut from, &mut cut, 41).await.is_err());
+        assert_eq!(cut, bytes[length..]);
+    }
 
     /// Frames are written without the names of their fields. Neighbouring releases copy each other's data, so what 0.1 writes never
     /// changes. A new frame is a new variant behind the others. `WRITE_GOLDEN=1` writes the file anew, which is allowed only for a release

@@ -16,10 +16,13 @@ use std::sync::{MutexGuard, PoisonError};
 use ringmaster_ring::{Position, RingEpoch, Rule, Seq, ShardId, Slot, SlotRange};
 
 use super::{Access, Ctx, Engine, Executed, HeldLane, Lanes, Libraries, Permit};
-use crate::keyspace::lane_of;
+use crate::keyspace::{lane_of, prefetch_bytes};
 use crate::log::Batch;
 use crate::record::{self, BadRecord, Effect, RecordWriter};
 use crate::slots::{LaneSlots, SlotState, SlotStates, lanes_of, overlap, slots_of};
+
+/// How much of a chunk is prefetched: what a processor's cache holds beside the entries that are made of it.
+const CHUNK_PREFETCH_BYTES: usize = 256 << 10;
 
 /// How far an import of slots has come.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -94,6 +97,8 @@ impl Engine {
     /// # Errors
     /// The chunk does not fit. What had arrived of the import is void: it has to begin anew.
     pub fn import_walk(&self, import: &Import, chunk: &[u8], permit: Permit<'_>) -> Result<Option<Seq>, BadRecord> {
+        // Another thread has read it. Decoding jumps from value to value, and would wait for memory at each.
+        prefetch_bytes(chunk, CHUNK_PREFETCH_BYTES);
         self.import(import, &[chunk], permit)
     }
 

@@ -30,6 +30,10 @@ impl Element for Entry {
         seed.hash_key(self.db(), self.key())
     }
 
+    fn prefetch_hashed(&self) {
+        self.prefetch(1);
+    }
+
     fn tag(&self) -> u16 {
         self.0.tag()
     }

@@ -50,7 +50,7 @@ pub(crate) use hash::{Rng, Seed, sip};
 pub(crate) use hashes::HashRef;
 pub(crate) use lane::{Lane, LaneCommons, SlotTable};
 pub(crate) use lists::List;
-pub(crate) use prefetch::prefetch;
+pub(crate) use prefetch::{prefetch, prefetch_bytes};
 pub(crate) use sets::Set;
 pub(crate) use sorted_sets::SortedSet;
 pub(crate) use streams::{Consumer, Fields, Group, Pending, Stream};

@@ -17,6 +17,12 @@ pub(crate) fn prefetch<T>(place: *const T) {
     let _ = place;
 }
 
+/// The same for the first `bytes_max` of these bytes.
+#[inline]
+pub(crate) fn prefetch_bytes(bytes: &[u8], bytes_max: usize) {
+    bytes.iter().take(bytes_max).step_by(CACHE_LINE_BYTES).for_each(|byte| prefetch(byte));
+}
+
 /// The same for about so many lines of the cache.
 #[inline]
 pub(super) fn prefetch_lines(place: *const u8, lines: usize) {

@@ -60,7 +60,12 @@ pub(crate) trait Element {
     /// 16 bits of its hash, as the table noted them with [`set_tag`](Self::set_tag).
     fn tag(&self) -> u16;
     fn set_tag(&mut self, tag: u16);
+    /// Has what [`hash`](Self::hash) reads come nearer, if that lies elsewhere.
+    fn prefetch_hashed(&self) {}
 }
+
+/// So many items ahead of the one that is hashed are prefetched: hashing them takes about as long as memory does.
+const HASHED_AHEAD: usize = 6;
 
 #[derive(Debug)]
 struct Segment<T> {
@@ -172,8 +177,13 @@ impl<T: Element> HashTable<T> {
 
     /// Items in hash order, from the hash on.
     pub(crate) fn iter_from(&self, seed: Seed, hash: u64) -> impl Iterator<Item = (u64, &T)> {
-        let items =
-            self.segments_from(hash).flat_map(|segment| &segment.items).map(move |item| (item.hash(seed), item));
+        let items = self.segments_from(hash).flat_map(move |Segment { items, .. }| {
+            items.iter().take(HASHED_AHEAD).for_each(T::prefetch_hashed);
+            items.iter().enumerate().map(move |(place, item)| {
+                items.get(place + HASHED_AHEAD).into_iter().for_each(T::prefetch_hashed);
+                (item.hash(seed), item)
+            })
+        });
         items.skip_while(move |(at, _)| *at < hash)
     }
 
