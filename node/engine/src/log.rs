@@ -252,6 +252,16 @@ impl ShardLog {
         seq
     }
 
+    /// Gives the next record its number if records are not kept, so that the caller need not write it. The caller holds its lanes.
+    pub(crate) fn number_unless_kept(&self) -> Option<Seq> {
+        let mut inner = self.lock();
+        let next = Position { epoch: inner.epoch, seq: inner.end.seq.next() };
+        (!inner.keeps).then(|| {
+            inner.number(next);
+            next.seq
+        })
+    }
+
     /// Whether a long record can be appended without dropping records that replicas still lack. If not, [`Self::is_awaited`] returns true
     /// afterwards.
     pub(crate) fn has_room_for(&self, bytes: usize) -> bool {

@@ -369,6 +369,28 @@ fn target_with_import() -> (Engine, Import) {
     (target, import)
 }
 
+#[test]
+fn an_import_into_a_log_that_keeps_nothing_has_its_number_and_is_not_read_as_empty() {
+    let (target, import) = target_with_import();
+    let source = engine();
+    let take_in = |line| {
+        run(&source, line);
+        let (mut chunk, cursor) = (Vec::new(), Cursor::behind(0, &import.slots));
+        source.walk_slots(&import.slots, &cursor, source.log().end().seq, 1000, &mut chunk).unwrap();
+        target.import_walk(&import, &chunk, &always).unwrap().unwrap()
+    };
+    let before = target.log().end().seq;
+    target.log().keep(false);
+    let unkept = take_in("SET {moved}c 3");
+    assert_eq!((unkept, target.log().end().seq, target.key_count()), (before.next(), unkept, 4));
+    target.log().keep(true);
+    assert!(target.log().read_after(before, 1000).is_err(), "a replica needs a full sync");
+    let kept = take_in("SET {moved}d 4");
+    let batch = target.log().read_after(unkept, 1000).unwrap().unwrap();
+    assert_eq!(batch.last, kept);
+    assert!(batch.bytes.windows(8).any(|bytes| bytes == b"{moved}d"));
+}
+
 fn attempt(engine: &Engine, line: &str) -> Executed {
     execute_raw(engine, &words(line), NOW, Protocol::Resp2).0
 }

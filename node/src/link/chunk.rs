@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use bytes::Bytes;
 use ringmaster_engine::{BegunChunk, WalkError, Walked};
 
 /// How many times in a row a walk tries to lock a lane in which a command runs. Blocking there would delay the acknowledgements of all replicas,
@@ -13,8 +14,7 @@ pub(super) const LANE_BUSY: Duration = Duration::from_millis(1);
 /// Reads a chunk. None if the lane that is next stays busy: the stream sends the log for [`LANE_BUSY`], and then tries again.
 pub(super) async fn next_chunk(
     mut read: impl FnMut() -> Result<BegunChunk, WalkError>,
-    out: &mut Vec<u8>,
-) -> Result<Option<Walked>, WalkError> {
+) -> Result<Option<(Walked, Bytes)>, WalkError> {
     for _ in 0..BUSY_LOOKS {
         match read() {
             Err(WalkError::Busy) => tokio::task::yield_now().await,
@@ -22,7 +22,7 @@ pub(super) async fn next_chunk(
             Ok(begun) => {
                 // Other streams go on while the disk tier reads.
                 std::future::poll_fn(|cx| begun.poll(cx)).await;
-                return begun.finish(out).map(Some);
+                return begun.into_bytes().map(Some);
             }
         }
     }

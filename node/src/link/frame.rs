@@ -1,6 +1,6 @@
 //! The frames of a stream. If a frame has a payload, the payload follows as raw bytes, so that records are not copied.
 
-use bytes::{BufMut, BytesMut};
+use bytes::{Buf, BufMut, BytesMut};
 use ringmaster_engine::Cursor;
 use ringmaster_replica::{DiskAck, History, RefuseReason, StreamId, StreamStart};
 use ringmaster_ring::{Holder, Position, Seq, ShardEpoch};
@@ -8,7 +8,7 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 
-use crate::peer::{FrameError, read_frame, write_frame};
+use crate::peer::{FrameError, encode_frame, read_frame};
 
 /// From a replica to its primary.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -82,8 +82,9 @@ pub(crate) async fn write_with_payload(
 ) -> Result<(), FrameError> {
     let length = u32::try_from(payload.len()).ok().filter(|_| payload.len() <= PAYLOAD_BYTES_MAX);
     let length = length.ok_or(FrameError::TooLong { bytes: payload.len() })?;
-    write_frame(to, &(frame, length)).await?;
-    to.write_all(payload).await?;
+    let head = encode_frame(&(frame, length))?;
+    // Both in one call: a head that went ahead of a long payload would wake the receiver for nothing.
+    to.write_all_buf(&mut Buf::chain(&head[..], payload)).await?;
     Ok(())
 }
 
@@ -120,6 +121,7 @@ pub(crate) async fn read_piece(
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::peer::write_frame;
     use ringmaster_ring::{BootId, MemberId, Slot};
 
     #[tokio::test]

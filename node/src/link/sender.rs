@@ -220,7 +220,6 @@ impl<E: Env> Sender<E> {
     async fn walk(&mut self) -> Result<(), Ended> {
         let engine = Arc::clone(self.driver.engine());
         let mut cursor = Cursor::start();
-        let mut chunk = Vec::new();
         self.progress.note_disk(false);
         self.progress.note_walk();
         self.sent = engine.log().end().seq;
@@ -231,11 +230,9 @@ impl<E: Env> Sender<E> {
                 self.heartbeat().await?;
                 heartbeat_at = self.driver.env().now().plus(HEARTBEAT);
             }
-            chunk.clear();
             let bytes_max = self.log_bytes.clamp(WALK_BYTES_MIN, WALK_BYTES_MAX);
             let (from, sent) = (cursor, self.sent);
-            let Some(walked) = next_chunk(|| engine.begin_chunk(None, &from, sent, bytes_max), &mut chunk).await?
-            else {
+            let Some((walked, chunk)) = next_chunk(|| engine.begin_chunk(None, &from, sent, bytes_max)).await? else {
                 self.drain_log_for(LANE_BUSY, &mut cursor).await?;
                 continue;
             };

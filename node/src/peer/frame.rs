@@ -24,6 +24,12 @@ pub enum FrameError {
 /// # Errors
 /// The connection broke, or the message is too long: nothing of it was sent.
 pub async fn write_frame(to: &mut (impl AsyncWrite + Unpin), message: &impl Serialize) -> Result<(), FrameError> {
+    to.write_all(&encode_frame(message)?).await?;
+    Ok(())
+}
+
+/// The bytes that [`write_frame`] writes.
+pub(crate) fn encode_frame(message: &impl Serialize) -> Result<Vec<u8>, FrameError> {
     let mut bytes = postcard::to_extend(message, vec![0; 4])?;
     let length = bytes.len() - 4;
     let prefix = u32::try_from(length).ok().filter(|_| length <= FRAME_BYTES_MAX);
@@ -31,8 +37,7 @@ pub async fn write_frame(to: &mut (impl AsyncWrite + Unpin), message: &impl Seri
     if let Some(head) = bytes.first_chunk_mut::<4>() {
         *head = prefix.to_le_bytes();
     }
-    to.write_all(&bytes).await?;
-    Ok(())
+    Ok(bytes)
 }
 
 /// Reads one frame.

@@ -11,6 +11,7 @@ mod message;
 mod pool;
 mod server;
 
+pub(crate) use frame::encode_frame;
 pub use frame::{FRAME_BYTES_MAX, FrameError, read_frame, write_frame};
 pub use handshake::{HandshakeError, Identity, Peer, Purpose, Secrets, Versions, accept, connect};
 pub use keys::{MemberKeys, TlsFailure, connect_over_tls};

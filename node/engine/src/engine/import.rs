@@ -182,7 +182,6 @@ impl Engine {
             return Ok(None);
         }
         let mut record = RecordWriter::default();
-        record.reserve(contents.iter().map(|content| content.len()).sum::<usize>() + IMPORT_BYTES_MAX);
         if let Err(bad) = contents.iter().try_for_each(|content| self.carry_out(content, &mut lanes, false)) {
             // Some of it may have been carried out. Replicas have seen none of it, so none of it stays.
             for lane in &mut lanes {
@@ -193,12 +192,18 @@ impl Engine {
             self.log.notify();
             return Err(bad);
         }
-        record.push(&Effect::Import(*import));
-        if Rule::ImportInLog.holds() {
-            contents.iter().for_each(|content| record.push_content(content));
-        }
         self.note_import(import);
-        let seq = self.append_apart(lanes, record);
+        let seq = if let Some(seq) = self.log.number_unless_kept() {
+            let_go(lanes, seq);
+            seq
+        } else {
+            record.reserve(contents.iter().map(|content| content.len()).sum::<usize>() + IMPORT_BYTES_MAX);
+            record.push(&Effect::Import(*import));
+            if Rule::ImportInLog.holds() {
+                contents.iter().for_each(|content| record.push_content(content));
+            }
+            self.append_apart(lanes, record)
+        };
         self.log.notify();
         Ok(Some(seq))
     }
@@ -264,17 +269,13 @@ impl Engine {
     }
 
     /// Appends a record that no command has written, and lets its lanes go. The caller notifies the log's readers.
-    pub(super) fn append_apart(&self, mut lanes: Vec<HeldLane<'_>>, mut record: RecordWriter) -> Seq {
+    pub(super) fn append_apart(&self, lanes: Vec<HeldLane<'_>>, mut record: RecordWriter) -> Seq {
         let seq = if record.len() > COPIED_BYTES_MAX {
             self.log.append_long(record.take(), false)
         } else {
             record.finish(|framed| self.log.append(framed))
         };
-        for lane in &mut lanes {
-            lane.last_seq = seq;
-            // Nobody waits for data in slots that are not served.
-            lane.waiting.forget_touched();
-        }
+        let_go(lanes, seq);
         seq
     }
 
@@ -298,6 +299,15 @@ impl Engine {
 const COPIED_BYTES_MAX: usize = 64 << 10;
 /// More than what a record says of its import.
 const IMPORT_BYTES_MAX: usize = 80;
+
+/// Unlocks the lanes of a record that no command has written.
+fn let_go(mut lanes: Vec<HeldLane<'_>>, seq: Seq) {
+    for lane in &mut lanes {
+        lane.last_seq = seq;
+        // Nobody waits for data in slots that are not served.
+        lane.waiting.forget_touched();
+    }
+}
 
 /// The lanes that contents of an import touch, in ascending order; at least one, so that a barrier waits for the import. Fails if they concern
 /// anything but the import's slots, scripts and functions.

@@ -151,6 +151,11 @@ impl RecordWriter {
         Bytes::from(std::mem::take(&mut self.bytes)).slice(start..)
     }
 
+    /// The content without its frame, and without a copy.
+    pub(crate) fn into_content(self) -> Bytes {
+        if self.is_empty() { Bytes::new() } else { Bytes::from(self.bytes).slice(FRAME_BYTES_MAX..) }
+    }
+
     /// Writes the length of the content in front of it. Returns the index at which the frame begins.
     fn write_frame(&mut self) -> usize {
         if self.bytes.is_empty() {

@@ -3,6 +3,8 @@
 use std::task::{Context, Poll};
 use std::time::Duration;
 
+use bytes::Bytes;
+
 use super::{WalkError, Walked};
 use crate::engine::{Engine, Fetches, Unreadable};
 use crate::keyspace::{Entry, Extension, Kind, Locator, Marks, Tag, describe_cold};
@@ -54,6 +56,13 @@ impl BegunChunk {
 
     /// Writes the chunk behind what `out` holds. On an error nothing was written.
     pub fn finish(self, out: &mut Vec<u8>) -> Result<Walked, WalkError> {
+        let (walked, chunk) = self.into_bytes()?;
+        out.extend_from_slice(&chunk);
+        Ok(walked)
+    }
+
+    /// As [`finish`](Self::finish), without a copy.
+    pub fn into_bytes(self) -> Result<(Walked, Bytes), WalkError> {
         let Self { walked, mut writer, cold, fetches } = self;
         fetches.wait(Duration::MAX);
         for ColdEntry { db, key, kind, expires_at, marks, tags, locator } in &cold {
@@ -64,7 +73,6 @@ impl BegunChunk {
             let (payload, extension) = (fetches.payload(locator)?, Extension { marks: *marks, tags });
             describe_cold((*kind, &payload), *expires_at, extension, push).ok_or(Unreadable)?;
         }
-        out.extend_from_slice(writer.content());
-        Ok(walked)
+        Ok((walked, writer.into_content()))
     }
 }

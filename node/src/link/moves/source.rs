@@ -285,15 +285,13 @@ impl<E: Env> Source<'_, E> {
     /// Sends the slots' data, and the changes of what was sent already.
     async fn walk(&mut self) -> Result<(), Ended> {
         let engine = Arc::clone(self.driver.engine());
-        let mut chunk = Vec::new();
         self.progress.note_walk();
         while !self.cursor.is_end() {
             self.obey_pending().await?;
             self.heartbeat_if_due().await?;
-            chunk.clear();
             let (slots, from, sent) = (self.slots, self.cursor, self.passed.seq);
             let read = || engine.begin_chunk(Some(&slots), &from, sent, WALK_BYTES);
-            let Some(walked) = next_chunk(read, &mut chunk).await? else {
+            let Some((walked, chunk)) = next_chunk(read).await? else {
                 self.send_log_for(LANE_BUSY).await?;
                 continue;
             };
