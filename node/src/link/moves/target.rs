@@ -23,7 +23,9 @@ const STILL_THERE: Duration = Duration::from_millis(500);
 /// How soon a piece is tried again that may not be written now, and how often a target looks whether its own replicas have caught up.
 const LOOK_AGAIN: Duration = Duration::from_millis(2);
 /// How many bytes may have been read and not written yet, beside one more piece of any length.
-const READ_AHEAD_BYTES: u32 = 2 << 20;
+const READ_AHEAD_BYTES: u32 = 4 << 20;
+/// Where so many bytes were written at once, the source is ahead and more are waiting.
+const BEHIND_BYTES: usize = 256 << 10;
 /// What a frame counts as at least, so that those without a payload are bounded, too.
 const FRAME_BYTES: u32 = 1 << 10;
 
@@ -238,7 +240,10 @@ impl<E: Env> Session<E> {
                 Some(_) => return Err(Broken::NotTaken),
             };
             let _ = say.send(TargetFrame::Reached { seq, pieces });
-            tokio::task::yield_now().await;
+            // What is waiting goes to the other thread first. That would stand idle while the next frames are read.
+            if bytes < BEHIND_BYTES {
+                tokio::task::yield_now().await;
+            }
         }
     }
 
