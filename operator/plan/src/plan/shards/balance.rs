@@ -67,7 +67,8 @@ impl<'a> Balance<'a> {
             };
             let length = length(&moved.slots);
             let distance = from.excess().abs() + to.excess().abs();
-            distance > (from.excess() + length).abs() + (to.excess() - length).abs()
+            // Between two shards that go the distance stays the same, but the slots would have to move again.
+            to.wanted == 0 || distance > (from.excess() + length).abs() + (to.excess() - length).abs()
         })
     }
 
@@ -92,9 +93,10 @@ impl<'a> Balance<'a> {
         lacks.map(|(id, share)| (*id, usize::try_from(-share.excess()).unwrap_or(0)))
     }
 
-    /// The shards that are to give slots away beyond those on their way.
-    pub(super) fn givers(&self) -> impl Iterator<Item = ShardId> {
-        self.shares.iter().filter(|(_, share)| share.excess() > 0).map(|(id, _)| *id)
+    /// The shards that are to give slots away beyond those on their way, and how many.
+    pub(super) fn givers(&self) -> impl Iterator<Item = (ShardId, usize)> {
+        let givers = self.shares.iter().filter(|(_, share)| share.excess() > 0);
+        givers.map(|(id, share)| (*id, usize::try_from(share.excess()).unwrap_or(0)))
     }
 
     /// The last slots of the source's longest run that stays for now, at most so many.
@@ -163,5 +165,14 @@ mod tests {
         let moves = Balance::of(&ring, &ring.shards.keys().copied().collect()).next();
         let found: Vec<_> = moves.iter().map(|moved| (moved.from, moved.to, moved.slots.count())).collect();
         assert_eq!(found, [(ShardId(2), ShardId(3), 1_092)]);
+    }
+
+    #[test]
+    fn a_move_between_two_shards_that_go_is_aborted() {
+        let mut ring = ring(&[4_096, 4_096, 5_461, 2_731]);
+        let slots = SlotRange::new(12_288, 13_652).unwrap();
+        ring.moves.push(SlotMove { slots, from: ShardId(2), to: ShardId(3), begun: ring.epoch });
+        let aborted = |staying| Balance::of(&ring, &(0..staying).map(ShardId).collect()).to_abort().count();
+        assert_eq!((aborted(4), aborted(2)), (0, 1));
     }
 }

@@ -2,6 +2,7 @@
 //!
 //! Members say how much they hold, and not in which slots: each slot of a shard counts for as much as the others.
 
+use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::fmt;
 
@@ -71,11 +72,21 @@ impl Room {
     pub(super) fn shortage(&self, balance: &Balance<'_>) -> Option<Shortage> {
         let short = balance.lacks().filter_map(|(shard, lacks)| {
             self.shards.get(&shard).filter(|target| target.evicts == Evicts::Nothing)?;
-            // From which shards they will come is decided with each move.
-            let arriving = balance.givers().map(|giver| self.bytes_in(giver, lacks)).max()?;
-            self.shortage_for(shard, arriving)
+            self.shortage_for(shard, self.most_given_with(balance, lacks))
         });
-        short.max_by_key(|short| (short.expected.0 - short.room.0, std::cmp::Reverse(short.shard)))
+        short.max_by_key(|short| (short.expected.0 - short.room.0, Reverse(short.shard)))
+    }
+
+    /// The bytes in so many of the fullest slots that are given away. Which slots a shard gets is decided only with each move.
+    fn most_given_with(&self, balance: &Balance<'_>, mut slots: usize) -> u64 {
+        let mut givers: Vec<(ShardId, usize)> = balance.givers().collect();
+        givers.sort_by_key(|(giver, _)| Reverse(self.bytes_in(*giver, slots)));
+        let mut bytes = 0_u64;
+        for (giver, gives) in givers {
+            bytes = bytes.saturating_add(self.bytes_in(giver, gives.min(slots)));
+            slots = slots.saturating_sub(gives);
+        }
+        bytes
     }
 
     /// What a shard lacks for so many bytes more, beside those of its own that it may be unable to evict.
