@@ -5,7 +5,7 @@
 mod world;
 
 use ringmaster_plan::{RecoveryStep, StaleCopies, recover};
-use ringmaster_ring::{FeatureLevel, MemberId};
+use ringmaster_ring::{FeatureLevel, MemberId, ShardId, SlotMove, SlotRange};
 use world::World;
 
 const NODES: [(&str, &str); 4] = [("node1", "zone-1"), ("node2", "zone-2"), ("node3", "zone-3"), ("node4", "zone-3")];
@@ -87,6 +87,19 @@ fn a_copy_that_knows_the_newest_ring_is_in_sync() {
     assert!(recovery.outcome.contains("which was in sync"), "{}", recovery.outcome);
     assert!(!recovery.outcome.contains("cannot be known"), "{}", recovery.outcome);
     assert!(recovery.outcome.contains("If the operator was away"), "{}", recovery.outcome);
+}
+
+#[test]
+fn the_outlook_names_slots_that_may_have_moved_unheard() {
+    let mut world = World::new(serde_yaml::from_str("{shards: 2, copies: 2}").unwrap(), &NODES);
+    world.settle(60);
+    [1, 3].into_iter().for_each(|id| world.kill_pod(MemberId(id)));
+    let mut observed = world.observed();
+    assert!(!recover(&observed, &[], None, world.now).unwrap().outcome.contains("were moving"));
+    let (ring, slots) = (observed.ring.as_mut().unwrap(), SlotRange::new(0, 99).unwrap());
+    ring.moves.push(SlotMove { slots, from: ShardId(0), to: ShardId(1), begun: ring.epoch });
+    let outcome = recover(&observed, &[], None, world.now).unwrap().outcome;
+    assert!(outcome.contains(&format!("slots {slots} were moving, and stay with shard 0")), "{outcome}");
 }
 
 #[test]

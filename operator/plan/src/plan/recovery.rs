@@ -12,7 +12,7 @@ use std::fmt::Write as _;
 
 use ringmaster_ring::{
     Feature, Generation, Member, MemberId, MemberStatus, OnDataLoss, Position, Presence, Remnant, Ring, RingEpoch,
-    ShardId, StorageState, Succession, Survivor, VoterId,
+    ShardId, SlotMove, StorageState, Succession, Survivor, VoterId,
 };
 
 use super::remembered::Remembered;
@@ -331,7 +331,7 @@ fn outcome(
                 Some(StaleCopies::Keep) => {
                     format!("goes on with {}, which was behind: acknowledged writes may be lost", at(&copy))
                 }
-                Some(StaleCopies::Drop) => lost(ring),
+                Some(StaleCopies::Drop) => lost(ring, *shard),
                 None => {
                     let why = if succession.is_former_outdated { MISSED_CHANGES } else { "" };
                     return Err(format!(
@@ -340,9 +340,15 @@ fn outcome(
                     ));
                 }
             },
-            Remnant::Nothing => lost(ring),
+            Remnant::Nothing => lost(ring, *shard),
         };
         let _ = writeln!(text, "  shard {shard} {fate}");
+    }
+    for SlotMove { slots, from, to, .. } in &ring.moves {
+        let _ = writeln!(
+            text,
+            "  slots {slots} were moving, and stay with shard {from}. If only the lost members knew that shard {to} had taken them, the writes to them since are lost"
+        );
     }
     if succession.is_former_outdated {
         let _ = writeln!(text, "  {MISSED_CHANGES}none counts as in sync");
@@ -365,7 +371,10 @@ fn outcome(
     Ok(text)
 }
 
-fn lost(ring: &Ring) -> String {
+fn lost(ring: &Ring, shard: ShardId) -> String {
+    if ring.shards.get(&shard).is_some_and(|shard| shard.slots.is_empty()) {
+        return "has no slots, and starts empty".to_owned();
+    }
     let then = match ring.settings.on_data_loss {
         OnDataLoss::StartEmpty => "starts empty",
         OnDataLoss::Wait => "waits, because consistency.onDataLoss is Wait",
