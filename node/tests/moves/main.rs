@@ -171,6 +171,28 @@ fn a_move_goes_on_through_handovers_on_both_sides() {
 }
 
 #[test]
+fn an_import_that_waits_stays_within_the_log_while_other_slots_are_written() {
+    let mut cluster = Cluster::new("quiet", SHAPE);
+    cluster.until("four members have three votes", |ring| ring.voters.len() == 3);
+    // A target that lacks a copy takes no slots.
+    cluster.kill_primary_of(TARGET);
+    cluster.until("the target has one copy", |ring| ring.shards[&TARGET].in_sync.len() == 1);
+    cluster.begin_move(slots(0, 0), SOURCE, TARGET);
+    cluster.until("the slot has arrived", |_| wholes(&cluster).any(|whole| whole == 1));
+    let (source, target) = (cluster.primary_of(SOURCE), cluster.primary_of(TARGET));
+    let (log, mut client) = (source.engine.log(), Client::new(source.port()));
+    let other = (0..).map(|name| format!("other-{name}")).find(|name| is_in_source(name)).unwrap();
+    let arrived_at = log.end().seq;
+    while log.kept_after() <= arrived_at {
+        client.ask(&["SET", &other, &"x".repeat(16 << 10)]).unwrap();
+    }
+    cluster.until("another stream could go on from the log", |ring| {
+        assert!(!ring.moves.is_empty(), "the move is over already");
+        target.engine.imports().iter().any(|import| import.position.seq >= log.kept_after())
+    });
+}
+
+#[test]
 fn long_values_and_long_collections_move_while_they_change() {
     let cluster = Cluster::new("long", SHAPE);
     let mut client = Client::new(cluster.ports()[0]);

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
-use ringmaster_engine::{Batch, Cursor, ShardLog, Trimmed, WalkError};
+use ringmaster_engine::{Batch, Cursor, ShardLog, SlotState, Trimmed, WalkError};
 use ringmaster_replica::{Input, Mono, MoveStart, Output, StreamId};
 use ringmaster_ring::{Holder, Position, Rule, Seq, ShardEpoch, SlotRange, Version};
 use tokio::io::{AsyncWriteExt, BufWriter, ReadHalf, WriteHalf, split};
@@ -38,6 +38,8 @@ const HEARTBEAT: Duration = Duration::from_millis(20);
 const CLOSE_BYTES: usize = 128 << 10;
 /// How much of the log may wait to be looked at meanwhile. Most of it is about other slots as a rule, and is not sent.
 const UNSEEN_BYTES_MAX: usize = 2 << 20;
+/// The place that the target has written down may fall behind by this part of the room that the log has left for it.
+const UNNOTED_DIVISOR: usize = 4;
 /// A target that has said nothing for so long does not take the slots within a moment: it is told of heartbeats, and answers them.
 const PROMPT: Duration = Duration::from_millis(100);
 /// How long a target may take to say what it wants, and how long it may be silent afterwards.
@@ -324,6 +326,7 @@ impl<E: Env> Source<'_, E> {
         loop {
             let news = self.driver.log_news();
             self.send_log().await?;
+            self.keep_resumable().await?;
             self.heartbeat_if_due().await?;
             let collect = async {
                 tokio::select! {
@@ -338,6 +341,21 @@ impl<E: Env> Source<'_, E> {
                 () = collect => {}
             }
         }
+    }
+
+    /// Has the target write down how far it is before writes to other slots push that place out of the log. The next stream would begin anew otherwise.
+    async fn keep_resumable(&mut self) -> Result<(), Ended> {
+        let engine = self.driver.engine();
+        // A target that asks for the slots writes nothing more of them.
+        if self.noted >= self.passed.seq || engine.slots().of(self.slots.first) != SlotState::Served {
+            return Ok(());
+        }
+        let lag = engine.log().lag_after(self.noted);
+        if lag.lacks_bytes < lag.room_bytes / UNNOTED_DIVISOR {
+            return Ok(());
+        }
+        self.send_records(&nothing_at(self.passed)).await?;
+        self.flush().await
     }
 
     async fn heartbeat_if_due(&mut self) -> Result<(), Ended> {
