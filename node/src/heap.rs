@@ -74,6 +74,11 @@ impl Looks {
 
 /// Has the thread that runs this look whenever it is asked to.
 pub(crate) async fn look_when_asked() {
+    look_when_asked_and(|| {}).await;
+}
+
+/// The same, with a call after each look. The thread that asked does not wait for that call.
+pub(crate) async fn look_when_asked_and(afterwards: impl Fn()) {
     let mut asked = LOOKS.asked.subscribe();
     while asked.changed().await.is_ok() {
         let (round, began) = (*asked.borrow_and_update(), Instant::now());
@@ -81,6 +86,7 @@ pub(crate) async fn look_when_asked() {
         LOOKS.note(round, began.elapsed());
         // It may have been asked again meanwhile. First it serves clients.
         tokio::task::yield_now().await;
+        afterwards();
     }
 }
 
@@ -136,27 +142,48 @@ const SHRUNK_DIVISOR: u64 = 8;
 const SHRUNK_BYTES_MIN: u64 = 4 << 20;
 /// In so many looks in a row: large data takes a while to be dropped.
 const LOOKS_IN_A_ROW: u32 = 8;
+/// While data is being dropped, a thread serves clients for so many times as long as it last gave memory back.
+const SERVES_TIMES: u32 = 20;
 
 /// Decides when a thread gives back what its heap has free: to be asked every now and then.
 #[derive(Debug, Default)]
 pub struct Returns {
     peak_bytes: u64,
     looks: u32,
+    serves_until: Option<Instant>,
 }
 
 impl Returns {
     /// Given how much the data occupies now. Takes time in proportion to what the heap holds, a millisecond for some gigabytes, but only if
     /// the data has shrunk.
     pub fn look(&mut self, used_bytes: u64) {
+        if self.has_shrunk(used_bytes) {
+            self.looks -= 1;
+            self.give_back();
+        }
+    }
+
+    /// The same between two looks, each time that a part of large data was dropped. mimalloc puts its own purge off for as long as more is freed. The
+    /// next look would give back a gigabyte at once, and clients would wait 10 ms for the kernel.
+    pub fn keep_up(&mut self, used_bytes: u64) {
+        if self.has_shrunk(used_bytes) && self.serves_until.is_none_or(|until| until <= Instant::now()) {
+            self.give_back();
+        }
+    }
+
+    fn has_shrunk(&mut self, used_bytes: u64) -> bool {
         self.peak_bytes = self.peak_bytes.max(used_bytes);
         let shrunk = self.peak_bytes - used_bytes;
         if shrunk > SHRUNK_BYTES_MIN.max(self.peak_bytes / SHRUNK_DIVISOR) {
             (self.peak_bytes, self.looks) = (used_bytes, LOOKS_IN_A_ROW);
         }
-        if self.looks > 0 {
-            self.looks -= 1;
-            mi_collect(true);
-        }
+        self.looks > 0
+    }
+
+    fn give_back(&mut self) {
+        let began = Instant::now();
+        purge();
+        self.serves_until = Some(Instant::now() + began.elapsed() * SERVES_TIMES);
     }
 }
 
@@ -168,6 +195,20 @@ mod tests {
     use tokio::sync::oneshot;
 
     use super::*;
+
+    #[test]
+    fn between_two_looks_memory_goes_back_only_after_data_has_shrunk_and_clients_were_served() {
+        let mut returns = Returns::default();
+        returns.look(1 << 30);
+        returns.keep_up(1_000 << 20);
+        assert_eq!(returns.serves_until, None);
+        returns.keep_up(500 << 20);
+        assert!(returns.serves_until.is_some());
+        let later = Some(Instant::now() + Duration::from_secs(3_600));
+        returns.serves_until = later;
+        returns.keep_up(500 << 20);
+        assert_eq!((returns.serves_until, returns.looks), (later, LOOKS_IN_A_ROW));
+    }
 
     #[test]
     fn every_thread_looks_when_asked_and_one_that_is_busy_holds_up_the_others_for_a_moment_only() {

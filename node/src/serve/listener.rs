@@ -32,7 +32,7 @@ use super::wake::Waiters;
 use super::{OutsidePort, ServeConfig, Shared, forward, ring_config, tls};
 use crate::batch;
 use crate::env::boot_now;
-use crate::heap::{Returns, look_when_asked};
+use crate::heap::{Returns, look_when_asked_and};
 
 /// How many connections may wait in the kernel to be accepted.
 const BACKLOG: u32 = 1_024;
@@ -228,7 +228,6 @@ impl ThreadSeed {
             spawn_local(async move { waker.waiters.listen(&waker.shared.gate, boot_now).await });
             spawn_local(announce_writes(Rc::clone(&thread)));
             spawn_local(keep_house(Rc::clone(&thread)));
-            spawn_local(look_when_asked());
             if number == 0 {
                 spawn_local(finish_tier_reads(Rc::clone(&thread)));
                 spawn_local(sweep(Rc::clone(&thread)));
@@ -274,13 +273,17 @@ async fn finish_tier_reads(thread: Rc<Thread>) {
 
 /// Shows that this thread runs, and gives back what its heap has free once the data has shrunk.
 async fn keep_house(thread: Rc<Thread>) {
-    let mut returns = Returns::default();
-    loop {
-        tokio::time::sleep(HOUSEKEEPING).await;
-        thread.counters.pulse.add(1);
-        thread.counters.longest_writes.put_by(thread.waiters.oldest_write(), boot_now());
-        returns.look(thread.shared.engine.used_bytes());
-    }
+    let returns = RefCell::new(Returns::default());
+    let used_bytes = || thread.shared.engine.used_bytes();
+    let now_and_then = async {
+        loop {
+            tokio::time::sleep(HOUSEKEEPING).await;
+            thread.counters.pulse.add(1);
+            thread.counters.longest_writes.put_by(thread.waiters.oldest_write(), boot_now());
+            returns.borrow_mut().look(used_bytes());
+        }
+    };
+    tokio::join!(now_and_then, look_when_asked_and(|| returns.borrow_mut().keep_up(used_bytes())));
 }
 
 fn listen(address: SocketAddr) -> io::Result<TcpListener> {
