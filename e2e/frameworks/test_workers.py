@@ -179,3 +179,16 @@ def test_applications_of_a_cluster_work_on_while_every_member_is_replaced(start)
     # A member may end while it is asked. Every answer has to be of use.
     refreshes = re.findall(r"Cannot (?:determine|refresh|retrieve).*", applications["Lettuce"].log.read_text())
     assert not [line for line in refreshes if not re.search("[Cc]onnect|[Tt]ime", line)]
+
+
+@pytest.mark.timeout(600)
+def test_a_client_that_knows_only_a_retired_member_finds_the_cluster(start_playground, tmp_path, program):
+    playground, service, _ = start_pair(start_playground, tmp_path, "cluster", lingerSeconds=300)
+    service.end()
+    (primary, _), (port, _) = primary_and_replica(playground), ready_ports(playground)
+    with redis.Redis(port=port) as client:
+        client.publish("news", "keeps this member")
+        replace(playground, primary)
+        until(lambda: "noaddr" in str(client.execute_command("CLUSTER NODES")), "it still lists itself")
+        said = program(*JAVA, HERE / "java" / "Newcomer.java", CLUSTER_PORT=port)
+    assert [line for line in said.splitlines() if line.isdigit()] == ["1", "2"]

@@ -85,7 +85,6 @@ fn slots_name_primaries_first_and_only_members_that_may_be_used() {
     assert!(shards.contains("slots [0 8191]") && shards.contains("health online"), "{shards}");
     assert!(!shards.contains(&one) && !client.ask("CLUSTER SLOTS").contains(&one), "it is not in sync");
     assert_eq!(client.ask(&format!("CLUSTER REPLICAS {two}")), "[]");
-    // A reply without the member that gives it is one that Lettuce does not take.
     let own_line = format!("{one} 127.0.0.1:{port}@1 myself,master,noaddr - 0 0 0 connected");
     assert_eq!(client.ask("CLUSTER NODES").lines().last(), Some(own_line.as_str()));
     node.retire_me();
@@ -93,6 +92,13 @@ fn slots_name_primaries_first_and_only_members_that_may_be_used() {
     let nodes = client.ask("CLUSTER NODES");
     assert_eq!((nodes.lines().count(), nodes.lines().last()), (3, Some(own_line.as_str())));
     assert!(client.ask("CLUSTER INFO").contains("cluster_known_nodes:3"));
+    // Lettuce takes no reply in which the member that gives it has no address.
+    let in_its_place = nodes.replace(&format!("{own_line}\n"), "").replacen(" master ", " myself,master ", 1);
+    for naming in ["SETINFO lib-name Lettuce", "SETNAME lettuce#ClusterTopologyRefresh"] {
+        let mut lettuce = node.connect();
+        assert_eq!(lettuce.ask(&format!("CLIENT {naming}")), "OK");
+        assert_eq!(lettuce.ask("CLUSTER NODES"), in_its_place);
+    }
 }
 
 #[test]

@@ -31,7 +31,7 @@ pub(super) fn cluster(call: &Call<'_>, reply: &mut ReplyBuf) {
             shards::shards(topology, tls, end, reply);
         }),
         "NODES" => with_ring(call, reply, |topology, reply| {
-            reply.verbatim("txt", shards::nodes(topology, tls).as_bytes());
+            reply.verbatim("txt", shards::nodes(topology, tls, &call.session.client).as_bytes());
         }),
         "REPLICAS" | "SLAVES" => with_ring(call, reply, |topology, reply| {
             replicas(topology, tls, call.arg(2), reply);
@@ -103,7 +103,7 @@ fn replicas(topology: &Topology, tls: Option<&Tls>, asked: &[u8], reply: &mut Re
         return reply.error("ERR The specified node is not a master");
     };
     let others = topology.told(*shard_id, tls).into_iter().filter(|told| told.member != Some(*id));
-    let lines: Vec<String> = others.map(|told| shards::node_line(topology, shard, &told)).collect();
+    let lines: Vec<String> = others.map(|told| shards::node_line(topology, shard, &told, topology.me)).collect();
     reply.array(lines.len());
     lines.iter().for_each(|line| reply.bulk(line.as_bytes()));
 }
@@ -114,7 +114,8 @@ fn info(call: &Call<'_>) -> String {
     let assigned =
         topology.as_ref().map_or(0, |topology| Slot::all().filter(|s| topology.owner_of(*s).is_some()).count());
     let state = if assigned == usize::from(ringmaster_ring::SLOT_COUNT) { "ok" } else { "fail" };
-    let listed = topology.as_ref().map_or(0, |topology| shards::nodes(topology, None).lines().count());
+    let listed =
+        topology.as_ref().map_or(0, |topology| shards::nodes(topology, None, &call.session.client).lines().count());
     let size = ring.map_or(0, |ring| ring.shards.len());
     let epoch = ring.map_or(0, |ring| ring.epoch.0);
     let my_epoch =

@@ -6,8 +6,9 @@
 use std::fmt::Write as _;
 
 use ringmaster_engine::ReplyBuf;
-use ringmaster_ring::{Position, Shard, SlotRange};
+use ringmaster_ring::{MemberId, Position, Shard, SlotRange};
 
+use crate::serve::registry::Client;
 use crate::serve::tls::Tls;
 use crate::serve::topology::{Told, Topology};
 
@@ -74,34 +75,36 @@ pub(super) fn shards(topology: &Topology, tls: Option<&Tls>, mine: Position, rep
 }
 
 /// `CLUSTER NODES`: a line for each member, and for each address that no member has now.
-pub(super) fn nodes(topology: &Topology, tls: Option<&Tls>) -> String {
-    let mut text = String::new();
-    let mut names_me = false;
+pub(super) fn nodes(topology: &Topology, tls: Option<&Tls>, client: &Client) -> String {
+    let mut listed: Vec<(&Shard, Told<'_>)> = Vec::new();
     for (&id, shard) in &topology.ring.shards {
-        for told in topology.told(id, tls) {
-            names_me |= told.member == Some(topology.me);
-            text.push_str(&node_line(topology, shard, &told));
-            text.push('\n');
-        }
+        listed.extend(topology.told(id, tls).into_iter().map(|told| (shard, told)));
     }
-    if !names_me {
-        text.push_str(&unlisted_line(topology, tls));
-        text.push('\n');
-    }
-    text
+    let members = || listed.iter().filter_map(|(_, told)| told.member);
+    let myself = members().find(|member| *member == topology.me);
+    let myself = myself.or_else(|| members().next().filter(|_| needs_stand_in(client)));
+    let lines = listed.iter().map(|(shard, told)| node_line(topology, shard, told, myself.unwrap_or(topology.me)));
+    lines.chain(myself.is_none().then(|| unlisted_line(topology, tls))).map(|line| line + "\n").collect()
 }
 
-/// The line of a member that clients are not to use, in its own reply. Lettuce fails if no line is about the member that it asked. All clients leave out a
-/// primary without slots that has no address.
+/// Whether a member that is not listed answers in the name of one that is, as a Service before them would. Lettuce discards the replies of all
+/// members if one has no usable line with `myself`. With such a line of its own, this member would get connections until it ends.
+fn needs_stand_in(client: &Client) -> bool {
+    let names = client.names.lock();
+    // Versions that do not name their library name the connection on which they ask.
+    names.lib_name.starts_with("Lettuce") || names.name.starts_with("lettuce#")
+}
+
+/// The line of a member that clients are not to use, in its own reply. All clients leave out a primary without slots that has no address.
 fn unlisted_line(topology: &Topology, tls: Option<&Tls>) -> String {
     let address = topology.told_of(topology.me, tls).map_or_else(|| ":0@0".to_owned(), |told| reached_at(&told));
     format!("{} {address} myself,master,noaddr - 0 0 0 connected", topology.node_id(topology.me))
 }
 
 /// One line of CLUSTER NODES: id, address, flags, primary, pings, epoch, link, slots.
-pub(super) fn node_line(topology: &Topology, shard: &Shard, told: &Told<'_>) -> String {
+pub(super) fn node_line(topology: &Topology, shard: &Shard, told: &Told<'_>, myself: MemberId) -> String {
     let is_primary = is_primary(shard, told);
-    let mine = if told.member == Some(topology.me) { "myself," } else { "" };
+    let mine = if told.member == Some(myself) { "myself," } else { "" };
     let role = if is_primary { "master" } else { "slave" };
     let failed = if told.member.is_none() { ",fail" } else { "" };
     let follows = if is_primary { "-".to_owned() } else { topology.node_id(shard.primary.member) };
