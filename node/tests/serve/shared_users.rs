@@ -214,7 +214,9 @@ fn users_of_before_reach_all_members_once_the_ring_has_a_place_for_them() {
     assert_eq!(one.ask("ACL LIST"), other.ask("ACL LIST"));
     cluster.expect_no_proposal();
     assert_eq!(change(&mut cluster, &mut other, "DELUSER ann"), "1");
-    until_it_is(&mut one, "AUTH ann pw", WRONG);
+    // Whoever got in as ann before the deletion arrived would lose the connection with it.
+    until_it_is(&mut one, "ACL USERS", "[bob cy default]");
+    assert_eq!(one.ask("AUTH ann pw"), WRONG);
     cluster.expect_no_proposal();
 }
 
