@@ -9,7 +9,8 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    Acks, BootId, Holder, Member, MemberId, Position, Rejection, Ring, Rule, Settings, Shard, ShardEpoch, ShardId,
+    Acks, BootId, Holder, Member, MemberId, OnDataLoss, Position, Rejection, Ring, Rule, Settings, Shard, ShardEpoch,
+    ShardId,
 };
 
 /// How many boots a disk names at most. A process that adds one more drops the second: the first is the last that changed the files.
@@ -202,6 +203,13 @@ impl Ring {
             None if members.is_empty() => Prospect::Lost,
             best => Prospect::AwaitsDisks { members, best },
         })
+    }
+
+    /// What a shard does of which no copy is left. Nobody has to decide about one without slots: it has nothing to lose.
+    #[must_use]
+    pub fn on_data_loss(&self, shard: ShardId) -> OnDataLoss {
+        let has_no_slots = self.shards.get(&shard).is_some_and(|shard| shard.slots.is_empty());
+        if has_no_slots { OnDataLoss::StartEmpty } else { self.settings.on_data_loss }
     }
 
     /// Whether a member of the shard's in-sync set has a process that reads its disk, and is not known to be gone.

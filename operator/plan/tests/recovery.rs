@@ -103,6 +103,19 @@ fn the_outlook_names_slots_that_may_have_moved_unheard() {
 }
 
 #[test]
+fn a_lost_shard_is_said_to_wait_only_if_it_has_slots() {
+    let spec = "{shards: 3, copies: 1, consistency: {onDataLoss: Wait}}";
+    let mut world = World::new(serde_yaml::from_str(spec).unwrap(), &NODES);
+    world.settle(60);
+    [2, 3].into_iter().for_each(|id| world.kill_pod(MemberId(id)));
+    let mut observed = world.observed();
+    observed.ring.as_mut().unwrap().shards.get_mut(&ShardId(2)).unwrap().slots.clear();
+    let outcome = recover(&observed, &[], None, world.now).unwrap().outcome;
+    assert!(outcome.contains("shard 1 has lost its data, and waits"), "{outcome}");
+    assert!(outcome.contains("shard 2 has no slots, and starts empty"), "{outcome}");
+}
+
+#[test]
 fn a_process_that_the_ring_knows_may_live_although_its_kubelet_has_not_reported_it() {
     let mut world = World::new(serde_yaml::from_str("{shards: 2, copies: 2}").unwrap(), &NODES);
     world.settle(60);

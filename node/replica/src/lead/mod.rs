@@ -250,9 +250,7 @@ fn choose(
         shard.in_sync.iter().map(|(member, boot)| Holder { member: *member, boot: *boot }).collect();
     let without_replica = || {
         let answers = |disk: &CountingDisk| watch.position(disk.holder, now, patience).is_some();
-        // Nobody has to decide about a shard without slots: it has nothing to lose.
-        let on_data_loss = if shard.slots.is_empty() { OnDataLoss::StartEmpty } else { ring.settings.on_data_loss };
-        match (by_disks(ring, id, answers, watch.without_copy_for(id, now)), on_data_loss) {
+        match (by_disks(ring, id, answers, watch.without_copy_for(id, now)), ring.on_data_loss(id)) {
             (ByDisks::Recover(change), _) => Some(change),
             (ByDisks::Lost, OnDataLoss::StartEmpty) => start_empty_on(ring, id, shard, watch, now, patience),
             (ByDisks::Lost, OnDataLoss::Wait) | (ByDisks::Wait, _) => None,

@@ -71,9 +71,9 @@ pub(super) fn is_lost(view: &View<'_>, id: MemberId) -> bool {
 /// Whether a shard has no data but what this member's volume may bring back, and may not go on without. A spare would have nobody to copy from, and
 /// might take the only node on which the volume can be used.
 pub(super) fn is_awaited(ring: &Ring, id: MemberId) -> bool {
-    let prospect = ring.shard_of_member(id).and_then(|(shard, _)| ring.prospect(shard));
-    ring.settings.on_data_loss == OnDataLoss::Wait
-        && matches!(prospect, Some(Prospect::AwaitsDisks { members, best: None }) if members.contains(&id))
+    let Some((shard, _)) = ring.shard_of_member(id) else { return false };
+    ring.on_data_loss(shard) == OnDataLoss::Wait
+        && matches!(ring.prospect(shard), Some(Prospect::AwaitsDisks { members, best: None }) if members.contains(&id))
 }
 
 /// What a replacement waits for whose spare is in sync, and would not outlive a power cut. A drain does not wait for a disk that has given up.
@@ -143,7 +143,7 @@ fn tell_what_is_awaited(view: &View<'_>, ring: &Ring, shard: ShardId, draft: &mu
         );
         draft.block(WAITING_FOR_VOLUMES, message);
     }
-    let waits_for_ever = !is_read && best.is_none() && ring.settings.on_data_loss == OnDataLoss::Wait;
+    let waits_for_ever = !is_read && best.is_none() && ring.on_data_loss(shard) == OnDataLoss::Wait;
     if waits_for_ever && view.remembered.has_not_served_for(BACK_WITHIN_S) {
         let message = format!(
             "shard {shard} has its data on the volumes of {names} alone, and waits for them, because consistency.onDataLoss is Wait. If they are lost for good, set that to StartEmpty to have it go on without its data"

@@ -372,12 +372,11 @@ fn outcome(
 }
 
 fn lost(ring: &Ring, shard: ShardId) -> String {
-    if ring.shards.get(&shard).is_some_and(|shard| shard.slots.is_empty()) {
-        return "has no slots, and starts empty".to_owned();
-    }
-    let then = match ring.settings.on_data_loss {
+    let has_no_slots = ring.shards.get(&shard).is_some_and(|shard| shard.slots.is_empty());
+    let state = if has_no_slots { "has no slots" } else { "has lost its data" };
+    let then = match ring.on_data_loss(shard) {
         OnDataLoss::StartEmpty => "starts empty",
         OnDataLoss::Wait => "waits, because consistency.onDataLoss is Wait",
     };
-    format!("has lost its data, and {then}")
+    format!("{state}, and {then}")
 }
