@@ -20,8 +20,10 @@ mod cluster;
 mod ports;
 mod tags;
 
+use std::sync::mpsc;
 use std::time::{Duration, Instant};
 
+use ringmaster_engine::{Ctx, ReplyBuf, SlotState, UnixMs, lookup};
 use ringmaster_node::peer::Proposed;
 use ringmaster_ring::{Command, ImportProgress, ShardId, Slot, SlotRange};
 
@@ -190,6 +192,34 @@ fn an_import_that_waits_stays_within_the_log_while_other_slots_are_written() {
         assert!(!ring.moves.is_empty(), "the move is over already");
         target.engine.imports().iter().any(|import| import.position.seq >= log.kept_after())
     });
+}
+
+#[test]
+fn slots_are_not_frozen_while_a_replica_of_the_target_lacks_the_walk() {
+    let cluster = Cluster::new("spreads", Shape { is_patient: true, ..SHAPE });
+    let (source, target) = (cluster.primary_of(SOURCE), cluster.primary_of(TARGET));
+    let replica = cluster.members.iter().find(|one| one.shard() == TARGET && one.port() != target.port()).unwrap();
+    let slot = Slot::of_key(b"b");
+    let moving = slots(slot.number(), slot.number());
+    Client::new(source.port()).ask(&["SET", "b", "1"]).unwrap();
+    let engine = &replica.engine;
+    std::thread::scope(|scope| {
+        // A command that waits for its permit holds its lanes, so the replica applies nothing until this scope ends.
+        let ((_hold, let_go), (holds, held)) = (mpsc::channel::<()>(), mpsc::channel());
+        scope.spawn(move || {
+            let permit = |_| holds.send(()).is_ok() && let_go.recv().is_ok();
+            let ctx = Ctx { now: UnixMs(1), db: 0, touches: false, permit: &permit, fetches: None };
+            engine.execute(lookup(b"FLUSHALL").unwrap(), &[b"FLUSHALL"], &ctx, &mut ReplyBuf::default());
+        });
+        held.recv().unwrap();
+        cluster.begin_move(moving, SOURCE, TARGET);
+        let version = cluster.ring().shards[&SOURCE].version;
+        cluster.until("the slot has arrived", |_| target.engine.imports().iter().any(|import| import.whole == 1));
+        std::thread::sleep(Duration::from_millis(300));
+        assert_eq!(source.engine.slots().of(slot), SlotState::Served);
+        assert_eq!(cluster.ring().shards[&SOURCE].version, version, "a freeze in vain raises it");
+    });
+    cluster.until("the slot has moved", |ring| owns(ring, TARGET, moving));
 }
 
 #[test]

@@ -242,7 +242,6 @@ impl MemberCore {
 
     /// The slots that can be taken now: the source has stopped them, and every in-sync copy here holds all that it had (rules M1, M4 and D8).
     fn next_take(&self, ring: &Ring, shard: &Shard) -> Option<Take> {
-        let books = self.books.as_ref()?;
         let to = ring.condition(self.shard_id).filter(|_| ring.has_its_copies(self.shard_id))?;
         let has_disks = ring.members_of(self.shard_id).any(|(_, member)| member.has_disk());
         self.target.imports.iter().find_map(|(slots, import)| {
@@ -250,16 +249,23 @@ impl MemberCore {
             let has_log = reaches(imported.position, released.last) || !Rule::TakeNeedsLog.holds();
             // Disks are always behind the newest record.
             let own = import.released_with.filter(|_| has_disks).unwrap_or(imported.own);
-            let is_held = books.all_hold(self.me, shard, own) || !Rule::TakeNeedsCopies.holds();
             let from = ShardCondition { shard: import.from, epoch: released.epoch, version: released.version };
-            let is_on_disks = self.is_on_disk(own) && books.all_disks_hold(self.me, shard, own);
-            (has_log && is_held && (is_on_disks || !Rule::TakeNeedsDisks.holds())).then_some(Take {
-                slots: *slots,
-                from,
-                to,
-                own,
-            })
+            (has_log && self.all_hold(shard, own)).then_some(Take { slots: *slots, from, to, own })
         })
+    }
+
+    /// Whether a take of slots that came with the record `own` would have to wait for no replica and no disk.
+    #[must_use]
+    pub fn copies_hold(&self, own: Seq) -> bool {
+        let shard = self.view.as_ref().and_then(|ring| ring.shards.get(&self.shard_id));
+        shard.is_some_and(|shard| self.all_hold(shard, own))
+    }
+
+    fn all_hold(&self, shard: &Shard, own: Seq) -> bool {
+        let Some(books) = &self.books else { return false };
+        let is_held = books.all_hold(self.me, shard, own) || !Rule::TakeNeedsCopies.holds();
+        let is_on_disks = self.is_on_disk(own) && books.all_disks_hold(self.me, shard, own);
+        is_held && (is_on_disks || !Rule::TakeNeedsDisks.holds())
     }
 
     /// The proposal that is open. It is repeated until the ring shows what became of it.

@@ -18,7 +18,7 @@ pub(super) enum TargetFrame {
         epoch: ShardEpoch,
         has: Option<Taken>,
     },
-    /// The target has the source's log up to this record, and has taken in so many pieces since the stream was accepted. Repeated while it has
+    /// The target has the source's log up to this record, and has taken in at least so many pieces since the stream was accepted. Repeated while it has
     /// nothing new to say.
     Reached { seq: Seq, pieces: u64 },
 }

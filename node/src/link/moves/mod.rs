@@ -14,6 +14,7 @@
 //!
 //! Which stream may be opened, and when the source stops the slots, is decided by the replica core on either side; this module moves bytes.
 
+mod arrival;
 mod frame;
 mod pause;
 mod source;

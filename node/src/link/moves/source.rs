@@ -109,6 +109,8 @@ struct Sent {
     passed: AtomicU64,
     /// How many pieces there were when the walk was done, plus one; 0 until then.
     walked: AtomicU64,
+    /// The target has reported those pieces.
+    is_whole: AtomicBool,
     /// The target answers at once, and has been accepted.
     is_prompt: AtomicBool,
 }
@@ -148,15 +150,15 @@ impl Sent {
         let has_all = sent.under_way.is_empty();
         drop(sent);
         let is_whole = self.walked.load(Ordering::Acquire).checked_sub(1).is_some_and(|walked| pieces >= walked);
+        self.is_whole.store(is_whole, Ordering::Relaxed);
         (if has_all { seq.max(passed) } else { seq }, is_whole)
     }
 
     /// How much more the target lacks than it may; none if it lacks little enough.
     fn lacks_too_much(&self, log: &ShardLog) -> Option<usize> {
         let unseen = log.lag_after(Seq(self.passed.load(Ordering::Acquire))).lacks_bytes;
-        // Until the walk is done, most of what is under way belongs to it: the kernel takes as much as it has room for.
-        let is_walked = self.walked.load(Ordering::Acquire) > 0;
-        let under_way = if is_walked { self.pieces.lock().bytes_under_way } else { 0 };
+        // Until the walk has arrived, most of what is under way belongs to it, and a pause of writers would not make it less.
+        let under_way = if self.is_whole.load(Ordering::Relaxed) { self.pieces.lock().bytes_under_way } else { 0 };
         (under_way > CLOSE_BYTES || unseen > UNSEEN_BYTES_MAX).then_some(under_way + unseen)
     }
 }

@@ -12,6 +12,7 @@ use ringmaster_ring::Seq;
 use tokio::io::{AsyncWriteExt, ReadHalf, WriteHalf};
 use tokio::sync::{Semaphore, SemaphorePermit, mpsc, oneshot, watch};
 
+use super::arrival::Arrival;
 use super::frame::{SourceFrame, Taken, TargetFrame};
 use crate::control::{Driver, Importing, Imports, Piece, is_whole};
 use crate::env::{Env, within};
@@ -184,7 +185,7 @@ impl<E: Env> Session<E> {
         tokio::select! {
             biased;
             never = self.read_ahead(&mut reading, &room, hand_on) => match never {},
-            broken = self.take_in(arrived, taken_in.position.seq, &say) => broken,
+            broken = self.take_in(arrived, taken_in, &say) => broken,
         }
     }
 
@@ -212,22 +213,27 @@ impl<E: Env> Session<E> {
         std::future::pending().await
     }
 
-    /// Writes the pieces that have arrived, several at a time, and tells the source how far that is. `reached` is where the import begins.
+    /// Writes the pieces that have arrived, several at a time, and tells the source how far that is. The import begins with `had`.
     async fn take_in(
         &self,
         mut arrived: mpsc::UnboundedReceiver<Result<Arrived<'_>, Lost>>,
-        mut reached: Seq,
+        had: Taken,
         say: &mpsc::UnboundedSender<TargetFrame>,
     ) -> Result<Infallible, Broken> {
-        let stream = self.importing.stream;
-        let mut pieces = 0;
+        let (Importing { stream, slots, .. }, env) = (self.importing, self.driver.env());
+        let (mut reached, mut written) = (had.position.seq, 0);
+        let mut arrival = if is_whole(slots, had.whole) { Arrival::Reported } else { Arrival::Walking };
         loop {
             let first = arrived.recv().await.ok_or(Broken::Stopped)?;
             let Gathered { together, room, bytes, behind } = Gathered::beginning_with(first, &mut arrived);
             self.driver.note_import_bytes(stream, bytes);
-            if let Some((now, _)) = together.back() {
-                (reached, pieces) = (now.position.seq, pieces + together.len() as u64);
+            if let Some(&(has, _)) = together.back() {
+                let count = together.len() as u64;
                 self.write(together).await?;
+                if is_whole(slots, has.whole) {
+                    arrival.note_whole(self.driver.engine().log().end().seq, written, env.now());
+                }
+                (reached, written) = (has.position.seq, written + count);
             }
             drop(room);
             let seq = match behind? {
@@ -239,6 +245,8 @@ impl<E: Env> Session<E> {
                 }
                 Some(_) => return Err(Broken::NotTaken),
             };
+            let is_held = |own| self.driver.inspect(|core| core.copies_hold(own)) == Some(true);
+            let pieces = arrival.report(written, env.now(), is_held);
             let _ = say.send(TargetFrame::Reached { seq, pieces });
             // What is waiting goes to the other thread first. That would stand idle while the next frames are read.
             if bytes < BEHIND_BYTES {

@@ -1,0 +1,70 @@
+//! When a target tells its source that the walk has arrived.
+//!
+//! The source freezes the slots soon after that, and they stay frozen until the target's replicas and disks hold them. A walk leaves those far
+//! behind. So its last pieces are reported only once they have caught up, and clients go on meanwhile.
+//!
+//! In: how many pieces are written, and what the copies hold. Out: how many are reported. No rule of safety rests on it.
+
+use std::time::Duration;
+
+use ringmaster_replica::Mono;
+use ringmaster_ring::Seq;
+
+/// The source remembers each piece until it is reported, so a disk that has stopped is not waited for.
+const SPREADS_MAX: Duration = Duration::from_secs(10);
+
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Arrival {
+    Walking,
+    /// The walk ended with the record `own`, and with a piece after the first `reported`.
+    Spreading {
+        own: Seq,
+        reported: u64,
+        since: Mono,
+    },
+    Reported,
+}
+
+impl Arrival {
+    /// Takes in that the slots are whole with the record `own`. Only the first call counts: later records never end.
+    pub(super) fn note_whole(&mut self, own: Seq, reported: u64, now: Mono) {
+        if matches!(self, Self::Walking) {
+            *self = Self::Spreading { own, reported, since: now };
+        }
+    }
+
+    /// How many of the `written` pieces the source may hear of.
+    pub(super) fn report(&mut self, written: u64, now: Mono, is_held: impl FnOnce(Seq) -> bool) -> u64 {
+        if let Self::Spreading { own, reported, since } = *self {
+            if now.since(since) < SPREADS_MAX && !is_held(own) {
+                return reported;
+            }
+            *self = Self::Reported;
+        }
+        written
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_end_of_the_walk_waits_for_the_copies_and_later_pieces_do_not() {
+        let (mut arrival, now) = (Arrival::Walking, Mono::ZERO);
+        assert_eq!(arrival.report(3, now, |_| false), 3);
+        arrival.note_whole(Seq(50), 3, now);
+        arrival.note_whole(Seq(60), 5, now);
+        assert_eq!(arrival.report(6, now, |own| own <= Seq(49)), 3);
+        assert_eq!(arrival.report(6, now, |own| own <= Seq(50)), 6);
+        arrival.note_whole(Seq(70), 6, now);
+        assert_eq!(arrival.report(7, now, |_| false), 7);
+    }
+
+    #[test]
+    fn copies_that_never_catch_up_are_given_up_on() {
+        let mut arrival = Arrival::Walking;
+        arrival.note_whole(Seq(50), 3, Mono::ZERO);
+        assert_eq!(arrival.report(6, Mono::ZERO.plus(SPREADS_MAX), |_| false), 6);
+    }
+}
