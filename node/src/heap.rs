@@ -157,7 +157,8 @@ impl Returns {
     /// Given how much the data occupies now. Takes time in proportion to what the heap holds, a millisecond for some gigabytes, but only if
     /// the data has shrunk.
     pub fn look(&mut self, used_bytes: u64) {
-        if self.has_shrunk(used_bytes) {
+        self.note(used_bytes);
+        if self.looks > 0 {
             self.looks -= 1;
             self.give_back();
         }
@@ -166,18 +167,19 @@ impl Returns {
     /// The same between two looks, each time that a part of large data was dropped. mimalloc puts its own purge off for as long as more is freed. The
     /// next look would give back a gigabyte at once, and clients would wait 10 ms for the kernel.
     pub fn keep_up(&mut self, used_bytes: u64) {
-        if self.has_shrunk(used_bytes) && self.serves_until.is_none_or(|until| until <= Instant::now()) {
+        self.note(used_bytes);
+        if self.looks > 0 && self.serves_until.is_none_or(|until| until <= Instant::now()) {
             self.give_back();
         }
     }
 
-    fn has_shrunk(&mut self, used_bytes: u64) -> bool {
+    /// Makes looks due if the data has shrunk.
+    fn note(&mut self, used_bytes: u64) {
         self.peak_bytes = self.peak_bytes.max(used_bytes);
         let shrunk = self.peak_bytes - used_bytes;
         if shrunk > SHRUNK_BYTES_MIN.max(self.peak_bytes / SHRUNK_DIVISOR) {
             (self.peak_bytes, self.looks) = (used_bytes, LOOKS_IN_A_ROW);
         }
-        self.looks > 0
     }
 
     fn give_back(&mut self) {
