@@ -213,6 +213,7 @@ fn slots_are_not_frozen_while_a_replica_of_the_target_lacks_the_walk() {
         });
         held.recv().unwrap();
         cluster.begin_move(moving, SOURCE, TARGET);
+        cluster.until("the move has begun", |ring| !ring.moves.is_empty());
         let version = cluster.ring().shards[&SOURCE].version;
         cluster.until("the slot has arrived", |_| target.engine.imports().iter().any(|import| import.whole == 1));
         std::thread::sleep(Duration::from_millis(300));
