@@ -88,7 +88,9 @@ def test_redis_exporter_scrapes_a_member(target):
 
 
 def test_the_requests_of_redisinsight_are_answered(target):
-    connection = redis.Connection(port=target.port, protocol=2, decode_responses=True, socket_timeout=60)
+    # The slow log may hold binary values of other tests.
+    as_text = {"decode_responses": True, "encoding_errors": "replace"}
+    connection = redis.Connection(port=target.port, protocol=2, socket_timeout=60, **as_text)
 
     def ask(request):
         connection.send_command(*request.split())
