@@ -6,6 +6,7 @@ import pathlib
 import re
 
 import pytest
+from replacement import JAVA, ready_ports, until
 
 HERE = pathlib.Path(__file__).parent
 LIBRARIES = pathlib.Path(os.environ.get("FRAMEWORKS", "~/.cache/ringmaster/tools/frameworks")).expanduser()
@@ -32,4 +33,11 @@ def test_go_redis(cluster, standalone, client, program):
 def test_java(name, cluster, standalone, client, program):
     libraries = f"{LIBRARIES / 'java'}/*"
     said = program("java", "-cp", libraries, HERE / "java" / f"{name}Test.java", CLUSTER_PORT=cluster, PORT=standalone)
+    assert said.splitlines()[-1] == "passed", said
+
+
+def test_lettuce_reads_at_replicas_that_were_empty_when_it_connected(start_playground, standalone, client, program):
+    playground = start_playground()
+    until(lambda: len(ready_ports(playground)) == 6, lambda: playground.command("status"))
+    said = program(*JAVA, HERE / "java" / "LettuceTest.java", CLUSTER_PORT=playground.port, PORT=standalone)
     assert said.splitlines()[-1] == "passed", said

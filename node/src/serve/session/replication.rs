@@ -143,11 +143,14 @@ pub(super) fn section(call: &Call<'_>, out: &mut String) {
         out.push_str("slave_read_only:1\r\nconnected_slaves:0\r\n");
     }
     let name = topology.as_deref().and_then(|topology| topology.my_shard().map(|(shard, _)| topology.shard_id(shard)));
+    // Lettuce never reads at a replica that it has found at 0. The offsets of Redis leave 0 without a write, by its pings.
+    let follows = !call.is_master() && link_state(&replication) == "connected";
+    let offset = if follows { end.seq.max(Seq(1)) } else { end.seq };
     let _ = write!(
         out,
         "master_failover_state:no-failover\r\nmaster_replid:{}\r\nmaster_repl_offset:{}\r\nshard_epoch:{}\r\n",
         name.unwrap_or_else(|| "0".repeat(40)),
-        end.seq,
+        offset,
         end.epoch,
     );
 }
