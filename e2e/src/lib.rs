@@ -14,6 +14,7 @@ pub mod figures;
 pub mod kubernetes;
 pub mod ledgers;
 pub mod prometheus;
+pub mod proposer;
 pub mod run;
 pub mod sampler;
 pub mod settings;

@@ -7,9 +7,10 @@ use anyhow::{Context, Result};
 use ringmaster_e2e::bed::{Bed, COPIES, SHARDS};
 use ringmaster_e2e::figures::{Spread, note};
 use ringmaster_e2e::kubernetes::restarts_of;
+use ringmaster_e2e::proposer::Proposer;
 use ringmaster_e2e::run::Run;
 use ringmaster_e2e::tools::until;
-use ringmaster_ring::{Holder, MemberId, Ring, Shard, ShardId};
+use ringmaster_ring::{Command, Holder, MemberId, Ring, Shard, ShardChange, ShardId};
 use serde_json::json;
 
 use crate::claim;
@@ -28,52 +29,69 @@ fn handovers_under_load_lose_nothing_and_are_measured() {
         bed.settings.writes_per_s = 2_200;
         bed.with_no_clusters_but(&[&bed.cache.name]).await?;
         bed.preloaded().await?;
-        let mut run = Run::start_light(&bed, &bed.cache, "handovers").await?;
-        run.control().await?;
-        let mut rounds = Vec::new();
-        for (round, shard) in (0..SHARDS).cycle().take(HANDOVERS).enumerate() {
-            let (handover, control) = (format!("handover {round}"), format!("control {round}"));
-            run.phase(&format!("before {round}")).await?;
-            let (_, replica) = bed.cache.primary_and_replica(shard).await?;
-            run.phase(&handover).await?;
-            let began = Instant::now();
-            bed.cache.promote(replica).await?;
-            tokio::time::sleep(UNDISTURBED / 2).await;
-            // The longest write grows with the time in which it is sought, so the control lasts as long.
-            let took = began.elapsed();
-            run.phase(&control).await?;
-            tokio::time::sleep(took).await;
-            rounds.push((ShardId(shard), handover, control));
-        }
-        let outcome = run.finish_briefly().await?;
-        outcome.must_have_kept_all()?;
-        let (mut controls, mut writes, mut pulses, mut rate) = (Vec::new(), Vec::new(), Vec::new(), 0.0);
-        let mut beside_others = Vec::new();
-        for (shard, handover, control) in &rounds {
-            // The program that asks for a handover, and the Services that follow it, take the processor from all shards.
-            let mut of_others = 0.0;
-            for other in (0..SHARDS).map(ShardId).filter(|other| other != shard) {
-                of_others += outcome.longest_pulse_ms(handover, other)? / f64::from(SHARDS - 1);
-            }
-            beside_others.push(outcome.longest_pulse_ms(handover, *shard)? - of_others);
-            controls.push(outcome.longest_stall_ms(control));
-            writes.push(outcome.longest_stall_ms(handover) - outcome.longest_stall_ms(control));
-            pulses.push(outcome.longest_pulse_ms(handover, *shard)? - outcome.longest_pulse_ms(control, *shard)?);
-            rate += outcome.writes_per_s(handover) / HANDOVERS as f64;
-        }
-        note(&bed.settings, "handovers", "load", format!("{rate:.0} writes/s (goal: 2000)"))?;
-        note_spread(&bed, "handovers", "longest request of go-redis in the control", controls, "")?;
-        note_spread(
-            &bed,
-            "handovers",
-            "longest request of go-redis above the control",
-            writes,
-            " (goal: median 20 ms)",
-        )?;
-        note_spread(&bed, "handovers", "longest without a write above the control", pulses, " (goal: median 20 ms)")?;
-        note_spread(&bed, "handovers", "longest without a write above the other shards' then", beside_others, "")?;
+        let proposer = Proposer::at(&bed, bed.cache.ring_leader().await?).await?;
+        measure_handovers(&bed, "handovers", async |to| hand_over(&proposer, to).await).await?;
+        // The command starts kubectl and asks every member through the API server, all on the members' processors.
+        measure_handovers(&bed, "promotions", async |to| bed.cache.promote(to).await).await?;
         bed.preload("check").await
     });
+}
+
+/// As the operator does it in a drain or a roll.
+async fn hand_over(proposer: &Proposer, member: MemberId) -> Result<()> {
+    let ring = proposer.ring().await?;
+    let (id, shard) = ring.shard_of_member(member).context("a copy without a shard")?;
+    let to = Holder { member, boot: *shard.in_sync.get(&member).context("a replica that is not in sync")? };
+    let command = Command::on_shard(&ring, id, ShardChange::Handover { to }).context("no such shard")?;
+    proposer.propose(&command).await?;
+    until("the handover to end", Duration::from_secs(30), || async {
+        tokio::time::sleep(UNDISTURBED / 2).await;
+        let ring = proposer.ring().await?;
+        let has_ended = ring.shards.get(&id).is_some_and(|shard| shard.primary == to && shard.pending_from.is_none());
+        Ok(if has_ended { Ok(()) } else { Err(format!("member {member} does not serve")) })
+    })
+    .await
+}
+
+async fn measure_handovers(bed: &Bed, name: &str, make_primary: impl AsyncFn(MemberId) -> Result<()>) -> Result<()> {
+    let mut run = Run::start_light(bed, &bed.cache, name).await?;
+    run.control().await?;
+    let mut rounds = Vec::new();
+    for (round, shard) in (0..SHARDS).cycle().take(HANDOVERS).enumerate() {
+        let (handover, control) = (format!("handover {round}"), format!("control {round}"));
+        run.phase(&format!("before {round}")).await?;
+        let (_, replica) = bed.cache.primary_and_replica(shard).await?;
+        run.phase(&handover).await?;
+        let began = Instant::now();
+        make_primary(replica).await?;
+        tokio::time::sleep(UNDISTURBED / 2).await;
+        // The longest write grows with the time in which it is sought, so the control lasts as long.
+        let took = began.elapsed();
+        run.phase(&control).await?;
+        tokio::time::sleep(took).await;
+        rounds.push((ShardId(shard), handover, control));
+    }
+    let outcome = run.finish_briefly().await?;
+    outcome.must_have_kept_all()?;
+    let (mut controls, mut writes, mut pulses, mut rate) = (Vec::new(), Vec::new(), Vec::new(), 0.0);
+    let mut beside_others = Vec::new();
+    for (shard, handover, control) in &rounds {
+        // What Kubernetes does about a handover takes the processor from all shards.
+        let mut of_others = 0.0;
+        for other in (0..SHARDS).map(ShardId).filter(|other| other != shard) {
+            of_others += outcome.longest_pulse_ms(handover, other)? / f64::from(SHARDS - 1);
+        }
+        beside_others.push(outcome.longest_pulse_ms(handover, *shard)? - of_others);
+        controls.push(outcome.longest_stall_ms(control));
+        writes.push(outcome.longest_stall_ms(handover) - outcome.longest_stall_ms(control));
+        pulses.push(outcome.longest_pulse_ms(handover, *shard)? - outcome.longest_pulse_ms(control, *shard)?);
+        rate += outcome.writes_per_s(handover) / HANDOVERS as f64;
+    }
+    note(&bed.settings, name, "load", format!("{rate:.0} writes/s (goal: 2000)"))?;
+    note_spread(bed, name, "longest request of go-redis in the control", controls, "")?;
+    note_spread(bed, name, "longest request of go-redis above the control", writes, " (goal: median 20 ms)")?;
+    note_spread(bed, name, "longest without a write above the control", pulses, " (goal: median 20 ms)")?;
+    note_spread(bed, name, "longest without a write above the other shards' then", beside_others, "")
 }
 
 #[test]

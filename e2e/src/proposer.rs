@@ -1,0 +1,72 @@
+//! Changes of the ring as the operator asks for them: with one request to a member.
+//!
+//! The connection is made beforehand, so no program starts while a claim measures what the change costs.
+
+use std::process::Stdio;
+use std::time::Duration;
+
+use anyhow::{Context, Result};
+use k8s_openapi::api::core::v1::Secret;
+use kube::api::{GetParams, ListParams, PostParams};
+use kube::core::Request;
+use kube::{Api, Client, Config, ResourceExt};
+use ringmaster_ring::{Command, MemberId, Ring};
+use tokio::io::{AsyncBufReadExt, BufReader};
+use tokio::process::Child;
+use tokio::time::timeout;
+
+use crate::bed::Bed;
+use crate::settings::NAMESPACE;
+
+const PATIENCE: Duration = Duration::from_secs(30);
+
+/// A connection to one member of the shared cluster.
+pub struct Proposer {
+    client: Client,
+    /// The API server's proxy would not pass the ring's token on.
+    forward: Child,
+}
+
+impl std::fmt::Debug for Proposer {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Proposer").field("forward", &self.forward).finish_non_exhaustive()
+    }
+}
+
+impl Proposer {
+    pub async fn at(bed: &Bed, member: MemberId) -> Result<Self> {
+        let mut kubectl = tokio::process::Command::new("kubectl");
+        kubectl.args(["-n", NAMESPACE, "port-forward", &bed.cache.pod_name(member), ":8379"]);
+        let mut forward = kubectl.stdout(Stdio::piped()).kill_on_drop(true).spawn()?;
+        let mut lines = BufReader::new(forward.stdout.as_mut().context("kubectl has no output")?).lines();
+        // `Forwarding from 127.0.0.1:41031 -> 8379`
+        let first = timeout(PATIENCE, lines.next_line()).await??.context("kubectl forwards nothing")?;
+        let address = first.split(' ').nth(2).with_context(|| format!("no address in `{first}`"))?;
+        let mut config = Config::new(format!("http://{address}").parse()?);
+        config.auth_info.token = Some(token(bed).await?.into());
+        config.default_retry = false;
+        config.read_timeout = Some(PATIENCE);
+        Ok(Self { client: Client::try_from(config)?, forward })
+    }
+
+    pub async fn ring(&self) -> Result<Ring> {
+        Ok(self.client.request(Request::new("/v1").get("ring", &GetParams::default())?).await?)
+    }
+
+    /// Returns once the ring has applied it.
+    pub async fn propose(&self, command: &Command) -> Result<()> {
+        let request = Request::new("/v1/propose").create(&PostParams::default(), serde_json::to_vec(command)?)?;
+        self.client.request_text(request).await.with_context(|| format!("{command:?}"))?;
+        Ok(())
+    }
+}
+
+/// That of the newest generation.
+async fn token(bed: &Bed) -> Result<String> {
+    let secrets = Api::<Secret>::namespaced(bed.kubernetes.client.clone(), NAMESPACE);
+    let (all, prefix) = (secrets.list(&ListParams::default()).await?, format!("{}-ring-", bed.cache.name));
+    let of_rings = all.into_iter().filter(|secret| secret.name_any().starts_with(&prefix));
+    let tokens = of_rings.filter_map(|secret| Some((secret.creation_timestamp(), secret.data?.remove("token")?.0)));
+    let (_, token) = tokens.max().context("no Secret has the ring's token")?;
+    Ok(String::from_utf8(token)?)
+}
