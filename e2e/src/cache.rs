@@ -1,4 +1,6 @@
 //! One CacheCluster as its user sees it: applied by kubectl, read by its status and its ring.
+//!
+//! Claims read while they measure, and several times a second. So reading starts no kubectl, which would take the processor from the members.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -6,12 +8,18 @@ use std::time::Duration;
 
 use anyhow::{Context, Result};
 use k8s_openapi::api::core::v1::Pod;
+use kube::api::GetParams;
+use kube::core::Request;
 use ringmaster_ring::{MemberId, MemberStatus, Ring, ShardId, SlotRange};
 use serde_json::Value;
+use tokio::time::timeout;
 
 use crate::kubernetes::{Kubernetes, is_ready};
 use crate::settings::NAMESPACE;
 use crate::tools::{kubectl, run_with_input, try_run, until};
+
+/// A frozen member never answers; another one is asked then.
+const MEMBER_PATIENCE: Duration = Duration::from_secs(2);
 
 /// A cluster by its name.
 #[derive(Clone, Debug)]
@@ -99,12 +107,12 @@ impl Cache {
 
     /// The whole object, or null.
     pub async fn object(&self) -> Result<Value> {
-        let text =
-            kubectl(&["-n", NAMESPACE, "get", "cachecluster", &self.name, "--ignore-not-found", "-o", "json"]).await?;
-        if text.trim().is_empty() {
-            return Ok(Value::Null);
+        let clusters =
+            Request::new(format!("/apis/cache.ringmaster.dev/v1alpha1/namespaces/{NAMESPACE}/cacheclusters"));
+        match self.kubernetes.client.request(clusters.get(&self.name, &GetParams::default())?).await {
+            Err(kube::Error::Api(status)) if status.code == 404 => Ok(Value::Null),
+            answer => answer.with_context(|| format!("cachecluster {}", self.name)),
         }
-        Ok(serde_json::from_str(&text)?)
     }
 
     pub async fn pods(&self) -> Result<BTreeMap<String, Pod>> {
@@ -171,9 +179,10 @@ impl Cache {
 
     /// What a member answers to plain HTTP, without the ring's token.
     pub async fn ask(&self, pod: &str, path: &str) -> Result<String> {
-        let url = format!("/api/v1/namespaces/{NAMESPACE}/pods/{pod}:8379/proxy/{path}");
-        // A frozen member never answers; another one is asked then.
-        kubectl(&["get", "--raw", &url, "--request-timeout=2s"]).await
+        let proxy = Request::new(format!("/api/v1/namespaces/{NAMESPACE}/pods/{pod}:8379/proxy"));
+        let answer = self.kubernetes.client.request_text(proxy.get(path, &GetParams::default())?);
+        let answer = timeout(MEMBER_PATIENCE, answer).await.with_context(|| format!("{pod} does not answer"))?;
+        answer.with_context(|| format!("/{path} of {pod}"))
     }
 
     /// The image of each pod, by the pod's name.
