@@ -492,13 +492,13 @@ impl<E: Env> Consensus<E> {
             }
             VoteMove::Take { from } => {
                 voters.remove(&from.0);
-                // A voter counts as alive for a while after its end. From the next entry on the ring would need it, and could not go back.
-                let question =
-                    RaftRequest::Confirm { leader: self.voter, term: self.raft.metrics().borrow().current_term };
-                if !self.majority_agrees(Some(&voters), &question, CONFIRM_LIMIT).await {
-                    return Err(ConsensusError::TooFewLeft);
-                }
             }
+        }
+        // A voter counts as alive for a while after its end, and seconds may have passed since the step was chosen. From the next entry on the
+        // ring needs a majority of these voters, and cannot go back.
+        let question = RaftRequest::Confirm { leader: self.voter, term: self.raft.metrics().borrow().current_term };
+        if !self.majority_agrees(Some(&voters), &question, CONFIRM_LIMIT).await {
+            return Err(ConsensusError::TooFewLeft);
         }
         let change = self.raft.change_membership(ChangeMembers::ReplaceAllVoters(voters), false);
         change.await.map(|_| ()).map_err(|e| stopped(&e))

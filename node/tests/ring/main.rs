@@ -13,6 +13,7 @@ mod leaving;
 mod levels;
 #[path = "../support/ports.rs"]
 mod ports;
+mod votes;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
@@ -21,14 +22,14 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use ringmaster_engine::{Ctx, Engine, EngineConfig, Executed, Protocol, ReplyBuf, UnixMs, lookup};
-use ringmaster_node::consensus::{ConsensusError, Leadership, RaftTiming};
+use ringmaster_node::consensus::{Leadership, RaftTiming};
 use ringmaster_node::control::{Control, MemberConfig, MemberParts};
 use ringmaster_node::env::{RealEnv, boot_now};
 use ringmaster_node::peer::{Identity, Proposed, Secrets};
 use ringmaster_replica::{Access, Admission, Gate, Held, Lead, MemberCore, MemberCoreConfig};
 use ringmaster_ring::{
     Address, BootId, ClusterUuid, Command, FeatureLevel, Formation, FoundingMember, Generation, MemberId, Placement,
-    ReserveMember, RingEpoch, Settings, ShardId, Slot, SlotRange, VoteMove,
+    ReserveMember, Settings, ShardId, Slot, SlotRange,
 };
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpSocket};
@@ -209,47 +210,6 @@ async fn any_member_takes_a_proposal_to_the_leader() {
         .await;
     }
     remove_directories("proposes");
-}
-
-#[tokio::test]
-async fn a_vote_that_moved_by_half_moves_all_the_way() {
-    let members = formed("halves").await;
-    let leads = |member: &&TestMember| matches!(member.control.consensus().leadership(), Leadership::Leading { .. });
-    until("somebody leads", || members.iter().any(|member| leads(&member))).await;
-    let leader = members.iter().find(leads).unwrap().control.consensus();
-    // The first ring with all three is from the first half of the last one's coming.
-    let of_three = || leader.rings_after(RingEpoch(0)).iter().filter(|ring| ring.voters.len() == 3).count();
-    until("there are three voters", || of_three() >= 2).await;
-    let from = members.iter().map(|member| member.control.consensus().voter()).find(|voter| *voter != leader.voter());
-    let step = VoteMove::Take { from: from.unwrap() };
-    let mut rings = leader.ring();
-    let before = rings.borrow_and_update().clone().unwrap();
-    tokio::select! {
-        biased;
-        // The first half is applied: nobody is there any more to ask for the second.
-        changed = rings.changed() => changed.unwrap(),
-        moved = leader.move_vote(step, &members[0].control.config().address) => panic!("not cut in half: {moved:?}"),
-    }
-    let half = rings.borrow().clone().unwrap();
-    assert_eq!((half.voters.len(), half.epoch), (3, before.epoch.next()), "both the former voters and the new ones");
-    until("the vote was taken", || leader.rings_after(half.epoch).iter().any(|ring| ring.voters.len() == 2)).await;
-    remove_directories("halves");
-}
-
-#[tokio::test]
-async fn a_vote_is_not_taken_if_the_ring_would_depend_on_a_voter_that_has_just_gone() {
-    let members = formed("just-gone").await;
-    let leads = |member: &&TestMember| matches!(member.control.consensus().leadership(), Leadership::Leading { .. });
-    let has_three = |member: &TestMember| member.control.consensus().electorates().iter().map(BTreeSet::len).eq([3]);
-    until("three vote", || members.iter().all(has_three) && members.iter().any(|member| leads(&member))).await;
-    let (leader, others): (Vec<_>, Vec<_>) = members.iter().partition(leads);
-    let (consensus, address) = (leader[0].control.consensus(), &leader[0].control.config().address);
-    let [gone, from] = [0, 1].map(|other| others[other].control.consensus().voter());
-    consensus.found_at(gone, Address { peer_port: free_port(), ..address.clone() });
-    let moved = tokio::time::timeout(LIMIT, consensus.move_vote(VoteMove::Take { from }, address)).await;
-    assert!(matches!(moved, Ok(Err(ConsensusError::TooFewLeft))), "{moved:?}");
-    place(leader[0], "goes on").await;
-    remove_directories("just-gone");
 }
 
 #[tokio::test]

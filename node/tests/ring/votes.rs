@@ -1,0 +1,82 @@
+//! A vote that moves while something goes wrong.
+
+use std::collections::BTreeSet;
+
+use ringmaster_node::consensus::{ConsensusError, Leadership};
+use ringmaster_ring::{Address, MemberId, RingEpoch, ShardId, VoteMove, VoterId};
+
+use crate::{LIMIT, TestMember, formed, free_port, place, remove_directories, start, until};
+
+fn leads(member: &&TestMember) -> bool {
+    matches!(member.control.consensus().leadership(), Leadership::Leading { .. })
+}
+
+/// The leader and the other two, once three vote.
+async fn three_voters(members: &[TestMember]) -> (&TestMember, [VoterId; 2]) {
+    let has_three = |member: &TestMember| member.control.consensus().electorates().iter().map(BTreeSet::len).eq([3]);
+    until("three vote", || members.iter().all(has_three) && members.iter().any(|member| leads(&member))).await;
+    let (leader, others): (Vec<_>, Vec<_>) = members.iter().partition(leads);
+    (leader[0], [0, 1].map(|other| others[other].control.consensus().voter()))
+}
+
+fn cut_off(leader: &TestMember, voter: VoterId) {
+    let nowhere = Address { peer_port: free_port(), ..leader.control.config().address.clone() };
+    leader.control.consensus().found_at(voter, nowhere);
+}
+
+#[tokio::test]
+async fn a_vote_that_moved_by_half_moves_all_the_way() {
+    let members = formed("halves").await;
+    until("somebody leads", || members.iter().any(|member| leads(&member))).await;
+    let leader = members.iter().find(leads).unwrap().control.consensus();
+    // The first ring with all three is from the first half of the last one's coming.
+    let of_three = || leader.rings_after(RingEpoch(0)).iter().filter(|ring| ring.voters.len() == 3).count();
+    until("there are three voters", || of_three() >= 2).await;
+    let from = members.iter().map(|member| member.control.consensus().voter()).find(|voter| *voter != leader.voter());
+    let step = VoteMove::Take { from: from.unwrap() };
+    let mut rings = leader.ring();
+    let before = rings.borrow_and_update().clone().unwrap();
+    tokio::select! {
+        biased;
+        // The first half is applied: nobody is there any more to ask for the second.
+        changed = rings.changed() => changed.unwrap(),
+        moved = leader.move_vote(step, &members[0].control.config().address) => panic!("not cut in half: {moved:?}"),
+    }
+    let half = rings.borrow().clone().unwrap();
+    assert_eq!((half.voters.len(), half.epoch), (3, before.epoch.next()), "both the former voters and the new ones");
+    until("the vote was taken", || leader.rings_after(half.epoch).iter().any(|ring| ring.voters.len() == 2)).await;
+    remove_directories("halves");
+}
+
+#[tokio::test]
+async fn a_vote_is_not_taken_if_the_ring_would_depend_on_a_voter_that_has_just_gone() {
+    let members = formed("just-gone").await;
+    let (leader, [gone, from]) = three_voters(&members).await;
+    cut_off(leader, gone);
+    let moving = leader.control.consensus().move_vote(VoteMove::Take { from }, &leader.control.config().address);
+    let moved = tokio::time::timeout(LIMIT, moving).await;
+    assert!(matches!(moved, Ok(Err(ConsensusError::TooFewLeft))), "{moved:?}");
+    place(leader, "goes on").await;
+    remove_directories("just-gone");
+}
+
+#[tokio::test]
+async fn a_vote_is_not_given_if_the_ring_would_depend_on_voters_that_went_while_the_log_was_sent() {
+    let members = formed("went").await;
+    let newcomer = start("went", MemberId(4), ShardId(0), Vec::new(), "secret").await;
+    let (to, address) = (newcomer.control.consensus().voter(), &newcomer.control.config().address);
+    let (leader, [gone, from]) = three_voters(&members).await;
+    place(leader, "behind the third vote").await;
+    let mut moving = Box::pin(leader.control.consensus().move_vote(VoteMove::Give { to, from: Some(from) }, address));
+    // The move begins, and is held up while the newcomer gets the log.
+    assert!(futures::poll!(&mut moving).is_pending());
+    place(leader, "behind the newcomer").await;
+    let epoch = |member: &TestMember| member.control.consensus().ring().borrow().as_ref().map(|ring| ring.epoch);
+    until("the newcomer has the log", || epoch(&newcomer) == epoch(leader)).await;
+    cut_off(leader, gone);
+    cut_off(leader, to);
+    let moved = tokio::time::timeout(LIMIT, moving).await;
+    assert!(matches!(moved, Ok(Err(ConsensusError::TooFewLeft))), "{moved:?}");
+    place(leader, "goes on").await;
+    remove_directories("went");
+}
