@@ -223,6 +223,7 @@ pub fn plan_refused(observed: &Observed, refused: Vec<Blocker>, now: Timestamp) 
                 settings::follow(&view, ring, &mut draft);
                 users::follow(&view, ring, &mut draft);
                 addresses::follow(&view, ring, &mut draft);
+                remains::tell_who_is_gone(&view, ring, &mut draft);
                 replace::go_on(&view, ring, &mut draft);
                 copies::follow(&view, ring, &mut draft);
                 shards::follow(&view, ring, &mut draft);

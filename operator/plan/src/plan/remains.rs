@@ -11,12 +11,19 @@ use super::view::{View, holder};
 use super::{reasons, replace};
 use crate::observed::Pod;
 
+/// Comes before other changes of a shard, of which a plan has only one. They would count on a copy that is no more, and one that the ring
+/// refuses each time would keep this news from it for ever.
+pub(super) fn tell_who_is_gone(view: &View<'_>, ring: &Ring, draft: &mut Draft) {
+    for (id, member) in ring.members.iter().filter(|(_, member)| member.is_active()) {
+        prove_gone(view, ring, *id, member, draft);
+    }
+}
+
 pub(super) fn clear(view: &View<'_>, ring: &Ring, draft: &mut Draft) {
     for (id, member) in &ring.members {
         if member.is_active() {
             withdraw_mark(view, ring, *id, member, draft);
             place(view, *id, member, draft);
-            prove_gone(view, ring, *id, member, draft);
             drop_misfit(view, ring, *id, member, draft);
         } else {
             clear_retired(view, ring, *id, member, draft);

@@ -1,0 +1,49 @@
+//! A copy is lost just when a member is to be retired.
+
+#![allow(clippy::unwrap_used, clippy::panic, clippy::indexing_slicing, reason = "a test")]
+
+mod world;
+
+use ringmaster_plan::{Step, plan};
+use ringmaster_ring::{Command, Holder};
+use world::World;
+
+const NODES: [(&str, &str); 4] = [("node1", "zone-1"), ("node2", "zone-2"), ("node3", "zone-3"), ("node4", "zone-3")];
+
+fn proposals(world: &World) -> Vec<Command> {
+    let steps = plan(&world.observed(), world.now).steps.into_iter();
+    steps.filter_map(|note| if let Step::Propose(command) = note.step { Some(command) } else { None }).collect()
+}
+
+/// A drain whose next step is the retirement, and the primary, which stays.
+fn before_a_retirement() -> (World, Holder) {
+    let mut world = World::new(serde_yaml::from_str("{shards: 1, copies: 3}").unwrap(), &NODES);
+    world.settle(60);
+    world.cordon("node2", true);
+    for _ in 0..120 {
+        if let [Command::Retire { .. }] = proposals(&world)[..] {
+            let primary = world.ring.as_ref().unwrap().shards.values().next().unwrap().primary;
+            return (world, primary);
+        }
+        world.turn(|| true);
+    }
+    panic!("nobody is retired:\n{}", world.log.join("\n"));
+}
+
+#[test]
+fn the_ring_hears_of_a_lost_copy_before_it_gives_up_another() {
+    let (mut world, primary) = before_a_retirement();
+    world.kill_pod(primary.member);
+    assert_eq!(proposals(&world), [Command::Gone(primary)]);
+}
+
+#[test]
+fn no_retirement_counts_on_a_copy_that_is_gone() {
+    let (mut world, primary) = before_a_retirement();
+    world.kill_pod(primary.member);
+    world.take(&Step::Propose(Command::Gone(primary))).unwrap();
+    let proposed = proposals(&world);
+    assert!(!proposed.iter().any(|command| matches!(command, Command::Retire { .. })), "{proposed:?}");
+    let replacing = plan(&world.observed(), world.now).status.replacing;
+    assert_eq!(replacing[0].waiting_for, "another copy of shard 0 to be in sync");
+}
