@@ -203,6 +203,12 @@ impl Ring {
         Ok(())
     }
 
+    /// How many copies in sync a shard keeps if this member is retired. Those whose process is known to be gone do not count.
+    #[must_use]
+    pub fn living_without(&self, shard: &Shard, member: MemberId) -> usize {
+        living_without(&self.members, shard, member)
+    }
+
     /// The in-sync copies are counted when the command is applied: a shard that wants two copies keeps two without this
     /// member.
     fn retire(&mut self, id: MemberId, if_version: Version) -> Result<(), Rejection> {

@@ -1,6 +1,6 @@
 //! What has to happen before the ring lets a member be retired.
 
-use ringmaster_ring::{Holder, Member, MemberId, Ring, ShardId};
+use ringmaster_ring::{Member, MemberId, Ring, ShardId};
 
 /// Why a member cannot be retired yet. The ring would refuse it as well; asked here, the answer says what is waited for.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -37,8 +37,7 @@ pub(in crate::plan) fn blocks_retirement(ring: &Ring, id: MemberId, member: &Mem
     if shard.primary.member == id {
         return Some(RetirementBlocker::Serves);
     }
-    let copies = shard.in_sync.iter().map(|(member, boot)| Holder { member: *member, boot: *boot });
-    let left = copies.filter(|copy| copy.member != id && !ring.is_superseded(*copy)).count();
+    let left = ring.living_without(shard, id);
     let counts = shard.in_sync.contains_key(&id);
     (counts && left < usize::from(ring.settings.copies)).then_some(RetirementBlocker::Copies(shard_id))
 }
