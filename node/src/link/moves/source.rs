@@ -30,6 +30,9 @@ use crate::peer::{FrameError, Peer, read_frame};
 const RECORDS_BYTES_MAX: usize = 128 << 10;
 /// How many bytes of the walk go into one frame. Writing it down here and applying it there holds up the clients of a lane.
 const WALK_BYTES: usize = 128 << 10;
+/// How long the walk keeps its processor before it offers it to others. A thread that serves clients may be waiting for that processor, and the
+/// kernel would step in only at its next tick, milliseconds later. An offer after every chunk halves the walk's speed beside busy processes.
+const WALK_TURN: Duration = Duration::from_micros(750);
 /// How long records are collected before they are sent. The target writes a record of its own for each frame.
 const COLLECTED: Duration = Duration::from_millis(1);
 /// How often the target hears that it has everything although nothing changed in the slots.
@@ -290,7 +293,12 @@ impl<E: Env> Source<'_, E> {
     async fn walk(&mut self) -> Result<(), Ended> {
         let engine = Arc::clone(self.driver.engine());
         self.progress.note_walk();
+        let mut turn_began = self.driver.env().now();
         while !self.cursor.is_end() {
+            if self.driver.env().now() >= turn_began.plus(WALK_TURN) {
+                std::thread::yield_now();
+                turn_began = self.driver.env().now();
+            }
             self.obey_pending().await?;
             self.heartbeat_if_due().await?;
             let (slots, from, sent) = (self.slots, self.cursor, self.passed.seq);
