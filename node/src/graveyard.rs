@@ -13,7 +13,9 @@ use std::sync::mpsc::{Receiver, Sender, channel};
 use std::thread;
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use ringmaster_engine::{Dropped, Engine};
+use ringmaster_replica::Gate;
 
 use crate::heap;
 
@@ -66,6 +68,15 @@ fn room(engine: &Engine) -> u64 {
 /// Drops data at full speed. Returns once its memory is free.
 pub(crate) fn drop_at_once(dropped: Dropped) {
     hurry(dropped, &mut Threads);
+}
+
+/// Takes all data of a member that discards it. Who is to get other data needs the memory at once.
+///
+/// A retired member gets none, and soon ends. Until then it forwards its clients' requests, which freeing would hold up (ADR 0020). Its memory is freed
+/// when the returned function is dropped, since the process may go on in another generation.
+pub(crate) fn for_discarded(gate: Arc<Gate>) -> impl Fn(Dropped) + Send + Sync {
+    let kept = Mutex::new(Vec::new());
+    move |dropped| if gate.is_retired() { kept.lock().push(dropped) } else { drop_at_once(dropped) }
 }
 
 /// What is still to be dropped.

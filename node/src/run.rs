@@ -200,7 +200,7 @@ impl Member {
             lead: Lead::default(),
             wake: Box::new(move || wake_shared.wake()),
             hold_writes: Box::new(move |span| held.hold_writes(span)),
-            graveyard: Box::new(graveyard::drop_at_once),
+            graveyard: Box::new(graveyard::for_discarded(Arc::clone(&gate))),
             fatal: Box::new(|why| {
                 tracing::error!(why, "this process cannot go on");
                 std::process::exit(1);

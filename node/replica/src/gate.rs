@@ -230,6 +230,12 @@ impl Gate {
         PackedRole(self.role.load(Ordering::Acquire)).acks_at_primary()
     }
 
+    /// See [`Phase::Retired`].
+    #[must_use]
+    pub fn is_retired(&self) -> bool {
+        matches!(PackedRole(self.role.load(Ordering::Acquire)).state(), State::Is(Phase::Retired))
+    }
+
     /// See [`GateState::disk_is_stopped`].
     #[must_use]
     pub fn disk_is_stopped(&self) -> bool {

@@ -1,0 +1,67 @@
+//! What a retired member does with its data. Real processes, since it is about their memory.
+
+#![allow(clippy::unwrap_used, clippy::panic, clippy::indexing_slicing, reason = "a test that cannot go on fails")]
+
+#[path = "support/nodes.rs"]
+mod nodes;
+
+use std::time::Duration;
+
+use nodes::{Node, cluster, until};
+use ringmaster_ring::*;
+use rustix::process::{Pid, Signal, kill_process};
+
+const SHARD: ShardId = ShardId(0);
+const VALUES: u64 = 1_000;
+const VALUE_KIB: u64 = 100;
+
+/// Freeing it would hold up the clients whose requests the member still forwards.
+#[test]
+fn a_retired_member_has_no_keys_and_leaves_their_memory_to_its_end() {
+    let (folder, mut nodes) = cluster("retired", 0);
+    let (old, spare, value) = (nodes[0].member, MemberId(4), "v".repeat(VALUE_KIB as usize * 1024));
+    for key in 0..VALUES {
+        until("a write", || nodes[0].command(&["SET", &key.to_string(), &value]).filter(|answer| answer == "+OK"));
+    }
+    let (template, replaces, reason) = (String::new(), Some(old), Some(ReplaceReason::NodeCordoned));
+    let wanted = ReserveMember { if_next_serial: spare, shard: Some(SHARD), template, replaces, reason };
+    insist(&nodes[1], "a serial", |ring| (ring.next_serial == spare).then(|| Command::ReserveMember(wanted.clone())));
+    nodes.push(Node::start(&folder, spare.0, Some(0), &format!("127.0.0.1:{}", nodes[1].ports[1])));
+    let to = Holder { member: spare, boot: nodes[3].status().presence.boot };
+    until("the spare to be in sync", || nodes[1].get("/v1/ring").filter(|ring: &Ring| ring.is_offered(spare)));
+    insist(&nodes[1], "a handover", |ring| {
+        Command::on_shard(ring, SHARD, ShardChange::Handover { to }).filter(|_| ring.is_primary(old))
+    });
+    insist(&nodes[1], "a retirement", |ring| {
+        let member = &ring.members[&old];
+        member.is_active().then_some(Command::Retire { member: old, if_version: member.version })
+    });
+
+    until("its keys to go", || (nodes[0].status().keys == 0).then_some(()));
+    assert_eq!(nodes[3].status().keys, VALUES);
+    // What is freed is back with the system by then.
+    std::thread::sleep(Duration::from_secs(3));
+    let kept_kib = heap_kib(&nodes[0]);
+    assert!(kept_kib >= VALUES * VALUE_KIB, "only {kept_kib} KiB are left");
+
+    kill_process(Pid::from_child(&nodes[0].process), Signal::TERM).unwrap();
+    assert!(until("its end", || nodes[0].process.try_wait().unwrap()).success());
+    drop(nodes);
+    std::fs::remove_dir_all(folder).unwrap();
+}
+
+/// Proposes what the ring still lacks, until that is nothing.
+fn insist(node: &Node, what: &str, lacks: impl Fn(&Ring) -> Option<Command>) {
+    until(what, || {
+        let Some(command) = lacks(&node.get("/v1/ring")?) else { return Some(()) };
+        node.post("/v1/propose", &command);
+        None
+    });
+}
+
+/// In memory or swapped out.
+fn heap_kib(node: &Node) -> u64 {
+    let status = std::fs::read_to_string(format!("/proc/{}/status", node.process.id())).unwrap();
+    let parts = status.lines().filter_map(|line| line.strip_prefix("RssAnon:").or(line.strip_prefix("VmSwap:")));
+    parts.map(|part| part.trim_end_matches("kB").trim().parse::<u64>().unwrap()).sum()
+}
