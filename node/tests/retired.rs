@@ -23,6 +23,10 @@ fn a_retired_member_has_no_keys_and_leaves_their_memory_to_its_end() {
     for key in 0..VALUES {
         until("a write", || nodes[0].command(&["SET", &key.to_string(), &value]).filter(|answer| answer == "+OK"));
     }
+    insist(&nodes[1], "a short linger", |ring| {
+        let settings = Settings { linger_s: 1, ..ring.settings.clone() };
+        (ring.settings != settings).then_some(Command::Configure { if_version: ring.settings_version, settings })
+    });
     let (template, replaces, reason) = (String::new(), Some(old), Some(ReplaceReason::NodeCordoned));
     let wanted = ReserveMember { if_next_serial: spare, shard: Some(SHARD), template, replaces, reason };
     insist(&nodes[1], "a serial", |ring| (ring.next_serial == spare).then(|| Command::ReserveMember(wanted.clone())));
