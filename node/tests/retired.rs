@@ -23,23 +23,14 @@ fn a_retired_member_has_no_keys_and_leaves_their_memory_to_its_end() {
     for key in 0..VALUES {
         until("a write", || nodes[0].command(&["SET", &key.to_string(), &value]).filter(|answer| answer == "+OK"));
     }
-    insist(&nodes[1], "a short linger", |ring| {
-        let settings = Settings { linger_s: 1, ..ring.settings.clone() };
-        (ring.settings != settings).then_some(Command::Configure { if_version: ring.settings_version, settings })
-    });
-    let (template, replaces, reason) = (String::new(), Some(old), Some(ReplaceReason::NodeCordoned));
-    let wanted = ReserveMember { if_next_serial: spare, shard: Some(SHARD), template, replaces, reason };
-    insist(&nodes[1], "a serial", |ring| (ring.next_serial == spare).then(|| Command::ReserveMember(wanted.clone())));
+    let configure = |ring: &Ring| Command::Configure {
+        if_version: ring.settings_version,
+        settings: Settings { linger_s: 1, ..ring.settings.clone() },
+    };
+    nodes[1].insist("a short linger", |ring| ring.settings.linger_s == 1, configure);
+    nodes[1].reserve_spare(SHARD, old, spare);
     nodes.push(Node::start(&folder, spare.0, Some(0), &format!("127.0.0.1:{}", nodes[1].ports[1])));
-    let to = Holder { member: spare, boot: nodes[3].status().presence.boot };
-    until("the spare to be in sync", || nodes[1].get("/v1/ring").filter(|ring: &Ring| ring.is_offered(spare)));
-    insist(&nodes[1], "a handover", |ring| {
-        Command::on_shard(ring, SHARD, ShardChange::Handover { to }).filter(|_| ring.is_primary(old))
-    });
-    insist(&nodes[1], "a retirement", |ring| {
-        let member = &ring.members[&old];
-        member.is_active().then_some(Command::Retire { member: old, if_version: member.version })
-    });
+    nodes[1].swap_in(SHARD, old, spare);
 
     until("its keys to go", || (nodes[0].status().keys == 0).then_some(()));
     assert_eq!(nodes[3].status().keys, VALUES);
@@ -52,15 +43,6 @@ fn a_retired_member_has_no_keys_and_leaves_their_memory_to_its_end() {
     assert!(until("its end", || nodes[0].process.try_wait().unwrap()).success());
     drop(nodes);
     std::fs::remove_dir_all(folder).unwrap();
-}
-
-/// Proposes what the ring still lacks, until that is nothing.
-fn insist(node: &Node, what: &str, lacks: impl Fn(&Ring) -> Option<Command>) {
-    until(what, || {
-        let Some(command) = lacks(&node.get("/v1/ring")?) else { return Some(()) };
-        node.post("/v1/propose", &command);
-        None
-    });
 }
 
 /// In memory or swapped out.

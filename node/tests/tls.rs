@@ -17,7 +17,7 @@ use nodes::{Node, PATIENCE, TOKEN, formation, until};
 use redis::Commands;
 use relay::Relay;
 use ringmaster_node::peer::{Secrets, TlsFailure, connect_over_tls};
-use ringmaster_ring::{Command, Holder, ReplaceReason, ReserveMember, Ring, Settings, ShardChange, ShardId, TlsUse};
+use ringmaster_ring::{Command, Ring, Settings, ShardId, TlsUse};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 const SHARD: ShardId = ShardId(0);
@@ -61,32 +61,16 @@ impl Cluster {
     }
 
     fn until(&self, what: &str, holds: impl Fn(&Ring) -> bool) -> Ring {
-        until(what, || self.nodes[0].get("/v1/ring").filter(&holds))
-    }
-
-    fn insist(&self, what: &str, holds: impl Fn(&Ring) -> bool, command: impl Fn(&Ring) -> Command) {
-        self.until(what, |ring| {
-            if !holds(ring) {
-                self.nodes[0].post("/v1/propose", &command(ring));
-            }
-            holds(ring)
-        });
+        self.nodes[0].until(what, holds)
     }
 
     /// Replaces both copies as the operator does, each by a spare.
     fn roll(&mut self, with_certificates: bool) {
         for _ in 0..2 {
             let (old, spare) = (self.nodes[1].member, self.nodes[2].member.next());
-            let (template, replaces, reason) = (String::new(), Some(old), Some(ReplaceReason::NodeCordoned));
-            let wanted = ReserveMember { if_next_serial: spare, shard: Some(SHARD), template, replaces, reason };
-            self.insist("a serial", |ring| ring.next_serial > spare, |_| Command::ReserveMember(wanted.clone()));
+            self.nodes[0].reserve_spare(SHARD, old, spare);
             self.start(spare.0, Some(0), with_certificates);
-            let ring = self.until("the spare to be in sync", |ring| ring.is_offered(spare));
-            let to = Holder { member: spare, boot: ring.members[&spare].boot().unwrap() };
-            let hand_over = |ring: &Ring| Command::on_shard(ring, SHARD, ShardChange::Handover { to }).unwrap();
-            self.insist("a handover", |ring| !ring.is_primary(old), hand_over);
-            let retire = |ring: &Ring| Command::Retire { member: old, if_version: ring.members[&old].version };
-            self.insist("a retirement", |ring| !ring.members[&old].is_active(), retire);
+            self.nodes[0].swap_in(SHARD, old, spare);
             until("its clients to go", || (self.nodes[1].status().clients == 0).then_some(()));
             self.nodes.remove(1);
         }
@@ -97,7 +81,7 @@ impl Cluster {
             let settings = Settings { tls, ..ring.settings.clone() };
             Command::Configure { if_version: ring.settings_version, settings }
         };
-        self.insist("the mode", |ring| ring.settings.tls == tls, configure);
+        self.nodes[0].insist("the mode", |ring| ring.settings.tls == tls, configure);
         for node in &self.nodes {
             until("all to know the mode", || node.get("/v1/ring").filter(|ring: &Ring| ring.settings.tls == tls));
         }

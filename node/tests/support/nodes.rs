@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::TcpStream;
 use std::path::PathBuf;
-use std::process::{Child, Command, Stdio};
+use std::process::{self, Child, Stdio};
 use std::time::{Duration, Instant};
 
 pub use ports::free_port;
@@ -76,7 +76,7 @@ impl Node {
         self.kill();
         let arguments = self.arguments.iter().map(|argument| argument.replace("--log=warn", "--log=debug"));
         let log = std::fs::File::create(file).unwrap();
-        let mut command = Command::new(env!("CARGO_BIN_EXE_ringmaster-node"));
+        let mut command = process::Command::new(env!("CARGO_BIN_EXE_ringmaster-node"));
         command.args(arguments).stdin(Stdio::null()).stdout(log.try_clone().unwrap()).stderr(log);
         self.process = command.spawn().unwrap();
     }
@@ -131,6 +131,37 @@ impl Node {
         if is_text { lines.next()?.ok() } else { Some(first) }
     }
 
+    /// Its ring, once this holds of it.
+    pub fn until(&self, what: &str, holds: impl Fn(&Ring) -> bool) -> Ring {
+        until(what, || self.get("/v1/ring").filter(&holds))
+    }
+
+    /// Proposes a command here until its effect shows.
+    pub fn insist(&self, what: &str, holds: impl Fn(&Ring) -> bool, command: impl Fn(&Ring) -> Command) {
+        self.until(what, |ring| {
+            if !holds(ring) {
+                self.post("/v1/propose", &command(ring));
+            }
+            holds(ring)
+        });
+    }
+
+    pub fn reserve_spare(&self, shard: ShardId, old: MemberId, spare: MemberId) {
+        let (template, replaces, reason) = (String::new(), Some(old), Some(ReplaceReason::NodeCordoned));
+        let wanted = ReserveMember { if_next_serial: spare, shard: Some(shard), template, replaces, reason };
+        self.insist("a serial", |ring| ring.next_serial > spare, |_| Command::ReserveMember(wanted.clone()));
+    }
+
+    /// Gives a spare that was started the place of the old member, as the operator does.
+    pub fn swap_in(&self, shard: ShardId, old: MemberId, spare: MemberId) {
+        let ring = self.until("the spare to be in sync", |ring| ring.is_offered(spare));
+        let to = Holder { member: spare, boot: ring.members[&spare].boot().unwrap() };
+        let hand_over = |ring: &Ring| Command::on_shard(ring, shard, ShardChange::Handover { to }).unwrap();
+        self.insist("a handover", |ring| !ring.is_primary(old), hand_over);
+        let retire = |ring: &Ring| Command::Retire { member: old, if_version: ring.members[&old].version };
+        self.insist("a retirement", |ring| !ring.members[&old].is_active(), retire);
+    }
+
     /// Has it begin anew for a generation that is to be formed, and waits until it has.
     pub fn begin_anew(&self, generation: Generation) -> MemberStatus {
         let body = BTreeMap::from([("generation", generation)]);
@@ -149,7 +180,7 @@ impl Drop for Node {
 }
 
 pub fn spawn(arguments: &[String]) -> Child {
-    let mut command = Command::new(env!("CARGO_BIN_EXE_ringmaster-node"));
+    let mut command = process::Command::new(env!("CARGO_BIN_EXE_ringmaster-node"));
     command.args(arguments).stdin(Stdio::null()).spawn().unwrap()
 }
 
@@ -183,7 +214,7 @@ pub fn formation(nodes: &[Node]) -> Formation {
 
 /// A folder with the ring's secret in it.
 pub fn folder(test: &str) -> PathBuf {
-    let folder = std::env::temp_dir().join(format!("ringmaster-recover-{test}-{}", std::process::id()));
+    let folder = std::env::temp_dir().join(format!("ringmaster-recover-{test}-{}", process::id()));
     // Once, before any process reads it: a file that is written again is empty for a moment.
     std::fs::create_dir_all(&folder).unwrap();
     std::fs::write(folder.join("token"), TOKEN).unwrap();
