@@ -173,8 +173,9 @@ async fn play(file: Option<PathBuf>, tls: &[PathBuf], port: u16, metrics_at: Opt
         }
         let pause = if plan.busy { WHILE_BUSY } else { SETTLED };
         tokio::select! {
-            () = tokio::time::sleep(pause) => {}
-            order = orders.next() => answer(order, &mut world, &mut backups, &mut display).await,
+            order = orders.next_change(pause, || table::status(&world)) => {
+                answer(order, &mut world, &mut backups, &mut display).await;
+            }
             _ = interrupt.recv() => break,
             _ = terminate.recv() => break,
         }

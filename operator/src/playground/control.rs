@@ -2,6 +2,7 @@
 
 use std::io::ErrorKind;
 use std::path::PathBuf;
+use std::pin::pin;
 use std::time::Duration;
 
 use anyhow::Context as _;
@@ -159,9 +160,27 @@ async fn read(stream: UnixStream) -> Option<Asked> {
 }
 
 impl Orders {
-    /// The next order; none once there can be no more.
-    pub(super) async fn next(&mut self) -> Option<Asked> {
-        self.asked.recv().await
+    /// The next order that calls for another look at the members; none if the pause ends first.
+    ///
+    /// Whoever asks for the status is answered meanwhile. If that led to a look, a script that polls would keep the members busy in the middle of a handover.
+    pub(super) async fn next_change(
+        &mut self,
+        pause: Duration,
+        status: impl Fn() -> Result<String, String>,
+    ) -> Option<Asked> {
+        let mut over = pin!(tokio::time::sleep(pause));
+        loop {
+            let asked = tokio::select! {
+                // Questions do not put the next look off, however many there are.
+                biased;
+                () = &mut over => return None,
+                asked = self.asked.recv() => asked?,
+            };
+            if asked.order != Order::Status {
+                return Some(asked);
+            }
+            asked.answer(status()).await;
+        }
     }
 }
 
@@ -185,6 +204,23 @@ pub(super) async fn ask(order: &Order) -> anyhow::Result<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[tokio::test]
+    async fn the_status_is_told_without_ending_the_pause() {
+        let (asks, asked) = mpsc::channel(WAITING_MAX);
+        let mut orders = Orders { asked, accepting: tokio::spawn(async {}), path: PathBuf::new() };
+        let [mut asking, _scaling] = [Order::Status, Order::Scale(5)].map(|order| {
+            let (stream, other_end) = UnixStream::pair().unwrap();
+            assert!(asks.try_send(Asked { order, stream }).is_ok());
+            other_end
+        });
+        let status = || Ok("whole".to_owned());
+        assert_eq!(orders.next_change(Duration::from_secs(600), status).await.unwrap().order, Order::Scale(5));
+        let mut answer = String::new();
+        asking.read_to_string(&mut answer).await.unwrap();
+        assert_eq!(answer, "+whole");
+        assert!(orders.next_change(Duration::from_millis(1), status).await.is_none());
+    }
 
     #[test]
     fn orders_survive_their_line() {
