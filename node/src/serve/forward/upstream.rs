@@ -129,7 +129,10 @@ impl Upstream {
         let holder = primary.as_ref().map(|(holder, ..)| *holder);
         let is_over_tls = tls.is_some();
         let dialling = async move {
-            tokio::time::sleep(pause).await;
+            // Even a sleep of no time lasts until the timer's next millisecond, and after a handover clients wait for this.
+            if !pause.is_zero() {
+                tokio::time::sleep(pause).await;
+            }
             let (_, host, port) = primary.ok_or(io::ErrorKind::NotConnected)?;
             let there = async {
                 let connecting = TcpStream::connect((host.as_str(), port));
@@ -376,6 +379,16 @@ mod tests {
         upstream.greetings = 0;
         upstream.unwritten.clear();
         upstream
+    }
+
+    #[tokio::test]
+    async fn without_a_pause_dialling_waits_for_no_timer() {
+        let mut upstream = Some(greeted());
+        tokio::select! {
+            biased;
+            arrived = event(&mut upstream, 0) => assert!(matches!(arrived, Arrived::NotThere)),
+            () = std::future::ready(()) => panic!("it waits"),
+        }
     }
 
     #[test]
