@@ -48,7 +48,7 @@ pub use resp::{
     ParseLimits, Parsed, Protocol, ProtocolError, ReplyBuf, RequestParser, parse_int, reserve_for, short_request,
     text_of, write_double,
 };
-pub use slots::{SlotState, SlotStates};
+pub use slots::{ServedSlots, SlotState, SlotStates};
 pub use table::{
     ACL_CATEGORIES, Arity, Channels, CommandSpec, Flags, Group, Handler, KeyUse, Keys, KeysError, SessionCommand,
     SubcommandError, commands, commands_of_category, is_command_of_valkey, lookup, write_command, write_command_count,

@@ -208,6 +208,32 @@ impl SlotStates {
     }
 }
 
+/// The slots that were seen served, and have not been seen elsewhere since. At first there are none.
+#[derive(Debug)]
+pub struct ServedSlots(Box<[u64; WORDS]>);
+
+impl Default for ServedSlots {
+    fn default() -> Self {
+        Self(Box::new([0; WORDS]))
+    }
+}
+
+impl ServedSlots {
+    /// Looks at the states, a word at a time: every member does so with each new ring. Returns whether any of these slots has left.
+    pub fn follow(&mut self, states: &SlotStates) -> bool {
+        // The lower of each slot's two bits stands for the slot.
+        const SLOTS: u64 = u64::MAX / bits::MASK;
+        let mut left = 0;
+        for (served, word) in self.0.iter_mut().zip(&states.words) {
+            let word = word.load(Ordering::Relaxed);
+            let (parked, not_own) = ((word / bits::PARKED) & SLOTS, (word / bits::NOT_OWN) & SLOTS);
+            left |= *served & not_own & !parked;
+            *served = (*served & parked) | (SLOTS & !parked & !not_own);
+        }
+        left != 0
+    }
+}
+
 #[inline]
 fn place_of(slot: Slot) -> (usize, usize) {
     let number = usize::from(slot.number());
@@ -365,6 +391,28 @@ mod tests {
                 }
                 prop_assert!(changed || !differs);
                 prop_assert_eq!(states.has_parked(), !parked.is_empty());
+            }
+        }
+
+        #[test]
+        fn a_slot_has_left_when_it_was_served_and_is_elsewhere(
+            slots in ranges(),
+            steps in prop::collection::vec([0..3, 0..3, 0..3], 1..8),
+        ) {
+            let (states, mut followed) = (SlotStates::default(), ServedSlots::default());
+            let mut were_served = [false; SLOT_COUNT as usize];
+            for step in steps {
+                let with = |state| slots.iter().zip(step).filter(|(_, it)| *it == state).map(|(range, _)| *range).collect::<Vec<_>>();
+                states.set(RingEpoch(1), &with(0), &with(1));
+                let mut has_any_left = false;
+                for (slot, was_served) in Slot::all().zip(&mut were_served) {
+                    match states.of(slot) {
+                        SlotState::Served => *was_served = true,
+                        SlotState::Parked => {}
+                        SlotState::Elsewhere => has_any_left |= std::mem::take(was_served),
+                    }
+                }
+                prop_assert_eq!(followed.follow(&states), has_any_left);
             }
         }
 

@@ -55,6 +55,20 @@ impl Told<'_> {
     }
 }
 
+/// A bit for each slot, set a word at a time: every serving thread does this with each new ring, while clients wait.
+fn bits_of(ranges: &[SlotRange]) -> Vec<u64> {
+    let mut words = vec![0; usize::from(SLOT_COUNT) / 64];
+    for range in ranges {
+        let (first, last) = (usize::from(range.first.number()), usize::from(range.last.number()));
+        for (place, word) in words.iter_mut().enumerate().take(last / 64 + 1).skip(first / 64) {
+            let begun = if place == first / 64 { u64::MAX << (first % 64) } else { u64::MAX };
+            let unended = if place == last / 64 { u64::MAX >> (63 - last % 64) } else { u64::MAX };
+            *word |= begun & unended;
+        }
+    }
+    words
+}
+
 impl Topology {
     pub(super) fn new(ring: Arc<Ring>, me: MemberId) -> Self {
         let my_shard = ring.members.get(&me).filter(|member| member.is_active()).and_then(|member| member.shard);
@@ -70,15 +84,8 @@ impl Topology {
             }
         }
         let my_primary = owners.iter().find(|owner| owner.mine).map(|owner| owner.primary);
-        let mine = vec![0; usize::from(SLOT_COUNT) / 64];
-        let mut topology = Self { ring, me, owner_of_slot, owners, mine, my_primary };
-        for slot in Slot::all() {
-            let is_mine = topology.owner_of(slot).is_some_and(|owner| owner.mine);
-            if let Some(bits) = topology.mine.get_mut(usize::from(slot.number()) / 64) {
-                *bits |= u64::from(is_mine) << (slot.number() % 64);
-            }
-        }
-        topology
+        let mine = bits_of(my_shard.and_then(|id| ring.shards.get(&id)).map_or(&[], |shard| &shard.slots));
+        Self { ring, me, owner_of_slot, owners, mine, my_primary }
     }
 
     /// Whether this member holds a copy of the slot's shard.
@@ -264,5 +271,27 @@ impl Followed {
             *newest = ring.filter(|_| *is_current).map(|ring| Rc::new(Topology::new(ring, me.member)));
         }
         newest.as_ref()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::fixture::{ME, ring_that_moves};
+
+    #[test]
+    fn a_slot_is_mine_if_my_shard_owns_it_wherever_its_ranges_end() {
+        let ends = [0, 1, 62, 63, 64, 65, 127, 128, 5_461, 16_319, 16_320, 16_383];
+        for range in ends.iter().flat_map(|first| ends.iter().filter_map(|last| SlotRange::new(*first, *last))) {
+            let rest = SlotRange::difference(&[SlotRange::ALL], &[range]);
+            for mine in [ShardId(0), ShardId(1)] {
+                let mut ring = ring_that_moves(mine);
+                ring.shards.get_mut(&ShardId(0)).unwrap().slots = vec![range];
+                ring.shards.get_mut(&ShardId(1)).unwrap().slots.clone_from(&rest);
+                let topology = Topology::new(Arc::new(ring), ME.member);
+                let wrong = Slot::all().find(|slot| topology.is_mine(*slot) != topology.owner_of(*slot).unwrap().mine);
+                assert_eq!(wrong, None, "{range:?} of shard 0, at shard {mine}");
+            }
+        }
     }
 }

@@ -10,8 +10,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use parking_lot::{Mutex, RwLock};
-use ringmaster_engine::{SlotState, SlotStates};
-use ringmaster_ring::{SLOT_COUNT, Slot};
+use ringmaster_engine::{ServedSlots, SlotStates};
 
 use super::mail::{Message, encode};
 use super::registry::Client;
@@ -60,8 +59,8 @@ pub(super) struct Tracking {
     active: AtomicUsize,
     clients: RwLock<BTreeMap<u64, Tracked>>,
     keys: Mutex<BTreeMap<Box<[u8]>, BTreeSet<u64>>>,
-    /// For each slot, whether it was served here and has not left since. Also while nobody tracks: the first who does is to hear of no earlier move.
-    were_served: Mutex<Vec<bool>>,
+    /// Followed also while nobody tracks: the first who does is to hear of no earlier move.
+    were_served: Mutex<ServedSlots>,
     pub(super) keys_max: AtomicUsize,
 }
 
@@ -71,7 +70,7 @@ impl Default for Tracking {
             active: AtomicUsize::new(0),
             clients: RwLock::default(),
             keys: Mutex::default(),
-            were_served: Mutex::new(vec![false; usize::from(SLOT_COUNT)]),
+            were_served: Mutex::default(),
             keys_max: AtomicUsize::new(1_000_000),
         }
     }
@@ -167,14 +166,7 @@ impl Tracking {
 
     /// The slots were shared out anew. If any has left, those that hear of all keys must rely on none: nobody knows which of its keys they keep.
     pub(super) fn note_slots(&self, slots: &SlotStates, find: impl Fn(u64) -> Option<Arc<Client>>) {
-        let mut has_any_left = false;
-        for (slot, was_served) in Slot::all().zip(self.were_served.lock().iter_mut()) {
-            match slots.of(slot) {
-                SlotState::Served => *was_served = true,
-                SlotState::Parked => {}
-                SlotState::Elsewhere => has_any_left |= std::mem::take(was_served),
-            }
-        }
+        let has_any_left = self.were_served.lock().follow(slots);
         if has_any_left {
             let clients = self.clients.read();
             clients.values().filter(|tracked| tracked.options.broadcast).for_each(|tracked| tell(tracked, None, &find));
