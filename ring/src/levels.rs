@@ -6,7 +6,7 @@
 //! once every active member supports more ([`Command::RaiseFeatureLevel`](crate::Command::RaiseFeatureLevel)), and it never falls. A process
 //! that meets a ring above what it supports ends ([`TooNew`]).
 //!
-//! Level 1 is 0.1. `tests/released_levels.rs` holds [`Ring::apply`] to what each release made of the same commands.
+//! `docs/formats.md` names the level of each release. `tests/released_levels.rs` holds [`Ring::apply`] to what each release made of the same commands.
 //!
 //! # How to add something
 //! Name it in [`Feature`], and raise [`FeatureLevel::SUPPORTED`] if `docs/formats.md` gives that level a commit already. Then gate it by its kind:
@@ -99,7 +99,7 @@ impl Feature {
 }
 
 impl FeatureLevel {
-    /// The level of 0.1.
+    /// The level of the first release.
     pub const FIRST: Self = Self(1);
     /// The highest level that this version supports.
     pub const SUPPORTED: Self = Self(9);

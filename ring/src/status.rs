@@ -100,7 +100,7 @@ pub enum Role {
     Primary,
     /// About to serve, or about to stop: requests wait.
     Handover,
-    /// Follows its primary. `Copy` in what members and tools say to each other, as in 0.1.
+    /// Follows its primary. `Copy` in what members and tools say to each other, as at feature level 1.
     #[serde(rename = "Copy")]
     Replica,
     /// Votes, and holds no data.

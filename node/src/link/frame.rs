@@ -139,7 +139,7 @@ mod tests {
         assert_eq!(cut, bytes[length..]);
     }
 
-    /// Frames are written without the names of their fields. Neighbouring releases copy each other's data, so what 0.1 writes never
+    /// Frames are written without the names of their fields. Neighbouring releases copy each other's data, so what level 1 writes never
     /// changes. A new frame is a new variant behind the others. `WRITE_GOLDEN=1` writes the file anew, which is allowed only for a release
     /// that nobody runs yet.
     #[tokio::test]

@@ -57,7 +57,7 @@ mod tests {
     use crate::link::frame::write_with_payload;
     use crate::peer::write_frame;
 
-    /// As `link::frame` has it for 0.1, for what came with feature level 4. `WRITE_GOLDEN=1` writes the file anew, which is allowed only for a
+    /// As `link::frame` has it for level 1, for what came with feature level 4. `WRITE_GOLDEN=1` writes the file anew, which is allowed only for a
     /// release that nobody runs yet.
     #[tokio::test]
     async fn the_frames_of_level_4_are_these_bytes() {

@@ -173,7 +173,7 @@ fn refuse_while_disks_are_read(view: &View<'_>) -> Result<(), String> {
     }
 }
 
-/// A member of 0.1 cannot begin anew, and would refuse after others have done so for good. One that holds no data is not needed.
+/// A member of feature level 1 cannot begin anew, and would refuse after others have done so for good. One that holds no data is not needed.
 fn refuse_while_data_is_held_by_older_versions(view: &View<'_>, ring: &Ring) -> Result<(), String> {
     let too_old: Vec<MemberId> = those_left(view, ring)
         .filter(|(_, status)| !can_succeed(ring, &status.presence) && holds_data(status))
