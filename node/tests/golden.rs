@@ -1,10 +1,8 @@
-//! What members of 0.1 say to each other and keep on their disks is read for ever: neighbouring versions run side by side
+//! What members of feature level 1 say to each other and keep on their disks is read for ever: neighbouring versions run side by side
 //! in every upgrade, and a voter starts with the log that its predecessor wrote. See `wire` for what may change.
 //!
-//! `WRITE_GOLDEN=1 cargo test -p ringmaster-node --test golden` writes the files anew, which only a release that nobody
+//! `WRITE_GOLDEN=1 cargo test -p ringmaster-node --test integration golden::` writes the files anew, which only a release that nobody
 //! runs yet may do.
-
-#![allow(clippy::unwrap_used, clippy::panic, reason = "a test that cannot go on fails")]
 
 use std::collections::BTreeMap;
 use std::fmt::Debug;

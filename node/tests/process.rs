@@ -1,12 +1,9 @@
 //! The process itself: what it does about signals.
 
-#[path = "support/ports.rs"]
-mod ports;
-
 use std::process::{Child, Command};
 use std::time::{Duration, Instant};
 
-use ports::free_port;
+use crate::support::ports::free_port;
 use rustix::process::{Pid, Signal, kill_process};
 
 const PATIENCE: Duration = Duration::from_secs(30);

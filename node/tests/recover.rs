@@ -2,14 +2,9 @@
 //!
 //! Real processes, killed with their disks. Each claim is checked on acknowledged writes.
 
-#![allow(clippy::unwrap_used, clippy::panic, clippy::indexing_slicing, reason = "a test that cannot go on fails")]
-
-#[path = "support/nodes.rs"]
-mod nodes;
-
 use std::collections::BTreeMap;
 
-use nodes::{Node, cluster, spawn, until};
+use crate::support::nodes::{Node, cluster, spawn, until};
 use ringmaster_ring::*;
 
 /// The next generation from one process.

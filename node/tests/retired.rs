@@ -1,13 +1,8 @@
 //! What a retired member does with its data. Real processes, since it is about their memory.
 
-#![allow(clippy::unwrap_used, clippy::panic, clippy::indexing_slicing, reason = "a test that cannot go on fails")]
-
-#[path = "support/nodes.rs"]
-mod nodes;
-
 use std::time::Duration;
 
-use nodes::{Node, cluster, until};
+use crate::support::nodes::{Node, cluster, until};
 use ringmaster_ring::*;
 use rustix::process::{Pid, Signal, kill_process};
 

@@ -1,21 +1,14 @@
 //! TLS between real processes, as the network between them sees it.
 
-#![allow(clippy::unwrap_used, clippy::panic, clippy::indexing_slicing, reason = "a test that cannot go on fails")]
-
-#[path = "support/nodes.rs"]
-mod nodes;
-#[path = "support/relay.rs"]
-mod relay;
-
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
-use nodes::{Node, PATIENCE, TOKEN, formation, until};
+use crate::support::nodes::{Node, PATIENCE, TOKEN, formation, until};
+use crate::support::relay::Relay;
 use redis::Commands;
-use relay::Relay;
 use ringmaster_node::peer::{Secrets, TlsFailure, connect_over_tls};
 use ringmaster_ring::{Command, Ring, Settings, ShardId, TlsUse};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -34,7 +27,7 @@ struct Cluster {
 
 impl Cluster {
     fn form(test: &str) -> Self {
-        let folder = nodes::folder(test);
+        let folder = crate::support::nodes::folder(test);
         let made = rcgen::generate_simple_self_signed(["localhost".to_owned()]).unwrap();
         std::fs::write(folder.join("tls.crt"), made.cert.pem()).unwrap();
         std::fs::write(folder.join("tls.key"), made.signing_key.serialize_pem()).unwrap();
@@ -49,12 +42,13 @@ impl Cluster {
     }
 
     fn start(&mut self, member: u32, shard: Option<u32>, has_certificate: bool) {
-        let mut more = vec![format!("--announce-host={}", relay::HOST), "--cluster-mode=false".to_owned()];
+        let mut more =
+            vec![format!("--announce-host={}", crate::support::relay::HOST), "--cluster-mode=false".to_owned()];
         if has_certificate {
             more.push(format!("--tls-certificate-file={}", self.folder.join("tls.crt").display()));
             more.push(format!("--tls-key-file={}", self.folder.join("tls.key").display()));
         }
-        let seed = self.nodes.first().map(|witness| format!("{}:{}", relay::HOST, witness.ports[1]));
+        let seed = self.nodes.first().map(|witness| format!("{}:{}", crate::support::relay::HOST, witness.ports[1]));
         let node = Node::start_with(&self.folder, member, shard, &seed.unwrap_or_default(), more);
         node.ports.iter().for_each(|port| self.relay.lead_to(*port));
         self.nodes.push(node);
@@ -174,7 +168,8 @@ async fn the_port_for_http_has_tls_beside_plain_probes_and_nothing_tells_a_key()
     let log = cluster.folder.join("log");
     cluster.nodes[0].restart_telling_all(&log);
     cluster.until("the witness to come back", |_| true);
-    let dial = async |node: &Node| tokio::net::TcpStream::connect((relay::HOST, node.ports[2])).await.unwrap();
+    let dial =
+        async |node: &Node| tokio::net::TcpStream::connect((crate::support::relay::HOST, node.ports[2])).await.unwrap();
     let connect = async |node, token| connect_over_tls(dial(node).await, &Secrets::parse(token).unwrap()).await;
     let (with, without) = (&cluster.nodes[0], &cluster.nodes[1]);
     let _silent = dial(with).await;

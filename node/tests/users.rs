@@ -1,11 +1,6 @@
 //! Users of real processes: who is one at one member is one at all, also after restarts, and nobody else learns of passwords.
 
-#![allow(clippy::unwrap_used, clippy::panic, clippy::indexing_slicing, reason = "a test that cannot go on fails")]
-
-#[path = "support/nodes.rs"]
-mod nodes;
-
-use nodes::{Node, cluster, until};
+use crate::support::nodes::{Node, cluster, until};
 use ringmaster_ring::{Feature, Formation, Ring, UserRules};
 
 const PASSWORD: &str = "open-sesame";
@@ -27,7 +22,7 @@ fn a_user_of_one_member_is_one_of_all_also_after_a_restart() {
     answers(&nodes[1], &["ACL", "SETUSER", "ann", "on", &format!(">{PASSWORD}"), "~*", "+@all"], "+OK");
     nodes.iter().for_each(|node| answers(node, &["AUTH", "ann", PASSWORD], "+OK"));
     nodes[0].kill();
-    nodes[0].process = nodes::spawn(&nodes[0].arguments);
+    nodes[0].process = crate::support::nodes::spawn(&nodes[0].arguments);
     let refused = "-WRONGPASS invalid username-password pair or user is disabled.";
     until("it to come back", || nodes[0].command(&["PING"]));
     assert_eq!(nodes[0].command(&["AUTH", "ann", PASSWORD]).as_deref(), Some("+OK"), "it knew her when it came back");
@@ -48,7 +43,8 @@ fn passwords_and_digests_are_for_nobody_without_the_secret_of_the_ring() {
     answers(&nodes[1], &["AUTH", "bob", PASSWORD], "-WRONGPASS invalid username-password pair or user is disabled.");
     for node in &nodes {
         until("the digest, which the operator needs", || {
-            node.request_as(nodes::TOKEN, "GET", "/v1/ring", "").filter(|ring| ring.0 == 200 && ring.1.contains(DIGEST))
+            node.request_as(crate::support::nodes::TOKEN, "GET", "/v1/ring", "")
+                .filter(|ring| ring.0 == 200 && ring.1.contains(DIGEST))
         });
         for path in ["/v1/ring", "/v1/rings", "/v1/status", "/metrics", "/readyz", "/v1/digests"] {
             let (_, told) = node.request_as("guessed", "GET", path, "").unwrap();
@@ -64,11 +60,11 @@ fn passwords_and_digests_are_for_nobody_without_the_secret_of_the_ring() {
 
 #[test]
 fn nobody_comes_into_a_ring_that_is_formed_with_default_off() {
-    let folder = nodes::folder("users-first");
+    let folder = crate::support::nodes::folder("users-first");
     let nodes = [1, 2].map(|member| Node::start(&folder, member, Some(0), ""));
     let users = [("default", "off".to_owned()), ("ann", format!("on #{DIGEST} ~* +@all"))];
     let users = users.map(|(name, rules)| (name.to_owned(), UserRules(rules))).into();
-    let formation = Formation { users, ..nodes::formation(&nodes) };
+    let formation = Formation { users, ..crate::support::nodes::formation(&nodes) };
     std::thread::scope(|scope| {
         scope.spawn(|| assert_eq!(nodes[0].post("/v1/form", &formation).0, 200));
         until("a password to be asked for", || {

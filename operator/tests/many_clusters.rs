@@ -4,12 +4,9 @@
 //! ones do. Alone, with 20 clusters, this takes some seconds; `RINGMASTER_CLUSTERS=1000` measures, best of a `dist` build that `RINGMASTER` names. Then the clusters
 //! rest for as long as the operator takes to look at each of them once, unless `RINGMASTER_QUIET_S` says otherwise.
 
-#![allow(clippy::unwrap_used, clippy::panic, clippy::indexing_slicing, reason = "a test")]
-
 #[path = "../src/cluster/tests/api.rs"]
 #[allow(dead_code, reason = "the operator's own tests use the rest")]
 mod api;
-#[path = "many_clusters/members.rs"]
 mod members;
 
 use std::path::Path;

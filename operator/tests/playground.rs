@@ -1,235 +1,26 @@
 //! The playground as a user runs it: real processes, an ordinary cluster client, and what people and kernels do to it.
 //! Each claim is checked on acknowledged writes: what a client was told is kept is there in the end.
 
-#![allow(clippy::unwrap_used, clippy::panic, clippy::indexing_slicing, reason = "a test")]
-
-#[path = "playground/backups.rs"]
 mod backups;
-#[path = "playground/moves.rs"]
 mod moves;
-#[path = "playground/power_cut.rs"]
 mod power_cut;
-#[path = "playground/s3.rs"]
 mod s3;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::TcpStream;
 use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU16, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::thread;
 use std::time::{Duration, Instant};
 
 use redis::cluster::{ClusterClient, ClusterConnection};
 use redis::{AsyncCommands, Commands};
+use rustix::process::Signal;
 
-/// Long, because a test machine may do much else: what takes time is noted by other tests.
-const PATIENCE: Duration = Duration::from_secs(120);
-
-/// One playground at a time: what is measured is not who gets the processor.
-static ALONE: Mutex<()> = Mutex::new(());
-static NEXT_PORT: AtomicU16 = AtomicU16::new(21_000);
-
-struct Playground {
-    process: Child,
-    /// The port that it tells people.
-    port: u16,
-    scratch: PathBuf,
-    _alone: MutexGuard<'static, ()>,
-}
-
-#[derive(Clone, Debug, PartialEq, Eq)]
-struct Member {
-    name: String,
-    shard: String,
-    role: String,
-    state: String,
-    leads: bool,
-    port: u16,
-    pid: i32,
-    node: String,
-}
-
-/// As the playground's own cluster, but that a member may be away for as long as a busy machine makes it.
-const PATIENT_CLUSTER: &str = "
-apiVersion: cache.ringmaster.dev/v1alpha1
-kind: CacheCluster
-metadata: {name: playground}
-spec: {shards: 3, copies: 2, memory: {max: 256Mi}, maintenance: {lingerSeconds: 2, repairAfterSeconds: 600}}
-";
-
-impl Playground {
-    fn start() -> Self {
-        Self::start_with(&[])
-    }
-
-    fn start_from(cluster: &str) -> Self {
-        Self::start_with(&["--file", &file_with(cluster)])
-    }
-
-    fn start_with(options: &[&str]) -> Self {
-        let (mut playground, line) = Self::run_until("Ready: 127.0.0.1:", options);
-        playground.port = line.parse().unwrap();
-        playground
-    }
-
-    /// Returns once it has made its first members. It may never be ready.
-    fn begin_from(cluster: &str) -> Self {
-        Self::run_until("Creating ", &["--file", &file_with(cluster)]).0
-    }
-
-    /// Also returns the rest of the first line that begins so.
-    fn run_until(beginning: &str, options: &[&str]) -> (Self, String) {
-        let alone = ALONE.lock().unwrap_or_else(PoisonError::into_inner);
-        let base = NEXT_PORT.fetch_add(100, Ordering::Relaxed);
-        let scratch = std::env::temp_dir().join(format!("ringmaster-test-{}-{base}", std::process::id()));
-        std::fs::create_dir_all(&scratch).unwrap();
-        let port = base.to_string();
-        let mut process =
-            command(&scratch).args(["--port", &port]).args(options).stdout(Stdio::piped()).spawn().unwrap();
-        let mut lines = BufReader::new(process.stdout.take().unwrap()).lines();
-        let Some(rest) = lines.find_map(|line| line.unwrap().strip_prefix(beginning).map(str::to_owned)) else {
-            panic!("the playground ended before it said {beginning}");
-        };
-        // What it says later is of no interest, but it must be able to say it.
-        thread::spawn(move || lines.for_each(drop));
-        (Self { process, port: base, scratch, _alone: alone }, rest)
-    }
-
-    fn client(&self) -> ClusterConnection {
-        self.cluster().get_connection().unwrap()
-    }
-
-    /// Begins at any member: the first one may have been replaced.
-    fn cluster(&self) -> ClusterClient {
-        self.cluster_for("")
-    }
-
-    /// For a user as `name:password@`.
-    fn cluster_for(&self, user: &str) -> ClusterClient {
-        let ports = self.members().into_iter().filter(|member| member.port > 0).map(|member| member.port);
-        ClusterClient::builder(ports.map(|port| format!("redis://{user}127.0.0.1:{port}")))
-            .connection_timeout(Duration::from_secs(2))
-            .response_timeout(Duration::from_secs(10))
-            .retries(20)
-            .build()
-            .unwrap()
-    }
-
-    fn order(&self, words: &[&str]) -> String {
-        let output = command(&self.scratch).args(words).output().unwrap();
-        assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
-        String::from_utf8(output.stdout).unwrap()
-    }
-
-    /// Those lines of the table that are members in the ring.
-    fn members(&self) -> Vec<Member> {
-        let table = self.order(&["status"]);
-        let rows = table.lines().skip(1).map(|line| line.split_whitespace().collect::<Vec<_>>());
-        let members = rows.filter(|words| words.len() >= 8 && words[0].starts_with("playground-"));
-        members
-            .map(|words| {
-                let offset = usize::from(["leads", "votes"].contains(&words[4]));
-                Member {
-                    name: words[0].to_owned(),
-                    shard: words[1].to_owned(),
-                    role: words[2].to_owned(),
-                    state: words[3].to_owned(),
-                    leads: words[4] == "leads",
-                    port: words[4 + offset].parse().unwrap_or(0),
-                    pid: words[5 + offset].parse().unwrap_or(0),
-                    node: words[words.len() - 1].to_owned(),
-                }
-            })
-            .collect()
-    }
-
-    fn wait(&self, what: &str, holds: impl Fn(&[Member]) -> bool) -> Vec<Member> {
-        let begin = Instant::now();
-        loop {
-            let members = self.members();
-            // Whatever holds of all members would hold of none.
-            if !members.is_empty() && holds(&members) {
-                return members;
-            }
-            assert!(begin.elapsed() < PATIENCE, "waited in vain for {what}:\n{}", self.order(&["status"]));
-            thread::sleep(Duration::from_millis(100));
-        }
-    }
-
-    fn wait_for_every_copy(&self) {
-        self.wait("every copy in sync", |members| {
-            (0..3).all(|shard| {
-                let copies = members.iter().filter(|m| m.shard == shard.to_string() && m.state == "InSync");
-                copies.count() == 2
-            })
-        });
-    }
-
-    /// So many shards with all their copies, and nothing that anybody still has to do.
-    fn wait_for_shards(&self, wanted: usize) {
-        let has_news = |line: &str| !line.starts_with("MEMBER") && !line.starts_with("playground-");
-        self.wait(&format!("{wanted} shards"), |members| {
-            let shards: BTreeSet<&String> = members.iter().map(|member| &member.shard).collect();
-            let are_whole = members.len() == 2 * wanted && members.iter().all(|member| member.state == "InSync");
-            are_whole && shards.len() == wanted && !self.order(&["status"]).lines().any(has_news)
-        });
-    }
-
-    /// Slots on their way: the shard that has them, and the one that gets them.
-    fn wait_for_a_move(&self) -> (String, String) {
-        let begin = Instant::now();
-        loop {
-            let status = self.order(&["status"]);
-            let moved = status.lines().find_map(|line| line.strip_prefix("moving slots ")?.split_once(" from shard "));
-            if let Some((from, to)) = moved.and_then(|(_, shards)| shards.split_once(" to shard ")) {
-                return (from.to_owned(), to.split(' ').next().unwrap().to_owned());
-            }
-            assert!(begin.elapsed() < PATIENCE, "no slots move:\n{status}");
-            thread::sleep(Duration::from_millis(20));
-        }
-    }
-
-    fn ends_without_a_trace(mut self) {
-        let pids: Vec<i32> = self.members().iter().map(|member| member.pid).filter(|pid| *pid > 0).collect();
-        assert!(pids.len() >= 6, "three shards of two copies run in {pids:?}");
-        signal(i32::try_from(self.process.id()).unwrap(), "INT");
-        assert!(self.process.wait().unwrap().success());
-        for pid in pids {
-            assert!(!PathBuf::from(format!("/proc/{pid}")).exists(), "process {pid} is left");
-        }
-        let left: Vec<_> = std::fs::read_dir(&self.scratch).unwrap().map(|entry| entry.unwrap().path()).collect();
-        assert!(left.is_empty(), "{left:?} is left");
-        std::fs::remove_dir(&self.scratch).unwrap();
-    }
-}
-
-impl Drop for Playground {
-    fn drop(&mut self) {
-        drop(self.process.kill());
-        drop(self.process.wait());
-    }
-}
-
-fn file_with(cluster: &str) -> String {
-    static FILES: AtomicU16 = AtomicU16::new(0);
-    let file = format!("{}/cluster-{}.yaml", env!("CARGO_TARGET_TMPDIR"), FILES.fetch_add(1, Ordering::Relaxed));
-    std::fs::write(&file, cluster).unwrap();
-    file
-}
-
-fn command(scratch: &PathBuf) -> Command {
-    let mut command = Command::new(env!("CARGO_BIN_EXE_ringmaster"));
-    command.arg("playground").env("TMPDIR", scratch).env("XDG_RUNTIME_DIR", scratch).stdin(Stdio::null());
-    command
-}
-
-fn signal(pid: i32, name: &str) {
-    assert!(pid > 0);
-    assert!(Command::new("kill").args([&format!("-{name}"), &pid.to_string()]).status().unwrap().success());
-}
+use crate::support::playground::{Member, PATIENCE, PATIENT_CLUSTER, Playground, command, file_with, signal};
 
 /// Writes until it is stopped: keys that are set once, so that a client's own repetition does no harm.
 ///
@@ -312,7 +103,7 @@ impl Ledger {
 
 #[test]
 fn members_of_a_cordoned_node_are_replaced_under_writes_without_an_error() {
-    let playground = Playground::start();
+    let playground = Playground::start_alone(&[]);
     let members = playground.wait("every node to have a member", |members| members.iter().any(|m| m.node == "node1"));
     let on_node1: Vec<&String> = members.iter().filter(|m| m.node == "node1").map(|m| &m.name).collect();
     let ledger = Ledger::begin(&playground);
@@ -366,7 +157,7 @@ fn kill(victim: impl Fn(&[Member]) -> Option<&Member>) {
     let pid = victim(&members).unwrap().pid;
     let ledger = Ledger::begin(&playground);
     thread::sleep(Duration::from_millis(500));
-    signal(pid, "KILL");
+    signal(pid, Signal::KILL);
     playground.wait("the process to be gone", |members| members.iter().all(|member| member.pid != pid));
     playground.wait_for_every_copy();
     ledger.goes_on();
@@ -384,7 +175,7 @@ fn stop(choose: impl Fn(&[Member]) -> Option<&Member>) {
     let ledger = Ledger::begin(&playground);
     let mut client = playground.client();
     thread::sleep(Duration::from_millis(500));
-    signal(victim.pid, "STOP");
+    signal(victim.pid, Signal::STOP);
     let is_out = |member: &Member| member.pid == victim.pid && member.state != "InSync";
     playground.wait("the victim to be out of sync", |members| members.iter().any(is_out));
     if was_primary {
@@ -399,47 +190,13 @@ fn stop(choose: impl Fn(&[Member]) -> Option<&Member>) {
         playground.wait("another leader", |members| members.iter().any(|m| m.leads && is_other(m)));
     }
     thread::sleep(Duration::from_secs(3));
-    signal(victim.pid, "CONT");
+    signal(victim.pid, Signal::CONT);
     playground.wait("the victim as a copy", |members| {
         members.iter().any(|m| m.pid == victim.pid && m.role == "Copy" && m.state == "InSync")
     });
     playground.wait_for_every_copy();
     ledger.goes_on();
     ledger.verify(&playground);
-    playground.ends_without_a_trace();
-}
-
-#[test]
-fn the_newest_files_of_a_user_come_first() {
-    let playground = Playground::start();
-    let mut client = playground.client();
-    for (time, file) in [(1, "a"), (2, "b"), (3, "c"), (4, "a")] {
-        let _: () = client.zadd("recent:{ann}", file, time).unwrap();
-    }
-    // Only the newest two are kept.
-    let _: () = redis::cmd("ZREMRANGEBYRANK").arg("recent:{ann}").arg(0).arg(-3).query(&mut client).unwrap();
-    let newest: Vec<(String, f64)> = client.zrevrange_withscores("recent:{ann}", 0, -1).unwrap();
-    assert_eq!(newest, [("a".to_owned(), 4.0), ("c".to_owned(), 3.0)]);
-    playground.ends_without_a_trace();
-}
-
-#[test]
-fn a_session_is_read_extended_and_forgotten() {
-    let playground = Playground::start();
-    let mut client = playground.client();
-    let _: () = client.hset_multiple("session:1", &[("user", "ann"), ("cart", "3")]).unwrap();
-    let _: () = client.pexpire("session:1", 60_000).unwrap();
-    let cart: i64 = client.hincr("session:1", "cart", 1).unwrap();
-    let all: BTreeMap<String, String> = client.hgetall("session:1").unwrap();
-    let left_ms: i64 = client.pttl("session:1").unwrap();
-    assert_eq!((cart, all["user"].as_str(), all["cart"].as_str()), (4, "ann", "4"));
-    assert!((1..=60_000).contains(&left_ms));
-    let _: () = client.pexpire("session:1", 1).unwrap();
-    let begin = Instant::now();
-    while client.exists::<_, bool>("session:1").unwrap() {
-        assert!(begin.elapsed() < PATIENCE, "the session does not expire");
-        thread::sleep(Duration::from_millis(5));
-    }
     playground.ends_without_a_trace();
 }
 
@@ -524,7 +281,7 @@ fn buckets_of_a_file_have_keys_and_limits_of_their_own_through_a_replacement() {
 
 #[test]
 fn users_change_at_all_members_at_once_while_members_are_replaced_and_others_write() {
-    let playground = Playground::start();
+    let playground = Playground::start_alone(&[]);
     let everybody = Ledger::begin(&playground);
     let members = playground.wait("every node to have a member", |members| members.iter().any(|m| m.node == "node1"));
     let on_node1: Vec<&String> = members.iter().filter(|m| m.node == "node1").map(|m| &m.name).collect();

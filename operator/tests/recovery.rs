@@ -1,20 +1,19 @@
 //! `ringmaster playground recover`, as a user runs it after the majority of the ring was lost: kill -9 of the primary and the witness, and their disks
 //! with them. Every acknowledged write is read back.
 
-#![allow(clippy::unwrap_used, clippy::panic, clippy::indexing_slicing, reason = "a test")]
-
 use std::io::{BufRead, BufReader};
 use std::path::PathBuf;
-use std::process::{Child, Command, Output, Stdio};
+use std::process::{Child, Output, Stdio};
 use std::thread;
 use std::time::{Duration, Instant};
 
 use redis::Commands;
 use redis::cluster::ClusterClient;
+use rustix::process::Signal;
 
-/// Long, because a test machine may do much else.
-const PATIENCE: Duration = Duration::from_secs(120);
-const PORT: u16 = 27_000;
+use crate::support::playground::{self, PATIENCE, SKIP_WAITS, command, end};
+use crate::support::reservation::Reservation;
+
 const CLUSTER: &str = "
 apiVersion: cache.ringmaster.dev/v1alpha1
 kind: CacheCluster
@@ -29,6 +28,7 @@ spec:
 struct Playground {
     process: Child,
     scratch: PathBuf,
+    _reservation: Reservation,
 }
 
 #[derive(Clone, Debug)]
@@ -42,18 +42,20 @@ struct Member {
 }
 
 impl Playground {
-    fn start(cluster: &str, port: u16) -> Self {
+    fn start(cluster: &str) -> Self {
+        let reservation = Reservation::shared();
+        let port = reservation.port;
         let scratch = std::env::temp_dir().join(format!("ringmaster-recovery-{}-{port}", std::process::id()));
         std::fs::create_dir_all(&scratch).unwrap();
         let file = scratch.join("sessions.yaml");
         std::fs::write(&file, cluster).unwrap();
         let mut command = command(&scratch);
-        command.args(["--port", &port.to_string(), "--file"]).arg(file).stdout(Stdio::piped());
+        command.args(["--port", &port.to_string(), "--file"]).arg(file).envs([SKIP_WAITS]).stdout(Stdio::piped());
         let mut process = command.spawn().unwrap();
         let mut lines = BufReader::new(process.stdout.take().unwrap()).lines();
         assert!(lines.any(|line| line.unwrap().starts_with("Ready: ")), "the playground ended before it was ready");
         thread::spawn(move || lines.for_each(drop));
-        Self { process, scratch }
+        Self { process, scratch, _reservation: reservation }
     }
 
     fn order(&self, words: &[&str]) -> Output {
@@ -103,7 +105,7 @@ impl Playground {
 
     /// kill -9, and its disk is gone before anybody starts it again.
     fn lose(&self, member: &Member) {
-        signal(member, "-9");
+        signal(member, Signal::KILL);
         let folder = self.scratch.join(format!("ringmaster-playground-{}", self.process.id()));
         for entry in std::fs::read_dir(folder.join(member.name.trim_start_matches("sessions-"))).unwrap() {
             let path = entry.unwrap().path();
@@ -129,21 +131,14 @@ impl Playground {
 
 impl Drop for Playground {
     fn drop(&mut self) {
-        drop(self.process.kill());
-        drop(self.process.wait());
+        end(&mut self.process);
         drop(std::fs::remove_dir_all(&self.scratch));
     }
 }
 
-fn command(scratch: &PathBuf) -> Command {
-    let mut command = Command::new(env!("CARGO_BIN_EXE_ringmaster"));
-    command.arg("playground").env("TMPDIR", scratch).env("XDG_RUNTIME_DIR", scratch).stdin(Stdio::null());
-    command
-}
-
-fn signal(member: &Member, signal: &str) {
+fn signal(member: &Member, signal: Signal) {
     assert!(member.pid > 0, "{member:?}");
-    assert!(Command::new("kill").args([signal, &member.pid.to_string()]).status().unwrap().success());
+    playground::signal(i32::try_from(member.pid).unwrap(), signal);
 }
 
 fn client(members: &[Member]) -> redis::cluster::ClusterConnection {
@@ -169,7 +164,7 @@ fn is_whole(members: &[Member]) -> bool {
 
 #[test]
 fn every_acknowledged_write_outlives_the_primary_the_witness_and_their_disks() {
-    let playground = Playground::start(CLUSTER, PORT);
+    let playground = Playground::start(CLUSTER);
     let members = playground.wait("two copies and a witness that vote", is_whole);
     let refusal = playground.refusal(&["recover", "--yes"]);
     assert!(refusal.contains("nothing has to be recovered"), "{refusal}");
@@ -199,15 +194,15 @@ fn every_acknowledged_write_outlives_the_primary_the_witness_and_their_disks() {
 
 #[test]
 fn every_acknowledged_write_outlives_all_processes_on_the_one_volume_that_is_left() {
-    let playground = Playground::start(&format!("{CLUSTER}  storage: {{type: Volume, sync: always}}\n"), PORT + 200);
+    let playground = Playground::start(&format!("{CLUSTER}  storage: {{type: Volume, sync: always}}\n"));
     let members = playground.wait("two copies and a witness that vote", is_whole);
     let mut before = client(&members);
     (0..200).for_each(|number| before.set(format!("key-{number}"), number).unwrap());
     drop(before);
     // None of them may see the others end.
-    members.iter().for_each(|member| signal(member, "-STOP"));
+    members.iter().for_each(|member| signal(member, Signal::STOP));
     for member in &members {
-        if member.role == "Copy" { signal(member, "-9") } else { playground.lose(member) }
+        if member.role == "Copy" { signal(member, Signal::KILL) } else { playground.lose(member) }
     }
     let outlook = playground.outlook();
     assert!(

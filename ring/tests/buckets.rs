@@ -1,7 +1,5 @@
 //! The list of buckets: each has a database and a name of its own.
 
-#![allow(clippy::unwrap_used, clippy::panic, clippy::indexing_slicing, reason = "a test")]
-
 use ringmaster_ring::*;
 
 fn ring() -> Ring {

@@ -1,12 +1,8 @@
 //! What clients set stands in the ring, for all members.
 
-#![allow(clippy::unwrap_used, clippy::indexing_slicing, reason = "a test that cannot go on fails")]
-
-mod common;
-
 use std::collections::BTreeMap;
 
-use common::{ring, successor};
+use crate::common::{ring, successor};
 use ringmaster_ring::*;
 use serde_json::{from_value, to_value};
 

@@ -1,7 +1,5 @@
 //! What the ring makes of the disks that members announce.
 
-#![allow(clippy::unwrap_used, clippy::indexing_slicing, reason = "a test that cannot go on fails")]
-
 use std::collections::BTreeMap;
 
 use ringmaster_ring::*;

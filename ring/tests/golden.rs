@@ -1,11 +1,9 @@
-//! What 0.1 wrote is read for ever: members keep the image that they were made with, so a newer operator reads the rings,
+//! What feature level 1 wrote is read for ever: members keep the image that they were made with, so a newer operator reads the rings,
 //! statuses and rejections of older members, and sends them commands. A new field therefore has a default
 //! (`#[serde(default)]`), and no field or variant is renamed.
 //!
-//! `WRITE_GOLDEN=1 cargo test -p ringmaster-ring --test golden` writes the files anew, which only a release that nobody
+//! `WRITE_GOLDEN=1 cargo test -p ringmaster-ring --test integration golden::` writes the files anew, which only a release that nobody
 //! runs yet may do.
-
-#![allow(clippy::unwrap_used, clippy::panic, reason = "a test that cannot go on fails")]
 
 use std::collections::BTreeMap;
 use std::fmt::Debug;
@@ -144,7 +142,7 @@ fn is_read<T: Serialize + DeserializeOwned + PartialEq + Debug>(name: &str, samp
     let golden = std::fs::read_to_string(&path).unwrap();
     match serde_json::from_str::<T>(&golden) {
         Ok(read) => assert_eq!(&read, sample, "{name} means something else now"),
-        Err(error) => panic!("{name}: what 0.1 wrote cannot be read any more: {error}"),
+        Err(error) => panic!("{name}: what feature level 1 wrote cannot be read any more: {error}"),
     }
 }
 

@@ -1,7 +1,5 @@
 //! Members of two versions in one ring: what one of them does not know changes nothing for the other.
 
-#![allow(clippy::unwrap_used, clippy::indexing_slicing, reason = "a test that cannot go on fails")]
-
 use std::collections::BTreeMap;
 
 use ringmaster_ring::*;

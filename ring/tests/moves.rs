@@ -1,7 +1,5 @@
 //! Slots move between shards, and shards come and go: each rule of the ring, and random commands that never break it.
 
-#![allow(clippy::unwrap_used, clippy::panic, clippy::indexing_slicing, reason = "a test that cannot go on fails")]
-
 use std::collections::{BTreeMap, BTreeSet};
 
 use ringmaster_ring::*;

@@ -1,7 +1,5 @@
 //! Places of shards: addresses that members take over from each other.
 
-#![allow(clippy::unwrap_used, clippy::panic, clippy::indexing_slicing, reason = "a test that cannot go on fails")]
-
 use std::collections::{BTreeMap, BTreeSet};
 
 use ringmaster_ring::*;

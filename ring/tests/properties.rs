@@ -1,13 +1,5 @@
 //! Random commands, many of them stale or absurd: the ring takes them or refuses them, and never breaks.
 
-#![allow(
-    clippy::unwrap_used,
-    clippy::expect_used,
-    clippy::panic,
-    clippy::indexing_slicing,
-    reason = "a test that cannot go on fails"
-)]
-
 use std::collections::{BTreeMap, BTreeSet};
 
 use ringmaster_ring::*;

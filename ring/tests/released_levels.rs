@@ -6,10 +6,8 @@
 //!
 //! When the next level is released, add it to [`RELEASED`] and write its file there and then. A file is written by the release itself: check
 //! that release out, copy this file to its `ring/tests`, and run
-//! `WRITE_GOLDEN=1 cargo test -p ringmaster-ring --test released_levels`. This file names no field of a Rust type, only what the release
+//! `WRITE_GOLDEN=1 cargo test -p ringmaster-ring released_level`. This file names no field of a Rust type, only what the release
 //! reads and writes as JSON, so it compiles there. The generator has to stay as it is, or each file has to be written again.
-
-#![allow(clippy::unwrap_used, clippy::indexing_slicing, clippy::panic, reason = "a test that cannot go on fails")]
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -18,7 +16,7 @@ use ringmaster_ring::{Command, Formation, Rejection, Ring};
 use serde_json::{Value, from_value, json, to_value};
 
 /// The feature levels that a release has, each the highest of that release.
-const RELEASED: [u64; 1] = [1];
+const RELEASED: [u64; 2] = [1, 9];
 const SEEDS: u64 = 50;
 const STEPS: usize = 120;
 

@@ -1,7 +1,5 @@
 //! A ring that lost its majority for good goes on with what survived.
 
-#![allow(clippy::unwrap_used, clippy::indexing_slicing, reason = "a test that cannot go on fails")]
-
 use std::collections::BTreeMap;
 
 use ringmaster_ring::*;

@@ -1,12 +1,8 @@
 //! The users of the whole cluster stand in the ring, whoever has made them.
 
-#![allow(clippy::unwrap_used, clippy::panic, clippy::indexing_slicing, reason = "a test that cannot go on fails")]
-
-mod common;
-
 use std::collections::BTreeSet;
 
-use common::{ring, successor};
+use crate::common::{ring, successor};
 use ringmaster_ring::*;
 use serde_json::{from_value, to_value};
 

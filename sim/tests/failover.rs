@@ -1,7 +1,5 @@
 //! How long clients wait after a crash. In simulated time, so that it does not matter how busy the machine is.
 
-#![allow(clippy::expect_used, reason = "a test fails by panicking")]
-
 use ringmaster_sim::scenario::{Fault, Target, Weather};
 use ringmaster_sim::world::{Options, run};
 

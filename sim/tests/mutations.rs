@@ -1,7 +1,5 @@
 //! Every rule of the protocol is needed: something goes wrong without it. The table says for each rule what shows that.
 
-#![allow(clippy::expect_used, clippy::panic, reason = "a test fails by panicking")]
-
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use ringmaster_replica::{Mutations, Rule};

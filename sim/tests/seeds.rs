@@ -1,7 +1,5 @@
 //! The seeds that every change has to pass.
 
-#![allow(clippy::expect_used, reason = "a test fails by panicking")]
-
 use ringmaster_ring::SyncMode;
 use ringmaster_sim::plot::Plot;
 use ringmaster_sim::scenario::{Disks, Fault, Weather};

@@ -1,13 +1,9 @@
 //! Requests that wait for data, without connections: who is served, with what, and in which record.
-#![allow(clippy::unwrap_used, clippy::panic, clippy::indexing_slicing, reason = "a test ends where its claim does")]
-
-mod common;
-
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use common::{NOW, digests, engine, replicate, run, show, words};
+use crate::common::{NOW, digests, engine, replicate, run, show, words};
 use ringmaster_engine::{Attempt, Ctx, Engine, EngineConfig, Executed, Protocol, Queued, ReplyBuf, Waiter, lookup};
 use ringmaster_ring::{RingEpoch, Seq, SlotRange};
 
@@ -249,7 +245,7 @@ fn who_has_withdrawn_is_not_served() {
 fn nobody_is_served_without_a_permit_to_write() {
     let engine = engine();
     let waiting = wait(&engine, "BLPOP q 0");
-    let copy_of = common::engine();
+    let copy_of = crate::common::engine();
     run(&copy_of, "RPUSH q x");
     replicate(&copy_of, &engine);
     assert_eq!(run(&engine, "LLEN q"), "1");

@@ -1,11 +1,7 @@
 //! Bloom filters: their layout, their rate of false positives, their records, and strings that only look like one.
-#![allow(clippy::unwrap_used, clippy::panic, clippy::indexing_slicing, reason = "a test ends where its claim does")]
-
-mod common;
-
 use std::ops::Range;
 
-use common::{NOW, digests, engine, engine_seeded, execute, replicate, run};
+use crate::common::{NOW, digests, engine, engine_seeded, execute, replicate, run};
 use ringmaster_engine::{Engine, Protocol};
 
 const GOLDEN_ITEMS: &str = "ada \"\" grace an-item-of-several-words";

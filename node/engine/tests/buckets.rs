@@ -1,10 +1,6 @@
 //! Buckets without connections: each is a keyspace of its own, within its memory and its times to live.
-#![allow(clippy::unwrap_used, clippy::panic, clippy::indexing_slicing, reason = "a test ends where its claim does")]
-
-mod common;
-
-use common::writes::command;
-use common::{ALL_SLOTS, NOW, always, engine, engine_seeded, replicate, run_in, walk_into};
+use crate::common::writes::command;
+use crate::common::{ALL_SLOTS, NOW, always, engine, engine_seeded, replicate, run_in, walk_into};
 use proptest::prelude::*;
 use proptest::test_runner::{Config, RngAlgorithm, TestRng, TestRunner};
 use ringmaster_engine::{BucketLimits, Ctx, Engine, Eviction, Protocol, Queued, ReplyBuf, UnixMs, lookup};

@@ -1,13 +1,9 @@
 //! Replies to the letter: `tests/cases/*.txt` are conversations, one engine each.
 //!
-//! `> COMMAND` is executed as RESP2, `3> COMMAND` as RESP3; the line below is the reply as `common::show` writes it. `@ MS` moves the clock on.
+//! `> COMMAND` is executed as RESP2, `3> COMMAND` as RESP3; the line below is the reply as `crate::common::show` writes it. `@ MS` moves the clock on.
 //! Expected replies are those of Redis's and Valkey's documentation; where they are silent, of their source.
 
-#![allow(clippy::unwrap_used, clippy::panic, clippy::indexing_slicing, reason = "a test ends where its claim does")]
-
-mod common;
-
-use common::{NOW, engine, execute, words};
+use crate::common::{NOW, engine, execute, words};
 use ringmaster_engine::{Ctx, Engine, EngineConfig, Protocol, ReplyBuf, UnixMs, lookup};
 
 /// Where `is_cold`, each command finds all values in a disk tier that can be there.
@@ -27,7 +23,7 @@ fn converse(name: &str, script: &str, is_cold: bool) {
         };
         let (_, expected) = lines.next().unwrap();
         if is_cold {
-            common::tier::cool_all(&engine);
+            crate::common::tier::cool_all(&engine);
         }
         let (_, reply) = execute(&engine, &words(command), now, protocol);
         // It tells what a key takes in memory.
@@ -69,11 +65,16 @@ conversations! {
 #[test]
 fn a_client_that_wants_to_leave_no_trace_leaves_none_but_by_touch() {
     let (engine, later) = (engine(), UnixMs(NOW.0 + 10_000));
-    assert_eq!(common::run(&engine, "SET k v"), "OK");
+    assert_eq!(crate::common::run(&engine, "SET k v"), "OK");
     let ctx = Ctx { now: later, db: 0, touches: false, permit: &|_| true, fetches: None };
     for (args, idle_s) in [(&[&b"get"[..], b"k"][..], "10"), (&[b"strlen", b"k"], "10"), (&[b"touch", b"k"], "0")] {
         engine.execute(lookup(args[0]).unwrap(), args, &ctx, &mut ReplyBuf::default());
-        assert_eq!(common::run_at(&engine, "OBJECT IDLETIME k", later), idle_s, "after {}", args[0].escape_ascii());
+        assert_eq!(
+            crate::common::run_at(&engine, "OBJECT IDLETIME k", later),
+            idle_s,
+            "after {}",
+            args[0].escape_ascii()
+        );
     }
 }
 
@@ -97,7 +98,7 @@ fn keys_that_expire_are_counted_for_each_database() {
         (5, "SET a 1 PX 1000", [0, 0, 1]),
         (5, "SET b 1 PX 3000", [0, 0, 2]),
     ] {
-        common::run_in(&engine, db, line, NOW);
+        crate::common::run_in(&engine, db, line, NOW);
         assert_eq!([0, 3, 5].map(|db| engine.volatile_in(db)), expected, "{line}");
     }
     assert_eq!([0, 5].map(|db| engine.mean_ttl_ms(db, NOW)), [0, 2_000]);

@@ -1,11 +1,7 @@
 //! What DUMP writes, RESTORE reads.
 
-#![allow(clippy::unwrap_used, clippy::panic, clippy::indexing_slicing, reason = "a test ends where its claim does")]
-
-mod common;
-
-use common::writes::command;
-use common::{NOW, digests, engine, engine_seeded, execute, execute_raw, words};
+use crate::common::writes::command;
+use crate::common::{NOW, digests, engine, engine_seeded, execute, execute_raw, words};
 use proptest::prelude::*;
 use ringmaster_engine::Protocol;
 use ringmaster_ring::Slot;

@@ -1,10 +1,6 @@
 //! Fields of hashes that expire: at replicas, in cycles, and what they cost.
 
-#![allow(clippy::unwrap_used, clippy::panic, clippy::indexing_slicing, reason = "a test ends where its claim does")]
-
-mod common;
-
-use common::{NOW, always, digests, engine, replicate, run, run_at};
+use crate::common::{NOW, always, digests, engine, replicate, run, run_at};
 use ringmaster_engine::{Cursor, Engine, EngineConfig, UnixMs};
 use ringmaster_ring::{FeatureLevel, Seq};
 

@@ -1,9 +1,5 @@
 //! Libraries of functions from the side of the data: who knows them.
-#![allow(clippy::unwrap_used, clippy::panic, clippy::indexing_slicing, reason = "a test ends where its claim does")]
-
-mod common;
-
-use common::{NOW, always, engine, replicate};
+use crate::common::{NOW, always, engine, replicate};
 use ringmaster_engine::{
     Ctx, Cursor, Engine, EngineConfig, Executed, Function, Library, LibraryChange, ReplyBuf, dump_libraries,
     read_libraries,

@@ -1,10 +1,6 @@
 //! Commands that remove more members than their record has room for, at a member whose memory is full.
 
-#![allow(clippy::unwrap_used, clippy::panic, clippy::indexing_slicing, reason = "a test ends where its claim does")]
-
-mod common;
-
-use common::{NOW, digests, execute, replicate, run};
+use crate::common::{NOW, digests, execute, replicate, run};
 use ringmaster_engine::{Engine, EngineConfig, HeldThrough, Protocol};
 
 const MEMBERS: usize = 1_000;

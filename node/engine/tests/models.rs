@@ -1,12 +1,8 @@
 //! Each type against a plain model of it, over sizes at which collections change their form.
 
-#![allow(clippy::unwrap_used, clippy::panic, clippy::indexing_slicing, reason = "a test ends where its claim does")]
-
-mod common;
-
 use std::collections::{BTreeMap, BTreeSet};
 
-use common::{NOW, digests, engine, execute, replicate};
+use crate::common::{NOW, digests, engine, execute, replicate};
 use proptest::prelude::*;
 use ringmaster_engine::{Engine, Protocol, UnixMs};
 
@@ -446,7 +442,7 @@ proptest! {
                         model.insert(key, (text.into_bytes(), at));
                     }
                 }
-                10 => drop(engine.expire_cycle(now, 50, &common::always)),
+                10 => drop(engine.expire_cycle(now, 50, &crate::common::always)),
                 _ => {
                     let expected = entry.map_or("(nil)".to_owned(), |(old, _)| format!("\"{}\"", old.escape_ascii()));
                     prop_assert_eq!(call(&["GET", &key]), expected);

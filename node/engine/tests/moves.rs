@@ -1,11 +1,7 @@
 //! Slots on their way to another shard: what the target, its replicas and its successor hold, and what clients of both shards see meanwhile.
 
-#![allow(clippy::unwrap_used, clippy::panic, clippy::indexing_slicing, reason = "a test ends where its claim does")]
-
-mod common;
-
-use common::writes::command;
-use common::{NOW, always, digests, engine, engine_seeded, execute_raw, replicate, run, run_at, words};
+use crate::common::writes::command;
+use crate::common::{NOW, always, digests, engine, engine_seeded, execute_raw, replicate, run, run_at, words};
 use proptest::prelude::*;
 use ringmaster_engine::{
     Access, Batch, Ctx, Cursor, Engine, Eviction, Executed, Import, Library, LibraryChange, Protocol, Queued, ReplyBuf,
@@ -198,18 +194,18 @@ impl Move {
                 [&self.target, &self.control].iter().for_each(|engine| drop(run_at(engine, "FLUSHALL", now)));
             }
             Step::FlushTagAtSource(tag) => {
-                assert!(common::flush_tag(&self.source, 0, &common::ALL_SLOTS, &format!("t{tag}")))
+                assert!(crate::common::flush_tag(&self.source, 0, &crate::common::ALL_SLOTS, &format!("t{tag}")))
             }
             Step::FlushTagAtTarget(tag) => {
                 for engine in [&self.target, &self.control] {
-                    assert!(common::flush_tag(engine, 0, &others(&self.slots), &format!("t{tag}")));
+                    assert!(crate::common::flush_tag(engine, 0, &others(&self.slots), &format!("t{tag}")));
                 }
             }
-            Step::SweepTags => [&self.source, &self.target_replica].into_iter().for_each(common::sweep_tags),
+            Step::SweepTags => [&self.source, &self.target_replica].into_iter().for_each(crate::common::sweep_tags),
             Step::Time(ms) => self.now.0 += u64::from(*ms),
             Step::Expire => {
                 self.source.expire_cycle(now, 1000, &always);
-                [&self.target, &self.control].into_iter().for_each(common::sweep_tags);
+                [&self.target, &self.control].into_iter().for_each(crate::common::sweep_tags);
                 let [gone, expected] =
                     [&self.target, &self.control].map(|engine| engine.expire_cycle(now, 10_000, &always));
                 assert_eq!(gone, expected);
@@ -220,7 +216,9 @@ impl Move {
                 self.source.set_maxmemory(0, Eviction::NoEviction);
             }
             Step::Cool(copy) => {
-                common::tier::cool_all([&self.source, &self.source_replica, &self.target, &self.target_replica][*copy]);
+                crate::common::tier::cool_all(
+                    [&self.source, &self.source_replica, &self.target, &self.target_replica][*copy],
+                );
             }
             Step::Chunk(bytes_max) => self.chunk(*bytes_max),
             Step::ConnectionBreaks => self.resume(),
@@ -313,7 +311,7 @@ proptest! {
         replicate(&world.source, &world.source_replica);
         replicate(&world.target, &world.target_replica);
         let Move { source, source_replica, target, target_replica, control, now, .. } = &world;
-        [source, target, control].into_iter().for_each(common::sweep_tags);
+        [source, target, control].into_iter().for_each(crate::common::sweep_tags);
 
         // Nobody has seen any of it yet.
         prop_assert_eq!(keys(target, *now), keys(control, *now));
@@ -347,7 +345,7 @@ proptest! {
             prop_assert_eq!((engine.used_bytes(), engine.imports()), (0, vec![]));
         }
         replicate(target, target_replica);
-        common::sweep_tags(target_replica);
+        crate::common::sweep_tags(target_replica);
         prop_assert_eq!((target_replica.used_bytes(), target_replica.imports()), (0, vec![]));
     }
 }
@@ -457,7 +455,7 @@ fn transact(engine: &Engine, lines: &[&str], watches: &[Watch]) -> (Executed, St
         (Ctx { now: NOW, db: 0, touches: true, permit: &always, fetches: None }, ReplyBuf::new(Protocol::Resp2));
     let executed = engine.execute_transaction(&queued, watches, &ctx, &mut |_, _| None, &mut reply);
     let reply = reply.take();
-    (executed, if reply.is_empty() { String::new() } else { common::show(&reply) })
+    (executed, if reply.is_empty() { String::new() } else { crate::common::show(&reply) })
 }
 
 #[test]
@@ -614,7 +612,7 @@ fn a_script_does_not_reach_keys_of_another_shard_that_it_did_not_declare() {
         (Ctx { now: NOW, db: 0, touches: true, permit: &always, fetches: None }, ReplyBuf::new(Protocol::Resp2));
     target.execute_script(&call, &ctx, &mut script, &mut reply);
     let expected = "(error) ERR Script attempted to access a non local key in a cluster node";
-    assert_eq!(common::show(&reply.take()), expected);
+    assert_eq!(crate::common::show(&reply.take()), expected);
     assert_eq!(target.key_count(), 3);
 }
 

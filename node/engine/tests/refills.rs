@@ -1,12 +1,8 @@
 //! Refill tokens without connections: the engine beside a model of the rules, and what tokens take of its memory.
-#![allow(clippy::unwrap_used, clippy::panic, clippy::indexing_slicing, reason = "a test ends where its claim does")]
-
-mod common;
-
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use common::{NOW, always, engine, run, show, words};
+use crate::common::{NOW, always, engine, run, show, words};
 use proptest::prelude::*;
 use proptest::test_runner::{Config, RngAlgorithm, TestRng, TestRunner};
 use ringmaster_engine::{

@@ -1,12 +1,8 @@
 //! Walks and records of one engine that are cut, and restored into others.
 
-#![allow(clippy::unwrap_used, clippy::indexing_slicing, reason = "a test ends where its claim does")]
-
-mod common;
-
 use std::collections::BTreeMap;
 
-use common::*;
+use crate::common::*;
 use proptest::prelude::*;
 use ringmaster_engine::{BadPiece, BadRecord, BucketLimits, Cursor, Cut, Engine, EngineConfig};
 use ringmaster_ring::{Seq, Slot, SlotRange};

@@ -1,9 +1,5 @@
 //! Scripts from the side of the data: where their bodies are known.
-#![allow(clippy::unwrap_used, clippy::panic, clippy::indexing_slicing, reason = "a test ends where its claim does")]
-
-mod common;
-
-use common::{NOW, always, engine, replicate, run};
+use crate::common::{NOW, always, engine, replicate, run};
 use ringmaster_engine::{
     Access, Called, Ctx, Cursor, Engine, Eviction, Executed, Handler, Keys, ReplyBuf, ScriptCall, ScriptTxn, commands,
     lookup, script_id,

@@ -1,14 +1,10 @@
 //! What reaches a copy: through the log, and through a walk with the log beside it.
 
-#![allow(clippy::unwrap_used, clippy::panic, clippy::indexing_slicing, reason = "a test ends where its claim does")]
-
-mod common;
-
 use std::cell::Cell;
 use std::sync::mpsc::sync_channel;
 
-use common::writes::command;
-use common::{NOW, always, digests, engine, engine_seeded, execute, replicate, run, run_at, words};
+use crate::common::writes::command;
+use crate::common::{NOW, always, digests, engine, engine_seeded, execute, replicate, run, run_at, words};
 use proptest::prelude::*;
 use ringmaster_engine::{Batch, Ctx, Cursor, Engine, Protocol, ReplyBuf, UnixMs, WalkError, lookup};
 use ringmaster_ring::{Position, Seq, ShardEpoch, Slot};
@@ -116,7 +112,7 @@ fn perform(primary: &Engine, step: &Step, now: &mut UnixMs) {
         Step::Flush => drop(run_at(primary, "FLUSHALL", *now)),
         Step::Time(ms) => now.0 += u64::from(*ms),
         Step::Expire => drop(primary.expire_cycle(*now, 1000, &always)),
-        Step::Cool => drop(common::tier::cool_all(primary)),
+        Step::Cool => drop(crate::common::tier::cool_all(primary)),
         Step::Chunk(_) => {}
     }
 }

@@ -1,11 +1,9 @@
 //! Tags without connections: a primary and its replica beside a model, and what flushes take of their memory.
-#![allow(clippy::unwrap_used, clippy::panic, clippy::indexing_slicing, reason = "a test ends where its claim does")]
-
-mod common;
-
 use std::collections::{BTreeMap, BTreeSet};
 
-use common::{ALL_SLOTS, NOW, always, engine, engine_seeded, flush_tag, replicate, run, run_in, sweep_tags, walk_into};
+use crate::common::{
+    ALL_SLOTS, NOW, always, engine, engine_seeded, flush_tag, replicate, run, run_in, sweep_tags, walk_into,
+};
 use proptest::prelude::*;
 use proptest::test_runner::{Config, RngAlgorithm, TestRng, TestRunner};
 use ringmaster_engine::{Ctx, Cursor, Engine, EngineConfig, Protocol, Queued, ReplyBuf, lookup};

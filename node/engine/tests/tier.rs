@@ -1,17 +1,13 @@
 //! An engine with a disk tier: nobody can tell a cold value from another, and memory stays within its limit. `commands`, `stream` and `moves`
 //! make values cold, too.
 
-#![allow(clippy::unwrap_used, clippy::panic, clippy::indexing_slicing, reason = "a test ends where its claim does")]
-
-mod common;
-
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::task::{Context, Wake, Waker};
 
-use common::tier::{Disk, cool, cool_all};
-use common::writes::{command, key};
-use common::{NOW, always, digests, engine, engine_seeded, replicate, run, run_at, run_in, show, words};
+use crate::common::tier::{Disk, cool, cool_all};
+use crate::common::writes::{command, key};
+use crate::common::{NOW, always, digests, engine, engine_seeded, replicate, run, run_at, run_in, show, words};
 use proptest::prelude::*;
 use ringmaster_engine::*;
 use ringmaster_ring::{FeatureLevel, Seq};
@@ -198,9 +194,9 @@ fn however_a_cold_key_ends_its_segment_and_the_accounts_know() {
         |engine| assert_eq!(engine.expire_cycle(UnixMs(NOW.0 + 100), 100, &always), 1),
         |engine| drop(engine.clear()),
         |engine| {
-            common::flush_tag(engine, 0, &common::ALL_SLOTS, "t");
+            crate::common::flush_tag(engine, 0, &crate::common::ALL_SLOTS, "t");
             assert_eq!(run(engine, "GET k"), "(nil)");
-            common::sweep_tags(engine);
+            crate::common::sweep_tags(engine);
         },
     ];
     for end in ends {

@@ -1,14 +1,10 @@
 //! Expiry, eviction, accounts, permits, transactions.
 
-#![allow(clippy::unwrap_used, clippy::panic, clippy::indexing_slicing, reason = "a test ends where its claim does")]
-
-mod common;
-
 use std::cell::Cell;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use common::{NOW, always, digests, engine, execute, replicate, run, run_at, words};
+use crate::common::{NOW, always, digests, engine, execute, replicate, run, run_at, words};
 use proptest::prelude::*;
 use ringmaster_engine::{
     Access, Called, Ctx, Engine, EngineConfig, Eviction, Executed, HeldThrough, Protocol, Queued, ReplyBuf, ScriptCall,
@@ -122,7 +118,7 @@ fn the_permit_is_asked_for_what_the_command_does() {
 #[test]
 fn a_reply_waits_for_the_last_write_of_its_lane_only() {
     let engine = engine();
-    let executed = |line: &str| common::execute(&engine, &words(line), NOW, Protocol::Resp2).0;
+    let executed = |line: &str| crate::common::execute(&engine, &words(line), NOW, Protocol::Resp2).0;
     let other = (0..)
         .map(|n| format!("k{n}"))
         .find(|k| Slot::of_key(k.as_bytes()).number().abs_diff(Slot::of_key(b"a").number()) > 64)
@@ -137,7 +133,7 @@ fn a_reply_waits_for_the_last_write_of_its_lane_only() {
 }
 
 fn executed_after(engine: &Engine, key: &str) -> Seq {
-    match common::execute(engine, &words(&format!("GET {key}")), NOW, Protocol::Resp2).0 {
+    match crate::common::execute(engine, &words(&format!("GET {key}")), NOW, Protocol::Resp2).0 {
         Executed::Replied { after, .. } => after,
         Executed::NotPermitted => panic!(),
     }
@@ -417,7 +413,7 @@ fn transact(engine: &Engine, lines: &[&str], watches: &[ringmaster_engine::Watch
         (command.spec.name == "select").then_some(1)
     };
     let executed = engine.execute_transaction(&queued, watches, &ctx, &mut session, &mut reply);
-    (executed, common::show(reply.as_bytes()))
+    (executed, crate::common::show(reply.as_bytes()))
 }
 
 #[test]
@@ -504,14 +500,14 @@ fn a_watched_key_that_expires_has_changed_but_one_that_had_expired_has_not() {
 fn with_long_value(mebibytes: usize, maxmemory_bytes: u64) -> Engine {
     let engine = Engine::new(EngineConfig { maxmemory_bytes, log_bytes_max: 8 << 20, ..EngineConfig::default() });
     let args = [b"SET".to_vec(), b"long".to_vec(), vec![b'x'; mebibytes << 20]];
-    assert_eq!(common::execute(&engine, &args, NOW, Protocol::Resp2).1, "OK");
+    assert_eq!(crate::common::execute(&engine, &args, NOW, Protocol::Resp2).1, "OK");
     engine
 }
 
 #[test]
 fn a_long_record_waits_until_replicas_hold_the_one_before_it() {
     let (primary, replica) = (with_long_value(20, 0), engine());
-    let rename = || common::execute_raw(&primary, &words("RENAME long other"), NOW, Protocol::Resp2).0;
+    let rename = || crate::common::execute_raw(&primary, &words("RENAME long other"), NOW, Protocol::Resp2).0;
     assert_eq!(rename(), Executed::NotPermitted, "the log would drop the first, which no replica has");
     assert_eq!(run(&primary, "EXISTS long other"), "1");
     assert_eq!(run(&primary, "SET short value"), "OK", "others go on");
@@ -542,7 +538,7 @@ fn with_spare_that_lacks_all() -> Engine {
     let engine = Engine::new(EngineConfig { log_bytes_max: 8 << 20, ..EngineConfig::default() });
     for number in 0..7 {
         let args = [b"SET".to_vec(), format!("{{a}}{number}").into_bytes(), vec![b'x'; 900 << 10]];
-        assert_eq!(common::execute(&engine, &args, NOW, Protocol::Resp2).1, "OK");
+        assert_eq!(crate::common::execute(&engine, &args, NOW, Protocol::Resp2).1, "OK");
     }
     engine
 }

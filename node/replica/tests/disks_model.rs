@@ -4,8 +4,6 @@
 //! at once, leases end with their process, and replication with its acknowledgement is one step. Delayed at will are syncs, what a disk says of them,
 //! and the leader's proposal. `RINGMASTER_BOUNDS="writes crashes lost-disks removals"` searches further.
 
-#![allow(clippy::unwrap_used, clippy::panic, clippy::indexing_slicing, reason = "a test that cannot go on fails")]
-
 use ringmaster_ring::{Rule, SyncMode};
 
 /// A set of writes or of boots, a bit each. A log is a set of writes too: they are numbered in the order in which they were made.

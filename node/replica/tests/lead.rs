@@ -1,19 +1,8 @@
 //! The leader's rules, one claim each.
 
-#![allow(
-    clippy::unwrap_used,
-    clippy::expect_used,
-    clippy::panic,
-    clippy::indexing_slicing,
-    reason = "a test that cannot go on fails"
-)]
-
-#[allow(dead_code, unreachable_pub, reason = "each test uses a part of it")]
-mod common;
-
 use std::sync::Arc;
 
-use common::{SHARD, after, announced, at_ms, changed, first, process, ring};
+use crate::common::{SHARD, after, announced, at_ms, changed, first, process, ring};
 use ringmaster_replica::*;
 use ringmaster_ring::*;
 

@@ -1,20 +1,9 @@
 //! What a member does that was asked to end, one claim each.
 
-#![allow(
-    clippy::unwrap_used,
-    clippy::expect_used,
-    clippy::panic,
-    clippy::indexing_slicing,
-    reason = "a test that cannot go on fails"
-)]
-
-#[allow(dead_code, unreachable_pub, reason = "each test uses a part of it")]
-mod common;
-
 use std::sync::Arc;
 
-use common::member::{Member, at, primary, proposed};
-use common::{SHARD, after, changed, first, presence};
+use crate::common::member::{Member, at, primary, proposed};
+use crate::common::{SHARD, after, changed, first, presence};
 use ringmaster_replica::*;
 use ringmaster_ring::*;
 

@@ -1,20 +1,9 @@
 //! A member's rules, one claim each.
 
-#![allow(
-    clippy::unwrap_used,
-    clippy::expect_used,
-    clippy::panic,
-    clippy::indexing_slicing,
-    reason = "a test that cannot go on fails"
-)]
-
-#[allow(dead_code, unreachable_pub, reason = "each test uses a part of it")]
-mod common;
-
 use std::sync::Arc;
 
-use common::member::{Member, at, follow_of, has, held, primary, proposed};
-use common::{SHARD, after, announced, at_ms, changed, first, presence, process, ring};
+use crate::common::member::{Member, at, follow_of, has, held, primary, proposed};
+use crate::common::{SHARD, after, announced, at_ms, changed, first, presence, process, ring};
 use ringmaster_replica::*;
 use ringmaster_ring::*;
 

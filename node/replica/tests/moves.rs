@@ -1,15 +1,10 @@
 //! What members do about slots that move between their shards, one claim each. `protocol/moves.rs` has the whole of it.
 
-#![allow(clippy::unwrap_used, clippy::panic, clippy::indexing_slicing, reason = "a test that cannot go on fails")]
-
-#[allow(dead_code, unreachable_pub, reason = "each test uses a part of it")]
-mod common;
-
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use common::member::{Member, at, has};
-use common::{after, first, presence};
+use crate::common::member::{Member, at, has};
+use crate::common::{after, first, presence};
 use ringmaster_replica::*;
 use ringmaster_ring::*;
 
@@ -358,8 +353,11 @@ fn a_member_of_a_shard_that_has_not_begun_says_when_it_is_to_end() {
     let third = ring.next_shard();
     let (if_next_serial, template) = (ring.next_serial, String::new());
     let reserve = ReserveMember { if_next_serial, shard: Some(third), template, replaces: None, reason: None };
-    let announced =
-        common::announced(&after(&ring, &Command::ReserveMember(reserve)), first(4), Feature::SlotMoves.level().0);
+    let announced = crate::common::announced(
+        &after(&ring, &Command::ReserveMember(reserve)),
+        first(4),
+        Feature::SlotMoves.level().0,
+    );
     let mut member = Member::of(third, first(4), Held::default());
     assert_eq!(commands(&member.learn(&announced)), []);
     assert_eq!(commands(&member.give(Input::Leave)), [Command::Leave(first(4))]);
@@ -369,13 +367,13 @@ fn a_member_of_a_shard_that_has_not_begun_says_when_it_is_to_end() {
 
 #[test]
 fn below_the_level_of_moves_nothing_is_said_of_slots() {
-    let (mut member, ring) = common::member::primary(2);
+    let (mut member, ring) = crate::common::member::primary(2);
     assert!(!ring.has(Feature::SlotMoves));
     let out = member.live(200);
     let of_slots = |output: &Output| matches!(output, Output::Slots(_) | Output::Empty { .. });
     assert!(!has(&out, of_slots), "{out:?}");
     let level = Feature::SlotMoves.level();
-    let newer = [0, 1].iter().fold(ring, |ring, id| common::announced(&ring, first(*id), level.0));
+    let newer = [0, 1].iter().fold(ring, |ring, id| crate::common::announced(&ring, first(*id), level.0));
     let out = member.learn(&after(&newer, &Command::RaiseFeatureLevel { to: level }));
     assert_eq!(shares(&out), Some((vec![SlotRange::ALL], vec![])));
     assert!(!has(&out, |output| matches!(output, Output::Empty { .. })), "all slots are its own");

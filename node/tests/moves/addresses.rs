@@ -10,8 +10,8 @@ use std::time::{Duration, Instant};
 
 use ringmaster_ring::{Behind, Command, Holder, MemberId, Place, PlaceAddresses, Ring, ShardChange, ShardId};
 
-use crate::cluster::{Cluster, PATIENCE, SHAPE, Shape};
-use crate::ports::free_port;
+use crate::support::cluster::{Cluster, PATIENCE, SHAPE, Shape};
+use crate::support::ports::free_port;
 
 const SHARD: ShardId = ShardId(0);
 const PLACES: u16 = 3;

@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 
 use ringmaster_ring::{SLOT_COUNT, Slot};
 
-use crate::cluster::PATIENCE;
+use crate::support::cluster::PATIENCE;
 
 /// One client. It knows where each slot was served last.
 pub struct Client {

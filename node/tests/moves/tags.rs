@@ -6,9 +6,9 @@ use std::time::Instant;
 use redis::{Connection, RedisResult, Value};
 use ringmaster_ring::{BucketsChange, Command, Ring};
 
-use crate::bucket::{PASSWORD, bucket};
-use crate::cluster::{Cluster, PATIENCE, SHAPE, Shape};
-use crate::{SOURCE, TARGET, slots};
+use super::{SOURCE, TARGET, slots};
+use crate::support::buckets::{PASSWORD, bucket};
+use crate::support::cluster::{Cluster, PATIENCE, SHAPE, Shape};
 
 const KEYS: usize = 40;
 

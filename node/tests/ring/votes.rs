@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use ringmaster_node::consensus::{ConsensusError, Leadership};
 use ringmaster_ring::{Address, MemberId, RingEpoch, ShardId, VoteMove, VoterId};
 
-use crate::{LIMIT, TestMember, formed, free_port, place, remove_directories, start, until};
+use super::{LIMIT, TestMember, formed, free_port, place, remove_directories, start, until};
 
 fn leads(member: &&TestMember) -> bool {
     matches!(member.control.consensus().leadership(), Leadership::Leading { .. })

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use ringmaster_engine::Eviction;
 use ringmaster_node::serve::{ClientLimits, DebugCommand};
 
-use crate::harness::{Client, Node, PATIENCE};
+use super::harness::{Client, Node, PATIENCE};
 
 /// One serving thread, and so much memory for all clients together.
 fn node(memory_bytes_max: usize) -> Node {

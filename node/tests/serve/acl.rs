@@ -1,8 +1,8 @@
 //! Users: who may do what, at once, in transactions, in scripts and through another member.
 
-use crate::harness::Node;
+use super::harness::Node;
 
-fn with_user(rules: &str) -> (Node, crate::harness::Client, crate::harness::Client) {
+fn with_user(rules: &str) -> (Node, super::harness::Client, super::harness::Client) {
     let node = Node::with(|config| config.cluster_mode = false);
     let (mut admin, mut client) = (node.connect(), node.connect());
     assert_eq!(admin.ask(&format!("ACL SETUSER ann {rules}")), "OK");

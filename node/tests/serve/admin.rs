@@ -8,8 +8,8 @@ use std::time::{Duration, Instant};
 use ringmaster_engine::{Ctx, ReplyBuf, UnixMs, lookup};
 use ringmaster_node::serve::{DebugCommand, Pulses};
 
-use crate::forwarding::until;
-use crate::harness::{Node, PATIENCE};
+use super::forwarding::until;
+use super::harness::{Node, PATIENCE};
 
 #[test]
 fn a_pause_holds_commands_back_until_it_ends() {

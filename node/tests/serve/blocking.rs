@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use ringmaster_replica::Phase;
 use ringmaster_ring::{Seq, ShardEpoch};
 
-use crate::harness::{Client, Node};
+use super::harness::{Client, Node};
 
 /// `b` and its namesakes are in slots of the member under test.
 fn waiting(node: &Node, request: &str) -> Client {

@@ -6,13 +6,13 @@ use std::sync::Arc;
 use ringmaster_node::serve::ProtocolPort;
 use ringmaster_ring::{Bucket, BucketsChange, Command, Ring, ShardId};
 
-use crate::bucket::{PASSWORD, bucket};
-use crate::forwarding::until;
-use crate::harness::Client;
-use crate::http_api::Http;
-use crate::members::{Cluster, SHAPE, Shape};
-use crate::memcached::{Memcached, node_with};
-use crate::ports::free_port;
+use super::forwarding::until;
+use super::harness::Client;
+use super::http_api::Http;
+use super::memcached::{Memcached, node_with};
+use crate::support::buckets::{PASSWORD, bucket};
+use crate::support::cluster::{Cluster, SHAPE, Shape};
+use crate::support::ports::free_port;
 
 /// The users `shop` and `blog` with [`PASSWORD`].
 const SHOP: &str = "|Authorization: Basic c2hvcDpvcGVuLXNlc2FtZQ==";

@@ -9,9 +9,9 @@ use ringmaster_node::peer::Secrets;
 use ringmaster_node::serve::{OutsidePort, ServeConfig, keep_buckets};
 use ringmaster_ring::{BootId, Bucket, FeatureLevel, Holder, MemberId, Ring, Slot, SlotRange};
 
-use crate::bucket::{PASSWORD, bucket};
-use crate::forwarding::Pair;
-use crate::harness::{Client, Node, PATIENCE, SILENCE};
+use super::forwarding::Pair;
+use super::harness::{Client, Node, PATIENCE, SILENCE};
+use crate::support::buckets::{PASSWORD, bucket};
 
 const SHOP: u8 = 16;
 const BLOG: u8 = 17;

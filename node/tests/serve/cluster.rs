@@ -4,7 +4,7 @@ use redis::Commands;
 use ringmaster_replica::Phase;
 use ringmaster_ring::{BootId, MemberId, ShardId};
 
-use crate::harness::{ME, Node};
+use super::harness::{ME, Node};
 
 #[test]
 fn keys_of_other_shards_are_moved_and_keys_of_two_slots_refused() {

@@ -9,8 +9,8 @@ use ringmaster_replica::Phase;
 use ringmaster_ring::{FeatureLevel, Seq, ShardEpoch, ShardId};
 use socket2::{Domain, Socket, Type};
 
-use crate::forwarding::{Pair, until, waits_for_data};
-use crate::harness::{Client, ME, Node, OTHER};
+use super::forwarding::{Pair, until, waits_for_data};
+use super::harness::{Client, ME, Node, OTHER};
 
 /// The slot of `b` is served by both members, one after the other.
 fn moved(to: &Node) -> String {
@@ -322,6 +322,14 @@ fn silent_port() -> (Socket, Vec<TcpStream>, u16) {
 
 #[test]
 fn a_successor_that_answers_no_member_holds_clients_up_once() {
+    // A member waits a second for other connections. A busy machine can make one try slow, but no try quicker than the member's timeout.
+    until("the first client is redirected before an ordinary timeout", || {
+        redirect_from_a_silent_successor() < Duration::from_millis(700)
+    });
+}
+
+/// Returns how long the first client waited. The others must not wait at all.
+fn redirect_from_a_silent_successor() -> Duration {
     let mut pair = pair();
     let mut clients = [(); 8].map(|()| client_of(&pair));
     let (listener, _waiting, port) = silent_port();
@@ -332,7 +340,7 @@ fn a_successor_that_answers_no_member_holds_clients_up_once() {
     let (moved, [first, others @ ..]) = (format!("-MOVED 3300 127.0.0.1:{port}"), &mut clients);
     let began = Instant::now();
     assert_eq!(first.ask("INCR b"), moved);
-    assert!(began.elapsed() < Duration::from_millis(700), "{:?}", began.elapsed());
+    let waited = began.elapsed();
     // From now on, whoever tries the port is seen.
     listener.set_nonblocking(true).unwrap();
     while listener.accept().is_ok() {}
@@ -340,6 +348,7 @@ fn a_successor_that_answers_no_member_holds_clients_up_once() {
         assert_eq!(client.ask("INCR b"), moved);
         assert!(listener.accept().is_err(), "the successor was tried again");
     }
+    waited
 }
 
 #[test]

@@ -11,7 +11,7 @@ use ringmaster_node::serve::{DebugCommand, OutsidePort, Replication, ServeConfig
 use ringmaster_replica::Phase;
 use ringmaster_ring::{FeatureLevel, MemberState, Position, ReplicaStatus, Ring, Seq, ShardEpoch, ShardId};
 
-use crate::harness::{Client, ME, Node, OTHER, PATIENCE, SILENCE};
+use super::harness::{Client, ME, Node, OTHER, PATIENCE, SILENCE};
 
 /// The two members of a shard; the first is its primary at the beginning.
 pub struct Pair {

@@ -4,7 +4,7 @@ use std::time::Instant;
 
 use ringmaster_ring::FeatureLevel;
 
-use crate::harness::{Client, Node, PATIENCE};
+use super::harness::{Client, Node, PATIENCE};
 
 fn node() -> Node {
     let node = Node::primary();

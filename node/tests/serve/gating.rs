@@ -8,7 +8,7 @@ use ringmaster_node::ClientStats;
 use ringmaster_replica::{Mono, Phase};
 use ringmaster_ring::{Seq, ShardEpoch};
 
-use crate::harness::{Node, SILENCE};
+use super::harness::{Node, SILENCE};
 
 /// A key of shard 0, and its slot.
 const KEY: &str = "b";
@@ -304,7 +304,7 @@ fn increments_count_once_through_many_changes_of_role() {
     let clients: Vec<_> = (0..CLIENTS)
         .map(|number| {
             std::thread::spawn(move || {
-                let mut client = crate::harness::Client::connect(port);
+                let mut client = super::harness::Client::connect(port);
                 let key = format!("{{b}}{number}");
                 let mut acknowledged = 0u64;
                 while began.elapsed() < Duration::from_secs(2) {

@@ -163,7 +163,7 @@ impl Node {
 
     /// Until the log has this record. That its client hears nothing does not show it.
     pub fn until_executed(&self, seq: u64) {
-        crate::forwarding::until("the write is executed", || self.engine.log().end().seq >= Seq(seq));
+        super::forwarding::until("the write is executed", || self.engine.log().end().seq >= Seq(seq));
     }
 
     pub fn port(&self) -> u16 {

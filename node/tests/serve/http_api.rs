@@ -6,9 +6,9 @@ use std::net::TcpStream;
 use ringmaster_engine::Eviction;
 use ringmaster_replica::Phase;
 
-use crate::harness::{Client, Node};
-use crate::members::{Cluster, PATIENCE, SHAPE};
-use crate::memcached::{node, node_with};
+use super::harness::{Client, Node};
+use super::memcached::{node, node_with};
+use crate::support::cluster::{Cluster, PATIENCE, SHAPE};
 
 /// One connection for all its requests.
 pub struct Http(BufReader<TcpStream>);

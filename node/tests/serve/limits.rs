@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use ringmaster_node::serve::ClientLimits;
 
-use crate::forwarding::Pair;
-use crate::harness::{Client, Node, PATIENCE, SILENCE};
+use super::forwarding::Pair;
+use super::harness::{Client, Node, PATIENCE, SILENCE};
 
 #[test]
 fn connections_beyond_the_limit_are_told_so_and_there_is_room_again_when_one_ends() {

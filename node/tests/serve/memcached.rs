@@ -10,9 +10,9 @@ use ringmaster_node::serve::{ProtocolPort, ServeConfig};
 use ringmaster_replica::Phase;
 use ringmaster_ring::{FeatureLevel, Seq, ShardId, SlotRange};
 
-use crate::forwarding::until;
-use crate::harness::{Client, Node};
-use crate::members::{Cluster, Member, PATIENCE, SHAPE, Shape};
+use super::forwarding::until;
+use super::harness::{Client, Node};
+use crate::support::cluster::{Cluster, Member, PATIENCE, SHAPE, Shape};
 
 pub struct Memcached(BufReader<TcpStream>);
 
@@ -68,7 +68,7 @@ pub fn node_with(configure: impl FnOnce(&mut ServeConfig)) -> Node {
         (config.memcached_port, config.http_api_port) = (ProtocolPort::At(0), ProtocolPort::At(0));
         configure(config);
     };
-    let nowhere = crate::ports::free_port();
+    let nowhere = crate::support::ports::free_port();
     let node = Node::with_first_ring(ports, |ring| {
         ring.feature_level = FeatureLevel::SUPPORTED;
         ring.members

@@ -7,8 +7,8 @@ use ringmaster_node::serve::Flushed;
 use ringmaster_replica::Phase;
 use ringmaster_ring::{RingEpoch, Seq, SlotRange};
 
-use crate::forwarding::until;
-use crate::harness::{Client, Node};
+use super::forwarding::until;
+use super::harness::{Client, Node};
 
 /// The slot of `b` is one of these; that of `c` is another one of the same shard.
 fn leaving() -> SlotRange {

@@ -6,8 +6,8 @@ use ringmaster_node::bus::{Message, Scope};
 use ringmaster_node::peer::Secrets;
 use ringmaster_ring::FeatureLevel;
 
-use crate::forwarding::{Pair, until};
-use crate::harness::{Client, Node};
+use super::forwarding::{Pair, until};
+use super::harness::{Client, Node};
 
 /// Two members of this version. The first one is the primary.
 fn pair() -> Pair {

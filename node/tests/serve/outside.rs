@@ -8,8 +8,8 @@ use std::time::Duration;
 use ringmaster_node::serve::OutsidePort;
 use ringmaster_ring::{FeatureLevel, ShardId, Slot, SlotRange};
 
-use crate::harness::{Client, Node};
-use crate::members::{Cluster, SHAPE, Shape, owns};
+use super::harness::{Client, Node};
+use crate::support::cluster::{Cluster, SHAPE, Shape, owns};
 
 /// Keys of three shards, in this order.
 const KEYS: [&str; 3] = ["b", "c", "a"];

@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use ringmaster_node::serve::ServeConfig;
 use ringmaster_ring::{MemberId, Place, PlaceAddresses, ShardId, Version};
 
-use crate::harness::{Client, Node};
-use crate::ports::free_port;
+use super::harness::{Client, Node};
+use crate::support::ports::free_port;
 
 /// Two copies and a free place in the first shard, and one copy and a free place in the second.
 pub fn with_places() -> Node {

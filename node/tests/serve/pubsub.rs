@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use ringmaster_node::bus::{Message, Scope};
 use ringmaster_replica::Phase;
 
-use crate::harness::Node;
+use super::harness::Node;
 
 #[test]
 fn a_message_reaches_channels_and_patterns_in_either_protocol() {
@@ -177,7 +177,7 @@ fn who_works_while_subscribed_is_sent_away_in_a_pause() {
         let mut last_sent = Instant::now();
         client.ask("SUBSCRIBE __keyevent@0__:set");
         node.hand_over();
-        client.stream.set_read_timeout(Some(crate::harness::PATIENCE)).unwrap();
+        client.stream.set_read_timeout(Some(super::harness::PATIENCE)).unwrap();
         for _ in 0..100 {
             let (sent, mut reply) = (Instant::now(), [0; 7]);
             if client.stream.write_all(b"ECHO x\r\n").and_then(|()| client.stream.read_exact(&mut reply)).is_err() {

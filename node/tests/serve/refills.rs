@@ -2,9 +2,9 @@
 
 use ringmaster_ring::{ShardId, Slot, SlotRange};
 
-use crate::forwarding::{Pair, until};
-use crate::harness::{Client, Node};
-use crate::members::{Cluster, SHAPE, Shape};
+use super::forwarding::{Pair, until};
+use super::harness::{Client, Node};
+use crate::support::cluster::{Cluster, SHAPE, Shape};
 
 /// `b` is a key of the first shard.
 const ASK: &str = "GETEX b FILL 600 WAIT 600";

@@ -6,8 +6,8 @@ use ringmaster_engine::LaneBusy;
 use ringmaster_replica::Phase;
 use ringmaster_ring::Seq;
 
-use crate::forwarding::until;
-use crate::harness::{Client, Node, PATIENCE};
+use super::forwarding::until;
+use super::harness::{Client, Node, PATIENCE};
 
 const BUSY: &str = "BUSY Redis is busy running a script. You can only call SCRIPT KILL or SHUTDOWN NOSAVE.";
 

@@ -4,7 +4,7 @@ use redis::Commands;
 use ringmaster_node::serve::Replication;
 use ringmaster_ring::{Position, ReplicaStatus, Seq};
 
-use crate::harness::{Node, OTHER};
+use super::harness::{Node, OTHER};
 
 #[test]
 fn an_ordinary_client_reads_and_writes() {

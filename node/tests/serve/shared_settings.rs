@@ -6,8 +6,8 @@ use ringmaster_node::peer::Proposed;
 use ringmaster_node::serve::OnProposed;
 use ringmaster_ring::{Author, Command, ConfigChange, FeatureLevel, Rejection, Ring};
 
-use crate::forwarding::{Pair, until};
-use crate::harness::{Client, Node, PATIENCE, SILENCE};
+use super::forwarding::{Pair, until};
+use super::harness::{Client, Node, PATIENCE, SILENCE};
 
 const EVENTS: &str = "CONFIG GET notify-keyspace-events";
 

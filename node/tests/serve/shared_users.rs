@@ -4,8 +4,8 @@ use ringmaster_node::peer::Proposed;
 use ringmaster_node::serve::UserFiles;
 use ringmaster_ring::{Author, Command, Feature, FeatureLevel, UserRules, UsersChange};
 
-use crate::harness::{Client, Node, PATIENCE};
-use crate::shared_settings::{Cluster, until_it_is};
+use super::harness::{Client, Node, PATIENCE};
+use super::shared_settings::{Cluster, until_it_is};
 
 const WRONG: &str = "-WRONGPASS invalid username-password pair or user is disabled.";
 

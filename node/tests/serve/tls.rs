@@ -14,9 +14,9 @@ use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, ServerName};
 use rustls::{ClientConfig, ClientConnection, RootCertStore, StreamOwned};
 
-use crate::forwarding::{Pair, until};
-use crate::harness::{Client, Node, PATIENCE, parse};
-use crate::places::with_places;
+use super::forwarding::{Pair, until};
+use super::harness::{Client, Node, PATIENCE, parse};
+use super::places::with_places;
 
 const HOST: &str = "cache-{member}.members.test";
 
@@ -201,7 +201,7 @@ fn where_tls_is_required_newcomers_without_it_are_told_so() {
 
 #[test]
 fn clients_of_memcached_and_of_http_use_tls_as_others_do() {
-    let (mut node, files) = (crate::memcached::node(), Files::with("protocols", &["*.members.test"]));
+    let (mut node, files) = (super::memcached::node(), Files::with("protocols", &["*.members.test"]));
     files.serve(&node);
     node.publish_ring(|ring| ring.settings.tls = TlsUse::Required);
     let handle = node.handle.as_ref().unwrap();

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use crate::harness::{Client, Node};
+use super::harness::{Client, Node};
 
 fn resp3(node: &Node) -> Client {
     let mut client = node.connect();

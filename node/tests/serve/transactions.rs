@@ -3,7 +3,7 @@
 use ringmaster_replica::Phase;
 use ringmaster_ring::Seq;
 
-use crate::harness::Node;
+use super::harness::Node;
 
 #[test]
 fn a_transaction_is_one_record_and_one_reply() {

@@ -1,6 +1,6 @@
 //! Requests and replies on the wire.
 
-use crate::harness::Node;
+use super::harness::Node;
 
 #[test]
 fn a_pipeline_is_answered_in_order_whatever_its_commands_are() {

@@ -9,7 +9,7 @@ use redis::{Connection, FromRedisValue, RedisResult};
 use ringmaster_ring::*;
 use rustix::process::{Pid, Signal, kill_process};
 
-use crate::nodes::{Node, PATIENCE, folder, formation, spawn, until};
+use crate::support::nodes::{Node, PATIENCE, folder, formation, spawn, until};
 
 /// How many clients write at a time. Each has a list of its own, and pushes 0, 1, 2, … to it.
 pub const WRITERS: usize = 4;

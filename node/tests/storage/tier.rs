@@ -7,8 +7,8 @@ use std::ops::Range;
 use ringmaster_ring::*;
 use rustix::process::Signal;
 
-use crate::cluster::Cluster;
-use crate::nodes::{PATIENCE, until};
+use super::cluster::Cluster;
+use crate::support::nodes::{PATIENCE, until};
 
 const MEMORY_BYTES: u64 = 4 << 20;
 const SMALL: [&str; 3] = ["--memory-max=4194304", "--storage-tier-size=16777216", "--policy=noeviction"];
@@ -108,7 +108,7 @@ fn every_kind_of_request_gets_cold_values_and_the_replica_follows() {
 #[test]
 fn memcached_and_http_get_cold_values() {
     let mut cluster = Cluster::new("tier-protocols", &SMALL);
-    let ports = [(); 2].map(|()| crate::nodes::free_port());
+    let ports = [(); 2].map(|()| crate::support::ports::free_port());
     cluster.nodes[0]
         .arguments
         .extend([format!("--memcached-port={}", ports[0]), format!("--http-api-port={}", ports[1])]);
@@ -128,7 +128,7 @@ fn memcached_and_http_get_cold_values() {
 
 #[test]
 fn cold_values_are_in_snapshots_and_full_syncs_and_come_back_after_a_power_cut() {
-    let mut cluster = Cluster::new("tier-restarts", &[&SMALL[..], &[crate::ALWAYS]].concat());
+    let mut cluster = Cluster::new("tier-restarts", &[&SMALL[..], &[super::ALWAYS]].concat());
     // A log of this length is not sent in place of the data.
     let megabyte = "v".repeat(1 << 20);
     (0..65).for_each(|_| cluster.ask::<()>(cluster.primary(), &["SET", "overwritten", &megabyte]));
@@ -162,7 +162,7 @@ fn a_damaged_segment_is_told_and_the_next_process_has_its_values_again() {
     assert_is_tiered(&cluster, primary);
     // More values may still leave memory, so the key is chosen first, and no file gets shorter.
     let lost = key(cold(&cluster, primary).next().unwrap());
-    for (path, bytes) in crate::files(&cluster.directory(primary).join("tier")) {
+    for (path, bytes) in super::files(&cluster.directory(primary).join("tier")) {
         std::fs::File::options().write(true).open(path).unwrap().write_all(&vec![b'7'; bytes.len()]).unwrap();
     }
     let error = redis::cmd("GET").arg(lost).query::<String>(&mut cluster.client(primary).unwrap()).unwrap_err();

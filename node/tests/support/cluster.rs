@@ -17,7 +17,7 @@ use ringmaster_ring::*;
 use tokio::runtime::{Builder, Handle};
 use tokio::sync::watch;
 
-use crate::ports::free_port;
+use super::ports::free_port;
 
 /// Long, because a test machine may do much else.
 pub const PATIENCE: Duration = Duration::from_secs(60);

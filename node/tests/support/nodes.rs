@@ -1,10 +1,5 @@
 //! Real processes of a ring, on loopback and with disks of their own.
 
-#![allow(dead_code, reason = "each test uses a part of it")]
-
-#[path = "ports.rs"]
-mod ports;
-
 use std::collections::BTreeMap;
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::TcpStream;
@@ -12,10 +7,11 @@ use std::path::PathBuf;
 use std::process::{self, Child, Stdio};
 use std::time::{Duration, Instant};
 
-pub use ports::free_port;
 use ringmaster_ring::*;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
+
+use super::ports::free_port;
 
 /// Long, because a test machine may do much else.
 pub const PATIENCE: Duration = Duration::from_secs(60);

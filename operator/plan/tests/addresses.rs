@@ -1,18 +1,14 @@
 //! Clients know the same addresses, whoever is behind them.
 
-#![allow(clippy::unwrap_used, clippy::panic, clippy::indexing_slicing, reason = "a test")]
-
-mod world;
-
 use std::collections::{BTreeMap, BTreeSet};
 
+use crate::world::World;
 use k8s_openapi::api::core::v1::ServiceSpec;
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use ringmaster_plan::crd::ClientAddresses;
 use ringmaster_plan::names;
 use ringmaster_plan::{Observed, Spec, build, plan};
 use ringmaster_ring::{FeatureLevel, MemberId, Place, Ring, ShardId};
-use world::World;
 
 const NODES: [(&str, &str); 4] = [("node1", "zone-1"), ("node2", "zone-2"), ("node3", "zone-3"), ("node4", "zone-3")];
 

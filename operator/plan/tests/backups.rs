@@ -1,9 +1,6 @@
 //! Backups and restores as the planner sees them: their Jobs, their statuses, and what they hold up.
 
-#![allow(clippy::unwrap_used, clippy::panic, clippy::indexing_slicing, reason = "a test")]
-
-mod world;
-
+use crate::world::World;
 use k8s_openapi::api::batch::v1::Job;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use ringmaster_plan::backups::{BackupPlan, Ground, JobSettings, JobState, Schedule, over, plan_backup, restore_job};
@@ -11,7 +8,6 @@ use ringmaster_plan::crd::{BackupPhase, CacheBackup};
 use ringmaster_plan::{Blocker, Timestamp, plan};
 use ringmaster_ring::{Command, FeatureLevel, Generation, Settings};
 use serde_json::{Value, json};
-use world::World;
 
 const NODES: [(&str, &str); 3] = [("node1", "zone-1"), ("node2", "zone-2"), ("node3", "zone-3")];
 const WITH_BACKUP: &str = "{shards: 2, copies: 2, pod: {labels: {team: shop}}, backup: {to: 's3://b/p', secretName: s3, schedule: '0 3 * * *', keep: 2}}";

@@ -1,12 +1,8 @@
 //! What is planned while nobody can tell of a ring that there is.
 
-#![allow(clippy::unwrap_used, reason = "a test")]
-
-mod world;
-
+use crate::world::World;
 use ringmaster_plan::{Observed, Step, plan};
 use ringmaster_ring::{FeatureLevel, Generation, MemberId, VoterId};
-use world::World;
 
 const NODES: [(&str, &str); 4] = [("node1", "zone-1"), ("node2", "zone-2"), ("node3", "zone-3"), ("node4", "zone-3")];
 

@@ -1,9 +1,6 @@
 //! The ring's buckets follow their resources, and what cannot be is refused with its cause.
 
-#![allow(clippy::unwrap_used, clippy::panic, clippy::indexing_slicing, reason = "a test")]
-
-mod world;
-
+use crate::world::World;
 use k8s_openapi::api::core::v1::Service;
 use k8s_openapi::jiff::SignedDuration;
 use ringmaster_plan::buckets::{WantedBucket, password_of, plan_buckets, service, status};
@@ -13,7 +10,6 @@ use ringmaster_ring::{
     Author, Bucket, BucketUse, FeatureLevel, Generation, MemberId, MemberStatus, RingEpoch, RingUser, ShardId,
     UserRules,
 };
-use world::World;
 
 const NODES: [(&str, &str); 3] = [("node1", "zone-1"), ("node2", "zone-2"), ("node3", "zone-3")];
 const CLOSED: &str = "auth: {passwordSecret: {name: admin}}";

@@ -1,16 +1,12 @@
 //! A canary's verdict depends on its image, whatever else happens meanwhile. `cases/canary_*` show the steps.
 
-#![allow(clippy::unwrap_used, clippy::panic, clippy::indexing_slicing, reason = "a test")]
-
-mod world;
-
 use std::collections::BTreeSet;
 
+use crate::world::World;
 use ringmaster_plan::crd::CanaryPhase::{self, Aborted, Following, Passed, Serving, Starting};
 use ringmaster_plan::crd::CanaryReport;
 use ringmaster_plan::observed::PodProblem;
 use ringmaster_ring::MemberId;
-use world::World;
 
 const NODES: [(&str, &str); 5] =
     [("node1", "zone-1"), ("node2", "zone-2"), ("node3", "zone-3"), ("node4", "zone-3"), ("node5", "zone-1")];

@@ -1,20 +1,16 @@
 //! Each file of `cases/` is a claim with a script that shows it. What the planner did is kept beside it, in `.snap`.
 //! `RINGMASTER_RECORD=1 cargo test -p ringmaster-plan` records anew: commit a change only if you know what caused it.
 
-#![allow(clippy::unwrap_used, clippy::panic, clippy::indexing_slicing, reason = "a test")]
-
-mod world;
-
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write;
 use std::path::{Path, PathBuf};
 
+use crate::world::World;
 use ringmaster_plan::crd::CacheClusterSpec;
 use ringmaster_plan::observed::{PasswordDigests, PasswordProblem};
 use ringmaster_plan::plan;
 use ringmaster_ring::{FeatureLevel, MemberId, StorageCause};
 use serde::Deserialize;
-use world::World;
 
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]

@@ -1,16 +1,12 @@
 //! The CustomResourceDefinition that users install is the one that this source makes.
 //! `just generate` writes it anew, and so does this test with `RINGMASTER_RECORD=1`.
 
-#![allow(clippy::unwrap_used, clippy::indexing_slicing, reason = "a test")]
-
-mod world;
-
 use std::collections::BTreeSet;
 
+use crate::world::World;
 use kube::CustomResourceExt;
 use ringmaster_plan::crd::{CacheBackup, CacheBucket, CacheCluster};
 use ringmaster_ring::{MemberId, ShardId};
-use world::World;
 
 const COPIES: [&str; 2] = ["../../crds", "../../charts/ringmaster/files"];
 

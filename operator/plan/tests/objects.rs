@@ -1,7 +1,5 @@
 //! What is rendered for Kubernetes.
 
-#![allow(clippy::unwrap_used, clippy::panic, clippy::indexing_slicing, reason = "a test")]
-
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use ringmaster_plan::crd::CacheCluster;
 use ringmaster_plan::{Guards, NewMember, Spec, build, names};

@@ -1,14 +1,10 @@
 //! What holds whatever happens: to the world, to the operator, and to what it sees.
 
-#![allow(clippy::unwrap_used, clippy::panic, clippy::indexing_slicing, reason = "a test")]
-
-mod world;
-
+use crate::world::World;
 use proptest::prelude::*;
 use ringmaster_plan::crd::CacheClusterSpec;
 use ringmaster_plan::{Observed, Step, plan};
 use ringmaster_ring::{Command, Feature, MemberId, Shard, SlotRange};
-use world::World;
 
 const NODES: [(&str, &str); 5] =
     [("node1", "zone-1"), ("node2", "zone-2"), ("node3", "zone-3"), ("node4", "zone-3"), ("node5", "zone-1")];

@@ -1,12 +1,8 @@
 //! `ringmaster recover` where what is left may not be all that there was.
 
-#![allow(clippy::unwrap_used, clippy::panic, clippy::indexing_slicing, reason = "a test")]
-
-mod world;
-
+use crate::world::World;
 use ringmaster_plan::{RecoveryStep, StaleCopies, recover};
 use ringmaster_ring::{FeatureLevel, MemberId, ShardId, SlotMove, SlotRange};
-use world::World;
 
 const NODES: [(&str, &str); 4] = [("node1", "zone-1"), ("node2", "zone-2"), ("node3", "zone-3"), ("node4", "zone-3")];
 

@@ -1,13 +1,9 @@
 //! More memory comes to members that run where their pods can grow, and by spares elsewhere.
 
-#![allow(clippy::unwrap_used, clippy::panic, clippy::indexing_slicing, reason = "a test")]
-
-mod world;
-
+use crate::world::World;
 use ringmaster_plan::{Bytes, Spec, Step, build};
 use ringmaster_ring::MemberId;
 use serde_json::Value;
-use world::World;
 
 /// Two copies and a witness, which have 1Gi and are to have 2Gi.
 fn raised() -> World {

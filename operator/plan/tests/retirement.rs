@@ -1,12 +1,8 @@
 //! A copy is lost just when a member is to be retired.
 
-#![allow(clippy::unwrap_used, clippy::panic, clippy::indexing_slicing, reason = "a test")]
-
-mod world;
-
+use crate::world::World;
 use ringmaster_plan::{Step, plan};
 use ringmaster_ring::{Command, Holder};
-use world::World;
 
 const NODES: [(&str, &str); 4] = [("node1", "zone-1"), ("node2", "zone-2"), ("node3", "zone-3"), ("node4", "zone-3")];
 

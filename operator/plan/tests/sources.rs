@@ -1,12 +1,8 @@
 //! What the operator reads comes from sources that are late, or date things by clocks of their own.
 
-#![allow(clippy::unwrap_used, clippy::panic, clippy::indexing_slicing, reason = "a test")]
-
-mod world;
-
+use crate::world::World;
 use ringmaster_plan::{Observed, Step, plan};
 use ringmaster_ring::{Command, MemberId};
-use world::World;
 
 const NODES: [(&str, &str); 4] = [("node1", "zone-1"), ("node2", "zone-2"), ("node3", "zone-3"), ("node4", "zone-3")];
 

@@ -1,15 +1,11 @@
 //! `spec.storage`: what is rendered for it, what is refused, and that no order of events costs a volume that is needed.
 
-#![allow(clippy::unwrap_used, clippy::panic, clippy::indexing_slicing, reason = "a test")]
-
-mod world;
-
+use crate::world::World;
 use proptest::prelude::*;
 use ringmaster_plan::crd::CacheCluster;
 use ringmaster_plan::{Observed, PERSISTENT, Spec, SpecProblem, Step, build, plan};
 use ringmaster_ring::{MemberId, OnDataLoss};
 use serde_json::{Value, json};
-use world::World;
 
 const NODES: [(&str, &str); 4] = [("node1", "zone-1"), ("node2", "zone-2"), ("node3", "zone-3"), ("node4", "zone-3")];
 

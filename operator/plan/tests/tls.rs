@@ -1,13 +1,9 @@
 //! TLS comes to a cluster and leaves it, and no client is told of a member that it cannot use.
 
-#![allow(clippy::unwrap_used, clippy::panic, clippy::indexing_slicing, reason = "a test")]
-
-mod world;
-
+use crate::world::World;
 use ringmaster_plan::crd::{Tls, TlsMode};
 use ringmaster_plan::observed::CertificateProblem;
 use ringmaster_ring::{FeatureLevel, MemberId, TlsUse};
-use world::World;
 
 const NODES: [(&str, &str); 4] = [("node1", "zone-1"), ("node2", "zone-2"), ("node3", "zone-3"), ("node4", "zone-3")];
 

@@ -1,16 +1,12 @@
 //! The users and settings of the whole cluster follow the resource and its Secrets.
 
-#![allow(clippy::unwrap_used, clippy::panic, clippy::indexing_slicing, reason = "a test")]
-
-mod world;
-
 use std::collections::BTreeMap;
 
+use crate::world::World;
 use ringmaster_plan::crd::{CacheCluster, CacheClusterSpec};
 use ringmaster_plan::observed::{PasswordDigests, PasswordProblem};
 use ringmaster_plan::{Spec, SpecProblem, plan};
 use ringmaster_ring::{Author, Command, Feature, FeatureLevel, MemberId, Ring, UserRules, UsersChange};
-use world::World;
 
 const NODES: [(&str, &str); 4] = [("node1", "zone-1"), ("node2", "zone-2"), ("node3", "zone-3"), ("node4", "zone-3")];
 /// SHA-256 of `old` and `new`.

@@ -1,15 +1,11 @@
 //! What the status says early, of nodes, autoscalers and kubelets.
 
-#![allow(clippy::unwrap_used, clippy::panic, clippy::indexing_slicing, reason = "a test")]
-
-mod world;
-
 use std::time::Duration;
 
+use crate::world::World;
 use ringmaster_plan::observed::{Node, Taint};
 use ringmaster_plan::{Observed, plan};
 use ringmaster_ring::{MemberId, SyncProgress};
-use world::World;
 
 const NODES: [(&str, &str); 4] = [("node1", "zone-1"), ("node2", "zone-2"), ("node3", "zone-3"), ("node4", "zone-3")];
 

@@ -1,11 +1,7 @@
 //! Where a spare is asked to go.
 
-#![allow(clippy::unwrap_used, clippy::panic, clippy::indexing_slicing, reason = "a test")]
-
-mod world;
-
+use crate::world::World;
 use ringmaster_plan::Step;
-use world::World;
 
 /// The zone of the spare for the copy on node1, which is drained. The other copy is in zone-2.
 fn zone_of_spare(more_nodes: &[(&str, &str)]) -> Option<String> {

@@ -20,6 +20,10 @@ use crate::members::Endpoint;
 /// How long an ended process waits before it is started again.
 const RESTART_AFTER: Duration = Duration::from_secs(1);
 
+/// For tests: a pod that becomes ready counts as having been ready for this many seconds. The planner waits for clients and DNS to learn of a new
+/// member, counted from that time, so this shortens all of those waits.
+const READY_AGO_VARIABLE: &str = "RINGMASTER_PLAYGROUND_READY_AGO_S";
+
 pub(super) struct Kubelet {
     folder: PathBuf,
     token_file: PathBuf,
@@ -200,7 +204,7 @@ impl Kubelet {
             let Some(pod) = &mut member.pod else { continue };
             let holder = statuses.get(id).map(|status| Holder { member: *id, boot: status.presence.boot });
             let is_ready = holder.zip(ring).is_some_and(|(holder, ring)| ring.is_ready(holder));
-            pod.observed.ready_since = is_ready.then(|| pod.observed.ready_since.unwrap_or_else(Timestamp::now));
+            pod.observed.ready_since = is_ready.then(|| pod.observed.ready_since.unwrap_or_else(ready_time));
         }
     }
 
@@ -345,6 +349,12 @@ impl Kubelet {
             http_api: next(self.port.saturating_add(3_600))?,
         })
     }
+}
+
+fn ready_time() -> Timestamp {
+    let ago_s = std::env::var(READY_AGO_VARIABLE).ok().and_then(|text| text.parse().ok()).unwrap_or(0);
+    let now = Timestamp::now();
+    now.checked_sub(Duration::from_secs(ago_s)).unwrap_or(now)
 }
 
 fn spawn(

@@ -181,7 +181,7 @@ fn digests_at(requests: &[Request], seq: u64) -> BTreeMap<String, Value> {
 #[test]
 fn a_backup_under_2000_writes_a_second_is_restored_into_twice_the_shards_as_of_its_positions() {
     let s3 = S3::start();
-    let source = Playground::start_from(&manifest(2, json!({}), &[]));
+    let source = Playground::start_alone(&["--file", &file_with(&manifest(2, json!({}), &[]))]);
     source.wait_for_shards(2);
     let primaries = primaries(&source);
     let mut writers: Vec<_> =
@@ -261,7 +261,7 @@ fn with_tls_and_a_password_buckets_tags_and_functions_come_back_although_members
     let mut taking = backup(&source, &s3, "all").stderr(Stdio::piped()).spawn().unwrap();
     let mut said = BufReader::new(taking.stderr.take().unwrap()).lines().map(Result::unwrap);
     assert!(said.any(|line| line.contains("copying shard 0")));
-    victims.iter().for_each(|member| signal(member.pid, "KILL"));
+    victims.iter().for_each(|member| signal(member.pid, Signal::KILL));
     let said: Vec<String> = said.collect();
     assert!(taking.wait().unwrap().success(), "{said:#?}");
     println!("{said:#?}");
@@ -271,19 +271,19 @@ fn with_tls_and_a_password_buckets_tags_and_functions_come_back_although_members
     // The buckets get other databases here.
     let mut spec = restored_from("all");
     spec["restoreFrom"]["buckets"] = json!({"shop": "a-shop", "gone": ""});
-    s3.signal("STOP");
+    s3.signal(Signal::STOP);
     let target = Playground::begin_from(&with(2, spec, &["a-shop", "blog", "new"]));
     target.wait_for_shards_to_load(2);
     let first = primaries(&target).remove(0);
     let ask = |request| answers(first.port, &["AUTH default", request]).unwrap();
     target.wait("LOADING", |_| ask("GET 2").contains("-LOADING"));
     assert!(ask("SET 2 early").contains("-LOADING") && ask("INFO persistence").contains("\nloading:1"));
-    s3.signal("CONT");
+    s3.signal(Signal::CONT);
     let began = Instant::now();
     while ask_member(&first, "/v1/status")["keys"] == 0 {
         assert!(began.elapsed() < PATIENCE, "{}", target.order(&["status"]));
     }
-    signal(first.pid, "KILL");
+    signal(first.pid, Signal::KILL);
     target.wait("the killed member to be back", |members| {
         members.iter().all(|member| ![0, first.pid].contains(&member.pid))
     });

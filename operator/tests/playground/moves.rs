@@ -60,7 +60,7 @@ fn kill_in_a_move(of_shard: fn(&(String, String)) -> &String) {
     let ledger = Ledger::begin(&playground);
     for shards in ["4", "3"] {
         playground.order(&["scale", shards]);
-        signal(stop_in_a_move(&playground, of_shard), "KILL");
+        signal(stop_in_a_move(&playground, of_shard), Signal::KILL);
         playground.wait_for_shards(shards.parse().unwrap());
         ledger.goes_on();
     }
@@ -78,11 +78,11 @@ fn stop_in_a_move(playground: &Playground, of_shard: fn(&(String, String)) -> &S
         let is_victim = |member: &&Member| member.role == "Primary" && member.shard == *of_shard(&moved);
         let members = playground.wait("a victim", |members| members.iter().any(|member| is_victim(&member)));
         let victim = members.iter().find(is_victim).unwrap().pid;
-        signal(victim, "STOP");
+        signal(victim, Signal::STOP);
         if playground.order(&["status"]).contains(&format!(" from shard {} to shard {} ", moved.0, moved.1)) {
             return victim;
         }
-        signal(victim, "CONT");
+        signal(victim, Signal::CONT);
     }
 }
 

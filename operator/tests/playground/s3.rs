@@ -68,7 +68,7 @@ impl S3 {
             .into()
     }
 
-    pub fn signal(&self, name: &str) {
+    pub fn signal(&self, name: Signal) {
         signal(i32::try_from(self.process.id()).unwrap(), name);
     }
 

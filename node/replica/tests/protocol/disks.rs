@@ -6,11 +6,11 @@ use ringmaster_replica::*;
 use ringmaster_ring::SyncMode::{Always, EverySecond};
 use ringmaster_ring::*;
 
-use crate::moves::{clients, move_some};
-use crate::random::{SLICE_MS, SLICES, fault, judge, operate, seeds, weather};
-use crate::rng::Rng;
-use crate::scripted::{run_until_serves, told};
-use crate::world::{Envelope, Fate, MS, Packet, Setup, World, slots_of};
+use crate::protocol::moves::{clients, move_some};
+use crate::protocol::random::{SLICE_MS, SLICES, fault, judge, operate, seeds, weather};
+use crate::protocol::rng::Rng;
+use crate::protocol::scripted::{run_until_serves, told};
+use crate::protocol::world::{Envelope, Fate, MS, Packet, Setup, World, slots_of};
 
 // --- random schedules ---
 

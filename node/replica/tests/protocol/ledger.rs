@@ -1,6 +1,6 @@
 //! What clients were told, and what must therefore be true.
 
-use crate::world::{REGIONS, Region};
+use crate::protocol::world::{REGIONS, Region};
 
 /// How many writes a run may have.
 pub const WRITES_MAX: usize = 1_024;

@@ -5,9 +5,9 @@
 use ringmaster_replica::*;
 use ringmaster_ring::*;
 
-use crate::random::{SLICE_MS, SLICES, fault, judge, operate, seeds, weather};
-use crate::scripted::{frames, learn, removal, run_until_serves, told};
-use crate::world::{Envelope, Fate, Frame, Given, Network, Packet, REGIONS, Region, Setup, World, slots_of};
+use crate::protocol::random::{SLICE_MS, SLICES, fault, judge, operate, seeds, weather};
+use crate::protocol::scripted::{frames, learn, removal, run_until_serves, told};
+use crate::protocol::world::{Envelope, Fate, Frame, Given, Network, Packet, REGIONS, Region, Setup, World, slots_of};
 
 const FIRST: ShardId = ShardId(0);
 const SECOND: ShardId = ShardId(1);
@@ -46,7 +46,7 @@ pub fn clients(world: &mut World) {
     }
 }
 
-fn two_shards(seed: u64, choice: &mut crate::rng::Rng) -> World {
+fn two_shards(seed: u64, choice: &mut crate::protocol::rng::Rng) -> World {
     let copies = choice.between(1, 2);
     World::new(&Setup {
         shards: 2,
@@ -61,7 +61,7 @@ fn two_shards(seed: u64, choice: &mut crate::rng::Rng) -> World {
 
 /// One run with moves, planned work, and everything that may go wrong.
 fn faulty(seed: u64) -> World {
-    let mut choice = crate::rng::Rng::new(seed ^ 0x30FA);
+    let mut choice = crate::protocol::rng::Rng::new(seed ^ 0x30FA);
     let mut world = two_shards(seed, &mut choice);
     let (rough, crashes) = weather(&mut world, &mut choice);
     for _ in 0..SLICES {
@@ -104,7 +104,7 @@ fn no_fault_in_mid_move_loses_a_write_or_leaves_a_slot_to_nobody() {
 fn moves_without_faults_end_soon_and_close_no_connection() {
     let mut moved = 0;
     for seed in seeds(40) {
-        let mut choice = crate::rng::Rng::new(seed ^ 0x3091);
+        let mut choice = crate::protocol::rng::Rng::new(seed ^ 0x3091);
         let mut world = two_shards(seed, &mut choice);
         world.network = Network { delay_us: (100, choice.between(200, 3_000)), ..Network::calm() };
         world.run_ms(500);

@@ -3,7 +3,7 @@
 use ringmaster_replica::*;
 use ringmaster_ring::*;
 
-use crate::world::{MS, Network, REGIONS, Setup, World};
+use crate::protocol::world::{MS, Network, REGIONS, Setup, World};
 
 pub const SLICE_MS: u64 = 20;
 pub const SLICES: u64 = 150;
@@ -15,7 +15,7 @@ const PLANNED_SEEDS: u64 = 200;
 
 /// One run with everything that may go wrong: crashes with and without disk, cuts, delays, losses, pauses, drift.
 fn faulty(seed: u64) -> World {
-    let mut choice = crate::rng::Rng::new(seed ^ 0xFA);
+    let mut choice = crate::protocol::rng::Rng::new(seed ^ 0xFA);
     let setup = Setup {
         shards: 1,
         data: choice.between(1, 4) as usize,
@@ -40,7 +40,7 @@ fn faulty(seed: u64) -> World {
 }
 
 /// Clocks that run apart and a bad network. Returns how rough the rest is, and how often processes crash, of a thousand.
-pub fn weather(world: &mut World, choice: &mut crate::rng::Rng) -> (u64, u64) {
+pub fn weather(world: &mut World, choice: &mut crate::protocol::rng::Rng) -> (u64, u64) {
     for index in 0..world.nodes.len() {
         let rate = world.rng.between(0, 18_000) as i64 - 9_000;
         world.set_clock_rate_ppm(index, rate);
@@ -173,7 +173,7 @@ pub fn recovers(world: &mut World) -> Result<(), String> {
 
 /// One run of planned work alone.
 fn planned(seed: u64) -> World {
-    let mut choice = crate::rng::Rng::new(seed ^ 0x91);
+    let mut choice = crate::protocol::rng::Rng::new(seed ^ 0x91);
     let copies = choice.between(1, 3);
     let setup = Setup {
         shards: 1,
@@ -227,7 +227,7 @@ pub fn judge(seed: u64, world: &mut World, test: &str) {
     if let Err(what) = outcome {
         report(world);
         panic!(
-            "seed {seed}: {what}\nreplay: RINGMASTER_SEED={seed} cargo test -p ringmaster-replica --test protocol {test}"
+            "seed {seed}: {what}\nreplay: RINGMASTER_SEED={seed} cargo test -p ringmaster-replica --test integration {test}"
         );
     }
 }

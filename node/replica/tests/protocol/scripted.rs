@@ -4,7 +4,7 @@
 use ringmaster_replica::*;
 use ringmaster_ring::*;
 
-use crate::world::{Envelope, Fate, Frame, MS, Packet, Setup, World};
+use crate::protocol::world::{Envelope, Fate, Frame, MS, Packet, Setup, World};
 
 /// One schedule.
 struct Script {

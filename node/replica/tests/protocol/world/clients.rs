@@ -5,7 +5,7 @@ use ringmaster_ring::*;
 
 use super::data::{Op, REGIONS, Region, slots_of};
 use super::{Packet, Pending, World};
-use crate::ledger::{WRITES_MAX, Writes};
+use crate::protocol::ledger::{WRITES_MAX, Writes};
 
 /// The number of a region's `nth` write.
 pub(super) fn number_of(region: Region, nth: u16) -> u16 {

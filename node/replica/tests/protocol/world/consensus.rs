@@ -7,7 +7,7 @@ use ringmaster_ring::*;
 
 use super::data::{Data, Entry, Region, regions_in};
 use super::{MS, Packet, SHARD, TICK, World};
-use crate::ledger::Writes;
+use crate::protocol::ledger::Writes;
 
 pub(super) fn held_of(log: &[Entry]) -> Held {
     let mut history = History::new();

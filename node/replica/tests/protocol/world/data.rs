@@ -7,7 +7,7 @@
 use ringmaster_replica::SlotShares;
 use ringmaster_ring::*;
 
-use crate::ledger::Writes;
+use crate::protocol::ledger::Writes;
 
 /// A part of the slots, by number.
 pub type Region = usize;

@@ -6,7 +6,7 @@ use ringmaster_ring::*;
 use super::consensus::held_of;
 use super::data::{Data, Entry, regions_in};
 use super::{Envelope, MS, Packet, World};
-use crate::ledger::Writes;
+use crate::protocol::ledger::Writes;
 
 /// How often a disk is synced that nobody waits for.
 const PERIOD: u64 = 1_000 * MS;

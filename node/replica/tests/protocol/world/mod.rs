@@ -19,8 +19,8 @@ use ringmaster_ring::*;
 use self::data::{Data, Entry, Shares};
 use self::disks::{Stored, Volume};
 use self::moves::{Giving, Taking};
-use crate::ledger::{Ledger, Writes};
-use crate::rng::Rng;
+use crate::protocol::ledger::{Ledger, Writes};
+use crate::protocol::rng::Rng;
 
 pub use self::data::{REGIONS, Region, slots_of};
 pub use self::moves::Given;

@@ -7,7 +7,7 @@ use ringmaster_ring::*;
 
 use super::data::{Brings, Entry, Note, Op, Region, Shares, Walked, regions_in, slots_of};
 use super::{Connection, MS, Packet, World};
-use crate::ledger::Writes;
+use crate::protocol::ledger::Writes;
 
 /// What the source sends on a stream of slots.
 #[derive(Clone, Debug)]

@@ -1,18 +1,8 @@
 //! Real members' control planes in one process, over loopback sockets and real directories.
 
-#![allow(
-    clippy::expect_used,
-    clippy::indexing_slicing,
-    clippy::panic,
-    clippy::unwrap_used,
-    reason = "a test fails by panicking"
-)]
-
 mod disk;
 mod leaving;
 mod levels;
-#[path = "../support/ports.rs"]
-mod ports;
 mod votes;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -34,8 +24,8 @@ use ringmaster_ring::{
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpSocket};
 
+use crate::support::ports::free_port;
 use disk::TestDisk;
-use ports::free_port;
 
 const LIMIT: Duration = Duration::from_secs(20);
 const LOG_BYTES_MAX: usize = 1 << 20;

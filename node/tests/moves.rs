@@ -1,23 +1,8 @@
 //! Slots that move from one shard to another while clients write: no acknowledged write is lost, and no client sees an error but MOVED. The same
 //! members are replaced behind addresses that stay.
 
-#![allow(
-    clippy::expect_used,
-    clippy::indexing_slicing,
-    clippy::panic,
-    clippy::unwrap_used,
-    reason = "a test fails by panicking"
-)]
-
 mod addresses;
-#[path = "../support/buckets.rs"]
-mod bucket;
 mod clients;
-#[allow(dead_code, reason = "other tests use the rest")]
-#[path = "../support/cluster.rs"]
-mod cluster;
-#[path = "../support/ports.rs"]
-mod ports;
 mod tags;
 
 use std::sync::mpsc;
@@ -27,8 +12,8 @@ use ringmaster_engine::{Ctx, ReplyBuf, SlotState, UnixMs, lookup};
 use ringmaster_node::peer::Proposed;
 use ringmaster_ring::{Command, ImportProgress, ShardId, Slot, SlotRange};
 
+use crate::support::cluster::{Cluster, SHAPE, Shape, owns};
 use clients::{Client, Flood, Ledger, Writers, check};
-use cluster::{Cluster, SHAPE, Shape, owns};
 
 const SOURCE: ShardId = ShardId(0);
 const TARGET: ShardId = ShardId(1);

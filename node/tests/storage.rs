@@ -1,17 +1,13 @@
 //! Members that keep their data on disks: real processes, killed and started again on their directories.
 
-#![allow(clippy::unwrap_used, clippy::panic, clippy::indexing_slicing, reason = "a test that cannot go on fails")]
-
 mod cluster;
-#[path = "../support/nodes.rs"]
-mod nodes;
 mod tier;
 
 use std::collections::BTreeMap;
 use std::path::Path;
 
+use crate::support::nodes::{spawn, until};
 use cluster::Cluster;
-use nodes::{spawn, until};
 use ringmaster_ring::*;
 use rustix::process::Signal;
 

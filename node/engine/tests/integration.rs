@@ -1,0 +1,28 @@
+//! The engine's integration tests, in one binary. `long_records` measures its process's memory, so it has its own.
+
+#![allow(
+    clippy::expect_used,
+    clippy::indexing_slicing,
+    clippy::panic,
+    clippy::unwrap_used,
+    reason = "a test fails by panicking"
+)]
+
+mod blocking;
+mod bloom_filters;
+mod buckets;
+mod commands;
+mod common;
+mod dumps;
+mod expiring_fields;
+mod functions;
+mod long_removals;
+mod models;
+mod moves;
+mod refills;
+mod restores;
+mod scripts;
+mod stream;
+mod tags;
+mod tier;
+mod upkeep;

@@ -1,0 +1,17 @@
+//! The protocol's integration tests, in one binary.
+
+#![allow(
+    clippy::expect_used,
+    clippy::indexing_slicing,
+    clippy::panic,
+    clippy::unwrap_used,
+    reason = "a test fails by panicking"
+)]
+
+mod common;
+mod disks_model;
+mod lead;
+mod leave;
+mod member;
+mod moves;
+mod protocol;

@@ -1,0 +1,20 @@
+//! Members inside the test's own process, in one binary. `memory` measures its process's memory, so it has its own.
+
+#![allow(
+    clippy::expect_used,
+    clippy::indexing_slicing,
+    clippy::panic,
+    clippy::unwrap_used,
+    reason = "a test fails by panicking"
+)]
+
+mod golden;
+mod moves;
+mod ring;
+mod serve;
+
+mod support {
+    pub mod buckets;
+    pub mod cluster;
+    pub mod ports;
+}

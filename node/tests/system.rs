@@ -1,0 +1,22 @@
+//! The second tier: members as real processes. `cargo test --workspace --test system` runs it.
+
+#![allow(
+    clippy::expect_used,
+    clippy::indexing_slicing,
+    clippy::panic,
+    clippy::unwrap_used,
+    reason = "a test fails by panicking"
+)]
+
+mod process;
+mod recover;
+mod retired;
+mod storage;
+mod tls;
+mod users;
+
+mod support {
+    pub mod nodes;
+    pub mod ports;
+    pub mod relay;
+}

@@ -1,0 +1,30 @@
+//! The planner's integration tests, in one binary.
+
+#![allow(
+    clippy::expect_used,
+    clippy::indexing_slicing,
+    clippy::panic,
+    clippy::unwrap_used,
+    reason = "a test fails by panicking"
+)]
+
+mod addresses;
+mod backups;
+mod birth;
+mod buckets;
+mod canary;
+mod cases;
+mod crd;
+mod objects;
+mod properties;
+mod recovery;
+mod refusals;
+mod resize;
+mod retirement;
+mod sources;
+mod storage;
+mod tls;
+mod users;
+mod warnings;
+mod world;
+mod zones;

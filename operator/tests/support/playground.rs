@@ -1,0 +1,245 @@
+//! Starts `ringmaster playground`, gives it commands, and reads its table of members.
+
+use std::collections::BTreeSet;
+use std::io::{BufRead, BufReader};
+use std::path::PathBuf;
+use std::process::{Child, Command, Stdio};
+use std::sync::atomic::{AtomicU16, Ordering};
+use std::thread;
+use std::time::{Duration, Instant};
+
+use redis::cluster::{ClusterClient, ClusterConnection};
+use rustix::process::{Pid, Signal, kill_process};
+
+use super::reservation::Reservation;
+
+/// Long, because a test machine may do much else: what takes time is noted by other tests.
+pub const PATIENCE: Duration = Duration::from_secs(120);
+
+/// Skips the operator's waits for clients to learn of a new member. The longest is 35 s, with TLS.
+pub const SKIP_WAITS: (&str, &str) = ("RINGMASTER_PLAYGROUND_READY_AGO_S", "60");
+
+pub struct Playground {
+    pub process: Child,
+    /// The port that it tells people.
+    pub port: u16,
+    pub scratch: PathBuf,
+    _reservation: Reservation,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Member {
+    pub name: String,
+    pub shard: String,
+    pub role: String,
+    pub state: String,
+    pub leads: bool,
+    pub port: u16,
+    pub pid: i32,
+    pub node: String,
+}
+
+/// As the playground's own cluster, but that a member may be away for as long as a busy machine makes it.
+pub const PATIENT_CLUSTER: &str = "
+apiVersion: cache.ringmaster.dev/v1alpha1
+kind: CacheCluster
+metadata: {name: playground}
+spec: {shards: 3, copies: 2, memory: {max: 256Mi}, maintenance: {lingerSeconds: 2, repairAfterSeconds: 600}}
+";
+
+impl Playground {
+    pub fn start() -> Self {
+        Self::start_with(&[])
+    }
+
+    pub fn start_from(cluster: &str) -> Self {
+        Self::start_with(&["--file", &file_with(cluster)])
+    }
+
+    pub fn start_with(options: &[&str]) -> Self {
+        Self::start_in(Reservation::shared(), options, &[SKIP_WAITS])
+    }
+
+    /// With the waits that users have, and beside no other playground.
+    pub fn start_alone(options: &[&str]) -> Self {
+        Self::start_in(Reservation::exclusive(), options, &[])
+    }
+
+    fn start_in(reservation: Reservation, options: &[&str], variables: &[(&str, &str)]) -> Self {
+        let (mut playground, line) = Self::run_until(reservation, "Ready: 127.0.0.1:", options, variables);
+        playground.port = line.parse().unwrap();
+        playground
+    }
+
+    /// Returns once it has made its first members. It may never be ready.
+    pub fn begin_from(cluster: &str) -> Self {
+        Self::run_until(Reservation::shared(), "Creating ", &["--file", &file_with(cluster)], &[SKIP_WAITS]).0
+    }
+
+    /// Also returns the rest of the first line that begins so.
+    fn run_until(
+        reservation: Reservation,
+        beginning: &str,
+        options: &[&str],
+        variables: &[(&str, &str)],
+    ) -> (Self, String) {
+        let (port, scratch) = (reservation.port, std::env::temp_dir().join(unique_name("ringmaster-test")));
+        std::fs::create_dir_all(&scratch).unwrap();
+        let mut command = command(&scratch);
+        command.args(["--port", &port.to_string()]).args(options).envs(variables.iter().copied());
+        let mut process = command.stdout(Stdio::piped()).spawn().unwrap();
+        let mut lines = BufReader::new(process.stdout.take().unwrap()).lines();
+        let Some(rest) = lines.find_map(|line| line.unwrap().strip_prefix(beginning).map(str::to_owned)) else {
+            panic!("the playground ended before it said {beginning}");
+        };
+        // What it says later is of no interest, but it must be able to say it.
+        thread::spawn(move || lines.for_each(drop));
+        (Self { process, port, scratch, _reservation: reservation }, rest)
+    }
+
+    pub fn client(&self) -> ClusterConnection {
+        self.cluster().get_connection().unwrap()
+    }
+
+    /// Begins at any member: the first one may have been replaced.
+    pub fn cluster(&self) -> ClusterClient {
+        self.cluster_for("")
+    }
+
+    /// For a user as `name:password@`.
+    pub fn cluster_for(&self, user: &str) -> ClusterClient {
+        let ports = self.members().into_iter().filter(|member| member.port > 0).map(|member| member.port);
+        ClusterClient::builder(ports.map(|port| format!("redis://{user}127.0.0.1:{port}")))
+            .connection_timeout(Duration::from_secs(2))
+            .response_timeout(Duration::from_secs(10))
+            .retries(20)
+            .build()
+            .unwrap()
+    }
+
+    pub fn order(&self, words: &[&str]) -> String {
+        let output = command(&self.scratch).args(words).output().unwrap();
+        assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+        String::from_utf8(output.stdout).unwrap()
+    }
+
+    /// Those lines of the table that are members in the ring.
+    pub fn members(&self) -> Vec<Member> {
+        let table = self.order(&["status"]);
+        let rows = table.lines().skip(1).map(|line| line.split_whitespace().collect::<Vec<_>>());
+        let members = rows.filter(|words| words.len() >= 8 && words[0].starts_with("playground-"));
+        members
+            .map(|words| {
+                let offset = usize::from(["leads", "votes"].contains(&words[4]));
+                Member {
+                    name: words[0].to_owned(),
+                    shard: words[1].to_owned(),
+                    role: words[2].to_owned(),
+                    state: words[3].to_owned(),
+                    leads: words[4] == "leads",
+                    port: words[4 + offset].parse().unwrap_or(0),
+                    pid: words[5 + offset].parse().unwrap_or(0),
+                    node: words[words.len() - 1].to_owned(),
+                }
+            })
+            .collect()
+    }
+
+    pub fn wait(&self, what: &str, holds: impl Fn(&[Member]) -> bool) -> Vec<Member> {
+        let begin = Instant::now();
+        loop {
+            let members = self.members();
+            // Whatever holds of all members would hold of none.
+            if !members.is_empty() && holds(&members) {
+                return members;
+            }
+            assert!(begin.elapsed() < PATIENCE, "waited in vain for {what}:\n{}", self.order(&["status"]));
+            thread::sleep(Duration::from_millis(100));
+        }
+    }
+
+    pub fn wait_for_every_copy(&self) {
+        self.wait("every copy in sync", |members| {
+            (0..3).all(|shard| {
+                let copies = members.iter().filter(|m| m.shard == shard.to_string() && m.state == "InSync");
+                copies.count() == 2
+            })
+        });
+    }
+
+    /// So many shards with all their copies, and nothing that anybody still has to do.
+    pub fn wait_for_shards(&self, wanted: usize) {
+        let has_news = |line: &str| !line.starts_with("MEMBER") && !line.starts_with("playground-");
+        self.wait(&format!("{wanted} shards"), |members| {
+            let shards: BTreeSet<&String> = members.iter().map(|member| &member.shard).collect();
+            let are_whole = members.len() == 2 * wanted && members.iter().all(|member| member.state == "InSync");
+            are_whole && shards.len() == wanted && !self.order(&["status"]).lines().any(has_news)
+        });
+    }
+
+    /// Slots on their way: the shard that has them, and the one that gets them.
+    pub fn wait_for_a_move(&self) -> (String, String) {
+        let begin = Instant::now();
+        loop {
+            let status = self.order(&["status"]);
+            let moved = status.lines().find_map(|line| line.strip_prefix("moving slots ")?.split_once(" from shard "));
+            if let Some((from, to)) = moved.and_then(|(_, shards)| shards.split_once(" to shard ")) {
+                return (from.to_owned(), to.split(' ').next().unwrap().to_owned());
+            }
+            assert!(begin.elapsed() < PATIENCE, "no slots move:\n{status}");
+            thread::sleep(Duration::from_millis(20));
+        }
+    }
+
+    pub fn ends_without_a_trace(mut self) {
+        let pids: Vec<i32> = self.members().iter().map(|member| member.pid).filter(|pid| *pid > 0).collect();
+        assert!(pids.len() >= 6, "three shards of two copies run in {pids:?}");
+        signal(i32::try_from(self.process.id()).unwrap(), Signal::INT);
+        assert!(self.process.wait().unwrap().success());
+        for pid in pids {
+            assert!(!PathBuf::from(format!("/proc/{pid}")).exists(), "process {pid} is left");
+        }
+        let left: Vec<_> = std::fs::read_dir(&self.scratch).unwrap().map(|entry| entry.unwrap().path()).collect();
+        assert!(left.is_empty(), "{left:?} is left");
+        std::fs::remove_dir(&self.scratch).unwrap();
+    }
+}
+
+impl Drop for Playground {
+    fn drop(&mut self) {
+        end(&mut self.process);
+    }
+}
+
+/// Ends a playground by Ctrl-C. It then waits for its members, so their ports are free for the next test.
+pub fn end(process: &mut Child) {
+    let began = Instant::now();
+    while matches!(process.try_wait(), Ok(None)) {
+        signal(
+            i32::try_from(process.id()).unwrap(),
+            if began.elapsed() < PATIENCE { Signal::INT } else { Signal::KILL },
+        );
+        thread::sleep(Duration::from_millis(20));
+    }
+}
+
+pub fn file_with(cluster: &str) -> String {
+    let file = format!("{}/{}.yaml", env!("CARGO_TARGET_TMPDIR"), unique_name("cluster"));
+    std::fs::write(&file, cluster).unwrap();
+    file
+}
+
+fn unique_name(prefix: &str) -> String {
+    static NAMES: AtomicU16 = AtomicU16::new(0);
+    format!("{prefix}-{}-{}", std::process::id(), NAMES.fetch_add(1, Ordering::Relaxed))
+}
+
+pub fn command(scratch: &PathBuf) -> Command {
+    let mut command = Command::new(env!("CARGO_BIN_EXE_ringmaster"));
+    command.arg("playground").env("TMPDIR", scratch).env("XDG_RUNTIME_DIR", scratch).stdin(Stdio::null());
+    command
+}
+
+pub fn signal(pid: i32, signal: Signal) {
+    kill_process(Pid::from_raw(pid).unwrap(), signal).unwrap();
+}

@@ -1,0 +1,17 @@
+//! The second tier: playgrounds under load and faults, and backups in a real S3 server. `cargo test --workspace --test system` runs it.
+
+#![allow(
+    clippy::expect_used,
+    clippy::indexing_slicing,
+    clippy::panic,
+    clippy::unwrap_used,
+    reason = "a test fails by panicking"
+)]
+
+mod playground;
+mod recovery;
+
+mod support {
+    pub mod playground;
+    pub mod reservation;
+}

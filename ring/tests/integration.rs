@@ -1,0 +1,22 @@
+//! The ring's integration tests, in one binary.
+
+#![allow(
+    clippy::expect_used,
+    clippy::indexing_slicing,
+    clippy::panic,
+    clippy::unwrap_used,
+    reason = "a test fails by panicking"
+)]
+
+mod buckets;
+mod common;
+mod config;
+mod disks;
+mod golden;
+mod levels;
+mod moves;
+mod places;
+mod properties;
+mod released_levels;
+mod succession;
+mod users;

@@ -1,0 +1,12 @@
+//! The second tier: hundreds of seeds, and the search for a failure without each rule. `cargo test --workspace --test system` runs it.
+
+#![allow(
+    clippy::expect_used,
+    clippy::indexing_slicing,
+    clippy::panic,
+    clippy::unwrap_used,
+    reason = "a test fails by panicking"
+)]
+
+mod mutations;
+mod seeds;
