@@ -31,8 +31,9 @@ pub struct Settings {
     pub ledger_image: String,
     /// SeaweedFS' program as `/weed`.
     pub s3_image: String,
-    /// What `e2e/released` made of the newest release, whose images the nodes have.
-    pub released: Option<PathBuf>,
+    /// What `e2e/released` built of these releases, if the nodes have their images.
+    pub newest_release: Option<Release>,
+    pub first_release: Option<Release>,
     /// The repository.
     pub root: PathBuf,
     /// Where figures and logs of failures go.
@@ -59,7 +60,8 @@ impl Settings {
             node_image: text("E2E_NODE_IMAGE", "localhost/ringmaster-node:e2e"),
             ledger_image: text("E2E_LEDGER_IMAGE", "localhost/ringmaster-ledger:e2e"),
             s3_image: text("E2E_S3_IMAGE", "localhost/seaweedfs:e2e"),
-            released: env::var_os("E2E_RELEASED").map(PathBuf::from),
+            newest_release: Release::from_env("E2E_RELEASED", "newest"),
+            first_release: Release::from_env("E2E_FIRST_RELEASE", "first"),
             out: root.join("target/e2e/results"),
             root,
             audit_log: env::var_os("RINGMASTER_E2E_AUDIT_LOG").map(PathBuf::from),
@@ -76,16 +78,6 @@ impl Settings {
         }
     }
 
-    /// The newest release's chart with its images.
-    #[must_use]
-    pub fn released_chart(&self) -> Option<Chart> {
-        Some(Chart {
-            folder: self.released.as_ref()?.join("charts/ringmaster"),
-            operator_image: text("E2E_RELEASED_OPERATOR_IMAGE", "localhost/ringmaster:released"),
-            node_image: text("E2E_RELEASED_NODE_IMAGE", "localhost/ringmaster-node:released"),
-        })
-    }
-
     /// So slow that the sync of one of `shards` takes at least `sync_s`.
     #[must_use]
     pub fn sync_bytes_per_s(&self, shards: u64) -> u64 {
@@ -99,6 +91,33 @@ pub struct Chart {
     pub folder: PathBuf,
     pub operator_image: String,
     pub node_image: String,
+}
+
+/// A released commit, as its users have it.
+#[derive(Clone, Debug)]
+pub struct Release {
+    /// Holds its chart, its CRDs and its examples.
+    pub folder: PathBuf,
+    pub chart: Chart,
+}
+
+impl Release {
+    /// `variable` names the folder, and begins the names of the variables for the images. `tag` is the default tag of those.
+    fn from_env(variable: &str, tag: &str) -> Option<Self> {
+        let folder = PathBuf::from(env::var_os(variable)?);
+        let chart = Chart {
+            folder: folder.join("charts/ringmaster"),
+            operator_image: text(&format!("{variable}_OPERATOR_IMAGE"), &format!("localhost/ringmaster:{tag}")),
+            node_image: text(&format!("{variable}_NODE_IMAGE"), &format!("localhost/ringmaster-node:{tag}")),
+        };
+        Some(Self { folder, chart })
+    }
+
+    /// The release's own `values.yaml`, for `helm -f`: every value that it had is then set explicitly.
+    #[must_use]
+    pub fn values(&self) -> String {
+        self.chart.folder.join("values.yaml").to_string_lossy().into_owned()
+    }
 }
 
 fn text(name: &str, otherwise: &str) -> String {

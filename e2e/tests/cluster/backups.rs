@@ -1,4 +1,4 @@
-//! Backups by hand and by schedule in a real S3 server, and a cluster that begins with one. `backups/s3.yaml` is that server.
+//! Backups by hand and by schedule in a real S3 server, and a cluster that begins with one.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -9,11 +9,12 @@ use ringmaster_e2e::cache::{Cache, condition};
 use ringmaster_e2e::figures::note;
 use ringmaster_e2e::kubernetes::processes;
 use ringmaster_e2e::settings::NAMESPACE;
-use ringmaster_e2e::tools::{kubectl, run, run_with_input, until};
+use ringmaster_e2e::tools::{kubectl, run, until};
 use serde_json::{Value, json};
 
 use crate::claim;
 use crate::resources::Resources;
+use crate::s3::{self, apply_secret, weed};
 
 const ORIGIN: &str = "origin";
 const BACKUPS: Resources = Resources { kind: "CacheBackup", cluster: ORIGIN };
@@ -159,32 +160,12 @@ fn spec_of(shards: u16) -> Value {
 async fn with_origin(bed: &Bed) -> Result<Cache> {
     bed.with_operator().await?;
     clear(bed).await?;
-    let server = include_str!("backups/s3.yaml").replace("IMAGE", &bed.settings.s3_image);
-    run_with_input("kubectl", &["-n", NAMESPACE, "apply", "-f", "-"], &server).await?;
-    apply_secret("s3", "secret").await?;
     let (origin, mut spec) = (Cache::new(&bed.kubernetes, ORIGIN), spec_of(2));
     spec["backup"] = json!({ "to": "s3://backups/e2e", "secretName": "s3" });
     origin.apply(&spec).await?;
-    kubectl(&["-n", NAMESPACE, "wait", "--for=condition=Ready", "--timeout=120s", "pod/s3"]).await?;
-    weed("s3.bucket.create -name backups").await?;
+    s3::start(bed).await?;
     origin.settled(PATIENCE).await?;
     Ok(origin)
-}
-
-/// What the S3 server's own shell says to a command.
-async fn weed(command: &str) -> Result<String> {
-    let shell = ["-n", NAMESPACE, "exec", "-i", "s3", "--", "/weed", "shell", "-master=127.0.0.1:9333"];
-    run_with_input("kubectl", &shell, &format!("{command}\n")).await
-}
-
-async fn apply_secret(name: &str, key: &str) -> Result<()> {
-    let endpoint = format!("http://s3.{NAMESPACE}.svc:8333");
-    let secret = json!({
-        "apiVersion": "v1", "kind": "Secret",
-        "metadata": { "name": name, "namespace": NAMESPACE },
-        "stringData": { "AWS_ACCESS_KEY_ID": "id", "AWS_SECRET_ACCESS_KEY": key, "AWS_ENDPOINT_URL": endpoint },
-    });
-    run_with_input("kubectl", &["apply", "-f", "-"], &secret.to_string()).await.map(drop)
 }
 
 /// The status of each backup, by its name.
@@ -194,7 +175,7 @@ async fn backups() -> Result<BTreeMap<String, Value>> {
     Ok(list["items"].as_array().into_iter().flatten().filter_map(named).collect())
 }
 
-async fn ended(name: &str, phase: &str) -> Result<Value> {
+pub(crate) async fn ended(name: &str, phase: &str) -> Result<Value> {
     let status = until(&format!("the backup {name} to end"), PATIENCE, || async {
         let status = backups().await?.remove(name).unwrap_or_default();
         Ok(if status["finishedAt"].is_string() { Ok(status) } else { Err(format!("its status is {status}")) })
@@ -223,5 +204,5 @@ async fn clear(bed: &Bed) -> Result<()> {
         Cache::new(&bed.kubernetes, name).delete().await?;
     }
     kubectl(&["-n", NAMESPACE, "delete", "cachebackups", "--all"]).await?;
-    kubectl(&["-n", NAMESPACE, "delete", "pod/s3", "service/s3", "configmap/s3", "--ignore-not-found"]).await.map(drop)
+    s3::delete().await
 }

@@ -21,7 +21,7 @@ const CLIENT: &str = include_str!("buckets/client.py");
 const PATIENCE: Duration = Duration::from_secs(45);
 
 /// Host, user and password, from a bucket's Secret.
-type Credential = [String; 3];
+pub(crate) type Credential = [String; 3];
 
 #[test]
 fn buckets_have_their_own_keys_credentials_and_limits() {
@@ -30,16 +30,10 @@ fn buckets_have_their_own_keys_credentials_and_limits() {
         bed.with_ledgers().await?;
         let cache = Cache::new(&bed.kubernetes, CLUSTER);
         clear(&cache).await?;
-        let admin = json!({
-            "apiVersion": "v1", "kind": "Secret",
-            "metadata": { "name": "customers-admin", "namespace": NAMESPACE },
-            "stringData": { "password": "admin-password" },
-        });
-        run_with_input("kubectl", &["apply", "-f", "-"], &admin.to_string()).await?;
+        let auth = admin_password().await?;
         // Before its cluster, as a folder of manifests may be applied.
         BUCKETS.apply("blog", json!({ "memory": "1Mi", "requestsPerSecond": 100, "memcached": "Open" })).await?;
         state("blog", "ClusterMissing").await?;
-        let auth = json!({ "passwordSecret": { "name": "customers-admin" } });
         cache.apply(&json!({ "shards": 2, "copies": 2, "memory": { "max": "64Mi" }, "auth": auth })).await?;
         refuses_what_cannot_be().await?;
         cache.settled(Duration::from_secs(120)).await?;
@@ -49,6 +43,17 @@ fn buckets_have_their_own_keys_credentials_and_limits() {
         ensure!(processes(&cache.pods().await?) == before, "a bucket has replaced or restarted a member");
         clear(&cache).await
     });
+}
+
+/// Makes the Secret of a cluster's own password, and returns the `auth` that names it.
+pub(crate) async fn admin_password() -> Result<Value> {
+    let admin = json!({
+        "apiVersion": "v1", "kind": "Secret",
+        "metadata": { "name": "customers-admin", "namespace": NAMESPACE },
+        "stringData": { "password": "admin-password" },
+    });
+    run_with_input("kubectl", &["apply", "-f", "-"], &admin.to_string()).await?;
+    Ok(json!({ "passwordSecret": { "name": "customers-admin" } }))
 }
 
 async fn life_of_a_bucket(bed: &Bed, cache: &Cache) -> Result<()> {
@@ -121,7 +126,7 @@ async fn object(name: &str) -> Result<Value> {
     Ok(serde_json::from_str(&kubectl(&["-n", NAMESPACE, "get", "cachebucket", name, "-o", "json"]).await?)?)
 }
 
-async fn state(name: &str, wanted: &str) -> Result<()> {
+pub(crate) async fn state(name: &str, wanted: &str) -> Result<()> {
     until(&format!("the bucket {name} to be {wanted}"), PATIENCE, || async {
         let status = object(name).await?["status"].clone();
         Ok(if status["state"] == wanted { Ok(()) } else { Err(format!("its status is {status}")) })
@@ -129,7 +134,7 @@ async fn state(name: &str, wanted: &str) -> Result<()> {
     .await
 }
 
-async fn credential(name: &str) -> Result<Credential> {
+pub(crate) async fn credential(name: &str) -> Result<Credential> {
     let text = until(&format!("the Secret {name}"), PATIENCE, || async {
         Ok(Ok(kubectl(&["-n", NAMESPACE, "get", "secret", name, "-o", "json"]).await?))
     })
@@ -142,14 +147,14 @@ async fn credential(name: &str) -> Result<Credential> {
 }
 
 /// Takes a step of the customer, and returns what it prints.
-async fn client(pod: &str, step: &str, buckets: &[&Credential]) -> Result<String> {
+pub(crate) async fn client(pod: &str, step: &str, buckets: &[&Credential]) -> Result<String> {
     let mut arguments = vec!["-n", NAMESPACE, "exec", "-i", pod, "--", "/usr/bin/python3", "-", step];
     arguments.extend(buckets.iter().flat_map(|credential| credential.iter()).map(String::as_str));
     run_with_input("kubectl", &arguments, CLIENT).await
 }
 
 /// Deletes a bucket, and waits until its Service and its Secret have gone with it.
-async fn delete(name: &str) -> Result<()> {
+pub(crate) async fn delete(name: &str) -> Result<()> {
     kubectl(&["-n", NAMESPACE, "delete", "cachebucket", name, "--ignore-not-found"]).await?;
     let (service, secret) = (format!("service/{name}"), format!("secret/{name}"));
     until(&format!("the objects of the bucket {name} to go"), PATIENCE, || async {

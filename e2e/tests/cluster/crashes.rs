@@ -38,7 +38,8 @@ fn a_killed_leader_of_the_ring_loses_nothing_acknowledged() {
     });
 }
 
-async fn kill(bed: &Bed, name: &str, victim: MemberId) -> Result<()> {
+/// Kills a member under ledgers, and checks that nothing acknowledged is lost.
+pub(crate) async fn kill(bed: &Bed, name: &str, victim: MemberId) -> Result<()> {
     let pod = bed.cache.pod(victim).await?;
     let node = node_of(&pod).unwrap_or_default().to_owned();
     let mut run = Run::start(bed, &bed.cache, name, &[&node]).await?;

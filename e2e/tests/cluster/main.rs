@@ -13,11 +13,13 @@ mod compare;
 mod crashes;
 mod evictions;
 mod install;
+mod lifecycle;
 mod operator;
 mod outside;
 mod planned;
 mod resize;
 mod resources;
+mod s3;
 mod scale;
 mod specs;
 mod storage;
@@ -26,6 +28,7 @@ mod tenants;
 mod tls;
 mod upgrade;
 mod users;
+mod volumes;
 
 use std::io::Write;
 

@@ -228,7 +228,7 @@ async fn a_spare_is_on_its_way(cache: &Cache, before: &BTreeSet<String>) -> Resu
     .await
 }
 
-async fn node_under(cache: &Cache, member: MemberId) -> Result<String> {
+pub(crate) async fn node_under(cache: &Cache, member: MemberId) -> Result<String> {
     let pod = cache.pod(member).await?;
     Ok(node_of(&pod).context("a member without a node")?.to_owned())
 }
@@ -244,7 +244,7 @@ async fn node_with_a_primary_but_not(bed: &Bed, avoided: &str) -> Result<String>
     anyhow::bail!("all primaries stand on {avoided}")
 }
 
-async fn node_has_no_member(bed: &Bed, node: &str) -> Result<()> {
+pub(crate) async fn node_has_no_member(bed: &Bed, node: &str) -> Result<()> {
     let pods = bed.cache.pods().await?;
     let left: Vec<&String> = pods.iter().filter(|(_, pod)| node_of(pod) == Some(node)).map(|(name, _)| name).collect();
     ensure!(left.is_empty(), "{left:?} are still on the drained {node}");

@@ -1,8 +1,5 @@
 //! Data on volumes: it outlives all pods at once and the node of its only copy, members get other volumes without a copy less, and a full volume grows.
-//!
-//! The volumes are folders of the workers, each tied to its node. Those of the cluster's own class are not: they would be empty on the next node.
 
-use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
@@ -12,29 +9,17 @@ use ringmaster_e2e::figures::note;
 use ringmaster_e2e::kubernetes::{node_of, processes};
 use ringmaster_e2e::run::Run;
 use ringmaster_e2e::settings::NAMESPACE;
-use ringmaster_e2e::tools::{kubectl, node_tool, run_with_input, until};
+use ringmaster_e2e::tools::{kubectl, node_tool, until};
 use ringmaster_e2e::trial::Trial;
 use serde_json::{Value, json};
 
 use crate::claim;
+use crate::volumes::{CLASSES, FOLDER, Medium, claims_of, clear, has_claims, make_volumes, of};
 
 const SETTLES: Duration = Duration::from_secs(180);
 const SHARDS: usize = 2;
-const CLASSES: [&str; 2] = ["e2e-first", "e2e-second"];
 /// Of each class on each worker: room for every member.
 const VOLUMES: usize = SHARDS * COPIES;
-const FOLDER: &str = "/var/ringmaster-e2e-volumes";
-/// On the classes and volumes that are made here.
-const LABEL: &str = "e2e.ringmaster.dev/storage";
-
-/// What the volumes are made of.
-#[derive(Clone, Copy)]
-enum Medium {
-    /// Folders of the node's disk, which outlive a restart of the node. They claim 1Gi, and nothing holds them to it.
-    Folders,
-    /// File systems in memory, which have exactly so many MiB.
-    Limited(u32),
-}
 
 #[test]
 fn all_pods_deleted_by_force_at_once_lose_nothing_acknowledged() {
@@ -221,7 +206,7 @@ async fn with_volumes(bed: &Bed, medium: Medium) -> Result<Cache> {
     bed.with_ledgers().await?;
     let cache = Cache::new(&bed.kubernetes, "stored");
     clear(&cache).await?;
-    make_volumes(bed, medium).await?;
+    make_volumes(bed, &CLASSES, medium, VOLUMES).await?;
     Ok(cache)
 }
 
@@ -284,75 +269,4 @@ async fn grow_volumes(bed: &Bed, cache: &Cache, mib: u32) -> Result<()> {
 
 fn keys(bed: &Bed) -> u64 {
     bed.settings.keys / 10
-}
-
-async fn make_volumes(bed: &Bed, medium: Medium) -> Result<()> {
-    let (size, make_one) = match medium {
-        Medium::Folders => ("1Gi".to_owned(), "true".to_owned()),
-        Medium::Limited(mib) => (format!("{mib}Mi"), format!("mount -t tmpfs -o size={mib}m,mode=755 volume $path")),
-    };
-    let metadata = |name: &str| json!({ "name": name, "labels": { LABEL: "true" } });
-    let class = |name: &str| {
-        json!({
-            "apiVersion": "storage.k8s.io/v1", "kind": "StorageClass", "metadata": metadata(name),
-            "provisioner": "kubernetes.io/no-provisioner", "volumeBindingMode": "WaitForFirstConsumer",
-            "allowVolumeExpansion": true,
-        })
-    };
-    let mut items = CLASSES.map(class).to_vec();
-    for node in bed.kubernetes.workers().await? {
-        let mut paths = Vec::new();
-        for (class, number) in CLASSES.iter().flat_map(|class| (0..VOLUMES).map(move |number| (class, number))) {
-            let name = format!("{class}-{node}-{number}");
-            let path = format!("{FOLDER}/{name}");
-            let on_node = json!({ "key": "kubernetes.io/hostname", "operator": "In", "values": [node] });
-            items.push(json!({
-                "apiVersion": "v1", "kind": "PersistentVolume", "metadata": metadata(&name),
-                "spec": {
-                    "capacity": { "storage": size }, "accessModes": ["ReadWriteOnce"], "storageClassName": class,
-                    "local": { "path": path },
-                    "nodeAffinity": { "required": { "nodeSelectorTerms": [{ "matchExpressions": [on_node] }] } },
-                },
-            }));
-            paths.push(path);
-        }
-        // They are root's, as a new disk is: members can write to them only by their fsGroup.
-        let make = format!(
-            "umount {FOLDER}/* 2>/dev/null; rm -rf {FOLDER} && for path in {}; do mkdir -p -m 755 $path && {make_one} || exit; done",
-            paths.join(" ")
-        );
-        node_tool(&bed.settings.root, &["sh", &node, &make]).await?;
-    }
-    let list = json!({ "apiVersion": "v1", "kind": "List", "items": items });
-    run_with_input("kubectl", &["apply", "-f", "-"], &list.to_string()).await.map(drop)
-}
-
-/// Takes away the cluster, its claims, and what `make_volumes` has made in Kubernetes.
-async fn clear(cache: &Cache) -> Result<()> {
-    cache.delete().await?;
-    kubectl(&["-n", NAMESPACE, "delete", "pvc", "-l", &of(cache), "--timeout=60s"]).await?;
-    kubectl(&["delete", "pv,storageclass", "-l", LABEL, "--timeout=60s"]).await.map(drop)
-}
-
-/// Selects the objects of a cluster, and of earlier ones of its name.
-fn of(cache: &Cache) -> String {
-    format!("app.kubernetes.io/component=cache,app.kubernetes.io/instance={}", cache.name)
-}
-
-/// The class of each claim, by its UID.
-async fn claims_of(cache: &Cache) -> Result<BTreeMap<String, String>> {
-    let each = r#"jsonpath={range .items[*]}{.metadata.uid} {.spec.storageClassName}{"\n"}{end}"#;
-    let listed = kubectl(&["-n", NAMESPACE, "get", "pvc", "-l", &of(cache), "-o", each]).await?;
-    let claims = listed.lines().filter_map(|line| line.split_once(' '));
-    Ok(claims.map(|(uid, class)| (uid.to_owned(), class.to_owned())).collect())
-}
-
-/// Waits until there is one claim for each of these classes, and no other.
-async fn has_claims(cache: &Cache, classes: &[&str]) -> Result<()> {
-    until(&format!("claims of {classes:?}"), Duration::from_secs(60), || async {
-        let claims = claims_of(cache).await?;
-        let are_these = claims.values().map(String::as_str).eq(classes.iter().copied());
-        Ok(if are_these { Ok(()) } else { Err(format!("there are {claims:?}")) })
-    })
-    .await
 }

@@ -1,11 +1,10 @@
-//! The way from the newest release to this version as its users go it: chart, values, manifests and members are those of the release, and change one
+//! The way from the first release to this version as its users go it: chart, values, manifests and members are those of the release, and change one
 //! after the other. Members of both versions serve one ring, also on the way back.
 
-use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, Result, bail, ensure};
-use ringmaster_e2e::bed::{Bed, COPIES, LINGER_S, SHARDS, SKIPPED};
+use anyhow::{Result, bail, ensure};
+use ringmaster_e2e::bed::{COPIES, LINGER_S, SHARDS, SKIPPED};
 use ringmaster_e2e::cache::{Cache, condition};
 use ringmaster_e2e::figures::note;
 use ringmaster_e2e::kubernetes::processes;
@@ -18,7 +17,7 @@ use crate::claim;
 
 const RUN: &str = "release-and-back";
 /// A canary goes through its phases among members of the release, and no time is spent on watching it.
-const CANARY_S: u32 = 2;
+pub(crate) const CANARY_S: u32 = 2;
 /// That of the release's example. Its members tell clients of pods, and go-redis asks a pod for the topology for a minute after it has left the ring. If
 /// nobody answers there, it closes connections to members that it does not know yet, and sends their requests again (docs/kubernetes.md, "Clients").
 const DEFAULT_LINGER_S: u32 = 60;
@@ -27,23 +26,25 @@ const SETTLES: Duration = Duration::from_secs(120);
 const ROLLS: Duration = Duration::from_secs(600);
 
 #[test]
-fn a_roll_from_the_newest_release_and_back_is_not_noticed() {
-    claim("a_roll_from_the_newest_release_and_back_is_not_noticed", |mut bed| async move {
+fn a_roll_from_the_first_release_and_back_is_not_noticed() {
+    claim("a_roll_from_the_first_release_and_back_is_not_noticed", |mut bed| async move {
         // Two clusters roll, each under ledgers. At the rate of the other claims two cores fall so far behind that members fail over.
         bed.settings.writes_per_s /= 3;
-        let Some(old) = bed.settings.released_chart() else {
-            bail!("{SKIPPED}: E2E_RELEASED names no release");
+        let Some(release) = bed.settings.first_release.clone() else {
+            bail!("{SKIPPED}: E2E_FIRST_RELEASE names no release");
         };
-        let new = bed.settings.chart();
-        // The values of the release, each of them said.
-        let values = old.folder.join("values.yaml");
-        let values = ["-f", values.to_str().context("its folder is no text")?];
+        let (old, new) = (&release.chart, bed.settings.chart());
+        let values = ["-f", &release.values()];
         let plain = Cache::new(&bed.kubernetes, "plain");
-        let manifests = manifests(&bed)?;
+        // The release's own example, which is the shared cluster with defaults, and one with many settings.
+        let manifests = [
+            release.folder.join("docs/examples/sessions.yaml"),
+            bed.settings.root.join("e2e/tests/cluster/upgrade/plain.yaml"),
+        ];
         let lingers_s = [DEFAULT_LINGER_S, LINGER_S];
 
         bed.uninstall().await?;
-        bed.install(&old, &values).await?;
+        bed.install(old, &values).await?;
         bed.with_operator().await?;
         for (cache, file) in [&bed.cache, &plain].into_iter().zip(&manifests) {
             cache.apply_file(file).await?;
@@ -75,12 +76,7 @@ fn a_roll_from_the_newest_release_and_back_is_not_noticed() {
 
         begin(&mut runs, "some members new").await?;
         bed.cache.patch(&json!({ "image": new.node_image, "maintenance": { "canarySeconds": CANARY_S } })).await?;
-        until("two members of this version", ROLLS, || async {
-            let (new, old) = serving(&bed.cache, &new.node_image).await?;
-            let both = new.len() >= 2 && !old.is_empty();
-            Ok(if both { Ok(()) } else { Err(format!("there are {new:?} beside {old:?}")) })
-        })
-        .await?;
+        both_versions_serve(&bed.cache, &new.node_image).await?;
         ensure!(bed.cache.ring().await?.feature_level == level, "old members do not know a higher level");
 
         begin(&mut runs, "back").await?;
@@ -121,13 +117,6 @@ fn a_roll_from_the_newest_release_and_back_is_not_noticed() {
     });
 }
 
-/// The release's own example, which is the shared cluster with defaults, and one with many settings.
-fn manifests(bed: &Bed) -> Result<[PathBuf; 2]> {
-    let released = bed.settings.released.as_ref().context("no release")?;
-    let plain = bed.settings.root.join("e2e/tests/cluster/upgrade/plain.yaml");
-    Ok([released.join("docs/examples/sessions.yaml"), plain])
-}
-
 /// Asks for one more shard, and takes that back once the status says why there is none.
 async fn no_slots_move_among_old_members(cache: &Cache) -> Result<()> {
     cache.patch(&json!({ "shards": SHARDS + 1 })).await?;
@@ -160,8 +149,18 @@ async fn serving(cache: &Cache, image: &str) -> Result<(Vec<MemberId>, Vec<Membe
     Ok(in_sync.partition(|id| images.get(&cache.pod_name(*id)).is_some_and(|found| found == image)))
 }
 
+/// Waits until two members of this image serve beside others.
+pub(crate) async fn both_versions_serve(cache: &Cache, image: &str) -> Result<()> {
+    until("two members of this version", ROLLS, || async {
+        let (new, old) = serving(cache, image).await?;
+        let both = new.len() >= 2 && !old.is_empty();
+        Ok(if both { Ok(()) } else { Err(format!("there are {new:?} beside {old:?}")) })
+    })
+    .await
+}
+
 /// Waits until all copies of so many shards are on members from this image.
-async fn served_alone_by(cache: &Cache, image: &str, shards: u16) -> Result<()> {
+pub(crate) async fn served_alone_by(cache: &Cache, image: &str, shards: u16) -> Result<()> {
     until(&format!("members of {image} alone in {}", cache.name), ROLLS, || async {
         let (wanted, others) = serving(cache, image).await?;
         let is_done = others.is_empty() && wanted.len() == usize::from(shards) * COPIES;
@@ -170,14 +169,14 @@ async fn served_alone_by(cache: &Cache, image: &str, shards: u16) -> Result<()> 
     .await
 }
 
-async fn all_run(cache: &Cache, image: &str) -> Result<()> {
+pub(crate) async fn all_run(cache: &Cache, image: &str) -> Result<()> {
     let images = cache.images().await?;
     ensure!(images.values().all(|found| found == image), "not all run {image}: {images:?}");
     Ok(())
 }
 
 /// Waits until the ring has the highest feature level that all of its members know.
-async fn highest_level(cache: &Cache) -> Result<FeatureLevel> {
+pub(crate) async fn highest_level(cache: &Cache) -> Result<FeatureLevel> {
     until("the highest feature level", SETTLES, || async {
         let ring = cache.ring().await?;
         let known = ring.members.values().filter_map(|member| Some(member.present.as_ref()?.feature_level)).min();

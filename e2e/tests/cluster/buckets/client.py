@@ -153,8 +153,34 @@ def replaced(former: Bucket, namesake: Bucket) -> None:
     same(former.status("GET", "/keys/john"), 401)
 
 
+def store(bucket: Bucket) -> None:
+    """Writes what `stored` expects."""
+    reach(bucket)
+    client = bucket.redis()
+    for n in range(200):
+        client.set(f"string-{n}", str(n) * 100, ex=86_400)
+    client.hset("hash", mapping={"user": "ann", "cart": 3})
+    client.zadd("scores", {"ann": 1.5, "bob": 2})
+    client.rpush("list", "first", "second")
+    same(bucket.status("PUT", "/keys/tagged?tag=row:7", b"v"), 204)
+
+
+def stored(bucket: Bucket) -> None:
+    reach(bucket)
+    client = bucket.redis()
+    same(client.dbsize(), 204)
+    same(client.mget(f"string-{n}" for n in range(200)), [b"%d" % n * 100 for n in range(200)])
+    assert 80_000 < client.ttl("string-7") <= 86_400, "the time to live"
+    same(client.hgetall("hash"), {b"user": b"ann", b"cart": b"3"})
+    same(client.zrange("scores", 0, -1, withscores=True), [(b"ann", 1.5), (b"bob", 2.0)])
+    same(client.lrange("list", 0, -1), [b"first", b"second"])
+    same(bucket.status("DELETE", "/tags/row:7"), 204)
+    same(bucket.status("GET", "/keys/tagged"), 404)
+    same(bucket.status("PUT", "/keys/tagged?tag=row:7", b"v"), 204)
+
+
 if __name__ == "__main__":
     signal.alarm(90)
     step, *words = sys.argv[1:]
-    steps: dict[str, Callable[..., None]] = {f.__name__: f for f in (reach, use, limits, exchanged, replaced)}
+    steps: dict[str, Callable[..., None]] = {f.__name__: f for f in (reach, use, limits, exchanged, replaced, store, stored)}
     steps[step](*(Bucket(*words[at : at + 3]) for at in range(0, len(words), 3)))

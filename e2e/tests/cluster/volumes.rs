@@ -1,0 +1,99 @@
+//! Volumes for members, and their PVCs.
+//!
+//! The volumes are folders of the workers, each tied to its node. Those of the cluster's own class are not: they would be empty on the next node.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use anyhow::Result;
+use ringmaster_e2e::bed::Bed;
+use ringmaster_e2e::cache::Cache;
+use ringmaster_e2e::settings::NAMESPACE;
+use ringmaster_e2e::tools::{kubectl, node_tool, run_with_input, until};
+use serde_json::json;
+
+pub(crate) const CLASSES: [&str; 2] = ["e2e-first", "e2e-second"];
+pub(crate) const FOLDER: &str = "/var/ringmaster-e2e-volumes";
+/// On the classes and volumes that are made here.
+const LABEL: &str = "e2e.ringmaster.dev/storage";
+
+/// What the volumes are made of.
+#[derive(Clone, Copy)]
+pub(crate) enum Medium {
+    /// Folders of the node's disk, which outlive a restart of the node. They claim 1Gi, and nothing holds them to it.
+    Folders,
+    /// File systems in memory, which have exactly so many MiB.
+    Limited(u32),
+}
+
+/// Makes `count` volumes of each of these classes on each worker. None is used twice.
+pub(crate) async fn make_volumes(bed: &Bed, classes: &[&str], medium: Medium, count: usize) -> Result<()> {
+    let (size, make_one) = match medium {
+        Medium::Folders => ("1Gi".to_owned(), "true".to_owned()),
+        Medium::Limited(mib) => (format!("{mib}Mi"), format!("mount -t tmpfs -o size={mib}m,mode=755 volume $path")),
+    };
+    let metadata = |name: &str| json!({ "name": name, "labels": { LABEL: "true" } });
+    let class = |name: &str| {
+        json!({
+            "apiVersion": "storage.k8s.io/v1", "kind": "StorageClass", "metadata": metadata(name),
+            "provisioner": "kubernetes.io/no-provisioner", "volumeBindingMode": "WaitForFirstConsumer",
+            "allowVolumeExpansion": true,
+        })
+    };
+    let mut items: Vec<_> = classes.iter().copied().map(class).collect();
+    for node in bed.kubernetes.workers().await? {
+        let mut paths = Vec::new();
+        for (class, number) in classes.iter().flat_map(|class| (0..count).map(move |number| (class, number))) {
+            let name = format!("{class}-{node}-{number}");
+            let path = format!("{FOLDER}/{name}");
+            let on_node = json!({ "key": "kubernetes.io/hostname", "operator": "In", "values": [node] });
+            items.push(json!({
+                "apiVersion": "v1", "kind": "PersistentVolume", "metadata": metadata(&name),
+                "spec": {
+                    "capacity": { "storage": size }, "accessModes": ["ReadWriteOnce"], "storageClassName": class,
+                    "local": { "path": path },
+                    "nodeAffinity": { "required": { "nodeSelectorTerms": [{ "matchExpressions": [on_node] }] } },
+                },
+            }));
+            paths.push(path);
+        }
+        // They are root's, as a new disk is: members can write to them only by their fsGroup.
+        let make = format!(
+            "umount {FOLDER}/* 2>/dev/null; rm -rf {FOLDER} && for path in {}; do mkdir -p -m 755 $path && {make_one} || exit; done",
+            paths.join(" ")
+        );
+        node_tool(&bed.settings.root, &["sh", &node, &make]).await?;
+    }
+    let list = json!({ "apiVersion": "v1", "kind": "List", "items": items });
+    run_with_input("kubectl", &["apply", "-f", "-"], &list.to_string()).await.map(drop)
+}
+
+/// Takes away the cluster, its claims, and what `make_volumes` has made in Kubernetes.
+pub(crate) async fn clear(cache: &Cache) -> Result<()> {
+    cache.delete().await?;
+    kubectl(&["-n", NAMESPACE, "delete", "pvc", "-l", &of(cache), "--timeout=60s"]).await?;
+    kubectl(&["delete", "pv,storageclass", "-l", LABEL, "--timeout=60s"]).await.map(drop)
+}
+
+/// Selects the objects of a cluster, and of earlier ones of its name.
+pub(crate) fn of(cache: &Cache) -> String {
+    format!("app.kubernetes.io/component=cache,app.kubernetes.io/instance={}", cache.name)
+}
+
+/// The class of each claim, by its UID.
+pub(crate) async fn claims_of(cache: &Cache) -> Result<BTreeMap<String, String>> {
+    let each = r#"jsonpath={range .items[*]}{.metadata.uid} {.spec.storageClassName}{"\n"}{end}"#;
+    let listed = kubectl(&["-n", NAMESPACE, "get", "pvc", "-l", &of(cache), "-o", each]).await?;
+    let claims = listed.lines().filter_map(|line| line.split_once(' '));
+    Ok(claims.map(|(uid, class)| (uid.to_owned(), class.to_owned())).collect())
+}
+
+/// Waits until there is one claim for each of these classes, and no other.
+pub(crate) async fn has_claims(cache: &Cache, classes: &[&str]) -> Result<()> {
+    until(&format!("claims of {classes:?}"), Duration::from_secs(60), || async {
+        let claims = claims_of(cache).await?;
+        let are_these = claims.values().map(String::as_str).eq(classes.iter().copied());
+        Ok(if are_these { Ok(()) } else { Err(format!("there are {claims:?}")) })
+    })
+    .await
+}
