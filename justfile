@@ -3,9 +3,13 @@
 default:
     @just --list
 
-# Everything that needs no cluster.
+# The first tier: it needs only Rust and a C compiler.
 test:
     cargo test --workspace
+
+# The second tier: many processes, an S3 server, long searches. It needs micromamba.
+system *filter:
+    cargo test --workspace --profile system --test system -- --test-threads 3 {{filter}}
 
 # Formatting, lints, and each pure crate alone, so that feature unification cannot hide a forbidden dependency.
 lint:
@@ -50,7 +54,7 @@ tidy:
 
 # Known vulnerabilities in dependencies; needs the network.
 advisories:
-    cargo deny check advisories
+    ci/deny advisories
 
 # Fuzzes one of fuzz/fuzz_targets for so many seconds.
 fuzz target seconds="300":

@@ -15,6 +15,8 @@ from redis.exceptions import RedisClusterException
 
 ROOT = pathlib.Path(__file__).resolve().parents[1]
 STARTS_WITHIN_S = 60
+# Playgrounds that begin 64 ports apart never choose the same port, so each worker of pytest-xdist has its own.
+FIRST_PORT = 7_000 + 64 * int(os.environ.get("PYTEST_XDIST_WORKER", "gw0").removeprefix("gw"))
 
 
 def program():
@@ -30,7 +32,7 @@ class Playground:
         # Its own scratch folder: what it leaves behind is seen there, and no other playground is met.
         self.environment = {**os.environ, "TMPDIR": str(scratch), "XDG_RUNTIME_DIR": str(scratch)}
         self.process = subprocess.Popen(
-            [program(), "playground", *arguments],
+            [program(), "playground", "--port", str(FIRST_PORT), *arguments],
             stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, env=self.environment,
         )  # fmt: skip
         self.lines, self.port, self.changed = [], None, threading.Condition()

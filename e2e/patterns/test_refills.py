@@ -39,7 +39,7 @@ def primaries(start_for_module):
     # The crowd needs more sockets than a process may have by default, here and at the members.
     _, most = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (most, most))
-    playground = start_for_module("--port", "17400", "-f", str(pathlib.Path(__file__).with_name("refills.yaml")))
+    playground = start_for_module("-f", str(pathlib.Path(__file__).with_name("refills.yaml")))
     return Primaries(playground)
 
 
