@@ -1,0 +1,29 @@
+name: setup
+description: Installs the languages that .ci/run expects in the job's Debian container, and restores what takes long to build.
+inputs:
+  cache:
+    description: Jobs with the same name share a cache.
+    required: true
+runs:
+  using: composite
+  steps:
+    - shell: bash
+      run: |
+        git config --global --add safe.directory "$GITHUB_WORKSPACE"
+        rustup component add clippy rustfmt
+    - uses: actions/setup-go@v5
+      with:
+        go-version-file: e2e/cluster/tools/cluster/go.mod
+        cache: false
+    - uses: actions/setup-node@v4
+      with:
+        node-version: 20
+    - uses: mamba-org/setup-micromamba@v2
+      with:
+        init-shell: none
+    - uses: actions/cache@v4
+      with:
+        path: |
+          ~/.cache/ringmaster/e2e
+          ~/.cache/ringmaster/released
+        key: ${{ inputs.cache }}-${{ hashFiles('e2e/cluster/**', 'e2e/released') }}

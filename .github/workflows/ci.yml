@@ -1,0 +1,52 @@
+# What every commit has to pass: the stages of .ci/run as parallel jobs, and a build of both images.
+name: ci
+on:
+  push:
+    branches: [main]
+  pull_request:
+  workflow_call:
+
+permissions:
+  contents: read
+
+jobs:
+  stage:
+    strategy:
+      fail-fast: false
+      matrix:
+        stage: [clients, system, chart, tests, lint, kind]
+    runs-on: ubuntu-24.04
+    timeout-minutes: 90
+    container:
+      image: rust:1.95-bookworm
+      # e2e/cluster runs kind on a container engine of its own.
+      options: --init --privileged --cgroupns host
+    steps:
+      - uses: actions/checkout@v4
+        with:
+          # The upgrade tests build released commits.
+          fetch-depth: 0
+      - uses: ./.github/actions/setup
+        with:
+          cache: ${{ matrix.stage }}
+      - run: .ci/run ${{ matrix.stage }}
+      - if: failure()
+        uses: actions/upload-artifact@v4
+        with:
+          name: logs-${{ strategy.job-index }}
+          include-hidden-files: true
+          path: |
+            ~/.cache/ringmaster/logs
+            ~/.cache/ringmaster/source/target/e2e/results
+            ~/.cache/ringmaster/source/fuzz/artifacts
+
+  images:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 90
+    steps:
+      - uses: actions/checkout@v4
+      - run: |
+          for target in operator node; do
+            docker build --build-arg GUIDED=no --target "$target" --tag "$target" .
+            docker run --rm "$target" --version
+          done
