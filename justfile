@@ -11,7 +11,7 @@ test:
 system *filter:
     cargo test --workspace --profile system --test system -- --test-threads 3 {{filter}}
 
-# Formatting, lints, and each pure crate alone, so that feature unification cannot hide a forbidden dependency.
+# Formatting, lints, and each pure crate alone, so that feature unification cannot hide a forbidden dependency. Needs micromamba.
 lint:
     ./ci/lint
 
@@ -52,7 +52,7 @@ generate:
 tidy:
     ./ci/tidy
 
-# Known vulnerabilities in dependencies; needs the network.
+# Known vulnerabilities in dependencies; needs the internet and micromamba.
 advisories:
     ci/deny advisories
 

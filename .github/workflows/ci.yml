@@ -38,7 +38,6 @@ jobs:
           path: |
             ~/.cache/ringmaster/logs
             ~/.cache/ringmaster/source/target/e2e/results
-            ~/.cache/ringmaster/source/fuzz/artifacts
 
   images:
     runs-on: ubuntu-24.04

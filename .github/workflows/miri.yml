@@ -22,4 +22,4 @@ jobs:
       - run: cargo +nightly miri test --package ringmaster-engine --lib -- keyspace::block keyspace::thin keyspace::tagged keyspace::table keyspace::entry keyspace::slabs
         env:
           PROPTEST_CASES: 4
-      - run: cargo +nightly miri test --package ringmaster-script --lib -- current::
+      - run: "cargo +nightly miri test --package ringmaster-script --lib -- current::"

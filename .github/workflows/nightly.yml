@@ -4,6 +4,7 @@ on:
   schedule:
     - cron: "17 2 * * *"
   workflow_dispatch:
+  workflow_call:
 
 permissions:
   contents: read
@@ -42,9 +43,8 @@ jobs:
       - if: failure()
         uses: actions/upload-artifact@v4
         with:
-          name: logs-${{ strategy.job-index }}
+          name: full-logs-${{ strategy.job-index }}
           include-hidden-files: true
           path: |
             ~/.cache/ringmaster/logs
-            ~/.cache/ringmaster/source/target/e2e/results
             ~/.cache/ringmaster/source/fuzz/artifacts

@@ -15,19 +15,24 @@ jobs:
     runs-on: ubuntu-24.04
     steps:
       - uses: actions/checkout@v4
-      - name: The tag is the version of the code and of the chart
+      - name: The tag is the version of the code, the chart and the changelog
         run: |
           grep -x "version = \"${GITHUB_REF_NAME#v}\"" Cargo.toml
           grep -x "version: ${GITHUB_REF_NAME#v}" charts/ringmaster/Chart.yaml
           grep -x "appVersion: ${GITHUB_REF_NAME#v}" charts/ringmaster/Chart.yaml
+          grep -x "## ${GITHUB_REF_NAME#v}" CHANGELOG.md
 
   ci:
     needs: version
     uses: ./.github/workflows/ci.yml
 
+  full:
+    needs: version
+    uses: ./.github/workflows/nightly.yml
+
   # On a machine of each architecture: the profile-guided build runs the node.
   build:
-    needs: ci
+    needs: [ci, full]
     strategy:
       matrix:
         include:
@@ -102,4 +107,5 @@ jobs:
           GH_TOKEN: ${{ github.token }}
         run: |
           (cd assets && sha256sum -- *) >SHA256SUMS
-          gh release create "$GITHUB_REF_NAME" --verify-tag --notes-file CHANGELOG.md assets/* SHA256SUMS
+          awk -v heading="## ${GITHUB_REF_NAME#v}" '/^## / { on = ($0 == heading); next } on' CHANGELOG.md >notes.md
+          gh release create "$GITHUB_REF_NAME" --verify-tag --notes-file notes.md assets/* SHA256SUMS

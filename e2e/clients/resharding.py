@@ -1,7 +1,7 @@
 """The playground goes from 3 shards to 5 and back under the ledgers, also while a node is drained or a member is killed. It takes minutes and the whole
 machine, so it runs only where it is named:
 
-    cargo build --release --workspace && e2e/frameworks/run --numprocesses 0 -s e2e/clients/resharding.py
+    cargo build --release --workspace && e2e/frameworks/run -s e2e/clients/resharding.py
 
 In: E2E_KEYS (default: 1,000,000 of 300 bytes), E2E_WRITES_PER_S (2,500), and `sampler` beside the program. Out: the figures of each phase. The operator is no
 process of its own here: `e2e/run scale` kills it."""

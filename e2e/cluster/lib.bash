@@ -87,7 +87,7 @@ cluster_mode() {
 apt_update_once() {
   [ -z "${apt_updated:-}" ] || return 0
   step "reading the Debian package index"
-  quietly apt-update apt-get update -q
+  quietly apt-update "$e2e/../ci/apt-install"
   apt_updated=yes
 }
 

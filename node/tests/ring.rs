@@ -41,7 +41,7 @@ struct TestMember {
 }
 
 fn directory(test: &str, member: MemberId) -> PathBuf {
-    std::env::temp_dir().join(format!("ringmaster-{test}-{}-{member}", std::process::id()))
+    std::env::temp_dir().join(format!("ringmaster-ring-{test}-{}-{member}", std::process::id()))
 }
 
 async fn start(test: &str, member: MemberId, shard: ShardId, seeds: Vec<(String, u16)>, secret: &str) -> TestMember {

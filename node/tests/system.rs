@@ -1,4 +1,4 @@
-//! The second tier: members as real processes. `cargo test --workspace --test system` runs it.
+//! The second tier: members as real processes. `just system` runs it.
 
 #![allow(
     clippy::expect_used,

@@ -389,7 +389,7 @@ fn members_with_tls_form_a_ring_and_move_slots_under_writes_without_an_error() {
     let [certificate, key] = ["tls.crt", "tls.key"].map(|name| format!("{}/{name}", env!("CARGO_TARGET_TMPDIR")));
     std::fs::write(&certificate, made.cert.pem()).unwrap();
     std::fs::write(&key, made.signing_key.serialize_pem()).unwrap();
-    let playground = Playground::start_with(&["--tls", &certificate, &key]);
+    let playground = Playground::start_undisturbed(&["--tls", &certificate, &key]);
     playground.wait_for_every_copy();
     let ledger = Ledger::begin(&playground);
     playground.order(&["scale", "4"]);

@@ -1,4 +1,4 @@
-//! The second tier: playgrounds under load and faults, and backups in a real S3 server. `cargo test --workspace --test system` runs it.
+//! The second tier: playgrounds under load and faults, and backups in a real S3 server. `just system` runs it.
 
 #![allow(
     clippy::expect_used,

@@ -1,4 +1,4 @@
-//! The second tier: hundreds of seeds, and the search for a failure without each rule. `cargo test --workspace --test system` runs it.
+//! The second tier: hundreds of seeds, and the search for a failure without each rule. `just system` runs it.
 
 #![allow(
     clippy::expect_used,

@@ -368,7 +368,9 @@ fn spawn(
     let data = directory.join("data");
     std::fs::create_dir_all(&data)?;
     let log = std::fs::File::options().create(true).append(true).open(directory.join("log"))?;
-    Command::new(std::env::current_exe()?)
+    // A build may have replaced the program's file since the playground started. The kernel still has the old one.
+    let program = std::env::current_exe().ok().filter(|path| path.exists());
+    Command::new(program.as_deref().unwrap_or(Path::new("/proc/self/exe")))
         .arg("node")
         .args(arguments)
         .arg(format!("--data-dir={}", data.display()))

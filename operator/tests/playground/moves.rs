@@ -16,7 +16,7 @@ spec:
 
 #[test]
 fn shards_are_added_and_removed_under_writes_without_an_error() {
-    let (playground, values) = start_with_values(PATIENT_CLUSTER);
+    let (playground, values) = with_values(Playground::start_undisturbed(&["--file", &file_with(PATIENT_CLUSTER)]));
     let ledger = Ledger::begin(&playground);
     for shards in ["5", "3"] {
         playground.order(&["scale", shards]);
@@ -31,7 +31,7 @@ fn shards_are_added_and_removed_under_writes_without_an_error() {
 
 #[test]
 fn a_number_of_shards_that_is_changed_back_while_slots_move_costs_nothing() {
-    let (playground, values) = start_with_values(SLOW_CLUSTER);
+    let (playground, values) = with_values(Playground::start_undisturbed(&["--file", &file_with(SLOW_CLUSTER)]));
     let ledger = Ledger::begin(&playground);
     playground.order(&["scale", "5"]);
     playground.wait_for_a_move();
@@ -56,7 +56,7 @@ fn a_primary_that_is_killed_while_slots_come_to_it_loses_no_acknowledged_write()
 
 /// kill -9 of one shard's primary while slots move, on the way to more shards and on the way back.
 fn kill_in_a_move(of_shard: fn(&(String, String)) -> &String) {
-    let (playground, values) = start_with_values(SLOW_CLUSTER);
+    let (playground, values) = with_values(Playground::start_from(SLOW_CLUSTER));
     let ledger = Ledger::begin(&playground);
     for shards in ["4", "3"] {
         playground.order(&["scale", shards]);
@@ -89,8 +89,7 @@ fn stop_in_a_move(playground: &Playground, of_shard: fn(&(String, String)) -> &S
 /// What was there before the slots moved.
 struct Values(Vec<String>);
 
-fn start_with_values(cluster: &str) -> (Playground, Values) {
-    let playground = Playground::start_from(cluster);
+fn with_values(playground: Playground) -> (Playground, Values) {
     let mut client = playground.client();
     let values = Values((0..200).map(|number| format!("value-{number}")).collect());
     for key in &values.0 {

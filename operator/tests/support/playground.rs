@@ -65,6 +65,11 @@ impl Playground {
         Self::start_in(Reservation::exclusive(), options, &[])
     }
 
+    /// Beside no other playground, for a test that allows no error while data moves.
+    pub fn start_undisturbed(options: &[&str]) -> Self {
+        Self::start_in(Reservation::exclusive(), options, &[SKIP_WAITS])
+    }
+
     fn start_in(reservation: Reservation, options: &[&str], variables: &[(&str, &str)]) -> Self {
         let (mut playground, line) = Self::run_until(reservation, "Ready: 127.0.0.1:", options, variables);
         playground.port = line.parse().unwrap();

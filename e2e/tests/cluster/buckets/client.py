@@ -182,5 +182,7 @@ def stored(bucket: Bucket) -> None:
 if __name__ == "__main__":
     signal.alarm(90)
     step, *words = sys.argv[1:]
-    steps: dict[str, Callable[..., None]] = {f.__name__: f for f in (reach, use, limits, exchanged, replaced, store, stored)}
+    steps: dict[str, Callable[..., None]] = {
+        f.__name__: f for f in (reach, use, limits, exchanged, replaced, store, stored)
+    }
     steps[step](*(Bucket(*words[at : at + 3]) for at in range(0, len(words), 3)))

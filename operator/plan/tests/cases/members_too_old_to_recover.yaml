@@ -1,4 +1,4 @@
-claim: Members of 0.1 cannot go on without their majority, and neither the status nor the command says that they could.
+claim: Members of feature level 1 cannot go on without their majority, and neither the status nor the command says that they could.
 planned: false
 level: 1
 spec: {shards: 1, copies: 2}
