@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use crate::common::{SHARD, after, announced, at_ms, changed, first, process, ring};
+use crate::common::{SHARD, after, announced, at_ms, changed, first, presence, process, ring};
 use ringmaster_replica::*;
 use ringmaster_ring::*;
 
@@ -319,4 +319,45 @@ fn the_feature_level_rises_once_every_member_supports_it() {
     assert!(out.iter().any(|o| matches!(o, LeadOutput::Propose(command) if *command == raise)), "{out:?}");
     let ring = after(&ring, &raise);
     assert_eq!(ring.feature_level, FeatureLevel(2));
+}
+
+/// The second process of a member, with a complete disk that ends at `seq`. Without one it is still loading.
+fn restarted_with_disk(ring: &Arc<Ring>, member: u32, seq: Option<u64>) -> Arc<Ring> {
+    let boots = vec![DiskBoot { boot: first(member).boot, is_complete: true }];
+    let disk = match seq {
+        Some(seq) => DiskClaim { lasts: true, boots, position: disk_position(seq), ..DiskClaim::default() },
+        None => DiskClaim { lasts: true, is_loading: true, ..DiskClaim::default() },
+    };
+    let presence = Presence { disk: Some(disk), ..presence(process(member, 2), Feature::Storage.level().0) };
+    let member = MemberId(member);
+    after(ring, &Command::Announce { member, if_version: ring.members[&member].version, presence })
+}
+
+fn disk_position(seq: u64) -> Position {
+    Position { epoch: ShardEpoch(1), seq: Seq(seq) }
+}
+
+#[test]
+fn a_complete_disk_waits_a_limited_time_for_another_that_may_go_further() {
+    let level = Feature::Storage.level();
+    let ring = [0, 1].into_iter().fold(ring(2, quick()), |ring, member| announced(&ring, first(member), level.0));
+    let ring = after(&ring, &Command::RaiseFeatureLevel { to: level });
+    let loading = restarted_with_disk(&restarted_with_disk(&ring, 0, Some(101)), 1, None);
+    let finds = |member: MemberId| Probe::Alive {
+        boot: process(member.0, 2).boot,
+        shard_epoch: ShardEpoch(1),
+        position: Position::default(),
+    };
+    let recover = |ring: &Arc<Ring>, member, seq| {
+        Command::on_shard(ring, SHARD, ShardChange::Recover { on: process(member, 2), position: disk_position(seq) })
+    };
+
+    let mut leader = Leader::of(loading.clone());
+    assert_eq!(leader.run(1_000, 30_000, finds), None);
+    let loaded = restarted_with_disk(&loading, 1, Some(200));
+    leader.give(LeadInput::Ring(loaded.clone()), 30_000);
+    assert_eq!(leader.run(30_000, 30_500, finds).map(|(_, command)| command), recover(&loaded, 1, 200));
+
+    let proposed = Leader::of(loading.clone()).run(1_000, 122_000, finds);
+    assert_eq!(proposed, recover(&loading, 0, 101).map(|command| (121_000, command)), "the other load never ends");
 }

@@ -100,3 +100,27 @@ fn buckets_and_tags_come_back_from_snapshots_and_logs_and_what_was_flushed_stays
     }
     assert!(shop.ttl::<_, i64>(3).unwrap() > 0);
 }
+
+#[test]
+fn a_log_that_has_lost_synced_writes_does_not_win_against_the_whole_one() {
+    let cluster = PATIENT_CLUSTER.replace("shards: 3", "shards: 1, storage: {type: Volume, sync: always}");
+    for role in ["Primary", "Copy"] {
+        let playground = Playground::start_from(&cluster);
+        wait_for_line(&playground, "Persistent=True");
+        let are_two_in_sync =
+            |members: &[Member]| members.iter().filter(|it| it.shard == "0" && it.state == "InSync").count() == 2;
+        let before = playground.wait("two copies", are_two_in_sync);
+        let mut client = playground.client();
+        (0..200).for_each(|key| client.set(key, key).unwrap());
+        let damaged = before.iter().find(|member| member.role == role).unwrap().name.trim_start_matches("playground-");
+        let log = format!("ringmaster-playground-{}/{damaged}/data/shard/log-0000000001", playground.process.id());
+        let log = std::fs::File::options().write(true).open(playground.scratch.join(log)).unwrap();
+        // The members start again a second later.
+        playground.order(&["power-cut"]);
+        log.set_len(log.metadata().unwrap().len() / 2).unwrap();
+        let is_new = |member: &Member| member.pid > 0 && before.iter().all(|old| old.pid != member.pid);
+        playground.wait("two new copies", |members| members.iter().all(is_new) && are_two_in_sync(members));
+        let mut client = playground.client();
+        (0..200).for_each(|key| assert_eq!(client.get::<_, Option<u32>>(key).unwrap(), Some(key), "{role}"));
+    }
+}

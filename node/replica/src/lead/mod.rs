@@ -250,7 +250,7 @@ fn choose(
         shard.in_sync.iter().map(|(member, boot)| Holder { member: *member, boot: *boot }).collect();
     let without_replica = || {
         let answers = |disk: &CountingDisk| watch.position(disk.holder, now, patience).is_some();
-        match (by_disks(ring, id, answers, watch.without_copy_for(id, now)), ring.on_data_loss(id)) {
+        match (by_disks(ring, id, answers, watch.waited(id, now)), ring.on_data_loss(id)) {
             (ByDisks::Recover(change), _) => Some(change),
             (ByDisks::Lost, OnDataLoss::StartEmpty) => start_empty_on(ring, id, shard, watch, now, patience),
             (ByDisks::Lost, OnDataLoss::Wait) | (ByDisks::Wait, _) => None,

@@ -6,6 +6,7 @@ use std::time::Duration;
 use ringmaster_ring::{BootId, Holder, MemberId, Position, Ring, ShardEpoch, ShardId};
 
 use super::Probe;
+use super::recover::Waited;
 use crate::{Gaps, Mono};
 
 /// How many refused connections in a row mean that no process is there.
@@ -27,6 +28,8 @@ struct Watched {
     suspected_at: Option<Mono>,
     /// Since when every in-sync process of the shard is proven gone, and whether a disk has been loaded all that time or none of it.
     without_copy_since: Option<(Mono, bool)>,
+    /// Since when a complete disk of the shard counts.
+    complete_disk_since: Option<Mono>,
 }
 
 /// What the last probe of a member found, and when.
@@ -98,8 +101,13 @@ impl Watch {
                     is_replaced: false,
                     suspected_at: None,
                     without_copy_since: None,
+                    complete_disk_since: None,
                 };
                 self.primaries.insert(*id, watched);
+            }
+            if let Some(watched) = self.primaries.get_mut(id) {
+                let is_complete = ring.counting_disks(*id).any(|disk| disk.is_complete);
+                watched.complete_disk_since = is_complete.then(|| watched.complete_disk_since.unwrap_or(now));
             }
             let is_gone =
                 |(member, boot): (&MemberId, &BootId)| ring.is_superseded(Holder { member: *member, boot: *boot });
@@ -176,10 +184,13 @@ impl Watch {
         self.primaries.get(&shard).is_some_and(|watched| !watched.is_gone(ring, now, patience))
     }
 
-    /// For how long this leader has known that every in-sync process of the shard is gone.
-    pub(super) fn without_copy_for(&self, shard: ShardId, now: Mono) -> Duration {
-        let since = self.primaries.get(&shard).and_then(|watched| watched.without_copy_since);
-        since.map_or(Duration::ZERO, |(since, _)| now.since(since))
+    pub(super) fn waited(&self, shard: ShardId, now: Mono) -> Waited {
+        let Some(watched) = self.primaries.get(&shard) else { return Waited::default() };
+        let time_since = |since: Option<Mono>| since.map_or(Duration::ZERO, |since| now.since(since));
+        Waited {
+            without_copy: time_since(watched.without_copy_since.map(|(since, _)| since)),
+            with_complete_disk: time_since(watched.complete_disk_since),
+        }
     }
 
     /// How far the data of a process goes that was found alive lately.

@@ -213,8 +213,9 @@ fn removed_replica_is_back_first(world: &mut World) {
     world.power_off(1, 2_500 * MS);
     world.run_ms(2_000);
     acknowledged_write(world, 0);
-    world.power_off(0, 2_000 * MS);
-    world.run_ms(4_000);
+    // For longer than a complete disk waits for it.
+    world.power_off(0, 7_000 * MS);
+    world.run_ms(9_000);
 }
 
 fn power_is_cut_in_mid_recovery(world: &mut World) {
@@ -330,6 +331,8 @@ fn one_complete_disk_is_enough_although_the_other_member_is_not_proven_gone() {
     let mut world = begun(1, Always);
     world.power_off(0, 60_000 * MS);
     cut(&mut world, &[1], 0);
+    assert_eq!(recovery(&world), (None, 0, 0), "the other disk may go further, and gets some seconds to appear");
+    world.run_ms(5_000);
     assert_eq!((recovery(&world), world.serving()), ((Some(true), 0, 0), vec![1]));
 }
 
