@@ -351,3 +351,10 @@ fn a_connection_outlasts_the_death_of_another_member() {
     cluster.kill_primary_of(ShardId(1));
     assert_eq!(client.ask("get a"), "VALUE a 9 1|x|END");
 }
+
+#[test]
+fn the_body_of_an_http_request_is_not_executed() {
+    let node = node();
+    Memcached::of(&node).send("POST / HTTP/1.1|Host: cache||set b 0 0 1|x").expect_end();
+    assert_eq!(Memcached::of(&node).ask("get b"), "END");
+}

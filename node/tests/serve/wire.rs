@@ -40,6 +40,34 @@ fn a_breach_of_the_protocol_is_answered_after_what_came_before_and_ends_the_conn
 }
 
 #[test]
+fn a_value_that_is_longer_than_its_length_says_is_not_stored() {
+    let node = Node::primary();
+    // Short arguments and long ones have a parser each.
+    for len in [2, 2_000] {
+        let mut client = node.connect();
+        client.send_bytes(format!("*3\r\n$3\r\nSET\r\n$1\r\nb\r\n${len}\r\n{}\r\n", "v".repeat(len + 2)).as_bytes());
+        assert_eq!(client.reply(), "-ERR Protocol error: invalid CRLF in request");
+        client.expect_closed();
+    }
+    assert_eq!(node.connect().ask("EXISTS b"), "0");
+}
+
+#[test]
+fn the_body_of_an_http_request_is_not_executed() {
+    let node = Node::primary();
+    for method in ["POST", "PUT"] {
+        let mut client = node.connect();
+        client.send_bytes(format!("{method} / HTTP/1.1\r\nHost: cache\r\n\r\nSET b 1\r\n").as_bytes());
+        if method == "PUT" {
+            assert!(client.reply().starts_with("-ERR unknown command 'PUT'"));
+        }
+        assert_eq!(client.reply(), "-ERR Protocol error: this port speaks the Redis protocol, not HTTP");
+        client.expect_closed();
+    }
+    assert_eq!(node.connect().ask("EXISTS b"), "0");
+}
+
+#[test]
 fn resp3_is_spoken_once_agreed_and_resp2_before() {
     let node = Node::primary();
     let mut client = node.connect();

@@ -103,7 +103,11 @@ impl<'a> Line<'a> {
             b"stats" => plain(Ok(Request::Stats(words.next()))),
             b"version" => plain(Ok(Request::Version)),
             b"quit" => plain(Ok(Request::Quit)),
-            _ => with_noreply(name, words).unwrap_or(plain(Err(UNKNOWN))),
+            _ => with_noreply(name, words.clone()).unwrap_or_else(|| {
+                // The body of an HTTP request must not be executed as commands.
+                let is_http = words.last().is_some_and(|word| word.starts_with(b"HTTP/"));
+                plain(if is_http { Ok(Request::Quit) } else { Err(UNKNOWN) })
+            }),
         }
     }
 }

@@ -70,6 +70,10 @@ pub enum ProtocolError {
     ExpectedBulk(u8),
     #[error("Protocol error: unbalanced quotes in request")]
     UnbalancedQuotes,
+    #[error("Protocol error: invalid CRLF in request")]
+    InvalidCrlf,
+    #[error("Protocol error: this port speaks the Redis protocol, not HTTP")]
+    Http,
 }
 
 /// Finds the arguments of one request after another in a connection's buffer.
@@ -143,8 +147,10 @@ impl RequestParser {
                 }
                 State::Bulk { missing, len } => {
                     let end = self.at.saturating_add(len);
-                    if buf.len() < end.saturating_add(2) {
-                        return Ok(Parsed::Incomplete);
+                    match buf.get(end..end.saturating_add(2)) {
+                        None => return Ok(Parsed::Incomplete),
+                        Some(b"\r\n") => {}
+                        Some(_) => return Err(ProtocolError::InvalidCrlf),
                     }
                     if self.args.len() == self.args.capacity() {
                         // The number of arguments is only the peer's claim: there is room for as many again as have arrived, at most.
@@ -238,11 +244,20 @@ impl RequestParser {
         }
         let line = buf.get(..end).unwrap_or_default();
         let line = line.strip_suffix(b"\r").unwrap_or(line);
+        if is_http(line) {
+            return Err(ProtocolError::Http);
+        }
         self.inline = true;
         split_words(line, &mut self.unquoted, &mut self.args)?;
         self.at = end.saturating_add(1);
         Ok(self.complete())
     }
+}
+
+/// Whoever can make a browser or a server send an HTTP request to this port must not have its body executed as commands.
+fn is_http(line: &[u8]) -> bool {
+    let begins_with = |word: &[u8]| line.get(..word.len()).is_some_and(|start| start.eq_ignore_ascii_case(word));
+    begins_with(b"POST ") || begins_with(b"Host:")
 }
 
 /// Takes a whole request apart at once: appends the ranges of its arguments, and says how long it is. Only one of the usual form, with short
@@ -251,9 +266,9 @@ pub fn short_request(buf: &[u8], limits: &ParseLimits, ranges: &mut Vec<Range<us
     let known = ranges.len();
     let (count, mut at) = short_length(buf, 0, b'*').filter(|(count, _)| *count <= limits.args_max)?;
     for _ in 0..count {
-        let argument = short_length(buf, at, b'$')
-            .map(|(len, start)| start..start + len)
-            .filter(|argument| argument.len() <= limits.bulk_bytes_max && argument.end + 2 <= buf.len());
+        let argument = short_length(buf, at, b'$').map(|(len, start)| start..start + len).filter(|argument| {
+            argument.len() <= limits.bulk_bytes_max && buf.get(argument.end..argument.end + 2) == Some(b"\r\n")
+        });
         let Some(argument) = argument else {
             ranges.truncate(known);
             return None;
@@ -464,7 +479,9 @@ mod tests {
 
     #[test]
     fn each_breach_has_its_own_error() {
-        let cases: [(&[u8], &str); 7] = [
+        let cases: [(&[u8], &str); 9] = [
+            (b"*1\r\n$2\r\nabcd\r\n", "Protocol error: invalid CRLF in request"),
+            (b"host:cache\r\n", "Protocol error: this port speaks the Redis protocol, not HTTP"),
             (b"*2147483648\r\n", "Protocol error: invalid multibulk length"),
             (b"*abc\r\n", "Protocol error: invalid multibulk length"),
             (b"*1\r\n$-1\r\n", "Protocol error: invalid bulk length"),
