@@ -91,6 +91,7 @@ fn a_wrong_request_is_refused_as_a_whole_and_the_connection_stays() {
     let (large, many) = ("x".repeat((1 << 20) + 1), serde_json::json!({ "keys": vec!["k"; 1_001] }).to_string());
     for (request, body, status) in [
         ("DELETE /keys/", "", 400),
+        ("DELETE /keys", r#"{"keys":["b"]}"#, 400),
         ("DELETE /keys?prefix=k", "", 400),
         ("DELETE /keys/k|If-Match: \"x\"", "", 400),
         ("PUT /keys/b?tll=5", "x", 400),

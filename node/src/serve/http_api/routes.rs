@@ -67,6 +67,10 @@ impl Api {
         match (first, name.as_deref(), &head.method) {
             // As a rule the client has an empty variable, and must not delete all keys for that.
             ("keys" | "tags", Some([]), _) => Err(Failure::bad("the name behind the slash is empty")),
+            // The client may expect a batch, as with /get and /put, and must not delete all keys for that.
+            ("keys", None, &Method::DELETE) if !self.read(body).await?.trim_ascii().is_empty() => {
+                Err(Failure::bad("DELETE /keys deletes all keys, and takes no body: delete one by DELETE /keys/KEY"))
+            }
             ("keys", Some(key), &Method::GET) => self.get(key, &query(&["fill", "below", "wait"])?).await,
             ("keys", Some(key), &Method::HEAD) => self.get(key, &query(&[])?).await,
             ("keys", Some(key), &Method::PUT) => {
