@@ -1,5 +1,7 @@
 //! Reads the files that people give, as `kubectl apply -f` takes them: YAML or JSON, one document or several, in any Unicode encoding.
 
+mod field_path;
+
 use std::collections::BTreeMap;
 use std::io::Read as _;
 use std::path::Path;
@@ -13,6 +15,7 @@ use serde::de::DeserializeOwned;
 use serde_json::Value;
 
 use crate::certificate::{CERTIFICATE, KEY};
+use field_path::FieldPath;
 
 const GROUP: &str = "cache.ringmaster.dev/";
 const API_VERSION: &str = "cache.ringmaster.dev/v1alpha1";
@@ -112,6 +115,9 @@ pub(crate) fn parse(text: &str) -> anyhow::Result<Documents> {
             (kind @ ("CacheCluster" | "CacheBucket"), version) if version.starts_with(GROUP) => {
                 bail!("the apiVersion of a {kind} is {API_VERSION}, not {version}")
             }
+            (kind, API_VERSION) if !["", "CacheBackup"].contains(&kind) => {
+                bail!("there is no kind {kind}: the kinds are CacheCluster, CacheBucket and CacheBackup")
+            }
             ("Secret", "v1") => {
                 let secret: Secret = object.read()?;
                 secrets.insert(secret.metadata.name.clone().unwrap_or_default(), secret);
@@ -143,14 +149,24 @@ impl Object<'_> {
         self.value.get("apiVersion").and_then(Value::as_str).unwrap_or_default()
     }
 
+    /// Refuses an unknown field, as kubectl does: it is misspelt as a rule, and the cluster would silently get a default.
     fn read<T: DeserializeOwned>(self) -> anyhow::Result<T> {
-        let read = serde_json::from_value(self.value);
-        if let (Err(_), Some((text, index))) = (&read, self.document)
-            && let Some(document) = serde_yaml::Deserializer::from_str(text).nth(index)
-        {
-            T::deserialize(document)?;
-        }
-        Ok(read?)
+        let mut unknown = None;
+        let mut note = |path: serde_ignored::Path<'_>| {
+            let path = FieldPath::from(&path);
+            // Our types have no fields for the first two. An object that `kubectl get` printed may have the status of a later version.
+            if unknown.is_none() && !["apiVersion", "kind", "status"].into_iter().any(|key| path.begins_with(key)) {
+                unknown = Some(path);
+            }
+        };
+        let read = serde_path_to_error::deserialize(serde_ignored::Deserializer::new(&self.value, &mut note));
+        let (path, why) = match (unknown, read) {
+            (None, Ok(object)) => return Ok(object),
+            (Some(path), _) => (path, format!("a {} has no such field", self.kind())),
+            (None, Err(error)) => (FieldPath::from(error.path()), error.into_inner().to_string()),
+        };
+        let line = self.document.and_then(|(text, index)| path.line_in(text, index));
+        bail!("{}{path}: {why}", line.map(|line| format!("line {line}: ")).unwrap_or_default())
     }
 }
 
@@ -159,7 +175,9 @@ fn objects(text: &str) -> anyhow::Result<Vec<Object<'_>>> {
     // JSON knows escapes that YAML does not. YAML may begin with a brace, too.
     let json: Result<Vec<Value>, _> = serde_json::Deserializer::from_str(text).into_iter().collect();
     if let Some(values) = json.ok().filter(|_| text.trim_start().starts_with('{')) {
-        values.into_iter().for_each(|value| unpack(value, None, &mut objects));
+        // The YAML parser finds the lines of most JSON, too.
+        let document = (values.len() == 1).then_some((text, 0));
+        values.into_iter().for_each(|value| unpack(value, document, &mut objects));
         return Ok(objects);
     }
     if text.trim().is_empty() {
@@ -236,6 +254,28 @@ mod tests {
     }
 
     #[test]
+    fn a_misspelt_field_is_named_with_its_line() {
+        let bucket = "apiVersion: cache.ringmaster.dev/v1alpha1\nkind: CacheBucket\nmetadata: {name: b}\nspec: {cluster: c, memroy: 1Mi}\n";
+        let users = "  auth:\n    users:\n    - {name: a, rules: 'off'}\n    - {name: b, rules: 'off', nopas: true}\n";
+        let json =
+            serde_json::to_string_pretty(&serde_yaml::from_str::<Value>(&format!("{PLAIN}a: 1")).unwrap()).unwrap();
+        let json_line = json.lines().position(|line| line.contains("\"a\"")).unwrap() + 1;
+        for (text, named) in [
+            (PLAIN.replace("268435456", "64Mi, polcy: noeviction"), "line 7: spec.memory.polcy: a CacheCluster"),
+            (format!("{PLAIN}  storag:\n    type: Volume\n"), "line 9: spec.storag: a CacheCluster"),
+            (format!("{PLAIN}  storage:\n    typ: Volume\n"), "line 10: spec.storage.typ: a CacheCluster"),
+            (format!("{PLAIN}{users}"), "line 12: spec.auth.users.1.nopas: a CacheCluster"),
+            (PLAIN.replace("shards", "shard"), "line 5: spec.shard: a CacheCluster"),
+            (format!("{PLAIN}---\n{bucket}"), "line 13: spec.memroy: a CacheBucket"),
+            (format!("{PLAIN}---\n{}", SECRET.replace("stringData", "stringdata")), "line 13: stringdata: a Secret"),
+            (json, &format!("line {json_line}: a: a CacheCluster")),
+        ] {
+            assert_eq!(refusal(&text), format!("{named} has no such field"));
+        }
+        assert!(read(format!("{PLAIN}status: {{ofALaterVersion: 1}}\n").as_bytes()).is_ok());
+    }
+
+    #[test]
     fn a_file_that_cannot_be_used_says_why() {
         for (text, why) in [
             ("", "there is no CacheCluster"),
@@ -243,7 +283,12 @@ mod tests {
             (&format!("{PLAIN}---\n{}", PLAIN.replace("größe", "other")), "several CacheClusters (größe, other)"),
             (&PLAIN.replace("v1alpha1", "v1"), "is cache.ringmaster.dev/v1alpha1, not"),
             (&PLAIN.replace("kind", "sort"), "no `kind`"),
-            (&PLAIN.replace("copies: 2", "copies: two"), "line 6"),
+            (&PLAIN.replace("copies: 2", "copies: two"), "line 6: spec.copies: invalid type"),
+            (&PLAIN.replace("kind: CacheCluster", "kind: Cachecluster"), "there is no kind Cachecluster"),
+            (
+                &PLAIN.replace("größe}", "größe, annotations: {team: }}"),
+                "line 3: metadata.annotations.team: invalid type: null",
+            ),
         ] {
             assert!(refusal(text).contains(why), "{}", refusal(text));
         }
