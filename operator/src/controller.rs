@@ -2,6 +2,8 @@
 //! every second while something is under way, and every half minute in any case, or later where there are hundreds. What a
 //! reconciliation does stands in `cluster`.
 
+mod watched;
+
 use std::collections::HashMap;
 use std::collections::hash_map::DefaultHasher;
 use std::hash::{Hash, Hasher};
@@ -33,6 +35,7 @@ use crate::cluster::{self, ActOutcome, Clocks, ClusterError, Context, KnownBucke
 use crate::lease::Elector;
 use crate::members::Members;
 use crate::metrics::{self, Metrics};
+use watched::Watched;
 
 /// The next reconciliation after a change: the step that follows may be possible at once.
 const SOON: Duration = Duration::from_millis(200);
@@ -71,7 +74,8 @@ pub(crate) struct Options {
     pub(crate) log_format: LogFormat,
 }
 
-type Trigger = PartialObjectMeta<CacheCluster>;
+type Metadata<K> = Watched<PartialObjectMeta<K>>;
+type Trigger = Metadata<CacheCluster>;
 
 /// Runs until the process is asked to end. Without the Lease it waits for it.
 pub(crate) async fn run(client: Client, options: Options) -> anyhow::Result<()> {
@@ -193,17 +197,17 @@ async fn control_scope(
 ) {
     let of_cluster = watcher::Config::default().labels("app.kubernetes.io/component=cache");
     let (clusters_store, writer) = reflector::store();
-    // The watch reads only the metadata of clusters: a specification that cannot be decoded would end the watch of all.
-    let clusters = watcher(scoped::<Trigger>(client, namespace), watcher::Config::default());
-    let clusters = clusters.default_backoff().modify(|cluster| cluster.meta_mut().managed_fields = None);
+    let clusters = watcher(scoped::<Trigger>(client, namespace), watcher::Config::default()).default_backoff();
     let clusters = where_it_matters(clusters.reflect(writer), what_matters_of_resources);
-    let sets = watcher(scoped::<PartialObjectMeta<StatefulSet>>(client, namespace), of_cluster.clone());
-    let services = watcher(scoped::<PartialObjectMeta<Service>>(client, namespace), of_cluster.clone());
-    let budgets = watcher(scoped::<PartialObjectMeta<PodDisruptionBudget>>(client, namespace), of_cluster.clone());
-    let pods = watcher(scoped::<Pod>(client, namespace), of_cluster).default_backoff();
+    let sets = watcher(scoped::<Metadata<StatefulSet>>(client, namespace), of_cluster.clone());
+    let services = watcher(scoped::<Metadata<Service>>(client, namespace), of_cluster.clone());
+    let budgets = watcher(scoped::<Metadata<PodDisruptionBudget>>(client, namespace), of_cluster.clone());
+    let pods = watcher(scoped::<Watched<Pod>>(client, namespace), of_cluster).default_backoff();
     let pods = where_it_matters(pods, what_matters_of_pods);
-    let (buckets, known) = (watch_optional::<CacheBucket>(scoped(client, namespace)), context.buckets.named.clone());
-    let (backups, known_backups) = (watch_optional::<CacheBackup>(scoped(client, namespace)), context.backups.clone());
+    let (buckets, known) =
+        (watch_optional::<Watched<CacheBucket>>(scoped(client, namespace)), context.buckets.named.clone());
+    let (backups, known_backups) =
+        (watch_optional::<Watched<CacheBackup>>(scoped(client, namespace)), context.backups.clone());
     Controller::for_stream(clusters, clusters_store)
         .with_config(ControllerConfig::default().debounce(DEBOUNCE).concurrency(0))
         .owns_stream(sets.default_backoff().touched_objects())
@@ -211,12 +215,12 @@ async fn control_scope(
         .owns_stream(budgets.default_backoff().touched_objects())
         .watches_stream(pods, |pod| cluster_of(&pod))
         .watches_stream(buckets, move |bucket| {
-            let namespace = bucket.namespace()?;
+            let (namespace, bucket) = (bucket.namespace()?, bucket.readable()?);
             known.note(&namespace, &bucket.spec.cluster);
             Some(ObjectRef::new(&bucket.spec.cluster).within(&namespace))
         })
         .watches_stream(backups, move |backup| {
-            let namespace = backup.namespace()?;
+            let (namespace, backup) = (backup.namespace()?, backup.readable()?);
             known_backups.note(&namespace, &backup.spec.cluster);
             Some(ObjectRef::new(&backup.spec.cluster).within(&namespace))
         })
@@ -363,7 +367,7 @@ fn forget_what_no_plan_asks(node: &mut Node) {
     }
 }
 
-fn cluster_of(pod: &Pod) -> Option<ObjectRef<Trigger>> {
+fn cluster_of(pod: &Watched<Pod>) -> Option<ObjectRef<Trigger>> {
     let name = pod.labels().get("app.kubernetes.io/instance")?;
     Some(ObjectRef::new(name).within(&pod.namespace()?))
 }
@@ -376,7 +380,8 @@ fn what_matters_of_nodes(node: &Node) -> u64 {
     hasher.finish()
 }
 
-fn what_matters_of_pods(pod: &Pod) -> u64 {
+fn what_matters_of_pods(pod: &Watched<Pod>) -> u64 {
+    let Some(pod) = pod.readable() else { return 0 };
     let mut hasher = DefaultHasher::new();
     format!("{:?}", cluster::pod(pod)).hash(&mut hasher);
     pod.status.as_ref().and_then(|status| status.pod_ip.as_deref()).hash(&mut hasher);
@@ -388,14 +393,14 @@ fn what_matters_of_pods(pod: &Pod) -> u64 {
 /// that ends later and later.
 async fn check_resource(client: &Client, options: &Options) -> anyhow::Result<()> {
     for scope in options.scopes() {
-        check_scope(&scoped::<CacheCluster>(client, scope)).await?;
+        check_scope(&scoped::<Trigger>(client, scope)).await?;
     }
     Ok(())
 }
 
-async fn check_scope(api: &Api<CacheCluster>) -> anyhow::Result<()> {
+async fn check_scope(api: &Api<Trigger>) -> anyhow::Result<()> {
     loop {
-        match api.list_metadata(&kube::api::ListParams::default().limit(1)).await {
+        match api.list(&kube::api::ListParams::default().limit(1)).await {
             Ok(_) => return Ok(()),
             Err(kube::Error::Api(answer)) if answer.code == 404 => {
                 anyhow::bail!("CacheClusters cannot be listed (is the CRD installed?): {answer}");

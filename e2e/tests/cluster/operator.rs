@@ -61,6 +61,23 @@ fn a_restart_of_the_operator_restarts_no_member() {
 }
 
 #[test]
+fn a_cluster_that_cannot_be_read_does_not_stop_the_operator_for_others() {
+    claim("a_cluster_that_cannot_be_read_does_not_stop_the_operator_for_others", |bed| async move {
+        bed.with_operator().await?;
+        let [deep, other] = ["deep", "other"].map(|name| Cache::new(&bed.kubernetes, name));
+        let cpu = (0..140).fold(json!(1), |inner, _| json!({ "a": inner }));
+        deep.apply(&json!({ "shards": 1, "copies": 1, "resources": { "requests": { "cpu": cpu } } })).await?;
+        // An operator lists all clusters when it starts.
+        kubectl(&["-n", OPERATOR_NAMESPACE, "delete", "pods", "--all"]).await?;
+        other.apply(&json!({ "shards": 1, "copies": 1, "memory": { "max": "64Mi" } })).await?;
+        let settled = other.settled(Duration::from_secs(90)).await;
+        deep.delete().await?;
+        other.delete().await?;
+        settled
+    });
+}
+
+#[test]
 fn a_deleted_cluster_leaves_at_once_and_a_namesake_forms() {
     claim("a_deleted_cluster_leaves_at_once_and_a_namesake_forms", |bed| async move {
         bed.with_operator().await?;
