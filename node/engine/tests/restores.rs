@@ -97,3 +97,12 @@ fn a_piece_that_does_not_fit_leaves_the_primary_with_what_its_replicas_have() {
     replicate(&target, &replica);
     assert!(digests(&replica) == digests(&target));
 }
+
+#[test]
+fn a_write_beyond_the_longest_string_is_refused() {
+    let (mut cut, target) = (Cut::new(SlotRange::split(1), BTreeMap::new()), engine());
+    // A chunk that writes one byte at an offset of 2^54.
+    cut.add_walk(b"\x01\x03\x00\x01\xfe\xff\xff\xff\xff\xff\xff\x1f\x01e").unwrap();
+    assert_eq!(target.restore(&cut.take_piece(), &always), Err(BadRecord::Diverged.into()));
+    assert_eq!(target.key_count(), 0);
+}

@@ -22,6 +22,7 @@ use super::value::{Kind, Value};
 use super::waiting::BlockedQueues;
 use super::watches::{Fate, Watches};
 use super::{Key, SLOTS_PER_LANE};
+use crate::commands::STRING_BYTES_MAX;
 use crate::engine::Eviction;
 use crate::record::{BadRecord, Change, RecordWriter};
 use crate::slots::LaneSlots;
@@ -235,7 +236,9 @@ impl Lane {
                 Ok(())
             }),
             Change::Splice { offset, bytes } => {
-                let offset = usize::try_from(offset).map_err(|_| BadRecord::Diverged)?;
+                // No command writes further, and filling a larger gap would abort the process for lack of memory.
+                let offset = usize::try_from(offset).ok().filter(|offset| *offset <= STRING_BYTES_MAX);
+                let offset = offset.ok_or(BadRecord::Diverged)?;
                 if self.entry(key).is_none() {
                     self.apply(key, &Change::Put { value: b"", expires_at: None }, now)?;
                 }
