@@ -45,7 +45,7 @@ const SPAN_MS: u64 = 500;
 /// Measures Ringmaster beside its peers. A run with --quick, --only, --row or --before is a look: it changes no page.
 #[derive(Debug, Parser)]
 struct Options {
-    /// Which pieces to run; without a name those of docs/bench.md. `report` runs none, and writes the tables anew.
+    /// Which pieces to run; without a name those of docs/benchmarks/performance.md. `report` runs none, and writes the tables anew.
     #[arg(value_parser = PossibleValuesParser::new(PIECES.iter().map(|piece| piece.name).chain(["report"])))]
     pieces: Vec<String>,
     /// Two rounds.

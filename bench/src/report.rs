@@ -18,7 +18,7 @@ type Table = (&'static str, &'static [&'static str]);
 
 const PAGES: [(&str, &[Table]); 3] = [
     (
-        "bench.md",
+        "benchmarks/performance.md",
         &[
             ("cpu", &["strings", "commands"]),
             ("valkey-benchmark", &["valkey-benchmark"]),
@@ -30,8 +30,8 @@ const PAGES: [(&str, &[Table]); 3] = [
             ("idle", &["idle"]),
         ],
     ),
-    ("bench-stress.md", &[("expiry", &["expiry"]), ("eviction", &["eviction"]), ("abuse", &["abuse"])]),
-    ("bench-storage.md", &[("volume", &["volume"]), ("snapshot", &["snapshot"]), ("tier", &["tier"])]),
+    ("benchmarks/stress.md", &[("expiry", &["expiry"]), ("eviction", &["eviction"]), ("abuse", &["abuse"])]),
+    ("benchmarks/storage.md", &[("volume", &["volume"]), ("snapshot", &["snapshot"]), ("tier", &["tier"])]),
 ];
 /// The titles in the picture, and the pieces under them.
 const PICTURED: [Table; 4] = [
@@ -78,7 +78,7 @@ pub(crate) fn write_pages(folder: &Path, docs: &Path) -> anyhow::Result<()> {
     let pictured =
         PICTURED.map(|(title, pieces)| Some(rows(read(pieces)?).map(|row| (title, row)).collect::<Vec<_>>()));
     if let Some(pictured) = pictured.into_iter().collect::<Option<Vec<_>>>() {
-        fs::write(docs.join("bench.svg"), picture::ratios(&pictured.concat()))?;
+        fs::write(docs.join("benchmarks/ratios.svg"), picture::ratios(&pictured.concat()))?;
     }
     Ok(())
 }

@@ -1,4 +1,4 @@
-"""Seeded pipelines for a server of memcached's protocols, and their replies in a form in which two servers can be compared. What docs/memcached.md lists
+"""Seeded pipelines for a server of memcached's protocols, and their replies in a form in which two servers can be compared. What docs/use/memcached.md lists
 as a difference is not asked for."""
 
 import collections

@@ -66,7 +66,7 @@ def test_replies_are_those_of_memcached(port, memcached):
 
 @pytest.mark.parametrize("language", ["python", "ruby"])
 def test_the_page_s_example(port, program, language):
-    page = (HERE.parents[1] / "docs" / "memcached.md").read_text()
+    page = (HERE.parents[1] / "docs" / "use" / "memcached.md").read_text()
     example = page.split(f"```{language}\n")[1].split("```")[0].replace("6998", str(port))
     # Dalli's timeout of a second would make the test depend on a quiet machine.
     example = example.replace("protocol: :meta", "protocol: :meta, socket_timeout: 30")

@@ -1,4 +1,4 @@
-"""redis-py, ioredis, go-redis, Jedis and Lettuce over TLS, each as docs/kubernetes.md has it. They look for hosts' names in the certificate: a cluster
+"""redis-py, ioredis, go-redis, Jedis and Lettuce over TLS, each as docs/operate/tls.md has it. They look for hosts' names in the certificate: a cluster
 whose certificate names other hosts gets no request of theirs."""
 
 import os
@@ -40,7 +40,7 @@ spec: {shards: 3, copies: 1, memory: {max: 64Mi}, tls: {secretName: sessions-tls
 
 
 def certificate(folder, name):
-    """A certificate for a host and its key, made as docs/kubernetes.md does it, and the same for Java."""
+    """A certificate for a host and its key, made as docs/operate/tls.md does it, and the same for Java."""
     files = {kind: folder / f"{name}.{kind}" for kind in ("crt", "key", "p12")}
     subprocess.run(
         ["openssl", "req", "-x509", "-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:prime256v1", "-nodes", "-days", "365",

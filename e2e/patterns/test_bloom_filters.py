@@ -1,10 +1,10 @@
-"""docs/bloom-filters.md: its code, and the other commands as redis-py and node-redis send and read them."""
+"""docs/use/bloom.md: its code, and the other commands as redis-py and node-redis send and read them."""
 
 import pages
 import pytest
 import redis
 
-PAGE = "bloom-filters.md"
+PAGE = "use/bloom.md"
 
 
 @pytest.mark.parametrize("protocol", [2, 3])

@@ -1,4 +1,4 @@
-"""The code of docs/buckets.md, with the buckets of docs/examples/buckets.yaml."""
+"""The code of docs/use/buckets.md, with the buckets of docs/examples/buckets.yaml."""
 
 import time
 
@@ -6,7 +6,7 @@ import pages
 import pytest
 import redis
 
-PAGE = "buckets.md"
+PAGE = "use/buckets.md"
 PATIENCE_S = 60
 
 

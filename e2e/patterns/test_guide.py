@@ -1,4 +1,4 @@
-"""The guide's patterns, as docs/patterns.md has them: each block of code is run against the playground by many clients at once, and
+"""The guide's patterns, as docs/use/patterns.md has them: each block of code is run against the playground by many clients at once, and
 what its text promises is asserted. In: the guide. A section without a test, or a test without its section, fails."""
 
 import collections
@@ -13,7 +13,7 @@ import types
 import pytest
 import redis
 
-GUIDE = pathlib.Path(__file__).resolve().parents[2] / "docs" / "patterns.md"
+GUIDE = pathlib.Path(__file__).resolve().parents[2] / "docs" / "use" / "patterns.md"
 THREADS = 8
 
 

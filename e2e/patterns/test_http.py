@@ -1,4 +1,4 @@
-"""The code of docs/http.md. In its lines for bash, each comment of the form `# → text` says what the line before it prints."""
+"""The code of docs/use/http.md. In its lines for bash, each comment of the form `# → text` says what the line before it prints."""
 
 import os
 import re
@@ -7,7 +7,7 @@ import subprocess
 import pages
 import pytest
 
-PAGE = "http.md"
+PAGE = "use/http.md"
 
 
 @pytest.fixture

@@ -1,4 +1,4 @@
-"""docs/refills.md and docs/tags.md: their code in front of a real PostgreSQL, while primaries change and slots move."""
+"""docs/use/cache-aside.md and docs/use/tags.md: their code in front of a real PostgreSQL, while primaries change and slots move."""
 
 import collections
 import concurrent.futures
@@ -19,7 +19,7 @@ import redis
 from primaries import Primaries, port_of
 from redis.exceptions import ClusterError, RedisClusterException, TryAgainError
 
-PAGE = "refills.md"
+PAGE = "use/cache-aside.md"
 READERS, WRITERS, CROWD = 50, 10, 1000
 PATIENCE_S = 90
 # No hold, wait or key ends by itself within a test.
@@ -238,7 +238,7 @@ def test_keys_stay_old_with_setex_and_none_does_with_tokens(primaries, connect):
 
     plain = Race("plain", client, cached, connect)
     tokens = Race("tokens", client, pages.run_python(PAGE, client)["cached"], connect)
-    page = pages.run_python("tags.md", client)
+    page = pages.run_python("use/tags.md", client)
 
     def cached_with_tag(row, load):
         return page["cached"](row, [f"tag of {row}", "rows"], load)
@@ -261,4 +261,4 @@ def test_javascript_stores_a_result_unless_one_of_its_tags_was_flushed_meanwhile
         await changed('row:7')
         console.log(JSON.stringify([...seen, await ask(() => 'second')]))
         cache.disconnect()"""
-    assert pages.run_javascript("tags.md", before, after) == ["overtaken", "first", "first", "second"]
+    assert pages.run_javascript("use/tags.md", before, after) == ["overtaken", "first", "first", "second"]

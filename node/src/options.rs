@@ -150,7 +150,7 @@ pub struct Options {
     #[arg(long, env = "RINGMASTER_CLIENT_MEMORY")]
     pub client_memory: Option<usize>,
     /// What one client may take, and all together: NAME=VALUE, names and values as CONFIG SET knows them, repeated or separated by
-    /// semicolons. The defaults follow from --client-memory: see docs/limits.md.
+    /// semicolons. The defaults follow from --client-memory: see docs/reference/limits.md.
     #[arg(long, env = "RINGMASTER_CLIENT_LIMIT", value_delimiter = ';', value_parser = parse_limit)]
     pub client_limit: Vec<(String, String)>,
     /// After how many ms requests that wait for a script are told BUSY; 0 for never.

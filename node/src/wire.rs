@@ -3,7 +3,7 @@
 //!
 //! A reader skips fields that it does not know, and takes the default for a field that is missing. So a new field has a
 //! default (`#[serde(default)]`), and nothing is renamed. A new variant is sent only once the ring's feature level has
-//! it: `levels.rs` in the ring's crate says how to add one, and `docs/formats.md` what each version reads.
+//! it: `levels.rs` in the ring's crate says how to add one, and `docs/internals/formats.md` what each version reads.
 //! `tests/golden.rs` keeps what feature level 1 wrote. Data travels as records in frames of a stream, which are not MessagePack.
 
 use std::io;

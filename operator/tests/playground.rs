@@ -200,7 +200,7 @@ fn stop(choose: impl Fn(&[Member]) -> Option<&Member>) {
     playground.ends_without_a_trace();
 }
 
-/// As docs/kubernetes.md has it, and somebody who may do everything.
+/// As docs/operate/security.md has it, and somebody who may do everything.
 const USERS: &str = "
 apiVersion: v1
 kind: Secret

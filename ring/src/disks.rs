@@ -1,7 +1,7 @@
 //! Members' disks as the ring sees them: what each announces, which of them count, and how a shard comes back from one.
 //!
 //! In: what a process found on its disk when it began. Out: whether a shard may go on from there, and what may have been lost. Rules D1 to D9 are
-//! those of "Disks" in `docs/protocol.md`. All of this is of level [`Feature::Storage`](crate::Feature::Storage).
+//! those of "Disks" in `docs/internals/protocol.md`. All of this is of level [`Feature::Storage`](crate::Feature::Storage).
 
 use std::cmp::Reverse;
 use std::time::Duration;

@@ -1,4 +1,4 @@
-//! How slots change their shard, and how shards begin and end. The letter of it is `docs/protocol.md`, "Slot moves".
+//! How slots change their shard, and how shards begin and end. The letter of it is `docs/internals/protocol.md`, "Slot moves".
 //!
 //! Three commits move slots. `MoveSlots` says where they are to go, `TakeSlots` gives them to their new shard, and `AbortMove` may come instead
 //! of that. The data travels between the first two; the ring only sees to it that nothing else happened to the two shards meanwhile.

@@ -1,4 +1,4 @@
-//! Addresses that clients keep while the members behind them change (docs/adr/0009).
+//! Addresses that clients keep while the members behind them change (docs/internals/adr/0009).
 //!
 //! Owns which member has which place of its shard, and the addresses of all places. A shard has one place more than copies: so the member
 //! that replaces another has an address of its own before it takes over. A retired member gives its place away at once.

@@ -3,7 +3,7 @@
 //! The code that keeps a rule asks [`Rule::holds`]. The answer is a constant in production, where the compiler removes the other way. A build
 //! with the feature `mutations` looks at what the test dropped on its thread: see [`Mutations::during`].
 
-/// One rule of the protocol. Each was a hole in a first version of the design; `docs/protocol.md` gives the shortest failure
+/// One rule of the protocol. Each was a hole in a first version of the design; `docs/internals/protocol.md` gives the shortest failure
 /// without it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Rule {

@@ -21,7 +21,7 @@ const LEFT_OUT: [(&str, &str); 10] = [
 ];
 const SAYS_WHY_NOT: &str = "is refused here, as documented";
 
-/// Commands and subcommands that only Valkey has. `docs/compatibility.md` names them.
+/// Commands and subcommands that only Valkey has. `docs/reference/compatibility.md` names them.
 const NOT_HERE: &str = "BGREWRITEAOF FAILOVER MIGRATE PFDEBUG PFSELFTEST PSYNC REPLCONF RESTORE-ASKING SYNC \
     CLIENT|IMPORT-SOURCE CLUSTER|CANCELSLOTMIGRATIONS CLUSTER|FLUSHSLOT CLUSTER|GETSLOTMIGRATIONS CLUSTER|MIGRATESLOTS \
     CLUSTER|SLOT-STATS CLUSTER|SYNCSLOTS SCRIPT|DEBUG";

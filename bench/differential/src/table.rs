@@ -12,7 +12,7 @@ const INTERNAL: [&str; 6] =
     ["no_mandatory_keys", "no_async_loading", "skip_monitor", "skip_slowlog", "skip_commandlog", "may_replicate"];
 /// Flags that the table here has no word for yet.
 const NOT_KEPT: [&str; 3] = ["allow_busy", "pubsub", "asking"];
-/// Flags that commands have only here. `docs/compatibility.md` names them.
+/// Flags that commands have only here. `docs/reference/compatibility.md` names them.
 const ONLY_HERE: [(&str, &[&str]); 4] = [
     ("admin", &["role"]),
     ("loading", &["ping"]),

@@ -1,5 +1,5 @@
 //! What cluster clients in their defaults notice of a roll and of a lost node, with both values of `addresses` side by side. `e2e/run addresses` runs it
-//! by hand: its figures are what docs/adr/0009 decides by.
+//! by hand: its figures are what docs/internals/adr/0009 decides by.
 
 mod subscribers;
 mod swap;

@@ -19,7 +19,7 @@ const RUN: &str = "release-and-back";
 /// A canary goes through its phases among members of the release, and no time is spent on watching it.
 pub(crate) const CANARY_S: u32 = 2;
 /// That of the release's example. Its members tell clients of pods, and go-redis asks a pod for the topology for a minute after it has left the ring. If
-/// nobody answers there, it closes connections to members that it does not know yet, and sends their requests again (docs/kubernetes.md, "Clients").
+/// nobody answers there, it closes connections to members that it does not know yet, and sends their requests again (docs/use/clients.md).
 const DEFAULT_LINGER_S: u32 = 60;
 const SETTLES: Duration = Duration::from_secs(120);
 /// A roll takes two minutes on two quiet cores, and has taken more than five on a busy host.

@@ -1,7 +1,7 @@
 //! A Bloom filter as the bytes of a string: a chain of layers, each larger and stricter than the one before (Almeida, Baquero, Preguiça and
 //! Hutchison: scalable Bloom filters).
 //!
-//! In: any string, and items. Out: what the string says, and the few bytes that are to change in it. `docs/formats.md` has the layout.
+//! In: any string, and items. Out: what the string says, and the few bytes that are to change in it. `docs/internals/formats.md` has the layout.
 
 use crate::keyspace::sip;
 

@@ -1,7 +1,7 @@
 //! The safety protocol of a shard: in-sync set, leases, failover, handover, reply gating, and slots on their way to or from another shard.
 //!
 //! Owns: every decision that keeps two members from serving one slot and an acknowledged write from being lost. The
-//! letter of it is `docs/protocol.md`, model-checked; comments here name its rules by number.
+//! letter of it is `docs/internals/protocol.md`, model-checked; comments here name its rules by number.
 //! In: what happened ([`Input`], [`LeadInput`]) and the time. Out: what to do ([`Output`], [`LeadOutput`]), in order.
 //! Pure: no sockets, threads, clock or randomness.
 //!

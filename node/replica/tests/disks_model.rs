@@ -1,4 +1,4 @@
-//! Every state of a shard of two members with disks, within small bounds: the search behind "Disks" in `docs/protocol.md`.
+//! Every state of a shard of two members with disks, within small bounds: the search behind "Disks" in `docs/internals/protocol.md`.
 //!
 //! It is a model of the rules, and shares no code with what carries them out. What the other searches covered is coarse here: members learn the ring
 //! at once, leases end with their process, and replication with its acknowledgement is one step. Delayed at will are syncs, what a disk says of them,

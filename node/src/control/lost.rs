@@ -2,7 +2,7 @@
 //!
 //! The kernel ends the connections of a process that dies, and refuses new ones. A voter that sees both asks for an election at once, and does not
 //! wait until the silence is long. This proves nothing: a proxy, a firewall or another pod with the same address looks the same. An election is
-//! harmless where the leader lives, so it needs no proof. The end of a lease does need one: see docs/adr/0008-a-lease-ends-by-time-alone.md.
+//! harmless where the leader lives, so it needs no proof. The end of a lease does need one: see docs/internals/adr/0008-a-lease-ends-by-time-alone.md.
 
 use std::cmp::Reverse;
 use std::time::Duration;

@@ -63,7 +63,7 @@ impl RealEnv {
 }
 
 /// CLOCK_BOOTTIME. It counts the time for which the machine was suspended by its own kernel, so that no lease outlives a suspension. It may not
-/// count the time for which a hypervisor had a virtual machine stopped: `docs/protocol.md` says under "Clocks" what follows from that.
+/// count the time for which a hypervisor had a virtual machine stopped: `docs/internals/protocol.md` says under "Clocks" what follows from that.
 #[must_use]
 pub fn boot_now() -> Mono {
     let now = clock_gettime(ClockId::Boottime);

@@ -4,7 +4,7 @@
 //! ([`SETTINGS`]). `registry` counts how much each client holds. Each limit is checked where something grows.
 //!
 //! The defaults follow from the memory that all clients have together ([`ClientLimits::with_memory`]). One client may hold half of it, so
-//! that one client is closed before all are in trouble. `docs/limits.md` explains the limits to users.
+//! that one client is closed before all are in trouble. `docs/reference/limits.md` explains the limits to users.
 
 use std::cell::Cell;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};

@@ -1,6 +1,6 @@
 //! Clients that a redirection would lead back to this member.
 //!
-//! An address that stays leads to the shard's primary while no member is there (docs/adr/0009), and by a port of its own. So the primary knows these
+//! An address that stays leads to the shard's primary while no member is there (docs/internals/adr/0009), and by a port of its own. So the primary knows these
 //! clients: they are *guests*. Once a spare is there and takes over, they would be redirected to the address by which they came, and ask again
 //! on the connection that they have, until they give up. So would the clients of a retired member, once the primary is where that one was. Their
 //! connections end, and the next ones lead to the primary.

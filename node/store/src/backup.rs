@@ -1,4 +1,4 @@
-//! `backup.json`: what a backup consists of. It is written last, so a backup without it is none. `docs/formats.md` has the format.
+//! `backup.json`: what a backup consists of. It is written last, so a backup without it is none. `docs/internals/formats.md` has the format.
 
 use std::collections::{BTreeMap, BTreeSet};
 

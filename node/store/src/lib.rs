@@ -1,6 +1,6 @@
 //! A shard's copy on a disk: its log, its snapshots, and the manifest that names them.
 //!
-//! Owns the format of these files (`docs/storage-files.md`), and the order of writes by which they survive a power cut at any instant.
+//! Owns the format of these files (`docs/internals/storage-files.md`), and the order of writes by which they survive a power cut at any instant.
 //! In: batches of the shard's log, and walks over its data. Out: the same after a restart, or the reason why the files are of no use.
 //! Pure: files come in through [`Files`], and the time as an argument.
 //!

@@ -1,7 +1,7 @@
 //! The files of the disk tier: values are appended to one segment after the other, and segments that are mostly dead are written anew.
 //!
 //! Segments mean something only to the engine that names their values, so they end with its process: snapshots and the log hold all data without
-//! them (docs/adr/0016). A value leaves memory only after its bytes were synced, so a disk that refuses them loses nothing.
+//! them (docs/internals/adr/0016). A value leaves memory only after its bytes were synced, so a disk that refuses them loses nothing.
 
 use std::collections::VecDeque;
 use std::io::{self, Write};

@@ -80,7 +80,7 @@ fn a_tier_is_told_to_members_with_data_and_their_volumes_have_room_for_it() {
     assert_eq!(storage_variables(&sets[2]), ["LASTS=true"]);
 }
 
-/// What a member writes at most is taken from docs/storage-files.md. All figures are in MiB.
+/// What a member writes at most is taken from docs/internals/storage-files.md. All figures are in MiB.
 #[test]
 fn the_smallest_volume_that_gets_no_advice_holds_a_full_tier() {
     for (memory, tier) in [(64, 64), (1_024, 4_096), (10_240, 40_960), (102_400, 1_024), (1_024, 1_024_000)] {

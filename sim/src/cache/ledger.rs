@@ -5,7 +5,7 @@
 //! and when its slot is declared lost. Every value is written once, and names its database.
 //!
 //! A key with tags has two. Its *own* tag is its name. The primary of its slot flushes that once, so the key has to stay when it is written
-//! again. The *shared* tag is flushed in all shards, as by FLUSHTAG. That flush may arrive once more after its reply (docs/adr/0015), so the
+//! again. The *shared* tag is flushed in all shards, as by FLUSHTAG. That flush may arrive once more after its reply (docs/internals/adr/0015), so the
 //! database takes another shared tag afterwards.
 //!
 //! A refill may always be refused: a failover or a move voids its token unseen.

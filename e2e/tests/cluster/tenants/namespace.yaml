@@ -5,7 +5,7 @@ metadata:
   name: ringmaster-e2e-team
   labels: { pod-security.kubernetes.io/enforce: restricted, e2e.ringmaster.dev/team: shop }
 ---
-# For a shard with two copies of 64Mi, as docs/kubernetes.md reckons it: two members, a witness, and five more pods while all are replaced.
+# For a shard with two copies of 64Mi, as docs/operate/sizing.md reckons it: two members, a witness, and five more pods while all are replaced.
 apiVersion: v1
 kind: ResourceQuota
 metadata:

@@ -1,4 +1,4 @@
-//! Flushing a tag, and freeing what it has ended. `keyspace::tags` says which entries these are, and docs/adr/0015 when a flush is forgotten.
+//! Flushing a tag, and freeing what it has ended. `keyspace::tags` says which entries these are, and docs/internals/adr/0015 when a flush is forgotten.
 
 use std::sync::PoisonError;
 

@@ -1,4 +1,4 @@
-//! The disk tier: how much data an engine may hold with one, which values leave memory, and who waits for that (docs/adr/0016).
+//! The disk tier: how much data an engine may hold with one, which values leave memory, and who waits for that (docs/internals/adr/0016).
 //!
 //! The owner of the tier calls these functions in rounds, on a thread that serves nobody:
 //!

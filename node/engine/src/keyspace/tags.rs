@@ -1,4 +1,4 @@
-//! Which tags were flushed, and which entries that has ended (docs/adr/0015).
+//! Which tags were flushed, and which entries that has ended (docs/internals/adr/0015).
 //!
 //! One counter numbers this process's flushes and refill tokens. An entry with tags notes the counter when it is written: its *stamp*. The entry
 //! is *flushed* if one of its tags has a later number for its slot. Then it is absent for commands, records and walks alike. Replicas apply the

@@ -1,7 +1,7 @@
 //! A member's own disk: what it held at the start, how far it has come since, and what may therefore be acknowledged.
 //!
 //! In: what the thread that writes the files says. Out: the claim that is announced, the [`DiskDuty`] of that thread, and limits for
-//! acknowledgements and commits. Rules D1 to D9 are those of "Disks" in `docs/protocol.md`.
+//! acknowledgements and commits. Rules D1 to D9 are those of "Disks" in `docs/internals/protocol.md`.
 
 use std::time::Duration;
 

@@ -2,7 +2,7 @@
 //!
 //! What comes is written to this shard's own log, so that its replicas hold it, too, and the next primary goes on from there. Once the source has
 //! released the slots and the in-sync set holds them, the ring is asked to give them to this shard. Rules M1 to M10 are those of "Slot moves" in
-//! `docs/protocol.md`.
+//! `docs/internals/protocol.md`.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

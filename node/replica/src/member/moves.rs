@@ -3,7 +3,7 @@
 //! A primary gives slots away in four steps. It sends them to the target's primary. Once the target lacks little, it freezes them: requests
 //! wait. Once its own in-sync set holds everything that ran there, it releases them. Then the ring gives them to the target, and requests are sent
 //! there. Until that commit the slots are its own: whatever fails on the way, it serves them again. Rules M1 to M10 are those of "Slot moves" in
-//! `docs/protocol.md`.
+//! `docs/internals/protocol.md`.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

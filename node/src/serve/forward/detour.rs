@@ -1,5 +1,5 @@
 //! With cluster mode on, clients send their requests to the primaries that they know. After a handover the former primary forwards them for a while, before it
-//! redirects its clients: docs/adr/0010 says why, and for how long.
+//! redirects its clients: docs/internals/adr/0010 says why, and for how long.
 //!
 //! Owns which slots this member was the primary of until lately ([`Detours`]), and what one connection is forwarded for ([`Detour`]). In: rings, and requests. Out:
 //! whether a request makes a detour, or is for this member, which then goes on with the connection.

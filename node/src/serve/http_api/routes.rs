@@ -1,4 +1,4 @@
-//! What each request of the HTTP API does, as Redis commands. `docs/http.md` has the table.
+//! What each request of the HTTP API does, as Redis commands. `docs/use/http.md` has the table.
 
 use std::borrow::Cow;
 use std::time::Duration;

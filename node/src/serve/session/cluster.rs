@@ -1,7 +1,7 @@
 //! CLUSTER: the ring as Redis Cluster clients read it.
 //!
 //! Every reply that names members gives the addresses under which clients reach them: those that stay when members change, where the ring has them
-//! (docs/adr/0009), and to a client over TLS the names that certificates have.
+//! (docs/internals/adr/0009), and to a client over TLS the names that certificates have.
 
 use ringmaster_engine::{LaneBusy, ReplyBuf, text_of};
 use ringmaster_ring::{MemberId, Position, Slot};

@@ -1,4 +1,4 @@
-//! Keeps an address for each place of each shard, so that clients find the next member where they knew the last one (docs/adr/0009).
+//! Keeps an address for each place of each shard, so that clients find the next member where they knew the last one (docs/internals/adr/0009).
 //!
 //! A Service gives the address, and leads to the one member that the ring has there; a free one leads to the shard's primary. Clients are told of
 //! these addresses once there is one for each place, and then no member takes over before its own leads to it.

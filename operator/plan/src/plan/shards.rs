@@ -1,7 +1,7 @@
 //! Keeps as many shards as the resource says. A new shard is born with all its copies before it gets slots. One that is too many gives its
 //! slots to the others, and is dissolved once it has none.
 //!
-//! The members move the data (`docs/protocol.md`). Here is decided which slots move where, anew in each plan: a number that is changed
+//! The members move the data (`docs/internals/protocol.md`). Here is decided which slots move where, anew in each plan: a number that is changed
 //! back in the middle needs no case of its own.
 
 mod balance;
