@@ -45,50 +45,56 @@ spec:
     name: v1alpha1
     schema:
       openAPIV3Schema:
-        description: One backup of a CacheCluster in object storage. Deleting the resource leaves the backup there.
+        description: One backup of a CacheCluster in object storage. Deleting this resource does not delete the stored backup.
         properties:
           spec:
-            description: One backup that is wanted. It cannot be changed.
+            description: The backup to take. It cannot be changed after creation.
             properties:
               cluster:
-                description: The name of a CacheCluster in this namespace.
+                description: The name of the CacheCluster to back up, in this namespace.
                 maxLength: 40
                 minLength: 1
                 type: string
               deadlineSeconds:
-                description: 'After how many seconds from its creation it is given up, from 10 to 86400. Default: the cluster''s `backup.deadlineSeconds`, or 3600.'
+                description: |-
+                  The backup fails if it has not finished this many seconds after its creation, from 10 to 86400. Default: the
+                  cluster's `backup.deadlineSeconds`, or `3600`.
                 format: int32
                 nullable: true
                 type: integer
                 x-kubernetes-validations:
-                - message: deadlineSeconds must lie between 10 and 86400
+                - message: deadlineSeconds must be between 10 and 86400
                   rule: self >= 10 && self <= 86400
               secretName:
-                description: The Secret with the credentials, as for the cluster's `backup.secretName`, which is the default.
+                description: |-
+                  The Secret with the S3 credentials, in the same form as for the cluster's `backup.secretName`. Default: the
+                  cluster's `backup.secretName`.
                 maxLength: 253
                 type: string
               to:
-                description: 'Where it goes: into the folder `CLUSTER/NAME` below this. Default: the cluster''s `backup.to`. Example: `s3://bucket/path`.'
+                description: |-
+                  The S3 location. The backup is stored in the folder `CLUSTER/NAME` under it. Default: the cluster's `backup.to`.
+                  Example: `s3://bucket/path`.
                 maxLength: 512
                 type: string
                 x-kubernetes-validations:
-                - message: to must be like s3://bucket/path
+                - message: to must be an S3 URL such as s3://bucket/path
                   rule: self.matches('^s3://[a-zA-Z0-9][-a-zA-Z0-9._]*(/[-a-zA-Z0-9._=]+)*/?$')
             required:
             - cluster
             type: object
           status:
-            description: What has come of the backup.
+            description: The progress and result of the backup.
             nullable: true
             properties:
               bytes:
-                description: How many bytes it takes there.
+                description: The size of the stored backup, in bytes.
                 format: int64
                 nullable: true
                 type: integer
               conditions:
                 default: []
-                description: '`Complete`: the backup is there, and can be restored.'
+                description: The condition `Complete` is true once the backup is stored and can be restored.
                 items:
                   description: Condition contains details for one aspect of the current state of this API Resource.
                   properties:
@@ -121,25 +127,25 @@ spec:
                   type: object
                 type: array
               finishedAt:
-                description: When it was completed, or has failed.
+                description: When the backup completed or failed.
                 format: date-time
                 nullable: true
                 type: string
               keys:
-                description: About how many keys it holds.
+                description: The approximate number of keys in the backup.
                 format: int64
                 nullable: true
                 type: integer
               message:
                 default: ''
-                description: The same in a sentence.
+                description: A human-readable explanation of the phase and reason.
                 type: string
               oldestKept:
-                description: 'Of a scheduled backup: the URL of the oldest one that it has kept. It has deleted those before.'
+                description: For a scheduled backup, the URL of the oldest backup that was retained. Older scheduled backups were deleted.
                 type: string
               phase:
                 default: Pending
-                description: '`Completed` and `Failed` are final.'
+                description: The phase of the backup. `Completed` and `Failed` are final.
                 enum:
                 - Pending
                 - Running
@@ -147,17 +153,19 @@ spec:
                 - Failed
                 type: string
               reason:
-                description: What it waits for, or why it has failed, in one word.
+                description: A one-word reason why the backup is waiting or has failed.
                 type: string
               size:
-                description: The same for people.
+                description: The size of the stored backup, in human-readable form.
                 type: string
               url:
-                description: 'Where it is: what `restoreFrom.url` of a new cluster has to name.'
+                description: The location of the backup. To restore it, use this as `restoreFrom.url` of a new cluster.
                 type: string
               verified:
                 default: false
-                description: 'All of it was read back after it was written: every checksum was right, and every record could be read.'
+                description: |-
+                  Whether the whole backup was read back after it was written, with every checksum correct and every record
+                  readable.
                 type: boolean
             type: object
         required:
@@ -165,7 +173,7 @@ spec:
         title: CacheBackup
         type: object
         x-kubernetes-validations:
-        - message: 'a CacheBackup is one run and cannot be changed: make another one'
+        - message: 'the spec of a CacheBackup cannot be changed: create a new CacheBackup'
           rule: self.spec == oldSelf.spec
     selectableFields:
     - jsonPath: .spec.cluster

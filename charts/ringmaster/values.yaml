@@ -1,59 +1,71 @@
-# Where the images come from.
+# Comments that start with `# --` become docs/reference/chart-values.md: run `just generate` after changing them.
+
 image:
-  # The operator. An empty tag is the chart's appVersion, unless there is a digest.
   operator:
+    # -- The repository of the operator's image.
     repository: ghcr.io/ringmaster-cache/ringmaster
+    # -- The tag of the operator's image. If both tag and digest are empty, the chart's `appVersion` is used.
     tag: ""
-    # sha256:…
+    # -- The digest of the operator's image, as `sha256:...`.
     digest: ""
-  # What clusters are made from that name no image. Clusters that exist keep theirs.
   node:
+    # -- The repository of the default node image, for new clusters that do not set `spec.image`. Existing clusters
+    # keep their image.
     repository: ghcr.io/ringmaster-cache/ringmaster-node
+    # -- The tag of the default node image. If both tag and digest are empty, the chart's `appVersion` is used.
     tag: ""
+    # -- The digest of the default node image, as `sha256:...`.
     digest: ""
-  # For the operator's own pod. Members pull IfNotPresent, with the pull secrets of the default service account of their
-  # own namespace.
+  # -- The pull policy of the operator's pod. Members always use `IfNotPresent`.
   pullPolicy: IfNotPresent
+  # -- Pull secrets for the operator's pod, as `[{name: registry}]`. Members use `spec.imagePullSecrets` of their
+  # CacheCluster, or the pull secrets of their ServiceAccount.
   pullSecrets: []
 
-# Two give a hot standby: one leads, by the release's Lease. (`replicas` is the former name, and goes on working.)
+# -- The number of operator pods. With 2, one is the elected leader and the other is a hot standby. The older name
+# `replicas` still works.
 replicaCount: 1
 
-# The namespaces to look after; the operator gets a Role in each. Empty: all of them, by a ClusterRole. Releases do not know
-# of each other: no two may look after the same namespace. (`watchNamespace` is the former name, for one, and goes on working.)
+# -- The namespaces to watch. The operator gets a Role in each. If empty, it watches all namespaces with a ClusterRole.
+# Two releases must not watch the same namespace. The older `watchNamespace`, for a single namespace, still works.
 watchNamespaces: []
 
-# Names of objects begin with the release's name, and with the chart's if that does not occur in it.
+# -- Replaces the chart name in object names. These start with the release name, followed by the chart name unless the
+# release name contains it.
 nameOverride: ""
+# -- Replaces both the release name and the chart name in object names.
 fullnameOverride: ""
 
-# On every object of this release.
+# -- Labels for every object of this release.
 commonLabels: {}
 
 crds:
-  # Install the CustomResourceDefinition with this release. It is the whole cluster's: of several releases one installs it,
-  # and the others say false, because Helm refuses what another release owns.
+  # -- Install the CustomResourceDefinitions. They are cluster-scoped and only one Helm release can own them, so set
+  # this to `false` in every additional release.
   install: true
-  # Keep it, and with it every CacheCluster, when the release is uninstalled.
+  # -- Keep the CustomResourceDefinitions, and so every CacheCluster, when the release is uninstalled.
   keep: true
 
 rbac:
-  # The operator's own roles. Without them somebody else has to bind what templates/rbac.yaml lists.
+  # -- Create the operator's roles and bindings. With `false`, you must grant the permissions in `templates/rbac.yaml`.
   create: true
-  # Whoever has Kubernetes' role `view`, `edit` or `admin` in a namespace may do the same with its CacheClusters.
+  # -- Extend Kubernetes' `view`, `edit` and `admin` roles to Ringmaster's resources.
   aggregate: true
 
 serviceAccount:
+  # -- Create the operator's ServiceAccount.
   create: true
-  # Empty: the release's name, or `default` if none is created.
+  # -- The name of the ServiceAccount. If empty, it is named after the release, or is `default` when `create` is `false`.
   name: ""
+  # -- Annotations for the ServiceAccount.
   annotations: {}
 
-# What is logged, as `info` or `ringmaster=debug,info`.
+# -- The operator's log filter, for example `info` or `ringmaster=debug,info`.
 log: info
-# text or json.
+# -- The log format, `text` or `json`. Members switch to it when they are next replaced.
 logFormat: text
 
+# -- The resource requests and limits of the operator's container.
 resources:
   requests:
     cpu: 20m
@@ -62,36 +74,44 @@ resources:
     memory: 256Mi
 
 monitoring:
-  # A ServiceMonitor for the operator and a PodMonitor for the members of all clusters. Needs the Prometheus Operator.
+  # -- Create a ServiceMonitor for the operator and a PodMonitor for the members of all clusters. Requires the
+  # Prometheus Operator.
   enabled: false
-  # By these your Prometheus finds them, for example `release: kube-prometheus-stack`.
+  # -- The labels by which your Prometheus selects these objects, for example `release: kube-prometheus-stack`.
   labels: {}
-  # A PrometheusRule. docs/runbooks has a page about each alert.
+  # -- With `monitoring.enabled`, create a PrometheusRule with alerts. Each alert links to its runbook.
   alerts: true
-  # A ConfigMap with a dashboard, which the sidecar of Grafana's chart loads.
+  # -- With `monitoring.enabled`, create a ConfigMap with a dashboard for the sidecar of Grafana's chart to load.
   dashboard: true
 
 metrics:
-  # A Service in front of the operator's metrics, also without `monitoring`.
+  # -- Create a Service for the operator's metrics even without `monitoring.enabled`.
   service: false
 
 podDisruptionBudget:
-  # Useful with two replicas.
+  # -- Create a PodDisruptionBudget for the operator. This is useful with `replicaCount: 2`.
   enabled: false
-  # Numbers or percentages; minAvailable counts if both are there.
-  # minAvailable: 1
+  # -- A number or a percentage. You can set `minAvailable` instead, which takes precedence.
   maxUnavailable: 1
 
-# The operator's pod.
+# -- Extra labels for the operator's pod.
 podLabels: {}
+# -- Extra annotations for the operator's pod.
 podAnnotations: {}
+# -- The PriorityClass of the operator's pod.
 priorityClassName: ""
+# -- The node selector of the operator's pod.
 nodeSelector: {}
+# -- The tolerations of the operator's pod.
 tolerations: []
+# -- The affinity of the operator's pod.
 affinity: {}
+# -- The topology spread constraints of the operator's pod.
 topologySpreadConstraints: []
-# Added to what the pod and its container have: no root, no capabilities, a read-only file system.
+# -- Merged into the pod's security context, which sets a non-root user and the runtime's default seccomp profile.
 podSecurityContext: {}
+# -- Merged into the container's security context, which drops all capabilities, forbids privilege escalation and makes
+# the root file system read-only.
 securityContext: {}
-# More variables, for example HTTPS_PROXY.
+# -- Extra environment variables for the operator, for example `HTTPS_PROXY`.
 extraEnv: []

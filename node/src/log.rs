@@ -9,7 +9,7 @@ use tracing_subscriber::fmt::{MakeWriter, SubscriberBuilder};
 pub enum LogFormat {
     #[default]
     Text,
-    /// One object a line.
+    /// One JSON object per line.
     Json,
 }
 

@@ -20,149 +20,160 @@ const OUTSIDE_PORT: u16 = 6378;
 /// The port of the HTTP API where none is named.
 const HTTP_API_PORT: u16 = 8080;
 
-/// A member of a Ringmaster cache cluster: serves Redis clients, and copies its shard to and from its peers.
+/// Runs one member of a Ringmaster cache cluster, which serves Redis clients and replicates its shard.
 #[derive(Clone, Debug, Parser)]
 #[command(name = "ringmaster-node", version)]
 pub struct Options {
-    /// A file of lines `option = value`, options as here without the dashes.
+    /// A configuration file with lines of the form `option = value`, using these option names without the leading
+    /// dashes. Flags and environment variables override it.
     #[arg(long, env = "RINGMASTER_CONFIG")]
     pub config: Option<PathBuf>,
-    /// Serial of this member in the ring.
+    /// The ID of this member in the ring.
     #[arg(long, env = "RINGMASTER_MEMBER")]
     pub member: MemberId,
-    /// Shard of which this member holds a copy; absent for a witness.
+    /// The shard that this member holds a copy of. Omit it for a witness.
     #[arg(long, env = "RINGMASTER_SHARD")]
     pub shard: Option<ShardId>,
-    /// UUID of the cluster: 32 hexadecimal digits, dashes allowed.
+    /// The UUID of the cluster: 32 hexadecimal digits, with or without dashes.
     #[arg(long, env = "RINGMASTER_CLUSTER", value_parser = parse_uuid)]
     pub cluster: ClusterUuid,
-    /// Generation of the cluster's ring.
+    /// The generation of the cluster's ring.
     #[arg(long, env = "RINGMASTER_GENERATION", default_value = "1")]
     pub generation: Generation,
-    /// File with the ring's secrets, one a line: the first is used, all are accepted.
+    /// A file with the secrets that authenticate members, one per line. The first is used, and all are accepted.
     #[arg(long, env = "RINGMASTER_TOKEN_FILE")]
     pub token_file: PathBuf,
-    /// File with the clients' passwords, one a line: all are accepted. Absent: no password is asked.
+    /// A file with client passwords, one per line, all of which are accepted. Default: no password is required.
     #[arg(long, env = "RINGMASTER_PASSWORD_FILE")]
     pub password_file: Option<PathBuf>,
-    /// File with users and what each may do, lines as ACL LIST shows them. Passwords of the default user in it give way to those of
-    /// --password-file.
+    /// A file with ACL users, in the format of ACL LIST. --password-file overrides the passwords of the default user.
     #[arg(long, env = "RINGMASTER_ACL_FILE")]
     pub acl_file: Option<PathBuf>,
-    /// File with the certificate that clients are shown, in PEM, and those that lead to its authority. Clients may use TLS then, on the same port, and
-    /// connections with other members do.
+    /// A PEM file with the server certificate and its chain. It lets clients use TLS on the same port, and enables TLS
+    /// between members.
     #[arg(long, env = "RINGMASTER_TLS_CERTIFICATE_FILE", requires = "tls_key_file")]
     pub tls_certificate_file: Option<PathBuf>,
-    /// File with the certificate's private key, in PEM. Both files are read again every 5 seconds.
+    /// A PEM file with the certificate's private key. Both files are reloaded every 5 seconds.
     #[arg(long, env = "RINGMASTER_TLS_KEY_FILE", requires = "tls_certificate_file")]
     pub tls_key_file: Option<PathBuf>,
-    /// Name under which clients over TLS are told to reach a member, with `{member}` for its serial. The certificate has to have it.
+    /// The hostname that is advertised to TLS clients, where `{member}` stands for a member's ID. The certificate must
+    /// cover it.
     #[arg(long, env = "RINGMASTER_TLS_HOST", default_value = "localhost")]
     pub tls_host: String,
-    /// Directory for the ring's log. It must not be shared.
+    /// The directory for the ring's consensus log. Each member needs its own.
     #[arg(long, env = "RINGMASTER_DATA_DIR")]
     pub data_dir: PathBuf,
-    /// Directory in which this member keeps its data, too: snapshots and a log. Absent: the data is in memory only.
+    /// The directory in which to persist data, as snapshots and a write log. Default: data is kept only in memory.
     #[arg(long, env = "RINGMASTER_STORAGE_DIR")]
     pub storage_dir: Option<PathBuf>,
-    /// Directory for the log of the data. Default: --storage-dir.
+    /// The directory for the write log. Default: --storage-dir.
     #[arg(long, env = "RINGMASTER_STORAGE_LOG_DIR", requires = "storage_dir")]
     pub storage_log_dir: Option<PathBuf>,
-    /// When a write is on the disk: within two seconds after its reply, or before it.
+    /// When a write is flushed to disk: within two seconds after it is acknowledged, or before.
     #[arg(long, env = "RINGMASTER_STORAGE_SYNC", value_enum, default_value_t = StorageSync::EverySecond, requires = "storage_dir")]
     pub storage_sync: StorageSync,
-    /// Whether the directories outlive this member's pod: its shard then waits for them when all copies have ended.
+    /// Whether the storage directories outlive this member's pod. If so, a shard whose copies have all stopped waits
+    /// for their disks.
     #[arg(long, env = "RINGMASTER_STORAGE_LASTS", default_value_t = false, action = clap::ArgAction::Set)]
     pub storage_lasts: bool,
-    /// By how many bytes the data may exceed --memory-max: the values that are used least then lie in --storage-dir alone. 0 for no disk tier.
+    /// The size of the disk tier: how many bytes of data may exceed --memory-max. The least used values are then kept
+    /// only in --storage-dir. 0 disables the tier.
     #[arg(long, env = "RINGMASTER_STORAGE_TIER_SIZE", default_value_t = 0, requires = "storage_dir")]
     pub storage_tier_size: u64,
-    /// Address to listen on. Default: every one of the machine's, of IPv6 where --announce-host is one.
+    /// The address to listen on. Default: all IPv4 addresses, or all IPv6 addresses if --announce-host is an IPv6
+    /// address.
     #[arg(long, env = "RINGMASTER_BIND")]
     pub bind: Option<String>,
-    /// Address under which clients and peers reach this member.
+    /// The address that this member advertises to clients and other members.
     #[arg(long, env = "RINGMASTER_ANNOUNCE_HOST", default_value = "127.0.0.1")]
     pub announce_host: String,
-    /// Port for clients.
+    /// The port for Redis clients.
     #[arg(long, env = "RINGMASTER_CLIENT_PORT", default_value_t = 6379)]
     pub client_port: u16,
-    /// Port at which the whole cluster looks like one server, for clients without cluster support; 0 for none. Default: 6378, if nobody else has it.
+    /// The proxy port, where the whole cluster looks like one server to clients without cluster support. 0 disables it.
+    /// Default: 6378, if that port is free.
     #[arg(long, env = "RINGMASTER_OUTSIDE_PORT")]
     pub outside_port: Option<u16>,
-    /// Port for clients of memcached's text and meta protocols; 0 for none. Default: 11211, while the cluster has a bucket.
+    /// The port for memcached's text and meta protocols. 0 disables it. Default: 11211, while the cluster has a bucket.
     #[arg(long, env = "RINGMASTER_MEMCACHED_PORT")]
     pub memcached_port: Option<u16>,
-    /// After how many milliseconds without a reply a request of memcached's protocols gets SERVER_ERROR. Keep it below the timeout of its clients.
+    /// The timeout in milliseconds after which a memcached request gets SERVER_ERROR. Keep it below the clients' own
+    /// timeout.
     #[arg(long, env = "RINGMASTER_MEMCACHED_PATIENCE_MS", default_value_t = ServeConfig::default().memcached_patience_ms)]
     pub memcached_patience_ms: u64,
-    /// Port at which clients read and write keys over HTTP; 0 for none. Default: 8080, while the cluster has a bucket.
+    /// The port for reading and writing keys over HTTP. 0 disables it. Default: 8080, while the cluster has a bucket.
     #[arg(long, env = "RINGMASTER_HTTP_API_PORT")]
     pub http_api_port: Option<u16>,
-    /// Another port for clients, to which addresses lead that no member has. Default: there is none.
+    /// An additional client port, which is the target of stable addresses that are not assigned to a member. Default:
+    /// none.
     #[arg(long, env = "RINGMASTER_GUEST_PORT")]
     pub guest_port: Option<u16>,
-    /// Port for other members.
+    /// The port for other members.
     #[arg(long, env = "RINGMASTER_PEER_PORT", default_value_t = 7379)]
     pub peer_port: u16,
-    /// Port for health, metrics and proposals over HTTP.
+    /// The HTTP port for health checks, metrics and the operator's requests.
     #[arg(long, env = "RINGMASTER_HTTP_PORT", default_value_t = 8379)]
     pub http_port: u16,
-    /// Where other members may be found: HOST:PEER_PORT, separated by commas; a DNS name stands for all its addresses.
+    /// A comma-separated list of HOST:PEER_PORT at which to discover other members. Every address of a DNS name is
+    /// tried.
     #[arg(long, env = "RINGMASTER_SEEDS", value_delimiter = ',', value_parser = parse_seed)]
     pub seeds: Vec<(String, u16)>,
-    /// Memory for data in bytes; 0 for no limit.
+    /// The memory for keys and values, in bytes. 0 means no limit.
     #[arg(long, env = "RINGMASTER_MEMORY_MAX", default_value_t = 0)]
     pub memory_max: u64,
-    /// Bytes of the container's memory limit that are not for data. With this, the memory for data can grow when that limit does.
+    /// The part of the container's memory limit that is not for data, in bytes. If set, the memory for data can grow
+    /// when the container is resized.
     #[arg(long, env = "RINGMASTER_MEMORY_BESIDE_DATA")]
     pub memory_beside_data: Option<u64>,
-    /// What is evicted when memory is full.
+    /// The eviction policy: which keys are evicted when memory is full.
     #[arg(long, env = "RINGMASTER_POLICY", value_enum, default_value_t = Policy::Noeviction)]
     pub policy: Policy,
-    /// Bytes of recent writes kept for replicas that were away for a moment.
+    /// The size of the replication backlog in bytes: recent writes that are kept for replicas that briefly disconnect.
     #[arg(long, env = "RINGMASTER_LOG_BYTES_MAX", default_value_t = 64 << 20)]
     pub log_bytes_max: usize,
-    /// Bytes per second that full syncs from this member may take together; 0 for no limit.
+    /// The bandwidth limit for all full syncs from this member, in bytes per second. 0 means no limit.
     #[arg(long, env = "RINGMASTER_SYNC_BYTES_PER_SECOND", default_value_t = 0)]
     pub sync_bytes_per_second: u64,
-    /// Name of the machine that this member runs on.
+    /// The name of the node that this member runs on.
     #[arg(long, env = "RINGMASTER_NODE_NAME", default_value = "")]
     pub node_name: String,
-    /// Zone of the machine that this member runs on.
+    /// The zone of the node that this member runs on.
     #[arg(long, env = "RINGMASTER_ZONE", default_value = "")]
     pub zone: String,
     /// UID of the pod in which this process runs: the variable `POD_UID`, as nobody else knows it. None outside of Kubernetes.
     #[arg(skip = std::env::var("POD_UID").ok().filter(|uid| !uid.is_empty()))]
     pub pod_uid: Option<String>,
-    /// Whether clients see Redis Cluster.
+    /// Whether clients use the Redis Cluster protocol.
     #[arg(long, env = "RINGMASTER_CLUSTER_MODE", default_value_t = true, action = clap::ArgAction::Set)]
     pub cluster_mode: bool,
-    /// Who may use DEBUG: nobody, clients that connect from this machine, or all.
+    /// Which clients may run DEBUG: none, local clients, or all.
     #[arg(long, env = "RINGMASTER_ENABLE_DEBUG_COMMAND", value_enum, default_value_t = DebugCommand::No)]
     pub enable_debug_command: DebugCommand,
-    /// Threads that serve clients.
+    /// The number of threads that serve clients.
     #[arg(long, env = "RINGMASTER_THREADS", default_value_t = 1, value_parser = clap::value_parser!(u16).range(1..=64))]
     pub threads: u16,
-    /// Most clients at a time.
+    /// The maximum number of client connections.
     #[arg(long, env = "RINGMASTER_CONNECTIONS_MAX", default_value_t = 10_000)]
     pub connections_max: usize,
-    /// Memory in bytes that clients may hold together, beside the memory for data. Default: an eighth of that, at least 64 MiB.
+    /// The memory that all clients may use together, in bytes, in addition to --memory-max. Default: one eighth of
+    /// --memory-max, but at least 64 MiB.
     #[arg(long, env = "RINGMASTER_CLIENT_MEMORY")]
     pub client_memory: Option<usize>,
-    /// What one client may take, and all together: NAME=VALUE, names and values as CONFIG SET knows them, repeated or separated by
-    /// semicolons. The defaults follow from --client-memory: see docs/reference/limits.md.
+    /// A client limit as NAME=VALUE, with the names and values of CONFIG SET. Repeat the option or separate limits with
+    /// semicolons. The defaults are derived from --client-memory: see docs/reference/limits.md.
     #[arg(long, env = "RINGMASTER_CLIENT_LIMIT", value_delimiter = ';', value_parser = parse_limit)]
     pub client_limit: Vec<(String, String)>,
-    /// After how many ms requests that wait for a script are told BUSY; 0 for never.
+    /// How many milliseconds requests wait for a running script before they get a BUSY error. 0 means that they wait
+    /// indefinitely.
     #[arg(long, env = "RINGMASTER_BUSY_REPLY_THRESHOLD", default_value_t = 5_000)]
     pub busy_reply_threshold: u64,
-    /// Heartbeat interval of the ring's consensus in ms; an election follows after several were missed.
+    /// The heartbeat interval of the ring's consensus, in milliseconds. Several missed heartbeats start an election.
     #[arg(long, env = "RINGMASTER_HEARTBEAT_MS", default_value_t = 40, value_parser = clap::value_parser!(u64).range(5..=10_000))]
     pub heartbeat_ms: u64,
-    /// What is logged: off, error, warn, info, debug or trace, also by module.
+    /// The log filter: off, error, warn, info, debug or trace, optionally per module.
     #[arg(long, env = "RINGMASTER_LOG", default_value = "info,openraft=error")]
     pub log: String,
-    /// How it is logged.
+    /// The log format.
     #[arg(long, env = "RINGMASTER_LOG_FORMAT", value_enum, default_value_t)]
     pub log_format: LogFormat,
 }

@@ -36,40 +36,40 @@ pub(crate) use view::{ViewOptions, view};
 
 #[derive(Debug, Args)]
 pub(crate) struct Run {
-    /// The node's image for clusters that name none and are made from now on.
+    /// The default node image for new clusters that do not set `spec.image`.
     #[arg(long, env = "RINGMASTER_NODE_IMAGE", default_value = "")]
     node_image: String,
-    /// The image of this program, which the Jobs of backups and restores run.
+    /// The operator's own image, which backup and restore Jobs run.
     #[arg(long, env = "RINGMASTER_OPERATOR_IMAGE", default_value = "")]
     operator_image: String,
-    /// Look after these namespaces only, separated by commas. Default: all.
+    /// A comma-separated list of namespaces to watch. Default: all namespaces.
     #[arg(long = "namespace", env = "RINGMASTER_NAMESPACE", value_delimiter = ',')]
     namespaces: Vec<String>,
-    /// Where the Lease is kept.
+    /// The namespace of the leader election Lease.
     #[arg(long, env = "POD_NAMESPACE", default_value = "default")]
     lease_namespace: String,
-    /// The Lease by which operators that look after the same clusters agree on who acts.
+    /// The name of the leader election Lease. Operators that watch the same clusters must use the same Lease.
     #[arg(long, env = "RINGMASTER_LEASE", default_value = "ringmaster")]
     lease: String,
-    /// By which name this process holds the Lease.
+    /// The name of this process in the leader election.
     #[arg(long, env = "POD_NAME", default_value = "ringmaster")]
     identity: String,
-    /// Where metrics and health are served. Default: port 8080 of every address.
+    /// The address on which to serve metrics and health checks. Default: port 8080 on all addresses.
     #[arg(long, env = "RINGMASTER_LISTEN")]
     listen: Option<SocketAddr>,
-    /// What is logged, as `info` or `ringmaster=debug,info`.
+    /// The log filter, for example `info` or `ringmaster=debug,info`.
     #[arg(long, env = "RINGMASTER_LOG", default_value = "info")]
     log: String,
-    /// How it is logged.
+    /// The log format.
     #[arg(long, env = "RINGMASTER_LOG_FORMAT", value_enum, default_value_t)]
     log_format: LogFormat,
 }
 
 #[derive(Debug, Args)]
 pub(crate) struct Target {
-    /// The CacheCluster's name.
+    /// The name of the CacheCluster.
     name: String,
-    /// Its namespace. Default: that of the current context.
+    /// The namespace of the CacheCluster. Default: the namespace of the current context.
     #[arg(long, short)]
     namespace: Option<String>,
 }

@@ -21,7 +21,7 @@ use std::process::ExitCode;
 
 use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 
-/// Runs caches whose members are replaced before they are removed.
+/// A Kubernetes operator and command-line tool for Redis- and memcached-compatible cache clusters.
 #[derive(Debug, Parser)]
 #[command(name = "ringmaster", version)]
 struct Cli {
@@ -31,35 +31,38 @@ struct Cli {
 
 #[derive(Debug, Subcommand)]
 enum Command {
-    /// Run a cache here, with processes instead of pods.
+    /// Run a cache cluster on this machine, with local processes instead of pods.
     Playground(playground::Playground),
-    /// Run the controller on Kubernetes.
+    /// Run the operator against a Kubernetes cluster.
     Run(commands::Run),
-    /// Show what would be done about a cluster now, or to drain a node, and do nothing.
+    /// Show what the operator would do next for a cluster, or for a node drain, without changing anything.
     Plan(commands::Plan),
-    /// Show a cluster: its members, what is being replaced, and its conditions.
+    /// Show a cluster's members, replacements in progress, and conditions.
     Status(commands::Target),
-    /// Show a cluster live on a page for the browser. It reads, and changes nothing.
+    /// Serve a live, read-only web page that shows a cluster.
     View(commands::ViewOptions),
-    /// Make a replica the primary of its shard. No request fails.
+    /// Make a replica the primary of its shard, with a planned handover.
     Promote(commands::Promote),
-    /// Talk to a cluster with redis-cli or valkey-cli, through kubectl.
+    /// Connect to a cluster with redis-cli or valkey-cli, through kubectl.
     Cli(commands::Cli),
-    /// Lead a port of this machine to all shards of a cluster, also while its members are replaced.
+    /// Forward a local port to all shards of a cluster. Forwarding continues while members are replaced.
     PortForward(commands::PortForward),
-    /// Print all that is known about a cluster, for whoever is to find out what is wrong. It contains no Secret.
+    /// Print a diagnostic report about a cluster, for troubleshooting. It contains no Secrets.
     Report(commands::Target),
-    /// Go on with the copies that are left of a cluster whose ring lost the majority of its voters for good.
+    /// Recover a cluster from its surviving copies after it has permanently lost quorum.
     Recover(commands::Recover),
-    /// Take a backup of a cluster: create a CacheBackup, and wait for it.
+    /// Back up a cluster: create a CacheBackup and wait for it to finish.
     Backup(commands::Backup),
-    /// Read all of a backup in object storage, and say whether it is whole.
+    /// Read a whole backup from object storage and check its integrity.
     VerifyBackup(backup::Verify),
-    /// Take a backup or restore one, as the operator's Jobs do.
+    /// Take or restore a backup. The operator's Jobs run this command.
     #[command(hide = true)]
     Job(backup::JobOptions),
-    /// Print the CustomResourceDefinitions, or one of them.
-    Crd { kind: Option<commands::ResourceKind> },
+    /// Print the CustomResourceDefinitions.
+    Crd {
+        /// The resource whose definition to print. Default: all of them.
+        kind: Option<commands::ResourceKind>,
+    },
     /// Run a member of a playground.
     #[command(hide = true, disable_help_flag = true)]
     Node {

@@ -58,18 +58,20 @@ const PAGE_AFTER: u16 = 3_000;
 
 #[derive(Debug, Args)]
 pub(crate) struct Playground {
-    /// The file with the CacheCluster to run, with its CacheBuckets, and with the Secret of its password if it names one; `-` is the standard input.
-    /// Default: 3 shards with 2 copies each.
+    /// A manifest with the CacheCluster to run, its CacheBuckets, and any password Secrets that it references. `-`
+    /// reads standard input. Default: 3 shards with 2 copies each.
     #[arg(long, short)]
     file: Option<PathBuf>,
-    /// A certificate for `localhost` and its key, in PEM. Clients may then use TLS, on the same port. A renewed one is taken within 5 seconds.
-    /// In a CacheCluster with `spec.tls` these stand for its Secret.
+    /// PEM files with a certificate for `localhost` and its key, which let clients use TLS on the same port. A renewed
+    /// certificate is reloaded within 5 seconds. If the CacheCluster has `spec.tls`, these files replace its Secret.
     #[arg(long, num_args = 2, value_names = ["CERTIFICATE", "KEY"])]
     tls: Vec<PathBuf>,
-    /// Clients connect here; members have ports after this one. Where one is taken, it is the next free one.
+    /// The port that clients connect to. Members use the ports after it. If a port is in use, the next free one is
+    /// used.
     #[arg(long, default_value_t = 7_000)]
     port: u16,
-    /// Serve the operator's metrics at this address, for example 127.0.0.1:8080. Members serve theirs from 2,000 ports after theirs on.
+    /// Serve the operator's metrics at this address, for example 127.0.0.1:8080. Members serve their own metrics
+    /// starting 2,000 ports above their client ports.
     #[arg(long, value_name = "ADDRESS")]
     metrics: Option<SocketAddr>,
     #[command(subcommand)]
@@ -78,19 +80,28 @@ pub(crate) struct Playground {
 
 #[derive(Debug, Subcommand)]
 enum Command {
-    /// Cordon a pretend node of the playground that runs: its members are replaced.
-    Cordon { node: String },
-    /// Let members onto the node again.
-    Uncordon { node: String },
-    /// Have another number of shards, as `kubectl scale` asks for it: slots move while clients use them.
-    Scale { shards: i32 },
-    /// Kill every member at once with SIGKILL. They start again, and with `spec.storage` find their data on their disks.
+    /// Cordon a simulated node of the running playground, so that its members are replaced.
+    Cordon {
+        /// The name of the node, for example `node1`.
+        node: String,
+    },
+    /// Allow members to run on a simulated node again.
+    Uncordon {
+        /// The name of the node, for example `node1`.
+        node: String,
+    },
+    /// Change the number of shards, like `kubectl scale`. Slots migrate while clients keep working.
+    Scale {
+        /// The new number of shards.
+        shards: i32,
+    },
+    /// Kill all members at once with SIGKILL. They restart and, with `spec.storage`, load their data from disk.
     PowerCut,
-    /// Go on with the copies that are left, where the majority of the ring's voters was lost with their disks.
+    /// Recover from the surviving copies after a majority of the ring's voters was lost with their disks.
     Recover(Consent),
-    /// Take a backup into object storage. A playground whose file has `spec.restoreFrom` begins with its data.
+    /// Back up the running playground to object storage. To restore, start a playground with `spec.restoreFrom`.
     Backup(backups::BackupOptions),
-    /// Show the members of the playground that runs.
+    /// Show the members of the running playground.
     Status,
 }
 

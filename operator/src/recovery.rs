@@ -18,22 +18,22 @@ use crate::members::{Endpoint, MemberError, Members};
 const ANEW_WITHIN: Duration = Duration::from_secs(60);
 const LOOK_EVERY: Duration = Duration::from_millis(100);
 
-/// What people say to it.
+/// The user's choices for a recovery.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, clap::Args)]
 pub(crate) struct Consent {
-    /// Do it. Without this it only says what would come of it.
+    /// Perform the recovery. Without this flag, the command only shows what it would do.
     #[arg(long)]
     pub(crate) yes: bool,
-    /// What becomes of a shard of which no copy in sync is left, but one that was behind.
+    /// What to do with a shard whose only surviving copies are out of sync.
     #[arg(long, value_enum)]
     pub(crate) stale_copies: Option<Stale>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub(crate) enum Stale {
-    /// Go on with it, although acknowledged writes may be missing.
+    /// Continue from the stale copy, although acknowledged writes may be missing.
     Keep,
-    /// Give up the shard's data.
+    /// Discard the shard's data.
     Drop,
 }
 

@@ -40,24 +40,27 @@ spec:
     name: v1alpha1
     schema:
       openAPIV3Schema:
-        description: A part of a CacheCluster with keys, an address, a password and limits of its own. Deleting it deletes its keys.
+        description: A tenant of a CacheCluster, with its own keyspace, address, password and limits. Deleting it deletes its keys.
         properties:
           spec:
-            description: The bucket that is wanted. Every field but `cluster` has a default.
+            description: The desired state of the bucket. Only `cluster` is required.
             properties:
               cluster:
-                description: The name of a CacheCluster in this namespace that asks for a password. It cannot be changed later.
+                description: |-
+                  The name of a CacheCluster in this namespace. That cluster must require a password. It cannot be changed after
+                  the bucket is created.
                 type: string
                 x-kubernetes-validations:
-                - message: cluster must name a CacheCluster of this namespace
+                - message: cluster must name a CacheCluster in this namespace
                   rule: self.size() >= 1 && self.size() <= 40
-                - message: 'cluster cannot be changed, because the keys would not move: make another bucket'
+                - message: 'cluster cannot be changed, because the keys would not be migrated: create a new CacheBucket'
                   rule: self == oldSelf
               memcached:
                 default: Password
                 description: |-
-                  What port 11211 of its Service asks of memcached's clients. `Password`: the bucket's name and password. `Open`: nothing, for clients
-                  that cannot send them; then everybody who reaches the members can use the bucket. Default: Password.
+                  How memcached clients authenticate on port 11211 of the bucket's Service. `Password`: with the bucket's name and
+                  password. `Open`: not at all, for clients that cannot authenticate; anyone who can reach the members can then
+                  use the bucket. Default: `Password`.
                 enum:
                 - Password
                 - Open
@@ -65,8 +68,8 @@ spec:
               memory:
                 default: 64Mi
                 description: |-
-                  How much memory its keys and values may take in all shards together, at least 1Mi. Beyond it, keys of this bucket are evicted.
-                  Each shard has a share. Default: 64Mi.
+                  The memory quota for the bucket's keys and values, at least `1Mi`, divided among the shards. Above the quota,
+                  the bucket's own keys are evicted. Default: `64Mi`.
                 maxLength: 32
                 nullable: false
                 x-kubernetes-int-or-string: true
@@ -76,28 +79,30 @@ spec:
               requestsPerSecond:
                 default: 0
                 description: |-
-                  How many requests all shards together execute for it each second. Further ones wait; HTTP answers 429. Each shard has a share.
-                  Default: 0, which stands for no limit.
+                  The rate limit of the bucket, divided among the shards. Requests above the limit are delayed; over HTTP they get
+                  status 429. Default: `0`, which means no limit.
                 format: int32
                 type: integer
                 x-kubernetes-validations:
-                - message: requestsPerSecond must lie between 0 (no limit) and 100000000
+                - message: requestsPerSecond must be between 0 (no limit) and 100000000
                   rule: self >= 0 && self <= 100000000
               ttl:
                 default: {}
-                description: 'For how long keys live that are written from now on. Default: as clients say.'
+                description: |-
+                  The default and maximum time to live (TTL) of keys. Changes apply only to later writes. Default: none, so
+                  clients choose the TTL.
                 properties:
                   default:
                     description: |-
-                      The time to live of keys that are written without one. Each ends up to a tenth earlier, so that they do not end together. Default:
-                      `max`. Example: 1h.
+                      The TTL of keys that are written without one. Each key's TTL is shortened by up to 10%, so that keys do not all
+                      expire together. Default: the value of `max`. Example: `1h`.
                     maxLength: 32
                     type: string
                     x-kubernetes-validations:
                     - message: ttl.default must be a duration such as 90s, 30m or 24h
                       rule: self.matches('^([0-9]+h)?([0-9]+m)?([0-9]+s)?$')
                   max:
-                    description: 'The longest time to live. A longer one is cut to this. Default: no limit. Example: 24h.'
+                    description: 'The maximum TTL. Longer TTLs are reduced to this value. Default: no limit. Example: `24h`.'
                     maxLength: 32
                     type: string
                     x-kubernetes-validations:
@@ -108,11 +113,11 @@ spec:
             - cluster
             type: object
           status:
-            description: What the operator last found out about the bucket.
+            description: The most recently observed state of the bucket.
             nullable: true
             properties:
               binding:
-                description: The Secret with its address and its password, as the Service Binding specification names it.
+                description: The Secret with the bucket's address and password, in the format of the Service Binding specification.
                 nullable: true
                 properties:
                   name:
@@ -123,12 +128,14 @@ spec:
                 type: object
               bytes:
                 default: 0
-                description: How much memory they take.
+                description: The memory that the bucket's keys and values use, in bytes.
                 format: int64
                 type: integer
               conditions:
                 default: []
-                description: '`Ready`: the bucket is served. `Accepted`: its specification is in force; where it is not, the former one holds.'
+                description: |-
+                  `Ready`: the bucket is serving requests. `Accepted`: the current spec is in effect; while this is false, the
+                  previous spec applies.
                 items:
                   description: Condition contains details for one aspect of the current state of this API Resource.
                   properties:
@@ -161,25 +168,25 @@ spec:
                   type: object
                 type: array
               endpoint:
-                description: 'The host of its Service: port 6379 for Redis clients, 80 for HTTP, 11211 for memcached.'
+                description: The hostname of the bucket's Service. It has port 6379 for Redis clients, 80 for HTTP and 11211 for memcached.
                 type: string
               keys:
                 default: 0
-                description: How many keys it has, as of the last minute.
+                description: The number of keys in the bucket, at most a minute old.
                 format: int64
                 type: integer
               message:
                 default: ''
-                description: The message of the same condition.
+                description: The message of the most important condition.
                 type: string
               observedGeneration:
                 default: 0
-                description: The `metadata.generation` of the specification that this status is about.
+                description: The `metadata.generation` that this status describes.
                 format: int64
                 type: integer
               state:
                 default: ''
-                description: The reason of the condition that matters most at present, in one word.
+                description: The one-word reason of the most important condition.
                 type: string
             type: object
         required:
@@ -187,9 +194,9 @@ spec:
         title: CacheBucket
         type: object
         x-kubernetes-validations:
-        - message: 'metadata.name must be at most 63 lower-case letters, digits and ''-'', begin with a letter, and not be default: a Service and a user are named after it'
+        - message: metadata.name must be at most 63 lowercase letters, digits and '-', start with a letter and not be default, because a Service and a user are named after it
           rule: self.metadata.name.size() <= 63 && self.metadata.name.matches('^[a-z]([-a-z0-9]*[a-z0-9])?$') && self.metadata.name != 'default'
-        - message: a bucket needs another name than its cluster, whose Service has that name
+        - message: metadata.name must differ from spec.cluster, because the cluster's Service already has that name
           rule: self.metadata.name != self.spec.cluster
     served: true
     storage: true

@@ -40,10 +40,14 @@ spec:
         description: A sharded, replicated cache whose members are replaced before they are removed.
         properties:
           spec:
-            description: The cache that is wanted. Every field but `shards` and `copies` has a default.
+            description: The desired state of the cache cluster. Only `shards` and `copies` are required.
             properties:
               addresses:
-                description: Which addresses clients of the Redis Cluster protocol are told.
+                description: |-
+                  Which addresses members advertise to Redis Cluster clients. `Services`: stable addresses. Each shard has several
+                  Services that each point to a current member and survive its replacement; clients must be able to reach Services.
+                  `Pods`: the addresses of the pods, which change when members are replaced. Default: `Services`, but a cluster that
+                  was created without these Services keeps `Pods`. Changes apply without replacing members.
                 enum:
                 - Pods
                 - Services
@@ -51,19 +55,19 @@ spec:
                 type: string
               auth:
                 default: {}
-                description: 'Who may use the cache, and with which password. Default: everybody, without one.'
+                description: 'Client authentication: passwords and ACL users. Default: none, so any client can connect without a password.'
                 properties:
                   passwordSecret:
                     description: |-
-                      Where the password is kept of the user `default`, who is everybody that gives no name. Default: clients need none. The Secret
-                      may hold several passwords, one on each line, and each of them is valid. To change the password without an interruption,
-                      add the new one as another line, wait two minutes, give it to the clients, and remove the old line. Naming another Secret or
-                      another key replaces every member, one after the other.
+                      The Secret with the password of the `default` user, which clients without a username log in as. Default: no
+                      password is required. The Secret may hold several passwords, one per line, and all are accepted. To rotate the
+                      password without downtime, add the new one as another line, wait two minutes, update the clients, and remove the
+                      old line. Referencing a different Secret or key starts a rolling update.
                     nullable: true
                     properties:
                       key:
                         default: password
-                        description: 'The key in the Secret. Default: password.'
+                        description: 'The key in the Secret. Default: `password`.'
                         type: string
                         x-kubernetes-validations:
                         - message: passwordSecret.key must name a key of that Secret, for example password
@@ -72,35 +76,35 @@ spec:
                         description: The name of a Secret in this namespace.
                         type: string
                         x-kubernetes-validations:
-                        - message: passwordSecret.name must name a Secret of this namespace
+                        - message: passwordSecret.name must name a Secret in this namespace
                           rule: self.size() >= 1 && self.size() <= 253
                     required:
                     - name
                     type: object
                   users:
                     description: |-
-                      Further users, at most 64, which clients cannot change. Default: none. Where there are any, either `passwordSecret` is given or
-                      `default` is one of them. A change replaces no member. Example: `[{name: shop, rules: "~shop:* +@all -@dangerous",
-                      passwordSecret: {name: shop-cache}}]`.
+                      Additional ACL users, at most 64. Clients cannot modify them. If you list any, also define the `default` user:
+                      either set `passwordSecret` or list `default` here. Default: none. Example: `[{name: shop, rules: "~shop:* +@all
+                      -@dangerous", passwordSecret: {name: shop-cache}}]`. Changes apply without replacing members.
                     items:
-                      description: Somebody who may use a part of the cache.
+                      description: An ACL user.
                       properties:
                         name:
-                          description: 'The name that clients give. Example: shop.'
+                          description: 'The username that clients log in with. Example: `shop`.'
                           maxLength: 128
                           type: string
                           x-kubernetes-validations:
-                          - message: auth.users[].name must be a word of ASCII characters, for example shop
+                          - message: auth.users[].name must be printable ASCII without spaces, for example shop
                             rule: self.matches('^[!-~]+$')
                         passwordSecret:
                           description: |-
-                            Where the user's passwords are kept, one on each line. All of them are valid, and a change holds within a minute. Default: none,
-                            which needs `nopass` or `off` in `rules`.
+                            The Secret with the user's passwords, one per line. All are accepted, and changes take effect within a minute.
+                            Default: none, which requires `nopass` or `off` in `rules`.
                           nullable: true
                           properties:
                             key:
                               default: password
-                              description: 'The key in the Secret. Default: password.'
+                              description: 'The key in the Secret. Default: `password`.'
                               type: string
                               x-kubernetes-validations:
                               - message: passwordSecret.key must name a key of that Secret, for example password
@@ -109,13 +113,15 @@ spec:
                               description: The name of a Secret in this namespace.
                               type: string
                               x-kubernetes-validations:
-                              - message: passwordSecret.name must name a Secret of this namespace
+                              - message: passwordSecret.name must name a Secret in this namespace
                                 rule: self.size() >= 1 && self.size() <= 253
                           required:
                           - name
                           type: object
                         rules:
-                          description: 'What the user may do, in the words of `ACL SETUSER`. Passwords are kept in a Secret. Example: `~shop:* +@all -@dangerous`.'
+                          description: |-
+                            The user's permissions, in the syntax of `ACL SETUSER`. Passwords belong in a Secret and are rejected here.
+                            Example: `~shop:* +@all -@dangerous`.
                           maxLength: 2048
                           type: string
                       required:
@@ -128,49 +134,55 @@ spec:
                     - name
                     x-kubernetes-list-type: map
                     x-kubernetes-validations:
-                    - message: each of auth.users needs passwordSecret, or nopass or off in its rules
+                    - message: each entry of auth.users needs passwordSecret, or nopass or off in its rules
                       rule: self.all(user, has(user.passwordSecret) || user.rules.matches('(^|[[:space:]])(nopass|off)([[:space:]]|$)'))
-                    - message: 'auth.users[].rules may hold no passwords: put passwords into a Secret, and name it in passwordSecret'
+                    - message: 'auth.users[].rules must not contain passwords: put passwords into a Secret and reference it in passwordSecret'
                       rule: self.all(user, !user.rules.matches('(^|[[:space:](])[<>#!]'))
                 type: object
               backup:
                 description: |-
-                  Backups in object storage. Default: none. A change replaces no member. Example:
-                  `{to: s3://bucket/path, secretName: s3, schedule: "0 3 * * *", keep: 7}`.
+                  Where backups are stored, and their schedule. Default: none. Example: `{to: s3://bucket/path, secretName: s3,
+                  schedule: "0 3 * * *", keep: 7}`. Changes apply without replacing members.
                 nullable: true
                 properties:
                   deadlineSeconds:
-                    description: 'After how many seconds a backup is given up, from 10 to 86400. A scheduled one also ends when the next one is due. Default: 3600.'
+                    description: |-
+                      The timeout of a backup, in seconds from 10 to 86400. A scheduled backup is also stopped when the next one is
+                      due. Default: `3600`.
                     format: int32
                     nullable: true
                     type: integer
                     x-kubernetes-validations:
-                    - message: backup.deadlineSeconds must lie between 10 and 86400
+                    - message: backup.deadlineSeconds must be between 10 and 86400
                       rule: self >= 10 && self <= 86400
                   keep:
                     default: 7
-                    description: 'How many scheduled backups stay, at least 1. Each one that is completed deletes the older ones of this cluster. Default: 7.'
+                    description: |-
+                      The number of scheduled backups to retain, from 1 to 1000. When one completes, this cluster's older scheduled
+                      backups are deleted. Default: `7`.
                     format: int32
                     type: integer
                     x-kubernetes-validations:
-                    - message: backup.keep must lie between 1 and 1000
+                    - message: backup.keep must be between 1 and 1000
                       rule: self >= 1 && self <= 1000
                   schedule:
-                    description: 'When a backup is taken: the five fields of cron, in UTC. Default: only when a CacheBackup is created. Example: `0 3 * * *`.'
+                    description: |-
+                      The backup schedule, as a five-field cron expression in UTC. Default: none, so a backup is taken only when you
+                      create a CacheBackup. Example: `0 3 * * *`.
                     maxLength: 256
                     type: string
                   secretName:
                     description: |-
-                      The Secret of this namespace with `AWS_ACCESS_KEY_ID` and `AWS_SECRET_ACCESS_KEY` and, where needed, `AWS_REGION` and `AWS_ENDPOINT_URL`.
-                      Default: none, for a `pod.serviceAccountName` that has a role at AWS.
+                      A Secret in this namespace with `AWS_ACCESS_KEY_ID` and `AWS_SECRET_ACCESS_KEY`, and optionally `AWS_REGION` and
+                      `AWS_ENDPOINT_URL`. Default: none, which requires a `pod.serviceAccountName` that is bound to an AWS IAM role.
                     maxLength: 253
                     type: string
                   to:
-                    description: 'Each backup gets a folder `CLUSTER/NAME` below this. Example: `s3://bucket/path`.'
+                    description: 'The S3 location. Each backup is stored in a folder `CLUSTER/NAME` under it. Example: `s3://bucket/path`.'
                     maxLength: 512
                     type: string
                     x-kubernetes-validations:
-                    - message: backup.to must be like s3://bucket/path
+                    - message: backup.to must be an S3 URL such as s3://bucket/path
                       rule: self.matches('^s3://[a-zA-Z0-9][-a-zA-Z0-9._]*(/[-a-zA-Z0-9._=]+)*/?$')
                 required:
                 - to
@@ -178,19 +190,20 @@ spec:
               clusterMode:
                 default: true
                 description: |-
-                  Whether clients speak the Redis Cluster protocol. With `false`, which needs `shards: 1`, clients connect as to a single
-                  Redis server. Default: true. It cannot be changed later.
+                  Whether clients use the Redis Cluster protocol. With `false`, which requires `shards: 1`, clients connect as
+                  they would to a single Redis server. Default: `true`. It cannot be changed after the cluster is created.
                 type: boolean
                 x-kubernetes-validations:
-                - message: 'clusterMode cannot be changed, because clients of one kind fail at members of the other: make a second CacheCluster and move over'
+                - message: 'clusterMode cannot be changed, because existing clients would fail in the other mode: create a new CacheCluster and switch clients to it'
                   rule: self == oldSelf
               config:
                 additionalProperties:
                   maxLength: 1024
                   x-kubernetes-int-or-string: true
                 description: |-
-                  Settings by the names of `CONFIG SET`, which clients then cannot change. Default: none, and clients may set them. A change
-                  replaces no member. Put `yes` and `no` between quotes. Example: `{notify-keyspace-events: Ex}`.
+                  Server settings, by their `CONFIG SET` names. Clients cannot change a setting that is listed here. Quote the
+                  values `yes` and `no`. Default: none. Example: `{notify-keyspace-events: Ex}`. Changes apply without replacing
+                  members.
                 maxProperties: 128
                 type: object
               consistency:
@@ -198,13 +211,16 @@ spec:
                   acks: inSync
                   copyLagMs: 1000
                   minInSync: 1
-                description: When a write is answered, and what happens when copies are missing. A change replaces no member.
+                description: |-
+                  When writes are acknowledged, and what happens when copies are missing. Default: a write is acknowledged once
+                  every in-sync copy has it. Changes apply without replacing members.
                 properties:
                   acks:
                     default: inSync
                     description: |-
-                      When a command is answered. `inSync`: once every copy that is in sync holds the write, so that a failover loses none.
-                      `primary`: once the primary has executed it, which is faster and may lose the last writes. Default: inSync.
+                      When a write is acknowledged. `inSync`: once every in-sync copy has it, so that a failover does not lose it.
+                      `primary`: once the primary has executed it, which is faster, but a failover may lose the latest writes.
+                      Default: `inSync`.
                     enum:
                     - inSync
                     - primary
@@ -212,27 +228,28 @@ spec:
                   copyLagMs:
                     default: 1000
                     description: |-
-                      For how many milliseconds writes wait for a replica that does not acknowledge them, from 250 to 60000. After that the replica
-                      counts as out of sync, and they are answered without it. Default: 1000.
+                      How long writes wait for a replica that does not acknowledge them, in milliseconds from 250 to 60000. After
+                      that, the replica is marked out of sync and writes are acknowledged without it. Default: `1000`.
                     format: int32
                     type: integer
                     x-kubernetes-validations:
-                    - message: consistency.copyLagMs must lie between 250 and 60000
+                    - message: consistency.copyLagMs must be between 250 and 60000
                       rule: self >= 250 && self <= 60000
                   minInSync:
                     default: 1
                     description: |-
-                      How many copies must be in sync, the primary included, for writes to be accepted; at most `copies`. Default: 1, so that a
-                      shard is written to for as long as it has a copy.
+                      The number of copies, including the primary, that must be in sync for a shard to accept writes. At most
+                      `copies`. Default: `1`, so a shard accepts writes as long as it has one copy.
                     format: int32
                     type: integer
                     x-kubernetes-validations:
-                    - message: consistency.minInSync must lie between 1 and copies
+                    - message: consistency.minInSync must be between 1 and copies
                       rule: self >= 1 && self <= 5
                   onDataLoss:
                     description: |-
-                      What a shard does after it has lost its last copy in sync. `StartEmpty`: it goes on without data. `Wait`: it is not served
-                      until you change this to `StartEmpty`. Default: Wait with `storage.type: Volume`, else StartEmpty.
+                      What a shard does after losing its last in-sync copy. `StartEmpty`: it resumes without its data. `Wait`: it
+                      stays unavailable until you change this field to `StartEmpty`. Default: `Wait` with `storage.type: Volume`,
+                      otherwise `StartEmpty`.
                     enum:
                     - Wait
                     - StartEmpty
@@ -242,32 +259,33 @@ spec:
                 type: object
               copies:
                 description: |-
-                  How many members hold each shard, the primary included, from 1 to 5. With 2 or more, the loss of one member costs no
-                  data. Example: 2.
+                  The number of members that hold each shard, including the primary, from 1 to 5. With 2 or more, a shard survives
+                  the loss of one member. Example: `2`.
                 format: int32
                 type: integer
                 x-kubernetes-validations:
-                - message: copies must lie between 1 and 5, the primary included; 2 survives the loss of a member
+                - message: copies must be between 1 and 5, including the primary; with 2, a shard survives the loss of one member
                   rule: self >= 1 && self <= 5
               expose:
                 description: |-
-                  One address for clients without cluster support, load balancers and tools: a Service `NAME-outside`, port 6378, at which the whole cluster
-                  looks like a single server. It comes once all members have a version that knows the port. Default: none. A change replaces no member.
-                  Example: `{type: LoadBalancer}`.
+                  Creates the Service `NAME-outside` for the proxy port, 6378, where the whole cluster looks like a single server.
+                  Use it for clients without cluster support, load balancers and tools. The operator creates the Service once
+                  every member runs a version that has this port. Default: no such Service. Example: `{type: LoadBalancer}`.
+                  Changes apply without replacing members.
                 nullable: true
                 properties:
                   annotations:
                     additionalProperties:
                       type: string
                     description: |-
-                      Annotations of the Service, by which load balancers are configured. Default: none. Example:
+                      Annotations for the Service, for example to configure a load balancer. Default: none. Example:
                       `{service.beta.kubernetes.io/aws-load-balancer-scheme: internal}`.
                     type: object
                   type:
                     default: ClusterIP
                     description: |-
-                      From where the address can be reached, as the type of a Service. `ClusterIP`: from within Kubernetes. `NodePort` and `LoadBalancer`:
-                      from outside, too. Default: ClusterIP.
+                      The type of the Service. `ClusterIP` is reachable only inside Kubernetes; `NodePort` and `LoadBalancer` are also
+                      reachable from outside. Default: `ClusterIP`.
                     enum:
                     - ClusterIP
                     - LoadBalancer
@@ -276,17 +294,17 @@ spec:
                 type: object
               image:
                 description: |-
-                  The image that members run, for example `registry.example/ringmaster-node:1.2.3`. Default: the image that came with the
-                  operator when the cluster was created; a later upgrade of the operator does not change it. A change replaces every member,
-                  one after the other.
+                  The container image of the members, for example `registry.example/ringmaster-node:1.2.3`. Default: the
+                  operator's default node image at the time the cluster was created; upgrading the operator does not change it.
+                  Changing it starts a rolling update.
                 type: string
                 x-kubernetes-validations:
                 - message: image must be an image reference such as registry.example/ringmaster-node:1.2.3
                   rule: self.size() <= 512 && !self.contains(' ')
               imagePullSecrets:
                 description: |-
-                  Secrets in this namespace with the credentials of the image's registry. Default: none. Example: `[{name: registry}]`. A
-                  change replaces every member, one after the other.
+                  Secrets in this namespace with credentials for the image's registry. Default: none. Example: `[{name:
+                  registry}]`. Changing it starts a rolling update.
                 items:
                   description: LocalObjectReference contains enough information to let you locate the referenced object inside the same namespace.
                   properties:
@@ -303,63 +321,68 @@ spec:
                   maxSurge: 1
                   onCordon: Replace
                   repairAfterSeconds: 60
-                description: How members are replaced. A change replaces no member.
+                description: |-
+                  How and when the operator replaces members during drains, rolling updates and repairs. Default: as soon as
+                  needed, with rolling updates replacing one member at a time. Changes apply without replacing members.
                 properties:
                   canarySeconds:
                     description: |-
-                      For how many seconds the first member of another image has to follow its primary, and then for how many it has to serve, before
-                      any other member is made from that image. From 0 to 86400; with 0 there is no canary, and no roll is aborted. Default: 60.
+                      How long the first member with a new image (the canary) must run as a replica, and then again as a primary,
+                      before the rolling update continues, in seconds from 0 to 86400. `0` disables the canary and automatic rollback.
+                      Default: `60`.
                     format: int32
                     type: integer
                     x-kubernetes-validations:
-                    - message: maintenance.canarySeconds must lie between 0 and 86400
+                    - message: maintenance.canarySeconds must be between 0 and 86400
                       rule: self >= 0 && self <= 86400
                   lingerSeconds:
                     default: 60
                     description: |-
-                      For how many seconds a replaced member stays to redirect clients to the others, from 0 to 3600. They are counted from its
-                      last use by a client, and end after ten minutes in any case, or after this time if it is longer. Clients should read the
-                      cluster's topology at least as often. Default: 60.
+                      How long a replaced member keeps running to redirect clients, in seconds from 0 to 3600, counted from its last
+                      client request. The member stops after ten minutes in any case, or after this time if that is longer. Clients
+                      should refresh the cluster topology at least this often. Default: `60`.
                     format: int32
                     type: integer
                     x-kubernetes-validations:
-                    - message: maintenance.lingerSeconds must lie between 0 and 3600
+                    - message: maintenance.lingerSeconds must be between 0 and 3600
                       rule: self >= 0 && self <= 3600
                   maxSurge:
                     default: 1
-                    description: 'How many members are replaced at a time after the specification has changed, from 1 to 20. Default: 1.'
+                    description: 'The number of members that a rolling update replaces at a time, from 1 to 20. Default: `1`.'
                     format: int32
                     type: integer
                     x-kubernetes-validations:
-                    - message: maintenance.maxSurge must lie between 1 and 20
+                    - message: maintenance.maxSurge must be between 1 and 20
                       rule: self >= 1 && self <= 20
                   onCordon:
                     default: Replace
                     description: |-
-                      What happens when a node is cordoned, or tainted by an autoscaler that is about to remove it. `Replace`: its members are
-                      replaced at once. `Ignore`: they stay until they are evicted, as `kubectl drain` does, and are replaced then, one of each
-                      shard at a time. Default: Replace.
+                      What happens when a node is cordoned, or tainted by an autoscaler that is about to remove it. `Replace`: its
+                      members are replaced immediately. `Ignore`: they stay until they are evicted, for example by `kubectl drain`,
+                      and are then replaced, one per shard at a time. Default: `Replace`.
                     enum:
                     - Replace
                     - Ignore
                     type: string
                   paused:
                     description: |-
-                      With `true` the operator leaves everything as it is: no member is added, replaced or removed, also where somebody drains its
-                      node. The members go on by themselves, with failovers, too. Users and passwords still follow. Default: false.
+                      With `true`, the operator does not add, replace or remove members, even when their node is drained. Members keep
+                      serving and still fail over. Changes to users and passwords still apply. Default: `false`.
                     type: boolean
                   repairAfterSeconds:
                     default: 60
-                    description: 'For how many seconds a lost member may come back by itself, from 1 to 86400. After that it is replaced. Default: 60.'
+                    description: |-
+                      How long the operator waits for a lost member to come back before replacing it, in seconds from 1 to 86400.
+                      Default: `60`.
                     format: int32
                     type: integer
                     x-kubernetes-validations:
-                    - message: maintenance.repairAfterSeconds must lie between 1 and 86400
+                    - message: maintenance.repairAfterSeconds must be between 1 and 86400
                       rule: self >= 1 && self <= 86400
                   syncBytesPerSecond:
                     description: |-
-                      How many bytes a member sends each second, at most, to all members that it fills with data. At least 64Ki. Default: empty,
-                      which is no limit. Example: 50Mi. A change holds for members that are created after it.
+                      The bandwidth limit for all the full syncs that one member sends, in bytes per second, at least `64Ki`. Default:
+                      no limit. Example: `50Mi`. Changes apply only to members that are created afterwards.
                     maxLength: 32
                     nullable: false
                     x-kubernetes-int-or-string: true
@@ -368,12 +391,12 @@ spec:
                       rule: string(self) == '' || (string(self).size() <= 32 && isQuantity(string(self)) && quantity(string(self)).compareTo(quantity('64Ki')) >= 0)
                   window:
                     description: |-
-                      When members may be replaced that nobody waits for, as after a change of the specification. Drains and the repair of lost
-                      members wait for no window. Default: at any time.
+                      The maintenance window. Rolling updates and other replacements that are not urgent start only inside it. Drains
+                      and repairs of lost members start immediately. Default: no window, so replacements start at any time.
                     nullable: true
                     properties:
                       days:
-                        description: 'On which days it opens. Default: on every day. Example: `[Sat, Sun]`.'
+                        description: 'The days on which the window opens. Default: every day. Example: `[Sat, Sun]`.'
                         items:
                           enum:
                           - Mon
@@ -386,22 +409,24 @@ spec:
                           type: string
                         type: array
                       from:
-                        description: 'When it opens, in hours and minutes. Example: "02:00".'
+                        description: 'The time at which the window opens, as `HH:MM`. Example: `"02:00"`.'
                         maxLength: 16
                         type: string
                         x-kubernetes-validations:
                         - message: maintenance.window.from must be a time from 00:00 to 23:59, for example "02:00"
                           rule: self.matches('^([01][0-9]|2[0-3]):[0-5][0-9]$')
                       hours:
-                        description: For how many hours it stays open, from 1 to 24. A replacement that has begun is brought to its end.
+                        description: |-
+                          The length of the window, in hours from 1 to 24. A replacement that is in progress when the window closes is
+                          completed.
                         format: int32
                         type: integer
                         x-kubernetes-validations:
-                        - message: maintenance.window.hours must lie between 1 and 24
+                        - message: maintenance.window.hours must be between 1 and 24
                           rule: self >= 1 && self <= 24
                       timeZone:
                         default: UTC
-                        description: 'The time zone of `from`, by its name in the IANA''s database. Default: UTC. Example: Europe/Berlin.'
+                        description: 'The IANA time zone of `from`. Default: `UTC`. Example: `Europe/Berlin`.'
                         type: string
                     required:
                     - from
@@ -410,20 +435,22 @@ spec:
                 type: object
               memcached:
                 description: |-
-                  Whether members speak memcached's protocol, too, on the same keys: port 11211 of the cluster's Service. Buckets have it in any case.
-                  Default: false. A change replaces every member, one after the other.
+                  Whether members also serve the same keys over the memcached protocol, on port 11211 of the cluster's Service.
+                  Buckets offer memcached regardless of this field. Default: `false`. Changing it starts a rolling update.
                 type: boolean
               memory:
                 default:
                   max: 1Gi
                   policy: allkeys-lru
-                description: How much data each member holds, and what happens when it is full. A change replaces every member, one after the other.
+                description: |-
+                  How much data each member holds, and the eviction policy. Default: `1Gi` with `allkeys-lru`. Changing it starts
+                  a rolling update, except that a larger `max` resizes the pods in place where Kubernetes supports that.
                 properties:
                   clients:
                     description: |-
-                      How much memory the clients of a member may take together: for requests, replies that they have not read, queued
-                      transactions and running scripts. One client may take half of it, so it bounds values, replies and pipelines. It is a
-                      part of the container's memory limit, beside `max`. At least 64Mi. Default: an eighth of `max`, at least 128Mi.
+                      The memory that all clients of a member may use together for requests, unread replies, queued transactions and
+                      running scripts. One client may use half of it, which limits the size of values, replies and pipelines. It is
+                      added to the container's memory limit. At least `64Mi`. Default: one eighth of `max`, but at least `128Mi`.
                     maxLength: 32
                     nullable: false
                     x-kubernetes-int-or-string: true
@@ -433,9 +460,9 @@ spec:
                   max:
                     default: 1Gi
                     description: |-
-                      How much memory keys and values may take in each member, at least 16Mi. The cache holds `shards` times as much. The memory
-                      limit of a member's container is higher, since it has room for buffers, too. Default: 1Gi. If you lower it, keys that
-                      have no room are evicted; so one change may halve it at most.
+                      The memory for keys and values in each member, at least `16Mi`. The cluster holds `shards` times this amount.
+                      The container's memory limit is higher, to leave room for buffers. Default: `1Gi`. Lowering it evicts the keys
+                      that no longer fit, so one change can reduce it by at most half.
                     maxLength: 32
                     nullable: false
                     x-kubernetes-int-or-string: true
@@ -444,7 +471,10 @@ spec:
                       rule: string(self).size() <= 32 && isQuantity(string(self)) && quantity(string(self)).compareTo(quantity('16Mi')) >= 0
                   policy:
                     default: allkeys-lru
-                    description: 'Which keys are evicted when the memory is full. Default: allkeys-lru.'
+                    description: |-
+                      The eviction policy: which keys are evicted when memory is full. The names are those of `maxmemory-policy` in
+                      Redis. `noeviction` rejects writes instead. `allkeys-s3fifo` keeps frequently used keys when many others are
+                      used only once. Default: `allkeys-lru`.
                     enum:
                     - noeviction
                     - allkeys-lru
@@ -460,10 +490,12 @@ spec:
               placement:
                 default:
                   spread: topology.kubernetes.io/zone
-                description: On which nodes members may run. A change replaces every member, one after the other.
+                description: |-
+                  Which nodes the members may run on. Default: any node, with the copies of a shard spread across zones. Changing
+                  it starts a rolling update.
                 properties:
                   nodeAffinity:
-                    description: 'Members run on nodes that this selects, by the rules that a pod''s `affinity.nodeAffinity` has. Default: none.'
+                    description: 'The node affinity of the members, in the same form as a pod''s `affinity.nodeAffinity`. Default: none.'
                     nullable: true
                     properties:
                       preferredDuringSchedulingIgnoredDuringExecution:
@@ -585,19 +617,19 @@ spec:
                   nodeSelector:
                     additionalProperties:
                       type: string
-                    description: 'Members run on nodes with these labels only. Default: none. Example: `{pool: cache}`.'
+                    description: 'Members run only on nodes that have these labels. Default: none. Example: `{pool: cache}`.'
                     type: object
                   spread:
                     default: topology.kubernetes.io/zone
                     description: |-
-                      A node label. The copies of a shard run on nodes with different values of it where that is possible. Default:
-                      topology.kubernetes.io/zone.
+                      The node label to spread over. Where possible, the copies of a shard run on nodes with different values of this
+                      label. Default: `topology.kubernetes.io/zone`.
                     type: string
                     x-kubernetes-validations:
                     - message: placement.spread must be a node label, for example topology.kubernetes.io/zone
                       rule: self.size() >= 1 && self.size() <= 253
                   tolerations:
-                    description: 'Members may run on nodes with these taints. Default: none. Example: `[{key: pool, value: cache, effect: NoSchedule}]`.'
+                    description: 'The taints that members tolerate. Default: none. Example: `[{key: pool, value: cache, effect: NoSchedule}]`.'
                     items:
                       description: The pod this Toleration is attached to tolerates any taint that matches the triple <key,value,effect> using the matching operator <operator>.
                       properties:
@@ -622,13 +654,13 @@ spec:
                 type: object
               pod:
                 description: |-
-                  What is added to members' pods: labels that a policy demands, for example. A change replaces every member, one after the
-                  other.
+                  Extra settings for the members' pods, such as labels that an admission policy requires. Default: none. Changing
+                  it starts a rolling update.
                 properties:
                   annotations:
                     additionalProperties:
                       type: string
-                    description: 'Further annotations of members'' pods. Default: none. Example: `{sidecar.istio.io/inject: "false"}`.'
+                    description: 'Extra annotations for the members'' pods. Default: none. Example: `{sidecar.istio.io/inject: "false"}`.'
                     type: object
                   labels:
                     additionalProperties:
@@ -636,45 +668,49 @@ spec:
                       pattern: ^(([A-Za-z0-9][-A-Za-z0-9_.]*)?[A-Za-z0-9])?$
                       type: string
                     description: |-
-                      Further labels of members' pods and of their StatefulSets, for policies and for whoever sorts costs. Default: none. Example:
-                      `{team: payments}`.
+                      Extra labels for the members' pods and StatefulSets, for example for admission policies or cost allocation.
+                      Default: none. Example: `{team: payments}`.
                     maxProperties: 64
                     type: object
                     x-kubernetes-validations:
-                    - message: 'pod.labels may not begin with ringmaster.dev/ or app.kubernetes.io/: these select the members'
+                    - message: pod.labels must not start with ringmaster.dev/ or app.kubernetes.io/, because the operator selects members by those labels
                       rule: self.all(label, !label.startsWith('ringmaster.dev/') && !label.startsWith('app.kubernetes.io/'))
                   priorityClassName:
                     description: |-
-                      The PriorityClass of members' pods. Where nodes are short of room, pods with a lower priority make room for them. Default:
-                      that of the cluster.
+                      The PriorityClass of the members' pods, which lets them preempt pods of lower priority when nodes are full.
+                      Default: the Kubernetes cluster's default priority.
                     type: string
                   serviceAccountName:
                     description: |-
-                      The ServiceAccount of members' pods, for policies and for the credentials of a registry. Members use none: its token is not
-                      mounted. Default: the namespace's `default`.
+                      The ServiceAccount of the members' pods, for admission policies and registry credentials. Members do not call
+                      the Kubernetes API, so its token is not mounted. Default: the namespace's `default` ServiceAccount.
                     type: string
                 type: object
               resources:
                 default: {}
                 description: |-
-                  How much processor time each member requests and may use. Its memory follows from `memory.max`. Default: a request of
-                  100m and no limit; busy members need more. A change replaces every member, one after the other.
+                  The CPU request and limit of each member. The memory request and limit are computed from `memory`. Default: a
+                  request of `100m` and no limit; busy members need more. Changing it starts a rolling update.
                 properties:
                   limits:
-                    description: 'The most that each member may use. Default: no limit.'
+                    description: 'The most CPU that each member may use. Default: no limit.'
                     properties:
                       cpu:
-                        description: 'In processors, or in thousandths with the suffix `m`: `500m` and `0.5` are half a processor.'
+                        description: |-
+                          CPU in cores, or in millicores with the suffix `m`: `500m` and `0.5` are both half a core. Default: `100m` as
+                          the request (or the limit, if one is set), and no limit.
                         maxLength: 32
                         minimum: 0.0
                         pattern: ^([0-9]+(\.[0-9]*)?|\.[0-9]+)?([munk]|[eE][-+]?[0-9]+)?$
                         x-kubernetes-preserve-unknown-fields: true
                     type: object
                   requests:
-                    description: 'What the scheduler keeps free for each member. Default: 100m, or the limit if there is one.'
+                    description: 'The CPU that the scheduler reserves for each member. Default: `100m`, or the limit if one is set.'
                     properties:
                       cpu:
-                        description: 'In processors, or in thousandths with the suffix `m`: `500m` and `0.5` are half a processor.'
+                        description: |-
+                          CPU in cores, or in millicores with the suffix `m`: `500m` and `0.5` are both half a core. Default: `100m` as
+                          the request (or the limit, if one is set), and no limit.
                         maxLength: 32
                         minimum: 0.0
                         pattern: ^([0-9]+(\.[0-9]*)?|\.[0-9]+)?([munk]|[eE][-+]?[0-9]+)?$
@@ -683,19 +719,21 @@ spec:
                 type: object
               restoreFrom:
                 description: |-
-                  The backup with whose data the cluster begins, whatever number of shards that had. Clients get `LOADING` until all of it is there. It can
-                  be given only when the cluster is created, and means nothing afterwards, not even after a loss. Default: none.
+                  A backup to restore into the new cluster. The backup may have a different number of shards. Clients get
+                  `LOADING` errors until the restore is complete. It can be set only when the cluster is created, and has no
+                  effect afterwards, even if data is lost. Default: none.
                 nullable: true
                 properties:
                   buckets:
                     additionalProperties:
                       type: string
                     description: |-
-                      For a CacheBucket in the backup, the CacheBucket of this cluster that gets its keys; `""` leaves them out. Default: the one of the same
-                      name, for which the restore waits. Example: `{shop: shop-copy, blog: ""}`.
+                      Maps each CacheBucket in the backup to the CacheBucket of this cluster that receives its keys. `""` skips a
+                      bucket. Default: the bucket of the same name; the restore waits until it exists. Example: `{shop: shop-copy,
+                      blog: ""}`.
                     type: object
                   secretName:
-                    description: The Secret with the credentials, as for `backup.secretName`, which is the default.
+                    description: 'The Secret with the S3 credentials, in the same form as for `backup.secretName`. Default: `backup.secretName`.'
                     maxLength: 253
                     type: string
                   url:
@@ -703,44 +741,51 @@ spec:
                     maxLength: 1024
                     type: string
                     x-kubernetes-validations:
-                    - message: restoreFrom.url must be like s3://bucket/path/sessions/20261222-0300
+                    - message: restoreFrom.url must be an S3 URL such as s3://bucket/path/sessions/20261222-0300
                       rule: self.matches('^s3://[a-zA-Z0-9][-a-zA-Z0-9._]*(/[-a-zA-Z0-9._=]+)*/?$')
                 required:
                 - url
                 type: object
               shards:
                 description: |-
-                  Into how many parts the keys are split, from 1 to 200. The cache holds `shards` times `memory.max`. A change moves keys between
-                  members while clients use them, and can be taken back at any time; `kubectl scale` and autoscalers make it, too. With fewer shards,
-                  keys that have no room are evicted; with `memory.policy: noeviction` the change waits until there is room. Example: 3.
+                  The number of shards that the keys are split across, from 1 to 200. The cluster holds `shards` times
+                  `memory.max` of data. Changing it migrates slots while clients keep working, and can be reverted at any time.
+                  `kubectl scale` and autoscalers set this field. When you scale down, keys that do not fit are evicted; with
+                  `memory.policy: noeviction`, scaling waits until they fit. Example: `3`.
                 format: int32
                 type: integer
                 x-kubernetes-validations:
-                - message: shards must lie between 1 and 200, for example 3
+                - message: shards must be between 1 and 200, for example 3
                   rule: self >= 1 && self <= 200
               storage:
                 default:
                   type: Memory
-                description: 'Where members keep their data: in memory alone, which is the default, or on a disk as well. Example: `{type: Volume, size: 40Gi}`.'
+                description: |-
+                  Persistence: whether members also write their data to disk. Default: memory only. Example: `{type: Volume, size:
+                  40Gi}`.
                 properties:
                   className:
-                    description: 'The StorageClass of the volumes. Default: that of the Kubernetes cluster. A change replaces every member, one after the other.'
+                    description: |-
+                      The StorageClass of the volumes. Default: the Kubernetes cluster's default StorageClass. Changing it starts a
+                      rolling update.
                     maxLength: 253
                     pattern: ^[a-z0-9]([-a-z0-9.]*[a-z0-9])?$
                     type: string
                   logVolume:
                     description: |-
-                      A second volume of each member, for the log of writes: then snapshots do not hold it up. Default: none. Adding or removing it replaces
-                      every member, one after the other. Example: `{size: 8Gi}`.
+                      A second volume per member for the write log, so that snapshots do not slow down log writes. Default: none.
+                      Adding or removing it starts a rolling update. Example: `{size: 8Gi}`.
                     nullable: true
                     properties:
                       className:
-                        description: 'Its StorageClass. Default: `storage.className`.'
+                        description: 'The StorageClass of the log volume. Default: `storage.className`.'
                         maxLength: 253
                         pattern: ^[a-z0-9]([-a-z0-9.]*[a-z0-9])?$
                         type: string
                       size:
-                        description: 'How large it is. Default: `memory.max`, `tier.size` and 2Gi. It grows as `storage.size` does.'
+                        description: |-
+                          The size of the log volume. Default: `memory.max` plus `tier.size` plus `2Gi`. It is expanded in the same way as
+                          `storage.size`.
                         maxLength: 32
                         nullable: false
                         x-kubernetes-int-or-string: true
@@ -750,8 +795,8 @@ spec:
                     type: object
                   onDelete:
                     description: |-
-                      What becomes of the volumes when the CacheCluster is deleted: `Retain` or `Delete`. The volume of a member that was replaced is deleted
-                      in either case. Default: Retain. A change replaces no member.
+                      Whether to `Retain` or `Delete` the volumes when the CacheCluster is deleted. The volume of a replaced member is
+                      always deleted. Default: `Retain`. Changes apply without replacing members.
                     enum:
                     - Retain
                     - Delete
@@ -760,9 +805,10 @@ spec:
                     type: string
                   size:
                     description: |-
-                      How large the volume of each member is, at least `memory.max`. Default: three times `memory.max` and 2Gi, for two snapshots and the
-                      log; with `tier`, four and a half times its size more. Volumes grow in place where their class allows it. Otherwise, and for a smaller size, members are replaced one after the other.
-                      With `Ephemeral` it is the `ephemeral-storage` that each pod requests, and the default is to request none.
+                      The size of each member's volume, at least `memory.max`. Default: three times `memory.max` plus `2Gi`, which
+                      holds two snapshots and the log, plus 4.5 times `tier.size` if `tier` is set. Volumes are expanded in place if
+                      their StorageClass allows it. Otherwise, or if you reduce the size, a rolling update starts. With `Ephemeral`,
+                      this is each pod's `ephemeral-storage` request, and the default is no request.
                     maxLength: 32
                     nullable: false
                     x-kubernetes-int-or-string: true
@@ -771,9 +817,9 @@ spec:
                       rule: string(self).size() <= 32 && isQuantity(string(self)) && quantity(string(self)).compareTo(quantity('64Mi')) >= 0
                   sync:
                     description: |-
-                      When a write is answered. `everySecond`: once the copies hold it in memory. If all of them lose power, up to two seconds of writes are
-                      lost, deletions too. `always`: once it is on the disks of the copies. Default: everySecond. A change replaces every member, one after
-                      the other.
+                      When writes are flushed to disk (fsync). `everySecond`: a write is acknowledged once the copies have it in
+                      memory; if they all lose power, up to two seconds of writes and deletions are lost. `always`: a write is
+                      acknowledged only once it is on the copies' disks. Default: `everySecond`. Changing it starts a rolling update.
                     enum:
                     - everySecond
                     - always
@@ -782,14 +828,17 @@ spec:
                     type: string
                   tier:
                     description: |-
-                      Lets a shard hold more data than memory: the values that are used least lie on the disk alone, and are read when they are asked for. All
-                      keys stay in memory. Default: none. A change replaces every member, one after the other. Example: `{size: 40Gi}`.
+                      The disk tier, which lets a shard hold more data than fits in memory. The least used values are kept only on
+                      disk and are read on demand. All keys stay in memory. Default: none. Example: `{size: 40Gi}`. Changing it starts
+                      a rolling update.
                     nullable: true
                     properties:
                       size:
                         description: |-
-                          How much data each shard holds beyond `memory.max`. Keys are evicted, or writes refused, once both are full. A `storage.size` has to be at
-                          least `memory.max` and three times this. A full tier needs the default size or, with `logVolume`, 2.25 times `memory.max`, 3.5 times this and 512Mi.
+                          How much data each shard holds in addition to `memory.max`. Once both are full, keys are evicted or writes are
+                          rejected. If you set `storage.size`, it must be at least `memory.max` plus three times this size. To fill the
+                          tier completely, keep the default `storage.size`; with `logVolume`, 2.25 times `memory.max` plus 3.5 times this
+                          size plus `512Mi` is enough.
                         maxLength: 32
                         nullable: false
                         x-kubernetes-int-or-string: true
@@ -802,9 +851,10 @@ spec:
                   type:
                     default: Memory
                     description: |-
-                      `Memory`: data are in the member's memory alone, and are gone when it ends. `Ephemeral`: they are also written to an emptyDir, and
-                      outlive the process but not its pod. `Volume`: they are also written to a PersistentVolumeClaim of each member, and outlive its pod.
-                      Default: Memory. A change replaces every member, one after the other.
+                      Where members store their data. `Memory`: only in memory, so a member loses it when its process stops.
+                      `Ephemeral`: also in an emptyDir, which survives a container restart but not the deletion of the pod. `Volume`:
+                      also in a PersistentVolumeClaim per member, which outlives the pod. Default: `Memory`. Changing it starts a
+                      rolling update.
                     enum:
                     - Memory
                     - Ephemeral
@@ -812,7 +862,7 @@ spec:
                     type: string
                 type: object
                 x-kubernetes-validations:
-                - message: 'storage.size and storage.sync need storage.type: Volume or Ephemeral. With Memory, the default, nothing is written to a disk'
+                - message: 'storage.size and storage.sync need storage.type: Volume or Ephemeral. The default type, Memory, writes nothing to disk'
                   rule: self.type != 'Memory' || !(has(self.size) || has(self.sync))
                 - message: 'storage.tier needs storage.type: Volume or Ephemeral'
                   rule: self.type != 'Memory' || !has(self.tier)
@@ -821,37 +871,37 @@ spec:
               threads:
                 default: 0
                 description: |-
-                  How many threads of each member serve clients, at most 64. Default: 0, which stands for the default of the image, 1. A
-                  change replaces every member, one after the other.
+                  The number of threads in each member that serve clients, at most 64. Default: `0`, which uses the image's
+                  default of one thread. Changing it starts a rolling update.
                 format: int32
                 type: integer
                 x-kubernetes-validations:
-                - message: threads must lie between 0 (the default) and 64
+                - message: threads must be between 0 (the default) and 64
                   rule: self >= 0 && self <= 64
               tls:
                 description: |-
-                  TLS for clients. Default: none. To bring it to clients that are connected, add it with `mode: Optional`, move them to `rediss://`, and
-                  leave `mode` out; the way back is the reverse. Adding or removing it replaces every member, one after the other. Example:
-                  `{secretName: sessions-tls}`.
+                  TLS for client connections. Default: none. To enable it on a cluster in use, add it with `mode: Optional`,
+                  switch the clients to `rediss://`, and then remove `mode`. To disable it, reverse these steps. Adding or
+                  removing it starts a rolling update. Example: `{secretName: sessions-tls}`.
                 nullable: true
                 properties:
                   mode:
                     default: Required
                     description: |-
-                      `Required`: clients without TLS are turned away, but for those that are connected. `Optional`: clients may come with TLS and
-                      without. Default: Required. A change replaces no member.
+                      `Required`: new connections without TLS are rejected, while existing ones stay open. `Optional`: clients may
+                      connect with or without TLS. Default: `Required`. Changes apply without replacing members.
                     enum:
                     - Optional
                     - Required
                     type: string
                   secretName:
                     description: |-
-                      The Secret of this namespace with `tls.crt` and `tls.key`, as cert-manager writes it. Members take a renewed certificate without a
-                      restart. It has to name `*.NAME-members.NAMESPACE.svc` and, for the first connection, the Service by which clients know the
-                      cache. Another Secret replaces every member, one after the other.
+                      A Secret in this namespace with `tls.crt` and `tls.key`, such as one that cert-manager issues. Members reload a
+                      renewed certificate without restarting. The certificate must cover `*.NAME-members.NAMESPACE.svc` and the
+                      Service name that clients first connect to. Referencing a different Secret starts a rolling update.
                     type: string
                     x-kubernetes-validations:
-                    - message: tls.secretName must name a Secret of this namespace with tls.crt and tls.key
+                    - message: tls.secretName must name a Secret in this namespace with tls.crt and tls.key
                       rule: self.size() >= 1 && self.size() <= 253
                 required:
                 - secretName
@@ -861,57 +911,60 @@ spec:
             - shards
             type: object
             x-kubernetes-validations:
-            - message: 'consistency.minInSync must not be above copies: no write would ever be accepted'
+            - message: consistency.minInSync must not exceed copies, or no write could be accepted
               rule: '!has(self.consistency) || !has(self.consistency.minInSync) || self.consistency.minInSync <= self.copies'
-            - message: storage.size must be at least memory.max. Three times as much and 2Gi hold two snapshots and the log, and are the default
+            - message: storage.size must be at least memory.max. The default, three times memory.max plus 2Gi, holds two snapshots and the log
               rule: '!has(self.storage) || !has(self.storage.size) || !has(self.memory) || !isQuantity(string(self.storage.size)) || !isQuantity(string(self.memory.max)) || quantity(string(self.storage.size)).compareTo(quantity(string(self.memory.max))) >= 0'
-            - message: 'storage.sync: always needs consistency.acks: inSync, because with primary a write is answered before the copies have it'
+            - message: 'storage.sync: always needs consistency.acks: inSync, because acks: primary acknowledges a write before the replicas have it'
               rule: '!has(self.storage) || !has(self.storage.sync) || self.storage.sync != ''always'' || !has(self.consistency) || !has(self.consistency.acks) || self.consistency.acks == ''inSync'''
-            - message: 'clusterMode: false needs shards: 1, because clients that do not speak the cluster protocol see one shard'
+            - message: 'clusterMode: false needs shards: 1, because clients without cluster support can reach only one shard'
               rule: '!has(self.clusterMode) || self.clusterMode || self.shards == 1'
-            - message: 'with auth.users, the user default has to be decided, who is everybody that gives no name: give auth.passwordSecret, or list default (to keep everybody else out, with rules: off)'
+            - message: 'auth.users requires exactly one definition of the default user, which clients without a username log in as: set auth.passwordSecret, or list default in auth.users (rules: off rejects those clients)'
               rule: '!has(self.auth) || !has(self.auth.users) || self.auth.users.size() == 0 || has(self.auth.passwordSecret) != self.auth.users.exists(user, user.name == ''default'')'
-            - message: 'tls comes and goes only with mode: Optional, because connected clients would fail: use Optional until all have moved'
+            - message: 'tls can be added or removed only with mode: Optional, because connected clients would fail: keep Optional until all clients have switched'
               rule: 'has(self.tls) == has(oldSelf.tls) || (has(self.tls) ? self.tls.mode : oldSelf.tls.mode) == ''Optional'''
-            - message: 'restoreFrom can be given only when a cluster is created: make a second CacheCluster and move over'
+            - message: 'restoreFrom can be set only when a cluster is created: restore into a new CacheCluster and switch clients to it'
               rule: '!has(self.restoreFrom) || has(oldSelf.restoreFrom)'
           status:
-            description: What the operator last found out about the cache.
+            description: The most recently observed state of the cache cluster.
             nullable: true
             properties:
               canary:
-                description: The first member of another image while it is tried, and after it was aborted.
+                description: The first member that runs a new image. Present while it is being tested, and after a rollback.
                 nullable: true
                 properties:
                   counters:
-                    description: Counters of members, which the operator reads again. Their form may change.
+                    description: Member counters that the operator stores for its own use. The format may change.
                     type: string
                   doubts:
                     default: 0
-                    description: How often it has done worse than the primary before it.
+                    description: How many times the canary performed worse than the previous primary.
                     format: int64
                     minimum: 0.0
                     type: integer
                   dropouts:
                     default: 0
-                    description: How often it has dropped out of the in-sync set or lost its shard.
+                    description: How many times the canary dropped out of the in-sync set or lost the primary role.
                     format: int64
                     minimum: 0.0
                     type: integer
                   image:
                     default: ''
-                    description: The image that it tries.
+                    description: The image under test.
                     type: string
                   member:
                     default: ''
-                    description: The name of its StatefulSet.
+                    description: The name of the canary's StatefulSet.
                     type: string
                   message:
-                    description: The same in a sentence, with figures; or what a canary that passed was compared by.
+                    description: An explanation of the problem, with measurements. For a canary that passed, what was compared.
                     type: string
                   phase:
                     default: Starting
-                    description: How far it has come.
+                    description: |-
+                      `Starting`: the canary is not in sync. `Following`: it is a replica, while its shard's primary is measured as a
+                      baseline. `Serving`: it is the primary, and is measured. `Passed`: the rolling update continues. `Aborted`: the
+                      update is rolled back, and this spec is not tried again.
                     enum:
                     - Starting
                     - Following
@@ -920,31 +973,32 @@ spec:
                     - Aborted
                     type: string
                   reason:
-                    description: 'What was last wrong with it: `DoesNotStart`, `Ended`, `OutOfSync`, `Failing` or `Slow`.'
+                    description: 'The canary''s latest problem: `DoesNotStart`, `Ended`, `OutOfSync`, `Failing` or `Slow`.'
                     type: string
                   seconds:
                     default: 0
-                    description: '`maintenance.canarySeconds` as it was for this canary.'
+                    description: The value of `maintenance.canarySeconds` that applies to this canary.
                     format: int64
                     minimum: 0.0
                     type: integer
                   since:
-                    description: From when the time of this phase counts.
+                    description: When the timer of the current phase started.
                     format: date-time
                     nullable: true
                     type: string
                   template:
                     default: ''
-                    description: A hash of the specification that it was made from.
+                    description: A hash of the spec that the canary was created from.
                     type: string
                 type: object
               conditions:
                 default: []
                 description: |-
-                  `Ready`: every shard is served. `Progressing`: the operator is changing something; where it cannot go on, the status is
-                  False and the message says why. `Redundant`: every shard has all of its copies in sync. `Degraded`: something is wrong.
-                  `DataLost`: a shard has lost acknowledged writes at some time. `Persistent`, with `storage` only: every copy in sync writes to its disk.
-                  `Restored`, with `restoreFrom` only: the restore has ended.
+                  `Ready`: every shard is serving. `Progressing`: the operator is making a change; if the change is blocked, this
+                  is False and the message says why. `Redundant`: all copies of every shard are in sync. `Degraded`: something
+                  needs attention. `DataLost`: a shard has lost acknowledged writes at some point. `Persistent` (only with
+                  `storage`): every in-sync copy is writing to its disk. `Restored` (only with `restoreFrom`): the restore has
+                  finished.
                 items:
                   description: Condition contains details for one aspect of the current state of this API Resource.
                   properties:
@@ -981,80 +1035,88 @@ spec:
                   fewest: 0
                   summary: ''
                   wanted: 0
-                description: How many copies the shards have.
+                description: The desired and in-sync number of copies per shard.
                 properties:
                   fewest:
                     default: 0
-                    description: How many copies are in sync of the shard that has the fewest.
+                    description: The lowest number of in-sync copies that any shard has.
                     format: int32
                     type: integer
                   summary:
                     default: ''
-                    description: '`fewest` and `wanted` in one text, for example `2/2`.'
+                    description: '`fewest` and `wanted` for display, for example `2/2`.'
                     type: string
                   wanted:
                     default: 0
-                    description: How many copies the specification wants of each shard.
+                    description: The desired number of copies of each shard.
                     format: int32
                     type: integer
                 type: object
               featureLevel:
-                description: The feature level that the ring has reached in this generation. Members can only go back to an image that supports it.
+                description: |-
+                  The feature level that the ring has reached in this generation. Members can be rolled back only to an image that
+                  supports this level.
                 format: int64
                 nullable: true
                 type: integer
               image:
                 default: ''
-                description: The image from which members are created, once its canary has passed.
+                description: The image that new members are created from. It changes when the canary of a new image passes.
                 type: string
               members:
                 default: []
-                description: Every member, also those that are about to come or to go.
+                description: All members, including those that are starting or leaving.
                 items:
-                  description: One member.
+                  description: The state of one member.
                   properties:
                     absentSince:
-                      description: Since when it has been out of sync and out of reach.
+                      description: When the member became out of sync and unreachable.
                       format: date-time
                       nullable: true
                       type: string
                     failedTemplate:
-                      description: A hash of the specification from which its last replacement did not start. The next replacement is created from another one.
+                      description: |-
+                        A hash of the spec with which the member's last spare failed to start. The next spare is created from a
+                        different spec.
                       type: string
                     lag:
-                      description: How many writes it is behind its primary, rounded up to a power of two. 0 while it is in sync.
+                      description: The number of writes that the member is behind its primary, rounded up to a power of two. 0 while it is in sync.
                       format: int64
                       type: integer
                     misplaced:
-                      description: What is wrong with its place, for example that another copy of its shard runs on the same node.
+                      description: What is wrong with the member's placement, for example that another copy of its shard runs on the same node.
                       type: string
                     name:
-                      description: The name of its StatefulSet. Its pod has the same name with `-0` at the end.
+                      description: The name of the member's StatefulSet. Its pod has the same name with the suffix `-0`.
                       type: string
                     node:
-                      description: The node on which its pod runs.
+                      description: The node that the member's pod runs on.
                       type: string
                     placementTried:
-                      description: When the operator last looked for a better place and found none. It looks again after ten minutes.
+                      description: When the operator last looked for a better node and found none. It tries again after ten minutes.
                       format: date-time
                       nullable: true
                       type: string
                     received:
                       description: |-
-                        How much it has received while it is not in sync: a number that grows with each write and each MiB. For a witness, the
-                        version of the ring that it knows. -1: it answers, and knows no ring. -2: it reads its disk, or writes all its data there.
+                        A sync progress counter that grows with each write and each MiB received. For a witness, the ring version that
+                        it knows. -1 means that the member responds but knows no ring. -2 means that it is loading from disk or writing
+                        all of its data to disk.
                       format: int64
                       nullable: true
                       type: integer
                     resizingSince:
                       description: |-
-                        Since when it is to get more memory or larger volumes while it runs. If it has not after 30 seconds, the member is replaced; a volume
-                        that has begun to grow gets ten minutes.
+                        When an in-place resize of the member's memory or volumes was requested. If it has not taken effect after 30
+                        seconds, the member is replaced. A volume that has started to expand gets ten minutes.
                       format: date-time
                       nullable: true
                       type: string
                     role:
-                      description: What it is there for.
+                      description: |-
+                        `Primary`: serves its shard. `Copy`: a replica that can take over. `Spare`: will replace another member.
+                        `Witness`: votes but holds no data. `Retired`: was replaced, and still redirects clients. `Founder`: one of the
+                        first members, before they form the ring.
                       enum:
                       - Primary
                       - Copy
@@ -1064,25 +1126,28 @@ spec:
                       - Founder
                       type: string
                     shard:
-                      description: The shard of which it holds a copy. Absent for a witness, which votes and holds no data.
+                      description: The shard that the member holds a copy of. Absent for a witness, which votes but holds no data.
                       format: int32
                       nullable: true
                       type: integer
                     silentSince:
-                      description: Since when it has not answered the operator, although its pod runs.
+                      description: When the member stopped responding to the operator although its pod is running.
                       format: date-time
                       nullable: true
                       type: string
                     spareLostOn:
-                      description: The node on which its last replacement was lost or did not start. The next replacement prefers other nodes.
+                      description: The node on which the member's last spare was lost or failed to start. The next spare prefers other nodes.
                       type: string
                     stalledSince:
-                      description: Since when `received` has not grown, although it should.
+                      description: When `received` stopped growing although the member is still syncing.
                       format: date-time
                       nullable: true
                       type: string
                     state:
-                      description: How it is.
+                      description: |-
+                        `Starting`: has not responded yet. `Syncing`: is receiving its shard's data. `InSync`: is up to date. `Leaving`:
+                        is terminating, and serves until its replacement takes over. `Absent`: is out of sync and unreachable.
+                        `Lingering`: was replaced, and waits for its last clients to leave.
                       enum:
                       - InSync
                       - Starting
@@ -1092,7 +1157,7 @@ spec:
                       - Lingering
                       type: string
                     zone:
-                      description: The zone of its node.
+                      description: The zone of the member's node.
                       type: string
                   required:
                   - lag
@@ -1102,35 +1167,35 @@ spec:
                   type: object
                 type: array
               memory:
-                description: The largest `memory.max` of the members that are in sync. The specification can always go back to it.
+                description: The largest `memory.max` among the in-sync members. The spec can always be set back to this value.
                 maxLength: 32
                 type: string
               message:
-                description: The message of the same condition.
+                description: The message of the most important condition.
                 type: string
               moves:
-                description: The slots that move from one shard to another, because `shards` was changed.
+                description: The slot migrations that are in progress after a change of `shards`.
                 items:
-                  description: Slots on their way from one shard to another. The old shard serves them until the new one has everything.
+                  description: A slot migration. The source shard serves the slots until the target shard has all of their data.
                   properties:
                     from:
-                      description: The shard that has them.
+                      description: The source shard.
                       format: int32
                       type: integer
                     percent:
-                      description: How much of their data has arrived, in steps of ten percent.
+                      description: The percentage of the data that has been transferred, in steps of 10.
                       format: int32
                       type: integer
                     secondsLeft:
-                      description: For how many seconds the data will go on arriving at the present rate, rounded up to a power of two.
+                      description: The estimated seconds remaining at the current rate, rounded up to a power of two.
                       format: int64
                       nullable: true
                       type: integer
                     slots:
-                      description: The first and the last hash slot, for example `0-5460`.
+                      description: The range of hash slots, for example `0-5460`.
                       type: string
                     to:
-                      description: The shard that gets them.
+                      description: The target shard.
                       format: int32
                       type: integer
                   required:
@@ -1142,26 +1207,26 @@ spec:
                 type: array
               observedGeneration:
                 default: 0
-                description: The `metadata.generation` of the specification that this status is about.
+                description: The `metadata.generation` that this status describes.
                 format: int64
                 type: integer
               replacing:
                 default: []
-                description: The replacements that are under way or due.
+                description: The replacements that are in progress or pending.
                 items:
-                  description: One replacement of a member.
+                  description: The replacement of one member.
                   properties:
                     member:
-                      description: The member that is to go.
+                      description: The member that is being replaced.
                       type: string
                     reason:
                       description: 'Why the member is replaced: `NodeCordoned`, `Terminating`, `Outdated`, `Lost` or `Misplaced`.'
                       type: string
                     spare:
-                      description: The member that is to take its place. Absent until it is created.
+                      description: The member that will take its place. Absent until it is created.
                       type: string
                     waitingFor:
-                      description: What has to happen next.
+                      description: What the replacement is waiting for.
                       type: string
                   required:
                   - member
@@ -1171,14 +1236,16 @@ spec:
                 type: array
               ringEpoch:
                 description: |-
-                  The newest version of the ring that was seen in this generation. After the loss of a majority it tells whether the members that
-                  are left missed a change.
+                  The newest ring version that the operator has seen in this generation. After a loss of quorum, it shows whether
+                  the surviving members missed a change.
                 format: int64
                 nullable: true
                 type: integer
               ringGeneration:
                 default: 0
-                description: How many times the cache was started empty as a whole. Above 1, all data were lost at some time.
+                description: |-
+                  How many times the whole cluster was bootstrapped or recovered. A value above 1 means that the ring was lost and
+                  formed again; the condition `DataLost` says whether data was lost.
                 format: int64
                 minimum: 0.0
                 type: integer
@@ -1187,62 +1254,64 @@ spec:
                   serving: 0
                   summary: ''
                   wanted: 0
-                description: How many shards there are.
+                description: The desired and serving number of shards.
                 properties:
                   selector:
-                    description: Selects one pod of each shard, its primary. Autoscalers measure these.
+                    description: A label selector that matches the primary pod of each shard. Autoscalers measure these pods.
                     type: string
                   serving:
                     default: 0
-                    description: How many shards are served.
+                    description: The number of shards that are serving requests.
                     format: int32
                     type: integer
                   summary:
                     default: ''
-                    description: '`serving` and `wanted` in one text, for example `3/3`.'
+                    description: '`serving` and `wanted` for display, for example `3/3`.'
                     type: string
                   wanted:
                     default: 0
-                    description: How many shards the specification wants.
+                    description: The desired number of shards.
                     format: int32
                     type: integer
                 type: object
               stalls:
-                description: The moves that stand still because the shard that gets the slots is full, and those that were given up for that.
+                description: The slot migrations that are stalled or were abandoned because the target shard is full.
                 items:
                   description: |-
-                    A move of slots that found the shard full which was to get them. Once it is given up, it begins again only with room for `neededBytes`, or
-                    after a change of the specification.
+                    A slot migration whose target shard is full. An abandoned migration is retried only when the target has room for
+                    `neededBytes`, or after the spec changes.
                   properties:
                     arrivedBytes:
-                      description: How much had arrived by then.
+                      description: The bytes that had been transferred when the migration stalled.
                       format: int64
                       type: integer
                     from:
-                      description: The shard that has the slots.
+                      description: The source shard.
                       format: int32
                       type: integer
                     givenUp:
-                      description: Whether the move was given up.
+                      description: Whether the migration was abandoned.
                       type: boolean
                     lastSlot:
-                      description: The last hash slot of the move.
+                      description: The last hash slot of the migration.
                       format: int32
                       type: integer
                     neededBytes:
-                      description: How much room the slots are taken to need.
+                      description: The estimated memory that the slots need, in bytes.
                       format: int64
                       type: integer
                     since:
-                      description: Since when nothing has arrived.
+                      description: When the migration stopped making progress.
                       format: date-time
                       type: string
                     sourceBytes:
-                      description: How much the shard that has the slots held then. What it has freed since is taken off `neededBytes`.
+                      description: |-
+                        The bytes that the source shard held when the migration stalled. Memory that it has freed since then is
+                        subtracted from `neededBytes`.
                       format: int64
                       type: integer
                     to:
-                      description: The shard that is full.
+                      description: The target shard, which is full.
                       format: int32
                       type: integer
                   required:
@@ -1257,7 +1326,7 @@ spec:
                   type: object
                 type: array
               state:
-                description: The reason of the condition that matters most at present, in one word.
+                description: The one-word reason of the most important condition.
                 type: string
             type: object
         required:
@@ -1265,9 +1334,9 @@ spec:
         title: CacheCluster
         type: object
         x-kubernetes-validations:
-        - message: 'metadata.name must be at most 40 lower-case letters, digits and ''-'', begin with a letter and not end with ''-'': Services and pods are named after it'
+        - message: metadata.name must be at most 40 lowercase letters, digits and '-', start with a letter and not end with '-', because Services and pods are named after it
           rule: self.metadata.name.size() <= 40 && self.metadata.name.matches('^[a-z]([-a-z0-9]*[a-z0-9])?$')
-        - message: 'memory.max may be halved at most by one change: keys that have no room would be evicted at once. Go down in steps'
+        - message: 'memory.max cannot be reduced by more than half in one change, because keys that no longer fit are evicted immediately: reduce it in steps'
           rule: '!has(self.spec.memory) || !has(oldSelf.spec.memory) || !isQuantity(string(self.spec.memory.max)) || !isQuantity(string(oldSelf.spec.memory.max)) || quantity(string(self.spec.memory.max)).add(quantity(string(self.spec.memory.max))).compareTo(quantity(string(oldSelf.spec.memory.max))) >= 0 || has(self.status) && has(self.status.memory) && isQuantity(self.status.memory) && quantity(string(self.spec.memory.max)).compareTo(quantity(self.status.memory)) >= 0'
         - message: shards times copies must be at most 400
           rule: self.spec.shards * self.spec.copies <= 400

@@ -113,7 +113,7 @@ async fn refuses_what_cannot_be() -> Result<()> {
         ("tiny", json!({ "memory": "1Ki" }), "at least 1Mi"),
         ("daily", json!({ "ttl": { "max": "1d" } }), "such as 90s"),
         ("default", json!({}), "not be default"),
-        (CLUSTER, json!({}), "another name than its cluster"),
+        (CLUSTER, json!({}), "must differ from spec.cluster"),
         ("blog", json!({ "cluster": "sessions" }), "cannot be changed"),
     ];
     for (name, spec, why) in wrong {

@@ -22,9 +22,9 @@ fn a_wrong_spec_is_refused_with_a_message_that_says_what_to_write() {
         let nobody_else = json!({ "name": "default", "rules": "off" });
         let with_users = |users: Value| json!({ "shards": 3, "copies": 2, "auth": { "users": users } });
         let wrong: [(&str, Value, &str); 17] = [
-            ("w", json!({ "shards": 0, "copies": 2 }), "shards must lie between 1 and 200"),
-            ("w", json!({ "shards": 3, "copies": 0 }), "copies must lie between 1 and 5"),
-            ("w", json!({ "shards": 3, "copies": 9 }), "copies must lie between 1 and 5"),
+            ("w", json!({ "shards": 0, "copies": 2 }), "shards must be between 1 and 200"),
+            ("w", json!({ "shards": 3, "copies": 0 }), "copies must be between 1 and 5"),
+            ("w", json!({ "shards": 3, "copies": 9 }), "copies must be between 1 and 5"),
             ("w", json!({ "shards": 3, "copies": 2, "memory": { "policy": "random" } }), "allkeys-lru"),
             ("w", json!({ "shards": 3, "copies": 2, "memory": { "max": "a lot" } }), "memory.max must be a quantity"),
             ("w", json!({ "shards": 3, "copies": 2, "memory": { "max": "1Mi" } }), "at least 16Mi"),
@@ -36,10 +36,10 @@ fn a_wrong_spec_is_refused_with_a_message_that_says_what_to_write() {
             (
                 "w",
                 json!({ "shards": 3, "copies": 2, "consistency": { "minInSync": 3 } }),
-                "minInSync must not be above copies",
+                "minInSync must not exceed copies",
             ),
             ("w", json!({ "shards": 3, "copies": 2, "clusterMode": false }), "clusterMode: false needs shards: 1"),
-            ("w", json!({ "shards": 3, "copies": 2, "maintenance": { "maxSurge": 0 } }), "maxSurge must lie between 1"),
+            ("w", json!({ "shards": 3, "copies": 2, "maintenance": { "maxSurge": 0 } }), "maxSurge must be between 1"),
             (
                 "w",
                 with_users(json!([{ "name": "shop", "rules": "~* +@all", "passwordSecret": secret }])),
@@ -58,7 +58,7 @@ fn a_wrong_spec_is_refused_with_a_message_that_says_what_to_write() {
             (
                 "w",
                 json!({ "shards": 3, "copies": 2, "pod": { "labels": { "app.kubernetes.io/name": "x" } } }),
-                "pod.labels may not begin with ringmaster.dev/ or app.kubernetes.io/",
+                "pod.labels must not start with ringmaster.dev/ or app.kubernetes.io/",
             ),
             (
                 "w",
@@ -103,10 +103,10 @@ fn a_wrong_spec_is_refused_with_a_message_that_says_what_to_write() {
         refused(&bed.cache, &another_mode, "clusterMode cannot be changed").await?;
         let mut with_tls = bed.spec();
         with_tls["tls"] = json!({ "secretName": "sessions-tls" });
-        refused(&bed.cache, &with_tls, "tls comes and goes only with mode: Optional").await?;
+        refused(&bed.cache, &with_tls, "tls can be added or removed only with mode: Optional").await?;
         let mut less_memory = bed.spec();
         less_memory["memory"]["max"] = json!("128Mi");
-        refused(&bed.cache, &less_memory, "memory.max may be halved at most by one change").await?;
+        refused(&bed.cache, &less_memory, "memory.max cannot be reduced by more than half in one change").await?;
         note(&bed.settings, "specs", "wrong specs refused with their message", wrong.len() + 3)
     });
 }

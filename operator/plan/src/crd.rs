@@ -48,7 +48,7 @@ const LESS_MEMORY: &str = "!has(self.spec.memory) || !has(oldSelf.spec.memory) \
     || has(self.status) && has(self.status.memory) && isQuantity(self.status.memory) \
     && quantity(string(self.spec.memory.max)).compareTo(quantity(self.status.memory)) >= 0";
 
-/// The cache that is wanted. Every field but `shards` and `copies` has a default.
+/// The desired state of the cache cluster. Only `shards` and `copies` are required.
 #[derive(CustomResource, KubeSchema, Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[kube(
     group = "cache.ringmaster.dev",
@@ -73,115 +73,122 @@ const LESS_MEMORY: &str = "!has(self.spec.memory) || !has(oldSelf.spec.memory) \
     printcolumn(name = "Message", type_ = "string", json_path = ".status.message", priority = "1"),
     printcolumn(name = "Age", type_ = "date", json_path = ".metadata.creationTimestamp"),
     validation = Rule::new("self.metadata.name.size() <= 40 && self.metadata.name.matches('^[a-z]([-a-z0-9]*[a-z0-9])?$')")
-        .message("metadata.name must be at most 40 lower-case letters, digits and '-', begin with a letter and not end with '-': Services and pods are named after it"),
+        .message("metadata.name must be at most 40 lowercase letters, digits and '-', start with a letter and not end with '-', because Services and pods are named after it"),
     validation = Rule::new(LESS_MEMORY)
-        .message("memory.max may be halved at most by one change: keys that have no room would be evicted at once. Go down in steps"),
+        .message("memory.max cannot be reduced by more than half in one change, because keys that no longer fit are evicted immediately: reduce it in steps"),
     validation = Rule::new("self.spec.shards * self.spec.copies <= 400")
         .message("shards times copies must be at most 400"),
 )]
 #[serde(rename_all = "camelCase")]
 #[x_kube(
     validation = Rule::new("!has(self.consistency) || !has(self.consistency.minInSync) || self.consistency.minInSync <= self.copies")
-        .message("consistency.minInSync must not be above copies: no write would ever be accepted"),
+        .message("consistency.minInSync must not exceed copies, or no write could be accepted"),
     validation = Rule::new(storage::ROOM_FOR_DATA)
-        .message("storage.size must be at least memory.max. Three times as much and 2Gi hold two snapshots and the log, and are the default"),
+        .message("storage.size must be at least memory.max. The default, three times memory.max plus 2Gi, holds two snapshots and the log"),
     validation = Rule::new("!has(self.storage) || !has(self.storage.sync) || self.storage.sync != 'always' || !has(self.consistency) || !has(self.consistency.acks) || self.consistency.acks == 'inSync'")
-        .message("storage.sync: always needs consistency.acks: inSync, because with primary a write is answered before the copies have it"),
+        .message("storage.sync: always needs consistency.acks: inSync, because acks: primary acknowledges a write before the replicas have it"),
     validation = Rule::new("!has(self.clusterMode) || self.clusterMode || self.shards == 1")
-        .message("clusterMode: false needs shards: 1, because clients that do not speak the cluster protocol see one shard"),
+        .message("clusterMode: false needs shards: 1, because clients without cluster support can reach only one shard"),
     validation = Rule::new("!has(self.auth) || !has(self.auth.users) || self.auth.users.size() == 0 || has(self.auth.passwordSecret) != self.auth.users.exists(user, user.name == 'default')")
-        .message("with auth.users, the user default has to be decided, who is everybody that gives no name: give auth.passwordSecret, or list default (to keep everybody else out, with rules: off)"),
+        .message("auth.users requires exactly one definition of the default user, which clients without a username log in as: set auth.passwordSecret, or list default in auth.users (rules: off rejects those clients)"),
     validation = Rule::new("has(self.tls) == has(oldSelf.tls) || (has(self.tls) ? self.tls.mode : oldSelf.tls.mode) == 'Optional'")
-        .message("tls comes and goes only with mode: Optional, because connected clients would fail: use Optional until all have moved"),
+        .message("tls can be added or removed only with mode: Optional, because connected clients would fail: keep Optional until all clients have switched"),
     validation = Rule::new("!has(self.restoreFrom) || has(oldSelf.restoreFrom)")
-        .message("restoreFrom can be given only when a cluster is created: make a second CacheCluster and move over"),
+        .message("restoreFrom can be set only when a cluster is created: restore into a new CacheCluster and switch clients to it"),
 )]
 pub struct CacheClusterSpec {
-    /// Into how many parts the keys are split, from 1 to 200. The cache holds `shards` times `memory.max`. A change moves keys between
-    /// members while clients use them, and can be taken back at any time; `kubectl scale` and autoscalers make it, too. With fewer shards,
-    /// keys that have no room are evicted; with `memory.policy: noeviction` the change waits until there is room. Example: 3.
-    #[x_kube(validation = Rule::new("self >= 1 && self <= 200").message("shards must lie between 1 and 200, for example 3"))]
+    /// The number of shards that the keys are split across, from 1 to 200. The cluster holds `shards` times
+    /// `memory.max` of data. Changing it migrates slots while clients keep working, and can be reverted at any time.
+    /// `kubectl scale` and autoscalers set this field. When you scale down, keys that do not fit are evicted; with
+    /// `memory.policy: noeviction`, scaling waits until they fit. Example: `3`.
+    #[x_kube(validation = Rule::new("self >= 1 && self <= 200").message("shards must be between 1 and 200, for example 3"))]
     pub shards: i32,
-    /// How many members hold each shard, the primary included, from 1 to 5. With 2 or more, the loss of one member costs no
-    /// data. Example: 2.
-    #[x_kube(validation = Rule::new("self >= 1 && self <= 5").message("copies must lie between 1 and 5, the primary included; 2 survives the loss of a member"))]
+    /// The number of members that hold each shard, including the primary, from 1 to 5. With 2 or more, a shard survives
+    /// the loss of one member. Example: `2`.
+    #[x_kube(validation = Rule::new("self >= 1 && self <= 5").message("copies must be between 1 and 5, including the primary; with 2, a shard survives the loss of one member"))]
     pub copies: i32,
-    /// The image that members run, for example `registry.example/ringmaster-node:1.2.3`. Default: the image that came with the
-    /// operator when the cluster was created; a later upgrade of the operator does not change it. A change replaces every member,
-    /// one after the other.
+    /// The container image of the members, for example `registry.example/ringmaster-node:1.2.3`. Default: the
+    /// operator's default node image at the time the cluster was created; upgrading the operator does not change it.
+    /// Changing it starts a rolling update.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     #[x_kube(validation = Rule::new("self.size() <= 512 && !self.contains(' ')").message("image must be an image reference such as registry.example/ringmaster-node:1.2.3"))]
     pub image: String,
-    /// Secrets in this namespace with the credentials of the image's registry. Default: none. Example: `[{name: registry}]`. A
-    /// change replaces every member, one after the other.
+    /// Secrets in this namespace with credentials for the image's registry. Default: none. Example: `[{name:
+    /// registry}]`. Changing it starts a rolling update.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub image_pull_secrets: Vec<LocalObjectReference>,
-    /// How much data each member holds, and what happens when it is full. A change replaces every member, one after the other.
+    /// How much data each member holds, and the eviction policy. Default: `1Gi` with `allkeys-lru`. Changing it starts
+    /// a rolling update, except that a larger `max` resizes the pods in place where Kubernetes supports that.
     #[serde(default)]
     pub memory: Memory,
-    /// How much processor time each member requests and may use. Its memory follows from `memory.max`. Default: a request of
-    /// 100m and no limit; busy members need more. A change replaces every member, one after the other.
+    /// The CPU request and limit of each member. The memory request and limit are computed from `memory`. Default: a
+    /// request of `100m` and no limit; busy members need more. Changing it starts a rolling update.
     #[serde(default)]
     pub resources: Resources,
-    /// How many threads of each member serve clients, at most 64. Default: 0, which stands for the default of the image, 1. A
-    /// change replaces every member, one after the other.
+    /// The number of threads in each member that serve clients, at most 64. Default: `0`, which uses the image's
+    /// default of one thread. Changing it starts a rolling update.
     #[serde(default)]
-    #[x_kube(validation = Rule::new("self >= 0 && self <= 64").message("threads must lie between 0 (the default) and 64"))]
+    #[x_kube(validation = Rule::new("self >= 0 && self <= 64").message("threads must be between 0 (the default) and 64"))]
     pub threads: i32,
-    /// When a write is answered, and what happens when copies are missing. A change replaces no member.
+    /// When writes are acknowledged, and what happens when copies are missing. Default: a write is acknowledged once
+    /// every in-sync copy has it. Changes apply without replacing members.
     #[serde(default)]
     pub consistency: Consistency,
-    /// Where members keep their data: in memory alone, which is the default, or on a disk as well. Example: `{type: Volume, size: 40Gi}`.
+    /// Persistence: whether members also write their data to disk. Default: memory only. Example: `{type: Volume, size:
+    /// 40Gi}`.
     #[serde(default)]
     pub storage: Storage,
-    /// On which nodes members may run. A change replaces every member, one after the other.
+    /// Which nodes the members may run on. Default: any node, with the copies of a shard spread across zones. Changing
+    /// it starts a rolling update.
     #[serde(default)]
     pub placement: PlacementRules,
-    /// What is added to members' pods: labels that a policy demands, for example. A change replaces every member, one after the
-    /// other.
+    /// Extra settings for the members' pods, such as labels that an admission policy requires. Default: none. Changing
+    /// it starts a rolling update.
     #[serde(default, skip_serializing_if = "PodSettings::is_default")]
     pub pod: PodSettings,
-    /// How members are replaced. A change replaces no member.
+    /// How and when the operator replaces members during drains, rolling updates and repairs. Default: as soon as
+    /// needed, with rolling updates replacing one member at a time. Changes apply without replacing members.
     #[serde(default)]
     pub maintenance: Maintenance,
-    /// Who may use the cache, and with which password. Default: everybody, without one.
+    /// Client authentication: passwords and ACL users. Default: none, so any client can connect without a password.
     #[serde(default)]
     pub auth: Auth,
-    /// Settings by the names of `CONFIG SET`, which clients then cannot change. Default: none, and clients may set them. A change
-    /// replaces no member. Put `yes` and `no` between quotes. Example: `{notify-keyspace-events: Ex}`.
+    /// Server settings, by their `CONFIG SET` names. Clients cannot change a setting that is listed here. Quote the
+    /// values `yes` and `no`. Default: none. Example: `{notify-keyspace-events: Ex}`. Changes apply without replacing
+    /// members.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     #[schemars(schema_with = "config::settings")]
     pub config: BTreeMap<String, Amount>,
-    /// TLS for clients. Default: none. To bring it to clients that are connected, add it with `mode: Optional`, move them to `rediss://`, and
-    /// leave `mode` out; the way back is the reverse. Adding or removing it replaces every member, one after the other. Example:
-    /// `{secretName: sessions-tls}`.
+    /// TLS for client connections. Default: none. To enable it on a cluster in use, add it with `mode: Optional`,
+    /// switch the clients to `rediss://`, and then remove `mode`. To disable it, reverse these steps. Adding or
+    /// removing it starts a rolling update. Example: `{secretName: sessions-tls}`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub tls: Option<Tls>,
-    /// One address for clients without cluster support, load balancers and tools: a Service `NAME-outside`, port 6378, at which the whole cluster
-    /// looks like a single server. It comes once all members have a version that knows the port. Default: none. A change replaces no member.
-    /// Example: `{type: LoadBalancer}`.
+    /// Creates the Service `NAME-outside` for the proxy port, 6378, where the whole cluster looks like a single server.
+    /// Use it for clients without cluster support, load balancers and tools. The operator creates the Service once
+    /// every member runs a version that has this port. Default: no such Service. Example: `{type: LoadBalancer}`.
+    /// Changes apply without replacing members.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub expose: Option<Expose>,
-    /// Whether members speak memcached's protocol, too, on the same keys: port 11211 of the cluster's Service. Buckets have it in any case.
-    /// Default: false. A change replaces every member, one after the other.
+    /// Whether members also serve the same keys over the memcached protocol, on port 11211 of the cluster's Service.
+    /// Buckets offer memcached regardless of this field. Default: `false`. Changing it starts a rolling update.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub memcached: bool,
-    /// Whether clients speak the Redis Cluster protocol. With `false`, which needs `shards: 1`, clients connect as to a single
-    /// Redis server. Default: true. It cannot be changed later.
+    /// Whether clients use the Redis Cluster protocol. With `false`, which requires `shards: 1`, clients connect as
+    /// they would to a single Redis server. Default: `true`. It cannot be changed after the cluster is created.
     #[serde(default = "yes")]
-    #[x_kube(validation = Rule::new("self == oldSelf").message("clusterMode cannot be changed, because clients of one kind fail at members of the other: make a second CacheCluster and move over"))]
+    #[x_kube(validation = Rule::new("self == oldSelf").message("clusterMode cannot be changed, because existing clients would fail in the other mode: create a new CacheCluster and switch clients to it"))]
     pub cluster_mode: bool,
-    /// Which addresses clients of the Redis Cluster protocol are told. `Pods`: those of the members, which change when members are replaced.
-    /// `Services`: some Services for each shard, each of which leads to the member that is there. They stay when members are replaced. For
-    /// clients that reach Services. Default: Services, but a cluster that was made without these keeps Pods. A change replaces no member.
+    /// The CRD takes this field's description from [`ClientAddresses`].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub addresses: Option<ClientAddresses>,
-    /// Backups in object storage. Default: none. A change replaces no member. Example:
-    /// `{to: s3://bucket/path, secretName: s3, schedule: "0 3 * * *", keep: 7}`.
+    /// Where backups are stored, and their schedule. Default: none. Example: `{to: s3://bucket/path, secretName: s3,
+    /// schedule: "0 3 * * *", keep: 7}`. Changes apply without replacing members.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub backup: Option<BackupSettings>,
-    /// The backup with whose data the cluster begins, whatever number of shards that had. Clients get `LOADING` until all of it is there. It can
-    /// be given only when the cluster is created, and means nothing afterwards, not even after a loss. Default: none.
+    /// A backup to restore into the new cluster. The backup may have a different number of shards. Clients get
+    /// `LOADING` errors until the restore is complete. It can be set only when the cluster is created, and has no
+    /// effect afterwards, even if data is lost. Default: none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub restore_from: Option<RestoreFrom>,
 }
@@ -199,24 +206,26 @@ fn cels<const COUNT: usize>(rules: [(&str, &str); COUNT]) -> serde_json::Value {
     rules.map(|(rule, message)| serde_json::json!({ "rule": rule, "message": message })).to_vec().into()
 }
 
-/// How much data each member holds, and what happens when it is full.
+/// How much data each member holds, and the eviction policy.
 #[derive(JsonSchema, Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct Memory {
-    /// How much memory keys and values may take in each member, at least 16Mi. The cache holds `shards` times as much. The memory
-    /// limit of a member's container is higher, since it has room for buffers, too. Default: 1Gi. If you lower it, keys that
-    /// have no room are evicted; so one change may halve it at most.
+    /// The memory for keys and values in each member, at least `16Mi`. The cluster holds `shards` times this amount.
+    /// The container's memory limit is higher, to leave room for buffers. Default: `1Gi`. Lowering it evicts the keys
+    /// that no longer fit, so one change can reduce it by at most half.
     #[schemars(extend("x-kubernetes-validations" = cels([
         ("string(self).size() <= 32 && isQuantity(string(self)) && quantity(string(self)).compareTo(quantity('16Mi')) >= 0", "memory.max must be a quantity of at least 16Mi, in units such as Mi or Gi, for example 1Gi"),
     ])))]
     pub max: Amount,
-    /// How much memory the clients of a member may take together: for requests, replies that they have not read, queued
-    /// transactions and running scripts. One client may take half of it, so it bounds values, replies and pipelines. It is a
-    /// part of the container's memory limit, beside `max`. At least 64Mi. Default: an eighth of `max`, at least 128Mi.
+    /// The memory that all clients of a member may use together for requests, unread replies, queued transactions and
+    /// running scripts. One client may use half of it, which limits the size of values, replies and pipelines. It is
+    /// added to the container's memory limit. At least `64Mi`. Default: one eighth of `max`, but at least `128Mi`.
     #[schemars(extend("x-kubernetes-validations" = cel("string(self) == '' || (string(self).size() <= 32 && isQuantity(string(self)) && quantity(string(self)).compareTo(quantity('64Mi')) >= 0)", "memory.clients must be a quantity of at least 64Mi, for example 256Mi")))]
     #[serde(skip_serializing_if = "Amount::is_none")]
     pub clients: Amount,
-    /// Which keys are evicted when the memory is full. Default: allkeys-lru.
+    /// The eviction policy: which keys are evicted when memory is full. The names are those of `maxmemory-policy` in
+    /// Redis. `noeviction` rejects writes instead. `allkeys-s3fifo` keeps frequently used keys when many others are
+    /// used only once. Default: `allkeys-lru`.
     pub policy: EvictionPolicy,
 }
 
@@ -226,8 +235,7 @@ impl Default for Memory {
     }
 }
 
-/// Which keys are evicted when the memory is full. The names are those of Redis' `maxmemory-policy`, and `allkeys-s3fifo`, which
-/// keeps keys that are used again when many others are read or written once.
+/// The eviction policies of Redis's `maxmemory-policy`, plus `allkeys-s3fifo`.
 #[derive(JsonSchema, Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum EvictionPolicy {
@@ -243,23 +251,24 @@ pub enum EvictionPolicy {
     VolatileTtl,
 }
 
-/// How much processor time each member requests and may use. Its memory follows from `memory.max`.
+/// The CPU request and limit of each member.
 #[derive(JsonSchema, Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct Resources {
-    /// What the scheduler keeps free for each member. Default: 100m, or the limit if there is one.
+    /// The CPU that the scheduler reserves for each member. Default: `100m`, or the limit if one is set.
     #[serde(skip_serializing_if = "Cpu::is_empty")]
     pub requests: Cpu,
-    /// The most that each member may use. Default: no limit.
+    /// The most CPU that each member may use. Default: no limit.
     #[serde(skip_serializing_if = "Cpu::is_empty")]
     pub limits: Cpu,
 }
 
-/// An amount of processor time.
+/// An amount of CPU.
 #[derive(JsonSchema, Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct Cpu {
-    /// In processors, or in thousandths with the suffix `m`: `500m` and `0.5` are half a processor.
+    /// CPU in cores, or in millicores with the suffix `m`: `500m` and `0.5` are both half a core. Default: `100m` as
+    /// the request (or the limit, if one is set), and no limit.
     #[schemars(schema_with = "processors")]
     #[serde(skip_serializing_if = "Amount::is_none")]
     pub cpu: Amount,
@@ -282,23 +291,25 @@ fn processors(_: &mut SchemaGenerator) -> Schema {
     })
 }
 
-/// When a write is answered, and what happens when copies are missing.
+/// When writes are acknowledged, and what happens when copies are missing.
 #[derive(JsonSchema, Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct Consistency {
-    /// When a command is answered. `inSync`: once every copy that is in sync holds the write, so that a failover loses none.
-    /// `primary`: once the primary has executed it, which is faster and may lose the last writes. Default: inSync.
+    /// When a write is acknowledged. `inSync`: once every in-sync copy has it, so that a failover does not lose it.
+    /// `primary`: once the primary has executed it, which is faster, but a failover may lose the latest writes.
+    /// Default: `inSync`.
     pub acks: Acks,
-    /// How many copies must be in sync, the primary included, for writes to be accepted; at most `copies`. Default: 1, so that a
-    /// shard is written to for as long as it has a copy.
-    #[schemars(extend("x-kubernetes-validations" = cel("self >= 1 && self <= 5", "consistency.minInSync must lie between 1 and copies")))]
+    /// The number of copies, including the primary, that must be in sync for a shard to accept writes. At most
+    /// `copies`. Default: `1`, so a shard accepts writes as long as it has one copy.
+    #[schemars(extend("x-kubernetes-validations" = cel("self >= 1 && self <= 5", "consistency.minInSync must be between 1 and copies")))]
     pub min_in_sync: i32,
-    /// For how many milliseconds writes wait for a replica that does not acknowledge them, from 250 to 60000. After that the replica
-    /// counts as out of sync, and they are answered without it. Default: 1000.
-    #[schemars(extend("x-kubernetes-validations" = cel("self >= 250 && self <= 60000", "consistency.copyLagMs must lie between 250 and 60000")))]
+    /// How long writes wait for a replica that does not acknowledge them, in milliseconds from 250 to 60000. After
+    /// that, the replica is marked out of sync and writes are acknowledged without it. Default: `1000`.
+    #[schemars(extend("x-kubernetes-validations" = cel("self >= 250 && self <= 60000", "consistency.copyLagMs must be between 250 and 60000")))]
     pub copy_lag_ms: i32,
-    /// What a shard does after it has lost its last copy in sync. `StartEmpty`: it goes on without data. `Wait`: it is not served
-    /// until you change this to `StartEmpty`. Default: Wait with `storage.type: Volume`, else StartEmpty.
+    /// What a shard does after losing its last in-sync copy. `StartEmpty`: it resumes without its data. `Wait`: it
+    /// stays unavailable until you change this field to `StartEmpty`. Default: `Wait` with `storage.type: Volume`,
+    /// otherwise `StartEmpty`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub on_data_loss: Option<OnDataLoss>,
 }
@@ -322,21 +333,21 @@ pub enum OnDataLoss {
     StartEmpty,
 }
 
-/// On which nodes members may run.
+/// Which nodes the members may run on.
 #[derive(JsonSchema, Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct PlacementRules {
-    /// A node label. The copies of a shard run on nodes with different values of it where that is possible. Default:
-    /// topology.kubernetes.io/zone.
+    /// The node label to spread over. Where possible, the copies of a shard run on nodes with different values of this
+    /// label. Default: `topology.kubernetes.io/zone`.
     #[schemars(extend("x-kubernetes-validations" = cel("self.size() >= 1 && self.size() <= 253", "placement.spread must be a node label, for example topology.kubernetes.io/zone")))]
     pub spread: String,
-    /// Members run on nodes with these labels only. Default: none. Example: `{pool: cache}`.
+    /// Members run only on nodes that have these labels. Default: none. Example: `{pool: cache}`.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub node_selector: BTreeMap<String, String>,
-    /// Members may run on nodes with these taints. Default: none. Example: `[{key: pool, value: cache, effect: NoSchedule}]`.
+    /// The taints that members tolerate. Default: none. Example: `[{key: pool, value: cache, effect: NoSchedule}]`.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub tolerations: Vec<Toleration>,
-    /// Members run on nodes that this selects, by the rules that a pod's `affinity.nodeAffinity` has. Default: none.
+    /// The node affinity of the members, in the same form as a pod's `affinity.nodeAffinity`. Default: none.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub node_affinity: Option<NodeAffinity>,
 }

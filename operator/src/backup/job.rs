@@ -20,15 +20,15 @@ const MESSAGE_LENGTH_MAX: usize = 600;
 pub(crate) struct JobOptions {
     #[arg(long)]
     cluster: ClusterUuid,
-    /// Where members answer HTTP, as `host:port`.
+    /// The HTTP addresses of the members, as `host:port`.
     #[arg(long, required = true, value_delimiter = ',')]
     members: Vec<String>,
     #[arg(long)]
     token_file: PathBuf,
-    /// Members have certificates.
+    /// Connect to the members with TLS.
     #[arg(long)]
     tls: bool,
-    /// Where the outcome is written for the operator.
+    /// The file to which the result is written for the operator.
     #[arg(long)]
     report_file: PathBuf,
     #[arg(long, env = "RINGMASTER_LOG_FORMAT", value_enum, default_value_t)]
@@ -44,17 +44,17 @@ enum Task {
         url: Location,
         #[arg(long)]
         deadline_seconds: u64,
-        /// Of a backup by hand: what tells it from others.
+        /// For an on-demand backup, the ID that distinguishes it from other runs.
         #[arg(long, required_unless_present = "keep", conflicts_with = "keep")]
         run: Option<String>,
-        /// Of a scheduled backup: how many stay.
+        /// For a scheduled backup, the number of backups to retain.
         #[arg(long)]
         keep: Option<usize>,
     },
     Restore {
         #[arg(long)]
         url: Location,
-        /// `OLD=NEW`
+        /// Restore a bucket under another name, as `OLD=NEW`.
         #[arg(long)]
         bucket: Vec<String>,
     },
@@ -106,8 +106,8 @@ pub(crate) fn job(options: JobOptions) -> anyhow::Result<ExitCode> {
 
 #[derive(Debug, Args)]
 pub(crate) struct Verify {
-    /// The backup, as s3://bucket/path/CLUSTER/NAME. Credentials are taken from AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY, AWS_REGION and
-    /// AWS_ENDPOINT_URL.
+    /// The backup, as s3://bucket/path/CLUSTER/NAME. Credentials are read from AWS_ACCESS_KEY_ID,
+    /// AWS_SECRET_ACCESS_KEY, AWS_REGION and AWS_ENDPOINT_URL.
     url: Location,
 }
 

@@ -19,10 +19,10 @@ const LOOK_EVERY: Duration = Duration::from_secs(1);
 pub(crate) struct Backup {
     #[command(flatten)]
     target: Target,
-    /// Where it goes, as s3://bucket/path. Default: the cluster's backup.to.
+    /// Where to store the backup, as s3://bucket/path. Default: the cluster's `backup.to`.
     #[arg(long)]
     to: Option<Location>,
-    /// The Secret with the credentials. Default: the cluster's backup.secretName.
+    /// The Secret with the S3 credentials. Default: the cluster's `backup.secretName`.
     #[arg(long)]
     secret: Option<String>,
 }

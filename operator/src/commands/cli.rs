@@ -19,10 +19,10 @@ use crate::cluster;
 pub(crate) struct Cli {
     #[command(flatten)]
     target: Target,
-    /// The shard whose primary is asked.
+    /// Connect to the primary of this shard.
     #[arg(long, default_value_t = 0)]
     shard: i32,
-    /// What the client is given, for example `INFO clients` or `--bigkeys`.
+    /// Arguments for the client, for example `INFO clients` or `--bigkeys`.
     #[arg(last = true)]
     arguments: Vec<String>,
 }

@@ -19,16 +19,17 @@ use crate::{cluster, manifest};
 
 #[derive(Debug, Args)]
 pub(crate) struct Plan {
-    /// The CacheCluster's name. With --drain, it may be left out.
+    /// The name of the CacheCluster. Optional with --drain.
     #[arg(required_unless_present = "drain")]
     name: Option<String>,
-    /// Its namespace. Default: that of the current context; with --drain and without a name, all of them.
+    /// The namespace of the CacheCluster. Default: the namespace of the current context, or all namespaces with --drain
+    /// and no name.
     #[arg(long, short)]
     namespace: Option<String>,
-    /// Plan as if the CacheCluster of this file were applied; `-` is the standard input.
+    /// Plan as if the CacheCluster in this file were applied. `-` reads standard input.
     #[arg(long, short, conflicts_with = "drain")]
     file: Option<PathBuf>,
-    /// Show what draining this node would do to its members.
+    /// Show what draining this node would do to the members on it.
     #[arg(long, value_name = "NODE")]
     drain: Option<String>,
 }

@@ -22,7 +22,7 @@ use crate::loopback::HOST;
 pub(crate) struct PortForward {
     #[command(flatten)]
     target: Target,
-    /// The cluster is at this port of 127.0.0.1 or, if it is taken, at the next free one.
+    /// The port to listen on at 127.0.0.1. If it is in use, the next free port is used.
     #[arg(long, default_value_t = OUTSIDE_PORT)]
     port: u16,
 }

@@ -17,9 +17,9 @@ use crate::members::{Endpoint, Members, has_certificate};
 
 #[derive(Debug, Args)]
 pub(crate) struct Promote {
-    /// The member, as `ringmaster status` names it.
+    /// The replica to promote, by the name that `ringmaster status` shows.
     member: String,
-    /// Its namespace. Default: that of the current context.
+    /// The namespace of the member. Default: the namespace of the current context.
     #[arg(long, short)]
     namespace: Option<String>,
 }

@@ -26,7 +26,7 @@ use crate::view::{self, NodeSeen, Note, Picture};
 pub(crate) struct ViewOptions {
     #[command(flatten)]
     target: Target,
-    /// The page is at this port of 127.0.0.1 or, if it is taken, at the next free one.
+    /// The port of the page at 127.0.0.1. If it is in use, the next free port is used.
     #[arg(long, default_value_t = 10_000)]
     port: u16,
 }

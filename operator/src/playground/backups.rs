@@ -22,17 +22,18 @@ const TRY_AGAIN: Duration = Duration::from_secs(3);
 
 #[derive(Debug, Args)]
 pub(super) struct BackupOptions {
-    /// Where it goes: into the folder CLUSTER/NAME below this, as s3://bucket/path. Credentials are taken from AWS_ACCESS_KEY_ID,
-    /// AWS_SECRET_ACCESS_KEY, AWS_REGION and AWS_ENDPOINT_URL.
+    /// The S3 location, as s3://bucket/path. The backup is stored in the folder CLUSTER/NAME under it. Credentials are
+    /// read from AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY, AWS_REGION and AWS_ENDPOINT_URL.
     #[arg(long)]
     to: Location,
-    /// Its name. Default: the time.
+    /// The name of the backup. Default: the current time.
     #[arg(long)]
     name: Option<String>,
-    /// Take it as a schedule does: of this playground's backups that were taken so, those stay whose names come last.
+    /// Treat this as a scheduled backup, and retain only this many of the playground's scheduled backups: those whose
+    /// names sort last.
     #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u16).range(1..))]
     keep: Option<u16>,
-    /// Give it up after so many seconds.
+    /// The timeout of the backup, in seconds.
     #[arg(long, default_value_t = 3_600)]
     deadline_seconds: u32,
 }

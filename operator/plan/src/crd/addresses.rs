@@ -1,13 +1,16 @@
-//! Which addresses clients are told.
+//! Which addresses members advertise to clients.
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-/// Which addresses clients of the Redis Cluster protocol are told.
+/// Which addresses members advertise to Redis Cluster clients. `Services`: stable addresses. Each shard has several
+/// Services that each point to a current member and survive its replacement; clients must be able to reach Services.
+/// `Pods`: the addresses of the pods, which change when members are replaced. Default: `Services`, but a cluster that
+/// was created without these Services keeps `Pods`. Changes apply without replacing members.
 #[derive(JsonSchema, Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ClientAddresses {
-    /// Those of the members, which change when members are replaced.
+    /// The addresses of the pods, which change when members are replaced.
     Pods,
-    /// Those of Services, which stay.
+    /// The stable addresses of Services.
     Services,
 }

@@ -5,36 +5,37 @@ use serde::{Deserialize, Serialize};
 
 use super::{cel, cels};
 
-/// Who may use the cache.
+/// Client authentication.
 #[derive(JsonSchema, Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct Auth {
-    /// Where the password is kept of the user `default`, who is everybody that gives no name. Default: clients need none. The Secret
-    /// may hold several passwords, one on each line, and each of them is valid. To change the password without an interruption,
-    /// add the new one as another line, wait two minutes, give it to the clients, and remove the old line. Naming another Secret or
-    /// another key replaces every member, one after the other.
+    /// The Secret with the password of the `default` user, which clients without a username log in as. Default: no
+    /// password is required. The Secret may hold several passwords, one per line, and all are accepted. To rotate the
+    /// password without downtime, add the new one as another line, wait two minutes, update the clients, and remove the
+    /// old line. Referencing a different Secret or key starts a rolling update.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub password_secret: Option<SecretKey>,
-    /// Further users, at most 64, which clients cannot change. Default: none. Where there are any, either `passwordSecret` is given or
-    /// `default` is one of them. A change replaces no member. Example: `[{name: shop, rules: "~shop:* +@all -@dangerous",
-    /// passwordSecret: {name: shop-cache}}]`.
+    /// Additional ACL users, at most 64. Clients cannot modify them. If you list any, also define the `default` user:
+    /// either set `passwordSecret` or list `default` here. Default: none. Example: `[{name: shop, rules: "~shop:* +@all
+    /// -@dangerous", passwordSecret: {name: shop-cache}}]`. Changes apply without replacing members.
     #[schemars(schema_with = "users")]
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub users: Vec<User>,
 }
 
-/// Somebody who may use a part of the cache.
+/// An ACL user.
 #[derive(JsonSchema, Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct User {
-    /// The name that clients give. Example: shop.
-    #[schemars(extend("maxLength" = 128, "x-kubernetes-validations" = cel("self.matches('^[!-~]+$')", "auth.users[].name must be a word of ASCII characters, for example shop")))]
+    /// The username that clients log in with. Example: `shop`.
+    #[schemars(extend("maxLength" = 128, "x-kubernetes-validations" = cel("self.matches('^[!-~]+$')", "auth.users[].name must be printable ASCII without spaces, for example shop")))]
     pub name: String,
-    /// What the user may do, in the words of `ACL SETUSER`. Passwords are kept in a Secret. Example: `~shop:* +@all -@dangerous`.
+    /// The user's permissions, in the syntax of `ACL SETUSER`. Passwords belong in a Secret and are rejected here.
+    /// Example: `~shop:* +@all -@dangerous`.
     #[schemars(extend("maxLength" = RULES_LENGTH_MAX))]
     pub rules: String,
-    /// Where the user's passwords are kept, one on each line. All of them are valid, and a change holds within a minute. Default: none,
-    /// which needs `nopass` or `off` in `rules`.
+    /// The Secret with the user's passwords, one per line. All are accepted, and changes take effect within a minute.
+    /// Default: none, which requires `nopass` or `off` in `rules`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub password_secret: Option<SecretKey>,
 }
@@ -62,25 +63,25 @@ fn users(generator: &mut SchemaGenerator) -> Schema {
     let rules = cels([
         (
             "self.all(user, has(user.passwordSecret) || user.rules.matches('(^|[[:space:]])(nopass|off)([[:space:]]|$)'))",
-            "each of auth.users needs passwordSecret, or nopass or off in its rules",
+            "each entry of auth.users needs passwordSecret, or nopass or off in its rules",
         ),
         (
             "self.all(user, !user.rules.matches('(^|[[:space:](])[<>#!]'))",
-            "auth.users[].rules may hold no passwords: put passwords into a Secret, and name it in passwordSecret",
+            "auth.users[].rules must not contain passwords: put passwords into a Secret and reference it in passwordSecret",
         ),
     ]);
     schema.insert("x-kubernetes-validations".to_owned(), rules);
     schema
 }
 
-/// A key of a Secret.
+/// A reference to one key of a Secret.
 #[derive(JsonSchema, Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct SecretKey {
     /// The name of a Secret in this namespace.
-    #[schemars(extend("x-kubernetes-validations" = cel("self.size() >= 1 && self.size() <= 253", "passwordSecret.name must name a Secret of this namespace")))]
+    #[schemars(extend("x-kubernetes-validations" = cel("self.size() >= 1 && self.size() <= 253", "passwordSecret.name must name a Secret in this namespace")))]
     pub name: String,
-    /// The key in the Secret. Default: password.
+    /// The key in the Secret. Default: `password`.
     #[serde(default = "password_key")]
     #[schemars(extend("x-kubernetes-validations" = cel("self.size() >= 1 && self.size() <= 253", "passwordSecret.key must name a key of that Secret, for example password")))]
     pub key: String,

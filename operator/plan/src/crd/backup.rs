@@ -12,7 +12,7 @@ use super::cel;
 const LOCATION: &str = "self.matches('^s3://[a-zA-Z0-9][-a-zA-Z0-9._]*(/[-a-zA-Z0-9._=]+)*/?$')";
 const DEADLINE: &str = "self >= 10 && self <= 86400";
 
-/// One backup that is wanted. It cannot be changed.
+/// The backup to take. It cannot be changed after creation.
 #[derive(CustomResource, KubeSchema, Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[kube(
     group = "cache.ringmaster.dev",
@@ -24,7 +24,7 @@ const DEADLINE: &str = "self >= 10 && self <= 86400";
     status = "CacheBackupStatus",
     selectable = ".spec.cluster",
     derive = "PartialEq",
-    doc = "One backup of a CacheCluster in object storage. Deleting the resource leaves the backup there.",
+    doc = "One backup of a CacheCluster in object storage. Deleting this resource does not delete the stored backup.",
     printcolumn(name = "Cluster", type_ = "string", json_path = ".spec.cluster"),
     printcolumn(name = "Phase", type_ = "string", json_path = ".status.phase"),
     printcolumn(name = "Reason", type_ = "string", json_path = ".status.reason"),
@@ -34,58 +34,62 @@ const DEADLINE: &str = "self >= 10 && self <= 86400";
     printcolumn(name = "URL", type_ = "string", json_path = ".status.url", priority = "1"),
     printcolumn(name = "Message", type_ = "string", json_path = ".status.message", priority = "1"),
     printcolumn(name = "Age", type_ = "date", json_path = ".metadata.creationTimestamp"),
-    validation = Rule::new("self.spec == oldSelf.spec").message("a CacheBackup is one run and cannot be changed: make another one"),
+    validation = Rule::new("self.spec == oldSelf.spec").message("the spec of a CacheBackup cannot be changed: create a new CacheBackup"),
 )]
 #[serde(rename_all = "camelCase")]
 pub struct CacheBackupSpec {
-    /// The name of a CacheCluster in this namespace.
+    /// The name of the CacheCluster to back up, in this namespace.
     #[schemars(extend("maxLength" = 40, "minLength" = 1))]
     pub cluster: String,
-    /// Where it goes: into the folder `CLUSTER/NAME` below this. Default: the cluster's `backup.to`. Example: `s3://bucket/path`.
+    /// The S3 location. The backup is stored in the folder `CLUSTER/NAME` under it. Default: the cluster's `backup.to`.
+    /// Example: `s3://bucket/path`.
     #[serde(default, skip_serializing_if = "String::is_empty")]
-    #[schemars(extend("maxLength" = 512, "x-kubernetes-validations" = cel(LOCATION, "to must be like s3://bucket/path")))]
+    #[schemars(extend("maxLength" = 512, "x-kubernetes-validations" = cel(LOCATION, "to must be an S3 URL such as s3://bucket/path")))]
     pub to: String,
-    /// The Secret with the credentials, as for the cluster's `backup.secretName`, which is the default.
+    /// The Secret with the S3 credentials, in the same form as for the cluster's `backup.secretName`. Default: the
+    /// cluster's `backup.secretName`.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     #[schemars(extend("maxLength" = 253))]
     pub secret_name: String,
-    /// After how many seconds from its creation it is given up, from 10 to 86400. Default: the cluster's `backup.deadlineSeconds`, or 3600.
+    /// The backup fails if it has not finished this many seconds after its creation, from 10 to 86400. Default: the
+    /// cluster's `backup.deadlineSeconds`, or `3600`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    #[schemars(extend("x-kubernetes-validations" = cel(DEADLINE, "deadlineSeconds must lie between 10 and 86400")))]
+    #[schemars(extend("x-kubernetes-validations" = cel(DEADLINE, "deadlineSeconds must be between 10 and 86400")))]
     pub deadline_seconds: Option<i32>,
 }
 
-/// What has come of the backup.
+/// The progress and result of the backup.
 #[derive(JsonSchema, Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct CacheBackupStatus {
-    /// `Completed` and `Failed` are final.
+    /// The phase of the backup. `Completed` and `Failed` are final.
     pub phase: BackupPhase,
-    /// What it waits for, or why it has failed, in one word.
+    /// A one-word reason why the backup is waiting or has failed.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub reason: String,
-    /// The same in a sentence.
+    /// A human-readable explanation of the phase and reason.
     pub message: String,
-    /// `Complete`: the backup is there, and can be restored.
+    /// The condition `Complete` is true once the backup is stored and can be restored.
     pub conditions: Vec<Condition>,
-    /// Where it is: what `restoreFrom.url` of a new cluster has to name.
+    /// The location of the backup. To restore it, use this as `restoreFrom.url` of a new cluster.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub url: String,
-    /// How many bytes it takes there.
+    /// The size of the stored backup, in bytes.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub bytes: Option<i64>,
-    /// The same for people.
+    /// The size of the stored backup, in human-readable form.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub size: String,
-    /// About how many keys it holds.
+    /// The approximate number of keys in the backup.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub keys: Option<i64>,
-    /// All of it was read back after it was written: every checksum was right, and every record could be read.
+    /// Whether the whole backup was read back after it was written, with every checksum correct and every record
+    /// readable.
     pub verified: bool,
-    /// When it was completed, or has failed.
+    /// When the backup completed or failed.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub finished_at: Option<Time>,
-    /// Of a scheduled backup: the URL of the oldest one that it has kept. It has deleted those before.
+    /// For a scheduled backup, the URL of the oldest backup that was retained. Older scheduled backups were deleted.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub oldest_kept: String,
 }
@@ -106,29 +110,32 @@ impl BackupPhase {
     }
 }
 
-/// Where backups go, and when they are taken.
+/// Where backups are stored, and their schedule.
 #[derive(JsonSchema, Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct BackupSettings {
-    /// Each backup gets a folder `CLUSTER/NAME` below this. Example: `s3://bucket/path`.
-    #[schemars(extend("maxLength" = 512, "x-kubernetes-validations" = cel(LOCATION, "backup.to must be like s3://bucket/path")))]
+    /// The S3 location. Each backup is stored in a folder `CLUSTER/NAME` under it. Example: `s3://bucket/path`.
+    #[schemars(extend("maxLength" = 512, "x-kubernetes-validations" = cel(LOCATION, "backup.to must be an S3 URL such as s3://bucket/path")))]
     pub to: String,
-    /// The Secret of this namespace with `AWS_ACCESS_KEY_ID` and `AWS_SECRET_ACCESS_KEY` and, where needed, `AWS_REGION` and `AWS_ENDPOINT_URL`.
-    /// Default: none, for a `pod.serviceAccountName` that has a role at AWS.
+    /// A Secret in this namespace with `AWS_ACCESS_KEY_ID` and `AWS_SECRET_ACCESS_KEY`, and optionally `AWS_REGION` and
+    /// `AWS_ENDPOINT_URL`. Default: none, which requires a `pod.serviceAccountName` that is bound to an AWS IAM role.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     #[schemars(extend("maxLength" = 253))]
     pub secret_name: String,
-    /// When a backup is taken: the five fields of cron, in UTC. Default: only when a CacheBackup is created. Example: `0 3 * * *`.
+    /// The backup schedule, as a five-field cron expression in UTC. Default: none, so a backup is taken only when you
+    /// create a CacheBackup. Example: `0 3 * * *`.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     #[schemars(extend("maxLength" = 256))]
     pub schedule: String,
-    /// How many scheduled backups stay, at least 1. Each one that is completed deletes the older ones of this cluster. Default: 7.
+    /// The number of scheduled backups to retain, from 1 to 1000. When one completes, this cluster's older scheduled
+    /// backups are deleted. Default: `7`.
     #[serde(default = "default_keep")]
-    #[schemars(extend("x-kubernetes-validations" = cel("self >= 1 && self <= 1000", "backup.keep must lie between 1 and 1000")))]
+    #[schemars(extend("x-kubernetes-validations" = cel("self >= 1 && self <= 1000", "backup.keep must be between 1 and 1000")))]
     pub keep: i32,
-    /// After how many seconds a backup is given up, from 10 to 86400. A scheduled one also ends when the next one is due. Default: 3600.
+    /// The timeout of a backup, in seconds from 10 to 86400. A scheduled backup is also stopped when the next one is
+    /// due. Default: `3600`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    #[schemars(extend("x-kubernetes-validations" = cel(DEADLINE, "backup.deadlineSeconds must lie between 10 and 86400")))]
+    #[schemars(extend("x-kubernetes-validations" = cel(DEADLINE, "backup.deadlineSeconds must be between 10 and 86400")))]
     pub deadline_seconds: Option<i32>,
 }
 
@@ -136,19 +143,20 @@ fn default_keep() -> i32 {
     7
 }
 
-/// The backup with whose data a cluster begins.
+/// The backup to restore into a new cluster.
 #[derive(JsonSchema, Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct RestoreFrom {
     /// The `status.url` of a CacheBackup. Example: `s3://bucket/path/sessions/20261222-0300`.
-    #[schemars(extend("maxLength" = 1024, "x-kubernetes-validations" = cel(LOCATION, "restoreFrom.url must be like s3://bucket/path/sessions/20261222-0300")))]
+    #[schemars(extend("maxLength" = 1024, "x-kubernetes-validations" = cel(LOCATION, "restoreFrom.url must be an S3 URL such as s3://bucket/path/sessions/20261222-0300")))]
     pub url: String,
-    /// The Secret with the credentials, as for `backup.secretName`, which is the default.
+    /// The Secret with the S3 credentials, in the same form as for `backup.secretName`. Default: `backup.secretName`.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     #[schemars(extend("maxLength" = 253))]
     pub secret_name: String,
-    /// For a CacheBucket in the backup, the CacheBucket of this cluster that gets its keys; `""` leaves them out. Default: the one of the same
-    /// name, for which the restore waits. Example: `{shop: shop-copy, blog: ""}`.
+    /// Maps each CacheBucket in the backup to the CacheBucket of this cluster that receives its keys. `""` skips a
+    /// bucket. Default: the bucket of the same name; the restore waits until it exists. Example: `{shop: shop-copy,
+    /// blog: ""}`.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub buckets: BTreeMap<String, String>,
 }

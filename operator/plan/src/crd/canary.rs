@@ -1,40 +1,42 @@
-//! What the status says about the first member of another image.
+//! What the status says about the first member that runs a new image.
 
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-/// The first member of another image, which has to prove itself before any other is made from that image.
+/// The first member that runs a new image. It must pass before the rolling update continues.
 #[derive(JsonSchema, Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct CanaryReport {
-    /// The name of its StatefulSet.
+    /// The name of the canary's StatefulSet.
     pub member: String,
-    /// The image that it tries.
+    /// The image under test.
     pub image: String,
-    /// A hash of the specification that it was made from.
+    /// A hash of the spec that the canary was created from.
     pub template: String,
-    /// `maintenance.canarySeconds` as it was for this canary.
+    /// The value of `maintenance.canarySeconds` that applies to this canary.
     #[schemars(with = "i64", range(min = 0))]
     pub seconds: u32,
-    /// How far it has come.
+    /// `Starting`: the canary is not in sync. `Following`: it is a replica, while its shard's primary is measured as a
+    /// baseline. `Serving`: it is the primary, and is measured. `Passed`: the rolling update continues. `Aborted`: the
+    /// update is rolled back, and this spec is not tried again.
     pub phase: CanaryPhase,
-    /// From when the time of this phase counts.
+    /// When the timer of the current phase started.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub since: Option<Time>,
-    /// What was last wrong with it: `DoesNotStart`, `Ended`, `OutOfSync`, `Failing` or `Slow`.
+    /// The canary's latest problem: `DoesNotStart`, `Ended`, `OutOfSync`, `Failing` or `Slow`.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub reason: String,
-    /// The same in a sentence, with figures; or what a canary that passed was compared by.
+    /// An explanation of the problem, with measurements. For a canary that passed, what was compared.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub message: String,
-    /// How often it has dropped out of the in-sync set or lost its shard.
+    /// How many times the canary dropped out of the in-sync set or lost the primary role.
     #[schemars(with = "i64", range(min = 0))]
     pub dropouts: u32,
-    /// How often it has done worse than the primary before it.
+    /// How many times the canary performed worse than the previous primary.
     #[schemars(with = "i64", range(min = 0))]
     pub doubts: u32,
-    /// Counters of members, which the operator reads again. Their form may change.
+    /// Member counters that the operator stores for its own use. The format may change.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub counters: String,
 }

@@ -5,14 +5,14 @@ use std::collections::BTreeMap;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-/// One address at which the whole cluster looks like a single server.
+/// The Service for the proxy port, where the whole cluster looks like a single server.
 #[derive(JsonSchema, Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct Expose {
-    /// From where the address can be reached, as the type of a Service. `ClusterIP`: from within Kubernetes. `NodePort` and `LoadBalancer`:
-    /// from outside, too. Default: ClusterIP.
+    /// The type of the Service. `ClusterIP` is reachable only inside Kubernetes; `NodePort` and `LoadBalancer` are also
+    /// reachable from outside. Default: `ClusterIP`.
     pub r#type: ExposeType,
-    /// Annotations of the Service, by which load balancers are configured. Default: none. Example:
+    /// Annotations for the Service, for example to configure a load balancer. Default: none. Example:
     /// `{service.beta.kubernetes.io/aws-load-balancer-scheme: internal}`.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub annotations: BTreeMap<String, String>,

@@ -5,41 +5,43 @@ use serde::{Deserialize, Serialize};
 
 use super::{Amount, cel};
 
-/// How members are replaced.
+/// How and when the operator replaces members.
 #[derive(JsonSchema, Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct Maintenance {
-    /// What happens when a node is cordoned, or tainted by an autoscaler that is about to remove it. `Replace`: its members are
-    /// replaced at once. `Ignore`: they stay until they are evicted, as `kubectl drain` does, and are replaced then, one of each
-    /// shard at a time. Default: Replace.
+    /// What happens when a node is cordoned, or tainted by an autoscaler that is about to remove it. `Replace`: its
+    /// members are replaced immediately. `Ignore`: they stay until they are evicted, for example by `kubectl drain`,
+    /// and are then replaced, one per shard at a time. Default: `Replace`.
     pub on_cordon: OnCordon,
-    /// How many members are replaced at a time after the specification has changed, from 1 to 20. Default: 1.
-    #[schemars(extend("x-kubernetes-validations" = cel("self >= 1 && self <= 20", "maintenance.maxSurge must lie between 1 and 20")))]
+    /// The number of members that a rolling update replaces at a time, from 1 to 20. Default: `1`.
+    #[schemars(extend("x-kubernetes-validations" = cel("self >= 1 && self <= 20", "maintenance.maxSurge must be between 1 and 20")))]
     pub max_surge: i32,
-    /// For how many seconds a lost member may come back by itself, from 1 to 86400. After that it is replaced. Default: 60.
-    #[schemars(extend("x-kubernetes-validations" = cel("self >= 1 && self <= 86400", "maintenance.repairAfterSeconds must lie between 1 and 86400")))]
+    /// How long the operator waits for a lost member to come back before replacing it, in seconds from 1 to 86400.
+    /// Default: `60`.
+    #[schemars(extend("x-kubernetes-validations" = cel("self >= 1 && self <= 86400", "maintenance.repairAfterSeconds must be between 1 and 86400")))]
     pub repair_after_seconds: i32,
-    /// For how many seconds a replaced member stays to redirect clients to the others, from 0 to 3600. They are counted from its
-    /// last use by a client, and end after ten minutes in any case, or after this time if it is longer. Clients should read the
-    /// cluster's topology at least as often. Default: 60.
-    #[schemars(extend("x-kubernetes-validations" = cel("self >= 0 && self <= 3600", "maintenance.lingerSeconds must lie between 0 and 3600")))]
+    /// How long a replaced member keeps running to redirect clients, in seconds from 0 to 3600, counted from its last
+    /// client request. The member stops after ten minutes in any case, or after this time if that is longer. Clients
+    /// should refresh the cluster topology at least this often. Default: `60`.
+    #[schemars(extend("x-kubernetes-validations" = cel("self >= 0 && self <= 3600", "maintenance.lingerSeconds must be between 0 and 3600")))]
     pub linger_seconds: i32,
-    /// How many bytes a member sends each second, at most, to all members that it fills with data. At least 64Ki. Default: empty,
-    /// which is no limit. Example: 50Mi. A change holds for members that are created after it.
+    /// The bandwidth limit for all the full syncs that one member sends, in bytes per second, at least `64Ki`. Default:
+    /// no limit. Example: `50Mi`. Changes apply only to members that are created afterwards.
     #[schemars(extend("x-kubernetes-validations" = cel("string(self) == '' || (string(self).size() <= 32 && isQuantity(string(self)) && quantity(string(self)).compareTo(quantity('64Ki')) >= 0)", "maintenance.syncBytesPerSecond must be empty or a quantity of at least 64Ki, for example 50Mi")))]
     #[serde(skip_serializing_if = "Amount::is_none")]
     pub sync_bytes_per_second: Amount,
-    /// For how many seconds the first member of another image has to follow its primary, and then for how many it has to serve, before
-    /// any other member is made from that image. From 0 to 86400; with 0 there is no canary, and no roll is aborted. Default: 60.
-    #[schemars(extend("x-kubernetes-validations" = cel("self >= 0 && self <= 86400", "maintenance.canarySeconds must lie between 0 and 86400")))]
+    /// How long the first member with a new image (the canary) must run as a replica, and then again as a primary,
+    /// before the rolling update continues, in seconds from 0 to 86400. `0` disables the canary and automatic rollback.
+    /// Default: `60`.
+    #[schemars(extend("x-kubernetes-validations" = cel("self >= 0 && self <= 86400", "maintenance.canarySeconds must be between 0 and 86400")))]
     #[serde(skip_serializing_if = "is_default_canary")]
     pub canary_seconds: i32,
-    /// With `true` the operator leaves everything as it is: no member is added, replaced or removed, also where somebody drains its
-    /// node. The members go on by themselves, with failovers, too. Users and passwords still follow. Default: false.
+    /// With `true`, the operator does not add, replace or remove members, even when their node is drained. Members keep
+    /// serving and still fail over. Changes to users and passwords still apply. Default: `false`.
     #[serde(skip_serializing_if = "is_false")]
     pub paused: bool,
-    /// When members may be replaced that nobody waits for, as after a change of the specification. Drains and the repair of lost
-    /// members wait for no window. Default: at any time.
+    /// The maintenance window. Rolling updates and other replacements that are not urgent start only inside it. Drains
+    /// and repairs of lost members start immediately. Default: no window, so replacements start at any time.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub window: Option<Window>,
 }
@@ -77,20 +79,21 @@ pub enum OnCordon {
     Ignore,
 }
 
-/// A time of the week.
+/// A weekly maintenance window.
 #[derive(JsonSchema, Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Window {
-    /// On which days it opens. Default: on every day. Example: `[Sat, Sun]`.
+    /// The days on which the window opens. Default: every day. Example: `[Sat, Sun]`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub days: Vec<Day>,
-    /// When it opens, in hours and minutes. Example: "02:00".
+    /// The time at which the window opens, as `HH:MM`. Example: `"02:00"`.
     #[schemars(extend("x-kubernetes-validations" = cel("self.matches('^([01][0-9]|2[0-3]):[0-5][0-9]$')", "maintenance.window.from must be a time from 00:00 to 23:59, for example \"02:00\""), "maxLength" = 16))]
     pub from: String,
-    /// For how many hours it stays open, from 1 to 24. A replacement that has begun is brought to its end.
-    #[schemars(extend("x-kubernetes-validations" = cel("self >= 1 && self <= 24", "maintenance.window.hours must lie between 1 and 24")))]
+    /// The length of the window, in hours from 1 to 24. A replacement that is in progress when the window closes is
+    /// completed.
+    #[schemars(extend("x-kubernetes-validations" = cel("self >= 1 && self <= 24", "maintenance.window.hours must be between 1 and 24")))]
     pub hours: i32,
-    /// The time zone of `from`, by its name in the IANA's database. Default: UTC. Example: Europe/Berlin.
+    /// The IANA time zone of `from`. Default: `UTC`. Example: `Europe/Berlin`.
     #[serde(default = "utc")]
     pub time_zone: String,
 }

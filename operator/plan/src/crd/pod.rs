@@ -7,24 +7,24 @@ use serde::{Deserialize, Serialize};
 
 use super::cel;
 
-/// What is added to members' pods.
+/// Extra settings for the members' pods.
 #[derive(JsonSchema, Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct PodSettings {
-    /// Further labels of members' pods and of their StatefulSets, for policies and for whoever sorts costs. Default: none. Example:
-    /// `{team: payments}`.
+    /// Extra labels for the members' pods and StatefulSets, for example for admission policies or cost allocation.
+    /// Default: none. Example: `{team: payments}`.
     #[schemars(schema_with = "labels")]
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub labels: BTreeMap<String, String>,
-    /// Further annotations of members' pods. Default: none. Example: `{sidecar.istio.io/inject: "false"}`.
+    /// Extra annotations for the members' pods. Default: none. Example: `{sidecar.istio.io/inject: "false"}`.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub annotations: BTreeMap<String, String>,
-    /// The PriorityClass of members' pods. Where nodes are short of room, pods with a lower priority make room for them. Default:
-    /// that of the cluster.
+    /// The PriorityClass of the members' pods, which lets them preempt pods of lower priority when nodes are full.
+    /// Default: the Kubernetes cluster's default priority.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub priority_class_name: String,
-    /// The ServiceAccount of members' pods, for policies and for the credentials of a registry. Members use none: its token is not
-    /// mounted. Default: the namespace's `default`.
+    /// The ServiceAccount of the members' pods, for admission policies and registry credentials. Members do not call
+    /// the Kubernetes API, so its token is not mounted. Default: the namespace's `default` ServiceAccount.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub service_account_name: String,
 }
@@ -51,7 +51,7 @@ fn labels(_: &mut SchemaGenerator) -> Schema {
         "maxProperties": 64,
         "x-kubernetes-validations": cel(
             &format!("self.all(label, {first} && {second})"),
-            "pod.labels may not begin with ringmaster.dev/ or app.kubernetes.io/: these select the members",
+            "pod.labels must not start with ringmaster.dev/ or app.kubernetes.io/, because the operator selects members by those labels",
         ),
     })
 }

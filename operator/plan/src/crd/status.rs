@@ -9,54 +9,57 @@ use serde::{Deserialize, Serialize};
 
 use super::CanaryReport;
 
-/// What the operator last found out about the cache.
+/// The most recently observed state of the cache cluster.
 #[derive(JsonSchema, Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct CacheClusterStatus {
-    /// The `metadata.generation` of the specification that this status is about.
+    /// The `metadata.generation` that this status describes.
     pub observed_generation: i64,
-    /// The reason of the condition that matters most at present, in one word.
+    /// The one-word reason of the most important condition.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub state: String,
-    /// The message of the same condition.
+    /// The message of the most important condition.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub message: String,
-    /// `Ready`: every shard is served. `Progressing`: the operator is changing something; where it cannot go on, the status is
-    /// False and the message says why. `Redundant`: every shard has all of its copies in sync. `Degraded`: something is wrong.
-    /// `DataLost`: a shard has lost acknowledged writes at some time. `Persistent`, with `storage` only: every copy in sync writes to its disk.
-    /// `Restored`, with `restoreFrom` only: the restore has ended.
+    /// `Ready`: every shard is serving. `Progressing`: the operator is making a change; if the change is blocked, this
+    /// is False and the message says why. `Redundant`: all copies of every shard are in sync. `Degraded`: something
+    /// needs attention. `DataLost`: a shard has lost acknowledged writes at some point. `Persistent` (only with
+    /// `storage`): every in-sync copy is writing to its disk. `Restored` (only with `restoreFrom`): the restore has
+    /// finished.
     pub conditions: Vec<Condition>,
-    /// The image from which members are created, once its canary has passed.
+    /// The image that new members are created from. It changes when the canary of a new image passes.
     pub image: String,
-    /// The largest `memory.max` of the members that are in sync. The specification can always go back to it.
+    /// The largest `memory.max` among the in-sync members. The spec can always be set back to this value.
     #[schemars(length(max = 32))]
     #[serde(skip_serializing_if = "String::is_empty")]
     pub memory: String,
-    /// How many times the cache was started empty as a whole. Above 1, all data were lost at some time.
+    /// How many times the whole cluster was bootstrapped or recovered. A value above 1 means that the ring was lost and
+    /// formed again; the condition `DataLost` says whether data was lost.
     #[schemars(with = "i64", range(min = 0))]
     pub ring_generation: u32,
-    /// The newest version of the ring that was seen in this generation. After the loss of a majority it tells whether the members that
-    /// are left missed a change.
+    /// The newest ring version that the operator has seen in this generation. After a loss of quorum, it shows whether
+    /// the surviving members missed a change.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub ring_epoch: Option<i64>,
-    /// The feature level that the ring has reached in this generation. Members can only go back to an image that supports it.
+    /// The feature level that the ring has reached in this generation. Members can be rolled back only to an image that
+    /// supports this level.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub feature_level: Option<i64>,
-    /// How many copies the shards have.
+    /// The desired and in-sync number of copies per shard.
     pub copies: CopyCount,
-    /// How many shards there are.
+    /// The desired and serving number of shards.
     pub shards: ShardCount,
-    /// Every member, also those that are about to come or to go.
+    /// All members, including those that are starting or leaving.
     pub members: Vec<MemberReport>,
-    /// The replacements that are under way or due.
+    /// The replacements that are in progress or pending.
     pub replacing: Vec<ReplacementReport>,
-    /// The slots that move from one shard to another, because `shards` was changed.
+    /// The slot migrations that are in progress after a change of `shards`.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub moves: Vec<MoveReport>,
-    /// The moves that stand still because the shard that gets the slots is full, and those that were given up for that.
+    /// The slot migrations that are stalled or were abandoned because the target shard is full.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub stalls: Vec<StallReport>,
-    /// The first member of another image while it is tried, and after it was aborted.
+    /// The first member that runs a new image. Present while it is being tested, and after a rollback.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub canary: Option<CanaryReport>,
 }
@@ -70,46 +73,46 @@ impl CacheClusterStatus {
     }
 }
 
-/// How many copies the shards have.
+/// The desired and in-sync number of copies per shard.
 #[derive(JsonSchema, Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct CopyCount {
-    /// How many copies the specification wants of each shard.
+    /// The desired number of copies of each shard.
     pub wanted: i32,
-    /// How many copies are in sync of the shard that has the fewest.
+    /// The lowest number of in-sync copies that any shard has.
     pub fewest: i32,
-    /// `fewest` and `wanted` in one text, for example `2/2`.
+    /// `fewest` and `wanted` for display, for example `2/2`.
     pub summary: String,
 }
 
-/// How many shards there are.
+/// The desired and serving number of shards.
 #[derive(JsonSchema, Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct ShardCount {
-    /// How many shards the specification wants.
+    /// The desired number of shards.
     pub wanted: i32,
-    /// How many shards are served.
+    /// The number of shards that are serving requests.
     pub serving: i32,
-    /// `serving` and `wanted` in one text, for example `3/3`.
+    /// `serving` and `wanted` for display, for example `3/3`.
     pub summary: String,
-    /// Selects one pod of each shard, its primary. Autoscalers measure these.
+    /// A label selector that matches the primary pod of each shard. Autoscalers measure these pods.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub selector: String,
 }
 
-/// Slots on their way from one shard to another. The old shard serves them until the new one has everything.
+/// A slot migration. The source shard serves the slots until the target shard has all of their data.
 #[derive(JsonSchema, Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct MoveReport {
-    /// The first and the last hash slot, for example `0-5460`.
+    /// The range of hash slots, for example `0-5460`.
     pub slots: String,
-    /// The shard that has them.
+    /// The source shard.
     pub from: i32,
-    /// The shard that gets them.
+    /// The target shard.
     pub to: i32,
-    /// How much of their data has arrived, in steps of ten percent.
+    /// The percentage of the data that has been transferred, in steps of 10.
     pub percent: i32,
-    /// For how many seconds the data will go on arriving at the present rate, rounded up to a power of two.
+    /// The estimated seconds remaining at the current rate, rounded up to a power of two.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub seconds_left: Option<i64>,
 }
@@ -125,77 +128,84 @@ impl fmt::Display for MoveReport {
     }
 }
 
-/// A move of slots that found the shard full which was to get them. Once it is given up, it begins again only with room for `neededBytes`, or
-/// after a change of the specification.
+/// A slot migration whose target shard is full. An abandoned migration is retried only when the target has room for
+/// `neededBytes`, or after the spec changes.
 #[derive(JsonSchema, Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct StallReport {
-    /// The shard that has the slots.
+    /// The source shard.
     pub from: i32,
-    /// The shard that is full.
+    /// The target shard, which is full.
     pub to: i32,
-    /// The last hash slot of the move.
+    /// The last hash slot of the migration.
     pub last_slot: i32,
-    /// Since when nothing has arrived.
+    /// When the migration stopped making progress.
     pub since: Time,
-    /// Whether the move was given up.
+    /// Whether the migration was abandoned.
     pub given_up: bool,
-    /// How much had arrived by then.
+    /// The bytes that had been transferred when the migration stalled.
     pub arrived_bytes: i64,
-    /// How much room the slots are taken to need.
+    /// The estimated memory that the slots need, in bytes.
     pub needed_bytes: i64,
-    /// How much the shard that has the slots held then. What it has freed since is taken off `neededBytes`.
+    /// The bytes that the source shard held when the migration stalled. Memory that it has freed since then is
+    /// subtracted from `neededBytes`.
     pub source_bytes: i64,
 }
 
-/// One member.
+/// The state of one member.
 #[derive(JsonSchema, Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct MemberReport {
-    /// The name of its StatefulSet. Its pod has the same name with `-0` at the end.
+    /// The name of the member's StatefulSet. Its pod has the same name with the suffix `-0`.
     pub name: String,
-    /// The shard of which it holds a copy. Absent for a witness, which votes and holds no data.
+    /// The shard that the member holds a copy of. Absent for a witness, which votes but holds no data.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub shard: Option<i32>,
-    /// What it is there for.
+    /// `Primary`: serves its shard. `Copy`: a replica that can take over. `Spare`: will replace another member.
+    /// `Witness`: votes but holds no data. `Retired`: was replaced, and still redirects clients. `Founder`: one of the
+    /// first members, before they form the ring.
     pub role: MemberRole,
-    /// How it is.
+    /// `Starting`: has not responded yet. `Syncing`: is receiving its shard's data. `InSync`: is up to date. `Leaving`:
+    /// is terminating, and serves until its replacement takes over. `Absent`: is out of sync and unreachable.
+    /// `Lingering`: was replaced, and waits for its last clients to leave.
     pub state: MemberCondition,
-    /// The zone of its node.
+    /// The zone of the member's node.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub zone: String,
-    /// The node on which its pod runs.
+    /// The node that the member's pod runs on.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub node: String,
-    /// How many writes it is behind its primary, rounded up to a power of two. 0 while it is in sync.
+    /// The number of writes that the member is behind its primary, rounded up to a power of two. 0 while it is in sync.
     pub lag: i64,
-    /// Since when it has been out of sync and out of reach.
+    /// When the member became out of sync and unreachable.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub absent_since: Option<Time>,
-    /// Since when it has not answered the operator, although its pod runs.
+    /// When the member stopped responding to the operator although its pod is running.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub silent_since: Option<Time>,
-    /// How much it has received while it is not in sync: a number that grows with each write and each MiB. For a witness, the
-    /// version of the ring that it knows. -1: it answers, and knows no ring. -2: it reads its disk, or writes all its data there.
+    /// A sync progress counter that grows with each write and each MiB received. For a witness, the ring version that
+    /// it knows. -1 means that the member responds but knows no ring. -2 means that it is loading from disk or writing
+    /// all of its data to disk.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub received: Option<i64>,
-    /// Since when `received` has not grown, although it should.
+    /// When `received` stopped growing although the member is still syncing.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub stalled_since: Option<Time>,
-    /// What is wrong with its place, for example that another copy of its shard runs on the same node.
+    /// What is wrong with the member's placement, for example that another copy of its shard runs on the same node.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub misplaced: String,
-    /// When the operator last looked for a better place and found none. It looks again after ten minutes.
+    /// When the operator last looked for a better node and found none. It tries again after ten minutes.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub placement_tried: Option<Time>,
-    /// A hash of the specification from which its last replacement did not start. The next replacement is created from another one.
+    /// A hash of the spec with which the member's last spare failed to start. The next spare is created from a
+    /// different spec.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub failed_template: String,
-    /// The node on which its last replacement was lost or did not start. The next replacement prefers other nodes.
+    /// The node on which the member's last spare was lost or failed to start. The next spare prefers other nodes.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub spare_lost_on: String,
-    /// Since when it is to get more memory or larger volumes while it runs. If it has not after 30 seconds, the member is replaced; a volume
-    /// that has begun to grow gets ten minutes.
+    /// When an in-place resize of the member's memory or volumes was requested. If it has not taken effect after 30
+    /// seconds, the member is replaced. A volume that has started to expand gets ten minutes.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub resizing_since: Option<Time>,
 }
@@ -233,17 +243,17 @@ pub enum MemberCondition {
     Lingering,
 }
 
-/// One replacement of a member.
+/// The replacement of one member.
 #[derive(JsonSchema, Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct ReplacementReport {
-    /// The member that is to go.
+    /// The member that is being replaced.
     pub member: String,
-    /// The member that is to take its place. Absent until it is created.
+    /// The member that will take its place. Absent until it is created.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub spare: String,
     /// Why the member is replaced: `NodeCordoned`, `Terminating`, `Outdated`, `Lost` or `Misplaced`.
     pub reason: String,
-    /// What has to happen next.
+    /// What the replacement is waiting for.
     pub waiting_for: String,
 }

@@ -18,13 +18,13 @@ const IS_SIZE: &str =
 /// The name of a StorageClass is a DNS subdomain.
 const CLASS_NAME: &str = r"^[a-z0-9]([-a-z0-9.]*[a-z0-9])?$";
 
-/// Where members keep their data.
+/// Persistence: whether members also write their data to disk.
 #[derive(JsonSchema, Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 #[schemars(extend("x-kubernetes-validations" = cels([
     (
         "self.type != 'Memory' || !(has(self.size) || has(self.sync))",
-        "storage.size and storage.sync need storage.type: Volume or Ephemeral. With Memory, the default, nothing is written to a disk",
+        "storage.size and storage.sync need storage.type: Volume or Ephemeral. The default type, Memory, writes nothing to disk",
     ),
     ("self.type != 'Memory' || !has(self.tier)", "storage.tier needs storage.type: Volume or Ephemeral"),
     (
@@ -33,35 +33,39 @@ const CLASS_NAME: &str = r"^[a-z0-9]([-a-z0-9.]*[a-z0-9])?$";
     ),
 ])))]
 pub struct Storage {
-    /// `Memory`: data are in the member's memory alone, and are gone when it ends. `Ephemeral`: they are also written to an emptyDir, and
-    /// outlive the process but not its pod. `Volume`: they are also written to a PersistentVolumeClaim of each member, and outlive its pod.
-    /// Default: Memory. A change replaces every member, one after the other.
+    /// Where members store their data. `Memory`: only in memory, so a member loses it when its process stops.
+    /// `Ephemeral`: also in an emptyDir, which survives a container restart but not the deletion of the pod. `Volume`:
+    /// also in a PersistentVolumeClaim per member, which outlives the pod. Default: `Memory`. Changing it starts a
+    /// rolling update.
     pub r#type: StorageType,
-    /// How large the volume of each member is, at least `memory.max`. Default: three times `memory.max` and 2Gi, for two snapshots and the
-    /// log; with `tier`, four and a half times its size more. Volumes grow in place where their class allows it. Otherwise, and for a smaller size, members are replaced one after the other.
-    /// With `Ephemeral` it is the `ephemeral-storage` that each pod requests, and the default is to request none.
+    /// The size of each member's volume, at least `memory.max`. Default: three times `memory.max` plus `2Gi`, which
+    /// holds two snapshots and the log, plus 4.5 times `tier.size` if `tier` is set. Volumes are expanded in place if
+    /// their StorageClass allows it. Otherwise, or if you reduce the size, a rolling update starts. With `Ephemeral`,
+    /// this is each pod's `ephemeral-storage` request, and the default is no request.
     #[schemars(extend("x-kubernetes-validations" = cel(IS_SIZE, "storage.size must be a quantity of at least 64Mi, for example 40Gi")))]
     #[serde(skip_serializing_if = "Amount::is_none")]
     pub size: Amount,
-    /// The StorageClass of the volumes. Default: that of the Kubernetes cluster. A change replaces every member, one after the other.
+    /// The StorageClass of the volumes. Default: the Kubernetes cluster's default StorageClass. Changing it starts a
+    /// rolling update.
     #[schemars(length(max = 253), regex(pattern = CLASS_NAME))]
     #[serde(skip_serializing_if = "String::is_empty")]
     pub class_name: String,
-    /// A second volume of each member, for the log of writes: then snapshots do not hold it up. Default: none. Adding or removing it replaces
-    /// every member, one after the other. Example: `{size: 8Gi}`.
+    /// A second volume per member for the write log, so that snapshots do not slow down log writes. Default: none.
+    /// Adding or removing it starts a rolling update. Example: `{size: 8Gi}`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub log_volume: Option<LogVolume>,
-    /// When a write is answered. `everySecond`: once the copies hold it in memory. If all of them lose power, up to two seconds of writes are
-    /// lost, deletions too. `always`: once it is on the disks of the copies. Default: everySecond. A change replaces every member, one after
-    /// the other.
+    /// When writes are flushed to disk (fsync). `everySecond`: a write is acknowledged once the copies have it in
+    /// memory; if they all lose power, up to two seconds of writes and deletions are lost. `always`: a write is
+    /// acknowledged only once it is on the copies' disks. Default: `everySecond`. Changing it starts a rolling update.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub sync: Option<StorageSync>,
-    /// What becomes of the volumes when the CacheCluster is deleted: `Retain` or `Delete`. The volume of a member that was replaced is deleted
-    /// in either case. Default: Retain. A change replaces no member.
+    /// Whether to `Retain` or `Delete` the volumes when the CacheCluster is deleted. The volume of a replaced member is
+    /// always deleted. Default: `Retain`. Changes apply without replacing members.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub on_delete: Option<OnDelete>,
-    /// Lets a shard hold more data than memory: the values that are used least lie on the disk alone, and are read when they are asked for. All
-    /// keys stay in memory. Default: none. A change replaces every member, one after the other. Example: `{size: 40Gi}`.
+    /// The disk tier, which lets a shard hold more data than fits in memory. The least used values are kept only on
+    /// disk and are read on demand. All keys stay in memory. Default: none. Example: `{size: 40Gi}`. Changing it starts
+    /// a rolling update.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub tier: Option<Tier>,
 }
@@ -87,25 +91,28 @@ pub enum StorageType {
     Volume,
 }
 
-/// Room on the disk for values that memory has no room for.
+/// Disk space for values that do not fit in memory.
 #[derive(JsonSchema, Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Tier {
-    /// How much data each shard holds beyond `memory.max`. Keys are evicted, or writes refused, once both are full. A `storage.size` has to be at
-    /// least `memory.max` and three times this. A full tier needs the default size or, with `logVolume`, 2.25 times `memory.max`, 3.5 times this and 512Mi.
+    /// How much data each shard holds in addition to `memory.max`. Once both are full, keys are evicted or writes are
+    /// rejected. If you set `storage.size`, it must be at least `memory.max` plus three times this size. To fill the
+    /// tier completely, keep the default `storage.size`; with `logVolume`, 2.25 times `memory.max` plus 3.5 times this
+    /// size plus `512Mi` is enough.
     #[schemars(extend("x-kubernetes-validations" = cel(IS_SIZE, "storage.tier.size must be a quantity of at least 64Mi, for example 40Gi")))]
     pub size: Amount,
 }
 
-/// A volume for the log of writes.
+/// A separate volume for the write log.
 #[derive(JsonSchema, Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct LogVolume {
-    /// How large it is. Default: `memory.max`, `tier.size` and 2Gi. It grows as `storage.size` does.
+    /// The size of the log volume. Default: `memory.max` plus `tier.size` plus `2Gi`. It is expanded in the same way as
+    /// `storage.size`.
     #[schemars(extend("x-kubernetes-validations" = cel(IS_SIZE, "storage.logVolume.size must be a quantity of at least 64Mi, for example 8Gi")))]
     #[serde(skip_serializing_if = "Amount::is_none")]
     pub size: Amount,
-    /// Its StorageClass. Default: `storage.className`.
+    /// The StorageClass of the log volume. Default: `storage.className`.
     #[schemars(length(max = 253), regex(pattern = CLASS_NAME))]
     #[serde(skip_serializing_if = "String::is_empty")]
     pub class_name: String,

@@ -5,17 +5,17 @@ use serde::{Deserialize, Serialize};
 
 use super::cel;
 
-/// TLS for clients, on the same port as without.
+/// TLS for client connections, on the same port as plaintext.
 #[derive(JsonSchema, Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Tls {
-    /// The Secret of this namespace with `tls.crt` and `tls.key`, as cert-manager writes it. Members take a renewed certificate without a
-    /// restart. It has to name `*.NAME-members.NAMESPACE.svc` and, for the first connection, the Service by which clients know the
-    /// cache. Another Secret replaces every member, one after the other.
-    #[schemars(extend("x-kubernetes-validations" = cel("self.size() >= 1 && self.size() <= 253", "tls.secretName must name a Secret of this namespace with tls.crt and tls.key")))]
+    /// A Secret in this namespace with `tls.crt` and `tls.key`, such as one that cert-manager issues. Members reload a
+    /// renewed certificate without restarting. The certificate must cover `*.NAME-members.NAMESPACE.svc` and the
+    /// Service name that clients first connect to. Referencing a different Secret starts a rolling update.
+    #[schemars(extend("x-kubernetes-validations" = cel("self.size() >= 1 && self.size() <= 253", "tls.secretName must name a Secret in this namespace with tls.crt and tls.key")))]
     pub secret_name: String,
-    /// `Required`: clients without TLS are turned away, but for those that are connected. `Optional`: clients may come with TLS and
-    /// without. Default: Required. A change replaces no member.
+    /// `Required`: new connections without TLS are rejected, while existing ones stay open. `Optional`: clients may
+    /// connect with or without TLS. Default: `Required`. Changes apply without replacing members.
     #[serde(default)]
     pub mode: TlsMode,
 }
