@@ -41,14 +41,11 @@ chart *args:
     cargo build -p ringmaster-operator
     charts/tests/run {{args}}
 
-# Writes the generated files anew.
+# Regenerates the CRDs, their copies in the chart, and the reference pages. Needs micromamba.
 generate:
-    cargo run -p ringmaster-operator -- crd cachecluster > crds/cachecluster.yaml
-    cargo run -p ringmaster-operator -- crd cachebucket > crds/cachebucket.yaml
-    cargo run -p ringmaster-operator -- crd cachebackup > crds/cachebackup.yaml
-    cp crds/*.yaml charts/ringmaster/files/
+    ci/generate
 
-# Undeclared .rs files and generated files that are out of date.
+# Finds undeclared .rs files, outdated generated files and broken links. Needs micromamba.
 tidy:
     ./ci/tidy
 
