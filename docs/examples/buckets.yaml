@@ -1,4 +1,5 @@
-# Two buckets in one cluster: ringmaster playground -f docs/examples/buckets.yaml
+# Two buckets with fixed passwords, for the playground: ringmaster playground -f docs/examples/buckets.yaml
+# For Kubernetes, start from tenants.yaml.
 apiVersion: cache.ringmaster.dev/v1alpha1
 kind: CacheCluster
 metadata: {name: playground}
@@ -21,7 +22,7 @@ spec: {cluster: playground, memory: 1Mi}
 ---
 {apiVersion: v1, kind: Secret, metadata: {name: admin}, stringData: {password: admin-password}}
 ---
-# For the playground alone. On Kubernetes leave these two out: the operator makes them.
+# These two Secrets are only for the playground. On Kubernetes, the operator generates them.
 {apiVersion: v1, kind: Secret, metadata: {name: shop}, stringData: {password: shop-password}}
 ---
 {apiVersion: v1, kind: Secret, metadata: {name: blog}, stringData: {password: blog-password}}

@@ -1,4 +1,4 @@
-# A cache that outlives a power cut: each member writes to a volume of the default StorageClass.
+# A cache that survives a power cut: each member writes to a volume of the default StorageClass.
 apiVersion: cache.ringmaster.dev/v1alpha1
 kind: CacheCluster
 metadata:
@@ -11,5 +11,5 @@ spec:
     policy: noeviction
   storage:
     type: Volume
-    # A write is answered once it is on the disks of both copies.
+    # Acknowledge a write only once it is on the disks of both copies.
     sync: always

@@ -1,11 +1,17 @@
-# Sessions in two places: 3 shards of 2 copies each, in different zones.
+# A session store for applications with a Redis Cluster client. They connect to sessions:6379.
+#
+# If your session library needs a single Redis server, set `shards: 1` and `clusterMode: false` before you create the
+# cluster.
 apiVersion: cache.ringmaster.dev/v1alpha1
 kind: CacheCluster
 metadata:
   name: sessions
 spec:
   shards: 3
+  # Each shard has a primary and one replica, in different zones where possible.
   copies: 2
   memory:
+    # Per shard, so the cluster holds 768Mi of sessions.
     max: 256Mi
+    # Evicting a session would log its user out, so reject writes when memory is full. Give every session a TTL.
     policy: noeviction

@@ -8,6 +8,7 @@
     reason = "a test fails by panicking"
 )]
 
+mod examples;
 mod playground;
 mod recovery;
 

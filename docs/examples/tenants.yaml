@@ -1,0 +1,47 @@
+# One cluster that several applications share. Each CacheBucket has its own keyspace, password and limits.
+#
+# For each bucket, the operator creates a Service and a Secret with the bucket's name. The Secret holds the address and
+# the generated password.
+apiVersion: v1
+kind: Secret
+metadata:
+  name: shared-admin
+stringData:
+  # Replace this before you apply the file, for example with the output of `openssl rand -hex 24`.
+  password: change-me
+---
+apiVersion: cache.ringmaster.dev/v1alpha1
+kind: CacheCluster
+metadata:
+  name: shared
+spec:
+  shards: 2
+  copies: 2
+  memory:
+    # Per shard. The 1Gi in total covers the quotas of all buckets.
+    max: 512Mi
+    policy: allkeys-lru
+  # A cluster with buckets must require a password. This one is for administrators, not for tenants.
+  auth:
+    passwordSecret: {name: shared-admin}
+---
+apiVersion: cache.ringmaster.dev/v1alpha1
+kind: CacheBucket
+metadata:
+  name: catalog
+spec:
+  cluster: shared
+  # Above this quota, only this bucket's keys are evicted.
+  memory: 512Mi
+  # Keys that are written without a TTL expire after an hour, and no key lives longer than a day.
+  ttl: {default: 1h, max: 24h}
+---
+apiVersion: cache.ringmaster.dev/v1alpha1
+kind: CacheBucket
+metadata:
+  name: reports
+spec:
+  cluster: shared
+  memory: 128Mi
+  # Requests above this rate are delayed, so that a batch job cannot starve the other tenants.
+  requestsPerSecond: 2000

@@ -1,0 +1,79 @@
+//! Runs the commands of `docs/quickstart.md`, and compares their output with the page.
+
+use anyhow::{Context, Result, ensure};
+use ringmaster_e2e::bed::Bed;
+use ringmaster_e2e::tools::{kubectl, run};
+
+use crate::claim;
+
+/// What the page names, and what the cluster of `e2e/run` has in its place.
+const REPLACEMENTS: [(&str, &str); 2] =
+    [("ringmaster-quickstart", "ringmaster"), ("valkey/valkey:8", "localhost/valkey:e2e")];
+
+#[test]
+fn the_commands_of_the_page_print_what_it_shows() {
+    claim("the_commands_of_the_page_print_what_it_shows", |bed| async move {
+        bed.needs_nodes_at_hand()?;
+        bed.uninstall().await?;
+        let outcome = follow_the_page(&bed).await;
+        let cleanup = clean_up().await;
+        outcome.and(cleanup)
+    });
+}
+
+async fn follow_the_page(bed: &Bed) -> Result<()> {
+    let settings = &bed.settings;
+    let root = settings.root.to_string_lossy();
+    let page = std::fs::read_to_string(settings.root.join("docs/quickstart.md"))?;
+    let page = REPLACEMENTS.iter().fold(page, |page, (from, to)| page.replace(from, to));
+    // With these, the script skips `kind create cluster` and `docker build`.
+    let variables = [
+        "CLUSTER=ringmaster".to_owned(),
+        format!("IMAGE_ARCHIVES={root}/target/e2e/images/operator.tar:{root}/target/e2e/images/node.tar"),
+        format!("OPERATOR_IMAGE={}", settings.operator_image),
+        format!("NODE_IMAGE={}", settings.node_image),
+    ];
+    let steps = steps(&page)?;
+    ensure!(steps.iter().any(|(command, _)| command.starts_with("kubectl drain")), "the page has no drain: {steps:?}");
+    // A mismatch does not end the test, so that one run shows all that the page has to correct.
+    let mut mismatches = Vec::new();
+    for (command, expected) in steps {
+        let script = format!("exec 2>&1; {command}");
+        let mut arguments = vec!["--chdir", &root];
+        arguments.extend(variables.iter().map(String::as_str));
+        arguments.extend(["bash", "-c", &script]);
+        let output = run("env", &arguments).await?;
+        eprint!("$ {command}\n{output}");
+        if !matches(expected, &output) {
+            mismatches.push(format!("$ {command}\nThe page shows:\n{expected}\nThe output was:\n{output}"));
+        }
+    }
+    ensure!(mismatches.is_empty(), "{}", mismatches.join("\n"));
+    Ok(())
+}
+
+async fn clean_up() -> Result<()> {
+    kubectl(&["uncordon", "ringmaster-worker"]).await?;
+    kubectl(&["delete", "deployment/client", "cachecluster/sessions", "--ignore-not-found"]).await?;
+    kubectl(&["wait", "pod", "--for=delete", "-l", "app.kubernetes.io/instance=sessions", "--timeout=120s"]).await?;
+    Ok(())
+}
+
+/// Each command in the page's `console` blocks, with the output that follows it.
+fn steps(page: &str) -> Result<Vec<(&str, &str)>> {
+    let mut steps = Vec::new();
+    for rest in page.split("```console").skip(1) {
+        let (block, _) = rest.split_once("\n```").context("a console block is not closed")?;
+        steps.extend(block.split("\n$ ").skip(1).map(|step| step.split_once('\n').unwrap_or((step, ""))));
+    }
+    Ok(steps)
+}
+
+/// Whether the output is as expected, where `...` matches any text and whitespace is ignored.
+fn matches(expected: &str, output: &str) -> bool {
+    let [expected, output] = [expected, output].map(|text| text.split_whitespace().collect::<String>());
+    let parts: Vec<&str> = expected.split("...").collect();
+    let [first, middle @ .., last] = parts.as_slice() else { return expected == output };
+    let between = output.strip_prefix(first).and_then(|rest| rest.strip_suffix(last));
+    between.and_then(|rest| middle.iter().try_fold(rest, |rest, part| Some(rest.split_once(part)?.1))).is_some()
+}

@@ -1,0 +1,48 @@
+//! Runs every manifest in `docs/examples` in a playground.
+
+use kube::ResourceExt;
+use redis::cluster::ClusterClient;
+use redis::{Client, ConnectionLike};
+use ringmaster_plan::crd::CacheCluster;
+use serde::Deserialize;
+use serde_json::Value;
+
+use crate::support::playground::Playground;
+
+#[test]
+fn every_example_serves_in_its_mode_with_its_eviction_policy() {
+    let folder = std::fs::read_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/examples")).unwrap();
+    let manifests: Vec<_> = folder.map(|file| std::fs::read_to_string(file.unwrap().path()).unwrap()).collect();
+    assert!(!manifests.is_empty());
+    manifests.iter().for_each(|manifest| serves(manifest));
+}
+
+fn serves(manifest: &str) {
+    let objects: Vec<Value> =
+        serde_yaml::Deserializer::from_str(manifest).map(|document| Value::deserialize(document).unwrap()).collect();
+    let of_kind = |kind: &'static str| objects.iter().filter(move |object| object["kind"] == kind);
+    let cluster = CacheCluster::deserialize(of_kind("CacheCluster").next().unwrap()).unwrap();
+    let name = cluster.name_any();
+    let login = cluster.spec.auth.of_default().map_or_else(String::new, |wanted| {
+        let secret = of_kind("Secret").find(|secret| secret["metadata"]["name"] == wanted.name).unwrap();
+        format!(":{}@", secret["stringData"][&wanted.key].as_str().unwrap())
+    });
+
+    let playground = Playground::start_from(manifest);
+    let url = format!("redis://{login}127.0.0.1:{}", playground.port);
+    let mut member = Client::open(url.as_str()).unwrap().get_connection().unwrap();
+    let (_, policy): (String, String) =
+        redis::cmd("CONFIG").arg("GET").arg("maxmemory-policy").query(&mut member).unwrap();
+    assert_eq!(serde_json::to_value(cluster.spec.memory.policy).unwrap(), policy, "{name}");
+
+    let mut client: Box<dyn ConnectionLike> = if cluster.spec.cluster_mode {
+        Box::new(ClusterClient::builder([url]).retries(20).build().unwrap().get_connection().unwrap())
+    } else {
+        Box::new(member)
+    };
+    // Enough keys to reach every shard.
+    for key in 0..32 {
+        redis::cmd("SET").arg(key).arg(&name).exec(&mut *client).unwrap();
+        assert_eq!(redis::cmd("GET").arg(key).query::<String>(&mut *client).unwrap(), name);
+    }
+}
