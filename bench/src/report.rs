@@ -106,9 +106,8 @@ fn conditions_of(all: &[Results]) -> String {
 fn table(measures: &[Measure]) -> String {
     let columns = columns(measures);
     let has_ratios = measures.iter().any(|measure| measure.verdict().is_some());
-    let has_goals = measures.iter().any(|measure| measure.goal.is_some());
     let mut heads = [&[""], &columns[..]].concat();
-    heads.extend(has_ratios.then_some("ratio").into_iter().chain(has_goals.then_some("goal")));
+    heads.extend(has_ratios.then_some("ratio"));
     let mut text = format!("| {} |\n|---|{}\n", heads.join(" | "), "--:|".repeat(heads.len() - 1));
     for measure in measures {
         let verdict = measure.verdict();
@@ -119,12 +118,6 @@ fn table(measures: &[Measure]) -> String {
         }));
         if has_ratios {
             cells.push(verdict.map(|(_, ratio)| spread(ratio)).unwrap_or_default());
-        }
-        if has_goals {
-            let judged = |(goal, (_, ratio)): (f64, (_, Spread))| {
-                format!("≤ {goal}{}", if ratio.median <= goal { "" } else { ", missed" })
-            };
-            cells.push(measure.goal.zip(verdict).map(judged).unwrap_or_default());
         }
         let _ = writeln!(text, "| {} |", cells.join(" | "));
     }
@@ -167,8 +160,8 @@ mod tests {
             measure.note(server, value);
         }
         let page = "a\n<!-- bench: one -->\nold\n<!-- end -->\nb\n<!-- bench: two -->\nstays\n<!-- end -->\n";
-        let new = "\n|  | Ringmaster | Valkey | Redis | ratio | goal |\n|---|--:|--:|--:|--:|--:|\n\
-                   | GET | 3.00 | 5.00 | **4.00** | 0.75 | ≤ 0.5, missed |\n\n";
+        let new = "\n|  | Ringmaster | Valkey | Redis | ratio |\n|---|--:|--:|--:|--:|\n\
+                   | GET | 3.00 | 5.00 | **4.00** | 0.75 |\n\n";
         assert_eq!(with_part(page, "one", &table(&[measure])).unwrap(), page.replace("old\n", new));
     }
 
