@@ -1,0 +1,28 @@
+//! An explicit-state model checker for the protocols in `docs/internals/protocol.md`. See `model/README.md`.
+
+mod collections;
+pub mod moves;
+mod mutation;
+mod options;
+mod search;
+pub mod shard;
+mod violation;
+
+pub use mutation::MutationInfo;
+use options::Options;
+pub use search::Outcome;
+pub use violation::Violation;
+
+/// Searches all states of the model `shard` or `moves`. `options` are `key=value` pairs, separated by spaces.
+///
+/// # Errors
+/// A message for the user if the model or an option is invalid.
+pub fn check(model: &str, options: &str) -> Result<Outcome, String> {
+    let mut options = Options::parse(options)?;
+    let progress_every = options.number("progress-every", 97, 1..=usize::MAX)?;
+    match model {
+        "shard" => Ok(search::search(&shard::ShardModel::new(options)?, progress_every)),
+        "moves" => Ok(search::search(&moves::MovesModel::new(options)?, progress_every)),
+        _ => Err(format!("unknown model {model}: use shard or moves")),
+    }
+}

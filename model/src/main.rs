@@ -1,0 +1,38 @@
+//! The command line of the model checker.
+
+use std::process::ExitCode;
+
+use ringmaster_model::{Outcome, check, moves, shard};
+
+fn main() -> ExitCode {
+    let arguments: Vec<String> = std::env::args().skip(1).collect();
+    let Some((model, options)) = arguments.split_first().filter(|(model, _)| !model.starts_with('-')) else {
+        print_usage();
+        return ExitCode::SUCCESS;
+    };
+    match check(model, &options.join(" ")) {
+        Ok(Outcome::Holds { states, transitions, depth }) => {
+            println!("No violation in all {states} states ({transitions} transitions, depth {depth}).");
+            ExitCode::SUCCESS
+        }
+        Ok(Outcome::Fails { violation, states, trace }) => {
+            println!("Violation after {states} states: {violation}.");
+            trace.iter().zip(1..).for_each(|(step, number)| println!("{number:4} {step}"));
+            ExitCode::FAILURE
+        }
+        Err(message) => {
+            eprintln!("error: {message}");
+            ExitCode::from(2)
+        }
+    }
+}
+
+fn print_usage() {
+    println!("Usage: ringmaster-model shard|moves [KEY=VALUE]...\n\nmodel/README.md lists the options.");
+    for (model, mutations) in [("shard", shard::Mutation::ALL), ("moves", moves::Mutation::ALL)] {
+        println!("\nMutations of the model {model}, with options that expose them:");
+        for mutation in mutations {
+            println!("  mutation={} {}\n      {}", mutation.name, mutation.options, mutation.description.trim());
+        }
+    }
+}

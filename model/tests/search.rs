@@ -1,0 +1,44 @@
+//! Small searches: the protocols hold, and every mutation is caught. `ci/full model` runs the large ones.
+
+use ringmaster_model::{MutationInfo, Outcome, check, moves, shard};
+
+/// The counts show that a change to a model has not silently made part of its states unreachable.
+#[test]
+fn small_configurations_hold_in_all_of_their_states() {
+    for (model, options, states, transitions, depth) in [
+        ("shard", "writes=1 failovers=1 additions=1", 61_688, 299_265, 22),
+        ("moves", "source=2 writes=1 failovers=1", 36_418, 195_523, 28),
+    ] {
+        assert_eq!(check(model, options), Ok(Outcome::Holds { states, transitions, depth }), "{model} {options}");
+    }
+}
+
+#[test]
+fn every_broken_rule_of_a_shard_is_caught() {
+    shard::Mutation::ALL.iter().for_each(|mutation| assert_caught("shard", mutation));
+}
+
+#[test]
+fn every_broken_rule_of_slot_migration_is_caught() {
+    moves::Mutation::ALL.iter().for_each(|mutation| assert_caught("moves", mutation));
+}
+
+fn assert_caught(model: &str, mutation: &MutationInfo) {
+    let outcome = check(model, &format!("mutation={} {}", mutation.name, mutation.options));
+    let is_caught = matches!(&outcome, Ok(Outcome::Fails { violation, trace, .. })
+        if *violation == mutation.violation && !trace.is_empty());
+    assert!(is_caught, "{mutation:?}: {outcome:?}");
+}
+
+#[test]
+fn invalid_options_are_rejected() {
+    for (model, options, message) in [
+        ("ring", "", "unknown model ring: use shard or moves"),
+        ("shard", "write=1", "unknown option write"),
+        ("shard", "writes", "writes is not KEY=VALUE"),
+        ("moves", "writes=4", "writes must be between 0 and 3"),
+        ("moves", "mutation=None", "invalid value None for mutation"),
+    ] {
+        assert_eq!(check(model, options), Err(message.to_owned()));
+    }
+}
