@@ -8,9 +8,9 @@ use std::sync::Arc;
 use crate::check::slot_without_one_owner;
 use crate::document::is_superseded;
 use crate::{
-    Command, Config, CountingDisk, FeatureLevel, Formation, FoundingMember, Holder, Member, MemberId, MemberState,
-    Places, Position, Presence, Rejection, Replaces, ReserveMember, Ring, RingEpoch, Rule, Settings, Shard,
-    ShardChange, ShardCondition, ShardEpoch, ShardId, SlotRange, Users, Version, VoterId,
+    Command, Config, CountingDisk, Feature, FeatureLevel, Formation, FoundingMember, Holder, Member, MemberId,
+    MemberState, Places, Position, Presence, Rejection, Replaces, ReserveMember, Ring, RingEpoch, Rule, Settings,
+    Shard, ShardChange, ShardCondition, ShardEpoch, ShardId, SlotRange, Users, Version, VoterId,
 };
 
 impl Ring {
@@ -172,9 +172,24 @@ impl Ring {
         serial
     }
 
+    /// Whether the ring refuses a process because its member's in-sync copy runs in another pod. One of the two pods
+    /// was deleted, and only the operator can tell which: it then declares that process gone.
+    ///
+    /// A process with the same voter has the copy's volume and the lock on it, so the copy's process has ended.
+    #[must_use]
+    pub fn would_displace_copy(&self, id: MemberId, presence: &Presence) -> bool {
+        let Some(copy) = self.members.get(&id).and_then(|member| member.present.as_ref()) else { return false };
+        let holder = Holder { member: id, boot: copy.boot };
+        self.has(Feature::CopiesKeepTheirPlace)
+            && copy.pod.as_ref().zip(presence.pod.as_ref()).is_some_and(|(one, other)| one != other)
+            && copy.voter != presence.voter
+            && !self.is_superseded(holder)
+            && self.shard_of_member(id).is_some_and(|(_, shard)| shard.holds(holder))
+    }
+
     /// A process that cannot read what the others may send, or that was proven to be gone, is not let in.
     fn announce(&mut self, id: MemberId, if_version: Version, presence: Presence) -> Result<(), Rejection> {
-        let feature_level = self.feature_level;
+        let (feature_level, displaces) = (self.feature_level, self.would_displace_copy(id, &presence));
         let member = self.member_mut(id)?;
         if !member.is_active() {
             return Err(Rejection::Retired { member: id });
@@ -185,6 +200,9 @@ impl Ring {
         }
         if presence.feature_level < feature_level {
             return Err(Rejection::FeatureUnsupported { level: feature_level });
+        }
+        if displaces {
+            return Err(Rejection::CopyInOtherPod { member: id });
         }
         member.version = member.version.next();
         if member.boot() != Some(presence.boot) {

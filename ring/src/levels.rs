@@ -74,6 +74,12 @@ pub enum Feature {
     OtherProtocols,
     /// Members send snapshots for backups, and a ring may begin with a restore: the field [`Settings::restoring`](crate::Settings::restoring).
     Backups,
+    /// The ring refuses a process that would displace an in-sync copy in another pod: [`Ring::would_displace_copy`].
+    CopiesKeepTheirPlace,
+    /// In a cluster with a password, `/v1/digests` gives keyed digests to callers without the ring's token.
+    KeyedDigests,
+    /// Keys that move to another shard take their usage along, for eviction: an operation in records.
+    UsageOfMovedKeys,
 }
 
 impl Feature {
@@ -94,6 +100,7 @@ impl Feature {
             Self::Extensions | Self::Buckets => FeatureLevel(8),
             Self::OtherProtocols => FeatureLevel(8),
             Self::Backups => FeatureLevel(9),
+            Self::CopiesKeepTheirPlace | Self::KeyedDigests | Self::UsageOfMovedKeys => FeatureLevel(10),
         }
     }
 }
@@ -102,7 +109,7 @@ impl FeatureLevel {
     /// The level of the first release.
     pub const FIRST: Self = Self(1);
     /// The highest level that this version supports.
-    pub const SUPPORTED: Self = Self(9);
+    pub const SUPPORTED: Self = Self(10);
 
     /// Whether `feature` may be used at this level.
     #[must_use]

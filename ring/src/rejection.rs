@@ -80,6 +80,8 @@ pub enum Rejection {
     SlotsMove { slots: SlotRange },
     #[error("no move has exactly the slots {slots}")]
     NoMove { slots: SlotRange },
+    #[error("member {member} has an in-sync copy in another pod, which is not known to be gone")]
+    CopyInOtherPod { member: MemberId },
     /// A rule of a later version refused it. Members answer so only above the levels that this version supports.
     #[error("{why}")]
     Newer {
@@ -127,6 +129,7 @@ impl Rejection {
             | Self::MoveToSelf { .. }
             | Self::SlotsMove { .. }
             | Self::NoMove { .. } => Feature::SlotMoves.level(),
+            Self::CopyInOtherPod { .. } => Feature::CopiesKeepTheirPlace.level(),
         }
     }
 }

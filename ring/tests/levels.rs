@@ -109,3 +109,22 @@ fn a_rejection_of_a_later_version_is_a_rejection_and_keeps_its_message() {
     let answer = json!({"rejection": known, "message": known.to_string()});
     assert_eq!(serde_json::from_value::<NotApplied>(answer).unwrap().rejection, Some(known));
 }
+
+#[test]
+fn a_process_of_another_pod_displaces_no_in_sync_copy_until_that_is_gone() {
+    let level = FeatureLevel::SUPPORTED.0;
+    let ring = Ring::form(&formation([level; 2])).unwrap();
+    let late = Presence { pod: Some("deleted".into()), voter: VoterId(9), ..presence(1, 2, level) };
+    let announce = |ring: &Ring, presence: &Presence| ring.apply(&announcement(ring, 1, presence.clone())).map(drop);
+    let refused = announce(&ring, &late).unwrap_err();
+    assert!(refused.to_string().contains("in another pod"), "{refused}");
+
+    let copy = Holder { member: MemberId(1), boot: BootId(1) };
+    assert_eq!(announce(&ring.apply(&Command::Gone(copy)).unwrap(), &late), Ok(()));
+    let Shard { epoch: if_epoch, version: if_version, .. } = ring.shards[&ShardId(0)];
+    let removal = Command::Shard { shard: ShardId(0), if_epoch, if_version, change: ShardChange::Remove(copy) };
+    assert_eq!(announce(&ring.apply(&removal).unwrap(), &late), Ok(()), "it is not in sync any more");
+    assert_eq!(announce(&ring, &Presence { pod: Some("pod-1".into()), ..late.clone() }), Ok(()), "a restart");
+    assert_eq!(announce(&ring, &Presence { voter: VoterId(1), ..late.clone() }), Ok(()), "it has the copy's volume");
+    assert_eq!(announce(&Ring::form(&formation([9; 2])).unwrap(), &late), Ok(()), "the released rule");
+}

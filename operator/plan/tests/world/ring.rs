@@ -29,7 +29,7 @@ impl World {
                 let is_new = member.boot() != Some(process.boot);
                 let announce = Command::Announce { member: id, if_version: member.version, presence };
                 ring = match ring.apply(&announce) {
-                    Err(Rejection::FeatureUnsupported { .. }) => continue,
+                    Err(Rejection::FeatureUnsupported { .. } | Rejection::CopyInOtherPod { .. }) => continue,
                     applied => applied.unwrap(),
                 };
                 process.synced_turns = if is_new { 0 } else { process.synced_turns };
