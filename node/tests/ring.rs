@@ -385,6 +385,18 @@ async fn place(on: &TestMember, zone: &str) {
     }
 }
 
+#[tokio::test]
+async fn a_proposal_reaches_a_leader_that_only_the_seeds_lead_to() {
+    // Nothing listens at the address in the ring.
+    let leader = start_behind("127.0.0.2", "found", MemberId(1), ShardId(0), Vec::new(), "secret").await;
+    leader.control.form(formation(std::slice::from_ref(&leader))).await.unwrap();
+    let seed = ("127.0.0.1".to_owned(), leader.control.config().address.peer_port);
+    let other = start("found", MemberId(8), ShardId(0), vec![seed], "secret").await;
+    tokio::time::timeout(LIMIT, place(&other, "found")).await.unwrap();
+    assert_eq!(zone_known_to(&leader), "found");
+    remove_directories("found");
+}
+
 fn zone_known_to(member: &TestMember) -> String {
     member.control.view().ring().unwrap().members[&MemberId(1)].placement.zone.clone()
 }

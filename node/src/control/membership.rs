@@ -76,7 +76,7 @@ impl<E: Env> Control<E> {
                 }
                 return true;
             }
-            if self.would_displace_copy(ring, member, &presence).await {
+            if ring.would_displace_copy(id, &presence) || self.copy_answers(ring, member, &presence).await {
                 return false;
             }
             let announce = Command::Announce { member: id, if_version: member.version, presence };
@@ -104,7 +104,8 @@ impl<E: Env> Control<E> {
 
     /// Whether the member's announced process is a copy in sync that runs in another pod, and answers. One of the two pods was deleted by force, and
     /// only the operator can tell which. Until it does, the process with the data keeps its place.
-    async fn would_displace_copy(&self, ring: &Ring, member: &Member, own: &Presence) -> bool {
+    /// This check is all that protects the copy at feature levels where the ring has no rule for it.
+    async fn copy_answers(&self, ring: &Ring, member: &Member, own: &Presence) -> bool {
         let Some(other) = member.present.as_ref().filter(|other| other.pod != own.pod) else { return false };
         let holder = Holder { member: self.identity.member, boot: other.boot };
         let is_copy = !ring.is_superseded(holder) && ring.shards.values().any(|shard| shard.holds(holder));
@@ -140,6 +141,7 @@ impl<E: Env> Control<E> {
                 }
                 let answer = self.peers.call(&address, &Request::Identify, PULL_LIMIT).await;
                 if let Ok(Response::Identified(presence)) = answer {
+                    self.note_found(&presence);
                     self.consensus.found_at(presence.voter, presence.address);
                 }
             }

@@ -16,6 +16,7 @@ mod succeed;
 mod tags;
 mod view;
 
+use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
@@ -96,6 +97,7 @@ pub struct Control<E: Env> {
     disbanded: AtomicBool,
     /// A ring that knew this very process, if one ever did.
     announced_in: OnceLock<RingEpoch>,
+    moved: parking_lot::Mutex<BTreeMap<MemberId, route::Moved>>,
     is_stopping: AtomicBool,
     /// When this process heard that it is retired.
     retired_at: OnceLock<Mono>,
@@ -157,6 +159,7 @@ impl<E: Env> Control<E> {
             disbanded: AtomicBool::new(false),
             flush_turns: tags::FlushTurns::new(),
             announced_in: OnceLock::new(),
+            moved: parking_lot::Mutex::default(),
             is_stopping: AtomicBool::new(false),
             retired_at: OnceLock::new(),
             message_connections: OnceLock::new(),

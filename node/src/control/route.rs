@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use ringmaster_ring::{Command, MemberId, Ring, RingEpoch};
+use ringmaster_ring::{Address, Command, MemberId, Presence, Ring, RingEpoch};
 
 use super::Control;
 use crate::consensus::{ConsensusError, Leadership};
@@ -15,6 +15,14 @@ const CALL_LIMIT: Duration = Duration::from_millis(500);
 /// How long a proposal looks for a leader.
 const PROPOSAL_LIMIT: Duration = Duration::from_secs(5);
 const RETRY: Duration = Duration::from_millis(20);
+
+/// Where a member was found through the seeds.
+#[derive(Debug)]
+pub(super) struct Moved {
+    /// What the ring said of the member then. Anything else that it says later is newer.
+    announced: Presence,
+    address: Address,
+}
 
 impl<E: Env> Control<E> {
     /// Whether this process leads the ring now, by its own belief.
@@ -70,7 +78,7 @@ impl<E: Env> Control<E> {
     pub(super) async fn ask_leader(&self, request: &Request) -> Option<Response> {
         let mut refused = None;
         for member in self.leader_candidates() {
-            let Some(address) = self.address_of(member) else { continue };
+            let Some(address) = self.newest_address_of(member) else { continue };
             match self.peers.call(&address, request, CALL_LIMIT).await {
                 Ok(Response::NotLeader) => {}
                 // A leader that was deposed and does not know it refuses too.
@@ -92,6 +100,26 @@ impl<E: Env> Control<E> {
             }
         }
         refused
+    }
+
+    /// Notes where a voter listens now. A leader may be unable to announce its address, for example once it is retired.
+    pub(super) fn note_found(&self, found: &Presence) {
+        let Some(ring) = self.view.ring() else { return };
+        let mut moved = self.moved.lock();
+        moved.retain(|member, _| ring.members.contains_key(member));
+        if let Some((id, member)) = ring.member_of_voter(found.voter)
+            && let Some(announced) = member.present.clone()
+        {
+            moved.insert(id, Moved { announced, address: found.address.clone() });
+        }
+    }
+
+    fn newest_address_of(&self, member: MemberId) -> Option<Address> {
+        let ring = self.view.ring()?;
+        let announced = ring.members.get(&member)?.present.as_ref()?;
+        let moved = self.moved.lock();
+        let found = moved.get(&member).filter(|moved| moved.announced == *announced);
+        Some(found.map_or(&announced.address, |moved| &moved.address).clone())
     }
 
     /// Who may lead, the likeliest first. This process is asked by other means.

@@ -178,6 +178,8 @@ impl<E: Env, Q: Serialize + 'static, A: DeserializeOwned + Send + 'static> Pool<
                 Some(Pooled::Open(connection)) if connection.is_open() => return Ok(Arc::clone(connection)),
                 Some(Pooled::Connecting(made)) if made.peek().is_none() => made.clone(),
                 _ => {
+                    // Nobody calls the address of a replaced member again.
+                    connections.retain(|_, pooled| !matches!(pooled, Pooled::Open(other) if !other.is_open()));
                     let (making, made) = oneshot::channel();
                     let made = made.shared();
                     connections.insert(address.clone(), Pooled::Connecting(made.clone()));

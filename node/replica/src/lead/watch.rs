@@ -105,13 +105,12 @@ impl Watch {
                 };
                 self.primaries.insert(*id, watched);
             }
-            if let Some(watched) = self.primaries.get_mut(id) {
-                let is_complete = ring.counting_disks(*id).any(|disk| disk.is_complete);
-                watched.complete_disk_since = is_complete.then(|| watched.complete_disk_since.unwrap_or(now));
-            }
+            let Some(watched) = self.primaries.get_mut(id) else { continue };
+            let is_complete = ring.counting_disks(*id).any(|disk| disk.is_complete);
+            watched.complete_disk_since = is_complete.then(|| watched.complete_disk_since.unwrap_or(now));
             let is_gone =
                 |(member, boot): (&MemberId, &BootId)| ring.is_superseded(Holder { member: *member, boot: *boot });
-            if let Some(watched) = self.primaries.get_mut(id).filter(|_| shard.in_sync.iter().all(is_gone)) {
+            if shard.in_sync.iter().all(is_gone) {
                 let loads = ring.loads_disk(shard);
                 let before = watched.without_copy_since.filter(|(_, loaded)| *loaded == loads);
                 watched.without_copy_since = before.or(Some((now, loads)));
