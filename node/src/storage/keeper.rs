@@ -313,7 +313,9 @@ impl Keeper {
         }
         if let Snapshot::Waits(written) = &self.snapshot {
             let is_reached = store.end() >= written.seq() || self.log.problem.is_some();
-            if is_reached && (is_needed || self.host.committed() >= written.seq()) {
+            // With `always`, records are committed only once this disk has them, and a stopped log cannot take them.
+            let blocks_commits = self.log.problem.is_some() && self.report.sync() == SyncMode::Always;
+            if is_reached && (store.needs_snapshot() || blocks_commits || self.host.committed() >= written.seq()) {
                 let keep_bytes = if self.log.problem.is_some() { 0 } else { LOG_BYTES.min(capacity_bytes / 16) };
                 let (position, end) = (written.position(), store.end());
                 store.adopt(written.clone(), keep_bytes)?;

@@ -46,6 +46,9 @@ pub(super) fn load(
     let boots = found.boots().iter().filter(|_| is_beginning);
     let boots = boots.map(|&ListedBoot { boot, is_complete }| DiskBoot { boot, is_complete }).collect();
     let (keys, took_ms) = (host.engine().key_count(), host.now().ms_since(began));
+    if let dropped_bytes @ 1.. = found.torn_bytes() {
+        tracing::warn!(dropped_bytes, %position, "the end of the log is incomplete or damaged, and was dropped");
+    }
     tracing::info!(%position, keys, took_ms, "the disk is loaded");
     report.update(|facts| (facts.keys_loaded, facts.problem) = (keys, None));
     let files = FileState::Found { found: Box::new(found), lineage: is_beginning.then_some(duty.lineage) };

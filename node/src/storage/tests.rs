@@ -287,6 +287,14 @@ fn a_snapshot_counts_only_once_its_last_record_is_committed() {
         thread::sleep(Duration::from_millis(1));
     }
     assert_eq!(process.report.facts().snapshots, 0);
+    // The same holds while the log has no room.
+    process.disk.resize(2 << 20);
+    let free_bytes = process.disk.volumes().main.room().unwrap().free_bytes as usize;
+    process.disk.put("somebody else's", Some(&vec![0; free_bytes - (32 << 10)]));
+    process.write(1);
+    process.pass(1);
+    assert_eq!(process.health(), (StorageState::Stopped, Some(StorageCause::Full)));
+    assert_eq!(process.report.facts().snapshots, 0);
     process.host.committed.store(5, Ordering::Relaxed);
     process.until("it counts", |it| it.report.facts().snapshots == 1);
 }

@@ -181,20 +181,21 @@ impl<R: Read + Seek> BlockReader<R> {
         Ok(())
     }
 
-    /// Whether a later block says that the present one was durable. If so, no power cut has torn it.
-    pub(crate) fn was_synced(mut self) -> io::Result<bool> {
+    /// How many bytes the file has from the present block on, which cannot be read. `None` if a later block says that
+    /// the present one was durable: then no power cut has torn it.
+    pub(crate) fn torn_bytes(mut self) -> io::Result<Option<u64>> {
         self.from.seek(SeekFrom::Start(self.at))?;
         let (mut window, mut begins) = (Vec::new(), self.at);
         while self.from.by_ref().take(WINDOW_BYTES).read_to_end(&mut window)? > 0 {
             let places = (begins..).zip(window.windows(HEAD_BYTES));
             let mut heads = places.filter_map(|(at, bytes)| decode_head(self.salt, at, bytes.first_chunk()?));
             if heads.any(|(head, _)| head.synced > self.at) {
-                return Ok(true);
+                return Ok(None);
             }
             let searched = window.len().saturating_sub(HEAD_BYTES - 1);
             window.drain(..searched);
             begins += searched as u64;
         }
-        Ok(false)
+        Ok(Some(begins + window.len() as u64 - self.at))
     }
 }

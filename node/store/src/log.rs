@@ -33,6 +33,8 @@ pub(crate) struct Checked {
     pub(crate) whole: LogFile,
     /// As far as an fsync is known to have succeeded. The rest may be in the page cache alone.
     pub(crate) durable: LogFile,
+    /// How many bytes follow the last block that can be read.
+    pub(crate) torn_bytes: u64,
 }
 
 /// Checks every block of a file, and shows `found` the head of each that has records.
@@ -45,8 +47,8 @@ pub(crate) fn check(files: &dyn Files, log: &LogFile, mut found: impl FnMut(&Hea
         let head = match blocks.block() {
             Ok((head, _)) => head,
             Err(bad @ FormatError::Damaged { .. }) => {
-                let is_damage = whole.last < log.last || blocks.was_synced()?;
-                return if is_damage { Err(bad) } else { Ok(Checked { whole, durable }) };
+                let torn_bytes = if whole.last < log.last { None } else { blocks.torn_bytes()? };
+                return torn_bytes.map(|torn_bytes| Checked { whole, durable, torn_bytes }).ok_or(bad);
             }
             Err(error) => return Err(error),
         };
@@ -60,7 +62,7 @@ pub(crate) fn check(files: &dyn Files, log: &LogFile, mut found: impl FnMut(&Hea
             _ => return Err(FormatError::Damaged { at: whole.bytes, why: "records do not follow each other" }),
         }
     }
-    Ok(Checked { whole: *log, durable: *log })
+    Ok(Checked { whole: *log, durable: *log, torn_bytes: 0 })
 }
 
 /// The durable records of a store at one instant. Any thread may read them, while the store goes on.

@@ -24,6 +24,7 @@ pub struct Found {
     /// The part of the open file that is known to be durable.
     durable: Option<LogFile>,
     held: Held,
+    torn_bytes: u64,
 }
 
 impl Store {
@@ -56,7 +57,7 @@ impl Store {
             None if !has_files => Manifest::default(),
             None => return Err(StoreError::damaged(MANIFEST, "it is missing, though there are logs or snapshots")),
         };
-        let mut found = Found { config, manifest, durable: None, held: Held::default() };
+        let mut found = Found { config, manifest, durable: None, held: Held::default(), torn_bytes: 0 };
         found.check_logs()?;
         Ok(found)
     }
@@ -93,6 +94,12 @@ impl Found {
     #[must_use]
     pub fn written_ms(&self) -> u64 {
         self.manifest.written_ms
+    }
+
+    /// How many bytes at the end of the log cannot be read, and are left out.
+    #[must_use]
+    pub fn torn_bytes(&self) -> u64 {
+        self.torn_bytes
     }
 
     /// About how many bytes there are to load.
@@ -255,6 +262,7 @@ impl Found {
             });
             let checked = checked.map_err(StoreError::reading(&file_name(FileKind::Log, file.serial)))?;
             (*file, self.durable) = (checked.whole, Some(checked.durable));
+            self.torn_bytes += checked.torn_bytes;
         }
         self.held = held_through(history, logs.last().map_or(begins, |last| last.last));
         Ok(())

@@ -80,9 +80,12 @@ fn a_hole_in_records_that_were_never_synced_ends_the_log() {
     }
     store.flush().unwrap();
     let mut bytes = disk.files()["log-0000000001"].clone();
+    let torn_bytes = || Store::open(config(&disk, 2)).unwrap().torn_bytes() as usize;
+    assert_eq!(torn_bytes(), 0);
     bytes[length..length + HEADER].fill(0);
     disk.put("log-0000000001", Some(&bytes));
     assert_eq!(shard.check(&Store::open(config(&disk, 2)).unwrap(), &engine()).unwrap(), synced);
+    assert_eq!(torn_bytes(), bytes.len() - length);
 }
 
 #[test]
