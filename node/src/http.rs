@@ -4,6 +4,7 @@
 //! for a command that runs long, is done aside: health is told meanwhile.
 
 mod backup;
+mod digests;
 mod listener;
 
 use std::sync::Arc;
@@ -14,10 +15,9 @@ use axum::http::{HeaderMap, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use axum::routing::{get, post};
 use axum::{Json, Router};
-use ringmaster_engine::Engine;
-use ringmaster_ring::{Applied, Command, Formation, Generation, Holder, NotApplied, Ring, RingEpoch, Slot, Succession};
-use serde::{Deserialize, Serialize};
-use tokio::sync::{Semaphore, mpsc, oneshot};
+use ringmaster_ring::{Applied, Command, Formation, Generation, Holder, NotApplied, Ring, RingEpoch, Succession};
+use serde::Deserialize;
+use tokio::sync::{mpsc, oneshot};
 
 use crate::peer::{Proposed, Secrets};
 use crate::status::Reporter;
@@ -48,8 +48,7 @@ struct Http {
     orders: mpsc::Sender<HttpOrder>,
     /// The last answer of `/readyz`: without a ring leader it keeps its value.
     ready: Arc<AtomicBool>,
-    /// One digest of the data at a time: it reads all of it.
-    digesting: Arc<Semaphore>,
+    digesting: digests::Turns,
     backups: Arc<backup::Backups>,
 }
 
@@ -67,7 +66,7 @@ impl Http {
 
 /// The routes of a member.
 pub fn router(reporter: Arc<Reporter>, secrets: Secrets, orders: mpsc::Sender<HttpOrder>) -> Router {
-    let digesting = Arc::new(Semaphore::new(1));
+    let digesting = digests::Turns::default();
     let http = Http { reporter, secrets, orders, ready: Arc::default(), digesting, backups: Arc::default() };
     Router::new()
         .route("/livez", get(|| async { "ok\n" }))
@@ -77,7 +76,7 @@ pub fn router(reporter: Arc<Reporter>, secrets: Secrets, orders: mpsc::Sender<Ht
         .route("/v1/logged-ring", get(logged_ring))
         .route("/v1/rings", get(rings))
         .route("/v1/status", get(status))
-        .route("/v1/digests", get(digests))
+        .route("/v1/digests", get(digests::digests))
         .route("/v1/propose", post(propose))
         .route("/v1/form", post(form))
         .route("/v1/disband", post(disband))
@@ -156,50 +155,6 @@ async fn rings(State(http): State<Http>, Query(query): Query<RingsQuery>) -> Res
 
 async fn status(State(http): State<Http>) -> Result<Response, Response> {
     Ok(Json(http.aside(Reporter::status).await?).into_response())
-}
-
-#[derive(Deserialize)]
-struct DigestsQuery {
-    #[serde(default)]
-    first: Option<u16>,
-    #[serde(default)]
-    last: Option<u16>,
-}
-
-/// One digest for each slot that has keys, with the log's end before and after: if both are the same, nothing changed
-/// meanwhile.
-#[derive(Serialize)]
-#[serde(rename_all = "camelCase")]
-struct Digests {
-    position: String,
-    position_after: String,
-    digests: std::collections::BTreeMap<u16, String>,
-}
-
-async fn digests(State(http): State<Http>, Query(query): Query<DigestsQuery>) -> Result<Response, Response> {
-    let Ok(one) = Arc::clone(&http.digesting).acquire_owned().await else {
-        return Err(unknown("this member is ending"));
-    };
-    let read = move |reporter: &Reporter| {
-        // It goes on, whoever has stopped waiting for it.
-        let _one = one;
-        digests_of(reporter.engine(), &query)
-    };
-    let digests = http.aside(read).await?;
-    Ok(Json(digests).into_response())
-}
-
-fn digests_of(engine: &Engine, query: &DigestsQuery) -> Digests {
-    let before = engine.log().end();
-    let slots = Slot::all().filter(|slot| {
-        query.first.is_none_or(|first| slot.number() >= first) && query.last.is_none_or(|last| slot.number() <= last)
-    });
-    let digests = slots
-        .filter(|slot| engine.count_keys_in_slot(*slot) != Ok(0))
-        .map(|slot| (slot.number(), format!("{:016x}", engine.slot_digest(slot))))
-        .collect();
-    let after = engine.log().end();
-    Digests { position: before.to_string(), position_after: after.to_string(), digests }
 }
 
 async fn propose(State(http): State<Http>, headers: HeaderMap, Json(command): Json<Command>) -> Response {

@@ -36,6 +36,10 @@ pub trait ClientStats: Send + Sync {
     fn work(&self) -> Work {
         Work::new()
     }
+    /// Whether any user needs a password.
+    fn has_passwords(&self) -> bool {
+        false
+    }
     /// Its counters and gauges.
     fn samples(&self) -> Vec<Sample>;
     /// Every command that was sent; none where no client is served.
@@ -79,6 +83,10 @@ impl Reporter {
 
     pub fn ring(&self) -> Option<Arc<Ring>> {
         self.control.view().ring().or_else(|| self.former.as_ref().map(|former| Arc::clone(&former.ring)))
+    }
+
+    pub fn has_passwords(&self) -> bool {
+        self.clients.has_passwords()
     }
 
     pub fn logged_ring(&self) -> Option<Arc<Ring>> {

@@ -1,7 +1,7 @@
 //! Users of real processes: who is one at one member is one at all, also after restarts, and nobody else learns of passwords.
 
 use crate::support::nodes::{Node, cluster, until};
-use ringmaster_ring::{Feature, Formation, Ring, UserRules};
+use ringmaster_ring::{Feature, FeatureLevel, Formation, Ring, UserRules};
 
 const PASSWORD: &str = "open-sesame";
 /// SHA-256 of it.
@@ -74,6 +74,28 @@ fn nobody_comes_into_a_ring_that_is_formed_with_default_off() {
         });
     });
     assert_eq!(nodes[0].command(&["AUTH", "ann", PASSWORD]).as_deref(), Some("+OK"));
+    drop(nodes);
+    std::fs::remove_dir_all(folder).unwrap();
+}
+
+#[test]
+fn with_a_password_digests_of_the_data_confirm_no_guess_without_the_token() {
+    let (folder, nodes) = cluster("users-digests", 3);
+    until("the feature level", || {
+        nodes[1].get("/v1/ring").filter(|it: &Ring| it.feature_level == FeatureLevel::SUPPORTED)
+    });
+    let digests = |node: &Node, token: &str| {
+        let (status, body) = node.request_as(token, "GET", "/v1/digests", "").unwrap();
+        assert_eq!(status, 200);
+        serde_json::from_str::<serde_json::Value>(&body).unwrap()["digests"].as_object().unwrap().clone()
+    };
+    let plain = digests(&nodes[0], "guessed");
+    assert_eq!((plain.len(), &plain), (3, &digests(&nodes[0], crate::support::nodes::TOKEN)));
+    answers(&nodes[0], &["ACL", "SETUSER", "default", &format!(">{PASSWORD}")], "+OK");
+    let keyed = digests(&nodes[0], "guessed");
+    assert!(keyed.keys().eq(plain.keys()) && keyed.iter().all(|(slot, digest)| plain[slot] != *digest));
+    until("the same at the replica", || (digests(&nodes[1], "guessed") == keyed).then_some(()));
+    assert_eq!(digests(&nodes[0], crate::support::nodes::TOKEN), plain);
     drop(nodes);
     std::fs::remove_dir_all(folder).unwrap();
 }

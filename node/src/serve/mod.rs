@@ -565,6 +565,10 @@ fn gate_access(access: ringmaster_engine::Access) -> ringmaster_replica::Access 
 }
 
 impl ClientStats for Shared {
+    fn has_passwords(&self) -> bool {
+        self.acl.has_passwords()
+    }
+
     fn clients(&self) -> u64 {
         self.registry.count() as u64
     }

@@ -78,6 +78,13 @@ impl Acl {
         !self.default_user().is_some_and(|user| user.on && user.no_password)
     }
 
+    /// Whether some of the data may be closed to clients without a password.
+    pub(super) fn has_passwords(&self) -> bool {
+        self.is_authentication_required()
+            || !self.of_buckets.read().is_empty()
+            || self.users.read().values().any(|user| !user.no_password)
+    }
+
     /// Whether the default user has a password, whatever else.
     pub(super) fn default_has_password(&self) -> bool {
         !self.default_user().is_some_and(|user| user.no_password)

@@ -1,0 +1,137 @@
+//! `GET /v1/digests`: a digest of each slot's data, by which copies are compared.
+//!
+//! A plain digest confirms a guess at a short value, and making one reads all data under the lanes' locks. So in a
+//! cluster with a password, a caller without the ring's token gets digests that are keyed with the ring's secret, and
+//! all such callers together get a tenth of one thread's time.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use axum::Json;
+use axum::extract::{Query, State};
+use axum::http::HeaderMap;
+use axum::response::{IntoResponse, Response};
+use ringmaster_engine::Engine;
+use ringmaster_ring::{Feature, Slot};
+use serde::{Deserialize, Serialize};
+use tokio::sync::{Mutex, OwnedMutexGuard};
+use tokio::time::Instant;
+
+use super::{Http, is_known};
+use crate::peer::Secrets;
+use crate::status::Reporter;
+
+/// The pause after a throttled request is this many times as long as the request's work.
+const PAUSE_FACTOR: u32 = 9;
+const ROLE: &[u8] = b"digest of a slot";
+
+#[derive(Deserialize)]
+pub(super) struct DigestsQuery {
+    #[serde(default)]
+    first: Option<u16>,
+    #[serde(default)]
+    last: Option<u16>,
+}
+
+/// One digest for each slot that has keys, with the log's end before and after: if both are the same, nothing changed
+/// meanwhile.
+#[derive(Serialize)]
+#[serde(rename_all = "camelCase")]
+struct Digests {
+    position: String,
+    position_after: String,
+    digests: BTreeMap<u16, String>,
+}
+
+pub(super) async fn digests(
+    State(http): State<Http>,
+    headers: HeaderMap,
+    Query(query): Query<DigestsQuery>,
+) -> Result<Response, Response> {
+    let is_restricted = !is_known(&http, &headers) && http.reporter.has_passwords();
+    let turn = http.digesting.take(is_restricted).await;
+    // All members begin to key their digests at once, so those of two versions stay comparable in a rolling update.
+    let is_keyed = is_restricted && http.reporter.ring().is_none_or(|ring| ring.has(Feature::KeyedDigests));
+    let key = is_keyed.then(|| http.secrets.clone());
+    let read = move |reporter: &Reporter| {
+        // The work continues, and so keeps its turn, when the caller has gone.
+        let _turn = turn;
+        digests_of(reporter.engine(), &query, key.as_ref())
+    };
+    Ok(Json(http.aside(read).await?).into_response())
+}
+
+fn digests_of(engine: &Engine, query: &DigestsQuery, key: Option<&Secrets>) -> Digests {
+    let before = engine.log().end();
+    let slots = Slot::all().filter(|slot| {
+        query.first.is_none_or(|first| slot.number() >= first) && query.last.is_none_or(|last| slot.number() <= last)
+    });
+    let digest = |slot: Slot| {
+        let plain = engine.slot_digest(slot);
+        key.map_or(plain, |secrets| {
+            secrets.prove(ROLE, &plain.to_le_bytes()).first_chunk().map_or(0, |bytes| u64::from_le_bytes(*bytes))
+        })
+    };
+    let digests = slots
+        .filter(|slot| engine.count_keys_in_slot(*slot) != Ok(0))
+        .map(|slot| (slot.number(), format!("{:016x}", digest(slot))))
+        .collect();
+    let after = engine.log().end();
+    Digests { position: before.to_string(), position_after: after.to_string(), digests }
+}
+
+/// Admits one request at a time. Throttled requests wait in a queue of their own, so they hold up no others.
+#[derive(Clone, Default)]
+pub(super) struct Turns {
+    working: Arc<Mutex<()>>,
+    /// When the next throttled request may begin.
+    throttled_until: Arc<Mutex<Option<Instant>>>,
+}
+
+struct Turn {
+    began: Instant,
+    throttled_until: Option<OwnedMutexGuard<Option<Instant>>>,
+    _working: OwnedMutexGuard<()>,
+}
+
+impl Turns {
+    async fn take(&self, is_throttled: bool) -> Turn {
+        let throttled_until = match is_throttled {
+            true => Some(Arc::clone(&self.throttled_until).lock_owned().await),
+            false => None,
+        };
+        if let Some(until) = throttled_until.as_ref().and_then(|until| **until) {
+            tokio::time::sleep_until(until).await;
+        }
+        let working = Arc::clone(&self.working).lock_owned().await;
+        Turn { began: Instant::now(), throttled_until, _working: working }
+    }
+}
+
+impl Drop for Turn {
+    fn drop(&mut self) {
+        if let Some(until) = &mut self.throttled_until {
+            **until = Some(Instant::now() + self.began.elapsed() * PAUSE_FACTOR);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use futures::FutureExt;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn throttled_requests_pause_and_hold_up_no_others() {
+        let turns = Turns::default();
+        let mut first = turns.take(true).await;
+        first.began -= Duration::from_secs(60);
+        drop(first);
+        let mut second = Box::pin(turns.take(true));
+        assert!((&mut second).now_or_never().is_none());
+        assert!(turns.take(false).now_or_never().is_some());
+    }
+}
