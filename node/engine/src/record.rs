@@ -18,7 +18,7 @@ mod writer;
 use ringmaster_ring::{Position, RingEpoch, Seq, ShardEpoch, ShardId, SlotRange};
 
 use crate::engine::Import;
-use crate::keyspace::{Extension, Marks, Tag};
+use crate::keyspace::{Extension, Marks, Tag, Usage};
 use crate::stream_change::StreamChange;
 use crate::time::UnixMs;
 
@@ -125,6 +125,13 @@ pub(crate) enum Effect<'a> {
         key: &'a [u8],
         change: Change<'a>,
     },
+    /// How a key was used at the shard that it comes from. It changes no data, and the key may be absent. Of
+    /// [`Feature::UsageOfMovedKeys`](ringmaster_ring::Feature::UsageOfMovedKeys).
+    Usage {
+        db: u8,
+        key: &'a [u8],
+        usage: Usage,
+    },
     /// Deletes every key of one database, or of all databases.
     Flush {
         db: Option<u8>,
@@ -205,6 +212,8 @@ mod op {
     /// `keyspace::extension` owns the format of an extension.
     pub(super) const PUT_EXTENDED: u8 = 21;
     pub(super) const MARK: u8 = 22;
+    /// Of `Feature::UsageOfMovedKeys`. `keyspace::usage` owns the meaning of its four bytes.
+    pub(super) const USAGE: u8 = 23;
     pub(super) const SCRIPT: u8 = 64;
     pub(super) const SCRIPT_THAT_STAYS: u8 = 65;
     pub(super) const FLUSH_SCRIPTS: u8 = 66;
@@ -273,6 +282,11 @@ impl<'a> Effects<'a> {
             self.last_key.ok_or(BadRecord::Short)?
         };
         self.last_key = Some((db, key));
+        if tagged & !SAME_KEY == op::USAGE {
+            let (bits, behind) = rest.split_first_chunk().ok_or(BadRecord::Short)?;
+            *rest = behind;
+            return Ok(Effect::Usage { db, key, usage: Usage::from_bits(u32::from_le_bytes(*bits)) });
+        }
         let change = read_change(tagged & !SAME_KEY, rest)?.ok_or(BadRecord::Short)?;
         Ok(Effect::Keyed { db, key, change })
     }
@@ -399,6 +413,8 @@ mod tests {
         let db = || prop::option::of(any::<u8>());
         prop_oneof![
             9 => (0u8..3, bytes(), change()).prop_map(|(db, key, change)| Effect::Keyed { db, key, change }),
+            1 => (0u8..3, bytes(), any::<u32>().prop_map(Usage::from_bits))
+                .prop_map(|(db, key, usage)| Effect::Usage { db, key, usage }),
             1 => db().prop_map(|db| Effect::Flush { db }),
             1 => (db(), slots()).prop_map(|(db, slots)| Effect::FlushSlots { db, slots }),
             1 => slots().prop_map(|slots| Effect::EmptySlots { slots }),
@@ -533,6 +549,8 @@ mod tests {
             b"\x53\xac\x02",
         ];
         assert_eq!(content(&of_slots), expected.concat());
+        let usage = Effect::Usage { db: 2, key: b"k", usage: Usage::from_bits(7) };
+        assert_eq!(content(&[usage, usage]), b"\x01\x17\x02\x01k\x07\0\0\0\x97\x07\0\0\0");
     }
 
     fn content(effects: &[Effect<'_>]) -> Vec<u8> {

@@ -27,7 +27,7 @@
 
 mod cold;
 
-use ringmaster_ring::{Position, RingEpoch, SLOT_COUNT, Seq, Slot, SlotRange};
+use ringmaster_ring::{Feature, Position, RingEpoch, SLOT_COUNT, Seq, Slot, SlotRange};
 use serde::{Deserialize, Serialize};
 
 pub use self::cold::BegunChunk;
@@ -223,7 +223,8 @@ impl Engine {
             let bytes = bytes_max.min(RESERVED_BYTES_MAX);
             writer.reserve(bytes + bytes / 8);
         }
-        let mut chunk = Chunk { writer, bytes_max, entries: 0, seed, cold: Vec::new(), cold_bytes: 0 };
+        let has_usage = only.is_some() && self.has(Feature::UsageOfMovedKeys);
+        let mut chunk = Chunk { writer, bytes_max, entries: 0, seed, has_usage, cold: Vec::new(), cold_bytes: 0 };
         // What belongs to no slot comes first. Whoever changes it does so before the record is appended: it is in this chunk, or in the
         // records behind it.
         if cursor == only.map_or(Cursor::start(), |slots| Cursor::behind(0, slots)) {
@@ -345,7 +346,7 @@ pub(crate) fn part_of<'a>(slots: &SlotRange, effect: Effect<'a>) -> Option<Effec
         Effect::Libraries { .. } => Some(effect),
         // Clients flush the scripts of each shard themselves, and may have loaded others there since. What other shards this one imports from
         // is its own concern.
-        Effect::FlushScripts | Effect::Import(_) | Effect::KnownRing(_) => None,
+        Effect::FlushScripts | Effect::Import(_) | Effect::KnownRing(_) | Effect::Usage { .. } => None,
     }
 }
 
@@ -354,6 +355,8 @@ struct Chunk {
     bytes_max: usize,
     entries: usize,
     seed: Seed,
+    /// Whether entries take their usage along. Another shard may have to evict keys to make room for them.
+    has_usage: bool,
     /// The entries whose values are still to be read, and how long these are.
     cold: Vec<ColdEntry>,
     cold_bytes: usize,
@@ -392,6 +395,9 @@ impl Chunk {
                 }
                 if let Some(next) = self.entry(entry, here) {
                     return next;
+                }
+                if self.has_usage && entry.cold().is_none() {
+                    self.writer.push(&Effect::Usage { db: entry.db(), key: entry.key(), usage: entry.usage() });
                 }
             }
             if last == Some(cursor.slot) {

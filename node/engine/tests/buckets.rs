@@ -269,3 +269,34 @@ fn a_deleted_bucket_takes_no_data_and_is_emptied_by_one_record() {
     replicate(&engine, &replica);
     assert!([&engine, &replica].iter().all(|engine| engine.bucket_uses().into_keys().eq([BLOG])));
 }
+
+#[test]
+fn a_bucket_with_few_keys_evicts_the_oldest_whatever_their_lanes() {
+    for eviction in [Eviction::AllKeysLru, Eviction::AllKeysLfu, Eviction::AllKeysS3Fifo] {
+        let engine = with_buckets(BucketLimits { bytes_max: 100_000, ..ROOMY });
+        engine.set_maxmemory(0, eviction);
+        for n in 0..20 {
+            let now = UnixMs(NOW.0 + n * 1_000);
+            assert_eq!(run_in(&engine, SHOP, &format!("SET k{n} {}", "x".repeat(60_000)), now), "OK");
+            engine.evict_in_buckets(now, 100, &always);
+            assert_eq!(run_in(&engine, SHOP, "KEYS *", now), format!("[\"k{n}\"]"), "{eviction}");
+        }
+    }
+}
+
+#[test]
+fn copy_takes_database_0_for_the_bucket() {
+    let engine = with_buckets(ROOMY);
+    let replies = ["SET a v", "COPY a {a}b DB 0", "GET {a}b", "COPY a {a}c DB 1"];
+    let expected = ["OK", "1", "\"v\"", "(error) ERR DB index is out of range"];
+    assert_eq!(replies.map(|line| run_in(&engine, SHOP, line, NOW)), expected);
+    assert_eq!(run_in(&engine, 0, "DBSIZE", NOW), "0");
+}
+
+/// The docs recommend it in place of `NX`, for which the default counts as an expiry.
+#[test]
+fn expire_lt_replaces_the_default_time_to_live_once() {
+    let engine = with_buckets(BucketLimits { ttl_default_ms: Some(3_600_000), ..ROOMY });
+    let count = |now| ["INCR r", "EXPIRE r 60 LT", "TTL r"].map(|line| run_in(&engine, SHOP, line, now));
+    assert_eq!([count(NOW), count(UnixMs(NOW.0 + 10_000))], [["1", "1", "60"], ["2", "0", "50"]]);
+}

@@ -165,10 +165,12 @@ pub(crate) fn copy(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) -> C
                 behind
             }
             [word, number, behind @ ..] if is(word, "DB") => {
-                db = parse_database(number).map_err(CommandError::Other)?;
-                if db > 0 && txn.engine.cluster_mode || is_bucket(txn.db) {
+                let named = parse_database(number).map_err(CommandError::Other)?;
+                if named > 0 && (txn.engine.cluster_mode || is_bucket(txn.db)) {
                     return Err(CommandError::Other("ERR DB index is out of range"));
                 }
+                // To its clients a bucket is database 0.
+                db = if is_bucket(txn.db) { txn.db } else { named };
                 behind
             }
             _ => return Err(CommandError::Syntax),

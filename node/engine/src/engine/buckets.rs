@@ -17,6 +17,9 @@ use crate::time::UnixMs;
 
 /// How many keys one write evicts at most. The rest is the housekeeper's.
 const EVICTIONS_PER_WRITE_MAX: usize = 2_000;
+/// A bucket with fewer keys has too few in each lane to choose from, so its evictions compare this many lanes.
+const FEW_KEYS: u64 = 2 * LANE_COUNT as u64;
+const LANES_COMPARED: usize = 8;
 /// A key with the default time to live ends up to this part of it early, so that keys which were written together do not end together.
 const EARLY_DIVISOR: u64 = 10;
 /// Buckets leave this part of a member's memory free, since they evict only once they are beyond their shares.
@@ -236,7 +239,7 @@ impl Engine {
     fn evict_across_lanes(&self, db: u8, held: &[usize], now: UnixMs, budget: usize, may: &dyn Fn() -> bool) -> usize {
         let (mut gone, mut fruitless) = (0, 0);
         while gone < budget && fruitless < LANE_COUNT && self.is_over_share(db) {
-            let number = self.buckets.next_lane(db);
+            let Some(number) = self.lane_to_evict_in(db, held, now) else { break };
             fruitless += 1;
             // Locks of the standard library must not be tried by their holder.
             let Some(mut lane) = Some(number).filter(|number| !held.contains(number)).and_then(|n| self.try_hold(n))
@@ -251,6 +254,17 @@ impl Engine {
             }
         }
         gone
+    }
+
+    /// The lane in which a bucket's next eviction looks. `None` if no lane that is free has a key of it.
+    fn lane_to_evict_in(&self, db: u8, held: &[usize], now: UnixMs) -> Option<usize> {
+        if self.common.tallies.keys(db) >= FEW_KEYS {
+            return Some(self.buckets.next_lane(db));
+        }
+        let first = self.buckets.next_lane(db);
+        let numbers = (first..LANE_COUNT).chain(0..first).filter(|number| !held.contains(number));
+        let idleness = |number| Some((self.try_hold(number)?.idleness(db, now, self.slots.served_in(number))?, number));
+        numbers.filter_map(idleness).take(LANES_COMPARED).max().map(|(_, number)| number)
     }
 }
 

@@ -315,7 +315,7 @@ fn lanes_of_import(import: &Import, contents: &[&[u8]]) -> Result<Vec<usize>, Ba
     let mut numbers = Vec::new();
     for effect in contents.iter().flat_map(|content| record::effects(content)) {
         match effect? {
-            Effect::Keyed { key, .. } if import.slots.contains(Slot::of_key(key)) => {
+            Effect::Keyed { key, .. } | Effect::Usage { key, .. } if import.slots.contains(Slot::of_key(key)) => {
                 let number = lane_of(Slot::of_key(key));
                 if numbers.last() != Some(&number) {
                     numbers.push(number);

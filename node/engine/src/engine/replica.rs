@@ -155,6 +155,11 @@ impl Engine {
                 Effect::Script { body, stays } => self.scripts.insert(body, stays),
                 Effect::FlushScripts => self.scripts.clear(),
                 Effect::Libraries { change } => self.libraries.apply(change)?,
+                Effect::Usage { db, key, usage } => {
+                    let key = Key::new(self.seed, db, key);
+                    let at = lanes.binary_search_by_key(&lane_of(key.slot), |lane| lane.number);
+                    at.ok().and_then(|at| lanes.get_mut(at)).ok_or(BadRecord::Diverged)?.adopt_usage(&key, usage);
+                }
                 Effect::Keyed { db, key, change } => {
                     let key = Key::new(self.seed, db, key);
                     let at = lanes.binary_search_by_key(&lane_of(key.slot), |lane| lane.number);
@@ -200,7 +205,7 @@ pub(super) fn lanes_of(content: &[u8]) -> Result<Lanes, BadRecord> {
             Effect::Import(_) | Effect::KnownRing(_) => continue,
             // A walk of this member begins in this lane, and there takes all bodies with it.
             Effect::Script { .. } | Effect::FlushScripts | Effect::Libraries { .. } => 0,
-            Effect::Keyed { key, .. } => lane_of(Slot::of_key(key)),
+            Effect::Keyed { key, .. } | Effect::Usage { key, .. } => lane_of(Slot::of_key(key)),
         };
         // Effects of one lane come one behind another.
         numbers.extend(last.replace(number).filter(|before| *before != number));

@@ -4,7 +4,7 @@ use std::cmp::Reverse;
 
 use super::buckets::is_bucket;
 use super::entry::Entry;
-use super::usage::Noted;
+use super::usage::{Noted, QueueState, Usage};
 use super::{Key, Lane};
 use crate::engine::Eviction;
 use crate::slots::LaneSlots;
@@ -41,6 +41,27 @@ impl Eviction {
 }
 
 impl Lane {
+    /// Gives a key the usage that it had at another shard. Its place in a queue means nothing here.
+    pub(crate) fn adopt_usage(&mut self, key: &Key<'_>, mut usage: Usage) {
+        if self.eviction.notes() == Noted::Queue {
+            let Some(entered) = self.entry(key).map(|entry| entry.usage().place().entered) else { return };
+            usage = Usage::queued(QueueState { entered, ..usage.place() });
+        }
+        self.set_usage(key, usage);
+    }
+
+    /// How little the least used of a bucket's first few keys here is used, in a measure that all lanes share. The lane
+    /// with the greatest result should evict. Between equals that is the one which was written to longest ago.
+    pub(crate) fn idleness(&self, db: u8, now: UnixMs, among: LaneSlots) -> Option<impl Ord + use<>> {
+        let idleness = |entry: &Entry| match self.eviction.notes() {
+            Noted::Time => entry.usage().idle_s(now).cast_signed().max(0),
+            Noted::Frequency => -i32::from(entry.usage().frequency(now)),
+            Noted::Queue => -i32::from(entry.usage().place().uses),
+        };
+        let idlest = self.entries_with(db, among).take(SAMPLES).map(idleness).max()?;
+        Some((idlest, Reverse(self.last_seq)))
+    }
+
     /// The key that is best evicted, out of a few that are drawn from some of the slots, other than `spared`; `None` if the policy allows
     /// none there. It is of the bucket that `db` names, or else of no bucket.
     pub(crate) fn find_victim(

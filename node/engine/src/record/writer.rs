@@ -128,6 +128,10 @@ impl RecordWriter {
                 write_range(&slots, &mut self.bytes);
             }
             Effect::Keyed { db, key, change } => self.push_change(db, key, &change),
+            Effect::Usage { db, key, usage } => {
+                self.push_head(op::USAGE, db, key);
+                self.bytes.extend_from_slice(&usage.bits().to_le_bytes());
+            }
         }
     }
 
@@ -170,12 +174,24 @@ impl RecordWriter {
         start
     }
 
-    fn push_change(&mut self, db: u8, key: &[u8], change: &Change<'_>) {
+    /// Writes an operation and its key, unless that is the key of the operation before.
+    #[inline]
+    fn push_head(&mut self, op: u8, db: u8, key: &[u8]) {
         let same = self
             .last_key
             .as_ref()
             .is_some_and(|(last_db, range)| *last_db == db && self.bytes.get(range.clone()) == Some(key));
         let out = &mut self.bytes;
+        if same {
+            out.push(op | SAME_KEY);
+        } else {
+            out.extend_from_slice(&[op, db]);
+            write_bytes(key, out);
+            self.last_key = Some((db, out.len() - key.len()..out.len()));
+        }
+    }
+
+    fn push_change(&mut self, db: u8, key: &[u8], change: &Change<'_>) {
         let op = match change {
             Change::Put { expires_at: None, .. } => op::PUT,
             Change::Put { expires_at: Some(_), .. } => op::PUT_EXPIRING,
@@ -198,13 +214,8 @@ impl RecordWriter {
             Change::ListRemove { .. } => op::LIST_REMOVE,
             Change::Stream(_) => op::STREAM,
         };
-        if same {
-            out.push(op | SAME_KEY);
-        } else {
-            out.extend_from_slice(&[op, db]);
-            write_bytes(key, out);
-            self.last_key = Some((db, out.len() - key.len()..out.len()));
-        }
+        self.push_head(op, db, key);
+        let out = &mut self.bytes;
         match *change {
             Change::Put { value, expires_at } => {
                 if let Some(UnixMs(at)) = expires_at {
