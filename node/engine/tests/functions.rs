@@ -64,3 +64,13 @@ fn a_dump_of_libraries_is_read_again() {
     assert!(read_libraries(&payload[1..], 1 << 20).is_err());
     assert_eq!(read_libraries(&dump_libraries([]), 1 << 20).unwrap(), [[0_u8; 0]; 0]);
 }
+
+#[test]
+fn libraries_take_a_quarter_of_the_memory_at_most() {
+    let engine = engine();
+    engine.limit_memory(1 << 20);
+    let large = |n: usize| Library { code: vec![b'x'; 100_000].into(), ..library(&format!("l{n}"), &format!("f{n}")) };
+    assert_eq!([0, 1].map(|n| load(&engine, large(n))), ["", ""]);
+    assert!(load(&engine, large(2)).starts_with("-OOM"));
+    assert_eq!(change(&engine, &LibraryChange::Put { libraries: vec![large(1)], flush: false, replace: true }), "");
+}

@@ -641,7 +641,7 @@ fn native(lua: &Lua, state: &Rc<State>, version: &'static str) -> Result<Table> 
     native.set("bit", bit::library(lua)?)?;
     native.set("cjson", cjson::library(lua, state)?)?;
     native.set("cmsgpack", cmsgpack::library(lua, state)?)?;
-    native.set("struct", packing::library(lua)?)?;
+    native.set("struct", packing::library(lua, state)?)?;
     Ok(native)
 }
 

@@ -3,10 +3,14 @@
 //! `<` `>` little or big endian, `!n` alignment, `x` padding, `b B h H l L T i[n] I[n]` integers, `f d` floats, `s` a string with a zero
 //! behind it, `c[n]` n bytes (`c0`: as many as the integer before says, or all).
 
+use std::rc::Rc;
+
 use mlua::{Lua, MultiValue, Result, Table, Value};
 
 use crate::arguments::{Arguments, Failure, function, one};
+use crate::interpreter::State;
 use crate::reply::truncated;
+use crate::work::Output;
 
 /// The largest integer that a format may ask for, in bytes.
 const INTEGER_BYTES_MAX: usize = 32;
@@ -15,9 +19,9 @@ const ALIGN_MAX: usize = 8;
 
 type Packed<T> = std::result::Result<T, Failure>;
 
-pub(crate) fn library(lua: &Lua) -> Result<Table> {
-    let library = lua.create_table()?;
-    library.set("pack", function(lua, pack)?)?;
+pub(crate) fn library(lua: &Lua, state: &Rc<State>) -> Result<Table> {
+    let (library, state) = (lua.create_table()?, Rc::clone(state));
+    library.set("pack", function(lua, move |lua, args| pack(lua, &state, args))?)?;
     library.set("unpack", function(lua, unpack)?)?;
     library.set("size", function(lua, size)?)?;
     Ok(library)
@@ -123,12 +127,14 @@ impl<'a> Format<'a> {
     }
 }
 
-fn pack(lua: &Lua, args: &Arguments<'_>) -> Packed<MultiValue> {
+fn pack(lua: &Lua, state: &State, args: &Arguments<'_>) -> Packed<MultiValue> {
     let format = args.string(1)?;
     let bytes = format.as_bytes();
-    let (mut format, mut at, mut out) = (Format::new(&bytes), 1, Vec::new());
+    let (mut format, mut at, mut out) = (Format::new(&bytes), 1, Output::new(lua, state));
     while let Some(item) = format.next()? {
-        out.resize(out.len() + format.padding(item, out.len()), 0);
+        out.begin_value()?;
+        let padded = out.len() + format.padding(item, out.len());
+        out.resize(padded, 0);
         if item == Item::Pad {
             out.push(0);
             continue;
@@ -168,7 +174,7 @@ fn pack(lua: &Lua, args: &Arguments<'_>) -> Packed<MultiValue> {
             Item::Pad => {}
         }
     }
-    Ok(one(Value::String(lua.create_string(&out)?)))
+    Ok(one(Value::String(lua.create_string(&*out)?)))
 }
 
 /// The values, and then where the next one would begin.

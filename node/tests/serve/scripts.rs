@@ -432,3 +432,16 @@ fn a_script_is_shown_by_its_id() {
     assert_eq!(client.ask("SCRIPT FLUSH"), "OK");
     assert_eq!(client.ask(&format!("SCRIPT SHOW {id}")), "-NOSCRIPT No matching script.");
 }
+
+#[test]
+fn loaded_scripts_take_a_quarter_of_the_memory_at_most() {
+    let node = Node::primary();
+    node.engine.limit_memory(1 << 20);
+    let mut client = node.connect();
+    let mut load = |n: usize| client.ask(&format!("SCRIPT LOAD return({n})--{}", "x".repeat(100_000)));
+    let ids = [0, 1].map(&mut load);
+    assert!(ids.iter().all(|id| id.len() == 40), "{ids:?}");
+    assert!(load(2).starts_with("-OOM"));
+    assert_eq!(load(0), ids[0], "clients load their scripts at each start");
+    assert_eq!(client.ask("EVAL return(7) 0"), "7");
+}

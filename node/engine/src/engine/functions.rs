@@ -118,6 +118,15 @@ impl Libraries {
         self.bytes.store(bytes, Ordering::Relaxed);
     }
 
+    /// By how many bytes a change that is not refused makes the code of all libraries longer.
+    fn growth(&self, change: &LibraryChange) -> usize {
+        let LibraryChange::Put { libraries, flush, .. } = change else { return 0 };
+        let known = self.by_name.read().unwrap_or_else(PoisonError::into_inner);
+        let replaced = known.values().filter(|old| *flush || libraries.iter().any(|new| new.name == old.name));
+        let added: usize = libraries.iter().map(|new| new.code.len()).sum();
+        added.saturating_sub(replaced.map(|old| old.code.len()).sum())
+    }
+
     /// Why a change is refused. Nobody else changes the libraries meanwhile: that takes a lane.
     fn check(&self, change: &LibraryChange) -> Result<(), String> {
         let known = self.by_name.read().unwrap_or_else(PoisonError::into_inner);
@@ -204,6 +213,9 @@ impl Engine {
         }
         if let Err(error) = self.libraries.check(change) {
             return reply.error(&error);
+        }
+        if let Err(error) = self.check_room_for_code(self.libraries.growth(change)) {
+            return reply.error(error);
         }
         let flushes = matches!(change, LibraryChange::Flush | LibraryChange::Put { flush: true, .. });
         let mut changes = Vec::new();

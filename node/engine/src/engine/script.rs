@@ -36,6 +36,11 @@ const SPARED_MAX: usize = 8;
 /// How many removed bodies are remembered by their ids.
 const GONE_MAX: usize = 64;
 
+/// Loaded scripts and libraries may take this part of the memory limit. Nothing evicts them.
+const CODE_DIVISOR: u64 = 4;
+/// About what a body takes beside its text.
+const BODY_BYTES: usize = 128;
+
 /// The id of a script: the SHA-1 of its body.
 pub type ScriptId = [u8; 20];
 
@@ -429,6 +434,30 @@ impl Engine {
     /// Whether a script or a long transaction is suspended half-way. Whoever wants all lanes has to wait for it.
     pub fn is_any_suspended(&self) -> bool {
         self.scripts.any_rests()
+    }
+
+    /// Refuses a body that would make loaded scripts and libraries take too much of the memory.
+    ///
+    /// # Errors
+    /// The text of the reply.
+    pub fn check_room_for_script(&self, id: &ScriptId, body: &[u8]) -> Result<(), &'static str> {
+        let bodies = self.scripts.bodies.read().unwrap_or_else(PoisonError::into_inner);
+        let is_loaded = bodies.by_id.contains_key(id) && !bodies.evaluated.contains(id);
+        drop(bodies);
+        if is_loaded { Ok(()) } else { self.check_room_for_code(body.len() + BODY_BYTES) }
+    }
+
+    pub(super) fn check_room_for_code(&self, more_bytes: usize) -> Result<(), &'static str> {
+        let bodies = self.scripts.bodies.read().unwrap_or_else(PoisonError::into_inner);
+        let beside = (bodies.by_id.len() - bodies.evaluated.len()) * BODY_BYTES;
+        let loaded = self.scripts.bytes().saturating_sub(bodies.evaluated_bytes as u64) + self.libraries.bytes();
+        let limit = self.maxmemory_bytes();
+        if more_bytes > 0 && limit > 0 && loaded + (beside + more_bytes) as u64 > limit / CODE_DIVISOR {
+            return Err(
+                "OOM scripts and functions may take a quarter of 'maxmemory': use SCRIPT FLUSH or FUNCTION DELETE",
+            );
+        }
+        Ok(())
     }
 
     /// Keeps a body for EVALSHA, here and, by a record, at every replica.

@@ -83,13 +83,13 @@ pub fn dump_libraries<'a>(codes: impl IntoIterator<Item = &'a [u8]>) -> Vec<u8> 
     out
 }
 
-/// The code of the libraries in such a payload.
+/// The code of the libraries in such a payload. What is compressed may take `bytes_max` together.
 ///
 /// # Errors
 /// What the reply says.
-pub fn read_libraries(payload: &[u8], string_bytes_max: usize) -> Result<Vec<Vec<u8>>, String> {
+pub fn read_libraries(payload: &[u8], bytes_max: usize) -> Result<Vec<Vec<u8>>, String> {
     let body = checked_body(payload).map_err(|error| error.to_string())?;
-    let mut payload = read::Payload::new(body, string_bytes_max, usize::MAX);
+    let mut payload = read::Payload::new(body, bytes_max, bytes_max);
     let mut codes = Vec::new();
     while let Some((&kind, behind)) = payload.rest.split_first() {
         if kind != kind::LIBRARY {
@@ -227,6 +227,14 @@ mod tests {
         let set = |count: u8| [&[2, count][..], &b"\xc3\x05\x41\x09\0a\xe0\xff\0".repeat(count.into())].concat();
         assert_eq!(restored(&set(3)).unwrap().len(), 3);
         assert_eq!(restored(&set(4)), Err(BadPayload::TooLarge));
+    }
+
+    #[test]
+    fn compressed_libraries_count_together() {
+        let mut payload = [b"\xf5\xc3\x05\x41\x09\0a\xe0\xff\0".repeat(4).as_slice(), b"\x0a\0"].concat();
+        payload.extend(crc64(&payload).to_le_bytes());
+        assert_eq!(read_libraries(&payload, 4 * 265).unwrap().len(), 4);
+        assert!(read_libraries(&payload, 1_000).is_err());
     }
 
     proptest! {

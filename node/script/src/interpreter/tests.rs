@@ -469,7 +469,9 @@ fn what_rust_writes_for_a_script_ends_as_the_script_would() {
         assert_eq!(run(&mut Impatient(9, Tick::Abandon), &body), "");
         assert_eq!(run(&mut Echo, "return 1"), ":1\r\n", "the next one goes on");
     }
-    for written in ["t", "cjson.encode(t)", "cmsgpack.pack(t)", "cjson.encode(string.rep('\\1', 20000000))"] {
+    // The invalid option at its end is met only after everything else was written.
+    let packed = "struct.pack(string.rep('s', 1000) .. '?', unpack(t))";
+    for written in ["t", "cjson.encode(t)", "cmsgpack.pack(t)", packed, "cjson.encode(string.rep('\\1', 20000000))"] {
         let body =
             format!("local s, t = string.rep('x', 100000), {{}} for i = 1, 1000 do t[i] = s end return {written}");
         let ended = run(&mut Echo, &body);

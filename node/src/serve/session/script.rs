@@ -531,6 +531,10 @@ fn answer_or_change<'a>(thread: &Thread, args: &'a [&'a [u8]], reply: &mut Reply
     match (subcommand.to_ascii_uppercase().as_slice(), rest) {
         (b"LOAD", [body]) => {
             let id = script_id(body);
+            if let Err(error) = thread.shared.engine.check_room_for_script(&id, body) {
+                reply.error(error);
+                return None;
+            }
             let compiled = thread.scripts.interpreter().and_then(|interpreter| interpreter.compile(&id, body));
             if let Err(error) = compiled {
                 reply.error(&error);
