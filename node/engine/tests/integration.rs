@@ -15,6 +15,7 @@ mod commands;
 mod common;
 mod dumps;
 mod expiring_fields;
+mod extremes;
 mod functions;
 mod long_removals;
 mod models;

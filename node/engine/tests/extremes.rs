@@ -1,0 +1,59 @@
+//! Extreme numbers in every place of every write. Tests are built with overflow checks, so an overflow is a panic here.
+
+use ringmaster_engine::{Arity, Flags, Handler, Keys, commands};
+use ringmaster_ring::Slot;
+
+use crate::common::{engine, engine_seeded, replicate, run, walk_into};
+
+const NUMBERS: [&str; 7] =
+    ["0", "-1", "4294967296", "9223372036854775807", "-9223372036854775808", "18446744073709551615", "1e308"];
+
+/// Each makes the key `k` a value at the edge of what its type holds.
+const VALUES: [&[&str]; 6] = [
+    &["SET k 9223372036854775807 PXAT 9223372036854775807"],
+    &["RPUSH k 0 1 -1"],
+    &["HSET k 1 -9223372036854775808 0 1e308", "HPEXPIREAT k 281474976710655 FIELDS 1 1"],
+    &["SADD k 1 0 9223372036854775807"],
+    &["ZADD k inf 1 -inf 0 1e308 -1"],
+    &[
+        "XADD k 1 f v",
+        "XGROUP CREATE k 1 0 ENTRIESREAD 9223372036854775807",
+        "XCLAIM k 1 1 0 1 FORCE RETRYCOUNT 9223372036854775807",
+        "XSETID k 18446744073709551615-0 ENTRIESADDED 9223372036854775807",
+    ],
+];
+
+/// Requests of each of a command's shortest lengths: one extreme number among ones, or that number everywhere.
+fn requests(name: &str, least: usize, most: usize) -> Vec<String> {
+    let mut all = Vec::new();
+    for (count, number) in (least.max(3)..=most).flat_map(|count| NUMBERS.map(|number| (count - 2, number))) {
+        for place in 0..=count {
+            let words = (0..count).map(|at| if at == place || place == count { number } else { "1" });
+            all.push(format!("{name} k {}", words.collect::<Vec<_>>().join(" ")));
+        }
+    }
+    all
+}
+
+#[test]
+fn no_number_in_a_write_ends_the_primary_or_a_replica() {
+    let (primary, replica, mut accepted) = (engine(), engine_seeded(2), 0);
+    primary.set_string_bytes_max(1 << 20);
+    let writes = commands().filter(|spec| spec.flags.has(Flags::WRITE) && spec.keys != Keys::None);
+    for spec in writes.filter(|spec| matches!(spec.handler, Handler::Data(_))) {
+        let (least, most) = match spec.arity {
+            Arity::Exactly(count) => (count, count),
+            Arity::AtLeast(count) => (count, count + 2),
+        };
+        for (request, value) in requests(spec.name, least, most).iter().flat_map(|it| VALUES.map(|value| (it, value))) {
+            run(&primary, "DEL k");
+            value.iter().for_each(|line| assert!(!run(&primary, line).starts_with("(error)"), "{line}"));
+            accepted += usize::from(!run(&primary, request).starts_with("(error)"));
+            replicate(&primary, &replica);
+            let slot = Slot::of_key(b"k");
+            assert_eq!(replica.slot_digest(slot), primary.slot_digest(slot), "{request} after {value:?}");
+        }
+    }
+    assert!(accepted > 1_000, "only {accepted} requests were accepted");
+    walk_into(&primary, &engine_seeded(3));
+}
