@@ -18,6 +18,9 @@ use super::registry::Client;
 /// The channel on which connections of the old protocol hear of keys for others.
 const CHANNEL: &[u8] = b"__redis__:invalidate";
 
+/// From this many readers of a key on, those that no longer track are removed.
+const READERS_SWEPT_MIN: usize = 16;
+
 thread_local! {
     /// Whose request this thread executes; 0 for nobody's.
     static ACTOR: Cell<u64> = const { Cell::new(0) };
@@ -106,7 +109,12 @@ impl Tracking {
     /// A connection is about to read a key.
     pub(super) fn note(&self, client: u64, key: &[u8], find: impl Fn(u64) -> Option<Arc<Client>>) {
         let mut keys = self.keys.lock();
-        keys.entry(key.into()).or_default().insert(client);
+        let readers = keys.entry(key.into()).or_default();
+        if readers.insert(client) && readers.len() >= READERS_SWEPT_MIN && readers.len().is_power_of_two() {
+            // A key that never changes would collect every connection that ever read it.
+            let clients = self.clients.read();
+            readers.retain(|reader| *reader == client || clients.contains_key(reader));
+        }
         // Whatever is forgotten here is told, so that nobody relies on it.
         let forgotten = if keys.len() > self.keys_max.load(Ordering::Relaxed) { keys.pop_first() } else { None };
         drop(keys);
@@ -256,4 +264,17 @@ fn invalidation_message(key: Option<&[u8]>) -> Message {
             }
         }
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_key_that_never_changes_forgets_readers_that_have_gone() {
+        let tracking = Tracking::default();
+        (1..10_000).for_each(|client| tracking.note(client, b"k", |_| None));
+        let readers = tracking.keys.lock().remove(&b"k"[..]).unwrap();
+        assert!(readers.len() <= 16 && readers.contains(&9_999), "{} readers", readers.len());
+    }
 }
