@@ -2,12 +2,15 @@
 
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::TcpStream;
+use std::sync::Arc;
 
 use ringmaster_engine::Eviction;
 use ringmaster_replica::Phase;
+use ringmaster_ring::Bucket;
 
 use super::harness::{Client, Node};
 use super::memcached::{node, node_with};
+use crate::support::buckets::bucket;
 use crate::support::cluster::{Cluster, PATIENCE, SHAPE};
 
 /// One connection for all its requests.
@@ -42,6 +45,10 @@ impl Http {
         let (line, headers) = request.split_at(request.find('|').unwrap_or(request.len()));
         let head = format!("{line} HTTP/1.1{headers}|content-length: {}||", body.len()).replace('|', "\r\n");
         self.0.get_mut().write_all([head.as_str(), body].concat().as_bytes()).unwrap();
+        self.response()
+    }
+
+    fn response(&mut self) -> Response {
         let mut head = String::new();
         while !head.ends_with("\r\n\r\n") {
             assert!(self.0.read_line(&mut head).unwrap() > 0, "the connection was closed");
@@ -177,4 +184,24 @@ fn without_a_primary_clients_are_told_to_try_again_and_a_retired_member_sends_th
     assert_eq!(client.ask("GET /keys/k", ""), "404");
     node.retire_me();
     assert_eq!(client.send("GET /", "").header("connection"), Some("close"));
+}
+
+#[test]
+fn a_body_that_is_too_large_is_refused_before_it_is_sent() {
+    let mut node = node_with(|config| config.limits.argument_bytes_max = 4 << 20);
+    let shop = Bucket { memory_bytes: 1 << 20, ..bucket(16) };
+    node.publish_ring(|ring| drop(Arc::make_mut(&mut ring.buckets).buckets.insert("shop".into(), shop)));
+    super::forwarding::until("the bucket is known", || node.connect().ask("AUTH shop open-sesame") == "OK");
+    let begin = |headers: &str, len: usize| {
+        let mut client = Http::of(&node);
+        let head = format!("PUT /keys/k HTTP/1.1|{headers}content-length: {len}||").replace('|', "\r\n");
+        client.0.get_mut().write_all(head.as_bytes()).unwrap();
+        assert_eq!(client.response().status, 413, "{headers}");
+        client
+    };
+    begin("expect: 100-continue|authorization: Basic c2hvcDpvcGVuLXNlc2FtZQ==|", 2 << 20);
+    // The response did not wait for the end of the time in which the body is still taken.
+    let mut client = begin("", 5 << 20);
+    client.0.get_mut().write_all(&vec![b'x'; 5 << 20]).unwrap();
+    assert_eq!(client.ask("GET /keys/k", ""), "404");
 }

@@ -110,7 +110,9 @@ impl Api {
         self.agent.clear();
         // With this header the client sends no body before it is asked for.
         if !body.is_end_stream() && !head.headers.contains_key(header::EXPECT) {
-            drop(tokio::time::timeout(HEARD_FOR, async { while let Some(Ok(_)) = body.frame().await {} }).await);
+            // The response leaves meanwhile.
+            let discard = async move { while let Some(Ok(_)) = body.frame().await {} };
+            tokio::task::spawn_local(tokio::time::timeout(HEARD_FOR, discard));
         }
         let response_bytes = usize::try_from(response.body().size_hint().lower()).unwrap_or(0);
         self.agent.note_holdings(BUFFER_BYTES + response_bytes, 0);
@@ -141,6 +143,20 @@ impl Api {
         }
         self.agent.session.client.note_end_of_wait(thread.shared.ms_of(boot_now()));
         if self.agent.is_authenticated() { Ok(()) } else { Err(Failure::unauthorized()) }
+    }
+
+    /// Refuses a value that is larger than the client's whole bucket, before the client sends it.
+    fn check_fits_bucket(&self, body: &Incoming) -> Result<(), Failure> {
+        let (Some(own), Some(topology)) = (self.agent.session.bucket(), self.agent.thread.rings.newest()) else {
+            return Ok(());
+        };
+        match topology.ring.buckets.buckets.values().find(|bucket| bucket.db == own.db) {
+            Some(bucket) if body.size_hint().lower() > bucket.memory_bytes => Err(Failure::too_large(format!(
+                "the request is larger than the bucket's {} bytes",
+                bucket.memory_bytes
+            ))),
+            _ => Ok(()),
+        }
     }
 
     /// The whole body. It counts against the memory of all clients as it arrives.

@@ -67,14 +67,11 @@ impl Api {
         match (first, name.as_deref(), &head.method) {
             // As a rule the client has an empty variable, and must not delete all keys for that.
             ("keys" | "tags", Some([]), _) => Err(Failure::bad("the name behind the slash is empty")),
-            // The client may expect a batch, as with /get and /put, and must not delete all keys for that.
-            ("keys", None, &Method::DELETE) if !self.read(body).await?.trim_ascii().is_empty() => {
-                Err(Failure::bad("DELETE /keys deletes all keys, and takes no body: delete one by DELETE /keys/KEY"))
-            }
             ("keys", Some(key), &Method::GET) => self.get(key, &query(&["fill", "below", "wait"])?).await,
             ("keys", Some(key), &Method::HEAD) => self.get(key, &query(&[])?).await,
             ("keys", Some(key), &Method::PUT) => {
                 let (query, condition) = (query(&["ttl", "tag"])?, condition_of(&head.headers)?);
+                self.check_fits_bucket(body)?;
                 let mut command = set(key, self.read(body).await?.into(), query.ttl, &query.tags)?;
                 command.splice(3..3, condition.into_iter().map(Cow::Borrowed));
                 match self.agent.ask(route_of(key), &words(&command)).await?? {
@@ -92,6 +89,11 @@ impl Api {
             }
             ("keys", Some(_), _) => Err(Failure::not_allowed("GET, HEAD, PUT, DELETE")),
             ("keys", None, &Method::DELETE) => {
+                // The client may expect a batch, as with /get and /put, and must not delete all keys for that.
+                if !self.read(body).await?.trim_ascii().is_empty() {
+                    let why = "DELETE /keys deletes all keys, and takes no body: delete one by DELETE /keys/KEY";
+                    return Err(Failure::bad(why));
+                }
                 query(&[])?;
                 self.agent.clear();
                 let mut steps = self.agent.add_for_all_shards(&[b"FLUSHDB", b"ASYNC"]);
