@@ -577,7 +577,7 @@ pub(super) const MOVED_ON: &[u8] = b"!5\r\nMOVED\r\n";
 
 /// Says to a member that forwards requests that none of those that follow is executed here either. It sends them all to the primary, which it finds in its own
 /// ring.
-fn moved_on(reply: &mut ReplyBuf) -> RequestOutcome {
+pub(super) fn moved_on(reply: &mut ReplyBuf) -> RequestOutcome {
     reply.raw(MOVED_ON);
     RequestOutcome::Last
 }

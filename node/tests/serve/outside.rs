@@ -5,10 +5,12 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use ringmaster_node::peer::Secrets;
 use ringmaster_node::serve::OutsidePort;
-use ringmaster_ring::{FeatureLevel, ShardId, Slot, SlotRange};
+use ringmaster_ring::{BootId, FeatureLevel, ShardId, Slot, SlotRange};
 
-use super::harness::{Client, Node};
+use super::forwarding::Pair;
+use super::harness::{Client, ME, Node};
 use crate::support::cluster::{Cluster, SHAPE, Shape, owns};
 
 /// Keys of three shards, in this order.
@@ -327,4 +329,27 @@ fn users_keep_their_rights_and_connections_outlive_passwords() {
     assert_eq!(Client::connect(cluster.primary_of(ShardId(0)).port()).ask("ACL SETUSER ann -get"), "OK");
     assert_eq!(client.ask("GET b"), "-NOPERM User ann has no permissions to run the 'get' command");
     assert_eq!(client.ask("GET a"), "2");
+}
+
+#[test]
+fn requests_wait_while_the_ring_names_a_former_process_of_the_primary() {
+    let mut pair = Pair::with(|config| (config.cluster_mode, config.outside_port) = (true, OutsidePort::At(0)));
+    for node in [&pair.first, &pair.second] {
+        node.shared.trust(Secrets::parse("ring").unwrap());
+        node.shared.acl().set_passwords(["pw"]);
+    }
+    let name = |pair: &mut Pair, boot| {
+        pair.publish_ring(|ring| {
+            ring.feature_level = FeatureLevel::SUPPORTED;
+            ring.shards.get_mut(&ShardId(0)).unwrap().primary.boot = boot;
+            ring.members.get_mut(&ME.member).unwrap().present.as_mut().unwrap().boot = boot;
+        });
+    };
+    name(&mut pair, BootId(7));
+    let mut client = Client::connect(pair.second.handle.as_ref().unwrap().outside_port().unwrap());
+    assert_eq!(client.ask("AUTH pw"), "OK");
+    // Longer than a member tries where it is refused.
+    assert_eq!(client.send("SET b 1").reply_within(Duration::from_secs(4)), None);
+    name(&mut pair, ME.boot);
+    assert_eq!(client.reply(), "OK");
 }

@@ -64,8 +64,14 @@ impl Terms {
 pub(in crate::serve) struct Ways {
     /// Those to nobody end after a pause: there may be a primary by then.
     open: RefCell<BTreeMap<Option<Holder>, Vec<Rc<Way>>>>,
-    /// How often in a row a way came to nothing.
-    failures: RefCell<BTreeMap<Option<Holder>, u32>>,
+    failures: RefCell<BTreeMap<Option<Holder>, Failures>>,
+}
+
+/// How often in a row a way came to nothing, and how many of the last of these failures were refusals.
+#[derive(Debug, Default)]
+struct Failures {
+    all: u32,
+    refusals: u32,
 }
 
 #[derive(Debug)]
@@ -143,7 +149,7 @@ impl Ways {
             has_more: Notify::new(),
         });
         ways.push(Rc::clone(&way));
-        let steps = self.failures.borrow().get(&to).copied().unwrap_or(0).min(PAUSE_STEPS_MAX);
+        let steps = self.failures.borrow().get(&to).map_or(0, |failures| failures.all).min(PAUSE_STEPS_MAX);
         let upstream = dial(&way, exchange, shared, ring, RETRY.saturating_mul(steps));
         tokio::task::spawn_local(Rc::clone(self).keep(Rc::clone(&way), upstream, Arc::clone(shared)));
         way
@@ -157,8 +163,8 @@ impl Ways {
         }
         self.open.borrow_mut().retain(|_, ways| !ways.is_empty());
         let (sent, asked) = (way.sent.get(), way.asked.take());
-        let failures = match end {
-            End::Unheard | End::Refused(_) | End::Lost if !asked.is_empty() => self.note_failure(way.to),
+        let refusals = match end {
+            End::Unheard | End::Refused(_) | End::Lost if !asked.is_empty() => self.note_failure(way.to, &end, &shared),
             _ => {
                 self.forget_failures(way.to);
                 0
@@ -167,7 +173,7 @@ impl Ways {
         for (place, (exchange, number)) in asked.into_iter().enumerate() {
             match &end {
                 End::Lost if place < sent => exchange.lose(number),
-                End::Refused(why) if failures > REFUSALS_MAX => {
+                End::Refused(why) if refusals > REFUSALS_MAX => {
                     let why = why.trim_start_matches('-');
                     exchange.give(
                         number,
@@ -179,11 +185,16 @@ impl Ways {
         }
     }
 
-    fn note_failure(&self, to: Option<Holder>) -> u32 {
+    /// Returns how often in a row the primary has refused. Failures of former primaries are forgotten.
+    fn note_failure(&self, to: Option<Holder>, end: &End, shared: &Shared) -> u32 {
         let mut failures = self.failures.borrow_mut();
-        let count = failures.entry(to).or_default();
-        *count = count.saturating_add(1);
-        *count
+        if let Some(ring) = shared.rings.get().and_then(|rings| rings.borrow().clone()) {
+            failures.retain(|of, _| of.is_none_or(|of| ring.shards.values().any(|shard| shard.primary == of)));
+        }
+        let Failures { all, refusals } = failures.entry(to).or_default();
+        *all = all.saturating_add(1);
+        *refusals = if matches!(end, End::Refused(_)) { refusals.saturating_add(1) } else { 0 };
+        *refusals
     }
 
     fn forget_failures(&self, to: Option<Holder>) {

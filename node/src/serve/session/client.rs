@@ -8,7 +8,7 @@ use ringmaster_ring::Feature;
 use super::{Call, ReplyMode, RequestOutcome, is_plain, parse, set_name, tracking};
 use crate::serve::acl::Acl;
 use crate::serve::blocked::Wish;
-use crate::serve::dispatch::NEEDS_AUTH;
+use crate::serve::dispatch::{NEEDS_AUTH, is_primary, moved_on};
 use crate::serve::forward::Introduction;
 use crate::serve::registry::Client;
 
@@ -63,7 +63,7 @@ pub(super) fn client(call: &mut Call<'_>, reply: &mut ReplyBuf) -> RequestOutcom
         }
         "UNBLOCK" => unblock(call, reply),
         // Between members: see `serve/forward`.
-        "FORWARDED" if may_forward(call) => forwarded(call, reply),
+        "FORWARDED" if may_forward(call) => return forwarded(call, reply),
         "HELP" => write_help("CLIENT", HELP, reply),
         _ => call.wrong_arguments(reply),
     }
@@ -94,7 +94,7 @@ const HELP: &[&str] = &[
 /// `CLIENT FORWARDED [MARKED [user address proof]]`, by another member: what follows comes from one of its clients. With a proof that member has checked who
 /// the client is.
 /// `CLIENT FORWARDED IMPATIENT`: requests beyond the rate of their bucket are refused instead of waiting.
-fn forwarded(call: &mut Call<'_>, reply: &mut ReplyBuf) {
+fn forwarded(call: &mut Call<'_>, reply: &mut ReplyBuf) -> RequestOutcome {
     let shared = call.shared();
     // Before the user is looked up: if users change in between, it is looked up again.
     let version = shared.acl.version();
@@ -102,14 +102,14 @@ fn forwarded(call: &mut Call<'_>, reply: &mut ReplyBuf) {
     match secrets.and_then(|secrets| Introduction::read(call.args_from(3), shared.holder, secrets)) {
         Some(Introduction { user, addr }) => {
             if let Some(name) = user {
-                let Some(user) = shared.acl.user_by_full_name(&name) else { return reply.error(NEEDS_AUTH) };
+                let Some(user) = shared.acl.user_by_full_name(&name) else { return refuse_forwarded(call, reply) };
                 call.session.log_in((user, version), None);
             }
             // The member itself needs some of the files that its own clients leave.
             let spare_files = crate::env::files_allowed().saturating_sub(call.thread.limits().connections_max) / 2;
             shared.registry.introduce(&call.session.client, addr, spare_files);
         }
-        None if !call.session.is_authenticated(&shared.acl) => return reply.error(NEEDS_AUTH),
+        None if !call.session.is_authenticated(&shared.acl) => return refuse_forwarded(call, reply),
         None => {}
     }
     call.session.is_forwarded = true;
@@ -119,11 +119,23 @@ fn forwarded(call: &mut Call<'_>, reply: &mut ReplyBuf) {
         reply.mark_pushes();
     }
     reply.ok();
+    RequestOutcome::Replied
 }
 
-/// Whether members of this ring forward requests at all.
+/// After a restart the ring names the former process for a while. Proofs are then made for that process, and this one
+/// may not know the users yet. The client is not at fault, so the other member is told to look for the primary again.
+fn refuse_forwarded(call: &Call<'_>, reply: &mut ReplyBuf) -> RequestOutcome {
+    let has_proof = !call.args_from(3).is_empty();
+    if has_proof && !call.topology().is_some_and(|topology| is_primary(call.thread, &topology)) {
+        return moved_on(reply);
+    }
+    reply.error(NEEDS_AUTH);
+    RequestOutcome::Replied
+}
+
+/// Whether members of this ring forward requests at all. They may while this one does not know the ring yet.
 fn may_forward(call: &Call<'_>) -> bool {
-    !call.thread.config.cluster_mode || call.topology().is_some_and(|topology| topology.ring.has(Feature::Detours))
+    !call.thread.config.cluster_mode || call.topology().is_none_or(|topology| topology.ring.has(Feature::Detours))
 }
 
 /// The reply of a container's HELP.
