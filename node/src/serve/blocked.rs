@@ -50,6 +50,7 @@ pub(super) enum Standing {
     /// Another member serves its keys.
     Elsewhere,
     /// The data was exchanged for other data: whatever it waited for is to be looked for again.
+    /// Or the user has lost the right to the request, which is then refused as a new one would be.
     Again,
 }
 
@@ -69,13 +70,15 @@ pub(super) fn execute(
     client.listen_to_role();
     let ticket = shared.gate.ticket(access);
     let (protocol, db) = (reply.protocol(), session.db);
-    let mut waiter = None;
+    let (mut waiter, is_permitted) = (None, session.stays_permitted(shared, spec));
     let (mut timeout, mut is_resolved) = (None, false);
     let gated = dispatch::gated(thread, session, access, slot, moment, reply, |ctx, reply| {
         let attempt = shared.engine.execute_or_wait(spec, args, ctx, reply, |asked| {
             is_resolved = !std::ptr::eq(asked, args);
             let woken = Arc::clone(&client);
-            waiter.insert(Waiter::new(spec, asked, db, protocol, move || woken.poke())).clone()
+            waiter
+                .insert(Waiter::with_permission(spec, asked, db, protocol, move || woken.poke(), is_permitted))
+                .clone()
         });
         match attempt {
             Attempt::Done(Executed::Replied { after, wrote }) => Gated::Replied { after, wrote },
@@ -120,6 +123,7 @@ impl Blocked {
                 Standing::Elsewhere
             }
             None if gate.ticket(Access::Write).lineage != self.ticket.lineage => Standing::Again,
+            None if self.waiter.is_refused() => Standing::Again,
             None if self.deadline.is_some_and(|deadline| now >= deadline) => Standing::TimeOver,
             None => return Standing::Waits,
         };

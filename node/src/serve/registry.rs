@@ -414,6 +414,11 @@ impl Client {
             self.last_pause_ms.store(idle_ms, Ordering::Relaxed);
         }
         self.last_command_ms.store(now_ms, Ordering::Relaxed);
+        self.note_name(spec);
+    }
+
+    /// Notes which command `CLIENT LIST` and `ACL LOG` show.
+    pub(super) fn note_name(&self, spec: &'static CommandSpec) {
         let row = u16::try_from(row_of(spec)).unwrap_or(u16::MAX);
         self.last_command.store(row.saturating_add(1), Ordering::Relaxed);
     }

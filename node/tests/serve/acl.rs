@@ -212,3 +212,63 @@ fn users_are_loaded_from_a_file_and_saved_to_it() {
     std::fs::remove_file(&path).unwrap();
     assert!(admin.ask("ACL LOAD").starts_with("-ERR Error loading ACLs, opening file"));
 }
+
+#[test]
+fn a_blocked_client_gets_nothing_after_its_rights_were_revoked() {
+    for (request, rule, write, left) in [
+        ("BLPOP q 0", "resetkeys", "RPUSH q job", "LLEN q"),
+        ("XREAD BLOCK 0 STREAMS q $", "-@all", "XADD q 1 f v", "XLEN q"),
+    ] {
+        let (node, mut admin, mut client) = with_user("on >pw ~* +@all");
+        client.send(request);
+        super::forwarding::until("it waits", || node.engine.waiting() == 1);
+        admin.send(&format!("ACL SETUSER ann {rule}")).send(write);
+        assert!(client.reply().starts_with("-NOPERM"), "{request}");
+        assert_eq!([admin.reply(), admin.reply(), admin.ask(left)].map(|reply| reply[..1].to_owned()), ["O", "1", "1"]);
+    }
+    let (node, mut admin, mut client) = with_user("on >pw ~* +@all");
+    client.send("BLPOP q 0");
+    super::forwarding::until("it waits", || node.engine.waiting() == 1);
+    admin.send("ACL SETUSER ann -get").send("RPUSH q job");
+    assert_eq!(client.reply(), "[q job]", "other changes do not matter");
+}
+
+#[test]
+fn a_queued_command_is_checked_in_the_database_that_it_will_run_in() {
+    const RULES: &str = "on >pw db=0,1 +multi +exec +select (db=1 ~* +get) (db=0 ~* +strlen)";
+    let (_node, _admin, mut client) = with_user(RULES);
+    assert_eq!(
+        ["MULTI", "SELECT 1", "GET k", "EXEC"].map(|line| client.ask(line)),
+        ["OK", "QUEUED", "QUEUED", "[OK nil]"]
+    );
+    assert_eq!(["SELECT 0", "MULTI", "SELECT 1"].map(|line| client.ask(line)), ["OK", "OK", "QUEUED"]);
+    assert!(client.ask("STRLEN k").starts_with("-NOPERM"));
+
+    // In cluster mode that SELECT will fail.
+    let node = Node::primary();
+    let mut client = node.connect();
+    for line in [&format!("ACL SETUSER ann {RULES}"), "AUTH ann pw", "MULTI"] {
+        assert_eq!(client.ask(line), "OK");
+    }
+    assert_eq!(client.ask("SELECT 1"), "QUEUED");
+    assert!(client.ask("GET b").starts_with("-NOPERM"));
+}
+
+#[test]
+fn the_log_names_the_refused_command_and_keeps_no_long_key() {
+    let (_node, mut admin, mut client) = with_user("on >pw +ping +get");
+    assert_eq!(client.ask("PING"), "PONG");
+    assert!(client.ask(&format!("GET {}", "k".repeat(1 << 20))).starts_with("-NOPERM"));
+    let entry = admin.ask("ACL LOG 1");
+    assert!(entry.contains(" cmd=get ") && entry.len() < 10_000, "{} bytes: {:.200}", entry.len(), entry);
+}
+
+#[test]
+fn key_permissions_without_a_pattern_are_for_the_empty_key() {
+    let (_node, mut admin, mut client) = with_user("on >pw %RW +@all");
+    assert_eq!(client.send_args(&[b"SET", b"", b"v"]).reply(), "OK");
+    assert!(client.ask("GET k").starts_with("-NOPERM"));
+    for rule in ["%", "%~k", "%RX"] {
+        assert!(admin.ask(&format!("ACL SETUSER ann {rule}")).ends_with("Syntax error"), "{rule}");
+    }
+}

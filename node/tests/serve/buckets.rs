@@ -294,3 +294,10 @@ fn a_flush_reaches_a_shard_whose_first_slots_leave_meanwhile() {
     assert_eq!([client.reply(), client.reply()], ["nil", "OK"]);
     assert_eq!(source.engine.dbsize(SHOP), 0);
 }
+
+#[test]
+fn a_client_of_a_bucket_is_shown_in_database_0() {
+    let node = node_with(bucket(SHOP));
+    let info = client_of(&node, "shop").ask("CLIENT INFO");
+    assert!(info.contains(" db=0 "), "{info}");
+}

@@ -246,3 +246,20 @@ fn changes_of_users_are_refused_without_a_leader_and_in_transactions() {
     }
     cluster.expect_no_proposal();
 }
+
+#[test]
+fn a_user_who_gives_up_the_right_to_change_users_is_told_that_it_worked() {
+    let mut cluster = Cluster::new();
+    let mut client = cluster.pair.first.connect();
+    client.send("ACL SETUSER default -@dangerous");
+    // The change is in force before the client hears of its outcome.
+    let (command, answer) = cluster.proposals.recv_timeout(PATIENCE).unwrap();
+    let next = cluster.ring().apply(&command).unwrap();
+    cluster.publish(&next);
+    let refused = "-NOPERM User default has no permissions to run the 'acl|users' command";
+    until_it_is(&mut cluster.pair.first.connect(), "ACL USERS", refused);
+    answer(Proposed::Applied(next.epoch));
+    assert_eq!(client.reply(), "OK");
+    assert!(client.ask("ACL SETUSER default +@all").starts_with("-NOPERM"));
+    cluster.expect_no_proposal();
+}

@@ -13,6 +13,7 @@
 //! anew.
 
 use std::fmt;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
@@ -44,7 +45,13 @@ pub struct Waiter {
     state: Mutex<State>,
     /// Called once the waiter is served, while lanes are held: it must neither block nor call the engine.
     wake: Box<dyn Fn() + Send + Sync>,
+    /// Asked with the arguments before the waiter is served, under the same conditions as `wake`.
+    is_permitted: Box<Permission>,
+    /// It was not permitted when its data came, and is never served.
+    is_refused: AtomicBool,
 }
+
+type Permission = dyn Fn(&[&[u8]]) -> bool + Send + Sync;
 
 #[derive(Debug)]
 enum State {
@@ -82,8 +89,26 @@ impl Waiter {
         protocol: Protocol,
         wake: impl Fn() + Send + Sync + 'static,
     ) -> Arc<Self> {
-        let args = args.iter().map(|arg| arg.to_vec()).collect();
-        Arc::new(Self { spec, args, db, protocol, state: Mutex::new(State::New), wake: Box::new(wake) })
+        Self::with_permission(spec, args, db, protocol, wake, |_| true)
+    }
+
+    /// A waiter whose client may lose the right to the request during the wait.
+    pub fn with_permission(
+        spec: &'static CommandSpec,
+        args: &[&[u8]],
+        db: u8,
+        protocol: Protocol,
+        wake: impl Fn() + Send + Sync + 'static,
+        is_permitted: impl Fn(&[&[u8]]) -> bool + Send + Sync + 'static,
+    ) -> Arc<Self> {
+        let (args, state) = (args.iter().map(|arg| arg.to_vec()).collect(), Mutex::new(State::New));
+        let (wake, is_permitted, is_refused) = (Box::new(wake), Box::new(is_permitted), AtomicBool::new(false));
+        Arc::new(Self { spec, args, db, protocol, state, wake, is_permitted, is_refused })
+    }
+
+    /// Whether data came for the request when it was no longer permitted. The waiter was woken then.
+    pub fn is_refused(&self) -> bool {
+        self.is_refused.load(Ordering::Acquire)
     }
 
     /// The request that is executed once there is data: as it was sent, or with the meaning that `$` had then.
@@ -131,7 +156,7 @@ impl Waiter {
 
 impl fmt::Debug for Waiter {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { spec, db, state, args: _, protocol: _, wake: _ } = self;
+        let Self { spec, db, state, args: _, protocol: _, wake: _, is_permitted: _, is_refused: _ } = self;
         f.debug_struct("Waiter")
             .field("command", &spec.name)
             .field("db", db)
@@ -326,6 +351,12 @@ impl Engine {
             return false;
         }
         let (args, mut reply) = (waiter.args(), ReplyBuf::new(waiter.protocol));
+        if waiter.is_refused() || !(waiter.is_permitted)(&args) {
+            waiter.is_refused.store(true, Ordering::Release);
+            drop(state);
+            (waiter.wake)();
+            return false;
+        }
         let present_db = std::mem::replace(&mut txn.db, waiter.db);
         txn.wait = None;
         let touched = txn.touched();

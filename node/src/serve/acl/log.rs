@@ -7,6 +7,8 @@ const LEN_MAX_DEFAULT: usize = 128;
 const COMPARED_MAX: usize = 128;
 /// What is refused again within so long is counted, not listed again.
 const SAME_WITHIN_MS: u64 = 60_000;
+/// Longer texts of an entry are cut: clients choose them, and no memory limit counts the log.
+const TEXT_BYTES_MAX: usize = 4 << 10;
 
 /// Where a request came from.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -57,6 +59,11 @@ impl Default for Log {
 impl Log {
     /// `entry` has neither count nor id yet.
     pub(super) fn add(&mut self, mut entry: Entry) {
+        for text in [&mut entry.object, &mut entry.user] {
+            text.truncate(TEXT_BYTES_MAX);
+            text.shrink_to_fit();
+        }
+        entry.client = entry.client.chars().take(TEXT_BYTES_MAX).collect();
         let is_same = |other: &Entry| {
             other.reason == entry.reason
                 && other.context == entry.context

@@ -393,14 +393,15 @@ fn parse_databases(ids: &[u8]) -> Option<BTreeSet<u32>> {
 
 /// `R~…`, `W~…`, `RW~…`, in any case.
 fn parse_key_pattern(text: &[u8]) -> Option<KeyPattern> {
-    let tilde = text.iter().position(|byte| *byte == b'~')?;
-    let (letters, pattern) = text.split_at_checked(tilde)?;
+    // Without a tilde the pattern is empty, as in Valkey.
+    let mut parts = text.splitn(2, |byte| *byte == b'~');
+    let (letters, pattern) = (parts.next()?, parts.next().unwrap_or_default());
     let letters = letters.to_ascii_uppercase();
     if letters.is_empty() || letters.iter().any(|letter| !matches!(letter, b'R' | b'W')) {
         return None;
     }
     let (reads, writes) = (letters.contains(&b'R'), letters.contains(&b'W'));
-    Some(KeyPattern { pattern: pattern.get(1..)?.into(), reads, writes })
+    Some(KeyPattern { pattern: pattern.into(), reads, writes })
 }
 
 /// Rules are separated by blanks where they are kept.

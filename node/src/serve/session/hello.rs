@@ -127,6 +127,7 @@ fn admit(call: &mut Call<'_>, user: &[u8], password: &[u8]) -> Option<&'static s
     }
     let context = if call.session.in_transaction { Context::Multi } else { Context::TopLevel };
     let object = call.spec.name.as_bytes().to_vec();
+    call.session.client.note_name(call.spec);
     note_refusal(call.shared(), &call.session.client, user, ("auth", object), context);
     call.thread.counters.auth_failures().add(1);
     let Names { name, .. } = &*call.session.client.names.lock();

@@ -36,7 +36,7 @@ use ringmaster_engine::{
     CommandSpec, Fetches, Protocol, ReplyBuf, SessionCommand, SubcommandError, UnixMs, parse_database, text_of,
 };
 use ringmaster_replica::{Mono, Ticket};
-use ringmaster_ring::{Seq, Slot};
+use ringmaster_ring::{BUCKET_DATABASES, Seq, Slot};
 
 pub(super) use cluster_scan::scan_of_all;
 use permission::Identity;
@@ -243,7 +243,8 @@ impl Session {
 
     fn set_db(&mut self, db: u8) {
         self.db = db;
-        self.client.shown.db.store(db, Ordering::Relaxed);
+        // To its clients a bucket is database 0.
+        self.client.shown.db.store(if BUCKET_DATABASES.contains(&db) { 0 } else { db }, Ordering::Relaxed);
     }
 
     fn set_protocol(&mut self, protocol: Protocol, reply: &mut ReplyBuf) {
@@ -329,7 +330,11 @@ impl<'a> Call<'a> {
     /// Executes the command.
     pub(super) fn run(mut self, command: SessionCommand, reply: &mut ReplyBuf) -> RequestOutcome {
         match command {
-            SessionCommand::Acl => return acl::acl(&mut self, reply),
+            SessionCommand::Acl => {
+                let outcome = acl::acl(&mut self, reply);
+                self.session.identity.awaits_own_change = matches!(outcome, RequestOutcome::Parked);
+                return outcome;
+            }
             SessionCommand::Asking if !self.sees_cluster() => reply.error(cluster::CLUSTER_MODE_OFF),
             SessionCommand::Asking => reply.ok(),
             SessionCommand::Auth => hello::auth(&mut self, reply),

@@ -24,6 +24,8 @@ pub(super) struct Identity {
     unrestricted_at: u64,
     /// The client has authenticated, or need not.
     authenticated: bool,
+    /// The present request is parked while it changes users. It was permitted before that change, which is what counts.
+    pub(super) awaits_own_change: bool,
     /// The user name and the password that the client authenticated with. They are kept only if its requests may have to be forwarded.
     credentials: Option<(Vec<u8>, Vec<u8>)>,
 }
@@ -35,7 +37,7 @@ impl Identity {
         let user = acl.default_user().unwrap_or_else(|| Arc::new(User::nobody()));
         let unrestricted_at = if user.permits_everything() { looked_up } else { 0 };
         let authenticated = !acl.is_authentication_required();
-        Self { user, looked_up, unrestricted_at, authenticated, credentials: None }
+        Self { user, looked_up, unrestricted_at, authenticated, awaits_own_change: false, credentials: None }
     }
 
     fn become_user(&mut self, user: Arc<User>, version: u64) {
@@ -123,6 +125,7 @@ impl Session {
         }
         self.identity.become_user(user, version);
         self.identity.authenticated = true;
+        self.identity.awaits_own_change = false;
         self.identity.credentials = credentials;
         self.show_user();
     }
@@ -159,10 +162,12 @@ impl Session {
         args: &[&[u8]],
     ) -> Option<String> {
         self.identity.refresh(&shared.acl);
-        if self.is_unrestricted(&shared.acl) || is_between_members(spec, args) {
+        let was_permitted = std::mem::take(&mut self.identity.awaits_own_change) && spec.name == "acl";
+        if was_permitted || self.is_unrestricted(&shared.acl) || is_between_members(spec, args) {
             return None;
         }
-        let denied = self.identity.user.check(&Asked { spec, args, db: self.db }).err()?;
+        self.client.note_name(spec);
+        let denied = self.identity.user.check(&Asked { spec, args, db: self.db_of(spec) }).err()?;
         let text = shortly(&denied, &self.identity.user);
         let context = if self.is_queueing() { Context::Multi } else { Context::TopLevel };
         note(shared, &self.client, &self.identity.user, denied, context);
@@ -187,6 +192,21 @@ impl Session {
             "NOPERM ACLs rules changed between the moment the transaction was accumulated and the EXEC call. \
              This command is no longer allowed for the following reason: {why}"
         ))
+    }
+
+    /// Tells any thread whether a request that is permitted now still is, with the arguments that it waits with.
+    pub(in crate::serve) fn stays_permitted(
+        &self,
+        shared: &Arc<Shared>,
+        spec: &'static CommandSpec,
+    ) -> impl Fn(&[&[u8]]) -> bool + Send + Sync + use<> {
+        let (shared, db) = (Arc::downgrade(shared), self.db);
+        let (user, version) = (Arc::clone(&self.identity.user), self.identity.looked_up);
+        move |args| {
+            let Some(shared) = shared.upgrade() else { return false };
+            let now = || shared.acl.user_by_full_name(user.full_name());
+            shared.acl.version() == version || now().is_some_and(|user| user.check(&Asked { spec, args, db }).is_ok())
+        }
     }
 
     /// What the client's scripts are checked against; `None` if they may do everything.

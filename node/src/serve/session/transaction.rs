@@ -11,12 +11,12 @@ use std::sync::atomic::Ordering;
 
 use ringmaster_engine::{
     CommandSpec, Flags, Handler, Parts, Queued, QueuedScript, ReplyBuf, RestFn, SessionCommand, Watch, lookup,
-    reserve_for,
+    parse_database, reserve_for,
 };
 use ringmaster_replica::{Access, Admission};
 use ringmaster_ring::{ShardEpoch, Slot};
 
-use super::{Again, Call, RequestOutcome, Session, parse};
+use super::{Again, Call, RequestOutcome, Session};
 use crate::env::boot_now;
 use crate::serve::acl::Asked;
 use crate::serve::dispatch::{self, Moment};
@@ -43,6 +43,8 @@ pub(in crate::serve) struct Transaction {
     args: Vec<u8>,
     ends: Vec<usize>,
     watches: Vec<Watch>,
+    /// The database that the queued commands have selected, if they have.
+    db: Option<u8>,
     /// The slot of the keys so far, and whether a key was in another one.
     slot: Option<Slot>,
     crosses_slots: bool,
@@ -77,6 +79,19 @@ impl Session {
     /// Whether requests are queued until EXEC.
     pub(in crate::serve) fn is_queueing(&self) -> bool {
         self.transaction.is_some()
+    }
+
+    /// The database in which a command that arrives now will run.
+    pub(super) fn db_of(&self, spec: &CommandSpec) -> u8 {
+        let selected = self.transaction.as_ref().and_then(|transaction| transaction.db);
+        selected.filter(|_| !is_immediate(spec)).unwrap_or(self.db)
+    }
+
+    /// The database that a request selects, if it is a SELECT that will succeed.
+    fn selected_by(&self, thread: &Thread, spec: &CommandSpec, args: &[&[u8]]) -> Option<u8> {
+        let selects = matches!(spec.handler, Handler::Session(SessionCommand::Select));
+        let db = args.get(1).filter(|_| selects && self.bucket().is_none() && !thread.config.cluster_mode)?;
+        parse_database(db).ok()
     }
 
     /// Whether a command is EXEC of a transaction that may write.
@@ -167,7 +182,7 @@ impl Transaction {
 
     /// How many bytes the transaction holds.
     pub(super) fn held_bytes(&self) -> usize {
-        let Self { commands, args, ends, watches, slot: _, crosses_slots: _, refused: _ } = self;
+        let Self { commands, args, ends, watches, db: _, slot: _, crosses_slots: _, refused: _ } = self;
         let fixed = commands.capacity() * size_of::<Kept>() + ends.capacity() * size_of::<usize>();
         args.capacity().saturating_add(fixed).saturating_add(watches.capacity() * WATCH_BYTES)
     }
@@ -208,12 +223,14 @@ pub(in crate::serve) fn keep(
 ) -> RequestOutcome {
     let refused = match refusal(thread, session, spec, args, moment, reply) {
         ControlFlow::Continue(slot) => {
+            let selected = session.selected_by(thread, spec, args);
             let Some(transaction) = &mut session.transaction else { return RequestOutcome::Replied };
             let added: usize = args.iter().map(|arg| arg.len()).sum();
             if transaction.held_bytes().saturating_add(added) <= thread.limits().query_bytes_max {
                 transaction.crosses_slots |=
                     slot.is_some_and(|slot| transaction.slot.is_some_and(|other| other != slot));
                 transaction.slot = transaction.slot.or(slot);
+                transaction.db = selected.or(transaction.db);
                 transaction.keep(spec, args);
                 let count = i64::try_from(transaction.commands.len()).unwrap_or(i64::MAX);
                 session.client.shown.multi.store(count, Ordering::Relaxed);
@@ -540,8 +557,8 @@ fn deny<'a>(thread: &Thread, session: &mut Session, queued: &mut [Queued<'a>]) -
         if let Some(denial) = session.late_denial(&thread.shared, &Asked { spec, args, db }) {
             denials.insert(at, denial);
             queued.spec = nothing;
-        } else if matches!(spec.handler, Handler::Session(SessionCommand::Select)) && session.bucket().is_none() {
-            db = args.get(1).and_then(|db| parse(db)).unwrap_or(db);
+        } else {
+            db = session.selected_by(thread, spec, args).unwrap_or(db);
         }
     }
     denials
