@@ -387,9 +387,16 @@ async fn place(on: &TestMember, zone: &str) {
 
 #[tokio::test]
 async fn a_proposal_reaches_a_leader_that_only_the_seeds_lead_to() {
-    // Nothing listens at the address in the ring.
-    let leader = start_behind("127.0.0.2", "found", MemberId(1), ShardId(0), Vec::new(), "secret").await;
+    let leader = start("found", MemberId(1), ShardId(0), Vec::new(), "secret").await;
     leader.control.form(formation(std::slice::from_ref(&leader))).await.unwrap();
+    place(&leader, "formed").await;
+    until("it knows the ring", || leader.control.view().ring().is_some() && zone_known_to(&leader) == "formed").await;
+    // The ring gets an address where nothing listens. The leader is superseded by that, and cannot correct it.
+    let mut presence = leader.control.presence();
+    (presence.boot, presence.address.peer_port) = (BootId(1), free_port());
+    let if_version = leader.control.view().ring().unwrap().members[&MemberId(1)].version;
+    let proposed = leader.control.propose(Command::Announce { member: MemberId(1), if_version, presence }).await;
+    assert!(matches!(proposed, Proposed::Applied(_)), "{proposed:?}");
     let seed = ("127.0.0.1".to_owned(), leader.control.config().address.peer_port);
     let other = start("found", MemberId(8), ShardId(0), vec![seed], "secret").await;
     tokio::time::timeout(LIMIT, place(&other, "found")).await.unwrap();

@@ -702,7 +702,7 @@ fn an_import_whose_beginning_was_cut_short_begins_anew() {
 
 /// Moves all slots to a shard that then has memory for half of the keys. Returns how many of the 100 keys in use stay.
 fn used_keys_after_a_move(eviction: Eviction, level: FeatureLevel) -> usize {
-    let (source, target, slots) = (engine(), engine_seeded(2), range(0, 16_383));
+    let (source, target, slots) = (Engine::new(Default::default()), engine_seeded(2), range(0, 16_383));
     source.set_feature_level(level);
     [&source, &target].iter().for_each(|engine| engine.set_maxmemory(0, eviction));
     (0..10_000).for_each(|n| _ = run(&source, &format!("SET k{n} v")));
