@@ -19,6 +19,7 @@ mod extremes;
 mod functions;
 mod long_removals;
 mod models;
+mod moved_usage;
 mod moves;
 mod refills;
 mod restores;
