@@ -218,6 +218,7 @@ impl<E: Env> Driver<E> {
         let part = limit / OVERSHOOT_DIVISOR;
         // What is taken in counts for clients, too: where nothing is evicted, their writes would be refused for it.
         let most = match engine.eviction() {
+            Eviction::NoEviction if engine.is_tier_running_out() => return false,
             Eviction::NoEviction => limit - part,
             policy if policy.takes_any_key() => limit.saturating_add(part),
             // Beyond the limit there may be no key left that could make room.

@@ -71,6 +71,8 @@ pub(super) struct Tier {
     is_stopped: AtomicBool,
     /// No round would help while the memory in use is at most this; 0 if one would.
     exhausted_through: AtomicU64,
+    /// The last round found too little to move.
+    was_short: AtomicBool,
     /// The keys of cold values took most of the memory that the policy may free when a round last found too little to move.
     is_mostly_cold: AtomicBool,
     /// The clients whose requests wait for room.
@@ -119,6 +121,7 @@ impl Engine {
             store,
             is_stopped: AtomicBool::new(false),
             exhausted_through: AtomicU64::new(0),
+            was_short: AtomicBool::new(false),
             is_mostly_cold: AtomicBool::new(false),
             awaiting: Mutex::default(),
             next_slot: AtomicUsize::new(0),
@@ -143,7 +146,7 @@ impl Engine {
             size_bytes: tier.config.size_bytes,
             values: self.common.cold.values.load(Ordering::Relaxed),
             saved_bytes: self.common.cold.saved_bytes.load(Ordering::Relaxed),
-            is_exhausted: tier.exhausted_through.load(Ordering::Relaxed) > 0,
+            is_exhausted: tier.exhausted_through.load(Ordering::Relaxed) > 0 || self.is_tier_running_out(),
             held_reads: tier.held_reads.load(Ordering::Relaxed),
         })
     }
@@ -186,6 +189,11 @@ impl Engine {
     pub fn needs_round_soon(&self) -> bool {
         let limit = self.maxmemory_bytes();
         self.used_bytes() > limit - limit / KEPT_FREE_DIVISOR / 2
+    }
+
+    /// Whether memory is almost full of data that cannot move to the tier. Writes still fit.
+    pub fn is_tier_running_out(&self) -> bool {
+        self.tier.get().is_some_and(|tier| tier.was_short.load(Ordering::Relaxed)) && self.needs_round_soon()
     }
 
     /// Whether a write waits for the next round.
@@ -248,6 +256,7 @@ impl Engine {
     /// Ends a round, also one that had nothing to do, and wakes those who wait for room. `is_short` is that of its [`Choice`].
     pub fn end_round(&self, is_short: bool) {
         let Some(tier) = self.tier.get() else { return };
+        tier.was_short.store(is_short, Ordering::Relaxed);
         if !is_short {
             tier.exhausted_through.store(0, Ordering::Relaxed);
         } else if self.is_beyond_memory() {
