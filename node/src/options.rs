@@ -8,6 +8,7 @@ use std::ffi::OsString;
 use std::path::PathBuf;
 
 use crate::certificate::CertificateFiles;
+use crate::env::Quota;
 use crate::log::LogFormat;
 use crate::serve::{ClientLimits, DebugCommand, OutsidePort, ProtocolPort, ServeConfig, set_limit};
 use crate::storage::StorageConfig;
@@ -80,6 +81,13 @@ pub struct Options {
     /// only in --storage-dir. 0 disables the tier.
     #[arg(long, env = "RINGMASTER_STORAGE_TIER_SIZE", default_value_t = 0, requires = "storage_dir")]
     pub storage_tier_size: u64,
+    /// The disk space that the files in --storage-dir may use, in bytes. Default: the whole file system.
+    #[arg(long, env = "RINGMASTER_STORAGE_SIZE", requires = "storage_dir", conflicts_with = "storage_log_dir")]
+    pub storage_size: Option<u64>,
+    /// The pod's ephemeral-storage limit in bytes. The member stays below it and leaves a tenth of the node's disk
+    /// free, so that the kubelet does not evict the pod.
+    #[arg(long, env = "RINGMASTER_STORAGE_LIMIT", requires = "storage_dir", conflicts_with = "storage_log_dir")]
+    pub storage_limit: Option<u64>,
     /// The address to listen on. Default: all IPv4 addresses, or all IPv6 addresses if --announce-host is an IPv6
     /// address.
     #[arg(long, env = "RINGMASTER_BIND")]
@@ -143,6 +151,9 @@ pub struct Options {
     /// UID of the pod in which this process runs: the variable `POD_UID`, as nobody else knows it. None outside of Kubernetes.
     #[arg(skip = std::env::var("POD_UID").ok().filter(|uid| !uid.is_empty()))]
     pub pod_uid: Option<String>,
+    /// Namespace of that pod, from the variable `POD_NAMESPACE`.
+    #[arg(skip = std::env::var("POD_NAMESPACE").ok().filter(|namespace| !namespace.is_empty()))]
+    pub pod_namespace: Option<String>,
     /// Whether clients use the Redis Cluster protocol.
     #[arg(long, env = "RINGMASTER_CLUSTER_MODE", default_value_t = true, action = clap::ArgAction::Set)]
     pub cluster_mode: bool,
@@ -245,7 +256,17 @@ impl Options {
         };
         let (tier_bytes, (is_abandoned, tier)) =
             (Some(self.storage_tier_size).filter(|bytes| *bytes > 0), Default::default());
-        Some(StorageConfig { directory, log_directory, sync, shard: self.shard?, is_abandoned, tier_bytes, tier })
+        let quota = Quota::new(&directory, self.storage_size, self.storage_limit).map(std::sync::Arc::new);
+        Some(StorageConfig {
+            directory,
+            log_directory,
+            quota,
+            sync,
+            shard: self.shard?,
+            is_abandoned,
+            tier_bytes,
+            tier,
+        })
     }
 
     /// The address to listen on.

@@ -170,6 +170,7 @@ impl Member {
         let keys = MemberKeys::new(&secrets).context("the keys of members")?;
         let wants_tls = options.certificate_files().is_some();
         let env = RealEnv::new(options.bind(), disk).with_tls(keys.clone(), wants_tls);
+        let env = env.in_namespace(options.pod_namespace.as_deref());
         let engine = legacy.map(|legacy| Arc::clone(&legacy.engine));
         let engine = engine.unwrap_or_else(|| Arc::new(Engine::new(engine_config(options, &secrets))));
         storage.map_or(Ok(()), |storage| storage.start_tier(&engine, &identity))?;

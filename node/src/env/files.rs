@@ -16,6 +16,7 @@ use rustix::process::{Resource, getrlimit};
 
 use super::appender::Appender;
 use super::pages::Pages;
+use super::quota::Quota;
 
 /// How long a process waits for another one that has its directory, and how often it looks.
 const LOCK_LIMIT: Duration = Duration::from_secs(120);
@@ -48,12 +49,18 @@ pub(crate) struct RealFiles {
     directory: PathBuf,
     direct: Mutex<BTreeMap<String, Arc<File>>>,
     open_max: usize,
+    quota: Option<Arc<Quota>>,
 }
 
 impl RealFiles {
     pub(crate) fn new(directory: &Path) -> Self {
         let open_max = (files_allowed() / OPEN_DIVISOR).clamp(OPEN_MIN, OPEN_MAX);
-        Self { directory: directory.to_owned(), direct: Mutex::default(), open_max }
+        Self { directory: directory.to_owned(), direct: Mutex::default(), open_max, quota: None }
+    }
+
+    /// The same, reporting no more room than the quota leaves.
+    pub(crate) fn within(self, quota: Option<Arc<Quota>>) -> Self {
+        Self { quota, ..self }
     }
 
     /// A file that is still open from a read that passed the page cache by.
@@ -149,7 +156,8 @@ impl Files for RealFiles {
         // Blocks that are reserved for root count as neither used nor free, as in `df`.
         let blocks = volume.f_blocks.saturating_sub(volume.f_bfree).saturating_add(volume.f_bavail);
         let bytes = |blocks: u64| blocks.saturating_mul(volume.f_frsize);
-        Ok(DiskSpace { capacity_bytes: bytes(blocks), free_bytes: bytes(volume.f_bavail) })
+        let space = DiskSpace { capacity_bytes: bytes(blocks), free_bytes: bytes(volume.f_bavail) };
+        Ok(self.quota.as_ref().map_or(space, |quota| quota.room(space, bytes(volume.f_blocks))))
     }
 }
 

@@ -7,6 +7,7 @@ mod aio;
 mod appender;
 mod files;
 mod pages;
+mod quota;
 mod real;
 mod stream;
 
@@ -22,6 +23,7 @@ use tokio::io::{AsyncRead, AsyncWrite};
 pub(crate) use aio::{Aio, Wanted};
 pub(crate) use appender::DIRECT_BYTES_MIN;
 pub(crate) use files::{DirectoryLocks, OPEN_DIVISOR, RealFiles, files_allowed};
+pub(crate) use quota::Quota;
 pub(crate) use real::set_up;
 pub use real::{RealDisk, RealEnv, boot_now, wall_now_ms, wall_now_us};
 pub use stream::RealStream;
@@ -52,6 +54,10 @@ pub trait Env: Clone + Send + Sync + 'static {
     fn adopt(&self, stream: Self::Stream) -> io::Result<Self::Stream>;
     /// The addresses behind a DNS name; the name itself where it is an address.
     fn resolve(&self, host: &str) -> impl Future<Output = io::Result<Vec<String>>> + Send;
+    /// The Kubernetes namespace in which this process runs, if it knows one.
+    fn namespace(&self) -> Option<&str> {
+        None
+    }
     /// Whether this process wants TLS with other members; none where its network has no TLS.
     fn wants_tls(&self) -> Option<bool> {
         None

@@ -30,6 +30,7 @@ pub struct RealEnv {
     bind: Arc<str>,
     disk: Arc<dyn Disk>,
     tls: Option<Arc<PeerTls>>,
+    namespace: Option<Arc<str>>,
 }
 
 /// TLS with other members, and how many connections were opened with it and without.
@@ -45,7 +46,13 @@ impl RealEnv {
     /// `bind` is the address on which [`Env::listen`] listens.
     #[must_use]
     pub fn new(bind: &str, disk: impl Disk) -> Self {
-        Self { bind: bind.into(), disk: Arc::new(disk), tls: None }
+        Self { bind: bind.into(), disk: Arc::new(disk), tls: None, namespace: None }
+    }
+
+    /// The same in a Kubernetes namespace. Members in other namespaces are refused.
+    #[must_use]
+    pub fn in_namespace(self, namespace: Option<&str>) -> Self {
+        Self { namespace: namespace.map(Arc::from), ..self }
     }
 
     /// The same with TLS for connections between members: for all if it `is_wanted`, otherwise where the other member wants it.
@@ -137,6 +144,10 @@ impl Env for RealEnv {
         addresses.sort_unstable();
         addresses.dedup();
         Ok(addresses)
+    }
+
+    fn namespace(&self) -> Option<&str> {
+        self.namespace.as_deref()
     }
 
     fn wants_tls(&self) -> Option<bool> {

@@ -139,6 +139,8 @@ pub enum HandshakeError {
     Versions { theirs: Versions, ours: Versions },
     #[error("it belongs to cluster {cluster} generation {generation}")]
     Foreign { cluster: ClusterUuid, generation: Generation },
+    #[error("it runs in namespace {0}, so one of the two members is a copy")]
+    OtherNamespace(String),
     #[error("it does not know the ring's secret")]
     Unproven,
     #[error("no TLS: {0}")]
@@ -181,6 +183,9 @@ struct Introduction {
     /// None from a member that is too old for TLS on this port.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     wants_tls: Option<bool>,
+    /// None outside of Kubernetes, and from a member that is too old to know it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    namespace: Option<String>,
 }
 
 impl Introduction {
@@ -194,15 +199,22 @@ impl Introduction {
             purpose,
             challenge: [env.random(), env.random()],
             wants_tls: env.wants_tls(),
+            namespace: env.namespace().map(str::to_owned),
         }
     }
 
     /// Who introduces itself, where it is of the same ring and speaks one of our versions.
-    fn check(&self, identity: &Identity, ours: Versions) -> Result<Peer, HandshakeError> {
+    fn check<E: Env>(&self, env: &E, identity: &Identity, ours: Versions) -> Result<Peer, HandshakeError> {
         let theirs = self.versions;
         let version = ours.newest_shared(theirs).ok_or(HandshakeError::Versions { theirs, ours })?;
         if (self.cluster, self.generation) != (identity.cluster, identity.generation) {
             return Err(HandshakeError::Foreign { cluster: self.cluster, generation: self.generation });
+        }
+        // A copy of a namespace has the original's cluster UUID and secret.
+        if let Some((theirs, _)) =
+            self.namespace.as_deref().zip(env.namespace()).filter(|(theirs, ours)| theirs != ours)
+        {
+            return Err(HandshakeError::OtherNamespace(theirs.to_owned()));
         }
         Ok(Peer { member: self.member, boot: self.boot, version })
     }
@@ -238,7 +250,7 @@ async fn connect_speaking<E: Env>(
         send(stream, &mine).await?;
         let (introduction, proof): (Vec<u8>, Vec<u8>) = read_short_frame(stream, BYTES_MAX).await?;
         let theirs: Introduction = wire::decode(&introduction)?;
-        let peer = theirs.check(identity, versions)?;
+        let peer = theirs.check(env, identity, versions)?;
         let transcript = transcript(&mine, &introduction);
         if !identity.secrets.verify(b"callee", &transcript, &proof) {
             return Err(HandshakeError::Unproven);
@@ -276,7 +288,7 @@ async fn accept_speaking<E: Env>(
         let transcript = transcript(&introduction, &mine);
         // The answer goes out before the check, so that a foreign caller learns why it is refused.
         send(stream, &(&mine, identity.secrets.prove(b"callee", &transcript))).await?;
-        let peer = theirs.check(identity, versions)?;
+        let peer = theirs.check(env, identity, versions)?;
         encrypt_if_agreed(env, stream, &theirs, Side::Callee).await?;
         let proof: Vec<u8> = read_short_frame(stream, BYTES_MAX).await?;
         if !identity.secrets.verify(b"caller", &transcript, &proof) {

@@ -38,7 +38,7 @@ use self::keeper::Keeper;
 pub(crate) use self::report::{Facts, StorageReport};
 use self::tier::Tier;
 use crate::control::Driver;
-use crate::env::{Env, RealEnv, RealFiles};
+use crate::env::{Env, Quota, RealEnv, RealFiles};
 use crate::link::{Appended, primary_history};
 use crate::peer::Identity;
 
@@ -56,6 +56,8 @@ const ANEW_LIMIT: Duration = Duration::from_secs(2);
 pub(crate) struct StorageConfig {
     pub(crate) directory: PathBuf,
     pub(crate) log_directory: PathBuf,
+    /// None where the files may fill their file system.
+    pub(crate) quota: Option<Arc<Quota>>,
     pub(crate) sync: SyncMode,
     pub(crate) shard: ShardId,
     /// The thread of an earlier generation is stuck in a call, and may yet change a file. No other thread of this process touches them.
@@ -73,10 +75,14 @@ impl StorageConfig {
     /// The system gives no thread.
     pub(crate) fn start_tier(&self, engine: &Arc<Engine>, identity: &Identity) -> io::Result<()> {
         let Some(size_bytes) = self.tier_bytes.filter(|_| !engine.has_tier()) else { return Ok(()) };
-        let files = Arc::new(RealFiles::new(&self.directory.join("tier")));
+        let files = Arc::new(self.files(&self.directory.join("tier")));
         let tier = Tier::start(engine, files, self.origin(identity), size_bytes)?;
         self.tier.get_or_init(|| tier);
         Ok(())
+    }
+
+    fn files(&self, directory: &std::path::Path) -> RealFiles {
+        RealFiles::new(directory).within(self.quota.clone())
     }
 
     fn origin(&self, identity: &Identity) -> Origin {
@@ -135,7 +141,7 @@ impl Storage {
         held: Option<Held>,
         report: Arc<StorageReport>,
     ) -> io::Result<Self> {
-        let (main, log) = (RealFiles::new(&config.directory), RealFiles::new(&config.log_directory));
+        let (main, log) = (config.files(&config.directory), config.files(&config.log_directory));
         let volumes = Volumes { main: Arc::new(main), log: Arc::new(log) };
         // On a small volume, files of the full size could hardly ever be dropped.
         let capacity_bytes = volumes.log.room().map_or(u64::MAX, |room| room.capacity_bytes);
