@@ -1,6 +1,7 @@
 //! The folder of one backup: `begun.json` comes first and says whose it is, then the parts, and `backup.json` last.
 
 use std::collections::BTreeSet;
+use std::time::Duration;
 
 use bytes::Bytes;
 use futures::{StreamExt, TryStreamExt, stream};
@@ -31,8 +32,8 @@ pub(super) struct Folder {
 }
 
 impl Folder {
-    pub(super) fn open(at: &Location, credentials: &Credentials) -> Result<Self, Failure> {
-        Ok(Self { storage: Storage::open(&at.bucket, credentials)?, at: at.clone() })
+    pub(super) fn open(at: &Location, credentials: &Credentials, retried_for: Duration) -> Result<Self, Failure> {
+        Ok(Self { storage: Storage::open(&at.bucket, credentials, retried_for)?, at: at.clone() })
     }
 
     /// Makes the folder this run's, unless it is already. One that holds anything else is left alone.

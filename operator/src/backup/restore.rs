@@ -19,6 +19,7 @@ use ringmaster_store::BackupIndex;
 use tokio::sync::mpsc;
 
 use super::folder::Folder;
+use super::storage::RETRIED_BRIEFLY_FOR;
 use super::{Credentials, Failure, Reach, SHARDS_AT_A_TIME, parts, with_attempts};
 use crate::members::{Endpoint, MemberError};
 
@@ -33,8 +34,9 @@ pub(crate) async fn restore(
     at: &Location,
     renamed: &BTreeMap<String, String>,
 ) -> Result<Figures, Failure> {
-    let folder = Folder::open(at, credentials)?;
-    let index = folder.index().await?;
+    // A restore that fails is started again. Failing early costs nothing and puts the cause into the status.
+    let index = Folder::open(at, credentials, RETRIED_BRIEFLY_FOR)?.index().await?;
+    let folder = Folder::open(at, credentials, Duration::MAX)?;
     let figures = Figures { bytes: index.bytes(), keys: index.keys(), ..Figures::default() };
     let Some(number) = with_attempts(|_| begin(reach, &index, renamed)).await? else { return Ok(figures) };
     let run = Run { reach, folder: &folder, index: &index, renamed, number, attempts: AtomicU32::new(0) };

@@ -21,9 +21,13 @@ const WAYS_TO_SIGN: [[&str; 2]; 3] = [
     ["AWS_ROLE_ARN", "AWS_WEB_IDENTITY_TOKEN_FILE"],
     ["AWS_CONTAINER_CREDENTIALS_FULL_URI", "AWS_CONTAINER_AUTHORIZATION_TOKEN_FILE"],
 ];
-const RETRIES: usize = 8;
 const RETRY_PAUSE_MAX: Duration = Duration::from_secs(5);
+/// How long a request is retried, unless the caller sets less.
 const RETRIED_FOR: Duration = Duration::from_secs(300);
+/// The same where somebody is waiting to learn that the endpoint is wrong.
+pub(super) const RETRIED_BRIEFLY_FOR: Duration = Duration::from_secs(10);
+/// No pause is shorter than 100 ms, so the time always runs out first.
+const RETRIES: usize = 3_000;
 
 /// The variables that say where S3 is and who asks it.
 #[derive(Clone)]
@@ -85,14 +89,14 @@ pub(super) struct Listing {
 }
 
 impl Storage {
-    /// Sends no request yet.
-    pub(super) fn open(bucket: &str, credentials: &Credentials) -> Result<Self, Failure> {
+    /// Sends no request yet. Each request is retried for `retried_for`, and for five minutes at most.
+    pub(super) fn open(bucket: &str, credentials: &Credentials, retried_for: Duration) -> Result<Self, Failure> {
         credentials.check()?;
         let transport = Transport::new(credentials.0.get(AUTHORITIES).map(String::as_str));
         let backoff = BackoffConfig { max_backoff: RETRY_PAUSE_MAX, ..BackoffConfig::default() };
         let mut builder = AmazonS3Builder::new()
             .with_http_connector(transport.map_err(|error| invalid(AUTHORITIES, &error))?)
-            .with_retry(RetryConfig { backoff, max_retries: RETRIES, retry_timeout: RETRIED_FOR })
+            .with_retry(RetryConfig { backoff, max_retries: RETRIES, retry_timeout: retried_for.min(RETRIED_FOR) })
             // Not every server that speaks S3 deletes in bulk.
             .with_disable_bulk_delete(true);
         for (name, value) in &credentials.0 {
@@ -184,5 +188,40 @@ mod tests {
             let said = refusal(&[keys[0], keys[1], wrong]).unwrap();
             assert!(said.starts_with(&format!("CredentialsInvalid: {}", wrong.0)), "{said}");
         }
+    }
+
+    /// A server that answers 503 until `away` has passed.
+    async fn flaky_storage(away: Duration, retried_for: Duration) -> Storage {
+        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let endpoint = format!("http://{}", listener.local_addr().unwrap());
+        let back_at = tokio::time::Instant::now() + away;
+        let answer = async move || match tokio::time::Instant::now() < back_at {
+            true => hyper::StatusCode::SERVICE_UNAVAILABLE,
+            false => hyper::StatusCode::OK,
+        };
+        tokio::spawn(async move { axum::serve(listener, axum::Router::new().fallback(answer)).await });
+        // Keeps the paused clock from jumping to a request's timeout.
+        tokio::spawn(async {
+            loop {
+                tokio::time::sleep(Duration::from_millis(10)).await;
+            }
+        });
+        let variables =
+            [("AWS_ACCESS_KEY_ID", "id"), ("AWS_SECRET_ACCESS_KEY", "key"), ("AWS_ENDPOINT_URL", &endpoint)];
+        let variables = variables.into_iter().map(|(name, value)| (name.to_owned(), value.to_owned()));
+        Storage::open("b", &Credentials::of(variables), retried_for).unwrap()
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_request_outlasts_an_outage_of_a_minute() {
+        let storage = flaky_storage(Duration::from_secs(60), Duration::MAX).await;
+        assert_eq!(storage.delete(&"s3://b/a".parse().unwrap()).await, Ok(()));
+    }
+
+    #[tokio::test]
+    async fn a_longer_outage_is_reported_with_its_cause() {
+        let storage = flaky_storage(Duration::from_secs(3_600), Duration::from_millis(200)).await;
+        let failure = storage.delete(&"s3://b/a".parse().unwrap()).await.unwrap_err();
+        assert!(failure.reason == "StorageFailed" && failure.message.contains("503"), "{failure}");
     }
 }

@@ -13,6 +13,7 @@ use ringmaster_ring::{Feature, Ring};
 use ringmaster_store::{BackupIndex, BackupPart, ShardBackup};
 
 use super::folder::{Folder, Owner};
+use super::storage::RETRIED_BRIEFLY_FOR;
 use super::{Credentials, Failure, Reach, SHARDS_AT_A_TIME, parts, prune, with_attempts};
 
 /// A copy of the shards that ends for this reason is begun anew once the slots stand still.
@@ -38,7 +39,8 @@ pub(crate) async fn take(
     occasion: &Occasion,
     limit: Duration,
 ) -> Result<Figures, Failure> {
-    let folder = Folder::open(at, credentials)?;
+    // A wrong endpoint is reported as such, well before the deadline.
+    let folder = Folder::open(at, credentials, limit / 2)?;
     let run = match occasion {
         Occasion::Once(run) => run.clone(),
         Occasion::Schedule { .. } => run_of_schedule(&*with_attempts(|_| reach.ring()).await?),
@@ -173,7 +175,7 @@ async fn read_back(
 
 /// Reads all of a backup, as a restore would.
 pub(super) async fn verify(credentials: &Credentials, at: &Location) -> Result<BackupIndex, Failure> {
-    let folder = Folder::open(at, credentials)?;
+    let folder = Folder::open(at, credentials, RETRIED_BRIEFLY_FOR)?;
     let index = folder.index().await?;
     for ShardBackup { shard, slots, parts, .. } in index.shards.iter().cloned() {
         read_back(&folder, WantedSnapshot { shard, slots }, parts).await?;

@@ -61,7 +61,7 @@ pub(super) async fn take(options: BackupOptions) -> anyhow::Result<()> {
         .with_ansi(false)
         .with_target(false)
         .without_time()
-        .with_env_filter("ringmaster=info")
+        .with_env_filter("ringmaster=info,object_store=info")
         .init();
     let way = control::ask(&Order::Backup { process: getpid().as_raw_nonzero().get() }).await?;
     let way: WayToMembers = serde_json::from_str(&way).context("the playground is of another version")?;
