@@ -2,6 +2,7 @@
 //!
 //! In: an endpoint. Out: an answer within a named time, or an error that says what did and did not happen.
 
+mod body;
 mod data;
 mod tls;
 
@@ -10,7 +11,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures::StreamExt;
-use http_body_util::{BodyExt, Full, Limited};
+use http_body_util::Full;
 use hyper::body::Incoming;
 use hyper::{Method, Request, Response, StatusCode};
 use hyper_util::client::legacy::Client;
@@ -27,6 +28,7 @@ use ringmaster_ring::{
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
+use body::{BODY_BYTES_MAX, BodyBudget, STATUS_BYTES_MAX};
 pub(crate) use data::SnapshotBody;
 use tls::RingsWithTls;
 pub(crate) use tls::has_certificate;
@@ -37,8 +39,7 @@ const READ_TIMEOUT: Duration = Duration::from_secs(1);
 const PROPOSE_TIMEOUT: Duration = Duration::from_secs(5);
 /// How much longer an answer may take that comes through the API server.
 const THROUGH_API: Duration = Duration::from_secs(4);
-/// A ring of 400 members takes a few hundred kilobytes.
-const BODY_BYTES_MAX: usize = 8 << 20;
+const STATUS_PATH: &str = "/v1/status";
 /// How many members are asked at a time.
 const ASKED_AT_A_TIME: usize = 32;
 
@@ -94,6 +95,7 @@ pub(crate) struct Members {
     /// Passes requests on to pods whose addresses cannot be reached from here. It keeps tokens for itself, so members only answer questions.
     api: Option<kube::Client>,
     with_tls: RingsWithTls,
+    budget: BodyBudget,
 }
 
 /// The member to send a proposal to: the ring's leader if it answers, otherwise a member that knows the ring and passes the proposal on.
@@ -128,7 +130,7 @@ impl Members {
             .pool_idle_timeout(Duration::from_secs(3))
             .pool_max_idle_per_host(1)
             .build(connector);
-        Self { client, api: None, with_tls: RingsWithTls::default() }
+        Self { client, api: None, with_tls: RingsWithTls::default(), budget: BodyBudget::new() }
     }
 
     /// Asks members through the API server, as whoever may edit their namespace is allowed to.
@@ -163,7 +165,7 @@ impl Members {
     }
 
     async fn status(&self, id: MemberId, endpoint: Endpoint) -> Option<(MemberId, MemberStatus)> {
-        match self.read::<MemberStatus>(&endpoint, "/v1/status", None).await {
+        match self.read::<MemberStatus>(&endpoint, STATUS_PATH, None).await {
             Ok(Some(status)) if status.member == id => Some((id, status)),
             // Another member has the address by now.
             Ok(_) => None,
@@ -343,19 +345,20 @@ impl Members {
         }
         let request = request.body(body).map_err(|error| unreachable(error.to_string()))?;
         let timeout = if self.api.is_some() { timeout.saturating_add(THROUGH_API) } else { timeout };
+        let bytes_max = if path == STATUS_PATH { STATUS_BYTES_MAX } else { BODY_BYTES_MAX };
         let answer = async {
             let (status, body) = match &self.api {
                 None => {
                     let response = self.send_directly(endpoint, token, request).await?;
-                    (response.status(), Limited::new(response.into_body(), BODY_BYTES_MAX).collect().await)
+                    (response.status(), self.budget.read(response.into_body(), bytes_max).await)
                 }
                 Some(api) => {
                     let response = api.send(request.map(kube::client::Body::from)).await;
                     let response = response.map_err(|error| unreachable(error.to_string()))?;
-                    (response.status(), Limited::new(response.into_body(), BODY_BYTES_MAX).collect().await)
+                    (response.status(), self.budget.read(response.into_body(), bytes_max).await)
                 }
             };
-            Ok((status, body.map_err(|error| unreachable(error.to_string()))?.to_bytes()))
+            Ok((status, body.map_err(unreachable)?))
         };
         match tokio::time::timeout(timeout, answer).await {
             Ok(answer) => answer,
@@ -420,5 +423,16 @@ mod tests {
         assert_eq!(way([says(1, Some(1), 7), says(2, Some(3), 7), says(3, Some(3), 7)]), third);
         // Each of the two leaders is named once. The one with the newer ring has heard from the others later.
         assert_eq!(way([says(1, Some(1), 7), says(2, None, 8), says(3, Some(3), 8)]), third);
+    }
+
+    #[tokio::test]
+    async fn an_oversized_status_is_dropped() {
+        for (padding, is_read) in [(30_000, true), (1 << 20, false)] {
+            let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+            let endpoint = Endpoint::new("127.0.0.1", listener.local_addr().unwrap().port(), false);
+            let body = format!("{}{}", json!(says(1, None, 1).1), " ".repeat(padding));
+            tokio::spawn(async move { axum::serve(listener, axum::Router::new().fallback(async move || body)).await });
+            assert_eq!(Members::new().status(MemberId(1), endpoint).await.is_some(), is_read);
+        }
     }
 }
