@@ -189,3 +189,24 @@ def test_a_silent_server_is_told(open_page, picture):
     page = open_page(picture)
     page.route("**/picture.json", lambda route: route.fulfill(status=500, body="no"))
     expect(page.get_by_role("alert")).to_contain_text("What you see is old")
+
+
+def test_buckets_are_shown_if_there_are_any(open_page, picture):
+    expect(open_page(picture).get_by_role("heading", name="Buckets")).to_be_hidden()
+    picture["buckets"] = [{"name": "shop", "keys": 1_200, "usedBytes": 3 << 20, "memoryBytes": 256 << 20}]
+    expect(open_page(picture).locator("#buckets tr > *")).to_have_text(["shop", "1,200", "3.0 MiB", "256 MiB"])
+
+
+def test_a_healthy_cluster_that_grows_shows_no_outage_and_no_red_shard(open_page, picture):
+    picture = many_shards(picture, 20)
+    status = picture["status"]
+    status["shards"] |= {"wanted": 21, "serving": 20, "summary": "20/21"}
+    status["members"].append({**status["members"][0], "name": "new", "shard": 20, "state": "Starting"})
+    page = open_page(picture)
+    expect(page.locator("#figures div", has_text="shards served").locator("dd")).to_have_text("20/20")
+    expect(page.locator("#figures")).to_contain_text("scaling to 21")
+    expect(page.locator("#shards .bad")).to_have_count(0)
+    styles = [badge.get_attribute("style") for badge in page.locator("#shards .shard").all()]
+    hues = [float(re.search(r"([\d.]+)\)", style)[1]) for style in styles]
+    assert len(set(hues)) == 21
+    assert all(120 < hue < 320 for hue in hues), hues

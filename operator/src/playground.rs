@@ -169,7 +169,7 @@ async fn play(file: Option<PathBuf>, tls: &[PathBuf], port: u16, metrics_at: Opt
                     Err(error) => display.note(&format!("{} (not yet: {error:#})", note.why)),
                 }
             }
-            let (change, news) = buckets.follow(&observed, world.outside(), now);
+            let (change, news) = buckets.follow(&observed, world.outside().zip(world.memcached_port_of_member()), now);
             news.iter().for_each(|line| display.note(line));
             if let Some(change) = change
                 && let Err(error) = world.take(&Step::Propose(change), spec).await

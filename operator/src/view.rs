@@ -53,12 +53,23 @@ pub(crate) struct Picture {
     pub(crate) slots: Vec<OwnedSlots>,
     /// By the member's name.
     pub(crate) members: BTreeMap<String, MemberSeen>,
+    pub(crate) buckets: Vec<BucketSeen>,
     /// Of the last minute, by the member's name.
     pub(crate) longest_writes: BTreeMap<String, LongestWrite>,
     /// What was done last, the newest at the end.
     pub(crate) notes: Vec<Note>,
     /// What cannot be shown, and why.
     pub(crate) missing: Vec<String>,
+}
+
+/// A bucket, and what the primaries hold of it.
+#[derive(Clone, Debug, Serialize)]
+#[serde(rename_all = "camelCase")]
+pub(crate) struct BucketSeen {
+    pub(crate) name: String,
+    pub(crate) keys: u64,
+    pub(crate) used_bytes: u64,
+    pub(crate) memory_bytes: u64,
 }
 
 /// Something that was done.
@@ -136,7 +147,7 @@ impl PartInRing {
 }
 
 impl Picture {
-    /// Adds what the ring and the members say. Of the ring only the owners of slots are shown: clients' settings are nobody's business here.
+    /// Adds what the ring and the members say. Users, passwords and settings are left out.
     pub(crate) fn with_members(mut self, ring: Option<&Ring>, statuses: &BTreeMap<MemberId, MemberStatus>) -> Self {
         self.memory_max = Bytes::parse(&self.status.memory).map_or(0, |bytes| bytes.0);
         let shards = ring.into_iter().flat_map(|ring| &ring.shards);
@@ -154,6 +165,14 @@ impl Picture {
                 (names::member(&self.name, *id), MemberSeen { in_sync, keys, used_bytes, clients, sync, part })
             })
             .collect();
+        // A ring that was read without its token has no buckets.
+        let primaries = ring.into_iter().flat_map(|ring| ring.shards.values());
+        let primaries: Vec<_> = primaries.filter_map(|shard| statuses.get(&shard.primary.member)).collect();
+        self.buckets.extend(ring.into_iter().flat_map(|ring| &ring.buckets.buckets).map(|(name, bucket)| {
+            let uses = primaries.iter().filter_map(|status| status.buckets.get(&bucket.db));
+            let (keys, used_bytes) = (uses.clone().map(|it| it.keys).sum(), uses.map(|it| it.bytes).sum());
+            BucketSeen { name: name.clone(), keys, used_bytes, memory_bytes: bucket.memory_bytes }
+        }));
         let now = Timestamp::now();
         let longest = |(id, status): (&MemberId, &MemberStatus)| {
             let (shard, write) = (status.shard?, status.longest_write?);

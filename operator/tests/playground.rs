@@ -280,6 +280,18 @@ fn buckets_of_a_file_have_keys_and_limits_of_their_own_through_a_replacement() {
 }
 
 #[test]
+fn the_port_of_an_open_bucket_is_printed() {
+    let file = include_str!("../../docs/examples/buckets.yaml").replace("memory: 1Mi", "memory: 1Mi, memcached: Open");
+    let (playground, line) = Playground::start_until(&file, "Bucket blog: ");
+    let (_, address) = line.split_once("memcached without a password at ").expect(&line);
+    playground.wait("the bucket to store a value", |_| {
+        let Ok(mut client) = TcpStream::connect(address) else { return false };
+        client.write_all(b"set a 0 0 1\r\n1\r\n").unwrap();
+        BufReader::new(client).lines().next().is_some_and(|reply| reply.is_ok_and(|reply| reply == "STORED"))
+    });
+}
+
+#[test]
 fn users_change_at_all_members_at_once_while_members_are_replaced_and_others_write() {
     let playground = Playground::start_alone(&[]);
     let everybody = Ledger::begin(&playground);

@@ -12,15 +12,15 @@ use hyper::StatusCode;
 use k8s_openapi::api::core::v1::{Event, Node};
 use kube::api::{Api, ListParams};
 use kube::{Client, ResourceExt};
-use ringmaster_plan::crd::CacheCluster;
-use ringmaster_plan::names;
+use ringmaster_plan::crd::{CacheBucket, CacheCluster};
+use ringmaster_plan::{Bytes, names};
 use ringmaster_ring::{MemberId, MemberStatus, Ring};
 
 use super::{Target, blocking, client, members, read};
 use crate::cluster::{self, ClusterError};
 use crate::loopback;
 use crate::members::{MemberError, Members};
-use crate::view::{self, NodeSeen, Note, Picture};
+use crate::view::{self, BucketSeen, NodeSeen, Note, Picture};
 
 #[derive(Debug, Args)]
 pub(crate) struct ViewOptions {
@@ -90,7 +90,12 @@ impl Watched {
             missing.push(format!("Which nodes are cordoned is not known: {}", cluster::said(&error)));
             Vec::new()
         });
+        let buckets = self.buckets().await.unwrap_or_else(|error| {
+            missing.push(format!("Buckets are unavailable: {}", cluster::said(&error)));
+            Vec::new()
+        });
         let picture = Picture {
+            buckets,
             address: format!("{}.{namespace}:{}", names::client_service(&name), names::CLIENT_PORT),
             name,
             status: self.cluster.status.clone().unwrap_or_default(),
@@ -100,6 +105,23 @@ impl Watched {
             ..Picture::default()
         };
         picture.with_members(ring.as_ref(), &said)
+    }
+
+    /// From their resources: members show buckets only to those who have the ring's token.
+    async fn buckets(&self) -> Result<Vec<BucketSeen>, ClusterError> {
+        let api: Api<CacheBucket> = Api::namespaced(self.client.clone(), &self.cluster.namespace().unwrap_or_default());
+        let of_cluster = ListParams::default().fields(&format!("spec.cluster={}", self.cluster.name_any()));
+        let seen = |bucket: CacheBucket| {
+            let (keys, bytes) = bucket.status.as_ref().map_or((0, 0), |status| (status.keys, status.bytes));
+            let memory_bytes = Bytes::parse(&bucket.spec.memory).map_or(0, |bytes| bytes.0);
+            BucketSeen {
+                name: bucket.name_any(),
+                keys: keys.unsigned_abs(),
+                used_bytes: bytes.unsigned_abs(),
+                memory_bytes,
+            }
+        };
+        Ok(cluster::within("list cachebuckets", api.list(&of_cluster)).await?.into_iter().map(seen).collect())
     }
 
     /// The ring, and what each member says of itself, or why nobody tells.

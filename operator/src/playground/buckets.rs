@@ -42,11 +42,11 @@ impl PlayedBuckets {
         Ok(Self { said: vec![String::new(); wanted.len()], wanted, drawn })
     }
 
-    /// The change of the ring that is due, and what is new to tell. `port` is that for clients without cluster support.
+    /// The change of the ring that is due, and what is new to tell. `ports` are the proxy port, and one member's for memcached.
     pub(super) fn follow(
         &mut self,
         observed: &Observed,
-        port: Option<u16>,
+        ports: Option<(u16, u16)>,
         now: Timestamp,
     ) -> (Option<Command>, Vec<String>) {
         let BucketsPlan { change, verdicts } = plan_buckets(observed, &self.wanted, &[], now);
@@ -54,11 +54,15 @@ impl PlayedBuckets {
         for (((bucket, verdict), drawn), said) in self.wanted.iter().zip(verdicts).zip(&self.drawn).zip(&mut self.said)
         {
             let name = bucket.resource.name_any();
-            let line = match port {
+            let line = match ports {
                 _ if verdict.is_pending() || observed.ring.is_none() => continue,
                 None if verdict.refusal.is_none() => continue,
-                Some(port) if verdict.refusal.is_none() => {
-                    format!("Bucket {name}: redis://{name}:{}@{HOST}:{port}", drawn.as_deref().unwrap_or("PASSWORD"))
+                Some((port, memcached)) if verdict.refusal.is_none() => {
+                    let open = verdict.in_force.as_ref().filter(|bucket| bucket.is_open);
+                    let open = open.map(|bucket| memcached.saturating_add(bucket.db.into()));
+                    let open = open.map(|port| format!(" and memcached without a password at {HOST}:{port}"));
+                    let (password, open) = (drawn.as_deref().unwrap_or("PASSWORD"), open.unwrap_or_default());
+                    format!("Bucket {name}: redis://{name}:{password}@{HOST}:{port}{open}")
                 }
                 _ => format!("Bucket {name} is refused: {}", status(&bucket.resource, &verdict, None, now).message),
             };

@@ -306,6 +306,11 @@ impl World {
         self.memcached.port().zip(self.http_api.port())
     }
 
+    /// The port for memcached at one member. An open bucket listens on this port plus its database's number.
+    pub(super) fn memcached_port_of_member(&self) -> Option<u16> {
+        self.kubelet.protocol_ports(self.lasting_member()?.0).map(|[port, _]| port)
+    }
+
     /// A member that is ready and not about to go, and where it serves clients.
     fn lasting_member(&self) -> Option<(MemberId, u16)> {
         let ring = self.ring.as_ref()?;

@@ -11,11 +11,12 @@
  * @typedef {{name: string, zone: string, cordoned: boolean}} Place
  * @typedef {{shard: number, first: number, last: number}} Owned
  * @typedef {{shard: number, tookUs: number, at: string}} Longest
+ * @typedef {{name: string, keys: number, usedBytes: number, memoryBytes: number}} Bucket
  * @typedef {{text: string, at: string}} Note
- * @typedef {{conditions: Condition[], shards: {summary: string}, copies: {wanted: number, summary: string}, members: MemberReport[],
+ * @typedef {{conditions: Condition[], shards: {wanted: number, serving: number}, copies: {wanted: number, summary: string}, members: MemberReport[],
  *     replacing: Replacement[], moves?: Move[]}} Status
  * @typedef {{name: string, address: string, memoryMax: number, nodes: Place[], status: Status, slots: Owned[],
- *     members: Record<string, Seen>, longestWrites: Record<string, Longest>, notes: Note[], missing: string[]}} Picture
+ *     members: Record<string, Seen>, longestWrites: Record<string, Longest>, buckets: Bucket[], notes: Note[], missing: string[]}} Picture
  */
 
 const EVERY_MS = 500;
@@ -60,11 +61,11 @@ function make(tag, attributes, ...content) {
 }
 
 /**
- * Neighbouring shards get colours that are far apart, on which white text can be read.
+ * Neighbouring shards get colours that are far apart, on which white text can be read. None is red or orange, which mean trouble.
  * @param {number} shard
  */
 function colour(shard) {
-    return `oklch(50% 0.14 ${(250 + shard * 137.5) % 360})`;
+    return `oklch(50% 0.14 ${140 + ((110 + shard * 65) % 170)})`;
 }
 
 /** @param {number} count */
@@ -159,14 +160,17 @@ function spoken({ conditions }) {
 }
 
 /** @param {Picture} picture */
-function figures({ status, members, longestWrites }) {
+function figures({ status, slots, members, longestWrites }) {
     const primaries = status.members.filter((member) => member.role === "Primary").flatMap((member) => members[member.name] ?? []);
     /** @param {(member: Seen) => number} figure */
     const sum = (figure) => primaries.reduce((total, member) => total + figure(member), 0);
     const clients = Object.values(members).reduce((total, member) => total + member.clients, 0);
     const isAsked = Object.keys(members).length > 0;
+    // A shard that is being added has no slots yet, so no client misses it.
+    const { wanted, serving } = status.shards;
+    const present = new Set(slots.map(({ shard }) => shard)).size || wanted;
     const shown = [
-        ["shards served", status.shards.summary],
+        [present === wanted ? "shards served" : `shards served, scaling to ${wanted}`, `${serving}/${present}`],
         ["copies in sync", status.copies.summary],
         ["keys", isAsked ? grouped(sum((member) => member.keys)) : ""],
         ["data", isAsked ? size(sum((member) => member.usedBytes)) : ""],
@@ -238,12 +242,18 @@ function shards({ slots, status, members, longestWrites, memoryMax }) {
             { "data-key": shard },
             make("th", { scope: "row" }, badge(shard)),
             make("td", {}, ranges || (slots.length ? "none" : "–")),
-            make("td", { class: isShort ? "bad" : undefined }, isShort ? `${inSync} of ${status.copies.wanted}` : `${inSync}`),
+            make("td", { class: isShort ? (slots.length && !owned.length ? "busy" : "bad") : undefined }, isShort ? `${inSync} of ${status.copies.wanted}` : `${inSync}`),
             make("td", {}, seen ? grouped(seen.keys) : "–"),
             make("td", {}, seen ? size(seen.usedBytes) : "–", ...share),
             make("td", {}, longest(longestWrites, shard)),
         );
     });
+}
+
+/** @param {Bucket} bucket */
+function bucket({ name, keys, usedBytes, memoryBytes }) {
+    const cells = [grouped(keys), size(usedBytes), size(memoryBytes)].map((text) => make("td", {}, text));
+    return make("tr", { "data-key": name }, make("th", { scope: "row" }, name), ...cells);
 }
 
 /**
@@ -357,6 +367,8 @@ function draw(picture) {
     fill(place("figures"), figures(picture));
     fill(place("slots"), slots(picture));
     fill(place("shards"), shards(picture));
+    fill(place("buckets"), picture.buckets.map(bucket));
+    place("buckets-section").hidden = !picture.buckets.length;
     fill(place("changes"), changes(picture));
     fill(place("zones"), zones(picture));
     const told = notes.map(({ text, at }) => make("li", { "data-key": `${at} ${text}` }, make("time", { datetime: at }, ago(at)), make("span", {}, text)));

@@ -81,6 +81,12 @@ impl Playground {
         Self::run_until(Reservation::shared(), "Creating ", &["--file", &file_with(cluster)], &[SKIP_WAITS]).0
     }
 
+    /// Also returns the rest of the first line that it prints with this beginning.
+    #[allow(dead_code, reason = "only the system tests use it")]
+    pub fn start_until(cluster: &str, beginning: &str) -> (Self, String) {
+        Self::run_until(Reservation::shared(), beginning, &["--file", &file_with(cluster)], &[SKIP_WAITS])
+    }
+
     /// Also returns the rest of the first line that begins so.
     fn run_until(
         reservation: Reservation,
