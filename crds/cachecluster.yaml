@@ -771,6 +771,16 @@ spec:
                     maxLength: 253
                     pattern: ^[a-z0-9]([-a-z0-9.]*[a-z0-9])?$
                     type: string
+                  limit:
+                    description: |-
+                      With `Ephemeral` only: the `ephemeral-storage` limit of each pod that holds data. Set it where a LimitRange would add a smaller one. It
+                      must be at least `size`. Default: none. A change starts a rolling update.
+                    maxLength: 32
+                    nullable: false
+                    x-kubernetes-int-or-string: true
+                    x-kubernetes-validations:
+                    - message: storage.limit must be a quantity of at least 64Mi, for example 40Gi
+                      rule: string(self).size() <= 32 && isQuantity(string(self)) && quantity(string(self)).compareTo(quantity('64Mi')) >= 0
                   logVolume:
                     description: |-
                       A second volume per member for the write log, so that snapshots do not slow down log writes. Default: none.
@@ -864,6 +874,8 @@ spec:
                 x-kubernetes-validations:
                 - message: 'storage.size and storage.sync need storage.type: Volume or Ephemeral. The default type, Memory, writes nothing to disk'
                   rule: self.type != 'Memory' || !(has(self.size) || has(self.sync))
+                - message: 'storage.limit needs storage.type: Ephemeral'
+                  rule: self.type == 'Ephemeral' || !has(self.limit)
                 - message: 'storage.tier needs storage.type: Volume or Ephemeral'
                   rule: self.type != 'Memory' || !has(self.tier)
                 - message: 'storage.className, storage.logVolume and storage.onDelete need storage.type: Volume'
@@ -1310,6 +1322,9 @@ spec:
                         subtracted from `neededBytes`.
                       format: int64
                       type: integer
+                    tierExhausted:
+                      description: Whether the target's memory filled with data that cannot move to its disk tier. The tier's free space does not count then.
+                      type: boolean
                     to:
                       description: The target shard, which is full.
                       format: int32

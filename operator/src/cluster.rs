@@ -22,8 +22,8 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
 
 use k8s_openapi::api::core::v1::Node;
-use kube::api::{Api, DynamicObject};
-use kube::core::{ApiResource, Resource};
+use kube::api::Api;
+use kube::core::Resource;
 use kube::runtime::events::Recorder;
 use kube::runtime::reflector::Store;
 use kube::{Client, ResourceExt};
@@ -32,8 +32,8 @@ use ringmaster_plan::backups::JobSettings;
 use ringmaster_plan::crd::CacheCluster;
 use ringmaster_plan::observed::{Defaults, OwnClock};
 use ringmaster_plan::{Observed, Timestamp};
-use tokio::sync::Semaphore;
 
+use crate::controller::{Turns, Watched};
 use crate::members::Members;
 use crate::metrics::Metrics;
 
@@ -67,7 +67,7 @@ pub(crate) struct Context {
     pub(crate) backups: NamedClusters,
     pub(crate) jobs: JobSettings,
     /// How many clusters may be reconciled at the same time.
-    pub(crate) turns: Arc<Semaphore>,
+    pub(crate) turns: Arc<Turns>,
 }
 
 /// For each cluster, by namespace and name, when its objects' times began by the clock of this machine. This is a
@@ -108,11 +108,25 @@ pub(crate) enum ClusterError {
     Undecodable { name: String, why: String },
     #[error("there is a {kind} {name} that is not this cluster's: delete it, or name the CacheCluster otherwise")]
     NameTaken { kind: String, name: String },
+    #[error(
+        "objects of an earlier CacheCluster with this name are in the way. They were restored or copied from a backup of a \
+        namespace, or left by --cascade=orphan, and the operator does not manage them. Save any data that their pods still \
+        serve, then run `kubectl delete statefulsets,pods,services,pdb -n {namespace} -l ringmaster.dev/cluster={uid} --grace-period=1`. \
+        This cluster does not take over that data"
+    )]
+    Orphaned { namespace: String, uid: String },
 }
 
 impl ClusterError {
-    fn name_taken<K: Resource<DynamicType = ()>>(object: &K) -> Self {
-        Self::NameTaken { kind: K::kind(&()).into_owned(), name: object.name_any() }
+    /// Why the `present` object keeps the `wanted` one from being created.
+    fn name_taken<K: Resource<DynamicType = ()>>(present: &K, wanted: &K) -> Self {
+        let instance = |object: &K| object.labels().get("app.kubernetes.io/instance").cloned();
+        let uid = |object: &K| object.labels().get(ringmaster_plan::names::LABEL_CLUSTER).cloned();
+        let is_orphan = present.owner_references().is_empty() && instance(present) == instance(wanted);
+        match uid(present).zip(uid(wanted)).filter(|(former, own)| is_orphan && former != own) {
+            Some((uid, _)) => Self::Orphaned { namespace: wanted.namespace().unwrap_or_default(), uid },
+            None => Self::NameTaken { kind: K::kind(&()).into_owned(), name: present.name_any() },
+        }
     }
 
     /// The label by which metrics count it.
@@ -122,14 +136,18 @@ impl ClusterError {
             Self::Timeout(_) => "timeout",
             Self::NodesUnknown => "nodes_unknown",
             Self::Undecodable { .. } => "undecodable",
-            Self::NameTaken { .. } => "name_taken",
+            Self::NameTaken { .. } | Self::Orphaned { .. } => "name_taken",
         }
     }
 }
 
 /// Reads a cluster, plans, and takes the steps that can be taken now.
 pub(crate) async fn reconcile(context: &Context, namespace: &str, name: &str) -> Result<ActOutcome, ClusterError> {
-    let Some(cluster) = read(&context.client, namespace, name).await? else {
+    let found = get(&context.client, namespace, name).await?;
+    if let Some(Watched::Unreadable(object)) = &found {
+        act::tell_of_undecodable(context, object).await;
+    }
+    let Some(cluster) = found.map(decoded).transpose()? else {
         context.clocks.forget(namespace, name);
         context.metrics.clusters.forget(namespace, name);
         disband(context, namespace, name, None).await?;
@@ -171,15 +189,22 @@ pub(crate) async fn reconcile(context: &Context, namespace: &str, name: &str) ->
     Ok(outcome)
 }
 
-/// Reads a cluster without its type first, so that the error names the object that cannot be decoded.
+/// Reads a cluster. If it cannot be decoded, the error names the field.
 pub(crate) async fn read(client: &Client, namespace: &str, name: &str) -> Result<Option<CacheCluster>, ClusterError> {
-    let api: Api<DynamicObject> =
-        Api::namespaced_with(client.clone(), namespace, &ApiResource::erase::<CacheCluster>(&()));
-    let Some(object) = within("get CacheCluster", api.get_opt(name)).await? else { return Ok(None) };
-    let undecodable =
-        |error: serde_json::Error| ClusterError::Undecodable { name: name.to_owned(), why: error.to_string() };
-    let value = serde_json::to_value(object).map_err(undecodable)?;
-    serde_json::from_value(value).map(Some).map_err(undecodable)
+    get(client, namespace, name).await?.map(decoded).transpose()
+}
+
+async fn get(client: &Client, namespace: &str, name: &str) -> Result<Option<Watched<CacheCluster>>, ClusterError> {
+    within("get CacheCluster", Api::namespaced(client.clone(), namespace).get_opt(name)).await
+}
+
+fn decoded(cluster: Watched<CacheCluster>) -> Result<CacheCluster, ClusterError> {
+    match cluster {
+        Watched::Readable(cluster) => Ok(cluster),
+        Watched::Unreadable(object) => {
+            Err(ClusterError::Undecodable { name: object.metadata.name.unwrap_or_default(), why: object.why })
+        }
+    }
 }
 
 /// How long one request to the API server may take.

@@ -2,6 +2,7 @@
 //! every second while something is under way, and every half minute in any case, or later where there are hundreds. What a
 //! reconciliation does stands in `cluster`.
 
+mod turns;
 mod watched;
 
 use std::collections::HashMap;
@@ -29,13 +30,13 @@ use ringmaster_plan::backups::JobSettings;
 use ringmaster_plan::crd::{CacheBackup, CacheBucket, CacheCluster};
 use ringmaster_plan::names;
 use ringmaster_plan::observed::Defaults;
-use tokio::sync::Semaphore;
 
 use crate::cluster::{self, ActOutcome, Clocks, ClusterError, Context, KnownBuckets, NamedClusters, Passwords, Tokens};
 use crate::lease::Elector;
 use crate::members::Members;
 use crate::metrics::{self, Metrics};
-use watched::Watched;
+pub(crate) use turns::Turns;
+pub(crate) use watched::{Unreadable, Watched};
 
 /// The next reconciliation after a change: the step that follows may be possible at once.
 const SOON: Duration = Duration::from_millis(200);
@@ -52,8 +53,6 @@ const AFTER_FAILURE: Duration = Duration::from_secs(2);
 const DEBOUNCE: Duration = Duration::from_millis(100);
 /// The next reconciliation where only time or a person can remove what the plan waits for.
 const WHILE_STUCK: Duration = Duration::from_secs(5);
-/// How many clusters are reconciled at the same time. The others wait for their turn in the order in which they came.
-const TURNS: usize = 32;
 /// How long to wait before an API server that does not answer at the start is asked again.
 const ASK_AGAIN: Duration = Duration::from_secs(2);
 
@@ -134,7 +133,7 @@ async fn lead(client: &Client, options: &Options, metrics: &Arc<Metrics>, tokens
         buckets: KnownBuckets::default(),
         backups: NamedClusters::default(),
         jobs: JobSettings { image: options.own_image.clone(), logs_json: options.log_format == LogFormat::Json },
-        turns: Arc::new(Semaphore::new(TURNS)),
+        turns: Arc::new(Turns::new()),
     });
     control(client, options, &context, nodes_writer).await;
 }
@@ -273,10 +272,9 @@ where
 }
 
 async fn reconcile(cluster: Arc<Trigger>, context: Arc<Context>) -> Result<Action, ClusterError> {
-    // The semaphore is never closed. (With the controller's own limit the same clusters would go first again and
-    // again.)
-    let _turn = context.turns.acquire().await;
     let (namespace, name) = (cluster.namespace().unwrap_or_default(), cluster.name_any());
+    // With the controller's own limit the same clusters would go first again and again.
+    let _turn = context.turns.take(&namespace).await;
     // Boxed, or each cluster that waits for its turn would hold the room of a whole pass.
     let outcome = match Box::pin(cluster::reconcile(&context, &namespace, &name)).await {
         Ok(outcome) => outcome,
@@ -312,6 +310,7 @@ fn after_failure(cluster: Arc<Trigger>, error: &ClusterError, context: Arc<Conte
         ClusterError::Api(_)
         | ClusterError::Timeout(_)
         | ClusterError::NodesUnknown
+        | ClusterError::Orphaned { .. }
         | ClusterError::NameTaken { .. } => Action::requeue(AFTER_FAILURE),
     }
 }

@@ -10,6 +10,7 @@ mod backups;
 mod buckets;
 mod canary;
 mod compare;
+mod copies;
 mod crashes;
 mod evictions;
 mod examples;

@@ -24,6 +24,9 @@ pub use schedule::{Schedule, over};
 /// After how many seconds a backup is given up, unless it or its cluster says otherwise.
 pub const DEADLINE_S: i32 = 3_600;
 
+/// The reason of a `CacheBackup` that was restored from a backup of its namespace. No backup has failed.
+pub const RESOURCE_RESTORED: &str = "ResourceRestored";
+
 /// The cluster of a backup in this pass.
 #[derive(Clone, Copy, Debug)]
 pub struct Ground<'a> {
@@ -83,6 +86,11 @@ fn next_step(backup: &CacheBackup, ground: Option<Ground<'_>>, job: Option<JobSt
         }
         (Some(JobState::Runs), _) => running(backup),
         (Some(JobState::Stuck(why)), _) => why,
+        (None, _) if is_restored(backup) => {
+            let message = "Velero restored this resource, so the backup is not taken again. \
+                A backup that the original resource completed is still in object storage";
+            return only(BackupPhase::Failed, blocker(RESOURCE_RESTORED, message));
+        }
         (None, None) => {
             blocker("ClusterMissing", format!("there is no CacheCluster {} in this namespace", backup.spec.cluster))
         }
@@ -102,6 +110,11 @@ fn next_step(backup: &CacheBackup, ground: Option<Ground<'_>>, job: Option<JobSt
     }
     let message = format!("it was not done within deadlineSeconds: {}", waits_for.message);
     only(BackupPhase::Failed, blocker("DeadlineExceeded", message.trim_end_matches([':', ' '])))
+}
+
+/// A restored resource has lost its status, and would otherwise look like a new request.
+fn is_restored(backup: &CacheBackup) -> bool {
+    backup.labels().contains_key(crate::names::LABEL_VELERO_RESTORE)
 }
 
 /// The status of a backup in a phase. Where it goes stays as it was said.

@@ -22,9 +22,9 @@ pub use outside::outside;
 pub(crate) use resize::has_grace_for;
 pub use resize::{resized_pod, resized_set};
 pub use services::services;
-pub use stateful_set::{CONTAINER, GRACE_S, MemberMemory, stateful_set};
+pub use stateful_set::{CONTAINER, GRACE_S, MemberMemory, has_foreign_seeds, stateful_set};
 pub(crate) use stateful_set::{restricted_container, restricted_pod, token_volume};
-pub use volumes::{grown_claim, owned_claim, storage_folders, wanted_volumes};
+pub use volumes::{grown_claim, owned_claim, protected_claim, storage_folders, wanted_volumes};
 
 /// Metadata of an object that goes when its cluster goes.
 #[must_use]

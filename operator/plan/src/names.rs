@@ -33,6 +33,11 @@ pub const REQUIRED: &str = "required";
 pub const LABEL_VOLUME: &str = "ringmaster.dev/volume";
 /// The value of [`LABEL_SHARD`] at a witness.
 pub const SHARD_OF_WITNESS: &str = "witness";
+/// Keeps an object out of Velero's backups. A restored resource has a new UID and cannot use the objects of the old one.
+pub const EXCLUDED_FROM_BACKUP: (&str, &str) = ("velero.io/exclude-from-backup", "true");
+/// Velero puts this label on every object that it restores.
+pub const LABEL_VELERO_RESTORE: &str = "velero.io/restore-name";
+pub const ANNOTATION_ARGO_SYNC: &str = "argocd.argoproj.io/sync-options";
 /// The field manager of everything that the operator applies.
 pub const MANAGER: &str = "ringmaster";
 
@@ -161,6 +166,7 @@ pub fn labels(cluster: &str, uid: &str) -> BTreeMap<String, String> {
         ("app.kubernetes.io/instance", cluster),
         ("app.kubernetes.io/managed-by", MANAGER),
         (LABEL_CLUSTER, uid),
+        EXCLUDED_FROM_BACKUP,
     ];
     labels.into_iter().map(|(k, v)| (k.to_owned(), v.to_owned())).collect()
 }

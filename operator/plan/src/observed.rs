@@ -208,6 +208,8 @@ pub struct Pod {
     pub never_ran: bool,
     /// What its specification allows the member's container. Its kubelet may not have followed yet.
     pub memory_limit: Option<Bytes>,
+    /// When the member's container was OOMKilled, by its node's clock. None if it last ended for another reason.
+    pub oom_killed_at: Option<Timestamp>,
 }
 
 impl Pod {
@@ -225,6 +227,7 @@ impl Pod {
             problem: None,
             never_ran: false,
             memory_limit: None,
+            oom_killed_at: None,
         }
     }
 

@@ -25,8 +25,11 @@ pub struct Persistence {
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Medium {
-    /// An emptyDir, and how much room the pod requests for it.
-    Ephemeral(Option<Bytes>),
+    /// An emptyDir, with the pod's request and limit of `ephemeral-storage`.
+    Ephemeral {
+        size: Option<Bytes>,
+        limit: Option<Bytes>,
+    },
     Volumes(Volumes),
 }
 
@@ -76,7 +79,7 @@ impl VolumePart {
 impl Persistence {
     /// Reads `spec.storage`. None: data are in memory alone.
     pub(crate) fn of(storage: &Storage, memory_max: Bytes) -> Result<Option<Self>, SpecProblem> {
-        let Storage { r#type, size, class_name, log_volume, sync, on_delete, tier } = storage;
+        let Storage { r#type, size, limit, class_name, log_volume, sync, on_delete, tier } = storage;
         let no = |field, why: &str| Err(SpecProblem { field, why: why.to_owned() });
         if *r#type != StorageType::Volume && (!class_name.is_empty() || log_volume.is_some() || on_delete.is_some()) {
             return no("spec.storage.type", "must be Volume for className, logVolume and onDelete");
@@ -84,6 +87,13 @@ impl Persistence {
         let size = named_size("spec.storage.size", size)?;
         if size.is_some_and(|size| size < memory_max) {
             return no("spec.storage.size", "must be at least memory.max; three times as much and 2Gi are enough");
+        }
+        let limit = named_size("spec.storage.limit", limit)?;
+        if limit.is_some() && *r#type != StorageType::Ephemeral {
+            return no("spec.storage.type", "must be Ephemeral for limit");
+        }
+        if limit.is_some_and(|limit| limit < size.unwrap_or(memory_max)) {
+            return no("spec.storage.limit", "must be at least storage.size and memory.max");
         }
         let tier = match tier.as_ref().map(|tier| named_size("spec.storage.tier.size", &tier.size)).transpose()? {
             Some(None) => return no("spec.storage.tier.size", "must be named, for example 40Gi"),
@@ -105,7 +115,7 @@ impl Persistence {
             }
             StorageType::Memory if size.is_none() && sync.is_none() => return Ok(None),
             StorageType::Memory => return no("spec.storage.type", "must be Volume or Ephemeral for size and sync"),
-            StorageType::Ephemeral => Medium::Ephemeral(size),
+            StorageType::Ephemeral => Medium::Ephemeral { size, limit },
             StorageType::Volume => {
                 let log = match log_volume {
                     None => None,
@@ -128,7 +138,7 @@ impl Persistence {
     pub(crate) fn advised_size(&self, memory_max: Bytes) -> Option<Bytes> {
         let tier = self.tier?;
         let (size, has_log_volume) = match &self.medium {
-            Medium::Ephemeral(size) => ((*size)?, false),
+            Medium::Ephemeral { size, limit } => (size.or(*limit)?, false),
             Medium::Volumes(volumes) => (volumes.data.size, volumes.log.is_some()),
         };
         let data_bytes = memory_max.0.saturating_add(tier.0);

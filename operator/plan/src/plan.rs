@@ -15,6 +15,7 @@ mod disks;
 mod draft;
 mod image;
 mod loss;
+mod oom;
 mod place;
 mod reasons;
 mod recovery;
@@ -44,11 +45,12 @@ pub use addresses::Addresses;
 pub use disks::PERSISTENT;
 pub use draft::Blocker;
 use draft::Draft;
+pub use oom::{OOM_KILLED, oom_report};
 pub use recovery::{Recovery, RecoveryStep, StaleCopies, recover};
 use remembered::Remembered;
 pub use replace::AT_ONCE_MAX;
 pub(crate) use status::whole_seconds;
-pub use status::{RESTING, ROLL_ABORTED, SETTLED, standstill};
+pub use status::{RESTING, ROLL_ABORTED, SETTLED, is_same_loss, standstill};
 use view::View;
 pub use volumes::{VolumeChange, VolumeStep};
 
@@ -242,6 +244,7 @@ pub fn plan_refused(observed: &Observed, refused: Vec<Blocker>, now: Timestamp) 
     warnings::tell(&view, &mut draft);
     tls::tell(&view, &mut draft);
     users::tell(&view, &mut draft);
+    oom::tell(&view, &mut draft);
     if view.ring.is_some_and(|ring| !shards::with_slots(ring).all(|(shard, _)| view.is_serving(ring, shard))) {
         draft.doing.push("waiting for every shard to be served".to_owned());
     }

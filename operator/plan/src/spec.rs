@@ -267,7 +267,7 @@ impl Spec {
             return None;
         }
         let (r#type, log_volume) = (crd::StorageType::Volume, has_log.then(crd::LogVolume::default));
-        let storage = crd::Storage { r#type, log_volume, ..self.source.storage.clone() };
+        let storage = crd::Storage { r#type, log_volume, limit: crd::Amount::default(), ..self.source.storage.clone() };
         let persistence = Persistence::of(&storage, self.memory_max).ok()?;
         let source = CacheClusterSpec { storage, ..self.source.clone() };
         Some(Self { template: TemplateHash::of(&source, &self.image), persistence, source, ..self.clone() })
@@ -331,7 +331,7 @@ impl Spec {
     pub fn volumes(&self) -> Option<&Volumes> {
         match &self.persistence.as_ref()?.medium {
             Medium::Volumes(volumes) => Some(volumes),
-            Medium::Ephemeral(_) => None,
+            Medium::Ephemeral { .. } => None,
         }
     }
 

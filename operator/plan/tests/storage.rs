@@ -127,10 +127,12 @@ fn an_image_that_does_not_know_the_tier_is_named() {
 }
 
 #[test]
-fn an_empty_dir_is_written_to_and_has_no_limit() {
+fn a_member_with_an_empty_dir_is_told_its_size_and_its_pods_limit() {
     let sets = first_members(unborn("{type: Ephemeral, size: 8Gi}"));
     assert_eq!(claims(&sets[0]), json!([]));
-    assert_eq!(storage_variables(&sets[0]), ["SYNC=every-second", "DIR=/data/shard"]);
+    assert_eq!(storage_variables(&sets[0]), ["SYNC=every-second", "DIR=/data/shard", "SIZE=8589934592"]);
+    let variables = pod(&sets[0])["containers"][0]["env"].as_array().unwrap();
+    assert_eq!(variables.last().unwrap()["valueFrom"]["resourceFieldRef"]["resource"], "limits.ephemeral-storage");
     assert_eq!(pod(&sets[0])["volumes"][0], json!({"name": "data", "emptyDir": {}}));
     let resources = &pod(&sets[0])["containers"][0]["resources"];
     assert_eq!(resources["requests"]["ephemeral-storage"], json!("8Gi"));
@@ -278,4 +280,44 @@ proptest! {
         prop_assert!(ring.shards.values().all(|shard| shard.losses + shard.disks.tails_lost == 0), "{}", log);
         prop_assert!(world.storage.claims.keys().eq(ring.members.keys()), "{:?}\n{}", world.volumes(), log);
     }
+}
+
+#[test]
+fn the_limit_of_ephemeral_storage_can_be_set() {
+    let sets = first_members(unborn("{type: Ephemeral, size: 8Gi, limit: 10Gi}"));
+    assert_eq!(pod(&sets[0])["containers"][0]["resources"]["limits"]["ephemeral-storage"], "10Gi");
+    for wrong in
+        ["{type: Volume, limit: 10Gi}", "{type: Ephemeral, size: 8Gi, limit: 4Gi}", "{type: Ephemeral, limit: 1}"]
+    {
+        let world = unborn(wrong);
+        assert!(ringmaster_plan::Spec::of(&world.cluster, "image").is_err(), "{wrong}");
+    }
+}
+
+#[test]
+fn argo_cd_is_told_not_to_prune_or_delete_volumes() {
+    let sets = first_members(unborn("{type: Volume}"));
+    let annotations = &sets[0]["spec"]["volumeClaimTemplates"][0]["metadata"]["annotations"];
+    assert_eq!(annotations["argocd.argoproj.io/sync-options"], "Prune=false,Delete=false");
+}
+
+#[test]
+fn a_migration_that_exhausts_the_tier_is_aborted_at_once_and_not_repeated() {
+    let mut world = unborn("{type: Volume, tier: {size: 4Gi}}");
+    (world.cluster.spec.shards, world.cluster.spec.copies) = (2, 1);
+    world.cluster.spec.memory.policy = ringmaster_plan::crd::EvictionPolicy::Noeviction;
+    world.storage.values_stay_in_memory = true;
+    world.settle(60);
+    world.hold_data(|_| 700);
+    world.cluster.spec.shards = 1;
+    let migrating = (0..120).filter(|_| {
+        world.turn(|| true);
+        !world.ring.as_ref().unwrap().moves.is_empty()
+    });
+    assert!(migrating.count() <= 3, "{}", world.log.join("\n"));
+    let status = world.cluster.status.clone().unwrap();
+    assert_eq!(status.state, "TooLittleMemory");
+    assert!(status.message.contains("1400Mi") && !status.message.contains("tier.size"), "{}", status.message);
+    world.hold_data(|_| 400);
+    world.settle(200);
 }

@@ -106,3 +106,22 @@ fn nodes_that_a_cloud_is_about_to_remove_are_known_by_their_taints() {
     assert!(leaves("eks.amazonaws.com/nodegroup", "unschedulable"));
     assert!(!leaves("eks.amazonaws.com/nodegroup", "caches"));
 }
+
+#[test]
+fn a_loss_of_data_names_the_oom_kill_that_caused_it() {
+    let mut world = settled("{shards: 1, copies: 2}");
+    for id in [MemberId(1), MemberId(2)] {
+        world.restart_process(id);
+        world.workloads.get_mut(&id).unwrap().pod.as_mut().unwrap().oom_killed_at = Some(world.now);
+    }
+    let loss = |world: &mut World| {
+        (0..20).for_each(|_| drop(world.turn(|| true)));
+        let conditions = &world.cluster.status.as_ref().unwrap().conditions;
+        conditions.iter().find(|condition| condition.type_ == "DataLost").unwrap().message.clone()
+    };
+    let message = loss(&mut world);
+    assert!(message.contains("OOMKilled"), "{message}");
+    world.now += Duration::from_secs(3_600);
+    assert_eq!(loss(&mut world), message);
+    assert_eq!(condition(&world, &world.observed(), "Degraded"), is("False", "AsExpected"));
+}

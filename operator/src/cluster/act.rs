@@ -16,8 +16,8 @@ use ringmaster_node::LogFormat;
 use ringmaster_plan::crd::{CacheCluster, CacheClusterStatus, CanaryPhase, CanaryReport};
 use ringmaster_plan::observed::{Birth, Identity};
 use ringmaster_plan::{
-    Bytes, Note, Observed, Plan, RESTING, ROLL_ABORTED, Spec, Step, Timestamp, VolumeChange, build, names,
-    plan_refused, standstill,
+    Bytes, Note, OOM_KILLED, Observed, Plan, RESTING, ROLL_ABORTED, Spec, Step, Timestamp, VolumeChange, build,
+    is_same_loss, names, oom_report, plan_refused, standstill,
 };
 use ringmaster_ring::{Command, Member, MemberId, Ring};
 
@@ -25,6 +25,7 @@ use super::observe::Handles;
 use super::refusals::Refusals;
 use super::status::write_status;
 use super::{ClusterError, Context, addresses, guards, reference, volumes, within};
+use crate::controller::Unreadable;
 use crate::members::{ProposeError, way_to_ring};
 
 /// The outcome of the steps of a plan.
@@ -247,7 +248,7 @@ impl Actor<'_> {
             Err(ClusterError::Api(kube::Error::Api(status))) if status.code == 409 => {
                 match within("get", api.get_opt(&object.name_any())).await? {
                     Some(present) if !guards::belongs_to(&present, &self.spec.uid) => {
-                        Err(ClusterError::name_taken(&object))
+                        Err(ClusterError::name_taken(&present, &object))
                     }
                     // If it has gone since, the next reconciliation creates it.
                     Some(_) | None => Ok(Taken::Already),
@@ -285,8 +286,23 @@ pub(super) async fn tell_standstill(context: &Context, cluster: &CacheCluster, e
         return;
     }
     let message = format!("the operator cannot look after the cluster: {error}");
+    write_standstill(context, cluster, "LookFailed", message).await;
+}
+
+/// Says in the status of a resource which field cannot be decoded. The rest of the status stays.
+pub(super) async fn tell_of_undecodable(context: &Context, object: &Unreadable) {
+    // Only the metadata and the status are used, so any spec will do.
+    let Ok(spec) = serde_json::from_value(serde_json::json!({"shards": 1, "copies": 1})) else { return };
+    let status = serde_json::from_value(object.status.clone()).ok();
+    let cluster = CacheCluster { metadata: object.metadata.clone(), spec, status };
+    let message =
+        format!("the operator cannot decode this resource and changes nothing until it is fixed: {}", object.why);
+    write_standstill(context, &cluster, "InvalidSpec", message).await;
+}
+
+async fn write_standstill(context: &Context, cluster: &CacheCluster, reason: &str, message: String) {
     let now = Timestamp::now();
-    let status = standstill(cluster, "LookFailed", message, now);
+    let status = standstill(cluster, reason, message, now);
     context.metrics.clusters.note(cluster, &status, now);
     if let Err(error) = write_status(&context.client, cluster, &status).await {
         tracing::warn!(%error, "the status cannot be written either");
@@ -311,14 +327,22 @@ pub(super) async fn publish(
 /// Writes an event for data that were lost, and for another problem than there was before.
 pub(super) async fn warn(context: &Context, cluster: &CacheCluster, status: &CacheClusterStatus) {
     let former = cluster.status.as_ref();
+    if let Some(kill) = oom_report(status).filter(|kill| former.and_then(oom_report) != Some(kill)) {
+        tracing::warn!(cluster = %cluster.name_any(), namespace = ?cluster.namespace(), "{kill}");
+        publish(context, &reference(cluster), EventType::Warning, OOM_KILLED, kill, action_for("Kill", kill)).await;
+    }
     for told in new_loss(former, status).into_iter().chain(new_problem(former, status)) {
         tracing::warn!(cluster = %cluster.name_any(), namespace = ?cluster.namespace(), reason = %told.reason, "{}", told.message);
-        // Kubernetes counts events with the same action as one, whatever their notes say.
-        let mut hasher = DefaultHasher::new();
-        told.message.hash(&mut hasher);
-        let action = format!("{}{:x}", told.type_, hasher.finish());
+        let action = action_for(&told.type_, &told.message);
         publish(context, &reference(cluster), EventType::Warning, &told.reason, &told.message, action).await;
     }
+}
+
+/// Kubernetes merges events with the same action, whatever their notes say.
+fn action_for(prefix: &str, note: &str) -> String {
+    let mut hasher = DefaultHasher::new();
+    note.hash(&mut hasher);
+    format!("{prefix}{:x}", hasher.finish())
 }
 
 async fn tell_of_canary(context: &Context, cluster: &CacheCluster, status: &CacheClusterStatus) {
@@ -349,8 +373,9 @@ fn news_of_canary(former: Option<&CanaryReport>, now: &CanaryReport) -> Option<(
 fn new_problem<'a>(former: Option<&CacheClusterStatus>, now: &'a CacheClusterStatus) -> Option<&'a Condition> {
     let is_problem = |condition: &&Condition| condition.type_ == "Degraded" && condition.status == "True";
     let known = former.and_then(|former| former.conditions.iter().find(is_problem));
-    // An abort has its own event, which no other problem hides.
-    let problem = now.conditions.iter().find(is_problem).filter(|problem| problem.reason != ROLL_ABORTED)?;
+    // An abort and an OOM kill have their own events, which no other problem hides.
+    let has_own_event = |problem: &Condition| [ROLL_ABORTED, OOM_KILLED].contains(&problem.reason.as_str());
+    let problem = now.conditions.iter().find(is_problem).filter(|problem| !has_own_event(problem))?;
     known.is_none_or(|known| known.reason != problem.reason).then_some(problem)
 }
 
@@ -360,7 +385,7 @@ pub(crate) fn new_loss<'a>(former: Option<&CacheClusterStatus>, now: &'a CacheCl
     let is_loss = |condition: &&Condition| condition.type_ == "DataLost" && condition.status == "True";
     let known = former.and_then(|former| former.conditions.iter().find(is_loss));
     let loss = now.conditions.iter().find(is_loss)?;
-    known.is_none_or(|known| known.message != loss.message).then_some(loss)
+    known.is_none_or(|known| !is_same_loss(known, &loss.reason, &loss.message)).then_some(loss)
 }
 
 fn taken<T>(result: Result<T, ProposeError>) -> Taken {
@@ -394,6 +419,7 @@ pub(crate) fn kind(step: &Step) -> &'static str {
         Step::Volume(step) => match step.change {
             VolumeChange::Grow(_) => "VolumeGrowthBegun",
             VolumeChange::GoWithCluster(_) => "VolumeOwnerSet",
+            VolumeChange::Protect => "VolumeProtected",
             VolumeChange::Delete => "VolumeDeleted",
         },
         Step::Propose(command) => match command {
@@ -524,6 +550,7 @@ mod tests {
         let (none, one, two) = (status("False", ""), status("True", "1 times"), status("True", "2 times"));
         assert!(new_loss(None, &one).is_some() && new_loss(Some(&none), &one).is_some());
         assert!(new_loss(Some(&one), &two).is_some());
+        assert!(new_loss(Some(&one), &status("True", "1 loss, in the words of another release")).is_none());
         assert!(new_loss(Some(&one), &one).is_none() && new_loss(None, &none).is_none());
     }
 }

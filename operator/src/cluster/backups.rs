@@ -10,6 +10,7 @@ use k8s_openapi::api::batch::v1::Job;
 use k8s_openapi::api::core::v1::Pod;
 use kube::api::{Api, DeleteParams, ListParams, PostParams, Preconditions};
 use kube::runtime::events::EventType;
+use kube::runtime::reflector::ObjectRef;
 use kube::{Resource, ResourceExt};
 use ringmaster_plan::backups::{self, BackupPlan, Ground, JobState, Schedule, job_name, phase_of, plan_backup};
 use ringmaster_plan::crd::{BackupPhase, CacheBackup, CacheBackupStatus};
@@ -168,7 +169,25 @@ async fn state_of(context: &Context, job: &Job) -> Result<JobState, ClusterError
     let has_failed = |pod: &&Pod| pod.status.as_ref().is_some_and(|status| status.phase.as_deref() == Some("Failed"));
     let stuck = pods.iter().filter(|pod| !has_failed(pod)).find_map(|pod| objects::pod(pod).problem);
     let stuck = stuck.map(|PodProblem { reason, message }| Blocker { reason, message });
-    Ok(JobState::of(job, &pods, stuck, Timestamp::now()))
+    let state = JobState::of(job, &pods, stuck, Timestamp::now());
+    // A Job with a failure policy replaces a pod only once that has ended, and a lost node never reports the end.
+    let waits_for_end = job.spec.as_ref().is_some_and(|spec| spec.pod_failure_policy.is_some());
+    let lost = pods.iter().filter(|pod| waits_for_end && !has_failed(pod)).find_map(|pod| lost_node(context, pod));
+    Ok(match (state, lost) {
+        (JobState::Runs | JobState::Stuck(_), Some(node)) => JobState::Failed(Blocker {
+            reason: "NodeLost".to_owned(),
+            message: format!("the backup's pod was evicted from node {node}, which is not ready: take another backup"),
+        }),
+        (state, _) => state,
+    })
+}
+
+/// The node of a pod that should have ended by now, if that node is not ready.
+fn lost_node(context: &Context, pod: &Pod) -> Option<String> {
+    let pod = objects::pod(pod);
+    let name = pod.node.filter(|_| pod.killed_at.is_some_and(|at| at < Timestamp::now()))?;
+    let node = context.nodes.get(&ObjectRef::new(&name))?;
+    (!objects::node(&node).ready).then_some(name)
 }
 
 /// The backups that name a cluster and stay.

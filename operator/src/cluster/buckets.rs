@@ -195,7 +195,7 @@ async fn password(client: &Client, cluster: &CacheCluster, bucket: &CacheBucket)
     };
     // The password of a deleted namesake, whose Secret is about to go, must not open this bucket.
     if !belongs_to(&secret, &bucket.uid().unwrap_or_default()) {
-        return Err(refusal(&ClusterError::name_taken(&secret)));
+        return Err(refusal(&ClusterError::name_taken(&secret, &secret)));
     }
     let password = secret.data.as_ref().and_then(|data| buckets::password_of(&data.get(KEY_OF_PASSWORD)?.0));
     let message = format!("the Secret {name} has nothing under {KEY_OF_PASSWORD}: delete it to get a new one");

@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use k8s_openapi::api::core::v1::{Pod, Secret};
 use kube::ResourceExt;
 use kube::api::{Api, ListParams};
-use ringmaster_plan::names;
+use ringmaster_plan::{build, names};
 use ringmaster_ring::Generation;
 
 use super::{ClusterError, Context, within};
@@ -48,8 +48,8 @@ impl Tokens {
     }
 }
 
-/// Tells the pods of deleted clusters with this name that they may leave at once. The pods of the cluster that has the name now are left
-/// out, unless its UID is `doomed`.
+/// Tells the terminating pods of deleted clusters with this name that they may exit at once. A pod that is not terminating may be
+/// an orphan that still serves. The pods of the cluster that has the name now are left out, unless its UID is `doomed`.
 pub(crate) async fn disband(
     context: &Context,
     namespace: &str,
@@ -73,6 +73,11 @@ pub(crate) async fn disband(
     context.tokens.forget(namespace, name, is_left);
     for pod in &pods {
         let Some(uid) = pod.labels().get(names::LABEL_CLUSTER).filter(|uid| living != Some(uid)) else { continue };
+        // A member passes the order on to its whole ring, and a copied pod may have joined the original's.
+        let is_copy = pod.spec.as_ref().is_some_and(|spec| build::has_foreign_seeds(spec, namespace));
+        if is_copy || pod.metadata.deletion_timestamp.is_none() && doomed != Some(uid) {
+            continue;
+        }
         let Some(endpoint) = context.members.endpoint_of(pod) else { continue };
         let generation = pod.labels().get(names::LABEL_GENERATION).and_then(|text| text.parse().ok());
         let origin = Origin {

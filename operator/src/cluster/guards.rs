@@ -52,7 +52,7 @@ where
         None => within("get", api.get_opt(&name)).await?,
     };
     let params = match &present {
-        Some(present) if !belongs_to(present, owner_uid) => return Err(ClusterError::name_taken(wanted)),
+        Some(present) if !belongs_to(present, owner_uid) => return Err(ClusterError::name_taken(present, wanted)),
         Some(present) if covers(present, wanted) => return Ok(false),
         Some(_) => PatchParams::apply(names::MANAGER).force(),
         // This is not done by force, since somebody else may be creating an object of this name at this moment.

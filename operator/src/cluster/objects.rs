@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use k8s_openapi::api::apps::v1::StatefulSet;
 use k8s_openapi::api::core::v1::{ContainerStatus, Node, Pod, PodCondition};
 use kube::ResourceExt;
-use ringmaster_plan::{Bytes, Timestamp, build, names, observed};
+use ringmaster_plan::{Bytes, OOM_KILLED, Timestamp, build, names, observed};
 use ringmaster_ring::Generation;
 
 /// The reasons for which a container waits without being stuck, unless it waits for too long.
@@ -64,8 +64,15 @@ pub(crate) fn pod(pod: &Pod) -> observed::Pod {
             })
         }),
         memory_limit: memory_limit(pod),
+        oom_killed_at: containers.iter().find(|container| container.name == build::CONTAINER).and_then(oom_killed_at),
         never_ran: !containers.is_empty() && containers.iter().all(was_never_started),
     }
+}
+
+fn oom_killed_at(container: &ContainerStatus) -> Option<Timestamp> {
+    let end =
+        [&container.state, &container.last_state].into_iter().find_map(|state| state.as_ref()?.terminated.as_ref())?;
+    end.finished_at.as_ref().filter(|_| end.reason.as_deref() == Some(OOM_KILLED)).map(|time| time.0)
 }
 
 fn memory_limit(pod: &Pod) -> Option<Bytes> {
@@ -92,7 +99,10 @@ fn stuck_container(container: &ContainerStatus) -> Option<observed::PodProblem> 
         return None;
     }
     let last = container.last_state.as_ref().and_then(|state| state.terminated.as_ref());
-    let ended = last.map(|last| format!(" (it ended with status {})", last.exit_code)).unwrap_or_default();
+    let ended = last.map_or_else(String::new, |last| match last.reason.as_deref() {
+        Some(OOM_KILLED) => format!(" (it was {OOM_KILLED})"),
+        _ => format!(" (it ended with status {})", last.exit_code),
+    });
     let hint = match reason.as_str() {
         "ErrImagePull" | "ImagePullBackOff" => " (a registry that asks for credentials needs spec.imagePullSecrets)",
         _ => "",

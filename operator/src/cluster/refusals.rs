@@ -20,8 +20,17 @@ impl Refusals {
     /// Notes that `what`, a whole sentence, was not done.
     pub(super) fn note(&mut self, what: &str, error: ClusterError) {
         tracing::warn!(%what, %error, "not done: will be tried again");
+        let message = match error {
+            // One cause for many steps.
+            ClusterError::Orphaned { .. } => said(&error),
+            _ => format!("not done: {what} {}", said(&error)),
+        };
+        let blocker = Blocker { reason: reason(&error), message };
+        if self.told.contains(&blocker) {
+            return;
+        }
         if self.told.len() < TOLD_MAX {
-            self.told.push(Blocker { reason: reason(&error), message: format!("not done: {what} {}", said(&error)) });
+            self.told.push(blocker);
         } else {
             self.untold += 1;
         }
@@ -65,7 +74,7 @@ pub(crate) fn said(error: &ClusterError) -> String {
 /// The reason in one CamelCase word: the API server's own word, if it has one.
 pub(super) fn reason(error: &ClusterError) -> String {
     match error {
-        ClusterError::NameTaken { .. } => "NameTaken".to_owned(),
+        ClusterError::NameTaken { .. } | ClusterError::Orphaned { .. } => "NameTaken".to_owned(),
         ClusterError::Api(kube::Error::Api(status)) if is_word(&status.reason) => status.reason.clone(),
         ClusterError::Api(_) | ClusterError::Undecodable { .. } => "StepRefused".to_owned(),
         ClusterError::Timeout(_) => "ApiTimeout".to_owned(),

@@ -10,6 +10,7 @@ use serde::de::DeserializeOwned;
 use serde_json::json;
 
 use super::{ClusterError, within};
+use crate::controller::Watched;
 
 /// Writes the status if it has changed.
 pub(super) async fn write_status<K>(client: &Client, resource: &K, status: &K::Status) -> Result<(), ClusterError>
@@ -24,7 +25,8 @@ where
     if resource.status() == Some(status) || resource.meta().deletion_timestamp.is_some() {
         return Ok(());
     }
-    let api: Api<K> = Api::namespaced(client.clone(), &resource.namespace().unwrap_or_default());
+    // The response holds the whole object, which may not fit its type.
+    let api: Api<Watched<K>> = Api::namespaced(client.clone(), &resource.namespace().unwrap_or_default());
     let patch = json!({
         "apiVersion": K::api_version(&()),
         "kind": K::kind(&()),

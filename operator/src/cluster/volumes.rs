@@ -97,6 +97,7 @@ fn volume_claim(claim: &PersistentVolumeClaim, cluster_uid: &str) -> Option<Volu
         capacity: claim.status.as_ref().and_then(|status| storage(status.capacity.as_ref()?)),
         deleting: claim.metadata.deletion_timestamp.is_some(),
         goes_with_cluster: claim.owner_references().iter().any(|owner| owner.uid == cluster_uid),
+        is_protected: claim.annotations().contains_key(names::ANNOTATION_ARGO_SYNC),
         complaint: None,
     })
 }
@@ -120,6 +121,7 @@ pub(super) async fn take(client: &Client, spec: &Spec, step: &VolumeStep) -> Res
     let done = match *change {
         VolumeChange::Grow(size) => patch(build::grown_claim(uid, size)).await,
         VolumeChange::GoWithCluster(goes) => patch(build::owned_claim(spec, uid, goes)).await,
+        VolumeChange::Protect => patch(build::protected_claim(uid)).await,
         VolumeChange::Delete => {
             let preconditions = Some(Preconditions { uid: Some(uid.clone()), resource_version: None });
             let params = DeleteParams { preconditions, ..DeleteParams::default() };

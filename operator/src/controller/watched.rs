@@ -14,9 +14,18 @@ const DEPTH_MAX: usize = 64;
 
 /// An object without its `managedFields`, or only its metadata if the rest does not fit its type.
 #[derive(Clone, Debug)]
-pub(super) enum Watched<K> {
+pub(crate) enum Watched<K> {
     Readable(K),
-    Unreadable(Box<ObjectMeta>),
+    Unreadable(Box<Unreadable>),
+}
+
+/// What is known of an object that does not fit its type.
+#[derive(Clone, Debug)]
+pub(crate) struct Unreadable {
+    pub(crate) metadata: ObjectMeta,
+    pub(crate) status: Value,
+    /// The field, and what is wrong with it.
+    pub(crate) why: String,
 }
 
 impl<K> Watched<K> {
@@ -31,11 +40,12 @@ impl<K> Watched<K> {
 impl<'de, K: DeserializeOwned> Deserialize<'de> for Watched<K> {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         let value = Pruned { depth: 0 }.deserialize(deserializer)?;
-        K::deserialize(&value).map(Self::Readable).or_else(|error| {
+        serde_path_to_error::deserialize(&value).map(Self::Readable).or_else(|error| {
             let metadata = value.get("metadata").unwrap_or(&Value::Null);
             let metadata = ObjectMeta::deserialize(metadata).map_err(de::Error::custom)?;
             tracing::warn!(%error, name = ?metadata.name, namespace = ?metadata.namespace, "an object cannot be read");
-            Ok(Self::Unreadable(Box::new(metadata)))
+            let status = value.get("status").cloned().unwrap_or_default();
+            Ok(Self::Unreadable(Box::new(Unreadable { metadata, status, why: error.to_string() })))
         })
     }
 }
@@ -67,14 +77,14 @@ impl<K: Resource> Resource for Watched<K> {
     fn meta(&self) -> &ObjectMeta {
         match self {
             Self::Readable(object) => object.meta(),
-            Self::Unreadable(metadata) => metadata,
+            Self::Unreadable(object) => &object.metadata,
         }
     }
 
     fn meta_mut(&mut self) -> &mut ObjectMeta {
         match self {
             Self::Readable(object) => object.meta_mut(),
-            Self::Unreadable(metadata) => metadata,
+            Self::Unreadable(object) => &mut object.metadata,
         }
     }
 }

@@ -11,6 +11,7 @@ use prometheus_client::collector::Collector;
 use prometheus_client::encoding::{DescriptorEncoder, EncodeMetric, NoLabelSet};
 use prometheus_client::metrics::MetricType;
 use prometheus_client::metrics::histogram::Histogram;
+use ringmaster_plan::backups::{RESOURCE_RESTORED, Schedule};
 use ringmaster_plan::crd::{BackupPhase, CacheBackup, CacheCluster, CacheClusterStatus, CanaryPhase, MemberRole};
 use ringmaster_plan::{Observed, Timestamp, names};
 use ringmaster_ring::ReplaceReason;
@@ -38,7 +39,7 @@ struct Told {
     /// How many replacements ended, by reason and outcome.
     replacements: BTreeMap<(String, Outcome), u64>,
     replacement_seconds: Histogram,
-    backups: [Option<i64>; 3],
+    backups: [Option<i64>; 4],
 }
 
 /// How a replacement ended: the spare has taken its member's place, or was taken back.
@@ -59,7 +60,7 @@ impl Default for Told {
             has_wrong_certificate: false,
             replacements: ends.collect(),
             replacement_seconds: Histogram::new(REPLACEMENT_BUCKETS_S),
-            backups: [None; 3],
+            backups: [None; 4],
         }
     }
 }
@@ -77,16 +78,18 @@ const NUMBERS: [(&str, &str); 8] = [
 ];
 
 /// Name and help of each of [`Told::backups`].
-const OF_BACKUPS: [(&str, &str); 3] = [
+const OF_BACKUPS: [(&str, &str); 4] = [
     ("backup_timestamp_seconds", "When the newest backup that is there was completed"),
     ("backup_bytes", "How much that backup takes in object storage"),
     ("backup_failed", "1 if the backup that ended last has failed"),
+    ("backup_due_timestamp_seconds", "When the next scheduled backup must have completed"),
 ];
 
 impl Clusters {
     /// Notes all backups that name a cluster.
     pub(crate) fn note_backups(&self, cluster: &CacheCluster, backups: &[CacheBackup]) {
         let statuses = backups.iter().filter_map(|backup| backup.status.as_ref());
+        let statuses = statuses.filter(|status| status.reason != RESOURCE_RESTORED);
         let ended = statuses.filter_map(|status| Some((status.finished_at.as_ref()?.0.as_second(), status)));
         let completed = ended.clone().filter(|(_, status)| status.phase == BackupPhase::Completed);
         let (newest, last) = (completed.max_by_key(|(at, _)| *at), ended.max_by_key(|(at, _)| *at));
@@ -94,6 +97,7 @@ impl Clusters {
             newest.map(|(at, _)| at),
             newest.and_then(|(_, status)| status.bytes),
             last.map(|(_, status)| (status.phase == BackupPhase::Failed).into()),
+            Schedule::completion_due(cluster, newest.map(|(at, _)| at)),
         ];
     }
 
@@ -109,6 +113,9 @@ impl Clusters {
     pub(crate) fn note(&self, cluster: &CacheCluster, status: &CacheClusterStatus, now: Timestamp) {
         let mut clusters = self.lock();
         let told = clusters.entry(key(cluster)).or_default();
+        // Also where the backups cannot be listed, because none is taken then.
+        let [newest, .., due] = &mut told.backups;
+        *due = Schedule::completion_due(cluster, *newest);
         let CacheClusterStatus { shards, copies, replacing, conditions, .. } = status;
         let is_paused = conditions.iter().any(|condition| condition.reason == PAUSED);
         let is_aborted = status.canary.as_ref().map(|canary| canary.phase == CanaryPhase::Aborted);

@@ -107,3 +107,29 @@ impl Values {
         }
     }
 }
+
+#[test]
+fn scaling_down_stops_for_good_when_the_data_cannot_move_to_the_tier() {
+    let playground = Playground::start_from(
+        "{apiVersion: cache.ringmaster.dev/v1alpha1, kind: CacheCluster, metadata: {name: playground}, spec: {shards: 2, \
+        copies: 1, memory: {max: 16Mi, policy: noeviction}, storage: {type: Volume, tier: {size: 64Mi}}}}",
+    );
+    let (mut client, value) = (playground.client(), "x".repeat(10_000));
+    for key in 0..2_200 {
+        let () = client.rpush(key, &value).unwrap();
+    }
+    playground.order(&["scale", "1"]);
+    let is_given_up = || {
+        let status = playground.order(&["status"]);
+        status.contains("cannot move to the disk tier") && !status.contains("migrating")
+    };
+    playground.wait("the migration to be aborted", |_| is_given_up());
+    // The target drops what it has received.
+    playground.wait("room for writes", |_| playground.client().set::<_, _, ()>("b", 0).is_ok());
+    for write in 0..50 {
+        let () = client.set("b", write).unwrap();
+        assert!(is_given_up(), "{}", playground.order(&["status"]));
+        thread::sleep(Duration::from_millis(100));
+    }
+    assert!((0..2_200).all(|key| client.llen::<_, usize>(key).unwrap() == 1));
+}

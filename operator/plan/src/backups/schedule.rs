@@ -43,6 +43,17 @@ impl Schedule {
         Ok(Some(schedule))
     }
 
+    /// The Unix time by which the next scheduled backup must have completed, given when the newest backup did. An invalid
+    /// schedule is overdue at once. None without a schedule.
+    #[must_use]
+    pub fn completion_due(cluster: &CacheCluster, newest_s: Option<i64>) -> Option<i64> {
+        let since_s = newest_s.max(cluster.creation_timestamp().map(|created| created.0.as_second()))?;
+        let since = Timestamp::from_second(since_s).ok()?;
+        let Ok(schedule) = Self::of(cluster, since) else { return Some(since_s) };
+        let deadline_s = cluster.spec.backup.as_ref()?.deadline_seconds.unwrap_or(DEADLINE_S);
+        Some(schedule?.next(since)?.as_second() + i64::from(deadline_s))
+    }
+
     /// The first time after `now`.
     #[must_use]
     pub fn next(&self, now: Timestamp) -> Option<Timestamp> {
@@ -71,7 +82,10 @@ impl Schedule {
             annotations: Some(BTreeMap::from([(names::ANNOTATION_SCHEDULED_AS.to_owned(), digest(&name))])),
             name: Some(name),
             namespace: cluster.namespace(),
-            labels: Some(BTreeMap::from([(names::LABEL_SCHEDULED_FOR.to_owned(), cluster.uid()?)])),
+            labels: Some(BTreeMap::from([
+                (names::LABEL_SCHEDULED_FOR.to_owned(), cluster.uid()?),
+                (names::EXCLUDED_FROM_BACKUP.0.to_owned(), names::EXCLUDED_FROM_BACKUP.1.to_owned()),
+            ])),
             ..ObjectMeta::default()
         };
         let spec = CacheBackupSpec {

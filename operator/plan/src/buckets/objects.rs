@@ -77,8 +77,10 @@ pub(super) fn host(resource: &CacheBucket) -> String {
 fn owned(resource: &CacheBucket) -> ObjectMeta {
     let name = resource.name_any();
     let labels = [("name", "ringmaster"), ("component", "bucket"), ("instance", &name), ("managed-by", names::MANAGER)];
+    let labels = labels.map(|(key, value)| (format!("app.kubernetes.io/{key}"), value.to_owned()));
+    let (excluded, yes) = names::EXCLUDED_FROM_BACKUP;
     ObjectMeta {
-        labels: Some(labels.map(|(key, value)| (format!("app.kubernetes.io/{key}"), value.to_owned())).into()),
+        labels: Some(labels.into_iter().chain([(excluded.to_owned(), yes.to_owned())]).collect()),
         name: Some(name),
         namespace: resource.namespace(),
         owner_references: resource.controller_owner_ref(&()).map(|owner| vec![owner]),

@@ -15,8 +15,8 @@ use k8s_openapi::api::core::v1::{
     Affinity, Capabilities, Container, ContainerPort, EmptyDirVolumeSource, EnvVar, EnvVarSource, HTTPGetAction,
     KeyToPath, NodeAffinity, NodeSelectorRequirement, NodeSelectorTerm, ObjectFieldSelector, PodAffinityTerm,
     PodAntiAffinity, PodSecurityContext, PodSpec, PodTemplateSpec, PreferredSchedulingTerm, Probe,
-    ResourceRequirements, SeccompProfile, SecretVolumeSource, SecurityContext, TopologySpreadConstraint, Volume,
-    VolumeMount, WeightedPodAffinityTerm,
+    ResourceFieldSelector, ResourceRequirements, SeccompProfile, SecretVolumeSource, SecurityContext,
+    TopologySpreadConstraint, Volume, VolumeMount, WeightedPodAffinityTerm,
 };
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{LabelSelector, ObjectMeta};
@@ -52,6 +52,9 @@ pub(super) fn grace_s(spec: &Spec, data: Bytes) -> i64 {
 
 /// By this variable the process knows how much of a raised limit is for data.
 pub(super) const BESIDE_DATA: &str = "RINGMASTER_MEMORY_BESIDE_DATA";
+
+/// The pod's namespace. Members refuse peers from another one.
+const NAMESPACE_VARIABLE: &str = "POD_NAMESPACE";
 
 /// The group that volumes are given to, and that the member's process is in beside that of its image.
 const VOLUME_GROUP: i64 = 65_532;
@@ -399,6 +402,7 @@ fn environment(spec: &Spec, new: &NewMember) -> Vec<EnvVar> {
         from_pod("RINGMASTER_NODE_NAME", "spec.nodeName"),
         // By this the ring knows in which pod a process runs.
         from_pod("POD_UID", "metadata.uid"),
+        from_pod(NAMESPACE_VARIABLE, "metadata.namespace"),
     ];
     // An image that does not know it starts all the same.
     let guests = has_guests(spec, new).then(|| EnvVar {
@@ -406,11 +410,12 @@ fn environment(spec: &Spec, new: &NewMember) -> Vec<EnvVar> {
         value: Some(names::GUEST_PORT.to_string()),
         value_from: None,
     });
-    of_pod.into_iter().chain(guests).chain(told).collect()
+    of_pod.into_iter().chain(guests).chain(told).chain(ephemeral_storage_bounds(spec, new)).collect()
 }
 
 fn arguments(spec: &Spec, new: &NewMember) -> Vec<String> {
-    let seeds = format!("{}.{}.svc:{}", names::member_service(&spec.name), spec.namespace, names::PEER_PORT);
+    // The kubelet expands the variable, so a copy of this StatefulSet in another namespace does not find the original.
+    let seeds = format!("{}.$({NAMESPACE_VARIABLE}).svc:{}", names::member_service(&spec.name), names::PEER_PORT);
     let mut arguments = member_arguments(spec, new);
     arguments.extend([
         "--token-file=/etc/ringmaster/ring/token".to_owned(),
@@ -433,6 +438,15 @@ fn arguments(spec: &Spec, new: &NewMember) -> Vec<String> {
     arguments
 }
 
+/// Whether a pod looks for its peers in another namespace. Earlier operators wrote the namespace into the seeds, so a
+/// copy of such a pod may have joined the original's ring.
+#[must_use]
+pub fn has_foreign_seeds(pod: &PodSpec, namespace: &str) -> bool {
+    let arguments = pod.containers.iter().flat_map(|container| container.args.iter().flatten());
+    let mut named = arguments.filter_map(|argument| argument.strip_prefix("--seeds=")?.split('.').nth(1));
+    named.any(|named| named != namespace && named != format!("$({NAMESPACE_VARIABLE})"))
+}
+
 /// What a member has memory for.
 pub(super) fn memory(spec: &Spec, new: &NewMember) -> MemberMemory {
     match new.shard {
@@ -450,13 +464,37 @@ fn resources(spec: &Spec, new: &NewMember) -> ResourceRequirements {
         std::iter::once(memory).chain(cpu).collect::<BTreeMap<_, _>>()
     };
     let mut requests = with_cpu(&spec.cpu_request);
-    // It is no limit: a kubelet ends a pod that exceeds one without waiting for its spare.
-    if let Some(Medium::Ephemeral(Some(size))) = spec.persistence.as_ref().map(|persistence| &persistence.medium)
-        && new.shard.is_some()
-    {
-        requests.insert("ephemeral-storage".to_owned(), Quantity(size.to_string()));
+    let mut limits = with_cpu(&spec.cpu_limit);
+    // `size` does not become a limit: older images would exceed it, and the kubelet evicts without waiting for a spare.
+    if let Some(Medium::Ephemeral { size, limit }) = data_medium(spec, new) {
+        let entry = |bytes: Bytes| ("ephemeral-storage".to_owned(), Quantity(bytes.to_string()));
+        requests.extend(size.map(entry));
+        limits.extend(limit.map(entry));
     }
-    ResourceRequirements { requests: Some(requests), limits: Some(with_cpu(&spec.cpu_limit)), claims: None }
+    ResourceRequirements { requests: Some(requests), limits: Some(limits), claims: None }
+}
+
+/// Where a member writes its data. None for a witness, and without storage.
+fn data_medium<'a>(spec: &'a Spec, new: &NewMember) -> Option<&'a Medium> {
+    new.shard.and(spec.persistence.as_ref()).map(|persistence| &persistence.medium)
+}
+
+/// Tells a member how much of its node's disk it may use. The limit comes from the pod, because a LimitRange may add
+/// one. For a pod without a limit the kubelet gives the node's allocatable storage.
+fn ephemeral_storage_bounds(spec: &Spec, new: &NewMember) -> Vec<EnvVar> {
+    let Some(Medium::Ephemeral { size, .. }) = data_medium(spec, new) else { return Vec::new() };
+    let size = size.map(|size| EnvVar {
+        name: "RINGMASTER_STORAGE_SIZE".to_owned(),
+        value: Some(size.0.to_string()),
+        value_from: None,
+    });
+    let field = ResourceFieldSelector { resource: "limits.ephemeral-storage".to_owned(), ..Default::default() };
+    let limit = EnvVar {
+        name: "RINGMASTER_STORAGE_LIMIT".to_owned(),
+        value: None,
+        value_from: Some(EnvVarSource { resource_field_ref: Some(field), ..EnvVarSource::default() }),
+    };
+    size.into_iter().chain([limit]).collect()
 }
 
 /// All of a Secret, or one of its keys under a path.

@@ -58,6 +58,7 @@ pub(super) fn claim_templates(
             metadata: ObjectMeta {
                 name: Some(names::volume(&spec.uid, part)),
                 labels: Some(labels),
+                annotations: Some(protection()),
                 ..ObjectMeta::default()
             },
             spec: Some(PersistentVolumeClaimSpec {
@@ -71,6 +72,21 @@ pub(super) fn claim_templates(
     };
     let templates: Vec<PersistentVolumeClaim> = wanted_volumes(spec, new).into_iter().map(template).collect();
     (!templates.is_empty()).then_some(templates)
+}
+
+/// When Argo CD tracks by label, it treats a PVC without an owner as part of the Application that is named like the cluster.
+fn protection() -> BTreeMap<String, String> {
+    let annotations = [
+        (names::ANNOTATION_ARGO_SYNC, "Prune=false,Delete=false"),
+        ("argocd.argoproj.io/compare-options", "IgnoreExtraneous"),
+    ];
+    annotations.map(|(key, value)| (key.to_owned(), value.to_owned())).into()
+}
+
+/// A strategic merge patch that keeps Argo CD from deleting the PVC with this UID.
+#[must_use]
+pub fn protected_claim(uid: &str) -> Value {
+    json!({"metadata": {"uid": uid, "annotations": protection()}})
 }
 
 /// A strategic merge patch that asks for more room, for the claim with this UID.

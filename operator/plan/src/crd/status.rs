@@ -150,6 +150,9 @@ pub struct StallReport {
     /// The bytes that the source shard held when the migration stalled. Memory that it has freed since then is
     /// subtracted from `neededBytes`.
     pub source_bytes: i64,
+    /// Whether the target's memory filled with data that cannot move to its disk tier. The tier's free space does not count then.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub tier_exhausted: bool,
 }
 
 /// The state of one member.

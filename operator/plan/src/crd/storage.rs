@@ -26,6 +26,7 @@ const CLASS_NAME: &str = r"^[a-z0-9]([-a-z0-9.]*[a-z0-9])?$";
         "self.type != 'Memory' || !(has(self.size) || has(self.sync))",
         "storage.size and storage.sync need storage.type: Volume or Ephemeral. The default type, Memory, writes nothing to disk",
     ),
+    ("self.type == 'Ephemeral' || !has(self.limit)", "storage.limit needs storage.type: Ephemeral"),
     ("self.type != 'Memory' || !has(self.tier)", "storage.tier needs storage.type: Volume or Ephemeral"),
     (
         "self.type == 'Volume' || !(has(self.className) || has(self.logVolume) || has(self.onDelete))",
@@ -45,6 +46,11 @@ pub struct Storage {
     #[schemars(extend("x-kubernetes-validations" = cel(IS_SIZE, "storage.size must be a quantity of at least 64Mi, for example 40Gi")))]
     #[serde(skip_serializing_if = "Amount::is_none")]
     pub size: Amount,
+    /// With `Ephemeral` only: the `ephemeral-storage` limit of each pod that holds data, at least `size`. Set it if a
+    /// LimitRange would add a smaller limit. Default: none. Changing it starts a rolling update.
+    #[schemars(extend("x-kubernetes-validations" = cel(IS_SIZE, "storage.limit must be a quantity of at least 64Mi, for example 40Gi")))]
+    #[serde(skip_serializing_if = "Amount::is_none")]
+    pub limit: Amount,
     /// The StorageClass of the volumes. Default: the Kubernetes cluster's default StorageClass. Changing it starts a
     /// rolling update.
     #[schemars(length(max = 253), regex(pattern = CLASS_NAME))]
@@ -75,6 +81,7 @@ impl Default for Storage {
         Self {
             r#type: StorageType::Memory,
             size: Amount::default(),
+            limit: Amount::default(),
             class_name: String::new(),
             log_volume: None,
             sync: None,

@@ -21,6 +21,8 @@ pub struct VolumeClaim {
     pub deleting: bool,
     /// Kubernetes deletes it with its cluster.
     pub goes_with_cluster: bool,
+    /// It has sync options for Argo CD, ours or the user's.
+    pub is_protected: bool,
     /// Why it is not bound, in the words of Kubernetes' last complaint.
     pub complaint: Option<String>,
 }
@@ -41,6 +43,7 @@ impl VolumeClaim {
                 capacity: Some(size),
                 deleting: false,
                 goes_with_cluster: false,
+                is_protected: true,
                 complaint: None,
             }
         };
@@ -52,6 +55,7 @@ impl VolumeClaim {
         match change {
             VolumeChange::Grow(size) => self.requested = size,
             VolumeChange::GoWithCluster(goes) => self.goes_with_cluster = goes,
+            VolumeChange::Protect => self.is_protected = true,
             VolumeChange::Delete => self.deleting = true,
         }
     }

@@ -205,7 +205,7 @@ fn begin_moves(view: &View<'_>, ring: &Ring, balance: &Balance<'_>, room: &Room,
 fn say_what_is_short(view: &View<'_>, shortage: &Shortage, draft: &mut Draft) {
     // No replacement helps a shard whose memory is full of what does not move to its tier.
     let of_shard = view.observed.statuses.values().filter(|status| status.shard == Some(shortage.shard));
-    let is_exhausted = of_shard.filter_map(disks::tier).any(|tier| tier.is_exhausted);
+    let is_exhausted = shortage.is_tier_exhausted || of_shard.filter_map(disks::tier).any(|tier| tier.is_exhausted);
     let max = if is_exhausted { view.spec.memory_max } else { view.spec.data_max() };
     let (wanted, room) = (view.spec.shards, room_without_eviction(max));
     // Some members may still be as they were before the specification allowed more.

@@ -301,12 +301,16 @@ fn conditions(view: &View<'_>, draft: &Draft, fewest: usize, serving: usize) -> 
     if progressing.reason == SETTLED && degraded.holds {
         progressing.message = progressing.message.replace(ALL_IS_WELL, "there is nothing to do but what Degraded says");
     }
+    let mut data_lost = data_lost(view, draft);
+    if data_lost.holds {
+        data_lost.message = super::oom::with_cause(view, &data_lost.reason, data_lost.message);
+    }
     let verdicts = [
         ("Ready", ready(view, serving)),
         ("Progressing", progressing),
         ("Redundant", redundant(view, fewest)),
         ("Degraded", degraded),
-        ("DataLost", data_lost(view, draft)),
+        ("DataLost", data_lost),
     ];
     let without_ring = || {
         let ConditionDraft { reason, message, .. } = no_ring(view);
@@ -542,6 +546,16 @@ fn data_lost(view: &View<'_>, draft: &Draft) -> ConditionDraft {
         true => ConditionDraft::new(false, "NothingLost", "no acknowledged write was lost"),
         false => ConditionDraft::new(true, reason, losses.join("; ")),
     }
+}
+
+/// Whether a `DataLost` condition reports the same losses as this reason and message. Only the numbers in the messages
+/// count, because another release of the operator may word them differently.
+#[must_use]
+pub fn is_same_loss(known: &Condition, reason: &str, message: &str) -> bool {
+    fn numbers(text: &str) -> impl Iterator<Item = &str> {
+        text.split(|c: char| !c.is_ascii_digit()).filter(|number| !number.is_empty())
+    }
+    known.reason == reason && numbers(&known.message).eq(numbers(message))
 }
 
 fn small(count: usize) -> i32 {

@@ -31,6 +31,8 @@ pub enum VolumeChange {
     Grow(Bytes),
     /// Have Kubernetes delete it with the cluster, or not.
     GoWithCluster(bool),
+    /// Keep Argo CD from deleting it.
+    Protect,
     Delete,
 }
 
@@ -104,6 +106,10 @@ fn belongs_to(view: &View<'_>, id: MemberId, identity: &Identity) -> bool {
 }
 
 fn follow_on_delete(view: &View<'_>, id: MemberId, claim: &VolumeClaim, draft: &mut Draft) {
+    if !claim.is_protected {
+        let why = format!("Annotating the PVC {} so that Argo CD does not delete it.", claim.name);
+        step(draft, id, claim, VolumeChange::Protect, why);
+    }
     let Some(volumes) = view.spec.volumes() else { return };
     let goes = volumes.on_delete == OnDelete::Delete;
     if claim.goes_with_cluster != goes {

@@ -15,6 +15,7 @@ metadata:
     ringmaster.dev/member: '7'
     ringmaster.dev/own-node: required
     ringmaster.dev/shard: '0'
+    velero.io/exclude-from-backup: 'true'
   name: sessions-7
   namespace: shop
   ownerReferences:
@@ -49,6 +50,7 @@ spec:
         ringmaster.dev/member: '7'
         ringmaster.dev/own-node: required
         ringmaster.dev/shard: '0'
+        velero.io/exclude-from-backup: 'true'
     spec:
       affinity:
         podAntiAffinity:
@@ -93,7 +95,7 @@ spec:
         - --client-port=6379
         - --peer-port=7379
         - --http-port=8379
-        - --seeds=sessions-members.shop.svc:7379
+        - --seeds=sessions-members.$(POD_NAMESPACE).svc:7379
         env:
         - name: RINGMASTER_ANNOUNCE_HOST
           valueFrom:
@@ -107,6 +109,10 @@ spec:
           valueFrom:
             fieldRef:
               fieldPath: metadata.uid
+        - name: POD_NAMESPACE
+          valueFrom:
+            fieldRef:
+              fieldPath: metadata.namespace
         - name: RINGMASTER_GUEST_PORT
           value: '9379'
         - name: RINGMASTER_MEMORY_BESIDE_DATA

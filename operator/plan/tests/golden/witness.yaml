@@ -14,6 +14,7 @@ metadata:
     ringmaster.dev/holds: vote
     ringmaster.dev/member: '7'
     ringmaster.dev/shard: witness
+    velero.io/exclude-from-backup: 'true'
   name: sessions-7
   namespace: shop
   ownerReferences:
@@ -47,6 +48,7 @@ spec:
         ringmaster.dev/holds: vote
         ringmaster.dev/member: '7'
         ringmaster.dev/shard: witness
+        velero.io/exclude-from-backup: 'true'
     spec:
       affinity:
         podAntiAffinity:
@@ -77,7 +79,7 @@ spec:
         - --client-port=6379
         - --peer-port=7379
         - --http-port=8379
-        - --seeds=sessions-members.shop.svc:7379
+        - --seeds=sessions-members.$(POD_NAMESPACE).svc:7379
         env:
         - name: RINGMASTER_ANNOUNCE_HOST
           valueFrom:
@@ -91,6 +93,10 @@ spec:
           valueFrom:
             fieldRef:
               fieldPath: metadata.uid
+        - name: POD_NAMESPACE
+          valueFrom:
+            fieldRef:
+              fieldPath: metadata.namespace
         - name: RINGMASTER_MEMORY_BESIDE_DATA
           value: '268435456'
         image: ringmaster-node:1

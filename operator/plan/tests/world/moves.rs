@@ -40,6 +40,7 @@ impl World {
     fn is_full(&self, shard: ShardId) -> bool {
         let spec = Spec::of(&self.cluster, &self.operator_image).unwrap();
         let tier = spec.persistence.as_ref().and_then(|persistence| persistence.tier).unwrap_or_default();
+        let tier = if self.storage.values_stay_in_memory { Default::default() } else { tier };
         let room = tier.0 + spec.memory_max.0 - spec.memory_max.0 / 16;
         let used = self.used_bytes(Some(shard));
         match spec.policy {

@@ -22,6 +22,8 @@ pub struct Storage {
     pub written_mib: u64,
     /// Members are of a version that has storage and no disk tier.
     pub knows_no_tier: bool,
+    /// No value can move to a tier, as with small strings and collections.
+    pub values_stay_in_memory: bool,
     /// For how many turns each shard has waited for disks.
     waited: BTreeMap<ShardId, u64>,
 }
@@ -178,7 +180,9 @@ impl World {
         let size = self.variable(id, "RINGMASTER_STORAGE_TIER_SIZE").filter(|_| !self.storage.knows_no_tier)?;
         let memory_max = Spec::of(&self.cluster, &self.operator_image).unwrap().memory_max;
         let used_bytes = self.used_bytes(self.workloads[&id].shard).saturating_sub(memory_max.0);
-        Some(TierStatus { size_bytes: size.parse().unwrap(), used_bytes, is_exhausted: false })
+        let is_exhausted = self.storage.values_stay_in_memory && used_bytes > 0;
+        let used_bytes = if is_exhausted { 0 } else { used_bytes };
+        Some(TierStatus { size_bytes: size.parse().unwrap(), used_bytes, is_exhausted })
     }
 
     /// What the ring's leader does about a shard without a living copy. None: it is left to `onDataLoss`.

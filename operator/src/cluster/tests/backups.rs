@@ -155,3 +155,50 @@ async fn a_restore_has_one_job_which_follows_the_specification_and_whose_failure
     assert_eq!(pass(&context, Some(0)).await.0.surroundings.restore_problem, None);
     assert_eq!(jobs(), [format!("DELETE {JOBS}/{name}"), format!("POST {JOBS}")]);
 }
+
+#[tokio::test]
+async fn a_backup_whose_node_is_lost_fails_and_releases_the_slots() {
+    let (api, mut context) = bed().await;
+    let job = apply_backup(&api, &context, "sessions");
+    pass(&context, None).await;
+    let labels = json!({"batch.kubernetes.io/controller-uid": api.object(&job)["metadata"]["uid"]});
+    let metadata = json!({"name": "job", "labels": labels, "deletionTimestamp": "2020-01-01T00:00:00Z"});
+    let pod =
+        json!({"metadata": metadata, "spec": {"nodeName": "n", "containers": []}, "status": {"phase": "Running"}});
+    api.put("/api/v1/namespaces/shop/pods/job", pod);
+    for (ready, phase) in [("True", "Running"), ("Unknown", "Failed")] {
+        let conditions = json!([{"type": "Ready", "status": ready}]);
+        api.put("/api/v1/nodes/n", json!({"metadata": {"name": "n"}, "status": {"conditions": conditions}}));
+        context.nodes = super::list_nodes(&context.client).await.unwrap();
+        pass(&context, None).await;
+        assert_eq!(status(&api)["phase"], phase);
+    }
+    assert_eq!(status(&api)["reason"], "NodeLost");
+    assert_eq!(pass(&context, None).await.0.surroundings.running_backup, None);
+}
+
+#[tokio::test]
+async fn a_restored_backup_resource_is_not_run_again_and_raises_no_alert() {
+    let (api, context) = bed().await;
+    let job = apply_backup(&api, &context, "sessions");
+    api.change(&format!("{BACKUPS}/now"), |it| it["metadata"]["labels"] = json!({"velero.io/restore-name": "r"}));
+    pass(&context, None).await;
+    assert_eq!((api.object(&job), &status(&api)["reason"]), (Value::Null, &json!("ResourceRestored")));
+    assert!(!context.metrics.text().unwrap().contains("backup_failed{"));
+}
+
+#[tokio::test]
+async fn the_metrics_say_when_a_scheduled_backup_is_overdue() {
+    for (schedule, due) in [("0 3 1 1 *", "2020-01-01T04:00:00Z"), ("daily", "2020-01-01T00:00:00Z")] {
+        let (api, context) = bed().await;
+        api.change(CLUSTER, |cluster| {
+            cluster["metadata"]["creationTimestamp"] = json!("2020-01-01T00:00:00Z");
+            cluster["spec"]["backup"] = json!({"to": "s3://b", "schedule": schedule});
+        });
+        api.refuse(Method::GET, "cachebackups");
+        look(&context).await;
+        let (metrics, due) = (context.metrics.text().unwrap(), due.parse::<Timestamp>().unwrap().as_second());
+        let line = format!("backup_due_timestamp_seconds{{namespace=\"shop\",cachecluster=\"sessions\"}} {due}\n");
+        assert!(metrics.contains(&line), "{metrics}");
+    }
+}

@@ -6,6 +6,7 @@ mod addresses;
 mod api;
 mod backups;
 mod buckets;
+mod copies;
 mod recovery;
 mod users;
 mod volumes;
@@ -57,7 +58,7 @@ async fn bed() -> (FakeApi, Context) {
         buckets: KnownBuckets::default(),
         backups: super::NamedClusters::default(),
         jobs: JobSettings { image: "ringmaster:1".to_owned(), logs_json: true },
-        turns: Arc::new(tokio::sync::Semaphore::new(1)),
+        turns: Arc::new(crate::controller::Turns::new()),
     };
     (api, context)
 }
@@ -378,4 +379,58 @@ fn a_replacement_that_is_given_up_has_another_event_than_one_that_ends() {
         super::act::reason(&ringmaster_plan::Step::Propose(retire), Some(&ring))
     };
     assert_eq!((reason(member), reason(spare)), ("MemberRetired", "ReplacementGivenUp"));
+}
+
+#[tokio::test]
+async fn a_cluster_that_cannot_be_decoded_names_the_field_in_its_status() {
+    let deep = (0..140).fold(json!(1), |inner, _| json!({"a": inner}));
+    let deep = json!({"limits": {"cpu": deep}});
+    for (field, value, named) in
+        [("resources", deep, "spec.resources.limits.cpu"), ("shards", json!("three"), "spec.shards")]
+    {
+        let (api, context) = bed().await;
+        look(&context).await;
+        api.change(CLUSTER, |cluster| cluster["spec"][field] = value);
+        // Any other error is retried every two seconds.
+        let backs_off = async || match reconcile(&context, "shop", "sessions").await {
+            Ok(outcome) => !outcome.busy && outcome.failed.is_none(),
+            Err(error) => error.kind() == "undecodable",
+        };
+        assert!(backs_off().await, "{field}");
+        let (status, reason, message) = condition(&api, "Progressing");
+        assert_eq!((&*status, &*reason), ("False", "InvalidSpec"));
+        assert!(message.contains(named), "{message}");
+        assert_eq!(condition(&api, "Ready").1, "NotFormed", "the rest of the status stays");
+        api.take_writes();
+        assert!(backs_off().await, "{field}");
+        assert_eq!(api.take_writes(), Vec::<String>::new());
+    }
+}
+
+#[tokio::test]
+async fn each_oom_kill_is_in_the_status_and_has_one_event() {
+    let (api, context) = bed().await;
+    look(&context).await;
+    look(&context).await;
+    start_first_member(&api);
+    let events_after_kill = async |ago_s: i64| {
+        let at =
+            ringmaster_plan::Timestamp::from_second(ringmaster_plan::Timestamp::now().as_second() - ago_s).unwrap();
+        let killed = json!({"terminated": {"exitCode": 137, "reason": "OOMKilled", "finishedAt": at.to_string()}});
+        let container = json!({
+            "name": "node", "image": "", "imageID": "", "ready": true, "restartCount": 1,
+            "state": {"running": {}}, "lastState": killed,
+        });
+        api.change("/api/v1/namespaces/shop/pods/sessions-1-0", |pod| {
+            pod["status"]["containerStatuses"] = json!([container]);
+        });
+        look(&context).await;
+        look(&context).await;
+        api.changes(&mut 0).await.iter().filter(|change| change.object["reason"] == "OOMKilled").count()
+    };
+    assert_eq!(events_after_kill(3_600).await, 0);
+    assert_eq!(events_after_kill(60).await, 1);
+    let (_, reason, message) = condition(&api, "Degraded");
+    assert!(reason == "OOMKilled" && message.contains("sessions-1"), "{reason}: {message}");
+    assert_eq!(events_after_kill(5).await, 2);
 }

@@ -66,3 +66,17 @@ async fn only_a_cluster_with_volumes_needs_the_right_to_list_claims() {
     assert!(reconcile(&context, "shop", "sessions").await.is_err());
     assert_eq!(condition(&api, "Progressing").1, "LookFailed");
 }
+
+#[tokio::test]
+async fn a_claim_from_an_earlier_release_is_protected_from_argo_cd_once() {
+    let (api, context) = with_claim(json!({"type": "Volume"})).await;
+    let path = format!("{CLAIMS}/{NAME}");
+    api.change(&path, |claim| claim["metadata"]["annotations"] = Value::Null);
+    api.take_writes();
+    for _ in 0..3 {
+        look(&context).await;
+    }
+    assert_eq!(api.take_writes().iter().filter(|write| write.contains(CLAIMS)).count(), 1);
+    let annotations = &api.object(&path)["metadata"]["annotations"];
+    assert_eq!(annotations["argocd.argoproj.io/sync-options"], "Prune=false,Delete=false");
+}

@@ -32,6 +32,9 @@ struct Contents {
     used: Bytes,
     slots: usize,
     max: Bytes,
+    /// `max` without the free space of its tier.
+    max_without_free_tier: Bytes,
+    is_tier_exhausted: bool,
     evicts: Evicts,
 }
 
@@ -72,7 +75,7 @@ impl Room {
     pub(super) fn shortage(&self, balance: &Balance<'_>) -> Option<Shortage> {
         let short = balance.lacks().filter_map(|(shard, lacks)| {
             self.shards.get(&shard).filter(|target| target.evicts == Evicts::Nothing)?;
-            self.shortage_for(shard, self.most_given_with(balance, lacks))
+            self.shortage_for(shard, self.most_given_with(balance, lacks), false)
         });
         short.max_by_key(|short| (short.expected.0 - short.room.0, Reverse(short.shard)))
     }
@@ -90,8 +93,12 @@ impl Room {
     }
 
     /// What a shard lacks for so many bytes more, beside those of its own that it may be unable to evict.
-    pub(super) fn shortage_for(&self, shard: ShardId, arriving: u64) -> Option<Shortage> {
-        let target = self.shards.get(&shard)?;
+    /// `exhausts_tier` says that these bytes are known not to fit into its tier.
+    pub(super) fn shortage_for(&self, shard: ShardId, arriving: u64, exhausts_tier: bool) -> Option<Shortage> {
+        let mut target = *self.shards.get(&shard)?;
+        if exhausts_tier {
+            (target.max, target.is_tier_exhausted) = (target.max_without_free_tier, true);
+        }
         let kept = if target.evicts == Evicts::AnyKey { 0 } else { target.used.0 };
         target.shortage(shard, kept.saturating_add(arriving))
     }
@@ -101,6 +108,13 @@ impl Room {
         let target = self.shards.get(&moved.to).filter(|target| target.is_full())?;
         // How much of the slots has arrived is counted already. At least one more is to come.
         target.shortage(moved.to, target.used.0.saturating_add(self.bytes_in(moved.from, 1).max(1)))
+    }
+
+    /// Whether a shard refuses writes because its memory is full of data that cannot move to its tier.
+    pub(super) fn refuses_writes(&self, shard: ShardId) -> bool {
+        self.shards
+            .get(&shard)
+            .is_some_and(|it| it.is_tier_exhausted && it.evicts == Evicts::Nothing && it.used > it.max)
     }
 
     /// Whether keys are evicted for a move.
@@ -143,7 +157,13 @@ impl Contents {
 
     fn shortage(&self, shard: ShardId, expected: u64) -> Option<Shortage> {
         let (expected, room) = (Bytes(expected), self.room());
-        (expected > room).then_some(Shortage { shard, expected, room, evicts: self.evicts })
+        (expected > room).then_some(Shortage {
+            shard,
+            expected,
+            room,
+            evicts: self.evicts,
+            is_tier_exhausted: self.is_tier_exhausted,
+        })
     }
 
     /// Whether it may have stopped taking slots in.
@@ -164,13 +184,17 @@ impl Contents {
         let former: Vec<Spec> = outdated.filter_map(|(id, member)| view.made_from(id, &member.template)).collect();
         let made_from = || former.iter().chain([view.spec]);
         // A tier counts as far as the primary has one, and has values that can move there.
-        let tier_bytes =
-            disks::tier(status).map_or(0, |tier| if tier.is_exhausted { tier.used_bytes } else { tier.size_bytes });
-        let max = |spec: &Spec| spec.data_max().min(Bytes(spec.memory_max.0.saturating_add(tier_bytes)));
+        let (tier_size, tier_used, is_tier_exhausted) =
+            disks::tier(status).map_or((0, 0, false), |tier| (tier.size_bytes, tier.used_bytes, tier.is_exhausted));
+        let max_with = |tier_bytes: u64| {
+            made_from().map(|spec| spec.data_max().min(Bytes(spec.memory_max.0.saturating_add(tier_bytes)))).min()
+        };
         Some(Self {
             used: disks::data_bytes(status),
             slots: shard.slots.iter().map(SlotRange::count).sum(),
-            max: made_from().map(max).min()?,
+            max: max_with(if is_tier_exhausted { tier_used } else { tier_size })?,
+            max_without_free_tier: max_with(tier_used)?,
+            is_tier_exhausted,
             evicts: made_from().map(|spec| Evicts::from(spec.policy)).min()?,
         })
     }
@@ -182,12 +206,17 @@ pub(super) struct Shortage {
     pub(super) expected: Bytes,
     pub(super) room: Bytes,
     pub(super) evicts: Evicts,
+    pub(super) is_tier_exhausted: bool,
 }
 
 impl fmt::Display for Shortage {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { shard, expected, room, evicts } = self;
-        write!(f, "shard {shard} would hold {} and has room for {room}", expected.round_up_to_mebibytes())?;
+        let Self { shard, expected, room, evicts, is_tier_exhausted } = self;
+        let (expected, room) = (expected.round_up_to_mebibytes(), Bytes(room.0 >> 20 << 20));
+        write!(f, "shard {shard} would hold {expected} and has room for {room}")?;
+        if *is_tier_exhausted {
+            f.write_str(" (keys, collections and small strings cannot move to the disk tier)")?;
+        }
         match evicts {
             Evicts::KeysThatExpire => f.write_str(", and too few of its keys expire"),
             Evicts::Nothing | Evicts::AnyKey => Ok(()),

@@ -39,7 +39,8 @@ pub(super) fn follow(
         {
             stall.needed_bytes = 0;
         }
-        let is_over = view.seconds_since(stall.since.0) >= GIVEN_UP_AFTER_S;
+        stall.tier_exhausted = shortage.is_tier_exhausted && shortage.evicts == Evicts::Nothing;
+        let is_over = view.seconds_since(stall.since.0) >= GIVEN_UP_AFTER_S || room.refuses_writes(moved.to);
         if is_over {
             let Move { slots, from, to } = *moved;
             let (first, last) = (slots.first, slots.last);
@@ -81,6 +82,7 @@ fn measure(view: &View<'_>, ring: &Ring, room: &Room, moved: &Move, former: Opti
         arrived_bytes: signed(arrived),
         needed_bytes: signed(arrived.max(total).max(estimate)).max(at_least),
         source_bytes: signed(room.used(moved.from).unwrap_or(0)),
+        tier_exhausted: false,
     }
 }
 
@@ -88,7 +90,7 @@ fn measure(view: &View<'_>, ring: &Ring, room: &Room, moved: &Move, former: Opti
 fn shortage_now(room: &Room, stall: &StallReport) -> Option<Shortage> {
     let (from, to) = (shard(stall.from)?, shard(stall.to)?);
     let freed = room.used(from).map_or(0, |used| stall.source_bytes.saturating_sub(signed(used)).max(0));
-    room.shortage_for(to, u64::try_from(stall.needed_bytes.saturating_sub(freed)).unwrap_or(0))
+    room.shortage_for(to, u64::try_from(stall.needed_bytes.saturating_sub(freed)).unwrap_or(0), stall.tier_exhausted)
 }
 
 /// Whether the slots are still at the source.
