@@ -19,7 +19,7 @@ tests:
         exp_alerts:
           - exp_labels: {namespace: shop, cachecluster: sessions, severity: critical}
             exp_annotations:
-              summary: Clients of shop/sessions get no answer for a part of its keys, or for all.
+              summary: Clients of shop/sessions cannot reach some or all of its keys.
               runbook_url: https://github.com/ringmaster-cache/ringmaster/blob/main/docs/runbooks/ShardNotServed.md
 
   - name: DataLost fires at once and for an hour, for each loss
@@ -71,7 +71,7 @@ tests:
         exp_alerts:
           - exp_labels: {namespace: shop, cachecluster: sessions, severity: warning}
             exp_annotations:
-              summary: 6 members of shop/sessions are to be replaced, and something keeps their spares from starting.
+              summary: 6 members of shop/sessions are waiting for replacement, but their spares cannot start.
               runbook_url: https://github.com/ringmaster-cache/ringmaster/blob/main/docs/runbooks/ReplacementStuck.md
 
   - name: MemoryFull fires after ten minutes above 90%, where nothing may be evicted
@@ -139,7 +139,7 @@ tests:
         exp_alerts:
           - exp_labels: {namespace: shop, cachecluster: sessions, severity: warning}
             exp_annotations:
-              summary: Members of shop/sessions turn clients away, since too many are connected.
+              summary: Members of shop/sessions are refusing clients because too many are connected.
               runbook_url: https://github.com/ringmaster-cache/ringmaster/blob/main/docs/runbooks/ClientsRefused.md
 
   - name: CertificateExpires fires when less than a fifth of its time is left
@@ -156,7 +156,7 @@ tests:
         exp_alerts:
           - exp_labels: {namespace: shop, cachecluster: sessions, severity: warning}
             exp_annotations:
-              summary: The certificate of shop/sessions is about to expire (19% of its time is left). Nobody can connect after that.
+              summary: The certificate of shop/sessions is about to expire (19% of its time is left). TLS clients cannot connect after that.
               runbook_url: https://github.com/ringmaster-cache/ringmaster/blob/main/docs/runbooks/CertificateExpires.md
 
   - name: CertificateWrong fires after ten minutes, and not while a certificate is being issued
@@ -196,11 +196,11 @@ tests:
         exp_alerts:
           - exp_labels: {namespace: shop, cachecluster: blocked, severity: warning}
             exp_annotations:
-              summary: Prometheus reads too few members of shop/blocked (1), so other alerts may stay silent.
+              summary: Prometheus scrapes too few members of shop/blocked (1), so other alerts may stay silent.
               runbook_url: https://github.com/ringmaster-cache/ringmaster/blob/main/docs/runbooks/MetricsMissing.md
           - exp_labels: {namespace: shop, cachecluster: unknown, severity: warning}
             exp_annotations:
-              summary: Prometheus reads too few members of shop/unknown (0), so other alerts may stay silent.
+              summary: Prometheus scrapes too few members of shop/unknown (0), so other alerts may stay silent.
               runbook_url: https://github.com/ringmaster-cache/ringmaster/blob/main/docs/runbooks/MetricsMissing.md
 
   - name: OperatorMissing fires after five minutes without a leader, whatever other releases do
@@ -216,7 +216,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning}
             exp_annotations:
-              summary: No Ringmaster operator is at work. Caches are served, but lost members are not replaced, and drains wait.
+              summary: No Ringmaster operator is running. Caches keep serving, but lost members are not replaced, and drains wait.
               runbook_url: https://github.com/ringmaster-cache/ringmaster/blob/main/docs/runbooks/OperatorMissing.md
 
   - name: RollAborted fires at once, and ends when the specification is changed
@@ -230,7 +230,7 @@ tests:
         exp_alerts:
           - exp_labels: {namespace: shop, cachecluster: sessions, severity: warning}
             exp_annotations:
-              summary: The new image of shop/sessions failed in its first member. The others keep the former image.
+              summary: The new image of shop/sessions failed in its canary. The other members keep the previous image.
               runbook_url: https://github.com/ringmaster-cache/ringmaster/blob/main/docs/runbooks/RollAborted.md
       - {eval_time: 14m, alertname: RollAborted}
 
@@ -248,6 +248,55 @@ tests:
               summary: The last backup of shop/sessions has failed.
               runbook_url: https://github.com/ringmaster-cache/ringmaster/blob/main/docs/runbooks/BackupFailed.md
       - {eval_time: 22m, alertname: BackupFailed}
+
+  - name: MemoryPressure fires when writes are slowed for five minutes, and not for defragmentation
+    interval: 1m
+    input_series:
+      - {series: 'ringmaster_memory_pressure{namespace="shop", cachecluster="sessions", pod="a"}', values: 0x4 2 3 1 2x8 1x10}
+      - {series: 'ringmaster_memory_pressure{namespace="shop", cachecluster="compacting", pod="b"}', values: 1x30}
+    alert_rule_test:
+      - {eval_time: 9m, alertname: MemoryPressure}
+      - eval_time: 11m
+        alertname: MemoryPressure
+        exp_alerts:
+          - exp_labels: {namespace: shop, cachecluster: sessions, severity: warning}
+            exp_annotations:
+              summary: A member of shop/sessions is close to its container's memory limit. It slows writes, and may evict keys or refuse writes.
+              runbook_url: https://github.com/ringmaster-cache/ringmaster/blob/main/docs/runbooks/MemoryPressure.md
+      - {eval_time: 22m, alertname: MemoryPressure}
+
+  - name: BackupOverdue fires 15 minutes after a backup was due, and ends when one completes
+    interval: 1m
+    input_series:
+      - {series: 'ringmaster_cachecluster_backup_due_timestamp_seconds{namespace="shop", cachecluster="sessions"}', values: 300x29 90000x10}
+    alert_rule_test:
+      - {eval_time: 19m, alertname: BackupOverdue}
+      - eval_time: 22m
+        alertname: BackupOverdue
+        exp_alerts:
+          - exp_labels: {namespace: shop, cachecluster: sessions, severity: warning}
+            exp_annotations:
+              summary: No backup of shop/sessions has completed since the last scheduled one was due.
+              runbook_url: https://github.com/ringmaster-cache/ringmaster/blob/main/docs/runbooks/BackupOverdue.md
+      - {eval_time: 32m, alertname: BackupOverdue}
+
+  - name: RestoreStuck fires for a restore that keeps failing, and not for a long one
+    interval: 1m
+    input_series:
+      - {series: 'ringmaster_cachecluster_condition{namespace="shop", cachecluster="sessions", type="Restored", reason="Restoring"}', values: 0x24 stale}
+      - {series: 'ringmaster_cachecluster_condition{namespace="shop", cachecluster="sessions", type="Progressing", reason="BackupMissing"}', values: 0x5 stale _ 0x16 stale}
+      - {series: 'ringmaster_cachecluster_condition{namespace="shop", cachecluster="large", type="Restored", reason="Restoring"}', values: 0x40}
+      - {series: 'ringmaster_cachecluster_condition{namespace="shop", cachecluster="large", type="Progressing", reason="Working"}', values: 1x40}
+    alert_rule_test:
+      - {eval_time: 14m, alertname: RestoreStuck}
+      - eval_time: 16m
+        alertname: RestoreStuck
+        exp_alerts:
+          - exp_labels: {namespace: shop, cachecluster: sessions, severity: critical}
+            exp_annotations:
+              summary: The restore of shop/sessions keeps failing. Clients get LOADING until it succeeds.
+              runbook_url: https://github.com/ringmaster-cache/ringmaster/blob/main/docs/runbooks/RestoreStuck.md
+      - {eval_time: 27m, alertname: RestoreStuck}
 
   - name: Paused fires after a day, whichever operator tells of it
     interval: 5m

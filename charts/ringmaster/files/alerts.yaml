@@ -12,7 +12,7 @@ groups:
         for: 1m
         labels: {severity: critical}
         annotations:
-          summary: Clients of {{ $labels.namespace }}/{{ $labels.cachecluster }} get no answer for a part of its keys, or for all.
+          summary: Clients of {{ $labels.namespace }}/{{ $labels.cachecluster }} cannot reach some or all of its keys.
           runbook_url: https://github.com/ringmaster-cache/ringmaster/blob/main/docs/runbooks/ShardNotServed.md
 
       - alert: DataLost
@@ -47,7 +47,7 @@ groups:
         for: 30m
         labels: {severity: warning}
         annotations:
-          summary: '{{ $value }} members of {{ $labels.namespace }}/{{ $labels.cachecluster }} are to be replaced, and something keeps their spares from starting.'
+          summary: '{{ $value }} members of {{ $labels.namespace }}/{{ $labels.cachecluster }} are waiting for replacement, but their spares cannot start.'
           runbook_url: https://github.com/ringmaster-cache/ringmaster/blob/main/docs/runbooks/ReplacementStuck.md
 
       - alert: RollAborted
@@ -55,7 +55,7 @@ groups:
           max by (cluster, namespace, cachecluster) (ringmaster_cachecluster_roll_aborted) == 1
         labels: {severity: warning}
         annotations:
-          summary: The new image of {{ $labels.namespace }}/{{ $labels.cachecluster }} failed in its first member. The others keep the former image.
+          summary: The new image of {{ $labels.namespace }}/{{ $labels.cachecluster }} failed in its canary. The other members keep the previous image.
           runbook_url: https://github.com/ringmaster-cache/ringmaster/blob/main/docs/runbooks/RollAborted.md
 
       - alert: MemoryFull
@@ -71,6 +71,16 @@ groups:
         annotations:
           summary: Shard {{ $labels.shard }} of {{ $labels.namespace }}/{{ $labels.cachecluster }} is {{ $value | humanizePercentage }} full. It refuses writes when it is full.
           runbook_url: https://github.com/ringmaster-cache/ringmaster/blob/main/docs/runbooks/MemoryFull.md
+
+      - alert: MemoryPressure
+        # At level 1 a member only defragments harder, which clients do not notice. The level may fall back for moments.
+        expr: |
+          max by (cluster, namespace, cachecluster) (max_over_time(ringmaster_memory_pressure[2m])) >= 2
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: A member of {{ $labels.namespace }}/{{ $labels.cachecluster }} is close to its container's memory limit. It slows writes, and may evict keys or refuse writes.
+          runbook_url: https://github.com/ringmaster-cache/ringmaster/blob/main/docs/runbooks/MemoryPressure.md
 
       - alert: NotPersistent
         # Only clusters with storage have the condition. Other alerts tell of a cluster without a ring, and of a roll that does not end.
@@ -104,13 +114,37 @@ groups:
           summary: The last backup of {{ $labels.namespace }}/{{ $labels.cachecluster }} has failed.
           runbook_url: https://github.com/ringmaster-cache/ringmaster/blob/main/docs/runbooks/BackupFailed.md
 
+      - alert: BackupOverdue
+        # Also fires if no backup ever starts, as with an invalid schedule.
+        expr: |
+          time() > max by (cluster, namespace, cachecluster) (ringmaster_cachecluster_backup_due_timestamp_seconds)
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: No backup of {{ $labels.namespace }}/{{ $labels.cachecluster }} has completed since the last scheduled one was due.
+          runbook_url: https://github.com/ringmaster-cache/ringmaster/blob/main/docs/runbooks/BackupOverdue.md
+
+      - alert: RestoreStuck
+        # A long restore raises no alert. A failing one looks healthy for moments during each attempt.
+        expr: |
+          max by (cluster, namespace, cachecluster) (ringmaster_cachecluster_condition{type="Restored"}) == 0
+            and on (cluster, namespace, cachecluster)
+          min by (cluster, namespace, cachecluster) (
+            min_over_time(ringmaster_cachecluster_condition{type="Progressing", reason!="Paused"}[10m])
+          ) == 0
+        for: 15m
+        labels: {severity: critical}
+        annotations:
+          summary: The restore of {{ $labels.namespace }}/{{ $labels.cachecluster }} keeps failing. Clients get LOADING until it succeeds.
+          runbook_url: https://github.com/ringmaster-cache/ringmaster/blob/main/docs/runbooks/RestoreStuck.md
+
       - alert: ClientsRefused
         expr: |
           sum by (cluster, namespace, cachecluster) (increase(ringmaster_connections_refused_total[5m])) > 0
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: Members of {{ $labels.namespace }}/{{ $labels.cachecluster }} turn clients away, since too many are connected.
+          summary: Members of {{ $labels.namespace }}/{{ $labels.cachecluster }} are refusing clients because too many are connected.
           runbook_url: https://github.com/ringmaster-cache/ringmaster/blob/main/docs/runbooks/ClientsRefused.md
 
       - alert: CertificateExpires
@@ -123,7 +157,7 @@ groups:
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: The certificate of {{ $labels.namespace }}/{{ $labels.cachecluster }} is about to expire ({{ $value | humanizePercentage }} of its time is left). Nobody can connect after that.
+          summary: The certificate of {{ $labels.namespace }}/{{ $labels.cachecluster }} is about to expire ({{ $value | humanizePercentage }} of its time is left). TLS clients cannot connect after that.
           runbook_url: https://github.com/ringmaster-cache/ringmaster/blob/main/docs/runbooks/CertificateExpires.md
 
       - alert: CertificateWrong
@@ -147,7 +181,7 @@ groups:
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: Prometheus reads too few members of {{ $labels.namespace }}/{{ $labels.cachecluster }} ({{ $value }}), so other alerts may stay silent.
+          summary: Prometheus scrapes too few members of {{ $labels.namespace }}/{{ $labels.cachecluster }} ({{ $value }}), so other alerts may stay silent.
           runbook_url: https://github.com/ringmaster-cache/ringmaster/blob/main/docs/runbooks/MetricsMissing.md
 
       - alert: OperatorMissing
@@ -156,7 +190,7 @@ groups:
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: No Ringmaster operator is at work. Caches are served, but lost members are not replaced, and drains wait.
+          summary: No Ringmaster operator is running. Caches keep serving, but lost members are not replaced, and drains wait.
           runbook_url: https://github.com/ringmaster-cache/ringmaster/blob/main/docs/runbooks/OperatorMissing.md
 
       - alert: Paused
