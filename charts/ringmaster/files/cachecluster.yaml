@@ -773,8 +773,8 @@ spec:
                     type: string
                   limit:
                     description: |-
-                      With `Ephemeral` only: the `ephemeral-storage` limit of each pod that holds data. Set it where a LimitRange would add a smaller one. It
-                      must be at least `size`. Default: none. A change starts a rolling update.
+                      With `Ephemeral` only: the `ephemeral-storage` limit of each pod that holds data, at least `size`. Set it if a
+                      LimitRange would add a smaller limit. Default: none. Changing it starts a rolling update.
                     maxLength: 32
                     nullable: false
                     x-kubernetes-int-or-string: true
@@ -818,7 +818,7 @@ spec:
                       The size of each member's volume, at least `memory.max`. Default: three times `memory.max` plus `2Gi`, which
                       holds two snapshots and the log, plus 4.5 times `tier.size` if `tier` is set. Volumes are expanded in place if
                       their StorageClass allows it. Otherwise, or if you reduce the size, a rolling update starts. With `Ephemeral`,
-                      this is each pod's `ephemeral-storage` request, and the default is no request.
+                      this is each pod's `ephemeral-storage` request and the most that a member writes, and the default is no request.
                     maxLength: 32
                     nullable: false
                     x-kubernetes-int-or-string: true
