@@ -188,7 +188,7 @@ def test_what_is_the_same_stays_where_it_is(open_page, picture):
 def test_a_silent_server_is_told(open_page, picture):
     page = open_page(picture)
     page.route("**/picture.json", lambda route: route.fulfill(status=500, body="no"))
-    expect(page.get_by_role("alert")).to_contain_text("What you see is old")
+    expect(page.get_by_role("alert")).to_contain_text("This page is out of date")
 
 
 def test_buckets_are_shown_if_there_are_any(open_page, picture):

@@ -104,11 +104,17 @@ def objects_of(ring, token):
         "message": "Creating playground-1.",
         "lastTimestamp": "2026-01-31T02:00:00Z",
     }
+    bucket = {
+        "metadata": {"name": "shop"},
+        "spec": {"cluster": "playground", "memory": "1Mi"},
+        "status": {"keys": 2, "bytes": 300},
+    }
     clusters = "/apis/cache.ringmaster.dev/v1alpha1/namespaces/default/cacheclusters"
     return {
         clusters: listed([cluster]),
         "/apis/cache.ringmaster.dev/v1alpha1/cacheclusters": listed([cluster]),
         f"{clusters}/playground": cluster,
+        "/apis/cache.ringmaster.dev/v1alpha1/namespaces/default/cachebuckets": listed([bucket]),
         "/api/v1/nodes": listed(nodes),
         **{f"/api/v1/nodes/{node['metadata']['name']}": node for node in nodes},
         "/api/v1/namespaces/default/events": listed([event]),
@@ -178,7 +184,7 @@ def picture(environment):
     port = free_port(28_500)
     command = ["kubectl-ringmaster", "view", "playground", "--port", str(port)]
     with running(command, env=environment, stdout=subprocess.PIPE, text=True) as view:
-        assert view.stdout.readline() == f"http://127.0.0.1:{port} shows playground. Ctrl-C ends.\n"
+        assert view.stdout.readline() == f"http://127.0.0.1:{port} shows playground. Press Ctrl-C to stop.\n"
 
         def shown(kind):
             picture = json.loads(ask(port, "/picture.json"))
@@ -204,7 +210,7 @@ def test_a_plan_says_what_the_drain_of_a_node_does(plugin):
     )
     on_node = [member for member in Api.objects[PODS]["items"] if member["spec"]["nodeName"] == "node1"]
     assert len(moved) == len(on_node) > 0, text
-    assert re.search(r"the drain then waits until no client has come to them for \d+ s$", text, re.MULTILINE), text
+    assert re.search(r"the drain then waits until the replaced members have been idle for \d+ s$", text, re.MULTILINE), text
 
 
 def test_a_client_starts_at_the_primary_of_a_shard_with_the_first_password(plugin, monkeypatch):
@@ -246,6 +252,7 @@ def test_a_page_shows_what_the_operator_the_members_and_the_nodes_say(picture):
     assert shown["members"].keys() == {member["name"] for member in shown["status"]["members"]}
     assert shown["notes"] == [{"at": "2026-01-31T02:00:00Z", "text": "Creating playground-1."}]
     assert {"name": "node1", "zone": "zone-1", "cordoned": False} in shown["nodes"]
+    assert shown["buckets"] == [{"name": "shop", "keys": 2, "usedBytes": 300, "memoryBytes": 1 << 20}]
     assert shown["missing"] == []
 
 
@@ -255,4 +262,4 @@ def test_a_page_names_what_its_reader_has_no_rights_to(picture, monkeypatch):
     assert len(shown["status"]["members"]) == 6
     assert shown["members"] == {}
     [missing] = shown["missing"]
-    assert "the role edit" in missing
+    assert "the edit role" in missing

@@ -60,7 +60,7 @@ class Cluster:
                     return result
             except AssertionError as error:
                 # It answers between two plans, and on a busy machine one plan may outlast a command's patience.
-                if "the playground does not answer" not in str(error):
+                if "the playground does not respond" not in str(error):
                     raise
             time.sleep(0.3)
         pytest.fail(f"waited in vain for {what}:\n{self.playground.command('status')}")

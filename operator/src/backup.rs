@@ -63,7 +63,7 @@ where
     loop {
         match work(attempt).await {
             Err(failure) if failure.reason == MEMBER_FAILED && attempt + 1 < ATTEMPTS => {
-                tracing::warn!("will be tried again: {}", failure.message);
+                tracing::warn!("retrying: {}", failure.message);
             }
             done => return done,
         }

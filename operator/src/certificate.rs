@@ -22,10 +22,10 @@ pub(crate) fn of_secret(
         Some(CertificateProblem { reason, message, is_tolerable: false })
     };
     let Some(secret) = secret else {
-        return missing(format!("there is no Secret {name}, which tls.secretName names"));
+        return missing(format!("the Secret {name} in tls.secretName does not exist"));
     };
     let (Some(chain), Some(key)) = (secret.get(CERTIFICATE), secret.get(KEY)) else {
-        return missing(format!("the Secret {name}, which tls.secretName names, lacks {CERTIFICATE} or {KEY}"));
+        return missing(format!("the Secret {name} in tls.secretName lacks {CERTIFICATE} or {KEY}"));
     };
     judge(&format!("the Secret {name}"), Certificate::parse(&chain.0, &key.0), host, now)
 }
@@ -53,7 +53,7 @@ fn judge(place: &str, read: Result<Certificate, Found>, host: &str, now: Timesta
         Found::LacksName { named, .. } => {
             let wildcard = host.split_once('.').filter(|(first, _)| names::with_numbers(first) != *first);
             let wanted = wildcard.map_or_else(|| host.to_owned(), |(_, domain)| format!("*.{domain}"));
-            format!("the certificate has to name {wanted}, and names {named}")
+            format!("the certificate must be valid for {wanted}, but is valid for {named}")
         }
         _ => problem.to_string(),
     };
@@ -89,7 +89,7 @@ mod tests {
         assert_eq!(reason, "CertificateLacksName");
         assert_eq!(
             message,
-            "the Secret tls: the certificate has to name *.sessions-members.shop.svc, and names sessions, sessions-1-0.sessions-members.shop.svc"
+            "the Secret tls: the certificate must be valid for *.sessions-members.shop.svc, but is valid for sessions, sessions-1-0.sessions-members.shop.svc"
         );
     }
 
@@ -122,7 +122,7 @@ mod tests {
         assert_eq!(judged("shop"), None);
         assert_eq!(
             judged("games").unwrap().message,
-            "it: the certificate has to name *.games.svc, and names *.shop.svc"
+            "it: the certificate must be valid for *.games.svc, but is valid for *.shop.svc"
         );
     }
 
@@ -134,7 +134,7 @@ mod tests {
         let other = rcgen::generate_simple_self_signed(Vec::new()).unwrap().signing_key.serialize_pem();
         assert_eq!(judged(&["sessions"], &[(KEY, &other)]).0, "CertificateMismatched");
         let missing = |secret| of_secret("tls", secret, HOST, Timestamp::now()).unwrap();
-        assert_eq!(missing(None).message, "there is no Secret tls, which tls.secretName names");
+        assert_eq!(missing(None).message, "the Secret tls in tls.secretName does not exist");
         assert_eq!(missing(Some(&BTreeMap::new())).reason, "CertificateMissing");
     }
 }

@@ -95,18 +95,18 @@ impl Clocks {
 
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum ClusterError {
-    #[error("the API server: {0}")]
+    #[error("API request failed: {0}")]
     Api(#[from] kube::Error),
-    #[error("the API server did not answer in time to: {0}")]
+    #[error("API request timed out: {0}")]
     Timeout(&'static str),
     /// The log of the watch says why.
-    #[error(
-        "nodes cannot be watched, so cordons would go unnoticed: the operator's log says why, most likely its ClusterRole does not let it"
-    )]
+    #[error("the operator cannot watch nodes and would miss cordons: see its log, and check its ClusterRole")]
     NodesUnknown,
-    #[error("{name} cannot be read: {why}")]
+    #[error("{name} cannot be decoded: {why}")]
     Undecodable { name: String, why: String },
-    #[error("there is a {kind} {name} that is not this cluster's: delete it, or name the CacheCluster otherwise")]
+    #[error(
+        "the {kind} {name} already exists and does not belong to this cluster: delete it, or rename the CacheCluster"
+    )]
     NameTaken { kind: String, name: String },
     #[error(
         "objects of an earlier CacheCluster with this name are in the way. They were restored or copied from a backup of a \

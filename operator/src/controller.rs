@@ -93,7 +93,7 @@ pub(crate) async fn run(client: Client, options: Options) -> anyhow::Result<()> 
             () = elector.acquire() => {}
             end = &mut ended => return end,
         }
-        tracing::info!(identity = %options.identity, "leads");
+        tracing::info!(identity = %options.identity, "became the leader");
         metrics.leads(true);
         let result = tokio::select! {
             () = lead(&client, &options, &metrics, &tokens) => Some(Err(anyhow::anyhow!("the watches ended"))),
@@ -101,7 +101,7 @@ pub(crate) async fn run(client: Client, options: Options) -> anyhow::Result<()> 
             // started again later and later, and an API server that is slow for a moment would cost minutes.
             () = elector.hold() => None,
             end = &mut ended => Some(end),
-            served = &mut serve => Some(Err(anyhow::anyhow!("metrics and health are not served: {served:?}"))),
+            served = &mut serve => Some(Err(anyhow::anyhow!("the metrics and health server stopped: {served:?}"))),
         };
         metrics.leads(false);
         metrics.clusters.forget_all();
@@ -177,7 +177,7 @@ async fn control(client: &Client, options: &Options, context: &Arc<Context>, nod
     let changes = where_it_matters(nodes, what_matters_of_nodes).for_each(|node| {
         match node {
             Ok(_) => tell.iter_mut().for_each(|tell| drop(tell.try_send(()))),
-            Err(error) => tracing::warn!(%error, "watching nodes: cordons go unnoticed meanwhile"),
+            Err(error) => tracing::warn!(%error, "failed to watch nodes, so cordons are not noticed"),
         }
         std::future::ready(())
     });
@@ -234,10 +234,10 @@ async fn control_scope(
                 Err(kube::runtime::controller::Error::ObjectNotFound(gone)) => {
                     let namespace = gone.namespace.unwrap_or_default();
                     if let Err(error) = cluster::reconcile(context, &namespace, &gone.name).await {
-                        tracing::warn!(cluster = %gone.name, %namespace, %error, "members of a deleted cluster");
+                        tracing::warn!(cluster = %gone.name, %namespace, %error, "failed to clean up after a deleted cluster");
                     }
                 }
-                Err(error) => tracing::warn!(%error, "watching"),
+                Err(error) => tracing::warn!(%error, "watch failed"),
             }
         })
         .await;
@@ -253,7 +253,7 @@ where
         if let Err(error) = event
             && !is_said
         {
-            tracing::warn!(%error, "{}s cannot be watched: is their CRD installed, and may the operator list them?", K::kind(&()));
+            tracing::warn!(%error, "cannot watch {}s: check that their CRD is installed and that the operator may list them", K::kind(&()));
         }
         is_said = event.is_err() || is_said && matches!(event, Ok(Event::Init));
         std::future::ready(event.is_ok())
@@ -303,7 +303,7 @@ fn in_any_case(clusters: usize) -> Duration {
 
 fn after_failure(cluster: Arc<Trigger>, error: &ClusterError, context: Arc<Context>) -> Action {
     context.metrics.reconciled(error.kind());
-    tracing::warn!(cluster = %cluster.name_any(), namespace = ?cluster.namespace(), %error, "will be tried again");
+    tracing::warn!(cluster = %cluster.name_any(), namespace = ?cluster.namespace(), %error, "reconciliation failed, will retry");
     match error {
         // Only a change of the resource helps, and that leads to a reconciliation.
         ClusterError::Undecodable { .. } => Action::requeue(IN_ANY_CASE),

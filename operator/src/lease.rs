@@ -31,7 +31,7 @@ pub(crate) struct Elector {
 enum LeaseError {
     #[error(transparent)]
     Api(#[from] kube::Error),
-    #[error("no answer in time")]
+    #[error("request timed out")]
     Timeout,
 }
 
@@ -46,7 +46,7 @@ impl Elector {
             match self.try_hold().await {
                 Ok(true) => return,
                 Ok(false) => {}
-                Err(error) => tracing::warn!(%error, "the Lease cannot be asked for"),
+                Err(error) => tracing::warn!(%error, "failed to acquire the Lease"),
             }
             tokio::time::sleep(RETRY).await;
         }
@@ -67,7 +67,7 @@ impl Elector {
                     tracing::error!("another operator holds the Lease");
                     return;
                 }
-                Ok(Err(error)) => tracing::warn!(%error, "the Lease was not renewed"),
+                Ok(Err(error)) => tracing::warn!(%error, "failed to renew the Lease"),
                 Err(_) => {
                     tracing::error!("the Lease could not be renewed in time");
                     return;
@@ -83,7 +83,7 @@ impl Elector {
         if spec.holder_identity.as_deref() == Some(&self.identity) {
             spec.holder_identity = None;
             if let Err(error) = within(self.api.replace(&self.name, &params(), &lease)).await {
-                tracing::warn!(%error, "the Lease was not released");
+                tracing::warn!(%error, "failed to release the Lease");
             }
         }
     }
@@ -108,7 +108,7 @@ impl Elector {
             Some(holder) if holder == self.identity => LeaseSpec { renew_time: Some(now()), ..spec },
             Some(holder) if !is_expired => {
                 if self.other.as_deref() != Some(holder) {
-                    tracing::info!(lease = %self.name, %holder, "another operator leads");
+                    tracing::info!(lease = %self.name, %holder, "another operator is the leader");
                     self.other = Some(holder.to_owned());
                 }
                 return Ok(false);

@@ -11,7 +11,7 @@ pub(crate) fn listen(from: u16) -> anyhow::Result<TcpListener> {
     let mut ports = from..=from.saturating_add(PORTS_TRIED);
     let listener = ports
         .find_map(|port| std::net::TcpListener::bind((HOST, port)).ok())
-        .with_context(|| format!("no port from {from} on is free; --port names another one"))?;
+        .with_context(|| format!("no port from {from} upwards is free; choose another one with --port"))?;
     listener.set_nonblocking(true)?;
     Ok(TcpListener::from_std(listener)?)
 }

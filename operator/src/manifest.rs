@@ -128,7 +128,7 @@ pub(crate) fn parse(text: &str) -> anyhow::Result<Documents> {
         }
     }
     let names: Vec<&str> = clusters.iter().filter_map(|cluster| cluster.metadata.name.as_deref()).collect();
-    ensure!(clusters.len() <= 1, "there are several CacheClusters ({}), and one is needed", names.join(", "));
+    ensure!(clusters.len() <= 1, "there are several CacheClusters ({}), but exactly one is needed", names.join(", "));
     let cluster = clusters.pop().with_context(|| format!("there is no CacheCluster (apiVersion: {API_VERSION})"))?;
     Ok(Documents { cluster, secrets, buckets })
 }

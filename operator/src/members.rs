@@ -66,15 +66,15 @@ impl Endpoint {
 /// After each of these errors, the member may have done what it was asked, or not.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum MemberError {
-    #[error("{0} did not answer in time")]
+    #[error("{0} did not respond in time")]
     Timeout(String),
-    #[error("{endpoint} cannot be reached: {why}")]
+    #[error("{endpoint} is unreachable: {why}")]
     Unreachable { endpoint: String, why: String },
-    #[error("{endpoint} answered {status}: {body}")]
+    #[error("{endpoint} responded with {status}: {body}")]
     Unexpected { endpoint: String, status: StatusCode, body: String },
-    #[error("{0} obeys another token")]
+    #[error("{0} uses a different token")]
     OtherToken(String),
-    #[error("the snapshot of {endpoint} broke off: {why}")]
+    #[error("the snapshot from {endpoint} was interrupted: {why}")]
     BrokeOff { endpoint: String, why: String },
 }
 
@@ -82,7 +82,7 @@ pub(crate) enum MemberError {
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum ProposeError {
     /// The ring refused it: nothing was changed.
-    #[error("the ring refused: {0}")]
+    #[error("the ring rejected the change: {0}")]
     Rejected(Rejection),
     /// The change may have been applied, or may still be applied.
     #[error("outcome unknown: {0}")]
@@ -170,7 +170,7 @@ impl Members {
             // Another member has the address by now.
             Ok(_) => None,
             Err(error) => {
-                tracing::debug!(member = %id, %error, "no status");
+                tracing::debug!(member = %id, %error, "failed to read a member's status");
                 None
             }
         }
@@ -193,7 +193,7 @@ impl Members {
             match self.ring(endpoint, token.filter(|_| self.takes_tokens())).await {
                 Ok(Some(ring)) => return Some(ring),
                 Ok(None) => {}
-                Err(error) => tracing::debug!(member = %id, %error, "no ring"),
+                Err(error) => tracing::debug!(member = %id, %error, "failed to read the ring from a member"),
             }
         }
         None
@@ -380,7 +380,7 @@ impl Members {
                 Err(TlsFailure::Plain) if !self.with_tls.has(token) => {
                     tracing::warn!(
                         member = endpoint.address,
-                        "too old for TLS with the operator: set image to the present one"
+                        "the member is too old for TLS with the operator: set spec.image to the current version"
                     );
                 }
                 Err(TlsFailure::OtherSecret) => return Err(MemberError::OtherToken(endpoint.address.clone())),

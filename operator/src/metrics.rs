@@ -44,8 +44,8 @@ impl Metrics {
         let reconciliations = Family::<Kind, Counter>::default();
         let steps = Family::<Kind, Counter>::default();
         let leads = Gauge::default();
-        own.register("reconciliations", "Clusters looked at, by outcome", reconciliations.clone());
-        own.register("steps", "Steps tried, by kind", steps.clone());
+        own.register("reconciliations", "Reconciliations, by outcome", reconciliations.clone());
+        own.register("steps", "Steps attempted, by kind", steps.clone());
         own.register("leads", "Whether this operator holds the Lease", leads.clone());
         Self { registry, clusters, reconciliations, steps, leads }
     }

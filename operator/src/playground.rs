@@ -22,7 +22,7 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use clap::{Args, Subcommand};
-use ringmaster_plan::{Step, Timestamp, plan};
+use ringmaster_plan::{Step, Timestamp, counted, plan};
 
 use control::Order;
 use tokio::net::TcpListener;
@@ -152,8 +152,8 @@ async fn play(file: Option<PathBuf>, tls: &[PathBuf], port: u16, metrics_at: Opt
     let mut world = World::new(manifest, tls, port)?;
     let view = loopback::listen(port.saturating_add(PAGE_AFTER)).and_then(|listener| Ok(LivePage::open(listener)?));
     let page = match &view {
-        Ok(view) => format!("http://{} shows it", view.address()),
-        Err(error) => format!("no page: {error:#}"),
+        Ok(view) => format!("live page: http://{}", view.address()),
+        Err(error) => format!("no live page: {error:#}"),
     };
     let mut display = table::Display::new(std::io::stdout().is_terminal(), page);
     loop {
@@ -166,7 +166,7 @@ async fn play(file: Option<PathBuf>, tls: &[PathBuf], port: u16, metrics_at: Opt
             for note in &plan.steps {
                 match world.take(&note.step, spec).await {
                     Ok(()) => display.note(&note.why),
-                    Err(error) => display.note(&format!("{} (not yet: {error:#})", note.why)),
+                    Err(error) => display.note(&format!("{} (failed, will retry: {error:#})", note.why)),
                 }
             }
             let (change, news) = buckets.follow(&observed, world.outside().zip(world.memcached_port_of_member()), now);
@@ -174,7 +174,7 @@ async fn play(file: Option<PathBuf>, tls: &[PathBuf], port: u16, metrics_at: Opt
             if let Some(change) = change
                 && let Err(error) = world.take(&Step::Propose(change), spec).await
             {
-                display.note(&format!("The buckets follow the file. (not yet: {error:#})"));
+                display.note(&format!("Updating the buckets from the file. (failed, will retry: {error:#})"));
             }
         }
         world.show_status(plan.status);
@@ -231,14 +231,14 @@ async fn answer(
 
 fn cordon(world: &mut World, display: &mut table::Display, node: &str, cordoned: bool) -> Result<String, String> {
     world.cordon(node, cordoned)?;
-    let said = if cordoned { format!("{node} is cordoned.\n") } else { format!("{node} takes members again.\n") };
+    let said = if cordoned { format!("{node} is cordoned.\n") } else { format!("{node} is uncordoned.\n") };
     display.note(said.trim_end());
     Ok(said)
 }
 
 fn scale(world: &mut World, display: &mut table::Display, shards: i32) -> Result<String, String> {
     world.scale(shards)?;
-    let said = format!("{shards} shards are wanted.\n");
+    let said = format!("Scaling to {}.\n", counted(shards, "shard"));
     display.note(said.trim_end());
     Ok(said)
 }

@@ -89,7 +89,7 @@ pub(crate) async fn carry_out(
             tell(&outcome);
         }
         if !consent.yes {
-            tell("Nothing was changed. Repeat it with --yes to have it done.\n");
+            tell("Nothing was changed. Repeat the command with --yes to apply this.\n");
             return Ok(());
         }
         begun.get_or_insert_with(Instant::now);
@@ -97,7 +97,7 @@ pub(crate) async fn carry_out(
         let endpoint = |member: &MemberId| {
             endpoints
                 .get(member)
-                .with_context(|| format!("member {member} has no address any more: repeat the command"))
+                .with_context(|| format!("member {member} no longer has an address: repeat the command"))
         };
         match next {
             RecoveryStep::BeginAnew { generation, members: survivors } => {
@@ -109,7 +109,8 @@ pub(crate) async fn carry_out(
                             MemberError::Timeout(_) | MemberError::Unreachable { .. } | MemberError::BrokeOff { .. },
                         ) => {}
                         Err(refused @ (MemberError::Unexpected { .. } | MemberError::OtherToken(_))) => {
-                            return Err(refused).with_context(|| format!("member {member} does not begin anew"));
+                            return Err(refused)
+                                .with_context(|| format!("member {member} did not restart in the new generation"));
                         }
                     }
                 }
@@ -124,10 +125,12 @@ pub(crate) async fn carry_out(
             RecoveryStep::CreateIdentity(identity) => {
                 // Whether the members obey this token is sure only once one has.
                 let knowing = identity.recovered.iter().find(|member| endpoints.contains_key(member));
-                let knowing = knowing.context("no member of the new generation answers: repeat the command")?;
+                let knowing = knowing.context("no member of the new generation responds: repeat the command")?;
                 members.begin_anew(endpoint(knowing)?, &token, identity.generation).await?;
                 site.write_identity(identity, &token).await?;
-                tell("Every shard with a copy left is served again. The operator makes what is missing.\n");
+                tell(
+                    "Every shard with a remaining copy is available again. The operator creates the missing members.\n",
+                );
                 return Ok(());
             }
         }
@@ -145,7 +148,9 @@ async fn read_logs(look: &mut Survey, members: &Members) -> anyhow::Result<()> {
             Ok(logged) => logged,
             // It is of another generation.
             Err(MemberError::OtherToken(_)) => None,
-            Err(error) => return Err(error).with_context(|| format!("the log of member {id}: repeat the command")),
+            Err(error) => {
+                return Err(error).with_context(|| format!("cannot read the log of member {id}: repeat the command"));
+            }
         };
         *newest = newest.take().into_iter().chain(logged).max_by_key(|ring| (ring.generation, ring.epoch));
     }
@@ -166,7 +171,7 @@ async fn until_anew(
     let until = Instant::now() + ANEW_WITHIN;
     let asked = BTreeMap::from([(member, endpoint.clone())]);
     while members.statuses(&asked).await.get(&member).is_none_or(|status| status.generation < generation) {
-        anyhow::ensure!(Instant::now() < until, "member {member} has not begun anew in time: repeat the command");
+        anyhow::ensure!(Instant::now() < until, "member {member} did not restart in time: repeat the command");
         tokio::time::sleep(LOOK_EVERY).await;
     }
     Ok(())

@@ -252,7 +252,7 @@ fn router(shown: Arc<Shown>) -> Router {
 
 async fn picture(State(shown): State<Arc<Shown>>, headers: HeaderMap) -> impl IntoResponse {
     if !names_this_machine(&headers) {
-        return (StatusCode::MISDIRECTED_REQUEST, "ask 127.0.0.1 or localhost").into_response();
+        return (StatusCode::MISDIRECTED_REQUEST, "use the host 127.0.0.1 or localhost").into_response();
     }
     shown.asked.send_replace(Some(Instant::now()));
     const HEADERS: [(HeaderName, &str); 2] =

@@ -282,7 +282,7 @@ fn buckets_of_a_file_have_keys_and_limits_of_their_own_through_a_replacement() {
 #[test]
 fn the_port_of_an_open_bucket_is_printed() {
     let file = include_str!("../../docs/examples/buckets.yaml").replace("memory: 1Mi", "memory: 1Mi, memcached: Open");
-    let (playground, line) = Playground::start_until(&file, "Bucket blog: ");
+    let (playground, line) = Playground::start_until(&file, "Open bucket blog: ");
     let (_, address) = line.split_once("memcached without a password at ").expect(&line);
     playground.wait("the bucket to store a value", |_| {
         let Ok(mut client) = TcpStream::connect(address) else { return false };

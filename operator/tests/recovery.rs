@@ -167,7 +167,7 @@ fn every_acknowledged_write_outlives_the_primary_the_witness_and_their_disks() {
     let playground = Playground::start(CLUSTER);
     let members = playground.wait("two copies and a witness that vote", is_whole);
     let refusal = playground.refusal(&["recover", "--yes"]);
-    assert!(refusal.contains("nothing has to be recovered"), "{refusal}");
+    assert!(refusal.contains("no recovery is needed"), "{refusal}");
 
     let mut before = client(&members);
     (0..1_000).for_each(|number| before.set(format!("key-{number}"), number).unwrap());
@@ -177,7 +177,7 @@ fn every_acknowledged_write_outlives_the_primary_the_witness_and_their_disks() {
     }
     let outlook = playground.outlook();
     assert!(outlook.contains("which was in sync") && outlook.contains("--yes"), "{outlook}");
-    assert!(playground.refusal(&["cordon", "node9"]).contains("there is no node9"), "it still runs");
+    assert!(playground.refusal(&["cordon", "node9"]).contains("there is no node node9"), "it still runs");
 
     let output = playground.order(&["recover", "--yes"]);
     assert!(output.status.success(), "{output:?}");
@@ -189,7 +189,7 @@ fn every_acknowledged_write_outlives_the_primary_the_witness_and_their_disks() {
     }
     after.set::<_, _, ()>("after", 1).unwrap();
     let refusal = playground.refusal(&["recover", "--yes"]);
-    assert!(refusal.contains("nothing has to be recovered"), "{refusal}");
+    assert!(refusal.contains("no recovery is needed"), "{refusal}");
 }
 
 #[test]
@@ -206,7 +206,7 @@ fn every_acknowledged_write_outlives_all_processes_on_the_one_volume_that_is_lef
     }
     let outlook = playground.outlook();
     assert!(
-        outlook.contains("goes on with the disk of") && outlook.contains("has every acknowledged write"),
+        outlook.contains("resumes from the disk of") && outlook.contains("has every acknowledged write"),
         "{outlook}"
     );
 

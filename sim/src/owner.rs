@@ -22,7 +22,7 @@ impl World {
         let says = |advice| status.conditions.iter().any(|condition| condition.message.contains(advice));
         let is_ready =
             status.conditions.iter().any(|condition| condition.type_ == "Ready" && condition.status == "True");
-        let gives_up_data = says("set that to StartEmpty");
+        let gives_up_data = says("set it to StartEmpty");
         let gives_up_ring = says("--force") || says("delete the pods of all members");
         let waits = self.kubernetes.cluster.spec.consistency.on_data_loss == Some(crd::OnDataLoss::Wait);
         if gives_up_data && waits {

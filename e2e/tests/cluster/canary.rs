@@ -109,7 +109,7 @@ async fn is_taken_back(bed: &Bed, prometheus: &Prometheus, cache: &Cache, (tag, 
 
     cache.settled(SETTLES).await?;
     let (_, degraded) = cache.condition("Degraded", "True", SETTLES).await?;
-    ensure!(degraded.contains(&format!("the roll to {} was aborted", image(tag))), "{degraded}");
+    ensure!(degraded.contains(&format!("the rolling update to {} was aborted", image(tag))), "{degraded}");
     event(cache, "RollAborted").await?;
     prometheus.fires("RollAborted", &cache.name, SETTLES).await?;
     let (now, after) = (cache.object().await?, processes(&cache.pods().await?));

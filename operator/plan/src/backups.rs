@@ -108,7 +108,7 @@ fn next_step(backup: &CacheBackup, ground: Option<Ground<'_>>, job: Option<JobSt
     if left_s > 0 {
         return only(BackupPhase::Pending, waits_for);
     }
-    let message = format!("it was not done within deadlineSeconds: {}", waits_for.message);
+    let message = format!("the backup did not finish within deadlineSeconds: {}", waits_for.message);
     only(BackupPhase::Failed, blocker("DeadlineExceeded", message.trim_end_matches([':', ' '])))
 }
 
@@ -144,8 +144,10 @@ pub fn status(backup: &CacheBackup, phase: BackupPhase, why: Blocker, now: Times
 
 fn completed(backup: &CacheBackup, figures: Option<Figures>, now: Timestamp) -> CacheBackupStatus {
     let why = match figures.as_ref().filter(|figures| !figures.warning.is_empty()) {
-        Some(figures) => blocker("OlderOnesStay", format!("it was read back and is whole, but {}", figures.warning)),
-        None => blocker("", "it was read back and is whole"),
+        Some(figures) => {
+            blocker("OlderOnesStay", format!("the backup is complete and verified, but {}", figures.warning))
+        }
+        None => blocker("", "the backup is complete and verified"),
     };
     let signed = |count: u64| i64::try_from(count).unwrap_or(i64::MAX);
     CacheBackupStatus {
@@ -167,7 +169,7 @@ pub fn size(bytes: u64) -> String {
 }
 
 fn running(backup: &CacheBackup) -> Blocker {
-    blocker("", format!("the Job {} takes it", job_name(backup)))
+    blocker("", format!("the Job {} is taking the backup", job_name(backup)))
 }
 
 /// In seconds since 1970.
@@ -186,7 +188,10 @@ fn own_or<'a>(own: &'a str, cluster: &'a CacheCluster, field: fn(&BackupSettings
 fn folder(backup: &CacheBackup, cluster: &CacheCluster) -> Result<Location, Blocker> {
     let to = own_or(&backup.spec.to, cluster, |settings| &settings.to);
     if to.is_empty() {
-        return Err(blocker("NoDestination", "neither its to nor the cluster's backup.to says where it goes"));
+        return Err(blocker(
+            "NoDestination",
+            "the backup has no destination: set spec.to here, or spec.backup.to in the CacheCluster",
+        ));
     }
     let to: Location = to.parse().map_err(|error: BadLocation| blocker("InvalidSpec", error.to_string()))?;
     let (name, cluster_name) = (backup.name_any(), cluster.name_any());
@@ -210,11 +215,14 @@ fn job_maker(ground: Ground<'_>) -> Result<JobMaker<'_>, Blocker> {
     let begins_move =
         ground.plan.steps.iter().any(|note| matches!(note.step, Step::Propose(Command::MoveSlots { .. })));
     if !maker.ring.has(Feature::Backups) {
-        Err(blocker("MembersTooOld", "some members do not know backups: set the cluster's image to the present one"))
+        Err(blocker(
+            "MembersTooOld",
+            "some members are too old for backups: set spec.image of the CacheCluster to the current version",
+        ))
     } else if maker.ring.settings.restoring.is_some() {
         Err(blocker("ClusterNotReady", "the cluster is being restored"))
     } else if begins_move || !maker.ring.moves.is_empty() {
-        Err(blocker("SlotsMove", "waiting until no slots move between shards"))
+        Err(blocker("SlotsMove", "waiting for slot migration to finish"))
     } else {
         Ok(maker)
     }
@@ -243,12 +251,13 @@ fn maker_for<'a>(
     settings: &'a JobSettings,
 ) -> Result<JobMaker<'a>, Blocker> {
     if settings.image.is_empty() {
-        let message = "the operator does not know its own image, which Jobs run: set RINGMASTER_OPERATOR_IMAGE, as the chart does";
+        let message =
+            "the operator does not know which image to use for Jobs: set RINGMASTER_OPERATOR_IMAGE, as the chart does";
         return Err(blocker("ImageUnknown", message));
     }
     match (spec, &observed.ring) {
         (Some(spec), Some(ring)) => Ok(JobMaker { spec, ring, settings }),
-        _ => Err(blocker("ClusterNotReady", format!("the CacheCluster {} is not served", observed.cluster.name_any()))),
+        _ => Err(blocker("ClusterNotReady", format!("the CacheCluster {} is not ready", observed.cluster.name_any()))),
     }
 }
 

@@ -53,7 +53,7 @@ pub fn password_of(text: &[u8]) -> Option<BucketPassword> {
 pub fn plan_buckets(observed: &Observed, wanted: &[WantedBucket], services: &[Service], now: Timestamp) -> BucketsPlan {
     let Some(ring) = &observed.ring else {
         let why =
-            blocker("ClusterNotReady", format!("the CacheCluster {} is not served yet", observed.cluster.name_any()));
+            blocker("ClusterNotReady", format!("the CacheCluster {} is not ready yet", observed.cluster.name_any()));
         return BucketsPlan { change: None, verdicts: vec![BucketVerdict::refused(why); wanted.len()] };
     };
     let in_ring = |bucket: &WantedBucket| {
@@ -89,7 +89,7 @@ pub fn plan_buckets(observed: &Observed, wanted: &[WantedBucket], services: &[Se
         let is_held = in_pause.as_ref().is_some_and(|next| next.get(&name) != buckets.get(&name));
         let pending = (in_force != buckets.get(&name)).then(|| match is_held {
             true => blocker("Paused", "the cluster's maintenance.paused is set".to_owned()),
-            false => blocker("Pending", "waiting for the ring to take it".to_owned()),
+            false => blocker("Pending", "waiting for the ring to accept the bucket".to_owned()),
         });
         BucketVerdict {
             in_force: in_force.cloned(),
@@ -126,7 +126,8 @@ fn admit(
     let CacheBucketSpec { cluster: _, memory, requests_per_second, ttl, memcached } = &wanted.resource.spec;
     let memory = Bytes::parse(memory).ok().filter(|memory| *memory >= MEMORY_MIN);
     let memory = memory.ok_or_else(|| invalid("memory must be a quantity of at least 1Mi, for example 256Mi"))?;
-    let requests = u32::try_from(*requests_per_second).map_err(|_| invalid("requestsPerSecond must not be below 0"))?;
+    let requests =
+        u32::try_from(*requests_per_second).map_err(|_| invalid("requestsPerSecond must not be negative"))?;
     let (ttl_default_ms, ttl_max_ms) = (duration_ms(&ttl.default, "ttl.default")?, duration_ms(&ttl.max, "ttl.max")?);
     if ttl_default_ms.zip(ttl_max_ms).is_some_and(|(default, max)| default > max) {
         return Err(invalid("ttl.default must not be above ttl.max"));
@@ -138,17 +139,18 @@ fn admit(
     if !ring.has(Feature::Buckets) {
         return Err(blocker(
             "MembersTooOld",
-            "some members do not know buckets: set the cluster's image to the present one".to_owned(),
+            "some members are too old for buckets: set spec.image of the CacheCluster to the current version"
+                .to_owned(),
         ));
     }
     let is_user = name == "default"
         || ring.users.users.contains_key(&name)
         || cluster.auth.users.iter().any(|user| user.name == name);
     if is_user && known.is_none() {
-        return Err(blocker("NameTaken", format!("the cluster has a user {name}: name the bucket otherwise")));
+        return Err(blocker("NameTaken", format!("the cluster already has a user {name}: rename the bucket")));
     }
     if is_open_to_all(observed, ring) {
-        let why = "the cluster lets clients in without a password, who could watch and flush all buckets: set its auth.passwordSecret";
+        let why = "the cluster accepts clients without a password, and they could monitor and flush all buckets: set auth.passwordSecret in the CacheCluster";
         return Err(blocker("ClusterHasNoPassword", why.to_owned()));
     }
     if known.is_none_or(|known| known.memory_bytes < memory.0) {
@@ -206,7 +208,7 @@ fn check_room(
         return Ok(());
     }
     let why = format!(
-        "other buckets leave {left} of the cluster's {}: ask for less, or raise its shards or memory.max",
+        "only {left} of the cluster's {} is not allocated to other buckets: request less memory, or raise the cluster's shards or memory.max",
         Bytes(whole)
     );
     Err(blocker("NoRoom", why))
@@ -223,7 +225,10 @@ fn free_database(
     services: &[Service],
 ) -> Result<u8, Blocker> {
     if others.len() >= BUCKET_DATABASES.len() {
-        return Err(blocker("TooManyBuckets", format!("a cluster has {} buckets at most", BUCKET_DATABASES.len())));
+        return Err(blocker(
+            "TooManyBuckets",
+            format!("a cluster can have at most {} buckets", BUCKET_DATABASES.len()),
+        ));
     }
     // A member that has not heard of a deletion may still take keys of the deleted bucket, and a move may still bring some.
     let has_heard = |member| observed.statuses.get(member).is_some_and(|status| status.ring_epoch >= Some(ring.epoch));
@@ -254,7 +259,7 @@ fn free_database(
             && observed.statuses.values().all(|status| !status.buckets.contains_key(db))
     };
     candidates.find(is_free).ok_or_else(|| {
-        blocker("Pending", "waiting until the keys and the Service of a deleted bucket are gone".to_owned())
+        blocker("Pending", "waiting for the keys and the Service of a deleted bucket to be removed".to_owned())
     })
 }
 
@@ -267,7 +272,7 @@ fn outage(observed: &Observed, ring: &Ring) -> Option<Blocker> {
     // Requests wait for a handover.
     let mut shards = ring.shards.iter().filter(|(_, shard)| !shard.slots.is_empty() && shard.pending_from.is_none());
     let (shard, _) = shards.find(|(_, shard)| !serves(shard.primary.member))?;
-    Some(blocker("ClusterNotReady", format!("shard {shard} of the cluster is not served")))
+    Some(blocker("ClusterNotReady", format!("shard {shard} of the cluster is unavailable")))
 }
 
 fn duration_ms(text: &str, field: &str) -> Result<Option<u64>, Blocker> {

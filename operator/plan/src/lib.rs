@@ -18,6 +18,7 @@ mod quantity;
 pub mod spec;
 mod template;
 mod window;
+mod words;
 
 pub use observed::Observed;
 pub use plan::{
@@ -29,6 +30,7 @@ pub use quantity::{Bytes, QuantityError};
 pub use spec::{Spec, SpecProblem, parse_uid};
 pub use template::TemplateHash;
 pub use window::MaintenanceWindow;
+pub use words::counted;
 
 /// Wall time, as the caller read it.
 pub use k8s_openapi::jiff::Timestamp;

@@ -86,7 +86,7 @@ impl Persistence {
         }
         let size = named_size("spec.storage.size", size)?;
         if size.is_some_and(|size| size < memory_max) {
-            return no("spec.storage.size", "must be at least memory.max; three times as much and 2Gi are enough");
+            return no("spec.storage.size", "must be at least memory.max; three times memory.max plus 2Gi is enough");
         }
         let limit = named_size("spec.storage.limit", limit)?;
         if limit.is_some() && *r#type != StorageType::Ephemeral {
@@ -96,7 +96,7 @@ impl Persistence {
             return no("spec.storage.limit", "must be at least storage.size and memory.max");
         }
         let tier = match tier.as_ref().map(|tier| named_size("spec.storage.tier.size", &tier.size)).transpose()? {
-            Some(None) => return no("spec.storage.tier.size", "must be named, for example 40Gi"),
+            Some(None) => return no("spec.storage.tier.size", "is required, for example 40Gi"),
             named => named.flatten(),
         };
         let Bytes(tier_bytes) = tier.unwrap_or_default();
@@ -104,7 +104,7 @@ impl Persistence {
         if size.is_some_and(|size| size.0 < memory_max.0.saturating_add(tier_bytes.saturating_mul(3))) {
             return no(
                 "spec.storage.size",
-                "must be at least memory.max and three times tier.size; the default is enough",
+                "must be at least memory.max plus three times tier.size; the default is enough",
             );
         }
         let class = |name: &String| Some(name.clone()).filter(|name| !name.is_empty());

@@ -246,7 +246,7 @@ pub fn plan_refused(observed: &Observed, refused: Vec<Blocker>, now: Timestamp) 
     users::tell(&view, &mut draft);
     oom::tell(&view, &mut draft);
     if view.ring.is_some_and(|ring| !shards::with_slots(ring).all(|(shard, _)| view.is_serving(ring, shard))) {
-        draft.doing.push("waiting for every shard to be served".to_owned());
+        draft.doing.push("waiting for all shards to be available".to_owned());
     }
     draft.blockers.extend(refused);
     if spec.paused {

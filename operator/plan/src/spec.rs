@@ -153,7 +153,7 @@ impl Spec {
         if let (Ok(Some(request)), Ok(Some(limit))) = (&cpu_request, &cpu_limit)
             && request > limit
         {
-            no("spec.resources.requests.cpu", "must not be above resources.limits.cpu: no member would ever be made");
+            no("spec.resources.requests.cpu", "must not be above resources.limits.cpu");
         }
         let sync_limit = Some(&*maintenance.sync_bytes_per_second).filter(|limit| !limit.is_empty());
         let sync_bytes_per_second = sync_limit.map(Bytes::parse).transpose();
@@ -166,7 +166,10 @@ impl Spec {
         }
         let is_own = |label: &String| crd::OWN_LABELS.iter().any(|own| label.starts_with(own));
         if spec.pod.labels.keys().any(is_own) {
-            no("spec.pod.labels", "may not begin with ringmaster.dev/ or app.kubernetes.io/: these select the members");
+            no(
+                "spec.pod.labels",
+                "must not begin with ringmaster.dev/ or app.kubernetes.io/, which the operator uses to select members",
+            );
         }
         if let Some((field, why)) = wrong_in_users(&spec.auth) {
             no(field, &why);
@@ -174,11 +177,11 @@ impl Spec {
         let config: BTreeMap<String, String> =
             spec.config.iter().map(|(name, value)| (name.to_ascii_lowercase(), value.0.clone())).collect();
         if config.len() < spec.config.len() {
-            no("spec.config", "names a setting twice: small and capital letters are the same");
+            no("spec.config", "lists a setting twice (names are case-insensitive)");
         }
         let image = Some(spec.image.as_str()).filter(|own| !own.is_empty()).unwrap_or(image);
         if image.is_empty() {
-            no("spec.image", "is empty, and the operator was started without a default: name one");
+            no("spec.image", "is required because the operator has no default image");
         }
         let (Some(uuid), Some(memory_max), Ok(client_memory), Ok(sync_bytes_per_second), Ok(window), true) =
             (uuid, memory_max, client_memory, sync_bytes_per_second, window, problems.is_empty())
@@ -390,26 +393,32 @@ pub fn parse_uid(uid: &str) -> Option<ClusterUuid> {
 fn wrong_in_users(auth: &crd::Auth) -> Option<(&'static str, String)> {
     let names: BTreeSet<&str> = auth.users.iter().map(|user| user.name.as_str()).collect();
     if names.len() < auth.users.len() {
-        return Some(("spec.auth.users", "names a user twice".to_owned()));
+        return Some(("spec.auth.users", "lists a user twice".to_owned()));
     }
     if auth.users.len() > crd::USERS_MAX {
-        return Some(("spec.auth.users", format!("may be {} at most", crd::USERS_MAX)));
+        return Some(("spec.auth.users", format!("must have at most {} entries", crd::USERS_MAX)));
     }
     if !auth.users.is_empty() && auth.password_secret.is_some() == names.contains("default") {
-        let why = "have to decide on the user default, who is everybody that gives no name: give auth.passwordSecret, or list default";
+        let why = "must define the default user, as which clients without a user name connect: either set auth.passwordSecret or list default";
         return Some(("spec.auth.users", why.to_owned()));
     }
     auth.users.iter().find_map(|crd::User { name, rules, password_secret }| {
         let mut words = rules.split(|c: char| c.is_ascii_whitespace() || c == '(');
         let is_word = !name.is_empty() && name.bytes().all(|byte| byte.is_ascii_graphic());
         if !is_word {
-            Some(("spec.auth.users.name", format!("must be a word of ASCII characters, and {name:?} is none")))
+            Some(("spec.auth.users.name", format!("must be printable ASCII without spaces, but is {name:?}")))
         } else if words.clone().any(|word| word.starts_with(['<', '>', '#', '!'])) {
-            Some(("spec.auth.users.rules", format!("of {name} hold a password: put passwords into a Secret")))
+            Some((
+                "spec.auth.users.rules",
+                format!("the rules of {name} contain a password: put passwords into a Secret"),
+            ))
         } else if rules.len() > crd::RULES_LENGTH_MAX {
-            Some(("spec.auth.users.rules", format!("of {name} may have {} characters", crd::RULES_LENGTH_MAX)))
+            Some((
+                "spec.auth.users.rules",
+                format!("the rules of {name} must be at most {} characters long", crd::RULES_LENGTH_MAX),
+            ))
         } else if password_secret.is_none() && !words.any(|word| word == "nopass" || word == "off") {
-            Some(("spec.auth.users", format!("give {name} neither passwordSecret, nor nopass or off in its rules")))
+            Some(("spec.auth.users", format!("the user {name} needs passwordSecret, or nopass or off in its rules")))
         } else {
             None
         }

@@ -25,8 +25,7 @@ impl MaintenanceWindow {
     pub(crate) fn of(window: &Window) -> Result<Self, String> {
         let Window { days, from, hours, time_zone } = window;
         let zone = TimeZoneDatabase::bundled().get(time_zone);
-        let zone =
-            zone.map_err(|_| format!("timeZone must be a name such as Europe/Berlin, and {time_zone} is none"))?;
+        let zone = zone.map_err(|_| format!("timeZone must be a name such as Europe/Berlin, not {time_zone}"))?;
         let from =
             Time::strptime("%H:%M", from).map_err(|_| format!("from must be a time such as 02:00, not {from}"))?;
         if !(1..=24).contains(hours) {

@@ -179,9 +179,8 @@ fn nobody_is_told_before_there_is_an_address_for_each_place() {
     let mut observed = world.observed();
     let ring = observed.ring.as_mut().unwrap();
     ring.places = ringmaster_ring::Places::default();
-    let begins = |observed: &Observed| {
-        plan(observed, world.now).steps.iter().any(|note| note.why.contains("addresses that stay"))
-    };
+    let begins =
+        |observed: &Observed| plan(observed, world.now).steps.iter().any(|note| note.why.contains("stable addresses"));
     assert!(begins(&observed));
     observed.addresses.remove(&(ShardId(0), Place(2)));
     assert!(!begins(&observed));

@@ -79,7 +79,7 @@ fn slots_wait_for_a_backup_and_a_backup_waits_for_slots() {
     world.surroundings.running_backup = Some("now".to_owned());
     world.cluster.spec.shards = 3;
     turns(&mut world, 40);
-    assert!(world.log.iter().all(|line| !line.starts_with("Slots")), "{:?}", world.log);
+    assert!(world.log.iter().all(|line| !line.starts_with("Migrating slots")), "{:?}", world.log);
     assert!(world.cluster.status.as_ref().unwrap().message.contains("waiting for the backup now"));
     world.surroundings.running_backup = None;
     for _ in 0..2 {
@@ -101,7 +101,7 @@ fn a_backup_that_cannot_begin_says_why_also_after_its_deadline() {
     turns(&mut world, 10);
     let status = planned(&world, &backup, None).status;
     assert_eq!((status.phase, &*status.reason), (BackupPhase::Failed, "DeadlineExceeded"));
-    assert!(status.message.contains("do not know backups"), "{}", status.message);
+    assert!(status.message.contains("too old for backups"), "{}", status.message);
 }
 
 #[test]
@@ -169,7 +169,7 @@ fn a_job_is_judged_by_what_its_last_pod_has_said() {
     assert_eq!(state("Other", &[killed.clone(), json!({"running": {}})]), JobState::Runs);
     assert_eq!(
         state("Failed", std::slice::from_ref(&killed)),
-        failed("JobFailed", "its program ended with status 137 (OOMKilled)")
+        failed("JobFailed", "the Job's container exited with code 137 (OOMKilled)")
     );
     assert_eq!(state("Other", &[said(json!({"failed": {"reason": "A", "message": "b"}}))]), failed("A", "b"));
     assert_eq!(state("Complete", &[]), JobState::Done(None));

@@ -51,7 +51,7 @@ fn without_the_status_the_outlook_says_what_cannot_be_known() {
     world.cluster.status = None;
     pass(&mut world, 5);
     let recovery = recover(&world.observed(), &[], None, world.now).unwrap();
-    assert!(recovery.outcome.contains("cannot be known"), "{}", recovery.outcome);
+    assert!(recovery.outcome.contains("does not show whether"), "{}", recovery.outcome);
 }
 
 /// Its primary has given slots away and emptied them, and neither the copy nor the operator has heard of that ring.
@@ -68,7 +68,7 @@ fn a_copy_whose_data_is_newer_than_every_ring_is_used_with_consent_alone() {
     assert!(recover(&observed, &[], None, world.now).is_ok());
     observed.statuses.values_mut().for_each(|status| status.ring_epoch_of_data = Some(known.next()));
     let refusal = recover(&observed, &[], None, world.now).unwrap_err();
-    assert!(refusal.contains("missed the last changes") && refusal.contains("--stale-copies"), "{refusal}");
+    assert!(refusal.contains("missed the latest changes") && refusal.contains("--stale-copies"), "{refusal}");
 }
 
 #[test]
@@ -81,8 +81,8 @@ fn a_copy_that_knows_the_newest_ring_is_in_sync() {
     }
     let recovery = recover(&world.observed(), &[], None, world.now).unwrap();
     assert!(recovery.outcome.contains("which was in sync"), "{}", recovery.outcome);
-    assert!(!recovery.outcome.contains("cannot be known"), "{}", recovery.outcome);
-    assert!(recovery.outcome.contains("If the operator was away"), "{}", recovery.outcome);
+    assert!(!recovery.outcome.contains("does not show whether"), "{}", recovery.outcome);
+    assert!(recovery.outcome.contains("If the operator was down"), "{}", recovery.outcome);
 }
 
 #[test]
@@ -91,11 +91,11 @@ fn the_outlook_names_slots_that_may_have_moved_unheard() {
     world.settle(60);
     [1, 3].into_iter().for_each(|id| world.kill_pod(MemberId(id)));
     let mut observed = world.observed();
-    assert!(!recover(&observed, &[], None, world.now).unwrap().outcome.contains("were moving"));
+    assert!(!recover(&observed, &[], None, world.now).unwrap().outcome.contains("were migrating"));
     let (ring, slots) = (observed.ring.as_mut().unwrap(), SlotRange::new(0, 99).unwrap());
     ring.moves.push(SlotMove { slots, from: ShardId(0), to: ShardId(1), begun: ring.epoch });
     let outcome = recover(&observed, &[], None, world.now).unwrap().outcome;
-    assert!(outcome.contains(&format!("slots {slots} were moving, and stay with shard 0")), "{outcome}");
+    assert!(outcome.contains(&format!("slots {slots} were migrating and stay with shard 0")), "{outcome}");
 }
 
 #[test]
@@ -107,8 +107,8 @@ fn a_lost_shard_is_said_to_wait_only_if_it_has_slots() {
     let mut observed = world.observed();
     observed.ring.as_mut().unwrap().shards.get_mut(&ShardId(2)).unwrap().slots.clear();
     let outcome = recover(&observed, &[], None, world.now).unwrap().outcome;
-    assert!(outcome.contains("shard 1 has lost its data, and waits"), "{outcome}");
-    assert!(outcome.contains("shard 2 has no slots, and starts empty"), "{outcome}");
+    assert!(outcome.contains("shard 1 has lost its data and waits"), "{outcome}");
+    assert!(outcome.contains("shard 2 has no slots and starts empty"), "{outcome}");
 }
 
 #[test]
@@ -120,7 +120,7 @@ fn a_process_that_the_ring_knows_may_live_although_its_kubelet_has_not_reported_
     observed.statuses.remove(&MemberId(4));
     observed.workloads.get_mut(&MemberId(4)).unwrap().pod.as_mut().unwrap().starting_since = Some(world.now);
     let refusal = recover(&observed, &[], None, world.now).unwrap_err();
-    assert!(refusal.contains("may still live") && refusal.contains("sessions-4 on"), "{refusal}");
+    assert!(refusal.contains("may still be running") && refusal.contains("sessions-4 on"), "{refusal}");
 }
 
 /// In a roll that was under way. Members 1 and 3 are lost with their disks, and so is the majority.

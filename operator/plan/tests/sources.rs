@@ -32,7 +32,7 @@ fn clocks_that_are_behind_leave_a_spare_the_time_to_find_a_node() {
     world.cordon("node1", true);
     (0..60).for_each(|_| drop(world.turn(|| true)));
     assert!(world.log.iter().any(|line| line.contains("Creating sessions-4, the spare")), "{:?}", world.log);
-    assert!(world.log.iter().all(|line| !line.contains("Taking the spare")), "{:?}", world.log);
+    assert!(world.log.iter().all(|line| !line.contains("Removing the spare")), "{:?}", world.log);
 }
 
 /// Members are asked before the ring is read: the process may have been asked to end in between.

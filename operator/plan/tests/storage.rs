@@ -157,7 +157,7 @@ fn a_namesake_claims_other_volumes_and_tells_of_those_that_were_retained() {
     namesake.surroundings.volumes_of_namesakes = 3;
     let status = namesake.settle(60).status;
     assert!(namesake.storage.claims.values().flatten().all(|claim| claim.name.starts_with("data-0badcafe-sessions-")));
-    assert!(status.message.contains("3 volumes of an earlier cluster"), "{}", status.message);
+    assert!(status.message.contains("left 3 unused PVCs"), "{}", status.message);
 }
 
 #[test]

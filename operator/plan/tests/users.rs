@@ -103,7 +103,7 @@ fn a_secret_that_is_missing_is_named_and_locks_nobody_out() {
     assert_eq!(users(&world), [("default", "on off")], "without a password nobody gets in");
     let (reason, message) = degraded(&world);
     assert_eq!(reason, "PasswordMissing");
-    assert!(message.contains("shop has") && message.contains("secret generic shop-cache -n default"), "{message}");
+    assert!(message.contains("user shop") && message.contains("secret generic shop-cache -n default"), "{message}");
     hold(&mut world, Ok("old"));
     world.settle(10);
     let with_password = users(&world)[1].1.to_owned();
@@ -284,14 +284,14 @@ fn users_that_cannot_be_meant_are_refused_by_name() {
     assert_eq!(refusal(&format!("users: [{SHOP}, {NOBODY_ELSE}]")), "");
     assert_eq!(refusal(&format!("passwordSecret: {{name: all}}, users: [{SHOP}]")), "");
     for (users, why) in [
-        (format!("users: [{SHOP}]"), "give auth.passwordSecret, or list default"),
-        (format!("passwordSecret: {{name: all}}, users: [{NOBODY_ELSE}]"), "give auth.passwordSecret, or list default"),
-        (format!("users: [{NOBODY_ELSE}, {NOBODY_ELSE}]"), "names a user twice"),
-        (ann("on ~* +@all"), "give ann neither passwordSecret, nor nopass or off"),
-        (ann("on >secret ~*"), "of ann hold a password: put passwords into a Secret"),
-        (ann("off (~* #abc)"), "of ann hold a password"),
-        (ann("off\t>secret "), "of ann hold a password"),
-        (format!("users: [{NOBODY_ELSE}, {{name: 'a b', rules: 'off'}}]"), "must be a word"),
+        (format!("users: [{SHOP}]"), "set auth.passwordSecret or list default"),
+        (format!("passwordSecret: {{name: all}}, users: [{NOBODY_ELSE}]"), "set auth.passwordSecret or list default"),
+        (format!("users: [{NOBODY_ELSE}, {NOBODY_ELSE}]"), "lists a user twice"),
+        (ann("on ~* +@all"), "ann needs passwordSecret, or nopass or off"),
+        (ann("on >secret ~*"), "of ann contain a password: put passwords into a Secret"),
+        (ann("off (~* #abc)"), "of ann contain a password"),
+        (ann("off\t>secret "), "of ann contain a password"),
+        (format!("users: [{NOBODY_ELSE}, {{name: 'a b', rules: 'off'}}]"), "must be printable ASCII"),
     ] {
         assert!(refusal(&users).contains(why), "{users}: {}", refusal(&users));
         assert!(!refusal(&users).contains("secret "), "no password is repeated");

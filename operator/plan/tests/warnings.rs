@@ -89,7 +89,7 @@ fn a_spare_waits_for_the_node_that_an_autoscaler_starts() {
         world.cordon("node1", true);
         (0..600).position(|_| {
             world.turn(|| true);
-            world.log.iter().any(|line| line.contains("no node without another copy takes"))
+            world.log.iter().any(|line| line.contains("cannot be scheduled on a node without another copy"))
         })
     };
     let (alone, with_autoscaler) = (given_up_after(false).unwrap(), given_up_after(true).unwrap());
@@ -124,4 +124,16 @@ fn a_loss_of_data_names_the_oom_kill_that_caused_it() {
     world.now += Duration::from_secs(3_600);
     assert_eq!(loss(&mut world), message);
     assert_eq!(condition(&world, &world.observed(), "Degraded"), is("False", "AsExpected"));
+}
+
+/// A changed message would otherwise raise the alert `DataLost` again after an upgrade of the operator.
+#[test]
+fn a_loss_in_the_words_of_an_earlier_release_is_not_a_new_loss() {
+    let mut world = settled("{shards: 1, copies: 2}");
+    [MemberId(1), MemberId(2)].into_iter().for_each(|id| world.restart_process(id));
+    (0..20).for_each(|_| drop(world.turn(|| true)));
+    let conditions = world.cluster.status.unwrap().conditions;
+    let loss = conditions.iter().find(|condition| condition.type_ == "DataLost").unwrap();
+    assert!(ringmaster_plan::is_same_loss(loss, "NoCopyLeft", "every copy was lost of shard 0: 1 times"));
+    assert!(!ringmaster_plan::is_same_loss(loss, "NoCopyLeft", "every copy was lost of shard 0: 2 times"));
 }

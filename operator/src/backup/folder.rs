@@ -42,7 +42,7 @@ impl Folder {
             return Ok(());
         }
         if !self.storage.list(&self.at).await?.objects.is_empty() {
-            let message = format!("{} holds another backup, or other objects: name this one otherwise", self.at);
+            let message = format!("{} already contains another backup or other objects: choose another name", self.at);
             return Err(Failure::new("AlreadyExists", message));
         }
         self.storage.put(&self.at.child(OWNER), serde_json::json!(owner).to_string().into()).await
@@ -63,17 +63,15 @@ impl Folder {
         let at = self.at.child(INDEX);
         let Some(bytes) = self.storage.get(&at).await? else {
             return Err(match self.owner().await? {
-                Some(_) => Failure::new(
-                    "BackupIncomplete",
-                    format!("{} was begun and not completed: it has no {INDEX}", self.at),
-                ),
+                Some(_) => Failure::new("BackupIncomplete", format!("{} is incomplete: it has no {INDEX}", self.at)),
                 None => Failure::new("BackupMissing", format!("there is no backup: {at} does not exist")),
             });
         };
-        let too_new = |why: String| Failure::new("BackupTooNew", format!("{at} needs a later version: {why}"));
+        let too_new =
+            |why: String| Failure::new("BackupTooNew", format!("{at} needs a newer version of Ringmaster: {why}"));
         match BackupIndex::decode(&bytes) {
             Ok(index) if index.feature_level <= FeatureLevel::SUPPORTED => Ok(index),
-            Ok(index) => Err(too_new(format!("it is of feature level {}", index.feature_level))),
+            Ok(index) => Err(too_new(format!("it has feature level {}", index.feature_level))),
             Err(later @ BadIndex::LaterVersion(_)) => Err(too_new(later.to_string())),
             Err(bad) => Err(Failure::damaged(format!("{at} is damaged: {bad}"))),
         }

@@ -114,7 +114,11 @@ pub(crate) struct Verify {
 pub(crate) fn verify(Verify { url }: &Verify) -> anyhow::Result<()> {
     let index = run(async { take::verify(&Credentials::of_environment(), url).await })??;
     let taken = Timestamp::from_millisecond(i64::try_from(index.verified_ms)?)?.strftime("%Y-%m-%d %H:%M:%S UTC");
-    println!("{url} is whole: {}, about {} keys, completed {taken}.", size(index.bytes()), index.keys());
+    println!(
+        "{url} is complete and verified: {}, about {} keys, completed {taken}.",
+        size(index.bytes()),
+        index.keys()
+    );
     for shard in &index.shards {
         println!("shard {} as of {}: about {} keys", shard.shard, shard.position, shard.keys);
     }

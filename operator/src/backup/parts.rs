@@ -86,7 +86,7 @@ async fn fetch(folder: &Folder, part: &BackupPart) -> Result<Bytes, Failure> {
     let why = match folder.storage.get(&at).await? {
         None => "is missing".to_owned(),
         Some(bytes) if bytes.len() as u64 != part.bytes => {
-            format!("has {} bytes in place of {}", bytes.len(), part.bytes)
+            format!("has {} bytes instead of {}", bytes.len(), part.bytes)
         }
         Some(bytes) if sha256(&bytes) != part.sha256 => "has a wrong checksum".to_owned(),
         Some(bytes) => return Ok(bytes),
@@ -101,7 +101,7 @@ fn decode(
     pieces: Option<&mpsc::Sender<Bytes>>,
 ) -> anyhow::Result<SnapshotEnd> {
     let mut snapshot = SnapshotReader::new(zstd::Decoder::new(from)?)?;
-    anyhow::ensure!(snapshot.origin().shard == shard, "it is that of {}", snapshot.origin());
+    anyhow::ensure!(snapshot.origin().shard == shard, "it belongs to {}", snapshot.origin());
     loop {
         let end = match snapshot.next_part()? {
             SnapshotPart::Walk(chunk) => cut.add_walk(&chunk).map(|()| None)?,

@@ -47,7 +47,7 @@ impl Reach {
         }
         if rings.is_empty() {
             return Err(Failure::of_member(&format!(
-                "no member tells its ring; does a NetworkPolicy keep Jobs from them? {problem}"
+                "no member returned the ring; check that no NetworkPolicy blocks the Job. {problem}"
             )));
         }
         let mut newest = self.newest.lock().unwrap_or_else(PoisonError::into_inner);
@@ -64,7 +64,7 @@ impl Reach {
     pub(super) async fn configure(&self, ring: &Ring, settings: Settings) -> Result<(), Failure> {
         let primaries: Vec<MemberId> = ring.shards.values().map(|shard| shard.primary.member).collect();
         let endpoint = primaries.choose(&mut rand::thread_rng()).and_then(|member| self.endpoint(ring, *member));
-        let endpoint = endpoint.ok_or_else(|| Failure::of_member(&"the ring names no primary"))?;
+        let endpoint = endpoint.ok_or_else(|| Failure::of_member(&"the ring has no primary"))?;
         let command = Command::Configure { if_version: ring.settings_version, settings };
         self.members
             .propose(&endpoint, &self.token, &command)

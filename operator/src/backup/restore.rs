@@ -56,7 +56,10 @@ async fn begin(reach: &Reach, index: &BackupIndex, renamed: &BTreeMap<String, St
         let ring = reach.ring().await?;
         let Some(number) = ring.settings.restoring.map(|last| last.saturating_add(1)) else { return Ok(None) };
         if index.feature_level > ring.feature_level {
-            return Err(Failure::new("MembersTooOld", "it was taken of members of a later version: change spec.image"));
+            return Err(Failure::new(
+                "MembersTooOld",
+                "the backup was taken from members of a newer version: change spec.image",
+            ));
         }
         match databases(index, renamed, &ring) {
             Err(_) if began.elapsed() < BUCKETS_WITHIN => tokio::time::sleep(LOOK_AGAIN).await,
@@ -81,15 +84,12 @@ fn databases(
         match ring.buckets.buckets.get(new) {
             _ if new.is_empty() => {}
             Some(bucket) if databases.values().any(|taken| *taken == bucket.db) => {
-                return Err(Failure::new(
-                    "InvalidSpec",
-                    format!("restoreFrom.buckets gives {new} the keys of two buckets"),
-                ));
+                return Err(Failure::new("InvalidSpec", format!("restoreFrom.buckets maps two buckets to {new}")));
             }
             Some(bucket) => drop(databases.insert(*db, bucket.db)),
             None => {
                 let message = format!(
-                    "it has keys of the bucket {old}: create the CacheBucket {new} for this cluster, or name another one or \"\" in restoreFrom.buckets"
+                    "the backup has keys of the bucket {old}: create the CacheBucket {new} for this cluster, or map it to another bucket or to \"\" in restoreFrom.buckets"
                 );
                 return Err(Failure::new("BucketMissing", message));
             }
@@ -138,9 +138,9 @@ impl Run<'_> {
         match ring.settings.restoring {
             Some(number) if number == self.number => {}
             Some(number) if number < self.number => {
-                return Err(Failure::of_member(&"members have not heard of this run yet"));
+                return Err(Failure::of_member(&"the members have not registered this restore attempt yet"));
             }
-            _ => return Err(Failure::new("Superseded", "another run has taken the restore over")),
+            _ => return Err(Failure::new("Superseded", "another attempt has taken over the restore")),
         }
         let shard = ring.shards.get(&id).ok_or_else(|| Failure::of_member(&format!("there is no shard {id}")))?;
         Ok(Filled {
@@ -155,7 +155,7 @@ impl Run<'_> {
         let due = self.due(&ring, id)?;
         let primary = ring.shards.get(&id).and_then(|shard| self.reach.endpoint(&ring, shard.primary.member));
         let primary = primary.ok_or_else(|| Failure::of_member(&format!("shard {id} has no primary")))?;
-        tracing::info!("filling shard {id}");
+        tracing::info!("restoring shard {id}");
         let attempt = self.attempts.fetch_add(1, Ordering::Relaxed);
         let mut place = PiecePlace { run: self.number, attempt, epoch: due.epoch, piece: 0 };
         self.send(id, &primary, place, Bytes::new()).await?;
@@ -182,7 +182,7 @@ impl Run<'_> {
             let ((end, _), ()) = tokio::try_join!(read, send)?;
             if end.position != source.position {
                 return Err(Failure::damaged(format!(
-                    "the snapshot of shard {} is not the one that backup.json names",
+                    "the snapshot of shard {} does not match backup.json",
                     source.shard
                 )));
             }
@@ -194,10 +194,10 @@ impl Run<'_> {
         self.reach.members.restore(primary, &self.reach.token, place, piece).await.map_err(|error| match error {
             MemberError::Unexpected { status: StatusCode::INSUFFICIENT_STORAGE, body, .. } => Failure::new(
                 "TooLittleMemory",
-                format!("in shard {id} {body}: raise memory.max, or make the cluster anew with more shards"),
+                format!("in shard {id} {body}: raise memory.max, or create the cluster again with more shards"),
             ),
             MemberError::Unexpected { status: StatusCode::UNPROCESSABLE_ENTITY, body, .. } => {
-                Failure::new("BackupDoesNotFit", format!("shard {id} refuses it: {body}"))
+                Failure::new("BackupDoesNotFit", format!("shard {id} rejected the data: {body}"))
             }
             other => Failure::of_member(&other),
         })

@@ -46,8 +46,7 @@ impl Credentials {
 
     fn check(&self) -> Result<(), Failure> {
         if !WAYS_TO_SIGN.iter().any(|way| way.iter().all(|name| self.0.contains_key(*name))) {
-            let message =
-                "there is no AWS_ACCESS_KEY_ID with an AWS_SECRET_ACCESS_KEY, and no role of a ServiceAccount";
+            let message = "no credentials found: set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or give the ServiceAccount a role";
             return Err(Failure::new("CredentialsMissing", message));
         }
         // These go into the headers and addresses of requests, where `object_store` takes them for granted.
@@ -66,9 +65,9 @@ impl Credentials {
         };
         match self.0.iter().find(|(name, value)| is_wrong(name, value)) {
             Some((name, _)) if name.contains("ENDPOINT") => {
-                Err(invalid(name, &"it has to be like https://s3.example.com"))
+                Err(invalid(name, &"it must be a URL such as https://s3.example.com"))
             }
-            Some((name, _)) => Err(invalid(name, &"it holds characters that have no place there")),
+            Some((name, _)) => Err(invalid(name, &"it contains invalid characters")),
             None => Ok(()),
         }
     }
@@ -104,7 +103,7 @@ impl Storage {
                 builder = builder.with_config(key, value);
             }
         }
-        builder.with_bucket_name(bucket).build().map(Self).map_err(|error| invalid("a variable of AWS", &error))
+        builder.with_bucket_name(bucket).build().map(Self).map_err(|error| invalid("an AWS_ variable", &error))
     }
 
     pub(super) async fn put(&self, at: &Location, bytes: Bytes) -> Result<(), Failure> {

@@ -49,7 +49,7 @@ pub(crate) async fn take(
     let late = |_| {
         Failure::new(
             "DeadlineExceeded",
-            format!("it was not done within the {} s that were left for it", limit.as_secs()),
+            format!("the backup did not finish within the {} s left until its deadline", limit.as_secs()),
         )
     };
     let begun = async { folder.claim(&owner).await.map(|()| folder.is_complete())?.await };
@@ -58,7 +58,7 @@ pub(crate) async fn take(
     } else {
         let filled = tokio::time::timeout_at(deadline, fill(reach, &folder)).await.map_err(late).flatten();
         if filled.is_err() && !matches!(tokio::time::timeout(TIDY_LIMIT, folder.delete()).await, Ok(Ok(()))) {
-            tracing::warn!("an incomplete backup stays in {at}");
+            tracing::warn!("an incomplete backup remains in {at}");
         }
         filled?
     };
@@ -68,8 +68,10 @@ pub(crate) async fn take(
     {
         match tokio::time::timeout_at(deadline + TIDY_LIMIT, prune::older(&folder, &owner, *keep)).await {
             Ok(Ok(oldest)) => figures.oldest_kept = oldest.to_string(),
-            Ok(Err(failure)) => figures.warning = format!("older ones are not deleted: {}", failure.message),
-            Err(_) => figures.warning = "the next one goes on to delete older ones".to_owned(),
+            Ok(Err(failure)) => figures.warning = format!("older backups were not deleted: {}", failure.message),
+            Err(_) => {
+                figures.warning = "deleting older backups timed out, and the next backup will continue it".to_owned()
+            }
         }
     }
     Ok(figures)
@@ -96,7 +98,7 @@ async fn fill(reach: &Reach, folder: &Folder) -> Result<BackupIndex, Failure> {
     let last = with_attempts(|_| reach.ring()).await?;
     // Attempts that broke off have left some. Who may not delete still gets a backup.
     if let Err(failure) = folder.delete_parts(&copied.iter().flat_map(|(_, parts)| parts).collect::<Vec<_>>()).await {
-        tracing::warn!("parts of earlier attempts stay: {}", failure.message);
+        tracing::warn!("parts of earlier attempts were not deleted: {}", failure.message);
     }
     let read = stream::iter(copied).map(|(wanted, parts)| read_back(folder, wanted, parts));
     let read: Vec<(ShardBackup, BTreeSet<u8>)> = read.buffered(SHARDS_AT_A_TIME).try_collect().await?;
@@ -126,7 +128,7 @@ async fn copy_all(
     ring: &Arc<Ring>,
 ) -> Result<Vec<(WantedSnapshot, Vec<BackupPart>)>, Failure> {
     if !ring.has(Feature::Backups) {
-        return Err(Failure::new("MembersTooOld", "some members do not know backups: run a later image"));
+        return Err(Failure::new("MembersTooOld", "some members are too old for backups: use a newer image"));
     }
     if ring.settings.restoring.is_some() {
         return Err(Failure::new("ClusterNotReady", "the cluster is being restored"));
@@ -150,12 +152,12 @@ async fn copy(
 ) -> Result<Vec<BackupPart>, Failure> {
     let (ring, id) = (reach.ring().await?, wanted.shard);
     let shard = ring.shards.get(&id).filter(|shard| shard.slots == wanted.slots && ring.moves.is_empty());
-    let shard = shard.ok_or_else(|| Failure::new(SLOTS_MOVE, "waiting until no slots move between shards"))?;
+    let shard = shard.ok_or_else(|| Failure::new(SLOTS_MOVE, "waiting for slot migration to finish"))?;
     let mut copies: Vec<_> = shard.in_sync.keys().copied().collect();
     copies.sort_by_key(|member| (*member == shard.primary.member, ring.spare_of(*member).is_some()));
     let chosen = copies.iter().cycle().nth(attempt as usize);
     let Some((member, endpoint)) = chosen.and_then(|member| Some((member, reach.endpoint(&ring, *member)?))) else {
-        return Err(Failure::of_member(&format!("shard {id} has no copy in sync")));
+        return Err(Failure::of_member(&format!("shard {id} has no in-sync copy")));
     };
     tracing::info!("copying shard {id} from member {member}");
     let snapshot = reach.members.snapshot(&endpoint, &reach.token, wanted).await;
@@ -169,7 +171,7 @@ async fn read_back(
     parts: Vec<BackupPart>,
 ) -> Result<(ShardBackup, BTreeSet<u8>), Failure> {
     let (end, cut) = parts::read(folder, shard, &parts, Cut::new(slots.clone(), BTreeMap::new()), None).await?;
-    tracing::info!("shard {shard} is stored as of {}, and was read back", end.position);
+    tracing::info!("shard {shard} is stored as of {} and verified", end.position);
     Ok((ShardBackup { shard, slots, position: end.position, keys: end.keys, parts }, cut.databases().clone()))
 }
 

@@ -32,7 +32,7 @@ impl Transport {
         for certificate in CertificateDer::pem_slice_iter(authorities.unwrap_or_default().as_bytes()) {
             roots.add(certificate?)?;
         }
-        anyhow::ensure!(authorities.is_none() || !roots.is_empty(), "it holds no certificate in PEM");
+        anyhow::ensure!(authorities.is_none() || !roots.is_empty(), "it contains no PEM certificate");
         roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
         let tls = ClientConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()));
         let tls = tls.with_safe_default_protocol_versions()?.with_root_certificates(roots).with_no_client_auth();

@@ -91,11 +91,13 @@ pub(super) async fn act(
                 }
                 Ok(Taken::Already) => {}
                 // The ring has changed since it was read. Proposals about other shards may still be accepted.
-                Ok(Taken::Refused(why)) => tracing::info!(cluster = %spec.name, step = %note.why, %why, "not taken"),
+                Ok(Taken::Refused(why)) => {
+                    tracing::info!(cluster = %spec.name, step = %note.why, %why, "step rejected")
+                }
                 // Each further proposal would wait until its timeout, while the status and other clusters wait.
                 Ok(Taken::Unanswered(why)) => {
                     ring_answers = false;
-                    tracing::warn!(cluster = %spec.name, step = %note.why, %why, "the ring does not answer");
+                    tracing::warn!(cluster = %spec.name, step = %note.why, %why, "the ring does not respond");
                 }
                 Err(error) => refusals.note(&note.why, error),
             }
@@ -107,7 +109,7 @@ pub(super) async fn act(
             }
         };
         if tokio::time::timeout(super::REQUEST_TIMEOUT, told).await.is_err() {
-            tracing::warn!(cluster = %spec.name, "events are written too slowly: some were left out");
+            tracing::warn!(cluster = %spec.name, "writing events timed out, so some were dropped");
         }
     }
     let blockers = refusals.blockers();
@@ -179,7 +181,7 @@ impl Actor<'_> {
             Step::Volume(step) => volumes::take(&self.context.client, self.spec, step).await,
             Step::Form { founder, formation } => {
                 let (Some(endpoint), Some(token)) = (self.handles.endpoints.get(founder), &self.handles.token) else {
-                    return Ok(Taken::Refused("the founder has no address".to_owned()));
+                    return Ok(Taken::Refused("the bootstrap member has no address".to_owned()));
                 };
                 Ok(taken(self.context.members.form(endpoint, token, formation).await))
             }
@@ -227,7 +229,7 @@ impl Actor<'_> {
         };
         match way_to_ring(&self.observed.statuses, &self.handles.endpoints) {
             Some(endpoint) => taken(self.context.members.propose(endpoint, token, command).await),
-            None => Taken::Refused("no member that knows the ring can be reached".to_owned()),
+            None => Taken::Refused("no member that has the ring is reachable".to_owned()),
         }
     }
 
@@ -275,7 +277,7 @@ pub(super) fn own_patch() -> PatchParams {
 
 /// Writes an event where a reconciliation failed before it could write the status.
 pub(crate) async fn tell_of_failure(context: &Context, about: &ObjectReference, error: &ClusterError) {
-    let (note, action) = (format!("The operator cannot look after it: {error}"), "Look".to_owned());
+    let (note, action) = (format!("Reconciliation failed: {error}"), "Look".to_owned());
     publish(context, about, EventType::Warning, "LookFailed", &note, action).await;
 }
 
@@ -285,7 +287,7 @@ pub(super) async fn tell_standstill(context: &Context, cluster: &CacheCluster, e
     if matches!(error, ClusterError::Timeout(_)) {
         return;
     }
-    let message = format!("the operator cannot look after the cluster: {error}");
+    let message = format!("reconciliation failed: {error}");
     write_standstill(context, cluster, "LookFailed", message).await;
 }
 
@@ -305,7 +307,7 @@ async fn write_standstill(context: &Context, cluster: &CacheCluster, reason: &st
     let status = standstill(cluster, reason, message, now);
     context.metrics.clusters.note(cluster, &status, now);
     if let Err(error) = write_status(&context.client, cluster, &status).await {
-        tracing::warn!(%error, "the status cannot be written either");
+        tracing::warn!(%error, "failed to write the status");
     }
 }
 
@@ -320,7 +322,7 @@ pub(super) async fn publish(
     let event = Event { type_, reason: reason.to_owned(), note: Some(note.to_owned()), action, secondary: None };
     let publish = context.recorder.publish(&event, about);
     if let Ok(Err(error)) = tokio::time::timeout(super::REQUEST_TIMEOUT, publish).await {
-        tracing::warn!(%error, "an event was not recorded");
+        tracing::warn!(%error, "failed to record an event");
     }
 }
 

@@ -50,7 +50,7 @@ pub(super) async fn follow(
 ) {
     let ground = Ground { observed, plan, jobs: &context.jobs };
     if let Err(error) = async { try_to_follow(context, ground, present?, outcome).await }.await {
-        tracing::warn!(cluster = %observed.cluster.name_any(), %error, "backups: will be tried again");
+        tracing::warn!(cluster = %observed.cluster.name_any(), %error, "failed to reconcile backups, will retry");
         outcome.failed.get_or_insert(error.kind());
         if observed.cluster.spec.backup.is_some() {
             let (about, why) = (observed.cluster.object_ref(&()), said(&error));
@@ -111,7 +111,7 @@ async fn advance(context: &Context, ground: Option<Ground<'_>>, backup: &mut Cac
         Ok(Some(job)) => Some(state_of(context, &job).await?),
         Ok(None) => None,
         Err(error) if matches!(&error, ClusterError::Api(kube::Error::Api(status)) if status.code == 403) => {
-            let message = format!("its Job cannot be looked at. {}", said(&error));
+            let message = format!("the operator cannot read the Job: {}", said(&error));
             Some(JobState::Hidden(Blocker { reason: reason(&error), message }))
         }
         Err(error) => return Err(error),
@@ -236,5 +236,5 @@ fn is_restoring(observed: &Observed) -> bool {
 }
 
 fn refusal(error: &ClusterError) -> Blocker {
-    Blocker { reason: reason(error), message: format!("its Job cannot be made. {}", said(error)) }
+    Blocker { reason: reason(error), message: format!("the operator cannot create the Job: {}", said(error)) }
 }

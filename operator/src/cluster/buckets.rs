@@ -70,7 +70,7 @@ pub(crate) fn new_password() -> String {
 /// Looks after the buckets of a cluster, and adds what came of it to the cluster's outcome. What fails here holds up nothing of the cluster.
 pub(super) async fn follow(context: &Context, observed: &Observed, handles: &Handles, outcome: &mut ActOutcome) {
     if let Err(error) = try_to_follow(context, observed, handles, outcome).await {
-        tracing::warn!(cluster = %observed.cluster.name_any(), %error, "buckets: will be tried again");
+        tracing::warn!(cluster = %observed.cluster.name_any(), %error, "failed to reconcile buckets, will retry");
         outcome.failed.get_or_insert(error.kind());
     }
 }
@@ -111,13 +111,13 @@ async fn try_to_follow(
     {
         match context.members.propose(endpoint, token, &change).await {
             Ok(_) => {
-                tracing::info!(cluster = %cluster.name_any(), namespace = ?cluster.namespace(), "The buckets follow their resources.");
+                tracing::info!(cluster = %cluster.name_any(), namespace = ?cluster.namespace(), "Updating the buckets from their resources.");
                 // The statuses are written in a moment, by the ring that has the change.
                 outcome.changed = true;
                 return Ok(());
             }
             Err(error) => {
-                tracing::info!(cluster = %cluster.name_any(), %error, "the change of buckets was not taken");
+                tracing::info!(cluster = %cluster.name_any(), %error, "the ring rejected the change of buckets");
                 outcome.busy = true;
             }
         }
@@ -198,7 +198,8 @@ async fn password(client: &Client, cluster: &CacheCluster, bucket: &CacheBucket)
         return Err(refusal(&ClusterError::name_taken(&secret, &secret)));
     }
     let password = secret.data.as_ref().and_then(|data| buckets::password_of(&data.get(KEY_OF_PASSWORD)?.0));
-    let message = format!("the Secret {name} has nothing under {KEY_OF_PASSWORD}: delete it to get a new one");
+    let message =
+        format!("the key {KEY_OF_PASSWORD} of the Secret {name} is empty: delete the Secret to get a new password");
     password.ok_or(Blocker { reason: "PasswordMissing".to_owned(), message })
 }
 
@@ -232,7 +233,9 @@ async fn show(
 fn refusal(error: &ClusterError) -> Blocker {
     let message = match error {
         ClusterError::NameTaken { kind, name } => {
-            format!("there is a {kind} {name} that is not this bucket's: delete it, or name the bucket otherwise")
+            format!(
+                "the {kind} {name} already exists and does not belong to this bucket: delete it, or rename the bucket"
+            )
         }
         other => said(other),
     };

@@ -91,12 +91,16 @@ pub(crate) async fn disband(
             None => read_token(context, &origin).await?,
         };
         let Some(token) = token else {
-            tracing::warn!(pod = %pod.name_any(), %namespace, "its cluster's Secret is gone: it ends after its grace period");
+            tracing::warn!(pod = %pod.name_any(), %namespace, "the cluster's Secret is gone, so the pod exits only after its grace period");
             continue;
         };
         match context.members.disband(&endpoint, &token).await {
-            Ok(()) => tracing::info!(pod = %pod.name_any(), %namespace, "may leave at once"),
-            Err(error) => tracing::debug!(pod = %pod.name_any(), %namespace, %error, "not told to leave"),
+            Ok(()) => {
+                tracing::info!(pod = %pod.name_any(), %namespace, "told the member of a deleted cluster to exit without a replacement")
+            }
+            Err(error) => {
+                tracing::debug!(pod = %pod.name_any(), %namespace, %error, "failed to tell the member of a deleted cluster to exit")
+            }
         }
     }
     Ok(())

@@ -29,7 +29,7 @@ where
     for object in wanted {
         match keep_one(client, owner_uid, object, present).await {
             Ok(has_changed) => changed |= has_changed,
-            Err(error) => refusals.note(&format!("Keeping {} {}.", K::kind(&()), object.name_any()), error),
+            Err(error) => refusals.note(&format!("Applying {} {}.", K::kind(&()), object.name_any()), error),
         }
     }
     changed

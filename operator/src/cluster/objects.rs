@@ -101,10 +101,10 @@ fn stuck_container(container: &ContainerStatus) -> Option<observed::PodProblem> 
     let last = container.last_state.as_ref().and_then(|state| state.terminated.as_ref());
     let ended = last.map_or_else(String::new, |last| match last.reason.as_deref() {
         Some(OOM_KILLED) => format!(" (it was {OOM_KILLED})"),
-        _ => format!(" (it ended with status {})", last.exit_code),
+        _ => format!(" (exit code {})", last.exit_code),
     });
     let hint = match reason.as_str() {
-        "ErrImagePull" | "ImagePullBackOff" => " (a registry that asks for credentials needs spec.imagePullSecrets)",
+        "ErrImagePull" | "ImagePullBackOff" => " (a private registry needs spec.imagePullSecrets)",
         _ => "",
     };
     Some(observed::PodProblem {

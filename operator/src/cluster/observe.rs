@@ -197,7 +197,7 @@ async fn newest_identity(
         let secret_name = names::identity_secret(name, uid, generation);
         let Some(secret) = within("get secret", secrets.get_opt(&secret_name)).await? else { return Ok(newest) };
         let Some(found) = identity_of(&secret) else {
-            return Err(ClusterError::Undecodable { name: secret_name, why: "a key is missing or wrong".to_owned() });
+            return Err(ClusterError::Undecodable { name: secret_name, why: "a key is missing or invalid".to_owned() });
         };
         newest = Some(found);
         generation = generation.next();
@@ -242,7 +242,9 @@ pub(super) async fn birth(
         })
     });
     // A record that cannot be read exists all the same, so this is an error.
-    birth.map(Some).ok_or(ClusterError::Undecodable { name: secret_name, why: "a key is missing or wrong".to_owned() })
+    birth
+        .map(Some)
+        .ok_or(ClusterError::Undecodable { name: secret_name, why: "a key is missing or invalid".to_owned() })
 }
 
 fn field<T: FromStr>(data: &BTreeMap<String, ByteString>, key: &str) -> Option<T> {

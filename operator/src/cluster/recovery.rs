@@ -38,7 +38,7 @@ impl KubernetesSite {
     }
 
     fn spec(&self) -> anyhow::Result<&Spec> {
-        self.spec.as_ref().ok_or_else(|| anyhow::anyhow!("the cluster was not looked at"))
+        self.spec.as_ref().ok_or_else(|| anyhow::anyhow!("the cluster has not been read yet"))
     }
 }
 

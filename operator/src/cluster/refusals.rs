@@ -1,7 +1,7 @@
 //! What could not be done in one reconciliation. A step that is refused keeps no other step from being taken, and the status tells of the
 //! refusal.
 
-use ringmaster_plan::Blocker;
+use ringmaster_plan::{Blocker, counted};
 
 use super::ClusterError;
 
@@ -19,11 +19,11 @@ pub(super) struct Refusals {
 impl Refusals {
     /// Notes that `what`, a whole sentence, was not done.
     pub(super) fn note(&mut self, what: &str, error: ClusterError) {
-        tracing::warn!(%what, %error, "not done: will be tried again");
+        tracing::warn!(%what, %error, "step failed, will retry");
         let message = match error {
             // One cause for many steps.
             ClusterError::Orphaned { .. } => said(&error),
-            _ => format!("not done: {what} {}", said(&error)),
+            _ => format!("{} failed: {}", what.trim_end_matches('.'), said(&error)),
         };
         let blocker = Blocker { reason: reason(&error), message };
         if self.told.contains(&blocker) {
@@ -47,7 +47,7 @@ impl Refusals {
     pub(super) fn blockers(&self) -> Vec<Blocker> {
         let more = (self.untold > 0).then(|| Blocker {
             reason: "StepsRefused".to_owned(),
-            message: format!("and {} more steps are not done", self.untold),
+            message: format!("{} failed", counted(self.untold, "more step")),
         });
         self.told.iter().cloned().chain(more).collect()
     }
@@ -66,7 +66,9 @@ fn is_for_end_of_namespace(error: &ClusterError) -> bool {
 /// As people are told of it.
 pub(crate) fn said(error: &ClusterError) -> String {
     match error {
-        ClusterError::Api(kube::Error::Api(status)) => format!("The API server refuses: {}", status.message),
+        ClusterError::Api(kube::Error::Api(status)) => {
+            format!("the API server rejected the request: {}", status.message)
+        }
         other => format!("{other}"),
     }
 }

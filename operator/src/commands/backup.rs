@@ -32,7 +32,7 @@ pub(crate) fn backup(Backup { target, to, secret }: Backup) -> anyhow::Result<()
         let client = client().await?;
         let cluster = read(&client, &target).await?;
         if to.is_none() && cluster.spec.backup.is_none() {
-            bail!("{} has no spec.backup: say with --to and --secret where the backup goes", target.name);
+            bail!("{} has no spec.backup: give the destination with --to and --secret", target.name);
         }
         let spec = CacheBackupSpec {
             cluster: cluster.name_any(),
@@ -43,7 +43,7 @@ pub(crate) fn backup(Backup { target, to, secret }: Backup) -> anyhow::Result<()
         let name = format!("{}-{}", spec.cluster, Timestamp::now().strftime("%Y%m%d-%H%M%S"));
         let api: Api<CacheBackup> = Api::namespaced(client, &cluster.namespace().unwrap_or_default());
         within("create cachebackup", api.create(&PostParams::default(), &CacheBackup::new(&name, spec))).await?;
-        println!("The CacheBackup {name} is created. It goes on if you end this command.");
+        println!("Created the CacheBackup {name}. It continues if you interrupt this command.");
         let mut said = String::new();
         loop {
             let backup = within("get cachebackup", api.get_opt(&name)).await?;

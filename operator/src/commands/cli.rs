@@ -39,7 +39,10 @@ pub(crate) fn cli(options: Cli) -> anyhow::Result<()> {
         let primary = status.members.iter().find(|member| is_wanted(member.role, member.shard));
         let primary = primary.with_context(|| format!("shard {} has no primary", options.shard))?;
         if status.shards.wanted > 1 {
-            eprintln!("{} has the keys of shard {}. --shard asks another one.", primary.name, options.shard);
+            eprintln!(
+                "Connecting to {}, which has the keys of shard {}. Use --shard to choose another shard.",
+                primary.name, options.shard
+            );
         }
         let password = password(&client, &cluster).await?;
         let namespace = cluster.namespace().unwrap_or_default();

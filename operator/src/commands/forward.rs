@@ -26,11 +26,11 @@ impl Forward {
             .stdout(Stdio::piped())
             .kill_on_drop(true)
             .spawn()
-            .context("kubectl, which forwards the port, cannot be started")?;
+            .context("cannot start kubectl for port forwarding")?;
         let output = process.stdout.take().context("kubectl has no output")?;
         let mut lines = BufReader::new(output).lines();
         let first = tokio::time::timeout(REACHED_WITHIN, lines.next_line()).await;
-        let first = first.with_context(|| format!("kubectl does not reach {pod}"))??;
+        let first = first.with_context(|| format!("kubectl cannot reach {pod}"))??;
         let port = first.as_deref().and_then(local_port).with_context(|| format!("kubectl cannot forward to {pod}"))?;
         // It tells of each connection, and would stop if nobody listened.
         tokio::spawn(async move { while let Ok(Some(_)) = lines.next_line().await {} });

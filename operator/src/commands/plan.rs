@@ -60,8 +60,8 @@ async fn steps(client: &Client, nodes: &Store<Node>, options: &Plan) -> anyhow::
     let observed = observe(client, nodes, cluster).await?;
     if observed.statuses.is_empty() && !observed.workloads.is_empty() {
         eprintln!(
-            "No member answers, so this plan knows no ring.{}\n",
-            if is_in_cluster() { "" } else { " Whoever may edit the namespace may ask them (pods/proxy)." }
+            "No member responds, so this plan is made without the ring.{}\n",
+            if is_in_cluster() { "" } else { " Querying members needs the edit role in the namespace (pods/proxy)." }
         );
     }
     print!("{}", planned(&ringmaster_plan::plan(&observed, Timestamp::now())));
@@ -70,7 +70,11 @@ async fn steps(client: &Client, nodes: &Store<Node>, options: &Plan) -> anyhow::
 
 async fn drain(client: &Client, nodes: &Store<Node>, options: &Plan, node: &str) -> anyhow::Result<()> {
     let known: Vec<String> = nodes.state().iter().map(|node| node.name_any()).collect();
-    anyhow::ensure!(known.iter().any(|name| name == node), "there is no node {node}, only {}", known.join(", "));
+    anyhow::ensure!(
+        known.iter().any(|name| name == node),
+        "there is no node {node}; the nodes are {}",
+        known.join(", ")
+    );
     let clusters = match (&options.name, &options.namespace) {
         (Some(name), namespace) => {
             vec![read(client, &Target { name: name.clone(), namespace: namespace.clone() }).await?]
@@ -88,7 +92,7 @@ async fn drain(client: &Client, nodes: &Store<Node>, options: &Plan, node: &str)
         text += &drained(observe(client, nodes, cluster).await?, node, Timestamp::now());
     }
     if text.is_empty() {
-        text = format!("No member of a cache is on {node}.\n");
+        text = format!("No cache member runs on {node}.\n");
     }
     print!("{text}");
     Ok(())
@@ -106,7 +110,7 @@ async fn observe(client: &Client, nodes: &Store<Node>, cluster: CacheCluster) ->
 fn planned(plan: &ringmaster_plan::Plan) -> String {
     let mut text = String::new();
     if plan.steps.is_empty() {
-        text.push_str("Nothing would be done now.\n");
+        text.push_str("The operator has nothing to do.\n");
     }
     for note in &plan.steps {
         text.push_str(&format!("{:<18} {}\n", cluster::kind(&note.step), note.why));
@@ -128,7 +132,9 @@ fn drained(mut observed: Observed, node: &str, now: Timestamp) -> String {
         let pods = observed.workloads.values().filter_map(|workload| workload.pod.as_ref());
         return match pods.filter(|pod| pod.node.as_deref() == Some(node)).count() {
             0 => String::new(),
-            count => format!("{namespace}/{name}: {count} pods, and no member can be asked what they hold\n"),
+            count => {
+                format!("{namespace}/{name}: {}, but no member responds\n", ringmaster_plan::counted(count, "pod"))
+            }
         };
     };
     if let Some(node) = observed.nodes.get_mut(node) {
@@ -141,7 +147,9 @@ fn drained(mut observed: Observed, node: &str, now: Timestamp) -> String {
         return lines;
     }
     let linger_s = ring.settings.linger_s;
-    let end = format!("{namespace}/{name}: the drain then waits until no client has come to them for {linger_s} s\n");
+    let end = format!(
+        "{namespace}/{name}: the drain then waits until the replaced members have been idle for {linger_s} s\n"
+    );
     lines + &end + &verdict(&observed, &ringmaster_plan::plan(&observed, now))
 }
 
@@ -164,7 +172,7 @@ fn stands_on(observed: &Observed, id: MemberId, node: &str) -> bool {
 fn line(observed: &Observed, ring: &Ring, namespace: &str, id: MemberId, member: &Member) -> String {
     let name = names::member(&observed.cluster.name_any(), id);
     let Some(shard) = member.shard else {
-        return format!("{namespace}/{name} (witness): another node takes its vote\n");
+        return format!("{namespace}/{name} (witness): its vote moves to another node\n");
     };
     let role = if ring.is_primary(id) { "primary" } else { "replica" };
     let others: BTreeSet<MemberId> = ring.members_of(shard).map(|(id, _)| id).filter(|other| *other != id).collect();
@@ -173,7 +181,7 @@ fn line(observed: &Observed, ring: &Ring, namespace: &str, id: MemberId, member:
     let free = observed.nodes.iter().filter(|(name, node)| node.admits(name, rules) && is_free(name));
     let free: Vec<&str> = free.map(|(name, _)| name.as_str()).collect();
     let place = match free.is_empty() {
-        true => "no other node is free of copies, so the spare shares one after two minutes".to_owned(),
+        true => "every other node has a copy, so the spare will share a node after two minutes".to_owned(),
         false => format!("spare on {}", free.join(" or ")),
     };
     let size = observed.statuses.get(&id).map(|said| {
@@ -217,7 +225,10 @@ mod tests {
 
     #[test]
     fn a_plan_for_a_cluster_that_is_not_born_says_how_it_begins() {
-        assert_eq!(plan_of("{shards: 1, copies: 2}"), "IdentityWritten    Writing down the identity of the ring.\n");
+        assert_eq!(
+            plan_of("{shards: 1, copies: 2}"),
+            "IdentityWritten    Creating the Secret with the ring's identity.\n"
+        );
     }
 
     #[test]

@@ -51,8 +51,8 @@ async fn keep_open(options: &PortForward) -> anyhow::Result<()> {
         anyhow::Ok(())
     };
     follow().await?;
-    let port = entrance.port().context("no member serves")?;
-    println!("{HOST}:{port} leads to all shards of {}. Ctrl-C ends.", options.target.name);
+    let port = entrance.port().context("no member is available")?;
+    println!("Forwarding {HOST}:{port} to all shards of {}. Press Ctrl-C to stop.", options.target.name);
     let mut reported = None;
     loop {
         tokio::time::sleep(LOOK_EVERY).await;

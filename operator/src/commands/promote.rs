@@ -37,7 +37,7 @@ pub(crate) fn promote(options: Promote) -> anyhow::Result<()> {
         let pod_name = names::pod_of(&member);
         let pod = cluster::within("get pod", pods.get_opt(&pod_name)).await?;
         let pod = pod.with_context(|| format!("there is no member {member} in namespace {namespace}"))?;
-        let label = |key: &str| pod.labels().get(key).with_context(|| format!("{pod_name} is no member of a cache"));
+        let label = |key: &str| pod.labels().get(key).with_context(|| format!("{pod_name} is not a cache member"));
         let id: MemberId = label(names::LABEL_MEMBER)?.parse()?;
         let target = Target { name: label("app.kubernetes.io/instance")?.clone(), namespace: Some(namespace.clone()) };
         let cluster = read(&client, &target).await?;
@@ -45,7 +45,7 @@ pub(crate) fn promote(options: Promote) -> anyhow::Result<()> {
         let look = async || {
             let (endpoints, said) = cluster::ask_members(&client, &asked, &cluster).await?;
             let ring = asked.newest_ring(&endpoints, &said, None).await;
-            ring.context("no member that knows the ring answers")
+            ring.context("no member that has the ring responds")
         };
         let (shard, command) = handover(&look().await?, id, &member)?;
         let token = cluster::token(&client, &cluster).await?.context("the Secret with the ring's token is missing")?;
@@ -64,7 +64,7 @@ pub(crate) fn promote(options: Promote) -> anyhow::Result<()> {
             }
         };
         let in_time = tokio::time::timeout(HANDED_OVER_WITHIN, handed_over).await;
-        in_time.with_context(|| format!("{member} has not taken shard {shard} over: see `ringmaster status`"))?;
+        in_time.with_context(|| format!("{member} did not take over shard {shard}: see `ringmaster status`"))?;
         println!("{member} is the primary of shard {shard}.");
         Ok(())
     })
@@ -75,7 +75,7 @@ fn handover(ring: &Ring, id: MemberId, name: &str) -> anyhow::Result<(ShardId, C
     let member = ring.members.get(&id).filter(|member| member.is_active());
     let member = member.with_context(|| format!("{name} was retired"))?;
     let Some(shard) = member.shard else { bail!("{name} is a witness: it holds no data") };
-    ensure!(!ring.is_primary(id), "{name} is the primary of shard {shard} already");
+    ensure!(!ring.is_primary(id), "{name} is already the primary of shard {shard}");
     let to = member.boot().map(|boot| Holder { member: id, boot }).filter(|to| ring.is_ready(*to));
     let to = to.with_context(|| format!("{name} is not in sync"))?;
     let command = Command::on_shard(ring, shard, ShardChange::Handover { to });
@@ -102,7 +102,7 @@ mod tests {
         ring.shards.get_mut(&ShardId(0)).unwrap().in_sync.remove(&MemberId(2));
         let refused = |id| handover(&ring, MemberId(id), "it").unwrap_err().to_string();
         assert_eq!(refused(2), "it is not in sync");
-        assert_eq!(refused(3), "it is the primary of shard 0 already");
+        assert_eq!(refused(3), "it is already the primary of shard 0");
         assert_eq!(refused(9), "it was retired");
     }
 }

@@ -67,7 +67,7 @@ struct Report(String);
 impl Report {
     /// A part that cannot be had says why, and the others follow.
     fn part(&mut self, title: &str, text: Result<String, impl Display>) {
-        let text = text.unwrap_or_else(|error| format!("not there: {error}"));
+        let text = text.unwrap_or_else(|error| format!("unavailable: {error}"));
         // Writing to a text does not fail.
         let _ = write!(self.0, "\n===== {title}\n{}\n", text.trim_end());
     }

@@ -122,9 +122,9 @@ pub(super) fn mebibytes(bytes: u64) -> String {
 /// What replacements and moves of slots under way wait for.
 pub(super) fn waiting(status: &CacheClusterStatus) -> String {
     let lines = status.replacing.iter().map(|replacement| {
-        let spare = Some(replacement.spare.as_str()).filter(|spare| !spare.is_empty()).unwrap_or("no spare yet");
+        let spare = Some(replacement.spare.as_str()).filter(|spare| !spare.is_empty()).unwrap_or("a spare");
         let (member, reason, waiting_for) = (&replacement.member, &replacement.reason, &replacement.waiting_for);
-        format!("replacing {member} ({reason}) by {spare}: waits for {waiting_for}\n")
+        format!("replacing {member} ({reason}) with {spare}: waiting for {waiting_for}\n")
     });
     let moves = status.moves.iter().map(|moved| format!("moving {moved}\n"));
     lines.chain(moves).collect()
@@ -148,7 +148,7 @@ mod tests {
                 "replacing": [{"member": "sessions-1", "reason": "NodeCordoned", "waitingFor": "its spare to be created"}],
                 "moves": [{"slots": "0-99", "from": 0, "to": 1, "percent": 50}],
                 "conditions": [{
-                    "type": "Ready", "status": "True", "reason": "Serving", "message": "all 1 shards are served", "lastTransitionTime": since,
+                    "type": "Ready", "status": "True", "reason": "Serving", "message": "serving 1 shard", "lastTransitionTime": since,
                 }],
             },
         }))
@@ -157,11 +157,9 @@ mod tests {
         let lines: Vec<Vec<&str>> = text.lines().map(|line| line.split_whitespace().collect()).collect();
         assert_eq!(lines[0].join(" "), "sessions Ready shards 1/1 copies 2/2 node:1");
         assert_eq!(lines[3].join(" "), "sessions-1 0 Primary InSync worker1");
-        assert!(
-            text.contains("replacing sessions-1 (NodeCordoned) by no spare yet: waits for its spare to be created")
-        );
+        assert!(text.contains("replacing sessions-1 (NodeCordoned) with a spare: waiting for its spare to be created"));
         assert!(text.contains("moving slots 0-99 from shard 0 to shard 1 (50%)\n"), "{text}");
-        assert!(text.ends_with("Ready        True   Serving: all 1 shards are served\n"), "{text}");
+        assert!(text.ends_with("Ready        True   Serving: serving 1 shard\n"), "{text}");
     }
 
     #[test]

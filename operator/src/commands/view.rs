@@ -44,7 +44,7 @@ pub(crate) fn view(options: ViewOptions) -> anyhow::Result<()> {
         let client = client().await?;
         let mut watched = Watched { members: members(&client), cluster: read(&client, &options.target).await?, client };
         let page = view::LivePage::open(loopback::listen(options.port)?)?;
-        println!("http://{} shows {}. Ctrl-C ends.", page.address(), watched.cluster.name_any());
+        println!("http://{} shows {}. Press Ctrl-C to stop.", page.address(), watched.cluster.name_any());
         tokio::select! {
             () = watched.show(&page) => Ok(()),
             ended = tokio::signal::ctrl_c() => Ok(ended?),
@@ -74,20 +74,20 @@ impl Watched {
         let (namespace, name) = (self.cluster.namespace().unwrap_or_default(), self.cluster.name_any());
         match cluster::read(&self.client, &namespace, &name).await {
             Ok(Some(cluster)) => self.cluster = cluster,
-            Ok(None) => missing.push(format!("{name} was deleted. This is how it was last.")),
-            Err(error) => missing.push(format!("This is how it was last: {}", cluster::said(&error))),
+            Ok(None) => missing.push(format!("{name} was deleted. This is its last known state.")),
+            Err(error) => missing.push(format!("This is the last known state: {}", cluster::said(&error))),
         }
         let (asked, notes, nodes) = tokio::join!(self.ask_members(), self.notes(), self.nodes());
         let (ring, said) = asked.unwrap_or_else(|why| {
-            missing.push(format!("Slots, keys, data, connections and the longest write are missing: {why}"));
+            missing.push(format!("Slots, keys, data, connections and the longest write are unavailable: {why}"));
             Default::default()
         });
         let notes = notes.unwrap_or_else(|error| {
-            missing.push(format!("Events are missing: {}", cluster::said(&error)));
+            missing.push(format!("Events are unavailable: {}", cluster::said(&error)));
             Vec::new()
         });
         let nodes = nodes.unwrap_or_else(|error| {
-            missing.push(format!("Which nodes are cordoned is not known: {}", cluster::said(&error)));
+            missing.push(format!("Cordoned nodes cannot be shown: {}", cluster::said(&error)));
             Vec::new()
         });
         let buckets = self.buckets().await.unwrap_or_else(|error| {
@@ -121,7 +121,11 @@ impl Watched {
                 memory_bytes,
             }
         };
-        Ok(cluster::within("list cachebuckets", api.list(&of_cluster)).await?.into_iter().map(seen).collect())
+        match cluster::within("list cachebuckets", api.list(&of_cluster)).await {
+            // Their CRD is optional.
+            Err(ClusterError::Api(kube::Error::Api(status))) if status.code == 404 => Ok(Vec::new()),
+            listed => Ok(listed?.into_iter().map(seen).collect()),
+        }
     }
 
     /// The ring, and what each member says of itself, or why nobody tells.
@@ -131,10 +135,10 @@ impl Watched {
         if let Some(endpoint) = endpoints.values().next().filter(|_| statuses.is_empty()) {
             return Err(match self.members.text(endpoint, "/v1/status").await {
                 Err(MemberError::Unexpected { status: StatusCode::FORBIDDEN, .. }) => {
-                    "members may be asked by whoever has the role edit in their namespace (pods/proxy)".to_owned()
+                    "querying members needs the edit role in their namespace (pods/proxy)".to_owned()
                 }
                 Err(error) => error.to_string(),
-                Ok(_) => "no member answered in time".to_owned(),
+                Ok(_) => "no member responded in time".to_owned(),
             });
         }
         let ring = self.members.newest_ring(&endpoints, &statuses, None).await;

@@ -43,7 +43,7 @@ impl<'de, K: DeserializeOwned> Deserialize<'de> for Watched<K> {
         serde_path_to_error::deserialize(&value).map(Self::Readable).or_else(|error| {
             let metadata = value.get("metadata").unwrap_or(&Value::Null);
             let metadata = ObjectMeta::deserialize(metadata).map_err(de::Error::custom)?;
-            tracing::warn!(%error, name = ?metadata.name, namespace = ?metadata.namespace, "an object cannot be read");
+            tracing::warn!(%error, name = ?metadata.name, namespace = ?metadata.namespace, "failed to decode an object");
             let status = value.get("status").cloned().unwrap_or_default();
             Ok(Self::Unreadable(Box::new(Unreadable { metadata, status, why: error.to_string() })))
         })

@@ -29,14 +29,14 @@ impl SnapshotBody {
         let frame = tokio::time::timeout(SILENT_MAX, self.body.frame())
             .await
             .map_err(|_| MemberError::Timeout(self.from.clone()))?;
-        let frame = frame.ok_or_else(|| broken(&"it ends early"))?.map_err(|error| broken(&error))?;
+        let frame = frame.ok_or_else(|| broken(&"the response ended early"))?.map_err(|error| broken(&error))?;
         let trailers = match frame.into_data() {
             Ok(bytes) => return Ok(Some(bytes)),
             Err(frame) => frame.into_trailers().unwrap_or_default(),
         };
         match trailers.get(OUTCOME).and_then(|outcome| outcome.to_str().ok()) {
             Some(WHOLE) => Ok(None),
-            outcome => Err(broken(&outcome.unwrap_or("it ends early"))),
+            outcome => Err(broken(&outcome.unwrap_or("the response ended early"))),
         }
     }
 }

@@ -67,21 +67,21 @@ impl Default for Told {
 
 /// Name and help of each of [`Told::numbers`].
 const NUMBERS: [(&str, &str); 8] = [
-    ("shards", "Shards that are served"),
-    ("shards_wanted", "Shards that the specification wants"),
-    ("copies", "Copies in sync of the shard that has the fewest"),
-    ("copies_wanted", "Copies that the specification wants of each shard"),
-    ("replacing", "Members that are being replaced, or are to be"),
+    ("shards", "Available shards"),
+    ("shards_wanted", "Desired shards"),
+    ("copies", "In-sync copies of the shard that has the fewest"),
+    ("copies_wanted", "Desired copies of each shard"),
+    ("replacing", "Members that are being replaced or are waiting for replacement"),
     ("paused", "1 while maintenance is paused"),
-    ("canary", "1 while the first member of another image is tried"),
-    ("roll_aborted", "1 while the specification names an image whose canary was aborted"),
+    ("canary", "1 while a canary of a new image is being tested"),
+    ("roll_aborted", "1 while the spec has an image whose canary failed"),
 ];
 
 /// Name and help of each of [`Told::backups`].
 const OF_BACKUPS: [(&str, &str); 4] = [
-    ("backup_timestamp_seconds", "When the newest backup that is there was completed"),
-    ("backup_bytes", "How much that backup takes in object storage"),
-    ("backup_failed", "1 if the backup that ended last has failed"),
+    ("backup_timestamp_seconds", "When the newest existing backup completed"),
+    ("backup_bytes", "Size of that backup in object storage"),
+    ("backup_failed", "1 if the most recently finished backup failed"),
     ("backup_due_timestamp_seconds", "When the next scheduled backup must have completed"),
 ];
 
@@ -209,7 +209,7 @@ impl Collector for Clusters {
                 family.encode_family(&labels)?.encode_gauge(&number)?;
             }
         }
-        let help = "Whether a condition is True, with its present reason";
+        let help = "Whether a condition is True, with its current reason";
         let mut family = encoder.encode_descriptor("cachecluster_condition", help, None, MetricType::Gauge)?;
         for ([namespace, cluster], told) in labelled() {
             for (kind, reason, holds) in &told.conditions {
@@ -218,7 +218,7 @@ impl Collector for Clusters {
             }
         }
         let (name, help) =
-            ("cachecluster_certificate_wrong", "1 while something is wrong with the Secret of tls.secretName");
+            ("cachecluster_certificate_wrong", "1 while the Secret in tls.secretName is missing or invalid");
         let mut family = encoder.encode_descriptor(name, help, None, MetricType::Gauge)?;
         for (labels, told) in labelled() {
             family.encode_family(&labels)?.encode_gauge(&i64::from(told.has_wrong_certificate))?;
@@ -230,7 +230,7 @@ impl Collector for Clusters {
                 family.encode_family(&labels)?.encode_gauge(&lost.as_second())?;
             }
         }
-        let help = "Replacements of members that ended, by why they began and how they ended";
+        let help = "Finished replacements of members, by reason and outcome";
         let mut family = encoder.encode_descriptor("replacements", help, None, MetricType::Counter)?;
         for ([namespace, cluster], told) in labelled() {
             for ((reason, outcome), count) in &told.replacements {
@@ -238,7 +238,7 @@ impl Collector for Clusters {
                 family.encode_family(&labels)?.encode_counter::<NoLabelSet, u64, f64>(count, None)?;
             }
         }
-        let help = "From the creation of a spare until it has taken its member's place";
+        let help = "Time from the creation of a spare until it has replaced its member";
         let mut family = encoder.encode_descriptor("replacement_seconds", help, None, MetricType::Histogram)?;
         for (labels, told) in labelled() {
             told.replacement_seconds.encode(family.encode_family(&labels)?)?;

@@ -64,7 +64,7 @@ pub(super) async fn take(options: BackupOptions) -> anyhow::Result<()> {
         .with_env_filter("ringmaster=info,object_store=info")
         .init();
     let way = control::ask(&Order::Backup { process: getpid().as_raw_nonzero().get() }).await?;
-    let way: WayToMembers = serde_json::from_str(&way).context("the playground is of another version")?;
+    let way: WayToMembers = serde_json::from_str(&way).context("the running playground has a different version")?;
     let name = name.unwrap_or_else(|| Timestamp::now().strftime("%Y%m%d-%H%M%S").to_string());
     let at: Location = to.child(&way.name).child(&name).to_string().parse()?;
     let once = || Occasion::Once(format!("{:032x}", rand::random::<u128>()));
@@ -101,7 +101,7 @@ impl PlayedBackups {
     pub(super) fn of(manifest: &Documents) -> anyhow::Result<Self> {
         let spec = &manifest.cluster.spec;
         if spec.backup.as_ref().is_some_and(|backup| !backup.schedule.is_empty()) {
-            eprintln!("The playground follows no backup.schedule: `ringmaster playground backup` takes one.");
+            eprintln!("The playground ignores backup.schedule: take a backup with `ringmaster playground backup`.");
         }
         let source =
             spec.restore_from.as_ref().map(|from| {
@@ -148,7 +148,7 @@ impl PlayedBackups {
                 Err(failure) => {
                     self.problem =
                         Some(Blocker { reason: failure.reason.to_owned(), message: failure.message.clone() });
-                    Some(format!("Not restored: {failure}"))
+                    Some(format!("Restore failed: {failure}"))
                 }
             };
         }
@@ -159,6 +159,6 @@ impl PlayedBackups {
             tokio::time::sleep(pause).await;
             backup::restore(&reach, &credentials, &at, &renamed).await.map(|figures| figures.keys)
         }));
-        self.problem.is_none().then(|| format!("Restoring {}: clients get LOADING meanwhile.", source.at))
+        self.problem.is_none().then(|| format!("Restoring {}: clients get LOADING until it finishes.", source.at))
     }
 }

@@ -24,15 +24,18 @@ impl PlayedBuckets {
             let (name, cluster) = (resource.name_any(), manifest.cluster.name_any());
             ensure!(
                 resource.spec.cluster == cluster,
-                "the CacheBucket {name} names the cluster {}, not {cluster}",
+                "the CacheBucket {name} refers to the cluster {}, not {cluster}",
                 resource.spec.cluster
             );
-            ensure!(wanted.iter().all(|other| other.resource.name_any() != name), "there are two CacheBuckets {name}");
+            ensure!(
+                wanted.iter().all(|other| other.resource.name_any() != name),
+                "there are two CacheBuckets named {name}"
+            );
             resource.metadata.uid = Some(format!("{:032x}", rand::random::<u128>()));
             let given = manifest.held(&name, KEY_OF_PASSWORD);
             let new = given.is_none().then(new_password);
             let password = password_of(&given.or(new.clone().map(String::into_bytes)).unwrap_or_default());
-            let message = format!("the Secret {name} has nothing under {KEY_OF_PASSWORD}");
+            let message = format!("the key {KEY_OF_PASSWORD} of the Secret {name} is empty");
             wanted.push(WantedBucket {
                 resource,
                 password: password.ok_or(Blocker { reason: "PasswordMissing".to_owned(), message }),
@@ -60,15 +63,16 @@ impl PlayedBuckets {
                 Some((port, memcached)) if verdict.refusal.is_none() => {
                     let open = verdict.in_force.as_ref().filter(|bucket| bucket.is_open);
                     let open = open.map(|bucket| memcached.saturating_add(bucket.db.into()));
-                    let open = open.map(|port| format!(" and memcached without a password at {HOST}:{port}"));
+                    let open =
+                        open.map(|port| format!("\nOpen bucket {name}: memcached without a password at {HOST}:{port}"));
                     let (password, open) = (drawn.as_deref().unwrap_or("PASSWORD"), open.unwrap_or_default());
                     format!("Bucket {name}: redis://{name}:{password}@{HOST}:{port}{open}")
                 }
-                _ => format!("Bucket {name} is refused: {}", status(&bucket.resource, &verdict, None, now).message),
+                _ => format!("Bucket {name} was rejected: {}", status(&bucket.resource, &verdict, None, now).message),
             };
             if *said != line {
                 said.clone_from(&line);
-                news.push(line);
+                news.extend(line.lines().map(str::to_owned));
             }
         }
         (change, news)

@@ -123,7 +123,7 @@ fn path() -> PathBuf {
 pub(super) fn listen() -> anyhow::Result<Orders> {
     let path = path();
     if std::os::unix::net::UnixStream::connect(&path).is_ok() {
-        anyhow::bail!("a playground runs already ({})", path.display());
+        anyhow::bail!("a playground is already running ({})", path.display());
     }
     // Left by one that was killed.
     match std::fs::remove_file(&path) {
@@ -186,18 +186,19 @@ impl Orders {
 
 /// Asks the playground that runs.
 pub(super) async fn ask(order: &Order) -> anyhow::Result<String> {
-    let mut stream =
-        UnixStream::connect(path()).await.context("no playground runs: start one with `ringmaster playground`")?;
+    let mut stream = UnixStream::connect(path())
+        .await
+        .context("no playground is running: start one with `ringmaster playground`")?;
     let mut answer = String::new();
     let talk = async {
         stream.write_all(order.to_line().as_bytes()).await?;
         stream.read_to_string(&mut answer).await
     };
-    tokio::time::timeout(order.timeout(), talk).await.context("the playground does not answer")??;
+    tokio::time::timeout(order.timeout(), talk).await.context("the playground does not respond")??;
     match answer.split_at_checked(1) {
         Some(("+", text)) => Ok(text.to_owned()),
         Some((_, why)) => anyhow::bail!("{why}"),
-        None => anyhow::bail!("the playground ended"),
+        None => anyhow::bail!("the playground exited"),
     }
 }
 

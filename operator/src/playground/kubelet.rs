@@ -230,7 +230,7 @@ impl Kubelet {
             member.pod = None;
         } else {
             let log = self.folder.join(id.to_string()).join("log");
-            let message = format!("it ended with {status}, see {}", log.display());
+            let message = format!("the process exited with {status}, see {}", log.display());
             pod.observed.problem =
                 (!status.success()).then(|| PodProblem { reason: "CrashLoopBackOff".to_owned(), message });
         }

@@ -81,8 +81,8 @@ impl Display {
             line(&mut text, &format!("127.0.0.1:{port}   for clients without cluster support"));
         }
         if let Some((memcached, http)) = others {
-            line(&mut text, &format!("127.0.0.1:{memcached}   for clients of memcached"));
-            line(&mut text, &format!("127.0.0.1:{http}   for keys over HTTP"));
+            line(&mut text, &format!("127.0.0.1:{memcached}   for memcached clients"));
+            line(&mut text, &format!("127.0.0.1:{http}   for the HTTP API"));
         }
         line(&mut text, &self.page);
         text.push('\n');
@@ -93,7 +93,7 @@ impl Display {
         }
         line(
             &mut text,
-            "\nringmaster playground cordon node1   replaces its members, in another terminal. Ctrl-C ends.",
+            "\nTo replace a node's members, run `ringmaster playground cordon node1` in another terminal. Press Ctrl-C to stop.",
         );
         print(&text);
     }
@@ -126,7 +126,7 @@ fn table(world: &World, status: &CacheClusterStatus) -> String {
     for replacing in &status.replacing {
         line(
             &mut text,
-            &format!("replacing {} ({}), waits for {}", replacing.member, replacing.reason, replacing.waiting_for),
+            &format!("replacing {} ({}), waiting for {}", replacing.member, replacing.reason, replacing.waiting_for),
         );
     }
     for moved in &status.moves {

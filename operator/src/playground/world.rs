@@ -76,7 +76,7 @@ impl World {
             cluster.spec.tls.get_or_insert(Tls { secret_name: "files".to_owned(), mode: TlsMode::Optional });
         } else if let Some(wanted) = cluster.spec.tls.take() {
             eprintln!(
-                "The Secret {} is not in the same file: the playground does without TLS. --tls names a certificate and its key.",
+                "The Secret {} is not in the file, so the playground runs without TLS. Use --tls to give a certificate and its key.",
                 wanted.secret_name
             );
         }
@@ -88,7 +88,7 @@ impl World {
             _ => {
                 if let Some(wanted) = cluster.spec.auth.password_secret.take() {
                     eprintln!(
-                        "The Secret {} is not in the same file: the playground asks for no password.",
+                        "The Secret {} is not in the file, so the playground runs without a password.",
                         wanted.name
                     );
                     // Without a word on `default` there can be no others.
@@ -174,11 +174,11 @@ impl World {
             Step::Volume(step) => self.kubelet.change_volume(step),
             Step::Form { founder, formation } => {
                 let endpoints = self.kubelet.endpoints();
-                let endpoint = endpoints.get(founder).context("the founder has no address")?;
+                let endpoint = endpoints.get(founder).context("the bootstrap member has no address")?;
                 self.members.form(endpoint, &self.token, formation).await?;
             }
             Step::Propose(command) => {
-                let endpoint = self.leader().context("no member knows the ring")?;
+                let endpoint = self.leader().context("no member has the ring")?;
                 self.members.propose(&endpoint, &self.token, command).await?;
             }
         }
@@ -197,15 +197,16 @@ impl World {
     pub(super) async fn cut_power(&mut self) -> String {
         let killed = self.kubelet.cut_power().await;
         let then = match self.cluster.spec.storage.r#type {
-            StorageType::Memory => "without their data: spec.storage would keep it",
-            StorageType::Ephemeral | StorageType::Volume => "from their folders",
+            StorageType::Memory => "without their data (spec.storage would keep it)",
+            StorageType::Ephemeral | StorageType::Volume => "from their data directories",
         };
-        format!("{killed} members were killed at once, and start again {then}.\n")
+        format!("Killed {} at once. Members restart {then}.\n", ringmaster_plan::counted(killed, "member"))
     }
 
     pub(super) fn cordon(&mut self, name: &str, cordoned: bool) -> Result<(), String> {
         let known: Vec<String> = self.nodes.keys().cloned().collect();
-        let node = self.nodes.get_mut(name).ok_or(format!("there is no {name}, only {}", known.join(", ")))?;
+        let node =
+            self.nodes.get_mut(name).ok_or(format!("there is no node {name}; the nodes are {}", known.join(", ")))?;
         node.unschedulable = cordoned;
         Ok(())
     }

@@ -25,21 +25,21 @@ const SLOTS = 16384;
 /** What members are and how they are, as people say it. */
 const ROLES = /** @type {Record<string, string>} */ ({ Copy: "replica" });
 const STATES = /** @type {Record<string, [mood: string, text: string]>} */ ({
-    Starting: ["busy", "starts"],
-    Syncing: ["busy", "syncs"],
+    Starting: ["busy", "starting"],
+    Syncing: ["busy", "syncing"],
     InSync: ["good", "in sync"],
-    Leaving: ["busy", "leaves"],
+    Leaving: ["busy", "leaving"],
     Absent: ["bad", "absent"],
-    Lingering: ["busy", "redirects"],
+    Lingering: ["busy", "redirecting"],
 });
 const REASONS = /** @type {Record<string, string>} */ ({
     NodeCordoned: "its node is cordoned",
-    Terminating: "it was asked to end",
-    Outdated: "the specification has changed",
+    Terminating: "its pod is terminating",
+    Outdated: "the spec has changed",
     Lost: "it was lost",
-    Misplaced: "there is a better place",
+    Misplaced: "a better node is available",
 });
-const PARTS = /** @type {Record<string, string>} */ ({ leads: "leads the ring", votes: "votes on the ring" });
+const PARTS = /** @type {Record<string, string>} */ ({ leads: "ring leader", votes: "ring voter" });
 
 /** @param {string} id */
 function place(id) {
@@ -276,19 +276,19 @@ function unbroken(name) {
 /** @param {Picture} picture */
 function changes({ status: { replacing, moves = [], members }, members: seen }) {
     const replaced = replacing.map(({ member, spare, reason, waitingFor }) => {
-        const said = spare ? [unbroken(spare), " replaces ", unbroken(member)] : [unbroken(member), " is to be replaced"];
+        const said = spare ? [unbroken(spare), " replaces ", unbroken(member)] : [unbroken(member), " will be replaced"];
         const title = make("b", {}, ...said);
         const sync = spare ? seen[spare]?.sync : undefined;
         const bar = sync ? [progress(`data of ${spare}`, sync.bytesDone, sync.bytesTotal)] : [];
-        return make("li", { "data-key": member }, title, ` because ${REASONS[reason] ?? reason}. It waits for ${waitingFor}.`, ...bar);
+        return make("li", { "data-key": member }, title, ` because ${REASONS[reason] ?? reason}. Waiting for ${waitingFor}.`, ...bar);
     });
     const moved = moves.map(({ slots, from, to, percent, secondsLeft }) => {
         const left = secondsLeft === undefined ? "" : `, about ${secondsLeft} s left`;
-        const title = make("b", {}, `Slots ${slots.replace("-", "–")} move from shard ${from} to ${to}`);
+        const title = make("b", {}, `Migrating slots ${slots.replace("-", "–")} from shard ${from} to ${to}`);
         return make("li", { "data-key": `slots ${slots}` }, title, `: ${percent}%${left}.`, progress(`slots ${slots}`, percent, 100));
     });
     const retired = members.filter(({ state }) => state === "Lingering").map(({ name }) => {
-        const why = " was replaced, and redirects clients that still know it.";
+        const why = " was replaced and is redirecting its remaining clients.";
         return make("li", { "data-key": name }, make("b", {}, name), why);
     });
     const all = [...replaced, ...moved, ...retired];
@@ -336,7 +336,7 @@ function zones({ nodes, status, members }) {
     return [...places].sort(byName).map(([zone, inZone]) => {
         const drawn = [...inZone].sort(byName).map(([node, { cordoned, reports }]) => {
             reports.sort((one, other) => (one.shard ?? SLOTS) - (other.shard ?? SLOTS));
-            const name = make("h4", {}, node || "no node yet", ...(cordoned ? [make("span", { class: "busy" }, " · cordoned")] : []));
+            const name = make("h4", {}, node || "not scheduled", ...(cordoned ? [make("span", { class: "busy" }, " · cordoned")] : []));
             const held = reports.map((report) => member(report, members[report.name]));
             const list = held.length ? make("ul", {}, ...held) : make("small", {}, "no members");
             return make("div", { class: cordoned ? "node cordoned" : "node", "data-key": node }, name, list);
@@ -385,7 +385,7 @@ async function look() {
         silence.hidden = true;
         document.querySelector("main")?.removeAttribute("hidden");
     } catch (error) {
-        fill(silence, [`What you see is old: there was no answer (${error}).`]);
+        fill(silence, [`This page is out of date: the server did not respond (${error}).`]);
         silence.hidden = false;
     }
     setTimeout(look, EVERY_MS);

@@ -331,7 +331,7 @@ fn keep_deletes_only_its_own_and_what_is_wrong_with_credentials_or_a_backup_is_n
     succeeds(backup(&source, &s3, "4").args(["--keep", "2"]));
     let left = ["0-namesake", "0-by-hand", "1", "2", "3", "4"].map(|name| s3.list(&format!("playground/{name}")).len());
     assert_eq!(left, [1, 3, 1, 3, 0, 3]);
-    assert!(succeeds(&mut verify(&s3, "2")).contains("is whole"));
+    assert!(succeeds(&mut verify(&s3, "2")).contains("is complete and verified"));
     fails(&mut verify(&s3, "3"), &["BackupMissing"]);
     ledger.stop.store(true, Ordering::Relaxed);
     assert_eq!(ledger.writer.join().unwrap().1, Vec::<String>::new());
@@ -343,7 +343,7 @@ fn keep_deletes_only_its_own_and_what_is_wrong_with_credentials_or_a_backup_is_n
     let part = format!("playground/4/{}", index(&s3, "4").shards[0].parts[0].name);
     let whole = s3.ask("GET", &part, b"");
     s3.ask("PUT", &part, &whole[1..]);
-    fails(&mut verify(&s3, "4"), &["BackupDamaged", &part, "bytes in place of"]);
+    fails(&mut verify(&s3, "4"), &["BackupDamaged", &part, "bytes instead of"]);
     s3.ask("PUT", &part, &whole.iter().rev().copied().collect::<Vec<u8>>());
     let target = Playground::begin_from(&small(restored_from("4")));
     wait_for_text(&target, "BackupDamaged: s3://backups/playground/4 is not restored");

@@ -121,7 +121,7 @@ fn scaling_down_stops_for_good_when_the_data_cannot_move_to_the_tier() {
     playground.order(&["scale", "1"]);
     let is_given_up = || {
         let status = playground.order(&["status"]);
-        status.contains("cannot move to the disk tier") && !status.contains("migrating")
+        status.contains("cannot move to the disk tier") && !status.contains("moving slots")
     };
     playground.wait("the migration to be aborted", |_| is_given_up());
     // The target drops what it has received.

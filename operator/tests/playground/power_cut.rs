@@ -18,7 +18,7 @@ fn wait_for_line(playground: &Playground, beginning: &str) {
 fn cut_power(playground: &Playground) {
     let before = playground.members();
     let said = playground.order(&["power-cut"]);
-    assert!(said.starts_with("6 members were killed"), "{said}");
+    assert!(said.starts_with("Killed 6 members"), "{said}");
     // The table is of the last look, which may be from before the cut. Processes are new only after later looks.
     playground.wait("the same members to be back", |members| {
         let is_back = |old: &Member| {
@@ -61,7 +61,10 @@ fn with_sync_every_second_what_was_written_in_time_is_back_and_the_status_tells_
         .wait("every write to be synced", |members| ledger.writer.is_finished() && members.iter().all(has_synced));
     cut_power(&playground);
     ledger.verify(&playground);
-    wait_for_line(&playground, "DataLost=True: shard 0 came back from a disk that may have lacked its last writes");
+    wait_for_line(
+        &playground,
+        "DataLost=True: shard 0 resumed 1 time from a disk that may have lacked its latest writes",
+    );
     playground.ends_without_a_trace();
 }
 

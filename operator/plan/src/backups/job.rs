@@ -104,7 +104,7 @@ impl JobState {
             }
             None if pods.is_empty() && age_s > WITHOUT_POD_S => Self::Stuck(Blocker {
                 reason: "PodRefused".to_owned(),
-                message: format!("its Job has no pod: `kubectl describe job {}` says why", job.name_any()),
+                message: format!("the Job has no pod: see `kubectl describe job {}`", job.name_any()),
             }),
             None => Self::Runs,
         }
@@ -112,7 +112,7 @@ impl JobState {
 }
 
 fn said_of(end: &ContainerStateTerminated) -> String {
-    format!("its program ended with status {} ({})", end.exit_code, end.reason.as_deref().unwrap_or("Error"))
+    format!("the Job's container exited with code {} ({})", end.exit_code, end.reason.as_deref().unwrap_or("Error"))
 }
 
 /// What Jobs take over from the operator.

@@ -12,7 +12,7 @@ pub struct Location {
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("{0} is not like s3://bucket/path, with letters, digits and - . _ = between its slashes")]
+#[error("{0} must have the form s3://bucket/path, with only letters, digits and - . _ = between the slashes")]
 pub struct BadLocation(String);
 
 impl Location {

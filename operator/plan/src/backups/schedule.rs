@@ -36,10 +36,10 @@ impl Schedule {
         }
         let parser = CronParser::builder().seconds(Seconds::Disallowed).year(Year::Disallowed).sloppy_ranges(true);
         let wrong = |why: &dyn std::fmt::Display| {
-            format!("backup.schedule must be like \"0 3 * * *\", and {text:?} is not: {why}")
+            format!("backup.schedule must be a cron expression such as \"0 3 * * *\", but is {text:?}: {why}")
         };
         let schedule = Self(parser.build().parse(text).map_err(|error| wrong(&error))?);
-        schedule.next(now).ok_or_else(|| wrong(&"that time never comes"))?;
+        schedule.next(now).ok_or_else(|| wrong(&"it never matches a date"))?;
         Ok(Some(schedule))
     }
 

@@ -61,8 +61,8 @@ pub fn status(
     let BucketVerdict { in_force, refusal, outage } = verdict;
     let not_ready = if in_force.is_some() { outage } else { refusal };
     let (served, accepted) = (
-        blocker("Served", "clients can use it".to_owned()),
-        blocker("Accepted", "its specification is in force".to_owned()),
+        blocker("Served", "the bucket is available".to_owned()),
+        blocker("Accepted", "the spec is applied".to_owned()),
     );
     let condition = |kind: &str, problem: &Option<Blocker>, fine: &Blocker| {
         let status = if problem.is_none() { "True" } else { "False" };

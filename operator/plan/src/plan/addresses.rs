@@ -76,14 +76,14 @@ pub(super) fn follow(view: &View<'_>, ring: &Ring, draft: &mut Draft) {
     let shards = shards::all(ring).into_iter().filter(|_| have_addresses(view, ring));
     let hosts = shards.map(|shard| Some((shard, hosts_of(shard)?))).collect::<Option<BTreeMap<_, _>>>();
     let Some(hosts) = hosts else {
-        return draft.doing.push("waiting for the addresses of Services".to_owned());
+        return draft.doing.push("waiting for the Services to get their addresses".to_owned());
     };
     if hosts == ring.places.addresses.hosts {
         return;
     }
     let why = match hosts.is_empty() {
-        true => "Clients are told of the members' own addresses.",
-        false => "Clients are told of addresses that stay when members change.",
+        true => "Advertising the pods' addresses to clients.",
+        false => "Advertising stable addresses to clients.",
     };
     let names = names::host_of_address(&view.spec.name, &view.spec.namespace);
     let addresses = PlaceAddresses { port: names::CLIENT_PORT, hosts, names };

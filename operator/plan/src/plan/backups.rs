@@ -33,8 +33,8 @@ pub(super) fn verdict(view: &View<'_>) -> Option<(bool, Blocker)> {
         None => before.or((is_first && !view.remembered.ring_was_known()).then_some(false))?,
     };
     let (reason, message) = match has_ended {
-        true => (RESTORED, "the cluster has begun with all data of its backup".to_owned()),
-        false => (RESTORING, format!("the cluster does not have all data of {url} yet")),
+        true => (RESTORED, "the backup was restored completely".to_owned()),
+        false => (RESTORING, format!("the restore from {url} has not finished yet")),
     };
     Some((has_ended, Blocker { reason: reason.to_owned(), message }))
 }
@@ -49,7 +49,7 @@ pub(super) fn refuse_old_founders(
     let are_too_old = at_birth(view, generation).is_some() && !level.has(Feature::Backups);
     if are_too_old {
         let message =
-            format!("restoreFrom needs members of a later version than {}: change spec.image", view.spec.image);
+            format!("the image {} is too old for restoreFrom: set spec.image to a newer version", view.spec.image);
         draft.block("MembersTooOld", message);
     }
     are_too_old
@@ -63,7 +63,7 @@ pub(super) fn holding_slots(view: &View<'_>, ring: &Ring) -> Option<String> {
 
 pub(super) fn tell(view: &View<'_>, draft: &mut Draft) {
     if let Err(why) = Schedule::of(&view.observed.cluster, view.now) {
-        draft.warn("InvalidSpec", format!("no backups are taken: {why}"));
+        draft.warn("InvalidSpec", format!("no scheduled backups are taken: {why}"));
     }
     if view.ring.is_none_or(|ring| ring.settings.restoring.is_none()) {
         return;
@@ -71,10 +71,10 @@ pub(super) fn tell(view: &View<'_>, draft: &mut Draft) {
     match (&view.observed.cluster.spec.restore_from, &view.observed.surroundings.restore_problem) {
         (None, _) => draft.block(
             "RestoreGivenUp",
-            "restoreFrom was removed before the restore had ended, and a part of a backup is never served: delete the CacheCluster and make it anew",
+            "restoreFrom was removed before the restore finished, and a partial restore is never served: delete the CacheCluster and create it again",
         ),
         (Some(from), Some(Blocker { reason, message })) => {
-            draft.block(reason, format!("{} is not restored, and is tried again: {message}", from.url));
+            draft.block(reason, format!("the restore from {} failed and is being retried: {message}", from.url));
         }
         (Some(from), None) => draft.doing.push(format!("restoring {}", from.url)),
     }

@@ -23,7 +23,7 @@ pub(super) fn give(view: &View<'_>, draft: &mut Draft) {
         None => write_identity(view, draft),
         Some(identity) if identity.uuid != view.spec.uuid => draft.block(
             "FormerClusterRemains",
-            "the ring's Secret belongs to an earlier cluster of this name: it has to be deleted first",
+            "the ring's Secret belongs to an earlier cluster with this name: delete it first",
         ),
         Some(identity) => found(view, identity, draft),
     }
@@ -40,13 +40,13 @@ pub(super) fn say_identity_is_missing(view: &View<'_>, draft: &mut Draft) {
     let secret = names::identity_secret(&view.spec.name, &view.spec.uid, generation);
     // That of an earlier generation is there as long as nobody has recovered the cluster to the end.
     let hint = match view.observed.identity {
-        Some(_) => "Repeat `ringmaster recover` if that was interrupted. Else restore",
+        Some(_) => "If `ringmaster recover` was interrupted, run it again. Otherwise restore",
         None => "Restore",
     };
     draft.block(
         "IdentityMissing",
         format!(
-            "members exist, but the Secret {secret} with the ring's identity is gone: nothing can be changed. {hint} it from a backup, or delete the CacheCluster and make it anew"
+            "members exist, but the Secret {secret} with the ring's identity is missing, so the operator cannot change anything. {hint} the Secret from a backup, or delete the CacheCluster and create it again"
         ),
     );
 }
@@ -56,7 +56,7 @@ fn write_identity(view: &View<'_>, draft: &mut Draft) {
         say_identity_is_missing(view, draft);
         return;
     }
-    draft.doing.push("writing down the identity of the ring".to_owned());
+    draft.doing.push("creating the ring's identity".to_owned());
     let identity = Identity {
         uuid: view.spec.uuid,
         generation: Generation(1),
@@ -64,13 +64,13 @@ fn write_identity(view: &View<'_>, draft: &mut Draft) {
         image: view.observed.defaults.image.clone(),
         recovered: BTreeSet::new(),
     };
-    draft.step(Step::CreateIdentity(identity), "Writing down the identity of the ring.");
+    draft.step(Step::CreateIdentity(identity), "Creating the Secret with the ring's identity.");
 }
 
 fn found(view: &View<'_>, identity: &Identity, draft: &mut Draft) {
     let knows_a_ring = |status: &&MemberStatus| status.ring_epoch.is_some() && status.generation == identity.generation;
     if view.observed.statuses.values().any(|status| knows_a_ring(&status)) {
-        draft.doing.push("reading the ring from the members that know it".to_owned());
+        draft.doing.push("reading the ring from the members".to_owned());
         return;
     }
     drop_former_generations(view, identity, draft);
@@ -103,13 +103,13 @@ fn found(view: &View<'_>, identity: &Identity, draft: &mut Draft) {
             let Some((founder, status)) = answers.first_key_value() else { return };
             draft.doing.push("forming the ring".to_owned());
             let birth = Birth { generation: identity.generation, founder: *founder, voter: status.presence.voter };
-            draft.step(Step::RecordBirth(birth), format!("{} is to form the ring.", view.name(*founder)));
+            draft.step(Step::RecordBirth(birth), format!("Selecting {} to bootstrap the ring.", view.name(*founder)));
         }
         Some(birth) if may_form(view, birth, &answers) => {
             draft.doing.push("forming the ring".to_owned());
             let formation = Box::new(formation(view, identity, &answers));
             let step = Step::Form { founder: birth.founder, formation };
-            draft.step(step, format!("{} forms the ring.", view.name(birth.founder)));
+            draft.step(step, format!("Bootstrapping the ring on {}.", view.name(birth.founder)));
             say_ring_stays_unknown(view, identity, draft);
         }
         Some(_) if is_ring_lost(view) => succeed_lost_generation(view, identity, draft),
@@ -221,7 +221,7 @@ fn create_founders(view: &View<'_>, identity: &Identity, founders: &[Founder], d
         if view.workload(*member).is_none() && !view.observed.volumes.contains_key(member) {
             let zone = zones.remove(member);
             let new = NewMember { zone, ..new_member(view, identity.generation, *member, *shard) };
-            draft.step(Step::CreateMember(new), format!("Creating {}, one of the first members.", view.name(*member)));
+            draft.step(Step::CreateMember(new), format!("Creating {} as an initial member.", view.name(*member)));
         }
     }
 }
@@ -232,7 +232,8 @@ fn drop_former_generations(view: &View<'_>, identity: &Identity, draft: &mut Dra
     let is_lost = |id: &MemberId, w: &Workload| w.generation < identity.generation && !identity.recovered.contains(id);
     for (id, workload) in view.observed.workloads.iter().filter(|(id, w)| is_lost(id, w)) {
         let Some(set) = workload.set.as_ref().filter(|set| !set.deleting) else { continue };
-        let why = format!("{} belongs to generation {}, which is lost.", view.name(*id), workload.generation);
+        let why =
+            format!("Deleting {}: it belongs to generation {}, which was lost.", view.name(*id), workload.generation);
         draft.step(Step::DeleteMember { member: *id, uid: set.uid.clone() }, why);
     }
 }
@@ -244,15 +245,15 @@ fn drop_outdated_founders(view: &View<'_>, identity: &Identity, draft: &mut Draf
         let why = if view.is_silent(id) && view.remembered.ring_was_known() {
             continue;
         } else if set.template != view.spec.template.0 {
-            "was made from an older specification"
+            "was created from an older spec"
         } else if view.stands_on_lost_node(id) {
-            "was placed on a node that is lost"
+            "is on a node that is not ready"
         } else if reasons::stands_on_leaving_node(view, id) {
-            "was placed on a node that is about to go"
+            "is on a node that is being removed"
         } else {
             continue;
         };
-        let why = format!("{} {why}, and no ring knows it.", view.name(id));
+        let why = format!("Deleting {}: it {why} and has not joined a ring.", view.name(id));
         draft.step(Step::DeleteMember { member: id, uid: set.uid.clone() }, why);
     }
 }
@@ -287,14 +288,14 @@ fn say_who_is_missing(
     let total = founders.len();
     let answering = total - silent.len();
     draft.doing.push(match is_recorded {
-        true => format!("waiting for members that may know the ring: {answering} of {total} answer"),
-        false => format!("waiting for the first members: {answering} of {total} have started"),
+        true => format!("waiting for members that may have the ring: {answering} of {total} responding"),
+        false => format!("waiting for the initial members: {answering} of {total} started"),
     });
     for member in silent {
         if let Some(mut problem) = super::replace::problem(view, member) {
             if problem.reason.contains("Image") && view.observed.cluster.spec.image.is_empty() {
                 problem.message.push_str(
-                    ". A cluster keeps the image that was the operator's default when it was made: name another one in spec.image, or make the cluster anew",
+                    ". A cluster keeps the image that was the operator's default at its creation: set another one in spec.image, or create the cluster again",
                 );
             }
             draft.cannot_start(view.name(member), problem);
@@ -341,17 +342,17 @@ fn succeed_lost_generation(view: &View<'_>, lost: &Identity, draft: &mut Draft) 
         let (name, recover, give_up) =
             (view.name(member), recovery::way_to_recover(view), recovery::way_to_start_empty(view));
         let message = format!(
-            "most voters of the ring have lost their disks, and data are left on the disk of {name}: nothing is deleted. {recover}; {give_up}"
+            "a majority of the ring's voters lost their disks, but the disk of {name} still has data, so the operator deletes nothing. {recover}; {give_up}"
         );
         draft.block("RingLost", message);
         return;
     }
     if view.spec.on_data_loss == OnDataLoss::Wait && view.remembered.ring_was_known() {
         let restores = backups::at_birth(view, lost.generation.next()).is_some();
-        let then = if restores { "restore its backup once more" } else { "begin anew without its data" };
+        let then = if restores { "restore the backup again" } else { "restart empty" };
         draft.block(
             loss::EVERY_COPY_LOST,
-            format!("every member was lost, and the cluster waits, because consistency.onDataLoss is Wait: set that to StartEmpty to have it {then}"),
+            format!("all members were lost, and the cluster is waiting because consistency.onDataLoss is Wait: set it to StartEmpty to {then}"),
         );
         return;
     }
@@ -364,7 +365,10 @@ fn succeed_lost_generation(view: &View<'_>, lost: &Identity, draft: &mut Draft) 
         recovered: BTreeSet::new(),
         ..lost.clone()
     };
-    let why = format!("Nobody can lead generation {} of the ring again, and all its data are gone.", lost.generation);
+    let why = format!(
+        "Starting a new ring: generation {} cannot elect a leader again, and all of its data is lost.",
+        lost.generation
+    );
     draft.step(Step::CreateIdentity(identity), why);
 }
 
@@ -387,7 +391,7 @@ fn say_ring_stays_unknown(view: &View<'_>, identity: &Identity, draft: &mut Draf
         draft.block(
             "RingLost",
             format!(
-                "no member knows the ring of generation {}: one of its voters may come back, or something keeps the members from port {PEER_PORT} of each other. If neither is so, {way_out}",
+                "no member has the ring of generation {}: a voter may still come back, or the members cannot reach each other on port {PEER_PORT}. If neither is the case, {way_out}",
                 identity.generation,
             ),
         );

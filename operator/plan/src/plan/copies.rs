@@ -22,7 +22,7 @@ pub(super) fn follow(view: &View<'_>, ring: &Ring, draft: &mut Draft) {
             let keeps_a_disk = staying.any(|id| view.is_in_sync(ring, id) && disks::is_writing(view, id));
             for &(id, member) in &surplus {
                 if !keeps_a_disk && view.spec.persistence.is_some() && disks::is_writing(view, id) {
-                    draft.doing.push(format!("keeping {} until a copy that stays writes to its disk", view.name(id)));
+                    draft.doing.push(format!("keeping {} until a remaining copy writes to its disk", view.name(id)));
                 } else {
                     remove(view, ring, id, member, draft);
                 }
@@ -82,7 +82,7 @@ fn add(view: &View<'_>, ring: &Ring, place: Option<ShardId>, draft: &mut Draft) 
 fn remove(view: &View<'_>, ring: &Ring, id: MemberId, member: &Member, draft: &mut Draft) {
     let name = view.name(id);
     draft.dismissed.insert(id);
-    draft.doing.push(format!("retiring {name}, which is one more than wanted"));
+    draft.doing.push(format!("retiring {name}, which is no longer needed"));
     if ring.spare_of(id).is_some() {
         // `replace` takes its spare back first.
         return;
@@ -91,12 +91,12 @@ fn remove(view: &View<'_>, ring: &Ring, id: MemberId, member: &Member, draft: &m
         None => draft.propose_on(
             member.shard,
             Command::Retire { member: id, if_version: member.version },
-            format!("Retiring {name}: one more than wanted."),
+            format!("Retiring {name}: it is no longer needed."),
         ),
         // Its vote moves away from a member that leaves.
         Some(replace::RetirementBlocker::Votes) => {
             if let Some(process) = holder(id, member).filter(|_| !member.leaving) {
-                draft.propose_on(member.shard, Command::Leave(process), format!("{name} is about to be retired."));
+                draft.propose_on(member.shard, Command::Leave(process), format!("Preparing to retire {name}."));
             }
         }
         Some(_) => {}

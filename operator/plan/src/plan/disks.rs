@@ -9,6 +9,7 @@ use ringmaster_ring::{
 use super::draft::{Blocker, Draft};
 use super::view::View;
 use super::{image, reasons, shards, volumes};
+use crate::counted;
 use crate::persistence::VolumePart;
 use crate::{Bytes, Timestamp};
 
@@ -92,7 +93,7 @@ pub(super) fn holds_up_swap(view: &View<'_>, ring: &Ring, id: MemberId, spare_id
         Some(StorageState::Stopped) if is_pressed() => None,
         Some(StorageState::Stopped) => Some(format!("the disk of {name} to work")),
         Some(StorageState::Loading | StorageState::Snapshotting) | None => {
-            Some(format!("{name} to have its data on its disk"))
+            Some(format!("{name} to write its data to disk"))
         }
     }
 }
@@ -121,7 +122,7 @@ pub(super) fn tell(view: &View<'_>, draft: &mut Draft) {
         draft.warn(&reason, message);
     }
     for (id, _) in with_copies(ring).filter(|(id, _)| view.status(*id).is_some_and(is_loading)) {
-        draft.doing.push(format!("waiting for {} to read its data from its disk", view.name(id)));
+        draft.doing.push(format!("waiting for {} to load its data from disk", view.name(id)));
     }
     for shard in ring.shards.keys() {
         tell_what_is_awaited(view, ring, *shard, draft);
@@ -139,25 +140,25 @@ fn tell_what_is_awaited(view: &View<'_>, ring: &Ring, shard: ShardId, draft: &mu
         let (name, namespace, uid) = (view.name(*id), &view.spec.namespace, &view.spec.uid);
         let (cluster, member) = (crate::names::LABEL_CLUSTER, crate::names::LABEL_MEMBER);
         let message = format!(
-            "shard {shard} waits for {name}, which ends while it reads its disk: see `kubectl logs --previous`. `kubectl delete pvc,pods -n {namespace} -l {cluster}={uid},{member}={id}` gives up that disk"
+            "shard {shard} is waiting for {name}, which crashes while loading its data: see `kubectl logs --previous`. `kubectl delete pvc,pods -n {namespace} -l {cluster}={uid},{member}={id}` discards that disk"
         );
         draft.block(WAITING_FOR_VOLUMES, message);
     }
     let waits_for_ever = !is_read && best.is_none() && ring.on_data_loss(shard) == OnDataLoss::Wait;
     if waits_for_ever && view.remembered.has_not_served_for(BACK_WITHIN_S) {
         let message = format!(
-            "shard {shard} has its data on the volumes of {names} alone, and waits for them, because consistency.onDataLoss is Wait. If they are lost for good, set that to StartEmpty to have it go on without its data"
+            "the only data of shard {shard} is on the volumes of {names}, and the shard is waiting for them because consistency.onDataLoss is Wait. If they are permanently lost, set it to StartEmpty to restart the shard empty"
         );
         draft.block(WAITING_FOR_VOLUMES, message);
     } else {
-        draft.doing.push(format!("shard {shard} waits for the volumes of {names}"));
+        draft.doing.push(format!("shard {shard} is waiting for the volumes of {names}"));
     }
 }
 
 /// Whether the condition [`PERSISTENT`] holds, and why. None for a cluster that has no storage and nothing left of one.
 pub(super) fn verdict(view: &View<'_>, without_ring: impl FnOnce() -> Blocker) -> Option<(bool, Blocker)> {
     if view.spec.persistence.is_none() {
-        let message = "storage.type is Memory, and some volumes have not gone yet";
+        let message = "storage.type is Memory, and some volumes have not been deleted yet";
         return (!view.observed.volumes.is_empty()).then(|| (false, said(CHANGING, message)));
     }
     let Some(ring) = view.ring else { return Some((false, without_ring())) };
@@ -167,7 +168,7 @@ pub(super) fn verdict(view: &View<'_>, without_ring: impl FnOnce() -> Blocker) -
     let is_well = || {
         let advice =
             view.spec.advised_storage_size().map(|size| format!("; a full tier needs a storage.size of {size}"));
-        said("OnDisk", format!("every copy in sync writes to its disk{}", advice.unwrap_or_default()))
+        said("OnDisk", format!("every in-sync copy writes to its disk{}", advice.unwrap_or_default()))
     };
     Some((true, together(almost_full(view, ring)).or_else(|| without_tier(view, ring)).unwrap_or_else(is_well)))
 }
@@ -203,7 +204,7 @@ fn stopped(view: &View<'_>, ring: &Ring) -> Vec<Blocker> {
     let too_old = with_copies(ring).find(is_deaf).map(|(id, _)| {
         let image = view.image(id).unwrap_or_else(|| view.spec.image.clone());
         let message = format!(
-            "data are in memory alone, because {image} does not know storage: set image to the present version"
+            "data is only in memory, because {image} does not support storage: set spec.image to the current version"
         );
         said("StorageUnsupported", message)
     });
@@ -219,13 +220,13 @@ fn without_tier(view: &View<'_>, ring: &Ring) -> Option<Blocker> {
     };
     let image = view.image(with_copies(ring).find(is_deaf)?.0).unwrap_or_else(|| view.spec.image.clone());
     let message = format!(
-        "a shard holds no more than memory.max, because {image} does not know storage.tier: set image to the present version"
+        "shards are limited to memory.max, because {image} does not support storage.tier: set spec.image to the current version"
     );
     Some(said("TierUnsupported", message))
 }
 
 fn of_problem(view: &View<'_>, id: MemberId, StorageProblem { cause, message }: &StorageProblem) -> Blocker {
-    let replaced = "It is replaced, spare first".to_owned();
+    let replaced = "The operator replaces the member".to_owned();
     let give_up = |what_else: &str| {
         let claims: Vec<&str> = volumes::kept(view, id).map(|claim| claim.name.as_str()).collect();
         let (kind, names) = match claims.is_empty() {
@@ -234,22 +235,26 @@ fn of_problem(view: &View<'_>, id: MemberId, StorageProblem { cause, message }: 
         };
         let namespace = &view.spec.namespace;
         format!(
-            "They are left as they are. {what_else}, or give them up by `kubectl delete {kind} -n {namespace} {names}`"
+            "The files are left untouched. {what_else}, or discard them with `kubectl delete {kind} -n {namespace} {names}`"
         )
     };
     let (reason, what, help) = match cause {
         StorageCause::Full => ("VolumeFull", "its disk is full", "Raise storage.size".to_owned()),
-        StorageCause::Slow => ("DiskTooSlow", "its disk is too slow", "Name a faster storage.className".to_owned()),
-        StorageCause::IoError => ("DiskFailing", "its disk has failed", "It tries once more".to_owned()),
-        StorageCause::Failing => ("DiskFailing", "its disk has failed again", replaced),
-        StorageCause::ReadOnly => ("VolumeReadOnly", "it may not write to its disk", replaced),
-        StorageCause::Damaged => ("FilesDamaged", "its files are damaged", replaced),
-        StorageCause::Foreign => ("ForeignFiles", "the files on its disk are not its own", give_up("Move them away")),
+        StorageCause::Slow => ("DiskTooSlow", "its disk is too slow", "Set a faster storage.className".to_owned()),
+        StorageCause::IoError => {
+            ("DiskFailing", "its disk returned an I/O error", "The member retries once".to_owned())
+        }
+        StorageCause::Failing => ("DiskFailing", "its disk keeps returning I/O errors", replaced),
+        StorageCause::ReadOnly => ("VolumeReadOnly", "its disk is read-only", replaced),
+        StorageCause::Damaged => ("FilesDamaged", "its files are corrupt", replaced),
+        StorageCause::Foreign => {
+            ("ForeignFiles", "the files on its disk belong to another member", give_up("Move them away"))
+        }
         StorageCause::LaterVersion => {
-            ("FilesOfLaterVersion", "its files are of a later version", give_up("Go back to that image"))
+            ("FilesOfLaterVersion", "its files were written by a newer version", give_up("Return to the newer image"))
         }
     };
-    said(reason, format!("{} has stopped writing, because {what}: {message}. {help}", view.name(id)))
+    said(reason, format!("{} stopped writing to disk because {what}: {message}. {help}", view.name(id)))
 }
 
 fn almost_full(view: &View<'_>, ring: &Ring) -> Vec<Blocker> {
@@ -264,11 +269,11 @@ fn almost_full(view: &View<'_>, ring: &Ring) -> Vec<Blocker> {
             }
             let help = match view.observed.volumes.contains_key(&id) {
                 true => format!("raise {}.size", part.field()),
-                false => "make room on its node".to_owned(),
+                false => "raise storage.size and storage.limit, or free disk space on its node".to_owned(),
             };
             // The exact number changes all the time, and the status is written whenever it changes.
             let (name, part) = (view.name(id), part.word());
-            let message = format!("the {part} volume of {name} is {ALMOST_FULL_PERCENT}% full or more: {help}");
+            let message = format!("the {part} volume of {name} is at least {ALMOST_FULL_PERCENT}% full: {help}");
             found.push(said("VolumeAlmostFull", message));
         }
     }
@@ -283,33 +288,39 @@ fn unwritten(view: &View<'_>, ring: &Ring) -> Option<Blocker> {
         view.is_in_sync(ring, *id) && view.is_outdated(member) && disk.is_none_or(|disk| wants_volumes && !disk.lasts)
     };
     if !ring.has(Feature::Storage) || with_copies(ring).any(|member| lacks_disk(&member)) {
-        return Some(said(CHANGING, "some members were made without this storage, and have not been replaced yet"));
+        return Some(said(CHANGING, "some members were created without this storage and have not been replaced yet"));
     }
     shards::with_slots(ring).find_map(|(id, shard)| {
         let states: Vec<StorageState> =
             view.copies_left(ring, shard).filter_map(|copy| Some(storage(view, copy)?.state)).collect();
         let is_written = !states.is_empty() && states.iter().all(|state| *state == StorageState::Writing);
-        (!is_written)
-            .then(|| said("NotWriting", format!("shard {id} has no copy in sync, or one that is not on its disk yet")))
+        (!is_written).then(|| {
+            said(
+                "NotWriting",
+                format!("shard {id} has no in-sync copy, or a copy that has not written its data to disk yet"),
+            )
+        })
     })
 }
 
 /// What shards may have lost that came back from disks: a sentence for each.
 pub(super) fn lost_tails(view: &View<'_>, ring: &Ring) -> Vec<String> {
+    const MOST_RECENTLY: &str = ", most recently those after";
     let with_loss = ring.shards.iter().filter(|(_, shard)| shard.disks.tails_lost > 0);
     let tell = with_loss.map(|(id, shard)| {
         let (times, last) = (shard.disks.tails_lost, shard.disks.recovery.filter(|recovery| !recovery.is_complete));
         let written = last.filter(|last| last.written_ms > 0).and_then(|last| {
             let at = Timestamp::from_millisecond(i64::try_from(last.written_ms).ok()?).ok()?;
-            Some(format!(", most recently those after {at} (the disk of {})", view.name(last.member)))
+            Some(format!("{MOST_RECENTLY} {at} (the disk of {})", view.name(last.member)))
         });
-        let loss = format!("shard {id} came back from a disk that may have lacked its last writes: {times} times");
+        let loss =
+            format!("shard {id} resumed {} from a disk that may have lacked its latest writes", counted(times, "time"));
         // The ring forgets the time at a later recovery without loss. Another message would count as another loss.
-        let mut former = view.remembered.data_loss().into_iter().flat_map(|former| former.message.split("; "));
-        match written {
-            Some(written) => loss + &written,
-            None => former.find(|former| former.starts_with(&loss)).map_or(loss, str::to_owned),
-        }
+        let is_this_loss =
+            |former: &&str| former.starts_with(&format!("shard {id} ")) && former.contains(&format!(" {times} time"));
+        let former = view.remembered.data_loss().into_iter().flat_map(|former| former.message.split("; "));
+        let remembered = former.filter(is_this_loss).find_map(|former| former.get(former.find(MOST_RECENTLY)?..));
+        loss + written.as_deref().or(remembered).unwrap_or_default()
     });
     tell.collect()
 }

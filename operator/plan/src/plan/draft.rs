@@ -180,7 +180,7 @@ impl Draft {
         self.resizing_since.clear();
         self.postponed.append(&mut self.replacing);
         for replacing in &mut self.postponed {
-            "the end of the pause".clone_into(&mut replacing.waiting_for);
+            "maintenance.paused to be unset".clone_into(&mut replacing.waiting_for);
         }
     }
 

@@ -38,7 +38,7 @@ fn tell_out_of_touch(view: &View<'_>, ring: &Ring, draft: &mut Draft) {
             draft.block(
                 "PrimaryOutOfTouch",
                 format!(
-                    "shard {id} is not served although its primary {} runs: does something keep it from port {PEER_PORT} of the other members?",
+                    "shard {id} is unavailable although its primary {} is running: check that it can reach the other members on port {PEER_PORT}",
                     view.name(primary.member)
                 ),
             );
@@ -59,7 +59,7 @@ fn tell_cut_off(view: &View<'_>, ring: &Ring, draft: &mut Draft) {
         draft.block(
             "LastCopyCutOff",
             format!(
-                "all copies of shard {id} are on nodes that are not ready ({nodes}): it waits for them. If they are lost for good, delete these Node objects, and consistency.onDataLoss decides"
+                "all copies of shard {id} are on nodes that are not ready ({nodes}), and the shard is waiting for them. If the nodes are permanently lost, delete their Node objects; consistency.onDataLoss then applies"
             ),
         );
     }
@@ -71,7 +71,7 @@ fn tell_lost(ring: &Ring, draft: &mut Draft) {
         draft.block(
             EVERY_COPY_LOST,
             format!(
-                "every copy of shard {shard} was lost, and it waits, because consistency.onDataLoss is Wait: set that to StartEmpty to have it go on without its data"
+                "all copies of shard {shard} were lost, and the shard is waiting because consistency.onDataLoss is Wait: set it to StartEmpty to restart the shard empty"
             ),
         );
     }

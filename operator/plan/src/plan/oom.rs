@@ -13,17 +13,15 @@ pub const OOM_KILLED: &str = "OOMKilled";
 const REPORTED_FOR_S: i64 = 900;
 /// A kill and a loss of data that are at most this far apart count as cause and effect.
 const CAUSE_WITHIN_S: i64 = 120;
-const REPORT_PREFIX: &str = "the latest OOM kill was of ";
+const REPORT_PREFIX: &str = "the container of ";
 /// It has no digits, so [`super::is_same_loss`] ignores it.
 const CAUSE: &str = " (members were OOMKilled at that time)";
 
 pub(super) fn tell(view: &View<'_>, draft: &mut Draft) {
     let Some((at, id)) = latest_kill(view, REPORTED_FOR_S) else { return };
     let limit = view.pod(id).and_then(|pod| pod.memory_limit).map(|limit| format!(" of {limit}")).unwrap_or_default();
-    let message = format!(
-        "{REPORT_PREFIX}{} at {at}: its container exceeded its memory limit{limit} and was OOMKilled",
-        view.name(id)
-    );
+    let message =
+        format!("{REPORT_PREFIX}{} exceeded its memory limit{limit} at {at} and was OOMKilled", view.name(id));
     draft.warn(OOM_KILLED, message);
 }
 

@@ -64,15 +64,16 @@ pub fn recover(
     let remembered = Remembered::new(&observed.cluster, observed.birth.is_some(), now);
     let spec = Spec::of(&observed.cluster, image_in_force(observed, remembered)).map_err(|problems| {
         let list: Vec<String> = problems.iter().map(ToString::to_string).collect();
-        format!("the specification is not usable: {}", list.join("; "))
+        format!("the spec is invalid: {}", list.join("; "))
     })?;
     let view = View::new(observed, &spec, remembered, now);
     let Some(identity) = &observed.identity else {
-        return Err("the Secret with the ring's identity is gone, and without its token no member obeys".to_owned());
+        return Err("the Secret with the ring's identity is missing, and members accept no commands without its token"
+            .to_owned());
     };
     let Some(ring) = view.ring else {
         return Err(format!(
-            "no member answers that knows the ring of {}: there is nothing to recover from. If all are lost for good, the operator starts a new ring once their pods are gone",
+            "no responding member has the ring of {}, so there is nothing to recover from. If all members are permanently lost, the operator starts a new ring once their pods are gone",
             spec.name
         ));
     };
@@ -83,7 +84,7 @@ pub fn recover(
     if silent * 2 < all {
         let answering = all.saturating_sub(silent);
         return Err(format!(
-            "{answering} of {all} voters of the ring answer, which is a majority: it can be changed, and nothing has to be recovered"
+            "{answering} of {all} voters of the ring respond, which is a majority, so no recovery is needed"
         ));
     }
     refuse_while_others_may_live(&view)?;
@@ -106,7 +107,7 @@ pub fn recover(
             let Some((founder, status)) = survivors.iter().min_by_key(|(id, status)| (!holds_data(status), **id))
             else {
                 return Err(format!(
-                    "no member is left that could go on. If the others are lost for good, {}",
+                    "no remaining member can continue. If the others are permanently lost, {}",
                     way_to_start_empty(&view)
                 ));
             };
@@ -151,7 +152,7 @@ pub(super) fn is_possible(view: &View<'_>, ring: &Ring) -> bool {
 pub(super) fn way_to_recover(view: &View<'_>) -> String {
     let (name, namespace) = (&view.spec.name, &view.spec.namespace);
     format!(
-        "`kubectl exec -n ringmaster-system deploy/ringmaster -- /ringmaster recover {name} -n {namespace}` goes on with the copies that are left"
+        "`kubectl exec -n ringmaster-system deploy/ringmaster -- /ringmaster recover {name} -n {namespace}` recovers the cluster from the remaining copies"
     )
 }
 
@@ -160,7 +161,7 @@ pub(super) fn way_to_start_empty(view: &View<'_>) -> String {
     let (namespace, label, uid) = (&view.spec.namespace, names::LABEL_CLUSTER, &view.spec.uid);
     let kinds = if view.observed.volumes.is_empty() { "pods" } else { "pvc,pods" };
     format!(
-        "`kubectl delete {kinds} -n {namespace} -l {label}={uid} --force` gives up all data, and a new ring starts empty"
+        "`kubectl delete {kinds} -n {namespace} -l {label}={uid} --force` discards all data and starts a new, empty ring"
     )
 }
 
@@ -168,7 +169,10 @@ pub(super) fn way_to_start_empty(view: &View<'_>) -> String {
 fn refuse_while_disks_are_read(view: &View<'_>) -> Result<(), String> {
     let loads = |status: &MemberStatus| status.storage.as_ref().is_some_and(|disk| disk.state == StorageState::Loading);
     match view.observed.statuses.iter().find(|(_, status)| loads(status)) {
-        Some((id, _)) => Err(format!("{} still reads its disk: repeat the command once it is done", view.name(*id))),
+        Some((id, _)) => Err(format!(
+            "{} is still loading its data from disk: repeat the command when it has finished",
+            view.name(*id)
+        )),
         None => Ok(()),
     }
 }
@@ -188,13 +192,13 @@ fn refuse_while_data_is_held_by_older_versions(view: &View<'_>, ring: &Ring) -> 
             let pods: Vec<String> = too_old.iter().map(|id| names::pod(&view.spec.name, *id)).collect();
             let (namespace, pods) = (&view.spec.namespace, pods.join(" "));
             format!(
-                "`kubectl delete pod -n {namespace} {pods} --force` gives up what they hold, and the others can go on"
+                "`kubectl delete pod -n {namespace} {pods} --force` discards their data so that the others can recover"
             )
         }
         None => way_to_start_empty(view),
     };
     Err(format!(
-        "the image of {} is too old to go on without the majority of the ring. Wait for its voters or, if they are lost for good, {hint}",
+        "the image of {} is too old to recover without a majority of the ring. Wait for the voters or, if they are permanently lost, {hint}",
         names.join(", ")
     ))
 }
@@ -248,7 +252,7 @@ fn succession(
 
 /// The beginning of a sentence.
 const MISSED_CHANGES: &str =
-    "the members that are left missed the last changes of the ring, which may have taken them out of the in-sync set: ";
+    "the remaining members missed the latest changes of the ring, which may have removed them from the in-sync set: ";
 
 /// Whoever is silent and may come back may vote, know a newer ring, or hold what the others lack. One is gone for good whose pod is gone, whose node
 /// is gone or out of service, or in whose place a process on another disk answers.
@@ -283,7 +287,7 @@ fn refuse_while_others_may_live(view: &View<'_>) -> Result<(), String> {
         return Ok(());
     }
     Err(format!(
-        "members that do not answer may still live, and know or hold what the others lack. Wait for them or, if they are lost for good, say so:{doubts}"
+        "members that do not respond may still be running, with newer state or data than the others. Wait for them or, if they are permanently lost, remove them:{doubts}"
     ))
 }
 
@@ -316,26 +320,27 @@ fn outcome(
         let fate = match succession.remnant(*shard) {
             Remnant::InSync { most_advanced, copies } => {
                 let others: Vec<String> = copies.iter().filter(|copy| **copy != most_advanced).map(at).collect();
-                let beside = if others.is_empty() { String::new() } else { format!(", beside {}", others.join(", ")) };
-                format!("goes on with {}, which was in sync{beside}", at(&most_advanced))
+                let beside =
+                    if others.is_empty() { String::new() } else { format!(", together with {}", others.join(", ")) };
+                format!("resumes from {}, which was in sync{beside}", at(&most_advanced))
             }
             Remnant::Disk(disk) => {
                 let kept = match (disk.is_complete, Timestamp::from_millisecond(disk.written_ms.cast_signed())) {
                     (true, _) => "has every acknowledged write".to_owned(),
                     (false, Ok(last)) if disk.written_ms > 0 => format!("may lack writes after {last:.0}"),
-                    (false, _) => "may lack the last writes".to_owned(),
+                    (false, _) => "may lack the latest writes".to_owned(),
                 };
-                format!("goes on with the disk of {}, which was in sync and {kept}", at(&disk.holder.member))
+                format!("resumes from the disk of {}, which was in sync and {kept}", at(&disk.holder.member))
             }
             Remnant::Stale(copy) => match stale {
                 Some(StaleCopies::Keep) => {
-                    format!("goes on with {}, which was behind: acknowledged writes may be lost", at(&copy))
+                    format!("resumes from {}, which was behind: acknowledged writes may be lost", at(&copy))
                 }
                 Some(StaleCopies::Drop) => lost(ring, *shard),
                 None => {
                     let why = if succession.is_former_outdated { MISSED_CHANGES } else { "" };
                     return Err(format!(
-                        "{why}of shard {shard} no copy in sync is left, but {}, which was behind. Say what is to become of it: `--stale-copies keep` goes on with it, and acknowledged writes may be missing; `--stale-copies drop` gives up the shard's data",
+                        "{why}shard {shard} has no in-sync copy left, only {}, which was behind. Choose `--stale-copies keep` to resume from it, although acknowledged writes may be missing, or `--stale-copies drop` to discard the shard's data",
                         at(&copy)
                     ));
                 }
@@ -347,7 +352,7 @@ fn outcome(
     for SlotMove { slots, from, to, .. } in &ring.moves {
         let _ = writeln!(
             text,
-            "  slots {slots} were moving, and stay with shard {from}. If only the lost members knew that shard {to} had taken them, the writes to them since are lost"
+            "  slots {slots} were migrating and stay with shard {from}. If only the lost members knew that shard {to} had taken them over, later writes to them are lost"
         );
     }
     if succession.is_former_outdated {
@@ -355,18 +360,18 @@ fn outcome(
     } else if newest.is_none() && ring.shards.keys().any(was_in_sync) {
         let _ = writeln!(
             text,
-            "  whether the lost members had changed the ring since cannot be known, because the status does not tell: a copy that was cut off before they were lost may lack acknowledged writes"
+            "  the status does not show whether the lost members changed the ring later: a copy that was partitioned before they were lost may lack acknowledged writes"
         );
     } else if ring.shards.iter().any(|(id, shard)| was_in_sync(id) && !survivors.contains_key(&shard.primary.member)) {
         let _ = writeln!(
             text,
-            "  this is the ring as the operator saw it last. If the operator was away when a primary was lost, a replica that was cut off before may lack acknowledged writes"
+            "  this is the ring as the operator last saw it. If the operator was down when a primary was lost, a replica that was partitioned earlier may lack acknowledged writes"
         );
     }
     let gone = ring.members.iter().filter(|(id, member)| member.is_active() && !survivors.contains_key(id));
     let gone: Vec<String> = gone.map(|(id, _)| view.name(*id)).collect();
     if !gone.is_empty() {
-        let _ = writeln!(text, "  lost for good: {}", gone.join(", "));
+        let _ = writeln!(text, "  permanently lost: {}", gone.join(", "));
     }
     Ok(text)
 }
@@ -376,7 +381,7 @@ fn lost(ring: &Ring, shard: ShardId) -> String {
     let state = if has_no_slots { "has no slots" } else { "has lost its data" };
     let then = match ring.on_data_loss(shard) {
         OnDataLoss::StartEmpty => "starts empty",
-        OnDataLoss::Wait => "waits, because consistency.onDataLoss is Wait",
+        OnDataLoss::Wait => "waits because consistency.onDataLoss is Wait",
     };
-    format!("{state}, and {then}")
+    format!("{state} and {then}")
 }

@@ -38,7 +38,7 @@ fn withdraw_mark(view: &View<'_>, ring: &Ring, id: MemberId, member: &Member, dr
     // An answer that is older than the ring may be from before the process was asked to end.
     let answers_to_this_ring = view.status(id).is_some_and(|status| status.ring_epoch >= Some(ring.epoch));
     if answers_to_this_ring && reasons::is_marked_only(view, id, member) && !draft.dismissed.contains(&id) {
-        let why = format!("{} stays after all.", view.name(id));
+        let why = format!("Keeping {}: it no longer has to leave.", view.name(id));
         draft.propose_on(member.shard, Command::Stay(process), why);
     }
 }
@@ -77,7 +77,7 @@ fn prove_gone(view: &View<'_>, ring: &Ring, id: MemberId, member: &Member, draft
     // A pod without a node is another one, too: a pod never leaves its node.
     let Some(pod) = view.pod(id).filter(|pod| pod.node.is_some() && !is_another(pod)) else {
         let process = Holder { member: id, boot: present.boot };
-        draft.propose_on(member.shard, Command::Gone(process), format!("The pod in which {name} ran is gone."));
+        draft.propose_on(member.shard, Command::Gone(process), format!("The pod of {name} no longer exists."));
         return;
     };
     // Below feature level 2 the ring does not know in which pod the process ran. A deletion settles it: the pod goes once its
@@ -89,7 +89,9 @@ fn prove_gone(view: &View<'_>, ring: &Ring, id: MemberId, member: &Member, draft
         && view.has_never_run(id, pod)
         && is_silent_for_long()
     {
-        let why = format!("{name} does not answer, and its pod has started nothing: it is deleted to prove that.");
+        let why = format!(
+            "Deleting {name} to make sure that it is not running: it does not respond, and its container never started."
+        );
         draft.step(Step::DeleteMember { member: id, uid: set.uid.clone() }, why);
     }
 }
@@ -99,12 +101,12 @@ fn drop_misfit(view: &View<'_>, ring: &Ring, id: MemberId, member: &Member, draf
     let (Some(status), Some(set)) = (view.status(id), view.set(id).filter(|set| !set.deleting)) else { return };
     let started_for = match status.generation.cmp(&ring.generation) {
         // Its pod was made before a recovery, and made anew after it.
-        Ordering::Less => "a generation of the ring that is no more",
+        Ordering::Less => "an earlier generation of the ring",
         // It was made as a founder, when nobody could tell that the ring was formed already. It holds nothing of either shard.
-        Ordering::Equal if status.shard != member.shard => "another shard than the ring has it in",
+        Ordering::Equal if status.shard != member.shard => "a different shard than the ring assigns to it",
         Ordering::Equal | Ordering::Greater => return,
     };
-    let why = format!("{} was started for {started_for}.", view.name(id));
+    let why = format!("Deleting {}: it was started for {started_for}.", view.name(id));
     draft.step(Step::DeleteMember { member: id, uid: set.uid.clone() }, why);
 }
 
@@ -114,23 +116,25 @@ fn clear_retired(view: &View<'_>, ring: &Ring, id: MemberId, member: &Member, dr
     let name = view.name(id);
     let Some(workload) = view.workload(id) else {
         let command = Command::Forget { member: id, if_version: member.version };
-        draft.propose_on(member.shard, command, format!("{name} is gone."));
+        draft.propose_on(member.shard, command, format!("Removing {name} from the ring: its pod is gone."));
         return;
     };
     // It was given a vote while its retirement was on the way. Deleted with it, it may take the ring's majority along.
     let votes = member.voter().is_some_and(|voter| ring.voters.contains(&voter));
     match &workload.set {
         Some(set) if set.deleting => {}
-        Some(_) if votes => draft.doing.push(format!("{name} is retired and hands over its vote")),
+        Some(_) if votes => draft.doing.push(format!("{name} is retired and is handing over its vote")),
         // A member that never announced itself has no clients.
         Some(set) if member.present.is_none() => {
-            let why = format!("{name} was retired before it joined the ring.");
+            let why = format!("Deleting {name}: it was retired before it joined the ring.");
             draft.step(Step::DeleteMember { member: id, uid: set.uid.clone() }, why);
         }
         Some(set) if may_be_deleted(view, ring, id) => {
             let why = match view.pod(id).is_some_and(Pod::is_deleting) {
-                true => format!("{name} was retired, and its pod ends once it has redirected its last client."),
-                false => format!("{name} was retired, and has redirected its clients for long enough."),
+                true => {
+                    format!("Deleting {name}: it was retired, and its pod exits after redirecting its last client.")
+                }
+                false => format!("Deleting {name}: it was retired and has finished redirecting clients."),
             };
             draft.step(Step::DeleteMember { member: id, uid: set.uid.clone() }, why);
         }
@@ -140,12 +144,12 @@ fn clear_retired(view: &View<'_>, ring: &Ring, id: MemberId, member: &Member, dr
         // Kubernetes deletes the pod with the node, or the pod ends when the node is back. Either leads to another
         // reconciliation.
         let node = view.node_name(id).unwrap_or_default();
-        draft.leftovers.push(format!("{name} is retired, and its pod is left on {node}, which is not ready"));
+        draft.leftovers.push(format!("{name} is retired, but its pod remains on {node}, which is not ready"));
     } else if view.status(id).is_none_or(|it| ring.settings.has_lingered(it.retired_ms, it.last_client_use_ms)) {
-        draft.doing.push(format!("{name} is retired and ends"));
+        draft.doing.push(format!("{name} is retired and is terminating"));
     } else {
         let linger_s = ring.settings.linger_s;
-        draft.doing.push(format!("{name} is retired and stays until no client has come for {linger_s} s"));
+        draft.doing.push(format!("{name} is retired and redirects clients until it has been idle for {linger_s} s"));
     }
 }
 
@@ -175,7 +179,7 @@ fn delete_forgotten(view: &View<'_>, ring: &Ring, draft: &mut Draft) {
     for (id, workload) in &view.observed.workloads {
         let is_forgotten = *id < ring.next_serial && !ring.members.contains_key(id);
         let Some(set) = workload.set.as_ref().filter(|set| !set.deleting && is_forgotten) else { continue };
-        let why = format!("{} is not in the ring any more.", view.name(*id));
+        let why = format!("Deleting {}: it is no longer in the ring.", view.name(*id));
         draft.step(Step::DeleteMember { member: *id, uid: set.uid.clone() }, why);
     }
 }

@@ -197,7 +197,7 @@ pub(super) fn begin(view: &View<'_>, ring: &Ring, draft: &mut Draft) {
         let is_outdated = reason == ReplaceReason::Outdated;
         let needs_canary = view.trust == Trust::Untried && reasons::urgency(reason) == Urgency::InTurn;
         let begins = if is_outdated && memory::is_exceeded(view, member.shard, draft) {
-            Err("less data".to_owned())
+            Err("its shard's data to fit into memory.max".to_owned())
         } else if reasons::urgency(reason) == Urgency::InTurn && tls::is_unusable(view) {
             Err("a certificate that clients accept".to_owned())
         } else if needs_canary && let Some(waiting_for) = canary::holds_up(view, ring, member.shard, has_canary) {
@@ -211,10 +211,10 @@ pub(super) fn begin(view: &View<'_>, ring: &Ring, draft: &mut Draft) {
                 let template = template_for(view, ring, id, member, reason);
                 let like_it = match view.is_outdated(member) && template == member.template {
                     true if view.trust != Trust::Proven => {
-                        ", by one that is made as it was: no canary of the new image has passed"
+                        ", using its previous spec because no canary of the new image has passed"
                     }
-                    true => ", by one that is made as it was: the present specification did not start",
-                    false if needs_canary => ", by a canary",
+                    true => ", using its previous spec because the current spec did not start",
+                    false if needs_canary => ", as a canary",
                     false => "",
                 };
                 let wanted = ReserveMember {
@@ -224,7 +224,7 @@ pub(super) fn begin(view: &View<'_>, ring: &Ring, draft: &mut Draft) {
                     replaces: Some(id),
                     reason: Some(reason),
                 };
-                draft.reserve(wanted, format!("{} is to be replaced: {reason}{like_it}.", view.name(id)));
+                draft.reserve(wanted, format!("Replacing {} ({reason}){like_it}.", view.name(id)));
                 "its spare to be created".to_owned()
             }
             Err(waiting_for) => waiting_for,

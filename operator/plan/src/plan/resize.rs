@@ -50,14 +50,16 @@ pub(super) fn follow(view: &View<'_>, ring: &Ring, draft: &mut Draft) {
         }
         draft.resizing.insert(id);
         let (doing, room) = match needs_memory {
-            true => (format!("resizing {name} for {max} of data"), format!("a memory.max of {max} needs")),
-            false => (format!("growing the volumes of {name}"), "storage asks for".to_owned()),
+            true => (format!("resizing {name} for {max} of data"), format!("the memory for a memory.max of {max}")),
+            false => {
+                (format!("expanding the volumes of {name}"), "the volume sizes that spec.storage requests".to_owned())
+            }
         };
         draft.doing.push(doing);
         if is_done {
             let limit = member.shard.filter(|_| needs_memory).map(|_| limit);
             let step = Step::RecordSize { member: id, uid: set.uid.clone(), limit };
-            draft.step(step, format!("{name} stays: it has the room that {room}."));
+            draft.step(step, format!("Resized {name} in place: it has {room}."));
         } else if !has_memory && pod.memory_limit != Some(limit) {
             let step = Step::ResizePod { member: id, uid: pod.uid.clone(), limit };
             draft.step(step, format!("Resizing the pod of {name} to {limit}."));

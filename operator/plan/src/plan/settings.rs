@@ -11,7 +11,7 @@ pub(super) fn follow(view: &View<'_>, ring: &Ring, draft: &mut Draft) {
     // Members forget a setting that they do not know: wanting it would change the ring for ever.
     let wanted = wanted(view, ring).at(ring.feature_level);
     if wanted != ring.settings {
-        let why = format!("The settings of {} follow its specification.", view.spec.name);
+        let why = format!("Applying the settings in the spec of {}.", view.spec.name);
         draft.step(
             super::Step::Propose(Command::Configure { if_version: ring.settings_version, settings: wanted }),
             why,
@@ -31,7 +31,7 @@ fn follow_config(view: &View<'_>, ring: &Ring, draft: &mut Draft) {
     } else if view.observed.surroundings.makes_sense("spec.config") && !ring.config.holds(Author::Resource, settings) {
         let (if_version, author) = (ring.config.version, Author::Resource);
         let change = ConfigChange { if_version, author, settings: settings.clone() };
-        let why = format!("What clients find with CONFIG GET follows the specification of {}.", view.spec.name);
+        let why = format!("Applying spec.config of {}.", view.spec.name);
         draft.step(super::Step::Propose(Command::Config(change)), why);
     }
 }
@@ -55,7 +55,7 @@ fn raise_feature_level(ring: &Ring, draft: &mut Draft) {
     if lowest > ring.feature_level {
         draft.step(
             super::Step::Propose(Command::RaiseFeatureLevel { to: lowest }),
-            format!("Every member supports feature level {lowest}."),
+            format!("Raising the feature level to {lowest}, which every member supports."),
         );
     }
 }

@@ -68,15 +68,18 @@ fn say_who_cannot_move_slots(view: &View<'_>, ring: &Ring, draft: &mut Draft) {
     let names: Vec<String> = older.map(|(id, _)| view.name(*id)).collect();
     let (present, wanted) = (ring.shards.len(), view.spec.shards);
     if names.is_empty() {
-        draft.doing.push(format!("waiting for the ring to be able to go from {present} shards to {wanted}"));
+        draft
+            .doing
+            .push(format!("waiting for the ring's feature level to allow changing shards from {present} to {wanted}"));
         return;
     }
     let own = &view.observed.defaults.image;
-    let image = if own.is_empty() || *own == view.spec.image { String::new() } else { format!(", as to {own}") };
+    let image =
+        if own.is_empty() || *own == view.spec.image { String::new() } else { format!(", for example to {own}") };
     draft.block(
         "MembersTooOld",
         format!(
-            "there are {present} shards, and {wanted} are wanted: that needs members of a later version than {} run. Change spec.image first{image}",
+            "cannot change shards from {present} to {wanted}, because these members are too old: {}. Change spec.image first{image}",
             names.join(", ")
         ),
     );
@@ -110,7 +113,7 @@ fn found(view: &View<'_>, ring: &Ring, staying: &BTreeSet<ShardId>, draft: &mut 
             if let Some(reason) = reasons::reason(view, ring, id, member).filter(|reason| !would_be_alike(reason)) {
                 draft.dismissed.insert(id);
                 let command = Command::Retire { member: id, if_version: member.version };
-                draft.propose_on(Some(shard), command, format!("{} is made anew: {reason}.", view.name(id)));
+                draft.propose_on(Some(shard), command, format!("Recreating {} ({reason}).", view.name(id)));
             }
         }
         let process = |(id, member): (MemberId, &Member)| {
@@ -121,7 +124,11 @@ fn found(view: &View<'_>, ring: &Ring, staying: &BTreeSet<ShardId>, draft: &mut 
         draft.doing.push(format!("waiting for the members of shard {shard} to start"));
         if let Some(on) = processes.first().filter(|_| processes.len() >= view.wanted_seats(Some(shard))) {
             let command = Command::FoundShard { shard, on: *on };
-            draft.propose_on(Some(shard), command, format!("Founding shard {shard}, which gets its slots next."));
+            draft.propose_on(
+                Some(shard),
+                command,
+                format!("Initializing shard {shard}, which receives its slots next."),
+            );
         }
     }
 }
@@ -134,14 +141,19 @@ fn move_slots(view: &View<'_>, ring: &Ring, staying: &BTreeSet<ShardId>, draft: 
     let are_founded = staying.iter().all(|shard| ring.shards.contains_key(shard));
     let balance = (staying.len() == usize::from(view.spec.shards) && are_founded).then(|| Balance::of(ring, staying));
     for moved in balance.iter().flat_map(Balance::to_abort) {
-        let why = format!("Slots {} to {} stay in shard {}.", moved.slots.first, moved.slots.last, moved.from);
+        let why = format!(
+            "Aborting the migration of slots {} to {}: they stay in shard {}.",
+            moved.slots.first, moved.slots.last, moved.from
+        );
         draft.propose_on_both(moved.from, moved.to, Command::AbortMove { slots: moved.slots }, why);
     }
     // A move that is stuck harms its target, and new shards may never start: it does not wait for them.
     for &Move { slots, from, to } in &moving {
         let Some(member) = super::disks::thwarts_move(view, ring, to) else { continue };
         let (first, last, name) = (slots.first, slots.last, view.name(member));
-        let why = format!("Slots {first} to {last} stay in shard {from} until the disk of {name} works.");
+        let why = format!(
+            "Aborting the migration of slots {first} to {last}: they stay in shard {from} until the disk of {name} works."
+        );
         draft.propose_on_both(from, to, Command::AbortMove { slots }, why);
     }
     match (stall::follow(view, ring, &room, &moving, draft), &balance) {
@@ -152,8 +164,8 @@ fn move_slots(view: &View<'_>, ring: &Ring, staying: &BTreeSet<ShardId>, draft: 
     if !moving.is_empty() {
         let reports: Vec<String> = moving.iter().map(|moved| moves::of_move(view, ring, moved).to_string()).collect();
         let evicts = moving.iter().any(|moved| room.evicts_for(moved));
-        let evicts = if evicts { "; shards that are full evict keys for them" } else { "" };
-        draft.doing.push(format!("moving {}{evicts}", reports.join(", ")));
+        let evicts = if evicts { "; full shards evict keys to make room" } else { "" };
+        draft.doing.push(format!("migrating {}{evicts}", reports.join(", ")));
     }
 }
 
@@ -164,7 +176,7 @@ fn begin_moves(view: &View<'_>, ring: &Ring, balance: &Balance<'_>, room: &Room,
         return Vec::new();
     }
     if let Some(holder) = super::backups::holding_slots(view, ring) {
-        draft.doing.push(format!("waiting for {holder} to end before slots move"));
+        draft.doing.push(format!("waiting for {holder} to finish before migrating slots"));
         return Vec::new();
     }
     if let Some(shortage) = room.shortage(balance) {
@@ -174,7 +186,7 @@ fn begin_moves(view: &View<'_>, ring: &Ring, balance: &Balance<'_>, room: &Room,
     let mut begun = Vec::new();
     for moved in next {
         if let Some(shard) = room.unknown(&moved) {
-            draft.doing.push(format!("waiting for the primary of shard {shard} to say how much it holds"));
+            draft.doing.push(format!("waiting for the primary of shard {shard} to report its memory use"));
             continue;
         }
         let target = ring.shards.get(&moved.to);
@@ -183,7 +195,7 @@ fn begin_moves(view: &View<'_>, ring: &Ring, balance: &Balance<'_>, room: &Room,
             continue;
         }
         if target.is_some_and(|to| to.slots.is_empty() && super::tls::is_name_in_doubt(view, to.primary.member)) {
-            draft.doing.push(format!("waiting for DNS to know the primary of shard {}", moved.to));
+            draft.doing.push(format!("waiting for the DNS record of the primary of shard {}", moved.to));
             continue;
         }
         if let Some(member) = super::disks::holds_up_move(view, ring, moved.to) {
@@ -192,11 +204,11 @@ fn begin_moves(view: &View<'_>, ring: &Ring, balance: &Balance<'_>, room: &Room,
         }
         let moved = room.part(moved);
         let Move { slots, from, to } = moved;
-        let why = format!("Slots {} to {} go from shard {from} to shard {to}.", slots.first, slots.last);
+        let why = format!("Migrating slots {} to {} from shard {from} to shard {to}.", slots.first, slots.last);
         if draft.propose_on_both(from, to, Command::MoveSlots { slots, from, to }, why) {
             begun.push(moved);
         } else {
-            draft.doing.push(format!("waiting for another change of shard {from} or {to} before slots move"));
+            draft.doing.push(format!("waiting for another change to shard {from} or {to} before migrating slots"));
         }
     }
     begun
@@ -214,7 +226,8 @@ fn say_what_is_short(view: &View<'_>, shortage: &Shortage, draft: &mut Draft) {
         return;
     }
     let more = if max > view.spec.memory_max { "memory.max or storage.tier.size" } else { "memory.max" };
-    let message = format!("with {wanted} shards, {shortage}: keep more shards, name more {more}, or delete keys");
+    let message =
+        format!("with {}, {shortage}: keep more shards, raise {more}, or delete keys", crate::counted(wanted, "shard"));
     draft.block("TooLittleMemory", message);
 }
 
@@ -224,7 +237,7 @@ fn dissolve(view: &View<'_>, ring: &Ring, id: ShardId, shard: &Shard, draft: &mu
     if !shard.slots.is_empty() || is_named {
         return;
     }
-    draft.doing.push(format!("dissolving shard {id}, which has no slots any more"));
+    draft.doing.push(format!("removing shard {id}, which has no slots left"));
     let mut votes = false;
     for (member_id, member) in ring.members_of(id) {
         draft.dismissed.insert(member_id);
@@ -232,13 +245,17 @@ fn dissolve(view: &View<'_>, ring: &Ring, id: ShardId, shard: &Shard, draft: &mu
             votes = true;
             // Its vote moves away from a member that leaves.
             if let Some(process) = holder(member_id, member).filter(|_| !member.leaving) {
-                let why = format!("{} is about to be retired with shard {id}.", view.name(member_id));
+                let why = format!("Preparing to retire {} with shard {id}.", view.name(member_id));
                 draft.propose_on(Some(id), Command::Leave(process), why);
             }
         }
     }
     if !votes {
         let command = Command::DissolveShard { shard: id, if_epoch: shard.epoch, if_version: shard.version };
-        draft.propose_on(Some(id), command, format!("Dissolving shard {id}: the other shards have its slots."));
+        draft.propose_on(
+            Some(id),
+            command,
+            format!("Removing shard {id}: its slots have migrated to the other shards."),
+        );
     }
 }

@@ -23,7 +23,7 @@ pub(super) fn tell(view: &View<'_>, draft: &mut Draft) {
     draft.block(
         "MembersUnreachable",
         format!(
-            "the operator cannot reach port {HTTP_PORT} of {named}{others}, although their pods run: does a NetworkPolicy keep it out, or a mesh that demands mutual TLS?"
+            "the operator cannot reach port {HTTP_PORT} of {named}{others}, although the pods are running: check for a NetworkPolicy, or a service mesh that requires mutual TLS"
         ),
     );
 }

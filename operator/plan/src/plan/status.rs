@@ -13,6 +13,7 @@ use super::remembered::Remembered;
 use super::replace::rounded;
 use super::view::{NO_RING, NOT_FORMED, NOT_SERVING, View, replaced_by};
 use super::{backups, disks, loss, place, reasons, recovery, shards};
+use crate::counted;
 use crate::crd::{
     CacheCluster, CacheClusterStatus, CopyCount, MemberCondition, MemberReport, MemberRole, ReplacementReport,
     ShardCount,
@@ -249,7 +250,7 @@ fn misplaced(view: &View<'_>, ring: &Ring, id: MemberId, member: &Member) -> Str
     let zones: BTreeSet<&str> = nodes.map(|(_, node)| node.zone(&view.spec.placement)).collect();
     match standing {
         _ if member.is_active() && place::crowds_votes(view, ring, id) => {
-            "stands on a node without which the ring has no majority"
+            "runs on a node whose loss would cost the ring its majority"
         }
         Some(Standing::SharesNode) => "shares its node with another copy of its shard",
         Some(Standing::SharesZone) if zones.len() >= usize::from(view.spec.copies) => {
@@ -299,7 +300,8 @@ fn conditions(view: &View<'_>, draft: &Draft, fewest: usize, serving: usize) -> 
     let degraded = degraded(view, draft);
     let mut progressing = progressing(view, draft);
     if progressing.reason == SETTLED && degraded.holds {
-        progressing.message = progressing.message.replace(ALL_IS_WELL, "there is nothing to do but what Degraded says");
+        progressing.message =
+            progressing.message.replace(ALL_IS_WELL, "the operator has nothing to do: see the Degraded condition");
     }
     let mut data_lost = data_lost(view, draft);
     if data_lost.holds {
@@ -331,7 +333,7 @@ fn conditions(view: &View<'_>, draft: &Draft, fewest: usize, serving: usize) -> 
 /// A ring that was known before was formed: nobody who knows it can be asked at present, which is another problem.
 fn no_ring(view: &View<'_>) -> ConditionDraft {
     match view.remembered.ring_was_known() {
-        true => ConditionDraft::new(false, "RingUnknown", "no member that knows the ring can be asked"),
+        true => ConditionDraft::new(false, "RingUnknown", "no member that has the ring responds"),
         false => ConditionDraft::new(false, NOT_FORMED, "the ring is not formed yet"),
     }
 }
@@ -351,21 +353,21 @@ fn ready(view: &View<'_>, serving: usize) -> ConditionDraft {
     let can_connect = || ring.members.iter().any(|(id, member)| member.shard.is_some() && view.is_ready(*id));
     match not_serving.is_empty() {
         true if ring.settings.restoring.is_some() => {
-            ConditionDraft::new(false, backups::RESTORING, "clients get LOADING until all data of the backup are there")
+            ConditionDraft::new(false, backups::RESTORING, "clients get LOADING until the restore has finished")
         }
         // The Service leads nowhere before a kubelet has probed a member.
         true if !can_connect() => ConditionDraft::new(
             false,
             "NoPodReady",
-            "every shard is served, and clients cannot connect before a pod is ready",
+            "all shards are available, but clients cannot connect until a pod is ready",
         ),
         true if super::addresses::are_awaited(view, ring) => ConditionDraft::new(
             false,
             "NoAddressesYet",
-            "every shard is served, and clients are about to be told of addresses that stay",
+            "all shards are available, but their stable addresses are not advertised yet",
         ),
-        true => ConditionDraft::new(true, "Serving", format!("all {serving} shards are served")),
-        false => ConditionDraft::new(false, NOT_SERVING, format!("not served: {}", not_serving.join(", "))),
+        true => ConditionDraft::new(true, "Serving", format!("serving {}", counted(serving, "shard"))),
+        false => ConditionDraft::new(false, NOT_SERVING, format!("unavailable: {}", not_serving.join(", "))),
     }
 }
 
@@ -373,9 +375,9 @@ fn ready(view: &View<'_>, serving: usize) -> ConditionDraft {
 fn progressing(view: &View<'_>, draft: &Draft) -> ConditionDraft {
     let postponed = draft.postponed.len();
     if view.spec.paused {
-        let mut message = "nothing is changed, because maintenance.paused is set".to_owned();
+        let mut message = "the operator changes nothing because maintenance.paused is set".to_owned();
         if postponed > 0 {
-            message.push_str(&format!(": {postponed} members are to be replaced"));
+            message.push_str(&format!(": {} to replace", counted(postponed, "member")));
         }
         return ConditionDraft::new(false, PAUSED, message);
     }
@@ -388,12 +390,12 @@ fn progressing(view: &View<'_>, draft: &Draft) -> ConditionDraft {
     }
     let shards = view.ring.map(|ring| shards::with_slots(ring).count());
     let resized = match shards.filter(|present| *present != usize::from(view.spec.shards)) {
-        Some(present) => format!("there are {present} shards, and {} are wanted: ", view.spec.shards),
+        Some(present) => format!("scaling from {present} to {}: ", counted(view.spec.shards, "shard")),
         None => String::new(),
     };
     if let Some(first) = draft.replacing.first() {
         let (count, waiting_for) = (draft.replacing.len(), &first.waiting_for);
-        let message = format!("{resized}{count} members are being replaced; the first waits for {waiting_for}");
+        let message = format!("{resized}replacing {}; waiting for {waiting_for}", counted(count, "member"));
         return ConditionDraft::new(true, "Replacing", message);
     }
     match draft.doing.first() {
@@ -401,7 +403,7 @@ fn progressing(view: &View<'_>, draft: &Draft) -> ConditionDraft {
         None if let Some(first) = draft.postponed.first() => ConditionDraft::new(
             false,
             POSTPONED,
-            format!("members that are to be replaced: {postponed}; they wait for {}", first.waiting_for),
+            format!("{} to replace; waiting for {}", counted(postponed, "member"), first.waiting_for),
         ),
         None if let Some(aborted) = draft.warnings.iter().find(|warning| warning.reason == ROLL_ABORTED) => {
             ConditionDraft::new(false, ROLL_ABORTED, aborted.message.as_str())
@@ -413,7 +415,7 @@ fn progressing(view: &View<'_>, draft: &Draft) -> ConditionDraft {
     }
 }
 
-const ALL_IS_WELL: &str = "everything is as it should be";
+const ALL_IS_WELL: &str = "the cluster matches its spec";
 /// Why nothing progresses where there is nothing to do.
 pub const SETTLED: &str = "Settled";
 /// Why members stay as they are after their canary has failed.
@@ -429,27 +431,36 @@ const WITHOUT_QUORUM: &str = "RingWithoutQuorum";
 /// that are deleted with grace would wait for a ring that releases them.
 fn without_quorum(view: &View<'_>, ring: &Ring) -> String {
     let (silent, all) = (view.silent_voters(ring).len(), ring.voters.len());
-    let message =
-        format!("{silent} of {all} voters of the ring do not answer: nothing can be changed until they are back");
+    let message = format!(
+        "the ring has no quorum, with {silent} of {all} voters not responding: the operator cannot change anything until they are back"
+    );
     if !view.lost_its_quorum(ring) {
         return message;
     }
     if recovery::is_possible(view, ring) {
-        return format!("{message}. If they are lost for good, {}", recovery::way_to_recover(view));
+        return format!("{message}. If they are permanently lost, {}", recovery::way_to_recover(view));
     }
-    format!("{message}. If they are lost for good, {}", recovery::way_to_start_empty(view))
+    format!("{message}. If they are permanently lost, {}", recovery::way_to_start_empty(view))
 }
 
 fn redundant(view: &View<'_>, fewest: usize) -> ConditionDraft {
     let wanted = usize::from(view.spec.copies);
     if fewest >= wanted {
-        return ConditionDraft::new(true, "EveryCopyInSync", format!("every shard has {wanted} copies in sync"));
+        return ConditionDraft::new(
+            true,
+            "EveryCopyInSync",
+            format!("every shard has {} in sync", counted(wanted, "copy")),
+        );
     }
     let Some(ring) = view.ring else { return no_ring(view) };
     let counts = shards::with_slots(ring).map(|(id, shard)| (id, view.copies_in_sync(ring, shard)));
     let short = counts.filter(|(_, copies)| *copies < wanted);
     let list: Vec<String> = short.map(|(id, copies)| format!("shard {id} has {copies}")).collect();
-    ConditionDraft::new(false, "CopiesMissing", format!("{wanted} copies are wanted: {}", list.join(", ")))
+    ConditionDraft::new(
+        false,
+        "CopiesMissing",
+        format!("every shard should have {} in sync, but {}", counted(wanted, "copy"), list.join(", ")),
+    )
 }
 
 /// For so long a spare may be out of reach before people are told.
@@ -465,7 +476,9 @@ fn degraded(view: &View<'_>, draft: &Draft) -> ConditionDraft {
             let is_lost = |voter: &&VoterId| ring.member_of_voter(**voter).is_none();
             let (lost, all) = (ring.voters.iter().filter(is_lost).count(), ring.voters.len());
             if lost > 0 {
-                let message = format!("{lost} of {all} voters of the ring lost their disks: their votes have to move");
+                let message = format!(
+                    "{lost} of {all} voters of the ring lost their disks: their votes have to move to other members"
+                );
                 problems.push(("VotersLost", message));
             }
         }
@@ -477,7 +490,7 @@ fn degraded(view: &View<'_>, draft: &Draft) -> ConditionDraft {
         });
         for (id, _) in crowded {
             let message = format!(
-                "{} shares its node with another copy of its shard: both would be lost at once",
+                "{} shares its node with another copy of its shard, so one node failure would lose both",
                 view.name(*id)
             );
             problems.push(("CopiesShareNode", message));
@@ -488,11 +501,11 @@ fn degraded(view: &View<'_>, draft: &Draft) -> ConditionDraft {
             None => view.is_absent(ring, id),
         };
         for (id, _) in ring.members.iter().filter(|(id, member)| is_missed(**id, member)) {
-            problems.push(("MemberAbsent", format!("{} cannot be reached", view.name(*id))));
+            problems.push(("MemberAbsent", format!("{} is unreachable", view.name(*id))));
         }
         for id in ring.members.keys().filter(|id| reasons::is_stalled(view, ring, **id, reasons::STALLED_S)) {
             let message = format!(
-                "{} is not in sync and receives nothing: does something keep it from port {PEER_PORT} of the other members?",
+                "{} is not in sync and receives no data: check that it can reach the other members on port {PEER_PORT}",
                 view.name(*id)
             );
             problems.push(("MemberStalled", message));
@@ -506,7 +519,7 @@ fn degraded(view: &View<'_>, draft: &Draft) -> ConditionDraft {
             let list: Vec<&str> = problems.iter().map(|(_, message)| message.as_str()).collect();
             ConditionDraft::new(true, reason, list.join("; "))
         }
-        None => ConditionDraft::new(false, "AsExpected", "nothing is wrong"),
+        None => ConditionDraft::new(false, "AsExpected", "no problems detected"),
     }
 }
 
@@ -516,7 +529,7 @@ const RING_LOST: &str = "RingLost";
 fn data_lost(view: &View<'_>, draft: &Draft) -> ConditionDraft {
     let Some(ring) = view.ring else {
         if draft.blockers.iter().any(|blocker| blocker.reason == loss::EVERY_COPY_LOST) {
-            return ConditionDraft::new(true, RING_LOST, "every member was lost");
+            return ConditionDraft::new(true, RING_LOST, "all members were lost");
         }
         // Whom nobody can ask may have lost something before: that stays true.
         return match view.remembered.data_loss() {
@@ -532,14 +545,17 @@ fn data_lost(view: &View<'_>, draft: &Draft) -> ConditionDraft {
         return ConditionDraft::new(true, RING_LOST, former.message.as_str());
     }
     if ring.generation.0 > 1 && !is_recovered {
-        let message = format!("the ring is of generation {}: all members of the one before were lost", ring.generation);
+        let message =
+            format!("the ring is at generation {}: all members of the previous generation were lost", ring.generation);
         return ConditionDraft::new(true, RING_LOST, message);
     }
     let now: BTreeSet<ShardId> = loss::lost_shards(ring).collect();
     let times = ring.shards.iter().map(|(id, shard)| (id, shard.losses + u32::from(now.contains(id))));
-    let lost: Vec<String> =
-        times.filter(|(_, times)| *times > 0).map(|(id, times)| format!("shard {id}: {times} times")).collect();
-    let whole = (!lost.is_empty()).then(|| format!("every copy was lost of {}", lost.join(", ")));
+    let lost: Vec<String> = times
+        .filter(|(_, times)| *times > 0)
+        .map(|(id, times)| format!("shard {id} ({})", counted(times, "time")))
+        .collect();
+    let whole = (!lost.is_empty()).then(|| format!("all copies were lost: {}", lost.join(", ")));
     let reason = if whole.is_some() { "NoCopyLeft" } else { "LastWritesLost" };
     let losses: Vec<String> = whole.into_iter().chain(disks::lost_tails(view, ring)).collect();
     match losses.is_empty() {

@@ -81,12 +81,12 @@ pub(super) fn tell(view: &View<'_>, draft: &mut Draft) {
     if view.spec.tls.is_some() && view.observed.cluster.spec.tls.is_none() {
         let connections: u64 = view.observed.statuses.values().map(|status| status.clients_over_tls).sum();
         let users = match connections {
-            0 => "a member does not say whether clients use it".to_owned(),
-            _ => format!("{connections} connections use it, or did within maintenance.lingerSeconds"),
+            0 => "a member does not report whether clients still use TLS".to_owned(),
+            _ => format!("{} used TLS within maintenance.lingerSeconds", crate::counted(connections, "connection")),
         };
         draft.block(
             "ClientsUseTLS",
-            format!("tls was taken out of the specification, and {users}: it goes once they have moved to redis://"),
+            format!("spec.tls was removed, but {users}: TLS is turned off once all clients have moved to redis://"),
         );
     }
 }

@@ -56,7 +56,7 @@ pub(super) fn tell(view: &View<'_>, draft: &mut Draft) {
     if view.ring.is_some_and(|ring| is_kept_for_buckets(view, ring)) {
         draft.block(
             "BucketsNeedPassword",
-            "auth would let clients in without a password, who could watch and flush all buckets: the user default stays as it was until the cluster has no bucket",
+            "spec.auth would admit clients without a password, and they could monitor and flush all buckets: the default user stays unchanged while the cluster has buckets",
         );
     }
 }
@@ -65,11 +65,14 @@ pub(super) fn follow(view: &View<'_>, ring: &Ring, draft: &mut Draft) {
     let Some(passwords) = &view.observed.surroundings.passwords_of_users else { return };
     for User { name, password_secret, .. } in &view.spec.users {
         if ring.buckets.buckets.contains_key(name) {
-            draft.warn("NameTaken", format!("the user {name} is left out, because a bucket has that name: rename it"));
+            draft.warn(
+                "NameTaken",
+                format!("the user {name} is ignored because a bucket has the same name: rename the user"),
+            );
         }
         if let (Some(wanted), Some(Err(problem))) = (password_secret, of(name, passwords)) {
             let missing = what_is_missing(&problem, wanted, &view.spec.namespace, "auth.users");
-            draft.warn("PasswordMissing", format!("the user {name} has no new password: {missing}"));
+            draft.warn("PasswordMissing", format!("the password of the user {name} cannot be updated: {missing}"));
         }
     }
     if !ring.has(Feature::SharedUsers) {
@@ -84,7 +87,7 @@ pub(super) fn follow(view: &View<'_>, ring: &Ring, draft: &mut Draft) {
     let (if_version, author, deleted) = (ring.users.version, Author::Resource, BTreeSet::new());
     let change = UsersChange { if_version, author, users: wanted(view, ring, passwords), deleted };
     if !ring.users.holds(&change) {
-        let why = format!("The users of {} follow its specification and its Secrets.", view.spec.name);
+        let why = format!("Updating the users of {} from its spec and its Secrets.", view.spec.name);
         draft.step(super::Step::Propose(Command::Users(change)), why);
     }
 }
@@ -94,11 +97,10 @@ pub(super) fn say_that_it_waits(ring: &Ring, feature: Feature, field: &str, draf
     let knows = |level| level >= feature.level();
     let mut members = ring.members.values().filter(|member| member.is_active());
     if members.all(|member| member.present.as_ref().is_some_and(|present| knows(present.feature_level))) {
-        return draft.doing.push(format!("waiting for the ring to take {field}"));
+        return draft.doing.push(format!("waiting for the ring to accept {field}"));
     }
-    let why = format!(
-        "{field} does not hold yet, because some members are of an older version: set image to the present one"
-    );
+    let why =
+        format!("{field} is not applied yet because some members are too old: set spec.image to the current version");
     draft.warn("MembersTooOld", why);
 }
 
@@ -168,15 +170,15 @@ pub(super) fn what_is_missing(problem: &PasswordProblem, wanted: &SecretKey, nam
     let SecretKey { name, key } = wanted;
     match problem {
         PasswordProblem::SecretMissing => format!(
-            "there is no Secret {name}, which {field} names: `kubectl create secret generic {name} -n {namespace} --from-literal={key}=...`"
+            "the Secret {name} in {field} does not exist: `kubectl create secret generic {name} -n {namespace} --from-literal={key}=...`"
         ),
         PasswordProblem::KeyMissing(keys) => format!(
-            "the Secret {name} has no key {key}, but {}: name the right one in {field}.key",
-            if keys.is_empty() { "none at all".to_owned() } else { keys.join(", ") }
+            "the Secret {name} has no key {key} (its keys: {}): correct {field}.key",
+            if keys.is_empty() { "none".to_owned() } else { keys.join(", ") }
         ),
-        PasswordProblem::Empty => format!("the Secret {name} has nothing under {key}"),
+        PasswordProblem::Empty => format!("the key {key} of the Secret {name} is empty"),
         PasswordProblem::TooMany => {
-            format!("the Secret {name} has more than {PASSWORDS_MAX} lines under {key}: remove old passwords")
+            format!("the key {key} of the Secret {name} has more than {PASSWORDS_MAX} lines: remove old passwords")
         }
     }
 }

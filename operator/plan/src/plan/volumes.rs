@@ -8,6 +8,7 @@ use super::draft::Draft;
 use super::replace::{new_member, problem};
 use super::view::View;
 use super::{NewMember, Step, birth, disks, recovery};
+use crate::counted;
 use crate::crd::OnDelete;
 use crate::observed::{Identity, PodProblem, VolumeClaim};
 use crate::persistence::VolumePart;
@@ -42,7 +43,7 @@ pub(super) fn follow(view: &View<'_>, draft: &mut Draft) {
         for claim in kept(view, id) {
             match unneeded {
                 Some(why) => {
-                    let why = format!("Deleting the volume {}: {} {why}.", claim.name, view.name(id));
+                    let why = format!("Deleting the PVC {}: {} {why}.", claim.name, view.name(id));
                     step(draft, id, claim, VolumeChange::Delete, why);
                 }
                 None => follow_on_delete(view, id, claim, draft),
@@ -57,7 +58,7 @@ pub(super) fn follow(view: &View<'_>, draft: &mut Draft) {
     if count > 0 {
         let (name, namespace, label, uid) = (&spec.name, &spec.namespace, names::LABEL_CLUSTER, &spec.uid);
         draft.leftovers.push(format!(
-            "{count} volumes of an earlier cluster of this name were retained, and are not used: `kubectl get pvc -n {namespace} -l 'app.kubernetes.io/instance={name},{label},{label}!={uid}'`"
+            "an earlier cluster with this name left {}: `kubectl get pvc -n {namespace} -l 'app.kubernetes.io/instance={name},{label},{label}!={uid}'`", counted(count, "unused PVC")
         ));
     }
 }
@@ -86,14 +87,16 @@ fn why_unneeded(view: &View<'_>, id: MemberId) -> Option<&'static str> {
     let Some(ring) = view.ring else {
         let is_unborn = view.observed.birth.is_none() && view.remembered.newest_ring(identity.generation).is_none();
         return match belongs_to(view, id, identity) {
-            true => is_unborn.then_some("was dropped before any ring knew it"),
-            false => generation(view, id).filter(|of| *of < identity.generation).map(|_| "is of a lost generation"),
+            true => is_unborn.then_some("was deleted before it joined a ring"),
+            false => {
+                generation(view, id).filter(|of| *of < identity.generation).map(|_| "belongs to a lost generation")
+            }
         };
     };
     // Neither is ever undone, so an old copy of the ring leads to the same answer.
     match ring.members.get(&id) {
         Some(member) => (!member.is_active()).then_some("was retired"),
-        None => (id < ring.next_serial).then_some("is not in the ring any more"),
+        None => (id < ring.next_serial).then_some("is no longer in the ring"),
     }
 }
 
@@ -113,8 +116,8 @@ fn follow_on_delete(view: &View<'_>, id: MemberId, claim: &VolumeClaim, draft: &
     let Some(volumes) = view.spec.volumes() else { return };
     let goes = volumes.on_delete == OnDelete::Delete;
     if claim.goes_with_cluster != goes {
-        let fate = if goes { "goes" } else { "stays" };
-        let why = format!("The volume {} {fate} when {} is deleted.", claim.name, view.spec.name);
+        let fate = if goes { "deleted" } else { "retained" };
+        let why = format!("The PVC {} will be {fate} when {} is deleted.", claim.name, view.spec.name);
         step(draft, id, claim, VolumeChange::GoWithCluster(goes), why);
     }
 }
@@ -132,7 +135,7 @@ pub(super) fn too_small<'a>(view: &View<'a>, id: MemberId) -> impl Iterator<Item
 pub(super) fn grow(view: &View<'_>, id: MemberId, draft: &mut Draft) {
     for (claim, size) in too_small(view, id).filter(|(claim, size)| claim.capacity.is_some() && claim.requested < *size)
     {
-        let why = format!("Growing the volume {} to {size}.", claim.name);
+        let why = format!("Expanding the PVC {} to {size}.", claim.name);
         step(draft, id, claim, VolumeChange::Grow(size), why);
     }
 }
@@ -150,7 +153,7 @@ pub(super) fn await_answers(view: &View<'_>, identity: &Identity, draft: &mut Dr
         if view.workload(id).is_none() {
             let new =
                 NewMember { former: fitting_spec(view, id), ..new_member(view, identity.generation, id, claim.shard) };
-            draft.step(Step::CreateMember(new), format!("Creating {name} again, for the sake of its volume."));
+            draft.step(Step::CreateMember(new), format!("Recreating {name} to read its volume."));
         } else if let Some(problem) = problem(view, id) {
             draft.cannot_start(name.clone(), problem);
         }
@@ -158,12 +161,12 @@ pub(super) fn await_answers(view: &View<'_>, identity: &Identity, draft: &mut Dr
     }
     let Some(first) = awaited.first() else { return false };
     let count = awaited.len();
-    draft.doing.push(format!("waiting for {count} members to come back from their volumes, {first} among them"));
+    draft.doing.push(format!("waiting for {} to restart from disk, including {first}", counted(count, "member")));
     let is_at_a_loss = |id: &MemberId| birth::has_known_no_ring_for_long(view, *id);
     let is_reading = view.observed.statuses.values().any(disks::is_loading);
     if !is_reading && view.observed.statuses.keys().any(is_at_a_loss) {
         let message = format!(
-            "the ring has no majority without {}. If their volumes are lost for good, {}",
+            "the ring has no majority without {}. If their volumes are permanently lost, {}",
             awaited.join(", "),
             recovery::way_to_recover(view)
         );
@@ -192,15 +195,17 @@ pub(super) fn unbound(view: &View<'_>, id: MemberId) -> Option<PodProblem> {
     // A class that binds once the pod has a node waits for the scheduler, which then tells the cause.
     let waits_for_a_node = pod.problem.as_ref().is_some_and(|problem| !problem.message.contains("unbound"));
     let (reason, message) = match claim.complaint.as_deref() {
-        Some(words) if lacks_class(words) => {
-            ("StorageClassMissing", format!("{words}. Name one of `kubectl get storageclass` in {field}.className"))
-        }
-        Some(words) => ("VolumeUnbound", format!("its volume is not made: {words}. See size and className of {field}")),
-        None if waits_for_a_node || view.seconds_since(set.created_at) < BOUND_WITHIN_S => return None,
-        None => (
-            "VolumeUnbound",
-            format!("its volume is not made: see `kubectl describe pvc -n {namespace} {}`", claim.name),
+        Some(words) if lacks_class(words) => (
+            "StorageClassMissing",
+            format!("{words}. Set {field}.className to a class from `kubectl get storageclass`"),
         ),
+        Some(words) => {
+            ("VolumeUnbound", format!("its volume cannot be provisioned: {words}. Check size and className in {field}"))
+        }
+        None if waits_for_a_node || view.seconds_since(set.created_at) < BOUND_WITHIN_S => return None,
+        None => {
+            ("VolumeUnbound", format!("its PVC is not bound: see `kubectl describe pvc -n {namespace} {}`", claim.name))
+        }
     };
     Some(PodProblem { reason: reason.to_owned(), message })
 }

@@ -11,7 +11,7 @@ pub(super) fn tell(view: &View<'_>, draft: &mut Draft) {
         draft.warn(
             "SeveralBudgets",
             format!(
-                "Kubernetes evicts no pod that several disruption budgets select, so `kubectl drain` fails at members: delete {}, or have it select other pods",
+                "`kubectl drain` cannot evict members, because several PodDisruptionBudgets select them: delete {}, or change the selector",
                 budgets.join(", ")
             ),
         );
@@ -20,7 +20,7 @@ pub(super) fn tell(view: &View<'_>, draft: &mut Draft) {
     if has_karpenter && observed::is_ignored_by_karpenter(&view.spec.placement) {
         draft.warn(
             "DrainsDoNotWait",
-            "Karpenter waits for no pod that tolerates its taint karpenter.sh/disrupted, and members do: name the keys in placement.tolerations that they need",
+            "Karpenter does not wait for pods that tolerate the taint karpenter.sh/disrupted, and the members do: limit placement.tolerations to the keys that they need",
         );
     }
     if let Some(CertificateProblem { reason, message, is_tolerable: _ }) = view.certificate_problem() {
@@ -28,14 +28,13 @@ pub(super) fn tell(view: &View<'_>, draft: &mut Draft) {
     }
     let misfits: Vec<String> = view.observed.surroundings.misfits.iter().map(ToString::to_string).collect();
     if !misfits.is_empty() {
-        let why =
-            format!("users or settings stay as they are, because members would not understand {}", misfits.join("; "));
+        let why = format!("users or settings are not updated because members would reject {}", misfits.join("; "));
         draft.warn("InvalidSpec", why);
     }
     // Members that run have read it. The next one could not.
     if let Some(problem) = replace::password_problem(view)
         && draft.blockers.iter().all(|blocker| blocker.reason != problem.reason)
     {
-        draft.warn(&problem.reason, format!("no member can be made: {}", problem.message));
+        draft.warn(&problem.reason, format!("new members cannot start: {}", problem.message));
     }
 }

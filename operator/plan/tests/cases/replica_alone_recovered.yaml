@@ -3,7 +3,7 @@ planned: false
 spec: {shards: 1, copies: 2}
 script:
   - !settle 60
-  - !refuse-to-recover 3 of 3 voters of the ring answer
+  - !refuse-to-recover 3 of 3 voters of the ring respond
   - !lose-node node1
   - !lose-node node3
   - !turns 5
@@ -17,7 +17,7 @@ script:
   - !expect {condition: Ready, status: "True", reason: Serving}
   - !expect {condition: Redundant, status: "True", reason: EveryCopyInSync}
   - !expect {condition: DataLost, status: "False", reason: NothingLost}
-  - !refuse-to-recover nothing has to be recovered
+  - !refuse-to-recover no recovery is needed
   - !hide [node2, node4]
   - !turns 40
   - !hide []

@@ -93,7 +93,7 @@ async fn without_the_right_on_jobs_a_backup_says_so_and_fails_at_its_deadline() 
     assert_eq!(["phase", "reason"].map(|field| status(&api)[field].clone()), ["Pending", "Forbidden"]);
     api.change(&format!("{BACKUPS}/now"), |it| it["metadata"]["creationTimestamp"] = json!("2020-01-01T00:00:00Z"));
     pass(&context, None).await;
-    assert!(status(&api)["phase"] == "Failed" && status(&api)["message"].as_str().unwrap().contains("refuses"));
+    assert!(status(&api)["phase"] == "Failed" && status(&api)["message"].as_str().unwrap().contains("rejected"));
 }
 
 #[tokio::test]

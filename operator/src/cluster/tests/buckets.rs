@@ -110,7 +110,9 @@ async fn objects_of_others_that_have_the_name_of_a_bucket_are_left_alone() {
         api.change(BUCKET, |bucket| bucket["metadata"]["generation"] = json!(2));
         let theirs = api.object(path);
         follow(&context, &seen).await;
-        let said = format!("there is a {kind} cart that is not this bucket's: delete it, or name the bucket otherwise");
+        let said = format!(
+            "the {kind} cart already exists and does not belong to this bucket: delete it, or rename the bucket"
+        );
         assert_eq!((api.object(path), &api.object(BUCKET)["status"]["message"]), (theirs, &json!(said)));
     }
 }

@@ -297,7 +297,7 @@ async fn a_password_that_is_not_there_is_named_at_once() {
     assert!(message.contains("kubectl create secret generic cache-password -n shop"), "{message}");
     api.put("/api/v1/namespaces/shop/secrets/cache-password", json!({"metadata": {}, "data": {"pasword": "eA=="}}));
     look(&context).await;
-    assert!(condition(&api, "Progressing").2.contains("has no key password, but pasword"));
+    assert!(condition(&api, "Progressing").2.contains("has no key password (its keys: pasword)"));
 }
 
 #[tokio::test]

@@ -57,7 +57,7 @@ impl Budget {
                 }
             }
         };
-        *left = left.checked_sub(1).ok_or_else(|| "the replacements that are under way".to_owned())?;
+        *left = left.checked_sub(1).ok_or_else(|| "other replacements to finish".to_owned())?;
         Ok(())
     }
 }
@@ -81,7 +81,7 @@ fn first(view: &View<'_>, ring: &Ring) -> First {
         if view.is_in_sync(ring, *id) && ready_since.is_some_and(|since| view.seconds_since(since) >= FIRST_READY_S) {
             return First::Passed;
         }
-        waiting = Some(format!("{}, the first of its kind, to be ready for {FIRST_READY_S} s", view.name(*id)));
+        waiting = Some(format!("{}, the first updated member, to be ready for {FIRST_READY_S} s", view.name(*id)));
     }
     waiting.map_or(First::None, First::Waiting)
 }

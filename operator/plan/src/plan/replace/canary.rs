@@ -33,7 +33,7 @@ pub(super) fn step(swap: &Swap<'_>, draft: &mut Draft) -> String {
         return take_back(swap, (id, shard), &Cancellation::Outdated.why(swap), draft);
     }
     if view.trust == Trust::Refused {
-        return take_back(swap, (id, shard), "the roll was aborted", draft);
+        return take_back(swap, (id, shard), "the rolling update was aborted", draft);
     }
     let has_passed = before.is_some_and(|canary| canary.phase == CanaryPhase::Passed);
     if !has_passed
@@ -49,17 +49,17 @@ pub(super) fn step(swap: &Swap<'_>, draft: &mut Draft) -> String {
     match phase {
         CanaryPhase::Starting => swap.wait_for_sync(draft),
         CanaryPhase::Following if swap.is_spare_primary() && is_written => hand_back(swap, (id, shard), draft),
-        CanaryPhase::Following => format!("the canary {name} to follow its primary for up to {seconds} s"),
+        CanaryPhase::Following => format!("the canary {name} to replicate from its primary for up to {seconds} s"),
         CanaryPhase::Serving if swap.is_spare_primary() || !is_written => {
             format!("the canary {name} to serve shard {id} for {seconds} s")
         }
         CanaryPhase::Serving if !successor::is_known(view, spare_id) => {
-            format!("clients to know {name}, which takes shard {id} over")
+            format!("clients to discover {name}, which will take over shard {id}")
         }
         CanaryPhase::Serving => swap.hand_to(spare_id, (id, shard), draft),
         CanaryPhase::Passed if is_written => swap.step(draft),
         CanaryPhase::Passed => "its retirement".to_owned(),
-        CanaryPhase::Aborted => format!("{name} to be taken back: the roll was aborted"),
+        CanaryPhase::Aborted => format!("{name} to be removed: the rolling update was aborted"),
     }
 }
 
@@ -77,7 +77,7 @@ pub(in crate::plan) fn tell(view: &View<'_>, draft: &mut Draft) {
     }
     if let Some(CanaryReport { phase: CanaryPhase::Aborted, image, message, .. }) = &draft.canary {
         let message = format!(
-            "the roll to {image} was aborted, and members stay as they were: {message}. Change spec.image, or maintenance.canarySeconds to try again"
+            "the rolling update to {image} was aborted, and the members keep their image: {message}. Change spec.image, or change maintenance.canarySeconds to retry"
         );
         draft.warn(ROLL_ABORTED, message);
     }
@@ -99,7 +99,7 @@ fn has_no_way_back(swap: &Swap<'_>) -> bool {
 fn gives_way(swap: &Swap<'_>, shard: ShardId, draft: &mut Draft) -> Option<String> {
     let Swap { view, ring, spare_id, .. } = *swap;
     if let Some((next, _)) = ring.spare_of(spare_id) {
-        return Some(format!("{} takes its place", view.name(next)));
+        return Some(format!("{} is replacing it", view.name(next)));
     }
     // The canary has the address, and perhaps the node, that the spare of such a member needs.
     if let Some(member) = awaited_in(view, ring, shard) {
@@ -125,7 +125,7 @@ fn take_back(swap: &Swap<'_>, shard: (ShardId, &Shard), why: &str, draft: &mut D
         return hand_back(swap, shard, draft);
     }
     if let Some((next, _)) = ring.spare_of(spare_id) {
-        return format!("{} to take the place of {name}", view.name(next));
+        return format!("{} to replace {name}", view.name(next));
     }
     // The member gets no other spare while it has this one. If it cannot take back its data or its vote, a third member has to.
     let reason = reasons::reason(view, ring, member_id, member).filter(|it| reasons::urgency(*it) == Urgency::AtOnce);
@@ -150,7 +150,7 @@ fn replace(swap: &Swap<'_>, reason: ReplaceReason, why: &str, draft: &mut Draft)
         reason: Some(reason),
     };
     let name = view.name(spare_id);
-    draft.reserve(wanted, format!("The canary {name} is to be replaced: {why}."));
+    draft.reserve(wanted, format!("Replacing the canary {name}: {why}."));
     format!("a spare for {name} to be created")
 }
 

@@ -112,16 +112,16 @@ impl Cancellation {
     pub(super) fn why(&self, swap: &Swap<'_>) -> String {
         let (member, spare) = (swap.view.name(swap.member_id), swap.view.name(swap.spare_id));
         match self {
-            Self::StandsNoBetter => format!("{spare} stands no better"),
-            Self::FindsNoNode => format!("no node takes {spare}"),
-            Self::FindsNoOwnNode => format!("no node without another copy takes {spare}"),
+            Self::StandsNoBetter => format!("{spare} is no better placed"),
+            Self::FindsNoNode => format!("{spare} cannot be scheduled"),
+            Self::FindsNoOwnNode => format!("{spare} cannot be scheduled on a node without another copy"),
             Self::DoesNotStart => format!("{spare} does not start"),
             Self::DoesNotStartOn(node) => format!("{spare} does not start on {node}"),
-            Self::MemberIsSurplus => format!("{member} is one more than wanted"),
-            Self::MemberMayStay => format!("{member} may stay after all"),
-            Self::AskedToEnd => format!("{spare} was asked to end"),
-            Self::Outdated => format!("{spare} was made from an older specification"),
-            Self::NodeIsLeaving => format!("the node of {spare} is about to go, too"),
+            Self::MemberIsSurplus => format!("{member} is no longer needed"),
+            Self::MemberMayStay => format!("{member} no longer has to leave"),
+            Self::AskedToEnd => format!("the pod of {spare} is terminating"),
+            Self::Outdated => format!("{spare} was created from an older spec"),
+            Self::NodeIsLeaving => format!("the node of {spare} is also being removed"),
             Self::Lost => format!("{spare} was lost before it was in sync"),
             Self::DiskIsBroken => format!("the disk of {spare} does not work"),
         }

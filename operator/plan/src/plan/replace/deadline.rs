@@ -17,11 +17,11 @@ pub(super) fn tell(swap: &Swap<'_>, draft: &mut Draft) {
     let (member, spare) = (view.name(member_id), view.name(spare_id));
     let killed_at = view.pod(member_id).and_then(|pod| pod.killed_at);
     if let Some(at) = killed_at.filter(|at| -view.seconds_since(*at) < left_s) {
-        let message = format!("at its present speed {spare} has its data only after {member} is killed, at {at}");
+        let message = format!("at the current rate, {spare} will not finish syncing before {member} is killed at {at}");
         draft.warn("SyncTooSlow", message);
     } else if killed_at.is_none() && left_s > DRAIN_S && reasons::stands_on_leaving_node(view, member_id) {
         let message = format!(
-            "{spare} takes more than {} minutes to receive its data, and a cloud may remove the node of {member} sooner",
+            "{spare} needs more than {} minutes to sync, and the cloud provider may remove the node of {member} before that",
             DRAIN_S / 60
         );
         draft.warn("SyncTooSlow", message);

@@ -52,14 +52,14 @@ pub(super) fn is_exceeded(view: &View<'_>, shard: Option<ShardId>, draft: &mut D
         draft.block(
             "DataExceedsMemory",
             format!(
-                "shard {shard} needs {used} of memory with this storage.tier, and memory.max is {max}: its members are replaced once it holds less. Delete keys, or name a larger tier or more memory"
+                "shard {shard} needs {used} of memory with this storage.tier, but memory.max is {max}: its members are replaced once it holds less data. Delete keys, or raise tier.size or memory.max"
             ),
         );
     } else if exceeds {
         draft.block(
             "DataExceedsMemory",
             format!(
-                "shard {shard} holds {used}, and memory.max is {max} now: its members are replaced once enough keys were evicted or have expired. Where the policy evicts none, delete some or name more memory"
+                "shard {shard} holds {used}, but memory.max is now {max}: its members are replaced once enough keys have been evicted or have expired. If the policy evicts nothing, delete keys or raise memory.max"
             ),
         );
     }

@@ -41,11 +41,13 @@ fn pod_not_created(view: &View<'_>, id: MemberId, set: &StatefulSet) -> Option<P
     let namespace = &view.spec.namespace;
     let events = format!("`kubectl get events -n {namespace} --field-selector reason=FailedCreate`");
     let message = match refusal {
-        None => format!("its StatefulSet has made no pod: a quota or an admission webhook may refuse it, see {events}"),
+        None => format!(
+            "its StatefulSet has not created a pod, perhaps because a quota or an admission webhook rejects it: see {events}"
+        ),
         Some(refusal) => {
             // The name of the pod would make a problem of its own for each member.
             let why = refusal.split_once(" is forbidden: ").map_or(refusal.as_str(), |(_, why)| why);
-            format!("no pod can be made: {why}. {}", way_out(why, namespace).unwrap_or(format!("See {events}")))
+            format!("its pod cannot be created: {why}. {}", way_out(why, namespace).unwrap_or(format!("See {events}")))
         }
     };
     Some(PodProblem { reason: "PodNotCreated".to_owned(), message })
@@ -56,20 +58,20 @@ fn way_out(refusal: &str, namespace: &str) -> Option<String> {
     let has = |words: &str| refusal.contains(words);
     if has("exceeded quota") && (has("requests.storage") || has("persistentvolumeclaims")) {
         return Some(format!(
-            "The quota needs room for the volumes of a spare beside those of the members: `kubectl describe quota -n {namespace}`"
+            "The quota must leave room for a spare's volumes in addition to those of the members: `kubectl describe quota -n {namespace}`"
         ));
     }
     if has("exceeded quota") || has("failed quota") {
         return Some(format!(
-            "The quota needs room for a spare beside the members: `kubectl describe quota -n {namespace}`. Less in spec.memory.max or spec.resources helps, too"
+            "The quota must leave room for a spare in addition to the members: `kubectl describe quota -n {namespace}`. Lowering spec.memory.max or spec.resources also helps"
         ));
     }
     let field = if has("PriorityClass") {
-        "spec.pod.priorityClassName names it"
+        "Check spec.pod.priorityClassName"
     } else if has("service account") || has("serviceaccount") {
-        "spec.pod.serviceAccountName names it"
+        "Check spec.pod.serviceAccountName"
     } else if has("admission webhook") || has("ValidatingAdmissionPolicy") {
-        "spec.pod.labels and spec.pod.annotations add what a policy demands"
+        "Add what the policy requires to spec.pod.labels or spec.pod.annotations"
     } else {
         return None;
     };
@@ -108,7 +110,7 @@ fn refusal(view: &View<'_>, id: MemberId) -> Option<PodProblem> {
     Some(PodProblem {
         reason: "ImageTooOld".to_owned(),
         message: format!(
-            "{image} supports feature level {level}, and the ring has reached {needed}, which it keeps: set an image that supports it"
+            "{image} supports feature level {level}, but the ring is at level {needed} and cannot go back: set an image that supports that level"
         ),
     })
 }
@@ -119,7 +121,7 @@ fn unmade_container(view: &View<'_>, id: MemberId, pod: &Pod) -> Option<PodProbl
     (view.seconds_since(since) >= CONTAINER_CREATED_WITHIN_S).then(|| PodProblem {
         reason: "ContainerCreating".to_owned(),
         message: format!(
-            "its container is not made: a Secret or volume that is missing, or an image that takes long, see `kubectl describe pod {} -n {}`",
+            "its container has not been created, perhaps because of a missing Secret or volume, or a slow image pull: see `kubectl describe pod {} -n {}`",
             names::pod(&view.spec.name, id),
             view.spec.namespace
         ),
@@ -136,7 +138,7 @@ pub(in crate::plan) fn waiting_for(view: &View<'_>, id: MemberId, member: &Membe
     let name = view.name(id);
     if let Some((retired, node)) = awaited_node(view, id) {
         return format!(
-            "{name} to take the place of {} on {node}, which redirects clients until none has used it for {} s",
+            "{} to free {node} for {name}, which it does once no client has used it for {} s",
             view.name(retired),
             view.spec.linger_s
         );
@@ -146,14 +148,14 @@ pub(in crate::plan) fn waiting_for(view: &View<'_>, id: MemberId, member: &Membe
     }
     let Some(status) = view.status(id) else {
         return match view.pod(id) {
-            _ if view.stands_on_lost_node(id) => format!("{name} to come back with its node"),
+            _ if view.stands_on_lost_node(id) => format!("the node of {name} to be ready again"),
             None => format!("{name} to be created"),
             Some(pod) if pod.node.is_none() => format!("{name} to be scheduled"),
             Some(_) => format!("{name} to start"),
         };
     };
     if disks::is_at_work(status) {
-        let work = if disks::is_loading(status) { "read its data from" } else { "write its data to" };
+        let work = if disks::is_loading(status) { "load its data from" } else { "write its data to" };
         return format!("{name} to {work} its disk");
     }
     if member.boot() != Some(status.presence.boot) {
@@ -161,7 +163,10 @@ pub(in crate::plan) fn waiting_for(view: &View<'_>, id: MemberId, member: &Membe
     }
     let Some(sync) = status.sync else {
         let up_to = if status.lag_records > 0 { "up to " } else { "" };
-        return format!("{name} to be in sync, {up_to}{} records behind", rounded(status.lag_records));
+        return format!(
+            "{name} to be in sync, {up_to}{} behind",
+            crate::counted(rounded(status.lag_records), "record")
+        );
     };
     let mebibytes = |bytes: u64| bytes >> 20;
     let percent = sync.bytes_done.saturating_mul(100).checked_div(sync.bytes_total).unwrap_or(0).min(100);

@@ -46,7 +46,7 @@ impl Swap<'_> {
         }
         match blocks_retirement(ring, member_id, member) {
             None => {
-                let why = format!("Retiring {}: {} has taken its place.", view.name(member_id), view.name(spare_id));
+                let why = format!("Retiring {}: {} has replaced it.", view.name(member_id), view.name(spare_id));
                 draft.propose_on(member.shard, Command::Retire { member: member_id, if_version: member.version }, why);
                 "its retirement".to_owned()
             }
@@ -72,12 +72,12 @@ impl Swap<'_> {
     fn hand_over(&self, id: ShardId, shard: &Shard, draft: &mut Draft) -> String {
         let Self { view, ring, .. } = *self;
         if !view.is_serving(ring, id) {
-            return format!("shard {id} to have a primary that serves");
+            return format!("shard {id} to have an available primary");
         }
         let successor = match successor::of_primary(view, ring, id, shard, self.spare_id) {
             Successor::Takes(successor) => successor,
             Successor::BecomesKnown(successor) => {
-                return format!("clients to know {}, which takes shard {id} over", view.name(successor));
+                return format!("clients to discover {}, which will take over shard {id}", view.name(successor));
             }
         };
         self.hand_to(successor, (id, shard), draft)
@@ -87,15 +87,15 @@ impl Swap<'_> {
     pub(super) fn hand_to(&self, successor: MemberId, (id, shard): (ShardId, &Shard), draft: &mut Draft) -> String {
         let Self { view, ring, .. } = *self;
         if shard.pending_from.is_some() || !view.is_serving(ring, id) {
-            return format!("shard {id} to have a primary that serves");
+            return format!("shard {id} to have an available primary");
         }
         if !addresses::are_right(view, ring, successor) {
-            return format!("the address of {} to lead to it", view.name(successor));
+            return format!("the Service of {} to point to its pod", view.name(successor));
         }
         let to = ring.members.get(&successor).and_then(|member| holder(successor, member));
         if let Some(command) = to.and_then(|to| Command::on_shard(ring, id, ShardChange::Handover { to })) {
             let why = format!(
-                "Handing shard {id} over from {} to {}.",
+                "Handing over shard {id} from {} to {}.",
                 view.name(shard.primary.member),
                 view.name(successor)
             );
@@ -112,16 +112,16 @@ impl Swap<'_> {
         match blocks_retirement(ring, spare_id, spare) {
             None => {
                 let command = Command::Retire { member: spare_id, if_version: spare.version };
-                draft.propose_on(spare.shard, command, format!("Taking the spare {name} back: {why}."));
-                format!("{name} to be taken back: {why}")
+                draft.propose_on(spare.shard, command, format!("Removing the spare {name}: {why}."));
+                format!("{name} to be removed: {why}")
             }
             Some(blocker) => {
                 // Its vote moves away from a member that leaves.
                 if let Some(process) = holder(spare_id, spare).filter(|_| !spare.leaving) {
                     let command = Command::Leave(process);
-                    draft.propose_on(spare.shard, command, format!("Taking the spare {name} back: {why}."));
+                    draft.propose_on(spare.shard, command, format!("Removing the spare {name}: {why}."));
                 }
-                format!("{blocker}, before {name} is taken back: {why}")
+                format!("{blocker}, before {name} is removed: {why}")
             }
         }
     }

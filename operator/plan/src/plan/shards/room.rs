@@ -218,7 +218,7 @@ impl fmt::Display for Shortage {
             f.write_str(" (keys, collections and small strings cannot move to the disk tier)")?;
         }
         match evicts {
-            Evicts::KeysThatExpire => f.write_str(", and too few of its keys expire"),
+            Evicts::KeysThatExpire => f.write_str(", and too few of its keys have a TTL"),
             Evicts::Nothing | Evicts::AnyKey => Ok(()),
         }
     }

@@ -44,7 +44,9 @@ pub(super) fn follow(
         if is_over {
             let Move { slots, from, to } = *moved;
             let (first, last) = (slots.first, slots.last);
-            let why = format!("Slots {first} to {last} stay in shard {from} until shard {to} has room for them.");
+            let why = format!(
+                "Aborting the migration of slots {first} to {last}: they stay in shard {from} until shard {to} has room."
+            );
             draft.propose_on_both(from, to, Command::AbortMove { slots }, why);
         }
         // A shard that evicts is beyond its limit for moments while all goes well.

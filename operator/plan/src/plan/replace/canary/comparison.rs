@@ -25,12 +25,12 @@ pub(super) fn compare(baseline: &Work, canary: &Work) -> Comparison {
     let (count, count_before) = (commands(canary), commands(baseline));
     if count.min(count_before) < COMMANDS_MIN {
         return Comparison::NoWorse(format!(
-            "has served its shard; errors and times were not compared, since it counted {count} commands and the primary before it {count_before}"
+            "served its shard; error rates and latency were not compared, because it handled only {count} commands and the previous primary {count_before}"
         ));
     }
     let (failed, before) = (failed_share(canary), failed_share(baseline));
     let errors = format!(
-        "answered {:.1}% of {count} commands with errors, and the primary before it {:.1}%",
+        "answered {:.1}% of {count} commands with errors, against {:.1}% for the previous primary",
         failed * 100.0,
         before * 100.0
     );
@@ -39,10 +39,10 @@ pub(super) fn compare(baseline: &Work, canary: &Work) -> Comparison {
     }
     match slowdown(baseline, canary) {
         Some(times) if times >= SLOWDOWN_MAX => {
-            Comparison::Slow(format!("took {times:.1} times as long for the same commands as the primary before it"))
+            Comparison::Slow(format!("took {times:.1} times as long as the previous primary for the same commands"))
         }
         Some(times) => Comparison::NoWorse(format!("{errors}; it took {times:.1} times as long for them")),
-        None => Comparison::NoWorse(format!("{errors}; too few were alike to compare their times")),
+        None => Comparison::NoWorse(format!("{errors}; too few commands were comparable to compare latency")),
     }
 }
 
@@ -51,7 +51,9 @@ pub(super) fn collapse((baseline, baseline_s): (&Work, i64), (canary, canary_s):
     let (count, before) = (commands(canary), commands(baseline));
     let is_fewer = (count as f64 * baseline_s as f64) < before as f64 * canary_s as f64 * RATE_SHARE_MIN;
     (before >= COMMANDS_MIN && baseline_s > 0 && is_fewer).then(|| {
-        format!("answered {count} commands in {canary_s} s, and the primary before it {before} in {baseline_s} s")
+        format!(
+            "answered {count} commands in {canary_s} s, against {before} in {baseline_s} s for the previous primary"
+        )
     })
 }
 

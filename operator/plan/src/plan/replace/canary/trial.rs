@@ -72,7 +72,7 @@ pub(super) fn advance(swap: &Swap<'_>, (id, shard): (ShardId, &Shard), before: O
         _ if crashed.is_some() => {
             trial.note(
                 Fault::OutOfSync,
-                &format!("has served, and {} keeps crashing since", crashed.unwrap_or_default()),
+                &format!("served its shard, and {} has kept crashing since", crashed.unwrap_or_default()),
             );
             trial.begin(CanaryPhase::Aborted);
         }
@@ -111,8 +111,8 @@ impl Trial<'_> {
         let problem = view.pod(spare_id).and_then(|pod| pod.problem.as_ref());
         let detail = problem.map(|problem| format!(" ({}: {})", problem.reason, problem.message)).unwrap_or_default();
         match spare.present {
-            Some(_) => self.note(Fault::Ended, &format!("ended without being asked to{detail}")),
-            None => self.note(Fault::DoesNotStart, &format!("ended before it joined the ring{detail}")),
+            Some(_) => self.note(Fault::Ended, &format!("exited unexpectedly{detail}")),
+            None => self.note(Fault::DoesNotStart, &format!("exited before it joined the ring{detail}")),
         }
         self.begin(CanaryPhase::Aborted);
     }
@@ -162,7 +162,7 @@ impl Trial<'_> {
     fn serve(&mut self) {
         if !self.swap.is_spare_primary() {
             if self.report.since.is_some() {
-                self.drop_out("lost its shard to another member");
+                self.drop_out("lost its shard in a failover");
             }
             return;
         }
@@ -200,11 +200,11 @@ impl Trial<'_> {
         if view.stands_on_lost_node(copy) {
             return;
         }
-        let what = format!("was not followed by {}", view.name(copy));
+        let what = format!("could not replicate to {}", view.name(copy));
         if view.copies_in_sync(ring, self.shard) > 1 {
             return self.doubt(Fault::OutOfSync, &what);
         }
-        self.note(Fault::OutOfSync, &format!("{what}, nor by any other copy"));
+        self.note(Fault::OutOfSync, &format!("{what} or to any other copy"));
         self.begin(CanaryPhase::Aborted);
     }
 
