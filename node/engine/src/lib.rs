@@ -40,7 +40,7 @@ pub use engine::{
     UnknownEviction, Waiter, Watch, What, script_id,
 };
 pub use engine::{Choice, ColdStore, Fetch, Fetches, ReadAhead, TierConfig, TierCounts, Unreadable};
-pub use keyspace::{Leaving, Locator, Segment, Tag, tag_of};
+pub use keyspace::{DefragPass, Leaving, Locator, Page, Segment, SparsePages, Tag, tag_of};
 pub use log::{Batch, HeldThrough, Lag, ShardLog, Trimmed};
 pub use rdb::{dump_libraries, read_libraries};
 pub use record::BadRecord;

@@ -1,10 +1,9 @@
 //! Strings as arrays of bits, counted from the most significant bit of the first byte.
 
 use super::options::{byte_range, clamped_byte_range, int, is};
-use super::strings::STRING_BYTES_MAX;
 use super::{CommandError, CommandResult};
 use crate::engine::Txn;
-use crate::keyspace::Key;
+use crate::keyspace::{Key, STRING_BYTES_MAX};
 use crate::record::Change;
 use crate::resp::{ReplyBuf, parse_int};
 

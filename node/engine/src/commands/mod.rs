@@ -49,7 +49,6 @@ pub(crate) use error::CommandError;
 pub use glob::{matches as matches_glob, matches_any_case as matches_glob_any_case};
 pub use options::{DATABASES, parse_database};
 pub use scan::slot_of_scan;
-pub(crate) use strings::STRING_BYTES_MAX;
 
 /// A command on data, as the table holds it. Only [`Engine::execute`](crate::Engine::execute) can call it.
 #[derive(Clone, Copy)]

@@ -10,8 +10,6 @@ use crate::record::Change;
 use crate::resp::{ReplyBuf, fixed_add, parse_double, parse_int, write_int};
 use crate::time::UnixMs;
 
-/// No string is longer, whatever a command or a payload says.
-pub(crate) const STRING_BYTES_MAX: usize = 512 << 20;
 /// A read may have to look up each tag of its key.
 const TAGS_MAX: usize = 10_000;
 

@@ -179,6 +179,8 @@ pub struct Engine {
     used_bytes: AtomicU64,
     /// 0 for no limit.
     maxmemory_bytes: AtomicU64,
+    /// See [`Engine::set_out_of_memory`].
+    is_out_of_memory: AtomicBool,
     /// How long commands may make a string: [`Engine::set_string_bytes_max`].
     string_bytes_max: AtomicUsize,
     /// The eviction policy of all lanes, as its index in [`Eviction::ALL`].
@@ -241,6 +243,7 @@ impl Engine {
             log: ShardLog::new(log_bytes_max),
             used_bytes: AtomicU64::new(0),
             maxmemory_bytes: AtomicU64::new(maxmemory_bytes),
+            is_out_of_memory: AtomicBool::new(false),
             string_bytes_max: AtomicUsize::new(usize::MAX),
             eviction: AtomicUsize::new(eviction as usize),
             now_ms: AtomicU64::new(0),

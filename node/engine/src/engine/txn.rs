@@ -7,9 +7,10 @@ use std::sync::{MutexGuard, PoisonError};
 use ringmaster_ring::{Seq, Slot, SlotRange};
 
 use super::{Access, Cause, Changed, Ctx, Engine, Eviction, Fetches, LaneBusy, Located, Permit, Wait, What};
-use crate::commands::{CommandError, STRING_BYTES_MAX};
+use crate::commands::CommandError;
 use crate::keyspace::{
-    Entry, HashRef, Key, LANE_COUNT, Lane, List, Rng, Set, SortedSet, Stream, Usage, ValueRef, is_bucket, lane_of,
+    Entry, HashRef, Key, LANE_COUNT, Lane, List, Rng, STRING_BYTES_MAX, Set, SortedSet, Stream, Usage, ValueRef,
+    is_bucket, lane_of,
 };
 use crate::log::LONG_RECORD_BYTES;
 use crate::record::{Change, Effect};

@@ -1,13 +1,13 @@
-//! What an engine does of itself: expiring and evicting, as records, and letting data go.
+//! What an engine does of itself: expiring and evicting, as records, letting data go, and defragmenting.
 
 use std::sync::PoisonError;
 use std::sync::atomic::Ordering;
 
 use ringmaster_ring::Position;
 
-use super::{Access, Cause, Changed, Dropped, Engine, Eviction, HeldLane, Permit, Txn, What};
+use super::{Access, Cause, Changed, Dropped, Engine, Eviction, HeldLane, LaneBusy, Permit, Txn, What};
 use crate::commands::CommandError;
-use crate::keyspace::{Garbage, Key, LANE_COUNT, Names, Spared, is_bucket};
+use crate::keyspace::{DefragPass, Garbage, Key, LANE_COUNT, Names, Spared, is_bucket};
 use crate::record::{Change, Effect, RecordWriter};
 use crate::slots::LaneSlots;
 use crate::table::CommandSpec;
@@ -84,6 +84,18 @@ impl Engine {
         gone
     }
 
+    /// Takes one step of a pass: checks about `budget` allocations of one lane, and moves those in sparse pages to the calling thread's heap. It
+    /// changes no data and writes no record, so replicas do it too. Returns whether the pass is complete.
+    ///
+    /// # Errors
+    /// Somebody holds the lane. It never waits.
+    pub fn defragment(&self, pass: &mut DefragPass, budget: usize) -> Result<bool, LaneBusy> {
+        if let Some(number) = pass.lane() {
+            self.try_hold(number).ok_or(LaneBusy)?.defragment(pass, budget);
+        }
+        Ok(pass.lane().is_none())
+    }
+
     /// Discards all data without a record, and the log. Its end is then position 0:0: call [`ShardLog::reset`](crate::ShardLog::reset) if it
     /// is another.
     pub fn clear(&self) -> Dropped {
@@ -123,6 +135,11 @@ impl Engine {
         self.maxmemory_bytes.store(maxmemory_bytes, Ordering::Relaxed);
     }
 
+    /// While this is set, writes that need memory get `OOM` whatever the policy: the container is full, and eviction does not help.
+    pub fn set_out_of_memory(&self, is_out: bool) {
+        self.is_out_of_memory.store(is_out, Ordering::Relaxed);
+    }
+
     /// How long commands may make strings, within the 512 MiB that no string exceeds: one of them may ask for all that at once (SETRANGE).
     pub fn set_string_bytes_max(&self, bytes_max: usize) {
         self.string_bytes_max.store(bytes_max, Ordering::Relaxed);
@@ -147,6 +164,7 @@ impl Engine {
 
     /// Evicts before a write that needs memory, or refuses it.
     pub(super) fn make_room(&self, txn: &mut Txn<'_>, spec: &CommandSpec, args: &[&[u8]]) -> Result<(), CommandError> {
+        self.check_container()?;
         // The record of a write that adds something is about as long as its request, unless the command knows better.
         let bytes = args.iter().map(|arg| arg.len()).sum();
         // A key that is being written is a poor choice.
@@ -167,6 +185,7 @@ impl Engine {
 
     /// The same before a script. In the middle of one nothing is evicted: its record is not written yet.
     pub(super) fn make_room_for_script(&self, txn: &mut Txn<'_>) -> Result<(), CommandError> {
+        self.check_container()?;
         if !self.is_over_limit() {
             return Ok(());
         }
@@ -178,6 +197,10 @@ impl Engine {
             return self.refuse_beyond(self.tolerated_bytes(txn));
         }
         self.evict_for(txn, None)
+    }
+
+    fn check_container(&self) -> Result<(), CommandError> {
+        if self.is_out_of_memory.load(Ordering::Relaxed) { Err(CommandError::OutOfMemory) } else { Ok(()) }
     }
 
     fn refuse_beyond(&self, tolerated_bytes: u64) -> Result<(), CommandError> {

@@ -10,7 +10,7 @@
 //!
 //! This is one of the modules with `unsafe` code. Its invariants:
 //! 1. `tagged` points to an allocation of `layout(form, key_len, area_len + extension_len)`, which no other block names. These never change after it was
-//!    made, so the layout is the same until it is freed.
+//!    made, so the layout is the same until it is freed. A block that moves takes all its bytes along.
 //! 2. If `form` has VALUE, a valid `Value` lies at `value_offset`, which is a multiple of 8, and it is dropped exactly once, by `drop`.
 //! 3. Every byte of the key, the area and the extension was written before anything is lent.
 //! 4. References into it live no longer than the borrow of the block that they came from.
@@ -248,6 +248,24 @@ impl Block {
     /// Where it lies.
     pub(super) fn place(&self) -> *const u8 {
         self.at().cast()
+    }
+
+    /// Moves to a new allocation, outside its slab if it is in one.
+    pub(super) fn relocate(&mut self) {
+        let (from, layout, tag) = (self.at().cast::<u8>(), self.layout(), self.tag());
+        // SAFETY: it was allocated with this layout, which is not empty (1).
+        let to = unsafe {
+            slabs::close_slab_of(from, layout);
+            slabs::take(layout)
+        };
+        let Some(tagged) = Tagged::new(to.cast::<Header>()) else { handle_alloc_error(layout) };
+        // SAFETY: both allocations have this layout, and nobody borrows the block (4). Its value moves with its bytes, and is not dropped (2).
+        unsafe {
+            to.as_ptr().copy_from_nonoverlapping(from, layout.size());
+            slabs::give_back(from, layout);
+        }
+        self.tagged = tagged;
+        self.set_tag(tag);
     }
 
     /// How long the allocation is.

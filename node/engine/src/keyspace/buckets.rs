@@ -10,6 +10,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use ringmaster_ring::BUCKET_DATABASES;
 
 use super::SlotTable;
+use super::relocator::Relocator;
 use crate::slots::LaneSlots;
 use crate::time::UnixMs;
 
@@ -109,6 +110,13 @@ impl BucketTables {
         let own = self.of_db.get_mut(&db)?;
         let index = own.index_of(place)?;
         own.tables.get_mut(index)
+    }
+
+    /// Moves a bucket's list of tables out of a sparse page.
+    pub(super) fn defragment(&mut self, db: u8, relocator: &mut Relocator) {
+        if let Some(own) = self.of_db.get_mut(&db) {
+            relocator.vec(&mut own.tables);
+        }
     }
 
     /// The tables of all buckets in some of the slots.

@@ -23,7 +23,7 @@ use crate::record::{Change, take_bytes, take_u64, write_bytes};
 use crate::time::UnixMs;
 
 /// Longer strings stay in memory, and so do collections that take more: both are copied while their lane is held.
-const STRING_BYTES_MAX: usize = 8 << 20;
+const MOVED_STRING_BYTES_MAX: usize = 8 << 20;
 const COLLECTION_BYTES_MAX: usize = 64 << 10;
 
 /// One file of the tier. It has to stay for as long as anybody holds this.
@@ -349,7 +349,7 @@ fn lies_at(entry: &Entry, locator: &Locator) -> bool {
 
 fn is_movable(entry: &Entry, bytes_min: usize) -> bool {
     match entry.value() {
-        ValueRef::String(bytes) => (bytes_min..=STRING_BYTES_MAX).contains(&bytes.len()),
+        ValueRef::String(bytes) => (bytes_min..=MOVED_STRING_BYTES_MAX).contains(&bytes.len()),
         // The search for expired fields would have to read it.
         ValueRef::Hash(hash) if hash.is_expiring() => false,
         ValueRef::Hash(_) | ValueRef::Set(_) | ValueRef::SortedSet(_) => {

@@ -10,6 +10,7 @@ use super::hash::Seed;
 use super::hashes::{Hash, HashRef};
 use super::packed::{Found, PACKED_ITEM_BYTES_MAX, PackedRef};
 use super::prefetch::prefetch_lines;
+use super::relocator::Relocator;
 use super::size_class::allocated;
 use super::table::{Element, POINTER_BYTES};
 use super::usage::Usage;
@@ -388,6 +389,18 @@ impl Entry {
         }
         self.replace(Self::extended((self.0.db(), self.0.key()), string, expires_at, extension, stamp))
             .take_slow_value()
+    }
+
+    /// Moves the entry and the box of its value out of sparse pages. [`Value::defragment`] moves the rest.
+    pub(super) fn defragment(&mut self, relocator: &mut Relocator) {
+        if relocator.must_move(self.0.place(), || self.0.len()) {
+            self.0.relocate();
+        }
+        if let Some(value) = self.0.value_mut()
+            && relocator.must_move(value.place(), size_of::<Value>)
+        {
+            *value = std::mem::replace(value, nothing()).reboxed();
+        }
     }
 
     /// Goes on as another allocation of the same key, and returns the former.

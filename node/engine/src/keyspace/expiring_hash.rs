@@ -5,6 +5,7 @@
 
 use super::hash::{Rng, Seed};
 use super::hashes::{Hash, HashRef};
+use super::relocator::{Relocator, Resume};
 use super::sorted_sets::SortedSet;
 use crate::time::UnixMs;
 
@@ -52,6 +53,14 @@ impl ExpiringHash {
             0 => self.fields.drop_some(),
             expiries => expiries,
         }
+    }
+
+    /// The times come first, in the parts that a sorted set has, and then the fields.
+    pub(super) fn defragment(&mut self, from: Resume, relocator: &mut Relocator) -> Option<Resume> {
+        if from.part < SortedSet::PARTS {
+            return self.expiries.defragment(from, relocator).or(Some(Resume::start_of(SortedSet::PARTS)));
+        }
+        self.fields.defragment(from, relocator)
     }
 
     pub(super) fn view(&self) -> ExpiringRef<'_> {

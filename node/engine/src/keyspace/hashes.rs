@@ -3,6 +3,7 @@
 use super::expiring_hash::ExpiringRef;
 use super::hash::{Rng, Seed};
 use super::packed::{Found, PACKED_ELEMENTS_MAX, PACKED_ITEM_BYTES_MAX, Packed, PackedRef};
+use super::relocator::{Relocator, Resume};
 use super::table::{Element, HashTable, POINTER_BYTES, in_hash_order};
 use super::thin::Thin;
 use crate::time::UnixMs;
@@ -173,6 +174,22 @@ impl Hash {
         match self {
             Self::Packed(_) => 0,
             Self::Table { fields, .. } => fields.take_some().map_or(0, |fields| fields.len()),
+        }
+    }
+
+    pub(super) fn defragment(&mut self, from: Resume, relocator: &mut Relocator) -> Option<Resume> {
+        match self {
+            Self::Packed(packed) => {
+                packed.defragment(relocator);
+                None
+            }
+            Self::Table { fields, .. } => {
+                relocator.boxed(fields);
+                let next = fields.defragment(from.at.0, relocator, |held, relocator| {
+                    held.defragment(relocator);
+                });
+                next.map(|hash| from.at(hash))
+            }
         }
     }
 

@@ -21,8 +21,7 @@ use super::usage::{Noted, Usage};
 use super::value::{Kind, Value};
 use super::waiting::BlockedQueues;
 use super::watches::{Fate, Watches};
-use super::{Key, SLOTS_PER_LANE};
-use crate::commands::STRING_BYTES_MAX;
+use super::{Key, SLOTS_PER_LANE, STRING_BYTES_MAX};
 use crate::engine::Eviction;
 use crate::record::{BadRecord, Change, RecordWriter};
 use crate::slots::LaneSlots;
@@ -649,7 +648,7 @@ impl Lane {
 }
 
 #[inline]
-fn table_of<'l>(
+pub(super) fn table_of<'l>(
     shared: &'l mut [SlotTable],
     buckets: &'l mut BucketTables,
     key: &Key<'_>,

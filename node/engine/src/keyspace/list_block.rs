@@ -10,6 +10,7 @@
 use std::ops::Range;
 
 use super::prefetch::prefetch;
+use super::relocator::Relocator;
 use super::size_class::shrink;
 
 /// A block is not let grow beyond this.
@@ -39,6 +40,10 @@ impl Block {
 
     pub(super) fn heap_bytes(&self) -> usize {
         self.bytes.capacity()
+    }
+
+    pub(super) fn defragment(&mut self, relocator: &mut Relocator) {
+        relocator.vec(&mut self.bytes);
     }
 
     /// Whether one more element leaves it small. The first one always does.

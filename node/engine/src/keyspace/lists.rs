@@ -6,6 +6,7 @@ use std::collections::VecDeque;
 
 use super::list_block::Block;
 use super::prefetch::prefetch;
+use super::relocator::{Relocator, Resume};
 
 /// So many blocks fill the queue of a group exactly.
 const GROUP_BLOCKS_MAX: usize = 128;
@@ -54,6 +55,15 @@ impl List {
 
     pub(crate) fn heap_bytes(&self) -> usize {
         self.heap_bytes
+    }
+
+    /// Each group is one part.
+    pub(super) fn defragment(&mut self, from: Resume, relocator: &mut Relocator) -> Option<Resume> {
+        relocator.vec(&mut self.groups);
+        let group = self.groups.get_mut(from.part)?;
+        relocator.deque(&mut group.blocks);
+        group.blocks.iter_mut().for_each(|block| block.defragment(relocator));
+        (from.part + 1 < self.groups.len()).then(|| Resume::start_of(from.part + 1))
     }
 
     /// How large it is, by its elements alone.

@@ -6,6 +6,7 @@
 mod block;
 mod buckets;
 mod cold;
+mod defrag;
 mod entry;
 mod evict;
 mod expire;
@@ -20,11 +21,13 @@ mod lists;
 mod packed;
 mod prefetch;
 mod queues;
+mod relocator;
 mod sequence;
 mod sets;
 mod size_class;
 mod slabs;
 mod sorted_sets;
+mod sparse_pages;
 mod streams;
 mod table;
 mod tables;
@@ -40,6 +43,7 @@ mod watches;
 pub(crate) use buckets::{ELEMENT_BYTES, is_bucket};
 pub use cold::{Leaving, Locator, Segment};
 pub(crate) use cold::{Movable, Seen, describe_cold};
+pub use defrag::DefragPass;
 pub(crate) use entry::Entry;
 pub(crate) use evict::Spared;
 pub(crate) use expire::Names;
@@ -53,6 +57,7 @@ pub(crate) use lists::List;
 pub(crate) use prefetch::{prefetch, prefetch_bytes};
 pub(crate) use sets::Set;
 pub(crate) use sorted_sets::SortedSet;
+pub use sparse_pages::{Page, SparsePages};
 pub(crate) use streams::{Consumer, Fields, Group, Pending, Stream};
 pub(crate) use table::{HashTable, SCAN_SHIFT};
 pub(crate) use tags::FLUSH_BYTES;
@@ -61,6 +66,9 @@ pub(crate) use usage::{Noted, Usage};
 pub(crate) use value::{Kind, Value, ValueRef};
 
 use ringmaster_ring::{SLOT_COUNT, Slot};
+
+/// No string is longer, whatever a command or a payload says.
+pub(crate) const STRING_BYTES_MAX: usize = 512 << 20;
 
 /// A lane is 64 slots that follow each other.
 pub(crate) const SLOTS_PER_LANE: usize = 64;

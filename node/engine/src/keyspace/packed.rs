@@ -8,6 +8,8 @@
 //! them. What changes the collection takes time in proportion to its bytes, which is why it stays small: see [`PACKED_ELEMENTS_MAX`] and
 //! [`PACKED_ITEM_BYTES_MAX`].
 
+use super::relocator::Relocator;
+
 /// A collection of more elements than this is kept in tables.
 pub(crate) const PACKED_ELEMENTS_MAX: usize = 128;
 /// So is one that holds a longer item.
@@ -229,6 +231,14 @@ impl<const N: usize> Packed<N> {
                 moved.shift(moved.offset(), start);
             }
             [] => {}
+        }
+    }
+
+    pub(super) fn defragment(&mut self, relocator: &mut Relocator) {
+        relocator.vec(&mut self.bytes);
+        if let Some(marks) = &mut self.marks {
+            relocator.boxed(marks);
+            relocator.vec(marks);
         }
     }
 

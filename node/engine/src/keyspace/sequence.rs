@@ -3,6 +3,7 @@
 //! Sorted sets keep one in score order, where [`Sequence::partition_point`] turns a score into a rank. All operations on one element take
 //! logarithmic time.
 
+use super::relocator::Relocator;
 use super::size_class::shrink;
 
 /// A node splits when it has more. Its allocation has room for one more then, which is a multiple of the step.
@@ -92,6 +93,20 @@ impl<T> Sequence<T> {
         Some(item)
     }
 
+    /// Puts an item in place of the one at `rank`.
+    pub(super) fn replace(&mut self, rank: usize, item: T) {
+        if let Some(held) = self.root.leaf_mut(rank, |_| {}).and_then(|(items, offset)| items.get_mut(offset)) {
+            *held = item;
+        }
+    }
+
+    /// Moves the leaf of a rank and the nodes above it out of sparse pages. Returns the first rank of the next leaf, if there is one.
+    pub(super) fn defragment(&mut self, rank: usize, relocator: &mut Relocator) -> Option<usize> {
+        let (items, offset) = self.root.leaf_mut(rank, |children| relocator.vec(children))?;
+        relocator.vec(items);
+        Some(rank - offset + items.len()).filter(|next| (rank + 1..self.len).contains(next))
+    }
+
     /// Drops at most so many items from the end. Returns how many.
     pub(crate) fn drop_some(&mut self, count: usize) -> usize {
         (0..count).take_while(|_| self.len > 0 && self.remove(self.len - 1).is_some()).count()
@@ -166,6 +181,22 @@ impl<T> Node<T> {
                     let (at, inside) = place(children, rank);
                     rank = inside;
                     node = &children.get(at)?.node;
+                }
+            }
+        }
+    }
+
+    /// The same, to change it. `visit` gets each inner node on the way.
+    fn leaf_mut(&mut self, mut rank: usize, mut visit: impl FnMut(&mut Vec<Child<T>>)) -> Option<(&mut Vec<T>, usize)> {
+        let mut node = self;
+        loop {
+            match node {
+                Self::Leaf(items) => return (rank < items.len()).then_some((items, rank)),
+                Self::Inner(children) => {
+                    visit(children);
+                    let (at, inside) = place(children, rank);
+                    rank = inside;
+                    node = &mut children.get_mut(at)?.node;
                 }
             }
         }

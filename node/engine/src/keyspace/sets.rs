@@ -2,6 +2,7 @@
 
 use super::hash::{Rng, Seed};
 use super::packed::{Found, PACKED_ELEMENTS_MAX, PACKED_ITEM_BYTES_MAX, Packed};
+use super::relocator::{Relocator, Resume};
 use super::table::{Element, HashTable, POINTER_BYTES, in_hash_order};
 use super::thin::Thin;
 
@@ -60,6 +61,22 @@ impl Set {
         match self {
             Self::Packed(_) => 0,
             Self::Table { members, .. } => members.take_some().map_or(0, |members| members.len()),
+        }
+    }
+
+    pub(super) fn defragment(&mut self, from: Resume, relocator: &mut Relocator) -> Option<Resume> {
+        match self {
+            Self::Packed(packed) => {
+                packed.defragment(relocator);
+                None
+            }
+            Self::Table { members, .. } => {
+                relocator.boxed(members);
+                let next = members.defragment(from.at.0, relocator, |held, relocator| {
+                    held.defragment(relocator);
+                });
+                next.map(|hash| from.at(hash))
+            }
         }
     }
 

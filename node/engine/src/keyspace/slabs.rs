@@ -4,11 +4,13 @@
 //! The allocator's classes are 16 bytes apart, which would waste 8 bytes on every other short entry. A slab is one allocation of cells of one
 //! size. It goes back to the allocator with its last cell, unless no other slab of that size has room.
 //!
+//! Defragmentation closes the slabs that it empties, so that they give out no more cells, and opens those that are left at the end of its pass.
+//!
 //! This is one of the modules with `unsafe` code. Its invariants:
 //! 1. A slab is an allocation of [`SLAB`]: it begins with its `Head`, at the address of any of its cells rounded down to its size.
 //! 2. Heads and free cells are read and written only under the lock of their size's `Shelf`.
 //! 3. A cell before `fresh` is either given out, and counted in `used`, or in the list `free`. No other cell was ever given out.
-//! 4. A slab is in its shelf's list exactly while it has a cell to give.
+//! 4. A closed slab is in its shelf's list `closed`. Any other is in the list `first` exactly while it has a cell to give.
 
 #![allow(
     unsafe_code,
@@ -18,6 +20,8 @@
 use std::alloc::{Layout, alloc, dealloc, handle_alloc_error};
 use std::ptr::{NonNull, null_mut};
 use std::sync::{Mutex, PoisonError};
+
+use super::sparse_pages::Page;
 
 /// Cells are aligned to this many bytes, and their sizes are odd multiples of it, from the least to the greatest.
 const WORD_BYTES: usize = 8;
@@ -38,9 +42,10 @@ const HAS_SLABS: bool = !cfg!(miri) && option_env!("RINGMASTER_NO_SLABS").is_non
 #[repr(align(64))]
 struct Apart(Mutex<Shelf>);
 
-/// The slabs of one size that have a cell to give.
+/// The slabs of one size that have a cell to give, and those that are closed.
 struct Shelf {
     first: *mut Head,
+    closed: *mut Head,
 }
 
 // SAFETY: a shelf alone uses what it points to (2).
@@ -53,7 +58,8 @@ struct Head {
     free: *mut u8,
     /// The offset of the first cell that was never given out. The system gives no memory for what was never written.
     fresh: u32,
-    used: u32,
+    used: u16,
+    is_closed: bool,
 }
 
 /// The size of the cell for so many bytes, if they get one.
@@ -89,6 +95,51 @@ pub(super) unsafe fn give_back(at: *mut u8, layout: Layout) {
     }
 }
 
+/// If this is a cell, its slab gives out no more until [`reopen_all`].
+///
+/// # Safety
+/// [`take`] gave this address for this layout, and it has not been given back.
+pub(super) unsafe fn close_slab_of(at: *mut u8, layout: Layout) {
+    if let Some((shelf, cell)) = shelf_of(layout) {
+        // SAFETY: the same layout has led `take` to this shelf, and the cell keeps its slab there (3).
+        unsafe { shelf.lock().unwrap_or_else(PoisonError::into_inner).set_closed(slab_of(at), cell, true) };
+    }
+}
+
+pub(super) fn reopen_all() {
+    for (shelf, cell) in shelves() {
+        shelf.lock().unwrap_or_else(PoisonError::into_inner).reopen(cell);
+    }
+}
+
+/// The slabs that have a cell to give, by address. The allocator keeps several slabs in one of its pages, so it is best if neighbours are emptied.
+pub(super) fn with_room() -> Vec<Page> {
+    let mut slabs = Vec::new();
+    for (shelf, cell_bytes) in shelves() {
+        let shelf = shelf.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut slab = shelf.first;
+        while !slab.is_null() {
+            // SAFETY: slabs in the list are there (4), and the lock is held (2).
+            let Head { next, used, .. } = unsafe { slab.read() };
+            let (addresses, cells) =
+                (slab.addr()..slab.addr() + SLAB_BYTES, (SLAB_BYTES - size_of::<Head>()) / cell_bytes);
+            slabs.push(Page { addresses, cell_bytes, cells, used_cells: used.into() });
+            slab = next;
+        }
+    }
+    slabs.sort_unstable_by_key(|slab| slab.addresses.start);
+    slabs
+}
+
+/// Each with the size of its cells.
+fn shelves() -> impl Iterator<Item = (&'static Mutex<Shelf>, usize)> {
+    SHELVES.iter().map(|shelf| &shelf.0).zip((CELL_BYTES_MIN..).step_by(2 * WORD_BYTES))
+}
+
+fn slab_of(cell: *mut u8) -> *mut Head {
+    cell.map_addr(|address| address & !(SLAB_BYTES - 1)).cast()
+}
+
 #[inline]
 fn shelf_of(layout: Layout) -> Option<(&'static Mutex<Shelf>, usize)> {
     let cell = cell_bytes(layout.size()).filter(|_| HAS_SLABS && layout.align() <= WORD_BYTES)?;
@@ -99,10 +150,14 @@ impl Head {
     fn is_full(&self, cell: usize) -> bool {
         self.free.is_null() && self.fresh as usize + cell > SLAB_BYTES
     }
+
+    fn is_listed(&self, cell: usize) -> bool {
+        self.is_closed || !self.is_full(cell)
+    }
 }
 
 impl Shelf {
-    const EMPTY: Self = Self { first: null_mut() };
+    const EMPTY: Self = Self { first: null_mut(), closed: null_mut() };
 
     /// Null if there is no memory. `cell` is the same in every call.
     fn take(&mut self, cell: usize) -> *mut u8 {
@@ -130,21 +185,46 @@ impl Shelf {
     /// # Safety
     /// This shelf gave the cell out, and it is not used any more.
     unsafe fn give_back(&mut self, at: *mut u8, cell: usize) {
-        let slab = at.map_addr(|address| address & !(SLAB_BYTES - 1)).cast::<Head>();
+        let slab = slab_of(at);
         // SAFETY: the cell is counted, so its slab is there (1, 3). It is aligned and long enough for an address.
         unsafe {
-            if (*slab).is_full(cell) {
+            if !(*slab).is_listed(cell) {
                 self.list(slab);
             }
             at.cast::<*mut u8>().write((*slab).free);
             (*slab).free = at;
             (*slab).used -= 1;
             // One key that comes and goes is not to cost a slab each time.
-            let is_only = (*slab).previous.is_null() && (*slab).next.is_null();
+            let is_only = (*slab).previous.is_null() && (*slab).next.is_null() && !(*slab).is_closed;
             if (*slab).used == 0 && !is_only {
                 self.unlist(slab);
                 dealloc(slab.cast(), SLAB);
             }
+        }
+    }
+
+    /// # Safety
+    /// The slab is of this shelf.
+    unsafe fn set_closed(&mut self, slab: *mut Head, cell: usize, is_closed: bool) {
+        // SAFETY: the caller says so. The slab leaves the list that it is in, and enters the one that it belongs in (4).
+        unsafe {
+            if (*slab).is_closed == is_closed {
+                return;
+            }
+            if (*slab).is_listed(cell) {
+                self.unlist(slab);
+            }
+            (*slab).is_closed = is_closed;
+            if (*slab).is_listed(cell) {
+                self.list(slab);
+            }
+        }
+    }
+
+    fn reopen(&mut self, cell: usize) {
+        while !self.closed.is_null() {
+            // SAFETY: slabs in the list are of this shelf (4).
+            unsafe { self.set_closed(self.closed, cell, false) };
         }
     }
 
@@ -157,7 +237,14 @@ impl Shelf {
             let fresh = size_of::<Head>() as u32;
             // SAFETY: it was just allocated, and is in no list.
             unsafe {
-                slab.write(Head { previous: null_mut(), next: null_mut(), free: null_mut(), fresh, used: 0 });
+                slab.write(Head {
+                    previous: null_mut(),
+                    next: null_mut(),
+                    free: null_mut(),
+                    fresh,
+                    used: 0,
+                    is_closed: false,
+                });
                 self.list(slab);
             }
         }
@@ -169,12 +256,16 @@ impl Shelf {
     unsafe fn list(&mut self, slab: *mut Head) {
         // SAFETY: the caller says so of this slab, and those in the list are there (4).
         unsafe {
-            ((*slab).previous, (*slab).next) = (null_mut(), self.first);
-            if !self.first.is_null() {
-                (*self.first).previous = slab;
+            let next = std::mem::replace(self.start_of_list((*slab).is_closed), slab);
+            ((*slab).previous, (*slab).next) = (null_mut(), next);
+            if !next.is_null() {
+                (*next).previous = slab;
             }
         }
-        self.first = slab;
+    }
+
+    fn start_of_list(&mut self, is_closed: bool) -> &mut *mut Head {
+        if is_closed { &mut self.closed } else { &mut self.first }
     }
 
     /// # Safety
@@ -182,9 +273,9 @@ impl Shelf {
     unsafe fn unlist(&mut self, slab: *mut Head) {
         // SAFETY: it and its neighbours are in the list, so they are there (4).
         unsafe {
-            let Head { previous, next, .. } = *slab;
+            let Head { previous, next, is_closed, .. } = *slab;
             if previous.is_null() {
-                self.first = next;
+                *self.start_of_list(is_closed) = next;
             } else {
                 (*previous).next = next;
             }
@@ -235,6 +326,28 @@ mod tests {
             // SAFETY: none of its cells is given out, and the shelf is not used any more.
             unsafe { dealloc(shelf.first.cast(), SLAB) };
         }
+    }
+
+    #[test]
+    fn a_closed_slab_gives_no_cell_until_it_is_reopened_and_goes_with_its_last_cell() {
+        let (mut shelf, cell) = (Shelf::EMPTY, CELL_BYTES_MAX);
+        let in_a_slab = (SLAB_BYTES - size_of::<Head>()) / cell;
+        let mut held: Vec<_> = (0..in_a_slab).map(|_| shelf.take(cell)).collect();
+        let full = slab_of(held[0]);
+        // SAFETY: all cells and slabs are this shelf's, and each cell is given back once.
+        unsafe {
+            shelf.set_closed(full, cell, true);
+            shelf.give_back(held.pop().unwrap(), cell);
+            let elsewhere = shelf.take(cell);
+            assert_ne!(slab_of(elsewhere), full);
+            shelf.reopen(cell);
+            held.push(shelf.take(cell));
+            assert!(held.iter().all(|at| slab_of(*at) == full));
+            shelf.set_closed(full, cell, true);
+            shelf.set_closed(slab_of(elsewhere), cell, true);
+            held.into_iter().chain([elsewhere]).for_each(|at| shelf.give_back(at, cell));
+        }
+        assert!(shelf.first.is_null() && shelf.closed.is_null());
     }
 
     #[test]

@@ -5,6 +5,7 @@ use std::cmp::Ordering;
 
 use super::hash::{Rng, Seed};
 use super::packed::{Found, PACKED_ELEMENTS_MAX, PACKED_ITEM_BYTES_MAX, Packed};
+use super::relocator::{Relocator, Resume};
 use super::sequence::{HANDLE_BYTES, Sequence};
 use super::table::{Element, HashTable, POINTER_BYTES, in_hash_order};
 use super::thin::Thin;
@@ -69,6 +70,9 @@ impl Default for SortedSet {
 }
 
 impl SortedSet {
+    /// Defragmentation visits the members by their table, and then the nodes of the sequence.
+    pub(super) const PARTS: usize = 2;
+
     pub(crate) fn len(&self) -> usize {
         match self {
             Self::Packed(packed) => packed.len(),
@@ -95,6 +99,31 @@ impl SortedSet {
                 0 => by_member.take_some().map_or(0, |members| members.len()),
                 handles => handles,
             },
+        }
+    }
+
+    pub(super) fn defragment(&mut self, from: Resume, relocator: &mut Relocator) -> Option<Resume> {
+        match self {
+            Self::Packed(packed) => {
+                packed.defragment(relocator);
+                None
+            }
+            Self::Indexed { by_member, by_score, .. } if from.part == 0 => {
+                relocator.boxed(by_member);
+                let next = by_member.defragment(from.at.0, relocator, |scored, relocator| {
+                    if scored.0.defragment(relocator) {
+                        let moved = (scored.score(), scored.member());
+                        let rank =
+                            by_score.partition_point(|other| order((other.score(), other.member()), moved).is_lt());
+                        by_score.replace(rank, scored.clone());
+                    }
+                });
+                Some(next.map_or(Resume::start_of(1), |hash| from.at(hash)))
+            }
+            Self::Indexed { by_score, .. } => {
+                relocator.boxed(by_score);
+                by_score.defragment(from.at.0 as usize, relocator).map(|rank| from.at(rank as u64))
+            }
         }
     }
 

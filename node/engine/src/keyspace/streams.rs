@@ -5,6 +5,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use super::relocator::{Relocator, Resume};
 use super::value::digest_of;
 use crate::record::take_bytes;
 use crate::stream_change::{EntryId, StreamChange};
@@ -68,6 +69,25 @@ impl Stream {
     /// Drops at most so many entries. Returns how many.
     pub(super) fn drop_some(&mut self, count: usize) -> usize {
         (0..count).take_while(|_| self.entries.pop_last().is_some()).count()
+    }
+
+    /// Part 0 is the entries, and each further part the pending entries of one group. Of groups and consumers only the first few dozen move: they are
+    /// small beside their entries.
+    pub(super) fn defragment(&mut self, from: Resume, relocator: &mut Relocator) -> Option<Resume> {
+        let id = Some(EntryId { ms: from.at.0, seq: from.at.1 });
+        let next = match from.part.checked_sub(1) {
+            None => relocator.map(&mut self.entries, id, |fields, relocator| relocator.bytes(fields)),
+            Some(number) => relocator.map(&mut self.groups.values_mut().nth(number)?.pending, id, |_, _| {}),
+        };
+        if from == Resume::default() {
+            relocator.map(&mut self.groups, None, |group, relocator| {
+                relocator.map(&mut group.consumers, None, |_, _| {});
+            });
+        }
+        match next {
+            Some(id) => Some(Resume { at: (id.ms, id.seq), ..from }),
+            None => (from.part < self.groups.len()).then(|| Resume::start_of(from.part + 1)),
+        }
     }
 
     pub(crate) fn len(&self) -> usize {

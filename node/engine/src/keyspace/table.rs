@@ -14,6 +14,7 @@ use std::cmp::Ordering;
 
 use super::hash::{Rng, Seed};
 use super::prefetch::prefetch;
+use super::relocator::{Relocator, reboxed};
 use super::size_class::shrink;
 
 const SEGMENT_ITEMS_MAX: usize = 64;
@@ -173,6 +174,32 @@ impl<T: Element> HashTable<T> {
         };
         self.len = self.len.saturating_sub(items.len() as u32);
         (!items.is_empty()).then_some(items)
+    }
+
+    /// Moves the segment of a hash out of sparse pages, and has `visit` do the same for each of its items, which keep their tags. Returns the first
+    /// hash of the next segment, if there is one.
+    pub(super) fn defragment(
+        &mut self,
+        from: u64,
+        relocator: &mut Relocator,
+        mut visit: impl FnMut(&mut T, &mut Relocator),
+    ) -> Option<u64> {
+        let number = self.number_of(from);
+        if self.more.as_deref().is_some_and(|more| relocator.must_move(more, size_of::<More<T>>)) {
+            self.more = self.more.take().map(reboxed);
+        }
+        if let Some(more) = &mut self.more {
+            relocator.vec(&mut more.directory);
+            relocator.vec(&mut more.pages);
+            if let Some(page) = more.pages.get_mut(number.saturating_sub(1) / PAGE_SEGMENTS) {
+                relocator.vec(page);
+            }
+        }
+        let segment = self.segment_mut(number)?;
+        relocator.vec(&mut segment.items);
+        segment.items.iter().for_each(T::prefetch_hashed);
+        segment.items.iter_mut().for_each(|item| visit(item, relocator));
+        segment.end()
     }
 
     /// Items in hash order, from the hash on.

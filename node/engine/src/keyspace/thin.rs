@@ -19,6 +19,7 @@ use std::fmt;
 use std::marker::PhantomData;
 use std::sync::atomic::{AtomicU32, Ordering, fence};
 
+use super::relocator::Relocator;
 use super::size_class::allocated;
 use super::slabs;
 use super::tagged::Tagged;
@@ -99,6 +100,19 @@ impl<H: Copy> Thin<H> {
     /// Where it lies.
     pub(super) fn place(&self) -> *const u8 {
         self.at().cast()
+    }
+
+    /// Becomes the handle of a copy if the element lies in a sparse page, and says whether it did. Other handles keep the old element.
+    pub(super) fn defragment(&mut self, relocator: &mut Relocator) -> bool {
+        let moves = relocator.must_move(self.place(), || Self::allocated(self.bytes().len()));
+        if moves {
+            // SAFETY: it was allocated with this layout, and this handle keeps it (1, 2).
+            unsafe { slabs::close_slab_of(self.at().cast::<u8>(), layout::<H>(self.inner().len)) };
+            let mut moved = Self::new(self.head(), &[self.bytes()]);
+            moved.set_tag(self.tag());
+            *self = moved;
+        }
+        moves
     }
 
     fn at(&self) -> *mut Inner<H> {

@@ -8,6 +8,7 @@ use super::hash::Seed;
 use super::hashes::{Hash, HashRef};
 use super::lists::List;
 use super::prefetch::{prefetch, prefetch_lines};
+use super::relocator::{Relocator, Resume, reboxed};
 use super::sets::Set;
 use super::sorted_sets::{Scored, SortedSet};
 use super::streams::Stream;
@@ -190,6 +191,51 @@ impl Value {
             Self::Stream(stream) => stream.drop_some(count),
             // A block of a list has many elements.
             Self::Bytes(_) | Self::List(_) | Self::Cold(_) => 0,
+        }
+    }
+
+    /// Where its box lies.
+    pub(super) fn place(&self) -> *const u8 {
+        match self {
+            Self::Bytes(bytes) => from_ref::<Vec<u8>>(bytes).cast(),
+            Self::Hash(hash) => from_ref(&**hash).cast(),
+            Self::ExpiringHash(hash) => from_ref(&**hash).cast(),
+            Self::List(list) => from_ref(&**list).cast(),
+            Self::Set(set) => from_ref(&**set).cast(),
+            Self::SortedSet(set) => from_ref(&**set).cast(),
+            Self::Stream(stream) => from_ref(&**stream).cast(),
+            Self::Cold(cold) => from_ref(&**cold).cast(),
+        }
+    }
+
+    /// The same in a new box.
+    pub(super) fn reboxed(self) -> Self {
+        match self {
+            Self::Bytes(bytes) => Self::Bytes(reboxed(bytes)),
+            Self::Hash(hash) => Self::Hash(reboxed(hash)),
+            Self::ExpiringHash(hash) => Self::ExpiringHash(reboxed(hash)),
+            Self::List(list) => Self::List(reboxed(list)),
+            Self::Set(set) => Self::Set(reboxed(set)),
+            Self::SortedSet(set) => Self::SortedSet(reboxed(set)),
+            Self::Stream(stream) => Self::Stream(reboxed(stream)),
+            Self::Cold(cold) => Self::Cold(reboxed(cold)),
+        }
+    }
+
+    /// Moves a few dozen of its allocations out of sparse pages. Returns where to continue, if there are more.
+    pub(super) fn defragment(&mut self, from: Resume, relocator: &mut Relocator) -> Option<Resume> {
+        match self {
+            Self::Bytes(bytes) => {
+                relocator.vec(bytes);
+                None
+            }
+            Self::Hash(hash) => hash.defragment(from, relocator),
+            Self::ExpiringHash(hash) => hash.defragment(from, relocator),
+            Self::List(list) => list.defragment(from, relocator),
+            Self::Set(set) => set.defragment(from, relocator),
+            Self::SortedSet(set) => set.defragment(from, relocator),
+            Self::Stream(stream) => stream.defragment(from, relocator),
+            Self::Cold(_) => None,
         }
     }
 

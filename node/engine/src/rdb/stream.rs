@@ -4,8 +4,7 @@
 use super::compact::{Item, ListpackWriter, listpack, take_array};
 use super::read::Payload;
 use super::{BadPayload, kind, read, write};
-use crate::commands::STRING_BYTES_MAX;
-use crate::keyspace::{Consumer, Fields, Group, Pending, Stream};
+use crate::keyspace::{Consumer, Fields, Group, Pending, STRING_BYTES_MAX, Stream};
 use crate::record::{Change, write_bytes};
 use crate::stream_change::{EntryId, StreamChange};
 

@@ -1,0 +1,112 @@
+//! A defragmentation pass: it visits every allocation of the keyspace, in small steps, and moves those that lie in sparse pages.
+//!
+//! Clients may change anything between two steps. What they add meanwhile may be missed, and is left to the next pass.
+
+use super::buckets::is_bucket;
+use super::lane::table_of;
+use super::relocator::{Relocator, Resume};
+use super::sparse_pages::SparsePages;
+use super::{Entry, Key, LANE_COUNT, Lane, SLOTS_PER_LANE, slabs};
+
+/// A larger value takes steps of its own.
+const AT_ONCE_BYTES_MAX: usize = 16 << 10;
+
+/// A pass over all data of an engine: see [`Engine::defragment`](crate::Engine::defragment).
+#[derive(Debug)]
+pub struct DefragPass {
+    relocator: Relocator,
+    lane: usize,
+    /// The table of the lane that is being visited: 0 or a bucket's database, and the place of its slot. None behind the last.
+    table: Option<(u8, usize)>,
+    hash: u64,
+    /// The large values of the last segment, and how far the last of them has come.
+    large: Vec<(u8, Box<[u8]>)>,
+    resume: Resume,
+}
+
+impl DefragPass {
+    /// A pass that empties these pages.
+    #[must_use]
+    pub fn new(pages: &SparsePages) -> Self {
+        let relocator = Relocator::new(pages);
+        Self { relocator, lane: 0, table: Some((0, 0)), hash: 0, large: Vec::new(), resume: Resume::default() }
+    }
+
+    /// How many allocations it has moved since the last call.
+    pub fn take_moved(&mut self) -> u64 {
+        std::mem::take(&mut self.relocator.moved)
+    }
+
+    /// The lane of the next step. None once the pass is complete.
+    pub(crate) fn lane(&self) -> Option<usize> {
+        (self.lane < LANE_COUNT).then_some(self.lane)
+    }
+
+    /// Continues in the next lane.
+    pub fn skip_lane(&mut self) {
+        (self.lane, self.table, self.hash, self.resume) = (self.lane + 1, Some((0, 0)), 0, Resume::default());
+        self.large.clear();
+    }
+}
+
+impl Drop for DefragPass {
+    fn drop(&mut self) {
+        slabs::reopen_all();
+    }
+}
+
+impl Lane {
+    /// Checks about `budget` allocations of this lane, which is the one that the pass is in.
+    pub(crate) fn defragment(&mut self, pass: &mut DefragPass, budget: usize) {
+        pass.relocator.work = 0;
+        while pass.relocator.work < budget {
+            pass.relocator.work += 1;
+            if !pass.large.is_empty() {
+                self.defragment_large(pass);
+            } else if let Some(table) = pass.table {
+                self.defragment_segment(pass, table);
+            } else {
+                return pass.skip_lane();
+            }
+        }
+    }
+
+    fn defragment_segment(&mut self, pass: &mut DefragPass, (db, place): (u8, usize)) {
+        let DefragPass { relocator, large, .. } = pass;
+        if is_bucket(db) && (place, pass.hash) == (0, 0) {
+            self.buckets.defragment(db, relocator);
+        }
+        let table = if is_bucket(db) { self.buckets.table_mut(db, place) } else { self.slots.get_mut(place) };
+        let next = table.and_then(|table| {
+            table.entries.defragment(pass.hash, relocator, |entry, relocator| {
+                entry.defragment(relocator);
+                let Some(value) = entry.value_mut() else { return };
+                if value.heap_bytes() > AT_ONCE_BYTES_MAX {
+                    return large.push((entry.db(), entry.key().into()));
+                }
+                let mut next = Some(Resume::default());
+                while let Some(from) = next {
+                    next = value.defragment(from, relocator);
+                }
+            })
+        });
+        pass.hash = next.unwrap_or(0);
+        if next.is_none() {
+            let next_bucket = || self.buckets.of_db.keys().find(|other| **other > db).map(|db| (*db, 0));
+            pass.table = (place + 1 < SLOTS_PER_LANE).then_some((db, place + 1)).or_else(next_bucket);
+        }
+    }
+
+    fn defragment_large(&mut self, pass: &mut DefragPass) {
+        let Some((db, name)) = pass.large.last() else { return };
+        let key = Key::new(self.seed, *db, name);
+        let table = table_of(&mut self.slots, &mut self.buckets, &key);
+        let entry = table.and_then(|table| table.entries.get_mut(key.hash, |entry| entry.is(key.db, key.bytes)));
+        let value = entry.and_then(Entry::value_mut);
+        let next = value.and_then(|value| value.defragment(pass.resume, &mut pass.relocator));
+        pass.resume = next.unwrap_or_default();
+        if next.is_none() {
+            pass.large.pop();
+        }
+    }
+}
