@@ -5,9 +5,9 @@
 //! idle: so a serving thread whose data has shrunk looks by itself ([`Returns`]). A look goes through everything that has come back, and clients
 //! wait meanwhile. Who drops much has all threads look again and again ([`have_all_look`]), so that no look takes long.
 //!
-//! This is one of the modules with `unsafe` code. Its invariant: the function is declared as mimalloc declares it.
+//! Memory in pages that are partly free goes back only after `memory::defrag` has emptied them.
 
-#![allow(unsafe_code, reason = "the allocator's crate has no name for this function")]
+mod allocator;
 
 use std::sync::LazyLock;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -17,13 +17,8 @@ use parking_lot::{Condvar, Mutex};
 use rustix::thread::{disable_transparent_huge_pages, transparent_huge_pages_are_disabled};
 use tokio::sync::watch;
 
-#[global_allocator]
-static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
-
-unsafe extern "C" {
-    /// `mimalloc.h`: "Eagerly free memory"; with `force` it is given back to the system at once. May be called at any time.
-    safe fn mi_collect(force: bool);
-}
+use allocator::collect;
+pub(crate) use allocator::{give_up_pages, pages_with_room, purge, purging_at_once};
 
 /// A thread may be busy with a command for longer. Then the others are not held up.
 const LOOK_LIMIT: Duration = Duration::from_millis(20);
@@ -82,7 +77,7 @@ pub(crate) async fn look_when_asked_and(afterwards: impl Fn()) {
     let mut asked = LOOKS.asked.subscribe();
     while asked.changed().await.is_ok() {
         let (round, began) = (*asked.borrow_and_update(), Instant::now());
-        mi_collect(false);
+        collect();
         LOOKS.note(round, began.elapsed());
         // It may have been asked again meanwhile. First it serves clients.
         tokio::task::yield_now().await;
@@ -109,30 +104,24 @@ pub(crate) fn have_all_look_soon() {
     }
 }
 
-/// Gives back to the system what no heap holds any more. Takes as long as that is large.
-pub(crate) fn purge() {
-    mi_collect(true);
-}
-
-/// So much data is worth large pages.
-const LARGE_PAGES_FROM_BYTES: u64 = 8 << 20;
-
-/// Whether the system gives small pages alone.
-static ARE_SMALL: AtomicBool = AtomicBool::new(false);
+/// Whether this process chooses between small and large pages.
+static CHOOSES_PAGES: AtomicBool = AtomicBool::new(false);
+/// Whether it has chosen large ones.
+static ARE_LARGE: AtomicBool = AtomicBool::new(false);
 
 /// Has the system give small pages at first: each thread would begin with some of 2 MiB, which it hardly uses while there is no data. To be called
 /// as early as can be, since what a process has touched stays as it is.
 pub fn begin_with_small_pages() {
     // Where the kernel knows no such switch, a member takes some more memory. Whoever started this process may want small pages throughout.
     let are_large = transparent_huge_pages_are_disabled().is_ok_and(|disabled| !disabled);
-    ARE_SMALL.store(are_large && disable_transparent_huge_pages(true).is_ok(), Ordering::Relaxed);
+    CHOOSES_PAGES.store(are_large && disable_transparent_huge_pages(true).is_ok(), Ordering::Relaxed);
 }
 
-/// Has it give large pages, which make large data faster, once there is enough of it. To be asked often: it holds for what comes afterwards.
-pub(crate) fn suit_pages_to(used_bytes: u64) {
-    if used_bytes >= LARGE_PAGES_FROM_BYTES && ARE_SMALL.swap(false, Ordering::Relaxed) {
-        // It succeeded the other way.
-        let _ = disable_transparent_huge_pages(false);
+/// Allows or forbids transparent huge pages, which make large data faster. It holds for memory that is touched afterwards.
+pub(crate) fn allow_large_pages(allowed: bool) {
+    if CHOOSES_PAGES.load(Ordering::Relaxed) && ARE_LARGE.swap(allowed, Ordering::Relaxed) != allowed {
+        // The same call succeeded at the start.
+        let _ = disable_transparent_huge_pages(!allowed);
     }
 }
 

@@ -1,7 +1,8 @@
 //! The data node: sockets, threads, disk, Raft transport, HTTP and metrics around the pure crates.
 //!
 //! Threads: serving threads execute clients' commands where they arrive; the control thread keeps leases, Raft and the
-//! ring; the streams thread moves records between members; HTTP, the housekeeper and the graveyard have one each.
+//! ring; the streams thread moves records between members; HTTP, the housekeeper and the graveyard have one each;
+//! the main thread watches memory.
 //! Decisions are made in `ringmaster-replica` and `ringmaster-ring`; this crate carries them out.
 
 mod admission;

@@ -1,22 +1,28 @@
-//! How much memory the data may occupy. In: what the member was started with, what the ring asks for, and the limit of its container, which
-//! Kubernetes may raise while it runs. Out: the engine's limit.
+//! Keeping a member within its memory.
+//!
+//! ```text
+//! cgroup ─ limit, held ─▶ monitor ─ rounds ─▶ defrag (on each thread that owns data)
+//!                            └─▶ pressure ─ demand ─▶ the primary: slows writers, lowers the engine's limit
+//! ```
+//! This file works out the engine's limit from what the member was started with, what the ring asks for, and the limit of its container, which
+//! Kubernetes may raise while it runs.
 
-/// Where a container finds its own limit, with control groups of version 2 and 1.
-const LIMIT_FILES: [&str; 2] = ["/sys/fs/cgroup/memory.max", "/sys/fs/cgroup/memory/memory.limit_in_bytes"];
-/// Version 1 writes a number above this for no limit.
-const LIMIT_BYTES_MAX: u64 = 1 << 60;
+mod cgroup;
+pub(crate) mod defrag;
+pub(crate) mod monitor;
+mod pressure;
+
+pub(crate) use pressure::Demand;
 
 /// For how many bytes of data the container has room now, if so many are needed beside them. None without a limit.
 pub(crate) fn room(beside_data: Option<u64>) -> Option<u64> {
-    let beside_data = beside_data?;
-    room_within(&LIMIT_FILES.iter().find_map(|file| std::fs::read_to_string(file).ok())?, beside_data)
+    Some(room_within(beside_data?, cgroup::own()?.limit()?))
 }
 
 /// A replica needs a quarter more than the data of its primary.
-fn room_within(limit: &str, beside_data: u64) -> Option<u64> {
-    let limit: u64 = limit.trim().parse().ok().filter(|limit| *limit < LIMIT_BYTES_MAX)?;
+fn room_within(beside_data: u64, limit: u64) -> u64 {
     let left = limit.saturating_sub(beside_data);
-    Some(left - left / 5)
+    left - left / 5
 }
 
 /// The bytes of data that this member was made for or has grown to; 0 for no limit.
@@ -41,10 +47,9 @@ mod tests {
 
     #[test]
     fn room_is_what_a_limit_leaves_and_unknown_without_one() {
-        assert_eq!(room_within(&format!("{}\n", 1_600 << 20), 320 << 20), Some(1 << 30));
-        assert_eq!(["max\n", "9223372036854771712\n"].map(|limit| room_within(limit, 0)), [None, None]);
+        assert_eq!((room_within(320 << 20, 1_600 << 20), room(None)), (1 << 30, None));
         for data in 100..120 {
-            assert!(room_within(&(data + data / 4).to_string(), 0) >= Some(data));
+            assert!(room_within(0, data + data / 4) >= data);
         }
     }
 

@@ -22,9 +22,9 @@ use crate::consensus::{RaftTiming, leave_former_generation};
 use crate::control::{Control, MemberConfig, MemberParts};
 use crate::env::{DirectoryLocks, Env, RealDisk, RealEnv, wall_now_ms};
 use crate::graveyard::{self, Graveyard};
-use crate::heap::{begin_with_small_pages, look_when_asked, suit_pages_to};
+use crate::heap::{begin_with_small_pages, look_when_asked};
 use crate::http::{HttpOrder, ORDERS_MAX, TlsOrPlain, router};
-use crate::memory::{self, Size};
+use crate::memory::{self, Size, defrag, monitor};
 use crate::options::{Options, OptionsError};
 use crate::orphan;
 use crate::peer::{Identity, MemberKeys, Secrets};
@@ -51,6 +51,10 @@ const BEGIN_EVERY: Duration = Duration::from_secs(1);
 const ANSWER_LIMIT: Duration = Duration::from_millis(100);
 /// After so many looks at a serving thread that is stuck, 30 seconds, the member is of no use to its clients.
 const STUCK_LOOKS_MAX: u32 = 300;
+/// As much as Linux gives a main thread.
+const CONTROL_STACK_BYTES: usize = 8 << 20;
+/// How soon an idle thread for blocking work ends. Until it does, nobody defragments the data that it has allocated.
+const BLOCKING_THREAD_IDLE: Duration = Duration::from_millis(250);
 
 /// Runs a member until it may end. Exit status: 0 when it ended in good order, 1 when it could not go on, 2 for a wrong
 /// option.
@@ -75,7 +79,14 @@ pub fn run(args: impl Iterator<Item = OsString>) -> ExitCode {
     let log = tracing_subscriber::fmt().with_env_filter(filter).with_ansi(std::io::stderr().is_terminal());
     options.log_format.begin(log.with_writer(std::io::stderr));
     allow_files();
-    match live(options) {
+    // Only the main thread can take over the memory of threads that have ended, so the memory monitor gets it.
+    let control = thread::Builder::new().name("control".into()).stack_size(CONTROL_STACK_BYTES);
+    let control = control.spawn(move || live(options));
+    let ended = control.context("the control thread").and_then(|control| {
+        monitor::run_until(|| control.is_finished());
+        control.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+    });
+    match ended {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
             tracing::error!("{error:#}");
@@ -258,6 +269,7 @@ impl Member {
         let mut threads = Threads::new();
         start_streams(&mut threads, Arc::clone(&control), env, streams, outgoing, inbox)?;
         start_housekeeper(Arc::downgrade(&control), options, graveyard)?;
+        monitor::watch(control.driver(), &shared);
         // Before the first client comes.
         let mut users = UserFiles::new(options.acl_file.clone(), options.password_file.clone());
         users.read_into(shared.acl()).context("--acl-file, --password-file")?;
@@ -519,11 +531,11 @@ fn start_streams(
     outgoing: Outgoing,
     inbox: Inbox,
 ) -> anyhow::Result<()> {
-    let runtime = Builder::new_current_thread().enable_all().build()?;
+    let runtime = Builder::new_current_thread().enable_all().thread_keep_alive(BLOCKING_THREAD_IDLE).build()?;
     threads.run("streams", runtime, move || async move {
         let messages = Arc::clone(&control).run_messages(env.clone(), outgoing, inbox);
         // At a replica, the data is from this thread.
-        tokio::join!(control.run_streams(env, streams), messages, look_when_asked());
+        tokio::join!(control.run_streams(env, streams), messages, look_when_asked(), defrag::work_when_asked());
     })?;
     Ok(())
 }
@@ -561,10 +573,11 @@ fn start_housekeeper(control: Weak<Control<RealEnv>>, options: &Options, graveya
             thread::sleep(HOUSEKEEPING);
             let Some(control) = control.upgrade() else { return };
             let (driver, gate) = (control.driver(), control.driver().gate());
-            suit_pages_to(driver.engine().used_bytes());
             let asked = control.view().ring().and_then(|ring| ring.settings.memory_bytes_max);
             let evicts = driver.engine().eviction().takes_any_key();
-            driver.engine().limit_memory(size.limit(asked, evicts, || memory::room(beside_data)));
+            let demand = driver.memory_demand();
+            driver.engine().limit_memory(demand.bound(size.limit(asked, evicts, || memory::room(beside_data))));
+            driver.engine().set_out_of_memory(demand.refuses_writes);
             let now = ringmaster_engine::UnixMs(wall_now_ms());
             // The later pieces of a restore rest on the keys that the earlier ones brought.
             let has_its_data = control.view().ring().is_some_and(|ring| ring.settings.restoring.is_none());
@@ -585,6 +598,7 @@ fn start_housekeeper(control: Weak<Control<RealEnv>>, options: &Options, graveya
             if !dropped.is_empty() {
                 graveyard.bury(dropped);
             }
+            defrag::step();
         }
     })?;
     Ok(())

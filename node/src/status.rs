@@ -144,6 +144,7 @@ impl Reporter {
             gauge("disk_full", "1 if it gives no votes since its disk is full", one_if(status.disk_full)),
             gauge("ring_leader", "1 if this member leads the ring", one_if(status.ring_leader == Some(status.member))),
         ];
+        samples.extend(memory::monitor::samples());
         samples.extend(self.clients.samples());
         samples.extend(self.storage.iter().flat_map(|storage| storage.samples(self.control.driver().env().now())));
         if let Some((encrypted, plain)) = self.control.driver().env().opened() {

@@ -8,6 +8,7 @@
     reason = "a test fails by panicking"
 )]
 
+mod container;
 mod pod;
 mod process;
 mod recover;

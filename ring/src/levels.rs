@@ -80,6 +80,8 @@ pub enum Feature {
     KeyedDigests,
     /// Keys that move to another shard take their usage along, for eviction: an operation in records.
     UsageOfMovedKeys,
+    /// A replica tells its primary when its container is short of memory: a frame of a stream.
+    MemoryPressure,
 }
 
 impl Feature {
@@ -101,6 +103,7 @@ impl Feature {
             Self::OtherProtocols => FeatureLevel(8),
             Self::Backups => FeatureLevel(9),
             Self::CopiesKeepTheirPlace | Self::KeyedDigests | Self::UsageOfMovedKeys => FeatureLevel(10),
+            Self::MemoryPressure => FeatureLevel(10),
         }
     }
 }

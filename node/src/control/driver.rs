@@ -5,6 +5,7 @@
 //! waits for a command to end while it holds the lock, because Raft and the leases need it.
 
 mod disk;
+mod memory;
 mod streams;
 
 use std::collections::BTreeMap;
@@ -78,6 +79,7 @@ pub struct Driver<E: Env> {
     /// Whether anything but the disk reads the log, or may soon.
     has_readers: AtomicBool,
     writers: Mutex<Writers>,
+    memory: memory::OwnMemory,
     moves: Moves,
     /// The stream whose walk may be applied now. It is borrowed while a piece of the walk is applied, so that it cannot change meanwhile.
     walking: watch::Sender<Option<StreamId>>,
@@ -193,6 +195,7 @@ impl<E: Env> Driver<E> {
             log_readers: AtomicUsize::new(0),
             has_readers: AtomicBool::new(true),
             writers: Mutex::default(),
+            memory: memory::OwnMemory::default(),
             moves: Moves::default(),
             walking: watch::Sender::new(None),
             acks: Mutex::default(),

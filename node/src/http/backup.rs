@@ -117,8 +117,13 @@ pub(super) async fn restore(
     let piece = axum::body::to_bytes(body, PIECE_BYTES_MAX).await;
     let piece = piece.map_err(|error| (StatusCode::BAD_REQUEST, error.to_string()).into_response())?;
     let backups = Arc::clone(&http.backups);
-    let taken = http.aside(move |reporter| backups.restoring.take(reporter.driver(), place, &piece)).await?;
-    taken.map(|()| StatusCode::NO_CONTENT).map_err(|error| {
+    let taken = http.aside(move |reporter| {
+        let taken = backups.restoring.take(reporter.driver(), place, &piece);
+        // Other requests may keep this thread alive, and it would never reuse or defragment the memory of the restored keys.
+        crate::heap::give_up_pages();
+        taken
+    });
+    taken.await?.map(|()| StatusCode::NO_CONTENT).map_err(|error| {
         let status = match error {
             PieceError::NoRoom(_) => StatusCode::INSUFFICIENT_STORAGE,
             PieceError::Bad(_) => StatusCode::UNPROCESSABLE_ENTITY,

@@ -16,10 +16,15 @@ use super::frame::{PIECE_BYTES, PrimaryFrame, ReplicaFrame};
 use super::receive::{Lost, reach, read_whole};
 use crate::control::{Driver, Following};
 use crate::env::Env;
+use crate::memory::defrag;
 use crate::peer::{Identity, Purpose, write_frame};
 
 /// How often a replica reports that it is still applying a long record: several times within the shortest `copyLagMs`.
 const STILL_APPLIES: Duration = Duration::from_millis(50);
+/// How often a replica without memory checks for it again, and how often at most on one stream. The next stream may bring a full sync, which frees
+/// all data.
+const MEMORY_CHECK: Duration = Duration::from_millis(10);
+const MEMORY_CHECKS_MAX: u32 = 3_000;
 /// How many bytes are read at a time: a frame and its records take one system call, unless they are longer.
 const READ_BYTES: usize = 64 << 10;
 
@@ -35,6 +40,8 @@ enum Broken {
     NotTaken,
     #[error("it refused: {0:?}")]
     Refused(ringmaster_replica::RefuseReason),
+    #[error("this member's container has no memory for more data")]
+    NoMemory,
 }
 
 /// Opens each stream that the replica core asks for, and tells the core how the stream ended.
@@ -131,6 +138,7 @@ impl<E: Env> Session<E> {
             let (frame, payload) = self.read(reading).await?;
             self.driver.note_synced(payload.len());
             await_tier(driver).await;
+            self.await_memory().await?;
             match frame {
                 PrimaryFrame::Walk { .. } => {
                     driver.while_walking(stream, |engine| engine.apply_walk(&payload)).ok_or(Broken::NotTaken)??;
@@ -166,6 +174,7 @@ impl<E: Env> Session<E> {
             PrimaryFrame::Records { epoch, entry_epoch, first, last, committed, filtered } => {
                 await_disk(&self.driver, payload.len()).await;
                 await_tier(&self.driver).await;
+                self.await_memory().await?;
                 let batch = Batch { entry_epoch, first, last, filtered, bytes: payload };
                 if batch.bytes.len() <= PIECE_BYTES {
                     read_ahead(&self.driver, &batch).await;
@@ -196,6 +205,17 @@ impl<E: Env> Session<E> {
         Ok(())
     }
 
+    /// The last resort of a replica whose container is full: it takes no more data, and so falls out of sync.
+    async fn await_memory(&self) -> Result<(), Broken> {
+        for _ in 0..MEMORY_CHECKS_MAX {
+            if !self.driver.is_memory_exhausted() {
+                return Ok(());
+            }
+            self.driver.env().sleep(MEMORY_CHECK).await;
+        }
+        Err(Broken::NoMemory)
+    }
+
     /// Applies a long record on a thread of its own. Meanwhile it tells the primary that the work goes on.
     async fn apply_apart(&self, batch: Batch, epoch: ShardEpoch) -> Result<(), Broken> {
         let (tell, mut told) = oneshot::channel();
@@ -210,6 +230,8 @@ impl<E: Env> Session<E> {
             if let Err(Err(error)) = tell.send(applied) {
                 driver.fail(&format!("what the primary sent cannot be applied: {error}"));
             }
+            // The record's data is in this thread's heap.
+            defrag::finish();
         });
         let mut steps = self.driver.engine().steps_applied();
         loop {
@@ -248,11 +270,16 @@ async fn write_frames<S>(mut writing: WriteHalf<S>, mut said: mpsc::UnboundedRec
 where
     S: AsyncRead + AsyncWrite + Send + Unpin,
 {
-    while let Some(mut frame) = said.recv().await {
-        while let (ReplicaFrame::Ack { .. } | ReplicaFrame::AckWithDisk { .. }, Ok(newer)) = (&frame, said.try_recv()) {
-            frame = newer;
+    let is_ack = |frame: &ReplicaFrame| matches!(frame, ReplicaFrame::Ack { .. } | ReplicaFrame::AckWithDisk { .. });
+    let mut frames = Vec::new();
+    while said.recv_many(&mut frames, usize::MAX).await > 0 {
+        let last_ack = frames.iter().rposition(is_ack);
+        for (number, frame) in frames.drain(..).enumerate() {
+            if (!is_ack(&frame) || Some(number) == last_ack) && write_frame(&mut writing, &frame).await.is_err() {
+                return;
+            }
         }
-        if write_frame(&mut writing, &frame).await.is_err() || writing.flush().await.is_err() {
+        if writing.flush().await.is_err() {
             return;
         }
     }

@@ -8,6 +8,7 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 
+use crate::memory::Demand;
 use crate::peer::{FrameError, encode_frame, read_frame};
 
 /// From a replica to its primary.
@@ -21,6 +22,9 @@ pub(crate) enum ReplicaFrame {
     AckWithDisk { epoch: ShardEpoch, seq: Seq, disk: DiskAck },
     /// In place of `Subscribe`, from a member that loads its disk. Answered by [`PrimaryFrame::History`], or refused. Of the same level.
     AskHistory,
+    /// What the replica's container needs of the primary, whenever that changes. Of level
+    /// [`Feature::MemoryPressure`](ringmaster_ring::Feature::MemoryPressure).
+    Memory(Demand),
 }
 
 /// From a primary to a replica.
@@ -177,6 +181,12 @@ mod tests {
         let disk = DiskAck { held: Seq(301), synced: Some(seq), is_stopped: false, syncs_first: true };
         let replicas = [ReplicaFrame::AckWithDisk { epoch, seq, disk }, ReplicaFrame::AskHistory];
         assert_golden("frames-of-disks.txt", &replicas, &[PrimaryFrame::History { history }]).await;
+    }
+
+    #[tokio::test]
+    async fn the_frames_about_memory_are_these_bytes() {
+        let demand = Demand { data_bytes_max: Some(300), writers_wait_percent: 40, refuses_writes: true };
+        assert_golden("frames-of-memory.txt", &[Demand::default(), demand].map(ReplicaFrame::Memory), &[]).await;
     }
 
     async fn assert_golden(name: &str, replicas: &[ReplicaFrame], primaries: &[PrimaryFrame]) {

@@ -9,9 +9,12 @@
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use ringmaster_engine::Lag;
 use ringmaster_replica::Mono;
 use ringmaster_ring::Seq;
+
+use crate::memory::Demand;
 
 /// How far a replica may be behind during the walk before writers wait all of the time. Up to a quarter of that they do not wait at all. The
 /// walk goes on only once its stream has sent the log: this leaves the walk a part of the stream.
@@ -43,6 +46,8 @@ pub(crate) struct Progress {
     walks: AtomicBool,
     /// The replica is sent records from the disk. Writers cannot push those out of the log, so they do not wait for it.
     reads_disk: AtomicBool,
+    /// What the replica last said of its memory.
+    pub(crate) memory_demand: Mutex<Demand>,
 }
 
 /// The same at one instant, of a replica that takes what it is sent.

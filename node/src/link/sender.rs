@@ -107,6 +107,10 @@ async fn read_acknowledgements<E: Env>(
         let (epoch, seq, disk) = match read_frame::<ReplicaFrame>(&mut reading).await {
             Ok(ReplicaFrame::Ack { epoch, seq }) => (epoch, seq, None),
             Ok(ReplicaFrame::AckWithDisk { epoch, seq, disk }) => (epoch, seq, Some(disk)),
+            Ok(ReplicaFrame::Memory(demand)) => {
+                *progress.memory_demand.lock() = demand;
+                continue;
+            }
             Ok(_) => return Ended::Closed,
             Err(error) => return error.into(),
         };

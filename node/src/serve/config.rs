@@ -48,13 +48,20 @@ struct Live {
 const MAX: i64 = i64::MAX;
 const PERCENTILES: &str = "latency-tracking-info-percentiles";
 const TRACKING: &str = "latency-tracking";
+const DEFRAG: &str = "activedefrag";
 
-const LIVE: [Live; 13] = [
+const LIVE: [Live; 14] = [
     Live {
         name: "acllog-max-len",
         form: Form::Integer(0, MAX),
         show: |shared| shared.acl.log_len_max().to_string(),
         set: |shared, len| shared.acl.set_log_len_max(number(len)),
+    },
+    Live {
+        name: DEFRAG,
+        form: Form::YesNo,
+        show: |shared| if defragments(shared) { "yes" } else { "no" }.to_owned(),
+        set: |shared, defragments| shared.kept.put(DEFRAG, defragments),
     },
     Live {
         name: "busy-reply-threshold",
@@ -178,6 +185,11 @@ pub(super) fn all(shared: &Shared, config: &ServeConfig) -> BTreeMap<&'static st
         }
     }
     all
+}
+
+/// Whether the member also defragments while its container has memory to spare.
+pub(super) fn defragments(shared: &Shared) -> bool {
+    shared.kept.get(DEFRAG).is_none_or(|defragments| defragments == "yes")
 }
 
 /// Whether INFO shows each command's times. They are taken anyway, for the metrics.

@@ -33,6 +33,7 @@ use super::{OutsidePort, ServeConfig, Shared, forward, ring_config, tls};
 use crate::batch;
 use crate::env::boot_now;
 use crate::heap::{Returns, look_when_asked_and};
+use crate::memory::defrag;
 
 /// How many connections may wait in the kernel to be accepted.
 const BACKLOG: u32 = 1_024;
@@ -271,7 +272,7 @@ async fn finish_tier_reads(thread: Rc<Thread>) {
     }
 }
 
-/// Shows that this thread runs, and gives back what its heap has free once the data has shrunk.
+/// Shows that this thread runs, gives back what its heap has free once the data has shrunk, and defragments its heap.
 async fn keep_house(thread: Rc<Thread>) {
     let returns = RefCell::new(Returns::default());
     let used_bytes = || thread.shared.engine.used_bytes();
@@ -283,7 +284,8 @@ async fn keep_house(thread: Rc<Thread>) {
             returns.borrow_mut().look(used_bytes());
         }
     };
-    tokio::join!(now_and_then, look_when_asked_and(|| returns.borrow_mut().keep_up(used_bytes())));
+    let after_drops = look_when_asked_and(|| returns.borrow_mut().keep_up(used_bytes()));
+    tokio::join!(now_and_then, after_drops, defrag::work_when_asked());
 }
 
 fn listen(address: SocketAddr) -> io::Result<TcpListener> {

@@ -476,6 +476,17 @@ impl Shared {
         self.pause.begin(self.ms_of(now.plus(span)), true, self.ms_of(now));
     }
 
+    /// The setting `activedefrag`.
+    pub(crate) fn defragments(&self) -> bool {
+        config::defragments(self)
+    }
+
+    /// How much more memory clients may take than they hold now.
+    pub(crate) fn client_bytes_left(&self) -> u64 {
+        let most = Some(self.limits.memory_bytes_max()).filter(|most| *most > 0).unwrap_or(usize::MAX);
+        most.saturating_sub(self.registry.memory_bytes()) as u64
+    }
+
     /// The users, which may be changed while clients are served.
     pub fn acl(&self) -> &Acl {
         &self.acl

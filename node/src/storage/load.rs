@@ -12,6 +12,7 @@ use super::keeper::{FileState, Keeper};
 use super::report::problem;
 use super::{Host, StorageReport};
 use crate::graveyard;
+use crate::memory::defrag;
 
 /// For how long a disk that returns errors is read again, and how often. The shard may have no other copy. But the shard may wait for this disk
 /// meanwhile, and not go on from another one.
@@ -110,6 +111,8 @@ fn fill_engine(host: &dyn Host, found: &mut Found, report: &StorageReport) -> Re
     report.update(|facts| facts.load_bytes = (0, found.bytes()));
     let goes_on = |bytes| {
         report.update(|facts| facts.load_bytes.0 += bytes);
+        // A log replays all the writes that fragmented the memory of the process before.
+        defrag::finish();
         while host.engine().outruns_tier() && host.duty().is_some() {
             std::thread::sleep(TIER_LOOK);
         }

@@ -22,6 +22,7 @@ use super::keeper::check_room;
 use super::leisure::Leisure;
 use super::report::problem;
 use crate::env::{RealFiles, wall_now_ms};
+use crate::memory::defrag;
 
 /// A smaller value would free less than twice of what its key keeps in memory.
 const VALUE_BYTES_MIN: usize = 256;
@@ -212,9 +213,11 @@ impl Mover {
             let outcome = self.step(&engine);
             self.publish(&engine, outcome.as_ref().err());
             drop(engine);
+            // The entries of cold values are in this thread's heap.
+            let pause = defrag::step();
             match outcome {
                 Ok(true) => {}
-                Ok(false) => thread::park_timeout(LOOK),
+                Ok(false) => thread::park_timeout(pause.map_or(LOOK, |pause| pause.min(LOOK))),
                 Err(_) => thread::sleep(AGAIN_AFTER),
             }
         }

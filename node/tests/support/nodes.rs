@@ -175,8 +175,11 @@ impl Drop for Node {
     }
 }
 
+/// An argument like `RINGMASTER_NAME=value` is set in the environment.
 pub fn spawn(arguments: &[String]) -> Child {
     let mut command = process::Command::new(env!("CARGO_BIN_EXE_ringmaster-node"));
+    let (arguments, variables): (Vec<_>, Vec<_>) = arguments.iter().partition(|word| !word.starts_with("RINGMASTER_"));
+    command.envs(variables.iter().filter_map(|variable| variable.split_once('=')));
     command.args(arguments).stdin(Stdio::null()).spawn().unwrap()
 }
 

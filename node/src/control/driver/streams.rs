@@ -34,7 +34,7 @@ impl<E: Env> Driver<E> {
         self.keep_log();
     }
 
-    /// Makes writers wait for replicas that are behind, as far as these need it, and makes the log keep the records that they lack. To be
+    /// Makes writers wait for replicas that are behind and for copies that are short of memory, as far as these need it, and makes the log keep the records that they lack. To be
     /// called once in every `period`.
     pub(crate) fn pace_writers(&self, period: Duration) {
         let Some(ring) = self.view.ring() else { return };
@@ -45,7 +45,7 @@ impl<E: Env> Driver<E> {
         // At a replica, the committed mark in its stream counts: its primary holds these records, at least.
         let in_sync = self.gate.committed().max(self.gate.replica_mark());
         let mut all = in_sync;
-        let mut wait = Duration::ZERO;
+        let mut wait = period * u32::from(self.memory_demand().writers_wait_percent) / 100;
         let mut consider = |stream: &mut ReplicaStream, stage: &dyn Fn(bool) -> Stage| {
             let Some(Reached { seq, walks }) = stream.progress.reached(now) else { return };
             wait = wait.max(stream.pace.wait(stage(walks), log.lag_after(seq), &writers, now, period));

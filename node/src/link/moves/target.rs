@@ -275,7 +275,11 @@ impl<E: Env> Session<E> {
         let (tell, told) = oneshot::channel();
         let driver = Arc::clone(&self.driver);
         // Whoever asked may have been stopped meanwhile.
-        self.driver.env().spawn_blocking(move || drop(tell.send(work(&driver))));
+        self.driver.env().spawn_blocking(move || {
+            drop(tell.send(work(&driver)));
+            // What it has taken in is in this thread's heap.
+            crate::memory::defrag::finish();
+        });
         told.await.map_err(|_| Broken::Stopped)
     }
 

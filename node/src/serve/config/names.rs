@@ -18,7 +18,6 @@ pub(super) const WITHOUT_EFFECT: &[(&str, &str, Form)] = &[
     ("active-defrag-threshold-lower", "10", Integer(0, 1000)),
     ("active-defrag-threshold-upper", "100", Integer(0, 1000)),
     ("active-expire-effort", "1", Integer(1, 10)),
-    ("activedefrag", "no", YesNo),
     ("activerehashing", "yes", YesNo),
     ("aof-load-truncated", "yes", YesNo),
     ("aof-rewrite-incremental-fsync", "yes", YesNo),

@@ -9,6 +9,7 @@ use std::sync::atomic::Ordering;
 use ringmaster_engine::{DATABASES, ReplyBuf};
 
 use super::{Call, replication};
+use crate::memory::{defrag, monitor};
 use crate::serve::REDIS_VERSION;
 use crate::serve::pubsub::Kind;
 use crate::serve::{config, process};
@@ -170,7 +171,9 @@ fn memory(call: &Call<'_>, lines: &mut Lines) {
     lines.add("used_memory_startup", startup);
     lines.add("used_memory_dataset", used);
     lines.add("used_memory_dataset_perc", format_args!("{:.2}%", percent(used, used)));
-    lines.add_all(used, "allocator_allocated allocator_active");
+    let defrag = defrag::figures();
+    lines.add("allocator_allocated", used);
+    lines.add("allocator_active", used.saturating_add(defrag.fragmented_bytes));
     lines.add("allocator_resident", resident);
     lines.add_bytes("total_system_memory", process::system_bytes().unwrap_or(0));
     let lua = shared.registry.all().iter().map(|client| client.script_bytes()).sum::<usize>();
@@ -180,8 +183,9 @@ fn memory(call: &Call<'_>, lines: &mut Lines) {
     lines.add_bytes("maxmemory", limit);
     lines.add("maxmemory_policy", engine.eviction());
     let beside = resident.saturating_sub(accounted);
-    lines.add("allocator_frag_ratio", "1.00");
-    lines.add("allocator_frag_bytes", 0);
+    let fragmentation = percent(used.saturating_add(defrag.fragmented_bytes), used) / 100.0;
+    lines.add("allocator_frag_ratio", format_args!("{fragmentation:.2}"));
+    lines.add("allocator_frag_bytes", defrag.fragmented_bytes);
     lines.add_all(
         format_args!("{:.2}", percent(resident, accounted) / 100.0),
         "allocator_rss_ratio mem_fragmentation_ratio",
@@ -192,7 +196,8 @@ fn memory(call: &Call<'_>, lines: &mut Lines) {
     lines.add_all(0, "mem_clients_slaves mem_cluster_links mem_aof_buffer");
     lines.add("mem_clients_normal", clients);
     lines.add("mem_allocator", "mimalloc");
-    lines.add("active_defrag_running", 0);
+    lines.add("active_defrag_running", u8::from(defrag.is_running));
+    lines.add("memory_pressure", monitor::level());
 }
 
 fn percent(part: u64, whole: u64) -> f64 {
@@ -228,9 +233,10 @@ fn stats(call: &Call<'_>, lines: &mut Lines) {
     lines.add("pubsubshard_channels", shared.pubsub.count(Kind::ShardChannel));
     lines.add_all(
         0,
-        "latest_fork_usec total_forks migrate_cached_sockets slave_expires_tracked_keys active_defrag_hits \
-         active_defrag_misses active_defrag_key_hits active_defrag_key_misses unexpected_error_replies",
+        "latest_fork_usec total_forks migrate_cached_sockets slave_expires_tracked_keys active_defrag_misses \
+         active_defrag_key_hits active_defrag_key_misses unexpected_error_replies",
     );
+    lines.add("active_defrag_hits", defrag::figures().moved);
     lines.add("total_error_replies", totals.errors);
     lines.add("acl_access_denied_auth", totals.auth_failures);
     lines.add("client_output_buffer_limit_disconnections", totals.slow_readers);

@@ -1,0 +1,216 @@
+//! Real members give fragmented memory back, and stay within their container's limit. The limit is a file that the test writes, and the test checks
+//! the peak that the kernel reports. The tests on kind and the soak run under limits that the kernel enforces.
+
+use std::path::PathBuf;
+
+use redis::{Connection, Pipeline};
+use ringmaster_ring::{Formation, Ring, Settings, StorageState};
+
+use crate::support::nodes::{Node, PATIENCE, folder, formation, spawn, until};
+
+const MIB: u64 = 1 << 20;
+const LEVEL: &str = "ringmaster_memory_pressure";
+
+/// Two copies of one shard, and a witness.
+struct Shard {
+    folder: PathBuf,
+    nodes: Vec<Node>,
+    primary: usize,
+    replica: usize,
+}
+
+impl Shard {
+    /// `{data}` in an argument is the member's own folder.
+    fn new(test: &str, more: &[&str], copy_lag_ms_max: u32) -> Self {
+        let (folder, mut nodes) = (folder(&format!("container-{test}")), Vec::<Node>::new());
+        for (member, shard) in [(1, Some(0)), (2, Some(0)), (3, None)] {
+            let own = folder.join(member.to_string());
+            std::fs::create_dir_all(&own).unwrap();
+            std::fs::write(own.join("memory.max"), "max").unwrap();
+            let usual = ["RINGMASTER_CGROUP_DIR={data}", "--outside-port=0", "--log-bytes-max=4194304"];
+            let arguments = usual.iter().chain(more).map(|word| word.replace("{data}", own.to_str().unwrap()));
+            nodes.push(Node::start_with(&folder, member, shard, "", arguments.collect()));
+        }
+        let seeds: Vec<String> = nodes.iter().map(|node| format!("127.0.0.1:{}", node.ports[1])).collect();
+        nodes.iter_mut().for_each(|node| node.arguments.push(format!("--seeds={}", seeds.join(","))));
+        let is_loading = |node: &Node| node.status().storage.is_some_and(|disk| disk.state == StorageState::Loading);
+        until("the disks", || (!nodes.iter().any(is_loading)).then_some(()));
+        // A member that a busy machine holds up is to keep its role.
+        let settings = Settings { copies: 2, lease_ms: 2_000, failover_after_ms: 10_000, ..Settings::default() };
+        let formation = Formation { settings: Settings { copy_lag_ms_max, ..settings }, ..formation(&nodes) };
+        assert_eq!(nodes[0].post("/v1/form", &formation).0, 200);
+        nodes[0].until("three voters", |ring: &Ring| ring.voters.len() == 3);
+        let primary = until("a primary", || (0..2).find(|node| nodes[*node].status().serves));
+        let shard = Self { folder, nodes, primary, replica: 1 - primary };
+        shard.until_equal();
+        shard
+    }
+
+    fn connect(&self, node: usize) -> Connection {
+        let client = redis::Client::open(("127.0.0.1", self.nodes[node].ports[0])).unwrap();
+        let connection = client.get_connection().unwrap();
+        connection.set_read_timeout(Some(PATIENCE)).unwrap();
+        connection
+    }
+
+    /// Sends a command for each number: `#` in it is the number, `%` the number modulo 50, and `*` so many bytes.
+    fn send(&self, template: &str, value_bytes: usize, numbers: impl Iterator<Item = usize>) {
+        let (mut connection, value) = (self.connect(self.primary), "v".repeat(value_bytes));
+        for batch in numbers.collect::<Vec<_>>().chunks(500) {
+            let mut pipeline = Pipeline::new();
+            for number in batch {
+                let line = template.replace('#', &number.to_string()).replace('%', &(number % 50).to_string());
+                let line = line.replace('*', &value);
+                let mut words = line.split(' ');
+                pipeline.cmd(words.next().unwrap()).arg(words.collect::<Vec<_>>());
+            }
+            pipeline.exec(&mut connection).unwrap();
+        }
+    }
+
+    fn metric(&self, node: usize, name: &str) -> u64 {
+        let (_, text) = self.nodes[node].request_as("", "GET", "/metrics", "").unwrap();
+        let value = text.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' '));
+        value.unwrap_or_else(|| panic!("no {name}")).parse::<f64>().unwrap() as u64
+    }
+
+    /// A line of the process's status, by the kernel.
+    fn kernel_bytes(&self, node: usize, name: &str) -> u64 {
+        let status = std::fs::read_to_string(format!("/proc/{}/status", self.nodes[node].process.id())).unwrap();
+        let line = status.lines().find(|line| line.starts_with(name)).unwrap();
+        line.split_whitespace().nth(1).unwrap().parse::<u64>().unwrap() << 10
+    }
+
+    fn peak_bytes(&self, node: usize) -> u64 {
+        self.kernel_bytes(node, "VmHWM") - self.kernel_bytes(node, "RssFile")
+    }
+
+    fn limit(&self, node: usize, bytes: u64) {
+        let file = self.folder.join(format!("{}/memory.max", node + 1));
+        std::fs::write(file.with_extension("new"), bytes.to_string()).unwrap();
+        std::fs::rename(file.with_extension("new"), file).unwrap();
+    }
+
+    fn until_equal(&self) {
+        let [one, other] = [0, 1].map(|node| &self.nodes[node]);
+        until("both copies in sync", || (one.status().in_sync && other.status().in_sync).then_some(()));
+        let digests = |node: &Node| node.get::<serde_json::Value>("/v1/digests").map(|all| all["digests"].clone());
+        until("equal copies", || digests(one).filter(|all| !all.is_null() && Some(all) == digests(other).as_ref()));
+    }
+
+    /// Waits until both copies hold less than 32 MiB beside their data. Without defragmentation it is about 75, and without data about 20.
+    fn until_compact(&self, what: &str) {
+        for node in [self.primary, self.replica] {
+            let beside = || self.kernel_bytes(node, "RssAnon").saturating_sub(self.nodes[node].status().used_bytes);
+            until(&format!("member {node} to free the memory of {what}"), || {
+                let (beside, fragmented) = (beside(), self.metric(node, "ringmaster_memory_fragmented_bytes"));
+                println!("member {node}: {} MiB beside the data, {} MiB fragmented", beside / MIB, fragmented / MIB);
+                (beside < 32 * MIB).then_some(())
+            });
+        }
+        self.until_equal();
+    }
+}
+
+impl Drop for Shard {
+    fn drop(&mut self) {
+        self.nodes.clear();
+        drop(std::fs::remove_dir_all(&self.folder));
+    }
+}
+
+#[test]
+fn both_copies_give_back_the_memory_of_every_type_when_nine_tenths_are_deleted() {
+    let shard = Shard::new("types", &[], 20_000);
+    // Each takes about 64 MiB.
+    let types = [
+        ("SET k# *", "DEL k#", 100, 500_000),
+        ("SET k# *", "DEL k#", 3_000, 20_000),
+        ("HSET h# a * b * c * d * e * f * g * h *", "DEL h#", 60, 100_000),
+        ("HSET h% f# *", "HDEL h% f#", 600, 100_000),
+        ("HSETEX h% EX 9000 FIELDS 1 f# *", "HDEL h% f#", 600, 100_000),
+        ("SADD s% *#", "SREM s% *#", 600, 100_000),
+        ("ZADD z% # *#", "ZREM z% *#", 600, 100_000),
+        ("RPUSH l# * * *", "DEL l#", 200, 80_000),
+        ("XADD x% #-1 f *", "XDEL x% #-1", 600, 100_000),
+    ];
+    for (add, delete, value_bytes, count) in types {
+        shard.send(add, value_bytes, 0..count);
+        assert!(shard.nodes[shard.primary].status().used_bytes > 55 * MIB, "{add}");
+        shard.send(delete, value_bytes, (0..count).filter(|number| number % 11 != 0));
+        shard.until_compact(add);
+        shard.send("FLUSHALL", 0, 0..1);
+    }
+}
+
+#[test]
+fn data_that_was_loaded_from_disk_is_defragmented_too_unless_that_is_switched_off() {
+    let mut shard = Shard::new("loaded", &["--storage-dir={data}/shard", "--storage-lasts=true"], 20_000);
+    shard.send("SET k# *", 1_000, 0..80_000);
+    shard.until_equal();
+    let replica = &mut shard.nodes[shard.replica];
+    until("the disk", || replica.status().storage.filter(|disk| disk.synced.seq >= replica.status().position.seq));
+    replica.kill();
+    replica.process = spawn(&replica.arguments);
+    shard.until_equal();
+    shard.send("CONFIG SET activedefrag no", 0, 0..1);
+    shard.send("DEL k#", 0, (0..80_000).filter(|number| number % 11 != 0));
+    for node in 0..2 {
+        until("the count", || (shard.metric(node, "ringmaster_memory_fragmented_bytes") > 60 * MIB).then_some(()));
+    }
+    shard.send("CONFIG SET activedefrag yes", 0, 0..1);
+    shard.until_compact("loaded strings");
+}
+
+#[test]
+fn a_primary_evicts_for_a_replica_with_less_room_and_stops_when_that_is_resized() {
+    let shard = Shard::new("smaller", &["--memory-max=209715200", "--policy=allkeys-lru"], 20_000);
+    let (primary, replica, limit) = (shard.primary, shard.replica, 160 * MIB);
+    shard.limit(replica, limit);
+    for (value_bytes, count) in [(500, 300_000), (1_100, 150_000), (5_000, 40_000)] {
+        shard.send(&format!("SET {value_bytes}:# *"), value_bytes, 0..count);
+    }
+    shard.until_equal();
+    assert!(shard.peak_bytes(replica) < limit, "{} bytes", shard.peak_bytes(replica));
+    let kept = shard.nodes[primary].status().used_bytes;
+    assert!((70 * MIB..limit).contains(&kept), "{kept} bytes of data");
+    assert_eq!([primary, replica].map(|node| shard.metric(node, LEVEL)), [0, 3]);
+    assert_eq!(shard.metric(replica, "ringmaster_evicted_keys_total"), 0);
+    shard.limit(replica, 600 * MIB);
+    until("the full size", || (shard.metric(primary, "ringmaster_max_bytes") == 200 * MIB).then_some(()));
+}
+
+#[test]
+fn without_eviction_a_full_container_refuses_writes_and_keeps_all_that_were_acknowledged() {
+    let shard = Shard::new("noeviction", &["--memory-max=209715200", "--policy=noeviction"], 20_000);
+    let limit = 160 * MIB;
+    (0..2).for_each(|node| shard.limit(node, limit));
+    let (mut connection, value) = (shard.connect(shard.primary), vec![b'v'; 10_300]);
+    let mut set = |number: usize| redis::cmd("SET").arg(number).arg(&value).exec(&mut connection);
+    let (written, error) = (0..).find_map(|number| set(number).err().map(|error| (number, error))).unwrap();
+    assert_eq!((error.code(), written > 6_000), (Some("OOM"), true), "after {written} keys");
+    shard.until_equal();
+    for node in 0..2 {
+        assert!(shard.peak_bytes(node) < limit, "{} bytes", shard.peak_bytes(node));
+        assert_eq!(shard.nodes[node].status().keys, written as u64);
+    }
+    shard.send("DEL #", 0, (0..written).step_by(2));
+    until("room for a write", || set(0).ok());
+}
+
+#[test]
+fn a_replica_whose_container_is_full_falls_out_of_sync_as_a_last_resort_and_comes_back() {
+    let shard = Shard::new("exhausted", &["--policy=noeviction"], 2_000);
+    let (primary, replica) = (&shard.nodes[shard.primary], shard.replica);
+    shard.send("SET k# *", 1_000, 0..20_000);
+    shard.until_equal();
+    shard.limit(replica, shard.kernel_bytes(replica, "RssAnon") / 2);
+    until("the primary to refuse", || primary.command(&["SET", "a", "1"]).filter(|reply| reply.starts_with("-OOM")));
+    assert_eq!(primary.command(&["DEL", "k1"]).as_deref(), Some(":1"));
+    until("the replica to be out of sync", || (!shard.nodes[replica].status().in_sync).then_some(()));
+    until("a write without it", || primary.command(&["SET", "a", "1"]).filter(|reply| reply == "+OK"));
+    shard.send("SET more# *", 1_000, 0..20_000);
+    assert!(shard.nodes[replica].status().keys <= 20_001);
+    shard.limit(replica, 600 * MIB);
+    shard.until_equal();
+}
