@@ -16,6 +16,7 @@ mod evictions;
 mod examples;
 mod install;
 mod lifecycle;
+mod memory;
 mod operator;
 mod outside;
 mod planned;
