@@ -576,7 +576,8 @@ fn start_housekeeper(control: Weak<Control<RealEnv>>, options: &Options, graveya
             let asked = control.view().ring().and_then(|ring| ring.settings.memory_bytes_max);
             let evicts = driver.engine().eviction().takes_any_key();
             let demand = driver.memory_demand();
-            driver.engine().limit_memory(demand.bound(size.limit(asked, evicts, || memory::room(beside_data))));
+            let configured = size.limit(asked, evicts, || memory::room(beside_data));
+            driver.engine().lower_memory(configured, demand.bound(configured));
             driver.engine().set_out_of_memory(demand.refuses_writes);
             let now = ringmaster_engine::UnixMs(wall_now_ms());
             // The later pieces of a restore rest on the keys that the earlier ones brought.
@@ -598,7 +599,8 @@ fn start_housekeeper(control: Weak<Control<RealEnv>>, options: &Options, graveya
             if !dropped.is_empty() {
                 graveyard.bury(dropped);
             }
-            defrag::step();
+            let until = Instant::now() + HOUSEKEEPING / 4;
+            while defrag::step().is_some() && Instant::now() < until {}
         }
     })?;
     Ok(())

@@ -199,18 +199,48 @@ fn without_eviction_a_full_container_refuses_writes_and_keeps_all_that_were_ackn
 }
 
 #[test]
-fn a_replica_whose_container_is_full_falls_out_of_sync_as_a_last_resort_and_comes_back() {
-    let shard = Shard::new("exhausted", &["--policy=noeviction"], 2_000);
+fn a_replica_whose_container_is_full_stays_in_sync_while_its_primary_refuses_writes() {
+    let shard = Shard::new("full", &["--policy=noeviction"], 20_000);
     let (primary, replica) = (&shard.nodes[shard.primary], shard.replica);
     shard.send("SET k# *", 1_000, 0..20_000);
     shard.until_equal();
     shard.limit(replica, shard.kernel_bytes(replica, "RssAnon") / 2);
     until("the primary to refuse", || primary.command(&["SET", "a", "1"]).filter(|reply| reply.starts_with("-OOM")));
     assert_eq!(primary.command(&["DEL", "k1"]).as_deref(), Some(":1"));
-    until("the replica to be out of sync", || (!shard.nodes[replica].status().in_sync).then_some(()));
+    shard.until_equal();
+    shard.limit(replica, 600 * MIB);
+    until("a write", || primary.command(&["SET", "a", "1"]).filter(|reply| reply == "+OK"));
+}
+
+/// Starts the replica again, without data and in a container that cannot hold its primary's.
+fn restart_too_small(test: &str, policy: &str) -> Shard {
+    let mut shard = Shard::new(test, &[policy, "--sync-bytes-per-second=40000000"], 1_000);
+    shard.send("SET k# *", 1_000, 0..160_000);
+    shard.limit(shard.replica, 128 * MIB);
+    let replica = &mut shard.nodes[shard.replica];
+    replica.kill();
+    replica.process = spawn(&replica.arguments);
+    shard
+}
+
+#[test]
+fn a_primary_evicts_until_a_new_replica_fits() {
+    let shard = restart_too_small("fits", "--policy=allkeys-lru");
+    shard.until_equal();
+    assert!(shard.peak_bytes(shard.replica) < 128 * MIB && shard.nodes[shard.replica].status().keys > 50_000);
+}
+
+#[test]
+fn without_eviction_a_replica_that_cannot_fit_stays_out_of_sync_and_alive_until_it_is_resized() {
+    let shard = restart_too_small("unfit", "--policy=noeviction");
+    let (primary, replica) = (&shard.nodes[shard.primary], shard.replica);
+    until("a full replica", || (shard.nodes[replica].status().used_bytes > 100 * MIB).then_some(()));
     until("a write without it", || primary.command(&["SET", "a", "1"]).filter(|reply| reply == "+OK"));
     shard.send("SET more# *", 1_000, 0..20_000);
-    assert!(shard.nodes[replica].status().keys <= 20_001);
+    // A sync without the limit would be complete by then.
+    std::thread::sleep(std::time::Duration::from_secs(3));
+    assert!(!shard.nodes[replica].status().in_sync && shard.peak_bytes(replica) < 128 * MIB);
     shard.limit(replica, 600 * MIB);
     shard.until_equal();
+    assert_eq!(primary.status().keys, 180_001);
 }

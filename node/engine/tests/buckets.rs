@@ -119,6 +119,15 @@ fn buckets_that_no_longer_fit_into_the_member_evict_and_go_on() {
 }
 
 #[test]
+fn a_bucket_gives_up_only_what_a_full_container_lacks() {
+    let engine = with_buckets(BucketLimits { bytes_max: 400_000, ..ROOMY });
+    fill(&engine, SHOP, 0..4_000);
+    engine.lower_memory(2 << 30, 380_000);
+    fill(&engine, SHOP, 4_000..5_000);
+    assert!((330_000..350_000).contains(&engine.bucket_use(SHOP).bytes), "{:?}", engine.bucket_use(SHOP));
+}
+
+#[test]
 fn no_request_grows_a_bucket_far_beyond_its_memory() {
     let engine = with_buckets(BucketLimits { bytes_max: 10_000, ..ROOMY });
     let refusal = run_in(&engine, SHOP, &format!("SET k {}", "x".repeat(10_001)), NOW);

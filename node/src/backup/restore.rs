@@ -72,7 +72,9 @@ fn write(driver: &Driver<RealEnv>, place: PiecePlace, piece: &[u8]) -> Result<Se
 /// A disk tier may make room in a moment.
 fn is_full(engine: &Engine) -> bool {
     let limit = engine.maxmemory_bytes();
-    engine.outruns_tier() || limit > 0 && engine.counted_bytes() > limit.saturating_add(limit / OVERSHOOT_DIVISOR)
+    engine.outruns_tier()
+        || engine.is_out_of_memory()
+        || limit > 0 && engine.counted_bytes() > limit.saturating_add(limit / OVERSHOOT_DIVISOR)
 }
 
 /// Tries again for as long as that may help.

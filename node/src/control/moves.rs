@@ -226,6 +226,7 @@ impl<E: Env> Driver<E> {
         };
         (limit == 0 || engine.counted_bytes() <= most)
             && !engine.awaits_round()
+            && !engine.is_out_of_memory()
             && engine.log().lag_after(self.committed()).lacks_bytes <= AHEAD_BYTES_MAX
             && self.env().now() >= *self.moves().writers_wait_until.lock()
     }

@@ -57,7 +57,7 @@ pub(crate) fn give_up_pages() {
 }
 
 /// Runs `work`. Meanwhile each page goes back to the system as soon as it is free: otherwise all pages of a pass would go at once, and stall
-/// their thread for that long.
+/// their thread for that long. Meanwhile [`purge`] leaves out whole segments that were freed earlier.
 pub(crate) fn purging_at_once<T>(work: impl FnOnce() -> T) -> T {
     /// How many threads are in here, and the delay from before the first came.
     static INSIDE: Mutex<(usize, c_long)> = Mutex::new((0, 0));

@@ -21,10 +21,8 @@ use crate::peer::{Identity, Purpose, write_frame};
 
 /// How often a replica reports that it is still applying a long record: several times within the shortest `copyLagMs`.
 const STILL_APPLIES: Duration = Duration::from_millis(50);
-/// How often a replica without memory checks for it again, and how often at most on one stream. The next stream may bring a full sync, which frees
-/// all data.
+/// How often a replica without memory checks for it again.
 const MEMORY_CHECK: Duration = Duration::from_millis(10);
-const MEMORY_CHECKS_MAX: u32 = 3_000;
 /// How many bytes are read at a time: a frame and its records take one system call, unless they are longer.
 const READ_BYTES: usize = 64 << 10;
 
@@ -40,8 +38,6 @@ enum Broken {
     NotTaken,
     #[error("it refused: {0:?}")]
     Refused(ringmaster_replica::RefuseReason),
-    #[error("this member's container has no memory for more data")]
-    NoMemory,
 }
 
 /// Opens each stream that the replica core asks for, and tells the core how the stream ended.
@@ -138,7 +134,7 @@ impl<E: Env> Session<E> {
             let (frame, payload) = self.read(reading).await?;
             self.driver.note_synced(payload.len());
             await_tier(driver).await;
-            self.await_memory().await?;
+            self.await_memory().await;
             match frame {
                 PrimaryFrame::Walk { .. } => {
                     driver.while_walking(stream, |engine| engine.apply_walk(&payload)).ok_or(Broken::NotTaken)??;
@@ -174,7 +170,7 @@ impl<E: Env> Session<E> {
             PrimaryFrame::Records { epoch, entry_epoch, first, last, committed, filtered } => {
                 await_disk(&self.driver, payload.len()).await;
                 await_tier(&self.driver).await;
-                self.await_memory().await?;
+                self.await_memory().await;
                 let batch = Batch { entry_epoch, first, last, filtered, bytes: payload };
                 if batch.bytes.len() <= PIECE_BYTES {
                     read_ahead(&self.driver, &batch).await;
@@ -206,14 +202,10 @@ impl<E: Env> Session<E> {
     }
 
     /// The last resort of a replica whose container is full: it takes no more data, and so falls out of sync.
-    async fn await_memory(&self) -> Result<(), Broken> {
-        for _ in 0..MEMORY_CHECKS_MAX {
-            if !self.driver.is_memory_exhausted() {
-                return Ok(());
-            }
+    async fn await_memory(&self) {
+        while self.driver.has_no_room_for_data() {
             self.driver.env().sleep(MEMORY_CHECK).await;
         }
-        Err(Broken::NoMemory)
     }
 
     /// Applies a long record on a thread of its own. Meanwhile it tells the primary that the work goes on.

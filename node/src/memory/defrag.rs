@@ -173,10 +173,10 @@ impl Worker {
             return None;
         };
         let began = Instant::now();
-        heap::purging_at_once(|| match self.pass.take() {
-            Some(pass) => self.pass = self.advance(pass, &engine, began),
+        match self.pass.take() {
+            Some(pass) => self.pass = heap::purging_at_once(|| self.advance(pass, &engine, began)),
             None => self.count(&round, engine.used_bytes()),
-        });
+        }
         self.report(|report| (report.is_running, report.worked_at) = (self.pass.is_some(), Instant::now()));
         let share = if round.urgency == Urgency::Pressure { SHARE_MAX } else { self.share.max(SHARE_MIN) };
         Some(began.elapsed().min(STEP * 20).mul_f64((1.0 - share) / share))

@@ -27,6 +27,8 @@ const GROWTH_BYTES_MIN: u64 = 4 << 20;
 const ROUND_EVERY_MIN: Duration = Duration::from_millis(50);
 /// One more round follows the last one, for what was freed meanwhile. It outwaits the threads for blocking work.
 const LAST_ROUND_AFTER: Duration = Duration::from_secs(2);
+/// With writers nearly stopped, eviction waits no longer for defragmentation.
+const DEFRAG_WAIT_MAX: Duration = Duration::from_secs(2);
 /// So much data is worth transparent huge pages.
 const LARGE_PAGES_FROM_BYTES: u64 = 8 << 20;
 
@@ -75,6 +77,7 @@ pub(crate) fn samples() -> [Sample; 5] {
 }
 
 struct Monitor {
+    began: Instant,
     pressure: Pressure,
     decision: Decision,
     limit_bytes: Option<u64>,
@@ -95,6 +98,7 @@ struct Monitor {
 impl Monitor {
     fn new() -> Self {
         Self {
+            began: Instant::now(),
             pressure: Pressure::default(),
             decision: Decision::default(),
             limit_bytes: None,
@@ -115,12 +119,16 @@ impl Monitor {
         self.read_container(resident);
         let held_bytes = resident.anonymous_bytes + self.other_bytes.into_iter().min().unwrap_or(0);
         let reading = self.limit_bytes.map(|limit_bytes| Reading {
+            now_ms: self.began.elapsed().as_millis() as u64,
             limit_bytes,
             held_bytes,
             client_bytes_left: shared.client_bytes_left(),
             data_bytes,
             evicts: driver.engine().eviction().takes_any_key(),
-            is_compact: self.awaited_round.is_some_and(|(round, began)| defrag::is_exhausted(round, began)),
+            is_compact: self.awaited_round.is_some_and(|(round, began)| {
+                defrag::is_exhausted(round, began)
+                    || self.decision.nearly_stops_writers() && began.elapsed() > DEFRAG_WAIT_MAX
+            }),
         });
         let decision = reading.map(|reading| self.pressure.decide(&reading)).unwrap_or_default();
         reading.iter().for_each(|reading| log_change(self.decision, decision, reading));
@@ -190,11 +198,9 @@ fn log_change(before: Decision, now: Decision, reading: &Reading) {
     } else if now.demand.refuses_writes && !before.demand.refuses_writes {
         tracing::warn!(limit_bytes, held_bytes, data_bytes, "the container is almost full: writes get OOM errors");
     }
-    match (before.demand.data_bytes_max, now.demand.data_bytes_max) {
-        (None, Some(data_bytes_max)) => {
-            tracing::warn!(limit_bytes, held_bytes, data_bytes_max, "lowered the data limit to fit the container");
-        }
-        (Some(_), None) => tracing::info!(limit_bytes, held_bytes, "the container has room again"),
-        _ => {}
+    if let Some(data_bytes_max) = now.demand.data_bytes_max
+        && before.demand.data_bytes_max.is_none_or(|before| data_bytes_max < before)
+    {
+        tracing::warn!(limit_bytes, held_bytes, data_bytes_max, "lowered the data limit to fit the container");
     }
 }

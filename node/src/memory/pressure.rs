@@ -21,6 +21,8 @@ const CLIENTS_DIVISOR: u64 = 8;
 const WAIT_PERCENT_MAX: u64 = 95;
 /// This part of the data is evicted at most before eviction has to show that it frees memory. When writes are refused, it is twice as much.
 const TRIAL_DIVISOR: u64 = 8;
+/// Eviction has reached the lowered limit if the data has not fallen for so long.
+const FALLS_WITHIN_MS: u64 = 1_000;
 
 /// What a copy needs of its primary to stay within its container. Replicas send it, so its fields are part of the members' protocol.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -60,6 +62,7 @@ pub(super) enum Level {
 /// One measurement.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Reading {
+    pub(super) now_ms: u64,
     pub(super) limit_bytes: u64,
     pub(super) held_bytes: u64,
     pub(super) client_bytes_left: u64,
@@ -80,62 +83,106 @@ pub(super) struct Decision {
     pub(super) is_exhausted: bool,
 }
 
+impl Decision {
+    pub(super) fn nearly_stops_writers(self) -> bool {
+        u64::from(self.demand.writers_wait_percent) >= WAIT_PERCENT_MAX
+    }
+}
+
 #[derive(Debug, Default)]
 pub(super) struct Pressure {
+    /// Once set, it follows what the container has room for. So a replica that discards its data for a full sync still tells its primary.
     data_bytes_max: Option<u64>,
     /// The data and the occupied memory when the limit was first lowered, until enough is free again.
     before: Option<(u64, u64)>,
+    /// When the data last fell towards a lowered limit, and to what.
+    fell: (u64, u64),
 }
 
 pub(super) fn margin_of(limit_bytes: u64) -> u64 {
     (limit_bytes / MARGIN_DIVISOR).max(MARGIN_BYTES_MIN)
 }
 
+/// A reading in terms of margins.
+#[derive(Clone, Copy)]
+struct Room {
+    limit: u64,
+    occupied: u64,
+    margin: u64,
+}
+
+impl Room {
+    fn of(reading: &Reading) -> Self {
+        let (limit, margin) = (reading.limit_bytes, margin_of(reading.limit_bytes));
+        let for_clients = reading.client_bytes_left.min(limit / CLIENTS_DIVISOR);
+        Self { limit, occupied: reading.held_bytes.saturating_add(for_clients), margin }
+    }
+
+    /// By how many bytes it misses so many free margins.
+    fn lacks(self, margins: u64) -> u64 {
+        self.occupied.saturating_add(margins * self.margin).saturating_sub(self.limit)
+    }
+
+    fn refuses_writes(self) -> bool {
+        self.lacks(1) > self.margin / 2
+    }
+}
+
 impl Pressure {
     pub(super) fn decide(&mut self, reading: &Reading) -> Decision {
-        let Reading { limit_bytes, held_bytes, client_bytes_left, data_bytes, evicts, is_compact } = *reading;
-        let margin = margin_of(limit_bytes);
-        let occupied = held_bytes.saturating_add(client_bytes_left.min(limit_bytes / CLIENTS_DIVISOR));
-        // By how much the container misses so many free margins.
-        let lacks = |margins: u64| occupied.saturating_add(margins * margin).saturating_sub(limit_bytes);
-        let refuses_writes = lacks(1) > margin / 2;
-        let (mut awaits_defrag, mut wait_percent) = (false, 0);
-        if lacks(2) == 0 {
+        let room = Room::of(reading);
+        if room.lacks(3) <= room.margin / 2 {
             self.before = None;
-            let spare = limit_bytes.saturating_sub(occupied + 3 * margin);
-            let raised = |most: u64| if spare > 0 { most.max(data_bytes + spare) } else { most };
-            self.data_bytes_max = self.data_bytes_max.filter(|_| lacks(4) > 0).map(raised);
-        } else {
-            let is_over = self.data_bytes_max.is_some_and(|most| data_bytes > most + margin / 8);
-            let (data_before, occupied_before) = self.before.unwrap_or((data_bytes, occupied));
-            let trial = data_before / TRIAL_DIVISOR * if refuses_writes { 2 } else { 1 };
-            let allowed = trial + 2 * occupied_before.saturating_sub(occupied);
-            let may_go = allowed.saturating_sub(data_before.saturating_sub(data_bytes));
-            let is_futile = self.before.is_some() && may_go <= margin / 8;
-            awaits_defrag = !is_over && !is_futile;
-            if awaits_defrag && is_compact {
-                self.before = Some((data_before, occupied_before));
-                self.data_bytes_max = Some(data_bytes.saturating_sub(lacks(3).min(may_go)));
-                awaits_defrag = false;
-            }
-            // Slowing writers helps only while memory is about to become free.
-            if !is_futile && (evicts || !is_over) {
-                wait_percent = (lacks(2) * 100).div_ceil(margin).min(WAIT_PERCENT_MAX) as u8;
-            }
         }
-        let is_limited = self.data_bytes_max.is_some_and(|most| data_bytes >= most - most / 16);
+        let spare = room.limit.saturating_sub(room.occupied.saturating_add(3 * room.margin));
+        if spare > 0 {
+            self.data_bytes_max = self.data_bytes_max.map(|most| most.max(reading.data_bytes + spare));
+        }
+        let (awaits_defrag, slows) = if room.lacks(2) > 0 { self.make_room(reading, room) } else { (false, false) };
+        let wait_percent = if slows { (room.lacks(2) * 100).div_ceil(room.margin).min(WAIT_PERCENT_MAX) } else { 0 };
+        let is_limited = self.data_bytes_max.is_some_and(|most| reading.data_bytes >= most - most / 16);
         let level = match wait_percent {
-            _ if is_limited || refuses_writes => Level::Limited,
+            _ if is_limited && room.lacks(4) > 0 || room.refuses_writes() => Level::Limited,
             1.. => Level::Slowed,
-            0 if lacks(4) > 0 => Level::Compacting,
+            0 if room.lacks(4) > 0 => Level::Compacting,
             0 => Level::None,
         };
-        Decision {
-            level,
-            demand: Demand { data_bytes_max: self.data_bytes_max, writers_wait_percent: wait_percent, refuses_writes },
-            awaits_defrag,
-            is_exhausted: held_bytes.saturating_add(margin / 4) > limit_bytes,
+        let demand = Demand {
+            data_bytes_max: self.data_bytes_max,
+            writers_wait_percent: wait_percent as u8,
+            refuses_writes: room.refuses_writes(),
+        };
+        let is_exhausted = reading.held_bytes.saturating_add(room.margin) > room.limit;
+        Decision { level, demand, awaits_defrag, is_exhausted }
+    }
+
+    /// Lowers the limit if it is time to. Returns whether that waits for defragmentation, and whether to slow writers, which helps only while
+    /// memory is about to become free.
+    fn make_room(&mut self, reading: &Reading, room: Room) -> (bool, bool) {
+        let Reading { now_ms, data_bytes, evicts, is_compact, .. } = *reading;
+        let noticeable = room.margin / 8;
+        let kept = self.data_bytes_max.map_or(data_bytes, |most| most.min(data_bytes));
+        if data_bytes > kept + noticeable {
+            if data_bytes + noticeable < self.fell.1 {
+                self.fell = (now_ms, data_bytes);
+            }
+            // A replica's data may take more than its primary's, and then stays above a limit that the primary has reached.
+            if !evicts || now_ms < self.fell.0 + FALLS_WITHIN_MS {
+                return (false, evicts);
+            }
         }
+        let (data_before, occupied_before) = self.before.unwrap_or((kept, room.occupied));
+        let trial = data_before / TRIAL_DIVISOR * if room.refuses_writes() { 2 } else { 1 };
+        let allowed = trial + 2 * occupied_before.saturating_sub(room.occupied);
+        let may_go = allowed.saturating_sub(data_before.saturating_sub(kept));
+        if self.before.is_some() && may_go <= noticeable {
+            return (false, false);
+        }
+        if is_compact {
+            (self.before, self.fell) = (Some((data_before, occupied_before)), (now_ms, data_bytes));
+            self.data_bytes_max = Some(kept.saturating_sub(room.lacks(3).min(may_go)).max(room.margin));
+        }
+        (!is_compact, true)
     }
 }
 
@@ -149,7 +196,7 @@ mod tests {
     fn reading(held_mib: u64, data_mib: u64) -> Reading {
         let (held_bytes, data_bytes) = (held_mib * MIB, data_mib * MIB);
         let (limit_bytes, client_bytes_left) = (1_600 * MIB, 128 * MIB);
-        Reading { limit_bytes, held_bytes, client_bytes_left, data_bytes, evicts: true, is_compact: true }
+        Reading { now_ms: 0, limit_bytes, held_bytes, client_bytes_left, data_bytes, evicts: true, is_compact: true }
     }
 
     /// Evicts as asked until nothing changes. `held` says how much the container holds with so much data. Returns the data in MiB.
@@ -191,7 +238,8 @@ mod tests {
             assert!((1_397..=1_422).contains(&(data_mib + other_mib)), "{data_mib} beside {other_mib}");
             let Demand { writers_wait_percent, refuses_writes, .. } = decision.demand;
             assert_eq!((decision.level, writers_wait_percent, refuses_writes), (Level::Limited, 0, false));
-            assert_eq!(pressure.decide(&reading(data_mib + 100, data_mib)), Decision::default());
+            let relieved = pressure.decide(&reading(data_mib + 100, data_mib));
+            assert_eq!((relieved.level, relieved.demand.bound(1_024 * MIB)), (Level::None, 1_024 * MIB));
         }
     }
 
@@ -201,6 +249,26 @@ mod tests {
         assert_eq!((data_mib, decision.demand.writers_wait_percent, decision.demand.refuses_writes), (896, 0, false));
         let (data_mib, decision) = settle(&mut Pressure::default(), 1_024, |_| 1_590);
         assert_eq!((data_mib, decision.demand.refuses_writes), (768, true));
+    }
+
+    #[test]
+    fn memory_that_wavers_at_the_threshold_does_not_renew_the_trial() {
+        let (mut pressure, mut data_mib) = (Pressure::default(), 1_024);
+        for held_mib in [1_425, 1_420].repeat(50) {
+            data_mib = settle(&mut pressure, data_mib, |_| held_mib).0;
+        }
+        assert!(data_mib >= 896, "{data_mib}");
+    }
+
+    #[test]
+    fn a_replica_whose_data_takes_more_than_its_primarys_asks_for_more_and_remembers_it_without_data() {
+        let (mut pressure, mut primary_mib, mut decision) = (Pressure::default(), 1_000, Decision::default());
+        for now_ms in (0..10_000).step_by(100) {
+            decision = pressure.decide(&Reading { now_ms, ..reading(primary_mib + 460, primary_mib + 60) });
+            primary_mib = primary_mib.min(decision.demand.bound(0) / MIB);
+        }
+        assert!((900..=962).contains(&primary_mib) && decision.demand.writers_wait_percent == 0, "{primary_mib}");
+        assert_eq!(pressure.decide(&reading(400, 0)).demand.data_bytes_max, Some(997 * MIB));
     }
 
     #[test]

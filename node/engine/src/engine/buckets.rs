@@ -147,13 +147,13 @@ impl Engine {
 
     /// A bucket's share of memory here; 0 where there is no such bucket. All shares shrink alike where the member has too little for them.
     pub fn bucket_bytes_max(&self, db: u8) -> usize {
-        self.buckets.of(db).map_or(0, |limits| self.fit_into_member(limits.bytes_max))
+        self.buckets.of(db).map_or(0, |limits| self.fit_into_member(db, limits.bytes_max))
     }
 
     /// How many bytes a bucket keeps without an eviction: its share, or the former one while that holds.
     fn kept_bytes_max(&self, db: u8) -> u64 {
         let kept = |limits: BucketLimits| limits.bytes_max.max(self.buckets.former_bytes_max(db));
-        self.buckets.of(db).map_or(0, |limits| self.fit_into_member(kept(limits)) as u64)
+        self.buckets.of(db).map_or(0, |limits| self.fit_into_member(db, kept(limits)) as u64)
     }
 
     /// Puts shares in force that have shrunk, once the tallies count nothing but the shard's own slots.
@@ -175,11 +175,23 @@ impl Engine {
         }
     }
 
-    fn fit_into_member(&self, bytes_max: u64) -> usize {
-        let (limit, promised) = (self.maxmemory_bytes(), self.buckets.promised_bytes.load(Ordering::Relaxed));
-        let room = limit - limit / HEADROOM_DIVISOR;
-        let (part, whole) = if limit > 0 && promised > room { (room, promised) } else { (1, 1) };
-        usize::try_from(u128::from(bytes_max) * u128::from(part) / u128::from(whole)).unwrap_or(usize::MAX).max(1)
+    fn fit_into_member(&self, db: u8, bytes_max: u64) -> usize {
+        let promised = self.buckets.promised_bytes.load(Ordering::Relaxed);
+        let room_in = |limit: u64| limit - limit / HEADROOM_DIVISOR;
+        let scaled =
+            |bytes: u64, part: u64, whole: u64| u128::from(bytes) * u128::from(part) / u128::from(whole.max(1));
+        let share_of = |limit: u64| match room_in(limit) {
+            room if limit > 0 && promised > room => scaled(bytes_max, room, promised),
+            _ => u128::from(bytes_max),
+        };
+        let (limit, configured) = (self.maxmemory_bytes(), self.configured_bytes.load(Ordering::Relaxed));
+        let mut share = share_of(limit);
+        if limit != configured {
+            // The container is short of memory. Buckets give up what it lacks, and not also the room that other buckets do not use.
+            let by_use = scaled(self.common.tallies.bytes(db), room_in(limit), self.used_bytes());
+            share = share.max(by_use.min(share_of(configured)));
+        }
+        usize::try_from(share).unwrap_or(usize::MAX).max(1)
     }
 
     /// Evicts keys of a bucket before a request that writes, or refuses that.

@@ -179,6 +179,8 @@ pub struct Engine {
     used_bytes: AtomicU64,
     /// 0 for no limit.
     maxmemory_bytes: AtomicU64,
+    /// What `maxmemory_bytes` would be if the container had room for it.
+    configured_bytes: AtomicU64,
     /// See [`Engine::set_out_of_memory`].
     is_out_of_memory: AtomicBool,
     /// How long commands may make a string: [`Engine::set_string_bytes_max`].
@@ -243,6 +245,7 @@ impl Engine {
             log: ShardLog::new(log_bytes_max),
             used_bytes: AtomicU64::new(0),
             maxmemory_bytes: AtomicU64::new(maxmemory_bytes),
+            configured_bytes: AtomicU64::new(maxmemory_bytes),
             is_out_of_memory: AtomicBool::new(false),
             string_bytes_max: AtomicUsize::new(usize::MAX),
             eviction: AtomicUsize::new(eviction as usize),

@@ -123,7 +123,7 @@ impl Engine {
 
     /// Changes the limit (0 for none) and the policy. Waits for every lane: not for threads that serve clients.
     pub fn set_maxmemory(&self, maxmemory_bytes: u64, eviction: Eviction) {
-        self.maxmemory_bytes.store(maxmemory_bytes, Ordering::Relaxed);
+        self.limit_memory(maxmemory_bytes);
         self.eviction.store(eviction as usize, Ordering::Relaxed);
         for mut lane in (0..LANE_COUNT).filter_map(|number| self.hold(number)) {
             lane.eviction = eviction;
@@ -132,12 +132,22 @@ impl Engine {
 
     /// Changes the limit alone, whatever is held.
     pub fn limit_memory(&self, maxmemory_bytes: u64) {
+        self.lower_memory(maxmemory_bytes, maxmemory_bytes);
+    }
+
+    /// The same where the container has room for less than was configured.
+    pub fn lower_memory(&self, configured_bytes: u64, maxmemory_bytes: u64) {
+        self.configured_bytes.store(configured_bytes, Ordering::Relaxed);
         self.maxmemory_bytes.store(maxmemory_bytes, Ordering::Relaxed);
     }
 
     /// While this is set, writes that need memory get `OOM` whatever the policy: the container is full, and eviction does not help.
     pub fn set_out_of_memory(&self, is_out: bool) {
         self.is_out_of_memory.store(is_out, Ordering::Relaxed);
+    }
+
+    pub fn is_out_of_memory(&self) -> bool {
+        self.is_out_of_memory.load(Ordering::Relaxed)
     }
 
     /// How long commands may make strings, within the 512 MiB that no string exceeds: one of them may ask for all that at once (SETRANGE).
@@ -200,7 +210,7 @@ impl Engine {
     }
 
     fn check_container(&self) -> Result<(), CommandError> {
-        if self.is_out_of_memory.load(Ordering::Relaxed) { Err(CommandError::OutOfMemory) } else { Ok(()) }
+        if self.is_out_of_memory() { Err(CommandError::OutOfMemory) } else { Ok(()) }
     }
 
     fn refuse_beyond(&self, tolerated_bytes: u64) -> Result<(), CommandError> {
