@@ -818,7 +818,8 @@ spec:
                       The size of each member's volume, at least `memory.max`. Default: three times `memory.max` plus `2Gi`, which
                       holds two snapshots and the log, plus 4.5 times `tier.size` if `tier` is set. Volumes are expanded in place if
                       their StorageClass allows it. Otherwise, or if you reduce the size, a rolling update starts. With `Ephemeral`,
-                      this is each pod's `ephemeral-storage` request and the most that a member writes, and the default is no request.
+                      this is each pod's `ephemeral-storage` request, which a member aims for but may exceed. The default is then no
+                      request.
                     maxLength: 32
                     nullable: false
                     x-kubernetes-int-or-string: true

@@ -81,11 +81,12 @@ pub struct Options {
     /// only in --storage-dir. 0 disables the tier.
     #[arg(long, env = "RINGMASTER_STORAGE_TIER_SIZE", default_value_t = 0, requires = "storage_dir")]
     pub storage_tier_size: u64,
-    /// The disk space that the files in --storage-dir may use, in bytes. Default: the whole file system.
+    /// The disk space to aim for in --storage-dir, in bytes. The log is compacted as on a volume of this size, but writes
+    /// continue beyond it. Default: the whole file system.
     #[arg(long, env = "RINGMASTER_STORAGE_SIZE", requires = "storage_dir", conflicts_with = "storage_log_dir")]
     pub storage_size: Option<u64>,
-    /// The pod's ephemeral-storage limit in bytes. The member stays below it and leaves a tenth of the node's disk
-    /// free, so that the kubelet does not evict the pod.
+    /// The pod's ephemeral-storage limit in bytes. The member stays below it, so that the kubelet does not evict the
+    /// pod.
     #[arg(long, env = "RINGMASTER_STORAGE_LIMIT", requires = "storage_dir", conflicts_with = "storage_log_dir")]
     pub storage_limit: Option<u64>,
     /// The address to listen on. Default: all IPv4 addresses, or all IPv6 addresses if --announce-host is an IPv6
@@ -256,11 +257,12 @@ impl Options {
         };
         let (tier_bytes, (is_abandoned, tier)) =
             (Some(self.storage_tier_size).filter(|bytes| *bytes > 0), Default::default());
-        let quota = Quota::new(&directory, self.storage_size, self.storage_limit).map(std::sync::Arc::new);
+        let quota = self.storage_limit.and_then(|limit| Quota::new(&directory, limit)).map(std::sync::Arc::new);
         Some(StorageConfig {
             directory,
             log_directory,
             quota,
+            target_bytes: self.storage_size.filter(|bytes| *bytes > 0).unwrap_or(u64::MAX),
             sync,
             shard: self.shard?,
             is_abandoned,

@@ -157,7 +157,7 @@ impl Files for RealFiles {
         let blocks = volume.f_blocks.saturating_sub(volume.f_bfree).saturating_add(volume.f_bavail);
         let bytes = |blocks: u64| blocks.saturating_mul(volume.f_frsize);
         let space = DiskSpace { capacity_bytes: bytes(blocks), free_bytes: bytes(volume.f_bavail) };
-        Ok(self.quota.as_ref().map_or(space, |quota| quota.room(space, bytes(volume.f_blocks))))
+        Ok(self.quota.as_ref().map_or(space, |quota| quota.room(space)))
     }
 }
 

@@ -1,4 +1,4 @@
-//! A member's share of a file system that others use too, as with an emptyDir.
+//! A member's share of its node's disk, as set by its pod's `ephemeral-storage` limit.
 //!
 //! Nothing fails a write beyond that share. Instead the kubelet evicts the pod, and all copies of a shard get there at about
 //! the same time. So the member treats its share as the size of its volume.
@@ -12,8 +12,6 @@ use ringmaster_store::DiskSpace;
 
 /// A pod's limit also covers the container's logs (50Mi by the kubelet's defaults) and the ring's log.
 const BESIDE_DATA_BYTES: u64 = 96 << 20;
-/// By default the kubelet evicts pods when less than a tenth of the node's disk is free.
-const NODE_RESERVE_DIVISOR: u64 = 10;
 /// The directory is measured again after this time, or once the file system's free space has changed by this part of the
 /// quota. Every append to the log asks for the room, and a tier may have thousands of files.
 const MEASURED_FOR: Duration = Duration::from_millis(250);
@@ -23,7 +21,6 @@ const CHANGE_DIVISOR: u64 = 256;
 pub(crate) struct Quota {
     directory: PathBuf,
     bytes: u64,
-    is_on_node_disk: bool,
     last: Mutex<Option<Measurement>>,
 }
 
@@ -35,29 +32,20 @@ struct Measurement {
 }
 
 impl Quota {
-    /// The smaller of `size` and what the pod's limit leaves for data. None if neither is set; 0 counts as not set.
-    pub(crate) fn new(directory: &Path, size: Option<u64>, pod_limit: Option<u64>) -> Option<Self> {
-        let of_limit = pod_limit.map(|limit| limit - BESIDE_DATA_BYTES.min(limit / 2));
-        let bytes = size.into_iter().chain(of_limit).filter(|bytes| *bytes > 0).min()?;
-        Some(Self {
-            directory: directory.to_owned(),
-            bytes,
-            is_on_node_disk: pod_limit.is_some(),
-            last: Mutex::default(),
-        })
+    /// What the pod's limit leaves for data. None for a limit of 0.
+    pub(crate) fn new(directory: &Path, pod_limit: u64) -> Option<Self> {
+        let bytes = pod_limit - BESIDE_DATA_BYTES.min(pod_limit / 2);
+        (bytes > 0).then(|| Self { directory: directory.to_owned(), bytes, last: Mutex::default() })
     }
 
-    /// What the quota leaves of a file system's space. `total_bytes` includes the blocks that are reserved for root.
-    pub(super) fn room(&self, disk: DiskSpace, total_bytes: u64) -> DiskSpace {
+    /// What the quota leaves of a file system's space. Nothing is held back for the kubelet's threshold of free disk
+    /// space, because it differs between clusters and a member cannot read it.
+    pub(super) fn room(&self, disk: DiskSpace) -> DiskSpace {
         let left_bytes = self.bytes.saturating_sub(self.used_bytes(disk.free_bytes));
         if disk.capacity_bytes == 0 {
             return DiskSpace { capacity_bytes: self.bytes, free_bytes: left_bytes };
         }
-        let reserve_bytes = if self.is_on_node_disk { total_bytes / NODE_RESERVE_DIVISOR } else { 0 };
-        DiskSpace {
-            capacity_bytes: self.bytes.min(disk.capacity_bytes),
-            free_bytes: left_bytes.min(disk.free_bytes.saturating_sub(reserve_bytes)),
-        }
+        DiskSpace { capacity_bytes: self.bytes.min(disk.capacity_bytes), free_bytes: left_bytes.min(disk.free_bytes) }
     }
 
     fn used_bytes(&self, free_on_disk_bytes: u64) -> u64 {
@@ -92,12 +80,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_member_on_its_nodes_disk_stops_before_the_kubelet_evicts() {
-        let disk = DiskSpace { capacity_bytes: 100 << 30, free_bytes: 11 << 30 };
-        let free =
-            |size, limit| Quota::new(Path::new("missing"), size, limit).unwrap().room(disk, 100 << 30).free_bytes;
-        assert_eq!(free(None, Some(90 << 30)), 1 << 30);
-        assert_eq!(free(Some(90 << 30), None), 11 << 30);
-        assert!(Quota::new(Path::new("missing"), None, Some(0)).is_none());
+    fn only_the_pods_limit_and_a_full_disk_stop_a_member() {
+        let disk = DiskSpace { capacity_bytes: 100 << 30, free_bytes: 5 << 30 };
+        let free = |limit| Quota::new(Path::new("missing"), limit).unwrap().room(disk).free_bytes;
+        assert_eq!(free(90 << 30), 5 << 30, "the node's disk is 95% full");
+        assert_eq!(free(1 << 30), (1 << 30) - BESIDE_DATA_BYTES);
+        assert!(Quota::new(Path::new("missing"), 0).is_none());
     }
 }

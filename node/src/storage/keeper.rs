@@ -314,6 +314,8 @@ impl Keeper {
         if let Snapshot::Waits(written) = &self.snapshot {
             let is_reached = store.end() >= written.seq() || self.log.problem.is_some();
             // With `always`, records are committed only once this disk has them, and a stopped log cannot take them.
+            // An uncommitted snapshot still holds every record before it. If a new primary lacks its last records, this
+            // member cannot cut them off and needs a full sync.
             let blocks_commits = self.log.problem.is_some() && self.report.sync() == SyncMode::Always;
             if is_reached && (store.needs_snapshot() || blocks_commits || self.host.committed() >= written.seq()) {
                 let keep_bytes = if self.log.problem.is_some() { 0 } else { LOG_BYTES.min(capacity_bytes / 16) };

@@ -58,6 +58,8 @@ pub(crate) struct StorageConfig {
     pub(crate) log_directory: PathBuf,
     /// None where the files may fill their file system.
     pub(crate) quota: Option<Arc<Quota>>,
+    /// The log is compacted as on a volume of at most this size. The files may still grow beyond it.
+    pub(crate) target_bytes: u64,
     pub(crate) sync: SyncMode,
     pub(crate) shard: ShardId,
     /// The thread of an earlier generation is stuck in a call, and may yet change a file. No other thread of this process touches them.
@@ -93,7 +95,8 @@ impl StorageConfig {
     /// Where the thread will say what it does.
     pub(crate) fn report(&self, engine: Arc<Engine>) -> Arc<StorageReport> {
         let has_log_volume = !RealFiles::new(&self.directory).shares_volume_with(&RealFiles::new(&self.log_directory));
-        Arc::new(StorageReport::new(self.sync, has_log_volume, engine).with_tier(self.tier.get().cloned()))
+        let report = StorageReport::new(self.sync, has_log_volume, engine).with_target(self.target_bytes);
+        Arc::new(report.with_tier(self.tier.get().cloned()))
     }
 }
 
@@ -144,7 +147,7 @@ impl Storage {
         let (main, log) = (config.files(&config.directory), config.files(&config.log_directory));
         let volumes = Volumes { main: Arc::new(main), log: Arc::new(log) };
         // On a small volume, files of the full size could hardly ever be dropped.
-        let capacity_bytes = volumes.log.room().map_or(u64::MAX, |room| room.capacity_bytes);
+        let capacity_bytes = volumes.log.room().map_or(u64::MAX, |room| room.capacity_bytes).min(config.target_bytes);
         let store = StoreConfig {
             volumes,
             origin: config.origin(identity),

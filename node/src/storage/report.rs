@@ -44,6 +44,7 @@ pub(crate) struct Facts {
 pub(crate) struct StorageReport {
     sync: SyncMode,
     has_log_volume: bool,
+    target_bytes: u64,
     engine: Arc<Engine>,
     facts: Mutex<Facts>,
     tier: Option<Arc<Tier>>,
@@ -51,7 +52,11 @@ pub(crate) struct StorageReport {
 
 impl StorageReport {
     pub(super) fn new(sync: SyncMode, has_log_volume: bool, engine: Arc<Engine>) -> Self {
-        Self { sync, has_log_volume, engine, facts: Mutex::default(), tier: None }
+        Self { sync, has_log_volume, target_bytes: u64::MAX, engine, facts: Mutex::default(), tier: None }
+    }
+
+    pub(super) fn with_target(self, target_bytes: u64) -> Self {
+        Self { target_bytes, ..self }
     }
 
     pub(super) fn with_tier(self, tier: Option<Arc<Tier>>) -> Self {
@@ -163,10 +168,10 @@ impl StorageReport {
         self.facts.lock().rooms
     }
 
-    /// A volume that does not tell its size counts as large.
+    /// The size by which the log is compacted. A volume that does not tell its size counts as large.
     pub(super) fn log_capacity_bytes(&self) -> u64 {
         let [_, log] = self.rooms();
-        if log.capacity_bytes == 0 { u64::MAX } else { log.capacity_bytes }
+        if log.capacity_bytes == 0 { self.target_bytes } else { log.capacity_bytes.min(self.target_bytes) }
     }
 
     pub(super) fn is_snapshot_asked_for(&self) -> bool {

@@ -105,9 +105,18 @@ impl Process {
     }
 
     fn start_with(disk: &MemoryDisk, boot: u64, core: Option<MemberCore>) -> Self {
+        Self::start_reporting(disk, boot, core, |engine| StorageReport::new(SyncMode::EverySecond, false, engine))
+    }
+
+    fn start_reporting(
+        disk: &MemoryDisk,
+        boot: u64,
+        core: Option<MemberCore>,
+        report: fn(Arc<Engine>) -> StorageReport,
+    ) -> Self {
         let engine = Arc::new(Engine::new(EngineConfig { log_bytes_max: 256 << 10, ..EngineConfig::default() }));
         engine.log().begin_epoch(ShardEpoch(1));
-        let report = Arc::new(StorageReport::new(SyncMode::EverySecond, false, Arc::clone(&engine)));
+        let report = Arc::new(report(Arc::clone(&engine)));
         let (now_ms, committed) = (AtomicU64::new(1), AtomicU64::new(u64::MAX));
         let (duty, core) = (Mutex::new(DUTY), core.map(Mutex::new));
         let (told, appended) = Default::default();
@@ -269,6 +278,46 @@ fn a_small_volume_takes_many_times_its_size_of_writes() {
     }
     assert!(process.report.facts().snapshots >= 5);
     assert_eq!(process.cut_power(), Seq(15_000));
+}
+
+#[test]
+fn a_target_size_compacts_the_log_and_stops_no_write() {
+    let report = |engine| StorageReport::new(SyncMode::Always, false, engine).with_target(1 << 20);
+    let mut process = Process::start_reporting(&MemoryDisk::new(1), 1, None, report);
+    for key in 0..30 {
+        process.run(&["SET", &key.to_string(), &"x".repeat(100_000)]);
+        process.write(1);
+        process.until_synced();
+        process.until("the snapshot", |it| !it.report.facts().is_snapshotting);
+        assert_eq!(process.health(), (StorageState::Writing, None));
+    }
+    assert!(process.report.facts().snapshots >= 2);
+    assert_eq!(process.cut_power(), Seq(60));
+}
+
+#[test]
+fn with_sync_always_a_stopped_log_adopts_an_uncommitted_snapshot_and_loses_no_record() {
+    let report = |engine| StorageReport::new(SyncMode::Always, false, engine);
+    let mut process = Process::start_reporting(&MemoryDisk::new(1), 1, None, report);
+    process.write(5);
+    process.until_synced();
+    process.host.committed.store(4, Ordering::Relaxed);
+    assert!(process.report.ask_for_snapshot());
+    process.until("its file", |it| {
+        it.disk.files().iter().any(|(name, bytes)| name.starts_with("snap") && bytes.ends_with(b"}"))
+    });
+    for _ in 0..20 {
+        process.pass(1_000);
+        thread::sleep(Duration::from_millis(1));
+    }
+    assert_eq!(process.report.facts().snapshots, 0, "a working log waits for the commit");
+    process.disk.resize(2 << 20);
+    let free_bytes = process.disk.volumes().main.room().unwrap().free_bytes as usize;
+    process.disk.put("somebody else's", Some(&vec![0; free_bytes - (32 << 10)]));
+    process.write(1);
+    process.until("it counts", |it| it.report.facts().snapshots == 1);
+    assert!(found(&process.disk).boots().iter().any(|listed| listed.boot == BootId(1)), "the disk stays eligible");
+    assert_eq!(process.cut_power(), Seq(5));
 }
 
 #[test]

@@ -479,8 +479,8 @@ fn data_medium<'a>(spec: &'a Spec, new: &NewMember) -> Option<&'a Medium> {
     new.shard.and(spec.persistence.as_ref()).map(|persistence| &persistence.medium)
 }
 
-/// Tells a member how much of its node's disk it may use. The limit comes from the pod, because a LimitRange may add
-/// one. For a pod without a limit the kubelet gives the node's allocatable storage.
+/// Tells a member how much of its node's disk to aim for, and how much it may use. The limit comes from the pod, because
+/// a LimitRange may add one. For a pod without a limit the kubelet gives the node's allocatable storage.
 fn ephemeral_storage_bounds(spec: &Spec, new: &NewMember) -> Vec<EnvVar> {
     let Some(Medium::Ephemeral { size, .. }) = data_medium(spec, new) else { return Vec::new() };
     let size = size.map(|size| EnvVar {

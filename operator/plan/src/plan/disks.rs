@@ -269,7 +269,7 @@ fn almost_full(view: &View<'_>, ring: &Ring) -> Vec<Blocker> {
             }
             let help = match view.observed.volumes.contains_key(&id) {
                 true => format!("raise {}.size", part.field()),
-                false => "raise storage.size and storage.limit, or free disk space on its node".to_owned(),
+                false => "free disk space on its node, or raise storage.limit if its pod has a limit".to_owned(),
             };
             // The exact number changes all the time, and the status is written whenever it changes.
             let (name, part) = (view.name(id), part.word());
