@@ -5,6 +5,7 @@ mod addresses;
 mod backups;
 mod buckets;
 mod deletion;
+mod exclusion;
 mod guards;
 mod named;
 mod objects;

@@ -251,6 +251,7 @@ pub fn plan_refused(observed: &Observed, refused: Vec<Blocker>, now: Timestamp) 
     draft.blockers.extend(refused);
     if spec.paused {
         draft.pause();
+        draft.steps.extend(remains::only_who_is_gone(observed));
     }
     let status = status::report(&view, &draft);
     let guards = match view.ring {
@@ -291,8 +292,9 @@ fn is_unborn(observed: &Observed) -> bool {
     !has_begun && observed.ring.is_none()
 }
 
-/// Where the resource cannot be read, nothing is done, and the status says why.
+/// Where the resource cannot be read, the ring only learns which processes are gone, and the status says why.
 fn unreadable(observed: &Observed, problems: &[SpecProblem], now: Timestamp) -> Plan {
     let status = status::refusal(&observed.cluster, problems, now);
-    Plan { steps: Vec::new(), status, busy: false, asked: None, addresses: None, paused: None }
+    let steps = remains::only_who_is_gone(observed);
+    Plan { busy: !steps.is_empty(), steps, status, asked: None, addresses: None, paused: None }
 }

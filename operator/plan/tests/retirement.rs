@@ -43,3 +43,22 @@ fn no_retirement_counts_on_a_copy_that_is_gone() {
     let replacing = plan(&world.observed(), world.now).status.replacing;
     assert_eq!(replacing[0].waiting_for, "another copy of shard 0 to be in sync");
 }
+
+#[test]
+fn the_ring_hears_of_a_deleted_pod_while_the_cluster_is_paused_or_its_spec_is_invalid() {
+    for spec in ["{shards: 3, copies: 1, maintenance: {paused: true}}", "{shards: 3, copies: 1, memory: {max: 1Ki}}"] {
+        let mut world = World::new(serde_yaml::from_str("{shards: 3, copies: 1}").unwrap(), &NODES);
+        world.settle(60);
+        let primary = world.ring.as_ref().unwrap().shards.values().next().unwrap().primary;
+        world.cluster.spec = serde_yaml::from_str(spec).unwrap();
+        let planned = plan(&world.observed(), world.now);
+        assert!(planned.asked.is_none() && planned.steps.is_empty(), "{spec}");
+        world.kill_pod(primary.member);
+        assert_eq!(proposals(&world), [Command::Gone(primary)], "{spec}");
+        let mut of_another = world.observed();
+        of_another.cluster.metadata.uid = Some("0dd00000-0000-4000-8000-000000000009".to_owned());
+        assert_eq!(plan(&of_another, world.now).steps, [], "{spec}");
+        world.take(&Step::Propose(Command::Gone(primary))).unwrap();
+        assert_eq!(plan(&world.observed(), world.now).steps, [], "{spec}");
+    }
+}

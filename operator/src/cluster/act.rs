@@ -75,8 +75,9 @@ pub(super) async fn act(
         }
         outcome.changed |= guards::keep(client, uid, &budgets, &handles.budgets, &mut refusals).await;
     }
-    if let (Some(spec), None) = (plan.spec(), &cluster.metadata.deletion_timestamp) {
-        let actor = Actor { context, observed, handles, spec };
+    if cluster.metadata.deletion_timestamp.is_none() {
+        let actor = Actor { context, observed, handles, spec: plan.spec() };
+        let (name, namespace) = (cluster.name_any(), cluster.namespace().unwrap_or_default());
         let mut ring_answers = true;
         let mut taken = Vec::new();
         for note in &plan.steps {
@@ -86,18 +87,18 @@ pub(super) async fn act(
             match actor.take(&note.step).await {
                 Ok(Taken::Done) => {
                     outcome.changed = true;
-                    tracing::info!(cluster = %spec.name, namespace = %spec.namespace, "{}", note.why);
+                    tracing::info!(cluster = %name, %namespace, "{}", note.why);
                     taken.push(note);
                 }
                 Ok(Taken::Already) => {}
                 // The ring has changed since it was read. Proposals about other shards may still be accepted.
                 Ok(Taken::Refused(why)) => {
-                    tracing::info!(cluster = %spec.name, step = %note.why, %why, "step rejected")
+                    tracing::info!(cluster = %name, step = %note.why, %why, "step rejected")
                 }
                 // Each further proposal would wait until its timeout, while the status and other clusters wait.
                 Ok(Taken::Unanswered(why)) => {
                     ring_answers = false;
-                    tracing::warn!(cluster = %spec.name, step = %note.why, %why, "the ring does not respond");
+                    tracing::warn!(cluster = %name, step = %note.why, %why, "the ring does not respond");
                 }
                 Err(error) => refusals.note(&note.why, error),
             }
@@ -109,7 +110,10 @@ pub(super) async fn act(
             }
         };
         if tokio::time::timeout(super::REQUEST_TIMEOUT, told).await.is_err() {
-            tracing::warn!(cluster = %spec.name, "writing events timed out, so some were dropped");
+            tracing::warn!(cluster = %name, "writing events timed out, so some were dropped");
+        }
+        if plan.asked.is_some() {
+            handles.unexcluded.exclude(&context.client, &namespace).await;
         }
     }
     let blockers = refusals.blockers();
@@ -149,24 +153,30 @@ struct Actor<'a> {
     context: &'a Context,
     observed: &'a Observed,
     handles: &'a Handles,
-    spec: &'a Spec,
+    /// None while the spec is invalid.
+    spec: Option<&'a Spec>,
 }
 
 impl Actor<'_> {
     async fn take(&self, step: &Step) -> Result<Taken, ClusterError> {
         self.context.metrics.step(kind(step));
+        let spec = match (self.spec, step) {
+            (Some(spec), _) => spec,
+            (None, Step::Propose(command)) => return Ok(self.propose(command).await),
+            (None, _) => return Ok(Taken::Refused("the spec is invalid".to_owned())),
+        };
         match step {
-            Step::CreateIdentity(identity) => self.create(identity_secret(self.spec, identity, random_token())).await,
-            Step::RecordBirth(birth) => self.create(birth_secret(self.spec, birth)).await,
-            Step::CreateMember(new) => self.create(self.logging(build::stateful_set(self.spec, new))).await,
+            Step::CreateIdentity(identity) => self.create(spec, identity_secret(spec, identity, random_token())).await,
+            Step::RecordBirth(birth) => self.create(spec, birth_secret(spec, birth)).await,
+            Step::CreateMember(new) => self.create(spec, self.logging(build::stateful_set(spec, new))).await,
             Step::DeleteMember { member, uid } => {
-                let api: Api<StatefulSet> = Api::namespaced(self.context.client.clone(), &self.spec.namespace);
+                let api: Api<StatefulSet> = Api::namespaced(self.context.client.clone(), &spec.namespace);
                 let params = DeleteParams {
                     propagation_policy: Some(PropagationPolicy::Background),
                     preconditions: Some(Preconditions { uid: Some(uid.clone()), resource_version: None }),
                     ..DeleteParams::default()
                 };
-                let name = self.spec.member_name(*member);
+                let name = spec.member_name(*member);
                 match within("delete statefulset", api.delete(&name, &params)).await {
                     Ok(_) => Ok(Taken::Done),
                     // The object has gone, or another one has its name by now.
@@ -176,9 +186,9 @@ impl Actor<'_> {
                     Err(error) => Err(error),
                 }
             }
-            Step::ResizePod { member, uid, limit } => self.resize_pod(*member, uid, *limit).await,
-            Step::RecordSize { member, uid, limit } => self.record_size(*member, uid, *limit).await,
-            Step::Volume(step) => volumes::take(&self.context.client, self.spec, step).await,
+            Step::ResizePod { member, uid, limit } => self.resize_pod(spec, *member, uid, *limit).await,
+            Step::RecordSize { member, uid, limit } => self.record_size(spec, *member, uid, *limit).await,
+            Step::Volume(step) => volumes::take(&self.context.client, spec, step).await,
             Step::Form { founder, formation } => {
                 let (Some(endpoint), Some(token)) = (self.handles.endpoints.get(founder), &self.handles.token) else {
                     return Ok(Taken::Refused("the bootstrap member has no address".to_owned()));
@@ -189,9 +199,9 @@ impl Actor<'_> {
         }
     }
 
-    async fn resize_pod(&self, member: MemberId, uid: &str, limit: Bytes) -> Result<Taken, ClusterError> {
-        let api: Api<Pod> = Api::namespaced(self.context.client.clone(), &self.spec.namespace);
-        let (name, patch) = (names::pod(&self.spec.name, member), Patch::Strategic(build::resized_pod(uid, limit)));
+    async fn resize_pod(&self, spec: &Spec, member: MemberId, uid: &str, limit: Bytes) -> Result<Taken, ClusterError> {
+        let api: Api<Pod> = Api::namespaced(self.context.client.clone(), &spec.namespace);
+        let (name, patch) = (names::pod(&spec.name, member), Patch::Strategic(build::resized_pod(uid, limit)));
         match within("resize pod", api.patch_subresource("resize", &name, &own_patch(), &patch)).await {
             Ok(_) => Ok(Taken::Done),
             // Nothing is wrong where Kubernetes cannot do it: the member is replaced instead.
@@ -200,12 +210,18 @@ impl Actor<'_> {
         }
     }
 
-    async fn record_size(&self, member: MemberId, uid: &str, limit: Option<Bytes>) -> Result<Taken, ClusterError> {
-        let api: Api<StatefulSet> = Api::namespaced(self.context.client.clone(), &self.spec.namespace);
-        let name = self.spec.member_name(member);
+    async fn record_size(
+        &self,
+        spec: &Spec,
+        member: MemberId,
+        uid: &str,
+        limit: Option<Bytes>,
+    ) -> Result<Taken, ClusterError> {
+        let api: Api<StatefulSet> = Api::namespaced(self.context.client.clone(), &spec.namespace);
+        let name = spec.member_name(member);
         let set = within("get statefulset", api.get_opt(&name)).await?;
         let Some(set) = set.filter(|set| set.metadata.uid.as_deref() == Some(uid)) else { return Ok(Taken::Already) };
-        let patch = Patch::Strategic(build::resized_set(self.spec, &set, limit));
+        let patch = Patch::Strategic(build::resized_set(spec, &set, limit));
         within("patch statefulset", api.patch(&name, &own_patch(), &patch)).await.map(|_| Taken::Done)
     }
 
@@ -235,7 +251,7 @@ impl Actor<'_> {
 
     /// Creates an object unless one with its name exists; nothing is overwritten. If the present one belongs to
     /// somebody else, that is an error.
-    async fn create<K>(&self, object: K) -> Result<Taken, ClusterError>
+    async fn create<K>(&self, spec: &Spec, object: K) -> Result<Taken, ClusterError>
     where
         K: Resource<DynamicType = (), Scope = k8s_openapi::NamespaceResourceScope>
             + Clone
@@ -243,13 +259,13 @@ impl Actor<'_> {
             + serde::Serialize
             + serde::de::DeserializeOwned,
     {
-        let api: Api<K> = Api::namespaced(self.context.client.clone(), &self.spec.namespace);
+        let api: Api<K> = Api::namespaced(self.context.client.clone(), &spec.namespace);
         let params = PostParams { field_manager: Some(names::MANAGER.to_owned()), ..PostParams::default() };
         match within("create", api.create(&params, &object)).await {
             Ok(_) => Ok(Taken::Done),
             Err(ClusterError::Api(kube::Error::Api(status))) if status.code == 409 => {
                 match within("get", api.get_opt(&object.name_any())).await? {
-                    Some(present) if !guards::belongs_to(&present, &self.spec.uid) => {
+                    Some(present) if !guards::belongs_to(&present, &spec.uid) => {
                         Err(ClusterError::name_taken(&present, &object))
                     }
                     // If it has gone since, the next reconciliation creates it.

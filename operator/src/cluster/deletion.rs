@@ -9,7 +9,7 @@ use kube::api::{Api, ListParams};
 use ringmaster_plan::{build, names};
 use ringmaster_ring::Generation;
 
-use super::{ClusterError, Context, within};
+use super::{ClusterError, Context, guards, within};
 
 /// The tokens of the clusters that were seen last. They are kept because Kubernetes deletes a cluster's Secrets at the same time as its
 /// members. Without its token, a deleted cluster ends only after the grace period of its members.
@@ -91,7 +91,7 @@ pub(crate) async fn disband(
             None => read_token(context, &origin).await?,
         };
         let Some(token) = token else {
-            tracing::warn!(pod = %pod.name_any(), %namespace, "the cluster's Secret is gone, so the pod exits only after its grace period");
+            tracing::warn!(pod = %pod.name_any(), %namespace, "the cluster's Secret is gone or has no owner, so the pod exits only after its grace period");
             continue;
         };
         match context.members.disband(&endpoint, &token).await {
@@ -106,12 +106,13 @@ pub(crate) async fn disband(
     Ok(())
 }
 
-async fn read_token(context: &Context, origin: &Origin) -> Result<Option<String>, ClusterError> {
+/// None also for a Secret that the cluster does not own. That may be a copy, whose token the original's members obey.
+pub(super) async fn read_token(context: &Context, origin: &Origin) -> Result<Option<String>, ClusterError> {
     let Origin { namespace, name, uid, generation } = origin;
     let secrets: Api<Secret> = Api::namespaced(context.client.clone(), namespace);
     let secret_name = names::identity_secret(name, uid, *generation);
     let secret = within("get secret", secrets.get_opt(&secret_name)).await?;
-    let token = secret.and_then(|secret| secret.data?.remove("token"));
+    let token = secret.filter(|secret| guards::belongs_to(secret, uid)).and_then(|secret| secret.data?.remove("token"));
     Ok(token.and_then(|token| String::from_utf8(token.0).ok()))
 }
 

@@ -19,6 +19,7 @@ use ringmaster_plan::observed::{Birth, Defaults, Identity, Surroundings, Workloa
 use ringmaster_plan::{Observed, parse_uid};
 use ringmaster_ring::{Generation, MemberId, MemberStatus};
 
+use super::exclusion::{Unexcluded, unlabelled};
 use super::surroundings::surroundings;
 use super::{ClusterError, Passwords, REQUEST_TIMEOUT, addresses, objects, volumes, within};
 use crate::members::{Endpoint, Members};
@@ -30,6 +31,7 @@ pub(crate) struct Handles {
     pub(crate) token: Option<String>,
     pub(crate) services: Vec<Service>,
     pub(crate) budgets: Vec<PodDisruptionBudget>,
+    pub(crate) unexcluded: Unexcluded,
 }
 
 pub(crate) async fn observe(
@@ -91,7 +93,8 @@ pub(crate) async fn observe(
         addresses: addresses::observed(&services),
         surroundings,
     };
-    Ok((observed, Handles { endpoints, token, services: services.items, budgets: budgets.items }))
+    let unexcluded = Unexcluded { sets: unlabelled(sets.iter()), claims: volumes.unexcluded };
+    Ok((observed, Handles { endpoints, token, services: services.items, budgets: budgets.items, unexcluded }))
 }
 
 /// Where each member answers, and what it says.

@@ -17,7 +17,7 @@ use ringmaster_ring::MemberId;
 use super::act::{Taken, own_patch};
 use super::observe::member_of;
 use super::surroundings::ASKED_ABOUT_MAX;
-use super::{ClusterError, objects, within};
+use super::{ClusterError, exclusion, objects, within};
 
 /// The reasons of the events by which Kubernetes says why a claim is not bound.
 const COMPLAINTS: [&str; 2] = ["ProvisioningFailed", "FailedBinding"];
@@ -28,6 +28,8 @@ pub(super) struct Found {
     pub(super) own: BTreeMap<MemberId, Vec<VolumeClaim>>,
     /// How many are left of earlier clusters.
     pub(super) of_namesakes: usize,
+    /// The cluster's own claims that are not yet excluded from Velero backups.
+    pub(super) unexcluded: Vec<PersistentVolumeClaim>,
 }
 
 /// Reads the claims, after the StatefulSets: a claim that is missing has gone, or is about to be made.
@@ -51,6 +53,8 @@ pub(super) async fn observe(
         cluster.name_any()
     );
     let claims = within("list persistentvolumeclaims", api.list(&ListParams::default().labels(&of_name))).await?;
+    let own = claims.iter().filter(|claim| claim.labels().get(names::LABEL_CLUSTER) == Some(&uid));
+    found.unexcluded = exclusion::unlabelled(own);
     for claim in &claims {
         if claim.labels().get(names::LABEL_CLUSTER) != Some(&uid) {
             found.of_namesakes += 1;

@@ -346,7 +346,7 @@ fn keep_deletes_only_its_own_and_what_is_wrong_with_credentials_or_a_backup_is_n
     fails(&mut verify(&s3, "4"), &["BackupDamaged", &part, "bytes instead of"]);
     s3.ask("PUT", &part, &whole.iter().rev().copied().collect::<Vec<u8>>());
     let target = Playground::begin_from(&small(restored_from("4")));
-    wait_for_text(&target, "BackupDamaged: s3://backups/playground/4 is not restored");
+    wait_for_text(&target, "BackupDamaged: the restore from s3://backups/playground/4 failed");
     target.wait_until_all_say("-LOADING", "GET ledger-1");
     s3.ask("PUT", &part, &whole);
     target.wait_until_all_say("$1\r\n1", "GET ledger-1");

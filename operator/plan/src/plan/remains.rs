@@ -5,11 +5,11 @@ use std::cmp::Ordering;
 
 use ringmaster_ring::{Command, Holder, Member, MemberId, MemberStatus, Placement, Ring, Role};
 
-use super::Step;
 use super::draft::Draft;
 use super::view::{View, holder};
-use super::{reasons, replace};
+use super::{Note, Step, reasons, replace};
 use crate::observed::Pod;
+use crate::{Observed, names, parse_uid};
 
 /// Comes before other changes of a shard, of which a plan has only one. They would count on a copy that is no more, and one that the ring
 /// refuses each time would keep this news from it for ever.
@@ -57,29 +57,62 @@ fn place(view: &View<'_>, id: MemberId, member: &Member, draft: &mut Draft) {
 /// How late a kubelet may report, while a member is silent, before its word is put to the test.
 const REPORTED_WITHIN_S: i64 = 60;
 
-/// Tells the ring that the process of a member is gone, and what it had in memory, once that is proven. Unreachable is not gone.
+/// The steps that declare processes gone while nothing else is done, because the cluster is paused or its spec is
+/// invalid. The ring admits a new pod's process only after that, so without them a shard could stay down.
+pub(super) fn only_who_is_gone(observed: &Observed) -> Vec<Note> {
+    let cluster = &observed.cluster.metadata;
+    let is_own = |ring: &&Ring| {
+        cluster.uid.as_deref().and_then(parse_uid) == Some(ring.cluster)
+            && observed.identity.as_ref().is_some_and(|identity| identity.generation == ring.generation)
+    };
+    let ring = observed.ring.as_ref().filter(is_own).filter(|_| cluster.deletion_timestamp.is_none());
+    let Some(ring) = ring else { return Vec::new() };
+    let members = ring.members.iter().filter(|(_, member)| member.is_active());
+    let gone = members.filter_map(|(id, member)| match fate(observed, ring, *id, member)? {
+        Fate::Gone(process, why) => Some(Note { step: Step::Propose(Command::Gone(process)), why }),
+        Fate::SilentIn(_) => None,
+    });
+    gone.collect()
+}
+
+/// What became of a process that the ring lists and that does not respond.
+enum Fate<'a> {
+    /// Its pod no longer exists, which the sentence says.
+    Gone(Holder, String),
+    SilentIn(&'a Pod),
+}
+
+/// None while the process responds, and once the ring knows that it is gone. Unreachable is not gone.
 ///
 /// The proof must be newer than the announcement of the process. Objects are listed after the ring was read, so it is newer that
 /// there is no pod, or another one than that of the process. What a kubelet says of a container may be older.
-fn prove_gone(view: &View<'_>, ring: &Ring, id: MemberId, member: &Member, draft: &mut Draft) {
-    let Some(present) = member.present.as_ref().filter(|present| member.gone != Some(present.boot)) else { return };
+fn fate<'a>(observed: &'a Observed, ring: &Ring, id: MemberId, member: &Member) -> Option<Fate<'a>> {
+    let present = member.present.as_ref().filter(|present| member.gone != Some(present.boot))?;
+    let pod = observed.workloads.get(&id).and_then(|workload| workload.pod.as_ref());
     let is_another = |pod: &Pod| present.pod.as_ref().is_some_and(|of_process| *of_process != pod.uid);
     // A process that answers announces itself, unless one in a deleted pod has superseded it: then it waits for this proof, and restarts.
     let may_be_displaced = |status: &MemberStatus| {
-        status.presence.pod != present.pod
-            && status.ring_epoch >= Some(ring.epoch)
-            && view.pod(id).is_some_and(is_another)
+        status.presence.pod != present.pod && status.ring_epoch >= Some(ring.epoch) && pod.is_some_and(is_another)
     };
-    if view.status(id).is_some_and(|status| !may_be_displaced(status)) {
-        return;
+    if observed.statuses.get(&id).is_some_and(|status| !may_be_displaced(status)) {
+        return None;
     }
-    let name = view.name(id);
-    // A pod without a node is another one, too: a pod never leaves its node.
-    let Some(pod) = view.pod(id).filter(|pod| pod.node.is_some() && !is_another(pod)) else {
-        let process = Holder { member: id, boot: present.boot };
-        draft.propose_on(member.shard, Command::Gone(process), format!("The pod of {name} no longer exists."));
-        return;
+    let gone = || {
+        let name = names::member(observed.cluster.metadata.name.as_deref().unwrap_or_default(), id);
+        Fate::Gone(Holder { member: id, boot: present.boot }, format!("The pod of {name} no longer exists."))
     };
+    // A pod without a node is another one, too: a pod never leaves its node.
+    Some(pod.filter(|pod| pod.node.is_some() && !is_another(pod)).map_or_else(gone, Fate::SilentIn))
+}
+
+/// Tells the ring that the process of a member is gone, and what it had in memory, once that is proven.
+fn prove_gone(view: &View<'_>, ring: &Ring, id: MemberId, member: &Member, draft: &mut Draft) {
+    let pod = match fate(view.observed, ring, id, member) {
+        None => return,
+        Some(Fate::Gone(process, why)) => return draft.propose_on(member.shard, Command::Gone(process), why),
+        Some(Fate::SilentIn(pod)) => pod,
+    };
+    let name = view.name(id);
     // Below feature level 2 the ring does not know in which pod the process ran. A deletion settles it: the pod goes once its
     // kubelet has answered, and a process that runs in it after all has its grace period and so its replacement.
     let is_silent_for_long =

@@ -59,3 +59,21 @@ async fn everything_that_the_operator_creates_is_excluded_from_velero_backups() 
         assert_eq!(change.object["metadata"]["labels"]["velero.io/exclude-from-backup"], "true", "{}", change.path);
     }
 }
+
+#[tokio::test]
+async fn a_deleted_cluster_is_disbanded_with_its_own_secret_but_not_with_a_copy() {
+    use crate::cluster::deletion::{Origin, read_token};
+    let (api, context) = bed().await;
+    look(&context).await;
+    let uid = api.object(CLUSTER)["metadata"]["uid"].as_str().unwrap().to_owned();
+    let generation = ringmaster_ring::Generation(1);
+    let origin = Origin { namespace: "shop".to_owned(), name: "sessions".to_owned(), uid, generation };
+    assert!(read_token(&context, &origin).await.unwrap().is_some());
+    api.change(CLUSTER, |cluster| cluster["metadata"]["uid"] = json!(FORMER));
+    assert!(read_token(&context, &origin).await.unwrap().is_some(), "the cluster was deleted and created again");
+    let secret = "/api/v1/namespaces/shop/secrets/sessions-ring-6f1e5a4c-1";
+    api.change(secret, |secret| secret["metadata"]["ownerReferences"][0]["uid"] = json!(FORMER));
+    assert_eq!(read_token(&context, &origin).await.unwrap(), None, "a tool gave the copy to the new cluster");
+    api.change(secret, |secret| secret["metadata"]["ownerReferences"] = Value::Null);
+    assert_eq!(read_token(&context, &origin).await.unwrap(), None, "a tool dropped the copy's owner");
+}

@@ -80,3 +80,30 @@ async fn a_claim_from_an_earlier_release_is_protected_from_argo_cd_once() {
     let annotations = &api.object(&path)["metadata"]["annotations"];
     assert_eq!(annotations["argocd.argoproj.io/sync-options"], "Prune=false,Delete=false");
 }
+
+#[tokio::test]
+async fn objects_from_an_earlier_release_are_excluded_from_velero_once_and_a_refusal_blocks_nothing() {
+    const LABEL: &str = "velero.io/exclude-from-backup";
+    let (api, context) = with_claim(json!({"type": "Volume"})).await;
+    let (set, claim, opted_in) =
+        (format!("{SETS}/sessions-1"), format!("{CLAIMS}/{NAME}"), format!("{SETS}/sessions-2"));
+    look(&context).await;
+    let (spec, degraded) = (api.object(&set)["spec"].clone(), condition(&api, "Degraded"));
+    for path in [&set, &claim] {
+        api.change(path, |object| drop(object["metadata"]["labels"].as_object_mut().unwrap().remove(LABEL)));
+    }
+    api.change(&opted_in, |object| object["metadata"]["labels"][LABEL] = json!("false"));
+    api.refuse(Method::PATCH, "statefulsets");
+    api.refuse(Method::PATCH, "persistentvolumeclaims");
+    assert!(look(&context).await.failed.is_none());
+    assert_eq!(condition(&api, "Degraded"), degraded);
+    api.refuse_nothing();
+    api.take_writes();
+    for _ in 0..3 {
+        look(&context).await;
+    }
+    assert_eq!(api.take_writes(), [format!("PATCH {set}"), format!("PATCH {claim}")]);
+    let label = |path: &String| api.object(path)["metadata"]["labels"][LABEL].clone();
+    assert_eq!([&set, &claim, &opted_in].map(label), ["true", "true", "false"]);
+    assert_eq!(api.object(&set)["spec"], spec);
+}

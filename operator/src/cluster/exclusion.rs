@@ -1,0 +1,55 @@
+//! Excludes StatefulSets and PVCs that an earlier release created from Velero backups. Only their metadata changes, so
+//! no pod restarts. Pods and Secrets stay as they are, because the operator has no right to patch them.
+
+use std::fmt::Debug;
+
+use k8s_openapi::NamespaceResourceScope;
+use k8s_openapi::api::apps::v1::StatefulSet;
+use k8s_openapi::api::core::v1::PersistentVolumeClaim;
+use kube::api::{Api, Patch};
+use kube::{Client, Resource, ResourceExt};
+use ringmaster_plan::names::EXCLUDED_FROM_BACKUP;
+use serde::de::DeserializeOwned;
+use serde_json::json;
+
+use super::act::own_patch;
+use super::within;
+
+/// How many objects of a kind one reconciliation patches, so that a large cluster's next steps do not wait for all.
+const AT_ONCE_MAX: usize = 16;
+
+/// A cluster's objects that lack the label.
+#[derive(Debug)]
+pub(crate) struct Unexcluded {
+    pub(super) sets: Vec<StatefulSet>,
+    pub(super) claims: Vec<PersistentVolumeClaim>,
+}
+
+/// Copies the next objects to patch. Any value of the label counts, so that a user can set it to `false`.
+pub(super) fn unlabelled<'a, K: Resource + Clone + 'a>(objects: impl Iterator<Item = &'a K>) -> Vec<K> {
+    let (label, _) = EXCLUDED_FROM_BACKUP;
+    objects.filter(|object| !object.labels().contains_key(label)).take(AT_ONCE_MAX).cloned().collect()
+}
+
+impl Unexcluded {
+    /// Nothing depends on the label, so a failure is only logged, and the next reconciliation tries again.
+    pub(super) async fn exclude(&self, client: &Client, namespace: &str) {
+        label(Api::namespaced(client.clone(), namespace), &self.sets).await;
+        label(Api::namespaced(client.clone(), namespace), &self.claims).await;
+    }
+}
+
+async fn label<K>(api: Api<K>, objects: &[K])
+where
+    K: Resource<DynamicType = (), Scope = NamespaceResourceScope> + Clone + Debug + DeserializeOwned,
+{
+    let (label, value) = EXCLUDED_FROM_BACKUP;
+    for object in objects {
+        let name = object.name_any();
+        let patch = Patch::Merge(json!({"metadata": {"uid": object.uid(), "labels": {label: value}}}));
+        if let Err(error) = within("patch labels", api.patch(&name, &own_patch(), &patch)).await {
+            tracing::warn!(kind = %K::kind(&()), %name, %error, "failed to exclude an object from Velero backups");
+            return;
+        }
+    }
+}
