@@ -1,4 +1,4 @@
-//! The picture: what Ringmaster takes as a part of what the best peer does, as bars with their spread, beside the goals.
+//! The picture: Ringmaster's costs relative to the best peer's, as bars with their spread.
 
 use std::fmt::Write as _;
 
@@ -16,7 +16,6 @@ const WIDTH_PX: f64 = 852.0;
 /// A longer bar is cut off; its number says how long it is.
 const RATIO_MAX: f64 = 1.3;
 
-const REACHED: &str = "#2f8f5b";
 const BETTER: &str = "#6ea8d8";
 const WORSE: &str = "#d98a4b";
 
@@ -33,8 +32,8 @@ pub(crate) fn ratios(measures: &[(&str, Measure)]) -> String {
         "<svg xmlns=\"http://www.w3.org/2000/svg\" viewBox=\"0 0 {WIDTH_PX} {height}\" width=\"{WIDTH_PX}\" height=\"{height}\" \
          font-family=\"system-ui, sans-serif\" font-size=\"13\" fill=\"#24292f\">\n\
          <rect width=\"100%\" height=\"100%\" fill=\"white\"/>\n\
-         <text x=\"20\" y=\"30\" font-size=\"18\" font-weight=\"600\">What Ringmaster takes, as a part of what the best peer takes</text>\n\
-         <text x=\"20\" y=\"50\" fill=\"#57606a\">Shorter is better. Bars are medians, thin lines go from the least to the greatest round.</text>\n"
+         <text x=\"20\" y=\"30\" font-size=\"18\" font-weight=\"600\">CPU, latency and memory, relative to the best peer</text>\n\
+         <text x=\"20\" y=\"50\" fill=\"#57606a\">Shorter is better. Bars are medians, and thin lines show the range of the rounds.</text>\n"
     );
     legend(&mut svg);
     let (top, bottom) = (HEAD_PX, height - FOOT_PX + 6.0);
@@ -64,7 +63,7 @@ pub(crate) fn ratios(measures: &[(&str, Measure)]) -> String {
 }
 
 fn legend(svg: &mut String) {
-    let entries = [(REACHED, "goal reached"), (BETTER, "less than any peer"), (WORSE, "more than a peer")];
+    let entries = [(BETTER, "less than any peer"), (WORSE, "more than a peer")];
     for (place, (colour, text)) in entries.into_iter().enumerate() {
         let x = 20.0 + place as f64 * 130.0;
         let _ = writeln!(
@@ -74,19 +73,10 @@ fn legend(svg: &mut String) {
             x + 15.0,
         );
     }
-    let _ = writeln!(
-        svg,
-        "<line x1=\"414\" x2=\"414\" y1=\"58\" y2=\"72\" stroke=\"#24292f\" stroke-width=\"2\"/>\
-         <text x=\"422\" y=\"69\" font-size=\"12\">goal</text>"
-    );
 }
 
 fn row(svg: &mut String, y: f64, measure: &Measure, ratio: Spread) {
-    let colour = match measure.goal {
-        Some(goal) if ratio.median <= goal => REACHED,
-        _ if ratio.median <= 1.0 => BETTER,
-        _ => WORSE,
-    };
+    let colour = if ratio.median <= 1.0 { BETTER } else { WORSE };
     let (bar, middle, baseline) = (y + (ROW_PX - BAR_PX) / 2.0, y + ROW_PX / 2.0, y + ROW_PX / 2.0 + 4.5);
     let end = x_of(ratio.median);
     let _ = writeln!(
@@ -101,17 +91,7 @@ fn row(svg: &mut String, y: f64, measure: &Measure, ratio: Spread) {
         x_of(ratio.min),
         x_of(ratio.max),
     );
-    let mut text = format!("{:.2}", ratio.median);
-    if let Some(goal) = measure.goal {
-        let x = x_of(goal);
-        let _ = writeln!(
-            svg,
-            "<line x1=\"{x}\" x2=\"{x}\" y1=\"{}\" y2=\"{}\" stroke=\"#24292f\" stroke-width=\"2\"/>",
-            bar - 3.0,
-            bar + BAR_PX + 3.0,
-        );
-        let _ = write!(text, " (goal {goal})");
-    }
+    let text = format!("{:.2}", ratio.median);
     let _ = writeln!(svg, "<text x=\"{}\" y=\"{baseline}\">{text}</text>", x_of(RATIO_MAX) + 10.0);
 }
 
