@@ -32,8 +32,10 @@ const DEFRAG_WAIT_MAX: Duration = Duration::from_secs(2);
 /// So much data is worth transparent huge pages.
 const LARGE_PAGES_FROM_BYTES: u64 = 8 << 20;
 
+type Member = (Weak<Driver<RealEnv>>, Weak<Shared>);
+
 /// The member of the present generation.
-static WATCHED: Mutex<Option<(Weak<Driver<RealEnv>>, Weak<Shared>)>> = Mutex::new(None);
+static WATCHED: Mutex<Option<Member>> = Mutex::new(None);
 static LEVEL: Mutex<Level> = Mutex::new(Level::None);
 
 /// Has the monitor watch this member from now on.

@@ -199,7 +199,7 @@ fn settings_are_taken_where_they_change_nothing_and_refused_with_a_reason_where_
     assert_eq!(client.ask("CONFIG GET hz maxmemory-samples"), "[hz 50 maxmemory-samples 10]");
     for (refused, why) in [
         ("hz 20 appendonly yes", "is set by 'storage'"),
-        ("maxmemory 100mb", "it is memory.max of the CacheCluster"),
+        ("maxmemory 100mb", "change memory.max of the CacheCluster instead"),
         ("cluster-slot-stats-enabled yes", "no figures for single slots"),
         ("hz fast", "couldn't be parsed into an integer"),
         ("activedefrag 1", "argument must be 'yes' or 'no'"),

@@ -105,10 +105,10 @@ impl Spec {
             no("metadata.name", "must be at most 40 lower-case letters, digits and '-', and begin with a letter");
         }
         if !(1..=200).contains(&spec.shards) {
-            no("spec.shards", "must lie between 1 and 200");
+            no("spec.shards", "must be between 1 and 200");
         }
         if !(1..=5).contains(&spec.copies) {
-            no("spec.copies", "must lie between 1 and 5, the primary included");
+            no("spec.copies", "must be between 1 and 5, the primary included");
         }
         if spec.shards.saturating_mul(spec.copies) > MEMBERS_MAX {
             no("spec.shards", "times spec.copies must be at most 400");
@@ -118,7 +118,7 @@ impl Spec {
         }
         let consistency = &spec.consistency;
         if !(1..=spec.copies.max(1)).contains(&consistency.min_in_sync) {
-            no("spec.consistency.minInSync", "must lie between 1 and copies");
+            no("spec.consistency.minInSync", "must be between 1 and copies");
         }
         let maintenance = &spec.maintenance;
         if maintenance.max_surge < 1 {

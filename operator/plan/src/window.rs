@@ -29,7 +29,7 @@ impl MaintenanceWindow {
         let from =
             Time::strptime("%H:%M", from).map_err(|_| format!("from must be a time such as 02:00, not {from}"))?;
         if !(1..=24).contains(hours) {
-            return Err("hours must lie between 1 and 24".to_owned());
+            return Err("hours must be between 1 and 24".to_owned());
         }
         let all = [Day::Mon, Day::Tue, Day::Wed, Day::Thu, Day::Fri, Day::Sat, Day::Sun];
         let days = if days.is_empty() { &all[..] } else { &days[..] };

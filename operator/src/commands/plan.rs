@@ -234,7 +234,7 @@ mod tests {
     #[test]
     fn a_plan_for_a_specification_that_is_not_usable_says_what_is_wrong_with_it() {
         let text = plan_of("{shards: 0, copies: 2}");
-        assert!(text.contains("InvalidSpec: spec.shards: must lie between 1 and 200"), "{text}");
+        assert!(text.contains("InvalidSpec: spec.shards: must be between 1 and 200"), "{text}");
     }
 
     #[test]

@@ -164,10 +164,12 @@ fn memory(call: &Call<'_>, lines: &mut Lines) {
     lines.add_bytes("used_memory_rss", resident);
     lines.add_bytes("used_memory_peak", peak);
     lines.add("used_memory_peak_perc", format_args!("{:.2}%", percent(used, peak)));
-    // The program and its threads, and what is held for clients.
+    // The program and its threads, and what is held for clients and replicas.
+    let backlog = engine.log().lag_after(engine.log().kept_after()).lacks_bytes as u64;
     let (startup, clients) = (shared.startup_bytes, shared.registry.memory_bytes() as u64);
-    let accounted = used.saturating_add(startup).saturating_add(clients);
-    lines.add("used_memory_overhead", startup.saturating_add(clients));
+    let overhead = startup.saturating_add(clients).saturating_add(backlog);
+    let accounted = used.saturating_add(overhead);
+    lines.add("used_memory_overhead", overhead);
     lines.add("used_memory_startup", startup);
     lines.add("used_memory_dataset", used);
     lines.add("used_memory_dataset_perc", format_args!("{:.2}%", percent(used, used)));
@@ -195,6 +197,7 @@ fn memory(call: &Call<'_>, lines: &mut Lines) {
     lines.add_all(0, "rss_overhead_bytes mem_not_counted_for_evict");
     lines.add_all(0, "mem_clients_slaves mem_cluster_links mem_aof_buffer");
     lines.add("mem_clients_normal", clients);
+    lines.add("mem_replication_backlog", backlog);
     lines.add("mem_allocator", "mimalloc");
     lines.add("active_defrag_running", u8::from(defrag.is_running));
     lines.add("memory_pressure", monitor::level());

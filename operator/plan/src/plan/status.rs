@@ -534,7 +534,7 @@ fn data_lost(view: &View<'_>, draft: &Draft) -> ConditionDraft {
         // Whom nobody can ask may have lost something before: that stays true.
         return match view.remembered.data_loss() {
             Some(lost) => ConditionDraft::new(true, &lost.reason, lost.message.as_str()),
-            None => ConditionDraft::new(false, "NothingLost", "no acknowledged write was lost"),
+            None => ConditionDraft::new(false, "NothingLost", "no loss of acknowledged writes is known"),
         };
     };
     // A generation without its Secret is being recovered.
@@ -559,7 +559,7 @@ fn data_lost(view: &View<'_>, draft: &Draft) -> ConditionDraft {
     let reason = if whole.is_some() { "NoCopyLeft" } else { "LastWritesLost" };
     let losses: Vec<String> = whole.into_iter().chain(disks::lost_tails(view, ring)).collect();
     match losses.is_empty() {
-        true => ConditionDraft::new(false, "NothingLost", "no acknowledged write was lost"),
+        true => ConditionDraft::new(false, "NothingLost", "no loss of acknowledged writes is known"),
         false => ConditionDraft::new(true, reason, losses.join("; ")),
     }
 }
