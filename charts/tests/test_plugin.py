@@ -210,7 +210,9 @@ def test_a_plan_says_what_the_drain_of_a_node_does(plugin):
     )
     on_node = [member for member in Api.objects[PODS]["items"] if member["spec"]["nodeName"] == "node1"]
     assert len(moved) == len(on_node) > 0, text
-    assert re.search(r"the drain then waits until the replaced members have been idle for \d+ s$", text, re.MULTILINE), text
+    assert re.search(
+        r"the drain then waits until the replaced members have been idle for \d+ s$", text, re.MULTILINE
+    ), text
 
 
 def test_a_client_starts_at_the_primary_of_a_shard_with_the_first_password(plugin, monkeypatch):
