@@ -7,9 +7,9 @@
 //! |---|---|
 //! | under 4 | defragmentation works harder |
 //! | under 2 | writers are slowed. Once defragmentation can free no more, the limit for data is lowered until 3 are free |
-//! | under 1/2 | writes that need memory are refused, whatever the policy |
 //!
 //! A lower limit makes the primary evict or answer `OOM`, as its policy says. If eviction frees no memory, the limit is not lowered further.
+//! If less than one margin is free even with half of the clients' share, writes that need memory are refused, whatever the policy.
 
 use serde::{Deserialize, Serialize};
 
@@ -107,7 +107,9 @@ pub(super) fn margin_of(limit_bytes: u64) -> u64 {
 #[derive(Clone, Copy)]
 struct Room {
     limit: u64,
+    /// It includes `for_clients`.
     occupied: u64,
+    for_clients: u64,
     margin: u64,
 }
 
@@ -115,7 +117,7 @@ impl Room {
     fn of(reading: &Reading) -> Self {
         let (limit, margin) = (reading.limit_bytes, margin_of(reading.limit_bytes));
         let for_clients = reading.client_bytes_left.min(limit / CLIENTS_DIVISOR);
-        Self { limit, occupied: reading.held_bytes.saturating_add(for_clients), margin }
+        Self { limit, occupied: reading.held_bytes.saturating_add(for_clients), for_clients, margin }
     }
 
     /// By how many bytes it misses so many free margins.
@@ -124,7 +126,7 @@ impl Room {
     }
 
     fn refuses_writes(self) -> bool {
-        self.lacks(1) > self.margin / 2
+        self.lacks(1) > self.for_clients / 2
     }
 }
 
@@ -219,7 +221,8 @@ mod tests {
         assert_eq!((some.level, some.awaits_defrag), (Level::Slowed, true));
         assert_eq!([some, most].map(|decision| decision.demand.writers_wait_percent), [40, 95]);
         assert_eq!((most.demand.data_bytes_max, most.demand.refuses_writes), (None, false));
-        let full = fragmented(1_470);
+        assert!(!fragmented(1_510).demand.refuses_writes);
+        let full = fragmented(1_520);
         assert!(full.demand.refuses_writes && !full.is_exhausted && fragmented(1_595).is_exhausted);
         assert_eq!(pressure.decide(&reading(1_432, 1_024)).demand.data_bytes_max, Some(989 * MIB));
     }
