@@ -14,6 +14,11 @@ mod pressure;
 
 pub(crate) use pressure::Demand;
 
+/// The resident memory of this process.
+pub(crate) fn resident_bytes() -> Option<u64> {
+    Some(cgroup::resident()?.bytes)
+}
+
 /// For how many bytes of data the container has room now, if so many are needed beside them. None without a limit.
 pub(crate) fn room(beside_data: Option<u64>) -> Option<u64> {
     Some(room_within(beside_data?, cgroup::own()?.limit()?))

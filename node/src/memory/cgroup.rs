@@ -63,7 +63,7 @@ impl Cgroup {
 }
 
 /// The resident memory of this process.
-#[derive(Clone, Copy, Debug, Default)]
+#[derive(Clone, Copy, Debug)]
 pub(super) struct Resident {
     pub(super) bytes: u64,
     /// Without mapped files, which is nearly only the program itself.

@@ -70,7 +70,7 @@ pub(crate) fn samples() -> [Sample; 5] {
     let levels =
         "0 none, 1 defragmenting harder, 2 slowing writes, 3 evicting or refusing writes for the container's limit";
     [
-        gauge("memory_resident_bytes", "Resident memory of the process", cgroup::resident().unwrap_or_default().bytes),
+        gauge("memory_resident_bytes", "Resident memory of the process", super::resident_bytes().unwrap_or(0)),
         gauge("memory_fragmented_bytes", "Memory that defragmentation can free", figures.fragmented_bytes),
         gauge("memory_container_limit_bytes", "Memory limit of the container; 0 for none", limit.unwrap_or(0)),
         gauge("memory_pressure", levels, level()),

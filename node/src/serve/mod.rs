@@ -295,7 +295,7 @@ impl Shared {
             stats: Stats::default(),
             rates: Rates::default(),
             used_bytes_peak: AtomicU64::new(0),
-            startup_bytes: process::resident_bytes().unwrap_or(0),
+            startup_bytes: crate::memory::resident_bytes().unwrap_or(0),
             role: AtomicU64::new(0),
             slots_by: AtomicU64::new(0),
             slots_shared_out: Notify::new(),

@@ -16,11 +16,6 @@ pub(super) fn cpu_times() -> Option<CpuTimes> {
     parse_stat(&read_to_string("/proc/self/stat").ok()?)
 }
 
-/// The memory that the process occupies.
-pub(super) fn resident_bytes() -> Option<u64> {
-    kilobytes_of("/proc/self/status", "VmRSS:")
-}
-
 /// The memory of the machine.
 pub(super) fn system_bytes() -> Option<u64> {
     kilobytes_of("/proc/meminfo", "MemTotal:")
@@ -50,6 +45,7 @@ fn parse_stat(stat: &str) -> Option<CpuTimes> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::memory::resident_bytes;
 
     #[test]
     fn processor_times_are_read_whatever_the_program_is_called() {

@@ -9,7 +9,7 @@ use std::sync::atomic::Ordering;
 use ringmaster_engine::{DATABASES, ReplyBuf};
 
 use super::{Call, replication};
-use crate::memory::{defrag, monitor};
+use crate::memory::{defrag, monitor, resident_bytes};
 use crate::serve::REDIS_VERSION;
 use crate::serve::pubsub::Kind;
 use crate::serve::{config, process};
@@ -158,7 +158,7 @@ fn memory(call: &Call<'_>, lines: &mut Lines) {
     let (shared, engine) = (call.shared(), &call.shared().engine);
     let (used, limit) = (engine.used_bytes(), engine.maxmemory_bytes());
     let peak = shared.note_used_bytes();
-    let resident = process::resident_bytes().unwrap_or(used);
+    let resident = resident_bytes().unwrap_or(used);
     let (scripts, script_bytes) = engine.scripts_kept();
     lines.add_bytes("used_memory", used);
     lines.add_bytes("used_memory_rss", resident);
