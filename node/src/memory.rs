@@ -14,6 +14,9 @@ mod pressure;
 
 pub(crate) use pressure::Demand;
 
+/// A lowered limit is at most this part below the data.
+const STEP_DIVISOR: u64 = 32;
+
 /// The resident memory of this process.
 pub(crate) fn resident_bytes() -> Option<u64> {
     Some(cgroup::resident()?.bytes)
@@ -28,6 +31,13 @@ pub(crate) fn room(beside_data: Option<u64>) -> Option<u64> {
 fn room_within(beside_data: u64, limit: u64) -> u64 {
     let left = limit.saturating_sub(beside_data);
     left - left / 5
+}
+
+/// The engine's next limit on the way from the present one down to what the container has room for. The engine tolerates only a sixteenth over
+/// its limit: beyond that, one write has to evict all the excess, and gets `OOM` if it cannot.
+pub(crate) fn step_down(present: u64, wanted: u64, data_bytes: u64) -> u64 {
+    let next = data_bytes - data_bytes / STEP_DIVISOR;
+    wanted.max(if present == 0 { next } else { next.min(present) })
 }
 
 /// The bytes of data that this member was made for or has grown to; 0 for no limit.
@@ -56,6 +66,13 @@ mod tests {
         for data in 100..120 {
             assert!(room_within(0, data + data / 4) >= data);
         }
+    }
+
+    #[test]
+    fn a_lowered_limit_stays_just_below_the_data_and_does_not_follow_it_up() {
+        assert_eq!([3_200, 2_900, 100].map(|data| step_down(3_200, 2_850, data)), [3_100, 2_850, 2_850]);
+        assert_eq!([step_down(3_100, 2_850, 3_290), step_down(0, 2_850, 3_200)], [3_100, 3_100]);
+        assert_eq!(step_down(2_850, 3_000, 2_850), 3_000);
     }
 
     #[test]

@@ -577,7 +577,11 @@ fn start_housekeeper(control: Weak<Control<RealEnv>>, options: &Options, graveya
             let evicts = driver.engine().eviction().takes_any_key();
             let demand = driver.memory_demand();
             let configured = size.limit(asked, evicts, || memory::room(beside_data));
-            driver.engine().lower_memory(configured, demand.bound(configured));
+            let limit = match demand.bound(configured) {
+                wanted if wanted == configured => configured,
+                wanted => memory::step_down(driver.engine().maxmemory_bytes(), wanted, driver.engine().used_bytes()),
+            };
+            driver.engine().lower_memory(configured, limit);
             driver.engine().set_out_of_memory(demand.refuses_writes);
             let now = ringmaster_engine::UnixMs(wall_now_ms());
             // The later pieces of a restore rest on the keys that the earlier ones brought.
