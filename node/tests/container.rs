@@ -98,14 +98,15 @@ impl Shard {
         until("equal copies", || digests(one).filter(|all| !all.is_null() && Some(all) == digests(other).as_ref()));
     }
 
-    /// Waits until both copies hold less than 32 MiB beside their data. Without defragmentation it is about 75, and without data about 20.
+    /// Waits until both copies have freed their sparse pages. Beside its data a member then holds about 20 MiB, and up to 16 more in partly used
+    /// huge pages. Without defragmentation it would also hold the 55 MiB that were deleted.
     fn until_compact(&self, what: &str) {
         for node in [self.primary, self.replica] {
             let beside = || self.kernel_bytes(node, "RssAnon").saturating_sub(self.nodes[node].status().used_bytes);
             until(&format!("member {node} to free the memory of {what}"), || {
                 let (beside, fragmented) = (beside(), self.metric(node, "ringmaster_memory_fragmented_bytes"));
                 println!("member {node}: {} MiB beside the data, {} MiB fragmented", beside / MIB, fragmented / MIB);
-                (beside < 32 * MIB).then_some(())
+                (beside < 48 * MIB && fragmented < 8 * MIB).then_some(())
             });
         }
         self.until_equal();
