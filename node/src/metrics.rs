@@ -32,6 +32,10 @@ pub enum SampleValue {
     Gauge(f64),
 }
 
+pub(crate) fn gauge(name: &'static str, help: &'static str, value: f64) -> Sample {
+    Sample { name, help, value: SampleValue::Gauge(value) }
+}
+
 pub(crate) fn text(samples: Vec<Sample>, labelled: Labelled) -> String {
     let mut registry = Registry::with_prefix("ringmaster");
     for Sample { name, help, value } in samples {

@@ -10,7 +10,7 @@ use crate::anew::FormerRing;
 use crate::control::{Control, Driver};
 use crate::env::{Env, RealEnv};
 use crate::memory;
-use crate::metrics::{self, Connected, Labelled, Sample, SampleValue};
+use crate::metrics::{self, Connected, Labelled, Sample, SampleValue, gauge};
 use crate::serve::CommandTotals;
 use crate::storage::StorageReport;
 
@@ -224,8 +224,4 @@ fn witness_role(ring: Option<&Ring>, holder: Holder) -> Role {
 
 fn one_if(holds: bool) -> f64 {
     f64::from(u8::from(holds))
-}
-
-fn gauge(name: &'static str, help: &'static str, value: f64) -> Sample {
-    Sample { name, help, value: SampleValue::Gauge(value) }
 }

@@ -22,7 +22,7 @@ pub(crate) enum ReplicaFrame {
     AckWithDisk { epoch: ShardEpoch, seq: Seq, disk: DiskAck },
     /// In place of `Subscribe`, from a member that loads its disk. Answered by [`PrimaryFrame::History`], or refused. Of the same level.
     AskHistory,
-    /// What the replica's container needs of the primary, whenever that changes. Of level
+    /// What the replica's container needs of the primary, repeated while it needs anything. Of level
     /// [`Feature::MemoryPressure`](ringmaster_ring::Feature::MemoryPressure).
     Memory(Demand),
 }

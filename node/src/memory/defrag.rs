@@ -151,7 +151,7 @@ struct Worker {
     /// The last round in which it has counted.
     round: u64,
     pass: Option<DefragPass>,
-    /// The share of its time that the pass gets.
+    /// The share of its time that the pass asks for, before the bounds apply.
     share: f64,
     busy_steps: u32,
     /// The pages that the last pass was to empty, until the thread has counted again.
@@ -178,7 +178,7 @@ impl Worker {
             None => self.count(&round, engine.used_bytes()),
         }
         self.report(|report| (report.is_running, report.worked_at) = (self.pass.is_some(), Instant::now()));
-        let share = if round.urgency == Urgency::Pressure { SHARE_MAX } else { self.share.max(SHARE_MIN) };
+        let share = if round.urgency == Urgency::Pressure { SHARE_MAX } else { self.share.clamp(SHARE_MIN, SHARE_MAX) };
         Some(began.elapsed().min(STEP * 20).mul_f64((1.0 - share) / share))
     }
 
@@ -226,7 +226,7 @@ impl Worker {
         let worth = (used_bytes / divisor).max(least);
         let gain = own - self.pinned_bytes;
         if round.urgency != Urgency::Off && all - self.pinned_bytes >= worth && gain >= worth / threads.max(1) {
-            self.share = (EFFORT * all as f64 / used_bytes.max(1) as f64).clamp(SHARE_MIN, SHARE_MAX);
+            self.share = EFFORT * all as f64 / used_bytes.max(1) as f64;
             (self.pass, self.last_chosen) = (Some(DefragPass::new(&sparse)), Some(sparse));
         } else {
             self.report(|report| report.exhausted_round = round.number);

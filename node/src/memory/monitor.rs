@@ -11,7 +11,7 @@ use super::pressure::{Decision, Level, Pressure, Reading, margin_of};
 use crate::control::Driver;
 use crate::env::RealEnv;
 use crate::heap;
-use crate::metrics::{Sample, SampleValue};
+use crate::metrics::{self, Sample, SampleValue};
 use crate::serve::Shared;
 
 /// It measures so often that writers cannot fill the container between two measurements, even at this speed.
@@ -65,7 +65,7 @@ pub(crate) fn level() -> u64 {
 }
 
 pub(crate) fn samples() -> [Sample; 5] {
-    let gauge = |name, help, value: u64| Sample { name, help, value: SampleValue::Gauge(value as f64) };
+    let gauge = |name, help, value: u64| metrics::gauge(name, help, value as f64);
     let (figures, limit) = (defrag::figures(), cgroup::own().and_then(cgroup::Cgroup::limit));
     let levels =
         "0 none, 1 defragmenting harder, 2 slowing writes, 3 evicting or refusing writes for the container's limit";

@@ -34,8 +34,8 @@ impl<E: Env> Driver<E> {
         self.keep_log();
     }
 
-    /// Makes writers wait for replicas that are behind and for copies that are short of memory, as far as these need it, and makes the log keep the records that they lack. To be
-    /// called once in every `period`.
+    /// Makes writers wait for replicas that are behind and for copies that are short of memory, as far as these need
+    /// it, and makes the log keep the records that replicas lack. To be called once in every `period`.
     pub(crate) fn pace_writers(&self, period: Duration) {
         let Some(ring) = self.view.ring() else { return };
         let shard = ring.members.get(&self.holder.member).and_then(|member| ring.shards.get(&member.shard?));
