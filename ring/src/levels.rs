@@ -82,6 +82,9 @@ pub enum Feature {
     UsageOfMovedKeys,
     /// A replica tells its primary when its container is short of memory: a frame of a stream.
     MemoryPressure,
+    /// The proxy port and buckets behave like one server: numbered databases, buckets on one shard, their scripts and
+    /// channels, and events from all shards.
+    OneServer,
 }
 
 impl Feature {
@@ -104,6 +107,7 @@ impl Feature {
             Self::Backups => FeatureLevel(9),
             Self::CopiesKeepTheirPlace | Self::KeyedDigests | Self::UsageOfMovedKeys => FeatureLevel(10),
             Self::MemoryPressure => FeatureLevel(10),
+            Self::OneServer => FeatureLevel(11),
         }
     }
 }
@@ -112,7 +116,7 @@ impl FeatureLevel {
     /// The level of the first release.
     pub const FIRST: Self = Self(1);
     /// The highest level that this version supports.
-    pub const SUPPORTED: Self = Self(10);
+    pub const SUPPORTED: Self = Self(11);
 
     /// Whether `feature` may be used at this level.
     #[must_use]
