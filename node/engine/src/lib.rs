@@ -45,8 +45,8 @@ pub use log::{Batch, HeldThrough, Lag, ShardLog, Trimmed};
 pub use rdb::{dump_libraries, read_libraries};
 pub use record::BadRecord;
 pub use resp::{
-    ParseLimits, Parsed, Protocol, ProtocolError, ReplyBuf, RequestParser, parse_int, reserve_for, short_request,
-    text_of, write_double,
+    Lookups, ParseLimits, Parsed, Protocol, ProtocolError, ReplyBuf, RequestParser, parse_int, reserve_for,
+    short_request, text_of, write_double,
 };
 pub use slots::{ServedSlots, SlotState, SlotStates};
 pub use table::{

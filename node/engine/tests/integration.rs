@@ -19,6 +19,7 @@ mod expiring_fields;
 mod extremes;
 mod functions;
 mod long_removals;
+mod lookups;
 mod models;
 mod moved_usage;
 mod moves;

@@ -189,6 +189,7 @@ pub(crate) fn bitop(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) -> 
     let mut len = 0;
     for key in keys {
         let key = txn.key(key);
+        txn.count_next_lookup();
         len = len.max(with_string(txn, &key, <[u8]>::len)?);
     }
     txn.reserve_record(len)?;
@@ -369,6 +370,9 @@ fn field_steps(mut rest: &[&[u8]]) -> Result<Vec<FieldStep>, CommandError> {
 
 fn run_fields(txn: &mut Txn<'_>, key: &[u8], steps: &[FieldStep], reply: &mut ReplyBuf) -> CommandResult {
     let key = txn.key(key);
+    if steps.iter().all(|step| step.action == Action::Get) {
+        txn.count_next_lookup();
+    }
     with_string(txn, &key, |_| ())?;
     // A write makes the string long enough for all writes, even one that overflows and fails.
     let writes = steps.iter().filter(|step| step.action != Action::Get);

@@ -352,6 +352,7 @@ fn search(txn: &mut Txn<'_>, args: &[&[u8]], form: Form, reply: &mut ReplyBuf) -
     let at = if form == Form::SearchStore { 2 } else { 1 };
     let (key, seed) = (txn.key(args.get(at).ok_or(CommandError::Syntax)?), txn.engine.seed);
     let mut transient = Transient::new(txn, reply);
+    txn.count_next_lookup();
     let set = txn.sorted_set(&key)?;
     let locate = |member: &[u8]| match set {
         None => Ok(None),

@@ -208,6 +208,7 @@ pub(crate) fn hgetex(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) ->
         Ok(())
     })?;
     let key = txn.key(key);
+    txn.count_next_lookup();
     txn.hash(&key)?;
     let expiry = match option {
         Some(ExpiryOption::Amount(unit, amount)) => Some(Expiry::parse(txn, unit, amount, "hgetex")?),

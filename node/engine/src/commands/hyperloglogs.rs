@@ -43,6 +43,7 @@ pub(crate) fn pfcount(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) -
     let mut registers = Registers::default();
     for key in keys {
         let key = txn.key(key);
+        txn.count_next_lookup();
         if let Some(value) = read(txn, &key)? {
             registers.raise_all(&value)?;
         }
@@ -56,6 +57,7 @@ pub(crate) fn pfmerge(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) -
     let (mut registers, mut any_dense) = (Registers::default(), false);
     for key in keys {
         let key = txn.key(key);
+        txn.count_next_lookup();
         if let Some(value) = read(txn, &key)? {
             any_dense |= value.is_dense();
             registers.raise_all(&value)?;

@@ -24,7 +24,7 @@ pub(crate) fn del(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) -> Co
 
 pub(crate) fn exists(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) -> CommandResult {
     let [_, keys @ ..] = args else { return Err(CommandError::Syntax) };
-    reply.count(keys.iter().filter(|key| txn.peek(&txn.key(key)).is_some()).count());
+    reply.count(keys.iter().filter(|key| txn.count_lookup(key)).count());
     Ok(())
 }
 
@@ -33,6 +33,7 @@ pub(crate) fn touch(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) -> 
     let mut touched = 0;
     for key in keys {
         let key = txn.key(key);
+        txn.count_next_lookup();
         touched += i64::from(txn.touch(&key).is_some());
     }
     reply.integer(touched);
@@ -180,6 +181,7 @@ pub(crate) fn copy(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) -> C
         return Err(CommandError::Other("ERR source and destination objects are the same"));
     }
     let (from, to) = (txn.key(from), txn.key_in(db, to));
+    txn.count_next_lookup();
     let may = txn.peek(&from).is_some() && (replace || txn.peek(&to).is_none());
     if may {
         txn.copy(&from, &to)?;

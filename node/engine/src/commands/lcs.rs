@@ -50,6 +50,7 @@ pub(crate) fn lcs(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) -> Co
 
 fn text_of_key(txn: &mut Txn<'_>, name: &[u8]) -> Result<Vec<u8>, CommandError> {
     let key = txn.key(name);
+    txn.count_next_lookup();
     match txn.entry(&key).map(Entry::value) {
         None => Ok(Vec::new()),
         Some(ValueRef::String(text)) => Ok(text.to_vec()),

@@ -15,6 +15,7 @@ pub(super) fn getex_fill(txn: &mut Txn<'_>, key: &[u8], options: &[&[u8]], reply
     let FillOptions { hold_ms, below_ms, wait } = FillOptions::parse(options)?;
     let (key, UnixMs(now_ms)) = (txn.key(key), txn.now);
     reply.array(2);
+    txn.count_next_lookup();
     let (is_absent, ends_soon) = match txn.entry(&key) {
         None => {
             reply.null();

@@ -274,6 +274,7 @@ fn combine(
         .iter()
         .map(|name| {
             let key = txn.key(name);
+            txn.count_next_lookup();
             Ok((txn.set(&key)?.map_or(0, |set| set.len()), *name))
         })
         .collect::<Result<_, CommandError>>()?;

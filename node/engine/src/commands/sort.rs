@@ -71,6 +71,7 @@ impl<'a> Pattern<'a> {
             return read(None);
         }
         let (key, seed, now) = (txn.key(&name), txn.engine.seed, txn.now);
+        txn.count_next_lookup();
         read(match (txn.entry(&key).map(Entry::value), field) {
             (Some(ValueRef::String(value)), None) => Some(value),
             (Some(ValueRef::Hash(hash)), Some(field)) => hash.at(now).get(seed, field),
@@ -179,6 +180,7 @@ fn sort_elements(txn: &mut Txn<'_>, args: &[&[u8]], may_store: bool, reply: &mut
     let mut options = SortOptions::parse(txn, name, options, may_store)?;
     let (key, mut transient) = (txn.key(name), Transient::new(txn, reply));
     let mut copy = |element| transient.copy(element);
+    txn.count_next_lookup();
     let (elements, is_set): (Result<Vec<_>, _>, bool) = match txn.entry(&key).map(Entry::value) {
         None => (Ok(Vec::new()), false),
         Some(ValueRef::List(list)) => (list.range(0, usize::MAX).map(&mut copy).collect(), false),

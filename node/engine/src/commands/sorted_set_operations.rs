@@ -200,6 +200,7 @@ fn counted_keys<'a, 'b>(
 fn check_types(txn: &mut Txn<'_>, keys: &[&[u8]]) -> Result<(), CommandError> {
     for key in keys {
         let key = txn.key(key);
+        txn.count_next_lookup();
         match txn.entry(&key).map(Entry::value) {
             None | Some(ValueRef::Set(_) | ValueRef::SortedSet(_)) => {}
             Some(_) => return Err(CommandError::WrongType),

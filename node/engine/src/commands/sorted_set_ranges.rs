@@ -115,6 +115,7 @@ pub(crate) fn zrangestore(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBu
     let stretch = options.stretch(first, last)?;
     let (from, to) = (txn.key(from), txn.key(to));
     let mut transient = Transient::new(txn, reply);
+    txn.count_next_lookup();
     let members: Vec<(Vec<u8>, f64)> = match txn.sorted_set(&from)? {
         None => Vec::new(),
         Some(set) => {

@@ -209,6 +209,7 @@ pub(crate) fn xreadgroup(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf
     let mut wanted = Vec::with_capacity(request.keys.len());
     for (key, text) in request.keys.iter().zip(request.ids) {
         let key = txn.key(key);
+        txn.count_next_lookup();
         group_of(txn, &key, group, " in XREADGROUP with GROUP option")?;
         wanted.push(match *text {
             b">" => Wanted::New,
@@ -234,6 +235,7 @@ pub(crate) fn xreadgroup(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf
     let (mut served, mut streams) = (0, ReplyBuf::new(reply.protocol()));
     for (name, wanted) in request.keys.iter().zip(wanted) {
         let key = txn.key(name);
+        txn.count_next_lookup();
         let (stream, found) = group_of(txn, &key, group, "")?;
         let has_new = stream.last_entry_id().is_some_and(|last| last > found.last_id);
         let is_new = matches!(wanted, Wanted::New);
@@ -334,6 +336,7 @@ fn deliver_again(
 pub(crate) fn xack(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) -> CommandResult {
     let [_, key, name, ids @ ..] = args else { return Err(CommandError::Syntax) };
     let key = txn.key(key);
+    txn.count_next_lookup();
     if txn.stream(&key)?.and_then(|stream| stream.group(name)).is_none() {
         reply.integer(0);
         return Ok(());
@@ -473,6 +476,7 @@ pub(crate) fn xclaim(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) ->
     let [_, key, name, consumer, idle, rest @ ..] = args else { return Err(CommandError::Syntax) };
     let key = txn.key(key);
     let now = txn.now.0;
+    txn.count_next_lookup();
     group_of(txn, &key, name, "")?;
     let wrong = CommandError::Other("ERR Invalid min-idle-time argument for XCLAIM");
     let idle_ms_min = u64::try_from(int(idle).map_err(|_| wrong)?).unwrap_or(0);
@@ -560,6 +564,7 @@ pub(crate) fn xautoclaim(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf
     }
     let key = txn.key(key);
     let now = txn.now.0;
+    txn.count_next_lookup();
     let pending_count = group_of(txn, &key, name, "")?.1.pending.len();
     check_pending(txn, count.min(pending_count), (name, consumer))?;
     see_consumer(txn, &key, name, consumer, false)?;

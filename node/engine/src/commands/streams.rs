@@ -262,6 +262,7 @@ pub(crate) fn xread(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) -> 
     let mut ids: Vec<Vec<u8>> = Vec::new();
     for (key, text) in request.keys.iter().zip(request.ids) {
         let key = txn.key(key);
+        txn.count_next_lookup();
         let stream = txn.stream(&key)?;
         let behind = match *text {
             b"$" => {
@@ -283,6 +284,10 @@ pub(crate) fn xread(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) -> 
         }
         let is_served = stream.and_then(|stream| stream.last_entry_id());
         from.push(behind.filter(|behind| is_served.is_some_and(|last| last >= *behind)));
+    }
+    // Valkey counts each stream twice: for its id, and for its entries.
+    for key in request.keys {
+        txn.count_lookup(key);
     }
     let served = from.iter().flatten().count();
     if served == 0 {

@@ -144,6 +144,7 @@ pub(crate) fn mget(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) -> C
     reply.array(keys.len());
     for key in keys {
         let key = txn.key(key);
+        txn.count_next_lookup();
         match txn.entry(&key).map(Entry::value) {
             Some(ValueRef::String(bytes)) => reply.bulk(bytes),
             _ => reply.null(),
@@ -410,6 +411,7 @@ fn add(txn: &mut Txn<'_>, key: &[u8], by: i64, reply: &mut ReplyBuf) -> CommandR
 
 /// Replies with a string, or null if the key is absent.
 fn reply_string(txn: &mut Txn<'_>, key: &Key<'_>, reply: &mut ReplyBuf) -> CommandResult {
+    txn.count_next_lookup();
     match txn.entry(key).map(Entry::value) {
         None => reply.null(),
         Some(ValueRef::String(bytes)) => reply.bulk(bytes),

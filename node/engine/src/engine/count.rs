@@ -29,6 +29,16 @@ impl Engine {
         self.expired.load(Ordering::Relaxed)
     }
 
+    /// How many hash fields this process removed because they had expired.
+    pub fn expired_fields(&self) -> u64 {
+        self.expired_fields.load(Ordering::Relaxed)
+    }
+
+    /// Resets the counts of expired keys, expired fields and evicted keys.
+    pub fn reset_stats(&self) {
+        [&self.expired, &self.expired_fields, &self.evicted].iter().for_each(|count| count.store(0, Ordering::Relaxed));
+    }
+
     /// How many keys this process removed to make room.
     pub fn evicted_keys(&self) -> u64 {
         self.evicted.load(Ordering::Relaxed)

@@ -16,6 +16,7 @@ mod functions;
 mod import;
 mod lanes;
 mod long_record;
+mod lookups;
 mod observe;
 mod prefetch;
 mod refills;
@@ -215,6 +216,7 @@ pub struct Engine {
     /// How many keys were removed because they had expired, and how many to make room.
     expired: AtomicU64,
     evicted: AtomicU64,
+    expired_fields: AtomicU64,
     /// Whether cycles delete expired keys, so that these do not stay until somebody asks for them.
     expires_actively: AtomicBool,
     /// The ring's feature level: what replicas understand.
@@ -269,6 +271,7 @@ impl Engine {
             applying: Mutex::default(),
             expired: AtomicU64::new(0),
             evicted: AtomicU64::new(0),
+            expired_fields: AtomicU64::new(0),
             expires_actively: AtomicBool::new(true),
             feature_level: AtomicU32::new(FeatureLevel::FIRST.0),
             cluster_mode,
@@ -599,11 +602,12 @@ fn access_of(spec: &CommandSpec) -> Option<Access> {
 
 fn run(spec: &CommandSpec, args: &[&[u8]], txn: &mut Txn<'_>, reply: &mut ReplyBuf) -> Result<(), CommandError> {
     txn.begin_command(spec.name);
-    match spec.handler {
-        Handler::Data(command) if txn.engine.has_tier() => {
-            txn.run_warm(spec, args, |txn| (command.0)(txn, args, reply))
-        }
-        Handler::Data(command) => (command.0)(txn, args, reply),
-        Handler::Session(_) => Err(CommandError::NotData(spec.name)),
-    }
+    let Handler::Data(command) = spec.handler else { return Err(CommandError::NotData(spec.name)) };
+    let mut counted = |txn: &mut Txn<'_>| {
+        txn.lookups.begin(spec);
+        let result = (command.0)(txn, args, reply);
+        reply.add_lookups(txn.lookups.end());
+        result
+    };
+    if txn.engine.has_tier() { txn.run_warm(spec, args, counted) } else { counted(txn) }
 }

@@ -6,6 +6,7 @@ use std::sync::{MutexGuard, PoisonError};
 
 use ringmaster_ring::{Seq, Slot, SlotRange};
 
+use super::lookups::LookupCounter;
 use super::{Access, Cause, Changed, Ctx, Engine, Eviction, Fetches, LaneBusy, Located, Permit, Wait, What};
 use crate::commands::CommandError;
 use crate::keyspace::{
@@ -90,6 +91,7 @@ pub(crate) struct Txn<'e> {
     /// The running command, and the last change that observers were told of. They are not told of further changes of the same kind.
     command: &'static str,
     told: Option<(Box<[u8]>, What)>,
+    pub(super) lookups: LookupCounter,
     /// How the command that ran last would wait for data.
     pub(crate) wait: Option<Wait>,
     /// A command that waits for data is tried again, and may find nothing again.
@@ -139,6 +141,7 @@ impl<'e> Txn<'e> {
             appended: false,
             command: "",
             told: None,
+            lookups: LookupCounter::default(),
             wait: None,
             asks_again: false,
             may_put_off: false,
@@ -177,13 +180,16 @@ impl<'e> Txn<'e> {
 
     /// The live entry of a key, which is used whatever the client wants: TOUCH asks for nothing else.
     pub(crate) fn touch(&mut self, key: &Key<'_>) -> Option<&Entry> {
-        let now = self.now;
-        self.lane_mut(key).read(key, now)
+        let entry = lane_of_key(&mut self.first, &mut self.others, key).read(key, self.now);
+        self.lookups.note(entry.is_some());
+        entry
     }
 
     /// The live entry of a key, for commands that do not count as its use.
     pub(crate) fn peek(&self, key: &Key<'_>) -> Option<&Entry> {
-        self.lane(key).live(key, self.now)
+        let entry = self.lane(key).live(key, self.now);
+        self.lookups.note(entry.is_some());
+        entry
     }
 
     /// A hash as it is now: fields that have expired are left out.
@@ -455,13 +461,7 @@ impl<'e> Txn<'e> {
     }
 
     pub(super) fn held_mut(&mut self, number: usize) -> Option<&mut HeldLane<'e>> {
-        match &mut self.first {
-            Some(first) if first.number == number => Some(first),
-            _ => {
-                let at = self.others.binary_search_by_key(&number, |lane| lane.number).ok()?;
-                self.others.get_mut(at)
-            }
-        }
+        find_lane(&mut self.first, &mut self.others, number)
     }
 
     /// Appends the record, if anything changed. Returns the highest sequence number of the lanes touched, and whether anything was
@@ -575,12 +575,36 @@ impl<'e> Txn<'e> {
     }
 
     pub(super) fn lane_mut(&mut self, key: &Key<'_>) -> &mut Lane {
-        #[allow(
-            clippy::expect_used,
-            reason = "commands touch only keys that the table names, whose lanes are held from the start"
-        )]
-        self.held_mut(lane_of(key.slot)).expect("the key's lane is held")
+        lane_of_key(&mut self.first, &mut self.others, key)
     }
+}
+
+#[inline]
+fn find_lane<'t, 'e>(
+    first: &'t mut Option<HeldLane<'e>>,
+    others: &'t mut [HeldLane<'e>],
+    number: usize,
+) -> Option<&'t mut HeldLane<'e>> {
+    match first {
+        Some(first) if first.number == number => Some(first),
+        _ => {
+            let at = others.binary_search_by_key(&number, |lane| lane.number).ok()?;
+            others.get_mut(at)
+        }
+    }
+}
+
+#[inline]
+#[allow(
+    clippy::expect_used,
+    reason = "commands touch only keys that the table names, whose lanes are held from the start"
+)]
+fn lane_of_key<'t, 'e>(
+    first: &'t mut Option<HeldLane<'e>>,
+    others: &'t mut [HeldLane<'e>],
+    key: &Key<'_>,
+) -> &'t mut Lane {
+    find_lane(first, others, lane_of(key.slot)).expect("the key's lane is held")
 }
 
 impl Drop for Txn<'_> {

@@ -315,6 +315,7 @@ impl Engine {
             let fields = lane.expired_fields(&key, now, *budget);
             *budget -= fields.len();
             gone += fields.len();
+            self.expired_fields.fetch_add(fields.len() as u64, Ordering::Relaxed);
             let mut record = RecordWriter::default();
             for field in &fields {
                 let change = Change::HashDel { field };

@@ -32,6 +32,22 @@ pub struct ReplyBuf {
     protocol: Protocol,
     marks_pushes: bool,
     bytes_max: usize,
+    lookups: Lookups,
+}
+
+/// How many of the keys that commands read existed, and how many did not.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Lookups {
+    pub hits: u64,
+    pub misses: u64,
+}
+
+impl Lookups {
+    #[inline]
+    #[must_use]
+    pub fn plus(self, other: Self) -> Self {
+        Self { hits: self.hits.wrapping_add(other.hits), misses: self.misses.wrapping_add(other.misses) }
+    }
 }
 
 impl Default for ReplyBuf {
@@ -43,7 +59,18 @@ impl Default for ReplyBuf {
 impl ReplyBuf {
     #[must_use]
     pub fn new(protocol: Protocol) -> Self {
-        Self { bytes: Vec::new(), protocol, marks_pushes: false, bytes_max: usize::MAX }
+        Self { bytes: Vec::new(), protocol, marks_pushes: false, bytes_max: usize::MAX, lookups: Lookups::default() }
+    }
+
+    #[inline]
+    pub fn add_lookups(&mut self, lookups: Lookups) {
+        self.lookups = self.lookups.plus(lookups);
+    }
+
+    /// The hits and misses of the commands that have replied here since the last call.
+    #[inline]
+    pub fn take_lookups(&mut self) -> Lookups {
+        std::mem::take(&mut self.lookups)
     }
 
     pub fn limit(&mut self, bytes_max: usize) {

@@ -28,6 +28,7 @@ pub(super) fn plain_get(txn: &mut Txn<'_>, key: &Key<'_>, reply: &mut ReplyBuf) 
 
 pub(super) fn get(txn: &mut Txn<'_>, key: &Key<'_>, operation: &Operation<'_>, reply: &mut ReplyBuf) -> CommandResult {
     let now = txn.now;
+    txn.count_next_lookup();
     let item = match Item::find(txn, key) {
         Ok(Some(item)) => item,
         Ok(None) => {

@@ -1,0 +1,56 @@
+//! Keyspace hits and misses.
+//!
+//! A command may look a key up several times, so only marked lookups count: the first one of a read-only command, and
+//! those that a command announces with [`Txn::count_next_lookup`]. They are the ones that Valkey counts. The sums leave
+//! with the reply, so threads share no counter, and an execution that is discarded counts nothing.
+
+use std::cell::Cell;
+
+use super::Txn;
+use crate::resp::Lookups;
+use crate::table::{CommandSpec, Flags, Group};
+
+/// Counts the lookups of the running command.
+#[derive(Default)]
+pub(super) struct LookupCounter {
+    counts_next: Cell<bool>,
+    counted: Cell<Lookups>,
+}
+
+impl LookupCounter {
+    #[inline]
+    pub(super) fn begin(&self, spec: &CommandSpec) {
+        // MEMORY USAGE inspects the server, and is no read by an application.
+        self.counts_next.set(spec.flags.has(Flags::READONLY) && spec.group != Group::Server);
+    }
+
+    /// Notes a lookup. Returns whether it counted as a miss.
+    #[inline]
+    pub(super) fn note(&self, is_found: bool) -> bool {
+        let counts = self.counts_next.take();
+        if counts {
+            self.counted.set(self.counted.get().plus(Lookups { hits: is_found.into(), misses: (!is_found).into() }));
+        }
+        counts && !is_found
+    }
+
+    #[inline]
+    pub(super) fn end(&self) -> Lookups {
+        self.counts_next.set(false);
+        self.counted.take()
+    }
+}
+
+impl Txn<'_> {
+    /// Counts the command's next lookup of a key as a hit or a miss.
+    #[inline]
+    pub(crate) fn count_next_lookup(&self) {
+        self.lookups.counts_next.set(true);
+    }
+
+    /// Looks a key up, counts that as a hit or a miss, and returns whether the key exists.
+    pub(crate) fn count_lookup(&self, name: &[u8]) -> bool {
+        self.count_next_lookup();
+        self.peek(&self.key(name)).is_some()
+    }
+}
