@@ -15,11 +15,11 @@ use axum::http::{HeaderMap, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use axum::routing::{get, post};
 use axum::{Json, Router};
+use ringmaster_cluster::peer::{Proposed, Secrets};
 use ringmaster_ring::{Applied, Command, Formation, Generation, Holder, NotApplied, Ring, RingEpoch, Succession};
 use serde::Deserialize;
 use tokio::sync::{mpsc, oneshot};
 
-use crate::peer::{Proposed, Secrets};
 use crate::status::Reporter;
 pub(crate) use listener::TlsOrPlain;
 
@@ -128,7 +128,7 @@ async fn ring(State(http): State<Http>, headers: HeaderMap) -> Response {
     }
 }
 
-/// For `ringmaster recover` alone: see [`Control::logged_ring`](crate::control::Control::logged_ring).
+/// For `ringmaster recover` alone: see [`Control::logged_ring`](ringmaster_cluster::control::Control::logged_ring).
 async fn logged_ring(State(http): State<Http>, headers: HeaderMap) -> Result<Response, Response> {
     if !is_known(&http, &headers) {
         return Err((StatusCode::UNAUTHORIZED, "this needs the ring's token\n").into_response());

@@ -13,28 +13,8 @@ use prometheus_client::metrics::counter::ConstCounter;
 use prometheus_client::metrics::gauge::ConstGauge;
 use prometheus_client::registry::Registry;
 use ringmaster_ring::StorageCause;
-
-use crate::serve::{CommandTotals, Times};
-
-/// One number of one member.
-#[derive(Clone, Debug)]
-pub struct Sample {
-    /// Without the prefix `ringmaster_`, and without `_total`.
-    pub name: &'static str,
-    pub help: &'static str,
-    pub value: SampleValue,
-}
-
-#[derive(Clone, Copy, Debug)]
-pub enum SampleValue {
-    /// Only grows while the process lives.
-    Counter(u64),
-    Gauge(f64),
-}
-
-pub(crate) fn gauge(name: &'static str, help: &'static str, value: f64) -> Sample {
-    Sample { name, help, value: SampleValue::Gauge(value) }
-}
+use ringmaster_runtime::stats::{CommandTotals, Times};
+use ringmaster_runtime::stats::{Sample, SampleValue};
 
 pub(crate) fn text(samples: Vec<Sample>, labelled: Labelled) -> String {
     let mut registry = Registry::with_prefix("ringmaster");

@@ -7,14 +7,14 @@ use std::collections::BTreeMap;
 use std::ffi::OsString;
 use std::path::PathBuf;
 
-use crate::certificate::CertificateFiles;
-use crate::env::Quota;
-use crate::log::LogFormat;
-use crate::serve::{ClientLimits, DebugCommand, OutsidePort, ProtocolPort, ServeConfig, set_limit};
-use crate::storage::StorageConfig;
 use clap::{Parser, ValueEnum};
+use ringmaster_cluster::storage::StorageConfig;
 use ringmaster_engine::Eviction;
 use ringmaster_ring::{ClusterUuid, Generation, MemberId, ShardId, SyncMode};
+use ringmaster_runtime::certificate::CertificateFiles;
+use ringmaster_runtime::env::Quota;
+use ringmaster_runtime::log::LogFormat;
+use ringmaster_server::{ClientLimits, DebugCommand, OutsidePort, ProtocolPort, ServeConfig, set_limit};
 
 /// The outside port where none is named.
 const OUTSIDE_PORT: u16 = 6378;

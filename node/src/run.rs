@@ -8,30 +8,31 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use anyhow::Context as _;
+use ringmaster_cluster::bus::{Bus, Inbox, Outgoing};
+use ringmaster_cluster::consensus::{RaftTiming, leave_former_generation};
+use ringmaster_cluster::control::{Control, ControlHandle, MemberConfig, MemberParts, begin_to_leave};
+use ringmaster_cluster::orphan;
+use ringmaster_cluster::peer::{Identity, MemberKeys, Secrets};
+use ringmaster_cluster::restart::{self, FormerRing, Legacy};
+use ringmaster_cluster::storage::{Storage, StorageConfig};
 use ringmaster_engine::{Engine, EngineConfig};
 use ringmaster_replica::{Gate, Held, Lead, MemberCore, MemberCoreConfig};
 use ringmaster_ring::{Address, BootId, FeatureLevel, Generation, Holder};
+use ringmaster_runtime::env::{DirectoryLocks, Env, RealDisk, RealEnv, wall_now_ms};
+use ringmaster_runtime::heap::{begin_with_small_pages, look_when_asked};
+use ringmaster_runtime::lazy_free::{self, LazyFree};
+use ringmaster_runtime::memory::{self, Size, defrag};
+use ringmaster_runtime::threads::Threads;
+use ringmaster_server::{self as serve, ServeConfig, ServeHandle, Shared, Tls, UserFiles, Watchdog};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tokio::runtime::{Builder, Runtime};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::{mpsc, oneshot};
 
-use crate::anew::{self, FormerRing, Legacy};
-use crate::bus::{Bus, Inbox, Outgoing};
-use crate::consensus::{RaftTiming, leave_former_generation};
-use crate::control::{Control, MemberConfig, MemberParts};
-use crate::env::{DirectoryLocks, Env, RealDisk, RealEnv, wall_now_ms};
-use crate::graveyard::{self, Graveyard};
-use crate::heap::{begin_with_small_pages, look_when_asked};
 use crate::http::{HttpOrder, ORDERS_MAX, TlsOrPlain, router};
-use crate::memory::{self, Size, defrag, monitor};
+use crate::memory_monitor;
 use crate::options::{Options, OptionsError};
-use crate::orphan;
-use crate::peer::{Identity, MemberKeys, Secrets};
-use crate::serve::{self, Pulses, ServeConfig, ServeHandle, Shared, Tls, UserFiles};
 use crate::status::Reporter;
-use crate::storage::{Storage, StorageConfig};
-use crate::threads::Threads;
 
 /// How far two clocks may run apart, in parts per million; leases allow for it.
 const DRIFT_PPM: u32 = 1_000;
@@ -68,7 +69,7 @@ pub fn run(args: impl Iterator<Item = OsString>) -> ExitCode {
             return ExitCode::from(2);
         }
     };
-    let filter = match tracing_subscriber::EnvFilter::try_new(&options.log) {
+    let filter = match tracing_subscriber::EnvFilter::try_new(ringmaster_runtime::log::in_all_crates(&options.log)) {
         Ok(filter) => filter,
         Err(error) => {
             eprintln!("error: --log {}: {error}", options.log);
@@ -83,7 +84,7 @@ pub fn run(args: impl Iterator<Item = OsString>) -> ExitCode {
     let control = thread::Builder::new().name("control".into()).stack_size(CONTROL_STACK_BYTES);
     let control = control.spawn(move || live(options));
     let ended = control.context("the control thread").and_then(|control| {
-        monitor::run_until(|| control.is_finished());
+        memory_monitor::run_until(|| control.is_finished());
         control.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
     });
     match ended {
@@ -125,9 +126,9 @@ fn allow_files() {
 
 /// How many clients there are files for, beside the member's own; a client that is forwarded takes two.
 fn connections_max(wanted: usize, cluster_mode: bool) -> usize {
-    let files = crate::env::files_allowed();
-    let possible =
-        files.saturating_sub(FILES_KEPT + files / crate::env::OPEN_DIVISOR) / if cluster_mode { 1 } else { 2 };
+    let files = ringmaster_runtime::env::files_allowed();
+    let possible = files.saturating_sub(FILES_KEPT + files / ringmaster_runtime::env::OPEN_DIVISOR)
+        / if cluster_mode { 1 } else { 2 };
     if possible < wanted {
         tracing::warn!(files, "there are files for {possible} clients, not for {wanted}");
     }
@@ -188,7 +189,7 @@ impl Member {
         let gate = Arc::new(Gate::default());
         let shared = Shared::new(holder, Arc::clone(&engine), Arc::clone(&gate));
         let (wake_shared, held) = (Arc::clone(&shared), Arc::clone(&shared));
-        let graveyard = Graveyard::open(Arc::clone(&engine))?;
+        let graveyard = LazyFree::open(Arc::clone(&engine))?;
         let replica = options.shard.map(|shard| {
             let core = MemberCore::new(MemberCoreConfig {
                 me: holder.member,
@@ -212,7 +213,7 @@ impl Member {
             lead: Lead::default(),
             wake: Box::new(move || wake_shared.wake()),
             hold_writes: Box::new(move |span| held.hold_writes(span)),
-            graveyard: Box::new(graveyard::for_discarded(Arc::clone(&gate))),
+            graveyard: Box::new(lazy_free::for_discarded(Arc::clone(&gate))),
             fatal: Box::new(|why| {
                 tracing::error!(why, "this process cannot go on");
                 std::process::exit(1);
@@ -222,46 +223,9 @@ impl Member {
         control_runtime.spawn(orphan::watch(Arc::downgrade(&control), options.seeds.clone()));
         shared.follow_ring(control.view().subscribe());
         shared.trust(secrets.clone());
-        let (runtime, proposer) = (control_runtime.handle().clone(), Arc::downgrade(&control));
-        shared.propose_by(move |command, answer| {
-            if let Some(control) = proposer.upgrade() {
-                runtime.spawn(async move { answer(control.propose(command).await) });
-            }
-        });
-        let (runtime, flusher) = (control_runtime.handle().clone(), Arc::downgrade(&control));
-        shared.flush_elsewhere_by(move |db, flushed| {
-            let Some(control) = flusher.upgrade() else { return false };
-            let left = control.driver().slots_that_left();
-            let has_left = !left.is_empty();
-            if has_left {
-                runtime.spawn(async move { flushed(control.flush_elsewhere(left, db).await) });
-            }
-            has_left
-        });
-        let (runtime, flusher) = (control_runtime.handle().clone(), Arc::downgrade(&control));
-        shared.flush_tags_by(move |db, tag, flushed| match flusher.upgrade() {
-            Some(control) => drop(runtime.spawn(async move { flushed(control.flush_tag(db, tag).await) })),
-            None => flushed(false),
-        });
-        let driver = Arc::downgrade(control.driver());
-        shared.report_replication(move || driver.upgrade().map(|driver| driver.replication()).unwrap_or_default());
-        let driver = Arc::downgrade(control.driver());
-        shared.announce_writes_by(move || {
-            if let Some(driver) = driver.upgrade() {
-                driver.announce_batch();
-            }
-        });
-        let (leaver, asked) = (Arc::downgrade(&control), Arc::downgrade(&control));
-        shared.leave_by(
-            move || {
-                if let Some(control) = leaver.upgrade() {
-                    begin_to_leave(&control);
-                }
-            },
-            move || asked.upgrade().is_some_and(|control| control.is_leaving()),
-        );
+        shared.attach(ControlHandle::new(&control, control_runtime.handle().clone()));
         let report = storage.map(|storage| storage.report(Arc::clone(&engine)));
-        report.iter().for_each(|report| shared.report_storage(Arc::clone(report)));
+        report.iter().for_each(|report| shared.report_storage(Arc::clone(report) as _));
         let (bus, outgoing) = Bus::new();
         shared.send_messages_by(bus);
         let receiver = Arc::clone(&shared);
@@ -269,7 +233,7 @@ impl Member {
         let mut threads = Threads::new();
         start_streams(&mut threads, Arc::clone(&control), env, streams, outgoing, inbox)?;
         start_housekeeper(Arc::downgrade(&control), options, graveyard)?;
-        monitor::watch(control.driver(), &shared);
+        memory_monitor::watch(control.driver(), &shared);
         // Before the first client comes.
         let mut users = UserFiles::new(options.acl_file.clone(), options.password_file.clone());
         users.read_into(shared.acl()).context("--acl-file, --password-file")?;
@@ -364,7 +328,7 @@ async fn serve_on(
     orders: &mut mpsc::Receiver<HttpOrder>,
     has_begun_anew: bool,
 ) -> Option<Generation> {
-    let mut pulses = Pulses::new(STUCK_LOOKS_MAX);
+    let mut watchdog = Watchdog::new(STUCK_LOOKS_MAX);
     loop {
         tokio::select! {
             biased;
@@ -391,7 +355,7 @@ async fn serve_on(
                     tracing::error!("the tier has lost a value: this process ends, and the next one loads it from the files");
                     return None;
                 }
-                if pulses.is_any_stuck(shared) && !control.is_leaving() {
+                if watchdog.is_any_stuck(shared) && !control.is_leaving() {
                     tracing::error!("a serving thread does not come back from a command: another member has to take over");
                     begin_to_leave(control);
                 }
@@ -410,7 +374,7 @@ async fn begin_anew(
     let disk = control.driver().env().disk();
     let begins = match control.may_leave_ring(generation) {
         // Written first: what cannot be written now cannot be written later either.
-        Ok(()) if is_new => anew::note_generation(&*disk, generation).await.map_err(|error| error.to_string()),
+        Ok(()) if is_new => restart::note_generation(&*disk, generation).await.map_err(|error| error.to_string()),
         Ok(()) => Ok(()),
         Err(_) if !is_new => Ok(()),
         Err(error) => Err(error.to_string()),
@@ -426,18 +390,11 @@ async fn begin_anew(
 
 /// In which generation a member on this disk takes part. If that is later than the one that it was made for, the log of any earlier one goes.
 async fn settle_generation(disk: &RealDisk, options: &Options) -> anyhow::Result<Generation> {
-    let generation = anew::generation_of(disk, options.generation).await?;
-    if anew::is_noted(disk).await? {
+    let generation = restart::generation_of(disk, options.generation).await?;
+    if restart::is_noted(disk).await? {
         leave_former_generation(disk, options.cluster, generation).await?;
     }
     Ok(generation)
-}
-
-fn begin_to_leave(control: &Control<RealEnv>) {
-    if !control.is_leaving() {
-        tracing::info!("asked to end: serving on until this member is replaced");
-    }
-    control.leave();
 }
 
 fn take_order(control: &Arc<Control<RealEnv>>, order: HttpOrder) {
@@ -527,7 +484,7 @@ fn start_streams(
     threads: &mut Threads,
     control: Arc<Control<RealEnv>>,
     env: RealEnv,
-    streams: mpsc::UnboundedReceiver<crate::control::AcceptedStream<RealEnv>>,
+    streams: mpsc::UnboundedReceiver<ringmaster_cluster::control::AcceptedStream<RealEnv>>,
     outgoing: Outgoing,
     inbox: Inbox,
 ) -> anyhow::Result<()> {
@@ -566,7 +523,7 @@ fn start_http(
 }
 
 /// Expires and evicts, where this member may: only a primary with a lease does.
-fn start_housekeeper(control: Weak<Control<RealEnv>>, options: &Options, graveyard: Graveyard) -> anyhow::Result<()> {
+fn start_housekeeper(control: Weak<Control<RealEnv>>, options: &Options, graveyard: LazyFree) -> anyhow::Result<()> {
     let (mut size, beside_data) = (Size(options.memory_max), options.memory_beside_data);
     thread::Builder::new().name("housekeeper".into()).spawn(move || {
         loop {
@@ -586,7 +543,7 @@ fn start_housekeeper(control: Weak<Control<RealEnv>>, options: &Options, graveya
             let now = ringmaster_engine::UnixMs(wall_now_ms());
             // The later pieces of a restore rest on the keys that the earlier ones brought.
             let has_its_data = control.view().ring().is_some_and(|ring| ring.settings.restoring.is_none());
-            let permit = |access| has_its_data && serve::permits(gate, access, crate::env::boot_now());
+            let permit = |access| has_its_data && serve::permits(gate, access, ringmaster_runtime::env::boot_now());
             // Where many expire at once, it takes up to a quarter of the time.
             let until = Instant::now() + HOUSEKEEPING / 4;
             while driver.engine().expire_cycle(now, HOUSEKEEPING_KEYS, &permit) > HOUSEKEEPING_KEYS / 10

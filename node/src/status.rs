@@ -2,51 +2,18 @@
 
 use std::sync::Arc;
 
+use ringmaster_cluster::control::{Control, Driver};
+use ringmaster_cluster::restart::FormerRing;
+use ringmaster_cluster::storage::StorageReport;
 use ringmaster_engine::Engine;
-use ringmaster_replica::{Access, Admission};
-use ringmaster_ring::{Holder, LongestWrite, MemberStatus, Position, Ring, RingEpoch, Role, SyncProgress, Work};
+use ringmaster_ring::{Holder, MemberStatus, Ring, RingEpoch, Role, SyncProgress};
+use ringmaster_runtime::control_plane::Persistence;
+use ringmaster_runtime::env::{Env, RealEnv};
+use ringmaster_runtime::memory;
+use ringmaster_runtime::stats::ClientStats;
+use ringmaster_runtime::stats::{Sample, SampleValue, gauge};
 
-use crate::anew::FormerRing;
-use crate::control::{Control, Driver};
-use crate::env::{Env, RealEnv};
-use crate::memory;
-use crate::metrics::{self, Connected, Labelled, Sample, SampleValue, gauge};
-use crate::serve::CommandTotals;
-use crate::storage::StorageReport;
-
-/// What the serving side knows of its clients.
-pub trait ClientStats: Send + Sync {
-    /// How many are connected.
-    fn clients(&self) -> u64;
-    /// How many of them use TLS; none where they cannot.
-    fn clients_over_tls(&self) -> Option<u64> {
-        None
-    }
-    /// The same, but at least 1 if such a client has left in the last `_within_ms`.
-    fn clients_lately_over_tls(&self, _within_ms: u64) -> u64 {
-        0
-    }
-    /// How long ago a client last sent a command, in ms.
-    fn last_use_ms(&self) -> Option<u64>;
-    /// The longest write of the last minute.
-    fn longest_write(&self) -> Option<LongestWrite> {
-        None
-    }
-    /// What was executed for them.
-    fn work(&self) -> Work {
-        Work::new()
-    }
-    /// Whether any user needs a password.
-    fn has_passwords(&self) -> bool {
-        false
-    }
-    /// Its counters and gauges.
-    fn samples(&self) -> Vec<Sample>;
-    /// Every command that was sent; none where no client is served.
-    fn commands(&self) -> Vec<CommandTotals> {
-        Vec::new()
-    }
-}
+use crate::metrics::{self, Connected, Labelled};
 
 pub struct Reporter {
     control: Arc<Control<RealEnv>>,
@@ -144,7 +111,7 @@ impl Reporter {
             gauge("disk_full", "1 if it gives no votes since its disk is full", one_if(status.disk_full)),
             gauge("ring_leader", "1 if this member leads the ring", one_if(status.ring_leader == Some(status.member))),
         ];
-        samples.extend(memory::monitor::samples());
+        samples.extend(crate::memory_monitor::samples());
         samples.extend(self.clients.samples());
         samples.extend(self.storage.iter().flat_map(|storage| storage.samples(self.control.driver().env().now())));
         if let Some((encrypted, plain)) = self.control.driver().env().opened() {
@@ -160,65 +127,6 @@ impl Reporter {
             clients: Connected { plain: status.clients.saturating_sub(over_tls.unwrap_or(0)), over_tls },
         };
         metrics::text(samples, labelled)
-    }
-}
-
-impl<E: Env> Control<E> {
-    /// What this member says of itself.
-    pub fn status(&self, clients: &dyn ClientStats) -> MemberStatus {
-        let (driver, ring) = (self.driver(), self.view().ring());
-        driver.tell_log_end();
-        let (identity, slots) = (self.identity(), driver.engine().slots());
-        let shard = self.config().shard;
-        let of_shard =
-            driver.inspect(|replica| (replica.role(), replica.position(), replica.lag_records(), replica.replicas()));
-        let holder = driver.holder();
-        let of_witness = || (witness_role(ring.as_deref(), holder), Position::default(), 0, Vec::new());
-        let (role, position, lag_records, copies) = of_shard.unwrap_or_else(of_witness);
-        let serves = driver.gate().may_execute(Access::Write, driver.env().now()) == Admission::Yes;
-        let linger_ms = ring.as_ref().map_or(0, |ring| u64::from(ring.settings.linger_s).saturating_mul(1_000));
-        MemberStatus {
-            cluster: identity.cluster,
-            generation: identity.generation,
-            member: identity.member,
-            shard,
-            presence: self.presence(),
-            ring_epoch: ring.as_ref().map(|ring| ring.epoch),
-            ring_epoch_of_data: (!slots.is_current()).then(|| slots.named_ring()),
-            ring_leader: self.ring_leader().filter(|_| self.ring_leader_is_known()),
-            role,
-            serves,
-            in_sync: ring.as_ref().is_some_and(|ring| shard.is_some() && ring.is_ready(holder)),
-            position,
-            lag_records,
-            sync: driver.sync_progress(),
-            copies,
-            keys: driver.engine().key_count(),
-            used_bytes: driver.engine().used_bytes(),
-            clients: clients.clients(),
-            clients_over_tls: clients.clients_lately_over_tls(linger_ms),
-            last_client_use_ms: self.last_use_ms(clients),
-            retired_ms: self.retired_ms(),
-            terminating: self.is_leaving(),
-            disk_full: self.consensus().disk_is_full(),
-            former_boot: None,
-            electorates: Some(self.consensus().electorates()),
-            imports: driver.import_progress(),
-            longest_write: clients.longest_write(),
-            work: clients.work(),
-            buckets: driver.engine().bucket_uses(),
-            room_bytes: None,
-            storage: None,
-        }
-    }
-}
-
-fn witness_role(ring: Option<&Ring>, holder: Holder) -> Role {
-    let member = ring.and_then(|ring| ring.members.get(&holder.member));
-    match member {
-        None => Role::Idle,
-        Some(member) if member.is_active() => Role::Witness,
-        Some(_) => Role::Retired,
     }
 }
 

@@ -7,6 +7,7 @@ mod blocking;
 mod bucket_ports;
 mod buckets;
 mod cluster;
+mod control_plane;
 mod detours;
 mod forwarding;
 mod functions;

@@ -9,9 +9,9 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use ringmaster_cluster::peer::{read_frame, write_frame};
 use ringmaster_engine::{BucketLimits, Engine};
-use ringmaster_node::env::{Env, within};
-use ringmaster_node::peer::{read_frame, write_frame};
+use ringmaster_runtime::env::{Env, within};
 use tokio::io::AsyncWriteExt;
 
 use self::ledger::{DATABASES, Deed, Step};

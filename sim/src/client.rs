@@ -9,10 +9,10 @@ use std::sync::atomic::{AtomicU8, Ordering};
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use ringmaster_node::env::{Env, within};
-use ringmaster_node::peer::{read_frame, write_frame};
+use ringmaster_cluster::peer::{read_frame, write_frame};
 use ringmaster_replica::Mono;
 use ringmaster_ring::{Acks, Ring, ShardId, Slot};
+use ringmaster_runtime::env::{Env, within};
 use tokio::io::AsyncWriteExt;
 
 use crate::env::{Directory, SimEnv};

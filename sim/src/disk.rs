@@ -13,7 +13,7 @@ use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
-use ringmaster_node::env::Disk;
+use ringmaster_runtime::env::Disk;
 use tokio::sync::oneshot;
 
 use crate::time::Timers;

@@ -11,8 +11,8 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use rand::rngs::StdRng;
 use rand::{RngCore, SeedableRng};
-use ringmaster_node::env::{Disk, Env};
 use ringmaster_replica::Mono;
+use ringmaster_runtime::env::{Disk, Env};
 
 use crate::disk::{MountedDisk, SimDisk};
 use crate::net::{HostId, Net, ProcessId, SimListener, SimStream};

@@ -4,8 +4,8 @@ use std::io::ErrorKind;
 
 use rand::Rng;
 use rand::seq::{IteratorRandom, SliceRandom};
+use ringmaster_cluster::consensus::Leadership;
 use ringmaster_engine::SlotState;
-use ringmaster_node::consensus::Leadership;
 use ringmaster_ring::{BootId, Command, FeatureLevel, Holder, MemberId, Ring, ShardChange, ShardId};
 
 use crate::kubernetes::Kubernetes;

@@ -574,7 +574,7 @@ impl SimListener {
     }
 }
 
-impl ringmaster_node::env::Listener for SimListener {
+impl ringmaster_runtime::env::Listener for SimListener {
     type Stream = SimStream;
 
     async fn accept(&mut self) -> io::Result<SimStream> {

@@ -6,16 +6,16 @@
 use std::sync::Arc;
 
 use parking_lot::Mutex;
+use ringmaster_cluster::consensus::RaftTiming;
+use ringmaster_cluster::control::{Control, MemberConfig, MemberParts};
+use ringmaster_cluster::peer::{Identity, Secrets};
 use ringmaster_engine::{Ctx, Engine, EngineConfig, Eviction, Protocol, ReplyBuf, UnixMs, lookup};
-use ringmaster_node::consensus::RaftTiming;
-use ringmaster_node::control::{Control, MemberConfig, MemberParts};
-use ringmaster_node::env::Env as _;
-use ringmaster_node::peer::{Identity, Secrets};
 use ringmaster_replica::{Gate, Held, Lead, MemberCore, MemberCoreConfig, Mono};
 use ringmaster_ring::{
     Address, BootId, ClusterUuid, FeatureLevel, Generation, Holder, MemberId, MemberStatus, Ring, Seq, ShardEpoch,
     ShardId, VoterId,
 };
+use ringmaster_runtime::env::Env as _;
 use ringmaster_store::Origin;
 use tokio::sync::Notify;
 

@@ -10,13 +10,14 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use ringmaster_cluster::control::Control;
+use ringmaster_cluster::peer::{read_frame, write_frame};
 use ringmaster_engine::{Ctx, Engine, Executed, Protocol, ReplyBuf, UnixMs, lookup, tag_of};
-use ringmaster_node::control::Control;
-use ringmaster_node::env::{Env, Listener};
-use ringmaster_node::peer::{read_frame, write_frame};
-use ringmaster_node::{ClientStats, Sample, admission_to_slot};
 use ringmaster_replica::{Access, Admission, Answer, Gate, Mono, Ticket};
 use ringmaster_ring::{Holder, Ring, Seq, ShardEpoch, ShardId, Slot};
+use ringmaster_runtime::admission::admission_to_slot;
+use ringmaster_runtime::env::{Env, Listener};
+use ringmaster_runtime::stats::{ClientStats, Sample};
 use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncWriteExt, WriteHalf, split};
 use tokio::sync::{Notify, mpsc};

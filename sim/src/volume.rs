@@ -10,10 +10,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use ringmaster_node::control::Driver;
-use ringmaster_node::env::Env as _;
+use ringmaster_cluster::control::Driver;
 use ringmaster_replica::{DiskDuty, Input, MemberCore, Mono};
 use ringmaster_ring::{BootId, DISK_BOOTS_MAX, DiskBoot, Position, Seq, StorageState, StorageStatus, SyncMode};
+use ringmaster_runtime::env::Env as _;
 use ringmaster_store::{
     Found, ListedBoot, MemoryDisk, NewSnapshot, Origin, SnapshotEnd, SnapshotError, SnapshotWalk, Store, StoreConfig,
     StoreError, WalkStep,

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use rand::rngs::StdRng;
 use rand::seq::SliceRandom;
 use rand::{Rng, RngCore, SeedableRng};
-use ringmaster_node::consensus::RaftTiming;
+use ringmaster_cluster::consensus::RaftTiming;
 use ringmaster_replica::Mutations;
 use ringmaster_ring::{Acks, BootId, FeatureLevel, Holder, MemberId, Ring, SlotMove, SyncMode, wanted_voters};
 

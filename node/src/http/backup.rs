@@ -13,11 +13,11 @@ use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
 use http_body_util::StreamBody;
 use hyper::body::Frame;
+use ringmaster_cluster::backup::{OUTCOME, PieceError, PiecePlace, Restoring, Snapshot, WHOLE, WantedSnapshot};
 use tokio::sync::Semaphore;
 use tokio::sync::mpsc::{self, error::TrySendError};
 
 use super::{Http, refuse_stranger};
-use crate::backup::{OUTCOME, PieceError, PiecePlace, Restoring, Snapshot, WHOLE, WantedSnapshot};
 
 /// How many snapshots a member sends at a time.
 const SNAPSHOTS_MAX: usize = 2;
@@ -120,7 +120,7 @@ pub(super) async fn restore(
     let taken = http.aside(move |reporter| {
         let taken = backups.restoring.take(reporter.driver(), place, &piece);
         // Other requests may keep this thread alive, and it would never reuse or defragment the memory of the restored keys.
-        crate::heap::give_up_pages();
+        ringmaster_runtime::heap::give_up_pages();
         taken
     });
     taken.await?.map(|()| StatusCode::NO_CONTENT).map_err(|error| {

@@ -11,6 +11,7 @@ use axum::Json;
 use axum::extract::{Query, State};
 use axum::http::HeaderMap;
 use axum::response::{IntoResponse, Response};
+use ringmaster_cluster::peer::Secrets;
 use ringmaster_engine::Engine;
 use ringmaster_ring::{Feature, Slot};
 use serde::{Deserialize, Serialize};
@@ -18,7 +19,6 @@ use tokio::sync::{Mutex, OwnedMutexGuard};
 use tokio::time::Instant;
 
 use super::{Http, is_known};
-use crate::peer::Secrets;
 use crate::status::Reporter;
 
 /// The pause after a throttled request is this many times as long as the request's work.

@@ -7,12 +7,11 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use axum::serve::Listener;
+use ringmaster_cluster::peer::MemberKeys;
+use ringmaster_runtime::env::{RealStream, Side};
+use ringmaster_runtime::peer::keys::begins_with_tls;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinSet;
-
-use crate::env::{RealStream, Side};
-use crate::peer::MemberKeys;
-use crate::peer::keys::begins_with_tls;
 
 const HANDSHAKE_LIMIT: Duration = Duration::from_secs(10);
 

@@ -6,8 +6,9 @@ use std::sync::mpsc::channel;
 use std::time::{Duration, Instant};
 
 use ringmaster_engine::{Ctx, ReplyBuf, UnixMs, lookup};
-use ringmaster_node::serve::{DebugCommand, Pulses};
+use ringmaster_node::serve::{DebugCommand, Watchdog};
 
+use super::control_plane::Departure;
 use super::forwarding::until;
 use super::harness::{Node, PATIENCE};
 
@@ -264,9 +265,9 @@ fn debug_is_for_members_that_were_started_with_it() {
 fn a_thread_that_does_not_come_back_is_noticed() {
     let node = with_debug();
     let looks_for = |limit: Duration| {
-        let (began, mut pulses) = (Instant::now(), Pulses::new(25));
+        let (began, mut watchdog) = (Instant::now(), Watchdog::new(25));
         while began.elapsed() < limit {
-            if pulses.is_any_stuck(&node.shared) {
+            if watchdog.is_any_stuck(&node.shared) {
                 return true;
             }
             std::thread::sleep(Duration::from_millis(100));
@@ -346,8 +347,7 @@ fn shutdown_is_a_wish_to_be_replaced() {
     assert_eq!(client.ask("SHUTDOWN"), "-ERR Errors trying to SHUTDOWN. Check logs.", "there is nobody to ask");
     assert_eq!(client.ask("SHUTDOWN ABORT"), "-ERR No shutdown in progress.");
     let asked = Arc::new(AtomicBool::new(false));
-    let (begun, known) = (Arc::clone(&asked), Arc::clone(&asked));
-    node.shared.leave_by(move || begun.store(true, Ordering::SeqCst), move || known.load(Ordering::SeqCst));
+    node.shared.attach(Departure(Arc::clone(&asked)));
     for wrong in ["SHUTDOWN foo", "SHUTDOWN SAVE NOSAVE", "SHUTDOWN ABORT NOW"] {
         assert_eq!(client.ask(wrong), "-ERR syntax error");
     }

@@ -11,6 +11,7 @@ use ringmaster_node::serve::{DebugCommand, OutsidePort, Replication, ServeConfig
 use ringmaster_replica::Phase;
 use ringmaster_ring::{FeatureLevel, MemberState, Position, ReplicaStatus, Ring, Seq, ShardEpoch, ShardId};
 
+use super::control_plane::Replicas;
 use super::harness::{Client, ME, Node, OTHER, PATIENCE, SILENCE};
 
 /// The two members of a shard; the first is its primary at the beginning.
@@ -601,7 +602,7 @@ fn who_waits_for_copies_is_answered_by_the_successor() {
     let mut pair = Pair::new();
     let copy_holds = Arc::new(AtomicU64::new(0));
     let acknowledged = Arc::clone(&copy_holds);
-    pair.second.shared.report_replication(move || Replication {
+    pair.second.shared.attach(Replicas(move || Replication {
         copies: vec![ReplicaStatus {
             copy: ME,
             acknowledged: Position { seq: Seq(acknowledged.load(Ordering::Relaxed)), ..Position::default() },
@@ -610,7 +611,7 @@ fn who_waits_for_copies_is_answered_by_the_successor() {
             follows: true,
         }],
         ..Replication::default()
-    });
+    }));
     pair.second.execute(&["SET", "a", "1"].map(|word| word.as_bytes().to_vec()));
     let mut client = pair.first.connect();
     assert_eq!(client.ask("SET a 1"), "OK");

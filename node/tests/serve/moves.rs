@@ -7,6 +7,7 @@ use ringmaster_node::serve::Flushed;
 use ringmaster_replica::Phase;
 use ringmaster_ring::{RingEpoch, Seq, SlotRange};
 
+use super::control_plane::Flushes;
 use super::forwarding::until;
 use super::harness::{Client, Node};
 
@@ -165,11 +166,7 @@ fn a_replica_answers_by_no_older_ring_than_its_data_names() {
 /// Begins to flush slots elsewhere for each request that flushes this shard, and leaves it to the test when that is done.
 fn flushes_elsewhere(node: &Node) -> Arc<Mutex<Vec<Flushed>>> {
     let begun = Arc::<Mutex<Vec<Flushed>>>::default();
-    let asked = Arc::clone(&begun);
-    node.shared.flush_elsewhere_by(move |_, flushed| {
-        asked.lock().unwrap().push(flushed);
-        true
-    });
+    node.shared.attach(Flushes(Arc::clone(&begun)));
     begun
 }
 

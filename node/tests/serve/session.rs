@@ -4,6 +4,7 @@ use redis::Commands;
 use ringmaster_node::serve::Replication;
 use ringmaster_ring::{Position, ReplicaStatus, Seq};
 
+use super::control_plane::Replicas;
 use super::harness::{Node, OTHER};
 
 #[test]
@@ -135,7 +136,7 @@ fn the_copies_are_shown_and_waited_for() {
     let node = Node::primary();
     let copies = std::sync::Arc::new(std::sync::Mutex::new(Seq(0)));
     let acknowledged = std::sync::Arc::clone(&copies);
-    node.shared.report_replication(move || Replication {
+    node.shared.attach(Replicas(move || Replication {
         copies: vec![ReplicaStatus {
             copy: OTHER,
             acknowledged: Position { seq: *acknowledged.lock().unwrap(), ..Position::default() },
@@ -144,7 +145,7 @@ fn the_copies_are_shown_and_waited_for() {
             follows: true,
         }],
         ..Replication::default()
-    });
+    }));
     let mut client = node.connect();
     assert_eq!(client.ask("SET b 1"), "OK");
     assert_eq!(client.ask("WAIT 1 60"), "0", "no copy has it when the time is over");
@@ -161,7 +162,7 @@ fn the_copies_are_shown_and_waited_for() {
 #[test]
 fn a_copy_that_is_not_in_sync_is_neither_named_nor_counted() {
     let node = Node::primary();
-    node.shared.report_replication(|| Replication {
+    node.shared.attach(Replicas(|| Replication {
         copies: vec![ReplicaStatus {
             copy: OTHER,
             acknowledged: Position::default(),
@@ -170,7 +171,7 @@ fn a_copy_that_is_not_in_sync_is_neither_named_nor_counted() {
             follows: true,
         }],
         ..Replication::default()
-    });
+    }));
     let mut client = node.connect();
     let info = client.ask("INFO replication");
     assert!(info.contains("connected_slaves:0") && !info.contains("slave0:"), "{info}");

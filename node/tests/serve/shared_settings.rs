@@ -6,6 +6,7 @@ use ringmaster_node::peer::Proposed;
 use ringmaster_node::serve::OnProposed;
 use ringmaster_ring::{Author, Command, ConfigChange, FeatureLevel, Rejection, Ring};
 
+use super::control_plane::Proposals;
 use super::forwarding::{Pair, until};
 use super::harness::{Client, Node, PATIENCE, SILENCE};
 
@@ -36,7 +37,7 @@ impl Cluster {
         let (propose, proposals) = channel();
         for node in [&pair.first, &pair.second] {
             let propose = propose.clone();
-            node.shared.propose_by(move |command, answer| propose.send((command, answer)).unwrap());
+            node.shared.attach(Proposals(propose));
         }
         Self { pair, proposals }
     }

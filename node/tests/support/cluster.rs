@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use ringmaster_engine::{Engine, EngineConfig};
 use ringmaster_node::consensus::RaftTiming;
-use ringmaster_node::control::{Control, MemberConfig, MemberParts};
+use ringmaster_node::control::{Control, ControlHandle, MemberConfig, MemberParts};
 use ringmaster_node::env::{RealDisk, RealEnv};
 use ringmaster_node::peer::{Identity, Proposed, Secrets};
 use ringmaster_node::serve::{self, OutsidePort, ProtocolPort, ServeConfig, ServeHandle, Shared};
@@ -141,24 +141,7 @@ impl Member {
             runtime.shutdown_background();
         });
         shared.follow_ring(control.view().subscribe());
-        let (flusher, of_control) = (Arc::downgrade(&control), runtime.clone());
-        shared.flush_elsewhere_by(move |db, flushed| {
-            let Some(control) = flusher.upgrade() else { return false };
-            let left = control.driver().slots_that_left();
-            let has_left = !left.is_empty();
-            if has_left {
-                of_control.spawn(async move { flushed(control.flush_elsewhere(left, db).await) });
-            }
-            has_left
-        });
-        let (flusher, of_control) = (Arc::downgrade(&control), runtime.clone());
-        shared.flush_tags_by(move |db, tag, flushed| {
-            if let Some(control) = flusher.upgrade() {
-                of_control.spawn(async move { flushed(control.flush_tag(db, tag).await) });
-            }
-        });
-        let driver = Arc::downgrade(control.driver());
-        shared.report_replication(move || driver.upgrade().map(|driver| driver.replication()).unwrap_or_default());
+        shared.attach(ControlHandle::new(&control, runtime.clone()));
         if shape.have_secret {
             shared.trust(Secrets::parse("secret").unwrap());
         }

@@ -1,0 +1,36 @@
+//! What a member does for backups: it sends a snapshot of its shard, and as a primary it takes the pieces of a restore.
+//!
+//! Both come by HTTP, from whoever shows the ring's token. A member knows nothing of object storage, and holds no credentials for it.
+
+mod restore;
+mod snapshot;
+
+use ringmaster_ring::{ShardEpoch, ShardId, SlotRange};
+use serde::{Deserialize, Serialize};
+
+pub use restore::{PieceError, Restoring};
+pub use snapshot::Snapshot;
+
+/// The trailer of a snapshot: [`WHOLE`], or why it broke off.
+pub const OUTCOME: &str = "ringmaster-outcome";
+pub const WHOLE: &str = "whole";
+
+/// The body of `POST /v1/snapshot`. A member refuses unless its shard has exactly these slots from the first byte to the last.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct WantedSnapshot {
+    pub shard: ShardId,
+    pub slots: Vec<SlotRange>,
+}
+
+/// The query of `POST /v1/restore`: where a piece belongs. No piece may be carried out twice, or after a later attempt has begun.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PiecePlace {
+    /// Has to be what [`Settings::restoring`](ringmaster_ring::Settings::restoring) says.
+    pub run: u32,
+    /// Counts the attempts of this run at this shard.
+    pub attempt: u32,
+    /// All pieces of an attempt go to the primary of one epoch.
+    pub epoch: ShardEpoch,
+    /// Counts the pieces of the attempt. Piece 0 has no content, and empties the shard.
+    pub piece: u64,
+}

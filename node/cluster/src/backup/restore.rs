@@ -1,0 +1,103 @@
+//! Writes the pieces of a restore to a primary's data and log, each once and in their order.
+
+use std::thread;
+use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
+use ringmaster_engine::{BadPiece, Engine};
+use ringmaster_ring::Seq;
+use ringmaster_runtime::env::RealEnv;
+
+use super::PiecePlace;
+use crate::control::Driver;
+
+/// How long a piece waits for a lease, for memory that is being freed, and for the replicas.
+const PATIENCE: Duration = Duration::from_secs(10);
+const LOOK_AGAIN: Duration = Duration::from_millis(1);
+/// The backup of a full cache may exceed the same `memory.max` by this part. Keys are evicted once the restore is over.
+const OVERSHOOT_DIVISOR: u64 = 8;
+
+#[derive(Debug, thiserror::Error)]
+pub enum PieceError {
+    #[error("the ring does not say that this run restores the cluster")]
+    NotRestoring,
+    #[error("this member does not serve as the primary of that epoch")]
+    NotPrimary,
+    #[error("the piece does not follow the last one")]
+    OutOfOrder,
+    #[error("the copies did not acknowledge the piece in time")]
+    NotCommitted,
+    #[error("the data take more than the {0} bytes that a member may hold")]
+    NoRoom(u64),
+    #[error("a piece cannot be restored: {0}")]
+    Bad(#[from] BadPiece),
+}
+
+/// The last piece that was written here.
+#[derive(Debug, Default)]
+pub struct Restoring(Mutex<Option<PiecePlace>>);
+
+impl Restoring {
+    /// Blocks until every copy in sync holds the piece. After an error only a later attempt can go on.
+    pub fn take(&self, driver: &Driver<RealEnv>, place: PiecePlace, piece: &[u8]) -> Result<(), PieceError> {
+        let mut last = self.0.lock();
+        let follows = match place.piece.checked_sub(1) {
+            None => last.is_none_or(|last| (last.run, last.attempt) < (place.run, place.attempt)),
+            Some(before) => *last == Some(PiecePlace { piece: before, ..place }),
+        };
+        if !follows {
+            return Err(PieceError::OutOfOrder);
+        }
+        let seq = patiently(driver, place, || write(driver, place, piece))?;
+        *last = Some(place);
+        driver.tell_log_end();
+        patiently(driver, place, || match driver.committed() >= seq && driver.serves_in(place.epoch) {
+            true => Ok(()),
+            false => Err(PieceError::NotCommitted),
+        })
+    }
+}
+
+fn write(driver: &Driver<RealEnv>, place: PiecePlace, piece: &[u8]) -> Result<Seq, PieceError> {
+    let permit = |_| driver.serves_in(place.epoch) && check_ring(driver, place).is_ok();
+    let engine = driver.engine();
+    let written = match place.piece {
+        0 => engine.begin_restore(&permit)?,
+        _ if is_full(engine) => return Err(PieceError::NoRoom(engine.maxmemory_bytes())),
+        _ => engine.restore(piece, &permit)?,
+    };
+    written.ok_or(PieceError::NotPrimary)
+}
+
+/// A disk tier may make room in a moment.
+fn is_full(engine: &Engine) -> bool {
+    let limit = engine.maxmemory_bytes();
+    engine.outruns_tier()
+        || engine.is_out_of_memory()
+        || limit > 0 && engine.counted_bytes() > limit.saturating_add(limit / OVERSHOOT_DIVISOR)
+}
+
+/// Tries again for as long as that may help.
+fn patiently<T>(
+    driver: &Driver<RealEnv>,
+    place: PiecePlace,
+    work: impl Fn() -> Result<T, PieceError>,
+) -> Result<T, PieceError> {
+    let began = Instant::now();
+    loop {
+        check_ring(driver, place)?;
+        match work() {
+            Err(error) if !matches!(error, PieceError::Bad(_)) && began.elapsed() < PATIENCE => {
+                thread::sleep(LOOK_AGAIN)
+            }
+            done => return done,
+        }
+    }
+}
+
+fn check_ring(driver: &Driver<RealEnv>, place: PiecePlace) -> Result<(), PieceError> {
+    let ring = driver.ring().filter(|ring| ring.settings.restoring == Some(place.run));
+    let ring = ring.ok_or(PieceError::NotRestoring)?;
+    let shard = ring.shard_of_member(driver.holder().member).map(|(_, shard)| (shard.primary, shard.epoch));
+    if shard == Some((driver.holder(), place.epoch)) { Ok(()) } else { Err(PieceError::NotPrimary) }
+}

@@ -1,0 +1,117 @@
+//! Writes a snapshot of a primary's or a replica's data while it serves. Nobody waits for it: where its reader is so slow that the log drops
+//! records which it lacks, it breaks off.
+
+use std::io::{self, Write};
+use std::sync::Arc;
+use std::thread;
+use std::time::{Duration, Instant};
+
+use ringmaster_engine::WalkError;
+use ringmaster_replica::{Access, Admission};
+use ringmaster_ring::{Holder, Position, Ring};
+use ringmaster_runtime::env::{Env, RealEnv};
+use ringmaster_store::{Origin, SnapshotEnd, SnapshotError, SnapshotWalk, SnapshotWriter, WalkStep};
+
+use super::WantedSnapshot;
+use crate::control::{Driver, LogKept};
+
+/// About how much of a lane is read while it is held.
+const CHUNK_BYTES: usize = 128 << 10;
+/// The walk works for so long and then rests as long, so that it takes half a processor at most.
+const SLICE: Duration = Duration::from_millis(2);
+/// How long the last record of a snapshot may take to be committed.
+const COMMITTED_WITHIN: Duration = Duration::from_secs(10);
+
+#[derive(Debug, thiserror::Error)]
+pub enum Broken {
+    #[error("this member is no copy in sync of that shard")]
+    NotInSync,
+    #[error("the slots of the shard have changed, or are on their way")]
+    SlotsMove,
+    #[error("this member has dropped its data")]
+    Dropped,
+    #[error("clients write faster than the backup is stored")]
+    Outrun,
+    #[error("the last writes were not acknowledged by all copies in time")]
+    NotCommitted,
+    #[error(transparent)]
+    Walk(WalkError),
+    #[error(transparent)]
+    Io(#[from] io::Error),
+}
+
+/// A snapshot that this member has agreed to.
+pub struct Snapshot {
+    driver: Arc<Driver<RealEnv>>,
+    wanted: WantedSnapshot,
+    origin: Origin,
+    lineage: u64,
+    _log: LogKept<RealEnv>,
+}
+
+impl Snapshot {
+    pub fn begin(driver: Arc<Driver<RealEnv>>, wanted: WantedSnapshot) -> Result<Self, Broken> {
+        let (gate, holder @ Holder { member, boot }) = (driver.gate(), driver.holder());
+        // Read first: data that is dropped after the next look is of another lineage.
+        let lineage = gate.ticket(Access::ReplicaRead).lineage;
+        let is_current = gate.may_execute(Access::ReplicaRead, driver.env().now()) == Admission::Yes;
+        let holds = |ring: &Arc<Ring>| ring.shards.get(&wanted.shard).is_some_and(|shard| shard.holds(holder));
+        let ring = driver.ring().filter(|ring| is_current && holds(ring)).ok_or(Broken::NotInSync)?;
+        let origin = Origin { cluster: ring.cluster, generation: ring.generation, shard: wanted.shard, member, boot };
+        let snapshot = Self { _log: driver.keep_log_for_reader(), driver, wanted, origin, lineage };
+        snapshot.check()?;
+        Ok(snapshot)
+    }
+
+    /// Blocks until all is written. The summary, without which it is no snapshot, comes once every copy in sync holds what it shows.
+    pub fn write(&self, to: impl Write) -> Result<(), Broken> {
+        let engine = self.driver.engine();
+        let mut writer = SnapshotWriter::new(to, &self.origin)?;
+        let (mut walk, mut rested_at) = (SnapshotWalk::begin(engine), Instant::now());
+        let position = loop {
+            let step = walk.step(engine, CHUNK_BYTES, &mut writer);
+            self.check()?;
+            match step {
+                Ok(WalkStep::Done(position)) => break position,
+                Ok(WalkStep::GoesOn) if rested_at.elapsed() < SLICE => continue,
+                Ok(WalkStep::GoesOn | WalkStep::Busy) => thread::sleep(SLICE),
+                Err(SnapshotError::Walk(WalkError::Trimmed(_))) => return Err(Broken::Outrun),
+                Err(SnapshotError::Walk(error)) => return Err(Broken::Walk(error)),
+                Err(SnapshotError::Io(error)) => return Err(error.into()),
+            }
+            rested_at = Instant::now();
+        };
+        let (keys, wall_ms) = (engine.key_count(), self.driver.env().wall_ms());
+        self.await_commit(position)?;
+        // This takes the core's lock. So the gate tells of a decision to drop the data, if there was one before the walk ended.
+        let history = self.driver.history();
+        self.check()?;
+        writer.finish(&SnapshotEnd { position, history, keys, wall_ms })?;
+        Ok(())
+    }
+
+    /// A replica may have records about slots before it has the ring that explains them: that ring is waited for, too.
+    fn await_commit(&self, position: Position) -> Result<(), Broken> {
+        let (gate, began) = (self.driver.gate(), Instant::now());
+        while gate.committed().max(gate.replica_mark()) < position.seq || !self.driver.engine().slots().is_current() {
+            self.check()?;
+            if began.elapsed() > COMMITTED_WITHIN {
+                return Err(Broken::NotCommitted);
+            }
+            thread::sleep(SLICE);
+        }
+        Ok(())
+    }
+
+    fn check(&self) -> Result<(), Broken> {
+        if self.driver.gate().ticket(Access::ReplicaRead).lineage != self.lineage {
+            return Err(Broken::Dropped);
+        }
+        let WantedSnapshot { shard, slots } = &self.wanted;
+        let stands_still = self.driver.ring().is_some_and(|ring| {
+            ring.shards.get(shard).is_some_and(|now| now.slots == *slots)
+                && ring.moves.iter().all(|moved| moved.from != *shard && moved.to != *shard)
+        });
+        if stands_still { Ok(()) } else { Err(Broken::SlotsMove) }
+    }
+}

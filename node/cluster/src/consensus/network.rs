@@ -1,0 +1,222 @@
+//! Raft's messages over the members' connections.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::future::BoxFuture;
+use openraft::error::{InstallSnapshotError, NetworkError, RPCError, RaftError, Unreachable};
+use openraft::network::{Backoff, RPCOption, RaftNetwork, RaftNetworkFactory};
+use parking_lot::Mutex;
+use ringmaster_replica::Mono;
+use ringmaster_ring::{Address, Ring, VoterId};
+use ringmaster_runtime::env::Env;
+use tokio::sync::watch;
+
+use super::runtime::ANSWER_LIMIT;
+use super::{
+    AppendRequest, AppendResponse, RaftNode, SnapshotRequest, SnapshotResponse, Types, VoteRequest, VoteResponse,
+};
+use crate::peer::{CallError, Pool, RaftRequest, RaftResponse, ToVoter};
+
+/// How long the leader leaves a voter alone that has refused, at first and at most. Raft itself would wait for half a second, or not at all.
+const PAUSE_MIN: Duration = Duration::from_millis(5);
+const PAUSE_MAX: Duration = Duration::from_millis(40);
+
+/// When each voter last answered this process.
+pub(crate) type LastHeard = Arc<Mutex<BTreeMap<VoterId, Mono>>>;
+
+/// Where voters were found that do not listen any more where the ring says: each boot may have another address.
+pub(crate) type Found = Arc<Mutex<BTreeMap<VoterId, FoundAt>>>;
+
+#[derive(Clone, Debug)]
+pub(crate) struct FoundAt {
+    address: Address,
+    /// The address in the ring at that time. As soon as the ring has another one, that is newer.
+    instead_of: Option<Address>,
+}
+
+/// What carries requests to voters. Used as `dyn`, as [`Disk`](ringmaster_runtime::env::Disk) is.
+pub(crate) trait Transport: Send + Sync {
+    fn call<'a>(
+        &'a self,
+        address: &'a Address,
+        request: &'a ToVoter,
+        limit: Duration,
+    ) -> BoxFuture<'a, Result<RaftResponse, CallError>>;
+    fn now(&self) -> Mono;
+}
+
+impl<E: Env> Transport for Pool<E, ToVoter, RaftResponse> {
+    fn call<'a>(
+        &'a self,
+        address: &'a Address,
+        request: &'a ToVoter,
+        limit: Duration,
+    ) -> BoxFuture<'a, Result<RaftResponse, CallError>> {
+        Box::pin(Self::call(self, address, request, limit))
+    }
+
+    fn now(&self) -> Mono {
+        self.env.now()
+    }
+}
+
+/// The other voters, as Raft gets to them.
+#[derive(Clone)]
+pub(crate) struct Network {
+    pub(crate) transport: Arc<dyn Transport>,
+    pub(crate) ring: watch::Receiver<Option<Arc<Ring>>>,
+    pub(crate) last_heard: LastHeard,
+    pub(crate) found: Found,
+}
+
+/// One voter, seen from this one.
+pub(crate) struct OtherVoter {
+    network: Network,
+    voter: VoterId,
+    node: RaftNode,
+}
+
+impl RaftNetworkFactory<Types> for Network {
+    type Network = OtherVoter;
+
+    async fn new_client(&mut self, target: u64, node: &RaftNode) -> OtherVoter {
+        self.other(VoterId(target), node)
+    }
+}
+
+impl Network {
+    pub(crate) fn other(&self, voter: VoterId, node: &RaftNode) -> OtherVoter {
+        OtherVoter { network: self.clone(), voter, node: node.clone() }
+    }
+
+    /// Says where a voter listens now, whatever the ring says.
+    pub(crate) fn found_at(&self, voter: VoterId, address: Address) {
+        let instead_of = self.announced(voter);
+        self.found.lock().insert(voter, FoundAt { address, instead_of });
+    }
+
+    /// Where it was found, unless the ring has said anything else since: each boot announces its own address.
+    fn address_of(&self, voter: VoterId) -> Option<Address> {
+        let announced = self.announced(voter);
+        let found = self.found.lock().get(&voter).filter(|found| found.instead_of == announced).cloned();
+        found.map(|found| found.address).or(announced)
+    }
+
+    fn announced(&self, voter: VoterId) -> Option<Address> {
+        let ring = self.ring.borrow();
+        let (_, member) = ring.as_ref()?.member_of_voter(voter)?;
+        member.present.as_ref().map(|presence| presence.address.clone())
+    }
+}
+
+#[derive(Debug, thiserror::Error)]
+#[error("the voter sent an answer of another kind, or takes no part now")]
+struct NoAnswer;
+
+impl OtherVoter {
+    /// The voter, if it says yes to a question.
+    pub(crate) async fn agrees(self, question: RaftRequest, limit: Duration) -> Option<VoterId> {
+        let agreed: Result<(), RPCError<u64, RaftNode, RaftError<u64>>> =
+            self.ask(question, limit, |answer| matches!(answer, RaftResponse::Confirmed).then_some(())).await;
+        agreed.ok().map(|()| self.voter)
+    }
+
+    /// The address in the membership is as old as the vote, so any other goes first.
+    fn address(&self) -> Address {
+        self.network.address_of(self.voter).unwrap_or_else(|| Address {
+            host: self.node.host.clone(),
+            client_port: 0,
+            peer_port: self.node.peer_port,
+            http_port: 0,
+        })
+    }
+
+    async fn ask<T, X: std::error::Error>(
+        &self,
+        request: RaftRequest,
+        limit: Duration,
+        pick: impl FnOnce(RaftResponse) -> Option<T>,
+    ) -> Result<T, RPCError<u64, RaftNode, X>> {
+        let request = ToVoter { voter: self.voter, request };
+        let answer = self.network.transport.call(&self.address(), &request, limit).await;
+        let answer = answer.map_err(|error| match error {
+            // The first has taken its time, and after the second a new connection may well work.
+            CallError::TimedOut | CallError::Broken => RPCError::Network(NetworkError::new(&error)),
+            _ => RPCError::Unreachable(Unreachable::new(&error)),
+        })?;
+        let picked = pick(answer).ok_or_else(|| RPCError::Unreachable(Unreachable::new(&NoAnswer)))?;
+        self.network.last_heard.lock().insert(self.voter, self.network.transport.now());
+        Ok(picked)
+    }
+}
+
+impl RaftNetwork<Types> for OtherVoter {
+    async fn append_entries(
+        &mut self,
+        request: AppendRequest,
+        option: RPCOption,
+    ) -> Result<AppendResponse, RPCError<u64, RaftNode, RaftError<u64>>> {
+        self.ask(RaftRequest::Append(request), option.hard_ttl().max(ANSWER_LIMIT), |answer| match answer {
+            RaftResponse::Append(answer) => Some(answer),
+            _ => None,
+        })
+        .await
+    }
+
+    async fn install_snapshot(
+        &mut self,
+        request: SnapshotRequest,
+        option: RPCOption,
+    ) -> Result<SnapshotResponse, RPCError<u64, RaftNode, RaftError<u64, InstallSnapshotError>>> {
+        self.ask(RaftRequest::Snapshot(request), option.hard_ttl().max(ANSWER_LIMIT), |answer| match answer {
+            RaftResponse::Snapshot(answer) => Some(answer),
+            _ => None,
+        })
+        .await
+    }
+
+    async fn vote(
+        &mut self,
+        request: VoteRequest,
+        option: RPCOption,
+    ) -> Result<VoteResponse, RPCError<u64, RaftNode, RaftError<u64>>> {
+        self.ask(RaftRequest::Vote(request), option.hard_ttl().max(ANSWER_LIMIT), |answer| match answer {
+            RaftResponse::Vote(answer) => Some(answer),
+            _ => None,
+        })
+        .await
+    }
+
+    fn backoff(&self) -> Backoff {
+        Backoff::new(std::iter::successors(Some(PAUSE_MIN), |pause| Some(pause.saturating_mul(2).min(PAUSE_MAX))))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::peer::Purpose;
+    use ringmaster_runtime::env::{RealDisk, RealEnv};
+    use ringmaster_runtime::fixture::{ME, MY_VOTER, address, identity, ring_of_one};
+
+    #[test]
+    fn where_a_voter_was_found_counts_until_the_ring_says_anything_else() {
+        let env = RealEnv::new("127.0.0.1", RealDisk::open(&std::env::temp_dir()).unwrap());
+        let rings = watch::Sender::new(Some(Arc::new(ring_of_one())));
+        let network = Network {
+            transport: Arc::new(Pool::new(env, identity(), Purpose::Raft)),
+            ring: rings.subscribe(),
+            last_heard: LastHeard::default(),
+            found: Found::default(),
+        };
+        assert_eq!(network.address_of(MY_VOTER), Some(address(1)));
+        network.found_at(MY_VOTER, address(2));
+        assert_eq!(network.address_of(MY_VOTER), Some(address(2)));
+        let mut later = ring_of_one();
+        later.members.get_mut(&ME.member).unwrap().present.as_mut().unwrap().address = address(3);
+        rings.send_replace(Some(Arc::new(later)));
+        assert_eq!(network.address_of(MY_VOTER), Some(address(3)), "it moved again, and said so");
+    }
+}

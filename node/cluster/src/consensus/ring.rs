@@ -1,0 +1,569 @@
+//! This process's part in the ring's consensus: it proposes, reads, leads, and moves votes.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::StreamExt;
+use futures::future::BoxFuture;
+use futures::stream::FuturesUnordered;
+use openraft::error::{ClientWriteError, RaftError};
+use openraft::{ChangeMembers, Config, Raft, RaftMetrics, ServerState, SnapshotPolicy, Vote};
+use parking_lot::Mutex;
+use ringmaster_replica::Mono;
+use ringmaster_ring::{Address, Command, FeatureLevel, Rejection, Ring, RingEpoch, VoteMove, VoterId};
+use ringmaster_runtime::env::Env;
+use tokio::sync::watch;
+
+use super::elections::Elections;
+use super::log::{RaftStore, RaftStoreError, StoreIdentity};
+use super::network::{Found, LastHeard, Network};
+use super::recent::RecentRings;
+use super::state::StateMachine;
+use super::{AppendResponse, Proposal, RaftNode, Types};
+use crate::peer::{Identity, Pool, Proposed, Purpose, RaftRequest, RaftResponse, ToVoter};
+
+/// A voter that has been silent for this long counts as silent when votes are moved.
+const VOTER_SILENT_AFTER: Duration = Duration::from_secs(2);
+/// How long a voter may take to confirm that it still follows the leader.
+const CONFIRM_LIMIT: Duration = Duration::from_millis(200);
+/// How long a proposal waits for its commit.
+const PROPOSAL_LIMIT: Duration = Duration::from_secs(3);
+/// No more proposals are taken while so many entries wait for a quorum. Who gets no answer proposes again, and what is proposed faster than the
+/// disks of others take it would keep them from ever catching up, and every later leader, too.
+const ENTRIES_WAITING_MAX: u64 = 32;
+/// How often the leader checks how much of the log a future voter holds.
+const CATCH_UP_LOOK: Duration = Duration::from_millis(10);
+
+/// Raft's timing, in ms.
+#[derive(Clone, Copy, Debug)]
+pub struct RaftTiming {
+    pub heartbeat_ms: u64,
+    /// A voter that hears of no leader for the sum of both times asks for votes. For the longer time after a sign of a leader, it votes for
+    /// no other process.
+    pub election_ms_min: u64,
+    pub election_ms_max: u64,
+}
+
+impl RaftTiming {
+    /// A leader is missed after five to eight heartbeats, or later where its messages came late. That is less than what
+    /// is left of a lease when the leader goes.
+    #[must_use]
+    pub fn with_heartbeat(heartbeat_ms: u64) -> Self {
+        Self { heartbeat_ms, election_ms_min: heartbeat_ms * 2, election_ms_max: heartbeat_ms * 3 }
+    }
+
+    /// For so long after a heartbeat, openraft refuses votes. That is as short as it can be: who is elected, and when, is decided by the canvass
+    /// that precedes each election.
+    const fn raft_lease_ms(self) -> u64 {
+        self.heartbeat_ms + 2
+    }
+
+    /// How long after a heartbeat a vote is surely not refused.
+    pub(super) const fn vote_refusal_ms(self) -> u64 {
+        self.raft_lease_ms() + self.heartbeat_ms / 5
+    }
+}
+
+impl Default for RaftTiming {
+    fn default() -> Self {
+        Self::with_heartbeat(40)
+    }
+}
+
+/// Whether this process leads the ring.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Leadership {
+    /// It leads, and has applied an entry of this term.
+    Leading {
+        term: u64,
+    },
+    NotLeading {
+        leader: Option<VoterId>,
+    },
+}
+
+#[derive(Debug, thiserror::Error)]
+pub enum ConsensusError {
+    #[error(transparent)]
+    RaftStore(#[from] RaftStoreError),
+    #[error("the timing is not usable: {0}")]
+    Timing(String),
+    #[error("Raft stopped: {0}")]
+    Stopped(String),
+    #[error("this process does not lead the ring")]
+    NotLeader,
+    #[error("the ring is being formed by another voter")]
+    NotFounder,
+    #[error("of the voters that would be left, no majority answers")]
+    TooFewLeft,
+}
+
+/// One voter, or a process that may become one.
+#[derive(Clone)]
+pub struct Consensus<E: Env> {
+    pub(super) env: E,
+    pub(super) raft: Raft<Types>,
+    pub(super) voter: VoterId,
+    ring: watch::Receiver<Option<Arc<Ring>>>,
+    recent: RecentRings,
+    pub(super) store: RaftStore,
+    pub(super) network: Network,
+    pub(super) elections: Arc<Elections>,
+    last_heard: LastHeard,
+    /// The newest term that this process led, and where its log ended when it first saw itself leading. A leader that
+    /// restarts in its own term leads at once, on a ring that may lack what it committed.
+    led_from: Arc<Mutex<Option<(u64, u64)>>>,
+    /// A voter that restarted has forgotten what it promised since its last heartbeat. Until this time it answers no request.
+    silent_until: Mono,
+}
+
+/// Starts Raft. The future is boxed: the body of an `async fn` would be compiled again, and Raft's core with it, in each crate that has an
+/// [`Env`] of its own.
+fn start(
+    voter: VoterId,
+    config: Config,
+    network: Network,
+    store: RaftStore,
+    state: StateMachine,
+) -> BoxFuture<'static, Result<Raft<Types>, ConsensusError>> {
+    Box::pin(async move {
+        let raft = Raft::new(voter.0, Arc::new(config), network, store, state).await;
+        raft.map_err(|error| ConsensusError::Stopped(error.to_string()))
+    })
+}
+
+/// Whether a majority of every configuration has confirmed. While the membership changes there are two configurations.
+fn is_quorum(configurations: &[BTreeSet<u64>], confirmed: &BTreeSet<u64>) -> bool {
+    configurations.iter().all(|voters| voters.intersection(confirmed).count() * 2 > voters.len())
+}
+
+impl<E: Env> std::fmt::Debug for Consensus<E> {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Consensus").field("voter", &self.voter).finish_non_exhaustive()
+    }
+}
+
+impl<E: Env> Consensus<E> {
+    /// Opens the store and joins the other voters. Until this process has a vote it only listens. `supported` is the highest feature level
+    /// of this process: Raft ends once the ring is above it.
+    ///
+    /// # Errors
+    /// The store cannot be used, belongs to another ring, or to a later version: nothing was changed.
+    pub async fn open(
+        env: E,
+        identity: &Identity,
+        timing: RaftTiming,
+        supported: FeatureLevel,
+    ) -> Result<Self, ConsensusError> {
+        let fresh =
+            StoreIdentity { cluster: identity.cluster, generation: identity.generation, voter: VoterId(env.random()) };
+        let store = RaftStore::open(env.disk(), fresh).await?;
+        let voter = store.identity().voter;
+        let was_voter = !store.is_blank();
+        let recent = RecentRings::default();
+        let (state, ring) = StateMachine::open(store.clone(), recent.clone(), supported)?;
+        let config = Config {
+            cluster_name: identity.cluster.to_string(),
+            heartbeat_interval: timing.heartbeat_ms,
+            election_timeout_min: timing.raft_lease_ms() - 1,
+            election_timeout_max: timing.raft_lease_ms(),
+            max_payload_entries: 8,
+            snapshot_policy: SnapshotPolicy::LogsSinceLast(200),
+            max_in_snapshot_log_to_keep: 50,
+            replication_lag_threshold: 300,
+            install_snapshot_timeout: 500,
+            ..Config::default()
+        };
+        let config = config.validate().map_err(|error| ConsensusError::Timing(error.to_string()))?;
+        let last_heard = LastHeard::default();
+        let network = Network {
+            transport: Arc::new(Pool::new(env.clone(), identity.clone(), Purpose::Raft)),
+            ring: ring.clone(),
+            last_heard: Arc::clone(&last_heard),
+            found: Found::default(),
+        };
+        let (kept_store, kept_network) = (store.clone(), network.clone());
+        let raft = start(voter, config, network, store, state).await?;
+        raft.runtime_config().elect(false);
+        let silence = if was_voter { Duration::from_millis(timing.election_ms_max) } else { Duration::ZERO };
+        let silent_until = env.now().plus(silence);
+        let elections = Arc::new(Elections::new(timing, env.now(), env.random()));
+        Ok(Self {
+            env,
+            raft,
+            voter,
+            ring,
+            recent,
+            store: kept_store,
+            network: kept_network,
+            elections,
+            last_heard,
+            led_from: Arc::default(),
+            silent_until,
+        })
+    }
+
+    #[must_use]
+    pub fn voter(&self) -> VoterId {
+        self.voter
+    }
+
+    /// The sets of voters of which a leader needs a majority each, by this voter's log; none before it took part.
+    #[must_use]
+    pub fn electorates(&self) -> Vec<BTreeSet<VoterId>> {
+        self.store.electorates()
+    }
+
+    /// The ring as this voter has applied it.
+    #[must_use]
+    pub fn ring(&self) -> watch::Receiver<Option<Arc<Ring>>> {
+        self.ring.clone()
+    }
+
+    /// The ring by all of this voter's log. Nobody may act on it while the ring lives: its last changes may never be committed.
+    #[must_use]
+    pub fn logged_ring(&self, supported: FeatureLevel) -> Option<Arc<Ring>> {
+        StateMachine::replay(&self.store, supported)
+    }
+
+    /// The rings after an epoch that this voter has applied, one for each commit, as far back as they are kept.
+    #[must_use]
+    pub fn rings_after(&self, epoch: RingEpoch) -> Vec<Arc<Ring>> {
+        self.recent.after(epoch)
+    }
+
+    /// Makes this process the only voter of a new ring. Repeating it is harmless.
+    ///
+    /// # Errors
+    /// Raft stopped.
+    pub async fn found(&self, address: &Address) -> Result<(), ConsensusError> {
+        let node = RaftNode { host: address.host.clone(), peer_port: address.peer_port };
+        match self.raft.initialize(BTreeMap::from([(self.voter.0, node)])).await {
+            Ok(()) | Err(RaftError::APIError(openraft::error::InitializeError::NotAllowed(_))) => Ok(()),
+            Err(error) => Err(ConsensusError::Stopped(error.to_string())),
+        }
+    }
+
+    /// Proposes a command. Only the ring's leader can.
+    ///
+    /// # Errors
+    /// [`ConsensusError::NotLeader`]: the command will not be applied. After any other error it is unknown whether it will be.
+    pub async fn propose(&self, command: Command) -> Result<Proposed, ConsensusError> {
+        self.propose_in(None, command).await
+    }
+
+    /// Proposes a command that this process decided on as leader of `term`. In another term the command is rejected.
+    ///
+    /// # Errors
+    /// As [`Self::propose`].
+    pub async fn propose_as_leader(&self, term: u64, command: Command) -> Result<Proposed, ConsensusError> {
+        self.propose_in(Some(term), command).await
+    }
+
+    async fn propose_in(&self, if_term: Option<u64>, command: Command) -> Result<Proposed, ConsensusError> {
+        if self.disk_is_full() || self.elections.is_resigning() {
+            return Err(ConsensusError::NotLeader);
+        }
+        let ring = self.ring.borrow().clone();
+        if let Some(Err(rejection @ Rejection::FeatureUnsupported { .. })) = ring.map(|ring| ring.apply(&command)) {
+            // A voter of an older version could not read a command of a later level. And a process that is too old for the ring announces itself
+            // again and again: each entry would be a write to every voter's disk.
+            return match self.leadership() {
+                Leadership::Leading { .. } => Ok(Proposed::Rejected(rejection)),
+                Leadership::NotLeading { .. } => Err(ConsensusError::NotLeader),
+            };
+        }
+        if self.entries_waiting() > ENTRIES_WAITING_MAX {
+            return Ok(Proposed::Unknown);
+        }
+        let writing = self.raft.client_write(Proposal { command, if_term });
+        match ringmaster_runtime::env::within(&self.env, PROPOSAL_LIMIT, writing).await {
+            None => Ok(Proposed::Unknown),
+            Some(Ok(written)) => Ok(match written.data.0 {
+                Ok(epoch) => Proposed::Applied(epoch),
+                Err(rejection) => Proposed::Rejected(rejection),
+            }),
+            Some(Err(RaftError::APIError(ClientWriteError::ForwardToLeader(_)))) => Err(ConsensusError::NotLeader),
+            Some(Err(error)) => Err(ConsensusError::Stopped(error.to_string())),
+        }
+    }
+
+    /// How many entries of this process's log are not known to be on the disks of a quorum.
+    fn entries_waiting(&self) -> u64 {
+        let applied = self.raft.metrics().borrow().last_applied.map_or(0, |id| id.index);
+        self.store.last_log().map_or(0, |id| id.index).saturating_sub(applied)
+    }
+
+    /// Returns once a quorum has confirmed, after this call began, that it still follows this leader of `term`. If there is a leader of a
+    /// later term by then, it was elected after the call began.
+    ///
+    /// Raft's own heartbeats would say the same, but a voter does not answer them while it waits for its disk.
+    ///
+    /// # Errors
+    /// No quorum confirmed in time: this process may not lead any more.
+    pub async fn confirm_quorum(&self, term: u64) -> Result<(), ConsensusError> {
+        let leads = || self.leadership() == Leadership::Leading { term } && self.follows(self.voter, term);
+        let question = RaftRequest::Confirm { leader: self.voter, term };
+        let is_confirmed = leads() && self.quorum_agrees(&question, CONFIRM_LIMIT).await && leads();
+        if is_confirmed { Ok(()) } else { Err(ConsensusError::NotLeader) }
+    }
+
+    /// Whether a quorum, this process included, agrees to a question.
+    pub(super) async fn quorum_agrees(&self, question: &RaftRequest, limit: Duration) -> bool {
+        self.majority_agrees(None, question, limit).await
+    }
+
+    /// The same for a majority of these voters, if any are named.
+    async fn majority_agrees(&self, of: Option<&BTreeSet<u64>>, question: &RaftRequest, limit: Duration) -> bool {
+        let membership = self.raft.metrics().borrow().membership_config.membership().clone();
+        let configurations = of.map_or(membership.get_joint_config().as_slice(), std::slice::from_ref);
+        let others = membership.nodes().filter(|(id, _)| VoterId(**id) != self.voter);
+        let mut answers: FuturesUnordered<_> =
+            others.map(|(id, node)| self.network.other(VoterId(*id), node).agrees(question.clone(), limit)).collect();
+        let mut agreed = BTreeSet::from([self.voter.0]);
+        while !is_quorum(configurations, &agreed) {
+            match answers.next().await {
+                Some(answer) => agreed.extend(answer.map(|voter| voter.0)),
+                None => return false,
+            }
+        }
+        true
+    }
+
+    /// Whether this voter gave its last vote to this leader of this term.
+    fn follows(&self, leader: VoterId, term: u64) -> bool {
+        let last = |vote: Vote<u64>| (VoterId(vote.leader_id.node_id), vote.leader_id.term);
+        self.store.vote().map(last) == Some((leader, term))
+    }
+
+    /// Whether the disk has no space for this voter's votes and acknowledgements. The voter gives none until there is space.
+    #[must_use]
+    pub fn disk_is_full(&self) -> bool {
+        self.store.is_full()
+    }
+
+    /// Stops Raft's clock while Raft waits for its disk, so that nothing piles up. To be called now and then.
+    pub fn mind_disk(&self) {
+        self.raft.runtime_config().tick(!self.disk_is_full());
+    }
+
+    /// Answers a request of another voter.
+    pub async fn serve(&self, request: ToVoter) -> RaftResponse {
+        let ToVoter { voter, request } = request;
+        if voter != self.voter || self.env.now() < self.silent_until {
+            return RaftResponse::Unavailable;
+        }
+        if self.disk_is_full() && !matches!(request, RaftRequest::Confirm { .. }) {
+            return RaftResponse::Unavailable;
+        }
+        // Raft may take a while to execute the request, but its leader is there now.
+        let is_newest = |vote: Vote<u64>| self.store.vote().is_none_or(|known| vote >= known);
+        let answer = match request {
+            RaftRequest::Append(request) => {
+                if is_newest(request.vote) {
+                    self.elections.heard_log(self.env.now());
+                }
+                let answer = self.raft.append_entries(request).await.ok();
+                if !matches!(answer, None | Some(AppendResponse::HigherVote(_))) {
+                    self.elections.log_is_done(self.env.now());
+                }
+                answer.map(RaftResponse::Append)
+            }
+            RaftRequest::Vote(request) => {
+                if is_newest(request.vote) && request.last_log_id >= self.store.last_log() {
+                    self.elections.votes(self.env.now());
+                }
+                self.raft.vote(request).await.ok().map(RaftResponse::Vote)
+            }
+            RaftRequest::Snapshot(request) => {
+                if is_newest(request.vote) {
+                    self.elections.heard_log(self.env.now());
+                }
+                self.raft.install_snapshot(request).await.ok().map(RaftResponse::Snapshot)
+            }
+            RaftRequest::Confirm { leader, term } => {
+                let follows = self.follows(leader, term);
+                if follows {
+                    self.elections.heard_confirm(self.env.now());
+                }
+                follows.then_some(RaftResponse::Confirmed)
+            }
+            RaftRequest::Canvass { last_log, leader_resigns } => {
+                self.would_vote(last_log, leader_resigns).then_some(RaftResponse::Confirmed)
+            }
+            RaftRequest::Stand => self.stand_for_resigning().await.then_some(RaftResponse::Confirmed),
+        };
+        answer.unwrap_or(RaftResponse::Unavailable)
+    }
+
+    #[must_use]
+    pub fn leadership(&self) -> Leadership {
+        let metrics = self.raft.metrics();
+        let metrics = metrics.borrow();
+        if self.disk_is_full() && !self.votes_alone(&metrics) {
+            // Raft cannot notice meanwhile that another process leads.
+            return Leadership::NotLeading { leader: None };
+        }
+        self.leadership_of(&metrics)
+    }
+
+    /// Whether no other process can lead.
+    pub(super) fn votes_alone(&self, metrics: &RaftMetrics<u64, RaftNode>) -> bool {
+        let mut voters = metrics.membership_config.membership().voter_ids();
+        voters.next() == Some(self.voter.0) && voters.next().is_none()
+    }
+
+    /// Waits until the leadership differs from `known`. Returns `None` once Raft has ended, as it does when its log cannot be written.
+    ///
+    /// For a single caller: a watch wakes several callers in an order that no seed decides, and a simulation has to be repeatable.
+    pub async fn leadership_changed(&self, known: Leadership) -> Option<Leadership> {
+        let mut metrics = self.raft.metrics();
+        loop {
+            let now = {
+                let metrics = metrics.borrow_and_update();
+                metrics.running_state.as_ref().ok()?;
+                self.leadership_of(&metrics)
+            };
+            if now != known {
+                return Some(now);
+            }
+            metrics.changed().await.ok()?;
+        }
+    }
+
+    /// Whether a voter answered lately. This process itself always counts as alive.
+    #[must_use]
+    pub fn is_alive(&self, voter: VoterId) -> bool {
+        let heard = self.last_heard.lock().get(&voter).copied();
+        voter == self.voter || heard.is_some_and(|at| self.env.now() < at.plus(VOTER_SILENT_AFTER))
+    }
+
+    /// Finishes a membership change that was interrupted, by a time limit or by the end of the leader. Until then the former voters are
+    /// needed as well, to no use. Returns whether there was such a change.
+    ///
+    /// # Errors
+    /// As [`Self::move_vote`].
+    pub async fn finish_moving_vote(&self) -> Result<bool, ConsensusError> {
+        let Some(voters) = self.voters_to_come() else { return Ok(false) };
+        let voters = voters.into_iter().map(|voter| voter.0).collect();
+        let change = self.raft.change_membership(ChangeMembers::ReplaceAllVoters(voters), false);
+        change.await.map(|_| true).map_err(|error| ConsensusError::Stopped(error.to_string()))
+    }
+
+    /// Who votes once the vote has moved that is on its way, if one is.
+    #[must_use]
+    pub fn voters_to_come(&self) -> Option<BTreeSet<VoterId>> {
+        let metrics = self.raft.metrics();
+        let metrics = metrics.borrow();
+        let [_, .., voters] = metrics.membership_config.membership().get_joint_config().as_slice() else { return None };
+        Some(voters.iter().copied().map(VoterId).collect())
+    }
+
+    /// Moves one vote. Only the ring's leader can.
+    ///
+    /// # Errors
+    /// The membership was not changed, or it is unknown whether it was: the ring's `voters` say which of the two.
+    pub async fn move_vote(&self, step: VoteMove, address: &Address) -> Result<(), ConsensusError> {
+        let (mut voters, mut learners): (BTreeSet<u64>, BTreeSet<u64>) = {
+            let metrics = self.raft.metrics();
+            let metrics = metrics.borrow();
+            let membership = metrics.membership_config.membership();
+            (membership.voter_ids().collect(), membership.learner_ids().collect())
+        };
+        let stopped = |error: &dyn std::fmt::Display| ConsensusError::Stopped(error.to_string());
+        if let VoteMove::Give { to, .. } = step {
+            learners.remove(&to.0);
+        }
+        if !learners.is_empty() {
+            // A learner that went away while it caught up would be sent the log for ever.
+            let forget = self.raft.change_membership(ChangeMembers::RemoveNodes(learners), false);
+            forget.await.map_err(|e| stopped(&e))?;
+        }
+        match step {
+            VoteMove::Give { to, from } => {
+                let node = RaftNode { host: address.host.clone(), peer_port: address.peer_port };
+                let added = self.raft.add_learner(to.0, node, false).await.map_err(|e| stopped(&e))?;
+                self.until_it_holds(to, added.log_id.index).await?;
+                voters.insert(to.0);
+                if let Some(from) = from {
+                    voters.remove(&from.0);
+                }
+            }
+            VoteMove::Take { from } => {
+                voters.remove(&from.0);
+            }
+        }
+        // A voter counts as alive for a while after its end, and seconds may have passed since the step was chosen. From the next entry on the
+        // ring needs a majority of these voters, and cannot go back.
+        let question = RaftRequest::Confirm { leader: self.voter, term: self.raft.metrics().borrow().current_term };
+        if !self.majority_agrees(Some(&voters), &question, CONFIRM_LIMIT).await {
+            return Err(ConsensusError::TooFewLeft);
+        }
+        let change = self.raft.change_membership(ChangeMembers::ReplaceAllVoters(voters), false);
+        change.await.map(|_| ()).map_err(|e| stopped(&e))
+    }
+
+    /// Waits until a future voter holds the log up to `index`: the vote of a process that holds nothing counts for no
+    /// commit.
+    ///
+    /// This is not left to Raft, which would accept a voter that lacks a few entries. It would also wait on the watch on which other tasks
+    /// wait, and these are woken in an order that no seed decides.
+    async fn until_it_holds(&self, voter: VoterId, index: u64) -> Result<(), ConsensusError> {
+        loop {
+            let held = {
+                let metrics = self.raft.metrics();
+                let metrics = metrics.borrow();
+                let followers = metrics.replication.as_ref().ok_or(ConsensusError::NotLeader)?;
+                followers.get(&voter.0).copied().flatten()
+            };
+            if held.is_some_and(|held| held.index >= index) {
+                return Ok(());
+            }
+            self.env.sleep(CATCH_UP_LOOK).await;
+        }
+    }
+
+    /// Notes where a voter listens now, although the ring says something else. The note counts until the ring changes what it says.
+    pub fn found_at(&self, voter: VoterId, address: Address) {
+        self.network.found_at(voter, address);
+    }
+
+    /// Whether a majority of the voters that this process knows has answered it lately.
+    pub(super) fn hears_majority(&self) -> bool {
+        let membership = self.raft.metrics().borrow().membership_config.membership().clone();
+        let alive = membership.voter_ids().filter(|id| self.is_alive(VoterId(*id))).collect();
+        is_quorum(membership.get_joint_config(), &alive)
+    }
+
+    /// A leader counts as leading once it has applied what was in its log when it began to lead.
+    fn leadership_of(&self, metrics: &RaftMetrics<u64, RaftNode>) -> Leadership {
+        let term = metrics.current_term;
+        if metrics.state != ServerState::Leader {
+            let leader = metrics.current_leader.filter(|leader| *leader != metrics.id);
+            return Leadership::NotLeading { leader: leader.map(VoterId) };
+        }
+        let end = metrics.last_log_index.unwrap_or(0);
+        let mut led_from = self.led_from.lock();
+        let from = match *led_from {
+            Some((led, from)) if led == term => from,
+            _ => led_from.insert((term, end)).1,
+        };
+        match metrics.last_applied {
+            Some(applied) if applied.leader_id.term == term && applied.index >= from => Leadership::Leading { term },
+            _ => Leadership::NotLeading { leader: None },
+        }
+    }
+
+    /// Why Raft ended by itself. `None` while it runs.
+    #[must_use]
+    pub fn failure(&self) -> Option<String> {
+        self.raft.metrics().borrow().running_state.as_ref().err().map(ToString::to_string)
+    }
+
+    /// Ends Raft's tasks. The store stays as it is.
+    pub async fn stop(&self) {
+        // This fails only if one of the tasks had ended before.
+        drop(self.raft.shutdown().await);
+    }
+}

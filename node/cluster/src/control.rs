@@ -1,0 +1,455 @@
+//! The control plane of a member: it learns the ring, keeps its leases, answers peers, and leads the ring where it is
+//! the leader. Everything safe is decided in `ringmaster-replica` and `ringmaster-ring`; these tasks carry messages.
+//!
+//! In: peers' requests, the committed ring, time. Out: peers' answers, proposals, the replica core's errands.
+
+mod driver;
+mod errands;
+mod flushes;
+mod handle;
+mod handler;
+mod leader;
+mod lost;
+mod membership;
+mod moves;
+mod route;
+mod status;
+mod succeed;
+mod tags;
+mod view;
+
+use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock, Weak};
+use std::time::Duration;
+
+use ringmaster_engine::{Dropped, Engine};
+use ringmaster_replica::{Gate, Input, Lead, MemberCore, Mono};
+use ringmaster_ring::{
+    Address, Command, FeatureLevel, Formation, Holder, MemberId, Presence, Rejection, Ring, RingEpoch, ShardId,
+};
+use ringmaster_runtime::env::{Env, Listener};
+use ringmaster_runtime::stats::ClientStats;
+use tokio::sync::{mpsc, watch};
+
+use crate::bus::{self, Inbox, Outgoing};
+use crate::consensus::{Consensus, ConsensusError, RaftTiming};
+use crate::peer::{Identity, Peer, Pool, Proposed, Purpose, Request, Response, accept, serve_connection};
+use crate::replication::{Bandwidth, follow, import_slots, serve_slots, serve_stream};
+
+pub(crate) use driver::Following;
+pub(crate) use driver::LogKept;
+pub use driver::{Driver, DriverParts, RingRequest};
+pub use handle::{ControlHandle, begin_to_leave};
+pub(crate) use moves::{Importing, Imports, Piece, is_whole};
+pub use view::KnownRing;
+
+/// How often the cores hear the time.
+const TICK: Duration = Duration::from_millis(20);
+
+/// What a member needs to know before it starts.
+#[derive(Clone, Debug)]
+pub struct MemberConfig {
+    /// None for a witness.
+    pub shard: Option<ShardId>,
+    pub address: Address,
+    /// Where other members may be found before the ring is known: host (or DNS name) and peer port.
+    pub seeds: Vec<(String, u16)>,
+    pub zone: String,
+    pub node: String,
+    /// The highest level that this process supports: [`FeatureLevel::SUPPORTED`], or less where a test has members of two versions.
+    pub feature_level: FeatureLevel,
+    /// UID of the pod in which it runs; none outside of Kubernetes.
+    pub pod: Option<String>,
+    pub raft: RaftTiming,
+    pub sync_bytes_per_second: u64,
+}
+
+/// The parts that differ between production and simulation.
+pub struct MemberParts<E: Env> {
+    pub env: E,
+    pub identity: Identity,
+    pub config: MemberConfig,
+    pub engine: Arc<Engine>,
+    pub gate: Arc<Gate>,
+    /// None for a witness.
+    pub replica: Option<MemberCore>,
+    pub lead: Lead,
+    pub wake: Box<dyn Fn() + Send + Sync>,
+    /// Has clients' writes wait for so long.
+    pub hold_writes: Box<dyn Fn(Duration) + Send + Sync>,
+    pub graveyard: Box<dyn Fn(Dropped) + Send + Sync>,
+    /// Ends the process: it cannot go on, and a new one holds nothing wrong.
+    pub fatal: Box<dyn Fn(&str) + Send + Sync>,
+}
+
+/// A running member's control plane. Everything in it is shared by its tasks.
+pub struct Control<E: Env> {
+    env: E,
+    identity: Identity,
+    config: MemberConfig,
+    view: KnownRing,
+    driver: Arc<Driver<E>>,
+    consensus: Consensus<E>,
+    peers: Pool<E, Request, Response>,
+    leader: leader::LeaderDuty,
+    flush_turns: tags::FlushTurns,
+    /// The process was asked to end.
+    leaving: watch::Sender<bool>,
+    /// The cluster is being deleted: nobody waits for a replacement.
+    disbanded: AtomicBool,
+    /// A ring that knew this very process, if one ever did.
+    announced_in: OnceLock<RingEpoch>,
+    moved: parking_lot::Mutex<BTreeMap<MemberId, route::Moved>>,
+    is_stopping: AtomicBool,
+    /// When this process heard that it is retired.
+    retired_at: OnceLock<Mono>,
+    /// Where connections with messages go; nowhere, if this process delivers none.
+    message_connections: OnceLock<mpsc::UnboundedSender<AcceptedStream<E>>>,
+    myself: Weak<Self>,
+}
+
+/// A connection that was accepted on the control thread, on its way to the thread that it is for.
+pub type AcceptedStream<E> = (<E as Env>::Stream, Peer, Purpose);
+
+#[derive(Debug, thiserror::Error)]
+pub enum ControlError {
+    #[error(transparent)]
+    Consensus(#[from] ConsensusError),
+    #[error("cannot listen on peer port {port}: {error}")]
+    Listen { port: u16, error: std::io::Error },
+}
+
+impl<E: Env> std::fmt::Debug for Control<E> {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Control").field("member", &self.identity.member).finish_non_exhaustive()
+    }
+}
+
+impl<E: Env> Control<E> {
+    /// Opens the consensus, listens, and starts the control plane's tasks on the current runtime. Streams are handed to
+    /// the returned receiver: see [`Control::run_streams`].
+    ///
+    /// # Errors
+    /// The data directory or the port cannot be used. Nothing is running afterwards.
+    pub async fn start(
+        parts: MemberParts<E>,
+    ) -> Result<(Arc<Self>, mpsc::UnboundedReceiver<AcceptedStream<E>>), ControlError> {
+        let MemberParts { env, identity, config, engine, gate, replica, lead, wake, hold_writes, graveyard, fatal } =
+            parts;
+        let port = config.address.peer_port;
+        let listener = env.listen(port).await.map_err(|error| ControlError::Listen { port, error })?;
+        let consensus = Consensus::open(env.clone(), &identity, config.raft, config.feature_level).await?;
+        let (errands, errands_due) = mpsc::unbounded_channel();
+        let view = KnownRing::default();
+        let driver = Driver::new(DriverParts {
+            env: env.clone(),
+            holder: Holder { member: identity.member, boot: identity.boot },
+            replica,
+            engine,
+            gate,
+            view: view.clone(),
+            wake,
+            hold_writes,
+            errands,
+            graveyard,
+            fatal,
+        });
+        let control = Arc::new_cyclic(|myself| Self {
+            peers: Pool::new(env.clone(), identity.clone(), Purpose::Requests),
+            leader: leader::LeaderDuty::new(lead),
+            leaving: watch::Sender::new(false),
+            disbanded: AtomicBool::new(false),
+            flush_turns: tags::FlushTurns::new(),
+            announced_in: OnceLock::new(),
+            moved: parking_lot::Mutex::default(),
+            is_stopping: AtomicBool::new(false),
+            retired_at: OnceLock::new(),
+            message_connections: OnceLock::new(),
+            myself: Weak::clone(myself),
+            env: env.clone(),
+            identity,
+            config,
+            view,
+            driver,
+            consensus,
+        });
+        let (streams, accepted_streams) = mpsc::unbounded_channel();
+        env.spawn(Arc::clone(&control).accept_peers(listener, streams));
+        env.spawn(Arc::clone(&control).run_errands(errands_due));
+        env.spawn(Arc::clone(&control).watch_consensus());
+        env.spawn(Arc::clone(&control).watch_view());
+        env.spawn(Arc::clone(&control).watch_leadership());
+        env.spawn(Arc::clone(&control).take_part());
+        env.spawn(Arc::clone(&control).move_votes());
+        env.spawn(Arc::clone(&control).tick());
+        Ok((control, accepted_streams))
+    }
+
+    /// Runs the streams of this member's shard, and those of slots that move between it and others. In production this has a thread of its own,
+    /// so that a full sync delays no lease.
+    pub async fn run_streams(self: Arc<Self>, env: E, mut accepted: mpsc::UnboundedReceiver<AcceptedStream<E>>) {
+        env.spawn(follow(Arc::clone(&self.driver), self.identity.clone()));
+        env.spawn(import_slots(Arc::clone(&self.driver), self.identity.clone()));
+        env.spawn(Arc::clone(&self.driver).watch_log());
+        let bandwidth = Bandwidth::new(self.config.sync_bytes_per_second);
+        let for_slots = bandwidth.for_slots();
+        while let Some((stream, peer, purpose)) = accepted.recv().await {
+            let driver = Arc::clone(&self.driver);
+            match env.adopt(stream) {
+                Ok(stream) if purpose == Purpose::Slots => {
+                    env.spawn(serve_slots(driver, for_slots.clone(), stream, peer));
+                }
+                Ok(stream) => env.spawn(serve_stream(driver, bandwidth.clone(), stream, peer)),
+                Err(error) => tracing::warn!(%error, "a stream could not be taken over"),
+            }
+        }
+    }
+
+    /// Carries what clients publish, both ways, on the caller's thread. To be called once.
+    pub async fn run_messages(self: Arc<Self>, env: E, outgoing: Outgoing, inbox: Inbox) {
+        let (connections, mut accepted) = mpsc::unbounded_channel();
+        let _once = self.message_connections.set(connections);
+        env.spawn(bus::run(env.clone(), self.identity.clone(), self.view.clone(), outgoing));
+        let inbox = Arc::new(inbox);
+        while let Some((stream, peer, _)) = accepted.recv().await {
+            let (env, inbox) = (env.clone(), Arc::clone(&inbox));
+            match env.adopt(stream) {
+                Ok(stream) => env.clone().spawn(async move { serve_connection(&env, stream, peer, inbox).await }),
+                Err(error) => tracing::warn!(%error, "a connection could not be taken over"),
+            }
+        }
+    }
+
+    async fn accept_peers(
+        self: Arc<Self>,
+        mut listener: E::Listener,
+        streams: mpsc::UnboundedSender<AcceptedStream<E>>,
+    ) {
+        let raft = Arc::new(handler::RaftHandler(self.consensus.clone()));
+        loop {
+            let mut stream = match listener.accept().await {
+                Ok(stream) => stream,
+                Err(error) => {
+                    tracing::warn!(%error, "a peer's connection could not be accepted");
+                    self.env.sleep(TICK).await;
+                    continue;
+                }
+            };
+            let (control, streams, raft) = (Arc::clone(&self), streams.clone(), Arc::clone(&raft));
+            self.env.spawn(async move {
+                let env = control.env.clone();
+                match accept(&env, &mut stream, &control.identity).await {
+                    Ok((peer, Purpose::Requests)) => serve_connection(&env, stream, peer, control).await,
+                    Ok((peer, Purpose::Raft)) => {
+                        serve_connection(&env, stream, peer, raft).await;
+                        control.look_after(peer).await;
+                    }
+                    // Its receiver ends with the process.
+                    Ok((peer, purpose @ (Purpose::Stream | Purpose::Slots))) => {
+                        drop(streams.send((stream, peer, purpose)));
+                    }
+                    Ok((peer, Purpose::Messages)) => {
+                        if let Some(receiver) = control.message_connections.get() {
+                            drop(receiver.send((stream, peer, Purpose::Messages)));
+                        }
+                    }
+                    Err(error) => tracing::debug!(%error, "a connection was refused"),
+                }
+            });
+        }
+    }
+
+    /// Takes each ring that the consensus applies to this member's view, and to the leader core.
+    async fn watch_consensus(self: Arc<Self>) {
+        let mut rings = self.consensus.ring();
+        loop {
+            let ring = rings.borrow_and_update().clone();
+            if let Some(ring) = ring {
+                self.view.offer(&ring);
+                self.lead_with_ring(ring);
+            }
+            if rings.changed().await.is_err() {
+                return;
+            }
+        }
+    }
+
+    /// The newest ring goes to the replica core.
+    async fn watch_view(self: Arc<Self>) {
+        let mut rings = self.view.subscribe();
+        loop {
+            let ring = rings.borrow_and_update().clone();
+            if let Some(ring) = ring {
+                self.note_announced(&ring);
+                self.note_retirement(&ring);
+                self.driver.keep_log();
+                self.driver.engine().set_feature_level(ring.feature_level);
+                self.driver.handle(Input::Ring(ring));
+            }
+            if rings.changed().await.is_err() {
+                return;
+            }
+        }
+    }
+
+    /// Ends the consensus in good order.
+    pub async fn stop(&self) {
+        self.is_stopping.store(true, Ordering::Release);
+        self.consensus.stop().await;
+    }
+
+    async fn tick(self: Arc<Self>) {
+        loop {
+            self.env.sleep(TICK).await;
+            // A long command may keep a batch from ending. Replicas would count as late for writes that nobody has sent them.
+            self.driver.announce_batch();
+            self.driver.tell_log_end();
+            self.driver.handle(Input::Tick);
+            self.driver.pace_writers(TICK);
+            self.consensus.mind_disk();
+            self.consensus.mind_elections();
+            self.lead_tick(TICK);
+        }
+    }
+
+    /// Forms the ring, as its founder. Repeating it with the same formation is harmless.
+    ///
+    /// # Errors
+    /// The ring refused it, or the consensus did not answer.
+    pub async fn form(self: &Arc<Self>, formation: Formation) -> Result<Proposed, ConsensusError> {
+        let mine = formation.members.get(&self.identity.member).map(|m| (m.presence.voter, m.presence.boot));
+        if mine != Some((self.consensus.voter(), self.identity.boot)) || formation.cluster != self.identity.cluster {
+            return Err(ConsensusError::NotFounder);
+        }
+        self.found(Command::Form(Box::new(formation))).await
+    }
+
+    /// Makes this process the only voter, and has it make the first ring.
+    async fn found(&self, command: Command) -> Result<Proposed, ConsensusError> {
+        self.consensus.found(&self.config.address).await?;
+        for _ in 0..100 {
+            match self.consensus.propose(command.clone()).await {
+                // It has just become a voter, and may not lead yet.
+                Err(ConsensusError::NotLeader) => self.env.sleep(TICK).await,
+                Ok(Proposed::Rejected(Rejection::AlreadyFormed)) => break,
+                other => return other,
+            }
+        }
+        match self.view.version() {
+            Some((_, epoch)) => Ok(Proposed::Applied(epoch)),
+            None => Ok(Proposed::Unknown),
+        }
+    }
+
+    /// Asks to be replaced, until the ring knows of it. The member serves on; a primary that nobody hands over in time does so by itself.
+    pub fn leave(&self) {
+        if !self.leaving.send_replace(true) {
+            self.driver.handle(Input::Leave);
+        }
+    }
+
+    /// Notes that the cluster is being deleted, and tells the other members: nobody has to wait for a replacement any more.
+    pub async fn disband(self: &Arc<Self>) {
+        if self.disbanded.swap(true, Ordering::AcqRel) {
+            return;
+        }
+        let Some(ring) = self.view.ring() else { return };
+        for (id, member) in &ring.members {
+            if let (true, Some(presence)) = (*id != self.identity.member, &member.present) {
+                let (control, address) = (Arc::clone(self), presence.address.clone());
+                self.env.spawn(async move {
+                    let told = control.peers.call(&address, &Request::Disband, Duration::from_secs(2)).await;
+                    if let Err(error) = told {
+                        tracing::info!(%error, "a member was not told of the end");
+                    }
+                });
+            }
+        }
+    }
+
+    fn is_retired(&self, ring: &Ring) -> bool {
+        ring.members.get(&self.identity.member).is_some_and(|member| !member.is_active())
+    }
+
+    /// Whether nobody needs this member any more: the ring never knew it or has forgotten it, its cluster is being
+    /// deleted, or it is retired, its clients have gone, and it has no vote that would go with it.
+    pub fn may_end(&self, clients: &dyn ClientStats) -> bool {
+        let Some(ring) = self.view.ring() else { return true };
+        if self.is_disbanded() {
+            return true;
+        }
+        match ring.members.get(&self.identity.member) {
+            None => true,
+            Some(member) if member.is_active() => false,
+            Some(_) if ring.voters.contains(&self.consensus.voter()) => false,
+            Some(_) => ring.settings.has_lingered(self.retired_ms(), self.last_use_ms(clients)),
+        }
+    }
+
+    /// How long ago this member last was of use to clients, in ms: when one of them sent a command, or when it was retired,
+    /// whichever is later. Until then topologies named it, and a client may choose it from one at any time.
+    pub fn last_use_ms(&self, clients: &dyn ClientStats) -> Option<u64> {
+        clients.last_use_ms().into_iter().chain(self.retired_ms()).min()
+    }
+
+    /// How long ago this process heard that it is retired, in ms.
+    pub fn retired_ms(&self) -> Option<u64> {
+        let ago_ms = self.env.now().since(*self.retired_at.get()?).as_millis();
+        Some(u64::try_from(ago_ms).unwrap_or(u64::MAX))
+    }
+
+    /// Notes when this process heard that it is retired.
+    fn note_retirement(&self, ring: &Ring) {
+        if self.is_retired(ring) {
+            self.retired_at.get_or_init(|| self.env.now());
+        }
+    }
+
+    pub fn is_disbanded(&self) -> bool {
+        self.disbanded.load(Ordering::Acquire)
+    }
+
+    pub fn is_leaving(&self) -> bool {
+        *self.leaving.borrow()
+    }
+
+    pub fn driver(&self) -> &Arc<Driver<E>> {
+        &self.driver
+    }
+
+    pub fn view(&self) -> &KnownRing {
+        &self.view
+    }
+
+    pub fn consensus(&self) -> &Consensus<E> {
+        &self.consensus
+    }
+
+    pub fn identity(&self) -> &Identity {
+        &self.identity
+    }
+
+    pub fn config(&self) -> &MemberConfig {
+        &self.config
+    }
+
+    /// What this process announces, as far as the ring's feature level has room for it.
+    pub fn presence(&self) -> Presence {
+        let MemberConfig { address, feature_level, pod, .. } = &self.config;
+        let presence = Presence {
+            boot: self.identity.boot,
+            voter: self.consensus.voter(),
+            address: address.clone(),
+            feature_level: *feature_level,
+            pod: pod.clone(),
+            disk: self.driver.inspect(MemberCore::disk_claim).flatten(),
+        };
+        presence.at(*feature_level)
+    }
+
+    /// The address of a member, by the newest ring.
+    fn address_of(&self, member: MemberId) -> Option<Address> {
+        self.view.ring()?.members.get(&member)?.present.as_ref().map(|presence| presence.address.clone())
+    }
+}

@@ -1,0 +1,600 @@
+//! Carries out what the replica core decides: every input goes through [`Driver::handle`], which does at once what the core asks for.
+//!
+//! One lock covers the core and the execution of its outputs: what the core has decided is done before it takes the next input. Serving
+//! threads read the gate, and take that lock only for INFO, ROLE and WAIT, and to commit a batch of writes that no replica is to get. No thread
+//! waits for a command to end while it holds the lock, because Raft and the leases need it.
+
+mod disk;
+mod memory;
+mod streams;
+
+use std::collections::BTreeMap;
+use std::future::Future;
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use ringmaster_engine::{Dropped, Engine, LaneBusy};
+use ringmaster_replica::{AskId, Gate, Held, History, Input, MemberCore, Mono, Output, StreamId, SyncState};
+use ringmaster_ring::{Address, Command, Holder, MemberId, Position, Ring, Seq, ShardEpoch, ShardId, SyncProgress};
+use ringmaster_runtime::batch;
+use ringmaster_runtime::control_plane::Replication;
+use ringmaster_runtime::env::Env;
+use tokio::sync::{Notify, mpsc, watch};
+
+use super::moves::Moves;
+use super::view::KnownRing;
+use crate::replication::{DiskLink, Order, ReplicaFrame, ReplicaStream, Writers};
+pub(crate) use streams::LogKept;
+
+/// How long a barrier leaves a lane alone that a suspended script holds.
+const LOOK_AGAIN: Duration = Duration::from_millis(1);
+
+/// What the driver asks of the tasks that talk to the ring.
+#[derive(Debug)]
+pub enum RingRequest {
+    AskLease { ask: AskId, shard: ShardId, epoch: ShardEpoch, holder: Holder },
+    Propose(Command),
+}
+
+/// The parts of a driver.
+pub struct DriverParts<E: Env> {
+    pub env: E,
+    pub holder: Holder,
+    /// `None` for a witness.
+    pub replica: Option<MemberCore>,
+    pub engine: Arc<Engine>,
+    pub gate: Arc<Gate>,
+    pub view: KnownRing,
+    /// Wakes the serving threads that wait for the gate.
+    pub wake: Box<dyn Fn() + Send + Sync>,
+    /// Makes clients' writes wait for this long.
+    pub hold_writes: Box<dyn Fn(Duration) + Send + Sync>,
+    pub errands: mpsc::UnboundedSender<RingRequest>,
+    /// Drops all data of a member that serves nobody, and returns once the memory is free: other data is to take its place.
+    pub graveyard: Box<dyn Fn(Dropped) + Send + Sync>,
+    /// Ends the process, because its data is not what it should be. The next process begins without data.
+    pub fatal: Box<dyn Fn(&str) + Send + Sync>,
+}
+
+/// One member's replica core, with everything that it controls.
+pub struct Driver<E: Env> {
+    env: E,
+    holder: Holder,
+    replica: Mutex<Option<MemberCore>>,
+    engine: Arc<Engine>,
+    gate: Arc<Gate>,
+    view: KnownRing,
+    wake: Box<dyn Fn() + Send + Sync>,
+    hold_writes: Box<dyn Fn(Duration) + Send + Sync>,
+    errands: mpsc::UnboundedSender<RingRequest>,
+    graveyard: Box<dyn Fn(Dropped) + Send + Sync>,
+    fatal: Box<dyn Fn(&str) + Send + Sync>,
+    following: watch::Sender<Option<Following>>,
+    /// The streams to replicas. The core says which one is in use for each replica; the others are about to end.
+    streams: Mutex<BTreeMap<(Holder, StreamId), ReplicaStream>>,
+    /// How many others read the log: see [`LogKept`].
+    log_readers: AtomicUsize,
+    /// Whether anything but the disk reads the log, or may soon.
+    has_readers: AtomicBool,
+    writers: Mutex<Writers>,
+    memory: memory::OwnMemory,
+    moves: Moves,
+    /// The stream whose walk may be applied now. It is borrowed while a piece of the walk is applied, so that it cannot change meanwhile.
+    walking: watch::Sender<Option<StreamId>>,
+    /// Where acknowledgements on the stream from the primary go.
+    acks: Mutex<Option<(StreamId, mpsc::UnboundedSender<ReplicaFrame>)>>,
+    appended: Arc<Notify>,
+    committed_moved: Arc<Notify>,
+    /// Replies have begun to wait for replicas. One task listens, so a notification is kept until it does.
+    acks_wait: Notify,
+    /// Whether the log has grown since the core was told of it.
+    log_grew: Arc<AtomicBool>,
+    /// Whether a serving thread has writes in a batch that it has not announced yet.
+    has_batch: Arc<AtomicBool>,
+    sync: Mutex<Option<SyncMeter>>,
+    has_disk: bool,
+    duty_news: disk::DutyNews,
+    disk_link: Arc<DiskLink>,
+    myself: Weak<Self>,
+}
+
+/// A stream that the core wants from a primary.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Following {
+    pub(crate) stream: StreamId,
+    pub(crate) primary: Holder,
+    pub(crate) epoch: ShardEpoch,
+    pub(crate) last: Position,
+    pub(crate) may_discard: bool,
+}
+
+/// What is left to do once the core's lock is released.
+#[derive(Default)]
+struct Left {
+    /// The serving threads that wait have something to look at.
+    wake: bool,
+    /// The caller may apply the records that it described.
+    apply: bool,
+}
+
+/// Data that this member receives.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct SyncMeter {
+    started: Mono,
+    bytes_done: u64,
+    bytes_total: u64,
+}
+
+impl SyncMeter {
+    pub(super) fn new(started: Mono, bytes_total: u64) -> Self {
+        Self { started, bytes_done: 0, bytes_total }
+    }
+
+    pub(super) fn add(&mut self, bytes: usize) {
+        self.bytes_done = self.bytes_done.saturating_add(bytes as u64);
+    }
+
+    pub(super) fn progress(&self, now: Mono) -> SyncProgress {
+        let elapsed_ms = now.since(self.started).as_millis().max(1);
+        let rate = u128::from(self.bytes_done) * 1_000 / elapsed_ms;
+        SyncProgress {
+            bytes_done: self.bytes_done,
+            bytes_total: self.bytes_total,
+            bytes_per_second: u64::try_from(rate).unwrap_or(u64::MAX),
+        }
+    }
+}
+
+impl<E: Env> std::fmt::Debug for Driver<E> {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Driver").field("holder", &self.holder).finish_non_exhaustive()
+    }
+}
+
+impl<E: Env> Driver<E> {
+    pub fn new(parts: DriverParts<E>) -> Arc<Self> {
+        let DriverParts { env, holder, replica, engine, gate, view, wake, hold_writes, errands, graveyard, fatal } =
+            parts;
+        let appended = Arc::new(Notify::new());
+        let log_grew = Arc::new(AtomicBool::new(false));
+        let (news, grew) = (Arc::clone(&appended), Arc::clone(&log_grew));
+        let has_batch = Arc::new(AtomicBool::new(false));
+        let (acks, batched) = (Arc::clone(&gate), Arc::clone(&has_batch));
+        engine.log().on_append(Box::new(move |is_kept| {
+            grew.store(true, Ordering::Release);
+            // If no replica reads the log and no reply waits for one, there is no task to wake. If that changed just now, the next tick of
+            // the control plane makes up for it.
+            if !is_kept && acks.acks_at_primary() {
+                return;
+            }
+            if batch::add_write() {
+                batched.store(true, Ordering::Release);
+            } else {
+                news.notify_waiters();
+            }
+        }));
+        Arc::new_cyclic(|myself| Self {
+            env,
+            holder,
+            has_disk: replica.as_ref().is_some_and(|core| core.disk_duty().is_some()),
+            duty_news: disk::DutyNews::default(),
+            disk_link: Arc::default(),
+            replica: Mutex::new(replica),
+            engine,
+            gate,
+            view,
+            wake,
+            hold_writes,
+            errands,
+            graveyard,
+            fatal,
+            following: watch::Sender::new(None),
+            streams: Mutex::default(),
+            log_readers: AtomicUsize::new(0),
+            has_readers: AtomicBool::new(true),
+            writers: Mutex::default(),
+            memory: memory::OwnMemory::default(),
+            moves: Moves::default(),
+            walking: watch::Sender::new(None),
+            acks: Mutex::default(),
+            appended,
+            committed_moved: Arc::default(),
+            acks_wait: Notify::new(),
+            log_grew,
+            has_batch,
+            sync: Mutex::default(),
+            myself: Weak::clone(myself),
+        })
+    }
+
+    /// Passes an input to the core and does what the core asks for. Returns whether the caller may apply the records that the input
+    /// described.
+    pub fn handle(&self, input: Input) -> bool {
+        self.handle_with(|| input)
+    }
+
+    /// As [`Self::handle`], with an input that is read while the core is locked.
+    fn handle_with(&self, input: impl FnOnce() -> Input) -> bool {
+        let mut replica = self.replica.lock();
+        let Some(core) = replica.as_mut() else { return false };
+        let mut outputs = Vec::new();
+        core.handle(input(), self.env.now(), &mut outputs);
+        let (mut left, epoch) = (Left::default(), core.gate_state().epoch);
+        for output in outputs {
+            self.perform(output, epoch, &mut left);
+        }
+        let has_new_duty = core.disk_duty().is_some_and(|duty| self.duty_news.note(duty));
+        drop(replica);
+        if has_new_duty {
+            self.duty_news.tell();
+        }
+        if left.wake {
+            (self.wake)();
+        }
+        left.apply
+    }
+
+    fn perform(&self, output: Output, epoch: ShardEpoch, left: &mut Left) {
+        match output {
+            Output::Publish(state) => {
+                let (before, nobody_waited) = (self.gate.committed(), self.gate.acks_at_primary());
+                left.wake |= self.gate.publish(&state);
+                if self.gate.committed() != before {
+                    self.committed_moved.notify_waiters();
+                }
+                if nobody_waited && !self.gate.acks_at_primary() {
+                    self.acks_wait.notify_one();
+                }
+            }
+            Output::Serve { epoch, start } => {
+                self.engine.log().begin_epoch(epoch);
+                self.engine.begin_tenure(self.holder.boot, epoch);
+                tracing::info!(%epoch, %start, "serving");
+            }
+            Output::Barrier => self.apart(|driver| Input::Barrier { end: driver.wait_for_commands() }),
+            Output::Discard => {
+                self.walking.send_replace(None);
+                self.apart(|driver| {
+                    (driver.graveyard)(driver.engine.clear());
+                    Input::Discarded
+                });
+            }
+            Output::AskLease { ask, shard, epoch, holder } => {
+                self.send(RingRequest::AskLease { ask, shard, epoch, holder })
+            }
+            Output::Propose(command) => self.send(RingRequest::Propose(command)),
+            Output::Follow { stream, primary, epoch, last, may_discard } => {
+                self.walking.send_replace(None);
+                self.following.send_replace(Some(Following { stream, primary, epoch, last, may_discard }));
+            }
+            Output::Unfollow { stream } => {
+                self.walking.send_if_modified(|walking| walking.take_if(|walking| *walking == stream).is_some());
+                self.following.send_if_modified(|following| {
+                    let ends = following.is_some_and(|f| f.stream == stream);
+                    following.take_if(|_| ends);
+                    ends
+                });
+            }
+            Output::SendAck { stream, epoch, seq, disk, to: _ } => {
+                if let Some((_, acks)) = self.acks.lock().as_ref().filter(|(of, _)| *of == stream) {
+                    // The stream may have broken. The next stream acknowledges anew.
+                    drop(acks.send(match disk {
+                        None => ReplicaFrame::Ack { epoch, seq },
+                        Some(disk) => ReplicaFrame::AckWithDisk { epoch, seq, disk },
+                    }));
+                }
+            }
+            Output::OpenStream { stream, to, .. } => {
+                self.end_other_streams(to.member, stream);
+                self.order(to, stream, output);
+            }
+            Output::RefuseStream { stream, to, .. }
+            | Output::CloseStream { stream, to }
+            | Output::Release { stream, to, .. } => self.order(to, stream, output),
+            Output::Walk { stream } => {
+                self.walking.send_replace(Some(stream));
+            }
+            Output::Apply { .. } => left.apply = true,
+            Output::Freeze => self.apart(|driver| Input::Frozen { end: driver.wait_for_commands() }),
+            Output::Slots(_)
+            | Output::OpenMove { .. }
+            | Output::RefuseMove { .. }
+            | Output::CloseMove { .. }
+            | Output::ReleaseMove { .. }
+            | Output::Import { .. }
+            | Output::StopImport { .. }
+            | Output::BeginImport { .. }
+            | Output::Empty { .. } => left.wake |= self.perform_move(output, epoch),
+        }
+    }
+
+    /// Does work that has to wait for running commands, on a thread of its own, and passes the outcome to the core.
+    pub(super) fn apart(&self, work: impl FnOnce(&Self) -> Input + Send + 'static) {
+        let myself = Weak::clone(&self.myself);
+        self.env.spawn_blocking(move || {
+            if let Some(driver) = myself.upgrade() {
+                driver.handle(work(&driver));
+            }
+        });
+    }
+
+    /// Has the requests that wait look again whether they may run.
+    pub(super) fn wake_clients(&self) {
+        (self.wake)();
+    }
+
+    fn send(&self, errand: RingRequest) {
+        // The receiver lives as long as the process.
+        drop(self.errands.send(errand));
+    }
+
+    fn order(&self, replica: Holder, stream: StreamId, output: Output) {
+        if let Some(stream) = self.streams.lock().get(&(replica, stream)) {
+            // The stream may have broken: the replica connects anew.
+            drop(stream.orders.send(Order::Core(output)));
+        }
+    }
+
+    fn end_other_streams(&self, replica: MemberId, stays: StreamId) {
+        for ((holder, id), stream) in self.streams.lock().iter() {
+            if holder.member == replica && *id != stays {
+                // The stream may have ended by itself.
+                drop(stream.orders.send(Order::Broken));
+            }
+        }
+    }
+
+    /// Tells the core how far the log has grown, if it has.
+    pub fn tell_log_end(&self) {
+        if self.log_grew.swap(false, Ordering::AcqRel) {
+            self.handle_with(|| Input::LogEnd(self.engine.log().end().seq));
+        }
+    }
+
+    /// Has the writes of serving threads sent to the replicas. Without replicas it commits them, and wakes no other thread for that.
+    pub(crate) fn announce_batch(&self) {
+        if !self.has_batch.swap(false, Ordering::AcqRel) {
+            return;
+        }
+        if self.has_readers.load(Ordering::SeqCst) {
+            self.appended.notify_waiters();
+        } else {
+            self.tell_log_end();
+        }
+    }
+
+    /// Completes when the next append is announced. Records that were appended before the call are in the log already.
+    pub(crate) fn log_news(&self) -> impl Future<Output = ()> + Send + use<E> {
+        news_of(&self.appended)
+    }
+
+    /// Completes when the committed mark has moved after the call.
+    pub(crate) fn committed_news(&self) -> impl Future<Output = ()> + Send + use<E> {
+        news_of(&self.committed_moved)
+    }
+
+    /// Tells the core of every append at once, if replies wait for replicas. Otherwise the control plane's tick does. Runs on the thread of
+    /// the streams.
+    pub async fn watch_log(self: Arc<Self>) {
+        loop {
+            if self.gate.acks_at_primary() {
+                // Being woken by each write would cost a serving thread more than most writes do.
+                self.acks_wait.notified().await;
+                continue;
+            }
+            let news = self.log_news();
+            self.tell_log_end();
+            news.await;
+        }
+    }
+
+    pub(crate) fn committed(&self) -> Seq {
+        self.gate.committed()
+    }
+
+    /// Where each epoch began in the log.
+    pub(crate) fn history(&self) -> History {
+        self.inspect(|replica| replica.history().clone()).unwrap_or_default()
+    }
+
+    // ---- what the stream from the primary needs
+
+    pub(crate) fn following(&self) -> watch::Receiver<Option<Following>> {
+        self.following.subscribe()
+    }
+
+    /// Completes when the walk of a stream may be applied: the former data is dropped first. Never completes if the core wants another
+    /// stream.
+    pub(crate) async fn walk_begins(&self, stream: StreamId) {
+        // The sender lives as long as this driver.
+        drop(self.walking.subscribe().wait_for(|walking| *walking == Some(stream)).await);
+    }
+
+    /// Applies a piece of a walk, unless the core has ended that walk meanwhile.
+    pub(crate) fn while_walking<T>(&self, stream: StreamId, apply: impl FnOnce(&Engine) -> T) -> Option<T> {
+        let walking = self.walking.borrow();
+        (*walking == Some(stream)).then(|| apply(&self.engine))
+    }
+
+    /// Ends the process.
+    pub(crate) fn fail(&self, why: &str) {
+        (self.fatal)(why);
+    }
+
+    pub(crate) fn forget_acks(&self, stream: StreamId) {
+        self.acks.lock().take_if(|(of, _)| *of == stream);
+    }
+
+    pub(crate) fn acks_go_to(&self, stream: StreamId, acks: mpsc::UnboundedSender<ReplicaFrame>) {
+        *self.acks.lock() = Some((stream, acks));
+    }
+
+    /// The address of a process, according to the ring.
+    pub(crate) fn address_of(&self, holder: Holder) -> Option<Address> {
+        self.view.ring()?.members.get(&holder.member)?.present.as_ref().map(|presence| presence.address.clone())
+    }
+
+    pub(crate) fn begin_sync(&self, bytes_total: u64) {
+        *self.sync.lock() = Some(SyncMeter::new(self.env.now(), bytes_total));
+    }
+
+    pub(crate) fn note_synced(&self, bytes: usize) {
+        if let Some(sync) = self.sync.lock().as_mut() {
+            sync.add(bytes);
+        }
+    }
+
+    pub(crate) fn end_sync(&self) {
+        *self.sync.lock() = None;
+    }
+
+    /// Ends this member's part for good: from here on it serves no client and takes no records. Returns what the data holds. To be called
+    /// once the tasks that apply records have ended. It waits for commands that still run.
+    pub fn end(&self) -> Held {
+        let Some(core) = self.fall_silent() else { return Held::default() };
+        core.into_held(self.wait_for_commands()).unwrap_or_else(|| {
+            (self.graveyard)(self.engine.clear());
+            Held::default()
+        })
+    }
+
+    /// Returns the end of the log once every command has ended that ran when this was called.
+    fn wait_for_commands(&self) -> Seq {
+        loop {
+            match self.engine.barrier() {
+                Ok(end) => return end.seq,
+                Err(LaneBusy) => std::thread::sleep(LOOK_AGAIN),
+            }
+        }
+    }
+
+    // ---- what every thread may read
+
+    pub fn env(&self) -> &E {
+        &self.env
+    }
+
+    pub fn engine(&self) -> &Arc<Engine> {
+        &self.engine
+    }
+
+    pub fn gate(&self) -> &Arc<Gate> {
+        &self.gate
+    }
+
+    pub fn holder(&self) -> Holder {
+        self.holder
+    }
+
+    pub(crate) fn disk_link(&self) -> &Arc<DiskLink> {
+        &self.disk_link
+    }
+
+    pub(super) fn moves(&self) -> &Moves {
+        &self.moves
+    }
+
+    /// The shard of which this member holds a copy, by the ring.
+    pub(crate) fn shard(&self) -> Option<ShardId> {
+        self.view.ring()?.members.get(&self.holder.member)?.shard
+    }
+
+    /// Reads from the core; `None` at a witness. The read must be short, because everything else waits meanwhile.
+    pub fn inspect<T>(&self, read: impl FnOnce(&MemberCore) -> T) -> Option<T> {
+        self.replica.lock().as_ref().map(read)
+    }
+
+    /// The progress of the full sync that this member receives.
+    pub fn sync_progress(&self) -> Option<SyncProgress> {
+        self.sync.lock().map(|sync| sync.progress(self.env.now()))
+    }
+
+    /// What INFO, ROLE and WAIT tell clients of replication.
+    pub fn replication(&self) -> Replication {
+        self.tell_log_end();
+        let of_shard = self.inspect(|replica| (replica.replicas(), replica.sync_state() == SyncState::Following));
+        let (copies, linked) = of_shard.unwrap_or_default();
+        Replication { copies, sync: self.sync_progress(), linked }
+    }
+
+    pub fn ring(&self) -> Option<Arc<Ring>> {
+        self.view.ring()
+    }
+}
+
+/// Completes at the next notification after the call.
+fn news_of(notify: &Arc<Notify>) -> impl Future<Output = ()> + Send + use<> {
+    let mut news = Box::pin(Arc::clone(notify).notified_owned());
+    news.as_mut().enable();
+    news
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::mpsc::channel;
+
+    use ringmaster_engine::{Ctx, EngineConfig, Protocol, ReplyBuf, UnixMs, lookup};
+    use ringmaster_replica::MemberCoreConfig;
+    use ringmaster_ring::{MemberState, RingEpoch};
+
+    use super::*;
+    use ringmaster_runtime::env::{RealDisk, RealEnv};
+    use ringmaster_runtime::fixture::{ME, ring_of_one};
+
+    const PATIENCE: Duration = Duration::from_secs(10);
+
+    fn primary(engine: &Arc<Engine>) -> Arc<Driver<RealEnv>> {
+        let config =
+            MemberCoreConfig { me: ME.member, boot: ME.boot, shard: ShardId(0), drift_ppm: 0, held: Held::default() };
+        let driver = Driver::new(DriverParts {
+            env: RealEnv::new("127.0.0.1", RealDisk::open(&std::env::temp_dir()).unwrap()),
+            holder: ME,
+            replica: Some(MemberCore::new(config)),
+            engine: Arc::clone(engine),
+            gate: Arc::new(Gate::default()),
+            view: KnownRing::default(),
+            wake: Box::new(|| {}),
+            hold_writes: Box::new(|_| {}),
+            errands: mpsc::unbounded_channel().0,
+            graveyard: Box::new(drop),
+            fatal: Box::new(|why| panic!("{why}")),
+        });
+        driver.handle(Input::Ring(Arc::new(ring_of_one())));
+        driver
+    }
+
+    #[tokio::test]
+    async fn a_primary_that_has_to_stop_waits_for_a_command_that_runs_and_keeps_nobody_else_waiting() {
+        let engine = Arc::new(Engine::new(EngineConfig::default()));
+        let driver = primary(&engine);
+        let ((runs, running), (end, ended)) = (channel(), channel::<()>());
+        let executing = Arc::clone(&engine);
+        let command = std::thread::spawn(move || {
+            // The permit is asked for while the lane is held.
+            let permit = |_| {
+                runs.send(()).unwrap();
+                ended.recv().is_ok()
+            };
+            let ctx = Ctx { now: UnixMs(1), db: 0, touches: true, permit: &permit, fetches: None };
+            executing.execute(lookup(b"SET").unwrap(), &[b"SET", b"a", b"1"], &ctx, &mut ReplyBuf::new(Protocol::Resp2))
+        });
+        running.recv_timeout(PATIENCE).unwrap();
+        let mut retired = ring_of_one();
+        retired.epoch = RingEpoch(retired.epoch.0 + 1);
+        retired.members.get_mut(&ME.member).unwrap().state = MemberState::Retired;
+        let told = Arc::clone(&driver);
+        let telling = tokio::task::spawn_blocking(move || told.handle(Input::Ring(Arc::new(retired))));
+        let was_told = tokio::time::timeout(PATIENCE, telling).await.is_ok();
+        end.send(()).unwrap();
+        assert!(was_told, "Raft and the leases would have waited for the command");
+        command.join().unwrap();
+        let dropped = async {
+            while engine.key_count() > 0 || driver.inspect(|replica| replica.position()) != Some(Position::default()) {
+                tokio::time::sleep(Duration::from_millis(5)).await;
+            }
+        };
+        tokio::time::timeout(PATIENCE, dropped).await.expect("the data is dropped once the command has ended");
+    }
+}

@@ -1,0 +1,54 @@
+//! Memory pressure between the copies of a shard: a replica reports its own, and the primary acts for all.
+
+use parking_lot::Mutex;
+use ringmaster_ring::Feature;
+use ringmaster_runtime::env::Env;
+use ringmaster_runtime::memory::Demand;
+
+use super::Driver;
+use crate::replication::ReplicaFrame;
+
+/// What the memory monitor last said of this member.
+#[derive(Debug, Default)]
+pub(super) struct OwnMemory {
+    demand: Mutex<Demand>,
+    /// How much data there was when the container became full, while it is.
+    exhausted_at_bytes: Mutex<Option<u64>>,
+}
+
+impl<E: Env> Driver<E> {
+    /// To be called often: a demand is repeated, since the stream to the primary may be a new one.
+    pub fn note_memory(&self, demand: Demand, is_exhausted: bool) {
+        {
+            let mut at = self.memory.exhausted_at_bytes.lock();
+            *at = is_exhausted.then(|| at.unwrap_or_else(|| self.engine.used_bytes()));
+        }
+        let before = std::mem::replace(&mut *self.memory.demand.lock(), demand);
+        if before.and(demand) != Demand::default()
+            && self.view.ring().is_some_and(|ring| ring.has(Feature::MemoryPressure))
+            && let Some((_, primary)) = self.acks.lock().as_ref()
+        {
+            drop(primary.send(ReplicaFrame::Memory(demand)));
+        }
+    }
+
+    /// Whether the container is full, and the data has grown since. Deletions and evictions still get through otherwise.
+    pub(crate) fn has_no_room_for_data(&self) -> bool {
+        self.memory.exhausted_at_bytes.lock().is_some_and(|bytes| self.engine.used_bytes() > bytes)
+    }
+
+    /// What this member and its replicas need together. For a replica that is not in sync, keys may be evicted until it fits, but no write waits
+    /// or is refused: it may never fit.
+    pub fn memory_demand(&self) -> Demand {
+        let (own, ring) = (*self.memory.demand.lock(), self.view.ring());
+        let shard = ring.as_ref().and_then(|ring| ring.shard_of_member(self.holder.member));
+        let evicts = self.engine.eviction().takes_any_key();
+        self.streams.lock().iter().fold(own, |all, ((replica, _), stream)| {
+            let demand = *stream.progress.memory_demand.lock();
+            if shard.is_some_and(|(_, shard)| shard.holds(*replica)) {
+                return all.and(demand);
+            }
+            all.and(Demand { data_bytes_max: demand.data_bytes_max.filter(|_| evicts), ..Demand::default() })
+        })
+    }
+}

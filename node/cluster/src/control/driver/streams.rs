@@ -1,0 +1,114 @@
+//! The streams to replicas and to the targets of slot moves, as those see them who write: how long they wait, and what the log keeps.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use ringmaster_engine::HeldThrough;
+use ringmaster_replica::{DiskAck, Input, StreamId};
+use ringmaster_ring::{Holder, Seq, ShardEpoch};
+use ringmaster_runtime::env::Env;
+
+use super::Driver;
+use crate::replication::{Reached, ReplicaStream, Stage};
+
+/// While this lives the log keeps records, also in a shard of one member. No writer waits for its holder.
+pub(crate) struct LogKept<E: Env>(Arc<Driver<E>>);
+
+impl<E: Env> Drop for LogKept<E> {
+    fn drop(&mut self) {
+        self.0.log_readers.fetch_sub(1, Ordering::SeqCst);
+        self.0.keep_log();
+    }
+}
+
+impl<E: Env> Driver<E> {
+    pub(crate) fn keep_log_for_reader(self: &Arc<Self>) -> LogKept<E> {
+        self.log_readers.fetch_add(1, Ordering::SeqCst);
+        self.keep_log();
+        LogKept(Arc::clone(self))
+    }
+
+    pub(crate) fn register_stream(&self, replica: Holder, id: StreamId, stream: ReplicaStream) {
+        self.streams.lock().insert((replica, id), stream);
+        self.keep_log();
+    }
+
+    /// Makes writers wait for replicas that are behind and for copies that are short of memory, as far as these need
+    /// it, and makes the log keep the records that replicas lack. To be called once in every `period`.
+    pub(crate) fn pace_writers(&self, period: Duration) {
+        let Some(ring) = self.view.ring() else { return };
+        let shard = ring.members.get(&self.holder.member).and_then(|member| ring.shards.get(&member.shard?));
+        let (log, now) = (self.engine.log(), self.env.now());
+        let mut writers = self.writers.lock();
+        writers.note(log.appended_bytes(), now);
+        // At a replica, the committed mark in its stream counts: its primary holds these records, at least.
+        let in_sync = self.gate.committed().max(self.gate.replica_mark());
+        let mut all = in_sync;
+        let mut wait = period * u32::from(self.memory_demand().writers_wait_percent) / 100;
+        let mut consider = |stream: &mut ReplicaStream, stage: &dyn Fn(bool) -> Stage| {
+            let Some(Reached { seq, walks }) = stream.progress.reached(now) else { return };
+            wait = wait.max(stream.pace.wait(stage(walks), log.lag_after(seq), &writers, now, period));
+            all = all.min(seq);
+        };
+        for ((replica, _), stream) in self.streams.lock().iter_mut() {
+            consider(stream, &|walks| match shard {
+                Some(shard) if shard.holds(*replica) => Stage::InSync,
+                None => Stage::InSync,
+                Some(_) if walks => Stage::Walks,
+                Some(_) => Stage::CatchesUp,
+            });
+        }
+        // The log has to keep what a target lacks, as it does for a replica that is being made.
+        self.moves.each_stream(|stream| consider(stream, &|_| Stage::TakesSlots));
+        if let Some((seq, for_disk)) = self.disk_link.pace(log, &writers, now, period) {
+            (all, wait) = (all.min(seq), wait.max(for_disk));
+        }
+        log.note_held(HeldThrough { in_sync, all });
+        if log.is_awaited() {
+            (self.wake)();
+        }
+        writers.note_held(wait);
+        self.moves.note_writers_wait(now.plus(wait));
+        if !wait.is_zero() {
+            (self.hold_writes)(wait);
+        }
+    }
+
+    /// Decides whether the log keeps records: while somebody reads them, or may soon. In a shard of one member no replica does. A spare that comes
+    /// later begins with a full sync in any case. The target of a slot move comes back after its stream broke, and goes on where it was.
+    /// A disk reads the log as a replica does.
+    pub(crate) fn keep_log(&self) {
+        // Held until the log knows, so that what was decided last holds.
+        let streams = self.streams.lock();
+        let nobody_comes = self.view.ring().is_some_and(|ring| {
+            let shard = ring.members.get(&self.holder.member).and_then(|member| member.shard);
+            let is_alone = shard.is_some_and(|shard| ring.members_of(shard).count() <= 1);
+            ring.settings.copies <= 1 && is_alone && ring.moves.iter().all(|other| Some(other.from) != shard)
+        });
+        let is_read = !streams.is_empty() || self.moves.has_streams() || self.log_readers.load(Ordering::SeqCst) > 0;
+        self.has_readers.store(!nobody_comes || is_read, Ordering::SeqCst);
+        self.engine.log().keep(!nobody_comes || is_read || self.has_disk);
+    }
+
+    pub(crate) fn unregister_stream(&self, replica: Holder, stream: StreamId) {
+        self.streams.lock().remove(&(replica, stream));
+        self.keep_log();
+        self.handle(Input::ReplicaLost { stream, from: replica });
+    }
+
+    pub(crate) fn acknowledged(
+        &self,
+        stream: StreamId,
+        from: Holder,
+        epoch: ShardEpoch,
+        seq: Seq,
+        disk: Option<DiskAck>,
+    ) {
+        self.tell_log_end();
+        self.handle(match disk {
+            None => Input::Ack { stream, from, epoch, seq },
+            Some(disk) => Input::AckWithDisk { stream, from, epoch, seq, disk },
+        });
+    }
+}

@@ -1,0 +1,84 @@
+//! The control plane for serving threads: their calls become tasks of the control thread.
+
+use std::sync::{Arc, Weak};
+
+use ringmaster_engine::Tag;
+use ringmaster_ring::Command;
+use ringmaster_runtime::control_plane::{ControlPlane, Flushed, OnProposed, Replication};
+use ringmaster_runtime::env::RealEnv;
+use tokio::runtime::Handle;
+
+use super::Control;
+
+/// It does not keep the member alive, because the member holds the server.
+#[derive(Debug)]
+pub struct ControlHandle {
+    control: Weak<Control<RealEnv>>,
+    runtime: Handle,
+}
+
+impl ControlHandle {
+    /// `runtime` is the control thread's.
+    pub fn new(control: &Arc<Control<RealEnv>>, runtime: Handle) -> Self {
+        Self { control: Arc::downgrade(control), runtime }
+    }
+}
+
+impl ControlPlane for ControlHandle {
+    fn replication(&self) -> Replication {
+        self.control.upgrade().map(|control| control.driver().replication()).unwrap_or_default()
+    }
+
+    fn takes_proposals(&self) -> bool {
+        true
+    }
+
+    fn propose(&self, command: Command, answer: OnProposed) {
+        if let Some(control) = self.control.upgrade() {
+            self.runtime.spawn(async move { answer(control.propose(command).await) });
+        }
+    }
+
+    fn flush_moved_slots(&self, db: Option<u8>, flushed: Flushed) -> bool {
+        let Some(control) = self.control.upgrade() else { return false };
+        let left = control.driver().slots_that_left();
+        let has_left = !left.is_empty();
+        if has_left {
+            self.runtime.spawn(async move { flushed(control.flush_elsewhere(left, db).await) });
+        }
+        has_left
+    }
+
+    fn flush_tag(&self, db: u8, tag: Tag, flushed: Flushed) -> bool {
+        match self.control.upgrade() {
+            Some(control) => drop(self.runtime.spawn(async move { flushed(control.flush_tag(db, tag).await) })),
+            None => flushed(false),
+        }
+        true
+    }
+
+    fn announce_writes(&self) {
+        if let Some(control) = self.control.upgrade() {
+            control.driver().announce_batch();
+        }
+    }
+
+    fn leave(&self) -> bool {
+        if let Some(control) = self.control.upgrade() {
+            begin_to_leave(&control);
+        }
+        true
+    }
+
+    fn is_leaving(&self) -> bool {
+        self.control.upgrade().is_some_and(|control| control.is_leaving())
+    }
+}
+
+/// Asks for the member to be replaced, and logs that once.
+pub fn begin_to_leave(control: &Control<RealEnv>) {
+    if !control.is_leaving() {
+        tracing::info!("asked to end: serving on until this member is replaced");
+    }
+    control.leave();
+}

@@ -1,0 +1,319 @@
+//! The duty of the ring's leader: grant leases, notice the dead, promote, move votes, and tell everybody the ring.
+//!
+//! Any voter may come to lead. The leader core of a member that does not lead does nothing.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use ringmaster_replica::{AskId, Lead, LeadInput, LeadOutput, Probe, RouteId};
+use ringmaster_ring::{MemberId, Ring, VoteMove, VoterId, next_vote_move, wanted_voters};
+use ringmaster_runtime::env::{Env, within};
+use tokio::sync::oneshot;
+
+use super::Control;
+use crate::consensus::Leadership;
+use crate::peer::{CallError, LeaseAsk, ProbeReport, Request, Response, RingNews};
+
+/// How long a primary may wait for the answer to its ask.
+const LEASE_ANSWER_LIMIT: Duration = Duration::from_millis(500);
+/// How long a member may take to receive a ring.
+const NEWS_LIMIT: Duration = Duration::from_secs(1);
+/// How often a ring is sent to a member while the connection to it breaks.
+const NEWS_TRIES: usize = 3;
+/// How often the leader looks whether a vote should move.
+const VOTES_EVERY: Duration = Duration::from_millis(250);
+/// How long the moving of a vote may take: the new voter has to receive the ring.
+const VOTE_LIMIT: Duration = Duration::from_secs(5);
+/// How often a leader that is to go, or whose vote is to be taken, tries to have another one elected before.
+const RESIGN_TRIES: u32 = 8;
+/// How many others probe a member that does not answer the leader.
+const PROBERS: usize = 2;
+
+/// The leader core and the asks that wait for it.
+#[derive(Debug)]
+pub(super) struct LeaderDuty {
+    core: Mutex<Lead>,
+    /// The term of the leadership that the core was told of last.
+    term: AtomicU64,
+    waiting: Mutex<PendingAsks>,
+}
+
+#[derive(Debug, Default)]
+struct PendingAsks {
+    next: u64,
+    asks: BTreeMap<RouteId, oneshot::Sender<(bool, bool)>>,
+}
+
+impl LeaderDuty {
+    pub(super) fn new(core: Lead) -> Self {
+        Self { core: Mutex::new(core), term: AtomicU64::new(0), waiting: Mutex::default() }
+    }
+}
+
+impl<E: Env> Control<E> {
+    /// Leads while the consensus says so, and ends with it.
+    pub(super) async fn watch_leadership(self: Arc<Self>) {
+        let mut leadership = Some(self.consensus.leadership());
+        while let Some(known) = leadership {
+            match known {
+                Leadership::Leading { term } => {
+                    tracing::info!(term, "this member leads the ring");
+                    self.view.set_leader(Some(self.identity.member));
+                    self.leader.term.store(term, Ordering::Release);
+                    self.lead(LeadInput::Leading);
+                    self.tell_everybody();
+                }
+                Leadership::NotLeading { leader } => {
+                    self.lead(LeadInput::NotLeading);
+                    let ring = self.view.ring();
+                    let member = leader.and_then(|voter| ring.as_ref()?.member_of_voter(voter).map(|(id, _)| id));
+                    if member.is_some() {
+                        self.view.set_leader(member);
+                    }
+                }
+            }
+            leadership = self.consensus.leadership_changed(known).await;
+        }
+        self.lead(LeadInput::NotLeading);
+        if !self.is_stopping.load(Ordering::Acquire) {
+            // Without Raft this process would only look as if it took part.
+            let why = self.consensus.failure().unwrap_or_default();
+            self.driver.fail(&format!("Raft ended: {why}"));
+        }
+    }
+
+    pub(super) fn lead_with_ring(self: &Arc<Self>, ring: Arc<Ring>) {
+        self.lead(LeadInput::Ring(ring));
+        if self.leads() {
+            self.tell_everybody();
+        }
+    }
+
+    /// To be called once in every `period`.
+    pub(super) fn lead_tick(self: &Arc<Self>, period: Duration) {
+        self.lead(LeadInput::Tick);
+        let now = self.env.now();
+        let next = self.leader.core.lock().next_failover(now).map(|at| at.since(now));
+        if let Some(pause) = next.filter(|pause| *pause < period) {
+            let control = Arc::clone(self);
+            self.env.spawn(async move {
+                control.env.sleep(pause).await;
+                control.lead(LeadInput::Tick);
+            });
+        }
+    }
+
+    fn lead(self: &Arc<Self>, input: LeadInput) {
+        let mut outputs = Vec::new();
+        self.leader.core.lock().handle(input, self.env.now(), &mut outputs);
+        for output in outputs {
+            self.obey_lead(output);
+        }
+    }
+
+    fn obey_lead(self: &Arc<Self>, output: LeadOutput) {
+        let control = Arc::clone(self);
+        let term = self.leader.term.load(Ordering::Acquire);
+        match output {
+            LeadOutput::ConfirmQuorum { round } => self.env.spawn(async move {
+                match control.consensus.confirm_quorum(term).await {
+                    Ok(()) => control.lead(LeadInput::QuorumConfirmed { round }),
+                    Err(_) => control.lead(LeadInput::QuorumFailed { round }),
+                }
+            }),
+            LeadOutput::Answer { route, granted, prev_over, .. } => {
+                if let Some(asker) = self.leader.waiting.lock().asks.remove(&route) {
+                    // The asker may have given up.
+                    let _ = asker.send((granted, prev_over));
+                }
+            }
+            LeadOutput::Propose(command) => self.env.spawn(async move {
+                let proposed = control.consensus.propose_as_leader(term, command.clone()).await;
+                tracing::info!(?command, ?proposed, "proposed as leader");
+            }),
+            LeadOutput::Probe { member } => self.env.spawn(async move {
+                let result = control.probe_directly_and_through_others(member).await;
+                control.lead(LeadInput::Probed { member, result });
+            }),
+        }
+    }
+
+    async fn probe_directly_and_through_others(self: &Arc<Self>, member: MemberId) -> Probe {
+        let mut report = self.probe(member).await;
+        if report == ProbeReport::Silent {
+            // It may be this member that is cut off from it.
+            let ring = self.view.ring();
+            let others: Vec<MemberId> = ring
+                .iter()
+                .flat_map(|ring| ring.members.keys().copied())
+                .filter(|other| *other != member && *other != self.identity.member)
+                .take(PROBERS)
+                .collect();
+            for other in others {
+                match self.probe_through(other, member).await {
+                    ProbeReport::Silent => {}
+                    heard => {
+                        report = heard;
+                        break;
+                    }
+                }
+            }
+        }
+        match report {
+            ProbeReport::Alive { boot, shard_epoch, position } => Probe::Alive { boot, shard_epoch, position },
+            ProbeReport::Refused => Probe::Refused,
+            ProbeReport::Silent => Probe::Silent,
+        }
+    }
+
+    /// Answers a primary that asks for its lease; None where this process does not lead.
+    pub(super) async fn answer_lease(&self, ask: LeaseAsk) -> Option<Response> {
+        if !self.leads() {
+            return None;
+        }
+        let (answered, answer) = oneshot::channel();
+        let route = {
+            let mut waiting = self.leader.waiting.lock();
+            waiting.next = waiting.next.wrapping_add(1);
+            let route = RouteId(waiting.next);
+            waiting.asks.insert(route, answered);
+            route
+        };
+        self.lead_now(LeadInput::LeaseAsk {
+            route,
+            ask: AskId(route.0),
+            shard: ask.shard,
+            epoch: ask.epoch,
+            holder: ask.holder,
+        });
+        let answer = within(&self.env, LEASE_ANSWER_LIMIT, answer).await;
+        self.leader.waiting.lock().asks.remove(&route);
+        let (granted, prev_over) = answer?.ok()?;
+        Some(Response::Lease { granted, prev_over })
+    }
+
+    /// As [`Self::lead`], from a place that holds no `Arc`.
+    fn lead_now(&self, input: LeadInput) {
+        if let Some(control) = self.myself.upgrade() {
+            control.lead(input);
+        }
+    }
+
+    /// Sends the newest ring to every member.
+    fn tell_everybody(self: &Arc<Self>) {
+        let Some(ring) = self.view.ring() else { return };
+        let version = (ring.generation, ring.epoch);
+        for (id, member) in &ring.members {
+            let (true, Some(presence)) = (*id != self.identity.member, &member.present) else { continue };
+            let (control, address) = (Arc::clone(self), presence.address.clone());
+            let news = Request::News(RingNews { ring: Arc::clone(&ring), leader: Some(self.identity.member) });
+            self.env.spawn(async move {
+                // A member that misses all of these asks for the ring later.
+                for _ in 0..NEWS_TRIES {
+                    let told = control.peers.call(&address, &news, NEWS_LIMIT).await;
+                    let is_newest = control.view.version() == Some(version);
+                    if !matches!(told, Err(CallError::Broken | CallError::TimedOut)) || !is_newest {
+                        return;
+                    }
+                }
+            });
+        }
+    }
+
+    /// Moves votes one at a time towards where the ring wants them.
+    pub(super) async fn move_votes(self: Arc<Self>) {
+        let mut resigned_in_vain = 0;
+        loop {
+            self.env.sleep(VOTES_EVERY).await;
+            if !self.leads() {
+                continue;
+            }
+            // A leader that took its own vote and crashed before others had the entry could not be elected, and would vote for nobody.
+            let others = self.consensus.voters_to_come().filter(|voters| !voters.contains(&self.consensus.voter()));
+            if let Some(others) = others
+                && self.let_lead(&others, &mut resigned_in_vain).await
+            {
+                continue;
+            }
+            match within(&self.env, VOTE_LIMIT, self.consensus.finish_moving_vote()).await {
+                Some(Ok(false)) => {}
+                finished => {
+                    tracing::info!(?finished, "a vote had moved by half");
+                    continue;
+                }
+            }
+            let rings = self.consensus.ring();
+            let ring = rings.borrow().clone();
+            let Some(ring) = ring else { continue };
+            // An election by timeout takes longer than a lease: clients would wait for it once this process is killed. Of a retired member
+            // that restarted, the ring does not say where it listens: the others could propose nothing to it.
+            if (self.is_retired(&ring) || self.is_leaving())
+                && self.let_lead(&staying_voters(&ring), &mut resigned_in_vain).await
+            {
+                continue;
+            }
+            let reachable = self.reachable_candidates(&ring).await;
+            let is_alive = |voter| self.consensus.is_alive(voter) || reachable.contains(&voter);
+            let Some(step) = next_vote_move(&ring, self.consensus.voter(), is_alive) else {
+                // Where the others cannot reach this leader, only another one helps. They may have yet to find each other.
+                if self.is_retired(&ring)
+                    && self.address_of(self.identity.member).as_ref() != Some(&self.config.address)
+                {
+                    resigned_in_vain = 0;
+                }
+                continue;
+            };
+            let (to, from) = match step {
+                VoteMove::Give { to, from } => (ring.member_of_voter(to), from),
+                VoteMove::Take { from } => (ring.member_of_voter(from), Some(from)),
+            };
+            let is_own = from == Some(self.consensus.voter());
+            if is_own && self.let_lead(&wanted_voters(&ring), &mut resigned_in_vain).await {
+                continue;
+            }
+            resigned_in_vain = 0;
+            let address = to.and_then(|(_, member)| member.present.as_ref()).map(|presence| presence.address.clone());
+            let address = address.unwrap_or_else(|| self.config.address.clone());
+            match within(&self.env, VOTE_LIMIT, self.consensus.move_vote(step, &address)).await {
+                Some(Ok(())) => tracing::info!(?step, "a vote moved"),
+                Some(Err(error)) => tracing::warn!(?step, %error, "a vote did not move"),
+                None => tracing::warn!(?step, "a vote did not move in time"),
+            }
+        }
+    }
+
+    /// Has one of these voters elected in this member's place. Says whether that was tried: there may be none, and after some attempts in vain it
+    /// goes on to lead.
+    async fn let_lead(&self, successors: &BTreeSet<VoterId>, in_vain: &mut u32) -> bool {
+        let successor = self.consensus.most_advanced(successors).filter(|_| *in_vain < RESIGN_TRIES);
+        let Some(successor) = successor else { return false };
+        if self.consensus.resign(successor).await {
+            tracing::info!("this member leads the ring no more: it is to go, or its vote is");
+        } else {
+            *in_vain += 1;
+        }
+        true
+    }
+
+    /// The wanted voters that have no vote yet and answer. Raft itself has not spoken to them.
+    async fn reachable_candidates(&self, ring: &Ring) -> BTreeSet<VoterId> {
+        let mut reachable = BTreeSet::new();
+        for voter in wanted_voters(ring).difference(&ring.voters) {
+            let Some((member, _)) = ring.member_of_voter(*voter) else { continue };
+            if matches!(self.probe(member).await, ProbeReport::Alive { .. }) {
+                reachable.insert(*voter);
+            }
+        }
+        reachable
+    }
+}
+
+/// The voters that were neither retired nor asked to end.
+fn staying_voters(ring: &Ring) -> BTreeSet<VoterId> {
+    let stays =
+        |voter: &VoterId| ring.member_of_voter(*voter).is_some_and(|(_, member)| member.is_active() && !member.leaving);
+    ring.voters.iter().copied().filter(stays).collect()
+}

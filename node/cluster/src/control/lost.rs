@@ -1,0 +1,71 @@
+//! What a voter does when it loses the connection on which the ring's leader talks to it.
+//!
+//! The kernel ends the connections of a process that dies, and refuses new ones. A voter that sees both asks for an election at once, and does not
+//! wait until the silence is long. This proves nothing: a proxy, a firewall or another pod with the same address looks the same. An election is
+//! harmless where the leader lives, so it needs no proof. The end of a lease does need one: see docs/internals/adr/0008-a-lease-ends-by-time-alone.md.
+
+use std::cmp::Reverse;
+use std::time::Duration;
+
+use ringmaster_ring::{MemberId, Ring, VoterId};
+use ringmaster_runtime::env::Env;
+
+use super::Control;
+use crate::peer::{Peer, ProbeReport};
+
+/// How often the process is looked for. The first attempt may still go to a connection that is about to break.
+const TRIES: usize = 4;
+const PAUSE: Duration = Duration::from_millis(4);
+
+impl<E: Env> Control<E> {
+    /// `peer` ended a connection for Raft. If it led the ring and its process is not there any more, another voter is elected soon.
+    pub(super) async fn look_after(&self, peer: Peer) {
+        for _ in 0..TRIES {
+            if self.leads() || self.ring_leader() != Some(peer.member) {
+                return;
+            }
+            match self.probe(peer.member).await {
+                ProbeReport::Alive { boot, .. } if boot == peer.boot => return,
+                ProbeReport::Alive { .. } | ProbeReport::Refused => {
+                    let ring = self.view.ring();
+                    let turn = ring.map_or(0, |ring| turn(&ring, self.consensus.voter(), peer.member));
+                    tracing::info!(member = %peer.member, "the process that led the ring is gone");
+                    return self.consensus.leader_is_gone(turn);
+                }
+                ProbeReport::Silent => self.env.sleep(PAUSE).await,
+            }
+        }
+    }
+}
+
+/// How many voters stand for election before `me` once `gone` does not lead any more. A member that is no primary comes first: the next crash then
+/// takes either the ring's leader or a primary, and not both. Of equals the highest comes first, because Raft prefers it, too.
+fn turn(ring: &Ring, me: VoterId, gone: MemberId) -> u32 {
+    let rank = |voter: VoterId| {
+        let member = ring.member_of_voter(voter).map(|(id, _)| id);
+        (member.is_some_and(|id| ring.is_primary(id)), Reverse(voter), member)
+    };
+    let mine = rank(me);
+    let others = ring.voters.iter().map(|voter| rank(*voter)).filter(|(.., member)| *member != Some(gone));
+    u32::try_from(others.filter(|other| *other < mine).count()).unwrap_or(u32::MAX)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use ringmaster_runtime::fixture::{ME, MY_VOTER, ring_of_one};
+
+    #[test]
+    fn a_voter_that_is_no_primary_stands_first() {
+        let mut ring = ring_of_one();
+        for (serial, voter) in [(11, 1_001), (12, 1_002), (13, 1_003)] {
+            let mut member = ring.members.get(&ME.member).unwrap().clone();
+            member.present.as_mut().unwrap().voter = VoterId(voter);
+            ring.members.insert(MemberId(serial), member);
+            ring.voters.insert(VoterId(voter));
+        }
+        let turns = |gone| [1_001, 1_002, 1_003, MY_VOTER.0].map(|voter| turn(&ring, VoterId(voter), MemberId(gone)));
+        assert_eq!(turns(13), [1, 0, 0, 2]);
+        assert_eq!(turns(11), [2, 1, 0, 2]);
+    }
+}

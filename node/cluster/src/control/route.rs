@@ -1,0 +1,169 @@
+//! The way to the ring's leader: first the member that is known to lead, then any voter.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use ringmaster_ring::{Address, Command, MemberId, Presence, Ring, RingEpoch};
+use ringmaster_runtime::env::Env;
+
+use super::Control;
+use crate::consensus::{ConsensusError, Leadership};
+use crate::peer::{Proposed, Request, Response};
+
+/// How long a request to the ring's leader may take.
+const CALL_LIMIT: Duration = Duration::from_millis(500);
+/// How long a proposal looks for a leader.
+const PROPOSAL_LIMIT: Duration = Duration::from_secs(5);
+const RETRY: Duration = Duration::from_millis(20);
+
+/// Where a member was found through the seeds.
+#[derive(Debug)]
+pub(super) struct Moved {
+    /// What the ring said of the member then. Anything else that it says later is newer.
+    announced: Presence,
+    address: Address,
+}
+
+impl<E: Env> Control<E> {
+    /// Whether this process leads the ring now, by its own belief.
+    pub(super) fn leads(&self) -> bool {
+        matches!(self.consensus.leadership(), Leadership::Leading { .. })
+    }
+
+    /// The member that leads the ring, as far as this one knows.
+    pub fn ring_leader(&self) -> Option<MemberId> {
+        match self.consensus.leadership() {
+            Leadership::Leading { .. } => Some(self.identity.member),
+            Leadership::NotLeading { leader } => {
+                let ring = self.view.ring()?;
+                // A member that has lost its vote hears no more from Raft, which goes on to name the last leader that it heard of.
+                let leader = leader.filter(|_| self.votes_in(&ring)).and_then(|voter| ring.member_of_voter(voter));
+                leader.map(|(id, _)| id).or_else(|| self.view.leader())
+            }
+        }
+    }
+
+    fn votes_in(&self, ring: &Ring) -> bool {
+        ring.voters.contains(&self.consensus.voter())
+    }
+
+    /// The rings above an epoch that this process applied as a voter.
+    pub fn rings_after(&self, epoch: RingEpoch) -> Vec<Arc<Ring>> {
+        self.consensus.rings_after(epoch)
+    }
+
+    /// Whether somebody leads the ring, as far as this process's Raft or anybody else said lately.
+    pub(crate) fn ring_leader_is_known(&self) -> bool {
+        match self.consensus.leadership() {
+            Leadership::Leading { .. } => true,
+            Leadership::NotLeading { leader } => {
+                let votes = self.view.ring().is_some_and(|ring| self.votes_in(&ring));
+                if votes { leader.is_some() && self.consensus.hears_leader() } else { self.view.leader().is_some() }
+            }
+        }
+    }
+
+    /// Proposes a command once: its proposer proposes again what is still wanted.
+    pub(super) async fn propose_once(&self, command: Command) -> Option<Proposed> {
+        if self.leads() {
+            return self.consensus.propose(command).await.ok();
+        }
+        match self.ask_leader(&Request::Propose(command)).await {
+            Some(Response::Proposed(proposed)) => Some(proposed),
+            _ => None,
+        }
+    }
+
+    /// Sends a request to the ring's leader, wherever it is. None when nobody answered as such.
+    pub(super) async fn ask_leader(&self, request: &Request) -> Option<Response> {
+        let mut refused = None;
+        for member in self.leader_candidates() {
+            let Some(address) = self.newest_address_of(member) else { continue };
+            match self.peers.call(&address, request, CALL_LIMIT).await {
+                Ok(Response::NotLeader) => {}
+                // A leader that was deposed and does not know it refuses too.
+                Ok(answer @ Response::Lease { granted: false, .. }) => {
+                    self.catch_up_with(address);
+                    refused = Some(answer);
+                }
+                Ok(answer) => {
+                    self.view.set_leader(Some(member));
+                    return Some(answer);
+                }
+                // It may have done what was asked. Asking another is harmless: commands name the versions that they
+                // were decided on, and an ask for a lease changes nothing but a time.
+                Err(_) => {
+                    if self.view.leader() == Some(member) {
+                        self.view.set_leader(None);
+                    }
+                }
+            }
+        }
+        refused
+    }
+
+    /// Notes where a voter listens now. A leader may be unable to announce its address, for example once it is retired.
+    pub(super) fn note_found(&self, found: &Presence) {
+        let Some(ring) = self.view.ring() else { return };
+        let mut moved = self.moved.lock();
+        moved.retain(|member, _| ring.members.contains_key(member));
+        if let Some((id, member)) = ring.member_of_voter(found.voter)
+            && let Some(announced) = member.present.clone()
+        {
+            moved.insert(id, Moved { announced, address: found.address.clone() });
+        }
+    }
+
+    fn newest_address_of(&self, member: MemberId) -> Option<Address> {
+        let ring = self.view.ring()?;
+        let announced = ring.members.get(&member)?.present.as_ref()?;
+        let moved = self.moved.lock();
+        let found = moved.get(&member).filter(|moved| moved.announced == *announced);
+        Some(found.map_or(&announced.address, |moved| &moved.address).clone())
+    }
+
+    /// Who may lead, the likeliest first. This process is asked by other means.
+    fn leader_candidates(&self) -> Vec<MemberId> {
+        let mut candidates: Vec<MemberId> = self.ring_leader().into_iter().collect();
+        if let Some(ring) = self.view.ring() {
+            let voters = ring.voters.iter().filter_map(|voter| ring.member_of_voter(*voter)).map(|(id, _)| id);
+            candidates.extend(voters);
+        }
+        let mut seen = std::collections::BTreeSet::from([self.identity.member]);
+        candidates.retain(|member| seen.insert(*member));
+        candidates
+    }
+
+    /// Proposes a command, here or at whoever leads the ring. Repeated until somebody answers: commands name the
+    /// versions they were decided on, and so take effect once.
+    pub async fn propose(self: &Arc<Self>, command: Command) -> Proposed {
+        let until = self.env.now().plus(PROPOSAL_LIMIT);
+        let mut tried = false;
+        while self.env.now() < until {
+            if self.leads() {
+                match self.consensus.propose(command.clone()).await {
+                    Ok(Proposed::Unknown) => return Proposed::Unknown,
+                    Ok(proposed) => return self.unless_repeated(proposed, tried),
+                    Err(ConsensusError::NotLeader) => {}
+                    Err(_) => tried = true,
+                }
+            } else {
+                match self.ask_leader(&Request::Propose(command.clone())).await {
+                    Some(Response::Proposed(Proposed::Unknown)) => return Proposed::Unknown,
+                    Some(Response::Proposed(proposed)) => return self.unless_repeated(proposed, tried),
+                    _ => tried = true,
+                }
+            }
+            self.env.sleep(RETRY).await;
+        }
+        Proposed::Unknown
+    }
+
+    /// A rejection of the second attempt may be due to the first having been applied.
+    fn unless_repeated(&self, proposed: Proposed, tried: bool) -> Proposed {
+        match proposed {
+            Proposed::Rejected(_) if tried => Proposed::Unknown,
+            other => other,
+        }
+    }
+}

@@ -1,0 +1,128 @@
+//! FLUSHTAG in all shards. The member that a client asks has each primary flush the tag in its slots.
+//!
+//! A primary does so only while it serves all slots that it is asked for. Slots that it refuses are asked for again by the newest ring, until none
+//! is left. So each slot is flushed at its owner of that moment, however slots move meanwhile: from there the flush travels with the slot's log.
+//!
+//! Clients decide how many flushes there are, and these share the control plane's connections and blocking threads with leases and Raft. So flushes
+//! take turns, at the member that asks and at each primary.
+
+use std::sync::Arc;
+
+use futures::future::join_all;
+use ringmaster_engine::{Ctx, Executed, Tag, UnixMs};
+use ringmaster_ring::{Shard, Slot, SlotRange};
+use ringmaster_runtime::env::{Env, within};
+use tokio::sync::{Semaphore, SemaphorePermit, oneshot};
+
+use super::Control;
+use super::flushes::{FLUSH_AGAIN, FLUSH_LIMIT, FLUSHES_LIMIT};
+use crate::peer::{FlushTag, Request, Response};
+
+/// How many flushes a member asks for at a time: of one database, and of all.
+const ASKED_OF_DATABASE_MAX: usize = 8;
+const ASKED_MAX: usize = 32;
+
+/// Each kind of turn is given in the order in which it was asked for.
+#[derive(Debug)]
+pub(super) struct FlushTurns {
+    asking_of_database: [Semaphore; 256],
+    asking: Semaphore,
+    /// A flush holds all lanes of its slots, so a second thread would only wait for the first.
+    flushing: Arc<Semaphore>,
+}
+
+impl FlushTurns {
+    pub(super) fn new() -> Self {
+        Self {
+            asking_of_database: [const { Semaphore::const_new(ASKED_OF_DATABASE_MAX) }; 256],
+            asking: Semaphore::const_new(ASKED_MAX),
+            flushing: Arc::new(Semaphore::new(1)),
+        }
+    }
+
+    /// The database's turn comes first, so that its further flushes do not stand in line before those of others.
+    async fn ask(&self, db: u8) -> Option<[SemaphorePermit<'_>; 2]> {
+        let own = self.asking_of_database.get(usize::from(db))?.acquire().await.ok()?;
+        Some([own, self.asking.acquire().await.ok()?])
+    }
+}
+
+impl<E: Env> Control<E> {
+    /// Has a tag of a database flushed in every slot. Says whether that is done and kept.
+    pub async fn flush_tag(&self, db: u8, tag: Tag) -> bool {
+        let mut left = vec![SlotRange { first: Slot::FIRST, last: Slot::LAST }];
+        let until = self.env.now().plus(FLUSHES_LIMIT);
+        let Some(Some(_turn)) = within(&self.env, FLUSHES_LIMIT, self.flush_turns.ask(db)).await else { return false };
+        while self.env.now() < until {
+            let Some(ring) = self.view.ring() else { return false };
+            let asked = ring.shards.values().filter_map(|shard| {
+                let slots = SlotRange::difference(&left, &SlotRange::difference(&left, &shard.slots));
+                (!slots.is_empty())
+                    .then(|| self.ask_to_flush_tag(shard, FlushTag { slots, db, tag, epoch: shard.epoch }))
+            });
+            for flushed in join_all(asked).await {
+                left = SlotRange::difference(&left, &flushed);
+            }
+            if left.is_empty() {
+                return true;
+            }
+            self.env.sleep(FLUSH_AGAIN).await;
+        }
+        false
+    }
+
+    /// Returns the slots that were flushed: all of those asked for, or none.
+    async fn ask_to_flush_tag(&self, shard: &Shard, asked: FlushTag) -> Vec<SlotRange> {
+        let slots = asked.slots.clone();
+        let is_done = match self.address_of(shard.primary.member) {
+            _ if shard.primary == self.driver.holder() => self.flush_tag_here(asked).await,
+            Some(address) => {
+                let answer = self.peers.call(&address, &Request::FlushTag(asked), FLUSH_LIMIT).await;
+                matches!(answer, Ok(Response::Flushed(true)))
+            }
+            None => false,
+        };
+        if is_done { slots } else { Vec::new() }
+    }
+
+    /// Flushes a tag in slots of this shard. Says whether that was done and is kept.
+    pub(super) async fn flush_tag_here(&self, FlushTag { slots, db, tag, epoch }: FlushTag) -> bool {
+        // After this time the member that asked has given up, and asks anew.
+        let Some(Ok(turn)) =
+            within(&self.env, FLUSH_LIMIT, Arc::clone(&self.flush_turns.flushing).acquire_owned()).await
+        else {
+            return false;
+        };
+        let (driver, now, (tell, told)) = (Arc::clone(&self.driver), UnixMs(self.env.wall_ms()), oneshot::channel());
+        self.env.spawn_blocking(move || {
+            let ctx = Ctx { now, db, touches: false, permit: &|_| driver.serves_in(epoch), fetches: None };
+            let executed = driver.engine().flush_tag(&slots, tag, &ctx);
+            drop(turn);
+            // Whoever asked may have hung up.
+            let _ = tell.send(executed);
+        });
+        let Ok(Executed::Replied { after, .. }) = told.await else { return false };
+        self.is_kept(after, epoch).await
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures::FutureExt;
+
+    use super::*;
+
+    #[test]
+    fn a_database_with_many_flushes_waits_for_itself_and_all_together_are_few() {
+        let turns = FlushTurns::new();
+        let take = |db| std::iter::from_fn(|| turns.ask(db).now_or_never()).take(1_000).collect::<Vec<_>>();
+        let busy = take(16);
+        let mut next = Box::pin(turns.ask(16));
+        assert_eq!(busy.len(), ASKED_OF_DATABASE_MAX);
+        assert!(next.as_mut().now_or_never().is_none());
+        let others: Vec<_> = (17..100).flat_map(take).collect();
+        assert_eq!(others.len(), ASKED_MAX - ASKED_OF_DATABASE_MAX);
+        drop(busy);
+        assert!(next.now_or_never().is_some());
+    }
+}

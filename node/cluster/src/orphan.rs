@@ -1,0 +1,81 @@
+//! Finds out that the cluster is deleted where no operator is left to say so, as after `helm uninstall`. Members would otherwise wait
+//! for their replacements until Kubernetes kills them.
+//!
+//! Two things together prove it: every member was asked to end, and the Service by which they find each other has gone.
+
+use std::sync::Weak;
+use std::time::Duration;
+
+use ringmaster_ring::Ring;
+use ringmaster_runtime::env::RealEnv;
+
+use crate::control::Control;
+
+const LOOK_EVERY: Duration = Duration::from_secs(3);
+const ANSWER_WITHIN: Duration = Duration::from_secs(5);
+/// So many looks in a row have to find the same: a name server may be wrong for a moment.
+const LOOKS: u32 = 3;
+/// A name that every Kubernetes cluster has. Where it is not known, no answer of the name server counts.
+const ALWAYS_THERE: &str = "kubernetes.default.svc";
+
+/// Disbands the cluster once it is found deleted. Ends with the process.
+pub async fn watch(control: Weak<Control<RealEnv>>, seeds: Vec<(String, u16)>) {
+    let mut found = 0;
+    loop {
+        tokio::time::sleep(LOOK_EVERY).await;
+        let Some(control) = control.upgrade() else { return };
+        let ring = control.view().ring().filter(|ring| control.is_leaving() && everybody_leaves(ring));
+        found = if ring.is_some() && is_service_gone(&seeds).await { found + 1 } else { 0 };
+        if found == LOOKS {
+            tracing::info!("the cluster is deleted: nobody has to wait for a replacement");
+            control.disband().await;
+        }
+    }
+}
+
+fn everybody_leaves(ring: &Ring) -> bool {
+    ring.members.values().filter(|member| member.is_active()).all(|member| member.leaving || member.present.is_none())
+}
+
+async fn is_service_gone(seeds: &[(String, u16)]) -> bool {
+    let mut known = Vec::new();
+    for (host, _) in seeds {
+        known.push(is_known(host).await);
+    }
+    is_gone(&known, is_known(ALWAYS_THERE).await)
+}
+
+/// Whether none of the names is known to a name server that works.
+fn is_gone(known: &[bool], knows_others: bool) -> bool {
+    knows_others && !known.is_empty() && !known.contains(&true)
+}
+
+async fn is_known(host: &str) -> bool {
+    let asked = tokio::time::timeout(ANSWER_WITHIN, tokio::net::lookup_host((host, 0))).await;
+    asked.is_ok_and(|found| found.is_ok_and(|mut addresses| addresses.next().is_some()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use ringmaster_ring::Command;
+    use ringmaster_runtime::fixture::{ME, ring_of_one};
+
+    #[test]
+    fn a_ring_is_left_by_everybody_once_each_member_was_asked_to_end() {
+        let ring = ring_of_one();
+        assert!(!everybody_leaves(&ring));
+        assert!(everybody_leaves(&ring.apply(&Command::Leave(ME)).unwrap()));
+    }
+
+    #[test]
+    fn a_service_is_gone_only_where_the_name_server_knows_others() {
+        assert!(is_gone(&[false], true));
+        assert!(
+            !is_gone(&[false], false)
+                && !is_gone(&[true], true)
+                && !is_gone(&[false, true], true)
+                && !is_gone(&[], true)
+        );
+    }
+}

@@ -1,0 +1,22 @@
+//! How members talk to each other: one port, authenticated connections, frames, and requests with answers.
+//!
+//! A connection opens with a handshake that names the cluster, the generation and both processes, and proves that both
+//! know the ring's secret. After it the connection is for one [`Purpose`]: requests, Raft's requests, or a shard's
+//! stream.
+
+mod message;
+mod pool;
+mod server;
+
+pub use message::{
+    FlushSlots, FlushTag, LeaseAsk, ProbeReport, RaftRequest, RaftResponse, Request, Response, RingNews, ToVoter,
+};
+pub use pool::{CallError, Pool};
+pub use ringmaster_runtime::control_plane::Proposed;
+pub(crate) use ringmaster_runtime::peer::frame::encode_frame;
+pub use ringmaster_runtime::peer::frame::{FRAME_BYTES_MAX, FrameError, read_frame, write_frame};
+pub use ringmaster_runtime::peer::handshake::{
+    HandshakeError, Identity, Peer, Purpose, Secrets, Versions, accept, connect,
+};
+pub use ringmaster_runtime::peer::keys::{MemberKeys, TlsFailure, connect_over_tls};
+pub use server::{Handler, serve_connection};

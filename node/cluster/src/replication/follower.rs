@@ -1,0 +1,278 @@
+//! The replica's side of a stream: it connects to the primary that the replica core names, applies what the primary sends, and acknowledges
+//! it.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use ringmaster_engine::Batch;
+use ringmaster_replica::{Input, StreamStart};
+use ringmaster_ring::{Seq, ShardEpoch};
+use ringmaster_runtime::env::Env;
+use ringmaster_runtime::memory::defrag;
+use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt, BufReader, ReadHalf, WriteHalf};
+use tokio::sync::{mpsc, oneshot};
+
+use super::disk::{await_disk, await_tier, read_ahead};
+use super::frame::{PIECE_BYTES, PrimaryFrame, ReplicaFrame};
+use super::receive::{Lost, reach, read_whole};
+use crate::control::{Driver, Following};
+use crate::peer::{Identity, Purpose, write_frame};
+
+/// How often a replica reports that it is still applying a long record: several times within the shortest `copyLagMs`.
+const STILL_APPLIES: Duration = Duration::from_millis(50);
+/// How often a replica without memory checks for it again.
+const MEMORY_CHECK: Duration = Duration::from_millis(10);
+/// How many bytes are read at a time: a frame and its records take one system call, unless they are longer.
+const READ_BYTES: usize = 64 << 10;
+
+type Reading<E> = BufReader<ReadHalf<<E as Env>::Stream>>;
+
+#[derive(Debug, thiserror::Error)]
+enum Broken {
+    #[error(transparent)]
+    Lost(#[from] Lost),
+    #[error("what it sent cannot be applied: {0}")]
+    BadRecord(#[from] ringmaster_engine::BadRecord),
+    #[error("it sent what the replica core does not take now")]
+    NotTaken,
+    #[error("it refused: {0:?}")]
+    Refused(ringmaster_replica::RefuseReason),
+}
+
+/// Opens each stream that the replica core asks for, and tells the core how the stream ended.
+pub async fn follow<E: Env>(driver: Arc<Driver<E>>, identity: Identity) {
+    let mut wanted = driver.following();
+    loop {
+        let Some(following) = *wanted.borrow_and_update() else {
+            if wanted.changed().await.is_err() {
+                return;
+            }
+            continue;
+        };
+        let session = Session { driver: Arc::clone(&driver), following };
+        let ended = tokio::select! {
+            biased;
+            // The core wants another stream, or none.
+            changed = wanted.changed() => match changed {
+                Ok(()) => None,
+                Err(_) => return,
+            },
+            broken = session.run(&identity) => Some(broken),
+        };
+        driver.end_sync();
+        driver.forget_acks(following.stream);
+        if let Some(Broken::BadRecord(error)) = &ended {
+            driver.fail(&format!("what the primary sent cannot be applied: {error}"));
+        }
+        if let Some(broken) = ended {
+            let Following { stream, primary, epoch, .. } = following;
+            tracing::debug!(primary = %primary.member, %epoch, %broken, "the stream ended");
+            driver.handle(match broken {
+                Broken::Refused(reason) => Input::Refused { stream, reason },
+                _ => Input::StreamLost { stream },
+            });
+            // The next stream has another id: wait until the core asks for it.
+            if wanted.borrow().as_ref().is_some_and(|now| now.stream == stream) && wanted.changed().await.is_err() {
+                return;
+            }
+        }
+    }
+}
+
+/// One stream from one primary.
+struct Session<E: Env> {
+    driver: Arc<Driver<E>>,
+    following: Following,
+}
+
+impl<E: Env> Session<E> {
+    /// Runs until the stream breaks. Returns why it did.
+    async fn run(&self, identity: &Identity) -> Broken {
+        match self.try_run(identity).await {
+            Ok(never) => match never {},
+            Err(broken) => broken,
+        }
+    }
+
+    async fn try_run(&self, identity: &Identity) -> Result<std::convert::Infallible, Broken> {
+        let Following { stream: id, primary, epoch, last, may_discard } = self.following;
+        let (reading, writing) = reach(&self.driver, identity, primary, Purpose::Stream).await?;
+        let mut reading = BufReader::with_capacity(READ_BYTES, reading);
+        let (say, said) = mpsc::unbounded_channel();
+        self.driver.env().spawn(write_frames(writing, said));
+        let from = self.driver.holder();
+        // The task that writes ends with the connection, and then the task that reads does, too.
+        drop(say.send(ReplicaFrame::Subscribe { stream: id, from, epoch, last, may_discard }));
+        self.driver.acks_go_to(id, say);
+        match self.read(&mut reading).await?.0 {
+            PrimaryFrame::Accepted { epoch, start, bytes_total } => {
+                self.driver.handle(Input::Accepted { stream: id, epoch, start });
+                if start == StreamStart::Walk {
+                    self.driver.walk_begins(id).await;
+                    tracing::info!(primary = %primary.member, bytes_total, "full sync begins");
+                    self.driver.begin_sync(bytes_total);
+                    self.receive_walk(&mut reading).await?;
+                }
+            }
+            PrimaryFrame::Refused { reason } => return Err(Broken::Refused(reason)),
+            _ => return Err(Broken::NotTaken),
+        }
+        loop {
+            let (frame, payload) = self.read(&mut reading).await?;
+            self.receive(frame, payload).await?;
+            // Acknowledgements are sent between two frames.
+            tokio::task::yield_now().await;
+        }
+    }
+
+    /// Takes the walk and the records between its pieces. None of it is acknowledged before all of it has arrived.
+    async fn receive_walk(&self, reading: &mut Reading<E>) -> Result<(), Broken> {
+        let Following { stream, primary, .. } = self.following;
+        let driver = &self.driver;
+        loop {
+            let (frame, payload) = self.read(reading).await?;
+            self.driver.note_synced(payload.len());
+            await_tier(driver).await;
+            self.await_memory().await;
+            match frame {
+                PrimaryFrame::Walk { .. } => {
+                    driver.while_walking(stream, |engine| engine.apply_walk(&payload)).ok_or(Broken::NotTaken)??;
+                }
+                PrimaryFrame::Records { entry_epoch, first, last, filtered, .. } => {
+                    let batch = Batch { entry_epoch, first, last, filtered, bytes: payload };
+                    read_ahead(driver, &batch).await;
+                    driver.while_walking(stream, |engine| engine.apply(&batch)).ok_or(Broken::NotTaken)??;
+                }
+                PrimaryFrame::WalkDone { epoch, end, history } => {
+                    driver.while_walking(stream, |engine| engine.finish_walk(end)).ok_or(Broken::NotTaken)?;
+                    self.driver.handle(Input::WalkDone { stream, epoch, end, history });
+                    self.driver.end_sync();
+                    tracing::info!(primary = %primary.member, %end, "full sync is complete");
+                    return Ok(());
+                }
+                PrimaryFrame::Heartbeat { epoch, end, committed } => {
+                    self.driver.handle(Input::Heartbeat { stream, epoch, end, committed });
+                }
+                PrimaryFrame::Accepted { .. }
+                | PrimaryFrame::Refused { .. }
+                | PrimaryFrame::Release { .. }
+                | PrimaryFrame::History { .. } => {
+                    return Err(Broken::NotTaken);
+                }
+            }
+        }
+    }
+
+    async fn receive(&self, frame: PrimaryFrame, payload: Bytes) -> Result<(), Broken> {
+        let stream = self.following.stream;
+        match frame {
+            PrimaryFrame::Records { epoch, entry_epoch, first, last, committed, filtered } => {
+                await_disk(&self.driver, payload.len()).await;
+                await_tier(&self.driver).await;
+                self.await_memory().await;
+                let batch = Batch { entry_epoch, first, last, filtered, bytes: payload };
+                if batch.bytes.len() <= PIECE_BYTES {
+                    read_ahead(&self.driver, &batch).await;
+                }
+                let input = Input::Records { stream, epoch, entry_epoch, first, last, committed };
+                if !self.driver.handle(input) {
+                    return Err(Broken::NotTaken);
+                }
+                if batch.bytes.len() > PIECE_BYTES {
+                    return self.apply_apart(batch, epoch).await;
+                }
+                self.driver.engine().apply(&batch)?;
+                self.driver.disk_link().note_records();
+                self.driver.handle(Input::Applied { last: batch.end() });
+            }
+            PrimaryFrame::Heartbeat { epoch, end, committed } => {
+                self.driver.handle(Input::Heartbeat { stream, epoch, end, committed });
+            }
+            PrimaryFrame::Release { epoch, last } => {
+                self.driver.handle(Input::Release { stream, epoch, last });
+            }
+            PrimaryFrame::Accepted { .. }
+            | PrimaryFrame::Refused { .. }
+            | PrimaryFrame::History { .. }
+            | PrimaryFrame::Walk { .. }
+            | PrimaryFrame::WalkDone { .. } => return Err(Broken::NotTaken),
+        }
+        Ok(())
+    }
+
+    /// The last resort of a replica whose container is full: it takes no more data, and so falls out of sync.
+    async fn await_memory(&self) {
+        while self.driver.has_no_room_for_data() {
+            self.driver.env().sleep(MEMORY_CHECK).await;
+        }
+    }
+
+    /// Applies a long record on a thread of its own. Meanwhile it tells the primary that the work goes on.
+    async fn apply_apart(&self, batch: Batch, epoch: ShardEpoch) -> Result<(), Broken> {
+        let (tell, mut told) = oneshot::channel();
+        let driver = Arc::clone(&self.driver);
+        self.driver.env().spawn_blocking(move || {
+            // The stream may end before the record is applied. The core waits for the outcome all the same.
+            let applied = driver.engine().apply(&batch);
+            if applied.is_ok() {
+                driver.disk_link().note_records();
+                driver.handle(Input::Applied { last: batch.end() });
+            }
+            if let Err(Err(error)) = tell.send(applied) {
+                driver.fail(&format!("what the primary sent cannot be applied: {error}"));
+            }
+            // The record's data is in this thread's heap.
+            defrag::finish();
+        });
+        let mut steps = self.driver.engine().steps_applied();
+        loop {
+            tokio::select! {
+                biased;
+                applied = &mut told => return Ok(applied.map_err(|_| Broken::NotTaken)??),
+                () = self.driver.env().sleep(STILL_APPLIES) => {
+                    // A replica that makes no progress reports nothing.
+                    if std::mem::replace(&mut steps, self.driver.engine().steps_applied()) != steps {
+                        self.still_there(epoch);
+                    }
+                }
+            }
+        }
+    }
+
+    async fn read(&self, reading: &mut Reading<E>) -> Result<(PrimaryFrame, Bytes), Lost> {
+        read_whole(self.driver.env(), reading, |frame| {
+            if let PrimaryFrame::Records { epoch, .. } | PrimaryFrame::Walk { epoch, .. } = frame {
+                self.still_there(*epoch);
+            }
+        })
+        .await
+    }
+
+    /// Tells the core, in the middle of a long record, that the primary is there. The core then tells the primary that this replica is
+    /// there.
+    fn still_there(&self, epoch: ShardEpoch) {
+        let stream = self.following.stream;
+        self.driver.handle(Input::Heartbeat { stream, epoch, end: Seq(0), committed: Seq(0) });
+    }
+}
+
+/// Writes the replica's frames. If several acknowledgements wait, only the last is sent, since it covers the others.
+async fn write_frames<S>(mut writing: WriteHalf<S>, mut said: mpsc::UnboundedReceiver<ReplicaFrame>)
+where
+    S: AsyncRead + AsyncWrite + Send + Unpin,
+{
+    let is_ack = |frame: &ReplicaFrame| matches!(frame, ReplicaFrame::Ack { .. } | ReplicaFrame::AckWithDisk { .. });
+    let mut frames = Vec::new();
+    while said.recv_many(&mut frames, usize::MAX).await > 0 {
+        let last_ack = frames.iter().rposition(is_ack);
+        for (number, frame) in frames.drain(..).enumerate() {
+            if (!is_ack(&frame) || Some(number) == last_ack) && write_frame(&mut writing, &frame).await.is_err() {
+                return;
+            }
+        }
+        if writing.flush().await.is_err() {
+            return;
+        }
+    }
+}

@@ -1,0 +1,210 @@
+//! The frames of a stream. If a frame has a payload, the payload follows as raw bytes, so that records are not copied.
+
+use bytes::{Buf, BufMut, BytesMut};
+use ringmaster_engine::Cursor;
+use ringmaster_replica::{DiskAck, History, RefuseReason, StreamId, StreamStart};
+use ringmaster_ring::{Holder, Position, Seq, ShardEpoch};
+use ringmaster_runtime::memory::Demand;
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
+
+use crate::peer::{FrameError, encode_frame, read_frame};
+
+/// From a replica to its primary.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) enum ReplicaFrame {
+    /// The first frame: where the replica stands.
+    Subscribe { stream: StreamId, from: Holder, epoch: ShardEpoch, last: Position, may_discard: bool },
+    /// The replica holds everything up to `seq`, in this epoch.
+    Ack { epoch: ShardEpoch, seq: Seq },
+    /// The same from a replica that has a disk. Of level [`Feature::Storage`](ringmaster_ring::Feature::Storage).
+    AckWithDisk { epoch: ShardEpoch, seq: Seq, disk: DiskAck },
+    /// In place of `Subscribe`, from a member that loads its disk. Answered by [`PrimaryFrame::History`], or refused. Of the same level.
+    AskHistory,
+    /// What the replica's container needs of the primary, repeated while it needs anything. Of level
+    /// [`Feature::MemoryPressure`](ringmaster_ring::Feature::MemoryPressure).
+    Memory(Demand),
+}
+
+/// From a primary to a replica.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) enum PrimaryFrame {
+    Accepted {
+        epoch: ShardEpoch,
+        start: StreamStart,
+        bytes_total: u64,
+    },
+    Refused {
+        reason: RefuseReason,
+    },
+    /// Records `first..=last`; the payload holds them.
+    Records {
+        epoch: ShardEpoch,
+        entry_epoch: ShardEpoch,
+        first: Seq,
+        last: Seq,
+        committed: Seq,
+        filtered: bool,
+    },
+    Heartbeat {
+        epoch: ShardEpoch,
+        end: Seq,
+        committed: Seq,
+    },
+    /// Entries of the walk, up to `next`; the payload holds them.
+    Walk {
+        epoch: ShardEpoch,
+        next: Cursor,
+    },
+    /// The walk is complete: the replica holds everything up to `end`.
+    WalkDone {
+        epoch: ShardEpoch,
+        end: Position,
+        history: History,
+    },
+    /// The primary of the epoch before will execute nothing more. `last` is the last record that it wrote.
+    Release {
+        epoch: ShardEpoch,
+        last: Position,
+    },
+    /// Where the epochs began in the log of the process that serves.
+    History {
+        history: History,
+    },
+}
+
+/// No payload is longer than this many bytes. The longest payloads are single records of the longest values.
+const PAYLOAD_BYTES_MAX: usize = 2 << 30;
+/// How many bytes of a payload are read at a time.
+pub(crate) const PIECE_BYTES: usize = 1 << 20;
+
+pub(crate) async fn write_with_payload(
+    to: &mut (impl AsyncWrite + Unpin),
+    frame: &impl Serialize,
+    payload: &[u8],
+) -> Result<(), FrameError> {
+    let length = u32::try_from(payload.len()).ok().filter(|_| payload.len() <= PAYLOAD_BYTES_MAX);
+    let length = length.ok_or(FrameError::TooLong { bytes: payload.len() })?;
+    let head = encode_frame(&(frame, length))?;
+    // Both in one call: a head that went ahead of a long payload would wake the receiver for nothing.
+    to.write_all_buf(&mut Buf::chain(&head[..], payload)).await?;
+    Ok(())
+}
+
+/// Reads a frame, and the length of the payload that follows it.
+pub(crate) async fn read_head<T: DeserializeOwned>(
+    from: &mut (impl AsyncRead + Unpin),
+) -> Result<(T, usize), FrameError> {
+    let (frame, length): (T, u32) = read_frame(from).await?;
+    let length = length as usize;
+    if length > PAYLOAD_BYTES_MAX {
+        return Err(FrameError::TooLong { bytes: length });
+    }
+    Ok((frame, length))
+}
+
+/// Reads the next piece of a payload of `length` bytes.
+pub(crate) async fn read_piece(
+    from: &mut (impl AsyncRead + Unpin),
+    payload: &mut BytesMut,
+    length: usize,
+) -> Result<(), FrameError> {
+    let piece_bytes = length.saturating_sub(payload.len()).min(PIECE_BYTES);
+    payload.reserve(piece_bytes);
+    // `read_exact` would want the piece filled with zeroes first.
+    let mut piece = payload.limit(piece_bytes);
+    while piece.has_remaining_mut() {
+        if from.read_buf(&mut piece).await? == 0 {
+            return Err(std::io::Error::from(std::io::ErrorKind::UnexpectedEof).into());
+        }
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::peer::write_frame;
+    use ringmaster_ring::{BootId, MemberId, Slot};
+
+    #[tokio::test]
+    async fn a_payload_is_read_to_its_end_and_no_further() {
+        let bytes: Vec<u8> = (0..=250).cycle().take(PIECE_BYTES + 100).collect();
+        let (first, second) = bytes.split_at(7);
+        let (mut from, mut payload, length) = (AsyncReadExt::chain(first, second), BytesMut::new(), PIECE_BYTES + 60);
+        read_piece(&mut from, &mut payload, length).await.unwrap();
+        assert_eq!(payload.len(), PIECE_BYTES);
+        read_piece(&mut from, &mut payload, length).await.unwrap();
+        assert!(payload == bytes[..length]);
+        // 40 bytes are left.
+        let mut cut = BytesMut::new();
+        assert!(read_piece(&mut from, &mut cut, 41).await.is_err());
+        assert_eq!(cut, bytes[length..]);
+    }
+
+    /// Frames are written without the names of their fields. Neighbouring releases copy each other's data, so what level 1 writes never
+    /// changes. A new frame is a new variant behind the others. `WRITE_GOLDEN=1` writes the file anew, which is allowed only for a release
+    /// that nobody runs yet.
+    #[tokio::test]
+    async fn the_frames_of_0_1_are_these_bytes() {
+        let (epoch, seq) = (ShardEpoch(2), Seq(300));
+        let position = Position { epoch, seq };
+        let from = Holder { member: MemberId(4), boot: BootId(5) };
+        let mut history = History::new();
+        history.begin(epoch, seq);
+        let next = Cursor { slot: Slot::new(300).unwrap(), position: 7, element: 8, index: 0 };
+        let replicas = [
+            ReplicaFrame::Subscribe { stream: StreamId(9), from, epoch, last: position, may_discard: true },
+            ReplicaFrame::Ack { epoch, seq },
+        ];
+        let primaries = [
+            PrimaryFrame::Accepted { epoch, start: StreamStart::After(seq), bytes_total: 6 },
+            PrimaryFrame::Accepted { epoch, start: StreamStart::Walk, bytes_total: 6 },
+            PrimaryFrame::Refused { reason: RefuseReason::NotPrimary },
+            PrimaryFrame::Refused { reason: RefuseReason::MustLeave },
+            PrimaryFrame::Refused { reason: RefuseReason::NotWanted },
+            PrimaryFrame::Records { epoch, entry_epoch: epoch, first: seq, last: seq, committed: seq, filtered: false },
+            PrimaryFrame::Heartbeat { epoch, end: seq, committed: seq },
+            PrimaryFrame::Walk { epoch, next },
+            PrimaryFrame::WalkDone { epoch, end: position, history },
+            PrimaryFrame::Release { epoch, last: position },
+        ];
+        assert_golden("frames-0.1.txt", &replicas, &primaries).await;
+    }
+
+    #[tokio::test]
+    async fn the_frames_about_disks_are_these_bytes() {
+        let (epoch, seq) = (ShardEpoch(2), Seq(300));
+        let mut history = History::new();
+        history.begin(epoch, seq);
+        let disk = DiskAck { held: Seq(301), synced: Some(seq), is_stopped: false, syncs_first: true };
+        let replicas = [ReplicaFrame::AckWithDisk { epoch, seq, disk }, ReplicaFrame::AskHistory];
+        assert_golden("frames-of-disks.txt", &replicas, &[PrimaryFrame::History { history }]).await;
+    }
+
+    #[tokio::test]
+    async fn the_frames_about_memory_are_these_bytes() {
+        let demand = Demand { data_bytes_max: Some(300), writers_wait_percent: 40, refuses_writes: true };
+        assert_golden("frames-of-memory.txt", &[Demand::default(), demand].map(ReplicaFrame::Memory), &[]).await;
+    }
+
+    async fn assert_golden(name: &str, replicas: &[ReplicaFrame], primaries: &[PrimaryFrame]) {
+        let mut text = String::new();
+        for frame in replicas {
+            let mut bytes = Vec::new();
+            write_frame(&mut bytes, frame).await.unwrap();
+            text += &format!("{frame:?}\n    {bytes:02x?}\n");
+        }
+        for frame in primaries {
+            let mut bytes = Vec::new();
+            write_with_payload(&mut bytes, frame, b"p").await.unwrap();
+            text += &format!("{frame:?}\n    {bytes:02x?}\n");
+        }
+        let path = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("../tests/golden").join(name);
+        if std::env::var_os("WRITE_GOLDEN").is_some() {
+            std::fs::write(&path, &text).unwrap();
+        }
+        assert_eq!(std::fs::read_to_string(&path).unwrap(), text);
+    }
+}

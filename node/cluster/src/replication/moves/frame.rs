@@ -1,0 +1,104 @@
+//! The frames of the stream of slots. As in a shard's own stream, a payload follows as raw bytes. A new frame is a new variant behind the others.
+
+use ringmaster_replica::{MoveStart, StreamId};
+use ringmaster_ring::{Holder, Position, RingEpoch, Seq, ShardEpoch, ShardId, SlotRange, Version};
+use serde::{Deserialize, Serialize};
+
+/// From the target to the source.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub(super) enum TargetFrame {
+    /// The first frame: the slots that the target wants, and what it has of them.
+    Ask {
+        stream: StreamId,
+        from: Holder,
+        to: ShardId,
+        slots: SlotRange,
+        begun: RingEpoch,
+        /// The epoch of the source's shard, as the target knows it.
+        epoch: ShardEpoch,
+        has: Option<Taken>,
+    },
+    /// The target has the source's log up to this record, and has taken in at least so many pieces since the stream was accepted. Repeated while it has
+    /// nothing new to say.
+    Reached { seq: Seq, pieces: u64 },
+}
+
+/// How much of the slots a target has.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Taken {
+    /// The source's log up to here, as far as it is about what the walk has brought.
+    pub(super) position: Position,
+    /// How many slots, from the first one on, the walk has brought as a whole.
+    pub(super) whole: u16,
+}
+
+/// From the source to the target. Those with a payload are the stream's pieces.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(super) enum SourceFrame {
+    /// The stream begins, behind this position of the source's log. The walk is about so long.
+    Accepted { start: MoveStart, at: Position, bytes_total: u64 },
+    /// This member is not the source, or does not know the move any more.
+    Refused,
+    /// Entries of the walk; the payload holds them. `now` is what the target has once it took them in.
+    Walk { now: Taken },
+    /// What changed in the slots; the payload holds the records `first..=last`, which were appended in `entry_epoch`.
+    Records { entry_epoch: ShardEpoch, first: Seq, last: Seq, now: Taken },
+    /// Nothing else changed in the slots up to this record.
+    Passed { seq: Seq },
+    /// The source serves the slots no more, in this epoch and version of its shard. Everything up to `last` was sent.
+    Released { epoch: ShardEpoch, version: Version, last: Position },
+}
+
+#[cfg(test)]
+mod tests {
+    use ringmaster_ring::{BootId, MemberId};
+
+    use super::*;
+    use crate::peer::write_frame;
+    use crate::replication::frame::write_with_payload;
+
+    /// As `replication::frame` has it for level 1, for what came with feature level 4. `WRITE_GOLDEN=1` writes the file anew, which is allowed only for a
+    /// release that nobody runs yet.
+    #[tokio::test]
+    async fn the_frames_of_level_4_are_these_bytes() {
+        let (epoch, seq, version) = (ShardEpoch(2), Seq(300), Version(7));
+        let position = Position { epoch, seq };
+        let (from, slots) = (Holder { member: MemberId(4), boot: BootId(5) }, SlotRange::new(100, 8_191).unwrap());
+        let now = Taken { position, whole: 600 };
+        let ask = |has| TargetFrame::Ask {
+            stream: StreamId(9),
+            from,
+            to: ShardId(1),
+            slots,
+            begun: RingEpoch(8),
+            epoch,
+            has,
+        };
+        let targets = [ask(None), ask(Some(now)), TargetFrame::Reached { seq, pieces: 3 }];
+        let sources = [
+            SourceFrame::Accepted { start: MoveStart::After(position), at: position, bytes_total: 6 },
+            SourceFrame::Accepted { start: MoveStart::Walk, at: position, bytes_total: 6 },
+            SourceFrame::Refused,
+            SourceFrame::Walk { now },
+            SourceFrame::Records { entry_epoch: epoch, first: seq, last: seq, now },
+            SourceFrame::Passed { seq },
+            SourceFrame::Released { epoch, version, last: position },
+        ];
+        let mut text = String::new();
+        for frame in &targets {
+            let mut bytes = Vec::new();
+            write_frame(&mut bytes, frame).await.unwrap();
+            text += &format!("{frame:?}\n    {bytes:02x?}\n");
+        }
+        for frame in &sources {
+            let mut bytes = Vec::new();
+            write_with_payload(&mut bytes, frame, b"p").await.unwrap();
+            text += &format!("{frame:?}\n    {bytes:02x?}\n");
+        }
+        let path = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("../tests/golden/frames-of-moves.txt");
+        if std::env::var_os("WRITE_GOLDEN").is_some() {
+            std::fs::write(&path, &text).unwrap();
+        }
+        assert_eq!(std::fs::read_to_string(&path).unwrap(), text);
+    }
+}

@@ -1,0 +1,330 @@
+//! The target's side: it takes slots in for as long as the replica core wants them, each move by a task of its own.
+
+use std::collections::{BTreeSet, VecDeque};
+use std::convert::Infallible;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use ringmaster_engine::{BadRecord, Batch};
+use ringmaster_replica::{Input, MoveStart, StreamId};
+use ringmaster_ring::Seq;
+use ringmaster_runtime::env::{Env, within};
+use tokio::io::{AsyncWriteExt, ReadHalf, WriteHalf};
+use tokio::sync::{Semaphore, SemaphorePermit, mpsc, oneshot, watch};
+
+use super::arrival::Arrival;
+use super::frame::{SourceFrame, Taken, TargetFrame};
+use crate::control::{Driver, Importing, Imports, Piece, is_whole};
+use crate::peer::{Identity, Purpose, write_frame};
+use crate::replication::receive::{Lost, reach, read_whole};
+
+/// How often the source hears from a target that has nothing new to say.
+const STILL_THERE: Duration = Duration::from_millis(500);
+/// How soon a piece is tried again that may not be written now, and how often a target looks whether its own replicas have caught up.
+const LOOK_AGAIN: Duration = Duration::from_millis(2);
+/// How many bytes may have been read and not written yet, beside one more piece of any length.
+const READ_AHEAD_BYTES: u32 = 4 << 20;
+/// Where so many bytes were written at once, the source is ahead and more are waiting.
+const BEHIND_BYTES: usize = 256 << 10;
+/// What a frame counts as at least, so that those without a payload are bounded, too.
+const FRAME_BYTES: u32 = 1 << 10;
+
+#[derive(Debug, thiserror::Error)]
+enum Broken {
+    #[error(transparent)]
+    Lost(#[from] Lost),
+    #[error("what it sent cannot be applied: {0}")]
+    BadRecord(#[from] BadRecord),
+    #[error("it sent what has no place here")]
+    NotTaken,
+    #[error("it refused")]
+    Refused,
+    #[error("the slots are not wanted any more")]
+    Stopped,
+}
+
+/// Opens each stream of slots that the replica core asks for, and tells the core when it is over.
+pub async fn import_slots<E: Env>(driver: Arc<Driver<E>>, identity: Identity) {
+    let mut wanted = driver.imports();
+    let mut begun = BTreeSet::new();
+    loop {
+        let imports = wanted.borrow_and_update().clone();
+        begun.retain(|stream| imports.contains_key(stream));
+        for (stream, importing) in imports {
+            if begun.insert(stream) {
+                let session = Session { driver: Arc::clone(&driver), importing, wanted: driver.imports() };
+                driver.env().spawn(session.run(identity.clone()));
+            }
+        }
+        if wanted.changed().await.is_err() {
+            return;
+        }
+    }
+}
+
+/// A frame that was read ahead.
+struct Arrived<'a> {
+    frame: SourceFrame,
+    payload: Bytes,
+    /// Its part of [`READ_AHEAD_BYTES`].
+    room: SemaphorePermit<'a>,
+}
+
+/// Pieces in their order, each with what the target has once it is written.
+type Pieces = VecDeque<(Taken, Piece)>;
+
+/// Pieces that have arrived, and are written together.
+struct Gathered<'a> {
+    together: Pieces,
+    room: Vec<SemaphorePermit<'a>>,
+    bytes: usize,
+    /// What follows the pieces. It counts once they are written.
+    behind: Result<Option<SourceFrame>, Lost>,
+}
+
+impl<'a> Gathered<'a> {
+    fn beginning_with(
+        first: Result<Arrived<'a>, Lost>,
+        arrived: &mut mpsc::UnboundedReceiver<Result<Arrived<'a>, Lost>>,
+    ) -> Self {
+        let mut gathered = Self { together: VecDeque::new(), room: Vec::new(), bytes: 0, behind: Ok(None) };
+        let mut next = Some(first);
+        while let Some(one) = next {
+            gathered.behind = one.map(|one| gathered.add(one));
+            // The other half is for what is read meanwhile.
+            let goes_on = matches!(gathered.behind, Ok(None)) && gathered.bytes < READ_AHEAD_BYTES as usize / 2;
+            next = if goes_on { arrived.try_recv().ok() } else { None };
+        }
+        gathered
+    }
+
+    /// Gives the frame back if it is no piece.
+    fn add(&mut self, Arrived { frame, payload, room }: Arrived<'a>) -> Option<SourceFrame> {
+        self.bytes += payload.len();
+        self.together.push_back(match frame {
+            SourceFrame::Walk { now } => (now, Piece::Walk(payload)),
+            SourceFrame::Records { entry_epoch, first, last, now } => {
+                (now, Piece::Log(Batch { entry_epoch, first, last, filtered: true, bytes: payload }))
+            }
+            other => return Some(other),
+        });
+        self.room.push(room);
+        None
+    }
+}
+
+/// One stream from one source.
+struct Session<E: Env> {
+    driver: Arc<Driver<E>>,
+    importing: Importing,
+    wanted: watch::Receiver<Imports>,
+}
+
+impl<E: Env> Session<E> {
+    async fn run(mut self, identity: Identity) {
+        let Importing { stream, slots, source, .. } = self.importing;
+        let mut wanted = self.wanted.clone();
+        let stopped = async move { drop(wanted.wait_for(|imports| !imports.contains_key(&stream)).await) };
+        let broken = tokio::select! {
+            biased;
+            () = stopped => Broken::Stopped,
+            broken = self.try_run(&identity) => match broken {
+                Ok(never) => match never {},
+                Err(broken) => broken,
+            },
+        };
+        tracing::info!(%slots, source = %source.member, %broken, "the stream of slots ended");
+        if let Broken::BadRecord(error) = &broken {
+            tracing::error!(%slots, %error, "the slots are taken in anew");
+        }
+        self.driver.import_ended(stream);
+    }
+
+    async fn try_run(&mut self, identity: &Identity) -> Result<Infallible, Broken> {
+        let Importing { stream: id, slots, begun, from: shard, source, epoch, .. } = self.importing;
+        let driver = Arc::clone(&self.driver);
+        let env = driver.env();
+        let (mut reading, writing) = reach(&driver, identity, source, Purpose::Slots).await?;
+        let (say, said) = mpsc::unbounded_channel();
+        env.spawn(write_frames(env.clone(), writing, said));
+        let has = self.apart(move |driver| driver.taken_in(id)).await?;
+        let taken = has.map(|import| Taken { position: import.position, whole: import.whole });
+        let to = driver.shard().ok_or(Broken::Stopped)?;
+        // The task that writes ends with the connection, and then the task that reads does, too.
+        let ask = TargetFrame::Ask { stream: id, from: driver.holder(), to, slots, begun, epoch, has: taken };
+        let _ = say.send(ask);
+        let (start, at) = match self.read(&mut reading).await?.0 {
+            SourceFrame::Accepted { start, at, bytes_total } => {
+                driver.import_begins(id, bytes_total);
+                (start, at)
+            }
+            SourceFrame::Refused => return Err(Broken::Refused),
+            _ => return Err(Broken::NotTaken),
+        };
+        driver.handle(Input::ImportAccepted { stream: id, start });
+        let whole = match (start, taken) {
+            (MoveStart::After(_), Some(taken)) => taken.whole,
+            _ => 0,
+        };
+        if start == MoveStart::Walk {
+            // The core waits until nothing that it proposed rests on what is there now.
+            drop(self.wanted.wait_for(|imports| imports.get(&id).is_some_and(|import| import.may_begin)).await);
+        }
+        tracing::info!(%slots, from = %shard, ?start, whole, "slots are taken in");
+        let taken_in = Taken { position: at, whole };
+        if is_whole(slots, whole) {
+            driver.note_imported(id, at, true, driver.engine().log().end().seq);
+        } else {
+            // A slot that is there in part is sent once more as a whole.
+            self.write(VecDeque::from([(taken_in, Piece::Beginning)])).await?;
+        }
+        // Writing takes most of the time, since it touches new memory. The next frames are read meanwhile.
+        let room = Semaphore::new(READ_AHEAD_BYTES as usize);
+        let (hand_on, arrived) = mpsc::unbounded_channel();
+        tokio::select! {
+            biased;
+            never = self.read_ahead(&mut reading, &room, hand_on) => match never {},
+            broken = self.take_in(arrived, taken_in, &say) => broken,
+        }
+    }
+
+    /// Hands on each frame, and in the end why no more comes: what has arrived until then is still taken in.
+    async fn read_ahead<'a>(
+        &self,
+        reading: &mut ReadHalf<E::Stream>,
+        room: &'a Semaphore,
+        hand_on: mpsc::UnboundedSender<Result<Arrived<'a>, Lost>>,
+    ) -> Infallible {
+        // Nobody closes the semaphore, and the receiver lives as long as this does.
+        while room.acquire_many(FRAME_BYTES).await.is_ok() {
+            match self.read(reading).await {
+                Ok((frame, payload)) => {
+                    let bytes = u32::try_from(payload.len()).unwrap_or(u32::MAX).clamp(FRAME_BYTES, READ_AHEAD_BYTES);
+                    let Ok(room) = room.acquire_many(bytes).await else { break };
+                    drop(hand_on.send(Ok(Arrived { frame, payload, room })));
+                }
+                Err(lost) => {
+                    drop(hand_on.send(Err(lost)));
+                    break;
+                }
+            }
+        }
+        std::future::pending().await
+    }
+
+    /// Writes the pieces that have arrived, several at a time, and tells the source how far that is. The import begins with `had`.
+    async fn take_in(
+        &self,
+        mut arrived: mpsc::UnboundedReceiver<Result<Arrived<'_>, Lost>>,
+        had: Taken,
+        say: &mpsc::UnboundedSender<TargetFrame>,
+    ) -> Result<Infallible, Broken> {
+        let (Importing { stream, slots, .. }, env) = (self.importing, self.driver.env());
+        let (mut reached, mut written) = (had.position.seq, 0);
+        let mut arrival = if is_whole(slots, had.whole) { Arrival::Reported } else { Arrival::Walking };
+        loop {
+            let first = arrived.recv().await.ok_or(Broken::Stopped)?;
+            let Gathered { together, room, bytes, behind } = Gathered::beginning_with(first, &mut arrived);
+            self.driver.note_import_bytes(stream, bytes);
+            if let Some(&(has, _)) = together.back() {
+                let count = together.len() as u64;
+                self.write(together).await?;
+                if is_whole(slots, has.whole) {
+                    arrival.note_whole(self.driver.engine().log().end().seq, written, env.now());
+                }
+                (reached, written) = (has.position.seq, written + count);
+            }
+            drop(room);
+            let seq = match behind? {
+                None => reached,
+                Some(SourceFrame::Passed { seq }) => seq.max(reached),
+                Some(SourceFrame::Released { epoch, version, last }) => {
+                    self.driver.handle(Input::MoveReleased { stream, epoch, version, last });
+                    reached
+                }
+                Some(_) => return Err(Broken::NotTaken),
+            };
+            let is_held = |own| self.driver.inspect(|core| core.copies_hold(own)) == Some(true);
+            let pieces = arrival.report(written, env.now(), is_held);
+            let _ = say.send(TargetFrame::Reached { seq, pieces });
+            // What is waiting goes to the other thread first. That would stand idle while the next frames are read.
+            if bytes < BEHIND_BYTES {
+                tokio::task::yield_now().await;
+            }
+        }
+    }
+
+    /// Writes pieces to the own log and data, as soon as that is permitted and the own replicas keep up. The work is done on another thread:
+    /// this one brings the own replicas their records, and a script may hold a lane for long.
+    async fn write(&self, mut pieces: Pieces) -> Result<(), Broken> {
+        let Importing { stream, .. } = self.importing;
+        loop {
+            while !self.driver.has_room_for_import() {
+                self.driver.env().sleep(LOOK_AGAIN).await;
+            }
+            pieces = self.apart(move |driver| write_permitted(driver, stream, pieces)).await??;
+            if pieces.is_empty() {
+                return Ok(());
+            }
+            self.driver.env().sleep(LOOK_AGAIN).await;
+        }
+    }
+
+    async fn apart<T: Send + 'static>(&self, work: impl FnOnce(&Driver<E>) -> T + Send + 'static) -> Result<T, Broken> {
+        let (tell, told) = oneshot::channel();
+        let driver = Arc::clone(&self.driver);
+        // Whoever asked may have been stopped meanwhile.
+        self.driver.env().spawn_blocking(move || {
+            drop(tell.send(work(&driver)));
+            // What it has taken in is in this thread's heap.
+            ringmaster_runtime::memory::defrag::finish();
+        });
+        told.await.map_err(|_| Broken::Stopped)
+    }
+
+    async fn read(&self, reading: &mut ReadHalf<E::Stream>) -> Result<(SourceFrame, Bytes), Lost> {
+        read_whole(self.driver.env(), reading, |_| {}).await
+    }
+}
+
+/// Writes pieces for as long as there is room and the gate permits it. Returns those that are left.
+fn write_permitted<E: Env>(driver: &Driver<E>, stream: StreamId, mut pieces: Pieces) -> Result<Pieces, BadRecord> {
+    while let Some((now, piece)) = pieces.front()
+        && driver.write_import(stream, (now.position, now.whole), piece)?
+    {
+        pieces.pop_front();
+        if pieces.is_empty() || !driver.has_room_for_import() {
+            break;
+        }
+        // Where processors are few, a thread that serves clients may be waiting for this one's.
+        std::thread::yield_now();
+    }
+    Ok(pieces)
+}
+
+/// Writes the target's frames, and repeats the last one while there is no other: the source would take a silent target for a dead one.
+async fn write_frames<E: Env>(
+    env: E,
+    mut writing: WriteHalf<E::Stream>,
+    mut said: mpsc::UnboundedReceiver<TargetFrame>,
+) {
+    let mut last = TargetFrame::Reached { seq: Seq(0), pieces: 0 };
+    loop {
+        let next = within(&env, STILL_THERE, said.recv()).await;
+        let mut frame = match next {
+            Some(Some(frame)) => frame,
+            Some(None) => return,
+            None => last,
+        };
+        while let (TargetFrame::Reached { .. }, Ok(newer)) = (&frame, said.try_recv()) {
+            frame = newer;
+        }
+        if write_frame(&mut writing, &frame).await.is_err() || writing.flush().await.is_err() {
+            return;
+        }
+        if matches!(frame, TargetFrame::Reached { .. }) {
+            last = frame;
+        }
+    }
+}

@@ -1,0 +1,447 @@
+//! How long clients' writes wait for replicas that are behind.
+//!
+//! A replica that takes records faster than clients write them catches up by itself, however much it lacks: nobody waits for it. Where clients
+//! are faster, the log would one day drop what the replica lacks, and a replica that is being made would begin anew, for ever. There writers get
+//! only a share of the time, as large as the replica's speed allows.
+//!
+//! In: once in every period, how far each replica has come in the log. Out: for how much of the next period writers wait.
+
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use ringmaster_engine::Lag;
+use ringmaster_replica::Mono;
+use ringmaster_ring::Seq;
+use ringmaster_runtime::memory::Demand;
+
+/// How far a replica may be behind during the walk before writers wait all of the time. Up to a quarter of that they do not wait at all. The
+/// walk goes on only once its stream has sent the log: this leaves the walk a part of the stream.
+const BEHIND_IN_WALK_BYTES_MAX: usize = 4 << 20;
+/// Where writers are slowed, they get this part of the replica's speed, and it gains on them by the rest. When a walk ends, the kernel's buffers
+/// may hold seconds of a slow line: with a small gain the replica would need many times as long.
+const WRITERS_PART: f64 = 0.5;
+/// A replica is nearly there if it would have everything within this time, did nobody write.
+const NEARLY: Duration = Duration::from_millis(50);
+/// What counts as nearly there at any speed: the log tells what a replica lacks no more exactly.
+const NEARLY_BYTES_MIN: usize = 4 << 10;
+/// To be in sync a replica has to have the last record of all for a moment. Writers that leave it none wait: once in so long, for so long.
+const LAST_RECORD_EVERY: Duration = Duration::from_secs(1);
+const LAST_RECORD_WAIT: Duration = Duration::from_millis(100);
+/// Nobody waits for a replica that has taken nothing for so long: it may have stopped for good.
+const STILL_MAX: Duration = Duration::from_secs(1);
+/// Speeds are averages over about so long.
+const AVERAGED: Duration = Duration::from_millis(200);
+/// Writers with a smaller share of the time than this have none.
+const SHARE_MIN: f64 = 0.05;
+
+/// How far a stream has come, as its tasks note it for others.
+#[derive(Debug, Default)]
+pub(crate) struct Progress {
+    /// The last record that the replica acknowledged. It acknowledges nothing before it has the whole walk: until then the last that was sent.
+    reached: AtomicU64,
+    /// When that last moved; 0 for never.
+    moved_at: AtomicU64,
+    walks: AtomicBool,
+    /// The replica is sent records from the disk. Writers cannot push those out of the log, so they do not wait for it.
+    reads_disk: AtomicBool,
+    /// What the replica last said of its memory.
+    pub(crate) memory_demand: Mutex<Demand>,
+}
+
+/// The same at one instant, of a replica that takes what it is sent.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Reached {
+    pub(crate) seq: Seq,
+    pub(crate) walks: bool,
+}
+
+impl Progress {
+    pub(super) fn note_walk(&self) {
+        self.walks.store(true, Ordering::Relaxed);
+    }
+
+    pub(super) fn note_disk(&self, reads: bool) {
+        self.reads_disk.store(reads, Ordering::Relaxed);
+    }
+
+    /// Counts during the walk alone: of a peer that is gone the kernel says nothing for long, and takes what is sent.
+    pub(super) fn note_sent(&self, seq: Seq, now: Mono) {
+        if self.walks.load(Ordering::Relaxed) {
+            self.move_to(seq, now);
+        }
+    }
+
+    /// Says whether the replica has come no further.
+    pub(super) fn note_acknowledged(&self, seq: Seq, now: Mono) -> bool {
+        self.walks.store(false, Ordering::Relaxed);
+        let is_repeated = self.reached.load(Ordering::Relaxed) == seq.0;
+        self.move_to(seq, now);
+        is_repeated
+    }
+
+    fn move_to(&self, seq: Seq, now: Mono) {
+        self.reached.store(seq.0, Ordering::Relaxed);
+        self.moved_at.store(now.0, Ordering::Relaxed);
+    }
+
+    pub(crate) fn reached(&self, now: Mono) -> Option<Reached> {
+        let moved_at = Some(Mono(self.moved_at.load(Ordering::Relaxed))).filter(|at| *at > Mono::ZERO)?;
+        let (seq, walks) = (Seq(self.reached.load(Ordering::Relaxed)), self.walks.load(Ordering::Relaxed));
+        (now.since(moved_at) < STILL_MAX && !self.reads_disk.load(Ordering::Relaxed)).then_some(Reached { seq, walks })
+    }
+}
+
+/// What a replica still has to do.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Stage {
+    /// It receives a walk over all data.
+    Walks,
+    /// It lacks nothing but records, and is not in sync yet.
+    CatchesUp,
+    /// Replies wait for it in any case. It is not to lose its place because the log drops what it lacks.
+    InSync,
+    /// It is the target of slots that move. Writes into these slots alone pause for it: see `moves::pause`.
+    TakesSlots,
+}
+
+/// How fast clients write while nobody holds them.
+#[derive(Debug, Default)]
+pub(crate) struct Writers {
+    speed: Speed,
+    looked_at: Mono,
+    held: Duration,
+}
+
+impl Writers {
+    /// Takes in how many bytes the log was ever given. To be called once in every period, before [`Pace::wait`].
+    pub(crate) fn note(&mut self, appended_bytes: u64, now: Mono) {
+        let free = now.since(self.looked_at).saturating_sub(std::mem::take(&mut self.held));
+        self.looked_at = now;
+        self.speed.note(appended_bytes, free);
+    }
+
+    /// They wait for so long from now on.
+    pub(crate) fn note_held(&mut self, span: Duration) {
+        self.held = span;
+    }
+
+    /// The share of the time in which they write so much in a period.
+    fn share_for(&self, bytes: f64, period: Duration) -> f64 {
+        let writes = self.speed.average.max(self.speed.latest) * period.as_secs_f64();
+        if writes > bytes { bytes / writes } else { 1.0 }
+    }
+}
+
+/// What is known of one replica beside how far it is.
+#[derive(Debug, Default)]
+pub(crate) struct Pace {
+    speed: Speed,
+    looked_at: Mono,
+    /// When writers next wait for it to have the last record, and until when they do.
+    last_record_at: Option<Mono>,
+    last_record_until: Mono,
+}
+
+impl Pace {
+    /// For how much of the next `period` writers wait for this replica. To be asked once in every period.
+    pub(crate) fn wait(&mut self, stage: Stage, lag: Lag, writers: &Writers, now: Mono, period: Duration) -> Duration {
+        let Lag { taken_bytes, lacks_bytes, room_bytes } = lag;
+        self.note_speed(stage, taken_bytes, lacks_bytes, now);
+        let log_bytes_max = lacks_bytes.saturating_add(room_bytes);
+        // Whatever else: what writers write until the next look must not push out of the log what the replica lacks.
+        let safe = writers.share_for(room_bytes as f64 / 2.0, period);
+        let share = match stage {
+            Stage::Walks => share_in_walk(lacks_bytes, BEHIND_IN_WALK_BYTES_MAX.min(log_bytes_max / 2)),
+            Stage::InSync if lacks_bytes > log_bytes_max / 4 => self.share_to_gain(writers, period),
+            Stage::InSync | Stage::TakesSlots => 1.0,
+            Stage::CatchesUp => {
+                let is_nearly_there = self.is_nearly_there(lacks_bytes);
+                match is_nearly_there {
+                    _ if self.waits_for_last_record(is_nearly_there, now) => 0.0,
+                    true => 1.0,
+                    false => self.share_to_gain(writers, period),
+                }
+            }
+        };
+        // Writers that have no time cannot show that they have become slower, and a replica that has everything makes no more room.
+        let share = share.min(safe).max(if lacks_bytes == 0 { SHARE_MIN } else { 0.0 });
+        // All of it is a little more: whoever asks for the next period may be late.
+        if share < SHARE_MIN { period * 5 / 4 } else { period.mul_f64(1.0 - share) }
+    }
+
+    fn note_speed(&mut self, stage: Stage, taken_bytes: u64, lacks_bytes: usize, now: Mono) {
+        let span = now.since(std::mem::replace(&mut self.looked_at, now));
+        if lacks_bytes == 0 || stage == Stage::Walks {
+            // It is as fast as the writers, or has most of the stream for the walk: that says nothing of how fast it can be.
+            self.speed.begin(taken_bytes);
+        } else {
+            self.speed.note_if_grown(taken_bytes, span);
+        }
+    }
+
+    fn is_nearly_there(&self, lacks_bytes: usize) -> bool {
+        lacks_bytes as f64 <= self.speed.average * NEARLY.as_secs_f64() || lacks_bytes <= NEARLY_BYTES_MIN
+    }
+
+    /// The share of the time that leaves writers behind the replica's speed.
+    fn share_to_gain(&self, writers: &Writers, period: Duration) -> f64 {
+        if self.speed.average == 0.0 {
+            // It has only just begun.
+            return 1.0;
+        }
+        writers.share_for(self.speed.average * WRITERS_PART * period.as_secs_f64(), period)
+    }
+
+    /// Whether writers wait for the replica to have the last record: only if it was nearly there before and did not get in sync by itself.
+    fn waits_for_last_record(&mut self, is_nearly_there: bool, now: Mono) -> bool {
+        if now < self.last_record_until {
+            return true;
+        }
+        let due = is_nearly_there && self.last_record_at.is_some_and(|at| now >= at);
+        if due {
+            self.last_record_until = now.plus(LAST_RECORD_WAIT);
+        }
+        if due || (is_nearly_there && self.last_record_at.is_none()) {
+            self.last_record_at = Some(now.plus(LAST_RECORD_EVERY));
+        }
+        due
+    }
+}
+
+/// During the walk writers wait the longer the further the replica is behind.
+fn share_in_walk(lacks_bytes: usize, most: usize) -> f64 {
+    let least = most / 4;
+    let beyond = lacks_bytes.saturating_sub(least) as f64 / (most - least).max(1) as f64;
+    (1.0 - beyond).max(0.0)
+}
+
+/// How fast a count of bytes grows, per second.
+#[derive(Debug, Default)]
+struct Speed {
+    count: Option<u64>,
+    span: Duration,
+    latest: f64,
+    average: f64,
+}
+
+impl Speed {
+    /// What the count did so far says nothing.
+    fn begin(&mut self, count: u64) {
+        (self.count, self.span) = (Some(count), Duration::ZERO);
+    }
+
+    /// Takes in the count after another `span` in which it could grow.
+    fn note(&mut self, count: u64, span: Duration) {
+        self.span += span;
+        let Some(before) = self.count else { return self.begin(count) };
+        if self.span.is_zero() {
+            return;
+        }
+        self.latest = count.saturating_sub(before) as f64 / self.span.as_secs_f64();
+        let weight = if self.average == 0.0 { 1.0 } else { self.span.div_duration_f64(AVERAGED).min(1.0) };
+        self.average += (self.latest - self.average) * weight;
+        self.begin(count);
+    }
+
+    /// The same where a count that stands still says nothing: the next record may be long.
+    fn note_if_grown(&mut self, count: u64, span: Duration) {
+        if self.count == Some(count) {
+            self.span += span;
+        } else {
+            self.note(count, span);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const PERIOD: Duration = Duration::from_millis(20);
+    const MB: u64 = 1_000_000;
+    const LOG_BYTES_MAX: u64 = 64 << 20;
+    const RECORD_BYTES: u64 = 1_000;
+
+    /// A stream in virtual time, a millisecond a step. Speeds are in bytes per second.
+    struct Simulated {
+        log_bytes_max: u64,
+        writers: u64,
+        replica: u64,
+        lacks: u64,
+        stage: Stage,
+    }
+
+    /// What came of it.
+    #[derive(Debug)]
+    struct Course {
+        ms: u64,
+        held_ms: u64,
+        lacked_max: u64,
+    }
+
+    impl Simulated {
+        /// Runs until the replica has the last record, or for so long.
+        fn run(&self, ms_max: u64) -> Course {
+            let Self { log_bytes_max, writers, replica, mut lacks, stage } = *self;
+            let (mut pace, mut speed, mut held_until) = (Pace::default(), Writers::default(), Mono::ZERO);
+            let (mut appended, mut owed, mut held_ms, mut lacked_max) = (lacks, 0, 0, 0);
+            for ms in 0..ms_max {
+                let now = Mono(1).plus(Duration::from_millis(ms));
+                if ms % 20 == 0 {
+                    speed.note(appended, now);
+                    let lag = Lag {
+                        taken_bytes: appended - lacks,
+                        lacks_bytes: lacks as usize,
+                        room_bytes: (log_bytes_max - lacks) as usize,
+                    };
+                    let wait = pace.wait(stage, lag, &speed, now, PERIOD);
+                    speed.note_held(wait);
+                    held_until = now.plus(wait);
+                }
+                // What is written in this step arrives in the next one.
+                lacks -= lacks.min(replica / 1_000);
+                if now < held_until {
+                    held_ms += 1;
+                } else {
+                    owed += writers / 1_000;
+                    let written = owed / RECORD_BYTES * RECORD_BYTES;
+                    (owed, appended, lacks) = (owed - written, appended + written, lacks + written);
+                }
+                assert!(lacks <= log_bytes_max, "after {ms} ms the log drops what the replica lacks");
+                lacked_max = lacked_max.max(lacks);
+                if lacks == 0 && stage == Stage::CatchesUp {
+                    return Course { ms, held_ms, lacked_max };
+                }
+            }
+            Course { ms: ms_max, held_ms, lacked_max }
+        }
+    }
+
+    #[test]
+    fn nobody_waits_for_a_replica_that_gains_on_the_writers_whatever_it_lacks() {
+        for lacks in [1, 12, 40, 60].map(|size| size * MB) {
+            for writers in [MB / 2, 10 * MB, 50 * MB] {
+                let replica = 100 * MB;
+                let stream =
+                    Simulated { log_bytes_max: LOG_BYTES_MAX, writers, replica, lacks, stage: Stage::CatchesUp };
+                let course = stream.run(10_000);
+                assert!(course.ms < 3_000, "{lacks} bytes behind writers of {writers}: {course:?}");
+                // Writers that never pause leave it no moment to have the last record.
+                let for_last_record = if writers > MB { LAST_RECORD_WAIT.as_millis() as u64 } else { 0 };
+                assert!(course.held_ms <= for_last_record, "{lacks} bytes behind writers of {writers}: {course:?}");
+            }
+        }
+    }
+
+    #[test]
+    fn writers_that_are_faster_are_slowed_until_the_replica_has_all_and_never_stopped_for_long() {
+        for (log_bytes_max, lacks, writers, replica) in [
+            (LOG_BYTES_MAX, 40 * MB, 200 * MB, 50 * MB),
+            (LOG_BYTES_MAX, 62 * MB, 120 * MB, 100 * MB),
+            (LOG_BYTES_MAX, MB, 500 * MB, 20 * MB),
+            (1 << 20, MB / 2, 20 * MB, 4 * MB),
+        ] {
+            let course = Simulated { log_bytes_max, writers, replica, lacks, stage: Stage::CatchesUp }.run(60_000);
+            assert!(course.ms < 3_000 + 12 * 1_000 * lacks / replica, "{writers} against {replica}: {course:?}");
+            let written = (course.ms - course.held_ms) * writers / 1_000;
+            let carried = course.ms * replica / 1_000;
+            assert!(written * 2 > carried - lacks, "{writers} against {replica}: they were stopped: {course:?}");
+        }
+    }
+
+    #[test]
+    fn a_replica_in_sync_that_is_slower_than_the_writers_keeps_its_place() {
+        let (writers, replica) = (200 * MB, 50 * MB);
+        let stream = Simulated { log_bytes_max: LOG_BYTES_MAX, writers, replica, lacks: 0, stage: Stage::InSync };
+        let course = stream.run(30_000);
+        assert!(course.lacked_max < LOG_BYTES_MAX / 2, "{course:?}");
+        assert!(course.held_ms < 30_000 * 4 / 5, "{course:?}");
+    }
+
+    #[test]
+    fn a_long_record_under_way_does_not_make_a_replica_slow() {
+        let (mut pace, mut writers, mut now) = (Pace::default(), Writers::default(), Mono(1));
+        let mut wait = |taken_bytes: u64, lacks_bytes: usize, appended: u64| {
+            now = now.plus(PERIOD);
+            writers.note(appended, now);
+            let lag = Lag { taken_bytes, lacks_bytes, room_bytes: 60 << 20 };
+            pace.wait(Stage::CatchesUp, lag, &writers, now, PERIOD)
+        };
+        for look in 1..=10 {
+            wait(look * 2 * MB, 30 << 20, look * 20_000);
+        }
+        for look in 1..=40 {
+            assert_eq!(wait(20 * MB, 100 << 20, 200_000 + look * 20_000), Duration::ZERO, "look {look}");
+        }
+    }
+
+    #[test]
+    fn during_the_walk_writers_wait_the_longer_the_further_a_replica_is_behind() {
+        let wait = |lacks_bytes: usize, log_bytes_max: usize| {
+            let lag = Lag { taken_bytes: 0, lacks_bytes, room_bytes: log_bytes_max - lacks_bytes };
+            Pace::default().wait(Stage::Walks, lag, &Writers::default(), Mono(1), PERIOD)
+        };
+        let most = BEHIND_IN_WALK_BYTES_MAX;
+        assert_eq!(wait(most / 4, 64 << 20), Duration::ZERO);
+        assert_eq!(wait(most * 5 / 8, 64 << 20), PERIOD / 2);
+        assert!(wait(most + 1, 64 << 20) > PERIOD, "all of the time");
+        assert!(wait(501, 1_000) > PERIOD, "before a small log drops anything");
+    }
+
+    /// The kernel has taken more than a small log holds when the walk is sent.
+    #[test]
+    fn a_replica_that_lacks_more_than_the_log_holds_is_waited_for_until_it_has_that() {
+        let mut pace = Pace::default();
+        let lag = Lag { taken_bytes: 0, lacks_bytes: 4 << 20, room_bytes: 0 };
+        assert!(pace.wait(Stage::CatchesUp, lag, &busy_writers(), Mono(1), PERIOD) > PERIOD, "all of the time");
+    }
+
+    #[test]
+    fn one_long_record_in_a_short_moment_does_not_stop_writers_for_good() {
+        let (mut pace, mut writers, mut now) = (Pace::default(), busy_writers(), Mono(1).plus(PERIOD * 4));
+        writers.note_held(PERIOD - Duration::from_micros(100));
+        let lag = Lag { taken_bytes: 34 * MB, lacks_bytes: 0, room_bytes: LOG_BYTES_MAX as usize };
+        let waits = [(); 2].map(|()| {
+            now = now.plus(PERIOD);
+            writers.note(lag.taken_bytes, now);
+            let wait = pace.wait(Stage::InSync, lag, &writers, now, PERIOD);
+            writers.note_held(wait);
+            wait
+        });
+        assert!(waits[0] > PERIOD / 2 && waits[1].is_zero(), "{waits:?}");
+    }
+
+    fn busy_writers() -> Writers {
+        let mut writers = Writers::default();
+        (0..5).for_each(|look| writers.note(look * MB, Mono(1).plus(PERIOD * look as u32)));
+        writers
+    }
+
+    #[test]
+    fn nobody_waits_for_a_replica_that_takes_nothing() {
+        let (progress, now) = (Progress::default(), Mono(5_000_000_000));
+        progress.note_walk();
+        assert_eq!(progress.reached(now), None, "nothing was sent yet");
+        progress.note_sent(Seq(7), now);
+        assert_eq!(progress.reached(now), Some(Reached { seq: Seq(7), walks: true }));
+        assert_eq!(progress.reached(now.plus(STILL_MAX)), None);
+    }
+
+    #[test]
+    fn once_a_replica_acknowledges_only_what_it_holds_counts() {
+        let (progress, now) = (Progress::default(), Mono(5_000_000_000));
+        progress.note_walk();
+        progress.note_sent(Seq(9), now);
+        assert!(!progress.note_acknowledged(Seq(7), now));
+        progress.note_sent(Seq(9), now);
+        assert_eq!(progress.reached(now), Some(Reached { seq: Seq(7), walks: false }));
+        assert!(progress.note_acknowledged(Seq(7), now), "it has come no further");
+        progress.note_sent(Seq(99), now.plus(STILL_MAX));
+        assert_eq!(
+            progress.reached(now.plus(STILL_MAX)),
+            None,
+            "nobody waits for one that takes all and holds nothing"
+        );
+    }
+}

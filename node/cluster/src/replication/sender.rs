@@ -1,0 +1,374 @@
+//! The primary's side of a stream to a replica: one task reads the replica's acknowledgements, one sends.
+//!
+//! A replica that needs all data gets a walk over the data, with the log between the walk's chunks. Before a chunk that was read at log
+//! position `at`, the stream sends every record up to `at`, without the changes that are ahead of the walk. So the replica needs no other
+//! buffer, and the log has to be kept only as far back as the stream is behind.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use ringmaster_engine::{Batch, Cursor, Trimmed, WalkError};
+use ringmaster_replica::{Input, Output, StreamId, StreamStart};
+use ringmaster_ring::{Holder, Position, Seq, ShardEpoch};
+use ringmaster_runtime::env::{Env, within};
+use tokio::io::{AsyncWriteExt, BufReader, BufWriter, ReadHalf, WriteHalf, split};
+use tokio::sync::mpsc;
+
+use super::chunk::{LANE_BUSY, next_chunk};
+use super::disk;
+use super::frame::{PrimaryFrame, ReplicaFrame, write_with_payload};
+use super::limiter::Bandwidth;
+use super::pace::{Pace, Progress};
+use crate::control::Driver;
+use crate::peer::{FrameError, Peer, read_frame};
+
+/// About how many bytes of records go into one frame.
+const RECORDS_BYTES_MAX: usize = 256 << 10;
+/// How many bytes of a walk go into one frame: as many as the stream sent of the log since the frame before, within these bounds. So
+/// writers never have the stream to themselves.
+const WALK_BYTES_MIN: usize = 128 << 10;
+const WALK_BYTES_MAX: usize = 1 << 20;
+/// How many bytes of acknowledgements are read at a time.
+const ACKS_BYTES: usize = 1 << 10;
+/// How often an idle stream sends a heartbeat.
+const HEARTBEAT: Duration = Duration::from_millis(50);
+/// How long a replica may take to say where it stands.
+const SUBSCRIBE_LIMIT: Duration = Duration::from_secs(2);
+
+#[derive(Debug, thiserror::Error)]
+enum Ended {
+    #[error(transparent)]
+    Frame(#[from] FrameError),
+    #[error(transparent)]
+    Trimmed(#[from] Trimmed),
+    #[error("a record of ours does not decode")]
+    BadRecord(#[from] ringmaster_engine::BadRecord),
+    #[error("the walk cannot go on")]
+    Walk(#[from] WalkError),
+    #[error("the role ended")]
+    Closed,
+}
+
+/// Serves a replica that connected, until either side ends the stream.
+pub async fn serve_stream<E: Env>(driver: Arc<Driver<E>>, bandwidth: Bandwidth, stream: E::Stream, peer: Peer) {
+    let env = driver.env().clone();
+    let (mut reading, mut writing) = split(stream);
+    let first = within(&env, SUBSCRIBE_LIMIT, read_frame::<ReplicaFrame>(&mut reading)).await;
+    if let Some(Ok(ReplicaFrame::AskHistory)) = first {
+        return disk::tell_history(&driver, &mut writing).await;
+    }
+    let Some(Ok(ReplicaFrame::Subscribe { stream: id, from, epoch, last, may_discard })) = first else { return };
+    if (from.member, from.boot) != (peer.member, peer.boot) {
+        return;
+    }
+    let (stream, orders) = ReplicaStream::open();
+    let progress = Arc::clone(&stream.progress);
+    driver.register_stream(from, id, stream);
+    driver.tell_log_end();
+    let log = driver.engine().log();
+    let (kept_after, log_end) = (log.kept_after(), log.end().seq);
+    let is_on_disk = last.seq < kept_after && disk::logs_after(&driver, last.seq).is_some();
+    progress.note_disk(is_on_disk);
+    let kept_after = if is_on_disk { last.seq } else { kept_after };
+    driver.handle(Input::Subscribe { stream: id, from, epoch, last, may_discard, kept_after, log_end });
+    let mut sender = Sender {
+        driver: Arc::clone(&driver),
+        bandwidth,
+        to: BufWriter::with_capacity(64 << 10, writing),
+        orders,
+        replica: peer,
+        epoch,
+        sent: Seq(0),
+        log_bytes: 0,
+        progress: Arc::clone(&progress),
+        told_committed: Seq(0),
+    };
+    // Whichever side ends first ends the connection, so that the replica learns of it at once.
+    let reason = tokio::select! {
+        biased;
+        broken = read_acknowledgements(&driver, &mut reading, id, from, &progress) => broken.to_string(),
+        ended = sender.run() => ended.err().map(|error| error.to_string()).unwrap_or_default(),
+    };
+    tracing::debug!(replica = %from.member, version = peer.version, reason, "stream ended");
+    driver.unregister_stream(from, id);
+}
+
+/// Reads acknowledgements until the replica breaks the stream.
+async fn read_acknowledgements<E: Env>(
+    driver: &Driver<E>,
+    reading: &mut ReadHalf<E::Stream>,
+    stream: StreamId,
+    from: Holder,
+    progress: &Progress,
+) -> Ended {
+    // Without a buffer each frame would take three system calls: for its length, for its bytes, and to learn that no more has come.
+    let mut reading = BufReader::with_capacity(ACKS_BYTES, reading);
+    loop {
+        let (epoch, seq, disk) = match read_frame::<ReplicaFrame>(&mut reading).await {
+            Ok(ReplicaFrame::Ack { epoch, seq }) => (epoch, seq, None),
+            Ok(ReplicaFrame::AckWithDisk { epoch, seq, disk }) => (epoch, seq, Some(disk)),
+            Ok(ReplicaFrame::Memory(demand)) => {
+                *progress.memory_demand.lock() = demand;
+                continue;
+            }
+            Ok(_) => return Ended::Closed,
+            Err(error) => return error.into(),
+        };
+        // The log need not keep what the replica has in its memory.
+        let held = disk.map_or(seq, |disk| disk.held);
+        let is_repeated = progress.note_acknowledged(held, driver.env().now());
+        driver.acknowledged(stream, from, epoch, seq, disk);
+        if is_repeated && seq == held && driver.engine().log().is_long(held.next()) {
+            driver.handle(Input::Busy { stream, from });
+        }
+    }
+}
+
+/// The task of a stream, as other tasks see it.
+#[derive(Debug)]
+pub(crate) struct ReplicaStream {
+    pub(crate) orders: mpsc::UnboundedSender<Order>,
+    pub(crate) progress: Arc<Progress>,
+    pub(crate) pace: Pace,
+}
+
+impl ReplicaStream {
+    /// With the orders that its task gets.
+    pub(crate) fn open() -> (Self, mpsc::UnboundedReceiver<Order>) {
+        let (orders, received) = mpsc::unbounded_channel();
+        (Self { orders, progress: Arc::default(), pace: Pace::default() }, received)
+    }
+}
+
+/// An order to the task of a stream.
+#[derive(Debug)]
+pub(crate) enum Order {
+    /// What the replica core decided about this stream.
+    Core(Output),
+    Broken,
+}
+
+struct Sender<E: Env> {
+    driver: Arc<Driver<E>>,
+    bandwidth: Bandwidth,
+    to: BufWriter<WriteHalf<E::Stream>>,
+    orders: mpsc::UnboundedReceiver<Order>,
+    replica: Peer,
+    /// The shard epoch that this stream's frames carry.
+    epoch: ShardEpoch,
+    sent: Seq,
+    /// How many bytes of the log were sent since the last piece of the walk.
+    log_bytes: usize,
+    progress: Arc<Progress>,
+    told_committed: Seq,
+}
+
+impl<E: Env> Sender<E> {
+    async fn run(&mut self) -> Result<(), Ended> {
+        let start = loop {
+            match self.orders.recv().await.ok_or(Ended::Closed)? {
+                Order::Core(Output::OpenStream { epoch, start, .. }) => {
+                    self.epoch = epoch;
+                    break start;
+                }
+                Order::Core(Output::RefuseStream { reason, .. }) => {
+                    self.send(&PrimaryFrame::Refused { reason }, &[]).await?;
+                    self.to.flush().await.map_err(FrameError::from)?;
+                    return Ok(());
+                }
+                Order::Core(_) => {}
+                Order::Broken => return Err(Ended::Closed),
+            }
+        };
+        let bytes_total = self.driver.engine().data_bytes();
+        let accepted = PrimaryFrame::Accepted { epoch: self.epoch, start, bytes_total };
+        self.send(&accepted, &[]).await?;
+        match start {
+            StreamStart::After(seq) => self.send_from_disk(seq).await?,
+            StreamStart::Walk => self.walk().await?,
+        }
+        self.follow_log().await
+    }
+
+    /// Sends the records after `after` from the disk, if the log in memory has dropped them. It goes on until that log has what follows and is
+    /// not about to drop it, or until the disk has no more.
+    async fn send_from_disk(&mut self, after: Seq) -> Result<(), Ended> {
+        let (driver, engine) = (Arc::clone(&self.driver), Arc::clone(self.driver.engine()));
+        let is_kept_well = |after| {
+            let lag = engine.log().lag_after(after);
+            after >= engine.log().kept_after() && lag.lacks_bytes < lag.room_bytes
+        };
+        self.sent = after;
+        let mut reader = None;
+        while (self.sent > after || after < engine.log().kept_after()) && !is_kept_well(self.sent) {
+            let anew = || Some(disk::logs_after(&driver, self.sent)?.read_after(self.sent));
+            let Some(reading) = reader.take().or_else(anew) else { break };
+            self.progress.note_disk(true);
+            self.to.flush().await.map_err(FrameError::from)?;
+            let Some((reading, batches)) = disk::read_some(&driver, reading, self.sent).await else { break };
+            self.obey_pending().await?;
+            // A release has sent the rest from memory.
+            if batches.first().is_some_and(|batch| batch.first != self.sent.next()) {
+                break;
+            }
+            for batch in &batches {
+                self.send_batch(batch).await?;
+            }
+            reader = (!batches.is_empty()).then_some(reading);
+        }
+        self.progress.note_disk(false);
+        Ok(())
+    }
+
+    /// Sends all data, and the changes of what was sent already.
+    async fn walk(&mut self) -> Result<(), Ended> {
+        let engine = Arc::clone(self.driver.engine());
+        let mut cursor = Cursor::start();
+        self.progress.note_disk(false);
+        self.progress.note_walk();
+        self.sent = engine.log().end().seq;
+        let mut heartbeat_at = self.driver.env().now();
+        while !cursor.is_end() {
+            self.obey_pending().await?;
+            if self.driver.env().now() >= heartbeat_at {
+                self.heartbeat().await?;
+                heartbeat_at = self.driver.env().now().plus(HEARTBEAT);
+            }
+            let bytes_max = self.log_bytes.clamp(WALK_BYTES_MIN, WALK_BYTES_MAX);
+            let (from, sent) = (cursor, self.sent);
+            let Some((walked, chunk)) = next_chunk(|| engine.begin_chunk(None, &from, sent, bytes_max)).await? else {
+                self.drain_log_for(LANE_BUSY, &mut cursor).await?;
+                continue;
+            };
+            self.send_log_through(walked.at.seq, Some(&mut cursor)).await?;
+            cursor = walked.next;
+            if !chunk.is_empty() {
+                self.send(&PrimaryFrame::Walk { epoch: self.epoch, next: cursor }, &chunk).await?;
+                self.log_bytes = 0;
+                self.progress.note_sent(self.sent, self.driver.env().now());
+                // Acknowledgements and the records of other streams are handled between two chunks.
+                tokio::task::yield_now().await;
+                let pause = self.bandwidth.book(chunk.len(), self.driver.env().now());
+                self.drain_log_for(pause, &mut cursor).await?;
+            }
+        }
+        let end = engine.log().end();
+        self.send_log_through(end.seq, None).await?;
+        // An order that came during these writes may have ended the stream. The data may then be gone, too.
+        self.obey_pending().await?;
+        if engine.log().end().seq < self.sent {
+            return Err(Ended::Closed);
+        }
+        let history = self.driver.history();
+        self.send(&PrimaryFrame::WalkDone { epoch: self.epoch, end, history }, &[]).await?;
+        self.to.flush().await.map_err(FrameError::from)?;
+        Ok(())
+    }
+
+    /// Pauses the walk, for the bandwidth limit or for a busy lane, and sends the log meanwhile.
+    async fn drain_log_for(&mut self, pause: Duration, cursor: &mut Cursor) -> Result<(), Ended> {
+        let env = self.driver.env().clone();
+        let until = env.now().plus(pause);
+        while env.now() < until {
+            self.obey_pending().await?;
+            let end = self.driver.engine().log().end().seq;
+            self.send_log_through(end, Some(&mut *cursor)).await?;
+            self.heartbeat().await?;
+            env.sleep(until.since(env.now()).min(HEARTBEAT / 5)).await;
+        }
+        Ok(())
+    }
+
+    async fn follow_log(&mut self) -> Result<(), Ended> {
+        let env = self.driver.env().clone();
+        loop {
+            let news = self.driver.log_news();
+            let moved = self.driver.committed_news();
+            self.obey_pending().await?;
+            let end = self.driver.engine().log().end().seq;
+            self.send_log_through(end, None).await?;
+            self.to.flush().await.map_err(FrameError::from)?;
+            let committed = self.driver.committed();
+            tokio::select! {
+                biased;
+                order = self.orders.recv() => self.obey(order.unwrap_or(Order::Broken)).await?,
+                () = news => {}
+                // The committed mark travels with the next record, if one comes within a moment.
+                () = moved, if committed == self.told_committed => {}
+                () = env.sleep(if committed > self.told_committed { HEARTBEAT / 25 } else { HEARTBEAT }) => {
+                    self.heartbeat().await?;
+                }
+            }
+        }
+    }
+
+    async fn heartbeat(&mut self) -> Result<(), Ended> {
+        let committed = self.driver.committed();
+        let end = self.driver.engine().log().end().seq;
+        self.told_committed = committed;
+        self.send(&PrimaryFrame::Heartbeat { epoch: self.epoch, end, committed }, &[]).await?;
+        self.to.flush().await.map_err(FrameError::from)?;
+        self.progress.note_sent(self.sent, self.driver.env().now());
+        Ok(())
+    }
+
+    async fn obey_pending(&mut self) -> Result<(), Ended> {
+        while let Ok(order) = self.orders.try_recv() {
+            self.obey(order).await?;
+        }
+        Ok(())
+    }
+
+    async fn obey(&mut self, order: Order) -> Result<(), Ended> {
+        match order {
+            Order::Core(Output::Release { epoch, last, .. }) => self.release(epoch, last).await,
+            Order::Core(Output::CloseStream { .. }) | Order::Broken => Err(Ended::Closed),
+            Order::Core(_) => Ok(()),
+        }
+    }
+
+    /// Sends the last records under the successor's epoch, and then the release.
+    async fn release(&mut self, epoch: ShardEpoch, last: Position) -> Result<(), Ended> {
+        self.epoch = epoch;
+        self.send_log_through(last.seq, None).await?;
+        self.send(&PrimaryFrame::Release { epoch, last }, &[]).await?;
+        self.to.flush().await.map_err(FrameError::from)?;
+        tracing::info!(to = %self.replica.member, %epoch, %last, "released");
+        Ok(())
+    }
+
+    async fn send_log_through(&mut self, through: Seq, mut ahead_of: Option<&mut Cursor>) -> Result<(), Ended> {
+        let engine = Arc::clone(self.driver.engine());
+        while let Some(batch) = engine.log().read_through(self.sent, through, RECORDS_BYTES_MAX)? {
+            let batch = match &mut ahead_of {
+                Some(cursor) => engine.filter(&batch, cursor)?,
+                None => batch,
+            };
+            self.send_batch(&batch).await?;
+        }
+        Ok(())
+    }
+
+    async fn send_batch(&mut self, batch: &Batch) -> Result<(), Ended> {
+        let committed = self.driver.committed();
+        let frame = PrimaryFrame::Records {
+            epoch: self.epoch,
+            entry_epoch: batch.entry_epoch,
+            first: batch.first,
+            last: batch.last,
+            committed,
+            filtered: batch.filtered,
+        };
+        self.send(&frame, &batch.bytes).await?;
+        self.sent = batch.last;
+        self.log_bytes = self.log_bytes.saturating_add(batch.bytes.len());
+        self.progress.note_sent(self.sent, self.driver.env().now());
+        self.told_committed = committed;
+        Ok(())
+    }
+
+    async fn send(&mut self, frame: &PrimaryFrame, payload: &[u8]) -> Result<(), Ended> {
+        write_with_payload(&mut self.to, frame, payload).await?;
+        Ok(())
+    }
+}

@@ -1,0 +1,141 @@
+//! From the files to the engine, when a member starts. The ring waits for this disk meanwhile, and the member has no role.
+
+use std::ops::ControlFlow;
+use std::sync::Arc;
+use std::time::Duration;
+
+use ringmaster_replica::{Held, Input};
+use ringmaster_ring::{DiskBoot, Seq, StorageCause, StorageProblem, StorageState};
+use ringmaster_runtime::lazy_free;
+use ringmaster_runtime::memory::defrag;
+use ringmaster_store::{Found, ListedBoot, Store, StoreConfig, StoreError};
+
+use super::log_writer::{FileState, LogWriter};
+use super::report::problem;
+use super::{Host, StorageReport};
+
+/// For how long a disk that returns errors is read again, and how often. The shard may have no other copy. But the shard may wait for this disk
+/// meanwhile, and not go on from another one.
+const READ_LIMIT: Duration = Duration::from_secs(60);
+const READ_EVERY: Duration = Duration::from_secs(2);
+/// How often a load looks whether the disk tier has made room.
+const TIER_LOOK: Duration = Duration::from_millis(1);
+
+/// Loads the files, claims them, and tells the core what they held. `in_memory` is what the engine of a process holds that has begun anew.
+/// Returns none if the process ends meanwhile.
+///
+/// Files that are damaged, foreign, unreadable or of a later version stay as they are, and the member goes on without them.
+pub(super) fn load(
+    host: Arc<dyn Host>,
+    config: StoreConfig,
+    report: Arc<StorageReport>,
+    in_memory: Option<Held>,
+) -> Option<LogWriter> {
+    let (volumes, began, duty) = (config.volumes.clone(), host.now(), host.duty()?);
+    // A process may have begun anew in the middle of a load. If it holds no record, its disk may hold more.
+    let in_memory = in_memory.filter(|held| held.end > Seq(0));
+    let found = match read(&*host, &config, &report, in_memory.is_none())? {
+        Ok(found) => found,
+        Err(problem) => {
+            go_without(&*host, &report, problem, in_memory);
+            return Some(LogWriter::new(host, volumes, FileState::Unusable, report));
+        }
+    };
+    let held = in_memory.unwrap_or_else(|| found.held().clone());
+    let (position, written_ms) = (found.position(), found.written_ms());
+    let is_beginning = *found.held() == held || held.history.is_prefix(position, held.end);
+    let boots = found.boots().iter().filter(|_| is_beginning);
+    let boots = boots.map(|&ListedBoot { boot, is_complete }| DiskBoot { boot, is_complete }).collect();
+    let (keys, took_ms) = (host.engine().key_count(), host.now().ms_since(began));
+    if let dropped_bytes @ 1.. = found.torn_bytes() {
+        tracing::warn!(dropped_bytes, %position, "the end of the log is incomplete or damaged, and was dropped");
+    }
+    tracing::info!(%position, keys, took_ms, "the disk is loaded");
+    report.update(|facts| (facts.keys_loaded, facts.problem) = (keys, None));
+    let files = FileState::Found { found: Box::new(found), lineage: is_beginning.then_some(duty.lineage) };
+    let mut keeper = LogWriter::new(Arc::clone(&host), volumes, files, report);
+    // The ring may have the shard go on from this disk as soon as it hears of it. By then the disk has to list this process.
+    keeper.claim(duty);
+    host.tell(Input::Loaded { held, boots, written_ms });
+    Some(keeper)
+}
+
+/// Tells the core that the disk holds nothing, and takes nothing.
+pub(super) fn go_without(host: &dyn Host, report: &StorageReport, problem: StorageProblem, in_memory: Option<Held>) {
+    tracing::error!(
+        why = problem.message,
+        "the files are left as they are: this member keeps its data in memory alone"
+    );
+    let held = in_memory.unwrap_or_default();
+    if held.end == Seq(0) {
+        lazy_free::drop_at_once(host.engine().clear());
+    }
+    report.update(|facts| (facts.state, facts.problem) = (StorageState::Stopped, Some(problem)));
+    host.tell(Input::Loaded { held, boots: Vec::new(), written_ms: 0 });
+    host.tell(Input::DiskStopped);
+}
+
+/// Opens the files, and puts their data into the engine if it `fills` that. None if the process ends meanwhile.
+fn read(
+    host: &dyn Host,
+    config: &StoreConfig,
+    report: &StorageReport,
+    fills: bool,
+) -> Option<Result<Found, StorageProblem>> {
+    let mut failed_at = None;
+    loop {
+        host.duty()?;
+        let found = Store::open(config.clone()).and_then(|mut found| {
+            if !fills {
+                return Ok(Some(found));
+            }
+            lazy_free::drop_at_once(host.engine().clear());
+            Ok(fill_engine(host, &mut found, report)?.is_continue().then_some(found))
+        });
+        let error = match found {
+            Ok(found) => return found.map(Ok),
+            // Data that is in memory already does not wait for the disk.
+            Err(error) if error.io_kind().is_none() || !fills => return Some(Err(problem(&error))),
+            Err(error) => error,
+        };
+        if host.now().since(*failed_at.get_or_insert(host.now())) >= READ_LIMIT {
+            return Some(Err(StorageProblem { cause: StorageCause::Failing, message: error.to_string() }));
+        }
+        tracing::error!(%error, "the disk cannot be read, and is tried again");
+        report.update(|facts| (facts.errors, facts.problem) = (facts.errors + 1, Some(problem(&error))));
+        host.pause(READ_EVERY);
+    }
+}
+
+fn fill_engine(host: &dyn Host, found: &mut Found, report: &StorageReport) -> Result<ControlFlow<()>, StoreError> {
+    report.update(|facts| facts.load_bytes = (0, found.bytes()));
+    let goes_on = |bytes| {
+        report.update(|facts| facts.load_bytes.0 += bytes);
+        // A log replays all the writes that fragmented the memory of the process before.
+        defrag::finish();
+        while host.engine().outruns_tier() && host.duty().is_some() {
+            std::thread::sleep(TIER_LOOK);
+        }
+        if host.duty().is_some() { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
+    };
+    let fill = || {
+        if found.load_snapshot(host.engine(), goes_on)?.is_break() {
+            return Ok(ControlFlow::Break(()));
+        }
+        // Without an answer everything is loaded. If the tail turns out to be replaced, that costs a full sync.
+        let has_log = found.held().end > host.engine().log().end().seq;
+        if let Some(history) = has_log.then(|| host.primary_history()).flatten() {
+            let records = found.cut_to(&history);
+            if records > 0 {
+                tracing::info!(records, "the log's last records were never acknowledged, and are left out");
+            }
+        }
+        found.load_log(host.engine(), goes_on)
+    };
+    // Memory stays with the heap of the thread that allocated it. When that thread ends, those that serve can use what they free of it.
+    std::thread::scope(|threads| {
+        let loader = std::thread::Builder::new().name("loader".into()).spawn_scoped(threads, fill);
+        let failed = |error| StoreError::Io { file: "the thread that loads".to_owned(), error };
+        loader.map_err(failed)?.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+    })
+}

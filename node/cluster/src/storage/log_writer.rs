@@ -1,0 +1,504 @@
+//! Keeps the files a copy of the shard: appends what the log has, syncs, has snapshots written, and goes on after errors.
+//!
+//! Each [`LogWriter::step`] does what the facts allow, and waits for nothing but the disk. All records that came during one fsync share the next.
+//! The log and the snapshots fail and are tried again each by themselves: a snapshot may make the room that the log lacks.
+
+use std::io;
+use std::ops::ControlFlow;
+use std::sync::Arc;
+use std::time::Duration;
+
+use ringmaster_engine::Trimmed;
+use ringmaster_replica::{DiskDuty, Input, Mono};
+use ringmaster_ring::{Position, Seq, StorageCause, StorageProblem, StorageState, SyncMode};
+use ringmaster_store::{Files, Found, Store, StoreError, Volumes, WrittenSnapshot};
+use rustix::io::Errno;
+
+use super::report::problem;
+use super::snapshot::Snapshotting;
+use super::{Host, StorageReport};
+use crate::replication::Appended;
+
+/// How old a write may be before it is synced, where nobody waits for that.
+const SYNC_AFTER: Duration = Duration::from_millis(900);
+/// How many bytes may be unsynced. The log in memory has to keep what comes during an fsync, so that has to be short.
+const UNSYNCED_BYTES_MAX: usize = 4 << 20;
+/// About how many bytes of records go into one block.
+const BLOCK_BYTES: usize = 256 << 10;
+/// The log may grow to the size of the data before a snapshot replaces it, and to this size in any case. So much of the old log then stays for
+/// replicas that restart. Small volumes allow less of both.
+const LOG_BYTES: u64 = 1 << 30;
+/// So much of a volume stays free, for the manifest and for the ring's log.
+const RESERVE_BYTES: u64 = 32 << 20;
+/// How soon the log is tried again after an error. The pause between two snapshots doubles from there, while anything is wrong.
+const AGAIN_AFTER: Duration = Duration::from_secs(1);
+const AGAIN_AFTER_MAX: Duration = Duration::from_secs(60);
+
+pub(super) enum FileState {
+    /// Not claimed yet. They hold a beginning of the data of this lineage, if of any.
+    Found {
+        found: Box<Found>,
+        lineage: Option<u64>,
+    },
+    Claimed(Box<Store>),
+    /// Nothing is written to them, for as long as the process lives.
+    Unusable,
+}
+
+/// Why the log or a snapshot does not go on.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum Failure {
+    #[error(transparent)]
+    Store(#[from] StoreError),
+    #[error("the disk is slower than the writes: the log in memory has dropped records that it lacks")]
+    LostTouch,
+    /// Nothing is wrong with the disk.
+    #[error("the data was dropped meanwhile")]
+    Outdated,
+}
+
+enum Snapshot {
+    None,
+    Written(Snapshotting),
+    /// It counts once no later primary can replace its last record: a restart could not go back behind it.
+    Waits(WrittenSnapshot),
+}
+
+/// What the log or the snapshots last failed with, and when they are tried again.
+#[derive(Default)]
+struct Setback {
+    problem: Option<StorageProblem>,
+    again_at: Mono,
+}
+
+pub(super) struct LogWriter {
+    host: Arc<dyn Host>,
+    volumes: Volumes,
+    report: Arc<StorageReport>,
+    files: FileState,
+    /// The lineage of the data that the log follows. None while the files are cleared, and wait for whole data.
+    lineage: Option<u64>,
+    /// The last record that was appended, with its epoch, and how many bytes wait for an fsync.
+    appended: Position,
+    unsynced_bytes: usize,
+    /// The log's files have every write from before this time, durably; and the same for the files that count.
+    synced_at: Mono,
+    covered_at: Mono,
+    is_listed_as_complete: bool,
+    has_sync_failed: bool,
+    log: Setback,
+    snapshot: Snapshot,
+    snapshots: Setback,
+    snapshot_pause: Duration,
+    /// A snapshot is wanted whatever the size of the log.
+    wants_snapshot: bool,
+    /// The log has lost touch, and no snapshot has mended that yet.
+    is_behind: bool,
+    /// What the core was told last: a lineage with its synced record, or that the disk has stopped.
+    told: Option<Result<(u64, Seq), ()>>,
+    measured_at: Mono,
+}
+
+impl LogWriter {
+    pub(super) fn new(host: Arc<dyn Host>, volumes: Volumes, files: FileState, report: Arc<StorageReport>) -> Self {
+        Self {
+            synced_at: host.now(),
+            covered_at: host.now(),
+            host,
+            volumes,
+            report,
+            files,
+            lineage: None,
+            appended: Position::default(),
+            unsynced_bytes: 0,
+            is_listed_as_complete: false,
+            has_sync_failed: false,
+            log: Setback::default(),
+            snapshot: Snapshot::None,
+            snapshots: Setback::default(),
+            snapshot_pause: AGAIN_AFTER,
+            wants_snapshot: false,
+            is_behind: false,
+            told: None,
+            measured_at: Mono::ZERO,
+        }
+    }
+
+    /// Does what is due. Returns the last record that it has seen, if the next step should follow the next record at once.
+    pub(super) fn step(&mut self) -> Option<Seq> {
+        let duty = self.host.duty()?;
+        self.work(duty, false);
+        let follows = duty.is_urgent && duty.may_change && self.log.problem.is_none() && self.is_of(duty);
+        match &self.files {
+            FileState::Claimed(store) if follows => Some(store.end()),
+            _ => None,
+        }
+    }
+
+    /// A step of a process that ends, and has acknowledged nothing beyond `end`. Breaks when there is nothing more to wait for.
+    pub(super) fn close(&mut self, end: Seq) -> ControlFlow<()> {
+        let Some(duty) = self.host.duty().filter(|duty| duty.is_whole) else { return ControlFlow::Break(()) };
+        self.work(DiskDuty { is_urgent: true, ..duty }, true);
+        let (is_of_data, is_healthy) = (self.is_of(duty), self.log.problem.is_none());
+        let FileState::Claimed(store) = &mut self.files else { return ControlFlow::Break(()) };
+        if is_of_data && store.synced().is_some_and(|synced| synced >= end) {
+            self.snapshot = Snapshot::None;
+            match store.complete().and_then(|()| store.give_up_snapshot()) {
+                Ok(()) => tracing::info!(%end, "the files are closed in good order"),
+                Err(error) => tracing::warn!(%error, "the files could not be closed"),
+            }
+            return ControlFlow::Break(());
+        }
+        let may_get_there = duty.may_change && is_healthy && self.snapshots.problem.is_none();
+        if may_get_there { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
+    }
+
+    /// Tries to add this process to the manifest.
+    pub(super) fn claim(&mut self, duty: DiskDuty) {
+        if let Err(failure) = self.try_claim(duty) {
+            self.log_failed(failure);
+        }
+    }
+
+    fn work(&mut self, duty: DiskDuty, closes: bool) {
+        if self.host.now() >= self.log.again_at && !matches!(self.files, FileState::Unusable) {
+            match self.try_claim(duty).and_then(|()| self.tend_log(duty)) {
+                Ok(()) if self.log.problem.take().is_some() => tracing::info!("the disk takes writes again"),
+                Ok(()) => {}
+                Err(failure) => self.log_failed(failure),
+            }
+        }
+        // Replies wait for this, and not for what follows.
+        self.tell();
+        if duty.may_change
+            && self.is_of(duty)
+            && let Err(failure) = self.tend_snapshot(duty.lineage, closes)
+        {
+            self.snapshot_failed(failure);
+        }
+        self.tell();
+        self.publish();
+    }
+
+    fn is_of(&self, duty: DiskDuty) -> bool {
+        self.lineage == Some(duty.lineage)
+    }
+
+    fn try_claim(&mut self, duty: DiskDuty) -> Result<(), Failure> {
+        let FileState::Found { found, lineage } = &self.files else { return Ok(()) };
+        // The core does not know the ring yet. A process that goes on from a complete disk is to leave one, however soon it ends.
+        let goes_on_so = self.report.sync() == SyncMode::Always && found.boots().iter().any(|boot| boot.is_complete);
+        let is_complete = duty.is_complete || goes_on_so;
+        let store = if *lineage == Some(duty.lineage) {
+            let store = found.claim(is_complete)?;
+            (self.lineage, self.appended) = (*lineage, found.position());
+            // What this member has missed may come before the first step, and must not outrun the disk.
+            self.host.note_appended(Some(Appended { seq: store.end(), at: self.host.now(), is_urgent: false }));
+            store
+        } else if duty.may_change {
+            found.claim_cleared(is_complete)?
+        } else {
+            return Ok(());
+        };
+        (self.files, self.is_listed_as_complete) = (FileState::Claimed(Box::new(store)), is_complete);
+        Ok(())
+    }
+
+    fn tend_log(&mut self, duty: DiskDuty) -> Result<(), Failure> {
+        let FileState::Claimed(store) = &mut self.files else { return Ok(()) };
+        if !duty.may_change {
+            return Ok(());
+        }
+        let log = self.host.engine().log();
+        if self.lineage.is_some_and(|lineage| lineage != duty.lineage) {
+            (self.lineage, self.snapshot, self.is_behind) = (None, Snapshot::None, false);
+            (self.snapshots, self.appended) = (Setback::default(), Position::default());
+            self.host.note_appended(None);
+            store.clear()?;
+        }
+        if self.lineage.is_none() {
+            if !duty.is_whole {
+                return Ok(store.sync()?);
+            }
+            let (end, has_all) = (log.end(), log.kept_after() == Seq(0));
+            if self.host.duty().is_none_or(|now| now.lineage != duty.lineage) {
+                return Ok(());
+            }
+            self.lineage = Some(duty.lineage);
+            if has_all {
+                store.begin_empty()?;
+            } else {
+                store.skip_to(end.seq);
+                self.appended = end;
+            }
+        }
+        if self.log.problem.is_some() {
+            // More room than the log stops at, so that it does not stop and go with every record.
+            check_room(&*self.volumes.log, 2, "the log")?;
+            store.prepare()?;
+        }
+        store.forget_former_boots()?;
+        if duty.is_complete && !self.is_listed_as_complete && !store.needs_snapshot() {
+            store.complete()?;
+            self.is_listed_as_complete = true;
+        }
+        self.follow(duty)
+    }
+
+    /// Appends what the log has now, and syncs it if that is due.
+    fn follow(&mut self, duty: DiskDuty) -> Result<(), Failure> {
+        let FileState::Claimed(store) = &mut self.files else { return Ok(()) };
+        let (log, now) = (self.host.engine().log(), self.host.now());
+        let through = log.end();
+        if through.seq > store.end() {
+            check_room(&*self.volumes.log, 1, "the log")?;
+        }
+        while self.unsynced_bytes < UNSYNCED_BYTES_MAX {
+            let read = log.read_through(store.end(), through.seq, BLOCK_BYTES);
+            // The lineage rises before the data is dropped, so whatever was read before this look is of the right one.
+            if !matches!(read, Ok(None)) && self.host.duty().is_none_or(|now| now.lineage != duty.lineage) {
+                return Ok(store.flush()?);
+            }
+            match read {
+                Ok(None) => break,
+                Ok(Some(batch)) => {
+                    if batch.bytes.len() > BLOCK_BYTES {
+                        // One record can be longer than the reserve.
+                        store.flush()?;
+                        check_room_after(&*self.volumes.log, batch.bytes.len() as u64, 1, "the log")?;
+                    }
+                    store.append(&batch, self.host.wall_ms())?;
+                    self.appended = batch.end();
+                    self.unsynced_bytes += batch.bytes.len();
+                }
+                Err(Trimmed { .. }) => {
+                    let synced = store.sync();
+                    self.appended = log.end();
+                    store.skip_to(self.appended.seq);
+                    if !std::mem::replace(&mut self.is_behind, true) {
+                        tracing::warn!("the log on the disk has lost touch, and a snapshot has to follow");
+                    }
+                    return Ok(synced.and_then(|()| store.remove_unused())?);
+                }
+            }
+        }
+        store.flush()?;
+        self.host.note_appended(Some(Appended { seq: store.end(), at: self.host.now(), is_urgent: duty.is_urgent }));
+        let is_late = now.since(self.synced_at) >= SYNC_AFTER || self.unsynced_bytes >= UNSYNCED_BYTES_MAX;
+        if duty.is_urgent || is_late || self.log.problem.is_some() {
+            self.unsynced_bytes = 0;
+            store.sync()?;
+        }
+        if store.end() < through.seq {
+            self.host.wake();
+        } else if !store.is_unsynced() {
+            self.synced_at = now;
+            self.covered_at = if store.needs_snapshot() { self.covered_at } else { now };
+        }
+        Ok(())
+    }
+
+    fn tend_snapshot(&mut self, lineage: u64, closes: bool) -> Result<(), Failure> {
+        let FileState::Claimed(store) = &mut self.files else { return Ok(()) };
+        let is_needed = store.needs_snapshot() || self.log.problem.is_some();
+        let (capacity_bytes, data_bytes) = (self.report.log_capacity_bytes(), self.host.engine().data_bytes());
+        let long_bytes = data_bytes.max(LOG_BYTES).min(capacity_bytes / 4).max(1 << 20);
+        if let Snapshot::Written(snapshotting) = &self.snapshot {
+            // At leisure it could be so much slower than the writes that the log fills the volume meanwhile.
+            if is_needed || store.replay_bytes() > long_bytes + long_bytes / 4 {
+                snapshotting.hurry();
+            }
+            let Some(outcome) = snapshotting.outcome() else { return Ok(()) };
+            self.snapshot = Snapshot::Waits(outcome?);
+        }
+        if let Snapshot::Waits(written) = &self.snapshot {
+            let is_reached = store.end() >= written.seq() || self.log.problem.is_some();
+            // With `always`, records are committed only once this disk has them, and a stopped log cannot take them.
+            // An uncommitted snapshot still holds every record before it. If a new primary lacks its last records, this
+            // member cannot cut them off and needs a full sync.
+            let blocks_commits = self.log.problem.is_some() && self.report.sync() == SyncMode::Always;
+            if is_reached && (store.needs_snapshot() || blocks_commits || self.host.committed() >= written.seq()) {
+                let keep_bytes = if self.log.problem.is_some() { 0 } else { LOG_BYTES.min(capacity_bytes / 16) };
+                let (position, end) = (written.position(), store.end());
+                store.adopt(written.clone(), keep_bytes)?;
+                if store.end() != end {
+                    self.appended = position;
+                }
+                tracing::info!(%position, "a snapshot is written");
+                self.report.update(|facts| facts.snapshots += 1);
+                (self.snapshot, self.is_behind, self.snapshots.problem) = (Snapshot::None, false, None);
+                if self.log.problem.is_none() {
+                    self.snapshot_pause = AGAIN_AFTER;
+                }
+            }
+            return Ok(());
+        }
+        let is_long = store.replay_bytes() > long_bytes;
+        self.wants_snapshot |= self.report.is_snapshot_asked_for();
+        let is_due = store.needs_snapshot() || (!closes && (is_long || self.wants_snapshot));
+        if is_due && self.host.now() >= self.snapshots.again_at {
+            // Keys and values take less room in a snapshot than in memory, but hardly less than a quarter.
+            let room = self.volumes.main.room().ok().filter(|room| room.capacity_bytes > 0);
+            if let Some(room) = room.filter(|room| room.free_bytes < data_bytes / 4) {
+                return Err(no_room("a snapshot", room.free_bytes).into());
+            }
+            check_room(&*self.volumes.main, 2, "a snapshot")?;
+            let (host, files) = (Arc::clone(&self.host), Arc::clone(&self.volumes.main));
+            let begun = Snapshotting::begin(host, files, store.begin_snapshot()?, lineage);
+            let failed = |error| StoreError::Io { file: "the snapshot's thread".to_owned(), error };
+            (self.snapshot, self.wants_snapshot) = (Snapshot::Written(begun.map_err(failed)?), false);
+            self.report.update(|facts| (facts.is_snapshotting, facts.is_snapshot_asked_for) = (true, false));
+            if self.log.problem.is_some() {
+                self.put_off_snapshots();
+            }
+        }
+        Ok(())
+    }
+
+    fn log_failed(&mut self, failure: Failure) {
+        let Some(problem) = self.note(&failure) else { return };
+        if self.log.problem.as_ref().is_none_or(|before| before.cause != problem.cause) {
+            tracing::error!(%failure, "the log is not written to the disk");
+            // A snapshot makes the log's files superfluous, and with them their room and what a failed fsync may have done to them.
+            let has_log = matches!(&self.files, FileState::Claimed(store) if store.replay_bytes() > 0);
+            self.wants_snapshot |= has_log && problem.cause != StorageCause::ReadOnly;
+        }
+        self.log = Setback { problem: Some(problem), again_at: self.host.now().plus(AGAIN_AFTER) };
+        self.unsynced_bytes = 0;
+        self.host.note_appended(None);
+        self.make_room();
+    }
+
+    fn snapshot_failed(&mut self, failure: Failure) {
+        self.snapshot = Snapshot::None;
+        let is_outdated = self.host.duty().is_none_or(|duty| !self.is_of(duty));
+        if let Some(problem) = self.note(&failure).filter(|_| !is_outdated) {
+            if self.snapshots.problem.as_ref().is_none_or(|before| before.cause != problem.cause) {
+                tracing::error!(%failure, "a snapshot could not be written");
+            }
+            (self.snapshots.problem, self.wants_snapshot) = (Some(problem), true);
+            self.put_off_snapshots();
+        }
+        // If this fails, the next snapshot removes the file.
+        if let FileState::Claimed(store) = &mut self.files {
+            drop(store.give_up_snapshot());
+        }
+        self.make_room();
+    }
+
+    fn put_off_snapshots(&mut self) {
+        self.snapshots.again_at = self.host.now().plus(self.snapshot_pause);
+        self.snapshot_pause = (self.snapshot_pause * 2).min(AGAIN_AFTER_MAX);
+    }
+
+    /// On a full volume, drops what was kept for replicas alone.
+    fn make_room(&mut self) {
+        let mut problems = [&self.log, &self.snapshots].into_iter().flat_map(|setback| &setback.problem);
+        if problems.any(|problem| problem.cause == StorageCause::Full)
+            && let FileState::Claimed(store) = &mut self.files
+        {
+            drop(store.drop_old_logs(0));
+        }
+    }
+
+    /// What a failure says of the disk, if anything. The second fsync that fails ends all writing.
+    fn note(&mut self, failure: &Failure) -> Option<StorageProblem> {
+        let error = match failure {
+            Failure::Outdated => return None,
+            Failure::LostTouch | Failure::Store(StoreError::OutOfOrder(_)) => return Some(lost_touch()),
+            Failure::Store(error) => error,
+        };
+        self.report.update(|facts| facts.errors += 1);
+        let problem = problem(error);
+        let is_bad_sync = is_of_fsync(error) && problem.cause == StorageCause::IoError;
+        if is_bad_sync && std::mem::replace(&mut self.has_sync_failed, true) {
+            tracing::error!(%error, "a second fsync has failed: this member writes to its disk no more");
+            (self.snapshot, self.files) = (Snapshot::None, FileState::Unusable);
+            let failing = StorageProblem { cause: StorageCause::Failing, message: problem.message.clone() };
+            self.report.update(|facts| facts.problem = Some(failing));
+        }
+        Some(problem)
+    }
+
+    /// Tells the core what has changed.
+    fn tell(&mut self) {
+        let store = match &self.files {
+            FileState::Claimed(store) => Some(store),
+            FileState::Found { .. } | FileState::Unusable => None,
+        };
+        let synced = self.lineage.zip(store.and_then(|store| store.synced()));
+        let is_stopped = matches!(self.files, FileState::Unusable)
+            || self.log.problem.is_some()
+            || self.is_behind
+            || (synced.is_none() && self.snapshots.problem.is_some());
+        let news = if is_stopped { Some(Err(())) } else { synced.map(Ok) };
+        let Some(news) = news.filter(|news| self.told != Some(*news)) else { return };
+        self.told = Some(news);
+        self.host.offer(news.ok().zip(store).map(|((lineage, _), store)| (lineage, store.logs())));
+        self.host.tell(news.map_or(Input::DiskStopped, |(lineage, seq)| Input::Synced { lineage, seq }));
+    }
+
+    fn publish(&mut self) {
+        let now = self.host.now();
+        if self.measured_at == Mono::ZERO || now.since(self.measured_at) >= AGAIN_AFTER {
+            self.measured_at = now;
+            let rooms = [&self.volumes.main, &self.volumes.log].map(|files| files.room().unwrap_or_default());
+            let has_grown =
+                rooms.iter().zip(self.report.rooms()).any(|(is, was)| is.capacity_bytes > was.capacity_bytes);
+            if has_grown {
+                (self.snapshots.again_at, self.snapshot_pause) = (now, AGAIN_AFTER);
+            }
+            self.report.update(|facts| facts.rooms = rooms);
+        }
+        self.report.update(|facts| {
+            (facts.covered_at, facts.state) = (self.covered_at, StorageState::Stopped);
+            facts.is_snapshotting = !matches!(self.snapshot, Snapshot::None);
+            facts.has_snapshot_failed = self.snapshots.problem.is_some();
+            if matches!(self.files, FileState::Unusable) {
+                return;
+            }
+            let problem = self.log.problem.as_ref().or(self.snapshots.problem.as_ref());
+            facts.problem = problem.cloned().or_else(|| self.is_behind.then(lost_touch));
+            let FileState::Claimed(store) = &self.files else { return };
+            facts.state = match store.synced() {
+                _ if self.log.problem.is_some() => StorageState::Stopped,
+                Some(_) => StorageState::Writing,
+                None if self.snapshots.problem.is_some() && !facts.is_snapshotting => StorageState::Stopped,
+                None => StorageState::Snapshotting,
+            };
+            if store.synced() == Some(self.appended.seq) || self.lineage.is_none() {
+                facts.synced = self.appended;
+            }
+            facts.replay_bytes = store.replay_bytes();
+            facts.snapshot = store.snapshot().map(|(end, bytes)| (end.wall_ms, bytes));
+        });
+    }
+}
+
+/// A directory is opened to be synced. That the process has no descriptor for it says nothing of the disk.
+fn is_of_fsync(error: &StoreError) -> bool {
+    let StoreError::Sync { error, .. } = error else { return false };
+    !matches!(Errno::from_io_error(error), Some(Errno::MFILE | Errno::NFILE))
+}
+
+fn lost_touch() -> StorageProblem {
+    StorageProblem { cause: StorageCause::Slow, message: Failure::LostTouch.to_string() }
+}
+
+/// Fails unless a volume has `times` its reserve free. A volume that does not tell its size is written until it refuses.
+pub(super) fn check_room(files: &dyn Files, times: u64, what: &str) -> Result<(), StoreError> {
+    check_room_after(files, 0, times, what)
+}
+
+/// The same once so many more bytes are written.
+fn check_room_after(files: &dyn Files, bytes: u64, times: u64, what: &str) -> Result<(), StoreError> {
+    let room = files.room().unwrap_or_default();
+    let reserve_bytes = times * RESERVE_BYTES.min(room.capacity_bytes / 32);
+    let has_room = room.capacity_bytes == 0 || room.free_bytes >= bytes + reserve_bytes;
+    if has_room { Ok(()) } else { Err(no_room(what, room.free_bytes)) }
+}
+
+fn no_room(what: &str, free_bytes: u64) -> StoreError {
+    let why = format!("the volume has only {free_bytes} bytes free");
+    StoreError::Io { file: what.to_owned(), error: io::Error::new(io::ErrorKind::StorageFull, why) }
+}

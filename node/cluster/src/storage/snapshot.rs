@@ -1,0 +1,143 @@
+//! The thread that writes one snapshot. It is not the log writer's, so that no fsync of the log waits for it.
+
+use std::io::{self, Write};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::thread::{self, JoinHandle};
+use std::time::Duration;
+
+use ringmaster_engine::WalkError;
+use ringmaster_replica::History;
+use ringmaster_ring::Position;
+use ringmaster_runtime::env::DIRECT_BYTES_MIN;
+use ringmaster_store::{Files, NewSnapshot, SnapshotEnd, SnapshotError, SnapshotWalk, WalkStep, WrittenSnapshot};
+
+use super::Host;
+use super::log_writer::{Failure, check_room};
+use super::throttle::Throttle;
+
+/// About how much of a lane is read while it is held; and the same for a snapshot that nobody waits for.
+const CHUNK_BYTES: usize = 64 << 10;
+const CHUNK_BYTES_AT_LEISURE: usize = 16 << 10;
+/// How many bytes may wait for an fsync. More would delay the log's next one.
+const UNSYNCED_BYTES_MAX: u64 = 8 << 20;
+/// A write keeps a processor for as long as it hands pages to the disk. So at leisure each is just long enough to pass the page cache by.
+const WRITE_BYTES_AT_LEISURE: u64 = (DIRECT_BYTES_MIN + CHUNK_BYTES_AT_LEISURE) as u64;
+/// How long a lane is left alone in which a command runs.
+const LANE_BUSY: Duration = Duration::from_micros(200);
+/// How often the core is asked whether it has heard of the snapshot's last record.
+const CORE_LOOK: Duration = Duration::from_millis(2);
+
+/// A snapshot that is being written. Dropping it ends the thread.
+pub(super) struct Snapshotting {
+    thread: Option<JoinHandle<()>>,
+    outcome: std::sync::mpsc::Receiver<Result<WrittenSnapshot, Failure>>,
+    orders: Arc<SnapshotOrders>,
+}
+
+#[derive(Default)]
+struct SnapshotOrders {
+    ends: AtomicBool,
+    hurries: AtomicBool,
+}
+
+impl Snapshotting {
+    /// Writes the data of this lineage to `new`, which lies in `files`.
+    pub(super) fn begin(
+        host: Arc<dyn Host>,
+        files: Arc<dyn Files>,
+        new: NewSnapshot,
+        lineage: u64,
+    ) -> io::Result<Self> {
+        let ((tell, outcome), orders) = (std::sync::mpsc::channel(), Arc::<SnapshotOrders>::default());
+        let writer = SnapshotThread { host: Arc::clone(&host), files, lineage, orders: Arc::clone(&orders) };
+        let thread = thread::Builder::new().name("snapshot".into()).spawn(move || {
+            // The log writer may have given the snapshot up.
+            drop(tell.send(writer.write(new)));
+            host.wake();
+        })?;
+        Ok(Self { thread: Some(thread), outcome, orders })
+    }
+
+    /// From now on it does not rest.
+    pub(super) fn hurry(&self) {
+        self.orders.hurries.store(true, Ordering::Relaxed);
+    }
+
+    pub(super) fn outcome(&self) -> Option<Result<WrittenSnapshot, Failure>> {
+        self.outcome.try_recv().ok()
+    }
+}
+
+impl Drop for Snapshotting {
+    fn drop(&mut self) {
+        self.orders.ends.store(true, Ordering::Relaxed);
+        if self.thread.take().is_some_and(|thread| thread.join().is_err()) {
+            tracing::error!("the snapshot's thread panicked");
+        }
+    }
+}
+
+struct SnapshotThread {
+    host: Arc<dyn Host>,
+    files: Arc<dyn Files>,
+    lineage: u64,
+    orders: Arc<SnapshotOrders>,
+}
+
+impl SnapshotThread {
+    fn write(&self, mut new: NewSnapshot) -> Result<WrittenSnapshot, Failure> {
+        let engine = self.host.engine();
+        let (mut walk, mut leisure) = (SnapshotWalk::begin(engine), Throttle::begin());
+        let (mut flushed_bytes, mut synced_bytes) = (0, 0);
+        let position = loop {
+            self.check_wanted()?;
+            // The log has the first claim to the room that is left.
+            check_room(&*self.files, 2, "the snapshot")?;
+            let hurries = self.orders.hurries.load(Ordering::Relaxed);
+            match walk.step(engine, if hurries { CHUNK_BYTES } else { CHUNK_BYTES_AT_LEISURE }, &mut new.writer) {
+                Ok(WalkStep::Done(position)) => break position,
+                Ok(WalkStep::GoesOn) => {}
+                Ok(WalkStep::Busy) => thread::sleep(LANE_BUSY),
+                Err(SnapshotError::Io(error)) => return Err(new.failed(error).into()),
+                Err(SnapshotError::Walk(WalkError::Trimmed(_))) => return Err(Failure::LostTouch),
+                Err(SnapshotError::Walk(error)) => return Err(new.failed(io::Error::other(error)).into()),
+            }
+            let bytes = new.writer.bytes();
+            if bytes - synced_bytes > UNSYNCED_BYTES_MAX {
+                new.sync()?;
+                (flushed_bytes, synced_bytes) = (bytes, bytes);
+            } else if !hurries && bytes - flushed_bytes > WRITE_BYTES_AT_LEISURE {
+                new.writer.get_mut().flush().map_err(|error| new.failed(error))?;
+                flushed_bytes = bytes;
+            }
+            if !hurries {
+                // A serving thread that waits for this processor gets it now, and not only at the next rest.
+                thread::yield_now();
+                leisure.rest_if_due();
+            }
+        };
+        let (keys, wall_ms) = (engine.key_count(), self.host.wall_ms());
+        let end = SnapshotEnd { position, history: self.history_through(position)?, keys, wall_ms };
+        Ok(new.finish(end)?)
+    }
+
+    /// The core hears of records a moment after the engine has them. Its answer also shows that the walk saw one lineage from start to end.
+    fn history_through(&self, position: Position) -> Result<History, Failure> {
+        loop {
+            self.check_wanted()?;
+            match self.host.whole() {
+                Some((lineage, _)) if lineage != self.lineage => return Err(Failure::Outdated),
+                Some((_, held)) if held.history.epoch_at(position.seq) == Some(position.epoch) => {
+                    return Ok(held.history);
+                }
+                _ => {}
+            }
+            thread::sleep(CORE_LOOK);
+        }
+    }
+
+    fn check_wanted(&self) -> Result<(), Failure> {
+        if self.orders.ends.load(Ordering::Relaxed) { Err(Failure::Outdated) } else { Ok(()) }
+    }
+}

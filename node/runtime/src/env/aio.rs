@@ -1,0 +1,300 @@
+//! Reads that the kernel carries out while no thread waits for them: Linux's `io_submit`. Containers allow it, and most of them forbid io_uring.
+//!
+//! This is one of the modules with `unsafe` code. Its invariant: the kernel writes to a read's pages from `io_submit` until `io_getevents` has
+//! told of that read, or `io_destroy` has returned. For that long the pages lie in `Places::taken`, where nobody reads, grows or frees them.
+
+#![allow(unsafe_code, reason = "neither the C library nor rustix has these calls")]
+
+use std::convert::Infallible;
+use std::fmt;
+use std::fs::File;
+use std::io;
+use std::os::fd::{AsFd, AsRawFd, OwnedFd};
+use std::ptr;
+use std::sync::Arc;
+use std::time::Instant;
+
+use libc::{c_long, c_ulong};
+use parking_lot::Mutex;
+use rustix::event::{EventfdFlags, eventfd};
+use tokio::io::Interest;
+use tokio::io::unix::AsyncFd;
+
+use super::pages::Pages;
+
+/// How many reads can be under way. All processes of a machine share 65,536 as a rule.
+const PLACES: usize = 64;
+/// `IOCB_FLAG_RESFD`: the end of a read raises an eventfd.
+const RINGS_BELL: u32 = 1;
+
+/// `struct iocb` of `linux/aio_abi.h`, on a little-endian processor.
+#[cfg(target_endian = "little")]
+#[repr(C)]
+#[derive(Default)]
+struct Request {
+    place: u64,
+    key: u32,
+    read_flags: i32,
+    /// 0 is a read.
+    operation: u16,
+    priority: i16,
+    file: u32,
+    address: u64,
+    len: u64,
+    offset: u64,
+    reserved: u64,
+    flags: u32,
+    bell: u32,
+}
+
+/// `struct io_event`.
+#[repr(C)]
+#[derive(Clone, Copy, Default)]
+struct Event {
+    place: u64,
+    request: u64,
+    /// How many bytes were read, or the negated number of an error.
+    outcome: i64,
+    unused: i64,
+}
+
+const _: () = assert!(size_of::<Request>() == 64 && size_of::<Event>() == 32);
+
+/// Some bytes of a file that is open for direct reads, and what they are wanted for.
+pub struct Wanted<T> {
+    pub file: Arc<File>,
+    pub offset: u64,
+    pub len: usize,
+    pub purpose: T,
+}
+
+/// Any thread may begin reads, and any may finish them.
+pub struct Aio<T> {
+    context: c_ulong,
+    bell: OwnedFd,
+    places: Mutex<Places<T>>,
+}
+
+struct Places<T> {
+    taken: Vec<Option<UnderWay<T>>>,
+    /// The last one is used first: it is still in the processor's cache.
+    free: Vec<(usize, Vec<u8>)>,
+}
+
+struct UnderWay<T> {
+    purpose: T,
+    buffer: Vec<u8>,
+    pages: Pages,
+    began: Instant,
+}
+
+impl<T> Aio<T> {
+    /// # Errors
+    /// The system has no such reads, or none to spare.
+    pub fn new() -> io::Result<Self> {
+        let (bell, mut context): (_, c_ulong) = (eventfd(0, EventfdFlags::CLOEXEC | EventfdFlags::NONBLOCK)?, 0);
+        // SAFETY: the call writes one `aio_context_t`, which is an unsigned long.
+        checked(unsafe { libc::syscall(libc::SYS_io_setup, PLACES, &raw mut context) })?;
+        let taken = std::iter::repeat_with(|| None).take(PLACES).collect();
+        let free = (0..PLACES).map(|place| (place, Vec::new())).collect();
+        let aio = Self { context, bell, places: Mutex::new(Places { taken, free }) };
+        // A filter of system calls may allow one and forbid the next.
+        aio.submit(&mut [])?;
+        aio.take_events(&mut [Event::default()])?;
+        Ok(aio)
+    }
+
+    /// Calls `tell` whenever reads have ended, for as long as the calling task lives.
+    ///
+    /// # Errors
+    /// The task's runtime cannot listen for that.
+    pub async fn watch(&self, tell: impl Fn()) -> io::Result<Infallible> {
+        // SAFETY: the descriptor is borrowed, so it stays open and the same for as long as it is registered.
+        let bell = unsafe { AsyncFd::register_with_interest(self.bell.as_fd(), Interest::READABLE) }?;
+        loop {
+            // Each rise of an eventfd is an event of its own, so nobody has to read it.
+            bell.readable().await?.clear_ready();
+            tell();
+        }
+    }
+
+    /// When the oldest read began that is not finished.
+    pub fn oldest(&self) -> Option<Instant> {
+        self.places.lock().taken.iter().flatten().map(|read| read.began).min()
+    }
+
+    /// Begins reads. `refused` gets those that cannot begin without waiting, with the reason.
+    pub fn begin(&self, reads: Vec<Wanted<T>>, mut refused: impl FnMut(T, io::Error)) {
+        // The files stay open until their requests are submitted.
+        let (mut requests, mut files) = (Vec::with_capacity(reads.len()), Vec::with_capacity(reads.len()));
+        for read in reads {
+            files.push(Arc::clone(&read.file));
+            match self.take_place(read) {
+                Ok(request) => requests.push(request),
+                Err(purpose) => refused(purpose, io::ErrorKind::WouldBlock.into()),
+            }
+        }
+        let mut left = requests.as_mut_slice();
+        while let Some(first_place) = left.first().map(|request| request.place) {
+            // An error is that of the first request, and then none has begun.
+            let passed = self.submit(left).unwrap_or_else(|error| {
+                self.free_place(first_place, |read| refused(read.purpose, error));
+                1
+            });
+            left = left.get_mut(passed..).unwrap_or_default();
+        }
+    }
+
+    /// Gives `ended` the outcome of each read that has ended. Waits for none.
+    pub fn finish(&self, mut ended: impl FnMut(T, io::Result<&[u8]>)) {
+        let mut events = [Event::default(); PLACES];
+        // After an error the events are still there for the next call.
+        let count = self.take_events(&mut events).unwrap_or(0);
+        for Event { place, outcome, .. } in events.into_iter().take(count) {
+            self.free_place(place, |Ended { purpose, bytes, pages }| {
+                let outcome = match usize::try_from(outcome) {
+                    Ok(read_bytes) => pages.wanted(bytes, read_bytes),
+                    Err(_) => Err(io::Error::from_raw_os_error(outcome.unsigned_abs() as i32)),
+                };
+                ended(purpose, outcome);
+            });
+        }
+    }
+
+    /// Says how many of the requests have begun, which are the first ones.
+    fn submit(&self, requests: &mut [Request]) -> io::Result<usize> {
+        let list: Vec<*mut Request> = requests.iter_mut().map(ptr::from_mut).collect();
+        // SAFETY: the requests outlive the call, and each names pages that the module's invariant covers.
+        checked(unsafe { libc::syscall(libc::SYS_io_submit, self.context, list.len(), list.as_ptr()) })
+    }
+
+    /// Says how many there were.
+    fn take_events(&self, events: &mut [Event]) -> io::Result<usize> {
+        let (least, most, to): (c_long, _, _) = (0, events.len(), events.as_mut_ptr());
+        let at_once = libc::timespec { tv_sec: 0, tv_nsec: 0 };
+        // SAFETY: the call writes `most` events at most, and reads one `timespec`.
+        checked(unsafe { libc::syscall(libc::SYS_io_getevents, self.context, least, most, to, &raw const at_once) })
+    }
+
+    /// The request for a read, which has a place from now on. Gives the purpose back if there is none.
+    fn take_place(&self, Wanted { file, offset, len, purpose }: Wanted<T>) -> Result<Request, T> {
+        let mut places = self.places.lock();
+        let Places { taken, free } = &mut *places;
+        let Some((place, mut buffer)) = free.pop() else { return Err(purpose) };
+        let Some(taken) = taken.get_mut(place) else { return Err(purpose) };
+        let pages = Pages::around(offset, len, &mut buffer);
+        let to = pages.within(&mut buffer);
+        let request = Request {
+            place: place as u64,
+            // Else one file that is being written would hold up the reads of all others.
+            read_flags: libc::RWF_NOWAIT,
+            file: file.as_raw_fd().cast_unsigned(),
+            address: to.as_mut_ptr().expose_provenance() as u64,
+            len: to.len() as u64,
+            offset: pages.offset,
+            flags: RINGS_BELL,
+            bell: self.bell.as_raw_fd().cast_unsigned(),
+            ..Request::default()
+        };
+        *taken = Some(UnderWay { purpose, buffer, pages, began: Instant::now() });
+        Ok(request)
+    }
+
+    /// Frees the place of a read that the kernel is done with, once `look` has seen it.
+    fn free_place(&self, place: u64, look: impl FnOnce(Ended<'_, T>)) {
+        let place = place as usize;
+        let read = self.places.lock().taken.get_mut(place).and_then(Option::take);
+        if let Some(UnderWay { purpose, buffer, pages, .. }) = read {
+            look(Ended { purpose, bytes: &buffer, pages });
+            self.places.lock().free.push((place, buffer));
+        }
+    }
+}
+
+struct Ended<'a, T> {
+    purpose: T,
+    bytes: &'a [u8],
+    pages: Pages,
+}
+
+/// It leaves the pages alone.
+impl<T> fmt::Debug for Aio<T> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Aio").finish_non_exhaustive()
+    }
+}
+
+impl<T> Drop for Aio<T> {
+    fn drop(&mut self) {
+        // SAFETY: the call takes only a number. It returns once every read has ended.
+        if checked(unsafe { libc::syscall(libc::SYS_io_destroy, self.context) }).is_err() {
+            // The kernel may still write to their pages.
+            std::mem::forget(std::mem::take(&mut self.places.get_mut().taken));
+        }
+    }
+}
+
+fn checked(returned: c_long) -> io::Result<usize> {
+    usize::try_from(returned).map_err(|_| io::Error::last_os_error())
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeMap;
+    use std::io::Write;
+
+    use ringmaster_store::Files;
+
+    use super::*;
+    use crate::env::RealFiles;
+
+    #[tokio::test]
+    async fn each_read_ends_once_with_its_bytes_or_with_the_reason() {
+        let folder = std::env::temp_dir().join(format!("ringmaster-aio-{}", std::process::id()));
+        let (files, aio) = (RealFiles::new(&folder), Aio::new().unwrap());
+        let content: Vec<u8> = (0..1_u32 << 14).flat_map(u32::to_le_bytes).collect();
+        let mut writer = files.create("file").unwrap();
+        writer.write_all(&content).unwrap();
+        writer.sync().unwrap();
+        writer.leave_cache();
+        let file = files.open_direct("file").unwrap();
+        let unreadable = Arc::new(File::options().write(true).open(folder.join("file")).unwrap());
+        let (refused, beyond_the_end, span) = (3, 5, |number: usize| number * 900..number * 990 + 1);
+        let wanted = |number: usize| Wanted {
+            file: Arc::clone(if number == refused { &unreadable } else { &file }),
+            offset: if number == beyond_the_end { content.len() - 1 } else { span(number).start } as u64,
+            len: span(number).len(),
+            purpose: number,
+        };
+
+        let (outcomes, are_all_there) = (Mutex::new(BTreeMap::new()), tokio::sync::Notify::new());
+        let note = |number, outcome: io::Result<&[u8]>| {
+            assert!(outcomes.lock().insert(number, outcome.map(<[u8]>::to_vec)).is_none());
+            if outcomes.lock().len() > PLACES {
+                are_all_there.notify_one();
+            }
+        };
+        aio.begin((0..=PLACES).map(wanted).collect(), |number, error| note(number, Err(error)));
+        tokio::select! {
+            Err(error) = aio.watch(|| aio.finish(note)) => panic!("{error}"),
+            () = tokio::time::sleep(std::time::Duration::from_secs(60)) => panic!("the bell does not ring"),
+            () = are_all_there.notified() => {}
+        }
+
+        let mut outcomes = outcomes.into_inner();
+        let is_ext4 = rustix::fs::statfs(&folder).unwrap().f_type == libc::EXT4_SUPER_MAGIC;
+        std::fs::remove_dir_all(folder).unwrap();
+        assert_eq!((aio.oldest(), aio.places.lock().free.len()), (None, PLACES));
+        // Other file systems may have no such reads, and have to say so.
+        if !is_ext4 && outcomes[&0].as_ref().is_err_and(|error| error.kind() == io::ErrorKind::Unsupported) {
+            return;
+        }
+        let mut error = |number| outcomes.remove(&number).unwrap().unwrap_err();
+        assert_eq!(error(refused).raw_os_error(), Some(libc::EBADF));
+        assert_eq!(error(beyond_the_end).kind(), io::ErrorKind::UnexpectedEof);
+        assert_eq!(error(PLACES).kind(), io::ErrorKind::WouldBlock);
+        for (number, outcome) in outcomes {
+            assert_eq!(outcome.unwrap(), content[span(number)], "read {number}");
+        }
+    }
+}

@@ -1,0 +1,90 @@
+//! A member's share of its node's disk, as set by its pod's `ephemeral-storage` limit.
+//!
+//! Nothing fails a write beyond that share. Instead the kubelet evicts the pod, and all copies of a shard get there at about
+//! the same time. So the member treats its share as the size of its volume.
+
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
+use ringmaster_store::DiskSpace;
+
+/// A pod's limit also covers the container's logs (50Mi by the kubelet's defaults) and the ring's log.
+const BESIDE_DATA_BYTES: u64 = 96 << 20;
+/// The directory is measured again after this time, or once the file system's free space has changed by this part of the
+/// quota. Every append to the log asks for the room, and a tier may have thousands of files.
+const MEASURED_FOR: Duration = Duration::from_millis(250);
+const CHANGE_DIVISOR: u64 = 256;
+
+#[derive(Debug)]
+pub struct Quota {
+    directory: PathBuf,
+    bytes: u64,
+    last: Mutex<Option<Measurement>>,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct Measurement {
+    at: Instant,
+    used_bytes: u64,
+    free_on_disk_bytes: u64,
+}
+
+impl Quota {
+    /// What the pod's limit leaves for data. None for a limit of 0.
+    pub fn new(directory: &Path, pod_limit: u64) -> Option<Self> {
+        let bytes = pod_limit - BESIDE_DATA_BYTES.min(pod_limit / 2);
+        (bytes > 0).then(|| Self { directory: directory.to_owned(), bytes, last: Mutex::default() })
+    }
+
+    /// What the quota leaves of a file system's space. Nothing is held back for the kubelet's threshold of free disk
+    /// space, because it differs between clusters and a member cannot read it.
+    pub(super) fn room(&self, disk: DiskSpace) -> DiskSpace {
+        let left_bytes = self.bytes.saturating_sub(self.used_bytes(disk.free_bytes));
+        if disk.capacity_bytes == 0 {
+            return DiskSpace { capacity_bytes: self.bytes, free_bytes: left_bytes };
+        }
+        DiskSpace { capacity_bytes: self.bytes.min(disk.capacity_bytes), free_bytes: left_bytes.min(disk.free_bytes) }
+    }
+
+    fn used_bytes(&self, free_on_disk_bytes: u64) -> u64 {
+        let is_current = |last: &Measurement| {
+            last.at.elapsed() < MEASURED_FOR
+                && last.free_on_disk_bytes.abs_diff(free_on_disk_bytes) < self.bytes / CHANGE_DIVISOR
+        };
+        let last = self.last.lock().filter(is_current);
+        last.map_or_else(
+            || {
+                let used_bytes = disk_usage(&self.directory);
+                *self.last.lock() = Some(Measurement { at: Instant::now(), used_bytes, free_on_disk_bytes });
+                used_bytes
+            },
+            |last| last.used_bytes,
+        )
+    }
+}
+
+/// The bytes of all files below a directory. Files that are removed meanwhile do not count.
+fn disk_usage(directory: &Path) -> u64 {
+    let entries = std::fs::read_dir(directory).into_iter().flatten().flatten();
+    let usage = |entry: std::fs::DirEntry| {
+        let file = entry.metadata().ok()?;
+        Some(if file.is_dir() { disk_usage(&entry.path()) } else { file.len().max(file.blocks().saturating_mul(512)) })
+    };
+    entries.filter_map(usage).sum()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_pods_limit_and_a_full_disk_stop_a_member() {
+        let disk = DiskSpace { capacity_bytes: 100 << 30, free_bytes: 5 << 30 };
+        let free = |limit| Quota::new(Path::new("missing"), limit).unwrap().room(disk).free_bytes;
+        assert_eq!(free(90 << 30), 5 << 30, "the node's disk is 95% full");
+        assert_eq!(free(1 << 30), (1 << 30) - BESIDE_DATA_BYTES);
+        assert!(Quota::new(Path::new("missing"), 0).is_none());
+    }
+}

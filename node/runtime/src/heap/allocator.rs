@@ -1,0 +1,140 @@
+//! The global allocator, mimalloc 2, and the functions of it that its crate does not offer.
+//!
+//! This is one of the modules with `unsafe` code. Its invariants:
+//! 1. Functions, [`Area`] and the option's number are as in `mimalloc.h`. The tests below check them against the version that is linked.
+//! 2. Only a heap's own thread visits it, and allocates nothing meanwhile: an allocation could reorder or free the pages.
+
+#![allow(unsafe_code, reason = "calls into the allocator; the invariants stand above")]
+
+use std::ffi::{c_int, c_long, c_void};
+
+use parking_lot::Mutex;
+use ringmaster_engine::Page;
+
+#[global_allocator]
+static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+
+/// `mi_option_purge_delay`: after how many milliseconds a free page goes back to the system.
+const PURGE_DELAY: c_int = 15;
+
+/// `mi_heap_area_t`: one page.
+#[repr(C)]
+struct Area {
+    blocks: *mut c_void,
+    reserved_bytes: usize,
+    committed_bytes: usize,
+    used_blocks: usize,
+    usable_block_bytes: usize,
+    block_bytes: usize,
+    heap_tag: c_int,
+}
+
+type Visitor = unsafe extern "C" fn(*const c_void, *const Area, *mut c_void, usize, *mut c_void) -> bool;
+
+unsafe extern "C" {
+    safe fn mi_collect(force: bool);
+    safe fn mi_thread_done();
+    safe fn mi_option_get(option: c_int) -> c_long;
+    safe fn mi_option_set(option: c_int, value: c_long);
+    safe fn mi_heap_get_default() -> *mut c_void;
+    fn mi_heap_visit_blocks(heap: *const c_void, visits_blocks: bool, visit: Visitor, argument: *mut c_void) -> bool;
+}
+
+/// Takes back into this thread's heap what other threads have freed of it.
+pub(super) fn collect() {
+    mi_collect(false);
+}
+
+/// The same, and gives all free pages back to the system, which takes as long as these are many. The main thread also takes over the pages of
+/// threads that have ended.
+pub fn purge() {
+    mi_collect(true);
+}
+
+/// Leaves this thread's pages to other threads, as if it had ended. Its next allocation begins a new heap.
+pub fn give_up_pages() {
+    mi_thread_done();
+}
+
+/// Runs `work`. Meanwhile each page goes back to the system as soon as it is free: otherwise all pages of a pass would go at once, and stall
+/// their thread for that long. Meanwhile [`purge`] leaves out whole segments that were freed earlier.
+pub fn purging_at_once<T>(work: impl FnOnce() -> T) -> T {
+    /// How many threads are in here, and the delay from before the first came.
+    static INSIDE: Mutex<(usize, c_long)> = Mutex::new((0, 0));
+    {
+        let (threads, delay) = &mut *INSIDE.lock();
+        if *threads == 0 {
+            *delay = mi_option_get(PURGE_DELAY);
+            mi_option_set(PURGE_DELAY, (*delay).min(0));
+        }
+        *threads += 1;
+    }
+    let result = work();
+    let (threads, delay) = &mut *INSIDE.lock();
+    *threads -= 1;
+    if *threads == 0 {
+        mi_option_set(PURGE_DELAY, *delay);
+    }
+    result
+}
+
+/// The pages of this thread's heap that have free cells. Those of one size are in the order in which the allocator fills them.
+pub fn pages_with_room() -> Vec<Page> {
+    /// Ends the visit when the list is full.
+    unsafe extern "C" fn note(
+        _: *const c_void,
+        area: *const Area,
+        _: *mut c_void,
+        _: usize,
+        list: *mut c_void,
+    ) -> bool {
+        // SAFETY: mimalloc passes an area (1), and the list that it was given below, which nobody else borrows meanwhile.
+        let (area, pages) = unsafe { (&*area, &mut *list.cast::<Vec<Page>>()) };
+        let cells = area.committed_bytes.checked_div(area.block_bytes).unwrap_or(0);
+        let has_space = pages.len() < pages.capacity();
+        if has_space && area.used_blocks < cells {
+            let addresses = area.blocks.addr()..area.blocks.addr() + area.reserved_bytes;
+            pages.push(Page { addresses, cell_bytes: area.block_bytes, cells, used_cells: area.used_blocks });
+        }
+        has_space
+    }
+    let mut capacity = 4_096;
+    loop {
+        let mut pages = Vec::<Page>::with_capacity(capacity);
+        // SAFETY: the heap is this thread's, and `note` allocates nothing (2).
+        let is_complete = unsafe { mi_heap_visit_blocks(mi_heap_get_default(), false, note, (&raw mut pages).cast()) };
+        // The visit of a heap without pages counts as incomplete.
+        if is_complete || pages.len() < pages.capacity() {
+            return pages;
+        }
+        capacity *= 8;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn pages_tell_their_free_cells_and_are_filled_in_the_order_of_the_list() {
+        const BYTES: usize = 5 << 10;
+        let of_size = || pages_with_room().into_iter().filter(|page| page.cell_bytes == BYTES).collect::<Vec<_>>();
+        let mut held: Vec<_> = (0..1_200).map(|_| Some(vec![1u8; BYTES])).collect();
+        held.iter_mut().step_by(2).for_each(|cell| *cell = None);
+        let pages = of_size();
+        assert!(pages.len() >= 99, "{} pages", pages.len());
+        let page_of = |cell: &Vec<u8>| pages.iter().position(|page| page.addresses.contains(&cell.as_ptr().addr()));
+        for (number, page) in pages.iter().enumerate() {
+            assert_eq!(held.iter().flatten().filter(|cell| page_of(cell) == Some(number)).count(), page.used_cells);
+        }
+        let more: Vec<_> = (0..120).map(|_| vec![1u8; BYTES]).collect();
+        assert!(more.iter().all(|cell| page_of(cell).is_some_and(|number| number < pages.len() / 3)));
+    }
+
+    #[test]
+    fn the_purge_delay_is_restored() {
+        let usual = mi_option_get(PURGE_DELAY);
+        assert_eq!((usual, purging_at_once(|| mi_option_get(PURGE_DELAY))), (10, 0));
+        assert_eq!(mi_option_get(PURGE_DELAY), usual);
+    }
+}

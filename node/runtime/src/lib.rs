@@ -1,0 +1,18 @@
+//! What the cluster and the server both stand on: clocks, files, sockets, memory, and the types by which they talk.
+
+pub mod admission;
+pub mod batch;
+pub mod bus;
+pub mod certificate;
+pub mod control_plane;
+pub mod env;
+#[cfg(any(test, feature = "fixture"))]
+pub mod fixture;
+pub mod heap;
+pub mod lazy_free;
+pub mod log;
+pub mod memory;
+pub mod peer;
+pub mod stats;
+pub mod threads;
+pub mod wire;

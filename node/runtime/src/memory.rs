@@ -1,0 +1,95 @@
+//! Keeping a member within its memory.
+//!
+//! ```text
+//! cgroup ─ limit, held ─▶ monitor ─ rounds ─▶ defrag (on each thread that owns data)
+//!                            └─▶ pressure ─ demand ─▶ the primary: slows writers, lowers the engine's limit
+//! ```
+//! This file works out the engine's limit from what the member was started with, what the ring asks for, and the limit of its container, which
+//! Kubernetes may raise while it runs.
+
+pub mod cgroup;
+pub mod defrag;
+pub mod pressure;
+
+pub use pressure::Demand;
+
+/// A lowered limit is at most this part below the data.
+const STEP_DIVISOR: u64 = 32;
+
+/// The resident memory of this process.
+pub fn resident_bytes() -> Option<u64> {
+    Some(cgroup::resident()?.bytes)
+}
+
+/// For how many bytes of data the container has room now, if so many are needed beside them. None without a limit.
+pub fn room(beside_data: Option<u64>) -> Option<u64> {
+    Some(room_within(beside_data?, cgroup::own()?.limit()?))
+}
+
+/// A replica needs a quarter more than the data of its primary.
+fn room_within(beside_data: u64, limit: u64) -> u64 {
+    let left = limit.saturating_sub(beside_data);
+    left - left / 5
+}
+
+/// The engine's next limit on the way from the present one down to what the container has room for. The engine tolerates only a sixteenth over
+/// its limit: beyond that, one write has to evict all the excess, and gets `OOM` if it cannot.
+pub fn step_down(present: u64, wanted: u64, data_bytes: u64) -> u64 {
+    let next = data_bytes - data_bytes / STEP_DIVISOR;
+    wanted.max(if present == 0 { next } else { next.min(present) })
+}
+
+/// The bytes of data that this member was made for or has grown to; 0 for no limit.
+#[derive(Debug)]
+pub struct Size(pub u64);
+
+impl Size {
+    /// What the data may occupy if the ring asks for `asked`. More needs room in the container. Less counts where any key may be evicted,
+    /// since a spare could not hold more. Elsewhere writes would be refused, so it is left to people.
+    pub fn limit(&mut self, asked: Option<u64>, evicts: bool, room: impl FnOnce() -> Option<u64>) -> u64 {
+        let asked = asked.unwrap_or(0);
+        if self.0 > 0 && asked > self.0 && room().is_some_and(|room| room >= asked) {
+            self.0 = asked;
+        }
+        [self.0, if evicts { asked } else { 0 }].into_iter().filter(|max| *max > 0).min().unwrap_or(0)
+    }
+}
+
+/// What the monitor decided last.
+pub static LEVEL: parking_lot::Mutex<pressure::Level> = parking_lot::Mutex::new(pressure::Level::None);
+
+/// The memory pressure, from 0 to 3.
+pub fn level() -> u64 {
+    *LEVEL.lock() as u64
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn room_is_what_a_limit_leaves_and_unknown_without_one() {
+        assert_eq!((room_within(320 << 20, 1_600 << 20), room(None)), (1 << 30, None));
+        for data in 100..120 {
+            assert!(room_within(0, data + data / 4) >= data);
+        }
+    }
+
+    #[test]
+    fn a_lowered_limit_stays_just_below_the_data_and_does_not_follow_it_up() {
+        assert_eq!([3_200, 2_900, 100].map(|data| step_down(3_200, 2_850, data)), [3_100, 2_850, 2_850]);
+        assert_eq!([step_down(3_100, 2_850, 3_290), step_down(0, 2_850, 3_200)], [3_100, 3_100]);
+        assert_eq!(step_down(2_850, 3_000, 2_850), 3_000);
+    }
+
+    #[test]
+    fn a_member_grows_once_it_is_asked_to_and_has_room() {
+        let mut size = Size(100);
+        assert_eq!(size.limit(Some(100), false, || Some(200)), 100);
+        assert_eq!(size.limit(Some(200), false, || Some(199)), 100);
+        assert_eq!(size.limit(Some(200), false, || None), 100);
+        assert_eq!(size.limit(Some(200), false, || Some(200)), 200);
+        assert_eq!(size.limit(Some(150), false, || None), 200);
+        assert_eq!(size.limit(Some(150), true, || None), 150);
+    }
+}

@@ -1,0 +1,408 @@
+//! The opening of a connection between members: both say who they are, and prove that they know the ring's secret.
+//!
+//! Each side answers the other's random challenge with HMAC-SHA256 over both challenges and both introductions, under
+//! the secret. Two secrets are valid at once, so that one can be rotated.
+//!
+//! If both sides have TLS and one wants it, TLS begins after the callee's proof, and the caller's proof is the first thing that it carries. The proofs
+//! cover what each side said of TLS, so nobody between them can turn it off. Otherwise what follows is neither encrypted nor signed.
+
+use std::time::Duration;
+
+use hmac::{Hmac, Mac};
+use ringmaster_ring::{BootId, ClusterUuid, Generation, MemberId};
+use serde::{Deserialize, Serialize};
+use sha2::Sha256;
+use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
+
+use super::frame::{FrameError, read_short_frame, write_frame};
+use crate::env::{Env, Side, within};
+use crate::wire::{self, WireError};
+
+/// The versions of frames and streams that this build speaks.
+const VERSIONS: Versions = Versions { oldest: 1, newest: 1 };
+/// How long a handshake may take.
+const HANDSHAKE_LIMIT: Duration = Duration::from_secs(2);
+
+/// The secrets of a ring. The first is the one to prove with; all of them are accepted.
+#[derive(Clone)]
+pub struct Secrets(Vec<Vec<u8>>);
+
+impl Secrets {
+    /// One secret a line; empty lines do not count. None where there is no secret at all.
+    #[must_use]
+    pub fn parse(text: &str) -> Option<Self> {
+        let secrets: Vec<Vec<u8>> =
+            text.lines().map(str::trim).filter(|line| !line.is_empty()).map(|line| line.as_bytes().to_vec()).collect();
+        (!secrets.is_empty()).then_some(Self(secrets))
+    }
+
+    /// A seed for hashes that all members of a cluster derive alike, and that clients cannot know.
+    #[must_use]
+    pub fn hash_seed(&self, cluster: ClusterUuid) -> [u64; 2] {
+        let mac = self.0.first().and_then(|secret| keyed(secret)).map(|mut mac| {
+            mac.update(b"hash seed");
+            mac.update(&cluster.0.to_le_bytes());
+            mac.finalize().into_bytes()
+        });
+        let bytes = mac.unwrap_or_default();
+        let (words, _) = bytes.as_chunks::<8>();
+        [0, 1].map(|at| words.get(at).map_or(0, |word| u64::from_le_bytes(*word)))
+    }
+
+    /// 32 bytes for each secret that members derive alike for this purpose, and that nobody else knows.
+    pub fn derive(&self, purpose: &[u8]) -> impl Iterator<Item = [u8; 32]> {
+        self.0.iter().filter_map(|secret| proof(secret, purpose, b"")).map(|mac| mac.finalize().into_bytes().into())
+    }
+
+    /// Whether `token` is one of the secrets, compared in constant time.
+    #[must_use]
+    pub fn accept(&self, token: &[u8]) -> bool {
+        self.0.iter().any(|secret| {
+            let Some(mut mac) = keyed(secret) else { return false };
+            let Some(mut given) = keyed(token) else { return false };
+            mac.update(b"token");
+            given.update(b"token");
+            mac.verify(&given.finalize().into_bytes()).is_ok()
+        })
+    }
+
+    pub fn prove(&self, role: &[u8], transcript: &[u8]) -> Vec<u8> {
+        let mac = self.0.first().and_then(|secret| proof(secret, role, transcript));
+        mac.map(|mac| mac.finalize().into_bytes().to_vec()).unwrap_or_default()
+    }
+
+    pub fn verify(&self, role: &[u8], transcript: &[u8], given: &[u8]) -> bool {
+        self.0.iter().any(|secret| proof(secret, role, transcript).is_some_and(|mac| mac.verify_slice(given).is_ok()))
+    }
+}
+
+impl std::fmt::Debug for Secrets {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "Secrets({} hidden)", self.0.len())
+    }
+}
+
+fn keyed(secret: &[u8]) -> Option<Hmac<Sha256>> {
+    Hmac::<Sha256>::new_from_slice(secret).ok()
+}
+
+fn proof(secret: &[u8], role: &[u8], transcript: &[u8]) -> Option<Hmac<Sha256>> {
+    let mut mac = keyed(secret)?;
+    mac.update(role);
+    mac.update(transcript);
+    Some(mac)
+}
+
+/// Who this process is, and what it knows.
+#[derive(Clone, Debug)]
+pub struct Identity {
+    pub cluster: ClusterUuid,
+    pub generation: Generation,
+    pub member: MemberId,
+    pub boot: BootId,
+    pub secrets: Secrets,
+}
+
+/// Who the other side proved to be: a member of this ring, under this boot.
+#[derive(Clone, Copy, Debug)]
+pub struct Peer {
+    pub member: MemberId,
+    pub boot: BootId,
+    /// The version of frames and streams on this connection: the newest that both sides speak.
+    pub version: u16,
+}
+
+/// What a connection is for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub enum Purpose {
+    /// Requests and answers.
+    Requests,
+    /// Raft's requests and answers, so that nothing stands before a heartbeat.
+    Raft,
+    /// A shard's records, from its primary to a replica.
+    Stream,
+    /// What clients publish.
+    Messages,
+    /// Slots on their way to another shard, from its source's primary to its target's.
+    Slots,
+}
+
+#[derive(Debug, thiserror::Error)]
+pub enum HandshakeError {
+    #[error(transparent)]
+    Frame(#[from] FrameError),
+    #[error("no answer within {} s", HANDSHAKE_LIMIT.as_secs())]
+    TimedOut,
+    #[error(transparent)]
+    Wire(#[from] WireError),
+    #[error("it speaks versions {theirs}, this process {ours}")]
+    Versions { theirs: Versions, ours: Versions },
+    #[error("it belongs to cluster {cluster} generation {generation}")]
+    Foreign { cluster: ClusterUuid, generation: Generation },
+    #[error("it runs in namespace {0}, so one of the two members is a copy")]
+    OtherNamespace(String),
+    #[error("it does not know the ring's secret")]
+    Unproven,
+    #[error("no TLS: {0}")]
+    Tls(std::io::Error),
+}
+
+/// The first and the last of a row of versions.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Versions {
+    oldest: u16,
+    newest: u16,
+}
+
+impl Versions {
+    fn newest_shared(self, other: Self) -> Option<u16> {
+        let newest = self.newest.min(other.newest);
+        (newest >= self.oldest.max(other.oldest)).then_some(newest)
+    }
+}
+
+impl std::fmt::Display for Versions {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "{} to {}", self.oldest, self.newest)
+    }
+}
+
+/// How much a stranger may send: no introduction and no proof is longer.
+const BYTES_MAX: usize = 4 << 10;
+
+/// Both sides prove that they know the secret over the bytes of both introductions, whatever else these may say.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+struct Introduction {
+    versions: Versions,
+    cluster: ClusterUuid,
+    generation: Generation,
+    member: MemberId,
+    boot: BootId,
+    purpose: Purpose,
+    challenge: [u64; 2],
+    /// None from a member that is too old for TLS on this port.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    wants_tls: Option<bool>,
+    /// None outside of Kubernetes, and from a member that is too old to know it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    namespace: Option<String>,
+}
+
+impl Introduction {
+    fn of<E: Env>(env: &E, identity: &Identity, purpose: Purpose, versions: Versions) -> Self {
+        Self {
+            versions,
+            cluster: identity.cluster,
+            generation: identity.generation,
+            member: identity.member,
+            boot: identity.boot,
+            purpose,
+            challenge: [env.random(), env.random()],
+            wants_tls: env.wants_tls(),
+            namespace: env.namespace().map(str::to_owned),
+        }
+    }
+
+    /// Who introduces itself, where it is of the same ring and speaks one of our versions.
+    fn check<E: Env>(&self, env: &E, identity: &Identity, ours: Versions) -> Result<Peer, HandshakeError> {
+        let theirs = self.versions;
+        let version = ours.newest_shared(theirs).ok_or(HandshakeError::Versions { theirs, ours })?;
+        if (self.cluster, self.generation) != (identity.cluster, identity.generation) {
+            return Err(HandshakeError::Foreign { cluster: self.cluster, generation: self.generation });
+        }
+        // A copy of a namespace has the original's cluster UUID and secret.
+        if let Some((theirs, _)) =
+            self.namespace.as_deref().zip(env.namespace()).filter(|(theirs, ours)| theirs != ours)
+        {
+            return Err(HandshakeError::OtherNamespace(theirs.to_owned()));
+        }
+        Ok(Peer { member: self.member, boot: self.boot, version })
+    }
+}
+
+/// The bytes that both sides prove. The length keeps one introduction from passing for a part of the other.
+fn transcript(caller: &[u8], callee: &[u8]) -> Vec<u8> {
+    [&(caller.len() as u64).to_le_bytes(), caller, callee].concat()
+}
+
+/// Opens a connection that was just made.
+///
+/// # Errors
+/// The other side is not a member of this ring, or the connection broke. It is of no further use.
+pub async fn connect<E: Env>(
+    env: &E,
+    stream: &mut E::Stream,
+    identity: &Identity,
+    purpose: Purpose,
+) -> Result<Peer, HandshakeError> {
+    connect_speaking(VERSIONS, env, stream, identity, purpose).await
+}
+
+async fn connect_speaking<E: Env>(
+    versions: Versions,
+    env: &E,
+    stream: &mut E::Stream,
+    identity: &Identity,
+    purpose: Purpose,
+) -> Result<Peer, HandshakeError> {
+    let mine = wire::encode(&Introduction::of(env, identity, purpose, versions))?;
+    let opening = async {
+        send(stream, &mine).await?;
+        let (introduction, proof): (Vec<u8>, Vec<u8>) = read_short_frame(stream, BYTES_MAX).await?;
+        let theirs: Introduction = wire::decode(&introduction)?;
+        let peer = theirs.check(env, identity, versions)?;
+        let transcript = transcript(&mine, &introduction);
+        if !identity.secrets.verify(b"callee", &transcript, &proof) {
+            return Err(HandshakeError::Unproven);
+        }
+        encrypt_if_agreed(env, stream, &theirs, Side::Caller).await?;
+        send(stream, &identity.secrets.prove(b"caller", &transcript)).await?;
+        env.note_opened(stream);
+        Ok(peer)
+    };
+    within(env, HANDSHAKE_LIMIT, opening).await.unwrap_or(Err(HandshakeError::TimedOut))
+}
+
+/// Answers the opening of a connection.
+///
+/// # Errors
+/// The other side is not a member of this ring, or the connection broke. It is of no further use.
+pub async fn accept<E: Env>(
+    env: &E,
+    stream: &mut E::Stream,
+    identity: &Identity,
+) -> Result<(Peer, Purpose), HandshakeError> {
+    accept_speaking(VERSIONS, env, stream, identity).await
+}
+
+async fn accept_speaking<E: Env>(
+    versions: Versions,
+    env: &E,
+    stream: &mut E::Stream,
+    identity: &Identity,
+) -> Result<(Peer, Purpose), HandshakeError> {
+    let opening = async {
+        let introduction: Vec<u8> = read_short_frame(stream, BYTES_MAX).await?;
+        let theirs: Introduction = wire::decode(&introduction)?;
+        let mine = wire::encode(&Introduction::of(env, identity, theirs.purpose, versions))?;
+        let transcript = transcript(&introduction, &mine);
+        // The answer goes out before the check, so that a foreign caller learns why it is refused.
+        send(stream, &(&mine, identity.secrets.prove(b"callee", &transcript))).await?;
+        let peer = theirs.check(env, identity, versions)?;
+        encrypt_if_agreed(env, stream, &theirs, Side::Callee).await?;
+        let proof: Vec<u8> = read_short_frame(stream, BYTES_MAX).await?;
+        if !identity.secrets.verify(b"caller", &transcript, &proof) {
+            return Err(HandshakeError::Unproven);
+        }
+        env.note_opened(stream);
+        Ok((peer, theirs.purpose))
+    };
+    within(env, HANDSHAKE_LIMIT, opening).await.unwrap_or(Err(HandshakeError::TimedOut))
+}
+
+async fn encrypt_if_agreed<E: Env>(
+    env: &E,
+    stream: &mut E::Stream,
+    theirs: &Introduction,
+    side: Side,
+) -> Result<(), HandshakeError> {
+    if env.wants_tls().zip(theirs.wants_tls).is_some_and(|(mine, theirs)| mine || theirs) {
+        env.encrypt(stream, side).await.map_err(HandshakeError::Tls)?;
+    }
+    Ok(())
+}
+
+async fn send<S: AsyncRead + AsyncWrite + Unpin>(stream: &mut S, message: &impl Serialize) -> Result<(), FrameError> {
+    write_frame(stream, message).await?;
+    stream.flush().await?;
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::net::{TcpListener, TcpStream};
+
+    use super::*;
+    use crate::env::{RealDisk, RealEnv, RealStream};
+    use crate::fixture::identity;
+    use crate::peer::MemberKeys;
+
+    fn env() -> RealEnv {
+        RealEnv::new("127.0.0.1", RealDisk::open(&std::env::temp_dir()).unwrap())
+    }
+
+    async fn connection() -> [RealStream; 2] {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let (near, far) = tokio::join!(TcpStream::connect(listener.local_addr().unwrap()), listener.accept());
+        [near.unwrap(), far.unwrap().0].map(RealStream::Plain)
+    }
+
+    /// Whether each side uses TLS, where they have these secrets and say this of TLS. None where the opening fails.
+    async fn encrypts(sides: [(&str, Option<bool>); 2]) -> [Option<bool>; 2] {
+        let open = async |(secrets, wants): (&str, Option<bool>), mut stream, side| {
+            let identity = Identity { secrets: Secrets::parse(secrets).unwrap(), ..identity() };
+            let keys = MemberKeys::new(&identity.secrets).unwrap();
+            let env = wants.map_or_else(env, |wants| env().with_tls(keys, wants));
+            let is_open = match side {
+                Side::Caller => connect(&env, &mut stream, &identity, Purpose::Stream).await.is_ok(),
+                Side::Callee => accept(&env, &mut stream, &identity).await.is_ok(),
+            };
+            is_open.then_some(matches!(stream, RealStream::Tls(_)))
+        };
+        let ([caller, callee], [near, far]) = (sides, connection().await);
+        tokio::join!(open(caller, near, Side::Caller), open(callee, far, Side::Callee)).into()
+    }
+
+    #[tokio::test]
+    async fn tls_is_used_where_one_side_wants_it_and_neither_is_too_old() {
+        let (older, without, with) = (("secret", None), ("secret", Some(false)), ("secret", Some(true)));
+        for (one, other, expected) in [
+            (with, with, true),
+            (with, without, true),
+            (without, without, false),
+            (with, older, false),
+            (without, older, false),
+        ] {
+            assert_eq!(encrypts([one, other]).await, [Some(expected); 2], "{one:?} calls {other:?}");
+            assert_eq!(encrypts([other, one]).await, [Some(expected); 2], "{other:?} calls {one:?}");
+        }
+    }
+
+    #[tokio::test]
+    async fn tls_goes_on_while_a_secret_is_rotated_and_lets_no_other_in() {
+        let with = |secrets| (secrets, Some(true));
+        assert_eq!(encrypts([with("old\nnew"), with("new\nold")]).await, [Some(true); 2]);
+        assert_eq!(encrypts([with("other"), with("old")]).await, [None; 2]);
+        let [_, callee] = encrypts([with("other\nold"), with("old")]).await;
+        assert_eq!(callee, None, "TLS does not stand for the caller's proof");
+    }
+
+    /// What each side makes of the other, where they speak these versions: on which one they agree, or why they do not.
+    async fn meet(caller: Versions, callee: Versions) -> [Result<u16, String>; 2] {
+        let (env, identity) = (env(), identity());
+        let [mut near, mut far] = connection().await;
+        let (called, answered) = tokio::join!(
+            connect_speaking(caller, &env, &mut near, &identity, Purpose::Stream),
+            accept_speaking(callee, &env, &mut far, &identity),
+        );
+        let called = called.map(|peer| peer.version).map_err(|error| error.to_string());
+        [called, answered.map(|(peer, _)| peer.version).map_err(|error| error.to_string())]
+    }
+
+    #[tokio::test]
+    async fn both_sides_agree_on_the_newest_version_that_they_share() {
+        let versions = |oldest, newest| Versions { oldest, newest };
+        for (one, other, agreed) in [
+            (versions(1, 1), versions(1, 1), 1),
+            (versions(1, 3), versions(2, 5), 3),
+            (versions(1, 9), versions(4, 6), 6),
+            (versions(1, 2), versions(2, 3), 2),
+        ] {
+            assert_eq!(meet(one, other).await, [Ok(agreed), Ok(agreed)], "{one}, {other}");
+            assert_eq!(meet(other, one).await, [Ok(agreed), Ok(agreed)], "{other}, {one}");
+        }
+        let refused = |theirs: &str, ours: &str| Err(format!("it speaks versions {theirs}, this process {ours}"));
+        let (older, newer) = (versions(1, 2), versions(3, 4));
+        assert_eq!(meet(older, newer).await, [refused("3 to 4", "1 to 2"), refused("1 to 2", "3 to 4")]);
+    }
+}

@@ -1,0 +1,8 @@
+//! Executes one request of a session, and holds its reply until that may leave.
+
+pub(crate) mod blocked;
+pub(crate) mod dispatch;
+pub(crate) mod pending;
+pub(crate) mod proxying;
+pub(crate) mod rate_limit;
+pub(crate) mod session;

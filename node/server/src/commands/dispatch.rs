@@ -1,0 +1,618 @@
+//! One request: refused, redirected, parked, executed by the engine, or handed to the session's commands.
+//!
+//! Owns the order of these decisions. It does not decide which member serves a request. The gate and the engine's slots say whether a command may
+//! run here, while the engine holds the command's lanes. If it may not, the ring says which member runs it; it is read after them.
+
+use std::cell::Cell;
+use std::time::Duration;
+
+use ringmaster_engine::{
+    CommandSpec, Ctx, Executed, Flags, Group, Handler, Keys, Located, ReplyBuf, SessionCommand, SlotState, UnixMs,
+    lookup,
+};
+use ringmaster_replica::{Access, Admission, Mono, TicketKind};
+use ringmaster_ring::{Seq, Slot};
+use ringmaster_runtime::admission::admission_to_slot;
+use ringmaster_runtime::env::{boot_now, wall_now_ms};
+
+use super::blocked;
+use super::proxying::{detour_without_keys, execute_outside, makes_detour};
+use super::rate_limit;
+use super::session::{
+    Again, Call, RequestOutcome, Session, is_between_members, is_immediate, keep, scan_of_all, unknown_command,
+};
+use crate::proxy::upstream::DONE;
+use crate::proxy::upstream::MOVED_ON;
+use crate::routing::redirect_loop::leads_back;
+use crate::routing::scope::{belongs_elsewhere, is_confirmed_by_messages};
+use crate::routing::{CrossSlot, is_primary, slot_of};
+use crate::state::acl::Acl;
+use crate::state::command_log::{Measure, Origin};
+use crate::state::flush::{self, Flush};
+use crate::state::latency::Sample;
+use crate::state::registry::Client;
+use crate::state::scripts::BUSY;
+use crate::state::stats::Counters;
+use crate::state::thread::Thread;
+use crate::state::topology::Owner;
+use crate::state::{Shared, buckets, gate_access, tracking};
+
+pub(crate) const NEEDS_AUTH: &str = "NOAUTH Authentication required.";
+pub(crate) const CROSS_SLOT: &str = "CROSSSLOT Keys in request don't hash to the same slot";
+const TOO_FEW_COPIES: &str = "NOREPLICAS Not enough good replicas to write.";
+const DISK_IS_STOPPED: &str =
+    "MISCONF The disk takes no writes, and storage.sync is always: see the status of the cluster.";
+const LOADING: &str = "LOADING The cluster is being restored from a backup";
+const NOT_SERVED: &str = "CLUSTERDOWN Hash slot not served";
+pub(crate) const NO_RING: &str = "CLUSTERDOWN The cluster is down";
+const RETIRED: &str = "CLUSTERDOWN This member is retired";
+const READ_ONLY: &str = "READONLY You can't write against a read only replica.";
+const STALE: &str = "MASTERDOWN Link with MASTER is down and replica-serve-stale-data is set to 'no'.";
+
+/// The keys of most commands: the first argument alone.
+const ONE_KEY_FIRST: Keys = Keys::Range { first: 1, last: 1, step: 1 };
+
+/// When a run of requests is executed. The time is read once for several requests. Where safety depends on it, it is read anew: when
+/// replies leave.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Moment {
+    pub(crate) now: Mono,
+    pub(crate) wall: UnixMs,
+}
+
+impl Moment {
+    pub(crate) fn read() -> Self {
+        Self { now: boot_now(), wall: UnixMs(wall_now_ms()) }
+    }
+
+    /// The same run of requests at the time when its replies leave.
+    pub(crate) fn later(self) -> Self {
+        Self { now: boot_now(), ..self }
+    }
+}
+
+/// Executes or refuses the request in `args`, which is not empty. `located` is the place of its first argument, if that is a key.
+pub(crate) fn request(
+    thread: &Thread,
+    session: &mut Session,
+    (args, located): (&[&[u8]], Option<Located>),
+    moment: Moment,
+    reply: &mut ReplyBuf,
+) -> RequestOutcome {
+    let counters = &thread.counters;
+    let Some(spec) = args.first().and_then(|name| lookup(name)) else {
+        session.refuse_transaction();
+        counters.commands().add(1);
+        counters.unknown.add(1);
+        let error = unknown_command(args);
+        note_error(thread, error.as_bytes());
+        reply.error(&error);
+        return RequestOutcome::Replied;
+    };
+    if let Some(refusal) = refusal(spec, session, &thread.shared.acl, args) {
+        return refused(thread, session, spec, &refusal, reply);
+    }
+    if !session.is_unrestricted(&thread.shared.acl) {
+        if let Some(denial) = session.denial(&thread.shared, spec, args) {
+            return refused_for_rights(thread, session, spec, &denial, reply);
+        }
+        match rate_limit::wait_ms(&thread.shared, session, spec, moment.now) {
+            None => {}
+            Some(wait_ms) if session.is_impatient => {
+                return refused(thread, session, spec, &rate_limit::throttled(wait_ms), reply);
+            }
+            Some(wait_ms) => {
+                session.paused_until_ms = thread.shared.ms_of(moment.now).saturating_add(wait_ms);
+                return RequestOutcome::Parked;
+            }
+        }
+    }
+    if session.is_confined(reply.protocol()) && !is_allowed_to_subscribers(spec) {
+        counters.commands().add(1);
+        reply.error(&format!(
+            "ERR Can't execute '{}': only (P|S)SUBSCRIBE / (P|S)UNSUBSCRIBE / PING / QUIT / RESET are allowed in this context",
+            spec.name
+        ));
+        return RequestOutcome::Replied;
+    }
+    let now_ms = || thread.shared.ms_of(moment.now);
+    if let Some(until_ms) = thread.shared.pause.holds(spec, session.queues_writes(spec), now_ms) {
+        session.paused_until_ms = until_ms;
+        return RequestOutcome::Parked;
+    }
+    if session.is_queueing() && !is_immediate(spec) {
+        counters.commands().add(1);
+        if thread.shared.monitors.are_there() {
+            show_monitors(thread, session, (spec, args));
+        }
+        return keep(thread, session, spec, args, moment, reply);
+    }
+    let mark = reply.len();
+    let counted = counters.of_command(spec);
+    // Other commands are so short, as a rule, that reading the clock would be a good part of their time.
+    let may_be_slow = !spec.flags.has(Flags::FAST) && spec.group != Group::String;
+    let is_sampled = counted.is_some_and(|command| command.is_sampled());
+    let timed_from = (may_be_slow || is_sampled || thread.shared.command_logs.times_all()).then(boot_now);
+    if thread.shared.tracking.is_active() {
+        tracking::set_actor(session.client.id);
+        if session.is_tracked() {
+            session.note_reads(thread, (spec, args), reply.protocol(), false);
+        }
+    }
+    let by_others = if session.at_proxy_port { execute_outside(thread, session, (spec, args), reply) } else { None };
+    let outcome = match (by_others, spec.handler) {
+        (Some(outcome), _) => outcome,
+        (None, Handler::Session(command)) if belongs_elsewhere(thread, command, args) => {
+            elsewhere(thread, session, None, Access::Write, reply)
+        }
+        (None, Handler::Session(command)) => {
+            let Moment { now, wall } = moment;
+            let outcome = Call { thread, session: &mut *session, spec, args, now, wall }.run(command, reply);
+            let is_done = is_confirmed_by_messages(command) && matches!(outcome, RequestOutcome::Replied);
+            if session.marks_replies && is_done && reply.as_bytes().get(mark) != Some(&b'-') {
+                reply.raw(DONE);
+            }
+            outcome
+        }
+        (None, Handler::Data(_)) => data(thread, session, spec, (args, located), moment, reply),
+    };
+    if matches!(outcome, RequestOutcome::Parked) {
+        // The request will be tried again, and is counted then.
+        session.turn = buckets::RateTurn::At(Mono(0));
+        return outcome;
+    }
+    if session.is_tracked() && !matches!(spec.handler, Handler::Session(SessionCommand::Client)) {
+        session.note_reads(thread, (spec, args), reply.protocol(), true);
+        session.end_caching();
+    }
+    session.client.note_command(spec, thread.shared.ms_of(moment.now));
+    counters.commands().add(1);
+    let took = match timed_from {
+        Some(began) => Some(thread.stopwatch.end(began)),
+        None => thread.stopwatch.lap(moment.now),
+    };
+    if let Some(took) = took {
+        session.spent = session.spent.saturating_add(took);
+        // The commands of a transaction are noted one by one.
+        if thread.shared.command_logs.wants(took) && !matches!(spec.handler, Handler::Session(SessionCommand::Exec)) {
+            note_time(thread, session, (spec, args), took, moment);
+        }
+    }
+    let replied = reply.as_bytes().get(mark..).unwrap_or_default();
+    if thread.shared.command_logs.may_be_long(session.request_bytes.max(replied.len())) {
+        note_length(thread, session, (spec, args), replied.len(), moment);
+    }
+    let has_failed = replied.first() == Some(&b'-');
+    if has_failed {
+        note_error(thread, replied);
+    }
+    if let Some(command) = counted {
+        let took = took.filter(|_| timed_from.is_some());
+        command
+            .count(has_failed.then_some(replied), took.map(|took| u64::try_from(took.as_nanos()).unwrap_or(u64::MAX)));
+    }
+    if thread.shared.monitors.are_there() {
+        show_monitors(thread, session, (spec, args));
+    }
+    outcome
+}
+
+/// Refuses a request that no member would execute. If the client has begun a transaction, the transaction is discarded.
+#[cold]
+fn refused(
+    thread: &Thread,
+    session: &mut Session,
+    spec: &'static CommandSpec,
+    error: &str,
+    reply: &mut ReplyBuf,
+) -> RequestOutcome {
+    session.refuse_transaction();
+    thread.counters.commands().add(1);
+    if let Some(command) = thread.counters.of_command(spec) {
+        command.rejected.add(1);
+    }
+    note_error(thread, error.as_bytes());
+    reply.error(error);
+    RequestOutcome::Replied
+}
+
+#[cold]
+fn note_error(thread: &Thread, error: &[u8]) {
+    thread.counters.errors().add(1);
+    thread.shared.stats.note_error(error);
+}
+
+/// Refuses a request that the user has no right to.
+#[cold]
+fn refused_for_rights(
+    thread: &Thread,
+    session: &mut Session,
+    spec: &'static CommandSpec,
+    denial: &str,
+    reply: &mut ReplyBuf,
+) -> RequestOutcome {
+    if matches!(spec.handler, Handler::Session(SessionCommand::Exec)) {
+        session.abort_transaction();
+        let error = format!("EXECABORT Transaction discarded because of: NOPERM {denial}");
+        return refused(thread, session, spec, &error, reply);
+    }
+    refused(thread, session, spec, &format!("NOPERM {denial}"), reply)
+}
+
+/// Notes how long a command took, where that is asked for.
+pub(crate) fn note_time(
+    thread: &Thread,
+    session: &Session,
+    (spec, args): (&CommandSpec, &[&[u8]]),
+    took: Duration,
+    moment: Moment,
+) {
+    let Shared { command_logs, latency, .. } = &*thread.shared;
+    let took_us = u64::try_from(took.as_micros()).unwrap_or(u64::MAX);
+    if command_logs.of(Measure::Time).wants(took_us) {
+        command_logs.of(Measure::Time).add(took_us, spec, args, origin(session, moment));
+    }
+    let took_ms = took_us / 1_000;
+    if command_logs.is_latency_event(took) {
+        let event = if spec.flags.has(Flags::FAST) { "fast-command" } else { "command" };
+        latency.note(event, Sample { unix_s: moment.wall.0 / 1_000, took_ms });
+    }
+}
+
+#[cold]
+fn note_length(
+    thread: &Thread,
+    session: &Session,
+    (spec, args): (&CommandSpec, &[&[u8]]),
+    reply_bytes: usize,
+    moment: Moment,
+) {
+    for (measure, bytes) in [(Measure::Request, session.request_bytes), (Measure::Reply, reply_bytes)] {
+        let log = thread.shared.command_logs.of(measure);
+        if log.wants(bytes as u64) {
+            log.add(bytes as u64, spec, args, origin(session, moment));
+        }
+    }
+}
+
+fn origin(session: &Session, moment: Moment) -> Origin {
+    let (addr, name) = (session.client.addr.to_string(), session.client.names.lock().name.clone());
+    Origin { unix_s: moment.wall.0 / 1_000, addr, name }
+}
+
+#[cold]
+fn show_monitors(thread: &Thread, session: &Session, (spec, args): (&CommandSpec, &[&[u8]])) {
+    let from = session.client.addr.to_string();
+    thread.shared.monitors.show(spec, args, (session.db, &from), thread.limits().messages.hard_bytes());
+}
+
+fn is_allowed_to_subscribers(spec: &CommandSpec) -> bool {
+    use SessionCommand::{
+        Ping, Psubscribe, Punsubscribe, Quit, Reset, Ssubscribe, Subscribe, Sunsubscribe, Unsubscribe,
+    };
+    matches!(
+        spec.handler,
+        Handler::Session(
+            Psubscribe | Punsubscribe | Ssubscribe | Subscribe | Sunsubscribe | Unsubscribe | Ping | Quit | Reset
+        )
+    )
+}
+
+/// Why no member would execute a request.
+fn refusal(spec: &CommandSpec, session: &Session, acl: &Acl, args: &[&[u8]]) -> Option<String> {
+    if !spec.accepts(args.len()) {
+        return Some(spec.wrong_arity());
+    }
+    if let Err(error) = spec.check_subcommand(args) {
+        return Some(error.to_string());
+    }
+    // A member that forwards a client's requests proves who that is.
+    let must_authenticate =
+        !session.has_authenticated() && !spec.flags.has(Flags::NO_AUTH) && !is_between_members(spec, args);
+    (must_authenticate && !session.is_authenticated(acl)).then(|| NEEDS_AUTH.to_owned())
+}
+
+/// Executes a command on data, or tells the client which member does. A request that is executed again passes here, too.
+pub(crate) fn data(
+    thread: &Thread,
+    session: &mut Session,
+    spec: &'static CommandSpec,
+    (args, located): (&[&[u8]], Option<Located>),
+    moment: Moment,
+    reply: &mut ReplyBuf,
+) -> RequestOutcome {
+    let shared = &thread.shared;
+    shared.note_use(moment.now);
+    let cluster_mode = thread.config.cluster_mode;
+    let Some(access) = access_of(spec, session, cluster_mode) else {
+        // The command touches no data: any member may answer.
+        let ctx = Ctx { now: moment.wall, db: session.db, touches: true, permit: &|_| true, fetches: None };
+        let _nothing_to_wait_for = shared.engine.execute(spec, args, &ctx, reply);
+        return RequestOutcome::Replied;
+    };
+    if cluster_mode && session.is_forwarded && spec.name == "scan" {
+        return scan_of_all(thread, session, args, moment, reply);
+    }
+    let slot = match located {
+        Some(located) if cluster_mode && spec.keys == ONE_KEY_FIRST => Ok(Some(located.slot())),
+        _ => slot_of(spec, args, cluster_mode),
+    };
+    let slot = match slot {
+        Ok(slot) => slot,
+        Err(CrossSlot) => {
+            reply.error(CROSS_SLOT);
+            return RequestOutcome::Replied;
+        }
+    };
+    if let Some(slot) = slot
+        && !is_mine(thread, slot)
+    {
+        return send_to_primary(thread, session, slot, reply);
+    }
+    let (access, leads_to) = match slot {
+        None if cluster_mode && spec.keys != Keys::None => match spec.keys_of(args) {
+            // The request names no key, as MEMORY STATS: it asks this very member.
+            Ok(_) if access == Access::Read => (Access::ReplicaRead, None),
+            Ok(_) => (access, None),
+            // The arguments are wrong, so no key is found in them. The primary says what is wrong: any slot of its shard leads there.
+            Err(_) => (access, thread.rings.first_of_mine()),
+        },
+        slot => (access, slot),
+    };
+    // A blocked request is served by the write that brings its data. So requests block at the primary, and a replica answers with what is
+    // there.
+    let may_wait = || shared.gate.may_execute(Access::Write, moment.now) != Admission::Elsewhere;
+    if spec.may_block(args) && session.may_wait && (access == Access::Write || may_wait()) {
+        return blocked::execute(thread, session, spec, args, (access, leads_to), moment, reply);
+    }
+    let mark = reply.len();
+    let engine = &shared.engine;
+    let outcome = gated(thread, session, access, leads_to, moment, reply, |ctx, reply| {
+        engine.execute_at(slot, located, spec, args, ctx, reply).into()
+    });
+    if flush::is_flush(spec, args) && reply.as_bytes().get(mark) == Some(&b'+') {
+        session.flushed = Some(Flush { db: (spec.name == "flushdb").then_some(session.db), is_alone: true });
+    }
+    let waited_in_vain = !session.may_wait && spec.flags.has(Flags::BLOCKING);
+    if waited_in_vain && reply.as_bytes().get(mark..) == Some(b"$-1\r\n") {
+        // Every request that waited in vain gets the null array, also if its command has another reply where it does not wait.
+        reply.truncate(mark);
+        reply.null_array();
+    }
+    if access != Access::Write && matches!(outcome, RequestOutcome::Gated { .. }) {
+        count_lookup(&thread.counters, reply.as_bytes().get(mark..).unwrap_or_default());
+    }
+    outcome
+}
+
+/// The outcome of an execution under the gate.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Gated {
+    Replied {
+        after: Seq,
+        wrote: bool,
+    },
+    NotPermitted,
+    /// The request waits for data. The caller knows the details of the wait.
+    Waiting,
+}
+
+impl From<Executed> for Gated {
+    fn from(executed: Executed) -> Self {
+        match executed {
+            Executed::Replied { after, wrote } => Self::Replied { after, wrote },
+            Executed::NotPermitted => Self::NotPermitted,
+        }
+    }
+}
+
+/// Executes something in the engine, if the gate permits it once the lanes are locked.
+pub(crate) fn gated(
+    thread: &Thread,
+    session: &mut Session,
+    access: Access,
+    slot: Option<Slot>,
+    moment: Moment,
+    reply: &mut ReplyBuf,
+    execute: impl FnOnce(&Ctx<'_>, &mut ReplyBuf) -> Gated,
+) -> RequestOutcome {
+    gated_with_session(thread, session, access, slot, moment, reply, |ctx, _, reply| execute(ctx, reply))
+}
+
+/// As [`gated`], for an execution that also changes the session.
+pub(crate) fn gated_with_session(
+    thread: &Thread,
+    session: &mut Session,
+    access: Access,
+    slot: Option<Slot>,
+    moment: Moment,
+    reply: &mut ReplyBuf,
+    execute: impl FnOnce(&Ctx<'_>, &mut Session, &mut ReplyBuf) -> Gated,
+) -> RequestOutcome {
+    let gate = &thread.shared.gate;
+    let ticket = gate.ticket(access);
+    let verdict = Cell::new(None);
+    let permit = |asked: ringmaster_engine::Access| {
+        // The engine knows whether the command writes; the session knows whether a replica may answer its reads.
+        let asked = match gate_access(asked) {
+            Access::Read if access == Access::ReplicaRead => Access::ReplicaRead,
+            asked => asked,
+        };
+        let said = admission(thread, slot, asked, moment.now);
+        verdict.set(Some(said));
+        said == Admission::Yes
+    };
+    let mark = reply.len();
+    let fetches = thread.shared.engine.has_tier().then(|| session.fetches());
+    let ctx =
+        Ctx { now: moment.wall, db: session.db, touches: session.touches, permit: &permit, fetches: fetches.as_ref() };
+    match execute(&ctx, session, reply) {
+        // The engine refused the command for its form, before it looked at any data.
+        Gated::Replied { .. } if verdict.get().is_none() => RequestOutcome::Replied,
+        Gated::Waiting => RequestOutcome::Blocked(None),
+        Gated::Replied { after, wrote } => {
+            let ticket = ticket.wrote(wrote);
+            if wrote {
+                session.wrote = Some((ticket, after));
+            }
+            let again = (ticket.kind != TicketKind::Write).then_some(Again::Request);
+            RequestOutcome::Gated { ticket, after, again }
+        }
+        Gated::NotPermitted => {
+            reply.truncate(mark);
+            match verdict.get() {
+                Some(Admission::Refused) if thread.rings.was_restoring() => reply.error(LOADING),
+                Some(Admission::Refused) if thread.shared.gate.disk_is_stopped() => reply.error(DISK_IS_STOPPED),
+                Some(Admission::Refused) => reply.error(TOO_FEW_COPIES),
+                Some(Admission::Elsewhere) => return elsewhere(thread, session, slot, access, reply),
+                Some(Admission::Yes) if session.waits_for_tier() => return RequestOutcome::Parked,
+                // The command was permitted, but not executed: a suspended script holds its lanes, or its record has to wait for replicas.
+                Some(Admission::Yes) | None if thread.shared.scripts.are_busy() => reply.error(BUSY),
+                Some(Admission::Park | Admission::Yes) | None => return RequestOutcome::Parked,
+            }
+            RequestOutcome::Replied
+        }
+    }
+}
+
+/// Whether something may run now, in the slot of its keys if it has any. The answer holds for as long as the lanes are held under which it was
+/// asked for: slots may leave this shard, or join it, at any time. The engine itself has those wait that are about all keys.
+pub(crate) fn admission(thread: &Thread, slot: Option<Slot>, access: Access, now: Mono) -> Admission {
+    let said = thread.shared.gate.may_execute(access, now);
+    if matches!(said, Admission::Yes | Admission::Refused) && thread.rings.is_restoring() {
+        return Admission::Refused;
+    }
+    if said != Admission::Yes || !thread.config.cluster_mode {
+        return said;
+    }
+    admission_to_slot(thread.shared.engine.slots(), slot, access)
+}
+
+/// Whether this member is a replica in cluster mode. A client that names no key then means this very member.
+pub(crate) fn is_copy(thread: &Thread, now: Mono) -> bool {
+    thread.config.cluster_mode
+        && thread.shared.gate.may_execute(Access::Write, now) == Admission::Elsewhere
+        && thread.rings.newest().is_some_and(|topology| !topology.is_retired() && !is_primary(thread, &topology))
+}
+
+/// A slot that leads to the primary of this member's shard, if that is another member, in cluster mode: for requests that name no key.
+pub(crate) fn slot_of_primary(thread: &Thread, now: Mono) -> Option<Slot> {
+    let serves_others = || thread.shared.gate.may_execute(Access::Write, now) != Admission::Elsewhere;
+    if !thread.config.cluster_mode || serves_others() { None } else { thread.rings.first_of_mine() }
+}
+
+/// Whether this member holds the shard of a slot, according to the ring. Slots that it has asked to take may be its own already: others see the
+/// commit first, and send their clients here. So requests for them wait until this member sees it, too (rule M7).
+pub(crate) fn is_mine(thread: &Thread, slot: Slot) -> bool {
+    thread.rings.is_mine(slot) || thread.shared.engine.slots().of(slot) == SlotState::Parked
+}
+
+/// The access that the gate is asked for. `None` if the command neither reads nor writes data.
+pub(crate) fn access_of(spec: &CommandSpec, session: &Session, cluster_mode: bool) -> Option<Access> {
+    let may_write = spec.flags.has(Flags::SCRIPT) && !spec.flags.has(Flags::READONLY);
+    if spec.flags.has(Flags::WRITE) || may_write {
+        return Some(Access::Write);
+    }
+    // Cluster clients can ask for stale reads, and ask the member that they are connected to about all its keys. Other clients do not know that there are
+    // several members.
+    let at_copies = cluster_mode && (session.readonly || spec.keys == Keys::None && !session.is_forwarded);
+    spec.flags.has(Flags::READONLY).then_some(if at_copies { Access::ReplicaRead } else { Access::Read })
+}
+
+/// Replies to a request that the gate has sent elsewhere.
+pub(crate) fn elsewhere(
+    thread: &Thread,
+    session: &Session,
+    slot: Option<Slot>,
+    access: Access,
+    reply: &mut ReplyBuf,
+) -> RequestOutcome {
+    if let Some(slot) = slot {
+        return send_to_primary(thread, session, slot, reply);
+    }
+    let topology = thread.rings.newest();
+    if topology.as_ref().is_some_and(|topology| is_primary(thread, topology)) {
+        // The ring is ahead of the gate, which is about to follow.
+        return RequestOutcome::Parked;
+    }
+    if session.is_forwarded && topology.is_some() {
+        return moved_on(reply);
+    }
+    if !thread.config.cluster_mode && topology.is_some() {
+        return RequestOutcome::Forward(None);
+    }
+    if access == Access::Write
+        && let Some(slot) = detour_without_keys(thread, session)
+    {
+        return RequestOutcome::Forward(Some(slot));
+    }
+    let error = match topology {
+        None => NO_RING,
+        Some(topology) if topology.is_retired() => RETIRED,
+        Some(_) if access == Access::Write => READ_ONLY,
+        Some(_) => STALE,
+    };
+    reply.error(error);
+    RequestOutcome::Replied
+}
+
+/// Says to a member that forwards requests that none of those that follow is executed here either. It sends them all to the primary, which it finds in its own
+/// ring.
+pub(crate) fn moved_on(reply: &mut ReplyBuf) -> RequestOutcome {
+    reply.raw(MOVED_ON);
+    RequestOutcome::Last
+}
+
+/// Has the primary of a slot execute a request: by way of this member for a while after a handover, or else by that of the client.
+pub(crate) fn send_to_primary(thread: &Thread, session: &Session, slot: Slot, reply: &mut ReplyBuf) -> RequestOutcome {
+    let topology = thread.rings.newest();
+    let is_me = |owner: &Owner| owner.primary == thread.shared.holder;
+    if session.is_forwarded && topology.as_ref().is_some_and(|topology| !topology.owner_of(slot).is_some_and(is_me)) {
+        return moved_on(reply);
+    }
+    let is_elsewhere = |owner: &Owner| owner.primary.member != thread.shared.holder.member && owner.endpoint.is_some();
+    match topology.filter(|topology| topology.owner_of(slot).is_some_and(is_elsewhere)) {
+        Some(topology) if makes_detour(thread, session, &topology, slot) => RequestOutcome::Forward(Some(slot)),
+        _ => redirect(thread, &session.client, slot, reply),
+    }
+}
+
+/// Replies MOVED with the slot's primary. The ring that names it is at least as new as the gate that refused the request.
+pub(crate) fn redirect(thread: &Thread, client: &Client, slot: Slot, reply: &mut ReplyBuf) -> RequestOutcome {
+    let Some(topology) = thread.rings.newest() else {
+        reply.error(NO_RING);
+        return RequestOutcome::Replied;
+    };
+    let Some(owner) = topology.owner_of(slot) else {
+        reply.error(NOT_SERVED);
+        return RequestOutcome::Replied;
+    };
+    let me = thread.shared.holder;
+    match &owner.endpoint {
+        // The ring is ahead of the gate, which is about to follow.
+        _ if owner.primary == me => return RequestOutcome::Parked,
+        // The ring still names a former process of this member.
+        _ if owner.primary.member == me.member => reply.error(NOT_SERVED),
+        None => reply.error(NOT_SERVED),
+        Some(endpoint) => {
+            thread.counters.moved().add(1);
+            let named = thread.tls_of(client).and_then(|tls| topology.endpoint_over(tls, owner.primary.member));
+            reply.error(&format!("MOVED {slot} {}", named.as_ref().unwrap_or(endpoint)));
+            if leads_back(thread, &topology, client, owner.primary.member) {
+                return RequestOutcome::Last;
+            }
+        }
+    }
+    RequestOutcome::Replied
+}
+
+/// Counts a read as a hit or a miss, by its reply: nulls and empty collections are misses, errors are neither.
+fn count_lookup(counters: &Counters, reply: &[u8]) {
+    match reply {
+        [b'-', ..] => {}
+        // This reply is longer than any of those below.
+        [_, _, _, _, _, _, ..] => counters.keyspace_hits().add(1),
+        b"$-1\r\n" | b"_\r\n" | b"*-1\r\n" | b"*0\r\n" | b"%0\r\n" | b"~0\r\n" => counters.keyspace_misses().add(1),
+        _ => counters.keyspace_hits().add(1),
+    }
+}

@@ -1,0 +1,409 @@
+//! One connection's replies, in order. Each is held back until it may be sent.
+//!
+//! Owns the bytes of all replies that were not written yet, and what each of them waits for. In: replies as commands encode them. Out:
+//! bytes for the socket. The protocol's most important check is made here: the gate is asked whether a reply may leave when the reply
+//! leaves, not when it was made.
+//!
+//! ```text
+//! buf:  written │ ready to be written │ held[0] │ held[1] │ …
+//! ```
+
+use std::collections::VecDeque;
+use std::rc::Rc;
+
+use ringmaster_engine::{Protocol, ReplyBuf};
+use ringmaster_replica::{Answer, Gate, Look, Mono, Ticket, TicketKind};
+use ringmaster_ring::Seq;
+
+use super::session::Transaction;
+use crate::net::buffer_pool::{self, LONG_BYTES};
+use crate::proxy::exchange::{Exchange, Progress};
+use crate::proxy::pool::Pool;
+use crate::state::longest::LongestWrites;
+use crate::state::thread::Thread;
+
+/// Written bytes are dropped from the front of the buffer once there are this many.
+const COMPACT_BYTES: usize = 64 << 10;
+
+#[derive(Debug)]
+pub(crate) struct Replies {
+    buf: ReplyBuf,
+    /// How many bytes at the front of the buffer are on their way already.
+    written: usize,
+    /// How many bytes at the front of the buffer may leave.
+    ready: usize,
+    held: VecDeque<HeldReply>,
+    /// The replies that were written last were long together.
+    were_long: bool,
+}
+
+/// A reply, or several in a row, that may not leave yet.
+#[derive(Debug)]
+struct HeldReply {
+    bytes: usize,
+    /// When the member turned to what it answers, if the gate decides about it.
+    since: Mono,
+    cause: Cause,
+}
+
+#[derive(Debug)]
+enum Cause {
+    /// The reply may leave once all replies before it have left.
+    Order,
+    /// The gate says when the reply may leave.
+    Gate { ticket: Ticket, after: Seq, source: Option<Source> },
+    /// There is no valid reply: its source is to be executed again.
+    Void { source: Source },
+    /// Other members make the reply, which the client may not want.
+    Elsewhere { exchange: Rc<Exchange>, silent: bool },
+}
+
+/// What a reply was made from, if that can be executed again. `db` is the database in which it was executed.
+#[derive(Clone, Debug)]
+pub(crate) enum Source {
+    /// The request that begins at this offset of the connection's input.
+    Request {
+        offset: u64,
+        db: u8,
+    },
+    Transaction {
+        transaction: Rc<Transaction>,
+        db: u8,
+    },
+}
+
+/// The state of the replies at the front.
+#[derive(Clone, Debug)]
+pub(crate) enum Settled {
+    /// No reply is held.
+    All,
+    /// The gate does not let the front reply leave yet.
+    Waiting(Ticket, Seq),
+    /// The front reply is void: execute its source again, and pass the new reply to [`Replies::replace_front`].
+    Void(Source),
+    /// The front reply can never be sent: close the connection.
+    Unanswerable,
+    /// The front reply has to come from other members. The client is poked then.
+    Elsewhere,
+    /// Nobody knows what became of the front request, which other members were to execute. The connection ends behind the replies before it.
+    Lost,
+}
+
+impl Replies {
+    pub(crate) fn new() -> Self {
+        Self { buf: ReplyBuf::new(Protocol::Resp2), written: 0, ready: 0, held: VecDeque::new(), were_long: false }
+    }
+
+    /// To be called before requests are executed. A client that got long replies last is likely to get such again.
+    pub(crate) fn prepare(&mut self) {
+        if self.were_long && self.buf.capacity() == 0 {
+            self.buf.reuse(buffer_pool::take());
+        }
+    }
+
+    /// The buffer to write the next reply to. Call one of the `hold_` methods afterwards: it says what the reply waits for.
+    pub(crate) fn buf(&mut self) -> &mut ReplyBuf {
+        &mut self.buf
+    }
+
+    /// The length of the buffer. To be read before a reply is written to it.
+    pub(crate) fn mark(&self) -> usize {
+        self.buf.len()
+    }
+
+    /// What was written since `mark` may leave once all replies before it have left.
+    pub(crate) fn hold_for_order(&mut self, mark: usize) {
+        let bytes = self.buf.len().saturating_sub(mark);
+        match self.held.back_mut() {
+            None => self.ready = self.buf.len(),
+            Some(HeldReply { bytes: last, cause: Cause::Order, .. }) => *last = last.saturating_add(bytes),
+            Some(_) => self.held.push_back(HeldReply { bytes, since: Mono::ZERO, cause: Cause::Order }),
+        }
+    }
+
+    /// What was written since `mark` may leave once the gate permits it and all replies before it have left. The member turned to its request at
+    /// `since`.
+    pub(crate) fn hold_for_gate(
+        &mut self,
+        mark: usize,
+        (ticket, after): (Ticket, Seq),
+        source: Option<Source>,
+        since: Mono,
+    ) {
+        let bytes = self.buf.len().saturating_sub(mark);
+        self.held.push_back(HeldReply { bytes, since, cause: Cause::Gate { ticket, after, source } });
+    }
+
+    /// The next reply is that of an exchange, once all replies before it have left.
+    pub(crate) fn hold_for_exchange(&mut self, exchange: Rc<Exchange>, silent: bool) {
+        let cause = Cause::Elsewhere { exchange, silent };
+        self.held.push_back(HeldReply { bytes: 0, since: Mono::ZERO, cause });
+    }
+
+    /// Sends again what other members were asked for and have not executed, in the order in which the client sent it.
+    pub(crate) fn ask_again(&self, thread: &Thread) {
+        let topology = thread.rings.newest();
+        for held in &self.held {
+            if let Cause::Elsewhere { exchange, .. } = &held.cause {
+                Pool::of_thread().send(thread, topology.as_deref(), exchange);
+            }
+        }
+    }
+
+    /// Whether every reply has left that the client is to get for now.
+    pub(crate) fn are_done(&self) -> bool {
+        self.bytes() == 0 && !self.held.iter().any(|held| matches!(held.cause, Cause::Elsewhere { .. }))
+    }
+
+    /// Since when the reply at the front has waited, if it answers a write.
+    pub(crate) fn write_waits_since(&self) -> Option<Mono> {
+        let front = self.held.front()?;
+        matches!(front.cause, Cause::Gate { ticket, .. } if ticket.kind == TicketKind::Write).then_some(front.since)
+    }
+
+    /// Releases every reply at the front that the gate lets leave now.
+    pub(crate) fn settle(&mut self, gate: &Gate, now: Mono, longest_writes: &LongestWrites) -> Settled {
+        if self.held.is_empty() {
+            return Settled::All;
+        }
+        let look = gate.look(now);
+        while let Some(front) = self.held.front_mut() {
+            match &mut front.cause {
+                Cause::Order => {}
+                Cause::Elsewhere { exchange, silent } => match exchange.progress() {
+                    Progress::UnderWay => return Settled::Elsewhere,
+                    Progress::Lost => {
+                        self.held.clear();
+                        self.buf.truncate(self.ready);
+                        return Settled::Lost;
+                    }
+                    Progress::Answered => {
+                        let reply = if *silent { Vec::new() } else { exchange.reply() };
+                        front.bytes = reply.len();
+                        self.buf.insert(self.ready, &reply);
+                    }
+                },
+                Cause::Void { source } => {
+                    let source = source.clone();
+                    return self.void(source);
+                }
+                Cause::Gate { ticket, after, source } => match look.answer(ticket, *after) {
+                    Answer::Send if ticket.kind == TicketKind::Write => longest_writes.note(front.since, now),
+                    Answer::Send => {}
+                    Answer::Wait => {
+                        look.note_lease(ticket);
+                        let waiting = Settled::Waiting(*ticket, *after);
+                        self.note_lease_behind_front(&look);
+                        return waiting;
+                    }
+                    Answer::Close => return Settled::Unanswerable,
+                    Answer::Rerun => {
+                        let Some(source) = source.take() else { return Settled::Unanswerable };
+                        front.cause = Cause::Void { source: source.clone() };
+                        return self.void(source);
+                    }
+                },
+            }
+            self.ready = self.ready.saturating_add(front.bytes);
+            self.held.pop_front();
+        }
+        Settled::All
+    }
+
+    /// Notes for the reads behind the front that their lease is valid now. The gate is asked about them only when their turn comes, and the
+    /// lease may be over by then.
+    fn note_lease_behind_front(&mut self, look: &Look) {
+        for held in self.held.iter_mut().skip(1) {
+            if let Cause::Gate { ticket, .. } = &mut held.cause {
+                look.note_lease(ticket);
+            }
+        }
+    }
+
+    /// The front reply has to be made anew from its source. The new reply would show what later requests have changed, so this is
+    /// impossible if one of them wrote.
+    fn void(&self, source: Source) -> Settled {
+        let wrote =
+            |held: &HeldReply| matches!(held.cause, Cause::Gate { ticket, .. } if ticket.kind == TicketKind::Write);
+        if self.held.iter().skip(1).any(wrote) { Settled::Unanswerable } else { Settled::Void(source) }
+    }
+
+    /// Whether the front reply still has to be made anew.
+    pub(crate) fn is_void(&self) -> bool {
+        matches!(self.held.front(), Some(HeldReply { cause: Cause::Void { .. }, .. }))
+    }
+
+    /// Replaces the front reply by another one. Without a ticket the new reply may leave at once.
+    pub(crate) fn replace_front(&mut self, reply: &[u8], ticket: Option<(Ticket, Seq)>) {
+        let Some(front) = self.held.front_mut() else { return };
+        let source = match std::mem::replace(&mut front.cause, Cause::Order) {
+            Cause::Void { source } => Some(source),
+            Cause::Gate { source, .. } => source,
+            Cause::Order | Cause::Elsewhere { .. } => None,
+        };
+        let (start, end) = (self.ready, self.ready.saturating_add(front.bytes));
+        front.bytes = reply.len();
+        if let Some((ticket, after)) = ticket {
+            // This time the command may have found something to change. A write is not executed again.
+            let source = source.filter(|_| ticket.kind != TicketKind::Write);
+            front.cause = Cause::Gate { ticket, after, source };
+        }
+        let mut bytes = self.buf.take();
+        if end <= bytes.len() {
+            bytes.splice(start..end, reply.iter().copied());
+        }
+        self.buf.raw(&bytes);
+    }
+
+    /// Takes back all replies that are held, if each answers a request that changed nothing and was executed in this database. Returns the
+    /// offset of the first of these requests.
+    pub(crate) fn take_back(&mut self, present_db: u8) -> Option<u64> {
+        let request_of = |held: &HeldReply| match held.cause {
+            Cause::Gate { source: Some(Source::Request { offset, db }), .. }
+            | Cause::Void { source: Source::Request { offset, db } }
+                if db == present_db =>
+            {
+                Some(offset)
+            }
+            _ => None,
+        };
+        let first = request_of(self.held.front()?)?;
+        if !self.held.iter().all(|held| request_of(held).is_some()) {
+            return None;
+        }
+        self.held.clear();
+        self.buf.truncate(self.ready);
+        Some(first)
+    }
+
+    /// The bytes that may be written to the socket now.
+    pub(crate) fn writable(&self) -> &[u8] {
+        self.buf.as_bytes().get(self.written..self.ready).unwrap_or_default()
+    }
+
+    /// Notes that `count` of the writable bytes are written.
+    pub(crate) fn advance(&mut self, count: usize) {
+        self.written = self.written.saturating_add(count).min(self.ready);
+        if self.written == self.buf.len() {
+            let are_long = self.written >= LONG_BYTES;
+            if std::mem::replace(&mut self.were_long, are_long) || are_long {
+                buffer_pool::give_back(self.buf.take());
+            } else {
+                self.buf.clear();
+            }
+            (self.written, self.ready) = (0, 0);
+        } else if self.written >= COMPACT_BYTES && self.written.saturating_mul(2) >= self.buf.len() {
+            let bytes = self.buf.take();
+            self.buf.raw(bytes.get(self.written..).unwrap_or_default());
+            self.ready = self.ready.saturating_sub(self.written);
+            self.written = 0;
+        }
+    }
+
+    /// Sets how many bytes may wait. Replies beyond that are dropped, since the connection cannot be saved then.
+    pub(crate) fn limit(&mut self, bytes_max: usize) {
+        self.buf.limit(bytes_max.saturating_add(self.written));
+    }
+
+    /// How many bytes the buffer has room for.
+    pub(crate) fn capacity(&self) -> usize {
+        self.buf.capacity()
+    }
+
+    /// Frees buffers that hold nothing.
+    pub(crate) fn shrink(&mut self) {
+        if self.buf.is_empty() && self.held.is_empty() {
+            drop(self.buf.take());
+            self.held.shrink_to_fit();
+        }
+    }
+
+    /// How many bytes were not written yet, whether they are held or not.
+    pub(crate) fn bytes(&self) -> usize {
+        self.buf.len().saturating_sub(self.written)
+    }
+
+    /// How many replies are held.
+    pub(crate) fn held(&self) -> usize {
+        self.held.len()
+    }
+
+    /// The offset from which on the input must be kept, because requests there may have to be executed again.
+    pub(crate) fn input_kept_from(&self) -> Option<u64> {
+        self.held.iter().find_map(|held| match held.cause {
+            Cause::Gate { source: Some(Source::Request { offset, .. }), .. }
+            | Cause::Void { source: Source::Request { offset, .. } } => Some(offset),
+            Cause::Gate { .. } | Cause::Void { .. } | Cause::Order | Cause::Elsewhere { .. } => None,
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use ringmaster_replica::{Access, GateState, Phase};
+    use ringmaster_ring::ShardEpoch;
+
+    use super::*;
+
+    const LEASED: Mono = Mono(100);
+
+    fn primary() -> GateState {
+        GateState { phase: Phase::Primary, epoch: ShardEpoch(1), lease_until: LEASED, ..GateState::default() }
+    }
+
+    fn hold(replies: &mut Replies, gate: &Gate, access: Access, after: u64) {
+        let mark = replies.mark();
+        replies.buf().count(1);
+        let source = (access == Access::Read).then_some(Source::Request { offset: 0, db: 0 });
+        replies.hold_for_gate(mark, (gate.ticket(access), Seq(after)), source, Mono::ZERO);
+    }
+
+    /// The state of a read that was executed at a primary, with or without a write behind it, and is settled for the first time after
+    /// another member has served.
+    fn read_that_lost_its_lease(with_write: bool) -> Settled {
+        let (gate, mut replies) = (Gate::default(), Replies::new());
+        let _woken = gate.publish(&primary());
+        hold(&mut replies, &gate, Access::Read, 1);
+        if with_write {
+            hold(&mut replies, &gate, Access::Write, 2);
+        }
+        let _woken = gate.publish(&GateState { phase: Phase::Replica, epoch: ShardEpoch(2), ..GateState::default() });
+        replies.settle(&gate, LEASED, &LongestWrites::default())
+    }
+
+    #[test]
+    fn a_read_is_not_executed_again_behind_a_write_that_followed_it() {
+        assert!(matches!(read_that_lost_its_lease(false), Settled::Void(_)));
+        assert!(matches!(read_that_lost_its_lease(true), Settled::Unanswerable));
+    }
+
+    #[test]
+    fn reads_that_wait_their_turn_stay_good_when_the_role_is_lost() {
+        let (gate, mut replies) = (Gate::default(), Replies::new());
+        let _woken = gate.publish(&primary());
+        for (access, after) in [(Access::Write, 1), (Access::Read, 1), (Access::Write, 2)] {
+            hold(&mut replies, &gate, access, after);
+        }
+        let longest = LongestWrites::default();
+        assert!(matches!(replies.settle(&gate, Mono(0), &longest), Settled::Waiting(..)));
+        let copy =
+            GateState { phase: Phase::Replica, epoch: ShardEpoch(2), replica_mark: Seq(2), ..GateState::default() };
+        let _woken = gate.publish(&copy);
+        assert!(matches!(replies.settle(&gate, LEASED, &longest), Settled::All));
+        assert_eq!(replies.writable(), b":1\r\n:1\r\n:1\r\n");
+    }
+
+    #[test]
+    fn a_write_and_no_read_ends_when_its_reply_may_leave() {
+        for (access, is_write) in [(Access::Read, false), (Access::Write, true)] {
+            let (gate, mut replies, longest) = (Gate::default(), Replies::new(), LongestWrites::default());
+            let _woken = gate.publish(&primary());
+            hold(&mut replies, &gate, access, 1);
+            assert!(matches!(replies.settle(&gate, Mono(0), &longest), Settled::Waiting(..)));
+            assert_eq!((replies.write_waits_since().is_some(), longest.longest(Mono(0))), (is_write, None));
+            let _woken = gate.publish(&GateState { committed: Seq(1), ..primary() });
+            assert!(matches!(replies.settle(&gate, Mono(50), &longest), Settled::All));
+            assert_eq!(longest.longest(Mono(50)).is_some(), is_write);
+        }
+    }
+}

@@ -1,0 +1,35 @@
+//! Which requests count against their bucket's rate, and how long they wait.
+
+use ringmaster_engine::{CommandSpec, Flags, Handler, SessionCommand};
+use ringmaster_replica::Mono;
+
+use super::session::Session;
+use crate::state::Shared;
+use crate::state::buckets::{NS_PER_MS, RateTurn};
+
+/// Counts a request for its bucket, if it has one. Returns how long it has to wait, if it has to. To be called again when it is tried again.
+pub(crate) fn wait_ms(shared: &Shared, session: &mut Session, spec: &CommandSpec, now: Mono) -> Option<u64> {
+    let rate = shared.bucket_rates.0.get(usize::from(session.bucket()?.db))?;
+    let due = match std::mem::replace(&mut session.turn, RateTurn::None) {
+        RateTurn::At(due) => due,
+        RateTurn::None if is_free(session, spec) => return None,
+        RateTurn::None => rate.take_turn(now, !session.is_impatient),
+    };
+    let wait_ns = due.0.checked_sub(now.0).filter(|wait_ns| *wait_ns > 0)?;
+    if !session.is_impatient {
+        session.turn = RateTurn::At(due);
+    }
+    Some(wait_ns.div_ceil(NS_PER_MS))
+}
+
+/// Members open ways to each other with the first kind of request. The second is counted by the member that executes it.
+fn is_free(session: &Session, spec: &CommandSpec) -> bool {
+    match spec.handler {
+        Handler::Session(command) => spec.flags.has(Flags::NO_AUTH) || command == SessionCommand::Client,
+        Handler::Data(_) => session.at_proxy_port && spec.is_about_data(),
+    }
+}
+
+pub(crate) fn throttled(wait_ms: u64) -> String {
+    format!("THROTTLED {wait_ms} ms until the bucket's rate allows another request")
+}

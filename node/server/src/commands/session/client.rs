@@ -1,0 +1,388 @@
+//! CLIENT: what a connection says of itself, and what may be asked of and done to others.
+
+use std::sync::Arc;
+
+use ringmaster_engine::{ReplyBuf, text_of};
+use ringmaster_ring::Feature;
+
+use super::{Call, RequestOutcome, is_plain, parse, set_name, tracking};
+use crate::commands::dispatch::{NEEDS_AUTH, moved_on};
+use crate::proxy::agreed::ReplyMode;
+use crate::proxy::introduction::Introduction;
+use crate::routing::is_primary;
+use crate::state::acl::Acl;
+use crate::state::registry::Client;
+use crate::state::unblock::Wish;
+
+pub(super) fn client(call: &mut Call<'_>, reply: &mut ReplyBuf) -> RequestOutcome {
+    match call.subcommand().as_str() {
+        "ID" => reply.integer(id_of(&call.session.client)),
+        "INFO" => {
+            let line = call.session.client.describe(call.shared().now_ms());
+            reply.verbatim("txt", format!("{line}\n").as_bytes());
+        }
+        "LIST" => list(call, reply),
+        "KILL" => return kill(call, reply),
+        "SETNAME" => {
+            if set_name(call.session, call.arg(2), reply) {
+                reply.ok();
+            }
+        }
+        "GETNAME" => match call.session.client.names.lock().name.as_str() {
+            "" => reply.null(),
+            name => reply.bulk(name.as_bytes()),
+        },
+        "SETINFO" => set_info(call, reply),
+        // The one capability is to follow a redirection to the primary, and members forward instead. Valkey, too, takes any word.
+        "CAPA" => reply.ok(),
+        "REPLY" => reply_mode(call, reply),
+        "NO-EVICT" => match on_or_off(call.arg(2)) {
+            Some(on) => {
+                call.session.client.set_stays(on);
+                reply.ok();
+            }
+            None => reply.error("ERR syntax error"),
+        },
+        "NO-TOUCH" => match on_or_off(call.arg(2)) {
+            Some(on) => {
+                call.session.set_touches(!on);
+                reply.ok();
+            }
+            None => reply.error("ERR syntax error"),
+        },
+        "TRACKING" => match on_or_off(call.arg(2)) {
+            Some(on) => tracking::tracking(call, on, reply),
+            None => reply.error("ERR syntax error"),
+        },
+        "TRACKINGINFO" => tracking::info(call, reply),
+        "CACHING" => tracking::caching(call, reply),
+        "GETREDIR" => reply.integer(tracking::redirection(call.session)),
+        "PAUSE" => pause(call, reply),
+        "UNPAUSE" => {
+            call.shared().pause.end();
+            call.shared().hub.wake();
+            reply.ok();
+        }
+        "UNBLOCK" => unblock(call, reply),
+        // Between members: see `proxy`.
+        "FORWARDED" if may_forward(call) => return forwarded(call, reply),
+        "HELP" => write_help("CLIENT", HELP, reply),
+        _ => call.wrong_arguments(reply),
+    }
+    RequestOutcome::Replied
+}
+
+const HELP: &[&str] = &[
+    "CAPA <capability> [<capability> ...]",
+    "GETNAME",
+    "GETREDIR",
+    "ID",
+    "INFO",
+    "KILL <option> <value> [<option> <value> ...]",
+    "LIST [TYPE (NORMAL|MASTER|REPLICA|PUBSUB)] [ID <client-id> ...] [<option> <value> ...]",
+    "NO-EVICT (ON|OFF)",
+    "NO-TOUCH (ON|OFF)",
+    "REPLY (ON|OFF|SKIP)",
+    "SETINFO <option> <value>",
+    "SETNAME <name>",
+    "PAUSE <timeout> [WRITE|ALL]",
+    "TRACKING (ON|OFF) [REDIRECT <id>] [BCAST] [PREFIX <prefix> [...]] [OPTIN] [OPTOUT] [NOLOOP]",
+    "TRACKINGINFO",
+    "CACHING (YES|NO)",
+    "UNBLOCK <client-id> [TIMEOUT|ERROR]",
+    "UNPAUSE",
+];
+
+/// `CLIENT FORWARDED [MARKED [user address proof]]`, by another member: what follows comes from one of its clients. With a proof that member has checked who
+/// the client is.
+/// `CLIENT FORWARDED IMPATIENT`: requests beyond the rate of their bucket are refused instead of waiting.
+fn forwarded(call: &mut Call<'_>, reply: &mut ReplyBuf) -> RequestOutcome {
+    let shared = call.shared();
+    // Before the user is looked up: if users change in between, it is looked up again.
+    let version = shared.acl.version();
+    let secrets = shared.secrets.get();
+    match secrets.and_then(|secrets| Introduction::read(call.args_from(3), shared.holder, secrets)) {
+        Some(Introduction { user, addr }) => {
+            if let Some(name) = user {
+                let Some(user) = shared.acl.user_by_full_name(&name) else { return refuse_forwarded(call, reply) };
+                call.session.log_in((user, version), None);
+            }
+            // The member itself needs some of the files that its own clients leave.
+            let spare_files =
+                ringmaster_runtime::env::files_allowed().saturating_sub(call.thread.limits().connections_max) / 2;
+            shared.registry.introduce(&call.session.client, addr, spare_files);
+        }
+        None if !call.session.is_authenticated(&shared.acl) => return refuse_forwarded(call, reply),
+        None => {}
+    }
+    call.session.is_forwarded = true;
+    call.session.is_impatient |= call.arg(2).eq_ignore_ascii_case(b"impatient");
+    if call.arg(2).eq_ignore_ascii_case(b"marked") {
+        call.session.marks_replies = true;
+        reply.mark_pushes();
+    }
+    reply.ok();
+    RequestOutcome::Replied
+}
+
+/// After a restart the ring names the former process for a while. Proofs are then made for that process, and this one
+/// may not know the users yet. The client is not at fault, so the other member is told to look for the primary again.
+fn refuse_forwarded(call: &Call<'_>, reply: &mut ReplyBuf) -> RequestOutcome {
+    let has_proof = !call.args_from(3).is_empty();
+    if has_proof && !call.topology().is_some_and(|topology| is_primary(call.thread, &topology)) {
+        return moved_on(reply);
+    }
+    reply.error(NEEDS_AUTH);
+    RequestOutcome::Replied
+}
+
+/// Whether members of this ring forward requests at all. They may while this one does not know the ring yet.
+fn may_forward(call: &Call<'_>) -> bool {
+    !call.thread.config.cluster_mode || call.topology().is_none_or(|topology| topology.ring.has(Feature::Detours))
+}
+
+/// The reply of a container's HELP.
+pub(super) fn write_help(container: &str, subcommands: &[&str], reply: &mut ReplyBuf) {
+    reply.array(subcommands.len().saturating_add(2));
+    reply.simple(&format!("{container} <subcommand> [<arg> [value] [opt] ...]. Subcommands are:"));
+    subcommands.iter().for_each(|subcommand| reply.simple(subcommand));
+    reply.simple("HELP");
+}
+
+/// `CLIENT UNBLOCK id [TIMEOUT|ERROR]`.
+fn unblock(call: &Call<'_>, reply: &mut ReplyBuf) {
+    let wish = match call.arg(3).to_ascii_uppercase().as_slice() {
+        b"" | b"TIMEOUT" => Wish::Timeout,
+        b"ERROR" => Wish::Error,
+        _ => return reply.error("ERR CLIENT UNBLOCK reason should be TIMEOUT or ERROR"),
+    };
+    let Some(id) = parse::<u64>(call.arg(2)) else {
+        return reply.error("ERR value is not an integer or out of range");
+    };
+    let unblocked = call.shared().registry.find(id).filter(|client| client.block.unblock(wish));
+    if let Some(client) = &unblocked {
+        client.poke();
+    }
+    reply.integer(i64::from(unblocked.is_some()));
+}
+
+fn id_of(client: &Client) -> i64 {
+    i64::try_from(client.id).unwrap_or(i64::MAX)
+}
+
+fn on_or_off(arg: &[u8]) -> Option<bool> {
+    match arg.to_ascii_uppercase().as_slice() {
+        b"ON" => Some(true),
+        b"OFF" => Some(false),
+        _ => None,
+    }
+}
+
+fn set_info(call: &mut Call<'_>, reply: &mut ReplyBuf) {
+    let (attribute, value) = (call.arg(2), call.arg(3));
+    if !is_plain(value) {
+        let attribute = text_of(attribute);
+        return reply.error(&format!("ERR {attribute} cannot contain spaces, newlines or special characters."));
+    }
+    let text = String::from_utf8_lossy(value).into_owned();
+    let names = &mut *call.session.client.names.lock();
+    match attribute.to_ascii_lowercase().as_slice() {
+        b"lib-name" => names.lib_name = text,
+        b"lib-ver" => names.lib_ver = text,
+        _ => return reply.error(&format!("ERR Unrecognized option '{}'", text_of(attribute))),
+    }
+    reply.ok();
+}
+
+/// `CLIENT REPLY`: the caller leaves out what the mode says is not wanted, this command's own reply included.
+fn reply_mode(call: &mut Call<'_>, reply: &mut ReplyBuf) {
+    let mode = match call.arg(2).to_ascii_uppercase().as_slice() {
+        b"ON" => ReplyMode::On,
+        b"OFF" => ReplyMode::Off,
+        b"SKIP" if call.session.reply_mode == ReplyMode::Off => ReplyMode::Off,
+        b"SKIP" => ReplyMode::SkipNext,
+        _ => return reply.error("ERR syntax error"),
+    };
+    call.session.reply_mode = mode;
+    if mode == ReplyMode::On {
+        reply.ok();
+    }
+}
+
+/// `CLIENT LIST [TYPE type] [ID id…] [option value]…`: those for which all hold.
+fn list(call: &Call<'_>, reply: &mut ReplyBuf) {
+    let now_ms = call.shared().now_ms();
+    let (mut filters, mut ids, mut skip_me) = (Vec::new(), None, false);
+    let mut options = call.args_from(2);
+    while let [option, value, rest @ ..] = options {
+        options = rest;
+        if option.eq_ignore_ascii_case(b"id") {
+            let given = ids.get_or_insert_with(Vec::new);
+            let Some(id) = parse::<u64>(value) else { return reply.error("ERR Invalid client ID") };
+            given.push(id);
+            while let [id, rest @ ..] = options
+                && let Some(id) = parse::<u64>(id)
+            {
+                given.push(id);
+                options = rest;
+            }
+            continue;
+        }
+        match Filter::parse(option, value, call.shared().acl()) {
+            Ok(Filter::SkipMe(skip)) => skip_me = skip,
+            Ok(filter) => filters.push(filter),
+            Err(error) => return reply.error(&error),
+        }
+    }
+    if !options.is_empty() {
+        return reply.error(if options.first().is_some_and(|option| parse::<u64>(option).is_none() && ids.is_some()) {
+            "ERR Invalid client ID"
+        } else {
+            "ERR syntax error"
+        });
+    }
+    let me = call.session.client.id;
+    let mut text = String::new();
+    for client in call.shared().registry.all() {
+        let chosen = ids.as_ref().is_none_or(|ids| ids.contains(&client.id))
+            && !(skip_me && client.id == me)
+            && filters.iter().all(|filter| filter.holds(&client, now_ms));
+        if chosen {
+            text.push_str(&client.describe(now_ms));
+            text.push('\n');
+        }
+    }
+    reply.verbatim("txt", text.as_bytes());
+}
+
+/// `CLIENT PAUSE timeout-ms [WRITE|ALL]`.
+fn pause(call: &Call<'_>, reply: &mut ReplyBuf) {
+    let writes_only = match call.arg(3).to_ascii_uppercase().as_slice() {
+        b"" | b"ALL" => false,
+        b"WRITE" => true,
+        _ => return reply.error("ERR CLIENT PAUSE mode must be WRITE or ALL"),
+    };
+    let Some(timeout_ms) = parse::<i64>(call.arg(2)) else {
+        return reply.error("ERR timeout is not an integer or out of range");
+    };
+    let Ok(timeout_ms) = u64::try_from(timeout_ms) else { return reply.error("ERR timeout is negative") };
+    let now_ms = call.shared().ms_of(call.now);
+    call.shared().pause.begin(now_ms.saturating_add(timeout_ms), writes_only, now_ms);
+    reply.ok();
+}
+
+/// `CLIENT KILL addr:port`, or with filters that must all hold.
+fn kill(call: &Call<'_>, reply: &mut ReplyBuf) -> RequestOutcome {
+    let me = &call.session.client;
+    if let [address] = call.args_from(2) {
+        let all = call.shared().registry.all();
+        let Some(found) = all.iter().find(|client| client.addr.to_string().as_bytes() == *address) else {
+            reply.error("ERR No such client");
+            return RequestOutcome::Replied;
+        };
+        reply.ok();
+        return end(found, me);
+    }
+    let mut filters = Vec::new();
+    let mut skip_me = true;
+    let mut options = call.args_from(2);
+    while let [option, value, rest @ ..] = options {
+        match Filter::parse(option, value, call.shared().acl()) {
+            Ok(Filter::SkipMe(skip)) => skip_me = skip,
+            Ok(filter) => filters.push(filter),
+            Err(error) => {
+                reply.error(&error);
+                return RequestOutcome::Replied;
+            }
+        }
+        options = rest;
+    }
+    if !options.is_empty() {
+        reply.error("ERR syntax error");
+        return RequestOutcome::Replied;
+    }
+    let now_ms = call.shared().now_ms();
+    let doomed: Vec<_> = call
+        .shared()
+        .registry
+        .all()
+        .into_iter()
+        // One that is being closed already is not there any more.
+        .filter(|client| !(client.is_to_close() || skip_me && client.id == me.id))
+        .filter(|client| filters.iter().all(|filter| filter.holds(client, now_ms)))
+        .collect();
+    reply.count(doomed.len());
+    doomed.iter().fold(RequestOutcome::Replied, |outcome, client| match end(client, me) {
+        RequestOutcome::Replied => outcome,
+        last => last,
+    })
+}
+
+/// Closes a connection; the present one once it has its reply.
+fn end(client: &Arc<Client>, me: &Arc<Client>) -> RequestOutcome {
+    if client.id == me.id {
+        return RequestOutcome::Last;
+    }
+    client.ask_to_close();
+    RequestOutcome::Replied
+}
+
+enum Type {
+    Normal,
+    Subscriber,
+    Member,
+}
+
+enum Filter {
+    Id(u64),
+    Addr(String),
+    Laddr(String),
+    User(Vec<u8>),
+    Name(String),
+    Type(Type),
+    MaxAge(u64),
+    SkipMe(bool),
+}
+
+impl Filter {
+    fn parse(option: &[u8], value: &[u8], acl: &Acl) -> Result<Self, String> {
+        let text = || String::from_utf8_lossy(value).into_owned();
+        Ok(match option.to_ascii_uppercase().as_slice() {
+            b"ID" => Self::Id(parse(value).filter(|id| *id > 0).ok_or("ERR client-id should be greater than 0")?),
+            b"ADDR" => Self::Addr(text()),
+            b"LADDR" => Self::Laddr(text()),
+            b"USER" if acl.user(value).is_some() => Self::User(value.to_vec()),
+            b"USER" => return Err(format!("ERR No such user '{}'", text())),
+            b"NAME" => Self::Name(text()),
+            b"TYPE" => match value.to_ascii_lowercase().as_slice() {
+                b"normal" => Self::Type(Type::Normal),
+                b"pubsub" => Self::Type(Type::Subscriber),
+                // Members speak to each other on another port.
+                b"master" | b"primary" | b"replica" | b"slave" => Self::Type(Type::Member),
+                _ => return Err(format!("ERR Unknown client type '{}'", text())),
+            },
+            b"MAXAGE" => Self::MaxAge(parse(value).ok_or("ERR maxage is not an integer or out of range")?),
+            b"SKIPME" => match value.to_ascii_lowercase().as_slice() {
+                b"yes" => Self::SkipMe(true),
+                b"no" => Self::SkipMe(false),
+                _ => return Err("ERR syntax error".into()),
+            },
+            _ => return Err("ERR syntax error".into()),
+        })
+    }
+
+    fn holds(&self, client: &Client, now_ms: u64) -> bool {
+        match self {
+            Self::Id(id) => client.id == *id,
+            Self::Addr(addr) => client.addr.to_string() == *addr,
+            Self::Laddr(laddr) => client.laddr.to_string() == *laddr,
+            Self::User(name) => client.names.lock().user == *name,
+            Self::Name(name) => client.names.lock().name == *name,
+            Self::Type(Type::Normal) => !client.is_subscriber(),
+            Self::Type(Type::Subscriber) => client.is_subscriber(),
+            Self::Type(Type::Member) => false,
+            Self::MaxAge(seconds) => client.age_ms(now_ms) / 1_000 >= *seconds,
+            Self::SkipMe(_) => true,
+        }
+    }
+}

@@ -1,0 +1,65 @@
+//! CLUSTERSCAN, and SCAN of a whole cluster: which slots this member answers for; the engine finds their keys.
+
+use ringmaster_engine::{ClusterCursor, ReplyBuf, slot_of_scan};
+use ringmaster_replica::Access;
+use ringmaster_ring::Slot;
+
+use super::{Call, RequestOutcome, Session};
+use crate::commands::dispatch::{self, Moment};
+use crate::state::thread::Thread;
+use crate::state::topology::Topology;
+
+pub(super) fn cluster_scan(call: &mut Call<'_>, reply: &mut ReplyBuf) -> RequestOutcome {
+    let thread = call.thread;
+    if !thread.config.cluster_mode || call.session.at_proxy_port {
+        reply.error("ERR This instance has cluster support disabled");
+        return RequestOutcome::Replied;
+    }
+    let slot = match ClusterCursor::parse(call.arg(1)) {
+        // Any member says where the scan begins.
+        Ok(None) => None,
+        Ok(Some(cursor)) => Some(cursor.slot),
+        Err(error) => {
+            reply.error(error);
+            return RequestOutcome::Replied;
+        }
+    };
+    if let Some(slot) = slot
+        && !dispatch::is_mine(thread, slot)
+    {
+        return dispatch::send_to_primary(thread, call.session, slot, reply);
+    }
+    let last = slot.map_or(Slot::FIRST, |slot| last_from(call.topology().as_deref(), slot));
+    let access = if slot.is_none() || call.session.readonly { Access::ReplicaRead } else { Access::Read };
+    let (args, moment) = (call.args, Moment { now: call.now, wall: call.wall });
+    dispatch::gated(thread, call.session, access, slot, moment, reply, |ctx, reply| {
+        thread.shared.engine.cluster_scan(args, last, ctx, reply).into()
+    })
+}
+
+/// The last slot that this member has in a row from a slot of its own on. Behind it, a scan goes on at another shard.
+fn last_from(topology: Option<&Topology>, slot: Slot) -> Slot {
+    let shard = topology.and_then(Topology::my_shard);
+    let range = shard.and_then(|(_, shard)| shard.slots.iter().find(|range| range.contains(slot)));
+    range.map_or(slot, |range| range.last)
+}
+
+/// SCAN for a client that sees the whole cluster as one server: the slot in its cursor says who goes on.
+pub(crate) fn scan_of_all(
+    thread: &Thread,
+    session: &mut Session,
+    args: &[&[u8]],
+    moment: Moment,
+    reply: &mut ReplyBuf,
+) -> RequestOutcome {
+    let slot = args.get(1).and_then(|cursor| slot_of_scan(cursor));
+    if let Some(slot) = slot
+        && !dispatch::is_mine(thread, slot)
+    {
+        return dispatch::send_to_primary(thread, session, slot, reply);
+    }
+    let last = slot.map_or(Slot::LAST, |slot| last_from(thread.rings.newest().as_deref(), slot));
+    dispatch::gated(thread, session, Access::Read, slot, moment, reply, |ctx, reply| {
+        thread.shared.engine.scan_up_to(args, last, ctx, reply).into()
+    })
+}

@@ -1,0 +1,92 @@
+//! CONFIG: settings that clients and tools look up and change.
+
+use ringmaster_engine::{ReplyBuf, matches_glob_any_case, text_of};
+
+use super::{Call, RequestOutcome};
+use crate::state::config::{self, Change, Refusal};
+use crate::state::ring_config::Standing;
+
+pub(super) fn config(call: &mut Call<'_>, reply: &mut ReplyBuf) -> RequestOutcome {
+    match call.subcommand().as_str() {
+        "GET" => get(call, reply),
+        "SET" => return set(call, reply),
+        "RESETSTAT" => {
+            call.shared().stats.reset();
+            reply.ok();
+        }
+        "REWRITE" => reply.error("ERR The server is running without a config file"),
+        "HELP" => super::client::write_help(
+            "CONFIG",
+            &["GET <pattern>", "SET <directive> <value>", "RESETSTAT", "REWRITE"],
+            reply,
+        ),
+        _ => call.wrong_arguments(reply),
+    }
+    RequestOutcome::Replied
+}
+
+/// Every setting whose name matches one of the patterns, once.
+fn get(call: &Call<'_>, reply: &mut ReplyBuf) {
+    let patterns = call.args_from(2);
+    let asked = |name: &str| patterns.iter().any(|pattern| matches_glob_any_case(pattern, name.as_bytes()));
+    let mut found = config::all(call.shared(), &call.thread.config);
+    found.retain(|name, _| asked(name));
+    reply.map(found.len());
+    for (name, value) in found {
+        reply.bulk(name.as_bytes());
+        reply.bulk(value.as_bytes());
+    }
+}
+
+/// Changes all of the named settings, or none: for all members, where the ring has a place for them.
+fn set(call: &mut Call<'_>, reply: &mut ReplyBuf) -> RequestOutcome {
+    let changes = match changes(call) {
+        Ok(changes) => changes,
+        Err(error) => {
+            reply.error(&error);
+            return RequestOutcome::Replied;
+        }
+    };
+    let (shared, session) = (&call.thread.shared, &mut *call.session);
+    let (ring_config, config) = (&shared.ring_config, &call.thread.config);
+    let standing = match call.thread.rings.newest().filter(|topology| shared.shares_config(&topology.ring)) {
+        None => {
+            changes.iter().for_each(|change| change.make(shared));
+            Standing::Holds
+        }
+        // EXEC cannot wait for the ring, and no change may overtake that of a transaction.
+        Some(topology) if session.in_transaction || session.proposal.is_none() && ring_config.owes_any(&changes) => {
+            ring_config.change_at_once(shared, config, &topology.ring, &changes)
+        }
+        Some(_) => ring_config.change(shared, config, &changes, &session.client, &mut session.proposal),
+    };
+    match standing {
+        Standing::Holds => reply.ok(),
+        Standing::UnderWay => return RequestOutcome::Parked,
+        Standing::Refused(why) => reply.error(&format!("ERR CONFIG SET failed - {why}")),
+    }
+    RequestOutcome::Replied
+}
+
+/// What CONFIG SET is to change, or why it cannot.
+fn changes(call: &Call<'_>) -> Result<Vec<Change>, String> {
+    let (pairs, []) = call.args_from(2).as_chunks::<2>() else {
+        return Err("ERR wrong number of arguments for 'config|set' command".to_owned());
+    };
+    let mut changes: Vec<Change> = Vec::with_capacity(pairs.len());
+    for [name, value] in pairs {
+        let given = text_of(name);
+        let refused = |why: &str| format!("ERR CONFIG SET failed (possibly related to argument '{given}') - {why}");
+        match Change::parse(call.shared(), &call.thread.config, &given, &text_of(value)) {
+            Ok(change) if changes.iter().any(|other| other.name == change.name) => {
+                return Err(refused("duplicate parameter"));
+            }
+            Ok(change) => changes.push(change),
+            Err(Refusal::Because(why)) => return Err(refused(&why)),
+            Err(Refusal::Unknown) => {
+                return Err(format!("ERR Unknown option or number of arguments for CONFIG SET - '{given}'"));
+            }
+        }
+    }
+    Ok(changes)
+}

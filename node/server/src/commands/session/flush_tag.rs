@@ -1,0 +1,49 @@
+//! FLUSHTAG: any member has all shards flush a tag, and replies once they have.
+
+use ringmaster_engine::{ReplyBuf, tag_of};
+use ringmaster_ring::Feature;
+
+use super::{Call, RequestOutcome};
+use crate::commands::dispatch::NO_RING;
+
+const TOO_NEW: &str =
+    "ERR tags can be flushed once all members run a version that supports them: an upgrade is under way";
+const NOT_EVERYWHERE: &str =
+    "TRYAGAIN The tag was not flushed in all shards: one is not served, or has no room for more flushes yet";
+
+impl super::Session {
+    /// Nobody waits for the present request any more. The next FLUSHTAG must not take its outcome.
+    pub(crate) fn give_up_flush_of_tag(&mut self) {
+        self.flushing_tag = None;
+    }
+}
+
+/// The request is parked while the shards are asked.
+pub(super) fn flush_tag(call: &mut Call<'_>, reply: &mut ReplyBuf) -> RequestOutcome {
+    if let Some(flushing) = &call.session.flushing_tag {
+        match flushing.outcome() {
+            None => return RequestOutcome::Parked,
+            Some(true) => reply.ok(),
+            Some(false) => reply.error(NOT_EVERYWHERE),
+        }
+        call.session.flushing_tag = None;
+        return RequestOutcome::Replied;
+    }
+    if call.session.shares.held_bytes() > 0 {
+        // Other members still execute requests that came before it, and these may set keys with the tag.
+        return RequestOutcome::Parked;
+    }
+    let (shared, tag) = (call.shared(), tag_of(call.arg(1)));
+    shared.note_use(call.now);
+    if call.topology().is_some_and(|topology| !topology.ring.has(Feature::Extensions)) {
+        reply.error(TOO_NEW);
+        return RequestOutcome::Replied;
+    }
+    let begin = |_| shared.flush_tag(call.session.db, tag, &call.session.client);
+    call.session.flushing_tag = call.topology().and_then(begin);
+    if call.session.flushing_tag.is_some() {
+        return RequestOutcome::Parked;
+    }
+    reply.error(NO_RING);
+    RequestOutcome::Replied
+}

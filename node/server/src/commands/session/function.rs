@@ -1,0 +1,258 @@
+//! FUNCTION: the libraries whose functions FCALL runs. `script` runs them.
+
+use std::rc::Rc;
+use std::time::Duration;
+
+use ringmaster_engine::{
+    Function, Library, LibraryChange, QueuedScript, ReplyBuf, SubcommandError, dump_libraries, matches_glob_any_case,
+    read_libraries, script_id,
+};
+use ringmaster_replica::Mono;
+use ringmaster_runtime::env::boot_now;
+use ringmaster_script::{Host, HostReply, Interpreter, Script, Tick, library_name};
+
+use super::script;
+use super::{Call, RequestOutcome};
+use crate::state::thread::Thread;
+
+/// For how long the code of a library may run when it is loaded.
+const LOADING_MAX: Duration = Duration::from_millis(500);
+
+/// What a library runs against while it is loaded: it can only write to the log.
+#[derive(Default)]
+struct Loading {
+    began: Option<Mono>,
+}
+
+impl Host for Loading {
+    fn call(&mut self, _: &[&[u8]], reply: &mut ReplyBuf) -> HostReply {
+        reply.error("ERR no command can be called while a library is loaded");
+        HostReply::Replied
+    }
+
+    fn permits(&mut self, _: &[&[u8]]) -> Option<bool> {
+        None
+    }
+
+    fn log(&mut self, level: u8, text: &str) {
+        script::log(level, text);
+    }
+
+    fn tick(&mut self, _: usize) -> Tick {
+        let now = boot_now();
+        let took = now.since(*self.began.get_or_insert(now));
+        if took > LOADING_MAX { Tick::End("FUNCTION LOAD timeout") } else { Tick::GoOn }
+    }
+}
+
+/// A function that a library registers, as this interpreter runs it.
+pub(super) fn find(thread: &Thread, interpreter: &Interpreter, name: &[u8]) -> Result<Rc<Script>, String> {
+    const NOT_FOUND: &str = "ERR Function not found";
+    let library = thread.shared.engine.library_of(name).ok_or(NOT_FOUND)?;
+    let functions = interpreter.library(&library.id(), &library.code, &mut Loading::default())?;
+    let exact = functions.iter().find(|function| function.name.as_bytes() == name);
+    let found = exact.or_else(|| functions.iter().find(|function| function.name.as_bytes().eq_ignore_ascii_case(name)));
+    Ok(Rc::clone(&found.ok_or(NOT_FOUND)?.script))
+}
+
+/// `FUNCTION LOAD|DELETE|FLUSH|LIST|DUMP|RESTORE|STATS|KILL`.
+pub(super) fn function(call: &mut Call<'_>, reply: &mut ReplyBuf) -> RequestOutcome {
+    let Some((change, answer)) = answer_or_change(call.thread, call.args, reply) else {
+        return RequestOutcome::Replied;
+    };
+    let engine = &call.thread.shared.engine;
+    script::change(call, reply, |ctx, reply| {
+        let mark = reply.len();
+        let executed = engine.change_libraries(&change, ctx, reply);
+        answer.write(mark, reply);
+        executed.into()
+    })
+}
+
+/// The same in a transaction.
+pub(super) fn run_queued(thread: &Thread, args: &[&[u8]], script: QueuedScript<'_, '_>, reply: &mut ReplyBuf) {
+    if let Some((change, answer)) = answer_or_change(thread, args, reply) {
+        let mark = reply.len();
+        script.change_libraries(&change, reply);
+        answer.write(mark, reply);
+    }
+}
+
+/// The reply to a change that was made.
+enum ChangeReply {
+    Done,
+    Name(String),
+}
+
+impl ChangeReply {
+    /// Writes it, unless an error stands there.
+    fn write(&self, mark: usize, reply: &mut ReplyBuf) {
+        match self {
+            _ if reply.len() > mark => {}
+            Self::Done => reply.ok(),
+            Self::Name(name) => reply.bulk(name.as_bytes()),
+        }
+    }
+}
+
+/// Writes the reply, or says what is to be changed.
+fn answer_or_change(thread: &Thread, args: &[&[u8]], reply: &mut ReplyBuf) -> Option<(LibraryChange, ChangeReply)> {
+    let [_, subcommand, rest @ ..] = args else { return None };
+    let engine = &thread.shared.engine;
+    let changed = match (subcommand.to_ascii_uppercase().as_slice(), rest) {
+        (b"LOAD", [options @ .., code]) => load(thread, options, code),
+        (b"DELETE", [name]) => {
+            let name = String::from_utf8_lossy(name).into_owned();
+            Ok((LibraryChange::Delete { name }, ChangeReply::Done))
+        }
+        (b"FLUSH", []) => Ok((LibraryChange::Flush, ChangeReply::Done)),
+        (b"FLUSH", [mode]) if mode.eq_ignore_ascii_case(b"sync") || mode.eq_ignore_ascii_case(b"async") => {
+            Ok((LibraryChange::Flush, ChangeReply::Done))
+        }
+        (b"FLUSH", [_]) => Err("ERR FUNCTION FLUSH only supports SYNC|ASYNC option".into()),
+        (b"FLUSH", _) => Err(SubcommandError::arguments(args).to_string()),
+        (b"RESTORE", [payload, policy @ ..]) => restore(thread, payload, policy),
+        (b"LIST", options) => match list(thread, options, reply) {
+            Ok(()) => return None,
+            Err(error) => Err(error),
+        },
+        (b"DUMP", _) => {
+            let libraries = engine.libraries();
+            reply.bulk(&dump_libraries(libraries.iter().map(|library| &*library.code)));
+            return None;
+        }
+        (b"STATS", _) => {
+            write_stats(thread, reply);
+            return None;
+        }
+        (b"KILL", _) => {
+            script::kill(thread, reply);
+            return None;
+        }
+        _ => {
+            let subcommands = [
+                "DELETE <library>",
+                "DUMP",
+                "FLUSH [ASYNC|SYNC]",
+                "KILL",
+                "LIST [LIBRARYNAME <pattern>] [WITHCODE]",
+                "LOAD [REPLACE] <code>",
+                "RESTORE <payload> [FLUSH|APPEND|REPLACE]",
+                "STATS",
+            ];
+            super::client::write_help("FUNCTION", &subcommands, reply);
+            return None;
+        }
+    };
+    changed.map_err(|error| reply.error(&error)).ok()
+}
+
+fn load(thread: &Thread, options: &[&[u8]], code: &[u8]) -> Result<(LibraryChange, ChangeReply), String> {
+    let unknown = |option: &&&[u8]| !option.eq_ignore_ascii_case(b"replace");
+    if let Some(option) = options.iter().find(unknown) {
+        return Err(format!("ERR Unknown option given: {}", ringmaster_engine::text_of(option)));
+    }
+    let library = read_library(thread, code)?;
+    let name = library.name.clone();
+    let change = LibraryChange::Put { libraries: vec![library], flush: false, replace: !options.is_empty() };
+    Ok((change, ChangeReply::Name(name)))
+}
+
+/// Runs the code once, to know its functions.
+fn read_library(thread: &Thread, code: &[u8]) -> Result<Library, String> {
+    let name = library_name(code)?;
+    let interpreter = thread.scripts.interpreter()?;
+    let registered = interpreter.library(&script_id(code), code, &mut Loading::default())?;
+    let functions = registered.iter().map(|function| Function {
+        name: function.name.clone(),
+        description: function.description.clone(),
+        flags: function.flags.clone(),
+    });
+    Ok(Library { name, code: code.into(), functions: functions.collect() })
+}
+
+fn restore(thread: &Thread, payload: &[u8], policy: &[&[u8]]) -> Result<(LibraryChange, ChangeReply), String> {
+    let (flush, replace) = match policy {
+        [] => (false, false),
+        [policy] if policy.eq_ignore_ascii_case(b"append") => (false, false),
+        [policy] if policy.eq_ignore_ascii_case(b"flush") => (true, false),
+        [policy] if policy.eq_ignore_ascii_case(b"replace") => (false, true),
+        _ => return Err("ERR Wrong restore policy given, value should be either FLUSH, APPEND or REPLACE.".into()),
+    };
+    let codes = read_libraries(payload, thread.shared.scripts.memory_bytes_max())?;
+    let libraries = codes.iter().map(|code| read_library(thread, code)).collect::<Result<_, _>>()?;
+    Ok((LibraryChange::Put { libraries, flush, replace }, ChangeReply::Done))
+}
+
+fn list(thread: &Thread, mut options: &[&[u8]], reply: &mut ReplyBuf) -> Result<(), String> {
+    let (mut pattern, mut with_code) = (None, false);
+    while let [word, behind @ ..] = options {
+        options = behind;
+        if word.eq_ignore_ascii_case(b"withcode") {
+            with_code = true;
+        } else if word.eq_ignore_ascii_case(b"libraryname") && pattern.is_none() {
+            let (name, behind) = behind.split_first().ok_or("ERR library name argument was not given")?;
+            (pattern, options) = (Some(*name), behind);
+        } else {
+            return Err(format!("ERR Unknown argument {}", ringmaster_engine::text_of(word)));
+        }
+    }
+    let mut libraries = thread.shared.engine.libraries();
+    libraries.retain(|library| pattern.is_none_or(|pattern| matches_glob_any_case(pattern, library.name.as_bytes())));
+    reply.array(libraries.len());
+    for library in libraries {
+        let Library { name, code, functions } = &*library;
+        reply.map(if with_code { 4 } else { 3 });
+        reply.bulk(b"library_name");
+        reply.bulk(name.as_bytes());
+        reply.bulk(b"engine");
+        reply.bulk(b"LUA");
+        reply.bulk(b"functions");
+        reply.array(functions.len());
+        for Function { name, description, flags } in functions {
+            reply.map(3);
+            reply.bulk(b"name");
+            reply.bulk(name.as_bytes());
+            reply.bulk(b"description");
+            match description {
+                Some(text) => reply.bulk(text),
+                None => reply.null(),
+            }
+            reply.bulk(b"flags");
+            reply.set(flags.len());
+            flags.iter().for_each(|flag| reply.simple(flag));
+        }
+        if with_code {
+            reply.bulk(b"library_code");
+            reply.bulk(code);
+        }
+    }
+    Ok(())
+}
+
+fn write_stats(thread: &Thread, reply: &mut ReplyBuf) {
+    let libraries = thread.shared.engine.libraries();
+    reply.map(2);
+    reply.bulk(b"running_script");
+    match thread.shared.scripts.running_function() {
+        None => reply.null(),
+        Some((request, took)) => {
+            reply.map(3);
+            reply.bulk(b"name");
+            reply.bulk(request.get(1).map(Vec::as_slice).unwrap_or_default());
+            reply.bulk(b"command");
+            reply.array(request.len());
+            request.iter().for_each(|word| reply.bulk(word));
+            reply.bulk(b"duration_ms");
+            reply.integer(i64::try_from(took.as_millis()).unwrap_or(i64::MAX));
+        }
+    }
+    reply.bulk(b"engines");
+    reply.map(1);
+    reply.bulk(b"LUA");
+    reply.map(2);
+    reply.bulk(b"libraries_count");
+    reply.count(libraries.len());
+    reply.bulk(b"functions_count");
+    reply.count(libraries.iter().map(|library| library.functions.len()).sum());
+}

@@ -1,0 +1,349 @@
+//! INFO: one function a section.
+//!
+//! Dashboards and exporters read many fields without asking whether they are there. What cannot happen here has the value that it has in a
+//! server to which it has not happened.
+
+use std::fmt::{Display, Write as _};
+use std::sync::atomic::Ordering;
+
+use ringmaster_engine::{DATABASES, ReplyBuf};
+use ringmaster_runtime::memory::{defrag, resident_bytes};
+
+use super::{Call, replication};
+use crate::state::REDIS_VERSION;
+use crate::state::pubsub::Kind;
+use crate::state::{config, process};
+
+/// Appends a section's lines to the text.
+type Section = fn(&Call<'_>, &mut Lines);
+
+/// The sections in their order, and whether they are shown when none is named.
+const SECTIONS: [(&str, &str, bool, Section); 13] = [
+    ("server", "Server", true, server),
+    ("clients", "Clients", true, clients),
+    ("memory", "Memory", true, memory),
+    ("persistence", "Persistence", true, super::persistence::section),
+    ("stats", "Stats", true, stats),
+    ("replication", "Replication", true, |call, lines| replication::section(call, &mut lines.0)),
+    ("cpu", "CPU", true, cpu),
+    ("modules", "Modules", true, |_, _| {}),
+    ("commandstats", "Commandstats", false, commandstats),
+    ("errorstats", "Errorstats", true, errorstats),
+    ("latencystats", "Latencystats", false, latencystats),
+    ("cluster", "Cluster", true, cluster),
+    ("keyspace", "Keyspace", true, keyspace),
+];
+
+/// What the clients of a bucket are told instead: nothing that others do changes it.
+const OF_BUCKET: [(&str, &str, bool, Section); 6] = [
+    ("server", "Server", true, server),
+    ("memory", "Memory", true, memory_of_bucket),
+    ("persistence", "Persistence", true, |call, lines| lines.add("loading", u8::from(call.topology().is_none()))),
+    ("replication", "Replication", true, |call, lines| {
+        lines.add("role", if call.is_master() { "master" } else { "slave" })
+    }),
+    ("cluster", "Cluster", true, cluster),
+    ("keyspace", "Keyspace", true, keyspace_of_bucket),
+];
+
+#[derive(Default)]
+pub(super) struct Lines(String);
+
+impl Lines {
+    pub(super) fn add(&mut self, name: &str, value: impl Display) {
+        // Writing to a string does not fail.
+        let _ = write!(self.0, "{name}:{value}\r\n");
+    }
+
+    /// Several fields with the same value.
+    pub(super) fn add_all(&mut self, value: impl Display, names: &str) {
+        names.split_ascii_whitespace().for_each(|name| self.add(name, &value));
+    }
+
+    /// A number of bytes, also as people read it.
+    fn add_bytes(&mut self, name: &str, bytes: u64) {
+        self.add(name, bytes);
+        self.add(&format!("{name}_human"), human(bytes));
+    }
+}
+
+/// `INFO [section…]`, where `all`, `everything` and `default` name several.
+pub(super) fn info(call: &Call<'_>, reply: &mut ReplyBuf) {
+    let asked: Vec<String> =
+        call.args_from(1).iter().map(|name| String::from_utf8_lossy(name).to_ascii_lowercase()).collect();
+    let wants = |name: &str, by_default: bool| {
+        (asked.is_empty() && by_default)
+            || asked.iter().any(|asked| match asked.as_str() {
+                "all" | "everything" => true,
+                "default" => by_default,
+                asked => asked == name,
+            })
+    };
+    let mut lines = Lines(String::with_capacity(8 << 10));
+    let sections: &[_] = if call.session.bucket().is_some() { &OF_BUCKET } else { &SECTIONS };
+    for &(name, title, by_default, section) in sections {
+        if wants(name, by_default) {
+            if !lines.0.is_empty() {
+                lines.0.push_str("\r\n");
+            }
+            let _ = write!(lines.0, "# {title}\r\n");
+            section(call, &mut lines);
+        }
+    }
+    reply.verbatim("txt", lines.0.as_bytes());
+}
+
+fn server(call: &Call<'_>, lines: &mut Lines) {
+    let (shared, config) = (call.shared(), &call.thread.config);
+    let uptime_s = shared.uptime_ms() / 1_000;
+    lines.add("redis_version", REDIS_VERSION);
+    lines.add("server_name", "ringmaster");
+    lines.add("ringmaster_version", env!("CARGO_PKG_VERSION"));
+    lines.add("redis_git_sha1", "00000000");
+    lines.add_all(0, "redis_git_dirty redis_build_id");
+    lines.add("redis_mode", if call.sees_cluster() { "cluster" } else { "standalone" });
+    lines.add("os", process::system());
+    lines.add("arch_bits", usize::BITS);
+    lines.add("multiplexing_api", "epoll");
+    lines.add("process_id", std::process::id());
+    lines.add("process_supervised", "no");
+    // As long as Redis's; new at each start of the process.
+    lines.add("run_id", format_args!("{:0>40}", shared.holder.boot.to_string()));
+    lines.add("tcp_port", config.client_port);
+    lines.add("server_time_usec", ringmaster_runtime::env::wall_now_us());
+    lines.add("uptime_in_seconds", uptime_s);
+    lines.add("uptime_in_days", uptime_s / 86_400);
+    lines.add_all(10, "hz configured_hz");
+    // Seconds in 24 bits.
+    lines.add("lru_clock", call.wall.0 / 1_000 % (1 << 24));
+    lines.add("executable", std::env::current_exe().unwrap_or_default().display());
+    lines.add("config_file", "");
+    lines.add("io_threads_active", config.threads);
+}
+
+fn clients(call: &Call<'_>, lines: &mut Lines) {
+    let shared = call.shared();
+    let clients = shared.registry.all();
+    let watched = |client: &&_| watched_keys(client) > 0;
+    lines.add("connected_clients", clients.len());
+    lines.add("cluster_connections", 0);
+    lines.add("maxclients", call.thread.limits().connections_max);
+    lines.add("client_recent_max_input_buffer", largest(&clients, |shown| &shown.query_bytes));
+    lines.add("client_recent_max_output_buffer", largest(&clients, |shown| &shown.reply_bytes));
+    lines.add("blocked_clients", shared.registry.blocked());
+    lines.add("tracking_clients", shared.tracking.clients());
+    lines.add("pubsub_clients", clients.iter().filter(|client| client.is_subscriber()).count());
+    lines.add("watching_clients", clients.iter().filter(watched).count());
+    lines.add("clients_in_timeout_table", 0);
+    lines.add("total_watched_keys", clients.iter().map(watched_keys).sum::<usize>());
+    // To count them, each lane has to be locked.
+    if !call.session.holds_lanes {
+        lines.add("total_blocking_keys", shared.engine.waiting());
+    }
+}
+
+fn watched_keys(client: &std::sync::Arc<crate::state::registry::Client>) -> usize {
+    client.shown.watched.load(Ordering::Relaxed)
+}
+
+/// The greatest of one number that is shown of each client.
+fn largest(
+    clients: &[std::sync::Arc<crate::state::registry::Client>],
+    number: fn(&crate::state::registry::Shown) -> &std::sync::atomic::AtomicUsize,
+) -> usize {
+    clients.iter().map(|client| number(&client.shown).load(Ordering::Relaxed)).max().unwrap_or(0)
+}
+
+fn memory(call: &Call<'_>, lines: &mut Lines) {
+    let (shared, engine) = (call.shared(), &call.shared().engine);
+    let (used, limit) = (engine.used_bytes(), engine.maxmemory_bytes());
+    let peak = shared.note_used_bytes();
+    let resident = resident_bytes().unwrap_or(used);
+    let (scripts, script_bytes) = engine.scripts_kept();
+    lines.add_bytes("used_memory", used);
+    lines.add_bytes("used_memory_rss", resident);
+    lines.add_bytes("used_memory_peak", peak);
+    lines.add("used_memory_peak_perc", format_args!("{:.2}%", percent(used, peak)));
+    // The program and its threads, and what is held for clients and replicas.
+    let backlog = engine.log().lag_after(engine.log().kept_after()).lacks_bytes as u64;
+    let (startup, clients) = (shared.startup_bytes, shared.registry.memory_bytes() as u64);
+    let overhead = startup.saturating_add(clients).saturating_add(backlog);
+    let accounted = used.saturating_add(overhead);
+    lines.add("used_memory_overhead", overhead);
+    lines.add("used_memory_startup", startup);
+    lines.add("used_memory_dataset", used);
+    lines.add("used_memory_dataset_perc", format_args!("{:.2}%", percent(used, used)));
+    let defrag = defrag::figures();
+    lines.add("allocator_allocated", used);
+    lines.add("allocator_active", used.saturating_add(defrag.fragmented_bytes));
+    lines.add("allocator_resident", resident);
+    lines.add_bytes("total_system_memory", process::system_bytes().unwrap_or(0));
+    let lua = shared.registry.all().iter().map(|client| client.script_bytes()).sum::<usize>();
+    lines.add_bytes("used_memory_lua", lua as u64);
+    lines.add_bytes("used_memory_scripts", script_bytes as u64);
+    lines.add("number_of_cached_scripts", scripts);
+    lines.add_bytes("maxmemory", limit);
+    lines.add("maxmemory_policy", engine.eviction());
+    let beside = resident.saturating_sub(accounted);
+    let fragmentation = percent(used.saturating_add(defrag.fragmented_bytes), used) / 100.0;
+    lines.add("allocator_frag_ratio", format_args!("{fragmentation:.2}"));
+    lines.add("allocator_frag_bytes", defrag.fragmented_bytes);
+    lines.add_all(
+        format_args!("{:.2}", percent(resident, accounted) / 100.0),
+        "allocator_rss_ratio mem_fragmentation_ratio",
+    );
+    lines.add_all(beside, "allocator_rss_bytes mem_fragmentation_bytes");
+    lines.add("rss_overhead_ratio", "1.00");
+    lines.add_all(0, "rss_overhead_bytes mem_not_counted_for_evict");
+    lines.add_all(0, "mem_clients_slaves mem_cluster_links mem_aof_buffer");
+    lines.add("mem_clients_normal", clients);
+    lines.add("mem_replication_backlog", backlog);
+    lines.add("mem_allocator", "mimalloc");
+    lines.add("active_defrag_running", u8::from(defrag.is_running));
+    lines.add("memory_pressure", ringmaster_runtime::memory::level());
+}
+
+fn percent(part: u64, whole: u64) -> f64 {
+    if whole == 0 { 100.0 } else { part as f64 * 100.0 / whole as f64 }
+}
+
+fn stats(call: &Call<'_>, lines: &mut Lines) {
+    let (shared, engine) = (call.shared(), &call.shared().engine);
+    let (totals, rates) = (shared.stats(), &shared.rates);
+    let kbps = |bytes: &std::sync::atomic::AtomicU64| format!("{:.2}", bytes.load(Ordering::Relaxed) as f64 / 1_024.0);
+    lines.add("total_connections_received", totals.connections_accepted);
+    lines.add("total_commands_processed", totals.commands);
+    lines.add("instantaneous_ops_per_sec", rates.commands.load(Ordering::Relaxed));
+    lines.add("total_net_input_bytes", totals.bytes_read);
+    lines.add("total_net_output_bytes", totals.bytes_written);
+    lines.add("instantaneous_input_kbps", kbps(&rates.bytes_read));
+    lines.add("instantaneous_output_kbps", kbps(&rates.bytes_written));
+    lines.add("rejected_connections", totals.connections_refused);
+    lines.add("expired_keys", engine.expired_keys());
+    lines.add("expired_stale_perc", "0.00");
+    lines.add_all(0, "expired_time_cap_reached_count expire_cycle_cpu_milliseconds");
+    let refills = engine.refill_counts();
+    lines.add("refill_keys", refills.keys);
+    lines.add("refill_tokens", refills.given);
+    lines.add("refills_refused", refills.refused);
+    lines.add("evicted_keys", engine.evicted_keys());
+    lines.add("evicted_clients", shared.registry.evicted());
+    lines.add_all(0, "evicted_scripts total_eviction_exceeded_time current_eviction_exceeded_time");
+    lines.add("keyspace_hits", totals.keyspace_hits);
+    lines.add("keyspace_misses", totals.keyspace_misses);
+    lines.add("pubsub_channels", shared.pubsub.count(Kind::Channel));
+    lines.add("pubsub_patterns", shared.pubsub.count(Kind::Pattern));
+    lines.add("pubsubshard_channels", shared.pubsub.count(Kind::ShardChannel));
+    lines.add_all(
+        0,
+        "latest_fork_usec total_forks migrate_cached_sockets slave_expires_tracked_keys active_defrag_misses \
+         active_defrag_key_hits active_defrag_key_misses unexpected_error_replies",
+    );
+    lines.add("active_defrag_hits", defrag::figures().moved);
+    lines.add("total_error_replies", totals.errors);
+    lines.add("acl_access_denied_auth", totals.auth_failures);
+    lines.add("client_output_buffer_limit_disconnections", totals.slow_readers);
+    // What only members here have.
+    lines.add("moved_replies", totals.moved);
+    lines.add("parked_requests", totals.parked);
+    lines.add("rerun_reads", totals.rerun);
+    lines.add("unanswerable_connections", totals.unanswerable);
+    lines.add("protocol_errors", totals.protocol_errors);
+}
+
+fn cpu(_: &Call<'_>, lines: &mut Lines) {
+    let used = process::cpu_times().unwrap_or_default();
+    lines.add("used_cpu_sys", format_args!("{:.6}", used.system_s));
+    lines.add("used_cpu_user", format_args!("{:.6}", used.user_s));
+    lines.add_all("0.000000", "used_cpu_sys_children used_cpu_user_children");
+}
+
+fn commandstats(call: &Call<'_>, lines: &mut Lines) {
+    for command in call.shared().stats.by_command() {
+        let per_call = command.execution_us as f64 / command.calls.max(1) as f64;
+        let of_command = format_args!(
+            "calls={},usec={},usec_per_call={per_call:.2},rejected_calls={},failed_calls={}",
+            command.calls, command.execution_us, command.rejected, command.failed
+        )
+        .to_string();
+        lines.add(&format!("cmdstat_{}", command.name), of_command);
+    }
+}
+
+fn errorstats(call: &Call<'_>, lines: &mut Lines) {
+    for (code, count) in call.shared().stats.errors() {
+        lines.add(&format!("errorstat_{code}"), format_args!("count={count}"));
+    }
+}
+
+fn latencystats(call: &Call<'_>, lines: &mut Lines) {
+    if !config::tracks_latency(call.shared()) {
+        return;
+    }
+    let percentiles = config::percentiles(call.shared());
+    for command in call.shared().stats.by_command() {
+        let times = percentiles.iter().map(|p| format!("p{p}={}.000", command.times.percentile(*p)));
+        lines.add(&format!("latency_percentiles_usec_{}", command.name), times.collect::<Vec<_>>().join(","));
+    }
+}
+
+fn cluster(call: &Call<'_>, lines: &mut Lines) {
+    lines.add("cluster_enabled", u8::from(call.sees_cluster()));
+}
+
+fn keyspace(call: &Call<'_>, lines: &mut Lines) {
+    let engine = &call.shared().engine;
+    if call.session.holds_lanes {
+        // To count the keys of a lane it has to be locked.
+        return;
+    }
+    let databases = if call.thread.config.cluster_mode { 1 } else { DATABASES };
+    for db in 0..databases {
+        database(call, &format!("db{db}"), (db, engine.dbsize(db)), lines);
+    }
+}
+
+/// The line of a database with so many keys, if it has any.
+fn database(call: &Call<'_>, name: &str, (db, keys): (u8, u64), lines: &mut Lines) {
+    if keys == 0 {
+        return;
+    }
+    let engine = &call.shared().engine;
+    // Others write between the two counts.
+    let expires = engine.volatile_in(db).min(keys);
+    let mean_ms = if expires > 0 { engine.mean_ttl_ms(db, call.wall) } else { 0 };
+    lines.add(name, format_args!("keys={keys},expires={expires},avg_ttl={mean_ms}"));
+}
+
+fn memory_of_bucket(call: &Call<'_>, lines: &mut Lines) {
+    let (engine, db) = (&call.shared().engine, call.session.db);
+    lines.add_bytes("used_memory", engine.bucket_use(db).bytes);
+    lines.add_bytes("maxmemory", engine.bucket_bytes_max(db) as u64);
+    lines.add("maxmemory_policy", engine.eviction().in_buckets());
+}
+
+fn keyspace_of_bucket(call: &Call<'_>, lines: &mut Lines) {
+    let db = call.session.db;
+    database(call, "db0", (db, call.shared().engine.bucket_use(db).keys), lines);
+}
+
+/// A number of bytes as Redis shortens it.
+fn human(bytes: u64) -> String {
+    const UNITS: [(&str, u32); 4] = [("T", 40), ("G", 30), ("M", 20), ("K", 10)];
+    match UNITS.iter().find(|(_, shift)| bytes >> shift > 0) {
+        Some((unit, shift)) => format!("{:.2}{unit}", bytes as f64 / (1u64 << shift) as f64),
+        None => format!("{bytes}B"),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn bytes_are_shortened_as_redis_does() {
+        for (bytes, text) in [(0, "0B"), (1_023, "1023B"), (1 << 10, "1.00K"), (1_610_612_736, "1.50G")] {
+            assert_eq!(human(bytes), text);
+        }
+    }
+}

@@ -1,0 +1,292 @@
+//! Whether a connection's user may do what it asks for.
+//!
+//! For a user who may do everything, the check costs one comparison: the session keeps the version of the users at which it found this out.
+//! Any other user is checked at each request. After a change of the users, every session looks its user up once.
+
+use std::sync::Arc;
+
+use ringmaster_engine::CommandSpec;
+use ringmaster_ring::BUCKET_DATABASES;
+
+use super::Session;
+use crate::state::Shared;
+use crate::state::acl::{Acl, Asked, Context, Denied, LogEntry, OwnBucket, User};
+use crate::state::pubsub::Kind;
+use crate::state::registry::Client;
+
+/// The user of a connection.
+#[derive(Debug)]
+pub(super) struct Identity {
+    user: Arc<User>,
+    /// The version of the users at which `user` was looked up.
+    looked_up: u64,
+    /// The same version if the user may do everything; otherwise 0, which is never a version.
+    unrestricted_at: u64,
+    /// The client has authenticated, or need not.
+    authenticated: bool,
+    /// The present request is parked while it changes users. It was permitted before that change, which is what counts.
+    pub(super) awaits_own_change: bool,
+    /// The user name and the password that the client authenticated with. They are kept only if its requests may have to be forwarded.
+    credentials: Option<(Vec<u8>, Vec<u8>)>,
+}
+
+impl Identity {
+    /// The identity of a client that has just connected.
+    pub(super) fn new(acl: &Acl) -> Self {
+        let looked_up = acl.version();
+        let user = acl.default_user().unwrap_or_else(|| Arc::new(User::nobody()));
+        let unrestricted_at = if user.permits_everything() { looked_up } else { 0 };
+        let authenticated = !acl.is_authentication_required();
+        Self { user, looked_up, unrestricted_at, authenticated, awaits_own_change: false, credentials: None }
+    }
+
+    fn become_user(&mut self, user: Arc<User>, version: u64) {
+        self.looked_up = version;
+        self.unrestricted_at = if user.permits_everything() { version } else { 0 };
+        self.user = user;
+    }
+
+    /// Looks the user up again, if the users have changed.
+    fn refresh(&mut self, acl: &Acl) {
+        let version = acl.version();
+        if self.looked_up != version {
+            // If the user was deleted, its connections are being closed. Those of a bucket may do nothing until then, and get nothing of a namesake.
+            let user = match acl.user(self.user.name()) {
+                Some(user) if user.bucket() == self.user.bucket() => user,
+                None if self.user.bucket().is_none() => Arc::clone(&self.user),
+                _ => Arc::new(User::nobody()),
+            };
+            self.become_user(user, version);
+        }
+    }
+}
+
+/// What a script's commands are checked against, for a user who may not do everything.
+#[derive(Clone, Debug)]
+pub(super) struct Rights {
+    user: Arc<User>,
+    client: Arc<Client>,
+}
+
+impl Rights {
+    /// Why a script may not call a command, as the script is told. Each refusal is logged.
+    pub(super) fn refusal(&self, shared: &Shared, asked: &Asked<'_>) -> Option<String> {
+        let denied = self.user.check(asked).err()?;
+        let text = shortly(&denied, &self.user);
+        note(shared, &self.client, &self.user, denied, Context::Script);
+        Some(text)
+    }
+
+    pub(super) fn permits(&self, asked: &Asked<'_>) -> bool {
+        self.user.check(asked).is_ok()
+    }
+}
+
+impl Session {
+    pub(crate) fn is_authenticated(&self, acl: &Acl) -> bool {
+        self.identity.authenticated || !acl.is_authentication_required()
+    }
+
+    /// As [`Self::is_authenticated`], without a check whether authentication has become unnecessary.
+    pub(crate) fn has_authenticated(&self) -> bool {
+        self.identity.authenticated
+    }
+
+    pub(super) fn user(&self) -> &Arc<User> {
+        &self.identity.user
+    }
+
+    pub(crate) fn full_user_name(&self) -> &[u8] {
+        self.identity.user.full_name()
+    }
+
+    /// The bucket whose user the client is.
+    pub(crate) fn bucket(&self) -> Option<&OwnBucket> {
+        self.identity.user.bucket()
+    }
+
+    /// What the client authenticated with, if it had to.
+    pub(super) fn credentials(&self) -> Option<(&[u8], &[u8])> {
+        self.identity.credentials.as_ref().map(|(user, password)| (user.as_slice(), password.as_slice()))
+    }
+
+    /// Whether the user may do everything, as far as one comparison can tell.
+    pub(crate) fn is_unrestricted(&self, acl: &Acl) -> bool {
+        self.identity.unrestricted_at == acl.version()
+    }
+
+    /// Takes over a user, as looked up at some version of the users. `credentials` are for another member, to which the client's requests
+    /// may have to be forwarded.
+    pub(super) fn log_in(&mut self, (user, version): (Arc<User>, u64), credentials: Option<(Vec<u8>, Vec<u8>)>) {
+        match user.bucket_db() {
+            Some(db) => self.set_db(db),
+            None if BUCKET_DATABASES.contains(&self.db) => self.set_db(0),
+            None => {}
+        }
+        self.identity.become_user(user, version);
+        self.identity.authenticated = true;
+        self.identity.awaits_own_change = false;
+        self.identity.credentials = credentials;
+        self.show_user();
+    }
+
+    /// Makes the identity that of a client that has just connected.
+    pub(super) fn log_out(&mut self, acl: &Acl) {
+        self.identity = Identity::new(acl);
+        self.show_user();
+    }
+
+    /// The same for a client of HTTP, each of whose requests may be of another user.
+    pub(crate) fn start_anew(&mut self, shared: &Shared) {
+        self.set_db(0);
+        self.log_out(&shared.acl);
+    }
+
+    /// Makes the client the user of an open bucket, without a password. Returns whether there is such a user.
+    pub(crate) fn enter_bucket(&mut self, name: &str, db: u8, shared: &Shared) -> bool {
+        let version = shared.acl.version();
+        let user = shared.acl.user(name.as_bytes()).filter(|user| user.bucket_db() == Some(db));
+        user.map(|user| self.log_in((user, version), None)).is_some()
+    }
+
+    fn show_user(&self) {
+        self.client.names.lock().user = self.identity.user.name().to_vec();
+    }
+
+    /// Why the user may not execute a request; `None` if the user may. Each refusal is logged.
+    #[cold]
+    pub(crate) fn denial(&mut self, shared: &Shared, spec: &'static CommandSpec, args: &[&[u8]]) -> Option<String> {
+        self.identity.refresh(&shared.acl);
+        let was_permitted = std::mem::take(&mut self.identity.awaits_own_change) && spec.name == "acl";
+        if was_permitted || self.is_unrestricted(&shared.acl) || is_between_members(spec, args) {
+            return None;
+        }
+        self.client.note_name(spec);
+        let denied = self.identity.user.check(&Asked { spec, args, db: self.db_of(spec) }).err()?;
+        let text = shortly(&denied, &self.identity.user);
+        let context = if self.is_queueing() { Context::Multi } else { Context::TopLevel };
+        note(shared, &self.client, &self.identity.user, denied, context);
+        Some(text)
+    }
+
+    /// Why a command that MULTI queued may no longer be executed; `None` if it may.
+    pub(super) fn late_denial(&mut self, shared: &Shared, asked: &Asked<'_>) -> Option<String> {
+        self.identity.refresh(&shared.acl);
+        if self.is_unrestricted(&shared.acl) {
+            return None;
+        }
+        let denied = self.identity.user.check(asked).err()?;
+        let why = match denied {
+            Denied::Command { .. } => "no permission to execute the command or subcommand",
+            Denied::Key { .. } => "no permission to touch the specified keys",
+            Denied::Channel { .. } => "no permission to access one of the channels used as arguments",
+            Denied::Database { .. } => "no permission",
+        };
+        note(shared, &self.client, &self.identity.user, denied, Context::Multi);
+        Some(format!(
+            "NOPERM ACLs rules changed between the moment the transaction was accumulated and the EXEC call. \
+             This command is no longer allowed for the following reason: {why}"
+        ))
+    }
+
+    /// Tells any thread whether a request that is permitted now still is, with the arguments that it waits with.
+    pub(crate) fn stays_permitted(
+        &self,
+        shared: &Arc<Shared>,
+        spec: &'static CommandSpec,
+    ) -> impl Fn(&[&[u8]]) -> bool + Send + Sync + use<> {
+        let (shared, db) = (Arc::downgrade(shared), self.db);
+        let (user, version) = (Arc::clone(&self.identity.user), self.identity.looked_up);
+        move |args| {
+            let Some(shared) = shared.upgrade() else { return false };
+            let now = || shared.acl.user_by_full_name(user.full_name());
+            shared.acl.version() == version || now().is_some_and(|user| user.check(&Asked { spec, args, db }).is_ok())
+        }
+    }
+
+    /// What the client's scripts are checked against; `None` if they may do everything.
+    pub(super) fn rights(&mut self, shared: &Shared) -> Option<Rights> {
+        if self.is_unrestricted(&shared.acl) {
+            return None;
+        }
+        self.identity.refresh(&shared.acl);
+        let restricted = !self.is_unrestricted(&shared.acl);
+        restricted.then(|| Rights { user: Arc::clone(&self.identity.user), client: Arc::clone(&self.client) })
+    }
+
+    /// Whether the user may hear everything that the client is subscribed to. To be asked after the users have changed.
+    pub(crate) fn may_keep_subscriptions(&mut self, acl: &Acl) -> bool {
+        if self.identity.looked_up == acl.version() {
+            return true;
+        }
+        self.identity.refresh(acl);
+        let user = &self.identity.user;
+        let subscriptions = self.subscriptions.iter();
+        let mut heard =
+            subscriptions.flat_map(|subscriptions| Kind::ALL.into_iter().map(move |kind| (kind, subscriptions)));
+        heard.all(|(kind, subscriptions)| {
+            subscriptions.names(kind).iter().all(|name| user.may_hear(name, kind == Kind::Pattern))
+        })
+    }
+}
+
+/// A member that forwards a client's requests says so in the client's name. The client's user need not have the right to that command.
+pub(crate) fn is_between_members(spec: &CommandSpec, args: &[&[u8]]) -> bool {
+    spec.name == "client" && args.get(1).is_some_and(|subcommand| subcommand.eq_ignore_ascii_case(b"forwarded"))
+}
+
+/// The error for the client: it tells no more than the client must know.
+fn shortly(denied: &Denied, user: &User) -> String {
+    match denied {
+        Denied::Command { .. } => fully(denied, user),
+        Denied::Key { .. } => "No permissions to access a key".to_owned(),
+        Denied::Channel { .. } => "No permissions to access a channel".to_owned(),
+        Denied::Database { .. } => "No permissions to access database".to_owned(),
+    }
+}
+
+/// The error for an administrator.
+pub(super) fn fully(denied: &Denied, user: &User) -> String {
+    let user = String::from_utf8_lossy(user.name());
+    let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
+    match denied {
+        Denied::Command { name } => format!("User {user} has no permissions to run the '{name}' command"),
+        Denied::Key { key, .. } => format!("User {user} has no permissions to access the '{}' key", text(key)),
+        Denied::Channel { channel, .. } => {
+            format!("User {user} has no permissions to access the '{}' channel", text(channel))
+        }
+        Denied::Database { object } => format!("User {user} has no permissions to access database {object}"),
+    }
+}
+
+fn note(shared: &Shared, client: &Client, user: &User, denied: Denied, context: Context) {
+    let (reason, object) = match denied {
+        Denied::Command { name } => ("command", name.into_bytes()),
+        Denied::Key { key, .. } => ("key", key),
+        Denied::Channel { channel, .. } => ("channel", channel),
+        Denied::Database { object } => ("database", object.into_bytes()),
+    };
+    note_refusal(shared, client, user.name(), (reason, object), context);
+}
+
+/// Adds a refusal to the log of refusals.
+pub(super) fn note_refusal(
+    shared: &Shared,
+    client: &Client,
+    user: &[u8],
+    (reason, object): (&'static str, Vec<u8>),
+    context: Context,
+) {
+    let now_ms = ringmaster_runtime::env::wall_now_ms();
+    shared.acl.note_refusal(LogEntry {
+        count: 0,
+        reason,
+        context,
+        object,
+        user: user.to_vec(),
+        client: client.describe(shared.now_ms()),
+        id: 0,
+        created_ms: now_ms,
+        updated_ms: now_ms,
+    });
+}

@@ -1,0 +1,108 @@
+//! What clients ask of a member's disk: SAVE, BGSAVE, LASTSAVE, and the section of INFO. The log stands for Redis's AOF, a snapshot for its RDB.
+
+use ringmaster_engine::ReplyBuf;
+use ringmaster_ring::{StorageState, StorageStatus, SyncMode};
+use ringmaster_runtime::control_plane::StorageFacts;
+use ringmaster_runtime::env::boot_now;
+use ringmaster_runtime::stats::{Sample, SampleValue};
+
+use super::Call;
+use super::info::Lines;
+
+/// Without a disk, data is kept by the other copies of the shard.
+pub(super) const NO_SNAPSHOTS: &str =
+    "ERR this member keeps no snapshots on disk: its data is kept by the other copies of its shard";
+
+pub(super) fn save(call: &Call<'_>, reply: &mut ReplyBuf) {
+    match call.shared().storage.get() {
+        Some(_) => reply.error("ERR snapshots are written in the background only: use BGSAVE"),
+        None => reply.error(NO_SNAPSHOTS),
+    }
+}
+
+/// `BGSAVE [SCHEDULE|CANCEL]`.
+pub(super) fn bgsave(call: &Call<'_>, reply: &mut ReplyBuf) {
+    let storage = call.shared().storage.get();
+    let is_running = storage.is_some_and(|storage| storage.facts().is_snapshotting);
+    match call.args_from(1) {
+        [option] if option.eq_ignore_ascii_case(b"cancel") && is_running => {
+            reply.error("ERR a snapshot cannot be cancelled: the log may need it");
+        }
+        [option] if option.eq_ignore_ascii_case(b"cancel") => {
+            reply.error("ERR Background saving is currently not in progress or scheduled");
+        }
+        options if options.len() > 1 || options.iter().any(|option| !option.eq_ignore_ascii_case(b"schedule")) => {
+            reply.error("ERR syntax error");
+        }
+        _ => match storage {
+            None => reply.error(NO_SNAPSHOTS),
+            Some(storage) if storage.ask_for_snapshot() => reply.simple("Background saving started"),
+            Some(_) if is_running => reply.error("ERR Background save already in progress"),
+            Some(_) => reply.error("ERR this member does not write to its disk now: see INFO persistence"),
+        },
+    }
+}
+
+/// `LASTSAVE`.
+pub(super) fn lastsave(call: &Call<'_>, reply: &mut ReplyBuf) {
+    reply.integer(i64::try_from(last_save_s(call)).unwrap_or(i64::MAX));
+}
+
+/// When the last snapshot was taken. Without one it is when the process began, as in a server that has saved nothing since.
+fn last_save_s(call: &Call<'_>) -> u64 {
+    let snapshot = call.shared().storage.get().and_then(|storage| storage.facts().snapshot);
+    snapshot.map_or(call.wall.0.saturating_sub(call.shared().uptime_ms()), |(wall_ms, _)| wall_ms) / 1_000
+}
+
+pub(super) fn section(call: &Call<'_>, lines: &mut Lines) {
+    let storage = call.shared().storage.get();
+    let (facts, status) = storage.map(|storage| (storage.facts(), storage.status(boot_now()))).unzip();
+    let (facts, state) = (facts.unwrap_or_default(), status.as_ref().map(|status| status.state));
+    let outcome = |has_failed| if has_failed { "err" } else { "ok" };
+    // Clients wait for `loading:0` before they send commands: so they do while this member knows no ring, and during a restore.
+    let lacks_data = call.topology().is_none_or(|topology| topology.ring.settings.restoring.is_some());
+    lines.add("loading", u8::from(lacks_data || state == Some(StorageState::Loading)));
+    lines.add_all(0, "async_loading rdb_changes_since_last_save");
+    lines.add("rdb_bgsave_in_progress", u8::from(facts.is_snapshotting || facts.is_snapshot_asked_for));
+    lines.add("rdb_last_save_time", last_save_s(call));
+    lines.add("rdb_last_bgsave_status", outcome(facts.has_snapshot_failed));
+    lines.add_all(-1, "rdb_last_bgsave_time_sec rdb_current_bgsave_time_sec");
+    lines.add("rdb_saves", facts.snapshots);
+    lines.add_all(0, "rdb_last_cow_size rdb_last_load_keys_expired");
+    lines.add("rdb_last_load_keys_loaded", facts.keys_loaded);
+    lines.add("aof_enabled", u8::from(storage.is_some()));
+    lines.add_all(0, "aof_rewrite_in_progress aof_rewrite_scheduled");
+    lines.add_all(-1, "aof_last_rewrite_time_sec aof_current_rewrite_time_sec");
+    lines.add("aof_last_bgrewrite_status", "ok");
+    lines.add("aof_last_write_status", outcome(state == Some(StorageState::Stopped)));
+    lines.add_all(0, "aof_last_cow_size module_fork_in_progress module_fork_last_cow_size");
+    if let Some(status) = status {
+        of_disk(status, &facts, lines);
+    }
+    for Sample { name, value, .. } in storage.iter().flat_map(|storage| storage.tier_samples()) {
+        match value {
+            SampleValue::Gauge(value) => lines.add(name, value),
+            SampleValue::Counter(count) => lines.add(name, count),
+        }
+    }
+}
+
+fn of_disk(status: StorageStatus, facts: &StorageFacts, lines: &mut Lines) {
+    if status.state == StorageState::Loading {
+        lines.add("loading_loaded_bytes", facts.load_bytes.0);
+        lines.add("loading_total_bytes", facts.load_bytes.1);
+    }
+    let base_bytes = facts.snapshot.map_or(0, |(_, bytes)| bytes);
+    lines.add("aof_current_size", base_bytes.saturating_add(facts.replay_bytes));
+    lines.add("aof_base_size", base_bytes);
+    lines.add("storage_sync", if status.sync == SyncMode::Always { "always" } else { "every-second" });
+    lines.add("storage_state", format_args!("{:?}", status.state));
+    lines.add("storage_synced_offset", status.synced.seq);
+    lines.add("storage_unsynced_ms", status.unsynced_ms);
+    lines.add("storage_used_bytes", status.used_bytes);
+    lines.add("storage_capacity_bytes", status.capacity_bytes);
+    if let Some(problem) = status.problem {
+        lines.add("storage_problem", format_args!("{:?}", problem.cause));
+        lines.add("storage_problem_message", problem.message.replace(['\r', '\n'], " "));
+    }
+}

@@ -1,0 +1,239 @@
+//! SUBSCRIBE, PUBLISH and their kin, and what happens to subscribers when the member's role changes.
+//!
+//! Each name that is subscribed to gets a confirmation of its own, and none of them a reply besides.
+
+use std::sync::Arc;
+
+use ringmaster_engine::{Protocol, ReplyBuf, SubcommandError};
+use ringmaster_replica::Access;
+use ringmaster_ring::Slot;
+use ringmaster_runtime::bus::{Message, Scope};
+
+use super::{Call, RequestOutcome, Session, subcommand};
+use crate::commands::dispatch;
+use crate::proxy::agreed::ReplyMode;
+use crate::routing;
+use crate::state::last_call;
+use crate::state::pubsub::{Kind, PubSub, Subscriptions, is_about_keys};
+use crate::state::thread::Thread;
+use crate::state::topology::Topology;
+
+impl Session {
+    /// Whether only few commands are allowed, because replies could not be told from messages.
+    pub(crate) fn is_confined(&self, protocol: Protocol) -> bool {
+        protocol == Protocol::Resp2 && self.is_subscribed()
+    }
+
+    pub(crate) fn is_subscribed(&self) -> bool {
+        self.subscriptions.as_ref().is_some_and(|subscriptions| !subscriptions.is_empty())
+    }
+
+    /// The member's role or its slots may be other ones. Ends the subscriptions to channels of slots that another shard has now, with a push
+    /// for each, as Valkey does.
+    ///
+    /// Returns whether the client should connect to another member. It gets no pushes then: clients would take them for the end of
+    /// subscriptions that they ended themselves, and would not subscribe again.
+    ///
+    /// Subscribers of a retired member stay until its last call (`serve/last_call.rs`), since it hears all messages.
+    pub(crate) fn review_subscriptions(&mut self, thread: &Thread, reply: &mut ReplyBuf) -> bool {
+        let is_sent_on = last_call::sends_on(thread, &self.client);
+        let Some(subscriptions) = &mut self.subscriptions else { return false };
+        let topology = thread.rings.newest();
+        let is_primary = topology.as_deref().is_some_and(|topology| routing::is_primary(thread, topology));
+        // What happens to keys is told where it is done.
+        let silenced = subscriptions.began_at_primary && !is_primary && subscriptions.hear_of_keys();
+        let hears_ring = [Kind::Channel, Kind::Pattern].into_iter().any(|kind| subscriptions.count(kind) > 0);
+        if silenced || is_sent_on && hears_ring {
+            return true;
+        }
+        let has_no_slots = topology.as_deref().is_none_or(Topology::is_retired);
+        if thread.config.cluster_mode && !has_no_slots && subscriptions.count(Kind::ShardChannel) > 0 {
+            let (_, confirmation) = Kind::ShardChannel.confirmations();
+            for name in subscriptions.names(Kind::ShardChannel) {
+                if !dispatch::is_mine(thread, Slot::of_key(&name)) {
+                    subscriptions.remove(Kind::ShardChannel, &name);
+                    confirm(confirmation, Some(&name), subscriptions.count(Kind::ShardChannel), reply);
+                }
+            }
+        }
+        false
+    }
+
+    pub(crate) fn end_subscriptions(&mut self) {
+        self.subscriptions = None;
+    }
+
+    /// Whether what others have sent may go ahead of the present reply. Where that is not given, or is a part of another, it comes with the next
+    /// turn.
+    fn may_take_mail(&self) -> bool {
+        !self.in_transaction && self.reply_mode == ReplyMode::On
+    }
+}
+
+/// `SUBSCRIBE name…`, `PSUBSCRIBE`, `SSUBSCRIBE`.
+pub(super) fn subscribe(call: &mut Call<'_>, kind: Kind, reply: &mut ReplyBuf) -> RequestOutcome {
+    if kind == Kind::ShardChannel
+        && !hears_shard_of(call)
+        && let Some(refused) = elsewhere(call, reply)
+    {
+        return refused;
+    }
+    if kind != Kind::ShardChannel
+        && last_call::sends_on(call.thread, &call.session.client)
+        && let Some(name) = call.args.get(1)
+    {
+        dispatch::redirect(call.thread, &call.session.client, Slot::of_key(name), reply);
+        // Clients that overlook the error would take themselves for subscribed.
+        return RequestOutcome::Last;
+    }
+    let is_primary = call.is_master();
+    if !call.thread.config.cluster_mode && !is_primary && call.args.iter().skip(1).any(|name| is_about_keys(name)) {
+        return dispatch::elsewhere(call.thread, call.session, None, Access::Write, reply);
+    }
+    let session = &mut *call.session;
+    // Before the role is looked at next: whoever is subscribed hears of its loss.
+    session.client.listen_to_role();
+    let pubsub = &call.thread.shared.pubsub;
+    let client = &session.client;
+    let subscriptions = session
+        .subscriptions
+        .get_or_insert_with(|| Box::new(Subscriptions::new(Arc::clone(client), Arc::clone(pubsub))));
+    subscriptions.began_at_primary |= is_primary;
+    let (confirmation, _) = kind.confirmations();
+    for name in call.args.iter().skip(1) {
+        subscriptions.add(kind, name);
+        confirm(confirmation, Some(name), subscriptions.count(kind), reply);
+    }
+    // Users may have changed since this was permitted, when it was not yet known as a subscriber.
+    client.poke();
+    RequestOutcome::Replied
+}
+
+/// `UNSUBSCRIBE [name…]`, `PUNSUBSCRIBE`, `SUNSUBSCRIBE`: without names all of the kind.
+pub(super) fn unsubscribe(call: &mut Call<'_>, kind: Kind, reply: &mut ReplyBuf) {
+    let session = &mut *call.session;
+    let may_take_mail = session.may_take_mail();
+    let (_, confirmation) = kind.confirmations();
+    let Some(subscriptions) = &mut session.subscriptions else {
+        let names: Vec<Option<&[u8]>> = match call.args {
+            [_] => vec![None],
+            [_, names @ ..] => names.iter().map(|name| Some(*name)).collect(),
+            [] => Vec::new(),
+        };
+        return names.iter().for_each(|name| confirm(confirmation, *name, 0, reply));
+    };
+    let names: Vec<Box<[u8]>> = match call.args {
+        [_, names @ ..] if !names.is_empty() => names.iter().map(|name| Box::from(*name)).collect(),
+        _ => subscriptions.names(kind),
+    };
+    if names.is_empty() {
+        return confirm(confirmation, None, subscriptions.count(kind), reply);
+    }
+    for name in names {
+        subscriptions.remove(kind, &name);
+        if may_take_mail {
+            // What was sent before the end comes before its confirmation.
+            session.client.take_mail(reply);
+        }
+        confirm(confirmation, Some(&name), subscriptions.count(kind), reply);
+    }
+}
+
+/// `PUBLISH channel message`: to all members of the ring. The reply counts the subscribers of this one, as Redis Cluster does.
+pub(super) fn publish(call: &mut Call<'_>, reply: &mut ReplyBuf) {
+    send(call, Scope::Ring, reply);
+}
+
+/// `SPUBLISH channel message`: to the members of the shard that the channel's slot is in.
+pub(super) fn publish_in_shard(call: &mut Call<'_>, reply: &mut ReplyBuf) -> RequestOutcome {
+    if let Some(refused) = elsewhere(call, reply) {
+        return refused;
+    }
+    send(call, Scope::Shard, reply);
+    RequestOutcome::Replied
+}
+
+/// Publishes the request's message.
+fn send(call: &mut Call<'_>, scope: Scope, reply: &mut ReplyBuf) {
+    // Some clients only publish.
+    call.shared().note_use(call.now);
+    let message = Message::new(scope, call.arg(1), call.arg(2));
+    if call.session.in_transaction {
+        // It goes out once the transaction is executed.
+        let kind = if scope == Scope::Ring { Kind::Channel } else { Kind::ShardChannel };
+        reply.count(call.shared().pubsub.subscribers(kind, &message.channel));
+        call.session.unpublished.push(message);
+        return;
+    }
+    let reached = call.shared().publish(message);
+    if call.session.may_take_mail() {
+        call.session.client.take_mail(reply);
+    }
+    reply.count(reached);
+}
+
+/// `PUBSUB CHANNELS|NUMSUB|NUMPAT|SHARDCHANNELS|SHARDNUMSUB`: of this member. Scripts may ask, too.
+pub(super) fn pubsub(pubsub: &PubSub, args: &[&[u8]], reply: &mut ReplyBuf) {
+    let names = |kind: Kind, reply: &mut ReplyBuf| {
+        let pattern = args.get(2).copied();
+        let names = pubsub.names(kind, pattern);
+        reply.array(names.len());
+        names.iter().for_each(|name| reply.bulk(name));
+    };
+    let counts = |kind: Kind, reply: &mut ReplyBuf| {
+        let asked = args.get(2..).unwrap_or_default();
+        reply.array(asked.len().saturating_mul(2));
+        for name in asked {
+            reply.bulk(name);
+            reply.count(pubsub.subscribers(kind, name));
+        }
+    };
+    match subcommand(args).as_str() {
+        "CHANNELS" if args.len() <= 3 => names(Kind::Channel, reply),
+        "SHARDCHANNELS" if args.len() <= 3 => names(Kind::ShardChannel, reply),
+        "NUMSUB" => counts(Kind::Channel, reply),
+        "SHARDNUMSUB" => counts(Kind::ShardChannel, reply),
+        "NUMPAT" => reply.count(pubsub.count(Kind::Pattern)),
+        "HELP" => super::client::write_help(
+            "PUBSUB",
+            &[
+                "CHANNELS [<pattern>]",
+                "NUMPAT",
+                "NUMSUB [<channel> ...]",
+                "SHARDCHANNELS [<pattern>]",
+                "SHARDNUMSUB [<channel> ...]",
+            ],
+            reply,
+        ),
+        _ => reply.error(&SubcommandError::arguments(args).to_string()),
+    }
+}
+
+/// Whether this member is retired, and hears what is published in the shard of a request's channels until it ends. Redisson may ask it before it has read
+/// the topology again, and takes no redirection for an answer to SSUBSCRIBE.
+fn hears_shard_of(call: &Call<'_>) -> bool {
+    let Some(topology) = call.topology().filter(|topology| topology.is_retired()) else { return false };
+    let Ok(Some(slot)) = routing::slot_of(call.spec, call.args, true) else { return false };
+    topology.my_shard().is_some_and(|(_, shard)| shard.slots.iter().any(|range| range.contains(slot)))
+}
+
+/// What refuses or redirects a request about channels of shards: unlike other sessions' commands they have slots.
+fn elsewhere(call: &Call<'_>, reply: &mut ReplyBuf) -> Option<RequestOutcome> {
+    // SPUBLISH has one channel, and then the message.
+    let Ok(slot) = routing::slot_of(call.spec, call.args, call.thread.config.cluster_mode) else {
+        reply.error(dispatch::CROSS_SLOT);
+        return Some(RequestOutcome::Replied);
+    };
+    let slot = slot.filter(|slot| !dispatch::is_mine(call.thread, *slot))?;
+    Some(dispatch::redirect(call.thread, &call.session.client, slot, reply))
+}
+
+fn confirm(confirmation: &str, name: Option<&[u8]>, count: usize, reply: &mut ReplyBuf) {
+    reply.push(3);
+    reply.bulk(confirmation.as_bytes());
+    match name {
+        Some(name) => reply.bulk(name),
+        None => reply.null(),
+    }
+    reply.count(count);
+}

@@ -1,0 +1,201 @@
+//! ROLE, WAIT and the replication section of INFO: all offsets are sequences of the shard's one log.
+
+use std::fmt::Write as _;
+
+use ringmaster_engine::ReplyBuf;
+use ringmaster_replica::{Access, Admission, Ticket};
+use ringmaster_ring::{Holder, MemberId, ReplicaStatus, Seq};
+use ringmaster_runtime::control_plane::Replication;
+
+use super::{Call, RequestOutcome, parse};
+use crate::commands::dispatch;
+use crate::routing;
+use crate::state::thread::Thread;
+use crate::state::topology::Topology;
+
+impl Call<'_> {
+    /// Whether the ring names this process as its shard's primary.
+    pub(super) fn is_master(&self) -> bool {
+        self.topology().is_some_and(|topology| routing::is_primary(self.thread, &topology))
+    }
+
+    /// A script gets what the ring says: the control plane may be waiting for a lane that the script holds.
+    fn replication(&self) -> Replication {
+        if !self.session.holds_lanes {
+            return self.shared().control().replication();
+        }
+        let acknowledged = self.shared().engine.log().end();
+        let mut copies = Vec::new();
+        if let Some(topology) = self.topology()
+            && let Some((shard, _)) = topology.my_shard()
+        {
+            let others = topology.listed_members(shard).filter(|(member, _)| *member != topology.me);
+            copies.extend(others.filter_map(|(member, listed)| {
+                let copy = Holder { member, boot: listed.boot()? };
+                Some(ReplicaStatus { copy, acknowledged, lag_records: 0, in_sync: true, follows: true })
+            }));
+        }
+        Replication { copies, sync: None, linked: true }
+    }
+}
+
+/// `ROLE`.
+pub(super) fn role(call: &Call<'_>, reply: &mut ReplyBuf) {
+    let (topology, replication) = (call.topology(), call.shared().control().replication());
+    let offset = i64::try_from(call.shared().engine.log().end().seq.0).unwrap_or(i64::MAX);
+    if call.is_master() {
+        let copies = copies(call, topology.as_deref(), &replication);
+        reply.array(3);
+        reply.bulk(b"master");
+        reply.integer(offset);
+        reply.array(copies.len());
+        for copy in copies {
+            reply.array(3);
+            reply.bulk(copy.host.as_bytes());
+            reply.bulk(copy.port.to_string().as_bytes());
+            reply.bulk(copy.acknowledged.to_string().as_bytes());
+        }
+        return;
+    }
+    let (host, port) = topology.as_deref().and_then(|topology| primary_address(call, topology)).unwrap_or_default();
+    reply.array(5);
+    reply.bulk(b"slave");
+    reply.bulk(host.as_bytes());
+    reply.integer(port.into());
+    reply.bulk(link_state(&replication).as_bytes());
+    reply.integer(offset);
+}
+
+/// `WAIT replicas timeout-ms`: 0 waits without an end.
+pub(super) fn wait(call: &mut Call<'_>, reply: &mut ReplyBuf) -> RequestOutcome {
+    let (Some(copies), Some(timeout_ms)) = (parse::<usize>(call.arg(1)), parse::<i64>(call.arg(2))) else {
+        reply.error("ERR value is not an integer or out of range");
+        return RequestOutcome::Replied;
+    };
+    let Ok(timeout_ms) = u64::try_from(timeout_ms) else {
+        reply.error("ERR timeout is negative");
+        return RequestOutcome::Replied;
+    };
+    if !call.is_master()
+        && let Some(slot) = call.session.detoured.last.filter(|_| call.session.may_be_lent())
+    {
+        // Another member has executed its last writes.
+        return RequestOutcome::Forward(Some(slot));
+    }
+    // A client that wrote here is told what became of its writes, whoever is the primary by now.
+    if !call.is_master() && (call.session.wrote.is_none() || !call.thread.config.cluster_mode) {
+        if !call.thread.config.cluster_mode {
+            // The client does not know that there are several members.
+            return dispatch::elsewhere(call.thread, call.session, None, Access::Write, reply);
+        }
+        reply.error(
+            "ERR WAIT cannot be used with replica instances. Please also note that writes to replicas are just \
+                     local and are not propagated.",
+        );
+        return RequestOutcome::Replied;
+    }
+    if call.session.is_forwarded && call.session.wrote.is_none() {
+        // WAIT is also about what the client wrote at earlier primaries. A primary that serves has all of that in its log.
+        let (gate, log) = (&call.shared().gate, call.shared().engine.log());
+        if gate.may_execute(Access::Write, call.now) == Admission::Park {
+            return RequestOutcome::Parked;
+        }
+        call.session.wrote = Some((gate.ticket(Access::Write), log.end().seq));
+    }
+    let until = (timeout_ms > 0).then(|| call.now.plus(std::time::Duration::from_millis(timeout_ms)));
+    RequestOutcome::Awaiting { copies, until }
+}
+
+/// The replication section of INFO, without its heading.
+pub(super) fn section(call: &Call<'_>, out: &mut String) {
+    let (topology, replication) = (call.topology(), call.replication());
+    let end = call.shared().engine.log().end();
+    if call.is_master() {
+        let copies = copies(call, topology.as_deref(), &replication);
+        let _ = write!(out, "role:master\r\nconnected_slaves:{}\r\n", copies.len());
+        for (number, copy) in copies.iter().enumerate() {
+            let _ = write!(
+                out,
+                "slave{number}:ip={},port={},state=online,offset={},lag=0\r\n",
+                copy.host, copy.port, copy.acknowledged
+            );
+        }
+    } else {
+        let (host, port) = topology.as_deref().and_then(|topology| primary_address(call, topology)).unwrap_or_default();
+        let syncing = replication.sync.is_some();
+        let up = link_state(&replication) == "connected";
+        let _ = write!(
+            out,
+            "role:slave\r\nmaster_host:{host}\r\nmaster_port:{port}\r\nmaster_link_status:{}\r\nmaster_last_io_seconds_ago:{}\r\n\
+             master_sync_in_progress:{}\r\nslave_read_repl_offset:{}\r\nslave_repl_offset:{}\r\n",
+            if up { "up" } else { "down" },
+            if up { 0 } else { -1 },
+            u8::from(syncing),
+            end.seq,
+            end.seq,
+        );
+        if let Some(sync) = replication.sync {
+            let left = sync.bytes_total.saturating_sub(sync.bytes_done);
+            let _ = write!(
+                out,
+                "master_sync_total_bytes:{}\r\nmaster_sync_read_bytes:{}\r\nmaster_sync_left_bytes:{left}\r\n",
+                sync.bytes_total, sync.bytes_done
+            );
+        }
+        out.push_str("slave_read_only:1\r\nconnected_slaves:0\r\n");
+    }
+    let name = topology.as_deref().and_then(|topology| topology.my_shard().map(|(shard, _)| topology.shard_id(shard)));
+    // Lettuce never reads at a replica that it has found at 0. The offsets of Redis leave 0 without a write, by its pings.
+    let follows = !call.is_master() && link_state(&replication) == "connected";
+    let offset = if follows { end.seq.max(Seq(1)) } else { end.seq };
+    let _ = write!(
+        out,
+        "master_failover_state:no-failover\r\nmaster_replid:{}\r\nmaster_repl_offset:{}\r\nshard_epoch:{}\r\n",
+        name.unwrap_or_else(|| "0".repeat(40)),
+        offset,
+        end.epoch,
+    );
+}
+
+/// How many replicas hold what a connection wrote last, and go on following.
+pub(crate) fn copies_holding(thread: &Thread, wrote: Option<(Ticket, Seq)>) -> usize {
+    let seq = wrote.map_or(Seq(0), |(_, seq)| seq);
+    let copies = thread.shared.control().replication().copies;
+    copies.iter().filter(|copy| copy.follows && copy.acknowledged.seq >= seq).count()
+}
+
+struct Copy {
+    host: String,
+    port: u16,
+    acknowledged: Seq,
+}
+
+/// The replicas in sync, with their addresses where the ring knows them. Some clients read from every replica that is named, and wait for as many
+/// replicas as there are.
+fn copies(call: &Call<'_>, topology: Option<&Topology>, replication: &Replication) -> Vec<Copy> {
+    let copies = replication.copies.iter().filter(|status| status.in_sync).map(|status| {
+        let address = topology.and_then(|topology| address_of(call, topology, status.copy.member));
+        let (host, port) = address.unwrap_or_default();
+        Copy { host, port, acknowledged: status.acknowledged.seq }
+    });
+    copies.collect()
+}
+
+/// The address by which the other replies name a member, too: clients compare them.
+fn address_of(call: &Call<'_>, topology: &Topology, member: MemberId) -> Option<(String, u16)> {
+    let told = topology.told_of(member, call.thread.tls_of(&call.session.client))?;
+    Some((told.ip.to_owned(), told.port))
+}
+
+fn primary_address(call: &Call<'_>, topology: &Topology) -> Option<(String, u16)> {
+    address_of(call, topology, topology.my_shard()?.1.primary.member)
+}
+
+/// As ROLE says it.
+fn link_state(replication: &Replication) -> &'static str {
+    match (replication.sync.is_some(), replication.linked) {
+        (true, _) => "sync",
+        (false, true) => "connected",
+        (false, false) => "connect",
+    }
+}

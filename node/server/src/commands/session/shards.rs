@@ -1,0 +1,145 @@
+//! The ring's shards in the three forms in which clients ask for them: CLUSTER SLOTS, CLUSTER SHARDS and CLUSTER NODES.
+//!
+//! All of them name the members that clients may use: primaries, and replicas in sync. SHARDS and NODES also name addresses that no member has now, as
+//! replicas that have failed, and NODES the member that is asked.
+
+use std::fmt::Write as _;
+
+use ringmaster_engine::ReplyBuf;
+use ringmaster_ring::{MemberId, Position, Shard, SlotRange};
+
+use crate::state::registry::Client;
+use crate::state::tls::Tls;
+use crate::state::topology::{Told, Topology};
+
+/// `CLUSTER SLOTS`: for each run of slots its ends, then host, port, id and metadata of the primary and of each copy. Like Redis it leaves out replicas
+/// that have failed: it has no word for them.
+pub(super) fn slots(topology: &Topology, tls: Option<&Tls>, reply: &mut ReplyBuf) {
+    let mut ranges: Vec<(SlotRange, usize)> = Vec::new();
+    let mut shards: Vec<Vec<Told<'_>>> = Vec::new();
+    for (&id, shard) in &topology.ring.shards {
+        let mut told = topology.told(id, tls);
+        told.retain(|told| told.member.is_some());
+        // The first one named is the primary: without its address the range cannot be told.
+        told.sort_by_key(|told| !is_primary(shard, told));
+        if told.first().is_some_and(|first| is_primary(shard, first)) {
+            ranges.extend(shard.slots.iter().map(|range| (*range, shards.len())));
+            shards.push(told);
+        }
+    }
+    ranges.sort_by_key(|(range, _)| range.first);
+    reply.array(ranges.len());
+    for (range, shard) in ranges {
+        let told = shards.get(shard).map(Vec::as_slice).unwrap_or_default();
+        reply.array(told.len().saturating_add(2));
+        reply.integer(range.first.number().into());
+        reply.integer(range.last.number().into());
+        for told in told {
+            reply.array(4);
+            reply.bulk(told.host().as_bytes());
+            reply.integer(told.port.into());
+            reply.bulk(told.id.as_bytes());
+            reply.map(0);
+        }
+    }
+}
+
+/// `CLUSTER SHARDS`. Offsets are sequences; `mine` is this member's own, those of others it does not know exactly.
+pub(super) fn shards(topology: &Topology, tls: Option<&Tls>, mine: Position, reply: &mut ReplyBuf) {
+    reply.array(topology.ring.shards.len());
+    for (&id, shard) in &topology.ring.shards {
+        reply.map(2);
+        reply.bulk(b"slots");
+        reply.array(shard.slots.len().saturating_mul(2));
+        for range in &shard.slots {
+            reply.integer(range.first.number().into());
+            reply.integer(range.last.number().into());
+        }
+        let all = topology.told(id, tls);
+        reply.bulk(b"nodes");
+        reply.array(all.len());
+        for told in &all {
+            let offset = if told.member == Some(topology.me) { mine.seq.0 } else { 0 };
+            reply.map(7);
+            text(reply, "id", &told.id);
+            reply.bulk(b"port");
+            reply.integer(told.port.into());
+            text(reply, "ip", told.ip);
+            text(reply, "endpoint", told.host());
+            text(reply, "role", if is_primary(shard, told) { "master" } else { "replica" });
+            reply.bulk(b"replication-offset");
+            reply.integer(i64::try_from(offset).unwrap_or(i64::MAX));
+            text(reply, "health", if told.member.is_some() { "online" } else { "fail" });
+        }
+    }
+}
+
+/// `CLUSTER NODES`: a line for each member, and for each address that no member has now.
+pub(super) fn nodes(topology: &Topology, tls: Option<&Tls>, client: &Client) -> String {
+    let mut listed: Vec<(&Shard, Told<'_>)> = Vec::new();
+    for (&id, shard) in &topology.ring.shards {
+        listed.extend(topology.told(id, tls).into_iter().map(|told| (shard, told)));
+    }
+    let members = || listed.iter().filter_map(|(_, told)| told.member);
+    let myself = members().find(|member| *member == topology.me);
+    let myself = myself.or_else(|| members().next().filter(|_| needs_stand_in(client)));
+    let lines = listed.iter().map(|(shard, told)| node_line(topology, shard, told, myself.unwrap_or(topology.me)));
+    lines.chain(myself.is_none().then(|| unlisted_line(topology, tls))).map(|line| line + "\n").collect()
+}
+
+/// Whether a member that is not listed answers in the name of one that is, as a Service before them would. Lettuce discards the replies of all
+/// members if one has no usable line with `myself`. With such a line of its own, this member would get connections until it ends.
+fn needs_stand_in(client: &Client) -> bool {
+    let names = client.names.lock();
+    // Versions that do not name their library name the connection on which they ask.
+    names.lib_name.starts_with("Lettuce") || names.name.starts_with("lettuce#")
+}
+
+/// The line of a member that clients are not to use, in its own reply. All clients leave out a primary without slots that has no address.
+fn unlisted_line(topology: &Topology, tls: Option<&Tls>) -> String {
+    let address = topology.told_of(topology.me, tls).map_or_else(|| ":0@0".to_owned(), |told| reached_at(&told));
+    format!("{} {address} myself,master,noaddr - 0 0 0 connected", topology.node_id(topology.me))
+}
+
+/// One line of CLUSTER NODES: id, address, flags, primary, pings, epoch, link, slots.
+pub(super) fn node_line(topology: &Topology, shard: &Shard, told: &Told<'_>, myself: MemberId) -> String {
+    let is_primary = is_primary(shard, told);
+    let mine = if told.member == Some(myself) { "myself," } else { "" };
+    let role = if is_primary { "master" } else { "slave" };
+    let failed = if told.member.is_none() { ",fail" } else { "" };
+    let follows = if is_primary { "-".to_owned() } else { topology.node_id(shard.primary.member) };
+    let mut line = format!(
+        "{} {} {mine}{role}{failed} {follows} 0 0 {} connected",
+        told.id,
+        reached_at(told),
+        // Unlike those of Redis, epochs of different shards are not comparable; clients do not compare them.
+        shard.epoch,
+    );
+    if is_primary {
+        for range in &shard.slots {
+            // Writing to a string does not fail.
+            let _ = if range.first == range.last {
+                write!(line, " {}", range.first)
+            } else {
+                write!(line, " {}-{}", range.first, range.last)
+            };
+        }
+    }
+    line
+}
+
+/// `ip:port@bus`, and the host's name for those who look for it in a certificate.
+fn reached_at(told: &Told<'_>) -> String {
+    let Told { ip, port, peer_port, name, .. } = told;
+    let name = name.as_ref().map(|name| format!(",{name}"));
+    format!("{ip}:{port}@{peer_port}{}", name.unwrap_or_default())
+}
+
+fn is_primary(shard: &Shard, told: &Told<'_>) -> bool {
+    told.member == Some(shard.primary.member)
+}
+
+fn text(reply: &mut ReplyBuf, name: &str, value: &str) {
+    reply.bulk(name.as_bytes());
+    reply.bulk(value.as_bytes());
+}

@@ -1,0 +1,634 @@
+//! MULTI, EXEC, DISCARD, WATCH: requests that are queued and then executed as one.
+//!
+//! Owns the queue. In cluster mode all its keys are in one slot. If the member loses its role before EXEC, the transaction is redirected as
+//! a whole. A transaction that only read is executed again from its queue, like any read.
+
+use std::cell::RefCell;
+use std::collections::BTreeMap;
+use std::ops::ControlFlow;
+use std::rc::Rc;
+use std::sync::atomic::Ordering;
+
+use ringmaster_engine::{
+    CommandSpec, Flags, Handler, Parts, Queued, QueuedScript, ReplyBuf, RestFn, SessionCommand, Watch, lookup,
+    parse_database, reserve_for,
+};
+use ringmaster_replica::{Access, Admission};
+use ringmaster_ring::{ShardEpoch, Slot};
+use ringmaster_runtime::env::boot_now;
+
+use super::{Again, Call, RequestOutcome, Session};
+use crate::commands::dispatch::{self, Moment};
+use crate::commands::proxying::slot_in_transaction;
+use crate::net::requests::Requests;
+use crate::routing;
+use crate::state::acl::Asked;
+use crate::state::flush::{Flush, is_flush};
+use crate::state::scripts::Slices;
+use crate::state::thread::Thread;
+
+const ABORTED: &str = "EXECABORT Transaction discarded because of previous errors.";
+/// What clients without cluster support are told.
+const SEVERAL_SLOTS: &str = "CROSSSLOT A transaction can only use keys of one slot: give them the same {tag}";
+const TOO_LONG: &str = "ERR the transaction is longer than a client may keep here";
+
+/// About how many bytes a watched key takes, here and in its lane.
+const WATCH_BYTES: usize = 128;
+/// A transaction of more commands is executed in slices, so that other clients are served meanwhile.
+const COMMANDS_IN_ONE_GO: usize = 512;
+
+/// The commands that EXEC will execute.
+#[derive(Debug, Default)]
+pub(crate) struct Transaction {
+    commands: Vec<Kept>,
+    /// The arguments of all commands one after another, and where each argument ends: there may be a million of them.
+    args: Vec<u8>,
+    ends: Vec<usize>,
+    watches: Vec<Watch>,
+    /// The database that the queued commands have selected, if they have.
+    db: Option<u8>,
+    /// The slot of the keys so far, and whether a key was in another one.
+    slot: Option<Slot>,
+    crosses_slots: bool,
+    /// A request was refused instead of being queued, so EXEC will refuse the transaction.
+    refused: bool,
+}
+
+#[derive(Debug)]
+struct Kept {
+    spec: &'static CommandSpec,
+    /// How many arguments it has.
+    args: usize,
+}
+
+/// The keys that a connection watches.
+#[derive(Debug, Default)]
+pub(super) struct Watched {
+    keys: Vec<Watch>,
+    /// The length of all their names together, in bytes.
+    name_bytes: usize,
+    /// The epoch in which the connection began to watch. Changes in other epochs were not noticed.
+    epoch: ShardEpoch,
+}
+
+impl Watched {
+    pub(super) fn held_bytes(&self) -> usize {
+        self.keys.capacity().saturating_mul(WATCH_BYTES).saturating_add(self.name_bytes)
+    }
+}
+
+impl Session {
+    /// Whether requests are queued until EXEC.
+    pub(crate) fn is_queueing(&self) -> bool {
+        self.transaction.is_some()
+    }
+
+    /// The database in which a command that arrives now will run.
+    pub(super) fn db_of(&self, spec: &CommandSpec) -> u8 {
+        let selected = self.transaction.as_ref().and_then(|transaction| transaction.db);
+        selected.filter(|_| !is_immediate(spec)).unwrap_or(self.db)
+    }
+
+    /// The database that a request selects, if it is a SELECT that will succeed.
+    fn selected_by(&self, thread: &Thread, spec: &CommandSpec, args: &[&[u8]]) -> Option<u8> {
+        let selects = matches!(spec.handler, Handler::Session(SessionCommand::Select));
+        let db = args.get(1).filter(|_| selects && self.bucket().is_none() && !thread.config.cluster_mode)?;
+        parse_database(db).ok()
+    }
+
+    /// Whether a command is EXEC of a transaction that may write.
+    pub(crate) fn queues_writes(&self, spec: &CommandSpec) -> bool {
+        let writes = |kept: &Kept| {
+            kept.spec.flags.has(Flags::WRITE)
+                || kept.spec.flags.has(Flags::SCRIPT)
+                || kept.spec.flags.has(Flags::PUBSUB)
+        };
+        matches!(spec.handler, Handler::Session(SessionCommand::Exec))
+            && self.transaction.as_ref().is_some_and(|transaction| transaction.commands.iter().any(writes))
+    }
+
+    /// Discards the transaction, because EXEC itself may not be executed.
+    pub(crate) fn abort_transaction(&mut self) {
+        drop(self.discard());
+    }
+
+    /// Makes EXEC refuse the transaction, because a request could not be queued.
+    pub(crate) fn refuse_transaction(&mut self) {
+        if let Some(transaction) = &mut self.transaction {
+            transaction.refused = true;
+        }
+    }
+
+    pub(super) fn watches(&self) -> bool {
+        !self.watched.keys.is_empty()
+    }
+
+    /// At the proxy port: the slot, if there is one, whose primary is to execute the transaction. None where EXEC has another reply.
+    pub(crate) fn slot_of_transaction(&self) -> Option<Option<Slot>> {
+        let transaction = self.transaction.as_ref()?;
+        let is_refused = transaction.refused || self.refusal_outside(transaction).is_some();
+        (!is_refused && !self.detoured.has_lost_watch()).then(|| transaction.slot.or(self.detoured.watched()))
+    }
+
+    /// Why no other member can execute a transaction for a client of the proxy port.
+    fn refusal_outside(&self, transaction: &Transaction) -> Option<&'static str> {
+        let watched = self.detoured.watched();
+        let crosses_slots = transaction.slot.zip(watched).is_some_and(|(slot, watched)| slot != watched);
+        match transaction.is_about_data() {
+            _ if transaction.crosses_slots || crosses_slots => Some(SEVERAL_SLOTS),
+            false => Some("ERR on this port a transaction can only change data and publish messages"),
+            true => None,
+        }
+    }
+
+    /// Ends the transaction and every watch.
+    pub(super) fn discard(&mut self) -> Option<Box<Transaction>> {
+        self.detoured.end_watch();
+        self.watched = Watched::default();
+        self.client.shown.watched.store(0, Ordering::Relaxed);
+        self.client.shown.multi.store(-1, Ordering::Relaxed);
+        self.transaction.take()
+    }
+}
+
+impl Transaction {
+    /// MULTI and the requests that were queued since.
+    pub(super) fn as_requests(&self) -> Requests {
+        let mut requests = Requests::default();
+        requests.add(&[b"MULTI"]);
+        self.queued(&self.args()).iter().for_each(|queued| requests.add(queued.args));
+        requests
+    }
+
+    /// Whether another member can execute it for a connection that stays here.
+    fn may_be_lent(&self) -> bool {
+        self.watches.is_empty() && self.is_about_data()
+    }
+
+    /// Whether it leaves nothing behind at the connection.
+    fn is_about_data(&self) -> bool {
+        self.commands.iter().all(|kept| match kept.spec.handler {
+            Handler::Data(_) | Handler::Session(SessionCommand::Ping | SessionCommand::Publish) => true,
+            Handler::Session(_) => kept.spec.flags.has(Flags::SCRIPT),
+        })
+    }
+
+    fn keep(&mut self, spec: &'static CommandSpec, args: &[&[u8]]) {
+        for arg in args {
+            reserve_for(&mut self.args, arg.len());
+            self.args.extend_from_slice(arg);
+            self.ends.push(self.args.len());
+        }
+        self.commands.push(Kept { spec, args: args.len() });
+    }
+
+    /// How many bytes the transaction holds.
+    pub(super) fn held_bytes(&self) -> usize {
+        let Self { commands, args, ends, watches, db: _, slot: _, crosses_slots: _, refused: _ } = self;
+        let fixed = commands.capacity() * size_of::<Kept>() + ends.capacity() * size_of::<usize>();
+        args.capacity().saturating_add(fixed).saturating_add(watches.capacity() * WATCH_BYTES)
+    }
+
+    /// All arguments of all commands.
+    fn args(&self) -> Vec<&[u8]> {
+        let mut start = 0;
+        let arg = |end: &usize| self.args.get(std::mem::replace(&mut start, *end)..*end).unwrap_or_default();
+        self.ends.iter().map(arg).collect()
+    }
+
+    /// The commands, given [`args`](Self::args).
+    fn queued<'a>(&self, args: &'a [&'a [u8]]) -> Vec<Queued<'a>> {
+        let mut rest = args;
+        let queued = |kept: &Kept| {
+            let (args, behind) = rest.split_at_checked(kept.args).unwrap_or_default();
+            rest = behind;
+            Queued { spec: kept.spec, args }
+        };
+        self.commands.iter().map(queued).collect()
+    }
+}
+
+/// Whether a command that comes after MULTI is executed at once instead of being queued.
+pub(crate) fn is_immediate(spec: &CommandSpec) -> bool {
+    use SessionCommand::{Discard, Exec, Multi, Quit, Reset, Watch};
+    matches!(spec.handler, Handler::Session(Discard | Exec | Multi | Quit | Reset | Watch))
+}
+
+/// Queues a request until EXEC.
+pub(crate) fn keep(
+    thread: &Thread,
+    session: &mut Session,
+    spec: &'static CommandSpec,
+    args: &[&[u8]],
+    moment: Moment,
+    reply: &mut ReplyBuf,
+) -> RequestOutcome {
+    let refused = match refusal(thread, session, spec, args, moment, reply) {
+        ControlFlow::Continue(slot) => {
+            let selected = session.selected_by(thread, spec, args);
+            let Some(transaction) = &mut session.transaction else { return RequestOutcome::Replied };
+            let added: usize = args.iter().map(|arg| arg.len()).sum();
+            if transaction.held_bytes().saturating_add(added) <= thread.limits().query_bytes_max {
+                transaction.crosses_slots |=
+                    slot.is_some_and(|slot| transaction.slot.is_some_and(|other| other != slot));
+                transaction.slot = transaction.slot.or(slot);
+                transaction.db = selected.or(transaction.db);
+                transaction.keep(spec, args);
+                let count = i64::try_from(transaction.commands.len()).unwrap_or(i64::MAX);
+                session.client.shown.multi.store(count, Ordering::Relaxed);
+                reply.simple("QUEUED");
+                return RequestOutcome::Replied;
+            }
+            reply.error(TOO_LONG);
+            RequestOutcome::Replied
+        }
+        ControlFlow::Break(refused) => refused,
+    };
+    session.refuse_transaction();
+    refused
+}
+
+/// What becomes of a request that cannot be queued; its reply says why. If it can be queued: the slot of its keys.
+fn refusal(
+    thread: &Thread,
+    session: &Session,
+    spec: &'static CommandSpec,
+    args: &[&[u8]],
+    moment: Moment,
+    reply: &mut ReplyBuf,
+) -> ControlFlow<RequestOutcome, Option<Slot>> {
+    let refuse = |error: &str, reply: &mut ReplyBuf| {
+        reply.error(error);
+        ControlFlow::Break(RequestOutcome::Replied)
+    };
+    if spec.flags.has(Flags::NO_MULTI) {
+        return refuse(&not_in_a_transaction(spec), reply);
+    }
+    // The reply of EXEC could not express what CLIENT REPLY does to the replies of the queued commands.
+    if let [_, subcommand, ..] = args
+        && spec.name == "client"
+        && subcommand.eq_ignore_ascii_case(b"reply")
+    {
+        return refuse("ERR Command 'client|reply' not allowed inside a transaction", reply);
+    }
+    if session.at_proxy_port {
+        return match slot_in_transaction(spec, args) {
+            Ok(slot) => ControlFlow::Continue(slot),
+            Err(error) => refuse(error, reply),
+        };
+    }
+    let Ok(slot) = routing::slot_of(spec, args, thread.config.cluster_mode) else {
+        return refuse(dispatch::CROSS_SLOT, reply);
+    };
+    let (Some(at), Some(access)) = (slot, dispatch::access_of(spec, session, thread.config.cluster_mode)) else {
+        return ControlFlow::Continue(slot);
+    };
+    // This is only an early hint, since EXEC asks again. If the role is about to change, EXEC waits for that.
+    let served_here =
+        dispatch::is_mine(thread, at) && thread.shared.gate.may_execute(access, moment.now) != Admission::Elsewhere;
+    if served_here {
+        return ControlFlow::Continue(slot);
+    }
+    match dispatch::send_to_primary(thread, session, at, reply) {
+        RequestOutcome::Parked | RequestOutcome::Forward(_) => ControlFlow::Continue(slot),
+        refused => ControlFlow::Break(refused),
+    }
+}
+
+fn not_in_a_transaction(spec: &CommandSpec) -> String {
+    format!("ERR Command '{}' not allowed inside a transaction", spec.name)
+}
+
+pub(super) fn multi(call: &mut Call<'_>, reply: &mut ReplyBuf) {
+    if call.session.is_queueing() {
+        call.session.refuse_transaction();
+        return reply.error(&not_in_a_transaction(call.spec));
+    }
+    call.session.transaction = Some(Box::default());
+    call.session.client.shown.multi.store(0, Ordering::Relaxed);
+    reply.ok();
+}
+
+pub(super) fn discard(call: &mut Call<'_>, reply: &mut ReplyBuf) {
+    if !call.session.is_queueing() {
+        return reply.error("ERR DISCARD without MULTI");
+    }
+    drop(call.session.discard());
+    reply.ok();
+}
+
+/// `WATCH key…`.
+pub(super) fn watch(call: &mut Call<'_>, reply: &mut ReplyBuf) -> RequestOutcome {
+    if call.session.is_queueing() {
+        call.session.refuse_transaction();
+        reply.error(&not_in_a_transaction(call.spec));
+        return RequestOutcome::Replied;
+    }
+    let thread = call.thread;
+    let slot = match routing::slot_of(call.spec, call.args, thread.config.cluster_mode) {
+        Ok(slot) => slot,
+        Err(routing::CrossSlot) => {
+            reply.error(dispatch::CROSS_SLOT);
+            return RequestOutcome::Replied;
+        }
+    };
+    if let Some(slot) = slot {
+        let verdict = dispatch::admission(thread, Some(slot), Access::Read, call.now);
+        if !dispatch::is_mine(thread, slot) || verdict == Admission::Elsewhere {
+            // What is watched has to be watched by the connection that executes the transaction.
+            return match call.session.is_forwarded {
+                true => dispatch::send_to_primary(thread, call.session, slot, reply),
+                false => dispatch::redirect(thread, &call.session.client, slot, reply),
+            };
+        }
+        if verdict == Admission::Park {
+            return RequestOutcome::Parked;
+        }
+    } else {
+        match thread.shared.gate.may_execute(Access::Read, call.now) {
+            Admission::Elsewhere => return dispatch::elsewhere(thread, call.session, None, Access::Read, reply),
+            Admission::Park => return RequestOutcome::Parked,
+            Admission::Yes | Admission::Refused => {}
+        }
+    }
+    // The epoch is read before the keys are watched. If it changes in between, EXEC fails rather than succeeds.
+    let epoch = thread.shared.gate.ticket(Access::Read).epoch;
+    let db = call.session.db;
+    let watched = &mut call.session.watched;
+    if watched.keys.is_empty() {
+        watched.epoch = epoch;
+    }
+    watched.name_bytes += call.args.iter().skip(1).map(|key| key.len()).sum::<usize>();
+    watched.keys.extend(call.args.iter().skip(1).map(|key| thread.shared.engine.watch(db, key, call.wall)));
+    call.session.client.shown.watched.store(watched.keys.len(), Ordering::Relaxed);
+    reply.ok();
+    RequestOutcome::Replied
+}
+
+pub(super) fn unwatch(call: &mut Call<'_>, reply: &mut ReplyBuf) {
+    call.session.detoured.end_watch();
+    call.session.watched = Watched::default();
+    call.session.client.shown.watched.store(0, Ordering::Relaxed);
+    reply.ok();
+}
+
+/// `EXEC`. The transaction and the watches are gone afterwards, unless the request is parked or forwarded.
+pub(super) fn exec(call: &mut Call<'_>, reply: &mut ReplyBuf) -> RequestOutcome {
+    let Some(transaction) = &call.session.transaction else {
+        reply.error("ERR EXEC without MULTI");
+        return RequestOutcome::Replied;
+    };
+    let watches_epoch = (!call.session.watched.keys.is_empty()).then_some(call.session.watched.epoch);
+    let epoch = call.thread.shared.gate.ticket(Access::Read).epoch;
+    if transaction.refused || transaction.crosses_slots || call.session.at_proxy_port {
+        match call.session.refusal_outside(transaction).filter(|_| call.session.at_proxy_port) {
+            _ if transaction.refused => reply.error(ABORTED),
+            Some(error) => reply.error(error),
+            None if transaction.crosses_slots => reply.error(dispatch::CROSS_SLOT),
+            // The others are executed by other members: nobody knows whether a watched key has changed.
+            None => reply.null_array(),
+        }
+        drop(call.session.discard());
+        return RequestOutcome::Replied;
+    }
+    if watches_epoch.is_some_and(|watched| watched != epoch) {
+        // The member lost its role and got it back. It is unknown whether a watched key changed meanwhile.
+        reply.null_array();
+        drop(call.session.discard());
+        return RequestOutcome::Replied;
+    }
+    let Some(mut transaction) = call.session.transaction.take() else { return RequestOutcome::Replied };
+    transaction.watches.append(&mut call.session.watched.keys);
+    let transaction: Rc<Transaction> = Rc::from(transaction);
+    let moment = Moment { now: call.now, wall: call.wall };
+    let outcome = execute(call.thread, call.session, &transaction, true, moment, reply);
+    let outcome = match outcome {
+        RequestOutcome::Forward(Some(slot)) if !transaction.may_be_lent() => {
+            dispatch::redirect(call.thread, &call.session.client, slot, reply)
+        }
+        outcome => outcome,
+    };
+    match outcome {
+        RequestOutcome::Parked | RequestOutcome::Forward(_) => {
+            // The execution only borrowed the transaction, so there is no other reference to it.
+            if let Ok(mut transaction) = Rc::try_unwrap(transaction) {
+                call.session.watched.keys.append(&mut transaction.watches);
+                call.session.transaction = Some(Box::new(transaction));
+            }
+        }
+        _ => drop(call.session.discard()),
+    }
+    outcome
+}
+
+/// Executes a transaction, for the first time or again.
+pub(crate) fn execute(
+    thread: &Thread,
+    session: &mut Session,
+    transaction: &Rc<Transaction>,
+    first_time: bool,
+    moment: Moment,
+    reply: &mut ReplyBuf,
+) -> RequestOutcome {
+    let is_long = transaction.commands.len() > COMMANDS_IN_ONE_GO;
+    let runs_scripts = || transaction.commands.iter().any(|kept| kept.spec.flags.has(Flags::SCRIPT));
+    if (is_long || runs_scripts())
+        && let ControlFlow::Break(outcome) = super::script::go_to_fiber(thread, session, reply)
+    {
+        return outcome;
+    }
+    let cluster_mode = thread.config.cluster_mode;
+    let args = transaction.args();
+    let mut queued = transaction.queued(&args);
+    let accesses = queued.iter().filter_map(|queued| match queued.changes_scripts() {
+        true => Some(Access::Write),
+        false => dispatch::access_of(queued.spec, session, cluster_mode),
+    });
+    // The strictest access of all commands: a transaction that writes is executed at a primary or nowhere.
+    let access = accesses.fold(Access::ReplicaRead, |strictest, access| match (strictest, access) {
+        (Access::Write, _) | (_, Access::Write) => Access::Write,
+        (Access::Read, _) | (_, Access::Read) => Access::Read,
+        (Access::ReplicaRead, Access::ReplicaRead) => Access::ReplicaRead,
+    });
+    if let Some(slot) = transaction.slot
+        && !dispatch::is_mine(thread, slot)
+    {
+        return dispatch::send_to_primary(thread, session, slot, reply);
+    }
+    if session.is_tracked() {
+        for Queued { spec, args } in &queued {
+            session.note_reads(thread, (spec, args), reply.protocol(), false);
+        }
+    }
+    let denials = deny(thread, session, &mut queued);
+    let rights = session.rights(&thread.shared);
+    // A watched key that has changed stays changed, so no command of this transaction will be executed.
+    let is_void = transaction.watches.iter().any(|watch| watch.has_changed(moment.wall));
+    let found = if is_void { Vec::new() } else { find_beforehand(thread, session, &queued, denials, moment, reply) };
+    let mut found = found.into_iter();
+    session.unpublished.clear();
+    let engine = &thread.shared.engine;
+    // Dropped once the transaction's lanes are free.
+    let slices = RefCell::new(Slices::new(&thread.shared));
+    let mark = reply.len();
+    let (began, mut times) = (boot_now(), Vec::new());
+    let outcome = dispatch::gated_with_session(
+        thread,
+        session,
+        access,
+        transaction.slot,
+        moment,
+        reply,
+        |ctx, session, reply| {
+            session.in_transaction = true;
+            let session = RefCell::new(session);
+            let mut session_fn = |queued: &Queued<'_>, reply: &mut ReplyBuf| {
+                let session = &mut **session.borrow_mut();
+                match found.next()? {
+                    Some(answer) => reply.raw(&answer),
+                    None => run(thread, session, queued, moment, reply),
+                }
+                Some(session.db)
+            };
+            let mut script_fn = |script: QueuedScript<'_, '_>, queued: &Queued<'_>, reply: &mut ReplyBuf| {
+                let (session, slices) = (&mut **session.borrow_mut(), &mut *slices.borrow_mut());
+                super::script::run_queued(thread, queued, script, (access, rights.clone()), slices, session, reply);
+            };
+            let mut rest = |may_rest: &mut dyn FnMut()| {
+                let mut slices = slices.borrow_mut();
+                if slices.is_over(boot_now()) {
+                    may_rest();
+                    // A transaction that has begun comes to its end, whatever waits for that.
+                    slices.rest();
+                }
+            };
+            let rest: Option<RestFn<'_>> = if is_long { Some(&mut rest) } else { None };
+            let logs = &thread.shared.command_logs;
+            let mut ended = |place| {
+                let took =
+                    if logs.times_all() { Some(thread.stopwatch.look(began)) } else { thread.stopwatch.lap(began) };
+                times.extend(took.filter(|took| logs.wants(*took)).map(|took| (place, took)));
+            };
+            let ended: Option<&mut dyn FnMut(usize)> = Some(&mut ended);
+            let mut parts = Parts { session: &mut session_fn, script: Some(&mut script_fn), rest, ended };
+            let executed = engine.execute_transaction_with(&queued, &transaction.watches, ctx, &mut parts, reply);
+            session.into_inner().in_transaction = false;
+            executed.into()
+        },
+    );
+    for (place, took) in times {
+        if let Some(Queued { spec, args }) = queued.get(place) {
+            dispatch::note_time(thread, session, (spec, args), took, moment);
+        }
+    }
+    let unpublished = std::mem::take(&mut session.unpublished);
+    let flushes = queued.iter().filter(|queued| is_flush(queued.spec, queued.args));
+    let by_scripts = session.flushed.take();
+    let flushed = flushes.fold(by_scripts, |before, queued| Some(Flush::and(before, queued.spec, session.db)));
+    let replied = reply.as_bytes().get(mark..).unwrap_or_default();
+    if first_time && replied.starts_with(b"*") && !replied.starts_with(b"*-1") {
+        session.flushed = flushed;
+        for message in unpublished {
+            thread.shared.publish(message);
+        }
+    }
+    if session.is_tracked() && !matches!(outcome, RequestOutcome::Parked) {
+        for Queued { spec, args } in &queued {
+            session.note_reads(thread, (spec, args), reply.protocol(), true);
+        }
+    }
+    match outcome {
+        RequestOutcome::Gated { ticket, after, again: Some(Again::Request) } => {
+            RequestOutcome::Gated { ticket, after, again: Some(Again::Transaction(Rc::clone(transaction))) }
+        }
+        outcome => outcome,
+    }
+}
+
+/// Checks the queued commands once more if the user may not do everything, because the users may have changed since. A command that is no
+/// longer permitted is replaced by one that is not about data. Returns the replies to these commands, by their place.
+fn deny<'a>(thread: &Thread, session: &mut Session, queued: &mut [Queued<'a>]) -> BTreeMap<usize, String> {
+    let mut denials = BTreeMap::new();
+    if session.is_unrestricted(&thread.shared.acl) {
+        return denials;
+    }
+    let Some(nothing) = lookup(b"ping") else { return denials };
+    let mut db = session.db;
+    for (at, queued) in queued.iter_mut().enumerate() {
+        let Queued { spec, args } = *queued;
+        if let Some(denial) = session.late_denial(&thread.shared, &Asked { spec, args, db }) {
+            denials.insert(at, denial);
+            queued.spec = nothing;
+        } else {
+            db = session.selected_by(thread, spec, args).unwrap_or(db);
+        }
+    }
+    denials
+}
+
+/// Whether a command is executed at its turn. Such a command does something that must not happen if the transaction is not executed. It
+/// never asks the engine for lanes, since the transaction holds some at that time. All other commands are answered beforehand.
+fn runs_at_its_turn(command: SessionCommand, args: &[&[u8]]) -> bool {
+    use SessionCommand::{
+        Client, Psubscribe, Publish, Punsubscribe, Select, Spublish, Ssubscribe, Subscribe, Sunsubscribe, Unsubscribe,
+    };
+    match command {
+        // CLIENT TRACKING has to wait until no execution is in a lane.
+        Client => !args.get(1).is_some_and(|what| what.eq_ignore_ascii_case(b"tracking")),
+        Psubscribe | Publish | Punsubscribe | Select | Spublish | Ssubscribe | Subscribe | Sunsubscribe
+        | Unsubscribe => true,
+        _ => false,
+    }
+}
+
+/// For each command that is neither about data nor about scripts: its reply, if that has to be known before lanes are locked.
+fn find_beforehand(
+    thread: &Thread,
+    session: &mut Session,
+    queued: &[Queued<'_>],
+    mut denials: BTreeMap<usize, String>,
+    moment: Moment,
+    reply: &ReplyBuf,
+) -> Vec<Option<Vec<u8>>> {
+    let mut found = Vec::new();
+    let mut room = reply.room();
+    for (at, queued) in queued.iter().enumerate() {
+        let Handler::Session(command) = queued.spec.handler else { continue };
+        let is_about_scripts = matches!(command, SessionCommand::Script | SessionCommand::Function);
+        if queued.spec.flags.has(Flags::SCRIPT) || is_about_scripts {
+            continue;
+        }
+        // If all replies together are too long, the connection ends as it does after any reply of that length.
+        let mut answer = ReplyBuf::new(reply.protocol());
+        answer.limit(room);
+        if let Some(denial) = denials.remove(&at) {
+            answer.error(&denial);
+            found.push(Some(answer.take()));
+        } else if runs_at_its_turn(command, queued.args) {
+            found.push(None);
+        } else {
+            session.in_transaction = true;
+            run(thread, session, queued, moment, &mut answer);
+            session.in_transaction = false;
+            room = room.saturating_sub(answer.len());
+            found.push(Some(answer.take()));
+        }
+    }
+    found
+}
+
+/// Executes a command of a transaction that is neither about data nor about scripts.
+fn run(
+    thread: &Thread,
+    session: &mut Session,
+    &Queued { spec, args }: &Queued<'_>,
+    Moment { now, wall }: Moment,
+    reply: &mut ReplyBuf,
+) {
+    let Handler::Session(command) = spec.handler else { return };
+    let outcome = Call { thread, session: &mut *session, spec, args, now, wall }.run(command, reply);
+    if matches!(outcome, RequestOutcome::Awaiting { .. }) {
+        // WAIT does not wait in a transaction.
+        reply.count(super::copies_holding(thread, session.wrote));
+    }
+}

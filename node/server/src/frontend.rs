@@ -1,0 +1,10 @@
+//! Ports and connections of RESP, memcached and HTTP clients.
+
+pub(crate) mod adapter;
+pub(crate) mod connection;
+pub(crate) mod handshake;
+pub(crate) mod http_api;
+pub(crate) mod listener;
+pub(crate) mod memcached;
+pub(crate) mod news;
+pub(crate) mod ports;

@@ -1,0 +1,83 @@
+//! What a reply in RESP2 says, for the commands that an adapter asks for: one value, or an array of three at most.
+
+use std::borrow::Cow;
+use std::time::Duration;
+
+/// The values of a reply. `None` stands for null, and for what the reply does not have.
+pub(crate) type Values<'a> = [Option<&'a [u8]>; 3];
+
+/// An error as Redis words it: a code, and a text.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Refusal<'a>(pub(super) &'a [u8]);
+
+impl<'a> Refusal<'a> {
+    pub(crate) fn code(self) -> &'a [u8] {
+        self.0.split(|byte| *byte == b' ').next().unwrap_or_default()
+    }
+
+    /// If the request was beyond the rate of its bucket: how long it is until another one may come.
+    pub(crate) fn throttled_for(self) -> Option<Duration> {
+        let wait_ms = self.text().split(' ').next()?.parse().ok();
+        wait_ms.filter(|_| self.code() == b"THROTTLED").map(Duration::from_millis)
+    }
+
+    pub(crate) fn text(self) -> Cow<'a, str> {
+        String::from_utf8_lossy(self.0.get(self.code().len() + 1..).unwrap_or_default())
+    }
+}
+
+pub(super) fn read(reply: &[u8]) -> Result<Values<'_>, Refusal<'_>> {
+    let unreadable = Refusal(b"TRYAGAIN a member sent what is no reply");
+    let (kind, text, behind) = line(reply).ok_or(unreadable)?;
+    let mut rest = match kind {
+        b'-' => return Err(Refusal(text)),
+        b'*' => behind,
+        _ => reply,
+    };
+    let mut values = Values::default();
+    for place in &mut values {
+        if !rest.is_empty() {
+            (*place, rest) = value(rest).ok_or(unreadable)?;
+        }
+    }
+    Ok(values)
+}
+
+/// The value with which these bytes begin, and what is behind it.
+fn value(bytes: &[u8]) -> Option<(Option<&[u8]>, &[u8])> {
+    match line(bytes)? {
+        (b'$', b"-1", behind) => Some((None, behind)),
+        (b'$', len, behind) => {
+            let (value, behind) = behind.split_at_checked(length(len)?)?;
+            Some((Some(value), behind.strip_prefix(b"\r\n")?))
+        }
+        (b'+' | b':', text, behind) => Some((Some(text), behind)),
+        _ => None,
+    }
+}
+
+fn length(digits: &[u8]) -> Option<usize> {
+    let add = |sum: usize, digit: &u8| sum.checked_mul(10)?.checked_add(char::from(*digit).to_digit(10)? as usize);
+    digits.iter().try_fold(0, add).filter(|_| !digits.is_empty())
+}
+
+/// The first byte of the first line, the rest of that line, and what is behind it.
+fn line(bytes: &[u8]) -> Option<(u8, &[u8], &[u8])> {
+    let (line, behind) = bytes.split_at_checked(bytes.iter().position(|byte| *byte == b'\n')? + 1)?;
+    let (kind, text) = line.strip_suffix(b"\r\n")?.split_first()?;
+    Some((*kind, text, behind))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_reply_that_is_cut_within_a_value_is_no_reply() {
+        let whole = b"*3\r\n$4\r\na\r\nb\r\n$-1\r\n:7\r\n";
+        assert_eq!(read(whole), Ok([Some(&b"a\r\nb"[..]), None, Some(b"7")]));
+        assert!((5..14).all(|len| read(&whole[..len]).is_err()));
+        let refusal = read(b"-OOM no room\r\n").unwrap_err();
+        assert_eq!((refusal.code(), &*refusal.text()), (&b"OOM"[..], "no room"));
+    }
+}

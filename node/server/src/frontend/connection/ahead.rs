@@ -1,0 +1,37 @@
+//! What a connection does with requests before it executes them: it parses them, and has their keys prefetched.
+
+use super::{Connection, Front, limits};
+use crate::net::buffer_pool::LONG_BYTES;
+
+impl Connection {
+    /// Parses what has arrived. If that is several requests, their keys are prefetched. Returns whether it is.
+    pub(super) fn look_ahead(&mut self) -> bool {
+        self.session.forget_fetched();
+        let are_several = self.input.look_ahead(&limits(&self.thread, &self.session));
+        if are_several {
+            self.locate_ahead();
+            self.thread.shared.engine.prefetch_requests(self.input.located_ahead(), self.input.elements_ahead());
+        }
+        are_several
+    }
+
+    /// If a single short request has arrived, notes its key at the thread, which prefetches those of all connections together. Returns whether it
+    /// did.
+    pub(super) fn notes_its_key(&mut self) -> bool {
+        let is_new = matches!(self.front, Front::Free)
+            && !self.ending
+            && !self.replies.is_void()
+            && self.input.must_look_ahead();
+        let is_short = (1..LONG_BYTES).contains(&self.input.unparsed());
+        if !is_new || !is_short || !self.thread.shared.engine.is_far() || self.look_ahead() {
+            return false;
+        }
+        self.locate_ahead();
+        self.input.located().inspect(|key| self.thread.noted_keys.borrow_mut().push(*key)).is_some()
+    }
+
+    fn locate_ahead(&mut self) {
+        let (engine, db) = (&self.thread.shared.engine, self.session.db);
+        self.input.locate_ahead(|key| engine.locate(db, key));
+    }
+}

@@ -1,0 +1,120 @@
+//! Letting go of replies, and executing again the requests whose replies have lost what they stood on.
+
+use std::ops::ControlFlow;
+
+use ringmaster_engine::{Flags, Handler, Parsed, ReplyBuf, RequestParser, lookup};
+
+use super::{Connection, Front, limits, with_args};
+use crate::commands::dispatch::{self, Moment};
+use crate::commands::pending::{Settled, Source};
+use crate::commands::session::{Call, RequestOutcome, Session, execute_transaction};
+use crate::state::thread::Thread;
+
+/// What became of a request that was to be executed again.
+enum Rerun {
+    Done,
+    Parked,
+    Elsewhere,
+}
+
+impl Connection {
+    /// Lets go of replies, and executes again what must be. Breaks if a reply can never be given.
+    pub(super) fn settle(&mut self, moment: Moment) -> ControlFlow<(), Settled> {
+        loop {
+            let Thread { shared, counters, .. } = &*self.thread;
+            let settled = self.replies.settle(&shared.gate, moment.now, &counters.longest_writes);
+            match settled {
+                Settled::All | Settled::Waiting(..) | Settled::Elsewhere => return ControlFlow::Continue(settled),
+                Settled::Lost => {
+                    counters.unanswerable().add(1);
+                    self.ending = true;
+                    return ControlFlow::Continue(Settled::All);
+                }
+                Settled::Void(ref source) => match self.execute_again(source, moment) {
+                    Rerun::Done => continue,
+                    Rerun::Parked => return ControlFlow::Continue(settled),
+                    Rerun::Elsewhere => {
+                        // It and what follows it can be executed there, if none of it has changed anything here.
+                        if let Some(offset) = self.replies.take_back(self.session.db) {
+                            self.input.rewind(offset);
+                            self.front = Front::Free;
+                            self.waits_until = None;
+                            self.client().poke();
+                            return ControlFlow::Continue(Settled::All);
+                        }
+                    }
+                },
+                Settled::Unanswerable => {}
+            }
+            self.thread.counters.unanswerable().add(1);
+            return ControlFlow::Break(());
+        }
+    }
+
+    /// Executes the source of the front reply again, and puts the new reply in its place, if it can.
+    fn execute_again(&mut self, source: &Source, moment: Moment) -> Rerun {
+        let Self { thread, session, input, replies, ending, .. } = self;
+        let mut reply = ReplyBuf::new(replies.buf().protocol());
+        let (Source::Request { db, .. } | Source::Transaction { db, .. }) = source;
+        let present_db = std::mem::replace(&mut session.db, *db);
+        session.is_rerun = true;
+        let outcome = match source {
+            Source::Request { offset, .. } => {
+                let bytes = input.kept_from(*offset).unwrap_or_default();
+                request_again(thread, session, bytes, moment, &mut reply)
+            }
+            Source::Transaction { transaction, .. } => {
+                Some(execute_transaction(thread, session, transaction, false, moment, &mut reply))
+            }
+        };
+        session.db = present_db;
+        session.is_rerun = false;
+        match outcome {
+            Some(RequestOutcome::Parked) => return Rerun::Parked,
+            Some(RequestOutcome::Forward(_)) => return Rerun::Elsewhere,
+            Some(RequestOutcome::Gated { ticket, after, .. }) => {
+                replies.replace_front(reply.as_bytes(), Some((ticket, after)))
+            }
+            Some(RequestOutcome::Replied) => replies.replace_front(reply.as_bytes(), None),
+            // Another member serves, and this is how one that forwards is told.
+            Some(RequestOutcome::Last) => {
+                replies.replace_front(reply.as_bytes(), None);
+                *ending = true;
+            }
+            // It was executed before, so it parses, and it is about data.
+            Some(RequestOutcome::Awaiting { .. } | RequestOutcome::Blocked(_) | RequestOutcome::Asked(_)) | None => {
+                tracing::error!("a request that was executed cannot be executed again");
+                replies.replace_front(b"-ERR the request could not be executed again\r\n", None);
+            }
+        }
+        thread.counters.rerun().add(1);
+        Rerun::Done
+    }
+}
+
+/// Executes the command on data with which these bytes begin. None if they begin with something else.
+fn request_again(
+    thread: &Thread,
+    session: &mut Session,
+    bytes: &[u8],
+    moment: Moment,
+    reply: &mut ReplyBuf,
+) -> Option<RequestOutcome> {
+    let mut parser = RequestParser::new();
+    let Ok(Parsed::Complete { .. }) = parser.advance(bytes, &limits(thread, session)) else { return None };
+    // Requests behind it have been executed: it can only say what there is now.
+    let may_wait = std::mem::replace(&mut session.may_wait, false);
+    let outcome = with_args(parser.args(bytes), |args| {
+        let spec = args.first().and_then(|name| lookup(name))?;
+        match spec.handler {
+            Handler::Data(_) => Some(dispatch::data(thread, session, spec, (args, None), moment, reply)),
+            Handler::Session(command) if spec.flags.has(Flags::SCRIPT) => {
+                let Moment { now, wall } = moment;
+                Some(Call { thread, session: &mut *session, spec, args, now, wall }.run(command, reply))
+            }
+            Handler::Session(_) => None,
+        }
+    });
+    session.may_wait = may_wait;
+    outcome
+}

@@ -1,0 +1,107 @@
+//! The start of a connection to a member that offers TLS.
+//!
+//! A handshake begins with byte 22, which begins no request, so one port serves clients with and without TLS. Members
+//! that forward requests use it too, and are recognized by the server name that they ask for.
+
+use crate::frontend::connection::Connection;
+use crate::net::input::Input;
+use crate::net::stream::ClientStream;
+use crate::state::registry::{Client, Registration};
+use crate::state::thread::Thread;
+use crate::state::tls::Tls;
+use ringmaster_engine::ParseLimits;
+use ringmaster_ring::TlsUse;
+use ringmaster_runtime::peer::keys::{MEMBERS_NAME, begins_with_tls};
+use rustls::server::Acceptor;
+use std::io;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+use tokio::net::TcpStream;
+use tokio_rustls::LazyConfigAcceptor;
+
+const HANDSHAKE_LIMIT: Duration = Duration::from_secs(10);
+/// How long a client that has to use TLS, and does not, is told so.
+const REFUSED_FOR: Duration = Duration::from_secs(10);
+const REFUSAL: &[u8] = b"-ERR this cluster needs TLS: use rediss://\r\n";
+
+/// Serves a client of a member that offers TLS, from its first byte on.
+pub(crate) async fn welcome(thread: Rc<Thread>, tls: Arc<Tls>, socket: TcpStream, registration: Registration) {
+    let Some(stream) = begin(&tls, socket, &registration.client).await else { return };
+    if is_lacking(&thread, &stream) {
+        tls.count_refusal();
+        drop(tokio::time::timeout(REFUSED_FOR, turn_away(stream)).await);
+        return drop(registration);
+    }
+    Box::new(Connection::new(thread, stream, registration)).run().await;
+}
+
+/// Waits for a client's first byte, and agrees on TLS if it wants that. None if the connection has come to nothing.
+pub(crate) async fn begin(tls: &Tls, socket: TcpStream, client: &Client) -> Option<ClientStream> {
+    let opened = tokio::select! {
+        biased;
+        () = asked_to_close(client) => return None,
+        opened = open(tls, socket) => opened,
+    };
+    let stream = opened.inspect_err(|error| {
+        tls.failures.fetch_add(1, Ordering::Relaxed);
+        tracing::debug!(%error, addr = %client.addr, "no TLS");
+    });
+    stream.ok().inspect(|stream| client.over_tls.store(stream.is_over_tls(), Ordering::Relaxed))
+}
+
+/// Whether a client has to use TLS, and does not.
+pub(crate) fn is_lacking(thread: &Thread, stream: &ClientStream) -> bool {
+    !stream.is_over_tls()
+        && thread.rings.newest().is_some_and(|topology| topology.ring.settings.tls == TlsUse::Required)
+}
+
+/// Answers each request by what is wrong. Most libraries send some requests of their own first, and hide that these fail.
+async fn turn_away(mut stream: ClientStream) -> io::Result<()> {
+    let (limits, mut input) = (ParseLimits::AUTHENTICATED.unauthenticated(), Input::new());
+    loop {
+        stream.readable().await?;
+        match stream.try_read_buf(input.room()) {
+            Ok(0) => return Ok(()),
+            Ok(count) => input.note_read(count),
+            Err(error) if error.kind() == io::ErrorKind::WouldBlock => continue,
+            Err(error) => return Err(error),
+        }
+        let mut replies = Vec::new();
+        loop {
+            input.look_ahead(&limits);
+            let Some(len) = input.request().map_err(io::Error::other)? else { break };
+            input.consume(len);
+            replies.extend_from_slice(REFUSAL);
+        }
+        input.forget(None);
+        stream.try_write(&replies)?;
+    }
+}
+
+async fn asked_to_close(client: &Client) {
+    std::future::poll_fn(|cx| {
+        client.register(cx.waker());
+        if client.is_to_close() { std::task::Poll::Ready(()) } else { std::task::Poll::Pending }
+    })
+    .await;
+}
+
+/// Waits for the first byte. Whoever says nothing stays an ordinary client, as without TLS.
+async fn open(tls: &Tls, socket: TcpStream) -> io::Result<ClientStream> {
+    if !begins_with_tls(&socket).await {
+        return Ok(ClientStream::Plain(socket));
+    }
+    // Boxed, since it is large, and every connection would have room for it to its end.
+    let shaken = Box::pin(shake_hands(tls, socket));
+    tokio::time::timeout(HANDSHAKE_LIMIT, shaken).await?
+}
+
+async fn shake_hands(tls: &Tls, socket: TcpStream) -> io::Result<ClientStream> {
+    let begun = LazyConfigAcceptor::new(Acceptor::default(), socket).await?;
+    let is_member = begun.client_hello().server_name() == Some(MEMBERS_NAME);
+    let config = if is_member { &tls.for_members } else { &tls.for_clients };
+    let (socket, session) = begun.into_stream(Arc::clone(config)).await?.into_inner();
+    Ok(ClientStream::over_tls(socket, session))
+}

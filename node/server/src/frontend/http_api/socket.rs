@@ -1,0 +1,101 @@
+//! A client's stream as hyper wants it. Its bytes are counted, and a client that takes none is noticed.
+
+use std::io::{self, IoSlice};
+use std::pin::Pin;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::task::{Context, Poll, ready};
+
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+
+use super::BUFFER_BYTES;
+use crate::net::stream::ClientStream;
+use crate::state::registry::{Client, Holdings};
+use crate::state::thread::Thread;
+
+pub(super) struct Socket {
+    stream: ClientStream,
+    thread: Rc<Thread>,
+    client: Arc<Client>,
+    /// What TLS has decrypted and hyper had no room for, from `taken` on.
+    decrypted: Vec<u8>,
+    taken: usize,
+    /// Since the last flush.
+    has_written: bool,
+}
+
+impl Socket {
+    pub(super) fn new(stream: ClientStream, thread: Rc<Thread>, client: Arc<Client>) -> Self {
+        Self { stream, thread, client, decrypted: Vec::new(), taken: 0, has_written: false }
+    }
+}
+
+impl AsyncRead for Socket {
+    fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, into: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+        let Self { stream, thread, decrypted, taken, .. } = self.get_mut();
+        let before = into.filled().len();
+        if let ClientStream::Plain(socket) = stream {
+            ready!(Pin::new(socket).poll_read(cx, into))?;
+        } else {
+            if decrypted.is_empty() {
+                ready!(stream.poll_read_buf(cx, decrypted))?;
+            }
+            let rest = decrypted.get(*taken..).unwrap_or_default();
+            let part = rest.get(..into.remaining()).unwrap_or(rest);
+            into.put_slice(part);
+            *taken += part.len();
+            if *taken == decrypted.len() {
+                (*decrypted, *taken) = (Vec::new(), 0);
+            }
+        }
+        thread.counters.bytes_read().add((into.filled().len() - before) as u64);
+        Poll::Ready(Ok(()))
+    }
+}
+
+/// It takes vectors, so hyper does not copy a large body into a buffer that it would keep.
+impl AsyncWrite for Socket {
+    fn poll_write(self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+        self.poll_write_vectored(cx, &[IoSlice::new(bytes)])
+    }
+
+    fn poll_write_vectored(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        parts: &[IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        let Self { stream, thread, client, has_written, .. } = self.get_mut();
+        let written = match stream {
+            ClientStream::Plain(socket) => Pin::new(socket).poll_write_vectored(cx, parts),
+            // hyper offers the same bytes again that were not taken, as TLS needs it.
+            tls => tls.poll_write(cx, parts.iter().find(|part| !part.is_empty()).map_or(&[], |part| part)),
+        };
+        match written {
+            Poll::Ready(Ok(count)) => {
+                thread.counters.bytes_written().add(count as u64);
+                client.note_progress();
+                *has_written = true;
+            }
+            Poll::Ready(Err(_)) => {}
+            Poll::Pending => client.note_stall(thread.shared.now_ms()),
+        }
+        written
+    }
+
+    fn is_write_vectored(&self) -> bool {
+        true
+    }
+
+    /// hyper calls this once it has nothing left to write: the response is held no more.
+    fn poll_flush(mut self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
+        if std::mem::take(&mut self.has_written) {
+            self.client.note_holdings(Holdings { total: BUFFER_BYTES, ..Holdings::default() });
+        }
+        Poll::Ready(Ok(()))
+    }
+
+    fn poll_shutdown(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
+        self.get_mut().stream.end_writing();
+        Poll::Ready(Ok(()))
+    }
+}

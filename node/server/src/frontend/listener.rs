@@ -1,0 +1,473 @@
+//! The serving threads: each has a listener of its own on the same port, and keeps the connections that the kernel gives it.
+
+use std::cell::RefCell;
+use std::io;
+use std::net::{IpAddr, SocketAddr, TcpListener as SharedListener};
+use std::rc::Rc;
+use std::sync::{Arc, mpsc};
+use std::thread::JoinHandle;
+use std::time::{Duration, Instant};
+
+use ringmaster_engine::SlotState;
+use ringmaster_replica::Mono;
+use ringmaster_ring::Slot;
+use ringmaster_runtime::batch;
+use ringmaster_runtime::env::boot_now;
+use ringmaster_runtime::heap::{Returns, look_when_asked_and};
+use ringmaster_runtime::memory::defrag;
+use socket2::{Domain, SockRef, Socket, TcpKeepalive, Type};
+use tokio::net::{TcpListener, TcpSocket, TcpStream};
+use tokio::runtime::{Builder, LocalOptions};
+use tokio::sync::watch;
+use tokio::task::{spawn_local, yield_now};
+
+use super::connection::Connection;
+use super::handshake;
+use super::news;
+use super::ports::ProtocolPorts;
+use crate::net::stream::ClientStream;
+use crate::state::command_log::Stopwatch;
+use crate::state::handovers::note_ring;
+use crate::state::limits::CachedLimits;
+use crate::state::options::{OutsidePort, ServeConfig};
+use crate::state::registry::Registration;
+use crate::state::scripts::{Fibers, Runner};
+use crate::state::stats::Totals;
+use crate::state::thread::Thread;
+use crate::state::topology::Rings;
+use crate::state::wake::Waiters;
+use crate::state::{Shared, ring_config};
+
+/// How many connections may wait in the kernel to be accepted.
+const BACKLOG: u32 = 1_024;
+/// How many connections a thread takes in before it serves those that it has.
+const ACCEPTS_A_TURN: u32 = 16;
+/// How many keys that clients keep in caches a thread looks through before it serves its connections again.
+const KEYS_A_TURN: usize = 4_096;
+/// How long a process that has just started waits for the ring before it tells clients that it knows none.
+const RING_LIMIT: Duration = Duration::from_secs(3);
+/// How long a thread waits when it cannot accept, for want of file descriptors as a rule.
+const ACCEPT_PAUSE: Duration = Duration::from_millis(10);
+/// How often connections are looked through for idle and stalled ones.
+const SWEEP: Duration = Duration::from_secs(1);
+/// How often a thread shows that it runs, and looks whether its heap has much to give back.
+const HOUSEKEEPING: Duration = Duration::from_secs(1);
+/// How long a thread may take to end. One that is stuck in a command ends with the process.
+const END_LIMIT: Duration = Duration::from_secs(2);
+/// After how long without a command a connection gives its buffers back.
+const IDLE_WITH_BUFFERS_MS: u64 = 2_000;
+/// How long connections have at a shutdown to send the replies that they may send.
+const SHUTDOWN_LIMIT: Duration = Duration::from_millis(200);
+
+/// Clients cannot be served.
+#[derive(Debug, thiserror::Error)]
+pub enum ServeError {
+    #[error("{0:?} is not an IP address to listen on")]
+    Bind(String),
+    #[error("cannot listen on {address}")]
+    Listen { address: SocketAddr, source: io::Error },
+    #[error("cannot start a serving thread")]
+    Thread(#[from] io::Error),
+    #[error("a serving thread ended before it listened")]
+    Ended,
+}
+
+/// The serving threads, running.
+#[derive(Debug)]
+pub struct ServeHandle {
+    port: u16,
+    outside_port: Option<u16>,
+    memcached_port: Option<u16>,
+    http_api_port: Option<u16>,
+    stop: watch::Sender<bool>,
+    threads: Vec<JoinHandle<()>>,
+}
+
+/// Begins to serve: returns once every thread listens.
+pub fn start(config: ServeConfig, shared: Arc<Shared>) -> Result<ServeHandle, ServeError> {
+    let ip: IpAddr = config.bind.parse().map_err(|_| ServeError::Bind(config.bind.clone()))?;
+    shared.scripts.configure(config.busy_reply_threshold_ms, config.script_memory_bytes_max);
+    shared.tracking.keys_max.store(config.limits.tracked_keys_max(), std::sync::atomic::Ordering::Relaxed);
+    shared.limit_clients(|limits| *limits = config.limits);
+    let count = config.threads.max(1);
+    let config = Arc::new(config);
+    let (stop, stopped) = watch::channel(false);
+    let outside = listen_outside(ip, config.outside_port)?;
+    let outside_port = outside.as_ref().and_then(|listener| listener.local_addr().ok()).map(|at| at.port());
+    let ports = Arc::new(ProtocolPorts::new(ip, &config)?);
+    let (memcached_port, http_api_port) = (ports.memcached.fixed(), ports.http_api.fixed());
+    let threads = Vec::with_capacity(count);
+    let mut handle =
+        ServeHandle { port: config.client_port, outside_port, memcached_port, http_api_port, stop, threads };
+    let parts = shared.stats.of_threads(count).iter().zip(shared.hub.bells(count));
+    for (number, (counters, bell)) in parts.enumerate() {
+        let address = SocketAddr::new(ip, handle.port);
+        let seed = ThreadSeed {
+            number,
+            address,
+            config: Arc::clone(&config),
+            shared: Arc::clone(&shared),
+            counters: Arc::clone(counters),
+            bell: Arc::clone(bell),
+            stopped: stopped.clone(),
+            outside: outside.as_ref().map(SharedListener::try_clone).transpose()?,
+            ports: Arc::clone(&ports),
+        };
+        let (report, reported) = mpsc::channel();
+        let thread = std::thread::Builder::new().name(format!("serve-{number}")).spawn(move || seed.run(&report))?;
+        handle.threads.push(thread);
+        let port = reported.recv().map_err(|_| ServeError::Ended)?;
+        // All threads listen on the port that the first one was given.
+        handle.port = port.map_err(|source| ServeError::Listen { address, source })?;
+    }
+    Ok(handle)
+}
+
+impl ServeHandle {
+    /// The port that is listened on.
+    #[must_use]
+    pub fn port(&self) -> u16 {
+        self.port
+    }
+
+    /// The port at which the whole cluster looks like one server, if there is one.
+    #[must_use]
+    pub fn outside_port(&self) -> Option<u16> {
+        self.outside_port
+    }
+
+    /// The port for clients of memcached, if one is always open.
+    #[must_use]
+    pub fn memcached_port(&self) -> Option<u16> {
+        self.memcached_port
+    }
+
+    /// The same for the HTTP API.
+    #[must_use]
+    pub fn http_api_port(&self) -> Option<u16> {
+        self.http_api_port
+    }
+
+    /// Accepts nothing more, gives connections a moment to send the replies that may leave, and ends the threads.
+    pub fn shutdown(mut self) {
+        self.end();
+    }
+
+    fn end(&mut self) {
+        self.stop.send_replace(true);
+        let until = Instant::now() + END_LIMIT;
+        for thread in self.threads.drain(..) {
+            while !thread.is_finished() && Instant::now() < until {
+                std::thread::sleep(Duration::from_millis(1));
+            }
+            if !thread.is_finished() {
+                tracing::error!("a serving thread does not come back from a command");
+            } else if thread.join().is_err() {
+                tracing::error!("a serving thread panicked");
+            }
+        }
+    }
+}
+
+impl Drop for ServeHandle {
+    fn drop(&mut self) {
+        self.end();
+    }
+}
+
+/// What a serving thread is made of, on its way there.
+struct ThreadSeed {
+    number: usize,
+    address: SocketAddr,
+    config: Arc<ServeConfig>,
+    shared: Arc<Shared>,
+    counters: Arc<crate::state::stats::Counters>,
+    bell: Arc<crate::state::wake::ThreadBell>,
+    stopped: watch::Receiver<bool>,
+    outside: Option<SharedListener>,
+    ports: Arc<ProtocolPorts>,
+}
+
+impl ThreadSeed {
+    /// The thread's life. Says first which port it listens on, or why it cannot.
+    fn run(self, report: &mpsc::Sender<io::Result<u16>>) {
+        let Self { number, address, config, shared, counters, bell, mut stopped, outside, ports } = self;
+        let runtime = match Builder::new_current_thread().enable_all().build_local(LocalOptions::default()) {
+            Ok(runtime) => runtime,
+            Err(error) => return drop(report.send(Err(error))),
+        };
+        // TcpListener registers with the runtime that is entered.
+        let entered = runtime.enter();
+        let guests = config.guest_port.and_then(|port| listen_for_guests(SocketAddr::new(address.ip(), port)));
+        let listening = || {
+            let listener = listen(address)?;
+            let port = listener.local_addr()?.port();
+            Ok((listener, outside.map(TcpListener::from_std).transpose()?, port))
+        };
+        let (listener, outside) = match listening() {
+            Ok((listener, outside, port)) => {
+                drop(report.send(Ok(port)));
+                (listener, outside)
+            }
+            Err(error) => return drop(report.send(Err(error))),
+        };
+        drop(entered);
+        // Without rings there is nothing to serve, and clients are told so.
+        let rings = shared.rings.get().cloned().unwrap_or_else(|| watch::channel(None).1);
+        let thread = Rc::new(Thread {
+            rings: Rings::new(shared.holder, rings),
+            waiters: Waiters::new(bell),
+            scripts: Runner::new(Arc::clone(&shared)),
+            fibers: Fibers::default(),
+            stopwatch: Stopwatch::default(),
+            noted_keys: RefCell::default(),
+            limits_seen: CachedLimits::default(),
+            shared,
+            config,
+            counters,
+        });
+        runtime.block_on(async {
+            let waker = Rc::clone(&thread);
+            spawn_local(async move { waker.waiters.listen(&waker.shared.gate, boot_now).await });
+            spawn_local(announce_writes(Rc::clone(&thread)));
+            spawn_local(keep_house(Rc::clone(&thread)));
+            if number == 0 {
+                spawn_local(finish_tier_reads(Rc::clone(&thread)));
+                spawn_local(sweep(Rc::clone(&thread)));
+                spawn_local(news::follow(Rc::clone(&thread)));
+                spawn_local(tell_of_moved_keys(Rc::clone(&thread)));
+                spawn_local(ring_config::follow(Rc::clone(&thread)));
+                spawn_local(ring_config::hand_over_settings(Rc::clone(&thread)));
+                spawn_local(ring_config::hand_over_users(Rc::clone(&thread)));
+            }
+            tokio::select! {
+                () = async {
+                    until_the_ring_is_known(&thread).await;
+                    ring_config::take_newest(&thread);
+                    tokio::join!(
+                        accept_all(&thread, Some(&listener), false),
+                        accept_all(&thread, outside.as_ref(), thread.config.cluster_mode),
+                        accept_all(&thread, guests.as_ref(), false),
+                        ports.follow(&thread),
+                    );
+                } => {}
+                _ = stopped.wait_for(|stopped| *stopped) => {}
+            }
+            drop((listener, outside, guests, ports));
+            // What may leave leaves; what is held or parked is closed with its connection.
+            if thread.shared.registry.count() > 0 {
+                tokio::time::sleep(SHUTDOWN_LIMIT).await;
+            }
+        });
+    }
+}
+
+async fn announce_writes(thread: Rc<Thread>) {
+    batch::after_each(|| thread.shared.control().announce_writes()).await;
+}
+
+async fn finish_tier_reads(thread: Rc<Thread>) {
+    if let Some(storage) = thread.shared.storage() {
+        storage.finish_tier_reads().await;
+    }
+}
+
+/// Shows that this thread runs, gives back what its heap has free once the data has shrunk, and defragments its heap.
+async fn keep_house(thread: Rc<Thread>) {
+    let returns = RefCell::new(Returns::default());
+    let used_bytes = || thread.shared.engine.used_bytes();
+    let now_and_then = async {
+        loop {
+            tokio::time::sleep(HOUSEKEEPING).await;
+            thread.counters.pulse.add(1);
+            thread.counters.longest_writes.put_by(thread.waiters.oldest_write(), boot_now());
+            returns.borrow_mut().look(used_bytes());
+        }
+    };
+    let after_drops = look_when_asked_and(|| returns.borrow_mut().keep_up(used_bytes()));
+    tokio::join!(now_and_then, after_drops, defrag::work_when_asked());
+}
+
+fn listen(address: SocketAddr) -> io::Result<TcpListener> {
+    let socket = match address {
+        SocketAddr::V4(_) => TcpSocket::new_v4()?,
+        SocketAddr::V6(_) => TcpSocket::new_v6()?,
+    };
+    socket.set_reuseaddr(true)?;
+    socket.set_reuseport(true)?;
+    socket.bind(address)?;
+    socket.listen(BACKLOG)
+}
+
+/// Listens on the proxy port. All threads accept from one socket, since another process of this user could join a port that several sockets may have: on
+/// a machine with several members clients would come to any of them.
+fn listen_outside(ip: IpAddr, port: OutsidePort) -> Result<Option<SharedListener>, ServeError> {
+    let (OutsidePort::IfFree(number) | OutsidePort::At(number)) = port else { return Ok(None) };
+    let address = SocketAddr::new(ip, number);
+    match (listen_together(address), port) {
+        (Ok(listener), _) => Ok(Some(listener)),
+        (Err(error), OutsidePort::IfFree(_)) => {
+            tracing::info!(%error, port = number, "no proxy port");
+            Ok(None)
+        }
+        (Err(source), _) => Err(ServeError::Listen { address, source }),
+    }
+}
+
+/// One socket for all threads.
+pub(crate) fn listen_together(address: SocketAddr) -> io::Result<SharedListener> {
+    let socket = Socket::new(Domain::for_address(address), Type::STREAM, None)?;
+    socket.set_reuse_address(true)?;
+    socket.bind(&address.into())?;
+    socket.listen(i32::try_from(BACKLOG).unwrap_or(i32::MAX))?;
+    socket.set_nonblocking(true)?;
+    Ok(socket.into())
+}
+
+/// A process that has just started answers nobody for the moment that it needs to hear of the ring: a client that was told
+/// that the cluster is down may stay away for long. Its connection waits in the backlog.
+async fn until_the_ring_is_known(thread: &Rc<Thread>) {
+    let Some(mut rings) = thread.shared.rings.get().cloned() else { return };
+    let known = async {
+        loop {
+            if let Some(topology) = thread.rings.newest() {
+                return note_ring(thread, &topology);
+            }
+            if rings.changed().await.is_err() {
+                return;
+            }
+        }
+    };
+    // None in time: then clients are told so.
+    drop(tokio::time::timeout(RING_LIMIT, known).await);
+}
+
+/// Listens for clients that came by an address that no member has. Without them the member serves all the same: something else in its pod may have
+/// the port.
+fn listen_for_guests(address: SocketAddr) -> Option<TcpListener> {
+    listen(address).inspect_err(|error| tracing::error!(%error, %address, "cannot listen on the port for guests")).ok()
+}
+
+async fn accept_all(thread: &Rc<Thread>, listener: Option<&TcpListener>, at_proxy_port: bool) {
+    let Some(listener) = listener else { return };
+    accept_each(listener, |stream, peer| take_in(thread, stream, peer, at_proxy_port)).await;
+}
+
+pub(crate) async fn accept_each(listener: &TcpListener, take: impl Fn(TcpStream, SocketAddr)) {
+    let mut accepted_in_turn = 0;
+    loop {
+        match listener.accept().await {
+            Ok((stream, peer)) => take(stream, peer),
+            Err(error) => {
+                tracing::warn!(%error, "a connection could not be accepted");
+                tokio::time::sleep(ACCEPT_PAUSE).await;
+            }
+        }
+        accepted_in_turn += 1;
+        if accepted_in_turn == ACCEPTS_A_TURN {
+            // A storm of connections must not starve those that are there.
+            accepted_in_turn = 0;
+            yield_now().await;
+        }
+    }
+}
+
+/// Sets a socket up, and gives its client a place. None if there is none left.
+pub(crate) fn admit(thread: &Thread, stream: &TcpStream, peer: SocketAddr) -> Option<Registration> {
+    let local = stream.local_addr().ok()?;
+    // A connection without these options works as well, only slower.
+    let _ = stream.set_nodelay(true);
+    let keepalive_s = thread.limits().keepalive_s;
+    if keepalive_s > 0 {
+        let keepalive = TcpKeepalive::new()
+            .with_time(Duration::from_secs(keepalive_s))
+            .with_interval(Duration::from_secs((keepalive_s / 3).max(1)));
+        let _ = SockRef::from(stream).set_tcp_keepalive(&keepalive);
+    }
+    let shared = &thread.shared;
+    let registration = shared.registry.admit(peer, local, shared.now_ms(), thread.limits().connections_max);
+    match registration {
+        Some(_) => thread.counters.connections_accepted().add(1),
+        None => thread.counters.connections_refused().add(1),
+    }
+    registration
+}
+
+fn take_in(thread: &Rc<Thread>, stream: TcpStream, peer: SocketAddr, at_proxy_port: bool) {
+    let shared = &thread.shared;
+    match admit(thread, &stream, peer) {
+        Some(registration) => {
+            if at_proxy_port {
+                registration.client.at_proxy_port.store(true, std::sync::atomic::Ordering::Relaxed);
+                // It is to look for another member once this one is retired.
+                registration.client.listen_to_role();
+            }
+            let thread = Rc::clone(thread);
+            if let Some(tls) = shared.tls.get() {
+                spawn_local(handshake::welcome(thread, Arc::clone(tls), stream, registration));
+                return;
+            }
+            let connection = Connection::new(thread, ClientStream::Plain(stream), registration);
+            spawn_local(Box::new(connection).run());
+        }
+        None => {
+            spawn_local(async move {
+                // The peer may have gone already. One small write into an empty socket buffer does not wait.
+                if stream.writable().await.is_ok() {
+                    let _ = stream.try_write(b"-ERR max number of clients reached\r\n");
+                }
+            });
+        }
+    }
+}
+
+/// Tells clients that keep keys in caches of those that have left this shard with their slots, some at a time.
+async fn tell_of_moved_keys(thread: Rc<Thread>) {
+    let shared = &thread.shared;
+    let has_left = |key: &[u8]| shared.engine.slots().of(Slot::of_key(key)) == SlotState::Elsewhere;
+    loop {
+        shared.slots_shared_out.notified().await;
+        let mut last: Option<Box<[u8]>> = None;
+        loop {
+            last = shared.tracking.forget_moved(last.as_deref(), KEYS_A_TURN, has_left, |id| shared.registry.find(id));
+            if last.is_none() {
+                break;
+            }
+            yield_now().await;
+        }
+    }
+}
+
+/// Closes idle and stalled connections, and reckons what is done a second.
+async fn sweep(thread: Rc<Thread>) {
+    let shared = &thread.shared;
+    let (mut before, mut totals_before): (Mono, Totals) = (boot_now(), shared.stats());
+    loop {
+        tokio::time::sleep(SWEEP).await;
+        let (now, totals) = (boot_now(), shared.stats());
+        shared.rates.note(&totals_before, &totals, now.ms_since(before));
+        shared.note_used_bytes();
+        (before, totals_before) = (now, totals);
+        let now_ms = shared.ms_of(now);
+        let idle_ms_max = thread.limits().idle_s_max.saturating_mul(1_000);
+        for client in shared.registry.all() {
+            let idle_ms = client.idle_ms(now_ms);
+            // Who waits for data or messages has nothing to say.
+            let listens = client.is_subscriber() || client.shown.monitors.load(std::sync::atomic::Ordering::Relaxed);
+            let may_be_idle = listens || client.blocked.load(std::sync::atomic::Ordering::Relaxed);
+            if idle_ms_max > 0 && idle_ms > idle_ms_max && !may_be_idle {
+                client.ask_to_close();
+            } else if idle_ms > IDLE_WITH_BUFFERS_MS {
+                client.ask_to_shrink();
+            }
+            // One that could not send its requests, because all clients together held too much, may be able to now.
+            if client.is_deaf() || client.stalled_ms(now_ms) > 0 {
+                client.poke();
+            }
+            if client.stalled_ms(now_ms) > thread.config.write_stall_ms_max {
+                thread.counters.slow_readers().add(1);
+                client.ask_to_close();
+            }
+        }
+    }
+}

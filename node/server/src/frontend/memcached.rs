@@ -1,0 +1,321 @@
+//! A client of memcached's text and meta protocols, from its first byte to its last.
+//!
+//! Owns the loop: read, hand a batch of requests to an [`Adapter`], write their replies. What a command does to its key is the engine's part
+//! (`commands::memcached`); this file has the commands about the connection and the server.
+
+mod ahead;
+mod replies;
+mod socket;
+mod stats;
+
+use std::borrow::Cow;
+use std::ops::Range;
+use std::rc::Rc;
+use std::time::Duration;
+
+use base64::Engine as _;
+use base64::prelude::BASE64_STANDARD;
+use ringmaster_engine::memcached::{
+    Arrival, FrameLimits, Framer, LikelyKeys, Line, Operation, Request, ValueBlock, Words,
+};
+use ringmaster_ring::Slot;
+
+use super::adapter::{Adapter, Closed, Route};
+use crate::net::stream::ClientStream;
+use crate::state::registry::Registration;
+use crate::state::thread::Thread;
+use ahead::KeysAhead;
+use replies::{Owed, Wins, binary_refusal, write_line, write_refusal};
+
+/// The version of memcached whose commands are meant: clients choose their features by it.
+const VERSION: &str = "1.6.27";
+/// What a client may send at a time before it has authenticated.
+const UNAUTHENTICATED: FrameLimits = FrameLimits { line_bytes_max: 0, data_bytes_max: 16 << 10 };
+/// No further request is taken while so many replies are owed.
+const OWED_MAX: usize = 2_048;
+
+pub(crate) const TOO_MANY: &[u8] = b"ERROR Too many open connections\r\n";
+pub(crate) const NEEDS_TLS: &[u8] = b"SERVER_ERROR this cluster needs TLS\r\n";
+
+struct Connection {
+    stream: ClientStream,
+    adapter: Adapter,
+    input: Vec<u8>,
+    /// Where the next request begins in the input.
+    at: usize,
+    framer: Framer,
+    /// A request with many keys, of which the last batch could not take all.
+    retrieval: Option<Retrieval>,
+    owed: Vec<Owed>,
+    /// The reply that ends the present request with many keys, if one of them has failed.
+    failure: Option<Vec<u8>>,
+    wins: Wins,
+    output: Vec<u8>,
+}
+
+/// The keys of a request that are still to be asked for.
+struct Retrieval {
+    command: &'static str,
+    /// Where the line is in the input, up to its keys; and where these are.
+    head: Range<usize>,
+    keys: Range<usize>,
+}
+
+/// What follows a batch.
+enum AfterBatch {
+    /// More bytes: at least so many.
+    Read(usize),
+    Batch,
+    /// Requests that wait for all before them, as all behind them wait for these.
+    LogIn(Vec<u8>),
+    FlushAll {
+        noreply: bool,
+    },
+    Stats(Option<Vec<u8>>),
+    Quit,
+    /// The connection ends with these bytes.
+    Refuse(Vec<u8>),
+}
+
+/// Serves a client until either side ends the connection. `bucket` is the name and the database of the open bucket whose port it came to.
+pub(crate) async fn serve(
+    thread: Rc<Thread>,
+    stream: ClientStream,
+    registration: Registration,
+    bucket: Option<(&str, u8)>,
+) {
+    let patience = Duration::from_millis(thread.config.memcached_patience_ms);
+    let mut adapter = Adapter::new(Rc::clone(&thread), &registration.client, patience);
+    if bucket.is_some_and(|(name, db)| !adapter.session.enter_bucket(name, db, &thread.shared)) {
+        return;
+    }
+    let mut connection = Connection {
+        stream,
+        adapter,
+        input: Vec::new(),
+        at: 0,
+        framer: Framer::default(),
+        retrieval: None,
+        owed: Vec::new(),
+        failure: None,
+        wins: Wins::default(),
+        output: Vec::new(),
+    };
+    if let Ok(refusal) = connection.run().await {
+        thread.counters.protocol_errors().add(1);
+        super::ports::turn_away(connection.stream, &refusal).await;
+    }
+}
+
+impl Connection {
+    /// Returns what is wrong with the client's bytes, if that ends the connection.
+    async fn run(&mut self) -> Result<Vec<u8>, Closed> {
+        loop {
+            let next = self.take_requests();
+            if !self.owed.is_empty() {
+                self.adapter.settle().await?;
+                self.give_replies().await?;
+            }
+            match &next {
+                AfterBatch::LogIn(credentials) => self.log_in(credentials).await?,
+                AfterBatch::FlushAll { noreply } => self.flush_all(*noreply).await?,
+                AfterBatch::Stats(kind) => stats::write(&mut self.adapter, kind.as_deref(), &mut self.output).await?,
+                AfterBatch::Read(_) | AfterBatch::Batch | AfterBatch::Quit | AfterBatch::Refuse(_) => {}
+            }
+            self.adapter.clear();
+            self.write().await?;
+            match next {
+                AfterBatch::Read(wanted) => self.read(wanted).await?,
+                AfterBatch::Quit => return Err(Closed),
+                AfterBatch::Refuse(refusal) => return Ok(refusal),
+                // Other connections have their turns.
+                _ => tokio::task::yield_now().await,
+            }
+        }
+    }
+
+    /// Takes the requests that have arrived, as far as one batch holds them.
+    fn take_requests(&mut self) -> AfterBatch {
+        let input = std::mem::take(&mut self.input);
+        let is_authenticated = self.adapter.is_authenticated();
+        let of_clients = self.adapter.thread.limits();
+        let limits = match is_authenticated {
+            true => FrameLimits {
+                line_bytes_max: of_clients.query_bytes_max,
+                data_bytes_max: of_clients.argument_bytes_max,
+            },
+            false => UNAUTHENTICATED,
+        };
+        let thread = Rc::clone(&self.adapter.thread);
+        let keys = self.retrieval.as_ref().and_then(|retrieval| input.get(retrieval.keys.clone())).unwrap_or_default();
+        let coming = LikelyKeys { keys: Words(keys), requests: input.get(self.at..).unwrap_or_default() };
+        let ahead = &mut KeysAhead::new(&thread.shared.engine, self.adapter.session.db, coming);
+        let next = loop {
+            if self.adapter.is_full() || self.owed.len() >= OWED_MAX {
+                break AfterBatch::Batch;
+            }
+            if self.take_key(&input, ahead) {
+                continue;
+            }
+            let start = self.at;
+            let next = match self.framer.next(input.get(start..).unwrap_or_default(), limits) {
+                Arrival::Incomplete(wanted) => Some(AfterBatch::Read(wanted)),
+                Arrival::Dropped(len) => {
+                    self.at += len;
+                    None
+                }
+                Arrival::Binary(header) => Some(AfterBatch::Refuse(binary_refusal(header))),
+                Arrival::Endless => Some(AfterBatch::Refuse(b"CLIENT_ERROR line too long\r\n".to_vec())),
+                Arrival::Request { text, line, data, len } => {
+                    self.at += len;
+                    match is_authenticated {
+                        true => self.take_request((start, text), line, data, ahead),
+                        false => self.take_credentials(text, data),
+                    }
+                }
+            };
+            if let Some(next) = next {
+                break next;
+            }
+        };
+        self.input = input;
+        next
+    }
+
+    /// Takes one request, whose line begins at `start` in the input. Returns what follows the batch, if the request ends it.
+    fn take_request(
+        &mut self,
+        (start, text): (usize, &[u8]),
+        line: Line<'_>,
+        data: ValueBlock<'_>,
+        ahead: &mut KeysAhead<'_>,
+    ) -> Option<AfterBatch> {
+        let Line { request, noreply, .. } = line;
+        let reply = match request {
+            Err(error) => error,
+            Ok(Request::Retrieve { operation, keys }) => {
+                let (first, end) = (start + text.len() - keys.len(), start + text.len());
+                if Words(text).nth(1).is_some() {
+                    let command = operation.command();
+                    self.retrieval = Some(Retrieval { command, head: start..first, keys: first..end });
+                    return None;
+                }
+                "ERROR"
+            }
+            Ok(Request::Keyed(operation)) => self.take_keyed(&operation, (start, text), data, noreply, ahead).err()?,
+            Ok(Request::FlushAll) => return Some(AfterBatch::FlushAll { noreply }),
+            Ok(Request::Stats(kind)) => return Some(AfterBatch::Stats(kind.map(<[u8]>::to_vec))),
+            Ok(Request::Quit) => return Some(AfterBatch::Quit),
+            Ok(Request::Version) => {
+                self.owed.push(Owed::Version);
+                return None;
+            }
+            Ok(Request::Verbosity) => "OK",
+            Ok(Request::Noop) => "MN",
+        };
+        if !noreply {
+            self.owed.push(Owed::Line(reply));
+        }
+        None
+    }
+
+    fn take_keyed(
+        &mut self,
+        operation: &Operation<'_>,
+        (start, text): (usize, &[u8]),
+        data: ValueBlock<'_>,
+        noreply: bool,
+        ahead: &mut KeysAhead<'_>,
+    ) -> Result<(), &'static str> {
+        let key = key_of(operation).ok_or("CLIENT_ERROR error decoding key")?;
+        let (located, command) = (ahead.locate(&key), operation.command().as_bytes());
+        let token = if matches!(data, ValueBlock::Block(_)) { self.wins.take(&key) } else { None };
+        let step = match data {
+            ValueBlock::None => self.adapter.add_for_key(located, &[command, &key, text]),
+            ValueBlock::Block(data) => match token.as_deref().filter(|_| operation.is_plain_set()) {
+                Some(token) => self.adapter.add_for_key(located, &[command, &key, text, data, token]),
+                None => self.adapter.add_for_key(located, &[command, &key, text, data]),
+            },
+            ValueBlock::BadEnd => return Err("CLIENT_ERROR bad data chunk"),
+            ValueBlock::Dropped => {
+                if operation.is_plain_set() {
+                    remove(&mut self.adapter, &key);
+                    self.owed.push(Owed::Nothing);
+                }
+                return Err("SERVER_ERROR object too large for cache");
+            }
+        };
+        self.owed.push(Owed::Keyed { step, line: start..start + text.len(), noreply, token });
+        Ok(())
+    }
+
+    /// Takes the next key of a request with many, or its end. Returns whether there is such a request.
+    fn take_key(&mut self, input: &[u8], ahead: &mut KeysAhead<'_>) -> bool {
+        let Some(Retrieval { command, head, keys }) = &mut self.retrieval else { return false };
+        let mut words = Words(input.get(keys.clone()).unwrap_or_default());
+        // After a failure each further batch would wait as long.
+        match words.next().filter(|_| self.failure.is_none() || !self.owed.is_empty()) {
+            Some(key) => {
+                keys.start = keys.end - words.0.len();
+                let head = input.get(head.clone()).unwrap_or_default();
+                let step = self.adapter.add_for_key(ahead.locate(key), &[command.as_bytes(), key, head]);
+                self.owed.push(Owed::Value { step });
+            }
+            None => {
+                self.retrieval = None;
+                self.owed.push(Owed::End);
+            }
+        }
+        true
+    }
+
+    /// A client that has to authenticate sends `user password` as the value of any `set`.
+    fn take_credentials(&mut self, text: &[u8], data: ValueBlock<'_>) -> Option<AfterBatch> {
+        let error = match (Words(text).next(), data) {
+            (Some(b"set"), ValueBlock::Block(credentials)) => return Some(AfterBatch::LogIn(credentials.to_vec())),
+            (Some(b"set"), ValueBlock::BadEnd) => "CLIENT_ERROR bad command line termination",
+            (Some(b"quit"), _) => return Some(AfterBatch::Quit),
+            _ => "CLIENT_ERROR unauthenticated",
+        };
+        self.owed.push(Owed::Line(error));
+        None
+    }
+
+    async fn log_in(&mut self, credentials: &[u8]) -> Result<(), Closed> {
+        let mut parts = credentials.splitn(2, |byte| *byte == b' ');
+        let (Some(user), Some(password)) = (parts.next(), parts.next()) else {
+            write_line(b"CLIENT_ERROR bad authentication token format", &mut self.output);
+            return Ok(());
+        };
+        match self.adapter.ask(Route::Here, &[b"AUTH", user, password]).await? {
+            Ok(_) => write_line(b"STORED", &mut self.output),
+            Err(refusal) => write_refusal(refusal, &mut self.output),
+        }
+        Ok(())
+    }
+
+    async fn flush_all(&mut self, noreply: bool) -> Result<(), Closed> {
+        self.adapter.clear();
+        let mut steps = self.adapter.add_for_all_shards(&[b"FLUSHDB", b"ASYNC"]);
+        self.adapter.settle().await?;
+        match steps.find_map(|step| self.adapter.reply(step).err()) {
+            _ if noreply => {}
+            Some(refusal) => write_refusal(refusal, &mut self.output),
+            None => write_line(b"OK", &mut self.output),
+        }
+        Ok(())
+    }
+}
+
+/// The key that an operation is about. `None` if it is not the base64 that its flag promises.
+fn key_of<'a>(operation: &Operation<'a>) -> Option<Cow<'a, [u8]>> {
+    match operation.has(b'b') {
+        true => BASE64_STANDARD.decode(operation.key).ok().map(Cow::Owned),
+        false => Some(Cow::Borrowed(operation.key)),
+    }
+}
+
+/// Deletes the item whose new value could not be stored, as memcached does: readers are not to go on with the old one.
+fn remove(adapter: &mut Adapter, key: &[u8]) {
+    adapter.add(Route::Key(Slot::of_key(key)), &[b"mc.del", key, b"delete -"]);
+}

@@ -1,0 +1,156 @@
+//! The replies to a batch, in memcached's words and in the order of the requests.
+
+use std::borrow::Cow;
+use std::collections::BTreeMap;
+use std::ops::Range;
+
+use ringmaster_engine::memcached::{Line, Operation, Request, Verb};
+
+use super::{Connection, VERSION, key_of, remove};
+use crate::frontend::adapter::{Closed, Refusal};
+
+/// How many refills one connection remembers.
+const WINS_MAX: usize = 256;
+/// About what each of them takes.
+const WIN_BYTES: usize = 384;
+
+/// What the client is to get for a request of the batch. `step` is the request's number at the adapter.
+pub(super) enum Owed {
+    Nothing,
+    Line(&'static str),
+    Version,
+    /// One key of a request with many, and the end of that request.
+    Value {
+        step: usize,
+    },
+    End,
+    /// `line` is where the request is in the input. `token` is that of the refill which it stores.
+    Keyed {
+        step: usize,
+        line: Range<usize>,
+        noreply: bool,
+        token: Option<Vec<u8>>,
+    },
+}
+
+/// The tokens of the refills that this connection has won (`W`) and not stored yet, by key. Some clients store without a CAS value.
+#[derive(Default)]
+pub(super) struct Wins {
+    /// Each token with the count of wins before it.
+    tokens: BTreeMap<Vec<u8>, (u64, Vec<u8>)>,
+    count: u64,
+}
+
+impl Wins {
+    fn note(&mut self, key: Vec<u8>, token: &[u8]) {
+        self.count += 1;
+        self.tokens.insert(key, (self.count, token.to_vec()));
+        if self.tokens.len() > WINS_MAX {
+            let oldest = self.tokens.values().map(|(count, _)| *count).min();
+            self.tokens.retain(|_, (count, _)| Some(*count) != oldest);
+        }
+    }
+
+    pub(super) fn take(&mut self, key: &[u8]) -> Option<Vec<u8>> {
+        self.tokens.remove(key).map(|(_, token)| token)
+    }
+
+    pub(super) fn held_bytes(&self) -> usize {
+        self.tokens.len() * WIN_BYTES
+    }
+}
+
+impl Connection {
+    /// Writes what is owed for a settled batch to the output.
+    pub(super) async fn give_replies(&mut self) -> Result<(), Closed> {
+        let Self { adapter, input, owed, failure, wins, output, .. } = self;
+        let operation_at = |line: Range<usize>| match Line::parse(input.get(line)?).request {
+            Ok(Request::Keyed(operation)) => Some(operation),
+            _ => None,
+        };
+        let mut unstored: Vec<Cow<'_, [u8]>> = Vec::new();
+        for owed in owed.drain(..) {
+            if let Owed::Keyed { step, line, .. } = &owed
+                && !unstored.is_empty()
+                && adapter.reply(*step).is_ok()
+                && let Some(key) = operation_at(line.clone()).filter(Operation::is_plain_set).as_ref().and_then(key_of)
+            {
+                // The old value is gone, and this one is to stay.
+                unstored.retain(|other| *other != key);
+            }
+            match owed {
+                Owed::Nothing => {}
+                Owed::Line(line) => write_line(line.as_bytes(), output),
+                Owed::Version => write_line(format!("VERSION {VERSION}").as_bytes(), output),
+                Owed::Value { step } => match adapter.reply(step) {
+                    Ok([line, data, _]) => line.into_iter().chain(data).for_each(|line| write_line(line, output)),
+                    Err(refusal) if failure.is_none() => write_refusal(refusal, failure.insert(Vec::new())),
+                    Err(_) => {}
+                },
+                Owed::End => output.extend_from_slice(failure.take().as_deref().unwrap_or(b"END\r\n")),
+                Owed::Keyed { step, line, noreply, token } => match adapter.reply(step) {
+                    Ok(_) if noreply => {}
+                    Ok([None, ..]) => {
+                        let read = operation_at(line).filter(|read| matches!(read.verb, Verb::Get | Verb::Debug));
+                        read.and_then(|read| read.miss()).into_iter().for_each(|miss| write_line(&miss, output));
+                    }
+                    Ok([reply, data, token]) => {
+                        reply.into_iter().chain(data).for_each(|line| write_line(line, output));
+                        if let Some(token) = token
+                            && let Some(key) = operation_at(line).as_ref().and_then(key_of)
+                        {
+                            wins.note(key.into_owned(), token);
+                        }
+                    }
+                    Err(refusal) => {
+                        if !noreply {
+                            write_refusal(refusal, output);
+                        }
+                        // The client may send its refill again.
+                        if let Some(token) = token
+                            && let Some(key) = operation_at(line.clone()).as_ref().and_then(key_of)
+                        {
+                            wins.note(key.into_owned(), &token);
+                        }
+                        if refusal.code() == b"OOM" {
+                            let set = operation_at(line).filter(Operation::is_plain_set);
+                            unstored.extend(set.as_ref().and_then(key_of));
+                        }
+                    }
+                },
+            }
+        }
+        if unstored.is_empty() {
+            return Ok(());
+        }
+        adapter.clear();
+        unstored.iter().for_each(|key| remove(adapter, key));
+        adapter.settle().await
+    }
+}
+
+pub(super) fn write_line(line: &[u8], output: &mut Vec<u8>) {
+    output.reserve(line.len() + 2);
+    output.extend_from_slice(line);
+    output.extend_from_slice(b"\r\n");
+}
+
+pub(super) fn write_refusal(refusal: Refusal<'_>, output: &mut Vec<u8>) {
+    let line = match refusal.code() {
+        b"NOAUTH" => "CLIENT_ERROR unauthenticated".to_owned(),
+        b"WRONGPASS" => "CLIENT_ERROR authentication failure".to_owned(),
+        b"WRONGTYPE" => "CLIENT_ERROR the key holds a Redis type other than a string".to_owned(),
+        b"OOM" => "SERVER_ERROR out of memory storing object".to_owned(),
+        b"CLIENT_ERROR" | b"NOPERM" => format!("CLIENT_ERROR {}", refusal.text()),
+        _ => format!("SERVER_ERROR {}", refusal.text()),
+    };
+    write_line(line.as_bytes(), output);
+}
+
+/// A response of the binary protocol with the status "unknown command": its clients would not understand a line of text.
+pub(super) fn binary_refusal(request: &[u8; 24]) -> Vec<u8> {
+    const TEXT: &[u8] = b"the binary protocol is not supported: use the text or the meta protocol";
+    let &[_, opcode, .., a, b, c, d, _, _, _, _, _, _, _, _] = request;
+    let (status, opaque, cas) = ([0, 0x81], [a, b, c, d], [0; 8]);
+    [&[0x81, opcode, 0, 0, 0, 0][..], &status, &(TEXT.len() as u32).to_be_bytes(), &opaque, &cas, TEXT].concat()
+}

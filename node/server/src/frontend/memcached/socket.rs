@@ -1,0 +1,109 @@
+//! The connection's bytes, in and out, and what ends it meanwhile.
+
+use std::future::poll_fn;
+use std::sync::Arc;
+use std::task::Poll;
+
+use super::Connection;
+use crate::frontend::adapter::Closed;
+use crate::frontend::connection::let_others_execute;
+use crate::state::retirement::kept_now;
+
+/// How many bytes one read asks for: at least, and at most unless a data block is on its way.
+const READ_BYTES_MIN: usize = 4 << 10;
+const READ_BYTES_MAX: usize = 64 << 10;
+/// A buffer that grew beyond this is freed once it is empty.
+const KEPT_BYTES: usize = 2 * READ_BYTES_MAX;
+
+impl Connection {
+    /// Waits for more bytes, of which the present request lacks `wanted` at least. May return without any.
+    pub(super) async fn read(&mut self, wanted: usize) -> Result<(), Closed> {
+        let (thread, client) = (std::rc::Rc::clone(&self.adapter.thread), Arc::clone(&self.adapter.session.client));
+        let last_read = self.input.len();
+        self.input.drain(..std::mem::take(&mut self.at));
+        let is_idle = self.input.is_empty();
+        if client.take_poke() && client.take_wish_to_shrink() && is_idle {
+            (self.input, self.output, self.owed) = Default::default();
+            self.adapter.shrink();
+        } else if is_idle && self.input.capacity() > KEPT_BYTES {
+            self.input = Vec::new();
+        }
+        // The length of a data block is only the peer's claim: reserve at most as much again as has arrived.
+        let usual = (2 * last_read).clamp(READ_BYTES_MIN, READ_BYTES_MAX);
+        let room = usual.max(wanted.min(self.input.len())).max(self.input.len() / 4);
+        self.note_holdings();
+        let kept = if is_idle { kept_now(&thread, &client) } else { None };
+        let mut farewell = kept.map(|kept| Box::pin(tokio::time::sleep(kept)));
+        let Self { stream, input, .. } = self;
+        poll_fn(|cx| {
+            client.register(cx.waker());
+            if client.is_to_close() {
+                return Poll::Ready(Err(Closed));
+            }
+            // Without a buffer it first waits for something to read: thousands of idle connections hold none.
+            if input.capacity() > 0 || stream.poll_read_ready(cx).is_ready() {
+                if input.capacity() - input.len() < usual.min(wanted.max(READ_BYTES_MIN)) || is_idle {
+                    input.reserve_exact(room);
+                }
+                match stream.poll_read_buf(cx, input) {
+                    Poll::Ready(Ok(0) | Err(_)) => return Poll::Ready(Err(Closed)),
+                    Poll::Ready(Ok(count)) => {
+                        thread.counters.bytes_read().add(count as u64);
+                        return Poll::Ready(Ok(()));
+                    }
+                    Poll::Pending => {}
+                }
+            }
+            match &mut farewell {
+                // The member is retired: the client connects again, to one that stays.
+                Some(_) if kept.is_some_and(|kept| kept.is_zero()) => Poll::Ready(Err(Closed)),
+                _ if client.is_poked() => Poll::Ready(Ok(())),
+                Some(farewell) => farewell.as_mut().poll(cx).map(Ok),
+                None => Poll::Pending,
+            }
+        })
+        .await
+    }
+
+    /// Writes all of the output. Nothing is read meanwhile, as in memcached.
+    pub(super) async fn write(&mut self) -> Result<(), Closed> {
+        if self.output.is_empty() {
+            return Ok(());
+        }
+        self.note_holdings();
+        let_others_execute().await;
+        let Self { stream, output, adapter, .. } = self;
+        let (thread, client) = (&adapter.thread, &adapter.session.client);
+        let mut rest = output.as_slice();
+        poll_fn(|cx| {
+            while !rest.is_empty() {
+                match stream.poll_write(cx, rest) {
+                    Poll::Ready(Ok(0) | Err(_)) => return Poll::Ready(Err(Closed)),
+                    Poll::Ready(Ok(count)) => {
+                        thread.counters.bytes_written().add(count as u64);
+                        client.note_progress();
+                        rest = rest.get(count..).unwrap_or_default();
+                    }
+                    Poll::Pending => {
+                        client.note_stall(thread.shared.now_ms());
+                        client.register(cx.waker());
+                        return if client.is_to_close() { Poll::Ready(Err(Closed)) } else { Poll::Pending };
+                    }
+                }
+            }
+            Poll::Ready(Ok(()))
+        })
+        .await?;
+        output.clear();
+        if output.capacity() > KEPT_BYTES {
+            *output = Vec::new();
+        }
+        Ok(())
+    }
+
+    fn note_holdings(&mut self) {
+        let Self { stream, adapter, input, output, wins, .. } = self;
+        let held = input.capacity() + output.capacity() + stream.held_bytes() + wins.held_bytes();
+        adapter.note_holdings(held, input.capacity() - input.len());
+    }
+}

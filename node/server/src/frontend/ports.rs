@@ -1,0 +1,218 @@
+//! The ports for clients of memcached and of HTTP: which are open, and how a connection begins there.
+//!
+//! Owns their sockets, which all serving threads share, as they do that of the proxy port. A port is open because a flag names it, or for as long
+//! as the ring has a bucket that needs it.
+
+use std::collections::BTreeMap;
+use std::future::poll_fn;
+use std::io;
+use std::net::{IpAddr, SocketAddr, TcpListener as SharedListener};
+use std::rc::Rc;
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use ringmaster_ring::Ring;
+use tokio::net::{TcpListener, TcpStream};
+use tokio::task::{JoinHandle, spawn_local};
+
+use super::handshake;
+use super::listener::{ServeError, accept_each, admit, listen_together};
+use super::{http_api, memcached};
+use crate::net::stream::ClientStream;
+use crate::state::options::ProtocolPort;
+use crate::state::options::ServeConfig;
+use crate::state::ring_config;
+use crate::state::thread::Thread;
+
+/// After how long a port is tried again that could not be opened.
+const RETRY: Duration = Duration::from_secs(5);
+/// How long a client that is turned away may go on sending, and how much of that is read at a time.
+const HEARD_FOR: Duration = Duration::from_secs(10);
+const HEARD_BYTES: usize = 4 << 10;
+
+/// What the clients of a port speak.
+#[derive(Clone, Debug, PartialEq, Eq)]
+enum Dialect {
+    Memcached,
+    /// The same as the user of a bucket, without a password. With the bucket's database.
+    OpenBucket(Rc<str>, u8),
+    Http,
+}
+
+#[derive(Debug)]
+pub(crate) struct ProtocolPorts {
+    ip: IpAddr,
+    /// The same as in the configuration, with the numbers that the system has chosen.
+    pub(crate) memcached: ProtocolPort,
+    pub(crate) http_api: ProtocolPort,
+    /// Each socket is closed when the last thread lets go of it.
+    open: Mutex<BTreeMap<u16, Weak<SharedListener>>>,
+    _always_open: Vec<Arc<SharedListener>>,
+}
+
+/// One thread's part in an open port.
+struct Accepting {
+    dialect: Dialect,
+    task: JoinHandle<()>,
+}
+
+impl Drop for Accepting {
+    fn drop(&mut self) {
+        self.task.abort();
+    }
+}
+
+impl ProtocolPort {
+    /// The port, if it is always open.
+    #[must_use]
+    pub fn fixed(self) -> Option<u16> {
+        if let Self::At(port) = self { Some(port) } else { None }
+    }
+
+    fn number(self) -> Option<u16> {
+        if let Self::At(port) | Self::ForBuckets(port) = self { Some(port) } else { None }
+    }
+}
+
+impl ProtocolPorts {
+    /// Opens the ports that are always open.
+    pub(crate) fn new(ip: IpAddr, config: &ServeConfig) -> Result<Self, ServeError> {
+        let (mut open, mut always_open) = (BTreeMap::new(), Vec::new());
+        let mut begin = |port: ProtocolPort| {
+            let Some(address) = port.fixed().map(|port| SocketAddr::new(ip, port)) else { return Ok(port) };
+            let failed = |source| ServeError::Listen { address, source };
+            let listener = Arc::new(listen_together(address).map_err(failed)?);
+            let port = listener.local_addr().map_err(failed)?.port();
+            open.insert(port, Arc::downgrade(&listener));
+            always_open.push(listener);
+            Ok::<_, ServeError>(ProtocolPort::At(port))
+        };
+        let (memcached, http_api) = (begin(config.memcached_port)?, begin(config.http_api_port)?);
+        Ok(Self { ip, memcached, http_api, open: Mutex::new(open), _always_open: always_open })
+    }
+
+    /// Accepts clients on this thread, at the ports that each ring calls for.
+    pub(crate) async fn follow(&self, thread: &Rc<Thread>) {
+        let mut rings = thread.shared.rings.get().cloned();
+        let mut accepting: BTreeMap<u16, Accepting> = BTreeMap::new();
+        loop {
+            let wanted = self.wanted(thread.rings.newest().as_ref().map(|topology| &*topology.ring));
+            accepting.retain(|port, Accepting { dialect, .. }| {
+                let stays = wanted.get(port) == Some(dialect);
+                if !stays {
+                    // Whoever came without a password must not stay once the bucket asks for one.
+                    let clients = thread.shared.registry.all();
+                    clients
+                        .iter()
+                        .filter(|client| client.laddr.port() == *port)
+                        .for_each(|client| client.ask_to_close());
+                }
+                stays
+            });
+            let mut lacks_one = false;
+            for (port, dialect) in wanted {
+                if accepting.contains_key(&port) {
+                    continue;
+                }
+                // A bucket's user has to be there before its first client is.
+                ring_config::take_newest(thread);
+                match self.accept(thread, port, dialect) {
+                    Ok(begun) => drop(accepting.insert(port, begun)),
+                    Err(error) => {
+                        tracing::warn!(%error, port, "cannot listen on a port for buckets");
+                        lacks_one = true;
+                    }
+                }
+            }
+            tokio::select! {
+                () = crate::state::topology::ring_changes(&mut rings) => {}
+                () = tokio::time::sleep(RETRY), if lacks_one => {}
+            }
+        }
+    }
+
+    fn wanted(&self, ring: Option<&Ring>) -> BTreeMap<u16, Dialect> {
+        let buckets = || ring.into_iter().flat_map(|ring| &ring.buckets.buckets);
+        let number = |port: ProtocolPort| if buckets().next().is_some() { port.number() } else { port.fixed() };
+        let of_buckets = buckets().filter(|(_, bucket)| bucket.is_open).filter_map(|(name, bucket)| {
+            let port = self.memcached.number()?.checked_add(bucket.db.into())?;
+            Some((port, Dialect::OpenBucket(name.as_str().into(), bucket.db)))
+        });
+        let memcached = number(self.memcached).map(|port| (port, Dialect::Memcached));
+        let http = number(self.http_api).map(|port| (port, Dialect::Http));
+        of_buckets.chain(memcached).chain(http).collect()
+    }
+
+    fn accept(&self, thread: &Rc<Thread>, port: u16, dialect: Dialect) -> io::Result<Accepting> {
+        let mut open = self.open.lock();
+        let shared = match open.get(&port).and_then(Weak::upgrade) {
+            Some(shared) => shared,
+            None => Arc::new(listen_together(SocketAddr::new(self.ip, port))?),
+        };
+        open.insert(port, Arc::downgrade(&shared));
+        let listener = TcpListener::from_std(shared.try_clone()?)?;
+        let (thread, spoken) = (Rc::clone(thread), dialect.clone());
+        let task = spawn_local(async move {
+            let _held = shared;
+            accept_each(&listener, |socket, peer| {
+                drop(spawn_local(welcome(Rc::clone(&thread), socket, peer, spoken.clone())))
+            })
+            .await;
+        });
+        Ok(Accepting { dialect, task })
+    }
+}
+
+/// Serves one client, with the limits and the TLS that clients of RESP have.
+async fn welcome(thread: Rc<Thread>, socket: TcpStream, peer: SocketAddr, dialect: Dialect) {
+    let (too_many, needs_tls) = match dialect {
+        Dialect::Memcached | Dialect::OpenBucket(..) => (memcached::TOO_MANY, memcached::NEEDS_TLS),
+        Dialect::Http => (http_api::TOO_MANY, http_api::NEEDS_TLS),
+    };
+    let Some(registration) = admit(&thread, &socket, peer) else {
+        // One small write into an empty socket buffer does not wait. The socket is not kept for longer: there are too many.
+        if socket.writable().await.is_ok() {
+            let _ = socket.try_write(too_many);
+        }
+        return;
+    };
+    // It is to look for another member once this one is retired.
+    registration.client.listen_to_role();
+    let stream = match thread.shared.tls.get() {
+        None => ClientStream::Plain(socket),
+        Some(tls) => match handshake::begin(tls, socket, &registration.client).await {
+            None => return,
+            Some(stream) if handshake::is_lacking(&thread, &stream) => {
+                tls.count_refusal();
+                return turn_away(stream, needs_tls).await;
+            }
+            Some(stream) => stream,
+        },
+    };
+    // Boxed, so that no connection has room for both protocols.
+    match dialect {
+        Dialect::Memcached => Box::pin(memcached::serve(thread, stream, registration, None)).await,
+        Dialect::OpenBucket(name, db) => {
+            // The port may have been closed while the client said nothing, or just before it was registered.
+            let topology = thread.rings.newest();
+            let bucket = topology.as_ref().and_then(|topology| topology.ring.buckets.buckets.get(&*name));
+            if bucket.is_some_and(|bucket| bucket.is_open && bucket.db == db) {
+                Box::pin(memcached::serve(thread, stream, registration, Some((&name, db)))).await;
+            }
+        }
+        Dialect::Http => Box::pin(http_api::serve(thread, stream, registration)).await,
+    }
+}
+
+/// Says why a connection ends, and reads the rest of what the client has to say. If the connection were closed at once, a client that is still
+/// sending would never read why.
+pub(crate) async fn turn_away(mut stream: ClientStream, why: &[u8]) {
+    let told = async {
+        if poll_fn(|cx| stream.poll_write(cx, why)).await.is_ok() {
+            stream.end_writing();
+            stream.read_to_end(HEARD_BYTES).await;
+        }
+    };
+    drop(tokio::time::timeout(HEARD_FOR, told).await);
+}

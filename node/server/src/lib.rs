@@ -1,0 +1,36 @@
+//! The server: clients' connections, and the threads that execute their commands where they arrive.
+//!
+//! In: bytes of clients, and the gate and the ring, which the cluster publishes. Out: calls of the engine, and replies,
+//! each held back until the gate lets it go. A layer imports only those below it, which `ci/tidy` checks:
+//!
+//! ```text
+//! frontend   ports and connections
+//! commands   dispatch, sessions, held replies
+//! proxy      pooled and pinned connections to other members
+//! routing    where a request is executed
+//! state      clients, users, settings, channels, counters
+//! net        sockets, buffers, framing
+//! ```
+//!
+//! Serving threads never wait for each other or for a control thread. A request that cannot be executed now is parked
+//! in its connection, without an error, for as long as its client waits.
+
+mod commands;
+mod frontend;
+mod net;
+mod proxy;
+mod routing;
+mod state;
+
+pub use frontend::listener::{ServeError, ServeHandle, start};
+pub use net::frames::{Frames, NoReply, Piece};
+pub use ringmaster_runtime::control_plane::{ControlPlane, Flushed, OnProposed, Replication};
+pub use state::acl::{Acl, RuleError, UserFileError, UserFiles, user_problem};
+pub use state::buckets::keep_buckets;
+pub use state::config::setting_problem;
+pub use state::limits::{ClientLimits, OutputLimit, set_limit};
+pub use state::options::{DebugCommand, OutsidePort, ProtocolPort, ServeConfig};
+pub use state::stats::{Stats, Totals};
+pub use state::tls::Tls;
+pub use state::watchdog::Watchdog;
+pub use state::{Shared, permits};

@@ -1,0 +1,465 @@
+//! One connection's input: the bytes that were read and are still needed.
+//!
+//! Owns the bytes, the place in them where the present request begins, and the requests behind it that were parsed ahead. The bytes of an
+//! executed request stay for as long as it may have to be executed again. A request is named by its offset in the stream of all bytes that
+//! the peer ever sent.
+
+use std::collections::VecDeque;
+use std::ops::Range;
+
+use ringmaster_engine::{Located, ParseLimits, Parsed, ProtocolError, RequestParser, short_request};
+
+use super::buffer_pool::{self, LONG_BYTES};
+
+/// How many bytes one read asks the socket for: at first, and at most, unless a large argument is on its way.
+const READ_BYTES_MIN: usize = 4 << 10;
+const READ_BYTES_MAX: usize = 64 << 10;
+/// An input that holds more than this is freed once it is empty.
+const KEPT_BYTES: usize = 16 << 10;
+/// Bytes that are no longer needed are dropped from the front of the buffer once there are this many.
+const COMPACT_BYTES: usize = 16 << 10;
+
+/// How many requests are parsed before the first of them is executed.
+const AHEAD_MAX: usize = 32;
+/// Where the arguments of a request lie is known twice if there are no more than this: by the parser, and for the requests ahead.
+const ARGS_COPIED_MAX: usize = 1_024;
+
+#[derive(Debug)]
+pub(crate) struct Input {
+    buf: Vec<u8>,
+    /// Parses the bytes behind the requests that are ahead.
+    parser: RequestParser,
+    /// Where the present request begins in `buf`.
+    at: usize,
+    /// The offset in the stream at which `buf` begins.
+    base: u64,
+    read_bytes: usize,
+    /// Complete requests that were parsed, the present one first, and the sum of their lengths in bytes.
+    ahead: VecDeque<Ahead>,
+    ahead_bytes: usize,
+    /// Where the arguments of requests that are or were ahead lie, relative to the beginning of their request. Those of the present request
+    /// begin at `ranges_at`.
+    ranges: Vec<Range<usize>>,
+    ranges_at: usize,
+    /// The bytes behind the requests that are ahead are not a valid request.
+    broken: Option<ProtocolError>,
+    /// How many requests were consumed.
+    consumed: u64,
+    counted: Counted,
+}
+
+/// How far requests were counted that wait to be executed: see [`Input::count_waiting`].
+#[derive(Debug, Default)]
+struct Counted {
+    /// The offset in the stream behind the last request that was counted.
+    end: u64,
+    /// The number of that request, from the first of the connection on.
+    number: u64,
+    parser: RequestParser,
+}
+
+/// A request that was parsed ahead.
+#[derive(Debug)]
+struct Ahead {
+    len: usize,
+    /// The number of its arguments. `None` if the parser still holds them: it is the last one ahead then. So it is for inline requests and for
+    /// those with very many arguments.
+    args: Option<usize>,
+    /// Where its first argument behind the name is in the data, if that was looked up: it is the key as a rule.
+    located: Option<Located>,
+}
+
+impl Input {
+    pub(crate) fn new() -> Self {
+        Self {
+            buf: Vec::new(),
+            parser: RequestParser::new(),
+            at: 0,
+            base: 0,
+            read_bytes: READ_BYTES_MIN,
+            ahead: VecDeque::new(),
+            ahead_bytes: 0,
+            ranges: Vec::new(),
+            ranges_at: 0,
+            broken: None,
+            consumed: 0,
+            counted: Counted::default(),
+        }
+    }
+
+    /// The length of the present request, if [`look_ahead`](Self::look_ahead) found one. Asking again gives the same, until
+    /// [`consume`](Self::consume).
+    pub(crate) fn request(&self) -> Result<Option<usize>, ProtocolError> {
+        match (self.ahead.front(), &self.broken) {
+            (Some(present), _) => Ok(Some(present.len)),
+            (None, Some(error)) => Err(error.clone()),
+            (None, None) => Ok(None),
+        }
+    }
+
+    /// Whether no request is parsed ahead and none was found to be invalid.
+    pub(crate) fn must_look_ahead(&self) -> bool {
+        self.ahead.is_empty() && self.broken.is_none()
+    }
+
+    /// Parses what has arrived, if no request is ahead. Returns whether it found several requests.
+    pub(crate) fn look_ahead(&mut self, limits: &ParseLimits) -> bool {
+        if !self.must_look_ahead() {
+            return false;
+        }
+        self.ranges.clear();
+        self.ranges_at = 0;
+        // A peer that has not authenticated may change its own limits with each request.
+        let count_max = if limits.authenticated { AHEAD_MAX } else { 1 };
+        while self.ahead.len() < count_max {
+            let rest = self.buf.get(self.at.saturating_add(self.ahead_bytes)..).unwrap_or_default();
+            let known = self.ranges.len();
+            if !self.parser.is_amid()
+                && let Some(len) = short_request(rest, limits, &mut self.ranges)
+            {
+                self.note_ahead(len, Some(self.ranges.len().saturating_sub(known)));
+                continue;
+            }
+            match self.parser.advance(rest, limits) {
+                Ok(Parsed::Incomplete) => break,
+                Ok(Parsed::Complete { consumed })
+                    if self.parser.is_inline() || self.parser.ranges(rest).1.len() > ARGS_COPIED_MAX =>
+                {
+                    self.note_ahead(consumed, None);
+                    break;
+                }
+                Ok(Parsed::Complete { consumed }) => {
+                    let (_, ranges) = self.parser.ranges(rest);
+                    self.ranges.extend_from_slice(ranges);
+                    self.note_ahead(consumed, Some(ranges.len()));
+                }
+                Err(error) => {
+                    self.broken = Some(error);
+                    break;
+                }
+            }
+        }
+        self.ahead.len() > 1
+    }
+
+    fn note_ahead(&mut self, len: usize, args: Option<usize>) {
+        self.ahead.push_back(Ahead { len, args, located: None });
+        self.ahead_bytes = self.ahead_bytes.saturating_add(len);
+    }
+
+    /// Has `locate` find the first argument behind the name of each request that is ahead: it is the key as a rule.
+    pub(crate) fn locate_ahead(&mut self, locate: impl Fn(&[u8]) -> Located) {
+        let (mut start, mut ranges) = (self.at, self.ranges.get(self.ranges_at..).unwrap_or_default());
+        for request in &mut self.ahead {
+            let Some((own, behind)) = ranges.split_at_checked(request.args.unwrap_or(0)) else { return };
+            let key = own.get(1).and_then(|key| self.buf.get(start..)?.get(key.clone()));
+            request.located = key.map(&locate);
+            (start, ranges) = (start.saturating_add(request.len), behind);
+        }
+    }
+
+    /// The places that [`locate_ahead`](Self::locate_ahead) found.
+    pub(crate) fn located_ahead(&self) -> impl Iterator<Item = Located> {
+        self.ahead.iter().filter_map(|request| request.located)
+    }
+
+    /// The same places, for the requests that have arguments behind the key, with the first and the last of these.
+    pub(crate) fn elements_ahead(&self) -> impl Iterator<Item = (Located, [&[u8]; 2])> {
+        let (mut start, mut ranges) = (self.at, self.ranges.get(self.ranges_at..).unwrap_or_default());
+        self.ahead.iter().filter_map(move |request| {
+            let ((own, behind), bytes) = (ranges.split_at_checked(request.args?)?, self.buf.get(start..)?);
+            (start, ranges) = (start.saturating_add(request.len), behind);
+            Some((request.located?, [bytes.get(own.get(2)?.clone())?, bytes.get(own.last()?.clone())?]))
+        })
+    }
+
+    /// The place that it found for the present request.
+    pub(crate) fn located(&self) -> Option<Located> {
+        self.ahead.front()?.located
+    }
+
+    /// The arguments of the request that [`request`](Self::request) found.
+    pub(crate) fn args(&self) -> impl ExactSizeIterator<Item = &[u8]> {
+        let rest = self.buf.get(self.at..).unwrap_or_default();
+        let (source, ranges) = match self.ahead.front().and_then(|present| present.args) {
+            Some(count) => {
+                (rest, self.ranges.get(self.ranges_at..self.ranges_at.saturating_add(count)).unwrap_or_default())
+            }
+            None => self.parser.ranges(rest),
+        };
+        ranges.iter().map(move |range| source.get(range.clone()).unwrap_or_default())
+    }
+
+    /// Where the present request begins in the stream.
+    pub(crate) fn offset(&self) -> u64 {
+        self.base.saturating_add(self.at as u64)
+    }
+
+    /// Makes the request at an offset of the stream the present one again. Its bytes must not have been forgotten yet.
+    pub(crate) fn rewind(&mut self, offset: u64) {
+        self.at = usize::try_from(offset.saturating_sub(self.base)).unwrap_or(self.at).min(self.at);
+        // The parsed requests are those behind the former present one.
+        self.parser = RequestParser::new();
+        (self.ahead, self.ahead_bytes, self.broken) = (VecDeque::new(), 0, None);
+        self.counted = Counted { end: self.offset(), number: self.consumed, parser: RequestParser::new() };
+    }
+
+    /// Replaces the present request, of `len` bytes, by another one.
+    pub(crate) fn replace(&mut self, len: usize, request: &[u8]) {
+        let end = self.at.saturating_add(len).min(self.buf.len());
+        self.buf.splice(self.at.min(end)..end, request.iter().copied());
+        self.rewind(self.offset());
+    }
+
+    /// How many whole requests were read and are not executed yet. Each byte is looked at once, however often this is asked.
+    pub(crate) fn count_waiting(&mut self, limits: &ParseLimits) -> u64 {
+        if self.counted.end < self.offset() {
+            self.counted = Counted { end: self.offset(), number: self.consumed, parser: RequestParser::new() };
+        }
+        let Counted { end, number, parser } = &mut self.counted;
+        while let Some(rest) = usize::try_from(end.saturating_sub(self.base)).ok().and_then(|at| self.buf.get(at..))
+            && let Ok(Parsed::Complete { consumed }) = parser.advance(rest, limits)
+        {
+            (*end, *number) = (end.saturating_add(consumed as u64), number.saturating_add(1));
+        }
+        number.saturating_sub(self.consumed)
+    }
+
+    /// Ends the present request, of `len` bytes. The next one begins behind it.
+    pub(crate) fn consume(&mut self, len: usize) {
+        self.consumed = self.consumed.saturating_add(1);
+        self.at = self.at.saturating_add(len).min(self.buf.len());
+        if let Some(present) = self.ahead.pop_front() {
+            self.ahead_bytes = self.ahead_bytes.saturating_sub(present.len);
+            self.ranges_at = self.ranges_at.saturating_add(present.args.unwrap_or(0));
+        }
+    }
+
+    /// The bytes from an offset of the stream on. `None` if they were forgotten.
+    pub(crate) fn kept_from(&self, offset: u64) -> Option<&[u8]> {
+        let start = usize::try_from(offset.checked_sub(self.base)?).ok()?;
+        self.buf.get(start..)
+    }
+
+    /// Forgets the bytes before the present request, but keeps those from `kept_from` on.
+    pub(crate) fn forget(&mut self, kept_from: Option<u64>) {
+        let kept = kept_from.and_then(|offset| usize::try_from(offset.saturating_sub(self.base)).ok());
+        let done = kept.map_or(self.at, |kept| kept.min(self.at));
+        if done == 0 {
+            return;
+        }
+        if done == self.buf.len() {
+            self.buf.clear();
+        } else if done >= COMPACT_BYTES && done.saturating_mul(4) >= self.buf.len() {
+            // What is moved to the front is at most three times what is dropped, so a long pipeline is not moved again and again.
+            self.buf.drain(..done);
+        } else {
+            return;
+        }
+        self.base = self.base.saturating_add(done as u64);
+        self.at = self.at.saturating_sub(done);
+        if self.buf.is_empty() && self.buf.capacity() > LONG_BYTES {
+            buffer_pool::give_back(std::mem::take(&mut self.buf));
+        }
+        if self.buf.is_empty() && self.held_bytes() > KEPT_BYTES {
+            self.shrink();
+        }
+    }
+
+    /// How many bytes were read and belong to no request that was consumed.
+    pub(crate) fn unparsed(&self) -> usize {
+        self.buf.len().saturating_sub(self.at)
+    }
+
+    /// How many bytes are kept.
+    pub(crate) fn bytes(&self) -> usize {
+        self.buf.len()
+    }
+
+    /// How many bytes of memory the input holds, with all room and with what it knows of requests.
+    pub(crate) fn held_bytes(&self) -> usize {
+        let ranges = self.ranges.capacity().saturating_mul(size_of::<Range<usize>>());
+        let parsers = self.parser.held_bytes().saturating_add(self.counted.parser.held_bytes());
+        self.buf.capacity().saturating_add(ranges).saturating_add(parsers)
+    }
+
+    /// Frees buffers that hold nothing.
+    pub(crate) fn shrink(&mut self) {
+        if self.buf.is_empty() && self.ahead.is_empty() && self.broken.is_none() {
+            *self = Self { base: self.base, read_bytes: self.read_bytes, consumed: self.consumed, ..Self::new() };
+        }
+    }
+
+    /// Whether the next read has to allocate a buffer first.
+    pub(crate) fn has_no_buffer(&self) -> bool {
+        self.buf.capacity() == 0
+    }
+
+    /// The buffer, with room for the next read behind its bytes. The room grows after reads that filled it. While a large argument is on
+    /// its way, the room is at once as large as the part that is still missing, within what the peer has shown that it sends.
+    pub(crate) fn room(&mut self) -> &mut Vec<u8> {
+        if self.has_no_buffer() && self.read_bytes > LONG_BYTES {
+            self.buf = buffer_pool::take();
+        }
+        let behind = self.at.saturating_add(self.ahead_bytes);
+        let wanted = self.parser.bytes_wanted().unwrap_or(0).saturating_add(behind).saturating_sub(self.buf.len());
+        // The length of an argument is only the peer's claim: reserve at most as much again as has arrived.
+        let claimed = wanted.min(self.buf.len().max(READ_BYTES_MAX));
+        // Requests that wait in large numbers are moved seldom, as the buffer grows.
+        let room = self.read_bytes.max(claimed).max(self.buf.len() / 4);
+        if self.buf.capacity().saturating_sub(self.buf.len()) < self.read_bytes {
+            // Reserve exactly what is known to come, so that a large argument is held once and not twice.
+            self.buf.reserve_exact(room);
+        }
+        &mut self.buf
+    }
+
+    /// Notes that `count` bytes were read into the room.
+    pub(crate) fn note_read(&mut self, count: usize) {
+        if count >= self.read_bytes {
+            self.read_bytes = self.read_bytes.saturating_mul(2).min(READ_BYTES_MAX);
+        } else if count < self.read_bytes / 8 {
+            self.read_bytes = (self.read_bytes / 2).max(READ_BYTES_MIN);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use ringmaster_engine::{Engine, EngineConfig};
+
+    use super::*;
+
+    fn take(input: &mut Input) -> Option<Vec<Vec<u8>>> {
+        input.look_ahead(&ParseLimits::default());
+        let len = input.request().unwrap()?;
+        let args = input.args().map(<[u8]>::to_vec).collect();
+        input.consume(len);
+        Some(args)
+    }
+
+    #[test]
+    fn requests_stay_readable_by_their_offset_until_they_are_forgotten() {
+        let mut input = Input::new();
+        input.room().extend_from_slice(b"PING a\r\nPING b\r\nPING");
+        assert_eq!(take(&mut input).unwrap()[1], b"a");
+        let second = input.offset();
+        assert_eq!(take(&mut input).unwrap()[1], b"b");
+        assert_eq!(take(&mut input), None);
+        input.forget(Some(second));
+        assert!(input.kept_from(second).unwrap().starts_with(b"PING b\r\n"));
+        input.room().extend_from_slice(b" c\r\n");
+        assert_eq!(take(&mut input).unwrap()[1], b"c");
+        assert!(input.kept_from(second).unwrap().starts_with(b"PING b\r\n"));
+        input.forget(None);
+        assert_eq!((input.bytes(), input.offset()), (0, 24));
+    }
+
+    #[test]
+    fn the_present_request_is_found_as_often_as_it_is_asked_for() {
+        let mut input = Input::new();
+        input.room().extend_from_slice(b"*1\r\n$4\r\nPING\r\n");
+        for _ in 0..2 {
+            input.look_ahead(&ParseLimits::default());
+            assert_eq!(input.request(), Ok(Some(14)));
+        }
+    }
+
+    #[test]
+    fn requests_are_taken_apart_ahead_and_an_error_has_its_turn() {
+        let mut input = Input::new();
+        input.room().extend_from_slice(
+            b"*2\r\n$3\r\nGET\r\n$1\r\na\r\n*1\r\n$4\r\nPING\r\n*2\r\n$3\r\nGET\r\n$2\r\nbc\r\n*x\r\n",
+        );
+        assert!(input.look_ahead(&ParseLimits::default()));
+        let engine = Engine::new(EngineConfig::default());
+        input.locate_ahead(|key| engine.locate(0, key));
+        assert_eq!(input.located_ahead().collect::<Vec<_>>(), [engine.locate(0, b"a"), engine.locate(0, b"bc")]);
+        assert_eq!(input.located(), Some(engine.locate(0, b"a")));
+        let names: Vec<Vec<Vec<u8>>> = (0..3).map(|_| take(&mut input).unwrap()).collect();
+        assert_eq!(
+            names,
+            [vec![b"GET".to_vec(), b"a".to_vec()], vec![b"PING".to_vec()], vec![b"GET".to_vec(), b"bc".to_vec()]]
+        );
+        assert!(!input.look_ahead(&ParseLimits::default()));
+        assert_eq!(input.request(), Err(ProtocolError::InvalidMultibulkLength));
+    }
+
+    #[test]
+    fn what_stands_behind_the_keys_ahead_is_found() {
+        let mut input = Input::new();
+        input.room().extend_from_slice(b"*2\r\n$3\r\nGET\r\n$1\r\na\r\n");
+        input.room().extend_from_slice(b"*4\r\n$4\r\nZADD\r\n$1\r\nz\r\n$1\r\n7\r\n$1\r\nm\r\n");
+        input.room().extend_from_slice(b"*3\r\n$4\r\nHGET\r\n$1\r\nh\r\n$1\r\nf\r\nHGET h inline\r\n");
+        input.look_ahead(&ParseLimits::default());
+        let engine = Engine::new(EngineConfig::default());
+        input.locate_ahead(|key| engine.locate(0, key));
+        let expected = [(engine.locate(0, b"z"), [&b"7"[..], b"m"]), (engine.locate(0, b"h"), [&b"f"[..], b"f"])];
+        assert_eq!(input.elements_ahead().collect::<Vec<_>>(), expected);
+    }
+
+    #[test]
+    fn after_a_rewind_the_same_requests_come_again() {
+        let mut input = Input::new();
+        input.room().extend_from_slice(b"PING a\r\nPING b\r\nPING c\r\nPING");
+        let first = input.offset();
+        for _ in 0..2 {
+            assert_eq!(take(&mut input).unwrap()[1], b"a");
+            assert_eq!(take(&mut input).unwrap()[1], b"b");
+            input.rewind(first);
+        }
+        let all: Vec<_> = std::iter::from_fn(|| take(&mut input)).map(|args| args[1].clone()).collect();
+        assert_eq!(all, [b"a", b"b", b"c"]);
+    }
+
+    #[test]
+    fn a_request_is_replaced_where_it_stands() {
+        let mut input = Input::new();
+        input.room().extend_from_slice(b"PING a\r\nPING b\r\nPING c\r\nPI");
+        assert_eq!(take(&mut input).unwrap()[1], b"a");
+        input.look_ahead(&ParseLimits::default());
+        input.replace(8, b"*2\r\n$4\r\nPING\r\n$5\r\nother\r\n");
+        assert_eq!(take(&mut input).unwrap()[1], b"other");
+        assert_eq!(take(&mut input).unwrap()[1], b"c");
+        input.room().extend_from_slice(b"NG d\r\n");
+        assert_eq!(take(&mut input).unwrap()[1], b"d");
+    }
+
+    #[test]
+    fn requests_that_wait_are_counted_while_others_are_executed_and_arrive() {
+        let limits = ParseLimits::default();
+        let mut input = Input::new();
+        input.room().extend_from_slice(&b"*1\r\n$4\r\nPING\r\n".repeat(40));
+        assert_eq!(input.count_waiting(&limits), 40);
+        for waiting in (30..40).rev() {
+            take(&mut input).unwrap();
+            assert_eq!(input.count_waiting(&limits), waiting);
+        }
+        input.forget(None);
+        input.room().extend_from_slice(b"*1\r\n$4\r\nPI");
+        assert_eq!(input.count_waiting(&limits), 30);
+        input.room().extend_from_slice(b"NG\r\n");
+        assert_eq!(input.count_waiting(&limits), 31);
+        (0..31).for_each(|_| drop(take(&mut input).unwrap()));
+        assert_eq!(input.count_waiting(&limits), 0);
+    }
+
+    #[test]
+    fn very_many_arguments_are_found_where_the_parser_has_them() {
+        let mut input = Input::new();
+        input.room().extend_from_slice(b"*1\r\n$4\r\nPING\r\n*2000\r\n");
+        input.room().extend_from_slice(&b"$1\r\na\r\n".repeat(2_000));
+        input.room().extend_from_slice(b"*1\r\n$4\r\nECHO\r\n");
+        let lengths: Vec<usize> = std::iter::from_fn(|| take(&mut input)).map(|args| args.len()).collect();
+        assert_eq!(lengths, [1, 2_000, 1]);
+        assert!(input.ranges.capacity() < 1_000, "they are kept once");
+    }
+
+    #[test]
+    fn a_peer_that_is_not_known_is_looked_at_one_request_at_a_time() {
+        let mut input = Input::new();
+        input.room().extend_from_slice(b"*1\r\n$4\r\nPING\r\n*1\r\n$4\r\nPING\r\n");
+        assert!(!input.look_ahead(&ParseLimits::default().unauthenticated()));
+        assert_eq!(input.request(), Ok(Some(14)));
+    }
+}

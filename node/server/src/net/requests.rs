@@ -1,0 +1,45 @@
+//! Requests as a client sends them, and how many replies there are to them.
+
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Requests {
+    wire: Vec<u8>,
+    replies: usize,
+}
+
+impl Requests {
+    pub(crate) fn add(&mut self, args: &[&[u8]]) {
+        self.add_unanswered(args);
+        self.replies = self.replies.saturating_add(1);
+    }
+
+    /// One that gets no reply.
+    pub(crate) fn add_unanswered(&mut self, args: &[&[u8]]) {
+        self.wire.extend_from_slice(format!("*{}\r\n", args.len()).as_bytes());
+        for arg in args {
+            self.wire.extend_from_slice(format!("${}\r\n", arg.len()).as_bytes());
+            self.wire.extend_from_slice(arg);
+            self.wire.extend_from_slice(b"\r\n");
+        }
+    }
+
+    /// Adds what they do not repeat: some clients authenticate again and again.
+    pub(crate) fn append(&mut self, others: Self) {
+        if self.wire.ends_with(&others.wire) {
+            return;
+        }
+        self.wire.extend_from_slice(&others.wire);
+        self.replies = self.replies.saturating_add(others.replies);
+    }
+
+    pub(crate) fn wire(&self) -> &[u8] {
+        &self.wire
+    }
+
+    pub(crate) fn into_wire(self) -> Vec<u8> {
+        self.wire
+    }
+
+    pub(crate) fn replies(&self) -> usize {
+        self.replies
+    }
+}

@@ -1,0 +1,8 @@
+//! Connections to other members on behalf of clients: pooled between clients, or pinned to one.
+
+pub(crate) mod agreed;
+pub(crate) mod exchange;
+pub(crate) mod introduction;
+pub(crate) mod pinned;
+pub(crate) mod pool;
+pub(crate) mod upstream;

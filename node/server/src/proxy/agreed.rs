@@ -1,0 +1,293 @@
+//! What a client has set for its connection, so that any member can go on with it.
+//!
+//! In: requests that were answered without an error, and subscriptions as they were confirmed. Out: requests that set the same at another
+//! member.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use ringmaster_engine::Protocol;
+
+use crate::net::requests::Requests;
+use crate::state::acl::{Acl, DEFAULT};
+use crate::state::pubsub::Kind;
+
+/// What has one value at a time, in the order in which it is set at the next member.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum Setting {
+    User,
+    Protocol,
+    Name,
+    LibraryName,
+    LibraryVersion,
+    Evict,
+    Touch,
+    Database,
+    Impatience,
+}
+
+/// Which replies a client wants (CLIENT REPLY).
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
+pub(crate) enum ReplyMode {
+    #[default]
+    On,
+    Off,
+    /// Not the reply to the next request; this one was CLIENT REPLY SKIP itself.
+    SkipNext,
+    Skip,
+}
+
+type Request = Vec<Vec<u8>>;
+
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Agreed {
+    /// The user that it has authenticated as.
+    user: Option<Vec<u8>>,
+    /// The last request that set each.
+    settings: BTreeMap<Setting, Request>,
+    /// The requests that asked to hear of changed keys: each may have added prefixes.
+    tracking: Requests,
+    subscriptions: BTreeSet<(Kind, Box<[u8]>)>,
+    is_bound: bool,
+}
+
+impl Agreed {
+    /// Whether a request may set something: then it has to be noted once it was answered.
+    pub(crate) fn concerns(name: &[u8]) -> bool {
+        matches!(name, b"auth" | b"client" | b"hello" | b"select")
+    }
+
+    /// Notes a request that was answered without an error.
+    pub(crate) fn note(&mut self, args: &[&[u8]]) {
+        let lower = |index: usize| args.get(index).map(|arg| arg.to_ascii_lowercase()).unwrap_or_default();
+        match (lower(0).as_slice(), args) {
+            (b"auth", [_, _]) => self.log_in(DEFAULT, args),
+            (b"auth", [_, user, _]) => self.log_in(user, args),
+            (b"select", _) => self.set(Setting::Database, args),
+            (b"hello", [_, version, options @ ..]) => {
+                self.set(Setting::Protocol, &[b"HELLO", version]);
+                let mut options = options;
+                while let [option, rest @ ..] = options {
+                    options = match rest {
+                        [user, password, rest @ ..] if option.eq_ignore_ascii_case(b"auth") => {
+                            self.log_in(user, &[b"AUTH", user, password]);
+                            rest
+                        }
+                        [name, rest @ ..] => {
+                            self.set(Setting::Name, &[b"CLIENT", b"SETNAME", name]);
+                            rest
+                        }
+                        [] => rest,
+                    };
+                }
+            }
+            (b"client", [_, _, value, ..]) => match (lower(1).as_slice(), lower(2).as_slice()) {
+                (b"setname", _) => self.set(Setting::Name, args),
+                (b"setinfo", b"lib-name") => self.set(Setting::LibraryName, args),
+                (b"setinfo", b"lib-ver") => self.set(Setting::LibraryVersion, args),
+                (b"no-evict", _) => self.set(Setting::Evict, args),
+                (b"no-touch", _) => self.set(Setting::Touch, args),
+                (b"tracking", _) if value.eq_ignore_ascii_case(b"on") => {
+                    // Its number means another connection at another member.
+                    self.is_bound |= args.iter().any(|arg| arg.eq_ignore_ascii_case(b"redirect"));
+                    self.tracking.add(args);
+                }
+                (b"tracking", _) => self.tracking = Requests::default(),
+                _ => {}
+            },
+            _ => {}
+        }
+    }
+
+    fn log_in(&mut self, user: &[u8], auth: &[&[u8]]) {
+        self.become_user(user);
+        self.set(Setting::User, auth);
+    }
+
+    /// Notes which bucket the client's password opens. By its bare name no member lets a client into a bucket.
+    pub(crate) fn find_bucket(&mut self, acl: &Acl) {
+        if let Some([_, name, password]) = self.settings.get(&Setting::User).map(Vec::as_slice)
+            && self.user.as_ref() == Some(name)
+            && let Some(user) = acl.authenticate(name, password)
+        {
+            self.become_user(user.full_name());
+        }
+    }
+
+    /// Notes who the client is, whether it has given a password or not.
+    pub(crate) fn become_user(&mut self, user: &[u8]) {
+        self.user = Some(user.to_vec());
+    }
+
+    /// Has requests beyond the rate of the client's bucket refused.
+    pub(crate) fn be_impatient(&mut self) {
+        self.set(Setting::Impatience, &[b"CLIENT", b"FORWARDED", b"IMPATIENT"]);
+    }
+
+    pub(crate) fn user(&self) -> Option<&[u8]> {
+        self.user.as_deref()
+    }
+
+    /// The library that the client says it uses; empty if it says nothing.
+    pub(crate) fn library(&self) -> &[u8] {
+        self.settings.get(&Setting::LibraryName).and_then(|args| args.last()).map_or(&[], Vec::as_slice)
+    }
+
+    fn set(&mut self, setting: Setting, args: &[&[u8]]) {
+        self.settings.insert(setting, args.iter().map(|arg| arg.to_vec()).collect());
+    }
+
+    /// Notes how it is told of changed keys.
+    pub(crate) fn track(&mut self, requests: Requests) {
+        self.tracking = requests;
+    }
+
+    pub(crate) fn subscribe(&mut self, kind: Kind, name: &[u8]) {
+        self.subscriptions.insert((kind, name.into()));
+    }
+
+    /// Notes a message that confirms a subscription or its end. Returns whether it was one.
+    pub(crate) fn confirm(&mut self, message: &[u8]) -> bool {
+        let Some((word, name)) = beginning(message) else { return false };
+        let is = |confirmation: &str| confirmation.as_bytes() == word;
+        let Some(kind) = Kind::ALL.into_iter().find(|kind| is(kind.confirmations().0) || is(kind.confirmations().1))
+        else {
+            return false;
+        };
+        match name {
+            Some(name) if is(kind.confirmations().0) => self.subscribe(kind, name),
+            Some(name) => drop(self.subscriptions.remove(&(kind, name.into()))),
+            None => {}
+        }
+        true
+    }
+
+    /// Whether the client is subscribed to what a message was published to.
+    pub(crate) fn wants(&self, message: &[u8]) -> bool {
+        let Some((word, Some(name))) = beginning(message) else { return true };
+        let kind = match word {
+            b"message" => Kind::Channel,
+            b"pmessage" => Kind::Pattern,
+            b"smessage" => Kind::ShardChannel,
+            _ => return true,
+        };
+        self.subscriptions.contains(&(kind, name.into()))
+    }
+
+    /// It cannot go on at another member.
+    pub(crate) fn bind(&mut self) {
+        self.is_bound = true;
+    }
+
+    pub(crate) fn is_bound(&self) -> bool {
+        self.is_bound
+    }
+
+    /// Whether the client hears of something between its requests.
+    pub(crate) fn listens(&self) -> bool {
+        self.is_subscribed() || self.tracks()
+    }
+
+    pub(crate) fn is_subscribed(&self) -> bool {
+        !self.subscriptions.is_empty()
+    }
+
+    pub(crate) fn tracks(&self) -> bool {
+        self.tracking.replies() > 0
+    }
+
+    pub(crate) fn protocol(&self) -> Protocol {
+        let version = self.settings.get(&Setting::Protocol).and_then(|hello| hello.get(1));
+        if version.is_some_and(|version| version == b"3") { Protocol::Resp3 } else { Protocol::Resp2 }
+    }
+
+    /// The requests that set the same at another member. Where `marks` says so, each gets a reply. Otherwise subscriptions get none, and stand before
+    /// a request that does. A client that is introduced needs no password.
+    pub(crate) fn as_requests(&self, marks: bool, introduction: Option<[Vec<u8>; 3]>) -> Requests {
+        let mut requests = Requests::default();
+        let is_introduced = introduction.is_some();
+        if let Some([user, addr, proof]) = introduction {
+            requests.add(&[b"CLIENT", b"FORWARDED", b"MARKED", &user, &addr, &proof]);
+        }
+        let version: &[u8] = if self.protocol() == Protocol::Resp3 { b"3" } else { b"2" };
+        for (setting, request) in &self.settings {
+            match (setting, request.last()) {
+                (Setting::User, _) if is_introduced => {}
+                // Every user may call HELLO, and not every one CLIENT SETNAME.
+                (Setting::Name, Some(name)) => requests.add(&[b"HELLO", version, b"SETNAME", name]),
+                _ => requests.add(&request.iter().map(Vec::as_slice).collect::<Vec<_>>()),
+            }
+        }
+        requests.append(self.tracking.clone());
+        if marks && !is_introduced {
+            requests.add(&[b"CLIENT", b"FORWARDED", b"MARKED"]);
+        }
+        for (kind, name) in &self.subscriptions {
+            let request: [&[u8]; 2] = [kind.confirmations().0.as_bytes(), name];
+            match marks {
+                true => requests.add(&request),
+                false => requests.add_unanswered(&request),
+            }
+        }
+        if !marks {
+            requests.add(&[b"CLIENT", b"FORWARDED"]);
+        }
+        requests
+    }
+}
+
+/// The first word of a push, and the string behind it if there is one.
+pub(crate) fn beginning(message: &[u8]) -> Option<(&[u8], Option<&[u8]>)> {
+    let line_end = |bytes: &[u8]| bytes.windows(2).position(|end| end == b"\r\n");
+    let string = |bytes: &[u8]| -> Option<(usize, usize)> {
+        let end = line_end(bytes)?;
+        let len = std::str::from_utf8(bytes.get(..end)?.strip_prefix(b"$")?).ok()?.parse().ok()?;
+        Some((end.saturating_add(2), len))
+    };
+    let first = message.get(line_end(message)?.saturating_add(2)..)?;
+    let (at, len) = string(first)?;
+    let word = first.get(at..at.saturating_add(len))?;
+    let second = first.get(at.saturating_add(len).saturating_add(2)..)?;
+    let name = string(second).and_then(|(at, len)| second.get(at..at.saturating_add(len)));
+    Some((word, name))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn wire(agreed: &Agreed) -> String {
+        String::from_utf8(agreed.as_requests(true, None).wire().to_vec()).unwrap()
+    }
+
+    #[test]
+    fn what_is_set_again_takes_the_place_of_what_was_set_before() {
+        let mut agreed = Agreed::default();
+        for n in 0..100 {
+            agreed.note(&[b"AUTH", format!("user-{n}").as_bytes(), b"pw"]);
+            agreed.note(&[b"CLIENT", b"SETNAME", format!("name-{n}").as_bytes()]);
+        }
+        agreed.note(&[b"hello", b"3", b"setname", b"last", b"auth", b"ann", b"secret"]);
+        assert_eq!(agreed.protocol(), Protocol::Resp3);
+        let wire = wire(&agreed);
+        assert!(wire.starts_with("*3\r\n$4\r\nAUTH\r\n$3\r\nann\r\n$6\r\nsecret\r\n*2\r\n$5\r\nHELLO\r\n"), "{wire}");
+        assert!(wire.contains("last") && !wire.contains("-99"), "{wire}");
+    }
+
+    #[test]
+    fn subscriptions_are_those_that_were_confirmed() {
+        let mut agreed = Agreed::default();
+        for (message, is_confirmation) in [
+            (">3\r\n$9\r\nsubscribe\r\n$4\r\nnews\r\n:1\r\n", true),
+            (">3\r\n$10\r\npsubscribe\r\n$2\r\na*\r\n:2\r\n", true),
+            (">3\r\n$7\r\nmessage\r\n$4\r\nnews\r\n$2\r\nhi\r\n", false),
+            (">3\r\n$11\r\nunsubscribe\r\n$4\r\nnews\r\n:1\r\n", true),
+            (">3\r\n$12\r\nsunsubscribe\r\n$-1\r\n:0\r\n", true),
+            (">2\r\n$10\r\ninvalidate\r\n*1\r\n$1\r\na\r\n", false),
+        ] {
+            assert_eq!(agreed.confirm(message.as_bytes()), is_confirmation, "{message}");
+        }
+        assert!(agreed.is_subscribed());
+        let wire = wire(&agreed);
+        assert!(wire.ends_with("*2\r\n$10\r\npsubscribe\r\n$2\r\na*\r\n") && !wire.contains("news"), "{wire}");
+    }
+}

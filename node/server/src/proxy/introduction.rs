@@ -1,0 +1,75 @@
+//! For whom a member speaks that forwards a client's requests: the client's address and its user.
+//!
+//! The primary believes it because the member proves that it knows the ring's secret. So a client whose password was changed goes on, as one does that
+//! is connected to the primary itself, and is listed under its own address. The proof names the process that it is for.
+
+use std::net::SocketAddr;
+
+use ringmaster_ring::Holder;
+use ringmaster_runtime::peer::Secrets;
+
+const ROLE: &[u8] = b"forwarded client";
+
+/// Whom a connection to the primary belongs to.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Introduction {
+    /// None where the client has not authenticated.
+    pub(crate) user: Option<Vec<u8>>,
+    pub(crate) addr: SocketAddr,
+}
+
+impl Introduction {
+    /// The arguments by which another member knows it.
+    pub(crate) fn sign(&self, to: Holder, secrets: &Secrets) -> [Vec<u8>; 3] {
+        let Self { user, addr } = self;
+        let proof: String =
+            secrets.prove(ROLE, &self.transcript(to)).iter().map(|byte| format!("{byte:02x}")).collect();
+        [user.clone().unwrap_or_default(), addr.to_string().into_bytes(), proof.into_bytes()]
+    }
+
+    /// Reads these arguments. None if no member of this ring has signed them for this process.
+    pub(crate) fn read(args: &[&[u8]], me: Holder, secrets: &Secrets) -> Option<Self> {
+        let [user, addr, proof] = args else { return None };
+        let user = (!user.is_empty()).then(|| user.to_vec());
+        let introduction = Self { user, addr: std::str::from_utf8(addr).ok()?.parse().ok()? };
+        let (digits, []) = proof.as_chunks::<2>() else { return None };
+        let byte = |digits: &[u8; 2]| u8::from_str_radix(std::str::from_utf8(digits).ok()?, 16).ok();
+        let proof: Vec<u8> = digits.iter().map(byte).collect::<Option<_>>()?;
+        secrets.verify(ROLE, &introduction.transcript(me), &proof).then_some(introduction)
+    }
+
+    fn transcript(&self, to: Holder) -> Vec<u8> {
+        let addr = self.addr.to_string();
+        // Only the last part has a length of its own choice.
+        let fixed = format!("{} {} {addr} {} ", to.member, to.boot, self.user.is_some());
+        [fixed.as_bytes(), self.user.as_deref().unwrap_or_default()].concat()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use ringmaster_ring::{BootId, MemberId};
+
+    use super::*;
+
+    #[test]
+    fn only_who_knows_the_secret_speaks_for_others_and_only_to_one_process() {
+        let secrets = Secrets::parse("secret").unwrap();
+        let to = Holder { member: MemberId(1), boot: BootId(7) };
+        let introduction = Introduction { user: Some(b"ann".to_vec()), addr: "10.0.0.1:5000".parse().unwrap() };
+        let signed = introduction.sign(to, &secrets);
+        let read = |signed: &[Vec<u8>], me, secrets: &Secrets| {
+            Introduction::read(&signed.iter().map(Vec::as_slice).collect::<Vec<_>>(), me, secrets)
+        };
+        assert_eq!(read(&signed, to, &secrets), Some(introduction.clone()));
+        assert_eq!(read(&signed, Holder { boot: BootId(8), ..to }, &secrets), None);
+        assert_eq!(read(&signed, to, &Secrets::parse("other").unwrap()), None);
+        for (place, forged) in [(0, "bob"), (0, ""), (1, "127.0.0.1:5000"), (2, "00"), (2, "x"), (2, "")] {
+            let mut changed = signed.clone();
+            changed[place] = forged.into();
+            assert_eq!(read(&changed, to, &secrets), None, "{forged}");
+        }
+        let nobody = Introduction { user: None, ..introduction };
+        assert_eq!(read(&nobody.sign(to, &secrets), to, &secrets), Some(nobody));
+    }
+}

@@ -1,0 +1,571 @@
+//! A connection whose requests the primary executes. With cluster mode off, a client that does not know of clusters may connect to any
+//! member, and stays connected while the primary changes. Whatever it asks is answered by the primary ([`belongs_elsewhere`]), and so all
+//! members together are one server. With cluster mode on, it is for a while after a handover, and for requests about data alone ([`Detour`]).
+//!
+//! Owns the client's socket from the first request that this member may not execute until the end, or that of the detour, and a socket to the primary. In: the
+//! client's requests. Out: the primary's replies, as they come. Requests are kept until their replies were passed on. A member that is no
+//! longer the primary replies MOVED to the first request that it has not executed, and executes none after it. These requests are then sent
+//! to the next primary. What the client has set for its connection is sent ahead of them, and a transaction is sent as a whole. If a
+//! primary vanishes without a word, it is unknown what became of its requests, and the client's connection is closed. A client that listens to
+//! channels hears the former primary until the next one knows its subscriptions.
+//!
+//! ```text
+//! input:  sent, and in MULTI answered with QUEUED │ sent │ not yet sent │ incomplete
+//!         └──────────── `sent[..answered]`        └──── `sent[..]` ────┘
+//! ```
+
+mod detour;
+mod encryption;
+mod listening;
+mod meaning;
+mod overlap;
+mod time_left;
+
+use std::collections::VecDeque;
+use std::io;
+use std::ops::ControlFlow;
+use std::pin::Pin;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::task::Poll;
+use std::time::Duration;
+
+use ringmaster_engine::{ParseLimits, Protocol};
+use ringmaster_replica::Mono;
+use ringmaster_ring::{Feature, Holder, Shard, Slot};
+use ringmaster_runtime::env::boot_now;
+use tokio::time::Sleep;
+
+use super::agreed::Agreed;
+use super::agreed::ReplyMode;
+use super::introduction::Introduction;
+use super::upstream::{self, PATIENCE, READ_AHEAD_BYTES_MAX, RETRY, ends_at, tls_to_members};
+use super::upstream::{
+    Arrived, Broken, DIAL_LIMIT, Destination, KEPT_BYTES_MAX, Reply, Upstream, Wants, free_if_empty, pass,
+};
+use crate::net::input::Input;
+use crate::net::requests::Requests;
+use crate::net::stream::ClientStream;
+use crate::state::mail::encode;
+use crate::state::pubsub::Subscriptions;
+use crate::state::registry::{Client, Holdings, Registration};
+use crate::state::thread::Thread;
+use crate::state::topology::Topology;
+use crate::state::topology::ring_changes;
+use detour::Failure;
+pub(crate) use detour::{Detour, Detoured, Returned};
+use meaning::{Meaning, Request};
+use overlap::{Overlap, Sender};
+
+/// How many requests may wait for their replies.
+const SENT_MAX: usize = 4_096;
+/// While no request waits, the pauses between attempts to reach the primary grow up to this.
+const RETRY_MAX: Duration = Duration::from_millis(100);
+/// How long the next primary may take to accept a detour's connection. Where a NetworkPolicy keeps members from each other, it never does.
+const DETOUR_DIAL_LIMIT: Duration = Duration::from_millis(100);
+
+/// The parts of a connection that begins to be forwarded. The present request of the input is the first one to forward.
+pub(crate) struct Parts {
+    pub(crate) thread: Rc<Thread>,
+    pub(crate) stream: ClientStream,
+    pub(crate) registration: Registration,
+    pub(crate) input: Input,
+    pub(crate) limits: ParseLimits,
+    pub(crate) carried: Carried,
+    /// If the present request has waited for data here: its offset in the input, and until when it may wait.
+    pub(crate) waits_until: Option<(u64, Option<Mono>)>,
+    /// None with cluster mode off.
+    pub(crate) detour: Option<Detour>,
+}
+
+/// What goes on at the next member.
+pub(crate) struct Carried {
+    pub(crate) agreed: Agreed,
+    /// Which replies the client wants.
+    pub(crate) mode: ReplyMode,
+    /// A transaction that the client began here. Its replies have been given.
+    pub(crate) begun: Requests,
+    /// What it is subscribed to here. It ends once the primary knows of it.
+    pub(crate) subscriptions: Option<Box<Subscriptions>>,
+}
+
+/// Forwards until either side ends the connection, or this member is to go on with it.
+pub(crate) async fn run(parts: Parts) -> Option<Returned> {
+    let Parts { thread, stream, registration, input, limits, carried, waits_until, mut detour } = parts;
+    let Carried { agreed, mode, begun, subscriptions } = carried;
+    let in_transaction = begun.replies() > 0;
+    let overlap = subscriptions.map(|here| Overlap::with(None, Some(here)));
+    if detour.as_ref().is_none_or(|detour| detour.is_first) {
+        thread.counters.forwarded().add(1);
+    }
+    let upstream = detour.as_mut().and_then(|detour| detour.known_connection(&agreed, &begun));
+    let mut forward = Forward {
+        client: Arc::clone(&registration.client),
+        registration,
+        thread,
+        stream,
+        input,
+        limits,
+        agreed,
+        mode,
+        begun,
+        waits_until,
+        to_client: Vec::new(),
+        messages: VecDeque::new(),
+        message_bytes: 0,
+        sent: VecDeque::new(),
+        answered: 0,
+        unsent: 0,
+        in_transaction,
+        watches: detour.as_ref().is_some_and(|detour| detour.watches),
+        opaque: false,
+        ending: false,
+        has_said_all: false,
+        reads_ahead: false,
+        upstream,
+        overlap,
+        attempts: detour.as_ref().map_or(0, |detour| detour.tries),
+        patience: None,
+        farewell: None,
+        detour,
+    };
+    forward.opaque =
+        forward.agreed.is_subscribed() && !forward.thread.rings.newest().as_deref().is_some_and(marks_replies);
+    forward.take_mail();
+    let mut rings = forward.thread.shared.rings.get().cloned();
+    while forward.turn().is_continue() {
+        let unread_bytes = forward.unread_bytes();
+        let event = tokio::select! {
+            is_to_close = poked(&forward.client) => {
+                if is_to_close {
+                    return None;
+                }
+                Event::Mail
+            }
+            () = ends_at(&mut forward.patience) => return None,
+            () = ends_at(&mut forward.farewell) => Event::Looked,
+            () = ring_changes(&mut rings) => Event::Looked,
+            ready = forward.stream.readable(), if forward.may_read() => Event::FromClient(ready),
+            ready = forward.stream.writable(), if !forward.to_client.is_empty() => Event::Ready(ready),
+            arrived = upstream::event(&mut forward.upstream, forward.to_client.len()) => Event::Upstream(arrived),
+            arrived = former_event(&mut forward.overlap, unread_bytes) => Event::Former(arrived),
+        };
+        let goes_on = match event {
+            Event::Looked | Event::Ready(Ok(())) => ControlFlow::Continue(()),
+            Event::Ready(Err(_)) | Event::FromClient(Err(_)) => ControlFlow::Break(()),
+            Event::FromClient(Ok(())) => forward.read(),
+            Event::Upstream(arrived) => forward.take(arrived),
+            Event::Former(arrived) => {
+                forward.take_former(arrived);
+                ControlFlow::Continue(())
+            }
+            Event::Mail => {
+                forward.take_mail();
+                ControlFlow::Continue(())
+            }
+        };
+        if goes_on.is_break() {
+            // The replies that are due are written as far as the client's socket takes them at once.
+            let _ = forward.write();
+            return None;
+        }
+    }
+    forward.into_returned()
+}
+
+enum Event {
+    Looked,
+    FromClient(io::Result<()>),
+    Ready(io::Result<()>),
+    Upstream(Arrived),
+    /// Something happened on the way to the former primary. None: it is heard for long enough.
+    Former(Option<Arrived>),
+    /// This member was the primary, and has messages for the client.
+    Mail,
+}
+
+struct Forward {
+    client: Arc<Client>,
+    registration: Registration,
+    thread: Rc<Thread>,
+    stream: ClientStream,
+    input: Input,
+    limits: ParseLimits,
+    agreed: Agreed,
+    mode: ReplyMode,
+    /// A transaction that the client began at this member.
+    begun: Requests,
+    /// The same as in [`Parts`].
+    waits_until: Option<(u64, Option<Mono>)>,
+    to_client: Vec<u8>,
+    /// Messages that wait until the client has all of a reply.
+    messages: VecDeque<Vec<u8>>,
+    message_bytes: usize,
+    /// Requests whose replies have not been passed on. The requests of a transaction all stay until it is executed.
+    sent: VecDeque<Request>,
+    /// How many of these requests, from the first on, were answered with QUEUED and the like.
+    answered: usize,
+    /// The first of these requests that is still to be sent to this primary.
+    unsent: usize,
+    in_transaction: bool,
+    watches: bool,
+    /// Replies cannot be counted any more: the client listens at a primary that does not mark them.
+    opaque: bool,
+    /// Nothing more is read.
+    ending: bool,
+    /// The client sends nothing more, but may wait for replies.
+    has_said_all: bool,
+    /// While the client takes no replies, more of its requests may be read.
+    reads_ahead: bool,
+    upstream: Option<Upstream>,
+    overlap: Option<Overlap>,
+    /// How often the primary was looked for in vain.
+    attempts: u32,
+    /// When to give up on a former primary that still owes replies.
+    patience: Option<Pin<Box<Sleep>>>,
+    /// When a client of a retired member may be let go, if it sends nothing until then.
+    farewell: Option<Pin<Box<Sleep>>>,
+    /// None with cluster mode off.
+    detour: Option<Detour>,
+}
+
+impl Forward {
+    /// Does all that can be done without waiting. Breaks if the connection is to end, or returns.
+    fn turn(&mut self) -> ControlFlow<()> {
+        let topology = self.thread.rings.newest();
+        let marks = topology.as_deref().is_some_and(marks_replies);
+        let waits_for_tls = self.move_to_tls(topology.as_deref())?;
+        if !waits_for_tls {
+            self.take_requests(self.upstream.as_ref().map_or(marks, |upstream| upstream.marks));
+        }
+        let has_taken_all = self.owed() < SENT_MAX;
+        let slot = self.detour.as_ref().map(|detour| detour.slot);
+        let primary = topology.as_deref().and_then(|topology| primary_of(topology, slot));
+        // Where a connection is kept for what is watched on it, other requests may go elsewhere meanwhile.
+        let watches = self.watches && !self.detour.as_ref().is_some_and(|detour| detour.is_alone);
+        let is_quiet = self.sent.is_empty() && !watches && !self.in_transaction;
+        let moved_on =
+            |upstream: &Upstream| primary.as_ref().is_some_and(|(holder, ..)| Some(*holder) != upstream.holder);
+        if self.upstream.as_ref().is_some_and(moved_on) {
+            if self.unsent > self.answered {
+                self.patience.get_or_insert_with(|| Box::pin(tokio::time::sleep(PATIENCE)));
+            } else {
+                self.leave_primary(true)?;
+            }
+        } else {
+            self.patience = None;
+        }
+        self.write()?;
+        if self.returns(primary.as_ref().map(|(holder, ..)| *holder), is_quiet) {
+            return ControlFlow::Break(());
+        }
+        if !self.to_client.is_empty() {
+            let (waiting, together_bytes) =
+                (self.input.count_waiting(&self.limits), self.thread.shared.registry.memory_bytes());
+            self.reads_ahead = self.thread.limits().may_wait(waiting, self.input.bytes(), together_bytes);
+        }
+        // A client that waits for a reply, or for messages, is not idle.
+        let listens = self.opaque || self.agreed.listens();
+        self.client.blocked.store(self.owed() > 0 || listens, Ordering::Relaxed);
+        self.note_holdings();
+        let done = is_quiet && self.to_client.is_empty();
+        // If replies are not counted, only the primary knows when it has given the last one. It then ends the connection.
+        let has_all = self.has_said_all && !(self.opaque && self.upstream.is_some());
+        let is_between = self.input.unparsed() == 0;
+        self.farewell = None;
+        if done && (self.ending || has_all) {
+            return ControlFlow::Break(());
+        }
+        if done && is_between && self.is_let_go(topology.as_deref()) {
+            // This is between two requests: the client connects again, to a member that stays. But the next request may have come while this thread was
+            // busy.
+            self.read()?;
+            return if self.input.unparsed() == 0 { ControlFlow::Break(()) } else { self.turn() };
+        }
+        if self.upstream.is_none() && (!self.sent.is_empty() || self.agreed.listens()) {
+            self.dial(primary, marks);
+        }
+        if self.upstream.as_ref().is_some_and(Upstream::is_greeted) {
+            let is_new = std::mem::take(&mut self.attempts) > 0;
+            if let Some(detour) = self.detour.as_ref().filter(|_| is_new) {
+                self.thread.shared.handovers.note_reachable(detour.slot, true);
+            }
+            if let Some(overlap) = &mut self.overlap {
+                overlap.end_soon();
+            }
+        }
+        self.send()?;
+        if self.has_said_all
+            && has_taken_all
+            && let Some(upstream) = &mut self.upstream
+        {
+            upstream.finish();
+        }
+        ControlFlow::Continue(())
+    }
+
+    /// Whether the client of a retired member is to connect to another one now. If it is to do that later, the connection looks again then.
+    fn is_let_go(&mut self, topology: Option<&Topology>) -> bool {
+        if let Some(detour) = &self.detour {
+            self.farewell = Some(Box::pin(tokio::time::sleep(detour.left())));
+            return false;
+        }
+        let (shared, now) = (&self.thread.shared, boot_now());
+        let pauses = self.client.pauses(shared.ms_of(now));
+        let kept = topology.and_then(|topology| shared.retirement.keeps_for(topology, pauses, now));
+        self.farewell = kept.map(|kept| Box::pin(tokio::time::sleep(kept)));
+        kept == Some(Duration::ZERO)
+    }
+
+    fn dial(&mut self, primary: Option<(Holder, String, u16)>, marks: bool) {
+        let Self { agreed, begun, answered, .. } = &*self;
+        let pause = RETRY.saturating_mul(self.attempts);
+        let pause = if self.sent.is_empty() { pause.min(RETRY_MAX) } else { pause.min(RETRY) };
+        let introduction = Introduction { user: agreed.user().map(<[u8]>::to_vec), addr: self.client.addr.shown() };
+        let secrets = self.thread.shared.secrets.get().filter(|_| marks);
+        let introduction = primary.as_ref().zip(secrets).map(|((to, ..), secrets)| introduction.sign(*to, secrets));
+        let topology = self.thread.rings.newest();
+        let tls = topology
+            .and_then(|topology| tls_to_members(&self.thread.shared, &topology.ring, self.stream.is_over_tls()));
+        let is_detour = self.detour.as_ref().is_some_and(|detour| !detour.is_alone);
+        let connect_limit = if is_detour { DETOUR_DIAL_LIMIT } else { DIAL_LIMIT };
+        let destination =
+            Destination { primary, connect_limit, tls, marks, introduction, agreed, begun, answered: *answered };
+        self.upstream = Some(Upstream::dial(destination, pause));
+        self.attempts = self.attempts.saturating_add(1);
+        self.unsent = 0;
+        self.patience = None;
+        if let Some(overlap) = &mut self.overlap {
+            overlap.begin();
+        }
+    }
+
+    /// Leaves a primary that owes no reply: the next request goes to the next primary. Breaks if this one keeps something that cannot be
+    /// carried on. The client then connects again, and sets everything anew.
+    fn leave_primary(&mut self, is_there: bool) -> ControlFlow<()> {
+        if self.watches && self.fail_detour(Failure::NotPrimary) {
+            return ControlFlow::Continue(());
+        }
+        let former = self.upstream.take();
+        let is_greeted = former.as_ref().is_some_and(Upstream::is_greeted);
+        if self.watches || is_greeted && (self.opaque || self.agreed.is_bound()) {
+            return ControlFlow::Break(());
+        }
+        if is_there && is_greeted && self.agreed.is_subscribed() {
+            self.end_overlap();
+            self.overlap = Some(Overlap::with(former, None));
+        }
+        if is_greeted && self.agreed.tracks() && self.agreed.protocol() == Protocol::Resp3 {
+            // Nobody tells what changed between the one primary and the other.
+            self.to_client.extend_from_slice(&encode(|push| {
+                push.push(2);
+                push.bulk(b"invalidate");
+                push.null_array();
+            }));
+        }
+        ControlFlow::Continue(())
+    }
+
+    /// Counts the memory that is held for the client, as for any other client.
+    fn note_holdings(&self) {
+        let (query, replies) = (self.input.bytes().saturating_add(self.unwritten_bytes()), self.unread_bytes());
+        let connections = self.upstream.as_ref().map_or(0, Upstream::held_bytes);
+        let connections = connections.saturating_add(self.overlap.as_ref().map_or(0, Overlap::held_bytes));
+        let unread = self.to_client.capacity().saturating_add(self.message_bytes);
+        let total = self.input.held_bytes().saturating_add(connections).saturating_add(unread);
+        let total = total.saturating_add(self.stream.held_bytes());
+        self.client.note_holdings(Holdings { query, query_free: 0, multi: 0, replies, total });
+        self.thread.shared.registry.keep_within(self.thread.limits().memory_bytes_max);
+    }
+
+    /// Whether more of the client's requests may be taken. A client that takes no replies may have to get rid of its requests first.
+    fn may_read(&self) -> bool {
+        let is_ahead = self.owed() > 0 && self.input.bytes() >= READ_AHEAD_BYTES_MAX;
+        let keeps_up = self.owed() < SENT_MAX && self.unwritten_bytes() < READ_AHEAD_BYTES_MAX && !is_ahead;
+        let is_stuck = !self.to_client.is_empty();
+        !self.ending && !self.has_said_all && if is_stuck { self.reads_ahead } else { keeps_up }
+    }
+
+    /// How many bytes there are for the client that its socket has not taken yet.
+    fn unread_bytes(&self) -> usize {
+        self.to_client.len().saturating_add(self.message_bytes)
+    }
+
+    /// How many bytes the primary has not taken yet. If replies are not counted, nothing else shows that it does not keep up.
+    fn unwritten_bytes(&self) -> usize {
+        self.upstream.as_ref().map_or(0, Upstream::unwritten_bytes)
+    }
+
+    /// How many requests have had no reply at all. The requests of a transaction are kept until it is executed, but have had one.
+    fn owed(&self) -> usize {
+        self.sent.len().saturating_sub(self.answered)
+    }
+
+    fn read(&mut self) -> ControlFlow<()> {
+        match self.stream.try_read_buf(self.input.room()) {
+            Ok(0) => self.has_said_all = true,
+            Ok(count) => {
+                self.input.note_read(count);
+                self.thread.counters.bytes_read().add(count as u64);
+            }
+            Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
+            Err(_) => return ControlFlow::Break(()),
+        }
+        if self.input.bytes() > self.thread.limits().query_bytes_max {
+            return ControlFlow::Break(());
+        }
+        ControlFlow::Continue(())
+    }
+
+    /// Writes to the client as much as its socket takes.
+    fn write(&mut self) -> ControlFlow<()> {
+        while !self.to_client.is_empty() {
+            match self.stream.try_write(&self.to_client) {
+                Ok(count) => {
+                    self.to_client.drain(..count);
+                    self.thread.counters.bytes_written().add(count as u64);
+                }
+                Err(error) if error.kind() == io::ErrorKind::WouldBlock => break,
+                Err(_) => return ControlFlow::Break(()),
+            }
+        }
+        free_if_empty(&mut self.to_client);
+        ControlFlow::Continue(())
+    }
+
+    /// Passes on the requests that this primary has not been sent yet.
+    fn send(&mut self) -> ControlFlow<()> {
+        let Some(requests) = self.upstream.as_mut().and_then(Upstream::requests) else {
+            return ControlFlow::Continue(());
+        };
+        while (self.opaque || requests.len() < READ_AHEAD_BYTES_MAX)
+            && let Some(request) = self.sent.get(self.unsent)
+        {
+            let Some(bytes) = self.input.kept_from(request.offset).and_then(|kept| kept.get(..request.len)) else {
+                return ControlFlow::Break(());
+            };
+            let in_time = match request.meaning {
+                Meaning::Waits(until) => time_left::ending_at(until, boot_now(), bytes, &self.limits),
+                _ => None,
+            };
+            requests.extend_from_slice(in_time.as_ref().map_or(bytes, Requests::wire));
+            self.unsent = self.unsent.saturating_add(1);
+        }
+        if self.opaque {
+            // What was sent cannot be sent again, so none of it is kept.
+            self.sent.clear();
+            (self.answered, self.unsent) = (0, 0);
+        }
+        ControlFlow::Continue(())
+    }
+
+    /// Acts on an event of the connection to the primary.
+    fn take(&mut self, arrived: Arrived) -> ControlFlow<()> {
+        match arrived {
+            Arrived::Nothing => {}
+            Arrived::NotThere if self.fail_detour(Failure::NotThere) => {}
+            Arrived::NotThere => self.upstream = None,
+            // The primary has given every reply that it will, because it was told that no request follows.
+            Arrived::Gone if self.has_said_all && self.detour.is_none() => self.end_with_replies(),
+            // It is unknown what became of the requests that the primary has not answered.
+            Arrived::Gone if self.unsent > self.answered => return ControlFlow::Break(()),
+            // The client reads too slowly, and was sent more than the primary keeps for it.
+            Arrived::Gone if self.to_client.len() >= KEPT_BYTES_MAX => return ControlFlow::Break(()),
+            Arrived::Gone if !self.sent.is_empty() && self.fail_detour(Failure::NotThere) => {}
+            Arrived::Gone => return self.leave_primary(false),
+            Arrived::Bytes => return self.take_replies(),
+        }
+        ControlFlow::Continue(())
+    }
+
+    /// The connection ends once the client has been given what there is for it.
+    fn end_with_replies(&mut self) {
+        self.sent.clear();
+        (self.answered, self.unsent) = (0, 0);
+        (self.in_transaction, self.watches) = (false, false);
+        self.upstream = None;
+        self.ending = true;
+    }
+
+    fn take_replies(&mut self) -> ControlFlow<()> {
+        loop {
+            let wants = Wants {
+                protocol: self.protocol(),
+                silence: self.sent.get(self.answered).is_some_and(|request| request.is_silent),
+            };
+            let Some(upstream) = &mut self.upstream else { return ControlFlow::Continue(()) };
+            match upstream.reply(&mut self.to_client, wants) {
+                Ok(None) => return ControlFlow::Continue(()),
+                Ok(Some(Reply::Given { is_error })) => {
+                    self.note_reply(is_error);
+                    self.pass_waiting_messages();
+                }
+                Ok(Some(Reply::Message(message))) => {
+                    let is_greeted = upstream.is_greeted();
+                    if !self.agreed.confirm(&message) {
+                        self.pass_message(Sender::Present, &message);
+                    } else if is_greeted {
+                        pass(&message, false, self.protocol(), &mut self.to_client);
+                    }
+                    // What confirms a subscription anew, the client has been told before.
+                }
+                Ok(Some(Reply::Moved)) if self.fail_detour(Failure::NotPrimary) => return ControlFlow::Continue(()),
+                Ok(Some(Reply::Moved)) => {
+                    self.attempts = self.attempts.max(1);
+                    self.leave_primary(true)?;
+                }
+                Ok(Some(Reply::Ended)) if self.detour.is_some() && self.sent.is_empty() => self.upstream = None,
+                Ok(Some(Reply::Ended)) => self.end_with_replies(),
+                Err(error) => {
+                    tracing::warn!(%error, "the primary of what this member forwards");
+                    if matches!(error, Broken::Greeting(_)) && self.fail_detour(Failure::Refused) {
+                        return ControlFlow::Continue(());
+                    }
+                    return ControlFlow::Break(());
+                }
+            }
+        }
+    }
+
+    /// The protocol in which the client is to be written to. What a primary sends without marks is written for the client already.
+    fn protocol(&self) -> Protocol {
+        let marks = self.upstream.as_ref().is_none_or(|upstream| upstream.marks);
+        if marks { self.agreed.protocol() } else { Protocol::Resp3 }
+    }
+}
+
+/// Whether every primary of this ring marks the replies and messages of forwarded connections.
+fn marks_replies(topology: &Topology) -> bool {
+    topology.ring.has(Feature::ForwardedListeners)
+}
+
+/// The primary of a slot, or of the only shard, and its address.
+fn primary_of(topology: &Topology, slot: Option<Slot>) -> Option<(Holder, String, u16)> {
+    let holds = |shard: &&Shard| slot.is_none_or(|slot| shard.slots.iter().any(|range| range.contains(slot)));
+    let shard = topology.ring.shards.values().find(holds)?;
+    let address = &topology.ring.members.get(&shard.primary.member)?.present.as_ref()?.address;
+    Some((shard.primary, address.host.clone(), address.client_port))
+}
+
+/// Completes when another thread has something for the client. Returns whether its connection is to end.
+async fn poked(client: &Client) -> bool {
+    std::future::poll_fn(|cx| {
+        client.register(cx.waker());
+        match client.is_to_close() {
+            true => Poll::Ready(true),
+            false if client.take_poke() => Poll::Ready(false),
+            false => Poll::Pending,
+        }
+    })
+    .await
+}
+
+/// What happens on the way to the former primary; none once it has been heard for long enough.
+async fn former_event(overlap: &mut Option<Overlap>, waiting_bytes: usize) -> Option<Arrived> {
+    let Some(Overlap { upstream, ends, .. }) = overlap else { return std::future::pending().await };
+    tokio::select! {
+        arrived = upstream::event(upstream, waiting_bytes) => Some(arrived),
+        () = ends_at(ends) => None,
+    }
+}

@@ -1,0 +1,382 @@
+//! A detour: in cluster mode, a client's connection is pinned to a primary for some requests, and then comes back.
+//!
+//! It serves cluster clients just after a handover, and requests at the proxy port that cannot share a connection.
+
+use std::cell::Cell;
+use std::fmt;
+use std::rc::Rc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use ringmaster_engine::{Flags, Handler, SessionCommand, lookup};
+use ringmaster_replica::Mono;
+use ringmaster_ring::{Holder, Slot};
+use ringmaster_runtime::env::boot_now;
+
+use super::Forward;
+use super::meaning::Meaning;
+use crate::net::input::Input;
+use crate::net::requests::Requests;
+use crate::net::stream::ClientStream;
+use crate::proxy::agreed::Agreed;
+use crate::proxy::upstream::Upstream;
+use crate::routing::slot_of;
+use crate::state::handovers::lasts_for;
+use crate::state::registry::Client;
+use crate::state::registry::Registration;
+use crate::state::thread::Thread;
+use crate::state::topology::Topology;
+
+/// How often in a row a request may come back because the members' rings differ. Then its client is redirected.
+const TRIES_MAX: u32 = 100;
+/// For how long a client of the proxy port keeps a connection of its own, from its last use on: once to twice this time.
+const ALONE: Duration = Duration::from_secs(10);
+/// The same for one on which keys are watched.
+const WATCHED: Duration = Duration::from_secs(600);
+
+/// What a session remembers of its detours.
+#[derive(Debug, Default)]
+pub(crate) struct Detoured {
+    /// When the next primary could not be reached. What was handed over before that is redirected.
+    pub(crate) failed: Option<Mono>,
+    /// How often in a row a request came back.
+    tries: u32,
+    /// Where another member has executed requests of this session last.
+    pub(crate) last: Option<Slot>,
+    kept: Kept,
+    watching: Watching,
+    /// The next primary does not want to hear this client.
+    is_refused: bool,
+}
+
+/// Keys that a client of the proxy port watches at their primary.
+#[derive(Debug, Default)]
+struct Watching {
+    slot: Option<Slot>,
+    connection: Kept,
+}
+
+impl Detoured {
+    /// The slot of the keys that are watched at another member.
+    pub(crate) fn watched(&self) -> Option<Slot> {
+        self.watching.slot
+    }
+
+    /// Whether keys were watched, and nobody knows whether they have changed since.
+    pub(crate) fn has_lost_watch(&self) -> bool {
+        self.watching.slot.is_some() && !self.watching.connection.is_there()
+    }
+
+    pub(crate) fn end_watch(&mut self) {
+        self.watching = Watching::default();
+    }
+
+    pub(crate) fn take_refusal(&mut self) -> bool {
+        std::mem::take(&mut self.is_refused)
+    }
+}
+
+/// The connection of the last detour, for the next one. It is closed when there can be no next one.
+#[derive(Default)]
+struct Kept(Option<(Mono, Rc<Cell<Option<IdleConnection>>>)>);
+
+struct IdleConnection {
+    upstream: Upstream,
+    /// What the primary was told there.
+    agreed: Agreed,
+    counted: Counted,
+}
+
+impl Kept {
+    fn keep(&mut self, connection: IdleConnection, until: Mono) {
+        if let Some((_, place)) = self.0.as_ref().filter(|(ends, _)| *ends == until) {
+            return place.set(Some(connection));
+        }
+        let place = Rc::new(Cell::new(Some(connection)));
+        let kept = Rc::downgrade(&place);
+        tokio::task::spawn_local(async move {
+            tokio::time::sleep(until.since(boot_now())).await;
+            drop(kept.upgrade().and_then(|place| place.take()));
+        });
+        self.0 = Some((until, place));
+    }
+
+    fn take(&self) -> Option<IdleConnection> {
+        self.0.as_ref()?.1.take()
+    }
+
+    fn is_there(&self) -> bool {
+        self.0.as_ref().is_some_and(|(_, place)| {
+            let connection = place.take();
+            let is_there = connection.is_some();
+            place.set(connection);
+            is_there
+        })
+    }
+}
+
+impl fmt::Debug for Kept {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Kept").finish_non_exhaustive()
+    }
+}
+
+/// What a connection is forwarded for: the requests for one primary that come one after another, or a single one of the proxy port that needs a connection of its
+/// own.
+pub(crate) struct Detour {
+    /// It leads to that primary.
+    pub(super) slot: Slot,
+    until: Mono,
+    /// The client accepts reads from a replica, which this member may be.
+    readonly: bool,
+    /// It is for one request of the proxy port. Nobody is redirected there.
+    pub(super) is_alone: bool,
+    /// Keys are watched on the way, so no other one will do.
+    pub(super) watches: bool,
+    pub(super) tries: u32,
+    has_begun: bool,
+    /// The next request is not for that primary.
+    pub(super) is_over: bool,
+    pub(super) failure: Option<Failure>,
+    /// Another member has answered a request.
+    pub(crate) was_answered: bool,
+    /// This member goes on with the connection.
+    pub(super) returns: bool,
+    /// It is the connection's first one.
+    pub(super) is_first: bool,
+    /// What the connection's last detour has left.
+    connection: Option<(Upstream, Agreed)>,
+    counted: Counted,
+}
+
+/// Why the oldest request without a reply was not executed, nor any behind it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Failure {
+    /// The primary could not be reached.
+    NotThere,
+    /// The primary does not want to hear this client.
+    Refused,
+    /// It is the primary no longer, or not yet.
+    NotPrimary,
+}
+
+/// Counts a detour that is under way.
+struct Counted(Rc<Thread>);
+
+impl Counted {
+    fn new(thread: Rc<Thread>) -> Self {
+        thread.shared.handovers.under_way.fetch_add(1, Ordering::Relaxed);
+        Self(thread)
+    }
+}
+
+impl Drop for Counted {
+    fn drop(&mut self) {
+        self.0.shared.handovers.under_way.fetch_sub(1, Ordering::Relaxed);
+    }
+}
+
+/// A connection with which this member goes on.
+pub(crate) struct Returned {
+    pub(crate) stream: ClientStream,
+    pub(crate) registration: Registration,
+    /// The present request is the first one that no other member has executed.
+    pub(crate) input: Input,
+    /// Replies that the client has not taken yet.
+    pub(crate) to_client: Vec<u8>,
+    pub(crate) has_said_all: bool,
+    /// The same as in [`Parts`](super::Parts).
+    pub(crate) waits_until: Option<(u64, Option<Mono>)>,
+    pub(crate) detour: Detour,
+}
+
+impl Detour {
+    /// `needs_watch`: the present request is WATCH or EXEC.
+    pub(crate) fn new(
+        thread: &Rc<Thread>,
+        client: &Client,
+        detoured: &Detoured,
+        slot: Slot,
+        needs_watch: bool,
+    ) -> Self {
+        let is_alone = client.at_proxy_port.load(Ordering::Relaxed);
+        let watches = is_alone && detoured.watched().is_some() && needs_watch;
+        let until = match thread.shared.handovers.left(slot).unwrap_or(Mono::ZERO) {
+            _ if is_alone => end_of(ALONE),
+            at => at.plus(lasts_for(client.id)),
+        };
+        let kept = if watches { &detoured.watching.connection } else { &detoured.kept };
+        let (connection, counted) = match kept.take() {
+            Some(IdleConnection { upstream, agreed, counted }) => (Some((upstream, agreed)), counted),
+            None => (None, Counted::new(Rc::clone(thread))),
+        };
+        Self {
+            slot,
+            until,
+            readonly: client.shown.readonly.load(Ordering::Relaxed),
+            is_alone,
+            watches,
+            tries: detoured.tries,
+            has_begun: false,
+            is_over: false,
+            failure: None,
+            was_answered: false,
+            returns: false,
+            is_first: detoured.last.is_none(),
+            connection,
+            counted,
+        }
+    }
+
+    /// The connection of the last detour, if it still serves a client that has agreed on this.
+    pub(super) fn known_connection(&mut self, agreed: &Agreed, begun: &Requests) -> Option<Upstream> {
+        let (upstream, known) = self.connection.take()?;
+        if known == *agreed { upstream.again(begun) } else { None }
+    }
+
+    /// For how long it may still last.
+    pub(super) fn left(&self) -> Duration {
+        self.until.since(boot_now())
+    }
+
+    /// Whether a request is for the same primary. The first one was found to be.
+    fn takes(&mut self, topology: Option<&Topology>, args: &[&[u8]]) -> bool {
+        if !std::mem::replace(&mut self.has_begun, true) {
+            return true;
+        }
+        if self.is_alone {
+            return false;
+        }
+        let (Some(spec), Some(topology)) = (args.first().and_then(|name| lookup(name)), topology) else { return false };
+        match spec.handler {
+            // It is about what was written before it.
+            Handler::Session(SessionCommand::Wait) => return true,
+            Handler::Session(SessionCommand::Ping) => return !self.left().is_zero(),
+            Handler::Session(_) if !spec.flags.has(Flags::SCRIPT) => return false,
+            Handler::Session(_) | Handler::Data(_) => {}
+        }
+        let Ok(Some(slot)) = slot_of(spec, args, true) else { return false };
+        let is_for_copies = self.readonly && spec.flags.has(Flags::READONLY);
+        let primary = |slot| topology.owner_of(slot).map(|owner| owner.primary);
+        !self.left().is_zero() && !is_for_copies && primary(slot) == primary(self.slot)
+    }
+}
+
+/// The end of the period after the present one: many connections are then closed by one timer.
+fn end_of(period: Duration) -> Mono {
+    let Mono(now) = boot_now();
+    let passed = now.checked_rem(Mono::ZERO.plus(period).0).unwrap_or(0);
+    Mono(now.saturating_sub(passed)).plus(period.saturating_mul(2))
+}
+
+impl Detoured {
+    /// Takes over what became of requests that were to make a detour.
+    pub(crate) fn come_back(&mut self, detour: Detour) {
+        let Detour { slot, until, failure, was_answered, connection, counted, is_alone, watches, .. } = detour;
+        if was_answered {
+            self.last = Some(slot);
+            self.tries = 0;
+        }
+        if watches && was_answered {
+            self.watching.slot = Some(slot);
+        }
+        if let Some((upstream, agreed)) = connection.filter(|_| until > boot_now()) {
+            let (kept, until) = match watches {
+                true => (&mut self.watching.connection, end_of(WATCHED)),
+                false => (&mut self.kept, until),
+            };
+            kept.keep(IdleConnection { upstream, agreed, counted }, until);
+        }
+        let tries = self.tries.saturating_add(1);
+        match failure {
+            None => {}
+            Some(Failure::Refused) if is_alone && tries > TRIES_MAX => {
+                (self.is_refused, self.tries) = (true, 0);
+            }
+            Some(_) if is_alone => self.tries = tries,
+            Some(Failure::NotPrimary) if tries <= TRIES_MAX => self.tries = tries,
+            Some(Failure::NotPrimary | Failure::NotThere | Failure::Refused) => {
+                *self = Detoured { failed: Some(boot_now()), ..Detoured::default() };
+            }
+        }
+    }
+}
+
+impl Forward {
+    /// Whether the present request goes where those before it went. If not, this member goes on with it once they are answered.
+    pub(super) fn goes_along(&mut self) -> bool {
+        let Some(detour) = &mut self.detour else { return true };
+        if detour.is_over {
+            return false;
+        }
+        let args: Vec<&[u8]> = self.input.args().collect();
+        // An empty line gets no reply.
+        let goes_along = args.is_empty() || detour.takes(self.thread.rings.newest().as_deref(), &args);
+        detour.is_over = !goes_along;
+        goes_along
+    }
+
+    /// Ends a detour once the requests before this one are answered. Says whether there is one.
+    pub(super) fn end_detour(&mut self) -> bool {
+        let Some(detour) = &mut self.detour else { return false };
+        detour.is_over = true;
+        true
+    }
+
+    /// Whether this member goes on with the connection now. `primary` is who executes its requests, by the newest ring.
+    pub(super) fn returns(&mut self, primary: Option<Holder>, is_quiet: bool) -> bool {
+        let me = self.thread.shared.holder;
+        let (is_idle, has_connection) = (self.sent.is_empty(), self.upstream.is_some());
+        let Some(detour) = self.detour.as_mut().filter(|_| !self.ending) else { return false };
+        let leads_nowhere = match detour.is_alone {
+            true => detour.watches,
+            false => primary.is_none_or(|primary| primary == me),
+        };
+        if !has_connection && !is_idle && leads_nowhere {
+            detour.failure.get_or_insert(Failure::NotPrimary);
+        }
+        let is_over =
+            detour.is_over || detour.is_alone || !has_connection || self.has_said_all || detour.left().is_zero();
+        detour.returns = detour.failure.is_some() || is_quiet && is_over;
+        detour.returns
+    }
+
+    /// Notes that the primary has not executed the requests that it owes replies to. Says whether the connection makes a detour, and so returns.
+    pub(super) fn fail_detour(&mut self, failure: Failure) -> bool {
+        let Some(detour) = &mut self.detour else { return false };
+        detour.failure = Some(failure);
+        if failure == Failure::NotThere {
+            self.thread.shared.handovers.note_reachable(detour.slot, false);
+        }
+        self.upstream = None;
+        true
+    }
+
+    /// What this member goes on with, if it does.
+    pub(super) fn into_returned(self) -> Option<Returned> {
+        let Self {
+            detour,
+            stream,
+            registration,
+            mut input,
+            to_client,
+            has_said_all,
+            sent,
+            upstream,
+            agreed,
+            watches,
+            ..
+        } = self;
+        let mut detour = detour.filter(|detour| detour.returns)?;
+        detour.watches = watches;
+        detour.connection = upstream.and_then(|mut upstream| upstream.rests().then_some((upstream, agreed)));
+        let mut waits_until = None;
+        if let Some(first) = sent.front() {
+            input.rewind(first.offset);
+            if let Meaning::Waits(until) = first.meaning {
+                waits_until = Some((first.offset, Some(until)));
+            }
+        }
+        Some(Returned { stream, registration, input, to_client, has_said_all, waits_until, detour })
+    }
+}

@@ -1,0 +1,85 @@
+//! What a forwarded client hears between its replies, while it moves from one primary to the next.
+//!
+//! In: messages of the present primary and of the former one, which may be this member. Out: each message once, between two replies, and only
+//! while the client is subscribed to its channel.
+
+use super::overlap::{Overlap, Sender};
+use super::{Forward, Protocol};
+use crate::proxy::upstream::{Arrived, Reply, Upstream, Wants, pass};
+
+impl Forward {
+    /// Gives a message to the client, unless it has it from the other primary, or is to get it from there.
+    pub(super) fn pass_message(&mut self, sender: Sender, message: &[u8]) {
+        let is_late = sender == Sender::Former && !self.agreed.wants(message);
+        if is_late || self.overlap.as_mut().is_some_and(|overlap| !overlap.is_next(sender, message)) {
+            return;
+        }
+        match sender {
+            // The present primary sends its messages between replies, and knows which subscriptions have ended.
+            Sender::Present => pass(message, false, self.protocol(), &mut self.to_client),
+            Sender::Former => self.pass_between_replies(message.to_vec()),
+        }
+    }
+
+    fn pass_between_replies(&mut self, message: Vec<u8>) {
+        self.message_bytes = self.message_bytes.saturating_add(message.len());
+        self.messages.push_back(message);
+        self.pass_waiting_messages();
+    }
+
+    /// Passes on the messages that came while the client had a part of a reply, once it has all of it.
+    pub(super) fn pass_waiting_messages(&mut self) {
+        if self.messages.is_empty() || self.upstream.as_ref().is_some_and(Upstream::is_amid_reply) {
+            return;
+        }
+        let protocol = self.protocol();
+        self.message_bytes = 0;
+        for message in std::mem::take(&mut self.messages) {
+            // That reply may have been to a request that ended the subscription.
+            if self.agreed.wants(&message) {
+                pass(&message, false, protocol, &mut self.to_client);
+            }
+        }
+    }
+
+    /// Acts on an event of the connection to the former primary. None: it has been heard for long enough.
+    pub(super) fn take_former(&mut self, arrived: Option<Arrived>) {
+        let Some(overlap) = &mut self.overlap else { return };
+        match arrived {
+            Some(Arrived::Nothing) => {}
+            None | Some(Arrived::Gone | Arrived::NotThere) => self.end_overlap(),
+            Some(Arrived::Bytes) => {
+                let Some(mut former) = overlap.upstream.take() else { return };
+                let wants = Wants { protocol: Protocol::Resp3, silence: true };
+                let is_there = loop {
+                    match former.reply(&mut Vec::new(), wants) {
+                        Ok(Some(Reply::Message(message))) => self.pass_message(Sender::Former, &message),
+                        Ok(None) => break true,
+                        Ok(Some(_)) | Err(_) => break false,
+                    }
+                };
+                match &mut self.overlap {
+                    Some(overlap) if is_there => overlap.upstream = Some(former),
+                    _ => self.end_overlap(),
+                }
+            }
+        }
+    }
+
+    /// The former primary is heard no more. Gives the client what it would have sent.
+    pub(super) fn end_overlap(&mut self) {
+        match self.overlap.as_mut().and_then(Overlap::end) {
+            Some(rest) => rest.into_iter().for_each(|message| self.pass_between_replies(message)),
+            None => self.overlap = None,
+        }
+    }
+
+    /// Takes what this member has for the client, which is still subscribed here.
+    pub(super) fn take_mail(&mut self) {
+        for message in self.client.take_messages() {
+            if self.overlap.as_ref().is_some_and(|overlap| overlap.here.is_some()) {
+                self.pass_message(Sender::Former, &message);
+            }
+        }
+    }
+}

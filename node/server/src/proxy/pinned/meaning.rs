@@ -1,0 +1,195 @@
+//! What a client's requests mean for those after them: what the connection has to know of a request to send it again, or to send the next one
+//! elsewhere.
+//!
+//! In: requests as they arrive, and replies to them. Out: the list of requests under way, and what the client has agreed on.
+
+use ringmaster_engine::{CommandSpec, Flags, Handler, lookup};
+use ringmaster_replica::Mono;
+use ringmaster_runtime::env::boot_now;
+
+use super::time_left::end_of_wait;
+use super::{Forward, SENT_MAX};
+use crate::net::requests::Requests;
+use crate::proxy::agreed::Agreed;
+use crate::proxy::agreed::ReplyMode;
+use crate::routing::scope::is_confirmed_by_messages;
+use crate::state::retirement::ends_at_ping;
+
+/// A request under way.
+pub(super) struct Request {
+    pub(super) offset: u64,
+    pub(super) len: usize,
+    pub(super) meaning: Meaning,
+    /// The client wants no reply to it.
+    pub(super) is_silent: bool,
+}
+
+/// What a request means for the requests after it, once it was answered.
+pub(super) enum Meaning {
+    Nothing,
+    Begins,
+    Ends,
+    Watches,
+    Unwatches,
+    /// The request may set something for the connection.
+    Agrees(Vec<Vec<u8>>),
+    Resets,
+    Quits,
+    /// The request may wait for data until then.
+    Waits(Mono),
+    /// CLIENT REPLY OFF or SKIP. It is not sent: this member leaves replies out, and can count them therefore.
+    Silences(ReplyMode),
+}
+
+impl Forward {
+    /// Takes the requests that have arrived. `marks`: the primary marks replies.
+    pub(super) fn take_requests(&mut self, marks: bool) {
+        while !self.ending && self.owed() < SENT_MAX {
+            self.input.look_ahead(&self.limits);
+            match self.input.request() {
+                Ok(None) => break,
+                Ok(Some(_)) if !self.goes_along() => break,
+                Ok(Some(len)) => {
+                    match self.meaning(marks) {
+                        None => {}
+                        Some(Meaning::Silences(mode)) => self.mode = mode,
+                        Some(meaning) => {
+                            let is_silent = self.mode != ReplyMode::On;
+                            if self.mode != ReplyMode::Off || matches!(meaning, Meaning::Resets) {
+                                self.mode = ReplyMode::On;
+                            }
+                            self.sent.push_back(Request { offset: self.input.offset(), len, meaning, is_silent });
+                        }
+                    }
+                    self.input.consume(len);
+                }
+                Err(_) if self.end_detour() => break,
+                Err(_) => {
+                    // The bytes that follow cannot be split into requests. The requests before them are still answered.
+                    self.thread.counters.protocol_errors().add(1);
+                    self.ending = true;
+                }
+            }
+        }
+        self.input.forget(self.sent.front().map(|request| request.offset));
+    }
+
+    /// What the present request means. `None` for an empty line, which gets no reply.
+    fn meaning(&mut self, marks: bool) -> Option<Meaning> {
+        let name = self.input.args().next()?.to_ascii_lowercase();
+        let shared = &self.thread.shared;
+        shared.note_use(boot_now());
+        let spec = lookup(&name);
+        if let Some(spec) = spec {
+            self.client.note_command(spec, shared.now_ms());
+        }
+        Some(match name.as_slice() {
+            b"ping" if self.sent.is_empty() && self.ends_at_ping() => {
+                self.ending = true;
+                return None;
+            }
+            b"multi" => Meaning::Begins,
+            b"exec" | b"discard" => Meaning::Ends,
+            b"watch" => Meaning::Watches,
+            b"unwatch" => Meaning::Unwatches,
+            b"reset" => Meaning::Resets,
+            b"quit" => Meaning::Quits,
+            b"monitor" => {
+                // It sees what this primary executes.
+                self.agreed.bind();
+                Meaning::Nothing
+            }
+            name if Agreed::concerns(name) => {
+                let args: Vec<Vec<u8>> = self.input.args().map(<[u8]>::to_vec).collect();
+                match args.as_slice() {
+                    [_, reply, mode] if reply.eq_ignore_ascii_case(b"reply") => self.reply_mode(mode),
+                    _ => Meaning::Agrees(args),
+                }
+            }
+            _ => {
+                self.opaque |= !marks && spec.is_some_and(has_no_reply);
+                let may_wait =
+                    spec.is_some_and(|spec| spec.flags.has(Flags::BLOCKING) || spec.flags.has(Flags::WAIT_OPTION));
+                may_wait.then(|| self.end_of_wait()).flatten().map_or(Meaning::Nothing, Meaning::Waits)
+            }
+        })
+    }
+
+    /// Until when the present request may wait for data.
+    fn end_of_wait(&self) -> Option<Mono> {
+        match self.waits_until {
+            Some((offset, until)) if offset == self.input.offset() => until,
+            _ => end_of_wait(&self.input.args().collect::<Vec<_>>(), boot_now()),
+        }
+    }
+
+    /// `CLIENT REPLY`.
+    fn reply_mode(&mut self, mode: &[u8]) -> Meaning {
+        match mode.to_ascii_lowercase().as_slice() {
+            b"off" => Meaning::Silences(ReplyMode::Off),
+            b"skip" if self.mode == ReplyMode::Off => Meaning::Silences(ReplyMode::Off),
+            b"skip" => Meaning::Silences(ReplyMode::Skip),
+            b"on" => {
+                self.mode = ReplyMode::On;
+                Meaning::Nothing
+            }
+            _ => Meaning::Nothing,
+        }
+    }
+
+    fn ends_at_ping(&self) -> bool {
+        self.detour.is_none()
+            && self.thread.rings.newest().is_some_and(|topology| ends_at_ping(&topology, self.agreed.library()))
+    }
+
+    /// Notes a reply to the oldest request that had none.
+    pub(super) fn note_reply(&mut self, is_error: bool) {
+        self.client.note_end_of_wait(self.thread.shared.now_ms());
+        if let Some(detour) = &mut self.detour {
+            detour.was_answered = true;
+        }
+        let Some(request) = self.sent.get_mut(self.answered) else { return };
+        let meaning = std::mem::replace(&mut request.meaning, Meaning::Nothing);
+        let mut ends = false;
+        match meaning {
+            _ if is_error && !matches!(meaning, Meaning::Ends) => {}
+            Meaning::Begins => {
+                // If the request is sent again, it means the same.
+                self.in_transaction = true;
+            }
+            Meaning::Ends => {
+                ends = true;
+                self.watches = false;
+            }
+            Meaning::Watches => self.watches = true,
+            Meaning::Unwatches => self.watches &= self.in_transaction,
+            // EXEC may set it, or not.
+            Meaning::Agrees(_) if self.in_transaction => self.agreed.bind(),
+            Meaning::Agrees(args) => {
+                self.agreed.note(&args.iter().map(Vec::as_slice).collect::<Vec<_>>());
+                self.agreed.find_bucket(&self.thread.shared.acl);
+            }
+            Meaning::Resets => {
+                ends = true;
+                self.watches = false;
+                self.agreed = Agreed::default();
+            }
+            Meaning::Quits => self.ending = true,
+            Meaning::Nothing | Meaning::Waits(_) | Meaning::Silences(_) => {}
+        }
+        if self.in_transaction && !ends {
+            self.answered = self.answered.saturating_add(1);
+            return;
+        }
+        self.sent.drain(..=self.answered);
+        self.unsent = self.unsent.saturating_sub(self.answered.saturating_add(1));
+        self.answered = 0;
+        self.in_transaction = false;
+        self.begun = Requests::default();
+    }
+}
+
+/// Whether messages confirm a command, and it has no reply besides.
+fn has_no_reply(spec: &'static CommandSpec) -> bool {
+    matches!(spec.handler, Handler::Session(command) if is_confirmed_by_messages(command))
+}

@@ -1,0 +1,315 @@
+//! The connections to other members that the clients of one thread share, for requests that leave nothing behind at a connection.
+//!
+//! Owns a connection for each primary and each kind of client ([`Terms`]), and whose requests are on it, in the order in which their replies come. In: parts of
+//! exchanges. Out: their replies; or that they were not executed, which the former primary says, or nobody can say.
+
+use std::cell::{Cell, RefCell};
+use std::collections::{BTreeMap, VecDeque};
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::Duration;
+
+use ringmaster_engine::Protocol;
+use ringmaster_ring::{Holder, Ring};
+use tokio::sync::Notify;
+
+use super::agreed::Agreed;
+use super::exchange::{Caller, Exchange, SHARD_GONE};
+use super::introduction::Introduction;
+use super::upstream::lacks_tls;
+use super::upstream::{self, Arrived, Broken, DIAL_LIMIT, Destination, Reply, Upstream, Wants};
+use super::upstream::{PATIENCE, READ_AHEAD_BYTES_MAX, RETRY, ends_at, tls_to_members};
+use crate::net::requests::Requests;
+use crate::state::Shared;
+use crate::state::thread::Thread;
+use crate::state::topology::Topology;
+use crate::state::topology::ring_changes;
+
+/// After how long without a request a connection is closed.
+const IDLE: Duration = Duration::from_secs(60);
+/// How often in a row a member may refuse a connection before the clients are told. It may hear of a user a moment later than this one, or be about to start.
+const REFUSALS_MAX: u32 = 100;
+/// The longest pause before a primary is tried again, in steps of [`RETRY`].
+const PAUSE_STEPS_MAX: u32 = 4;
+
+/// What a client has agreed on that matters to whoever executes its requests.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) struct Terms {
+    /// None where the client has not authenticated.
+    pub(crate) user: Option<Vec<u8>>,
+    pub(crate) protocol: Protocol,
+    pub(crate) touches: bool,
+    pub(crate) over_tls: bool,
+    /// A request beyond the rate of the client's bucket is refused instead of waiting.
+    pub(crate) is_impatient: bool,
+}
+
+impl Terms {
+    fn agreed(&self) -> Agreed {
+        let mut agreed = Agreed::default();
+        if let Some(user) = &self.user {
+            agreed.become_user(user);
+        }
+        if self.protocol == Protocol::Resp3 {
+            agreed.note(&[b"HELLO", b"3"]);
+        }
+        if !self.touches {
+            agreed.note(&[b"CLIENT", b"NO-TOUCH", b"ON"]);
+        }
+        if self.is_impatient {
+            agreed.be_impatient();
+        }
+        agreed
+    }
+}
+
+#[derive(Debug, Default)]
+pub(crate) struct Pool {
+    /// Those to nobody end after a pause: there may be a primary by then.
+    open: RefCell<BTreeMap<Option<Holder>, Vec<Rc<PooledConnection>>>>,
+    failures: RefCell<BTreeMap<Option<Holder>, Failures>>,
+}
+
+/// How often in a row a connection came to nothing, and how many of the last of these failures were refusals.
+#[derive(Debug, Default)]
+struct Failures {
+    all: u32,
+    refusals: u32,
+}
+
+#[derive(Debug)]
+struct PooledConnection {
+    to: Option<Holder>,
+    terms: Rc<Terms>,
+    asked: RefCell<VecDeque<(Rc<Exchange>, usize)>>,
+    /// How many of these requests may have reached the primary.
+    sent: Cell<usize>,
+    has_more: Notify,
+}
+
+/// How a connection ends.
+#[derive(Debug)]
+enum End {
+    /// What has no reply was not executed.
+    Unheard,
+    /// The same, and the primary does not want to hear this client.
+    Refused(String),
+    /// Nobody knows what became of what was sent.
+    Lost,
+    /// Nobody needs it any more. What has no reply was not executed.
+    Over,
+}
+
+thread_local! {
+    static POOL: Rc<Pool> = Rc::default();
+}
+
+impl Pool {
+    /// The pool of the calling thread.
+    pub(crate) fn of_thread() -> Rc<Self> {
+        POOL.with(Rc::clone)
+    }
+
+    /// Sends the parts of an exchange that are to be sent, each to the primary of its slot.
+    pub(crate) fn send(self: &Rc<Self>, thread: &Thread, topology: Option<&Topology>, exchange: &Rc<Exchange>) {
+        let ring = topology.map(|topology| &topology.ring);
+        for (number, part) in exchange.take_unsent() {
+            let Some(slot) = part.slot_by(ring.map(Arc::as_ref)) else {
+                exchange.give(number, format!("-{SHARD_GONE}\r\n").into());
+                continue;
+            };
+            let to = topology.and_then(|topology| topology.owner_of(slot)).map(|owner| owner.primary);
+            let connection = self.to(to, exchange, &thread.shared, ring);
+            connection.asked.borrow_mut().push_back((Rc::clone(exchange), number));
+            connection.has_more.notify_one();
+        }
+    }
+
+    /// Forgets the requests of a caller that have not left yet. Nobody waits for them any more, and a primary that is stuck would have them pile up.
+    pub(crate) fn withdraw(&self, caller: &Rc<Caller>) {
+        for connection in self.open.borrow().values().flatten() {
+            let mut asked = connection.asked.borrow_mut();
+            let sent = connection.sent.get().min(asked.len());
+            let unsent = asked.split_off(sent);
+            asked.extend(unsent.into_iter().filter(|(exchange, _)| !Rc::ptr_eq(&exchange.caller, caller)));
+        }
+    }
+
+    /// The connection to a primary for such a client.
+    fn to(
+        self: &Rc<Self>,
+        to: Option<Holder>,
+        exchange: &Exchange,
+        shared: &Arc<Shared>,
+        ring: Option<&Arc<Ring>>,
+    ) -> Rc<PooledConnection> {
+        let mut open = self.open.borrow_mut();
+        let connections = open.entry(to).or_default();
+        if let Some(connection) = connections.iter().find(|connection| connection.terms == exchange.terms) {
+            return Rc::clone(connection);
+        }
+        let connection = Rc::new(PooledConnection {
+            to,
+            terms: Rc::clone(&exchange.terms),
+            asked: RefCell::default(),
+            sent: Cell::default(),
+            has_more: Notify::new(),
+        });
+        connections.push(Rc::clone(&connection));
+        let steps = self.failures.borrow().get(&to).map_or(0, |failures| failures.all).min(PAUSE_STEPS_MAX);
+        let upstream = dial(&connection, exchange, shared, ring, RETRY.saturating_mul(steps));
+        tokio::task::spawn_local(Rc::clone(self).keep(Rc::clone(&connection), upstream, Arc::clone(shared)));
+        connection
+    }
+
+    /// Carries requests and replies until the connection ends. Everything on it is settled in the same moment, so that no request overtakes another.
+    async fn keep(self: Rc<Self>, connection: Rc<PooledConnection>, upstream: Upstream, shared: Arc<Shared>) {
+        let end = carry(&self, &connection, upstream, &shared).await;
+        if let Some(connections) = self.open.borrow_mut().get_mut(&connection.to) {
+            connections.retain(|other| !Rc::ptr_eq(other, &connection));
+        }
+        self.open.borrow_mut().retain(|_, connections| !connections.is_empty());
+        let (sent, asked) = (connection.sent.get(), connection.asked.take());
+        let refusals = match end {
+            End::Unheard | End::Refused(_) | End::Lost if !asked.is_empty() => {
+                self.note_failure(connection.to, &end, &shared)
+            }
+            _ => {
+                self.forget_failures(connection.to);
+                0
+            }
+        };
+        for (place, (exchange, number)) in asked.into_iter().enumerate() {
+            match &end {
+                End::Lost if place < sent => exchange.lose(number),
+                End::Refused(why) if refusals > REFUSALS_MAX => {
+                    let why = why.trim_start_matches('-');
+                    exchange.give(
+                        number,
+                        format!("-ERR the member that has the data refuses this client: {why}\r\n").into(),
+                    );
+                }
+                End::Unheard | End::Refused(_) | End::Lost | End::Over => exchange.take_back(number),
+            }
+        }
+    }
+
+    /// Returns how often in a row the primary has refused. Failures of former primaries are forgotten.
+    fn note_failure(&self, to: Option<Holder>, end: &End, shared: &Shared) -> u32 {
+        let mut failures = self.failures.borrow_mut();
+        if let Some(ring) = shared.rings.get().and_then(|rings| rings.borrow().clone()) {
+            failures.retain(|of, _| of.is_none_or(|of| ring.shards.values().any(|shard| shard.primary == of)));
+        }
+        let Failures { all, refusals } = failures.entry(to).or_default();
+        *all = all.saturating_add(1);
+        *refusals = if matches!(end, End::Refused(_)) { refusals.saturating_add(1) } else { 0 };
+        *refusals
+    }
+
+    fn forget_failures(&self, to: Option<Holder>) {
+        self.failures.borrow_mut().remove(&to);
+    }
+}
+
+fn dial(
+    connection: &PooledConnection,
+    exchange: &Exchange,
+    shared: &Shared,
+    ring: Option<&Arc<Ring>>,
+    pause: Duration,
+) -> Upstream {
+    let address = connection.to.zip(ring).and_then(|(to, ring)| {
+        let address = &ring.members.get(&to.member)?.present.as_ref()?.address;
+        Some((to, address.host.clone(), address.client_port))
+    });
+    // The primary lists the connection as a client that comes from this member's port.
+    let introduction = Introduction { user: connection.terms.user.clone(), addr: exchange.caller.client.laddr };
+    let destination = Destination {
+        introduction: connection.to.zip(shared.secrets.get()).map(|(to, secrets)| introduction.sign(to, secrets)),
+        tls: ring.and_then(|ring| tls_to_members(shared, ring, connection.terms.over_tls)),
+        primary: address,
+        connect_limit: DIAL_LIMIT,
+        marks: true,
+        agreed: &connection.terms.agreed(),
+        begun: &Requests::default(),
+        answered: 0,
+    };
+    Upstream::dial(destination, pause)
+}
+
+async fn carry(connections: &Pool, connection: &PooledConnection, upstream: Upstream, shared: &Shared) -> End {
+    let mut upstream = Some(upstream);
+    let mut rings = shared.rings.get().cloned();
+    let (mut reply, mut patience, mut is_proven) = (Vec::new(), None, false);
+    let (mut is_former, mut waits_for_tls) = (false, false);
+    let wants = Wants { protocol: connection.terms.protocol, silence: false };
+    loop {
+        match (waits_for_tls, connection.sent.get()) {
+            (true, 0) => return End::Over,
+            (true, _) => {}
+            (false, _) => connection.send(&mut upstream),
+        }
+        let is_empty = connection.asked.borrow().is_empty();
+        match (is_former, connection.sent.get()) {
+            (true, 0) => return End::Over,
+            // If it lives, it says at once which requests it has not executed.
+            (true, _) => drop(patience.get_or_insert_with(|| Box::pin(tokio::time::sleep(PATIENCE)))),
+            (false, _) => patience = None,
+        }
+        let arrived = tokio::select! {
+            arrived = upstream::event(&mut upstream, 0) => arrived,
+            () = connection.has_more.notified() => continue,
+            () = ring_changes(&mut rings) => {
+                let ring = rings.as_ref().and_then(|rings| rings.borrow().clone());
+                waits_for_tls = ring.as_ref().is_some_and(|ring| lacks_tls(upstream.as_ref(), shared, ring));
+                is_former = connection.to.zip(ring).is_some_and(|(to, ring)| !ring.shards.values().any(|shard| shard.primary == to));
+                continue;
+            }
+            () = ends_at(&mut patience) => return End::Lost,
+            () = tokio::time::sleep(IDLE), if is_empty => return End::Over,
+        };
+        match arrived {
+            Arrived::Nothing => continue,
+            Arrived::NotThere => return End::Unheard,
+            Arrived::Gone => return End::Lost,
+            Arrived::Bytes => {}
+        }
+        while let Some(primary) = &mut upstream {
+            match primary.reply(&mut reply, wants) {
+                Ok(None) => break,
+                Ok(Some(Reply::Given { .. })) => {
+                    if !std::mem::replace(&mut is_proven, true) {
+                        connections.forget_failures(connection.to);
+                    }
+                    connection.sent.set(connection.sent.get().saturating_sub(1));
+                    let answered = connection.asked.borrow_mut().pop_front();
+                    if let Some((exchange, number)) = answered {
+                        exchange.give(number, std::mem::take(&mut reply));
+                    }
+                }
+                // Nobody on this connection listens to anything.
+                Ok(Some(Reply::Message(_))) => {}
+                Ok(Some(Reply::Moved | Reply::Ended)) => return End::Unheard,
+                Err(Broken::Greeting(why)) => return End::Refused(why),
+                Err(error @ Broken::NoReply(_)) => {
+                    tracing::warn!(%error, "a member that executes requests of this one's clients");
+                    return End::Lost;
+                }
+            }
+        }
+    }
+}
+
+impl PooledConnection {
+    /// Hands on what was asked for since, as far as there is room.
+    fn send(&self, upstream: &mut Option<Upstream>) {
+        let Some(requests) = upstream.as_mut().and_then(Upstream::requests) else { return };
+        let asked = self.asked.borrow();
+        while requests.len() < READ_AHEAD_BYTES_MAX
+            && let Some((exchange, number)) = asked.get(self.sent.get())
+        {
+            requests.extend_from_slice(exchange.part(*number).map_or(&[], |part| &part.request));
+            self.sent.set(self.sent.get().saturating_add(1));
+        }
+    }
+}

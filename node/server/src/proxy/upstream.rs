@@ -1,0 +1,458 @@
+//! The connection to the primary: dialled, greeted, and then a stream of requests and replies.
+//!
+//! Owns the socket. In: requests. Out: replies, of which those are left out that the client has been given before or does not want, and
+//! messages, each as a whole.
+//!
+//! Both ends are members, so the primary marks what a client's connection leaves open (`CLIENT FORWARDED MARKED`): each request gets one reply,
+//! messages can be told from replies in RESP2 too, and the end of a connection that is meant for the client is announced. A primary of a ring
+//! without [`Feature::ForwardedListeners`](ringmaster_ring::Feature::ForwardedListeners) does not.
+
+use std::future::Future;
+use std::io;
+use std::pin::Pin;
+use std::time::Duration;
+
+use ringmaster_engine::Protocol;
+use ringmaster_ring::Holder;
+use ringmaster_ring::{Ring, TlsUse};
+use ringmaster_runtime::env::set_up;
+use ringmaster_runtime::peer::keys::ToMembers;
+use tokio::net::TcpStream;
+use tokio::time::Sleep;
+
+use super::agreed::Agreed;
+use crate::net::frames::{Frames, NoReply};
+use crate::net::requests::Requests;
+use crate::net::stream::ClientStream;
+use crate::state::Shared;
+
+/// Tells a member that forwards requests that another member is the primary. No command and no script replies with this kind of error.
+pub(crate) const MOVED_ON: &[u8] = b"!5\r\nMOVED\r\n";
+/// The request was executed, and has no reply. As [`MOVED_ON`], this is a kind of error with which no command and no script replies.
+pub(crate) const DONE: &[u8] = b"!4\r\nDONE\r\n";
+/// The client's connection is to end.
+pub(crate) const ENDED: &[u8] = b"!5\r\nENDED\r\n";
+
+/// How many bytes of the client's requests are read while earlier requests have no reply yet, and how many the primary is sent at a time.
+pub(crate) const READ_AHEAD_BYTES_MAX: usize = 1 << 20;
+/// How long a former primary may owe replies. If it lives, it says at once which requests it has not executed.
+pub(crate) const PATIENCE: Duration = Duration::from_secs(5);
+/// The pause before a primary is tried again: it may not be up yet, or not know its role.
+pub(crate) const RETRY: Duration = Duration::from_millis(5);
+/// How long a member may take to accept.
+pub(crate) const DIAL_LIMIT: Duration = Duration::from_secs(1);
+/// How much is read at a time, and kept for a client that takes none of it.
+const READ_BYTES: usize = 64 << 10;
+pub(crate) const KEPT_BYTES_MAX: usize = 1 << 20;
+/// A buffer that grew beyond this is freed once it is empty: most connections are silent most of the time.
+const EMPTY_BYTES_MAX: usize = 16 << 10;
+
+pub(crate) struct Upstream {
+    /// Whom it leads to; nobody, if there is no primary.
+    pub(crate) holder: Option<Holder>,
+    /// The primary marks replies and messages.
+    pub(crate) marks: bool,
+    pub(crate) is_over_tls: bool,
+    state: State,
+    unwritten: Vec<u8>,
+    is_finished: bool,
+    unread: Vec<u8>,
+    frames: Frames,
+    frame: Frame,
+    /// What has come of the present message.
+    message: Vec<u8>,
+    /// Replies to the greeting that have not come.
+    greetings: usize,
+    /// Replies that the client has been given already.
+    known: usize,
+    begun: Requests,
+}
+
+enum State {
+    Dialling(Pin<Box<dyn Future<Output = io::Result<ClientStream>>>>),
+    There(ClientStream),
+}
+
+/// What the present reply is.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Frame {
+    Greeting,
+    Known,
+    Message,
+    /// One of the members' own words.
+    Mark,
+    Reply {
+        is_error: bool,
+    },
+}
+
+/// What happened on the way to the primary.
+pub(crate) enum Arrived {
+    Nothing,
+    Bytes,
+    /// It could not be reached, and was sent nothing.
+    NotThere,
+    Gone,
+}
+
+/// A reply or a message that has come in full.
+pub(crate) enum Reply {
+    Given {
+        is_error: bool,
+    },
+    Message(Vec<u8>),
+    /// Another member is the primary; this request and those after it were not executed.
+    Moved,
+    /// The client's connection is to end.
+    Ended,
+}
+
+/// How the client takes replies.
+#[derive(Clone, Copy)]
+pub(crate) struct Wants {
+    pub(crate) protocol: Protocol,
+    /// It wants no reply to the oldest request.
+    pub(crate) silence: bool,
+}
+
+/// Where a connection leads to, and what is to be said there first.
+pub(crate) struct Destination<'a> {
+    pub(crate) primary: Option<(Holder, String, u16)>,
+    /// How long the connection itself may take, at most [`DIAL_LIMIT`].
+    pub(crate) connect_limit: Duration,
+    /// None where the connection goes without.
+    pub(crate) tls: Option<ToMembers>,
+    pub(crate) marks: bool,
+    /// For whom this member speaks; none if the primary takes the client's password alone.
+    pub(crate) introduction: Option<[Vec<u8>; 3]>,
+    pub(crate) agreed: &'a Agreed,
+    /// A transaction that the client began here. Its replies have been given.
+    pub(crate) begun: &'a Requests,
+    /// So many replies to what is sent first have been given already.
+    pub(crate) answered: usize,
+}
+
+impl Upstream {
+    /// Begins to connect to the primary after a pause, if there is one.
+    pub(crate) fn dial(destination: Destination<'_>, pause: Duration) -> Self {
+        let Destination { primary, connect_limit, tls, marks, introduction, agreed, begun, answered } = destination;
+        let holder = primary.as_ref().map(|(holder, ..)| *holder);
+        let is_over_tls = tls.is_some();
+        let dialling = async move {
+            // Even a sleep of no time lasts until the timer's next millisecond, and after a handover clients wait for this.
+            if !pause.is_zero() {
+                tokio::time::sleep(pause).await;
+            }
+            let (_, host, port) = primary.ok_or(io::ErrorKind::NotConnected)?;
+            let there = async {
+                let connecting = TcpStream::connect((host.as_str(), port));
+                let stream = tokio::time::timeout(connect_limit, connecting).await??;
+                set_up(&stream)?;
+                let Some(tls) = tls else { return Ok(ClientStream::Plain(stream)) };
+                let (stream, session) = tls.connect(stream).await?;
+                Ok(ClientStream::over_tls(stream, session))
+            };
+            tokio::time::timeout(DIAL_LIMIT, there).await?
+        };
+        let greeting = agreed.as_requests(marks, introduction);
+        Self {
+            holder,
+            marks,
+            is_over_tls,
+            state: State::Dialling(Box::pin(dialling)),
+            unwritten: greeting.wire().to_vec(),
+            is_finished: false,
+            unread: Vec::new(),
+            frames: Frames::default(),
+            frame: Frame::Greeting,
+            message: Vec::new(),
+            greetings: greeting.replies(),
+            known: begun.replies().saturating_add(answered),
+            begun: begun.clone(),
+        }
+    }
+
+    /// Takes up again a connection on which everything was answered, and sends the transaction that the client has begun since. None if the primary has
+    /// closed it.
+    pub(crate) fn again(mut self, begun: &Requests) -> Option<Self> {
+        let State::There(stream) = &mut self.state else { return None };
+        let read = stream.try_read_buf(&mut self.unread);
+        let is_open = read.is_err_and(|error| error.kind() == io::ErrorKind::WouldBlock);
+        self.known = begun.replies();
+        self.unwritten.extend_from_slice(begun.wire());
+        is_open.then_some(self)
+    }
+
+    /// Whether the same way can serve another time. It holds no buffers until then.
+    pub(crate) fn rests(&mut self) -> bool {
+        let is_idle = self.is_greeted() && !self.is_finished && self.unwritten.is_empty() && self.unread.is_empty();
+        (self.unwritten, self.unread, self.message) = Default::default();
+        is_idle
+    }
+
+    /// Whether it knows what the client has agreed on.
+    pub(crate) fn is_greeted(&self) -> bool {
+        self.greetings == 0
+    }
+
+    /// Where requests go, once it has been greeted.
+    pub(crate) fn requests(&mut self) -> Option<&mut Vec<u8>> {
+        self.is_greeted().then_some(&mut self.unwritten)
+    }
+
+    pub(crate) fn unwritten_bytes(&self) -> usize {
+        self.unwritten.len()
+    }
+
+    /// How much memory its buffers take.
+    pub(crate) fn held_bytes(&self) -> usize {
+        let Self { unwritten, unread, message, state, .. } = self;
+        let of_stream = if let State::There(stream) = state { stream.held_bytes() } else { 0 };
+        of_stream
+            .saturating_add(unwritten.capacity())
+            .saturating_add(unread.capacity())
+            .saturating_add(message.capacity())
+    }
+
+    /// Whether a part of a reply was handed on, and the rest has yet to come.
+    pub(crate) fn is_amid_reply(&self) -> bool {
+        self.frames.is_amid_reply() && matches!(self.frame, Frame::Reply { .. })
+    }
+
+    /// Nothing follows what it was given: says so to the primary, once that has taken all of it.
+    pub(crate) fn finish(&mut self) {
+        if !self.is_finished
+            && self.is_greeted()
+            && self.unwritten.is_empty()
+            && let State::There(stream) = &mut self.state
+        {
+            self.is_finished = true;
+            stream.end_writing();
+        }
+    }
+
+    /// Takes the next reply or message from what was read, and hands what the client is to see of a reply on.
+    pub(crate) fn reply(&mut self, to_client: &mut Vec<u8>, wants: Wants) -> Result<Option<Reply>, Broken> {
+        let mut at = 0;
+        let outcome = loop {
+            let rest = self.unread.get(at..).unwrap_or_default();
+            let is_text = self.frames.is_amid_text();
+            let Some(piece) = self.frames.next(rest)? else { break None };
+            let bytes = rest.get(..piece.len).unwrap_or_default();
+            if piece.begins {
+                self.message.clear();
+                self.frame = match bytes.first() {
+                    Some(b'>') => Frame::Message,
+                    Some(b'!') => Frame::Mark,
+                    first if self.greetings > 0 => {
+                        if first == Some(&b'-') {
+                            return Err(Broken::Greeting(String::from_utf8_lossy(bytes).trim_end().to_owned()));
+                        }
+                        Frame::Greeting
+                    }
+                    _ if self.known > 0 => Frame::Known,
+                    first => Frame::Reply { is_error: first == Some(&b'-') },
+                };
+            }
+            match self.frame {
+                Frame::Message | Frame::Mark => self.message.extend_from_slice(bytes),
+                Frame::Reply { .. } if !wants.silence => pass(bytes, is_text, wants.protocol, to_client),
+                Frame::Reply { .. } | Frame::Greeting | Frame::Known => {}
+            }
+            at = at.saturating_add(piece.len);
+            if !piece.ends {
+                continue;
+            }
+            match self.frame {
+                Frame::Mark if self.message == MOVED_ON => break Some(Reply::Moved),
+                Frame::Mark if self.message == ENDED => break Some(Reply::Ended),
+                Frame::Message => break Some(Reply::Message(std::mem::take(&mut self.message))),
+                Frame::Greeting => self.note_greeting(),
+                Frame::Mark if self.greetings > 0 => self.note_greeting(),
+                Frame::Mark if self.known == 0 => break Some(Reply::Given { is_error: false }),
+                Frame::Known | Frame::Mark => self.known = self.known.saturating_sub(1),
+                Frame::Reply { is_error } => break Some(Reply::Given { is_error }),
+            }
+        };
+        self.unread.drain(..at);
+        free_if_empty(&mut self.unread);
+        Ok(outcome)
+    }
+
+    fn note_greeting(&mut self) {
+        self.greetings = self.greetings.saturating_sub(1);
+        if self.greetings == 0 {
+            self.unwritten.extend_from_slice(self.begun.wire());
+        }
+    }
+}
+
+/// Frees a buffer that holds nothing, if it is large.
+pub(crate) fn free_if_empty(buffer: &mut Vec<u8>) {
+    if buffer.is_empty() && buffer.capacity() > EMPTY_BYTES_MAX {
+        *buffer = Vec::new();
+    }
+}
+
+/// Hands a piece of a reply on. The primary marks messages within replies, too, for which RESP2 has no sign.
+pub(crate) fn pass(piece: &[u8], is_text: bool, protocol: Protocol, to_client: &mut Vec<u8>) {
+    match piece {
+        [b'>', rest @ ..] if !is_text && protocol == Protocol::Resp2 => {
+            to_client.push(b'*');
+            to_client.extend_from_slice(rest);
+        }
+        _ => to_client.extend_from_slice(piece),
+    }
+}
+
+/// The primary does not speak as members do.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum Broken {
+    #[error("it refuses the greeting: {0}")]
+    Greeting(String),
+    #[error(transparent)]
+    NoReply(#[from] NoReply),
+}
+
+/// Waits for whatever happens next on the way to the primary, and does it. So many bytes wait for the client.
+pub(crate) async fn event(upstream: &mut Option<Upstream>, waiting_bytes: usize) -> Arrived {
+    let Some(upstream) = upstream else { return std::future::pending().await };
+    let stream = match &mut upstream.state {
+        State::There(stream) => stream,
+        State::Dialling(dialling) => {
+            return match dialling.await {
+                Ok(stream) => {
+                    upstream.state = State::There(stream);
+                    Arrived::Nothing
+                }
+                Err(_) => Arrived::NotThere,
+            };
+        }
+    };
+    let may_read = waiting_bytes < KEPT_BYTES_MAX;
+    tokio::select! {
+        ready = stream.readable(), if may_read => {
+            if ready.is_err() {
+                return Arrived::Gone;
+            }
+            upstream.unread.reserve(READ_BYTES);
+            match stream.try_read_buf(&mut upstream.unread) {
+                Ok(0) => Arrived::Gone,
+                Ok(_) => Arrived::Bytes,
+                Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
+                    // A socket counts as readable until it was read in vain: so this comes after each reply.
+                    free_if_empty(&mut upstream.unread);
+                    Arrived::Nothing
+                }
+                Err(_) => Arrived::Gone,
+            }
+        }
+        ready = stream.writable(), if !upstream.unwritten.is_empty() => {
+            if ready.is_err() {
+                return Arrived::Gone;
+            }
+            match stream.try_write(&upstream.unwritten) {
+                Ok(count) => {
+                    upstream.unwritten.drain(..count);
+                    free_if_empty(&mut upstream.unwritten);
+                    Arrived::Nothing
+                }
+                Err(error) if error.kind() == io::ErrorKind::WouldBlock => Arrived::Nothing,
+                Err(_) => Arrived::Gone,
+            }
+        }
+        else => std::future::pending().await,
+    }
+}
+
+/// By this a member reaches another one for a client; none where the connection goes without.
+pub(crate) fn tls_to_members(shared: &Shared, ring: &Ring, is_client_over_tls: bool) -> Option<ToMembers> {
+    // The primary has the client's connection counted as it is. While members without TLS are left, all go without.
+    let over_tls = match ring.settings.tls {
+        TlsUse::Off => false,
+        TlsUse::Optional => is_client_over_tls,
+        TlsUse::Required => true,
+    };
+    shared.tls.get().filter(|_| over_tls).map(|tls| tls.to_members.clone())
+}
+
+pub(crate) async fn ends_at(sleep: &mut Option<Pin<Box<Sleep>>>) {
+    match sleep {
+        Some(sleep) => sleep.await,
+        None => std::future::pending().await,
+    }
+}
+
+/// Whether a connection goes without TLS although no new one would.
+pub(crate) fn lacks_tls(upstream: Option<&Upstream>, shared: &Shared, ring: &Ring) -> bool {
+    upstream.is_some_and(|upstream| !upstream.is_over_tls) && tls_to_members(shared, ring, false).is_some()
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::io::AsyncWriteExt;
+    use tokio::net::TcpListener;
+
+    use super::*;
+
+    /// A connection that was greeted, and leads nowhere yet.
+    fn greeted() -> Upstream {
+        let (agreed, begun) = (Agreed::default(), Requests::default());
+        let destination = Destination {
+            primary: None,
+            connect_limit: DIAL_LIMIT,
+            tls: None,
+            marks: true,
+            introduction: None,
+            agreed: &agreed,
+            begun: &begun,
+            answered: 0,
+        };
+        let mut upstream = Upstream::dial(destination, Duration::ZERO);
+        upstream.greetings = 0;
+        upstream.unwritten.clear();
+        upstream
+    }
+
+    #[tokio::test]
+    async fn without_a_pause_dialling_waits_for_no_timer() {
+        let mut upstream = Some(greeted());
+        tokio::select! {
+            biased;
+            arrived = event(&mut upstream, 0) => assert!(matches!(arrived, Arrived::NotThere)),
+            () = std::future::ready(()) => panic!("it waits"),
+        }
+    }
+
+    #[test]
+    fn a_silent_connection_holds_no_large_buffer() {
+        let mut upstream = greeted();
+        let (mut to_client, wants) = (Vec::new(), Wants { protocol: Protocol::Resp2, silence: false });
+        upstream.unread = [b"$1000000\r\n".to_vec(), vec![b'v'; 600_000]].concat();
+        assert!(upstream.held_bytes() >= 600_000);
+        assert!(matches!(upstream.reply(&mut to_client, wants), Ok(None)) && upstream.is_amid_reply());
+        upstream.unread = [vec![b'v'; 400_000], b"\r\n".to_vec()].concat();
+        assert!(matches!(upstream.reply(&mut to_client, wants), Ok(Some(Reply::Given { is_error: false }))));
+        assert_eq!((to_client.len(), upstream.is_amid_reply()), (1_000_012, false));
+        assert!(upstream.held_bytes() <= EMPTY_BYTES_MAX, "{}", upstream.held_bytes());
+    }
+
+    #[tokio::test]
+    async fn no_room_is_kept_where_nothing_came() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let (stream, accepted) = tokio::join!(TcpStream::connect(listener.local_addr().unwrap()), listener.accept());
+        let (mut primary, _) = accepted.unwrap();
+        let mut upstream = greeted();
+        upstream.state = State::There(ClientStream::Plain(stream.unwrap()));
+        let (mut upstream, mut to_client) = (Some(upstream), Vec::new());
+        primary.write_all(b"+OK\r\n").await.unwrap();
+        assert!(matches!(event(&mut upstream, 0).await, Arrived::Bytes));
+        let wants = Wants { protocol: Protocol::Resp2, silence: false };
+        assert!(matches!(upstream.as_mut().unwrap().reply(&mut to_client, wants), Ok(Some(Reply::Given { .. }))));
+        // The socket still counts as readable, until it was read in vain.
+        let next = tokio::time::timeout(Duration::from_millis(50), event(&mut upstream, 0)).await;
+        assert!(matches!(next, Ok(Arrived::Nothing)));
+        let held = upstream.unwrap().held_bytes();
+        assert!(held <= EMPTY_BYTES_MAX, "{held}");
+    }
+}

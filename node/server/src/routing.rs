@@ -1,0 +1,30 @@
+//! Where a request is executed. This layer decides, and touches no socket.
+
+pub(crate) mod redirect_loop;
+pub(crate) mod scope;
+
+use ringmaster_engine::{CommandSpec, Keys};
+use ringmaster_ring::Slot;
+
+use crate::state::thread::Thread;
+use crate::state::topology::Topology;
+
+/// Whether the ring names this process as the primary of its shard.
+pub(crate) fn is_primary(thread: &Thread, topology: &Topology) -> bool {
+    topology.my_shard().is_some_and(|(_, shard)| shard.primary == thread.shared.holder)
+}
+
+/// The keys of one request are in different slots.
+pub(crate) struct CrossSlot;
+
+/// The one slot of a request's keys. `None` if there are no keys, if slots do not matter, and if the keys cannot be found: the engine then
+/// says why.
+pub(crate) fn slot_of(spec: &CommandSpec, args: &[&[u8]], cluster_mode: bool) -> Result<Option<Slot>, CrossSlot> {
+    if !cluster_mode || spec.keys == Keys::None {
+        return Ok(None);
+    }
+    let Ok(mut keys) = spec.keys_of(args) else { return Ok(None) };
+    let Some(first) = keys.next() else { return Ok(None) };
+    let slot = Slot::of_key(first);
+    if keys.all(|key| Slot::of_key(key) == slot) { Ok(Some(slot)) } else { Err(CrossSlot) }
+}

@@ -1,0 +1,56 @@
+//! The users of buckets: what they may do. Whatever is not listed here they may not, also commands that a later version brings.
+
+use std::sync::{Arc, LazyLock};
+
+use ringmaster_ring::{Bucket, Buckets};
+
+use super::selector::Selector;
+use super::sources::UsersByName;
+use super::user::User;
+
+/// Each of these reads or changes the connection's database alone, or the connection itself, or tells where slots are.
+///
+/// Scripts are missing: all clients share their cache, and one that does not end holds up the whole member.
+const COMMANDS: &str = "@string @hash @list @set @sortedset @stream @geo @hyperloglog @bitmap @bloom \
+    clusterscan copy dbsize del dump exists expire expireat expiretime flushdb flushtag keys memory|usage object persist pexpire pexpireat \
+    pexpiretime pttl randomkey rename renamenx restore scan touch ttl type unlink \
+    discard exec multi unwatch wait watch \
+    psubscribe publish punsubscribe spublish ssubscribe subscribe sunsubscribe unsubscribe \
+    asking command echo info ping readonly readwrite select time \
+    client|capa client|getname client|id client|info client|no-touch client|reply client|setinfo client|setname \
+    cluster|info cluster|keyslot cluster|myid cluster|myshardid cluster|nodes cluster|replicas cluster|shards cluster|slaves cluster|slots";
+
+static PERMITTED: LazyLock<Selector> = LazyLock::new(|| {
+    let mut selector = Selector::nothing();
+    for rule in COMMANDS.split_ascii_whitespace().map(|name| format!("+{name}")).chain(["allkeys".to_owned()]) {
+        let applied = selector.apply(rule.as_bytes());
+        debug_assert!(applied.is_ok(), "{rule} is no rule");
+    }
+    selector
+});
+
+/// The bucket of a user.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct OwnBucket {
+    pub(crate) db: u8,
+    /// Its name, a zero byte and its UID.
+    pub(super) full_name: Vec<u8>,
+}
+
+pub(super) fn users_of(buckets: &Buckets) -> UsersByName {
+    buckets.buckets.iter().map(|(name, bucket)| (name.clone().into_bytes(), Arc::new(user_of(name, bucket)))).collect()
+}
+
+fn user_of(name: &str, bucket: &Bucket) -> User {
+    let own = OwnBucket { db: bucket.db, full_name: format!("{name}\0{}", bucket.uid).into_bytes() };
+    let mut user = User { on: true, root: PERMITTED.clone(), bucket: Some(own), ..User::new(name.as_bytes()) };
+    // Channels belong to no database. No name of a bucket has a colon, so no two buckets have a channel in common.
+    let is_plain = name.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'-');
+    let channels = is_plain.then(|| format!("&{name}:*"));
+    for rule in bucket.passwords().map(|password| format!("#{}", password.0)).chain(channels) {
+        if let Err(error) = user.apply(rule.as_bytes()) {
+            tracing::warn!(bucket = name, %error, "a password of a bucket does not hold");
+        }
+    }
+    user
+}

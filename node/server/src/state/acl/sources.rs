@@ -1,0 +1,311 @@
+//! Who says what of the users: the ring, which has those of all members, this member's files, and clients that change this member alone.
+//!
+//! In: what each source says. Out: the users that are in force here. The ring's come before the member's own. A member with an ACL file has the
+//! users of that file and no others.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use ringmaster_ring::{Author, RingUser, UserRules};
+
+use super::catalog::CommandId;
+use super::selector::Selector;
+use super::user::{PasswordDigest, User};
+use super::{DEFAULT, RuleError, merge_parentheses};
+
+pub(super) type UsersByName = BTreeMap<Vec<u8>, Arc<User>>;
+
+#[derive(Debug)]
+pub(super) struct Sources {
+    own: UsersByName,
+    shared: BTreeMap<Vec<u8>, SharedUser>,
+    has_acl_file: bool,
+    /// Those of `default`, where a file names them.
+    passwords: Option<Vec<PasswordDigest>>,
+}
+
+/// A user of the ring, and what it was read from.
+#[derive(Debug)]
+struct SharedUser {
+    user: Arc<User>,
+    from: RingUser,
+}
+
+impl Default for Sources {
+    fn default() -> Self {
+        let default = (DEFAULT.to_vec(), Arc::new(User::default_user()));
+        Self { own: BTreeMap::from([default]), shared: BTreeMap::new(), has_acl_file: false, passwords: None }
+    }
+}
+
+impl Sources {
+    pub(super) fn in_force(&self) -> UsersByName {
+        let mut users = self.own.clone();
+        if self.has_acl_file {
+            return users;
+        }
+        for (name, SharedUser { user, from }) in &self.shared {
+            let mut user = Arc::clone(user);
+            // The resource names the file, too, and has the later word.
+            if let (DEFAULT, Author::Client, Some(passwords)) = (name.as_slice(), from.author, &self.passwords) {
+                Arc::make_mut(&mut user).set_passwords(passwords.clone());
+            }
+            users.insert(name.clone(), user);
+        }
+        users
+    }
+
+    pub(super) fn has_acl_file(&self) -> bool {
+        self.has_acl_file
+    }
+
+    pub(super) fn has_password_file(&self) -> bool {
+        self.passwords.is_some()
+    }
+
+    /// Whether all members have a user as this one does: the ring has it, or it is the `default` that nobody has changed.
+    pub(super) fn is_everywhere(&self, name: &[u8]) -> bool {
+        let mut first = User::default_user();
+        if let Some(passwords) = &self.passwords {
+            first.set_passwords(passwords.clone());
+        }
+        let is_first = || name == DEFAULT && self.own.get(name).is_some_and(|user| **user == first);
+        self.shared.contains_key(name) || is_first()
+    }
+
+    /// Those that clients have made or changed here alone. Of `default` no other passwords than those of their file go further.
+    pub(super) fn left_behind(&self) -> Vec<Arc<User>> {
+        let has_passwords_of_file = |user: &User| {
+            let of_file = self.passwords.as_ref().filter(|_| user.name == DEFAULT);
+            of_file.is_none_or(|passwords| user.passwords == *passwords)
+        };
+        let own = self.own.values().filter(|user| !self.is_everywhere(&user.name) && has_passwords_of_file(user));
+        if self.has_acl_file { Vec::new() } else { own.cloned().collect() }
+    }
+
+    /// This member alone has the user so.
+    pub(super) fn put_own(&mut self, user: User) {
+        self.own.insert(user.name.clone(), Arc::new(user));
+    }
+
+    /// Whether this member alone had such a user.
+    pub(super) fn remove_own(&mut self, name: &[u8]) -> bool {
+        self.own.remove(name).is_some()
+    }
+
+    /// From now on these are the passwords of `default`; without any it needs none.
+    pub(super) fn set_passwords(&mut self, passwords: Vec<PasswordDigest>) {
+        let default = self.own.entry(DEFAULT.to_vec()).or_insert_with(|| Arc::new(User::default_user()));
+        Arc::make_mut(default).set_passwords(passwords.clone());
+        self.passwords = Some(passwords).filter(|passwords| !passwords.is_empty());
+    }
+
+    /// Takes the users of the ACL file.
+    pub(super) fn take_file(&mut self, users: UsersByName) {
+        self.own = users;
+        self.has_acl_file = true;
+    }
+
+    /// Takes the users that all members have.
+    pub(super) fn take_shared(&mut self, users: &ringmaster_ring::Users) {
+        // There may be thousands, of which a change leaves most as they are.
+        let mut former = std::mem::take(&mut self.shared);
+        let read = |(name, user): (&String, &RingUser)| {
+            let known = former.remove(name.as_bytes()).filter(|known| known.from == *user);
+            let read = || SharedUser { user: Arc::new(read(name, &user.rules)), from: user.clone() };
+            (name.clone().into_bytes(), known.unwrap_or_else(read))
+        };
+        self.shared = users.users.iter().map(read).collect();
+        if !self.has_acl_file {
+            // Whom the ring took over goes with the ring's word.
+            self.own.retain(|name, _| name == DEFAULT || !self.shared.contains_key(name));
+        }
+    }
+}
+
+/// A user as the ring has it. Whoever put it there has checked the rules, but may be of a later version: of commands that are unknown here nobody
+/// gets any right, and whose rules mean something else that is unknown may do nothing.
+fn read(name: &str, rules: &UserRules) -> User {
+    let nobody = User::new(name.as_bytes());
+    let Ok(rules) = split(&rules.0) else { return nobody };
+    let mut user = nobody.clone();
+    for rule in rules {
+        if let [b'(', rules @ .., b')'] = rule.as_slice() {
+            match read_selector(rules) {
+                Ok(selector) => user.selectors.push(selector),
+                // Each adds to what the user may do: without it that is less.
+                Err(error) => {
+                    tracing::warn!(user = name, %error, "some rights of a user of the ring do not hold here: they are those of a later version");
+                }
+            }
+            continue;
+        }
+        match user.apply(&rule) {
+            Ok(()) => {}
+            Err(error) if says_nothing(&rule, error) => {}
+            Err(error) => {
+                tracing::warn!(user = name, %error, "a user of the ring may do nothing here: its rules are those of a later version");
+                return nobody;
+            }
+        }
+    }
+    user
+}
+
+fn read_selector(rules: &[u8]) -> Result<Selector, RuleError> {
+    let mut selector = Selector::nothing();
+    for rule in rules.split(u8::is_ascii_whitespace).filter(|rule| !rule.is_empty()) {
+        selector.apply(rule).or_else(|error| if says_nothing(rule, error) { Ok(()) } else { Err(error) })?;
+    }
+    Ok(selector)
+}
+
+/// Whether a rule that is not understood changes nothing here: it allows something that is unknown, or denies a command that cannot be run anyway.
+fn says_nothing(rule: &[u8], error: RuleError) -> bool {
+    let cannot_be_run = |denied: &[u8]| {
+        let command = std::str::from_utf8(denied).unwrap_or_default().split('|').next().unwrap_or_default();
+        // A first argument is denied by a word like that of a subcommand, and the command can be run with it.
+        !denied.starts_with(b"@") && CommandId::find(command).is_none_or(CommandId::has_subcommands)
+    };
+    error == RuleError::UnknownCommand && (rule.starts_with(b"+") || rule.strip_prefix(b"-").is_some_and(cannot_be_run))
+}
+
+/// What is wrong with a user of a `CacheCluster`, if anything is.
+#[must_use]
+pub fn user_problem(name: &str, rules: &str) -> Option<String> {
+    let rules = match split(rules) {
+        Ok(rules) => rules,
+        Err(from) => return Some(format!("a parenthesis is not closed: {}", String::from_utf8_lossy(&from))),
+    };
+    let mut user = User::new(name.as_bytes());
+    rules.iter().find_map(|rule| {
+        if matches!(rule.first(), Some(b'>' | b'<' | b'#' | b'!')) {
+            return Some("put passwords into a Secret".to_owned());
+        }
+        let error = user.apply(rule).err()?;
+        Some(format!("{}: {error}", String::from_utf8_lossy(rule)))
+    })
+}
+
+fn split(rules: &str) -> Result<Vec<Vec<u8>>, Vec<u8>> {
+    let words: Vec<&[u8]> = rules.split_ascii_whitespace().map(str::as_bytes).collect();
+    merge_parentheses(&words)
+}
+
+/// A user's rules as the ring keeps them, if they mean the same there.
+pub(super) fn as_shared(user: &User) -> Option<(String, UserRules)> {
+    let name = String::from_utf8(user.name.clone()).ok()?;
+    let rules = UserRules(String::from_utf8(user.rules()).ok()?);
+    (read(&name, &rules).rules() == user.rules()).then_some((name, rules))
+}
+
+#[cfg(test)]
+mod tests {
+    use ringmaster_ring::Users;
+
+    use super::*;
+    use crate::state::acl::user::digest;
+
+    fn shared(users: &[(&str, &str, Author)]) -> Users {
+        let user = |rules: &str, author| RingUser { rules: UserRules(rules.to_owned()), author };
+        let users = users.iter().map(|(name, rules, author)| ((*name).to_owned(), user(rules, *author)));
+        Users { users: users.collect(), ..Users::default() }
+    }
+
+    fn admits(sources: &Sources, name: &str, password: &str) -> bool {
+        sources.in_force().get(name.as_bytes()).is_some_and(|user| user.admits(password.as_bytes()))
+    }
+
+    #[test]
+    fn the_ring_comes_before_what_one_member_was_told() {
+        let mut sources = Sources::default();
+        sources.put_own(User::new(b"ann"));
+        sources.put_own(User::new(b"bob"));
+        sources.take_shared(&shared(&[("ann", "on nopass", Author::Client)]));
+        assert!(admits(&sources, "ann", "") && !admits(&sources, "bob", ""));
+        sources.take_shared(&Users::default());
+        let left = sources.in_force();
+        assert_eq!(left.keys().collect::<Vec<_>>(), [b"bob".as_slice(), DEFAULT], "she went with the ring's word");
+    }
+
+    #[test]
+    fn whom_only_this_member_knows_is_left_behind() {
+        let left = |sources: &Sources| -> Vec<String> {
+            sources.left_behind().iter().map(|user| String::from_utf8_lossy(&user.name).into_owned()).collect()
+        };
+        let mut sources = Sources::default();
+        sources.set_passwords(vec![digest(b"file")]);
+        ["ann", "bob"].into_iter().for_each(|name| sources.put_own(User::new(name.as_bytes())));
+        assert_eq!(left(&sources), ["ann", "bob"]);
+        sources.take_shared(&shared(&[("ann", "on nopass", Author::Client)]));
+        let mut default = User::clone(&sources.in_force()[DEFAULT]);
+        default.apply(b"-flushall").unwrap();
+        sources.put_own(default.clone());
+        assert_eq!(left(&sources), ["bob", "default"]);
+        default.apply(b">of-this-member").unwrap();
+        sources.put_own(default);
+        assert_eq!(left(&sources), ["bob"], "the ring takes no password of default beside a file");
+        sources.take_file(BTreeMap::from([(b"cy".to_vec(), Arc::new(User::new(b"cy")))]));
+        assert!(left(&sources).is_empty());
+    }
+
+    #[test]
+    fn the_passwords_of_default_are_those_of_their_file_unless_the_resource_names_it() {
+        let mut sources = Sources::default();
+        sources.set_passwords(vec![digest(b"file")]);
+        sources.take_shared(&shared(&[("default", "on nopass ~* &* +@all -flushall", Author::Client)]));
+        assert!(admits(&sources, "default", "file") && !admits(&sources, "default", "other"));
+        let rules = format!("on #{} ~* &* +@all", crate::state::acl::user::hex(&digest(b"resource")));
+        sources.take_shared(&shared(&[("default", &rules, Author::Resource)]));
+        assert!(admits(&sources, "default", "resource") && !admits(&sources, "default", "file"));
+        sources.take_shared(&Users::default());
+        assert!(admits(&sources, "default", "file"));
+    }
+
+    #[test]
+    fn a_member_with_an_acl_file_has_its_users_alone() {
+        let mut sources = Sources::default();
+        sources.take_file(BTreeMap::from([(b"ann".to_vec(), Arc::new(User::new(b"ann")))]));
+        sources.take_shared(&shared(&[("ann", "on nopass", Author::Resource), ("bob", "on nopass", Author::Resource)]));
+        assert!(!admits(&sources, "ann", "") && sources.in_force().len() == 1);
+    }
+
+    #[test]
+    fn rules_of_a_later_version_give_no_right() {
+        let user = |rules: &str| read("ann", &UserRules(rules.to_owned()));
+        for (rules, understood) in [
+            ("on nopass ~* +get +later", "on nopass ~* +get"),
+            ("on nopass ~* +@all -later -config|later", "on nopass ~* +@all"),
+            ("on nopass +get (~a +@all -@later) (~b +get -later)", "on nopass +get (~b +get)"),
+        ] {
+            assert_eq!(user(rules), user(understood), "{rules}");
+            assert_ne!(user(rules), User::new(b"ann"), "{rules}");
+        }
+        for rules in
+            ["on nopass +@all -@later", "on nopass +@all later=1", "on nopass +@all (+get", "on nopass +@all -select|1"]
+        {
+            assert_eq!(user(rules), User::new(b"ann"), "{rules}");
+        }
+    }
+
+    #[test]
+    fn the_author_of_a_resource_is_told_what_is_wrong() {
+        assert_eq!(user_problem("ann", "~shop:* +@read (~other:* +get)"), None);
+        assert_eq!(user_problem("ann", "+gte").as_deref(), Some("+gte: Unknown command or category name in ACL"));
+        assert_eq!(user_problem("ann", "shop:*").as_deref(), Some("shop:*: Syntax error"));
+        assert!(user_problem("ann", "on (+get").is_some());
+        assert_eq!(user_problem("ann", "on\t#secret").as_deref(), Some("put passwords into a Secret"));
+    }
+
+    #[test]
+    fn only_what_means_the_same_in_the_ring_goes_there() {
+        let mut user = User::new(b"ann");
+        for rule in [&b">pw"[..], b"on", b"%R~a*", b"&c", b"+@all", b"-config|set", b"(~b +get)", b"db=1"] {
+            user.apply(rule).unwrap();
+        }
+        let (name, rules) = as_shared(&user).unwrap();
+        assert_eq!((&*name, read(&name, &rules)), ("ann", user.clone()));
+        user.apply(b"~\xff").unwrap();
+        assert_eq!(as_shared(&user), None);
+    }
+}

@@ -1,0 +1,148 @@
+//! Buckets at this member: from the ring into the engine and the users, and the rate of their requests.
+//!
+//! In: rings, and requests of buckets' clients. Out: this shard's share of each bucket's limits, and how long a request has to wait. What a bucket
+//! may ask for stands in `acl::buckets`.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use ringmaster_engine::{BucketLimits, Engine, Permit, UnixMs};
+use ringmaster_replica::Mono;
+use ringmaster_ring::{Buckets, Ring};
+
+use super::Shared;
+
+pub(crate) const NS_PER_MS: u64 = 1_000_000;
+const NS_PER_S: u64 = 1_000 * NS_PER_MS;
+/// A bucket that was idle may send the requests of this time at once.
+const BURST_NS: u64 = NS_PER_S;
+
+/// The rate of each bucket here, by its database.
+#[derive(Debug)]
+pub(crate) struct BucketRates(pub(crate) [Rate; 256]);
+
+/// The generic cell rate algorithm (ITU-T I.371): each request takes the next turn, and turns lie one interval apart.
+#[derive(Debug, Default)]
+#[repr(align(64))]
+pub(crate) struct Rate {
+    /// 0 for no limit.
+    interval_ns: AtomicU64,
+    next_turn_ns: AtomicU64,
+}
+
+/// Where a request stands with its bucket's rate.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum RateTurn {
+    None,
+    /// It was counted, and may be executed from then on.
+    At(Mono),
+}
+
+impl Default for BucketRates {
+    fn default() -> Self {
+        Self(std::array::from_fn(|_| Rate::default()))
+    }
+}
+
+impl Rate {
+    /// Returns when a request may be executed. Its turn is taken, unless that is later than `now` and the request does not wait.
+    pub(crate) fn take_turn(&self, Mono(now_ns): Mono, waits: bool) -> Mono {
+        let interval_ns = self.interval_ns.load(Ordering::Relaxed);
+        if interval_ns == 0 {
+            return Mono(now_ns);
+        }
+        let due = |turn_ns: u64| turn_ns.saturating_add(interval_ns.min(BURST_NS)).saturating_sub(BURST_NS);
+        let take =
+            |turn_ns: u64| (waits || due(turn_ns) <= now_ns).then(|| turn_ns.max(now_ns).saturating_add(interval_ns));
+        let (Ok(turn_ns) | Err(turn_ns)) = self.next_turn_ns.fetch_update(Ordering::Relaxed, Ordering::Relaxed, take);
+        Mono(due(turn_ns))
+    }
+
+    fn set(&self, interval_ns: u64) {
+        if self.interval_ns.swap(interval_ns, Ordering::Relaxed) != interval_ns {
+            self.next_turn_ns.store(0, Ordering::Relaxed);
+        }
+    }
+}
+
+/// Puts the buckets of a ring in force. `former` are those of the ring before.
+pub(crate) fn take(shared: &Shared, former: &Arc<Buckets>, ring: &Ring) {
+    if former.is_empty() && ring.buckets.is_empty() {
+        return;
+    }
+    // A member without slots executes little but questions about the ring: it gets the whole.
+    let shard = ring.shard_of_member(shared.holder.member).map(|(shard, _)| shard);
+    let share = |whole| shard.map(|shard| ring.share_of(shard, whole)).filter(|share| *share > 0).unwrap_or(whole);
+    let limits = ring.buckets.buckets.values().map(|bucket| {
+        let (ttl_default_ms, ttl_max_ms) = (bucket.ttl_default_ms, bucket.ttl_max_ms);
+        (bucket.db, BucketLimits { bytes_max: share(bucket.memory_bytes), ttl_default_ms, ttl_max_ms })
+    });
+    shared.engine.set_buckets(&limits.collect());
+    for bucket in ring.buckets.buckets.values() {
+        // In requests of a thousand seconds, since a share may be less than one a second.
+        let requests = bucket.requests_per_s.map_or(0, |requests| share(u64::from(requests).saturating_mul(1_000)));
+        if let Some(rate) = shared.bucket_rates.0.get(usize::from(bucket.db)) {
+            rate.set((1_000 * NS_PER_S).checked_div(requests).unwrap_or(0));
+        }
+    }
+    if *former == ring.buckets {
+        return;
+    }
+    shared.acl.take_buckets(&ring.buckets);
+    let uid_in = |buckets: &Buckets, name: &str| buckets.buckets.get(name).map(|bucket| bucket.uid.clone());
+    let is_gone = |name: &str| uid_in(former, name).is_some_and(|uid| Some(uid) != uid_in(&ring.buckets, name));
+    for client in shared.registry.all() {
+        if std::str::from_utf8(&client.names.lock().user).is_ok_and(is_gone) {
+            client.ask_to_close();
+        }
+    }
+}
+
+/// Evicts up to `budget` keys of each bucket that is beyond its memory, and deletes those of deleted buckets. To be called often.
+pub fn keep_buckets(
+    engine: &Engine,
+    newest_ring: &dyn Fn() -> Option<Arc<Ring>>,
+    (now, budget): (UnixMs, usize),
+    permit: Permit<'_>,
+) {
+    engine.evict_in_buckets(now, budget, permit);
+    for db in engine.bucket_uses().into_keys() {
+        // The ring is read after the gate. A replica may have keys of a bucket before it hears of that, but not once it is the primary.
+        let is_deleted = || newest_ring().is_some_and(|ring| !ring.buckets.has_database(db));
+        engine.empty_bucket(db, now, &|access| permit(access) && is_deleted());
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const START: Mono = Mono(100 * NS_PER_S);
+
+    fn ten_a_second() -> Rate {
+        let rate = Rate::default();
+        rate.set(NS_PER_S / 10);
+        rate
+    }
+
+    #[test]
+    fn the_requests_of_a_second_pass_at_once_and_further_ones_wait_in_line() {
+        let rate = ten_a_second();
+        let waits: Vec<u64> = (0..13).map(|_| rate.take_turn(START, true).ms_since(START)).collect();
+        assert_eq!(waits, [0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 100, 200, 300]);
+    }
+
+    #[test]
+    fn a_request_that_does_not_wait_takes_no_turn() {
+        let rate = ten_a_second();
+        let waits: Vec<u64> = (0..13).map(|_| rate.take_turn(START, false).ms_since(START)).collect();
+        assert_eq!(waits[9..], [0, 100, 100, 100]);
+    }
+
+    #[test]
+    fn a_share_of_less_than_one_request_a_second_lets_the_first_pass() {
+        let rate = Rate::default();
+        rate.set(3 * NS_PER_S);
+        assert_eq!([0, 1].map(|_| rate.take_turn(START, true).ms_since(START)), [0, 3_000]);
+    }
+}

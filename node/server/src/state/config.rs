@@ -1,0 +1,415 @@
+//! Settings as CONFIG knows them: every name of Valkey 9.1, its value here, and what a change of it does.
+//!
+//! Owns which values are valid, and what is said of settings that do not change here. What is in force lies with whoever acts on it. Of settings
+//! on which nothing depends here, [`Kept`] has what clients gave.
+//!
+//! A change has two steps, so that a request with several settings changes all of them or none: [`Change::parse`] refuses what cannot be, and
+//! [`Change::make`] cannot fail.
+
+mod names;
+
+use std::collections::BTreeMap;
+use std::sync::atomic::Ordering::Relaxed;
+
+use parking_lot::Mutex;
+use ringmaster_engine::DATABASES;
+
+use super::Shared;
+use super::command_log::{CommandLog, Measure};
+use super::limits::ClientLimits;
+use super::limits::{SETTINGS, parse_bytes};
+use super::notifications::Notifications;
+use super::options::ServeConfig;
+use names::{ALIASES, FIXED, WITHOUT_EFFECT};
+
+/// What a value looks like.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Form {
+    YesNo,
+    /// From the first number to the second.
+    Integer(i64, i64),
+    /// A size such as `64mb`.
+    Bytes,
+    OneOf(&'static [&'static str]),
+    Text,
+    /// The letters of keyspace notifications.
+    Events,
+    /// Numbers from 0 to 100.
+    Percentiles,
+}
+
+/// A setting that does what it does in Valkey. Limits of clients are apart: see [`SETTINGS`].
+struct Live {
+    name: &'static str,
+    form: Form,
+    show: fn(&Shared) -> String,
+    /// Gets valid values only.
+    set: fn(&Shared, &str),
+}
+
+const MAX: i64 = i64::MAX;
+const PERCENTILES: &str = "latency-tracking-info-percentiles";
+const TRACKING: &str = "latency-tracking";
+const DEFRAG: &str = "activedefrag";
+
+const LIVE: [Live; 14] = [
+    Live {
+        name: "acllog-max-len",
+        form: Form::Integer(0, MAX),
+        show: |shared| shared.acl.log_len_max().to_string(),
+        set: |shared, len| shared.acl.set_log_len_max(number(len)),
+    },
+    Live {
+        name: DEFRAG,
+        form: Form::YesNo,
+        show: |shared| if defragments(shared) { "yes" } else { "no" }.to_owned(),
+        set: |shared, defragments| shared.kept.put(DEFRAG, defragments),
+    },
+    Live {
+        name: "busy-reply-threshold",
+        form: Form::Integer(0, MAX),
+        show: |shared| shared.scripts.threshold_ms().load(Relaxed).to_string(),
+        set: |shared, ms| shared.scripts.threshold_ms().store(number(ms), Relaxed),
+    },
+    Live {
+        name: "commandlog-execution-slower-than",
+        form: Form::Integer(-1, MAX),
+        show: |shared| log(shared, Measure::Time).threshold().to_string(),
+        set: |shared, us| shared.command_logs.set_threshold(Measure::Time, number(us)),
+    },
+    Live {
+        name: "commandlog-large-reply-max-len",
+        form: Form::Integer(0, MAX),
+        show: |shared| log(shared, Measure::Reply).len_max().to_string(),
+        set: |shared, len| log(shared, Measure::Reply).set_len_max(number(len)),
+    },
+    Live {
+        name: "commandlog-large-request-max-len",
+        form: Form::Integer(0, MAX),
+        show: |shared| log(shared, Measure::Request).len_max().to_string(),
+        set: |shared, len| log(shared, Measure::Request).set_len_max(number(len)),
+    },
+    Live {
+        name: "commandlog-reply-larger-than",
+        form: Form::Integer(-1, MAX),
+        show: |shared| log(shared, Measure::Reply).threshold().to_string(),
+        set: |shared, bytes| shared.command_logs.set_threshold(Measure::Reply, number(bytes)),
+    },
+    Live {
+        name: "commandlog-request-larger-than",
+        form: Form::Integer(-1, MAX),
+        show: |shared| log(shared, Measure::Request).threshold().to_string(),
+        set: |shared, bytes| shared.command_logs.set_threshold(Measure::Request, number(bytes)),
+    },
+    Live {
+        name: "commandlog-slow-execution-max-len",
+        form: Form::Integer(0, MAX),
+        show: |shared| log(shared, Measure::Time).len_max().to_string(),
+        set: |shared, len| log(shared, Measure::Time).set_len_max(number(len)),
+    },
+    Live {
+        name: "latency-monitor-threshold",
+        form: Form::Integer(0, MAX),
+        show: |shared| shared.command_logs.latency_threshold_ms().to_string(),
+        set: |shared, ms| shared.command_logs.set_latency_threshold_ms(number(ms)),
+    },
+    Live {
+        name: TRACKING,
+        form: Form::YesNo,
+        show: |shared| if tracks_latency(shared) { "yes" } else { "no" }.to_owned(),
+        set: |shared, tracks| shared.kept.put(TRACKING, tracks),
+    },
+    Live {
+        name: PERCENTILES,
+        form: Form::Percentiles,
+        show: |shared| shared.kept.get(PERCENTILES).unwrap_or_else(|| "50 99 99.9".to_owned()),
+        set: |shared, percentiles| shared.kept.put(PERCENTILES, percentiles),
+    },
+    Live {
+        name: "notify-keyspace-events",
+        form: Form::Events,
+        show: |shared| shared.notifications.letters(),
+        set: |shared, letters| {
+            shared.notifications.set(letters.as_bytes());
+            shared.observe();
+        },
+    },
+    Live {
+        name: "tracking-table-max-keys",
+        form: Form::Integer(0, MAX),
+        show: |shared| match shared.tracking.keys_max.load(Relaxed) {
+            usize::MAX => "0".to_owned(),
+            keys => keys.to_string(),
+        },
+        set: |shared, keys| {
+            let keys = number(keys);
+            shared.tracking.keys_max.store(if keys == 0 { usize::MAX } else { keys }, Relaxed);
+        },
+    },
+];
+
+fn log(shared: &Shared, measure: Measure) -> &CommandLog {
+    shared.command_logs.of(measure)
+}
+
+/// A number that was found to be valid. One that does not fit its type is as good as none.
+fn number<T: std::str::FromStr + Default>(text: &str) -> T {
+    text.parse().unwrap_or_default()
+}
+
+/// What clients gave as the values of settings without a place of their own.
+#[derive(Debug, Default)]
+pub(crate) struct Kept(Mutex<BTreeMap<&'static str, String>>);
+
+impl Kept {
+    fn get(&self, name: &'static str) -> Option<String> {
+        self.0.lock().get(name).cloned()
+    }
+
+    fn put(&self, name: &'static str, value: &str) {
+        self.0.lock().insert(name, value.to_owned());
+    }
+}
+
+/// Every setting and its value, by name.
+pub(crate) fn all(shared: &Shared, config: &ServeConfig) -> BTreeMap<&'static str, String> {
+    let fixed = fixed().map(|(name, value, _)| (name, of_member(name, shared, config).unwrap_or(value.to_owned())));
+    let without_effect = WITHOUT_EFFECT
+        .iter()
+        .map(|(name, value, _)| (*name, shared.kept.get(name).unwrap_or_else(|| (*value).to_owned())));
+    let live = LIVE.iter().map(|live| (live.name, (live.show)(shared)));
+    let limits = shared.limits.present();
+    let limits = SETTINGS.iter().map(|setting| (setting.name, (setting.show)(&limits)));
+    let mut all: BTreeMap<_, _> = fixed.chain(without_effect).chain(live).chain(limits).collect();
+    for (alias, name) in ALIASES {
+        if let Some(value) = all.get(name).cloned() {
+            all.insert(alias, value);
+        }
+    }
+    all
+}
+
+/// Whether the member also defragments while its container has memory to spare.
+pub(crate) fn defragments(shared: &Shared) -> bool {
+    shared.kept.get(DEFRAG).is_none_or(|defragments| defragments == "yes")
+}
+
+/// Whether INFO shows each command's times. They are taken anyway, for the metrics.
+pub(crate) fn tracks_latency(shared: &Shared) -> bool {
+    shared.kept.get(TRACKING).is_none_or(|tracks| tracks == "yes")
+}
+
+/// The percentiles that INFO shows of each command's times.
+pub(crate) fn percentiles(shared: &Shared) -> Vec<f64> {
+    let live = LIVE.iter().find(|live| live.name == PERCENTILES);
+    let text = live.map(|live| (live.show)(shared)).unwrap_or_default();
+    text.split_ascii_whitespace().filter_map(|percentile| percentile.parse().ok()).collect()
+}
+
+/// The settings that hold as they are: name, value, and why no other value is taken.
+fn fixed() -> impl Iterator<Item = (&'static str, &'static str, &'static str)> {
+    FIXED.iter().flat_map(|(why, settings)| {
+        let settings = settings.split_ascii_whitespace().filter_map(|setting| setting.split_once('='));
+        settings.map(|(name, value)| (name, value, *why))
+    })
+}
+
+/// The value of a setting that holds as it is, where it depends on the member.
+fn of_member(name: &str, shared: &Shared, config: &ServeConfig) -> Option<String> {
+    Some(match name {
+        "bind" => config.bind.clone(),
+        "cluster-enabled" => if config.cluster_mode { "yes" } else { "no" }.to_owned(),
+        "databases" => if config.cluster_mode { 1 } else { DATABASES }.to_string(),
+        "dir" => std::env::current_dir().map(|dir| dir.display().to_string()).unwrap_or_default(),
+        "enable-debug-command" => config.debug_command.name().to_owned(),
+        "io-threads" => config.threads.to_string(),
+        "maxmemory" => shared.engine.maxmemory_bytes().to_string(),
+        "maxmemory-policy" => shared.engine.eviction().name().to_owned(),
+        "port" => config.client_port.to_string(),
+        _ => return None,
+    })
+}
+
+/// Why a setting is not changed.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum Refusal {
+    Unknown,
+    /// The value is none of this setting, or the setting does not change here.
+    Because(String),
+}
+
+impl From<String> for Refusal {
+    fn from(why: String) -> Self {
+        Self::Because(why)
+    }
+}
+
+/// A valid change.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Change {
+    /// The setting's first name, in lower case.
+    pub(crate) name: &'static str,
+    /// As CONFIG GET shows it.
+    pub(crate) value: String,
+}
+
+impl Change {
+    /// Reads a change as clients write it.
+    pub(crate) fn parse(shared: &Shared, config: &ServeConfig, name: &str, value: &str) -> Result<Self, Refusal> {
+        let name = name.to_ascii_lowercase();
+        let name = ALIASES.iter().find(|(alias, _)| *alias == name).map_or(name.as_str(), |(_, name)| name);
+        if let Some(live) = LIVE.iter().find(|live| live.name == name) {
+            return Ok(Self { name: live.name, value: live.form.read(value)? });
+        }
+        if let Some((name, _, form)) = WITHOUT_EFFECT.iter().find(|(other, ..)| *other == name) {
+            return Ok(Self { name, value: form.read(value)? });
+        }
+        if let Some(setting) = SETTINGS.iter().find(|setting| setting.name == name) {
+            let mut limits = shared.limits.present();
+            // Valkey's own example of this setting is a part of the memory for data.
+            let percent = value.strip_suffix('%').filter(|_| name == "maxmemory-clients").and_then(|n| n.parse().ok());
+            let bytes = percent.map(|percent: u64| shared.engine.maxmemory_bytes().saturating_mul(percent) / 100);
+            let value = bytes.map_or_else(|| value.to_owned(), |bytes| bytes.to_string());
+            return match (setting.set)(&mut limits, &value) {
+                Some(()) => Ok(Self { name: setting.name, value: (setting.show)(&limits) }),
+                None => Err("argument couldn't be parsed into what it is to be".to_owned().into()),
+            };
+        }
+        let (name, holds, why) = fixed().find(|(other, ..)| *other == name).ok_or(Refusal::Unknown)?;
+        let holds = of_member(name, shared, config).unwrap_or_else(|| holds.to_owned());
+        let same_bytes = || parse_bytes(value).is_some_and(|bytes| Some(bytes) == parse_bytes(&holds));
+        // Many set at each start what holds anyway.
+        if holds.eq_ignore_ascii_case(value.trim()) || same_bytes() {
+            return Ok(Self { name, value: holds });
+        }
+        Err(why.to_owned().into())
+    }
+
+    /// Whether making it does anything. Some settings hold as they are, and may be set to that.
+    pub(crate) fn is_made(&self) -> bool {
+        !fixed().any(|(name, ..)| name == self.name)
+    }
+
+    pub(crate) fn make(&self, shared: &Shared) {
+        let Self { name, value } = self;
+        if let Some(live) = LIVE.iter().find(|live| live.name == *name) {
+            (live.set)(shared, value);
+        } else if let Some(setting) = SETTINGS.iter().find(|setting| setting.name == *name) {
+            shared.limit_clients(|limits| (setting.set)(limits, value));
+        } else if WITHOUT_EFFECT.iter().any(|(other, ..)| other == name) {
+            shared.kept.put(name, value);
+        }
+    }
+}
+
+/// Why a `CacheCluster` cannot name a setting so, if it cannot.
+#[must_use]
+pub fn setting_problem(name: &str, value: &str) -> Option<String> {
+    let name = name.to_ascii_lowercase();
+    // One setting under two names would have two values.
+    if let Some((_, name)) = ALIASES.iter().find(|(alias, _)| *alias == name) {
+        return Some(format!("is called {name} now"));
+    }
+    let live = LIVE.iter().map(|live| (live.name, live.form));
+    let mut forms = live.chain(WITHOUT_EFFECT.iter().map(|(name, _, form)| (*name, *form)));
+    if let Some((_, form)) = forms.find(|(other, _)| *other == name) {
+        return form.read(value).err();
+    }
+    if let Some(setting) = SETTINGS.iter().find(|setting| setting.name == name) {
+        let is_percent =
+            name == "maxmemory-clients" && value.strip_suffix('%').is_some_and(|n| n.parse::<u64>().is_ok());
+        let is_valid = is_percent || (setting.set)(&mut ClientLimits::default(), value).is_some();
+        return (!is_valid).then(|| "the value cannot be read".to_owned());
+    }
+    let fixed = fixed().find(|(other, ..)| *other == name);
+    Some(fixed.map_or("there is no such setting".to_owned(), |(_, _, why)| format!("cannot be changed so: {why}")))
+}
+
+impl Form {
+    /// The value as it is shown, or why it is none. The words are Valkey's.
+    fn read(self, text: &str) -> Result<String, String> {
+        let number = || text.parse::<i64>().map_err(|_| "argument couldn't be parsed into an integer".to_owned());
+        match self {
+            Self::YesNo => one_of(&["yes", "no"], text).ok_or("argument must be 'yes' or 'no'".to_owned()),
+            Self::Integer(from, to) => match number()? {
+                number if (from..=to).contains(&number) => Ok(number.to_string()),
+                _ => Err(format!("argument must be between {from} and {to} inclusive")),
+            },
+            Self::Bytes => {
+                let bytes = parse_bytes(text).ok_or("argument must be a memory value")?;
+                Ok(bytes.to_string())
+            }
+            Self::OneOf(words) => one_of(words, text)
+                .ok_or_else(|| format!("argument(s) must be one of the following: {}", words.join(", "))),
+            Self::Text => Ok(text.to_owned()),
+            Self::Events => {
+                let classes = Notifications::default();
+                let is_valid = classes.set(text.as_bytes());
+                is_valid
+                    .then(|| classes.letters())
+                    .ok_or("Invalid event class character. Use 'Ag$lshzxeKEtmdn'.".to_owned())
+            }
+            Self::Percentiles => {
+                let is_part = |word: &str| word.parse::<f64>().is_ok_and(|percent| (0.0..=100.0).contains(&percent));
+                match text.split_ascii_whitespace().all(is_part) {
+                    true => Ok(text.to_owned()),
+                    false => Err(format!("{PERCENTILES} parameters should sit between [0.0,100.0]")),
+                }
+            }
+        }
+    }
+}
+
+fn one_of(words: &[&str], text: &str) -> Option<String> {
+    words.iter().find(|word| word.eq_ignore_ascii_case(text)).map(|word| (*word).to_owned())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// What `CONFIG GET *` names in Valkey 9.1.
+    const NAMES_OF_VALKEY: &str = include_str!("config/valkey_names.txt");
+
+    #[test]
+    fn every_name_of_valkey_is_known_and_stands_in_one_table() {
+        let limits = SETTINGS.iter().map(|setting| setting.name);
+        let names = LIVE.iter().map(|live| live.name).chain(limits).chain(fixed().map(|(name, ..)| name));
+        let mut names: Vec<&str> = names.chain(WITHOUT_EFFECT.iter().map(|(name, ..)| *name)).collect();
+        assert!(ALIASES.iter().all(|(_, name)| names.contains(name)));
+        names.extend(ALIASES.iter().map(|(alias, _)| *alias));
+        names.sort_unstable();
+        assert_eq!(names, NAMES_OF_VALKEY.lines().collect::<Vec<_>>());
+    }
+
+    #[test]
+    fn the_author_of_a_resource_is_told_what_is_wrong() {
+        for (name, value) in [
+            ("notify-keyspace-events", "Ex"),
+            ("Timeout", "60"),
+            ("maxmemory-clients", "5%"),
+            ("commandlog-slow-execution-max-len", "7"),
+            ("appendfsync", "no"),
+        ] {
+            assert_eq!(setting_problem(name, value), None, "{name}");
+        }
+        for (name, value) in [
+            ("notify-keyspace-events", "?"),
+            ("timeout", "long"),
+            ("port", "1"),
+            ("nosuch", "1"),
+            ("slowlog-max-len", "7"),
+            ("requirepass", "secret"),
+        ] {
+            let problem = setting_problem(name, value).unwrap();
+            assert!(!problem.contains("secret "), "{name}: {problem}");
+        }
+    }
+
+    #[test]
+    fn what_has_no_effect_has_a_valid_value_from_the_start() {
+        for (name, value, form) in WITHOUT_EFFECT {
+            assert_eq!(form.read(value).as_deref(), Ok(*value), "{name}");
+        }
+    }
+}

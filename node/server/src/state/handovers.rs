@@ -1,0 +1,144 @@
+//! The slots that this member recently handed over. It forwards their requests for a while before it redirects
+//! clients: ADR 0010 says why, and for how long.
+
+use std::sync::atomic::AtomicUsize;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use ringmaster_replica::Mono;
+use ringmaster_ring::{Feature, Holder, Ring, RingEpoch, Shard, ShardId, Slot, SlotRange};
+use ringmaster_runtime::env::boot_now;
+
+use super::thread::Thread;
+use super::topology::Topology;
+
+/// For how long after a handover nobody is redirected. By then Redisson has read the topology, which it does every 5 s. No other library suffers
+/// as much from a redirection.
+const UNNOTICED: Duration = Duration::from_secs(10);
+
+/// Within how long after that all connections are redirected, each from a moment of its own on. Some clients read the topology only then, and they are not to do
+/// so all at once.
+const SPREAD_MS: u64 = 5_000;
+
+/// What this member was the primary of until lately.
+#[derive(Debug, Default)]
+pub(crate) struct Handovers {
+    served: Mutex<Served>,
+    /// How many connections make a detour at present. Each takes a second socket.
+    pub(crate) under_way: AtomicUsize,
+}
+
+#[derive(Debug, Default)]
+struct Served {
+    /// The newest ring that was looked at, and what this member is the primary of by it.
+    ring: RingEpoch,
+    shards: Vec<(ShardId, Vec<SlotRange>)>,
+    left: Vec<Left>,
+}
+
+/// What this member handed over.
+#[derive(Debug)]
+struct Left {
+    slots: Vec<SlotRange>,
+    at: Mono,
+    successor: Successor,
+}
+
+/// Whether this member can reach the next primary.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Successor {
+    Unknown,
+    Reached,
+    /// The first one to try could not: nobody else is to wait for that.
+    OutOfReach,
+}
+
+impl Left {
+    fn holds(&self, slot: Slot) -> bool {
+        self.slots.iter().any(|range| range.contains(slot))
+    }
+}
+
+impl Handovers {
+    /// Notes what a ring says. Every ring has to be noted before its successor: what this member was the primary of shows by the two.
+    fn note(&self, ring: &Ring, me: Holder, now: Mono) {
+        let mut served = self.served.lock();
+        if ring.epoch <= served.ring {
+            return;
+        }
+        let is_mine = |shard: &Shard| shard.primary == me;
+        let was_handed_over = |id: &ShardId| ring.shards.get(id).is_some_and(|shard| !is_mine(shard));
+        let former = std::mem::take(&mut served.shards);
+        served.left.retain(|left| now.since(left.at) <= longest());
+        if ring.has(Feature::Detours) {
+            let left = former.into_iter().filter(|(id, _)| was_handed_over(id));
+            served.left.extend(left.map(|(_, slots)| Left { slots, at: now, successor: Successor::Unknown }));
+        }
+        served.ring = ring.epoch;
+        served.shards = ring
+            .shards
+            .iter()
+            .filter(|(_, shard)| is_mine(shard))
+            .map(|(id, shard)| (*id, shard.slots.clone()))
+            .collect();
+    }
+
+    /// When this member handed a slot over, if that was lately and the next primary is not out of its reach.
+    pub(crate) fn left(&self, slot: Slot) -> Option<Mono> {
+        let served = self.served.lock();
+        let left = served.left.iter().rev().find(|left| left.holds(slot))?;
+        (left.successor != Successor::OutOfReach).then_some(left.at)
+    }
+
+    /// Notes whether the next primary of a slot could be reached. Once it was, a failure is that of one connection.
+    pub(crate) fn note_reachable(&self, slot: Slot, is_there: bool) {
+        let mut served = self.served.lock();
+        let Some(left) = served.left.iter_mut().rev().find(|left| left.holds(slot)) else { return };
+        match left.successor {
+            _ if is_there => left.successor = Successor::Reached,
+            Successor::Unknown => {
+                tracing::warn!(
+                    "the next primary cannot be reached at its port for clients, which are redirected therefore"
+                );
+                left.successor = Successor::OutOfReach;
+            }
+            Successor::Reached | Successor::OutOfReach => {}
+        }
+    }
+
+    /// A slot of what it handed over last: it leads to the next primary.
+    pub(crate) fn last_left(&self) -> Option<Slot> {
+        let served = self.served.lock();
+        served.left.last().and_then(|left| left.slots.first()).map(|range| range.first)
+    }
+}
+
+fn longest() -> Duration {
+    UNNOTICED.saturating_add(Duration::from_millis(SPREAD_MS))
+}
+
+/// For how long after a handover the requests of a connection make detours.
+pub(crate) fn lasts_for(client: u64) -> Duration {
+    // The fractional parts of the golden ratio's multiples lie evenly, however many there are.
+    let part = client.wrapping_mul(0x9E37_79B9_7F4A_7C15) >> 32;
+    UNNOTICED.saturating_add(Duration::from_millis(part.saturating_mul(SPREAD_MS) >> 32))
+}
+
+/// Notes what this member is the primary of. To be called before clients are served, and with each new ring.
+pub(crate) fn note_ring(thread: &Thread, topology: &Topology) {
+    thread.shared.handovers.note(&topology.ring, thread.shared.holder, boot_now());
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn connections_are_redirected_one_after_another() {
+        let mut moments: Vec<Duration> = (1..=1_000).map(lasts_for).collect();
+        moments.sort();
+        assert!(*moments.first().unwrap() >= UNNOTICED && *moments.last().unwrap() < longest());
+        let most = moments.windows(2).map(|pair| pair[1] - pair[0]).max().unwrap();
+        assert!(most < Duration::from_millis(20), "{most:?} without any");
+    }
+}

@@ -1,0 +1,319 @@
+//! What clients may take of this member: every limit, its name in Redis, and its default.
+//!
+//! Owns the limits that are in force ([`Limits`]), which `CONFIG SET` changes while clients are served, and how they are written
+//! ([`SETTINGS`]). `registry` counts how much each client holds. Each limit is checked where something grows.
+//!
+//! The defaults follow from the memory that all clients have together ([`ClientLimits::with_memory`]). One client may hold half of it, so
+//! that one client is closed before all are in trouble. `docs/reference/limits.md` explains the limits to users.
+
+use std::cell::Cell;
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+
+use parking_lot::Mutex;
+
+/// One client may hold the clients' memory divided by this.
+const ONE_CLIENT_DIVISOR: usize = 2;
+
+/// About how many bytes it takes to remember one key for clients that cache it.
+const TRACKED_KEY_BYTES: usize = 256;
+
+/// What a request that waits counts for, at least, where so many bytes of requests may wait.
+const WAITING_BYTES: usize = 512;
+
+/// The longest time that the kernel takes for this.
+const KEEPALIVE_S_MAX: u64 = 32_767;
+
+/// What clients may take. Sizes are in bytes. 0 means no limit where it does so in Redis.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct ClientLimits {
+    /// `maxclients`: further connections get an error and are closed.
+    pub connections_max: usize,
+    /// `maxmemory-clients`: how much all clients may hold together. Beyond it the client that holds most is closed. 0 means no limit.
+    pub memory_bytes_max: usize,
+    /// `proto-max-bulk-len`: the longest argument of a request.
+    pub argument_bytes_max: usize,
+    /// `client-query-buffer-limit`: a client whose unfinished request is longer is closed, and a transaction that is longer is refused.
+    pub query_bytes_max: usize,
+    /// `client-output-buffer-limit normal`: a client is closed if more of its replies waits to be sent.
+    pub replies: OutputLimit,
+    /// `client-output-buffer-limit pubsub`: the same for subscribers.
+    pub messages: OutputLimit,
+    /// `timeout`: a client that sends no command for this many seconds is closed. 0 means no limit.
+    pub idle_s_max: u64,
+    /// `tcp-keepalive`: how long a connection is silent before the system asks whether the peer is still there. It holds for those that begin
+    /// after a change. 0 means never.
+    pub keepalive_s: u64,
+}
+
+/// How much may wait to be sent to one client.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct OutputLimit {
+    /// No more than this may wait at any time. 0 means no limit.
+    pub hard_bytes: usize,
+    /// No more than this may wait for longer than `soft_s` seconds. 0 means no limit.
+    pub soft_bytes: usize,
+    pub soft_s: u64,
+}
+
+impl ClientLimits {
+    /// The defaults if all clients together have `memory_bytes_max`; 0 if their memory does not matter.
+    #[must_use]
+    pub fn with_memory(memory_bytes_max: usize) -> Self {
+        let of_one = |bytes: usize| bytes.min(share_of_one(memory_bytes_max));
+        Self {
+            connections_max: 10_000,
+            memory_bytes_max,
+            argument_bytes_max: of_one(512 << 20),
+            query_bytes_max: of_one(1 << 30),
+            replies: OutputLimit { hard_bytes: of_one(1 << 30), soft_bytes: 0, soft_s: 0 },
+            messages: OutputLimit { hard_bytes: of_one(32 << 20), soft_bytes: of_one(8 << 20), soft_s: 60 },
+            idle_s_max: 0,
+            keepalive_s: 60,
+        }
+    }
+
+    /// Whether a client that takes no replies may go on sending, while so many of its requests wait, of so many bytes. A client that sends a
+    /// pipeline as a whole reads nothing before it could send all of it. It may send a part of what one client may hold, as long as all clients,
+    /// which hold `together_bytes`, have memory to spare. A request counts for [`WAITING_BYTES`] at least, so that a client that never reads makes
+    /// this member hold next to nothing by sending short ones.
+    pub(crate) fn may_wait(&self, requests: u64, bytes: usize, together_bytes: usize) -> bool {
+        let most_of = |bytes: usize| bytes / 4 * 3;
+        let is_to_spare = self.memory_bytes_max == 0 || together_bytes <= most_of(self.memory_bytes_max);
+        is_to_spare
+            && bytes <= most_of(self.query_bytes_max)
+            && requests < (self.query_bytes_max / WAITING_BYTES) as u64
+    }
+
+    /// How many bytes one script may use.
+    #[must_use]
+    pub fn script_bytes_max(&self) -> usize {
+        (256 << 20).min(share_of_one(self.memory_bytes_max))
+    }
+
+    /// How many keys are remembered for clients that cache them: `tracking-table-max-keys`.
+    #[must_use]
+    pub fn tracked_keys_max(&self) -> usize {
+        1_000_000.min(share_of_one(self.memory_bytes_max) / TRACKED_KEY_BYTES)
+    }
+
+    /// How much memory clients have in a member with `data_bytes_max` for data that was told nothing else. Its container has room for this much
+    /// at least, whichever operator made it.
+    #[must_use]
+    pub fn memory_beside(data_bytes_max: u64) -> u64 {
+        (data_bytes_max / 8).max(64 << 20)
+    }
+}
+
+/// How much one client may hold if all together have `memory_bytes_max`; 0 if their memory does not matter.
+fn share_of_one(memory_bytes_max: usize) -> usize {
+    let together = if memory_bytes_max == 0 { usize::MAX } else { memory_bytes_max };
+    together / ONE_CLIENT_DIVISOR
+}
+
+impl Default for ClientLimits {
+    fn default() -> Self {
+        Self::with_memory(0)
+    }
+}
+
+impl OutputLimit {
+    /// The hard limit as a number that is never exceeded.
+    pub(crate) fn hard_bytes(&self) -> usize {
+        if self.hard_bytes == 0 { usize::MAX } else { self.hard_bytes }
+    }
+
+    /// Whether this many bytes may not wait for long.
+    pub(crate) fn is_soft_exceeded(&self, bytes: usize) -> bool {
+        self.soft_bytes > 0 && bytes > self.soft_bytes
+    }
+}
+
+/// The limits in force.
+#[derive(Debug, Default)]
+pub(crate) struct Limits {
+    /// Raised by every change, so that a thread sees without the lock that there was none.
+    version: AtomicU64,
+    present: Mutex<ClientLimits>,
+    /// The same as in `present`, for threads that have no copy of their own.
+    memory_bytes_max: AtomicUsize,
+}
+
+impl Limits {
+    pub(crate) fn change<T>(&self, change: impl FnOnce(&mut ClientLimits) -> T) -> T {
+        let mut present = self.present.lock();
+        let result = change(&mut present);
+        self.memory_bytes_max.store(present.memory_bytes_max, Ordering::Relaxed);
+        self.version.fetch_add(1, Ordering::Release);
+        result
+    }
+
+    pub(crate) fn present(&self) -> ClientLimits {
+        *self.present.lock()
+    }
+
+    pub(crate) fn memory_bytes_max(&self) -> usize {
+        self.memory_bytes_max.load(Ordering::Relaxed)
+    }
+}
+
+/// One thread's copy of the limits in force.
+#[derive(Debug, Default)]
+pub(crate) struct CachedLimits {
+    version: Cell<u64>,
+    limits: Cell<ClientLimits>,
+}
+
+impl CachedLimits {
+    #[inline]
+    pub(crate) fn of(&self, limits: &Limits) -> ClientLimits {
+        let version = limits.version.load(Ordering::Acquire);
+        if self.version.replace(version) != version {
+            self.limits.set(*limits.present.lock());
+        }
+        self.limits.get()
+    }
+}
+
+/// A limit as `CONFIG` and flags write it.
+pub(crate) struct Setting {
+    pub(crate) name: &'static str,
+    pub(crate) show: fn(&ClientLimits) -> String,
+    /// Returns `None` if the text is not a valid value.
+    pub(crate) set: fn(&mut ClientLimits, &str) -> Option<()>,
+}
+
+pub(crate) const SETTINGS: [Setting; 7] = [
+    Setting {
+        name: "maxclients",
+        show: |limits| limits.connections_max.to_string(),
+        set: |limits, text| put(&mut limits.connections_max, text.parse().ok().filter(|max| *max > 0)),
+    },
+    Setting {
+        name: "maxmemory-clients",
+        show: |limits| limits.memory_bytes_max.to_string(),
+        set: |limits, text| put(&mut limits.memory_bytes_max, parse_bytes(text)),
+    },
+    Setting {
+        name: "proto-max-bulk-len",
+        show: |limits| limits.argument_bytes_max.to_string(),
+        set: |limits, text| put(&mut limits.argument_bytes_max, parse_bytes(text).filter(|max| *max >= 1 << 20)),
+    },
+    Setting {
+        name: "client-query-buffer-limit",
+        show: |limits| limits.query_bytes_max.to_string(),
+        set: |limits, text| put(&mut limits.query_bytes_max, parse_bytes(text).filter(|max| *max >= 1 << 20)),
+    },
+    Setting {
+        name: "client-output-buffer-limit",
+        show: |ClientLimits { replies, messages, .. }| {
+            let show = |OutputLimit { hard_bytes, soft_bytes, soft_s }| format!("{hard_bytes} {soft_bytes} {soft_s}");
+            // Members speak to each other on another port, where nothing is buffered.
+            format!("normal {} slave 0 0 0 pubsub {}", show(*replies), show(*messages))
+        },
+        set: |limits, text| {
+            let words: Vec<&str> = text.split_ascii_whitespace().collect();
+            let (classes, []) = words.as_chunks::<4>() else { return None };
+            let mut changed = *limits;
+            for [class, hard, soft, soft_s] in classes {
+                let (hard_bytes, soft_bytes) = (parse_bytes(hard)?, parse_bytes(soft)?);
+                let limit = OutputLimit { hard_bytes, soft_bytes, soft_s: soft_s.parse().ok()? };
+                match class.to_ascii_lowercase().as_str() {
+                    "normal" => changed.replies = limit,
+                    "pubsub" => changed.messages = limit,
+                    "slave" | "replica" => {}
+                    _ => return None,
+                }
+            }
+            (!classes.is_empty()).then(|| *limits = changed)
+        },
+    },
+    Setting {
+        name: "timeout",
+        show: |limits| limits.idle_s_max.to_string(),
+        set: |limits, text| put(&mut limits.idle_s_max, text.parse().ok()),
+    },
+    Setting {
+        name: "tcp-keepalive",
+        show: |limits| limits.keepalive_s.to_string(),
+        set: |limits, text| {
+            put(&mut limits.keepalive_s, text.parse().ok().filter(|seconds| *seconds <= KEEPALIVE_S_MAX))
+        },
+    },
+];
+
+fn put<T>(place: &mut T, value: Option<T>) -> Option<()> {
+    value.map(|value| *place = value)
+}
+
+/// Sets a limit by its name in Redis, from text as Redis writes it: `maxmemory-clients`, `64mb`.
+///
+/// # Errors
+/// There is no such limit, or the text is not a valid value.
+pub fn set_limit(limits: &mut ClientLimits, name: &str, text: &str) -> Result<(), String> {
+    let setting = SETTINGS.iter().find(|setting| setting.name == name).ok_or("there is no such limit")?;
+    (setting.set)(limits, text).ok_or_else(|| format!("{text:?} is no value of it"))
+}
+
+/// A size as configuration files of Redis write it: `100mb` is in units of 1,024, `100m` in units of 1,000.
+pub(crate) fn parse_bytes(text: &str) -> Option<usize> {
+    const UNITS: [(&str, usize); 7] = [
+        ("kb", 1 << 10),
+        ("mb", 1 << 20),
+        ("gb", 1 << 30),
+        ("k", 1_000),
+        ("m", 1_000_000),
+        ("g", 1_000_000_000),
+        ("b", 1),
+    ];
+    let text = text.to_ascii_lowercase();
+    let (number, unit) =
+        UNITS.iter().find_map(|(suffix, unit)| Some((text.strip_suffix(suffix)?, *unit))).unwrap_or((&text, 1));
+    number.parse::<usize>().ok()?.checked_mul(unit)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn what_is_shown_of_a_limit_sets_it_to_the_same() {
+        for limits in [ClientLimits::default(), ClientLimits::with_memory(64 << 20)] {
+            for Setting { name, show, .. } in SETTINGS {
+                let mut again = limits;
+                assert_eq!(set_limit(&mut again, name, &show(&limits)), Ok(()), "{name}");
+                assert_eq!(again, limits, "{name}");
+            }
+        }
+    }
+
+    #[test]
+    fn sizes_are_written_as_in_the_field_and_what_is_wrong_changes_nothing() {
+        let mut limits = ClientLimits::default();
+        set_limit(&mut limits, "maxmemory-clients", "3mb").unwrap();
+        set_limit(&mut limits, "client-output-buffer-limit", "pubsub 2k 1KB 5").unwrap();
+        assert_eq!(limits.memory_bytes_max, 3 << 20);
+        assert_eq!(limits.messages, OutputLimit { hard_bytes: 2_000, soft_bytes: 1 << 10, soft_s: 5 });
+        let before = limits;
+        for (name, wrong) in [
+            ("maxmemory-clients", "3 mb"),
+            ("maxmemory-clients", "99999999999gb"),
+            ("maxclients", "0"),
+            ("client-output-buffer-limit", "pubsub 1 1"),
+            ("client-output-buffer-limit", "pubsub 1 1 1 friends 1 1 1"),
+            ("client-output-buffer-limit", ""),
+            ("nosuch", "1"),
+        ] {
+            assert!(set_limit(&mut limits, name, wrong).is_err(), "{name} {wrong}");
+        }
+        assert_eq!(limits, before);
+    }
+
+    #[test]
+    fn a_thread_sees_a_change_at_its_next_look() {
+        let (limits, seen) = (Limits::default(), CachedLimits::default());
+        limits.change(|limits| limits.connections_max = 7);
+        assert_eq!(seen.of(&limits).connections_max, 7);
+        limits.change(|limits| limits.connections_max = 8);
+        assert_eq!(seen.of(&limits).connections_max, 8);
+    }
+}

@@ -1,0 +1,117 @@
+//! MONITOR: clients that see every command that this member executes.
+//!
+//! Owns who they are and how a command is written for them. Where there is none, a command costs one load.
+
+use std::io::Write as _;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+
+use parking_lot::Mutex;
+use ringmaster_engine::{CommandSpec, Flags};
+use ringmaster_runtime::env::wall_now_us;
+
+use super::Shared;
+use super::command_log::redacted;
+use super::mail::Message;
+use super::registry::Client;
+
+#[derive(Debug, Default)]
+pub(crate) struct Monitors {
+    count: AtomicUsize,
+    clients: Mutex<Vec<Arc<Client>>>,
+}
+
+/// A client that sees commands for as long as this lives.
+#[derive(Debug)]
+pub(crate) struct Monitoring {
+    shared: Arc<Shared>,
+    client: Arc<Client>,
+}
+
+impl Monitoring {
+    pub(crate) fn begin(shared: &Arc<Shared>, client: &Arc<Client>) -> Self {
+        let mut clients = shared.monitors.clients.lock();
+        clients.push(Arc::clone(client));
+        shared.monitors.count.store(clients.len(), Ordering::Relaxed);
+        client.shown.monitors.store(true, Ordering::Relaxed);
+        Self { shared: Arc::clone(shared), client: Arc::clone(client) }
+    }
+}
+
+impl Drop for Monitoring {
+    fn drop(&mut self) {
+        let mut clients = self.shared.monitors.clients.lock();
+        clients.retain(|client| client.id != self.client.id);
+        self.shared.monitors.count.store(clients.len(), Ordering::Relaxed);
+        self.client.shown.monitors.store(false, Ordering::Relaxed);
+    }
+}
+
+impl Monitors {
+    #[inline]
+    pub(crate) fn are_there(&self) -> bool {
+        self.count.load(Ordering::Relaxed) > 0
+    }
+
+    /// Shows a command, unless it is an administrator's. `from` is the client's address, or `lua` for a command of a script.
+    #[cold]
+    pub(crate) fn show(&self, spec: &CommandSpec, args: &[&[u8]], (db, from): (u8, &str), bytes_max: usize) {
+        if is_for_administrators(spec, args) {
+            return;
+        }
+        let line: Message = line(wall_now_us(), spec, args, (db, from)).into();
+        for client in &*self.clients.lock() {
+            // A client that does not keep up is closed.
+            client.send(&line, bytes_max);
+        }
+    }
+}
+
+fn is_for_administrators(spec: &CommandSpec, args: &[&[u8]]) -> bool {
+    let is_admin = |subcommand: &&[u8]| {
+        let subcommand = String::from_utf8_lossy(subcommand).to_ascii_lowercase();
+        spec.subcommand_categories(&subcommand).any(|category| category == "admin")
+    };
+    spec.flags.has(Flags::ADMIN) || spec.flags.has(Flags::CONTAINER) && args.get(1).is_some_and(is_admin)
+}
+
+fn line(now_us: u64, spec: &CommandSpec, args: &[&[u8]], (db, from): (u8, &str)) -> Vec<u8> {
+    let mut line = Vec::with_capacity(64);
+    // Writing to a vector does not fail.
+    let _ = write!(line, "+{}.{:06} [{db} {from}]", now_us / 1_000_000, now_us % 1_000_000);
+    for arg in redacted(spec, args) {
+        line.extend_from_slice(b" \"");
+        for byte in arg {
+            match byte {
+                b'"' | b'\\' => line.extend_from_slice(&[b'\\', *byte]),
+                b'\n' => line.extend_from_slice(b"\\n"),
+                b'\r' => line.extend_from_slice(b"\\r"),
+                b'\t' => line.extend_from_slice(b"\\t"),
+                7 => line.extend_from_slice(b"\\a"),
+                8 => line.extend_from_slice(b"\\b"),
+                b' '..=b'~' => line.push(*byte),
+                _ => drop(write!(line, "\\x{byte:02x}")),
+            }
+        }
+        line.push(b'"');
+    }
+    line.extend_from_slice(b"\r\n");
+    line
+}
+
+#[cfg(test)]
+mod tests {
+    use ringmaster_engine::lookup;
+
+    use super::*;
+
+    #[test]
+    fn a_command_is_one_line_whatever_is_in_it() {
+        let args: [&[u8]; 3] = [b"set", b"a \"b\"", b"\x00\r\n\xff"];
+        let line = line(1_700_000_000_000_042, lookup(b"set").unwrap(), &args, (3, "127.0.0.1:5"));
+        assert_eq!(
+            String::from_utf8(line).unwrap(),
+            "+1700000000.000042 [3 127.0.0.1:5] \"set\" \"a \\\"b\\\"\" \"\\x00\\r\\n\\xff\"\r\n"
+        );
+    }
+}

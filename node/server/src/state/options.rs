@@ -1,0 +1,99 @@
+//! How the server is set up at its start.
+
+use super::limits::ClientLimits;
+
+/// How clients are served.
+#[derive(Clone, Debug)]
+pub struct ServeConfig {
+    /// The address to listen on.
+    pub bind: String,
+    /// 0 lets the system choose: see [`ServeHandle::port`].
+    pub client_port: u16,
+    /// Where the whole cluster looks like one server, whether clients see Redis Cluster at the other port or not.
+    pub outside_port: OutsidePort,
+    /// Another port, for clients that came by an address that no member has: see `redirect_loop`.
+    pub guest_port: Option<u16>,
+    /// Where clients of memcached and of HTTP are served.
+    pub memcached_port: ProtocolPort,
+    pub http_api_port: ProtocolPort,
+    /// After how long without a reply their requests get an error. Clients of memcached wait for a second as a rule, and then avoid the server for long.
+    pub memcached_patience_ms: u64,
+    pub http_patience_ms: u64,
+    pub threads: usize,
+    /// Whether clients see Redis Cluster.
+    pub cluster_mode: bool,
+    /// What clients may take, until CONFIG SET says otherwise.
+    pub limits: ClientLimits,
+    /// No further request of a client is executed while this much of its replies waits to be sent.
+    pub reply_backlog_bytes_max: usize,
+    /// After how long requests that wait for a script are told that the member is busy, and SCRIPT KILL ends it; 0 for never.
+    pub busy_reply_threshold_ms: u64,
+    /// What one script may use.
+    pub script_memory_bytes_max: usize,
+    /// A client that takes nothing of what is sent to it for so long is closed.
+    pub write_stall_ms_max: u64,
+    /// Who may use DEBUG.
+    pub debug_command: DebugCommand,
+}
+
+impl Default for ServeConfig {
+    fn default() -> Self {
+        Self {
+            bind: "127.0.0.1".into(),
+            client_port: 6379,
+            outside_port: OutsidePort::None,
+            guest_port: None,
+            memcached_port: ProtocolPort::None,
+            http_api_port: ProtocolPort::None,
+            memcached_patience_ms: 800,
+            http_patience_ms: 3_000,
+            threads: 1,
+            cluster_mode: true,
+            limits: ClientLimits::default(),
+            reply_backlog_bytes_max: 1 << 20,
+            busy_reply_threshold_ms: 5_000,
+            script_memory_bytes_max: 256 << 20,
+            write_stall_ms_max: 60_000,
+            debug_command: DebugCommand::No,
+        }
+    }
+}
+
+/// Whether there is a proxy port, and which.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum OutsidePort {
+    None,
+    /// None if somebody else has it: nobody asked for it.
+    IfFree(u16),
+    /// 0 lets the system choose: see [`ServeHandle::outside_port`].
+    At(u16),
+}
+
+/// Whether there is a port for a protocol, and which.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ProtocolPort {
+    None,
+    /// While the ring has a bucket.
+    ForBuckets(u16),
+    /// Always. 0 lets the system choose.
+    At(u16),
+}
+
+/// Who may use DEBUG.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
+pub enum DebugCommand {
+    No,
+    /// Clients that connect from this machine.
+    Local,
+    Yes,
+}
+
+impl DebugCommand {
+    pub(crate) fn name(self) -> &'static str {
+        match self {
+            Self::No => "no",
+            Self::Local => "local",
+            Self::Yes => "yes",
+        }
+    }
+}

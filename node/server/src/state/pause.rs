@@ -1,0 +1,56 @@
+//! The pause of clients: CLIENT PAUSE.
+
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+
+use ringmaster_engine::{CommandSpec, Flags, Handler, SessionCommand};
+
+/// CLIENT PAUSE.
+#[derive(Debug, Default)]
+pub(crate) struct Pause {
+    /// In ms after the start; 0 if nothing is paused.
+    until_ms: AtomicU64,
+    writes_only: AtomicBool,
+}
+
+impl Pause {
+    /// A pause that is under way is never made shorter or weaker.
+    pub(crate) fn begin(&self, until_ms: u64, writes_only: bool, now_ms: u64) {
+        let under_way = self.until_ms.load(Ordering::Relaxed) > now_ms;
+        let writes_only = writes_only && (!under_way || self.writes_only.load(Ordering::Relaxed));
+        self.writes_only.store(writes_only, Ordering::Relaxed);
+        if under_way {
+            self.until_ms.fetch_max(until_ms, Ordering::Release);
+        } else {
+            self.until_ms.store(until_ms, Ordering::Release);
+        }
+    }
+
+    pub(crate) fn end(&self) {
+        self.until_ms.store(0, Ordering::Release);
+    }
+
+    /// When the pause ends that holds a command back, in ms after the start. Costs a load where nothing is paused.
+    pub(crate) fn holds(&self, spec: &CommandSpec, writes_queued: bool, now_ms: impl FnOnce() -> u64) -> Option<u64> {
+        let until_ms = self.until_ms.load(Ordering::Acquire);
+        if until_ms == 0 || until_ms <= now_ms() {
+            return None;
+        }
+        if matches!(spec.handler, Handler::Session(SessionCommand::Client)) {
+            return None;
+        }
+        let may_write = || {
+            let scripted = spec.flags.has(Flags::SCRIPT) && !spec.flags.has(Flags::READONLY);
+            let published = matches!(
+                spec.handler,
+                Handler::Session(
+                    SessionCommand::Publish
+                        | SessionCommand::Spublish
+                        | SessionCommand::Script
+                        | SessionCommand::Function
+                )
+            );
+            spec.flags.has(Flags::WRITE) || scripted || published || writes_queued
+        };
+        (!self.writes_only.load(Ordering::Relaxed) || may_write()).then_some(until_ms)
+    }
+}

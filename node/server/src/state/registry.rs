@@ -1,0 +1,587 @@
+//! All connections of this process, for CLIENT LIST, CLIENT KILL, limits and lingering.
+//!
+//! Owns what other threads may know of a connection, and the way to reach it. The connection's task shares a [`Client`] with the threads
+//! that list or close connections; the task writes it. Also owns the sum of the memory that clients hold, and chooses the clients that are
+//! closed when the sum is too large.
+
+use std::collections::BTreeMap;
+use std::fmt::{self, Write as _};
+use std::net::{IpAddr, SocketAddr};
+use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU8, AtomicU16, AtomicU64, AtomicUsize, Ordering, fence};
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+use futures::task::AtomicWaker;
+use parking_lot::Mutex;
+use ringmaster_engine::{CommandSpec, commands};
+use ringmaster_replica::Mono;
+use ringmaster_runtime::env::boot_now;
+
+use super::acl::DEFAULT;
+use super::mail::Mail;
+use super::retirement::{ClientPauses, SHORTEST_PAUSE_MS};
+use super::stats::row_of;
+use super::unblock::Block;
+
+/// How many bytes of a client's requests are read ahead while none of them is executed.
+pub(crate) const READ_AHEAD_BYTES_MAX: usize = 64 << 10;
+
+/// All connections of this process.
+#[derive(Debug, Default)]
+pub(crate) struct Registry {
+    last_id: AtomicU64,
+    /// How many connections take one of the places that there are for clients, and how many take none.
+    count: AtomicUsize,
+    introduced: AtomicUsize,
+    clients: Mutex<BTreeMap<u64, Arc<Client>>>,
+    memory: Arc<Memory>,
+    /// When a connection with TLS last ended.
+    tls_ended: Mutex<Option<Mono>>,
+}
+
+/// The memory that all clients hold together.
+#[derive(Debug, Default)]
+struct Memory {
+    bytes: AtomicUsize,
+    /// The part of it that belongs to clients which were asked to close because the sum was too large.
+    leaving_bytes: AtomicUsize,
+    evicted: AtomicU64,
+}
+
+impl Registry {
+    /// Takes a connection in, unless there are `connections_max` already.
+    pub(crate) fn admit(
+        self: &Arc<Self>,
+        addr: SocketAddr,
+        laddr: SocketAddr,
+        now_ms: u64,
+        connections_max: usize,
+    ) -> Option<Registration> {
+        let admitted = self.count.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |count| {
+            (count < connections_max).then(|| count.saturating_add(1))
+        });
+        admitted.ok()?;
+        let id = self.last_id.fetch_add(1, Ordering::Relaxed).saturating_add(1);
+        let client = Arc::new(Client::new(id, addr, laddr, now_ms, Arc::clone(&self.memory)));
+        self.clients.lock().insert(id, Arc::clone(&client));
+        Some(Registration { registry: Arc::clone(self), client })
+    }
+
+    pub(crate) fn count(&self) -> usize {
+        self.count.load(Ordering::Relaxed).saturating_add(self.introduced.load(Ordering::Relaxed))
+    }
+
+    /// Notes for whom the member at the other end of a connection speaks. That client has its place there, and takes none here, unless `introduced_max`
+    /// have none already.
+    pub(crate) fn introduce(&self, client: &Client, origin: SocketAddr, introduced_max: usize) {
+        client.addr.speaks_for(origin);
+        let is_possible = self.introduced.load(Ordering::Relaxed) < introduced_max;
+        if is_possible && !client.is_introduced.swap(true, Ordering::Relaxed) {
+            self.introduced.fetch_add(1, Ordering::Relaxed);
+            self.count.fetch_sub(1, Ordering::Relaxed);
+        }
+    }
+
+    /// The memory that all clients hold together, in bytes.
+    pub(crate) fn memory_bytes(&self) -> usize {
+        self.memory.bytes.load(Ordering::Relaxed)
+    }
+
+    /// How many clients were closed because all of them together held too much memory.
+    pub(crate) fn evicted(&self) -> u64 {
+        self.memory.evicted.load(Ordering::Relaxed)
+    }
+
+    /// Closes the clients that hold most, until the others together hold at most `bytes_max`. 0 means no limit.
+    #[inline]
+    pub(crate) fn keep_within(&self, bytes_max: usize) {
+        let stays = || self.memory_bytes().saturating_sub(self.memory.leaving_bytes.load(Ordering::Relaxed));
+        if bytes_max > 0 && stays() > bytes_max {
+            self.evict_until(|| stays() <= bytes_max);
+        }
+    }
+
+    #[cold]
+    fn evict_until(&self, is_enough: impl Fn() -> bool) {
+        // The lock is held to the end, so that two threads do not close two clients for the same excess.
+        let clients = self.clients.lock();
+        let mut largest: Vec<(usize, &Arc<Client>)> = clients
+            .values()
+            .filter(|client| client.may_be_evicted())
+            .map(|client| (client.held_bytes(), client))
+            .collect();
+        largest.sort_unstable_by_key(|(bytes, client)| (*bytes, client.id));
+        while let Some((bytes, client)) = largest.pop()
+            && !is_enough()
+        {
+            client.leaves_with.store(bytes, Ordering::Relaxed);
+            self.memory.leaving_bytes.fetch_add(bytes, Ordering::Relaxed);
+            self.memory.evicted.fetch_add(1, Ordering::Relaxed);
+            tracing::warn!(id = client.id, addr = %client.addr, bytes, "closed: clients hold too much memory together");
+            client.ask_to_close();
+        }
+    }
+
+    pub(crate) fn find(&self, id: u64) -> Option<Arc<Client>> {
+        self.clients.lock().get(&id).cloned()
+    }
+
+    /// All clients, in the order in which they connected.
+    pub(crate) fn all(&self) -> Vec<Arc<Client>> {
+        self.clients.lock().values().cloned().collect()
+    }
+
+    /// Pokes the connections that listen to changes of the member's role.
+    pub(crate) fn poke_role_listeners(&self) {
+        self.clients
+            .lock()
+            .values()
+            .filter(|client| client.listens_to_role.load(Ordering::SeqCst))
+            .for_each(|c| c.poke());
+    }
+
+    pub(crate) fn over_tls(&self) -> usize {
+        self.clients.lock().values().filter(|client| client.over_tls.load(Ordering::Relaxed)).count()
+    }
+
+    /// The same, but at least 1 if such a connection has ended in the last `within_ms`.
+    pub(crate) fn lately_over_tls(&self, within_ms: u64) -> usize {
+        let open = self.over_tls();
+        let has_ended = self.tls_ended.lock().is_some_and(|ended| boot_now().ms_since(ended) < within_ms);
+        open.max(has_ended.into())
+    }
+
+    /// How many connections wait for the member's role, for acknowledgements or for data.
+    pub(crate) fn blocked(&self) -> usize {
+        self.clients.lock().values().filter(|client| client.blocked.load(Ordering::Relaxed)).count()
+    }
+}
+
+/// A connection's place in the registry. The connection leaves the registry when this is dropped.
+#[derive(Debug)]
+pub(crate) struct Registration {
+    registry: Arc<Registry>,
+    pub(crate) client: Arc<Client>,
+}
+
+impl Drop for Registration {
+    fn drop(&mut self) {
+        if self.client.over_tls.load(Ordering::Relaxed) {
+            *self.registry.tls_ended.lock() = Some(boot_now());
+        }
+        self.registry.clients.lock().remove(&self.client.id);
+        let Registry { count, introduced, .. } = &*self.registry;
+        let counted = if self.client.is_introduced.load(Ordering::Relaxed) { introduced } else { count };
+        counted.fetch_sub(1, Ordering::Relaxed);
+        let memory = &self.client.memory;
+        self.client.hold(0);
+        memory.leaving_bytes.fetch_sub(self.client.leaves_with.load(Ordering::Relaxed), Ordering::Relaxed);
+    }
+}
+
+impl Drop for Client {
+    fn drop(&mut self) {
+        // Messages that were sent to the client after its connection had ended.
+        self.count_bytes(self.mail.bytes().wrapping_neg());
+    }
+}
+
+/// What is known of one connection outside its own task.
+#[derive(Debug)]
+pub(crate) struct Client {
+    pub(crate) id: u64,
+    pub(crate) addr: ClientAddr,
+    pub(crate) laddr: SocketAddr,
+    connected_ms: u64,
+    last_command_ms: AtomicU64,
+    /// How long the client's last pause between two commands was; 0 before its first one.
+    last_pause_ms: AtomicU64,
+    /// The row of its last command in the table of commands, plus one; 0 before its first command.
+    last_command: AtomicU16,
+    close: AtomicBool,
+    /// Since when the peer neither takes the bytes that wait for it nor sends any, plus one; 0 if it does.
+    stalled_ms: AtomicU64,
+    memory: Arc<Memory>,
+    /// The bytes that the connection's task holds. Its mail is counted apart.
+    own_bytes: AtomicUsize,
+    /// The bytes that its script uses.
+    script_bytes: AtomicUsize,
+    /// The bytes that the client held when it was closed for holding too much; 0 if it was not.
+    leaves_with: AtomicUsize,
+    /// Set by CLIENT NO-EVICT.
+    stays: AtomicBool,
+    /// Wakes the connection's task.
+    waker: AtomicWaker,
+    pub(crate) over_tls: AtomicBool,
+    /// It came to the port at which the whole cluster looks like one server, although cluster mode is on.
+    pub(crate) at_proxy_port: AtomicBool,
+    /// Another member forwards its requests, and it takes no client's place here.
+    is_introduced: AtomicBool,
+    pub(crate) shown: Shown,
+    pub(crate) names: Mutex<Names>,
+    /// The client has long been idle: its buffers are to be freed.
+    is_to_shrink: AtomicBool,
+    /// Whether the front request waits: for the member's role, for acknowledgements or for data.
+    pub(crate) blocked: AtomicBool,
+    pub(crate) block: Block,
+    pub(crate) mail: Mail,
+    /// Another thread did something that the connection has to look at.
+    poked: AtomicBool,
+    /// Whether the connection is also poked when the member's role changes.
+    listens_to_role: AtomicBool,
+}
+
+/// Where a client is. Another member may be in between.
+#[derive(Debug)]
+pub(crate) struct ClientAddr {
+    peer: SocketAddr,
+    origin: OnceLock<SocketAddr>,
+}
+
+impl ClientAddr {
+    /// The peer is a member that forwards the requests of a client, which is there.
+    fn speaks_for(&self, origin: SocketAddr) {
+        let _first_wins = self.origin.set(origin);
+    }
+
+    pub(crate) fn shown(&self) -> SocketAddr {
+        self.origin.get().copied().unwrap_or(self.peer)
+    }
+
+    pub(crate) fn ip(&self) -> IpAddr {
+        self.shown().ip()
+    }
+}
+
+impl fmt::Display for ClientAddr {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}", self.shown())
+    }
+}
+
+/// What CLIENT LIST shows and the connection's task keeps up to date.
+#[derive(Debug)]
+pub(crate) struct Shown {
+    pub(crate) db: AtomicU8,
+    pub(crate) resp: AtomicU8,
+    pub(crate) readonly: AtomicBool,
+    /// Whether its reads count as uses of their keys.
+    pub(crate) touches: AtomicBool,
+    /// Whether it sees every command.
+    pub(crate) monitors: AtomicBool,
+    /// How many commands MULTI has queued; -1 outside of MULTI.
+    pub(crate) multi: AtomicI64,
+    pub(crate) watched: AtomicUsize,
+    pub(crate) channels: AtomicUsize,
+    pub(crate) patterns: AtomicUsize,
+    pub(crate) shard_channels: AtomicUsize,
+    pub(crate) query_bytes: AtomicUsize,
+    /// Unused room in the buffer of requests.
+    pub(crate) query_free_bytes: AtomicUsize,
+    pub(crate) multi_bytes: AtomicUsize,
+    /// Bytes of replies that wait to be sent.
+    pub(crate) reply_bytes: AtomicUsize,
+}
+
+/// The memory that a connection's task holds, in bytes.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Holdings {
+    pub(crate) query: usize,
+    pub(crate) query_free: usize,
+    pub(crate) multi: usize,
+    pub(crate) replies: usize,
+    /// All of the above, and everything else.
+    pub(crate) total: usize,
+}
+
+/// The names that clients give themselves, and their user.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Names {
+    /// The user that the client is authenticated as.
+    pub(crate) user: Vec<u8>,
+    pub(crate) name: String,
+    pub(crate) lib_name: String,
+    pub(crate) lib_ver: String,
+}
+
+impl Client {
+    fn new(id: u64, addr: SocketAddr, laddr: SocketAddr, now_ms: u64, memory: Arc<Memory>) -> Self {
+        Self {
+            id,
+            addr: ClientAddr { peer: addr, origin: OnceLock::new() },
+            laddr,
+            connected_ms: now_ms,
+            last_command_ms: AtomicU64::new(now_ms),
+            last_pause_ms: AtomicU64::new(0),
+            last_command: AtomicU16::new(0),
+            close: AtomicBool::new(false),
+            stalled_ms: AtomicU64::new(0),
+            memory,
+            own_bytes: AtomicUsize::new(0),
+            script_bytes: AtomicUsize::new(0),
+            leaves_with: AtomicUsize::new(0),
+            stays: AtomicBool::new(false),
+            waker: AtomicWaker::new(),
+            over_tls: AtomicBool::new(false),
+            at_proxy_port: AtomicBool::new(false),
+            is_introduced: AtomicBool::new(false),
+            shown: Shown {
+                db: AtomicU8::new(0),
+                resp: AtomicU8::new(2),
+                readonly: AtomicBool::new(false),
+                touches: AtomicBool::new(true),
+                monitors: AtomicBool::new(false),
+                multi: AtomicI64::new(-1),
+                watched: AtomicUsize::new(0),
+                channels: AtomicUsize::new(0),
+                patterns: AtomicUsize::new(0),
+                shard_channels: AtomicUsize::new(0),
+                query_bytes: AtomicUsize::new(0),
+                query_free_bytes: AtomicUsize::new(0),
+                multi_bytes: AtomicUsize::new(0),
+                reply_bytes: AtomicUsize::new(0),
+            },
+            names: Mutex::new(Names { user: DEFAULT.to_vec(), ..Names::default() }),
+            is_to_shrink: AtomicBool::new(false),
+            blocked: AtomicBool::new(false),
+            block: Block::default(),
+            mail: Mail::default(),
+            poked: AtomicBool::new(false),
+            listens_to_role: AtomicBool::new(false),
+        }
+    }
+
+    /// Asks the connection to end, whatever it is doing.
+    pub(crate) fn ask_to_close(&self) {
+        self.close.store(true, Ordering::SeqCst);
+        self.waker.wake();
+    }
+
+    pub(crate) fn is_to_close(&self) -> bool {
+        self.close.load(Ordering::SeqCst)
+    }
+
+    /// Makes the task that polls now the one that is woken from now on.
+    pub(crate) fn register(&self, waker: &std::task::Waker) {
+        self.waker.register(waker);
+    }
+
+    pub(crate) fn wake(&self) {
+        self.waker.wake();
+    }
+
+    /// Has the connection look at what other threads did.
+    pub(crate) fn poke(&self) {
+        self.poked.store(true, Ordering::SeqCst);
+        self.waker.wake();
+    }
+
+    pub(crate) fn is_poked(&self) -> bool {
+        self.poked.load(Ordering::Relaxed)
+    }
+
+    /// Whether the connection waits and its peer has sent more than is read meanwhile. Then no read shows that the peer has gone.
+    pub(crate) fn is_deaf(&self) -> bool {
+        self.blocked.load(Ordering::Relaxed) && self.shown.query_bytes.load(Ordering::Relaxed) >= READ_AHEAD_BYTES_MAX
+    }
+
+    /// Takes the poke. To be called before the connection looks at its cause.
+    pub(crate) fn take_poke(&self) -> bool {
+        self.is_poked() && self.poked.swap(false, Ordering::SeqCst)
+    }
+
+    /// Has the connection free buffers that hold nothing, if it has any.
+    pub(crate) fn ask_to_shrink(&self) {
+        if self.shown.query_free_bytes.load(Ordering::Relaxed) > 0 {
+            self.is_to_shrink.store(true, Ordering::SeqCst);
+            self.poke();
+        }
+    }
+
+    pub(crate) fn take_wish_to_shrink(&self) -> bool {
+        self.is_to_shrink.swap(false, Ordering::SeqCst)
+    }
+
+    /// From now on the connection is poked when the member's role changes. To be called before the role is read.
+    pub(crate) fn listen_to_role(&self) {
+        self.listens_to_role.store(true, Ordering::SeqCst);
+        fence(Ordering::SeqCst);
+    }
+
+    pub(crate) fn note_command(&self, spec: &'static CommandSpec, now_ms: u64) {
+        let idle_ms = self.idle_ms(now_ms);
+        if idle_ms >= SHORTEST_PAUSE_MS {
+            self.last_pause_ms.store(idle_ms, Ordering::Relaxed);
+        }
+        self.last_command_ms.store(now_ms, Ordering::Relaxed);
+        self.note_name(spec);
+    }
+
+    /// Notes which command `CLIENT LIST` and `ACL LOG` show.
+    pub(crate) fn note_name(&self, spec: &'static CommandSpec) {
+        let row = u16::try_from(row_of(spec)).unwrap_or(u16::MAX);
+        self.last_command.store(row.saturating_add(1), Ordering::Relaxed);
+    }
+
+    /// Notes that a wait has ended: being served counts as activity.
+    pub(crate) fn note_end_of_wait(&self, now_ms: u64) {
+        self.last_command_ms.store(now_ms, Ordering::Relaxed);
+    }
+
+    fn last_command(&self) -> Option<&'static CommandSpec> {
+        let row = self.last_command.load(Ordering::Relaxed).checked_sub(1)?;
+        commands().nth(usize::from(row))
+    }
+
+    /// Notes that the peer does not take the bytes that are to be written.
+    pub(crate) fn note_stall(&self, now_ms: u64) {
+        if self.stalled_ms.load(Ordering::Relaxed) == 0 {
+            self.stalled_ms.store(now_ms.saturating_add(1), Ordering::Relaxed);
+        }
+    }
+
+    /// Notes that the peer took some bytes, or sent some.
+    pub(crate) fn note_progress(&self) {
+        if self.stalled_ms.load(Ordering::Relaxed) != 0 {
+            self.stalled_ms.store(0, Ordering::Relaxed);
+        }
+    }
+
+    /// For how many milliseconds the peer has neither taken the bytes that are to be written nor sent any.
+    pub(crate) fn stalled_ms(&self, now_ms: u64) -> u64 {
+        match self.stalled_ms.load(Ordering::Relaxed) {
+            0 => 0,
+            since => now_ms.saturating_add(1).saturating_sub(since),
+        }
+    }
+
+    /// Notes how much the connection's task holds, for CLIENT LIST and for the sum of all clients.
+    pub(crate) fn note_holdings(&self, Holdings { query, query_free, multi, replies, total }: Holdings) {
+        self.shown.query_bytes.store(query, Ordering::Relaxed);
+        self.shown.query_free_bytes.store(query_free, Ordering::Relaxed);
+        self.shown.multi_bytes.store(multi, Ordering::Relaxed);
+        self.shown.reply_bytes.store(replies, Ordering::Relaxed);
+        self.hold(total);
+    }
+
+    fn hold(&self, bytes: usize) {
+        // Only the connection's task writes `own_bytes`. All threads share the sum, so it is written only after a change: buffers rarely
+        // grow or shrink.
+        let before = self.own_bytes.load(Ordering::Relaxed);
+        if before != bytes {
+            self.own_bytes.store(bytes, Ordering::Relaxed);
+            self.count_bytes(bytes.wrapping_sub(before));
+        }
+    }
+
+    /// Notes how many bytes the client's script uses; 0 once the script has ended.
+    pub(crate) fn note_script(&self, bytes: usize) {
+        let before = self.script_bytes.swap(bytes, Ordering::Relaxed);
+        self.count_bytes(bytes.wrapping_sub(before));
+    }
+
+    /// Adds to the memory that all clients hold. A decrease is added by wrapping around.
+    pub(crate) fn count_bytes(&self, added: usize) {
+        self.memory.bytes.fetch_add(added, Ordering::Relaxed);
+    }
+
+    /// How many bytes the client makes this member hold.
+    pub(crate) fn held_bytes(&self) -> usize {
+        let own = self.own_bytes.load(Ordering::Relaxed).saturating_add(self.script_bytes.load(Ordering::Relaxed));
+        own.saturating_add(self.mail.bytes())
+    }
+
+    /// How many bytes its script uses at present.
+    pub(crate) fn script_bytes(&self) -> usize {
+        self.script_bytes.load(Ordering::Relaxed)
+    }
+
+    /// Whether the client was closed because of the memory that it held.
+    pub(crate) fn is_evicted(&self) -> bool {
+        self.leaves_with.load(Ordering::Relaxed) > 0
+    }
+
+    pub(crate) fn set_stays(&self, stays: bool) {
+        self.stays.store(stays, Ordering::Relaxed);
+    }
+
+    pub(crate) fn stays(&self) -> bool {
+        self.stays.load(Ordering::Relaxed)
+    }
+
+    fn may_be_evicted(&self) -> bool {
+        !self.stays.load(Ordering::Relaxed) && !self.is_to_close()
+    }
+
+    pub(crate) fn idle_ms(&self, now_ms: u64) -> u64 {
+        now_ms.saturating_sub(self.last_command_ms.load(Ordering::Relaxed))
+    }
+
+    pub(crate) fn pauses(&self, now_ms: u64) -> ClientPauses {
+        let last_ms = self.last_pause_ms.load(Ordering::Relaxed);
+        ClientPauses {
+            present: Duration::from_millis(self.idle_ms(now_ms)),
+            last: (last_ms > 0).then(|| Duration::from_millis(last_ms)),
+        }
+    }
+
+    pub(crate) fn age_ms(&self, now_ms: u64) -> u64 {
+        now_ms.saturating_sub(self.connected_ms)
+    }
+
+    pub(crate) fn is_subscriber(&self) -> bool {
+        let Shown { channels, patterns, shard_channels, .. } = &self.shown;
+        [channels, patterns, shard_channels].iter().any(|count| count.load(Ordering::Relaxed) > 0)
+    }
+
+    /// One line of CLIENT LIST, without its line break.
+    pub(crate) fn describe(&self, now_ms: u64) -> String {
+        let names = self.names.lock().clone();
+        let shown = &self.shown;
+        let readonly = shown.readonly.load(Ordering::Relaxed);
+        let multi = shown.multi.load(Ordering::Relaxed);
+        let states = [
+            ('O', shown.monitors.load(Ordering::Relaxed)),
+            ('P', self.is_subscriber()),
+            ('x', multi >= 0),
+            ('b', self.block.is_waiting()),
+            ('r', readonly),
+            ('e', self.stays.load(Ordering::Relaxed)),
+            ('T', !shown.touches.load(Ordering::Relaxed)),
+        ];
+        let mut flags: String = states.into_iter().filter(|(_, holds)| *holds).map(|(flag, _)| flag).collect();
+        if flags.is_empty() {
+            flags.push('N');
+        }
+        let command = self.last_command().map_or("NULL", |spec| spec.name);
+        let mut line = String::with_capacity(320);
+        // Writing to a string does not fail.
+        let _ = write!(
+            line,
+            "id={} addr={} laddr={} fd=0 name={} age={} idle={} flags={flags} db={} sub={} psub={} ssub={} multi={multi} watch={} \
+             qbuf={} qbuf-free={} argv-mem=0 multi-mem={} rbs=0 rbp=0 obl=0 oll=0 omem={} tot-mem={} events=r cmd={command} \
+             user={} redir=-1 resp={} lib-name={} lib-ver={}",
+            self.id,
+            self.addr,
+            self.laddr,
+            names.name,
+            self.age_ms(now_ms) / 1_000,
+            self.idle_ms(now_ms) / 1_000,
+            shown.db.load(Ordering::Relaxed),
+            shown.channels.load(Ordering::Relaxed),
+            shown.patterns.load(Ordering::Relaxed),
+            shown.shard_channels.load(Ordering::Relaxed),
+            shown.watched.load(Ordering::Relaxed),
+            shown.query_bytes.load(Ordering::Relaxed),
+            shown.query_free_bytes.load(Ordering::Relaxed),
+            shown.multi_bytes.load(Ordering::Relaxed),
+            shown.reply_bytes.load(Ordering::Relaxed).saturating_add(self.mail.bytes()),
+            self.held_bytes(),
+            String::from_utf8_lossy(&names.user),
+            shown.resp.load(Ordering::Relaxed),
+            names.lib_name,
+            names.lib_ver,
+        );
+        line
+    }
+}

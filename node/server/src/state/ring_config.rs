@@ -1,0 +1,259 @@
+//! Settings and users that clients change for all members: the way of `CONFIG SET` and `ACL SETUSER` to the ring, and from the ring into this member.
+//!
+//! Owns what of the ring's [`Config`] and [`Users`] is in force here, and what held before the ring named it. In: changes that a client asks for, and
+//! rings. Out: a proposal to the ring, and settings and users of this member. Changes are never made on the way to the ring: a member that proposed
+//! one makes it when it comes back, as every other member does. Those of transactions are the exception ([`owed`]).
+
+mod owed;
+mod users;
+
+pub(crate) use owed::hand_over_settings;
+pub(crate) use users::hand_over_users;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::rc::Rc;
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use ringmaster_ring::{
+    Author, Command, Config, ConfigChange, Feature, Generation, Rejection, Ring, RingEpoch, Users, Version,
+};
+use ringmaster_runtime::control_plane::Proposed;
+use tokio::sync::Notify;
+
+use super::Shared;
+use super::config::{self, Change};
+use super::options::ServeConfig;
+use super::registry::Client;
+use super::thread::Thread;
+
+/// How long a proposal waits that found no leader.
+const WITHOUT_LEADER: Duration = Duration::from_secs(1);
+
+#[derive(Default)]
+pub(crate) struct RingConfig {
+    in_force: Mutex<InForce>,
+    owes_more: Notify,
+}
+
+#[derive(Default)]
+struct InForce {
+    /// The newest ring that was looked at.
+    ring: Option<(Generation, RingEpoch)>,
+    config: Config,
+    users: Arc<Users>,
+    buckets: Arc<ringmaster_ring::Buckets>,
+    /// What settings of the ring had as their values here before the ring named them.
+    defaults: BTreeMap<&'static str, String>,
+    /// Settings that hold here, and that the ring is still to take.
+    owed: BTreeMap<String, String>,
+    /// Clients whose changes are committed, but in no ring that came here yet.
+    waiting: Vec<Arc<Client>>,
+    /// Clients who delete users. Who deletes itself is told so before its connection ends.
+    deleting: Vec<(u64, Weak<Proposal>)>,
+}
+
+/// A change on its way.
+#[derive(Debug)]
+pub(crate) struct Proposal {
+    command: Command,
+    outcome: Mutex<Option<Proposed>>,
+}
+
+/// How far a change is.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum Standing {
+    /// It holds for all members.
+    Holds,
+    /// The client is poked when there is something new.
+    UnderWay,
+    Refused(String),
+}
+
+impl InForce {
+    /// How far the change is that a request has asked for; none where it is to be decided, for the first time or anew.
+    fn standing(&mut self, client: &Arc<Client>, under_way: &mut Option<Arc<Proposal>>) -> Option<Standing> {
+        let proposal = under_way.take()?;
+        let outcome = proposal.outcome.lock();
+        let waits_for_ring = match &*outcome {
+            None => false,
+            Some(Proposed::Applied(epoch)) if self.ring.is_some_and(|(_, seen)| seen >= *epoch) => {
+                return Some(Standing::Holds);
+            }
+            Some(Proposed::Applied(_)) => true,
+            // Somebody else made a change at the same time: this one is decided anew on the ring that says so.
+            Some(Proposed::Rejected(Rejection::StaleVersion { now, .. })) if self.version(&proposal.command) < *now => {
+                true
+            }
+            Some(Proposed::Rejected(Rejection::StaleVersion { .. })) => return None,
+            Some(Proposed::Rejected(rejection)) => return Some(Standing::Refused(rejection.to_string())),
+            Some(Proposed::Unknown) if self.holds(&proposal.command) => return Some(Standing::Holds),
+            Some(Proposed::Unknown) => {
+                return Some(Standing::Refused("the ring has no leader at present: try again".to_owned()));
+            }
+        };
+        if waits_for_ring {
+            self.waiting.push(Arc::clone(client));
+        }
+        drop(outcome);
+        *under_way = Some(proposal);
+        Some(Standing::UnderWay)
+    }
+
+    /// The version of what a command changes.
+    fn version(&self, command: &Command) -> Version {
+        if matches!(command, Command::Users(_)) { self.users.version } else { self.config.version }
+    }
+
+    fn holds(&self, command: &Command) -> bool {
+        match command {
+            Command::Config(change) => self.config.holds(change.author, &change.settings),
+            Command::Users(change) => self.users.holds(change),
+            _ => false,
+        }
+    }
+
+    /// What the ring has to take of a client's changes, or why it will not.
+    fn news(
+        &self,
+        shared: &Shared,
+        config: &ServeConfig,
+        changes: &[Change],
+    ) -> Result<BTreeMap<String, String>, Rejection> {
+        // Applications set the same at each start, and the resource may have written it otherwise.
+        let holds = |change: &Change| {
+            let set = self.config.settings.get(change.name).filter(|_| !self.owed.contains_key(change.name));
+            set.is_some_and(|set| Change::parse(shared, config, change.name, &set.value).as_ref() == Ok(change))
+        };
+        // What is not made holds as it is, at every member.
+        let settings = changes.iter().filter(|change| change.is_made() && !holds(change));
+        let settings: BTreeMap<String, String> =
+            settings.map(|change| (change.name.to_owned(), change.value.clone())).collect();
+        match settings.keys().find(|name| self.config.is_of_resource(name)) {
+            Some(name) => Err(Rejection::SetByResource { name: name.clone() }),
+            None => Ok(settings),
+        }
+    }
+
+    /// Makes a change, and keeps what held before the first one.
+    fn make(&mut self, shared: &Shared, config: &ServeConfig, change: &Change) {
+        if !self.defaults.contains_key(change.name)
+            && let Some(value) = config::all(shared, config).remove(change.name)
+        {
+            self.defaults.insert(change.name, value);
+        }
+        change.make(shared);
+    }
+
+    /// Gives a setting the ring's value, or its default where the ring has none.
+    fn follow_ring(&mut self, shared: &Shared, config: &ServeConfig, name: &str) {
+        match self.config.settings.get(name).map(|set| Change::parse(shared, config, name, &set.value)) {
+            Some(Ok(change)) => self.make(shared, config, &change),
+            // A later version knows it.
+            Some(Err(refusal)) => tracing::warn!(%name, ?refusal, "a setting of the ring does not hold here"),
+            None => {
+                if let Some((name, value)) = self.defaults.remove_entry(name) {
+                    Change { name, value }.make(shared);
+                }
+            }
+        }
+    }
+}
+
+impl RingConfig {
+    /// Has the ring take a client's changes over, and says how far that is. To be called again with the same changes while they are under way.
+    pub(crate) fn change(
+        &self,
+        shared: &Shared,
+        config: &ServeConfig,
+        changes: &[Change],
+        client: &Arc<Client>,
+        under_way: &mut Option<Arc<Proposal>>,
+    ) -> Standing {
+        let mut in_force = self.in_force.lock();
+        if let Some(standing) = in_force.standing(client, under_way) {
+            return standing;
+        }
+        let settings = match in_force.news(shared, config, changes) {
+            Ok(settings) if settings.is_empty() => return Standing::Holds,
+            Ok(settings) => settings,
+            Err(rejection) => return Standing::Refused(rejection.to_string()),
+        };
+        let change = ConfigChange { if_version: in_force.config.version, author: Author::Client, settings };
+        drop(in_force);
+        *under_way = Some(shared.propose(Command::Config(change), client));
+        Standing::UnderWay
+    }
+
+    /// Puts in force what a ring says, unless a newer one has been looked at.
+    pub(crate) fn take(&self, shared: &Shared, config: &ServeConfig, ring: &Ring) {
+        let mut in_force = self.in_force.lock();
+        let version = Some((ring.generation, ring.epoch));
+        if in_force.ring >= version {
+            return;
+        }
+        let is_first = in_force.ring.is_none();
+        in_force.ring = version;
+        in_force.waiting.drain(..).for_each(|client| client.poke());
+        in_force.take_users(shared, &ring.users, is_first);
+        super::buckets::take(shared, &std::mem::replace(&mut in_force.buckets, Arc::clone(&ring.buckets)), ring);
+        if in_force.config == ring.config {
+            return;
+        }
+        let former = std::mem::replace(&mut in_force.config, ring.config.clone());
+        let differs = |name: &&String| {
+            let [before, now] = [&former, &ring.config].map(|it| it.settings.get(*name).map(|set| &set.value));
+            before != now
+        };
+        let mut due: BTreeSet<String> =
+            former.settings.keys().chain(ring.config.settings.keys()).filter(differs).cloned().collect();
+        due.extend(in_force.settle());
+        due.retain(|name| !in_force.owed.contains_key(name));
+        due.iter().for_each(|name| in_force.follow_ring(shared, config, name));
+    }
+}
+
+/// Puts in force what each ring says, for as long as the thread lives.
+pub(crate) async fn follow(thread: Rc<Thread>) {
+    let Some(mut rings) = thread.shared.rings.get().cloned() else { return };
+    loop {
+        take_newest(&thread);
+        if rings.changed().await.is_err() {
+            return;
+        }
+    }
+}
+
+/// Puts in force what the newest ring says: before the first client is served, and after each change.
+pub(crate) fn take_newest(thread: &Thread) {
+    if let Some(topology) = thread.rings.newest() {
+        thread.shared.ring_config.take(&thread.shared, &thread.config, &topology.ring);
+    }
+}
+
+impl std::fmt::Debug for RingConfig {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("RingConfig").finish_non_exhaustive()
+    }
+}
+
+impl Shared {
+    /// Whether changes go through a ring. An older ring has no place for them: then each member has its own.
+    pub(crate) fn shares_config(&self, ring: &Ring) -> bool {
+        self.control().takes_proposals() && ring.has(Feature::SharedConfig)
+    }
+
+    fn propose(&self, command: Command, client: &Arc<Client>) -> Arc<Proposal> {
+        let proposal = Arc::new(Proposal { command: command.clone(), outcome: Mutex::default() });
+        if self.control().takes_proposals() {
+            let (proposal, client) = (Arc::clone(&proposal), Arc::clone(client));
+            let answer = move |proposed| {
+                *proposal.outcome.lock() = Some(proposed);
+                client.poke();
+            };
+            self.control().propose(command, Box::new(answer));
+        }
+        proposal
+    }
+}

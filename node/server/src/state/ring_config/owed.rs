@@ -1,0 +1,123 @@
+//! Settings that a transaction has changed. EXEC cannot wait for the ring, so they hold at this member at once, and it owes them to the ring.
+//!
+//! One task proposes all that is owed, again and again, until a ring has it. What the ring refuses for good is taken back here. Either way all
+//! members end up with the same.
+
+use std::collections::BTreeMap;
+use std::rc::Rc;
+
+use ringmaster_ring::{Author, Command, ConfigChange, Rejection, Ring};
+use ringmaster_runtime::control_plane::Proposed;
+use tokio::sync::oneshot;
+
+use super::{InForce, RingConfig, Standing, WITHOUT_LEADER};
+use crate::state::Shared;
+use crate::state::config::Change;
+use crate::state::options::ServeConfig;
+use crate::state::thread::Thread;
+
+impl RingConfig {
+    pub(crate) fn owes_any(&self, changes: &[Change]) -> bool {
+        let in_force = self.in_force.lock();
+        changes.iter().any(|change| in_force.owed.contains_key(change.name))
+    }
+
+    /// Makes changes here, and has the ring take them afterwards. They are never under way.
+    pub(crate) fn change_at_once(
+        &self,
+        shared: &Shared,
+        config: &ServeConfig,
+        ring: &Ring,
+        changes: &[Change],
+    ) -> Standing {
+        let mut in_force = self.in_force.lock();
+        let settings = match in_force.news(shared, config, changes) {
+            Ok(settings) if settings.is_empty() => return Standing::Holds,
+            Ok(settings) => settings,
+            Err(rejection) => return Standing::Refused(rejection.to_string()),
+        };
+        // Nobody could be told of a refusal later.
+        let trial =
+            ConfigChange { if_version: ring.config.version, author: Author::Client, settings: settings.clone() };
+        if let Err(rejection) = ring.apply(&Command::Config(trial)) {
+            return Standing::Refused(rejection.to_string());
+        }
+        for change in changes.iter().filter(|change| settings.contains_key(change.name)) {
+            in_force.make(shared, config, change);
+        }
+        in_force.owed.extend(settings);
+        self.owes_more.notify_one();
+        Standing::Holds
+    }
+
+    fn owed(&self) -> Option<ConfigChange> {
+        let in_force = self.in_force.lock();
+        let (if_version, settings) = (in_force.config.version, in_force.owed.clone());
+        (!settings.is_empty()).then_some(ConfigChange { if_version, author: Author::Client, settings })
+    }
+
+    /// Has settings follow the ring again that it has taken or refused, unless another value is owed by now.
+    fn release(&self, thread: &Thread, proposed: &BTreeMap<String, String>) {
+        let mut in_force = self.in_force.lock();
+        for (name, value) in proposed {
+            if in_force.owed.get(name) == Some(value) {
+                in_force.owed.remove(name);
+                in_force.follow_ring(&thread.shared, &thread.config, name);
+            }
+        }
+    }
+}
+
+impl InForce {
+    /// Forgets what the ring has taken or the resource has set, and returns the names. To be called only after the ring's settings have changed: until
+    /// then an earlier proposal of another value may still be committed.
+    pub(super) fn settle(&mut self) -> Vec<String> {
+        let is_settled = |(name, value): &(&String, &String)| {
+            self.config.settings.get(*name).is_some_and(|set| set.author == Author::Resource || set.value == **value)
+        };
+        let settled: Vec<String> = self.owed.iter().filter(is_settled).map(|(name, _)| name.clone()).collect();
+        self.owed.retain(|name, _| !settled.contains(name));
+        settled
+    }
+}
+
+/// Proposes what this member owes to the ring, for as long as the thread lives.
+pub(crate) async fn hand_over_settings(thread: Rc<Thread>) {
+    let Some(mut rings) = thread.shared.rings.get().cloned() else { return };
+    let ring_config = &thread.shared.ring_config;
+    loop {
+        rings.mark_unchanged();
+        super::take_newest(&thread);
+        let Some(change) = ring_config.owed().filter(|_| thread.shared.control().takes_proposals()) else {
+            ring_config.owes_more.notified().await;
+            continue;
+        };
+        let (answered, answer) = oneshot::channel();
+        thread
+            .shared
+            .control()
+            .propose(Command::Config(change.clone()), Box::new(move |proposed| drop(answered.send(proposed))));
+        match answer.await {
+            // The next ring that comes here may already have a later client's value, which must not be undone.
+            Ok(Proposed::Applied(epoch)) => {
+                while thread.rings.newest().is_none_or(|topology| topology.ring.epoch < epoch) {
+                    if rings.changed().await.is_err() {
+                        return;
+                    }
+                }
+                super::take_newest(&thread);
+                ring_config.release(&thread, &change.settings);
+            }
+            Ok(Proposed::Rejected(Rejection::StaleVersion { .. })) => {
+                if rings.changed().await.is_err() {
+                    return;
+                }
+            }
+            Ok(Proposed::Rejected(rejection)) => {
+                tracing::warn!(%rejection, "what a transaction has set with CONFIG SET is taken back");
+                ring_config.release(&thread, &change.settings);
+            }
+            Ok(Proposed::Unknown) | Err(_) => tokio::time::sleep(WITHOUT_LEADER).await,
+        }
+    }
+}

@@ -1,0 +1,429 @@
+//! Scripts that run on this member: where, for how long, and what ends them.
+//!
+//! A script runs on the thread that its request came to, on a stack of its own ([`Fibers`]). After each slice the script is suspended, and
+//! the thread serves its other connections before the script goes on. So a long script stops only the requests that need its lanes. These
+//! are parked. Once the script has taken longer than `busy_reply_threshold_ms`, they get the error BUSY. SCRIPT KILL ends a script, unless
+//! it has written. A long transaction is executed in slices, too.
+//!
+//! ```text
+//! Fibers    stacks, each for a connection that executes something long
+//! Slices    when other connections have their turns
+//! Runner    interpreters: one for each script that is under way on this thread
+//! Watch     one execution of a script, and what ends it
+//! ```
+
+use std::cell::{Cell, RefCell};
+use std::ops::Deref;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use ringmaster_engine::ScriptTxn;
+use ringmaster_replica::{Access, Admission, Gate, Mono};
+use ringmaster_runtime::env::boot_now;
+use ringmaster_script::{AfterRest, Fiber, Interpreter, Limits, Progress, Stack, Tick, rest};
+
+use super::registry::Client;
+use super::{REDIS_VERSION, Shared, tracking};
+
+pub(crate) const BUSY: &str = "BUSY Redis is busy running a script. You can only call SCRIPT KILL or SHUTDOWN NOSAVE.";
+const KILLED: &str = "Script killed by user with SCRIPT KILL.";
+const EVICTED: &str = "The script uses too much memory.";
+const IN_THE_WAY: &str = "The script takes too long for a member that has to follow its primary.";
+const ROLE_LOST: &str = "The script takes too long: another member serves its keys now.";
+/// For how long a script runs before other connections have their turn.
+const SLICE: Duration = Duration::from_micros(500);
+/// How many scripts may be under way on one thread.
+const AT_ONCE_MAX: usize = 4;
+/// For how long a script that has written nothing may keep a replica from applying what its primary sends.
+const IN_THE_WAY_MAX: Duration = Duration::from_millis(100);
+/// For how long a script that cannot begin anew, and has written nothing, may go on while another member serves its keys, or is about to.
+const WITHOUT_ROLE_MAX: Duration = Duration::from_secs(5);
+
+/// The scripts that run on this member.
+#[derive(Debug)]
+pub(crate) struct Scripts {
+    running: Mutex<Vec<Arc<Running>>>,
+    /// How many of these scripts have taken longer than the threshold.
+    busy: AtomicUsize,
+    busy_reply_threshold_ms: AtomicU64,
+    memory_bytes_max: AtomicUsize,
+}
+
+impl Default for Scripts {
+    fn default() -> Self {
+        Self {
+            running: Mutex::default(),
+            busy: AtomicUsize::new(0),
+            busy_reply_threshold_ms: AtomicU64::new(5_000),
+            memory_bytes_max: AtomicUsize::new(256 << 20),
+        }
+    }
+}
+
+/// A script that was suspended.
+#[derive(Debug)]
+struct Running {
+    wrote: AtomicBool,
+    kill: AtomicBool,
+    began: Mono,
+    /// The request, if it is for a function of a library.
+    function: Option<Vec<Vec<u8>>>,
+}
+
+/// Why no script was ended.
+pub(crate) enum NotKilled {
+    NoneRuns,
+    HasWritten,
+}
+
+impl Scripts {
+    pub(crate) fn configure(&self, busy_reply_threshold_ms: u64, memory_bytes_max: usize) {
+        self.busy_reply_threshold_ms.store(busy_reply_threshold_ms, Ordering::Relaxed);
+        self.memory_bytes_max.store(memory_bytes_max, Ordering::Relaxed);
+    }
+
+    /// How many bytes one script may hold.
+    pub(crate) fn memory_bytes_max(&self) -> usize {
+        self.memory_bytes_max.load(Ordering::Relaxed)
+    }
+
+    pub(crate) fn threshold_ms(&self) -> &AtomicU64 {
+        &self.busy_reply_threshold_ms
+    }
+
+    /// Whether a request gets the error BUSY if it is not permitted because of a script's lanes.
+    pub(crate) fn are_busy(&self) -> bool {
+        self.busy.load(Ordering::Relaxed) > 0
+    }
+
+    /// A request that runs a function and takes long, and for how long it has.
+    pub(crate) fn running_function(&self) -> Option<(Vec<Vec<u8>>, Duration)> {
+        let running = self.running.lock();
+        running.iter().find_map(|running| Some((running.function.clone()?, boot_now().since(running.began))))
+    }
+
+    /// Ends the scripts that take long and have not written.
+    pub(crate) fn kill(&self) -> Result<(), NotKilled> {
+        let running = self.running.lock();
+        if running.is_empty() {
+            return Err(NotKilled::NoneRuns);
+        }
+        let mut result = Err(NotKilled::HasWritten);
+        for script in running.iter().filter(|script| !script.wrote.load(Ordering::Acquire)) {
+            script.kill.store(true, Ordering::Release);
+            result = Ok(());
+        }
+        result
+    }
+}
+
+/// The stacks of one thread, for work that may be suspended.
+#[derive(Debug, Default)]
+pub(crate) struct Fibers {
+    idle: RefCell<Vec<Stack>>,
+    in_use: Cell<usize>,
+}
+
+impl Fibers {
+    /// Whether no further work can begin before other work ends.
+    pub(crate) fn are_taken(&self) -> bool {
+        self.in_use.get() >= AT_ONCE_MAX
+    }
+
+    /// Does work that may be suspended. Meanwhile other connections of this thread have their turns, and the network is polled.
+    ///
+    /// # Errors
+    /// There is no memory for a stack.
+    pub(crate) async fn run<T: 'static>(&self, work: impl FnOnce() -> T + 'static) -> std::io::Result<T> {
+        /// Counts a stack for as long as it is used.
+        struct Used<'a>(&'a Cell<usize>);
+        impl Drop for Used<'_> {
+            fn drop(&mut self) {
+                self.0.set(self.0.get().saturating_sub(1));
+            }
+        }
+        let idle = self.idle.borrow_mut().pop();
+        let stack = idle.map_or_else(Stack::new, Ok)?;
+        self.in_use.set(self.in_use.get().saturating_add(1));
+        let _used = Used(&self.in_use);
+        let mut fiber = Fiber::new(stack, work);
+        loop {
+            match fiber.go_on() {
+                Some(Progress::Done(result, stack)) => {
+                    self.idle.borrow_mut().push(stack);
+                    return Ok(result);
+                }
+                Some(Progress::HalfWay) => tokio::task::yield_now().await,
+                None => return Err(std::io::ErrorKind::Other.into()),
+            }
+        }
+    }
+}
+
+/// Something that is executed in slices, for as long as it holds lanes. Requests that could not have these lanes are woken afterwards.
+#[derive(Debug)]
+pub(crate) struct Slices<'a> {
+    shared: &'a Shared,
+    /// When the present slice was first checked. Most executions are never checked, and need no clock.
+    began: Option<Mono>,
+    has_rested: bool,
+}
+
+impl<'a> Slices<'a> {
+    pub(crate) fn new(shared: &'a Shared) -> Self {
+        Self { shared, began: None, has_rested: false }
+    }
+
+    pub(crate) fn is_over(&mut self, now: Mono) -> bool {
+        now.since(*self.began.get_or_insert(now)) >= SLICE
+    }
+
+    /// Lets other connections have their turns. The engine must know before that the execution rests, so that no thread waits for its
+    /// lanes.
+    pub(crate) fn rest(&mut self) -> AfterRest {
+        self.has_rested = true;
+        let actor = tracking::actor();
+        let next = rest();
+        tracking::set_actor(actor);
+        self.began = Some(boot_now());
+        next
+    }
+}
+
+impl Drop for Slices<'_> {
+    fn drop(&mut self) {
+        if self.has_rested {
+            self.shared.hub.wake();
+        }
+    }
+}
+
+/// One thread's interpreters.
+#[derive(Debug)]
+pub(crate) struct Runner {
+    shared: Arc<Shared>,
+    idle: RefCell<Vec<Rc<Kept>>>,
+}
+
+#[derive(Debug)]
+struct Kept {
+    interpreter: Interpreter,
+    /// The generation of the script cache when the interpreter was last used.
+    generation: Cell<u64>,
+}
+
+/// An interpreter that no other script uses meanwhile.
+#[derive(Debug)]
+pub(crate) struct Lent<'a> {
+    of: &'a Runner,
+    kept: Rc<Kept>,
+}
+
+impl Runner {
+    pub(crate) fn new(shared: Arc<Shared>) -> Self {
+        Self { shared, idle: RefCell::default() }
+    }
+
+    /// An idle interpreter, or a new one if all are in use.
+    pub(crate) fn interpreter(&self) -> Result<Lent<'_>, String> {
+        let idle = self.idle.borrow_mut().pop();
+        let generation = self.shared.engine.scripts_generation();
+        let kept = match idle {
+            Some(kept) => {
+                let missed = kept.generation.replace(generation);
+                if missed != generation {
+                    match self.shared.engine.scripts_gone_since(missed) {
+                        Some(gone) => gone.iter().for_each(|id| kept.interpreter.forget(id)),
+                        None => kept.interpreter.forget_compiled(),
+                    }
+                }
+                kept
+            }
+            None => {
+                let memory_bytes_max = self.shared.scripts.memory_bytes_max();
+                let interpreter = Interpreter::new(Limits { memory_bytes_max, redis_version: REDIS_VERSION })?;
+                Rc::new(Kept { interpreter, generation: Cell::new(generation) })
+            }
+        };
+        Ok(Lent { of: self, kept })
+    }
+}
+
+impl Deref for Lent<'_> {
+    type Target = Interpreter;
+    fn deref(&self) -> &Interpreter {
+        &self.kept.interpreter
+    }
+}
+
+impl Drop for Lent<'_> {
+    fn drop(&mut self) {
+        self.kept.interpreter.shrink();
+        self.of.idle.borrow_mut().push(Rc::clone(&self.kept));
+    }
+}
+
+/// One execution of a script.
+#[derive(Debug)]
+pub(crate) struct Watch<'a, 's> {
+    shared: &'s Shared,
+    client: Arc<Client>,
+    slices: &'a mut Slices<'s>,
+    /// The access that the script asks the gate for, and whether the script can be executed again instead of being ended.
+    access: Access,
+    may_be_abandoned: bool,
+    /// When the script was first checked.
+    began: Option<Mono>,
+    /// Since when another member serves the script's keys, or is about to.
+    without_role: Option<Mono>,
+    wrote: bool,
+    is_busy: bool,
+    function: Option<&'a [&'a [u8]]>,
+    running: Option<Arc<Running>>,
+}
+
+impl<'a, 's> Watch<'a, 's> {
+    pub(crate) fn new(
+        client: &Arc<Client>,
+        slices: &'a mut Slices<'s>,
+        access: Access,
+        may_be_abandoned: bool,
+    ) -> Self {
+        Self {
+            shared: slices.shared,
+            client: Arc::clone(client),
+            slices,
+            access,
+            may_be_abandoned,
+            began: None,
+            without_role: None,
+            wrote: false,
+            is_busy: false,
+            function: None,
+            running: None,
+        }
+    }
+
+    /// The same for a request that runs a function, which `FUNCTION STATS` shows.
+    pub(crate) fn of_function(mut self, request: Option<&'a [&'a [u8]]>) -> Self {
+        self.function = request;
+        self
+    }
+
+    pub(crate) fn client(&self) -> &Arc<Client> {
+        &self.client
+    }
+
+    /// Notes that the script has changed data: it cannot be killed any more.
+    pub(crate) fn note_write(&mut self) {
+        self.wrote = true;
+        if let Some(running) = &self.running {
+            running.wrote.store(true, Ordering::Release);
+        }
+    }
+
+    /// Returns whether the script goes on. If its slice is over, the script rests first.
+    pub(crate) fn tick(&mut self, txn: &mut ScriptTxn<'_, '_>, memory_bytes: usize) -> Tick {
+        let now = boot_now();
+        let began = *self.began.get_or_insert(now);
+        if !self.slices.is_over(now) {
+            return Tick::GoOn;
+        }
+        let elapsed = now.since(began);
+        self.show(elapsed);
+        self.client.note_script(memory_bytes);
+        self.shared.registry.keep_within(self.shared.limits.memory_bytes_max());
+        if let Some(end) = self.ending(txn, now, elapsed) {
+            return end;
+        }
+        txn.rest();
+        match self.slices.rest() {
+            AfterRest::GoOn => Tick::GoOn,
+            AfterRest::End => Tick::End(ROLE_LOST),
+        }
+    }
+
+    /// Registers the script, so that it can be killed. Once it has taken long enough, requests that wait for it get the error BUSY.
+    fn show(&mut self, elapsed: Duration) {
+        let scripts = &self.shared.scripts;
+        if self.running.is_none() {
+            let running = Arc::new(Running {
+                wrote: AtomicBool::new(self.wrote),
+                kill: AtomicBool::new(false),
+                began: self.began.unwrap_or_else(boot_now),
+                function: self.function.map(|request| request.iter().map(|word| word.to_vec()).collect()),
+            });
+            scripts.running.lock().push(Arc::clone(&running));
+            self.running = Some(running);
+        }
+        let threshold_ms = scripts.busy_reply_threshold_ms.load(Ordering::Relaxed);
+        if threshold_ms > 0 && elapsed >= Duration::from_millis(threshold_ms) && !self.is_busy {
+            self.is_busy = true;
+            tracing::warn!(?elapsed, "a script takes long");
+            scripts.busy.fetch_add(1, Ordering::AcqRel);
+            // This makes parked requests try again, and get the error.
+            self.shared.hub.wake();
+        }
+    }
+
+    fn ending(&mut self, txn: &ScriptTxn<'_, '_>, now: Mono, elapsed: Duration) -> Option<Tick> {
+        let is_killed = self.running.as_ref().is_some_and(|running| running.kill.load(Ordering::Acquire));
+        if is_killed && !self.wrote {
+            return Some(Tick::End(KILLED));
+        }
+        if self.client.is_evicted() && !self.wrote {
+            return Some(Tick::End(EVICTED));
+        }
+        if is_permitted(&self.shared.gate, self.access, now) {
+            self.without_role = None;
+            let is_in_the_way = self.access == Access::ReplicaRead && elapsed > IN_THE_WAY_MAX && txn.is_in_the_way();
+            return is_in_the_way.then_some(Tick::End(IN_THE_WAY));
+        }
+        if self.may_be_abandoned && !self.wrote {
+            return Some(Tick::Abandon);
+        }
+        let since = *self.without_role.get_or_insert(now);
+        let has_written = self.wrote || txn.has_written();
+        ends_without_role(has_written, now.since(since), self.shared.has_successor()).then_some(Tick::End(ROLE_LOST))
+    }
+}
+
+/// Whether a script ends that has been without a role for so long. What a script has written is kept as a whole or not at all. So a script that has
+/// written ends by itself, or once another member serves: that member never gets the record of a script that still ran then.
+fn ends_without_role(has_written: bool, without_role: Duration, has_successor: bool) -> bool {
+    if has_written { has_successor } else { without_role > WITHOUT_ROLE_MAX }
+}
+
+/// Whether the script could begin now. Too few replicas for a write do not end a script.
+fn is_permitted(gate: &Gate, access: Access, now: Mono) -> bool {
+    matches!(gate.may_execute(access, now), Admission::Yes | Admission::Refused)
+}
+
+impl Drop for Watch<'_, '_> {
+    fn drop(&mut self) {
+        let Some(running) = self.running.take() else { return };
+        self.client.note_script(0);
+        let scripts = &self.shared.scripts;
+        scripts.running.lock().retain(|other| !Arc::ptr_eq(other, &running));
+        if self.is_busy {
+            scripts.busy.fetch_sub(1, Ordering::AcqRel);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_script_that_has_written_is_ended_only_where_nothing_of_it_is_kept() {
+        let long = WITHOUT_ROLE_MAX * 100;
+        assert!(!ends_without_role(true, long, false), "its record would be kept half done");
+        assert!(ends_without_role(true, Duration::ZERO, true));
+        assert!(ends_without_role(false, long, false));
+        assert!(!ends_without_role(false, Duration::ZERO, true), "its client may still get the reply");
+    }
+}

@@ -1,0 +1,448 @@
+//! What the serving threads count.
+//!
+//! Owns the counters. Each serving thread writes its own set, on cache lines of its own, so that counting costs a plain
+//! addition; whoever wants the sums ([`Stats::totals`]) reads all sets.
+
+use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
+
+use parking_lot::Mutex;
+use ringmaster_engine::{CommandSpec, Group, commands};
+use ringmaster_replica::Mono;
+use ringmaster_ring::{CommandWork, LongestWrite, Work, log_time};
+use ringmaster_runtime::stats::{CommandTotals, TIMES, Times};
+
+use super::longest::LongestWrites;
+
+/// How many kinds of errors are counted apart, as in Valkey.
+const ERROR_CODES_MAX: usize = 128;
+/// A longer first word is no code. Scripts return errors of any text.
+const ERROR_CODE_BYTES_MAX: usize = 32;
+
+/// Errors by which a healthy member has clients send a request again, elsewhere or later. Each handover brings some.
+const ASKS_AGAIN: [&[u8]; 7] =
+    [b"-MOVED ", b"-ASK ", b"-TRYAGAIN ", b"-CLUSTERDOWN ", b"-READONLY ", b"-NOSCRIPT ", b"-THROTTLED "];
+
+/// The counters of all serving threads.
+#[derive(Debug, Default)]
+pub struct Stats {
+    /// None before the serving threads begin.
+    threads: OnceLock<Vec<Arc<Counters>>>,
+    /// How many replies were errors, by the error's code.
+    errors: Mutex<BTreeMap<String, u64>>,
+}
+
+macro_rules! counters {
+    ($($(#[$doc:meta])* $name:ident,)*) => {
+        /// One thread's counters. Only that thread adds to them.
+        #[derive(Debug)]
+        #[repr(align(128))]
+        pub(crate) struct Counters {
+            $($name: Counter,)*
+            commands_by_row: Vec<CommandCounters>,
+            pub(crate) longest_writes: LongestWrites,
+            /// Requests for commands that this version does not know.
+            pub(crate) unknown: Counter,
+            /// Grows for as long as the thread runs.
+            pub(crate) pulse: Counter,
+        }
+
+        /// The sums of all serving threads since the process started, or since `CONFIG RESETSTAT`.
+        #[derive(Clone, Debug, Default, PartialEq, Eq)]
+        pub struct Totals {
+            $($(#[$doc])* pub $name: u64,)*
+        }
+
+        impl Counters {
+            fn new() -> Self {
+                let commands_by_row = commands().map(|_| CommandCounters::default()).collect();
+                let (longest_writes, unknown, pulse) = Default::default();
+                Self { $($name: Counter::default(),)* commands_by_row, longest_writes, unknown, pulse }
+            }
+
+            fn add_to(&self, totals: &mut Totals) {
+                $(totals.$name = totals.$name.saturating_add(self.$name.read());)*
+            }
+
+            fn reset(&self) {
+                $(self.$name.set(0);)*
+                self.unknown.set(0);
+                self.commands_by_row.iter().for_each(CommandCounters::reset);
+            }
+
+            $(
+                pub(crate) fn $name(&self) -> &Counter {
+                    &self.$name
+                }
+            )*
+        }
+    };
+}
+
+counters! {
+    /// Requests that were executed or refused.
+    commands,
+    connections_accepted,
+    /// Connections turned away because there were `connections_max` already.
+    connections_refused,
+    bytes_read,
+    bytes_written,
+    /// Requests answered with MOVED.
+    moved,
+    /// Connections that were handed on to the primary, with cluster mode off.
+    forwarded,
+    /// Requests that had to wait because the member's role was about to change.
+    parked,
+    /// Reads that were executed again because the first answer could not be given any more.
+    rerun,
+    /// Connections closed because an executed request can never be answered truthfully.
+    unanswerable,
+    protocol_errors,
+    /// Connections closed because their replies were not read.
+    slow_readers,
+    auth_failures,
+    /// Replies that were errors.
+    errors,
+    /// Read commands that found something, by their replies.
+    keyspace_hits,
+    /// Read commands that found nothing, by their replies.
+    keyspace_misses,
+}
+
+/// What was counted a second lately.
+#[derive(Debug, Default)]
+pub(crate) struct Rates {
+    pub(crate) commands: AtomicU64,
+    pub(crate) bytes_read: AtomicU64,
+    pub(crate) bytes_written: AtomicU64,
+}
+
+impl Rates {
+    /// Notes what was counted between two looks.
+    pub(crate) fn note(&self, before: &Totals, now: &Totals, elapsed_ms: u64) {
+        let rate = |before: u64, now: u64| now.saturating_sub(before).saturating_mul(1_000) / elapsed_ms.max(1);
+        self.commands.store(rate(before.commands, now.commands), Ordering::Relaxed);
+        self.bytes_read.store(rate(before.bytes_read, now.bytes_read), Ordering::Relaxed);
+        self.bytes_written.store(rate(before.bytes_written, now.bytes_written), Ordering::Relaxed);
+    }
+}
+
+/// One execution in how many is timed.
+pub(crate) const SAMPLE_EVERY: u64 = 32;
+
+impl Stats {
+    /// The counters of that many serving threads, made at the first call.
+    pub(crate) fn of_threads(&self, threads: usize) -> &[Arc<Counters>] {
+        self.threads.get_or_init(|| (0..threads).map(|_| Arc::new(Counters::new())).collect())
+    }
+
+    fn threads(&self) -> &[Arc<Counters>] {
+        self.threads.get().map(Vec::as_slice).unwrap_or_default()
+    }
+
+    /// The pulse of each thread.
+    pub(crate) fn pulses(&self) -> impl Iterator<Item = u64> {
+        self.threads().iter().map(|thread| thread.pulse.read())
+    }
+
+    /// The longest write of the last minute on any thread.
+    pub(crate) fn longest_write(&self, now: Mono) -> Option<LongestWrite> {
+        let of_threads = self.threads().iter().filter_map(|thread| thread.longest_writes.longest(now));
+        of_threads.max_by_key(|write| write.took_us)
+    }
+
+    /// The sums over all threads.
+    #[must_use]
+    pub fn totals(&self) -> Totals {
+        let mut totals = Totals::default();
+        self.threads().iter().for_each(|thread| thread.add_to(&mut totals));
+        totals
+    }
+
+    /// Every command that was sent at least once.
+    #[must_use]
+    pub fn by_command(&self) -> Vec<CommandTotals> {
+        commands()
+            .enumerate()
+            .filter_map(|(row, spec)| {
+                let times = Times::default();
+                let mut sum = CommandTotals {
+                    name: spec.name,
+                    calls: 0,
+                    execution_us: 0,
+                    timed_ns: 0,
+                    rejected: 0,
+                    failed: 0,
+                    times,
+                };
+                for counted in self.threads().iter().filter_map(|thread| thread.commands_by_row.get(row)) {
+                    sum.calls = sum.calls.saturating_add(counted.calls.read());
+                    sum.execution_us = sum.execution_us.saturating_add(counted.execution_us());
+                    sum.timed_ns = sum.timed_ns.saturating_add(counted.timed_ns.read());
+                    sum.rejected = sum.rejected.saturating_add(counted.rejected.read());
+                    sum.failed = sum.failed.saturating_add(counted.failed.read());
+                    sum.times.0.iter_mut().zip(&counted.times).for_each(|(sum, count)| *sum += count.read());
+                }
+                (sum.calls > 0 || sum.rejected > 0).then_some(sum)
+            })
+            .collect()
+    }
+
+    /// What was executed, without commands about connections and the server: clients send those whenever they come to a new primary, and
+    /// expect some of them to fail.
+    pub(crate) fn work(&self) -> Work {
+        let is_work = |spec: &&CommandSpec| !matches!(spec.group, Group::Cluster | Group::Connection | Group::Server);
+        let known = commands().filter(is_work).map(|spec| {
+            let sum = |read: fn(&CommandCounters) -> u64| {
+                self.threads().iter().filter_map(|thread| thread.of_command(spec)).map(read).fold(0, u64::wrapping_add)
+            };
+            let work = CommandWork {
+                succeeded: sum(|it| it.succeeded.read()),
+                failed: sum(|it| it.failed_for_good.read().wrapping_add(it.rejected.read())),
+                timed: sum(|it| it.timed_successes.read()),
+                log_time: sum(|it| it.log_time.read()),
+            };
+            (spec.name, work)
+        });
+        let failed = self.threads().iter().map(|thread| thread.unknown.read()).sum();
+        let all = known.chain([("unknown", CommandWork { failed, ..CommandWork::default() })]);
+        all.filter(|(_, work)| *work != CommandWork::default()).map(|(name, work)| (name.to_owned(), work)).collect()
+    }
+
+    /// Starts from nothing again. Additions that other threads make meanwhile may survive it.
+    pub(crate) fn reset(&self) {
+        self.threads().iter().for_each(|thread| thread.reset());
+        self.errors.lock().clear();
+    }
+
+    /// Counts a reply that is an error, by its first word.
+    #[cold]
+    pub(crate) fn note_error(&self, reply: &[u8]) {
+        let code = reply.strip_prefix(b"-").unwrap_or(reply).split(|byte| byte.is_ascii_whitespace()).next();
+        let code = code.filter(|code| code.len() <= ERROR_CODE_BYTES_MAX).unwrap_or(b"ERR");
+        let code = String::from_utf8_lossy(code);
+        let mut errors = self.errors.lock();
+        if let Some(count) = errors.get_mut(&*code) {
+            *count = count.saturating_add(1);
+        } else if errors.len() < ERROR_CODES_MAX {
+            errors.insert(code.into_owned(), 1);
+        }
+    }
+
+    /// How many replies were errors, by the error's code.
+    #[must_use]
+    pub fn errors(&self) -> BTreeMap<String, u64> {
+        self.errors.lock().clone()
+    }
+}
+
+impl Counters {
+    pub(crate) fn of_command(&self, spec: &'static CommandSpec) -> Option<&CommandCounters> {
+        self.commands_by_row.get(row_of(spec))
+    }
+}
+
+/// A number that one thread adds to and any thread reads.
+#[derive(Debug, Default)]
+pub(crate) struct Counter(AtomicU64);
+
+impl Counter {
+    pub(crate) fn add(&self, count: u64) {
+        // One writer: no locked instruction is needed.
+        self.set(self.read().wrapping_add(count));
+    }
+
+    pub(crate) fn read(&self) -> u64 {
+        self.0.load(Ordering::Relaxed)
+    }
+
+    fn set(&self, value: u64) {
+        self.0.store(value, Ordering::Relaxed);
+    }
+}
+
+#[derive(Debug, Default)]
+pub(crate) struct CommandCounters {
+    pub(crate) calls: Counter,
+    pub(crate) rejected: Counter,
+    succeeded: Counter,
+    failed: Counter,
+    /// Those of `failed` that clients do not send again.
+    failed_for_good: Counter,
+    timed_successes: Counter,
+    log_time: Counter,
+    /// How many of `calls` the times stand for.
+    timed_calls: Counter,
+    timed_ns: Counter,
+    times: [Counter; TIMES],
+}
+
+impl CommandCounters {
+    /// Counts an execution, with its reply if that is an error, and with its time if it was timed.
+    #[inline]
+    pub(crate) fn count(&self, error: Option<&[u8]>, nanos: Option<u64>) {
+        self.calls.add(1);
+        match error {
+            None => self.succeeded.add(1),
+            Some(error) => self.count_failure(error),
+        }
+        let Some(nanos) = nanos else { return };
+        self.sample(nanos);
+        if error.is_none() {
+            self.timed_successes.add(1);
+            self.log_time.add(log_time(nanos));
+        }
+    }
+
+    #[cold]
+    fn count_failure(&self, error: &[u8]) {
+        self.failed.add(1);
+        self.failed_for_good.add((!ASKS_AGAIN.iter().any(|code| error.starts_with(code))).into());
+    }
+
+    /// Whether the next execution is one of those that are timed.
+    pub(crate) fn is_sampled(&self) -> bool {
+        self.calls.read().is_multiple_of(SAMPLE_EVERY)
+    }
+
+    /// Notes how long the last execution took. It stands for those since the one that was timed before, too, so that commands that are
+    /// always timed weigh as much as others.
+    pub(crate) fn sample(&self, nanos: u64) {
+        let calls = self.calls.read();
+        let stands_for = calls.saturating_sub(self.timed_calls.read());
+        self.timed_calls.set(calls);
+        self.timed_ns.add(nanos.saturating_mul(stands_for));
+        if let Some(count) = self.times.get(Times::place(nanos)) {
+            count.add(stands_for);
+        }
+    }
+
+    fn execution_us(&self) -> u64 {
+        let (calls, timed, ns) = (self.calls.read(), self.timed_calls.read(), self.timed_ns.read());
+        let estimate = u128::from(ns) * u128::from(calls) / u128::from(timed.max(1)) / 1_000;
+        u64::try_from(estimate).unwrap_or(u64::MAX)
+    }
+
+    fn reset(&self) {
+        let Self {
+            calls,
+            rejected,
+            succeeded,
+            failed,
+            failed_for_good,
+            timed_successes,
+            log_time,
+            timed_calls,
+            timed_ns,
+            times,
+        } = self;
+        [succeeded, failed_for_good, timed_successes, log_time].into_iter().for_each(|counter| counter.set(0));
+        [calls, rejected, failed, timed_calls, timed_ns].into_iter().chain(times).for_each(|counter| counter.set(0));
+    }
+}
+
+/// Which row of the table a command is. All specifications lie in one array, so their addresses tell.
+pub(crate) fn row_of(spec: &'static CommandSpec) -> usize {
+    let first = commands().next().map_or(0, |first| std::ptr::from_ref(first).addr());
+    std::ptr::from_ref(spec).addr().saturating_sub(first) / size_of::<CommandSpec>()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn every_command_is_counted_in_its_own_row() {
+        for (row, spec) in commands().enumerate() {
+            assert_eq!(row_of(spec), row, "{}", spec.name);
+        }
+    }
+
+    #[test]
+    fn totals_are_sums_over_threads_and_a_reset_clears_them() {
+        let stats = Stats::default();
+        for thread in stats.of_threads(3) {
+            thread.moved().add(2);
+        }
+        assert_eq!(stats.totals(), Totals { moved: 6, ..Totals::default() });
+        stats.reset();
+        assert_eq!(stats.totals(), Totals::default());
+    }
+
+    #[test]
+    fn times_are_told_by_powers_of_two_and_scaled_to_all_calls() {
+        let mut times = Times::default();
+        for us in [0, 1, 2, 3, 4, 5, 70_000_000, u64::MAX / 1_000] {
+            times.0[Times::place(us * 1_000)] += 1;
+        }
+        let steps: Vec<_> = times.steps(80).collect();
+        assert_eq!(steps, [(1, 20), (2, 30), (4, 50), (8, 60), (1 << 26, 80)]);
+        assert_eq!([50.0, 75.0, 100.0].map(|percent| times.percentile(percent)), [4, 8, 1 << 26]);
+        assert_eq!(Times::default().percentile(99.0), 0);
+    }
+
+    #[test]
+    fn work_leaves_out_redirections_and_what_clients_send_when_they_connect() {
+        let stats = Stats::default();
+        for thread in stats.of_threads(2) {
+            let of = |name: &[u8]| thread.of_command(ringmaster_engine::lookup(name).unwrap()).unwrap();
+            of(b"GET").count(None, Some(1_024));
+            of(b"GET").count(None, None);
+            of(b"GET").count(Some(b"-MOVED 1 10.0.0.1:6379"), Some(50));
+            of(b"GET").count(Some(b"-WRONGTYPE no string"), None);
+            of(b"HELLO").count(Some(b"-NOPROTO unsupported"), None);
+        }
+        let gets = CommandWork { succeeded: 4, failed: 2, timed: 2, log_time: 320 };
+        assert_eq!(stats.work(), Work::from([("get".to_owned(), gets)]));
+        stats.reset();
+        assert!(stats.work().is_empty());
+    }
+
+    #[test]
+    fn errors_are_counted_by_their_code() {
+        let stats = Stats::default();
+        let no_code = format!("-{}\r\n", "X".repeat(ERROR_CODE_BYTES_MAX + 1));
+        ["-ERR no such key\r\n", "-WRONGTYPE x\r\n", "-ERR other\r\n", "-LONELY\r\n", &no_code]
+            .iter()
+            .for_each(|reply| stats.note_error(reply.as_bytes()));
+        let expected = [("ERR", 3), ("LONELY", 1), ("WRONGTYPE", 1)].map(|(code, count)| (code.to_owned(), count));
+        assert_eq!(stats.errors(), BTreeMap::from(expected));
+        stats.reset();
+        assert!(stats.errors().is_empty());
+    }
+
+    #[test]
+    fn a_timed_execution_stands_for_those_since_the_last_one() {
+        let counters = CommandCounters::default();
+        for us in [2, 4] {
+            counters.calls.add(SAMPLE_EVERY);
+            counters.sample(us * 1_000);
+        }
+        assert_eq!(counters.timed_ns.read(), 6_000 * SAMPLE_EVERY);
+        // Nobody knows yet how long the next ones took.
+        counters.calls.add(2);
+        assert_eq!((counters.execution_us(), counters.timed_ns.read()), (6 * SAMPLE_EVERY + 6, 6_000 * SAMPLE_EVERY));
+    }
+
+    #[test]
+    fn what_a_scrape_reads_never_shrinks() {
+        let stats = Stats::default();
+        let [thread] = stats.of_threads(1) else { panic!("one thread") };
+        let counters = &thread.commands_by_row[0];
+        let mut before = (0, Vec::new());
+        // A slow first execution among fast ones.
+        for took_ns in std::iter::once(100_000_000).chain([1_000; 200]) {
+            let is_sampled = counters.is_sampled();
+            counters.calls.add(1);
+            if is_sampled {
+                counters.sample(took_ns);
+            }
+            let command = stats.by_command().remove(0);
+            let now = (command.timed_ns, command.times.counts().map(|(_, count)| count).collect::<Vec<_>>());
+            assert!(now.0 >= before.0 && now.1.iter().zip(&before.1).all(|(now, before)| now >= before));
+            before = now;
+        }
+        assert_eq!(before.1.iter().sum::<u64>(), 193);
+    }
+}

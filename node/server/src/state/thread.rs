@@ -1,0 +1,55 @@
+//! What the connections of one serving thread have in common.
+
+use std::cell::RefCell;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use ringmaster_engine::{Located, PREFETCH_MAX};
+
+use super::Shared;
+use super::command_log::Stopwatch;
+use super::limits::{CachedLimits, ClientLimits};
+use super::options::ServeConfig;
+use super::registry::Client;
+use super::scripts::{Fibers, Runner};
+use super::stats::Counters;
+use super::tls::Tls;
+use super::topology::Rings;
+use super::wake::Waiters;
+
+#[derive(Debug)]
+pub(crate) struct Thread {
+    pub(crate) shared: Arc<Shared>,
+    pub(crate) config: Arc<ServeConfig>,
+    pub(crate) limits_seen: CachedLimits,
+    pub(crate) counters: Arc<Counters>,
+    pub(crate) rings: Rings,
+    pub(crate) waiters: Waiters,
+    pub(crate) scripts: Runner,
+    pub(crate) fibers: Fibers,
+    pub(crate) stopwatch: Stopwatch,
+    /// The keys of single requests that were read and are about to be executed.
+    pub(crate) noted_keys: RefCell<Vec<Located>>,
+}
+
+impl Thread {
+    /// What clients may take at present.
+    pub(crate) fn limits(&self) -> ClientLimits {
+        self.limits_seen.of(&self.shared.limits)
+    }
+
+    /// Prefetches the keys that were noted, so that their waits for memory overlap.
+    pub(crate) fn prefetch_noted(&self) {
+        let mut keys = self.noted_keys.borrow_mut();
+        if keys.len() > 1 {
+            keys.chunks(PREFETCH_MAX).for_each(|keys| self.shared.engine.prefetch(keys.iter().copied()));
+        }
+        keys.clear();
+    }
+
+    /// By this a client that came over TLS is told the names of members; none for others.
+    pub(crate) fn tls_of(&self, client: &Client) -> Option<&Tls> {
+        let tls = self.shared.tls.get().filter(|_| client.over_tls.load(Ordering::Relaxed))?;
+        Some(tls)
+    }
+}

@@ -1,0 +1,181 @@
+//! The certificate that clients are shown.
+//!
+//! A thread reloads it every few seconds, so serving threads touch no disk. A faulty pair never replaces a better one,
+//! and open connections keep their sessions.
+
+use std::io;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use ringmaster_ring::MemberId;
+use ringmaster_runtime::certificate::{Certificate, CertificateFiles, CertificateProblem};
+use ringmaster_runtime::env::wall_now_ms;
+use ringmaster_runtime::peer::Secrets;
+use ringmaster_runtime::peer::keys::{MemberKeys, ToMembers};
+use rustls::crypto::ring;
+use rustls::server::{ClientHello, ResolvesServerCert};
+use rustls::sign::CertifiedKey;
+use rustls::{Error, ServerConfig};
+
+const READ_EVERY: Duration = Duration::from_secs(5);
+/// Stands for a member's number in [`Tls::name_of`].
+const MEMBER: &str = "{member}";
+
+/// The member's side of TLS.
+#[derive(Debug)]
+pub struct Tls {
+    files: CertificateFiles,
+    /// The name under which clients reach a member, with [`MEMBER`] for its number.
+    host: String,
+    me: MemberId,
+    shown: Arc<Shown>,
+    pub(crate) for_clients: Arc<ServerConfig>,
+    pub(crate) for_members: Arc<ServerConfig>,
+    pub(crate) to_members: ToMembers,
+    pub(crate) failures: AtomicU64,
+    refusals: AtomicU64,
+}
+
+/// The certificate that clients are shown. Without one their handshakes come to nothing, and the member is of use for all else: its data and its
+/// vote are not lost for a wrong Secret.
+#[derive(Debug)]
+struct Shown(Mutex<Option<Certificate>>);
+
+impl ResolvesServerCert for Shown {
+    fn resolve(&self, _: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
+        self.0.lock().as_ref().map(|certificate| Arc::clone(&certificate.key))
+    }
+}
+
+impl Tls {
+    /// `host` is the name under which clients reach a member; `{member}` in it stands for the member's number. The certificate is read, and one that
+    /// clients will not like is better than none. Where there is none yet, it comes with [`read_again`](Self::read_again).
+    ///
+    /// # Errors
+    /// The keys of members cannot be used.
+    pub fn new(files: CertificateFiles, host: &str, me: MemberId, secrets: &Secrets) -> Result<Self, Error> {
+        let provider = Arc::new(ring::default_provider());
+        let shown = Arc::new(Shown(Mutex::new(None)));
+        let resolver: Arc<dyn ResolvesServerCert> = Arc::clone(&shown) as _;
+        let for_clients = ServerConfig::builder_with_provider(provider)
+            .with_safe_default_protocol_versions()?
+            .with_no_client_auth()
+            .with_cert_resolver(resolver);
+        let MemberKeys { server: for_members, to_members } = MemberKeys::new(secrets)?;
+        let tls = Self {
+            files,
+            host: host.to_owned(),
+            me,
+            shown,
+            for_clients: Arc::new(for_clients),
+            for_members,
+            to_members,
+            failures: AtomicU64::new(0),
+            refusals: AtomicU64::new(0),
+        };
+        let problem = match tls.read_again() {
+            Ok(_) => tls.shown.0.lock().as_ref().and_then(|certificate| tls.problem(certificate)),
+            Err(problem) => Some(problem),
+        };
+        if let Some(problem) = problem {
+            tracing::error!(reason = problem.reason(), "clients cannot use TLS as they should: {problem}");
+        }
+        Ok(tls)
+    }
+
+    /// The name under which clients reach a member over TLS.
+    pub(crate) fn name_of(&self, member: MemberId) -> String {
+        self.host.replace(MEMBER, &member.to_string())
+    }
+
+    /// Whether the certificate that clients are shown names a host.
+    pub(crate) fn is_named(&self, host: &str) -> bool {
+        self.shown.0.lock().as_ref().is_some_and(|shown| shown.names(host))
+    }
+
+    /// Has a thread follow the files for as long as anybody is served.
+    ///
+    /// # Errors
+    /// The system gives no thread.
+    pub fn keep(self: &Arc<Self>) -> io::Result<()> {
+        let tls = Arc::downgrade(self);
+        std::thread::Builder::new().name("certificate".into()).spawn(move || follow_files(&tls))?;
+        Ok(())
+    }
+
+    /// From when and until when the certificate is valid that clients are shown, in seconds since 1970.
+    pub(crate) fn validity_s(&self) -> Option<(u64, u64)> {
+        self.shown.0.lock().as_ref().map(|shown| (shown.not_before_s, shown.not_after_s))
+    }
+
+    /// Name, help and value of what it counts.
+    pub(crate) fn counters(&self) -> [(&'static str, &'static str, u64); 2] {
+        let [failures, refusals] = [&self.failures, &self.refusals].map(|count| count.load(Ordering::Relaxed));
+        [
+            ("tls_handshake_failures", "Connections that ended while they agreed on TLS", failures),
+            ("tls_refusals", "Connections turned away: without TLS", refusals),
+        ]
+    }
+
+    pub(crate) fn count_refusal(&self) {
+        self.refusals.fetch_add(1, Ordering::Relaxed);
+    }
+
+    fn problem(&self, certificate: &Certificate) -> Option<CertificateProblem> {
+        certificate.problem(&self.name_of(self.me), wall_now_ms() / 1_000)
+    }
+
+    /// Takes what the files hold now, unless it is worse than what is shown. Returns whether it is another certificate.
+    ///
+    /// # Errors
+    /// What is wrong with what the files hold. What is shown stays.
+    pub fn read_again(&self) -> Result<bool, CertificateProblem> {
+        let (chain, key) = self.files.read()?;
+        let next = Certificate::parse(&chain, &key)?;
+        let shown = self.shown.0.lock().clone();
+        if let Some(shown) = shown {
+            let problem = self.problem(&shown);
+            if next.key.cert == shown.key.cert {
+                return problem.map_or(Ok(false), Err);
+            }
+            if let Some(worse) = self.problem(&next).filter(|next| harm(Some(next)) > harm(problem.as_ref())) {
+                return Err(worse);
+            }
+        }
+        *self.shown.0.lock() = Some(next);
+        Ok(true)
+    }
+}
+
+/// How many clients refuse a certificate with this problem: none, some or all.
+fn harm(problem: Option<&CertificateProblem>) -> u8 {
+    match problem {
+        None => 0,
+        Some(CertificateProblem::LacksName { .. }) => 1,
+        Some(_) => 2,
+    }
+}
+
+fn follow_files(tls: &Weak<Tls>) {
+    let mut told = None;
+    loop {
+        std::thread::sleep(READ_EVERY);
+        let Some(tls) = tls.upgrade() else { return };
+        let problem = match tls.read_again() {
+            Ok(true) => {
+                tracing::info!("clients are shown another certificate from now on");
+                None
+            }
+            Ok(false) => None,
+            Err(problem) => Some(problem),
+        };
+        // How long ago it expired is no news.
+        let reason = problem.as_ref().map(CertificateProblem::reason);
+        if let Some(problem) = problem.filter(|_| told != reason) {
+            tracing::warn!(reason = problem.reason(), "the certificate is to be renewed: {problem}");
+        }
+        told = reason;
+    }
+}

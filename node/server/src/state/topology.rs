@@ -1,0 +1,308 @@
+//! The ring as a serving thread needs it: whose a slot is, and where that member listens.
+//!
+//! Owns what is derived from one ring document ([`Topology`]), and each thread's handle on the newest one ([`Rings`]).
+
+use std::cell::{Cell, RefCell};
+use std::rc::Rc;
+use std::sync::Arc;
+
+use ringmaster_ring::{Holder, Member, MemberId, Place, Ring, SLOT_COUNT, Shard, ShardId, Slot, SlotRange};
+use tokio::sync::watch;
+
+use super::tls::Tls;
+
+/// One ring document, from the side of one member.
+#[derive(Debug)]
+pub(crate) struct Topology {
+    pub(crate) ring: Arc<Ring>,
+    pub(crate) me: MemberId,
+    /// For each slot the place of its shard in `owners`, plus one; 0 for none.
+    owner_of_slot: Vec<u16>,
+    owners: Vec<Owner>,
+    /// A bit for each slot whose shard this member holds a copy of: every request asks, and the owners take more cache than there is.
+    mine: Vec<u64>,
+    /// The primary of that shard.
+    my_primary: Option<Holder>,
+}
+
+/// Who serves a shard.
+#[derive(Debug)]
+pub(crate) struct Owner {
+    /// Whether this member holds a copy of it.
+    pub(crate) mine: bool,
+    pub(crate) primary: Holder,
+    /// `host:port` of the primary, if the ring knows it.
+    pub(crate) endpoint: Option<String>,
+}
+
+/// An address that clients are told of.
+#[derive(Debug)]
+pub(crate) struct Told<'a> {
+    /// Who is there; none at a place that no member has now. Its address leads to the primary.
+    pub(crate) member: Option<MemberId>,
+    pub(crate) id: String,
+    pub(crate) ip: &'a str,
+    /// What a client over TLS looks for in the certificate.
+    pub(crate) name: Option<String>,
+    pub(crate) port: u16,
+    pub(crate) peer_port: u16,
+}
+
+impl Told<'_> {
+    /// The host by which a client is to reach it.
+    pub(crate) fn host(&self) -> &str {
+        self.name.as_deref().unwrap_or(self.ip)
+    }
+}
+
+/// A bit for each slot, set a word at a time: every serving thread does this with each new ring, while clients wait.
+fn bits_of(ranges: &[SlotRange]) -> Vec<u64> {
+    let mut words = vec![0; usize::from(SLOT_COUNT) / 64];
+    for range in ranges {
+        let (first, last) = (usize::from(range.first.number()), usize::from(range.last.number()));
+        for (place, word) in words.iter_mut().enumerate().take(last / 64 + 1).skip(first / 64) {
+            let begun = if place == first / 64 { u64::MAX << (first % 64) } else { u64::MAX };
+            let unended = if place == last / 64 { u64::MAX >> (63 - last % 64) } else { u64::MAX };
+            *word |= begun & unended;
+        }
+    }
+    words
+}
+
+impl Topology {
+    pub(crate) fn new(ring: Arc<Ring>, me: MemberId) -> Self {
+        let my_shard = ring.members.get(&me).filter(|member| member.is_active()).and_then(|member| member.shard);
+        let mut owner_of_slot = vec![0; usize::from(SLOT_COUNT)];
+        let mut owners = Vec::with_capacity(ring.shards.len());
+        for (&id, shard) in &ring.shards {
+            let endpoint = address(&ring, shard.primary.member).map(|(host, port)| format!("{host}:{port}"));
+            owners.push(Owner { mine: my_shard == Some(id), primary: shard.primary, endpoint });
+            let place = u16::try_from(owners.len()).unwrap_or(0);
+            for range in &shard.slots {
+                let (first, last) = (usize::from(range.first.number()), usize::from(range.last.number()));
+                owner_of_slot.get_mut(first..=last).unwrap_or_default().fill(place);
+            }
+        }
+        let my_primary = owners.iter().find(|owner| owner.mine).map(|owner| owner.primary);
+        let mine = bits_of(my_shard.and_then(|id| ring.shards.get(&id)).map_or(&[], |shard| &shard.slots));
+        Self { ring, me, owner_of_slot, owners, mine, my_primary }
+    }
+
+    /// Whether this member holds a copy of the slot's shard.
+    fn is_mine(&self, slot: Slot) -> bool {
+        let number = usize::from(slot.number());
+        self.mine.get(number / 64).is_some_and(|bits| bits >> (number % 64) & 1 == 1)
+    }
+
+    pub(crate) fn primary_of(&self, slot: Slot) -> Option<Holder> {
+        if self.is_mine(slot) { self.my_primary } else { self.owner_of(slot).map(|owner| owner.primary) }
+    }
+
+    pub(crate) fn owner_of(&self, slot: Slot) -> Option<&Owner> {
+        let place = self.owner_of_slot.get(usize::from(slot.number())).copied().unwrap_or(0);
+        self.owners.get(usize::from(place).checked_sub(1)?)
+    }
+
+    /// The shard that this member holds a copy of.
+    pub(crate) fn my_shard(&self) -> Option<(ShardId, &Shard)> {
+        self.ring.shard_of_member(self.me)
+    }
+
+    /// Members of a shard that clients are told of: its primary and the replicas in sync, if the ring knows where they listen. Some clients
+    /// read from every replica that is named, whatever is said of its state.
+    pub(crate) fn listed_members(&self, shard: ShardId) -> impl Iterator<Item = (MemberId, &Member)> {
+        self.ring.members_of(shard).filter(|(id, member)| member.present.is_some() && self.ring.is_offered(*id))
+    }
+
+    /// Where clients reach a member. A client over TLS, for which `tls` is there, is told of a name that the certificate has.
+    pub(crate) fn told_of(&self, member: MemberId, tls: Option<&Tls>) -> Option<Told<'_>> {
+        let own = &self.ring.members.get(&member)?.present.as_ref()?.address;
+        let id = self.node_id(member);
+        let at_place = self.ring.reached_at(member).and_then(|(shard, place, _)| self.told_at(shard, place, tls));
+        Some(match at_place {
+            Some(told) => Told { member: Some(member), id, peer_port: own.peer_port, ..told },
+            None => Told {
+                member: Some(member),
+                id,
+                ip: &own.host,
+                name: tls.map(|tls| tls.name_of(member)),
+                port: own.client_port,
+                peer_port: own.peer_port,
+            },
+        })
+    }
+
+    /// A place whose address clients may be told of.
+    fn told_at(&self, shard: ShardId, place: Place, tls: Option<&Tls>) -> Option<Told<'_>> {
+        let places = &self.ring.places;
+        let ip = places.of_shard(shard).get(usize::from(place.0))?;
+        let name = tls.map(|_| places.name(shard, place));
+        if !tls.zip(name.as_ref()).is_none_or(|(tls, name)| tls.is_named(name)) {
+            return None;
+        }
+        let id = format!("{:04x}{:04x}{}", PLACE_IDS | place.0, shard.0, self.ring.cluster);
+        Some(Told { member: None, id, ip, name, port: places.addresses.port, peer_port: 0 })
+    }
+
+    /// Every address of a shard that clients are told of: those of [`Topology::listed_members`], and then those of places that no member has now.
+    /// Lettuce takes no redirection to an address that it was not told of before.
+    pub(crate) fn told(&self, shard: ShardId, tls: Option<&Tls>) -> Vec<Told<'_>> {
+        let members: Vec<(MemberId, Option<Place>)> =
+            self.listed_members(shard).map(|(id, member)| (id, member.place)).collect();
+        let places = (0..).map(Place).take(self.ring.places.of_shard(shard).len());
+        let free = places.filter(|place| !members.iter().any(|(_, taken)| *taken == Some(*place)));
+        let free: Vec<Told<'_>> = free.filter_map(|place| self.told_at(shard, place, tls)).collect();
+        members.iter().filter_map(|(id, _)| self.told_of(*id, tls)).chain(free).collect()
+    }
+
+    /// `host:port` by which a client over TLS is to reach a member, if the ring knows it.
+    pub(crate) fn endpoint_over(&self, tls: &Tls, member: MemberId) -> Option<String> {
+        self.told_of(member, Some(tls)).map(|told| format!("{}:{}", told.host(), told.port))
+    }
+
+    pub(crate) fn is_retired(&self) -> bool {
+        self.ring.members.get(&self.me).is_some_and(|member| !member.is_active())
+    }
+
+    /// A member's name in cluster replies: 40 hexadecimal digits, the same for as long as the member lives. The serial comes first,
+    /// since tools shorten these names to their beginning.
+    pub(crate) fn node_id(&self, member: MemberId) -> String {
+        format!("{:08x}{}", member.0, self.ring.cluster)
+    }
+
+    pub(crate) fn shard_id(&self, shard: ShardId) -> String {
+        format!("{:08x}{}", u32::from(shard.0) | 0x8000_0000, self.ring.cluster)
+    }
+
+    /// What clients know of the ring: for each shard its primary, all members that they are told of, and its slots.
+    pub(crate) fn roles(&self) -> Vec<(MemberId, Vec<MemberId>, Vec<SlotRange>)> {
+        let shards = self.ring.shards.iter();
+        shards
+            .map(|(id, shard)| {
+                let members = self.listed_members(*id).map(|(member, _)| member).collect();
+                (shard.primary.member, members, shard.slots.clone())
+            })
+            .collect()
+    }
+}
+
+/// The ids of free places begin with this, where those of members have their serial. No ring gives out so many.
+const PLACE_IDS: u16 = 0xf000;
+
+/// Where clients without TLS reach a member, if the ring knows it.
+fn address(ring: &Ring, member: MemberId) -> Option<(&str, u16)> {
+    let own = &ring.members.get(&member)?.present.as_ref()?.address;
+    let at_place = ring.reached_at(member).map(|(_, _, host)| (host, ring.places.addresses.port));
+    Some(at_place.unwrap_or((&own.host, own.client_port)))
+}
+
+/// One thread's handle on the newest ring. Asking costs an atomic load while the ring stays the same.
+///
+/// A process that restarts begins with the ring of its last snapshot, whose members may be gone for hours: nobody is sent
+/// to them. What it knows is of use once it names this very process.
+#[derive(Debug)]
+pub(crate) struct Rings {
+    me: Holder,
+    followed: RefCell<Followed>,
+    /// What the ring said when it was last asked. Once it has said no, it never says yes again.
+    restoring: Cell<Option<bool>>,
+}
+
+#[derive(Debug)]
+struct Followed {
+    rings: watch::Receiver<Option<Arc<Ring>>>,
+    is_current: bool,
+    newest: Option<Rc<Topology>>,
+}
+
+impl Rings {
+    pub(crate) fn new(me: Holder, mut rings: watch::Receiver<Option<Arc<Ring>>>) -> Self {
+        rings.mark_changed();
+        Self {
+            me,
+            followed: RefCell::new(Followed { rings, is_current: false, newest: None }),
+            restoring: Cell::new(None),
+        }
+    }
+
+    /// What was published last before this call; none before the first ring that names this process.
+    pub(crate) fn newest(&self) -> Option<Rc<Topology>> {
+        self.followed.borrow_mut().newest(self.me).cloned()
+    }
+
+    /// Whether this member holds a copy of a slot's shard, by the newest ring.
+    pub(crate) fn is_mine(&self, slot: Slot) -> bool {
+        self.followed.borrow_mut().newest(self.me).is_some_and(|topology| topology.is_mine(slot))
+    }
+
+    /// Whether the cluster waits for the data of a backup. To be asked after the gate, which is never ahead of the ring.
+    #[inline]
+    pub(crate) fn is_restoring(&self) -> bool {
+        self.restoring.get() != Some(false) && self.ask_if_restoring()
+    }
+
+    /// The last answer of [`Self::is_restoring`].
+    pub(crate) fn was_restoring(&self) -> bool {
+        self.restoring.get() == Some(true)
+    }
+
+    #[cold]
+    fn ask_if_restoring(&self) -> bool {
+        self.restoring.set(self.newest().map(|topology| topology.ring.settings.restoring.is_some()));
+        self.was_restoring()
+    }
+
+    /// The first slot of the shard that this member holds a copy of.
+    pub(crate) fn first_of_mine(&self) -> Option<Slot> {
+        let topology = self.newest()?;
+        let (_, shard) = topology.my_shard()?;
+        shard.slots.first().map(|range| range.first)
+    }
+}
+
+impl Followed {
+    fn newest(&mut self, me: Holder) -> Option<&Rc<Topology>> {
+        let Self { rings, is_current, newest } = self;
+        // An error means that the publisher has ended: what it said last holds.
+        if rings.has_changed().unwrap_or(newest.is_none()) {
+            let ring = rings.borrow_and_update().clone();
+            let names_me = |ring: &Arc<Ring>| ring.members.get(&me.member).and_then(Member::boot) == Some(me.boot);
+            *is_current |= ring.as_ref().is_some_and(names_me);
+            *newest = ring.filter(|_| *is_current).map(|ring| Rc::new(Topology::new(ring, me.member)));
+        }
+        newest.as_ref()
+    }
+}
+
+pub(crate) async fn ring_changes(rings: &mut Option<watch::Receiver<Option<Arc<Ring>>>>) {
+    let ended = match rings {
+        Some(rings) => rings.changed().await.is_err(),
+        None => std::future::pending().await,
+    };
+    if ended {
+        // The last ring stays in force.
+        *rings = None;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use ringmaster_runtime::fixture::{ME, ring_that_moves};
+
+    #[test]
+    fn a_slot_is_mine_if_my_shard_owns_it_wherever_its_ranges_end() {
+        let ends = [0, 1, 62, 63, 64, 65, 127, 128, 5_461, 16_319, 16_320, 16_383];
+        for range in ends.iter().flat_map(|first| ends.iter().filter_map(|last| SlotRange::new(*first, *last))) {
+            let rest = SlotRange::difference(&[SlotRange::ALL], &[range]);
+            for mine in [ShardId(0), ShardId(1)] {
+                let mut ring = ring_that_moves(mine);
+                ring.shards.get_mut(&ShardId(0)).unwrap().slots = vec![range];
+                ring.shards.get_mut(&ShardId(1)).unwrap().slots.clone_from(&rest);
+                let topology = Topology::new(Arc::new(ring), ME.member);
+                let wrong = Slot::all().find(|slot| topology.is_mine(*slot) != topology.owner_of(*slot).unwrap().mine);
+                assert_eq!(wrong, None, "{range:?} of shard 0, at shard {mine}");
+            }
+        }
+    }
+}

@@ -1,0 +1,46 @@
+//! How CLIENT UNBLOCK reaches a client that waits for data.
+
+use std::sync::atomic::{AtomicU8, Ordering};
+
+/// Whether a client waits for data, and what CLIENT UNBLOCK wishes of it. Its connection begins and ends the wait; others wish.
+#[derive(Debug, Default)]
+pub(crate) struct Block(AtomicU8);
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Wish {
+    Timeout,
+    Error,
+}
+
+impl Block {
+    const NONE: u8 = 0;
+    const WAITS: u8 = 1;
+    const TIMEOUT: u8 = 2;
+    const ERROR: u8 = 3;
+
+    pub(crate) fn begin(&self) {
+        self.0.store(Self::WAITS, Ordering::Release);
+    }
+
+    pub(crate) fn end(&self) {
+        self.0.store(Self::NONE, Ordering::Release);
+    }
+
+    pub(crate) fn is_waiting(&self) -> bool {
+        self.0.load(Ordering::Acquire) != Self::NONE
+    }
+
+    /// Wishes for the end of a wait. Says whether there is one that nobody wished to end before.
+    pub(crate) fn unblock(&self, wish: Wish) -> bool {
+        let wish = if wish == Wish::Timeout { Self::TIMEOUT } else { Self::ERROR };
+        self.0.compare_exchange(Self::WAITS, wish, Ordering::AcqRel, Ordering::Relaxed).is_ok()
+    }
+
+    pub(crate) fn wish(&self) -> Option<Wish> {
+        match self.0.load(Ordering::Acquire) {
+            Self::TIMEOUT => Some(Wish::Timeout),
+            Self::ERROR => Some(Wish::Error),
+            _ => None,
+        }
+    }
+}

@@ -1,0 +1,206 @@
+//! The main thread: it measures memory, begins rounds of defragmentation, and passes on what `pressure` decides.
+
+use std::sync::{Arc, Weak};
+use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
+use ringmaster_cluster::control::Driver;
+use ringmaster_runtime::env::RealEnv;
+use ringmaster_runtime::heap;
+use ringmaster_runtime::memory::cgroup::{self, Resident};
+use ringmaster_runtime::memory::defrag::{self, Urgency};
+use ringmaster_runtime::memory::pressure::{Decision, Level, Pressure, Reading, margin_of};
+use ringmaster_runtime::memory::{LEVEL, level};
+use ringmaster_runtime::stats::{Sample, SampleValue};
+use ringmaster_server::Shared;
+
+/// It measures so often that writers cannot fill the container between two measurements, even at this speed.
+const WRITERS_BYTES_PER_MS: u64 = 4 << 20;
+const MEASURE_EVERY_MIN: Duration = Duration::from_millis(5);
+const MEASURE_EVERY_MAX: Duration = Duration::from_millis(100);
+/// How often the container's limit and its other processes are read, which costs more.
+const CONTAINER_EVERY: Duration = Duration::from_millis(500);
+/// A round begins when the memory beside the data has grown by this part of the data, and by so many bytes at least.
+const GROWTH_DIVISOR: u64 = 32;
+const GROWTH_BYTES_MIN: u64 = 4 << 20;
+/// The least time between two rounds.
+const ROUND_EVERY_MIN: Duration = Duration::from_millis(50);
+/// One more round follows the last one, for what was freed meanwhile. It outwaits the threads for blocking work.
+const LAST_ROUND_AFTER: Duration = Duration::from_secs(2);
+/// With writers nearly stopped, eviction waits no longer for defragmentation.
+const DEFRAG_WAIT_MAX: Duration = Duration::from_secs(2);
+/// So much data is worth transparent huge pages.
+const LARGE_PAGES_FROM_BYTES: u64 = 8 << 20;
+
+type Member = (Weak<Driver<RealEnv>>, Weak<Shared>);
+
+/// The member of the present generation.
+static WATCHED: Mutex<Option<Member>> = Mutex::new(None);
+
+/// Has the monitor watch this member from now on.
+pub(crate) fn watch(driver: &Arc<Driver<RealEnv>>, shared: &Arc<Shared>) {
+    *WATCHED.lock() = Some((Arc::downgrade(driver), Arc::downgrade(shared)));
+}
+
+/// To be called on the main thread.
+pub(crate) fn run_until(has_ended: impl Fn() -> bool) {
+    defrag::take_slabs();
+    let (mut monitor, mut measure_at) = (Monitor::new(), Instant::now());
+    while !has_ended() {
+        if measure_at <= Instant::now() {
+            let watched = WATCHED.lock().clone();
+            let member = watched.and_then(|(driver, shared)| driver.upgrade().zip(shared.upgrade()));
+            let pause = member.and_then(|(driver, shared)| monitor.measure(&driver, &shared));
+            measure_at = Instant::now() + pause.unwrap_or(MEASURE_EVERY_MAX);
+        }
+        let pause = defrag::step().unwrap_or(MEASURE_EVERY_MAX);
+        std::thread::sleep(pause.min(measure_at.saturating_duration_since(Instant::now())));
+    }
+}
+
+pub(crate) fn samples() -> [Sample; 5] {
+    let gauge = |name, help, value: u64| ringmaster_runtime::stats::gauge(name, help, value as f64);
+    let (figures, limit) = (defrag::figures(), cgroup::own().and_then(cgroup::Cgroup::limit));
+    let levels =
+        "0 none, 1 defragmenting harder, 2 slowing writes, 3 evicting or refusing writes for the container's limit";
+    [
+        gauge(
+            "memory_resident_bytes",
+            "Resident memory of the process",
+            ringmaster_runtime::memory::resident_bytes().unwrap_or(0),
+        ),
+        gauge("memory_fragmented_bytes", "Memory that defragmentation can free", figures.fragmented_bytes),
+        gauge("memory_container_limit_bytes", "Memory limit of the container; 0 for none", limit.unwrap_or(0)),
+        gauge("memory_pressure", levels, level()),
+        Sample { name: "defrag_moves", help: "Allocations moved", value: SampleValue::Counter(figures.moved) },
+    ]
+}
+
+struct Monitor {
+    began: Instant,
+    pressure: Pressure,
+    decision: Decision,
+    limit_bytes: Option<u64>,
+    /// What the container holds beside this process's anonymous memory, by the last two readings. The kernel's sums can be late.
+    other_bytes: [u64; 2],
+    container_read_at: Option<Instant>,
+    urgency: Urgency,
+    round_began: Instant,
+    is_last_round_due: bool,
+    /// The least memory that there was beside the data since the last round.
+    beside_data_bytes: u64,
+    /// The round from which on defragmentation has to find nothing, for the decision that waits for that.
+    awaited_round: Option<(u64, Instant)>,
+    /// The most resident memory since defragmentation began to free scattered pages.
+    scattered_from_bytes: u64,
+}
+
+impl Monitor {
+    fn new() -> Self {
+        Self {
+            began: Instant::now(),
+            pressure: Pressure::default(),
+            decision: Decision::default(),
+            limit_bytes: None,
+            other_bytes: [0; 2],
+            container_read_at: None,
+            urgency: Urgency::Usual,
+            round_began: Instant::now(),
+            is_last_round_due: false,
+            beside_data_bytes: u64::MAX,
+            awaited_round: None,
+            scattered_from_bytes: 0,
+        }
+    }
+
+    /// Returns when to measure again. None where the kernel tells nothing.
+    fn measure(&mut self, driver: &Driver<RealEnv>, shared: &Shared) -> Option<Duration> {
+        let (resident, data_bytes) = (cgroup::resident()?, driver.engine().used_bytes());
+        self.read_container(resident);
+        let held_bytes = resident.anonymous_bytes + self.other_bytes.into_iter().min().unwrap_or(0);
+        let reading = self.limit_bytes.map(|limit_bytes| Reading {
+            now_ms: self.began.elapsed().as_millis() as u64,
+            limit_bytes,
+            held_bytes,
+            client_bytes_left: shared.client_bytes_left(),
+            data_bytes,
+            evicts: driver.engine().eviction().takes_any_key(),
+            is_compact: self.awaited_round.is_some_and(|(round, began)| {
+                defrag::is_exhausted(round, began)
+                    || self.decision.nearly_stops_writers() && began.elapsed() > DEFRAG_WAIT_MAX
+            }),
+        });
+        let decision = reading.map(|reading| self.pressure.decide(&reading)).unwrap_or_default();
+        reading.iter().for_each(|reading| log_change(self.decision, decision, reading));
+        (self.decision, *LEVEL.lock()) = (decision, decision.level);
+        driver.note_memory(decision.demand, decision.is_exhausted);
+        self.begin_round_if_due(driver, shared, resident, data_bytes);
+        self.choose_pages(resident, data_bytes);
+        let free_bytes = self.limit_bytes.map_or(u64::MAX, |limit| limit.saturating_sub(held_bytes));
+        let is_short = decision.level > Level::None;
+        let pause = Duration::from_millis(free_bytes / WRITERS_BYTES_PER_MS / if is_short { 4 } else { 1 });
+        Some(pause.clamp(MEASURE_EVERY_MIN, MEASURE_EVERY_MAX))
+    }
+
+    fn read_container(&mut self, resident: Resident) {
+        let Some(group) = cgroup::own() else { return };
+        if self.container_read_at.is_none_or(|at| at.elapsed() >= CONTAINER_EVERY) {
+            self.limit_bytes = group.limit();
+            let held = self.limit_bytes.and_then(|_| group.held_bytes()).unwrap_or(0);
+            let [_, last] = self.other_bytes;
+            self.other_bytes = [last, held.saturating_sub(resident.anonymous_bytes)];
+            self.container_read_at = Some(Instant::now());
+        }
+    }
+
+    fn begin_round_if_due(&mut self, driver: &Driver<RealEnv>, shared: &Shared, resident: Resident, data_bytes: u64) {
+        let Decision { level, awaits_defrag, .. } = self.decision;
+        let (urgency, growth_bytes) = match self.limit_bytes {
+            Some(limit) if level > Level::None => (Urgency::Pressure, margin_of(limit) / 2),
+            _ if shared.defragments() => (Urgency::Usual, data_bytes / GROWTH_DIVISOR),
+            _ => (Urgency::Off, data_bytes / GROWTH_DIVISOR),
+        };
+        let beside_data = resident.anonymous_bytes.saturating_sub(data_bytes);
+        self.beside_data_bytes = self.beside_data_bytes.min(beside_data);
+        let has_grown = beside_data - self.beside_data_bytes >= growth_bytes.max(GROWTH_BYTES_MIN);
+        let is_needed = has_grown || awaits_defrag || urgency != self.urgency;
+        let since = self.round_began.elapsed();
+        if !awaits_defrag {
+            self.awaited_round = None;
+        }
+        if is_needed && since >= ROUND_EVERY_MIN || self.is_last_round_due && since >= LAST_ROUND_AFTER {
+            let round = defrag::begin_round(Arc::downgrade(driver.engine()), urgency);
+            (self.urgency, self.round_began, self.beside_data_bytes) = (urgency, Instant::now(), beside_data);
+            self.is_last_round_due = is_needed;
+            self.awaited_round = self.awaited_round.or(awaits_defrag.then_some((round, self.round_began)));
+        }
+    }
+
+    /// The kernel joins small pages into huge ones by itself, and would fill the gaps that defragmentation has made. So huge pages are forbidden
+    /// until the data has filled these gaps.
+    fn choose_pages(&mut self, resident: Resident, data_bytes: u64) {
+        if data_bytes < LARGE_PAGES_FROM_BYTES {
+            self.scattered_from_bytes = 0;
+        } else if defrag::figures().is_running {
+            self.scattered_from_bytes = self.scattered_from_bytes.max(resident.bytes);
+        }
+        let has_gaps = resident.bytes < self.scattered_from_bytes - self.scattered_from_bytes / 16;
+        heap::allow_large_pages(
+            data_bytes >= LARGE_PAGES_FROM_BYTES && !has_gaps && self.decision.level == Level::None,
+        );
+    }
+}
+
+fn log_change(before: Decision, now: Decision, reading: &Reading) {
+    let Reading { limit_bytes, held_bytes, data_bytes, .. } = *reading;
+    if now.is_exhausted && !before.is_exhausted {
+        tracing::error!(limit_bytes, held_bytes, data_bytes, "the container is full: this member takes no more data");
+    } else if now.demand.refuses_writes && !before.demand.refuses_writes {
+        tracing::warn!(limit_bytes, held_bytes, data_bytes, "the container is almost full: writes get OOM errors");
+    }
+    if let Some(data_bytes_max) = now.demand.data_bytes_max
+        && before.demand.data_bytes_max.is_none_or(|before| data_bytes_max < before)
+    {
+        tracing::warn!(limit_bytes, held_bytes, data_bytes_max, "lowered the data limit to fit the container");
+    }
+}

@@ -1,0 +1,50 @@
+//! Parts of a control plane that a test plays itself.
+
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::mpsc::Sender;
+use std::sync::{Arc, Mutex};
+
+use ringmaster_node::serve::{ControlPlane, Flushed, OnProposed, Replication};
+use ringmaster_ring::Command;
+
+pub struct Replicas<F>(pub F);
+
+impl<F: Fn() -> Replication + Send + Sync> ControlPlane for Replicas<F> {
+    fn replication(&self) -> Replication {
+        self.0()
+    }
+}
+
+pub struct Proposals(pub Sender<(Command, OnProposed)>);
+
+impl ControlPlane for Proposals {
+    fn takes_proposals(&self) -> bool {
+        true
+    }
+
+    fn propose(&self, command: Command, answer: OnProposed) {
+        self.0.send((command, answer)).unwrap();
+    }
+}
+
+pub struct Flushes(pub Arc<Mutex<Vec<Flushed>>>);
+
+impl ControlPlane for Flushes {
+    fn flush_moved_slots(&self, _: Option<u8>, flushed: Flushed) -> bool {
+        self.0.lock().unwrap().push(flushed);
+        true
+    }
+}
+
+pub struct Departure(pub Arc<AtomicBool>);
+
+impl ControlPlane for Departure {
+    fn leave(&self) -> bool {
+        self.0.store(true, Ordering::SeqCst);
+        true
+    }
+
+    fn is_leaving(&self) -> bool {
+        self.0.load(Ordering::SeqCst)
+    }
+}
