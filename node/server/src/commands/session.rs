@@ -114,6 +114,8 @@ pub(crate) struct Session {
     pub(crate) is_impatient: bool,
     /// The client is another member, which forwards requests: it is told where the primary is.
     pub(crate) is_forwarded: bool,
+    /// That member's client came to the proxy port, and takes the cluster for one server.
+    pub(crate) is_proxied: bool,
     /// That member can tell messages from replies, and counts a reply to each request.
     pub(crate) marks_replies: bool,
     /// With cluster mode on: what became of its requests that other members were to execute.
@@ -184,6 +186,7 @@ impl Session {
             turn: RateTurn::None,
             is_impatient: false,
             is_forwarded: false,
+            is_proxied: false,
             marks_replies: false,
             detoured: Detoured::default(),
             at_proxy_port,
@@ -265,6 +268,9 @@ impl Session {
             return None;
         }
         let mut agreed = Agreed::default();
+        if self.at_proxy_port {
+            agreed.be_proxied();
+        }
         if let Some((user, password)) = self.credentials() {
             agreed.note(&[b"AUTH", user, password]);
         }

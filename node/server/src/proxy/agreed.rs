@@ -23,6 +23,7 @@ enum Setting {
     Touch,
     Database,
     Impatience,
+    Proxied,
 }
 
 /// Which replies a client wants (CLIENT REPLY).
@@ -121,6 +122,11 @@ impl Agreed {
     /// Has requests beyond the rate of the client's bucket refused.
     pub(crate) fn be_impatient(&mut self) {
         self.set(Setting::Impatience, &[b"CLIENT", b"FORWARDED", b"IMPATIENT"]);
+    }
+
+    /// Tells the primary that the client takes the cluster for one server. Older members ignore it.
+    pub(crate) fn be_proxied(&mut self) {
+        self.set(Setting::Proxied, &[b"CLIENT", b"FORWARDED", b"PROXIED"]);
     }
 
     pub(crate) fn user(&self) -> Option<&[u8]> {

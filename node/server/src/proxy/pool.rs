@@ -47,6 +47,7 @@ pub(crate) struct Terms {
 impl Terms {
     fn agreed(&self) -> Agreed {
         let mut agreed = Agreed::default();
+        agreed.be_proxied();
         if let Some(user) = &self.user {
             agreed.become_user(user);
         }

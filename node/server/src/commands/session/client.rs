@@ -96,6 +96,7 @@ const HELP: &[&str] = &[
 /// `CLIENT FORWARDED [MARKED [user address proof]]`, by another member: what follows comes from one of its clients. With a proof that member has checked who
 /// the client is.
 /// `CLIENT FORWARDED IMPATIENT`: requests beyond the rate of their bucket are refused instead of waiting.
+/// `CLIENT FORWARDED PROXIED`: the client takes the cluster for one server.
 fn forwarded(call: &mut Call<'_>, reply: &mut ReplyBuf) -> RequestOutcome {
     let shared = call.shared();
     // Before the user is looked up: if users change in between, it is looked up again.
@@ -116,6 +117,7 @@ fn forwarded(call: &mut Call<'_>, reply: &mut ReplyBuf) -> RequestOutcome {
         None => {}
     }
     call.session.is_forwarded = true;
+    call.session.is_proxied |= call.arg(2).eq_ignore_ascii_case(b"proxied");
     call.session.is_impatient |= call.arg(2).eq_ignore_ascii_case(b"impatient");
     if call.arg(2).eq_ignore_ascii_case(b"marked") {
         call.session.marks_replies = true;
