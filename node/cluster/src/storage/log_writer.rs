@@ -250,9 +250,8 @@ impl LogWriter {
         let FileState::Claimed(store) = &mut self.files else { return Ok(()) };
         let (log, now) = (self.host.engine().log(), self.host.now());
         let through = log.end();
-        if through.seq > store.end() {
-            check_room(&*self.volumes.log, 1, "the log")?;
-        }
+        // The volume does not show what is still buffered.
+        let mut buffered_bytes = 0;
         while self.unsynced_bytes < UNSYNCED_BYTES_MAX {
             let read = log.read_through(store.end(), through.seq, BLOCK_BYTES);
             // The lineage rises before the data is dropped, so whatever was read before this look is of the right one.
@@ -262,11 +261,13 @@ impl LogWriter {
             match read {
                 Ok(None) => break,
                 Ok(Some(batch)) => {
-                    if batch.bytes.len() > BLOCK_BYTES {
-                        // One record can be longer than the reserve.
+                    let (volume, bytes) = (&*self.volumes.log, batch.bytes.len() as u64);
+                    if check_room_after(volume, buffered_bytes + bytes, 1, "the log").is_err() {
                         store.flush()?;
-                        check_room_after(&*self.volumes.log, batch.bytes.len() as u64, 1, "the log")?;
+                        buffered_bytes = 0;
+                        check_room_after(volume, bytes, 1, "the log")?;
                     }
+                    buffered_bytes += bytes;
                     store.append(&batch, self.host.wall_ms())?;
                     self.appended = batch.end();
                     self.unsynced_bytes += batch.bytes.len();

@@ -350,6 +350,19 @@ fn a_snapshot_counts_only_once_its_last_record_is_committed() {
 }
 
 #[test]
+fn a_backlog_of_records_does_not_eat_into_the_reserve() {
+    let mut process = process();
+    process.until_synced();
+    process.disk.resize(2 << 20);
+    let free_bytes = |process: &Process| process.disk.volumes().main.room().unwrap().free_bytes as usize;
+    process.disk.put("somebody else's", Some(&vec![0; free_bytes(&process) - (200 << 10)]));
+    process.write(180);
+    process.pass(1);
+    assert_eq!(process.health(), (StorageState::Stopped, Some(StorageCause::Full)));
+    assert!(free_bytes(&process) >= 64 << 10);
+}
+
+#[test]
 fn a_full_disk_stops_before_its_last_byte_and_goes_on_when_it_has_grown() {
     let mut process = process();
     process.disk.resize(2 << 20);
