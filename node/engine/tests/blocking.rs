@@ -336,3 +336,20 @@ fn who_waits_for_a_group_hears_that_it_is_gone() {
         assert_eq!(list.reply(), None);
     }
 }
+
+#[test]
+fn a_blocked_claim_gets_an_entry_once_it_is_idle_or_released() {
+    const READ: &str = "XREADGROUP GROUP g b BLOCK 0 CLAIM 5000 STREAMS s >";
+    let engine = engine();
+    for line in ["XADD s 1 f v", "XGROUP CREATE s g 0", "XREADGROUP GROUP g a STREAMS s >"] {
+        run(&engine, line);
+    }
+    let waiting = wait(&engine, READ);
+    for (ms, expected) in [(1_000, None), (4_999, None), (5_000, Some(r#"[["s" [["1-0" ["f" "v"] 5000 1]]]]"#))] {
+        engine.serve_left_waiters(ringmaster_engine::UnixMs(NOW.0 + ms), &|_| true);
+        assert_eq!(waiting.reply().as_deref(), expected, "after {ms} ms");
+    }
+    let waiting = wait(&engine, READ);
+    assert_eq!(run(&engine, "XNACK s g FAIL IDS 1 1"), "1");
+    assert_eq!(waiting.reply(), Some(format!(r#"[["s" [["1-0" ["f" "v"] {} 2]]]]"#, NOW.0)));
+}

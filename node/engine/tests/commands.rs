@@ -60,6 +60,8 @@ conversations! {
     places_reply_as_valkey_does: "geo.txt",
     sorting_replies_as_valkey_does: "sort.txt",
     expiring_fields_reply_as_valkey_does: "hash_expiry.txt",
+    conditions_counters_and_combinations_reply_as_redis_8_does: "redis_8_values.txt",
+    stream_deletions_and_releases_reply_as_redis_8_does: "redis_8_streams.txt",
 }
 
 #[test]

@@ -26,7 +26,13 @@ const DELETIONS: [&str; 8] = [
     "BITOP OR $ none",
 ];
 /// Writers whose conditions fail have changed the database all the same.
-const FAILURES: [&str; 3] = ["DELIFEQ $ other", "SET $ x IFEQ other", "MSETEX 2 $ x none x XX"];
+const FAILURES: [&str; 5] = [
+    "DELIFEQ $ other",
+    "DELEX $ IFEQ other",
+    "SET $ x IFDEQ 0123456789abcdef",
+    "SET $ x IFEQ other",
+    "MSETEX 2 $ x none x XX",
+];
 const READS: [&str; 4] = ["GET $", "GETEX $", "TOUCH $", "TTL $"];
 
 #[derive(Clone, Debug)]

@@ -155,36 +155,78 @@ enum Combination {
     Or,
     Xor,
     Not,
+    /// The bits of the first source that no other has.
+    Diff,
+    /// The bits of the other sources that the first lacks.
+    Diff1,
+    /// The bits of the first source that some other has.
+    AndOr,
+    /// The bits that exactly one source has.
+    One,
 }
 
 impl Combination {
-    /// Combines a string with what came of those before it, which is at least as long. Behind its end are zeros.
-    fn add(self, result: &mut [u8], bytes: &[u8]) {
-        let pairs = result.iter_mut().zip(bytes);
-        match self {
-            Self::And => {
-                pairs.for_each(|(byte, other)| *byte &= other);
-                result.iter_mut().skip(bytes.len()).for_each(|byte| *byte = 0);
-            }
-            Self::Or => pairs.for_each(|(byte, other)| *byte |= other),
-            Self::Xor => pairs.for_each(|(byte, other)| *byte ^= other),
-            // It has one source.
-            Self::Not => {}
+    /// Combines the sources into `len` bytes. Shorter sources are padded with zeros.
+    fn of(self, first: &[u8], others: &[&[u8]], len: usize) -> Vec<u8> {
+        let mut result = vec![0; len];
+        if self.compares_first() {
+            others.iter().for_each(|other| merge(&mut result, other, |a, b| a | b));
+        } else {
+            merge(&mut result, first, |_, first| first);
         }
+        match self {
+            Self::And => others.iter().for_each(|other| merge(&mut result, other, |a, b| a & b)),
+            Self::Or => others.iter().for_each(|other| merge(&mut result, other, |a, b| a | b)),
+            Self::Xor => others.iter().for_each(|other| merge(&mut result, other, |a, b| a ^ b)),
+            Self::Not => result.iter_mut().for_each(|byte| *byte = !*byte),
+            Self::Diff => merge(&mut result, first, |others, first| first & !others),
+            Self::Diff1 => merge(&mut result, first, |others, first| others & !first),
+            Self::AndOr => merge(&mut result, first, |others, first| first & others),
+            Self::One => {
+                let mut seen = result.clone();
+                for other in others {
+                    for ((once, seen), byte) in result.iter_mut().zip(&mut seen).zip(*other) {
+                        (*once, *seen) = ((*once & !byte) | (byte & !*seen), *seen | byte);
+                    }
+                }
+            }
+        }
+        result
+    }
+
+    /// Whether it compares the first source with the union of the others.
+    fn compares_first(self) -> bool {
+        matches!(self, Self::Diff | Self::Diff1 | Self::AndOr)
+    }
+}
+
+fn merge(result: &mut [u8], source: &[u8], combine: impl Fn(u8, u8) -> u8) {
+    result.iter_mut().zip(source).for_each(|(byte, other)| *byte = combine(*byte, *other));
+    // Each operation either keeps or clears the bytes that meet padding.
+    if combine(u8::MAX, 0) == 0 {
+        result.get_mut(source.len()..).unwrap_or_default().fill(0);
     }
 }
 
 pub(crate) fn bitop(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) -> CommandResult {
-    let [_, operation, to, keys @ ..] = args else { return Err(CommandError::Syntax) };
+    let [_, name, to, keys @ ..] = args else { return Err(CommandError::Syntax) };
     let operation = match () {
-        () if is(operation, "AND") => Combination::And,
-        () if is(operation, "OR") => Combination::Or,
-        () if is(operation, "XOR") => Combination::Xor,
-        () if is(operation, "NOT") => Combination::Not,
+        () if is(name, "AND") => Combination::And,
+        () if is(name, "OR") => Combination::Or,
+        () if is(name, "XOR") => Combination::Xor,
+        () if is(name, "NOT") => Combination::Not,
+        () if is(name, "DIFF") => Combination::Diff,
+        () if is(name, "DIFF1") => Combination::Diff1,
+        () if is(name, "ANDOR") => Combination::AndOr,
+        () if is(name, "ONE") => Combination::One,
         () => return Err(CommandError::Syntax),
     };
     if operation == Combination::Not && keys.len() != 1 {
         return Err(CommandError::Other("ERR BITOP NOT must be called with a single source key."));
+    }
+    if operation.compares_first() && keys.len() < 2 {
+        let name = String::from_utf8_lossy(name).to_ascii_uppercase();
+        return Err(CommandError::Said(format!("ERR BITOP {name} must be called with at least two source keys.")));
     }
     let mut len = 0;
     for key in keys {
@@ -193,20 +235,10 @@ pub(crate) fn bitop(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) -> 
         len = len.max(with_string(txn, &key, <[u8]>::len)?);
     }
     txn.reserve_record(len)?;
-    let mut result = Vec::with_capacity(len);
-    for (number, key) in keys.iter().enumerate() {
-        let key = txn.key(key);
-        with_string(txn, &key, |bytes| match number {
-            0 => {
-                result.extend_from_slice(bytes);
-                result.resize(len, 0);
-            }
-            _ => operation.add(&mut result, bytes),
-        })?;
-    }
-    if operation == Combination::Not {
-        result.iter_mut().for_each(|byte| *byte = !*byte);
-    }
+    let source = |key: &&[u8]| txn.peek(&txn.key(key)).and_then(|entry| entry.value().string()).unwrap_or_default();
+    let sources: Vec<&[u8]> = keys.iter().map(source).collect();
+    let (first, others) = sources.split_first().ok_or(CommandError::Syntax)?;
+    let result = operation.of(first, others, len);
     let to = txn.key(to);
     if len > 0 {
         txn.apply(&to, &Change::Put { value: &result, expires_at: None });

@@ -7,7 +7,9 @@
 mod bits;
 mod blocking;
 mod bloom_filters;
+mod bounded_counters;
 mod cluster_scan;
+mod comparisons;
 mod databases;
 mod dump;
 mod error;
@@ -32,7 +34,9 @@ mod sort;
 mod sorted_set_operations;
 mod sorted_set_ranges;
 mod sorted_sets;
+mod stream_claims;
 mod stream_copies;
+mod stream_deletion;
 mod stream_groups;
 mod stream_info;
 mod stream_options;
@@ -68,6 +72,8 @@ pub(crate) mod run {
     pub(crate) use super::bits::*;
     pub(crate) use super::blocking::*;
     pub(crate) use super::bloom_filters::*;
+    pub(crate) use super::bounded_counters::*;
+    pub(crate) use super::comparisons::*;
     pub(crate) use super::databases::*;
     pub(crate) use super::dump::*;
     pub(crate) use super::geo::*;
@@ -86,6 +92,8 @@ pub(crate) mod run {
     pub(crate) use super::sorted_set_operations::*;
     pub(crate) use super::sorted_set_ranges::*;
     pub(crate) use super::sorted_sets::*;
+    pub(crate) use super::stream_claims::*;
+    pub(crate) use super::stream_deletion::*;
     pub(crate) use super::stream_groups::*;
     pub(crate) use super::stream_info::*;
     pub(crate) use super::streams::*;

@@ -23,13 +23,15 @@ enum Aggregate {
     Sum,
     Min,
     Max,
+    /// The sum of the weights of the sources that have the member.
+    Count,
 }
 
 impl Aggregate {
     /// Infinities that cancel each other out make 0.
     fn of(self, a: f64, b: f64) -> f64 {
         match self {
-            Self::Sum => zero_if_nan(a + b),
+            Self::Sum | Self::Count => zero_if_nan(a + b),
             Self::Min => {
                 if b < a {
                     b
@@ -171,6 +173,7 @@ impl<'a, 'b> Request<'a, 'b> {
                         () if is(kind, "SUM") => Aggregate::Sum,
                         () if is(kind, "MIN") => Aggregate::Min,
                         () if is(kind, "MAX") => Aggregate::Max,
+                        () if is(kind, "COUNT") => Aggregate::Count,
                         () => return Err(CommandError::Syntax),
                     };
                     behind
@@ -213,6 +216,7 @@ fn check_types(txn: &mut Txn<'_>, keys: &[&[u8]]) -> Result<(), CommandError> {
 struct Source<'a> {
     value: Option<ValueRef<'a>>,
     weight: f64,
+    ignores_scores: bool,
 }
 
 impl<'a> Source<'a> {
@@ -225,7 +229,11 @@ impl<'a> Source<'a> {
     }
 
     fn weighted(&self, score: f64) -> f64 {
-        zero_if_nan(self.weight * score)
+        zero_if_nan(self.product(score))
+    }
+
+    fn product(&self, score: f64) -> f64 {
+        if self.ignores_scores { self.weight } else { self.weight * score }
     }
 
     /// A member's score times the weight, which may be no number.
@@ -235,7 +243,7 @@ impl<'a> Source<'a> {
             ValueRef::SortedSet(set) => set.score(seed, member),
             _ => None,
         };
-        score.map(|score| self.weight * score)
+        score.map(|score| self.product(score))
     }
 
     fn iter(&self) -> Box<dyn Iterator<Item = (&'a [u8], f64)> + '_> {
@@ -254,7 +262,11 @@ fn combine(txn: &Txn<'_>, request: &Request<'_, '_>, reply: &ReplyBuf) -> Result
     let (seed, mut transient) = (txn.engine.seed, Transient::new(txn, reply));
     let sources = request.keys.iter().zip(&request.weights);
     let mut sources: Vec<Source<'_>> = sources
-        .map(|(key, weight)| Source { value: txn.peek(&txn.key(key)).map(Entry::value), weight: *weight })
+        .map(|(key, weight)| Source {
+            value: txn.peek(&txn.key(key)).map(Entry::value),
+            weight: *weight,
+            ignores_scores: request.aggregate == Aggregate::Count,
+        })
         .collect();
     if request.operation != Operation::Difference {
         // Smallest first, as in Valkey: doubles do not add up to the same in every order.

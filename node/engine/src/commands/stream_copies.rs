@@ -5,8 +5,10 @@
 
 use super::CommandResult;
 use super::stream_groups::Wanted;
+use super::stream_options::References;
+use super::streams::ReadRequest;
 use crate::engine::Txn;
-use crate::keyspace::{ELEMENT_BYTES, Entry, Fields, ValueRef};
+use crate::keyspace::{ELEMENT_BYTES, Entry, Fields, Key, ValueRef};
 use crate::stream_change::EntryId;
 
 /// For a command that changes so many pending entries at most.
@@ -14,12 +16,22 @@ pub(super) fn check_pending(txn: &Txn<'_>, count: usize, names: (&[u8], &[u8])) 
     txn.check_copies(count.saturating_mul(pending_bytes(names)))
 }
 
+/// For a deletion that may remove any pending entry of any group.
+pub(super) fn check_references(txn: &Txn<'_>, key: &Key<'_>, references: References) -> CommandResult {
+    if references != References::Delete {
+        return Ok(());
+    }
+    let Some(ValueRef::Stream(stream)) = txn.peek(key).map(Entry::value) else { return Ok(()) };
+    let bytes = stream.groups().map(|(name, group)| group.pending.len().saturating_mul(pending_bytes((name, b""))));
+    txn.check_copies(bytes.fold(0, usize::saturating_add))
+}
+
 /// For XREADGROUP, which takes at most `count` entries of each stream.
 pub(super) fn check_delivery<'a>(
     txn: &Txn<'_>,
     streams: impl Iterator<Item = (&'a [u8], &'a Wanted)>,
     names @ (group, consumer): (&[u8], &[u8]),
-    count: usize,
+    &ReadRequest { count, claim_idle_ms, .. }: &ReadRequest<'_, '_>,
 ) -> CommandResult {
     if txn.copied_bytes_max().is_none() {
         return Ok(());
@@ -32,7 +44,13 @@ pub(super) fn check_delivery<'a>(
         let delivered: usize = match wanted {
             Wanted::New => {
                 let new = stream.range(group.last_id.next().unwrap_or(EntryId::MAX), EntryId::MAX);
-                new.take(count).map(|entry| each + entry_bytes(entry)).sum()
+                let idle = stream.claimable(group, claim_idle_ms, count, txn.now.0);
+                idle.into_iter()
+                    .flat_map(|(id, _)| stream.range(id, id))
+                    .chain(new)
+                    .take(count)
+                    .map(|entry| each + entry_bytes(entry))
+                    .sum()
             }
             Wanted::History(from) => {
                 let ids = group.consumers.get(consumer).into_iter().flat_map(|known| known.pending.range(*from..));

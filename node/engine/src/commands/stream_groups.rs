@@ -1,17 +1,23 @@
-//! Streams: groups of consumers, what is pending for them, and who takes it over.
+//! Streams: groups of consumers, and what is pending for them.
 
 use super::options::{int, is, reply_help};
 use super::stream_copies::{check_delivery, check_pending};
-use super::stream_options::{id, interval_end, interval_start};
-use super::streams::{ReadRequest, begin_stream, begin_streams, change, reply_entry, reply_id};
+use super::stream_options::{id, id_or_end, interval_end, interval_start};
+use super::streams::{ReadRequest, begin_stream, begin_streams, change, reply_entry, reply_entry_with, reply_id};
 use super::{CommandError, CommandResult};
 use crate::engine::Txn;
 use crate::keyspace::{Group, Key, Pending, Stream};
 use crate::resp::{ReplyBuf, text_of};
 use crate::stream_change::{EntryId, StreamChange};
 use crate::table::SubcommandError;
+use crate::time::UnixMs;
 
 impl Stream {
+    /// Whether some group has yet to read or to acknowledge an entry.
+    pub(super) fn is_referenced(&self, id: EntryId) -> bool {
+        self.groups().any(|(_, group)| id > group.last_id || group.pending.contains_key(&id))
+    }
+
     /// Whether something was deleted at an id or behind it, so that entries cannot be counted from their number ever added.
     fn has_tombstone_from(&self, from: EntryId) -> bool {
         self.len() > 0 && self.deleted_max != EntryId::MIN && from <= self.deleted_max
@@ -51,7 +57,7 @@ impl Stream {
 }
 
 /// The group of a command, or the error that says which is missing.
-fn group_of<'t>(
+pub(super) fn group_of<'t>(
     txn: &'t mut Txn<'_>,
     key: &Key<'_>,
     name: &[u8],
@@ -67,7 +73,7 @@ fn group_of<'t>(
 }
 
 /// Notes that a consumer asked, and makes it if it is new.
-fn see_consumer(
+pub(super) fn see_consumer(
     txn: &mut Txn<'_>,
     key: &Key<'_>,
     group: &[u8],
@@ -119,7 +125,11 @@ pub(crate) fn xgroup(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) ->
     let known = group.and_then(|group| group.consumers.get(consumer)).map(|consumer| consumer.pending.len());
     match () {
         () if is_create || is(subcommand, "SETID") => {
-            let last_id = if consumer == b"$" { last_id } else { id(consumer, 0)? };
+            let last_id = match consumer {
+                b"$" => last_id,
+                text if is_create => id(text, 0)?,
+                text => id_or_end(text, 0)?,
+            };
             if is_create && is_there {
                 return Err(CommandError::Other("BUSYGROUP Consumer Group name already exists"));
             }
@@ -230,7 +240,8 @@ pub(crate) fn xreadgroup(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf
             text => Wanted::History(id(text, 0)?.next().unwrap_or(EntryId::MAX)),
         });
     }
-    check_delivery(txn, request.keys.iter().copied().zip(&wanted), (group, consumer), request.count)?;
+    check_delivery(txn, request.keys.iter().copied().zip(&wanted), (group, consumer), &request)?;
+    let now = txn.now.0;
     // How many streams have something is known at the end: one may be named twice.
     let (mut served, mut streams) = (0, ReplyBuf::new(reply.protocol()));
     for (name, wanted) in request.keys.iter().zip(wanted) {
@@ -239,15 +250,16 @@ pub(crate) fn xreadgroup(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf
         let (stream, found) = group_of(txn, &key, group, "")?;
         let has_new = stream.last_entry_id().is_some_and(|last| last > found.last_id);
         let is_new = matches!(wanted, Wanted::New);
-        // Who acknowledges nothing does not count as active.
-        see_consumer(txn, &key, group, consumer, is_new && has_new && !request.noack)?;
-        if is_new && !has_new {
+        let claimed = stream.claimable(found, request.claim_idle_ms.filter(|_| is_new), request.count, now);
+        // A consumer is active once an entry becomes pending for it.
+        see_consumer(txn, &key, group, consumer, is_new && has_new && !request.noack || !claimed.is_empty())?;
+        if is_new && !has_new && claimed.is_empty() {
             continue;
         }
         served += 1;
         begin_stream(name, &mut streams);
         match wanted {
-            Wanted::New => deliver(txn, &key, (group, consumer), &request, &mut streams)?,
+            Wanted::New => deliver(txn, &key, (group, consumer), &request, claimed, &mut streams)?,
             Wanted::History(from) => {
                 deliver_again(txn, &key, (group, consumer), from, request.count, &mut streams)?;
             }
@@ -256,6 +268,9 @@ pub(crate) fn xreadgroup(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf
     if served == 0 {
         reply.null_array();
         txn.wait = request.wait(args, request.ids.iter().map(|id| id.to_vec()).collect());
+        if let Some(idle_ms) = request.claim_idle_ms.filter(|_| txn.wait.is_some()) {
+            request.keys.iter().try_for_each(|key| wake_when_idle(txn, &txn.key(key), group, idle_ms))?;
+        }
     } else {
         begin_streams(served, reply);
         reply.raw(streams.as_bytes());
@@ -263,20 +278,35 @@ pub(crate) fn xreadgroup(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf
     Ok(())
 }
 
-/// Gives a consumer what its group has not seen yet.
+/// A pending entry becomes claimable without any write that would wake a blocked reader.
+fn wake_when_idle(txn: &mut Txn<'_>, key: &Key<'_>, group: &[u8], idle_ms: u64) -> CommandResult {
+    let now = txn.now.0;
+    let pending = group_of(txn, key, group, "")?.1.pending.values();
+    let next = pending.map(|pending| pending.delivered_ms.saturating_add(idle_ms)).filter(|at| *at > now).min();
+    // Even with nothing pending now, XCLAIM may add an entry.
+    txn.retry_waiters_at(key, UnixMs(next.unwrap_or(u64::MAX)));
+    Ok(())
+}
+
+/// Gives a consumer the entries that it claims, and then those that its group has not seen yet.
 fn deliver(
     txn: &mut Txn<'_>,
     key: &Key<'_>,
     (name, consumer): (&[u8], &[u8]),
     request: &ReadRequest<'_, '_>,
+    claimed: Vec<(EntryId, Pending)>,
     reply: &mut ReplyBuf,
 ) -> CommandResult {
     let now = txn.now.0;
     let (stream, group) = group_of(txn, key, name, "")?;
-    let from = group.last_id.next().unwrap_or(EntryId::MAX);
-    let entries: Vec<_> = stream.range(from, EntryId::MAX).take(request.count).collect();
+    let new = group.last_id.next().into_iter().flat_map(|from| stream.range(from, EntryId::MAX));
+    let entries: Vec<_> = new.take(request.count - claimed.len()).collect();
     let (mut last_id, mut read) = (group.last_id, group.read);
-    reply.array(entries.len());
+    reply.array(claimed.len() + entries.len());
+    for (id, pending) in &claimed {
+        let numbers = [now.saturating_sub(pending.delivered_ms), pending.deliveries];
+        stream.range(*id, *id).for_each(|(id, fields)| reply_entry_with(id, fields, &numbers, reply));
+    }
     let mut ids = Vec::with_capacity(entries.len());
     for (id, fields) in entries {
         read = match read {
@@ -287,7 +317,11 @@ fn deliver(
         };
         last_id = id;
         ids.push(id);
-        reply_entry(id, fields, reply);
+        reply_entry_with(id, fields, if request.claim_idle_ms.is_some() { &[0, 0] } else { &[] }, reply);
+    }
+    for (id, pending) in claimed {
+        let deliveries = pending.deliveries.saturating_add(1);
+        change(txn, key, StreamChange::Pending { group: name, consumer, id, delivered_ms: now, deliveries });
     }
     change(txn, key, StreamChange::Group { group: name, last_id, read });
     if !request.noack {
@@ -383,15 +417,16 @@ pub(crate) fn xpending(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) 
     let of_consumer = |pending: &Pending| consumer.is_none_or(|consumer| *pending.consumer == **consumer);
     let range = (from <= to).then(|| group.pending.range(from..=to)).into_iter().flatten();
     let found: Vec<(&EntryId, &Pending)> = range
-        .filter(|(_, pending)| of_consumer(pending) && now.saturating_sub(pending.delivered_ms) >= idle_ms_min)
+        .filter(|(_, pending)| of_consumer(pending) && pending.is_idle_for(idle_ms_min, now))
         .take(count)
         .collect();
     reply.array(found.len());
     for (id, pending) in found {
         reply.array(4);
         reply_id(*id, reply);
-        reply.bulk(&pending.consumer);
-        reply.integer(i64::try_from(now.saturating_sub(pending.delivered_ms)).unwrap_or(i64::MAX));
+        reply.bulk(pending.owner().unwrap_or_default());
+        let idle_ms = i64::try_from(now.saturating_sub(pending.delivered_ms)).unwrap_or(i64::MAX);
+        reply.integer(if pending.owner().is_some() { idle_ms } else { -1 });
         reply.integer(i64::try_from(pending.deliveries).unwrap_or(i64::MAX));
     }
     Ok(())
@@ -407,197 +442,11 @@ fn reply_pending_summary(group: &Group, reply: &mut ReplyBuf) {
     };
     reply_id(*first, reply);
     reply_id(*last, reply);
-    let busy: Vec<_> = group.consumers.iter().filter(|(_, consumer)| !consumer.pending.is_empty()).collect();
+    let busy: Vec<_> = group.visible_consumers().filter(|(_, consumer)| !consumer.pending.is_empty()).collect();
     reply.array(busy.len());
     for (name, consumer) in busy {
         reply.array(2);
         reply.bulk(name);
         reply.bulk(consumer.pending.len().to_string().as_bytes());
     }
-}
-
-/// How XCLAIM hands entries over.
-#[derive(Debug)]
-struct ClaimOptions {
-    delivered_ms: u64,
-    deliveries: Option<u64>,
-    force: bool,
-    only_ids: bool,
-    last_id: EntryId,
-}
-
-impl ClaimOptions {
-    fn parse(mut rest: &[&[u8]], now: u64) -> Result<Self, CommandError> {
-        let mut options =
-            Self { delivered_ms: now, deliveries: None, force: false, only_ids: false, last_id: EntryId::MIN };
-        let number = |text: &[u8], name: &str| {
-            int(text).map_err(|_| CommandError::Said(format!("ERR Invalid {name} option argument for XCLAIM")))
-        };
-        // What lies ahead, or before 1970, means now.
-        let past = |ms: i64| u64::try_from(ms).ok().filter(|ms| *ms <= now).unwrap_or(now);
-        loop {
-            rest = match rest {
-                [] => return Ok(options),
-                [word, behind @ ..] if is(word, "FORCE") => {
-                    options.force = true;
-                    behind
-                }
-                [word, behind @ ..] if is(word, "JUSTID") => {
-                    options.only_ids = true;
-                    behind
-                }
-                [word, ms, behind @ ..] if is(word, "IDLE") => {
-                    let now = i64::try_from(now).unwrap_or(i64::MAX);
-                    options.delivered_ms = past(now.saturating_sub(number(ms, "IDLE")?));
-                    behind
-                }
-                [word, ms, behind @ ..] if is(word, "TIME") => {
-                    options.delivered_ms = past(number(ms, "TIME")?);
-                    behind
-                }
-                [word, count, behind @ ..] if is(word, "RETRYCOUNT") => {
-                    options.deliveries = u64::try_from(number(count, "RETRYCOUNT")?).ok();
-                    behind
-                }
-                [word, text, behind @ ..] if is(word, "LASTID") => {
-                    options.last_id = id(text, 0)?;
-                    behind
-                }
-                [word, ..] => {
-                    let word = text_of(word);
-                    return Err(CommandError::Said(format!("ERR Unrecognized XCLAIM option '{word}'")));
-                }
-            }
-        }
-    }
-}
-
-pub(crate) fn xclaim(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) -> CommandResult {
-    let [_, key, name, consumer, idle, rest @ ..] = args else { return Err(CommandError::Syntax) };
-    let key = txn.key(key);
-    let now = txn.now.0;
-    txn.count_next_lookup();
-    group_of(txn, &key, name, "")?;
-    let wrong = CommandError::Other("ERR Invalid min-idle-time argument for XCLAIM");
-    let idle_ms_min = u64::try_from(int(idle).map_err(|_| wrong)?).unwrap_or(0);
-    let is_id = |text: &&&[u8]| id(text, 0).is_ok();
-    let (ids, options) = rest.split_at_checked(rest.iter().take_while(is_id).count()).ok_or(CommandError::Syntax)?;
-    let ids: Vec<EntryId> = ids.iter().map(|text| id(text, 0)).collect::<Result<_, _>>()?;
-    let options = ClaimOptions::parse(options, now)?;
-    check_pending(txn, ids.len(), (name, consumer))?;
-    let (_, group) = group_of(txn, &key, name, "")?;
-    if options.last_id > group.last_id {
-        let read = group.read;
-        change(txn, &key, StreamChange::Group { group: name, last_id: options.last_id, read });
-    }
-    see_consumer(txn, &key, name, consumer, false)?;
-    let mut claimed = Vec::new();
-    for id in ids {
-        let (stream, group) = group_of(txn, &key, name, "")?;
-        let pending = group.pending.get(&id);
-        if !stream.contains(id) {
-            if pending.is_some() {
-                change(txn, &key, StreamChange::PendingDelete { group: name, id });
-            }
-            continue;
-        }
-        let deliveries = match pending {
-            None if options.force => 0,
-            None => continue,
-            Some(pending) if now.saturating_sub(pending.delivered_ms) < idle_ms_min => continue,
-            Some(pending) => pending.deliveries,
-        };
-        let deliveries = options.deliveries.unwrap_or(deliveries + u64::from(!options.only_ids));
-        let delivered_ms = options.delivered_ms;
-        change(txn, &key, StreamChange::Pending { group: name, consumer, id, delivered_ms, deliveries });
-        claimed.push(id);
-    }
-    if !claimed.is_empty() {
-        see_consumer(txn, &key, name, consumer, true)?;
-    }
-    reply_claimed(txn, &key, &claimed, options.only_ids, reply)
-}
-
-fn reply_claimed(
-    txn: &mut Txn<'_>,
-    key: &Key<'_>,
-    ids: &[EntryId],
-    only_ids: bool,
-    reply: &mut ReplyBuf,
-) -> CommandResult {
-    let stream = txn.stream(key)?;
-    reply.array(ids.len());
-    for &id in ids {
-        match stream.and_then(|stream| stream.range(id, id).next()) {
-            Some((id, fields)) if !only_ids => reply_entry(id, fields, reply),
-            _ => reply_id(id, reply),
-        }
-    }
-    Ok(())
-}
-
-/// XAUTOCLAIM looks at so many pending entries for one that it may claim.
-const LOOKED_AT_PER_CLAIM: usize = 10;
-const AUTOCLAIM_COUNT_DEFAULT: usize = 100;
-
-pub(crate) fn xautoclaim(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) -> CommandResult {
-    let [_, key, name, consumer, idle, start, options @ ..] = args else { return Err(CommandError::Syntax) };
-    let wrong = CommandError::Other("ERR Invalid min-idle-time argument for XAUTOCLAIM");
-    let idle_ms_min = u64::try_from(int(idle).map_err(|_| wrong)?).unwrap_or(0);
-    let start = interval_start(start)?;
-    let (mut count, mut only_ids, mut rest) = (AUTOCLAIM_COUNT_DEFAULT, false, options);
-    loop {
-        rest = match rest {
-            [] => break,
-            [word, number, behind @ ..] if is(word, "COUNT") => {
-                let wrong = || CommandError::Other("ERR COUNT must be > 0");
-                let number = int(number).ok().and_then(|number| usize::try_from(number).ok());
-                count = number.filter(|count| (1..=usize::MAX >> 5).contains(count)).ok_or_else(wrong)?;
-                behind
-            }
-            [word, behind @ ..] if is(word, "JUSTID") => {
-                only_ids = true;
-                behind
-            }
-            _ => return Err(CommandError::Syntax),
-        }
-    }
-    let key = txn.key(key);
-    let now = txn.now.0;
-    txn.count_next_lookup();
-    let pending_count = group_of(txn, &key, name, "")?.1.pending.len();
-    check_pending(txn, count.min(pending_count), (name, consumer))?;
-    see_consumer(txn, &key, name, consumer, false)?;
-    let (stream, group) = group_of(txn, &key, name, "")?;
-    let (mut claimed, mut deleted) = (Vec::new(), Vec::new());
-    let mut left = count.saturating_mul(LOOKED_AT_PER_CLAIM);
-    let mut pending = group.pending.range(start..);
-    let next = loop {
-        let Some((&id, pending)) = pending.next() else { break EntryId::MIN };
-        if left == 0 || claimed.len() + deleted.len() == count {
-            break id;
-        }
-        left -= 1;
-        if !stream.contains(id) {
-            deleted.push(id);
-        } else if now.saturating_sub(pending.delivered_ms) >= idle_ms_min {
-            claimed.push((id, pending.deliveries + u64::from(!only_ids)));
-        }
-    };
-    for &id in &deleted {
-        change(txn, &key, StreamChange::PendingDelete { group: name, id });
-    }
-    for &(id, deliveries) in &claimed {
-        change(txn, &key, StreamChange::Pending { group: name, consumer, id, delivered_ms: now, deliveries });
-    }
-    if !claimed.is_empty() {
-        see_consumer(txn, &key, name, consumer, true)?;
-    }
-    reply.array(3);
-    reply_id(next, reply);
-    let claimed: Vec<EntryId> = claimed.into_iter().map(|(id, _)| id).collect();
-    reply_claimed(txn, &key, &claimed, only_ids, reply)?;
-    reply.array(deleted.len());
-    deleted.into_iter().for_each(|id| reply_id(id, reply));
-    Ok(())
 }

@@ -117,7 +117,7 @@ fn full(stream: &Stream, count: usize, reply: &mut ReplyBuf) {
     reply.bulk(b"groups");
     reply.array(stream.groups().len());
     for (name, group) in stream.groups() {
-        let Group { last_id, read, pending, consumers } = group;
+        let Group { last_id, read, pending, consumers: _ } = group;
         reply.map(7);
         reply.bulk(b"name");
         reply.bulk(name);
@@ -134,16 +134,16 @@ fn full(stream: &Stream, count: usize, reply: &mut ReplyBuf) {
         reply.count(pending.len());
         reply.bulk(b"pending");
         reply.array(pending.len().min(count));
-        for (id, Pending { consumer, delivered_ms, deliveries }) in pending.iter().take(count) {
+        for (id, entry @ Pending { consumer: _, delivered_ms, deliveries }) in pending.iter().take(count) {
             reply.array(4);
             reply_id(*id, reply);
-            reply.bulk(consumer);
+            reply.bulk(entry.owner().unwrap_or_default());
             unsigned(*delivered_ms, reply);
             unsigned(*deliveries, reply);
         }
         reply.bulk(b"consumers");
-        reply.array(consumers.len());
-        for (name, consumer) in consumers {
+        reply.array(group.visible_consumers().count());
+        for (name, consumer) in group.visible_consumers() {
             full_consumer(name, consumer, group, count, reply);
         }
     }
@@ -179,7 +179,7 @@ fn groups(stream: &Stream, reply: &mut ReplyBuf) {
         reply.bulk(b"name");
         reply.bulk(name);
         reply.bulk(b"consumers");
-        reply.count(group.consumers.len());
+        reply.count(group.visible_consumers().count());
         reply.bulk(b"pending");
         reply.count(group.pending.len());
         reply.bulk(b"last-delivered-id");
@@ -195,8 +195,8 @@ fn groups(stream: &Stream, reply: &mut ReplyBuf) {
 }
 
 fn consumers(group: &Group, now: u64, reply: &mut ReplyBuf) {
-    reply.array(group.consumers.len());
-    for (name, consumer) in &group.consumers {
+    reply.array(group.visible_consumers().count());
+    for (name, consumer) in group.visible_consumers() {
         reply.map(4);
         reply.bulk(b"name");
         reply.bulk(name);

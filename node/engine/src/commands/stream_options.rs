@@ -1,7 +1,7 @@
 //! Reading the arguments of stream commands: ids, intervals, and how a stream is to be trimmed.
 
 use super::CommandError;
-use super::options::{int, is, unsigned};
+use super::options::{Words, int, is, unsigned};
 use crate::keyspace::Stream;
 use crate::stream_change::EntryId;
 
@@ -50,6 +50,36 @@ pub(super) fn interval_end(arg: &[u8]) -> Result<EntryId, CommandError> {
     }
 }
 
+/// Splits what follows `IDS count` into the ids and the rest. Each command has its own words for the two errors.
+pub(super) fn split_ids<'a, 'b>(
+    count: &[u8],
+    words: Words<'a, 'b>,
+    bad_count: &'static str,
+    too_few: &'static str,
+) -> Result<(Words<'a, 'b>, Words<'a, 'b>), CommandError> {
+    let count = int(count).ok().and_then(|count| usize::try_from(count).ok()).filter(|count| *count > 0);
+    words.split_at_checked(count.ok_or(CommandError::Other(bad_count))?).ok_or(CommandError::Other(too_few))
+}
+
+/// How a deletion treats an entry that consumer groups refer to.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) enum References {
+    /// KEEPREF: its id stays pending.
+    #[default]
+    Keep,
+    /// DELREF: it stops being pending in all groups.
+    Delete,
+    /// ACKED: it stays until all groups have read and acknowledged it.
+    Respect,
+}
+
+impl References {
+    pub(super) fn parse(word: &[u8]) -> Option<Self> {
+        let names = [("KEEPREF", Self::Keep), ("DELREF", Self::Delete), ("ACKED", Self::Respect)];
+        names.into_iter().find(|(name, _)| is(word, name)).map(|(_, references)| references)
+    }
+}
+
 /// The id that a new entry is to have.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum NewId {
@@ -93,22 +123,22 @@ enum Threshold {
 pub(super) struct Trim {
     threshold: Threshold,
     limit: usize,
+    pub(super) references: References,
 }
 
 impl Trim {
-    /// The first entry that stays, and how many go; `None` if none goes.
-    pub(super) fn plan(&self, stream: &Stream) -> Option<(EntryId, usize)> {
-        let ids = || stream.range(EntryId::MIN, EntryId::MAX).map(|(id, _)| id);
-        let gone = match self.threshold {
-            Threshold::EntriesMax(max) => stream.len().saturating_sub(max).min(self.limit),
-            Threshold::IdMin(min) => ids().take_while(|id| *id < min).take(self.limit).count(),
+    /// The entries to remove, oldest first.
+    pub(super) fn surplus(self, stream: &Stream) -> impl Iterator<Item = EntryId> {
+        let (count, min) = match self.threshold {
+            Threshold::EntriesMax(max) => (stream.len().saturating_sub(max).min(self.limit), None),
+            Threshold::IdMin(min) => (self.limit, Some(min)),
         };
-        if gone == 0 {
-            return None;
-        }
-        // All of them go if none stays.
-        let first_kept = ids().nth(gone).or_else(|| stream.last_entry_id().and_then(EntryId::next));
-        Some((first_kept.unwrap_or(EntryId::MAX), gone))
+        let only_acked = self.references == References::Respect;
+        let read_by_all = if only_acked { stream.groups().map(|(_, group)| group.last_id).min() } else { None };
+        let ids = stream.range(EntryId::MIN, read_by_all.unwrap_or(EntryId::MAX)).map(|(id, _)| id);
+        ids.take_while(move |id| min.is_none_or(|min| *id < min))
+            .filter(move |id| !only_acked || !stream.is_referenced(*id))
+            .take(count)
     }
 }
 
@@ -125,7 +155,7 @@ pub(super) struct AddOrTrim<'a, 'b> {
 impl<'a, 'b> AddOrTrim<'a, 'b> {
     pub(super) fn parse(mut rest: &'b [&'a [u8]], is_add: bool) -> Result<Self, CommandError> {
         let (mut threshold, mut approximate, mut limit, mut make) = (None, false, None, true);
-        let mut id = NewId::Auto;
+        let (mut id, mut references) = (NewId::Auto, None);
         while let [word, behind @ ..] = rest {
             let is_threshold = is(word, "MAXLEN") || is(word, "MINID");
             rest = match behind {
@@ -162,6 +192,10 @@ impl<'a, 'b> AddOrTrim<'a, 'b> {
                     make = false;
                     behind
                 }
+                _ if references.is_none() && References::parse(word).is_some() => {
+                    references = References::parse(word);
+                    behind
+                }
                 _ if is_add => {
                     id = NewId::parse(word)?;
                     rest = behind;
@@ -187,7 +221,8 @@ impl<'a, 'b> AddOrTrim<'a, 'b> {
             None if approximate => APPROXIMATE_LIMIT,
             None => usize::MAX,
         };
-        Ok(Self { trim: threshold.map(|threshold| Trim { threshold, limit }), make, id, rest })
+        let references = references.unwrap_or_default();
+        Ok(Self { trim: threshold.map(|threshold| Trim { threshold, limit, references }), make, id, rest })
     }
 }
 

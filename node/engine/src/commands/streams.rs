@@ -5,7 +5,9 @@
 use std::time::Duration;
 
 use super::options::{int, is};
-use super::stream_options::{AddOrTrim, Trim, id, interval_end, interval_start};
+use super::stream_copies::check_references;
+use super::stream_deletion::trim;
+use super::stream_options::{AddOrTrim, id, interval_end, interval_start};
 use super::{CommandError, CommandResult};
 use crate::engine::{Txn, Wait};
 use crate::keyspace::{Fields, Key, Kind};
@@ -36,6 +38,7 @@ pub(crate) fn xadd(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) -> C
     let id = options.id.resolve(last, now_ms).ok_or(CommandError::Other(
         "ERR The ID specified in XADD is equal or smaller than the target stream top item",
     ))?;
+    check_references(txn, &key, options.trim.map(|by| by.references).unwrap_or_default())?;
     let mut fields = Vec::with_capacity(options.rest.iter().map(|word| word.len() + 2).sum());
     options.rest.iter().for_each(|word| write_bytes(word, &mut fields));
     change(txn, &key, StreamChange::Add { id, fields: &fields });
@@ -50,18 +53,10 @@ pub(crate) fn xtrim(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) -> 
     let [_, key, rest @ ..] = args else { return Err(CommandError::Syntax) };
     let options = AddOrTrim::parse(rest, false)?;
     let key = txn.key(key);
-    let gone = match options.trim {
-        Some(by) => trim(txn, &key, &by)?,
-        None => 0,
-    };
-    reply.count(gone);
+    let by = options.trim.ok_or(CommandError::Syntax)?;
+    check_references(txn, &key, by.references)?;
+    reply.count(trim(txn, &key, &by)?);
     Ok(())
-}
-
-fn trim(txn: &mut Txn<'_>, key: &Key<'_>, by: &Trim) -> Result<usize, CommandError> {
-    let Some((before, gone)) = txn.stream(key)?.and_then(|stream| by.plan(stream)) else { return Ok(0) };
-    change(txn, key, StreamChange::Trim { before });
-    Ok(gone)
 }
 
 pub(crate) fn xlen(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) -> CommandResult {
@@ -183,6 +178,8 @@ pub(super) struct ReadRequest<'a, 'b> {
     /// Group and consumer.
     pub(super) group: Option<(&'a [u8], &'a [u8])>,
     pub(super) noack: bool,
+    /// CLAIM: pending entries that have been idle this long are delivered before new ones.
+    pub(super) claim_idle_ms: Option<u64>,
     pub(super) keys: &'b [&'a [u8]],
     /// One a key.
     pub(super) ids: &'b [&'a [u8]],
@@ -192,6 +189,7 @@ impl<'a, 'b> ReadRequest<'a, 'b> {
     pub(super) fn parse(args: &'b [&'a [u8]], of_group: bool) -> Result<Self, CommandError> {
         let (mut count, mut block, mut group, mut noack) = (usize::MAX, None, None, false);
         let mut rest = args.get(1..).unwrap_or_default();
+        let mut claim_idle_ms = None;
         let streams = loop {
             rest = match rest {
                 [word, ms, behind @ ..] if is(word, "BLOCK") => {
@@ -214,6 +212,17 @@ impl<'a, 'b> ReadRequest<'a, 'b> {
                         ));
                     }
                     group = Some((*group_name, *consumer));
+                    behind
+                }
+                [word, ms, behind @ ..] if is(word, "CLAIM") => {
+                    if !of_group {
+                        return Err(CommandError::Other(
+                            "ERR The CLAIM option is only supported by XREADGROUP. You called XREAD instead.",
+                        ));
+                    }
+                    let wrong = |_| CommandError::Other("ERR min-idle-time is not an integer or out of range");
+                    let negative = |_| CommandError::Other("ERR min-idle-time must be a positive integer");
+                    claim_idle_ms = Some(u64::try_from(int(ms).map_err(wrong)?).map_err(negative)?);
                     behind
                 }
                 [word, behind @ ..] if is(word, "NOACK") => {
@@ -239,7 +248,7 @@ impl<'a, 'b> ReadRequest<'a, 'b> {
             return Err(CommandError::Other("ERR Missing GROUP option for XREADGROUP"));
         }
         let (keys, ids) = streams.split_at_checked(streams.len() / 2).ok_or(CommandError::Syntax)?;
-        Ok(Self { count, block, group, noack, keys, ids })
+        Ok(Self { count, block, group, noack, claim_idle_ms, keys, ids })
     }
 
     /// What to wait for where there is nothing yet. `ids` stand for those of the request.
@@ -330,10 +339,16 @@ pub(super) fn reply_id(id: EntryId, reply: &mut ReplyBuf) {
 }
 
 pub(super) fn reply_entry(id: EntryId, fields: Fields<'_>, reply: &mut ReplyBuf) {
-    reply.array(2);
+    reply_entry_with(id, fields, &[], reply);
+}
+
+/// With CLAIM, XREADGROUP adds two numbers to each entry: its idle time and its earlier deliveries.
+pub(super) fn reply_entry_with(id: EntryId, fields: Fields<'_>, numbers: &[u64], reply: &mut ReplyBuf) {
+    reply.array(2 + numbers.len());
     reply_id(id, reply);
     reply.array(fields.clone().count());
     fields.for_each(|word| reply.bulk(word));
+    numbers.iter().for_each(|number| reply.integer(i64::try_from(*number).unwrap_or(i64::MAX)));
 }
 
 pub(super) fn change(txn: &mut Txn<'_>, key: &Key<'_>, change: StreamChange<'_>) {

@@ -1,5 +1,6 @@
 //! Strings.
 
+use super::comparisons::Comparison;
 use super::expiry::{ExpiryOption, ExpiryUnit};
 use super::options::{Words, byte_range, int, is};
 use super::refills::getex_fill;
@@ -38,10 +39,10 @@ pub(crate) fn set(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) -> Co
         None => true,
         Some(Condition::Absent) => txn.peek(&key).is_none(),
         Some(Condition::Present) => txn.peek(&key).is_some(),
-        Some(Condition::Equals(expected)) => match txn.peek(&key) {
-            None => false,
-            Some(entry) => entry.value().with_string(|old| old == expected).ok_or(CommandError::WrongType)?,
-        },
+        Some(Condition::Compared(comparison)) => {
+            let old = txn.peek(&key).map(|entry| entry.value().string().ok_or(CommandError::WrongType));
+            comparison.holds_for(old.transpose()?)?
+        }
         Some(Condition::Token(token)) => txn.admit_tagged_refill(&key, token, &options.tags),
     };
     if holds {
@@ -55,7 +56,7 @@ pub(crate) fn set(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) -> Co
             let extension = Extension { tags: &options.tags, ..Extension::default() };
             txn.apply(&key, &Change::PutExtended { value, expires_at, extension });
         }
-    } else if matches!(options.condition, Some(Condition::Present | Condition::Equals(_))) {
+    } else if matches!(options.condition, Some(Condition::Present | Condition::Compared(_))) {
         txn.void_tokens(&key);
     }
     match (options.get, holds) {
@@ -192,7 +193,7 @@ pub(crate) fn msetex(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) ->
         None => true,
         Some(Condition::Absent) => !pairs.iter().any(is_there),
         Some(Condition::Present) => pairs.iter().all(is_there),
-        Some(Condition::Equals(_) | Condition::Token(_)) => return Err(CommandError::Syntax),
+        Some(Condition::Compared(_) | Condition::Token(_)) => return Err(CommandError::Syntax),
     };
     if !holds && matches!(condition, Some(Condition::Present)) {
         pairs.iter().for_each(|[key, _]| txn.void_tokens(&txn.key(key)));
@@ -318,7 +319,7 @@ struct SetOptions<'a> {
 enum Condition<'a> {
     Absent,
     Present,
-    Equals(&'a [u8]),
+    Compared(Comparison<'a>),
     Token(Token),
 }
 
@@ -329,12 +330,14 @@ impl<'a> SetOptions<'a> {
             let condition = match behind {
                 _ if is(word, "NX") => Some((Condition::Absent, behind)),
                 _ if is(word, "XX") => Some((Condition::Present, behind)),
-                [expected, behind @ ..] if is(word, "IFEQ") => Some((Condition::Equals(expected), behind)),
                 [token, behind @ ..] if is(word, "IFTOKEN") => {
                     let token = Token::parse(token).ok_or(CommandError::Other("ERR invalid refill token"))?;
                     Some((Condition::Token(token), behind))
                 }
-                _ => None,
+                [operand, behind @ ..] => {
+                    Comparison::parse(word, operand).map(|comparison| (Condition::Compared(comparison), behind))
+                }
+                [] => None,
             };
             rest = if let Some((condition, behind)) = condition {
                 if options.condition.replace(condition).is_some() {

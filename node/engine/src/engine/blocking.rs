@@ -12,6 +12,7 @@
 //! If a waiter has keys in lanes that the write does not hold (cluster mode off), it is served right after the write, with its lanes locked
 //! anew.
 
+use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -25,6 +26,12 @@ use crate::resp::{Protocol, ReplyBuf};
 use crate::slots::SlotState;
 use crate::table::{CommandSpec, Flags};
 use crate::time::UnixMs;
+
+/// The keys whose waiters are tried again without a write, and from when on.
+pub(super) type Retries = BTreeMap<(u8, Box<[u8]>), UnixMs>;
+
+/// No retry lies further ahead, so a key whose waiters have left is soon forgotten.
+const RETRY_DELAY_MS_MAX: u64 = 1_000;
 
 /// The outcome of a request that may wait.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -270,14 +277,22 @@ impl Engine {
     /// Serves the requests that could not be served when their data came: a long script held their lanes, or that was not permitted. To be
     /// called now and then.
     pub fn serve_left_waiters(&self, now: UnixMs, permit: Permit<'_>) {
-        let keys = std::mem::take(&mut *self.left_waiters.lock().unwrap_or_else(PoisonError::into_inner));
+        let mut keys = Vec::new();
+        self.retries().retain(|key, at| {
+            keys.extend((*at <= now).then(|| key.clone()));
+            *at > now
+        });
         if !keys.is_empty() {
             self.serve_apart(keys, &Ctx { now, db: 0, touches: true, permit, fetches: None });
         }
     }
 
     fn leave_for_later(&self, key: (u8, Box<[u8]>)) {
-        self.left_waiters.lock().unwrap_or_else(PoisonError::into_inner).push(key);
+        self.retries().insert(key, UnixMs(0));
+    }
+
+    fn retries(&self) -> MutexGuard<'_, Retries> {
+        self.left_waiters.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Serves the requests that wait for these keys and need more lanes than the execution held that brought the data.
@@ -391,6 +406,16 @@ impl Engine {
         drop(state);
         (waiter.wake)();
         true
+    }
+}
+
+impl Txn<'_> {
+    /// Has [`Engine::serve_left_waiters`] run the key's waiters again, at this time or earlier.
+    pub(crate) fn retry_waiters_at(&self, key: &Key<'_>, at: UnixMs) {
+        let latest = UnixMs(self.now.0.saturating_add(RETRY_DELAY_MS_MAX));
+        let mut retries = self.engine.retries();
+        let due = retries.entry((key.db, key.bytes.into())).or_insert(latest);
+        *due = at.min(*due);
     }
 }
 

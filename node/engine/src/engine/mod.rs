@@ -197,7 +197,7 @@ pub struct Engine {
     pub(crate) scripts: Scripts,
     pub(crate) libraries: Libraries,
     /// Keys that have new data for a blocked request which could not be served yet.
-    left_waiters: Mutex<Vec<(u8, Box<[u8]>)>>,
+    left_waiters: Mutex<blocking::Retries>,
     refills: Refills,
     common: LaneCommons,
     tag_sweep: Mutex<tags::Sweep>,

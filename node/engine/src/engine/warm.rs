@@ -289,7 +289,8 @@ fn read_keys<'a, 'b>(spec: &CommandSpec, args: &'b [&'a [u8]]) -> impl Iterator<
         "expire" | "pexpire" | "expireat" | "pexpireat" | "persist" => true,
         "setex" | "psetex" | "setnx" | "mset" | "msetnx" | "msetex" => true,
         "set" => {
-            !args.iter().skip(3).any(|word| word.eq_ignore_ascii_case(b"GET") || word.eq_ignore_ascii_case(b"IFEQ"))
+            const READING: [&[u8]; 5] = [b"GET", b"IFEQ", b"IFNE", b"IFDEQ", b"IFDNE"];
+            !args.iter().skip(3).any(|word| READING.iter().any(|option| word.eq_ignore_ascii_case(option)))
         }
         _ => false,
     };

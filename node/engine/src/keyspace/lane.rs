@@ -669,7 +669,8 @@ fn may_end_a_wait(change: &Change<'_>) -> bool {
             change,
             Consumer { .. }
                 | ConsumerDelete { .. }
-                | Pending { .. }
+                // XNACK makes an entry claimable by giving it the time 0.
+                | Pending { delivered_ms: 1.., .. }
                 | PendingDelete { .. }
                 | Delete { .. }
                 | Trim { .. }

@@ -96,7 +96,7 @@ fn write_id(id: EntryId, out: &mut Vec<u8>) {
 
 pub(super) fn read(kind: u8, rest: &mut Payload<'_>, visit: &mut dyn FnMut(Change<'_>)) -> Option<()> {
     let mut visit = |change: StreamChange<'_>| visit(Change::Stream(change));
-    let (mut found, mut last, mut bytes) = (0u64, None, 0);
+    let (mut found, mut first, mut last, mut bytes) = (0u64, None, None, 0);
     for _ in 0..read::length(rest)? {
         let key = read::string(rest)?;
         let first_id = read_id(&mut key.as_slice())?;
@@ -112,7 +112,7 @@ pub(super) fn read(kind: u8, rest: &mut Payload<'_>, visit: &mut dyn FnMut(Chang
             if last.is_some_and(|last| id <= last) || bytes > STRING_BYTES_MAX {
                 return None;
             }
-            (found, last) = (found + 1, Some(id));
+            (found, first, last) = (found + 1, first.or(Some(id)), Some(id));
             visit(StreamChange::Add { id, fields });
             Some(())
         })?;
@@ -129,8 +129,14 @@ pub(super) fn read(kind: u8, rest: &mut Payload<'_>, visit: &mut dyn FnMut(Chang
         return None;
     }
     visit(StreamChange::Meta { last_id, added, deleted_max });
+    // The oldest format lacks the count of entries that a group has read. It is known at both ends of the stream.
+    let read_up_to = |id: EntryId| match first {
+        Some(first) if id <= first => u64::from(id == first),
+        Some(_) if id != last_id => UNKNOWN,
+        _ => len,
+    };
     for _ in 0..read::length(rest)? {
-        read_group(kind, rest, &mut visit)?;
+        read_group(kind, rest, read_up_to, &mut visit)?;
     }
     Some(())
 }
@@ -173,11 +179,16 @@ fn read_node(first_id: EntryId, items: &[Item<'_>], visit: &mut dyn FnMut(EntryI
     Some(())
 }
 
-fn read_group(kind: u8, rest: &mut Payload<'_>, visit: &mut impl FnMut(StreamChange<'_>)) -> Option<()> {
+fn read_group(
+    kind: u8,
+    rest: &mut Payload<'_>,
+    read_up_to: impl Fn(EntryId) -> u64,
+    visit: &mut impl FnMut(StreamChange<'_>),
+) -> Option<()> {
     let name = read::string(rest)?;
     let group = name.as_slice();
     let last_id = read_lengths_id(rest)?;
-    let read = if kind == kind::STREAM_LISTPACKS { UNKNOWN } else { read::length(rest)? };
+    let read = if kind == kind::STREAM_LISTPACKS { read_up_to(last_id) } else { read::length(rest)? };
     visit(StreamChange::Group { group, last_id, read: Some(read).filter(|read| *read != UNKNOWN) });
     let mut pending = std::collections::BTreeMap::new();
     for _ in 0..read::length(rest)? {

@@ -328,16 +328,7 @@ fn split_words(line: &[u8], out: &mut Vec<u8>, words: &mut Vec<Range<usize>>) ->
                 b'"' => double_quoted(&mut bytes, out)?,
                 b'\'' => single_quoted(&mut bytes, out)?,
                 _ if byte.is_ascii_whitespace() || byte == 0 => break,
-                _ => {
-                    out.push(byte);
-                    continue;
-                }
-            }
-            // A closing quote must be followed by a space or the end.
-            match bytes.peek() {
-                None => break,
-                Some(b) if b.is_ascii_whitespace() => break,
-                Some(_) => return Err(ProtocolError::UnbalancedQuotes),
+                _ => out.push(byte),
             }
         }
         words.push(start..out.len());
@@ -488,7 +479,7 @@ mod tests {
             (b"*1\r\n$536870913\r\n", "Protocol error: invalid bulk length"),
             (b"*1\r\n+OK\r\n", "Protocol error: expected '$', got '+'"),
             (b"GET \"a\r\n", "Protocol error: unbalanced quotes in request"),
-            (b"GET \"a\"b\r\n", "Protocol error: unbalanced quotes in request"),
+            (b"GET \"a\"b\"\r\n", "Protocol error: unbalanced quotes in request"),
         ];
         for (wire, message) in cases {
             assert_eq!(parse_all(wire, 1000).unwrap_err().to_string(), message);

@@ -140,6 +140,7 @@ const KEY_USES: &[(KeyUse, KeyUse, &[&str])] = &[
             "incr",
             "incrby",
             "incrbyfloat",
+            "increx",
             "lmpop",
             "lpop",
             "mc.incr",
@@ -260,6 +261,7 @@ impl CommandSpec {
                 let gets = args.iter().skip(3).any(|arg| arg.eq_ignore_ascii_case(b"get"));
                 return if gets { (BOTH, BOTH) } else { (WRITES, WRITES) };
             }
+            "delex" if args.len() > 2 => return (BOTH, BOTH),
             "bitfield" => return if only_gets(args) { (READS, READS) } else { (BOTH, BOTH) },
             _ => {}
         }

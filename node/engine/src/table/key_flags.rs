@@ -8,13 +8,13 @@ const REPLACE: &str = "bitop copy georadius georadiusbymember geosearchstore mse
 /// Commands that write a key only if it is absent.
 const CREATE: &str = "msetnx renamenx setnx";
 /// Commands that remove keys without returning them.
-const REMOVE: &str = "del delifeq unlink";
+const REMOVE: &str = "del delex delifeq unlink";
 /// Commands that add to a value and change nothing that it has.
 const INSERT: &str = "append blmove brpoplpush hsetex hsetnx linsert lmove lpush lpushx pfadd rpoplpush rpush rpushx sadd smove \
     xgroup|create xgroup|createconsumer";
 /// Commands that remove parts of a value without returning them.
-const DELETE: &str = "hdel lrem ltrim srem xautoclaim xdel xgroup|delconsumer xgroup|destroy xtrim zrem zremrangebylex \
-    zremrangebyrank zremrangebyscore";
+const DELETE: &str = "hdel lrem ltrim srem xackdel xautoclaim xdel xdelex xgroup|delconsumer xgroup|destroy xtrim \
+    zrem zremrangebylex zremrangebyrank zremrangebyscore";
 /// Commands that take a value, or parts of it, out of a key that they read.
 const TAKE: &str = "blmove blmpop blpop brpop brpoplpush bzmpop bzpopmax bzpopmin getdel hgetdel lmove lmpop lpop rename renamenx \
     rpop rpoplpush smove spop zmpop zpopmax zpopmin";

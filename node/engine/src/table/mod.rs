@@ -379,7 +379,7 @@ fn options_with_keys(args: &[&[u8]], from: usize) -> impl Iterator<Item = (KeyOp
 
 /// Where the keys of XREAD and XREADGROUP are. A group or a consumer may be named as an option is.
 fn stream_keys(args: &[&[u8]]) -> Option<Range<usize>> {
-    const OPTIONS: [(&[u8], usize); 4] = [(b"COUNT", 2), (b"BLOCK", 2), (b"GROUP", 3), (b"NOACK", 1)];
+    const OPTIONS: [(&[u8], usize); 5] = [(b"COUNT", 2), (b"CLAIM", 2), (b"BLOCK", 2), (b"GROUP", 3), (b"NOACK", 1)];
     let mut at = 1;
     while !args.get(at)?.eq_ignore_ascii_case(b"STREAMS") {
         let option = args.get(at)?;

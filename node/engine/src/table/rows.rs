@@ -189,9 +189,15 @@ pub(super) static ROWS: &[CommandSpec] = rows! {
     "del" -2 [WRITE] ALL_KEYS Generic "1.0.0" data(run::del);
         "O(N) where N is the number of keys";
         "Deletes one or more keys.";
+    "delex" -2 [WRITE FAST] ONE_KEY String "8.4.0" data(run::delex);
+        "O(N) where N is the length of the value that is compared";
+        "Deletes a key, optionally only if its value or digest equals or differs from a given one.";
     "delifeq" 3 [WRITE FAST] ONE_KEY String "9.0.0" data(run::delifeq);
         "O(1)";
         "Deletes a key if its value is this string.";
+    "digest" 2 [READ FAST] ONE_KEY String "8.4.0" data(run::digest);
+        "O(N) where N is the length of the value";
+        "Returns the 64-bit XXH3 hash of a string in hexadecimal.";
     "discard" 1 [ANYTIME FAST NOSCRIPT NO_MULTI] NO_KEYS Transactions "2.0.0" session(SessionCommand::Discard);
         "O(N) where N is the number of queued commands";
         "Discards a transaction.";
@@ -390,6 +396,9 @@ pub(super) static ROWS: &[CommandSpec] = rows! {
     "incrbyfloat" 3 [WRITE_MORE FAST] ONE_KEY String "2.6.0" data(run::incrbyfloat);
         "O(1)";
         "Increments the floating point value of a key by a number. Uses 0 as initial value if the key doesn't exist.";
+    "increx" -2 [WRITE_MORE FAST] ONE_KEY String "8.8.0" data(run::increx);
+        "O(1)";
+        "Adds to a number within optional bounds, and optionally changes its expiry.";
     "info" -1 [ANYTIME DANGEROUS] NO_KEYS Server "1.0.0" session(SessionCommand::Info);
         "O(1)";
         "Returns information and statistics about the server.";
@@ -723,6 +732,9 @@ pub(super) static ROWS: &[CommandSpec] = rows! {
     "xack" -4 [WRITE FAST] ONE_KEY Stream "5.0.0" data(run::xack);
         "O(1) for each ID";
         "Returns the number of messages that were successfully acknowledged by the consumer group member of a stream.";
+    "xackdel" -6 [WRITE FAST] ONE_KEY Stream "8.2.0" data(run::xackdel);
+        "O(log N) for each ID and consumer group";
+        "Acknowledges pending entries of a group and deletes them from the stream.";
     "xadd" -5 [WRITE_MORE FAST] ONE_KEY Stream "5.0.0" data(run::xadd);
         "O(log(N)) where N is the number of entries, and O(M) where M is the number of those trimmed";
         "Appends a new message to a stream. Creates the key if it doesn't exist.";
@@ -735,6 +747,9 @@ pub(super) static ROWS: &[CommandSpec] = rows! {
     "xdel" -3 [WRITE FAST] ONE_KEY Stream "5.0.0" data(run::xdel);
         "O(log(N)) for each ID";
         "Returns the number of messages after removing them from a stream.";
+    "xdelex" -5 [WRITE FAST] ONE_KEY Stream "8.2.0" data(run::xdelex);
+        "O(log N) for each ID and consumer group";
+        "Deletes stream entries, with a choice of how to treat those that groups still need.";
     "xgroup" -2 [CONTAINER WRITE_MORE] SUBCOMMAND Stream "5.0.0" data(run::xgroup);
         "Depends on subcommand.";
         "A container for consumer groups commands.";
@@ -744,6 +759,9 @@ pub(super) static ROWS: &[CommandSpec] = rows! {
     "xlen" 2 [READ FAST] ONE_KEY Stream "5.0.0" data(run::xlen);
         "O(1)";
         "Return the number of messages in a stream.";
+    "xnack" -7 [WRITE FAST] ONE_KEY Stream "8.8.0" data(run::xnack);
+        "O(log N) for each ID";
+        "Gives up pending entries, so that any consumer can claim them at once.";
     "xpending" -3 [READ] ONE_KEY Stream "5.0.0" data(run::xpending);
         "O(N) where N is the number of pending entries looked at; O(M) where M is the number of consumers for the summary";
         "Returns the information and entries from a stream consumer group's pending entries list.";

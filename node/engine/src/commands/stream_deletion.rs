@@ -1,0 +1,132 @@
+//! Streams: deleting entries that consumer groups may still refer to. XDELEX, XACKDEL and trimming.
+
+use std::collections::BTreeSet;
+use std::ops::RangeInclusive;
+
+use super::options::{Words, is};
+use super::stream_copies::{check_pending, check_references};
+use super::stream_options::{References, Trim, id, split_ids};
+use super::streams::change;
+use super::{CommandError, CommandResult};
+use crate::engine::Txn;
+use crate::keyspace::{Key, Stream};
+use crate::resp::ReplyBuf;
+use crate::stream_change::{EntryId, StreamChange};
+
+/// The reply for each id.
+const NOT_FOUND: i64 = -1;
+const DELETED: i64 = 1;
+const STILL_REFERENCED: i64 = 2;
+
+pub(crate) fn xdelex(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) -> CommandResult {
+    let [_, key, options @ ..] = args else { return Err(CommandError::Syntax) };
+    delete(txn, &txn.key(key), None, options, reply)
+}
+
+pub(crate) fn xackdel(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) -> CommandResult {
+    let [_, key, group, options @ ..] = args else { return Err(CommandError::Syntax) };
+    delete(txn, &txn.key(key), Some(group), options, reply)
+}
+
+/// With a group, only its pending entries are deleted, and they are acknowledged first.
+fn delete(
+    txn: &mut Txn<'_>,
+    key: &Key<'_>,
+    group: Option<&[u8]>,
+    options: &[&[u8]],
+    reply: &mut ReplyBuf,
+) -> CommandResult {
+    let exists = txn.stream(key)?.is_some_and(|stream| group.is_none_or(|name| stream.group(name).is_some()));
+    let (references, ids) = parse(options)?;
+    if !exists {
+        reply.array(ids.len());
+        ids.iter().for_each(|_| reply.integer(NOT_FOUND));
+        return Ok(());
+    }
+    let ids: Vec<EntryId> = ids.iter().map(|text| id(text, 0)).collect::<Result<_, _>>()?;
+    check_pending(txn, ids.len(), (group.unwrap_or_default(), b""))?;
+    check_references(txn, key, references)?;
+    let mut deleted = BTreeSet::new();
+    reply.array(ids.len());
+    for id in ids {
+        if let Some(group) = group {
+            if txn.stream(key)?.and_then(|stream| stream.group(group)?.pending.get(&id)).is_none() {
+                reply.integer(NOT_FOUND);
+                continue;
+            }
+            change(txn, key, StreamChange::PendingDelete { group, id });
+        }
+        if references == References::Delete {
+            delete_references(txn, key, id..=id, |_, _| true)?;
+        }
+        let stream = txn.stream(key)?.ok_or(CommandError::NoSuchKey)?;
+        reply.integer(match () {
+            () if references == References::Respect && stream.is_referenced(id) => STILL_REFERENCED,
+            () if stream.contains(id) && deleted.insert(id) || group.is_some() => DELETED,
+            () => NOT_FOUND,
+        });
+    }
+    // Consecutive deletions make one keyspace event.
+    txn.name_command("xdel");
+    deleted.into_iter().for_each(|id| change(txn, key, StreamChange::Delete { id }));
+    Ok(())
+}
+
+fn parse<'a, 'b>(mut rest: Words<'a, 'b>) -> Result<(References, Words<'a, 'b>), CommandError> {
+    const BAD_COUNT: &str = "ERR Number of IDs must be a positive integer";
+    const TOO_FEW: &str = "ERR The `numids` parameter must match the number of arguments";
+    let (mut references, mut ids): (_, Words<'a, 'b>) = (None, &[]);
+    loop {
+        match rest {
+            [] if !ids.is_empty() => return Ok((references.unwrap_or_default(), ids)),
+            [word, count, behind @ ..] if is(word, "IDS") => {
+                (ids, rest) = split_ids(count, behind, BAD_COUNT, TOO_FEW)?
+            }
+            [word, behind @ ..] if references.is_none() => {
+                (references, rest) = (Some(References::parse(word).ok_or(CommandError::Syntax)?), behind);
+            }
+            _ => return Err(CommandError::Syntax),
+        }
+    }
+}
+
+/// Returns how many entries were removed. The caller has called [`check_references`] before its first change.
+pub(super) fn trim(txn: &mut Txn<'_>, key: &Key<'_>, by: &Trim) -> Result<usize, CommandError> {
+    let Some(stream) = txn.stream(key)? else { return Ok(0) };
+    let Some((index, last)) = by.surplus(stream).enumerate().last() else { return Ok(0) };
+    let (count, &Stream { last_id, added, deleted_max, .. }) = (index + 1, stream);
+    let is_prefix = by.references != References::Respect || stream.range(EntryId::MIN, last).count() == count;
+    let before = last.next().filter(|_| is_prefix);
+    let scattered: Vec<EntryId> = if before.is_none() { by.surplus(stream).collect() } else { Vec::new() };
+    if by.references == References::Delete {
+        delete_references(txn, key, EntryId::MIN..=last, Stream::contains)?;
+    }
+    match before {
+        Some(before) => change(txn, key, StreamChange::Trim { before }),
+        None => txn.change_as("xtrim", |txn| {
+            scattered.into_iter().for_each(|id| change(txn, key, StreamChange::Delete { id }));
+            // Trimming leaves no tombstone.
+            change(txn, key, StreamChange::Meta { last_id, added, deleted_max });
+        }),
+    }
+    Ok(count)
+}
+
+/// Removes the chosen ids of a range from the pending entries of all groups.
+fn delete_references(
+    txn: &mut Txn<'_>,
+    key: &Key<'_>,
+    range: RangeInclusive<EntryId>,
+    is_chosen: fn(&Stream, EntryId) -> bool,
+) -> CommandResult {
+    let Some(stream) = txn.stream(key)? else { return Ok(()) };
+    let by_group = stream.groups().filter_map(|(name, group)| {
+        let pending = group.pending.range(range.clone()).map(|(id, _)| *id);
+        let ids: Vec<EntryId> = pending.filter(|id| is_chosen(stream, *id)).collect();
+        (!ids.is_empty()).then(|| (name.to_vec(), ids))
+    });
+    for (group, ids) in by_group.collect::<Vec<_>>() {
+        ids.into_iter().for_each(|id| change(txn, key, StreamChange::PendingDelete { group: &group, id }));
+    }
+    Ok(())
+}
