@@ -4,6 +4,7 @@
 
 use std::sync::LazyLock;
 
+use ringmaster_ring::{Database};
 use libfuzzer_sys::fuzz_target;
 use ringmaster_engine::{Ctx, Engine, EngineConfig, Protocol, ReplyBuf, UnixMs, lookup};
 
@@ -22,7 +23,7 @@ fn crc64(bytes: &[u8]) -> u64 {
 }
 
 fn call(engine: &Engine, args: &[&[u8]]) -> Vec<u8> {
-    let ctx = Ctx { now: UnixMs(1_700_000_000_000), db: 0, touches: true, permit: &|_| true, fetches: None };
+    let ctx = Ctx { now: UnixMs(1_700_000_000_000), db: Database::ZERO, touches: true, permit: &|_| true, fetches: None };
     let mut reply = ReplyBuf::new(Protocol::Resp3);
     let spec = lookup(args[0]).expect("a command");
     engine.execute(spec, args, &ctx, &mut reply);
@@ -30,7 +31,7 @@ fn call(engine: &Engine, args: &[&[u8]]) -> Vec<u8> {
 }
 
 fn digest(engine: &Engine, key: &[u8]) -> Vec<u8> {
-    let ctx = Ctx { now: UnixMs(1_700_000_000_000), db: 0, touches: true, permit: &|_| true, fetches: None };
+    let ctx = Ctx { now: UnixMs(1_700_000_000_000), db: Database::ZERO, touches: true, permit: &|_| true, fetches: None };
     let mut reply = ReplyBuf::new(Protocol::Resp2);
     engine.debug_digests_of(&[key], &ctx, &mut reply);
     reply.take()

@@ -5,7 +5,7 @@
 use libfuzzer_sys::fuzz_target;
 use ringmaster_engine::memcached::{Arrival, FrameLimits, Framer, Request, ValueBlock, Words};
 use ringmaster_engine::{Ctx, Engine, EngineConfig, ReplyBuf, UnixMs, lookup};
-use ringmaster_ring::FeatureLevel;
+use ringmaster_ring::{FeatureLevel, Database};
 
 const LIMITS: FrameLimits = FrameLimits { line_bytes_max: 1 << 14, data_bytes_max: 1 << 8 };
 
@@ -55,7 +55,7 @@ fuzz_target!(|input: &[u8]| {
             let _ = engine.execute(
                 lookup(args[0]).unwrap(),
                 &args,
-                &Ctx { now, db: 0, touches: true, permit: &|_| true, fetches: None },
+                &Ctx { now, db: Database::ZERO, touches: true, permit: &|_| true, fetches: None },
                 &mut reply,
             );
             assert!(!reply.is_empty() && !reply.as_bytes().starts_with(b"-ERR"), "{reply:?}");

@@ -15,6 +15,7 @@ use ringmaster_node::peer::{
     FlushSlots, LeaseAsk, ProbeReport, Proposed, RaftRequest, RaftResponse, Request, Response, RingNews, ToVoter,
 };
 use ringmaster_node::wire;
+use ringmaster_ring::Database;
 use ringmaster_ring::*;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -129,7 +130,7 @@ fn the_answers_of_a_member_of_0_1_are_read() {
 fn requests_about_moved_slots_are_read() {
     let slots = vec![SlotRange::new(0, 99).unwrap(), SlotRange::new(200, 200).unwrap()];
     let flush = |db| Request::FlushSlots(FlushSlots { slots: slots.clone(), db, epoch: ShardEpoch(2), number: 7 });
-    is_read("requests-of-moves.msgpack", &[flush(None), flush(Some(15))]);
+    is_read("requests-of-moves.msgpack", &[flush(None), flush(Some(Database::from_byte(15)))]);
     is_read("responses-of-moves.msgpack", &[Response::Flushed(true), Response::Flushed(false)]);
 }
 

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use ringmaster_engine::{Ctx, Engine, EngineConfig, Executed, Protocol, ReplyBuf, UnixMs, lookup};
 use ringmaster_node::heap::Returns;
+use ringmaster_ring::Database;
 
 const PAGE_BYTES: u64 = 4 << 10;
 /// How far `used_memory` may be from what the process grew by.
@@ -72,7 +73,7 @@ fn run(engine: &Engine, args: &[&[u8]]) {
     let executed = engine.execute(
         spec,
         args,
-        &Ctx { now: UnixMs(1), db: 0, touches: true, permit: &|_| true, fetches: None },
+        &Ctx { now: UnixMs(1), db: Database::ZERO, touches: true, permit: &|_| true, fetches: None },
         &mut reply,
     );
     assert!(matches!(executed, Executed::Replied { .. }) && !reply.as_bytes().starts_with(b"-"));

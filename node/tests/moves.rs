@@ -3,6 +3,7 @@
 
 mod addresses;
 mod clients;
+mod databases;
 mod tags;
 
 use std::sync::mpsc;
@@ -10,7 +11,7 @@ use std::time::{Duration, Instant};
 
 use ringmaster_engine::{Ctx, ReplyBuf, SlotState, UnixMs, lookup};
 use ringmaster_node::peer::Proposed;
-use ringmaster_ring::{Command, ImportProgress, ShardId, Slot, SlotRange};
+use ringmaster_ring::{Command, Database, ImportProgress, ShardId, Slot, SlotRange};
 
 use crate::support::cluster::{Cluster, SHAPE, Shape, owns};
 use clients::{Client, Flood, Ledger, Writers, check};
@@ -193,7 +194,7 @@ fn slots_are_not_frozen_while_a_replica_of_the_target_lacks_the_walk() {
         let ((_hold, let_go), (holds, held)) = (mpsc::channel::<()>(), mpsc::channel());
         scope.spawn(move || {
             let permit = |_| holds.send(()).is_ok() && let_go.recv().is_ok();
-            let ctx = Ctx { now: UnixMs(1), db: 0, touches: false, permit: &permit, fetches: None };
+            let ctx = Ctx { now: UnixMs(1), db: Database::ZERO, touches: false, permit: &permit, fetches: None };
             engine.execute(lookup(b"FLUSHALL").unwrap(), &[b"FLUSHALL"], &ctx, &mut ReplyBuf::default());
         });
         held.recv().unwrap();
@@ -279,11 +280,9 @@ fn an_aborted_move_leaves_nothing_at_the_target_and_may_begin_again() {
     let aborted = cluster.propose(Command::AbortMove { slots: moving });
     assert!(matches!(aborted, Proposed::Applied(_)), "{aborted:?}");
     cluster.until("the target has emptied the slots", |_| {
-        cluster
-            .members
-            .iter()
-            .filter(|member| member.shard() == TARGET)
-            .all(|member| member.engine.imports().is_empty() && member.engine.key_count() == member.engine.dbsize(0))
+        cluster.members.iter().filter(|member| member.shard() == TARGET).all(|member| {
+            member.engine.imports().is_empty() && member.engine.key_count() == member.engine.dbsize(Database::ZERO)
+        })
     });
     assert!(owns(&cluster.ring(), SOURCE, moving));
     cluster.move_slots(moving, SOURCE, TARGET);

@@ -18,8 +18,8 @@ use ringmaster_node::env::{RealEnv, boot_now};
 use ringmaster_node::peer::{Identity, Proposed, Secrets};
 use ringmaster_replica::{Access, Admission, Gate, Held, Lead, MemberCore, MemberCoreConfig};
 use ringmaster_ring::{
-    Address, BootId, ClusterUuid, Command, FeatureLevel, Formation, FoundingMember, Generation, MemberId, Placement,
-    ReserveMember, Settings, ShardId, Slot, SlotRange,
+    Address, BootId, ClusterUuid, Command, Database, FeatureLevel, Formation, FoundingMember, Generation, MemberId,
+    Placement, ReserveMember, Settings, ShardId, Slot, SlotRange,
 };
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpSocket};
@@ -260,7 +260,8 @@ async fn slow_line(port: u16, bytes_per_second: u32) {
 
 /// Writes ever more, five times as fast as the line to the copy is, for as long as nobody has it wait.
 fn write_until(stop: &AtomicBool, engine: &Engine, held_until: &Mutex<Instant>) {
-    let (ctx, value) = (Ctx { now: UnixMs(1), db: 0, touches: true, permit: &|_| true, fetches: None }, [b'x'; 1_000]);
+    let (ctx, value) =
+        (Ctx { now: UnixMs(1), db: Database::ZERO, touches: true, permit: &|_| true, fetches: None }, [b'x'; 1_000]);
     let mut keys = (0..KEYS).cycle().map(|key| key.to_string());
     while !stop.load(Ordering::Relaxed) {
         std::thread::sleep(Duration::from_millis(1));
@@ -329,7 +330,7 @@ async fn a_replica_that_gets_long_records_stays_in_sync() {
     until("the first member serves", || gate.may_execute(Access::Write, boot_now()) == Admission::Yes).await;
     let run = async |args: &[&[u8]]| {
         let (ctx, mut reply) = (
-            Ctx { now: UnixMs(1), db: 0, touches: true, permit: &|_| true, fetches: None },
+            Ctx { now: UnixMs(1), db: Database::ZERO, touches: true, permit: &|_| true, fetches: None },
             ReplyBuf::new(Protocol::Resp2),
         );
         let executed = loop {

@@ -1,5 +1,5 @@
-//! The buckets of a cluster: the part of the ring from which every member takes them. A bucket is a numbered database with a user of its own,
-//! who has the bucket's name, and with limits.
+//! The buckets of a cluster: the part of the ring from which every member takes them. A bucket has a number, sixteen databases,
+//! limits, and a user with its name.
 //!
 //! The operator alone changes them, as a whole. Members delete the keys of a bucket's database once the ring does not list it.
 
@@ -9,9 +9,9 @@ use std::ops::RangeInclusive;
 
 use serde::{Deserialize, Serialize};
 
-use crate::{Rejection, Ring, SLOT_COUNT, ShardId, SlotRange, Users, UsersChange, Version};
+use crate::{Database, Rejection, Ring, SLOT_COUNT, ShardId, Slot, SlotRange, Users, UsersChange, Version};
 
-/// The databases that buckets have. Clients can select none of them.
+/// The numbers of buckets.
 pub const BUCKET_DATABASES: RangeInclusive<u8> = 16..=215;
 /// An open bucket has the port that is so far behind this one as its database says.
 pub const MEMCACHED_PORT: u16 = 11_211;
@@ -33,6 +33,7 @@ pub struct Buckets {
 pub struct Bucket {
     /// Of its resource. A namesake that is made later is another bucket.
     pub uid: String,
+    /// Its number, one of [`BUCKET_DATABASES`].
     pub db: u8,
     pub password: BucketPassword,
     /// The password before this one, while it still holds.
@@ -49,6 +50,29 @@ pub struct Bucket {
     /// It has a port for memcached's clients that asks for no password.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_open: bool,
+    #[serde(default, skip_serializing_if = "BucketPlacement::is_spread")]
+    pub placement: BucketPlacement,
+    /// Above its quota it rejects writes, and evicts nothing.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub rejects_when_full: bool,
+}
+
+/// Which slots a bucket's keys are in.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub enum BucketPlacement {
+    /// Each key is in the slot of its name.
+    #[default]
+    Spread,
+    /// All keys are in [`Database::slot`].
+    OneShard,
+}
+
+impl BucketPlacement {
+    #[must_use]
+    pub const fn is_spread(&self) -> bool {
+        matches!(self, Self::Spread)
+    }
 }
 
 /// SHA-256 of a password, in hexadecimal digits.
@@ -87,6 +111,18 @@ pub struct BucketUse {
 }
 
 impl Bucket {
+    /// Its database 0.
+    #[must_use]
+    pub const fn database(&self) -> Database {
+        Database::of_bucket(self.db, self.placement)
+    }
+
+    /// Whether it uses fields of [`Feature::OneServer`](crate::Feature::OneServer).
+    #[must_use]
+    pub const fn needs_one_server(&self) -> bool {
+        !self.placement.is_spread() || self.rejects_when_full
+    }
+
     /// Its port without a password, if it has one.
     #[must_use]
     pub fn memcached_port(&self) -> Option<u16> {
@@ -137,6 +173,9 @@ impl Buckets {
             if kept.map_or(self.has_database(bucket.db), |former| former.db != bucket.db) {
                 return bad("cannot change its database, nor take that of another one");
             }
+            if kept.is_some_and(|former| former.placement != bucket.placement) {
+                return bad("cannot change its placement");
+            }
         }
         let former = self.released.iter().copied().chain(self.buckets.values().map(|bucket| bucket.db));
         let released = former.filter(|db| !taken.contains(db)).collect();
@@ -153,6 +192,13 @@ impl Buckets {
 }
 
 impl Ring {
+    /// Whether a shard owns a slot, or is receiving it.
+    #[must_use]
+    pub fn holds_slot(&self, shard: ShardId, slot: Slot) -> bool {
+        self.shard_of_slot(slot).is_some_and(|(owner, _)| owner == shard)
+            || self.moves.iter().any(|moved| moved.to == shard && moved.slots.contains(slot))
+    }
+
     /// A shard's part of what a bucket has in all, by its slots and those on their way to it.
     #[must_use]
     pub fn share_of(&self, shard: ShardId, whole: u64) -> u64 {

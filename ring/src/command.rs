@@ -141,7 +141,7 @@ impl Command {
     /// The lowest feature level at which it may stand in the ring's log: members below it could not read the log. Names each variant of each
     /// type in a command, so that a new one does not compile before it has its level here.
     #[must_use]
-    pub const fn level(&self) -> FeatureLevel {
+    pub fn level(&self) -> FeatureLevel {
         match self {
             Self::ReserveMember(ReserveMember {
                 reason:
@@ -180,6 +180,10 @@ impl Command {
                 Feature::SharedConfig.level()
             }
             Self::Users(UsersChange { author: Author::Resource | Author::Client, .. }) => Feature::SharedUsers.level(),
+            // To drop these fields would put keys into other slots, or evict them.
+            Self::Buckets(change) if change.buckets.values().any(crate::Bucket::needs_one_server) => {
+                Feature::OneServer.level()
+            }
             Self::Buckets(_) => Feature::Buckets.level(),
             Self::NamePlaces { .. } => Feature::Places.level(),
             Self::FoundShard { .. }
@@ -215,7 +219,7 @@ impl Command {
             | Self::Gone(Holder { member: _, boot: _ })
             | Self::Config(ConfigChange { if_version: _, author: _, settings: _ })
             | Self::RaiseFeatureLevel { to: _ } => self,
-            // These came with all of their fields.
+            // These came with all of their fields, or `level` gates the later ones.
             Self::Users(UsersChange { if_version: _, author: _, users: _, deleted: _ })
             | Self::Buckets(crate::BucketsChange { if_version: _, buckets: _ })
             | Self::FoundShard { shard: _, on: Holder { member: _, boot: _ } }

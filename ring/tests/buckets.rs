@@ -73,3 +73,13 @@ fn neither_logs_nor_the_ring_for_everybody_tell_a_digest() {
     assert!(serde_json::to_string(&ring).unwrap().contains("d7ecdf25") && !format!("{ring:?}").contains("d7ecdf25"));
     assert!(!serde_json::to_string(&ring.without_users()).unwrap().contains("shop"));
 }
+
+#[test]
+fn a_placement_needs_its_level_and_never_changes() {
+    let Command::Buckets(mut change) = change(&ring(), &[("jobs", "1", 16)]) else { panic!() };
+    change.buckets.values_mut().for_each(|bucket| bucket.placement = BucketPlacement::OneShard);
+    let (command, level) = (Command::Buckets(change), Feature::OneServer.level());
+    assert_eq!(ring().apply(&command), Err(Rejection::FeatureUnsupported { level }));
+    let ring = Ring { feature_level: level, ..ring() }.apply(&command).unwrap();
+    assert!(matches!(with(&ring, &[("jobs", "1", 16)]), Err(Rejection::BadSettings { .. })));
+}

@@ -12,8 +12,8 @@ use ringmaster_cluster::peer::{Identity, Secrets};
 use ringmaster_engine::{Ctx, Engine, EngineConfig, Eviction, Protocol, ReplyBuf, UnixMs, lookup};
 use ringmaster_replica::{Gate, Held, Lead, MemberCore, MemberCoreConfig, Mono};
 use ringmaster_ring::{
-    Address, BootId, ClusterUuid, FeatureLevel, Generation, Holder, MemberId, MemberStatus, Ring, Seq, ShardEpoch,
-    ShardId, VoterId,
+    Address, BootId, ClusterUuid, Database, FeatureLevel, Generation, Holder, MemberId, MemberStatus, Ring, Seq,
+    ShardEpoch, ShardId, VoterId,
 };
 use ringmaster_runtime::env::Env as _;
 use ringmaster_store::Origin;
@@ -398,7 +398,7 @@ impl Process {
     /// The number that its data has under a key; 0 for none.
     pub(crate) fn value_of(&self, key: &str) -> u64 {
         let Some(get) = lookup(b"GET") else { return 0 };
-        let context = Ctx { now: UnixMs(1), db: 0, touches: false, permit: &|_| true, fetches: None };
+        let context = Ctx { now: UnixMs(1), db: Database::ZERO, touches: false, permit: &|_| true, fetches: None };
         let mut reply = ReplyBuf::new(Protocol::Resp2);
         self.node.engine.execute(get, &[b"GET", key.as_bytes()], &context, &mut reply);
         String::from_utf8_lossy(reply.as_bytes()).lines().nth(1).and_then(|text| text.parse().ok()).unwrap_or(0)

@@ -1,6 +1,6 @@
 //! The end of a run: whether everything is whole again, whether the ledger adds up, and whether copies are equal.
 
-use ringmaster_ring::{Slot, SlotMove};
+use ringmaster_ring::{Database, Slot, SlotMove};
 
 use crate::cache::ledger::DATABASES;
 use crate::client::Mode;
@@ -105,7 +105,7 @@ impl World {
                 return Some(format!("member {member} still imports {}, which is not of its shard {id}", import.slots));
             }
             // To look at each slot takes long, and is only needed where there is something to find.
-            if engine.key_count() > DATABASES.into_iter().map(|db| engine.dbsize(db)).sum::<u64>()
+            if engine.key_count() > DATABASES.into_iter().map(|db| engine.dbsize(Database::from_byte(db))).sum::<u64>()
                 && let Some(slot) = Slot::all().find(|slot| is_elsewhere(*slot) && engine.slot_digest(*slot) != 0)
             {
                 return Some(format!("member {member} keeps keys of slot {slot}, which is not of its shard {id}"));
@@ -162,7 +162,7 @@ mod tests {
         let is_others = |key: &String| other.slots.iter().any(|slots| slots.contains(Slot::of_key(key.as_bytes())));
         let key = (0..).map(|number| format!("left{number}")).find(is_others).unwrap();
         let engine = world.machines[&shard.primary.member].process.as_ref().unwrap().engine();
-        let context = Ctx { now: UnixMs(1), db: 0, touches: true, permit: &|_| true, fetches: None };
+        let context = Ctx { now: UnixMs(1), db: Database::ZERO, touches: true, permit: &|_| true, fetches: None };
         let set: [&[u8]; 3] = [b"SET", key.as_bytes(), b"1"];
         engine.execute(lookup(b"SET").unwrap(), &set, &context, &mut ReplyBuf::new(Protocol::Resp2));
         let expected = format!("member {} keeps keys of slot {}", shard.primary.member, Slot::of_key(key.as_bytes()));

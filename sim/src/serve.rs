@@ -14,7 +14,7 @@ use ringmaster_cluster::control::Control;
 use ringmaster_cluster::peer::{read_frame, write_frame};
 use ringmaster_engine::{Ctx, Engine, Executed, Protocol, ReplyBuf, UnixMs, lookup, tag_of};
 use ringmaster_replica::{Access, Admission, Answer, Gate, Mono, Ticket};
-use ringmaster_ring::{Holder, Ring, Seq, ShardEpoch, ShardId, Slot};
+use ringmaster_ring::{Database, Holder, Ring, Seq, ShardEpoch, ShardId, Slot};
 use ringmaster_runtime::admission::admission_to_slot;
 use ringmaster_runtime::env::{Env, Listener};
 use ringmaster_runtime::stats::{ClientStats, Sample};
@@ -198,7 +198,7 @@ impl Serving {
         let outcome = Arc::new(OnceLock::new());
         let awaited = Arc::clone(&outcome);
         self.env.spawn(async move {
-            let is_done = control.flush_tag(db, tag).await;
+            let is_done = control.flush_tag(Database::from_byte(db), tag).await;
             outcome.get_or_init(|| is_done);
             bell.notify_waiters();
         });
@@ -233,8 +233,13 @@ impl Serving {
             verdict.get() == Admission::Yes
         };
         let args: Vec<&[u8]> = ask.args.iter().map(Vec::as_slice).collect();
-        let context =
-            Ctx { now: UnixMs(self.env.wall_ms()), db: ask.db, touches: true, permit: &permit, fetches: None };
+        let context = Ctx {
+            now: UnixMs(self.env.wall_ms()),
+            db: Database::from_byte(ask.db),
+            touches: true,
+            permit: &permit,
+            fetches: None,
+        };
         let mut reply = ReplyBuf::new(Protocol::Resp2);
         let executed = match lookup(name) {
             Some(spec) => self.engine.execute(spec, &args, &context, &mut reply),

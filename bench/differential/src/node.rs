@@ -11,8 +11,8 @@ use ringmaster_engine::{Engine, EngineConfig, UnixMs};
 use ringmaster_node::serve::{ServeConfig, ServeHandle, Shared, start};
 use ringmaster_replica::{Gate, GateState, Mono, Phase};
 use ringmaster_ring::{
-    Address, BootId, ClusterUuid, FeatureLevel, Formation, FoundingMember, Generation, Holder, MemberId, Placement,
-    Presence, Ring, Seq, Settings, ShardEpoch, ShardId, Slot, SlotRange, VoterId,
+    Address, BootId, ClusterUuid, Database, FeatureLevel, Formation, FoundingMember, Generation, Holder, MemberId,
+    Placement, Presence, Ring, Seq, Settings, ShardEpoch, ShardId, Slot, SlotRange, VoterId,
 };
 use tokio::sync::watch;
 
@@ -73,7 +73,7 @@ impl Node {
         let diverged = Slot::all().filter(|slot| self.engine.slot_digest(*slot) != self.copy.slot_digest(*slot));
         Ok(diverged
             .map(|slot| {
-                let keys = self.engine.keys_in_slot(slot, 3).unwrap_or_default();
+                let keys = self.engine.keys_in_slot(Database::ZERO, slot, 3).unwrap_or_default();
                 let keys: Vec<String> = keys.iter().map(|key| key.escape_ascii().to_string()).collect();
                 format!("{slot} ({})", keys.join(" "))
             })

@@ -7,7 +7,8 @@
 //! ```text
 //! frame   = varint(length of content) content          a length of 0 is a record that changes nothing (see `walk`)
 //! content = version:u8 change*                           version 1
-//! change  = op:u8 [db:u8 bytes(key)] operands            the key is left out if op's top bit is set: the same as before
+//! change  = op:u8 [db bytes(key)] operands               the key is left out if op's top bit is set: the same as before
+//! db      = u8 [u8]                                      see `Database::encode`
 //! bytes   = varint(length) byte*
 //! ```
 //! Integers are little-endian; varint is LEB128.
@@ -15,17 +16,17 @@
 mod encoding;
 mod writer;
 
-use ringmaster_ring::{Position, RingEpoch, Seq, ShardEpoch, ShardId, SlotRange};
+use ringmaster_ring::{Database, Position, RingEpoch, Seq, ShardEpoch, ShardId, SlotRange};
 
 use crate::engine::Import;
 use crate::keyspace::{Extension, Marks, Tag, Usage};
 use crate::stream_change::StreamChange;
 use crate::time::UnixMs;
 
-use encoding::take_range;
 #[cfg(test)]
 pub(crate) use encoding::write_frame;
 pub(crate) use encoding::{split_frame, take_bytes, take_u8, take_u64, take_varint, write_bytes, write_varint};
+use encoding::{take_database, take_range};
 pub(crate) use writer::RecordWriter;
 
 /// The version of the format that this build writes. A reader refuses any other.
@@ -121,20 +122,20 @@ impl<'a> Change<'a> {
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(crate) enum Effect<'a> {
     Keyed {
-        db: u8,
+        db: Database,
         key: &'a [u8],
         change: Change<'a>,
     },
     /// How a key was used at the shard that it comes from. It changes no data, and the key may be absent. Of
     /// [`Feature::UsageOfMovedKeys`](ringmaster_ring::Feature::UsageOfMovedKeys).
     Usage {
-        db: u8,
+        db: Database,
         key: &'a [u8],
         usage: Usage,
     },
     /// Deletes every key of one database, or of all databases.
     Flush {
-        db: Option<u8>,
+        db: Option<Database>,
     },
     /// Adds a script for EVALSHA. A script that does not stay may be removed to make room for others.
     Script {
@@ -149,7 +150,7 @@ pub(crate) enum Effect<'a> {
     },
     /// Deletes the keys of these slots: of one database, or of all. It stands for a flush where the member holds slots that are not its own.
     FlushSlots {
-        db: Option<u8>,
+        db: Option<Database>,
         slots: SlotRange,
     },
     /// Deletes whatever is known of these slots, because another shard owns them: their keys, and how far an import had come.
@@ -162,7 +163,7 @@ pub(crate) enum Effect<'a> {
     KnownRing(RingEpoch),
     /// Ends the entries of a database that have this tag, in these slots. Of [`Feature::Extensions`](ringmaster_ring::Feature::Extensions).
     FlushTag {
-        db: u8,
+        db: Database,
         tag: Tag,
         slots: SlotRange,
     },
@@ -240,7 +241,7 @@ pub(crate) fn effects(content: &[u8]) -> Effects<'_> {
 #[derive(Debug)]
 pub(crate) struct Effects<'a> {
     rest: &'a [u8],
-    last_key: Option<(u8, &'a [u8])>,
+    last_key: Option<(Database, &'a [u8])>,
     bad: Option<BadRecord>,
 }
 
@@ -272,12 +273,12 @@ impl<'a> Effects<'a> {
             }
             op::FLUSH_SCRIPTS => return Ok(Effect::FlushScripts),
             op::LIBRARIES => return Ok(Effect::Libraries { change: take_bytes(rest).ok_or(BadRecord::Short)? }),
-            op::FLUSH_DB => return Ok(Effect::Flush { db: Some(take_u8(rest).ok_or(BadRecord::Short)?) }),
+            op::FLUSH_DB => return Ok(Effect::Flush { db: Some(take_database(rest).ok_or(BadRecord::Short)?) }),
             op::FLUSH_SLOTS..=op::FLUSH_TAG => return read_of_slots(tagged, rest).ok_or(BadRecord::Short),
             _ => {}
         }
         let (db, key) = if tagged & SAME_KEY == 0 {
-            (take_u8(rest).ok_or(BadRecord::Short)?, take_bytes(rest).ok_or(BadRecord::Short)?)
+            (take_database(rest).ok_or(BadRecord::Short)?, take_bytes(rest).ok_or(BadRecord::Short)?)
         } else {
             self.last_key.ok_or(BadRecord::Short)?
         };
@@ -296,11 +297,12 @@ impl<'a> Effects<'a> {
 fn read_of_slots(op: u8, rest: &mut &[u8]) -> Option<Effect<'static>> {
     Some(match op {
         op::FLUSH_SLOTS => {
-            let db = take_varint(rest)?.checked_sub(1).map(u8::try_from).transpose().ok()?;
+            let db = take_varint(rest)?.checked_sub(1).map(u16::try_from).transpose().ok()?;
+            let db = db.map(Database::try_from).transpose().ok()?;
             Effect::FlushSlots { db, slots: take_range(rest)? }
         }
         op::FLUSH_TAG => {
-            Effect::FlushTag { db: take_u8(rest)?, tag: take_u64(rest)?.to_le_bytes(), slots: take_range(rest)? }
+            Effect::FlushTag { db: take_database(rest)?, tag: take_u64(rest)?.to_le_bytes(), slots: take_range(rest)? }
         }
         op::EMPTY_SLOTS => Effect::EmptySlots { slots: take_range(rest)? },
         op::IMPORT => Effect::Import(Import {
@@ -409,11 +411,15 @@ mod tests {
         )
     }
 
+    fn database() -> impl Strategy<Value = Database> {
+        prop::sample::select(vec![0_u16, 2, 215, 0x0110, 0x1fd7]).prop_map(|number| number.try_into().unwrap())
+    }
+
     fn effect() -> impl Strategy<Value = Effect<'static>> {
-        let db = || prop::option::of(any::<u8>());
+        let db = || prop::option::of(database());
         prop_oneof![
-            9 => (0u8..3, bytes(), change()).prop_map(|(db, key, change)| Effect::Keyed { db, key, change }),
-            1 => (0u8..3, bytes(), any::<u32>().prop_map(Usage::from_bits))
+            9 => (database(), bytes(), change()).prop_map(|(db, key, change)| Effect::Keyed { db, key, change }),
+            1 => (database(), bytes(), any::<u32>().prop_map(Usage::from_bits))
                 .prop_map(|(db, key, usage)| Effect::Usage { db, key, usage }),
             1 => db().prop_map(|db| Effect::Flush { db }),
             1 => (db(), slots()).prop_map(|(db, slots)| Effect::FlushSlots { db, slots }),
@@ -440,9 +446,9 @@ mod tests {
         fn a_record_may_hold_the_contents_of_others(parts in prop::collection::vec(prop::collection::vec(effect(), 1..5), 1..5)) {
             let mut writer = RecordWriter::default();
             parts.iter().for_each(|part| writer.push_content(&content(part)));
-            writer.push(&Effect::Keyed { db: 0, key: b"a", change: Change::Del });
+            writer.push(&Effect::Keyed { db: Database::ZERO, key: b"a", change: Change::Del });
             let found: Result<Vec<_>, _> = effects(writer.content()).collect();
-            let last = Effect::Keyed { db: 0, key: b"a", change: Change::Del };
+            let last = Effect::Keyed { db: Database::ZERO, key: b"a", change: Change::Del };
             prop_assert_eq!(found.unwrap(), parts.into_iter().flatten().chain([last]).collect::<Vec<_>>());
         }
 
@@ -510,13 +516,18 @@ mod tests {
         ];
         for (change, op, operands) in keyed {
             let expected = [&[1, *op, 2, 1, b'k'], *operands].concat();
-            assert_eq!(content(&[Effect::Keyed { db: 2, key: b"k", change: *change }]), expected, "{change:?}");
+            assert_eq!(
+                content(&[Effect::Keyed { db: Database::from_byte(2), key: b"k", change: *change }]),
+                expected,
+                "{change:?}"
+            );
         }
-        let twice = [Change::Del, Change::Del].map(|change| Effect::Keyed { db: 2, key: b"k", change });
+        let twice =
+            [Change::Del, Change::Del].map(|change| Effect::Keyed { db: Database::from_byte(2), key: b"k", change });
         assert_eq!(content(&twice), [1, 4, 2, 1, b'k', 0x84]);
         let script = |stays| Effect::Script { body: b"b", stays };
         let others = [
-            Effect::Flush { db: Some(2) },
+            Effect::Flush { db: Some(Database::from_byte(2)) },
             Effect::Flush { db: None },
             script(false),
             script(true),
@@ -535,7 +546,7 @@ mod tests {
         };
         let of_slots = [
             Effect::FlushSlots { db: None, slots },
-            Effect::FlushSlots { db: Some(2), slots },
+            Effect::FlushSlots { db: Some(Database::from_byte(2)), slots },
             Effect::EmptySlots { slots },
             Effect::Import(import),
             Effect::KnownRing(RingEpoch(300)),
@@ -549,8 +560,30 @@ mod tests {
             b"\x53\xac\x02",
         ];
         assert_eq!(content(&of_slots), expected.concat());
-        let usage = Effect::Usage { db: 2, key: b"k", usage: Usage::from_bits(7) };
+        let usage = Effect::Usage { db: Database::from_byte(2), key: b"k", usage: Usage::from_bits(7) };
         assert_eq!(content(&[usage, usage]), b"\x01\x17\x02\x01k\x07\0\0\0\x97\x07\0\0\0");
+    }
+
+    #[test]
+    fn databases_of_level_11_are_these_bytes() {
+        let db = Database::of_bucket(17, ringmaster_ring::BucketPlacement::OneShard).with_number(2);
+        let slots = SlotRange::new(1, 2).unwrap();
+        let del = |db| Effect::Keyed { db, key: b"k", change: Change::Del };
+        let cases: [(Effect<'_>, &[u8]); 6] = [
+            (del(Database::from_byte(17)), b"\x01\x04\x11\x01k"),
+            (del(Database::from_byte(17).with_number(1)), b"\x01\x04\xe1\x11\x01k"),
+            (del(db), b"\x01\x04\xf2\x11\x01k"),
+            (Effect::Flush { db: Some(db) }, b"\x01\x10\xf2\x11"),
+            (Effect::FlushSlots { db: Some(db), slots }, b"\x01\x50\x92\x24\x01\x02"),
+            (Effect::FlushTag { db, tag: *b"tag-hash", slots }, b"\x01\x54\xf2\x11tag-hash\x01\x02"),
+        ];
+        for (effect, bytes) in cases {
+            assert_eq!(content(&[effect]), bytes);
+            assert_eq!(effects(bytes).collect::<Vec<_>>(), [Ok(effect)]);
+        }
+        for unknown in [&b"\x01\x10\xd8"[..], b"\x01\x10\xf2\x03", b"\x01\x10\xf2"] {
+            assert!(effects(unknown).next().unwrap().is_err(), "{unknown:?}");
+        }
     }
 
     fn content(effects: &[Effect<'_>]) -> Vec<u8> {

@@ -306,7 +306,7 @@ impl Engine {
         for effect in record::effects(content) {
             let passed = match effect? {
                 Effect::Keyed { db, key, change } => {
-                    let slot = Slot::of_key(key);
+                    let slot = db.slot_of(key);
                     let is_wanted = only.is_none_or(|slots| slots.contains(slot));
                     let passed = is_wanted
                         .then(|| cursor.pass(self.seed, &Key::in_slot(self.seed, db, slot, key), change))
@@ -328,7 +328,7 @@ impl Engine {
 }
 
 /// What an effect that concerns more than one key means to a shard that receives some of the slots.
-pub(crate) fn part_of<'a>(slots: &SlotRange, effect: Effect<'a>) -> Option<Effect<'a>> {
+fn part_of<'a>(slots: &SlotRange, effect: Effect<'a>) -> Option<Effect<'a>> {
     match effect {
         Effect::Flush { db } => Some(Effect::FlushSlots { db, slots: *slots }),
         Effect::FlushSlots { db, slots: flushed } => {

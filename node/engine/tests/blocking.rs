@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use crate::common::{NOW, digests, engine, replicate, run, show, words};
 use ringmaster_engine::{Attempt, Ctx, Engine, EngineConfig, Executed, Protocol, Queued, ReplyBuf, Waiter, lookup};
-use ringmaster_ring::{RingEpoch, Seq, SlotRange};
+use ringmaster_ring::{Database, RingEpoch, Seq, SlotRange};
 
 struct BlockedCall {
     waiter: Arc<Waiter>,
@@ -26,13 +26,13 @@ fn attempt(engine: &Engine, line: &str, protocol: Protocol) -> Result<BlockedCal
     let spec = lookup(args[0]).unwrap();
     let mut reply = ReplyBuf::new(protocol);
     let (mut made, woken) = (None, Arc::new(AtomicUsize::new(0)));
-    let ctx = Ctx { now: NOW, db: 0, touches: true, permit: &|_| true, fetches: None };
+    let ctx = Ctx { now: NOW, db: Database::ZERO, touches: true, permit: &|_| true, fetches: None };
     let attempt = engine.execute_or_wait(spec, &args, &ctx, &mut reply, |args| {
         let woken = Arc::clone(&woken);
         let wake = move || {
             woken.fetch_add(1, Ordering::Relaxed);
         };
-        made.insert(Waiter::new(spec, args, 0, protocol, wake)).clone()
+        made.insert(Waiter::new(spec, args, Database::ZERO, protocol, wake)).clone()
     });
     match attempt {
         Attempt::Waiting { timeout } => {
@@ -77,8 +77,13 @@ fn who_could_not_be_served_when_the_data_came_is_served_once_that_is_permitted()
     let waiting = wait(&engine, "BLPOP {k} 0");
     // The lease ends while the push is executed.
     let asked = AtomicUsize::new(0);
-    let ctx =
-        Ctx { now: NOW, db: 0, touches: true, permit: &|_| asked.fetch_add(1, Ordering::Relaxed) == 0, fetches: None };
+    let ctx = Ctx {
+        now: NOW,
+        db: Database::ZERO,
+        touches: true,
+        permit: &|_| asked.fetch_add(1, Ordering::Relaxed) == 0,
+        fetches: None,
+    };
     engine.execute(lookup(b"RPUSH").unwrap(), &[b"RPUSH", b"{k}", b"1"], &ctx, &mut ReplyBuf::new(Protocol::Resp2));
     engine.serve_left_waiters(NOW, &|_| false);
     assert_eq!(waiting.reply(), None);
@@ -128,7 +133,7 @@ fn a_transaction_hands_out_what_it_brought_once_it_is_done() {
     let args: Vec<Vec<&[u8]>> = lines.iter().map(|line| line.iter().map(Vec::as_slice).collect()).collect();
     let queued: Vec<Queued<'_>> = args.iter().map(|args| Queued { spec: lookup(args[0]).unwrap(), args }).collect();
     let mut reply = ReplyBuf::default();
-    let ctx = Ctx { now: NOW, db: 0, touches: true, permit: &|_| true, fetches: None };
+    let ctx = Ctx { now: NOW, db: Database::ZERO, touches: true, permit: &|_| true, fetches: None };
     let executed = engine.execute_transaction(&queued, &[], &ctx, &mut |_, _| None, &mut reply);
     assert_eq!(executed, Executed::Replied { after: Seq(1), wrote: true });
     assert_eq!(show(reply.as_bytes()), "[1 1 1 (nil)]", "it never waits");
@@ -304,7 +309,7 @@ fn a_group_named_as_a_key_does_not_hide_the_data_of_that_key() {
     let lines = ["XACK ev jobs 1-1", "RPUSH jobs x"].map(words);
     let args: Vec<Vec<&[u8]>> = lines.iter().map(|line| line.iter().map(Vec::as_slice).collect()).collect();
     let queued: Vec<Queued<'_>> = args.iter().map(|args| Queued { spec: lookup(args[0]).unwrap(), args }).collect();
-    let ctx = Ctx { now: NOW, db: 0, touches: true, permit: &|_| true, fetches: None };
+    let ctx = Ctx { now: NOW, db: Database::ZERO, touches: true, permit: &|_| true, fetches: None };
     engine.execute_transaction(&queued, &[], &ctx, &mut |_, _| None, &mut ReplyBuf::default());
     assert_eq!((stream.reply(), list.reply().as_deref()), (None, Some("[\"jobs\" \"x\"]")));
 }

@@ -4,11 +4,18 @@ use crate::common::{ALL_SLOTS, NOW, always, engine, engine_seeded, replicate, ru
 use proptest::prelude::*;
 use proptest::test_runner::{Config, RngAlgorithm, TestRng, TestRunner};
 use ringmaster_engine::{BucketLimits, Ctx, Engine, Eviction, Protocol, Queued, ReplyBuf, UnixMs, lookup};
-use ringmaster_ring::{BucketUse, RingEpoch, Slot, SlotRange};
+use ringmaster_ring::{BucketPlacement, BucketUse, Database, RingEpoch, Slot, SlotRange};
 
 const SHOP: u8 = 16;
 const BLOG: u8 = 215;
-const ROOMY: BucketLimits = BucketLimits { bytes_max: 1 << 30, ttl_default_ms: None, ttl_max_ms: None };
+const ROOMY: BucketLimits = BucketLimits {
+    bytes_max: 1 << 30,
+    ttl_default_ms: None,
+    ttl_max_ms: None,
+    placement: BucketPlacement::Spread,
+    is_elsewhere: false,
+    rejects_when_full: false,
+};
 
 fn with_buckets(shop: BucketLimits) -> Engine {
     let engine = engine();
@@ -79,8 +86,8 @@ fn scans_and_counts_show_nothing_of_others() {
     ] {
         assert_eq!(run_in(&crowded, SHOP, line, NOW), run_in(&alone, SHOP, line, NOW), "{line}");
     }
-    assert_eq!([0, BLOG].map(|db| crowded.dbsize(db)), [500; 2]);
-    assert_eq!(crowded.count_keys_in_slot(Slot::of_key(b"k1")), Ok(1));
+    assert_eq!([0, BLOG].map(|db| crowded.dbsize(Database::from_byte(db))), [500; 2]);
+    assert_eq!(crowded.count_keys_in_slot(Database::ZERO, Slot::of_key(b"k1")), Ok(1));
 }
 
 #[test]
@@ -91,8 +98,11 @@ fn a_full_bucket_loses_its_own_keys_whatever_the_policy() {
         [0, BLOG].into_iter().for_each(|db| fill(&engine, db, 0..200));
         fill(&engine, SHOP, 0..1_000);
         let BucketUse { keys, bytes } = engine.bucket_use(SHOP);
-        assert!((49_000..51_000).contains(&bytes) && keys == engine.dbsize(SHOP), "{keys} keys, {bytes} bytes");
-        assert_eq!([0, BLOG].map(|db| engine.dbsize(db)), [200; 2]);
+        assert!(
+            (49_000..51_000).contains(&bytes) && keys == engine.dbsize(Database::from_byte(SHOP)),
+            "{keys} keys, {bytes} bytes"
+        );
+        assert_eq!([0, BLOG].map(|db| engine.dbsize(Database::from_byte(db))), [200; 2]);
         engine.set_buckets(&[(SHOP, BucketLimits { bytes_max: 10_000, ..ROOMY }), (BLOG, ROOMY)].into());
         engine.evict_in_buckets(NOW, 1_000, &always);
         assert!((9_000..=10_000).contains(&engine.bucket_use(SHOP).bytes));
@@ -106,8 +116,8 @@ fn a_full_member_takes_no_key_of_a_bucket() {
     engine.set_maxmemory(2 * engine.used_bytes(), Eviction::AllKeysLru);
     fill(&engine, 0, 0..2_000);
     engine.evict_cycle(NOW, 1_000, &always);
-    assert!(engine.dbsize(0) < 1_000);
-    assert_eq!(engine.dbsize(SHOP), 200);
+    assert!(engine.dbsize(Database::ZERO) < 1_000);
+    assert_eq!(engine.dbsize(Database::from_byte(SHOP)), 200);
 }
 
 #[test]
@@ -138,7 +148,7 @@ fn no_request_grows_a_bucket_far_beyond_its_memory() {
     let keys: Vec<String> = (0..50).map(|n| format!("k{n}")).collect();
     let args: Vec<[&[u8]; 4]> = keys.iter().map(|key| [b"SETRANGE", key.as_bytes(), b"9000", b"x"]).collect();
     let queued: Vec<Queued<'_>> = args.iter().map(|args| Queued { spec: lookup(args[0]).unwrap(), args }).collect();
-    let ctx = Ctx { now: NOW, db: SHOP, touches: true, permit: &always, fetches: None };
+    let ctx = Ctx { now: NOW, db: Database::from_byte(SHOP), touches: true, permit: &always, fetches: None };
     engine.execute_transaction(&queued, &[], &ctx, &mut |_, _| None, &mut ReplyBuf::new(Protocol::Resp2));
     assert!((10_000..=30_000).contains(&engine.bucket_use(SHOP).bytes), "{:?}", engine.bucket_use(SHOP));
 }
@@ -296,7 +306,7 @@ fn a_bucket_with_few_keys_evicts_the_oldest_whatever_their_lanes() {
 #[test]
 fn copy_takes_database_0_for_the_bucket() {
     let engine = with_buckets(ROOMY);
-    let replies = ["SET a v", "COPY a {a}b DB 0", "GET {a}b", "COPY a {a}c DB 1"];
+    let replies = ["SET a v", "COPY a {a}b DB 0", "GET {a}b", "COPY a {a}c DB 16"];
     let expected = ["OK", "1", "\"v\"", "(error) ERR DB index is out of range"];
     assert_eq!(replies.map(|line| run_in(&engine, SHOP, line, NOW)), expected);
     assert_eq!(run_in(&engine, 0, "DBSIZE", NOW), "0");

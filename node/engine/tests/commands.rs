@@ -5,6 +5,7 @@
 
 use crate::common::{NOW, engine, execute, words};
 use ringmaster_engine::{Ctx, Engine, EngineConfig, Protocol, ReplyBuf, UnixMs, lookup};
+use ringmaster_ring::Database;
 
 /// Where `is_cold`, each command finds all values in a disk tier that can be there.
 fn converse(name: &str, script: &str, is_cold: bool) {
@@ -68,7 +69,7 @@ conversations! {
 fn a_client_that_wants_to_leave_no_trace_leaves_none_but_by_touch() {
     let (engine, later) = (engine(), UnixMs(NOW.0 + 10_000));
     assert_eq!(crate::common::run(&engine, "SET k v"), "OK");
-    let ctx = Ctx { now: later, db: 0, touches: false, permit: &|_| true, fetches: None };
+    let ctx = Ctx { now: later, db: Database::ZERO, touches: false, permit: &|_| true, fetches: None };
     for (args, idle_s) in [(&[&b"get"[..], b"k"][..], "10"), (&[b"strlen", b"k"], "10"), (&[b"touch", b"k"], "0")] {
         engine.execute(lookup(args[0]).unwrap(), args, &ctx, &mut ReplyBuf::default());
         assert_eq!(
@@ -101,8 +102,12 @@ fn keys_that_expire_are_counted_for_each_database() {
         (5, "SET b 1 PX 3000", [0, 0, 2]),
     ] {
         crate::common::run_in(&engine, db, line, NOW);
-        assert_eq!([0, 3, 5].map(|db| engine.volatile_in(db)), expected, "{line}");
+        assert_eq!([0, 3, 5].map(|db| engine.volatile_in(Database::from_byte(db))), expected, "{line}");
     }
-    assert_eq!([0, 5].map(|db| engine.mean_ttl_ms(db, NOW)), [0, 2_000]);
-    assert_eq!(engine.mean_ttl_ms(5, UnixMs(NOW.0 + 2_000)), 1_000, "without the key that has expired");
+    assert_eq!([0, 5].map(|db| engine.mean_ttl_ms(Database::from_byte(db), NOW)), [0, 2_000]);
+    assert_eq!(
+        engine.mean_ttl_ms(Database::from_byte(5), UnixMs(NOW.0 + 2_000)),
+        1_000,
+        "without the key that has expired"
+    );
 }

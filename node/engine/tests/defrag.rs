@@ -59,7 +59,7 @@ fn every_element_of_a_large_collection_moves_in_small_steps_also_in_a_bucket() {
     ];
     for ((fill, read), db) in fills.into_iter().zip([0, 3, 16].into_iter().cycle()) {
         let engine = engine();
-        engine.set_buckets(&[(16, BucketLimits { bytes_max: 1 << 30, ttl_default_ms: None, ttl_max_ms: None })].into());
+        engine.set_buckets(&[(16, BucketLimits { bytes_max: 1 << 30, ..BucketLimits::default() })].into());
         for number in 0..COUNT {
             assert!(
                 !run_in(&engine, db, &fill.replace('#', &number.to_string()), NOW).starts_with("(error)"),

@@ -4,7 +4,7 @@ use crate::common::writes::command;
 use crate::common::{NOW, digests, engine, engine_seeded, execute, execute_raw, words};
 use proptest::prelude::*;
 use ringmaster_engine::Protocol;
-use ringmaster_ring::Slot;
+use ringmaster_ring::{Database, Slot};
 
 /// The bytes of a reply that is one bulk string.
 fn bulk(reply: &[u8]) -> Vec<u8> {
@@ -24,7 +24,7 @@ proptest! {
             let line = line.split(" TAGS ").next().unwrap();
             execute(&from, &words(line), NOW, Protocol::Resp2);
         }
-        for key in Slot::all().flat_map(|slot| from.keys_in_slot(slot, usize::MAX).unwrap()) {
+        for key in Slot::all().flat_map(|slot| from.keys_in_slot(Database::ZERO, slot, usize::MAX).unwrap()) {
             let ask = |name: &str| execute_raw(&from, &[name.as_bytes().to_vec(), key.clone()], NOW, Protocol::Resp2).1;
             let payload = bulk(&ask("DUMP"));
             let expires_at = String::from_utf8(ask("PEXPIRETIME")).unwrap();

@@ -4,7 +4,7 @@ use ringmaster_engine::{
     Ctx, Cursor, Engine, EngineConfig, Executed, Function, Library, LibraryChange, ReplyBuf, dump_libraries,
     read_libraries,
 };
-use ringmaster_ring::Seq;
+use ringmaster_ring::{Database, Seq};
 
 fn library(name: &str, function: &str) -> Library {
     let function = Function { name: function.to_owned(), description: None, flags: vec!["no-writes".to_owned()] };
@@ -13,7 +13,7 @@ fn library(name: &str, function: &str) -> Library {
 
 fn change(engine: &Engine, change: &LibraryChange) -> String {
     let mut reply = ReplyBuf::default();
-    let ctx = Ctx { now: NOW, db: 0, touches: true, permit: &always, fetches: None };
+    let ctx = Ctx { now: NOW, db: Database::ZERO, touches: true, permit: &always, fetches: None };
     assert!(matches!(engine.change_libraries(change, &ctx, &mut reply), Executed::Replied { .. }));
     String::from_utf8(reply.take()).unwrap()
 }

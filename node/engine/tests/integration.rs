@@ -13,6 +13,7 @@ mod bloom_filters;
 mod buckets;
 mod commands;
 mod common;
+mod databases;
 mod defrag;
 mod dumps;
 mod expiring_fields;

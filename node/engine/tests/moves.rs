@@ -7,7 +7,7 @@ use ringmaster_engine::{
     Access, Batch, Ctx, Cursor, Engine, Eviction, Executed, Import, Library, LibraryChange, Protocol, Queued, ReplyBuf,
     ScriptCall, ScriptTxn, SlotState, UnixMs, WalkError, Watch, lookup, script_id,
 };
-use ringmaster_ring::{Position, RingEpoch, Seq, ShardEpoch, ShardId, Slot, SlotRange};
+use ringmaster_ring::{Database, Position, RingEpoch, Seq, ShardEpoch, ShardId, Slot, SlotRange};
 
 /// The ring that began the move, and the one that ended it.
 const BEGUN: RingEpoch = RingEpoch(3);
@@ -315,7 +315,7 @@ proptest! {
 
         // Nobody has seen any of it yet.
         prop_assert_eq!(keys(target, *now), keys(control, *now));
-        prop_assert_eq!(target.dbsize(0), control.dbsize(0));
+        prop_assert_eq!(target.dbsize(Database::ZERO), control.dbsize(Database::ZERO));
         prop_assert_eq!(target.volatile_key_count(), control.volatile_key_count());
         for slot in Slot::all() {
             let expected = if slots.contains(slot) { source } else { control };
@@ -329,11 +329,11 @@ proptest! {
         // The target takes the slots, and the source empties them.
         target.slots().set(TAKEN, &[range(0, 16_383)], &[]);
         source.slots().set(TAKEN, &others(&slots), &[]);
-        let (moved, held) = (target.dbsize(0) - control.dbsize(0), source.key_count());
+        let (moved, held) = (target.dbsize(Database::ZERO) - control.dbsize(Database::ZERO), source.key_count());
         let emptied = source.empty_slots(&[slots], TAKEN, &always);
         prop_assert_eq!(emptied.is_some(), moved > 0);
         prop_assert_eq!(source.key_count(), held - moved);
-        prop_assert_eq!(source.dbsize(0), held - moved);
+        prop_assert_eq!(source.dbsize(Database::ZERO), held - moved);
         replicate(source, source_replica);
         prop_assert_eq!(digests(source_replica), digests(source));
         prop_assert_eq!(source.empty_slots(&[slots], TAKEN, &always), None);
@@ -341,7 +341,7 @@ proptest! {
         // Nothing is left over in the accounts.
         for engine in [source, target] {
             engine.empty_slots(&[range(0, 99), range(100, 16_383)], TAKEN, &always);
-            prop_assert_eq!((engine.key_count(), engine.dbsize(0), engine.volatile_key_count()), (0, 0, 0));
+            prop_assert_eq!((engine.key_count(), engine.dbsize(Database::ZERO), engine.volatile_key_count()), (0, 0, 0));
             prop_assert_eq!((engine.used_bytes(), engine.imports()), (0, vec![]));
         }
         replicate(target, target_replica);
@@ -400,8 +400,8 @@ fn an_import_is_seen_by_nobody_and_neither_expires_nor_is_evicted() {
     assert_eq!(run(&target, "KEYS *"), "[\"own\"]");
     assert_eq!(run(&target, "SCAN 0 COUNT 1000"), "[\"0\" [\"own\"]]");
     assert_eq!(run(&target, "RANDOMKEY"), "\"own\"");
-    assert_eq!((target.dbsize(0), target.volatile_key_count()), (1, 0));
-    assert_eq!(target.count_keys_in_slot(import.slots.first), Ok(0));
+    assert_eq!((target.dbsize(Database::ZERO), target.volatile_key_count()), (1, 0));
+    assert_eq!(target.count_keys_in_slot(Database::ZERO, import.slots.first), Ok(0));
     assert_eq!(target.expire_cycle(UnixMs(NOW.0 + 100), 1000, &always), 0, "the source's log says so");
     for eviction in [Eviction::AllKeysLru, Eviction::AllKeysS3Fifo, Eviction::VolatileTtl] {
         run(&target, "SET own 1");
@@ -424,7 +424,11 @@ fn a_flush_leaves_an_import_alone_also_at_replicas() {
         assert_eq!(run(&target, line), "OK");
         replicate(&target, &replica);
         assert_eq!(digests(&replica), digests(&target));
-        assert_eq!((target.key_count(), target.dbsize(0), target.imports()), (2, 0, vec![import]), "{line}");
+        assert_eq!(
+            (target.key_count(), target.dbsize(Database::ZERO), target.imports()),
+            (2, 0, vec![import]),
+            "{line}"
+        );
     }
 }
 
@@ -441,7 +445,7 @@ fn whoever_may_touch_any_key_waits_while_slots_are_parked() {
     }
     assert_eq!(transact(&engine, &["SET stays 2", "DBSIZE"], &[]).0, Executed::NotPermitted);
     assert_eq!(run(&engine, "GET stays"), "\"1\"");
-    assert_eq!(engine.dbsize(0), 2, "they are still this shard's");
+    assert_eq!(engine.dbsize(Database::ZERO), 2, "they are still this shard's");
     assert_eq!(transact(&engine, &["SET stays 2"], &[]).1, "[OK]");
     engine.slots().set(BEGUN, &[range(0, 16_383)], &[]);
     assert_eq!(run(&engine, "DBSIZE"), "2");
@@ -451,8 +455,10 @@ fn transact(engine: &Engine, lines: &[&str], watches: &[Watch]) -> (Executed, St
     let lines: Vec<Vec<Vec<u8>>> = lines.iter().map(|line| words(line)).collect();
     let args: Vec<Vec<&[u8]>> = lines.iter().map(|args| args.iter().map(Vec::as_slice).collect()).collect();
     let queued: Vec<Queued<'_>> = args.iter().map(|args| Queued { spec: lookup(args[0]).unwrap(), args }).collect();
-    let (ctx, mut reply) =
-        (Ctx { now: NOW, db: 0, touches: true, permit: &always, fetches: None }, ReplyBuf::new(Protocol::Resp2));
+    let (ctx, mut reply) = (
+        Ctx { now: NOW, db: Database::ZERO, touches: true, permit: &always, fetches: None },
+        ReplyBuf::new(Protocol::Resp2),
+    );
     let executed = engine.execute_transaction(&queued, watches, &ctx, &mut |_, _| None, &mut reply);
     let reply = reply.take();
     (executed, if reply.is_empty() { String::new() } else { crate::common::show(&reply) })
@@ -465,7 +471,7 @@ fn a_transaction_is_void_if_a_key_that_it_watches_went_to_another_shard() {
     for key in [&b"{moved}there"[..], b"{moved}absent"] {
         run(&engine, "SET {moved}there 1");
         engine.slots().set(BEGUN, &[range(0, 16_383)], &[]);
-        let watch = engine.watch(0, key, NOW);
+        let watch = engine.watch(Database::ZERO, key, NOW);
         engine.slots().set(BEGUN, &others(&slots), &[slots]);
         let outcome = || transact(&engine, &["SET stays 1"], std::slice::from_ref(&watch));
         assert_eq!(outcome().0, Executed::NotPermitted, "it is not known yet");
@@ -530,7 +536,7 @@ fn a_shard_without_slots_has_no_functions_but_those_of_the_source() {
 fn libraries_after_a_move(of_target: &[SlotRange]) -> Vec<String> {
     let (source, target, slots) = (engine(), engine(), slot_of("moved"));
     let names = |engine: &Engine| engine.libraries().iter().map(|library| library.name.clone()).collect::<Vec<_>>();
-    let ctx = Ctx { now: NOW, db: 0, touches: true, permit: &always, fetches: None };
+    let ctx = Ctx { now: NOW, db: Database::ZERO, touches: true, permit: &always, fetches: None };
     source.load_script(b"return 1", &ctx);
     target.load_script(b"return 2", &ctx);
     let change = |engine: &Engine, change| {
@@ -586,7 +592,7 @@ fn a_script_waits_for_a_parked_slot_that_it_did_not_declare() {
         let mut script = |txn: &mut ScriptTxn<'_, '_>, reply: &mut ReplyBuf| {
             let _replied_once_it_has_its_lane = txn.call(lookup(b"get").unwrap(), &[b"get", key.as_bytes()], reply);
         };
-        let ctx = Ctx { now: NOW, db: 0, touches: true, permit: &always, fetches: None };
+        let ctx = Ctx { now: NOW, db: Database::ZERO, touches: true, permit: &always, fetches: None };
         source.execute_script(&call, &ctx, &mut script, &mut ReplyBuf::default())
     };
     assert!(matches!(read(&other), Executed::Replied { .. }));
@@ -608,8 +614,10 @@ fn a_script_does_not_reach_keys_of_another_shard_that_it_did_not_declare() {
     let mut script = |txn: &mut ScriptTxn<'_, '_>, reply: &mut ReplyBuf| {
         let _replied_once_it_has_its_lane = txn.call(lookup(b"del").unwrap(), &[b"del", b"{moved}a"], reply);
     };
-    let (ctx, mut reply) =
-        (Ctx { now: NOW, db: 0, touches: true, permit: &always, fetches: None }, ReplyBuf::new(Protocol::Resp2));
+    let (ctx, mut reply) = (
+        Ctx { now: NOW, db: Database::ZERO, touches: true, permit: &always, fetches: None },
+        ReplyBuf::new(Protocol::Resp2),
+    );
     target.execute_script(&call, &ctx, &mut script, &mut reply);
     let expected = "(error) ERR Script attempted to access a non local key in a cluster node";
     assert_eq!(crate::common::show(&reply.take()), expected);
@@ -659,7 +667,7 @@ fn slots_are_emptied_lane_by_lane_whatever_is_in_them() {
     assert_eq!(source.log().end().seq.0 - before.seq.0, 255, "each lane has a record of its own");
     replicate(&source, &replica);
     for engine in [&source, &replica] {
-        assert_eq!([engine.dbsize(0), engine.dbsize(3)], left);
+        assert_eq!([engine.dbsize(Database::ZERO), engine.dbsize(Database::from_byte(3))], left);
         assert_eq!(engine.key_count(), left[0] + left[1]);
     }
     assert_eq!(digests(&replica), digests(&source));

@@ -8,7 +8,7 @@ use proptest::test_runner::{Config, RngAlgorithm, TestRng, TestRunner};
 use ringmaster_engine::{
     Attempt, Ctx, Engine, EngineConfig, Eviction, Import, Protocol, ReplyBuf, UnixMs, Waiter, lookup,
 };
-use ringmaster_ring::{BootId, Position, RingEpoch, ShardEpoch, ShardId, Slot, SlotRange};
+use ringmaster_ring::{BootId, Database, Position, RingEpoch, ShardEpoch, ShardId, Slot, SlotRange};
 
 /// Key `n` of the model has the name `n % 2` in database `n / 2`. Both names are in one lane, and in different slots.
 const NAMES: [&str; 2] = ["b", "k166"];
@@ -105,7 +105,8 @@ impl World {
     fn ask(&self, key: usize, line: &str) -> Result<String, Arc<Waiter>> {
         let owned = words(&line.replace('$', NAMES[key % 2]));
         let args: Vec<&[u8]> = owned.iter().map(Vec::as_slice).collect();
-        let (spec, db, mut reply) = (lookup(args[0]).unwrap(), (key / 2) as u8, ReplyBuf::new(Protocol::Resp2));
+        let (spec, db, mut reply) =
+            (lookup(args[0]).unwrap(), Database::from_byte((key / 2) as u8), ReplyBuf::new(Protocol::Resp2));
         let waiter = Waiter::new(spec, &args, db, Protocol::Resp2, || {});
         let ctx = Ctx { now: self.now(), db, touches: true, permit: &always, fetches: None };
         match self.engine.execute_or_wait(spec, &args, &ctx, &mut reply, |_| Arc::clone(&waiter)) {

@@ -59,7 +59,7 @@ proptest! {
 #[test]
 fn a_flush_concerns_only_the_slots_of_its_shard_and_a_bucket_gets_its_new_database() {
     let (other, source, target, halves) = (engine(), engine(), engine(), SlotRange::split(2));
-    let limits = BucketLimits { bytes_max: 1 << 20, ttl_default_ms: None, ttl_max_ms: None };
+    let limits = BucketLimits { bytes_max: 1 << 20, ..BucketLimits::default() };
     source.set_buckets(&[(16, limits), (17, limits)].into());
     // The keys b and c lie in the first half, and a in the second.
     run(&other, "SET a kept");

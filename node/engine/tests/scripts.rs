@@ -4,7 +4,7 @@ use ringmaster_engine::{
     Access, Called, Ctx, Cursor, Engine, Eviction, Executed, Handler, Keys, ReplyBuf, ScriptCall, ScriptTxn, commands,
     lookup, script_id,
 };
-use ringmaster_ring::Seq;
+use ringmaster_ring::{Database, Seq};
 
 const BODY: &[u8] = b"return 1";
 
@@ -13,7 +13,7 @@ const CALL: ScriptCall<'_> =
     ScriptCall { keys: &[], new_body: None, access: Access::Write, uses_declared_keys_alone: true, one_slot: false };
 
 fn ctx() -> Ctx<'static> {
-    Ctx { now: NOW, db: 0, touches: true, permit: &always, fetches: None }
+    Ctx { now: NOW, db: Database::ZERO, touches: true, permit: &always, fetches: None }
 }
 
 #[test]

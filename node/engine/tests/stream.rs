@@ -7,7 +7,7 @@ use crate::common::writes::command;
 use crate::common::{NOW, always, digests, engine, engine_seeded, execute, replicate, run, run_at, words};
 use proptest::prelude::*;
 use ringmaster_engine::{Batch, Ctx, Cursor, Engine, Protocol, ReplyBuf, UnixMs, WalkError, lookup};
-use ringmaster_ring::{Position, Seq, ShardEpoch, Slot};
+use ringmaster_ring::{Database, Position, Seq, ShardEpoch, Slot};
 
 #[derive(Clone, Debug)]
 enum Step {
@@ -99,7 +99,7 @@ impl Stream {
     fn skip_empty(&mut self, primary: &Engine, copy: &Engine) {
         while !self.cursor.is_end()
             && self.cursor.position == 0
-            && primary.keys_in_slot(self.cursor.slot, 1).unwrap().is_empty()
+            && primary.keys_in_slot(Database::ZERO, self.cursor.slot, 1).unwrap().is_empty()
         {
             self.chunk(primary, copy, 0);
         }
@@ -189,7 +189,7 @@ proptest! {
             replicate(&primary, &copy);
         }
         prop_assert_eq!(digests(&copy), digests(&primary));
-        prop_assert_eq!(copy.dbsize(0), primary.dbsize(0));
+        prop_assert_eq!(copy.dbsize(Database::ZERO), primary.dbsize(Database::ZERO));
     }
 }
 
@@ -319,7 +319,7 @@ fn a_walk_does_not_wait_for_a_command_that_runs() {
         during.set(Some(walk()));
         true
     };
-    let ctx = Ctx { now: NOW, db: 0, touches: true, permit: &permit, fetches: None };
+    let ctx = Ctx { now: NOW, db: Database::ZERO, touches: true, permit: &permit, fetches: None };
     let mut reply = ReplyBuf::new(Protocol::Resp2);
     primary.execute(lookup(b"SET").unwrap(), &[b"SET", b"a", b"1"], &ctx, &mut reply);
     assert_eq!(during.get(), Some(Err(WalkError::Busy)));

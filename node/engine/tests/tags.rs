@@ -7,7 +7,7 @@ use crate::common::{
 use proptest::prelude::*;
 use proptest::test_runner::{Config, RngAlgorithm, TestRng, TestRunner};
 use ringmaster_engine::{Ctx, Cursor, Engine, EngineConfig, Protocol, Queued, ReplyBuf, lookup};
-use ringmaster_ring::{BootId, FeatureLevel, RingEpoch, ShardEpoch, Slot, SlotRange};
+use ringmaster_ring::{BootId, Database, FeatureLevel, RingEpoch, ShardEpoch, Slot, SlotRange};
 
 /// Key `n` of the model has the name `n % 3` in database `n / 3`.
 const NAMES: [&str; 3] = ["a", "b", "{a}c"];
@@ -235,7 +235,7 @@ fn no_command_finds_a_flushed_key_before_it_is_freed() {
     let asked =
         ["KEYS *", "SCAN 0 COUNT 100", "RANDOMKEY", "EXISTS long", "TYPE long", "TTL long", "DUMP long", "STRLEN long"];
     assert_eq!(asked.map(|line| run(&engine, line)), ["[]", "[\"0\" []]", "(nil)", "0", "none", "-2", "(nil)", "0"]);
-    assert!(engine.keys_in_slot(Slot::of_key(b"long"), 9).unwrap().is_empty());
+    assert!(engine.keys_in_slot(Database::ZERO, Slot::of_key(b"long"), 9).unwrap().is_empty());
     sweep_tags(&engine);
     assert_eq!((engine.key_count(), engine.used_bytes(), engine.volatile_key_count()), (0, 0, 0));
 }
@@ -290,11 +290,13 @@ fn a_transaction_that_watches_a_flushed_key_fails() {
     for (tag, expected) in [("t", "*-1\r\n"), ("other", "*1\r\n$1\r\nv\r\n")] {
         let engine = engine();
         run(&engine, "SET k v TAGS 1 t");
-        let watch = engine.watch(0, b"k", NOW);
+        let watch = engine.watch(Database::ZERO, b"k", NOW);
         flush_tag(&engine, 0, &ALL_SLOTS, tag);
         let queued = [Queued { spec: lookup(b"get").unwrap(), args: &[b"GET", b"k"] }];
-        let (ctx, mut reply) =
-            (Ctx { now: NOW, db: 0, touches: true, permit: &always, fetches: None }, ReplyBuf::new(Protocol::Resp2));
+        let (ctx, mut reply) = (
+            Ctx { now: NOW, db: Database::ZERO, touches: true, permit: &always, fetches: None },
+            ReplyBuf::new(Protocol::Resp2),
+        );
         engine.execute_transaction(&queued, &[watch], &ctx, &mut |_, _| None, &mut reply);
         assert_eq!(reply.as_bytes(), expected.as_bytes());
     }

@@ -10,7 +10,7 @@ use crate::common::writes::{command, key};
 use crate::common::{NOW, always, digests, engine, engine_seeded, replicate, run, run_at, run_in, show, words};
 use proptest::prelude::*;
 use ringmaster_engine::*;
-use ringmaster_ring::{FeatureLevel, Seq};
+use ringmaster_ring::{Database, FeatureLevel, Seq};
 
 const MIB: u64 = 1 << 20;
 
@@ -37,7 +37,7 @@ impl Client {
     }
 
     fn ctx(&self) -> Ctx<'_> {
-        Ctx { now: self.now, db: 0, touches: true, permit: &always, fetches: Some(&self.fetches) }
+        Ctx { now: self.now, db: Database::ZERO, touches: true, permit: &always, fetches: Some(&self.fetches) }
     }
 
     /// One command, or several as a transaction. None if it was put off.

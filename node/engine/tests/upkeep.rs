@@ -10,7 +10,7 @@ use ringmaster_engine::{
     Access, Called, Ctx, Engine, EngineConfig, Eviction, Executed, HeldThrough, Protocol, Queued, ReplyBuf, ScriptCall,
     ScriptTxn, UnixMs, lookup,
 };
-use ringmaster_ring::{Seq, Slot};
+use ringmaster_ring::{Database, Seq, Slot};
 
 fn later(ms: u64) -> UnixMs {
     UnixMs(NOW.0 + ms)
@@ -84,7 +84,7 @@ fn without_a_permit_nothing_expires_is_evicted_or_happens() {
         let args = words(line);
         let args: Vec<&[u8]> = args.iter().map(Vec::as_slice).collect();
         let mut reply = ReplyBuf::new(Protocol::Resp2);
-        let ctx = Ctx { now: NOW, db: 0, touches: true, permit: &never, fetches: None };
+        let ctx = Ctx { now: NOW, db: Database::ZERO, touches: true, permit: &never, fetches: None };
         let executed = engine.execute(lookup(args[0]).unwrap(), &args, &ctx, &mut reply);
         assert_eq!(executed, Executed::NotPermitted, "{line}");
         assert!(reply.is_empty(), "{line}");
@@ -109,7 +109,7 @@ fn the_permit_is_asked_for_what_the_command_does() {
         asked.set(None);
         let args = words(line);
         let args: Vec<&[u8]> = args.iter().map(Vec::as_slice).collect();
-        let ctx = Ctx { now: NOW, db: 0, touches: true, permit: &permit, fetches: None };
+        let ctx = Ctx { now: NOW, db: Database::ZERO, touches: true, permit: &permit, fetches: None };
         engine.execute(lookup(args[0]).unwrap(), &args, &ctx, &mut ReplyBuf::new(Protocol::Resp2));
         assert_eq!(asked.get(), expected, "{line}");
     }
@@ -304,7 +304,7 @@ fn a_short_request_cannot_ask_for_copies_that_there_is_no_memory_for() {
     let args: Vec<&[u8]> = args.iter().map(Vec::as_slice).collect();
     let mut reply = ReplyBuf::default();
     reply.limit(64 << 20);
-    let ctx = Ctx { now: NOW, db: 0, touches: true, permit: &always, fetches: None };
+    let ctx = Ctx { now: NOW, db: Database::ZERO, touches: true, permit: &always, fetches: None };
     engine.execute(lookup(args[0]).unwrap(), &args, &ctx, &mut reply);
     assert!(reply.as_bytes().starts_with(b"*1\r\n$1044480\r\n"));
 }
@@ -407,10 +407,10 @@ fn transact(engine: &Engine, lines: &[&str], watches: &[ringmaster_engine::Watch
     let args: Vec<Vec<&[u8]>> = args.iter().map(|args| args.iter().map(Vec::as_slice).collect()).collect();
     let queued: Vec<Queued<'_>> = args.iter().map(|args| Queued { spec: lookup(args[0]).unwrap(), args }).collect();
     let mut reply = ReplyBuf::new(Protocol::Resp2);
-    let ctx = Ctx { now: NOW, db: 0, touches: true, permit: &|_| true, fetches: None };
+    let ctx = Ctx { now: NOW, db: Database::ZERO, touches: true, permit: &|_| true, fetches: None };
     let mut session = |command: &Queued<'_>, reply: &mut ReplyBuf| {
         reply.simple("SESSION");
-        (command.spec.name == "select").then_some(1)
+        (command.spec.name == "select").then_some(Database::from_byte(1))
     };
     let executed = engine.execute_transaction(&queued, watches, &ctx, &mut session, &mut reply);
     (executed, crate::common::show(reply.as_bytes()))
@@ -446,7 +446,7 @@ fn a_transaction_fails_if_a_watched_key_makes_room_for_it() {
     for n in 0..1_000 {
         run(&engine, &format!("SET {} some-value", key(n)));
     }
-    let watches: Vec<_> = (0..1_000).map(|n| engine.watch(0, key(n).as_bytes(), NOW)).collect();
+    let watches: Vec<_> = (0..1_000).map(|n| engine.watch(Database::ZERO, key(n).as_bytes(), NOW)).collect();
     engine.set_maxmemory(engine.used_bytes() / 2, Eviction::AllKeysLru);
     assert!(!watches.iter().any(|watch| watch.has_changed(NOW)));
     assert_eq!(transact(&engine, &["SET {a}new 1"], &watches).1, "(nil)");
@@ -461,18 +461,18 @@ fn a_transaction_fails_if_a_watched_key_changed() {
         [("SET a 2", "(nil)"), ("DEL a", "(nil)"), ("FLUSHALL", "(nil)"), ("SET b 2", "[OK]"), ("GET a", "[OK]")]
     {
         run(&engine, "SET a 1");
-        let watch = engine.watch(0, b"a", NOW);
+        let watch = engine.watch(Database::ZERO, b"a", NOW);
         run(&engine, line);
         assert_eq!(transact(&engine, &["SET c 1"], &[watch]).1, expected, "{line}");
     }
     run(&engine, "PFADD p e");
-    let watch = engine.watch(0, b"p", NOW);
+    let watch = engine.watch(Database::ZERO, b"p", NOW);
     run(&engine, "PFMERGE p p");
     assert!(watch.has_changed(NOW), "though nothing was added");
-    let watch = engine.watch(1, b"a", NOW);
+    let watch = engine.watch(Database::from_byte(1), b"a", NOW);
     run(&engine, "SET a 3");
     assert!(!watch.has_changed(NOW), "another database's key of the same name");
-    let watch = engine.watch(0, b"none", NOW);
+    let watch = engine.watch(Database::ZERO, b"none", NOW);
     run(&engine, "FLUSHALL");
     assert!(!watch.has_changed(NOW), "there was nothing to flush");
 }
@@ -482,7 +482,7 @@ fn a_watched_key_that_expires_has_changed_but_one_that_had_expired_has_not() {
     let engine = engine();
     let later = later(10);
     run(&engine, "SET a 1 PX 5");
-    let (before, after) = (engine.watch(0, b"a", NOW), engine.watch(0, b"a", later));
+    let (before, after) = (engine.watch(Database::ZERO, b"a", NOW), engine.watch(Database::ZERO, b"a", later));
     assert!(before.has_changed(later) && !after.has_changed(later), "whether it was taken out or not");
     assert_eq!(engine.expire_cycle(later, 10, &always), 1);
     assert!(before.has_changed(later) && !after.has_changed(later), "it was gone already");
@@ -490,7 +490,7 @@ fn a_watched_key_that_expires_has_changed_but_one_that_had_expired_has_not() {
     assert!(after.has_changed(later), "now there is one");
     for line in ["SET a 3", "FLUSHALL"] {
         run_at(&engine, "SET a 1 PX 5", NOW);
-        let watch = engine.watch(0, b"a", later);
+        let watch = engine.watch(Database::ZERO, b"a", later);
         run_at(&engine, line, later);
         assert_eq!(watch.has_changed(later), line != "FLUSHALL", "{line}");
     }
@@ -568,7 +568,7 @@ fn a_script_that_has_begun_goes_on_whatever_a_spare_lacks() {
         }
     };
     let mut reply = ReplyBuf::new(Protocol::Resp2);
-    let ctx = Ctx { now: NOW, db: 0, touches: true, permit: &|_| true, fetches: None };
+    let ctx = Ctx { now: NOW, db: Database::ZERO, touches: true, permit: &|_| true, fetches: None };
     assert!(matches!(primary.execute_script(&call, &ctx, &mut script, &mut reply), Executed::Replied { .. }));
     assert_eq!(reply.as_bytes(), b"+OK\r\n".repeat(4));
 }

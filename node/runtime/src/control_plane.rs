@@ -5,7 +5,8 @@ use std::pin::Pin;
 use ringmaster_engine::Tag;
 use ringmaster_replica::Mono;
 use ringmaster_ring::{
-    Command, Position, Rejection, ReplicaStatus, RingEpoch, StorageProblem, StorageState, StorageStatus, SyncProgress,
+    Command, Database, Position, Rejection, ReplicaStatus, RingEpoch, StorageProblem, StorageState, StorageStatus,
+    SyncProgress,
 };
 use ringmaster_store::DiskSpace;
 use serde::{Deserialize, Serialize};
@@ -30,13 +31,13 @@ pub trait ControlPlane: Send + Sync {
 
     fn propose(&self, _command: Command, _answer: OnProposed) {}
 
-    /// Flushes one database, or all, in the slots that recently left this shard. Returns false if there are none.
-    fn flush_moved_slots(&self, _db: Option<u8>, _flushed: Flushed) -> bool {
+    /// Flushes databases (`None` for all) in slots that recently left this shard. Returns false if there are none.
+    fn flush_moved_slots(&self, _databases: Vec<Option<Database>>, _flushed: Flushed) -> bool {
         false
     }
 
     /// Flushes a tag in all shards. Returns false if this server cannot reach any.
-    fn flush_tag(&self, _db: u8, _tag: Tag, _flushed: Flushed) -> bool {
+    fn flush_tag(&self, _db: Database, _tag: Tag, _flushed: Flushed) -> bool {
         false
     }
 

@@ -168,6 +168,7 @@ fn hurry(mut dropped: Dropped, owners: &mut impl Owners) {
 #[cfg(test)]
 mod tests {
     use ringmaster_engine::{Ctx, EngineConfig, Protocol, ReplyBuf, UnixMs, lookup};
+    use ringmaster_ring::Database;
 
     use super::*;
 
@@ -198,7 +199,7 @@ mod tests {
 
     fn run(engine: &Engine, line: &str) {
         let args: Vec<&[u8]> = line.split(' ').map(str::as_bytes).collect();
-        let ctx = Ctx { now: UnixMs(1), db: 0, touches: true, permit: &|_| true, fetches: None };
+        let ctx = Ctx { now: UnixMs(1), db: Database::ZERO, touches: true, permit: &|_| true, fetches: None };
         engine.execute(lookup(args[0]).unwrap(), &args, &ctx, &mut ReplyBuf::new(Protocol::Resp2));
     }
 

@@ -4,7 +4,7 @@ pub(crate) mod redirect_loop;
 pub(crate) mod scope;
 
 use ringmaster_engine::{CommandSpec, Keys};
-use ringmaster_ring::Slot;
+use ringmaster_ring::{Database, Slot};
 
 use crate::state::thread::Thread;
 use crate::state::topology::Topology;
@@ -19,12 +19,17 @@ pub(crate) struct CrossSlot;
 
 /// The one slot of a request's keys. `None` if there are no keys, if slots do not matter, and if the keys cannot be found: the engine then
 /// says why.
-pub(crate) fn slot_of(spec: &CommandSpec, args: &[&[u8]], cluster_mode: bool) -> Result<Option<Slot>, CrossSlot> {
+pub(crate) fn slot_of(
+    db: Database,
+    spec: &CommandSpec,
+    args: &[&[u8]],
+    cluster_mode: bool,
+) -> Result<Option<Slot>, CrossSlot> {
     if !cluster_mode || spec.keys == Keys::None {
         return Ok(None);
     }
     let Ok(mut keys) = spec.keys_of(args) else { return Ok(None) };
     let Some(first) = keys.next() else { return Ok(None) };
-    let slot = Slot::of_key(first);
-    if keys.all(|key| Slot::of_key(key) == slot) { Ok(Some(slot)) } else { Err(CrossSlot) }
+    let slot = db.slot_of(first);
+    if keys.all(|key| db.slot_of(key) == slot) { Ok(Some(slot)) } else { Err(CrossSlot) }
 }

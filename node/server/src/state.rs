@@ -189,7 +189,7 @@ impl Shared {
     /// A key has changed. Called while its lane is held.
     pub(crate) fn note_change(&self, changed: &Changed<'_>) {
         // Whoever tracks keys or listens to their events is of no bucket.
-        if ringmaster_ring::BUCKET_DATABASES.contains(&changed.db) {
+        if changed.db.bucket().is_some() {
             return;
         }
         self.tracking.changed(changed.key, |id| self.registry.find(id));

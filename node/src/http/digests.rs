@@ -13,7 +13,7 @@ use axum::http::HeaderMap;
 use axum::response::{IntoResponse, Response};
 use ringmaster_cluster::peer::Secrets;
 use ringmaster_engine::Engine;
-use ringmaster_ring::{Feature, Slot};
+use ringmaster_ring::{Database, Feature, Slot};
 use serde::{Deserialize, Serialize};
 use tokio::sync::{Mutex, OwnedMutexGuard};
 use tokio::time::Instant;
@@ -56,25 +56,28 @@ pub(super) async fn digests(
     let read = move |reporter: &Reporter| {
         // The work continues, and so keeps its turn, when the caller has gone.
         let _turn = turn;
-        digests_of(reporter.engine(), &query, key.as_ref())
+        let lists_all = reporter.ring().is_some_and(|ring| ring.has(Feature::OneServer));
+        digests_of(reporter.engine(), &query, key.as_ref(), lists_all)
     };
     Ok(Json(http.aside(read).await?).into_response())
 }
 
-fn digests_of(engine: &Engine, query: &DigestsQuery, key: Option<&Secrets>) -> Digests {
+/// Without `lists_all` it omits slots whose keys are all in buckets, as older members do.
+fn digests_of(engine: &Engine, query: &DigestsQuery, key: Option<&Secrets>, lists_all: bool) -> Digests {
     let before = engine.log().end();
     let slots = Slot::all().filter(|slot| {
         query.first.is_none_or(|first| slot.number() >= first) && query.last.is_none_or(|last| slot.number() <= last)
     });
-    let digest = |slot: Slot| {
-        let plain = engine.slot_digest(slot);
+    let digest = |plain: u64| {
         key.map_or(plain, |secrets| {
             secrets.prove(ROLE, &plain.to_le_bytes()).first_chunk().map_or(0, |bytes| u64::from_le_bytes(*bytes))
         })
     };
     let digests = slots
-        .filter(|slot| engine.count_keys_in_slot(*slot) != Ok(0))
-        .map(|slot| (slot.number(), format!("{:016x}", digest(slot))))
+        .filter(|slot| lists_all || Database::ZERO.siblings().any(|db| engine.count_keys_in_slot(db, *slot) != Ok(0)))
+        .map(|slot| (slot, engine.slot_digest(slot)))
+        .filter(|(_, plain)| *plain != 0)
+        .map(|(slot, plain)| (slot.number(), format!("{:016x}", digest(plain))))
         .collect();
     let after = engine.log().end();
     Digests { position: before.to_string(), position_after: after.to_string(), digests }

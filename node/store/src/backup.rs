@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use ringmaster_ring::{BUCKET_DATABASES, ClusterUuid, FeatureLevel, Position, SLOT_COUNT, ShardId, SlotRange};
+use ringmaster_ring::{ClusterUuid, Database, FeatureLevel, Position, SLOT_COUNT, ShardId, SlotRange};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
@@ -19,8 +19,8 @@ pub struct BackupIndex {
     pub feature_level: FeatureLevel,
     /// When it had been read back and found whole, in milliseconds since 1970.
     pub verified_ms: u64,
-    /// The database of each bucket that has keys in it, by the bucket's name.
-    pub buckets: BTreeMap<String, u8>,
+    /// Database 0 of each bucket that has keys in it, by the bucket's name.
+    pub buckets: BTreeMap<String, Database>,
     pub shards: Vec<ShardBackup>,
 }
 
@@ -116,7 +116,7 @@ impl BackupIndex {
         if !self.parts().all(|part| BackupPart::is_name(&part.name) && part.bytes <= PART_BYTES_MAX) {
             return Err("a part has a name or a length that no backup gives it");
         }
-        let databases: BTreeSet<&u8> = self.buckets.values().filter(|db| BUCKET_DATABASES.contains(db)).collect();
+        let databases: BTreeSet<u8> = self.buckets.values().filter_map(|db| db.bucket()).collect();
         if databases.len() != self.buckets.len() {
             return Err("each bucket needs a database of its own, from 16 to 215");
         }

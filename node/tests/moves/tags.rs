@@ -3,7 +3,7 @@
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Instant;
 
-use redis::{Connection, RedisResult, Value};
+use redis::{Connection, RedisResult};
 use ringmaster_ring::{BucketsChange, Command, Ring};
 
 use super::{SOURCE, TARGET, slots};
@@ -102,13 +102,12 @@ fn what_covers_all_shards_at_the_outside_port_covers_one_bucket() {
         redis::cmd("SCAN").cursor_arg(0).clone().iter(&mut shop).unwrap().map(Result::unwrap).collect();
     assert!([&keys, &scanned].iter().all(|keys| keys.len() == KEYS && keys.iter().all(|key| key.starts_with("shop:"))));
     assert_eq!(redis::cmd("DBSIZE").query(&mut shop), Ok(KEYS));
-    assert!(redis::cmd("FLUSHALL").query::<Value>(&mut shop).is_err());
     for user in [format!("shop:{PASSWORD}@"), String::new()] {
         let address = format!("redis://{user}127.0.0.1:{}/", cluster.primary_of(SOURCE).port());
         let mut source = redis::Client::open(address).unwrap().get_connection().unwrap();
         redis::pipe().atomic().cmd("FLUSHDB").exec(&mut source).unwrap();
     }
-    redis::cmd("FLUSHDB").exec(&mut shop).unwrap();
+    redis::cmd("FLUSHALL").exec(&mut shop).unwrap();
     assert_eq!([count(&mut shop, "shop"), count(&mut blog, "blog")], [0, KEYS]);
     assert!((1..KEYS).contains(&count(&mut owner, "owner")), "the other shard's own slots keep theirs");
 }

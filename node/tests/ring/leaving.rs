@@ -4,7 +4,7 @@ use std::sync::atomic::AtomicU32;
 
 use ringmaster_engine::Executed;
 use ringmaster_replica::Answer;
-use ringmaster_ring::{Shard, ShardEpoch};
+use ringmaster_ring::{Database, Shard, ShardEpoch};
 use tokio::runtime::{Builder, Runtime};
 
 use super::*;
@@ -18,7 +18,7 @@ fn write(served_by: &[(Arc<Engine>, Arc<Gate>)], key: u32) {
         for (engine, gate) in served_by {
             let ticket = gate.ticket(Access::Write);
             let permit = |_| gate.may_execute(Access::Write, boot_now()) == Admission::Yes;
-            let ctx = Ctx { now: UnixMs(1), db: 0, touches: true, permit: &permit, fetches: None };
+            let ctx = Ctx { now: UnixMs(1), db: Database::ZERO, touches: true, permit: &permit, fetches: None };
             let (set, mut reply) = (lookup(b"SET").unwrap(), ReplyBuf::new(Protocol::Resp2));
             let executed = engine.execute(set, &[b"SET", key.as_bytes(), b"value"], &ctx, &mut reply);
             let Executed::Replied { after, .. } = executed else { continue };

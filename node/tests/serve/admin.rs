@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 
 use ringmaster_engine::{Ctx, ReplyBuf, UnixMs, lookup};
 use ringmaster_node::serve::{DebugCommand, Watchdog};
+use ringmaster_ring::Database;
 
 use super::control_plane::Departure;
 use super::forwarding::until;
@@ -116,7 +117,7 @@ fn the_slow_log_has_short_commands_that_took_long_for_once() {
         };
         std::thread::scope(|scope| {
             scope.spawn(|| {
-                let ctx = Ctx { now: UnixMs(1), db: 0, touches: true, permit: &permit, fetches: None };
+                let ctx = Ctx { now: UnixMs(1), db: Database::ZERO, touches: true, permit: &permit, fetches: None };
                 node.engine.execute(lookup(b"del").unwrap(), &[b"del", b"b"], &ctx, &mut ReplyBuf::default())
             });
             has_begun.recv().unwrap();

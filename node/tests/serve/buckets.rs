@@ -7,7 +7,7 @@ use std::time::Instant;
 use ringmaster_engine::{Arity, CommandSpec, Flags, Handler, Keys, UnixMs, commands};
 use ringmaster_node::peer::Secrets;
 use ringmaster_node::serve::{OutsidePort, ServeConfig, keep_buckets};
-use ringmaster_ring::{BootId, Bucket, FeatureLevel, Holder, MemberId, Ring, Slot, SlotRange};
+use ringmaster_ring::{BootId, Bucket, Database, FeatureLevel, Holder, MemberId, Ring, Slot, SlotRange};
 
 use super::forwarding::Pair;
 use super::harness::{Client, Node, PATIENCE, SILENCE};
@@ -72,9 +72,9 @@ fn requests(spec: &CommandSpec, name: &[&str]) -> Vec<String> {
 const PERMITTED_WITHOUT_KEYS: &str = "asking auth client|capa client|forwarded client|getname client|id client|info client|no-touch client|reply \
     client|setinfo client|setname cluster|info cluster|keyslot cluster|myid cluster|myshardid cluster|nodes cluster|replicas cluster|shards \
     cluster|slaves cluster|slots clusterscan command|count command|docs command|getkeys command|getkeysandflags command|help command|info command|list dbsize discard echo \
-    exec flushdb flushtag hello info keys multi ping psubscribe publish punsubscribe quit randomkey readonly readwrite reset scan select \
+    exec flushall flushdb flushtag hello info keys multi ping psubscribe publish punsubscribe quit randomkey readonly readwrite reset scan select \
     spublish ssubscribe subscribe sunsubscribe time unsubscribe unwatch wait watch";
-const REFUSED_WITH_KEYS: &str = "memory|doctor memory|help memory|malloc-stats memory|purge memory|stats move";
+const REFUSED_WITH_KEYS: &str = "memory|doctor memory|help memory|malloc-stats memory|purge memory|stats";
 
 #[test]
 fn of_the_whole_table_a_bucket_may_use_its_own_keys_and_a_short_list() {
@@ -137,7 +137,7 @@ fn no_reply_depends_on_neighbours_and_no_request_changes_them() {
         }
         clients.iter_mut().for_each(|client| drop(client.ask("DEL k 0 1 17 *")));
     }
-    assert_eq!(clients[0].ask("FLUSHDB"), "OK");
+    assert_eq!(clients[0].ask("FLUSHALL"), "OK");
     assert_eq!(digests(), before);
     neighbours[0].expect_silence();
     let counts =
@@ -146,11 +146,13 @@ fn no_reply_depends_on_neighbours_and_no_request_changes_them() {
 }
 
 #[test]
-fn a_bucket_is_database_0_to_its_clients_and_none_to_others() {
+fn no_database_number_leads_into_a_bucket_or_out_of_it() {
     let node = node_with(bucket(SHOP));
     let (mut shop, mut owner) = (client_of(&node, "shop"), node.connect());
     assert_eq!(["SET k shop", "SELECT 0", "GET k"].map(|request| shop.ask(request)), ["OK", "OK", "shop"]);
-    for request in ["SELECT 1", "SELECT 17", "COPY k k DB 0", "COPY k l DB 17", "MOVE k 0", "SWAPDB 0 16", "FLUSHALL"] {
+    for request in
+        ["SELECT 16", "SELECT 17", "COPY k k DB 0", "COPY k l DB 17", "MOVE k 0", "SWAPDB 0 16", "SWAPDB 0 1"]
+    {
         assert!(shop.ask(request).starts_with('-'), "{request}");
     }
     for request in ["SELECT 16", "SWAPDB 0 16", "COPY k k DB 16"] {
@@ -292,7 +294,7 @@ fn a_flush_reaches_a_shard_whose_first_slots_leave_meanwhile() {
     source.give_away(leaving);
     target.publish_ring(|ring| ring.shards = source.ring.shards.clone());
     assert_eq!([client.reply(), client.reply()], ["nil", "OK"]);
-    assert_eq!(source.engine.dbsize(SHOP), 0);
+    assert_eq!(source.engine.dbsize(Database::from_byte(SHOP)), 0);
 }
 
 #[test]

@@ -146,7 +146,7 @@ fn slots_and_their_keys_can_be_asked_for() {
     assert!(info.contains("cluster_state:ok") && info.contains("cluster_slots_assigned:16384"), "{info}");
     assert!(client.ask("CLUSTER FAILOVER").starts_with("-ERR the ring decides"));
     assert_eq!(client.ask("SELECT 0"), "OK");
-    assert_eq!(client.ask("SELECT 1"), "-ERR SELECT is not allowed in cluster mode");
+    assert_eq!(client.ask("SELECT 16"), "-ERR DB index is out of range");
 }
 
 #[test]

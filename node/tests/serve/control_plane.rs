@@ -5,7 +5,7 @@ use std::sync::mpsc::Sender;
 use std::sync::{Arc, Mutex};
 
 use ringmaster_node::serve::{ControlPlane, Flushed, OnProposed, Replication};
-use ringmaster_ring::Command;
+use ringmaster_ring::{Command, Database};
 
 pub struct Replicas<F>(pub F);
 
@@ -30,7 +30,7 @@ impl ControlPlane for Proposals {
 pub struct Flushes(pub Arc<Mutex<Vec<Flushed>>>);
 
 impl ControlPlane for Flushes {
-    fn flush_moved_slots(&self, _: Option<u8>, flushed: Flushed) -> bool {
+    fn flush_moved_slots(&self, _: Vec<Option<Database>>, flushed: Flushed) -> bool {
         self.0.lock().unwrap().push(flushed);
         true
     }

@@ -12,8 +12,8 @@ use ringmaster_node::env::boot_now;
 use ringmaster_node::serve::{ServeConfig, ServeHandle, Shared, start};
 use ringmaster_replica::{Gate, GateState, Mono, Phase};
 use ringmaster_ring::{
-    Address, BootId, ClusterUuid, FeatureLevel, Formation, FoundingMember, Generation, Holder, MemberId, MemberState,
-    Placement, Presence, Ring, RingEpoch, Seq, Settings, ShardEpoch, ShardId, SlotRange, VoterId,
+    Address, BootId, ClusterUuid, Database, FeatureLevel, Formation, FoundingMember, Generation, Holder, MemberId,
+    MemberState, Placement, Presence, Ring, RingEpoch, Seq, Settings, ShardEpoch, ShardId, SlotRange, VoterId,
 };
 use tokio::sync::watch;
 
@@ -44,7 +44,7 @@ impl Node {
     /// Changes its data, whoever serves: as if that had come from its primary.
     pub fn execute(&self, args: &[Vec<u8>]) {
         let args: Vec<&[u8]> = args.iter().map(Vec::as_slice).collect();
-        let ctx = Ctx { now: UnixMs(1), db: 0, touches: true, permit: &|_| true, fetches: None };
+        let ctx = Ctx { now: UnixMs(1), db: Database::ZERO, touches: true, permit: &|_| true, fetches: None };
         self.engine.execute(lookup(args[0]).unwrap(), &args, &ctx, &mut ReplyBuf::default());
     }
 

@@ -76,7 +76,7 @@ fn requests_about_keys_of_several_shards_are_divided() {
         ("SUNION a b", "-CROSSSLOT Keys in request don't hash to the same slot"),
         ("MSETNX a 1 b 2", "-CROSSSLOT Keys in request don't hash to the same slot"),
         ("MSET a 1 b", "-ERR wrong number of arguments for 'mset' command"),
-        ("SELECT 1", "-ERR SELECT is not allowed in cluster mode"),
+        ("SELECT 16", "-ERR DB index is out of range"),
         ("FLUSHALL now", "-ERR syntax error"),
         ("FLUSHALL", "OK"),
         ("DBSIZE", "0"),

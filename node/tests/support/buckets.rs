@@ -1,6 +1,6 @@
 //! Buckets as the operator would list them.
 
-use ringmaster_ring::{Bucket, BucketPassword};
+use ringmaster_ring::{Bucket, BucketPassword, BucketPlacement};
 
 pub const PASSWORD: &str = "open-sesame";
 
@@ -16,5 +16,7 @@ pub fn bucket(db: u8) -> Bucket {
         ttl_default_ms: None,
         ttl_max_ms: None,
         is_open: false,
+        placement: BucketPlacement::Spread,
+        rejects_when_full: false,
     }
 }

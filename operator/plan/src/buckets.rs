@@ -5,6 +5,7 @@
 //! would delete its keys.
 
 mod objects;
+mod room;
 mod status;
 
 use std::collections::BTreeMap;
@@ -13,14 +14,15 @@ use k8s_openapi::api::core::v1::Service;
 use k8s_openapi::jiff::SignedDuration;
 use kube::ResourceExt;
 use ringmaster_ring::{
-    Author, BUCKET_DATABASES, Bucket, BucketPassword, BucketsChange, Command, Feature, FormerPassword, Ring,
+    Author, BUCKET_DATABASES, Bucket, BucketPassword, BucketsChange, Command, Database, Feature, FormerPassword, Ring,
 };
 
-use crate::crd::{CacheBucket, CacheBucketSpec, CacheClusterSpec, MemcachedAccess};
+use crate::crd::{CacheBucket, CacheBucketSpec, CacheClusterSpec, MemcachedAccess, WhenFull};
 use crate::observed::PasswordDigests;
 use crate::{Blocker, Bytes, Observed, Timestamp};
 
 pub use objects::{KEY_OF_PASSWORD, LABEL_SELECTOR, secret, service};
+pub(crate) use room::{reserved_bytes, room_for_quotas};
 pub use status::{BucketVerdict, status, usage};
 
 /// For how long a password holds after its Secret has another one.
@@ -123,7 +125,8 @@ fn admit(
 ) -> Result<Bucket, Blocker> {
     let (name, cluster) = (wanted.resource.name_any(), &observed.cluster.spec);
     let known = others.get(&name);
-    let CacheBucketSpec { cluster: _, memory, requests_per_second, ttl, memcached } = &wanted.resource.spec;
+    let CacheBucketSpec { cluster: _, placement, when_full, memory, requests_per_second, ttl, memcached } =
+        &wanted.resource.spec;
     let memory = Bytes::parse(memory).ok().filter(|memory| *memory >= MEMORY_MIN);
     let memory = memory.ok_or_else(|| invalid("memory must be a quantity of at least 1Mi, for example 256Mi"))?;
     let requests =
@@ -153,11 +156,15 @@ fn admit(
         let why = "the cluster accepts clients without a password, and they could monitor and flush all buckets: set auth.passwordSecret in the CacheCluster";
         return Err(blocker("ClusterHasNoPassword", why.to_owned()));
     }
-    if known.is_none_or(|known| known.memory_bytes < memory.0) {
+    if known.is_some_and(|known| known.placement != (*placement).into()) {
+        return Err(invalid("placement cannot be changed: create a new CacheBucket"));
+    }
+    let grows = known.is_none_or(|known| known.memory_bytes < memory.0);
+    if grows {
         check_room(cluster, others, &name, memory)?;
     }
     let password = wanted.password.clone()?;
-    Ok(Bucket {
+    let bucket = Bucket {
         uid: wanted.resource.uid().unwrap_or_default(),
         db: known
             .map_or_else(|| free_database(observed, ring, others, &wanted.resource, services), |known| Ok(known.db))?,
@@ -168,7 +175,18 @@ fn admit(
         ttl_default_ms,
         ttl_max_ms,
         is_open: *memcached == MemcachedAccess::Open,
-    })
+        placement: (*placement).into(),
+        rejects_when_full: *when_full == WhenFull::Reject,
+    };
+    if bucket.needs_one_server() && !ring.has(Feature::OneServer) {
+        let why = "some members are too old for placement: OneShard and whenFull: Reject: set spec.image of the CacheCluster to the current version";
+        return Err(blocker("MembersTooOld", why.to_owned()));
+    }
+    if grows {
+        let others: Vec<&Bucket> = others.values().filter(|other| other.db != bucket.db).collect();
+        room::check_shards(ring, Bytes::parse(&cluster.memory.max).unwrap_or_default(), &others, &bucket)?;
+    }
+    Ok(bucket)
 }
 
 /// Whether a client that gives no name gets in, at any member.
@@ -251,14 +269,19 @@ fn free_database(
     }
     let released = &ring.buckets.released;
     let unused = own.into_iter().chain(BUCKET_DATABASES).filter(|db| !released.contains(db));
-    let mut candidates = unused.chain(released.iter().copied().filter(|_| all_have_heard));
+    let candidates = unused.chain(released.iter().copied().filter(|_| all_have_heard));
     let is_free = |db: &u8| {
         !ring.buckets.has_database(*db)
             && !of_others.contains(db)
             && others.values().all(|other| other.db != *db)
             && observed.statuses.values().all(|status| !status.buckets.contains_key(db))
     };
-    candidates.find(is_free).ok_or_else(|| {
+    // The number of a bucket on one shard determines that shard.
+    let reserved = |db: &u8| {
+        let slot = Database::of_bucket(*db, resource.spec.placement.into()).slot().filter(|_| own != Some(*db))?;
+        Some(reserved_bytes(ring, ring.shard_of_slot(slot)?.0, others.values()))
+    };
+    candidates.filter(is_free).min_by_key(reserved).ok_or_else(|| {
         blocker("Pending", "waiting for the keys and the Service of a deleted bucket to be removed".to_owned())
     })
 }

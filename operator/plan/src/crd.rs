@@ -29,7 +29,7 @@ pub use amount::Amount;
 pub use auth::{Auth, SecretKey, User};
 pub(crate) use auth::{PASSWORDS_MAX, RULES_LENGTH_MAX, USERS_MAX};
 pub use backup::{BackupPhase, BackupSettings, CacheBackup, CacheBackupSpec, CacheBackupStatus, RestoreFrom};
-pub use bucket::{BucketTtl, CacheBucket, CacheBucketSpec, CacheBucketStatus, MemcachedAccess};
+pub use bucket::{BucketTtl, CacheBucket, CacheBucketSpec, CacheBucketStatus, KeyPlacement, MemcachedAccess, WhenFull};
 pub use canary::*;
 pub use expose::{Expose, ExposeType};
 pub use maintenance::{Day, Maintenance, OnCordon, Window};

@@ -7,8 +7,8 @@ use ringmaster_plan::buckets::{WantedBucket, password_of, plan_buckets, service,
 use ringmaster_plan::crd::CacheBucket;
 use ringmaster_plan::{NewMember, Observed, Spec, Timestamp, build};
 use ringmaster_ring::{
-    Author, Bucket, BucketUse, FeatureLevel, Generation, MemberId, MemberStatus, RingEpoch, RingUser, ShardId,
-    UserRules,
+    Author, Bucket, BucketUse, Command, FeatureLevel, Generation, MemberId, MemberStatus, Ring, RingEpoch, RingUser,
+    ShardId, UserRules,
 };
 
 const NODES: [(&str, &str); 3] = [("node1", "zone-1"), ("node2", "zone-2"), ("node3", "zone-3")];
@@ -271,4 +271,52 @@ fn a_cluster_without_buckets_can_offer_memcached() {
         "{set}"
     );
     assert!(serde_json::to_string(&build::services(&spec)[0]).unwrap().contains(r#""targetPort":"memcached""#));
+}
+
+fn on_one_shard(name: &str, mebibytes: u32) -> WantedBucket {
+    wanted(name, &format!("placement: OneShard, memory: {mebibytes}Mi"))
+}
+
+/// The shard of each bucket on one shard, in the order of their names.
+fn shards_of(ring: Option<&Ring>) -> Vec<u16> {
+    let ring = ring.unwrap();
+    let slots = ring.buckets.buckets.values().filter_map(|bucket| bucket.database().slot());
+    slots.map(|slot| ring.shard_of_slot(slot).unwrap().0.0).collect()
+}
+
+#[test]
+fn a_bucket_on_one_shard_goes_to_the_emptiest_and_has_to_fit_there() {
+    let mut bed = bed(CLOSED);
+    assert_eq!(bed.follow(&[on_one_shard("a", 116)]), ["False NoRoom"]);
+    let all = [on_one_shard("a", 100), on_one_shard("b", 30), on_one_shard("c", 30), wanted("d", "memory: 40Mi")];
+    assert_eq!(bed.follow(&all), ["True Served", "True Served", "True Served", "False NoRoom"]);
+    assert_eq!(shards_of(bed.observed.ring.as_ref()), [0, 1, 1]);
+    assert_eq!(bed.follow(&[wanted("a", "")]), ["True InvalidSpec"]);
+    bed.observed.ring.as_mut().unwrap().feature_level = FeatureLevel(10);
+    assert_eq!(bed.follow(&[on_one_shard("e", 1), wanted("f", "whenFull: Reject")]), ["False MembersTooOld"; 2]);
+}
+
+#[test]
+fn scaling_moves_a_bucket_only_to_a_shard_with_room_for_it() {
+    let mut world = world(CLOSED);
+    world.level = FeatureLevel::SUPPORTED;
+    world.settle(60);
+    let all = [on_one_shard("a", 100), on_one_shard("b", 100)];
+    let Some(Command::Buckets(mut change)) = plan_buckets(&world.observed(), &all, &[], world.now).change else {
+        panic!()
+    };
+    // The slots of these numbers are among the last of their shards, which a third shard would get.
+    change.buckets.values_mut().zip([30, 31]).for_each(|(bucket, number)| bucket.db = number);
+    world.ring = Some(world.ring.take().unwrap().apply(&Command::Buckets(change)).unwrap());
+    for shards in [3, 2] {
+        world.cluster.spec.shards = shards;
+        world.settle(300);
+        let homes = shards_of(world.ring.as_ref());
+        assert!(homes[0] != homes[1] && homes.contains(&2) == (shards == 3), "{homes:?}");
+        assert_eq!(world.ring.as_ref().unwrap().shards.len(), usize::try_from(shards).unwrap());
+    }
+    world.cluster.spec.shards = 1;
+    let last = format!("{:?}", (0..100).map(|_| world.turn(|| true)).collect::<Vec<_>>().pop());
+    assert!(last.contains("no remaining shard has room for the bucket"), "{last}");
+    assert!(shards_of(world.ring.as_ref()).contains(&1));
 }

@@ -14,7 +14,7 @@ use hyper::StatusCode;
 use ringmaster_engine::Cut;
 use ringmaster_node::backup::PiecePlace;
 use ringmaster_plan::backups::{Figures, Location};
-use ringmaster_ring::{Ring, Settings, ShardEpoch, ShardId, SlotRange};
+use ringmaster_ring::{Database, Ring, Settings, ShardEpoch, ShardId, SlotRange};
 use ringmaster_store::BackupIndex;
 use tokio::sync::mpsc;
 
@@ -77,16 +77,23 @@ fn databases(
     index: &BackupIndex,
     renamed: &BTreeMap<String, String>,
     ring: &Ring,
-) -> Result<BTreeMap<u8, u8>, Failure> {
+) -> Result<BTreeMap<Database, Database>, Failure> {
     let mut databases = BTreeMap::new();
     for (old, db) in &index.buckets {
         let new = renamed.get(old).unwrap_or(old);
         match ring.buckets.buckets.get(new) {
             _ if new.is_empty() => {}
-            Some(bucket) if databases.values().any(|taken| *taken == bucket.db) => {
+            Some(bucket) if databases.values().any(|taken| *taken == bucket.database()) => {
                 return Err(Failure::new("InvalidSpec", format!("restoreFrom.buckets maps two buckets to {new}")));
             }
-            Some(bucket) => drop(databases.insert(*db, bucket.db)),
+            Some(bucket) if bucket.placement != db.placement() => {
+                let message = format!(
+                    "the bucket {old} was backed up with placement: {:?}: create the CacheBucket {new} again with that placement",
+                    db.placement()
+                );
+                return Err(Failure::new("BucketMissing", message));
+            }
+            Some(bucket) => drop(databases.insert(*db, bucket.database())),
             None => {
                 let message = format!(
                     "the backup has keys of the bucket {old}: create the CacheBucket {new} for this cluster, or map it to another bucket or to \"\" in restoreFrom.buckets"
@@ -112,7 +119,7 @@ struct Run<'a> {
 struct Filled {
     epoch: ShardEpoch,
     slots: Vec<SlotRange>,
-    databases: BTreeMap<u8, u8>,
+    databases: BTreeMap<Database, Database>,
 }
 
 impl Run<'_> {
@@ -161,17 +168,18 @@ impl Run<'_> {
         self.send(id, &primary, place, Bytes::new()).await?;
         for source in &self.index.shards {
             let common = SlotRange::difference(&source.slots, &SlotRange::difference(&source.slots, &due.slots));
-            if common.is_empty() {
+            // A bucket on one shard changes its slot with its number.
+            let is_in = |slots: &[SlotRange], db: &Database| match db.slot() {
+                Some(slot) => slots.iter().any(|range| range.contains(slot)),
+                None => !common.is_empty(),
+            };
+            let buckets = due.databases.iter().filter(|(old, new)| is_in(&source.slots, old) && is_in(&due.slots, new));
+            let buckets: BTreeMap<u8, u8> = buckets.map(|(old, new)| (old.account(), new.account())).collect();
+            if common.is_empty() && buckets.is_empty() {
                 continue;
             }
             let (hand_on, mut pieces) = mpsc::channel(1);
-            let read = parts::read(
-                self.folder,
-                source.shard,
-                &source.parts,
-                Cut::new(common, due.databases.clone()),
-                Some(hand_on),
-            );
+            let read = parts::read(self.folder, source.shard, &source.parts, Cut::new(common, buckets), Some(hand_on));
             let send = async {
                 while let Some(piece) = pieces.recv().await {
                     place.piece += 1;

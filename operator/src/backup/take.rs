@@ -9,7 +9,7 @@ use ringmaster_engine::Cut;
 use ringmaster_node::backup::WantedSnapshot;
 use ringmaster_plan::Timestamp;
 use ringmaster_plan::backups::{Figures, Location};
-use ringmaster_ring::{Feature, Ring};
+use ringmaster_ring::{Database, Feature, Ring};
 use ringmaster_store::{BackupIndex, BackupPart, ShardBackup};
 
 use super::folder::{Folder, Owner};
@@ -107,7 +107,7 @@ async fn fill(reach: &Reach, folder: &Folder) -> Result<BackupIndex, Failure> {
         cluster: reach.cluster,
         feature_level: last.feature_level,
         verified_ms: u64::try_from(Timestamp::now().as_millisecond()).unwrap_or_default(),
-        buckets: lasting_buckets(&first, &last).filter(|(_, db)| databases.contains(db)).collect(),
+        buckets: lasting_buckets(&first, &last).filter(|(_, db)| databases.contains(&db.account())).collect(),
         shards: read.into_iter().map(|(shard, _)| shard).collect(),
     };
     folder.complete(&index).await?;
@@ -115,11 +115,11 @@ async fn fill(reach: &Reach, folder: &Folder) -> Result<BackupIndex, Failure> {
 }
 
 /// Only of a bucket that was there all the time is it known that the keys in its database are its own.
-fn lasting_buckets<'a>(first: &'a Ring, last: &'a Ring) -> impl Iterator<Item = (String, u8)> + 'a {
+fn lasting_buckets<'a>(first: &'a Ring, last: &'a Ring) -> impl Iterator<Item = (String, Database)> + 'a {
     let buckets = first.buckets.buckets.iter();
     let lasting =
         buckets.filter(|(name, bucket)| last.buckets.buckets.get(*name).is_some_and(|now| now.uid == bucket.uid));
-    lasting.map(|(name, bucket)| (name.clone(), bucket.db))
+    lasting.map(|(name, bucket)| (name.clone(), bucket.database()))
 }
 
 async fn copy_all(

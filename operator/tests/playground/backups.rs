@@ -2,7 +2,7 @@
 
 use rand::{Rng, RngCore, SeedableRng, rngs::StdRng};
 use ringmaster_engine::{Ctx, Engine, EngineConfig, Protocol, ReplyBuf, UnixMs, lookup};
-use ringmaster_ring::{FeatureLevel, Slot, SlotRange};
+use ringmaster_ring::{Database, FeatureLevel, Slot, SlotRange};
 use ringmaster_store::BackupIndex;
 use serde_json::{Value, json};
 
@@ -170,11 +170,11 @@ fn digests_at(requests: &[Request], seq: u64) -> BTreeMap<String, Value> {
     model.set_feature_level(FeatureLevel::SUPPORTED);
     for request in requests.iter().take_while(|_| model.log().end().seq.0 < seq) {
         let args: Vec<&[u8]> = request.iter().map(Vec::as_slice).collect();
-        let ctx = Ctx { now: UnixMs(1), db: 0, touches: true, permit: &|_| true, fetches: None };
+        let ctx = Ctx { now: UnixMs(1), db: Database::ZERO, touches: true, permit: &|_| true, fetches: None };
         let _ = model.execute(lookup(args[0]).unwrap(), &args, &ctx, &mut ReplyBuf::new(Protocol::Resp2));
     }
     assert_eq!(model.log().end().seq.0, seq);
-    let with_keys = Slot::all().filter(|slot| model.count_keys_in_slot(*slot) != Ok(0));
+    let with_keys = Slot::all().filter(|slot| model.count_keys_in_slot(Database::ZERO, *slot) != Ok(0));
     with_keys.map(|slot| (slot.to_string(), json!(format!("{:016x}", model.slot_digest(slot))))).collect()
 }
 
@@ -226,7 +226,10 @@ fn with_tls_and_a_password_buckets_tags_and_functions_come_back_although_members
         spec["auth"] = json!({"passwordSecret": {"name": "default"}});
         spec["tls"] = json!({"secretName": "tls", "mode": "Optional"});
         let passwords = buckets.iter().chain(&["default"]).map(|name| secret(name, json!({"password": name})));
-        let buckets = buckets.iter().map(|name| object("CacheBucket", name, json!({"cluster": "playground"})));
+        let buckets = buckets.iter().map(|name| {
+            let placement = if name.ends_with("shop") { "OneShard" } else { "Spread" };
+            object("CacheBucket", name, json!({"cluster": "playground", "placement": placement, "memory": "16Mi"}))
+        });
         manifest(shards, spec, &secrets.iter().cloned().chain(passwords).chain(buckets).collect::<Vec<_>>())
     };
     let connect = |playground: &Playground, name: &str| {
@@ -268,7 +271,7 @@ fn with_tls_and_a_password_buckets_tags_and_functions_come_back_although_members
     assert_eq!(s3.list("playground/all").len(), 2 + index(&s3, "all").parts().count());
     drop(source);
 
-    // The buckets get other databases here.
+    // The buckets get other numbers here, and the one on one shard gets another slot.
     let mut spec = restored_from("all");
     spec["restoreFrom"]["buckets"] = json!({"shop": "a-shop", "gone": ""});
     s3.signal(Signal::STOP);

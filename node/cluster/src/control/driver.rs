@@ -533,6 +533,7 @@ fn news_of(notify: &Arc<Notify>) -> impl Future<Output = ()> + Send + use<> {
 
 #[cfg(test)]
 mod tests {
+    use ringmaster_ring::Database;
     use std::sync::mpsc::channel;
 
     use ringmaster_engine::{Ctx, EngineConfig, Protocol, ReplyBuf, UnixMs, lookup};
@@ -577,7 +578,7 @@ mod tests {
                 runs.send(()).unwrap();
                 ended.recv().is_ok()
             };
-            let ctx = Ctx { now: UnixMs(1), db: 0, touches: true, permit: &permit, fetches: None };
+            let ctx = Ctx { now: UnixMs(1), db: Database::ZERO, touches: true, permit: &permit, fetches: None };
             executing.execute(lookup(b"SET").unwrap(), &[b"SET", b"a", b"1"], &ctx, &mut ReplyBuf::new(Protocol::Resp2))
         });
         running.recv_timeout(PATIENCE).unwrap();

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use ringmaster_engine::{Ctx, Executed, UnixMs};
-use ringmaster_ring::{Holder, Seq, Shard, ShardEpoch, SlotRange};
+use ringmaster_ring::{Database, Holder, Seq, Shard, ShardEpoch, SlotRange};
 use ringmaster_runtime::env::{Env, within};
 use tokio::sync::oneshot;
 
@@ -43,7 +43,13 @@ impl<E: Env> Driver<E> {
             return None;
         }
         let permit = |_| self.serves_in(*epoch);
-        let ctx = Ctx { now: UnixMs(self.env().wall_ms()), db: 0, touches: false, permit: &permit, fetches: None };
+        let ctx = Ctx {
+            now: UnixMs(self.env().wall_ms()),
+            db: Database::ZERO,
+            touches: false,
+            permit: &permit,
+            fetches: None,
+        };
         match self.engine().flush_slots(slots, *db, &ctx) {
             Executed::Replied { after, .. } => {
                 flushed_for.insert(from, *number);
@@ -55,8 +61,18 @@ impl<E: Env> Driver<E> {
 }
 
 impl<E: Env> Control<E> {
-    /// Has one database, or all, flushed in slots that have left this shard, wherever they are now. Says whether that is done.
-    pub async fn flush_elsewhere(&self, mut left: Vec<SlotRange>, db: Option<u8>) -> bool {
+    /// Flushes databases (`None` for all) in slots that have left this shard, wherever they are now. Returns whether
+    /// that is done.
+    pub async fn flush_elsewhere(&self, left: Vec<SlotRange>, databases: Vec<Option<Database>>) -> bool {
+        for db in databases {
+            if !self.flush_one_elsewhere(left.clone(), db).await {
+                return false;
+            }
+        }
+        true
+    }
+
+    async fn flush_one_elsewhere(&self, mut left: Vec<SlotRange>, db: Option<Database>) -> bool {
         let until = self.env.now().plus(FLUSHES_LIMIT);
         while self.env.now() < until {
             let Some(ring) = self.view.ring() else { return false };
@@ -75,7 +91,7 @@ impl<E: Env> Control<E> {
         false
     }
 
-    async fn ask_to_flush(&self, shard: &Shard, slots: Vec<SlotRange>, db: Option<u8>) -> bool {
+    async fn ask_to_flush(&self, shard: &Shard, slots: Vec<SlotRange>, db: Option<Database>) -> bool {
         let number = self.driver.moves().flushes.last_asked.fetch_add(1, Ordering::Relaxed) + 1;
         let asked = FlushSlots { slots, db, epoch: shard.epoch, number };
         if shard.primary == self.driver.holder() {

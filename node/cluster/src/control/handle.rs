@@ -3,7 +3,7 @@
 use std::sync::{Arc, Weak};
 
 use ringmaster_engine::Tag;
-use ringmaster_ring::Command;
+use ringmaster_ring::{Command, Database};
 use ringmaster_runtime::control_plane::{ControlPlane, Flushed, OnProposed, Replication};
 use ringmaster_runtime::env::RealEnv;
 use tokio::runtime::Handle;
@@ -39,17 +39,17 @@ impl ControlPlane for ControlHandle {
         }
     }
 
-    fn flush_moved_slots(&self, db: Option<u8>, flushed: Flushed) -> bool {
+    fn flush_moved_slots(&self, databases: Vec<Option<Database>>, flushed: Flushed) -> bool {
         let Some(control) = self.control.upgrade() else { return false };
         let left = control.driver().slots_that_left();
         let has_left = !left.is_empty();
         if has_left {
-            self.runtime.spawn(async move { flushed(control.flush_elsewhere(left, db).await) });
+            self.runtime.spawn(async move { flushed(control.flush_elsewhere(left, databases).await) });
         }
         has_left
     }
 
-    fn flush_tag(&self, db: u8, tag: Tag, flushed: Flushed) -> bool {
+    fn flush_tag(&self, db: Database, tag: Tag, flushed: Flushed) -> bool {
         match self.control.upgrade() {
             Some(control) => drop(self.runtime.spawn(async move { flushed(control.flush_tag(db, tag).await) })),
             None => flushed(false),

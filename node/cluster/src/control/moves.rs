@@ -323,6 +323,7 @@ pub(crate) fn is_whole(slots: SlotRange, whole: u16) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use ringmaster_ring::Database;
     use std::sync::Arc;
 
     use ringmaster_engine::{Ctx, Cursor, Engine, EngineConfig, Protocol, ReplyBuf, UnixMs, lookup};
@@ -397,7 +398,7 @@ mod tests {
     }
 
     fn write(engine: &Engine, key: &str) {
-        let ctx = Ctx { now: UnixMs(1), db: 0, touches: true, permit: &|_| true, fetches: None };
+        let ctx = Ctx { now: UnixMs(1), db: Database::ZERO, touches: true, permit: &|_| true, fetches: None };
         engine.execute(
             lookup(b"SET").unwrap(),
             &[b"SET", key.as_bytes(), b"1"],

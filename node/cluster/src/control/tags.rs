@@ -10,7 +10,7 @@ use std::sync::Arc;
 
 use futures::future::join_all;
 use ringmaster_engine::{Ctx, Executed, Tag, UnixMs};
-use ringmaster_ring::{Shard, Slot, SlotRange};
+use ringmaster_ring::{Database, Shard, Slot, SlotRange};
 use ringmaster_runtime::env::{Env, within};
 use tokio::sync::{Semaphore, SemaphorePermit, oneshot};
 
@@ -41,15 +41,15 @@ impl FlushTurns {
     }
 
     /// The database's turn comes first, so that its further flushes do not stand in line before those of others.
-    async fn ask(&self, db: u8) -> Option<[SemaphorePermit<'_>; 2]> {
-        let own = self.asking_of_database.get(usize::from(db))?.acquire().await.ok()?;
+    async fn ask(&self, db: Database) -> Option<[SemaphorePermit<'_>; 2]> {
+        let own = self.asking_of_database.get(usize::from(db.account()))?.acquire().await.ok()?;
         Some([own, self.asking.acquire().await.ok()?])
     }
 }
 
 impl<E: Env> Control<E> {
     /// Has a tag of a database flushed in every slot. Says whether that is done and kept.
-    pub async fn flush_tag(&self, db: u8, tag: Tag) -> bool {
+    pub async fn flush_tag(&self, db: Database, tag: Tag) -> bool {
         let mut left = vec![SlotRange { first: Slot::FIRST, last: Slot::LAST }];
         let until = self.env.now().plus(FLUSHES_LIMIT);
         let Some(Some(_turn)) = within(&self.env, FLUSHES_LIMIT, self.flush_turns.ask(db)).await else { return false };
@@ -115,7 +115,9 @@ mod tests {
     #[test]
     fn a_database_with_many_flushes_waits_for_itself_and_all_together_are_few() {
         let turns = FlushTurns::new();
-        let take = |db| std::iter::from_fn(|| turns.ask(db).now_or_never()).take(1_000).collect::<Vec<_>>();
+        let take = |db| {
+            std::iter::from_fn(|| turns.ask(Database::from_byte(db)).now_or_never()).take(1_000).collect::<Vec<_>>()
+        };
         let busy = take(16);
         let mut next = Box::pin(turns.ask(16));
         assert_eq!(busy.len(), ASKED_OF_DATABASE_MAX);

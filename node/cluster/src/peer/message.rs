@@ -3,8 +3,8 @@
 use std::sync::Arc;
 
 use ringmaster_ring::{
-    BootId, Command, Generation, Holder, MemberId, Position, Presence, Ring, RingEpoch, ShardEpoch, ShardId, SlotRange,
-    VoterId,
+    BootId, Command, Database, Generation, Holder, MemberId, Position, Presence, Ring, RingEpoch, ShardEpoch, ShardId,
+    SlotRange, VoterId,
 };
 use ringmaster_runtime::control_plane::Proposed;
 use serde::{Deserialize, Serialize};
@@ -59,7 +59,7 @@ pub enum Response {
 pub struct FlushSlots {
     pub slots: Vec<SlotRange>,
     /// None for all databases.
-    pub db: Option<u8>,
+    pub db: Option<Database>,
     /// Of the shard that has the slots.
     pub epoch: ShardEpoch,
     /// Grows with each request of a process. One that comes after a later one is refused: it would remove what was written since.
@@ -69,7 +69,7 @@ pub struct FlushSlots {
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct FlushTag {
     pub slots: Vec<SlotRange>,
-    pub db: u8,
+    pub db: Database,
     /// The hash of its name.
     pub tag: [u8; 8],
     /// Of the shard that has the slots.

@@ -6,7 +6,7 @@ use std::sync::atomic::AtomicU64;
 use ringmaster_engine::{Ctx, EngineConfig, Protocol, ReplyBuf, UnixMs, lookup};
 use ringmaster_replica::{MemberCoreConfig, Output};
 use ringmaster_ring::{
-    BootId, ClusterUuid, FeatureLevel, Generation, MemberId, Ring, ShardEpoch, StorageState, StorageStatus,
+    BootId, ClusterUuid, Database, FeatureLevel, Generation, MemberId, Ring, ShardEpoch, StorageState, StorageStatus,
 };
 use ringmaster_runtime::control_plane::Persistence;
 use ringmaster_runtime::fixture::{ME, ring_of_one};
@@ -128,7 +128,7 @@ impl Process {
 
     fn run(&self, words: &[&str]) -> String {
         let (args, mut reply) = (words.iter().map(|word| word.as_bytes()), ReplyBuf::new(Protocol::Resp2));
-        let ctx = Ctx { now: UnixMs(1), db: 0, touches: true, permit: &|_| true, fetches: None };
+        let ctx = Ctx { now: UnixMs(1), db: Database::ZERO, touches: true, permit: &|_| true, fetches: None };
         self.host.engine.execute(lookup(words[0].as_bytes()).unwrap(), &args.collect::<Vec<_>>(), &ctx, &mut reply);
         String::from_utf8(reply.take()).unwrap()
     }

@@ -300,6 +300,7 @@ fn on_disk<T>(tier: &Tier, work: impl FnOnce() -> T) -> T {
 #[cfg(test)]
 mod tests {
     use ringmaster_engine::{Ctx, EngineConfig, ReplyBuf, lookup};
+    use ringmaster_ring::Database;
     use ringmaster_ring::{BootId, ClusterUuid, Generation, MemberId, ShardId};
     use ringmaster_store::{Fault, MemoryDisk};
 
@@ -310,7 +311,7 @@ mod tests {
         let (engine, disk) = (Arc::new(Engine::new(EngineConfig::default())), MemoryDisk::new(0));
         let run = |line: &str| {
             let args: Vec<&[u8]> = line.split(' ').map(str::as_bytes).collect();
-            let ctx = Ctx { now: UnixMs(1), db: 0, touches: true, permit: &|_| true, fetches: None };
+            let ctx = Ctx { now: UnixMs(1), db: Database::ZERO, touches: true, permit: &|_| true, fetches: None };
             engine.execute(lookup(args[0]).unwrap(), &args, &ctx, &mut ReplyBuf::default());
         };
         let (reads, mover, facts) = Default::default();

@@ -1,6 +1,7 @@
-//! Moving keys between databases, which there are with cluster mode off.
+//! Moving keys between databases.
 
-use super::options::{DATABASES, parse_database};
+use ringmaster_ring::DATABASES;
+
 use super::{CommandError, CommandResult};
 use crate::engine::Txn;
 use crate::resp::{ReplyBuf, parse_int};
@@ -9,12 +10,9 @@ const OUT_OF_RANGE: CommandError = CommandError::Other("ERR DB index is out of r
 
 pub(crate) fn r#move(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) -> CommandResult {
     let [_, name, db] = args else { return Err(CommandError::Syntax) };
-    let db = parse_database(db).map_err(CommandError::Other)?;
+    let db = txn.engine.select(txn.db, db).map_err(CommandError::Other)?;
     if db == txn.db {
         return Err(CommandError::Other("ERR source and destination objects are the same"));
-    }
-    if txn.engine.cluster_mode {
-        return Err(OUT_OF_RANGE);
     }
     let (from, to) = (txn.key(name), txn.key_in(db, name));
     let may = txn.peek(&from).is_some() && txn.peek(&to).is_none();
@@ -30,13 +28,16 @@ pub(crate) fn swapdb(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) ->
     if txn.engine.cluster_mode {
         return Err(CommandError::Other("ERR SWAPDB is not allowed in cluster mode"));
     }
+    if txn.db.bucket().is_some() {
+        return Err(CommandError::Other("ERR SWAPDB is not allowed in a bucket"));
+    }
     let number = |text, error| parse_int(text).and_then(|db| i32::try_from(db).ok()).ok_or(CommandError::Other(error));
     let first = number(first, "ERR invalid first DB index")?;
     let second = number(second, "ERR invalid second DB index")?;
     let database = |db| u8::try_from(db).ok().filter(|db| *db < DATABASES).ok_or(OUT_OF_RANGE);
     let (first, second) = (database(first)?, database(second)?);
     if first != second {
-        txn.swap(first, second)?;
+        txn.swap(txn.db.with_number(first), txn.db.with_number(second))?;
     }
     reply.ok();
     Ok(())

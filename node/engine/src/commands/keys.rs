@@ -2,11 +2,12 @@
 
 use std::ops::ControlFlow;
 
+use ringmaster_ring::Database;
+
 use super::expiry::{ExpireConditions, ExpiryUnit};
-use super::options::{is, parse_database};
+use super::options::is;
 use super::{CommandError, CommandResult, glob};
 use crate::engine::Txn;
-use crate::keyspace::is_bucket;
 use crate::record::Change;
 use crate::resp::ReplyBuf;
 use crate::time::UnixMs;
@@ -166,12 +167,7 @@ pub(crate) fn copy(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) -> C
                 behind
             }
             [word, number, behind @ ..] if is(word, "DB") => {
-                let named = parse_database(number).map_err(CommandError::Other)?;
-                if named > 0 && (txn.engine.cluster_mode || is_bucket(txn.db)) {
-                    return Err(CommandError::Other("ERR DB index is out of range"));
-                }
-                // To its clients a bucket is database 0.
-                db = if is_bucket(txn.db) { txn.db } else { named };
+                db = txn.engine.select(txn.db, number).map_err(CommandError::Other)?;
                 behind
             }
             _ => return Err(CommandError::Syntax),
@@ -223,14 +219,14 @@ pub(crate) fn randomkey(txn: &mut Txn<'_>, _: &[&[u8]], reply: &mut ReplyBuf) ->
     let mut rng = txn.rng();
     let mut counts = Vec::new();
     txn.visit_lanes(0, |number, lane| {
-        counts.push(lane.len_of_db(db, slots.own_in(number)));
+        counts.push((number, lane.len_of_db(db, slots.own_in(number))));
         ControlFlow::Continue(())
     })?;
-    let mut rank = rng.below(counts.iter().sum());
-    let chosen = counts.iter().position(|&count| {
+    let mut rank = rng.below(counts.iter().map(|(_, count)| count).sum());
+    let chosen = counts.iter().find_map(|&(number, count)| {
         let here = rank < count;
         rank = rank.saturating_sub(count);
-        here
+        here.then_some(number)
     });
     let mut found = None;
     if let Some(chosen) = chosen {
@@ -260,7 +256,7 @@ pub(crate) fn flushall(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) 
 }
 
 /// SYNC and ASYNC are the same here: tables are taken out at once and dropped by another thread.
-fn flush(txn: &mut Txn<'_>, args: &[&[u8]], db: Option<u8>, reply: &mut ReplyBuf) -> CommandResult {
+fn flush(txn: &mut Txn<'_>, args: &[&[u8]], db: Option<Database>, reply: &mut ReplyBuf) -> CommandResult {
     match args {
         [_] => {}
         [_, word] if is(word, "SYNC") || is(word, "ASYNC") => {}

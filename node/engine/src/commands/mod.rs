@@ -51,7 +51,8 @@ use crate::resp::ReplyBuf;
 pub use cluster_scan::ClusterCursor;
 pub(crate) use error::CommandError;
 pub use glob::{matches as matches_glob, matches_any_case as matches_glob_any_case};
-pub use options::{DATABASES, parse_database};
+pub use options::parse_database;
+pub use ringmaster_ring::DATABASES;
 pub use scan::slot_of_scan;
 
 /// A command on data, as the table holds it. Only [`Engine::execute`](crate::Engine::execute) can call it.

@@ -1,5 +1,7 @@
 //! Reading arguments: numbers, option words, ranks.
 
+use ringmaster_ring::DATABASES;
+
 use super::CommandError;
 use crate::resp::{ReplyBuf, parse_double, parse_int};
 
@@ -13,9 +15,6 @@ pub(super) fn int(arg: &[u8]) -> Result<i64, CommandError> {
 pub(super) fn float(arg: &[u8]) -> Result<f64, CommandError> {
     parse_double(arg).ok_or(CommandError::NotFloat)
 }
-
-/// How many databases there are with cluster mode off.
-pub const DATABASES: u8 = 16;
 
 /// A database by its number, or the reply that says why it is none.
 ///

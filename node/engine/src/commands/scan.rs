@@ -43,7 +43,8 @@ fn scan_before(txn: &mut Txn<'_>, args: &[&[u8]], end: u16, reply: &mut ReplyBuf
         Some(slot) => find_keys(txn, (slot, cursor << SCAN_SHIFT), end, &options)?,
         None => (Vec::new(), None),
     };
-    let next = next.or_else(|| (slot.is_some() && end < SLOT_COUNT).then_some((end, 0)));
+    let has_more = txn.db.slot().is_none_or(|only| only.number() >= end);
+    let next = next.or_else(|| (has_more && slot.is_some() && end < SLOT_COUNT).then_some((end, 0)));
     let next = next.map_or(0, |(slot, hash)| u64::from(slot) << PREFIX_BITS | hash >> SCAN_SHIFT);
     reply.array(2);
     reply.bulk(next.to_string().as_bytes());
@@ -60,11 +61,15 @@ pub(super) type Found = (Vec<Box<[u8]>>, Option<ScanCursor>);
 /// Keys from a place on and in slots before `end`, after about as many as the options say.
 pub(super) fn find_keys(
     txn: &mut Txn<'_>,
-    (first, mut from): (Slot, u64),
-    end: u16,
+    (mut first, mut from): (Slot, u64),
+    mut end: u16,
     options: &ScanOptions<'_>,
 ) -> Result<Found, CommandError> {
     let (db, now, seed, slots) = (txn.db, txn.now, txn.engine.seed, txn.engine.slots());
+    if let Some(only) = db.slot() {
+        (first, from) = (first, from).max((only, 0));
+        end = end.min(only.number() + 1);
+    }
     let (mut found, mut next) = (Vec::new(), None);
     let (mut number, mut left) = (first.number(), options.count);
     txn.visit_lanes(lane_of(first), |lane_number, lane| {

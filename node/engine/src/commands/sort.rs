@@ -105,7 +105,7 @@ struct SortOptions<'a> {
 
 impl<'a> SortOptions<'a> {
     fn parse(txn: &Txn<'_>, key: &[u8], mut rest: &[&'a [u8]], may_store: bool) -> Result<Self, CommandError> {
-        let home = txn.engine.cluster_mode.then(|| Slot::of_key(key));
+        let home = (txn.engine.cluster_mode && txn.db.slot().is_none()).then(|| Slot::of_key(key));
         let is_elsewhere = |pattern| home.is_some() && slot_of_pattern(pattern) != home;
         let mut options = Self {
             home,

@@ -18,7 +18,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use ringmaster_ring::{Seq, Slot};
+use ringmaster_ring::{Database, Seq};
 
 use super::{Ctx, Engine, Executed, Lanes, Permit, Txn, run};
 use crate::keyspace::{Key, Kind, lane_of};
@@ -28,7 +28,7 @@ use crate::table::{CommandSpec, Flags};
 use crate::time::UnixMs;
 
 /// The keys whose waiters are tried again without a write, and from when on.
-pub(super) type Retries = BTreeMap<(u8, Box<[u8]>), UnixMs>;
+pub(super) type Retries = BTreeMap<(Database, Box<[u8]>), UnixMs>;
 
 /// No retry lies further ahead, so a key whose waiters have left is soon forgotten.
 const RETRY_DELAY_MS_MAX: u64 = 1_000;
@@ -47,7 +47,7 @@ pub enum Attempt {
 pub struct Waiter {
     spec: &'static CommandSpec,
     args: Vec<Vec<u8>>,
-    db: u8,
+    db: Database,
     protocol: Protocol,
     state: Mutex<State>,
     /// Called once the waiter is served, while lanes are held: it must neither block nor call the engine.
@@ -92,7 +92,7 @@ impl Waiter {
     pub fn new(
         spec: &'static CommandSpec,
         args: &[&[u8]],
-        db: u8,
+        db: Database,
         protocol: Protocol,
         wake: impl Fn() + Send + Sync + 'static,
     ) -> Arc<Self> {
@@ -103,7 +103,7 @@ impl Waiter {
     pub fn with_permission(
         spec: &'static CommandSpec,
         args: &[&[u8]],
-        db: u8,
+        db: Database,
         protocol: Protocol,
         wake: impl Fn() + Send + Sync + 'static,
         is_permitted: impl Fn(&[&[u8]]) -> bool + Send + Sync + 'static,
@@ -219,7 +219,7 @@ impl Engine {
         for key in &waiter.args {
             // An argument that is not a key has no queue with this waiter in it. If a long script holds a lane, a later execution removes
             // the waiter there.
-            if let Ok(mut lane) = self.hold_unless_busy(lane_of(Slot::of_key(key))) {
+            if let Ok(mut lane) = self.hold_unless_busy(lane_of(waiter.db.slot_of(key))) {
                 lane.waiting.remove(waiter.db, key, waiter);
             }
         }
@@ -233,7 +233,7 @@ impl Engine {
 
     /// Serves the requests that wait for keys that were touched, while the lanes are held. Returns the keys whose first waiter needs other
     /// lanes, too.
-    pub(super) fn serve_waiters(&self, txn: &mut Txn<'_>) -> Vec<(u8, Box<[u8]>)> {
+    pub(super) fn serve_waiters(&self, txn: &mut Txn<'_>) -> Vec<(Database, Box<[u8]>)> {
         let mut apart = Vec::new();
         if !txn.permits_write() {
             // The lease or the slot was lost meanwhile, and may come back without another write.
@@ -260,7 +260,7 @@ impl Engine {
                     }
                     continue;
                 }
-                let lanes = self.lanes_of(waiter.spec, &waiter.args());
+                let lanes = self.lanes_of(waiter.db, waiter.spec, &waiter.args());
                 if lanes.is_ok_and(|lanes| lanes.numbers().all(|number| txn.held_mut(number).is_some())) {
                     if !self.serve(txn, &waiter) {
                         place += 1;
@@ -283,11 +283,11 @@ impl Engine {
             *at > now
         });
         if !keys.is_empty() {
-            self.serve_apart(keys, &Ctx { now, db: 0, touches: true, permit, fetches: None });
+            self.serve_apart(keys, &Ctx { now, db: Database::ZERO, touches: true, permit, fetches: None });
         }
     }
 
-    fn leave_for_later(&self, key: (u8, Box<[u8]>)) {
+    fn leave_for_later(&self, key: (Database, Box<[u8]>)) {
         self.retries().insert(key, UnixMs(0));
     }
 
@@ -296,7 +296,7 @@ impl Engine {
     }
 
     /// Serves the requests that wait for these keys and need more lanes than the execution held that brought the data.
-    pub(super) fn serve_apart(&self, keys: Vec<(u8, Box<[u8]>)>, ctx: &Ctx<'_>) {
+    pub(super) fn serve_apart(&self, keys: Vec<(Database, Box<[u8]>)>, ctx: &Ctx<'_>) {
         let mut keys = std::collections::VecDeque::from(keys);
         while let Some((db, bytes)) = keys.pop_front() {
             let key = Key::new(self.seed, db, &bytes);
@@ -308,7 +308,7 @@ impl Engine {
                 };
                 let Some(waiter) = lane.waiting.get(&key, place) else { break };
                 drop(lane);
-                let Ok(lanes) = self.lanes_of(waiter.spec, &waiter.args()) else { break };
+                let Ok(lanes) = self.lanes_of(waiter.db, waiter.spec, &waiter.args()) else { break };
                 let lanes = Lanes::many(lanes.numbers().chain([lane_of(key.slot)]).collect());
                 let Ok(mut txn) = self.begin_unless_busy(lanes, ctx) else {
                     self.leave_for_later((db, bytes));

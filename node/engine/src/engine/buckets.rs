@@ -4,13 +4,13 @@
 //! eviction takes any of them.
 
 use std::collections::BTreeMap;
-use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 
-use ringmaster_ring::{BUCKET_DATABASES, BucketUse};
+use ringmaster_ring::{BUCKET_DATABASES, BucketPlacement, BucketUse, Database};
 
 use super::{Access, Ctx, Engine, Lanes, Permit, Txn};
 use crate::commands::CommandError;
-use crate::keyspace::{ELEMENT_BYTES, Key, LANE_COUNT, is_bucket};
+use crate::keyspace::{ELEMENT_BYTES, Key, LANE_COUNT, is_bucket, lane_of};
 use crate::log::LONG_RECORD_BYTES;
 use crate::record::Change;
 use crate::time::UnixMs;
@@ -34,9 +34,14 @@ pub struct BucketLimits {
     /// For keys that are written without a time to live.
     pub ttl_default_ms: Option<u64>,
     pub ttl_max_ms: Option<u64>,
+    pub placement: BucketPlacement,
+    /// All its keys are on another shard, so this one reserves no memory for it.
+    pub is_elsewhere: bool,
+    /// Above `bytes_max` it rejects writes, and evicts nothing.
+    pub rejects_when_full: bool,
 }
 
-/// The limits by database. Each is 0 where there is none, and `bytes_max` where there is no bucket.
+/// The limits by bucket number. Each is 0 where there is none, and `bytes_max` where there is no bucket.
 #[derive(Debug)]
 pub(super) struct BucketStates {
     limits: [Limits; 256],
@@ -49,6 +54,8 @@ struct Limits {
     bytes_max: AtomicU64,
     ttl_default_ms: AtomicU64,
     ttl_max_ms: AtomicU64,
+    is_on_one_shard: AtomicBool,
+    rejects_when_full: AtomicBool,
     /// The lane in which the next eviction looks.
     evict_lane: AtomicUsize,
     /// The share before it shrank, for as long as the tally may count leftovers; else 0. Live keys must not be evicted for those.
@@ -64,41 +71,54 @@ impl Default for BucketStates {
 }
 
 impl BucketStates {
-    fn of(&self, db: u8) -> Option<BucketLimits> {
-        let Limits { bytes_max, ttl_default_ms, ttl_max_ms, evict_lane: _, former_bytes_max: _, cas_count: _ } =
-            self.limits.get(usize::from(db))?;
-        let read = |limit: &AtomicU64| Some(limit.load(Ordering::Acquire)).filter(|limit| *limit > 0);
-        Some(BucketLimits {
-            bytes_max: read(bytes_max)?,
-            ttl_default_ms: read(ttl_default_ms),
-            ttl_max_ms: read(ttl_max_ms),
+    fn of(&self, db: Database) -> Option<&Limits> {
+        self.limits.get(usize::from(db.account()))
+    }
+
+    /// Database 0 of every bucket number.
+    fn all(&self) -> impl Iterator<Item = Database> {
+        BUCKET_DATABASES.map(Database::from_byte).map(|db| match self.of(db) {
+            Some(limits) if limits.is_on_one_shard.load(Ordering::Relaxed) => {
+                Database::of_bucket(db.account(), BucketPlacement::OneShard)
+            }
+            _ => db,
         })
     }
 
-    pub(super) fn next_cas_count(&self, db: u8) -> u64 {
-        self.limits.get(usize::from(db)).map_or(0, |limits| limits.cas_count.fetch_add(1, Ordering::Relaxed))
+    fn bytes_max(&self, db: Database) -> Option<u64> {
+        read_limit(&self.of(db)?.bytes_max)
     }
 
-    fn former_bytes_max(&self, db: u8) -> u64 {
-        self.limits.get(usize::from(db)).map_or(0, |limits| limits.former_bytes_max.load(Ordering::Relaxed))
+    /// The default and the maximum.
+    fn ttls_ms(&self, db: Database) -> (Option<u64>, Option<u64>) {
+        self.of(db).map_or((None, None), |limits| (read_limit(&limits.ttl_default_ms), read_limit(&limits.ttl_max_ms)))
     }
 
-    fn next_lane(&self, db: u8) -> usize {
-        self.limits
-            .get(usize::from(db))
-            .map_or(0, |limits| limits.evict_lane.fetch_add(1, Ordering::Relaxed) % LANE_COUNT)
+    pub(super) fn next_cas_count(&self, db: Database) -> u64 {
+        self.of(db).map_or(0, |limits| limits.cas_count.fetch_add(1, Ordering::Relaxed))
+    }
+
+    fn former_bytes_max(&self, db: Database) -> u64 {
+        self.of(db).map_or(0, |limits| limits.former_bytes_max.load(Ordering::Relaxed))
+    }
+
+    fn next_lane(&self, db: Database) -> usize {
+        self.of(db).map_or(0, |limits| limits.evict_lane.fetch_add(1, Ordering::Relaxed) % LANE_COUNT)
     }
 }
 
 impl Engine {
-    /// From now on these are the buckets, by their databases. Others take no more data.
+    /// From now on these are the buckets, by their numbers. Others take no more data.
     pub fn set_buckets(&self, buckets: &BTreeMap<u8, BucketLimits>) {
-        let promised_bytes = buckets.values().map(|given| given.bytes_max).fold(0, u64::saturating_add);
+        let here = buckets.values().filter(|given| !given.is_elsewhere);
+        let promised_bytes = here.map(|given| given.bytes_max).fold(0, u64::saturating_add);
         self.buckets.promised_bytes.store(promised_bytes, Ordering::Relaxed);
         for (db, limits) in (0..=u8::MAX).zip(&self.buckets.limits) {
             let given = buckets.get(&db);
             limits.ttl_default_ms.store(given.and_then(|given| given.ttl_default_ms).unwrap_or(0), Ordering::Relaxed);
             limits.ttl_max_ms.store(given.and_then(|given| given.ttl_max_ms).unwrap_or(0), Ordering::Relaxed);
+            limits.is_on_one_shard.store(given.is_some_and(|given| !given.placement.is_spread()), Ordering::Relaxed);
+            limits.rejects_when_full.store(given.is_some_and(|given| given.rejects_when_full), Ordering::Relaxed);
             let bytes_max = given.map_or(0, |given| given.bytes_max.max(1));
             let before = limits.bytes_max.load(Ordering::Relaxed);
             if (1..before).contains(&bytes_max) {
@@ -109,12 +129,13 @@ impl Engine {
         }
     }
 
-    /// What this member holds in a bucket's database, also in slots that are on their way. Waits for no lane.
-    pub fn bucket_use(&self, db: u8) -> BucketUse {
+    /// What this member holds in all databases of a bucket, also in slots that are on their way. Waits for no lane.
+    pub fn bucket_use(&self, bucket: u8) -> BucketUse {
+        let db = Database::from_byte(bucket);
         BucketUse { keys: self.common.tallies.keys(db), bytes: self.common.tallies.bytes(db) }
     }
 
-    /// The same for all such databases that have keys.
+    /// The same for all buckets that have keys.
     pub fn bucket_uses(&self) -> BTreeMap<u8, BucketUse> {
         BUCKET_DATABASES.map(|db| (db, self.bucket_use(db))).filter(|(_, used)| used.keys > 0).collect()
     }
@@ -122,7 +143,8 @@ impl Engine {
     /// Evicts at most about `budget` keys of each bucket that is beyond its memory, as records; primaries only. Returns how many went.
     pub fn evict_in_buckets(&self, now: UnixMs, budget: usize, permit: Permit<'_>) -> usize {
         self.end_former_shares();
-        let gone = BUCKET_DATABASES.map(|db| self.evict_across_lanes(db, &[], now, budget, &|| permit(Access::Write)));
+        let gone =
+            self.buckets.all().map(|db| self.evict_across_lanes(db, &[], now, budget, &|| permit(Access::Write)));
         let gone = gone.sum();
         if gone > 0 {
             self.log.notify();
@@ -131,35 +153,43 @@ impl Engine {
     }
 
     /// Removes what the shard's slots hold of a bucket that was deleted; primaries only. `permit` is asked while all lanes are held.
-    pub fn empty_bucket(&self, db: u8, now: UnixMs, permit: Permit<'_>) {
-        if !permit(Access::Write) || self.dbsize(db) == 0 {
+    pub fn empty_bucket(&self, bucket: u8, now: UnixMs, permit: Permit<'_>) {
+        if !permit(Access::Write) {
             return;
         }
+        // The ring no longer says which placement it had.
+        let firsts = [BucketPlacement::Spread, BucketPlacement::OneShard].map(|it| Database::of_bucket(bucket, it));
+        let Some(db) = firsts.into_iter().flat_map(Database::siblings).find(|db| self.dbsize(*db) > 0) else { return };
         if let Ok(mut txn) =
             self.begin_unless_busy(Lanes::all(), &Ctx { now, db, touches: false, permit, fetches: None })
             && permit(Access::Write)
         {
             txn.name_command("flushdb");
-            txn.flush(Some(db));
+            txn.flush(None);
             self.end(&mut txn);
         }
     }
 
     /// A bucket's share of memory here; 0 where there is no such bucket. All shares shrink alike where the member has too little for them.
-    pub fn bucket_bytes_max(&self, db: u8) -> usize {
-        self.buckets.of(db).map_or(0, |limits| self.fit_into_member(db, limits.bytes_max))
+    pub fn bucket_bytes_max(&self, db: Database) -> usize {
+        self.buckets.bytes_max(db).map_or(0, |bytes_max| self.fit_into_member(db, bytes_max))
+    }
+
+    /// Whether a bucket rejects writes above its share, instead of evicting.
+    pub fn rejects_when_full(&self, db: Database) -> bool {
+        self.buckets.of(db).is_some_and(|limits| limits.rejects_when_full.load(Ordering::Relaxed))
     }
 
     /// How many bytes a bucket keeps without an eviction: its share, or the former one while that holds.
-    fn kept_bytes_max(&self, db: u8) -> u64 {
-        let kept = |limits: BucketLimits| limits.bytes_max.max(self.buckets.former_bytes_max(db));
-        self.buckets.of(db).map_or(0, |limits| self.fit_into_member(db, kept(limits)) as u64)
+    fn kept_bytes_max(&self, db: Database) -> u64 {
+        let kept = |bytes_max: u64| bytes_max.max(self.buckets.former_bytes_max(db));
+        self.buckets.bytes_max(db).map_or(0, |bytes_max| self.fit_into_member(db, kept(bytes_max)) as u64)
     }
 
     /// Puts shares in force that have shrunk, once the tallies count nothing but the shard's own slots.
     fn end_former_shares(&self) {
-        let former = BUCKET_DATABASES.map(|db| (db, self.buckets.former_bytes_max(db)));
-        let former: Vec<(u8, u64)> = former.filter(|(_, bytes_max)| *bytes_max > 0).collect();
+        let former = self.buckets.all().map(|db| (db, self.buckets.former_bytes_max(db)));
+        let former: Vec<(Database, u64)> = former.filter(|(_, bytes_max)| *bytes_max > 0).collect();
         let has_only_own = |number| {
             let own = self.slots.own_in(number);
             own.is_all() || self.hold_unless_busy(number).is_ok_and(|lane| lane.len_among(own) == lane.len())
@@ -169,13 +199,13 @@ impl Engine {
             return;
         }
         for (db, seen) in former {
-            if let Some(Limits { former_bytes_max, .. }) = self.buckets.limits.get(usize::from(db)) {
+            if let Some(Limits { former_bytes_max, .. }) = self.buckets.of(db) {
                 let _unless_raised = former_bytes_max.compare_exchange(seen, 0, Ordering::Relaxed, Ordering::Relaxed);
             }
         }
     }
 
-    fn fit_into_member(&self, db: u8, bytes_max: u64) -> usize {
+    fn fit_into_member(&self, db: Database, bytes_max: u64) -> usize {
         let promised = self.buckets.promised_bytes.load(Ordering::Relaxed);
         let room_in = |limit: u64| limit - limit / HEADROOM_DIVISOR;
         let scaled =
@@ -207,6 +237,9 @@ impl Engine {
         if !self.is_over_share(db) {
             return Ok(());
         }
+        if self.rejects_when_full(db) {
+            return Err(CommandError::BucketFull);
+        }
         let (spared, held) = (written.map(|key| txn.key(key)), txn.held_numbers());
         // Lanes take turns: a bucket may have few keys in each, and those that are written to would lose their newest.
         let mut gone = self.evict_across_lanes(db, &held, now, EVICTIONS_PER_WRITE_MAX, &|| txn.permits_write());
@@ -223,12 +256,12 @@ impl Engine {
     }
 
     /// Refuses a write in the middle of a transaction, where nothing can be evicted.
-    pub(super) fn check_room_in_transaction(&self, db: u8, args: &[&[u8]]) -> Result<(), CommandError> {
+    pub(super) fn check_room_in_transaction(&self, db: Database, args: &[&[u8]]) -> Result<(), CommandError> {
         self.check_fits(db, stored_bytes(args))?;
         self.check_tolerated(db)
     }
 
-    fn check_fits(&self, db: u8, bytes: usize) -> Result<(), CommandError> {
+    fn check_fits(&self, db: Database, bytes: usize) -> Result<(), CommandError> {
         match self.bucket_bytes_max(db) {
             0 => Err(CommandError::BucketDeleted),
             bytes_max if bytes > bytes_max => Err(CommandError::LargerThanBucket),
@@ -237,20 +270,27 @@ impl Engine {
     }
 
     /// Other threads write at the same time, and each write may be as large as the share. So writes go on up to twice the share.
-    fn check_tolerated(&self, db: u8) -> Result<(), CommandError> {
+    fn check_tolerated(&self, db: Database) -> Result<(), CommandError> {
         let tolerated = self.kept_bytes_max(db).saturating_mul(2);
         if self.common.tallies.bytes(db) > tolerated { Err(CommandError::BucketFull) } else { Ok(()) }
     }
 
-    fn is_over_share(&self, db: u8) -> bool {
+    fn is_over_share(&self, db: Database) -> bool {
         let bytes_max = self.kept_bytes_max(db);
         bytes_max > 0 && self.common.tallies.bytes(db) > bytes_max
     }
 
     /// Evicts at most `budget` keys of a bucket while it is beyond its share, in lanes that nobody holds. Returns how many went.
-    fn evict_across_lanes(&self, db: u8, held: &[usize], now: UnixMs, budget: usize, may: &dyn Fn() -> bool) -> usize {
+    fn evict_across_lanes(
+        &self,
+        db: Database,
+        held: &[usize],
+        now: UnixMs,
+        budget: usize,
+        may: &dyn Fn() -> bool,
+    ) -> usize {
         let (mut gone, mut fruitless) = (0, 0);
-        while gone < budget && fruitless < LANE_COUNT && self.is_over_share(db) {
+        while gone < budget && fruitless < LANE_COUNT && self.is_over_share(db) && !self.rejects_when_full(db) {
             let Some(number) = self.lane_to_evict_in(db, held, now) else { break };
             fruitless += 1;
             // Locks of the standard library must not be tried by their holder.
@@ -269,7 +309,10 @@ impl Engine {
     }
 
     /// The lane in which a bucket's next eviction looks. `None` if no lane that is free has a key of it.
-    fn lane_to_evict_in(&self, db: u8, held: &[usize], now: UnixMs) -> Option<usize> {
+    fn lane_to_evict_in(&self, db: Database, held: &[usize], now: UnixMs) -> Option<usize> {
+        if let Some(slot) = db.slot() {
+            return Some(lane_of(slot)).filter(|number| !held.contains(number) && self.slots.is_own(slot));
+        }
         if self.common.tallies.keys(db) >= FEW_KEYS {
             return Some(self.buckets.next_lane(db));
         }
@@ -278,6 +321,10 @@ impl Engine {
         let idleness = |number| Some((self.try_hold(number)?.idleness(db, now, self.slots.served_in(number))?, number));
         numbers.filter_map(idleness).take(LANES_COMPARED).max().map(|(_, number)| number)
     }
+}
+
+fn read_limit(limit: &AtomicU64) -> Option<u64> {
+    Some(limit.load(Ordering::Acquire)).filter(|limit| *limit > 0)
 }
 
 /// What a request is reckoned to store. Short elements take more than their bytes.
@@ -308,8 +355,7 @@ impl Txn<'_> {
     /// Changes a key of a bucket, with the expiry that the bucket allows.
     #[inline(never)]
     pub(super) fn apply_in_bucket(&mut self, key: &Key<'_>, change: &Change<'_>) {
-        let BucketLimits { ttl_default_ms, ttl_max_ms, bytes_max: _ } =
-            self.engine.buckets.of(key.db).unwrap_or_default();
+        let (ttl_default_ms, ttl_max_ms) = self.engine.buckets.ttls_ms(key.db);
         let UnixMs(now_ms) = self.now;
         let Some(ttl_ms) = ttl_default_ms.or(ttl_max_ms) else { return self.apply_as_given(key, change) };
         let early_ms = self.lane_mut(key).rng.next() % (ttl_ms / EARLY_DIVISOR + 1);

@@ -32,7 +32,7 @@ impl Txn<'_> {
             self.engine
                 .buckets
                 .next_cas_count(key.db)
-                .wrapping_add(self.engine.mask(self.engine.tenure() ^ u64::from(key.db)))
+                .wrapping_add(self.engine.mask(self.engine.tenure() ^ u64::from(key.db.account())))
         } else {
             self.lane(key).last_seq.0
         };

@@ -2,10 +2,10 @@
 
 use std::sync::atomic::Ordering;
 
-use ringmaster_ring::Slot;
+use ringmaster_ring::{Database, Slot, SlotRange};
 
 use super::{Engine, LaneBusy};
-use crate::keyspace::{Entry, HashTable, LANE_COUNT, Lane, lane_of};
+use crate::keyspace::{LANE_COUNT, Lane, lane_of};
 use crate::slots::LaneSlots;
 use crate::time::UnixMs;
 
@@ -15,7 +15,7 @@ const SAMPLES_PER_LANE: usize = 4;
 impl Engine {
     /// How many keys a database has in the slots that the shard owns. Keys that have expired but were not deleted yet count, too (as in
     /// DBSIZE).
-    pub fn dbsize(&self, db: u8) -> u64 {
+    pub fn dbsize(&self, db: Database) -> u64 {
         self.sum_over_lanes(|lane, own| lane.len_of_db(db, own))
     }
 
@@ -50,12 +50,12 @@ impl Engine {
     }
 
     /// How many keys of a database have an expiry in the slots that the shard owns.
-    pub fn volatile_in(&self, db: u8) -> u64 {
+    pub fn volatile_in(&self, db: Database) -> u64 {
         self.sum_over_lanes(|lane, own| lane.volatile_of_db(db, own))
     }
 
     /// An estimate of how long these keys have to live on average. 0 if the sample has none of them.
-    pub fn mean_ttl_ms(&self, db: u8, now: UnixMs) -> u64 {
+    pub fn mean_ttl_ms(&self, db: Database, now: UnixMs) -> u64 {
         let (mut sum_ms, mut count) = (0u128, 0);
         for lane in (0..LANE_COUNT).filter_map(|number| self.hold_unless_busy(number).ok()) {
             for at in lane.some_expiries(db, self.slots.own_in(lane.number), SAMPLES_PER_LANE).filter(|at| *at > now) {
@@ -65,17 +65,17 @@ impl Engine {
         sum_ms.checked_div(count).and_then(|mean_ms| u64::try_from(mean_ms).ok()).unwrap_or(0)
     }
 
-    /// How many keys a slot has outside of buckets; none if another shard owns it.
-    pub fn count_keys_in_slot(&self, slot: Slot) -> Result<u64, LaneBusy> {
+    /// How many keys a database has in a slot; none if another shard owns it.
+    pub fn count_keys_in_slot(&self, db: Database, slot: Slot) -> Result<u64, LaneBusy> {
         let lane = self.hold_unless_busy(lane_of(slot))?;
-        Ok(self.own_entries(&lane, slot).map_or(0, |entries| entries.len() as u64))
+        Ok(lane.len_of_db(db, self.if_own(slot)) as u64)
     }
 
-    /// The first `count` of these keys in hash order; none if another shard owns it.
-    pub fn keys_in_slot(&self, slot: Slot, count: usize) -> Result<Vec<Vec<u8>>, LaneBusy> {
+    /// The first `count` of these keys in hash order.
+    pub fn keys_in_slot(&self, db: Database, slot: Slot, count: usize) -> Result<Vec<Vec<u8>>, LaneBusy> {
         let lane = self.hold_unless_busy(lane_of(slot))?;
-        let entries = self.own_entries(&lane, slot).into_iter().flat_map(|entries| entries.iter());
-        Ok(entries.filter(|entry| !lane.is_flushed(entry)).take(count).map(|entry| entry.key().to_vec()).collect())
+        let entries = lane.entries_with(db, self.if_own(slot)).filter(|entry| entry.db() == db);
+        Ok(entries.take(count).map(|entry| entry.key().to_vec()).collect())
     }
 
     /// A digest of every (database, key, value, expiry) of a slot, whatever their order: equal slots have equal digests on all members.
@@ -92,8 +92,9 @@ impl Engine {
             .saturating_add(self.libraries.bytes())
     }
 
-    fn own_entries<'l>(&self, lane: &'l Lane, slot: Slot) -> Option<&'l HashTable<Entry>> {
-        lane.entries(0, slot).filter(|_| self.slots.is_own(slot))
+    fn if_own(&self, slot: Slot) -> LaneSlots {
+        let number = lane_of(slot);
+        LaneSlots::of_ranges(number, &[SlotRange { first: slot, last: slot }]).and(self.slots.own_in(number))
     }
 
     /// Sums up what is counted in each lane, which is given with its own slots.

@@ -1,20 +1,41 @@
-//! Two databases that change places.
+//! Selecting a database, and swapping two.
 
-use super::{Cause, Changed, Txn, What};
-use crate::commands::CommandError;
+use ringmaster_ring::{Database, Feature};
+
+use super::{Cause, Changed, Engine, Txn, What};
+use crate::commands::{CommandError, parse_database};
 use crate::keyspace::{Entry, Key, Lane};
 use crate::record::{Change, Effect};
 use crate::slots::LaneSlots;
 
-fn entries_of(lane: &Lane, databases: [u8; 2]) -> impl Iterator<Item = &Entry> {
-    lane.entries_with(0, LaneSlots::ALL).filter(move |entry| databases.contains(&entry.db()))
+fn entries_of(lane: &Lane, databases: [Database; 2]) -> impl Iterator<Item = &Entry> {
+    lane.entries_with(Database::ZERO, LaneSlots::ALL).filter(move |entry| databases.contains(&entry.db()))
+}
+
+impl Engine {
+    /// The database that a client in `current` means by a number. It is never outside the client's bucket.
+    ///
+    /// # Errors
+    /// The reply for the client.
+    pub fn select(&self, current: Database, number: &[u8]) -> Result<Database, &'static str> {
+        let db = current.with_number(parse_database(number)?);
+        if !self.has_database(db) {
+            return Err("ERR databases other than 0 need a newer version on all members: an upgrade is under way");
+        }
+        Ok(db)
+    }
+
+    /// Whether the ring's feature level allows keys in a database.
+    pub fn has_database(&self, db: Database) -> bool {
+        db.number() == 0 || !self.cluster_mode && db.bucket().is_none() || self.has(Feature::OneServer)
+    }
 }
 
 impl Txn<'_> {
     /// Gives each of two databases what the other has. Every lane must be held.
     ///
     /// The record holds all of that data. It cannot tell a replica to swap: a replica that is being filled has only a part of each database.
-    pub(crate) fn swap(&mut self, a: u8, b: u8) -> Result<(), CommandError> {
+    pub(crate) fn swap(&mut self, a: Database, b: Database) -> Result<(), CommandError> {
         let (now, seed) = (self.now, self.engine.seed);
         if self.engine.has_tier() {
             self.warm_databases([a, b])?;
@@ -24,7 +45,7 @@ impl Txn<'_> {
         for number in self.held_numbers() {
             let Some(lane) = self.held_mut(number) else { continue };
             lane.tokens.void_where(|db, _| db == a || db == b);
-            let names: Vec<(u8, Box<[u8]>)> =
+            let names: Vec<(Database, Box<[u8]>)> =
                 entries_of(lane, [a, b]).map(|entry| (entry.db(), entry.key().into())).collect();
             let mut taken = Vec::with_capacity(names.len());
             for (db, name) in &names {
@@ -52,13 +73,13 @@ impl Txn<'_> {
     }
 
     /// Brings all values of two databases back to memory, if there is room for them.
-    fn warm_databases(&mut self, databases: [u8; 2]) -> Result<(), CommandError> {
+    fn warm_databases(&mut self, databases: [Database; 2]) -> Result<(), CommandError> {
         let cold = || self.held().flat_map(|lane| entries_of(lane, databases)).filter(|entry| entry.cold().is_some());
         let saved_bytes = cold().filter_map(Entry::cold).map(|cold| cold.saved_bytes()).sum();
         if self.engine.lacks_memory_for_copies(saved_bytes) {
             return Err(CommandError::OutOfMemory);
         }
-        let names: Vec<(u8, Box<[u8]>)> = cold().map(|entry| (entry.db(), entry.key().into())).collect();
+        let names: Vec<(Database, Box<[u8]>)> = cold().map(|entry| (entry.db(), entry.key().into())).collect();
         let keys = self.cold_among(names.iter().map(|(db, name)| self.key_in(*db, name)));
         if !keys.is_empty() {
             self.admit_warming()?;

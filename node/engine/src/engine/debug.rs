@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 use std::ops::ControlFlow;
 
-use ringmaster_ring::Slot;
+use ringmaster_ring::Database;
 use sha1::{Digest, Sha1};
 
 use super::{Access, Ctx, Engine, Eviction, Executed, Lanes, Unreadable};
@@ -94,13 +94,15 @@ impl Engine {
         let mut databases: BTreeMap<u8, Sum> = BTreeMap::new();
         let mut is_unreadable = false;
         let visited = txn.visit_lanes(0, |number, lane| {
-            for entry in lane.entries_with(0, self.slots.own_in(number)).filter(|entry| !entry.is_expired(ctx.now)) {
+            for entry in
+                lane.entries_with(Database::ZERO, self.slots.own_in(number)).filter(|entry| !entry.is_expired(ctx.now))
+            {
                 let mut sum = Sum::of(&[entry.key()]);
                 is_unreadable = self.with_value(entry, |entry| sum.add_value(entry)).is_err();
                 if is_unreadable {
                     return ControlFlow::Break(());
                 }
-                databases.entry(entry.db()).or_default().add(&sum.0);
+                databases.entry(entry.db().number()).or_default().add(&sum.0);
             }
             ControlFlow::Continue(())
         });
@@ -122,7 +124,7 @@ impl Engine {
 
     /// `DEBUG DIGEST-VALUE key…`: of each value, zeros where there is none.
     pub fn debug_digests_of(&self, keys: &[&[u8]], ctx: &Ctx<'_>, reply: &mut ReplyBuf) -> Executed {
-        let Ok(mut txn) = self.begin_unless_busy(super::script::lanes_of_keys(keys), ctx) else {
+        let Ok(mut txn) = self.begin_unless_busy(super::script::lanes_of_keys(ctx.db, keys), ctx) else {
             return Executed::NotPermitted;
         };
         if txn.holds_lanes() && !(ctx.permit)(Access::Read) {
@@ -141,7 +143,7 @@ impl Engine {
 
     /// `DEBUG OBJECT key [FAST]`: as `fast`, without the length of its dump.
     pub fn debug_object(&self, key: &[u8], fast: bool, ctx: &Ctx<'_>, reply: &mut ReplyBuf) -> Executed {
-        let Ok(mut txn) = self.begin_unless_busy(super::script::lanes_of_keys(&[key]), ctx) else {
+        let Ok(mut txn) = self.begin_unless_busy(super::script::lanes_of_keys(ctx.db, &[key]), ctx) else {
             return Executed::NotPermitted;
         };
         if !(ctx.permit)(Access::Read) {
@@ -172,7 +174,7 @@ impl Engine {
         let visited = txn.visit_lanes(0, |number, lane| {
             let mut scratch =
                 Lane::new(self.seed, Eviction::NoEviction, number, Tokens::default(), &LaneCommons::default());
-            let mut entries = lane.entries_with(0, self.slots.own_in(number));
+            let mut entries = lane.entries_with(Database::ZERO, self.slots.own_in(number));
             let mut survives = |entry| self.with_value(entry, |entry| self.survives(entry, &mut scratch, ctx));
             other = entries.find(|entry| survives(entry) != Ok(true)).map(|e| e.key().to_vec());
             if other.is_some() { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
@@ -192,7 +194,7 @@ impl Engine {
 
     /// Whether a value is the same once it was written and read again.
     fn survives(&self, entry: &Entry, scratch: &mut Lane, ctx: &Ctx<'_>) -> bool {
-        let key = Key { slot: Slot::of_key(entry.key()), ..Key::new(self.seed, entry.db(), entry.key()) };
+        let key = Key::new(self.seed, entry.db(), entry.key());
         let mut description = RecordWriter::default();
         let payload = rdb::dump(entry.value());
         let read = rdb::restore(&payload, usize::MAX, usize::MAX, &mut |change| {

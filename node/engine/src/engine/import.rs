@@ -13,7 +13,7 @@
 
 use std::sync::{MutexGuard, PoisonError};
 
-use ringmaster_ring::{Position, RingEpoch, Rule, Seq, ShardId, Slot, SlotRange};
+use ringmaster_ring::{Database, Position, RingEpoch, Rule, Seq, ShardId, Slot, SlotRange};
 
 use super::{Access, Ctx, Engine, Executed, HeldLane, Lanes, Libraries, Permit};
 use crate::keyspace::{lane_of, prefetch_bytes};
@@ -156,7 +156,7 @@ impl Engine {
 
     /// Removes the keys of one database, or of all, in slots of this shard. For a client that asks this of another shard, whose slots they were a moment
     /// ago. Not permitted unless all of the slots are served.
-    pub fn flush_slots(&self, slots: &[SlotRange], db: Option<u8>, ctx: &Ctx<'_>) -> Executed {
+    pub fn flush_slots(&self, slots: &[SlotRange], db: Option<Database>, ctx: &Ctx<'_>) -> Executed {
         let numbers = slots.iter().flat_map(lanes_of).collect();
         let Ok(mut txn) = self.begin_unless_busy(Lanes::many(numbers), ctx) else { return Executed::NotPermitted };
         let is_served = |range: &SlotRange| slots_of(range).all(|slot| self.slots.of(slot) == SlotState::Served);
@@ -315,8 +315,8 @@ fn lanes_of_import(import: &Import, contents: &[&[u8]]) -> Result<Vec<usize>, Ba
     let mut numbers = Vec::new();
     for effect in contents.iter().flat_map(|content| record::effects(content)) {
         match effect? {
-            Effect::Keyed { key, .. } | Effect::Usage { key, .. } if import.slots.contains(Slot::of_key(key)) => {
-                let number = lane_of(Slot::of_key(key));
+            Effect::Keyed { db, key, .. } | Effect::Usage { db, key, .. } if import.slots.contains(db.slot_of(key)) => {
+                let number = lane_of(db.slot_of(key));
                 if numbers.last() != Some(&number) {
                     numbers.push(number);
                 }

@@ -6,7 +6,7 @@ use std::sync::PoisonError;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use ringmaster_ring::{Position, Slot};
+use ringmaster_ring::{Database, Position, Slot};
 
 use super::{Ctx, Engine, HeldLane, LaneBusy, Txn};
 use crate::keyspace::{LANE_COUNT, lane_of};
@@ -54,10 +54,13 @@ impl Engine {
     }
 
     /// Which lanes a command touches.
-    pub(super) fn lanes_of(&self, spec: &CommandSpec, args: &[&[u8]]) -> Result<Lanes, KeysError> {
+    pub(super) fn lanes_of(&self, db: Database, spec: &CommandSpec, args: &[&[u8]]) -> Result<Lanes, KeysError> {
         if spec.keys == Keys::None {
             let writes = spec.flags.has(Flags::WRITE);
             return Ok(if writes { Lanes::all() } else { Lanes::None });
+        }
+        if let Some(slot) = db.slot() {
+            return Ok(Lanes::One(lane_of(slot)));
         }
         // In cluster mode the command refuses patterns that lead to another slot.
         if !self.cluster_mode && spec.unnamed_keys(args).is_some() {

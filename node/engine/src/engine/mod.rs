@@ -35,7 +35,7 @@ use std::fmt;
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, OnceLock};
 
-use ringmaster_ring::{Feature, FeatureLevel, Seq, Slot};
+use ringmaster_ring::{Database, Feature, FeatureLevel, Seq, Slot};
 
 use crate::commands::CommandError;
 use crate::keyspace::{Garbage, Key, LANE_COUNT, Lane, LaneCommons, Seed, is_bucket, lane_of};
@@ -79,7 +79,7 @@ const COMMANDS_A_LOOK: usize = 64;
 /// Where a key is: its database, its slot and its hash.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Located {
-    db: u8,
+    db: Database,
     slot: Slot,
     hash: u64,
 }
@@ -91,7 +91,7 @@ impl Located {
     }
 
     #[must_use]
-    pub fn db(&self) -> u8 {
+    pub fn db(&self) -> Database {
         self.db
     }
 }
@@ -110,7 +110,7 @@ pub type Permit<'a> = &'a dyn Fn(Access) -> bool;
 #[derive(Clone, Copy)]
 pub struct Ctx<'a> {
     pub now: UnixMs,
-    pub db: u8,
+    pub db: Database,
     /// Whether reads count as a use of their keys. After `CLIENT NO-TOUCH ON` they do not: neither idle times nor evictions change.
     pub touches: bool,
     /// Called while the lanes are held, before any effect. If it returns `false`, nothing is done and nothing is replied.
@@ -349,8 +349,8 @@ impl Engine {
 
     /// Computes the slot and the hash of a key once, for every later use.
     #[must_use]
-    pub fn locate(&self, db: u8, key: &[u8]) -> Located {
-        Located { db, slot: Slot::of_key(key), hash: self.seed.hash_key(db, key) }
+    pub fn locate(&self, db: Database, key: &[u8]) -> Located {
+        Located { db, slot: db.slot_of(key), hash: self.seed.hash_key(db, key) }
     }
 
     /// Checks a command's form, locks its lanes, and asks for the permit.
@@ -377,7 +377,7 @@ impl Engine {
         // any key.
         let lanes = match slot {
             Some(slot) => Lanes::One(lane_of(slot)),
-            None => self.lanes_of(spec, args).unwrap_or_else(|_| Lanes::all()),
+            None => self.lanes_of(ctx.db, spec, args).unwrap_or_else(|_| Lanes::all()),
         };
         let txn = self.begin_unless_busy(lanes, ctx).map_err(|LaneBusy| Executed::NotPermitted)?;
         match access_of(spec) {
@@ -464,7 +464,7 @@ impl Engine {
                 // A walk begins in this lane, and takes all script bodies with it from there.
                 numbers.push(0);
             }
-            match self.lanes_of(command.spec, command.args) {
+            match self.lanes_of(ctx.db, command.spec, command.args) {
                 // A script may use any key: see `script`.
                 Ok(_) if command.spec.flags.has(Flags::SCRIPT) => numbers.extend(0..LANE_COUNT),
                 Ok(Lanes::None) if access_of(command.spec).is_some() => numbers.extend(0..LANE_COUNT),
@@ -542,7 +542,7 @@ impl Engine {
     }
 
     /// Begins to watch a key for WATCH: every later change of the key is noticed.
-    pub fn watch(&self, db: u8, key: &[u8], now: UnixMs) -> Watch {
+    pub fn watch(&self, db: Database, key: &[u8], now: UnixMs) -> Watch {
         let key = Key::new(self.seed, db, key);
         let changed = Arc::new(AtomicBool::new(false));
         let expires_at = match self.hold_unless_busy(lane_of(key.slot)) {

@@ -5,6 +5,8 @@
 use std::fmt;
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use ringmaster_ring::Database;
+
 use super::Engine;
 use crate::keyspace::LANE_COUNT;
 use crate::listeners::Listeners;
@@ -14,7 +16,8 @@ use crate::stream_change::StreamChange;
 /// A change of a key that has just been made.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Changed<'a> {
-    pub db: u8,
+    /// [`Database::ALL`] if all databases were flushed.
+    pub db: Database,
     /// None: every key of the database went away.
     pub key: Option<&'a [u8]>,
     pub cause: Cause,
@@ -25,8 +28,8 @@ pub struct Changed<'a> {
 
 impl Changed<'_> {
     /// Every key of a database went away, or every key of all.
-    pub(crate) fn all_of(db: Option<u8>, cause: Cause) -> Self {
-        Self { db: db.unwrap_or(u8::MAX), key: None, cause, what: What::Other, is_gone: true }
+    pub(crate) fn all_of(db: Option<Database>, cause: Cause) -> Self {
+        Self { db: db.unwrap_or(Database::ALL), key: None, cause, what: What::Other, is_gone: true }
     }
 }
 

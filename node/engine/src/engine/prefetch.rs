@@ -5,7 +5,7 @@
 
 use std::sync::Mutex;
 
-use ringmaster_ring::Slot;
+use ringmaster_ring::{Database, Slot};
 
 use super::{Engine, Located};
 use crate::keyspace::{Entry, Kind, Lane, SLOTS_PER_LANE, SlotTable, Value, lane_of, prefetch};
@@ -16,7 +16,7 @@ pub const PREFETCH_MAX: usize = 32;
 const NEAR_BYTES: u64 = if cfg!(debug_assertions) { 1 << 10 } else { 1 << 20 };
 /// A longer argument is a value as a rule, and takes longer to hash than a wait for memory does.
 const ELEMENT_BYTES_MAX: usize = 256;
-const NOWHERE: Located = Located { db: 0, slot: Slot::FIRST, hash: 0 };
+const NOWHERE: Located = Located { db: Database::ZERO, slot: Slot::FIRST, hash: 0 };
 
 impl Engine {
     /// Prefetches the first [`PREFETCH_MAX`] of these keys, for requests that are executed soon. Keys whose lanes are busy are left out.

@@ -13,7 +13,7 @@ use std::fmt;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
-use ringmaster_ring::{BootId, ShardEpoch, Slot};
+use ringmaster_ring::{BootId, Database, ShardEpoch};
 
 use super::{Access, Ctx, Engine, Permit, Txn};
 use crate::keyspace::{Key, LANE_COUNT, TOKEN_KEY_BYTES, Tag, TokenCounts, Tokens};
@@ -104,9 +104,9 @@ impl Engine {
             self.refills.needs_cycle.store(true, Ordering::Relaxed);
         }
         // The next cycle finds those again that cannot be served now.
-        due.retain(|(_, key)| self.slots.of(Slot::of_key(key)) == SlotState::Served);
+        due.retain(|(db, key)| self.slots.of(db.slot_of(key)) == SlotState::Served);
         if !due.is_empty() && permit(Access::Write) {
-            self.serve_apart(due, &Ctx { now, db: 0, touches: true, permit, fetches: None });
+            self.serve_apart(due, &Ctx { now, db: Database::ZERO, touches: true, permit, fetches: None });
         }
     }
 
@@ -134,7 +134,7 @@ impl Engine {
 
     /// A hash that no client can learn. Cursors show the hashes of keys, so it is made in a database that has none.
     pub(super) fn mask(&self, word: u64) -> u64 {
-        self.seed.hash_key(u8::MAX, &word.to_le_bytes())
+        self.seed.hash_key(Database::ALL, &word.to_le_bytes())
     }
 
     fn hash_words<const N: usize>(&self, words: [u64; N]) -> u64 {

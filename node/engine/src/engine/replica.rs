@@ -3,7 +3,7 @@
 use std::sync::PoisonError;
 use std::sync::atomic::Ordering;
 
-use ringmaster_ring::{Position, Seq, Slot};
+use ringmaster_ring::{Position, Seq};
 
 use super::lanes::Lanes;
 use super::{Cause, Changed, Engine, HeldLane, Located, PREFETCH_MAX, Unreadable, What};
@@ -205,7 +205,7 @@ pub(super) fn lanes_of(content: &[u8]) -> Result<Lanes, BadRecord> {
             Effect::Import(_) | Effect::KnownRing(_) => continue,
             // A walk of this member begins in this lane, and there takes all bodies with it.
             Effect::Script { .. } | Effect::FlushScripts | Effect::Libraries { .. } => 0,
-            Effect::Keyed { key, .. } | Effect::Usage { key, .. } => lane_of(Slot::of_key(key)),
+            Effect::Keyed { db, key, .. } | Effect::Usage { db, key, .. } => lane_of(db.slot_of(key)),
         };
         // Effects of one lane come one behind another.
         numbers.extend(last.replace(number).filter(|before| *before != number));

@@ -7,22 +7,24 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use ringmaster_ring::{BUCKET_DATABASES, Seq, Slot, SlotRange};
+use ringmaster_ring::{Database, Seq, Slot, SlotRange};
 
 use super::replica::lanes_of;
 use super::{Access, Engine, Libraries, Permit};
+use crate::keyspace::Tag;
 use crate::log::Batch;
 use crate::record::{self, BadRecord, Effect, RecordWriter};
-use crate::slots::{LaneSlots, SlotState};
-use crate::walk::part_of;
+use crate::slots::{LaneSlots, SlotState, overlap};
 
 /// Collects what a snapshot says of some slots, as pieces for [`Engine::restore`].
 #[derive(Debug)]
 pub struct Cut {
     slots: Vec<SlotRange>,
-    /// The database that each bucket's keys go to. Those of other buckets are left out.
+    /// The new number of each bucket. Those of other buckets are left out.
     buckets: BTreeMap<u8, u8>,
     databases: BTreeSet<u8>,
+    /// The databases of which it has passed on keys, as the snapshot names them.
+    written: BTreeSet<Database>,
     writer: RecordWriter,
 }
 
@@ -33,14 +35,15 @@ pub enum BadPiece {
     Record(#[from] BadRecord),
     #[error("it holds a key of slot {0}, which this shard does not serve")]
     Slot(Slot),
-    #[error("it holds keys of database {0}, which clients can select only with clusterMode: false")]
+    #[error("it holds keys of database {0}, which needs a newer version on all members")]
     Database(u8),
 }
 
 impl Cut {
+    /// A bucket on one shard changes its slot with its number. It is taken if `buckets` lists it, whatever `slots` are.
     #[must_use]
     pub fn new(slots: Vec<SlotRange>, buckets: BTreeMap<u8, u8>) -> Self {
-        Self { slots, buckets, databases: BTreeSet::new(), writer: RecordWriter::default() }
+        Self { slots, buckets, databases: BTreeSet::new(), written: BTreeSet::new(), writer: RecordWriter::default() }
     }
 
     /// Takes a chunk that [`Engine::walk`] wrote.
@@ -70,39 +73,54 @@ impl Cut {
         framed.slice(framed.len().saturating_sub(length)..)
     }
 
-    /// The databases in which the snapshot has changed keys of these slots so far, by its own numbers.
+    /// The [accounts](Database::account) in which the snapshot has changed keys of these slots so far.
     #[must_use]
     pub fn databases(&self) -> &BTreeSet<u8> {
         &self.databases
     }
 
     fn add(&mut self, effect: Effect<'_>) {
-        let Self { slots, buckets, databases, writer } = self;
-        let renumbered = |db: u8| if BUCKET_DATABASES.contains(&db) { buckets.get(&db).copied() } else { Some(db) };
         match effect {
             Effect::Keyed { db, key, change } => {
-                let slot = Slot::of_key(key);
-                if slots.iter().any(|range| range.contains(slot)) {
-                    databases.insert(db);
-                    renumbered(db).into_iter().for_each(|db| writer.push(&Effect::Keyed { db, key, change }));
+                let slot = db.slot_of(key);
+                let is_in_slots = self.slots.iter().any(|range| range.contains(slot));
+                if is_in_slots {
+                    self.databases.insert(db.account());
+                }
+                if let Some(new) = self.renumbered(db).filter(|_| is_in_slots || db.slot().is_some()) {
+                    self.written.insert(db);
+                    self.writer.push(&Effect::Keyed { db: new, key, change });
                 }
             }
-            Effect::Script { .. } | Effect::FlushScripts | Effect::Libraries { .. } => writer.push(&effect),
-            _ => {
-                for part in slots.iter().filter_map(|range| part_of(range, effect)) {
-                    let part = match part {
-                        Effect::FlushSlots { db: Some(db), slots } => {
-                            renumbered(db).map(|db| Effect::FlushSlots { db: Some(db), slots })
-                        }
-                        Effect::FlushTag { db, tag, slots } => {
-                            renumbered(db).map(|db| Effect::FlushTag { db, tag, slots })
-                        }
-                        other => Some(other),
-                    };
-                    part.iter().for_each(|part| writer.push(part));
-                }
+            Effect::Script { .. } | Effect::FlushScripts | Effect::Libraries { .. } => self.writer.push(&effect),
+            Effect::Flush { db } => self.add_flush(db, SlotRange { first: Slot::FIRST, last: Slot::LAST }, None),
+            Effect::FlushSlots { db, slots } => self.add_flush(db, slots, None),
+            Effect::EmptySlots { slots } => self.add_flush(None, slots, None),
+            Effect::FlushTag { db, tag, slots } => self.add_flush(Some(db), slots, Some(tag)),
+            Effect::Import(_) | Effect::KnownRing(_) | Effect::Usage { .. } => {}
+        }
+    }
+
+    /// Flushes only databases that this cut has written: the same slots may hold a bucket from another snapshot.
+    fn add_flush(&mut self, only: Option<Database>, flushed: SlotRange, tag: Option<Tag>) {
+        for old in self.written.iter().filter(|old| only.is_none_or(|only| only == **old)) {
+            let Some(db) = self.renumbered(*old) else { continue };
+            let ranges = match old.slot().zip(db.slot()) {
+                Some((from, to)) if flushed.contains(from) => vec![SlotRange { first: to, last: to }],
+                Some(_) => Vec::new(),
+                None => self.slots.iter().filter_map(|range| overlap(range, &flushed)).collect(),
+            };
+            for slots in ranges {
+                self.writer.push(&match tag {
+                    Some(tag) => Effect::FlushTag { db, tag, slots },
+                    None => Effect::FlushSlots { db: Some(db), slots },
+                });
             }
         }
+    }
+
+    fn renumbered(&self, db: Database) -> Option<Database> {
+        db.bucket().map_or(Some(db), |old| self.buckets.get(&old).map(|new| db.with_bucket(*new)))
     }
 }
 
@@ -150,11 +168,11 @@ impl Engine {
     fn check_piece(&self, piece: &[u8]) -> Result<(), BadPiece> {
         for effect in record::effects(piece) {
             match effect? {
-                Effect::Keyed { db, .. } if self.cluster_mode && db > 0 && !BUCKET_DATABASES.contains(&db) => {
-                    return Err(BadPiece::Database(db));
+                Effect::Keyed { db, .. } if !self.has_database(db) => {
+                    return Err(BadPiece::Database(db.number()));
                 }
-                Effect::Keyed { key, .. } => {
-                    let slot = Slot::of_key(key);
+                Effect::Keyed { db, key, .. } => {
+                    let slot = db.slot_of(key);
                     if self.slots.of(slot) != SlotState::Served {
                         return Err(BadPiece::Slot(slot));
                     }

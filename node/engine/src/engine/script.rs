@@ -16,7 +16,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, PoisonError, RwLock};
 
-use ringmaster_ring::Slot;
+use ringmaster_ring::{Database, Slot};
 use sha1::{Digest, Sha1};
 
 use super::{Access, Ctx, Engine, Executed, Lanes, Lent, Txn, access_of, run};
@@ -327,11 +327,11 @@ impl ScriptTxn<'_, '_> {
     }
 
     #[must_use]
-    pub fn db(&self) -> u8 {
+    pub fn db(&self) -> Database {
         self.txn.db
     }
 
-    pub fn select(&mut self, db: u8) {
+    pub fn select(&mut self, db: Database) {
         self.txn.db = db;
     }
 
@@ -379,14 +379,15 @@ impl ScriptTxn<'_, '_> {
         // If a command's keys cannot be found, the command replies with an error before it looks for any key.
         let Ok(keys) = spec.keys_of(args) else { return Ok(Lanes::None) };
         if !self.cluster_mode {
-            return Ok(self.engine.lanes_of(spec, args).unwrap_or_else(|_| Lanes::all()));
+            return Ok(self.engine.lanes_of(self.txn.db, spec, args).unwrap_or_else(|_| Lanes::all()));
         }
         // A subcommand that reads data and names no key (MEMORY STATS) reads all data. Any other command needs a key, and its reply says
         // so.
         let looks_at_all = spec.keys == Keys::Subcommand && access_of(spec).is_some();
         let mut lanes = if looks_at_all { Lanes::all() } else { Lanes::None };
         let mut first = None;
-        for slot in keys.map(Slot::of_key) {
+        let db = self.txn.db;
+        for slot in keys.map(|key| db.slot_of(key)) {
             let first_of_all = *self.slot.get_or_insert(slot);
             if *first.get_or_insert(slot) != slot || self.one_slot && first_of_all != slot {
                 return Err(CommandError::Other(
@@ -493,7 +494,7 @@ impl Engine {
         let start = reply.len();
         let mut wide = !self.cluster_mode || call.access == Access::Write && !call.uses_declared_keys_alone;
         loop {
-            let lanes = if wide { Lanes::all() } else { lanes_of_keys(call.keys) };
+            let lanes = if wide { Lanes::all() } else { lanes_of_keys(ctx.db, call.keys) };
             let Ok(mut txn) = self.begin_unless_busy(lanes, ctx) else { return Executed::NotPermitted };
             if txn.holds_lanes() && !(ctx.permit)(call.access) {
                 return Executed::NotPermitted;
@@ -540,7 +541,7 @@ impl Engine {
             Some(body) if txn.holds_lanes() => self.keep_evaluated(txn, body),
             _ => {}
         }
-        let declared = call.keys.first().map(|key| Slot::of_key(key));
+        let declared = call.keys.first().map(|key| txn.db.slot_of(key));
         let mut script_txn = ScriptTxn {
             engine: self,
             cluster_mode: self.cluster_mode,
@@ -579,11 +580,11 @@ impl Engine {
     }
 }
 
-pub(super) fn lanes_of_keys(keys: &[&[u8]]) -> Lanes {
+pub(super) fn lanes_of_keys(db: Database, keys: &[&[u8]]) -> Lanes {
     match keys {
         [] => Lanes::None,
-        [key] => Lanes::One(lane_of(Slot::of_key(key))),
-        keys => Lanes::many(keys.iter().map(|key| lane_of(Slot::of_key(key))).collect()),
+        [key] => Lanes::One(lane_of(db.slot_of(key))),
+        keys => Lanes::many(keys.iter().map(|key| lane_of(db.slot_of(key))).collect()),
     }
 }
 

@@ -2,7 +2,7 @@
 
 use std::sync::PoisonError;
 
-use ringmaster_ring::{SLOT_COUNT, Slot, SlotRange};
+use ringmaster_ring::{Database, SLOT_COUNT, Slot, SlotRange};
 
 use super::{Access, Cause, Changed, Ctx, Engine, Executed, HeldLane, Lanes};
 use crate::keyspace::{FLUSH_BYTES, LANE_COUNT, SLOTS_PER_LANE, Tag, lane_of};
@@ -84,7 +84,7 @@ impl Engine {
     pub(super) fn end_tagged<'a, 'e: 'a>(
         &self,
         lanes: impl Iterator<Item = &'a mut HeldLane<'e>>,
-        (db, tag, slots): (u8, Tag, SlotRange),
+        (db, tag, slots): (Database, Tag, SlotRange),
         cause: Option<Cause>,
     ) {
         let mut has_tags = false;

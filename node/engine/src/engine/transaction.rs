@@ -4,7 +4,7 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use ringmaster_ring::Slot;
+use ringmaster_ring::{Database, Slot};
 
 use super::{Engine, ScriptCall, ScriptFn, Txn};
 use crate::keyspace::LANE_COUNT;
@@ -37,7 +37,7 @@ impl Queued<'_> {
 
 /// Executes the session commands of a transaction: writes one reply, and returns the database if it changed that (SELECT). It is called
 /// while lanes are held, so it must neither block nor ask the engine for one.
-pub type SessionFn<'a> = &'a mut dyn FnMut(&Queued<'_>, &mut ReplyBuf) -> Option<u8>;
+pub type SessionFn<'a> = &'a mut dyn FnMut(&Queued<'_>, &mut ReplyBuf) -> Option<Database>;
 
 /// Executes one command of a transaction that runs a script, by [`QueuedScript::run`], or is about scripts: writes one reply.
 pub type QueuedScriptFn<'a> = &'a mut dyn FnMut(QueuedScript<'_, '_>, &Queued<'_>, &mut ReplyBuf);

@@ -4,7 +4,7 @@ use std::ops::{ControlFlow, Deref, DerefMut};
 use std::sync::atomic::Ordering;
 use std::sync::{MutexGuard, PoisonError};
 
-use ringmaster_ring::{Seq, Slot, SlotRange};
+use ringmaster_ring::{Database, Seq, Slot, SlotRange};
 
 use super::lookups::LookupCounter;
 use super::{Access, Cause, Changed, Ctx, Engine, Eviction, Fetches, LaneBusy, Located, Permit, Wait, What};
@@ -72,7 +72,7 @@ impl DerefMut for HeldLane<'_> {
 pub(crate) struct Txn<'e> {
     pub(crate) engine: &'e Engine,
     pub(crate) now: UnixMs,
-    pub(crate) db: u8,
+    pub(crate) db: Database,
     /// Whether [`Txn::entry`] counts as a use of the key.
     touches: bool,
     permit: Permit<'e>,
@@ -159,7 +159,7 @@ impl<'e> Txn<'e> {
     }
 
     /// A key of any database. It is in the same lane as all keys of its name.
-    pub(crate) fn key_in<'k>(&self, db: u8, bytes: &'k [u8]) -> Key<'k> {
+    pub(crate) fn key_in<'k>(&self, db: Database, bytes: &'k [u8]) -> Key<'k> {
         if let Some(Known { at, len, located }) = self.known
             && (at, len, located.db) == (bytes.as_ptr().addr(), bytes.len(), db)
         {
@@ -380,29 +380,36 @@ impl<'e> Txn<'e> {
         self.command = command;
     }
 
-    /// Removes every key of one database, or of all, in the slots that the shard owns. Every lane must be held. What the member holds of
-    /// other slots is on its way here, or is emptied as a whole.
-    pub(crate) fn flush(&mut self, db: Option<u8>) {
-        if self.engine.observed.is_on() {
-            self.engine.observed.tell(&Changed::all_of(db, Cause::Command(self.command)));
+    /// Removes every key of one database, or of all, in the slots that the shard owns. In a bucket, "all" means the
+    /// bucket's databases. Every lane that can have such keys must be held. What the member holds of other slots is
+    /// on its way here, or is emptied as a whole.
+    pub(crate) fn flush(&mut self, db: Option<Database>) {
+        let (engine, bucket) = (self.engine, Some(self.db).filter(|own| is_bucket(*own)));
+        if engine.observed.is_on() {
+            engine.observed.tell(&Changed::all_of(db.or(bucket), Cause::Command(self.command)));
         }
-        let (now, slots) = (self.now, &self.engine.slots);
-        let (mut own, mut has_others) = (Vec::new(), false);
+        let flushed = match (db, bucket) {
+            (None, Some(own)) => own.siblings().filter(|db| engine.has_database(*db)).map(Some).collect(),
+            _ => vec![db],
+        };
+        let (mut own, mut has_others) = (Vec::new(), self.held().count() < LANE_COUNT);
         for lane in self.first.iter_mut().chain(&mut self.others) {
-            let among = slots.own_in(lane.number);
+            let among = engine.slots.own_in(lane.number);
             has_others |= lane.len_among(among) < lane.len();
             among.ranges(lane.number).into_iter().for_each(|range| slots::extend(&mut own, range));
-            lane.flush(db, among, now);
+            flushed.iter().for_each(|db| lane.flush(*db, among, self.now));
         }
-        if has_others {
-            own.into_iter().for_each(|slots| self.note(&Effect::FlushSlots { db, slots }));
-        } else {
-            self.note(&Effect::Flush { db });
+        for db in flushed {
+            if has_others {
+                own.iter().for_each(|&slots| self.note(&Effect::FlushSlots { db, slots }));
+            } else {
+                self.note(&Effect::Flush { db });
+            }
         }
     }
 
     /// The same in some slots alone, whose lanes are held.
-    pub(super) fn flush_slots(&mut self, db: Option<u8>, ranges: &[SlotRange]) {
+    pub(super) fn flush_slots(&mut self, db: Option<Database>, ranges: &[SlotRange]) {
         if self.engine.observed.is_on() {
             self.engine.observed.tell(&Changed::all_of(db, Cause::Command(self.command)));
         }
@@ -420,7 +427,9 @@ impl<'e> Txn<'e> {
         first: usize,
         mut visit: impl FnMut(usize, &mut Lane) -> ControlFlow<()>,
     ) -> Result<(), CommandError> {
-        for number in first..LANE_COUNT {
+        // A bucket on one shard has keys in one lane, and may hold that lane already.
+        let numbers = self.db.slot().map(lane_of).map_or(first..LANE_COUNT, |only| first.max(only)..only + 1);
+        for number in numbers {
             let flow = match self.held_mut(number) {
                 Some(lane) => visit(number, lane),
                 None => {
@@ -515,7 +524,7 @@ impl<'e> Txn<'e> {
     }
 
     /// Takes one of the keys that were touched and that requests wait for.
-    pub(super) fn take_touched(&mut self) -> Option<(u8, Box<[u8]>)> {
+    pub(super) fn take_touched(&mut self) -> Option<(Database, Box<[u8]>)> {
         self.first.iter_mut().chain(&mut self.others).find_map(|lane| lane.waiting.take_touched())
     }
 

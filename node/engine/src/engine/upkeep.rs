@@ -3,7 +3,7 @@
 use std::sync::PoisonError;
 use std::sync::atomic::Ordering;
 
-use ringmaster_ring::Position;
+use ringmaster_ring::{Database, Position};
 
 use super::{Access, Cause, Changed, Dropped, Engine, Eviction, HeldLane, LaneBusy, Permit, Txn, What};
 use crate::commands::CommandError;
@@ -72,7 +72,7 @@ impl Engine {
             if !permit(Access::Write) {
                 break;
             }
-            if self.evict_one(&mut lane, 0, now, None) {
+            if self.evict_one(&mut lane, Database::ZERO, now, None) {
                 (gone, fruitless) = (gone + 1, 0);
             } else {
                 fruitless += 1;
@@ -239,7 +239,9 @@ impl Engine {
             let is_gone = eviction >= EVICTIONS_PER_WRITE_MAX && self.evict_elsewhere(&held, now, txn);
             let mut own = held.iter().cycle().skip(eviction % held.len().max(1)).take(held.len());
             if !is_gone
-                && !own.any(|number| txn.held_mut(*number).is_some_and(|lane| self.evict_one(lane, 0, now, spared)))
+                && !own.any(|number| {
+                    txn.held_mut(*number).is_some_and(|lane| self.evict_one(lane, Database::ZERO, now, spared))
+                })
                 && !self.evict_elsewhere(&held, now, txn)
             {
                 break;
@@ -259,7 +261,7 @@ impl Engine {
             }
             if let Some(mut lane) = self.try_hold(number)
                 && txn.permits_write()
-                && self.evict_one(&mut lane, 0, now, None)
+                && self.evict_one(&mut lane, Database::ZERO, now, None)
             {
                 return true;
             }
@@ -268,7 +270,13 @@ impl Engine {
     }
 
     /// Evicts a key of the bucket that `db` names, or else one of no bucket.
-    pub(super) fn evict_one(&self, lane: &mut HeldLane<'_>, db: u8, now: UnixMs, spared: Option<&Key<'_>>) -> bool {
+    pub(super) fn evict_one(
+        &self,
+        lane: &mut HeldLane<'_>,
+        db: Database,
+        now: UnixMs,
+        spared: Option<&Key<'_>>,
+    ) -> bool {
         let served = self.slots.served_in(lane.number);
         let cold = self.tier.get().is_some_and(|tier| tier.spares_cold(self.used_bytes())) && self.is_beyond_memory();
         let mut find = |cold| lane.find_victim(db, now, served, Spared { key: spared, cold });
@@ -282,7 +290,7 @@ impl Engine {
     }
 
     /// Deletes keys of a lane, as one record of its own.
-    fn delete(&self, lane: &mut HeldLane<'_>, keys: &[(u8, Box<[u8]>)], cause: Cause, now: UnixMs) {
+    fn delete(&self, lane: &mut HeldLane<'_>, keys: &[(Database, Box<[u8]>)], cause: Cause, now: UnixMs) {
         let counter = if cause == Cause::Expired { &self.expired } else { &self.evicted };
         counter.fetch_add(keys.len() as u64, Ordering::Relaxed);
         // What somebody else has not committed yet stays where it is.

@@ -11,10 +11,10 @@ use std::sync::atomic::Ordering;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
-use ringmaster_ring::Slot;
+use ringmaster_ring::{Database, Slot};
 
 use super::{Engine, Fetches, Located, Queued, Txn, Unreadable};
-use crate::commands::{CommandError, CommandResult, parse_database};
+use crate::commands::{CommandError, CommandResult};
 use crate::keyspace::{Entry, Key, Lane, Locator, lane_of};
 use crate::log::Batch;
 use crate::record::{self, Effect};
@@ -44,7 +44,7 @@ pub(crate) struct Lent {
 pub struct ReadAhead<'e> {
     engine: &'e Engine,
     fetches: Fetches,
-    keys: Vec<(u8, Box<[u8]>)>,
+    keys: Vec<(Database, Box<[u8]>)>,
 }
 
 impl Txn<'_> {
@@ -74,7 +74,7 @@ impl Txn<'_> {
         let (mut db, mut keys) = (self.db, Vec::new());
         for Queued { spec, args } in queued {
             if let ("select", [_, number]) = (spec.name, args) {
-                db = parse_database(number).unwrap_or(db);
+                db = self.engine.select(db, number).unwrap_or(db);
             }
             keys.extend(self.cold_among(read_keys(spec, args).map(|name| self.key_in(db, name))));
         }

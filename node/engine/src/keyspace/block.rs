@@ -2,17 +2,18 @@
 //!
 //! ```text
 //! header (8 bytes) │ lengths of key and extension (8, if the key is long or there is an extension) │
-//! expiry (8, if there is room for one) │ value (16, unless there is an area) │ key │ area │ extension
+//! expiry (8, if there is room for one) │ value (16, unless there is an area) │ key │ area │ extension │
+//! the second byte of the database (if it has one)
 //! ```
 //! The area is a short string, or the fields of a small hash.
 //! What is in it is said by the header alone, so a pointer of 8 bytes is all that a table holds of an entry, and a lookup that found
 //! the pointer waits for memory once more. What the table notes of the entry is in the pointer, too (`tagged`).
 //!
 //! This is one of the modules with `unsafe` code. Its invariants:
-//! 1. `tagged` points to an allocation of `layout(form, key_len, area_len + extension_len)`, which no other block names. These never change after it was
+//! 1. `tagged` points to an allocation of `layout(form, key_len, area_len + extension_len + tail_len)`, which no other block names. These never change after it was
 //!    made, so the layout is the same until it is freed. A block that moves takes all its bytes along.
 //! 2. If `form` has VALUE, a valid `Value` lies at `value_offset`, which is a multiple of 8, and it is dropped exactly once, by `drop`.
-//! 3. Every byte of the key, the area and the extension was written before anything is lent.
+//! 3. Every byte of the key, the area, the extension and the tail was written before anything is lent.
 //! 4. References into it live no longer than the borrow of the block that they came from.
 
 #![allow(
@@ -21,6 +22,8 @@
 )]
 
 use std::alloc::{Layout, handle_alloc_error};
+
+use ringmaster_ring::Database;
 
 use super::slabs;
 use super::tagged::Tagged;
@@ -84,8 +87,14 @@ impl Shape {
         self.0 & u32::from(what) != 0
     }
 
+    /// The first byte of the database.
     fn db(self) -> u8 {
         (self.0 >> DB_SHIFT) as u8
+    }
+
+    /// 1 if the block ends with a second byte of the database, else 0.
+    fn tail_len(self) -> usize {
+        Database::has_second_byte(self.db()).into()
     }
 
     fn area_len(self) -> usize {
@@ -115,14 +124,14 @@ unsafe impl Sync for Block where Value: Sync {}
 
 impl Block {
     /// A block whose area has these parts, one behind another. `expires` makes room for an expiry; 0 stands for none yet.
-    pub(super) fn with_area(db: u8, key: &[u8], area: Area, parts: &[&[u8]], expires: Option<u64>) -> Self {
+    pub(super) fn with_area(db: Database, key: &[u8], area: Area, parts: &[&[u8]], expires: Option<u64>) -> Self {
         Self::extended_area(db, key, area, parts, expires, &[])
     }
 
     /// The same with an extension of these parts.
     #[inline(always)]
     pub(super) fn extended_area(
-        db: u8,
+        db: Database,
         key: &[u8],
         area: Area,
         parts: &[&[u8]],
@@ -136,13 +145,19 @@ impl Block {
         block
     }
 
-    pub(super) fn with_value(db: u8, key: &[u8], value: Value, expires: Option<u64>) -> Self {
+    pub(super) fn with_value(db: Database, key: &[u8], value: Value, expires: Option<u64>) -> Self {
         Self::extended_value(db, key, value, expires, &[])
     }
 
     /// The same with an extension of these parts.
     #[inline(always)]
-    pub(super) fn extended_value(db: u8, key: &[u8], value: Value, expires: Option<u64>, extension: &[&[u8]]) -> Self {
+    pub(super) fn extended_value(
+        db: Database,
+        key: &[u8],
+        value: Value,
+        expires: Option<u64>,
+        extension: &[&[u8]],
+    ) -> Self {
         let block = Self::new(db, key, 0, VALUE, expires, extension);
         let offset = block.value_offset();
         // SAFETY: the form has VALUE, so the allocation has room for one there, suitably aligned; it holds none yet (2).
@@ -150,8 +165,11 @@ impl Block {
         block
     }
 
-    pub(super) fn db(&self) -> u8 {
-        self.shape().db()
+    pub(super) fn db(&self) -> Database {
+        let shape = self.shape();
+        // SAFETY: a block of this shape has a tail, which `new` wrote (1, 3).
+        let second = (shape.tail_len() > 0).then(|| unsafe { self.byte(self.tail_offset()).read() });
+        Database::decode(shape.db(), second)
     }
 
     pub(super) fn key(&self) -> &[u8] {
@@ -275,13 +293,13 @@ impl Block {
 
     /// Room for everything, with all written but the area or the value.
     #[inline(always)]
-    fn new(db: u8, key: &[u8], area_len: usize, form: u8, expires: Option<u64>, extension: &[&[u8]]) -> Self {
+    fn new(db: Database, key: &[u8], area_len: usize, form: u8, expires: Option<u64>, extension: &[&[u8]]) -> Self {
         let extension_len = len_of(extension);
         let has_lengths = key.len() > KEY_BYTES_MAX || extension_len > 0;
         let form = form | if has_lengths { LENGTHS } else { 0 } | if expires.is_some() { EXPIRY } else { 0 };
         debug_assert!(area_len <= AREA_BYTES_MAX, "an area of {area_len} bytes");
-        let shape = Shape::new(form, db, key.len(), area_len);
-        let layout = layout(form, key.len(), shape.area_len() + extension_len);
+        let shape = Shape::new(form, db.encode().0, key.len(), area_len);
+        let layout = layout(form, key.len(), shape.area_len() + extension_len + shape.tail_len());
         // SAFETY: the layout is not empty: it has the header.
         let at = unsafe { slabs::take(layout) };
         let Some(tagged) = Tagged::new(at.cast::<Header>()) else { handle_alloc_error(layout) };
@@ -297,6 +315,10 @@ impl Block {
                 block.byte(HEADER_BYTES).cast::<Lengths>().write(lengths);
                 block.write_parts(block.extension_offset(), extension);
             }
+        }
+        if shape.tail_len() > 0 {
+            // SAFETY: the layout ends with this byte, and the lengths that lead there are written.
+            unsafe { block.byte(block.tail_offset()).write(db.account()) };
         }
         block.set_expires(expires.unwrap_or(0));
         // SAFETY: the layout has room for the key there.
@@ -318,7 +340,11 @@ impl Block {
     }
 
     fn layout(&self) -> Layout {
-        layout(self.shape().form(), self.key_len(), self.shape().area_len() + self.extension_len())
+        layout(
+            self.shape().form(),
+            self.key_len(),
+            self.shape().area_len() + self.extension_len() + self.shape().tail_len(),
+        )
     }
 
     fn key_len(&self) -> usize {
@@ -336,6 +362,10 @@ impl Block {
 
     fn extension_offset(&self) -> usize {
         self.area_offset() + self.shape().area_len()
+    }
+
+    fn tail_offset(&self) -> usize {
+        self.extension_offset() + self.extension_len()
     }
 
     fn shape(&self) -> Shape {
@@ -410,7 +440,8 @@ mod tests {
 
     #[test]
     fn what_was_put_in_comes_out_in_every_form() {
-        for expires in [None, Some(0), Some(7)] {
+        let databases = [Database::from_byte(215), Database::from_byte(215).with_number(15)];
+        for (db, expires) in databases.into_iter().flat_map(|db| [None, Some(0), Some(7)].map(|at| (db, at))) {
             let long = [7; AREA_BYTES_MAX];
             let (below, above) = long.split_at(KEY_BYTES_MAX);
             for (key, string) in [
@@ -422,7 +453,7 @@ mod tests {
                 (above, b"string"),
             ] {
                 let (head, tail) = string.split_at(string.len() / 2);
-                let mut block = Block::with_area(0xfe, key, Area::Hash, &[head, tail], expires);
+                let mut block = Block::with_area(db, key, Area::Hash, &[head, tail], expires);
                 block.set_usage(9);
                 assert_eq!(block.tag(), 0);
                 block.set_tag(0xffff);
@@ -430,7 +461,7 @@ mod tests {
                 assert_eq!(block.tag(), 0x8001);
                 assert_eq!(
                     (block.db(), block.key(), block.area(), block.usage()),
-                    (0xfe, key, Some((Area::Hash, string)), 9)
+                    (db, key, Some((Area::Hash, string)), 9)
                 );
                 assert_eq!(block.expires(), expires.unwrap_or(0));
                 assert_eq!(block.set_expires(8), expires.is_some());
@@ -441,7 +472,7 @@ mod tests {
                     assert_eq!(block.area().and_then(|(_, area)| area.first()), Some(&b'!'));
                 }
                 assert_eq!(block.key(), key);
-                let mut block = Block::with_value(0xfe, key, Value::Bytes(Box::new(b"long".to_vec())), expires);
+                let mut block = Block::with_value(db, key, Value::Bytes(Box::new(b"long".to_vec())), expires);
                 assert_eq!((block.key(), block.area()), (key, None));
                 if let Some(Value::Bytes(bytes)) = block.value_mut() {
                     bytes.extend_from_slice(b"er");

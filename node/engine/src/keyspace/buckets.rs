@@ -1,13 +1,13 @@
 //! The tables of buckets in a lane.
 //!
-//! Databases 0 to 15 share one table a slot. A bucket has tables of its own, for those slots in which it has keys. So it is scanned, sampled for
+//! Databases 0 to 15 share one table a slot. Each database of a bucket has tables of its own, for those slots in which it has keys. So it is scanned, sampled for
 //! eviction and flushed without a look at any other key.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use ringmaster_ring::BUCKET_DATABASES;
+use ringmaster_ring::{BUCKET_DATABASES, Database};
 
 use super::SlotTable;
 use super::relocator::Relocator;
@@ -21,11 +21,11 @@ pub(super) const TABLE_BYTES: usize = 2 * size_of::<SlotTable>();
 pub(crate) const ELEMENT_BYTES: usize = 16;
 
 #[inline]
-pub(crate) fn is_bucket(db: u8) -> bool {
-    db >= *BUCKET_DATABASES.start()
+pub(crate) fn is_bucket(db: Database) -> bool {
+    db.account() >= *BUCKET_DATABASES.start()
 }
 
-/// What each bucket holds in all lanes, by its database.
+/// What each bucket holds in all lanes and all its databases.
 #[derive(Debug)]
 pub(crate) struct BucketTallies([Tally; 256]);
 
@@ -43,17 +43,17 @@ impl Default for BucketTallies {
 }
 
 impl BucketTallies {
-    pub(crate) fn keys(&self, db: u8) -> u64 {
-        self.0.get(usize::from(db)).map_or(0, |tally| tally.keys.load(Ordering::Relaxed))
+    pub(crate) fn keys(&self, db: Database) -> u64 {
+        self.0.get(usize::from(db.account())).map_or(0, |tally| tally.keys.load(Ordering::Relaxed))
     }
 
-    pub(crate) fn bytes(&self, db: u8) -> u64 {
-        self.0.get(usize::from(db)).map_or(0, |tally| tally.bytes.load(Ordering::Relaxed))
+    pub(crate) fn bytes(&self, db: Database) -> u64 {
+        self.0.get(usize::from(db.account())).map_or(0, |tally| tally.bytes.load(Ordering::Relaxed))
     }
 
     /// Notes that so many keys and bytes have become so many.
-    pub(super) fn change(&self, db: u8, before: (usize, usize), after: (usize, usize)) {
-        let Some(Tally { keys, bytes }) = self.0.get(usize::from(db)) else { return };
+    pub(super) fn change(&self, db: Database, before: (usize, usize), after: (usize, usize)) {
+        let Some(Tally { keys, bytes }) = self.0.get(usize::from(db.account())) else { return };
         for (sum, before, after) in [(keys, before.0, after.0), (bytes, before.1, after.1)] {
             if before != after {
                 sum.fetch_add((after as u64).wrapping_sub(before as u64), Ordering::Relaxed);
@@ -65,11 +65,13 @@ impl BucketTallies {
 /// The tables of all buckets in one lane. None of them is empty.
 #[derive(Debug)]
 pub(super) struct BucketTables {
-    pub(super) of_db: BTreeMap<u8, Tables>,
+    pub(super) of_db: BTreeMap<Database, Tables>,
+    /// The database in which the last search for expired keys ended.
+    pub(super) last_swept: Database,
     pub(super) tallies: Arc<BucketTallies>,
 }
 
-/// The tables of one bucket.
+/// The tables of one database of a bucket.
 #[derive(Debug)]
 pub(super) struct Tables {
     present: LaneSlots,
@@ -96,24 +98,24 @@ impl Tables {
 
 impl BucketTables {
     pub(super) fn new(tallies: Arc<BucketTallies>) -> Self {
-        Self { of_db: BTreeMap::new(), tallies }
+        Self { of_db: BTreeMap::new(), last_swept: Database::ZERO, tallies }
     }
 
     #[inline(never)]
-    pub(super) fn table(&self, db: u8, place: usize) -> Option<&SlotTable> {
+    pub(super) fn table(&self, db: Database, place: usize) -> Option<&SlotTable> {
         let own = self.of_db.get(&db)?;
         own.tables.get(own.index_of(place)?)
     }
 
     #[inline(never)]
-    pub(super) fn table_mut(&mut self, db: u8, place: usize) -> Option<&mut SlotTable> {
+    pub(super) fn table_mut(&mut self, db: Database, place: usize) -> Option<&mut SlotTable> {
         let own = self.of_db.get_mut(&db)?;
         let index = own.index_of(place)?;
         own.tables.get_mut(index)
     }
 
     /// Moves a bucket's list of tables out of a sparse page.
-    pub(super) fn defragment(&mut self, db: u8, relocator: &mut Relocator) {
+    pub(super) fn defragment(&mut self, db: Database, relocator: &mut Relocator) {
         if let Some(own) = self.of_db.get_mut(&db) {
             relocator.vec(&mut own.tables);
         }
@@ -126,7 +128,7 @@ impl BucketTables {
 
     /// Makes a table if there is none, for a key that the caller adds at once. Returns what that takes, in bytes.
     #[inline(never)]
-    pub(super) fn provide(&mut self, db: u8, place: usize) -> usize {
+    pub(super) fn provide(&mut self, db: Database, place: usize) -> usize {
         let none = || Tables { present: LaneSlots::NONE, tables: Vec::new(), next_expiry: UnixMs(u64::MAX) };
         let own = self.of_db.entry(db).or_insert_with(none);
         if own.present.has(place) {
@@ -141,7 +143,7 @@ impl BucketTables {
     }
 
     /// Takes a bucket's tables out of some of the slots. Returns the slots that had one, and the tables in their order.
-    pub(super) fn take(&mut self, db: u8, among: LaneSlots) -> (LaneSlots, Vec<SlotTable>) {
+    pub(super) fn take(&mut self, db: Database, among: LaneSlots) -> (LaneSlots, Vec<SlotTable>) {
         let Some(own) = self.of_db.get_mut(&db) else { return (LaneSlots::NONE, Vec::new()) };
         let slots = own.present.and(among);
         // A flush of the whole bucket hands on the list as it is: fresh pages for a new one would cost it milliseconds.

@@ -10,7 +10,7 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use ringmaster_ring::Slot;
+use ringmaster_ring::{Database, Slot};
 
 use super::hash::Seed;
 use super::table::Element;
@@ -237,7 +237,7 @@ impl Lane {
         found: &mut Vec<Movable>,
         seen: &mut Seen,
     ) {
-        let Some(entries) = self.entries(0, slot) else { return };
+        let Some(entries) = self.entries(Database::ZERO, slot) else { return };
         let entries = entries.iter().inspect(|entry| seen.add(entry, self.eviction));
         let movable = entries.filter(|entry| is_movable(entry, bytes_min) && !self.is_flushed(entry));
         found.extend(movable.map(|entry| {
@@ -253,7 +253,7 @@ impl Lane {
 
     /// Copies a value that was found, if it still could move.
     pub(crate) fn copy_movable(&self, Movable { slot, hash, .. }: Movable, bytes_min: usize) -> Option<Leaving> {
-        let entry = self.entries(0, slot)?.get(hash, |entry| entry.hash(self.seed) == hash);
+        let entry = self.entries(Database::ZERO, slot)?.get(hash, |entry| entry.hash(self.seed) == hash);
         let value = entry.filter(|entry| is_movable(entry, bytes_min))?.value();
         let digest = if value.kind() == Kind::String { 0 } else { value.digest() };
         Some(Leaving { slot, hash, payload: payload_of(value)?, kind: value.kind(), digest })
@@ -263,7 +263,7 @@ impl Lane {
     /// was.
     pub(crate) fn cool(&mut self, leaving: &Leaving, locator: Locator) -> Option<Entry> {
         let (seed, &Leaving { slot, hash, ref payload, kind, digest }) = (self.seed, leaving);
-        let entry = self.entries(0, slot)?.get(hash, |entry| entry.hash(seed) == hash)?;
+        let entry = self.entries(Database::ZERO, slot)?.get(hash, |entry| entry.hash(seed) == hash)?;
         let is_same = match entry.value() {
             value if value.kind() != kind || !is_movable(entry, 0) => false,
             ValueRef::String(bytes) => bytes == payload,
@@ -302,12 +302,13 @@ impl Lane {
 
     /// Whether an entry of this slot and hash names a place in the tier.
     pub(crate) fn names(&self, slot: Slot, hash: u64, locator: &Locator) -> bool {
-        self.entries(0, slot).is_some_and(|entries| entries.get(hash, |entry| lies_at(entry, locator)).is_some())
+        self.entries(Database::ZERO, slot)
+            .is_some_and(|entries| entries.get(hash, |entry| lies_at(entry, locator)).is_some())
     }
 
     /// The hash and the place of each entry of a slot whose value lies in this segment.
     pub(crate) fn cold_in(&self, slot: Slot, segment: &Segment) -> Vec<(u64, Locator)> {
-        let Some(entries) = self.entries(0, slot) else { return Vec::new() };
+        let Some(entries) = self.entries(Database::ZERO, slot) else { return Vec::new() };
         let located = entries.iter().filter_map(|entry| Some((entry, &entry.cold()?.locator)));
         let there = located.filter(|(_, locator)| locator.segment.serial == segment.serial);
         there.map(|(entry, locator)| (entry.hash(self.seed), locator.clone())).collect()

@@ -2,6 +2,8 @@
 //!
 //! Clients may change anything between two steps. What they add meanwhile may be missed, and is left to the next pass.
 
+use ringmaster_ring::Database;
+
 use super::buckets::is_bucket;
 use super::lane::table_of;
 use super::relocator::{Relocator, Resume};
@@ -17,10 +19,10 @@ pub struct DefragPass {
     relocator: Relocator,
     lane: usize,
     /// The table of the lane that is being visited: 0 or a bucket's database, and the place of its slot. None behind the last.
-    table: Option<(u8, usize)>,
+    table: Option<(Database, usize)>,
     hash: u64,
     /// The large values of the last segment, and how far the last of them has come.
-    large: Vec<(u8, Box<[u8]>)>,
+    large: Vec<(Database, Box<[u8]>)>,
     resume: Resume,
 }
 
@@ -29,7 +31,14 @@ impl DefragPass {
     #[must_use]
     pub fn new(pages: &SparsePages) -> Self {
         let relocator = Relocator::new(pages);
-        Self { relocator, lane: 0, table: Some((0, 0)), hash: 0, large: Vec::new(), resume: Resume::default() }
+        Self {
+            relocator,
+            lane: 0,
+            table: Some((Database::ZERO, 0)),
+            hash: 0,
+            large: Vec::new(),
+            resume: Resume::default(),
+        }
     }
 
     /// How many allocations it has moved since the last call.
@@ -44,7 +53,8 @@ impl DefragPass {
 
     /// Continues in the next lane.
     pub fn skip_lane(&mut self) {
-        (self.lane, self.table, self.hash, self.resume) = (self.lane + 1, Some((0, 0)), 0, Resume::default());
+        (self.lane, self.table, self.hash, self.resume) =
+            (self.lane + 1, Some((Database::ZERO, 0)), 0, Resume::default());
         self.large.clear();
     }
 }
@@ -71,7 +81,7 @@ impl Lane {
         }
     }
 
-    fn defragment_segment(&mut self, pass: &mut DefragPass, (db, place): (u8, usize)) {
+    fn defragment_segment(&mut self, pass: &mut DefragPass, (db, place): (Database, usize)) {
         let DefragPass { relocator, large, .. } = pass;
         if is_bucket(db) && (place, pass.hash) == (0, 0) {
             self.buckets.defragment(db, relocator);

@@ -2,6 +2,8 @@
 
 use std::fmt;
 
+use ringmaster_ring::Database;
+
 use super::block::{AREA_BYTES_MAX, Area, Block};
 use super::cold::Cold;
 use super::expiring_hash::ExpiringHash;
@@ -45,12 +47,12 @@ impl Element for Entry {
 }
 
 impl Entry {
-    pub(crate) fn new(db: u8, key: &[u8], value: Value) -> Self {
+    pub(crate) fn new(db: Database, key: &[u8], value: Value) -> Self {
         Self(Block::with_value(db, key, value, None))
     }
 
     /// An entry with a string.
-    pub(crate) fn string(db: u8, key: &[u8], string: &[u8], expires_at: Option<UnixMs>) -> Self {
+    pub(crate) fn string(db: Database, key: &[u8], string: &[u8], expires_at: Option<UnixMs>) -> Self {
         let expires = expires_at.map(stored);
         Self(if string.len() <= SHORT_BYTES_MAX {
             Block::with_area(db, key, Area::String, &[string], expires)
@@ -61,7 +63,7 @@ impl Entry {
 
     /// An entry with a string and an extension. `stamp` is kept if that has tags.
     pub(super) fn extended(
-        (db, key): (u8, &[u8]),
+        (db, key): (Database, &[u8]),
         string: &[u8],
         expires_at: Option<UnixMs>,
         extension: &Extension<'_>,
@@ -122,11 +124,11 @@ impl Entry {
         self.0.value()
     }
 
-    pub(crate) fn is(&self, db: u8, key: &[u8]) -> bool {
+    pub(crate) fn is(&self, db: Database, key: &[u8]) -> bool {
         self.0.key() == key && self.0.db() == db
     }
 
-    pub(crate) fn db(&self) -> u8 {
+    pub(crate) fn db(&self) -> Database {
         self.0.db()
     }
 
@@ -170,7 +172,7 @@ impl Entry {
     }
 
     /// An entry with a hash of one field.
-    pub(crate) fn with_field(db: u8, key: &[u8], seed: Seed, field: &[u8], value: &[u8]) -> Self {
+    pub(crate) fn with_field(db: Database, key: &[u8], seed: Seed, field: &[u8], value: &[u8]) -> Self {
         let mut entry = Self(Block::with_area(db, key, Area::Hash, &[&[0]], None));
         entry.set_field(seed, field, value);
         entry
@@ -324,19 +326,19 @@ impl Entry {
     }
 
     /// The same under another key.
-    pub(crate) fn renamed(mut self, db: u8, key: &[u8]) -> Self {
+    pub(crate) fn renamed(mut self, db: Database, key: &[u8]) -> Self {
         let expires = self.expires_at().map(stored);
         self.moved(db, key, expires)
     }
 
     /// Another allocation with what this one has, which is worth nothing then.
-    fn moved(&mut self, db: u8, key: &[u8], expires: Option<u64>) -> Self {
+    fn moved(&mut self, db: Database, key: &[u8], expires: Option<u64>) -> Self {
         let extension = self.0.extension().to_vec();
         self.moved_with(db, key, expires, &[&extension])
     }
 
     /// The same with an extension of these parts.
-    fn moved_with(&mut self, db: u8, key: &[u8], expires: Option<u64>, extension: &[&[u8]]) -> Self {
+    fn moved_with(&mut self, db: Database, key: &[u8], expires: Option<u64>, extension: &[&[u8]]) -> Self {
         Self(match self.0.area() {
             Some((area, bytes)) => Block::extended_area(db, key, area, &[bytes], expires, extension),
             None => {
@@ -493,8 +495,11 @@ impl Entry {
 
     pub(crate) fn digest(&self) -> u64 {
         let expires = self.0.expires();
-        let plain =
-            digest_of(0, &[&[self.db()], self.key(), &expires.to_le_bytes(), &self.value().digest().to_le_bytes()]);
+        let db: &[u8] = match self.db().encode() {
+            (first, None) => &[first],
+            (first, Some(second)) => &[first, second],
+        };
+        let plain = digest_of(0, &[db, self.key(), &expires.to_le_bytes(), &self.value().digest().to_le_bytes()]);
         match self.extension() {
             none if none.is_empty() => plain,
             some => digest_of(8, &[&plain.to_le_bytes(), some.head().bytes(), some.tags.as_flattened()]),

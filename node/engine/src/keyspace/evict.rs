@@ -2,6 +2,8 @@
 
 use std::cmp::Reverse;
 
+use ringmaster_ring::Database;
+
 use super::buckets::is_bucket;
 use super::entry::Entry;
 use super::usage::{Noted, QueueState, Usage};
@@ -52,13 +54,13 @@ impl Lane {
 
     /// How little the least used of a bucket's first few keys here is used, in a measure that all lanes share. The lane
     /// with the greatest result should evict. Between equals that is the one which was written to longest ago.
-    pub(crate) fn idleness(&self, db: u8, now: UnixMs, among: LaneSlots) -> Option<impl Ord + use<>> {
+    pub(crate) fn idleness(&self, db: Database, now: UnixMs, among: LaneSlots) -> Option<impl Ord + use<>> {
         let idleness = |entry: &Entry| match self.eviction.notes() {
             Noted::Time => entry.usage().idle_s(now).cast_signed().max(0),
             Noted::Frequency => -i32::from(entry.usage().frequency(now)),
             Noted::Queue => -i32::from(entry.usage().place().uses),
         };
-        let idlest = self.entries_with(db, among).take(SAMPLES).map(idleness).max()?;
+        let idlest = self.pool_entries(db, among).take(SAMPLES).map(idleness).max()?;
         Some((idlest, Reverse(self.last_seq)))
     }
 
@@ -66,16 +68,16 @@ impl Lane {
     /// none there. It is of the bucket that `db` names, or else of no bucket.
     pub(crate) fn find_victim(
         &mut self,
-        db: u8,
+        db: Database,
         now: UnixMs,
         among: LaneSlots,
         spared: Spared<'_, '_>,
-    ) -> Option<(u8, Box<[u8]>)> {
+    ) -> Option<(Database, Box<[u8]>)> {
         let policy = if is_bucket(db) { self.eviction.in_buckets() } else { self.eviction };
-        let has_volatile = || self.tables_with(db, among).any(|table| table.entries.tally > 0);
+        let has_volatile = || self.eviction_pool(db, among).any(|table| table.entries.tally > 0);
         if policy == Eviction::NoEviction
             || (policy.only_volatile() && !has_volatile())
-            || self.len_with(db, among) == 0
+            || self.pool_len(db, among) == 0
         {
             return None;
         }
@@ -84,7 +86,7 @@ impl Lane {
         }
         let mut rng = self.rng.clone();
         let may_go = |entry: &&Entry| policy.covers(entry) && !spared.has(entry);
-        let drawn = (0..DRAWS_MAX).filter_map(|_| self.sample(db, among, &mut rng)).filter(may_go).take(SAMPLES);
+        let drawn = (0..DRAWS_MAX).filter_map(|_| self.sample_pool(db, among, &mut rng)).filter(may_go).take(SAMPLES);
         // Least first: the one that was idle longest, used least, or expires soonest.
         let victim = drawn.min_by_key(|entry| match policy {
             Eviction::AllKeysLru | Eviction::VolatileLru => Reverse(u64::from(entry.usage().idle_s(now))),
@@ -95,7 +97,7 @@ impl Lane {
         // A lane may have cold values alone.
         let looks_max = if spared.cold { DRAWS_MAX } else { usize::MAX };
         // Where keys with an expiry are too rare to be drawn, the first that is met will do.
-        let victim = victim.or_else(|| self.entries_with(db, among).take(looks_max).find(may_go));
+        let victim = victim.or_else(|| self.pool_entries(db, among).take(looks_max).find(may_go));
         let victim = victim.map(|entry| (entry.db(), entry.key().into()));
         self.rng = rng;
         victim

@@ -4,6 +4,9 @@
 //! one comparison. A slot that may have some is swept in hash order, in as many calls as the budget makes of it.
 
 use std::collections::BTreeMap;
+use std::ops::Bound::{Excluded, Included, Unbounded};
+
+use ringmaster_ring::Database;
 
 use super::{Key, Lane, Seed, SlotTable};
 use crate::keyspace::ValueRef;
@@ -11,7 +14,7 @@ use crate::slots::LaneSlots;
 use crate::time::UnixMs;
 
 /// Keys by their databases and names.
-pub(crate) type Names = Vec<(u8, Box<[u8]>)>;
+pub(crate) type Names = Vec<(Database, Box<[u8]>)>;
 
 /// What a search found.
 #[derive(Debug, Default)]
@@ -29,20 +32,27 @@ impl Lane {
         if self.next_expiry > now {
             return Expired::default();
         }
+        // Databases take turns, or a large table would use up every budget before later ones.
+        let last = self.buckets.last_swept;
         let mut search =
             ExpirySearch { now, seed: self.seed, budget, sweeps: &mut self.sweeps, expired: Expired::default() };
         for (place, table) in self.slots.iter_mut().enumerate().filter(|(place, _)| among.has(*place)) {
-            search.look_at((0, place), table);
+            search.look_at((Database::ZERO, place), table);
         }
-        for (db, own) in self.buckets.of_db.iter_mut().filter(|(_, own)| own.next_expiry <= now) {
-            let mut earliest = UnixMs(u64::MAX);
-            for (place, table) in own.iter_mut() {
-                if among.has(place) {
-                    search.look_at((*db, place), table);
+        for databases in [(Excluded(last), Unbounded), (Unbounded, Included(last))] {
+            for (db, own) in self.buckets.of_db.range_mut(databases).filter(|(_, own)| own.next_expiry <= now) {
+                if *search.budget > 0 {
+                    self.buckets.last_swept = *db;
                 }
-                earliest = earliest.min(table.next_expiry);
+                let mut earliest = UnixMs(u64::MAX);
+                for (place, table) in own.iter_mut() {
+                    if among.has(place) {
+                        search.look_at((*db, place), table);
+                    }
+                    earliest = earliest.min(table.next_expiry);
+                }
+                own.next_expiry = earliest;
             }
-            own.next_expiry = earliest;
         }
         let expired = search.expired;
         self.next_expiry = self.earliest_expiry();
@@ -67,13 +77,13 @@ struct ExpirySearch<'a> {
     now: UnixMs,
     seed: Seed,
     budget: &'a mut usize,
-    sweeps: &'a mut BTreeMap<(u8, usize), (u64, UnixMs)>,
+    sweeps: &'a mut BTreeMap<(Database, usize), (u64, UnixMs)>,
     expired: Expired,
 }
 
 impl ExpirySearch<'_> {
     /// Goes on with the sweep of a table, if something there may have expired and the budget is not spent.
-    fn look_at(&mut self, sweep: (u8, usize), table: &mut SlotTable) {
+    fn look_at(&mut self, sweep: (Database, usize), table: &mut SlotTable) {
         let Self { now, seed, ref mut budget, ref mut sweeps, ref mut expired } = *self;
         if table.next_expiry > now || **budget == 0 {
             return;

@@ -1,5 +1,7 @@
 //! The keyed hash of every table: SipHash-1-3 (Aumasson and Bernstein), which a client that does not know the seed cannot make collide.
 
+use ringmaster_ring::Database;
+
 /// The seed of an engine's tables.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
 pub(crate) struct Seed(pub(crate) [u64; 2]);
@@ -11,9 +13,9 @@ impl Seed {
     }
 
     /// Where a key stands in hash order: the same name in two databases stands in two places.
-    pub(crate) fn hash_key(self, db: u8, key: &[u8]) -> u64 {
+    pub(crate) fn hash_key(self, db: Database, key: &[u8]) -> u64 {
         let [k0, k1] = self.0;
-        sip::<1, 3>([k0, k1 ^ u64::from(db)], key)
+        sip::<1, 3>([k0, k1 ^ u64::from(u16::from(db))], key)
     }
 }
 

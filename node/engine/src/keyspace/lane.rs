@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 
-use ringmaster_ring::{Seq, Slot};
+use ringmaster_ring::{Database, Seq, Slot};
 
 use super::buckets::{BucketTables, BucketTallies, is_bucket};
 use super::cold::{Cold, ColdCounts, ColdTally};
@@ -50,14 +50,14 @@ pub(crate) struct Lane {
     pub(super) next_expiry: UnixMs,
     /// Of tables (see [`sweep_of`]) whose search for expired keys is not at its end: how far it has come, and the earliest expiry that it
     /// left behind.
-    pub(super) sweeps: BTreeMap<(u8, usize), (u64, UnixMs)>,
+    pub(super) sweeps: BTreeMap<(Database, usize), (u64, UnixMs)>,
     pub(super) seed: Seed,
     pub(super) used_bytes: usize,
     pub(super) cold: ColdCounts,
     len: usize,
     pub(super) volatile: usize,
     /// How many keys each slot has of a database from 1 to 15, by the database and the slot's place here. Nearly always there are none.
-    pub(super) in_others: BTreeMap<(u8, usize), KeyCounts>,
+    pub(super) in_others: BTreeMap<(Database, usize), KeyCounts>,
     pub(super) watches: Watches,
 }
 
@@ -167,12 +167,12 @@ impl Lane {
     }
 
     /// Has a step of the way through a slot's table come nearer: see [`HashTable::prefetch`].
-    pub(crate) fn prefetch_place(&self, db: u8, slot: Slot, hash: u64, step: u8) -> bool {
+    pub(crate) fn prefetch_place(&self, db: Database, slot: Slot, hash: u64, step: u8) -> bool {
         self.entries(db, slot).is_some_and(|entries| entries.prefetch(hash, step))
     }
 
     /// The entry that a key most likely has. To find it reads no entry.
-    pub(crate) fn likely_entry(&self, db: u8, slot: Slot, hash: u64) -> Option<&Entry> {
+    pub(crate) fn likely_entry(&self, db: Database, slot: Slot, hash: u64) -> Option<&Entry> {
         self.entries(db, slot)?.get(hash, |_| true)
     }
 
@@ -339,7 +339,7 @@ impl Lane {
     }
 
     /// Takes out every key of one database, or of all, in some of the slots.
-    pub(crate) fn flush(&mut self, db: Option<u8>, among: LaneSlots, now: UnixMs) {
+    pub(crate) fn flush(&mut self, db: Option<Database>, among: LaneSlots, now: UnixMs) {
         self.waiting.touch_all(db);
         self.tokens.void_where(|of, slot| db.is_none_or(|db| db == of) && among.contains(slot));
         if !self.watches.is_empty() {
@@ -357,6 +357,7 @@ impl Lane {
         }
         match db {
             Some(db) if is_bucket(db) => self.take_bucket(db, among),
+            Some(db) if self.len_of_db(db, among) == 0 => {}
             Some(db) if self.len_of_db(db, LaneSlots::ALL) < self.len_with(db, LaneSlots::ALL) => {
                 let entries = self.tables_with(db, among).flat_map(|table| table.entries.iter());
                 let doomed: Vec<Box<[u8]>> = entries.filter(|e| e.db() == db).map(|entry| entry.key().into()).collect();
@@ -371,7 +372,7 @@ impl Lane {
     /// know any more whether it changes.
     pub(crate) fn empty(&mut self, among: LaneSlots) {
         self.tokens.void_where(|_, slot| among.contains(slot));
-        self.watches.tell_all(|_, bytes| match among.contains(Slot::of_key(bytes)) {
+        self.watches.tell_all(|db, bytes| match among.contains(db.slot_of(bytes)) {
             true => Fate::Changes,
             false => Fate::StaysAway,
         });
@@ -380,7 +381,7 @@ impl Lane {
 
     /// Takes whole slots out, in a time that does not depend on what they hold.
     fn take_tables(&mut self, among: LaneSlots) {
-        let buckets: Vec<u8> = self.buckets.of_db.keys().copied().collect();
+        let buckets: Vec<Database> = self.buckets.of_db.keys().copied().collect();
         buckets.into_iter().for_each(|db| self.take_bucket(db, among));
         self.take_shared(among);
     }
@@ -389,7 +390,7 @@ impl Lane {
         for place in among.places() {
             if let Some(table) = self.slots.get_mut(place).filter(|table| !table.entries.is_empty()).map(std::mem::take)
             {
-                self.discount(sweep_of(0, place), &table);
+                self.discount(sweep_of(Database::ZERO, place), &table);
                 self.cold.remove_all(place);
                 self.garbage.take_in(table);
             }
@@ -398,14 +399,14 @@ impl Lane {
         self.next_expiry = self.earliest_expiry();
     }
 
-    fn take_bucket(&mut self, db: u8, among: LaneSlots) {
+    fn take_bucket(&mut self, db: Database, among: LaneSlots) {
         let (slots, tables) = self.buckets.take(db, among);
         slots.places().zip(&tables).for_each(|(place, table)| self.discount((db, place), table));
         self.garbage.take_in_all(tables);
     }
 
     /// Keeps the accounts for a table that was taken out.
-    fn discount(&mut self, sweep: (u8, usize), table: &SlotTable) {
+    fn discount(&mut self, sweep: (Database, usize), table: &SlotTable) {
         self.used_bytes -= table.used_bytes;
         self.len -= table.entries.len();
         self.volatile -= table.entries.tally as usize;
@@ -497,7 +498,7 @@ impl Lane {
                     Noted::Queue => self.queues.enter(key.hash),
                 });
                 self.len += 1;
-                if key.db != 0 && !is_bucket(key.db) {
+                if key.db != Database::ZERO && !is_bucket(key.db) {
                     let counts = self.in_others.entry((key.db, place)).or_default();
                     counts.keys += 1;
                     counts.volatile += usize::from(entry.expires_at().is_some());
@@ -515,7 +516,7 @@ impl Lane {
         if expires_at.is_some() != was_volatile {
             self.volatile = self.volatile + usize::from(expires_at.is_some()) - usize::from(was_volatile);
             table.entries.tally = table.entries.tally + u32::from(expires_at.is_some()) - u32::from(was_volatile);
-            if key.db != 0
+            if key.db != Database::ZERO
                 && before_bytes > 0
                 && let Some(counts) = self.in_others.get_mut(&(key.db, place))
             {
@@ -623,7 +624,7 @@ impl Lane {
             if is_last {
                 self.take_bucket(key.db, LaneSlots::NONE.with(place));
             }
-        } else if key.db != 0
+        } else if key.db != Database::ZERO
             && let Some(counts) = self.in_others.get_mut(&(key.db, place))
         {
             counts.keys -= 1;
@@ -657,8 +658,8 @@ pub(super) fn table_of<'l>(
 }
 
 /// Names a table: its bucket's database, or 0 for one that is shared, and its slot's place in the lane.
-fn sweep_of(db: u8, place: usize) -> (u8, usize) {
-    (if is_bucket(db) { db } else { 0 }, place)
+fn sweep_of(db: Database, place: usize) -> (Database, usize) {
+    (if is_bucket(db) { db } else { Database::ZERO }, place)
 }
 
 /// Whether somebody who waits for a key may have to hear of a change: what consumers do about entries that they have brings nothing.

@@ -65,7 +65,7 @@ pub(crate) use tokens::{TOKEN_KEY_BYTES, TokenCounts, Tokens};
 pub(crate) use usage::{Noted, Usage};
 pub(crate) use value::{Kind, Value, ValueRef};
 
-use ringmaster_ring::{SLOT_COUNT, Slot};
+use ringmaster_ring::{Database, SLOT_COUNT, Slot};
 
 /// No string is longer, whatever a command or a payload says.
 pub(crate) const STRING_BYTES_MAX: usize = 512 << 20;
@@ -82,20 +82,20 @@ pub(crate) fn lane_of(slot: Slot) -> usize {
 /// A key with what is worked out from it once.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Key<'a> {
-    pub(crate) db: u8,
+    pub(crate) db: Database,
     pub(crate) slot: Slot,
     pub(crate) hash: u64,
     pub(crate) bytes: &'a [u8],
 }
 
 impl<'a> Key<'a> {
-    pub(crate) fn new(seed: Seed, db: u8, bytes: &'a [u8]) -> Self {
-        Self::in_slot(seed, db, Slot::of_key(bytes), bytes)
+    pub(crate) fn new(seed: Seed, db: Database, bytes: &'a [u8]) -> Self {
+        Self::in_slot(seed, db, db.slot_of(bytes), bytes)
     }
 
     /// The same for a key whose slot is known.
-    pub(crate) fn in_slot(seed: Seed, db: u8, slot: Slot, bytes: &'a [u8]) -> Self {
-        debug_assert_eq!(slot, Slot::of_key(bytes), "a key in another slot");
+    pub(crate) fn in_slot(seed: Seed, db: Database, slot: Slot, bytes: &'a [u8]) -> Self {
+        debug_assert_eq!(slot, db.slot_of(bytes), "a key in another slot");
         Self { db, slot, hash: seed.hash_key(db, bytes), bytes }
     }
 }

@@ -8,6 +8,8 @@
 //! that are drawn stands for the end of a queue. So the policy costs no memory but the names, no work when a key is read but for its first
 //! uses, and hits about as often as with real queues: `bench/run eviction` compares it.
 
+use ringmaster_ring::Database;
+
 use super::entry::Entry;
 use super::evict::DRAWS_MAX;
 use super::usage::{QueueState, Usage};
@@ -74,7 +76,12 @@ fn name_of(hash: u64) -> u16 {
 
 impl Lane {
     /// The key of some of the slots that leaves next, other than `spared`.
-    pub(super) fn find_unused(&mut self, db: u8, among: LaneSlots, spared: Spared<'_, '_>) -> Option<(u8, Box<[u8]>)> {
+    pub(super) fn find_unused(
+        &mut self,
+        db: Database,
+        among: LaneSlots,
+        spared: Spared<'_, '_>,
+    ) -> Option<(Database, Box<[u8]>)> {
         let mut rng = self.rng.clone();
         let small_max = u32::try_from(self.len()).unwrap_or(u32::MAX) / SMALL_DIVISOR;
         let mut found = None;
@@ -87,7 +94,8 @@ impl Lane {
                 (!place.is_main && age > small_max, place.is_main, age)
             };
             let may_go = |entry: &&Entry| !spared.has(entry);
-            let drawn = (0..DRAWS_MAX).filter_map(|_| self.sample(db, among, &mut rng)).filter(may_go).take(SAMPLES);
+            let drawn =
+                (0..DRAWS_MAX).filter_map(|_| self.sample_pool(db, among, &mut rng)).filter(may_go).take(SAMPLES);
             let Some(oldest) = drawn.max_by_key(rank) else { break };
             let (db, bytes, place) = (oldest.db(), Box::<[u8]>::from(oldest.key()), oldest.usage().place());
             let key = Key::new(self.seed, db, &bytes);

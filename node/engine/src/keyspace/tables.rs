@@ -1,6 +1,6 @@
 //! Finding and counting the tables of a lane: those that databases 0 to 15 share, and those of buckets.
 
-use ringmaster_ring::Slot;
+use ringmaster_ring::{DATABASES, Database, Slot};
 
 use super::buckets::is_bucket;
 use super::hash::Rng;
@@ -24,13 +24,13 @@ pub(super) struct KeyCounts {
 impl Lane {
     /// The table in which a database has the keys of a slot.
     #[inline]
-    pub(crate) fn entries(&self, db: u8, slot: Slot) -> Option<&HashTable<Entry>> {
+    pub(crate) fn entries(&self, db: Database, slot: Slot) -> Option<&HashTable<Entry>> {
         let table = if is_bucket(db) { self.buckets.table(db, place_of(slot)) } else { self.slots.get(place_of(slot)) };
         table.map(|table| &table.entries)
     }
 
     /// The entries of the tables in which a database has its keys, in some of the slots. Those that are flushed are left out.
-    pub(crate) fn entries_with(&self, db: u8, among: LaneSlots) -> impl Iterator<Item = &Entry> {
+    pub(crate) fn entries_with(&self, db: Database, among: LaneSlots) -> impl Iterator<Item = &Entry> {
         let entries = self.tables_with(db, among).flat_map(|table| table.entries.iter());
         entries.filter(|entry| !self.flushed_tags.ends(entry))
     }
@@ -69,29 +69,29 @@ impl Lane {
     }
 
     /// How many keys of one database some of the slots have.
-    pub(crate) fn len_of_db(&self, db: u8, among: LaneSlots) -> usize {
+    pub(crate) fn len_of_db(&self, db: Database, among: LaneSlots) -> usize {
         let sum = |from, to| self.counts_of_others(from, to, among).map(|counts| counts.keys).sum::<usize>();
-        match db {
-            0 => self.len_with(0, among) - sum(1, u8::MAX),
+        match db.account() {
+            0 => self.len_with(Database::ZERO, among) - sum(1, DATABASES - 1),
             _ if is_bucket(db) => self.len_with(db, among),
-            _ => sum(db, db),
+            _ => sum(db.number(), db.number()),
         }
     }
 
     /// How many of these keys have an expiry.
-    pub(crate) fn volatile_of_db(&self, db: u8, among: LaneSlots) -> usize {
+    pub(crate) fn volatile_of_db(&self, db: Database, among: LaneSlots) -> usize {
         let sum = |from, to| self.counts_of_others(from, to, among).map(|counts| counts.volatile).sum::<usize>();
         let in_tables = || self.tables_with(db, among).map(|table| table.entries.tally as usize).sum::<usize>();
-        match db {
-            0 if self.buckets.of_db.is_empty() => self.volatile(among) - sum(1, u8::MAX),
-            0 => in_tables() - sum(1, u8::MAX),
+        match db.account() {
+            0 if self.buckets.of_db.is_empty() => self.volatile(among) - sum(1, DATABASES - 1),
+            0 => in_tables() - sum(1, DATABASES - 1),
             _ if is_bucket(db) => in_tables(),
-            _ => sum(db, db),
+            _ => sum(db.number(), db.number()),
         }
     }
 
     /// The expiries of a database among the first `count` entries of its tables. They are in hash order, so these are as good as any.
-    pub(crate) fn some_expiries(&self, db: u8, among: LaneSlots, count: usize) -> impl Iterator<Item = UnixMs> {
+    pub(crate) fn some_expiries(&self, db: Database, among: LaneSlots, count: usize) -> impl Iterator<Item = UnixMs> {
         let tables = self.tables_with(db, among).filter(|table| table.entries.tally > 0);
         let entries = tables.flat_map(|table| table.entries.iter()).take(count);
         entries.filter(move |entry| entry.db() == db).filter_map(Entry::expires_at)
@@ -99,12 +99,12 @@ impl Lane {
 
     /// The counts of some of the slots in the databases `from` to `to`, which share their tables with database 0.
     fn counts_of_others(&self, from: u8, to: u8, among: LaneSlots) -> impl Iterator<Item = &KeyCounts> {
-        let counts = self.in_others.range((from, 0)..=(to, SLOTS_PER_LANE));
+        let counts = self.in_others.range((Database::from_byte(from), 0)..=(Database::from_byte(to), SLOTS_PER_LANE));
         counts.filter(move |((_, place), _)| among.has(*place)).map(|(_, counts)| counts)
     }
 
     /// How many keys the tables of a database have in some of the slots.
-    pub(super) fn len_with(&self, db: u8, among: LaneSlots) -> usize {
+    pub(super) fn len_with(&self, db: Database, among: LaneSlots) -> usize {
         if !is_bucket(db) && self.buckets.of_db.is_empty() {
             return self.len_among(among);
         }
@@ -112,25 +112,41 @@ impl Lane {
     }
 
     /// Any entry of the tables of a database in some of the slots, each about as likely as any other.
-    pub(crate) fn sample(&self, db: u8, among: LaneSlots, rng: &mut Rng) -> Option<&Entry> {
-        let mut rank = rng.below(self.len_with(db, among));
-        for table in self.tables_with(db, among) {
-            if rank < table.entries.len() {
-                return table.entries.sample(rng);
-            }
-            rank -= table.entries.len();
-        }
-        None
+    pub(crate) fn sample(&self, db: Database, among: LaneSlots, rng: &mut Rng) -> Option<&Entry> {
+        sample_of(self.tables_with(db, among), self.len_with(db, among), rng)
     }
 
-    pub(super) fn tables_with(&self, db: u8, among: LaneSlots) -> impl Iterator<Item = &SlotTable> {
+    /// The tables whose keys compete for memory with those of a database: all of its bucket, or all outside buckets.
+    pub(super) fn eviction_pool(&self, db: Database, among: LaneSlots) -> impl Iterator<Item = &SlotTable> {
+        let shared = if is_bucket(db) { LaneSlots::NONE } else { among };
+        let own = self.buckets.of_db.range(db.sibling_range()).flat_map(move |(_, own)| own.among(among));
+        shared.places().filter_map(|place| self.slots.get(place)).chain(own)
+    }
+
+    pub(super) fn pool_len(&self, db: Database, among: LaneSlots) -> usize {
+        if !is_bucket(db) {
+            return self.len_with(db, among);
+        }
+        self.eviction_pool(db, among).map(|table| table.entries.len()).sum()
+    }
+
+    /// The entries of an eviction pool that are not flushed.
+    pub(super) fn pool_entries(&self, db: Database, among: LaneSlots) -> impl Iterator<Item = &Entry> {
+        self.eviction_pool(db, among).flat_map(|table| table.entries.iter()).filter(|entry| !self.is_flushed(entry))
+    }
+
+    pub(super) fn sample_pool(&self, db: Database, among: LaneSlots, rng: &mut Rng) -> Option<&Entry> {
+        sample_of(self.eviction_pool(db, among), self.pool_len(db, among), rng)
+    }
+
+    pub(super) fn tables_with(&self, db: Database, among: LaneSlots) -> impl Iterator<Item = &SlotTable> {
         let shared = if is_bucket(db) { LaneSlots::NONE } else { among };
         let own = self.buckets.of_db.get(&db).into_iter().flat_map(move |own| own.among(among));
         shared.places().filter_map(|place| self.slots.get(place)).chain(own)
     }
 
     fn tables(&self, among: LaneSlots) -> impl Iterator<Item = &SlotTable> {
-        self.tables_with(0, among).chain(self.buckets.among(among))
+        self.tables_with(Database::ZERO, among).chain(self.buckets.among(among))
     }
 
     /// No key of this lane expires before.
@@ -138,4 +154,16 @@ impl Lane {
         let of_buckets = self.buckets.of_db.values().map(|own| own.next_expiry);
         self.slots.iter().map(|table| table.next_expiry).chain(of_buckets).min().unwrap_or(UnixMs(u64::MAX))
     }
+}
+
+/// A random entry of tables that hold `len` entries in all.
+fn sample_of<'l>(tables: impl Iterator<Item = &'l SlotTable>, len: usize, rng: &mut Rng) -> Option<&'l Entry> {
+    let mut rank = rng.below(len);
+    for table in tables {
+        if rank < table.entries.len() {
+            return table.entries.sample(rng);
+        }
+        rank -= table.entries.len();
+    }
+    None
 }

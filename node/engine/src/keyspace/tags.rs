@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard};
 
-use ringmaster_ring::{Slot, SlotRange};
+use ringmaster_ring::{Database, Slot, SlotRange};
 
 use super::extension::Tag;
 use super::watches::Fate;
@@ -31,12 +31,13 @@ pub(crate) struct FlushedTags {
 struct Kept {
     numbers: BTreeMap<TagName, u64>,
     by_age: BTreeMap<u64, TagName>,
+    /// By [`Database::account`].
     of_db: BTreeMap<u8, OfDatabase>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct TagName {
-    db: u8,
+    db: Database,
     tag: Tag,
     first: Slot,
     last: Slot,
@@ -63,12 +64,12 @@ impl FlushedTags {
         self.newest.load(Ordering::Acquire)
     }
 
-    pub(crate) fn note(&self, db: u8, tag: Tag, SlotRange { first, last }: SlotRange) {
+    pub(crate) fn note(&self, db: Database, tag: Tag, SlotRange { first, last }: SlotRange) {
         let mut kept = self.kept.write().unwrap_or_else(PoisonError::into_inner);
         let (name, number) = (TagName { db, tag, first, last }, self.counter.fetch_add(1, Ordering::Relaxed) + 1);
         match kept.numbers.insert(name, number) {
             Some(former) => drop(kept.by_age.remove(&former)),
-            None => kept.of_db.entry(db).or_default().kept += 1,
+            None => kept.of_db.entry(db.account()).or_default().kept += 1,
         }
         kept.by_age.insert(number, name);
         self.newest.store(number, Ordering::Release);
@@ -85,7 +86,7 @@ impl FlushedTags {
         let (extension, stamp) = entry.stamped_extension();
         !extension.tags.is_empty()
             && stamp < self.newest()
-            && self.read().has_since(stamp, entry.db(), extension.tags, || Slot::of_key(entry.key()))
+            && self.read().has_since(stamp, entry.db(), extension.tags, || entry.db().slot_of(entry.key()))
     }
 
     /// Whether one of these tags may have been flushed after the token of this number was given for a key.
@@ -94,7 +95,7 @@ impl FlushedTags {
             return false;
         }
         let kept = self.read();
-        kept.of_db.get(&key.db).is_some_and(|of| of.forgotten > number)
+        kept.of_db.get(&key.db.account()).is_some_and(|of| of.forgotten > number)
             || kept.has_since(number, key.db, tags, || key.slot)
     }
 
@@ -103,8 +104,8 @@ impl FlushedTags {
         self.read().numbers.len()
     }
 
-    pub(crate) fn len_of_db(&self, db: u8) -> usize {
-        self.read().of_db.get(&db).map_or(0, |of| of.kept)
+    pub(crate) fn len_of_db(&self, db: Database) -> usize {
+        self.read().of_db.get(&db.account()).map_or(0, |of| of.kept)
     }
 
     /// Forgets at most `count` flushes up to this number. The caller has freed the entries that they ended.
@@ -114,7 +115,7 @@ impl FlushedTags {
             let Some(oldest) = kept.by_age.first_entry().filter(|oldest| *oldest.key() <= number) else { break };
             let (forgotten, name) = oldest.remove_entry();
             kept.numbers.remove(&name);
-            let of = kept.of_db.entry(name.db).or_default();
+            let of = kept.of_db.entry(name.db.account()).or_default();
             *of = OfDatabase { kept: of.kept - 1, forgotten };
         }
     }
@@ -125,7 +126,7 @@ impl FlushedTags {
 }
 
 impl Kept {
-    fn has_since(&self, since: u64, db: u8, tags: &[Tag], slot: impl Fn() -> Slot) -> bool {
+    fn has_since(&self, since: u64, db: Database, tags: &[Tag], slot: impl Fn() -> Slot) -> bool {
         tags.iter().any(|&tag| {
             let at = |slot| TagName { db, tag, first: slot, last: slot };
             let mut flushes = self.numbers.range(at(Slot::FIRST)..=at(Slot::LAST));
@@ -136,7 +137,7 @@ impl Kept {
 
 impl Lane {
     /// Tells those who watch keys with a tag that these change. To be called before the flush is noted.
-    pub(crate) fn signal_flush(&mut self, db: u8, tag: Tag, slots: SlotRange) {
+    pub(crate) fn signal_flush(&mut self, db: Database, tag: Tag, slots: SlotRange) {
         if self.watches.is_empty() {
             return;
         }

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 
-use ringmaster_ring::Slot;
+use ringmaster_ring::{Database, Slot};
 
 use super::{Key, LANE_COUNT};
 use crate::time::UnixMs;
@@ -19,7 +19,7 @@ pub(crate) const TOKEN_KEY_BYTES: usize = 160;
 #[derive(Debug, Default)]
 pub(crate) struct Tokens {
     of_key: BTreeMap<Name, Given>,
-    /// The same keys by their database and the number of their last token.
+    /// The same keys by their [`Database::account`] and the number of their last token.
     by_age: BTreeMap<(u8, u64), Name>,
     /// The tenure in which these tokens were given.
     tenure: u64,
@@ -45,18 +45,18 @@ impl TokenCounts {
         self.total.load(Ordering::Relaxed)
     }
 
-    fn of(&self, db: u8) -> usize {
-        self.of_db.get(usize::from(db)).map_or(0, |count| count.load(Ordering::Relaxed))
+    fn of(&self, db: Database) -> usize {
+        self.of_db.get(usize::from(db.account())).map_or(0, |count| count.load(Ordering::Relaxed))
     }
 
-    fn add(&self, db: u8) {
-        for count in self.of_db.get(usize::from(db)).into_iter().chain([&self.total]) {
+    fn add(&self, db: Database) {
+        for count in self.of_db.get(usize::from(db.account())).into_iter().chain([&self.total]) {
             count.fetch_add(1, Ordering::Relaxed);
         }
     }
 
-    fn subtract(&self, db: u8) {
-        for count in self.of_db.get(usize::from(db)).into_iter().chain([&self.total]) {
+    fn subtract(&self, db: Database) {
+        for count in self.of_db.get(usize::from(db.account())).into_iter().chain([&self.total]) {
             count.fetch_sub(1, Ordering::Relaxed);
         }
     }
@@ -66,7 +66,7 @@ impl TokenCounts {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct Name {
     hash: u64,
-    db: u8,
+    db: Database,
     slot: Slot,
 }
 
@@ -124,10 +124,11 @@ impl Tokens {
     }
 
     /// Forgets the oldest key of the database that has the most tokens, but none of a database that has fewer than `db`.
-    fn push_out_for(&mut self, db: u8) {
+    fn push_out_for(&mut self, db: Database) {
         let own = self.counts.of(db);
         let counted = self.oldest_of_each().map(|(_, name)| (self.counts.of(name.db), name));
-        if let Some((_, name)) = counted.filter(|(count, name)| name.db == db || *count > own).max() {
+        if let Some((_, name)) = counted.filter(|(count, name)| name.db.account() == db.account() || *count > own).max()
+        {
             self.remove(name);
         }
     }
@@ -143,7 +144,7 @@ impl Tokens {
     }
 
     /// Voids the tokens of keys by their database and slot.
-    pub(crate) fn void_where(&mut self, is_meant: impl Fn(u8, Slot) -> bool) {
+    pub(crate) fn void_where(&mut self, is_meant: impl Fn(Database, Slot) -> bool) {
         self.by_age.retain(|_, name| !is_meant(name.db, name.slot));
         self.of_key.retain(|name, _| {
             let is_void = is_meant(name.db, name.slot);
@@ -161,7 +162,7 @@ impl Tokens {
             if self.of_key.get(&oldest).is_some_and(|given| given.held_until < instant) {
                 self.remove(oldest);
             } else {
-                db = oldest.db.checked_add(1);
+                db = oldest.db.account().checked_add(1);
             }
         }
     }
@@ -186,7 +187,7 @@ impl Tokens {
     }
 
     pub(crate) fn put_back(&mut self, key: &Key<'_>, given: Given) {
-        self.by_age.insert((key.db, given.last), Name::of(key));
+        self.by_age.insert((key.db.account(), given.last), Name::of(key));
         self.of_key.insert(Name::of(key), given);
         self.counts.add(key.db);
     }
@@ -197,13 +198,13 @@ impl Tokens {
     }
 
     fn oldest_of_each(&self) -> impl Iterator<Item = (u64, Name)> {
-        std::iter::successors(self.oldest_from(0), |(_, name)| self.oldest_from(name.db.checked_add(1)?))
+        std::iter::successors(self.oldest_from(0), |(_, name)| self.oldest_from(name.db.account().checked_add(1)?))
     }
 
     #[inline(never)]
     fn remove(&mut self, name: Name) -> Option<Given> {
         let given = self.of_key.remove(&name)?;
-        self.by_age.remove(&(name.db, given.last));
+        self.by_age.remove(&(name.db.account(), given.last));
         self.counts.subtract(name.db);
         Some(given)
     }

@@ -3,11 +3,13 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
+use ringmaster_ring::Database;
+
 use super::Key;
 use crate::engine::Waiter;
 
 /// A database and a key in it.
-type DbKey = (u8, Box<[u8]>);
+type DbKey = (Database, Box<[u8]>);
 
 /// Empty nearly always: then a write pays one look at that for it.
 #[derive(Debug, Default)]
@@ -52,7 +54,7 @@ impl BlockedQueues {
         self.queues.iter().filter(|(_, queue)| queue.iter().any(|waiter| waiter.awaits_refill())).map(|(name, _)| name)
     }
 
-    pub(crate) fn remove(&mut self, db: u8, key: &[u8], waiter: &Waiter) {
+    pub(crate) fn remove(&mut self, db: Database, key: &[u8], waiter: &Waiter) {
         if self.queues.is_empty() {
             return;
         }
@@ -73,7 +75,7 @@ impl BlockedQueues {
     }
 
     /// All keys of one database were changed, or of all.
-    pub(crate) fn touch_all(&mut self, db: Option<u8>) {
+    pub(crate) fn touch_all(&mut self, db: Option<Database>) {
         let all = self.queues.keys().filter(|(of, _)| db.is_none_or(|db| db == *of));
         let new: Vec<DbKey> = all.filter(|name| !self.touched.contains(name)).cloned().collect();
         self.touched.extend(new);

@@ -4,13 +4,15 @@ use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
 
+use ringmaster_ring::Database;
+
 use super::{Entry, Key};
 use crate::time::UnixMs;
 
 /// Empty nearly always: then a write pays one look at that for it.
 #[derive(Debug, Default)]
 pub(crate) struct Watches {
-    of_key: BTreeMap<(u8, Box<[u8]>), Vec<Watcher>>,
+    of_key: BTreeMap<(Database, Box<[u8]>), Vec<Watcher>>,
     /// What was added since those were last taken out that nobody watches any more, and what stayed then.
     added_bytes: usize,
     kept_bytes: usize,
@@ -76,7 +78,7 @@ impl Watches {
     }
 
     /// Tells those who watch any key what becomes of it, by its database and its bytes.
-    pub(super) fn tell_all(&mut self, fate: impl Fn(u8, &[u8]) -> Fate) {
+    pub(super) fn tell_all(&mut self, fate: impl Fn(Database, &[u8]) -> Fate) {
         self.of_key.retain(|(db, bytes), watchers| !tell(watchers, fate(*db, bytes)));
     }
 }

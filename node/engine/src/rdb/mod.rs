@@ -169,6 +169,8 @@ fn crc64(bytes: &[u8]) -> u64 {
 
 #[cfg(test)]
 mod tests {
+    use ringmaster_ring::Database;
+
     use super::*;
     use crate::record::{Effect, RecordWriter, effects};
     use proptest::prelude::*;
@@ -185,7 +187,9 @@ mod tests {
         let crc = crc64(&payload);
         payload.extend_from_slice(&crc.to_le_bytes());
         let mut writer = RecordWriter::default();
-        restore(&payload, 1 << 20, 1 << 10, &mut |change| writer.push(&Effect::Keyed { db: 0, key: b"", change }))?;
+        restore(&payload, 1 << 20, 1 << 10, &mut |change| {
+            writer.push(&Effect::Keyed { db: Database::ZERO, key: b"", change })
+        })?;
         Ok(effects(writer.content())
             .map(|effect| match effect.unwrap() {
                 Effect::Keyed { change: Change::Put { value, .. }, .. } => format!("put {}", value.escape_ascii()),

@@ -1,6 +1,6 @@
 //! Numbers, texts and frames as bytes.
 
-use ringmaster_ring::{Slot, SlotRange};
+use ringmaster_ring::{Database, Slot, SlotRange};
 
 /// Room in front of any content for its length.
 pub(super) const FRAME_BYTES_MAX: usize = 10;
@@ -52,6 +52,22 @@ pub(super) fn take_range(rest: &mut &[u8]) -> Option<SlotRange> {
     let mut take_slot = || Slot::new(take_varint(rest)?.try_into().ok()?);
     let (first, last) = (take_slot()?, take_slot()?);
     (first <= last).then_some(SlotRange { first, last })
+}
+
+#[inline]
+pub(super) fn write_operation(op: u8, db: Database, out: &mut Vec<u8>) {
+    match db.encode() {
+        (first, None) => out.extend_from_slice(&[op, first]),
+        (first, Some(second)) => out.extend_from_slice(&[op, first, second]),
+    }
+}
+
+/// `None` also for bytes that encode no database.
+#[inline]
+pub(super) fn take_database(rest: &mut &[u8]) -> Option<Database> {
+    let first = take_u8(rest)?;
+    let second = if Database::has_second_byte(first) { Some(take_u8(rest)?) } else { None };
+    Database::decode(first, second).checked()
 }
 
 pub(crate) fn take_u8(rest: &mut &[u8]) -> Option<u8> {

@@ -3,9 +3,9 @@
 use std::cell::Cell;
 
 use bytes::Bytes;
-use ringmaster_ring::{Position, RingEpoch};
+use ringmaster_ring::{Database, Position, RingEpoch};
 
-use super::encoding::{FRAME_BYTES_MAX, varint, write_bytes, write_range, write_varint};
+use super::encoding::{FRAME_BYTES_MAX, varint, write_bytes, write_operation, write_range, write_varint};
 use super::{Change, Effect, Effects, SAME_KEY, VERSION, op};
 use crate::engine::Import;
 use crate::keyspace::Extension;
@@ -25,7 +25,7 @@ pub(crate) struct RecordWriter {
     /// Room for the frame, and then the content. Empty as long as there is no content.
     bytes: Vec<u8>,
     /// The database of the last change's key, and where in `bytes` that key is.
-    last_key: Option<(u8, std::ops::Range<usize>)>,
+    last_key: Option<(Database, std::ops::Range<usize>)>,
 }
 
 impl RecordWriter {
@@ -52,7 +52,7 @@ impl RecordWriter {
     pub(crate) fn changes_of_last_key<'a>(
         &'a self,
         start: usize,
-        db: u8,
+        db: Database,
         key: &'a [u8],
     ) -> impl Iterator<Item = Change<'a>> {
         // This skips the room for the frame, and the version.
@@ -91,7 +91,7 @@ impl RecordWriter {
     pub(crate) fn push(&mut self, effect: &Effect<'_>) {
         self.begin();
         match *effect {
-            Effect::Flush { db: Some(db) } => self.bytes.extend_from_slice(&[op::FLUSH_DB, db]),
+            Effect::Flush { db: Some(db) } => write_operation(op::FLUSH_DB, db, &mut self.bytes),
             Effect::Flush { db: None } => self.bytes.push(op::FLUSH_ALL),
             Effect::Script { body, stays } => {
                 self.bytes.push(if stays { op::SCRIPT_THAT_STAYS } else { op::SCRIPT });
@@ -104,7 +104,7 @@ impl RecordWriter {
             }
             Effect::FlushSlots { db, slots } => {
                 self.bytes.push(op::FLUSH_SLOTS);
-                write_varint(db.map_or(0, |db| u64::from(db) + 1), &mut self.bytes);
+                write_varint(db.map_or(0, |db| u64::from(u16::from(db)) + 1), &mut self.bytes);
                 write_range(&slots, &mut self.bytes);
             }
             Effect::EmptySlots { slots } => {
@@ -123,7 +123,7 @@ impl RecordWriter {
                 write_varint(ring, &mut self.bytes);
             }
             Effect::FlushTag { db, tag, slots } => {
-                self.bytes.extend_from_slice(&[op::FLUSH_TAG, db]);
+                write_operation(op::FLUSH_TAG, db, &mut self.bytes);
                 self.bytes.extend_from_slice(&tag);
                 write_range(&slots, &mut self.bytes);
             }
@@ -176,7 +176,7 @@ impl RecordWriter {
 
     /// Writes an operation and its key, unless that is the key of the operation before.
     #[inline]
-    fn push_head(&mut self, op: u8, db: u8, key: &[u8]) {
+    fn push_head(&mut self, op: u8, db: Database, key: &[u8]) {
         let same = self
             .last_key
             .as_ref()
@@ -185,13 +185,13 @@ impl RecordWriter {
         if same {
             out.push(op | SAME_KEY);
         } else {
-            out.extend_from_slice(&[op, db]);
+            write_operation(op, db, out);
             write_bytes(key, out);
             self.last_key = Some((db, out.len() - key.len()..out.len()));
         }
     }
 
-    fn push_change(&mut self, db: u8, key: &[u8], change: &Change<'_>) {
+    fn push_change(&mut self, db: Database, key: &[u8], change: &Change<'_>) {
         let op = match change {
             Change::Put { expires_at: None, .. } => op::PUT,
             Change::Put { expires_at: Some(_), .. } => op::PUT_EXPIRING,

@@ -4,6 +4,7 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use bytes::Bytes;
+use ringmaster_ring::Database;
 
 use super::{WalkError, Walked};
 use crate::engine::{Engine, Fetches, Unreadable};
@@ -14,7 +15,7 @@ use crate::time::UnixMs;
 /// A cold entry as it was when its chunk was begun.
 #[derive(Debug)]
 pub(super) struct ColdEntry {
-    db: u8,
+    db: Database,
     key: Box<[u8]>,
     kind: Kind,
     expires_at: Option<UnixMs>,

@@ -9,7 +9,7 @@ use ringmaster_engine::{
     Access, Ctx, Cursor, Engine, EngineConfig, Executed, Parsed, Protocol, ReplyBuf, RequestParser, UnixMs, lookup,
     tag_of,
 };
-use ringmaster_ring::{FeatureLevel, Slot, SlotRange};
+use ringmaster_ring::{Database, FeatureLevel, Slot, SlotRange};
 
 pub const NOW: UnixMs = UnixMs(1_700_000_000_000);
 
@@ -42,8 +42,12 @@ pub fn execute_raw(engine: &Engine, args: &[Vec<u8>], now: UnixMs, protocol: Pro
     let args: Vec<&[u8]> = args.iter().map(Vec::as_slice).collect();
     let spec = lookup(args[0]).unwrap_or_else(|| panic!("no command {}", args[0].escape_ascii()));
     let mut reply = ReplyBuf::new(protocol);
-    let executed =
-        engine.execute(spec, &args, &Ctx { now, db: 0, touches: true, permit: &|_| true, fetches: None }, &mut reply);
+    let executed = engine.execute(
+        spec,
+        &args,
+        &Ctx { now, db: Database::ZERO, touches: true, permit: &|_| true, fetches: None },
+        &mut reply,
+    );
     (executed, reply.take())
 }
 
@@ -55,8 +59,12 @@ pub fn run(engine: &Engine, line: &str) -> String {
     run_at(engine, line, NOW)
 }
 
-/// The same in any database.
+/// The same in one of the cluster's databases, or in database 0 of a spread bucket.
 pub fn run_in(engine: &Engine, db: u8, line: &str, now: UnixMs) -> String {
+    run_in_database(engine, Database::from_byte(db), line, now)
+}
+
+pub fn run_in_database(engine: &Engine, db: Database, line: &str, now: UnixMs) -> String {
     let owned = words(line);
     let args: Vec<&[u8]> = owned.iter().map(Vec::as_slice).collect();
     let mut reply = ReplyBuf::new(Protocol::Resp2);
@@ -73,7 +81,7 @@ pub const ALL_SLOTS: [SlotRange; 1] = [SlotRange { first: Slot::FIRST, last: Slo
 
 /// Says whether it was permitted.
 pub fn flush_tag(engine: &Engine, db: u8, slots: &[SlotRange], tag: &str) -> bool {
-    let ctx = Ctx { now: NOW, db, touches: false, permit: &always, fetches: None };
+    let ctx = Ctx { now: NOW, db: Database::from_byte(db), touches: false, permit: &always, fetches: None };
     engine.flush_tag(slots, tag_of(tag.as_bytes()), &ctx) != Executed::NotPermitted
 }
 

@@ -335,7 +335,7 @@ pub(crate) fn data(
     }
     let slot = match located {
         Some(located) if cluster_mode && spec.keys == ONE_KEY_FIRST => Ok(Some(located.slot())),
-        _ => slot_of(spec, args, cluster_mode),
+        _ => slot_of(session.db, spec, args, cluster_mode),
     };
     let slot = match slot {
         Ok(slot) => slot,
@@ -371,7 +371,7 @@ pub(crate) fn data(
         engine.execute_at(slot, located, spec, args, ctx, reply).into()
     });
     if flush::is_flush(spec, args) && reply.as_bytes().get(mark) == Some(&b'+') {
-        session.flushed = Some(Flush { db: (spec.name == "flushdb").then_some(session.db), is_alone: true });
+        session.flushed = Some(Flush { is_alone: true, ..Flush::of(spec, session.db) });
     }
     let waited_in_vain = !session.may_wait && spec.flags.has(Flags::BLOCKING);
     if waited_in_vain && reply.as_bytes().get(mark..) == Some(b"$-1\r\n") {

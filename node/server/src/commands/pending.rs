@@ -13,7 +13,7 @@ use std::rc::Rc;
 
 use ringmaster_engine::{Protocol, ReplyBuf};
 use ringmaster_replica::{Answer, Gate, Look, Mono, Ticket, TicketKind};
-use ringmaster_ring::Seq;
+use ringmaster_ring::{Database, Seq};
 
 use super::session::Transaction;
 use crate::net::buffer_pool::{self, LONG_BYTES};
@@ -64,11 +64,11 @@ pub(crate) enum Source {
     /// The request that begins at this offset of the connection's input.
     Request {
         offset: u64,
-        db: u8,
+        db: Database,
     },
     Transaction {
         transaction: Rc<Transaction>,
-        db: u8,
+        db: Database,
     },
 }
 
@@ -257,7 +257,7 @@ impl Replies {
 
     /// Takes back all replies that are held, if each answers a request that changed nothing and was executed in this database. Returns the
     /// offset of the first of these requests.
-    pub(crate) fn take_back(&mut self, present_db: u8) -> Option<u64> {
+    pub(crate) fn take_back(&mut self, present_db: Database) -> Option<u64> {
         let request_of = |held: &HeldReply| match held.cause {
             Cause::Gate { source: Some(Source::Request { offset, db }), .. }
             | Cause::Void { source: Source::Request { offset, db } }
@@ -354,7 +354,7 @@ mod tests {
     fn hold(replies: &mut Replies, gate: &Gate, access: Access, after: u64) {
         let mark = replies.mark();
         replies.buf().count(1);
-        let source = (access == Access::Read).then_some(Source::Request { offset: 0, db: 0 });
+        let source = (access == Access::Read).then_some(Source::Request { offset: 0, db: Database::ZERO });
         replies.hold_for_gate(mark, (gate.ticket(access), Seq(after)), source, Mono::ZERO);
     }
 

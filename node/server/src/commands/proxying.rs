@@ -12,7 +12,7 @@ use std::sync::atomic::Ordering;
 
 use ringmaster_engine::{CommandSpec, Flags, Handler, Protocol, ReplyBuf, SessionCommand, slot_of_scan};
 use ringmaster_replica::Mono;
-use ringmaster_ring::{Feature, Slot};
+use ringmaster_ring::{Database, Feature, Slot};
 use ringmaster_runtime::env::boot_now;
 
 use super::dispatch::{CROSS_SLOT, NO_RING};
@@ -163,12 +163,12 @@ fn executor_of(session: &Session, spec: &'static CommandSpec, args: &[&[u8]], to
     match spec.handler {
         Handler::Session(command) => executor_of_session(session, command, spec, args, topology),
         Handler::Data(_) if !spec.flags.has(Flags::READONLY) && !spec.flags.has(Flags::WRITE) => Executor::Here,
-        Handler::Data(_) => match (spec.name, slot_of(spec, args, true)) {
+        Handler::Data(_) => match (spec.name, slot_of(session.db, spec, args, true)) {
             ("dbsize", _) => of_all(args, true, topology, Join::Sum),
             ("keys", _) => of_all(args, true, topology, Join::Chain),
             ("randomkey", _) => of_all(args, true, topology, Join::Any),
             ("flushall" | "flushdb", _) => of_all(args, false, topology, Join::First),
-            ("scan", _) => Executor::Of(args.get(1).and_then(|cursor| slot_of_scan(cursor)).unwrap_or(ANY)),
+            ("scan", _) => Executor::Of(session.db.slot().or_else(|| slot_of_scan(args.get(1)?)).unwrap_or(ANY)),
             (_, Ok(slot)) if waits(spec, args) => Executor::Alone(slot.unwrap_or(ANY)),
             (_, Ok(slot)) => Executor::Of(slot.unwrap_or(ANY)),
             ("mget", Err(_)) => of_slots(args, 1, true, Join::Places),
@@ -194,7 +194,8 @@ fn executor_of_session(
     };
     let is = |word: &str| args.get(1).is_some_and(|arg| arg.eq_ignore_ascii_case(word.as_bytes()));
     match command {
-        Eval | EvalRo | Evalsha | EvalshaRo | Fcall | FcallRo | Spublish => match slot_of(spec, args, true) {
+        Eval | EvalRo | Evalsha | EvalshaRo | Fcall | FcallRo | Spublish => match slot_of(session.db, spec, args, true)
+        {
             // A script may take long, and everybody behind it on a shared connection would wait. Who listens has no other connection.
             Ok(slot) if spec.flags.has(Flags::SCRIPT) && !session.listens() => Executor::Alone(slot.unwrap_or(ANY)),
             Ok(slot) => Executor::Of(slot.unwrap_or(ANY)),
@@ -215,7 +216,7 @@ fn executor_of_session(
         Watch if session.is_queueing() => Executor::Here,
         // EXEC will fail.
         Watch if session.detoured.has_lost_watch() => Executor::Nobody,
-        Watch => match (slot_of(spec, args, true), session.detoured.watched()) {
+        Watch => match (slot_of(session.db, spec, args, true), session.detoured.watched()) {
             (Ok(Some(slot)), watched) if watched.is_none_or(|watched| watched == slot) => Executor::Alone(slot),
             _ => Executor::Refused(WATCHES_SEVERAL),
         },
@@ -254,10 +255,14 @@ fn of_slots(args: &[&[u8]], step: usize, is_read: bool, join: impl FnOnce(Vec<Ve
 }
 
 /// The slot of a request that MULTI queues at the proxy port, or why it cannot be a part of a transaction.
-pub(crate) fn slot_in_transaction(spec: &CommandSpec, args: &[&[u8]]) -> Result<Option<Slot>, &'static str> {
+pub(crate) fn slot_in_transaction(
+    db: Database,
+    spec: &CommandSpec,
+    args: &[&[u8]],
+) -> Result<Option<Slot>, &'static str> {
     match spec.name {
         "dbsize" | "keys" | "randomkey" | "flushall" | "flushdb" | "scan" | "script" | "function" => Err(COVERS_ALL),
-        _ => slot_of(spec, args, true).map_err(|_| CROSS_SLOT),
+        _ => slot_of(db, spec, args, true).map_err(|_| CROSS_SLOT),
     }
 }
 
@@ -289,7 +294,7 @@ impl Session {
     /// Prepares to forward the present request over a connection of its own. `is_watch`: that request is WATCH.
     pub(crate) fn detour(&self, thread: &Rc<Thread>, slot: Slot, is_watch: bool) -> Detour {
         // While requests are queued, the present one is EXEC.
-        Detour::new(thread, &self.client, &self.detoured, slot, is_watch || self.is_queueing())
+        Detour::new(thread, &self.client, &self.detoured, (self.db, slot), is_watch || self.is_queueing())
     }
 
     /// Takes the connection back after a detour.

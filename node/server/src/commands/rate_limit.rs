@@ -9,7 +9,7 @@ use crate::state::buckets::{NS_PER_MS, RateTurn};
 
 /// Counts a request for its bucket, if it has one. Returns how long it has to wait, if it has to. To be called again when it is tried again.
 pub(crate) fn wait_ms(shared: &Shared, session: &mut Session, spec: &CommandSpec, now: Mono) -> Option<u64> {
-    let rate = shared.bucket_rates.0.get(usize::from(session.bucket()?.db))?;
+    let rate = shared.bucket_rates.0.get(usize::from(session.bucket()?.db.account()))?;
     let due = match std::mem::replace(&mut session.turn, RateTurn::None) {
         RateTurn::At(due) => due,
         RateTurn::None if is_free(session, spec) => return None,

@@ -32,11 +32,9 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use ringmaster_engine::{
-    CommandSpec, Fetches, Protocol, ReplyBuf, SessionCommand, SubcommandError, UnixMs, parse_database, text_of,
-};
+use ringmaster_engine::{CommandSpec, Fetches, Protocol, ReplyBuf, SessionCommand, SubcommandError, UnixMs, text_of};
 use ringmaster_replica::{Mono, Ticket};
-use ringmaster_ring::{BUCKET_DATABASES, Seq, Slot};
+use ringmaster_ring::{Database, Seq, Slot};
 use ringmaster_runtime::bus::Message;
 use ringmaster_runtime::env::wall_now_us;
 
@@ -123,7 +121,7 @@ pub(crate) struct Session {
     /// The client sees the whole cluster as one server, although cluster mode is on.
     pub(crate) at_proxy_port: bool,
     pub(crate) shares: Shares,
-    pub(crate) db: u8,
+    pub(crate) db: Database,
     /// The client accepts reads from a replica.
     pub(crate) readonly: bool,
     /// Its reads count as uses of their keys: not after CLIENT NO-TOUCH.
@@ -191,7 +189,7 @@ impl Session {
             detoured: Detoured::default(),
             at_proxy_port,
             shares: Shares::default(),
-            db: 0,
+            db: Database::ZERO,
             readonly: false,
             touches: true,
             request_bytes: 0,
@@ -237,10 +235,10 @@ impl Session {
         self.monitoring.is_some() || self.is_subscribed()
     }
 
-    fn set_db(&mut self, db: u8) {
+    fn set_db(&mut self, db: Database) {
         self.db = db;
         // To its clients a bucket is database 0.
-        self.client.shown.db.store(if BUCKET_DATABASES.contains(&db) { 0 } else { db }, Ordering::Relaxed);
+        self.client.shown.db.store(db.number(), Ordering::Relaxed);
     }
 
     fn set_protocol(&mut self, protocol: Protocol, reply: &mut ReplyBuf) {
@@ -280,8 +278,8 @@ impl Session {
         if protocol == Protocol::Resp3 {
             agreed.note(&[b"HELLO", b"3"]);
         }
-        if self.db > 0 && self.bucket().is_none() {
-            agreed.note(&[b"SELECT", self.db.to_string().as_bytes()]);
+        if self.db.number() > 0 {
+            agreed.note(&[b"SELECT", self.db.number().to_string().as_bytes()]);
         }
         let Names { user: _, name, lib_name, lib_ver } = self.client.names.lock().clone();
         let names: [(&[&[u8]], String); 3] = [
@@ -316,7 +314,7 @@ impl Session {
         self.tracked = None;
         self.monitoring = None;
         self.set_protocol(Protocol::Resp2, reply);
-        self.set_db(0);
+        self.set_db(Database::ZERO);
         self.set_readonly(false);
         self.set_touches(true);
         self.log_out(acl);
@@ -457,12 +455,7 @@ impl<'a> Call<'a> {
     }
 
     fn select(&mut self, reply: &mut ReplyBuf) {
-        let cluster_mode = self.thread.config.cluster_mode;
-        match parse_database(self.arg(1)) {
-            // To its clients a bucket is database 0 of a server that has no other.
-            Ok(0) if self.session.bucket().is_some() => reply.ok(),
-            Ok(_) if self.session.bucket().is_some() => reply.error("ERR a bucket has one database, 0"),
-            Ok(db) if db > 0 && cluster_mode => reply.error("ERR SELECT is not allowed in cluster mode"),
+        match self.shared().engine.select(self.session.db, self.arg(1)) {
             Ok(db) => {
                 self.session.set_db(db);
                 reply.ok();

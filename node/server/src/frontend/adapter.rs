@@ -184,7 +184,7 @@ impl Adapter {
             self.session.is_impatient = db.is_some();
             let mut buckets =
                 topology.iter().filter(|_| db.is_some()).flat_map(|topology| topology.ring.buckets.buckets.values());
-            self.has_rate = buckets.any(|bucket| Some(bucket.db) == db && bucket.requests_per_s.is_some());
+            self.has_rate = buckets.any(|bucket| Some(bucket.database()) == db && bucket.requests_per_s.is_some());
         }
         let (moment, first_ring) = *self.began.get_or_insert_with(|| (Moment::read(), ring));
         let is_under_way = |step: &Step| step.route.slot() == route.slot() && matches!(step.state, State::Asked { .. });

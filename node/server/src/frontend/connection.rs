@@ -522,7 +522,8 @@ impl Connection {
         if let Some(flush) = session.flushed.take()
             && thread.config.cluster_mode
             && let RequestOutcome::Gated { ticket, after, .. } = outcome
-            && let Some(flushing) = thread.shared.flush_moved_slots(flush.db, &session.client)
+            && let Some(flushing) =
+                thread.shared.flush_moved_slots(flush.databases(&thread.shared.engine), &session.client)
         {
             let reply = replies.buf().as_bytes().get(mark..).filter(|_| !silent).unwrap_or_default().to_vec();
             replies.buf().truncate(mark);

@@ -150,7 +150,7 @@ impl Api {
         let (Some(own), Some(topology)) = (self.adapter.session.bucket(), self.adapter.thread.rings.newest()) else {
             return Ok(());
         };
-        match topology.ring.buckets.buckets.values().find(|bucket| bucket.db == own.db) {
+        match topology.ring.buckets.buckets.values().find(|bucket| bucket.database() == own.db) {
             Some(bucket) if body.size_hint().lower() > bucket.memory_bytes => Err(Failure::too_large(format!(
                 "the request is larger than the bucket's {} bytes",
                 bucket.memory_bytes

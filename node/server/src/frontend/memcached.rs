@@ -18,7 +18,7 @@ use base64::prelude::BASE64_STANDARD;
 use ringmaster_engine::memcached::{
     Arrival, FrameLimits, Framer, LikelyKeys, Line, Operation, Request, ValueBlock, Words,
 };
-use ringmaster_ring::Slot;
+use ringmaster_ring::Database;
 
 use super::adapter::{Adapter, Closed, Route};
 use crate::net::stream::ClientStream;
@@ -82,7 +82,7 @@ pub(crate) async fn serve(
     thread: Rc<Thread>,
     stream: ClientStream,
     registration: Registration,
-    bucket: Option<(&str, u8)>,
+    bucket: Option<(&str, Database)>,
 ) {
     let patience = Duration::from_millis(thread.config.memcached_patience_ms);
     let mut adapter = Adapter::new(Rc::clone(&thread), &registration.client, patience);
@@ -317,5 +317,5 @@ fn key_of<'a>(operation: &Operation<'a>) -> Option<Cow<'a, [u8]>> {
 
 /// Deletes the item whose new value could not be stored, as memcached does: readers are not to go on with the old one.
 fn remove(adapter: &mut Adapter, key: &[u8]) {
-    adapter.add(Route::Key(Slot::of_key(key)), &[b"mc.del", key, b"delete -"]);
+    adapter.add(Route::Key(adapter.session.db.slot_of(key)), &[b"mc.del", key, b"delete -"]);
 }

@@ -12,7 +12,7 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use ringmaster_ring::Ring;
+use ringmaster_ring::{Database, Ring};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::{JoinHandle, spawn_local};
 
@@ -36,7 +36,7 @@ const HEARD_BYTES: usize = 4 << 10;
 enum Dialect {
     Memcached,
     /// The same as the user of a bucket, without a password. With the bucket's database.
-    OpenBucket(Rc<str>, u8),
+    OpenBucket(Rc<str>, Database),
     Http,
 }
 
@@ -137,7 +137,7 @@ impl ProtocolPorts {
         let number = |port: ProtocolPort| if buckets().next().is_some() { port.number() } else { port.fixed() };
         let of_buckets = buckets().filter(|(_, bucket)| bucket.is_open).filter_map(|(name, bucket)| {
             let port = self.memcached.number()?.checked_add(bucket.db.into())?;
-            Some((port, Dialect::OpenBucket(name.as_str().into(), bucket.db)))
+            Some((port, Dialect::OpenBucket(name.as_str().into(), bucket.database())))
         });
         let memcached = number(self.memcached).map(|port| (port, Dialect::Memcached));
         let http = number(self.http_api).map(|port| (port, Dialect::Http));
@@ -197,7 +197,7 @@ async fn welcome(thread: Rc<Thread>, socket: TcpStream, peer: SocketAddr, dialec
             // The port may have been closed while the client said nothing, or just before it was registered.
             let topology = thread.rings.newest();
             let bucket = topology.as_ref().and_then(|topology| topology.ring.buckets.buckets.get(&*name));
-            if bucket.is_some_and(|bucket| bucket.is_open && bucket.db == db) {
+            if bucket.is_some_and(|bucket| bucket.is_open && bucket.database() == db) {
                 Box::pin(memcached::serve(thread, stream, registration, Some((&name, db)))).await;
             }
         }

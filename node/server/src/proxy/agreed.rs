@@ -104,6 +104,18 @@ impl Agreed {
         self.set(Setting::User, auth);
     }
 
+    /// As [`note`](Self::note), for a request that another member has answered.
+    pub(crate) fn note_forwarded(&mut self, args: &[&[u8]], acl: &Acl) {
+        // Only the full name of a bucket has a zero byte.
+        let bucket = |agreed: &Self| agreed.user.clone().filter(|user| user.contains(&0));
+        let before = bucket(self);
+        self.note(args);
+        self.find_bucket(acl);
+        if bucket(self) != before {
+            self.settings.remove(&Setting::Database);
+        }
+    }
+
     /// Notes which bucket the client's password opens. By its bare name no member lets a client into a bucket.
     pub(crate) fn find_bucket(&mut self, acl: &Acl) {
         if let Some([_, name, password]) = self.settings.get(&Setting::User).map(Vec::as_slice)

@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use ringmaster_engine::{BucketLimits, Engine, Permit, UnixMs};
 use ringmaster_replica::Mono;
-use ringmaster_ring::{Buckets, Ring};
+use ringmaster_ring::{Bucket, Buckets, Ring};
 
 use super::Shared;
 
@@ -72,15 +72,29 @@ pub(crate) fn take(shared: &Shared, former: &Arc<Buckets>, ring: &Ring) {
     }
     // A member without slots executes little but questions about the ring: it gets the whole.
     let shard = ring.shard_of_member(shared.holder.member).map(|(shard, _)| shard);
-    let share = |whole| shard.map(|shard| ring.share_of(shard, whole)).filter(|share| *share > 0).unwrap_or(whole);
+    // A bucket on one shard has its whole quota everywhere, so that no limit changes while its slot moves.
+    let share = |bucket: &Bucket, whole| {
+        let shard = shard.filter(|_| bucket.placement.is_spread());
+        shard.map(|shard| ring.share_of(shard, whole)).filter(|share| *share > 0).unwrap_or(whole)
+    };
     let limits = ring.buckets.buckets.values().map(|bucket| {
         let (ttl_default_ms, ttl_max_ms) = (bucket.ttl_default_ms, bucket.ttl_max_ms);
-        (bucket.db, BucketLimits { bytes_max: share(bucket.memory_bytes), ttl_default_ms, ttl_max_ms })
+        let is_here = |slot| shard.is_some_and(|shard| ring.holds_slot(shard, slot));
+        let limits = BucketLimits {
+            bytes_max: share(bucket, bucket.memory_bytes),
+            ttl_default_ms,
+            ttl_max_ms,
+            placement: bucket.placement,
+            is_elsewhere: !bucket.database().slot().is_none_or(is_here),
+            rejects_when_full: bucket.rejects_when_full,
+        };
+        (bucket.db, limits)
     });
     shared.engine.set_buckets(&limits.collect());
     for bucket in ring.buckets.buckets.values() {
         // In requests of a thousand seconds, since a share may be less than one a second.
-        let requests = bucket.requests_per_s.map_or(0, |requests| share(u64::from(requests).saturating_mul(1_000)));
+        let requests =
+            bucket.requests_per_s.map_or(0, |requests| share(bucket, u64::from(requests).saturating_mul(1_000)));
         if let Some(rate) = shared.bucket_rates.0.get(usize::from(bucket.db)) {
             rate.set((1_000 * NS_PER_S).checked_div(requests).unwrap_or(0));
         }

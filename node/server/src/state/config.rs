@@ -219,7 +219,7 @@ fn of_member(name: &str, shared: &Shared, config: &ServeConfig) -> Option<String
     Some(match name {
         "bind" => config.bind.clone(),
         "cluster-enabled" => if config.cluster_mode { "yes" } else { "no" }.to_owned(),
-        "databases" => if config.cluster_mode { 1 } else { DATABASES }.to_string(),
+        "databases" => DATABASES.to_string(),
         "dir" => std::env::current_dir().map(|dir| dir.display().to_string()).unwrap_or_default(),
         "enable-debug-command" => config.debug_command.name().to_owned(),
         "io-threads" => config.threads.to_string(),

@@ -10,7 +10,8 @@
 use std::sync::Arc;
 
 use parking_lot::Mutex;
-use ringmaster_engine::{CommandSpec, Tag};
+use ringmaster_engine::{CommandSpec, Engine, Tag};
+use ringmaster_ring::Database;
 use ringmaster_runtime::control_plane::Flushed;
 
 use super::Shared;
@@ -39,32 +40,51 @@ impl Flushing {
 
 impl Shared {
     /// Has a tag flushed in all shards. The client is poked once there is an outcome. None if nothing reaches them.
-    pub(crate) fn flush_tag(&self, db: u8, tag: Tag, client: &Arc<Client>) -> Option<Arc<Flushing>> {
+    pub(crate) fn flush_tag(&self, db: Database, tag: Tag, client: &Arc<Client>) -> Option<Arc<Flushing>> {
         let (flushing, flushed) = Flushing::awaited_by(client);
         self.control().flush_tag(db, tag, flushed).then_some(flushing)
     }
 
     /// Has slots flushed that have left this shard. The client is poked once there is an outcome. None if there are no such slots.
-    pub(crate) fn flush_moved_slots(&self, db: Option<u8>, client: &Arc<Client>) -> Option<Arc<Flushing>> {
+    pub(crate) fn flush_moved_slots(
+        &self,
+        databases: Vec<Option<Database>>,
+        client: &Arc<Client>,
+    ) -> Option<Arc<Flushing>> {
         let (flushing, flushed) = Flushing::awaited_by(client);
-        self.control().flush_moved_slots(db, flushed).then_some(flushing)
+        self.control().flush_moved_slots(databases, flushed).then_some(flushing)
     }
 }
 
 /// What a request has flushed here.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Flush {
-    /// None for all databases.
-    pub(crate) db: Option<u8>,
+    /// A database of the client's bucket, or of the cluster.
+    pub(crate) within: Database,
+    /// A bit for each database number. None after FLUSHALL.
+    pub(crate) numbers: Option<u16>,
     /// It did nothing else, so the client may send it again.
     pub(crate) is_alone: bool,
 }
 
 impl Flush {
-    /// What a transaction or a script in a database has flushed once it has executed a flush, after `before`.
-    pub(crate) fn and(before: Option<Self>, spec: &CommandSpec, db: u8) -> Self {
-        let is_of_db = spec.name == "flushdb" && before.is_none_or(|before| before.db.is_some());
-        Self { db: is_of_db.then_some(db), is_alone: false }
+    /// What FLUSHDB or FLUSHALL flushes in a transaction or a script.
+    pub(crate) fn of(spec: &CommandSpec, db: Database) -> Self {
+        Self { within: db, numbers: (spec.name == "flushdb").then_some(1 << db.number()), is_alone: false }
+    }
+
+    /// Adds what the same request has flushed before.
+    pub(crate) fn and(self, before: Option<Self>) -> Self {
+        Self { numbers: before.map_or(self.numbers, |before| Some(before.numbers? | self.numbers?)), ..self }
+    }
+
+    /// The databases that other shards have to flush. `None` stands for all, including those of buckets.
+    pub(crate) fn databases(self, engine: &Engine) -> Vec<Option<Database>> {
+        if self.numbers.is_none() && self.within.bucket().is_none() {
+            return vec![None];
+        }
+        let is_flushed = |db: &Database| self.numbers.is_none_or(|numbers| numbers >> db.number() & 1 == 1);
+        self.within.siblings().filter(|db| is_flushed(db) && engine.has_database(*db)).map(Some).collect()
     }
 
     /// What the client is told if slots that have left were not flushed.

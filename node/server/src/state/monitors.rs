@@ -8,6 +8,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use parking_lot::Mutex;
 use ringmaster_engine::{CommandSpec, Flags};
+use ringmaster_ring::Database;
 use ringmaster_runtime::env::wall_now_us;
 
 use super::Shared;
@@ -55,7 +56,7 @@ impl Monitors {
 
     /// Shows a command, unless it is an administrator's. `from` is the client's address, or `lua` for a command of a script.
     #[cold]
-    pub(crate) fn show(&self, spec: &CommandSpec, args: &[&[u8]], (db, from): (u8, &str), bytes_max: usize) {
+    pub(crate) fn show(&self, spec: &CommandSpec, args: &[&[u8]], (db, from): (Database, &str), bytes_max: usize) {
         if is_for_administrators(spec, args) {
             return;
         }
@@ -75,10 +76,10 @@ fn is_for_administrators(spec: &CommandSpec, args: &[&[u8]]) -> bool {
     spec.flags.has(Flags::ADMIN) || spec.flags.has(Flags::CONTAINER) && args.get(1).is_some_and(is_admin)
 }
 
-fn line(now_us: u64, spec: &CommandSpec, args: &[&[u8]], (db, from): (u8, &str)) -> Vec<u8> {
+fn line(now_us: u64, spec: &CommandSpec, args: &[&[u8]], (db, from): (Database, &str)) -> Vec<u8> {
     let mut line = Vec::with_capacity(64);
     // Writing to a vector does not fail.
-    let _ = write!(line, "+{}.{:06} [{db} {from}]", now_us / 1_000_000, now_us % 1_000_000);
+    let _ = write!(line, "+{}.{:06} [{} {from}]", now_us / 1_000_000, now_us % 1_000_000, db.account());
     for arg in redacted(spec, args) {
         line.extend_from_slice(b" \"");
         for byte in arg {

@@ -55,12 +55,12 @@ impl Notifications {
                 continue;
             }
             if bits & bit(b'K') != 0 {
-                let mut channel = format!("__keyspace@{}__:", changed.db).into_bytes();
+                let mut channel = format!("__keyspace@{}__:", changed.db.number()).into_bytes();
                 channel.extend_from_slice(key);
                 pubsub.publish(&channel, event.as_bytes());
             }
             if bits & bit(b'E') != 0 {
-                pubsub.publish(format!("__keyevent@{}__:{event}", changed.db).as_bytes(), key);
+                pubsub.publish(format!("__keyevent@{}__:{event}", changed.db.number()).as_bytes(), key);
             }
         }
     }

@@ -88,6 +88,14 @@ impl Topology {
         Self { ring, me, owner_of_slot, owners, mine, my_primary }
     }
 
+    /// The cluster as clients of a bucket on one shard see it: the owner of the bucket's slot owns every slot.
+    pub(crate) fn narrowed_to(&self, slot: Slot) -> Self {
+        let mut ring = Ring::clone(&self.ring);
+        ring.shards.retain(|_, shard| shard.slots.iter().any(|range| range.contains(slot)));
+        ring.shards.values_mut().for_each(|shard| shard.slots = SlotRange::split(1));
+        Self::new(Arc::new(ring), self.me)
+    }
+
     /// Whether this member holds a copy of the slot's shard.
     fn is_mine(&self, slot: Slot) -> bool {
         let number = usize::from(slot.number());

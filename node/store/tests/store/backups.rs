@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use ringmaster_engine::{BadPiece, Cut, Engine};
-use ringmaster_ring::{ClusterUuid, FeatureLevel, Position, RingEpoch, Seq, ShardEpoch, ShardId, SlotRange};
+use ringmaster_ring::{ClusterUuid, Database, FeatureLevel, Position, RingEpoch, Seq, ShardEpoch, ShardId, SlotRange};
 use ringmaster_store::{BackupIndex, BackupPart, BadIndex, ShardBackup, SnapshotPart, SnapshotReader};
 
 use crate::shard::{WALL_MS, engine, run};
@@ -22,7 +22,7 @@ fn index() -> BackupIndex {
         cluster: ClusterUuid(0xc1),
         feature_level: FeatureLevel(9),
         verified_ms: WALL_MS,
-        buckets: BTreeMap::from([("shop".to_owned(), 16)]),
+        buckets: BTreeMap::from([("shop".to_owned(), Database::from_byte(16))]),
         shards: (0..).zip(SlotRange::split(2)).map(shard).collect(),
     }
 }
@@ -55,7 +55,7 @@ fn an_index_describes_each_slot_once_and_names_nothing_outside_of_its_folder() {
         |index| index.shards[1].slots = index.shards[0].slots.clone(),
         |index| index.shards[0].parts[0].name = "../shard-0-000000a1-00000.zst".to_owned(),
         |index| index.shards[0].parts[0].bytes = 1 << 30,
-        |index| _ = index.buckets.insert("blog".to_owned(), 16),
+        |index| _ = index.buckets.insert("blog".to_owned(), Database::from_byte(16)),
     ];
     for change in changes {
         let mut index = index();

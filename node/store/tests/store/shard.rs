@@ -4,6 +4,7 @@ use std::ops::ControlFlow;
 
 use ringmaster_engine::{Ctx, Engine, EngineConfig, Protocol, ReplyBuf, UnixMs, lookup};
 use ringmaster_replica::History;
+use ringmaster_ring::Database;
 use ringmaster_ring::*;
 use ringmaster_store::*;
 
@@ -29,7 +30,7 @@ pub fn engine() -> Engine {
 pub fn run(engine: &Engine, line: &str) -> String {
     let args: Vec<&[u8]> = line.split(' ').map(str::as_bytes).collect();
     let mut reply = ReplyBuf::new(Protocol::Resp2);
-    let ctx = Ctx { now: UnixMs(WALL_MS), db: 0, touches: true, permit: &|_| true, fetches: None };
+    let ctx = Ctx { now: UnixMs(WALL_MS), db: Database::ZERO, touches: true, permit: &|_| true, fetches: None };
     engine.execute(lookup(args[0]).unwrap(), &args, &ctx, &mut reply);
     String::from_utf8(reply.take()).unwrap()
 }

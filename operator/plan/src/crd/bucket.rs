@@ -3,6 +3,7 @@
 use k8s_openapi::api::core::v1::LocalObjectReference;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Condition;
 use kube::{CustomResource, KubeSchema};
+use ringmaster_ring::BucketPlacement;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
@@ -42,12 +43,22 @@ pub struct CacheBucketSpec {
         validation = Rule::new("self == oldSelf").message("cluster cannot be changed, because the keys would not be migrated: create a new CacheBucket"),
     )]
     pub cluster: String,
-    /// The memory quota for the bucket's keys and values, at least `1Mi`, divided among the shards. Above the quota,
-    /// the bucket's own keys are evicted. Default: `64Mi`.
+    /// Where the bucket's keys are stored. `Spread`: on all shards, so the keys of one transaction or script need a
+    /// common hash tag. `OneShard`: together on one shard, so any keys can be combined, as on a single server; the
+    /// bucket must then fit in one shard. It cannot be changed after the bucket is created. Default: `Spread`.
+    #[serde(default)]
+    #[x_kube(validation = Rule::new("self == oldSelf").message("placement cannot be changed, because the keys would not be migrated: create a new CacheBucket"))]
+    pub placement: KeyPlacement,
+    /// What happens above the memory quota. `Evict`: the bucket's own keys are evicted. `Reject`: writes that need
+    /// memory fail with `OOM`; use this for job queues. Default: `Evict`.
+    #[serde(default)]
+    pub when_full: WhenFull,
+    /// The memory quota for the keys and values in all of the bucket's databases, at least `1Mi`. It is divided among
+    /// the shards that store the bucket. Default: `64Mi`.
     #[serde(default = "default_memory")]
     #[x_kube(validation = Rule::new("string(self).size() <= 32 && isQuantity(string(self)) && quantity(string(self)).compareTo(quantity('1Mi')) >= 0").message("memory must be a quantity of at least 1Mi, for example 256Mi"))]
     pub memory: Amount,
-    /// The rate limit of the bucket, divided among the shards. Requests above the limit are delayed; over HTTP they get
+    /// The rate limit of the bucket, divided among its shards. Requests above the limit are delayed; over HTTP they get
     /// status 429. Default: `0`, which means no limit.
     #[serde(default)]
     #[x_kube(validation = Rule::new("self >= 0 && self <= 100000000").message("requestsPerSecond must be between 0 (no limit) and 100000000"))]
@@ -89,6 +100,29 @@ pub enum MemcachedAccess {
     #[default]
     Password,
     Open,
+}
+
+#[derive(JsonSchema, Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub enum KeyPlacement {
+    #[default]
+    Spread,
+    OneShard,
+}
+
+impl From<KeyPlacement> for BucketPlacement {
+    fn from(placement: KeyPlacement) -> Self {
+        match placement {
+            KeyPlacement::Spread => Self::Spread,
+            KeyPlacement::OneShard => Self::OneShard,
+        }
+    }
+}
+
+#[derive(JsonSchema, Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub enum WhenFull {
+    #[default]
+    Evict,
+    Reject,
 }
 
 /// The most recently observed state of the bucket.

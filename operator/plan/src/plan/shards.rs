@@ -5,6 +5,7 @@
 //! back in the middle needs no case of its own.
 
 mod balance;
+mod buckets;
 mod room;
 mod stall;
 
@@ -184,7 +185,19 @@ fn begin_moves(view: &View<'_>, ring: &Ring, balance: &Balance<'_>, room: &Room,
         return Vec::new();
     }
     let mut begun = Vec::new();
-    for moved in next {
+    for wanted in next {
+        let moved = match buckets::fit(ring, &staying(view, ring), view.spec.memory_max, wanted) {
+            // A shard receives one migration at a time.
+            Ok(moved) if ring.moves.iter().any(|other| other.to == moved.to) => continue,
+            Ok(moved) => moved,
+            Err(name) => {
+                let why = format!(
+                    "no remaining shard has room for the bucket {name}: keep more shards, raise memory.max, or lower the bucket's memory"
+                );
+                draft.block("TooLittleMemory", why);
+                continue;
+            }
+        };
         if let Some(shard) = room.unknown(&moved) {
             draft.doing.push(format!("waiting for the primary of shard {shard} to report its memory use"));
             continue;

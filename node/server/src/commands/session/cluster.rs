@@ -14,10 +14,10 @@ use crate::state::topology::Topology;
 pub(super) fn cluster(call: &Call<'_>, reply: &mut ReplyBuf) {
     let tls = call.thread.tls_of(&call.session.client);
     match call.subcommand().as_str() {
-        "KEYSLOT" => reply.integer(Slot::of_key(call.arg(2)).number().into()),
+        "KEYSLOT" => reply.integer(call.session.db.slot_of(call.arg(2)).number().into()),
         _ if !call.sees_cluster() => reply.error(CLUSTER_MODE_OFF),
         "COUNTKEYSINSLOT" => match slot(call.arg(2)) {
-            Some(slot) => match call.shared().engine.count_keys_in_slot(slot) {
+            Some(slot) => match call.shared().engine.count_keys_in_slot(call.session.db, slot) {
                 Ok(keys) => reply.integer(i64::try_from(keys).unwrap_or(i64::MAX)),
                 Err(LaneBusy) => reply.error(BUSY),
             },
@@ -72,7 +72,10 @@ const HELP: &[&str] = &[
 
 fn with_ring(call: &Call<'_>, reply: &mut ReplyBuf, write: impl FnOnce(&Topology, &mut ReplyBuf)) {
     match call.topology() {
-        Some(topology) => write(&topology, reply),
+        Some(topology) => match call.session.db.slot() {
+            Some(slot) => write(&topology.narrowed_to(slot), reply),
+            None => write(&topology, reply),
+        },
         None => reply.error("CLUSTERDOWN The cluster is down"),
     }
 }
@@ -84,7 +87,9 @@ fn slot(arg: &[u8]) -> Option<Slot> {
 fn keys_in_slot(call: &Call<'_>, reply: &mut ReplyBuf) {
     match (slot(call.arg(2)), parse::<usize>(call.arg(3))) {
         (Some(slot), Some(count)) => {
-            let Ok(keys) = call.shared().engine.keys_in_slot(slot, count) else { return reply.error(BUSY) };
+            let Ok(keys) = call.shared().engine.keys_in_slot(call.session.db, slot, count) else {
+                return reply.error(BUSY);
+            };
             reply.array(keys.len());
             keys.iter().for_each(|key| reply.bulk(key));
         }

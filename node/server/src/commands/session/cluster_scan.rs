@@ -52,7 +52,7 @@ pub(crate) fn scan_of_all(
     moment: Moment,
     reply: &mut ReplyBuf,
 ) -> RequestOutcome {
-    let slot = args.get(1).and_then(|cursor| slot_of_scan(cursor));
+    let slot = session.db.slot().or_else(|| slot_of_scan(args.get(1)?));
     if let Some(slot) = slot
         && !dispatch::is_mine(thread, slot)
     {

@@ -6,7 +6,8 @@
 use std::fmt::{Display, Write as _};
 use std::sync::atomic::Ordering;
 
-use ringmaster_engine::{DATABASES, ReplyBuf};
+use ringmaster_engine::{Eviction, ReplyBuf};
+use ringmaster_ring::Database;
 use ringmaster_runtime::memory::{defrag, resident_bytes};
 
 use super::{Call, replication};
@@ -43,7 +44,7 @@ const OF_BUCKET: [(&str, &str, bool, Section); 6] = [
         lines.add("role", if call.is_master() { "master" } else { "slave" })
     }),
     ("cluster", "Cluster", true, cluster),
-    ("keyspace", "Keyspace", true, keyspace_of_bucket),
+    ("keyspace", "Keyspace", true, keyspace),
 ];
 
 #[derive(Default)]
@@ -297,14 +298,13 @@ fn keyspace(call: &Call<'_>, lines: &mut Lines) {
         // To count the keys of a lane it has to be locked.
         return;
     }
-    let databases = if call.thread.config.cluster_mode { 1 } else { DATABASES };
-    for db in 0..databases {
-        database(call, &format!("db{db}"), (db, engine.dbsize(db)), lines);
+    for db in call.session.db.siblings() {
+        database(call, &format!("db{}", db.number()), (db, engine.dbsize(db)), lines);
     }
 }
 
 /// The line of a database with so many keys, if it has any.
-fn database(call: &Call<'_>, name: &str, (db, keys): (u8, u64), lines: &mut Lines) {
+fn database(call: &Call<'_>, name: &str, (db, keys): (Database, u64), lines: &mut Lines) {
     if keys == 0 {
         return;
     }
@@ -317,14 +317,10 @@ fn database(call: &Call<'_>, name: &str, (db, keys): (u8, u64), lines: &mut Line
 
 fn memory_of_bucket(call: &Call<'_>, lines: &mut Lines) {
     let (engine, db) = (&call.shared().engine, call.session.db);
-    lines.add_bytes("used_memory", engine.bucket_use(db).bytes);
+    lines.add_bytes("used_memory", engine.bucket_use(db.account()).bytes);
     lines.add_bytes("maxmemory", engine.bucket_bytes_max(db) as u64);
-    lines.add("maxmemory_policy", engine.eviction().in_buckets());
-}
-
-fn keyspace_of_bucket(call: &Call<'_>, lines: &mut Lines) {
-    let db = call.session.db;
-    database(call, "db0", (db, call.shared().engine.bucket_use(db).keys), lines);
+    let policy = if engine.rejects_when_full(db) { Eviction::NoEviction } else { engine.eviction().in_buckets() };
+    lines.add("maxmemory_policy", policy);
 }
 
 /// A number of bytes as Redis shortens it.

@@ -6,7 +6,7 @@
 use std::sync::Arc;
 
 use ringmaster_engine::CommandSpec;
-use ringmaster_ring::BUCKET_DATABASES;
+use ringmaster_ring::Database;
 
 use super::Session;
 use crate::state::Shared;
@@ -118,10 +118,10 @@ impl Session {
     /// Takes over a user, as looked up at some version of the users. `credentials` are for another member, to which the client's requests
     /// may have to be forwarded.
     pub(super) fn log_in(&mut self, (user, version): (Arc<User>, u64), credentials: Option<(Vec<u8>, Vec<u8>)>) {
-        match user.bucket_db() {
-            Some(db) => self.set_db(db),
-            None if BUCKET_DATABASES.contains(&self.db) => self.set_db(0),
-            None => {}
+        // The selected database stays, unless the client enters or leaves a bucket.
+        let first = user.bucket_db().unwrap_or(Database::ZERO);
+        if first != self.db.with_number(0) {
+            self.set_db(first);
         }
         self.identity.become_user(user, version);
         self.identity.authenticated = true;
@@ -138,12 +138,12 @@ impl Session {
 
     /// The same for a client of HTTP, each of whose requests may be of another user.
     pub(crate) fn start_anew(&mut self, shared: &Shared) {
-        self.set_db(0);
+        self.set_db(Database::ZERO);
         self.log_out(&shared.acl);
     }
 
     /// Makes the client the user of an open bucket, without a password. Returns whether there is such a user.
-    pub(crate) fn enter_bucket(&mut self, name: &str, db: u8, shared: &Shared) -> bool {
+    pub(crate) fn enter_bucket(&mut self, name: &str, db: Database, shared: &Shared) -> bool {
         let version = shared.acl.version();
         let user = shared.acl.user(name.as_bytes()).filter(|user| user.bucket_db() == Some(db));
         user.map(|user| self.log_in((user, version), None)).is_some()

@@ -50,7 +50,7 @@ impl Session {
         if thread.config.cluster_mode && !has_no_slots && subscriptions.count(Kind::ShardChannel) > 0 {
             let (_, confirmation) = Kind::ShardChannel.confirmations();
             for name in subscriptions.names(Kind::ShardChannel) {
-                if !dispatch::is_mine(thread, Slot::of_key(&name)) {
+                if !dispatch::is_mine(thread, self.db.slot_of(&name)) {
                     subscriptions.remove(Kind::ShardChannel, &name);
                     confirm(confirmation, Some(&name), subscriptions.count(Kind::ShardChannel), reply);
                 }
@@ -213,14 +213,14 @@ pub(super) fn pubsub(pubsub: &PubSub, args: &[&[u8]], reply: &mut ReplyBuf) {
 /// the topology again, and takes no redirection for an answer to SSUBSCRIBE.
 fn hears_shard_of(call: &Call<'_>) -> bool {
     let Some(topology) = call.topology().filter(|topology| topology.is_retired()) else { return false };
-    let Ok(Some(slot)) = routing::slot_of(call.spec, call.args, true) else { return false };
+    let Ok(Some(slot)) = routing::slot_of(call.session.db, call.spec, call.args, true) else { return false };
     topology.my_shard().is_some_and(|(_, shard)| shard.slots.iter().any(|range| range.contains(slot)))
 }
 
 /// What refuses or redirects a request about channels of shards: unlike other sessions' commands they have slots.
 fn elsewhere(call: &Call<'_>, reply: &mut ReplyBuf) -> Option<RequestOutcome> {
     // SPUBLISH has one channel, and then the message.
-    let Ok(slot) = routing::slot_of(call.spec, call.args, call.thread.config.cluster_mode) else {
+    let Ok(slot) = routing::slot_of(call.session.db, call.spec, call.args, call.thread.config.cluster_mode) else {
         reply.error(dispatch::CROSS_SLOT);
         return Some(RequestOutcome::Replied);
     };

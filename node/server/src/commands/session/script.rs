@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use ringmaster_engine::{
     Access as DataAccess, Called, CommandSpec, Ctx, Flags, Handler, Queued, QueuedScript, ReplyBuf, ScriptCall,
-    ScriptId, ScriptTxn, SessionCommand, SubcommandError, lookup, parse_database, parse_int, script_id,
+    ScriptId, ScriptTxn, SessionCommand, SubcommandError, lookup, parse_int, script_id,
 };
 use ringmaster_replica::{Access, Admission};
 use ringmaster_ring::Slot;
@@ -242,7 +242,7 @@ impl Host for Commands<'_, '_, '_, '_> {
                 let called = self.txn.call(spec, args, reply);
                 if is_flush(spec, args) && reply.as_bytes().get(mark) == Some(&b'+') {
                     // Slots move only with cluster mode on, where scripts have no other database.
-                    self.published.flushed = Some(Flush::and(self.published.flushed, spec, 0));
+                    self.published.flushed = Some(Flush::of(spec, self.txn.db()).and(self.published.flushed));
                 }
                 note(true);
                 if self.txn.has_written() {
@@ -304,12 +304,12 @@ pub(super) fn log(level: u8, text: &str) {
 
 impl Commands<'_, '_, '_, '_> {
     fn asks_for_data_of_mine(&self, spec: &CommandSpec, args: &[&[u8]]) -> bool {
-        matches!(routing::slot_of(spec, args, true), Ok(Some(slot)) if dispatch::is_mine(self.thread, slot))
+        matches!(routing::slot_of(self.txn.db(), spec, args, true), Ok(Some(slot)) if dispatch::is_mine(self.thread, slot))
     }
 
     /// Whether a key, or the channel of a shard, is at another member.
     fn asks_for_others(&self, spec: &CommandSpec, args: &[&[u8]]) -> bool {
-        matches!(routing::slot_of(spec, args, true), Ok(Some(slot)) if !dispatch::is_mine(self.thread, slot))
+        matches!(routing::slot_of(self.txn.db(), spec, args, true), Ok(Some(slot)) if !dispatch::is_mine(self.thread, slot))
     }
 
     fn publish(&mut self, scope: Scope, channel: &[u8], payload: &[u8], reply: &mut ReplyBuf) {
@@ -341,8 +341,7 @@ impl Commands<'_, '_, '_, '_> {
             (SessionCommand::Pubsub, args) => super::pubsub::pubsub(&self.thread.shared.pubsub, args, reply),
             (SessionCommand::Publish, [_, channel, payload]) => self.publish(Scope::Ring, channel, payload, reply),
             (SessionCommand::Spublish, [_, channel, payload]) => self.publish(Scope::Shard, channel, payload, reply),
-            (SessionCommand::Select, [_, db]) => match parse_database(db) {
-                Ok(db) if db > 0 && self.thread.config.cluster_mode => reply.error("ERR DB index is out of range"),
+            (SessionCommand::Select, [_, db]) => match self.thread.shared.engine.select(self.txn.db(), db) {
                 Ok(db) => {
                     self.txn.select(db);
                     reply.ok();
@@ -376,7 +375,7 @@ pub(super) fn eval(call: &mut Call<'_>, reply: &mut ReplyBuf) -> RequestOutcome 
         return outcome;
     }
     thread.shared.note_use(call.now);
-    let slot = match routing::slot_of(call.spec, call.args, thread.config.cluster_mode) {
+    let slot = match routing::slot_of(call.session.db, call.spec, call.args, thread.config.cluster_mode) {
         Ok(slot) => slot,
         Err(routing::CrossSlot) => {
             reply.error(dispatch::CROSS_SLOT);
@@ -488,8 +487,7 @@ pub(super) fn run_queued(
     };
     script.run(&wanted.call(), &mut run, reply);
     session.unpublished.append(&mut published.messages);
-    // A flush of all databases covers any other.
-    session.flushed = session.flushed.into_iter().chain(published.flushed).min_by_key(|flush| flush.db);
+    session.flushed = published.flushed.map(|flush| flush.and(session.flushed)).or(session.flushed);
 }
 
 /// `SCRIPT LOAD|EXISTS|SHOW|FLUSH|KILL`.

@@ -11,10 +11,10 @@ use std::sync::atomic::Ordering;
 
 use ringmaster_engine::{
     CommandSpec, Flags, Handler, Parts, Queued, QueuedScript, ReplyBuf, RestFn, SessionCommand, Watch, lookup,
-    parse_database, reserve_for,
+    reserve_for,
 };
 use ringmaster_replica::{Access, Admission};
-use ringmaster_ring::{ShardEpoch, Slot};
+use ringmaster_ring::{Database, ShardEpoch, Slot};
 use ringmaster_runtime::env::boot_now;
 
 use super::{Again, Call, RequestOutcome, Session};
@@ -46,7 +46,7 @@ pub(crate) struct Transaction {
     ends: Vec<usize>,
     watches: Vec<Watch>,
     /// The database that the queued commands have selected, if they have.
-    db: Option<u8>,
+    db: Option<Database>,
     /// The slot of the keys so far, and whether a key was in another one.
     slot: Option<Slot>,
     crosses_slots: bool,
@@ -84,16 +84,15 @@ impl Session {
     }
 
     /// The database in which a command that arrives now will run.
-    pub(super) fn db_of(&self, spec: &CommandSpec) -> u8 {
+    pub(super) fn db_of(&self, spec: &CommandSpec) -> Database {
         let selected = self.transaction.as_ref().and_then(|transaction| transaction.db);
         selected.filter(|_| !is_immediate(spec)).unwrap_or(self.db)
     }
 
     /// The database that a request selects, if it is a SELECT that will succeed.
-    fn selected_by(&self, thread: &Thread, spec: &CommandSpec, args: &[&[u8]]) -> Option<u8> {
+    fn selected_by(&self, thread: &Thread, spec: &CommandSpec, args: &[&[u8]]) -> Option<Database> {
         let selects = matches!(spec.handler, Handler::Session(SessionCommand::Select));
-        let db = args.get(1).filter(|_| selects && self.bucket().is_none() && !thread.config.cluster_mode)?;
-        parse_database(db).ok()
+        thread.shared.engine.select(self.db, args.get(1).filter(|_| selects)?).ok()
     }
 
     /// Whether a command is EXEC of a transaction that may write.
@@ -272,12 +271,12 @@ fn refusal(
         return refuse("ERR Command 'client|reply' not allowed inside a transaction", reply);
     }
     if session.at_proxy_port {
-        return match slot_in_transaction(spec, args) {
+        return match slot_in_transaction(session.db, spec, args) {
             Ok(slot) => ControlFlow::Continue(slot),
             Err(error) => refuse(error, reply),
         };
     }
-    let Ok(slot) = routing::slot_of(spec, args, thread.config.cluster_mode) else {
+    let Ok(slot) = routing::slot_of(session.db, spec, args, thread.config.cluster_mode) else {
         return refuse(dispatch::CROSS_SLOT, reply);
     };
     let (Some(at), Some(access)) = (slot, dispatch::access_of(spec, session, thread.config.cluster_mode)) else {
@@ -325,7 +324,7 @@ pub(super) fn watch(call: &mut Call<'_>, reply: &mut ReplyBuf) -> RequestOutcome
         return RequestOutcome::Replied;
     }
     let thread = call.thread;
-    let slot = match routing::slot_of(call.spec, call.args, thread.config.cluster_mode) {
+    let slot = match routing::slot_of(call.session.db, call.spec, call.args, thread.config.cluster_mode) {
         Ok(slot) => slot,
         Err(routing::CrossSlot) => {
             reply.error(dispatch::CROSS_SLOT);
@@ -471,7 +470,7 @@ pub(crate) fn execute(
     // Dropped once the transaction's lanes are free.
     let slices = RefCell::new(Slices::new(&thread.shared));
     let mark = reply.len();
-    let (began, mut times) = (boot_now(), Vec::new());
+    let (began, mut times, mut db) = (boot_now(), Vec::new(), session.db);
     let outcome = dispatch::gated_with_session(
         thread,
         session,
@@ -522,9 +521,13 @@ pub(crate) fn execute(
         }
     }
     let unpublished = std::mem::take(&mut session.unpublished);
-    let flushes = queued.iter().filter(|queued| is_flush(queued.spec, queued.args));
-    let by_scripts = session.flushed.take();
-    let flushed = flushes.fold(by_scripts, |before, queued| Some(Flush::and(before, queued.spec, session.db)));
+    let mut flushed = session.flushed.take();
+    for Queued { spec, args } in &queued {
+        db = session.selected_by(thread, spec, args).unwrap_or(db);
+        if is_flush(spec, args) {
+            flushed = Some(Flush::of(spec, db).and(flushed));
+        }
+    }
     let replied = reply.as_bytes().get(mark..).unwrap_or_default();
     if first_time && replied.starts_with(b"*") && !replied.starts_with(b"*-1") {
         session.flushed = flushed;

@@ -2,13 +2,14 @@
 
 use ringmaster_engine::memcached::LikelyKeys;
 use ringmaster_engine::{Engine, Located};
+use ringmaster_ring::Database;
 
 /// How many keys are located at a time.
 const AHEAD_MAX: usize = 32;
 
 pub(super) struct KeysAhead<'a> {
     engine: &'a Engine,
-    db: u8,
+    db: Database,
     coming: LikelyKeys<'a>,
     /// In the order of the input. Those before `next` have had their turns.
     located: [Option<(&'a [u8], Located)>; AHEAD_MAX],
@@ -16,7 +17,7 @@ pub(super) struct KeysAhead<'a> {
 }
 
 impl<'a> KeysAhead<'a> {
-    pub(super) fn new(engine: &'a Engine, db: u8, coming: LikelyKeys<'a>) -> Self {
+    pub(super) fn new(engine: &'a Engine, db: Database, coming: LikelyKeys<'a>) -> Self {
         Self { engine, db, coming, located: [None; AHEAD_MAX], next: AHEAD_MAX }
     }
 

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use ringmaster_engine::{Flags, Handler, SessionCommand, lookup};
 use ringmaster_replica::Mono;
-use ringmaster_ring::{Holder, Slot};
+use ringmaster_ring::{Database, Holder, Slot};
 use ringmaster_runtime::env::boot_now;
 
 use super::Forward;
@@ -126,6 +126,7 @@ impl fmt::Debug for Kept {
 pub(crate) struct Detour {
     /// It leads to that primary.
     pub(super) slot: Slot,
+    db: Database,
     until: Mono,
     /// The client accepts reads from a replica, which this member may be.
     readonly: bool,
@@ -196,7 +197,7 @@ impl Detour {
         thread: &Rc<Thread>,
         client: &Client,
         detoured: &Detoured,
-        slot: Slot,
+        (db, slot): (Database, Slot),
         needs_watch: bool,
     ) -> Self {
         let is_alone = client.at_proxy_port.load(Ordering::Relaxed);
@@ -212,6 +213,7 @@ impl Detour {
         };
         Self {
             slot,
+            db,
             until,
             readonly: client.shown.readonly.load(Ordering::Relaxed),
             is_alone,
@@ -255,7 +257,7 @@ impl Detour {
             Handler::Session(_) if !spec.flags.has(Flags::SCRIPT) => return false,
             Handler::Session(_) | Handler::Data(_) => {}
         }
-        let Ok(Some(slot)) = slot_of(spec, args, true) else { return false };
+        let Ok(Some(slot)) = slot_of(self.db, spec, args, true) else { return false };
         let is_for_copies = self.readonly && spec.flags.has(Flags::READONLY);
         let primary = |slot| topology.owner_of(slot).map(|owner| owner.primary);
         !self.left().is_zero() && !is_for_copies && primary(slot) == primary(self.slot)

@@ -166,8 +166,8 @@ impl Forward {
             // EXEC may set it, or not.
             Meaning::Agrees(_) if self.in_transaction => self.agreed.bind(),
             Meaning::Agrees(args) => {
-                self.agreed.note(&args.iter().map(Vec::as_slice).collect::<Vec<_>>());
-                self.agreed.find_bucket(&self.thread.shared.acl);
+                self.agreed
+                    .note_forwarded(&args.iter().map(Vec::as_slice).collect::<Vec<_>>(), &self.thread.shared.acl);
             }
             Meaning::Resets => {
                 ends = true;

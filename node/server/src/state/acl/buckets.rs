@@ -2,17 +2,17 @@
 
 use std::sync::{Arc, LazyLock};
 
-use ringmaster_ring::{Bucket, Buckets};
+use ringmaster_ring::{Bucket, Buckets, Database};
 
 use super::selector::Selector;
 use super::sources::UsersByName;
 use super::user::User;
 
-/// Each of these reads or changes the connection's database alone, or the connection itself, or tells where slots are.
+/// Each of these reads or changes the bucket's databases alone, or the connection itself, or tells where slots are.
 ///
 /// Scripts are missing: all clients share their cache, and one that does not end holds up the whole member.
 const COMMANDS: &str = "@string @hash @list @set @sortedset @stream @geo @hyperloglog @bitmap @bloom \
-    clusterscan copy dbsize del dump exists expire expireat expiretime flushdb flushtag keys memory|usage object persist pexpire pexpireat \
+    clusterscan copy dbsize del dump exists expire expireat expiretime flushall flushdb flushtag keys memory|usage move object persist pexpire pexpireat \
     pexpiretime pttl randomkey rename renamenx restore scan touch ttl type unlink \
     discard exec multi unwatch wait watch \
     psubscribe publish punsubscribe spublish ssubscribe subscribe sunsubscribe unsubscribe \
@@ -32,7 +32,7 @@ static PERMITTED: LazyLock<Selector> = LazyLock::new(|| {
 /// The bucket of a user.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct OwnBucket {
-    pub(crate) db: u8,
+    pub(crate) db: Database,
     /// Its name, a zero byte and its UID.
     pub(super) full_name: Vec<u8>,
 }
@@ -42,7 +42,7 @@ pub(super) fn users_of(buckets: &Buckets) -> UsersByName {
 }
 
 fn user_of(name: &str, bucket: &Bucket) -> User {
-    let own = OwnBucket { db: bucket.db, full_name: format!("{name}\0{}", bucket.uid).into_bytes() };
+    let own = OwnBucket { db: bucket.database(), full_name: format!("{name}\0{}", bucket.uid).into_bytes() };
     let mut user = User { on: true, root: PERMITTED.clone(), bucket: Some(own), ..User::new(name.as_bytes()) };
     // Channels belong to no database. No name of a bucket has a colon, so no two buckets have a channel in common.
     let is_plain = name.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'-');

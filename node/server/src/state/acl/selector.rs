@@ -8,6 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use ringmaster_engine::{
     ACL_CATEGORIES, CommandSpec, DATABASES, Flags, KeyUse, is_command_of_valkey, lookup, matches_glob,
 };
+use ringmaster_ring::Database;
 
 use super::catalog::{CommandId, CommandSet};
 
@@ -77,7 +78,7 @@ impl Denied {
 pub(crate) struct Asked<'a> {
     pub(crate) spec: &'static CommandSpec,
     pub(crate) args: &'a [&'a [u8]],
-    pub(crate) db: u8,
+    pub(crate) db: Database,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -312,7 +313,7 @@ impl Selector {
         if spec.name == "flushall" {
             return denied(spec.name.to_owned());
         }
-        if spec.is_about_data() && !databases.contains(&u32::from(db)) {
+        if spec.is_about_data() && !databases.contains(&u32::from(db.number())) {
             return denied(spec.name.to_owned());
         }
         match databases_named(spec, args).find(|db| !databases.contains(db)) {

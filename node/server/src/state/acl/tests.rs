@@ -1,6 +1,7 @@
 //! What rules make of a user, in the words of Valkey 9.1.
 
 use ringmaster_engine::lookup;
+use ringmaster_ring::Database;
 
 use super::*;
 
@@ -24,7 +25,7 @@ fn described(user: &User) -> String {
 fn refused_in(user: &User, db: u8, request: &str) -> String {
     let args: Vec<&[u8]> = request.split(' ').map(str::as_bytes).collect();
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
-    match user.check(&Asked { spec: lookup(args[0]).unwrap(), args: &args, db }) {
+    match user.check(&Asked { spec: lookup(args[0]).unwrap(), args: &args, db: Database::from_byte(db) }) {
         Ok(()) => String::new(),
         Err(Denied::Command { name }) => format!("command {name}"),
         Err(Denied::Key { key, .. }) => format!("key {}", text(&key)),

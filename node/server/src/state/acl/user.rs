@@ -1,5 +1,6 @@
 //! One user: whether and with what it may authenticate, and what it may do then.
 
+use ringmaster_ring::Database;
 use sha2::{Digest, Sha256};
 
 use super::buckets::OwnBucket;
@@ -67,7 +68,7 @@ impl User {
         self.bucket.as_ref()
     }
 
-    pub(crate) fn bucket_db(&self) -> Option<u8> {
+    pub(crate) fn bucket_db(&self) -> Option<Database> {
         self.bucket.as_ref().map(|bucket| bucket.db)
     }
 
@@ -142,8 +143,8 @@ impl User {
 
     /// Whether one of its sets of permissions permits all of a request. If not, why the one that came furthest does not.
     pub(crate) fn check(&self, asked: &Asked<'_>) -> Result<(), Denied> {
-        if self.bucket_db().is_some_and(|db| db != asked.db) {
-            return Err(Denied::Database { object: asked.db.to_string() });
+        if self.bucket_db().is_some_and(|db| db != asked.db.with_number(0)) {
+            return Err(Denied::Database { object: asked.db.number().to_string() });
         }
         let mut denied = match self.root.check(asked) {
             Ok(()) => return Ok(()),

@@ -103,11 +103,16 @@ impl<'a> Balance<'a> {
     fn run(&self, from: ShardId, to: ShardId, at_most: i32) -> Option<Move> {
         let owned = &self.ring.shards.get(&from)?.slots;
         let moving: Vec<SlotRange> = self.ring.moves.iter().map(|moved| moved.slots).collect();
-        let run = SlotRange::difference(owned, &moving).into_iter().max_by_key(length)?;
-        let count = u16::try_from(at_most.min(length(&run))).ok()?.max(1);
-        let first = Slot::new(run.last.number() + 1 - count)?;
-        Some(Move { slots: SlotRange { first, last: run.last }, from, to })
+        let slots = last_of_longest(SlotRange::difference(owned, &moving), usize::try_from(at_most).ok()?)?;
+        Some(Move { slots, from, to })
     }
+}
+
+/// The last slots of the longest run, at most so many.
+pub(super) fn last_of_longest(runs: Vec<SlotRange>, at_most: usize) -> Option<SlotRange> {
+    let run = runs.into_iter().max_by_key(length)?;
+    let count = u16::try_from(at_most.min(run.count())).ok()?.max(1);
+    Some(SlotRange { first: Slot::new(run.last.number() + 1 - count)?, last: run.last })
 }
 
 /// The number of slots, with which a share may be exceeded or missed.

@@ -1,0 +1,111 @@
+//! Numbered databases and buckets on one shard, in a cluster whose slots move.
+
+use std::time::Instant;
+
+use redis::cluster::ClusterClient;
+use redis::{Connection, ConnectionLike, Value};
+use ringmaster_ring::{Bucket, BucketPlacement, BucketsChange, Command, Ring};
+
+use super::{SOURCE, TARGET, slots};
+use crate::support::buckets::{PASSWORD, bucket};
+use crate::support::cluster::{Cluster, PATIENCE, SHAPE, Shape};
+
+/// `jobs` is in slot 544, and `shop` is spread.
+fn with_buckets(test: &'static str) -> Cluster {
+    let cluster = Cluster::new(test, Shape { is_patient: true, ..SHAPE });
+    let jobs = Bucket { placement: BucketPlacement::OneShard, memory_bytes: 1 << 20, ..bucket(16) };
+    let buckets = || [("jobs".to_owned(), jobs.clone()), ("shop".to_owned(), bucket(17))].into();
+    let change = |ring: &Ring| Command::Buckets(BucketsChange { if_version: ring.buckets.version, buckets: buckets() });
+    cluster.insist("there are buckets", |ring| !ring.buckets.is_empty(), change);
+    cluster.ports().into_iter().for_each(|port| drop(connect(port, "jobs", 1)));
+    cluster
+}
+
+fn url(port: u16, user: &str, db: u8) -> String {
+    let credentials = if user.is_empty() { String::new() } else { format!("{user}:{PASSWORD}@") };
+    format!("redis://{credentials}127.0.0.1:{port}/{db}")
+}
+
+/// Waits until the member knows the user.
+fn connect(port: u16, user: &str, db: u8) -> Connection {
+    let (client, began) = (redis::Client::open(url(port, user, db)).unwrap(), Instant::now());
+    loop {
+        match client.get_connection() {
+            Ok(connection) => return connection,
+            Err(error) => assert!(began.elapsed() < PATIENCE, "{error}"),
+        }
+    }
+}
+
+fn show(value: &Value) -> String {
+    match value {
+        Value::Okay => "OK".to_owned(),
+        Value::Int(number) => number.to_string(),
+        Value::SimpleString(text) => text.clone(),
+        Value::BulkString(bytes) => String::from_utf8_lossy(bytes).into_owned(),
+        Value::Array(values) => format!("[{}]", values.iter().map(show).collect::<Vec<_>>().join(" ")),
+        other => format!("{other:?}"),
+    }
+}
+
+/// Sends requests that are separated by semicolons, and returns the last reply.
+fn ask(connection: &mut dyn ConnectionLike, requests: &str) -> String {
+    let mut reply = Value::Nil;
+    for request in requests.split(';') {
+        let words: Vec<&str> = request.split_whitespace().collect();
+        reply = redis::Cmd::new().arg(words).query(connection).unwrap_or_else(|error| panic!("{request}: {error}"));
+    }
+    show(&reply)
+}
+
+#[test]
+fn databases_move_with_their_slots_and_a_flush_follows_only_its_own() {
+    let cluster = with_buckets("databases");
+    let at = |shard, user, db| connect(cluster.primary_of(shard).port(), user, db);
+    for user in ["", "shop"] {
+        // The key b is in slot 3300.
+        let client = &mut at(SOURCE, user, 0);
+        assert_eq!(
+            ask(client, "SET b one; MOVE b 1; SET b zero; COPY b b DB 2; COPY b b DB 3; SELECT 1; GET b"),
+            "one"
+        );
+        assert!(ask(client, "INFO keyspace").contains("db3:keys=1,"));
+    }
+    let owner = &mut at(SOURCE, "", 1);
+    assert_eq!(ask(owner, "CLUSTER COUNTKEYSINSLOT 3300"), "1");
+    assert_eq!(ask(owner, "SELECT 4; CLUSTER GETKEYSINSLOT 3300 9"), "[]");
+    assert_eq!(ask(owner, "EVAL redis.call('SELECT',1)return(redis.call('GET','b')) 1 b"), "one");
+    let sources = ["", "shop"].map(|user| at(SOURCE, user, 2));
+    cluster.move_slots(slots(0, 4_000), SOURCE, TARGET);
+    for mut source in sources {
+        ask(&mut source, "MULTI; FLUSHDB; SELECT 3; FLUSHDB; SELECT 0; EXEC");
+    }
+    for user in ["", "shop"] {
+        assert_eq!([0, 1, 2, 3].map(|db| ask(&mut at(TARGET, user, db), "GET b")), ["zero", "one", "nil", "nil"]);
+    }
+    let shop = &mut at(TARGET, "shop", 1);
+    assert_eq!(ask(shop, &format!("AUTH shop {PASSWORD}; GET b")), "one");
+    assert_eq!(ask(shop, "FLUSHALL; SELECT 0; GET b"), "nil");
+    assert_eq!(ask(&mut at(TARGET, "", 1), "GET b"), "one");
+}
+
+#[test]
+fn a_nearly_full_bucket_on_one_shard_combines_any_keys_and_moves_whole() {
+    let cluster = with_buckets("one-shard");
+    let proxy = cluster.primary_of(TARGET).outside_port();
+    let jobs = &mut connect(proxy, "jobs", 0);
+    (0..90).for_each(|key| drop(ask(jobs, &format!("SET {key} {key:010000}"))));
+    for (from, to) in [(SOURCE, TARGET), (TARGET, SOURCE)] {
+        let worker = std::thread::spawn(move || ask(&mut connect(proxy, "jobs", 0), "BRPOP high low 0"));
+        cluster.move_slots(slots(544, 544), from, to);
+        assert_eq!(ask(jobs, "MULTI; MSETNX a 1 b 2; RENAME a c; DEL b c; LPUSH low job; EXEC"), "[1 OK 2 1]");
+        assert_eq!(worker.join().unwrap(), "[low job]");
+        assert_eq!(ask(jobs, "DBSIZE"), "90");
+        assert_eq!(ask(jobs, "SCAN 0 MATCH 89 COUNT 1000"), "[0 [89]]");
+        let direct = &mut connect(cluster.primary_of(from).port(), "jobs", 0);
+        assert_eq!(ask(direct, "CLUSTER KEYSLOT any"), "544");
+        assert!(ask(direct, "CLUSTER SLOTS").starts_with("[[0 16383 "));
+        let client = ClusterClient::new([url(cluster.primary_of(from).port(), "jobs", 0)]).unwrap();
+        assert_eq!(ask(&mut client.get_connection().unwrap(), "STRLEN 1"), "10000");
+    }
+}

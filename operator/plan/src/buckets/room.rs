@@ -1,0 +1,38 @@
+//! Whether a shard has room for the buckets that keep all their keys there.
+
+use ringmaster_ring::{Bucket, Ring, ShardId};
+
+use super::blocker;
+use crate::{Blocker, Bytes};
+
+/// How much of a shard's memory quotas may add up to. Above that, members scale all of them down.
+pub(crate) const fn room_for_quotas(memory_max: Bytes) -> u64 {
+    memory_max.0 - memory_max.0 / 10
+}
+
+/// The part of these buckets' quotas that falls to a shard, including slots that it is receiving.
+pub(crate) fn reserved_bytes<'a>(ring: &Ring, shard: ShardId, buckets: impl IntoIterator<Item = &'a Bucket>) -> u64 {
+    let part = |bucket: &Bucket| match bucket.database().slot() {
+        Some(slot) if ring.holds_slot(shard, slot) => bucket.memory_bytes,
+        Some(_) => 0,
+        None => ring.share_of(shard, bucket.memory_bytes),
+    };
+    buckets.into_iter().map(part).fold(0, u64::saturating_add)
+}
+
+/// Refuses a new or larger bucket that would leave a bucket on one shard with less than its quota.
+pub(super) fn check_shards(ring: &Ring, memory_max: Bytes, others: &[&Bucket], new: &Bucket) -> Result<(), Blocker> {
+    for &shard in ring.shards.keys() {
+        let is_here = |bucket: &Bucket| bucket.database().slot().is_some_and(|slot| ring.holds_slot(shard, slot));
+        let left = room_for_quotas(memory_max).saturating_sub(reserved_bytes(ring, shard, others.iter().copied()));
+        let needed = reserved_bytes(ring, shard, [new]);
+        if needed > left && others.iter().copied().chain([new]).any(is_here) {
+            let (needed, left) = (Bytes(needed).round_up_to_mebibytes(), Bytes(left >> 20 << 20));
+            let why = format!(
+                "the bucket needs {needed} in shard {shard}, which has {left} left for buckets: request less memory, or raise the cluster's memory.max"
+            );
+            return Err(blocker("NoRoom", why));
+        }
+    }
+    Ok(())
+}
