@@ -3,7 +3,7 @@
 use std::cell::Cell;
 use std::rc::Rc;
 
-use mlua::{Lua, Result, Table, Value};
+use mlua::{Function, Lua, Result, Table, Value};
 
 use crate::arguments::{Arguments, Failure, function, one, type_name};
 use crate::interpreter::State;
@@ -26,6 +26,17 @@ struct Settings {
     sparse_as_object: bool,
     sparse_ratio: usize,
     sparse_safe: usize,
+    encode_invalid_numbers: Switch,
+    decode_invalid_numbers: Switch,
+    /// It has no effect, because no buffer is kept.
+    encode_keep_buffer: Switch,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Switch {
+    Off,
+    On,
+    Null,
 }
 
 impl Default for Settings {
@@ -37,6 +48,9 @@ impl Default for Settings {
             sparse_as_object: false,
             sparse_ratio: 2,
             sparse_safe: 10,
+            encode_invalid_numbers: Switch::Off,
+            decode_invalid_numbers: Switch::On,
+            encode_keep_buffer: Switch::On,
         }
     }
 }
@@ -44,6 +58,8 @@ impl Default for Settings {
 pub(crate) fn library(lua: &Lua, state: &Rc<State>) -> Result<Table> {
     let cjson = lua.create_table()?;
     let settings = Rc::new(Cell::new(Settings::default()));
+    let shared = Rc::clone(state);
+    cjson.set("new", lua.create_function(move |lua, ()| library(lua, &shared))?)?;
     let (encoding, state) = (Rc::clone(&settings), Rc::clone(state));
     let encode = move |lua: &Lua, args: &Arguments<'_>| {
         let mut out = Output::new(lua, &state);
@@ -55,7 +71,9 @@ pub(crate) fn library(lua: &Lua, state: &Rc<State>) -> Result<Table> {
     let decode = move |lua: &Lua, args: &Arguments<'_>| {
         only(args)?;
         let text = args.string(1)?;
-        Ok(one(json_parser::parse(lua, &text.as_bytes(), decoding.get().decode_depth_max.min(DEPTH_MAX))?))
+        let settings = decoding.get();
+        let invalid_numbers = settings.decode_invalid_numbers == Switch::On;
+        Ok(one(json_parser::parse(lua, &text.as_bytes(), settings.decode_depth_max.min(DEPTH_MAX), invalid_numbers)?))
     };
     cjson.set("decode", function(lua, decode)?)?;
     cjson.set("null", Value::NULL)?;
@@ -64,6 +82,9 @@ pub(crate) fn library(lua: &Lua, state: &Rc<State>) -> Result<Table> {
     setting(lua, &cjson, &settings, ("encode_max_depth", i32::MAX as usize), |s| &mut s.encode_depth_max)?;
     setting(lua, &cjson, &settings, ("decode_max_depth", i32::MAX as usize), |s| &mut s.decode_depth_max)?;
     setting(lua, &cjson, &settings, ("encode_number_precision", 16), |s| &mut s.number_precision)?;
+    cjson.set("encode_invalid_numbers", switch(lua, &settings, true, |s| &mut s.encode_invalid_numbers)?)?;
+    cjson.set("decode_invalid_numbers", switch(lua, &settings, false, |s| &mut s.decode_invalid_numbers)?)?;
+    cjson.set("encode_keep_buffer", switch(lua, &settings, false, |s| &mut s.encode_keep_buffer)?)?;
     let sparse = Rc::clone(&settings);
     let sparse = move |_: &Lua, (convert, ratio, safe): (Option<bool>, Option<usize>, Option<usize>)| {
         let mut changed = sparse.get();
@@ -103,6 +124,39 @@ fn setting(
     cjson.set(name, function)
 }
 
+/// A function that sets a switch, if a value is given, and returns its position.
+fn switch(
+    lua: &Lua,
+    settings: &Rc<Cell<Settings>>,
+    allows_null: bool,
+    place: fn(&mut Settings) -> &mut Switch,
+) -> Result<Function> {
+    let settings = Rc::clone(settings);
+    function(lua, move |lua, args| {
+        if args.len() > 1 {
+            return Err(Failure::Argument(2, "found too many arguments".into()));
+        }
+        let mut changed = settings.get();
+        let position = match args.value(1) {
+            None | Some(Value::Nil) => *place(&mut changed),
+            Some(Value::Boolean(false)) => Switch::Off,
+            Some(Value::Boolean(true)) => Switch::On,
+            Some(_) => match args.string(1)?.to_string_lossy().as_str() {
+                "off" => Switch::Off,
+                "on" => Switch::On,
+                "null" if allows_null => Switch::Null,
+                other => return Err(Failure::Argument(1, format!("invalid option '{other}'"))),
+            },
+        };
+        *place(&mut changed) = position;
+        settings.set(changed);
+        Ok(one(match position {
+            Switch::Null => Value::String(lua.create_string("null")?),
+            _ => Value::Boolean(position == Switch::On),
+        }))
+    })
+}
+
 fn encode(value: &Value, settings: &Settings, depth: usize, out: &mut Output<'_>) -> Encoded<()> {
     out.begin_value()?;
     match value {
@@ -119,10 +173,13 @@ fn encode(value: &Value, settings: &Settings, depth: usize, out: &mut Output<'_>
 }
 
 fn encode_number(number: f64, settings: &Settings, out: &mut Vec<u8>) -> Encoded<()> {
-    if !number.is_finite() {
-        return Err(Failure::message("Cannot serialise number: must not be NaN or Inf"));
-    }
-    out.extend_from_slice(general(number, settings.number_precision.clamp(1, 17)).as_bytes());
+    let text = match settings.encode_invalid_numbers {
+        _ if number.is_finite() => general(number, settings.number_precision.clamp(1, 17)),
+        Switch::Off => return Err(Failure::message("Cannot serialise number: must not be NaN or Inf")),
+        Switch::On => number.to_string().to_ascii_lowercase(),
+        Switch::Null => "null".into(),
+    };
+    out.extend_from_slice(text.as_bytes());
     Ok(())
 }
 

@@ -259,7 +259,7 @@ unsafe fn push_list(lua: *mut ffi::lua_State, items: &[&[u8]]) {
     }
 }
 
-unsafe fn push_text(lua: *mut ffi::lua_State, text: &[u8]) {
+pub(crate) unsafe fn push_text(lua: *mut ffi::lua_State, text: &[u8]) {
     // SAFETY: as in `push_list`; Lua copies the bytes.
     unsafe { ffi::lua_pushlstring_(lua, text.as_ptr().cast::<c_char>(), text.len()) };
 }

@@ -5,10 +5,7 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 
 use mlua::chunk::ChunkMode;
-use mlua::{
-    Error, Function, HookTriggers, Lua, LuaOptions, MultiValue, RegistryKey, Result, StdLib, Table, Value, Variadic,
-    VmState,
-};
+use mlua::{Error, Function, Lua, LuaOptions, MultiValue, RegistryKey, Result, StdLib, Table, Value, Variadic};
 use ringmaster_engine::{Protocol, ReplyBuf, ScriptId, text_of, write_double};
 use sha1::{Digest, Sha1};
 
@@ -16,12 +13,10 @@ use crate::current::Current;
 use crate::direct::{self, Ran};
 use crate::random::{self, Random};
 use crate::work::Work;
-use crate::{bit, cjson, cmsgpack, declared_keys, packing, patterns, reply};
+use crate::{bit, cjson, cmsgpack, declared_keys, guards, interrupt, packing, patterns, reply};
 use library::Library;
 pub use library::{Function as LibraryFunction, library_name};
 
-/// How many instructions run between two looks at whether the script is to go on.
-const TICK_INSTRUCTIONS: u32 = 20_000;
 /// What an interpreter may always keep.
 const KEPT_BYTES: usize = 2 << 20;
 /// How many compiled scripts are kept.
@@ -31,6 +26,8 @@ const CALL_ARGS_MAX: usize = 1 << 20;
 /// How much of a text `redis.log` logs, as in the field.
 const LOG_BYTES_MAX: usize = 1_024;
 
+/// Lua's message for a failed allocation, and why a strict interpreter ends a script after one.
+pub const OUT_OF_MEMORY: &str = "not enough memory";
 const ABANDONED: &str = "abandoned";
 /// What errors call the source of scripts, and that of libraries.
 const USER_SCRIPT: &str = "user_script";
@@ -43,6 +40,8 @@ mod library;
 pub struct Limits {
     pub memory_bytes_max: usize,
     pub redis_version: &'static str,
+    /// The host is polled often enough to enforce a time limit, and scripts cannot catch memory errors.
+    pub is_strict: bool,
 }
 
 /// What a script says of itself in its first line, if that is a `#!`.
@@ -152,9 +151,10 @@ pub(crate) struct State {
     protocol: Cell<Protocol>,
     random: Rc<RefCell<Random>>,
     pub(crate) memory_bytes_max: usize,
+    is_strict: bool,
     abandoned: Cell<bool>,
     /// Why the script that runs is to end, once it is.
-    ended: Cell<Option<&'static str>>,
+    pub(crate) ended: Cell<Option<&'static str>>,
     host: Current,
     /// The reply to the command that was called last.
     replied: RefCell<ReplyBuf>,
@@ -177,24 +177,27 @@ impl Interpreter {
         let libraries = StdLib::TABLE | StdLib::STRING | StdLib::MATH | StdLib::OS;
         let lua = Lua::new_with(libraries, LuaOptions::new())?;
         lua.set_memory_limit(limits.memory_bytes_max)?;
-        patterns::bound(&lua)?;
+        patterns::install(&lua)?;
         let mut replied = ReplyBuf::default();
         replied.limit(limits.memory_bytes_max);
         let state = Rc::new(State {
             protocol: Cell::new(Protocol::Resp2),
             random: Rc::default(),
             memory_bytes_max: limits.memory_bytes_max,
+            is_strict: limits.is_strict,
             abandoned: Cell::new(false),
             ended: Cell::new(None),
             host: Current::default(),
             replied: RefCell::new(replied),
         });
         let native = native(&lua, &state, limits.redis_version)?;
+        native.set("proxies", guards::install(&lua, limits.is_strict)?)?;
+        interrupt::install(&lua, &state, limits.is_strict)?;
         direct::protect_stack(&lua)?;
         let prelude = lua.load(include_str!("prelude.lua")).set_name("=prelude");
         let (describe, globals, env, library_env, load_library): (Function, Table, Table, Table, Function) =
             prelude.call(native)?;
-        let interpreter = Self {
+        Ok(Self {
             globals: lua.create_registry_value(globals)?,
             describe: lua.create_registry_value(describe)?,
             load_library: lua.create_registry_value(load_library)?,
@@ -205,18 +208,18 @@ impl Interpreter {
             libraries: RefCell::default(),
             state,
             kept_bytes_max: Cell::new(KEPT_BYTES),
-        };
-        interpreter.watch()?;
-        Ok(interpreter)
+        })
     }
 
-    /// Looks now and then whether the script is to go on.
-    fn watch(&self) -> Result<()> {
-        let state = Rc::clone(&self.state);
-        // Coroutines take the hook over from whoever makes them, so it is the same for all.
-        self.lua.set_global_hook(HookTriggers::new().every_nth_instruction(TICK_INSTRUCTIONS), move |lua, _| {
-            state.look(lua, 0).map(|()| VmState::Continue)
-        })
+    #[must_use]
+    pub fn memory_bytes(&self) -> usize {
+        self.lua.used_memory()
+    }
+
+    /// Why the last script was ended. `None` if it returned, or failed by itself.
+    #[must_use]
+    pub fn ended(&self) -> Option<&'static str> {
+        self.state.ended.get()
     }
 
     /// To be called after a script: gives back what it left, if that is much beside what has to stay.
@@ -267,6 +270,10 @@ impl Interpreter {
         if self.lua.used_memory() > self.state.memory_bytes_max / 2 {
             // It fails only if a finaliser does, and scripts have none.
             drop(self.lua.gc_collect());
+            if self.lua.used_memory() > self.state.memory_bytes_max / 2 {
+                self.forget_compiled();
+                drop(self.lua.gc_collect());
+            }
         }
     }
 
@@ -290,7 +297,9 @@ impl Interpreter {
         let start = reply.len();
         if let Err(error) = self.run_function(script, (keys, args), host, reply) {
             reply.truncate(start);
-            reply.error(&format!("ERR {}", describe(&error)));
+            let text = describe(&error);
+            self.state.note_error(text.as_bytes());
+            reply.error(&format!("ERR {text}"));
         }
     }
 
@@ -313,31 +322,16 @@ impl Interpreter {
             });
         if state.abandoned.get() {
             reply.truncate(start);
-            // What ended it must not end the next one.
-            self.watch()?;
             return Ok(());
         }
-        // It may have been ended: the next one is watched as this one was.
-        let error = match result {
-            Ok(Ran::Replied | Ran::Returned(_)) => return Ok(()),
-            Ok(Ran::Failed(error)) => {
-                self.watch()?;
-                error
-            }
-            Err(error) => {
-                self.watch()?;
-                return Err(error);
-            }
-        };
-        let error = match error {
-            Value::Table(error) => error,
+        let error = match result? {
+            Ran::Replied | Ran::Returned(_) => return Ok(()),
+            Ran::Failed(Value::Table(error)) => error,
             // Where memory was short nobody could describe it.
-            other => {
-                reply.error(&format!("ERR {}", other.to_string()?));
-                return Ok(());
-            }
+            Ran::Failed(other) => return Err(Error::runtime(other.to_string()?)),
         };
         let text: mlua::LuaString = error.raw_get("err")?;
+        state.note_error(&text.as_bytes());
         let line: Option<i64> = error.raw_get("line")?;
         let mut text = text_of(&text.as_bytes());
         if let Some(line) = line {
@@ -390,17 +384,10 @@ impl std::fmt::Display for CommandFailed {
 
 impl std::error::Error for CommandFailed {}
 
-/// Ends the script that runs: from now on each line fails, so that it cannot use what it catches. This holds for the present coroutine at
-/// once, and for another as soon as it hears of the failure.
-fn end(lua: &Lua, why: &'static str) -> Error {
-    let failed = lua.set_global_hook(HookTriggers::new().every_line(), move |_, _| Err(Error::runtime(why)));
-    failed.err().unwrap_or_else(|| Error::runtime(why))
-}
-
 /// What becomes of a reply to `redis.call` that is not simple.
 fn finish_call(lua: &Lua, state: &State) -> Result<Value> {
     if state.is_abandoned() {
-        return Err(state.end(lua, ABANDONED));
+        return Err(Error::runtime(ABANDONED));
     }
     let replied = state.replied.borrow();
     match replied.as_bytes() {
@@ -427,19 +414,29 @@ fn error_text(text: &[u8]) -> Vec<u8> {
 impl State {
     /// Whether the script that runs is to go on; it holds so much beside Lua's memory.
     pub(crate) fn look(&self, lua: &Lua, beside_bytes: usize) -> Result<()> {
-        match self.host.ask(|host| host.tick(lua.used_memory().saturating_add(beside_bytes))) {
-            None | Some(Tick::GoOn) => Ok(()),
-            Some(Tick::End(why)) => Err(self.end(lua, why)),
-            Some(Tick::Abandon) => {
-                self.abandoned.set(true);
-                Err(self.end(lua, ABANDONED))
-            }
-        }
+        self.poll(lua.used_memory().saturating_add(beside_bytes)).map_or(Ok(()), |why| Err(Error::runtime(why)))
     }
 
-    fn end(&self, lua: &Lua, why: &'static str) -> Error {
-        self.ended.set(Some(why));
-        end(lua, why)
+    /// Why the running script has to end, if it has to. The verdict is final.
+    pub(crate) fn poll(&self, memory_bytes: usize) -> Option<&'static str> {
+        match self.host.ask(|host| self.ended.get().map_or_else(|| host.tick(memory_bytes), Tick::End))? {
+            Tick::GoOn => {}
+            Tick::End(why) => self.ended.set(Some(why)),
+            Tick::Abandon => self.abandon(),
+        }
+        self.ended.get()
+    }
+
+    fn abandon(&self) {
+        self.abandoned.set(true);
+        self.ended.set(Some(ABANDONED));
+    }
+
+    /// Ends a strict script after a memory error. Only its text identifies one that has left a coroutine.
+    fn note_error(&self, text: &[u8]) {
+        if self.is_strict && self.ended.get().is_none() && text.ends_with(OUT_OF_MEMORY.as_bytes()) {
+            self.ended.set(Some(OUT_OF_MEMORY));
+        }
     }
 
     /// Executes a command for the script; the reply, which may be an error, is the last one from then on.
@@ -459,9 +456,10 @@ impl State {
         match self.host.ask(|host| host.call(args, replied)) {
             None => replied.error("ERR redis.call() can only be called inside a script invocation"),
             Some(HostReply::Replied) => {}
-            Some(HostReply::Abandon) => self.abandoned.set(true),
+            Some(HostReply::Abandon) => self.abandon(),
         }
         if replied.is_too_long() {
+            self.note_error(OUT_OF_MEMORY.as_bytes());
             replied.clear();
             replied.error("ERR the reply is too long for a script");
         }
@@ -567,8 +565,13 @@ fn native(lua: &Lua, state: &Rc<State>, version: &'static str) -> Result<Table> 
     )?;
     let ending = Rc::clone(state);
     native.set(
-        "go_on",
-        lua.create_function(move |lua, ()| ending.ended.get().map_or(Ok(()), |why| Err(end(lua, why))))?,
+        "ended",
+        lua.create_function(move |_, caught: Value| {
+            if let Value::String(text) = caught {
+                ending.note_error(&text.as_bytes());
+            }
+            Ok(ending.ended.get())
+        })?,
     )?;
     let asking = Rc::clone(state);
     native.set(
@@ -651,11 +654,13 @@ fn describe(error: &Error) -> String {
         Error::CallbackError { cause, .. } => describe(cause),
         Error::RuntimeError(text) => text.split("\nstack traceback:").next().unwrap_or(text).to_owned(),
         Error::SyntaxError { message, .. } => message.clone(),
-        Error::MemoryError(_) => "not enough memory".to_owned(),
+        Error::MemoryError(_) => OUT_OF_MEMORY.to_owned(),
         Error::ExternalError(error) => error.to_string(),
         other => other.to_string(),
     }
 }
 
+#[cfg(test)]
+mod sandbox_tests;
 #[cfg(test)]
 mod tests;

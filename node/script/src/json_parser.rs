@@ -7,11 +7,11 @@ use crate::arguments::Failure;
 type Parsed<T> = std::result::Result<T, Failure>;
 
 /// The value of a text.
-pub(super) fn parse(lua: &Lua, bytes: &[u8], depth_max: usize) -> Parsed<Value> {
+pub(super) fn parse(lua: &Lua, bytes: &[u8], depth_max: usize, invalid_numbers: bool) -> Parsed<Value> {
     if bytes.len() >= 2 && bytes.iter().take(2).any(|byte| *byte == 0) {
         return Err(Failure::message("JSON parser does not support UTF-16 or UTF-32"));
     }
-    let mut parser = Parser { lua, bytes, at: 0, depth: 0, depth_max };
+    let mut parser = Parser { lua, bytes, at: 0, depth: 0, depth_max, invalid_numbers };
     let token = parser.token();
     let value = parser.value(token)?;
     match parser.token() {
@@ -67,6 +67,8 @@ struct Parser<'a> {
     at: usize,
     depth: usize,
     depth_max: usize,
+    /// Whether to accept infinity, NaN, hexadecimal numbers, a plus sign and leading zeros.
+    invalid_numbers: bool,
 }
 
 impl Parser<'_> {
@@ -165,7 +167,11 @@ impl Parser<'_> {
     fn number_or_word(&mut self) -> Kind {
         let rest = self.bytes.get(self.at..).unwrap_or_default();
         if matches!(self.peek(), b'-' | b'0'..=b'9') {
-            return self.number();
+            let is_invalid = matches!(
+                rest.strip_prefix(b"-").unwrap_or(rest),
+                [b'0', b'x' | b'X' | b'0'..=b'9', ..] | [b'i' | b'I' | b'n' | b'N', ..]
+            );
+            return if is_invalid && !self.invalid_numbers { Kind::Wrong("invalid number") } else { self.number() };
         }
         for (word, kind) in [("true", Kind::Boolean(true)), ("false", Kind::Boolean(false)), ("null", Kind::Null)] {
             if rest.starts_with(word.as_bytes()) {
@@ -174,7 +180,7 @@ impl Parser<'_> {
             }
         }
         let begins = |word: &str| rest.get(..3).is_some_and(|start| start.eq_ignore_ascii_case(word.as_bytes()));
-        if self.peek() == b'+' || begins("inf") || begins("nan") {
+        if self.invalid_numbers && (self.peek() == b'+' || begins("inf") || begins("nan")) {
             return self.number();
         }
         Kind::Wrong("invalid token")

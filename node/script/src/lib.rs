@@ -14,7 +14,9 @@ mod current;
 mod declared_keys;
 mod direct;
 mod fiber;
+mod guards;
 mod interpreter;
+mod interrupt;
 mod json_parser;
 mod packing;
 mod patterns;
@@ -23,4 +25,6 @@ mod reply;
 mod work;
 
 pub use fiber::{AfterRest, Fiber, Progress, Stack, is_on_fiber, rest};
-pub use interpreter::{Declared, Host, HostReply, Interpreter, LibraryFunction, Limits, Script, Tick, library_name};
+pub use interpreter::{
+    Declared, Host, HostReply, Interpreter, LibraryFunction, Limits, OUT_OF_MEMORY, Script, Tick, library_name,
+};

@@ -6,13 +6,14 @@ local error, type, tostring, rawset, xpcall, select = error, type, tostring, raw
 local pairs, setmetatable, getmetatable, rawget, loadstring = pairs, setmetatable, getmetatable, rawget, loadstring
 local tonumber, pcall = tonumber, pcall
 
-local readonly = {}
+-- The contents of each read-only proxy.
+local readonly = native.proxies
 local function refuse_change()
   error('Attempt to modify a readonly table', 2)
 end
 local function protect(table)
   local shown = setmetatable({}, { __index = table, __newindex = refuse_change, __metatable = false })
-  readonly[shown] = true
+  readonly[shown] = table
   return shown
 end
 
@@ -23,11 +24,16 @@ local function plain(err)
   if of_command then return { err = text } end
   return text
 end
+-- Every error that a script catches passes here, so that it cannot catch the one that ends it.
+local function caught(err)
+  err = plain(err)
+  local why = native.ended(err)
+  if why then error(why, 0) end
+  return err
+end
 local function plain_results(ok, ...)
   if ok then return true, ... end
-  -- What ends a script ends a coroutine alone, and can be caught there: then the script fails here.
-  native.go_on()
-  local err = plain((...))
+  local err = caught((...))
   -- As the field has it: who catches an error of a command gets its text.
   if type(err) == 'table' then
     local text = err.err
@@ -125,7 +131,7 @@ local env
 local function compile(text, name)
   if text:byte(1) == 27 then return nil, 'attempt to load chunk that is no text' end
   local chunk, why = loadstring(text, name)
-  if not chunk then return nil, why end
+  if not chunk then return nil, caught(why) end
   return native.setfenv(chunk, env)
 end
 local function expect(kind, name, ...)
@@ -138,8 +144,7 @@ end
 -- An error that ends a coroutine is told as it is: that of a command has all its fields.
 local function resumed(ok, ...)
   if ok then return true, ... end
-  native.go_on()
-  return false, plain((...))
+  return false, caught((...))
 end
 local coroutines = {}
 for name, value in pairs(coroutine) do coroutines[name] = value end
@@ -151,7 +156,12 @@ local globals = {
   pcall = function(...) return plain_results(pcall(...)) end, rawequal = rawequal, rawget = rawget, select = select,
   tonumber = tonumber, tostring = tostring, type = type, unpack = native.unpack, _VERSION = _VERSION,
   xpcall = function(body, handler)
-    return xpcall(body, function(err) return handler(plain(err)) end)
+    return resumed(xpcall(body, function(err)
+      err = plain(err)
+      -- Nothing could interrupt the handler of an error that the hook raised.
+      if native.ended(err) then return err end
+      return handler(err)
+    end))
   end,
   setmetatable = function(table, ...)
     if readonly[table] then error('Attempt to modify a readonly table', 2) end
@@ -201,7 +211,7 @@ for name, value in pairs(globals) do library_globals[name] = value end
 setmetatable(globals, missing)
 setmetatable(library_globals, missing)
 env = setmetatable({}, { __index = globals, __newindex = refuse_change, __metatable = false })
-readonly[env] = true
+readonly[env] = globals
 globals._G = env
 
 local function describe(err)
@@ -274,7 +284,7 @@ loader = protect(setmetatable(loader, missing))
 local loader_globals = setmetatable({ redis = loader, server = loader }, missing)
 local library_meta = { __index = library_globals, __newindex = refuse_change, __metatable = false }
 local library_env = setmetatable({}, library_meta)
-readonly[library_env] = true
+readonly[library_env] = library_globals
 library_globals._G = library_env
 
 local function load_library(code)

@@ -1,6 +1,7 @@
-//! `math.random`: the same numbers in every run, as scripts of Redis get them (`drand48`, begun with 0).
+//! `math.random`: `drand48`, as in Valkey. Each run starts from a new seed, unless it calls `math.randomseed`.
 
 use std::cell::RefCell;
+use std::hash::{BuildHasher, RandomState};
 use std::rc::Rc;
 
 use mlua::{Function, Lua, Result, Value};
@@ -12,7 +13,7 @@ pub(crate) struct Random(u64);
 
 impl Default for Random {
     fn default() -> Self {
-        Self::seeded(0)
+        Self(RandomState::new().hash_one(0_u8))
     }
 }
 

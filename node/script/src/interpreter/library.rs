@@ -88,10 +88,6 @@ impl Interpreter {
         self.state.abandoned.set(false);
         self.state.ended.set(None);
         let ran = self.state.host.during(host, || self.register(&code));
-        if self.state.ended.get().is_some() {
-            // What ended it must not end the next one.
-            self.watch().map_err(|error| format!("ERR {}", describe(&error)))?;
-        }
         let functions = ran.map_err(|error| format!("ERR Error registering functions: {}", describe(&error)))??;
         if functions.is_empty() {
             return Err("ERR No functions registered".into());
@@ -121,7 +117,7 @@ impl Interpreter {
         };
         let mut functions = Vec::with_capacity(registered.len());
         for made in registered {
-            let name = text_of(&made.get::<mlua::LuaString>("name")?.as_bytes());
+            let name = made.get::<mlua::LuaString>("name")?.to_string_lossy();
             let description = made.get::<Option<mlua::LuaString>>("description")?;
             let flags: Vec<String> = made.get("flags")?;
             let has = |wanted: &str| flags.iter().any(|flag| flag == wanted);

@@ -4,7 +4,7 @@ use super::*;
 use crate::{AfterRest, Fiber, Progress, Stack, rest};
 
 /// Answers every command with the reply that its first argument encodes, or with its arguments.
-struct Echo;
+pub(super) struct Echo;
 
 impl Host for Echo {
     fn call(&mut self, args: &[&[u8]], reply: &mut ReplyBuf) -> HostReply {
@@ -34,7 +34,7 @@ impl Host for Echo {
 }
 
 /// Answers nothing, and ends what takes longer than so many ticks.
-struct Impatient(u32, Tick);
+pub(super) struct Impatient(pub(super) u32, pub(super) Tick);
 
 impl Host for Impatient {
     fn call(&mut self, _: &[&[u8]], reply: &mut ReplyBuf) -> HostReply {
@@ -55,14 +55,14 @@ impl Host for Impatient {
 }
 
 fn interpreter() -> Interpreter {
-    Interpreter::new(Limits { memory_bytes_max: 64 << 20, redis_version: "7.2.4" }).unwrap()
+    Interpreter::new(Limits { memory_bytes_max: 64 << 20, redis_version: "7.2.4", is_strict: false }).unwrap()
 }
 
 fn run_in(interpreter: &Interpreter, body: &str, args: &[&[u8]], protocol: Protocol) -> String {
     run_against(&mut Echo, interpreter, body, args, protocol)
 }
 
-fn run_against(
+pub(super) fn run_against(
     host: &mut dyn Host,
     interpreter: &Interpreter,
     body: &str,
@@ -77,7 +77,7 @@ fn run_against(
     String::from_utf8_lossy(reply.as_bytes()).into_owned()
 }
 
-fn run(body: &str) -> String {
+pub(super) fn run(body: &str) -> String {
     run_in(&interpreter(), body, &[b"a", b"b"], Protocol::Resp2)
 }
 
@@ -224,7 +224,7 @@ fn nothing_of_a_script_is_left_behind() {
     assert!(run("return loadstring('x = 1')()").starts_with("-ERR"));
     assert_eq!(run("return tostring(loadstring('\\27Lua'))"), "$3\r\nnil\r\n");
     assert_eq!(run("return ('x'):upper()"), "$1\r\nX\r\n");
-    assert_eq!(run("return math.random(1000000)"), run("return math.random(1000000)"));
+    assert_ne!(run("return math.random(2^30)"), run("return math.random(2^30)"));
 }
 
 #[test]

@@ -1,0 +1,137 @@
+//! Guards around standard functions that bypass metatables, or that can run for long without reaching the hook.
+//!
+//! A read-only table is an empty proxy (`prelude.lua`). Raw reads see through it here, and raw writes are refused.
+//!
+//! This is one of the modules with `unsafe` code. Its invariants are the first two of `direct`, and: a guard's
+//! upvalues are the original C function, which has no upvalues, and the table from proxies to their contents.
+
+#![allow(unsafe_code, reason = "the original must run in the guard's frame for errors to name it")]
+
+use std::ffi::c_int;
+
+use mlua::{Function, Lua, Result, Table, ffi};
+
+/// How many elements one insertion or removal may shift. No array of more fits into a script's memory, but a sparse
+/// table or a negative position can ask for billions.
+const SHIFTED_MAX: i64 = 1 << 24;
+
+/// Installs the guards. Returns the table in which the prelude registers its proxies.
+pub(crate) fn install(lua: &Lua, is_timed: bool) -> Result<Table> {
+    let (globals, proxies) = (lua.globals(), lua.create_table()?);
+    let (string, table): (Table, Table) = (globals.get("string")?, globals.get("table")?);
+    let wrap = |library: &Table, name: &str, guard: ffi::lua_CFunction| {
+        let upvalues = (library.get::<Function>(name)?, &proxies);
+        // SAFETY: the two upvalues are all that is on the stack.
+        let guarded: Function = unsafe { lua.exec_raw(upvalues, |lua| ffi::lua_pushcclosure(lua, guard, 2))? };
+        library.set(name, guarded)
+    };
+    wrap(&globals, "next", read_through)?;
+    wrap(&globals, "rawget", read_through)?;
+    wrap(&table, "foreach", read_through)?;
+    wrap(&table, "insert", insert)?;
+    wrap(&table, "remove", remove)?;
+    wrap(&string, "rep", rep)?;
+    if is_timed {
+        wrap(&table, "sort", sort)?;
+    }
+    let next: Function = globals.get("next")?;
+    // SAFETY: `next` is all that is on the stack.
+    let guarded: Function = unsafe { lua.exec_raw(next, |lua| ffi::lua_pushcclosure(lua, pairs, 1))? };
+    globals.set("pairs", guarded)?;
+    Ok(proxies)
+}
+
+unsafe fn original(lua: *mut ffi::lua_State) -> c_int {
+    // SAFETY: the caller is a guard. The original runs in its frame as in its own.
+    unsafe { ffi::lua_tocfunction(lua, ffi::lua_upvalueindex(1)).map_or(0, |function| function(lua)) }
+}
+
+/// Replaces the first argument with its contents if it is a proxy. Returns whether it was one.
+unsafe fn resolve_proxy(lua: *mut ffi::lua_State) -> bool {
+    // SAFETY: the caller is a guard, and a C function has room for a few values.
+    unsafe {
+        ffi::luaL_checktype(lua, 1, ffi::LUA_TTABLE);
+        ffi::lua_pushvalue(lua, 1);
+        let is_proxy = ffi::lua_rawget(lua, ffi::lua_upvalueindex(2)) == ffi::LUA_TTABLE;
+        if is_proxy {
+            ffi::lua_replace(lua, 1);
+        } else {
+            ffi::lua_pop(lua, 1);
+        }
+        is_proxy
+    }
+}
+
+unsafe extern "C-unwind" fn read_through(lua: *mut ffi::lua_State) -> c_int {
+    // SAFETY: `install` made this a guard.
+    unsafe {
+        resolve_proxy(lua);
+        original(lua)
+    }
+}
+
+unsafe extern "C-unwind" fn pairs(lua: *mut ffi::lua_State) -> c_int {
+    // SAFETY: `install` gave it `next` as its upvalue.
+    unsafe {
+        ffi::luaL_checktype(lua, 1, ffi::LUA_TTABLE);
+        ffi::lua_pushvalue(lua, ffi::lua_upvalueindex(1));
+        ffi::lua_pushvalue(lua, 1);
+        ffi::lua_pushnil(lua);
+    }
+    3
+}
+
+unsafe extern "C-unwind" fn insert(lua: *mut ffi::lua_State) -> c_int {
+    // SAFETY: `install` made this a guard.
+    unsafe { shift(lua, ffi::lua_gettop(lua) == 3) }
+}
+
+unsafe extern "C-unwind" fn remove(lua: *mut ffi::lua_State) -> c_int {
+    // SAFETY: `install` made this a guard.
+    unsafe { shift(lua, ffi::lua_tointeger_(lua, 2) as c_int > 0) }
+}
+
+unsafe fn shift(lua: *mut ffi::lua_State, has_position: bool) -> c_int {
+    // SAFETY: the caller is a guard.
+    unsafe {
+        if resolve_proxy(lua) {
+            return ffi::luaL_error(lua, c"Attempt to modify a readonly table".as_ptr());
+        }
+        let position = i64::from(ffi::lua_tointeger_(lua, 2) as c_int);
+        if has_position && ffi::lua_objlen(lua, 1) as i64 - position > SHIFTED_MAX {
+            return ffi::luaL_argerror(lua, 2, c"position out of bounds".as_ptr());
+        }
+        original(lua)
+    }
+}
+
+/// Repeating an empty string takes time but no memory.
+unsafe extern "C-unwind" fn rep(lua: *mut ffi::lua_State) -> c_int {
+    // SAFETY: `install` made this a guard.
+    unsafe {
+        if ffi::lua_type(lua, 1) == ffi::LUA_TSTRING && ffi::lua_objlen(lua, 1) == 0 {
+            ffi::luaL_checkinteger(lua, 2);
+            ffi::lua_settop(lua, 1);
+            return 1;
+        }
+        original(lua)
+    }
+}
+
+/// Sorts with an explicit comparison function, because calls reach the hook.
+unsafe extern "C-unwind" fn sort(lua: *mut ffi::lua_State) -> c_int {
+    // SAFETY: `install` made this a guard.
+    unsafe {
+        if ffi::lua_gettop(lua) > 0 && ffi::lua_isnoneornil(lua, 2) != 0 {
+            ffi::lua_settop(lua, 1);
+            ffi::lua_pushcclosure(lua, less_than, 0);
+        }
+        original(lua)
+    }
+}
+
+unsafe extern "C-unwind" fn less_than(lua: *mut ffi::lua_State) -> c_int {
+    // SAFETY: `table.sort` calls it with two values.
+    unsafe { ffi::lua_pushboolean(lua, ffi::lua_lessthan(lua, 1, 2)) };
+    1
+}

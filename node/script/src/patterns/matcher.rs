@@ -1,0 +1,249 @@
+//! A backtracking matcher for the patterns of Lua 5.1 (reference manual, section 5.4.1) that polls while it works.
+//!
+//! A poll may leave by a jump, so nothing in this file has anything to drop.
+
+use std::ffi::CStr;
+
+const CAPTURES_MAX: usize = 32;
+/// About how many bytes are examined between two polls.
+const STEPS_PER_POLL: usize = 20_000;
+
+/// The error is Lua's message. As in Lua, a malformed part of a pattern is an error only once matching reaches it.
+pub(super) type Checked<T> = Result<T, &'static CStr>;
+
+#[derive(Clone, Copy)]
+pub(super) enum Capture<'a> {
+    /// It starts at this offset, and its closing parenthesis has not been reached.
+    Open(usize),
+    Text(&'a [u8]),
+    /// `()` at this offset.
+    Position(usize),
+}
+
+pub(super) struct Matcher<'a, P> {
+    pub(super) subject: &'a [u8],
+    captures: [Capture<'a>; CAPTURES_MAX],
+    count: usize,
+    steps: usize,
+    poll: P,
+}
+
+impl<'a, P: Fn() + Copy> Matcher<'a, P> {
+    pub(super) fn new(subject: &'a [u8], poll: P) -> Self {
+        Self { subject, captures: [Capture::Open(0); CAPTURES_MAX], count: 0, steps: 0, poll }
+    }
+
+    /// The start and end of the first match at or, unless it is anchored, after `from`.
+    pub(super) fn find(&mut self, pattern: &[u8], from: usize, is_anchored: bool) -> Checked<Option<(usize, usize)>> {
+        for start in from..=if is_anchored { from } else { self.subject.len() } {
+            self.count = 0;
+            if let Some(end) = self.run(pattern, start)? {
+                return Ok(Some((start, end)));
+            }
+        }
+        Ok(None)
+    }
+
+    /// The same for a text in which no character is special.
+    pub(super) fn find_plain(&mut self, text: &[u8], from: usize) -> Option<(usize, usize)> {
+        let Some(first) = text.first() else { return Some((from, from)) };
+        let offset = self.rest(from).windows(text.len()).position(|window| {
+            window.first() == Some(first) && {
+                self.spend(text.len());
+                window == text
+            }
+        })?;
+        Some((from + offset, from + offset + text.len()))
+    }
+
+    /// The captures of the last match.
+    pub(super) fn captures(&self) -> &[Capture<'a>] {
+        self.captures.get(..self.count).unwrap_or_default()
+    }
+
+    pub(super) fn slice(&self, start: usize, end: usize) -> &'a [u8] {
+        self.subject.get(start..end).unwrap_or_default()
+    }
+
+    pub(super) fn rest(&self, at: usize) -> &'a [u8] {
+        self.subject.get(at..).unwrap_or_default()
+    }
+
+    pub(super) fn spend(&mut self, steps: usize) {
+        self.steps += steps;
+        if self.steps >= STEPS_PER_POLL {
+            self.steps = 0;
+            (self.poll)();
+        }
+    }
+
+    /// Where a match that starts at `at` ends. Recurses once for each repetition and parenthesis.
+    fn run(&mut self, mut pattern: &[u8], mut at: usize) -> Checked<Option<usize>> {
+        loop {
+            self.spend(1);
+            let (matched, rest) = match pattern {
+                [] => return Ok(Some(at)),
+                [b'$'] => return Ok((at == self.subject.len()).then_some(at)),
+                [b'(', b')', rest @ ..] => return self.open(Capture::Position(at), rest, at),
+                [b'(', rest @ ..] => return self.open(Capture::Open(at), rest, at),
+                [b')', rest @ ..] => return self.close(rest, at),
+                [b'%', b'b', open, close, rest @ ..] => (self.balanced(*open, *close, at), rest),
+                [b'%', b'b', ..] => return Err(c"unbalanced pattern"),
+                [b'%', b'f', rest @ ..] if rest.starts_with(b"[") => {
+                    let (set, rest) = split_class(rest)?;
+                    self.spend(set.len());
+                    let has = |at: usize| class_has(set, self.subject.get(at).copied().unwrap_or(0));
+                    ((has(at) && !has(at.wrapping_sub(1))).then_some(0), rest)
+                }
+                [b'%', b'f', ..] => return Err(c"missing '[' after '%f' in pattern"),
+                [b'%', digit @ b'0'..=b'9', rest @ ..] => (self.back_reference(*digit, at)?, rest),
+                _ => match split_class(pattern)? {
+                    (class, [b'?', rest @ ..]) => return self.greedy(class, (0, 1), rest, at),
+                    (class, [b'*', rest @ ..]) => return self.greedy(class, (0, usize::MAX), rest, at),
+                    (class, [b'+', rest @ ..]) => return self.greedy(class, (1, usize::MAX), rest, at),
+                    (class, [b'-', rest @ ..]) => return self.lazy(class, rest, at),
+                    (class, rest) => (self.accepts(class, at).then_some(1), rest),
+                },
+            };
+            let Some(len) = matched else { return Ok(None) };
+            (pattern, at) = (rest, at + len);
+        }
+    }
+
+    fn accepts(&mut self, class: &[u8], at: usize) -> bool {
+        self.spend(class.len());
+        self.subject.get(at).is_some_and(|byte| class_has(class, *byte))
+    }
+
+    fn greedy(&mut self, class: &[u8], (min, max): (usize, usize), rest: &[u8], at: usize) -> Checked<Option<usize>> {
+        let longest = (at..).take(max).take_while(|at| self.accepts(class, *at)).count();
+        for len in (min..=longest).rev() {
+            if let Some(end) = self.run(rest, at + len)? {
+                return Ok(Some(end));
+            }
+        }
+        Ok(None)
+    }
+
+    fn lazy(&mut self, class: &[u8], rest: &[u8], mut at: usize) -> Checked<Option<usize>> {
+        loop {
+            let end = self.run(rest, at)?;
+            if end.is_some() || !self.accepts(class, at) {
+                return Ok(end);
+            }
+            at += 1;
+        }
+    }
+
+    fn open(&mut self, capture: Capture<'a>, rest: &[u8], at: usize) -> Checked<Option<usize>> {
+        self.set(self.count, capture)?;
+        self.count += 1;
+        let end = self.run(rest, at)?;
+        self.count -= usize::from(end.is_none());
+        Ok(end)
+    }
+
+    fn close(&mut self, rest: &[u8], at: usize) -> Checked<Option<usize>> {
+        let innermost = self.captures().iter().enumerate().rfind(|(_, capture)| matches!(capture, Capture::Open(_)));
+        let Some((index, &Capture::Open(start))) = innermost else { return Err(c"invalid pattern capture") };
+        self.set(index, Capture::Text(self.slice(start, at)))?;
+        let end = self.run(rest, at)?;
+        if end.is_none() {
+            self.set(index, Capture::Open(start))?;
+        }
+        Ok(end)
+    }
+
+    fn set(&mut self, index: usize, capture: Capture<'a>) -> Checked<()> {
+        *self.captures.get_mut(index).ok_or(c"too many captures")? = capture;
+        Ok(())
+    }
+
+    /// The length of what `%b` matches.
+    fn balanced(&mut self, open: u8, close: u8, at: usize) -> Option<usize> {
+        let mut depth = 1_usize;
+        let inner = self.rest(at).strip_prefix(&[open])?.iter().position(|&byte| {
+            self.spend(1);
+            depth = if byte == close { depth - 1 } else { depth + usize::from(byte == open) };
+            depth == 0
+        })?;
+        Some(inner + 2)
+    }
+
+    /// The length of what `%1` to `%9` match.
+    fn back_reference(&mut self, digit: u8, at: usize) -> Checked<Option<usize>> {
+        match self.captures().get(usize::from(digit.wrapping_sub(b'1'))) {
+            None | Some(Capture::Open(_)) => Err(c"invalid capture index"),
+            Some(Capture::Position(_)) => Ok(None),
+            Some(&Capture::Text(text)) => {
+                self.spend(text.len());
+                Ok(self.rest(at).starts_with(text).then_some(text.len()))
+            }
+        }
+    }
+}
+
+/// Splits a character class off the front of a pattern: `x`, `.`, `%x` or `[set]`.
+fn split_class(pattern: &[u8]) -> Checked<(&[u8], &[u8])> {
+    let len = match pattern {
+        [b'%', ..] => 2,
+        [b'[', b'^', members @ ..] | [b'[', members @ ..] => {
+            // The first member may be a closing bracket.
+            let mut members = members;
+            loop {
+                let ([b'%', _, rest @ ..] | [_, rest @ ..]) = members else {
+                    return Err(c"malformed pattern (missing ']')");
+                };
+                if rest.starts_with(b"]") {
+                    break pattern.len() - rest.len() + 1;
+                }
+                members = rest;
+            }
+        }
+        _ => 1,
+    };
+    pattern.split_at_checked(len).ok_or(c"malformed pattern (ends with '%')")
+}
+
+fn class_has(class: &[u8], byte: u8) -> bool {
+    match class {
+        [b'.'] => true,
+        [b'%', name] => escape_has(*name, byte),
+        [b'[', b'^', members @ ..] => !set_has(members, byte),
+        [b'[', members @ ..] => set_has(members, byte),
+        literal => literal.first() == Some(&byte),
+    }
+}
+
+/// `members` ends with the closing bracket.
+fn set_has(mut members: &[u8], byte: u8) -> bool {
+    loop {
+        let (has, rest) = match members {
+            [] | [_] => return false,
+            [b'%', name, rest @ ..] => (escape_has(*name, byte), rest),
+            [low, b'-', high, rest @ ..] if !rest.is_empty() => ((*low..=*high).contains(&byte), rest),
+            [member, rest @ ..] => (*member == byte, rest),
+        };
+        if has {
+            return true;
+        }
+        members = rest;
+    }
+}
+
+fn escape_has(name: u8, byte: u8) -> bool {
+    let has = match name.to_ascii_lowercase() {
+        b'a' => byte.is_ascii_alphabetic(),
+        b'c' => byte.is_ascii_control(),
+        b'd' => byte.is_ascii_digit(),
+        b'l' => byte.is_ascii_lowercase(),
+        b'p' => byte.is_ascii_punctuation(),
+        b's' => matches!(byte, b'\t'..=b'\r' | b' '),
+        b'u' => byte.is_ascii_uppercase(),
+        b'w' => byte.is_ascii_alphanumeric(),
+        b'x' => byte.is_ascii_hexdigit(),
+        b'z' => byte == 0,
+        _ => return name == byte,
+    };
+    has == name.is_ascii_lowercase()
+}
