@@ -39,6 +39,7 @@ pub use engine::{
     QueuedScript, QueuedScriptFn, RefillCounts, RestFn, ScriptCall, ScriptFn, ScriptId, ScriptTxn, Served, SessionFn,
     UnknownEviction, Waiter, Watch, What, script_id,
 };
+pub use engine::{BucketId, CacheChange};
 pub use engine::{Choice, ColdStore, Fetch, Fetches, ReadAhead, TierConfig, TierCounts, Unreadable};
 pub use keyspace::{DefragPass, Leaving, Locator, Page, Segment, SparsePages, Tag, tag_of};
 pub use log::{Batch, HeldThrough, Lag, ShardLog, Trimmed};

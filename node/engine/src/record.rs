@@ -18,7 +18,7 @@ mod writer;
 
 use ringmaster_ring::{Database, Position, RingEpoch, Seq, ShardEpoch, ShardId, SlotRange};
 
-use crate::engine::Import;
+use crate::engine::{BucketId, CacheChange, Import};
 use crate::keyspace::{Extension, Marks, Tag, Usage};
 use crate::stream_change::StreamChange;
 use crate::time::UnixMs;
@@ -144,6 +144,11 @@ pub(crate) enum Effect<'a> {
     },
     /// Removes all scripts.
     FlushScripts,
+    /// Changes a bucket's script cache. Of [`Feature::OneServer`](ringmaster_ring::Feature::OneServer).
+    BucketScripts {
+        bucket: BucketId,
+        change: CacheChange<'a>,
+    },
     /// Changes the libraries of functions; `engine::functions` owns the format. Of [`Feature::Functions`](ringmaster_ring::Feature::Functions).
     Libraries {
         change: &'a [u8],
@@ -219,6 +224,8 @@ mod op {
     pub(super) const SCRIPT_THAT_STAYS: u8 = 65;
     pub(super) const FLUSH_SCRIPTS: u8 = 66;
     pub(super) const LIBRARIES: u8 = 67;
+    /// Of `Feature::OneServer`. Eight bytes identify the bucket, and one of the three script operations follows.
+    pub(super) const BUCKET_SCRIPTS: u8 = 68;
     /// From here on for rings whose slots move, of `Feature::SlotMoves`.
     pub(super) const FLUSH_SLOTS: u8 = 80;
     pub(super) const EMPTY_SLOTS: u8 = 81;
@@ -272,6 +279,18 @@ impl<'a> Effects<'a> {
                 return Ok(Effect::Script { body, stays: tagged == op::SCRIPT_THAT_STAYS });
             }
             op::FLUSH_SCRIPTS => return Ok(Effect::FlushScripts),
+            op::BUCKET_SCRIPTS => {
+                let bucket = BucketId(take_u64(rest).ok_or(BadRecord::Short)?);
+                let change = match take_u8(rest).ok_or(BadRecord::Short)? {
+                    inner @ (op::SCRIPT | op::SCRIPT_THAT_STAYS) => {
+                        let body = take_bytes(rest).ok_or(BadRecord::Short)?;
+                        CacheChange::Insert { body, stays: inner == op::SCRIPT_THAT_STAYS }
+                    }
+                    op::FLUSH_SCRIPTS => CacheChange::Flush,
+                    other => return Err(BadRecord::Operation(other)),
+                };
+                return Ok(Effect::BucketScripts { bucket, change });
+            }
             op::LIBRARIES => return Ok(Effect::Libraries { change: take_bytes(rest).ok_or(BadRecord::Short)? }),
             op::FLUSH_DB => return Ok(Effect::Flush { db: Some(take_database(rest).ok_or(BadRecord::Short)?) }),
             op::FLUSH_SLOTS..=op::FLUSH_TAG => return read_of_slots(tagged, rest).ok_or(BadRecord::Short),

@@ -228,9 +228,7 @@ impl Engine {
         // What belongs to no slot comes first. Whoever changes it does so before the record is appended: it is in this chunk, or in the
         // records behind it.
         if cursor == only.map_or(Cursor::start(), |slots| Cursor::behind(0, slots)) {
-            for (body, stays) in self.scripts.all() {
-                chunk.writer.push(&Effect::Script { body: &body, stays });
-            }
+            self.script_caches.describe(|effect| chunk.writer.push(effect));
             self.libraries.describe().for_each(|change| chunk.writer.push(&Effect::Libraries { change: &change }));
         }
         let next = chunk.fill(&lane, number, cursor, only.map(|slots| slots.last));
@@ -342,6 +340,7 @@ fn part_of<'a>(slots: &SlotRange, effect: Effect<'a>) -> Option<Effect<'a>> {
         }
         // A script does no harm at a shard where clients did not load it.
         Effect::Script { .. } | Effect::Keyed { .. } => Some(effect),
+        Effect::BucketScripts { change, .. } => (change != crate::CacheChange::Flush).then_some(effect),
         // Which of these count is for the receiver to say.
         Effect::Libraries { .. } => Some(effect),
         // Clients flush the scripts of each shard themselves, and may have loaded others there since. What other shards this one imports from

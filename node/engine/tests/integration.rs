@@ -10,6 +10,7 @@
 
 mod blocking;
 mod bloom_filters;
+mod bucket_scripts;
 mod buckets;
 mod commands;
 mod common;

@@ -4,8 +4,8 @@ use crate::common::writes::command;
 use crate::common::{NOW, always, digests, engine, engine_seeded, execute_raw, replicate, run, run_at, words};
 use proptest::prelude::*;
 use ringmaster_engine::{
-    Access, Batch, Ctx, Cursor, Engine, Eviction, Executed, Import, Library, LibraryChange, Protocol, Queued, ReplyBuf,
-    ScriptCall, ScriptTxn, SlotState, UnixMs, WalkError, Watch, lookup, script_id,
+    Access, Batch, CacheChange, Ctx, Cursor, Engine, Eviction, Executed, Import, Library, LibraryChange, Protocol,
+    Queued, ReplyBuf, ScriptCall, ScriptTxn, SlotState, UnixMs, WalkError, Watch, lookup, script_id,
 };
 use ringmaster_ring::{Database, Position, RingEpoch, Seq, ShardEpoch, ShardId, Slot, SlotRange};
 
@@ -537,8 +537,8 @@ fn libraries_after_a_move(of_target: &[SlotRange]) -> Vec<String> {
     let (source, target, slots) = (engine(), engine(), slot_of("moved"));
     let names = |engine: &Engine| engine.libraries().iter().map(|library| library.name.clone()).collect::<Vec<_>>();
     let ctx = Ctx { now: NOW, db: Database::ZERO, touches: true, permit: &always, fetches: None };
-    source.load_script(b"return 1", &ctx);
-    target.load_script(b"return 2", &ctx);
+    source.change_script_cache(None, CacheChange::Insert { body: b"return 1", stays: true }, &ctx);
+    target.change_script_cache(None, CacheChange::Insert { body: b"return 2", stays: true }, &ctx);
     let change = |engine: &Engine, change| {
         let executed = engine.change_libraries(&change, &ctx, &mut ReplyBuf::default());
         assert!(matches!(executed, Executed::Replied { .. }));
@@ -556,8 +556,8 @@ fn libraries_after_a_move(of_target: &[SlotRange]) -> Vec<String> {
     target.begin_import(&Import { whole: 0, ..import }, &always).unwrap();
     target.import_walk(&import, &chunk, &always).unwrap().unwrap();
     assert_eq!(names(&target).len(), if of_target.is_empty() { 1 } else { 2 });
-    source.flush_scripts(&ctx);
-    source.load_script(b"return 3", &ctx);
+    source.change_script_cache(None, CacheChange::Flush, &ctx);
+    source.change_script_cache(None, CacheChange::Insert { body: b"return 3", stays: true }, &ctx);
     change(&source, LibraryChange::Flush);
     load(&source, "c");
     let batch = source.log().read_after(walked.at.seq, 1000).unwrap().unwrap();
@@ -566,7 +566,7 @@ fn libraries_after_a_move(of_target: &[SlotRange]) -> Vec<String> {
     let replica = engine();
     replicate(&target, &replica);
     for body in [&b"return 1"[..], b"return 2", b"return 3"] {
-        assert!([&target, &replica].iter().all(|engine| engine.script(&script_id(body)).is_some()));
+        assert!([&target, &replica].iter().all(|engine| engine.script(None, &script_id(body)).is_some()));
     }
     assert_eq!(names(&replica), names(&target));
     names(&target)
@@ -584,6 +584,7 @@ fn a_script_waits_for_a_parked_slot_that_it_did_not_declare() {
     let call = ScriptCall {
         keys: &[b"declared"],
         new_body: None,
+        bucket: None,
         access: Access::Read,
         uses_declared_keys_alone: false,
         one_slot: false,
@@ -607,6 +608,7 @@ fn a_script_does_not_reach_keys_of_another_shard_that_it_did_not_declare() {
     let call = ScriptCall {
         keys: &[],
         new_body: None,
+        bucket: None,
         access: Access::Write,
         uses_declared_keys_alone: false,
         one_slot: false,

@@ -1,16 +1,22 @@
 //! Scripts from the side of the data: where their bodies are known.
 use crate::common::{NOW, always, engine, replicate, run};
 use ringmaster_engine::{
-    Access, Called, Ctx, Cursor, Engine, Eviction, Executed, Handler, Keys, ReplyBuf, ScriptCall, ScriptTxn, commands,
-    lookup, script_id,
+    Access, CacheChange, Called, Ctx, Cursor, Engine, Eviction, Executed, Handler, Keys, ReplyBuf, ScriptCall,
+    ScriptTxn, commands, lookup, script_id,
 };
 use ringmaster_ring::{Database, Seq};
 
 const BODY: &[u8] = b"return 1";
 
 /// One that may write, and is known to use its declared keys alone.
-const CALL: ScriptCall<'_> =
-    ScriptCall { keys: &[], new_body: None, access: Access::Write, uses_declared_keys_alone: true, one_slot: false };
+const CALL: ScriptCall<'_> = ScriptCall {
+    keys: &[],
+    new_body: None,
+    bucket: None,
+    access: Access::Write,
+    uses_declared_keys_alone: true,
+    one_slot: false,
+};
 
 fn ctx() -> Ctx<'static> {
     Ctx { now: NOW, db: Database::ZERO, touches: true, permit: &always, fetches: None }
@@ -19,19 +25,22 @@ fn ctx() -> Ctx<'static> {
 #[test]
 fn bodies_travel_in_records_and_in_walks() {
     let (primary, copy, synced) = (engine(), engine(), engine());
-    assert_eq!(primary.load_script(BODY, &ctx()), Executed::Replied { after: Seq(1), wrote: true });
+    assert_eq!(
+        primary.change_script_cache(None, CacheChange::Insert { body: BODY, stays: true }, &ctx()),
+        Executed::Replied { after: Seq(1), wrote: true }
+    );
     replicate(&primary, &copy);
-    assert_eq!(copy.script(&script_id(BODY)).as_deref(), Some(BODY));
+    assert_eq!(copy.script(None, &script_id(BODY)).as_deref(), Some(BODY));
     let (mut cursor, mut chunk) = (Cursor::start(), Vec::new());
     while !cursor.is_end() {
         chunk.clear();
         cursor = primary.walk(&cursor, Seq(0), 1000, &mut chunk).unwrap().next;
         synced.apply_walk(&chunk).unwrap();
     }
-    assert_eq!(synced.script(&script_id(BODY)).as_deref(), Some(BODY));
-    primary.flush_scripts(&ctx());
+    assert_eq!(synced.script(None, &script_id(BODY)).as_deref(), Some(BODY));
+    primary.change_script_cache(None, CacheChange::Flush, &ctx());
     replicate(&primary, &copy);
-    assert_eq!((copy.script(&script_id(BODY)), copy.scripts_kept()), (None, (0, 0)));
+    assert_eq!((copy.script(None, &script_id(BODY)), copy.scripts_kept()), (None, (0, 0)));
 }
 
 #[test]
@@ -44,7 +53,7 @@ fn a_new_body_is_a_part_of_its_first_execution_and_old_ones_make_room() {
         };
         engine.execute_script(&call, &ctx(), &mut script, &mut ReplyBuf::default())
     };
-    primary.load_script(BODY, &ctx());
+    primary.change_script_cache(None, CacheChange::Insert { body: BODY, stays: true }, &ctx());
     for number in 0..600 {
         let body = format!("return {number}");
         assert_eq!(evaluate(&primary, body.as_bytes()), Executed::Replied { after: Seq(number + 2), wrote: true });
@@ -52,8 +61,10 @@ fn a_new_body_is_a_part_of_its_first_execution_and_old_ones_make_room() {
     replicate(&primary, &copy);
     assert_eq!(primary.scripts_kept(), copy.scripts_kept());
     assert_eq!(copy.scripts_kept().0, 501, "the 500 newest and the one that was loaded");
-    assert!(copy.script(&script_id(BODY)).is_some());
-    assert!(copy.script(&script_id(b"return 0")).is_none() && copy.script(&script_id(b"return 599")).is_some());
+    assert!(copy.script(None, &script_id(BODY)).is_some());
+    assert!(
+        copy.script(None, &script_id(b"return 0")).is_none() && copy.script(None, &script_id(b"return 599")).is_some()
+    );
 }
 
 #[test]
@@ -68,7 +79,7 @@ fn bodies_count_as_memory_and_those_of_eval_have_a_limit_together() {
     let (count, _) = engine.scripts_kept();
     assert_eq!(count, 15, "as many as fit into 16 MiB");
     assert!((15 << 20..16 << 20).contains(&(engine.used_bytes() - empty_bytes)));
-    engine.flush_scripts(&ctx());
+    engine.change_script_cache(None, CacheChange::Flush, &ctx());
     assert_eq!(engine.used_bytes(), empty_bytes);
 }
 
@@ -84,7 +95,7 @@ fn scripts_in_use_stay_when_others_make_room_here_and_at_copies() {
     (0..500).for_each(evaluate);
     let used = script_id(b"return 1");
     for number in 500..1_700 {
-        primary.note_script_use(&used);
+        primary.note_script_use(None, &used);
         let before = primary.scripts_generation();
         evaluate(number);
         let gone = primary.scripts_gone_since(before).unwrap();
@@ -94,7 +105,7 @@ fn scripts_in_use_stay_when_others_make_room_here_and_at_copies() {
     replicate(&primary, &copy);
     for engine in [&primary, &copy] {
         assert_eq!(engine.scripts_kept().0, 500);
-        assert!(engine.script(&used).is_some() && engine.script(&script_id(b"return 2")).is_none());
+        assert!(engine.script(None, &used).is_some() && engine.script(None, &script_id(b"return 2")).is_none());
     }
 }
 

@@ -269,6 +269,7 @@ fn a_script_waits_for_its_declared_keys_beforehand_and_for_others_with_its_lanes
     let call = ScriptCall {
         keys: &[b"{t}declared"],
         new_body: None,
+        bucket: None,
         access: Access::Write,
         uses_declared_keys_alone: false,
         one_slot: false,

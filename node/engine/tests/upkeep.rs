@@ -556,6 +556,7 @@ fn a_script_that_has_begun_goes_on_whatever_a_spare_lacks() {
     let call = ScriptCall {
         keys: &[b"{a}1"],
         new_body: None,
+        bucket: None,
         access: Access::Write,
         uses_declared_keys_alone: true,
         one_slot: true,

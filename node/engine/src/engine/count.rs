@@ -88,7 +88,7 @@ impl Engine {
     pub fn used_bytes(&self) -> u64 {
         self.used_bytes
             .load(Ordering::Relaxed)
-            .saturating_add(self.scripts.bytes())
+            .saturating_add(self.script_caches.bytes())
             .saturating_add(self.libraries.bytes())
     }
 

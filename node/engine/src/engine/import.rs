@@ -326,7 +326,7 @@ fn lanes_of_import(import: &Import, contents: &[&[u8]]) -> Result<Vec<usize>, Ba
             {
                 numbers.extend(lanes_of(&slots));
             }
-            Effect::Script { .. } | Effect::Libraries { .. } => numbers.push(0),
+            Effect::Script { .. } | Effect::BucketScripts { .. } | Effect::Libraries { .. } => numbers.push(0),
             _ => return Err(BadRecord::Diverged),
         }
     }

@@ -22,7 +22,9 @@ mod prefetch;
 mod refills;
 mod replica;
 mod restore;
+mod savepoint;
 mod script;
+mod script_cache;
 mod tags;
 mod tier;
 mod transaction;
@@ -64,7 +66,8 @@ use refills::Refills;
 pub(crate) use refills::Token;
 pub use restore::{BadPiece, Cut};
 pub(crate) use script::Scripts;
-pub use script::{Called, ScriptCall, ScriptFn, ScriptId, ScriptTxn, script_id};
+pub use script::{Called, ScriptCall, ScriptFn, ScriptTxn};
+pub use script_cache::{BucketId, CacheChange, ScriptId, script_id};
 use tier::Tier;
 pub use tier::{Choice, TierConfig, TierCounts};
 pub use transaction::{Parts, Queued, QueuedScript, QueuedScriptFn, RestFn, SessionFn, Watch};
@@ -195,6 +198,7 @@ pub struct Engine {
     evict_lane: AtomicUsize,
     garbage: Mutex<Garbage>,
     pub(crate) scripts: Scripts,
+    pub(crate) script_caches: script_cache::ScriptCaches,
     pub(crate) libraries: Libraries,
     /// Keys that have new data for a blocked request which could not be served yet.
     left_waiters: Mutex<blocking::Retries>,
@@ -256,6 +260,7 @@ impl Engine {
             evict_lane: AtomicUsize::new(0),
             garbage: Mutex::default(),
             scripts: Scripts::default(),
+            script_caches: script_cache::ScriptCaches::default(),
             libraries: Libraries::default(),
             left_waiters: Mutex::default(),
             refills,
@@ -460,11 +465,12 @@ impl Engine {
         let _running = (runs_scripts || rest.is_some()).then(|| script::Running::begin(&self.scripts));
         let mut numbers = Vec::new();
         for command in queued {
-            if command.changes_scripts() {
+            if command.changes_scripts() && ctx.db.slot().is_none() {
                 // A walk begins in this lane, and takes all script bodies with it from there.
                 numbers.push(0);
             }
             match self.lanes_of(ctx.db, command.spec, command.args) {
+                Ok(lanes) if ctx.db.slot().is_some() => numbers.extend(lanes.numbers()),
                 // A script may use any key: see `script`.
                 Ok(_) if command.spec.flags.has(Flags::SCRIPT) => numbers.extend(0..LANE_COUNT),
                 Ok(Lanes::None) if access_of(command.spec).is_some() => numbers.extend(0..LANE_COUNT),

@@ -6,7 +6,7 @@ use std::sync::atomic::Ordering;
 use ringmaster_ring::{Position, Seq};
 
 use super::lanes::Lanes;
-use super::{Cause, Changed, Engine, HeldLane, Located, PREFETCH_MAX, Unreadable, What};
+use super::{CacheChange, Cause, Changed, Engine, HeldLane, Located, PREFETCH_MAX, Unreadable, What};
 use crate::keyspace::{Key, LANE_COUNT, lane_of};
 use crate::log::{Batch, LONG_RECORD_BYTES};
 use crate::record::{self, BadRecord, Effect};
@@ -152,8 +152,9 @@ impl Engine {
                     is_told = false;
                 }
                 Effect::KnownRing(ring) => self.slots.note_ring(ring),
-                Effect::Script { body, stays } => self.scripts.insert(body, stays),
-                Effect::FlushScripts => self.scripts.clear(),
+                Effect::Script { body, stays } => self.script_caches.apply(None, CacheChange::Insert { body, stays }),
+                Effect::FlushScripts => self.script_caches.apply(None, CacheChange::Flush),
+                Effect::BucketScripts { bucket, change } => self.script_caches.apply(Some(bucket), change),
                 Effect::Libraries { change } => self.libraries.apply(change)?,
                 Effect::Usage { db, key, usage } => {
                     let key = Key::new(self.seed, db, key);
@@ -204,7 +205,7 @@ pub(super) fn lanes_of(content: &[u8]) -> Result<Lanes, BadRecord> {
             }
             Effect::Import(_) | Effect::KnownRing(_) => continue,
             // A walk of this member begins in this lane, and there takes all bodies with it.
-            Effect::Script { .. } | Effect::FlushScripts | Effect::Libraries { .. } => 0,
+            Effect::Script { .. } | Effect::FlushScripts | Effect::BucketScripts { .. } | Effect::Libraries { .. } => 0,
             Effect::Keyed { db, key, .. } | Effect::Usage { db, key, .. } => lane_of(db.slot_of(key)),
         };
         // Effects of one lane come one behind another.

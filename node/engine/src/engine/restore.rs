@@ -97,6 +97,8 @@ impl Cut {
             Effect::FlushSlots { db, slots } => self.add_flush(db, slots, None),
             Effect::EmptySlots { slots } => self.add_flush(None, slots, None),
             Effect::FlushTag { db, tag, slots } => self.add_flush(Some(db), slots, Some(tag)),
+            // A restored bucket is a new one, with another cache.
+            Effect::BucketScripts { .. } => {}
             Effect::Import(_) | Effect::KnownRing(_) | Effect::Usage { .. } => {}
         }
     }

@@ -1,64 +1,29 @@
-//! The engine's part in scripts: the cache of their bodies, and the execution of a script as one record.
+//! The engine's part in scripts: the execution of a script as one record.
 //!
-//! Owns which lanes a script holds and what it may do there ([`ScriptTxn`]); the interpreter belongs to the caller. A script's writes cannot be
-//! taken back, and in its middle there are no more lanes to be had. So a script that may write holds all lanes from its start to its end, unless
-//! it is known to use its declared keys alone: then it holds theirs. A script that only reads is run again with all lanes if it asks for a key
-//! in another one.
-//!
-//! The cache is replicated with the data: a new body is a part of the record of the execution that brought it, and of every walk.
+//! Owns which lanes a script holds and what it may do there ([`ScriptTxn`]); the interpreter belongs to the caller. In the middle
+//! of a script there are no more lanes to be had. So a script that may write holds all lanes from its start to its end,
+//! unless it is known to use its declared keys alone: then it holds theirs. A script that only reads is run again with
+//! all lanes if it asks for a key in another one. A bucket on one shard has all its keys in one lane.
 //!
 //! **A script may be suspended** with its lanes held, while its thread does other things ([`ScriptTxn::rest`]). So may a long transaction.
 //! Therefore a thread must not simply wait for a lane: the thread that suspended the script may be the same one, or may wait for this one.
 //! [`Engine::hold_unless_busy`] gives up on the lanes of suspended scripts. It blocks only while no execution runs that may be suspended;
 //! and such an execution begins only once no thread blocks in this way any more.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, AtomicUsize, Ordering};
-use std::sync::{Arc, PoisonError, RwLock};
+use std::sync::atomic::{AtomicU32, AtomicUsize, Ordering};
 
 use ringmaster_ring::{Database, Slot};
-use sha1::{Digest, Sha1};
 
-use super::{Access, Ctx, Engine, Executed, Lanes, Lent, Txn, access_of, run};
+use super::{Access, BucketId, Ctx, Engine, Executed, Lanes, Lent, Txn, access_of, run};
 use crate::commands::CommandError;
-use crate::keyspace::{LANE_COUNT, lane_of};
-use crate::record::Effect;
+use crate::keyspace::{LANE_COUNT, is_bucket, lane_of};
 use crate::resp::ReplyBuf;
 use crate::slots::SlotState;
 use crate::table::{CommandSpec, Flags, Handler, Keys};
 
-/// How many bodies that EVAL brought are kept: clients that generate scripts would fill the memory. Bodies that SCRIPT LOAD brought stay.
-const EVALUATED_MAX: usize = 500;
-/// The same limit in bytes.
-const EVALUATED_BYTES_MAX: usize = 16 << 20;
-/// When one of these bodies has to be removed, up to this many that were used in the meantime move to the end of the queue instead.
-const SPARED_MAX: usize = 8;
-/// How many removed bodies are remembered by their ids.
-const GONE_MAX: usize = 64;
-
-/// Loaded scripts and libraries may take this part of the memory limit. Nothing evicts them.
-const CODE_DIVISOR: u64 = 4;
-/// About what a body takes beside its text.
-const BODY_BYTES: usize = 128;
-
-/// The id of a script: the SHA-1 of its body.
-pub type ScriptId = [u8; 20];
-
-#[must_use]
-pub fn script_id(body: &[u8]) -> ScriptId {
-    Sha1::digest(body).into()
-}
-
-/// The bodies that EVALSHA finds.
+/// The executions that may be suspended.
 #[derive(Debug, Default)]
 pub(crate) struct Scripts {
-    /// Raised whenever bodies are removed.
-    generation: AtomicU64,
-    bodies: RwLock<Bodies>,
-    /// How many bodies may be removed to make room.
-    evaluated: AtomicUsize,
-    /// The size of all bodies in bytes.
-    bytes: AtomicU64,
     /// How many executions are under way that may be suspended.
     running: AtomicUsize,
     /// How many threads block for a lane because they found that no such execution is under way.
@@ -112,116 +77,7 @@ impl Drop for Rest<'_> {
     }
 }
 
-#[derive(Debug, Default)]
-struct Bodies {
-    by_id: BTreeMap<ScriptId, Body>,
-    /// The bodies that may be removed, the next one first, and their size together in bytes.
-    evaluated: VecDeque<ScriptId>,
-    evaluated_bytes: usize,
-    /// The bodies that were removed, the latest one last. `None`: all bodies were removed.
-    gone: VecDeque<Option<ScriptId>>,
-}
-
-#[derive(Debug)]
-struct Body {
-    text: Arc<[u8]>,
-    /// Whether the script was used since its body was put at the end of the queue.
-    was_used: AtomicBool,
-}
-
-impl Bodies {
-    /// The last body stays, however large it is: it is about to be executed.
-    fn has_too_many(&self) -> bool {
-        let count = self.evaluated.len();
-        count > EVALUATED_MAX || self.evaluated_bytes > EVALUATED_BYTES_MAX && count > 1
-    }
-}
-
 impl Scripts {
-    /// The size of all bodies in bytes.
-    pub(super) fn bytes(&self) -> u64 {
-        self.bytes.load(Ordering::Relaxed)
-    }
-
-    /// Adds a body: for good if it `stays`, otherwise at the end of the queue. If there are too many bodies, the first one in the queue is
-    /// removed. All members that are told the same remove the same one.
-    pub(crate) fn insert(&self, body: &[u8], stays: bool) {
-        let id = script_id(body);
-        let mut bodies = self.bodies.write().unwrap_or_else(PoisonError::into_inner);
-        let is_new = bodies.by_id.insert(id, Body { text: body.into(), was_used: AtomicBool::new(false) }).is_none();
-        if is_new {
-            self.bytes.fetch_add(body.len() as u64, Ordering::Relaxed);
-        }
-        let place = bodies.evaluated.iter().position(|other| *other == id);
-        if let Some(place) = place {
-            bodies.evaluated.remove(place);
-            bodies.evaluated_bytes -= body.len();
-        }
-        // A body that stays does so even if it is evaluated later.
-        if !stays && (is_new || place.is_some()) {
-            bodies.evaluated.push_back(id);
-            bodies.evaluated_bytes += body.len();
-        }
-        while bodies.has_too_many()
-            && let Some(first) = bodies.evaluated.pop_front()
-        {
-            let bytes = bodies.by_id.remove(&first).map_or(0, |gone| gone.text.len());
-            bodies.evaluated_bytes -= bytes;
-            self.bytes.fetch_sub(bytes as u64, Ordering::Relaxed);
-            self.note_gone(&mut bodies, Some(first));
-        }
-        self.evaluated.store(bodies.evaluated.len(), Ordering::Relaxed);
-    }
-
-    pub(crate) fn clear(&self) {
-        let mut bodies = self.bodies.write().unwrap_or_else(PoisonError::into_inner);
-        bodies.by_id.clear();
-        bodies.evaluated.clear();
-        bodies.evaluated_bytes = 0;
-        self.bytes.store(0, Ordering::Relaxed);
-        self.evaluated.store(0, Ordering::Relaxed);
-        self.note_gone(&mut bodies, None);
-    }
-
-    fn note_gone(&self, bodies: &mut Bodies, id: Option<ScriptId>) {
-        bodies.gone.push_back(id);
-        if bodies.gone.len() > GONE_MAX {
-            bodies.gone.pop_front();
-        }
-        self.generation.fetch_add(1, Ordering::AcqRel);
-    }
-
-    /// The bodies that would be removed next although they were used since they came. Each has to be inserted anew, here and at every
-    /// replica.
-    fn spared(&self) -> Vec<Arc<[u8]>> {
-        if self.evaluated.load(Ordering::Relaxed) < EVALUATED_MAX {
-            return Vec::new();
-        }
-        let bodies = self.bodies.read().unwrap_or_else(PoisonError::into_inner);
-        let first = bodies.evaluated.iter().filter_map(|id| bodies.by_id.get(id));
-        let used = first.take_while(|body| body.was_used.load(Ordering::Relaxed)).take(SPARED_MAX);
-        used.map(|body| Arc::clone(&body.text)).collect()
-    }
-
-    fn note_use(&self, id: &ScriptId) {
-        // While the queue is short, no body is removed soon, so its use does not matter.
-        if self.evaluated.load(Ordering::Relaxed) > EVALUATED_MAX / 2 {
-            let bodies = self.bodies.read().unwrap_or_else(PoisonError::into_inner);
-            if let Some(body) = bodies.by_id.get(id) {
-                body.was_used.store(true, Ordering::Relaxed);
-            }
-        }
-    }
-
-    /// All bodies, each with whether it stays. Those that may be removed come last, in the order of their queue.
-    pub(crate) fn all(&self) -> Vec<(Arc<[u8]>, bool)> {
-        let bodies = self.bodies.read().unwrap_or_else(PoisonError::into_inner);
-        let evaluated: BTreeSet<&ScriptId> = bodies.evaluated.iter().collect();
-        let staying = bodies.by_id.iter().filter(|(id, _)| !evaluated.contains(id)).map(|(_, body)| (body, true));
-        let others = bodies.evaluated.iter().filter_map(|id| bodies.by_id.get(id)).map(|body| (body, false));
-        staying.chain(others).map(|(body, stays)| (Arc::clone(&body.text), stays)).collect()
-    }
-
     /// Waits for a lane as long as it takes, if no script runs. No script begins meanwhile.
     pub(super) fn unless_running<T>(&self, wait: impl FnOnce() -> T) -> Option<T> {
         self.blocked.fetch_add(1, Ordering::SeqCst);
@@ -248,6 +104,8 @@ pub struct ScriptCall<'a> {
     pub keys: &'a [&'a [u8]],
     /// A new body, to be kept once the script is permitted to run.
     pub new_body: Option<&'a [u8]>,
+    /// The bucket whose cache keeps that body.
+    pub bucket: Option<BucketId>,
     /// Whether the script may write.
     pub access: Access,
     /// Whether the script is known to use no key but the declared ones.
@@ -263,6 +121,8 @@ pub enum Called {
     Replied,
     /// The script has to begin anew with more lanes: end it at once. It has changed nothing so far.
     NeedsLanes,
+    /// A write found no room after earlier ones had succeeded. The error is in the buffer.
+    OutOfMemory,
 }
 
 /// The interpreter's part: it runs the script, which calls commands as it likes, and writes the reply. It is called a second time if the
@@ -280,7 +140,8 @@ pub struct ScriptTxn<'t, 'e> {
     declared: Option<Slot>,
     one_slot: bool,
     read_only: bool,
-    out_of_memory: bool,
+    /// Whether there was room for more data when the script began.
+    room: Result<(), CommandError>,
     has_all: bool,
     wrote: bool,
     needs_lanes: bool,
@@ -302,12 +163,44 @@ impl ScriptTxn<'_, '_> {
             Err(error) => {
                 reply.truncate(start);
                 reply.error(&error.to_string());
-                Called::Replied
+                match error {
+                    CommandError::OutOfMemory | CommandError::BucketFull | CommandError::LargerThanBucket
+                        if self.wrote =>
+                    {
+                        Called::OutOfMemory
+                    }
+                    _ => Called::Replied,
+                }
             }
         }
     }
 
-    /// Whether the script has changed anything. If so, it must not be ended half-way.
+    /// Makes the script's writes undoable. To be called before its first command. The script must not swap databases
+    /// then, nor flush all databases of the cluster.
+    pub fn set_savepoint(&mut self) {
+        if !self.read_only {
+            self.txn.set_savepoint();
+        }
+    }
+
+    /// Undoes the script's writes, if it has a savepoint. It must call no further command.
+    pub fn roll_back(&mut self) {
+        self.txn.roll_back();
+    }
+
+    /// How much memory its writes have taken since the savepoint: for data, the record, and the undo log.
+    #[must_use]
+    pub fn added_bytes(&self) -> usize {
+        self.txn.bytes_since_savepoint()
+    }
+
+    /// Whether no other shard can have keys of the script's database.
+    #[must_use]
+    pub fn sees_all_keys(&self) -> bool {
+        self.txn.db.slot().is_some() || (0..LANE_COUNT).all(|number| self.engine.slots.own_in(number).is_all())
+    }
+
+    /// Whether the script has changed anything. If so, it must not be ended half-way without a rollback.
     #[must_use]
     pub fn has_written(&self) -> bool {
         self.wrote
@@ -341,8 +234,8 @@ impl ScriptTxn<'_, '_> {
             return Err(CommandError::Other("ERR Write commands are not allowed from read-only scripts."));
         }
         // Once it has written, a script comes to its end.
-        if writes && self.out_of_memory && !self.wrote && spec.flags.has(Flags::DENYOOM) {
-            return Err(CommandError::OutOfMemory);
+        if writes && !self.wrote && spec.flags.has(Flags::DENYOOM) {
+            self.room.clone()?;
         }
         let lanes = self.lanes_of(spec, args)?;
         // Another shard may serve a parked slot by now. Who asks for all lanes waits until that is known.
@@ -361,6 +254,9 @@ impl ScriptTxn<'_, '_> {
         }
         let Handler::Data(_) = spec.handler else { return Err(CommandError::NotData(spec.name)) };
         if writes && spec.flags.has(Flags::DENYOOM) {
+            if is_bucket(self.txn.db) {
+                self.engine.check_room_in_transaction(self.txn.db, args)?;
+            }
             self.txn.reserve_record(args.iter().map(|arg| arg.len()).sum())?;
         }
         self.txn.wait = None;
@@ -372,7 +268,10 @@ impl ScriptTxn<'_, '_> {
     /// Which lanes a command touches. In cluster mode its keys are in one slot.
     fn lanes_of(&mut self, spec: &CommandSpec, args: &[&[u8]]) -> Result<Lanes, CommandError> {
         // That of the command before.
-        self.txn.slot = None;
+        self.txn.slot = self.txn.db.slot();
+        if let Some(slot) = self.txn.slot {
+            return Ok(Lanes::One(lane_of(slot)));
+        }
         if spec.keys == Keys::None {
             return Ok(if access_of(spec).is_some() { Lanes::all() } else { Lanes::None });
         }
@@ -402,84 +301,9 @@ impl ScriptTxn<'_, '_> {
 }
 
 impl Engine {
-    /// The body of a script, if it is known.
-    pub fn script(&self, id: &ScriptId) -> Option<Arc<[u8]>> {
-        let bodies = self.scripts.bodies.read().unwrap_or_else(PoisonError::into_inner);
-        bodies.by_id.get(id).map(|body| Arc::clone(&body.text))
-    }
-
-    /// Notes that a script is executed, so that its body is not the next one to be removed.
-    pub fn note_script_use(&self, id: &ScriptId) {
-        self.scripts.note_use(id);
-    }
-
-    /// The scripts that were removed since a generation. `None` if they are not known one by one any more.
-    pub fn scripts_gone_since(&self, generation: u64) -> Option<Vec<ScriptId>> {
-        let bodies = self.scripts.bodies.read().unwrap_or_else(PoisonError::into_inner);
-        let count = usize::try_from(self.scripts_generation().saturating_sub(generation)).unwrap_or(usize::MAX);
-        let first = bodies.gone.len().checked_sub(count)?;
-        bodies.gone.iter().skip(first).copied().collect()
-    }
-
-    /// Raised whenever bodies are removed: a script that was found before may be unknown now.
-    pub fn scripts_generation(&self) -> u64 {
-        self.scripts.generation.load(Ordering::Acquire)
-    }
-
-    /// How many scripts are kept, and their size in bytes.
-    pub fn scripts_kept(&self) -> (usize, usize) {
-        let bodies = self.scripts.bodies.read().unwrap_or_else(PoisonError::into_inner);
-        (bodies.by_id.len(), bodies.by_id.values().map(|body| body.text.len()).sum())
-    }
-
     /// Whether a script or a long transaction is suspended half-way. Whoever wants all lanes has to wait for it.
     pub fn is_any_suspended(&self) -> bool {
         self.scripts.any_rests()
-    }
-
-    /// Refuses a body that would make loaded scripts and libraries take too much of the memory.
-    ///
-    /// # Errors
-    /// The text of the reply.
-    pub fn check_room_for_script(&self, id: &ScriptId, body: &[u8]) -> Result<(), &'static str> {
-        let bodies = self.scripts.bodies.read().unwrap_or_else(PoisonError::into_inner);
-        let is_loaded = bodies.by_id.contains_key(id) && !bodies.evaluated.contains(id);
-        drop(bodies);
-        if is_loaded { Ok(()) } else { self.check_room_for_code(body.len() + BODY_BYTES) }
-    }
-
-    pub(super) fn check_room_for_code(&self, more_bytes: usize) -> Result<(), &'static str> {
-        let bodies = self.scripts.bodies.read().unwrap_or_else(PoisonError::into_inner);
-        let beside = (bodies.by_id.len() - bodies.evaluated.len()) * BODY_BYTES;
-        let loaded = self.scripts.bytes().saturating_sub(bodies.evaluated_bytes as u64) + self.libraries.bytes();
-        let limit = self.maxmemory_bytes();
-        if more_bytes > 0 && limit > 0 && loaded + (beside + more_bytes) as u64 > limit / CODE_DIVISOR {
-            return Err(
-                "OOM scripts and functions may take a quarter of 'maxmemory': use SCRIPT FLUSH or FUNCTION DELETE",
-            );
-        }
-        Ok(())
-    }
-
-    /// Keeps a body for EVALSHA, here and, by a record, at every replica.
-    pub fn load_script(&self, body: &[u8], ctx: &Ctx<'_>) -> Executed {
-        self.change_scripts(ctx, |txn| {
-            self.scripts.insert(body, true);
-            txn.note(&Effect::Script { body, stays: true });
-        })
-    }
-
-    /// Keeps a body at this member alone, until others need its place.
-    pub fn keep_script(&self, body: &[u8]) {
-        self.scripts.insert(body, false);
-    }
-
-    /// Removes all bodies, here and, by a record, at every replica.
-    pub fn flush_scripts(&self, ctx: &Ctx<'_>) -> Executed {
-        self.change_scripts(ctx, |txn| {
-            self.scripts.clear();
-            txn.note(&Effect::FlushScripts);
-        })
     }
 
     /// Executes a script as one record.
@@ -494,7 +318,11 @@ impl Engine {
         let start = reply.len();
         let mut wide = !self.cluster_mode || call.access == Access::Write && !call.uses_declared_keys_alone;
         loop {
-            let lanes = if wide { Lanes::all() } else { lanes_of_keys(ctx.db, call.keys) };
+            let lanes = match ctx.db.slot() {
+                Some(slot) => Lanes::One(lane_of(slot)),
+                None if wide => Lanes::all(),
+                None => lanes_of_keys(ctx.db, call.keys),
+            };
             let Ok(mut txn) = self.begin_unless_busy(lanes, ctx) else { return Executed::NotPermitted };
             if txn.holds_lanes() && !(ctx.permit)(call.access) {
                 return Executed::NotPermitted;
@@ -514,7 +342,7 @@ impl Engine {
                 return match call.new_body {
                     // The script touched no data and held no lane, but the record of its body needs a lane.
                     Some(body) if !txn.holds_lanes() && call.access == Access::Write => {
-                        self.change_scripts(ctx, |txn| self.keep_evaluated(txn, body))
+                        self.change_scripts(ctx, |txn| self.keep_evaluated(txn, call.bucket, body))
                     }
                     _ => self.end(&mut txn),
                 };
@@ -535,13 +363,17 @@ impl Engine {
         reply: &mut ReplyBuf,
     ) -> bool {
         // Room is made before anything is added to the record: nothing is evicted in the middle of a record.
-        let out_of_memory = self.make_room_for_script(txn).is_err();
+        let evicts_in_bucket =
+            is_bucket(txn.db) && call.access == Access::Write && txn.holds_lanes() && !txn.has_changed();
+        let room =
+            if evicts_in_bucket { self.make_room_in_bucket(txn, &[], call.keys.first().copied()) } else { Ok(()) };
+        let room = room.and_then(|()| self.make_room_for_script(txn));
         match call.new_body {
-            Some(body) if call.access == Access::Read => self.scripts.insert(body, false),
-            Some(body) if txn.holds_lanes() => self.keep_evaluated(txn, body),
+            Some(body) if call.access == Access::Read => self.keep_script(call.bucket, body),
+            Some(body) if txn.holds_lanes() => self.keep_evaluated(txn, call.bucket, body),
             _ => {}
         }
-        let declared = call.keys.first().map(|key| txn.db.slot_of(key));
+        let declared = call.keys.first().map(|key| txn.db.slot_of(key)).or(txn.db.slot());
         let mut script_txn = ScriptTxn {
             engine: self,
             cluster_mode: self.cluster_mode,
@@ -549,7 +381,7 @@ impl Engine {
             slot: declared,
             one_slot: call.one_slot,
             read_only: call.access == Access::Read,
-            out_of_memory,
+            room,
             has_all,
             wrote: txn.has_changed() && call.new_body.is_none(),
             needs_lanes: false,
@@ -557,21 +389,16 @@ impl Engine {
             txn,
         };
         script(&mut script_txn, reply);
+        script_txn.txn.release_savepoint();
         !script_txn.needs_lanes
     }
 
-    /// Keeps a body that EVAL brought, as a part of the record.
-    fn keep_evaluated(&self, txn: &mut Txn<'_>, body: &[u8]) {
-        for body in self.scripts.spared().iter().map(|spared| &**spared).chain([body]) {
-            // The body is inserted before its record is written, so a walk finds it in one of the two.
-            self.scripts.insert(body, false);
-            txn.note(&Effect::Script { body, stays: false });
-        }
-    }
-
     pub(super) fn change_scripts(&self, ctx: &Ctx<'_>, change: impl FnOnce(&mut Txn<'_>)) -> Executed {
-        // A walk begins in this lane, and takes all script bodies with it from there.
-        let Ok(mut txn) = self.begin_unless_busy(Lanes::One(0), ctx) else { return Executed::NotPermitted };
+        // A walk begins in this lane, and takes all script bodies with it from there. A bucket on one shard uses its
+        // own lane, so that the change cannot overlap the end of its slot's migration.
+        let Ok(mut txn) = self.begin_unless_busy(Lanes::One(ctx.db.slot().map_or(0, lane_of)), ctx) else {
+            return Executed::NotPermitted;
+        };
         if !(ctx.permit)(Access::Write) {
             return Executed::NotPermitted;
         }

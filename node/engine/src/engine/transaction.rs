@@ -6,9 +6,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use ringmaster_ring::{Database, Slot};
 
-use super::{Engine, ScriptCall, ScriptFn, Txn};
+use super::{BucketId, CacheChange, Engine, ScriptCall, ScriptFn, Txn};
 use crate::keyspace::LANE_COUNT;
-use crate::record::Effect;
 use crate::resp::ReplyBuf;
 use crate::table::{CommandSpec, Handler, SessionCommand};
 use crate::time::UnixMs;
@@ -74,16 +73,9 @@ impl QueuedScript<'_, '_> {
         (self.txn.db, self.txn.slot) = (db, None);
     }
 
-    /// Keeps a body, as [`Engine::load_script`] does.
-    pub fn load(self, body: &[u8]) {
-        self.engine.scripts.insert(body, true);
-        self.txn.note(&Effect::Script { body, stays: true });
-    }
-
-    /// Forgets all bodies, as [`Engine::flush_scripts`] does.
-    pub fn flush(self) {
-        self.engine.scripts.clear();
-        self.txn.note(&Effect::FlushScripts);
+    /// As [`Engine::change_script_cache`].
+    pub fn change_cache(self, bucket: Option<BucketId>, change: CacheChange<'_>) {
+        self.txn.change_script_cache(bucket, change);
     }
 }
 

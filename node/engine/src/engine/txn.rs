@@ -7,6 +7,7 @@ use std::sync::{MutexGuard, PoisonError};
 use ringmaster_ring::{Database, Seq, Slot, SlotRange};
 
 use super::lookups::LookupCounter;
+use super::savepoint::Savepoint;
 use super::{Access, Cause, Changed, Ctx, Engine, Eviction, Fetches, LaneBusy, Located, Permit, Wait, What};
 use crate::commands::CommandError;
 use crate::keyspace::{
@@ -92,6 +93,7 @@ pub(crate) struct Txn<'e> {
     command: &'static str,
     told: Option<(Box<[u8]>, What)>,
     pub(super) lookups: LookupCounter,
+    pub(super) savepoint: Option<Box<Savepoint>>,
     /// How the command that ran last would wait for data.
     pub(crate) wait: Option<Wait>,
     /// A command that waits for data is tried again, and may find nothing again.
@@ -142,6 +144,7 @@ impl<'e> Txn<'e> {
             command: "",
             told: None,
             lookups: LookupCounter::default(),
+            savepoint: None,
             wait: None,
             asks_again: false,
             may_put_off: false,
@@ -280,7 +283,7 @@ impl<'e> Txn<'e> {
             self.engine.expired.fetch_add(1, Ordering::Relaxed);
             if self.engine.observed.is_on() {
                 let (db, cause, what) = (key.db, Cause::Expired, What::Del);
-                self.engine.observed.tell(&Changed { db, key: Some(key.bytes), cause, what, is_gone: true });
+                self.announce(&Changed { db, key: Some(key.bytes), cause, what, is_gone: true });
             }
             if !matches!(change, Change::Put { .. } | Change::PutExtended { .. }) {
                 self.write(key, &Change::Del);
@@ -328,15 +331,16 @@ impl<'e> Txn<'e> {
         self.void_tokens(to);
         if self.lane(to).entry(to).is_some() {
             // Observers are told of the entry that takes its place.
-            let taken = self.lane_mut(to).apply(to, &Change::Del, now);
-            debug_assert!(taken.is_ok(), "{to:?} is there");
-            self.note(&Effect::Keyed { db: to.db, key: to.bytes, change: Change::Del });
+            self.write(to, &Change::Del);
         }
         let Some(entry) = self.lane_mut(from).take(from, now) else { return Ok(()) };
         self.note(&Effect::Keyed { db: from.db, key: from.bytes, change: Change::Del });
         let entry = entry.renamed(to.db, to.bytes);
         entry.describe(|change| self.note(&Effect::Keyed { db: to.db, key: to.bytes, change }));
         self.lane_mut(to).put(to, entry, now);
+        if let Some(savepoint) = &mut self.savepoint {
+            savepoint.undo.renamed(from, to);
+        }
         self.forget_cas(to);
         if self.engine.observed.is_on() {
             self.tell(from, &Change::Del);
@@ -386,12 +390,13 @@ impl<'e> Txn<'e> {
     pub(crate) fn flush(&mut self, db: Option<Database>) {
         let (engine, bucket) = (self.engine, Some(self.db).filter(|own| is_bucket(*own)));
         if engine.observed.is_on() {
-            engine.observed.tell(&Changed::all_of(db.or(bucket), Cause::Command(self.command)));
+            self.announce(&Changed::all_of(db.or(bucket), Cause::Command(self.command)));
         }
         let flushed = match (db, bucket) {
             (None, Some(own)) => own.siblings().filter(|db| engine.has_database(*db)).map(Some).collect(),
             _ => vec![db],
         };
+        flushed.iter().flatten().for_each(|db| self.log_flush(*db));
         let (mut own, mut has_others) = (Vec::new(), self.held().count() < LANE_COUNT);
         for lane in self.first.iter_mut().chain(&mut self.others) {
             let among = engine.slots.own_in(lane.number);
@@ -411,7 +416,7 @@ impl<'e> Txn<'e> {
     /// The same in some slots alone, whose lanes are held.
     pub(super) fn flush_slots(&mut self, db: Option<Database>, ranges: &[SlotRange]) {
         if self.engine.observed.is_on() {
-            self.engine.observed.tell(&Changed::all_of(db, Cause::Command(self.command)));
+            self.announce(&Changed::all_of(db, Cause::Command(self.command)));
         }
         let now = self.now;
         for lane in self.first.iter_mut().chain(&mut self.others) {
@@ -541,6 +546,9 @@ impl<'e> Txn<'e> {
 
     /// Changes a key without a record. Returns whether the change fits the present value, as it has to.
     pub(super) fn change(&mut self, key: &Key<'_>, change: &Change<'_>) -> bool {
+        if self.savepoint.is_some() {
+            self.log_undo(key, change);
+        }
         let now = self.now;
         let lane = self.lane_mut(key);
         lane.void_tokens(key);
@@ -561,7 +569,7 @@ impl<'e> Txn<'e> {
         }
         self.told = Some((key.bytes.into(), what));
         let cause = Cause::Command(self.command);
-        self.engine.observed.tell(&Changed { db: key.db, key: Some(key.bytes), cause, what, is_gone });
+        self.announce(&Changed { db: key.db, key: Some(key.bytes), cause, what, is_gone });
     }
 
     #[inline]

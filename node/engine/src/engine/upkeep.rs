@@ -100,7 +100,7 @@ impl Engine {
     /// is another.
     pub fn clear(&self) -> Dropped {
         let mut lanes: Vec<HeldLane<'_>> = (0..LANE_COUNT).filter_map(|number| self.hold(number)).collect();
-        self.scripts.clear();
+        self.script_caches.clear();
         self.lock_imports().clear();
         self.slots.forget_named_ring();
         self.libraries.clear();

@@ -35,6 +35,7 @@ mod tagged;
 mod tags;
 mod thin;
 mod tokens;
+mod undo;
 mod usage;
 mod value;
 mod waiting;
@@ -62,6 +63,7 @@ pub(crate) use streams::{Consumer, Fields, Group, Pending, Stream};
 pub(crate) use table::{HashTable, SCAN_SHIFT};
 pub(crate) use tags::FLUSH_BYTES;
 pub(crate) use tokens::{TOKEN_KEY_BYTES, TokenCounts, Tokens};
+pub(crate) use undo::{LockedLanes, UndoLog};
 pub(crate) use usage::{Noted, Usage};
 pub(crate) use value::{Kind, Value, ValueRef};
 

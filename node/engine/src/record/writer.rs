@@ -70,6 +70,16 @@ impl RecordWriter {
         *self = Self::default();
     }
 
+    /// Drops what was pushed since [`len`](Self::len) was `len`.
+    pub(crate) fn truncate(&mut self, len: usize) {
+        if len == 0 {
+            // An empty record is never finished, so nothing else would free its buffer.
+            return self.clear();
+        }
+        self.bytes.truncate(len);
+        self.last_key = None;
+    }
+
     /// Adds everything that another record holds. Its content has been read through before.
     pub(crate) fn push_content(&mut self, content: &[u8]) {
         self.begin();
@@ -98,6 +108,11 @@ impl RecordWriter {
                 write_bytes(body, &mut self.bytes);
             }
             Effect::FlushScripts => self.bytes.push(op::FLUSH_SCRIPTS),
+            Effect::BucketScripts { bucket, change } => {
+                self.bytes.push(op::BUCKET_SCRIPTS);
+                self.bytes.extend_from_slice(&bucket.0.to_le_bytes());
+                self.push(&change.effect(None));
+            }
             Effect::Libraries { change } => {
                 self.bytes.push(op::LIBRARIES);
                 write_bytes(change, &mut self.bytes);

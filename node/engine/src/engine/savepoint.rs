@@ -1,0 +1,95 @@
+//! A savepoint: the state to which an execution can roll back (docs/internals/adr/0024).
+//!
+//! Nobody sees an execution's changes before it ends: it holds their lanes, its record is not in the log, and blocked
+//! requests are served afterwards. Observers would hear of them at once, so their events wait here.
+
+use ringmaster_ring::Database;
+
+use super::{Changed, Txn};
+use crate::keyspace::{Key, Lane, LockedLanes, UndoLog};
+use crate::record::Change;
+
+/// An event, and its key.
+type HeldEvent = (Changed<'static>, Option<Box<[u8]>>);
+
+#[derive(Debug, Default)]
+pub(super) struct Savepoint {
+    pub(super) undo: UndoLog,
+    events: Vec<HeldEvent>,
+    event_bytes: usize,
+    record_len: usize,
+    /// The size of the held lanes' data and of the record.
+    footprint_bytes: usize,
+}
+
+impl Txn<'_> {
+    pub(super) fn set_savepoint(&mut self) {
+        let record_len = self.first.as_ref().map_or(0, |lane| lane.record.len());
+        let footprint_bytes = self.footprint_bytes();
+        self.savepoint = Some(Box::new(Savepoint { record_len, footprint_bytes, ..Savepoint::default() }));
+    }
+
+    /// Keeps the changes since the savepoint, if there is one, and tells observers of them.
+    pub(super) fn release_savepoint(&mut self) {
+        let Some(savepoint) = self.savepoint.take() else { return };
+        savepoint.undo.discard(self);
+        for (changed, key) in savepoint.events {
+            self.engine.observed.tell(&Changed { key: key.as_deref(), ..changed });
+        }
+    }
+
+    /// Undoes the changes since the savepoint, if there is one. Watches that they triggered stay triggered, and refill
+    /// tokens stay void: both only make a client retry.
+    pub(super) fn roll_back(&mut self) {
+        let (Some(savepoint), now) = (self.savepoint.take(), self.now) else { return };
+        savepoint.undo.roll_back(self, now);
+        if let Some(first) = &mut self.first {
+            first.record.truncate(savepoint.record_len);
+        }
+    }
+
+    /// How much more memory is in use than at the savepoint. Data that only moved to the undo log adds nothing.
+    pub(super) fn bytes_since_savepoint(&self) -> usize {
+        let Some(savepoint) = &self.savepoint else { return 0 };
+        let held_bytes = savepoint.undo.bytes() + savepoint.event_bytes;
+        (self.footprint_bytes() + held_bytes).saturating_sub(savepoint.footprint_bytes)
+    }
+
+    /// Tells observers of a change, once it can no longer be rolled back.
+    pub(super) fn announce(&mut self, changed: &Changed<'_>) {
+        let Some(savepoint) = &mut self.savepoint else { return self.engine.observed.tell(changed) };
+        savepoint.event_bytes += size_of::<HeldEvent>() + changed.key.map_or(0, <[u8]>::len);
+        savepoint.events.push((Changed { key: None, ..*changed }, changed.key.map(Box::from)));
+    }
+
+    /// To be called before a change is applied.
+    #[cold]
+    pub(super) fn log_undo(&mut self, key: &Key<'_>, change: &Change<'_>) {
+        let (Some(mut savepoint), now) = (self.savepoint.take(), self.now) else { return };
+        savepoint.undo.before(self.lane_mut(key), key, change, now);
+        self.savepoint = Some(savepoint);
+    }
+
+    /// Moves the keys that a flush is about to remove to the undo log.
+    pub(super) fn log_flush(&mut self, db: Database) {
+        let (Some(mut savepoint), engine, now) = (self.savepoint.take(), self.engine, self.now) else { return };
+        for lane in self.all_held_mut() {
+            let entries = lane.entries_with(db, engine.slots.own_in(lane.number)).filter(|entry| entry.db() == db);
+            let names: Vec<Box<[u8]>> = entries.map(|entry| entry.key().into()).collect();
+            for name in names {
+                savepoint.undo.before(lane, &Key::new(engine.seed, db, &name), &Change::Del, now);
+            }
+        }
+        self.savepoint = Some(savepoint);
+    }
+
+    fn footprint_bytes(&self) -> usize {
+        self.held().map(|lane| lane.used_bytes() + lane.record.len() + lane.garbage.bytes()).sum()
+    }
+}
+
+impl LockedLanes for Txn<'_> {
+    fn lane_for(&mut self, key: &Key<'_>) -> &mut Lane {
+        self.lane_mut(key)
+    }
+}

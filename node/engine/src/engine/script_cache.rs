@@ -1,0 +1,373 @@
+//! The script bodies that EVALSHA finds: one cache for the cluster, and one for each bucket.
+//!
+//! The caches are replicated with the data: a new body is a part of the record of the execution that brought it, and of
+//! every keyspace scan. Where a function takes a `bucket`, `None` means the cluster's cache.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
+use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard};
+
+use ringmaster_ring::Feature;
+use sha1::{Digest, Sha1};
+
+use super::{Ctx, Engine, Executed, Txn};
+use crate::record::Effect;
+
+/// How many bodies that EVAL brought are kept: clients that generate scripts would fill the memory. Bodies that SCRIPT LOAD brought stay.
+const EVALUATED_MAX: usize = 500;
+/// The same limit in bytes.
+const EVALUATED_BYTES_MAX: usize = 16 << 20;
+/// The same for a bucket. The bodies that it loads may take as much again.
+const BUCKET_BYTES_MAX: usize = 2 << 20;
+/// When one of these bodies has to be removed, up to this many that were used in the meantime move to the end of the queue instead.
+const SPARED_MAX: usize = 8;
+/// How many removed bodies are remembered by their ids.
+const GONE_MAX: usize = 64;
+
+/// Loaded scripts and libraries may take this part of the memory limit. Nothing evicts them.
+const CODE_DIVISOR: u64 = 4;
+/// About what a body takes beside its text.
+const BODY_BYTES: usize = 128;
+
+/// The id of a script: the SHA-1 of its body.
+pub type ScriptId = [u8; 20];
+
+#[must_use]
+pub fn script_id(body: &[u8]) -> ScriptId {
+    Sha1::digest(body).into()
+}
+
+/// Identifies a bucket's cache. Unlike a bucket's number, it is never reused.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct BucketId(pub(crate) u64);
+
+impl BucketId {
+    #[must_use]
+    pub fn of(unique_name: &[u8]) -> Self {
+        Self(u64::from_le_bytes(script_id(unique_name).first_chunk().copied().unwrap_or_default()))
+    }
+}
+
+/// A change of one cache.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum CacheChange<'a> {
+    /// A body that does not stay may be evicted for others.
+    Insert {
+        body: &'a [u8],
+        stays: bool,
+    },
+    Flush,
+}
+
+impl<'a> CacheChange<'a> {
+    pub(crate) fn effect(self, bucket: Option<BucketId>) -> Effect<'a> {
+        match (bucket, self) {
+            (Some(bucket), change) => Effect::BucketScripts { bucket, change },
+            (None, Self::Insert { body, stays }) => Effect::Script { body, stays },
+            (None, Self::Flush) => Effect::FlushScripts,
+        }
+    }
+}
+
+#[derive(Debug, Default)]
+pub(crate) struct ScriptCaches {
+    cluster: ScriptCache,
+    buckets: RwLock<BTreeMap<BucketId, ScriptCache>>,
+    /// The size of all buckets' bodies.
+    bucket_bytes: AtomicU64,
+}
+
+impl ScriptCaches {
+    pub(super) fn bytes(&self) -> u64 {
+        self.cluster.bytes() + self.bucket_bytes.load(Ordering::Relaxed)
+    }
+
+    pub(super) fn apply(&self, bucket: Option<BucketId>, change: CacheChange<'_>) {
+        let Some(bucket) = bucket else {
+            return match change {
+                CacheChange::Insert { body, stays } => self.cluster.insert(body, stays, EVALUATED_BYTES_MAX),
+                CacheChange::Flush => self.cluster.clear(),
+            };
+        };
+        let mut buckets = self.buckets.write().unwrap_or_else(PoisonError::into_inner);
+        match change {
+            CacheChange::Insert { body, stays } => {
+                buckets.entry(bucket).or_default().insert(body, stays, BUCKET_BYTES_MAX)
+            }
+            CacheChange::Flush => drop(buckets.remove(&bucket)),
+        }
+        self.bucket_bytes.store(buckets.values().map(ScriptCache::bytes).sum(), Ordering::Relaxed);
+    }
+
+    pub(super) fn clear(&self) {
+        self.owners().for_each(|bucket| self.apply(bucket, CacheChange::Flush));
+    }
+
+    /// Visits the effects that would fill empty caches in the same way.
+    pub(crate) fn describe(&self, mut visit: impl FnMut(&Effect<'_>)) {
+        for bucket in self.owners() {
+            for (body, stays) in self.read(bucket, ScriptCache::all) {
+                visit(&CacheChange::Insert { body: &body, stays }.effect(bucket));
+            }
+        }
+    }
+
+    fn owners(&self) -> impl Iterator<Item = Option<BucketId>> {
+        let buckets: Vec<_> = self.buckets.read().unwrap_or_else(PoisonError::into_inner).keys().copied().collect();
+        std::iter::once(None).chain(buckets.into_iter().map(Some))
+    }
+
+    fn read<T: Default>(&self, bucket: Option<BucketId>, read: impl FnOnce(&ScriptCache) -> T) -> T {
+        let Some(bucket) = bucket else { return read(&self.cluster) };
+        self.buckets.read().unwrap_or_else(PoisonError::into_inner).get(&bucket).map(read).unwrap_or_default()
+    }
+}
+
+#[derive(Debug, Default)]
+struct ScriptCache {
+    /// Raised whenever bodies are removed.
+    generation: AtomicU64,
+    bodies: RwLock<Bodies>,
+    /// How many bodies may be removed to make room.
+    evaluated: AtomicUsize,
+    /// The size of all bodies in bytes.
+    bytes: AtomicU64,
+}
+
+#[derive(Debug, Default)]
+struct Bodies {
+    by_id: BTreeMap<ScriptId, Body>,
+    /// The bodies that may be removed, the next one first, and their size together in bytes.
+    evaluated: VecDeque<ScriptId>,
+    evaluated_bytes: usize,
+    /// The bodies that were removed, the latest one last. `None`: all bodies were removed.
+    gone: VecDeque<Option<ScriptId>>,
+}
+
+#[derive(Debug)]
+struct Body {
+    text: Arc<[u8]>,
+    /// Whether the script was used since its body was put at the end of the queue.
+    was_used: AtomicBool,
+}
+
+impl Bodies {
+    /// The last body stays, however large it is: it is about to be executed.
+    fn has_too_many(&self, bytes_max: usize) -> bool {
+        let count = self.evaluated.len();
+        count > EVALUATED_MAX || self.evaluated_bytes > bytes_max && count > 1
+    }
+}
+
+impl ScriptCache {
+    /// The size of all bodies in bytes.
+    fn bytes(&self) -> u64 {
+        self.bytes.load(Ordering::Relaxed)
+    }
+
+    /// Adds a body: for good if it `stays`, otherwise at the end of the queue. If there are too many bodies, the first one in the queue is
+    /// removed. All members that are told the same remove the same one.
+    fn insert(&self, body: &[u8], stays: bool, evaluated_bytes_max: usize) {
+        let id = script_id(body);
+        let mut bodies = self.bodies.write().unwrap_or_else(PoisonError::into_inner);
+        let is_new = bodies.by_id.insert(id, Body { text: body.into(), was_used: AtomicBool::new(false) }).is_none();
+        if is_new {
+            self.bytes.fetch_add(body.len() as u64, Ordering::Relaxed);
+        }
+        let place = bodies.evaluated.iter().position(|other| *other == id);
+        if let Some(place) = place {
+            bodies.evaluated.remove(place);
+            bodies.evaluated_bytes -= body.len();
+        }
+        // A body that stays does so even if it is evaluated later.
+        if !stays && (is_new || place.is_some()) {
+            bodies.evaluated.push_back(id);
+            bodies.evaluated_bytes += body.len();
+        }
+        while bodies.has_too_many(evaluated_bytes_max)
+            && let Some(first) = bodies.evaluated.pop_front()
+        {
+            let bytes = bodies.by_id.remove(&first).map_or(0, |gone| gone.text.len());
+            bodies.evaluated_bytes -= bytes;
+            self.bytes.fetch_sub(bytes as u64, Ordering::Relaxed);
+            self.note_gone(&mut bodies, Some(first));
+        }
+        self.evaluated.store(bodies.evaluated.len(), Ordering::Relaxed);
+    }
+
+    fn clear(&self) {
+        let mut bodies = self.bodies.write().unwrap_or_else(PoisonError::into_inner);
+        bodies.by_id.clear();
+        bodies.evaluated.clear();
+        bodies.evaluated_bytes = 0;
+        self.bytes.store(0, Ordering::Relaxed);
+        self.evaluated.store(0, Ordering::Relaxed);
+        self.note_gone(&mut bodies, None);
+    }
+
+    fn note_gone(&self, bodies: &mut Bodies, id: Option<ScriptId>) {
+        bodies.gone.push_back(id);
+        if bodies.gone.len() > GONE_MAX {
+            bodies.gone.pop_front();
+        }
+        self.generation.fetch_add(1, Ordering::AcqRel);
+    }
+
+    /// The bodies that would be removed next although they were used since they came. Each has to be inserted anew, here and at every
+    /// replica.
+    fn spared(&self) -> Vec<Arc<[u8]>> {
+        if self.evaluated.load(Ordering::Relaxed) < EVALUATED_MAX {
+            return Vec::new();
+        }
+        let bodies = self.bodies();
+        let first = bodies.evaluated.iter().filter_map(|id| bodies.by_id.get(id));
+        let used = first.take_while(|body| body.was_used.load(Ordering::Relaxed)).take(SPARED_MAX);
+        used.map(|body| Arc::clone(&body.text)).collect()
+    }
+
+    fn note_use(&self, id: &ScriptId) {
+        // While the queue is short, no body is removed soon, so its use does not matter.
+        if self.evaluated.load(Ordering::Relaxed) > EVALUATED_MAX / 2 {
+            let bodies = self.bodies();
+            if let Some(body) = bodies.by_id.get(id) {
+                body.was_used.store(true, Ordering::Relaxed);
+            }
+        }
+    }
+
+    /// All bodies, each with whether it stays. Those that may be removed come last, in the order of their queue.
+    fn all(&self) -> Vec<(Arc<[u8]>, bool)> {
+        let bodies = self.bodies();
+        let evaluated: BTreeSet<&ScriptId> = bodies.evaluated.iter().collect();
+        let staying = bodies.by_id.iter().filter(|(id, _)| !evaluated.contains(id)).map(|(_, body)| (body, true));
+        let others = bodies.evaluated.iter().filter_map(|id| bodies.by_id.get(id)).map(|body| (body, false));
+        staying.chain(others).map(|(body, stays)| (Arc::clone(&body.text), stays)).collect()
+    }
+
+    /// What the bodies take that are never evicted.
+    fn loaded_bytes(&self) -> usize {
+        let bodies = self.bodies();
+        let overhead = (bodies.by_id.len() - bodies.evaluated.len()) * BODY_BYTES;
+        (self.bytes() as usize).saturating_sub(bodies.evaluated_bytes) + overhead
+    }
+
+    fn is_loaded(&self, id: &ScriptId) -> bool {
+        let bodies = self.bodies();
+        bodies.by_id.contains_key(id) && !bodies.evaluated.contains(id)
+    }
+
+    fn bodies(&self) -> RwLockReadGuard<'_, Bodies> {
+        self.bodies.read().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl Engine {
+    /// The body of a script, if it is known.
+    pub fn script(&self, bucket: Option<BucketId>, id: &ScriptId) -> Option<Arc<[u8]>> {
+        self.script_caches.read(bucket, |cache| cache.bodies().by_id.get(id).map(|body| Arc::clone(&body.text)))
+    }
+
+    /// Notes that a script is executed, so that its body is not the next one to be removed.
+    pub fn note_script_use(&self, bucket: Option<BucketId>, id: &ScriptId) {
+        self.script_caches.read(bucket, |cache| cache.note_use(id));
+    }
+
+    /// Whether all members can read the records of buckets' caches.
+    pub fn allows_bucket_scripts(&self) -> bool {
+        self.has(Feature::OneServer)
+    }
+
+    pub fn buckets_with_scripts(&self) -> Vec<BucketId> {
+        self.script_caches.owners().flatten().collect()
+    }
+
+    /// The cluster's scripts that were removed since a generation. `None` if they are not known one by one any more.
+    pub fn scripts_gone_since(&self, generation: u64) -> Option<Vec<ScriptId>> {
+        let bodies = self.script_caches.cluster.bodies();
+        let count = usize::try_from(self.scripts_generation().saturating_sub(generation)).unwrap_or(usize::MAX);
+        let first = bodies.gone.len().checked_sub(count)?;
+        bodies.gone.iter().skip(first).copied().collect()
+    }
+
+    /// Raised whenever bodies are removed: a script that was found before may be unknown now.
+    pub fn scripts_generation(&self) -> u64 {
+        self.script_caches.cluster.generation.load(Ordering::Acquire)
+    }
+
+    /// How many of the cluster's scripts are kept, and their size in bytes.
+    pub fn scripts_kept(&self) -> (usize, usize) {
+        let bodies = self.script_caches.cluster.bodies();
+        (bodies.by_id.len(), bodies.by_id.values().map(|body| body.text.len()).sum())
+    }
+
+    /// Refuses a body that would make loaded scripts and libraries take too much of the memory.
+    ///
+    /// # Errors
+    /// The text of the reply.
+    pub fn check_room_for_script(
+        &self,
+        bucket: Option<BucketId>,
+        id: &ScriptId,
+        body: &[u8],
+    ) -> Result<(), &'static str> {
+        let (caches, bytes) = (&self.script_caches, body.len() + BODY_BYTES);
+        if caches.read(bucket, |cache| cache.is_loaded(id)) {
+            Ok(())
+        } else if bucket.is_none() {
+            self.check_room_for_code(bytes)
+        } else if caches.read(bucket, ScriptCache::loaded_bytes) + bytes > BUCKET_BYTES_MAX {
+            Err("OOM the loaded scripts of a bucket may take 2 MiB: use SCRIPT FLUSH")
+        } else if self.may_cache(bucket, body) {
+            Ok(())
+        } else {
+            Err("OOM the scripts of all buckets may take a quarter of 'maxmemory': use SCRIPT FLUSH or EVAL")
+        }
+    }
+
+    pub(super) fn check_room_for_code(&self, more_bytes: usize) -> Result<(), &'static str> {
+        let loaded = self.script_caches.cluster.loaded_bytes() as u64 + self.libraries.bytes();
+        let limit = self.maxmemory_bytes();
+        if more_bytes > 0 && limit > 0 && loaded + more_bytes as u64 > limit / CODE_DIVISOR {
+            return Err(
+                "OOM scripts and functions may take a quarter of 'maxmemory': use SCRIPT FLUSH or FUNCTION DELETE",
+            );
+        }
+        Ok(())
+    }
+
+    /// Changes a cache, here and, by a record, at every replica.
+    pub fn change_script_cache(&self, bucket: Option<BucketId>, change: CacheChange<'_>, ctx: &Ctx<'_>) -> Executed {
+        self.change_scripts(ctx, |txn| txn.change_script_cache(bucket, change))
+    }
+
+    /// Keeps a body at this member alone, until others need its place.
+    pub fn keep_script(&self, bucket: Option<BucketId>, body: &[u8]) {
+        if self.may_cache(bucket, body) {
+            self.script_caches.apply(bucket, CacheChange::Insert { body, stays: false });
+        }
+    }
+
+    /// Keeps a body that EVAL brought, as a part of the record.
+    pub(super) fn keep_evaluated(&self, txn: &mut Txn<'_>, bucket: Option<BucketId>, body: &[u8]) {
+        if self.may_cache(bucket, body) {
+            let spared = self.script_caches.read(bucket, ScriptCache::spared);
+            for body in spared.iter().map(|spared| &**spared).chain([body]) {
+                txn.change_script_cache(bucket, CacheChange::Insert { body, stays: false });
+            }
+        }
+    }
+
+    /// The full caches of many buckets would not fit into a small member.
+    fn may_cache(&self, bucket: Option<BucketId>, body: &[u8]) -> bool {
+        let (limit, used) = (self.maxmemory_bytes(), self.script_caches.bucket_bytes.load(Ordering::Relaxed));
+        bucket.is_none() || limit == 0 || used + body.len() as u64 <= limit / CODE_DIVISOR
+    }
+}
+
+impl Txn<'_> {
+    pub(super) fn change_script_cache(&mut self, bucket: Option<BucketId>, change: CacheChange<'_>) {
+        // The cache changes before the record is written, so a keyspace scan finds the change in one of the two.
+        self.engine.script_caches.apply(bucket, change);
+        self.note(&change.effect(bucket));
+    }
+}

@@ -1,0 +1,275 @@
+//! The undo log: what restores keys to their state before a series of changes.
+//!
+//! In: each [`Change`], before it is applied. Its cost follows the size of the change, not that of the key: a changed
+//! element is logged as the inverse change, and a value that is replaced or deleted moves here without a copy.
+
+use std::rc::Rc;
+
+use ringmaster_ring::{Database, Slot};
+
+use super::{Consumer, Entry, Group, Key, Lane, Pending, Seed, Stream, Value, ValueRef};
+use crate::record::{Change, Effect, RecordWriter};
+use crate::stream_change::{EntryId, StreamChange};
+use crate::time::UnixMs;
+
+#[derive(Debug, Default)]
+pub(crate) struct UndoLog {
+    steps: Vec<Step>,
+    /// The changes of all [`Action::Replay`] steps, in their order.
+    inverses: RecordWriter,
+    /// The size of the names and entries in `steps`.
+    held_bytes: usize,
+}
+
+#[derive(Debug)]
+struct Step {
+    key: OwnedKey,
+    action: Action,
+}
+
+#[derive(Debug)]
+enum Action {
+    /// Replace whatever the key holds with this.
+    Restore(Option<Entry>),
+    /// Apply the inverses from this offset on.
+    Replay(usize),
+    /// Shorten a long string.
+    Truncate {
+        len: usize,
+        capacity: usize,
+    },
+    RenameTo(Box<OwnedKey>),
+}
+
+#[derive(Clone, Debug)]
+struct OwnedKey {
+    db: Database,
+    slot: Slot,
+    hash: u64,
+    bytes: Rc<[u8]>,
+}
+
+impl OwnedKey {
+    fn as_key(&self) -> Key<'_> {
+        Key { db: self.db, slot: self.slot, hash: self.hash, bytes: &self.bytes }
+    }
+}
+
+/// The locked lanes of all keys in a log.
+pub(crate) trait LockedLanes {
+    fn lane_for(&mut self, key: &Key<'_>) -> &mut Lane;
+}
+
+impl UndoLog {
+    pub(crate) fn bytes(&self) -> usize {
+        self.steps.len() * size_of::<Step>() + self.inverses.len() + self.held_bytes
+    }
+
+    /// Logs a change that the caller applies next. If the change discards the key's value, that is taken out here.
+    pub(crate) fn before(&mut self, lane: &mut Lane, key: &Key<'_>, change: &Change<'_>, now: UnixMs) {
+        if self.steps.last().is_some_and(|last| matches!(last.action, Action::Restore(_)) && last.key.as_key() == *key)
+        {
+            return;
+        }
+        let Some(entry) = lane.entry(key) else { return self.push(key, Action::Restore(None)) };
+        match (change, entry.value_apart()) {
+            (Change::Del, _) => return self.push(key, Action::Restore(lane.take(key, now))),
+            (Change::Put { .. } | Change::PutExtended { .. }, _) => {
+                // An overwritten key keeps its usage, so a placeholder carries that over.
+                let usage = entry.usage();
+                self.push(key, Action::Restore(lane.take(key, now)));
+                lane.put(key, Entry::string(key.db, key.bytes, b"", None), now);
+                return lane.set_usage(key, usage);
+            }
+            (Change::Splice { .. }, Some(Value::Bytes(long))) => {
+                self.push(key, Action::Truncate { len: long.len(), capacity: long.capacity() });
+            }
+            _ => {}
+        }
+        self.push(key, Action::Replay(self.inverses.len()));
+        let mut emit = |change: Change<'_>| self.inverses.push(&Effect::Keyed { db: key.db, key: key.bytes, change });
+        invert(entry, change, lane.seed, &mut emit);
+        // A collection that loses its last element loses its expiry, too.
+        if entry.expires_at().is_some() || matches!(change, Change::Expire { .. }) {
+            emit(Change::Expire { at: entry.expires_at() });
+        }
+    }
+
+    /// Logs that an entry has moved to a key that was absent.
+    pub(crate) fn renamed(&mut self, from: &Key<'_>, to: &Key<'_>) {
+        let from = Box::new(self.own(from));
+        self.push(to, Action::RenameTo(from));
+    }
+
+    /// Undoes all changes, the latest first.
+    pub(crate) fn roll_back(mut self, lanes: &mut impl LockedLanes, now: UnixMs) {
+        while let Some(Step { key, action }) = self.steps.pop() {
+            let key = &key.as_key();
+            let lane = lanes.lane_for(key);
+            match action {
+                Action::Restore(entry) => {
+                    lane.remove(key);
+                    put_back(lane, key, entry, now);
+                }
+                Action::Replay(start) => {
+                    for change in self.inverses.changes_of_last_key(start, key.db, key.bytes) {
+                        let applied = lane.apply(key, &change, now);
+                        debug_assert!(applied.is_ok(), "{change:?} does not fit {key:?}");
+                    }
+                    self.inverses.truncate(start);
+                }
+                Action::Truncate { len, capacity } => {
+                    let mut entry = lane.take(key, now);
+                    if let Some(Value::Bytes(long)) = entry.as_mut().and_then(Entry::value_mut) {
+                        long.truncate(len);
+                        long.shrink_to(capacity);
+                    }
+                    put_back(lane, key, entry, now);
+                }
+                Action::RenameTo(former) => {
+                    let former = &former.as_key();
+                    let entry = lane.take(key, now).map(|entry| {
+                        let usage = entry.usage();
+                        let mut entry = entry.renamed(former.db, former.bytes);
+                        entry.set_usage(usage);
+                        entry
+                    });
+                    put_back(lanes.lane_for(former), former, entry, now);
+                }
+            }
+        }
+    }
+
+    /// Keeps all changes. Large values that they replaced are freed lazily.
+    pub(crate) fn discard(self, lanes: &mut impl LockedLanes) {
+        for Step { key, action } in self.steps {
+            if let Action::Restore(Some(mut entry)) = action {
+                lanes.lane_for(&key.as_key()).garbage.extend(entry.take_slow_value());
+            }
+        }
+    }
+
+    fn push(&mut self, key: &Key<'_>, action: Action) {
+        if let Action::Restore(Some(entry)) = &action {
+            self.held_bytes += entry.bytes();
+        }
+        let key = self.own(key);
+        self.steps.push(Step { key, action });
+    }
+
+    fn own(&mut self, key: &Key<'_>) -> OwnedKey {
+        if let Some(last) = self.steps.last().filter(|last| last.key.as_key() == *key) {
+            return last.key.clone();
+        }
+        self.held_bytes += key.bytes.len();
+        OwnedKey { db: key.db, slot: key.slot, hash: key.hash, bytes: key.bytes.into() }
+    }
+}
+
+fn put_back(lane: &mut Lane, key: &Key<'_>, entry: Option<Entry>, now: UnixMs) {
+    let Some(entry) = entry else { return };
+    let usage = entry.usage();
+    if entry.cold().is_some() {
+        // Only a swap counts a value as being in the disk tier.
+        lane.put(key, entry.with_string(b""), now);
+        lane.swap_entry(key.slot, key.hash, entry);
+    } else {
+        lane.put(key, entry, now);
+    }
+    lane.set_usage(key, usage);
+}
+
+/// Emits the changes that restore an entry's value after `change`.
+fn invert(entry: &Entry, change: &Change<'_>, seed: Seed, emit: &mut impl FnMut(Change<'_>)) {
+    match (*change, entry.value()) {
+        (Change::Expire { .. }, _) => {}
+        (Change::Mark { .. }, _) => emit(Change::Mark { marks: entry.marks() }),
+        (Change::Splice { .. }, _) if entry.value_apart().is_none() => entry.describe(emit),
+        (Change::Splice { offset, bytes }, ValueRef::String(old)) => {
+            let tail = old.get(offset as usize..).unwrap_or_default();
+            emit(Change::Splice { offset, bytes: tail.get(..bytes.len()).unwrap_or(tail) });
+            if entry.marks().cas != 0 {
+                emit(Change::Mark { marks: entry.marks() });
+            }
+        }
+        (
+            Change::HashSet { field, .. } | Change::HashDel { field } | Change::HashExpire { field, .. },
+            ValueRef::Hash(hash),
+        ) => {
+            emit(hash.get(seed, field).map_or(Change::HashDel { field }, |value| Change::HashSet { field, value }));
+            if let at @ Some(_) = hash.expiry(field) {
+                emit(Change::HashExpire { field, at });
+            }
+        }
+        (Change::ZSet { member, .. } | Change::ZDel { member }, ValueRef::SortedSet(set)) => {
+            emit(set.score(seed, member).map_or(Change::ZDel { member }, |score| Change::ZSet { member, score }));
+        }
+        (Change::SetAdd { member } | Change::SetDel { member }, ValueRef::Set(set)) => {
+            emit(if set.contains(seed, member) { Change::SetAdd { member } } else { Change::SetDel { member } });
+        }
+        (Change::ListInsert { index, .. }, _) => emit(Change::ListRemove { index, count: 1 }),
+        (Change::ListReplace { index, .. }, ValueRef::List(list)) => {
+            emit(Change::ListReplace { index, value: list.get(index as usize).unwrap_or_default() });
+        }
+        (Change::ListRemove { index, count }, ValueRef::List(list)) => {
+            let removed = list.range(index as usize, (index + count) as usize);
+            (index..).zip(removed).for_each(|(index, value)| emit(Change::ListInsert { index, value }));
+        }
+        (Change::Stream(change), ValueRef::Stream(stream)) => {
+            invert_stream(stream, change, &mut |change| emit(Change::Stream(change)));
+        }
+        _ => debug_assert!(false, "{change:?} has no inverse for {entry:?}"),
+    }
+}
+
+fn invert_stream(stream: &Stream, change: StreamChange<'_>, emit: &mut dyn FnMut(StreamChange<'_>)) {
+    match change {
+        StreamChange::Add { id, .. } | StreamChange::Delete { id } => emit(match stream.range(id, id).next() {
+            Some((id, fields)) => StreamChange::Add { id, fields: fields.0 },
+            None => StreamChange::Delete { id },
+        }),
+        StreamChange::Trim { before } => {
+            let trimmed = stream.range(EntryId::MIN, before).filter(|(id, _)| *id < before);
+            trimmed.for_each(|(id, fields)| emit(StreamChange::Add { id, fields: fields.0 }));
+        }
+        StreamChange::Meta { .. } => {}
+        StreamChange::Group { group, .. }
+        | StreamChange::GroupDelete { group }
+        | StreamChange::Consumer { group, .. }
+        | StreamChange::ConsumerDelete { group, .. }
+        | StreamChange::Pending { group, .. }
+        | StreamChange::PendingDelete { group, .. } => match stream.group(group) {
+            Some(old) => invert_group(group, old, change, emit),
+            None => emit(StreamChange::GroupDelete { group }),
+        },
+    }
+    emit(StreamChange::Meta { last_id: stream.last_id, added: stream.added, deleted_max: stream.deleted_max });
+}
+
+fn invert_group<'a>(group: &'a [u8], old: &'a Group, change: StreamChange<'a>, emit: &mut dyn FnMut(StreamChange<'_>)) {
+    let old_consumer = |consumer: &'a [u8]| match old.consumers.get(consumer) {
+        Some(&Consumer { seen_ms, active_ms, .. }) => StreamChange::Consumer { group, consumer, seen_ms, active_ms },
+        None => StreamChange::ConsumerDelete { group, consumer },
+    };
+    let old_pending = |id: EntryId| match old.pending.get(&id) {
+        Some(&Pending { ref consumer, delivered_ms, deliveries }) => {
+            StreamChange::Pending { group, consumer, id, delivered_ms, deliveries }
+        }
+        None => StreamChange::PendingDelete { group, id },
+    };
+    emit(StreamChange::Group { group, last_id: old.last_id, read: old.read });
+    match change {
+        StreamChange::GroupDelete { .. } => {
+            old.consumers.keys().for_each(|consumer| emit(old_consumer(consumer)));
+            old.pending.keys().for_each(|id| emit(old_pending(*id)));
+        }
+        StreamChange::Consumer { consumer, .. } => emit(old_consumer(consumer)),
+        StreamChange::ConsumerDelete { consumer, .. } => {
+            emit(old_consumer(consumer));
+            let pending = old.consumers.get(consumer).into_iter().flat_map(|consumer| &consumer.pending);
+            pending.for_each(|id| emit(old_pending(*id)));
+        }
+        StreamChange::Pending { id, .. } | StreamChange::PendingDelete { id, .. } => emit(old_pending(id)),
+        _ => {}
+    }
+}
