@@ -4,16 +4,14 @@ use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
-use mlua::chunk::ChunkMode;
-use mlua::{Error, Function, Lua, LuaOptions, MultiValue, RegistryKey, Result, StdLib, Table, Value, Variadic};
+use mlua::{Error, Function, Lua, LuaOptions, RegistryKey, Result, StdLib, Table, Value};
 use ringmaster_engine::{Protocol, ReplyBuf, ScriptId, text_of, write_double};
-use sha1::{Digest, Sha1};
 
 use crate::current::Current;
 use crate::direct::{self, Ran};
-use crate::random::{self, Random};
+use crate::random::Random;
 use crate::work::Work;
-use crate::{bit, cjson, cmsgpack, declared_keys, guards, interrupt, packing, patterns, reply};
+use crate::{declared_keys, guards, interrupt, patterns, reply};
 use library::Library;
 pub use library::{Function as LibraryFunction, library_name};
 
@@ -21,10 +19,10 @@ pub use library::{Function as LibraryFunction, library_name};
 const KEPT_BYTES: usize = 2 << 20;
 /// How many compiled scripts are kept.
 const COMPILED_MAX: usize = 1_000;
+/// A strict interpreter assumes that a longer script uses undeclared keys. The analysis can take quadratic time.
+const ANALYZED_BYTES_MAX: usize = 16 << 10;
 /// How many arguments a command of a script may have.
 const CALL_ARGS_MAX: usize = 1 << 20;
-/// How much of a text `redis.log` logs, as in the field.
-const LOG_BYTES_MAX: usize = 1_024;
 
 /// Lua's message for a failed allocation, and why a strict interpreter ends a script after one.
 pub const OUT_OF_MEMORY: &str = "not enough memory";
@@ -34,6 +32,7 @@ const USER_SCRIPT: &str = "user_script";
 const USER_FUNCTION: &str = "user_function";
 
 mod library;
+mod native;
 
 /// What an interpreter may use.
 #[derive(Clone, Copy, Debug)]
@@ -190,7 +189,7 @@ impl Interpreter {
             host: Current::default(),
             replied: RefCell::new(replied),
         });
-        let native = native(&lua, &state, limits.redis_version)?;
+        let native = native::functions(&lua, &state, limits.redis_version)?;
         native.set("proxies", guards::install(&lua, limits.is_strict)?)?;
         interrupt::install(&lua, &state, limits.is_strict)?;
         direct::protect_stack(&lua)?;
@@ -243,18 +242,30 @@ impl Interpreter {
     /// # Errors
     /// Why it does not compile, as the reply says it.
     pub fn compile(&self, id: &ScriptId, body: &[u8]) -> std::result::Result<Rc<Script>, String> {
+        self.compile_until(id, body, &|| false)
+    }
+
+    /// The same, but gives up once `must_stop` says so.
+    ///
+    /// # Errors
+    /// As [`compile`](Self::compile).
+    pub fn compile_until(
+        &self,
+        id: &ScriptId,
+        body: &[u8],
+        must_stop: &dyn Fn() -> bool,
+    ) -> std::result::Result<Rc<Script>, String> {
         if let Some(known) = self.compiled(id) {
             return Ok(known);
         }
         self.make_room();
         let (declared, source) = without_shebang(body)?;
-        // Byte code can do what no source can.
-        let chunk = self.lua.load(source).set_name(format!("@{USER_SCRIPT}")).set_mode(ChunkMode::Text);
-        let function = chunk
-            .set_environment(self.env.clone())
-            .into_function()
+        let function = interrupt::compile(&self.lua, source, format!("@{USER_SCRIPT}").as_bytes(), must_stop)
+            .and_then(|compiled| compiled.map_err(|why| Error::runtime(why.to_string_lossy())))
+            .and_then(|function| function.set_environment(self.env.clone()).map(|_| function))
             .map_err(|error| format!("ERR Error compiling script (new function): {}", describe(&error)))?;
-        let uses_declared_keys_alone = declared_keys::uses_declared_keys_alone(source);
+        let is_analyzed = !self.state.is_strict || source.len() <= ANALYZED_BYTES_MAX;
+        let uses_declared_keys_alone = is_analyzed && declared_keys::uses_declared_keys_alone(source);
         let script = Rc::new(Script { name: ScriptName::Id(*id), function, declared, uses_declared_keys_alone });
         let mut compiled = self.compiled.borrow_mut();
         if compiled.len() >= COMPILED_MAX {
@@ -504,16 +515,6 @@ impl Argument<'_> {
     }
 }
 
-/// An argument of a command that is asked about only.
-fn text_of_value(value: &Value) -> Option<Vec<u8>> {
-    match value {
-        Value::String(text) => Some(text.as_bytes().to_vec()),
-        Value::Integer(number) => Some(number_text(*number as f64).into_bytes()),
-        Value::Number(number) => Some(number_text(*number).into_bytes()),
-        _ => None,
-    }
-}
-
 /// A number as an argument of a command: shortest, as in replies.
 fn number_text(number: f64) -> String {
     if number == 0.0 {
@@ -525,127 +526,6 @@ fn number_text(number: f64) -> String {
     }
     write_double(number, &mut text);
     String::from_utf8_lossy(&text).into_owned()
-}
-
-/// The functions that the prelude takes from Rust.
-fn native(lua: &Lua, state: &Rc<State>, version: &'static str) -> Result<Table> {
-    let native = lua.create_table()?;
-    native.set("version", version)?;
-    let calling = Rc::clone(state);
-    let finish = lua.create_function(move |lua, ()| finish_call(lua, &calling))?;
-    native.set("call", direct::caller(lua, state, &finish)?)?;
-    let calling = Rc::clone(state);
-    let finish = lua.create_function(move |lua, ()| finish_pcall(lua, &calling))?;
-    native.set("pcall", direct::caller(lua, state, &finish)?)?;
-    native.set("unpack", direct::unpacker(lua)?)?;
-    let number = version.split('.').filter_map(|part| part.parse::<u32>().ok()).fold(0, |sum, part| sum << 8 | part);
-    native.set("version_number", number)?;
-    native.set(
-        "sha1hex",
-        lua.create_function(|_, text: mlua::LuaString| {
-            let digest: [u8; 20] = Sha1::digest(&*text.as_bytes()).into();
-            Ok(digest.iter().map(|byte| format!("{byte:02x}")).collect::<String>())
-        })?,
-    )?;
-    native.set(
-        "guarded",
-        lua.create_function(|lua, function: Function| {
-            lua.create_function(move |_, args: Variadic<Value>| {
-                // Without an error there may be no value, and that is another than nil.
-                let mut values: MultiValue = function.call(args)?;
-                match values.get(1) {
-                    Some(Value::String(text)) => Err(Error::external(CommandFailed(text.as_bytes().to_vec()))),
-                    _ => {
-                        values.truncate(1);
-                        Ok(values)
-                    }
-                }
-            })
-        })?,
-    )?;
-    let ending = Rc::clone(state);
-    native.set(
-        "ended",
-        lua.create_function(move |_, caught: Value| {
-            if let Value::String(text) = caught {
-                ending.note_error(&text.as_bytes());
-            }
-            Ok(ending.ended.get())
-        })?,
-    )?;
-    let asking = Rc::clone(state);
-    native.set(
-        "permits",
-        lua.create_function(move |_, given: Variadic<Value>| {
-            let args: Vec<Vec<u8>> = given.iter().filter_map(text_of_value).collect();
-            let args: Vec<&[u8]> = args.iter().map(Vec::as_slice).collect();
-            Ok(asking.host.ask(|host| host.permits(&args)).flatten())
-        })?,
-    )?;
-    let logging = Rc::clone(state);
-    native.set(
-        "log",
-        lua.create_function(move |_, (level, text): (u8, mlua::LuaString)| {
-            let text = text.as_bytes();
-            let shown = String::from_utf8_lossy(text.get(..LOG_BYTES_MAX).unwrap_or(&text));
-            logging.host.ask(|host| host.log(level, &shown));
-            Ok(())
-        })?,
-    )?;
-    let versioned = Rc::clone(state);
-    native.set(
-        "setresp",
-        lua.create_function(move |_, version: u8| {
-            versioned.protocol.set(if version == 3 { Protocol::Resp3 } else { Protocol::Resp2 });
-            Ok(())
-        })?,
-    )?;
-    native.set("random", random::random(lua, Rc::clone(&state.random))?)?;
-    native.set("randomseed", random::seed(lua, Rc::clone(&state.random))?)?;
-    native.set(
-        "line",
-        lua.create_function(|lua, ()| {
-            // 0 is this function, 1 its caller that describes the error.
-            for level in 2..16 {
-                let line = lua.inspect_stack(level, |frame| {
-                    let source = frame.source().source;
-                    let name = source.as_deref().and_then(|source| source.strip_prefix('@'));
-                    let of_script = matches!(name, Some(USER_SCRIPT | USER_FUNCTION));
-                    of_script.then(|| frame.current_line()).flatten()
-                });
-                match line {
-                    None => return Ok(None),
-                    Some(Some(line)) => return Ok(Some(line)),
-                    Some(None) => {}
-                }
-            }
-            Ok(None)
-        })?,
-    )?;
-    native.set(
-        "describe",
-        lua.create_function(|lua, error: Value| {
-            Ok(match error {
-                Value::Error(error) => match error.downcast_ref::<CommandFailed>() {
-                    Some(CommandFailed(text)) => (lua.create_string(text)?, true),
-                    None => (lua.create_string(describe(&error))?, false),
-                },
-                other => (lua.create_string(other.to_string()?)?, false),
-            })
-        })?,
-    )?;
-    native.set(
-        "setfenv",
-        lua.create_function(|_, (function, env): (Function, Table)| {
-            function.set_environment(env)?;
-            Ok(function)
-        })?,
-    )?;
-    native.set("bit", bit::library(lua)?)?;
-    native.set("cjson", cjson::library(lua, state)?)?;
-    native.set("cmsgpack", cmsgpack::library(lua, state)?)?;
-    native.set("struct", packing::library(lua, state)?)?;
-    Ok(native)
 }
 
 /// An error without the trace that the interpreter adds.

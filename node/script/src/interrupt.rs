@@ -9,10 +9,10 @@
 
 #![allow(unsafe_code, reason = "the hooks of `mlua` may raise errors of their own; the invariants stand above")]
 
-use std::ffi::{c_int, c_void};
+use std::ffi::{c_char, c_int, c_void};
 use std::rc::Rc;
 
-use mlua::{Lua, Result, ffi};
+use mlua::{Function, Lua, LuaString, Result, Value, ffi};
 
 use crate::direct::push_text;
 use crate::interpreter::State;
@@ -21,6 +21,8 @@ use crate::interpreter::State;
 const INSTRUCTIONS: c_int = 20_000;
 /// The same under a time limit, where every function call polls too. One instruction may copy megabytes.
 const TIMED_INSTRUCTIONS: c_int = 100;
+/// How much source text is compiled between two polls.
+const PIECE_BYTES: usize = 512;
 
 fn registry_key() -> *const c_void {
     static KEY: u8 = 0;
@@ -63,4 +65,50 @@ pub(crate) unsafe fn poll(lua: *mut ffi::lua_State) {
 
 extern "C" fn must_end(state: &State, memory_kib: c_int) -> bool {
     state.poll(usize::try_from(memory_kib).unwrap_or(0) << 10).is_some()
+}
+
+/// Source text that the parser reads in pieces.
+struct Source<'a> {
+    pieces: std::slice::Chunks<'a, u8>,
+    must_stop: &'a dyn Fn() -> bool,
+    was_stopped: bool,
+}
+
+/// Compiles source text, unless `must_stop` says so on the way: some texts take quadratic time. The inner error is the
+/// compiler's message.
+pub(crate) fn compile(
+    lua: &Lua,
+    text: &[u8],
+    name: &[u8],
+    must_stop: &dyn Fn() -> bool,
+) -> Result<std::result::Result<Function, LuaString>> {
+    if text.starts_with(b"\x1b") {
+        // Byte code can do what no source can.
+        return lua.create_string("attempt to load a binary chunk (mode is 't')").map(Err);
+    }
+    let name = [name, b"\0"].concat();
+    let mut source = Source { pieces: text.chunks(PIECE_BYTES), must_stop, was_stopped: false };
+    // SAFETY: `name` and `source` outlive the call, and `lua_load` catches its own errors.
+    let loaded: Value = unsafe {
+        lua.exec_raw((), |lua| {
+            ffi::lua_load(lua, read, (&raw mut source).cast(), name.as_ptr().cast());
+        })?
+    };
+    match loaded {
+        _ if source.was_stopped => lua.create_string("compilation takes too long").map(Err),
+        Value::Function(function) => Ok(Ok(function)),
+        message => lua.unpack(message).map(Err),
+    }
+}
+
+unsafe extern "C-unwind" fn read(_: *mut ffi::lua_State, source: *mut c_void, len: *mut usize) -> *const c_char {
+    // SAFETY: Lua passes on the pointer that `compile` gave it, and a place for the length.
+    unsafe { next_piece(&mut *source.cast(), &mut *len) }
+}
+
+extern "C" fn next_piece(source: &mut Source<'_>, len: &mut usize) -> *const c_char {
+    source.was_stopped |= source.pieces.len() > 1 && (source.must_stop)();
+    let piece = source.pieces.next().filter(|_| !source.was_stopped).unwrap_or_default();
+    *len = piece.len();
+    piece.as_ptr().cast()
 }

@@ -3,7 +3,7 @@
 -- and `load_library`, which runs the code of one and returns the functions that it registers.
 local native = ...
 local error, type, tostring, rawset, xpcall, select = error, type, tostring, rawset, xpcall, select
-local pairs, setmetatable, getmetatable, rawget, loadstring = pairs, setmetatable, getmetatable, rawget, loadstring
+local pairs, setmetatable, getmetatable, rawget = pairs, setmetatable, getmetatable, rawget
 local tonumber, pcall = tonumber, pcall
 
 -- The contents of each read-only proxy.
@@ -130,9 +130,9 @@ local env
 -- Makes a function of a text; byte code can do what no source can.
 local function compile(text, name)
   if text:byte(1) == 27 then return nil, 'attempt to load chunk that is no text' end
-  local chunk, why = loadstring(text, name)
+  local chunk, why = native.compile(text, name or text, env)
   if not chunk then return nil, caught(why) end
-  return native.setfenv(chunk, env)
+  return chunk
 end
 local function expect(kind, name, ...)
   local given = select('#', ...) == 0 and 'no value' or type((...))

@@ -23,6 +23,7 @@ fn no_loop_outlasts_the_end_of_its_script() {
         "text:gmatch('%bab')()",
         "text:gsub('', ('%0'):rep(10000))",
         "text:find(text:sub(50000) .. 'b', 1, true)",
+        "loadstring('return a' .. (' or a'):rep(100000))",
         "table.sort({text:byte(1, 5000)})",
         "while true do (''):rep(2^31 - 1) end",
         "while true do pcall(table.insert, {}, -2^31, 1) end",

@@ -436,6 +436,15 @@ fn no_pattern_overruns_the_stack() {
 
 #[test]
 fn functions_that_call_each_other_through_c_end_before_the_stack_does() {
+    // Scripts run on fibers, whose stacks are larger than a test thread's.
+    let run = |body: &'static str| {
+        let mut fiber = Fiber::new(Stack::new().unwrap(), move || run(body));
+        loop {
+            if let Progress::Done(reply, _) = fiber.go_on().unwrap() {
+                break reply;
+            }
+        }
+    };
     let nested = "local function again() return (('a'):gsub('a', again)) end return again()";
     assert!(run(nested).contains("C stack overflow"), "{}", run(nested));
     // What they call last has room, too.
@@ -444,15 +453,7 @@ fn functions_that_call_each_other_through_c_end_before_the_stack_does() {
             return (('a'):gsub('a', function() return nest(n - 1) end))
         end
         return nest(190)";
-    let mut fiber = Fiber::new(Stack::new().unwrap(), || run(deep));
-    let reply = loop {
-        match fiber.go_on() {
-            Some(Progress::HalfWay) => {}
-            Some(Progress::Done(reply, _)) => break reply,
-            None => unreachable!("it ends once"),
-        }
-    };
-    assert_eq!(reply, "$4\r\ndeep\r\n");
+    assert_eq!(run(deep), "$4\r\ndeep\r\n");
     let sorted = "local function again() local t = {2, 1} table.sort(t, again) return false end return again()";
     assert!(run(sorted).contains("C stack overflow"), "{}", run(sorted));
 }

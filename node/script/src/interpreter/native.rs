@@ -1,0 +1,149 @@
+//! The functions that `prelude.lua` takes from Rust.
+
+use std::rc::Rc;
+
+use mlua::{Error, Function, Lua, MultiValue, Result, Table, Value, Variadic};
+use ringmaster_engine::Protocol;
+use sha1::{Digest, Sha1};
+
+use super::{CommandFailed, State, USER_FUNCTION, USER_SCRIPT, describe, finish_call, finish_pcall, number_text};
+use crate::{bit, cjson, cmsgpack, direct, interrupt, packing, random};
+
+/// How much of a text `redis.log` logs, as in the field.
+const LOG_BYTES_MAX: usize = 1_024;
+
+pub(super) fn functions(lua: &Lua, state: &Rc<State>, version: &'static str) -> Result<Table> {
+    let native = lua.create_table()?;
+    native.set("version", version)?;
+    let calling = Rc::clone(state);
+    let finish = lua.create_function(move |lua, ()| finish_call(lua, &calling))?;
+    native.set("call", direct::caller(lua, state, &finish)?)?;
+    let calling = Rc::clone(state);
+    let finish = lua.create_function(move |lua, ()| finish_pcall(lua, &calling))?;
+    native.set("pcall", direct::caller(lua, state, &finish)?)?;
+    native.set("unpack", direct::unpacker(lua)?)?;
+    let number = version.split('.').filter_map(|part| part.parse::<u32>().ok()).fold(0, |sum, part| sum << 8 | part);
+    native.set("version_number", number)?;
+    native.set(
+        "sha1hex",
+        lua.create_function(|_, text: mlua::LuaString| {
+            let digest: [u8; 20] = Sha1::digest(&*text.as_bytes()).into();
+            Ok(digest.iter().map(|byte| format!("{byte:02x}")).collect::<String>())
+        })?,
+    )?;
+    native.set(
+        "guarded",
+        lua.create_function(|lua, function: Function| {
+            lua.create_function(move |_, args: Variadic<Value>| {
+                // Without an error there may be no value, and that is another than nil.
+                let mut values: MultiValue = function.call(args)?;
+                match values.get(1) {
+                    Some(Value::String(text)) => Err(Error::external(CommandFailed(text.as_bytes().to_vec()))),
+                    _ => {
+                        values.truncate(1);
+                        Ok(values)
+                    }
+                }
+            })
+        })?,
+    )?;
+    let ending = Rc::clone(state);
+    native.set(
+        "ended",
+        lua.create_function(move |_, caught: Value| {
+            if let Value::String(text) = caught {
+                ending.note_error(&text.as_bytes());
+            }
+            Ok(ending.ended.get())
+        })?,
+    )?;
+    let asking = Rc::clone(state);
+    native.set(
+        "permits",
+        lua.create_function(move |_, given: Variadic<Value>| {
+            let args: Vec<Vec<u8>> = given.iter().filter_map(text_of_value).collect();
+            let args: Vec<&[u8]> = args.iter().map(Vec::as_slice).collect();
+            Ok(asking.host.ask(|host| host.permits(&args)).flatten())
+        })?,
+    )?;
+    let logging = Rc::clone(state);
+    native.set(
+        "log",
+        lua.create_function(move |_, (level, text): (u8, mlua::LuaString)| {
+            let text = text.as_bytes();
+            let shown = String::from_utf8_lossy(text.get(..LOG_BYTES_MAX).unwrap_or(&text));
+            logging.host.ask(|host| host.log(level, &shown));
+            Ok(())
+        })?,
+    )?;
+    let versioned = Rc::clone(state);
+    native.set(
+        "setresp",
+        lua.create_function(move |_, version: u8| {
+            versioned.protocol.set(if version == 3 { Protocol::Resp3 } else { Protocol::Resp2 });
+            Ok(())
+        })?,
+    )?;
+    native.set("random", random::random(lua, Rc::clone(&state.random))?)?;
+    native.set("randomseed", random::seed(lua, Rc::clone(&state.random))?)?;
+    native.set(
+        "line",
+        lua.create_function(|lua, ()| {
+            // 0 is this function, 1 its caller that describes the error.
+            for level in 2..16 {
+                let line = lua.inspect_stack(level, |frame| {
+                    let source = frame.source().source;
+                    let name = source.as_deref().and_then(|source| source.strip_prefix('@'));
+                    let of_script = matches!(name, Some(USER_SCRIPT | USER_FUNCTION));
+                    of_script.then(|| frame.current_line()).flatten()
+                });
+                match line {
+                    None => return Ok(None),
+                    Some(Some(line)) => return Ok(Some(line)),
+                    Some(None) => {}
+                }
+            }
+            Ok(None)
+        })?,
+    )?;
+    native.set(
+        "describe",
+        lua.create_function(|lua, error: Value| {
+            Ok(match error {
+                Value::Error(error) => match error.downcast_ref::<CommandFailed>() {
+                    Some(CommandFailed(text)) => (lua.create_string(text)?, true),
+                    None => (lua.create_string(describe(&error))?, false),
+                },
+                other => (lua.create_string(other.to_string()?)?, false),
+            })
+        })?,
+    )?;
+    let compiling = Rc::clone(state);
+    native.set(
+        "compile",
+        lua.create_function(move |lua, (text, name, env): (mlua::LuaString, mlua::LuaString, Table)| {
+            let memory_bytes = lua.used_memory();
+            let must_stop = || compiling.poll(memory_bytes).is_some();
+            let compiled = interrupt::compile(lua, &text.as_bytes(), &name.as_bytes(), &must_stop)?;
+            if let Ok(function) = &compiled {
+                function.set_environment(env)?;
+            }
+            Ok(compiled)
+        })?,
+    )?;
+    native.set("bit", bit::library(lua)?)?;
+    native.set("cjson", cjson::library(lua, state)?)?;
+    native.set("cmsgpack", cmsgpack::library(lua, state)?)?;
+    native.set("struct", packing::library(lua, state)?)?;
+    Ok(native)
+}
+
+/// An argument of a command that is asked about only.
+fn text_of_value(value: &Value) -> Option<Vec<u8>> {
+    match value {
+        Value::String(text) => Some(text.as_bytes().to_vec()),
+        Value::Integer(number) => Some(number_text(*number as f64).into_bytes()),
+        Value::Number(number) => Some(number_text(*number).into_bytes()),
+        _ => None,
+    }
+}
