@@ -199,7 +199,9 @@ fn each_bucket_has_a_bounded_replicated_cache_that_goes_with_it() {
 #[test]
 fn values_in_the_disk_tier_roll_back() {
     let engine = engine();
-    script(&engine, &ctx(Database::ZERO), |txn| _ = call(txn, "MSET t 1 k0 2 k1 3 k2 4"));
+    script(&engine, &ctx(Database::ZERO), |txn| {
+        ["t", "k0", "k1", "k2"].iter().for_each(|key| _ = call(txn, &format!("SET {key} v")))
+    });
     cool_all(&engine);
     let before = digests(&engine, Database::ZERO);
     script(&engine, &ctx(Database::ZERO), |txn| {

@@ -72,7 +72,9 @@ fn requests(spec: &CommandSpec, name: &[&str]) -> Vec<String> {
 const PERMITTED_WITHOUT_KEYS: &str = "asking auth client|capa client|forwarded client|getname client|id client|info client|no-touch client|reply \
     client|setinfo client|setname cluster|info cluster|keyslot cluster|myid cluster|myshardid cluster|nodes cluster|replicas cluster|shards \
     cluster|slaves cluster|slots clusterscan command|count command|docs command|getkeys command|getkeysandflags command|help command|info command|list dbsize discard echo \
-    exec flushall flushdb flushtag hello info keys multi ping psubscribe publish punsubscribe quit randomkey readonly readwrite reset scan select \
+    eval eval_ro evalsha evalsha_ro \
+    exec flushall flushdb flushtag hello info keys multi ping psubscribe publish punsubscribe quit randomkey readonly readwrite reset scan \
+    script|exists script|flush script|help script|load script|show select \
     spublish ssubscribe subscribe sunsubscribe time unsubscribe unwatch wait watch";
 const REFUSED_WITH_KEYS: &str = "memory|doctor memory|help memory|malloc-stats memory|purge memory|stats";
 

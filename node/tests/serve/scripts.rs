@@ -445,3 +445,16 @@ fn loaded_scripts_take_a_quarter_of_the_memory_at_most() {
     assert_eq!(load(0), ids[0], "clients load their scripts at each start");
     assert_eq!(client.ask("EVAL return(7) 0"), "7");
 }
+
+#[test]
+fn a_pause_of_writes_holds_back_only_scripts_that_may_write() {
+    let node = Node::primary();
+    let (mut admin, mut client) = (node.connect(), node.connect());
+    assert_eq!(admin.ask("CLIENT PAUSE 600000 WRITE"), "OK");
+    let body = b"#!lua flags=no-writes\nreturn 1";
+    assert_eq!(client.send_args(&[b"EVAL", body, b"0"]).reply(), "1");
+    let id = client.send_args(&[b"SCRIPT", b"LOAD", body]).reply();
+    assert_eq!([client.ask(&format!("EVALSHA {id} 0")), client.ask("FUNCTION LIST")], ["1", "[]"]);
+    client.send("EVAL return(2) 0").expect_silence();
+    assert_eq!([admin.ask("CLIENT UNPAUSE"), client.reply()], ["OK", "2"]);
+}

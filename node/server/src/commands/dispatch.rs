@@ -116,7 +116,9 @@ pub(crate) fn request(
         return RequestOutcome::Replied;
     }
     let now_ms = || thread.shared.ms_of(moment.now);
-    if let Some(until_ms) = thread.shared.pause.holds(spec, session.queues_writes(spec), now_ms) {
+    if let Some(until_ms) = thread.shared.pause.holds(spec, session.queues_writes(spec), now_ms)
+        && !super::session::script::is_exempt_from_pause(thread, session, spec, args)
+    {
         session.paused_until_ms = until_ms;
         return RequestOutcome::Parked;
     }

@@ -21,7 +21,7 @@ mod persistence;
 mod process;
 mod pubsub;
 mod replication;
-mod script;
+pub(super) mod script;
 mod shards;
 mod tier;
 mod tracking;

@@ -6,11 +6,12 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use ringmaster_engine::{BucketLimits, Engine, Permit, UnixMs};
+use ringmaster_engine::{BucketLimits, CacheChange, Ctx, Engine, Permit, UnixMs};
 use ringmaster_replica::Mono;
-use ringmaster_ring::{Bucket, Buckets, Ring};
+use ringmaster_ring::{Bucket, Buckets, Database, Ring};
 
 use super::Shared;
+use super::acl::OwnBucket;
 
 pub(crate) const NS_PER_MS: u64 = 1_000_000;
 const NS_PER_S: u64 = 1_000 * NS_PER_MS;
@@ -112,7 +113,7 @@ pub(crate) fn take(shared: &Shared, former: &Arc<Buckets>, ring: &Ring) {
     }
 }
 
-/// Evicts up to `budget` keys of each bucket that is beyond its memory, and deletes those of deleted buckets. To be called often.
+/// Evicts up to `budget` keys of each bucket that is beyond its memory, and deletes the keys and scripts of deleted buckets. To be called often.
 pub fn keep_buckets(
     engine: &Engine,
     newest_ring: &dyn Fn() -> Option<Arc<Ring>>,
@@ -124,6 +125,19 @@ pub fn keep_buckets(
         // The ring is read after the gate. A replica may have keys of a bucket before it hears of that, but not once it is the primary.
         let is_deleted = || newest_ring().is_some_and(|ring| !ring.buckets.has_database(db));
         engine.empty_bucket(db, now, &|access| permit(access) && is_deleted());
+    }
+    let orphans = || {
+        let mut ids = engine.buckets_with_scripts();
+        let Some(ring) = newest_ring().filter(|_| !ids.is_empty()) else { return Vec::new() };
+        for live in ring.buckets.buckets.iter().map(|(name, bucket)| OwnBucket::new(name, bucket).id) {
+            ids.retain(|id| *id != live);
+        }
+        ids
+    };
+    for id in orphans() {
+        let permit: Permit<'_> = &|access| permit(access) && orphans().contains(&id);
+        let ctx = Ctx { now, db: Database::ZERO, touches: false, permit, fetches: None };
+        engine.change_script_cache(Some(id), CacheChange::Flush, &ctx);
     }
 }
 

@@ -52,7 +52,7 @@ const PERCENTILES: &str = "latency-tracking-info-percentiles";
 const TRACKING: &str = "latency-tracking";
 const DEFRAG: &str = "activedefrag";
 
-const LIVE: [Live; 14] = [
+const LIVE: [Live; 15] = [
     Live {
         name: "acllog-max-len",
         form: Form::Integer(0, MAX),
@@ -64,6 +64,12 @@ const LIVE: [Live; 14] = [
         form: Form::YesNo,
         show: |shared| if defragments(shared) { "yes" } else { "no" }.to_owned(),
         set: |shared, defragments| shared.kept.put(DEFRAG, defragments),
+    },
+    Live {
+        name: "bucket-script-time-limit",
+        form: Form::Integer(1, 5_000),
+        show: |shared| shared.scripts.bucket_time_limit_ms.load(Relaxed).to_string(),
+        set: |shared, ms| shared.scripts.bucket_time_limit_ms.store(number(ms), Relaxed),
     },
     Live {
         name: "busy-reply-threshold",

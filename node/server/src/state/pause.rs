@@ -25,6 +25,10 @@ impl Pause {
         }
     }
 
+    pub(crate) fn allows_reads(&self) -> bool {
+        self.writes_only.load(Ordering::Relaxed)
+    }
+
     pub(crate) fn end(&self) {
         self.until_ms.store(0, Ordering::Release);
     }

@@ -3,7 +3,7 @@
 //! A script runs on the thread that its request came to, on a stack of its own ([`Fibers`]). After each slice the script is suspended, and
 //! the thread serves its other connections before the script goes on. So a long script stops only the requests that need its lanes. These
 //! are parked. Once the script has taken longer than `busy_reply_threshold_ms`, they get the error BUSY. SCRIPT KILL ends a script, unless
-//! it has written. A long transaction is executed in slices, too.
+//! it has written. A long transaction is executed in slices, too. A bucket's script is ended at its time limit.
 //!
 //! ```text
 //! Fibers    stacks, each for a connection that executes something long
@@ -11,6 +11,8 @@
 //! Runner    interpreters: one for each script that is under way on this thread
 //! Watch     one execution of a script, and what ends it
 //! ```
+
+mod budget;
 
 use std::cell::{Cell, RefCell};
 use std::ops::Deref;
@@ -20,21 +22,27 @@ use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use ringmaster_engine::ScriptTxn;
+use ringmaster_engine::{BucketId, ScriptTxn};
 use ringmaster_replica::{Access, Admission, Gate, Mono};
 use ringmaster_runtime::env::boot_now;
 use ringmaster_script::{AfterRest, Fiber, Interpreter, Limits, Progress, Stack, Tick, rest};
 
+use self::budget::Budget;
 use super::registry::Client;
 use super::{REDIS_VERSION, Shared, tracking};
 
 pub(crate) const BUSY: &str = "BUSY Redis is busy running a script. You can only call SCRIPT KILL or SHUTDOWN NOSAVE.";
+const OUT_OF_TIME: &str = "the script exceeded bucket-script-time-limit";
 const KILLED: &str = "Script killed by user with SCRIPT KILL.";
 const EVICTED: &str = "The script uses too much memory.";
 const IN_THE_WAY: &str = "The script takes too long for a member that has to follow its primary.";
 const ROLE_LOST: &str = "The script takes too long: another member serves its keys now.";
 /// For how long a script runs before other connections have their turn.
 const SLICE: Duration = Duration::from_micros(500);
+/// The memory of a bucket's interpreter. A script's writes may take as much again.
+const BUCKET_MEMORY_BYTES_MAX: usize = 32 << 20;
+/// How much a thread keeps in idle interpreters of buckets, beside the one that was used last.
+const IDLE_BYTES_MAX: usize = 8 << 20;
 /// How many scripts may be under way on one thread.
 const AT_ONCE_MAX: usize = 4;
 /// For how long a script that has written nothing may keep a replica from applying what its primary sends.
@@ -50,6 +58,9 @@ pub(crate) struct Scripts {
     busy: AtomicUsize,
     busy_reply_threshold_ms: AtomicU64,
     memory_bytes_max: AtomicUsize,
+    pub(crate) bucket_time_limit_ms: AtomicU64,
+    /// When each bucket may start its next script, in ms after the member's start.
+    next_start_ms: [AtomicU64; 256],
 }
 
 impl Default for Scripts {
@@ -59,6 +70,8 @@ impl Default for Scripts {
             busy: AtomicUsize::new(0),
             busy_reply_threshold_ms: AtomicU64::new(5_000),
             memory_bytes_max: AtomicUsize::new(256 << 20),
+            bucket_time_limit_ms: AtomicU64::new(500),
+            next_start_ms: [const { AtomicU64::new(0) }; 256],
         }
     }
 }
@@ -88,6 +101,14 @@ impl Scripts {
     /// How many bytes one script may hold.
     pub(crate) fn memory_bytes_max(&self) -> usize {
         self.memory_bytes_max.load(Ordering::Relaxed)
+    }
+
+    pub(crate) fn bucket_memory_bytes_max(&self) -> usize {
+        self.memory_bytes_max().min(BUCKET_MEMORY_BYTES_MAX)
+    }
+
+    pub(crate) fn next_start_ms(&self, bucket: u8) -> u64 {
+        self.next_start_ms.get(usize::from(bucket)).map_or(0, |next| next.load(Ordering::Relaxed))
     }
 
     pub(crate) fn threshold_ms(&self) -> &AtomicU64 {
@@ -170,11 +191,27 @@ pub(crate) struct Slices<'a> {
     /// When the present slice was first checked. Most executions are never checked, and need no clock.
     began: Option<Mono>,
     has_rested: bool,
+    budget: Option<Budget>,
 }
 
 impl<'a> Slices<'a> {
     pub(crate) fn new(shared: &'a Shared) -> Self {
-        Self { shared, began: None, has_rested: false }
+        Self { shared, began: None, has_rested: false, budget: None }
+    }
+
+    /// Starts to count CPU time against a bucket's limit, unless it is counted already.
+    pub(crate) fn limit(&mut self, bucket: Option<u8>) {
+        self.budget = self.budget.take().or_else(|| bucket.map(Budget::new));
+    }
+
+    /// Charges the time so far. Returns whether the limit is reached.
+    pub(crate) fn charge(&self) -> bool {
+        self.budget.iter().for_each(|budget| budget.charge(self.shared));
+        self.is_out_of_time()
+    }
+
+    fn is_out_of_time(&self) -> bool {
+        self.budget.as_ref().is_some_and(|budget| budget.is_spent(self.shared))
     }
 
     pub(crate) fn is_over(&mut self, now: Mono) -> bool {
@@ -186,7 +223,9 @@ impl<'a> Slices<'a> {
     pub(crate) fn rest(&mut self) -> AfterRest {
         self.has_rested = true;
         let actor = tracking::actor();
+        self.charge();
         let next = rest();
+        self.budget.iter().for_each(Budget::resume);
         tracking::set_actor(actor);
         self.began = Some(boot_now());
         next
@@ -195,6 +234,7 @@ impl<'a> Slices<'a> {
 
 impl Drop for Slices<'_> {
     fn drop(&mut self) {
+        self.charge();
         if self.has_rested {
             self.shared.hub.wake();
         }
@@ -205,12 +245,19 @@ impl Drop for Slices<'_> {
 #[derive(Debug)]
 pub(crate) struct Runner {
     shared: Arc<Shared>,
+    /// The one that was used last is at the end.
     idle: RefCell<Vec<Rc<Kept>>>,
+    /// The buckets whose interpreters are in use.
+    lent_to: RefCell<Vec<BucketId>>,
 }
 
 #[derive(Debug)]
 struct Kept {
     interpreter: Interpreter,
+    /// The only bucket that may use it; `None` for the cluster's users.
+    bucket: Option<BucketId>,
+    /// The memory of a bucket's interpreter when it became idle.
+    idle_bytes: Cell<usize>,
     /// The generation of the script cache when the interpreter was last used.
     generation: Cell<u64>,
 }
@@ -224,17 +271,28 @@ pub(crate) struct Lent<'a> {
 
 impl Runner {
     pub(crate) fn new(shared: Arc<Shared>) -> Self {
-        Self { shared, idle: RefCell::default() }
+        Self { shared, idle: RefCell::default(), lent_to: RefCell::default() }
     }
 
     /// An idle interpreter, or a new one if all are in use.
     pub(crate) fn interpreter(&self) -> Result<Lent<'_>, String> {
-        let idle = self.idle.borrow_mut().pop();
+        self.interpreter_of(None)
+    }
+
+    /// Whether a script of the bucket is under way on this thread.
+    pub(crate) fn is_running(&self, bucket: BucketId) -> bool {
+        self.lent_to.borrow().contains(&bucket)
+    }
+
+    /// An interpreter for a bucket, if one is given. That one may know scripts which have left the bucket's cache.
+    pub(crate) fn interpreter_of(&self, bucket: Option<BucketId>) -> Result<Lent<'_>, String> {
+        let place = self.idle.borrow().iter().rposition(|kept| kept.bucket == bucket);
+        let idle = place.map(|place| self.idle.borrow_mut().remove(place));
         let generation = self.shared.engine.scripts_generation();
         let kept = match idle {
             Some(kept) => {
                 let missed = kept.generation.replace(generation);
-                if missed != generation {
+                if missed != generation && bucket.is_none() {
                     match self.shared.engine.scripts_gone_since(missed) {
                         Some(gone) => gone.iter().for_each(|id| kept.interpreter.forget(id)),
                         None => kept.interpreter.forget_compiled(),
@@ -243,11 +301,15 @@ impl Runner {
                 kept
             }
             None => {
-                let memory_bytes_max = self.shared.scripts.memory_bytes_max();
-                let interpreter = Interpreter::new(Limits { memory_bytes_max, redis_version: REDIS_VERSION })?;
-                Rc::new(Kept { interpreter, generation: Cell::new(generation) })
+                let (scripts, is_strict) = (&self.shared.scripts, bucket.is_some());
+                let memory_bytes_max =
+                    if is_strict { scripts.bucket_memory_bytes_max() } else { scripts.memory_bytes_max() };
+                let interpreter =
+                    Interpreter::new(Limits { memory_bytes_max, redis_version: REDIS_VERSION, is_strict })?;
+                Rc::new(Kept { interpreter, bucket, idle_bytes: Cell::new(0), generation: Cell::new(generation) })
             }
         };
+        self.lent_to.borrow_mut().extend(bucket);
         Ok(Lent { of: self, kept })
     }
 }
@@ -262,7 +324,21 @@ impl Deref for Lent<'_> {
 impl Drop for Lent<'_> {
     fn drop(&mut self) {
         self.kept.interpreter.shrink();
-        self.of.idle.borrow_mut().push(Rc::clone(&self.kept));
+        let mut idle = self.of.idle.borrow_mut();
+        if let Some(bucket) = self.kept.bucket {
+            let mut lent_to = self.of.lent_to.borrow_mut();
+            if let Some(place) = lent_to.iter().position(|other| *other == bucket) {
+                lent_to.swap_remove(place);
+            }
+            self.kept.idle_bytes.set(self.kept.interpreter.memory_bytes());
+            let mut bytes: usize = idle.iter().map(|kept| kept.idle_bytes.get()).sum();
+            idle.retain(|kept| {
+                let stays = bytes <= IDLE_BYTES_MAX || kept.bucket.is_none();
+                bytes = bytes.saturating_sub(kept.idle_bytes.get());
+                stays
+            });
+        }
+        idle.push(Rc::clone(&self.kept));
     }
 }
 
@@ -327,6 +403,9 @@ impl<'a, 's> Watch<'a, 's> {
 
     /// Returns whether the script goes on. If its slice is over, the script rests first.
     pub(crate) fn tick(&mut self, txn: &mut ScriptTxn<'_, '_>, memory_bytes: usize) -> Tick {
+        if self.slices.is_out_of_time() {
+            return Tick::End(OUT_OF_TIME);
+        }
         let now = boot_now();
         let began = *self.began.get_or_insert(now);
         if !self.slices.is_over(now) {
@@ -360,7 +439,12 @@ impl<'a, 's> Watch<'a, 's> {
             self.running = Some(running);
         }
         let threshold_ms = scripts.busy_reply_threshold_ms.load(Ordering::Relaxed);
-        if threshold_ms > 0 && elapsed >= Duration::from_millis(threshold_ms) && !self.is_busy {
+        // A bucket's script ends by itself, and must not make its neighbours' requests fail.
+        if threshold_ms > 0
+            && self.slices.budget.is_none()
+            && elapsed >= Duration::from_millis(threshold_ms)
+            && !self.is_busy
+        {
             self.is_busy = true;
             tracing::warn!(?elapsed, "a script takes long");
             scripts.busy.fetch_add(1, Ordering::AcqRel);

@@ -130,6 +130,11 @@ impl Session {
         self.show_user();
     }
 
+    /// Takes over a user in a session that only stands in for the client's own.
+    pub(super) fn act_as(&mut self, user: Arc<User>) {
+        self.identity.become_user(user, self.identity.looked_up);
+    }
+
     /// Makes the identity that of a client that has just connected.
     pub(super) fn log_out(&mut self, acl: &Acl) {
         self.identity = Identity::new(acl);

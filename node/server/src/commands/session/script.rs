@@ -1,12 +1,15 @@
 //! EVAL, FCALL and their kin, and SCRIPT: scripts against the data, as one record each.
 
+mod cache;
+mod confinement;
+
 use std::ops::ControlFlow;
 use std::rc::Rc;
 use std::sync::Arc;
 
 use ringmaster_engine::{
-    Access as DataAccess, Called, CommandSpec, Ctx, Flags, Handler, Queued, QueuedScript, ReplyBuf, ScriptCall,
-    ScriptId, ScriptTxn, SessionCommand, SubcommandError, lookup, parse_int, script_id,
+    Access as DataAccess, BucketId, Called, CommandSpec, Flags, Handler, Queued, QueuedScript, ReplyBuf, ScriptCall,
+    ScriptTxn, SessionCommand, SubcommandError, lookup, parse_int, script_id,
 };
 use ringmaster_replica::{Access, Admission};
 use ringmaster_ring::Slot;
@@ -14,16 +17,18 @@ use ringmaster_runtime::bus::{Message, Scope};
 use ringmaster_runtime::env::wall_now_us;
 use ringmaster_script::{Host, HostReply, Script, Tick, is_on_fiber};
 
+use self::cache::{answer_or_change, bucket_of, compile, parse_id};
+pub(super) use self::cache::{change, kill, script};
+use self::confinement::Confinement;
 use super::permission::Rights;
 use super::tracking::Reader;
 use super::{Call, RequestOutcome, Session};
 use crate::commands::dispatch::{self, Moment};
-use crate::commands::proxying::detour_without_keys;
 use crate::routing;
-use crate::state::acl::Asked;
+use crate::state::acl::{Asked, User};
 use crate::state::flush::{Flush, is_flush};
 use crate::state::pubsub::Kind;
-use crate::state::scripts::{BUSY, Lent, NotKilled, Slices, Watch};
+use crate::state::scripts::{BUSY, Lent, Slices, Watch};
 use crate::state::thread::Thread;
 
 const NO_SCRIPT: &str = "NOSCRIPT No matching script.";
@@ -45,6 +50,11 @@ struct Wanted<'a> {
     reader: Option<Reader>,
     /// The request, if it is for a function of a library.
     function: Option<&'a [&'a [u8]]>,
+    bucket: Option<BucketId>,
+    /// The user of that bucket.
+    bucket_user: Option<Arc<User>>,
+    /// Its client came by the proxy port, and takes the cluster for one server.
+    is_proxied: bool,
 }
 
 impl<'a> Wanted<'a> {
@@ -53,7 +63,10 @@ impl<'a> Wanted<'a> {
         spec: &CommandSpec,
         request: &'a [&'a [u8]],
         (rights, reader): (Option<Rights>, Option<Reader>),
+        session: &Session,
+        slices: &mut Slices<'_>,
     ) -> Result<Self, String> {
+        let bucket = bucket_of(thread, session)?;
         let Handler::Session(command) = spec.handler else { return Err(NO_SCRIPT.into()) };
         let by_id = matches!(command, SessionCommand::Evalsha | SessionCommand::EvalshaRo);
         let is_function = matches!(command, SessionCommand::Fcall | SessionCommand::FcallRo);
@@ -75,42 +88,46 @@ impl<'a> Wanted<'a> {
         let count = usize::try_from(count).map_err(|_| "ERR Number of keys can't be negative")?;
         let (keys, args) =
             rest.split_at_checked(count).ok_or("ERR Number of keys can't be greater than number of args")?;
-        let reads = spec.flags.has(Flags::READONLY);
-        if let Some((interpreter, script)) = function {
-            let read_only = is_read_only(&script, reads)?;
-            return Ok(Self {
-                script,
-                new_body: None,
-                read_only,
-                gets_no_data: false,
-                keys,
-                args,
-                interpreter,
-                rights,
-                reader,
-                function: Some(request),
-            });
-        }
-        let interpreter = thread.scripts.interpreter()?;
-        let engine = &thread.shared.engine;
-        let id = if by_id { parse_id(script).ok_or(NO_SCRIPT)? } else { script_id(script) };
-        // A body that does not compile is neither kept nor recorded.
-        let (script, new_body) = match interpreter.compiled(&id) {
-            Some(known) if by_id => (known, None),
-            None if by_id => (interpreter.compile(&id, &engine.script(&id).ok_or(NO_SCRIPT)?)?, None),
-            // It may have been compiled for a request that was not permitted then.
-            _ => (interpreter.compile(&id, script)?, engine.script(&id).is_none().then_some(*script)),
+        let (interpreter, script, new_body) = match function {
+            Some((interpreter, script)) => (interpreter, script, None),
+            None => {
+                let (interpreter, engine) = (thread.scripts.interpreter_of(bucket)?, &thread.shared.engine);
+                slices.limit(session.db.bucket());
+                let id = if by_id { parse_id(script).ok_or(NO_SCRIPT)? } else { script_id(script) };
+                let compile = |body: &[u8]| compile(&interpreter, bucket, (&id, body), slices);
+                // A body that does not compile is neither kept nor recorded.
+                let (script, new_body) = match interpreter.compiled(&id).filter(|_| bucket.is_none()) {
+                    Some(known) if by_id => (known, None),
+                    None if by_id => (compile(&engine.script(bucket, &id).ok_or(NO_SCRIPT)?)?, None),
+                    // It may have been compiled for a request that was not permitted then.
+                    _ => (compile(script)?, engine.script(bucket, &id).is_none().then_some(*script)),
+                };
+                engine.note_script_use(bucket, &id);
+                (interpreter, script, new_body)
+            }
         };
-        engine.note_script_use(&id);
-        let read_only = is_read_only(&script, reads)?;
-        let function = None;
-        Ok(Self { script, new_body, read_only, gets_no_data: false, keys, args, interpreter, rights, reader, function })
+        Ok(Self {
+            read_only: is_read_only(&script, spec.flags.has(Flags::READONLY))?,
+            script,
+            new_body,
+            gets_no_data: false,
+            keys,
+            args,
+            interpreter,
+            rights,
+            reader,
+            function: is_function.then_some(request),
+            bucket,
+            bucket_user: bucket.map(|_| Arc::clone(session.user())),
+            is_proxied: session.is_proxied,
+        })
     }
 
     fn call(&self) -> ScriptCall<'_> {
         ScriptCall {
             keys: self.keys,
             new_body: self.new_body,
+            bucket: self.bucket,
             access: if self.read_only { DataAccess::Read } else { DataAccess::Write },
             uses_declared_keys_alone: self.script.uses_declared_keys_alone(),
             one_slot: self.script.declared().one_slot,
@@ -130,7 +147,10 @@ impl<'a> Wanted<'a> {
         let Self { read_only, gets_no_data, reader, .. } = *self;
         let rights = self.rights.as_ref();
         let watch = watch.of_function(self.function);
+        let start = reply.len();
         let mut commands = Commands {
+            confinement: Confinement::begin(thread, self, txn),
+            bucket_user: self.bucket_user.as_ref(),
             thread,
             watch,
             txn,
@@ -143,6 +163,12 @@ impl<'a> Wanted<'a> {
             time_us: None,
         };
         self.interpreter.run(&self.script, (self.keys, self.args), &mut commands, reply);
+        if let Some(error) = commands.confinement.verdict(self.interpreter.ended()) {
+            commands.txn.roll_back();
+            *commands.published = Published::default();
+            reply.truncate(start);
+            reply.error(&error);
+        }
         !commands.is_abandoned
     }
 }
@@ -168,6 +194,8 @@ struct Published {
 /// The commands that a script calls.
 struct Commands<'a, 's, 't, 'e> {
     thread: &'a Thread,
+    confinement: Confinement,
+    bucket_user: Option<&'a Arc<User>>,
     watch: Watch<'a, 's>,
     txn: &'a mut ScriptTxn<'t, 'e>,
     published: &'a mut Published,
@@ -228,6 +256,7 @@ impl Host for Commands<'_, '_, '_, '_> {
         }
         match spec.handler {
             _ if spec.flags.has(Flags::NOSCRIPT) => reply.error("ERR This Valkey command is not allowed from script"),
+            Handler::Data(_) if !self.confinement.admits(spec, args) => return HostReply::Abandon,
             _ if self.thread.config.cluster_mode && self.asks_for_others(spec, args) => {
                 reply.error("ERR Script attempted to access a non local key in a cluster node");
             }
@@ -245,8 +274,12 @@ impl Host for Commands<'_, '_, '_, '_> {
                     self.published.flushed = Some(Flush::of(spec, self.txn.db()).and(self.published.flushed));
                 }
                 note(true);
-                if self.txn.has_written() {
+                // A bucket's script can be rolled back, so it can be ended at any time.
+                if self.txn.has_written() && self.bucket_user.is_none() {
                     self.watch.note_write();
+                }
+                if spec.flags.has(Flags::WRITE) {
+                    self.confinement.note_write(called, self.txn, self.published.bytes);
                 }
                 if called == Called::NeedsLanes {
                     return HostReply::Abandon;
@@ -257,7 +290,7 @@ impl Host for Commands<'_, '_, '_, '_> {
                 None => self.without_data(command, args, reply),
             },
         }
-        HostReply::Replied
+        if self.confinement.is_violated() { HostReply::Abandon } else { HostReply::Replied }
     }
 
     fn permits(&mut self, args: &[&[u8]]) -> Option<bool> {
@@ -266,7 +299,8 @@ impl Host for Commands<'_, '_, '_, '_> {
     }
 
     fn log(&mut self, level: u8, text: &str) {
-        log(level, text);
+        // A tenant must not flood the member's log.
+        log(if self.bucket_user.is_some() { 0 } else { level }, text);
     }
 
     fn tick(&mut self, memory_bytes: usize) -> Tick {
@@ -314,6 +348,8 @@ impl Commands<'_, '_, '_, '_> {
 
     fn publish(&mut self, scope: Scope, channel: &[u8], payload: &[u8], reply: &mut ReplyBuf) {
         let bytes = self.published.bytes.saturating_add(channel.len()).saturating_add(payload.len());
+        let bytes = bytes.saturating_add(size_of::<Message>());
+        self.confinement.note_write(Called::Replied, self.txn, bytes);
         if bytes > self.thread.shared.scripts.memory_bytes_max() {
             return reply.error("ERR not enough memory for what the script publishes");
         }
@@ -330,6 +366,10 @@ impl Commands<'_, '_, '_, '_> {
     fn ask(&self, answer: Answer, spec: &'static CommandSpec, args: &[&[u8]], reply: &mut ReplyBuf) {
         let mut session = Session::new(Arc::clone(self.watch.client()), &self.thread.shared.acl);
         session.holds_lanes = true;
+        if let Some(user) = self.bucket_user {
+            session.act_as(Arc::clone(user));
+            session.db = self.txn.db();
+        }
         let Moment { now, wall } = Moment::read();
         answer(&Call { thread: self.thread, session: &mut session, spec, args, now, wall }, reply);
     }
@@ -356,6 +396,17 @@ impl Commands<'_, '_, '_, '_> {
 
 /// Scripts are executed where they can be left half-way. Breaks with what becomes of the request if this is not there.
 pub(super) fn go_to_fiber(thread: &Thread, session: &mut Session, reply: &mut ReplyBuf) -> ControlFlow<RequestOutcome> {
+    if let Some(bucket) = session.bucket() {
+        // One bucket must not take all stacks of a thread.
+        if thread.scripts.is_running(bucket.id) {
+            return ControlFlow::Break(RequestOutcome::Parked);
+        }
+        let next_start_ms = thread.shared.scripts.next_start_ms(bucket.db.account());
+        if !session.is_rerun && next_start_ms > thread.shared.now_ms() {
+            session.paused_until_ms = next_start_ms;
+            return ControlFlow::Break(RequestOutcome::Parked);
+        }
+    }
     if is_on_fiber() {
         session.runs_scripts = true;
         return ControlFlow::Continue(());
@@ -376,7 +427,7 @@ pub(super) fn eval(call: &mut Call<'_>, reply: &mut ReplyBuf) -> RequestOutcome 
     }
     thread.shared.note_use(call.now);
     let slot = match routing::slot_of(call.session.db, call.spec, call.args, thread.config.cluster_mode) {
-        Ok(slot) => slot,
+        Ok(slot) => slot.or(call.session.db.slot().filter(|_| thread.config.cluster_mode)),
         Err(routing::CrossSlot) => {
             reply.error(dispatch::CROSS_SLOT);
             return RequestOutcome::Replied;
@@ -391,7 +442,9 @@ pub(super) fn eval(call: &mut Call<'_>, reply: &mut ReplyBuf) -> RequestOutcome 
     let leads_to = slot.or_else(|| dispatch::slot_of_primary(thread, call.now));
     let terms = (call.session.rights(&thread.shared), call.session.reader(reply.protocol()));
     let reads_at_copies = call.session.readonly && call.spec.flags.has(Flags::READONLY);
-    let mut wanted = match Wanted::find(thread, call.spec, call.args, terms) {
+    // Dropped once its lanes are free.
+    let (mut slices, client) = (Slices::new(&thread.shared), Arc::clone(&call.session.client));
+    let mut wanted = match Wanted::find(thread, call.spec, call.args, terms, call.session, &mut slices) {
         Ok(wanted) => wanted,
         Err(error) => {
             let may_ask_copies = reads_at_copies || slot.is_none() && call.asks_copy();
@@ -399,7 +452,7 @@ pub(super) fn eval(call: &mut Call<'_>, reply: &mut ReplyBuf) -> RequestOutcome 
             return refuse(call, &error, access, leads_to, reply);
         }
     };
-    wanted.gets_no_data = wanted.keys.is_empty() && !reads_at_copies && call.asks_copy();
+    wanted.gets_no_data = slot.is_none() && !reads_at_copies && call.asks_copy();
     wanted.read_only |= wanted.gets_no_data;
     let access = match (call.spec.flags.has(Flags::READONLY), call.session.readonly) {
         _ if wanted.gets_no_data => Access::ReplicaRead,
@@ -412,8 +465,6 @@ pub(super) fn eval(call: &mut Call<'_>, reply: &mut ReplyBuf) -> RequestOutcome 
     let moment = Moment { now: call.now, wall: call.wall };
     let first_time = !call.session.is_rerun;
     let engine = &thread.shared.engine;
-    // Dropped once its lanes are free.
-    let (mut slices, client) = (Slices::new(&thread.shared), Arc::clone(&call.session.client));
     let outcome = dispatch::gated(thread, call.session, access, leads_to, moment, reply, |ctx, reply| {
         let mut has_ended = true;
         let mut script = |txn: &mut ScriptTxn<'_, '_>, reply: &mut ReplyBuf| {
@@ -468,15 +519,13 @@ pub(super) fn run_queued(
         return super::function::run_queued(thread, queued.args, script, reply);
     }
     if !queued.spec.flags.has(Flags::SCRIPT) {
-        match answer_or_change(thread, queued.args, reply) {
-            Some(Change::Load { body, .. }) => script.load(body),
-            Some(Change::Flush) => script.flush(),
-            None => {}
+        if let Some((bucket, change)) = answer_or_change(thread, session, queued.args, slices, reply) {
+            script.change_cache(bucket, change);
         }
         return;
     }
     let terms = (rights, session.reader(reply.protocol()));
-    let wanted = match Wanted::find(thread, queued.spec, queued.args, terms) {
+    let wanted = match Wanted::find(thread, queued.spec, queued.args, terms, session, slices) {
         Ok(wanted) => wanted,
         Err(error) => return reply.error(&error),
     };
@@ -490,122 +539,22 @@ pub(super) fn run_queued(
     session.flushed = published.flushed.map(|flush| flush.and(session.flushed)).or(session.flushed);
 }
 
-/// `SCRIPT LOAD|EXISTS|SHOW|FLUSH|KILL`.
-pub(super) fn script(call: &mut Call<'_>, reply: &mut ReplyBuf) -> RequestOutcome {
-    let mark = reply.len();
-    let Some(wanted) = answer_or_change(call.thread, call.args, reply) else { return RequestOutcome::Replied };
-    let thread = call.thread;
-    let engine = &thread.shared.engine;
-    // A former primary has the next one run this client's scripts, so that one has to know them.
-    if call.asks_copy() && detour_without_keys(thread, call.session).is_none() {
-        // Clients tell every member, one after the other. What the shard knows is the primary's to say.
-        if let Change::Load { body, .. } = wanted {
-            engine.keep_script(body);
+/// Whether only writes are paused, and this is a request about scripts that Valkey does not count as one.
+#[cold]
+pub(in crate::commands) fn is_exempt_from_pause(
+    thread: &Thread,
+    session: &Session,
+    spec: &'static CommandSpec,
+    args: &[&[u8]],
+) -> bool {
+    match spec.handler {
+        _ if !thread.shared.pause.allows_reads() => false,
+        Handler::Session(SessionCommand::Script) => true,
+        Handler::Session(SessionCommand::Function) => !Queued { spec, args }.changes_scripts(),
+        _ if spec.flags.has(Flags::SCRIPT) => {
+            let wanted = Wanted::find(thread, spec, args, (None, None), session, &mut Slices::new(&thread.shared));
+            wanted.is_ok_and(|wanted| wanted.read_only)
         }
-        return RequestOutcome::Replied;
+        _ => false,
     }
-    // Whether it is done is not known yet.
-    reply.truncate(mark);
-    change(call, reply, |ctx, reply| match wanted {
-        Change::Load { id, body } => {
-            reply.bulk(hex(&id).as_bytes());
-            engine.load_script(body, ctx).into()
-        }
-        Change::Flush => {
-            reply.ok();
-            engine.flush_scripts(ctx).into()
-        }
-    })
-}
-
-/// What SCRIPT does to the bodies that are known.
-enum Change<'a> {
-    Load { id: ScriptId, body: &'a [u8] },
-    Flush,
-}
-
-/// Writes the reply to SCRIPT, and says what is to be changed, if anything is.
-fn answer_or_change<'a>(thread: &Thread, args: &'a [&'a [u8]], reply: &mut ReplyBuf) -> Option<Change<'a>> {
-    let [_, subcommand, rest @ ..] = args else { return None };
-    match (subcommand.to_ascii_uppercase().as_slice(), rest) {
-        (b"LOAD", [body]) => {
-            let id = script_id(body);
-            if let Err(error) = thread.shared.engine.check_room_for_script(&id, body) {
-                reply.error(error);
-                return None;
-            }
-            let compiled = thread.scripts.interpreter().and_then(|interpreter| interpreter.compile(&id, body));
-            if let Err(error) = compiled {
-                reply.error(&error);
-                return None;
-            }
-            reply.bulk(hex(&id).as_bytes());
-            return Some(Change::Load { id, body });
-        }
-        (b"EXISTS", asked) => {
-            reply.array(asked.len());
-            for id in asked {
-                let known = parse_id(id).is_some_and(|id| thread.shared.engine.script(&id).is_some());
-                reply.integer(known.into());
-            }
-        }
-        (b"SHOW", [id]) => match parse_id(id).and_then(|id| thread.shared.engine.script(&id)) {
-            Some(body) => reply.bulk(&body),
-            None => reply.error(NO_SCRIPT),
-        },
-        (b"FLUSH", rest) => {
-            let is_mode = |mode: &[u8]| mode.eq_ignore_ascii_case(b"sync") || mode.eq_ignore_ascii_case(b"async");
-            if matches!(rest, []) || matches!(rest, [mode] if is_mode(mode)) {
-                reply.ok();
-                return Some(Change::Flush);
-            }
-            reply.error("ERR SCRIPT FLUSH only support SYNC|ASYNC option");
-        }
-        (b"KILL", _) => kill(thread, reply),
-        _ => super::client::write_help(
-            "SCRIPT",
-            &["EXISTS <sha1> [<sha1> ...]", "FLUSH [ASYNC|SYNC]", "KILL", "LOAD <script>", "SHOW <sha1>"],
-            reply,
-        ),
-    }
-    None
-}
-
-/// Ends the scripts and functions that take long.
-pub(super) fn kill(thread: &Thread, reply: &mut ReplyBuf) {
-    match thread.shared.scripts.kill() {
-        Ok(()) => reply.ok(),
-        Err(NotKilled::NoneRuns) => reply.error("NOTBUSY No scripts in execution right now."),
-        Err(NotKilled::HasWritten) => reply.error(
-            "UNKILLABLE Sorry the script already executed write commands against the dataset. You can either wait \
-             the script termination or kill the server in a hard way using the SHUTDOWN NOSAVE command.",
-        ),
-    }
-}
-
-/// Changes the scripts or libraries that are known: a write like any other.
-pub(super) fn change(
-    call: &mut Call<'_>,
-    reply: &mut ReplyBuf,
-    execute: impl FnOnce(&Ctx<'_>, &mut ReplyBuf) -> dispatch::Gated,
-) -> RequestOutcome {
-    let moment = Moment { now: call.now, wall: call.wall };
-    dispatch::gated(call.thread, call.session, Access::Write, None, moment, reply, execute)
-}
-
-fn parse_id(hex: &[u8]) -> Option<ScriptId> {
-    let (pairs, []) = hex.as_chunks::<2>() else { return None };
-    let mut id = ScriptId::default();
-    if pairs.len() != id.len() {
-        return None;
-    }
-    let digit = |byte: u8| char::from(byte).to_digit(16).and_then(|digit| u8::try_from(digit).ok());
-    for (byte, [high, low]) in id.iter_mut().zip(pairs) {
-        *byte = digit(*high)? << 4 | digit(*low)?;
-    }
-    Some(id)
-}
-
-fn hex(id: &ScriptId) -> String {
-    id.iter().map(|byte| format!("{byte:02x}")).collect()
 }

@@ -2,6 +2,7 @@
 
 use std::sync::{Arc, LazyLock};
 
+use ringmaster_engine::BucketId;
 use ringmaster_ring::{Bucket, Buckets, Database};
 
 use super::selector::Selector;
@@ -9,11 +10,10 @@ use super::sources::UsersByName;
 use super::user::User;
 
 /// Each of these reads or changes the bucket's databases alone, or the connection itself, or tells where slots are.
-///
-/// Scripts are missing: all clients share their cache, and one that does not end holds up the whole member.
 const COMMANDS: &str = "@string @hash @list @set @sortedset @stream @geo @hyperloglog @bitmap @bloom \
     clusterscan copy dbsize del dump exists expire expireat expiretime flushall flushdb flushtag keys memory|usage move object persist pexpire pexpireat \
     pexpiretime pttl randomkey rename renamenx restore scan touch ttl type unlink \
+    eval eval_ro evalsha evalsha_ro script|exists script|flush script|help script|load script|show \
     discard exec multi unwatch wait watch \
     psubscribe publish punsubscribe spublish ssubscribe subscribe sunsubscribe unsubscribe \
     asking command echo info ping readonly readwrite select time \
@@ -35,6 +35,14 @@ pub(crate) struct OwnBucket {
     pub(crate) db: Database,
     /// Its name, a zero byte and its UID.
     pub(super) full_name: Vec<u8>,
+    pub(crate) id: BucketId,
+}
+
+impl OwnBucket {
+    pub(crate) fn new(name: &str, bucket: &Bucket) -> Self {
+        let full_name = format!("{name}\0{}", bucket.uid).into_bytes();
+        Self { db: bucket.database(), id: BucketId::of(&full_name), full_name }
+    }
 }
 
 pub(super) fn users_of(buckets: &Buckets) -> UsersByName {
@@ -42,7 +50,7 @@ pub(super) fn users_of(buckets: &Buckets) -> UsersByName {
 }
 
 fn user_of(name: &str, bucket: &Bucket) -> User {
-    let own = OwnBucket { db: bucket.database(), full_name: format!("{name}\0{}", bucket.uid).into_bytes() };
+    let own = OwnBucket::new(name, bucket);
     let mut user = User { on: true, root: PERMITTED.clone(), bucket: Some(own), ..User::new(name.as_bytes()) };
     // Channels belong to no database. No name of a bucket has a colon, so no two buckets have a channel in common.
     let is_plain = name.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'-');

@@ -1,0 +1,165 @@
+//! `SCRIPT`: the script cache of the cluster, or of the client's bucket.
+
+use std::rc::Rc;
+
+use ringmaster_engine::{BucketId, CacheChange, Ctx, ReplyBuf, ScriptId, script_id};
+use ringmaster_replica::Access;
+use ringmaster_script::{Interpreter, Script};
+
+use super::NO_SCRIPT;
+use crate::commands::dispatch::{self, Moment};
+use crate::commands::proxying::detour_without_keys;
+use crate::commands::session::{Call, RequestOutcome, Session, client};
+use crate::state::scripts::{NotKilled, Slices};
+use crate::state::thread::Thread;
+
+const BUCKET_BODY_BYTES_MAX: usize = 1 << 20;
+
+/// The bucket whose cache and interpreters a client uses, if it has one.
+pub(super) fn bucket_of(thread: &Thread, session: &Session) -> Result<Option<BucketId>, &'static str> {
+    match session.bucket() {
+        Some(bucket) if thread.shared.engine.allows_bucket_scripts() => Ok(Some(bucket.id)),
+        Some(_) => Err("NOPERM buckets can use scripts once all members have been upgraded"),
+        None if session.db.bucket().is_some() => Err("ERR the bucket was deleted"),
+        None => Ok(None),
+    }
+}
+
+/// Compiles a body within the limits of its bucket.
+pub(super) fn compile(
+    interpreter: &Interpreter,
+    bucket: Option<BucketId>,
+    (id, body): (&ScriptId, &[u8]),
+    slices: &Slices<'_>,
+) -> Result<Rc<Script>, String> {
+    if bucket.is_some() && body.len() > BUCKET_BODY_BYTES_MAX {
+        return Err("ERR a bucket's script may be at most 1 MiB long".into());
+    }
+    interpreter.compile_until(id, body, &|| slices.charge())
+}
+
+/// `SCRIPT LOAD|EXISTS|SHOW|FLUSH|KILL`.
+pub(in crate::commands::session) fn script(call: &mut Call<'_>, reply: &mut ReplyBuf) -> RequestOutcome {
+    let mark = reply.len();
+    let thread = call.thread;
+    let Some((bucket, wanted)) =
+        answer_or_change(thread, call.session, call.args, &mut Slices::new(&thread.shared), reply)
+    else {
+        return RequestOutcome::Replied;
+    };
+    let engine = &thread.shared.engine;
+    // A former primary has the next one run this client's scripts, so that one has to know them.
+    if call.asks_copy() && detour_without_keys(thread, call.session).is_none() {
+        // Clients tell every member, one after the other. What the shard knows is the primary's to say.
+        if let CacheChange::Insert { body, .. } = wanted {
+            engine.keep_script(bucket, body);
+        }
+        return RequestOutcome::Replied;
+    }
+    // Whether it is done is not known yet.
+    reply.truncate(mark);
+    change(call, reply, |ctx, reply| {
+        match wanted {
+            CacheChange::Insert { body, .. } => reply.bulk(hex(&script_id(body)).as_bytes()),
+            CacheChange::Flush => reply.ok(),
+        }
+        engine.change_script_cache(bucket, wanted, ctx).into()
+    })
+}
+
+/// Writes the reply to SCRIPT, and says what is to be changed in whose cache, if anything is.
+pub(super) fn answer_or_change<'a>(
+    thread: &Thread,
+    session: &Session,
+    args: &'a [&'a [u8]],
+    slices: &mut Slices<'_>,
+    reply: &mut ReplyBuf,
+) -> Option<(Option<BucketId>, CacheChange<'a>)> {
+    let bucket = bucket_of(thread, session).inspect_err(|error| reply.error(error)).ok()?;
+    let [_, subcommand, rest @ ..] = args else { return None };
+    match (subcommand.to_ascii_uppercase().as_slice(), rest) {
+        (b"LOAD", [body]) => {
+            let id = script_id(body);
+            if let Err(error) = thread.shared.engine.check_room_for_script(bucket, &id, body) {
+                reply.error(error);
+                return None;
+            }
+            slices.limit(session.db.bucket());
+            let interpreter = thread.scripts.interpreter_of(bucket);
+            let compiled = interpreter.and_then(|interpreter| compile(&interpreter, bucket, (&id, body), slices));
+            if let Err(error) = compiled {
+                reply.error(&error);
+                return None;
+            }
+            reply.bulk(hex(&id).as_bytes());
+            return Some((bucket, CacheChange::Insert { body, stays: true }));
+        }
+        (b"EXISTS", asked) => {
+            reply.array(asked.len());
+            for id in asked {
+                let known = parse_id(id).is_some_and(|id| thread.shared.engine.script(bucket, &id).is_some());
+                reply.integer(known.into());
+            }
+        }
+        (b"SHOW", [id]) => match parse_id(id).and_then(|id| thread.shared.engine.script(bucket, &id)) {
+            Some(body) => reply.bulk(&body),
+            None => reply.error(NO_SCRIPT),
+        },
+        (b"FLUSH", rest) => {
+            let is_mode = |mode: &[u8]| mode.eq_ignore_ascii_case(b"sync") || mode.eq_ignore_ascii_case(b"async");
+            if matches!(rest, []) || matches!(rest, [mode] if is_mode(mode)) {
+                reply.ok();
+                return Some((bucket, CacheChange::Flush));
+            }
+            reply.error("ERR SCRIPT FLUSH only support SYNC|ASYNC option");
+        }
+        (b"KILL", _) => kill(thread, reply),
+        _ => client::write_help(
+            "SCRIPT",
+            &["EXISTS <sha1> [<sha1> ...]", "FLUSH [ASYNC|SYNC]", "KILL", "LOAD <script>", "SHOW <sha1>"],
+            reply,
+        ),
+    }
+    None
+}
+
+/// Ends the scripts and functions that take long.
+pub(in crate::commands::session) fn kill(thread: &Thread, reply: &mut ReplyBuf) {
+    match thread.shared.scripts.kill() {
+        Ok(()) => reply.ok(),
+        Err(NotKilled::NoneRuns) => reply.error("NOTBUSY No scripts in execution right now."),
+        Err(NotKilled::HasWritten) => reply.error(
+            "UNKILLABLE Sorry the script already executed write commands against the dataset. You can either wait \
+             the script termination or kill the server in a hard way using the SHUTDOWN NOSAVE command.",
+        ),
+    }
+}
+
+/// Changes the scripts or libraries that are known: a write like any other.
+pub(in crate::commands::session) fn change(
+    call: &mut Call<'_>,
+    reply: &mut ReplyBuf,
+    execute: impl FnOnce(&Ctx<'_>, &mut ReplyBuf) -> dispatch::Gated,
+) -> RequestOutcome {
+    let moment = Moment { now: call.now, wall: call.wall };
+    // The proxy sends a change to the only shard of a bucket, so the change has to follow the bucket's slot.
+    let slot = call.session.db.slot().filter(|_| call.session.is_proxied && call.thread.config.cluster_mode);
+    dispatch::gated(call.thread, call.session, Access::Write, slot, moment, reply, execute)
+}
+
+pub(super) fn parse_id(hex: &[u8]) -> Option<ScriptId> {
+    let (pairs, []) = hex.as_chunks::<2>() else { return None };
+    let mut id = ScriptId::default();
+    if pairs.len() != id.len() {
+        return None;
+    }
+    let digit = |byte: u8| char::from(byte).to_digit(16).and_then(|digit| u8::try_from(digit).ok());
+    for (byte, [high, low]) in id.iter_mut().zip(pairs) {
+        *byte = digit(*high)? << 4 | digit(*low)?;
+    }
+    Some(id)
+}
+
+fn hex(id: &ScriptId) -> String {
+    id.iter().map(|byte| format!("{byte:02x}")).collect()
+}
