@@ -28,6 +28,7 @@ mod scripts;
 mod session;
 mod shared_settings;
 mod shared_users;
+mod statistics;
 mod tls;
 mod tracking;
 mod transactions;

@@ -1,6 +1,7 @@
 //! Executes one request of a session, and holds its reply until that may leave.
 
 pub(crate) mod blocked;
+pub(crate) mod counting;
 pub(crate) mod dispatch;
 pub(crate) mod pending;
 pub(crate) mod proxying;

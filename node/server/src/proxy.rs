@@ -2,6 +2,7 @@
 
 pub(crate) mod agreed;
 pub(crate) mod exchange;
+pub(crate) mod info;
 pub(crate) mod introduction;
 pub(crate) mod pinned;
 pub(crate) mod pool;

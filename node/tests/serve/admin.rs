@@ -50,7 +50,7 @@ fn clients_are_listed_and_closed_by_what_they_are() {
     let list = admin.ask("CLIENT LIST NAME worker");
     assert!(list.contains("flags=b") && list.contains("cmd=blpop"), "{list}");
     assert!(admin.ask("CLIENT LIST TYPE other").starts_with("-ERR Unknown client type"));
-    assert_eq!(admin.ask("CLIENT LIST ID x"), "-ERR Invalid client ID");
+    assert_eq!(admin.ask("CLIENT LIST ID x"), "-ERR syntax error");
     assert_eq!(admin.ask("CLIENT KILL TYPE pubsub"), "1");
     subscriber.expect_closed();
     assert_eq!(admin.ask("CLIENT KILL MAXAGE 1000"), "0");

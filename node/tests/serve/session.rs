@@ -61,11 +61,12 @@ fn connections_can_be_named_listed_and_killed() {
     let list = two.ask("CLIENT LIST");
     assert_eq!(list.lines().count(), 2, "{list}");
     let line = list.lines().find(|line| line.starts_with(&format!("id={id} "))).unwrap();
-    for shown in ["name=worker", "cmd=client", "resp=2", "lib-name=redis-py", "lib-ver=8.1", "user=default", "flags=N"]
+    for shown in
+        ["name=worker", "cmd=client|id", "resp=2", "lib-name=redis-py", "lib-ver=8.1", "user=default", "flags=N"]
     {
         assert!(line.split(' ').any(|part| part == shown), "{shown} in {line}");
     }
-    assert!(two.ask("CLIENT INFO").contains("cmd=client"));
+    assert!(two.ask("CLIENT INFO").contains("cmd=client|info"));
     assert_eq!(two.ask(&format!("CLIENT KILL ID {id}")), "1");
     one.expect_closed();
     assert_eq!(two.ask("CLIENT KILL 1.2.3.4:5"), "-ERR No such client");

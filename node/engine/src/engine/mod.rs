@@ -522,6 +522,7 @@ impl Engine {
                     resting.get_or_insert_with(|| script::Rest::begin(self, txn.held_numbers()));
                 });
             }
+            let start = reply.len();
             if (command.spec.flags.has(Flags::SCRIPT) || command.is_about_scripts())
                 && let Some(script) = script
             {
@@ -531,7 +532,6 @@ impl Engine {
                     txn.db = db;
                 }
             } else {
-                let start = reply.len();
                 let grows_bucket = is_bucket(txn.db) && command.spec.flags.has(Flags::DENYOOM);
                 let room = if grows_bucket { self.check_room_in_transaction(txn.db, command.args) } else { Ok(()) };
                 if let Err(error) = room.and_then(|()| run(command.spec, command.args, &mut txn, reply)) {
@@ -540,7 +540,7 @@ impl Engine {
                 }
             }
             if let Some(ended) = ended {
-                ended(number);
+                ended(number, reply.as_bytes().get(start..).unwrap_or_default());
             }
         }
         txn.give_back(lent);

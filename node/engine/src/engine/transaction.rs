@@ -44,6 +44,9 @@ pub type QueuedScriptFn<'a> = &'a mut dyn FnMut(QueuedScript<'_, '_>, &Queued<'_
 /// Asked now and then in a long transaction. It may leave the transaction half-way, its lanes held, if it calls what it is given before that.
 pub type RestFn<'a> = &'a mut dyn FnMut(&mut dyn FnMut());
 
+/// Gets the place of a command in its transaction, and its reply.
+pub type EndedFn<'a> = &'a mut dyn FnMut(usize, &[u8]);
+
 /// What executes those commands of a transaction that are not on data alone.
 pub struct Parts<'a> {
     pub session: SessionFn<'a>,
@@ -51,7 +54,7 @@ pub struct Parts<'a> {
     /// None if it is to be executed in one go.
     pub rest: Option<RestFn<'a>>,
     /// Told the place of each command once that has ended: the engine has no clock to say how long it took.
-    pub ended: Option<&'a mut dyn FnMut(usize)>,
+    pub ended: Option<EndedFn<'a>>,
 }
 
 /// The data that a script of a transaction works on: the lanes of all keys of the transaction.

@@ -23,7 +23,7 @@ pub use reply::{
 pub use subcommands::SubcommandError;
 
 /// All that is known about one command.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub struct CommandSpec {
     /// In lower case.
     pub name: &'static str,

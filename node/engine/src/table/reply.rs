@@ -7,17 +7,19 @@ use crate::resp::ReplyBuf;
 /// `COMMAND`: the details of every command.
 pub fn write_command(reply: &mut ReplyBuf) {
     reply.array(commands().len());
-    commands().for_each(|spec| write_details(spec, reply));
+    commands().for_each(|spec| write_details(&Details::of(spec), reply));
 }
 
 pub fn write_command_count(reply: &mut ReplyBuf) {
     reply.count(commands().len());
 }
 
-/// `COMMAND LIST`, without its filters.
-pub fn write_command_list(reply: &mut ReplyBuf) {
-    reply.array(commands().len());
-    commands().for_each(|spec| reply.bulk(spec.name.as_bytes()));
+/// `COMMAND LIST`: the commands and subcommands that `filter` accepts, given the name and the ACL categories.
+pub fn write_command_list(filter: impl Fn(&str, &[&str]) -> bool, reply: &mut ReplyBuf) {
+    let all = commands().flat_map(|spec| std::iter::once(Details::of(spec)).chain(subcommands_of(spec)));
+    let listed: Vec<Details> = all.filter(|details| filter(&details.name, &details.categories)).collect();
+    reply.array(listed.len());
+    listed.iter().for_each(|details| reply.bulk(details.name.as_bytes()));
 }
 
 /// `COMMAND INFO name…`: null for each name that is none; all commands if no name is given.
@@ -27,8 +29,8 @@ pub fn write_command_info(names: &[&[u8]], reply: &mut ReplyBuf) {
     }
     reply.array(names.len());
     for name in names {
-        match lookup(name) {
-            Some(spec) => write_details(spec, reply),
+        match Details::find(name) {
+            Some(details) => write_details(&details, reply),
             None => reply.null_array(),
         }
     }
@@ -36,13 +38,13 @@ pub fn write_command_info(names: &[&[u8]], reply: &mut ReplyBuf) {
 
 /// `COMMAND DOCS name…`: unknown names are left out; all commands if no name is given.
 pub fn write_command_docs(names: &[&[u8]], reply: &mut ReplyBuf) {
-    let asked: Vec<&CommandSpec> = match names {
-        [] => commands().collect(),
-        _ => names.iter().filter_map(|name| lookup(name)).collect(),
+    let asked: Vec<Details> = match names {
+        [] => commands().map(Details::of).collect(),
+        _ => names.iter().filter_map(|name| Details::find(name)).collect(),
     };
     reply.map(asked.len());
-    for spec in asked {
-        reply.bulk(spec.name.as_bytes());
+    for Details { name, spec, .. } in asked {
+        reply.bulk(name.as_bytes());
         let fields = [
             ("summary", spec.summary),
             ("since", spec.since),
@@ -110,10 +112,56 @@ fn find_keys<'a>(request: &[&'a [u8]]) -> Result<(&'static CommandSpec, Vec<&'a 
     }
 }
 
+/// What `COMMAND` says of a command or a subcommand.
+struct Details {
+    /// `get` or `config|get`.
+    name: String,
+    /// A subcommand has that of its container, with its own arity, flags and keys.
+    spec: CommandSpec,
+    categories: Vec<&'static str>,
+}
+
+impl Details {
+    fn of(spec: &CommandSpec) -> Self {
+        Self { name: spec.name.to_owned(), spec: spec.clone(), categories: spec.acl_categories().collect() }
+    }
+
+    fn of_subcommand(container: &CommandSpec, name: &str) -> Option<Self> {
+        let categories: Vec<&str> = container.subcommand_categories(name).collect();
+        let inherited = [Flags::DENYOOM, Flags::NOSCRIPT, Flags::PUBSUB, Flags::LOADING, Flags::STALE];
+        let inherited = inherited.map(|flag| (flag, container.flags.has(flag)));
+        let own = [(Flags::WRITE, "write"), (Flags::READONLY, "read"), (Flags::ADMIN, "admin")];
+        let own = own.map(|(flag, category)| (flag, categories.contains(&category)));
+        let flags = inherited
+            .into_iter()
+            .chain(own)
+            .filter(|(_, holds)| *holds)
+            .map(|(flag, _)| flag)
+            .fold(Flags::NONE, Flags::and);
+        let keys = if flags.has(Flags::WRITE) || flags.has(Flags::READONLY) { container.keys } else { Keys::None };
+        let spec = CommandSpec { arity: container.subcommand_arity(name)?, flags, keys, ..container.clone() };
+        Some(Self { name: format!("{}|{name}", container.name), spec, categories })
+    }
+
+    fn find(name: &[u8]) -> Option<Self> {
+        let spec = lookup(name.split(|byte| *byte == b'|').next()?)?;
+        if name.len() == spec.name.len() {
+            return Some(Self::of(spec));
+        }
+        subcommands_of(spec).into_iter().find(|details| details.name.as_bytes().eq_ignore_ascii_case(name))
+    }
+}
+
+/// The subcommands that clients may send. `CLIENT FORWARDED` is for members.
+fn subcommands_of(spec: &CommandSpec) -> Vec<Details> {
+    let names = spec.subcommands().filter(|name| spec.flags.has(Flags::CONTAINER) && *name != "forwarded");
+    names.filter_map(|name| Details::of_subcommand(spec, name)).collect()
+}
+
 /// One command as `COMMAND` describes it: name, arity, flags, key positions, ACL categories, tips, key specifications, subcommands.
-fn write_details(spec: &CommandSpec, reply: &mut ReplyBuf) {
+fn write_details(Details { name, spec, categories }: &Details, reply: &mut ReplyBuf) {
     reply.array(10);
-    reply.bulk(spec.name.as_bytes());
+    reply.bulk(name.as_bytes());
     let arity = match spec.arity {
         Arity::Exactly(count) => i64::try_from(count).unwrap_or(i64::MAX),
         Arity::AtLeast(count) => -i64::try_from(count).unwrap_or(i64::MAX),
@@ -133,12 +181,13 @@ fn write_details(spec: &CommandSpec, reply: &mut ReplyBuf) {
     reply.count(first);
     reply.integer(i64::try_from(last).unwrap_or(-1));
     reply.count(step);
-    let categories: Vec<&str> = spec.acl_categories().collect();
     reply.set(categories.len());
     categories.iter().for_each(|category| reply.simple(&format!("@{category}")));
     reply.array(0);
     write_key_specifications(spec, reply);
-    reply.array(0);
+    let subcommands = subcommands_of(spec);
+    reply.array(subcommands.len());
+    subcommands.iter().for_each(|details| write_details(details, reply));
 }
 
 fn write_key_specifications(spec: &CommandSpec, reply: &mut ReplyBuf) {

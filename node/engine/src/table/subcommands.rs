@@ -236,6 +236,11 @@ impl CommandSpec {
         }
     }
 
+    pub(super) fn subcommand_arity(&self, subcommand: &str) -> Option<Arity> {
+        let (_, subcommands) = CONTAINERS.iter().find(|(container, _)| *container == self.name)?;
+        subcommands.iter().find(|(name, _)| *name == subcommand).map(|(_, arity)| *arity)
+    }
+
     #[cold]
     fn check_given(&self, given: &[u8], args: usize) -> Result<(), SubcommandError> {
         let listed = CONTAINERS.iter().find(|(container, _)| *container == self.name);

@@ -16,6 +16,7 @@ use ringmaster_runtime::admission::admission_to_slot;
 use ringmaster_runtime::env::{boot_now, wall_now_ms};
 
 use super::blocked;
+use super::counting::{Dispatched, count_error, count_refusal};
 use super::proxying::{detour_without_keys, execute_outside, makes_detour};
 use super::rate_limit;
 use super::session::{
@@ -26,13 +27,12 @@ use crate::proxy::upstream::MOVED_ON;
 use crate::routing::redirect_loop::leads_back;
 use crate::routing::scope::{belongs_elsewhere, is_confirmed_by_messages};
 use crate::routing::{CrossSlot, is_primary, slot_of};
-use crate::state::acl::Acl;
+use crate::state::acl::{Acl, CommandId};
 use crate::state::command_log::{Measure, Origin};
 use crate::state::flush::{self, Flush};
 use crate::state::latency::Sample;
 use crate::state::registry::Client;
 use crate::state::scripts::BUSY;
-use crate::state::stats::Counters;
 use crate::state::thread::Thread;
 use crate::state::topology::Owner;
 use crate::state::{Shared, buckets, gate_access, tracking};
@@ -85,21 +85,22 @@ pub(crate) fn request(
         counters.commands().add(1);
         counters.unknown.add(1);
         let error = unknown_command(args);
-        note_error(thread, error.as_bytes());
+        count_error(thread, error.as_bytes());
         reply.error(&error);
         return RequestOutcome::Replied;
     };
+    let id = CommandId::of_request(spec, args);
     if let Some(refusal) = refusal(spec, session, &thread.shared.acl, args) {
-        return refused(thread, session, spec, &refusal, reply);
+        return refused(thread, session, id, &refusal, reply);
     }
     if !session.is_unrestricted(&thread.shared.acl) {
         if let Some(denial) = session.denial(&thread.shared, spec, args) {
-            return refused_for_rights(thread, session, spec, &denial, reply);
+            return refused_for_rights(thread, session, (spec, id), &denial, reply);
         }
         match rate_limit::wait_ms(&thread.shared, session, spec, moment.now) {
             None => {}
             Some(wait_ms) if session.is_impatient => {
-                return refused(thread, session, spec, &rate_limit::throttled(wait_ms), reply);
+                return refused(thread, session, id, &rate_limit::throttled(wait_ms), reply);
             }
             Some(wait_ms) => {
                 session.paused_until_ms = thread.shared.ms_of(moment.now).saturating_add(wait_ms);
@@ -108,32 +109,33 @@ pub(crate) fn request(
         }
     }
     if session.is_confined(reply.protocol()) && !is_allowed_to_subscribers(spec) {
-        counters.commands().add(1);
-        reply.error(&format!(
+        let error = format!(
             "ERR Can't execute '{}': only (P|S)SUBSCRIBE / (P|S)UNSUBSCRIBE / PING / QUIT / RESET are allowed in this context",
             spec.name
-        ));
-        return RequestOutcome::Replied;
+        );
+        return refused(thread, session, id, &error, reply);
     }
     let now_ms = || thread.shared.ms_of(moment.now);
-    if let Some(until_ms) = thread.shared.pause.holds(spec, session.queues_writes(spec), now_ms)
+    if let Some(until_ms) = thread.shared.pause.holds((spec, args), session.queues_writes(spec), now_ms)
         && !super::session::script::is_exempt_from_pause(thread, session, spec, args)
     {
         session.paused_until_ms = until_ms;
         return RequestOutcome::Parked;
     }
+    let mark = reply.len();
     if session.is_queueing() && !is_immediate(spec) {
-        counters.commands().add(1);
         if thread.shared.monitors.are_there() {
             show_monitors(thread, session, (spec, args));
         }
-        return keep(thread, session, spec, args, moment, reply);
+        let outcome = keep(thread, session, spec, args, moment, reply);
+        if let Some(error @ [b'-', ..]) = reply.as_bytes().get(mark..) {
+            count_refusal(thread, id, error);
+        }
+        return outcome;
     }
-    let mark = reply.len();
-    let counted = counters.of_command(spec);
     // Other commands are so short, as a rule, that reading the clock would be a good part of their time.
     let may_be_slow = !spec.flags.has(Flags::FAST) && spec.group != Group::String;
-    let is_sampled = counted.is_some_and(|command| command.is_sampled());
+    let is_sampled = counters.of_command(id).is_some_and(|command| command.is_sampled());
     let timed_from = (may_be_slow || is_sampled || thread.shared.command_logs.times_all()).then(boot_now);
     if thread.shared.tracking.is_active() {
         tracking::set_actor(session.client.id);
@@ -148,6 +150,7 @@ pub(crate) fn request(
             elsewhere(thread, session, None, Access::Write, reply)
         }
         (None, Handler::Session(command)) => {
+            session.client.note_name(id);
             let Moment { now, wall } = moment;
             let outcome = Call { thread, session: &mut *session, spec, args, now, wall }.run(command, reply);
             let is_done = is_confirmed_by_messages(command) && matches!(outcome, RequestOutcome::Replied);
@@ -158,6 +161,7 @@ pub(crate) fn request(
         }
         (None, Handler::Data(_)) => data(thread, session, spec, (args, located), moment, reply),
     };
+    let lookups = reply.take_lookups();
     if matches!(outcome, RequestOutcome::Parked) {
         // The request will be tried again, and is counted then.
         session.turn = buckets::RateTurn::At(Mono(0));
@@ -167,8 +171,7 @@ pub(crate) fn request(
         session.note_reads(thread, (spec, args), reply.protocol(), true);
         session.end_caching();
     }
-    session.client.note_command(spec, thread.shared.ms_of(moment.now));
-    counters.commands().add(1);
+    session.client.note_command(id, thread.shared.ms_of(moment.now));
     let took = match timed_from {
         Some(began) => Some(thread.stopwatch.end(began)),
         None => thread.stopwatch.lap(moment.now),
@@ -184,15 +187,8 @@ pub(crate) fn request(
     if thread.shared.command_logs.may_be_long(session.request_bytes.max(replied.len())) {
         note_length(thread, session, (spec, args), replied.len(), moment);
     }
-    let has_failed = replied.first() == Some(&b'-');
-    if has_failed {
-        note_error(thread, replied);
-    }
-    if let Some(command) = counted {
-        let took = took.filter(|_| timed_from.is_some());
-        command
-            .count(has_failed.then_some(replied), took.map(|took| u64::try_from(took.as_nanos()).unwrap_or(u64::MAX)));
-    }
+    let took = took.filter(|_| timed_from.is_some());
+    Dispatched { id, spec, args, outcome: &outcome, replied, lookups, took }.count(thread, session);
     if thread.shared.monitors.are_there() {
         show_monitors(thread, session, (spec, args));
     }
@@ -201,27 +197,11 @@ pub(crate) fn request(
 
 /// Refuses a request that no member would execute. If the client has begun a transaction, the transaction is discarded.
 #[cold]
-fn refused(
-    thread: &Thread,
-    session: &mut Session,
-    spec: &'static CommandSpec,
-    error: &str,
-    reply: &mut ReplyBuf,
-) -> RequestOutcome {
+fn refused(thread: &Thread, session: &mut Session, id: CommandId, error: &str, reply: &mut ReplyBuf) -> RequestOutcome {
     session.refuse_transaction();
-    thread.counters.commands().add(1);
-    if let Some(command) = thread.counters.of_command(spec) {
-        command.rejected.add(1);
-    }
-    note_error(thread, error.as_bytes());
+    count_refusal(thread, id, error.as_bytes());
     reply.error(error);
     RequestOutcome::Replied
-}
-
-#[cold]
-fn note_error(thread: &Thread, error: &[u8]) {
-    thread.counters.errors().add(1);
-    thread.shared.stats.note_error(error);
 }
 
 /// Refuses a request that the user has no right to.
@@ -229,16 +209,16 @@ fn note_error(thread: &Thread, error: &[u8]) {
 fn refused_for_rights(
     thread: &Thread,
     session: &mut Session,
-    spec: &'static CommandSpec,
+    (spec, id): (&CommandSpec, CommandId),
     denial: &str,
     reply: &mut ReplyBuf,
 ) -> RequestOutcome {
     if matches!(spec.handler, Handler::Session(SessionCommand::Exec)) {
         session.abort_transaction();
         let error = format!("EXECABORT Transaction discarded because of: NOPERM {denial}");
-        return refused(thread, session, spec, &error, reply);
+        return refused(thread, session, id, &error, reply);
     }
-    refused(thread, session, spec, &format!("NOPERM {denial}"), reply)
+    refused(thread, session, id, &format!("NOPERM {denial}"), reply)
 }
 
 /// Notes how long a command took, where that is asked for.
@@ -380,9 +360,6 @@ pub(crate) fn data(
         // Every request that waited in vain gets the null array, also if its command has another reply where it does not wait.
         reply.truncate(mark);
         reply.null_array();
-    }
-    if access != Access::Write && matches!(outcome, RequestOutcome::Gated { .. }) {
-        count_lookup(&thread.counters, reply.as_bytes().get(mark..).unwrap_or_default());
     }
     outcome
 }
@@ -606,15 +583,4 @@ pub(crate) fn redirect(thread: &Thread, client: &Client, slot: Slot, reply: &mut
         }
     }
     RequestOutcome::Replied
-}
-
-/// Counts a read as a hit or a miss, by its reply: nulls and empty collections are misses, errors are neither.
-fn count_lookup(counters: &Counters, reply: &[u8]) {
-    match reply {
-        [b'-', ..] => {}
-        // This reply is longer than any of those below.
-        [_, _, _, _, _, _, ..] => counters.keyspace_hits().add(1),
-        b"$-1\r\n" | b"_\r\n" | b"*-1\r\n" | b"*0\r\n" | b"%0\r\n" | b"~0\r\n" => counters.keyspace_misses().add(1),
-        _ => counters.keyspace_hits().add(1),
-    }
 }

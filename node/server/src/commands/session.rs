@@ -5,6 +5,7 @@
 
 mod acl;
 mod client;
+mod client_filter;
 mod cluster;
 mod cluster_scan;
 mod command;
@@ -133,6 +134,8 @@ pub(crate) struct Session {
     pub(crate) reply_mode: ReplyMode,
     /// Whether the present request may wait for data: not in its last attempt.
     pub(crate) may_wait: bool,
+    /// The present request has waited for data before, and was counted then.
+    pub(crate) has_blocked: bool,
     /// The last record that this connection's commands wrote, and under which role.
     pub(crate) wrote: Option<(Ticket, Seq)>,
     subscriptions: Option<Box<Subscriptions>>,
@@ -196,6 +199,7 @@ impl Session {
             monitoring: None,
             reply_mode: ReplyMode::On,
             may_wait: true,
+            has_blocked: false,
             wrote: None,
             subscriptions: None,
             tracked: None,

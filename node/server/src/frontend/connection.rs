@@ -495,6 +495,7 @@ impl Connection {
         // A request that has waited before may wait only until its first deadline. Any other has its whole time, wherever the last one ended.
         session.may_wait = waits_until
             .is_none_or(|(offset, until)| offset != input.offset() || until.is_none_or(|until| moment.now < until));
+        session.has_blocked = waits_until.is_some_and(|(offset, _)| offset == input.offset());
         let mark = replies.mark();
         let (mode, db) = (session.reply_mode, session.db);
         let located = input.located();

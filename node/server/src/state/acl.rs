@@ -23,6 +23,7 @@ use parking_lot::{Mutex, RwLock};
 use ringmaster_ring::UserRules;
 
 pub(crate) use buckets::OwnBucket;
+pub(crate) use catalog::CommandId;
 pub(crate) use file::{AclFileAction, AclFileRequest};
 pub use file::{UserFileError, UserFiles};
 pub(crate) use log::{Context, Entry as LogEntry};

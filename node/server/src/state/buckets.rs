@@ -103,6 +103,11 @@ pub(crate) fn take(shared: &Shared, former: &Arc<Buckets>, ring: &Ring) {
     if *former == ring.buckets {
         return;
     }
+    for bucket in ring.buckets.buckets.values() {
+        if !former.buckets.values().any(|former| former.uid == bucket.uid) {
+            shared.stats.reset_bucket(bucket.db);
+        }
+    }
     shared.acl.take_buckets(&ring.buckets);
     let uid_in = |buckets: &Buckets, name: &str| buckets.buckets.get(name).map(|bucket| bucket.uid.clone());
     let is_gone = |name: &str| uid_in(former, name).is_some_and(|uid| Some(uid) != uid_in(&ring.buckets, name));

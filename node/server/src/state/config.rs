@@ -200,6 +200,11 @@ pub(crate) fn defragments(shared: &Shared) -> bool {
     shared.kept.get(DEFRAG).is_none_or(|defragments| defragments == "yes")
 }
 
+/// What INFO and HELLO tell clients that prefer members in their own zone. Empty if it is not set.
+pub(crate) fn availability_zone(shared: &Shared) -> String {
+    shared.kept.get("availability-zone").unwrap_or_default()
+}
+
 /// Whether INFO shows each command's times. They are taken anyway, for the metrics.
 pub(crate) fn tracks_latency(shared: &Shared) -> bool {
     shared.kept.get(TRACKING).is_none_or(|tracks| tracks == "yes")

@@ -29,17 +29,32 @@ impl Pause {
         self.writes_only.load(Ordering::Relaxed)
     }
 
+    /// What is paused, as INFO names it, and for how many more milliseconds.
+    pub(crate) fn status(&self, now_ms: u64) -> (&'static str, u64) {
+        match self.until_ms.load(Ordering::Acquire).saturating_sub(now_ms) {
+            0 => ("none", 0),
+            left_ms => (if self.writes_only.load(Ordering::Relaxed) { "write" } else { "all" }, left_ms),
+        }
+    }
+
     pub(crate) fn end(&self) {
         self.until_ms.store(0, Ordering::Release);
     }
 
     /// When the pause ends that holds a command back, in ms after the start. Costs a load where nothing is paused.
-    pub(crate) fn holds(&self, spec: &CommandSpec, writes_queued: bool, now_ms: impl FnOnce() -> u64) -> Option<u64> {
+    pub(crate) fn holds(
+        &self,
+        (spec, args): (&CommandSpec, &[&[u8]]),
+        writes_queued: bool,
+        now_ms: impl FnOnce() -> u64,
+    ) -> Option<u64> {
         let until_ms = self.until_ms.load(Ordering::Acquire);
         if until_ms == 0 || until_ms <= now_ms() {
             return None;
         }
-        if matches!(spec.handler, Handler::Session(SessionCommand::Client)) {
+        // A pause can be ended early, also through a member that forwards.
+        let is_exempt = |word: &&[u8]| word.eq_ignore_ascii_case(b"unpause") || word.eq_ignore_ascii_case(b"forwarded");
+        if matches!(spec.handler, Handler::Session(SessionCommand::Client)) && args.get(1).is_some_and(is_exempt) {
             return None;
         }
         let may_write = || {

@@ -13,14 +13,13 @@ use std::time::Duration;
 
 use futures::task::AtomicWaker;
 use parking_lot::Mutex;
-use ringmaster_engine::{CommandSpec, commands};
 use ringmaster_replica::Mono;
 use ringmaster_runtime::env::boot_now;
 
-use super::acl::DEFAULT;
+use super::acl::{CommandId, DEFAULT};
 use super::mail::Mail;
 use super::retirement::{ClientPauses, SHORTEST_PAUSE_MS};
-use super::stats::row_of;
+use super::stats::Counter;
 use super::unblock::Block;
 
 /// How many bytes of a client's requests are read ahead while none of them is executed.
@@ -196,8 +195,10 @@ pub(crate) struct Client {
     last_command_ms: AtomicU64,
     /// How long the client's last pause between two commands was; 0 before its first one.
     last_pause_ms: AtomicU64,
-    /// The row of its last command in the table of commands, plus one; 0 before its first command.
+    /// The number of its last command, plus one; 0 before its first command.
     last_command: AtomicU16,
+    /// How many of its requests were executed or forwarded.
+    commands: Counter,
     close: AtomicBool,
     /// Since when the peer neither takes the bytes that wait for it nor sends any, plus one; 0 if it does.
     stalled_ms: AtomicU64,
@@ -267,6 +268,8 @@ pub(crate) struct Shown {
     pub(crate) readonly: AtomicBool,
     /// Whether its reads count as uses of their keys.
     pub(crate) touches: AtomicBool,
+    /// Set by `CLIENT CAPA redirect`.
+    pub(crate) follows_redirects: AtomicBool,
     /// Whether it sees every command.
     pub(crate) monitors: AtomicBool,
     /// How many commands MULTI has queued; -1 outside of MULTI.
@@ -314,6 +317,7 @@ impl Client {
             last_command_ms: AtomicU64::new(now_ms),
             last_pause_ms: AtomicU64::new(0),
             last_command: AtomicU16::new(0),
+            commands: Counter::default(),
             close: AtomicBool::new(false),
             stalled_ms: AtomicU64::new(0),
             memory,
@@ -330,6 +334,7 @@ impl Client {
                 resp: AtomicU8::new(2),
                 readonly: AtomicBool::new(false),
                 touches: AtomicBool::new(true),
+                follows_redirects: AtomicBool::new(false),
                 monitors: AtomicBool::new(false),
                 multi: AtomicI64::new(-1),
                 watched: AtomicUsize::new(0),
@@ -408,19 +413,19 @@ impl Client {
         fence(Ordering::SeqCst);
     }
 
-    pub(crate) fn note_command(&self, spec: &'static CommandSpec, now_ms: u64) {
+    pub(crate) fn note_command(&self, command: impl Into<CommandId>, now_ms: u64) {
         let idle_ms = self.idle_ms(now_ms);
         if idle_ms >= SHORTEST_PAUSE_MS {
             self.last_pause_ms.store(idle_ms, Ordering::Relaxed);
         }
         self.last_command_ms.store(now_ms, Ordering::Relaxed);
-        self.note_name(spec);
+        self.commands.add(1);
+        self.note_name(command);
     }
 
     /// Notes which command `CLIENT LIST` and `ACL LOG` show.
-    pub(crate) fn note_name(&self, spec: &'static CommandSpec) {
-        let row = u16::try_from(row_of(spec)).unwrap_or(u16::MAX);
-        self.last_command.store(row.saturating_add(1), Ordering::Relaxed);
+    pub(crate) fn note_name(&self, command: impl Into<CommandId>) {
+        self.last_command.store(command.into().0.saturating_add(1), Ordering::Relaxed);
     }
 
     /// Notes that a wait has ended: being served counts as activity.
@@ -428,9 +433,8 @@ impl Client {
         self.last_command_ms.store(now_ms, Ordering::Relaxed);
     }
 
-    fn last_command(&self) -> Option<&'static CommandSpec> {
-        let row = self.last_command.load(Ordering::Relaxed).checked_sub(1)?;
-        commands().nth(usize::from(row))
+    pub(crate) fn last_command(&self) -> Option<CommandId> {
+        self.last_command.load(Ordering::Relaxed).checked_sub(1).map(CommandId)
     }
 
     /// Notes that the peer does not take the bytes that are to be written.
@@ -534,9 +538,13 @@ impl Client {
         [channels, patterns, shard_channels].iter().any(|count| count.load(Ordering::Relaxed) > 0)
     }
 
-    /// One line of CLIENT LIST, without its line break.
-    pub(crate) fn describe(&self, now_ms: u64) -> String {
-        let names = self.names.lock().clone();
+    /// The letters of `capa` in CLIENT LIST.
+    pub(crate) fn capabilities(&self) -> &'static str {
+        if self.shown.follows_redirects.load(Ordering::Relaxed) { "r" } else { "" }
+    }
+
+    /// The letters of `flags` in CLIENT LIST.
+    pub(crate) fn flags(&self) -> String {
         let shown = &self.shown;
         let readonly = shown.readonly.load(Ordering::Relaxed);
         let multi = shown.multi.load(Ordering::Relaxed);
@@ -553,14 +561,21 @@ impl Client {
         if flags.is_empty() {
             flags.push('N');
         }
-        let command = self.last_command().map_or("NULL", |spec| spec.name);
+        flags
+    }
+
+    /// One line of CLIENT LIST, without its line break.
+    pub(crate) fn describe(&self, now_ms: u64) -> String {
+        let (names, shown) = (self.names.lock().clone(), &self.shown);
+        let (flags, capa, multi) = (self.flags(), self.capabilities(), shown.multi.load(Ordering::Relaxed));
+        let command = self.last_command().map_or("NULL", CommandId::name);
         let mut line = String::with_capacity(320);
         // Writing to a string does not fail.
         let _ = write!(
             line,
-            "id={} addr={} laddr={} fd=0 name={} age={} idle={} flags={flags} db={} sub={} psub={} ssub={} multi={multi} watch={} \
+            "id={} addr={} laddr={} fd=0 name={} age={} idle={} flags={flags} capa={capa} db={} sub={} psub={} ssub={} multi={multi} watch={} \
              qbuf={} qbuf-free={} argv-mem=0 multi-mem={} rbs=0 rbp=0 obl=0 oll=0 omem={} tot-mem={} events=r cmd={command} \
-             user={} redir=-1 resp={} lib-name={} lib-ver={}",
+             user={} redir=-1 resp={} lib-name={} lib-ver={} tot-cmds={}",
             self.id,
             self.addr,
             self.laddr,
@@ -581,6 +596,7 @@ impl Client {
             shown.resp.load(Ordering::Relaxed),
             names.lib_name,
             names.lib_ver,
+            self.commands.read(),
         );
         line
     }

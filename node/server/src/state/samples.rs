@@ -80,8 +80,8 @@ impl ClientStats for Shared {
             ("evicted_keys", "Keys taken out to make room", self.engine.evicted_keys()),
             ("refill_tokens", "Refill tokens given to clients", self.engine.refill_counts().given),
             ("refills_refused", "Refills whose tokens were void", self.engine.refill_counts().refused),
-            ("keyspace_hits", "Reads that found something", keyspace_hits),
-            ("keyspace_misses", "Reads that found nothing", keyspace_misses),
+            ("keyspace_hits", "Keys that were read and found", keyspace_hits),
+            ("keyspace_misses", "Keys that were read and not found", keyspace_misses),
             ("clients_evicted", "Connections closed because clients held too much together", self.registry.evicted()),
         ];
         let counters = counters.into_iter().chain(self.tls.get().into_iter().flat_map(|tls| tls.counters()));

@@ -8,11 +8,12 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 
 use parking_lot::Mutex;
-use ringmaster_engine::{CommandSpec, Group, commands};
+use ringmaster_engine::{CommandSpec, Group, Lookups, commands};
 use ringmaster_replica::Mono;
 use ringmaster_ring::{CommandWork, LongestWrite, Work, log_time};
 use ringmaster_runtime::stats::{CommandTotals, TIMES, Times};
 
+use super::acl::CommandId;
 use super::longest::LongestWrites;
 
 /// How many kinds of errors are counted apart, as in Valkey.
@@ -22,7 +23,7 @@ const ERROR_CODE_BYTES_MAX: usize = 32;
 
 /// Errors by which a healthy member has clients send a request again, elsewhere or later. Each handover brings some.
 const ASKS_AGAIN: [&[u8]; 7] =
-    [b"-MOVED ", b"-ASK ", b"-TRYAGAIN ", b"-CLUSTERDOWN ", b"-READONLY ", b"-NOSCRIPT ", b"-THROTTLED "];
+    [b"MOVED ", b"ASK ", b"TRYAGAIN ", b"CLUSTERDOWN ", b"READONLY ", b"NOSCRIPT ", b"THROTTLED "];
 
 /// The counters of all serving threads.
 #[derive(Debug, Default)]
@@ -31,6 +32,8 @@ pub struct Stats {
     threads: OnceLock<Vec<Arc<Counters>>>,
     /// How many replies were errors, by the error's code.
     errors: Mutex<BTreeMap<String, u64>>,
+    /// How many requests ACL rules denied, by the reason that `ACL LOG` shows.
+    denials: Mutex<BTreeMap<&'static str, u64>>,
 }
 
 macro_rules! counters {
@@ -40,7 +43,9 @@ macro_rules! counters {
         #[repr(align(128))]
         pub(crate) struct Counters {
             $($name: Counter,)*
-            commands_by_row: Vec<CommandCounters>,
+            commands_by_id: Vec<CommandCounters>,
+            /// Hits and misses by the number of the bucket.
+            bucket_lookups: [[Counter; 2]; 256],
             pub(crate) longest_writes: LongestWrites,
             /// Requests for commands that this version does not know.
             pub(crate) unknown: Counter,
@@ -56,9 +61,10 @@ macro_rules! counters {
 
         impl Counters {
             fn new() -> Self {
-                let commands_by_row = commands().map(|_| CommandCounters::default()).collect();
+                let commands_by_id = CommandId::all().map(|_| CommandCounters::default()).collect();
                 let (longest_writes, unknown, pulse) = Default::default();
-                Self { $($name: Counter::default(),)* commands_by_row, longest_writes, unknown, pulse }
+                let bucket_lookups = std::array::from_fn(|_| Default::default());
+                Self { $($name: Counter::default(),)* commands_by_id, bucket_lookups, longest_writes, unknown, pulse }
             }
 
             fn add_to(&self, totals: &mut Totals) {
@@ -68,7 +74,8 @@ macro_rules! counters {
             fn reset(&self) {
                 $(self.$name.set(0);)*
                 self.unknown.set(0);
-                self.commands_by_row.iter().for_each(CommandCounters::reset);
+                self.bucket_lookups.iter().flatten().for_each(|counter| counter.set(0));
+                self.commands_by_id.iter().for_each(CommandCounters::reset);
             }
 
             $(
@@ -104,9 +111,9 @@ counters! {
     auth_failures,
     /// Replies that were errors.
     errors,
-    /// Read commands that found something, by their replies.
+    /// Keys that commands read and found.
     keyspace_hits,
-    /// Read commands that found nothing, by their replies.
+    /// Keys that commands read and did not find.
     keyspace_misses,
 }
 
@@ -160,33 +167,55 @@ impl Stats {
         totals
     }
 
-    /// Every command that was sent at least once.
+    /// Every command that was sent at least once. A container has the sums of its subcommands.
     #[must_use]
     pub fn by_command(&self) -> Vec<CommandTotals> {
-        commands()
-            .enumerate()
-            .filter_map(|(row, spec)| {
-                let times = Times::default();
-                let mut sum = CommandTotals {
-                    name: spec.name,
-                    calls: 0,
-                    execution_us: 0,
-                    timed_ns: 0,
-                    rejected: 0,
-                    failed: 0,
-                    times,
-                };
-                for counted in self.threads().iter().filter_map(|thread| thread.commands_by_row.get(row)) {
-                    sum.calls = sum.calls.saturating_add(counted.calls.read());
-                    sum.execution_us = sum.execution_us.saturating_add(counted.execution_us());
-                    sum.timed_ns = sum.timed_ns.saturating_add(counted.timed_ns.read());
-                    sum.rejected = sum.rejected.saturating_add(counted.rejected.read());
-                    sum.failed = sum.failed.saturating_add(counted.failed.read());
-                    sum.times.0.iter_mut().zip(&counted.times).for_each(|(sum, count)| *sum += count.read());
-                }
-                (sum.calls > 0 || sum.rejected > 0).then_some(sum)
-            })
-            .collect()
+        commands().filter_map(|spec| self.sum(spec.name, CommandId::from(spec).with_subcommands())).collect()
+    }
+
+    /// The same with each subcommand apart, as `config|get`.
+    pub(crate) fn by_subcommand(&self) -> Vec<CommandTotals> {
+        CommandId::all().filter_map(|id| self.sum(id.name(), std::iter::once(id))).collect()
+    }
+
+    fn counters_of(&self, ids: impl Iterator<Item = CommandId>) -> impl Iterator<Item = &CommandCounters> {
+        ids.flat_map(|id| self.threads().iter().filter_map(move |thread| thread.of_command(id)))
+    }
+
+    fn sum(&self, name: &'static str, ids: impl Iterator<Item = CommandId>) -> Option<CommandTotals> {
+        let times = Times::default();
+        let mut sum = CommandTotals { name, calls: 0, execution_us: 0, timed_ns: 0, rejected: 0, failed: 0, times };
+        for counted in self.counters_of(ids).filter(|counted| counted.all_calls() > 0 || counted.rejected.read() > 0) {
+            sum.calls = sum.calls.saturating_add(counted.all_calls());
+            sum.execution_us = sum.execution_us.saturating_add(counted.execution_us());
+            sum.timed_ns = sum.timed_ns.saturating_add(counted.timed_ns.read());
+            sum.rejected = sum.rejected.saturating_add(counted.rejected.read());
+            sum.failed = sum.failed.saturating_add(counted.failed.read());
+            sum.times.0.iter_mut().zip(&counted.times).for_each(|(sum, count)| *sum += count.read());
+        }
+        (sum.calls > 0 || sum.rejected > 0).then_some(sum)
+    }
+
+    fn counters_of_bucket(&self, bucket: u8) -> impl Iterator<Item = &[Counter; 2]> {
+        self.threads().iter().filter_map(move |thread| thread.bucket_lookups.get(usize::from(bucket)))
+    }
+
+    pub(crate) fn lookups_of_bucket(&self, bucket: u8) -> Lookups {
+        let read = |[hits, misses]: &[Counter; 2]| Lookups { hits: hits.read(), misses: misses.read() };
+        self.counters_of_bucket(bucket).map(read).fold(Lookups::default(), Lookups::plus)
+    }
+
+    /// A new bucket may have the number of a deleted one, and must not see its counts.
+    pub(crate) fn reset_bucket(&self, bucket: u8) {
+        self.counters_of_bucket(bucket).flatten().for_each(|counter| counter.set(0));
+    }
+
+    pub(crate) fn note_denial(&self, reason: &'static str) {
+        *self.denials.lock().entry(reason).or_default() += 1;
+    }
+
+    pub(crate) fn denials(&self, reason: &str) -> u64 {
+        self.denials.lock().get(reason).copied().unwrap_or(0)
     }
 
     /// What was executed, without commands about connections and the server: clients send those whenever they come to a new primary, and
@@ -195,11 +224,11 @@ impl Stats {
         let is_work = |spec: &&CommandSpec| !matches!(spec.group, Group::Cluster | Group::Connection | Group::Server);
         let known = commands().filter(is_work).map(|spec| {
             let sum = |read: fn(&CommandCounters) -> u64| {
-                self.threads().iter().filter_map(|thread| thread.of_command(spec)).map(read).fold(0, u64::wrapping_add)
+                self.counters_of(CommandId::from(spec).with_subcommands()).map(read).fold(0, u64::wrapping_add)
             };
             let work = CommandWork {
                 succeeded: sum(|it| it.succeeded.read()),
-                failed: sum(|it| it.failed_for_good.read().wrapping_add(it.rejected.read())),
+                failed: sum(|it| it.failed_for_good.read()),
                 timed: sum(|it| it.timed_successes.read()),
                 log_time: sum(|it| it.log_time.read()),
             };
@@ -214,19 +243,22 @@ impl Stats {
     pub(crate) fn reset(&self) {
         self.threads().iter().for_each(|thread| thread.reset());
         self.errors.lock().clear();
+        self.denials.lock().clear();
     }
 
-    /// Counts a reply that is an error, by its first word.
+    /// Counts a reply that is an error, by its first word. A single word is a message without a code.
     #[cold]
     pub(crate) fn note_error(&self, reply: &[u8]) {
-        let code = reply.strip_prefix(b"-").unwrap_or(reply).split(|byte| byte.is_ascii_whitespace()).next();
-        let code = code.filter(|code| code.len() <= ERROR_CODE_BYTES_MAX).unwrap_or(b"ERR");
-        let code = String::from_utf8_lossy(code);
+        let text = reply.strip_prefix(b"-").unwrap_or(reply);
+        let end = text.iter().take(ERROR_CODE_BYTES_MAX + 1).position(u8::is_ascii_whitespace);
+        let code = end.filter(|end| text.get(*end) == Some(&b' ')).and_then(|end| text.get(..end)).unwrap_or(b"ERR");
+        // These characters would break the line of INFO.
+        let code = String::from_utf8_lossy(code).replace(['#', ':'], "_");
         let mut errors = self.errors.lock();
         if let Some(count) = errors.get_mut(&*code) {
             *count = count.saturating_add(1);
         } else if errors.len() < ERROR_CODES_MAX {
-            errors.insert(code.into_owned(), 1);
+            errors.insert(code, 1);
         }
     }
 
@@ -238,8 +270,18 @@ impl Stats {
 }
 
 impl Counters {
-    pub(crate) fn of_command(&self, spec: &'static CommandSpec) -> Option<&CommandCounters> {
-        self.commands_by_row.get(row_of(spec))
+    pub(crate) fn of_command(&self, id: CommandId) -> Option<&CommandCounters> {
+        self.commands_by_id.get(usize::from(id.0))
+    }
+
+    #[inline]
+    pub(crate) fn add_lookups(&self, bucket: Option<u8>, lookups: Lookups) {
+        self.keyspace_hits().add(lookups.hits);
+        self.keyspace_misses().add(lookups.misses);
+        if let Some([hits, misses]) = bucket.and_then(|bucket| self.bucket_lookups.get(usize::from(bucket))) {
+            hits.add(lookups.hits);
+            misses.add(lookups.misses);
+        }
     }
 }
 
@@ -264,11 +306,16 @@ impl Counter {
 
 #[derive(Debug, Default)]
 pub(crate) struct CommandCounters {
-    pub(crate) calls: Counter,
+    /// Executions as a request of its own. Only these are timed, and only these are [`Work`].
+    calls: Counter,
+    /// Requests that another member counts.
+    skipped: Counter,
+    /// Executions by transactions and scripts.
+    pub(crate) nested: Counter,
     pub(crate) rejected: Counter,
     succeeded: Counter,
-    failed: Counter,
-    /// Those of `failed` that clients do not send again.
+    pub(crate) failed: Counter,
+    /// Failed and rejected requests that clients do not send again.
     failed_for_good: Counter,
     timed_successes: Counter,
     log_time: Counter,
@@ -298,12 +345,26 @@ impl CommandCounters {
     #[cold]
     fn count_failure(&self, error: &[u8]) {
         self.failed.add(1);
-        self.failed_for_good.add((!ASKS_AGAIN.iter().any(|code| error.starts_with(code))).into());
+        self.failed_for_good.add(is_final(error).into());
+    }
+
+    pub(crate) fn reject(&self, error: &[u8]) {
+        self.rejected.add(1);
+        self.failed_for_good.add(is_final(error).into());
+    }
+
+    /// Notes a request that counts elsewhere, so that a member that only forwards does not time every request.
+    pub(crate) fn skip(&self) {
+        self.skipped.add(1);
+    }
+
+    fn all_calls(&self) -> u64 {
+        self.calls.read().wrapping_add(self.nested.read())
     }
 
     /// Whether the next execution is one of those that are timed.
     pub(crate) fn is_sampled(&self) -> bool {
-        self.calls.read().is_multiple_of(SAMPLE_EVERY)
+        self.calls.read().wrapping_add(self.skipped.read()).is_multiple_of(SAMPLE_EVERY)
     }
 
     /// Notes how long the last execution took. It stands for those since the one that was timed before, too, so that commands that are
@@ -319,7 +380,7 @@ impl CommandCounters {
     }
 
     fn execution_us(&self) -> u64 {
-        let (calls, timed, ns) = (self.calls.read(), self.timed_calls.read(), self.timed_ns.read());
+        let (calls, timed, ns) = (self.all_calls(), self.timed_calls.read(), self.timed_ns.read());
         let estimate = u128::from(ns) * u128::from(calls) / u128::from(timed.max(1)) / 1_000;
         u64::try_from(estimate).unwrap_or(u64::MAX)
     }
@@ -327,6 +388,8 @@ impl CommandCounters {
     fn reset(&self) {
         let Self {
             calls,
+            skipped,
+            nested,
             rejected,
             succeeded,
             failed,
@@ -337,15 +400,24 @@ impl CommandCounters {
             timed_ns,
             times,
         } = self;
-        [succeeded, failed_for_good, timed_successes, log_time].into_iter().for_each(|counter| counter.set(0));
+        [skipped, nested, succeeded, failed_for_good, timed_successes, log_time]
+            .into_iter()
+            .for_each(|counter| counter.set(0));
         [calls, rejected, failed, timed_calls, timed_ns].into_iter().chain(times).for_each(|counter| counter.set(0));
     }
 }
 
-/// Which row of the table a command is. All specifications lie in one array, so their addresses tell.
-pub(crate) fn row_of(spec: &'static CommandSpec) -> usize {
-    let first = commands().next().map_or(0, |first| std::ptr::from_ref(first).addr());
-    std::ptr::from_ref(spec).addr().saturating_sub(first) / size_of::<CommandSpec>()
+fn is_final(error: &[u8]) -> bool {
+    !ASKS_AGAIN.iter().any(|code| error.strip_prefix(b"-").unwrap_or(error).starts_with(code))
+}
+
+/// A number of bytes as Redis shortens it.
+pub(crate) fn human(bytes: u64) -> String {
+    const UNITS: [(&str, u32); 4] = [("T", 40), ("G", 30), ("M", 20), ("K", 10)];
+    match UNITS.iter().find(|(_, shift)| bytes >> shift > 0) {
+        Some((unit, shift)) => format!("{:.2}{unit}", bytes as f64 / (1u64 << shift) as f64),
+        None => format!("{bytes}B"),
+    }
 }
 
 #[cfg(test)]
@@ -353,9 +425,16 @@ mod tests {
     use super::*;
 
     #[test]
+    fn bytes_are_shortened_as_redis_does() {
+        for (bytes, text) in [(0, "0B"), (1_023, "1023B"), (1 << 10, "1.00K"), (1_610_612_736, "1.50G")] {
+            assert_eq!(human(bytes), text);
+        }
+    }
+
+    #[test]
     fn every_command_is_counted_in_its_own_row() {
-        for (row, spec) in commands().enumerate() {
-            assert_eq!(row_of(spec), row, "{}", spec.name);
+        for spec in commands() {
+            assert_eq!(CommandId::from(spec).name(), spec.name);
         }
     }
 
@@ -386,7 +465,7 @@ mod tests {
     fn work_leaves_out_redirections_and_what_clients_send_when_they_connect() {
         let stats = Stats::default();
         for thread in stats.of_threads(2) {
-            let of = |name: &[u8]| thread.of_command(ringmaster_engine::lookup(name).unwrap()).unwrap();
+            let of = |name: &[u8]| thread.of_command(ringmaster_engine::lookup(name).unwrap().into()).unwrap();
             of(b"GET").count(None, Some(1_024));
             of(b"GET").count(None, None);
             of(b"GET").count(Some(b"-MOVED 1 10.0.0.1:6379"), Some(50));
@@ -406,7 +485,7 @@ mod tests {
         ["-ERR no such key\r\n", "-WRONGTYPE x\r\n", "-ERR other\r\n", "-LONELY\r\n", &no_code]
             .iter()
             .for_each(|reply| stats.note_error(reply.as_bytes()));
-        let expected = [("ERR", 3), ("LONELY", 1), ("WRONGTYPE", 1)].map(|(code, count)| (code.to_owned(), count));
+        let expected = [("ERR", 4), ("WRONGTYPE", 1)].map(|(code, count)| (code.to_owned(), count));
         assert_eq!(stats.errors(), BTreeMap::from(expected));
         stats.reset();
         assert!(stats.errors().is_empty());
@@ -429,7 +508,7 @@ mod tests {
     fn what_a_scrape_reads_never_shrinks() {
         let stats = Stats::default();
         let [thread] = stats.of_threads(1) else { panic!("one thread") };
-        let counters = &thread.commands_by_row[0];
+        let counters = &thread.commands_by_id[0];
         let mut before = (0, Vec::new());
         // A slow first execution among fast ones.
         for took_ns in std::iter::once(100_000_000).chain([1_000; 200]) {

@@ -1,16 +1,16 @@
 //! CLIENT: what a connection says of itself, and what may be asked of and done to others.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use ringmaster_engine::{ReplyBuf, text_of};
 use ringmaster_ring::Feature;
 
-use super::{Call, RequestOutcome, is_plain, parse, set_name, tracking};
+use super::{Call, RequestOutcome, client_filter, is_plain, parse, set_name, tracking};
 use crate::commands::dispatch::{NEEDS_AUTH, moved_on};
 use crate::proxy::agreed::ReplyMode;
 use crate::proxy::introduction::Introduction;
 use crate::routing::is_primary;
-use crate::state::acl::Acl;
 use crate::state::registry::Client;
 use crate::state::unblock::Wish;
 
@@ -34,7 +34,11 @@ pub(super) fn client(call: &mut Call<'_>, reply: &mut ReplyBuf) -> RequestOutcom
         },
         "SETINFO" => set_info(call, reply),
         // The one capability is to follow a redirection to the primary, and members forward instead. Valkey, too, takes any word.
-        "CAPA" => reply.ok(),
+        "CAPA" => {
+            let follows = call.args_from(2).iter().any(|word| word.eq_ignore_ascii_case(b"redirect"));
+            call.session.client.shown.follows_redirects.fetch_or(follows, Ordering::Relaxed);
+            reply.ok();
+        }
         "REPLY" => reply_mode(call, reply),
         "NO-EVICT" => match on_or_off(call.arg(2)) {
             Some(on) => {
@@ -214,47 +218,13 @@ fn reply_mode(call: &mut Call<'_>, reply: &mut ReplyBuf) {
 /// `CLIENT LIST [TYPE type] [ID id…] [option value]…`: those for which all hold.
 fn list(call: &Call<'_>, reply: &mut ReplyBuf) {
     let now_ms = call.shared().now_ms();
-    let (mut filters, mut ids, mut skip_me) = (Vec::new(), None, false);
-    let mut options = call.args_from(2);
-    while let [option, value, rest @ ..] = options {
-        options = rest;
-        if option.eq_ignore_ascii_case(b"id") {
-            let given = ids.get_or_insert_with(Vec::new);
-            let Some(id) = parse::<u64>(value) else { return reply.error("ERR Invalid client ID") };
-            given.push(id);
-            while let [id, rest @ ..] = options
-                && let Some(id) = parse::<u64>(id)
-            {
-                given.push(id);
-                options = rest;
-            }
-            continue;
+    match client_filter::select(call, false) {
+        Ok(clients) => {
+            let text: String = clients.iter().map(|client| client.describe(now_ms) + "\n").collect();
+            reply.verbatim("txt", text.as_bytes());
         }
-        match Filter::parse(option, value, call.shared().acl()) {
-            Ok(Filter::SkipMe(skip)) => skip_me = skip,
-            Ok(filter) => filters.push(filter),
-            Err(error) => return reply.error(&error),
-        }
+        Err(error) => reply.error(&error),
     }
-    if !options.is_empty() {
-        return reply.error(if options.first().is_some_and(|option| parse::<u64>(option).is_none() && ids.is_some()) {
-            "ERR Invalid client ID"
-        } else {
-            "ERR syntax error"
-        });
-    }
-    let me = call.session.client.id;
-    let mut text = String::new();
-    for client in call.shared().registry.all() {
-        let chosen = ids.as_ref().is_none_or(|ids| ids.contains(&client.id))
-            && !(skip_me && client.id == me)
-            && filters.iter().all(|filter| filter.holds(&client, now_ms));
-        if chosen {
-            text.push_str(&client.describe(now_ms));
-            text.push('\n');
-        }
-    }
-    reply.verbatim("txt", text.as_bytes());
 }
 
 /// `CLIENT PAUSE timeout-ms [WRITE|ALL]`.
@@ -285,34 +255,11 @@ fn kill(call: &Call<'_>, reply: &mut ReplyBuf) -> RequestOutcome {
         reply.ok();
         return end(found, me);
     }
-    let mut filters = Vec::new();
-    let mut skip_me = true;
-    let mut options = call.args_from(2);
-    while let [option, value, rest @ ..] = options {
-        match Filter::parse(option, value, call.shared().acl()) {
-            Ok(Filter::SkipMe(skip)) => skip_me = skip,
-            Ok(filter) => filters.push(filter),
-            Err(error) => {
-                reply.error(&error);
-                return RequestOutcome::Replied;
-            }
-        }
-        options = rest;
-    }
-    if !options.is_empty() {
-        reply.error("ERR syntax error");
+    let Ok(mut doomed) = client_filter::select(call, true).map_err(|error| reply.error(&error)) else {
         return RequestOutcome::Replied;
-    }
-    let now_ms = call.shared().now_ms();
-    let doomed: Vec<_> = call
-        .shared()
-        .registry
-        .all()
-        .into_iter()
-        // One that is being closed already is not there any more.
-        .filter(|client| !(client.is_to_close() || skip_me && client.id == me.id))
-        .filter(|client| filters.iter().all(|filter| filter.holds(client, now_ms)))
-        .collect();
+    };
+    // One that is being closed already is not there any more.
+    doomed.retain(|client| !client.is_to_close());
     reply.count(doomed.len());
     doomed.iter().fold(RequestOutcome::Replied, |outcome, client| match end(client, me) {
         RequestOutcome::Replied => outcome,
@@ -327,64 +274,4 @@ fn end(client: &Arc<Client>, me: &Arc<Client>) -> RequestOutcome {
     }
     client.ask_to_close();
     RequestOutcome::Replied
-}
-
-enum Type {
-    Normal,
-    Subscriber,
-    Member,
-}
-
-enum Filter {
-    Id(u64),
-    Addr(String),
-    Laddr(String),
-    User(Vec<u8>),
-    Name(String),
-    Type(Type),
-    MaxAge(u64),
-    SkipMe(bool),
-}
-
-impl Filter {
-    fn parse(option: &[u8], value: &[u8], acl: &Acl) -> Result<Self, String> {
-        let text = || String::from_utf8_lossy(value).into_owned();
-        Ok(match option.to_ascii_uppercase().as_slice() {
-            b"ID" => Self::Id(parse(value).filter(|id| *id > 0).ok_or("ERR client-id should be greater than 0")?),
-            b"ADDR" => Self::Addr(text()),
-            b"LADDR" => Self::Laddr(text()),
-            b"USER" if acl.user(value).is_some() => Self::User(value.to_vec()),
-            b"USER" => return Err(format!("ERR No such user '{}'", text())),
-            b"NAME" => Self::Name(text()),
-            b"TYPE" => match value.to_ascii_lowercase().as_slice() {
-                b"normal" => Self::Type(Type::Normal),
-                b"pubsub" => Self::Type(Type::Subscriber),
-                // Members speak to each other on another port.
-                b"master" | b"primary" | b"replica" | b"slave" => Self::Type(Type::Member),
-                _ => return Err(format!("ERR Unknown client type '{}'", text())),
-            },
-            b"MAXAGE" => Self::MaxAge(parse(value).ok_or("ERR maxage is not an integer or out of range")?),
-            b"SKIPME" => match value.to_ascii_lowercase().as_slice() {
-                b"yes" => Self::SkipMe(true),
-                b"no" => Self::SkipMe(false),
-                _ => return Err("ERR syntax error".into()),
-            },
-            _ => return Err("ERR syntax error".into()),
-        })
-    }
-
-    fn holds(&self, client: &Client, now_ms: u64) -> bool {
-        match self {
-            Self::Id(id) => client.id == *id,
-            Self::Addr(addr) => client.addr.to_string() == *addr,
-            Self::Laddr(laddr) => client.laddr.to_string() == *laddr,
-            Self::User(name) => client.names.lock().user == *name,
-            Self::Name(name) => client.names.lock().name == *name,
-            Self::Type(Type::Normal) => !client.is_subscriber(),
-            Self::Type(Type::Subscriber) => client.is_subscriber(),
-            Self::Type(Type::Member) => false,
-            Self::MaxAge(seconds) => client.age_ms(now_ms) / 1_000 >= *seconds,
-            Self::SkipMe(_) => true,
-        }
-    }
 }

@@ -1,8 +1,8 @@
 //! COMMAND: the table of commands, as clients read it to find keys.
 
 use ringmaster_engine::{
-    ReplyBuf, commands, matches_glob_any_case, write_command, write_command_count, write_command_docs,
-    write_command_getkeys, write_command_getkeysandflags, write_command_info, write_command_list,
+    ReplyBuf, matches_glob_any_case, write_command, write_command_count, write_command_docs, write_command_getkeys,
+    write_command_getkeysandflags, write_command_info, write_command_list,
 };
 
 pub(super) fn command(args: &[&[u8]], reply: &mut ReplyBuf) {
@@ -31,22 +31,16 @@ pub(super) fn command(args: &[&[u8]], reply: &mut ReplyBuf) {
 
 /// `COMMAND LIST [FILTERBY (MODULE name | ACLCAT category | PATTERN pattern)]`. There are no modules.
 fn list(options: &[&[u8]], reply: &mut ReplyBuf) {
-    let names: Vec<&str> = match options {
-        [] => return write_command_list(reply),
-        [filter, kind, value] if filter.eq_ignore_ascii_case(b"filterby") => match kind.to_ascii_uppercase().as_slice()
-        {
-            b"MODULE" => Vec::new(),
-            b"ACLCAT" => commands()
-                .filter(|spec| spec.acl_categories().any(|category| category.as_bytes().eq_ignore_ascii_case(value)))
-                .map(|spec| spec.name)
-                .collect(),
-            b"PATTERN" => {
-                commands().map(|spec| spec.name).filter(|name| matches_glob_any_case(value, name.as_bytes())).collect()
-            }
-            _ => return reply.error("ERR syntax error"),
-        },
+    let (kind, value) = match options {
+        [] => return write_command_list(|_, _| true, reply),
+        [filter, kind, value] if filter.eq_ignore_ascii_case(b"filterby") => (kind, value),
         _ => return reply.error("ERR syntax error"),
     };
-    reply.array(names.len());
-    names.iter().for_each(|name| reply.bulk(name.as_bytes()));
+    let is_wanted = |category: &&str| category.as_bytes().eq_ignore_ascii_case(value);
+    match kind.to_ascii_uppercase().as_slice() {
+        b"MODULE" => reply.array(0),
+        b"ACLCAT" => write_command_list(|_, categories| categories.iter().any(is_wanted), reply),
+        b"PATTERN" => write_command_list(|name, _| matches_glob_any_case(value, name.as_bytes()), reply),
+        _ => reply.error("ERR syntax error"),
+    }
 }

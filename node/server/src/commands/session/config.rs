@@ -12,6 +12,7 @@ pub(super) fn config(call: &mut Call<'_>, reply: &mut ReplyBuf) -> RequestOutcom
         "SET" => return set(call, reply),
         "RESETSTAT" => {
             call.shared().stats.reset();
+            call.shared().engine.reset_stats();
             reply.ok();
         }
         "REWRITE" => reply.error("ERR The server is running without a config file"),

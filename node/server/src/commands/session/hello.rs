@@ -9,6 +9,7 @@ use crate::commands::dispatch;
 use crate::routing::scope::is_for_primary;
 use crate::state::REDIS_VERSION;
 use crate::state::acl::{Context, DEFAULT};
+use crate::state::config::availability_zone;
 use crate::state::registry::Names;
 
 const WRONG_PASSWORD: &str = "WRONGPASS invalid username-password pair or user is disabled.";
@@ -102,7 +103,8 @@ fn introduce(call: &Call<'_>, protocol: Protocol, reply: &mut ReplyBuf) {
         reply.bulk(name.as_bytes());
         reply.bulk(value.as_bytes());
     };
-    reply.map(7);
+    let zone = availability_zone(call.shared());
+    reply.map(7 + usize::from(!zone.is_empty()));
     text(reply, "server", "redis");
     text(reply, "version", REDIS_VERSION);
     reply.bulk(b"proto");
@@ -113,6 +115,9 @@ fn introduce(call: &Call<'_>, protocol: Protocol, reply: &mut ReplyBuf) {
     text(reply, "role", if call.is_master() || call.session.at_proxy_port { "master" } else { "replica" });
     reply.bulk(b"modules");
     reply.array(0);
+    if !zone.is_empty() {
+        text(reply, "availability_zone", &zone);
+    }
 }
 
 /// Lets the client in, or says why not. A user without passwords (`nopass`) is let in with any, as in Valkey.

@@ -13,6 +13,7 @@ use ringmaster_runtime::memory::{defrag, resident_bytes};
 use super::{Call, replication};
 use crate::state::REDIS_VERSION;
 use crate::state::pubsub::Kind;
+use crate::state::stats::human;
 use crate::state::{config, process};
 
 /// Appends a section's lines to the text.
@@ -36,10 +37,11 @@ const SECTIONS: [(&str, &str, bool, Section); 13] = [
 ];
 
 /// What the clients of a bucket are told instead: nothing that others do changes it.
-const OF_BUCKET: [(&str, &str, bool, Section); 6] = [
+const OF_BUCKET: [(&str, &str, bool, Section); 7] = [
     ("server", "Server", true, server),
     ("memory", "Memory", true, memory_of_bucket),
     ("persistence", "Persistence", true, |call, lines| lines.add("loading", u8::from(call.topology().is_none()))),
+    ("stats", "Stats", true, stats_of_bucket),
     ("replication", "Replication", true, |call, lines| {
         lines.add("role", if call.is_master() { "master" } else { "slave" })
     }),
@@ -120,6 +122,7 @@ fn server(call: &Call<'_>, lines: &mut Lines) {
     lines.add("executable", std::env::current_exe().unwrap_or_default().display());
     lines.add("config_file", "");
     lines.add("io_threads_active", config.threads);
+    lines.add("availability_zone", config::availability_zone(shared).replace(['\r', '\n'], " "));
 }
 
 fn clients(call: &Call<'_>, lines: &mut Lines) {
@@ -137,6 +140,10 @@ fn clients(call: &Call<'_>, lines: &mut Lines) {
     lines.add("watching_clients", clients.iter().filter(watched).count());
     lines.add("clients_in_timeout_table", 0);
     lines.add("total_watched_keys", clients.iter().map(watched_keys).sum::<usize>());
+    let (actions, left_ms) = shared.pause.status(shared.ms_of(call.now));
+    lines.add("paused_reason", if left_ms > 0 { "client_pause" } else { "none" });
+    lines.add("paused_actions", actions);
+    lines.add("paused_timeout_milliseconds", left_ms);
     // To count them, each lane has to be locked.
     if !call.session.holds_lanes {
         lines.add("total_blocking_keys", shared.engine.waiting());
@@ -221,6 +228,7 @@ fn stats(call: &Call<'_>, lines: &mut Lines) {
     lines.add("instantaneous_output_kbps", kbps(&rates.bytes_written));
     lines.add("rejected_connections", totals.connections_refused);
     lines.add("expired_keys", engine.expired_keys());
+    lines.add("expired_fields", engine.expired_fields());
     lines.add("expired_stale_perc", "0.00");
     lines.add_all(0, "expired_time_cap_reached_count expire_cycle_cpu_milliseconds");
     let refills = engine.refill_counts();
@@ -243,6 +251,9 @@ fn stats(call: &Call<'_>, lines: &mut Lines) {
     lines.add("active_defrag_hits", defrag::figures().moved);
     lines.add("total_error_replies", totals.errors);
     lines.add("acl_access_denied_auth", totals.auth_failures);
+    for (name, reason) in [("cmd", "command"), ("key", "key"), ("channel", "channel"), ("db", "database")] {
+        lines.add(&format!("acl_access_denied_{name}"), shared.stats.denials(reason));
+    }
     lines.add("client_output_buffer_limit_disconnections", totals.slow_readers);
     // What only members here have.
     lines.add("moved_replies", totals.moved);
@@ -260,7 +271,7 @@ fn cpu(_: &Call<'_>, lines: &mut Lines) {
 }
 
 fn commandstats(call: &Call<'_>, lines: &mut Lines) {
-    for command in call.shared().stats.by_command() {
+    for command in call.shared().stats.by_subcommand() {
         let per_call = command.execution_us as f64 / command.calls.max(1) as f64;
         let of_command = format_args!(
             "calls={},usec={},usec_per_call={per_call:.2},rejected_calls={},failed_calls={}",
@@ -282,7 +293,7 @@ fn latencystats(call: &Call<'_>, lines: &mut Lines) {
         return;
     }
     let percentiles = config::percentiles(call.shared());
-    for command in call.shared().stats.by_command() {
+    for command in call.shared().stats.by_subcommand().iter().filter(|command| command.times.sum() > 0) {
         let times = percentiles.iter().map(|p| format!("p{p}={}.000", command.times.percentile(*p)));
         lines.add(&format!("latency_percentiles_usec_{}", command.name), times.collect::<Vec<_>>().join(","));
     }
@@ -315,31 +326,17 @@ fn database(call: &Call<'_>, name: &str, (db, keys): (Database, u64), lines: &mu
     lines.add(name, format_args!("keys={keys},expires={expires},avg_ttl={mean_ms}"));
 }
 
+fn stats_of_bucket(call: &Call<'_>, lines: &mut Lines) {
+    let Some(bucket) = call.session.db.bucket() else { return };
+    let lookups = call.shared().stats.lookups_of_bucket(bucket);
+    lines.add("keyspace_hits", lookups.hits);
+    lines.add("keyspace_misses", lookups.misses);
+}
+
 fn memory_of_bucket(call: &Call<'_>, lines: &mut Lines) {
     let (engine, db) = (&call.shared().engine, call.session.db);
     lines.add_bytes("used_memory", engine.bucket_use(db.account()).bytes);
     lines.add_bytes("maxmemory", engine.bucket_bytes_max(db) as u64);
     let policy = if engine.rejects_when_full(db) { Eviction::NoEviction } else { engine.eviction().in_buckets() };
     lines.add("maxmemory_policy", policy);
-}
-
-/// A number of bytes as Redis shortens it.
-fn human(bytes: u64) -> String {
-    const UNITS: [(&str, u32); 4] = [("T", 40), ("G", 30), ("M", 20), ("K", 10)];
-    match UNITS.iter().find(|(_, shift)| bytes >> shift > 0) {
-        Some((unit, shift)) => format!("{:.2}{unit}", bytes as f64 / (1u64 << shift) as f64),
-        None => format!("{bytes}B"),
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn bytes_are_shortened_as_redis_does() {
-        for (bytes, text) in [(0, "0B"), (1_023, "1023B"), (1 << 10, "1.00K"), (1_610_612_736, "1.50G")] {
-            assert_eq!(human(bytes), text);
-        }
-    }
 }

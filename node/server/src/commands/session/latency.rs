@@ -2,10 +2,11 @@
 
 use std::fmt::Write as _;
 
-use ringmaster_engine::{ReplyBuf, lookup};
+use ringmaster_engine::{ReplyBuf, text_of};
 use ringmaster_runtime::stats::CommandTotals;
 
 use super::Call;
+use crate::state::acl::CommandId;
 use crate::state::latency::Series;
 
 pub(super) fn latency(call: &Call<'_>, reply: &mut ReplyBuf) {
@@ -27,7 +28,7 @@ pub(super) fn latency(call: &Call<'_>, reply: &mut ReplyBuf) {
         "GRAPH" => match of_event() {
             Some(series) => reply.verbatim("txt", graph(&series, call.wall.0 / 1_000).as_bytes()),
             None => {
-                let name = ringmaster_engine::text_of(call.arg(2));
+                let name = text_of(call.arg(2));
                 reply.error(&format!("ERR No samples available for event '{name}'"));
             }
         },
@@ -60,10 +61,11 @@ fn latest(call: &Call<'_>, reply: &mut ReplyBuf) {
 
 /// `LATENCY HISTOGRAM [command…]`: for each, how many calls took at most so many µs. Commands that nobody has sent are left out.
 fn histogram(call: &Call<'_>, reply: &mut ReplyBuf) {
-    let asked: Vec<&str> = call.args_from(2).iter().filter_map(|name| lookup(name)).map(|spec| spec.name).collect();
+    let asked = call.args_from(2).iter().filter_map(|name| CommandId::find(&text_of(name)));
+    let asked: Vec<&str> = asked.flat_map(CommandId::with_subcommands).map(CommandId::name).collect();
     let wants = |command: &CommandTotals| call.args.len() == 2 || asked.contains(&command.name);
     let commands: Vec<CommandTotals> =
-        call.shared().stats.by_command().into_iter().filter(|command| command.calls > 0 && wants(command)).collect();
+        call.shared().stats.by_subcommand().into_iter().filter(|command| command.calls > 0 && wants(command)).collect();
     reply.map(commands.len());
     for command in commands {
         reply.bulk(command.name.as_bytes());

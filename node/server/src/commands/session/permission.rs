@@ -10,7 +10,7 @@ use ringmaster_ring::Database;
 
 use super::Session;
 use crate::state::Shared;
-use crate::state::acl::{Acl, Asked, Context, Denied, LogEntry, OwnBucket, User};
+use crate::state::acl::{Acl, Asked, CommandId, Context, Denied, LogEntry, OwnBucket, User};
 use crate::state::pubsub::Kind;
 use crate::state::registry::Client;
 
@@ -166,7 +166,7 @@ impl Session {
         if was_permitted || self.is_unrestricted(&shared.acl) || is_between_members(spec, args) {
             return None;
         }
-        self.client.note_name(spec);
+        self.client.note_name(CommandId::of_request(spec, args));
         let denied = self.identity.user.check(&Asked { spec, args, db: self.db_of(spec) }).err()?;
         let text = shortly(&denied, &self.identity.user);
         let context = if self.is_queueing() { Context::Multi } else { Context::TopLevel };
@@ -271,6 +271,7 @@ fn note(shared: &Shared, client: &Client, user: &User, denied: Denied, context: 
         Denied::Channel { channel, .. } => ("channel", channel),
         Denied::Database { object } => ("database", object.into_bytes()),
     };
+    shared.stats.note_denial(reason);
     note_refusal(shared, client, user.name(), (reason, object), context);
 }
 

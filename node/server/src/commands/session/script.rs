@@ -23,6 +23,7 @@ use self::confinement::Confinement;
 use super::permission::Rights;
 use super::tracking::Reader;
 use super::{Call, RequestOutcome, Session};
+use crate::commands::counting::ScriptCalls;
 use crate::commands::dispatch::{self, Moment};
 use crate::routing;
 use crate::state::acl::{Asked, User};
@@ -161,6 +162,7 @@ impl<'a> Wanted<'a> {
             reader,
             is_abandoned: false,
             time_us: None,
+            calls: ScriptCalls::default(),
         };
         self.interpreter.run(&self.script, (self.keys, self.args), &mut commands, reply);
         if let Some(error) = commands.confinement.verdict(self.interpreter.ended()) {
@@ -168,6 +170,9 @@ impl<'a> Wanted<'a> {
             *commands.published = Published::default();
             reply.truncate(start);
             reply.error(&error);
+        }
+        if !commands.is_abandoned {
+            commands.calls.count(thread, reply, start);
         }
         !commands.is_abandoned
     }
@@ -207,10 +212,11 @@ struct Commands<'a, 's, 't, 'e> {
     is_abandoned: bool,
     /// What TIME says in all of the script, once it was asked: in µs.
     time_us: Option<u64>,
+    calls: ScriptCalls,
 }
 
-impl Host for Commands<'_, '_, '_, '_> {
-    fn call(&mut self, args: &[&[u8]], reply: &mut ReplyBuf) -> HostReply {
+impl Commands<'_, '_, '_, '_> {
+    fn execute(&mut self, args: &[&[u8]], reply: &mut ReplyBuf) -> HostReply {
         let Some(spec) = args.first().and_then(|name| lookup(name)) else {
             reply.error("ERR Unknown command called from script");
             return HostReply::Replied;
@@ -291,6 +297,18 @@ impl Host for Commands<'_, '_, '_, '_> {
             },
         }
         if self.confinement.is_violated() { HostReply::Abandon } else { HostReply::Replied }
+    }
+}
+
+impl Host for Commands<'_, '_, '_, '_> {
+    fn call(&mut self, args: &[&[u8]], reply: &mut ReplyBuf) -> HostReply {
+        let mark = reply.len();
+        let outcome = self.execute(args, reply);
+        match outcome {
+            HostReply::Replied => self.calls.note(self.thread, args, reply, mark),
+            HostReply::Abandon => self.calls = ScriptCalls::default(),
+        }
+        outcome
     }
 
     fn permits(&mut self, args: &[&[u8]]) -> Option<bool> {

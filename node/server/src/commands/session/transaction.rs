@@ -4,7 +4,7 @@
 //! a whole. A transaction that only read is executed again from its queue, like any read.
 
 use std::cell::RefCell;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::ControlFlow;
 use std::rc::Rc;
 use std::sync::atomic::Ordering;
@@ -18,6 +18,7 @@ use ringmaster_ring::{Database, ShardEpoch, Slot};
 use ringmaster_runtime::env::boot_now;
 
 use super::{Again, Call, RequestOutcome, Session};
+use crate::commands::counting::count_queued;
 use crate::commands::dispatch::{self, Moment};
 use crate::commands::proxying::slot_in_transaction;
 use crate::net::requests::Requests;
@@ -65,6 +66,7 @@ struct Kept {
 #[derive(Debug, Default)]
 pub(super) struct Watched {
     keys: Vec<Watch>,
+    names: BTreeSet<(Database, Box<[u8]>)>,
     /// The length of all their names together, in bytes.
     name_bytes: usize,
     /// The epoch in which the connection began to watch. Changes in other epochs were not noticed.
@@ -357,8 +359,11 @@ pub(super) fn watch(call: &mut Call<'_>, reply: &mut ReplyBuf) -> RequestOutcome
     if watched.keys.is_empty() {
         watched.epoch = epoch;
     }
-    watched.name_bytes += call.args.iter().skip(1).map(|key| key.len()).sum::<usize>();
-    watched.keys.extend(call.args.iter().skip(1).map(|key| thread.shared.engine.watch(db, key, call.wall)));
+    for key in call.args.iter().skip(1).filter(|key| watched.names.insert((db, Box::from(**key)))) {
+        // The name is held here and in its lane.
+        watched.name_bytes += 2 * key.len();
+        watched.keys.push(thread.shared.engine.watch(db, key, call.wall));
+    }
     call.session.client.shown.watched.store(watched.keys.len(), Ordering::Relaxed);
     reply.ok();
     RequestOutcome::Replied
@@ -503,13 +508,16 @@ pub(crate) fn execute(
             };
             let rest: Option<RestFn<'_>> = if is_long { Some(&mut rest) } else { None };
             let logs = &thread.shared.command_logs;
-            let mut ended = |place| {
+            let mut ended = |place: usize, replied: &[u8]| {
+                if let Some(queued) = queued.get(place).filter(|_| first_time) {
+                    count_queued(thread, queued.args, replied);
+                }
                 let took =
                     if logs.times_all() { Some(thread.stopwatch.look(began)) } else { thread.stopwatch.lap(began) };
                 times.extend(took.filter(|took| logs.wants(*took)).map(|took| (place, took)));
             };
-            let ended: Option<&mut dyn FnMut(usize)> = Some(&mut ended);
-            let mut parts = Parts { session: &mut session_fn, script: Some(&mut script_fn), rest, ended };
+            let mut parts =
+                Parts { session: &mut session_fn, script: Some(&mut script_fn), rest, ended: Some(&mut ended) };
             let executed = engine.execute_transaction_with(&queued, &transaction.watches, ctx, &mut parts, reply);
             session.into_inner().in_transaction = false;
             executed.into()

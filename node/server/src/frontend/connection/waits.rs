@@ -10,6 +10,7 @@ use tokio::time::Sleep;
 
 use super::{ALARM_SLACK, Awaited, Connection, Front, is_silent};
 use crate::commands::blocked::{Blocked, Standing, UNBLOCKED_BY_CLIENT};
+use crate::commands::counting::count_end_of_wait;
 use crate::commands::dispatch::Moment;
 use crate::commands::pending::{Settled, Source};
 use crate::commands::session::{RequestOutcome, copies_holding};
@@ -62,6 +63,7 @@ impl Connection {
                 _ => {}
             },
             Standing::Served(Served { reply, after, wrote }) => {
+                count_end_of_wait(&self.thread, &self.session, &reply);
                 // `wrote` is about the whole execution that served this request. A read has written none of it.
                 let wrote = wrote && wait.ticket.kind == TicketKind::Write;
                 // If this reply becomes void, the request is executed again in its resolved form.
@@ -78,6 +80,7 @@ impl Connection {
                 return true;
             }
         }
+        count_end_of_wait(&self.thread, &self.session, self.replies.buf().as_bytes().get(mark..).unwrap_or_default());
         if silent {
             self.replies.buf().truncate(mark);
         }

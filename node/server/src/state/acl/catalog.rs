@@ -2,15 +2,14 @@
 
 use std::sync::LazyLock;
 
-use ringmaster_engine::{CommandSpec, commands, lookup};
-
-use crate::state::stats::row_of;
+use ringmaster_engine::{CommandSpec, Flags, commands, lookup};
 
 /// A command, or a subcommand of one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct CommandId(u16);
+pub(crate) struct CommandId(pub(crate) u16);
 
 struct Entry {
+    name: String,
     spec: &'static CommandSpec,
     subcommand: Option<&'static str>,
 }
@@ -26,17 +25,42 @@ static CATALOG: LazyLock<Catalog> = LazyLock::new(|| {
     let mut catalog = Catalog { entries: Vec::new(), of_rows: Vec::new() };
     for spec in commands() {
         catalog.of_rows.push(CommandId(u16::try_from(catalog.entries.len()).unwrap_or(u16::MAX)));
-        catalog.entries.push(Entry { spec, subcommand: None });
-        catalog.entries.extend(spec.subcommands().map(|subcommand| Entry { spec, subcommand: Some(subcommand) }));
+        catalog.entries.push(Entry { name: spec.name.to_owned(), spec, subcommand: None });
+        catalog.entries.extend(spec.subcommands().map(|subcommand| Entry {
+            name: format!("{}|{subcommand}", spec.name),
+            spec,
+            subcommand: Some(subcommand),
+        }));
     }
     catalog
 });
 
+/// Which row of the table a command is. All specifications lie in one array, so their addresses tell.
+fn row_of(spec: &'static CommandSpec) -> usize {
+    let first = commands().next().map_or(0, |first| std::ptr::from_ref(first).addr());
+    std::ptr::from_ref(spec).addr().saturating_sub(first) / size_of::<CommandSpec>()
+}
+
+impl From<&'static CommandSpec> for CommandId {
+    fn from(spec: &'static CommandSpec) -> Self {
+        Self::of_command(spec)
+    }
+}
+
 impl CommandId {
+    pub(crate) fn all() -> impl Iterator<Item = Self> {
+        (0..u16::try_from(CATALOG.entries.len()).unwrap_or(u16::MAX)).map(Self)
+    }
+
+    pub(crate) fn with_subcommands(self) -> impl Iterator<Item = Self> {
+        std::iter::once(self).chain(self.subcommands())
+    }
+
     /// What a request asks for: the subcommand, where it is known.
-    pub(super) fn of_request(spec: &'static CommandSpec, args: &[&[u8]]) -> Self {
+    #[inline]
+    pub(crate) fn of_request(spec: &'static CommandSpec, args: &[&[u8]]) -> Self {
         let command = Self::of_command(spec);
-        let Some(given) = args.get(1) else { return command };
+        let Some(given) = args.get(1).filter(|_| spec.flags.has(Flags::CONTAINER)) else { return command };
         command
             .subcommands()
             .find(|id| id.subcommand().is_some_and(|name| given.eq_ignore_ascii_case(name.as_bytes())))
@@ -48,7 +72,7 @@ impl CommandId {
     }
 
     /// `get` or `config|get`, in any case.
-    pub(super) fn find(name: &str) -> Option<Self> {
+    pub(crate) fn find(name: &str) -> Option<Self> {
         let Some((container, subcommand)) = name.split_once('|') else {
             return lookup(name.as_bytes()).map(Self::of_command);
         };
@@ -61,7 +85,7 @@ impl CommandId {
     }
 
     /// None for a subcommand.
-    pub(super) fn subcommands(self) -> impl Iterator<Item = Self> {
+    pub(crate) fn subcommands(self) -> impl Iterator<Item = Self> {
         let behind = self.0.saturating_add(1)..u16::try_from(CATALOG.entries.len()).unwrap_or(u16::MAX);
         let is_command = self.subcommand().is_none();
         behind.map(Self).take_while(move |id| is_command && id.subcommand().is_some())
@@ -72,20 +96,16 @@ impl CommandId {
     }
 
     /// As rules and errors name it.
-    pub(super) fn name(self) -> String {
-        match CATALOG.entries.get(usize::from(self.0)) {
-            Some(Entry { spec, subcommand: Some(subcommand) }) => format!("{}|{subcommand}", spec.name),
-            Some(Entry { spec, subcommand: None }) => spec.name.to_owned(),
-            None => String::new(),
-        }
+    pub(crate) fn name(self) -> &'static str {
+        CATALOG.entries.get(usize::from(self.0)).map_or("", |entry| &entry.name)
     }
 
     fn is_of_category(self, category: &str) -> bool {
         match CATALOG.entries.get(usize::from(self.0)) {
-            Some(Entry { spec, subcommand: Some(subcommand) }) => {
+            Some(Entry { spec, subcommand: Some(subcommand), .. }) => {
                 spec.subcommand_categories(subcommand).any(|of| of == category)
             }
-            Some(Entry { spec, subcommand: None }) => spec.acl_categories().any(|of| of == category),
+            Some(Entry { spec, subcommand: None, .. }) => spec.acl_categories().any(|of| of == category),
             None => false,
         }
     }
@@ -124,8 +144,7 @@ impl CommandSet {
     }
 
     pub(super) fn set_category(&mut self, category: &str, on: bool) {
-        let count = u16::try_from(CATALOG.entries.len()).unwrap_or(u16::MAX);
-        (0..count).map(CommandId).filter(|id| id.is_of_category(category)).for_each(|id| self.set(id, on));
+        CommandId::all().filter(|id| id.is_of_category(category)).for_each(|id| self.set(id, on));
     }
 }
 

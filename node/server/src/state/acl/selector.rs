@@ -261,7 +261,7 @@ impl Selector {
             || self.commands.has(id)
             || self.allows_first_arg(id, args);
         if !allowed {
-            return Err(Denied::Command { name: id.name() });
+            return Err(Denied::Command { name: id.name().to_owned() });
         }
         for (at, (key, used)) in spec.key_uses(args).enumerate() {
             if !self.permits_key(key, used) {

@@ -26,6 +26,7 @@ pub(super) const WITHOUT_EFFECT: &[(&str, &str, Form)] = &[
     ("appendfsync", "everysec", OneOf(&["everysec", "always", "no"])),
     ("auto-aof-rewrite-min-size", "67108864", Bytes),
     ("auto-aof-rewrite-percentage", "100", Integer(0, MAX)),
+    ("availability-zone", "", Text),
     ("cluster-allow-pubsubshard-when-down", "yes", YesNo),
     ("cluster-allow-replica-migration", "yes", YesNo),
     ("cluster-blacklist-ttl", "60", Integer(0, MAX)),
@@ -115,7 +116,7 @@ pub(super) const FIXED: &[(&str, &str)] = &[
     ),
     (
         "members are found by their pods' addresses and the cluster's Services",
-        "availability-zone= bind= bind-source-addr= cluster-announce-bus-port=0 cluster-announce-client-ipv4= \
+        "bind= bind-source-addr= cluster-announce-bus-port=0 cluster-announce-client-ipv4= \
          cluster-announce-client-ipv6= cluster-announce-client-port=0 cluster-announce-client-tls-port=0 cluster-announce-hostname= \
          cluster-announce-human-nodename= cluster-announce-ip= cluster-announce-port=0 cluster-announce-tls-port=0 \
          cluster-preferred-endpoint-type=ip port=0 rdma-bind= rdma-port=0 replica-announce-ip= replica-announce-port=0 \

@@ -1,0 +1,167 @@
+//! When a command counts in the statistics.
+//!
+//! It counts once, at the member that executes or refuses it. A member that forwards it does not count it, nor does an
+//! attempt that is discarded. The commands of transactions and scripts count like any other, but are not timed.
+
+use std::time::Duration;
+
+use ringmaster_engine::{CommandSpec, Flags, Handler, Lookups, ReplyBuf, SessionCommand, lookup};
+
+use super::session::{RequestOutcome, Session, is_between_members};
+use crate::proxy::upstream::MOVED_ON;
+use crate::state::acl::CommandId;
+use crate::state::thread::Thread;
+
+/// What dispatch has done with a request that was neither refused nor parked.
+pub(crate) struct Dispatched<'a> {
+    pub(crate) id: CommandId,
+    pub(crate) spec: &'static CommandSpec,
+    pub(crate) args: &'a [&'a [u8]],
+    pub(crate) outcome: &'a RequestOutcome,
+    pub(crate) replied: &'a [u8],
+    pub(crate) lookups: Lookups,
+    /// `None` if it was not timed.
+    pub(crate) took: Option<Duration>,
+}
+
+impl Dispatched<'_> {
+    #[inline]
+    pub(crate) fn count(self, thread: &Thread, session: &Session) {
+        let Some(command) = thread.counters.of_command(self.id) else { return };
+        if session.has_blocked {
+            return count_end_of_wait(thread, session, self.replied);
+        }
+        if matches!(self.spec.handler, Handler::Session(SessionCommand::Multi | SessionCommand::Watch))
+            && let Some(error) = error_in(self.replied)
+        {
+            return count_refusal(thread, self.id, error);
+        }
+        if !self.counts_here(session) {
+            return command.skip();
+        }
+        thread.counters.commands().add(1);
+        thread.counters.add_lookups(session.db.bucket(), self.lookups);
+        let error = error_in(self.replied).inspect(|error| count_error(thread, error));
+        command.count(error, self.took.map(|took| u64::try_from(took.as_nanos()).unwrap_or(u64::MAX)));
+    }
+
+    #[inline]
+    fn counts_here(&self, session: &Session) -> bool {
+        match (self.outcome, self.spec.handler) {
+            (RequestOutcome::Gated { .. }, _) => true,
+            (RequestOutcome::Forward(_) | RequestOutcome::Asked(_), _) => false,
+            (RequestOutcome::Last, _) => self.replied != MOVED_ON,
+            // The primary gets this MULTI with the rest of the transaction.
+            (_, Handler::Session(SessionCommand::Multi)) => !session.at_proxy_port,
+            _ => !is_between_members(self.spec, self.args),
+        }
+    }
+}
+
+#[inline]
+fn error_in(reply: &[u8]) -> Option<&[u8]> {
+    (reply.first() == Some(&b'-')).then_some(reply)
+}
+
+#[cold]
+pub(crate) fn count_error(thread: &Thread, error: &[u8]) {
+    thread.counters.errors().add(1);
+    thread.shared.stats.note_error(error);
+}
+
+/// Counts a request that was refused before it ran.
+#[cold]
+pub(crate) fn count_refusal(thread: &Thread, id: CommandId, error: &[u8]) {
+    thread.counters.commands().add(1);
+    count_error(thread, error);
+    if let Some(command) = thread.counters.of_command(id) {
+        command.reject(error);
+    }
+}
+
+/// A blocking command was counted when it began to wait. This adds its failure, if its reply is an error.
+pub(crate) fn count_end_of_wait(thread: &Thread, session: &Session, reply: &[u8]) {
+    let Some(error) = error_in(reply) else { return };
+    count_error(thread, error);
+    if let Some(command) = session.client.last_command().and_then(|id| thread.counters.of_command(id)) {
+        command.failed.add(1);
+    }
+}
+
+/// Counts a command that EXEC has executed.
+pub(crate) fn count_queued(thread: &Thread, args: &[&[u8]], reply: &[u8]) {
+    let error = error_in(reply).inspect(|error| count_error(thread, error));
+    if let Some(spec) = args.first().and_then(|name| lookup(name)) {
+        let id = CommandId::of_request(spec, args);
+        NestedCalls { id, calls: 1, failed: error.is_some().into(), rejected: 0 }.count(thread);
+    }
+}
+
+/// The calls of one command within a transaction or a script.
+struct NestedCalls {
+    id: CommandId,
+    calls: u64,
+    failed: u64,
+    rejected: u64,
+}
+
+impl NestedCalls {
+    fn count(&self, thread: &Thread) {
+        let Some(command) = thread.counters.of_command(self.id) else { return };
+        thread.counters.commands().add(self.calls + self.rejected);
+        command.nested.add(self.calls);
+        command.failed.add(self.failed);
+        command.rejected.add(self.rejected);
+    }
+}
+
+/// What a script has called. It counts when the script ends, because a script may be abandoned and run again.
+#[derive(Default)]
+pub(crate) struct ScriptCalls {
+    commands: Vec<NestedCalls>,
+    lookups: Lookups,
+    /// The start of the last error, which is not counted yet: it may become the script's own reply.
+    last_error: Option<Vec<u8>>,
+}
+
+impl ScriptCalls {
+    /// Notes a call, whose reply begins at `mark`.
+    pub(crate) fn note(&mut self, thread: &Thread, args: &[&[u8]], reply: &mut ReplyBuf, mark: usize) {
+        const ERROR_BYTES_MAX: usize = 64;
+        self.lookups = self.lookups.plus(reply.take_lookups());
+        let error = reply.as_bytes().get(mark..).and_then(error_in);
+        let start = error.map(|error| error.trim_ascii_end().iter().take(ERROR_BYTES_MAX).copied().collect());
+        if let Some(earlier) = start.and_then(|start| self.last_error.replace(start)) {
+            count_error(thread, &earlier);
+        }
+        let Some(spec) = args.first().and_then(|name| lookup(name)) else { return };
+        let id = CommandId::of_request(spec, args);
+        if !self.commands.iter().any(|command| command.id == id) {
+            self.commands.push(NestedCalls { id, calls: 0, failed: 0, rejected: 0 });
+        }
+        let Some(command) = self.commands.iter_mut().find(|command| command.id == id) else { return };
+        let is_refusal = |error: &[u8]| {
+            !spec.accepts(args.len())
+                || spec.check_subcommand(args).is_err()
+                || spec.flags.has(Flags::NOSCRIPT)
+                || error.starts_with(b"-ERR Write commands")
+                || error.starts_with(b"-ERR ACL failure")
+        };
+        if error.is_some_and(is_refusal) {
+            command.rejected += 1;
+        } else {
+            command.calls += 1;
+            command.failed += u64::from(error.is_some());
+        }
+    }
+
+    /// Counts the calls of a script that has ended, and whose reply begins at `mark`.
+    pub(crate) fn count(self, thread: &Thread, reply: &mut ReplyBuf, mark: usize) {
+        self.commands.iter().for_each(|command| command.count(thread));
+        reply.add_lookups(self.lookups);
+        let replied = reply.as_bytes().get(mark..).unwrap_or_default();
+        if let Some(error) = self.last_error.filter(|error| !replied.starts_with(error)) {
+            count_error(thread, &error);
+        }
+    }
+}
