@@ -3,9 +3,9 @@
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;
-use ringmaster_engine::memcached::{Arrival, FrameLimits, Framer, Request, ValueBlock, Words};
+use ringmaster_engine::memcached::{Arrival, FrameLimits, Framer, Request, ValueBlock, Words, binary};
 use ringmaster_engine::{Ctx, Engine, EngineConfig, ReplyBuf, UnixMs, lookup};
-use ringmaster_ring::{FeatureLevel, Database};
+use ringmaster_ring::{Database, FeatureLevel};
 
 const LIMITS: FrameLimits = FrameLimits { line_bytes_max: 1 << 14, data_bytes_max: 1 << 8 };
 
@@ -18,17 +18,24 @@ fn frames<'a>(bytes: &'a [u8], pieces: &[usize]) -> Vec<Arrival<'a>> {
             Arrival::Incomplete(_) if end == bytes.len() => return found,
             Arrival::Incomplete(_) => end = bytes.len().min(end + pieces.next().unwrap_or(1).max(1)),
             Arrival::Dropped(len) => begin += len,
-            frame @ Arrival::Request { len, .. } => {
+            frame @ (Arrival::Request { len, .. } | Arrival::Binary { len, .. }) => {
                 assert!(len > 0 && begin + len <= end, "a request is in what was shown");
                 found.push(frame);
                 begin += len;
             }
-            last @ (Arrival::Binary(_) | Arrival::Endless) => {
+            last @ (Arrival::Malformed(_) | Arrival::Endless) => {
                 found.push(last);
                 return found;
             }
         }
     }
+}
+
+fn execute(engine: &Engine, args: &[&[u8]], now: UnixMs) {
+    let mut reply = ReplyBuf::default();
+    let ctx = Ctx { now, db: Database::ZERO, touches: true, permit: &|_| true, fetches: None };
+    let _ = engine.execute(lookup(args[0]).unwrap(), args, &ctx, &mut reply);
+    assert!(!reply.is_empty() && !reply.as_bytes().starts_with(b"-ERR"), "{reply:?}");
 }
 
 fuzz_target!(|input: &[u8]| {
@@ -38,6 +45,14 @@ fuzz_target!(|input: &[u8]| {
     let engine = Engine::new(EngineConfig::default());
     engine.set_feature_level(FeatureLevel::SUPPORTED);
     for (number, frame) in whole.into_iter().enumerate() {
+        let now = UnixMs(1_800_000_000_000 + 700 * number as u64);
+        if let Arrival::Binary { packet, .. } = frame {
+            if let binary::Request::Keyed { command, line, data } = packet.request() {
+                let args = [command.as_bytes(), packet.key, line.as_bytes()].into_iter().chain(data);
+                execute(&engine, &args.collect::<Vec<_>>(), now);
+            }
+            continue;
+        }
         let Arrival::Request { text, line, data, .. } = frame else { return };
         let commands: Vec<Vec<&[u8]>> = match (line.request, data) {
             (Ok(Request::Retrieve { operation, keys }), _) => Words(keys)
@@ -49,16 +64,6 @@ fuzz_target!(|input: &[u8]| {
             }
             _ => Vec::new(),
         };
-        for args in commands {
-            let now = UnixMs(1_800_000_000_000 + 700 * number as u64);
-            let mut reply = ReplyBuf::default();
-            let _ = engine.execute(
-                lookup(args[0]).unwrap(),
-                &args,
-                &Ctx { now, db: Database::ZERO, touches: true, permit: &|_| true, fetches: None },
-                &mut reply,
-            );
-            assert!(!reply.is_empty() && !reply.as_bytes().starts_with(b"-ERR"), "{reply:?}");
-        }
+        commands.iter().for_each(|args| execute(&engine, args, now));
     }
 });

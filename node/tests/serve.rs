@@ -17,6 +17,7 @@ mod harness;
 mod http_api;
 mod limits;
 mod memcached;
+mod memcached_binary;
 mod moves;
 mod one_server;
 mod outside;

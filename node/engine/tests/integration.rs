@@ -22,6 +22,7 @@ mod extremes;
 mod functions;
 mod long_removals;
 mod lookups;
+mod memcached_binary;
 mod models;
 mod moved_usage;
 mod moves;

@@ -266,14 +266,16 @@ fn what_is_too_large_or_malformed_is_refused_and_its_data_is_no_command() {
     assert_eq!(client.ask(&too_large), "SERVER_ERROR object too large for cache|END");
     assert_eq!(client.ask("flush_all 10"), "CLIENT_ERROR flush_all with a delay is not supported");
     assert_eq!(client.send(&format!("mg k {most}")).line(), "CLIENT_ERROR line too long");
+}
 
-    let mut binary = Memcached::of(&node);
-    binary.0.get_mut().write_all(&[&[0x80, 0x0b][..], &[0; 10], &[1, 2, 3, 4], &[0; 8]].concat()).unwrap();
-    let mut response = Vec::new();
-    binary.0.read_to_end(&mut response).unwrap();
-    let (header, text) = response.split_at(24);
-    assert_eq!(header[..16], [0x81, 0x0b, 0, 0, 0, 0, 0, 0x81, 0, 0, 0, text.len() as u8, 1, 2, 3, 4]);
-    assert!(text.starts_with(b"the binary protocol is not supported"));
+#[test]
+fn mg_leaves_out_a_known_value_and_takes_a_chosen_cas_value() {
+    let node = node();
+    let mut client = Memcached::of(&node);
+    assert_eq!(client.ask("ms k 2 E5|hi|mg k C5 v c|mg k C6 v c"), "HD|HD c5|VA 2 c5|hi");
+    assert_eq!(client.ask("mg b N900 E77 c|mg b N900 E78 c"), "HD c77 W|HD c77 Z");
+    assert_eq!(client.ask("md b|ms b 1 C77|x"), "NF|NF", "a deletion ends the refill");
+    assert_eq!(client.ask("mg b N900 E79 c|ms b 1 C77|x|ms b 1 C79|y"), "HD c79 W|NF|HD");
 }
 
 #[test]

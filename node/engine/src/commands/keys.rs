@@ -8,6 +8,7 @@ use super::expiry::{ExpireConditions, ExpiryUnit};
 use super::options::is;
 use super::{CommandError, CommandResult, glob};
 use crate::engine::Txn;
+use crate::memcached::Counter;
 use crate::record::Change;
 use crate::resp::ReplyBuf;
 use crate::time::UnixMs;
@@ -263,6 +264,7 @@ fn flush(txn: &mut Txn<'_>, args: &[&[u8]], db: Option<Database>, reply: &mut Re
         _ => return Err(CommandError::Syntax),
     }
     txn.flush(db);
+    txn.engine.count_for_memcached(txn.db, Counter::Flushes, 0);
     reply.ok();
     Ok(())
 }

@@ -13,7 +13,7 @@ use super::options::is;
 use super::{CommandError, CommandResult};
 use crate::engine::{Shown, Token, Txn};
 use crate::keyspace::{Extension, Key, Marks};
-use crate::memcached::{Line, Operation, Request, Verb, Words};
+use crate::memcached::{Counter, Line, Operation, Request, Verb, Words};
 use crate::record::Change;
 use crate::resp::ReplyBuf;
 use crate::time::UnixMs;
@@ -82,6 +82,10 @@ impl Item {
     fn has_cas(&self, txn: &mut Txn<'_>, key: &Key<'_>, cas: u64) -> bool {
         if self.marks.cas == 0 { txn.cas_of_tokens(key, Shown::StoredItem) == Some(cas) } else { self.marks.cas == cas }
     }
+}
+
+fn tally(txn: &Txn<'_>, key: &Key<'_>, counter: Counter) {
+    txn.engine.count_for_memcached(key.db, counter, key.hash);
 }
 
 /// The CAS value that a write gives to its item.

@@ -12,6 +12,7 @@ use super::{Access, Ctx, Engine, Lanes, Permit, Txn};
 use crate::commands::CommandError;
 use crate::keyspace::{ELEMENT_BYTES, Key, LANE_COUNT, is_bucket, lane_of};
 use crate::log::LONG_RECORD_BYTES;
+use crate::memcached::{Counter, Counters};
 use crate::record::Change;
 use crate::time::UnixMs;
 
@@ -47,6 +48,8 @@ pub(super) struct BucketStates {
     limits: [Limits; 256],
     /// The sum of all `bytes_max`.
     promised_bytes: AtomicU64,
+    /// The counters of the databases outside buckets.
+    memcached: Counters,
 }
 
 #[derive(Debug, Default)]
@@ -62,11 +65,16 @@ struct Limits {
     former_bytes_max: AtomicU64,
     /// Counts the CAS values that were made.
     cas_count: AtomicU64,
+    memcached: Counters,
 }
 
 impl Default for BucketStates {
     fn default() -> Self {
-        Self { limits: std::array::from_fn(|_| Limits::default()), promised_bytes: AtomicU64::new(0) }
+        Self {
+            limits: std::array::from_fn(|_| Limits::default()),
+            promised_bytes: AtomicU64::new(0),
+            memcached: Counters::default(),
+        }
     }
 }
 
@@ -98,6 +106,10 @@ impl BucketStates {
         self.of(db).map_or(0, |limits| limits.cas_count.fetch_add(1, Ordering::Relaxed))
     }
 
+    fn memcached(&self, db: Database) -> &Counters {
+        self.of(db).filter(|_| is_bucket(db)).map_or(&self.memcached, |limits| &limits.memcached)
+    }
+
     fn former_bytes_max(&self, db: Database) -> u64 {
         self.of(db).map_or(0, |limits| limits.former_bytes_max.load(Ordering::Relaxed))
     }
@@ -121,12 +133,25 @@ impl Engine {
             limits.rejects_when_full.store(given.is_some_and(|given| given.rejects_when_full), Ordering::Relaxed);
             let bytes_max = given.map_or(0, |given| given.bytes_max.max(1));
             let before = limits.bytes_max.load(Ordering::Relaxed);
+            if before == 0 {
+                // A deleted bucket may have had this number.
+                limits.memcached.reset();
+            }
             if (1..before).contains(&bytes_max) {
                 limits.former_bytes_max.fetch_max(before, Ordering::Relaxed);
             }
             // A thread that sees the smaller share sees the former one, too.
             limits.bytes_max.store(bytes_max, Ordering::Release);
         }
+    }
+
+    /// The counters of memcached's `stats` that a client of this database sees.
+    pub fn memcached_counts(&self, db: Database) -> impl Iterator<Item = (&'static str, u64)> {
+        self.buckets.memcached(db).totals()
+    }
+
+    pub(crate) fn count_for_memcached(&self, db: Database, counter: Counter, key_hash: u64) {
+        self.buckets.memcached(db).increment(counter, key_hash);
     }
 
     /// What this member holds in all databases of a bucket, also in slots that are on their way. Waits for no lane.

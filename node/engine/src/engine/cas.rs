@@ -46,6 +46,9 @@ impl Txn<'_> {
 
     /// A value that lasts for as long as the key's present tokens do. `None` if it has none.
     pub(crate) fn cas_of_tokens(&mut self, key: &Key<'_>, shown: Shown) -> Option<u64> {
+        if let (Shown::EmptyItem, Some(cas @ 1..)) = (shown, self.tokens(key).chosen_cas(key).copied()) {
+            return Some(cas);
+        }
         let first = self.tokens(key).first(key)?;
         Some(self.engine.token(key, first).seal >> (u64::BITS - TOKEN_BITS) & !3 | shown as u64)
     }
@@ -59,6 +62,13 @@ impl Txn<'_> {
             engine.refills.needs_cycle.store(true, Ordering::Relaxed);
         }
         self.cas_of_tokens(key, shown).unwrap_or(0)
+    }
+
+    /// Gives the empty item that stands for the key's present tokens a value of the client's choice.
+    pub(crate) fn choose_cas_of_tokens(&mut self, key: &Key<'_>, cas: u64) {
+        if let Some(chosen) = self.tokens(key).chosen_cas(key) {
+            *chosen = cas;
+        }
     }
 
     pub(crate) fn refill_held_until(&mut self, key: &Key<'_>) -> Option<UnixMs> {

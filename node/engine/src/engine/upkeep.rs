@@ -8,6 +8,7 @@ use ringmaster_ring::{Database, Position};
 use super::{Access, Cause, Changed, Dropped, Engine, Eviction, HeldLane, LaneBusy, Permit, Txn, What};
 use crate::commands::CommandError;
 use crate::keyspace::{DefragPass, Garbage, Key, LANE_COUNT, Names, Spared, is_bucket};
+use crate::memcached::Counter;
 use crate::record::{Change, Effect, RecordWriter};
 use crate::slots::LaneSlots;
 use crate::table::CommandSpec;
@@ -284,6 +285,7 @@ impl Engine {
             None => false,
             Some(victim) => {
                 self.delete(lane, &[victim], Cause::Evicted, now);
+                self.count_for_memcached(db, Counter::Evictions, lane.number as u64);
                 true
             }
         }

@@ -76,6 +76,8 @@ pub(crate) struct Given {
     last: u64,
     /// No other caller gets a token before.
     held_until: UnixMs,
+    /// The CAS value that the holder chose with memcached's flag `E`, or 0.
+    chosen_cas: u64,
 }
 
 impl Name {
@@ -119,7 +121,7 @@ impl Tokens {
                 self.push_out_for(name.db);
             }
         }
-        self.put_back(key, Given { first, last, held_until });
+        self.put_back(key, Given { first, last, held_until, chosen_cas: 0 });
         last
     }
 
@@ -179,6 +181,10 @@ impl Tokens {
 
     pub(crate) fn held_until(&self, key: &Key<'_>) -> Option<UnixMs> {
         self.of_key.get(&Name::of(key)).map(|given| given.held_until)
+    }
+
+    pub(crate) fn chosen_cas(&mut self, key: &Key<'_>) -> Option<&mut u64> {
+        self.of_key.get_mut(&Name::of(key)).map(|given| &mut given.chosen_cas)
     }
 
     /// Takes a key's tokens out of the way of a change that is not to void them.

@@ -2,13 +2,11 @@
 //!
 //! In: the bytes that were not consumed yet, however they were cut. Out: one [`Arrival`] at a time. A data block that is too large is never held.
 
+use super::binary::{HEADER_BYTES, Header, Packet, REQUEST_MAGIC};
 use super::{Line, find, takes_many_keys};
 
 /// The longest line of a command that has one key at most.
 const LINE_BYTES_MAX: usize = 8 << 10;
-/// The first byte of each request of the binary protocol, and the length of its header.
-const BINARY_MAGIC: u8 = 0x80;
-const BINARY_HEADER_BYTES: usize = 24;
 
 #[derive(Clone, Copy, Debug)]
 pub struct FrameLimits {
@@ -23,6 +21,8 @@ pub struct Framer {
     scanned: usize,
     /// What is still to come of a data block that is dropped.
     dropping: usize,
+    /// The connection's first byte decides its protocol.
+    is_binary: Option<bool>,
 }
 
 #[derive(Debug, PartialEq, Eq)]
@@ -34,8 +34,10 @@ pub enum Arrival<'a> {
     Dropped(usize),
     /// A request of `len` bytes, which are to be consumed. `text` is its line without the end.
     Request { text: &'a [u8], line: Line<'a>, data: ValueBlock<'a>, len: usize },
-    /// The client speaks the binary protocol. This is the header of its request.
-    Binary(&'a [u8; BINARY_HEADER_BYTES]),
+    /// The same in the binary protocol.
+    Binary { packet: Packet<'a>, len: usize },
+    /// A binary header is invalid. Nothing behind it can be understood.
+    Malformed(Header),
     /// The line is too long. Nothing behind it can be understood.
     Endless,
 }
@@ -60,7 +62,9 @@ impl Framer {
                 self.dropping -= len;
                 return Arrival::Dropped(len);
             }
-            Some(&BINARY_MAGIC) => return bytes.first_chunk().map_or(Arrival::Incomplete(1), Arrival::Binary),
+            Some(first) if *self.is_binary.get_or_insert(*first == REQUEST_MAGIC) => {
+                return self.next_packet(bytes, limits);
+            }
             Some(_) => {}
         }
         let found = bytes.get(self.scanned..).and_then(|new| find(b'\n', new));
@@ -90,5 +94,17 @@ impl Framer {
         };
         self.scanned = 0;
         Arrival::Request { text, line, data, len }
+    }
+
+    fn next_packet<'a>(&mut self, bytes: &'a [u8], limits: FrameLimits) -> Arrival<'a> {
+        let Some(header) = Header::parse(bytes) else { return Arrival::Incomplete(HEADER_BYTES - bytes.len()) };
+        let Some(value_bytes) = header.value_bytes() else { return Arrival::Malformed(header) };
+        let dropped = if value_bytes > limits.data_bytes_max { value_bytes } else { 0 };
+        let key = header.key_range();
+        let len = key.end + value_bytes - dropped;
+        let parts = [HEADER_BYTES..key.start, key.clone(), key.end..len].map(|part| bytes.get(part));
+        let [Some(extras), Some(key), Some(value)] = parts else { return Arrival::Incomplete(len - bytes.len()) };
+        self.dropping = dropped;
+        Arrival::Binary { packet: Packet { header, extras, key, value: (dropped == 0).then_some(value) }, len }
     }
 }

@@ -2,6 +2,7 @@
 //!
 //! Only for loading their entries early: a wrong guess costs time and nothing else.
 
+use super::binary::{Header, REQUEST_MAGIC};
 use super::{Words, data_length, find};
 
 #[derive(Clone, Debug)]
@@ -21,6 +22,14 @@ impl<'a> Iterator for LikelyKeys<'a> {
                 return Some(key);
             }
             let requests = std::mem::take(&mut self.requests);
+            if requests.first() == Some(&REQUEST_MAGIC) {
+                let header = Header::parse(requests)?;
+                self.requests = requests.get(header.key_range().end + header.value_bytes()?..)?;
+                match requests.get(header.key_range())? {
+                    [] => continue,
+                    key => return Some(key),
+                }
+            }
             let (line, behind) = requests.split_at_checked(find(b'\n', requests)?)?;
             let mut words = Words(line.strip_suffix(b"\r").unwrap_or(line));
             let (key, length) = match words.next().unwrap_or_default() {

@@ -1,13 +1,17 @@
-//! The requests of memcached's text and meta protocols.
+//! The requests of memcached's text, meta and [`binary`] protocols.
 //!
 //! Owns their syntax and the texts of their errors. In: a client's bytes ([`Framer`]). Out: lines, what each asks for, and their data blocks. The
 //! member that a client reaches reads a line to find its key. The key's primary reads it again to execute it (`commands::memcached`).
 
+pub mod binary;
+mod counters;
 mod framer;
 mod likely_keys;
 mod meta;
 mod operation;
 
+pub use counters::COUNTER_NAMES;
+pub(crate) use counters::{Counter, Counters};
 pub use framer::{Arrival, FrameLimits, Framer, ValueBlock};
 pub use likely_keys::LikelyKeys;
 pub use operation::{Operation, Verb};

@@ -99,6 +99,10 @@ impl<'a> Operation<'a> {
         self.letters |= bit(letter);
     }
 
+    pub(crate) fn without(&self, letter: u8) -> Self {
+        Self { letters: self.letters & !bit(letter), ..self.clone() }
+    }
+
     /// Whether it stores its value whatever the key holds.
     #[must_use]
     pub fn is_plain_set(&self) -> bool {

@@ -1,9 +1,10 @@
-//! A client of memcached's text and meta protocols, from its first byte to its last.
+//! A client of memcached's text, meta or binary protocol, from its first byte to its last.
 //!
 //! Owns the loop: read, hand a batch of requests to an [`Adapter`], write their replies. What a command does to its key is the engine's part
 //! (`commands::memcached`); this file has the commands about the connection and the server.
 
 mod ahead;
+mod binary;
 mod replies;
 mod socket;
 mod stats;
@@ -15,17 +16,18 @@ use std::time::Duration;
 
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
+use ringmaster_engine::memcached::binary::Status;
 use ringmaster_engine::memcached::{
     Arrival, FrameLimits, Framer, LikelyKeys, Line, Operation, Request, ValueBlock, Words,
 };
 use ringmaster_ring::Database;
 
-use super::adapter::{Adapter, Closed, Route};
+use super::adapter::{Adapter, Closed, Refusal, Route};
 use crate::net::stream::ClientStream;
 use crate::state::registry::Registration;
 use crate::state::thread::Thread;
 use ahead::KeysAhead;
-use replies::{Owed, Wins, binary_refusal, write_line, write_refusal};
+use replies::{Dialect, Owed, Wins};
 
 /// The version of memcached whose commands are meant: clients choose their features by it.
 const VERSION: &str = "1.6.27";
@@ -40,6 +42,8 @@ pub(crate) const NEEDS_TLS: &[u8] = b"SERVER_ERROR this cluster needs TLS\r\n";
 struct Connection {
     stream: ClientStream,
     adapter: Adapter,
+    /// The name of the open bucket whose port the client came to. No other user may log in there.
+    port_owner: Option<String>,
     input: Vec<u8>,
     /// Where the next request begins in the input.
     at: usize,
@@ -67,11 +71,9 @@ enum AfterBatch {
     Read(usize),
     Batch,
     /// Requests that wait for all before them, as all behind them wait for these.
-    LogIn(Vec<u8>),
-    FlushAll {
-        noreply: bool,
-    },
-    Stats(Option<Vec<u8>>),
+    LogIn(Dialect, Vec<u8>, Vec<u8>),
+    FlushAll(Dialect),
+    Stats(Dialect, Vec<u8>),
     Quit,
     /// The connection ends with these bytes.
     Refuse(Vec<u8>),
@@ -92,6 +94,7 @@ pub(crate) async fn serve(
     let mut connection = Connection {
         stream,
         adapter,
+        port_owner: bucket.map(|(name, _)| name.to_owned()),
         input: Vec::new(),
         at: 0,
         framer: Framer::default(),
@@ -117,9 +120,11 @@ impl Connection {
                 self.give_replies().await?;
             }
             match &next {
-                AfterBatch::LogIn(credentials) => self.log_in(credentials).await?,
-                AfterBatch::FlushAll { noreply } => self.flush_all(*noreply).await?,
-                AfterBatch::Stats(kind) => stats::write(&mut self.adapter, kind.as_deref(), &mut self.output).await?,
+                AfterBatch::LogIn(dialect, user, password) => self.log_in(*dialect, user, password).await?,
+                AfterBatch::FlushAll(dialect) => self.flush_all(*dialect).await?,
+                AfterBatch::Stats(dialect, kind) => {
+                    stats::write(&mut self.adapter, *dialect, kind, &mut self.output).await?
+                }
                 AfterBatch::Read(_) | AfterBatch::Batch | AfterBatch::Quit | AfterBatch::Refuse(_) => {}
             }
             self.adapter.clear();
@@ -164,7 +169,11 @@ impl Connection {
                     self.at += len;
                     None
                 }
-                Arrival::Binary(header) => Some(AfterBatch::Refuse(binary_refusal(header))),
+                Arrival::Binary { packet, len } => {
+                    self.at += len;
+                    self.take_packet((start, packet), is_authenticated, ahead)
+                }
+                Arrival::Malformed(header) => Some(AfterBatch::Refuse(binary::malformed(&header))),
                 Arrival::Endless => Some(AfterBatch::Refuse(b"CLIENT_ERROR line too long\r\n".to_vec())),
                 Arrival::Request { text, line, data, len } => {
                     self.at += len;
@@ -203,8 +212,12 @@ impl Connection {
                 "ERROR"
             }
             Ok(Request::Keyed(operation)) => self.take_keyed(&operation, (start, text), data, noreply, ahead).err()?,
-            Ok(Request::FlushAll) => return Some(AfterBatch::FlushAll { noreply }),
-            Ok(Request::Stats(kind)) => return Some(AfterBatch::Stats(kind.map(<[u8]>::to_vec))),
+            Ok(Request::FlushAll) => {
+                return Some(AfterBatch::FlushAll(if noreply { Dialect::NoReply } else { Dialect::Text }));
+            }
+            Ok(Request::Stats(kind)) => {
+                return Some(AfterBatch::Stats(Dialect::Text, kind.unwrap_or_default().to_vec()));
+            }
             Ok(Request::Quit) => return Some(AfterBatch::Quit),
             Ok(Request::Version) => {
                 self.owed.push(Owed::Version);
@@ -272,7 +285,13 @@ impl Connection {
     /// A client that has to authenticate sends `user password` as the value of any `set`.
     fn take_credentials(&mut self, text: &[u8], data: ValueBlock<'_>) -> Option<AfterBatch> {
         let error = match (Words(text).next(), data) {
-            (Some(b"set"), ValueBlock::Block(credentials)) => return Some(AfterBatch::LogIn(credentials.to_vec())),
+            (Some(b"set"), ValueBlock::Block(credentials)) => {
+                let mut parts = credentials.splitn(2, |byte| *byte == b' ').map(<[u8]>::to_vec);
+                if let (Some(user), Some(password)) = (parts.next(), parts.next()) {
+                    return Some(AfterBatch::LogIn(Dialect::Text, user, password));
+                }
+                "CLIENT_ERROR bad authentication token format"
+            }
             (Some(b"set"), ValueBlock::BadEnd) => "CLIENT_ERROR bad command line termination",
             (Some(b"quit"), _) => return Some(AfterBatch::Quit),
             _ => "CLIENT_ERROR unauthenticated",
@@ -281,27 +300,25 @@ impl Connection {
         None
     }
 
-    async fn log_in(&mut self, credentials: &[u8]) -> Result<(), Closed> {
-        let mut parts = credentials.splitn(2, |byte| *byte == b' ');
-        let (Some(user), Some(password)) = (parts.next(), parts.next()) else {
-            write_line(b"CLIENT_ERROR bad authentication token format", &mut self.output);
+    async fn log_in(&mut self, dialect: Dialect, user: &[u8], password: &[u8]) -> Result<(), Closed> {
+        if self.port_owner.as_ref().is_some_and(|owner| owner.as_bytes() != user) {
+            dialect.write(b"CLIENT_ERROR authentication failure", Status::AuthFailure.into(), &mut self.output);
             return Ok(());
-        };
+        }
         match self.adapter.ask(Route::Here, &[b"AUTH", user, password]).await? {
-            Ok(_) => write_line(b"STORED", &mut self.output),
-            Err(refusal) => write_refusal(refusal, &mut self.output),
+            Ok(_) => dialect.write(b"STORED", Status::Success.saying(b"Authenticated"), &mut self.output),
+            Err(refusal) => dialect.refuse(refusal, &mut self.output),
         }
         Ok(())
     }
 
-    async fn flush_all(&mut self, noreply: bool) -> Result<(), Closed> {
+    async fn flush_all(&mut self, dialect: Dialect) -> Result<(), Closed> {
         self.adapter.clear();
         let mut steps = self.adapter.add_for_all_shards(&[b"FLUSHDB", b"ASYNC"]);
         self.adapter.settle().await?;
         match steps.find_map(|step| self.adapter.reply(step).err()) {
-            _ if noreply => {}
-            Some(refusal) => write_refusal(refusal, &mut self.output),
-            None => write_line(b"OK", &mut self.output),
+            Some(refusal) => dialect.refuse(refusal, &mut self.output),
+            None => dialect.write(b"OK", Status::Success.into(), &mut self.output),
         }
         Ok(())
     }

@@ -1,10 +1,10 @@
 //! `get` and its kin, `mg` and `me`.
 
-use super::{Item, code_of, expire, has_ended, push_number, push_ttl, seconds_until};
+use super::{Item, code_of, expire, has_ended, push_number, push_ttl, seconds_until, tally};
 use crate::commands::CommandResult;
 use crate::engine::{Shown, Token, Txn};
 use crate::keyspace::{Entry, Key, Marks, Noted};
-use crate::memcached::{Operation, instant_of};
+use crate::memcached::{Counter, Operation, instant_of};
 use crate::resp::{ReplyBuf, write_int};
 use crate::time::UnixMs;
 
@@ -21,6 +21,7 @@ pub(super) fn plain_get(txn: &mut Txn<'_>, key: &Key<'_>, reply: &mut ReplyBuf) 
             reply.bulk_of([b"VALUE ", key.bytes, b" ", flags, b" ", len, b"\r\n", value]);
         })
     });
+    tally(txn, key, if shown.is_some() { Counter::GetHits } else { Counter::GetMisses });
     if shown.is_none() {
         reply.null();
     }
@@ -29,7 +30,15 @@ pub(super) fn plain_get(txn: &mut Txn<'_>, key: &Key<'_>, reply: &mut ReplyBuf) 
 pub(super) fn get(txn: &mut Txn<'_>, key: &Key<'_>, operation: &Operation<'_>, reply: &mut ReplyBuf) -> CommandResult {
     let now = txn.now;
     txn.count_next_lookup();
-    let item = match Item::find(txn, key) {
+    let found = Item::find(txn, key);
+    let counter = match (&found, operation.exptime) {
+        (Ok(Some(_)), None) => Counter::GetHits,
+        (Ok(Some(_)), Some(_)) => Counter::TouchHits,
+        (_, Some(_)) if operation.meta.is_none() => Counter::TouchMisses,
+        _ => Counter::GetMisses,
+    };
+    tally(txn, key, counter);
+    let item = match found {
         Ok(Some(item)) => item,
         Ok(None) => {
             miss(txn, key, operation, reply);
@@ -41,6 +50,9 @@ pub(super) fn get(txn: &mut Txn<'_>, key: &Key<'_>, operation: &Operation<'_>, r
             return Ok(());
         }
     };
+    // A client that names the present CAS value has the value already.
+    let is_known = operation.compare.is_some_and(|cas| item.has_cas(txn, key, cas));
+    let operation = if is_known { &operation.without(b'v') } else { operation };
     let idle_s = if operation.has(b'l') { idle_s(txn, key) } else { 0 };
     let mut expires_at = operation.exptime.map_or(item.expires_at, |exptime| instant_of(exptime, now));
     // An item that is touched to its end is read a last time.
@@ -90,6 +102,9 @@ fn miss(txn: &mut Txn<'_>, key: &Key<'_>, operation: &Operation<'_>, reply: &mut
     };
     let held_until = instant_of(vivify, txn.now).unwrap_or(UnixMs(txn.now.0.saturating_add(HOLD_MS)));
     let token = txn.give_token(key, held_until);
+    if let Some(cas) = token.and(operation.new_cas) {
+        txn.choose_cas_of_tokens(key, cas);
+    }
     let marks = Marks { cas: txn.give_cas_of_tokens(key, Shown::EmptyItem), ..Marks::default() };
     let empty = Item { marks, expires_at: txn.refill_held_until(key), ..Item::default() };
     let mut line = describe(txn, key, operation, &empty, None);

@@ -3,11 +3,11 @@
 //! A command that misses its key voids the key's refill tokens, as `SET … XX` does: it would have changed what the refill is about to store. A
 //! CAS value that does not match voids nothing.
 
-use super::{Item, STALE, code_of, expire, has_ended, next_cas, push_number, push_ttl};
+use super::{Item, STALE, code_of, expire, has_ended, next_cas, push_number, push_ttl, tally};
 use crate::commands::{CommandError, CommandResult};
 use crate::engine::{Shown, Token, Txn};
 use crate::keyspace::{Key, Marks};
-use crate::memcached::{Operation, StoreMode, instant_of, number};
+use crate::memcached::{Counter, Operation, StoreMode, instant_of, number};
 use crate::record::Change;
 use crate::resp::ReplyBuf;
 use crate::time::UnixMs;
@@ -60,6 +60,7 @@ pub(super) fn store(
         StoreMode::Append | StoreMode::Prepend => extend(txn, key, operation, old, (data, marks))?,
         _ => replace(txn, key, operation, old, (data, marks))?,
     };
+    tally_store(txn, key, operation, stored);
     let (word, cas, len): (&[u8], _, _) = match stored {
         Ok(_) if operation.meta.is_none() => {
             reply.bulk(b"STORED");
@@ -82,6 +83,21 @@ pub(super) fn store(
 
 /// The length of what is stored, or why nothing is.
 type Stored = Result<usize, Unchanged>;
+
+fn tally_store(txn: &Txn<'_>, key: &Key<'_>, operation: &Operation<'_>, stored: Stored) {
+    tally(txn, key, Counter::Sets);
+    if stored.is_ok() {
+        tally(txn, key, Counter::StoredItems);
+    }
+    if operation.compare.is_some() && matches!(operation.mode, StoreMode::Set | StoreMode::Replace) {
+        let counter = match stored {
+            Ok(_) => Counter::CasHits,
+            Err(Unchanged::Exists) => Counter::CasMismatches,
+            Err(Unchanged::NotFound | Unchanged::NotStored) => Counter::CasMisses,
+        };
+        tally(txn, key, counter);
+    }
+}
 
 /// `set`, `add`, `replace` and `cas`.
 fn replace(
@@ -160,8 +176,13 @@ pub(super) fn count(
     let (now, cas) = (txn.now, next_cas(txn, key, operation));
     let mut digits = Vec::with_capacity(20);
     let old = Item::find(txn, key)?;
+    let (hits, misses) = match operation.mode {
+        StoreMode::Decrement => (Counter::DecrHits, Counter::DecrMisses),
+        _ => (Counter::IncrHits, Counter::IncrMisses),
+    };
     let before = match (old, operation.vivify) {
         (None, None) => {
+            tally(txn, key, misses);
             txn.void_tokens(key);
             return Unchanged::NotFound.reply(operation, reply);
         }
@@ -170,6 +191,7 @@ pub(super) fn count(
             // Of the two times the one that is written last counts.
             let exptime = operation.exptime.filter(|_| operation.precedes_touch(b'N')).unwrap_or(vivify);
             put(txn, key, &digits, instant_of(exptime, now), Marks { cas, ..Marks::default() })?;
+            tally(txn, key, Counter::StoredItems);
             instant_of(vivify, now)
         }
         (Some(old), _) if has_other_cas(txn, key, operation, &old) => return Unchanged::Exists.reply(operation, reply),
@@ -187,6 +209,7 @@ pub(super) fn count(
             if let Some(exptime) = operation.exptime {
                 expire(txn, key, old.expires_at, instant_of(exptime, now));
             }
+            tally(txn, key, hits);
             old.expires_at
         }
     };
@@ -229,6 +252,7 @@ pub(super) fn delete(
     reply: &mut ReplyBuf,
 ) -> CommandResult {
     let Some(old) = Item::find(txn, key)? else {
+        tally(txn, key, Counter::DeleteMisses);
         // With the CAS value of the empty item that `N` showed, a client gives up its refill.
         if operation.compare.is_none_or(|cas| txn.cas_of_tokens(key, Shown::EmptyItem) == Some(cas)) {
             txn.void_tokens(key);
@@ -248,6 +272,7 @@ pub(super) fn delete(
     } else {
         txn.apply(key, &Change::Del);
     }
+    tally(txn, key, Counter::DeleteHits);
     match operation.meta {
         None => reply.bulk(b"DELETED"),
         Some(_) if operation.has(b'q') => reply.null(),
@@ -263,9 +288,11 @@ pub(super) fn touch(
     reply: &mut ReplyBuf,
 ) -> CommandResult {
     let Some(old) = Item::find(txn, key)? else {
+        tally(txn, key, Counter::TouchMisses);
         txn.void_tokens(key);
         return Unchanged::NotFound.reply(operation, reply);
     };
+    tally(txn, key, Counter::TouchHits);
     txn.touch(key);
     expire(txn, key, old.expires_at, operation.exptime.and_then(|exptime| instant_of(exptime, txn.now)));
     reply.bulk(b"TOUCHED");

@@ -20,7 +20,7 @@ use crate::state::{config, process};
 type Section = fn(&Call<'_>, &mut Lines);
 
 /// The sections in their order, and whether they are shown when none is named.
-const SECTIONS: [(&str, &str, bool, Section); 13] = [
+const SECTIONS: [(&str, &str, bool, Section); 14] = [
     ("server", "Server", true, server),
     ("clients", "Clients", true, clients),
     ("memory", "Memory", true, memory),
@@ -32,6 +32,7 @@ const SECTIONS: [(&str, &str, bool, Section); 13] = [
     ("commandstats", "Commandstats", false, commandstats),
     ("errorstats", "Errorstats", true, errorstats),
     ("latencystats", "Latencystats", false, latencystats),
+    ("memcached", "Memcached", false, memcached),
     ("cluster", "Cluster", true, cluster),
     ("keyspace", "Keyspace", true, keyspace),
 ];
@@ -45,6 +46,7 @@ const OF_BUCKET: [(&str, &str, bool, Section); 7] = [
     ("replication", "Replication", true, |call, lines| {
         lines.add("role", if call.is_master() { "master" } else { "slave" })
     }),
+    ("memcached", "Memcached", false, memcached),
     ("cluster", "Cluster", true, cluster),
     ("keyspace", "Keyspace", true, keyspace),
 ];
@@ -261,6 +263,12 @@ fn stats(call: &Call<'_>, lines: &mut Lines) {
     lines.add("rerun_reads", totals.rerun);
     lines.add("unanswerable_connections", totals.unanswerable);
     lines.add("protocol_errors", totals.protocol_errors);
+}
+
+fn memcached(call: &Call<'_>, lines: &mut Lines) {
+    for (name, count) in call.shared().engine.memcached_counts(call.session.db) {
+        lines.add(&format!("memcached_{name}"), count);
+    }
 }
 
 fn cpu(_: &Call<'_>, lines: &mut Lines) {

@@ -4,9 +4,10 @@ use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::ops::Range;
 
+use ringmaster_engine::memcached::binary::{Header, Response};
 use ringmaster_engine::memcached::{Line, Operation, Request, Verb};
 
-use super::{Connection, VERSION, key_of, remove};
+use super::{Connection, VERSION, binary, key_of, remove};
 use crate::frontend::adapter::{Closed, Refusal};
 
 /// How many refills one connection remembers.
@@ -31,6 +32,40 @@ pub(super) enum Owed {
         noreply: bool,
         token: Option<Vec<u8>>,
     },
+    /// A binary request about a key, which begins at `start` in the input.
+    Packet {
+        step: usize,
+        start: usize,
+        header: Header,
+    },
+    /// A finished binary response.
+    Bytes(Vec<u8>),
+}
+
+/// How to answer a request that all protocols have.
+#[derive(Clone, Copy)]
+pub(super) enum Dialect {
+    Text,
+    NoReply,
+    Binary(Header),
+}
+
+impl Dialect {
+    pub(super) fn write(self, line: &[u8], response: Response<'_>, output: &mut Vec<u8>) {
+        match self {
+            Self::Text => write_line(line, output),
+            Self::NoReply => {}
+            Self::Binary(header) => header.respond(response, output),
+        }
+    }
+
+    pub(super) fn refuse(self, refusal: Refusal<'_>, output: &mut Vec<u8>) {
+        match self {
+            Self::Text => write_refusal(refusal, output),
+            Self::NoReply => {}
+            Self::Binary(header) => binary::write_refusal(&header, refusal, output),
+        }
+    }
 }
 
 /// The tokens of the refills that this connection has won (`W`) and not stored yet, by key. Some clients store without a CAS value.
@@ -68,27 +103,47 @@ impl Connection {
             Ok(Request::Keyed(operation)) => Some(operation),
             _ => None,
         };
+        let key_at = |start: usize, header: &Header| input.get(start..)?.get(header.key_range());
+        let key_of_set = |owed: &Owed| match owed {
+            Owed::Keyed { line, .. } => {
+                operation_at(line.clone()).filter(Operation::is_plain_set).as_ref().and_then(key_of)
+            }
+            Owed::Packet { start, header, .. } if header.is_plain_set() => key_at(*start, header).map(Cow::Borrowed),
+            _ => None,
+        };
         let mut unstored: Vec<Cow<'_, [u8]>> = Vec::new();
         for owed in owed.drain(..) {
-            if let Owed::Keyed { step, line, .. } = &owed
-                && !unstored.is_empty()
-                && adapter.reply(*step).is_ok()
-                && let Some(key) = operation_at(line.clone()).filter(Operation::is_plain_set).as_ref().and_then(key_of)
+            let reply = match owed {
+                Owed::Value { step } | Owed::Keyed { step, .. } | Owed::Packet { step, .. } => adapter.reply(step),
+                _ => Ok([None; 3]),
+            };
+            if reply.is_err_and(|refusal| refusal.code() == b"OOM") {
+                unstored.extend(key_of_set(&owed));
+            } else if !unstored.is_empty()
+                && reply.is_ok()
+                && let Some(key) = key_of_set(&owed)
             {
                 // The old value is gone, and this one is to stay.
                 unstored.retain(|other| *other != key);
             }
             match owed {
                 Owed::Nothing => {}
+                Owed::Bytes(bytes) => output.extend_from_slice(&bytes),
+                Owed::Packet { start, header, .. } => match reply {
+                    Ok([line, data, _]) => {
+                        header.respond_to_keyed(key_at(start, &header).unwrap_or_default(), line, data, output)
+                    }
+                    Err(refusal) => binary::write_refusal(&header, refusal, output),
+                },
                 Owed::Line(line) => write_line(line.as_bytes(), output),
                 Owed::Version => write_line(format!("VERSION {VERSION}").as_bytes(), output),
-                Owed::Value { step } => match adapter.reply(step) {
+                Owed::Value { .. } => match reply {
                     Ok([line, data, _]) => line.into_iter().chain(data).for_each(|line| write_line(line, output)),
                     Err(refusal) if failure.is_none() => write_refusal(refusal, failure.insert(Vec::new())),
                     Err(_) => {}
                 },
                 Owed::End => output.extend_from_slice(failure.take().as_deref().unwrap_or(b"END\r\n")),
-                Owed::Keyed { step, line, noreply, token } => match adapter.reply(step) {
+                Owed::Keyed { line, noreply, token, .. } => match reply {
                     Ok(_) if noreply => {}
                     Ok([None, ..]) => {
                         let read = operation_at(line).filter(|read| matches!(read.verb, Verb::Get | Verb::Debug));
@@ -112,10 +167,6 @@ impl Connection {
                         {
                             wins.note(key.into_owned(), &token);
                         }
-                        if refusal.code() == b"OOM" {
-                            let set = operation_at(line).filter(Operation::is_plain_set);
-                            unstored.extend(set.as_ref().and_then(key_of));
-                        }
                     }
                 },
             }
@@ -129,13 +180,13 @@ impl Connection {
     }
 }
 
-pub(super) fn write_line(line: &[u8], output: &mut Vec<u8>) {
+fn write_line(line: &[u8], output: &mut Vec<u8>) {
     output.reserve(line.len() + 2);
     output.extend_from_slice(line);
     output.extend_from_slice(b"\r\n");
 }
 
-pub(super) fn write_refusal(refusal: Refusal<'_>, output: &mut Vec<u8>) {
+fn write_refusal(refusal: Refusal<'_>, output: &mut Vec<u8>) {
     let line = match refusal.code() {
         b"NOAUTH" => "CLIENT_ERROR unauthenticated".to_owned(),
         b"WRONGPASS" => "CLIENT_ERROR authentication failure".to_owned(),
@@ -145,12 +196,4 @@ pub(super) fn write_refusal(refusal: Refusal<'_>, output: &mut Vec<u8>) {
         _ => format!("SERVER_ERROR {}", refusal.text()),
     };
     write_line(line.as_bytes(), output);
-}
-
-/// A response of the binary protocol with the status "unknown command": its clients would not understand a line of text.
-pub(super) fn binary_refusal(request: &[u8; 24]) -> Vec<u8> {
-    const TEXT: &[u8] = b"the binary protocol is not supported: use the text or the meta protocol";
-    let &[_, opcode, .., a, b, c, d, _, _, _, _, _, _, _, _] = request;
-    let (status, opaque, cas) = ([0, 0x81], [a, b, c, d], [0; 8]);
-    [&[0x81, opcode, 0, 0, 0, 0][..], &status, &(TEXT.len() as u32).to_be_bytes(), &opaque, &cas, TEXT].concat()
 }

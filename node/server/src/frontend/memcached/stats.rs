@@ -1,79 +1,124 @@
 //! `stats`: what all primaries tell this user in `INFO` and `DBSIZE`, summed up and under memcached's names.
 
-use std::fmt::Display;
+use std::collections::BTreeMap;
+
+use ringmaster_engine::memcached::COUNTER_NAMES;
+use ringmaster_engine::memcached::binary::{Response, Status};
 
 use ringmaster_runtime::env::wall_now_ms;
 
 use super::VERSION;
-use super::replies::{write_line, write_refusal};
-use crate::frontend::adapter::{Adapter, Closed};
+use super::replies::Dialect;
+use crate::frontend::adapter::{Adapter, Closed, Refusal};
 
-/// Each figure, and the fields of `INFO` that it is the sum of.
-const FIGURES: [(&str, &[&str]); 12] = [
+/// Each figure, and the fields of `INFO` that it is the sum of. The first source that all primaries have counts.
+const FIGURES: &[(&str, &[&str])] = &[
     ("curr_connections", &["connected_clients"]),
     ("total_connections", &["total_connections_received"]),
     ("rejected_connections", &["rejected_connections"]),
-    ("cmd_get", &["keyspace_hits", "keyspace_misses"]),
-    ("get_hits", &["keyspace_hits"]),
-    ("get_misses", &["keyspace_misses"]),
     ("bytes_read", &["total_net_input_bytes"]),
     ("bytes_written", &["total_net_output_bytes"]),
     ("limit_maxbytes", &["maxmemory"]),
     ("bytes", &["used_memory"]),
     ("evictions", &["evicted_keys"]),
     ("reclaimed", &["expired_keys"]),
+    ("cmd_touch", &["memcached_touch_hits", "memcached_touch_misses"]),
+    ("cmd_get", &["memcached_get_hits", "memcached_get_misses"]),
+    ("get_hits", &["memcached_get_hits"]),
+    ("get_misses", &["memcached_get_misses"]),
+    // During an upgrade, older primaries have only these.
+    ("cmd_get", &["keyspace_hits", "keyspace_misses"]),
+    ("get_hits", &["keyspace_hits"]),
+    ("get_misses", &["keyspace_misses"]),
 ];
 
-pub(super) async fn write(adapter: &mut Adapter, kind: Option<&[u8]>, output: &mut Vec<u8>) -> Result<(), Closed> {
-    match kind {
-        None => return general(adapter, output).await,
-        Some(b"settings") => {
-            let limits = adapter.thread.limits();
-            stat("maxconns", limits.connections_max, output);
-            stat("item_size_max", limits.argument_bytes_max, output);
-            stat("cas_enabled", "yes", output);
-            stat("binding_protocol", "ascii", output);
-            write_line(b"END", output);
+type Figures = Vec<(&'static str, String)>;
+
+pub(super) async fn write(
+    adapter: &mut Adapter,
+    dialect: Dialect,
+    kind: &[u8],
+    output: &mut Vec<u8>,
+) -> Result<(), Closed> {
+    let figures = match kind {
+        b"" => general(adapter).await?,
+        b"settings" => Ok(settings(adapter)),
+        // There are no slab classes.
+        b"items" | b"slabs" | b"sizes" => Ok(Vec::new()),
+        _ => {
+            dialect.write(b"ERROR", Status::NotFound.into(), output);
+            return Ok(());
         }
-        // There are no slabs.
-        Some(b"items" | b"slabs" | b"sizes") => write_line(b"END", output),
-        Some(_) => write_line(b"ERROR", output),
+    };
+    match figures {
+        Ok(figures) => {
+            for (name, value) in figures {
+                let response = Response { key: name.as_bytes(), ..Status::Success.saying(value.as_bytes()) };
+                dialect.write(format!("STAT {name} {value}").as_bytes(), response, output);
+            }
+            dialect.write(b"END", Status::Success.into(), output);
+        }
+        Err(refusal) => dialect.refuse(refusal, output),
     }
     Ok(())
 }
 
-async fn general(adapter: &mut Adapter, output: &mut Vec<u8>) -> Result<(), Closed> {
+fn settings(adapter: &Adapter) -> Figures {
+    let limits = adapter.thread.limits();
+    vec![
+        ("maxconns", limits.connections_max.to_string()),
+        ("item_size_max", limits.argument_bytes_max.to_string()),
+        ("cas_enabled", "yes".to_owned()),
+        ("binding_protocol", "auto-negotiate".to_owned()),
+    ]
+}
+
+async fn general(adapter: &mut Adapter) -> Result<Result<Figures, Refusal<'_>>, Closed> {
     adapter.clear();
     let sizes = adapter.add_for_all_shards(&[b"DBSIZE"]);
-    let infos = adapter.add_for_all_shards(&[b"INFO", b"clients", b"memory", b"stats"]);
+    let infos = adapter.add_for_all_shards(&[b"INFO", b"clients", b"memory", b"stats", b"cpu", b"memcached"]);
     adapter.settle().await?;
+    let adapter = &*adapter;
     let mut refusals = sizes.clone().chain(infos.clone()).filter_map(|step| adapter.reply(step).err());
     // What the user may not see is left out. A sum that lacks a shard would be wrong.
     if let Some(refusal) = refusals.find(|refusal| refusal.code() != b"NOPERM") {
-        write_refusal(refusal, output);
-        return Ok(());
+        return Ok(Err(refusal));
     }
-    let text = |step| adapter.reply(step).ok().and_then(|[text, ..]| std::str::from_utf8(text?).ok());
-    stat("pid", std::process::id(), output);
-    stat("uptime", adapter.thread.shared.uptime_ms() / 1_000, output);
-    stat("time", wall_now_ms() / 1_000, output);
-    stat("version", VERSION, output);
-    stat("pointer_size", usize::BITS, output);
-    stat("threads", adapter.thread.config.threads, output);
-    let mut sum = |name, numbers: &mut dyn Iterator<Item = &str>| {
-        if let Some(sum) = numbers.filter_map(|number| number.parse().ok()).reduce(u64::saturating_add) {
-            stat(name, sum, output);
-        }
-    };
-    sum("curr_items", &mut sizes.filter_map(text));
-    for (name, fields) in FIGURES {
-        let lines = infos.clone().filter_map(text).flat_map(str::lines).filter_map(|line| line.split_once(':'));
-        sum(name, &mut lines.filter(|(field, _)| fields.contains(field)).map(|(_, number)| number));
-    }
-    write_line(b"END", output);
-    Ok(())
+    let text =
+        |step| adapter.reply(step).ok().and_then(|[text, ..]| std::str::from_utf8(text?).ok()).unwrap_or_default();
+    let mut figures = vec![
+        ("pid", std::process::id().to_string()),
+        ("uptime", (adapter.thread.shared.uptime_ms() / 1_000).to_string()),
+        ("time", (wall_now_ms() / 1_000).to_string()),
+        ("version", VERSION.to_owned()),
+        ("pointer_size", usize::BITS.to_string()),
+        ("threads", adapter.thread.config.threads.to_string()),
+    ];
+    let items: Option<u64> = sizes.map(|step| text(step).parse::<u64>().ok()).sum();
+    figures.extend(items.map(|items| ("curr_items", items.to_string())));
+    figures.extend(merge(infos.map(text), adapter.session.db.slot().is_some()));
+    Ok(Ok(figures))
 }
 
-fn stat(name: &str, value: impl Display, output: &mut Vec<u8>) {
-    write_line(format!("STAT {name} {value}").as_bytes(), output);
+/// The figures that follow from each primary's `INFO`.
+fn merge<'a>(infos: impl Iterator<Item = &'a str>, is_on_one_shard: bool) -> BTreeMap<&'static str, String> {
+    let infos: Vec<BTreeMap<_, _>> =
+        infos.map(|info| info.lines().filter_map(|line| line.split_once(':')).collect()).collect();
+    let mut figures = BTreeMap::new();
+    let mut add = |name: &'static str, fields: &[&str]| {
+        // Each flush reaches all shards, and each shard reports the whole limit of a bucket that is on one.
+        let is_repeated = name == "cmd_flush" || name == "limit_maxbytes" && is_on_one_shard;
+        let combine = if is_repeated { u64::max } else { u64::saturating_add };
+        let mut values = infos.iter().flat_map(|info| fields.iter().map(|field| info.get(*field)));
+        if let Some(total) = values.try_fold(0, |total, value| Some(combine(total, value?.parse().ok()?))) {
+            figures.entry(name).or_insert(total.to_string());
+        }
+    };
+    FIGURES.iter().for_each(|(name, fields)| add(name, fields));
+    COUNTER_NAMES.iter().for_each(|name| add(name, &[&format!("memcached_{name}")]));
+    for (name, field) in [("rusage_user", "used_cpu_user"), ("rusage_system", "used_cpu_sys")] {
+        let seconds: Option<f64> = infos.iter().map(|info| info.get(field)?.parse::<f64>().ok()).sum();
+        figures.extend(seconds.map(|seconds| (name, format!("{seconds:.6}"))));
+    }
+    figures
 }

@@ -56,7 +56,7 @@ fn timeout_of(args: &[&[u8]]) -> Option<(usize, Unit)> {
                 let len = match args.get(at)?.to_ascii_lowercase().as_slice() {
                     b"block" => return Some((at.saturating_add(1), Unit::Milliseconds)),
                     b"noack" => 1,
-                    b"count" => 2,
+                    b"count" | b"claim" => 2,
                     b"group" => 3,
                     _ => return None,
                 };
@@ -90,8 +90,8 @@ mod tests {
             ("BZMPOP 2 1 a MIN", Some("BZMPOP 0.500 1 a MIN")),
             ("XREAD COUNT 5 BLOCK 2000 STREAMS block 0", Some("XREAD COUNT 5 BLOCK 500 STREAMS block 0")),
             (
-                "XREADGROUP GROUP block block NOACK BLOCK 2000 STREAMS s >",
-                Some("XREADGROUP GROUP block block NOACK BLOCK 500 STREAMS s >"),
+                "XREADGROUP GROUP block block CLAIM 9 NOACK BLOCK 2000 STREAMS s >",
+                Some("XREADGROUP GROUP block block CLAIM 9 NOACK BLOCK 500 STREAMS s >"),
             ),
             ("XREAD STREAMS block 5", None),
             ("GETEX wait FILL 9 WAIT 2 BELOW 5", Some("GETEX wait FILL 9 WAIT 0.500 BELOW 5")),

@@ -1,0 +1,74 @@
+//! The requests of a client that speaks the binary protocol. Their syntax is in `ringmaster_engine::memcached::binary`.
+
+use ringmaster_engine::memcached::binary::{Header, Packet, Request, Status};
+
+use super::ahead::KeysAhead;
+use super::replies::{Dialect, Owed};
+use super::{AfterBatch, Connection, Refusal, VERSION, remove};
+
+impl Connection {
+    /// Takes the packet that begins at `start` in the input. Returns what follows the batch, if the packet ends it.
+    pub(super) fn take_packet(
+        &mut self,
+        (start, packet): (usize, Packet<'_>),
+        is_authenticated: bool,
+        ahead: &mut KeysAhead<'_>,
+    ) -> Option<AfterBatch> {
+        let Packet { header, key, .. } = packet;
+        let dialect = Dialect::Binary(header);
+        let (mut next, mut bytes) = (None, Vec::new());
+        let response = match packet.request() {
+            _ if !is_authenticated && header.needs_authentication() => Status::AuthFailure.into(),
+            Request::Keyed { command, line, data } => {
+                let (located, command, line) = (ahead.locate(key), command.as_bytes(), line.as_bytes());
+                let step = match data {
+                    Some(data) => self.adapter.add_for_key(located, &[command, key, line, data]),
+                    None => self.adapter.add_for_key(located, &[command, key, line]),
+                };
+                self.owed.push(Owed::Packet { step, start, header });
+                return None;
+            }
+            Request::LogIn { user, password } => {
+                return Some(AfterBatch::LogIn(dialect, user.to_vec(), password.to_vec()));
+            }
+            Request::FlushAll => return Some(AfterBatch::FlushAll(dialect)),
+            Request::Stats => return Some(AfterBatch::Stats(dialect, key.to_vec())),
+            Request::Answered(response) => response,
+            Request::Version => Status::Success.saying(VERSION.as_bytes()),
+            Request::TooLarge => {
+                if header.is_plain_set() {
+                    remove(&mut self.adapter, key);
+                }
+                Status::TooLarge.into()
+            }
+            Request::Quit => {
+                next = Some(AfterBatch::Quit);
+                Status::Success.into()
+            }
+        };
+        header.respond(response, &mut bytes);
+        self.owed.push(Owed::Bytes(bytes));
+        next
+    }
+}
+
+pub(super) fn write_refusal(header: &Header, refusal: Refusal<'_>, output: &mut Vec<u8>) {
+    let text = refusal.text();
+    let response = match refusal.code() {
+        b"NOAUTH" | b"WRONGPASS" => Status::AuthFailure.into(),
+        b"NOPERM" => Status::AuthFailure.saying(text.as_bytes()),
+        b"OOM" => Status::OutOfMemory.into(),
+        b"CLIENT_ERROR" => Status::NotNumeric.into(),
+        b"WRONGTYPE" => Status::InvalidArguments.saying(text.as_bytes()),
+        b"TRYAGAIN" => Status::TemporaryFailure.saying(text.as_bytes()),
+        _ => Status::InternalError.saying(text.as_bytes()),
+    };
+    header.respond(response, output);
+}
+
+/// The last bytes for a client that sent an invalid header.
+pub(super) fn malformed(header: &Header) -> Vec<u8> {
+    let mut bytes = Vec::new();
+    header.respond(Status::InvalidArguments.into(), &mut bytes);
+    bytes
+}
