@@ -4,7 +4,7 @@ use std::net::TcpStream;
 use std::sync::Arc;
 
 use ringmaster_node::serve::ProtocolPort;
-use ringmaster_ring::{Bucket, BucketsChange, Command, Ring, ShardId};
+use ringmaster_ring::{Bucket, BucketPlacement, BucketsChange, Command, Ring, ShardId};
 
 use super::forwarding::until;
 use super::harness::Client;
@@ -126,4 +126,28 @@ fn beyond_its_rate_a_bucket_s_pipelines_wait_and_keep_their_order() {
     let large = format!("set b 0 0 {} noreply|{}", 600 << 10, "x".repeat(600 << 10));
     assert_eq!(client.ask(&format!("{large}|set b 0 0 1|y")), "STORED");
     assert_eq!([client.ask("mg b v"), client.ask(&large), client.ask("mg b v")], ["VA 1|y", "", "EN"]);
+}
+
+#[test]
+fn every_protocol_finds_the_keys_of_a_bucket_on_one_shard_through_any_member() {
+    let cluster = Cluster::new("one-shard-ports", Shape { members: 1, copies: 1, is_patient: true, ..SHAPE });
+    let buckets = [("shop".to_owned(), Bucket { placement: BucketPlacement::OneShard, ..bucket(16) })];
+    cluster.insist(
+        "the ring has the bucket",
+        |ring| !ring.buckets.is_empty(),
+        |ring| Command::Buckets(BucketsChange { if_version: ring.buckets.version, buckets: buckets.clone().into() }),
+    );
+    for member in &cluster.members {
+        until("the member knows it", || Client::connect(member.port()).ask(&format!("AUTH shop {PASSWORD}")) == "OK");
+        member.shared().acl().set_passwords(["other"]);
+    }
+    for serving in [0, 1].map(|shard| cluster.primary_of(ShardId(shard)).serving()) {
+        let mut web = Http::connect(serving.http_api_port().unwrap());
+        let mut client = Memcached::connect(serving.memcached_port().unwrap());
+        assert_eq!(client.ask(&format!("set x 0 0 16|shop {PASSWORD}|set b 0 0 1|2")), "STORED|STORED");
+        assert_eq!(web.ask(&format!("PUT /keys/a{SHOP}"), "1"), "204");
+        assert_eq!(client.ask("get a b"), "VALUE a 0 1|1|VALUE b 0 1|2|END");
+        assert_eq!([0, 1].map(|shard| cluster.primary_of(ShardId(shard)).engine.key_count()), [2, 0]);
+        assert_eq!(client.ask("flush_all|get a b"), "OK|END");
+    }
 }
