@@ -23,6 +23,7 @@ mod one_server;
 mod outside;
 mod places;
 mod proxied_scripts;
+mod proxy_rules;
 mod pubsub;
 mod refills;
 mod scripts;

@@ -51,9 +51,10 @@ pub use resp::{
 };
 pub use slots::{ServedSlots, SlotState, SlotStates};
 pub use table::{
-    ACL_CATEGORIES, Arity, Channels, CommandSpec, Flags, Group, Handler, KeyUse, Keys, KeysError, SessionCommand,
-    SubcommandError, commands, commands_of_category, is_command_of_valkey, lookup, write_command, write_command_count,
-    write_command_docs, write_command_getkeys, write_command_getkeysandflags, write_command_info, write_command_list,
+    ACL_CATEGORIES, Arity, Channels, CommandSpec, Flags, Group, Handler, KeyUse, Keys, KeysError, Merge, Routing,
+    SessionCommand, SubcommandError, commands, commands_of_category, is_command_of_valkey, lookup, write_command,
+    write_command_count, write_command_docs, write_command_getkeys, write_command_getkeysandflags, write_command_info,
+    write_command_list,
 };
 pub use time::UnixMs;
 pub use walk::{BegunChunk, Cursor, WalkError, Walked};

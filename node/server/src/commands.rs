@@ -2,6 +2,7 @@
 
 pub(crate) mod blocked;
 pub(crate) mod counting;
+pub(crate) mod detours;
 pub(crate) mod dispatch;
 pub(crate) mod pending;
 pub(crate) mod proxying;

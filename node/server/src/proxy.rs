@@ -2,8 +2,10 @@
 
 pub(crate) mod agreed;
 pub(crate) mod exchange;
-pub(crate) mod info;
+mod info;
 pub(crate) mod introduction;
+pub(crate) mod merge;
 pub(crate) mod pinned;
 pub(crate) mod pool;
+pub(crate) mod split;
 pub(crate) mod upstream;

@@ -1,10 +1,13 @@
 //! Where a request is executed. This layer decides, and touches no socket.
 
+mod decision;
 pub(crate) mod redirect_loop;
 pub(crate) mod scope;
 
 use ringmaster_engine::{CommandSpec, Keys};
 use ringmaster_ring::{Database, Slot};
+
+pub(crate) use decision::{Entry, Route, route};
 
 use crate::state::thread::Thread;
 use crate::state::topology::Topology;
@@ -33,3 +36,5 @@ pub(crate) fn slot_of(
     let slot = db.slot_of(first);
     if keys.all(|key| db.slot_of(key) == slot) { Ok(Some(slot)) } else { Err(CrossSlot) }
 }
+
+pub(crate) const CROSS_SLOT: &str = "CROSSSLOT Keys in request don't hash to the same slot";

@@ -25,7 +25,7 @@ impl Pair {
         Self::with(|_| {})
     }
 
-    pub fn with(change: fn(&mut ServeConfig)) -> Self {
+    pub fn with(change: impl Fn(&mut ServeConfig) + Copy) -> Self {
         let configure = |config: &mut ServeConfig| {
             config.cluster_mode = false;
             change(config);
@@ -87,7 +87,7 @@ impl Pair {
     }
 }
 
-pub fn until(what: &str, holds: impl Fn() -> bool) {
+pub fn until(what: &str, mut holds: impl FnMut() -> bool) {
     let began = Instant::now();
     while !holds() {
         assert!(began.elapsed() < PATIENCE, "{what}");
@@ -397,6 +397,31 @@ fn a_retired_member_lets_go_of_a_client_of_the_outside_port_that_it_has_just_ans
     let mut client = Client::connect(pair.first.handle.as_ref().unwrap().outside_port().unwrap());
     assert_eq!(client.ask("INCR b"), "1");
     client.expect_end();
+}
+
+#[test]
+fn a_busy_client_of_redis_py_gets_the_end_of_its_connection_with_a_reply() {
+    for cluster_mode in [false, true] {
+        let mut pair =
+            Pair::with(|config| (config.cluster_mode, config.outside_port) = (cluster_mode, OutsidePort::At(0)));
+        for node in [&pair.first, &pair.second] {
+            node.shared.trust(ringmaster_node::peer::Secrets::parse("secret").unwrap());
+        }
+        pair.publish_ring(|ring| ring.feature_level = FeatureLevel::SUPPORTED);
+        pair.hand_over();
+        let mut client = Client::connect(pair.first.handle.as_ref().unwrap().outside_port().unwrap());
+        assert_eq!(client.ask("CLIENT SETINFO LIB-NAME redis-py"), "OK");
+        pair.retire_first(2);
+        // Like redis-py, it checks the socket and then sends. A request that meets a closed connection panics.
+        for count in 1.. {
+            assert_eq!(client.ask("INCR b"), count.to_string());
+            client.stream.set_nonblocking(true).unwrap();
+            if client.stream.peek(&mut [0]).is_ok() {
+                break;
+            }
+            client.stream.set_nonblocking(false).unwrap();
+        }
+    }
 }
 
 #[test]

@@ -16,7 +16,7 @@ use crate::support::cluster::{Cluster, SHAPE, Shape, owns};
 /// Keys of three shards, in this order.
 const KEYS: [&str; 3] = ["b", "c", "a"];
 
-fn cluster(test: &'static str) -> Cluster {
+pub fn cluster(test: &'static str) -> Cluster {
     let cluster = Cluster::new(test, Shape { shards: 3, ..SHAPE });
     let shards = SlotRange::split(3);
     for (key, range) in KEYS.iter().zip(shards) {
@@ -25,7 +25,7 @@ fn cluster(test: &'static str) -> Cluster {
     cluster
 }
 
-fn clients(cluster: &Cluster) -> Vec<Client> {
+pub fn clients(cluster: &Cluster) -> Vec<Client> {
     cluster.members.iter().map(|member| Client::connect(member.outside_port())).collect()
 }
 
@@ -207,7 +207,6 @@ fn who_waits_or_listens_holds_nobody_up() {
         assert_eq!(client.ask("WAIT 1 0"), "1");
     }
     assert!(client.ask("SSUBSCRIBE news").starts_with("-ERR channels of shards"));
-    assert!(client.ask("CLIENT TRACKING ON").starts_with("-ERR changes of keys"));
 }
 
 /// A script at the key `b` that does not end, and a key of the same shard that it does not hold up.

@@ -6,6 +6,7 @@
 mod acl;
 mod key_flags;
 mod reply;
+mod routing;
 mod rows;
 mod subcommands;
 
@@ -20,6 +21,7 @@ pub use reply::{
     write_command, write_command_count, write_command_docs, write_command_getkeys, write_command_getkeysandflags,
     write_command_info, write_command_list,
 };
+pub use routing::{Merge, Routing};
 pub use subcommands::SubcommandError;
 
 /// All that is known about one command.

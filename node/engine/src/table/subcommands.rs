@@ -38,7 +38,7 @@ pub(super) const CONTAINERS: &[(&str, Subcommands)] = &[
         &[
             exactly("caching", 3),
             at_least("capa", 3),
-            // Between members: see `serve/forward` of the node.
+            // Between members: see the server's `proxy`.
             at_least("forwarded", 2),
             exactly("getname", 2),
             exactly("getredir", 2),

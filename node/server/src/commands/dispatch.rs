@@ -17,7 +17,8 @@ use ringmaster_runtime::env::{boot_now, wall_now_ms};
 
 use super::blocked;
 use super::counting::{Dispatched, count_error, count_refusal};
-use super::proxying::{detour_without_keys, execute_outside, makes_detour};
+use super::detours::{detour_without_keys, makes_detour};
+use super::proxying::proxy;
 use super::rate_limit;
 use super::session::{
     Again, Call, RequestOutcome, Session, is_between_members, is_immediate, keep, scan_of_all, unknown_command,
@@ -25,7 +26,9 @@ use super::session::{
 use crate::proxy::upstream::DONE;
 use crate::proxy::upstream::MOVED_ON;
 use crate::routing::redirect_loop::leads_back;
-use crate::routing::scope::{belongs_elsewhere, is_confirmed_by_messages};
+use crate::routing::scope::is_confirmed_by_messages;
+use crate::routing::scope::{is_for_primary, listeners_follow};
+use crate::routing::{CROSS_SLOT, Entry, Route, route};
 use crate::routing::{CrossSlot, is_primary, slot_of};
 use crate::state::acl::{Acl, CommandId};
 use crate::state::command_log::{Measure, Origin};
@@ -38,7 +41,6 @@ use crate::state::topology::Owner;
 use crate::state::{Shared, buckets, gate_access, tracking};
 
 pub(crate) const NEEDS_AUTH: &str = "NOAUTH Authentication required.";
-pub(crate) const CROSS_SLOT: &str = "CROSSSLOT Keys in request don't hash to the same slot";
 const TOO_FEW_COPIES: &str = "NOREPLICAS Not enough good replicas to write.";
 const DISK_IS_STOPPED: &str =
     "MISCONF The disk takes no writes, and storage.sync is always: see the status of the cluster.";
@@ -143,10 +145,10 @@ pub(crate) fn request(
             session.note_reads(thread, (spec, args), reply.protocol(), false);
         }
     }
-    let by_others = if session.at_proxy_port { execute_outside(thread, session, (spec, args), reply) } else { None };
+    let by_others = if session.at_proxy_port { proxy(thread, session, (spec, args), moment, reply) } else { None };
     let outcome = match (by_others, spec.handler) {
         (Some(outcome), _) => outcome,
-        (None, Handler::Session(command)) if belongs_elsewhere(thread, command, args) => {
+        (None, Handler::Session(_)) if belongs_to_primary(thread, session, spec, args) => {
             elsewhere(thread, session, None, Access::Write, reply)
         }
         (None, Handler::Session(command)) => {
@@ -184,7 +186,9 @@ pub(crate) fn request(
         }
     }
     let replied = reply.as_bytes().get(mark..).unwrap_or_default();
-    if thread.shared.command_logs.may_be_long(session.request_bytes.max(replied.len())) {
+    if thread.shared.command_logs.may_be_long(session.request_bytes.max(replied.len()))
+        && !matches!(outcome, RequestOutcome::Asked(_) | RequestOutcome::Forward(_))
+    {
         note_length(thread, session, (spec, args), replied.len(), moment);
     }
     let took = took.filter(|_| timed_from.is_some());
@@ -193,6 +197,12 @@ pub(crate) fn request(
         show_monitors(thread, session, (spec, args));
     }
     outcome
+}
+
+/// With cluster mode off: whether a replica has to forward a command that the gate does not decide about.
+fn belongs_to_primary(thread: &Thread, session: &Session, spec: &CommandSpec, args: &[&[u8]]) -> bool {
+    let entry = || Entry::Standalone { forwards_listeners: listeners_follow(thread) };
+    is_for_primary(thread) && route(entry(), session.db, spec, args) != Route::Local
 }
 
 /// Refuses a request that no member would execute. If the client has begun a transaction, the transaction is discarded.
@@ -264,6 +274,9 @@ fn origin(session: &Session, moment: Moment) -> Origin {
 
 #[cold]
 fn show_monitors(thread: &Thread, session: &Session, (spec, args): (&CommandSpec, &[&[u8]])) {
+    if is_between_members(spec, args) {
+        return;
+    }
     let from = session.client.addr.to_string();
     thread.shared.monitors.show(spec, args, (session.db, &from), thread.limits().messages.hard_bytes());
 }

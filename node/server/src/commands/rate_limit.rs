@@ -22,9 +22,11 @@ pub(crate) fn wait_ms(shared: &Shared, session: &mut Session, spec: &CommandSpec
     Some(wait_ns.div_ceil(NS_PER_MS))
 }
 
-/// Members open ways to each other with the first kind of request. The second is counted by the member that executes it.
+/// Requests that set up a connection are free. A proxied request counts at the member that executes it.
 fn is_free(session: &Session, spec: &CommandSpec) -> bool {
     match spec.handler {
+        Handler::Session(SessionCommand::Exec | SessionCommand::Multi) => session.at_proxy_port,
+        Handler::Session(_) if spec.flags.has(Flags::SCRIPT) => session.at_proxy_port,
         Handler::Session(command) => spec.flags.has(Flags::NO_AUTH) || command == SessionCommand::Client,
         Handler::Data(_) => session.at_proxy_port && spec.is_about_data(),
     }

@@ -239,7 +239,7 @@ impl Session {
         self.monitoring.is_some() || self.is_subscribed()
     }
 
-    fn set_db(&mut self, db: Database) {
+    pub(super) fn set_db(&mut self, db: Database) {
         self.db = db;
         // To its clients a bucket is database 0.
         self.client.shown.db.store(db.number(), Ordering::Relaxed);
@@ -300,6 +300,11 @@ impl Session {
         if !self.touches {
             agreed.note(&[b"CLIENT", b"NO-TOUCH", b"ON"]);
         }
+        let begun = self.transaction.as_ref().map(|transaction| transaction.as_requests()).unwrap_or_default();
+        if self.at_proxy_port {
+            // This member goes on serving its subscriptions and its tracking.
+            return Some(Carried { agreed, mode: self.reply_mode, begun, subscriptions: None });
+        }
         if let Some(tracked) = &self.tracked {
             agreed.track(tracked.as_requests()?);
         }
@@ -307,7 +312,6 @@ impl Session {
             let names = self.subscriptions.iter().flat_map(|subscriptions| subscriptions.names(kind));
             names.for_each(|name| agreed.subscribe(kind, &name));
         }
-        let begun = self.transaction.as_ref().map(|transaction| transaction.as_requests()).unwrap_or_default();
         Some(Carried { agreed, mode: self.reply_mode, begun, subscriptions: self.subscriptions.take() })
     }
 

@@ -21,9 +21,10 @@ use ringmaster_replica::{Answer, Mono, Ticket, TicketKind};
 use ringmaster_ring::{Feature, Holder, RingEpoch, Seq, ShardId, Slot};
 
 use crate::commands::dispatch::{self, Moment};
-use crate::commands::proxying::{part, terms_of};
+use crate::commands::proxying::terms_of;
 use crate::commands::session::{RequestOutcome, Session};
-use crate::proxy::exchange::{Caller, Exchange, Join, Progress, SHARD_GONE, slot_of_shard};
+use crate::proxy::exchange::{Caller, Exchange, Part, Progress, SHARD_GONE, Target, slot_of_shard};
+use crate::proxy::merge::Join;
 use crate::proxy::pool::Pool;
 use crate::proxy::upstream::RETRY;
 use crate::state::registry::{Client, Holdings};
@@ -362,9 +363,9 @@ impl Adapter {
         if let Some(spec) = args.first().and_then(|name| lookup(name)) {
             self.session.client.note_command(spec, shared.ms_of(moment.now));
         }
-        let terms = terms_of(&mut self.session, Protocol::Resp2);
+        let terms = terms_of(&mut self.session, Protocol::Resp2, false);
         // The exchange repeats nothing by itself: this member may be the next primary.
-        let exchange = Exchange::new(&self.caller, &terms, vec![part(slot, args, false)], Join::First);
+        let exchange = Exchange::new(&self.caller, &terms, vec![Part::new(Target::Slot(slot), args, false)], Join::ONE);
         Pool::of_thread().send(&self.thread, Some(topology), &exchange);
         State::Asked { exchange, to: primary }
     }
@@ -469,7 +470,7 @@ impl Adapter {
                         Some(State::Due)
                     }
                     Progress::Lost => Some(self.fail(UNKNOWN)),
-                    Progress::UnderWay => (!exchange.take_unsent().is_empty()).then_some(State::Due),
+                    Progress::UnderWay => exchange.take_unsent().next().map(|_| State::Due),
                 },
             };
             if let Some(next) = next {

@@ -37,7 +37,7 @@ use crate::routing::scope::listeners_follow;
 use crate::state::flush::{Flush, Flushing};
 use crate::state::limits::OutputLimit;
 use crate::state::registry::{Client, Holdings, Registration};
-use crate::state::retirement::{kept_now, pause_left};
+use crate::state::retirement::{ends_with_reply, kept_now, pause_left};
 use crate::state::thread::Thread;
 use crate::state::wake::Waiter;
 use socket::Event;
@@ -284,7 +284,18 @@ impl Connection {
     /// Whether the client of a retired member's proxy port is to connect to another member now. If it is to do that later, the connection looks again then.
     fn look_for_farewell(&mut self) -> Farewell {
         let is_idle = matches!(self.front, Front::Free) && !self.session.is_queueing() && self.input.unparsed() == 0;
-        if !self.session.at_proxy_port || !is_idle || !self.replies.are_done() {
+        if !self.session.at_proxy_port || !is_idle {
+            return Farewell::None;
+        }
+        if !self.replies.are_done() {
+            let Self { thread, session, input, replies, .. } = self;
+            let is_last_reply = replies.held() == 0 && !session.listens() && session.detoured.watched().is_none();
+            if is_last_reply
+                && ends_with_reply(thread, input, || session.client.names.lock().lib_name.clone().into_bytes())
+            {
+                self.stream.cork();
+                self.ending = true;
+            }
             return Farewell::None;
         }
         match kept_now(&self.thread, self.client()) {
@@ -570,7 +581,10 @@ impl Connection {
                 return false;
             }
             RequestOutcome::Blocked(None) => {}
-            RequestOutcome::Asked(exchange) => replies.hold_for_exchange(exchange, silent),
+            RequestOutcome::Asked(exchange) => {
+                self.ending |= session.shares.is_last;
+                replies.hold_for_exchange(exchange, silent);
+            }
             RequestOutcome::Replied | RequestOutcome::Last if silent => replies.buf().truncate(mark),
             RequestOutcome::Gated { ticket, after, .. } if silent => {
                 replies.buf().truncate(mark);

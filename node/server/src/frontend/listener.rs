@@ -89,6 +89,9 @@ pub fn start(config: ServeConfig, shared: Arc<Shared>) -> Result<ServeHandle, Se
     shared.scripts.configure(config.busy_reply_threshold_ms, config.script_memory_bytes_max);
     shared.tracking.keys_max.store(config.limits.tracked_keys_max(), std::sync::atomic::Ordering::Relaxed);
     shared.limit_clients(|limits| *limits = config.limits);
+    if config.cluster_mode {
+        shared.registry.number_as(shared.holder.member);
+    }
     let count = config.threads.max(1);
     let config = Arc::new(config);
     let (stop, stopped) = watch::channel(false);

@@ -36,13 +36,18 @@ impl Frames {
         self.string_bytes > 0
     }
 
+    /// How many bytes the present string still lacks.
+    pub(crate) fn text_bytes_due(&self) -> usize {
+        usize::try_from(self.string_bytes).unwrap_or(usize::MAX)
+    }
+
     /// The piece with which these bytes begin; none if more of them must come first.
     ///
     /// # Errors
     /// They are not RESP.
     pub fn next(&mut self, bytes: &[u8]) -> Result<Option<Piece>, NoReply> {
         if self.string_bytes > 0 {
-            let len = usize::try_from(self.string_bytes).unwrap_or(usize::MAX).min(bytes.len());
+            let len = self.text_bytes_due().min(bytes.len());
             if len == 0 {
                 return Ok(None);
             }
@@ -78,8 +83,7 @@ impl Frames {
 
 /// The number on a line; none for a null.
 fn length(line: &[u8]) -> Result<Option<u64>, NoReply> {
-    let text = line.strip_suffix(b"\r").and_then(|line| std::str::from_utf8(line).ok()).ok_or(NoReply)?;
-    let number: i64 = text.parse().map_err(|_| NoReply)?;
+    let number = line.strip_suffix(b"\r").and_then(ringmaster_engine::parse_int).ok_or(NoReply)?;
     Ok(u64::try_from(number).ok())
 }
 

@@ -34,6 +34,8 @@ pub(crate) struct Input {
     /// The offset in the stream at which `buf` begins.
     base: u64,
     read_bytes: usize,
+    /// How many bytes have arrived since [`Self::take_arrived_bytes`].
+    arrived_bytes: usize,
     /// Complete requests that were parsed, the present one first, and the sum of their lengths in bytes.
     ahead: VecDeque<Ahead>,
     ahead_bytes: usize,
@@ -77,6 +79,7 @@ impl Input {
             at: 0,
             base: 0,
             read_bytes: READ_BYTES_MIN,
+            arrived_bytes: 0,
             ahead: VecDeque::new(),
             ahead_bytes: 0,
             ranges: Vec::new(),
@@ -316,11 +319,16 @@ impl Input {
 
     /// Notes that `count` bytes were read into the room.
     pub(crate) fn note_read(&mut self, count: usize) {
+        self.arrived_bytes = self.arrived_bytes.saturating_add(count);
         if count >= self.read_bytes {
             self.read_bytes = self.read_bytes.saturating_mul(2).min(READ_BYTES_MAX);
         } else if count < self.read_bytes / 8 {
             self.read_bytes = (self.read_bytes / 2).max(READ_BYTES_MIN);
         }
+    }
+
+    pub(crate) fn take_arrived_bytes(&mut self) -> usize {
+        std::mem::take(&mut self.arrived_bytes)
     }
 }
 

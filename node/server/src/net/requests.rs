@@ -1,5 +1,8 @@
 //! Requests as a client sends them, and how many replies there are to them.
 
+/// Enough for the header and the line ends of an argument.
+const FRAME_BYTES: usize = 16;
+
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Requests {
     wire: Vec<u8>,
@@ -14,12 +17,19 @@ impl Requests {
 
     /// One that gets no reply.
     pub(crate) fn add_unanswered(&mut self, args: &[&[u8]]) {
-        self.wire.extend_from_slice(format!("*{}\r\n", args.len()).as_bytes());
+        self.wire.reserve(args.iter().map(|arg| arg.len() + FRAME_BYTES).sum::<usize>() + FRAME_BYTES);
+        self.add_header(b'*', args.len());
         for arg in args {
-            self.wire.extend_from_slice(format!("${}\r\n", arg.len()).as_bytes());
+            self.add_header(b'$', arg.len());
             self.wire.extend_from_slice(arg);
             self.wire.extend_from_slice(b"\r\n");
         }
+    }
+
+    fn add_header(&mut self, kind: u8, count: usize) {
+        self.wire.push(kind);
+        self.wire.extend_from_slice(itoa::Buffer::new().format(count).as_bytes());
+        self.wire.extend_from_slice(b"\r\n");
     }
 
     /// Adds what they do not repeat: some clients authenticate again and again.
@@ -33,10 +43,6 @@ impl Requests {
 
     pub(crate) fn wire(&self) -> &[u8] {
         &self.wire
-    }
-
-    pub(crate) fn into_wire(self) -> Vec<u8> {
-        self.wire
     }
 
     pub(crate) fn replies(&self) -> usize {

@@ -134,7 +134,14 @@ impl ClientStream {
 
     pub(crate) fn try_read_buf(&mut self, into: &mut Vec<u8>) -> io::Result<usize> {
         match self {
-            Self::Plain(socket) => socket.try_read_buf(into),
+            Self::Plain(socket) => {
+                let count = socket.try_read_buf(into)?;
+                if count > 0 && into.len() < into.capacity() {
+                    // The socket is drained. Unless tokio is told so, it costs another system call to find that out.
+                    drop(socket.try_io::<()>(Interest::READABLE, || Err(io::ErrorKind::WouldBlock.into())));
+                }
+                Ok(count)
+            }
             Self::Tls(tls) => {
                 let TlsStream { socket, session, holds, .. } = &mut **tls;
                 receive(session, holds, &mut AtOnce(socket), into)
@@ -150,6 +157,11 @@ impl ClientStream {
                 send(session, unsent, &mut AtOnce(socket), bytes)
             }
         }
+    }
+
+    /// Holds back what is written next, so that it shares a packet with the end of the connection.
+    pub(crate) fn cork(&self) {
+        let _closes_all_the_same = SockRef::from(self.socket()).set_tcp_cork(true);
     }
 
     /// Tells the peer that nothing follows. It may go on sending.

@@ -1,5 +1,5 @@
 //! A connection whose requests the primary executes. With cluster mode off, a client that does not know of clusters may connect to any
-//! member, and stays connected while the primary changes. Whatever it asks is answered by the primary ([`belongs_elsewhere`]), and so all
+//! member, and stays connected while the primary changes. Whatever it asks is answered by the primary, and so all
 //! members together are one server. With cluster mode on, it is for a while after a handover, and for requests about data alone ([`Detour`]).
 //!
 //! Owns the client's socket from the first request that this member may not execute until the end, or that of the detour, and a socket to the primary. In: the
@@ -50,6 +50,7 @@ use crate::net::stream::ClientStream;
 use crate::state::mail::encode;
 use crate::state::pubsub::Subscriptions;
 use crate::state::registry::{Client, Holdings, Registration};
+use crate::state::retirement::ends_with_reply;
 use crate::state::thread::Thread;
 use crate::state::topology::Topology;
 use crate::state::topology::ring_changes;
@@ -118,6 +119,7 @@ pub(crate) async fn run(parts: Parts) -> Option<Returned> {
         answered: 0,
         unsent: 0,
         in_transaction,
+        is_queueing: in_transaction,
         watches: detour.as_ref().is_some_and(|detour| detour.watches),
         opaque: false,
         ending: false,
@@ -209,6 +211,8 @@ struct Forward {
     /// The first of these requests that is still to be sent to this primary.
     unsent: usize,
     in_transaction: bool,
+    /// The same by the requests that were taken, whether they are answered or not.
+    is_queueing: bool,
     watches: bool,
     /// Replies cannot be counted any more: the client listens at a primary that does not mark them.
     opaque: bool,
@@ -256,6 +260,11 @@ impl Forward {
         } else {
             self.patience = None;
         }
+        let is_last_reply = is_quiet && !self.to_client.is_empty() && self.detour.is_none() && !self.agreed.listens();
+        if is_last_reply && ends_with_reply(&self.thread, &mut self.input, || self.agreed.library().to_vec()) {
+            self.stream.cork();
+            self.ending = true;
+        }
         self.write()?;
         if self.returns(primary.as_ref().map(|(holder, ..)| *holder), is_quiet) {
             return ControlFlow::Break(());
@@ -296,8 +305,10 @@ impl Forward {
             }
         }
         self.send()?;
+        self.upstream.iter_mut().for_each(Upstream::flush);
         if self.has_said_all
             && has_taken_all
+            && self.unsent >= self.sent.len()
             && let Some(upstream) = &mut self.upstream
         {
             upstream.finish();
@@ -489,6 +500,7 @@ impl Forward {
     }
 
     fn take_replies(&mut self) -> ControlFlow<()> {
+        let now_ms = self.thread.shared.now_ms();
         loop {
             let wants = Wants {
                 protocol: self.protocol(),
@@ -498,6 +510,7 @@ impl Forward {
             match upstream.reply(&mut self.to_client, wants) {
                 Ok(None) => return ControlFlow::Continue(()),
                 Ok(Some(Reply::Given { is_error })) => {
+                    self.client.note_end_of_wait(now_ms);
                     self.note_reply(is_error);
                     self.pass_waiting_messages();
                 }

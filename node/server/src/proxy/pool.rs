@@ -14,7 +14,7 @@ use ringmaster_ring::{Holder, Ring};
 use tokio::sync::Notify;
 
 use super::agreed::Agreed;
-use super::exchange::{Caller, Exchange, SHARD_GONE};
+use super::exchange::{Caller, Exchange, SHARD_GONE, Target};
 use super::introduction::Introduction;
 use super::upstream::lacks_tls;
 use super::upstream::{self, Arrived, Broken, DIAL_LIMIT, Destination, Reply, Upstream, Wants};
@@ -25,8 +25,8 @@ use crate::state::thread::Thread;
 use crate::state::topology::Topology;
 use crate::state::topology::ring_changes;
 
-/// After how long without a request a connection is closed.
-const IDLE: Duration = Duration::from_secs(60);
+/// A connection is closed after one or two such periods without a request.
+const IDLE: Duration = Duration::from_secs(30);
 /// How often in a row a member may refuse a connection before the clients are told. It may hear of a user a moment later than this one, or be about to start.
 const REFUSALS_MAX: u32 = 100;
 /// The longest pause before a primary is tried again, in steps of [`RETRY`].
@@ -38,6 +38,10 @@ pub(crate) struct Terms {
     /// None where the client has not authenticated.
     pub(crate) user: Option<Vec<u8>>,
     pub(crate) protocol: Protocol,
+    /// The database, as the client numbers it.
+    pub(crate) db: u8,
+    /// The requests are for members as such. They have their own connections, where no paused write holds them up.
+    pub(crate) is_admin: bool,
     pub(crate) touches: bool,
     pub(crate) over_tls: bool,
     /// A request beyond the rate of the client's bucket is refused instead of waiting.
@@ -53,6 +57,9 @@ impl Terms {
         }
         if self.protocol == Protocol::Resp3 {
             agreed.note(&[b"HELLO", b"3"]);
+        }
+        if self.db > 0 {
+            agreed.note(&[b"SELECT", self.db.to_string().as_bytes()]);
         }
         if !self.touches {
             agreed.note(&[b"CLIENT", b"NO-TOUCH", b"ON"]);
@@ -115,11 +122,21 @@ impl Pool {
     pub(crate) fn send(self: &Rc<Self>, thread: &Thread, topology: Option<&Topology>, exchange: &Rc<Exchange>) {
         let ring = topology.map(|topology| &topology.ring);
         for (number, part) in exchange.take_unsent() {
-            let Some(slot) = part.slot_by(ring.map(Arc::as_ref)) else {
-                exchange.give(number, format!("-{SHARD_GONE}\r\n").into());
-                continue;
+            let to = match (part.target, part.slot_by(ring.map(Arc::as_ref))) {
+                // A member that neither answers nor holds data counts as gone, with its clients.
+                (Target::Member(member), _)
+                    if part.has_failed.get() && !ring.is_some_and(|ring| is_in_sync(ring, member)) =>
+                {
+                    exchange.give(number, Vec::new());
+                    continue;
+                }
+                (Target::Member(member), _) => Some(member),
+                (_, Some(slot)) => topology.and_then(|topology| topology.primary_of(slot)),
+                (_, None) => {
+                    exchange.give(number, format!("-{SHARD_GONE}\r\n").into());
+                    continue;
+                }
             };
-            let to = topology.and_then(|topology| topology.owner_of(slot)).map(|owner| owner.primary);
             let connection = self.to(to, exchange, &thread.shared, ring);
             connection.asked.borrow_mut().push_back((Rc::clone(exchange), number));
             connection.has_more.notify_one();
@@ -195,11 +212,11 @@ impl Pool {
         }
     }
 
-    /// Returns how often in a row the primary has refused. Failures of former primaries are forgotten.
+    /// Returns how often in a row the primary has refused. Failures of former members are forgotten.
     fn note_failure(&self, to: Option<Holder>, end: &End, shared: &Shared) -> u32 {
         let mut failures = self.failures.borrow_mut();
         if let Some(ring) = shared.rings.get().and_then(|rings| rings.borrow().clone()) {
-            failures.retain(|of, _| of.is_none_or(|of| ring.shards.values().any(|shard| shard.primary == of)));
+            failures.retain(|of, _| of.is_none_or(|of| is_in_sync(&ring, of)));
         }
         let Failures { all, refusals } = failures.entry(to).or_default();
         *all = all.saturating_add(1);
@@ -210,6 +227,10 @@ impl Pool {
     fn forget_failures(&self, to: Option<Holder>) {
         self.failures.borrow_mut().remove(&to);
     }
+}
+
+fn is_in_sync(ring: &Ring, member: Holder) -> bool {
+    ring.shard_of_member(member.member).is_some() && ring.is_ready(member)
 }
 
 fn dial(
@@ -243,6 +264,9 @@ async fn carry(connections: &Pool, connection: &PooledConnection, upstream: Upst
     let mut rings = shared.rings.get().cloned();
     let (mut reply, mut patience, mut is_proven) = (Vec::new(), None, false);
     let (mut is_former, mut waits_for_tls) = (false, false);
+    // How many replies the oldest part has had.
+    let mut replies = 0;
+    let (mut idle, mut was_used) = (std::pin::pin!(tokio::time::sleep(IDLE)), false);
     let wants = Wants { protocol: connection.terms.protocol, silence: false };
     loop {
         match (waits_for_tls, connection.sent.get()) {
@@ -255,6 +279,10 @@ async fn carry(connections: &Pool, connection: &PooledConnection, upstream: Upst
             (true, 0) => return End::Over,
             // If it lives, it says at once which requests it has not executed.
             (true, _) => drop(patience.get_or_insert_with(|| Box::pin(tokio::time::sleep(PATIENCE)))),
+            // No change of the ring ends the wait for a member that holds no data.
+            (false, _) if connection.terms.is_admin && !is_empty => {
+                patience.get_or_insert_with(|| Box::pin(tokio::time::sleep(PATIENCE)));
+            }
             (false, _) => patience = None,
         }
         let arrived = tokio::select! {
@@ -267,7 +295,13 @@ async fn carry(connections: &Pool, connection: &PooledConnection, upstream: Upst
                 continue;
             }
             () = ends_at(&mut patience) => return End::Lost,
-            () = tokio::time::sleep(IDLE), if is_empty => return End::Over,
+            () = &mut idle => {
+                if !std::mem::take(&mut was_used) && is_empty {
+                    return End::Over;
+                }
+                idle.set(tokio::time::sleep(IDLE));
+                continue;
+            }
         };
         match arrived {
             Arrived::Nothing => continue,
@@ -282,6 +316,12 @@ async fn carry(connections: &Pool, connection: &PooledConnection, upstream: Upst
                     if !std::mem::replace(&mut is_proven, true) {
                         connections.forget_failures(connection.to);
                     }
+                    (replies, was_used) = (replies + 1, true);
+                    if connection.replies_due().is_some_and(|due| replies < due) {
+                        reply.clear();
+                        continue;
+                    }
+                    replies = 0;
                     connection.sent.set(connection.sent.get().saturating_sub(1));
                     let answered = connection.asked.borrow_mut().pop_front();
                     if let Some((exchange, number)) = answered {
@@ -302,6 +342,13 @@ async fn carry(connections: &Pool, connection: &PooledConnection, upstream: Upst
 }
 
 impl PooledConnection {
+    /// How many replies the oldest part gets.
+    fn replies_due(&self) -> Option<usize> {
+        let asked = self.asked.borrow();
+        let (exchange, number) = asked.front()?;
+        Some(exchange.part(*number)?.requests.replies())
+    }
+
     /// Hands on what was asked for since, as far as there is room.
     fn send(&self, upstream: &mut Option<Upstream>) {
         let Some(requests) = upstream.as_mut().and_then(Upstream::requests) else { return };
@@ -309,8 +356,9 @@ impl PooledConnection {
         while requests.len() < READ_AHEAD_BYTES_MAX
             && let Some((exchange, number)) = asked.get(self.sent.get())
         {
-            requests.extend_from_slice(exchange.part(*number).map_or(&[], |part| &part.request));
+            requests.extend_from_slice(exchange.part(*number).map_or(&[], |part| part.requests.wire()));
             self.sent.set(self.sent.get().saturating_add(1));
         }
+        upstream.iter_mut().for_each(Upstream::flush);
     }
 }

@@ -41,8 +41,10 @@ pub(crate) const PATIENCE: Duration = Duration::from_secs(5);
 pub(crate) const RETRY: Duration = Duration::from_millis(5);
 /// How long a member may take to accept.
 pub(crate) const DIAL_LIMIT: Duration = Duration::from_secs(1);
-/// How much is read at a time, and kept for a client that takes none of it.
+/// How much is read at a time: little at first, and more while reads are long.
+const READ_BYTES_MIN: usize = 2 << 10;
 const READ_BYTES: usize = 64 << 10;
+/// How much is kept for a client that takes none of it.
 pub(crate) const KEPT_BYTES_MAX: usize = 1 << 20;
 /// A buffer that grew beyond this is freed once it is empty: most connections are silent most of the time.
 const EMPTY_BYTES_MAX: usize = 16 << 10;
@@ -57,6 +59,9 @@ pub(crate) struct Upstream {
     unwritten: Vec<u8>,
     is_finished: bool,
     unread: Vec<u8>,
+    /// How much of `unread` was taken already.
+    taken: usize,
+    read_bytes: usize,
     frames: Frames,
     frame: Frame,
     /// What has come of the present message.
@@ -163,6 +168,8 @@ impl Upstream {
             unwritten: greeting.wire().to_vec(),
             is_finished: false,
             unread: Vec::new(),
+            taken: 0,
+            read_bytes: READ_BYTES_MIN,
             frames: Frames::default(),
             frame: Frame::Greeting,
             message: Vec::new(),
@@ -200,6 +207,17 @@ impl Upstream {
         self.is_greeted().then_some(&mut self.unwritten)
     }
 
+    /// Writes what the socket takes at once. [`event`] writes the rest, and reports a failure.
+    pub(crate) fn flush(&mut self) {
+        if let State::There(stream) = &mut self.state
+            && !self.unwritten.is_empty()
+            && let Ok(count) = stream.try_write(&self.unwritten)
+        {
+            self.unwritten.drain(..count);
+            free_if_empty(&mut self.unwritten);
+        }
+    }
+
     pub(crate) fn unwritten_bytes(&self) -> usize {
         self.unwritten.len()
     }
@@ -233,7 +251,7 @@ impl Upstream {
 
     /// Takes the next reply or message from what was read, and hands what the client is to see of a reply on.
     pub(crate) fn reply(&mut self, to_client: &mut Vec<u8>, wants: Wants) -> Result<Option<Reply>, Broken> {
-        let mut at = 0;
+        let mut at = self.taken;
         let outcome = loop {
             let rest = self.unread.get(at..).unwrap_or_default();
             let is_text = self.frames.is_amid_text();
@@ -256,7 +274,10 @@ impl Upstream {
             }
             match self.frame {
                 Frame::Message | Frame::Mark => self.message.extend_from_slice(bytes),
-                Frame::Reply { .. } if !wants.silence => pass(bytes, is_text, wants.protocol, to_client),
+                Frame::Reply { .. } if !wants.silence => {
+                    to_client.reserve(bytes.len() + self.frames.text_bytes_due().min(READ_BYTES));
+                    pass(bytes, is_text, wants.protocol, to_client);
+                }
                 Frame::Reply { .. } | Frame::Greeting | Frame::Known => {}
             }
             at = at.saturating_add(piece.len);
@@ -274,8 +295,11 @@ impl Upstream {
                 Frame::Reply { is_error } => break Some(Reply::Given { is_error }),
             }
         };
-        self.unread.drain(..at);
-        free_if_empty(&mut self.unread);
+        self.taken = at;
+        if outcome.is_none() || at == self.unread.len() {
+            self.unread.drain(..std::mem::take(&mut self.taken));
+            free_if_empty(&mut self.unread);
+        }
         Ok(outcome)
     }
 
@@ -331,16 +355,20 @@ pub(crate) async fn event(upstream: &mut Option<Upstream>, waiting_bytes: usize)
     };
     let may_read = waiting_bytes < KEPT_BYTES_MAX;
     tokio::select! {
+        // A primary that has closed the connection may have said which requests it did not execute.
+        biased;
         ready = stream.readable(), if may_read => {
             if ready.is_err() {
                 return Arrived::Gone;
             }
-            upstream.unread.reserve(READ_BYTES);
+            upstream.unread.reserve(upstream.read_bytes);
             match stream.try_read_buf(&mut upstream.unread) {
                 Ok(0) => Arrived::Gone,
-                Ok(_) => Arrived::Bytes,
+                Ok(count) => {
+                    upstream.read_bytes = count.saturating_mul(4).clamp(READ_BYTES_MIN, READ_BYTES);
+                    Arrived::Bytes
+                }
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
-                    // A socket counts as readable until it was read in vain: so this comes after each reply.
                     free_if_empty(&mut upstream.unread);
                     Arrived::Nothing
                 }
@@ -449,9 +477,8 @@ mod tests {
         assert!(matches!(event(&mut upstream, 0).await, Arrived::Bytes));
         let wants = Wants { protocol: Protocol::Resp2, silence: false };
         assert!(matches!(upstream.as_mut().unwrap().reply(&mut to_client, wants), Ok(Some(Reply::Given { .. }))));
-        // The socket still counts as readable, until it was read in vain.
         let next = tokio::time::timeout(Duration::from_millis(50), event(&mut upstream, 0)).await;
-        assert!(matches!(next, Ok(Arrived::Nothing)));
+        assert!(next.is_err(), "a drained socket is not read again");
         let held = upstream.unwrap().held_bytes();
         assert!(held <= EMPTY_BYTES_MAX, "{held}");
     }

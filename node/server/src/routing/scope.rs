@@ -11,15 +11,6 @@ pub(crate) fn is_for_primary(thread: &Thread) -> bool {
     !thread.config.cluster_mode && thread.rings.newest().is_some_and(|topology| !is_primary(thread, &topology))
 }
 
-/// Whether another member has to answer a command that is not about data. What a connection sets for itself any member can do, and where
-/// a command on data is executed the gate decides.
-pub(crate) fn belongs_elsewhere(thread: &Thread, command: SessionCommand, args: &[&[u8]]) -> bool {
-    !thread.config.cluster_mode
-        && !is_of_connection(command, args)
-        && (listeners_follow(thread) || !is_about_messages(command))
-        && is_for_primary(thread)
-}
-
 /// Whether clients that listen are connected to the primary, directly or through another member. An older primary does not tell its messages
 /// from its replies, so a client would lose its connection with each primary: below the feature's level they listen where they are.
 pub(crate) fn listeners_follow(thread: &Thread) -> bool {
@@ -28,7 +19,7 @@ pub(crate) fn listeners_follow(thread: &Thread) -> bool {
 }
 
 /// Whether the answer depends on the connection alone, or on what the member that executes it decides by itself.
-fn is_of_connection(command: SessionCommand, args: &[&[u8]]) -> bool {
+pub(super) fn is_of_connection(command: SessionCommand, args: &[&[u8]]) -> bool {
     use SessionCommand::{
         Acl, Asking, Auth, Bgsave, Client, Cluster, Command, Debug, Discard, Eval, EvalRo, Evalsha, EvalshaRo, Exec,
         Fcall, FcallRo, Flushtag, Hello, Ping, Quit, Readonly, Readwrite, Replicaof, Reset, Save, Select, Shutdown,
@@ -63,7 +54,7 @@ pub(crate) fn is_confirmed_by_messages(command: SessionCommand) -> bool {
     matches!(command, Psubscribe | Punsubscribe | Ssubscribe | Subscribe | Sunsubscribe | Unsubscribe)
 }
 
-fn is_about_messages(command: SessionCommand) -> bool {
+pub(super) fn is_about_messages(command: SessionCommand) -> bool {
     use SessionCommand::{Publish, Pubsub, Spublish};
     is_confirmed_by_messages(command) || matches!(command, Publish | Pubsub | Spublish)
 }

@@ -50,9 +50,11 @@ struct Live {
 const MAX: i64 = i64::MAX;
 const PERCENTILES: &str = "latency-tracking-info-percentiles";
 const TRACKING: &str = "latency-tracking";
+/// Valkey has no such setting.
+const SPLIT: &str = "proxy-split-transactions";
 const DEFRAG: &str = "activedefrag";
 
-const LIVE: [Live; 15] = [
+const LIVE: &[Live] = &[
     Live {
         name: "acllog-max-len",
         form: Form::Integer(0, MAX),
@@ -141,6 +143,12 @@ const LIVE: [Live; 15] = [
         },
     },
     Live {
+        name: SPLIT,
+        form: Form::YesNo,
+        show: |shared| if splits_transactions(shared) { "yes" } else { "no" }.to_owned(),
+        set: |shared, splits| shared.kept.put(SPLIT, splits),
+    },
+    Live {
         name: "tracking-table-max-keys",
         form: Form::Integer(0, MAX),
         show: |shared| match shared.tracking.keys_max.load(Relaxed) {
@@ -203,6 +211,11 @@ pub(crate) fn defragments(shared: &Shared) -> bool {
 /// What INFO and HELLO tell clients that prefer members in their own zone. Empty if it is not set.
 pub(crate) fn availability_zone(shared: &Shared) -> String {
     shared.kept.get("availability-zone").unwrap_or_default()
+}
+
+/// Whether the proxy port divides a transaction of writes among the slots of its keys.
+pub(crate) fn splits_transactions(shared: &Shared) -> bool {
+    shared.kept.get(SPLIT).is_some_and(|splits| splits == "yes")
 }
 
 /// Whether INFO shows each command's times. They are taken anyway, for the metrics.
@@ -389,6 +402,7 @@ mod tests {
         let mut names: Vec<&str> = names.chain(WITHOUT_EFFECT.iter().map(|(name, ..)| *name)).collect();
         assert!(ALIASES.iter().all(|(_, name)| names.contains(name)));
         names.extend(ALIASES.iter().map(|(alias, _)| *alias));
+        names.retain(|name| *name != SPLIT);
         names.sort_unstable();
         assert_eq!(names, NAMES_OF_VALKEY.lines().collect::<Vec<_>>());
     }

@@ -48,6 +48,11 @@ struct Memory {
 }
 
 impl Registry {
+    /// Gives this member's clients ids that no other member's have, and that JavaScript's numbers hold exactly.
+    pub(crate) fn number_as(&self, member: ringmaster_ring::MemberId) {
+        self.last_id.store(u64::from(member.0 % 9_000) * 1_000_000_000_000, Ordering::Relaxed);
+    }
+
     /// Takes a connection in, unless there are `connections_max` already.
     pub(crate) fn admit(
         self: &Arc<Self>,
@@ -243,6 +248,11 @@ impl ClientAddr {
     /// The peer is a member that forwards the requests of a client, which is there.
     fn speaks_for(&self, origin: SocketAddr) {
         let _first_wins = self.origin.set(origin);
+    }
+
+    /// Whether the peer is a member.
+    pub(crate) fn is_forwarded(&self) -> bool {
+        self.origin.get().is_some()
     }
 
     pub(crate) fn shown(&self) -> SocketAddr {

@@ -12,6 +12,7 @@ use ringmaster_runtime::env::boot_now;
 use super::registry::Client;
 use super::thread::Thread;
 use super::topology::Topology;
+use crate::net::input::Input;
 
 /// After how long without a request a client is in a pause. What it has sent by then has arrived.
 const PAUSE: Duration = Duration::from_millis(100);
@@ -19,6 +20,8 @@ const PAUSE: Duration = Duration::from_millis(100);
 const FIRST_PAUSE_PART: u32 = 4;
 /// A shorter time between two requests is no pause: the second one follows from the reply to the first.
 pub(crate) const SHORTEST_PAUSE_MS: u64 = 20;
+/// redis-py sends a long pipeline in chunks of more than this, so further requests may follow them.
+const PIPELINE_CHUNK_BYTES: usize = 6_000;
 
 /// The times in which a client sends no request.
 #[derive(Clone, Copy, Debug)]
@@ -59,6 +62,20 @@ pub(crate) fn kept_now(thread: &Thread, client: &Client) -> Option<Duration> {
 /// and make a new one if not. Jedis notices a lost connection only by the request that fails.
 pub(crate) fn ends_at_ping(topology: &Topology, library: &[u8]) -> bool {
     topology.is_retired() && library.starts_with(b"jedis")
+}
+
+/// Whether a retired member closes a connection along with the reply that it is about to write, the last one that it owes.
+///
+/// The pools of redis-py check a socket before they use it, so an end that arrives with a reply races with no request.
+/// Celery would lose the job that it has just taken by such a race.
+pub(crate) fn ends_with_reply(thread: &Thread, input: &mut Input, library: impl FnOnce() -> Vec<u8>) -> bool {
+    let Some(retired) = thread.shared.retirement.0.get() else { return false };
+    let linger = thread.rings.newest().map(|topology| Duration::from_secs(topology.ring.settings.linger_s.into()));
+    let is_whole = input.take_arrived_bytes() < PIPELINE_CHUNK_BYTES && input.unparsed() == 0;
+    let library = library();
+    is_whole
+        && linger.is_some_and(|linger| boot_now().since(*retired) >= linger)
+        && (library.starts_with(b"redis-py") || library.starts_with(b"valkey-py"))
 }
 
 /// For how long a client that is to look for another member keeps its connection, if it stays silent.

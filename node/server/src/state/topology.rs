@@ -168,6 +168,10 @@ impl Topology {
         self.told_of(member, Some(tls)).map(|told| format!("{}:{}", told.host(), told.port))
     }
 
+    pub(crate) fn is_sharded(&self) -> bool {
+        self.owners.len() > 1
+    }
+
     pub(crate) fn is_retired(&self) -> bool {
         self.ring.members.get(&self.me).is_some_and(|member| !member.is_active())
     }

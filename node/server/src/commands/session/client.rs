@@ -247,7 +247,7 @@ fn pause(call: &Call<'_>, reply: &mut ReplyBuf) {
 fn kill(call: &Call<'_>, reply: &mut ReplyBuf) -> RequestOutcome {
     let me = &call.session.client;
     if let [address] = call.args_from(2) {
-        let all = call.shared().registry.all();
+        let all = super::client_filter::visible(call);
         let Some(found) = all.iter().find(|client| client.addr.to_string().as_bytes() == *address) else {
             reply.error("ERR No such client");
             return RequestOutcome::Replied;

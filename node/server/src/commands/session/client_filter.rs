@@ -30,10 +30,19 @@ pub(super) fn select(call: &Call<'_>, mut skips_me: bool) -> Result<Vec<Arc<Clie
         }
     }
     other_ids.extend(skips_me.then_some(call.session.client.id));
-    let mut clients = call.shared().registry.all();
+    let mut clients = visible(call);
     clients.retain(|client| (ids.is_empty() || ids.contains(&client.id)) && !other_ids.contains(&client.id));
     clients.retain(|client| filters.iter().all(|filter| filter(client)));
     Ok(clients)
+}
+
+/// The clients of this member. At the proxy port all members are asked, so none names another's clients.
+pub(super) fn visible(call: &Call<'_>) -> Vec<Arc<Client>> {
+    let mut clients = call.shared().registry.all();
+    if call.session.at_proxy_port || call.session.is_proxied {
+        clients.retain(|client| !client.addr.is_forwarded());
+    }
+    clients
 }
 
 /// Reads an id, and the numbers that follow it.

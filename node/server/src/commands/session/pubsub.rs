@@ -221,7 +221,7 @@ fn hears_shard_of(call: &Call<'_>) -> bool {
 fn elsewhere(call: &Call<'_>, reply: &mut ReplyBuf) -> Option<RequestOutcome> {
     // SPUBLISH has one channel, and then the message.
     let Ok(slot) = routing::slot_of(call.session.db, call.spec, call.args, call.thread.config.cluster_mode) else {
-        reply.error(dispatch::CROSS_SLOT);
+        reply.error(routing::CROSS_SLOT);
         return Some(RequestOutcome::Replied);
     };
     let slot = slot.filter(|slot| !dispatch::is_mine(call.thread, *slot))?;

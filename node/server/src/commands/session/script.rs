@@ -447,7 +447,7 @@ pub(super) fn eval(call: &mut Call<'_>, reply: &mut ReplyBuf) -> RequestOutcome 
     let slot = match routing::slot_of(call.session.db, call.spec, call.args, thread.config.cluster_mode) {
         Ok(slot) => slot.or(call.session.db.slot().filter(|_| thread.config.cluster_mode)),
         Err(routing::CrossSlot) => {
-            reply.error(dispatch::CROSS_SLOT);
+            reply.error(routing::CROSS_SLOT);
             return RequestOutcome::Replied;
         }
     };

@@ -3,6 +3,8 @@
 //! Owns the queue. In cluster mode all its keys are in one slot. If the member loses its role before EXEC, the transaction is redirected as
 //! a whole. A transaction that only read is executed again from its queue, like any read.
 
+mod proxied;
+
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::ControlFlow;
@@ -20,7 +22,6 @@ use ringmaster_runtime::env::boot_now;
 use super::{Again, Call, RequestOutcome, Session};
 use crate::commands::counting::count_queued;
 use crate::commands::dispatch::{self, Moment};
-use crate::commands::proxying::slot_in_transaction;
 use crate::net::requests::Requests;
 use crate::routing;
 use crate::state::acl::Asked;
@@ -29,8 +30,6 @@ use crate::state::scripts::Slices;
 use crate::state::thread::Thread;
 
 const ABORTED: &str = "EXECABORT Transaction discarded because of previous errors.";
-/// What clients without cluster support are told.
-const SEVERAL_SLOTS: &str = "CROSSSLOT A transaction can only use keys of one slot: give them the same {tag}";
 const TOO_LONG: &str = "ERR the transaction is longer than a client may keep here";
 
 /// About how many bytes a watched key takes, here and in its lane.
@@ -124,24 +123,6 @@ impl Session {
         !self.watched.keys.is_empty()
     }
 
-    /// At the proxy port: the slot, if there is one, whose primary is to execute the transaction. None where EXEC has another reply.
-    pub(crate) fn slot_of_transaction(&self) -> Option<Option<Slot>> {
-        let transaction = self.transaction.as_ref()?;
-        let is_refused = transaction.refused || self.refusal_outside(transaction).is_some();
-        (!is_refused && !self.detoured.has_lost_watch()).then(|| transaction.slot.or(self.detoured.watched()))
-    }
-
-    /// Why no other member can execute a transaction for a client of the proxy port.
-    fn refusal_outside(&self, transaction: &Transaction) -> Option<&'static str> {
-        let watched = self.detoured.watched();
-        let crosses_slots = transaction.slot.zip(watched).is_some_and(|(slot, watched)| slot != watched);
-        match transaction.is_about_data() {
-            _ if transaction.crosses_slots || crosses_slots => Some(SEVERAL_SLOTS),
-            false => Some("ERR on this port a transaction can only change data and publish messages"),
-            true => None,
-        }
-    }
-
     /// Ends the transaction and every watch.
     pub(super) fn discard(&mut self) -> Option<Box<Transaction>> {
         self.detoured.end_watch();
@@ -232,6 +213,8 @@ pub(crate) fn keep(
             if transaction.held_bytes().saturating_add(added) <= thread.limits().query_bytes_max {
                 transaction.crosses_slots |=
                     slot.is_some_and(|slot| transaction.slot.is_some_and(|other| other != slot));
+                transaction.crosses_slots |=
+                    session.at_proxy_port && slot.is_none() && routing::slot_of(session.db, spec, args, true).is_err();
                 transaction.slot = transaction.slot.or(slot);
                 transaction.db = selected.or(transaction.db);
                 transaction.keep(spec, args);
@@ -273,13 +256,13 @@ fn refusal(
         return refuse("ERR Command 'client|reply' not allowed inside a transaction", reply);
     }
     if session.at_proxy_port {
-        return match slot_in_transaction(session.db, spec, args) {
+        return match proxied::slot_to_queue(thread, session, spec, args) {
             Ok(slot) => ControlFlow::Continue(slot),
             Err(error) => refuse(error, reply),
         };
     }
     let Ok(slot) = routing::slot_of(session.db, spec, args, thread.config.cluster_mode) else {
-        return refuse(dispatch::CROSS_SLOT, reply);
+        return refuse(routing::CROSS_SLOT, reply);
     };
     let (Some(at), Some(access)) = (slot, dispatch::access_of(spec, session, thread.config.cluster_mode)) else {
         return ControlFlow::Continue(slot);
@@ -329,7 +312,7 @@ pub(super) fn watch(call: &mut Call<'_>, reply: &mut ReplyBuf) -> RequestOutcome
     let slot = match routing::slot_of(call.session.db, call.spec, call.args, thread.config.cluster_mode) {
         Ok(slot) => slot,
         Err(routing::CrossSlot) => {
-            reply.error(dispatch::CROSS_SLOT);
+            reply.error(routing::CROSS_SLOT);
             return RequestOutcome::Replied;
         }
     };
@@ -385,10 +368,10 @@ pub(super) fn exec(call: &mut Call<'_>, reply: &mut ReplyBuf) -> RequestOutcome 
     let watches_epoch = (!call.session.watched.keys.is_empty()).then_some(call.session.watched.epoch);
     let epoch = call.thread.shared.gate.ticket(Access::Read).epoch;
     if transaction.refused || transaction.crosses_slots || call.session.at_proxy_port {
-        match call.session.refusal_outside(transaction).filter(|_| call.session.at_proxy_port) {
+        match call.session.refusal_by_proxy(call.thread, transaction).filter(|_| call.session.at_proxy_port) {
             _ if transaction.refused => reply.error(ABORTED),
             Some(error) => reply.error(error),
-            None if transaction.crosses_slots => reply.error(dispatch::CROSS_SLOT),
+            None if transaction.crosses_slots => reply.error(routing::CROSS_SLOT),
             // The others are executed by other members: nobody knows whether a watched key has changed.
             None => reply.null_array(),
         }

@@ -8,7 +8,7 @@ impl Connection {
     pub(super) fn look_ahead(&mut self) -> bool {
         self.session.forget_fetched();
         let are_several = self.input.look_ahead(&limits(&self.thread, &self.session));
-        if are_several {
+        if are_several && !self.session.at_proxy_port {
             self.locate_ahead();
             self.thread.shared.engine.prefetch_requests(self.input.located_ahead(), self.input.elements_ahead());
         }
@@ -20,6 +20,7 @@ impl Connection {
     pub(super) fn notes_its_key(&mut self) -> bool {
         let is_new = matches!(self.front, Front::Free)
             && !self.ending
+            && !self.session.at_proxy_port
             && !self.replies.is_void()
             && self.input.must_look_ahead();
         let is_short = (1..LONG_BYTES).contains(&self.input.unparsed());

@@ -8,7 +8,7 @@ use std::rc::Rc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use ringmaster_engine::{Flags, Handler, SessionCommand, lookup};
+use ringmaster_engine::lookup;
 use ringmaster_replica::Mono;
 use ringmaster_ring::{Database, Holder, Slot};
 use ringmaster_runtime::env::boot_now;
@@ -20,7 +20,7 @@ use crate::net::requests::Requests;
 use crate::net::stream::ClientStream;
 use crate::proxy::agreed::Agreed;
 use crate::proxy::upstream::Upstream;
-use crate::routing::slot_of;
+use crate::routing::{Entry, Route, route};
 use crate::state::handovers::lasts_for;
 use crate::state::registry::Client;
 use crate::state::registry::Registration;
@@ -141,6 +141,8 @@ pub(crate) struct Detour {
     pub(super) failure: Option<Failure>,
     /// Another member has answered a request.
     pub(crate) was_answered: bool,
+    /// Its last answer was an error.
+    pub(crate) was_refused: bool,
     /// This member goes on with the connection.
     pub(super) returns: bool,
     /// It is the connection's first one.
@@ -223,6 +225,7 @@ impl Detour {
             is_over: false,
             failure: None,
             was_answered: false,
+            was_refused: false,
             returns: false,
             is_first: detoured.last.is_none(),
             connection,
@@ -234,6 +237,11 @@ impl Detour {
     pub(super) fn known_connection(&mut self, agreed: &Agreed, begun: &Requests) -> Option<Upstream> {
         let (upstream, known) = self.connection.take()?;
         if known == *agreed { upstream.again(begun) } else { None }
+    }
+
+    /// Closes the connection to the primary, because a transaction may have changed its state.
+    pub(crate) fn disconnect(&mut self) {
+        self.connection = None;
     }
 
     /// For how long it may still last.
@@ -250,17 +258,12 @@ impl Detour {
             return false;
         }
         let (Some(spec), Some(topology)) = (args.first().and_then(|name| lookup(name)), topology) else { return false };
-        match spec.handler {
-            // It is about what was written before it.
-            Handler::Session(SessionCommand::Wait) => return true,
-            Handler::Session(SessionCommand::Ping) => return !self.left().is_zero(),
-            Handler::Session(_) if !spec.flags.has(Flags::SCRIPT) => return false,
-            Handler::Session(_) | Handler::Data(_) => {}
+        match route(Entry::Cluster { reads_from_replicas: self.readonly }, self.db, spec, args) {
+            Route::History => true,
+            _ if self.left().is_zero() => false,
+            Route::Primary(slot) => topology.primary_of(slot) == topology.primary_of(self.slot),
+            _ => spec.name == "ping",
         }
-        let Ok(Some(slot)) = slot_of(self.db, spec, args, true) else { return false };
-        let is_for_copies = self.readonly && spec.flags.has(Flags::READONLY);
-        let primary = |slot| topology.owner_of(slot).map(|owner| owner.primary);
-        !self.left().is_zero() && !is_for_copies && primary(slot) == primary(self.slot)
     }
 }
 

@@ -76,6 +76,10 @@ impl Forward {
 
     /// Takes what this member has for the client, which is still subscribed here.
     pub(super) fn take_mail(&mut self) {
+        if self.detour.as_ref().is_some_and(|detour| detour.is_alone) {
+            // An invalidation must not overtake the reply that it concerns, so the mail waits for the connection's return.
+            return;
+        }
         for message in self.client.take_messages() {
             if self.overlap.as_ref().is_some_and(|overlap| overlap.here.is_some()) {
                 self.pass_message(Sender::Former, &message);

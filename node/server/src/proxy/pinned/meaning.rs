@@ -44,16 +44,22 @@ pub(super) enum Meaning {
 impl Forward {
     /// Takes the requests that have arrived. `marks`: the primary marks replies.
     pub(super) fn take_requests(&mut self, marks: bool) {
+        let now = std::cell::LazyCell::new(boot_now);
         while !self.ending && self.owed() < SENT_MAX {
             self.input.look_ahead(&self.limits);
             match self.input.request() {
                 Ok(None) => break,
                 Ok(Some(_)) if !self.goes_along() => break,
                 Ok(Some(len)) => {
-                    match self.meaning(marks) {
+                    match self.meaning(marks, *now) {
                         None => {}
                         Some(Meaning::Silences(mode)) => self.mode = mode,
                         Some(meaning) => {
+                            self.is_queueing = match meaning {
+                                Meaning::Begins => true,
+                                Meaning::Ends | Meaning::Resets => false,
+                                _ => self.is_queueing,
+                            };
                             let is_silent = self.mode != ReplyMode::On;
                             if self.mode != ReplyMode::Off || matches!(meaning, Meaning::Resets) {
                                 self.mode = ReplyMode::On;
@@ -75,15 +81,13 @@ impl Forward {
     }
 
     /// What the present request means. `None` for an empty line, which gets no reply.
-    fn meaning(&mut self, marks: bool) -> Option<Meaning> {
-        let name = self.input.args().next()?.to_ascii_lowercase();
-        let shared = &self.thread.shared;
-        shared.note_use(boot_now());
-        let spec = lookup(&name);
+    fn meaning(&mut self, marks: bool, now: Mono) -> Option<Meaning> {
+        let (spec, shared) = (lookup(self.input.args().next()?), &self.thread.shared);
+        shared.note_use(now);
         if let Some(spec) = spec {
-            self.client.note_command(spec, shared.now_ms());
+            self.client.note_command(spec, shared.ms_of(now));
         }
-        Some(match name.as_slice() {
+        Some(match spec.map_or("", |spec| spec.name).as_bytes() {
             b"ping" if self.sent.is_empty() && self.ends_at_ping() => {
                 self.ending = true;
                 return None;
@@ -126,6 +130,8 @@ impl Forward {
     /// `CLIENT REPLY`.
     fn reply_mode(&mut self, mode: &[u8]) -> Meaning {
         match mode.to_ascii_lowercase().as_slice() {
+            // The primary refuses it in a transaction.
+            _ if self.is_queueing => Meaning::Nothing,
             b"off" => Meaning::Silences(ReplyMode::Off),
             b"skip" if self.mode == ReplyMode::Off => Meaning::Silences(ReplyMode::Off),
             b"skip" => Meaning::Silences(ReplyMode::Skip),
@@ -144,14 +150,14 @@ impl Forward {
 
     /// Notes a reply to the oldest request that had none.
     pub(super) fn note_reply(&mut self, is_error: bool) {
-        self.client.note_end_of_wait(self.thread.shared.now_ms());
         if let Some(detour) = &mut self.detour {
-            detour.was_answered = true;
+            (detour.was_answered, detour.was_refused) = (true, is_error);
         }
         let Some(request) = self.sent.get_mut(self.answered) else { return };
         let meaning = std::mem::replace(&mut request.meaning, Meaning::Nothing);
         let mut ends = false;
         match meaning {
+            Meaning::Begins if is_error => self.is_queueing &= self.in_transaction,
             _ if is_error && !matches!(meaning, Meaning::Ends) => {}
             Meaning::Begins => {
                 // If the request is sent again, it means the same.

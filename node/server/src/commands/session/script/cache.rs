@@ -7,8 +7,8 @@ use ringmaster_replica::Access;
 use ringmaster_script::{Interpreter, Script};
 
 use super::NO_SCRIPT;
+use crate::commands::detours::detour_without_keys;
 use crate::commands::dispatch::{self, Moment};
-use crate::commands::proxying::detour_without_keys;
 use crate::commands::session::{Call, RequestOutcome, Session, client};
 use crate::state::scripts::{NotKilled, Slices};
 use crate::state::thread::Thread;

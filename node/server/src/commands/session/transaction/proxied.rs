@@ -1,0 +1,101 @@
+//! Transactions at the proxy port: the member queues them, and EXEC sends them to the primaries of their keys.
+
+use ringmaster_engine::{CommandSpec, Flags, Handler, Protocol, Queued, Routing};
+use ringmaster_ring::{Database, Slot};
+
+use super::{COMMANDS_IN_ONE_GO, Transaction};
+use crate::commands::proxying::{Transport, is_repeatable};
+use crate::commands::session::Session;
+use crate::proxy::exchange::{Part, Target};
+use crate::proxy::merge::Join;
+use crate::proxy::split;
+use crate::routing::{CROSS_SLOT, Entry, Route, route, slot_of};
+use crate::state::config::splits_transactions;
+use crate::state::thread::Thread;
+
+const SEVERAL_SLOTS: &str = "CROSSSLOT A transaction can only use keys of one slot: give them the same {tag}";
+const COVERS_ALL: &str = "ERR this command covers all shards, and cannot be a part of a transaction on this port";
+const NOT_ABOUT_DATA: &str = "ERR on this port a transaction can only change data and publish messages";
+const SELECTS: &str = "ERR on this port a transaction cannot use SELECT after WATCH: select the database first";
+
+/// The slot of a request that MULTI queues, if it has just one, or why it cannot be a part of a transaction.
+pub(super) fn slot_to_queue(
+    thread: &Thread,
+    session: &Session,
+    spec: &CommandSpec,
+    args: &[&[u8]],
+) -> Result<Option<Slot>, &'static str> {
+    let db = session.db;
+    match route(Entry::Proxy { is_sharded: true }, db, spec, args) {
+        Route::Refused(error) => Err(error),
+        Route::AllShards(_) | Route::AllMembers(_) => Err(COVERS_ALL),
+        Route::Split if splits_transactions(&thread.shared) => Ok(None),
+        _ if db.slot().is_some() => Ok(db.slot()),
+        _ if spec.routing(args) == Some(Routing::Cursor) => Err(COVERS_ALL),
+        _ => slot_of(db, spec, args, true).map_err(|_| CROSS_SLOT),
+    }
+}
+
+impl Session {
+    /// How EXEC reaches the primaries. It stays local if its reply is known already.
+    pub(in crate::commands) fn transport_of_transaction(&self, thread: &Thread) -> Transport {
+        let Some(transaction) = &self.transaction else { return Transport::Local };
+        if transaction.refused || self.refusal_by_proxy(thread, transaction).is_some() || self.detoured.has_lost_watch()
+        {
+            return Transport::Local;
+        }
+        let args = transaction.args();
+        let (commands, watched) = (transaction.queued(&args), self.detoured.watched());
+        if transaction.crosses_slots {
+            let (parts, join) = split::transaction(&commands);
+            return Transport::Pooled(parts, join);
+        }
+        let slot = transaction.slot.or(watched).or(self.db.slot()).unwrap_or(Slot::FIRST);
+        let needs_own = |command: &Queued<'_>| command.spec.flags.has(Flags::SCRIPT) || command.spec.name == "select";
+        if watched.is_some() || commands.len() > COMMANDS_IN_ONE_GO || commands.iter().any(needs_own) {
+            return Transport::Pinned(slot);
+        }
+        let mut requests = transaction.as_requests();
+        requests.add(&[b"EXEC"]);
+        let is_read = commands.into_iter().all(is_repeatable);
+        Transport::Pooled(vec![Part::of_requests(Target::Slot(slot), requests, is_read)], Join::ONE)
+    }
+
+    /// Why no other member can execute the transaction.
+    pub(super) fn refusal_by_proxy(&self, thread: &Thread, transaction: &Transaction) -> Option<&'static str> {
+        let (watched, specs) = (self.detoured.watched(), || transaction.commands.iter().map(|command| command.spec));
+        let may_split = || {
+            watched.is_none() && specs().all(|spec| spec.flags.has(Flags::WRITE)) && splits_transactions(&thread.shared)
+        };
+        let watches_other = transaction.slot.zip(watched).is_some_and(|(slot, watched)| slot != watched);
+        if watches_other || transaction.crosses_slots && !may_split() {
+            return Some(SEVERAL_SLOTS);
+        }
+        if !specs().all(runs_at_primary) {
+            return Some(NOT_ABOUT_DATA);
+        }
+        (watched.is_some() && transaction.db.is_some()).then_some(SELECTS)
+    }
+
+    /// The database that the connection has once its transaction is executed, if that selects one.
+    pub(crate) fn selected_in_transaction(&self) -> Option<Database> {
+        self.transaction.as_ref()?.db
+    }
+
+    /// Tracks the keys that the queued commands are about to read at their primary.
+    pub(crate) fn note_queued_reads(&mut self, thread: &Thread, protocol: Protocol) {
+        let is_tracked = self.is_tracked();
+        let Some(transaction) = self.transaction.take_if(|_| is_tracked) else { return };
+        for Queued { spec, args } in transaction.queued(&transaction.args()) {
+            self.note_reads(thread, (spec, args), protocol, false);
+        }
+        self.transaction = Some(transaction);
+    }
+}
+
+/// Whether a queued command needs nothing of the client's own connection but its database.
+fn runs_at_primary(spec: &CommandSpec) -> bool {
+    matches!(spec.handler, Handler::Data(_))
+        || spec.flags.has(Flags::SCRIPT)
+        || matches!(spec.name, "info" | "ping" | "publish" | "script" | "select" | "spublish" | "time" | "unwatch")
+}

@@ -1,0 +1,172 @@
+//! Merges the replies of several members into the reply of one server.
+
+use std::cmp::Reverse;
+
+use ringmaster_engine::{Merge, parse_int};
+use ringmaster_runtime::env::boot_now;
+
+use super::info::merge_info;
+use crate::net::frames::Frames;
+
+/// How many entries of a log a request gets that names no count.
+const LOG_ENTRIES: i64 = 10;
+
+/// A [`Merge`], with what it needs to know of the request.
+#[derive(Debug)]
+pub(crate) enum Join {
+    Plain(Merge),
+    /// For each reply, the positions of its elements.
+    ByKey(Vec<Vec<usize>>),
+    Newest(usize),
+    /// Each reply is that of an EXEC. For each queued command: the replies and elements that answer it.
+    Transaction(Vec<(Vec<(usize, usize)>, Join)>),
+}
+
+impl Join {
+    pub(crate) const ONE: Self = Self::Plain(Merge::Same);
+
+    /// For a request that several members get as it is.
+    pub(crate) fn of(merge: Merge, args: &[&[u8]]) -> Self {
+        if merge != Merge::Newest {
+            return Self::Plain(merge);
+        }
+        let count = args.get(2).and_then(|count| parse_int(count)).unwrap_or(LOG_ENTRIES);
+        Self::Newest(usize::try_from(count).unwrap_or(usize::MAX))
+    }
+
+    pub(crate) fn apply(&self, replies: &[&[u8]]) -> Vec<u8> {
+        let all = || replies.iter().copied();
+        let first = all().next().unwrap_or_default();
+        let (error, success) = (all().find(|reply| is_error(reply)), all().find(|reply| !is_error(reply)));
+        let are_arrays = first.starts_with(b"*");
+        match (self, error) {
+            (Self::Plain(Merge::AnySuccess), _) => success.unwrap_or(first).to_vec(),
+            // Some slots have executed their commands, so the client has to learn which ones failed.
+            (Self::Transaction(commands), _) if success.is_some() => {
+                let results: Vec<_> = all().map(elements).collect();
+                let answer = |&(reply, element): &(usize, usize)| {
+                    results.get(reply)?.get(element).or(replies.get(reply)).copied()
+                };
+                let merged = commands
+                    .iter()
+                    .map(|(answers, join)| join.apply(&answers.iter().filter_map(answer).collect::<Vec<_>>()));
+                array(&merged.collect::<Vec<_>>())
+            }
+            (_, Some(error)) => error.to_vec(),
+            (Self::Plain(Merge::Sum), _) => format!(":{}\r\n", all().map(number).sum::<i64>()).into_bytes(),
+            (Self::Plain(Merge::Least), _) if are_arrays => {
+                let least = |a, b| std::cmp::min_by_key(a, b, |reply: &&[u8]| number(reply));
+                let columns =
+                    all().map(elements).reduce(|a, b| a.into_iter().zip(b).map(|(a, b)| least(a, b)).collect());
+                array(&columns.unwrap_or_default())
+            }
+            (Self::Plain(Merge::Least), _) => all().min_by_key(|reply| number(reply)).unwrap_or(first).to_vec(),
+            (Self::Plain(Merge::Concat), _) if are_arrays => array(&all().flat_map(elements).collect::<Vec<_>>()),
+            (Self::Plain(Merge::Concat), _) => text_like(first, &all().map(text).collect::<Vec<_>>().concat()),
+            (Self::Plain(Merge::Info), _) => {
+                let texts: Vec<_> = all().map(|reply| String::from_utf8_lossy(text(reply))).collect();
+                text_like(first, merge_info(&texts.iter().map(|text| &**text).collect::<Vec<_>>()).as_bytes())
+            }
+            (Self::Plain(Merge::Random), _) => {
+                let found: Vec<_> = all().filter(|reply| !matches!(*reply, b"$-1\r\n" | b"_\r\n")).collect();
+                let chosen = usize::try_from(boot_now().0 / 1_000).unwrap_or(0).checked_rem(found.len());
+                chosen.and_then(|chosen| found.get(chosen)).unwrap_or(&first).to_vec()
+            }
+            (Self::ByKey(positions), _) => {
+                let mut values: Vec<_> = positions.iter().flatten().zip(all().flat_map(elements)).collect();
+                values.sort_unstable_by_key(|(position, _)| **position);
+                array(&values.into_iter().map(|(_, value)| value).collect::<Vec<_>>())
+            }
+            (Self::Newest(count), _) if are_arrays => {
+                let mut entries: Vec<_> = all().flat_map(elements).collect();
+                entries.sort_by_cached_key(|entry| Reverse(time_of(entry)));
+                entries.truncate(*count);
+                array(&entries)
+            }
+            _ => first.to_vec(),
+        }
+    }
+}
+
+fn is_error(reply: &[u8]) -> bool {
+    reply.starts_with(b"-")
+}
+
+/// An entry of SLOWLOG has its time after its id, and an entry of ACL LOG at its end.
+fn time_of(entry: &[u8]) -> i64 {
+    match elements(entry).as_slice() {
+        [_, time, _, _, _, _] => number(time),
+        fields => fields.last().map_or(0, |time| number(time)),
+    }
+}
+
+fn array(elements: &[impl AsRef<[u8]>]) -> Vec<u8> {
+    let mut array = format!("*{}\r\n", elements.len()).into_bytes();
+    elements.iter().for_each(|element| array.extend_from_slice(element.as_ref()));
+    array
+}
+
+/// The content of a bulk or verbatim string.
+fn text(reply: &[u8]) -> &[u8] {
+    let body = reply.splitn(2, |byte| *byte == b'\n').nth(1).and_then(|body| body.strip_suffix(b"\r\n"));
+    let skipped = if reply.starts_with(b"=") { "txt:".len() } else { 0 };
+    body.and_then(|body| body.get(skipped..)).unwrap_or_default()
+}
+
+/// A string of the same type as `model`.
+fn text_like(model: &[u8], text: &[u8]) -> Vec<u8> {
+    let (kind, format) = if model.starts_with(b"=") { ('=', "txt:") } else { ('$', "") };
+    [format!("{kind}{}\r\n{format}", format.len() + text.len()).as_bytes(), text, b"\r\n"].concat()
+}
+
+/// The number that a reply is; 0 if it is none.
+fn number(reply: &[u8]) -> i64 {
+    reply.strip_prefix(b":").and_then(|text| text.strip_suffix(b"\r\n")).and_then(parse_int).unwrap_or(0)
+}
+
+/// The elements of an array.
+fn elements(array: &[u8]) -> Vec<&[u8]> {
+    let begin = array.iter().position(|byte| *byte == b'\n').map_or(array.len(), |end| end.saturating_add(1));
+    let (mut frames, mut elements, mut first, mut at) = (Frames::default(), Vec::new(), begin, begin);
+    while let Ok(Some(piece)) = frames.next(array.get(at..).unwrap_or_default()) {
+        at = at.saturating_add(piece.len);
+        if piece.ends {
+            elements.push(array.get(first..at).unwrap_or_default());
+            first = at;
+        }
+    }
+    elements
+}
+
+#[cfg(test)]
+mod tests {
+    use super::Join::{ByKey, Newest, Plain, Transaction};
+    use super::*;
+
+    #[test]
+    fn replies_to_parts_become_one() {
+        let batch = || Transaction(vec![(vec![(1, 0)], Join::ONE), (vec![(0, 0), (1, 1)], Plain(Merge::Sum))]);
+        // A space stands for the end of a line.
+        for (join, replies, due) in [
+            (Plain(Merge::Sum), &[":2 ", ":40 "][..], ":42 "),
+            (ByKey(vec![vec![2, 0], vec![1]]), &["*2 $1 c $-1 ", "*1 $3 b  "], "*3 $-1 $3 b  $1 c "),
+            (Plain(Merge::Concat), &["*1 $1 a ", "*0 ", "*1 $1 b "], "*2 $1 a $1 b "),
+            (Plain(Merge::Concat), &["=5 txt:a ", "=4 txt: ", "=5 txt:b "], "=6 txt:ab "),
+            (Plain(Merge::Least), &["*2 :1 :1 ", "*2 :1 :0 "], "*2 :1 :0 "),
+            (Plain(Merge::Least), &[":10 ", ":9 "], ":9 "),
+            (Plain(Merge::Random), &["$-1 ", "$1 a "], "$1 a "),
+            (Plain(Merge::Random), &["$-1 ", "$-1 "], "$-1 "),
+            (Join::ONE, &["+OK ", "-OOM ", "+OK "], "-OOM "),
+            (Plain(Merge::AnySuccess), &["-OOM ", "+OK "], "+OK "),
+            (Plain(Merge::AnySuccess), &["-OOM ", "-OOM "], "-OOM "),
+            (Newest(2), &["*2 %1 +t :7 %1 +t :1 ", "*1 %1 +t :9 "], "*2 %1 +t :9 %1 +t :7 "),
+            (batch(), &["*1 :1 ", "*2 +OK :2 "], "*2 +OK :3 "),
+            (batch(), &["-OOM ", "*2 +OK :2 "], "*2 +OK -OOM "),
+            (batch(), &["-OOM ", "-OOM "], "-OOM "),
+        ] {
+            let replies: Vec<String> = replies.iter().map(|reply| reply.replace(' ', "\r\n")).collect();
+            let merged = join.apply(&replies.iter().map(String::as_bytes).collect::<Vec<_>>());
+            assert_eq!(String::from_utf8(merged).unwrap().replace("\r\n", " "), due, "{join:?}");
+        }
+    }
+}

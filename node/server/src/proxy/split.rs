@@ -1,0 +1,56 @@
+//! Divides a request, or a batch of writes, among the slots of its keys.
+
+use std::collections::BTreeMap;
+
+use ringmaster_engine::{Keys, Merge, Queued, Routing};
+use ringmaster_ring::Slot;
+
+use super::exchange::{Part, Target};
+use super::merge::Join;
+
+/// The arguments for each slot.
+type Pieces<'a> = Vec<(Slot, Vec<&'a [u8]>)>;
+
+/// A part for each slot of a request.
+pub(crate) fn request(request: Queued<'_>, is_read: bool) -> (Vec<Part>, Join) {
+    let (pieces, join) = by_slot(request);
+    (pieces.iter().map(|(slot, args)| Part::new(Target::Slot(*slot), args, is_read)).collect(), join)
+}
+
+/// A transaction for each slot. So the commands on one key keep their order, and are executed together or not at all.
+pub(crate) fn transaction(commands: &[Queued<'_>]) -> (Vec<Part>, Join) {
+    let (mut parts, mut part_of_slot, mut joins) = (Vec::new(), BTreeMap::new(), Vec::new());
+    for command in commands {
+        let ((pieces, join), mut answers) = (by_slot(*command), Vec::new());
+        for (slot, args) in pieces {
+            let number = *part_of_slot.entry(slot).or_insert_with(|| {
+                parts.push(Part::new(Target::Slot(slot), &[b"MULTI"], false));
+                parts.len() - 1
+            });
+            let Some(Part { requests, .. }) = parts.get_mut(number) else { continue };
+            answers.push((number, requests.replies() - 1));
+            requests.add(&args);
+        }
+        joins.push((answers, join));
+    }
+    parts.iter_mut().for_each(|part| part.requests.add(&[b"EXEC"]));
+    (parts, Join::Transaction(joins))
+}
+
+fn by_slot(Queued { spec, args }: Queued<'_>) -> (Pieces<'_>, Join) {
+    let (Some(Routing::Keys(merge)), Keys::Range { step, .. }, [name, keys @ ..]) =
+        (spec.routing(args), spec.keys, args)
+    else {
+        let key = spec.keys_of(args).ok().and_then(|mut keys| keys.next());
+        return (vec![(key.map_or(Slot::FIRST, Slot::of_key), args.to_vec())], Join::ONE);
+    };
+    let mut slots: BTreeMap<Slot, (Vec<&[u8]>, Vec<usize>)> = BTreeMap::new();
+    for (position, key) in keys.chunks(step).enumerate() {
+        let slot = Slot::of_key(key.first().copied().unwrap_or_default());
+        let (args, positions) = slots.entry(slot).or_insert_with(|| (vec![*name], Vec::new()));
+        args.extend_from_slice(key);
+        positions.push(position);
+    }
+    let (pieces, positions) = slots.into_iter().map(|(slot, (args, positions))| ((slot, args), positions)).unzip();
+    (pieces, if merge == Merge::ByKey { Join::ByKey(positions) } else { Join::Plain(merge) })
+}

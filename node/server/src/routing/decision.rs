@@ -1,0 +1,122 @@
+//! The routing decision: which members execute a request, by the command table and by how its client came in.
+//!
+//! It names slots, not members. The gate has the last word when the request is executed.
+
+use ringmaster_engine::{CommandSpec, Flags, Handler, Merge, Routing, SessionCommand, slot_of_scan};
+use ringmaster_ring::{Database, Slot};
+
+use super::scope::{is_about_messages, is_of_connection};
+use super::{CROSS_SLOT, slot_of};
+
+const HALF_A_PAIR: &str = "ERR wrong number of arguments for 'mset' command";
+
+/// How a client sees the cluster.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Entry {
+    /// Cluster mode is off. `forwards_listeners`: the ring's level lets subscribers follow the primary.
+    Standalone { forwards_listeners: bool },
+    /// A cluster client, which chooses members itself. A former primary forwards its requests for a while.
+    Cluster { reads_from_replicas: bool },
+    /// The proxy port, memcached or HTTP.
+    Proxy { is_sharded: bool },
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Route {
+    Local,
+    /// The primary of a slot.
+    Primary(Slot),
+    /// The primaries of several slots, each with its own keys.
+    Split,
+    AllShards(Merge),
+    AllMembers(Merge),
+    /// It depends on the connection's earlier requests.
+    History,
+    Refused(&'static str),
+}
+
+pub(crate) fn route(entry: Entry, db: Database, spec: &CommandSpec, args: &[&[u8]]) -> Route {
+    match (entry, spec.handler) {
+        (Entry::Proxy { is_sharded }, _) => by_rule(is_sharded, db, spec, args),
+        (Entry::Standalone { forwards_listeners }, Handler::Session(command))
+            if is_of_connection(command, args) || !forwards_listeners && is_about_messages(command) =>
+        {
+            Route::Local
+        }
+        (Entry::Standalone { .. }, _) => Route::Primary(Slot::FIRST),
+        (Entry::Cluster { .. }, Handler::Session(SessionCommand::Wait)) => Route::History,
+        (Entry::Cluster { .. }, Handler::Session(_)) if !spec.flags.has(Flags::SCRIPT) => Route::Local,
+        (Entry::Cluster { reads_from_replicas: true }, _) if spec.flags.has(Flags::READONLY) => Route::Local,
+        (Entry::Cluster { .. }, _) => match slot_of(db, spec, args, true) {
+            Ok(slot) => slot.map_or(Route::Local, Route::Primary),
+            Err(_) => Route::Refused(CROSS_SLOT),
+        },
+    }
+}
+
+fn by_rule(is_sharded: bool, db: Database, spec: &CommandSpec, args: &[&[u8]]) -> Route {
+    let rule = spec.routing(args).unwrap_or(Routing::Refused(Routing::ONE_MEMBER));
+    match (rule, db.slot()) {
+        (Routing::Connection, _) => Route::Local,
+        (Routing::History, _) => Route::History,
+        (Routing::AllMembers(merge), _) => Route::AllMembers(merge),
+        (Routing::Refused(error), _) => Route::Refused(error),
+        (_, Some(slot)) => Route::Primary(slot),
+        (Routing::AllShards(merge), None) => Route::AllShards(merge),
+        (Routing::OnlyShard, None) if is_sharded => Route::Refused(Routing::ONE_MEMBER),
+        (Routing::AnyShard | Routing::OnlyShard, None) => Route::Primary(Slot::FIRST),
+        (Routing::Cursor, None) => {
+            Route::Primary(args.get(1).and_then(|cursor| slot_of_scan(cursor)).unwrap_or(Slot::FIRST))
+        }
+        (Routing::Key | Routing::Keys(_), None) => match (slot_of(db, spec, args, true), rule) {
+            // Without keys, any primary runs the script or says what is wrong.
+            (Ok(slot), _) => Route::Primary(slot.unwrap_or(Slot::FIRST)),
+            (Err(_), _) if spec.name == "mset" && args.len().is_multiple_of(2) => Route::Refused(HALF_A_PAIR),
+            (Err(_), Routing::Keys(_)) => Route::Split,
+            (Err(_), _) => Route::Refused(CROSS_SLOT),
+        },
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use ringmaster_engine::lookup;
+    use ringmaster_ring::BucketPlacement;
+
+    use super::Route::{AllMembers, AllShards, History, Local, Primary, Refused, Split};
+    use super::*;
+
+    #[test]
+    fn a_request_is_routed_by_its_command_and_its_clients_entry() {
+        let bucket = Database::of_bucket(16, BucketPlacement::OneShard);
+        let clients = [
+            (Entry::Standalone { forwards_listeners: true }, Database::ZERO),
+            (Entry::Cluster { reads_from_replicas: true }, Database::ZERO),
+            (Entry::Proxy { is_sharded: true }, Database::ZERO),
+            (Entry::Proxy { is_sharded: true }, bucket),
+        ];
+        let [any, a, own] = [Slot::FIRST, Slot::of_key(b"a"), bucket.slot().unwrap()].map(Primary);
+        let (crossed, partial) = (Refused(CROSS_SLOT), Refused(Routing::ONE_MEMBER));
+        for (request, routes) in [
+            ("SET a 1", [any, a, a, own]),
+            ("GET a", [any, Local, a, own]),
+            ("DEL a b", [any, crossed, Split, own]),
+            ("RENAME a b", [any, crossed, crossed, own]),
+            ("FLUSHDB", [any, Local, AllShards(Merge::Same), own]),
+            ("SCRIPT Load x", [any, Local, AllShards(Merge::Same), own]),
+            ("CLIENT LIST", [any, Local, AllMembers(Merge::Concat), AllMembers(Merge::Concat)]),
+            ("CLIENT SETNAME x", [Local; 4]),
+            ("SUBSCRIBE news", [any, Local, Local, Local]),
+            ("WAIT 1 0", [Local, History, History, History]),
+            ("LATENCY LATEST", [any, Local, partial, own]),
+            ("MONITOR", [any, Local, partial, partial]),
+        ] {
+            let args: Vec<&[u8]> = request.split(' ').map(str::as_bytes).collect();
+            assert_eq!(
+                clients.map(|(entry, db)| route(entry, db, lookup(args[0]).unwrap(), &args)),
+                routes,
+                "{request}"
+            );
+        }
+    }
+}
