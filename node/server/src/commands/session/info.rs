@@ -38,7 +38,7 @@ const SECTIONS: [(&str, &str, bool, Section); 14] = [
 ];
 
 /// What the clients of a bucket are told instead: nothing that others do changes it.
-const OF_BUCKET: [(&str, &str, bool, Section); 7] = [
+const OF_BUCKET: [(&str, &str, bool, Section); 8] = [
     ("server", "Server", true, server),
     ("memory", "Memory", true, memory_of_bucket),
     ("persistence", "Persistence", true, |call, lines| lines.add("loading", u8::from(call.topology().is_none()))),
