@@ -68,18 +68,31 @@ spec:
               memory:
                 default: 64Mi
                 description: |-
-                  The memory quota for the bucket's keys and values, at least `1Mi`, divided among the shards. Above the quota,
-                  the bucket's own keys are evicted. Default: `64Mi`.
+                  The memory quota for the keys and values in all of the bucket's databases, at least `1Mi`. It is divided among
+                  the shards that store the bucket. Default: `64Mi`.
                 maxLength: 32
                 nullable: false
                 x-kubernetes-int-or-string: true
                 x-kubernetes-validations:
                 - message: memory must be a quantity of at least 1Mi, for example 256Mi
                   rule: string(self).size() <= 32 && isQuantity(string(self)) && quantity(string(self)).compareTo(quantity('1Mi')) >= 0
+              placement:
+                default: Spread
+                description: |-
+                  Where the bucket's keys are stored. `Spread`: on all shards, so the keys of one transaction or script need a
+                  common hash tag. `OneShard`: together on one shard, so any keys can be combined, as on a single server; the
+                  bucket must then fit in one shard. It cannot be changed after the bucket is created. Default: `Spread`.
+                enum:
+                - Spread
+                - OneShard
+                type: string
+                x-kubernetes-validations:
+                - message: 'placement cannot be changed, because the keys would not be migrated: create a new CacheBucket'
+                  rule: self == oldSelf
               requestsPerSecond:
                 default: 0
                 description: |-
-                  The rate limit of the bucket, divided among the shards. Requests above the limit are delayed; over HTTP they get
+                  The rate limit of the bucket, divided among its shards. Requests above the limit are delayed; over HTTP they get
                   status 429. Default: `0`, which means no limit.
                 format: int32
                 type: integer
@@ -109,6 +122,15 @@ spec:
                     - message: ttl.max must be a duration such as 90s, 30m or 24h
                       rule: self.matches('^([0-9]+h)?([0-9]+m)?([0-9]+s)?$')
                 type: object
+              whenFull:
+                default: Evict
+                description: |-
+                  What happens above the memory quota. `Evict`: the bucket's own keys are evicted. `Reject`: writes that need
+                  memory fail with `OOM`; use this for job queues. Default: `Evict`.
+                enum:
+                - Evict
+                - Reject
+                type: string
             required:
             - cluster
             type: object
