@@ -27,6 +27,7 @@ use crate::proxy::exchange::{Caller, Exchange, Part, Progress, SHARD_GONE, Targe
 use crate::proxy::merge::Join;
 use crate::proxy::pool::Pool;
 use crate::proxy::upstream::RETRY;
+use crate::routing::{Entry, Route, route};
 use crate::state::registry::{Client, Holdings};
 use crate::state::thread::Thread;
 use crate::state::topology::Topology;
@@ -55,7 +56,7 @@ const FIXED_BYTES: usize = 2 << 10;
 
 /// Who executes a request.
 #[derive(Clone, Copy, Debug)]
-pub(crate) enum Route {
+enum Executor {
     /// This member, since any member can. Such a request is alone in its batch.
     Here,
     /// The primary of a slot. The request is about a key of it, and never waits for data.
@@ -103,7 +104,7 @@ pub(crate) struct Adapter {
 
 /// One request of a batch.
 struct Step {
-    route: Route,
+    executor: Executor,
     /// Its arguments in `ends`.
     args: Range<usize>,
     is_read: bool,
@@ -127,7 +128,7 @@ enum State {
     Replied(Range<usize>),
 }
 
-impl Route {
+impl Executor {
     fn slot(self) -> Option<Slot> {
         match self {
             Self::Here => None,
@@ -166,17 +167,24 @@ impl Adapter {
         self.session.is_authenticated(&self.thread.shared.acl)
     }
 
-    /// Adds a request to the batch, and returns its number. Nothing may be awaited between the requests of one batch.
-    pub(crate) fn add(&mut self, route: Route, args: &[&[u8]]) -> usize {
-        self.add_request(route, (args, None))
+    /// Adds a request to the batch, and returns its numbers: one for each member that executes it. Nothing may be awaited
+    /// between the requests of one batch.
+    pub(crate) fn add(&mut self, args: &[&[u8]]) -> Range<usize> {
+        let spec = args.first().and_then(|name| lookup(name));
+        let executor = match spec.map(|spec| route(Entry::Proxy { is_sharded: true }, self.session.db, spec, args)) {
+            Some(Route::AllShards(_)) => return self.add_for_all_shards(args),
+            Some(Route::Primary(slot)) => Executor::Key(slot),
+            _ => Executor::Here,
+        };
+        self.add_request(executor, (args, None))..self.steps.len()
     }
 
     /// The same for a request whose first argument is this key.
     pub(crate) fn add_for_key(&mut self, key: Located, args: &[&[u8]]) -> usize {
-        self.add_request(Route::Key(key.slot()), (args, Some(key)))
+        self.add_request(Executor::Key(key.slot()), (args, Some(key)))
     }
 
-    fn add_request(&mut self, route: Route, request @ (args, _): Request<'_>) -> usize {
+    fn add_request(&mut self, executor: Executor, request @ (args, _): Request<'_>) -> usize {
         let topology = self.thread.rings.newest();
         let ring = topology.as_ref().map(|topology| topology.ring.epoch);
         if self.began.is_none() {
@@ -188,10 +196,12 @@ impl Adapter {
             self.has_rate = buckets.any(|bucket| Some(bucket.database()) == db && bucket.requests_per_s.is_some());
         }
         let (moment, first_ring) = *self.began.get_or_insert_with(|| (Moment::read(), ring));
-        let is_under_way = |step: &Step| step.route.slot() == route.slot() && matches!(step.state, State::Asked { .. });
+        let is_under_way =
+            |step: &Step| step.executor.slot() == executor.slot() && matches!(step.state, State::Asked { .. });
         self.is_behind |= ring != first_ring || self.has_rate && self.steps.iter().any(is_under_way);
         self.request_bytes += args.iter().map(|arg| arg.len()).sum::<usize>();
-        let state = if self.is_behind { State::Due } else { self.begin(route, request, topology.as_deref(), moment) };
+        let state =
+            if self.is_behind { State::Due } else { self.begin(executor, request, topology.as_deref(), moment) };
         self.is_behind |= matches!(state, State::Due);
         let has_written = matches!(state, State::Gated { ticket, .. } if ticket.kind == TicketKind::Write);
         let first = self.ends.len();
@@ -202,22 +212,22 @@ impl Adapter {
             }
         }
         let is_read = args.first().and_then(|name| lookup(name)).is_some_and(|spec| spec.flags.has(Flags::READONLY));
-        self.steps.push(Step { route, args: first..self.ends.len(), is_read, was_lost: false, state });
+        self.steps.push(Step { executor, args: first..self.ends.len(), is_read, was_lost: false, state });
         self.steps.len() - 1
     }
 
     /// Adds a request for the primary of each shard, and returns their numbers.
-    pub(crate) fn add_for_all_shards(&mut self, args: &[&[u8]]) -> Range<usize> {
+    fn add_for_all_shards(&mut self, args: &[&[u8]]) -> Range<usize> {
         let topology = self.thread.rings.newest();
         let shards = topology.iter().flat_map(|topology| &topology.ring.shards);
         let first = self.steps.len();
         for (id, range) in shards.filter_map(|(id, shard)| Some((*id, shard.slots.first()?))) {
-            self.add(Route::Shard(id, range.first), args);
+            self.add_request(Executor::Shard(id, range.first), (args, None));
         }
         if self.steps.len() == first {
             // A ring that comes later has shards which would not be asked.
             let state = self.fail(NOT_EXECUTED);
-            self.steps.push(Step { route: Route::Here, args: 0..0, is_read: true, was_lost: false, state });
+            self.steps.push(Step { executor: Executor::Here, args: 0..0, is_read: true, was_lost: false, state });
         }
         first..self.steps.len()
     }
@@ -290,13 +300,9 @@ impl Adapter {
     }
 
     /// Executes one request as a batch of its own.
-    pub(crate) async fn ask(
-        &mut self,
-        route: Route,
-        args: &[&[u8]],
-    ) -> Result<Result<Values<'_>, Refusal<'_>>, Closed> {
+    pub(crate) async fn ask(&mut self, args: &[&[u8]]) -> Result<Result<Values<'_>, Refusal<'_>>, Closed> {
         self.clear();
-        let number = self.add(route, args);
+        let number = self.add(args).start;
         self.settle().await?;
         Ok(self.reply(number))
     }
@@ -337,15 +343,15 @@ impl Adapter {
     /// Executes a request, or sends it to the member that does.
     fn begin(
         &mut self,
-        route: Route,
+        executor: Executor,
         request @ (args, _): Request<'_>,
         topology: Option<&Topology>,
         moment: Moment,
     ) -> State {
-        let slot = match (route, topology) {
-            (Route::Here, _) => return self.execute(request, moment),
-            (Route::Key(slot), _) | (Route::Shard(_, slot), None) => Some(slot),
-            (Route::Shard(shard, _), Some(topology)) => slot_of_shard(&topology.ring, shard),
+        let slot = match (executor, topology) {
+            (Executor::Here, _) => return self.execute(request, moment),
+            (Executor::Key(slot), _) | (Executor::Shard(_, slot), None) => Some(slot),
+            (Executor::Shard(shard, _), Some(topology)) => slot_of_shard(&topology.ring, shard),
         };
         let Some(slot) = slot else { return self.fail(SHARD_GONE) };
         let Some((topology, primary)) = topology.and_then(|topology| Some((topology, topology.primary_of(slot)?)))
@@ -356,7 +362,7 @@ impl Adapter {
             return self.fail(TOO_EARLY);
         }
         let shared = &self.thread.shared;
-        if primary == shared.holder && matches!(route, Route::Key(_)) {
+        if primary == shared.holder && matches!(executor, Executor::Key(_)) {
             return self.execute(request, moment);
         }
         shared.note_use(moment.now);
@@ -428,12 +434,12 @@ impl Adapter {
         let thread = Rc::clone(&self.thread);
         let look = thread.shared.gate.look(now);
         while let Some((step, behind)) = std::mem::take(&mut steps).split_first_mut() {
-            let slot = step.route.slot();
+            let slot = step.executor.slot();
             // A request that is executed again must not show what a later one did.
             let is_overtaken = || {
                 behind
                     .iter()
-                    .any(|later| later.route.slot() == slot && !later.is_read && !matches!(later.state, State::Due))
+                    .any(|later| later.executor.slot() == slot && !later.is_read && !matches!(later.state, State::Due))
             };
             let next = match &mut step.state {
                 State::Due | State::Replied(_) => None,
@@ -494,14 +500,14 @@ impl Adapter {
             {
                 break;
             }
-            let slot = step.route.slot();
+            let slot = step.executor.slot();
             let primary = || topology.as_ref()?.primary_of(slot?);
             if matches!(step.state, State::Due) && earlier.get(&slot).is_none_or(|to| to.is_some() && *to == primary())
             {
                 let start = |number: usize| number.checked_sub(1).and_then(|last| ends.get(last).copied()).unwrap_or(0);
                 let arg = |number: usize| kept.get(start(number)..start(number + 1)).unwrap_or_default();
                 let args: Vec<&[u8]> = step.args.clone().map(arg).collect();
-                step.state = self.begin(step.route, (&args, None), topology.as_deref(), moment);
+                step.state = self.begin(step.executor, (&args, None), topology.as_deref(), moment);
                 has_begun |= !matches!(step.state, State::Due);
                 under_way += usize::from(matches!(step.state, State::Asked { .. }));
             }
@@ -535,7 +541,7 @@ impl Adapter {
         for step in &mut steps {
             match step.state {
                 State::Replied(_) => {}
-                State::Due if matches!(step.route, Route::Here) => step.state = self.fail(UNFINISHED),
+                State::Due if matches!(step.executor, Executor::Here) => step.state = self.fail(UNFINISHED),
                 State::Due => step.state = self.fail(NOT_EXECUTED),
                 State::Gated { .. } | State::Asked { .. } => step.state = self.fail(UNKNOWN),
             }

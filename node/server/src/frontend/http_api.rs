@@ -30,7 +30,7 @@ use ringmaster_runtime::env::boot_now;
 use tokio::sync::Mutex;
 use tokio::time::Sleep;
 
-use super::adapter::{Adapter, Route};
+use super::adapter::Adapter;
 use crate::net::stream::ClientStream;
 use crate::state::registry::Registration;
 use crate::state::retirement::kept_now;
@@ -137,7 +137,7 @@ impl Api {
                 let mut parts = credentials.splitn(2, |byte| *byte == b':');
                 let (user, password) = parts.next().zip(parts.next()).ok_or_else(Failure::unauthorized)?;
                 let user: &[u8] = if user.is_empty() { b"default" } else { user };
-                self.adapter.ask(Route::Here, &[b"AUTH", user, password]).await??;
+                self.adapter.ask(&[b"AUTH", user, password]).await??;
             }
             self.authorized = Some((given.cloned(), version));
         }

@@ -22,7 +22,7 @@ use ringmaster_engine::memcached::{
 };
 use ringmaster_ring::Database;
 
-use super::adapter::{Adapter, Closed, Refusal, Route};
+use super::adapter::{Adapter, Closed, Refusal};
 use crate::net::stream::ClientStream;
 use crate::state::registry::Registration;
 use crate::state::thread::Thread;
@@ -305,7 +305,7 @@ impl Connection {
             dialect.write(b"CLIENT_ERROR authentication failure", Status::AuthFailure.into(), &mut self.output);
             return Ok(());
         }
-        match self.adapter.ask(Route::Here, &[b"AUTH", user, password]).await? {
+        match self.adapter.ask(&[b"AUTH", user, password]).await? {
             Ok(_) => dialect.write(b"STORED", Status::Success.saying(b"Authenticated"), &mut self.output),
             Err(refusal) => dialect.refuse(refusal, &mut self.output),
         }
@@ -314,7 +314,7 @@ impl Connection {
 
     async fn flush_all(&mut self, dialect: Dialect) -> Result<(), Closed> {
         self.adapter.clear();
-        let mut steps = self.adapter.add_for_all_shards(&[b"FLUSHDB", b"ASYNC"]);
+        let mut steps = self.adapter.add(&[b"FLUSHDB", b"ASYNC"]);
         self.adapter.settle().await?;
         match steps.find_map(|step| self.adapter.reply(step).err()) {
             Some(refusal) => dialect.refuse(refusal, &mut self.output),
@@ -334,5 +334,5 @@ fn key_of<'a>(operation: &Operation<'a>) -> Option<Cow<'a, [u8]>> {
 
 /// Deletes the item whose new value could not be stored, as memcached does: readers are not to go on with the old one.
 fn remove(adapter: &mut Adapter, key: &[u8]) {
-    adapter.add(Route::Key(adapter.session.db.slot_of(key)), &[b"mc.del", key, b"delete -"]);
+    adapter.add(&[b"mc.del", key, b"delete -"]);
 }

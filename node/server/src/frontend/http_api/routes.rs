@@ -10,7 +10,6 @@ use hyper::header::{self, HeaderMap, HeaderValue};
 use hyper::http::request::Parts;
 use hyper::{Method, StatusCode};
 use percent_encoding::percent_decode_str;
-use ringmaster_ring::Database;
 use ringmaster_runtime::env::boot_now;
 use serde::de::{DeserializeOwned, Error as _, SeqAccess, Visitor};
 use serde::{Deserialize, Deserializer};
@@ -18,7 +17,7 @@ use serde::{Deserialize, Deserializer};
 use super::failure::Failure;
 use super::query::{Query, seconds};
 use super::{Api, BUFFER_BYTES, Response, respond};
-use crate::frontend::adapter::{Refusal, Route, Values};
+use crate::frontend::adapter::{Refusal, Values};
 
 const ITEMS_MAX: usize = 1_000;
 const TOO_MANY_ITEMS: &str = "a list may have 1000 items at most";
@@ -74,7 +73,7 @@ impl Api {
                 self.check_fits_bucket(body)?;
                 let mut command = set(key, self.read(body).await?.into(), query.ttl, &query.tags)?;
                 command.splice(3..3, condition.into_iter().map(Cow::Borrowed));
-                match self.adapter.ask(route_of(self.adapter.session.db, key), &words(&command)).await?? {
+                match self.adapter.ask(&words(&command)).await?? {
                     [None, ..] => Err(Failure::new(StatusCode::PRECONDITION_FAILED, "not stored: the condition fails")),
                     _ => Ok(done()),
                 }
@@ -84,7 +83,7 @@ impl Api {
                 if !condition_of(&head.headers)?.is_empty() {
                     return Err(Failure::bad("DELETE takes no condition"));
                 }
-                self.adapter.ask(route_of(self.adapter.session.db, key), &[b"UNLINK", key]).await??;
+                self.adapter.ask(&[b"UNLINK", key]).await??;
                 Ok(done())
             }
             ("keys", Some(_), _) => Err(Failure::not_allowed("GET, HEAD, PUT, DELETE")),
@@ -96,14 +95,14 @@ impl Api {
                 }
                 query(&[])?;
                 self.adapter.clear();
-                let mut steps = self.adapter.add_for_all_shards(&[b"FLUSHDB", b"ASYNC"]);
+                let mut steps = self.adapter.add(&[b"FLUSHDB", b"ASYNC"]);
                 self.adapter.settle().await?;
                 steps.try_for_each(|step| self.adapter.reply(step).map(drop))?;
                 Ok(done())
             }
             ("tags", Some(tag), &Method::DELETE) => {
                 query(&[])?;
-                self.adapter.ask(Route::Here, &[b"FLUSHTAG", tag]).await??;
+                self.adapter.ask(&[b"FLUSHTAG", tag]).await??;
                 Ok(done())
             }
             ("keys", None, _) | ("tags", Some(_), _) => Err(Failure::not_allowed("DELETE")),
@@ -129,7 +128,7 @@ impl Api {
             if query.below.or(query.wait).is_some() {
                 return Err(Failure::bad("below and wait need fill"));
             }
-            return Ok(found(self.adapter.ask(route_of(self.adapter.session.db, key), &[b"GET", key]).await??));
+            return Ok(found(self.adapter.ask(&[b"GET", key]).await??));
         };
         let wait = query.wait.unwrap_or_default();
         if wait > WAIT_MAX {
@@ -139,7 +138,7 @@ impl Api {
         let command: [&[u8]; 6] = [b"GETEX", key, b"FILL", fill.as_bytes(), b"BELOW", below.as_bytes()];
         let (until, mut pause) = (boot_now().plus(wait), PAUSE_FIRST);
         loop {
-            let values = self.adapter.ask(route_of(self.adapter.session.db, key), &command).await??;
+            let values = self.adapter.ask(&command).await??;
             let left = until.since(boot_now());
             if values != Values::default() || left.is_zero() {
                 return Ok(found(values));
@@ -208,8 +207,7 @@ impl Api {
             self.adapter.clear();
             let mut count = 0;
             for command in commands.iter().skip(done) {
-                let key = command.get(1).map_or(&[][..], |key| key);
-                count = 1 + self.adapter.add(route_of(self.adapter.session.db, key), &words(command));
+                count = self.adapter.add(&words(command)).end;
                 // Only the first one may be refused for its bucket's rate: else a long batch would never get through.
                 if self.adapter.is_impatient || self.adapter.is_full() {
                     break;
@@ -269,10 +267,6 @@ fn found([value, token, _]: Values<'_>) -> Response {
 
 fn done() -> Response {
     respond(StatusCode::NO_CONTENT, None)
-}
-
-fn route_of(db: Database, key: &[u8]) -> Route {
-    Route::Key(db.slot_of(key))
 }
 
 fn words<'a>(command: &'a Command<'_>) -> Vec<&'a [u8]> {

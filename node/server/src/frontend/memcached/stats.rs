@@ -75,8 +75,8 @@ fn settings(adapter: &Adapter) -> Figures {
 
 async fn general(adapter: &mut Adapter) -> Result<Result<Figures, Refusal<'_>>, Closed> {
     adapter.clear();
-    let sizes = adapter.add_for_all_shards(&[b"DBSIZE"]);
-    let infos = adapter.add_for_all_shards(&[b"INFO", b"clients", b"memory", b"stats", b"cpu", b"memcached"]);
+    let sizes = adapter.add(&[b"DBSIZE"]);
+    let infos = adapter.add(&[b"INFO", b"clients", b"memory", b"stats", b"cpu", b"memcached"]);
     adapter.settle().await?;
     let adapter = &*adapter;
     let mut refusals = sizes.clone().chain(infos.clone()).filter_map(|step| adapter.reply(step).err());
