@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 use anyhow::Context as _;
 use rustix::event::{PollFd, PollFlags, Timespec, epoll, poll};
 
-use crate::load::{Dialect, Expect, Load};
+use crate::load::{Dialect, Expect, Load, command};
 
 /// A server that answers nothing for so long has failed.
 const SILENCE_MAX: Duration = Duration::from_secs(20);
@@ -65,6 +65,15 @@ impl Client {
             all.push(Connection { stream, out: Vec::new(), written: 0, input: Vec::new(), pending: VecDeque::new() });
         }
         Ok(Self { dialect, epoll, connections: all, random: seed | 1, scratch: vec![0; 256 << 10] })
+    }
+
+    /// Sends `AUTH` on every connection. The next load checks the replies.
+    pub(crate) fn authenticate(&mut self, user: &str, password: &str) -> anyhow::Result<()> {
+        self.connections.iter_mut().try_for_each(|connection| {
+            command(&mut connection.out, &[b"AUTH", user.as_bytes(), password.as_bytes()]);
+            connection.pending.push_back((Expect::Exactly(b"+OK\r\n"), None));
+            connection.write()
+        })
     }
 
     /// Sends batches of `depth` requests on every connection until the end, and waits for the last reply.

@@ -12,6 +12,10 @@ pub(crate) enum Dialect {
     Resp,
     /// memcached's text protocol.
     Memcached,
+    /// Ringmaster's HTTP API, with these credentials of Basic authentication.
+    Http {
+        credentials: &'static str,
+    },
 }
 
 /// How many fields or members each hash or sorted set is given.
@@ -80,6 +84,8 @@ pub(crate) enum Expect {
     Value(u64, usize),
     /// Any integer.
     Integer,
+    /// The HTTP status 204.
+    NoContent,
 }
 
 impl Request {
@@ -138,6 +144,7 @@ impl Load {
         match dialect {
             Dialect::Resp => self.resp(number, out),
             Dialect::Memcached => self.memcached(number, out),
+            Dialect::Http { credentials } => self.http(credentials, number, out),
         }
     }
 
@@ -186,6 +193,20 @@ impl Load {
         Expect::Exactly(b"+OK\r\n")
     }
 
+    /// Every request but GET stands for a PUT.
+    fn http(self, credentials: &str, number: u64, out: &mut Vec<u8>) -> Expect {
+        let (request, key) = self.draw(number);
+        let (name, letters) = value_of(key, self.value_bytes);
+        let method = if request == Request::Get { b"GET /keys/" } else { b"PUT /keys/" };
+        append(out, &[method, &name, b" HTTP/1.1\r\nHost: bench\r\nAuthorization: Basic ", credentials.as_bytes()]);
+        if request == Request::Get {
+            append(out, &[b"\r\n\r\n"]);
+            return Expect::Value(key, self.value_bytes);
+        }
+        append(out, &[b"\r\nContent-Length: ", &decimal(self.value_bytes as u64), b"\r\n\r\n", &name, letters]);
+        Expect::NoContent
+    }
+
     /// Only what memcached has; the others stand for a set.
     fn memcached(self, number: u64, out: &mut Vec<u8>) -> Expect {
         let (request, key) = self.draw(number);
@@ -206,6 +227,7 @@ impl Expect {
     pub(crate) fn check(&self, dialect: Dialect, input: &[u8]) -> anyhow::Result<Option<usize>> {
         match *self {
             Self::Exactly(bytes) => begins_with(input, &[bytes]),
+            Self::NoContent => http_response(input, b"204", &[]),
             Self::Integer => match input.iter().position(|&byte| byte == b'\n') {
                 None => Ok(None),
                 Some(end) => match input.get(..end) {
@@ -217,6 +239,7 @@ impl Expect {
                 let ((name, letters), length) = (value_of(key, bytes), decimal(bytes as u64));
                 match dialect {
                     Dialect::Resp => begins_with(input, &[b"$", &length, b"\r\n", &name, letters, b"\r\n"]),
+                    Dialect::Http { .. } => http_response(input, b"200", &[&name, letters]),
                     Dialect::Memcached => begins_with(
                         input,
                         &[b"VALUE ", &name, b" 0 ", &length, b"\r\n", &name, letters, b"\r\nEND\r\n"],
@@ -239,6 +262,13 @@ fn begins_with(input: &[u8], reply: &[&[u8]]) -> anyhow::Result<Option<usize>> {
         }
     }
     Ok(Some(input.len() - rest.len()))
+}
+
+/// The length of the response with this status and body, if the input has all of it.
+fn http_response(input: &[u8], status: &[u8], body: &[&[u8]]) -> anyhow::Result<Option<usize>> {
+    begins_with(input, &[b"HTTP/1.1 ", status])?;
+    let Some(head) = input.windows(4).position(|end| end == b"\r\n\r\n").map(|at| at + 4) else { return Ok(None) };
+    Ok(begins_with(input.get(head..).unwrap_or_default(), body)?.map(|body| head + body))
 }
 
 fn unexpected(input: &[u8]) -> anyhow::Error {
@@ -334,6 +364,15 @@ fn write_digits(text: &mut [u8], mut number: u64) -> usize {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn an_http_response_is_checked_by_status_and_body() {
+        let response = b"HTTP/1.1 200 OK\r\ncontent-length: 2\r\n\r\nab";
+        let check = |input: &[u8], status: &[u8], body: &[u8]| http_response(input, status, &[body]).ok();
+        assert_eq!(check(response, b"200", b"ab"), Some(Some(response.len())));
+        assert!((0..response.len()).all(|end| check(&response[..end], b"200", b"ab") == Some(None)));
+        assert_eq!((check(response, b"204", b""), check(response, b"200", b"ac")), (None, None));
+    }
 
     #[test]
     fn a_reply_is_checked_to_the_byte_and_waited_for() {

@@ -5,7 +5,7 @@
 //! other: the absolute figures are this machine's.
 //!
 //! ```text
-//! pieces (cpu, disk, generators, latency, memory, stress) ─ servers ─ client (loads, replies checked) ─ accounts (CPU, RSS)
+//! pieces (cpu, disk, generators, latency, memory, one_address, stress) ─ servers ─ client (loads, replies checked) ─ accounts (CPU, RSS)
 //!    └── results ─ report (markdown) ─ picture (SVG)
 //! ```
 
@@ -19,6 +19,7 @@ mod generators;
 mod latency;
 mod load;
 mod memory;
+mod one_address;
 mod picture;
 mod pieces;
 mod ports;
@@ -42,7 +43,7 @@ use servers::{Kind, Programs};
 /// How long one measurement takes, unless another time is asked for.
 const SPAN_MS: u64 = 500;
 
-/// Measures Ringmaster beside its peers. A run with --quick, --only, --row or --before is a look: it changes no page.
+/// Measures Ringmaster beside its peers. A run with --quick, --only, --row or --before changes no page, unless it has --record.
 #[derive(Debug, Parser)]
 struct Options {
     /// Which pieces to run; without a name those of docs/benchmarks/performance.md. `report` runs none, and writes the tables anew.
@@ -62,13 +63,22 @@ struct Options {
     /// Only rows of CPU and memory whose names begin with one of these.
     #[arg(long)]
     row: Vec<String>,
+    /// How many keys `one-address` uses.
+    #[arg(long, default_value_t = 1_000_000, value_parser = clap::value_parser!(u64).range(1..))]
+    keys: u64,
+    /// Write the results to the pages, whatever the other options are.
+    #[arg(long)]
+    record: bool,
+    /// The folder with `ringmaster` and `ringmaster-node`, unless --playground and --node name them.
+    #[arg(long, default_value = "target/release")]
+    programs: PathBuf,
     /// `ringmaster`. Its playground starts the members, and is not measured.
     #[arg(long)]
-    playground: PathBuf,
+    playground: Option<PathBuf>,
     /// `ringmaster-node`.
     #[arg(long)]
-    node: PathBuf,
-    /// Another build of the node, measured beside it.
+    node: Option<PathBuf>,
+    /// Another build of the node, or its folder, measured beside it.
     #[arg(long)]
     before: Option<PathBuf>,
     #[arg(long, default_value = "valkey-server")]
@@ -79,6 +89,8 @@ struct Options {
     redis: PathBuf,
     #[arg(long, default_value = "memcached")]
     memcached: PathBuf,
+    #[arg(long, default_value = "nutcracker")]
+    twemproxy: PathBuf,
     /// For raw results and logs.
     #[arg(long)]
     folder: PathBuf,
@@ -90,14 +102,16 @@ struct Options {
 fn main() -> anyhow::Result<()> {
     let options = Options::parse();
     fs::create_dir_all(&options.folder)?;
+    let node_at = |path: PathBuf| absolute(if path.is_dir() { path.join("ringmaster-node") } else { path });
     let programs = Programs {
-        playground: options.playground,
-        node: absolute(options.node)?,
-        before: options.before.map(absolute).transpose()?,
+        playground: options.playground.unwrap_or_else(|| options.programs.join("ringmaster")),
+        node: node_at(options.node.unwrap_or(options.programs))?,
+        before: options.before.map(node_at).transpose()?,
         valkey: options.valkey,
         valkey_benchmark: options.valkey_benchmark,
         redis: options.redis,
         memcached: options.memcached,
+        twemproxy: options.twemproxy,
         folder: options.folder,
     };
     let kinds: Vec<Kind> = Kind::ALL
@@ -108,8 +122,9 @@ fn main() -> anyhow::Result<()> {
     let mut versions = kinds.iter().map(|kind| programs.version(*kind)).collect::<anyhow::Result<Vec<_>>>()?;
     versions.dedup();
     let (rounds, span) = (options.rounds.or(options.quick.then_some(2)), Duration::from_millis(options.span_ms));
-    let bench = Bench { programs: &programs, kinds: &kinds, rows: &options.row, rounds, span };
-    let is_recorded = !options.quick && options.only.is_empty() && options.row.is_empty() && programs.before.is_none();
+    let bench = Bench { programs: &programs, kinds: &kinds, rows: &options.row, rounds, span, keys: options.keys };
+    let is_complete = !options.quick && options.only.is_empty() && options.row.is_empty() && programs.before.is_none();
+    let is_recorded = is_complete || options.record;
     let is_named = |name: &str| options.pieces.iter().any(|named| named == name);
     for piece in PIECES.iter().filter(|piece| is_named(piece.name) || options.pieces.is_empty() && piece.is_usual) {
         let began = Instant::now();

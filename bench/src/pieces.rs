@@ -7,7 +7,7 @@ use crate::client::Until;
 use crate::load::{LIMITER, LIMITER_SHA, Load, Request};
 use crate::results::Measure;
 use crate::servers::{Kind, Programs, Server, Setting};
-use crate::{cpu, disk, generators, latency, memory, stress, training};
+use crate::{cpu, disk, generators, latency, memory, one_address, stress, training};
 
 pub(crate) const CONNECTIONS: usize = 50;
 /// Ringmaster without a replica, and its peers with one thread.
@@ -22,7 +22,7 @@ pub(crate) struct Piece {
     pub(crate) run: fn(&Bench<'_>) -> anyhow::Result<Vec<Measure>>,
 }
 
-pub(crate) const PIECES: [Piece; 21] = [
+pub(crate) const PIECES: [Piece; 22] = [
     Piece { name: "strings", is_usual: true, run: cpu::strings },
     Piece { name: "commands", is_usual: true, run: cpu::commands },
     Piece { name: "valkey-benchmark", is_usual: true, run: generators::valkey_benchmark },
@@ -42,6 +42,7 @@ pub(crate) const PIECES: [Piece; 21] = [
     Piece { name: "snapshot", is_usual: false, run: disk::snapshot },
     Piece { name: "tier", is_usual: false, run: disk::tier },
     Piece { name: "memcached", is_usual: false, run: cpu::memcached },
+    Piece { name: "one-address", is_usual: false, run: one_address::run },
     Piece { name: "plain", is_usual: false, run: cpu::plain },
     Piece { name: "training", is_usual: false, run: training::run },
 ];
@@ -57,6 +58,8 @@ pub(crate) struct Bench<'a> {
     pub(crate) rounds: Option<usize>,
     /// How long one measurement takes.
     pub(crate) span: Duration,
+    /// How many keys `one-address` uses.
+    pub(crate) keys: u64,
 }
 
 impl Bench<'_> {
@@ -76,7 +79,7 @@ impl Bench<'_> {
 }
 
 /// The rounds, each with every server. Each round begins with another server, so that none always follows the same one.
-pub(crate) fn turns(servers: &[Server], rounds: usize) -> impl Iterator<Item = (usize, &Server)> {
+pub(crate) fn turns<T>(servers: &[T], rounds: usize) -> impl Iterator<Item = (usize, &T)> {
     (0..rounds).flat_map(move |round| {
         let in_order = servers.iter().cycle().skip(round).take(servers.len());
         in_order.map(move |server| (round, server))

@@ -16,7 +16,7 @@ use crate::servers::Kind;
 /// A table: its name on the page, and the pieces whose rows it has.
 type Table = (&'static str, &'static [&'static str]);
 
-const PAGES: [(&str, &[Table]); 3] = [
+const PAGES: [(&str, &[Table]); 4] = [
     (
         "benchmarks/performance.md",
         &[
@@ -30,6 +30,7 @@ const PAGES: [(&str, &[Table]); 3] = [
             ("idle", &["idle"]),
         ],
     ),
+    ("benchmarks/one-address.md", &[("one-address", &["one-address"])]),
     ("benchmarks/stress.md", &[("expiry", &["expiry"]), ("eviction", &["eviction"]), ("abuse", &["abuse"])]),
     ("benchmarks/storage.md", &[("volume", &["volume"]), ("snapshot", &["snapshot"]), ("tier", &["tier"])]),
 ];

@@ -53,6 +53,7 @@ pub(crate) struct Programs {
     pub(crate) valkey_benchmark: PathBuf,
     pub(crate) redis: PathBuf,
     pub(crate) memcached: PathBuf,
+    pub(crate) twemproxy: PathBuf,
     /// For logs and configuration.
     pub(crate) folder: PathBuf,
 }
@@ -86,8 +87,11 @@ pub(crate) struct Server {
     pub(crate) pid: u32,
     /// The process that holds the copy.
     pub(crate) copy: Option<u32>,
-    child: Child,
+    child: Process,
 }
+
+/// A child process that ends when this is dropped.
+pub(crate) struct Process(Child);
 
 impl Kind {
     /// In the order of columns.
@@ -158,13 +162,22 @@ impl Programs {
         Ok(format!("{} {}", kind.name().split(',').next().unwrap_or_default(), version.unwrap_or("?")))
     }
 
+    /// The command that runs a manifest. Each playground needs a folder of its own for its socket.
+    pub(crate) fn playground(&self, node: &Path, folder: &Path, manifest: &str, port: u16) -> anyhow::Result<Command> {
+        fs::create_dir_all(folder)?;
+        let (file, mut command) = (folder.join("cluster.yaml"), Command::new(&self.playground));
+        fs::write(&file, manifest)?;
+        command.arg("playground").arg("--file").arg(file).arg("--port").arg(port.to_string());
+        command.env("TMPDIR", folder).env("XDG_RUNTIME_DIR", folder).env("RINGMASTER_PLAYGROUND_NODE", node);
+        Ok(command)
+    }
+
     pub(crate) fn start(&self, kind: Kind, setting: Setting) -> anyhow::Result<Server> {
         let Setting { threads, memory } = setting;
         // Servers that run at once differ in one of these.
         let name = [kind.name(), memory.map_or("", |memory| memory.policy)].join(" ");
-        let log = fs::File::create(self.folder.join(format!("{}.log", name.trim_end())))?;
         let port = free_port()?;
-        let mut command = Command::new(if kind.is_peer() { self.program(kind)? } else { &self.playground });
+        let mut command = Command::new(self.program(kind)?);
         match kind {
             Kind::Ringmaster
             | Kind::RingmasterCopied
@@ -172,14 +185,8 @@ impl Programs {
             | Kind::RingmasterStored
             | Kind::RingmasterTiered
             | Kind::Before => {
-                // Two playgrounds of one user need two places for their sockets.
                 let place = self.folder.join(name.trim_end());
-                fs::create_dir_all(&place)?;
-                let file = place.join("cluster.yaml");
-                fs::write(&file, cluster(kind, setting))?;
-                command.arg("playground").arg("--file").arg(file).arg("--port").arg(port.to_string());
-                command.env("TMPDIR", &place).env("XDG_RUNTIME_DIR", &place);
-                command.env("RINGMASTER_PLAYGROUND_NODE", self.program(kind)?);
+                command = self.playground(self.program(kind)?, &place, &cluster(kind, setting), port)?;
             }
             Kind::Valkey | Kind::ValkeyThreads | Kind::Redis => {
                 // It would load the snapshot of an earlier piece, if there is one.
@@ -196,7 +203,7 @@ impl Programs {
                 command.args(["-u", &whoami()?, "-p", &port.to_string()]);
             }
         }
-        let child = command.stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log).spawn()?;
+        let child = Process::spawn(&mut command, &self.folder.join(format!("{}.log", name.trim_end())))?;
         let mut server = Server { kind, port, dialect: kind.dialect(), pid: child.id(), copy: None, child };
         server.wait_until_it_serves()?;
         Ok(server)
@@ -220,6 +227,7 @@ impl Server {
         let command: &[u8] = match self.dialect {
             Dialect::Resp => b"FLUSHALL\r\n",
             Dialect::Memcached => b"flush_all\r\n",
+            Dialect::Http { .. } => anyhow::bail!("no piece flushes over HTTP"),
         };
         let reply = self.ask(command)?;
         anyhow::ensure!(reply.contains("OK"), "{} does not flush: {reply}", self.kind.name());
@@ -266,7 +274,7 @@ impl Server {
                 }
                 Err(_) => std::thread::sleep(Duration::from_millis(100)),
             }
-            if let Some(status) = self.child.try_wait()? {
+            if let Some(status) = self.child.0.try_wait()? {
                 anyhow::bail!("{} ended with {status}", self.kind.name());
             }
         }
@@ -293,22 +301,34 @@ impl Server {
     }
 }
 
-impl Drop for Server {
+impl Process {
+    pub(crate) fn spawn(command: &mut Command, log: &Path) -> anyhow::Result<Self> {
+        let log = fs::File::create(log)?;
+        let child = command.stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log).spawn();
+        child.map(Self).with_context(|| format!("cannot start {}", command.get_program().display()))
+    }
+
+    pub(crate) fn id(&self) -> u32 {
+        self.0.id()
+    }
+}
+
+impl Drop for Process {
     fn drop(&mut self) {
         // A playground takes its members and its folder along when it is asked to end.
-        if let Some(pid) = i32::try_from(self.child.id()).ok().and_then(Pid::from_raw) {
+        if let Some(pid) = i32::try_from(self.id()).ok().and_then(Pid::from_raw) {
             // It may have ended already.
             let _ = kill_process(pid, Signal::TERM);
         }
         let began = Instant::now();
         while began.elapsed() < Duration::from_secs(10) {
-            if !matches!(self.child.try_wait(), Ok(None)) {
+            if !matches!(self.0.try_wait(), Ok(None)) {
                 return;
             }
             std::thread::sleep(Duration::from_millis(20));
         }
-        drop(self.child.kill());
-        drop(self.child.wait());
+        drop(self.0.kill());
+        drop(self.0.wait());
     }
 }
 
@@ -329,14 +349,14 @@ fn cluster(kind: Kind, Setting { threads, memory }: Setting) -> String {
 }
 
 /// The members of a playground: their processes, and their ports for clients.
-fn members_of(playground: u32) -> anyhow::Result<Vec<(u32, u16)>> {
+pub(crate) fn members_of(playground: u32) -> anyhow::Result<Vec<(u32, u16)>> {
     let children = fs::read_to_string(format!("/proc/{playground}/task/{playground}/children"))?;
     let pids = children.split_whitespace().filter_map(|pid| pid.parse::<u32>().ok());
     Ok(pids.filter_map(|pid| Some((pid, port_of(pid, "--client-port=")?))).collect())
 }
 
 /// The port that a member was given by this option.
-fn port_of(pid: u32, option: &str) -> Option<u16> {
+pub(crate) fn port_of(pid: u32, option: &str) -> Option<u16> {
     let line = fs::read_to_string(Path::new("/proc").join(pid.to_string()).join("cmdline")).ok()?;
     line.split('\0').find_map(|argument| argument.strip_prefix(option))?.parse().ok()
 }

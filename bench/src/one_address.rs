@@ -1,0 +1,196 @@
+//! What a request costs a client without cluster support: the CPU time of all server processes, as a ratio to a Valkey
+//! primary with its replica. `docs/benchmarks/one-address.md` has the method.
+
+mod deployment;
+
+use std::collections::BTreeMap;
+use std::process::Command;
+use std::time::Instant;
+
+use anyhow::Context as _;
+
+use self::deployment::{Deployment, PASSWORD, Topology};
+use crate::client::{Client, Until};
+use crate::load::{Dialect, Load, Request};
+use crate::pieces::{Bench, CONNECTIONS, per, seed, turns};
+use crate::results::Measure;
+
+const ROUNDS: usize = 5;
+
+/// The path of a request: a row of the table.
+struct Row {
+    name: &'static str,
+    topology: Topology,
+    entry: Entry,
+    /// None where there is no password.
+    user: Option<&'static str>,
+}
+
+/// Where clients connect.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Entry {
+    Primary,
+    Replica,
+    /// twemproxy, or the proxy port of a primary.
+    Proxy,
+    ProxyAtReplica,
+    Http,
+}
+
+const fn row(name: &'static str, topology: Topology, entry: Entry, user: Option<&'static str>) -> Row {
+    Row { name, topology, entry, user }
+}
+
+const BASELINE: Row = row("Valkey with a replica, µs", Topology::Valkey, Entry::Primary, None);
+const ROWS: [Row; 9] = [
+    row("primary of 1 × 2", Topology::OneShard, Entry::Primary, None),
+    row("primary of 1 × 2, before", Topology::OneShardBefore, Entry::Primary, None),
+    row("replica of 1 × 2", Topology::OneShard, Entry::Replica, None),
+    row("port 6378 of 3 × 2, at a primary", Topology::ThreeShards, Entry::Proxy, Some("default")),
+    row("port 6378 of 3 × 2, at a replica", Topology::ThreeShards, Entry::ProxyAtReplica, Some("default")),
+    row("bucket of 3 × 2, at a primary", Topology::ThreeShards, Entry::Proxy, Some("spread")),
+    row("bucket on one shard, at a replica", Topology::ThreeShards, Entry::ProxyAtReplica, Some("one-shard")),
+    row("HTTP API of 3 × 2, at a primary", Topology::ThreeShards, Entry::Http, Some("spread")),
+    row("twemproxy with 3 × 2 Valkey", Topology::Twemproxy, Entry::Proxy, None),
+];
+
+/// A load: a column of the table.
+struct Column {
+    name: &'static str,
+    request: Request,
+    clients: usize,
+    depth: usize,
+}
+
+/// Reads come first: the HTTP client checks the values, which valkey-benchmark overwrites.
+const COLUMNS: [Column; 5] = [
+    Column { name: "GET, P=1", request: Request::Get, clients: CONNECTIONS, depth: 1 },
+    Column { name: "GET, P=16", request: Request::Get, clients: CONNECTIONS, depth: 16 },
+    Column { name: "SET, P=1", request: Request::Set, clients: CONNECTIONS, depth: 1 },
+    Column { name: "SET, P=16", request: Request::Set, clients: CONNECTIONS, depth: 16 },
+    Column { name: "SET, one client", request: Request::Set, clients: 1, depth: 1 },
+];
+
+pub(crate) fn run(bench: &Bench<'_>) -> anyhow::Result<Vec<Measure>> {
+    let can_run = |row: &Row| row.topology != Topology::OneShardBefore || bench.programs.before.is_some();
+    let chosen = ROWS.iter().filter(|row| bench.measures(row.name) && can_run(row));
+    let rows: Vec<&Row> = [&BASELINE].into_iter().chain(chosen).collect();
+    let mut deployments = BTreeMap::new();
+    for row in &rows {
+        if let std::collections::btree_map::Entry::Vacant(place) = deployments.entry(row.topology) {
+            place.insert(Deployment::start(bench.programs, row.topology).context(row.name)?);
+        }
+    }
+    let mut targets: Vec<Target<'_>> = Vec::new();
+    for row in &rows {
+        let target = Target { bench, row, deployment: deployments.get(&row.topology).context(row.name)? };
+        if !targets.iter().any(|other| (other.row.topology, other.row.user) == (row.topology, row.user)) {
+            target.fill().context(row.name)?;
+        }
+        targets.push(target);
+    }
+    let costs = COLUMNS.iter().map(|column| measure(bench, &targets, column)).collect::<anyhow::Result<Vec<_>>>()?;
+    Ok(rows.iter().map(|row| ratios(row.name, &costs)).collect())
+}
+
+/// The CPU time per request of each row under one load, in microseconds.
+fn measure(bench: &Bench<'_>, targets: &[Target<'_>], column: &Column) -> anyhow::Result<Measure> {
+    // HTTP clients do not pipeline.
+    let targets = targets.iter().filter(|target| target.row.entry != Entry::Http || column.depth == 1);
+    let sized = targets.map(|target| Ok((target, target.warm_up(column).context(target.row.name)?)));
+    let sized = sized.collect::<anyhow::Result<Vec<_>>>()?;
+    let mut costs = Measure::new(column.name);
+    for (round, (target, batches)) in turns(&sized, bench.rounds(ROUNDS)) {
+        let before = target.deployment.cpu_ns()?;
+        let requests = target.send(column, *batches, round).context(target.row.name)?;
+        target.deployment.await_replicas()?;
+        costs.note(target.row.name, per(target.deployment.cpu_ns()?.saturating_sub(before), requests) / 1e3);
+    }
+    Ok(costs)
+}
+
+/// A row of the table: each round's cost over the baseline's in that round. The baseline keeps its microseconds.
+fn ratios(row: &str, costs: &[Measure]) -> Measure {
+    let mut ratios = Measure::new(row);
+    for column in costs {
+        let rounds = |row: &str| column.rounds.get(row).into_iter().flatten();
+        for (cost, baseline) in rounds(row).zip(rounds(BASELINE.name)) {
+            ratios.note(&column.name, if row == BASELINE.name { *cost } else { cost / baseline });
+        }
+    }
+    ratios
+}
+
+/// A row with its running servers.
+struct Target<'a> {
+    bench: &'a Bench<'a>,
+    row: &'a Row,
+    deployment: &'a Deployment,
+}
+
+impl Target<'_> {
+    fn load(&self, request: Request) -> Load {
+        Load { keys: self.bench.keys, ..request.load() }
+    }
+
+    fn fill(&self) -> anyhow::Result<()> {
+        let entry = if self.row.entry == Entry::Http { Entry::Proxy } else { self.row.entry };
+        let mut client = Client::connect(self.deployment.port(entry)?, Dialect::Resp, 4, 1)?;
+        if let Some(user) = self.row.user {
+            client.authenticate(user, PASSWORD)?;
+        }
+        client.closed(self.load(Request::Set), 128, Until::Count(self.bench.keys))?;
+        self.deployment.await_replicas()
+    }
+
+    /// Returns how many batches per client take about as long as a measurement should.
+    fn warm_up(&self, column: &Column) -> anyhow::Result<usize> {
+        let mut batches = 1;
+        loop {
+            let began = Instant::now();
+            self.send(column, batches, self.bench.rounds(ROUNDS))?;
+            let scale = self.bench.span.div_duration_f64(began.elapsed());
+            // A much shorter run would mostly time the start of the client.
+            if scale < 4.0 {
+                return Ok((batches as f64 * scale).ceil() as usize);
+            }
+            batches *= (scale / 2.0) as usize;
+        }
+    }
+
+    /// Returns how many requests were answered. An error reply fails the run.
+    fn send(&self, column: &Column, batches: usize, round: usize) -> anyhow::Result<u64> {
+        let (port, load) = (self.deployment.port(self.row.entry)?, self.load(column.request));
+        if self.row.entry == Entry::Http {
+            let mut client = Client::connect(port, deployment::HTTP, column.clients, seed(round))?;
+            return Ok(client.closed(load, column.depth, Until::Time(self.bench.span))?.operations);
+        }
+        let requests = batches * column.clients * column.depth;
+        let mut command = Command::new(&self.bench.programs.valkey_benchmark);
+        command.args(["-h", "127.0.0.1", "-p", &port.to_string(), "-q", "-t", &load.request.name()]);
+        command.args(["-r", &load.keys.to_string(), "-d", &load.value_bytes.to_string()]);
+        command.args(["-c", &column.clients.to_string(), "-P", &column.depth.to_string()]);
+        command.args(["-n", &requests.to_string(), "--seed", &(round + 1).to_string()]);
+        command.args(self.row.user.iter().flat_map(|user| ["--user", user, "-a", PASSWORD]));
+        let output = command.output()?;
+        let errors = String::from_utf8_lossy(&output.stderr);
+        anyhow::ensure!(output.status.success(), "valkey-benchmark failed: {errors}");
+        Ok(requests as u64)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_round_is_compared_with_the_same_round_of_the_baseline() {
+        let mut costs = [Measure::new("GET"), Measure::new("SET")];
+        for (row, cost) in [(BASELINE.name, 2.0), ("proxy", 3.0), (BASELINE.name, 4.0), ("proxy", 8.0)] {
+            costs[0].note(row, cost);
+        }
+        costs[1].note(BASELINE.name, 5.0);
+        assert_eq!(ratios("proxy", &costs).rounds, BTreeMap::from([("GET".to_owned(), vec![1.5, 2.0])]));
+        assert_eq!(ratios(BASELINE.name, &costs).rounds["SET"], [5.0]);
+    }
+}

@@ -1,0 +1,214 @@
+//! The sets of servers that `one-address` compares: how they start, where clients connect, and whose CPU time counts.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::time::{Duration, Instant};
+
+use anyhow::Context as _;
+
+use super::Entry;
+use crate::accounts::cpu_ns;
+use crate::load::Dialect;
+use crate::ports::free_port;
+use crate::servers::{Process, Programs, members_of, port_of};
+
+/// The password of every user.
+pub(super) const PASSWORD: &str = "bench";
+/// HTTP as the bucket's user: `spread:bench` in base64.
+pub(super) const HTTP: Dialect = Dialect::Http { credentials: "c3ByZWFkOmJlbmNo" };
+const START_TIMEOUT: Duration = Duration::from_secs(120);
+const REPLY_TIMEOUT: Duration = Duration::from_secs(20);
+
+const ONE_SHARD: &str = "
+apiVersion: cache.ringmaster.dev/v1alpha1
+kind: CacheCluster
+metadata: {name: bench}
+spec: {shards: 1, copies: 2, threads: 1, memory: {max: 2Gi}, clusterMode: false}
+";
+const THREE_SHARDS: &str = "
+apiVersion: cache.ringmaster.dev/v1alpha1
+kind: CacheCluster
+metadata: {name: bench}
+spec: {shards: 3, copies: 2, threads: 1, memory: {max: 2Gi}, auth: {passwordSecret: {name: admin}}}
+---
+apiVersion: cache.ringmaster.dev/v1alpha1
+kind: CacheBucket
+metadata: {name: spread}
+spec: {cluster: bench, memory: 512Mi}
+---
+apiVersion: cache.ringmaster.dev/v1alpha1
+kind: CacheBucket
+metadata: {name: one-shard}
+spec: {cluster: bench, memory: 512Mi, placement: OneShard}
+---
+{apiVersion: v1, kind: Secret, metadata: {name: one-shard}, stringData: {password: bench}}
+---
+{apiVersion: v1, kind: Secret, metadata: {name: admin}, stringData: {password: bench}}
+---
+{apiVersion: v1, kind: Secret, metadata: {name: spread}, stringData: {password: bench}}
+";
+
+/// Every shard has a primary and a replica.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Topology {
+    Valkey,
+    /// Three shards of Valkey behind one twemproxy.
+    Twemproxy,
+    OneShard,
+    /// The same with the node of `--before`.
+    OneShardBefore,
+    ThreeShards,
+}
+
+/// Running servers. They end when this is dropped.
+#[derive(Default)]
+pub(super) struct Deployment {
+    folder: PathBuf,
+    processes: Vec<Process>,
+    /// The processes that count. A playground stands in for Kubernetes, and is not one of them.
+    pids: Vec<u32>,
+    entries: Vec<(Entry, u16)>,
+    /// The ports of the primaries that reply before their replica has a write.
+    asynchronous: Vec<u16>,
+}
+
+impl Deployment {
+    pub(super) fn start(programs: &Programs, topology: Topology) -> anyhow::Result<Self> {
+        let mut new = Self { folder: programs.folder.join(format!("one-address-{topology:?}")), ..Self::default() };
+        fs::create_dir_all(&new.folder)?;
+        match topology {
+            Topology::Valkey => new.start_valkey_shard(programs)?,
+            Topology::Twemproxy => new.start_twemproxy(programs)?,
+            Topology::OneShard => new.start_ringmaster(programs, &programs.node, ONE_SHARD, 1, None)?,
+            Topology::OneShardBefore => {
+                let node = programs.before.as_ref().context("--before is missing")?;
+                new.start_ringmaster(programs, node, ONE_SHARD, 1, None)?;
+            }
+            Topology::ThreeShards => {
+                new.start_ringmaster(programs, &programs.node, THREE_SHARDS, 3, Some("default"))?;
+                await_reply(new.port(Entry::Proxy)?, Some("spread"), "DBSIZE")?;
+                await_reply(new.port(Entry::ProxyAtReplica)?, Some("one-shard"), "DBSIZE")?;
+            }
+        }
+        Ok(new)
+    }
+
+    pub(super) fn port(&self, entry: Entry) -> anyhow::Result<u16> {
+        self.entries.iter().find(|(other, _)| *other == entry).map(|(_, port)| *port).context("no such port")
+    }
+
+    pub(super) fn cpu_ns(&self) -> anyhow::Result<u64> {
+        self.pids.iter().map(|pid| cpu_ns(*pid)).sum()
+    }
+
+    /// Waits until replicas have applied all writes, so that their work counts for the load that caused it.
+    pub(super) fn await_replicas(&self) -> anyhow::Result<()> {
+        self.asynchronous.iter().try_for_each(|port| {
+            // WAIT covers the writes of its own connection, and all before them.
+            Ok(redis::pipe().set("marker", 1).cmd("WAIT").arg(1).arg(0).exec(&mut connect(*port, None)?)?)
+        })
+    }
+
+    fn spawn(&mut self, command: &mut Command) -> anyhow::Result<u32> {
+        let process = Process::spawn(command, &self.folder.join(format!("{}.log", self.processes.len())))?;
+        let pid = process.id();
+        self.processes.push(process);
+        Ok(pid)
+    }
+
+    fn start_valkey(&mut self, programs: &Programs, options: &[&str]) -> anyhow::Result<u16> {
+        let (port, mut command) = (free_port()?, Command::new(&programs.valkey));
+        command.args(["--bind", "127.0.0.1", "--port", &port.to_string(), "--save", "", "--dir"]).arg(&self.folder);
+        command.args(["--repl-diskless-sync-delay", "0", "--repl-diskless-load", "swapdb"]).args(options);
+        let pid = self.spawn(&mut command)?;
+        self.pids.push(pid);
+        await_reply(port, None, "PING")?;
+        Ok(port)
+    }
+
+    fn start_valkey_shard(&mut self, programs: &Programs) -> anyhow::Result<()> {
+        let primary = self.start_valkey(programs, &[])?;
+        self.start_valkey(programs, &["--replicaof", "127.0.0.1", &primary.to_string()])?;
+        self.entries.push((Entry::Primary, primary));
+        self.asynchronous.push(primary);
+        self.await_replicas()
+    }
+
+    fn start_twemproxy(&mut self, programs: &Programs) -> anyhow::Result<()> {
+        (0..3).try_for_each(|_| self.start_valkey_shard(programs))?;
+        let (port, file) = (free_port()?, self.folder.join("twemproxy.yaml"));
+        let mut lines =
+            vec![format!("bench:\n  listen: 127.0.0.1:{port}\n  redis: true\n  hash: murmur\n  servers:\n")];
+        lines.extend(self.asynchronous.iter().map(|port| format!("    - 127.0.0.1:{port}:1\n")));
+        fs::write(&file, lines.concat())?;
+        let mut command = Command::new(&programs.twemproxy);
+        command.arg("--output").arg(self.folder.join("twemproxy.log"));
+        command.args(["--stats-addr", "127.0.0.1", "--stats-port", &free_port()?.to_string(), "--conf-file"]).arg(file);
+        let pid = self.spawn(&mut command)?;
+        self.pids.push(pid);
+        self.entries.push((Entry::Proxy, port));
+        retry(|| Ok(std::net::TcpStream::connect(("127.0.0.1", port)).map(drop)?))
+    }
+
+    fn start_ringmaster(
+        &mut self,
+        programs: &Programs,
+        node: &Path,
+        manifest: &str,
+        shards: usize,
+        user: Option<&str>,
+    ) -> anyhow::Result<()> {
+        let playground = self.spawn(&mut programs.playground(node, &self.folder, manifest, free_port()?)?)?;
+        let (primary, replica) = retry(|| roles(programs, &self.folder, shards))?;
+        self.pids = members_of(playground)?.into_iter().map(|(pid, _)| pid).collect();
+        for (entry, pid, option) in [
+            (Entry::Primary, primary, "--client-port="),
+            (Entry::Replica, replica, "--client-port="),
+            (Entry::Proxy, primary, "--outside-port="),
+            (Entry::ProxyAtReplica, replica, "--outside-port="),
+            (Entry::Http, primary, "--http-api-port="),
+        ] {
+            self.entries.push((entry, port_of(pid, option).context(option)?));
+        }
+        await_reply(self.port(Entry::ProxyAtReplica)?, user, "DBSIZE")
+    }
+}
+
+/// The process ids of a primary and of a replica, once every copy is in sync.
+fn roles(programs: &Programs, folder: &Path, shards: usize) -> anyhow::Result<(u32, u32)> {
+    let mut status = Command::new(&programs.playground);
+    let status = status.args(["playground", "status"]).env("XDG_RUNTIME_DIR", folder).output()?;
+    let status = String::from_utf8_lossy(&status.stdout);
+    let in_sync = |role: &str| -> Vec<u32> {
+        let members = status.lines().filter(|line| line.contains(role) && line.contains(" InSync "));
+        // The numbers of a line begin with the shard, the port and the process id.
+        members.filter_map(|line| line.split_whitespace().filter_map(|word| word.parse().ok()).nth(2)).collect()
+    };
+    let (primaries, replicas) = (in_sync(" Primary "), in_sync(" Copy "));
+    let first = primaries.first().copied().zip(replicas.first().copied());
+    first.filter(|_| primaries.len() == shards && replicas.len() == shards).with_context(|| status.to_string())
+}
+
+fn connect(port: u16, user: Option<&str>) -> anyhow::Result<redis::Connection> {
+    let credentials = user.map(|user| format!("{user}:{PASSWORD}@")).unwrap_or_default();
+    let client = redis::Client::open(format!("redis://{credentials}127.0.0.1:{port}"))?;
+    let connection = client.get_connection_with_timeout(REPLY_TIMEOUT)?;
+    connection.set_read_timeout(Some(REPLY_TIMEOUT))?;
+    Ok(connection)
+}
+
+/// Waits until a server answers this command without an error.
+fn await_reply(port: u16, user: Option<&str>, command: &str) -> anyhow::Result<()> {
+    retry(|| Ok(redis::cmd(command).exec(&mut connect(port, user)?)?))
+}
+
+fn retry<T>(attempt: impl Fn() -> anyhow::Result<T>) -> anyhow::Result<T> {
+    let began = Instant::now();
+    loop {
+        match attempt() {
+            Err(_) if began.elapsed() < START_TIMEOUT => std::thread::sleep(Duration::from_millis(200)),
+            result => return result.context("the servers did not start"),
+        }
+    }
+}
