@@ -25,6 +25,7 @@ mod resize;
 mod resources;
 mod s3;
 mod scale;
+mod service;
 mod specs;
 mod storage;
 mod takeovers;

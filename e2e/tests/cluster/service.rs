@@ -1,0 +1,103 @@
+//! The Service of a cluster with `clusterMode: false` takes new connections whichever copy is the primary.
+
+use std::cell::Cell;
+use std::time::Duration;
+
+use anyhow::{Result, ensure};
+use ringmaster_e2e::bed::Bed;
+use ringmaster_e2e::cache::Cache;
+use ringmaster_e2e::kubernetes::restarts_of;
+use ringmaster_e2e::settings::{NAMESPACE, OPERATOR_NAMESPACE};
+use ringmaster_e2e::tools::{kubectl, until};
+use serde_json::json;
+
+use crate::claim;
+
+const NAME: &str = "one-server";
+const TIMEOUT: Duration = Duration::from_secs(120);
+const CONNECTIONS: u64 = 100;
+/// Increments a counter once per connection, without retries, and prints its last value.
+const CLIENT: &str = r"
+import socket, sys, time
+address = (socket.gethostbyname(sys.argv[1]), 6379)
+for _ in range(int(sys.argv[2])):
+    with socket.create_connection(address, timeout=10) as connection:
+        connection.sendall(b'INCR count\r\n')
+        reply = connection.recv(256)
+    assert reply.startswith(b':'), reply
+    time.sleep(0.02)
+print(int(reply[1:]))
+";
+
+#[test]
+fn new_connections_survive_a_handover_and_a_failover_without_the_operator() {
+    claim("new_connections_survive_a_handover_and_a_failover_without_the_operator", |bed| async move {
+        bed.needs_nodes_at_hand()?;
+        bed.with_operator().await?;
+        bed.with_ledgers().await?;
+        let cache = Cache::new(&bed.kubernetes, NAME);
+        cache.apply(&json!({ "shards": 1, "copies": 2, "clusterMode": false, "memory": { "max": "64Mi" } })).await?;
+        cache.settled(TIMEOUT).await?;
+        let count = hand_over(&bed, &cache).await?;
+        cache.settled(TIMEOUT).await?;
+        let scale = async |replicas: &str| {
+            kubectl(&["-n", OPERATOR_NAMESPACE, "scale", "deployment", "--all", replicas]).await.map(drop)
+        };
+        scale("--replicas=0").await?;
+        let after_failover = fail_over(&bed, &cache).await;
+        scale("--replicas=1").await?;
+        bed.kubernetes.operator_ready().await?;
+        ensure!(after_failover? >= count + CONNECTIONS, "the failover lost acknowledged writes");
+        cache.delete().await
+    });
+}
+
+/// Promotes the replica while clients connect. Returns the counter.
+async fn hand_over(bed: &Bed, cache: &Cache) -> Result<u64> {
+    let (_, replica) = cache.primary_and_replica(0).await?;
+    let (mut count, is_promoted) = (increment_once_usable(bed).await?, Cell::new(false));
+    let clients = async {
+        loop {
+            let is_last = is_promoted.get();
+            count += CONNECTIONS;
+            ensure!(increment(bed).await? == count, "a write was lost or repeated");
+            if is_last {
+                return Ok(count);
+            }
+        }
+    };
+    let promotion = async {
+        // The client has to start first.
+        tokio::time::sleep(Duration::from_secs(1)).await;
+        cache.promote(replica).await.map(|()| is_promoted.set(true))
+    };
+    Ok(tokio::try_join!(clients, promotion)?.0)
+}
+
+/// Freezes the primary until the Service works without it. Returns the counter.
+async fn fail_over(bed: &Bed, cache: &Cache) -> Result<u64> {
+    until("the operator to stop", TIMEOUT, || async {
+        let pods = bed.kubernetes.operator_pods().await?.len();
+        Ok(if pods == 0 { Ok(()) } else { Err(format!("it has {pods} pods")) })
+    })
+    .await?;
+    let (primary, _) = cache.primary_and_replica(0).await?;
+    let pod = cache.pod(primary).await?;
+    bed.kubernetes.signal(&bed.settings, &pod, "STOP").await?;
+    let count = increment_once_usable(bed).await;
+    let has_restarted = restarts_of(&cache.pod(primary).await?) > restarts_of(&pod);
+    ensure!(!has_restarted, "the Service did not work before the old primary restarted");
+    bed.kubernetes.signal(&bed.settings, &pod, "CONT").await?;
+    count
+}
+
+async fn increment_once_usable(bed: &Bed) -> Result<u64> {
+    let attempt = || async { Ok(increment(bed).await.map_err(|error| format!("{error:#}"))) };
+    until("the Service to serve every connection", TIMEOUT, attempt).await
+}
+
+async fn increment(bed: &Bed) -> Result<u64> {
+    let (pod, connections) = (bed.ledger_pod(&[]).await?, CONNECTIONS.to_string());
+    let command = ["-n", NAMESPACE, "exec", &pod, "--", "/usr/bin/python3", "-c", CLIENT, NAME, &connections];
+    Ok(kubectl(&command).await?.trim().parse()?)
+}
