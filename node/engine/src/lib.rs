@@ -57,4 +57,4 @@ pub use table::{
     write_command_list,
 };
 pub use time::UnixMs;
-pub use walk::{BegunChunk, Cursor, WalkError, Walked};
+pub use walk::{BegunChunk, Cursor, Scan, ScanScope, ScanStep, WalkError, Walked};

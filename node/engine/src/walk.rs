@@ -1,5 +1,5 @@
 //! The slot stream: a walk over the data of a shard, and the log of what changes meanwhile. Every full sync works in this way, and so does a
-//! move of some slots to another shard.
+//! move of some slots to another shard. [`Scan`] runs this loop:
 //!
 //! ```text
 //! cursor = Cursor::start(), sent = log.end() at the start
@@ -26,12 +26,14 @@
 //! sender, whose tables have another hash order. So a walk can go on only where a slot begins ([`Cursor::behind`]).
 
 mod cold;
+mod scan;
 
 use ringmaster_ring::{Feature, Position, RingEpoch, SLOT_COUNT, Seq, Slot, SlotRange};
 use serde::{Deserialize, Serialize};
 
 pub use self::cold::BegunChunk;
 use self::cold::ColdEntry;
+pub use self::scan::{Scan, ScanScope, ScanStep};
 use crate::engine::{Engine, Import, Unreadable};
 use crate::keyspace::{Entry, Key, LANE_COUNT, Lane, SLOTS_PER_LANE, Seed, ValueRef, lane_of, prefetch_bytes};
 use crate::log::{Batch, LONG_RECORD_BYTES, Trimmed};

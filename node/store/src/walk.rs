@@ -2,7 +2,7 @@
 
 use std::io::{self, Write};
 
-use ringmaster_engine::{Cursor, Engine, WalkError};
+use ringmaster_engine::{Engine, Scan, ScanScope, ScanStep, WalkError};
 use ringmaster_ring::Position;
 
 use crate::SnapshotWriter;
@@ -29,17 +29,12 @@ pub enum WalkStep {
 }
 
 #[derive(Debug)]
-pub struct SnapshotWalk {
-    cursor: Cursor,
-    /// The last record that the cursor has passed.
-    passed: Position,
-    chunk: Vec<u8>,
-}
+pub struct SnapshotWalk(Scan);
 
 impl SnapshotWalk {
     #[must_use]
     pub fn begin(engine: &Engine) -> Self {
-        Self { cursor: Cursor::start(), passed: engine.log().end(), chunk: Vec::new() }
+        Self(Scan::new(ScanScope::Snapshot, engine.log().end(), RECORDS_BYTES_MAX))
     }
 
     /// Writes a chunk of about `bytes_max` bytes, and before it what has changed behind the cursor. It holds one lane while it reads the
@@ -53,33 +48,24 @@ impl SnapshotWalk {
         bytes_max: usize,
         to: &mut SnapshotWriter<W>,
     ) -> Result<WalkStep, SnapshotError> {
-        self.chunk.clear();
-        let read = || engine.begin_chunk(None, &self.cursor, self.passed.seq, bytes_max);
-        let walked = match engine.between_batches(read) {
-            Err(WalkError::Busy) => return self.pass(engine, engine.log().end(), to).map(|()| WalkStep::Busy),
-            begun => begun?.finish(&mut self.chunk)?,
-        };
-        self.pass(engine, walked.at, to)?;
-        self.cursor = walked.next;
-        if !self.chunk.is_empty() {
-            to.walk(&self.chunk)?;
+        let Self(scan) = self;
+        loop {
+            match scan.step(engine, bytes_max)? {
+                ScanStep::Records(batch) => to.records(&batch)?,
+                ScanStep::Chunk(chunk) if chunk.is_empty() => {}
+                ScanStep::Chunk(chunk) => to.walk(&chunk)?,
+                ScanStep::Busy => {
+                    let end = engine.log().end().seq;
+                    while let Some(batch) = scan.records(engine, end)? {
+                        to.records(&batch)?;
+                    }
+                    return Ok(WalkStep::Busy);
+                }
+                ScanStep::Done => return Ok(WalkStep::Done(scan.position())),
+            }
+            if scan.is_between_chunks() {
+                return Ok(WalkStep::GoesOn);
+            }
         }
-        Ok(if self.cursor.is_end() { WalkStep::Done(self.passed) } else { WalkStep::GoesOn })
-    }
-
-    fn pass<W: Write>(
-        &mut self,
-        engine: &Engine,
-        through: Position,
-        to: &mut SnapshotWriter<W>,
-    ) -> Result<(), SnapshotError> {
-        let log = engine.log();
-        while let Some(batch) =
-            log.read_through(self.passed.seq, through.seq, RECORDS_BYTES_MAX).map_err(WalkError::from)?
-        {
-            to.records(&engine.filter(&batch, &mut self.cursor).map_err(WalkError::from)?)?;
-            self.passed = batch.end();
-        }
-        Ok(())
     }
 }

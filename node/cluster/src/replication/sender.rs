@@ -7,14 +7,14 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use ringmaster_engine::{Batch, Cursor, Trimmed, WalkError};
+use ringmaster_engine::{Batch, Scan, ScanScope, ScanStep, Trimmed, WalkError};
 use ringmaster_replica::{Input, Output, StreamId, StreamStart};
 use ringmaster_ring::{Holder, Position, Seq, ShardEpoch};
 use ringmaster_runtime::env::{Env, within};
 use tokio::io::{AsyncWriteExt, BufReader, BufWriter, ReadHalf, WriteHalf, split};
 use tokio::sync::mpsc;
 
-use super::chunk::{LANE_BUSY, next_chunk};
+use super::chunk::{LANE_BUSY, next_step};
 use super::disk;
 use super::frame::{PrimaryFrame, ReplicaFrame, write_with_payload};
 use super::limiter::Bandwidth;
@@ -41,9 +41,7 @@ enum Ended {
     Frame(#[from] FrameError),
     #[error(transparent)]
     Trimmed(#[from] Trimmed),
-    #[error("a record of ours does not decode")]
-    BadRecord(#[from] ringmaster_engine::BadRecord),
-    #[error("the walk cannot go on")]
+    #[error("the scan cannot continue: {0}")]
     Walk(#[from] WalkError),
     #[error("the role ended")]
     Closed,
@@ -223,37 +221,37 @@ impl<E: Env> Sender<E> {
     /// Sends all data, and the changes of what was sent already.
     async fn walk(&mut self) -> Result<(), Ended> {
         let engine = Arc::clone(self.driver.engine());
-        let mut cursor = Cursor::start();
         self.progress.note_disk(false);
         self.progress.note_walk();
-        self.sent = engine.log().end().seq;
+        let mut scan = Scan::new(ScanScope::FullSync, engine.log().end(), RECORDS_BYTES_MAX);
+        self.sent = scan.position().seq;
         let mut heartbeat_at = self.driver.env().now();
-        while !cursor.is_end() {
-            self.obey_pending().await?;
-            if self.driver.env().now() >= heartbeat_at {
-                self.heartbeat().await?;
-                heartbeat_at = self.driver.env().now().plus(HEARTBEAT);
+        loop {
+            if scan.is_between_chunks() {
+                self.obey_pending().await?;
+                if self.driver.env().now() >= heartbeat_at {
+                    self.heartbeat().await?;
+                    heartbeat_at = self.driver.env().now().plus(HEARTBEAT);
+                }
             }
-            let bytes_max = self.log_bytes.clamp(WALK_BYTES_MIN, WALK_BYTES_MAX);
-            let (from, sent) = (cursor, self.sent);
-            let Some((walked, chunk)) = next_chunk(|| engine.begin_chunk(None, &from, sent, bytes_max)).await? else {
-                self.drain_log_for(LANE_BUSY, &mut cursor).await?;
-                continue;
-            };
-            self.send_log_through(walked.at.seq, Some(&mut cursor)).await?;
-            cursor = walked.next;
-            if !chunk.is_empty() {
-                self.send(&PrimaryFrame::Walk { epoch: self.epoch, next: cursor }, &chunk).await?;
-                self.log_bytes = 0;
-                self.progress.note_sent(self.sent, self.driver.env().now());
-                // Acknowledgements and the records of other streams are handled between two chunks.
-                tokio::task::yield_now().await;
-                let pause = self.bandwidth.book(chunk.len(), self.driver.env().now());
-                self.drain_log_for(pause, &mut cursor).await?;
+            match next_step(&mut scan, &engine, self.log_bytes.clamp(WALK_BYTES_MIN, WALK_BYTES_MAX)).await? {
+                ScanStep::Records(batch) => self.send_batch(&batch).await?,
+                ScanStep::Chunk(chunk) if chunk.is_empty() => {}
+                ScanStep::Chunk(chunk) => {
+                    self.send(&PrimaryFrame::Walk { epoch: self.epoch, next: scan.cursor() }, &chunk).await?;
+                    self.log_bytes = 0;
+                    self.progress.note_sent(self.sent, self.driver.env().now());
+                    // Acknowledgements and the records of other streams are handled between two chunks.
+                    tokio::task::yield_now().await;
+                    let pause = self.bandwidth.book(chunk.len(), self.driver.env().now());
+                    self.drain_log_for(pause, &mut scan).await?;
+                }
+                ScanStep::Busy => self.drain_log_for(LANE_BUSY, &mut scan).await?,
+                ScanStep::Done => break,
             }
         }
         let end = engine.log().end();
-        self.send_log_through(end.seq, None).await?;
+        self.send_log_through(end.seq).await?;
         // An order that came during these writes may have ended the stream. The data may then be gone, too.
         self.obey_pending().await?;
         if engine.log().end().seq < self.sent {
@@ -266,13 +264,15 @@ impl<E: Env> Sender<E> {
     }
 
     /// Pauses the walk, for the bandwidth limit or for a busy lane, and sends the log meanwhile.
-    async fn drain_log_for(&mut self, pause: Duration, cursor: &mut Cursor) -> Result<(), Ended> {
+    async fn drain_log_for(&mut self, pause: Duration, scan: &mut Scan) -> Result<(), Ended> {
         let env = self.driver.env().clone();
         let until = env.now().plus(pause);
         while env.now() < until {
             self.obey_pending().await?;
             let end = self.driver.engine().log().end().seq;
-            self.send_log_through(end, Some(&mut *cursor)).await?;
+            while let Some(batch) = scan.records(self.driver.engine(), end)? {
+                self.send_batch(&batch).await?;
+            }
             self.heartbeat().await?;
             env.sleep(until.since(env.now()).min(HEARTBEAT / 5)).await;
         }
@@ -286,7 +286,7 @@ impl<E: Env> Sender<E> {
             let moved = self.driver.committed_news();
             self.obey_pending().await?;
             let end = self.driver.engine().log().end().seq;
-            self.send_log_through(end, None).await?;
+            self.send_log_through(end).await?;
             self.to.flush().await.map_err(FrameError::from)?;
             let committed = self.driver.committed();
             tokio::select! {
@@ -330,20 +330,16 @@ impl<E: Env> Sender<E> {
     /// Sends the last records under the successor's epoch, and then the release.
     async fn release(&mut self, epoch: ShardEpoch, last: Position) -> Result<(), Ended> {
         self.epoch = epoch;
-        self.send_log_through(last.seq, None).await?;
+        self.send_log_through(last.seq).await?;
         self.send(&PrimaryFrame::Release { epoch, last }, &[]).await?;
         self.to.flush().await.map_err(FrameError::from)?;
         tracing::info!(to = %self.replica.member, %epoch, %last, "released");
         Ok(())
     }
 
-    async fn send_log_through(&mut self, through: Seq, mut ahead_of: Option<&mut Cursor>) -> Result<(), Ended> {
+    async fn send_log_through(&mut self, through: Seq) -> Result<(), Ended> {
         let engine = Arc::clone(self.driver.engine());
         while let Some(batch) = engine.log().read_through(self.sent, through, RECORDS_BYTES_MAX)? {
-            let batch = match &mut ahead_of {
-                Some(cursor) => engine.filter(&batch, cursor)?,
-                None => batch,
-            };
             self.send_batch(&batch).await?;
         }
         Ok(())

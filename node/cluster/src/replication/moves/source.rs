@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
-use ringmaster_engine::{Batch, Cursor, ShardLog, SlotState, Trimmed, WalkError};
+use ringmaster_engine::{Batch, Scan, ScanScope, ScanStep, ShardLog, SlotState, WalkError};
 use ringmaster_replica::{Input, Mono, MoveStart, Output, StreamId};
 use ringmaster_ring::{Holder, Position, Rule, Seq, ShardEpoch, SlotRange, Version};
 use ringmaster_runtime::env::{Env, within};
@@ -20,7 +20,7 @@ use super::frame::{SourceFrame, Taken, TargetFrame};
 use super::pause::{Pauses, WRITES_FOR};
 use crate::control::Driver;
 use crate::peer::{FrameError, Peer, read_frame};
-use crate::replication::chunk::{LANE_BUSY, next_chunk};
+use crate::replication::chunk::{LANE_BUSY, next_step};
 use crate::replication::frame::write_with_payload;
 use crate::replication::limiter::Bandwidth;
 use crate::replication::pace::Progress;
@@ -53,11 +53,7 @@ const SILENCE_MAX: Duration = Duration::from_secs(2);
 enum Ended {
     #[error(transparent)]
     Frame(#[from] FrameError),
-    #[error(transparent)]
-    Trimmed(#[from] Trimmed),
-    #[error("a record of ours does not decode")]
-    BadRecord(#[from] ringmaster_engine::BadRecord),
-    #[error("the walk cannot go on")]
+    #[error("the scan cannot continue: {0}")]
     Walk(#[from] WalkError),
     #[error("the target was silent for too long")]
     Silent,
@@ -87,8 +83,7 @@ pub async fn serve_slots<E: Env>(driver: Arc<Driver<E>>, bandwidth: Bandwidth, s
         to: BufWriter::with_capacity(64 << 10, writing),
         orders,
         slots,
-        cursor: Cursor::start(),
-        passed: log_end,
+        scan: Scan::new(ScanScope::Slots { slots, whole: 0 }, log_end, RECORDS_BYTES_MAX),
         noted: log_end.seq,
         progress: &progress,
         sent: &sent,
@@ -231,10 +226,8 @@ struct Source<'a, E: Env> {
     to: BufWriter<WriteHalf<E::Stream>>,
     orders: mpsc::UnboundedReceiver<Order>,
     slots: SlotRange,
-    /// How far the walk is.
-    cursor: Cursor,
-    /// The last record that was looked at. Whatever it and those before it changed behind the cursor was sent.
-    passed: Position,
+    /// Every change behind its cursor and up to its position was sent.
+    scan: Scan,
     /// Up to where the target has written down how far it is.
     noted: Seq,
     progress: &'a Progress,
@@ -255,24 +248,18 @@ impl<E: Env> Source<'_, E> {
                 Order::Core(_) => {}
             }
         };
-        let whole = match (start, has) {
-            (MoveStart::After(position), Some(has)) => {
-                self.passed = position;
-                has.whole
-            }
+        let (position, whole) = match (start, has) {
+            (MoveStart::After(position), Some(has)) => (position, has.whole),
             // What was written while the request waited is a part of the walk.
-            _ => {
-                self.passed = self.driver.engine().log().end();
-                0
-            }
+            _ => (self.driver.engine().log().end(), 0),
         };
-        self.noted = self.passed.seq;
-        self.sent.passed.store(self.passed.seq.0, Ordering::Release);
-        let accepted = SourceFrame::Accepted { start, at: self.passed, bytes_total: self.bytes_behind(whole) };
+        self.scan = Scan::new(ScanScope::Slots { slots: self.slots, whole }, position, RECORDS_BYTES_MAX);
+        self.noted = self.scan.position().seq;
+        self.sent.passed.store(self.scan.position().seq.0, Ordering::Release);
+        let accepted = SourceFrame::Accepted { start, at: self.scan.position(), bytes_total: self.bytes_behind(whole) };
         self.send(&accepted, &[]).await?;
         self.flush().await?;
-        self.cursor = Cursor::behind(whole, &self.slots);
-        if !self.cursor.is_end() {
+        if !self.scan.cursor().is_end() {
             self.walk().await?;
         }
         let pieces = self.sent.pieces.lock().count;
@@ -294,29 +281,32 @@ impl<E: Env> Source<'_, E> {
         let engine = Arc::clone(self.driver.engine());
         self.progress.note_walk();
         let mut turn_began = self.driver.env().now();
-        while !self.cursor.is_end() {
-            if self.driver.env().now() >= turn_began.plus(WALK_TURN) {
-                std::thread::yield_now();
-                turn_began = self.driver.env().now();
+        let mut noted = self.noted;
+        loop {
+            if self.scan.is_between_chunks() {
+                if self.driver.env().now() >= turn_began.plus(WALK_TURN) {
+                    std::thread::yield_now();
+                    turn_began = self.driver.env().now();
+                }
+                self.obey_pending().await?;
+                self.heartbeat_if_due().await?;
+                noted = self.noted;
             }
-            self.obey_pending().await?;
-            self.heartbeat_if_due().await?;
-            let (slots, from, sent) = (self.slots, self.cursor, self.passed.seq);
-            let read = || engine.begin_chunk(Some(&slots), &from, sent, WALK_BYTES);
-            let Some((walked, chunk)) = next_chunk(read).await? else {
-                self.send_log_for(LANE_BUSY).await?;
-                continue;
-            };
-            self.send_log_through(walked.at.seq).await?;
-            self.cursor = walked.next;
-            if !chunk.is_empty() || self.cursor.is_end() {
-                self.send_piece(&SourceFrame::Walk { now: self.taken() }, &chunk).await?;
-                tokio::task::yield_now().await;
-                let pause = self.bandwidth.book(chunk.len(), self.driver.env().now());
-                self.send_log_for(pause).await?;
+            match next_step(&mut self.scan, &engine, WALK_BYTES).await? {
+                ScanStep::Records(batch) => self.pass(&batch).await?,
+                ScanStep::Chunk(chunk) => {
+                    self.flush_records_after(noted).await?;
+                    if !chunk.is_empty() || self.scan.cursor().is_end() {
+                        self.send_piece(&SourceFrame::Walk { now: self.taken() }, &chunk).await?;
+                        tokio::task::yield_now().await;
+                        let pause = self.bandwidth.book(chunk.len(), self.driver.env().now());
+                        self.send_log_for(pause).await?;
+                    }
+                }
+                ScanStep::Busy => self.send_log_for(LANE_BUSY).await?,
+                ScanStep::Done => return self.flush().await,
             }
         }
-        self.flush().await
     }
 
     /// Pauses the walk, for the bandwidth limit or for a busy lane, and sends the log meanwhile.
@@ -357,14 +347,14 @@ impl<E: Env> Source<'_, E> {
     async fn keep_resumable(&mut self) -> Result<(), Ended> {
         let engine = self.driver.engine();
         // A target that asks for the slots writes nothing more of them.
-        if self.noted >= self.passed.seq || engine.slots().of(self.slots.first) != SlotState::Served {
+        if self.noted >= self.scan.position().seq || engine.slots().of(self.slots.first) != SlotState::Served {
             return Ok(());
         }
         let lag = engine.log().lag_after(self.noted);
         if lag.lacks_bytes < lag.room_bytes / UNNOTED_DIVISOR {
             return Ok(());
         }
-        self.send_records(&nothing_at(self.passed)).await?;
+        self.send_records(&nothing_at(self.scan.position())).await?;
         self.flush().await
     }
 
@@ -374,7 +364,7 @@ impl<E: Env> Source<'_, E> {
             return Ok(());
         }
         self.heartbeat_at = now.plus(HEARTBEAT);
-        self.send(&SourceFrame::Passed { seq: self.passed.seq }, &[]).await?;
+        self.send(&SourceFrame::Passed { seq: self.scan.position().seq }, &[]).await?;
         self.flush().await
     }
 
@@ -398,7 +388,7 @@ impl<E: Env> Source<'_, E> {
         if Rule::TakeNeedsLog.holds() {
             self.send_log_through(last.seq).await?;
             if self.noted < last.seq {
-                self.send_records(&nothing_at(self.passed)).await?;
+                self.send_records(&nothing_at(self.scan.position())).await?;
             }
         }
         self.send(&SourceFrame::Released { epoch, version, last }, &[]).await?;
@@ -414,16 +404,23 @@ impl<E: Env> Source<'_, E> {
     }
 
     async fn send_log_through(&mut self, through: Seq) -> Result<(), Ended> {
-        let engine = Arc::clone(self.driver.engine());
         let noted = self.noted;
-        while let Some(batch) = engine.log().read_through(self.passed.seq, through, RECORDS_BYTES_MAX)? {
-            let batch = engine.filter_slots(&self.slots, &batch, &mut self.cursor)?;
-            self.passed = batch.end();
-            if !is_void(&batch) {
-                self.send_records(&batch).await?;
-            }
-            self.sent.passed.store(self.passed.seq.0, Ordering::Release);
+        while let Some(batch) = self.scan.records(self.driver.engine(), through)? {
+            self.pass(&batch).await?;
         }
+        self.flush_records_after(noted).await
+    }
+
+    /// Sends the scan's latest records, unless they change nothing in the slots.
+    async fn pass(&mut self, batch: &Batch) -> Result<(), Ended> {
+        if !is_void(batch) {
+            self.send_records(batch).await?;
+        }
+        self.sent.passed.store(batch.last.0, Ordering::Release);
+        Ok(())
+    }
+
+    async fn flush_records_after(&mut self, noted: Seq) -> Result<(), Ended> {
         if self.noted > noted { self.flush().await } else { Ok(()) }
     }
 
@@ -436,14 +433,14 @@ impl<E: Env> Source<'_, E> {
     async fn send_piece(&mut self, frame: &SourceFrame, payload: &[u8]) -> Result<(), Ended> {
         self.sent.pieces.lock().send(payload.len());
         self.send(frame, payload).await?;
-        self.noted = self.passed.seq;
-        self.progress.note_sent(self.passed.seq, self.driver.env().now());
+        self.noted = self.scan.position().seq;
+        self.progress.note_sent(self.scan.position().seq, self.driver.env().now());
         Ok(())
     }
 
     /// What the target has once it took in everything that was sent.
     fn taken(&self) -> Taken {
-        Taken { position: self.passed, whole: self.cursor.whole(&self.slots) }
+        Taken { position: self.scan.position(), whole: self.scan.cursor().whole(&self.slots) }
     }
 
     async fn flush(&mut self) -> Result<(), Ended> {

@@ -1,0 +1,139 @@
+//! The loop of a full sync, a slot migration and a snapshot: chunks of the keyspace, and between them the changes to
+//! what was already read. Framing and pacing are the caller's.
+
+use std::task::{Context, Poll, ready};
+
+use bytes::Bytes;
+use ringmaster_ring::{Position, Seq, SlotRange};
+
+use super::{BegunChunk, Cursor, WalkError, Walked};
+use crate::engine::Engine;
+use crate::log::Batch;
+
+/// A keyspace scan. A receiver that applies its steps in order holds everything behind the [cursor](Self::cursor), as
+/// it was at the scan's [position](Self::position). After an error the scan cannot continue.
+#[derive(Debug)]
+pub struct Scan {
+    scope: ScanScope,
+    cursor: Cursor,
+    position: Position,
+    records_bytes_max: usize,
+    /// The next chunk, while the disk tier reads its values.
+    reading: Option<BegunChunk>,
+    /// The next chunk, while the records before it are returned.
+    waiting: Option<(Walked, Bytes)>,
+}
+
+/// What a scan reads.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ScanScope {
+    /// All data of a primary.
+    FullSync,
+    /// All data of any copy. At a replica, a step waits for the batch that is being applied.
+    Snapshot,
+    /// These slots of a primary, of which the receiver already has the first `whole`.
+    Slots { slots: SlotRange, whole: u16 },
+}
+
+#[derive(Debug)]
+pub enum ScanStep {
+    /// Changes behind the cursor that precede the next chunk.
+    Records(Batch),
+    /// The cursor has passed these entries. The chunk is empty for a stretch of empty slots.
+    Chunk(Bytes),
+    /// A command holds the next lane. Pass on the [records](Scan::records) for a moment, and try again.
+    Busy,
+    Done,
+}
+
+impl Scan {
+    /// Starts after the record at `position`. Batches of records will have about `records_bytes_max` bytes.
+    #[must_use]
+    pub fn new(scope: ScanScope, position: Position, records_bytes_max: usize) -> Self {
+        let cursor = match scope {
+            ScanScope::FullSync | ScanScope::Snapshot => Cursor::start(),
+            ScanScope::Slots { slots, whole } => Cursor::behind(whole, &slots),
+        };
+        Self { scope, cursor, position, records_bytes_max, reading: None, waiting: None }
+    }
+
+    #[must_use]
+    pub fn cursor(&self) -> Cursor {
+        self.cursor
+    }
+
+    /// The last record that the scan has passed.
+    #[must_use]
+    pub fn position(&self) -> Position {
+        self.position
+    }
+
+    /// Whether the next step begins a chunk.
+    #[must_use]
+    pub fn is_between_chunks(&self) -> bool {
+        self.reading.is_none() && self.waiting.is_none() && !self.cursor.is_end()
+    }
+
+    /// Takes the next step, with chunks of about `bytes_max` bytes. It blocks while the disk tier reads.
+    pub fn step(&mut self, engine: &Engine, bytes_max: usize) -> Result<ScanStep, WalkError> {
+        self.begin_chunk(engine, bytes_max)?;
+        self.advance(engine)
+    }
+
+    /// As [`step`](Self::step), but pending while the disk tier reads.
+    pub fn poll_step(
+        &mut self,
+        engine: &Engine,
+        bytes_max: usize,
+        cx: &Context<'_>,
+    ) -> Poll<Result<ScanStep, WalkError>> {
+        self.begin_chunk(engine, bytes_max)?;
+        if let Some(chunk) = &self.reading {
+            ready!(chunk.poll(cx));
+        }
+        Poll::Ready(self.advance(engine))
+    }
+
+    /// The next records up to `through`, with only their changes behind the cursor. Call it only
+    /// [between chunks](Self::is_between_chunks) or after the last: a begun chunk would miss these changes.
+    pub fn records(&mut self, engine: &Engine, through: Seq) -> Result<Option<Batch>, WalkError> {
+        debug_assert!(self.reading.is_none() && self.waiting.is_none());
+        let Some(batch) = engine.log().read_through(self.position.seq, through, self.records_bytes_max)? else {
+            return Ok(None);
+        };
+        self.position = batch.end();
+        Ok(Some(engine.filter_some(self.slots().as_ref(), &batch, &mut self.cursor)?))
+    }
+
+    fn begin_chunk(&mut self, engine: &Engine, bytes_max: usize) -> Result<(), WalkError> {
+        if self.is_between_chunks() {
+            let read = || engine.begin_chunk(self.slots().as_ref(), &self.cursor, self.position.seq, bytes_max);
+            let begun = if self.scope == ScanScope::Snapshot { engine.between_batches(read) } else { read() };
+            self.reading = match begun {
+                Err(WalkError::Busy) => None,
+                begun => Some(begun?),
+            };
+        }
+        Ok(())
+    }
+
+    fn advance(&mut self, engine: &Engine) -> Result<ScanStep, WalkError> {
+        let read = self.reading.take().map(BegunChunk::into_bytes).transpose()?;
+        let Some((walked, chunk)) = read.or_else(|| self.waiting.take()) else {
+            return Ok(if self.cursor.is_end() { ScanStep::Done } else { ScanStep::Busy });
+        };
+        if let Some(batch) = self.records(engine, walked.at.seq)? {
+            self.waiting = Some((walked, chunk));
+            return Ok(ScanStep::Records(batch));
+        }
+        self.cursor = walked.next;
+        Ok(ScanStep::Chunk(chunk))
+    }
+
+    fn slots(&self) -> Option<SlotRange> {
+        match self.scope {
+            ScanScope::FullSync | ScanScope::Snapshot => None,
+            ScanScope::Slots { slots, .. } => Some(slots),
+        }
+    }
+}
