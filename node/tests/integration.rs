@@ -10,6 +10,7 @@
 
 mod golden;
 mod moves;
+mod replication;
 mod ring;
 mod serve;
 

@@ -13,6 +13,7 @@ pub mod lazy_free;
 pub mod log;
 pub mod memory;
 pub mod peer;
+pub mod shared_task;
 pub mod stats;
 pub mod threads;
 pub mod wire;

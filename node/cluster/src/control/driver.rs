@@ -1,7 +1,7 @@
 //! Carries out what the replica core decides: every input goes through [`Driver::handle`], which does at once what the core asks for.
 //!
 //! One lock covers the core and the execution of its outputs: what the core has decided is done before it takes the next input. Serving
-//! threads read the gate, and take that lock only for INFO, ROLE and WAIT, and to commit a batch of writes that no replica is to get. No thread
+//! threads read the gate, and take that lock only for INFO, ROLE and WAIT, and once per batch of writes and per acknowledgement. No thread
 //! waits for a command to end while it holds the lock, because Raft and the leases need it.
 
 mod disk;
@@ -86,6 +86,8 @@ pub struct Driver<E: Env> {
     /// Where acknowledgements on the stream from the primary go.
     acks: Mutex<Option<(StreamId, mpsc::UnboundedSender<ReplicaFrame>)>>,
     appended: Arc<Notify>,
+    /// The same, only for appends of threads that have no batches.
+    appended_unbatched: Arc<Notify>,
     committed_moved: Arc<Notify>,
     /// Replies have begun to wait for replicas. One task listens, so a notification is kept until it does.
     acks_wait: Notify,
@@ -160,6 +162,8 @@ impl<E: Env> Driver<E> {
         let appended = Arc::new(Notify::new());
         let log_grew = Arc::new(AtomicBool::new(false));
         let (news, grew) = (Arc::clone(&appended), Arc::clone(&log_grew));
+        let appended_unbatched = Arc::new(Notify::new());
+        let unbatched = Arc::clone(&appended_unbatched);
         let has_batch = Arc::new(AtomicBool::new(false));
         let (acks, batched) = (Arc::clone(&gate), Arc::clone(&has_batch));
         engine.log().on_append(Box::new(move |is_kept| {
@@ -172,6 +176,7 @@ impl<E: Env> Driver<E> {
             if batch::add_write() {
                 batched.store(true, Ordering::Release);
             } else {
+                unbatched.notify_waiters();
                 news.notify_waiters();
             }
         }));
@@ -200,6 +205,7 @@ impl<E: Env> Driver<E> {
             walking: watch::Sender::new(None),
             acks: Mutex::default(),
             appended,
+            appended_unbatched,
             committed_moved: Arc::default(),
             acks_wait: Notify::new(),
             log_grew,
@@ -358,10 +364,12 @@ impl<E: Env> Driver<E> {
         if !self.has_batch.swap(false, Ordering::AcqRel) {
             return;
         }
-        if self.has_readers.load(Ordering::SeqCst) {
-            self.appended.notify_waiters();
-        } else {
+        let has_readers = self.has_readers.load(Ordering::SeqCst);
+        if !has_readers || !self.gate.acks_at_primary() {
             self.tell_log_end();
+        }
+        if has_readers {
+            self.appended.notify_waiters();
         }
     }
 
@@ -375,7 +383,7 @@ impl<E: Env> Driver<E> {
         news_of(&self.committed_moved)
     }
 
-    /// Tells the core of every append at once, if replies wait for replicas. Otherwise the control plane's tick does. Runs on the thread of
+    /// Tells the core of every unbatched append at once, if replies wait for replicas. Otherwise the control plane's tick does. Runs on the thread of
     /// the streams.
     pub async fn watch_log(self: Arc<Self>) {
         loop {
@@ -384,7 +392,7 @@ impl<E: Env> Driver<E> {
                 self.acks_wait.notified().await;
                 continue;
             }
-            let news = self.log_news();
+            let news = news_of(&self.appended_unbatched);
             self.tell_log_end();
             news.await;
         }

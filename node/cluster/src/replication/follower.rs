@@ -120,9 +120,13 @@ impl<E: Env> Session<E> {
         }
         loop {
             let (frame, payload) = self.read(&mut reading).await?;
+            let has_backlog = payload.len() >= READ_BYTES / 2 || !reading.buffer().is_empty();
             self.receive(frame, payload).await?;
-            // Acknowledgements are sent between two frames.
-            tokio::task::yield_now().await;
+            // Acknowledgements are sent between two frames. Without a backlog the next read yields, and a yield here
+            // would only add a system call.
+            if has_backlog {
+                tokio::task::yield_now().await;
+            }
         }
     }
 

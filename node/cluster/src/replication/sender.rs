@@ -3,15 +3,21 @@
 //! A replica that needs all data gets a walk over the data, with the log between the walk's chunks. Before a chunk that was read at log
 //! position `at`, the stream sends every record up to `at`, without the changes that are ahead of the walk. So the replica needs no other
 //! buffer, and the log has to be kept only as far back as the stream is behind.
+//!
+//! A stream that follows the log is a [shared task](SharedTask): the serving thread sends its own small writes and reads
+//! their acknowledgements, without waking the thread of the streams.
 
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::future::OptionFuture;
 use ringmaster_engine::{Batch, Scan, ScanScope, ScanStep, Trimmed, WalkError};
 use ringmaster_replica::{Input, Output, StreamId, StreamStart};
 use ringmaster_ring::{Holder, Position, Seq, ShardEpoch};
 use ringmaster_runtime::env::{Env, within};
-use tokio::io::{AsyncWriteExt, BufReader, BufWriter, ReadHalf, WriteHalf, split};
+use ringmaster_runtime::shared_task::{SharedSocket, SharedTask};
+use tokio::io::{AsyncWriteExt, BufReader, BufWriter};
 use tokio::sync::mpsc;
 
 use super::chunk::{LANE_BUSY, next_step};
@@ -32,6 +38,10 @@ const WALK_BYTES_MAX: usize = 1 << 20;
 const ACKS_BYTES: usize = 1 << 10;
 /// How often an idle stream sends a heartbeat.
 const HEARTBEAT: Duration = Duration::from_millis(50);
+/// The committed mark travels with the next record. After a period of this length without one, a heartbeat carries it.
+const MARK_DELAY: Duration = Duration::from_millis(2);
+/// The serving thread sends at most this much at a time. For more, the copying costs more than waking another thread.
+const SHARED_BYTES_MAX: usize = 128 << 10;
 /// How long a replica may take to say where it stands.
 const SUBSCRIBE_LIMIT: Duration = Duration::from_secs(2);
 
@@ -49,8 +59,20 @@ enum Ended {
 
 /// Serves a replica that connected, until either side ends the stream.
 pub async fn serve_stream<E: Env>(driver: Arc<Driver<E>>, bandwidth: Bandwidth, stream: E::Stream, peer: Peer) {
+    let (env, task, socket) = (driver.env().clone(), Arc::<SharedTask>::default(), SharedSocket::new(stream));
+    let serving = serve(driver, bandwidth, Arc::clone(&task), socket.clone(), peer);
+    task.run(&env, socket, serving).await;
+}
+
+async fn serve<E: Env>(
+    driver: Arc<Driver<E>>,
+    bandwidth: Bandwidth,
+    task: Arc<SharedTask>,
+    socket: SharedSocket<E::Stream>,
+    peer: Peer,
+) {
     let env = driver.env().clone();
-    let (mut reading, mut writing) = split(stream);
+    let (mut reading, mut writing) = (socket.clone(), socket);
     let first = within(&env, SUBSCRIBE_LIMIT, read_frame::<ReplicaFrame>(&mut reading)).await;
     if let Some(Ok(ReplicaFrame::AskHistory)) = first {
         return disk::tell_history(&driver, &mut writing).await;
@@ -72,6 +94,7 @@ pub async fn serve_stream<E: Env>(driver: Arc<Driver<E>>, bandwidth: Bandwidth, 
     let mut sender = Sender {
         driver: Arc::clone(&driver),
         bandwidth,
+        task,
         to: BufWriter::with_capacity(64 << 10, writing),
         orders,
         replica: peer,
@@ -87,6 +110,7 @@ pub async fn serve_stream<E: Env>(driver: Arc<Driver<E>>, bandwidth: Bandwidth, 
         broken = read_acknowledgements(&driver, &mut reading, id, from, &progress) => broken.to_string(),
         ended = sender.run() => ended.err().map(|error| error.to_string()).unwrap_or_default(),
     };
+    sender.task.go_home().await;
     tracing::debug!(replica = %from.member, version = peer.version, reason, "stream ended");
     driver.unregister_stream(from, id);
 }
@@ -94,7 +118,7 @@ pub async fn serve_stream<E: Env>(driver: Arc<Driver<E>>, bandwidth: Bandwidth, 
 /// Reads acknowledgements until the replica breaks the stream.
 async fn read_acknowledgements<E: Env>(
     driver: &Driver<E>,
-    reading: &mut ReadHalf<E::Stream>,
+    reading: &mut SharedSocket<E::Stream>,
     stream: StreamId,
     from: Holder,
     progress: &Progress,
@@ -149,7 +173,8 @@ pub(crate) enum Order {
 struct Sender<E: Env> {
     driver: Arc<Driver<E>>,
     bandwidth: Bandwidth,
-    to: BufWriter<WriteHalf<E::Stream>>,
+    task: Arc<SharedTask>,
+    to: BufWriter<SharedSocket<E::Stream>>,
     orders: mpsc::UnboundedReceiver<Order>,
     replica: Peer,
     /// The shard epoch that this stream's frames carry.
@@ -281,22 +306,38 @@ impl<E: Env> Sender<E> {
 
     async fn follow_log(&mut self) -> Result<(), Ended> {
         let env = self.driver.env().clone();
+        // One timer spans many writes, because setting an earlier one costs a system call.
+        let mut timer = pin!(env.sleep(HEARTBEAT));
+        let (mut is_idle, mut sent_before) = (true, self.sent);
         loop {
             let news = self.driver.log_news();
-            let moved = self.driver.committed_news();
-            self.obey_pending().await?;
+            let moved = OptionFuture::from(is_idle.then(|| self.driver.committed_news()));
+            // The end is read first, so that no record from after an order to close is sent.
             let end = self.driver.engine().log().end().seq;
+            self.obey_pending().await?;
             self.send_log_through(end).await?;
             self.to.flush().await.map_err(FrameError::from)?;
-            let committed = self.driver.committed();
+            if is_idle && self.driver.committed() > self.told_committed {
+                (is_idle, sent_before) = (false, self.sent);
+                timer.set(env.sleep(MARK_DELAY));
+            }
             tokio::select! {
                 biased;
                 order = self.orders.recv() => self.obey(order.unwrap_or(Order::Broken)).await?,
                 () = news => {}
-                // The committed mark travels with the next record, if one comes within a moment.
-                () = moved, if committed == self.told_committed => {}
-                () = env.sleep(if committed > self.told_committed { HEARTBEAT / 25 } else { HEARTBEAT }) => {
-                    self.heartbeat().await?;
+                _ = moved, if is_idle => {}
+                () = &mut timer => {
+                    is_idle = std::mem::replace(&mut sent_before, self.sent) == self.sent;
+                    if is_idle {
+                        self.heartbeat().await?;
+                    }
+                    timer.set(env.sleep(if is_idle { HEARTBEAT } else { MARK_DELAY }));
+                    // If no reply waits for the replica, sending would only take time from clients.
+                    if self.driver.gate().acks_at_primary() {
+                        self.task.go_home().await;
+                    } else {
+                        self.task.share();
+                    }
                 }
             }
         }
@@ -339,7 +380,12 @@ impl<E: Env> Sender<E> {
 
     async fn send_log_through(&mut self, through: Seq) -> Result<(), Ended> {
         let engine = Arc::clone(self.driver.engine());
+        let mut bytes = 0_usize;
         while let Some(batch) = engine.log().read_through(self.sent, through, RECORDS_BYTES_MAX)? {
+            bytes = bytes.saturating_add(batch.bytes.len());
+            if bytes > SHARED_BYTES_MAX {
+                self.task.go_home().await;
+            }
             self.send_batch(&batch).await?;
         }
         Ok(())

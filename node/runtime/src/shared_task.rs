@@ -1,0 +1,340 @@
+//! A task that the serving thread runs in place of the task's home thread, to save waking that thread.
+//!
+//! When the serving thread wakes a shared task, it polls the task itself, and borrows the task's socket: the socket's
+//! events then wake the serving thread, too. Timers and wakeups from other threads run the task at home. The home thread
+//! takes the socket back when the serving thread stops polling, so a long command cannot stall the task.
+//!
+//! Without a thread that calls [`host`], as in the simulation, a shared task is an ordinary one.
+
+use std::cell::RefCell;
+use std::future::{Future, poll_fn};
+use std::io::{self, IoSlice};
+use std::pin::Pin;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
+use std::task::{Context, Poll, Wake, Waker};
+use std::time::Duration;
+
+use futures::future::BoxFuture;
+use futures::task::AtomicWaker;
+use parking_lot::Mutex;
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::runtime::Handle;
+use tokio::sync::mpsc;
+
+use crate::env::{Env, within};
+
+/// The home thread takes the socket back after a whole period in which the serving thread has not polled the task.
+const WATCHDOG_PERIOD: Duration = Duration::from_millis(10);
+
+thread_local! {
+    /// The queue of [`host`], on the thread that runs it. It holds each task at most once.
+    static HOST: RefCell<Option<mpsc::UnboundedSender<Arc<SharedTask>>>> = const { RefCell::new(None) };
+}
+
+/// Polls the shared tasks that the calling thread wakes. At most one thread of a member may run this.
+pub async fn host() {
+    let (queue, mut woken) = mpsc::unbounded_channel();
+    HOST.set(Some(queue));
+    while let Some(task) = woken.recv().await {
+        task.poll_at_host();
+    }
+}
+
+#[derive(Default)]
+pub struct SharedTask {
+    /// Locked while a thread polls the task. None once the task has ended.
+    running: Mutex<Option<Running>>,
+    home: AtomicWaker,
+    is_shared: AtomicBool,
+    is_queued: AtomicBool,
+    /// Whether the host has the socket. It changes only while `running` is locked.
+    is_lent: AtomicBool,
+    /// Whether the host has polled the task in this period of the watchdog.
+    was_hosted: AtomicBool,
+}
+
+struct Running {
+    future: BoxFuture<'static, ()>,
+    /// Registers the socket with the calling thread.
+    take_socket: Box<dyn Fn() + Send>,
+    home: Option<Handle>,
+}
+
+impl SharedTask {
+    /// Runs `future`, which uses `socket`, with the calling thread as its home.
+    pub async fn run<E: Env>(
+        self: Arc<Self>,
+        env: &E,
+        socket: SharedSocket<E::Stream>,
+        future: impl Future<Output = ()> + Send + 'static,
+    ) {
+        let adopter = env.clone();
+        let take_socket = Box::new(move || {
+            let mut stream = socket.0.lock();
+            *stream = stream.take().and_then(|stream| adopter.adopt(stream).ok());
+        });
+        *self.running.lock() =
+            Some(Running { future: Box::pin(future), take_socket, home: Handle::try_current().ok() });
+        let _cancel = CancelOnDrop(&self);
+        while self.running.lock().is_some() {
+            let is_lent = self.is_lent.load(SeqCst);
+            let changed = poll_fn(|cx| self.poll_at_home(cx, is_lent));
+            if !is_lent {
+                changed.await;
+            } else if within(env, WATCHDOG_PERIOD, changed).await.is_none() && !self.was_hosted.swap(false, SeqCst) {
+                self.move_socket(self.running.lock().as_ref(), false);
+            }
+        }
+    }
+
+    /// Lets the host poll the task, until [`go_home`](Self::go_home).
+    pub fn share(&self) {
+        self.is_shared.store(true, SeqCst);
+    }
+
+    /// Continues on the home thread, and stays there. The task calls this before work that would delay clients.
+    pub async fn go_home(&self) {
+        self.is_shared.store(false, SeqCst);
+        poll_fn(|_| {
+            if !self.is_lent.load(SeqCst) {
+                return Poll::Ready(());
+            }
+            self.home.wake();
+            Poll::Pending
+        })
+        .await;
+    }
+
+    /// Ready when the task has ended, or the socket has moved.
+    fn poll_at_home(self: &Arc<Self>, cx: &Context<'_>, was_lent: bool) -> Poll<()> {
+        self.home.register(cx.waker());
+        let mut running = self.running.lock();
+        if !self.is_shared.load(SeqCst) {
+            self.move_socket(running.as_ref(), false);
+        }
+        self.poll(&mut running);
+        if running.is_none() || self.is_lent.load(SeqCst) != was_lent { Poll::Ready(()) } else { Poll::Pending }
+    }
+
+    fn poll_at_host(self: &Arc<Self>) {
+        self.is_queued.store(false, SeqCst);
+        let Some(mut running) = self.running.try_lock().filter(|_| self.is_shared.load(SeqCst)) else {
+            return self.home.wake();
+        };
+        self.was_hosted.store(true, SeqCst);
+        let has_moved = self.move_socket(running.as_ref(), true);
+        // The task's timers must fire while this thread is busy.
+        let home = running.as_ref().and_then(|running| running.home.clone());
+        let _entered = home.as_ref().map(Handle::enter);
+        self.poll(&mut running);
+        if has_moved || running.is_none() {
+            drop(running);
+            self.home.wake();
+        }
+    }
+
+    fn poll(self: &Arc<Self>, running: &mut Option<Running>) {
+        let waker = Waker::from(Arc::clone(self));
+        running.take_if(|running| running.future.as_mut().poll(&mut Context::from_waker(&waker)).is_ready());
+    }
+
+    /// Returns whether the socket moved. It then has no waker, so the task must be polled.
+    fn move_socket(&self, running: Option<&Running>, to_host: bool) -> bool {
+        let moves = self.is_lent.swap(to_host, SeqCst) != to_host;
+        if moves && let Some(running) = running {
+            (running.take_socket)();
+        }
+        moves
+    }
+}
+
+impl Wake for SharedTask {
+    fn wake(self: Arc<Self>) {
+        let enqueue = |host: &RefCell<Option<mpsc::UnboundedSender<Arc<Self>>>>| {
+            let host = host.borrow();
+            host.as_ref().is_some_and(|host| self.is_queued.swap(true, SeqCst) || host.send(Arc::clone(&self)).is_ok())
+        };
+        let is_queued = self.is_shared.load(SeqCst) && HOST.try_with(enqueue).unwrap_or(false);
+        // A long command may be ahead in the host's queue, and the watchdog runs only while the socket is lent.
+        if !is_queued || !self.is_lent.load(SeqCst) {
+            self.home.wake();
+        }
+    }
+}
+
+impl std::fmt::Debug for SharedTask {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("SharedTask").field("is_lent", &self.is_lent).finish_non_exhaustive()
+    }
+}
+
+/// The future holds its own wakers, so it would outlive a cancelled [`SharedTask::run`].
+struct CancelOnDrop<'a>(&'a SharedTask);
+
+impl Drop for CancelOnDrop<'_> {
+    fn drop(&mut self) {
+        *self.0.running.lock() = None;
+    }
+}
+
+/// A handle on the socket of a shared task. If moving the socket fails, it is closed and every call fails.
+#[derive(Debug)]
+pub struct SharedSocket<S>(Arc<Mutex<Option<S>>>);
+
+impl<S: Unpin> SharedSocket<S> {
+    pub fn new(stream: S) -> Self {
+        Self(Arc::new(Mutex::new(Some(stream))))
+    }
+
+    fn with<T>(&self, call: impl FnOnce(Pin<&mut S>) -> Poll<io::Result<T>>) -> Poll<io::Result<T>> {
+        match self.0.lock().as_mut() {
+            Some(stream) => call(Pin::new(stream)),
+            None => Poll::Ready(Err(io::ErrorKind::NotConnected.into())),
+        }
+    }
+}
+
+impl<S> Clone for SharedSocket<S> {
+    fn clone(&self) -> Self {
+        Self(Arc::clone(&self.0))
+    }
+}
+
+impl<S: AsyncRead + Unpin> AsyncRead for SharedSocket<S> {
+    fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, into: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+        self.with(|stream| stream.poll_read(cx, into))
+    }
+}
+
+impl<S: AsyncWrite + Unpin> AsyncWrite for SharedSocket<S> {
+    fn poll_write(self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+        self.with(|stream| stream.poll_write(cx, bytes))
+    }
+
+    fn poll_write_vectored(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        parts: &[IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        self.with(|stream| stream.poll_write_vectored(cx, parts))
+    }
+
+    fn is_write_vectored(&self) -> bool {
+        self.0.lock().as_ref().is_some_and(S::is_write_vectored)
+    }
+
+    fn poll_flush(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        self.with(|stream| stream.poll_flush(cx))
+    }
+
+    fn poll_shutdown(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        self.with(|stream| stream.poll_shutdown(cx))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::io::{Read, Write};
+    use std::net::{TcpListener, TcpStream};
+    use std::thread::JoinHandle;
+
+    use tokio::io::{AsyncReadExt, AsyncWriteExt};
+    use tokio::sync::Notify;
+
+    use super::*;
+    use crate::env::{RealDisk, RealEnv};
+
+    const TIMEOUT: Duration = Duration::from_secs(30);
+    const ECHO: u8 = 0;
+    const GO_HOME: u8 = 1;
+
+    /// A task that answers each byte with whether it runs at the host. The test's thread is the host.
+    struct Fixture {
+        peer: TcpStream,
+        wake: Arc<Notify>,
+        cancel: Arc<Notify>,
+        home: JoinHandle<()>,
+    }
+
+    impl Fixture {
+        /// Returns once the host has answered a byte.
+        async fn hosted() -> Self {
+            tokio::spawn(host());
+            let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+            let port = listener.local_addr().unwrap().port();
+            let (wake, cancel) = (Arc::<Notify>::default(), Arc::<Notify>::default());
+            let (woken, cancelled) = (Arc::clone(&wake), Arc::clone(&cancel));
+            let home = std::thread::spawn(move || at_home(port, woken, cancelled));
+            let fixture = Self { peer: listener.accept().unwrap().0, wake, cancel, home };
+            fixture.peer.set_read_timeout(Some(TIMEOUT)).unwrap();
+            tokio::time::timeout(TIMEOUT, async { while !fixture.is_answered_by_host(ECHO).await {} }).await.unwrap();
+            fixture
+        }
+
+        async fn is_answered_by_host(&self, request: u8) -> bool {
+            // The task sleeps after each answer.
+            tokio::time::sleep(Duration::from_millis(3)).await;
+            self.wake.notify_waiters();
+            tokio::task::yield_now().await;
+            let peer = self.peer.try_clone().unwrap();
+            tokio::task::spawn_blocking(move || ask(&peer, request)).await.unwrap()
+        }
+    }
+
+    fn ask(mut peer: &TcpStream, request: u8) -> bool {
+        let mut byte = [request];
+        peer.write_all(&byte).unwrap();
+        peer.read_exact(&mut byte).unwrap();
+        byte == [1]
+    }
+
+    #[tokio::main(flavor = "current_thread")]
+    async fn at_home(port: u16, woken: Arc<Notify>, cancelled: Arc<Notify>) {
+        let env = RealEnv::new("127.0.0.1", RealDisk::open(&std::env::temp_dir()).unwrap());
+        let mut socket = SharedSocket::new(env.connect("127.0.0.1", port).await.unwrap());
+        let task = Arc::<SharedTask>::default();
+        task.share();
+        let run = Arc::clone(&task).run(&env, socket.clone(), async move {
+            loop {
+                let request = tokio::select! {
+                    request = socket.read_u8() => request,
+                    () = woken.notified() => continue,
+                };
+                match request {
+                    Ok(GO_HOME) => task.go_home().await,
+                    Ok(_) => {}
+                    Err(_) => return,
+                }
+                socket.write_u8(HOST.with_borrow(Option::is_some).into()).await.unwrap();
+                tokio::time::sleep(Duration::from_millis(1)).await;
+            }
+        });
+        tokio::select! {
+            () = run => {}
+            () = cancelled.notified() => {}
+        }
+    }
+
+    #[tokio::test]
+    async fn the_socket_and_timers_work_while_the_host_is_blocked() {
+        let fixture = Fixture::hosted().await;
+        assert!(!ask(&fixture.peer, ECHO));
+    }
+
+    #[tokio::test]
+    async fn a_task_that_went_home_stays_there() {
+        let fixture = Fixture::hosted().await;
+        for request in [GO_HOME, ECHO, ECHO, ECHO] {
+            assert!(!fixture.is_answered_by_host(request).await);
+        }
+    }
+
+    #[tokio::test]
+    async fn a_cancelled_task_closes_its_socket() {
+        let Fixture { mut peer, cancel, home, .. } = Fixture::hosted().await;
+        cancel.notify_one();
+        home.join().unwrap();
+        assert_eq!(peer.read(&mut [0]).unwrap(), 0);
+    }
+}
