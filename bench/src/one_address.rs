@@ -151,10 +151,10 @@ impl Target<'_> {
             self.send(column, batches, self.bench.rounds(ROUNDS))?;
             let scale = self.bench.span.div_duration_f64(began.elapsed());
             // A much shorter run would mostly time the start of the client.
-            if scale < 4.0 {
+            if scale < 2.0 {
                 return Ok((batches as f64 * scale).ceil() as usize);
             }
-            batches *= (scale / 2.0) as usize;
+            batches *= (scale / 2.0).max(2.0) as usize;
         }
     }
 
