@@ -305,7 +305,7 @@ fn members_that_do_not_know_the_port_are_asked_for_nothing() {
 
 #[test]
 fn users_keep_their_rights_and_connections_outlive_passwords() {
-    let cluster = cluster("users");
+    let cluster = Cluster::new("users", Shape { shards: 3, is_attached: false, ..SHAPE });
     let tell_all = |request: &str| {
         for member in &cluster.members {
             assert_eq!(Client::connect(member.port()).ask(request), "OK", "{request}");

@@ -59,6 +59,8 @@ pub struct Shape {
     pub have_secret: bool,
     /// Whether a member may stall for as long as a busy machine makes it, without a failover and without leaving the in-sync set.
     pub is_patient: bool,
+    /// Whether servers reach their control planes. Otherwise each has its own users and settings.
+    pub is_attached: bool,
 }
 
 pub const SHAPE: Shape = Shape {
@@ -69,6 +71,7 @@ pub const SHAPE: Shape = Shape {
     level: FeatureLevel::SUPPORTED,
     have_secret: true,
     is_patient: false,
+    is_attached: true,
 };
 
 impl Member {
@@ -141,7 +144,9 @@ impl Member {
             runtime.shutdown_background();
         });
         shared.follow_ring(control.view().subscribe());
-        shared.attach(ControlHandle::new(&control, runtime.clone()));
+        if shape.is_attached {
+            shared.attach(ControlHandle::new(&control, runtime.clone()));
+        }
         if shape.have_secret {
             shared.trust(Secrets::parse("secret").unwrap());
         }

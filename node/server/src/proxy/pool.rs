@@ -259,7 +259,7 @@ fn dial(
     Upstream::dial(destination, pause)
 }
 
-async fn carry(connections: &Pool, connection: &PooledConnection, upstream: Upstream, shared: &Shared) -> End {
+async fn carry(pool: &Pool, connection: &PooledConnection, upstream: Upstream, shared: &Shared) -> End {
     let mut upstream = Some(upstream);
     let mut rings = shared.rings.get().cloned();
     let (mut reply, mut patience, mut is_proven) = (Vec::new(), None, false);
@@ -291,7 +291,8 @@ async fn carry(connections: &Pool, connection: &PooledConnection, upstream: Upst
             () = ring_changes(&mut rings) => {
                 let ring = rings.as_ref().and_then(|rings| rings.borrow().clone());
                 waits_for_tls = ring.as_ref().is_some_and(|ring| lacks_tls(upstream.as_ref(), shared, ring));
-                is_former = connection.to.zip(ring).is_some_and(|(to, ring)| !ring.shards.values().any(|shard| shard.primary == to));
+                let primary = connection.to.filter(|_| !connection.terms.is_admin);
+                is_former = primary.zip(ring).is_some_and(|(to, ring)| !ring.shards.values().any(|shard| shard.primary == to));
                 continue;
             }
             () = ends_at(&mut patience) => return End::Lost,
@@ -314,7 +315,7 @@ async fn carry(connections: &Pool, connection: &PooledConnection, upstream: Upst
                 Ok(None) => break,
                 Ok(Some(Reply::Given { .. })) => {
                     if !std::mem::replace(&mut is_proven, true) {
-                        connections.forget_failures(connection.to);
+                        pool.forget_failures(connection.to);
                     }
                     (replies, was_used) = (replies + 1, true);
                     if connection.replies_due().is_some_and(|due| replies < due) {
