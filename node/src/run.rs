@@ -8,7 +8,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use anyhow::Context as _;
-use ringmaster_cluster::bus::{Bus, Inbox, Outgoing};
+use ringmaster_cluster::bus::{Bus, Outgoing};
 use ringmaster_cluster::consensus::{RaftTiming, leave_former_generation};
 use ringmaster_cluster::control::{Control, ControlHandle, MemberConfig, MemberParts, begin_to_leave};
 use ringmaster_cluster::orphan;
@@ -228,10 +228,8 @@ impl Member {
         report.iter().for_each(|report| shared.report_storage(Arc::clone(report) as _));
         let (bus, outgoing) = Bus::new();
         shared.send_messages_by(bus);
-        let receiver = Arc::clone(&shared);
-        let inbox = Inbox::new(move |message| receiver.deliver(&message));
         let mut threads = Threads::new();
-        start_streams(&mut threads, Arc::clone(&control), env, streams, outgoing, inbox)?;
+        start_streams(&mut threads, Arc::clone(&control), env, streams, outgoing, Arc::clone(&shared))?;
         start_housekeeper(Arc::downgrade(&control), options, graveyard)?;
         memory_monitor::watch(control.driver(), &shared);
         // Before the first client comes.
@@ -486,11 +484,11 @@ fn start_streams(
     env: RealEnv,
     streams: mpsc::UnboundedReceiver<ringmaster_cluster::control::AcceptedStream<RealEnv>>,
     outgoing: Outgoing,
-    inbox: Inbox,
+    listeners: Arc<Shared>,
 ) -> anyhow::Result<()> {
     let runtime = Builder::new_current_thread().enable_all().thread_keep_alive(BLOCKING_THREAD_IDLE).build()?;
     threads.run("streams", runtime, move || async move {
-        let messages = Arc::clone(&control).run_messages(env.clone(), outgoing, inbox);
+        let messages = Arc::clone(&control).run_messages(env.clone(), outgoing, listeners);
         // At a replica, the data is from this thread.
         tokio::join!(control.run_streams(env, streams), messages, look_when_asked(), defrag::work_when_asked());
     })?;

@@ -10,6 +10,7 @@ mod buckets;
 mod cluster;
 mod control_plane;
 mod detours;
+mod events;
 mod forwarding;
 mod functions;
 mod gating;

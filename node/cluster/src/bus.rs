@@ -9,10 +9,11 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use ringmaster_ring::{Address, MemberId, Ring};
+use ringmaster_ring::{Address, Feature, MemberId, Ring};
 pub use ringmaster_runtime::bus::{Bus, Message, Outgoing, Scope};
 use ringmaster_runtime::bus::{QUEUE_MAX, QueuedBytes};
 use ringmaster_runtime::env::Env;
+use ringmaster_runtime::feed::Listeners;
 use tokio::sync::mpsc;
 
 use crate::control::KnownRing;
@@ -34,7 +35,7 @@ pub async fn run<E: Env>(env: E, identity: Identity, view: KnownRing, outgoing: 
         waiting.took(message.bytes());
         let Some(ring) = view.ring() else { continue };
         members.retain(|member, link| ring.members.contains_key(member) && !link.queue.is_closed());
-        for (member, address) in receivers(&ring, me, message.scope) {
+        for (member, address) in receivers(&ring, me, &message) {
             let link = members.entry(member).or_insert_with(|| Link::open(&env, &pool, Arc::clone(&dropped)));
             link.send(address, Arc::clone(&message), &dropped);
         }
@@ -42,13 +43,16 @@ pub async fn run<E: Env>(env: E, identity: Identity, view: KnownRing, outgoing: 
 }
 
 /// The other members that a message is for, where the ring knows their address.
-fn receivers(ring: &Ring, me: MemberId, scope: Scope) -> Vec<(MemberId, Address)> {
+fn receivers(ring: &Ring, me: MemberId, message: &Message) -> Vec<(MemberId, Address)> {
     let my_shard = ring.members.get(&me).and_then(|member| member.shard);
-    let members = ring
-        .members
+    let is_for_all = message.scope == Scope::Ring || message.leaves_shard;
+    ring.members
         .iter()
-        .filter(|(id, member)| **id != me && (scope == Scope::Ring || my_shard.is_some() && member.shard == my_shard));
-    members.filter_map(|(id, member)| Some((*id, member.present.as_ref()?.address.clone()))).collect()
+        .filter(|(id, member)| **id != me && (is_for_all || my_shard.is_some() && member.shard == my_shard))
+        .filter_map(|(id, member)| Some((*id, member.present.as_ref()?)))
+        .filter(|(_, present)| message.bucket.is_none() || present.feature_level.has(Feature::OneServer))
+        .map(|(id, present)| (id, present.address.clone()))
+        .collect()
 }
 
 /// The way to one member: a queue, and the task that empties it.
@@ -99,22 +103,10 @@ async fn empty<E: Env>(
 }
 
 /// Delivers what other members send.
-pub struct Inbox(Box<dyn Fn(Message) + Send + Sync>);
-
-impl Inbox {
-    pub fn new(deliver: impl Fn(Message) + Send + Sync + 'static) -> Self {
-        Self(Box::new(deliver))
-    }
-}
-
-impl std::fmt::Debug for Inbox {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str("Inbox")
-    }
-}
+pub(crate) struct Inbox(pub(crate) Arc<dyn Listeners>);
 
 impl Handler<Vec<Message>, ()> for Inbox {
     async fn handle(&self, _from: Peer, messages: Vec<Message>) {
-        messages.into_iter().for_each(|message| (self.0)(message));
+        messages.iter().for_each(|message| self.0.deliver_message(message));
     }
 }

@@ -29,11 +29,13 @@ use ringmaster_ring::{
     Address, Command, FeatureLevel, Formation, Holder, MemberId, Presence, Rejection, Ring, RingEpoch, ShardId,
 };
 use ringmaster_runtime::env::{Env, Listener};
+use ringmaster_runtime::feed::Listeners;
 use ringmaster_runtime::stats::ClientStats;
 use tokio::sync::{mpsc, watch};
 
 use crate::bus::{self, Inbox, Outgoing};
 use crate::consensus::{Consensus, ConsensusError, RaftTiming};
+use crate::feed;
 use crate::peer::{Identity, Peer, Pool, Proposed, Purpose, Request, Response, accept, serve_connection};
 use crate::replication::{Bandwidth, follow, import_slots, serve_slots, serve_stream};
 
@@ -206,15 +208,20 @@ impl<E: Env> Control<E> {
         }
     }
 
-    /// Carries what clients publish, both ways, on the caller's thread. To be called once.
-    pub async fn run_messages(self: Arc<Self>, env: E, outgoing: Outgoing, inbox: Inbox) {
+    /// Carries messages and key events, both ways, on the caller's thread. To be called once.
+    pub async fn run_messages(self: Arc<Self>, env: E, outgoing: Outgoing, listeners: Arc<dyn Listeners>) {
         let (connections, mut accepted) = mpsc::unbounded_channel();
         let _once = self.message_connections.set(connections);
         env.spawn(bus::run(env.clone(), self.identity.clone(), self.view.clone(), outgoing));
-        let inbox = Arc::new(inbox);
-        while let Some((stream, peer, _)) = accepted.recv().await {
-            let (env, inbox) = (env.clone(), Arc::clone(&inbox));
+        env.spawn(feed::run(env.clone(), self.identity.clone(), self.view.clone(), Arc::clone(&listeners)));
+        let inbox = Arc::new(Inbox(Arc::clone(&listeners)));
+        let source = Arc::new(feed::Source { env: env.clone(), listeners });
+        while let Some((stream, peer, purpose)) = accepted.recv().await {
+            let (env, inbox, source) = (env.clone(), Arc::clone(&inbox), Arc::clone(&source));
             match env.adopt(stream) {
+                Ok(stream) if purpose == Purpose::Events => {
+                    env.clone().spawn(async move { serve_connection(&env, stream, peer, source).await });
+                }
                 Ok(stream) => env.clone().spawn(async move { serve_connection(&env, stream, peer, inbox).await }),
                 Err(error) => tracing::warn!(%error, "a connection could not be taken over"),
             }
@@ -249,9 +256,9 @@ impl<E: Env> Control<E> {
                     Ok((peer, purpose @ (Purpose::Stream | Purpose::Slots))) => {
                         drop(streams.send((stream, peer, purpose)));
                     }
-                    Ok((peer, Purpose::Messages)) => {
+                    Ok((peer, purpose @ (Purpose::Messages | Purpose::Events))) => {
                         if let Some(receiver) = control.message_connections.get() {
-                            drop(receiver.send((stream, peer, Purpose::Messages)));
+                            drop(receiver.send((stream, peer, purpose)));
                         }
                     }
                     Err(error) => tracing::debug!(%error, "a connection was refused"),

@@ -19,6 +19,12 @@ pub struct Message {
     pub scope: Scope,
     pub channel: Vec<u8>,
     pub payload: Vec<u8>,
+    /// The bucket whose private channel this is. Older members would ignore the field, so they never get such a message.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub bucket: Option<u8>,
+    /// A shard channel has subscribers at the proxy port, which may be at any member. Only the sender needs this.
+    #[serde(skip)]
+    pub leaves_shard: bool,
 }
 
 /// Whom a message is for.
@@ -32,7 +38,7 @@ pub enum Scope {
 impl Message {
     #[must_use]
     pub fn new(scope: Scope, channel: &[u8], payload: &[u8]) -> Self {
-        Self { scope, channel: channel.to_vec(), payload: payload.to_vec() }
+        Self { scope, channel: channel.to_vec(), payload: payload.to_vec(), bucket: None, leaves_shard: false }
     }
 
     pub fn bytes(&self) -> usize {

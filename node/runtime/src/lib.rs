@@ -6,6 +6,7 @@ pub mod bus;
 pub mod certificate;
 pub mod control_plane;
 pub mod env;
+pub mod feed;
 #[cfg(any(test, feature = "fixture"))]
 pub mod fixture;
 pub mod heap;

@@ -4,6 +4,7 @@ pub(crate) mod acl;
 pub(crate) mod buckets;
 pub(crate) mod command_log;
 pub(crate) mod config;
+mod events;
 pub(crate) mod flush;
 pub(crate) mod handovers;
 pub(crate) mod last_call;
@@ -37,10 +38,10 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use ringmaster_engine::{Changed, Engine};
+use ringmaster_engine::Engine;
 use ringmaster_replica::{Admission, Gate, Mono};
 use ringmaster_ring::{Holder, Ring};
-use ringmaster_runtime::bus::{Bus, Message, Scope};
+use ringmaster_runtime::bus::Bus;
 use ringmaster_runtime::control_plane::{ControlPlane, Persistence};
 use ringmaster_runtime::env::boot_now;
 use ringmaster_runtime::peer::Secrets;
@@ -179,25 +180,6 @@ impl Shared {
         })
     }
 
-    /// Has the engine tell of changes if anybody wants to hear of them.
-    pub(crate) fn observe(&self) {
-        // Two threads must not each ask before the other acts.
-        let _in_turn = self.observing.lock();
-        self.engine.observe(self.tracking.is_active() || self.notifications.are_on());
-    }
-
-    /// A key has changed. Called while its lane is held.
-    pub(crate) fn note_change(&self, changed: &Changed<'_>) {
-        // Whoever tracks keys or listens to their events is of no bucket.
-        if changed.db.bucket().is_some() {
-            return;
-        }
-        self.tracking.changed(changed.key, |id| self.registry.find(id));
-        if self.notifications.are_on() {
-            self.notifications.tell(changed, &self.pubsub);
-        }
-    }
-
     /// Names where rings come from. To be called before [`start`]; later calls change nothing.
     ///
     /// A ring must be sent before the gate that follows from it is published: a request that the gate sends elsewhere is redirected by
@@ -249,29 +231,6 @@ impl Shared {
         let _first_wins = self.bus.set(bus);
     }
 
-    /// Delivers what was published at another member.
-    pub fn deliver(&self, message: &Message) {
-        let _reached = self.reach(message);
-    }
-
-    /// Sends a message to the subscribers of this member. Returns how many there are.
-    pub(crate) fn reach(&self, message: &Message) -> usize {
-        let Message { scope, channel, payload } = message;
-        match scope {
-            Scope::Ring => self.pubsub.publish(channel, payload),
-            Scope::Shard => self.pubsub.publish_in_shard(channel, payload),
-        }
-    }
-
-    /// Sends a message to all members in its scope. Returns how many subscribers of this member it reached.
-    pub(crate) fn publish(&self, message: Message) -> usize {
-        let reached = self.reach(&message);
-        if let Some(bus) = self.bus.get() {
-            bus.send(message);
-        }
-        reached
-    }
-
     /// To be called after the gate was published, if [`Gate::publish`] said so, and after the slots were shared out.
     pub fn wake(&self) {
         self.hub.wake();
@@ -283,7 +242,7 @@ impl Shared {
             self.registry.poke_role_listeners();
         }
         if has_other_slots {
-            self.tracking.note_slots(self.engine.slots(), |id| self.registry.find(id));
+            self.tracking.note_slots(self.engine.slots());
             if self.tracking.is_active() {
                 self.slots_shared_out.notify_one();
             }

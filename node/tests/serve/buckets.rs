@@ -24,6 +24,7 @@ fn node_with(shop: Bucket) -> Node {
     let node = Node::with_first_ring(
         |config| config.cluster_mode = false,
         |ring| {
+            ring.feature_level = FeatureLevel::SUPPORTED;
             put(ring, "shop", shop);
             put(ring, "blog", bucket(BLOG));
         },
@@ -69,11 +70,13 @@ fn requests(spec: &CommandSpec, name: &[&str]) -> Vec<String> {
 }
 
 /// All that a bucket may do beside commands on keys that the request names.
-const PERMITTED_WITHOUT_KEYS: &str = "asking auth client|capa client|forwarded client|getname client|id client|info client|no-touch client|reply \
-    client|setinfo client|setname cluster|info cluster|keyslot cluster|myid cluster|myshardid cluster|nodes cluster|replicas cluster|shards \
-    cluster|slaves cluster|slots clusterscan command|count command|docs command|getkeys command|getkeysandflags command|help command|info command|list dbsize discard echo \
+const PERMITTED_WITHOUT_KEYS: &str = "asking auth client|caching client|capa client|forwarded client|getname client|getredir client|id client|info client|no-touch client|reply \
+    client|setinfo client|setname client|tracking client|trackinginfo \
+    cluster|info cluster|keyslot cluster|myid cluster|myshardid cluster|nodes cluster|replicas cluster|shards \
+    cluster|slaves cluster|slots clusterscan command|count command|docs command|getkeys command|getkeysandflags command|help command|info command|list config|get config|set dbsize discard echo \
     eval eval_ro evalsha evalsha_ro \
-    exec flushall flushdb flushtag hello info keys multi ping psubscribe publish punsubscribe quit randomkey readonly readwrite reset scan \
+    exec flushall flushdb flushtag hello info keys multi ping psubscribe publish \
+    pubsub|channels pubsub|help pubsub|numpat pubsub|numsub pubsub|shardchannels pubsub|shardnumsub punsubscribe quit randomkey readonly readwrite reset scan \
     script|exists script|flush script|help script|load script|show select \
     spublish ssubscribe subscribe sunsubscribe time unsubscribe unwatch wait watch";
 const REFUSED_WITH_KEYS: &str = "memory|doctor memory|help memory|malloc-stats memory|purge memory|stats";
@@ -174,8 +177,8 @@ fn no_database_number_leads_into_a_bucket_or_out_of_it() {
 }
 
 #[test]
-fn a_bucket_has_the_channels_that_begin_with_its_name() {
-    let node = node_with(bucket(SHOP));
+fn a_bucket_has_only_prefixed_channels_until_the_feature_level_rises() {
+    let mut node = Node::with_first_ring(|_| {}, |ring| put(ring, "shop", bucket(SHOP)));
     let (mut listener, mut shop) = (client_of(&node, "shop"), client_of(&node, "shop"));
     for request in [
         "SUBSCRIBE blog:news",
@@ -189,6 +192,8 @@ fn a_bucket_has_the_channels_that_begin_with_its_name() {
     listener.ask("PSUBSCRIBE shop:*");
     assert_eq!(shop.ask("PUBLISH shop:news x"), "1");
     assert_eq!(listener.reply(), "[pmessage shop:* shop:news x]");
+    node.publish_ring(|ring| ring.feature_level = FeatureLevel::SUPPORTED);
+    super::forwarding::until("all channels are open", || shop.ask("PUBLISH news x") == "0");
 }
 
 #[test]

@@ -516,7 +516,7 @@ fn a_subscriber_is_served_where_it_is() {
     let pair = Pair::new();
     let mut subscriber = pair.second.connect();
     assert_eq!(subscriber.ask("SUBSCRIBE news"), "[subscribe news 1]");
-    let message = Message { scope: Scope::Ring, channel: b"news".into(), payload: b"hello".into() };
+    let message = Message::new(Scope::Ring, b"news", b"hello");
     pair.second.shared.deliver(&message);
     assert_eq!(subscriber.reply(), "[message news hello]");
     assert_eq!(pair.second.shared.stats().forwarded, 0);

@@ -131,7 +131,7 @@ fn a_subscriber_hears_every_message_once_while_the_primary_changes() {
     }
     // Members tell each other what is published.
     let publish = |pair: &Pair, text: &str| {
-        let message = Message { scope: Scope::Ring, channel: b"news".into(), payload: text.into() };
+        let message = Message::new(Scope::Ring, b"news", text.as_bytes());
         pair.first.shared.deliver(&message);
         pair.second.shared.deliver(&message);
     };
@@ -267,7 +267,7 @@ fn messages_do_not_come_within_a_reply_while_the_primary_changes() {
     // The client has a part of the reply, and takes no more.
     assert_eq!(client.stream.peek(&mut [0]).unwrap(), 1);
     let deliver = |node: &Node, text: &str| {
-        node.shared.deliver(&Message { scope: Scope::Ring, channel: b"news".into(), payload: text.into() });
+        node.shared.deliver(&Message::new(Scope::Ring, b"news", text.as_bytes()));
     };
     deliver(&pair.first, "amid");
     std::thread::sleep(Duration::from_millis(50));
@@ -291,7 +291,7 @@ fn no_message_comes_after_the_end_of_its_subscription() {
     pair.hand_over();
     until("the next primary knows them", || pair.second.connect().ask("PUBSUB NUMSUB news") == "[news 2]");
     let deliver = |node: &Node, text: &str| {
-        node.shared.deliver(&Message { scope: Scope::Ring, channel: b"news".into(), payload: text.into() });
+        node.shared.deliver(&Message::new(Scope::Ring, b"news", text.as_bytes()));
     };
     // The client would get it once the former primary is heard no more.
     deliver(&pair.second, "early");

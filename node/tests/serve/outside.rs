@@ -206,7 +206,6 @@ fn who_waits_or_listens_holds_nobody_up() {
         assert_eq!(client.ask(&format!("SET {key} 1")), "OK");
         assert_eq!(client.ask("WAIT 1 0"), "1");
     }
-    assert!(client.ask("SSUBSCRIBE news").starts_with("-ERR channels of shards"));
 }
 
 /// A script at the key `b` that does not end, and a key of the same shard that it does not hold up.

@@ -47,8 +47,8 @@ fn a_subscriber_of_the_old_protocol_may_do_little_else_and_one_of_the_new_everyt
     three.ask("HELLO 3");
     assert_eq!(three.ask("SUBSCRIBE a"), "[subscribe a 1]");
     assert_eq!(three.ask("SET b 1"), "OK");
-    assert_eq!(three.ask("PUBLISH a x"), "[message a x]", "its own message comes first");
-    assert_eq!(three.reply(), "1");
+    assert_eq!(three.ask("PUBLISH a x"), "1");
+    assert_eq!(three.reply(), "[message a x]", "its own message follows the reply");
     assert_eq!(three.ask("RESET"), "RESET");
     assert_eq!(two.ask("PUBLISH a x"), "0");
 }
@@ -259,7 +259,7 @@ fn what_other_members_publish_is_delivered() {
     let shared = Arc::clone(&node.shared);
     for scope in [Scope::Ring, Scope::Shard] {
         for channel in ["a", "b"] {
-            shared.deliver(&Message { scope, channel: channel.into(), payload: b"x".to_vec() });
+            shared.deliver(&Message::new(scope, channel.as_bytes(), b"x"));
         }
     }
     assert_eq!((subscriber.reply(), subscriber.reply()), ("[message a x]".into(), "[smessage b x]".into()));

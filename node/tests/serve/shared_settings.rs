@@ -87,9 +87,9 @@ fn what_is_set_at_one_member_holds_at_all() {
     let mut cluster = Cluster::new();
     let mut client = cluster.pair.second.connect();
     assert_eq!(cluster.set(&mut client, "notify-keyspace-events Ex slowlog-max-len 7"), "OK");
-    assert_eq!(client.ask(EVENTS), "[notify-keyspace-events Ex]", "at the primary");
+    assert_eq!(client.ask(EVENTS), "[notify-keyspace-events xE]", "at the primary");
     cluster.pair.hand_over();
-    until_it_is(&mut client, EVENTS, "[notify-keyspace-events Ex]");
+    until_it_is(&mut client, EVENTS, "[notify-keyspace-events xE]");
     until_it_is(&mut client, "CONFIG GET slowlog-max-len", "[slowlog-max-len 7]");
     // Applications set it at each start.
     assert_eq!(client.ask("CONFIG SET notify-keyspace-events Ex"), "OK");
@@ -105,7 +105,7 @@ fn a_new_member_has_it_before_it_serves_its_first_client() {
     cluster.set(&mut client, "notify-keyspace-events Ex");
     let config = cluster.ring().config.clone();
     let node = Node::with_first_ring(|_| {}, |ring| ring.config = config);
-    assert_eq!(node.connect().ask(EVENTS), "[notify-keyspace-events Ex]");
+    assert_eq!(node.connect().ask(EVENTS), "[notify-keyspace-events xE]");
 }
 
 #[test]
@@ -199,7 +199,7 @@ fn all_that_a_transaction_sets_reaches_the_ring_also_without_a_leader_at_first()
     cluster.decide((Command::Config(ConfigChange { if_version, author: Author::Client, settings }), Box::new(drop)));
     cluster.decide(stale);
     cluster.lead_until("timeout", "900");
-    cluster.lead_until("notify-keyspace-events", "Ex");
+    cluster.lead_until("notify-keyspace-events", "xE");
 }
 
 #[test]

@@ -182,3 +182,67 @@ fn what_happens_to_keys_can_be_listened_to() {
     client.ask("SET b 1");
     listener.expect_silence();
 }
+
+#[test]
+fn new_keys_misses_and_past_expiries_have_events() {
+    let node = Node::primary();
+    let (mut listener, mut client) = (node.connect(), node.connect());
+    client.ask("CONFIG SET notify-keyspace-events EAnm");
+    listener.ask("PSUBSCRIBE __keyevent*");
+    for (request, events) in [
+        ("SET b 1", "new b, set b"),
+        ("SET b 1", "set b"),
+        ("EXPIRE b 0", "expired b"),
+        ("MGET b b", "keymiss b, keymiss b"),
+        ("SET b 1", "new b, set b"),
+        ("GETEX b EXAT 1", "expired b"),
+        ("SET b 1", "new b, set b"),
+        ("SET b 1 EXAT 1", "expired b"),
+        ("SADD b x y", "new b, sadd b"),
+        ("SUNIONSTORE {b}2 b", "new {b}2, sunionstore {b}2"),
+        ("SUNIONSTORE {b}2 b", "sunionstore {b}2"),
+        ("COPY b {b}2 REPLACE", "new {b}2, copy_to {b}2"),
+        ("RENAME b {b}2", "new {b}2, rename_from b, rename_to {b}2"),
+    ] {
+        client.ask(request);
+        for event in events.split(", ") {
+            assert_eq!(listener.reply(), format!("[pmessage __keyevent* __keyevent@0__:{event}]"), "{request}");
+        }
+    }
+    listener.expect_silence();
+}
+
+#[test]
+fn a_reply_comes_before_the_pushes_that_its_request_causes() {
+    let node = Node::primary();
+    let mut client = resp3(&node);
+    assert_eq!(client.send("CLIENT REPLY OFF").ask("SUBSCRIBE c"), "[subscribe c 1]");
+    client.ask("CLIENT REPLY ON");
+    assert_eq!([client.ask("PUBLISH c m"), client.reply()], ["1", "[message c m]"]);
+    client.ask("CLIENT TRACKING ON");
+    client.ask("LLEN b");
+    client.send("BLMOVE {b}from b LEFT LEFT 0").expect_silence();
+    node.connect().ask("RPUSH {b}from x");
+    assert_eq!([client.reply(), client.reply()], ["x", "[invalidate [b]]"]);
+}
+
+#[test]
+fn a_broadcast_names_all_keys_of_a_request_in_one_message() {
+    let node = Node::primary();
+    let mut client = resp3(&node);
+    client.ask("CLIENT TRACKING ON BCAST");
+    node.connect().ask("MSET {b}y 1 {b}x 2 {b}y 3");
+    assert_eq!(client.reply(), "[invalidate [{b}x {b}y]]");
+    assert!(client.ask("INFO stats").contains("tracking_total_prefixes:1\r"));
+}
+
+#[test]
+fn lowering_the_limit_invalidates_keys() {
+    let node = Node::primary();
+    let mut client = resp3(&node);
+    client.ask("CLIENT TRACKING ON");
+    client.ask("MGET {b}x {b}y {b}z");
+    node.connect().ask("CONFIG SET tracking-table-max-keys 1");
+    assert_eq!([client.reply(), client.reply()], ["[invalidate [{b}x]]", "[invalidate [{b}y]]"]);
+    assert!(client.ask("INFO stats").contains("tracking_total_keys:1\r\ntracking_total_items:1\r"));
+}

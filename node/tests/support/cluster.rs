@@ -7,6 +7,7 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use ringmaster_engine::{Engine, EngineConfig};
+use ringmaster_node::bus::Bus;
 use ringmaster_node::consensus::RaftTiming;
 use ringmaster_node::control::{Control, ControlHandle, MemberConfig, MemberParts};
 use ringmaster_node::env::{RealDisk, RealEnv};
@@ -137,8 +138,12 @@ impl Member {
         });
         let (control, streams, runtime) = start.recv().unwrap();
         let (streaming, mut ended) = (Arc::clone(&control), ends.subscribe());
+        let (bus, outgoing) = Bus::new();
+        shared.send_messages_by(bus);
+        let messages = Arc::clone(&control).run_messages(env.clone(), outgoing, shared.clone());
         let streams_thread = std::thread::spawn(move || {
             let runtime = Builder::new_current_thread().enable_all().build().unwrap();
+            runtime.spawn(messages);
             runtime.spawn(streaming.run_streams(env, streams));
             let _ = runtime.block_on(ended.wait_for(|ended| *ended));
             runtime.shutdown_background();

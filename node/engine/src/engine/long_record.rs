@@ -86,6 +86,9 @@ impl Txn<'_> {
         }
         // What was written down is carried out, so that a long value is described once.
         let is_observed = self.engine.observed.is_on();
+        if is_observed && record.len() > start {
+            self.tell_if_new(to);
+        }
         for change in record.changes_of_last_key(start, to.db, to.bytes) {
             self.change(to, &change);
             if is_observed {

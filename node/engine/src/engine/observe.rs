@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use ringmaster_ring::Database;
 
 use super::Engine;
-use crate::keyspace::LANE_COUNT;
+use crate::keyspace::{Key, LANE_COUNT};
 use crate::listeners::Listeners;
 use crate::record::Change;
 use crate::stream_change::StreamChange;
@@ -47,6 +47,10 @@ pub enum Cause {
 /// What was done to a key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum What {
+    /// It is about to be created. The change that creates it follows.
+    New,
+    /// A read did not find it. Nothing has changed.
+    Miss,
     /// It became a string; with an expiry or without.
     Put {
         expires: bool,
@@ -93,6 +97,14 @@ impl fmt::Debug for ChangeObserver {
 impl ChangeObserver {
     pub(crate) fn is_on(&self) -> bool {
         self.is_on.load(Ordering::Relaxed)
+    }
+
+    #[inline]
+    pub(super) fn tell_miss(&self, key: &Key<'_>, command: &'static str) {
+        if self.is_on() {
+            let cause = Cause::Command(command);
+            self.tell(&Changed { db: key.db, key: Some(key.bytes), cause, what: What::Miss, is_gone: true });
+        }
     }
 
     #[cold]

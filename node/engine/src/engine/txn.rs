@@ -184,14 +184,18 @@ impl<'e> Txn<'e> {
     /// The live entry of a key, which is used whatever the client wants: TOUCH asks for nothing else.
     pub(crate) fn touch(&mut self, key: &Key<'_>) -> Option<&Entry> {
         let entry = lane_of_key(&mut self.first, &mut self.others, key).read(key, self.now);
-        self.lookups.note(entry.is_some());
+        if self.lookups.note(entry.is_some()) {
+            self.engine.observed.tell_miss(key, self.command);
+        }
         entry
     }
 
     /// The live entry of a key, for commands that do not count as its use.
     pub(crate) fn peek(&self, key: &Key<'_>) -> Option<&Entry> {
         let entry = self.lane(key).live(key, self.now);
-        self.lookups.note(entry.is_some());
+        if self.lookups.note(entry.is_some()) {
+            self.engine.observed.tell_miss(key, self.command);
+        }
         entry
     }
 
@@ -292,8 +296,12 @@ impl<'e> Txn<'e> {
                 return;
             }
         }
+        let is_observed = self.engine.observed.is_on();
+        if is_observed && !matches!(change, Change::Del) {
+            self.tell_if_new(key);
+        }
         self.write(key, change);
-        if self.engine.observed.is_on() {
+        if is_observed {
             self.tell(key, change);
         }
     }
@@ -314,7 +322,13 @@ impl<'e> Txn<'e> {
     pub(crate) fn make_way(&mut self, key: &Key<'_>, has_result: bool) {
         match self.peek(key) {
             None => self.void_tokens(key),
-            Some(_) if has_result => self.write(key, &Change::Del),
+            Some(_) if has_result => {
+                self.write(key, &Change::Del);
+                // As in Valkey, only these two make a new key of an existing one.
+                if self.engine.observed.is_on() && !matches!(self.command, "copy" | "restore") {
+                    self.told = Some((key.bytes.into(), What::New));
+                }
+            }
             Some(_) => self.apply(key, &Change::Del),
         }
     }
@@ -337,6 +351,9 @@ impl<'e> Txn<'e> {
         self.note(&Effect::Keyed { db: from.db, key: from.bytes, change: Change::Del });
         let entry = entry.renamed(to.db, to.bytes);
         entry.describe(|change| self.note(&Effect::Keyed { db: to.db, key: to.bytes, change }));
+        if self.engine.observed.is_on() {
+            self.tell_if_new(to);
+        }
         self.lane_mut(to).put(to, entry, now);
         if let Some(savepoint) = &mut self.savepoint {
             savepoint.undo.renamed(from, to);
@@ -557,11 +574,22 @@ impl<'e> Txn<'e> {
         applied.is_ok()
     }
 
+    /// To be called before a key is written.
+    #[cold]
+    pub(super) fn tell_if_new(&mut self, key: &Key<'_>) {
+        if self.lane(key).live(key, self.now).is_none() {
+            self.tell_what(key, What::New, false);
+        }
+    }
+
     /// Tells observers of a change, once for all elements that a command changes in the same way.
     #[cold]
     pub(super) fn tell(&mut self, key: &Key<'_>, change: &Change<'_>) {
         let is_gone = self.lane(key).entry(key).is_none();
-        let what = What::of(change);
+        self.tell_what(key, What::of(change), is_gone);
+    }
+
+    fn tell_what(&mut self, key: &Key<'_>, what: What, is_gone: bool) {
         // The first element of a new list is put at its start, whichever end the others are pushed to.
         let is_alike = |of: &What| std::mem::discriminant(of) == std::mem::discriminant(&what);
         if !is_gone && self.told.as_ref().is_some_and(|(told, of)| **told == *key.bytes && is_alike(of)) {

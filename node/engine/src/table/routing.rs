@@ -90,15 +90,11 @@ fn of_command(name: &str) -> Option<Routing> {
         "asking" | "auth" | "discard" | "echo" | "hello" | "multi" | "ping" | "quit" | "readonly" | "readwrite"
         | "reset" | "select" | "time" | "unwatch" => Connection,
         // The member passes these on to all others by itself.
-        "flushtag" | "psubscribe" | "publish" | "punsubscribe" | "subscribe" | "sunsubscribe" | "unsubscribe" => {
-            Connection
-        }
+        "flushtag" | "psubscribe" | "publish" | "punsubscribe" | "ssubscribe" | "subscribe" | "sunsubscribe"
+        | "unsubscribe" => Connection,
         // Every member gives these the same fixed answer.
         "clusterscan" | "replicaof" | "save" | "slaveof" | "waitaof" => Connection,
         "debug" | "monitor" | "shutdown" => Refused(Routing::ONE_MEMBER),
-        "ssubscribe" => Refused(
-            "ERR channels of shards are not served on this port: use SUBSCRIBE, or a client with cluster support on port 6379",
-        ),
         _ => return None,
     })
 }

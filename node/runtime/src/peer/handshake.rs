@@ -125,6 +125,8 @@ pub enum Purpose {
     Messages,
     /// Slots on their way to another shard, from its source's primary to its target's.
     Slots,
+    /// Listeners and key events, from `Feature::OneServer` on.
+    Events,
 }
 
 #[derive(Debug, thiserror::Error)]

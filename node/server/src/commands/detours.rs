@@ -62,6 +62,10 @@ impl Session {
                 // The first of them was EXEC.
                 self.abort_transaction();
             }
+            self.end_caching();
+            if detour.was_overtaken {
+                self.forget_tracked();
+            }
             if self.reply_mode == ReplyMode::Skip {
                 // This was the request without a reply.
                 self.reply_mode = ReplyMode::On;

@@ -26,7 +26,6 @@ use super::session::{
 use crate::proxy::upstream::DONE;
 use crate::proxy::upstream::MOVED_ON;
 use crate::routing::redirect_loop::leads_back;
-use crate::routing::scope::is_confirmed_by_messages;
 use crate::routing::scope::{is_for_primary, listeners_follow};
 use crate::routing::{CROSS_SLOT, Entry, Route, route};
 use crate::routing::{CrossSlot, is_primary, slot_of};
@@ -139,12 +138,12 @@ pub(crate) fn request(
     let may_be_slow = !spec.flags.has(Flags::FAST) && spec.group != Group::String;
     let is_sampled = counters.of_command(id).is_some_and(|command| command.is_sampled());
     let timed_from = (may_be_slow || is_sampled || thread.shared.command_logs.times_all()).then(boot_now);
-    if thread.shared.tracking.is_active() {
-        tracking::set_actor(session.client.id);
+    let _invalidations = thread.shared.tracking.is_active().then(|| {
         if session.is_tracked() {
             session.note_reads(thread, (spec, args), reply.protocol(), false);
         }
-    }
+        tracking::Batch::begin(session.writer)
+    });
     let by_others = if session.at_proxy_port { proxy(thread, session, (spec, args), moment, reply) } else { None };
     let outcome = match (by_others, spec.handler) {
         (Some(outcome), _) => outcome,
@@ -155,8 +154,7 @@ pub(crate) fn request(
             session.client.note_name(id);
             let Moment { now, wall } = moment;
             let outcome = Call { thread, session: &mut *session, spec, args, now, wall }.run(command, reply);
-            let is_done = is_confirmed_by_messages(command) && matches!(outcome, RequestOutcome::Replied);
-            if session.marks_replies && is_done && reply.as_bytes().get(mark) != Some(&b'-') {
+            if session.marks_replies && matches!(outcome, RequestOutcome::Confirmed(_)) {
                 reply.raw(DONE);
             }
             outcome
@@ -171,7 +169,10 @@ pub(crate) fn request(
     }
     if session.is_tracked() && !matches!(spec.handler, Handler::Session(SessionCommand::Client)) {
         session.note_reads(thread, (spec, args), reply.protocol(), true);
-        session.end_caching();
+        // A request for a pinned connection may be dispatched again before it leaves.
+        if !matches!(outcome, RequestOutcome::Forward(_)) {
+            session.end_caching();
+        }
     }
     session.client.note_command(id, thread.shared.ms_of(moment.now));
     let took = match timed_from {

@@ -14,6 +14,7 @@ use std::rc::Rc;
 use ringmaster_engine::{Protocol, ReplyBuf};
 use ringmaster_replica::{Answer, Gate, Look, Mono, Ticket, TicketKind};
 use ringmaster_ring::{Database, Seq};
+use ringmaster_runtime::feed::Barrier;
 
 use super::session::Transaction;
 use crate::net::buffer_pool::{self, LONG_BYTES};
@@ -50,6 +51,8 @@ struct HeldReply {
 enum Cause {
     /// The reply may leave once all replies before it have left.
     Order,
+    /// The reply confirms subscriptions that other members do not know yet.
+    Barrier(Barrier),
     /// The gate says when the reply may leave.
     Gate { ticket: Ticket, after: Seq, source: Option<Source> },
     /// There is no valid reply: its source is to be executed again.
@@ -134,6 +137,12 @@ impl Replies {
         self.held.push_back(HeldReply { bytes, since, cause: Cause::Gate { ticket, after, source } });
     }
 
+    /// What was written since `mark` may leave once the barrier is open and all replies before it have left.
+    pub(crate) fn hold_for_barrier(&mut self, mark: usize, barrier: Barrier) {
+        let bytes = self.buf.len().saturating_sub(mark);
+        self.held.push_back(HeldReply { bytes, since: Mono::ZERO, cause: Cause::Barrier(barrier) });
+    }
+
     /// The next reply is that of an exchange, once all replies before it have left.
     pub(crate) fn hold_for_exchange(&mut self, exchange: Rc<Exchange>, silent: bool) {
         let cause = Cause::Elsewhere { exchange, silent };
@@ -169,7 +178,8 @@ impl Replies {
         let look = gate.look(now);
         while let Some(front) = self.held.front_mut() {
             match &mut front.cause {
-                Cause::Order => {}
+                Cause::Barrier(barrier) if !barrier.is_open() => return Settled::Elsewhere,
+                Cause::Order | Cause::Barrier(_) => {}
                 Cause::Elsewhere { exchange, silent } => match exchange.progress() {
                     Progress::UnderWay => return Settled::Elsewhere,
                     Progress::Lost => {
@@ -239,7 +249,7 @@ impl Replies {
         let source = match std::mem::replace(&mut front.cause, Cause::Order) {
             Cause::Void { source } => Some(source),
             Cause::Gate { source, .. } => source,
-            Cause::Order | Cause::Elsewhere { .. } => None,
+            Cause::Order | Cause::Barrier(_) | Cause::Elsewhere { .. } => None,
         };
         let (start, end) = (self.ready, self.ready.saturating_add(front.bytes));
         front.bytes = reply.len();
@@ -333,7 +343,9 @@ impl Replies {
         self.held.iter().find_map(|held| match held.cause {
             Cause::Gate { source: Some(Source::Request { offset, .. }), .. }
             | Cause::Void { source: Source::Request { offset, .. } } => Some(offset),
-            Cause::Gate { .. } | Cause::Void { .. } | Cause::Order | Cause::Elsewhere { .. } => None,
+            Cause::Gate { .. } | Cause::Void { .. } | Cause::Order | Cause::Barrier(_) | Cause::Elsewhere { .. } => {
+                None
+            }
         })
     }
 }

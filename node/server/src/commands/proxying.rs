@@ -140,13 +140,22 @@ pub(crate) fn terms_of(session: &mut Session, protocol: Protocol, is_admin: bool
     let user = session.has_authenticated().then(|| session.full_user_name());
     let (db, touches, is_impatient) = (session.db.number(), session.touches, session.is_impatient);
     if let Some(terms) = &session.shares.terms
-        && (terms.user.as_deref(), terms.protocol, terms.db) == (user, protocol, db)
+        && (terms.user.as_deref(), terms.protocol, terms.db, terms.writer) == (user, protocol, db, session.writer)
         && (terms.touches, terms.is_impatient, terms.is_admin) == (touches, is_impatient, is_admin)
     {
         return Rc::clone(terms);
     }
     let over_tls = session.client.over_tls.load(Ordering::Relaxed);
-    let terms = Terms { user: user.map(<[u8]>::to_vec), protocol, db, is_admin, touches, over_tls, is_impatient };
+    let terms = Terms {
+        user: user.map(<[u8]>::to_vec),
+        protocol,
+        db,
+        is_admin,
+        writer: session.writer,
+        touches,
+        over_tls,
+        is_impatient,
+    };
     Rc::clone(session.shares.terms.insert(Rc::new(terms)))
 }
 

@@ -38,6 +38,7 @@ use ringmaster_replica::{Mono, Ticket};
 use ringmaster_ring::{Database, Seq, Slot};
 use ringmaster_runtime::bus::Message;
 use ringmaster_runtime::env::wall_now_us;
+use ringmaster_runtime::feed::{Barrier, Interest};
 
 pub(crate) use cluster_scan::scan_of_all;
 use permission::Identity;
@@ -69,6 +70,8 @@ use crate::state::topology::Topology;
 pub(crate) enum RequestOutcome {
     /// The reply is written; it leaves in its turn.
     Replied,
+    /// Confirmations of subscriptions are written. They leave once the barrier is open, whatever CLIENT REPLY says.
+    Confirmed(Option<Barrier>),
     /// The reply is written; it leaves in its turn once the gate lets it. If nothing was changed, `again` says what to execute once more
     /// should the reply become void.
     Gated { ticket: Ticket, after: Seq, again: Option<Again> },
@@ -140,6 +143,10 @@ pub(crate) struct Session {
     pub(crate) wrote: Option<(Ticket, Seq)>,
     subscriptions: Option<Box<Subscriptions>>,
     tracked: Option<Box<tracking::Tracked>>,
+    /// CLIENT TRACKING waits for the other members.
+    tracking_setup: Option<(Interest, Option<Barrier>)>,
+    /// Marks this client's changes once it has asked for NOLOOP. Otherwise 0.
+    pub(crate) writer: u64,
     /// Until when CLIENT PAUSE holds the present request back, in ms after the start.
     pub(crate) paused_until_ms: u64,
     /// How long commands took in the present turn, those left out that never take long.
@@ -203,6 +210,8 @@ impl Session {
             wrote: None,
             subscriptions: None,
             tracked: None,
+            tracking_setup: None,
+            writer: 0,
             paused_until_ms: 0,
             spent: Duration::ZERO,
             needs_fiber: false,
@@ -241,6 +250,7 @@ impl Session {
 
     pub(super) fn set_db(&mut self, db: Database) {
         self.db = db;
+        self.follow_namespace();
         // To its clients a bucket is database 0.
         self.client.shown.db.store(db.number(), Ordering::Relaxed);
     }
@@ -271,7 +281,7 @@ impl Session {
         }
         let mut agreed = Agreed::default();
         if self.at_proxy_port {
-            agreed.be_proxied();
+            agreed.be_proxied(self.writer);
         }
         if let Some((user, password)) = self.credentials() {
             agreed.note(&[b"AUTH", user, password]);
@@ -373,8 +383,10 @@ impl<'a> Call<'a> {
             SessionCommand::Ping => ping(self.args, self.session.is_confined(reply.protocol()), reply),
             SessionCommand::Psubscribe => return pubsub::subscribe(&mut self, Kind::Pattern, reply),
             SessionCommand::Publish => pubsub::publish(&mut self, reply),
-            SessionCommand::Pubsub => pubsub::pubsub(&self.shared().pubsub, self.args, reply),
-            SessionCommand::Punsubscribe => pubsub::unsubscribe(&mut self, Kind::Pattern, reply),
+            SessionCommand::Pubsub => {
+                pubsub::pubsub(&self.shared().pubsub, self.session.pubsub_view(), self.args, reply)
+            }
+            SessionCommand::Punsubscribe => return pubsub::unsubscribe(&mut self, Kind::Pattern, reply),
             SessionCommand::Quit => {
                 reply.ok();
                 return RequestOutcome::Last;
@@ -405,9 +417,9 @@ impl<'a> Call<'a> {
             SessionCommand::Spublish => return pubsub::publish_in_shard(&mut self, reply),
             SessionCommand::Ssubscribe => return pubsub::subscribe(&mut self, Kind::ShardChannel, reply),
             SessionCommand::Subscribe => return pubsub::subscribe(&mut self, Kind::Channel, reply),
-            SessionCommand::Sunsubscribe => pubsub::unsubscribe(&mut self, Kind::ShardChannel, reply),
+            SessionCommand::Sunsubscribe => return pubsub::unsubscribe(&mut self, Kind::ShardChannel, reply),
             SessionCommand::Time => time(wall_now_us(), reply),
-            SessionCommand::Unsubscribe => pubsub::unsubscribe(&mut self, Kind::Channel, reply),
+            SessionCommand::Unsubscribe => return pubsub::unsubscribe(&mut self, Kind::Channel, reply),
             SessionCommand::Wait => return replication::wait(&mut self, reply),
             SessionCommand::Discard => transaction::discard(&mut self, reply),
             SessionCommand::Exec => return transaction::exec(&mut self, reply),

@@ -380,13 +380,20 @@ impl Connection {
 
     /// Takes over what other threads have for this connection.
     fn take_mail(&mut self) {
+        if let Front::Blocked { wait, .. } = &self.front
+            && self.session.is_tracked()
+        {
+            // If the request was served, its reply comes before the invalidations that it caused.
+            let moment = Moment::read();
+            self.end_block(wait.look(moment.now), moment);
+        }
         let Self { thread, session, replies, .. } = self;
         let mark = replies.mark();
         session.client.take_mail(replies.buf());
-        if session.is_tracked() {
+        if session.is_tracked() && !session.at_proxy_port {
             let role = thread.shared.gate.role();
             if std::mem::replace(&mut self.role_seen, role) != role {
-                session.forget_tracked(&thread.shared);
+                session.forget_tracked();
                 session.client.take_mail(replies.buf());
             }
         }
@@ -581,6 +588,8 @@ impl Connection {
                 return false;
             }
             RequestOutcome::Blocked(None) => {}
+            RequestOutcome::Confirmed(Some(barrier)) => replies.hold_for_barrier(mark, barrier),
+            RequestOutcome::Confirmed(None) => replies.hold_for_order(mark),
             RequestOutcome::Asked(exchange) => {
                 self.ending |= session.shares.is_last;
                 replies.hold_for_exchange(exchange, silent);

@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 
 use ringmaster_engine::SlotState;
 use ringmaster_replica::Mono;
-use ringmaster_ring::Slot;
+use ringmaster_ring::Bucket;
 use ringmaster_runtime::batch;
 use ringmaster_runtime::env::boot_now;
 use ringmaster_runtime::heap::{Returns, look_when_asked_and};
@@ -87,7 +87,7 @@ pub struct ServeHandle {
 pub fn start(config: ServeConfig, shared: Arc<Shared>) -> Result<ServeHandle, ServeError> {
     let ip: IpAddr = config.bind.parse().map_err(|_| ServeError::Bind(config.bind.clone()))?;
     shared.scripts.configure(config.busy_reply_threshold_ms, config.script_memory_bytes_max);
-    shared.tracking.keys_max.store(config.limits.tracked_keys_max(), std::sync::atomic::Ordering::Relaxed);
+    shared.tracking.set_keys_max(config.limits.tracked_keys_max());
     shared.limit_clients(|limits| *limits = config.limits);
     if config.cluster_mode {
         shared.registry.number_as(shared.holder.member);
@@ -431,16 +431,19 @@ fn take_in(thread: &Rc<Thread>, stream: TcpStream, peer: SocketAddr, at_proxy_po
 /// Tells clients that keep keys in caches of those that have left this shard with their slots, some at a time.
 async fn tell_of_moved_keys(thread: Rc<Thread>) {
     let shared = &thread.shared;
-    let has_left = |key: &[u8]| shared.engine.slots().of(Slot::of_key(key)) == SlotState::Elsewhere;
     loop {
         shared.slots_shared_out.notified().await;
-        let mut last: Option<Box<[u8]>> = None;
-        loop {
-            last = shared.tracking.forget_moved(last.as_deref(), KEYS_A_TURN, has_left, |id| shared.registry.find(id));
-            if last.is_none() {
-                break;
+        for audience in shared.tracking.direct_audiences() {
+            let topology = thread.rings.newest();
+            let mut buckets = topology.iter().flat_map(|topology| topology.ring.buckets.buckets.values());
+            let db =
+                buckets.find(|bucket| Some(bucket.db) == audience.namespace).map(Bucket::database).unwrap_or_default();
+            let has_left = |key: &[u8]| shared.engine.slots().of(db.slot_of(key)) == SlotState::Elsewhere;
+            let mut last: Option<Box<[u8]>> = None;
+            while let Some(key) = shared.tracking.forget_moved(audience, last.as_deref(), KEYS_A_TURN, has_left) {
+                last = Some(key);
+                yield_now().await;
             }
-            yield_now().await;
         }
     }
 }

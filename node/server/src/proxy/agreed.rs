@@ -24,6 +24,7 @@ enum Setting {
     Database,
     Impatience,
     Proxied,
+    Writer,
 }
 
 /// Which replies a client wants (CLIENT REPLY).
@@ -137,8 +138,11 @@ impl Agreed {
     }
 
     /// Tells the primary that the client takes the cluster for one server. Older members ignore it.
-    pub(crate) fn be_proxied(&mut self) {
+    pub(crate) fn be_proxied(&mut self, writer: u64) {
         self.set(Setting::Proxied, &[b"CLIENT", b"FORWARDED", b"PROXIED"]);
+        if writer != 0 {
+            self.set(Setting::Writer, &[b"CLIENT", b"FORWARDED", b"WRITER", writer.to_string().as_bytes()]);
+        }
     }
 
     pub(crate) fn user(&self) -> Option<&[u8]> {

@@ -267,6 +267,7 @@ mod tests {
             protocol: ringmaster_engine::Protocol::Resp2,
             db: 0,
             is_admin: false,
+            writer: 0,
             touches,
             over_tls: false,
             is_impatient: false,

@@ -42,6 +42,8 @@ pub(crate) struct Terms {
     pub(crate) db: u8,
     /// The requests are for members as such. They have their own connections, where no paused write holds them up.
     pub(crate) is_admin: bool,
+    /// Marks the changes of a NOLOOP client. Otherwise 0.
+    pub(crate) writer: u64,
     pub(crate) touches: bool,
     pub(crate) over_tls: bool,
     /// A request beyond the rate of the client's bucket is refused instead of waiting.
@@ -51,7 +53,7 @@ pub(crate) struct Terms {
 impl Terms {
     fn agreed(&self) -> Agreed {
         let mut agreed = Agreed::default();
-        agreed.be_proxied();
+        agreed.be_proxied(self.writer);
         if let Some(user) = &self.user {
             agreed.become_user(user);
         }

@@ -157,8 +157,8 @@ impl Acl {
     }
 
     /// Takes the buckets of the ring.
-    pub(crate) fn take_buckets(&self, buckets: &ringmaster_ring::Buckets) {
-        *self.of_buckets.write() = buckets::users_of(buckets);
+    pub(crate) fn take_buckets(&self, ring: &ringmaster_ring::Ring) {
+        *self.of_buckets.write() = buckets::users_of(&ring.buckets, ring.feature_level);
         self.version.fetch_add(1, Ordering::AcqRel);
     }
 

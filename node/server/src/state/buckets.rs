@@ -67,7 +67,7 @@ impl Rate {
 }
 
 /// Puts the buckets of a ring in force. `former` are those of the ring before.
-pub(crate) fn take(shared: &Shared, former: &Arc<Buckets>, ring: &Ring) {
+pub(crate) fn take(shared: &Shared, former: &Arc<Buckets>, ring: &Ring, is_new_level: bool) {
     if former.is_empty() && ring.buckets.is_empty() {
         return;
     }
@@ -100,7 +100,7 @@ pub(crate) fn take(shared: &Shared, former: &Arc<Buckets>, ring: &Ring) {
             rate.set((1_000 * NS_PER_S).checked_div(requests).unwrap_or(0));
         }
     }
-    if *former == ring.buckets {
+    if *former == ring.buckets && !is_new_level {
         return;
     }
     for bucket in ring.buckets.buckets.values() {
@@ -108,7 +108,8 @@ pub(crate) fn take(shared: &Shared, former: &Arc<Buckets>, ring: &Ring) {
             shared.stats.reset_bucket(bucket.db);
         }
     }
-    shared.acl.take_buckets(&ring.buckets);
+    shared.pubsub.take_buckets(&ring.buckets);
+    shared.acl.take_buckets(ring);
     let uid_in = |buckets: &Buckets, name: &str| buckets.buckets.get(name).map(|bucket| bucket.uid.clone());
     let is_gone = |name: &str| uid_in(former, name).is_some_and(|uid| Some(uid) != uid_in(&ring.buckets, name));
     for client in shared.registry.all() {

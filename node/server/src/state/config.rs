@@ -18,7 +18,7 @@ use super::Shared;
 use super::command_log::{CommandLog, Measure};
 use super::limits::ClientLimits;
 use super::limits::{SETTINGS, parse_bytes};
-use super::notifications::Notifications;
+use super::notifications::Classes;
 use super::options::ServeConfig;
 use names::{ALIASES, FIXED, WITHOUT_EFFECT};
 
@@ -136,9 +136,9 @@ const LIVE: &[Live] = &[
     Live {
         name: "notify-keyspace-events",
         form: Form::Events,
-        show: |shared| shared.notifications.letters(),
+        show: |shared| shared.notifications.classes(None).to_string(),
         set: |shared, letters| {
-            shared.notifications.set(letters.as_bytes());
+            shared.notifications.set(Classes::parse(letters).unwrap_or_default());
             shared.observe();
         },
     },
@@ -151,14 +151,8 @@ const LIVE: &[Live] = &[
     Live {
         name: "tracking-table-max-keys",
         form: Form::Integer(0, MAX),
-        show: |shared| match shared.tracking.keys_max.load(Relaxed) {
-            usize::MAX => "0".to_owned(),
-            keys => keys.to_string(),
-        },
-        set: |shared, keys| {
-            let keys = number(keys);
-            shared.tracking.keys_max.store(if keys == 0 { usize::MAX } else { keys }, Relaxed);
-        },
+        show: |shared| shared.tracking.keys_max().to_string(),
+        set: |shared, keys| shared.tracking.set_keys_max(number(keys)),
     },
 ];
 
@@ -366,13 +360,9 @@ impl Form {
             Self::OneOf(words) => one_of(words, text)
                 .ok_or_else(|| format!("argument(s) must be one of the following: {}", words.join(", "))),
             Self::Text => Ok(text.to_owned()),
-            Self::Events => {
-                let classes = Notifications::default();
-                let is_valid = classes.set(text.as_bytes());
-                is_valid
-                    .then(|| classes.letters())
-                    .ok_or("Invalid event class character. Use 'Ag$lshzxeKEtmdn'.".to_owned())
-            }
+            Self::Events => Classes::parse(text)
+                .map(|classes| classes.to_string())
+                .ok_or("Invalid event class character. Use 'Ag$lshzxeKEtmdn'.".to_owned()),
             Self::Percentiles => {
                 let is_part = |word: &str| word.parse::<f64>().is_ok_and(|percent| (0.0..=100.0).contains(&percent));
                 match text.split_ascii_whitespace().all(is_part) {

@@ -5,12 +5,14 @@
 
 use std::collections::VecDeque;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
 use parking_lot::Mutex;
 use ringmaster_engine::{Protocol, ReplyBuf};
+use ringmaster_runtime::feed::Namespace;
 
 use super::registry::Client;
+use super::tracking::Options;
 
 /// One message, as RESP3 encodes a push; in RESP2 an array of the same content takes its place.
 pub(crate) type Message = Arc<[u8]>;
@@ -20,9 +22,23 @@ pub(crate) struct Mail {
     queue: Mutex<VecDeque<Message>>,
     /// What is in the queue.
     bytes: AtomicUsize,
+    namespace: Mutex<Namespace>,
+    /// The connection carries requests from another member's proxy port.
+    pub(crate) is_proxied: AtomicBool,
+    /// For CLIENT LIST.
+    pub(crate) tracking: Mutex<Option<Options>>,
 }
 
 impl Mail {
+    pub(crate) fn namespace(&self) -> Namespace {
+        *self.namespace.lock()
+    }
+
+    /// Returns whether it was another one.
+    pub(crate) fn set_namespace(&self, namespace: Namespace) -> bool {
+        std::mem::replace(&mut *self.namespace.lock(), namespace) != namespace
+    }
+
     /// Takes out what has come; its bytes are counted no longer.
     fn empty(&self) -> (VecDeque<Message>, usize) {
         let messages = std::mem::take(&mut *self.queue.lock());

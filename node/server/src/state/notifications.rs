@@ -1,66 +1,91 @@
-//! Keyspace notifications: changes of keys as messages, to subscribers of this member (`notify-keyspace-events`).
+//! Keyspace notifications: which classes are on (`notify-keyspace-events`), and the name of each change's event.
 //!
-//! Owns which classes are on, and what each change is called. Effects are told, so a command that changes nothing says nothing.
+//! Events follow effects, so a command that changes nothing has none.
 
+use std::fmt;
 use std::sync::atomic::{AtomicU32, Ordering};
 
 use ringmaster_engine::{Cause, Changed, What};
+use ringmaster_runtime::feed::Namespace;
 
-use super::pubsub::PubSub;
-
-/// The letters of the setting, each a bit by its place; `A` stands for all classes but `m` and `n`.
-const LETTERS: &[u8] = b"KEg$lshzxetdmn";
+pub(crate) const SETTING: &str = "notify-keyspace-events";
+/// The letters of the setting in Valkey's order, each a bit by its place. `A` stands for [`ALL`].
+const LETTERS: &[u8] = b"g$lshzxetdnKEm";
 const ALL: &[u8] = b"g$lshzxetd";
+/// Marks a bucket that follows the cluster's setting.
+const INHERITED: u32 = u32::MAX;
 
-#[derive(Debug, Default)]
-pub(crate) struct Notifications(AtomicU32);
+/// A value of the setting.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Classes(u32);
+
+impl Classes {
+    pub(crate) fn parse(letters: &str) -> Option<Self> {
+        let letters = letters.as_bytes().chunks(1).flat_map(|letter| if letter == b"A" { ALL } else { letter });
+        letters.copied().map(bit).try_fold(0, |bits, bit| (bit != 0).then_some(bits | bit)).map(Self)
+    }
+
+    fn has(self, letter: u8) -> bool {
+        self.0 & bit(letter) != 0
+    }
+
+    fn has_channel(self) -> bool {
+        self.has(b'K') || self.has(b'E')
+    }
+}
+
+impl fmt::Display for Classes {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let on: Vec<u8> = LETTERS.iter().copied().filter(|letter| self.has(*letter)).collect();
+        let (all, rest) = on.strip_prefix(ALL).map_or(("", on.as_slice()), |rest| ("A", rest));
+        write!(f, "{all}{}", String::from_utf8_lossy(rest))
+    }
+}
+
+#[derive(Debug)]
+pub(crate) struct Notifications {
+    cluster: AtomicU32,
+    buckets: [AtomicU32; 256],
+}
+
+impl Default for Notifications {
+    fn default() -> Self {
+        Self { cluster: AtomicU32::new(0), buckets: std::array::from_fn(|_| AtomicU32::new(INHERITED)) }
+    }
+}
 
 impl Notifications {
     pub(crate) fn are_on(&self) -> bool {
-        self.0.load(Ordering::Relaxed) != 0
+        (0..=u8::MAX).map(Some).chain([None]).any(|namespace| self.classes(namespace).has_channel())
     }
 
-    /// Sets the classes by their letters. False if there is another letter.
-    pub(crate) fn set(&self, letters: &[u8]) -> bool {
-        let mut bits = 0;
-        for letter in letters {
-            match *letter {
-                b'A' => bits |= ALL.iter().copied().fold(0, |bits, letter| bits | bit(letter)),
-                letter if LETTERS.contains(&letter) => bits |= bit(letter),
-                _ => return false,
-            }
+    pub(crate) fn set(&self, classes: Classes) {
+        self.cluster.store(classes.0, Ordering::Relaxed);
+    }
+
+    /// Sets each bucket's own value, if it has one.
+    pub(crate) fn set_buckets(&self, own: impl Fn(u8) -> Option<Classes>) {
+        for (bucket, place) in (0..=u8::MAX).zip(&self.buckets) {
+            place.store(own(bucket).map_or(INHERITED, |classes| classes.0), Ordering::Relaxed);
         }
-        // Without a channel there is nobody to tell.
-        let has_channel = bits & (bit(b'K') | bit(b'E')) != 0;
-        self.0.store(if has_channel { bits } else { 0 }, Ordering::Relaxed);
-        true
     }
 
-    pub(crate) fn letters(&self) -> String {
-        let bits = self.0.load(Ordering::Relaxed);
-        let all = ALL.iter().all(|letter| bits & bit(*letter) != 0);
-        let on = LETTERS.iter().filter(|letter| bits & bit(**letter) != 0 && !(all && ALL.contains(letter)));
-        let mut text: String = on.map(|letter| char::from(*letter)).collect();
-        if all {
-            text.insert(0, 'A');
-        }
-        text
+    pub(crate) fn classes(&self, namespace: Namespace) -> Classes {
+        let own = namespace.and_then(|bucket| self.buckets.get(usize::from(bucket)));
+        let own = own.map(|own| own.load(Ordering::Relaxed)).filter(|own| *own != INHERITED);
+        Classes(own.unwrap_or_else(|| self.cluster.load(Ordering::Relaxed)))
     }
 
-    pub(crate) fn tell(&self, changed: &Changed<'_>, pubsub: &PubSub) {
-        let bits = self.0.load(Ordering::Relaxed);
-        let Some(key) = changed.key.filter(|_| bits != 0) else { return };
-        for (class, event) in events(changed) {
-            if bits & bit(class) == 0 {
-                continue;
+    /// Calls `publish` with the channel and payload of each notification of a change.
+    pub(crate) fn tell(&self, changed: &Changed<'_>, publish: impl Fn(&[u8], &[u8])) {
+        let (classes, db) = (self.classes(changed.db.bucket()), changed.db.number());
+        let Some(key) = changed.key.filter(|_| classes.has_channel()) else { return };
+        for (_, event) in events(changed).into_iter().filter(|(class, _)| classes.has(*class)) {
+            if classes.has(b'K') {
+                publish(&[format!("__keyspace@{db}__:").as_bytes(), key].concat(), event.as_bytes());
             }
-            if bits & bit(b'K') != 0 {
-                let mut channel = format!("__keyspace@{}__:", changed.db.number()).into_bytes();
-                channel.extend_from_slice(key);
-                pubsub.publish(&channel, event.as_bytes());
-            }
-            if bits & bit(b'E') != 0 {
-                pubsub.publish(format!("__keyevent@{}__:{event}", changed.db.number()).as_bytes(), key);
+            if classes.has(b'E') {
+                publish(format!("__keyevent@{db}__:{event}").as_bytes(), key);
             }
         }
     }
@@ -77,6 +102,7 @@ fn events(changed: &Changed<'_>) -> Vec<(u8, &'static str)> {
         Cause::Expired => return vec![(b'x', "expired")],
         Cause::Evicted => return vec![(b'e', "evicted")],
         Cause::Primary => return Vec::new(),
+        Cause::Command("object") => return Vec::new(),
         Cause::Command(name) => name,
     };
     let sorted_set = command.starts_with('z') || command.starts_with("bz") || command.starts_with("geo");
@@ -119,6 +145,14 @@ fn events(changed: &Changed<'_>) -> Vec<(u8, &'static str)> {
         What::Splice => vec![(b'$', command)],
         What::Del if matches!(command, "rename" | "renamenx") => return vec![(b'g', "rename_from")],
         What::Del if command == "move" => return vec![(b'g', "move_from")],
+        // These delete a key only by giving it an expiry in the past.
+        What::Del
+            if matches!(command, "expire" | "expireat" | "pexpire" | "pexpireat" | "getex" | "set" | "msetex") =>
+        {
+            return vec![(b'x', "expired")];
+        }
+        What::New => return vec![(b'n', "new")],
+        What::Miss => return vec![(b'm', "keymiss")],
         What::Del if changed.is_gone => return vec![(b'g', "del")],
         What::Del | What::Other => return Vec::new(),
         What::Expire => vec![(b'g', "expire")],
@@ -183,11 +217,9 @@ mod tests {
 
     #[test]
     fn the_setting_is_shown_as_it_was_meant() {
-        let notifications = Notifications::default();
-        for (given, shown) in [("", ""), ("KEA", "AKE"), ("Ex", "Ex"), ("K$g", "Kg$"), ("g", "")] {
-            assert!(notifications.set(given.as_bytes()));
-            assert_eq!(notifications.letters(), shown, "{given}");
+        for (given, shown) in [("", ""), ("KEA", "AKE"), ("Ex", "xE"), ("KEg$nmd", "g$dnKEm"), ("g", "g")] {
+            assert_eq!(Classes::parse(given).unwrap().to_string(), shown, "{given}");
         }
-        assert!(!notifications.set(b"Kq"));
+        assert!(Classes::parse("Kq").is_none());
     }
 }

@@ -1,66 +1,64 @@
-//! Publish and subscribe: who listens to what on this member, and how a message reaches them.
+//! Pub/Sub: the subscribers of this member, and how a message reaches them.
 //!
-//! Owns the subscriptions of all connections ([`PubSub`]) and each connection's own list of them ([`Subscriptions`]), which ends with it. A
-//! message reaches the subscribers on this member at once, and those of other members through the ring's links (`ringmaster_runtime::bus`): at
-//! most once, and without a promise, as in Redis Cluster.
+//! Each bucket has a namespace of its own. The one exception is a channel that begins with a bucket's name and a colon,
+//! which the bucket shares with the cluster's ordinary users. Messages reach other members over the bus, at most once.
 
 mod subscriptions;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use parking_lot::RwLock;
 use ringmaster_engine::matches_glob;
+use ringmaster_ring::Buckets;
+use ringmaster_runtime::bus::{Message, Scope};
+pub(crate) use ringmaster_runtime::feed::Kind;
+use ringmaster_runtime::feed::{Announcer, Followers, Namespace, Topic};
 
 pub(crate) use subscriptions::{Subscriptions, is_about_keys};
 
-use super::mail::{Message, encode};
+use super::mail::encode;
 use super::registry::Client;
 
-/// What a connection can subscribe to.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Kind {
-    Channel,
-    Pattern,
-    /// A channel of one slot: its messages stay within the shard.
-    ShardChannel,
-}
-
-impl Kind {
-    pub(crate) const ALL: [Self; 3] = [Self::Channel, Self::Pattern, Self::ShardChannel];
-
-    /// What confirms a subscription, and its end.
-    pub(crate) fn confirmations(self) -> (&'static str, &'static str) {
-        match self {
-            Self::Channel => ("subscribe", "unsubscribe"),
-            Self::Pattern => ("psubscribe", "punsubscribe"),
-            Self::ShardChannel => ("ssubscribe", "sunsubscribe"),
-        }
-    }
-}
-
-/// Subscribers by their connection's number.
+/// Subscribers by their client id.
 type Subscribers = BTreeMap<u64, Arc<Client>>;
-type Topics = RwLock<BTreeMap<Box<[u8]>, Subscribers>>;
+type Names = BTreeMap<Box<[u8]>, Subscribers>;
 
-/// Who is subscribed to what on this member.
 #[derive(Debug)]
 pub(crate) struct PubSub {
-    channels: Topics,
-    patterns: Topics,
-    shard_channels: Topics,
-    /// A subscriber for whom more than this waits is closed.
+    names: RwLock<BTreeMap<(Namespace, Kind), Names>>,
+    /// The buckets that have shared channels, by name.
+    buckets: RwLock<BTreeMap<Vec<u8>, u8>>,
+    /// A subscriber is closed when more than this waits for it.
     backlog_bytes_max: AtomicUsize,
+    pub(crate) announcer: Arc<Announcer>,
+    pub(crate) followers: Followers,
+}
+
+/// Which subscribers a client's PUBLISH and PUBSUB count.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct View {
+    pub(crate) namespace: Namespace,
+    /// Those of all members, instead of this member's alone.
+    pub(crate) is_global: bool,
+}
+
+impl View {
+    pub(crate) fn of(client: &Client) -> Self {
+        let is_global = client.at_proxy_port.load(Ordering::Relaxed) || client.mail.is_proxied.load(Ordering::Relaxed);
+        Self { namespace: client.mail.namespace(), is_global }
+    }
 }
 
 impl Default for PubSub {
     fn default() -> Self {
         Self {
-            channels: Topics::default(),
-            patterns: Topics::default(),
-            shard_channels: Topics::default(),
+            names: RwLock::default(),
+            buckets: RwLock::default(),
             backlog_bytes_max: AtomicUsize::new(usize::MAX),
+            announcer: Arc::default(),
+            followers: Followers::default(),
         }
     }
 }
@@ -70,91 +68,176 @@ impl PubSub {
         self.backlog_bytes_max.store(backlog_bytes_max, Ordering::Relaxed);
     }
 
-    pub(crate) fn backlog_bytes_max(&self) -> usize {
-        self.backlog_bytes_max.load(Ordering::Relaxed)
+    pub(crate) fn take_buckets(&self, buckets: &Buckets) {
+        let sharing = buckets.buckets.iter().filter(|(name, _)| has_shared_channels(name));
+        *self.buckets.write() = sharing.map(|(name, bucket)| (name.clone().into_bytes(), bucket.db)).collect();
     }
 
-    /// Sends a message to the subscribers on this member. Returns to how many: who listens in two ways is counted twice and gets it twice.
-    pub(crate) fn publish(&self, channel: &[u8], payload: &[u8]) -> usize {
-        let mut reached = self.publish_to_channel(channel, payload);
-        let patterns = self.patterns.read();
-        for (pattern, subscribers) in patterns.iter().filter(|(pattern, _)| matches_glob(pattern, channel)) {
-            let message = encode(|push| {
-                push.push(4);
-                [b"pmessage", pattern.as_ref(), channel, payload].iter().for_each(|part| push.bulk(part));
+    /// Builds the message that a client publishes.
+    pub(crate) fn message(&self, namespace: Namespace, scope: Scope, channel: &[u8], payload: &[u8]) -> Message {
+        let has_proxy_subscriber = |namespace| {
+            self.followers.want(namespace, Topic::ShardMessages)
+                && (self.remote_subscribers(namespace, Kind::ShardChannel, channel) > 0
+                    || !self.followers.is_complete(namespace, Kind::ShardChannel))
+        };
+        Message {
+            // A shared channel travels as an ordinary one, which older members understand.
+            bucket: namespace.filter(|_| self.bucket_sharing(channel) != namespace),
+            leaves_shard: scope == Scope::Shard && self.audience(namespace, channel).any(has_proxy_subscriber),
+            ..Message::new(scope, channel, payload)
+        }
+    }
+
+    /// Sends a message to this member's subscribers, and returns the number of deliveries.
+    pub(crate) fn deliver(&self, message: &Message) -> usize {
+        let Message { scope, bucket, channel, payload, leaves_shard: _ } = message;
+        self.audience(*bucket, channel).map(|namespace| self.send(namespace, *scope, channel, payload, |_| true)).sum()
+    }
+
+    /// Sends a message to selected subscribers of one namespace at this member.
+    pub(crate) fn send(
+        &self,
+        namespace: Namespace,
+        scope: Scope,
+        channel: &[u8],
+        payload: &[u8],
+        select: impl Fn(&Client) -> bool,
+    ) -> usize {
+        self.sum_matches(namespace, scope, channel, |subscribers, head| {
+            self.send_all(subscribers, head, [channel, payload], &select)
+        })
+    }
+
+    /// Sends a message of the member itself to a channel in every namespace, and to no pattern.
+    pub(crate) fn publish_to_channel(&self, channel: &[u8], payload: &[u8]) {
+        let names = self.names.read();
+        let channels = names.iter().filter(|((_, kind), _)| *kind == Kind::Channel);
+        for subscribers in channels.filter_map(|(_, names)| names.get(channel)) {
+            self.send_all(subscribers, &[b"message"], [channel, payload], |_| true);
+        }
+    }
+
+    /// The number of deliveries that a message will have.
+    pub(crate) fn receivers(&self, view: View, message: &Message) -> usize {
+        let local = |namespace| self.sum_matches(namespace, message.scope, &message.channel, |found, _| found.len());
+        self.audience(message.bucket, &message.channel).map(local).sum::<usize>() + self.remote_receivers(view, message)
+    }
+
+    /// The part of [`Self::receivers`] that is at other members.
+    pub(crate) fn remote_receivers(&self, view: View, message: &Message) -> usize {
+        let (channel, mut total) = (&message.channel, 0);
+        for namespace in self.audience(message.bucket, channel).filter(|_| view.is_global) {
+            if message.scope == Scope::Shard {
+                total += self.remote_subscribers(namespace, Kind::ShardChannel, channel);
+                continue;
+            }
+            total += self.remote_subscribers(namespace, Kind::Channel, channel);
+            self.followers.visit(namespace, Kind::Pattern, |counts| {
+                let matching = counts.iter().filter(|(pattern, _)| matches_glob(pattern, channel));
+                total += matching.map(|(_, count)| count).sum::<usize>();
             });
-            reached += self.send_all(subscribers, &message);
         }
-        reached
+        total
     }
 
-    /// Sends a message to those alone who are subscribed to this very channel, and to no pattern.
-    pub(crate) fn publish_to_channel(&self, channel: &[u8], payload: &[u8]) -> usize {
-        self.send_to(&self.channels, channel, || {
-            encode(|push| {
-                push.push(3);
-                [b"message", channel, payload].iter().for_each(|part| push.bulk(part));
-            })
-        })
+    /// The names that have subscribers, and match the pattern if there is one.
+    pub(crate) fn names(&self, view: View, kind: Kind, pattern: Option<&[u8]>) -> BTreeSet<Box<[u8]>> {
+        let mut namespaces = BTreeSet::from([None, view.namespace]);
+        if view.namespace.is_none() {
+            namespaces.extend(self.buckets.read().values().copied().map(Some));
+        }
+        let mut found = BTreeSet::new();
+        for namespace in namespaces {
+            let mut add = |name: &[u8]| {
+                let is_visible = self.audience(namespace, name).any(|other| other == view.namespace);
+                if is_visible && pattern.is_none_or(|pattern| matches_glob(pattern, name)) {
+                    found.insert(Box::from(name));
+                }
+            };
+            self.names.read().get(&(namespace, kind)).into_iter().flatten().for_each(|(name, _)| add(name));
+            if view.is_global {
+                self.followers.visit(namespace, kind, |counts| counts.keys().for_each(|name| add(name)));
+            }
+        }
+        found
     }
 
-    /// Sends a message to the subscribers of a channel of a shard.
-    pub(crate) fn publish_in_shard(&self, channel: &[u8], payload: &[u8]) -> usize {
-        self.send_to(&self.shard_channels, channel, || {
-            encode(|push| {
-                push.push(3);
-                [b"smessage", channel, payload].iter().for_each(|part| push.bulk(part));
-            })
-        })
-    }
-
-    /// Names with at least one subscriber, which match a pattern if there is one.
-    pub(crate) fn names(&self, kind: Kind, pattern: Option<&[u8]>) -> Vec<Box<[u8]>> {
-        let topics = self.topics(kind).read();
-        topics.keys().filter(|name| pattern.is_none_or(|pattern| matches_glob(pattern, name))).cloned().collect()
-    }
-
+    /// How many names have subscribers at this member, in all namespaces.
     pub(crate) fn count(&self, kind: Kind) -> usize {
-        self.topics(kind).read().len()
+        self.names.read().iter().filter(|((_, other), _)| *other == kind).map(|(_, names)| names.len()).sum()
     }
 
-    pub(crate) fn subscribers(&self, kind: Kind, name: &[u8]) -> usize {
-        self.topics(kind).read().get(name).map_or(0, BTreeMap::len)
+    pub(crate) fn subscribers(&self, view: View, kind: Kind, name: &[u8]) -> usize {
+        let count = |namespace| {
+            let local = self.names.read().get(&(namespace, kind)).and_then(|names| names.get(name)).map(BTreeMap::len);
+            local.unwrap_or(0) + if view.is_global { self.remote_subscribers(namespace, kind, name) } else { 0 }
+        };
+        self.audience(view.namespace, name).map(count).sum()
     }
 
-    fn send_to(&self, topics: &Topics, name: &[u8], message: impl FnOnce() -> Message) -> usize {
-        let topics = topics.read();
-        match topics.get(name) {
-            None => 0,
-            Some(subscribers) => self.send_all(subscribers, &message()),
+    fn remote_subscribers(&self, namespace: Namespace, kind: Kind, name: &[u8]) -> usize {
+        let mut total = 0;
+        self.followers.visit(namespace, kind, |counts| total += counts.get(name).copied().unwrap_or(0));
+        total
+    }
+
+    /// The namespaces that hear a channel of `namespace`.
+    fn audience(&self, namespace: Namespace, channel: &[u8]) -> impl Iterator<Item = Namespace> + use<> {
+        let other = self.bucket_sharing(channel).and_then(|sharing| match namespace {
+            None => Some(Some(sharing)),
+            Some(own) => (own == sharing).then_some(None),
+        });
+        std::iter::once(namespace).chain(other)
+    }
+
+    fn bucket_sharing(&self, channel: &[u8]) -> Option<u8> {
+        let name = channel.get(..channel.iter().position(|byte| *byte == b':')?)?;
+        self.buckets.read().get(name).copied()
+    }
+
+    /// Visits the subscribers of a channel and of each matching pattern, with the first words of their push.
+    fn sum_matches(
+        &self,
+        namespace: Namespace,
+        scope: Scope,
+        channel: &[u8],
+        visit: impl Fn(&Subscribers, &[&[u8]]) -> usize,
+    ) -> usize {
+        let names = self.names.read();
+        let (kind, word, patterns) = match scope {
+            Scope::Ring => (Kind::Channel, "message", names.get(&(namespace, Kind::Pattern))),
+            Scope::Shard => (Kind::ShardChannel, "smessage", None),
+        };
+        let exact = names.get(&(namespace, kind)).and_then(|names| names.get(channel));
+        let matching = patterns.into_iter().flatten().filter(|(pattern, _)| matches_glob(pattern, channel));
+        exact.map_or(0, |subscribers| visit(subscribers, &[word.as_bytes()]))
+            + matching.map(|(pattern, subscribers)| visit(subscribers, &[b"pmessage", pattern])).sum::<usize>()
+    }
+
+    fn send_all(&self, to: &Subscribers, head: &[&[u8]], body: [&[u8]; 2], select: impl Fn(&Client) -> bool) -> usize {
+        let push = encode(|push| {
+            push.push(head.len() + body.len());
+            head.iter().chain(&body).for_each(|part| push.bulk(part));
+        });
+        let bytes_max = self.backlog_bytes_max.load(Ordering::Relaxed);
+        to.values().filter(|client| select(client) && client.send(&push, bytes_max)).count()
+    }
+
+    fn change(&self, group: (Namespace, Kind), name: &[u8], announce: bool, change: impl FnOnce(&mut Subscribers)) {
+        let mut names = self.names.write();
+        let names = names.entry(group).or_default();
+        let subscribers = names.entry(name.into()).or_default();
+        change(subscribers);
+        if announce {
+            self.announcer.set_count(group.0, group.1, name, subscribers.len());
         }
-    }
-
-    fn send_all(&self, subscribers: &Subscribers, message: &Message) -> usize {
-        let bytes_max = self.backlog_bytes_max();
-        subscribers.values().filter(|client| client.send(message, bytes_max)).count()
-    }
-
-    fn add(&self, kind: Kind, name: &[u8], client: &Arc<Client>) {
-        let mut topics = self.topics(kind).write();
-        topics.entry(name.into()).or_default().insert(client.id, Arc::clone(client));
-    }
-
-    /// Afterwards nothing more of this name is sent to the client.
-    fn remove(&self, kind: Kind, name: &[u8], client: &Client) {
-        let mut topics = self.topics(kind).write();
-        let Some(subscribers) = topics.get_mut(name) else { return };
-        subscribers.remove(&client.id);
         if subscribers.is_empty() {
-            topics.remove(name);
+            names.remove(name);
         }
     }
+}
 
-    fn topics(&self, kind: Kind) -> &Topics {
-        match kind {
-            Kind::Channel => &self.channels,
-            Kind::Pattern => &self.patterns,
-            Kind::ShardChannel => &self.shard_channels,
-        }
-    }
+/// Whether a bucket shares the channels that begin with its name and a colon.
+pub(crate) fn has_shared_channels(bucket: &str) -> bool {
+    bucket.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'-')
 }

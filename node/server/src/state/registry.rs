@@ -558,11 +558,14 @@ impl Client {
         let shown = &self.shown;
         let readonly = shown.readonly.load(Ordering::Relaxed);
         let multi = shown.multi.load(Ordering::Relaxed);
+        let tracking = *self.mail.tracking.lock();
         let states = [
             ('O', shown.monitors.load(Ordering::Relaxed)),
             ('P', self.is_subscriber()),
             ('x', multi >= 0),
             ('b', self.block.is_waiting()),
+            ('t', tracking.is_some()),
+            ('B', tracking.is_some_and(|options| options.broadcast)),
             ('r', readonly),
             ('e', self.stays.load(Ordering::Relaxed)),
             ('T', !shown.touches.load(Ordering::Relaxed)),
@@ -578,6 +581,7 @@ impl Client {
     pub(crate) fn describe(&self, now_ms: u64) -> String {
         let (names, shown) = (self.names.lock().clone(), &self.shown);
         let (flags, capa, multi) = (self.flags(), self.capabilities(), shown.multi.load(Ordering::Relaxed));
+        let redirect = self.mail.tracking.lock().map_or(-1, |options| i128::from(options.redirect.unwrap_or(0)));
         let command = self.last_command().map_or("NULL", CommandId::name);
         let mut line = String::with_capacity(320);
         // Writing to a string does not fail.
@@ -585,7 +589,7 @@ impl Client {
             line,
             "id={} addr={} laddr={} fd=0 name={} age={} idle={} flags={flags} capa={capa} db={} sub={} psub={} ssub={} multi={multi} watch={} \
              qbuf={} qbuf-free={} argv-mem=0 multi-mem={} rbs=0 rbp=0 obl=0 oll=0 omem={} tot-mem={} events=r cmd={command} \
-             user={} redir=-1 resp={} lib-name={} lib-ver={} tot-cmds={}",
+             user={} redir={redirect} resp={} lib-name={} lib-ver={} tot-cmds={}",
             self.id,
             self.addr,
             self.laddr,

@@ -4,6 +4,7 @@
 //! rings. Out: a proposal to the ring, and settings and users of this member. Changes are never made on the way to the ring: a member that proposed
 //! one makes it when it comes back, as every other member does. Those of transactions are the exception ([`owed`]).
 
+mod bucket_events;
 mod owed;
 mod users;
 
@@ -41,6 +42,7 @@ pub(crate) struct RingConfig {
 struct InForce {
     /// The newest ring that was looked at.
     ring: Option<(Generation, RingEpoch)>,
+    level: Option<ringmaster_ring::FeatureLevel>,
     config: Config,
     users: Arc<Users>,
     buckets: Arc<ringmaster_ring::Buckets>,
@@ -197,7 +199,10 @@ impl RingConfig {
         in_force.ring = version;
         in_force.waiting.drain(..).for_each(|client| client.poke());
         in_force.take_users(shared, &ring.users, is_first);
-        super::buckets::take(shared, &std::mem::replace(&mut in_force.buckets, Arc::clone(&ring.buckets)), ring);
+        let is_new_level = in_force.level.replace(ring.feature_level) != Some(ring.feature_level);
+        let former_buckets = std::mem::replace(&mut in_force.buckets, Arc::clone(&ring.buckets));
+        super::buckets::take(shared, &former_buckets, ring, is_new_level);
+        bucket_events::take(shared, ring);
         if in_force.config == ring.config {
             return;
         }
@@ -209,7 +214,7 @@ impl RingConfig {
         let mut due: BTreeSet<String> =
             former.settings.keys().chain(ring.config.settings.keys()).filter(differs).cloned().collect();
         due.extend(in_force.settle());
-        due.retain(|name| !in_force.owed.contains_key(name));
+        due.retain(|name| !in_force.owed.contains_key(name) && !name.starts_with(bucket_events::PREFIX));
         due.iter().for_each(|name| in_force.follow_ring(shared, config, name));
     }
 }

@@ -74,7 +74,7 @@ impl ClientStats for Shared {
             (
                 "messages_dropped",
                 "Messages that some member of the ring did not get",
-                self.bus.get().map_or(0, Bus::dropped),
+                self.bus.get().map_or(0, Bus::dropped) + self.pubsub.followers.dropped(),
             ),
             ("expired_keys", "Keys taken out because they had expired", self.engine.expired_keys()),
             ("evicted_keys", "Keys taken out to make room", self.engine.evicted_keys()),

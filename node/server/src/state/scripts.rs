@@ -222,11 +222,11 @@ impl<'a> Slices<'a> {
     /// lanes.
     pub(crate) fn rest(&mut self) -> AfterRest {
         self.has_rested = true;
-        let actor = tracking::actor();
+        let writer = tracking::suspend();
         self.charge();
         let next = rest();
         self.budget.iter().for_each(Budget::resume);
-        tracking::set_actor(actor);
+        tracking::resume(writer);
         self.began = Some(boot_now());
         next
     }

@@ -1,269 +1,250 @@
-//! Client tracking: which connection may have which key in a cache of its own, so that it is told when the key changes.
+//! Client tracking: which connection may have cached which key, so that it gets an invalidation when the key changes.
 //!
-//! Owns the table from keys to connections, the prefixes of those that want to hear of all keys, and who redirects to whom. A key is noted
-//! before it is read: a change in between is told once too often rather than never. Told, it is forgotten until it is read again.
+//! The table is at the member that the client reached, also when other members execute its requests (ADR 0025). A key
+//! is noted before it is read, so a concurrent change causes one invalidation too many instead of one too few.
 
-use std::cell::Cell;
+mod delivery;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
-use parking_lot::{Mutex, RwLock};
+use parking_lot::Mutex;
 use ringmaster_engine::{ServedSlots, SlotStates};
+use ringmaster_runtime::feed::Namespace;
 
-use super::mail::{Message, encode};
-use super::registry::Client;
+pub(crate) use delivery::{Batch, resume, suspend, writer};
 
-/// The channel on which connections of the old protocol hear of keys for others.
-const CHANNEL: &[u8] = b"__redis__:invalidate";
+use super::registry::{Client, Registry};
 
 /// From this many readers of a key on, those that no longer track are removed.
 const READERS_SWEPT_MIN: usize = 16;
 
-thread_local! {
-    /// Whose request this thread executes; 0 for nobody's.
-    static ACTOR: Cell<u64> = const { Cell::new(0) };
-}
-
-/// From now on changes on this thread are this client's.
-pub(crate) fn set_actor(client: u64) {
-    ACTOR.set(client);
-}
-
-/// Whose changes they are at present.
-pub(crate) fn actor() -> u64 {
-    ACTOR.get()
-}
-
-/// How a connection wants to be told.
+/// The options of CLIENT TRACKING.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Options {
-    /// Another connection hears it in its place.
     pub(crate) redirect: Option<u64>,
     pub(crate) broadcast: bool,
-    /// Only keys that are read right after CLIENT CACHING yes count; or all but those after CLIENT CACHING no.
     pub(crate) opt_in: bool,
     pub(crate) opt_out: bool,
-    /// Its own changes are not told.
     pub(crate) no_loop: bool,
 }
 
-#[derive(Debug)]
-struct Tracked {
-    client: Arc<Client>,
-    options: Options,
-    /// One that is empty is that of all keys.
-    prefixes: BTreeSet<Box<[u8]>>,
+/// Clients that hear of the same changes. As in Valkey, tracking ignores the number of a key's database.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Audience {
+    pub(crate) namespace: Namespace,
+    /// Clients of the proxy port hear all primaries. The others hear this member, also while it is a replica.
+    pub(crate) is_proxied: bool,
 }
 
+/// A connection with tracking on.
 #[derive(Debug)]
+pub(crate) struct Tracker {
+    pub(crate) client: Arc<Client>,
+    pub(crate) registry: Arc<Registry>,
+    pub(crate) audience: Audience,
+    pub(crate) options: Options,
+    /// The id that marks its own changes.
+    pub(crate) writer: u64,
+    /// With BCAST. The empty prefix stands for all keys.
+    pub(crate) prefixes: BTreeSet<Box<[u8]>>,
+}
+
+#[derive(Debug, Default)]
+struct Table {
+    readers: BTreeMap<u64, Arc<Tracker>>,
+    broadcasts: BTreeMap<u64, Arc<Tracker>>,
+    keys: BTreeMap<Box<[u8]>, BTreeSet<u64>>,
+    /// The number of readers, summed over all keys.
+    items: usize,
+}
+
+/// INFO's `tracking_total_*`.
+#[derive(Debug, Default)]
+pub(crate) struct Totals {
+    pub(crate) keys: usize,
+    pub(crate) items: usize,
+    pub(crate) prefixes: usize,
+}
+
+#[derive(Debug, Default)]
 pub(crate) struct Tracking {
-    active: AtomicUsize,
-    clients: RwLock<BTreeMap<u64, Tracked>>,
-    keys: Mutex<BTreeMap<Box<[u8]>, BTreeSet<u64>>>,
-    /// Followed also while nobody tracks: the first who does is to hear of no earlier move.
+    clients: AtomicUsize,
+    /// Some client tracks this member's keys, here or through another member.
+    pub(super) is_active: AtomicBool,
+    tables: Mutex<BTreeMap<Audience, Table>>,
+    /// Followed also while nobody tracks, so that the first client hears of no earlier slot migration.
     were_served: Mutex<ServedSlots>,
-    pub(crate) keys_max: AtomicUsize,
-}
-
-impl Default for Tracking {
-    fn default() -> Self {
-        Self {
-            active: AtomicUsize::new(0),
-            clients: RwLock::default(),
-            keys: Mutex::default(),
-            were_served: Mutex::default(),
-            keys_max: AtomicUsize::new(1_000_000),
-        }
-    }
+    /// 0 for no limit.
+    keys_max: AtomicUsize,
 }
 
 impl Tracking {
     pub(crate) fn is_active(&self) -> bool {
-        self.active.load(Ordering::Relaxed) > 0
+        self.is_active.load(Ordering::Relaxed)
     }
 
     pub(crate) fn clients(&self) -> usize {
-        self.active.load(Ordering::Relaxed)
+        self.clients.load(Ordering::Relaxed)
     }
 
-    pub(crate) fn begin(&self, client: &Arc<Client>, options: Options, prefixes: BTreeSet<Box<[u8]>>) {
-        let tracked = Tracked { client: Arc::clone(client), options, prefixes };
-        if self.clients.write().insert(client.id, tracked).is_none() {
-            self.active.fetch_add(1, Ordering::SeqCst);
+    pub(crate) fn totals(&self) -> Totals {
+        let mut totals = Totals::default();
+        for table in self.tables.lock().values() {
+            let prefixes: BTreeSet<_> = table.broadcasts.values().flat_map(|tracker| &tracker.prefixes).collect();
+            totals.keys += table.keys.len();
+            totals.items += table.items;
+            totals.prefixes += prefixes.len();
+        }
+        totals
+    }
+
+    pub(crate) fn keys_max(&self) -> usize {
+        self.keys_max.load(Ordering::Relaxed)
+    }
+
+    pub(crate) fn set_keys_max(&self, keys_max: usize) {
+        self.keys_max.store(keys_max, Ordering::Relaxed);
+        self.evict(&mut self.tables.lock());
+    }
+
+    /// Adds a connection, or replaces its options.
+    pub(crate) fn begin(&self, tracker: &Arc<Tracker>) {
+        let mut tables = self.tables.lock();
+        let table = tables.entry(tracker.audience).or_default();
+        let trackers = if tracker.options.broadcast { &mut table.broadcasts } else { &mut table.readers };
+        if trackers.insert(tracker.client.id, Arc::clone(tracker)).is_none() {
+            self.clients.fetch_add(1, Ordering::SeqCst);
         }
     }
 
-    pub(crate) fn end(&self, client: u64) {
-        if self.clients.write().remove(&client).is_some() {
-            self.active.fetch_sub(1, Ordering::SeqCst);
+    pub(crate) fn end(&self, tracker: &Tracker) {
+        let (mut tables, id) = (self.tables.lock(), tracker.client.id);
+        let Some(table) = tables.get_mut(&tracker.audience) else { return };
+        if table.readers.remove(&id).or(table.broadcasts.remove(&id)).is_some() {
+            self.clients.fetch_sub(1, Ordering::SeqCst);
         }
-    }
-
-    /// The prefixes of a connection that hears of all keys.
-    pub(crate) fn prefixes(&self, client: u64) -> BTreeSet<Box<[u8]>> {
-        self.clients.read().get(&client).map(|tracked| tracked.prefixes.clone()).unwrap_or_default()
+        if table.readers.is_empty() && table.broadcasts.is_empty() {
+            let _freed_after_unlocking = tables.remove(&tracker.audience);
+            drop(tables);
+        }
     }
 
     /// A connection is about to read a key.
-    pub(crate) fn note(&self, client: u64, key: &[u8], find: impl Fn(u64) -> Option<Arc<Client>>) {
-        let mut keys = self.keys.lock();
-        let readers = keys.entry(key.into()).or_default();
-        if readers.insert(client) && readers.len() >= READERS_SWEPT_MIN && readers.len().is_power_of_two() {
+    pub(crate) fn note(&self, audience: Audience, client: u64, key: &[u8]) {
+        let mut tables = self.tables.lock();
+        let table = tables.entry(audience).or_default();
+        let ids = table.keys.entry(key.into()).or_default();
+        table.items -= ids.len();
+        if ids.insert(client) && ids.len() >= READERS_SWEPT_MIN && ids.len().is_power_of_two() {
             // A key that never changes would collect every connection that ever read it.
-            let clients = self.clients.read();
-            readers.retain(|reader| *reader == client || clients.contains_key(reader));
+            ids.retain(|id| *id == client || table.readers.contains_key(id));
         }
-        // Whatever is forgotten here is told, so that nobody relies on it.
-        let forgotten = if keys.len() > self.keys_max.load(Ordering::Relaxed) { keys.pop_first() } else { None };
-        drop(keys);
-        if let Some((key, readers)) = forgotten {
-            self.tell_readers(&readers, &key, 0, &find);
+        table.items += ids.len();
+        self.evict(&mut tables);
+    }
+
+    /// Invalidates a key for one connection, whether it was noted or not.
+    pub(crate) fn tell_reader(&self, audience: Audience, client: u64, key: &[u8]) {
+        if let Some(tracker) = self.tables.lock().get(&audience).and_then(|table| table.readers.get(&client)) {
+            tracker.invalidate(key, None);
         }
     }
 
-    /// A connection must not rely on a key that it has just read.
-    pub(crate) fn tell_reader(&self, client: u64, key: &[u8], find: impl Fn(u64) -> Option<Arc<Client>>) {
-        self.tell_readers(&BTreeSet::from([client]), key, 0, &find);
+    /// Invalidates a key for one connection, if that has read it.
+    pub(crate) fn forget_read(&self, audience: Audience, client: u64, key: &[u8]) {
+        if let Some(table) = self.tables.lock().get_mut(&audience) {
+            table.invalidate(key, |tracker| tracker.client.id != client);
+        }
     }
 
-    /// A key has changed; none: all have.
-    pub(crate) fn changed(&self, key: Option<&[u8]>, find: impl Fn(u64) -> Option<Arc<Client>>) {
-        if !self.is_active() {
-            return;
-        }
-        let Some(key) = key else {
-            self.keys.lock().clear();
-            let clients = self.clients.read();
-            return clients.values().for_each(|tracked| tell(tracked, None, &find));
-        };
-        let actor = ACTOR.get();
-        if let Some(readers) = self.keys.lock().remove(key) {
-            self.tell_readers(&readers, key, actor, &find);
-        }
-        for tracked in self.clients.read().values().filter(|tracked| tracked.options.broadcast) {
-            let concerns = tracked.prefixes.iter().any(|prefix| key.starts_with(prefix));
-            if concerns && !(tracked.options.no_loop && tracked.client.id == actor) {
-                tell(tracked, Some(key), &find);
+    /// `writer` has changed a key.
+    pub(crate) fn changed(&self, audience: Audience, key: &[u8], writer: u64) {
+        let mut tables = self.tables.lock();
+        let Some(table) = tables.get_mut(&audience) else { return };
+        let is_own = |tracker: &Tracker| tracker.options.no_loop && tracker.writer == writer;
+        // The writer stays a reader: it may have read the key again before the event of its own change came.
+        table.invalidate(key, is_own);
+        for tracker in table.broadcasts.values().filter(|tracker| !is_own(tracker)) {
+            if let Some(prefix) = tracker.prefixes.iter().position(|prefix| key.starts_with(prefix)) {
+                tracker.invalidate(key, Some(prefix));
             }
         }
     }
 
-    /// Tells of keys whose slots have left this shard, as if they had changed: who changes them now does so elsewhere. Looks at `count` keys
-    /// behind `after`, and returns the last one if there are more.
+    /// Has the selected clients drop their whole caches.
+    pub(crate) fn flush(&self, select: impl Fn(Audience) -> bool) {
+        let mut freed_after_unlocking = Vec::new();
+        for (_, table) in self.tables.lock().iter_mut().filter(|(audience, _)| select(**audience)) {
+            freed_after_unlocking.push(std::mem::take(&mut table.keys));
+            table.items = 0;
+            table.readers.values().chain(table.broadcasts.values()).for_each(|tracker| tracker.flush());
+        }
+    }
+
+    /// The audiences that hear only this member.
+    pub(crate) fn direct_audiences(&self) -> Vec<Audience> {
+        self.tables.lock().keys().copied().filter(|audience| !audience.is_proxied).collect()
+    }
+
+    /// Invalidates keys whose slots have left this shard. Checks `count` keys behind `after`, and returns the last one
+    /// if there may be more.
     pub(crate) fn forget_moved(
         &self,
+        audience: Audience,
         after: Option<&[u8]>,
         count: usize,
         has_left: impl Fn(&[u8]) -> bool,
-        find: impl Fn(u64) -> Option<Arc<Client>>,
     ) -> Option<Box<[u8]>> {
-        let mut keys = self.keys.lock();
-        let from = after.map_or(Bound::Unbounded, Bound::Excluded);
-        let looked_at: Vec<Box<[u8]>> =
-            keys.range::<[u8], _>((from, Bound::Unbounded)).take(count).map(|(key, _)| key.clone()).collect();
-        let gone = looked_at.iter().filter(|key| has_left(key));
-        let gone: Vec<_> = gone.filter_map(|key| keys.remove_entry(key)).collect();
-        drop(keys);
-        for (key, readers) in gone {
-            self.tell_readers(&readers, &key, 0, &find);
-        }
-        looked_at.into_iter().nth(count.saturating_sub(1))
+        let mut tables = self.tables.lock();
+        let table = tables.get_mut(&audience)?;
+        let range = (after.map_or(Bound::Unbounded, Bound::Excluded), Bound::Unbounded);
+        let checked: Vec<_> = table.keys.range::<[u8], _>(range).take(count).map(|(key, _)| key.clone()).collect();
+        checked.iter().filter(|key| has_left(key)).for_each(|key| table.invalidate(key, |_| false));
+        checked.into_iter().nth(count.saturating_sub(1))
     }
 
-    /// The slots were shared out anew. If any has left, those that hear of all keys must rely on none: nobody knows which of its keys they keep.
-    pub(crate) fn note_slots(&self, slots: &SlotStates, find: impl Fn(u64) -> Option<Arc<Client>>) {
-        let has_any_left = self.were_served.lock().follow(slots);
-        if has_any_left {
-            let clients = self.clients.read();
-            clients.values().filter(|tracked| tracked.options.broadcast).for_each(|tracked| tell(tracked, None, &find));
+    /// If a slot has left this shard, direct BCAST clients get a flush, since nobody knows which keys they cache.
+    pub(crate) fn note_slots(&self, slots: &SlotStates) {
+        if self.were_served.lock().follow(slots) {
+            let tables = self.tables.lock();
+            let direct = tables.iter().filter(|(audience, _)| !audience.is_proxied);
+            direct.flat_map(|(_, table)| table.broadcasts.values()).for_each(|tracker| tracker.flush());
         }
     }
 
-    /// One connection must not rely on anything that it has read here.
-    pub(crate) fn forget_all(&self, client: u64, find: impl Fn(u64) -> Option<Arc<Client>>) {
-        if let Some(tracked) = self.clients.read().get(&client) {
-            tell(tracked, None, &find);
-        }
-    }
-
-    fn tell_readers(
-        &self,
-        readers: &BTreeSet<u64>,
-        key: &[u8],
-        actor: u64,
-        find: &impl Fn(u64) -> Option<Arc<Client>>,
-    ) {
-        let clients = self.clients.read();
-        for tracked in readers.iter().filter_map(|reader| clients.get(reader)) {
-            let own = tracked.options.no_loop && tracked.client.id == actor;
-            if !own && !tracked.options.broadcast {
-                tell(tracked, Some(key), find);
+    /// Enforces the limit at the cost of the largest table, so that one bucket cannot empty its neighbours' caches.
+    fn evict(&self, tables: &mut BTreeMap<Audience, Table>) {
+        let keys_max @ 1.. = self.keys_max() else { return };
+        for _ in keys_max..tables.values().map(|table| table.keys.len()).sum() {
+            if let Some(table) = tables.values_mut().max_by_key(|table| table.keys.len())
+                && let Some(key) = table.keys.keys().next().cloned()
+            {
+                table.invalidate(&key, |_| false);
             }
         }
     }
 }
 
-fn tell(tracked: &Tracked, key: Option<&[u8]>, find: &impl Fn(u64) -> Option<Arc<Client>>) {
-    let speaks_resp3 = |client: &Client| client.shown.resp.load(Ordering::Relaxed) == 3;
-    let client = &tracked.client;
-    let Some(target) = tracked.options.redirect else {
-        // Without pushes there is no way to tell.
-        if speaks_resp3(client) {
-            client.send(&invalidation(key), usize::MAX);
+impl Table {
+    /// Sends an invalidation to a key's readers and forgets them, except for the spared ones.
+    fn invalidate(&mut self, key: &[u8], is_spared: impl Fn(&Tracker) -> bool) {
+        let Some(ids) = self.keys.get_mut(key) else { return };
+        self.items -= ids.len();
+        ids.retain(|id| match self.readers.get(id) {
+            Some(tracker) if !is_spared(tracker) => {
+                tracker.invalidate(key, None);
+                false
+            }
+            spared => spared.is_some(),
+        });
+        self.items += ids.len();
+        if ids.is_empty() {
+            self.keys.remove(key);
         }
-        return;
-    };
-    match find(target) {
-        Some(target) if speaks_resp3(&target) => {
-            target.send(&invalidation(key), usize::MAX);
-        }
-        // To others it would be the reply to their next request.
-        Some(target) if target.is_subscriber() => {
-            target.send(&invalidation_message(key), usize::MAX);
-        }
-        Some(_) => {}
-        None if speaks_resp3(client) => {
-            let broken = encode(|push| {
-                push.push(2);
-                push.bulk(b"tracking-redir-broken");
-                push.integer(i64::try_from(target).unwrap_or(i64::MAX));
-            });
-            client.send(&broken, usize::MAX);
-        }
-        None => {}
     }
-}
-
-fn invalidation(key: Option<&[u8]>) -> Message {
-    encode(|push| {
-        push.push(2);
-        push.bulk(b"invalidate");
-        match key {
-            None => push.null_array(),
-            Some(key) => {
-                push.array(1);
-                push.bulk(key);
-            }
-        }
-    })
-}
-
-/// The same for a connection of the old protocol that is subscribed to the channel for it.
-fn invalidation_message(key: Option<&[u8]>) -> Message {
-    encode(|push| {
-        push.push(3);
-        push.bulk(b"message");
-        push.bulk(CHANNEL);
-        match key {
-            None => push.raw(b"*-1\r\n"),
-            Some(key) => {
-                push.array(1);
-                push.bulk(key);
-            }
-        }
-    })
 }
 
 #[cfg(test)]
@@ -272,9 +253,10 @@ mod tests {
 
     #[test]
     fn a_key_that_never_changes_forgets_readers_that_have_gone() {
-        let tracking = Tracking::default();
-        (1..10_000).for_each(|client| tracking.note(client, b"k", |_| None));
-        let readers = tracking.keys.lock().remove(&b"k"[..]).unwrap();
+        let (tracking, audience) = (Tracking::default(), Audience { namespace: None, is_proxied: false });
+        (1..10_000).for_each(|client| tracking.note(audience, client, b"k"));
+        let readers = tracking.tables.lock()[&audience].keys[&b"k"[..]].clone();
         assert!(readers.len() <= 16 && readers.contains(&9_999), "{} readers", readers.len());
+        assert_eq!(tracking.totals().items, readers.len());
     }
 }

@@ -55,7 +55,7 @@ pub(super) fn client(call: &mut Call<'_>, reply: &mut ReplyBuf) -> RequestOutcom
             None => reply.error("ERR syntax error"),
         },
         "TRACKING" => match on_or_off(call.arg(2)) {
-            Some(on) => tracking::tracking(call, on, reply),
+            Some(on) => return tracking::tracking(call, on, reply),
             None => reply.error("ERR syntax error"),
         },
         "TRACKINGINFO" => tracking::info(call, reply),
@@ -100,6 +100,7 @@ const HELP: &[&str] = &[
 /// `CLIENT FORWARDED [MARKED [user address proof]]`, by another member: what follows comes from one of its clients. With a proof that member has checked who
 /// the client is.
 /// `CLIENT FORWARDED IMPATIENT`: requests beyond the rate of their bucket are refused instead of waiting.
+/// `CLIENT FORWARDED WRITER id`: the client's changes carry this id, for NOLOOP.
 /// `CLIENT FORWARDED PROXIED`: the client takes the cluster for one server.
 fn forwarded(call: &mut Call<'_>, reply: &mut ReplyBuf) -> RequestOutcome {
     let shared = call.shared();
@@ -121,7 +122,11 @@ fn forwarded(call: &mut Call<'_>, reply: &mut ReplyBuf) -> RequestOutcome {
         None => {}
     }
     call.session.is_forwarded = true;
+    if call.arg(2).eq_ignore_ascii_case(b"writer") {
+        call.session.writer = parse(call.arg(3)).unwrap_or(0);
+    }
     call.session.is_proxied |= call.arg(2).eq_ignore_ascii_case(b"proxied");
+    call.session.client.mail.is_proxied.store(call.session.is_proxied, Ordering::Relaxed);
     call.session.is_impatient |= call.arg(2).eq_ignore_ascii_case(b"impatient");
     if call.arg(2).eq_ignore_ascii_case(b"marked") {
         call.session.marks_replies = true;

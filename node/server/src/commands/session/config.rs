@@ -2,8 +2,10 @@
 
 use ringmaster_engine::{ReplyBuf, matches_glob_any_case, text_of};
 
-use super::{Call, RequestOutcome};
+use super::{Call, RequestOutcome, Session};
+use crate::state::Shared;
 use crate::state::config::{self, Change, Refusal};
+use crate::state::notifications::SETTING as EVENTS;
 use crate::state::ring_config::Standing;
 
 pub(super) fn config(call: &mut Call<'_>, reply: &mut ReplyBuf) -> RequestOutcome {
@@ -30,7 +32,10 @@ pub(super) fn config(call: &mut Call<'_>, reply: &mut ReplyBuf) -> RequestOutcom
 fn get(call: &Call<'_>, reply: &mut ReplyBuf) {
     let patterns = call.args_from(2);
     let asked = |name: &str| patterns.iter().any(|pattern| matches_glob_any_case(pattern, name.as_bytes()));
-    let mut found = config::all(call.shared(), &call.thread.config);
+    let mut found = match call.session.db.bucket() {
+        None => config::all(call.shared(), &call.thread.config),
+        bucket => [(EVENTS, call.shared().notifications.classes(bucket).to_string())].into(),
+    };
     found.retain(|name, _| asked(name));
     reply.map(found.len());
     for (name, value) in found {
@@ -51,6 +56,7 @@ fn set(call: &mut Call<'_>, reply: &mut ReplyBuf) -> RequestOutcome {
     let (shared, session) = (&call.thread.shared, &mut *call.session);
     let (ring_config, config) = (&shared.ring_config, &call.thread.config);
     let standing = match call.thread.rings.newest().filter(|topology| shared.shares_config(&topology.ring)) {
+        _ if session.db.bucket().is_some() => set_in_bucket(shared, session, &changes),
         None => {
             changes.iter().for_each(|change| change.make(shared));
             Standing::Holds
@@ -69,6 +75,15 @@ fn set(call: &mut Call<'_>, reply: &mut ReplyBuf) -> RequestOutcome {
     RequestOutcome::Replied
 }
 
+fn set_in_bucket(shared: &Shared, session: &mut Session, changes: &[Change]) -> Standing {
+    match (session.db.bucket(), changes) {
+        (Some(bucket), [Change { value, .. }]) if !session.in_transaction => {
+            shared.ring_config.change_bucket_events(shared, (bucket, value), &session.client, &mut session.proposal)
+        }
+        _ => Standing::Refused("a bucket cannot change settings inside a transaction".to_owned()),
+    }
+}
+
 /// What CONFIG SET is to change, or why it cannot.
 fn changes(call: &Call<'_>) -> Result<Vec<Change>, String> {
     let (pairs, []) = call.args_from(2).as_chunks::<2>() else {
@@ -77,6 +92,9 @@ fn changes(call: &Call<'_>) -> Result<Vec<Change>, String> {
     let mut changes: Vec<Change> = Vec::with_capacity(pairs.len());
     for [name, value] in pairs {
         let given = text_of(name);
+        if call.session.db.bucket().is_some() && !given.eq_ignore_ascii_case(EVENTS) {
+            return Err(format!("NOPERM a bucket can only set {EVENTS}"));
+        }
         let refused = |why: &str| format!("ERR CONFIG SET failed (possibly related to argument '{given}') - {why}");
         match Change::parse(call.shared(), &call.thread.config, &given, &text_of(value)) {
             Ok(change) if changes.iter().any(|other| other.name == change.name) => {

@@ -245,6 +245,10 @@ fn stats(call: &Call<'_>, lines: &mut Lines) {
     lines.add("pubsub_channels", shared.pubsub.count(Kind::Channel));
     lines.add("pubsub_patterns", shared.pubsub.count(Kind::Pattern));
     lines.add("pubsubshard_channels", shared.pubsub.count(Kind::ShardChannel));
+    let tracked = shared.tracking.totals();
+    lines.add("tracking_total_keys", tracked.keys);
+    lines.add("tracking_total_items", tracked.items);
+    lines.add("tracking_total_prefixes", tracked.prefixes);
     lines.add_all(
         0,
         "latest_fork_usec total_forks migrate_cached_sockets slave_expires_tracked_keys active_defrag_misses \

@@ -6,19 +6,38 @@ use std::sync::Arc;
 
 use ringmaster_engine::{Protocol, ReplyBuf, SubcommandError};
 use ringmaster_replica::Access;
-use ringmaster_ring::Slot;
-use ringmaster_runtime::bus::{Message, Scope};
+use ringmaster_ring::{Feature, Slot};
+use ringmaster_runtime::bus::Scope;
 
 use super::{Call, RequestOutcome, Session, subcommand};
 use crate::commands::dispatch;
 use crate::proxy::agreed::ReplyMode;
 use crate::routing;
 use crate::state::last_call;
-use crate::state::pubsub::{Kind, PubSub, Subscriptions, is_about_keys};
+use crate::state::pubsub::{Kind, PubSub, Subscriptions, View, is_about_keys};
 use crate::state::thread::Thread;
 use crate::state::topology::Topology;
 
+pub(super) const NEEDS_UPGRADE: &str =
+    "ERR this port does not serve this command until all members are upgraded: use a cluster client on port 6379";
+const TOO_MANY_NAMES: &str = "ERR there are too many subscriptions to count on this port: ask each member on port 6379";
+
 impl Session {
+    pub(super) fn pubsub_view(&self) -> View {
+        View::of(&self.client)
+    }
+
+    /// To be called after the database has changed. A listener cannot take its subscriptions or its cache into or out
+    /// of a bucket, and is closed so that it notices their end.
+    pub(super) fn follow_namespace(&mut self) {
+        if self.client.mail.set_namespace(self.db.bucket()) {
+            if self.is_subscribed() || self.is_tracked() {
+                self.client.ask_to_close();
+            }
+            (self.subscriptions, self.tracked, self.tracking_setup) = (None, None, None);
+        }
+    }
+
     /// Whether only few commands are allowed, because replies could not be told from messages.
     pub(crate) fn is_confined(&self, protocol: Protocol) -> bool {
         protocol == Protocol::Resp2 && self.is_subscribed()
@@ -36,6 +55,10 @@ impl Session {
     ///
     /// Subscribers of a retired member stay until its last call (`serve/last_call.rs`), since it hears all messages.
     pub(crate) fn review_subscriptions(&mut self, thread: &Thread, reply: &mut ReplyBuf) -> bool {
+        if self.at_proxy_port && has_feed(thread) {
+            // It hears all shards, whatever this member's role is.
+            return false;
+        }
         let is_sent_on = last_call::sends_on(thread, &self.client);
         let Some(subscriptions) = &mut self.subscriptions else { return false };
         let topology = thread.rings.newest();
@@ -72,7 +95,12 @@ impl Session {
 
 /// `SUBSCRIBE name…`, `PSUBSCRIBE`, `SSUBSCRIBE`.
 pub(super) fn subscribe(call: &mut Call<'_>, kind: Kind, reply: &mut ReplyBuf) -> RequestOutcome {
+    if kind == Kind::ShardChannel && call.session.at_proxy_port && !has_feed(call.thread) {
+        reply.error(NEEDS_UPGRADE);
+        return RequestOutcome::Replied;
+    }
     if kind == Kind::ShardChannel
+        && !call.session.at_proxy_port
         && !hears_shard_of(call)
         && let Some(refused) = elsewhere(call, reply)
     {
@@ -94,10 +122,10 @@ pub(super) fn subscribe(call: &mut Call<'_>, kind: Kind, reply: &mut ReplyBuf) -
     // Before the role is looked at next: whoever is subscribed hears of its loss.
     session.client.listen_to_role();
     let pubsub = &call.thread.shared.pubsub;
-    let client = &session.client;
-    let subscriptions = session
-        .subscriptions
-        .get_or_insert_with(|| Box::new(Subscriptions::new(Arc::clone(client), Arc::clone(pubsub))));
+    let (client, namespace, is_announced) = (&session.client, session.db.bucket(), call.thread.config.cluster_mode);
+    let subscriptions = session.subscriptions.get_or_insert_with(|| {
+        Box::new(Subscriptions::new(Arc::clone(client), Arc::clone(pubsub), namespace, is_announced))
+    });
     subscriptions.began_at_primary |= is_primary;
     let (confirmation, _) = kind.confirmations();
     for name in call.args.iter().skip(1) {
@@ -106,11 +134,27 @@ pub(super) fn subscribe(call: &mut Call<'_>, kind: Kind, reply: &mut ReplyBuf) -
     }
     // Users may have changed since this was permitted, when it was not yet known as a subscriber.
     client.poke();
-    RequestOutcome::Replied
+    confirmed(call)
+}
+
+/// Whether members announce their listeners to each other.
+pub(super) fn has_feed(thread: &Thread) -> bool {
+    thread.rings.newest().is_some_and(|topology| topology.ring.has(Feature::OneServer))
+}
+
+/// At the proxy port, confirmations wait until the other members know of the change.
+fn confirmed(call: &Call<'_>) -> RequestOutcome {
+    let client = call.session.at_proxy_port.then(|| Arc::clone(&call.session.client));
+    RequestOutcome::Confirmed(client.and_then(|client| call.shared().pubsub.announcer.barrier(move || client.poke())))
 }
 
 /// `UNSUBSCRIBE [name…]`, `PUNSUBSCRIBE`, `SUNSUBSCRIBE`: without names all of the kind.
-pub(super) fn unsubscribe(call: &mut Call<'_>, kind: Kind, reply: &mut ReplyBuf) {
+pub(super) fn unsubscribe(call: &mut Call<'_>, kind: Kind, reply: &mut ReplyBuf) -> RequestOutcome {
+    remove(call, kind, reply);
+    confirmed(call)
+}
+
+fn remove(call: &mut Call<'_>, kind: Kind, reply: &mut ReplyBuf) {
     let session = &mut *call.session;
     let may_take_mail = session.may_take_mail();
     let (_, confirmation) = kind.confirmations();
@@ -139,7 +183,7 @@ pub(super) fn unsubscribe(call: &mut Call<'_>, kind: Kind, reply: &mut ReplyBuf)
     }
 }
 
-/// `PUBLISH channel message`: to all members of the ring. The reply counts the subscribers of this one, as Redis Cluster does.
+/// `PUBLISH channel message`: to all members of the ring. A cluster client gets the count of this member alone.
 pub(super) fn publish(call: &mut Call<'_>, reply: &mut ReplyBuf) {
     send(call, Scope::Ring, reply);
 }
@@ -157,26 +201,28 @@ pub(super) fn publish_in_shard(call: &mut Call<'_>, reply: &mut ReplyBuf) -> Req
 fn send(call: &mut Call<'_>, scope: Scope, reply: &mut ReplyBuf) {
     // Some clients only publish.
     call.shared().note_use(call.now);
-    let message = Message::new(scope, call.arg(1), call.arg(2));
+    let (pubsub, view) = (&call.shared().pubsub, call.session.pubsub_view());
+    let message = pubsub.message(view.namespace, scope, call.arg(1), call.arg(2));
     if call.session.in_transaction {
         // It goes out once the transaction is executed.
-        let kind = if scope == Scope::Ring { Kind::Channel } else { Kind::ShardChannel };
-        reply.count(call.shared().pubsub.subscribers(kind, &message.channel));
+        reply.count(pubsub.receivers(view, &message));
         call.session.unpublished.push(message);
         return;
     }
-    let reached = call.shared().publish(message);
+    reply.count(pubsub.remote_receivers(view, &message) + call.shared().publish(message));
     if call.session.may_take_mail() {
         call.session.client.take_mail(reply);
     }
-    reply.count(reached);
 }
 
-/// `PUBSUB CHANNELS|NUMSUB|NUMPAT|SHARDCHANNELS|SHARDNUMSUB`: of this member. Scripts may ask, too.
-pub(super) fn pubsub(pubsub: &PubSub, args: &[&[u8]], reply: &mut ReplyBuf) {
+/// `PUBSUB CHANNELS|NUMSUB|NUMPAT|SHARDCHANNELS|SHARDNUMSUB`. Scripts may ask, too.
+pub(super) fn pubsub(pubsub: &PubSub, view: View, args: &[&[u8]], reply: &mut ReplyBuf) {
+    if view.is_global && !Kind::ALL.into_iter().all(|kind| pubsub.followers.is_complete(view.namespace, kind)) {
+        return reply.error(TOO_MANY_NAMES);
+    }
     let names = |kind: Kind, reply: &mut ReplyBuf| {
         let pattern = args.get(2).copied();
-        let names = pubsub.names(kind, pattern);
+        let names = pubsub.names(view, kind, pattern);
         reply.array(names.len());
         names.iter().for_each(|name| reply.bulk(name));
     };
@@ -185,7 +231,7 @@ pub(super) fn pubsub(pubsub: &PubSub, args: &[&[u8]], reply: &mut ReplyBuf) {
         reply.array(asked.len().saturating_mul(2));
         for name in asked {
             reply.bulk(name);
-            reply.count(pubsub.subscribers(kind, name));
+            reply.count(pubsub.subscribers(view, kind, name));
         }
     };
     match subcommand(args).as_str() {
@@ -193,7 +239,7 @@ pub(super) fn pubsub(pubsub: &PubSub, args: &[&[u8]], reply: &mut ReplyBuf) {
         "SHARDCHANNELS" if args.len() <= 3 => names(Kind::ShardChannel, reply),
         "NUMSUB" => counts(Kind::Channel, reply),
         "SHARDNUMSUB" => counts(Kind::ShardChannel, reply),
-        "NUMPAT" => reply.count(pubsub.count(Kind::Pattern)),
+        "NUMPAT" => reply.count(pubsub.names(view, Kind::Pattern, None).len()),
         "HELP" => super::client::write_help(
             "PUBSUB",
             &[

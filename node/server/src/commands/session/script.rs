@@ -28,7 +28,7 @@ use crate::commands::dispatch::{self, Moment};
 use crate::routing;
 use crate::state::acl::{Asked, User};
 use crate::state::flush::{Flush, is_flush};
-use crate::state::pubsub::Kind;
+use crate::state::pubsub::View;
 use crate::state::scripts::{BUSY, Lent, Slices, Watch};
 use crate::state::thread::Thread;
 
@@ -371,12 +371,10 @@ impl Commands<'_, '_, '_, '_> {
         if bytes > self.thread.shared.scripts.memory_bytes_max() {
             return reply.error("ERR not enough memory for what the script publishes");
         }
-        let kind = match scope {
-            Scope::Ring => Kind::Channel,
-            Scope::Shard => Kind::ShardChannel,
-        };
-        reply.count(self.thread.shared.pubsub.subscribers(kind, channel));
-        self.published.messages.push(Message::new(scope, channel, payload));
+        let pubsub = &self.thread.shared.pubsub;
+        let message = pubsub.message(self.txn.db().bucket(), scope, channel, payload);
+        reply.count(pubsub.receivers(View::of(self.watch.client()), &message));
+        self.published.messages.push(message);
         self.published.bytes = bytes;
     }
 
@@ -396,7 +394,9 @@ impl Commands<'_, '_, '_, '_> {
         match (command, args) {
             (SessionCommand::Command, args) => super::command::command(args, reply),
             (SessionCommand::Ping, args) => super::ping(args, false, reply),
-            (SessionCommand::Pubsub, args) => super::pubsub::pubsub(&self.thread.shared.pubsub, args, reply),
+            (SessionCommand::Pubsub, args) => {
+                super::pubsub::pubsub(&self.thread.shared.pubsub, View::of(self.watch.client()), args, reply)
+            }
             (SessionCommand::Publish, [_, channel, payload]) => self.publish(Scope::Ring, channel, payload, reply),
             (SessionCommand::Spublish, [_, channel, payload]) => self.publish(Scope::Shard, channel, payload, reply),
             (SessionCommand::Select, [_, db]) => match self.thread.shared.engine.select(self.txn.db(), db) {

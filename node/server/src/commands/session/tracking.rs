@@ -1,23 +1,31 @@
 //! CLIENT TRACKING, CACHING, TRACKINGINFO and GETREDIR; and noting what a connection reads.
 
 use std::collections::BTreeSet;
+use std::hash::{BuildHasher, RandomState};
 use std::sync::Arc;
 
 use ringmaster_engine::{CommandSpec, Flags, Keys, Protocol, ReplyBuf, text_of};
+use ringmaster_runtime::feed::{Interest, Topic};
 
-use super::{Call, Session, parse};
+use super::pubsub::{NEEDS_UPGRADE, has_feed};
+use super::{Call, RequestOutcome, Session, parse};
 use crate::net::requests::Requests;
 use crate::state::Shared;
-use crate::state::registry::Client;
 use crate::state::thread::Thread;
-use crate::state::tracking::Options;
+use crate::state::tracking::{Audience, Options, Tracker};
+
+const NO_REDIRECT: &str = "ERR REDIRECT is not supported on this port, where connections may reach different members: \
+    use RESP3 without REDIRECT, or a cluster client on port 6379";
+/// The limit of the BCAST prefixes of one connection to a bucket.
+const PREFIX_BYTES_MAX: usize = 16 << 10;
 
 /// A connection's part in tracking. It ends when this is dropped.
 #[derive(Debug)]
 pub(super) struct Tracked {
     shared: Arc<Shared>,
-    client: u64,
-    options: Options,
+    tracker: Arc<Tracker>,
+    /// At the proxy port, it keeps the other members' changes coming.
+    _interest: Option<Interest>,
     /// What CLIENT CACHING said of the next command, or of the one that runs.
     next: Option<bool>,
     /// The requests that began it, as the client sent them.
@@ -26,7 +34,8 @@ pub(super) struct Tracked {
 
 impl Drop for Tracked {
     fn drop(&mut self) {
-        self.shared.tracking.end(self.client);
+        self.shared.tracking.end(&self.tracker);
+        *self.tracker.client.mail.tracking.lock() = None;
         self.shared.observe();
     }
 }
@@ -38,12 +47,35 @@ impl Tracked {
         if let Some(next) = self.next {
             requests.add(&[b"CLIENT", b"CACHING", if next { b"YES" } else { b"NO" }]);
         }
-        self.options.redirect.is_none().then_some(requests)
+        self.tracker.options.redirect.is_none().then_some(requests)
     }
 }
 
 /// `CLIENT TRACKING ON|OFF [REDIRECT id] [PREFIX prefix]… [BCAST] [OPTIN] [OPTOUT] [NOLOOP]`.
-pub(super) fn tracking(call: &mut Call<'_>, on: bool, reply: &mut ReplyBuf) {
+pub(super) fn tracking(call: &mut Call<'_>, on: bool, reply: &mut ReplyBuf) -> RequestOutcome {
+    let mut interest = None;
+    if on && call.session.at_proxy_port {
+        if !has_feed(call.thread) {
+            reply.error(NEEDS_UPGRADE);
+            return RequestOutcome::Replied;
+        }
+        // The other members must report their changes before this client reads.
+        let (announcer, client) = (&call.shared().pubsub.announcer, Arc::clone(&call.session.client));
+        let (wanted, barrier) = call.session.tracking_setup.take().unwrap_or_else(|| {
+            (announcer.want(call.session.db.bucket(), Topic::Invalidations), announcer.barrier(move || client.poke()))
+        });
+        if barrier.as_ref().is_some_and(|barrier| !barrier.is_open()) {
+            call.session.tracking_setup = Some((wanted, barrier));
+            return RequestOutcome::Parked;
+        }
+        interest = Some(wanted);
+    }
+    set_tracking(call, on, interest, reply);
+    RequestOutcome::Replied
+}
+
+fn set_tracking(call: &mut Call<'_>, on: bool, interest: Option<Interest>, reply: &mut ReplyBuf) {
+    let audience = Audience { namespace: call.session.db.bucket(), is_proxied: call.session.at_proxy_port };
     let mut options = Options::default();
     let mut prefixes: Vec<Box<[u8]>> = Vec::new();
     let mut rest = call.args_from(3);
@@ -59,7 +91,11 @@ pub(super) fn tracking(call: &mut Call<'_>, on: bool, reply: &mut ReplyBuf) {
                 let Some(id) = parse::<u64>(id) else {
                     return reply.error("ERR value is not an integer or out of range");
                 };
-                if id != 0 && call.shared().registry.find(id).is_none() {
+                if id != 0 && audience.is_proxied {
+                    return reply.error(NO_REDIRECT);
+                }
+                let target = call.shared().registry.find(id);
+                if id != 0 && target.is_none_or(|target| target.mail.namespace() != audience.namespace) {
                     return reply.error("ERR The client ID you want redirect to does not exist");
                 }
                 (options.redirect, rest) = ((id != 0).then_some(id), behind);
@@ -86,7 +122,7 @@ pub(super) fn tracking(call: &mut Call<'_>, on: bool, reply: &mut ReplyBuf) {
         return reply.error("ERR OPTIN and OPTOUT are not compatible with BCAST");
     }
     if let Some(tracked) = &call.session.tracked
-        && tracked.options.broadcast != options.broadcast
+        && tracked.tracker.options.broadcast != options.broadcast
     {
         return reply.error(
             "ERR You can't switch BCAST mode on/off before disabling tracking for this client, and then re-enabling it with a different mode.",
@@ -95,7 +131,11 @@ pub(super) fn tracking(call: &mut Call<'_>, on: bool, reply: &mut ReplyBuf) {
     let shared = &call.thread.shared;
     let client = &call.session.client;
     // What is asked for comes to what the connection hears of already.
-    let mut all = shared.tracking.prefixes(client.id);
+    let mut all = call.session.tracked.as_ref().map(|tracked| tracked.tracker.prefixes.clone()).unwrap_or_default();
+    let bytes: usize = all.iter().chain(&prefixes).map(|prefix| prefix.len()).sum();
+    if audience.namespace.is_some() && bytes > PREFIX_BYTES_MAX {
+        return reply.error("ERR the prefixes of a connection to a bucket are limited to 16 KiB in total");
+    }
     if let Some(overlap) = overlap(&all, &prefixes) {
         return reply.error(&overlap);
     }
@@ -104,13 +144,26 @@ pub(super) fn tracking(call: &mut Call<'_>, on: bool, reply: &mut ReplyBuf) {
     }
     all.extend(prefixes);
     client.listen_to_role();
-    shared.tracking.begin(client, options, all);
+    if options.no_loop && call.session.writer == 0 {
+        // It is random so that no other client can pass its writes off as this one's.
+        call.session.writer = RandomState::new().hash_one(client.id) | 1;
+    }
+    *client.mail.tracking.lock() = Some(options);
+    let (client, registry, writer) = (Arc::clone(client), Arc::clone(&shared.registry), call.session.writer);
+    let tracker = Arc::new(Tracker { client, registry, audience, options, writer, prefixes: all });
+    shared.tracking.begin(&tracker);
     shared.observe();
     let tracked = call.session.tracked.get_or_insert_with(|| {
         let asked = Requests::default();
-        Box::new(Tracked { shared: Arc::clone(shared), client: client.id, options, next: None, asked })
+        Box::new(Tracked {
+            shared: Arc::clone(shared),
+            tracker: Arc::clone(&tracker),
+            _interest: interest,
+            next: None,
+            asked,
+        })
     });
-    tracked.options = options;
+    tracked.tracker = tracker;
     if !call.thread.config.cluster_mode {
         tracked.asked.add(call.args);
     }
@@ -141,10 +194,10 @@ pub(super) fn caching(call: &mut Call<'_>, reply: &mut ReplyBuf) {
         _ => return reply.error("ERR syntax error"),
     };
     match &mut call.session.tracked {
-        Some(tracked) if yes && !tracked.options.opt_in => {
+        Some(tracked) if yes && !tracked.tracker.options.opt_in => {
             reply.error("ERR CLIENT CACHING YES is only valid when tracking is enabled in OPTIN mode.");
         }
-        Some(tracked) if !yes && !tracked.options.opt_out => {
+        Some(tracked) if !yes && !tracked.tracker.options.opt_out => {
             reply.error("ERR CLIENT CACHING NO is only valid when tracking is enabled in OPTOUT mode.");
         }
         Some(tracked) => {
@@ -161,15 +214,15 @@ pub(super) fn caching(call: &mut Call<'_>, reply: &mut ReplyBuf) {
 pub(super) fn redirection(session: &Session) -> i64 {
     match &session.tracked {
         None => -1,
-        Some(tracked) => tracked.options.redirect.map_or(0, |id| i64::try_from(id).unwrap_or(i64::MAX)),
+        Some(tracked) => tracked.tracker.options.redirect.map_or(0, |id| i64::try_from(id).unwrap_or(i64::MAX)),
     }
 }
 
 pub(super) fn info(call: &Call<'_>, reply: &mut ReplyBuf) {
     let tracked = call.session.tracked.as_deref();
     let mut flags = vec![if tracked.is_some() { "on" } else { "off" }];
-    if let Some(Tracked { options, next, .. }) = tracked {
-        let Options { redirect, broadcast, opt_in, opt_out, no_loop } = *options;
+    if let Some(Tracked { tracker, next, .. }) = tracked {
+        let Options { redirect: _, broadcast, opt_in, opt_out, no_loop } = tracker.options;
         let named = [("bcast", broadcast), ("optin", opt_in), ("optout", opt_out), ("noloop", no_loop)];
         flags.extend(named.into_iter().filter(|(_, holds)| *holds).map(|(name, _)| name));
         match next {
@@ -177,7 +230,7 @@ pub(super) fn info(call: &Call<'_>, reply: &mut ReplyBuf) {
             Some(false) => flags.push("caching-no"),
             None => {}
         }
-        if redirect.is_some_and(|id| call.shared().registry.find(id).is_none()) {
+        if tracker.target().is_none() {
             flags.push("broken_redirect");
         }
     }
@@ -188,7 +241,7 @@ pub(super) fn info(call: &Call<'_>, reply: &mut ReplyBuf) {
     reply.bulk(b"redirect");
     reply.integer(redirection(call.session));
     reply.bulk(b"prefixes");
-    let prefixes = call.shared().tracking.prefixes(call.session.client.id);
+    let prefixes: Vec<_> = tracked.iter().flat_map(|tracked| &tracked.tracker.prefixes).collect();
     reply.array(prefixes.len());
     prefixes.iter().for_each(|prefix| reply.bulk(prefix));
 }
@@ -203,12 +256,13 @@ impl Session {
 
     /// Who is to hear of changes of what the next command reads, if this connection wants that, and can be told.
     pub(crate) fn reader(&self, protocol: Protocol) -> Option<Reader> {
-        let Tracked { options, next, .. } = self.tracked.as_deref()?;
+        let Tracked { tracker, next, .. } = self.tracked.as_deref()?;
+        let options = tracker.options;
         let wanted = !options.broadcast
             && (!options.opt_in || *next == Some(true))
             && (!options.opt_out || *next != Some(false));
         let can_hear = options.redirect.is_some() || protocol == Protocol::Resp3;
-        (wanted && can_hear).then_some(Reader(self.client.id))
+        (wanted && can_hear).then_some(Reader { audience: tracker.audience, client: self.client.id })
     }
 
     /// Notes what a command reads, as [`Reader::note`] does.
@@ -222,6 +276,17 @@ impl Session {
         if let Some(reader) = self.reader(protocol) {
             reader.note(thread, request, was_executed);
         }
+        // The feed may bring a client's own change later than the reply, and the client would read its old value.
+        let (spec, args) = request;
+        if was_executed
+            && self.at_proxy_port
+            && spec.flags.has(Flags::WRITE)
+            && let Some(Tracked { tracker, .. }) = self.tracked.as_deref()
+            && !tracker.options.no_loop
+            && let Ok(keys) = spec.keys_of(args)
+        {
+            keys.for_each(|key| thread.shared.tracking.forget_read(tracker.audience, self.client.id, key));
+        }
     }
 
     /// What CLIENT CACHING said holds for one command, or for one transaction.
@@ -233,33 +298,36 @@ impl Session {
         }
     }
 
-    /// The member's role has changed: changes elsewhere are not heard of here.
-    pub(crate) fn forget_tracked(&self, shared: &Shared) {
+    /// Has the client drop its cache, because it may have missed an invalidation.
+    pub(crate) fn forget_tracked(&self) {
         if let Some(tracked) = &self.tracked {
-            let find = |id| -> Option<Arc<Client>> { shared.registry.find(id) };
-            shared.tracking.forget_all(tracked.client, find);
+            tracked.tracker.flush();
         }
     }
 }
 
 /// A connection whose reads are noted.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Reader(u64);
+pub(crate) struct Reader {
+    audience: Audience,
+    client: u64,
+}
 
 impl Reader {
     /// Notes what a command is about to read. To be called again once it was executed: keys with long names are not remembered, since they
     /// could fill the memory, and the client is told at once not to rely on them. Of scripts the commands count that they call.
     pub(crate) fn note(self, thread: &Thread, (spec, args): (&CommandSpec, &[&[u8]]), was_executed: bool) {
-        let reads = spec.flags.has(Flags::READONLY) && !spec.flags.has(Flags::SCRIPT);
+        // A proxied script runs at another member, so only its declared keys are known here.
+        let reads =
+            if spec.flags.has(Flags::SCRIPT) { self.audience.is_proxied } else { spec.flags.has(Flags::READONLY) };
         if spec.keys == Keys::None || !reads {
             return;
         }
         let Ok(keys) = spec.keys_of(args) else { return };
-        let registry = &thread.shared.registry;
         for key in keys.filter(|key| (key.len() > NAME_BYTES_MAX) == was_executed) {
             match was_executed {
-                false => thread.shared.tracking.note(self.0, key, |id| registry.find(id)),
-                true => thread.shared.tracking.tell_reader(self.0, key, |id| registry.find(id)),
+                false => thread.shared.tracking.note(self.audience, self.client, key),
+                true => thread.shared.tracking.tell_reader(self.audience, self.client, key),
             }
         }
     }

@@ -75,7 +75,9 @@ impl Connection {
             Some(RequestOutcome::Gated { ticket, after, .. }) => {
                 replies.replace_front(reply.as_bytes(), Some((ticket, after)))
             }
-            Some(RequestOutcome::Replied) => replies.replace_front(reply.as_bytes(), None),
+            Some(RequestOutcome::Replied | RequestOutcome::Confirmed(_)) => {
+                replies.replace_front(reply.as_bytes(), None)
+            }
             // Another member serves, and this is how one that forwards is told.
             Some(RequestOutcome::Last) => {
                 replies.replace_front(reply.as_bytes(), None);

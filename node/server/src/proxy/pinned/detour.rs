@@ -8,7 +8,7 @@ use std::rc::Rc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use ringmaster_engine::lookup;
+use ringmaster_engine::{CommandSpec, lookup};
 use ringmaster_replica::Mono;
 use ringmaster_ring::{Database, Holder, Slot};
 use ringmaster_runtime::env::boot_now;
@@ -143,6 +143,10 @@ pub(crate) struct Detour {
     pub(crate) was_answered: bool,
     /// Its last answer was an error.
     pub(crate) was_refused: bool,
+    /// The command of the first request.
+    pub(super) command: Option<&'static CommandSpec>,
+    /// An invalidation went ahead of the reply to a read, which it may concern.
+    pub(crate) was_overtaken: bool,
     /// This member goes on with the connection.
     pub(super) returns: bool,
     /// It is the connection's first one.
@@ -226,6 +230,8 @@ impl Detour {
             failure: None,
             was_answered: false,
             was_refused: false,
+            command: None,
+            was_overtaken: false,
             returns: false,
             is_first: detoured.last.is_none(),
             connection,
@@ -252,6 +258,7 @@ impl Detour {
     /// Whether a request is for the same primary. The first one was found to be.
     fn takes(&mut self, topology: Option<&Topology>, args: &[&[u8]]) -> bool {
         if !std::mem::replace(&mut self.has_begun, true) {
+            self.command = args.first().and_then(|name| lookup(name));
             return true;
         }
         if self.is_alone {

@@ -3,8 +3,11 @@
 //! In: messages of the present primary and of the former one, which may be this member. Out: each message once, between two replies, and only
 //! while the client is subscribed to its channel.
 
+use ringmaster_engine::Flags;
+
 use super::overlap::{Overlap, Sender};
 use super::{Forward, Protocol};
+use crate::proxy::agreed::beginning;
 use crate::proxy::upstream::{Arrived, Reply, Upstream, Wants, pass};
 
 impl Forward {
@@ -76,8 +79,20 @@ impl Forward {
 
     /// Takes what this member has for the client, which is still subscribed here.
     pub(super) fn take_mail(&mut self) {
-        if self.detour.as_ref().is_some_and(|detour| detour.is_alone) {
-            // An invalidation must not overtake the reply that it concerns, so the mail waits for the connection's return.
+        let protocol = self.protocol();
+        if let Some(detour) = self.detour.as_mut().filter(|detour| detour.is_alone) {
+            // An invalidation must not overtake the reply that it concerns, so the mail waits for the connection's
+            // return. But a request that blocks may never return.
+            let may_block = |flags: Flags| flags.has(Flags::BLOCKING) || flags.has(Flags::WAIT_OPTION);
+            let Some(command) = detour.command.filter(|it| may_block(it.flags) || it.name == "wait") else { return };
+            if self.upstream.as_ref().is_some_and(Upstream::is_amid_reply) {
+                return;
+            }
+            for message in self.client.take_messages() {
+                let is_invalidation = matches!(beginning(&message), Some((b"invalidate", _)));
+                detour.was_overtaken |= is_invalidation && command.flags.has(Flags::READONLY);
+                pass(&message, false, protocol, &mut self.to_client);
+            }
             return;
         }
         for message in self.client.take_messages() {

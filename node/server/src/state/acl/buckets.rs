@@ -3,11 +3,12 @@
 use std::sync::{Arc, LazyLock};
 
 use ringmaster_engine::BucketId;
-use ringmaster_ring::{Bucket, Buckets, Database};
+use ringmaster_ring::{Bucket, Buckets, Database, Feature, FeatureLevel};
 
 use super::selector::Selector;
 use super::sources::UsersByName;
 use super::user::User;
+use crate::state::pubsub::has_shared_channels;
 
 /// Each of these reads or changes the bucket's databases alone, or the connection itself, or tells where slots are.
 const COMMANDS: &str = "@string @hash @list @set @sortedset @stream @geo @hyperloglog @bitmap @bloom \
@@ -19,6 +20,10 @@ const COMMANDS: &str = "@string @hash @list @set @sortedset @stream @geo @hyperl
     asking command echo info ping readonly readwrite select time \
     client|capa client|getname client|id client|info client|no-touch client|reply client|setinfo client|setname \
     cluster|info cluster|keyslot cluster|myid cluster|myshardid cluster|nodes cluster|replicas cluster|shards cluster|slaves cluster|slots";
+
+/// These need all members to keep buckets' channels and events apart.
+const EVENT_RULES: &str = "allchannels +pubsub +config|get +config|set \
+    +client|caching +client|getredir +client|tracking +client|trackinginfo";
 
 static PERMITTED: LazyLock<Selector> = LazyLock::new(|| {
     let mut selector = Selector::nothing();
@@ -45,16 +50,21 @@ impl OwnBucket {
     }
 }
 
-pub(super) fn users_of(buckets: &Buckets) -> UsersByName {
-    buckets.buckets.iter().map(|(name, bucket)| (name.clone().into_bytes(), Arc::new(user_of(name, bucket)))).collect()
+pub(super) fn users_of(buckets: &Buckets, level: FeatureLevel) -> UsersByName {
+    buckets
+        .buckets
+        .iter()
+        .map(|(name, bucket)| (name.clone().into_bytes(), Arc::new(user_of(name, bucket, level))))
+        .collect()
 }
 
-fn user_of(name: &str, bucket: &Bucket) -> User {
+fn user_of(name: &str, bucket: &Bucket, level: FeatureLevel) -> User {
     let own = OwnBucket::new(name, bucket);
     let mut user = User { on: true, root: PERMITTED.clone(), bucket: Some(own), ..User::new(name.as_bytes()) };
-    // Channels belong to no database. No name of a bucket has a colon, so no two buckets have a channel in common.
-    let is_plain = name.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'-');
-    let channels = is_plain.then(|| format!("&{name}:*"));
+    let channels = match level.has(Feature::OneServer) {
+        true => EVENT_RULES.split_ascii_whitespace().map(str::to_owned).collect(),
+        false => Vec::from_iter(has_shared_channels(name).then(|| format!("&{name}:*"))),
+    };
     for rule in bucket.passwords().map(|password| format!("#{}", password.0)).chain(channels) {
         if let Err(error) = user.apply(rule.as_bytes()) {
             tracing::warn!(bucket = name, %error, "a password of a bucket does not hold");

@@ -1,18 +1,26 @@
 //! What one connection is subscribed to.
 
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
+use ringmaster_runtime::feed::{Interest, Namespace, Topic};
+
 use super::{Kind, PubSub};
 use crate::state::registry::Client;
+
+type Name = (Kind, Box<[u8]>);
 
 /// One connection's subscriptions. They end when this is dropped.
 #[derive(Debug)]
 pub(crate) struct Subscriptions {
     client: Arc<Client>,
     all: Arc<PubSub>,
-    mine: BTreeSet<(Kind, Box<[u8]>)>,
+    namespace: Namespace,
+    /// Other members count these subscriptions. With cluster mode off, all subscribers are at the primary anyway.
+    is_announced: bool,
+    /// Each with what it needs from other members.
+    mine: BTreeMap<Name, Option<Interest>>,
     /// How many there are of each kind.
     counts: [usize; Kind::ALL.len()],
     /// The names together, in bytes.
@@ -25,8 +33,17 @@ pub(crate) struct Subscriptions {
 const SUBSCRIPTION_BYTES: usize = 128;
 
 impl Subscriptions {
-    pub(crate) fn new(client: Arc<Client>, all: Arc<PubSub>) -> Self {
-        Self { client, all, mine: BTreeSet::new(), counts: Default::default(), name_bytes: 0, began_at_primary: false }
+    pub(crate) fn new(client: Arc<Client>, all: Arc<PubSub>, namespace: Namespace, is_announced: bool) -> Self {
+        Self {
+            client,
+            all,
+            namespace,
+            is_announced,
+            mine: BTreeMap::new(),
+            counts: Default::default(),
+            name_bytes: 0,
+            began_at_primary: false,
+        }
     }
 
     pub(crate) fn held_bytes(&self) -> usize {
@@ -45,25 +62,31 @@ impl Subscriptions {
 
     /// Whether some are for notifications of what happens to keys.
     pub(crate) fn hear_of_keys(&self) -> bool {
-        self.mine.iter().any(|(_, name)| is_about_keys(name))
+        self.mine.keys().any(|(_, name)| is_about_keys(name))
     }
 
     pub(crate) fn names(&self, kind: Kind) -> Vec<Box<[u8]>> {
-        self.mine.iter().filter(|(other, _)| *other == kind).map(|(_, name)| name.clone()).collect()
+        self.mine.keys().filter(|(other, _)| *other == kind).map(|(_, name)| name.clone()).collect()
     }
 
     pub(crate) fn add(&mut self, kind: Kind, name: &[u8]) {
-        if self.mine.insert((kind, name.into())) {
+        let topic = topic_of(kind, name).filter(|_| self.client.at_proxy_port.load(Ordering::Relaxed));
+        let interest = topic.map(|topic| self.all.announcer.want(self.namespace, topic));
+        if self.mine.insert((kind, name.into()), interest).is_none() {
             self.name_bytes += name.len();
-            self.all.add(kind, name, &self.client);
+            self.all.change((self.namespace, kind), name, self.is_announced, |subscribers| {
+                subscribers.insert(self.client.id, Arc::clone(&self.client));
+            });
             self.change_count(kind, |count| count + 1);
         }
     }
 
     pub(crate) fn remove(&mut self, kind: Kind, name: &[u8]) {
-        if self.mine.remove(&(kind, name.into())) {
+        if self.mine.remove(&(kind, name.into())).is_some() {
             self.name_bytes -= name.len();
-            self.all.remove(kind, name, &self.client);
+            self.all.change((self.namespace, kind), name, self.is_announced, |subscribers| {
+                subscribers.remove(&self.client.id);
+            });
             self.change_count(kind, |count| count - 1);
         }
     }
@@ -83,10 +106,19 @@ impl Subscriptions {
 
 impl Drop for Subscriptions {
     fn drop(&mut self) {
-        for (kind, name) in std::mem::take(&mut self.mine) {
-            self.all.remove(kind, &name, &self.client);
-            self.change_count(kind, |count| count - 1);
+        while let Some((kind, name)) = self.mine.keys().next().cloned() {
+            self.remove(kind, &name);
         }
+    }
+}
+
+/// What a subscription at the proxy port needs from other members, beside the messages that all members get.
+fn topic_of(kind: Kind, name: &[u8]) -> Option<Topic> {
+    let literal = name.split(|byte| b"*?[\\".contains(byte)).next().unwrap_or_default();
+    match kind {
+        Kind::ShardChannel => Some(Topic::ShardMessages),
+        Kind::Pattern if b"__key".starts_with(literal) => Some(Topic::Notifications),
+        Kind::Channel | Kind::Pattern => is_about_keys(name).then_some(Topic::Notifications),
     }
 }
 

@@ -1,0 +1,228 @@
+//! This member's listeners, and how much of them each other member has acknowledged.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::fmt;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use parking_lot::Mutex;
+use ringmaster_ring::Holder;
+use tokio::sync::watch;
+
+use super::{Announcement, BATCH_BYTES_MAX, ENTRY_BYTES, Kind, Namespace, Subscribers, Topic};
+
+/// Longer names are not announced, so that an announcement always fits a frame.
+const NAME_BYTES_MAX: usize = 64 << 10;
+
+type Group = (Namespace, Kind);
+type Wake = Box<dyn FnOnce() + Send>;
+
+#[derive(Default)]
+pub struct Announcer {
+    state: Mutex<State>,
+    changed: watch::Sender<()>,
+}
+
+#[derive(Default)]
+struct State {
+    version: u64,
+    sessions: u64,
+    topics: BTreeMap<(Namespace, Topic), usize>,
+    counts: BTreeMap<Group, BTreeMap<Arc<[u8]>, usize>>,
+    links: BTreeMap<Holder, Link>,
+    /// In the order of the versions that they wait for.
+    barriers: VecDeque<(u64, Barrier, Wake)>,
+}
+
+#[derive(Default)]
+struct Link {
+    session: Option<u64>,
+    /// The names whose counts are still to be sent in this session.
+    unsent: BTreeSet<(Group, Arc<[u8]>)>,
+    /// The newest version that was sent in full, and the newest one that was acknowledged.
+    sent: u64,
+    acknowledged: u64,
+    /// The last call failed, so no client waits for this member.
+    is_down: bool,
+}
+
+/// Opens once every reachable member knows the listeners that existed when it was made.
+#[derive(Clone, Debug, Default)]
+pub struct Barrier(Arc<AtomicBool>);
+
+impl Barrier {
+    #[must_use]
+    pub fn is_open(&self) -> bool {
+        self.0.load(Ordering::Acquire)
+    }
+}
+
+/// Keeps a topic announced until it is dropped.
+#[derive(Debug)]
+pub struct Interest {
+    announcer: Arc<Announcer>,
+    topic: (Namespace, Topic),
+}
+
+impl Drop for Interest {
+    fn drop(&mut self) {
+        let mut state = self.announcer.state.lock();
+        match state.topics.get_mut(&self.topic) {
+            Some(count) if *count > 1 => *count -= 1,
+            _ => {
+                state.topics.remove(&self.topic);
+                self.announcer.note_change(&mut state);
+            }
+        }
+    }
+}
+
+impl Announcer {
+    #[must_use]
+    pub fn want(self: &Arc<Self>, namespace: Namespace, topic: Topic) -> Interest {
+        let mut state = self.state.lock();
+        let count = state.topics.entry((namespace, topic)).or_default();
+        *count += 1;
+        if *count == 1 {
+            self.note_change(&mut state);
+        }
+        Interest { announcer: Arc::clone(self), topic: (namespace, topic) }
+    }
+
+    /// Sets how many subscribers a name has at this member.
+    pub fn set_count(&self, namespace: Namespace, kind: Kind, name: &[u8], count: usize) {
+        let (group, name) = ((namespace, kind), Arc::<[u8]>::from(name));
+        let mut state = self.state.lock();
+        let counts = state.counts.entry(group).or_default();
+        match count {
+            0 => counts.remove(&name),
+            _ => counts.insert(Arc::clone(&name), count),
+        };
+        if counts.is_empty() {
+            state.counts.remove(&group);
+        }
+        for link in state.links.values_mut().filter(|link| link.session.is_some()) {
+            link.unsent.insert((group, Arc::clone(&name)));
+        }
+        self.note_change(&mut state);
+    }
+
+    /// Returns `None` if there is nothing to wait for. Otherwise `wake` is called when the barrier opens.
+    pub fn barrier(&self, wake: impl FnOnce() + Send + 'static) -> Option<Barrier> {
+        let mut state = self.state.lock();
+        let version = state.version;
+        (state.acknowledged() < version).then(|| {
+            let barrier = Barrier::default();
+            state.barriers.push_back((version, barrier.clone(), Box::new(wake)));
+            barrier
+        })
+    }
+
+    /// Signals each change of the listeners.
+    #[must_use]
+    pub fn changes(&self) -> watch::Receiver<()> {
+        self.changed.subscribe()
+    }
+
+    /// Sets the members to which the listeners are announced.
+    pub fn set_peers(&self, peers: &BTreeSet<Holder>) {
+        let mut state = self.state.lock();
+        state.links.retain(|peer, _| peers.contains(peer));
+        for peer in peers {
+            state.links.entry(*peer).or_default();
+        }
+        state.open_barriers();
+    }
+
+    /// Starts a session with a member, and returns its first announcement. Returns `None` if nobody listens.
+    pub fn begin(&self, peer: Holder) -> Option<Announcement> {
+        let state = &mut *self.state.lock();
+        let is_idle = state.is_idle();
+        let link = state.links.get_mut(&peer)?;
+        // A member that is down is tried until it answers, so that the next listener knows whether to wait for it.
+        if is_idle && !link.is_down {
+            *link = Link { acknowledged: state.version, ..Link::default() };
+            state.open_barriers();
+            return None;
+        }
+        state.sessions += 1;
+        (link.session, link.sent) = (Some(state.sessions), 0);
+        let groups = state.counts.iter();
+        link.unsent = groups.flat_map(|(group, counts)| counts.keys().map(|name| (*group, Arc::clone(name)))).collect();
+        state.announcement(peer, true)
+    }
+
+    /// What has changed since the last announcement to a member.
+    pub fn pending(&self, peer: Holder) -> Option<Announcement> {
+        self.state.lock().announcement(peer, false)
+    }
+
+    /// Notes that the last announcement was acknowledged. Returns whether the session is still needed.
+    pub fn acknowledge(&self, peer: Holder) -> bool {
+        let mut state = self.state.lock();
+        let Some(link) = state.links.get_mut(&peer) else { return false };
+        let sent = link.sent;
+        (link.acknowledged, link.is_down) = (sent, false);
+        state.open_barriers();
+        sent < state.version || !state.is_idle()
+    }
+
+    /// Ends the session with a member that does not answer.
+    pub fn fail(&self, peer: Holder) {
+        let mut state = self.state.lock();
+        state.links.entry(peer).and_modify(|link| *link = Link { is_down: true, ..Link::default() });
+        state.open_barriers();
+    }
+
+    fn note_change(&self, state: &mut State) {
+        state.version += 1;
+        self.changed.send_replace(());
+    }
+}
+
+impl State {
+    fn is_idle(&self) -> bool {
+        self.topics.is_empty() && self.counts.is_empty()
+    }
+
+    fn acknowledged(&self) -> u64 {
+        self.links.values().filter(|link| !link.is_down).map(|link| link.acknowledged).min().unwrap_or(u64::MAX)
+    }
+
+    fn open_barriers(&mut self) {
+        let acknowledged = self.acknowledged();
+        let due = self.barriers.partition_point(|(version, ..)| *version <= acknowledged);
+        for (_, barrier, wake) in self.barriers.drain(..due) {
+            barrier.0.store(true, Ordering::Release);
+            wake();
+        }
+    }
+
+    fn announcement(&mut self, peer: Holder, is_first: bool) -> Option<Announcement> {
+        let link = self.links.get_mut(&peer).filter(|link| link.sent < self.version)?;
+        let session = link.session?;
+        let (mut changes, mut bytes) = (BTreeMap::new(), 0);
+        while bytes < BATCH_BYTES_MAX
+            && let Some((group @ (namespace, kind), name)) = link.unsent.pop_first()
+        {
+            let counts = self.counts.get(&group);
+            let names = counts.map_or(0, BTreeMap::len);
+            let changed = changes.entry(group).or_insert(Subscribers { namespace, kind, names, counts: Vec::new() });
+            if name.len() <= NAME_BYTES_MAX {
+                bytes += ENTRY_BYTES + name.len();
+                changed.counts.push((name.to_vec(), counts.and_then(|counts| counts.get(&name)).copied().unwrap_or(0)));
+            }
+        }
+        if link.unsent.is_empty() {
+            link.sent = self.version;
+        }
+        let topics = self.topics.keys().copied().collect();
+        Some(Announcement { session, is_first, topics, changes: changes.into_values().collect() })
+    }
+}
+
+impl fmt::Debug for Announcer {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Announcer").finish_non_exhaustive()
+    }
+}

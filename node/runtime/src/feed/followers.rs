@@ -1,0 +1,182 @@
+//! Other members' listeners as they were announced here, and the events that wait for them.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use parking_lot::{Mutex, RwLock};
+use ringmaster_replica::Mono;
+use ringmaster_ring::Holder;
+use tokio::sync::Notify;
+
+use super::{Announcement, BATCH_BYTES_MAX, ENTRY_BYTES, Event, Kind, Namespace, Subscribers, Topic};
+
+/// The limit of one follower's queue. Queues share their events, so it is also about the limit of all together.
+pub(super) const QUEUE_BYTES_MAX: usize = 16 << 20;
+/// The limit of all subscriber counts. Each table has a small allowance beyond it, which no neighbour can use up.
+pub(super) const COUNTS_BYTES_MAX: usize = 16 << 20;
+const ALLOWANCE_BYTES: usize = 8 << 10;
+
+#[derive(Debug, Default)]
+pub struct Followers {
+    followers: RwLock<BTreeMap<Holder, Follower>>,
+    dropped: AtomicU64,
+}
+
+#[derive(Debug, Default)]
+struct Follower {
+    session: u64,
+    topics: BTreeSet<(Namespace, Topic)>,
+    tables: BTreeMap<(Namespace, Kind), Table>,
+    queue: Mutex<Queue>,
+    has_events: Arc<Notify>,
+}
+
+#[derive(Debug, Default)]
+struct Table {
+    counts: BTreeMap<Vec<u8>, usize>,
+    bytes: usize,
+    /// How many names the follower has, including those that did not fit here.
+    names: usize,
+}
+
+#[derive(Debug, Default)]
+struct Queue {
+    events: VecDeque<(Namespace, Arc<Event>)>,
+    bytes: usize,
+    /// Namespaces that lost an invalidation because the queue was full.
+    overflowed: BTreeSet<Namespace>,
+    heard_at: Mono,
+}
+
+impl Followers {
+    /// Returns false if the announcement belongs to a session that has ended.
+    pub fn update(&self, from: Holder, announcement: Announcement, now: Mono) -> bool {
+        let Announcement { session, is_first, topics, changes } = announcement;
+        let mut followers = self.followers.write();
+        if is_first && followers.get(&from).is_none_or(|follower| follower.session < session) {
+            let follower = followers.entry(from).or_default();
+            (follower.session, follower.tables, follower.has_events) = (session, BTreeMap::new(), Arc::default());
+        }
+        let mut bytes = followers.values().flat_map(|follower| follower.tables.values()).map(|table| table.bytes).sum();
+        let Some(follower) = followers.get_mut(&from).filter(|follower| follower.session == session) else {
+            return false;
+        };
+        let (queue, topics) = (follower.queue.get_mut(), BTreeSet::from_iter(topics));
+        queue.heard_at = now;
+        if !follower.topics.is_subset(&topics) {
+            queue.events.retain(|(namespace, event)| topics.contains(&(*namespace, event.topic())));
+            queue.bytes = queue.events.iter().map(|(_, event)| event.bytes()).sum();
+        }
+        follower.topics = topics;
+        for Subscribers { namespace, kind, names, counts } in changes {
+            let table = follower.tables.entry((namespace, kind)).or_default();
+            table.names = names;
+            counts.into_iter().for_each(|(name, count)| table.set(name, count, &mut bytes));
+        }
+        follower.tables.retain(|_, table| table.names > 0);
+        true
+    }
+
+    /// Forgets followers that have been silent for `limit`. Returns whether there were any.
+    pub fn expire(&self, now: Mono, limit: Duration) -> bool {
+        let mut followers = self.followers.write();
+        let before = followers.len();
+        followers.retain(|_, follower| now.since(follower.queue.get_mut().heard_at) < limit);
+        followers.len() < before
+    }
+
+    /// Whether some follower wants a topic, in any namespace.
+    #[must_use]
+    pub fn want_any(&self, topic: Topic) -> bool {
+        self.followers.read().values().flat_map(|follower| &follower.topics).any(|(_, wanted)| *wanted == topic)
+    }
+
+    #[must_use]
+    pub fn want(&self, namespace: Namespace, topic: Topic) -> bool {
+        self.followers.read().values().any(|follower| follower.topics.contains(&(namespace, topic)))
+    }
+
+    /// Queues an event for the followers that want its topic. It is only built if there is one.
+    pub fn send(&self, namespace: Namespace, topic: Topic, event: impl Fn() -> Event) {
+        let mut built = None;
+        for follower in self.followers.read().values().filter(|other| other.topics.contains(&(namespace, topic))) {
+            let event = built.get_or_insert_with(|| Arc::new(event()));
+            let mut queue = follower.queue.lock();
+            if queue.events.is_empty() {
+                follower.has_events.notify_one();
+            }
+            if queue.bytes + event.bytes() <= QUEUE_BYTES_MAX {
+                queue.bytes += event.bytes();
+                queue.events.push_back((namespace, Arc::clone(event)));
+            } else if topic == Topic::Invalidations {
+                queue.overflowed.insert(namespace);
+            } else {
+                self.dropped.fetch_add(1, Ordering::Relaxed);
+            }
+        }
+    }
+
+    /// Takes the next batch of a follower's events. Returns `None` if its session has ended.
+    pub fn take(&self, from: Holder, session: u64, now: Mono) -> Option<Vec<(Namespace, Event)>> {
+        let followers = self.followers.read();
+        let mut queue = followers.get(&from).filter(|follower| follower.session == session)?.queue.lock();
+        queue.heard_at = now;
+        let flush = |namespace| (namespace, Arc::new(Event::Invalidation { key: None, writer: 0 }));
+        let mut events: Vec<_> = std::mem::take(&mut queue.overflowed).into_iter().map(flush).collect();
+        let rest_bytes = queue.bytes.saturating_sub(BATCH_BYTES_MAX);
+        while queue.bytes > rest_bytes
+            && let Some((namespace, event)) = queue.events.pop_front()
+        {
+            queue.bytes -= event.bytes();
+            events.push((namespace, event));
+        }
+        drop(queue);
+        Some(events.into_iter().map(|(namespace, event)| (namespace, Arc::unwrap_or_clone(event))).collect())
+    }
+
+    /// Completes when a follower's queue may have stopped being empty.
+    pub async fn has_events(&self, from: Holder) {
+        let has_events = self.followers.read().get(&from).map(|follower| Arc::clone(&follower.has_events));
+        if let Some(has_events) = has_events {
+            has_events.notified().await;
+        }
+    }
+
+    /// Visits each follower's subscriber counts by name.
+    pub fn visit(&self, namespace: Namespace, kind: Kind, mut visit: impl FnMut(&BTreeMap<Vec<u8>, usize>)) {
+        let followers = self.followers.read();
+        let tables = followers.values().filter_map(|follower| follower.tables.get(&(namespace, kind)));
+        tables.for_each(|table| visit(&table.counts));
+    }
+
+    /// Whether [`Self::visit`] sees every name that has subscribers.
+    #[must_use]
+    pub fn is_complete(&self, namespace: Namespace, kind: Kind) -> bool {
+        let followers = self.followers.read();
+        let mut tables = followers.values().filter_map(|follower| follower.tables.get(&(namespace, kind)));
+        tables.all(|table| table.counts.len() >= table.names)
+    }
+
+    /// How many notifications did not fit a queue.
+    #[must_use]
+    pub fn dropped(&self) -> u64 {
+        self.dropped.load(Ordering::Relaxed)
+    }
+}
+
+impl Table {
+    fn set(&mut self, name: Vec<u8>, count: usize, total_bytes: &mut usize) {
+        let bytes = ENTRY_BYTES + name.len();
+        if self.counts.remove(&name).is_some() {
+            self.bytes -= bytes;
+            *total_bytes -= bytes;
+        }
+        if count > 0 && (*total_bytes + bytes <= COUNTS_BYTES_MAX || self.bytes + bytes <= ALLOWANCE_BYTES) {
+            self.counts.insert(name, count);
+            self.bytes += bytes;
+            *total_bytes += bytes;
+        }
+    }
+}

@@ -1,0 +1,116 @@
+//! Passes key changes and published messages to their listeners, at this member and at others.
+
+use std::sync::atomic::Ordering;
+
+use ringmaster_engine::{Cause, Changed, What};
+use ringmaster_ring::{BUCKET_DATABASES, Database};
+use ringmaster_runtime::bus::{Message, Scope};
+use ringmaster_runtime::feed::{Announcer, Event, Followers, Listeners, Namespace, Topic};
+
+use super::Shared;
+use super::registry::Client;
+use super::tracking::{self, Audience, Batch};
+
+impl Shared {
+    /// Has the engine report changes if anybody needs them.
+    pub(crate) fn observe(&self) {
+        // Two threads must not each ask before the other acts.
+        let _in_turn = self.observing.lock();
+        let is_tracked = self.tracking.clients() > 0 || self.pubsub.followers.want_any(Topic::Invalidations);
+        self.tracking.is_active.store(is_tracked, Ordering::SeqCst);
+        self.engine.observe(is_tracked || self.notifications.are_on());
+    }
+
+    /// Called while the key's lane is held.
+    pub(super) fn note_change(&self, changed: &Changed<'_>) {
+        let namespace = changed.db.bucket();
+        if self.tracking.is_active() && !matches!(changed.what, What::New | What::Miss) {
+            self.invalidate_everywhere(namespace, changed);
+            if changed.db == Database::ALL {
+                BUCKET_DATABASES.for_each(|bucket| self.invalidate_everywhere(Some(bucket), changed));
+            }
+        }
+        self.notifications.tell(changed, |channel, payload| {
+            self.pubsub.send(namespace, Scope::Ring, channel, payload, |_| true);
+            let event = || Event::Notification { channel: channel.to_vec(), payload: payload.to_vec() };
+            self.pubsub.followers.send(namespace, Topic::Notifications, event);
+        });
+    }
+
+    fn invalidate_everywhere(&self, namespace: Namespace, changed: &Changed<'_>) {
+        let writer = match changed.cause {
+            // A blocked command runs within the request that wakes it, but is another client's.
+            Cause::Command(
+                "blmove" | "blmpop" | "blpop" | "brpop" | "brpoplpush" | "bzmpop" | "bzpopmax" | "bzpopmin",
+            ) => 0,
+            Cause::Command(_) => tracking::writer(),
+            Cause::Expired | Cause::Evicted | Cause::Primary => 0,
+        };
+        self.invalidate(Audience { namespace, is_proxied: false }, changed.key, writer);
+        // Clients of the proxy port hear of a replicated change from its primary.
+        if changed.cause != Cause::Primary {
+            self.invalidate(Audience { namespace, is_proxied: true }, changed.key, writer);
+            let event = || Event::Invalidation { key: changed.key.map(<[u8]>::to_vec), writer };
+            self.pubsub.followers.send(namespace, Topic::Invalidations, event);
+        }
+    }
+
+    fn invalidate(&self, audience: Audience, key: Option<&[u8]>, writer: u64) {
+        match key {
+            _ if self.tracking.clients() == 0 => {}
+            Some(key) => self.tracking.changed(audience, key, writer),
+            None => self.tracking.flush(|other| other == audience),
+        }
+    }
+
+    /// Delivers a message that was published at another member.
+    pub fn deliver(&self, message: &Message) {
+        self.pubsub.deliver(message);
+    }
+
+    /// Sends a message to all members in its scope. Returns the number of deliveries at this member.
+    pub(crate) fn publish(&self, message: Message) -> usize {
+        let reached = self.pubsub.deliver(&message);
+        if let Some(bus) = self.bus.get() {
+            bus.send(message);
+        }
+        reached
+    }
+}
+
+impl Listeners for Shared {
+    fn announcer(&self) -> &Announcer {
+        &self.pubsub.announcer
+    }
+
+    fn followers(&self) -> &Followers {
+        &self.pubsub.followers
+    }
+
+    fn followers_changed(&self) {
+        self.observe();
+    }
+
+    fn deliver_message(&self, message: &Message) {
+        self.deliver(message);
+    }
+
+    fn deliver_events(&self, events: Vec<(Namespace, Event)>) {
+        let _batch = Batch::begin(0);
+        for (namespace, event) in events {
+            match event {
+                Event::Notification { channel, payload } => {
+                    let is_proxied = |client: &Client| client.at_proxy_port.load(Ordering::Relaxed);
+                    self.pubsub.send(namespace, Scope::Ring, &channel, &payload, is_proxied);
+                }
+                Event::Invalidation { key, writer } => {
+                    self.invalidate(Audience { namespace, is_proxied: true }, key.as_deref(), writer);
+                }
+            }
+        }
+    }
+
+    fn flush_client_caches(&self) {
+        self.tracking.flush(|audience| audience.is_proxied);
+    }
+}

@@ -1,0 +1,52 @@
+//! A bucket's own `notify-keyspace-events`.
+//!
+//! It is stored among the ring's settings, under the bucket's number. The value begins with the bucket's UID, so a later
+//! bucket with the same number does not inherit it.
+
+use std::sync::Arc;
+
+use ringmaster_ring::{Author, Command, ConfigChange, Ring};
+
+use super::{Proposal, RingConfig, Standing};
+use crate::state::Shared;
+use crate::state::notifications::Classes;
+use crate::state::registry::Client;
+
+pub(super) const PREFIX: &str = "bucket-events-";
+
+pub(super) fn take(shared: &Shared, ring: &Ring) {
+    shared.notifications.set_buckets(|number| {
+        let bucket = ring.buckets.buckets.values().find(|bucket| bucket.db == number)?;
+        let (uid, letters) = ring.config.settings.get(&format!("{PREFIX}{number}"))?.value.rsplit_once(' ')?;
+        Classes::parse(letters).filter(|_| uid == bucket.uid)
+    });
+    shared.observe();
+}
+
+impl RingConfig {
+    /// As [`Self::change`], for one bucket.
+    pub(crate) fn change_bucket_events(
+        &self,
+        shared: &Shared,
+        (number, letters): (u8, &str),
+        client: &Arc<Client>,
+        under_way: &mut Option<Arc<Proposal>>,
+    ) -> Standing {
+        let mut in_force = self.in_force.lock();
+        if let Some(standing) = in_force.standing(client, under_way) {
+            return standing;
+        }
+        let bucket = in_force.buckets.buckets.values().find(|bucket| bucket.db == number);
+        let Some(bucket) = bucket.filter(|_| shared.control().takes_proposals()) else {
+            return Standing::Refused("the bucket belongs to no cluster".to_owned());
+        };
+        let settings = [(format!("{PREFIX}{number}"), format!("{} {letters}", bucket.uid))].into();
+        if in_force.config.holds(Author::Client, &settings) {
+            return Standing::Holds;
+        }
+        let change = ConfigChange { if_version: in_force.config.version, author: Author::Client, settings };
+        drop(in_force);
+        *under_way = Some(shared.propose(Command::Config(change), client));
+        Standing::UnderWay
+    }
+}

@@ -1,0 +1,135 @@
+//! Sends invalidations to clients.
+//!
+//! Those of one request leave together when it ends. A BCAST client then gets one message for each prefix, and a
+//! blocked client that the request has served gets its reply first.
+
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use ringmaster_engine::ReplyBuf;
+
+use super::Tracker;
+use crate::state::mail::{Message, encode};
+use crate::state::registry::Client;
+
+/// The channel on which RESP2 connections get redirected invalidations.
+const CHANNEL: &[u8] = b"__redis__:invalidate";
+/// A batch is sent early once it holds about this much.
+const BATCH_BYTES_MAX: usize = 1 << 20;
+
+type Keys = Vec<Box<[u8]>>;
+
+#[derive(Default)]
+struct Pending {
+    /// By client id and the index of the BCAST prefix.
+    keys: BTreeMap<(u64, Option<usize>), (Arc<Tracker>, Keys)>,
+    bytes: usize,
+}
+
+thread_local! {
+    /// The writer of the open batch, if there is one.
+    static WRITER: Cell<Option<u64>> = const { Cell::new(None) };
+    static PENDING: RefCell<Pending> = RefCell::default();
+}
+
+/// Attributes this thread's changes to a writer, and holds their invalidations back until it is dropped.
+pub(crate) struct Batch(());
+
+impl Batch {
+    pub(crate) fn begin(writer: u64) -> Self {
+        resume(Some(writer));
+        Self(())
+    }
+}
+
+impl Drop for Batch {
+    fn drop(&mut self) {
+        suspend();
+    }
+}
+
+/// The client whose request this thread executes, or 0.
+pub(crate) fn writer() -> u64 {
+    WRITER.get().unwrap_or(0)
+}
+
+/// Closes the open batch while a script yields the thread. Returns the argument for [`resume`].
+pub(crate) fn suspend() -> Option<u64> {
+    send_pending();
+    WRITER.take()
+}
+
+pub(crate) fn resume(writer: Option<u64>) {
+    WRITER.set(writer);
+}
+
+fn send_pending() {
+    for (tracker, mut keys) in PENDING.take().keys.into_values() {
+        if tracker.options.broadcast {
+            keys.sort_unstable();
+            keys.dedup();
+            tracker.send(Some(&keys));
+        } else {
+            keys.chunks(1).for_each(|key| tracker.send(Some(key)));
+        }
+    }
+}
+
+impl Tracker {
+    /// Has the client drop its whole cache.
+    pub(crate) fn flush(&self) {
+        send_pending();
+        self.send(None);
+    }
+
+    pub(super) fn invalidate(self: &Arc<Self>, key: &[u8], prefix: Option<usize>) {
+        let is_full = PENDING.with_borrow_mut(|pending| {
+            let (_, keys) = pending.keys.entry((self.client.id, prefix)).or_insert((Arc::clone(self), Vec::new()));
+            keys.push(key.into());
+            pending.bytes += key.len() + size_of::<Box<[u8]>>();
+            pending.bytes > BATCH_BYTES_MAX
+        });
+        if is_full || WRITER.get().is_none() {
+            send_pending();
+        }
+    }
+
+    /// The connection that gets the invalidations. REDIRECT never reaches into another namespace.
+    pub(crate) fn target(&self) -> Option<Arc<Client>> {
+        let Some(id) = self.options.redirect else { return Some(Arc::clone(&self.client)) };
+        self.registry.find(id).filter(|target| target.mail.namespace() == self.audience.namespace)
+    }
+
+    fn send(&self, keys: Option<&[Box<[u8]>]>) {
+        let speaks_resp3 = |client: &Client| client.shown.resp.load(Ordering::Relaxed) == 3;
+        let (target, message) = match (self.target(), self.options.redirect) {
+            (Some(target), _) if speaks_resp3(&target) => (target, invalidation(&[b"invalidate"], keys, b"_\r\n")),
+            (Some(target), Some(_)) if target.is_subscriber() => {
+                (target, invalidation(&[b"message", CHANNEL], keys, b"*-1\r\n"))
+            }
+            (None, Some(id)) if speaks_resp3(&self.client) => {
+                let broken = |push: &mut ReplyBuf| {
+                    push.push(2);
+                    push.bulk(b"tracking-redir-broken");
+                    push.integer(i64::try_from(id).unwrap_or(i64::MAX));
+                };
+                (Arc::clone(&self.client), encode(broken))
+            }
+            // Any other RESP2 connection would take a push for the reply to its next request.
+            _ => return,
+        };
+        target.send(&message, usize::MAX);
+    }
+}
+
+fn invalidation(head: &[&[u8]], keys: Option<&[Box<[u8]>]>, null: &[u8]) -> Message {
+    encode(|push| {
+        push.push(head.len() + 1);
+        head.iter().for_each(|word| push.bulk(word));
+        let Some(keys) = keys else { return push.raw(null) };
+        push.array(keys.len());
+        keys.iter().for_each(|key| push.bulk(key));
+    })
+}

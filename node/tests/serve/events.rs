@@ -1,0 +1,272 @@
+//! Channels, keyspace notifications and client tracking across the members of a cluster, and in buckets.
+
+use std::collections::BTreeSet;
+
+use ringmaster_ring::{BucketsChange, Command, FeatureLevel, ShardId, Slot, SlotRange};
+
+use super::forwarding::until;
+use super::harness::Client;
+use crate::support::buckets::{PASSWORD, bucket};
+use crate::support::cluster::{Cluster, SHAPE, Shape};
+
+const FLUSH: &str = "[invalidate nil]";
+/// Members 0 and 1 hold the key `b`, members 2 and 3 the key `a`. The first of each pair is the primary.
+const STEADY: Shape = Shape { is_patient: true, ..SHAPE };
+
+fn cluster(test: &'static str, shape: Shape) -> Cluster {
+    let cluster = Cluster::new(test, shape);
+    let buckets = [("shop".to_owned(), bucket(16)), ("blog".to_owned(), bucket(17))];
+    cluster.insist(
+        "there are buckets",
+        |ring| !ring.buckets.is_empty(),
+        |ring| Command::Buckets(BucketsChange { if_version: ring.buckets.version, buckets: buckets.clone().into() }),
+    );
+    (0..cluster.members.len()).for_each(|member| drop(proxied(&cluster, member, "shop")));
+    cluster
+}
+
+fn connect(port: u16, user: &str) -> Client {
+    let mut client = Client::connect(port);
+    until("the user is known", || !client.ask(&format!("HELLO 3 AUTH {user} {PASSWORD}")).starts_with('-'));
+    client
+}
+
+fn proxied(cluster: &Cluster, member: usize, user: &str) -> Client {
+    connect(cluster.members[member].outside_port(), user)
+}
+
+/// Sends requests that must succeed, and returns the last reply.
+#[track_caller]
+fn run(client: &mut Client, requests: &str) -> String {
+    let replies: Vec<_> = requests.split("; ").map(|request| client.ask(request)).collect();
+    assert!(!replies.iter().any(|reply| reply.starts_with('-')), "{requests}: {replies:?}");
+    replies.last().unwrap().clone()
+}
+
+fn after(mut client: Client, requests: &str) -> Client {
+    run(&mut client, requests);
+    client
+}
+
+fn set_events(cluster: &Cluster, user: &str, letters: &str) {
+    run(&mut proxied(cluster, 0, user), &format!("CONFIG SET notify-keyspace-events {letters}"));
+    for member in &cluster.members {
+        let (mut client, due) = (connect(member.port(), user), format!("[notify-keyspace-events {letters}]"));
+        until("the setting has arrived", || client.ask("CONFIG GET notify-keyspace-events") == due);
+    }
+}
+
+fn move_b(cluster: &Cluster) {
+    let slot = Slot::of_key(b"b");
+    cluster.move_slots(SlotRange { first: slot, last: slot }, ShardId(0), ShardId(1));
+}
+
+#[test]
+fn a_buckets_channels_are_private_unless_they_begin_with_its_name() {
+    let cluster = cluster("channels", STEADY);
+    let users = ["shop", "blog", "default"];
+    let mut listeners = users.map(|user| after(proxied(&cluster, 3, user), "PSUBSCRIBE *"));
+    for (user, channel, hearers) in [
+        ("shop", "news", &[0][..]),
+        ("shop", "blog:news", &[0]),
+        ("shop", "shop:news", &[0, 2]),
+        ("default", "news", &[2]),
+        ("default", "blog:news", &[1, 2]),
+    ] {
+        for requests in ["PUBLISH ? x", "MULTI; PUBLISH ? x; EXEC", "EVAL return{redis.call('PUBLISH','?','x')} 1 b"] {
+            let count = run(&mut proxied(&cluster, 1, user), &requests.replace('?', channel));
+            assert_eq!(count.trim_matches(['[', ']']), hearers.len().to_string(), "{user} {channel} {requests}");
+            hearers.iter().for_each(|at| assert_eq!(listeners[*at].reply(), format!("[pmessage * {channel} x]")));
+        }
+    }
+    listeners.iter_mut().for_each(Client::expect_silence);
+    run(&mut listeners[0], "SUBSCRIBE jobs; SUBSCRIBE shop:news");
+    let ask = |request| users.map(|user| proxied(&cluster, 0, user).ask(request));
+    assert_eq!(ask("PUBSUB CHANNELS"), ["[jobs shop:news]", "[]", "[shop:news]"]);
+    assert_eq!(ask("PUBSUB NUMSUB jobs"), ["[jobs 1]", "[jobs 0]", "[jobs 0]"]);
+    assert_eq!(ask("PUBSUB NUMPAT"), ["1"; 3]);
+    listeners[0].send(&format!("AUTH blog {PASSWORD}")).expect_closed();
+}
+
+#[test]
+fn below_the_feature_level_only_prefixed_channels_work() {
+    let cluster = cluster("old-channels", Shape { level: FeatureLevel(10), ..STEADY });
+    let mut listeners = ["shop", "default"].map(|user| after(proxied(&cluster, 3, user), "SUBSCRIBE shop:news"));
+    for user in ["shop", "default"] {
+        run(&mut proxied(&cluster, 0, user), "PUBLISH shop:news x");
+        listeners.iter_mut().for_each(|listener| assert_eq!(listener.reply(), "[message shop:news x]"));
+    }
+    assert!(listeners[0].ask("PUBLISH news x").starts_with("-NOPERM"));
+    for request in ["CLIENT TRACKING ON", "SSUBSCRIBE a"] {
+        assert!(listeners[1].ask(request).contains("until all members are upgraded"), "{request}");
+    }
+}
+
+#[test]
+fn the_proxy_port_counts_the_subscribers_of_all_members() {
+    let cluster = cluster("counts", STEADY);
+    let subscribe = |member| after(proxied(&cluster, member, "default"), "SUBSCRIBE a; SSUBSCRIBE a; PSUBSCRIBE x*");
+    let (mut listeners, mut client) = ([0, 1, 2, 3].map(subscribe), proxied(&cluster, 1, "default"));
+    for (request, push) in [("PUBLISH a x", "[message a x]"), ("SPUBLISH a x", "[smessage a x]")] {
+        assert_eq!(client.ask(request), "4");
+        listeners.iter_mut().for_each(|listener| assert_eq!(listener.reply(), push));
+    }
+    assert_eq!(connect(cluster.members[0].port(), "default").ask("PUBSUB NUMSUB a"), "[a 1]");
+    run(&mut listeners[3], "UNSUBSCRIBE");
+    let counts = ["NUMSUB a", "SHARDNUMSUB a", "NUMPAT"].map(|request| client.ask(&format!("PUBSUB {request}")));
+    assert_eq!(counts, ["[a 3]", "[a 4]", "1"]);
+    drop(listeners);
+    until("closed connections are not counted", || client.ask("PUBLISH a x") == "0");
+}
+
+#[test]
+fn every_member_relays_each_notification_once_across_handovers_and_migrations() {
+    let cluster = cluster("notified", STEADY);
+    set_events(&cluster, "default", "$E");
+    let subscribe = |client| after(client, "SUBSCRIBE __keyevent@0__:set");
+    let mut listeners = [0, 1, 2, 3].map(|member| subscribe(proxied(&cluster, member, "default")));
+    let mut direct = subscribe(connect(cluster.members[2].port(), "default"));
+    let event = |key| format!("[message __keyevent@0__:set {key}]");
+    let mut check = || {
+        for key in ["b", "a"] {
+            run(&mut proxied(&cluster, 1, "default"), &format!("SET {key} 1"));
+            listeners.iter_mut().for_each(|listener| assert_eq!(listener.reply(), event(key)));
+        }
+    };
+    check();
+    assert_eq!(direct.reply(), event("a"));
+    cluster.hand_over(ShardId(0));
+    check();
+    move_b(&cluster);
+    check();
+    listeners.iter_mut().for_each(Client::expect_silence);
+}
+
+#[test]
+fn a_bucket_has_its_own_notifications() {
+    let cluster = cluster("bucket-events", STEADY);
+    let users = ["shop", "blog", "default"];
+    set_events(&cluster, "shop", "$K");
+    set_events(&cluster, "default", "$E");
+    let mut listeners = users.map(|user| after(proxied(&cluster, 1, user), "PSUBSCRIBE *"));
+    users.iter().for_each(|user| drop(run(&mut proxied(&cluster, 0, user), &format!("SELECT 2; SET {user} 1"))));
+    let events = ["__keyspace@2__:shop set", "__keyevent@2__:set blog", "__keyevent@2__:set default"];
+    assert_eq!(listeners.each_mut().map(Client::reply), events.map(|event| format!("[pmessage * {event}]")));
+    listeners.iter_mut().for_each(Client::expect_silence);
+    for refused in ["timeout 1", "notify-keyspace-events q", "notify-keyspace-events KA timeout 1"] {
+        assert!(listeners[0].ask(&format!("CONFIG SET {refused}")).starts_with('-'), "{refused}");
+    }
+    assert_eq!(listeners[0].ask("CONFIG GET *"), "[notify-keyspace-events $K]");
+}
+
+#[test]
+fn each_tracking_mode_hears_its_own_namespace_in_all_shards() {
+    let cluster = cluster("tracked", STEADY);
+    for (user, neighbour) in [("default", "shop"), ("shop", "blog")] {
+        let mut neighbour = after(proxied(&cluster, 1, neighbour), "CLIENT TRACKING ON BCAST");
+        let mut writer = proxied(&cluster, 3, user);
+        for (number, requests) in [
+            "ON; GET ?",
+            "ON; EVAL return{redis.call('GET',KEYS[1])} 1 ?",
+            "ON OPTIN; CLIENT CACHING YES; MULTI; PTTL ?; GET ?; EXEC; GET other?",
+            "ON OPTOUT; CLIENT CACHING NO; MULTI; GET other?; EXEC; GET ?",
+            "ON OPTOUT; CLIENT CACHING NO; EVAL return 1 other?; GET ?",
+            "ON BCAST PREFIX ?",
+            "ON NOLOOP; GET other?; GET ?; SET ? 1; GET ?",
+            "ON BCAST NOLOOP; SET own? 1; MULTI; SET own? 2; EXEC; EVAL redis.call('DEL',KEYS[1]) 1 own?",
+        ]
+        .into_iter()
+        .enumerate()
+        {
+            for (member, tag) in [(0, "b"), (1, "b"), (1, "a")] {
+                let key = format!("{{{tag}}}{number}{member}");
+                let requests = format!("CLIENT TRACKING {}", requests.replace('?', &key));
+                let mut reader = after(proxied(&cluster, member, user), &requests);
+                let untracked = if requests.contains("NOLOOP") { &mut reader } else { &mut writer };
+                assert_eq!(untracked.ask(&format!("SET other{key} 1")), "OK");
+                run(&mut writer, &format!("SET {key} 2"));
+                assert_eq!(reader.reply(), format!("[invalidate [{key}]]"), "{requests}");
+                assert_eq!(reader.ask(&format!("GET {key}")), "2", "{requests}");
+            }
+        }
+        run(&mut writer, "FLUSHDB");
+        neighbour.expect_silence();
+    }
+}
+
+#[test]
+fn a_redirection_stays_within_its_member_and_bucket() {
+    let cluster = cluster("redirected", STEADY);
+    let direct = |user| connect(cluster.members[0].port(), user);
+    let mut target = direct("shop");
+    let request = format!("CLIENT TRACKING ON BCAST REDIRECT {}", target.ask("CLIENT ID"));
+    assert!(proxied(&cluster, 0, "shop").ask(&request).contains("RESP3"));
+    assert!(direct("blog").ask(&request).ends_with("does not exist"));
+    let mut reader = after(direct("shop"), &format!("{request}; SET b 1"));
+    assert_eq!(target.reply(), "[invalidate [b]]");
+    run(&mut target, &format!("AUTH blog {PASSWORD}"));
+    run(&mut reader, "SET b 2");
+    assert!(reader.reply().starts_with("[tracking-redir-broken"));
+    target.expect_silence();
+}
+
+#[test]
+fn a_read_that_races_with_a_write_never_stays_cached() {
+    let cluster = cluster("raced", STEADY);
+    let mut reader = after(proxied(&cluster, 1, "default"), "CLIENT TRACKING ON");
+    let mut writer = connect(cluster.members[2].port(), "default");
+    for round in 0..200 {
+        let key = format!("{{a}}{round}");
+        let read =
+            ["GET ?\r\n", "MULTI\r\nGET ?\r\nEXEC\r\n", "EVAL \"return redis.call('GET',KEYS[1])\" 1 ?\r\n"][round % 3];
+        reader.send_bytes(read.replace('?', &key).as_bytes());
+        run(&mut writer, &format!("SET {key} 1"));
+        while !["nil", "1"].contains(&reader.reply().trim_matches(['[', ']'])) {}
+        run(&mut writer, &format!("SET {key} 2"));
+        assert_eq!(reader.reply(), format!("[invalidate [{key}]]"));
+    }
+}
+
+#[test]
+fn a_client_hears_invalidations_while_it_blocks_and_right_after_its_own_write() {
+    let cluster = cluster("blocked", STEADY);
+    let mut reader = after(proxied(&cluster, 1, "default"), "CLIENT TRACKING ON; MGET a b; SET b 1");
+    assert_eq!([reader.ask("PING"), reader.reply()], ["[invalidate [b]]", "PONG"]);
+    reader.send("BLPOP list 0").expect_silence();
+    let mut writer = after(proxied(&cluster, 0, "default"), "SET a 1");
+    assert_eq!(reader.reply(), "[invalidate [a]]");
+    run(&mut writer, "RPUSH list x");
+    assert_eq!(reader.reply(), "[list x]");
+    reader.send("XREAD BLOCK 0 STREAMS stream 5-0").expect_silence();
+    run(&mut writer, "XADD stream 1-0 f v");
+    assert_eq!(reader.reply(), "[invalidate [stream]]");
+    run(&mut writer, "XADD stream 6-0 f v");
+    assert_eq!([reader.reply(), reader.reply()], ["[stream [[6-0 [f v]]]]", FLUSH]);
+}
+
+#[test]
+fn caches_are_flushed_when_keys_change_hands() {
+    let mut cluster = cluster("flushed", SHAPE);
+    let changes: [fn(&mut Cluster); 4] = [
+        |cluster| drop(run(&mut proxied(cluster, 0, "default"), "FLUSHALL")),
+        |cluster| move_b(cluster),
+        |cluster| cluster.hand_over(ShardId(1)),
+        |cluster| cluster.kill_primary_of(ShardId(1)),
+    ];
+    for change in changes {
+        let mut reader = after(proxied(&cluster, 1, "shop"), "CLIENT TRACKING ON BCAST");
+        change(&mut cluster);
+        assert_eq!(reader.reply(), FLUSH);
+        run(&mut proxied(&cluster, 0, "shop"), "GET b; SET b 1");
+        while reader.reply() != "[invalidate [b]]" {}
+    }
+}
+
+#[test]
+fn caches_are_flushed_for_as_long_as_a_primary_is_unreachable() {
+    let mut cluster = cluster("unreachable", Shape { shards: 3, members: 1, copies: 1, ..STEADY });
+    let mut reader = after(proxied(&cluster, 0, "default"), "CLIENT TRACKING ON; GET a");
+    cluster.kill_primary_of(ShardId(2));
+    assert_eq!((0..4).map(|_| reader.reply()).collect::<BTreeSet<_>>(), [FLUSH.to_owned()].into());
+    assert_eq!(proxied(&cluster, 0, "default").ask("SUBSCRIBE news"), "[subscribe news 1]");
+}
