@@ -1,4 +1,4 @@
-//! A cluster of real processes (`ringmaster playground`: one shard, two copies) whose primary is handed over every second.
+//! A cluster of real processes (`ringmaster playground`), shaped for the route that is compared.
 //!
 //! Owns the processes and the thread that proposes handovers, as an operator would: over HTTP, with the ring's secret.
 
@@ -19,6 +19,7 @@ use serde::Deserialize;
 
 use crate::follower::Follower;
 use crate::ports::free_port;
+use crate::target::Place;
 
 const HAND_OVER_EVERY: Duration = Duration::from_secs(1);
 const LOOK_EVERY: Duration = Duration::from_millis(2);
@@ -27,7 +28,19 @@ const START_MAX: Duration = Duration::from_secs(60);
 const SETTLE_MAX: Duration = Duration::from_secs(20);
 const SHARD: ShardId = ShardId(0);
 
+/// How commands reach the primary of their keys.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
+pub enum Route {
+    /// A cluster client follows the primary, which is handed over every second.
+    Handovers,
+    /// The replica of a cluster with cluster mode off forwards them.
+    Replica,
+    /// The proxy port of a cluster of three shards forwards them.
+    Proxy,
+}
+
 pub struct Cluster {
+    pub route: Route,
     playground: Child,
     directory: PathBuf,
     members: Members,
@@ -61,7 +74,7 @@ impl Handovers {
 }
 
 impl Cluster {
-    pub fn start(program: Option<&Path>) -> anyhow::Result<Self> {
+    pub fn start(program: Option<&Path>, route: Route) -> anyhow::Result<Self> {
         let program = match program {
             Some(program) => program.to_owned(),
             None => std::env::current_exe()?.with_file_name("ringmaster"),
@@ -69,9 +82,20 @@ impl Cluster {
         let directory = std::env::temp_dir().join(format!("ringmaster-differential-cluster-{}", std::process::id()));
         std::fs::create_dir_all(&directory)?;
         let file = directory.join("cluster.yaml");
-        let spec = "apiVersion: cache.ringmaster.dev/v1alpha1\nkind: CacheCluster\nmetadata: {name: differential}\n\
-                    spec: {shards: 1, copies: 2, memory: {max: 1Gi, policy: noeviction}}\n";
-        std::fs::write(&file, spec)?;
+        let (shards, copies) = if route == Route::Proxy { (3, 1) } else { (1, 2) };
+        let cluster_mode = route != Route::Replica;
+        let spec = serde_json::json!({
+            "apiVersion": "cache.ringmaster.dev/v1alpha1",
+            "kind": "CacheCluster",
+            "metadata": {"name": "differential"},
+            "spec": {
+                "shards": shards,
+                "copies": copies,
+                "clusterMode": cluster_mode,
+                "memory": {"max": "1Gi", "policy": "noeviction"},
+            },
+        });
+        std::fs::write(&file, spec.to_string())?;
         let port = free_port()?;
         let mut playground = std::process::Command::new(&program)
             .arg("playground")
@@ -91,16 +115,31 @@ impl Cluster {
         std::thread::spawn(move || lines.for_each(drop));
         let members = Members::of(playground.id())?;
         let handovers = Arc::<Handovers>::default();
-        let mut cluster = Self { playground, directory, members, handovers, proposing: None, first_epoch: 0 };
+        let mut cluster = Self { route, playground, directory, members, handovers, proposing: None, first_epoch: 0 };
         let began = Instant::now();
-        while cluster.shard()?.in_sync.len() < 2 {
+        while cluster.shard()?.in_sync.len() < copies {
             anyhow::ensure!(began.elapsed() < START_MAX, "no copy comes in sync");
             std::thread::sleep(LOOK_EVERY);
         }
         cluster.first_epoch = cluster.shard()?.epoch.0;
         let (members, handovers) = (cluster.members.clone(), Arc::clone(&cluster.handovers));
-        cluster.proposing = Some(std::thread::spawn(move || hand_over_every_second(&members, &handovers)));
+        cluster.proposing = (route == Route::Handovers)
+            .then(|| std::thread::spawn(move || hand_over_every_second(&members, &handovers)));
         Ok(cluster)
+    }
+
+    /// Where a client without cluster support connects: the replica, or the proxy port of the member that the seed picks.
+    pub fn place(&self, seed: u64) -> anyhow::Result<Place> {
+        let port = if self.route == Route::Proxy {
+            let ports = &self.members.proxy_ports;
+            ports[usize::try_from(seed)? % ports.len()]
+        } else {
+            let (ring, shard) = (self.members.ring()?, self.shard()?);
+            let replica = shard.in_sync.keys().find(|member| **member != shard.primary.member);
+            let present = replica.and_then(|member| ring.members.get(member)?.present.as_ref());
+            present.context("no replica is in sync")?.address.client_port
+        };
+        Ok(Place::Tcp(format!("127.0.0.1:{port}")))
     }
 
     pub fn follower(&self, protocol: Protocol) -> anyhow::Result<Follower<'_>> {
@@ -244,6 +283,7 @@ fn hand_over(members: &Members) -> anyhow::Result<()> {
 #[derive(Clone, Debug)]
 struct Members {
     http_ports: Vec<u16>,
+    proxy_ports: Vec<u16>,
     token: String,
 }
 
@@ -251,12 +291,13 @@ impl Members {
     /// From the command lines of the playground's processes.
     fn of(playground: u32) -> anyhow::Result<Self> {
         let children = std::fs::read_to_string(format!("/proc/{playground}/task/{playground}/children"))?;
-        let mut members = Self { http_ports: Vec::new(), token: String::new() };
+        let mut members = Self { http_ports: Vec::new(), proxy_ports: Vec::new(), token: String::new() };
         for pid in children.split_whitespace() {
             let line = std::fs::read_to_string(Path::new("/proc").join(pid).join("cmdline")).unwrap_or_default();
             let option = |name: &str| line.split('\0').find_map(|argument| argument.strip_prefix(name));
             if let (Some(port), Some(token)) = (option("--http-port="), option("--token-file=")) {
                 members.http_ports.push(port.parse()?);
+                members.proxy_ports.push(option("--outside-port=").context("no proxy port")?.parse()?);
                 members.token = std::fs::read_to_string(token)?.trim().to_owned();
             }
         }

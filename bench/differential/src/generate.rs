@@ -1,10 +1,11 @@
 //! Command sequences from a seed: rules of a grammar with weights, scripts, and now and then a command that is spoilt.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use rand::Rng;
 use rand::rngs::StdRng;
 use ringmaster_engine::{Flags, Handler, Keys, Protocol, lookup};
+use ringmaster_ring::Slot;
 
 use crate::grammar::{Grammar, Node, Templates};
 use crate::scripts::Scripts;
@@ -26,6 +27,8 @@ const CHANNELS_ONE_IN: u32 = 300;
 const SCRIPT_ONE_IN: u32 = 10;
 /// Of one in so many commands on keys the servers are asked what it would do to them.
 const DESCRIBED_ONE_IN: u32 = 100;
+/// At the proxy port, one in so many steps has keys in several shards.
+const SPLIT_ONE_IN: u32 = 15;
 /// Some transactions are in another database.
 pub const OTHER_DATABASE: &[u8] = b"3";
 
@@ -63,11 +66,22 @@ const STRANGE: [&str; 15] = [
     "18446744073709551616",
 ];
 
+/// Whether a command has keys, and all of them in one slot.
+pub fn has_one_slot(command: &Command) -> bool {
+    let args: Vec<&[u8]> = command.iter().map(Vec::as_slice).collect();
+    let keys = lookup(&command[0]).and_then(|spec| spec.keys_of(&args).ok());
+    keys.into_iter().flatten().map(Slot::of_key).collect::<BTreeSet<_>>().len() == 1
+}
+
 /// What there is to know of the servers that commands are made for.
 #[derive(Clone, Copy, Debug)]
 pub struct Setting {
     /// In a cluster all keys of a step are in one slot, and there is one database.
     pub in_cluster: bool,
+    /// The cluster is reached through its proxy port, which splits some commands among shards.
+    pub at_proxy: bool,
+    /// Ringmaster has a replica, and Valkey has none.
+    pub has_replica: bool,
     pub protocol: Protocol,
     pub now_ms: u64,
 }
@@ -101,6 +115,33 @@ impl<'g> Generator<'g> {
     }
 
     pub fn step(&mut self) -> Step {
+        if !self.setting.at_proxy {
+            return self.any_step();
+        }
+        if self.next.is_none() && self.one_in(SPLIT_ONE_IN) {
+            return Step::One(self.split_command());
+        }
+        let mut step = self.any_step();
+        // One shard executes a transaction, so it cannot hold commands that are about all shards.
+        if let Step::Transaction(commands) | Step::Watched { commands, .. } = &mut step {
+            commands.retain(has_one_slot);
+        }
+        step
+    }
+
+    /// A command with keys all over the cluster.
+    fn split_command(&mut self) -> Command {
+        const NAMES: [&str; 7] = ["MSET", "MSET", "MGET", "EXISTS", "TOUCH", "DEL", "UNLINK"];
+        let name = NAMES[self.rng.gen_range(0..NAMES.len())];
+        let mut command = vec![Vec::from(name)];
+        for _ in 0..self.rng.gen_range(1..6) {
+            command.push(format!("spread{}", self.rng.gen_range(0..12)).into());
+            command.extend((name == "MSET").then(|| self.word("v")));
+        }
+        command
+    }
+
+    fn any_step(&mut self) -> Step {
         if let Some(step) = self.next.take() {
             return step;
         }
@@ -127,10 +168,10 @@ impl<'g> Generator<'g> {
             let keys = (0..self.rng.gen_range(1..3)).map(|_| self.word("k")).collect();
             let keys: Vec<Vec<u8>> = keys;
             let meanwhile = self.one_in(2).then(|| match self.setting.in_cluster {
-                // XSETID is a change for who watches, and none in Valkey.
+                // XSETID and XGROUP abort a transaction that watches the stream; in Valkey they do not.
                 false => loop {
                     let command = self.data_command();
-                    if command[0] != b"XSETID" {
+                    if command[0] != b"XSETID" && command[0] != b"XGROUP" {
                         break command;
                     }
                 },
@@ -270,6 +311,9 @@ impl<'g> Generator<'g> {
         let rule = rules.pick(self.rng.gen_range(0..rules.total()));
         let mut command = Vec::new();
         self.expand(rule, &mut command);
+        if !self.is_comparable(&command) {
+            return self.plain_command();
+        }
         if self.one_in(DESCRIBED_ONE_IN) && has_keys(&command) {
             return [vec![b"COMMAND".to_vec(), b"GETKEYSANDFLAGS".to_vec()], command].concat();
         }
@@ -297,11 +341,25 @@ impl<'g> Generator<'g> {
         command
     }
 
+    fn is_comparable(&self, command: &Command) -> bool {
+        match command[0].as_slice() {
+            b"WAIT" | b"ROLE" => !self.setting.has_replica,
+            // A step of SCAN ends with its shard. Whole scans are compared with the data.
+            b"SCAN" => !self.setting.at_proxy,
+            b"CLIENT" => !self.setting.at_proxy || command.get(1).is_none_or(|word| word != b"UNBLOCK"),
+            _ => true,
+        }
+    }
+
     /// Whether a script may call it anywhere: in a cluster one that has written does not get at all keys.
     pub(crate) fn may_be_called(&self, command: &Command) -> bool {
         let all_keys =
             lookup(&command[0]).is_some_and(|spec| spec.keys == Keys::None && matches!(spec.handler, Handler::Data(_)));
         !(self.setting.in_cluster && all_keys)
+    }
+
+    pub(crate) fn is_at_proxy(&self) -> bool {
+        self.setting.at_proxy
     }
 
     pub(crate) fn is_in_cluster(&self) -> bool {

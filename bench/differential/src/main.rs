@@ -1,7 +1,7 @@
 //! Drives Ringmaster and a real Valkey with the same commands, and compares every reply and what is left in the end.
 //!
 //! In: seeds, a Valkey (`bench/peers valkey` brings one), and what stands against it: a serving node in this process, a node's address, or
-//! a cluster of processes that hands its primary over every second. Out: each difference with the seed and the number of the command, so
+//! a cluster of processes, by one of three routes. Out: each difference with the seed and the number of the command, so
 //! that the seed replays it; figures; exit code 1 if anything differed or if a command was left out.
 //!
 //! A seed is one sequence: it begins with empty databases, RESP2 on even seeds and RESP3 on odd ones.
@@ -16,6 +16,7 @@
 mod cluster;
 mod compare;
 mod coverage;
+mod effects;
 mod follower;
 mod generate;
 mod grammar;
@@ -38,7 +39,7 @@ use std::time::Instant;
 use clap::Parser;
 use ringmaster_engine::Protocol;
 
-use cluster::Cluster;
+use cluster::{Cluster, Route};
 use grammar::{Grammar, Templates};
 use sequence::{Against, Sequence};
 use tally::Tally;
@@ -60,9 +61,12 @@ struct Options {
     /// A node of Ringmaster, HOST:PORT, with cluster mode off. Without it, a node in this process.
     #[arg(long, conflicts_with = "cluster")]
     ringmaster: Option<String>,
-    /// A cluster of processes, one shard with two copies, whose primary is handed over every second.
+    /// A cluster of processes, and the route by which it is reached.
+    #[arg(long, num_args = 0..=1, default_missing_value = "handovers")]
+    cluster: Option<Route>,
+    /// Also compares the counters and keyspace notifications of each step. Steps are not pipelined then.
     #[arg(long)]
-    cluster: bool,
+    effects: bool,
     /// The program that runs the cluster: `ringmaster`. Without it, the one beside this program.
     #[arg(long, requires = "cluster")]
     program: Option<PathBuf>,
@@ -96,9 +100,10 @@ fn main() -> anyhow::Result<()> {
         anyhow::ensure!(lines.is_empty(), "{} differences", lines.len());
         return Ok(());
     }
-    let grammar = Grammar::parse(include_str!("grammar.txt"), options.only.as_deref(), options.cluster)?;
-    let templates = Templates::parse(include_str!("scripts.txt"), options.cluster)?;
-    let cluster = options.cluster.then(|| Cluster::start(options.program.as_deref())).transpose()?;
+    let in_cluster = options.cluster.is_some_and(|route| route != Route::Replica);
+    let grammar = Grammar::parse(include_str!("grammar.txt"), options.only.as_deref(), in_cluster)?;
+    let templates = Templates::parse(include_str!("scripts.txt"), in_cluster)?;
+    let cluster = options.cluster.map(|route| Cluster::start(options.program.as_deref(), route)).transpose()?;
     let mut tally = Tally::new(options.show, options.about.clone());
     let began = Instant::now();
     for seed in options.seeds.clone() {
@@ -107,13 +112,14 @@ fn main() -> anyhow::Result<()> {
             (None, Some(address)) => Against::Address(address),
             (None, None) => Against::Node,
         };
-        Sequence::begin(seed, &valkey.place(), against, (&grammar, &templates), &mut tally)?.run(options.steps)?;
+        Sequence::begin(seed, &valkey.place(), against, options.effects, (&grammar, &templates), &mut tally)?
+            .run(options.steps)?;
     }
     tally.print(began.elapsed());
     let mut failed = tally.has_differences() || tally.is_empty();
     if let Some(cluster) = cluster {
-        failed |= !cluster.report();
-    } else {
+        failed |= cluster.route == Route::Handovers && !cluster.report();
+    } else if !options.effects {
         let missing = coverage::report(&mut asked, &tally.by_name, &tally.in_scripts)?;
         failed |= !missing.is_empty() && options.only.is_none();
         missing.iter().for_each(|name| println!("{name} was never compared"));

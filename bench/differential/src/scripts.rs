@@ -46,7 +46,8 @@ impl Generator<'_> {
                 let script = self.remember();
                 [words(&["SCRIPT", "LOAD"]), vec![script.body.into()]].concat()
             }
-            1 => {
+            // At the proxy port a script exists only if all shards have it, and EVAL brings it to one.
+            1 if !self.is_at_proxy() => {
                 let ids = (0..self.rng.gen_range(1..4)).map(|_| {
                     let script = self.remembered();
                     self.id(script.as_ref())
@@ -91,7 +92,11 @@ impl Generator<'_> {
         }
     }
 
-    fn evaluate(&mut self, name: &str, script: Vec<u8>, keys: Vec<Vec<u8>>, args: Vec<Vec<u8>>) -> Command {
+    fn evaluate(&mut self, name: &str, script: Vec<u8>, mut keys: Vec<Vec<u8>>, args: Vec<Vec<u8>>) -> Command {
+        // Without a key, the proxy port does not know which shard has the data or the script.
+        if keys.is_empty() && self.is_at_proxy() {
+            keys.push(self.key("s", 0));
+        }
         let count = match self.rng.gen_range(0..200) {
             0 => "-1".to_owned(),
             1 => "many".to_owned(),

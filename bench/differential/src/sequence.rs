@@ -7,7 +7,8 @@ use rand::SeedableRng;
 use rand::rngs::StdRng;
 use ringmaster_engine::Protocol;
 
-use crate::cluster::Cluster;
+use crate::cluster::{Cluster, Route};
+use crate::effects::{self, Observer};
 use crate::follower::Follower;
 use crate::generate::{Generator, OTHER_DATABASE, Setting};
 use crate::grammar::{Grammar, Templates};
@@ -15,7 +16,7 @@ use crate::node::{Node, wall_clock};
 use crate::reply::Reply;
 use crate::state;
 use crate::tally::Tally;
-use crate::target::{Command, Done, Place, Server, Step, Target, command};
+use crate::target::{Command, Done, Place, Server, Step, Target, command, show};
 
 /// How many steps go out before their replies are compared.
 const BATCH_STEPS: usize = 100;
@@ -45,6 +46,9 @@ pub struct Sequence<'a> {
     /// Steps done.
     done: usize,
     in_cluster: bool,
+    at_proxy: bool,
+    /// Of Valkey and of Ringmaster, if effects are compared.
+    observers: Option<[Observer; 2]>,
 }
 
 enum Ours<'a> {
@@ -67,24 +71,36 @@ impl<'a> Sequence<'a> {
         seed: u64,
         valkey: &Place,
         against: Against<'a>,
+        compares_effects: bool,
         (grammar, templates): (&'a Grammar, &'a Templates),
         tally: &'a mut Tally,
     ) -> anyhow::Result<Self> {
         let protocol = if seed.is_multiple_of(2) { Protocol::Resp2 } else { Protocol::Resp3 };
-        let ours = match against {
+        let at = |place: Place| anyhow::Ok((Ours::Address(Server::connect(&place, protocol)?), Some(place)));
+        let (ours, place) = match against {
             Against::Node => {
                 let node = Node::start(seed)?;
-                let server = Server::connect(&node.place(), protocol)?;
-                Ours::Node(Box::new(node), server)
+                let place = node.place();
+                (Ours::Node(Box::new(node), Server::connect(&place, protocol)?), Some(place))
             }
-            Against::Address(address) => Ours::Address(Server::connect(&Place::Tcp(address.to_owned()), protocol)?),
-            Against::Cluster(cluster) => Ours::Cluster(cluster.follower(protocol)?),
+            Against::Address(address) => at(Place::Tcp(address.to_owned()))?,
+            Against::Cluster(cluster) if cluster.route == Route::Handovers => {
+                (Ours::Cluster(cluster.follower(protocol)?), None)
+            }
+            Against::Cluster(cluster) => at(cluster.place(seed)?)?,
         };
-        let in_cluster = matches!(against, Against::Cluster(_));
-        let setting = Setting { in_cluster, protocol, now_ms: wall_clock().0 };
+        let observers = match place {
+            _ if !compares_effects => None,
+            Some(place) => Some([Observer::start(valkey)?, Observer::start(&place)?]),
+            None => anyhow::bail!("counters stay with their member, so effects cannot be compared across handovers"),
+        };
+        let in_cluster = matches!(against, Against::Cluster(cluster) if cluster.route != Route::Replica);
+        let at_proxy = matches!(against, Against::Cluster(cluster) if cluster.route == Route::Proxy);
+        let has_replica = matches!(against, Against::Cluster(_)) && !at_proxy;
+        let setting = Setting { in_cluster, at_proxy, has_replica, protocol, now_ms: wall_clock().0 };
         let generator = Generator::new(grammar, templates, StdRng::seed_from_u64(seed), setting);
         let theirs = Server::connect(valkey, protocol)?;
-        let mut sequence = Self { seed, theirs, ours, generator, tally, done: 0, in_cluster };
+        let mut sequence = Self { seed, theirs, ours, generator, tally, done: 0, in_cluster, at_proxy, observers };
         sequence.clear()?;
         Ok(sequence)
     }
@@ -95,7 +111,8 @@ impl<'a> Sequence<'a> {
             if let Ours::Node(node, _) = &self.ours {
                 node.keep_house();
             }
-            let mut same = self.exchange(&batch)?;
+            let mut same =
+                if self.observers.is_some() { self.exchange_with_effects(&batch)? } else { self.exchange(&batch)? };
             self.done += batch.len();
             if same && self.done.is_multiple_of(LOOK_EVERY_STEPS) {
                 same = self.look()?;
@@ -134,6 +151,32 @@ impl<'a> Sequence<'a> {
             same &= compare_step(self.tally, &where_, step, theirs, ours)?;
         }
         Ok(same && !std::mem::take(&mut self.tally.diverged))
+    }
+
+    /// The same step by step, and compares the effects of each, too.
+    fn exchange_with_effects(&mut self, steps: &[Step]) -> anyhow::Result<bool> {
+        self.take_effects()?;
+        for (offset, step) in steps.iter().enumerate() {
+            if !self.exchange(std::slice::from_ref(step))? {
+                self.tally.passed_over += (steps.len() - offset - 1) as u64;
+                return Ok(false);
+            }
+            let sides = self.take_effects()?;
+            self.tally.counters += sides[0].counters.len();
+            self.tally.events += sides[0].events.len();
+            for (kind, sides) in effects::differences(step, self.at_proxy, sides) {
+                let name =
+                    step.commands().first().map(|command| command[0].escape_ascii().to_string()).unwrap_or_default();
+                let text = format!("seed {}, step {}: {}{sides}", self.seed, self.done + offset, show(step));
+                self.tally.differs(&format!("the {kind} of {name}"), &text);
+            }
+        }
+        Ok(true)
+    }
+
+    fn take_effects(&mut self) -> anyhow::Result<[effects::Effects; 2]> {
+        let [theirs, ours] = self.observers.as_mut().context("nothing observes")?;
+        Ok([theirs.take().context("observing Valkey")?, ours.take().context("observing Ringmaster")?])
     }
 
     fn ask_both(&mut self, commands: Vec<Command>) -> anyhow::Result<bool> {
@@ -175,6 +218,8 @@ impl<'a> Sequence<'a> {
             self.ask_both(vec![command(&[b"SELECT", OTHER_DATABASE])])?;
             same &= self.look_at_database()?;
             self.ask_both(vec![command(&[b"SELECT", b"0"])])?;
+        }
+        if !self.in_cluster || self.at_proxy {
             same &= self.ask_both(vec![command(&[b"INFO", b"keyspace"])])?;
         }
         same &= self.restore_libraries_crosswise()?;
@@ -200,7 +245,9 @@ impl<'a> Sequence<'a> {
             let (a, b) = (only(&theirs, &ours), only(&ours, &theirs));
             self.differs("keys", &format!("only Valkey has {a:?}, only Ringmaster has {b:?}"));
         }
-        if !self.in_cluster && !state::scanned(self.ours.target())?.iter().eq(ours.iter().map(|(key, _)| key)) {
+        if (!self.in_cluster || self.at_proxy)
+            && !state::scanned(self.ours.target())?.iter().eq(ours.iter().map(|(key, _)| key))
+        {
             self.differs("SCAN", "a scan in steps finds other keys than KEYS");
             same = false;
         }

@@ -20,9 +20,12 @@ const ONLY_HERE: [(&str, &[&str]); 4] = [
     ("stale", &["ping"]),
 ];
 
+/// Our own commands, and those of Redis 8.
+const NOT_IN_VALKEY: [&str; 7] = ["flushtag", "delex", "digest", "increx", "xackdel", "xdelex", "xnack"];
+
 /// What differs, a line each.
 pub fn differences(theirs: &mut dyn Target) -> anyhow::Result<Vec<String>> {
-    let commands = || commands().filter(|spec| spec.name != "flushtag");
+    let commands = || commands().filter(|spec| !NOT_IN_VALKEY.contains(&spec.name));
     // Valkey has Bloom filters only with a module, and nothing for clients of memcached.
     let shared = commands().filter(|spec| !matches!(spec.group, Group::Bloom | Group::Memcached));
     let names: Vec<&str> = shared.map(|spec| spec.name).collect();
@@ -37,6 +40,13 @@ pub fn differences(theirs: &mut dyn Target) -> anyhow::Result<Vec<String>> {
         if theirs.is_empty() {
             lines.push(format!("{name}: Valkey has no such command"));
             continue;
+        }
+        for subcommand in ours[9].elements().iter().map(Reply::elements) {
+            // Name, arity and key positions.
+            let is_same = |other: &Reply| [0, 1, 3, 4, 5].iter().all(|at| other.elements()[*at] == subcommand[*at]);
+            if !theirs[9].elements().iter().any(is_same) {
+                lines.push(format!("{}: Valkey has none with this arity and these keys", subcommand[0]));
+            }
         }
         // A container has the keys and flags of its subcommands here, as documented.
         let is_container = lookup(name.as_bytes()).is_some_and(|spec| spec.flags.has(Flags::CONTAINER));

@@ -18,6 +18,9 @@ pub struct Tally {
     /// Keys whose values, expiries and dumps were compared, each as often as it was.
     pub keys: u64,
     pub commands: u64,
+    /// Changes of counters, and keyspace notifications.
+    pub counters: usize,
+    pub events: usize,
     /// Commands that Valkey answered with an error.
     errors: u64,
     pub by_name: BTreeMap<String, u64>,
@@ -101,6 +104,9 @@ impl Tally {
         println!(
             "{steps} steps, {passed_over} more behind a known difference; {errors} replies were errors; {keys} keys compared"
         );
+        if self.counters > 0 {
+            println!("{} changes of counters and {} notifications compared", self.counters, self.events);
+        }
         for (at, count) in known {
             println!("{count} differ as known: {}", KNOWN[*at].reason);
         }

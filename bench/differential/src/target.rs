@@ -44,6 +44,18 @@ pub enum Step {
     },
 }
 
+impl Step {
+    pub fn commands(&self) -> Vec<&Command> {
+        match self {
+            Self::One(command) => vec![command],
+            Self::Transaction(commands) => commands.iter().collect(),
+            Self::Watched { meanwhile, commands, .. } => meanwhile.iter().chain(commands).collect(),
+            Self::Waiting { command, then } => vec![command, then],
+            Self::Channels { subscriptions, meanwhile } => subscriptions.iter().chain(meanwhile).collect(),
+        }
+    }
+}
+
 /// What came of a step.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Done {

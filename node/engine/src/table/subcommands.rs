@@ -82,7 +82,7 @@ pub(super) const CONTAINERS: &[(&str, Subcommands)] = &[
             exactly("myshardid", 2),
             exactly("nodes", 2),
             exactly("replicas", 3),
-            exactly("replicate", 3),
+            at_least("replicate", 3),
             at_least("reset", 2),
             exactly("saveconfig", 2),
             exactly("set-config-epoch", 3),
