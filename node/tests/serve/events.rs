@@ -247,6 +247,7 @@ fn a_client_hears_invalidations_while_it_blocks_and_right_after_its_own_write() 
 #[test]
 fn caches_are_flushed_when_keys_change_hands() {
     let mut cluster = cluster("flushed", SHAPE);
+    cluster.until("four members have three votes", |ring| ring.voters.len() == 3);
     let changes: [fn(&mut Cluster); 4] = [
         |cluster| drop(run(&mut proxied(cluster, 0, "default"), "FLUSHALL")),
         |cluster| move_b(cluster),
