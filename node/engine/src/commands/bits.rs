@@ -406,6 +406,7 @@ fn run_fields(txn: &mut Txn<'_>, key: &[u8], steps: &[FieldStep], reply: &mut Re
         txn.count_next_lookup();
     }
     with_string(txn, &key, |_| ())?;
+    txn.name_command("setbit");
     // A write makes the string long enough for all writes, even one that overflows and fails.
     let writes = steps.iter().filter(|step| step.action != Action::Get);
     let len = writes.map(|step| (step.offset + step.field.bits).div_ceil(8)).max().unwrap_or(0);

@@ -71,6 +71,7 @@ pub(crate) fn pfmerge(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) -
         after.make_dense()?;
     }
     after.merge(&registers)?;
+    txn.name_command("pfadd");
     write(txn, &to, before.as_ref(), &after);
     reply.ok();
     Ok(())

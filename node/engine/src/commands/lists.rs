@@ -14,6 +14,10 @@ enum End {
 }
 
 impl End {
+    fn pop_name(self) -> &'static str {
+        if self == Self::Left { "lpop" } else { "rpop" }
+    }
+
     fn parse(word: &[u8]) -> Result<Self, CommandError> {
         match () {
             () if is(word, "LEFT") => Ok(Self::Left),
@@ -66,7 +70,7 @@ fn pop(txn: &mut Txn<'_>, args: &[&[u8]], end: End, reply: &mut ReplyBuf) -> Com
     let count = match options {
         [] => None,
         [count] => Some(positive(count)?),
-        _ => return Err(CommandError::Arity(if end == End::Left { "lpop" } else { "rpop" })),
+        _ => return Err(CommandError::Arity(end.pop_name())),
     };
     let key = txn.key(key);
     let Some(list) = txn.list(&key)? else {
@@ -91,6 +95,7 @@ fn pop(txn: &mut Txn<'_>, args: &[&[u8]], end: End, reply: &mut ReplyBuf) -> Com
             len - taken
         }
     };
+    txn.name_command(end.pop_name());
     remove(txn, &key, from, taken);
     Ok(())
 }
@@ -293,8 +298,10 @@ fn move_element(
     let at = if from_end == End::Left { 0 } else { list.len() - 1 };
     let value = list.get(at).unwrap_or_default().to_vec();
     let len = txn.list(&to)?.map_or(0, |list| list.len());
+    txn.name_command(if to_end == End::Left { "lpush" } else { "rpush" });
     // Put there before it is taken away: a list that gets its only element back is never empty, and so keeps its expiry.
     push_one(txn, &to, to_end, len, &value);
+    txn.name_command(from_end.pop_name());
     remove(txn, &from, if moves_on { at + 1 } else { at }, 1);
     reply.bulk(&value);
     Ok(())

@@ -76,6 +76,9 @@ pub(crate) fn zadd(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) -> C
     if let [_, others @ ..] = pairs {
         others.iter().try_for_each(|[score, _]| float(score).map(drop))?;
     }
+    if options.increment {
+        txn.name_command("zincrby");
+    }
     let key = txn.key(key);
     let (mut added, mut updated, mut last) = (0, 0, None);
     for [score, member] in pairs {
@@ -241,6 +244,7 @@ pub(super) fn take(
         }
     };
     txn.reserve_removal(popped.len(), popped.iter().map(|(member, _)| member.len()).sum())?;
+    txn.name_command(if highest { "zpopmax" } else { "zpopmin" });
     for (member, _) in &popped {
         txn.apply(key, &Change::ZDel { member });
     }

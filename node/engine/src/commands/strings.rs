@@ -47,7 +47,7 @@ pub(crate) fn set(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) -> Co
     };
     if holds {
         let expires_at = match options.expiry {
-            Some(ExpiryOption::Keep) => txn.peek(&key).and_then(|entry| entry.expires_at()),
+            Some(ExpiryOption::Keep) => kept_expiry(txn, &key),
             _ => given,
         };
         if options.tags.is_empty() || expires_at.is_some_and(|at| at <= txn.now) {
@@ -201,7 +201,7 @@ pub(crate) fn msetex(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) ->
     for [key, value] in pairs.iter().filter(|_| holds) {
         let key = txn.key(key);
         let expires_at = match expiry {
-            Some(ExpiryOption::Keep) => txn.peek(&key).and_then(|entry| entry.expires_at()),
+            Some(ExpiryOption::Keep) => kept_expiry(txn, &key),
             _ => given,
         };
         put(txn, &key, value, expires_at);
@@ -410,6 +410,12 @@ fn add(txn: &mut Txn<'_>, key: &[u8], by: i64, reply: &mut ReplyBuf) -> CommandR
     }
     reply.integer(sum);
     Ok(())
+}
+
+/// The expiry for KEEPTTL. Observers must not take it for a new one.
+fn kept_expiry(txn: &mut Txn<'_>, key: &Key<'_>) -> Option<UnixMs> {
+    txn.name_command("set-keepttl");
+    txn.peek(key)?.expires_at()
 }
 
 /// Replies with a string, or null if the key is absent.

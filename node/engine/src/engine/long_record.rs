@@ -85,15 +85,15 @@ impl Txn<'_> {
             entry.describe(|change| record.push(&Effect::Keyed { db: to.db, key: to.bytes, change }));
         }
         // What was written down is carried out, so that a long value is described once.
-        let is_observed = self.engine.observed.is_on();
-        if is_observed && record.len() > start {
+        let is_observed = self.engine.observed.is_on() && record.len() > start;
+        if is_observed {
             self.tell_if_new(to);
         }
         for change in record.changes_of_last_key(start, to.db, to.bytes) {
             self.change(to, &change);
-            if is_observed {
-                self.tell(to, &change);
-            }
+        }
+        if is_observed {
+            self.tell(to, &Change::Put { value: b"", expires_at: None });
         }
         if let Some(first) = &mut self.first {
             first.record = record;

@@ -592,9 +592,14 @@ impl<'e> Txn<'e> {
     fn tell_what(&mut self, key: &Key<'_>, what: What, is_gone: bool) {
         // The first element of a new list is put at its start, whichever end the others are pushed to.
         let is_alike = |of: &What| std::mem::discriminant(of) == std::mem::discriminant(&what);
-        if !is_gone && self.told.as_ref().is_some_and(|(told, of)| **told == *key.bytes && is_alike(of)) {
-            return;
-        }
+        let is_repeated = self.told.as_ref().is_some_and(|(told, of)| **told == *key.bytes && is_alike(of));
+        let what = match what {
+            _ if !is_repeated => what,
+            What::Put { .. } => what,
+            // The last of several elements takes the key with it.
+            _ if is_gone => What::Del,
+            _ => return,
+        };
         self.told = Some((key.bytes.into(), what));
         let cause = Cause::Command(self.command);
         self.announce(&Changed { db: key.db, key: Some(key.bytes), cause, what, is_gone });

@@ -136,7 +136,7 @@ fn events(changed: &Changed<'_>) -> Vec<(u8, &'static str)> {
                 _ => "set",
             };
             let mut events = vec![(b'$', name)];
-            if expires && name == "set" {
+            if expires && name == "set" && command != "set-keepttl" {
                 events.push((b'g', "expire"));
             }
             return events;
@@ -153,6 +153,8 @@ fn events(changed: &Changed<'_>) -> Vec<(u8, &'static str)> {
         }
         What::New => return vec![(b'n', "new")],
         What::Miss => return vec![(b'm', "keymiss")],
+        What::Del if command == "ltrim" => vec![(b'l', command)],
+        What::Expire | What::ExpireFields if command == "restore" => return Vec::new(),
         What::Del if changed.is_gone => return vec![(b'g', "del")],
         What::Del | What::Other => return Vec::new(),
         What::Expire => vec![(b'g', "expire")],
@@ -164,9 +166,8 @@ fn events(changed: &Changed<'_>) -> Vec<(u8, &'static str)> {
         // Readers' places change with each read, which is no event.
         What::Arrange if command == "xsetid" || command.starts_with("xgroup-") => vec![(b't', command)],
         What::Arrange => return Vec::new(),
-        What::Add { .. } if command == "copy" => vec![(b'g', "copy_to")],
         What::Add { .. } if command == "restore" => vec![(b'g', "restore")],
-        What::Add { at_start } => vec![(
+        What::Add { .. } => vec![(
             class,
             match command {
                 "lpushx" => "lpush",
@@ -174,32 +175,14 @@ fn events(changed: &Changed<'_>) -> Vec<(u8, &'static str)> {
                 "hmset" | "hsetnx" | "hsetex" => "hset",
                 "sort" => "sortstore",
                 "zincrby" => "zincr",
-                "lmove" | "blmove" | "rpoplpush" | "brpoplpush" => {
-                    if at_start {
-                        "lpush"
-                    } else {
-                        "rpush"
-                    }
-                }
                 "smove" => "sadd",
                 command => command,
             },
         )],
-        What::Remove { at_start } => vec![(
+        What::Remove { .. } => vec![(
             class,
             match command {
-                "blpop" => "lpop",
-                "brpop" => "rpop",
                 "hgetdel" => "hdel",
-                "bzpopmin" => "zpopmin",
-                "bzpopmax" => "zpopmax",
-                "lmpop" | "blmpop" | "lmove" | "blmove" | "rpoplpush" | "brpoplpush" => {
-                    if at_start {
-                        "lpop"
-                    } else {
-                        "rpop"
-                    }
-                }
                 "smove" => "srem",
                 command => command,
             },
