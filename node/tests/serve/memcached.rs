@@ -350,6 +350,7 @@ fn a_connection_outlasts_the_death_of_another_member() {
     let mut cluster = Cluster::new("memcached-death", SHAPE);
     let mut client = Memcached::at(cluster.primary_of(ShardId(0)));
     assert_eq!(client.ask("set a 9 0 1|x"), "STORED");
+    cluster.until("three members vote", |ring| ring.voters.len() >= 3);
     cluster.kill_primary_of(ShardId(1));
     assert_eq!(client.ask("get a"), "VALUE a 9 1|x|END");
 }

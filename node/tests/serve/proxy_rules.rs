@@ -27,6 +27,7 @@ fn clients_of_all_members_are_listed_and_killed_by_their_own_ids() {
     assert_eq!(all[1].ask(&format!("CLIENT KILL ID {id}")), "1");
     all[4].expect_closed();
     assert_eq!(all[1].ask("CLIENT KILL TYPE normal"), "4");
+    cluster.until("three members vote", |ring| ring.voters.len() >= 3);
     cluster.kill_primary_of(ShardId(2));
     until("only the asking client is left", || all[1].ask("CLIENT LIST").lines().count() == 1);
     assert_eq!(all[1].ask("CLIENT KILL TYPE normal SKIPME no"), "1");
@@ -60,6 +61,7 @@ fn figures_logs_and_pauses_cover_all_shards() {
 fn wait_speaks_for_every_shard_that_was_written_to() {
     let mut cluster = cluster("rules-wait");
     let mut client = clients(&cluster).remove(0);
+    cluster.until("three members vote", |ring| ring.voters.len() >= 3);
     cluster.kill_primary_of(ShardId(2));
     cluster.until("one copy is left", |ring| ring.shards[&ShardId(2)].in_sync.len() == 1);
     assert_eq!(["SET b 1", "WAIT 1 0"].map(|request| client.ask(request)), ["OK", "1"]);
