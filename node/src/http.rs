@@ -15,13 +15,13 @@ use axum::http::{HeaderMap, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use axum::routing::{get, post};
 use axum::{Json, Router};
+pub(crate) use listener::TlsOrPlain;
 use ringmaster_cluster::peer::{Proposed, Secrets};
 use ringmaster_ring::{Applied, Command, Formation, Generation, Holder, NotApplied, Ring, RingEpoch, Succession};
 use serde::Deserialize;
 use tokio::sync::{mpsc, oneshot};
 
 use crate::status::Reporter;
-pub(crate) use listener::TlsOrPlain;
 
 /// How large a request's body may be.
 const BODY_BYTES_MAX: usize = 1 << 20;

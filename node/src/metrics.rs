@@ -13,8 +13,7 @@ use prometheus_client::metrics::counter::ConstCounter;
 use prometheus_client::metrics::gauge::ConstGauge;
 use prometheus_client::registry::Registry;
 use ringmaster_ring::StorageCause;
-use ringmaster_runtime::stats::{CommandTotals, Times};
-use ringmaster_runtime::stats::{Sample, SampleValue};
+use ringmaster_runtime::stats::{CommandTotals, Sample, SampleValue, Times};
 
 pub(crate) fn text(samples: Vec<Sample>, labelled: Labelled) -> String {
     let mut registry = Registry::with_prefix("ringmaster");

@@ -10,8 +10,7 @@ use ringmaster_ring::{Holder, MemberStatus, Ring, RingEpoch, Role, SyncProgress}
 use ringmaster_runtime::control_plane::Persistence;
 use ringmaster_runtime::env::{Env, RealEnv};
 use ringmaster_runtime::memory;
-use ringmaster_runtime::stats::ClientStats;
-use ringmaster_runtime::stats::{Sample, SampleValue, gauge};
+use ringmaster_runtime::stats::{ClientStats, Sample, SampleValue, gauge};
 
 use crate::metrics::{self, Connected, Labelled};
 

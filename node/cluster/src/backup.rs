@@ -5,10 +5,9 @@
 mod restore;
 mod snapshot;
 
+pub use restore::{PieceError, Restoring};
 use ringmaster_ring::{ShardEpoch, ShardId, SlotRange};
 use serde::{Deserialize, Serialize};
-
-pub use restore::{PieceError, Restoring};
 pub use snapshot::Snapshot;
 
 /// The trailer of a snapshot: [`WHOLE`], or why it broke off.

@@ -23,6 +23,10 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
+pub use driver::{Driver, DriverParts, RingRequest};
+pub(crate) use driver::{Following, LogKept};
+pub use handle::{ControlHandle, begin_to_leave};
+pub(crate) use moves::{Importing, Imports, Piece, is_whole};
 use ringmaster_engine::{Dropped, Engine};
 use ringmaster_replica::{Gate, Input, Lead, MemberCore, Mono};
 use ringmaster_ring::{
@@ -32,19 +36,13 @@ use ringmaster_runtime::env::{Env, Listener};
 use ringmaster_runtime::feed::Listeners;
 use ringmaster_runtime::stats::ClientStats;
 use tokio::sync::{mpsc, watch};
+pub use view::KnownRing;
 
 use crate::bus::{self, Inbox, Outgoing};
 use crate::consensus::{Consensus, ConsensusError, RaftTiming};
 use crate::feed;
 use crate::peer::{Identity, Peer, Pool, Proposed, Purpose, Request, Response, accept, serve_connection};
 use crate::replication::{Bandwidth, follow, import_slots, serve_slots, serve_stream};
-
-pub(crate) use driver::Following;
-pub(crate) use driver::LogKept;
-pub use driver::{Driver, DriverParts, RingRequest};
-pub use handle::{ControlHandle, begin_to_leave};
-pub(crate) use moves::{Importing, Imports, Piece, is_whole};
-pub use view::KnownRing;
 
 /// How often the cores hear the time.
 const TICK: Duration = Duration::from_millis(20);

@@ -57,9 +57,10 @@ async fn is_known(host: &str) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use ringmaster_ring::Command;
     use ringmaster_runtime::fixture::{ME, ring_of_one};
+
+    use super::*;
 
     #[test]
     fn a_ring_is_left_by_everybody_once_each_member_was_asked_to_end() {

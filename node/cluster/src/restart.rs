@@ -64,8 +64,9 @@ pub async fn note_generation(disk: &dyn Disk, generation: Generation) -> io::Res
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use ringmaster_runtime::env::RealDisk;
+
+    use super::*;
 
     #[tokio::test]
     async fn a_member_takes_part_in_the_latest_generation_that_its_disk_or_its_option_says() {

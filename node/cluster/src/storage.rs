@@ -28,20 +28,20 @@ use std::sync::{Arc, OnceLock};
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
+use log_writer::LogWriter;
 use parking_lot::Mutex;
+pub use report::StorageReport;
 use ringmaster_engine::Engine;
 use ringmaster_replica::{DiskDuty, Held, History, Input, MemberCore, Mono};
 use ringmaster_ring::{DISK_BOOTS_MAX, Seq, ShardId, StorageCause, StorageProblem, SyncMode};
+pub use ringmaster_runtime::control_plane::StorageFacts;
 use ringmaster_runtime::env::{Env, Quota, RealEnv, RealFiles};
 use ringmaster_store::{Logs, Origin, StoreConfig, Volumes};
+use tier::Tier;
 
 use crate::control::Driver;
 use crate::peer::Identity;
 use crate::replication::{Appended, primary_history};
-use log_writer::LogWriter;
-pub use report::StorageReport;
-pub use ringmaster_runtime::control_plane::StorageFacts;
-use tier::Tier;
 
 /// The size of one file of the log, at most.
 const LOG_FILE_BYTES: u64 = 64 << 20;

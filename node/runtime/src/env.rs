@@ -16,17 +16,15 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::future::BoxFuture;
-use ringmaster_replica::Mono;
-use tokio::io::{AsyncRead, AsyncWrite};
-
 pub use aio::{Aio, Wanted};
 pub use appender::DIRECT_BYTES_MIN;
 pub use files::{DirectoryLocks, OPEN_DIVISOR, RealFiles, files_allowed};
+use futures::future::BoxFuture;
 pub use quota::Quota;
-pub use real::set_up;
-pub use real::{RealDisk, RealEnv, boot_now, wall_now_ms, wall_now_us};
+pub use real::{RealDisk, RealEnv, boot_now, set_up, wall_now_ms, wall_now_us};
+use ringmaster_replica::Mono;
 pub use stream::RealStream;
+use tokio::io::{AsyncRead, AsyncWrite};
 
 /// The outside of one process. Cloning gives another handle on the same process.
 pub trait Env: Clone + Send + Sync + 'static {

@@ -6,10 +6,9 @@
 mod announcer;
 mod followers;
 
-use serde::{Deserialize, Serialize};
-
 pub use announcer::{Announcer, Barrier, Interest};
 pub use followers::Followers;
+use serde::{Deserialize, Serialize};
 
 /// The owner of a channel or key: a bucket by its number, or `None` for the cluster's ordinary users.
 pub type Namespace = Option<u8>;

@@ -13,12 +13,11 @@ use std::sync::LazyLock;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
+use allocator::collect;
+pub use allocator::{give_up_pages, pages_with_room, purge, purging_at_once};
 use parking_lot::{Condvar, Mutex};
 use rustix::thread::{disable_transparent_huge_pages, transparent_huge_pages_are_disabled};
 use tokio::sync::watch;
-
-use allocator::collect;
-pub use allocator::{give_up_pages, pages_with_room, purge, purging_at_once};
 
 /// A thread may be busy with a command for longer. Then the others are not held up.
 const LOOK_LIMIT: Duration = Duration::from_millis(20);

@@ -6,12 +6,11 @@
 //! The limit of memory does not count what is buried, and new data may come at once. So nobody is waited for while both together are more than the
 //! limit.
 
-use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::mpsc::{Receiver, Sender, channel};
-use std::thread;
 use std::time::{Duration, Instant};
+use std::{io, thread};
 
 use parking_lot::Mutex;
 use ringmaster_engine::{Dropped, Engine};

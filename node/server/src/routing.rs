@@ -4,10 +4,9 @@ mod decision;
 pub(crate) mod redirect_loop;
 pub(crate) mod scope;
 
+pub(crate) use decision::{Entry, Route, route};
 use ringmaster_engine::{CommandSpec, Keys};
 use ringmaster_ring::{Database, Slot};
-
-pub(crate) use decision::{Entry, Route, route};
 
 use crate::state::thread::Thread;
 use crate::state::topology::Topology;

@@ -15,7 +15,8 @@ use http_body_util::StreamBody;
 use hyper::body::Frame;
 use ringmaster_cluster::backup::{OUTCOME, PieceError, PiecePlace, Restoring, Snapshot, WHOLE, WantedSnapshot};
 use tokio::sync::Semaphore;
-use tokio::sync::mpsc::{self, error::TrySendError};
+use tokio::sync::mpsc::error::TrySendError;
+use tokio::sync::mpsc::{self};
 
 use super::{Http, refuse_stranger};
 

@@ -399,9 +399,9 @@ impl RaftLogStorage<Types> for RaftStore {
 #[cfg(test)]
 mod tests {
     use openraft::{CommittedLeaderId, Membership, StoredMembership};
+    use ringmaster_runtime::env::RealDisk;
 
     use super::*;
-    use ringmaster_runtime::env::RealDisk;
 
     fn records() -> Vec<Record> {
         (0..3).map(|term| Record::Vote(Vote::new(term, 7))).collect()

@@ -196,10 +196,11 @@ impl RaftNetwork<Types> for OtherVoter {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
-    use crate::peer::Purpose;
     use ringmaster_runtime::env::{RealDisk, RealEnv};
     use ringmaster_runtime::fixture::{ME, MY_VOTER, address, identity, ring_of_one};
+
+    use super::*;
+    use crate::peer::Purpose;
 
     #[test]
     fn where_a_voter_was_found_counts_until_the_ring_says_anything_else() {

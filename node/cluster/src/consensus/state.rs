@@ -208,11 +208,11 @@ impl RaftSnapshotBuilder<Types> for SnapshotBuilder {
 #[cfg(test)]
 mod tests {
     use ringmaster_ring::{ClusterUuid, Generation};
+    use ringmaster_runtime::env::RealDisk;
+    use ringmaster_runtime::fixture::ring_of_one;
 
     use super::*;
     use crate::consensus::log::StoreIdentity;
-    use ringmaster_runtime::env::RealDisk;
-    use ringmaster_runtime::fixture::ring_of_one;
 
     #[tokio::test]
     async fn a_voter_does_not_start_from_a_snapshot_of_a_ring_above_its_level() {

@@ -21,12 +21,12 @@ use ringmaster_ring::{Address, Command, Holder, MemberId, Position, Ring, Seq, S
 use ringmaster_runtime::batch;
 use ringmaster_runtime::control_plane::Replication;
 use ringmaster_runtime::env::Env;
+pub(crate) use streams::LogKept;
 use tokio::sync::{Notify, mpsc, watch};
 
 use super::moves::Moves;
 use super::view::KnownRing;
 use crate::replication::{DiskLink, Order, ReplicaFrame, ReplicaStream, Writers};
-pub(crate) use streams::LogKept;
 
 /// How long a barrier leaves a lane alone that a suspended script holds.
 const LOOK_AGAIN: Duration = Duration::from_millis(1);
@@ -541,16 +541,15 @@ fn news_of(notify: &Arc<Notify>) -> impl Future<Output = ()> + Send + use<> {
 
 #[cfg(test)]
 mod tests {
-    use ringmaster_ring::Database;
     use std::sync::mpsc::channel;
 
     use ringmaster_engine::{Ctx, EngineConfig, Protocol, ReplyBuf, UnixMs, lookup};
     use ringmaster_replica::MemberCoreConfig;
-    use ringmaster_ring::{MemberState, RingEpoch};
-
-    use super::*;
+    use ringmaster_ring::{Database, MemberState, RingEpoch};
     use ringmaster_runtime::env::{RealDisk, RealEnv};
     use ringmaster_runtime::fixture::{ME, ring_of_one};
+
+    use super::*;
 
     const PATIENCE: Duration = Duration::from_secs(10);
 

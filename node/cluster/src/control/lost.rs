@@ -52,8 +52,9 @@ fn turn(ring: &Ring, me: VoterId, gone: MemberId) -> u32 {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use ringmaster_runtime::fixture::{ME, MY_VOTER, ring_of_one};
+
+    use super::*;
 
     #[test]
     fn a_voter_that_is_no_primary_stands_first() {

@@ -323,18 +323,17 @@ pub(crate) fn is_whole(slots: SlotRange, whole: u16) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use ringmaster_ring::Database;
     use std::sync::Arc;
 
     use ringmaster_engine::{Ctx, Cursor, Engine, EngineConfig, Protocol, ReplyBuf, UnixMs, lookup};
     use ringmaster_replica::{Gate, Held, MemberCore, MemberCoreConfig, MoveStart};
-    use ringmaster_ring::{BootId, Command, MemberId, Ring, Slot};
+    use ringmaster_ring::{BootId, Command, Database, MemberId, Ring, Slot};
+    use ringmaster_runtime::env::{RealDisk, RealEnv};
+    use ringmaster_runtime::fixture::{ME, ring_that_moves};
     use tokio::sync::mpsc;
 
     use super::*;
     use crate::control::{DriverParts, KnownRing, RingRequest};
-    use ringmaster_runtime::env::{RealDisk, RealEnv};
-    use ringmaster_runtime::fixture::{ME, ring_that_moves};
 
     const SOURCE: ShardId = ShardId(0);
     const TARGET: ShardId = ShardId(1);

@@ -124,9 +124,10 @@ pub(crate) async fn read_piece(
 
 #[cfg(test)]
 mod tests {
+    use ringmaster_ring::{BootId, MemberId, Slot};
+
     use super::*;
     use crate::peer::write_frame;
-    use ringmaster_ring::{BootId, MemberId, Slot};
 
     #[tokio::test]
     async fn a_payload_is_read_to_its_end_and_no_further() {

@@ -12,6 +12,8 @@ use std::thread::{self, Thread};
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
+use quick::QuickReads;
+use reads::Reads;
 use ringmaster_engine::{ColdStore, Engine, Fetch, TierConfig, UnixMs};
 use ringmaster_ring::{StorageCause, StorageProblem};
 use ringmaster_runtime::env::{RealFiles, wall_now_ms};
@@ -21,8 +23,6 @@ use ringmaster_store::{Files, Origin, SegmentReader, Segments, StoreError};
 use super::log_writer::check_room;
 use super::report::problem;
 use super::throttle::Throttle;
-use quick::QuickReads;
-use reads::Reads;
 
 /// A smaller value would free less than twice of what its key keeps in memory.
 const VALUE_BYTES_MIN: usize = 256;
@@ -300,8 +300,7 @@ fn on_disk<T>(tier: &Tier, work: impl FnOnce() -> T) -> T {
 #[cfg(test)]
 mod tests {
     use ringmaster_engine::{Ctx, EngineConfig, ReplyBuf, lookup};
-    use ringmaster_ring::Database;
-    use ringmaster_ring::{BootId, ClusterUuid, Generation, MemberId, ShardId};
+    use ringmaster_ring::{BootId, ClusterUuid, Database, Generation, MemberId, ShardId};
     use ringmaster_store::{Fault, MemoryDisk};
 
     use super::*;

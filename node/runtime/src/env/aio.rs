@@ -6,13 +6,11 @@
 #![allow(unsafe_code, reason = "neither the C library nor rustix has these calls")]
 
 use std::convert::Infallible;
-use std::fmt;
 use std::fs::File;
-use std::io;
 use std::os::fd::{AsFd, AsRawFd, OwnedFd};
-use std::ptr;
 use std::sync::Arc;
 use std::time::Instant;
+use std::{fmt, io, ptr};
 
 use libc::{c_long, c_ulong};
 use parking_lot::Mutex;

@@ -15,20 +15,17 @@ use ringmaster_ring::{Seq, Slot};
 use ringmaster_runtime::admission::admission_to_slot;
 use ringmaster_runtime::env::{boot_now, wall_now_ms};
 
-use super::blocked;
 use super::counting::{Dispatched, count_error, count_refusal};
 use super::detours::{detour_without_keys, makes_detour};
 use super::proxying::proxy;
-use super::rate_limit;
 use super::session::{
     Again, Call, RequestOutcome, Session, is_between_members, is_immediate, keep, scan_of_all, unknown_command,
 };
-use crate::proxy::upstream::DONE;
-use crate::proxy::upstream::MOVED_ON;
+use super::{blocked, rate_limit};
+use crate::proxy::upstream::{DONE, MOVED_ON};
 use crate::routing::redirect_loop::leads_back;
 use crate::routing::scope::{is_for_primary, listeners_follow};
-use crate::routing::{CROSS_SLOT, Entry, Route, route};
-use crate::routing::{CrossSlot, is_primary, slot_of};
+use crate::routing::{CROSS_SLOT, CrossSlot, Entry, Route, is_primary, route, slot_of};
 use crate::state::acl::{Acl, CommandId};
 use crate::state::command_log::{Measure, Origin};
 use crate::state::flush::{self, Flush};

@@ -33,24 +33,22 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+pub(crate) use cluster_scan::scan_of_all;
+use permission::Identity;
+pub(crate) use permission::is_between_members;
+pub(crate) use replication::copies_holding;
 use ringmaster_engine::{CommandSpec, Fetches, Protocol, ReplyBuf, SessionCommand, SubcommandError, UnixMs, text_of};
 use ringmaster_replica::{Mono, Ticket};
 use ringmaster_ring::{Database, Seq, Slot};
 use ringmaster_runtime::bus::Message;
 use ringmaster_runtime::env::wall_now_us;
 use ringmaster_runtime::feed::{Barrier, Interest};
-
-pub(crate) use cluster_scan::scan_of_all;
-use permission::Identity;
-pub(crate) use permission::is_between_members;
-pub(crate) use replication::copies_holding;
 pub(crate) use transaction::{Transaction, execute as execute_transaction, is_immediate, keep};
 
 use super::blocked::Blocked;
 use super::dispatch;
 use super::proxying::Shares;
-use crate::proxy::agreed::Agreed;
-use crate::proxy::agreed::ReplyMode;
+use crate::proxy::agreed::{Agreed, ReplyMode};
 use crate::proxy::exchange::Exchange;
 use crate::proxy::pinned::{Carried, Detoured};
 use crate::state::Shared;

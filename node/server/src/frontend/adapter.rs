@@ -16,6 +16,7 @@ use std::sync::atomic::Ordering;
 use std::task::Poll;
 use std::time::Duration;
 
+pub(crate) use reply::{Refusal, Values};
 use ringmaster_engine::{Flags, Located, Protocol, ReplyBuf, lookup};
 use ringmaster_replica::{Answer, Mono, Ticket, TicketKind};
 use ringmaster_ring::{Feature, Holder, RingEpoch, Seq, ShardId, Slot};
@@ -32,7 +33,6 @@ use crate::state::registry::{Client, Holdings};
 use crate::state::thread::Thread;
 use crate::state::topology::Topology;
 use crate::state::wake::{Until, Waiter};
-pub(crate) use reply::{Refusal, Values};
 
 const NOT_EXECUTED: &str =
     "TRYAGAIN the request waited too long for the key's primary or for its bucket's rate, and was not executed";

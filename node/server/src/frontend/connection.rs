@@ -19,7 +19,10 @@ use ringmaster_engine::{Flags, ParseLimits, lookup};
 use ringmaster_replica::{Mono, TicketKind};
 use ringmaster_ring::Slot;
 use ringmaster_script::is_on_fiber;
+use socket::Event;
+pub(crate) use socket::let_others_execute;
 use tokio::time::Sleep;
+use waits::alarm_at;
 
 use crate::commands::blocked::Blocked;
 use crate::commands::dispatch::{self, Moment};
@@ -32,17 +35,13 @@ use crate::proxy::agreed::ReplyMode;
 use crate::proxy::pinned::{self, Returned};
 use crate::proxy::upstream::ENDED;
 use crate::routing::redirect_loop::is_to_connect_again;
-use crate::routing::scope::is_for_primary;
-use crate::routing::scope::listeners_follow;
+use crate::routing::scope::{is_for_primary, listeners_follow};
 use crate::state::flush::{Flush, Flushing};
 use crate::state::limits::OutputLimit;
 use crate::state::registry::{Client, Holdings, Registration};
 use crate::state::retirement::{ends_with_reply, kept_now, pause_left};
 use crate::state::thread::Thread;
 use crate::state::wake::Waiter;
-use socket::Event;
-pub(crate) use socket::let_others_execute;
-use waits::alarm_at;
 
 /// A request of up to this many arguments is executed without an allocation.
 const ARGS_INLINE: usize = 16;

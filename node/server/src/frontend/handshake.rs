@@ -3,23 +3,25 @@
 //! A handshake begins with byte 22, which begins no request, so one port serves clients with and without TLS. Members
 //! that forward requests use it too, and are recognized by the server name that they ask for.
 
+use std::io;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use ringmaster_engine::ParseLimits;
+use ringmaster_ring::TlsUse;
+use ringmaster_runtime::peer::keys::{MEMBERS_NAME, begins_with_tls};
+use rustls::server::Acceptor;
+use tokio::net::TcpStream;
+use tokio_rustls::LazyConfigAcceptor;
+
 use crate::frontend::connection::Connection;
 use crate::net::input::Input;
 use crate::net::stream::ClientStream;
 use crate::state::registry::{Client, Registration};
 use crate::state::thread::Thread;
 use crate::state::tls::Tls;
-use ringmaster_engine::ParseLimits;
-use ringmaster_ring::TlsUse;
-use ringmaster_runtime::peer::keys::{MEMBERS_NAME, begins_with_tls};
-use rustls::server::Acceptor;
-use std::io;
-use std::rc::Rc;
-use std::sync::Arc;
-use std::sync::atomic::Ordering;
-use std::time::Duration;
-use tokio::net::TcpStream;
-use tokio_rustls::LazyConfigAcceptor;
 
 const HANDSHAKE_LIMIT: Duration = Duration::from_secs(10);
 /// How long a client that has to use TLS, and does not, is told so.

@@ -19,6 +19,7 @@ use std::time::Duration;
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
 use bytes::Bytes;
+use failure::Failure;
 use http_body_util::{BodyExt, Full};
 use hyper::body::{Body, Incoming};
 use hyper::header::{self, HeaderMap, HeaderValue};
@@ -27,6 +28,7 @@ use hyper::service::service_fn;
 use hyper::{Request, StatusCode};
 use hyper_util::rt::TokioIo;
 use ringmaster_runtime::env::boot_now;
+use socket::Socket;
 use tokio::sync::Mutex;
 use tokio::time::Sleep;
 
@@ -35,8 +37,6 @@ use crate::net::stream::ClientStream;
 use crate::state::registry::Registration;
 use crate::state::retirement::kept_now;
 use crate::state::thread::Thread;
-use failure::Failure;
-use socket::Socket;
 
 /// The longest request line with its headers.
 const HEAD_BYTES_MAX: usize = 128 << 10;

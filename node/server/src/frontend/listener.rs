@@ -22,9 +22,8 @@ use tokio::sync::watch;
 use tokio::task::{spawn_local, yield_now};
 
 use super::connection::Connection;
-use super::handshake;
-use super::news;
 use super::ports::ProtocolPorts;
+use super::{handshake, news};
 use crate::net::stream::ClientStream;
 use crate::state::command_log::Stopwatch;
 use crate::state::handovers::note_ring;

@@ -14,8 +14,10 @@ use std::ops::Range;
 use std::rc::Rc;
 use std::time::Duration;
 
+use ahead::KeysAhead;
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
+use replies::{Dialect, Owed, Wins};
 use ringmaster_engine::memcached::binary::Status;
 use ringmaster_engine::memcached::{
     Arrival, FrameLimits, Framer, LikelyKeys, Line, Operation, Request, ValueBlock, Words,
@@ -26,8 +28,6 @@ use super::adapter::{Adapter, Closed, Refusal};
 use crate::net::stream::ClientStream;
 use crate::state::registry::Registration;
 use crate::state::thread::Thread;
-use ahead::KeysAhead;
-use replies::{Dialect, Owed, Wins};
 
 /// The version of memcached whose commands are meant: clients choose their features by it.
 const VERSION: &str = "1.6.27";

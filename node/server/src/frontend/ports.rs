@@ -16,12 +16,10 @@ use ringmaster_ring::{Database, Ring};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::{JoinHandle, spawn_local};
 
-use super::handshake;
 use super::listener::{ServeError, accept_each, admit, listen_together};
-use super::{http_api, memcached};
+use super::{handshake, http_api, memcached};
 use crate::net::stream::ClientStream;
-use crate::state::options::ProtocolPort;
-use crate::state::options::ServeConfig;
+use crate::state::options::{ProtocolPort, ServeConfig};
 use crate::state::ring_config;
 use crate::state::thread::Thread;
 

@@ -8,8 +8,7 @@ use std::fmt;
 use std::rc::Rc;
 use std::sync::Arc;
 
-use ringmaster_ring::Holder;
-use ringmaster_ring::{Ring, RingEpoch, ShardId, Slot};
+use ringmaster_ring::{Holder, Ring, RingEpoch, ShardId, Slot};
 
 use super::merge::Join;
 use super::pool::Terms;

@@ -31,18 +31,21 @@ use std::sync::atomic::Ordering;
 use std::task::Poll;
 use std::time::Duration;
 
+use detour::Failure;
+pub(crate) use detour::{Detour, Detoured, Returned};
+use meaning::{Meaning, Request};
+use overlap::{Overlap, Sender};
 use ringmaster_engine::{ParseLimits, Protocol};
 use ringmaster_replica::Mono;
 use ringmaster_ring::{Feature, Holder, Shard, Slot};
 use ringmaster_runtime::env::boot_now;
 use tokio::time::Sleep;
 
-use super::agreed::Agreed;
-use super::agreed::ReplyMode;
+use super::agreed::{Agreed, ReplyMode};
 use super::introduction::Introduction;
-use super::upstream::{self, PATIENCE, READ_AHEAD_BYTES_MAX, RETRY, ends_at, tls_to_members};
 use super::upstream::{
-    Arrived, Broken, DIAL_LIMIT, Destination, KEPT_BYTES_MAX, Reply, Upstream, Wants, free_if_empty, pass,
+    self, Arrived, Broken, DIAL_LIMIT, Destination, KEPT_BYTES_MAX, PATIENCE, READ_AHEAD_BYTES_MAX, RETRY, Reply,
+    Upstream, Wants, ends_at, free_if_empty, pass, tls_to_members,
 };
 use crate::net::input::Input;
 use crate::net::requests::Requests;
@@ -52,12 +55,7 @@ use crate::state::pubsub::Subscriptions;
 use crate::state::registry::{Client, Holdings, Registration};
 use crate::state::retirement::ends_with_reply;
 use crate::state::thread::Thread;
-use crate::state::topology::Topology;
-use crate::state::topology::ring_changes;
-use detour::Failure;
-pub(crate) use detour::{Detour, Detoured, Returned};
-use meaning::{Meaning, Request};
-use overlap::{Overlap, Sender};
+use crate::state::topology::{Topology, ring_changes};
 
 /// How many requests may wait for their replies.
 const SENT_MAX: usize = 4_096;

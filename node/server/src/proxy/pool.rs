@@ -16,14 +16,14 @@ use tokio::sync::Notify;
 use super::agreed::Agreed;
 use super::exchange::{Caller, Exchange, SHARD_GONE, Target};
 use super::introduction::Introduction;
-use super::upstream::lacks_tls;
-use super::upstream::{self, Arrived, Broken, DIAL_LIMIT, Destination, Reply, Upstream, Wants};
-use super::upstream::{PATIENCE, READ_AHEAD_BYTES_MAX, RETRY, ends_at, tls_to_members};
+use super::upstream::{
+    self, Arrived, Broken, DIAL_LIMIT, Destination, PATIENCE, READ_AHEAD_BYTES_MAX, RETRY, Reply, Upstream, Wants,
+    ends_at, lacks_tls, tls_to_members,
+};
 use crate::net::requests::Requests;
 use crate::state::Shared;
 use crate::state::thread::Thread;
-use crate::state::topology::Topology;
-use crate::state::topology::ring_changes;
+use crate::state::topology::{Topology, ring_changes};
 
 /// A connection is closed after one or two such periods without a request.
 const IDLE: Duration = Duration::from_secs(30);

@@ -13,8 +13,7 @@ use std::pin::Pin;
 use std::time::Duration;
 
 use ringmaster_engine::Protocol;
-use ringmaster_ring::Holder;
-use ringmaster_ring::{Ring, TlsUse};
+use ringmaster_ring::{Holder, Ring, TlsUse};
 use ringmaster_runtime::env::set_up;
 use ringmaster_runtime::peer::keys::ToMembers;
 use tokio::net::TcpStream;

@@ -19,21 +19,19 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::mpsc::Sender;
 use std::sync::{Arc, OnceLock};
 
-use parking_lot::{Mutex, RwLock};
-use ringmaster_ring::UserRules;
-
 pub(crate) use buckets::OwnBucket;
 pub(crate) use catalog::CommandId;
 pub(crate) use file::{AclFileAction, AclFileRequest};
 pub use file::{UserFileError, UserFiles};
+use log::Log;
 pub(crate) use log::{Context, Entry as LogEntry};
+use parking_lot::{Mutex, RwLock};
+use ringmaster_ring::UserRules;
 pub use selector::RuleError;
 pub(crate) use selector::{Asked, Denied};
 pub use sources::user_problem;
-pub(crate) use user::User;
-
-use log::Log;
 use sources::{Sources, UsersByName};
+pub(crate) use user::User;
 
 /// The user of connections that have not said who they are.
 pub(crate) const DEFAULT: &[u8] = b"default";

@@ -11,16 +11,15 @@ mod names;
 use std::collections::BTreeMap;
 use std::sync::atomic::Ordering::Relaxed;
 
+use names::{ALIASES, FIXED, WITHOUT_EFFECT};
 use parking_lot::Mutex;
 use ringmaster_engine::DATABASES;
 
 use super::Shared;
 use super::command_log::{CommandLog, Measure};
-use super::limits::ClientLimits;
-use super::limits::{SETTINGS, parse_bytes};
+use super::limits::{ClientLimits, SETTINGS, parse_bytes};
 use super::notifications::Classes;
 use super::options::ServeConfig;
-use names::{ALIASES, FIXED, WITHOUT_EFFECT};
 
 /// What a value looks like.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

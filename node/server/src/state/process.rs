@@ -44,8 +44,9 @@ fn parse_stat(stat: &str) -> Option<CpuTimes> {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use ringmaster_runtime::memory::resident_bytes;
+
+    use super::*;
 
     #[test]
     fn processor_times_are_read_whatever_the_program_is_called() {

@@ -15,7 +15,6 @@ use ringmaster_ring::Buckets;
 use ringmaster_runtime::bus::{Message, Scope};
 pub(crate) use ringmaster_runtime::feed::Kind;
 use ringmaster_runtime::feed::{Announcer, Followers, Namespace, Topic};
-
 pub(crate) use subscriptions::{Subscriptions, is_about_keys};
 
 use super::mail::encode;

@@ -8,20 +8,19 @@ mod bucket_events;
 mod owed;
 mod users;
 
-pub(crate) use owed::hand_over_settings;
-pub(crate) use users::hand_over_users;
-
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+pub(crate) use owed::hand_over_settings;
 use parking_lot::Mutex;
 use ringmaster_ring::{
     Author, Command, Config, ConfigChange, Feature, Generation, Rejection, Ring, RingEpoch, Users, Version,
 };
 use ringmaster_runtime::control_plane::Proposed;
 use tokio::sync::Notify;
+pub(crate) use users::hand_over_users;
 
 use super::Shared;
 use super::config::{self, Change};

@@ -299,8 +299,9 @@ pub(crate) async fn ring_changes(rings: &mut Option<watch::Receiver<Option<Arc<R
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use ringmaster_runtime::fixture::{ME, ring_that_moves};
+
+    use super::*;
 
     #[test]
     fn a_slot_is_mine_if_my_shard_owns_it_wherever_its_ranges_end() {

@@ -10,11 +10,10 @@ use std::ops::Bound;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
+pub(crate) use delivery::{Batch, resume, suspend, writer};
 use parking_lot::Mutex;
 use ringmaster_engine::{ServedSlots, SlotStates};
 use ringmaster_runtime::feed::Namespace;
-
-pub(crate) use delivery::{Batch, resume, suspend, writer};
 
 use super::registry::{Client, Registry};
 

@@ -11,8 +11,7 @@ use ringmaster_replica::Mono;
 use ringmaster_runtime::env::boot_now;
 use ringmaster_script::{Host, HostReply, Interpreter, Script, Tick, library_name};
 
-use super::script;
-use super::{Call, RequestOutcome};
+use super::{Call, RequestOutcome, script};
 use crate::state::thread::Thread;
 
 /// For how long the code of a library may run when it is loaded.

@@ -11,10 +11,9 @@ use ringmaster_ring::Database;
 use ringmaster_runtime::memory::{defrag, resident_bytes};
 
 use super::{Call, replication};
-use crate::state::REDIS_VERSION;
 use crate::state::pubsub::Kind;
 use crate::state::stats::human;
-use crate::state::{config, process};
+use crate::state::{REDIS_VERSION, config, process};
 
 /// Appends a section's lines to the text.
 type Section = fn(&Call<'_>, &mut Lines);

@@ -4,7 +4,6 @@ use std::collections::BTreeMap;
 
 use ringmaster_engine::memcached::COUNTER_NAMES;
 use ringmaster_engine::memcached::binary::{Response, Status};
-
 use ringmaster_runtime::env::wall_now_ms;
 
 use super::VERSION;

@@ -22,8 +22,7 @@ use crate::proxy::agreed::Agreed;
 use crate::proxy::upstream::Upstream;
 use crate::routing::{Entry, Route, route};
 use crate::state::handovers::lasts_for;
-use crate::state::registry::Client;
-use crate::state::registry::Registration;
+use crate::state::registry::{Client, Registration};
 use crate::state::thread::Thread;
 use crate::state::topology::Topology;
 

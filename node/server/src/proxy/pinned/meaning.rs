@@ -10,8 +10,7 @@ use ringmaster_runtime::env::boot_now;
 use super::time_left::end_of_wait;
 use super::{Forward, SENT_MAX};
 use crate::net::requests::Requests;
-use crate::proxy::agreed::Agreed;
-use crate::proxy::agreed::ReplyMode;
+use crate::proxy::agreed::{Agreed, ReplyMode};
 use crate::routing::scope::is_confirmed_by_messages;
 use crate::state::retirement::ends_at_ping;
 

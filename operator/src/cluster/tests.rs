@@ -101,7 +101,7 @@ async fn members_can_be_asked_through_the_api_server() {
     // Nobody answers there.
     let status = json!({"podIP": "127.0.0.1"});
     api.put(pod, json!({"apiVersion": "v1", "kind": "Pod", "metadata": metadata, "status": status}));
-    let said = include_str!("../../../../ring/tests/golden/status-0.1.json");
+    let said = include_str!("../../../ring/tests/golden/status-0.1.json");
     let mut said: Value = serde_json::from_str(said).unwrap();
     said["cluster"] = json!("6f1e5a4c000040008000000000000001");
     api.put(&format!("{pod}:8379/proxy/v1/status"), said);
@@ -364,7 +364,7 @@ async fn a_port_that_somebody_added_to_our_service_stays_and_costs_no_request() 
 #[test]
 fn a_replacement_that_is_given_up_has_another_event_than_one_that_ends() {
     use ringmaster_ring::{Command, ReplaceReason, ReserveMember, Ring};
-    let ring: Ring = serde_json::from_str(include_str!("../../../../ring/tests/golden/ring-0.1.json")).unwrap();
+    let ring: Ring = serde_json::from_str(include_str!("../../../ring/tests/golden/ring-0.1.json")).unwrap();
     let (member, spare) = (MemberId(2), ring.next_serial);
     let wanted = ReserveMember {
         if_next_serial: spare,
