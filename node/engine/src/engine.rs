@@ -465,12 +465,15 @@ impl Engine {
         let _running = (runs_scripts || rest.is_some()).then(|| script::Running::begin(&self.scripts));
         let mut numbers = Vec::new();
         for command in queued {
-            if command.changes_scripts() && ctx.db.slot().is_none() {
+            if let Some(slot) = ctx.db.slot() {
+                numbers.extend((command.spec.is_about_data() || command.changes_scripts()).then(|| lane_of(slot)));
+                continue;
+            }
+            if command.changes_scripts() {
                 // A walk begins in this lane, and takes all script bodies with it from there.
                 numbers.push(0);
             }
             match self.lanes_of(ctx.db, command.spec, command.args) {
-                Ok(lanes) if ctx.db.slot().is_some() => numbers.extend(lanes.numbers()),
                 // A script may use any key: see `script`.
                 Ok(_) if command.spec.flags.has(Flags::SCRIPT) => numbers.extend(0..LANE_COUNT),
                 Ok(Lanes::None) if access_of(command.spec).is_some() => numbers.extend(0..LANE_COUNT),

@@ -5,7 +5,7 @@ pub(crate) mod redirect_loop;
 pub(crate) mod scope;
 
 pub(crate) use decision::{Entry, Route, route};
-use ringmaster_engine::{CommandSpec, Keys};
+use ringmaster_engine::{CommandSpec, Flags, Keys};
 use ringmaster_ring::{Database, Slot};
 
 use crate::state::thread::Thread;
@@ -20,13 +20,20 @@ pub(crate) fn is_primary(thread: &Thread, topology: &Topology) -> bool {
 pub(crate) struct CrossSlot;
 
 /// The one slot of a request's keys. `None` if there are no keys, if slots do not matter, and if the keys cannot be found: the engine then
-/// says why.
+/// says why. In a bucket on one shard, commands on all keys and scripts without keys have the bucket's slot.
 pub(crate) fn slot_of(
     db: Database,
     spec: &CommandSpec,
     args: &[&[u8]],
     cluster_mode: bool,
 ) -> Result<Option<Slot>, CrossSlot> {
+    let uses_bucket = || {
+        spec.name == "script"
+            || [Flags::READONLY, Flags::WRITE, Flags::SCRIPT].into_iter().any(|flag| spec.flags.has(flag))
+    };
+    if cluster_mode && db.slot().is_some() && uses_bucket() {
+        return Ok(db.slot());
+    }
     if !cluster_mode || spec.keys == Keys::None {
         return Ok(None);
     }

@@ -1,6 +1,7 @@
 //! Scripts of buckets: their limits, their rollback, and their isolation from neighbours.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use ringmaster_engine::UnixMs;
 use ringmaster_node::serve::keep_buckets;
@@ -116,6 +117,41 @@ fn the_scripts_of_a_transaction_share_one_limit_and_roll_back_alone() {
         assert_eq!(client.ask("EXEC"), format!("[OK nil {TOO_LONG} {TOO_LONG} 3]"));
         assert_eq!(client.ask("GET k"), "abc");
     }
+}
+
+#[test]
+fn time_in_which_the_thread_does_not_run_is_not_counted() {
+    let node = node(200);
+    node.engine.on_change(|_| std::thread::sleep(Duration::from_millis(250)));
+    node.engine.observe(true);
+    let mut shop = log_in(node.port(), "shop");
+    shop.ask("MULTI");
+    eval(&mut shop, "return redis.call('INCR', 'n')", &[]);
+    eval(&mut shop, "for i = 1, 1000 do end return 2", &[]);
+    assert_eq!(shop.ask("EXEC"), "[1 2]");
+}
+
+#[test]
+fn a_script_without_keys_follows_its_bucket_s_slot() {
+    let own = Bucket { db: 16, ..jobs() };
+    let slot = own.database().slot().unwrap();
+    let mut node =
+        Node::with_first_ring(|_| {}, |ring| Arc::make_mut(&mut ring.buckets).buckets = [("jobs".into(), own)].into());
+    node.engine.set_feature_level(FeatureLevel::SUPPORTED);
+    let [mut alone, mut queueing] = ["jobs"; 2].map(|name| log_in(node.port(), name));
+    for (request, reply) in [("SCRIPT FLUSH", "[OK]"), ("DBSIZE", "[0]")] {
+        assert_eq!(["MULTI", request, "EXEC"].map(|request| queueing.ask(request)), ["OK", "QUEUED", reply]);
+    }
+    let slots = SlotRange { first: slot, last: slot };
+    node.share_slots(&[slots]);
+    send_eval(&mut alone, WRITES, &[]).expect_silence();
+    assert_eq!([queueing.ask("MULTI"), eval(&mut queueing, WRITES, &[])], ["OK", "QUEUED"]);
+    queueing.send("EXEC").expect_silence();
+    node.give_away(slots);
+    for reply in [alone.reply(), queueing.reply(), alone.ask("DBSIZE"), alone.ask("FLUSHDB")] {
+        assert!(reply.starts_with("-MOVED"), "{reply}");
+    }
+    assert_eq!(node.engine.log().end().seq.0, 1, "only SCRIPT FLUSH has a record");
 }
 
 #[test]

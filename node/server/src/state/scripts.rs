@@ -41,8 +41,6 @@ const ROLE_LOST: &str = "The script takes too long: another member serves its ke
 const SLICE: Duration = Duration::from_micros(500);
 /// The memory of a bucket's interpreter. A script's writes may take as much again.
 const BUCKET_MEMORY_BYTES_MAX: usize = 32 << 20;
-/// How much a thread keeps in idle interpreters of buckets, beside the one that was used last.
-const IDLE_BYTES_MAX: usize = 8 << 20;
 /// How many scripts may be under way on one thread.
 const AT_ONCE_MAX: usize = 4;
 /// For how long a script that has written nothing may keep a replica from applying what its primary sends.
@@ -331,9 +329,11 @@ impl Drop for Lent<'_> {
                 lent_to.swap_remove(place);
             }
             self.kept.idle_bytes.set(self.kept.interpreter.memory_bytes());
+            // The other idle interpreters of buckets may keep as much together as one may use.
+            let bytes_max = self.of.shared.scripts.bucket_memory_bytes_max();
             let mut bytes: usize = idle.iter().map(|kept| kept.idle_bytes.get()).sum();
             idle.retain(|kept| {
-                let stays = bytes <= IDLE_BYTES_MAX || kept.bucket.is_none();
+                let stays = bytes <= bytes_max || kept.bucket.is_none();
                 bytes = bytes.saturating_sub(kept.idle_bytes.get());
                 stays
             });

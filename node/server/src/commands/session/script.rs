@@ -445,7 +445,7 @@ pub(super) fn eval(call: &mut Call<'_>, reply: &mut ReplyBuf) -> RequestOutcome 
     }
     thread.shared.note_use(call.now);
     let slot = match routing::slot_of(call.session.db, call.spec, call.args, thread.config.cluster_mode) {
-        Ok(slot) => slot.or(call.session.db.slot().filter(|_| thread.config.cluster_mode)),
+        Ok(slot) => slot,
         Err(routing::CrossSlot) => {
             reply.error(routing::CROSS_SLOT);
             return RequestOutcome::Replied;
