@@ -61,12 +61,12 @@ fn log_in(port: u16, name: &str) -> Client {
 #[test]
 fn a_script_that_writes_and_loops_leaves_no_trace() {
     let node = node(30);
-    assert_eq!(node.connect().ask("CONFIG SET notify-keyspace-events KEA"), "OK");
     let [mut shop, mut worker, mut listener] = ["shop"; 3].map(|name| log_in(node.port(), name));
     assert_eq!(shop.ask("SET k old EXAT 9000000000"), "OK");
     assert_eq!(listener.ask("PSUBSCRIBE *"), "[psubscribe * 1]");
     worker.send("BLPOP queue 0");
     waits_for_data(&node);
+    assert_eq!(node.connect().ask("CONFIG SET notify-keyspace-events KEAm"), "OK");
     let used = node.engine.bucket_use(16);
     for endless in [
         SPIN,
@@ -74,7 +74,7 @@ fn a_script_that_writes_and_loops_leaves_no_trace() {
         "local function spin() while true do end end xpcall(spin, spin)",
         "string.find(('a'):rep(99), ('a*'):rep(30) .. 'b')",
         "while true do redis.pcall('INCR', 'n') end",
-        "redis.call('FLUSHDB') while true do end",
+        "redis.call('FLUSHDB') redis.call('GET', 'k') while true do end",
     ] {
         assert_eq!(eval(&mut shop, &format!("{WRITES} {endless}"), &[]), TOO_LONG, "{endless}");
         assert_eq!([shop.ask("GET k"), shop.ask("EXPIRETIME k")], ["old", "9000000000"]);

@@ -8,6 +8,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use ringmaster_ring::Database;
 
 use super::Engine;
+use super::savepoint::Savepoint;
 use crate::keyspace::{Key, LANE_COUNT};
 use crate::listeners::Listeners;
 use crate::record::Change;
@@ -100,10 +101,14 @@ impl ChangeObserver {
     }
 
     #[inline]
-    pub(super) fn tell_miss(&self, key: &Key<'_>, command: &'static str) {
+    pub(super) fn tell_miss(&self, key: &Key<'_>, command: &'static str, savepoint: Option<&Savepoint>) {
         if self.is_on() {
             let cause = Cause::Command(command);
-            self.tell(&Changed { db: key.db, key: Some(key.bytes), cause, what: What::Miss, is_gone: true });
+            let miss = Changed { db: key.db, key: Some(key.bytes), cause, what: What::Miss, is_gone: true };
+            match savepoint {
+                Some(savepoint) => savepoint.hold(&miss),
+                None => self.tell(&miss),
+            }
         }
     }
 

@@ -3,11 +3,16 @@
 //! Nobody sees an execution's changes before it ends: it holds their lanes, its record is not in the log, and blocked
 //! requests are served afterwards. Observers would hear of them at once, so their events wait here.
 
+use std::cell::{Cell, RefCell};
+
 use ringmaster_ring::Database;
 
-use super::{Changed, Txn};
+use super::{Changed, Txn, What};
 use crate::keyspace::{Key, Lane, LockedLanes, UndoLog};
 use crate::record::Change;
+
+/// Misses are dropped once the held events take this much: no other limit bounds a script that only reads.
+const MISS_BYTES_MAX: usize = 4 << 20;
 
 /// An event, and its key.
 type HeldEvent = (Changed<'static>, Option<Box<[u8]>>);
@@ -15,11 +20,21 @@ type HeldEvent = (Changed<'static>, Option<Box<[u8]>>);
 #[derive(Debug, Default)]
 pub(super) struct Savepoint {
     pub(super) undo: UndoLog,
-    events: Vec<HeldEvent>,
-    event_bytes: usize,
+    events: RefCell<Vec<HeldEvent>>,
+    event_bytes: Cell<usize>,
     record_len: usize,
     /// The size of the held lanes' data and of the record.
     footprint_bytes: usize,
+}
+
+impl Savepoint {
+    pub(super) fn hold(&self, changed: &Changed<'_>) {
+        let bytes = self.event_bytes.get() + size_of::<HeldEvent>() + changed.key.map_or(0, <[u8]>::len);
+        if changed.what != What::Miss || bytes <= MISS_BYTES_MAX {
+            self.event_bytes.set(bytes);
+            self.events.borrow_mut().push((Changed { key: None, ..*changed }, changed.key.map(Box::from)));
+        }
+    }
 }
 
 impl Txn<'_> {
@@ -33,7 +48,7 @@ impl Txn<'_> {
     pub(super) fn release_savepoint(&mut self) {
         let Some(savepoint) = self.savepoint.take() else { return };
         savepoint.undo.discard(self);
-        for (changed, key) in savepoint.events {
+        for (changed, key) in savepoint.events.into_inner() {
             self.engine.observed.tell(&Changed { key: key.as_deref(), ..changed });
         }
     }
@@ -51,15 +66,16 @@ impl Txn<'_> {
     /// How much more memory is in use than at the savepoint. Data that only moved to the undo log adds nothing.
     pub(super) fn bytes_since_savepoint(&self) -> usize {
         let Some(savepoint) = &self.savepoint else { return 0 };
-        let held_bytes = savepoint.undo.bytes() + savepoint.event_bytes;
+        let held_bytes = savepoint.undo.bytes() + savepoint.event_bytes.get();
         (self.footprint_bytes() + held_bytes).saturating_sub(savepoint.footprint_bytes)
     }
 
     /// Tells observers of a change, once it can no longer be rolled back.
-    pub(super) fn announce(&mut self, changed: &Changed<'_>) {
-        let Some(savepoint) = &mut self.savepoint else { return self.engine.observed.tell(changed) };
-        savepoint.event_bytes += size_of::<HeldEvent>() + changed.key.map_or(0, <[u8]>::len);
-        savepoint.events.push((Changed { key: None, ..*changed }, changed.key.map(Box::from)));
+    pub(super) fn announce(&self, changed: &Changed<'_>) {
+        match &self.savepoint {
+            Some(savepoint) => savepoint.hold(changed),
+            None => self.engine.observed.tell(changed),
+        }
     }
 
     /// To be called before a change is applied.

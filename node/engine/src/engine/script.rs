@@ -178,9 +178,7 @@ impl ScriptTxn<'_, '_> {
     /// Makes the script's writes undoable. To be called before its first command. The script must not swap databases
     /// then, nor flush all databases of the cluster.
     pub fn set_savepoint(&mut self) {
-        if !self.read_only {
-            self.txn.set_savepoint();
-        }
+        self.txn.set_savepoint();
     }
 
     /// Undoes the script's writes, if it has a savepoint. It must call no further command.

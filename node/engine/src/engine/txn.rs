@@ -185,7 +185,7 @@ impl<'e> Txn<'e> {
     pub(crate) fn touch(&mut self, key: &Key<'_>) -> Option<&Entry> {
         let entry = lane_of_key(&mut self.first, &mut self.others, key).read(key, self.now);
         if self.lookups.note(entry.is_some()) {
-            self.engine.observed.tell_miss(key, self.command);
+            self.engine.observed.tell_miss(key, self.command, self.savepoint.as_deref());
         }
         entry
     }
@@ -194,7 +194,7 @@ impl<'e> Txn<'e> {
     pub(crate) fn peek(&self, key: &Key<'_>) -> Option<&Entry> {
         let entry = self.lane(key).live(key, self.now);
         if self.lookups.note(entry.is_some()) {
-            self.engine.observed.tell_miss(key, self.command);
+            self.engine.observed.tell_miss(key, self.command, self.savepoint.as_deref());
         }
         entry
     }
