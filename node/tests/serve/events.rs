@@ -245,6 +245,19 @@ fn a_client_hears_invalidations_while_it_blocks_and_right_after_its_own_write() 
 }
 
 #[test]
+fn a_key_that_is_too_long_to_track_is_invalidated_behind_its_reply() {
+    let cluster = cluster("long-key", STEADY);
+    let key = "k".repeat(5_000);
+    for read in ["GET ?", "MULTI\r\nGET ?\r\nEXEC", "PING\r\nEVAL return 1 ?"] {
+        let mut reader = after(proxied(&cluster, 1, "default"), "CLIENT TRACKING ON");
+        reader.send_bytes(format!("{}\r\n", read.replace('?', &key)).as_bytes());
+        let replies: Vec<_> = read.lines().map(|_| reader.reply()).collect();
+        assert_eq!(replies.last().unwrap().trim_matches(['[', ']']), "nil", "{read}");
+        assert_eq!(reader.reply(), format!("[invalidate [{key}]]"), "{read}");
+    }
+}
+
+#[test]
 fn caches_are_flushed_when_keys_change_hands() {
     let mut cluster = cluster("flushed", SHAPE);
     cluster.until("four members have three votes", |ring| ring.voters.len() == 3);

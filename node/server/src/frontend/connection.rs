@@ -263,6 +263,10 @@ impl Connection {
         waiter.stop();
         registration.client.blocked.store(false, Ordering::Relaxed);
         let limits = limits(&thread, &session);
+        if session.at_proxy_port && session.client.mail.bytes() > 0 {
+            // A request that blocks lets the held mail pass.
+            session.client.poke();
+        }
         let carried = session.carry(replies.buf().protocol())?;
         let watches = input.args().next().is_some_and(|name| name.eq_ignore_ascii_case(b"watch"));
         let detour = slot.map(|slot| session.detour(&thread, slot, watches));
@@ -346,8 +350,11 @@ impl Connection {
     fn turn(&mut self) -> ControlFlow<()> {
         loop {
             self.replies.limit(self.output_limit().hard_bytes());
+            // A request that waits for a pinned connection is dispatched again in each turn. If that sends the client an
+            // invalidation each time, the replies before the request would never be done.
+            let holds_mail = self.session.at_proxy_port && matches!(self.front, Front::Elsewhere(_));
             // The poke is taken before the connection looks at its cause. A later poke then leads to another look.
-            if self.client().take_poke() {
+            if self.client().take_poke() && !holds_mail {
                 self.take_mail();
                 if self.client().take_wish_to_shrink() {
                     self.input.shrink();
@@ -364,6 +371,9 @@ impl Connection {
             let moment = Moment::read();
             self.settle(moment)?;
             self.execute(moment);
+            if holds_mail && !matches!(self.front, Front::Elsewhere(_)) {
+                self.client().poke();
+            }
             // The time is read anew: a lease may have run out during the execution.
             let settled = self.settle(moment.later())?;
             self.input.forget(self.replies.input_kept_from());

@@ -88,6 +88,8 @@ impl Session {
         let Some(transaction) = self.transaction.take_if(|_| is_tracked) else { return };
         for Queued { spec, args } in transaction.queued(&transaction.args()) {
             self.note_reads(thread, (spec, args), protocol, false);
+            // Any invalidation from this queues behind the reply.
+            self.note_reads(thread, (spec, args), protocol, true);
         }
         self.transaction = Some(transaction);
     }
