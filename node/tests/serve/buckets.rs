@@ -7,7 +7,9 @@ use std::time::Instant;
 use ringmaster_engine::{Arity, CommandSpec, Flags, Handler, Keys, UnixMs, commands};
 use ringmaster_node::peer::Secrets;
 use ringmaster_node::serve::{OutsidePort, ServeConfig, keep_buckets};
-use ringmaster_ring::{BootId, Bucket, Database, FeatureLevel, Holder, MemberId, Ring, Slot, SlotRange};
+use ringmaster_ring::{
+    BootId, Bucket, BucketPlacement, Database, FeatureLevel, Holder, MemberId, Ring, Slot, SlotRange,
+};
 
 use super::forwarding::Pair;
 use super::harness::{Client, Node, PATIENCE, SILENCE};
@@ -309,4 +311,44 @@ fn a_client_of_a_bucket_is_shown_in_database_0() {
     let node = node_with(bucket(SHOP));
     let info = client_of(&node, "shop").ask("CLIENT INFO");
     assert!(info.contains(" db=0 "), "{info}");
+}
+
+/// In cluster mode, with the bucket `jobs` in slot 544.
+fn node_with_jobs() -> Node {
+    let jobs = Bucket { placement: BucketPlacement::OneShard, ..bucket(16) };
+    let node = Node::with_first_ring(
+        |_| {},
+        |ring| {
+            ring.feature_level = FeatureLevel::SUPPORTED;
+            put(ring, "jobs", jobs);
+        },
+    );
+    node.engine.set_feature_level(FeatureLevel::SUPPORTED);
+    node
+}
+
+#[test]
+fn a_pipeline_that_enters_or_leaves_a_bucket_writes_to_the_right_slot() {
+    let node = node_with_jobs();
+    let mut client = client_of(&node, "jobs");
+    for user in ["default", "jobs"] {
+        client.send_bytes(&redis::pipe().cmd("AUTH").arg(user).arg(PASSWORD).set("b", user).get_packed_pipeline());
+        assert_eq!([client.reply(), client.reply(), client.ask("GET b")], ["OK", "OK", user]);
+    }
+}
+
+#[test]
+fn keyless_requests_of_a_bucket_on_one_shard_wait_for_its_frozen_slot_and_follow_it() {
+    let (mut node, slot) = (node_with_jobs(), SlotRange::new(544, 544).unwrap());
+    let mut clients = [(); 3].map(|()| client_of(&node, "jobs"));
+    for (client, request) in clients.iter_mut().zip(["EVAL redis.call('rpush','q','x') 0", "SCRIPT LOAD return(1)"]) {
+        assert_eq!([client.ask("MULTI"), client.ask(request)], ["OK", "QUEUED"]);
+    }
+    node.share_slots(&[slot]);
+    for (client, request) in clients.iter_mut().zip(["EXEC", "EXEC", "DBSIZE"]) {
+        client.send(request).expect_silence();
+    }
+    node.give_away(slot);
+    assert_eq!(clients.each_mut().map(Client::reply), ["-MOVED 544 127.0.0.1:7003"; 3]);
+    assert_eq!(node.engine.key_count(), 0);
 }

@@ -326,6 +326,8 @@ pub(crate) fn data(
     if cluster_mode && session.is_forwarded && spec.name == "scan" {
         return scan_of_all(thread, session, args, moment, reply);
     }
+    // An earlier request of the pipeline may have entered or left a bucket since the key was located.
+    let located = located.filter(|located| located.db() == session.db);
     let slot = match located {
         Some(located) if cluster_mode && spec.keys == ONE_KEY_FIRST => Ok(Some(located.slot())),
         _ => slot_of(session.db, spec, args, cluster_mode),

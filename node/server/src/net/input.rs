@@ -335,6 +335,7 @@ impl Input {
 #[cfg(test)]
 mod tests {
     use ringmaster_engine::{Engine, EngineConfig};
+    use ringmaster_ring::Database;
 
     use super::*;
 
@@ -381,9 +382,12 @@ mod tests {
         );
         assert!(input.look_ahead(&ParseLimits::default()));
         let engine = Engine::new(EngineConfig::default());
-        input.locate_ahead(|key| engine.locate(0, key));
-        assert_eq!(input.located_ahead().collect::<Vec<_>>(), [engine.locate(0, b"a"), engine.locate(0, b"bc")]);
-        assert_eq!(input.located(), Some(engine.locate(0, b"a")));
+        input.locate_ahead(|key| engine.locate(Database::ZERO, key));
+        assert_eq!(
+            input.located_ahead().collect::<Vec<_>>(),
+            [engine.locate(Database::ZERO, b"a"), engine.locate(Database::ZERO, b"bc")]
+        );
+        assert_eq!(input.located(), Some(engine.locate(Database::ZERO, b"a")));
         let names: Vec<Vec<Vec<u8>>> = (0..3).map(|_| take(&mut input).unwrap()).collect();
         assert_eq!(
             names,
@@ -401,8 +405,11 @@ mod tests {
         input.room().extend_from_slice(b"*3\r\n$4\r\nHGET\r\n$1\r\nh\r\n$1\r\nf\r\nHGET h inline\r\n");
         input.look_ahead(&ParseLimits::default());
         let engine = Engine::new(EngineConfig::default());
-        input.locate_ahead(|key| engine.locate(0, key));
-        let expected = [(engine.locate(0, b"z"), [&b"7"[..], b"m"]), (engine.locate(0, b"h"), [&b"f"[..], b"f"])];
+        input.locate_ahead(|key| engine.locate(Database::ZERO, key));
+        let expected = [
+            (engine.locate(Database::ZERO, b"z"), [&b"7"[..], b"m"]),
+            (engine.locate(Database::ZERO, b"h"), [&b"f"[..], b"f"]),
+        ];
         assert_eq!(input.elements_ahead().collect::<Vec<_>>(), expected);
     }
 
