@@ -228,7 +228,7 @@ impl Member {
         report.iter().for_each(|report| shared.report_storage(Arc::clone(report) as _));
         let (bus, outgoing) = Bus::new();
         shared.send_messages_by(bus);
-        let mut threads = Threads::new();
+        let mut threads = Threads::default();
         start_streams(&mut threads, Arc::clone(&control), env, streams, outgoing, Arc::clone(&shared))?;
         start_housekeeper(Arc::downgrade(&control), options, graveyard)?;
         memory_monitor::watch(control.driver(), &shared);

@@ -14,11 +14,13 @@ pub struct Threads {
     handles: Vec<JoinHandle<()>>,
 }
 
-impl Threads {
-    pub fn new() -> Self {
+impl Default for Threads {
+    fn default() -> Self {
         Self { running: watch::Sender::new(()), handles: Vec::new() }
     }
+}
 
+impl Threads {
     /// Runs what `begin` returns on a new thread, with every task that comes of it.
     ///
     /// # Errors

@@ -119,7 +119,7 @@ mod tests {
             std::iter::from_fn(|| turns.ask(Database::from_byte(db)).now_or_never()).take(1_000).collect::<Vec<_>>()
         };
         let busy = take(16);
-        let mut next = Box::pin(turns.ask(16));
+        let mut next = Box::pin(turns.ask(Database::from_byte(16)));
         assert_eq!(busy.len(), ASKED_OF_DATABASE_MAX);
         assert!(next.as_mut().now_or_never().is_none());
         let others: Vec<_> = (17..100).flat_map(take).collect();

@@ -109,7 +109,7 @@ mod tests {
     #[test]
     fn a_command_is_one_line_whatever_is_in_it() {
         let args: [&[u8]; 3] = [b"set", b"a \"b\"", b"\x00\r\n\xff"];
-        let line = line(1_700_000_000_000_042, lookup(b"set").unwrap(), &args, (3, "127.0.0.1:5"));
+        let line = line(1_700_000_000_000_042, lookup(b"set").unwrap(), &args, (Database::from_byte(3), "127.0.0.1:5"));
         assert_eq!(
             String::from_utf8(line).unwrap(),
             "+1700000000.000042 [3 127.0.0.1:5] \"set\" \"a \\\"b\\\"\" \"\\x00\\r\\n\\xff\"\r\n"
