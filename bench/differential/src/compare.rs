@@ -151,6 +151,22 @@ pub const KNOWN: &[Known] = &[
             is_negative && (*ours == Reply::Integer(0) || *ours == Reply::Array(Vec::new()))
         },
     },
+    Known {
+        diverges: true,
+        reason: "the proxy port refuses what would cover only one member or shard, and a script's keys of other shards",
+        holds: |command, _, ours| {
+            let Reply::Error(error) = ours else { return false };
+            let sets_untagged_key =
+                command.get(1).is_some_and(|body| body.starts_with(b"return redis.pcall('SET', 'a'"));
+            match name(command).as_str() {
+                "LATENCY" | "FUNCTION" => error.contains("covers only one member"),
+                "EVAL" | "EVAL_RO" | "EVALSHA" | "EVALSHA_RO" => {
+                    error.contains("would cover only one shard") || sets_untagged_key && error.contains("non local key")
+                }
+                _ => false,
+            }
+        },
+    },
 ];
 
 fn has_zero_byte(reply: &Reply) -> bool {

@@ -115,6 +115,14 @@ fn drop_known_differences(step: &Step, at_proxy: bool, sides: &mut [Effects; 2])
     if has_word("BLOCK") || ran("spop") || valkey.counters.contains_key("errorstat_ERR.count") {
         dropped.extend(["keyspace_", "keymiss"]);
     }
+    // SORT looks its patterns up in the order in which a set happens to be stored. The misses are still counted.
+    if ran("sort") || ran("sort_ro") {
+        dropped.push("keymiss");
+    }
+    // All shards are asked, and those without the script count an error.
+    if at_proxy && ran("script|show") {
+        dropped.extend(["cmdstat_script|show.failed_calls", "errorstat_NOSCRIPT"]);
+    }
     if ran("script|flush") || ran("function|flush") || ran("function|restore") {
         dropped.push("cmdstat_config|get");
     }
