@@ -4,6 +4,7 @@ import itertools
 import json
 import os
 import pathlib
+import re
 import socket
 import subprocess
 import threading
@@ -11,14 +12,15 @@ import time
 
 HERE = pathlib.Path(__file__).parent
 LIBRARIES = pathlib.Path(os.environ.get("FRAMEWORKS", "~/.cache/ringmaster/tools/frameworks")).expanduser()
+TRIXIE = LIBRARIES / "trixie" / "usr"
+GEMS = TRIXIE / "share" / "rubygems-integration" / "all" / "gems"
 JAVA = ["java", "-XX:+UseSerialGC", "-XX:TieredStopAtLevel=1", "-cp", f"{LIBRARIES / 'java'}/*"]
 PATIENCE_S = 150
 
 
-def dalli():
-    """The command that runs Ruby with Dalli."""
-    (library,) = (LIBRARIES / "ruby").glob("usr/share/rubygems-integration/all/gems/dalli-*/lib")
-    return ["ruby", "-I", library]
+def ruby():
+    """The command that runs Ruby with Dalli and Sidekiq."""
+    return ["ruby", *(f"-I{library}" for library in GEMS.glob("*/lib"))]
 
 
 def until(holds, what, within_s=PATIENCE_S):
@@ -34,6 +36,13 @@ def ready_ports(playground):
     """The ports of the primaries, and then of their copies in sync."""
     members = [member for member in playground.members() if member["state"] == "InSync"]
     return [int(member["port"]) for role in ("Primary", "Copy") for member in members if member["role"] == role]
+
+
+def ready_proxy_ports(playground):
+    """The proxy ports of the primaries and of their replicas in sync."""
+    members = [one for one in playground.members() if one["state"] == "InSync" and one["role"] in ("Primary", "Copy")]
+    commands = [pathlib.Path(f"/proc/{member['pid']}/cmdline").read_text() for member in members]
+    return [int(re.search(r"--outside-port=(\d+)", command)[1]) for command in commands]
 
 
 def replace_everybody(playground):
@@ -74,8 +83,8 @@ def all_ended(playground, members):
 class Service:
     """An address that leads each new connection to a member that is ready, and leaves those alone that are there."""
 
-    def __init__(self, playground):
-        self.playground, self.turn = playground, itertools.count()
+    def __init__(self, playground, ports=ready_ports):
+        self.playground, self.ports, self.turn = playground, ports, itertools.count()
         self.lock, self.ready, self.known_until = threading.Lock(), [], 0
         self.listener = socket.create_server(("127.0.0.1", 0))
         self.port = self.listener.getsockname()[1]
@@ -93,7 +102,7 @@ class Service:
         """Each look at the playground starts a process, and pools make dozens of connections at once."""
         with self.lock:
             if time.monotonic() > self.known_until:
-                self.ready = ready_ports(self.playground)
+                self.ready = self.ports(self.playground)
                 self.known_until = time.monotonic() + 0.5
             return self.ready
 
@@ -115,10 +124,11 @@ class Service:
 
 
 def carry(source, target):
-    """Passes on what comes, and then its end."""
+    """Passes on what comes, and then its end. As with kube-proxy, data and an end that arrive together stay together."""
     try:
+        target.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         while data := source.recv(1 << 16):
-            target.sendall(data)
+            target.sendall(data, socket.MSG_MORE if has_ended(source) else 0)
     except OSError:
         pass
     for one, way in (target, socket.SHUT_WR), (source, socket.SHUT_RD):
@@ -126,6 +136,13 @@ def carry(source, target):
             one.shutdown(way)
         except OSError:
             pass
+
+
+def has_ended(source):
+    try:
+        return not source.recv(1, socket.MSG_PEEK | socket.MSG_DONTWAIT)
+    except OSError as error:
+        return not isinstance(error, BlockingIOError)
 
 
 class Program:
@@ -137,7 +154,7 @@ class Program:
             log,
             {**os.environ, **{name: str(value) for name, value in where.items()}},
         )
-        self.said, self.is_ended, self.process = [], False, None
+        self.said, self.is_ended, self.process, self.crashes = [], False, None, 0
         self.thread = threading.Thread(target=self.run, daemon=True)
         self.thread.start()
 
@@ -148,8 +165,9 @@ class Program:
                     self.words, stdout=subprocess.PIPE, stderr=log, text=True, env=self.where
                 )
                 self.said.extend(map(str.strip, self.process.stdout))
-                if self.process.wait() == 0:
+                if self.process.wait() == 0 or self.is_ended:
                     return
+                self.crashes += 1
                 print(f"ended with status {self.process.returncode}", file=log)
 
     def end(self):

@@ -9,10 +9,11 @@ import sys
 import time
 
 import pytest
+from exporters import export
 from memcached_requests import ODD, Requests, Server
 from pymemcache import serde
 from pymemcache.client.base import Client
-from replacement import HERE, JAVA, dalli, until
+from replacement import HERE, JAVA, LIBRARIES, ruby, until
 
 
 @pytest.fixture(scope="module")
@@ -71,7 +72,7 @@ def test_the_page_s_example(port, program, language):
     # Dalli's timeout of a second would make the test depend on a quiet machine.
     example = example.replace("protocol: :meta", "protocol: :meta, socket_timeout: 30")
     Server(port).ask("delete john")
-    printed = program(*{"python": [sys.executable, "-c"], "ruby": [*dalli(), "-e"]}[language], example)
+    printed = program(*{"python": [sys.executable, "-c"], "ruby": [*ruby(), "-e"]}[language], example)
     assert [printed.strip()] == re.findall(r"# → (.*)", example)
     assert Server(port).ask("get john") == ["VALUE john 0 4", "2/23", "END"]
 
@@ -95,9 +96,41 @@ def test_pymemcache(port):
         assert pickling.get("pickled") == value
 
 
-def test_dalli(port, program):
-    assert program(*dalli(), "dalli_meta.rb", PORT=port).splitlines()[-1] == "passed"
+@pytest.mark.parametrize("protocol", ["binary", "meta"])
+def test_dalli(port, program, protocol):
+    Server(port).ask("flush_all")
+    assert program(*ruby(), "dalli_commands.rb", protocol, PORT=port).splitlines()[-1] == "passed"
 
 
 def test_spymemcached(port, program):
     assert program(*JAVA, HERE / "java" / "Spymemcached.java", PORT=port).splitlines()[-1] == "passed"
+
+
+def test_php_keeps_a_session_with_its_default_binary_protocol(port, program):
+    php = ["php", "-d", "session.save_handler=memcached", "-d", f"session.save_path=127.0.0.1:{port}", "-r"]
+    visit = 'session_id("visitor"); session_start(); echo $_SESSION["cart"] = ($_SESSION["cart"] ?? 0) + 1;'
+    assert [program(*php, visit) for _ in range(3)] == ["1", "2", "3"]
+    assert Server(port).ask("get memc.sess.key.visitor")[1] == "cart|i:3;"
+
+
+def test_memcached_exporter_counts_as_it_does_for_memcached(port, memcached):
+    def counted(port):
+        exporter = LIBRARIES / "go" / "memcached_exporter", f"--memcached.address=127.0.0.1:{port}"
+        before, cache = export(*exporter, "--memcached.timeout=30s"), Client(("127.0.0.1", port), default_noreply=False)
+        cache.set("counted", "1")
+        _, cas = cache.gets("counted")
+        for key in ("counted", "missing"):
+            cache.get(key)
+            cache.cas(key, "2", cas)
+            cache.cas(key, "3", cas)
+            cache.incr(key, 2)
+            cache.decr(key, 1)
+            cache.touch(key, 60)
+            cache.delete(key)
+        after = export(*exporter, "--memcached.timeout=30s")
+        assert after["memcached_up"] == 1 and after["memcached_limit_bytes"] > 0
+        return {name: after[name] - before[name] for name in after if name.startswith("memcached_commands_total")}
+
+    expected = counted(memcached)
+    assert expected['memcached_commands_total{command="cas",status="badval"}'] == 1
+    assert counted(port) == expected

@@ -13,7 +13,7 @@ import pytest
 from memcached_requests import Server
 from pymemcache.client.base import Client
 from pymemcache.exceptions import MemcacheServerError, MemcacheUnexpectedCloseError
-from replacement import HERE, JAVA, all_ended, dalli, replace_everybody, until
+from replacement import HERE, JAVA, all_ended, replace_everybody, ruby, until
 
 # After so long without a reply a request over HTTP gets 503, also where only the machine is busy.
 HTTP_PATIENCE_S = 3
@@ -143,10 +143,10 @@ def test_no_acknowledged_write_is_lost_while_every_member_is_replaced(start_play
 
     ask("flush_all", "OK")
     with contextlib.ExitStack() as stack:
-        ruby = stack.enter_context(contextlib.closing(Program([*dalli(), HERE / "dalli_writer.rb"], port)))
+        dalli = stack.enter_context(contextlib.closing(Program([*ruby(), HERE / "dalli_writer.rb"], port)))
         java = stack.enter_context(contextlib.closing(Program([*JAVA, HERE / "java/SpymemcachedWriter.java"], port)))
         python, web = Ledger("pymemcache", Pymemcache(port)), Ledger("http", Http(playground.port_of("HTTP API")))
-        counting = [python, Ledger("Dalli", ruby, DALLI_REPEATS_AFTER_S), Ledger("spymemcached", java)]
+        counting = [python, Ledger("Dalli", dalli, DALLI_REPEATS_AFTER_S), Ledger("spymemcached", java)]
         ledgers = [*counting, web]
         for ledger in counting:
             # `add`, because an attempt that got an error may be executed after the counting has begun.

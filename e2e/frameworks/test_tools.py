@@ -1,13 +1,11 @@
 """Tools that look at a cache: redis_exporter itself, and the requests of RedisInsight, a desktop program, as its source has them. Each meets a primary and a
 replica in both modes."""
 
-import http.client
 import re
-import socket
-import subprocess
 
 import pytest
 import redis
+from exporters import export
 from replacement import LIBRARIES, until
 
 EXPORTER = LIBRARIES / "exporter" / "usr" / "bin" / "prometheus-redis-exporter"
@@ -52,32 +50,10 @@ def target(request):
     target.primary.delete(*(f"{{tools}}:{kind}" for kind in TYPES))
 
 
-def scrape(port):
-    """The metrics at a port, once something listens there."""
-    connection = http.client.HTTPConnection("127.0.0.1", port)
-    try:
-        connection.request("GET", "/metrics")
-        return connection.getresponse().read().decode()
-    except ConnectionRefusedError:
-        return None
-    finally:
-        connection.close()
-
-
 def test_redis_exporter_scrapes_a_member(target):
-    with socket.create_server(("127.0.0.1", 0)) as free:
-        port = free.getsockname()[1]
-    words = [EXPORTER, f"-redis.addr=127.0.0.1:{target.port}", f"-web.listen-address=127.0.0.1:{port}"]
-    with subprocess.Popen(words, stderr=subprocess.PIPE, text=True) as exporter:
-        try:
-            text = until(lambda: exporter.poll() is None and scrape(port), "the exporter does not listen", within_s=60)
-        finally:
-            exporter.kill()
-        log = exporter.stderr.read()
-    metrics = {name: float(value) for name, value in re.findall(r"^(redis_.*) (\S+)$", text, re.MULTILINE)}
-    assert "level=error" not in log
+    metrics = export(EXPORTER, f"-redis.addr=127.0.0.1:{target.port}")
     assert (metrics["redis_up"], metrics['redis_exporter_last_scrape_error{err=""}']) == (1, 0)
-    assert re.search(rf'^redis_instance_info{{.*role="{target.role}"', text, re.MULTILINE)
+    assert any(re.match(rf'redis_instance_info{{.*role="{target.role}"', name) for name in metrics)
     assert metrics['redis_db_keys{db="db0"}'] >= len(TYPES)
     for name in ("connected_clients", "memory_used_bytes", "memory_max_bytes", "config_maxclients"):
         assert metrics[f"redis_{name}"] > 0

@@ -1,4 +1,4 @@
-# Dalli at the port in PORT. It says `passed`.
+# Dalli at the port in PORT, with the protocol that the argument names. It says `passed`.
 require "dalli"
 
 def same(got, due)
@@ -6,22 +6,15 @@ def same(got, due)
 end
 
 server = "127.0.0.1:#{ENV.fetch('PORT')}"
-begin
-  Dalli::Client.new(server).get("dalli")
-  raise "the binary protocol was served"
-rescue Dalli::DalliError => error
-  same error.message, "Response error 129: Unknown command"
-end
-
 # Its timeout of a second would make the test depend on a quiet machine.
-cache = Dalli::Client.new(server, protocol: :meta, socket_timeout: 30)
+cache = Dalli::Client.new(server, protocol: ARGV.fetch(0).to_sym, socket_timeout: 30)
 row = { name: "John", marks: (1..5000).to_a }
 cache.set("dalli", row, 60)
 same cache.get("dalli"), row
 cache.set("a key with späces", :sym)
 same cache.get("a key with späces"), :sym
 same cache.add("dalli", 1), false
-same cache.replace("dalli-none", 1), false
+same cache.replace("dalli-none", 1), ARGV[0] == "binary" ? nil : false
 same cache.fetch("dalli-fetched") { 7 }, 7
 same cache.fetch("dalli-fetched") { 8 }, 7
 same !cache.cas("dalli-fetched") { |old| old + 1 }, false
