@@ -11,6 +11,7 @@ An application gets only its bucket's Secret, as environment variables. Its outp
 """
 
 import collections
+import os
 import re
 import sys
 
@@ -105,14 +106,17 @@ class Tenant:
         before = {name: progress(name) for name in self.programs}
         until(lambda: not stuck(), lambda: "\n".join(map(self.describe, stuck())))
 
-    def ran_each_job_once(self, queue):
+    def ran_each_job(self, queue):
         def missing():
             return set(self.lines(queue, "enqueued")) - set(self.lines(f"{queue} worker", "done"))
 
         until(lambda: not missing(), lambda: f"lost {sorted(missing())}: {self.describe(f'{queue} worker')}")
         runs = collections.Counter(self.lines(f"{queue} worker", "done"))
         assert {job.split()[0] for job in runs} == {self.name}, queue
-        assert not [job for job, count in runs.items() if count > 1], queue
+        # When Celery reconnects, it requeues the jobs that it has started but not acknowledged yet. It prefetches four
+        # for each CPU. The other workers do not log this line, and must run each job exactly once.
+        reconnects = self.programs[f"{queue} worker"].log.read_text().count("Connection to broker lost")
+        assert runs.total() - len(runs) <= reconnects * 4 * os.cpu_count(), f"{queue}: {runs.most_common(5)}"
         print(f"{queue} of {self.name}: {len(runs)} jobs")
 
     def end(self, names):
@@ -171,6 +175,6 @@ def test_frameworks_lose_nothing_while_members_are_replaced_and_a_bucket_moves(s
         tenant.end(APPLICATIONS)
     for tenant in tenants:
         for queue in WORKERS:
-            tenant.ran_each_job_once(queue)
+            tenant.ran_each_job(queue)
         tenant.check(MEMBERS)
         print({name: errors for name in tenant.programs if (errors := tenant.lines(name, "error"))})
