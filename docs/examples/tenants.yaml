@@ -45,3 +45,14 @@ spec:
   memory: 128Mi
   # Requests above this rate are delayed, so that a batch job cannot starve the other tenants.
   requestsPerSecond: 2000
+---
+apiVersion: cache.ringmaster.dev/v1alpha1
+kind: CacheBucket
+metadata:
+  name: mailer
+spec:
+  cluster: shared
+  memory: 64Mi
+  # A job queue combines any keys in transactions and scripts, and must not lose jobs to eviction.
+  placement: OneShard
+  whenFull: Reject
