@@ -49,9 +49,10 @@ struct Live {
 const MAX: i64 = i64::MAX;
 const PERCENTILES: &str = "latency-tracking-info-percentiles";
 const TRACKING: &str = "latency-tracking";
-/// Valkey has no such setting.
-const SPLIT: &str = "proxy-split-transactions";
 const DEFRAG: &str = "activedefrag";
+// Valkey has neither of these two.
+const SCRIPT_TIME: &str = "bucket-script-time-limit";
+const SPLIT: &str = "proxy-split-transactions";
 
 const LIVE: &[Live] = &[
     Live {
@@ -67,7 +68,7 @@ const LIVE: &[Live] = &[
         set: |shared, defragments| shared.kept.put(DEFRAG, defragments),
     },
     Live {
-        name: "bucket-script-time-limit",
+        name: SCRIPT_TIME,
         form: Form::Integer(1, 5_000),
         show: |shared| shared.scripts.bucket_time_limit_ms.load(Relaxed).to_string(),
         set: |shared, ms| shared.scripts.bucket_time_limit_ms.store(number(ms), Relaxed),
@@ -391,7 +392,7 @@ mod tests {
         let mut names: Vec<&str> = names.chain(WITHOUT_EFFECT.iter().map(|(name, ..)| *name)).collect();
         assert!(ALIASES.iter().all(|(_, name)| names.contains(name)));
         names.extend(ALIASES.iter().map(|(alias, _)| *alias));
-        names.retain(|name| *name != SPLIT);
+        names.retain(|name| ![SCRIPT_TIME, SPLIT].contains(name));
         names.sort_unstable();
         assert_eq!(names, NAMES_OF_VALKEY.lines().collect::<Vec<_>>());
     }
