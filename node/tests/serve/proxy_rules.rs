@@ -1,6 +1,6 @@
 //! At the proxy port an answer covers the whole cluster, or the request is refused.
 
-use ringmaster_ring::ShardId;
+use ringmaster_ring::{Acks, Command, Settings, ShardId};
 
 use super::forwarding::{Pair, until};
 use super::harness::Client;
@@ -66,6 +66,19 @@ fn wait_speaks_for_every_shard_that_was_written_to() {
     cluster.until("one copy is left", |ring| ring.shards[&ShardId(2)].in_sync.len() == 1);
     assert_eq!(["SET b 1", "WAIT 1 0"].map(|request| client.ask(request)), ["OK", "1"]);
     assert_eq!(["SET a 1", "SET b 1", "WAIT 1 50"].map(|request| client.ask(request)), ["OK", "OK", "0"]);
+    cluster.insist(
+        "primaries acknowledge alone",
+        |ring| ring.settings.acks == Acks::Primary,
+        |ring| Command::Configure {
+            if_version: ring.settings_version,
+            settings: Settings { acks: Acks::Primary, ..ring.settings.clone() },
+        },
+    );
+    until("WAIT is refused", || client.ask("WAIT 1 1").starts_with("-ERR with acks: primary"));
+    assert_eq!(
+        ["SET b 2", "WAIT 1 0", "SET c 2", "WAIT 1 0"].map(|request| client.ask(request)),
+        ["OK", "1", "OK", "1"]
+    );
 }
 
 #[test]

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use ringmaster_engine::{CommandSpec, Flags, Handler, Merge, Protocol, Queued, ReplyBuf, SessionCommand};
-use ringmaster_ring::{Feature, Holder, Slot};
+use ringmaster_ring::{Acks, Feature, Holder, Slot};
 
 use super::dispatch::{Moment, NO_RING};
 use super::session::{Call, RequestOutcome, Session};
@@ -23,6 +23,8 @@ use crate::state::topology::Topology;
 const TOO_EARLY: &str =
     "ERR this port serves data once all members have a version that knows it: use port 6379 until then";
 const REFUSED: &str = "ERR the member that has the data refuses this client: does it know the user?";
+const WAITS_FOR_SEVERAL: &str =
+    "ERR with acks: primary, WAIT covers one shard: send it after each write, or use acks: inSync";
 const WATCHES_SEVERAL: &str = "CROSSSLOT Keys that are watched have to be in one slot: give them the same {tag}";
 
 /// How a request reaches the members that execute it.
@@ -41,8 +43,11 @@ pub(super) enum Transport {
 pub(crate) struct Shares {
     caller: Option<Rc<Caller>>,
     terms: Option<Rc<Terms>>,
-    /// It has written to more than one slot.
+    /// Its writes since the WAIT before them went to more than one primary.
     has_spread_writes: bool,
+    /// It has sent WAIT since its last write.
+    has_waited: bool,
+    last_written: Option<Slot>,
     /// The connection ends after the reply to the present request.
     pub(crate) is_last: bool,
 }
@@ -83,6 +88,7 @@ pub(crate) fn proxy(
         return refuse(TOO_EARLY, reply);
     }
     thread.shared.note_use(moment.now);
+    session.shares.has_waited |= matches!(spec.handler, Handler::Session(SessionCommand::Wait));
     let (parts, join) = match transport {
         Transport::Local => return None,
         Transport::Refused(error) => return refuse(error, reply),
@@ -92,7 +98,9 @@ pub(crate) fn proxy(
         }
         Transport::Pinned(_) if session.detoured.take_refusal() => return refuse(REFUSED, reply),
         Transport::Pinned(slot) => {
-            session.shares.has_spread_writes |= session.detoured.last.is_some_and(|last| last != slot);
+            if spec.name != "wait" {
+                note_write(session, &topology, slot);
+            }
             session.note_queued_reads(thread, reply.protocol());
             return Some(RequestOutcome::Forward(Some(slot)));
         }
@@ -100,7 +108,7 @@ pub(crate) fn proxy(
     };
     for part in parts.iter().filter(|part| !part.is_read) {
         if let Target::Slot(slot) | Target::Shard(_, slot) = part.target {
-            session.shares.has_spread_writes |= session.detoured.last.replace(slot).is_some_and(|last| last != slot);
+            note_write(session, &topology, slot);
         }
     }
     let terms = terms_of(session, reply.protocol(), is_admin);
@@ -128,6 +136,14 @@ pub(crate) fn proxy(
     }
     Pool::of_thread().send(thread, Some(&topology), &exchange);
     Some(RequestOutcome::Asked(exchange))
+}
+
+/// Notes what the next WAIT has to cover.
+fn note_write(session: &mut Session, topology: &Topology, slot: Slot) {
+    let is_elsewhere = |last| topology.primary_of(last) != topology.primary_of(slot);
+    let Shares { has_spread_writes, has_waited, last_written, .. } = &mut session.shares;
+    let last = last_written.replace(slot);
+    *has_spread_writes = !std::mem::take(has_waited) && (*has_spread_writes || last.is_some_and(is_elsewhere));
 }
 
 fn refuse(error: &str, reply: &mut ReplyBuf) -> Option<RequestOutcome> {
@@ -212,12 +228,18 @@ fn by_history(
     let db = session.db;
     match spec.handler {
         Handler::Session(SessionCommand::Exec) => session.transport_of_transaction(thread),
+        Handler::Session(SessionCommand::Wait)
+            if session.shares.has_spread_writes
+                && topology.is_some_and(|it| it.ring.settings.acks == Acks::Primary) =>
+        {
+            Transport::Refused(WAITS_FOR_SEVERAL)
+        }
         Handler::Session(SessionCommand::Wait) => {
             // Every in-sync copy has all acknowledged writes, so the shard with the fewest speaks for all.
             let shards =
                 topology.iter().filter(|_| session.shares.has_spread_writes).flat_map(|it| it.ring.shards.values());
             let weakest = shards.filter_map(|shard| Some((shard.in_sync.len(), shard.slots.first()?.first))).min();
-            let slot = db.slot().or(weakest.map(|(_, slot)| slot)).or(session.detoured.last);
+            let slot = db.slot().or(weakest.map(|(_, slot)| slot)).or(session.shares.last_written);
             Transport::Pinned(slot.unwrap_or(Slot::FIRST))
         }
         _ if session.is_queueing() => Transport::Local,

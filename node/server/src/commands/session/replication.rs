@@ -94,8 +94,9 @@ pub(super) fn wait(call: &mut Call<'_>, reply: &mut ReplyBuf) -> RequestOutcome 
         );
         return RequestOutcome::Replied;
     }
-    if call.session.is_forwarded && call.session.wrote.is_none() {
-        // WAIT is also about what the client wrote at earlier primaries. A primary that serves has all of that in its log.
+    if call.session.is_proxied || call.session.is_forwarded && call.session.wrote.is_none() {
+        // WAIT is also about what the client wrote at earlier primaries, or over pooled connections. A primary that
+        // serves has all of that in its log.
         let (gate, log) = (&call.shared().gate, call.shared().engine.log());
         if gate.may_execute(Access::Write, call.now) == Admission::Park {
             return RequestOutcome::Parked;
