@@ -198,7 +198,8 @@ class Worker:
         while len(self.fresh) > KEPT_KEYS:
             old = self.fresh.pop(0)
             self.compare("GET", "", old, self.get)
-            removed, error = self.do("DEL", old.name, True, partial(self.client.delete, old.name))
+            # The cluster client's `delete` uses a pipeline, whose retries `WatchedCluster` does not see.
+            removed, error = self.do("DEL", old.name, True, partial(self.client.execute_command, "DEL", old.name))
             if not error and removed != 1 and old.value and not old.maybe:
                 self.record.wrong("repeated" if ATTEMPTS.unanswered else "lost", "DEL", old.name, "1", str(removed))
             if not error and not old.maybe:
