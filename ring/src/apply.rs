@@ -98,6 +98,7 @@ impl Ring {
             Command::Forget { member, if_version } => next.forget(member, if_version)?,
             Command::Gone(holder) => next.minding_disk(holder.member, |next| next.mark_gone(holder))?,
             Command::Configure { if_version, settings } => next.configure(if_version, settings)?,
+            Command::CutOver { if_version, if_epochs, writes } => next.cut_over(if_version, &if_epochs, writes)?,
             Command::Config(change) => next.config = self.config.after(change)?,
             Command::Users(change) => {
                 self.buckets.check_users(&change)?;
@@ -295,6 +296,7 @@ impl Ring {
         if settings.restoring.is_some() && self.settings.restoring.is_none() {
             return Err(Rejection::BadSettings { why: "a restore begins only when the ring is formed".to_owned() });
         }
+        self.settings.check_following(&settings)?;
         self.settings = settings;
         self.settings_version = self.settings_version.next();
         Ok(())

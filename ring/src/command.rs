@@ -37,6 +37,8 @@ pub enum Command {
     Gone(Holder),
     /// Changes the settings.
     Configure { if_version: Version, settings: Settings },
+    /// Ends following: every primary holds its requests, and its shard has all that the source has written.
+    CutOver { if_version: Version, if_epochs: BTreeMap<ShardId, ShardEpoch>, writes: crate::SourceWrites },
     /// Changes what clients may set.
     Config(ConfigChange),
     /// Changes who may do what.
@@ -184,6 +186,7 @@ impl Command {
             Self::Buckets(change) if change.buckets.values().any(crate::Bucket::needs_one_server) => {
                 Feature::OneServer.level()
             }
+            Self::CutOver { .. } => Feature::Following.level(),
             Self::Buckets(_) => Feature::Buckets.level(),
             Self::NamePlaces { .. } => Feature::Places.level(),
             Self::FoundShard { .. }
@@ -222,6 +225,7 @@ impl Command {
             // These came with all of their fields, or `level` gates the later ones.
             Self::Users(UsersChange { if_version: _, author: _, users: _, deleted: _ })
             | Self::Buckets(crate::BucketsChange { if_version: _, buckets: _ })
+            | Self::CutOver { if_version: _, if_epochs: _, writes: _ }
             | Self::FoundShard { shard: _, on: Holder { member: _, boot: _ } }
             | Self::MoveSlots { slots: SlotRange { first: _, last: _ }, from: _, to: _ }
             | Self::AbortMove { slots: SlotRange { first: _, last: _ } }

@@ -81,6 +81,9 @@ pub struct Settings {
     /// raises it first. Only the first ring can begin so. Of level [`Feature::Backups`].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub restoring: Option<u32>,
+    /// The server that the cluster follows. Only the first ring can begin so. Of level [`Feature::Following`].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub following: Option<Box<crate::Following>>,
 }
 
 impl Default for Settings {
@@ -99,6 +102,7 @@ impl Default for Settings {
             tls: TlsUse::Off,
             disk_wait_s: None,
             restoring: None,
+            following: None,
         }
     }
 }
@@ -125,10 +129,12 @@ impl Settings {
             tls,
             disk_wait_s,
             restoring,
+            following,
         } = self;
+        let following = following.filter(|_| level.has(Feature::Following));
         let restoring = restoring.filter(|_| level.has(Feature::Backups));
         let disk_wait_s = disk_wait_s.filter(|_| level.has(Feature::Storage));
-        Self { tls: if level.has(Feature::Tls) { tls } else { TlsUse::Off }, disk_wait_s, restoring, ..self }
+        Self { tls: if level.has(Feature::Tls) { tls } else { TlsUse::Off }, disk_wait_s, restoring, following, ..self }
     }
 
     /// Whether a retired member has redirected clients for long enough. `retired_ms` and `last_use_ms` say how long ago

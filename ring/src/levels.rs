@@ -85,6 +85,9 @@ pub enum Feature {
     /// The proxy port and buckets behave like one server: numbered databases, buckets on one shard, their scripts and
     /// channels, and events from all shards.
     OneServer,
+    /// A ring may follow a Redis or Valkey server: the field [`Settings::following`](crate::Settings::following),
+    /// [`Command::CutOver`](crate::Command::CutOver), and the source's position as an operation in records.
+    Following,
 }
 
 impl Feature {
@@ -108,6 +111,7 @@ impl Feature {
             Self::CopiesKeepTheirPlace | Self::KeyedDigests | Self::UsageOfMovedKeys => FeatureLevel(10),
             Self::MemoryPressure => FeatureLevel(10),
             Self::OneServer => FeatureLevel(11),
+            Self::Following => FeatureLevel(12),
         }
     }
 }
@@ -116,7 +120,7 @@ impl FeatureLevel {
     /// The level of the first release.
     pub const FIRST: Self = Self(1);
     /// The highest level that this version supports.
-    pub const SUPPORTED: Self = Self(11);
+    pub const SUPPORTED: Self = Self(12);
 
     /// Whether `feature` may be used at this level.
     #[must_use]

@@ -5,6 +5,7 @@
 //! Pure: no clock, no randomness, no I/O; `apply` is deterministic and total.
 
 mod apply;
+mod bridge_report;
 mod buckets;
 mod check;
 mod command;
@@ -12,6 +13,7 @@ mod config;
 mod database;
 mod disks;
 mod document;
+mod following;
 mod ids;
 mod levels;
 mod moves;
@@ -19,12 +21,14 @@ mod places;
 mod rejection;
 mod rules;
 mod slots;
+mod source_url;
 mod status;
 mod succession;
 mod users;
 mod voters;
 mod work;
 
+pub use bridge_report::*;
 pub use buckets::*;
 pub use check::*;
 pub use command::*;
@@ -32,12 +36,14 @@ pub use config::*;
 pub use database::*;
 pub use disks::*;
 pub use document::*;
+pub use following::*;
 pub use ids::*;
 pub use levels::*;
 pub use places::*;
 pub use rejection::*;
 pub use rules::*;
 pub use slots::*;
+pub use source_url::*;
 pub use status::*;
 pub use succession::*;
 pub use users::*;

@@ -459,6 +459,7 @@ pub(crate) fn kind(step: &Step) -> &'static str {
             Command::MoveSlots { .. } => "SlotMoveBegun",
             Command::AbortMove { .. } => "SlotMoveAborted",
             Command::TakeSlots { .. } => "SlotsMoved",
+            Command::CutOver { .. } => "CutOver",
             Command::DissolveShard { .. } => "ShardDissolved",
         },
     }
@@ -491,6 +492,7 @@ fn about(step: &Step) -> String {
             Command::Form(_)
             | Command::Succeed(_)
             | Command::Configure { .. }
+            | Command::CutOver { .. }
             | Command::Config(_)
             | Command::Users(_)
             | Command::Buckets(_)

@@ -1,0 +1,71 @@
+//! What the bridge says of its work. It sends this to the primaries every second, where the operator reads it.
+
+use serde::{Deserialize, Serialize};
+
+/// The body of `/v1/bridge`, which needs the ring's token: it names keys and clients.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub struct BridgeReport {
+    pub phase: BridgePhase,
+    /// Progress of the current or last full copy. A total is 0 if it is not known.
+    pub keys_done: u64,
+    pub keys_total: u64,
+    pub bytes_done: u64,
+    pub bytes_total: u64,
+    /// How long it last took until a write at the source was in all copies. `None` until the copy has caught up.
+    pub lag_ms: Option<u64>,
+    /// Applications that are still connected to the source.
+    pub clients_at_source: Vec<String>,
+    /// What does not carry over, one sentence each.
+    pub warnings: Vec<String>,
+    /// Why copying has stopped or, after the cut-over, what is wrong at the source.
+    pub problem: Option<BridgeProblem>,
+    /// Why a cut-over that was asked for has not happened yet.
+    pub cut_over_problem: Option<BridgeProblem>,
+    pub verification: Option<Verification>,
+    /// How long the cut-over held requests, if this bridge made it.
+    pub held_ms: Option<u64>,
+    /// Whether every server of the source refuses writes.
+    pub is_fenced: bool,
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub enum BridgePhase {
+    #[default]
+    Checking,
+    Copying,
+    Following,
+    Done,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct BridgeProblem {
+    /// One CamelCase word.
+    pub reason: String,
+    pub message: String,
+}
+
+/// A comparison of the source with the cluster.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub struct Verification {
+    /// The value of [`FollowRequests::verify`](crate::FollowRequests::verify) when it began.
+    pub request: String,
+    pub is_finished: bool,
+    pub equal: u64,
+    /// Keys that differ, or that only one side has.
+    pub different: u64,
+    /// Keys that changed during every attempt to compare them.
+    pub busy: u64,
+    /// Some of the different and busy keys, one sentence each.
+    pub examples: Vec<String>,
+    /// Why it could not finish.
+    pub error: Option<String>,
+}
+
+impl Verification {
+    #[must_use]
+    pub fn has_passed(&self) -> bool {
+        self.is_finished && self.different == 0 && self.error.is_none()
+    }
+}

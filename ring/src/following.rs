@@ -1,0 +1,131 @@
+//! A cluster that follows a Redis or Valkey server, the *source*, until it cuts over.
+//!
+//! Following is a restore that does not end by itself: [`Settings::restoring`] is set until [`Command::CutOver`].
+//!
+//! ```text
+//! Forwarding ⇄ Holding ─ CutOver ─▶ Serving
+//! ```
+//!
+//! [`Command::CutOver`]: crate::Command::CutOver
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+
+use crate::{Rejection, Ring, Settings, ShardEpoch, ShardId, Version};
+
+/// A former primary may pass on a reply of the source that arrives this soon after it last held its lease.
+pub const LATE_REPLY_MAX: Duration = Duration::from_secs(4);
+/// A cut-over begins only after every primary has served this long in its epoch. No late reply can follow then.
+pub const SETTLED_AFTER: Duration = Duration::from_secs(5);
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct Following {
+    /// A [`SourceUrl`](crate::SourceUrl), which never contains a password.
+    pub url: String,
+    pub stage: FollowStage,
+    pub wanted: FollowRequests,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum FollowStage {
+    /// Primaries forward requests to the source.
+    Forwarding,
+    /// Primaries park requests, for [`FollowRequests::hold_ms`] at most.
+    Holding,
+    /// The cluster serves its own data.
+    Serving { writes: SourceWrites },
+}
+
+/// How many write commands each primary of the source had executed at the cut-over, by its `run_id`.
+pub type SourceWrites = BTreeMap<String, u64>;
+
+/// What the resource asks of the bridge, which has no access to the API server.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct FollowRequests {
+    pub cut_over: bool,
+    /// Cut over even if the source cannot be paused or fenced, or does not list its clients.
+    pub unfenced: bool,
+    /// Cut over even if applications are still connected to the source.
+    pub ignore_clients: bool,
+    pub hold_ms: u32,
+    /// Each new value asks for a verification, whose result carries the value.
+    pub verify: String,
+    /// The ID of a source that came back empty, if the user has agreed to erase our copy.
+    pub accept_empty: String,
+}
+
+impl Default for FollowRequests {
+    fn default() -> Self {
+        let (verify, accept_empty) = Default::default();
+        Self { cut_over: false, unfenced: false, ignore_clients: false, hold_ms: 2_000, verify, accept_empty }
+    }
+}
+
+impl FollowStage {
+    #[must_use]
+    pub fn is_serving(&self) -> bool {
+        matches!(self, Self::Serving { .. })
+    }
+}
+
+impl Settings {
+    #[must_use]
+    pub fn stage(&self) -> Option<&FollowStage> {
+        self.following.as_ref().map(|following| &following.stage)
+    }
+
+    /// The same settings at another stage.
+    #[must_use]
+    pub fn with_stage(&self, stage: FollowStage) -> Self {
+        let following = self.following.clone().map(|following| Box::new(Following { stage, ..*following }));
+        Self { following, ..self.clone() }
+    }
+
+    /// Keeps a change of the settings from starting to follow, from skipping the cut-over, and from undoing it.
+    pub(crate) fn check_following(&self, next: &Self) -> Result<(), Rejection> {
+        let is_allowed = match (self.stage(), next.stage()) {
+            (None, after) => after.is_none(),
+            (Some(before), after) if before.is_serving() => after.is_none_or(|after| after == before),
+            (Some(_), after) => after.is_some_and(|after| !after.is_serving()) && next.restoring.is_some(),
+        };
+        let why = "following begins when the ring is formed, and ends with a cut-over";
+        if is_allowed { Ok(()) } else { Err(Rejection::BadSettings { why: why.to_owned() }) }
+    }
+}
+
+impl Ring {
+    /// The epoch of each shard that owns slots.
+    #[must_use]
+    pub fn epochs(&self) -> BTreeMap<ShardId, ShardEpoch> {
+        let with_slots = self.shards.iter().filter(|(_, shard)| !shard.slots.is_empty());
+        with_slots.map(|(id, shard)| (*id, shard.epoch)).collect()
+    }
+
+    /// Another version means that primaries may have forwarded again. Another epoch means that a shard may lack data.
+    pub(crate) fn cut_over(
+        &mut self,
+        if_version: Version,
+        if_epochs: &BTreeMap<ShardId, ShardEpoch>,
+        writes: SourceWrites,
+    ) -> Result<(), Rejection> {
+        if if_version != self.settings_version {
+            return Err(Rejection::StaleVersion { named: if_version, now: self.settings_version });
+        }
+        if self.settings.stage() != Some(&FollowStage::Holding) {
+            return Err(Rejection::BadSettings { why: "a cut-over needs the stage Holding".to_owned() });
+        }
+        for (shard, now) in self.epochs() {
+            let named = if_epochs.get(&shard).copied().unwrap_or_default();
+            if named != now {
+                return Err(Rejection::StaleEpoch { named, now });
+            }
+        }
+        self.settings = Settings { restoring: None, ..self.settings.with_stage(FollowStage::Serving { writes }) };
+        self.settings_version = self.settings_version.next();
+        Ok(())
+    }
+}
