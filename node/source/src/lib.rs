@@ -1,0 +1,67 @@
+//! Finds the Redis or Valkey servers that a cluster follows, and connects to them. Members and the bridge both use it.
+
+mod connect;
+mod secret;
+mod topology;
+
+use std::path::PathBuf;
+use std::sync::Mutex;
+
+pub use connect::{CLIENT_NAME, Connection, Socket, Stream};
+use ringmaster_ring::SourceUrl;
+pub use topology::{SourceShard, SourceTopology, address_of};
+
+/// A standalone server, a Sentinel group or a cluster.
+#[derive(Debug)]
+pub struct Source {
+    url: SourceUrl,
+    secret: secret::Secret,
+    /// The servers of a cluster when it was last asked. They stand in for hosts of the URL that are down.
+    known: Mutex<Vec<String>>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum SourceError {
+    #[error("cannot reach the source at {address}: {why}")]
+    Unreachable { address: String, why: String },
+    #[error("the source at {address} refused the credentials: {why}. Check the key `{key}` of the Secret")]
+    Denied { address: String, why: String, key: &'static str },
+    #[error("the source at {address} {why}")]
+    Unsuitable { address: String, why: String },
+    #[error("the source's Secret is not usable: {0}")]
+    Secret(String),
+}
+
+impl SourceError {
+    /// The reason in a status condition.
+    #[must_use]
+    pub fn reason(&self) -> &'static str {
+        match self {
+            Self::Unreachable { .. } => "SourceUnreachable",
+            Self::Denied { .. } | Self::Secret(_) => "SourceCredentials",
+            Self::Unsuitable { .. } => "SourceUnsuitable",
+        }
+    }
+
+    fn unreachable(address: &str, why: impl ToString) -> Self {
+        Self::Unreachable { address: address.to_owned(), why: why.to_string() }
+    }
+
+    fn unsuitable(address: &str, why: impl ToString) -> Self {
+        Self::Unsuitable { address: address.to_owned(), why: why.to_string() }
+    }
+}
+
+impl Source {
+    /// `secret` is a folder with any of the files `username`, `password`, `sentinel-username`, `sentinel-password`,
+    /// `ca.crt`, `tls.crt` and `tls.key`. Each new connection reads them, so they can be rotated.
+    #[must_use]
+    pub fn new(url: SourceUrl, secret: Option<PathBuf>) -> Self {
+        Self { url, secret: secret::Secret::new(secret), known: Mutex::default() }
+    }
+
+    #[must_use]
+    pub fn url(&self) -> &SourceUrl {
+        &self.url
+    }
+}

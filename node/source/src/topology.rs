@@ -1,0 +1,145 @@
+//! Asks the source which of its servers are primaries, and of which slots.
+
+use std::collections::{BTreeMap, HashMap};
+use std::sync::PoisonError;
+use std::time::Duration;
+
+use redis::{Cmd, FromRedisValue, InfoDict, Value, cmd, from_redis_value_ref};
+use ringmaster_ring::{Slot, SlotRange, SourceKind};
+
+use crate::connect::{Peer, host_of};
+use crate::{Connection, Source, SourceError};
+
+const REPLY_TIMEOUT: Duration = Duration::from_secs(5);
+const ALL_SLOTS: SlotRange = SlotRange { first: Slot::FIRST, last: Slot::LAST };
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct SourceTopology {
+    pub is_cluster: bool,
+    /// In the order of their first slots. A source that is no cluster has one shard with all slots.
+    pub shards: Vec<SourceShard>,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct SourceShard {
+    /// As `host:port`.
+    pub primary: String,
+    /// Those that the cluster or Sentinel could promote. They are not listed for a standalone server.
+    pub replicas: Vec<String>,
+    /// In ascending order.
+    pub slots: Vec<SlotRange>,
+}
+
+impl SourceTopology {
+    #[must_use]
+    pub fn shard_of(&self, slot: Slot) -> Option<&SourceShard> {
+        self.shards.iter().find(|shard| shard.slots.iter().any(|range| range.contains(slot)))
+    }
+
+    /// The primaries, then the replicas.
+    pub fn servers(&self) -> impl Iterator<Item = &String> {
+        let primaries = self.shards.iter().map(|shard| &shard.primary);
+        primaries.chain(self.shards.iter().flat_map(|shard| &shard.replicas))
+    }
+
+    fn single(primary: String, replicas: Vec<String>) -> Self {
+        Self { is_cluster: false, shards: vec![SourceShard { primary, replicas, slots: vec![ALL_SLOTS] }] }
+    }
+}
+
+impl Source {
+    /// Asks one host after the other. If none can tell, it returns the first error.
+    pub async fn discover(&self) -> Result<SourceTopology, SourceError> {
+        let known = self.known.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        let mut first_error = None;
+        for address in self.url.hosts.iter().chain(&known) {
+            let found = match &self.url.kind {
+                SourceKind::Sentinel(name) => self.ask_sentinel(address, name).await,
+                SourceKind::Redis => self.ask_server(address).await,
+                SourceKind::Memcached => {
+                    Err(SourceError::unsuitable(address, "is memcached, which cannot be followed"))
+                }
+            };
+            match found {
+                Ok(topology) => return Ok(topology),
+                Err(error) => first_error = first_error.or(Some(error)),
+            }
+        }
+        Err(first_error.unwrap_or_else(|| SourceError::unreachable("its URL", "it names no host")))
+    }
+
+    async fn ask_sentinel(&self, address: &str, name: &str) -> Result<SourceTopology, SourceError> {
+        let sentinel = &mut self.connect_to(Peer::Sentinel, address).await?;
+        let primary: Option<(String, u16)> =
+            query(sentinel, address, cmd("SENTINEL").arg("GET-MASTER-ADDR-BY-NAME").arg(name)).await?;
+        let (host, port) =
+            primary.ok_or_else(|| SourceError::unsuitable(address, format!("knows no primary named {name}")))?;
+        let replicas: Vec<HashMap<String, String>> =
+            query(sentinel, address, cmd("SENTINEL").arg("REPLICAS").arg(name)).await?;
+        let replicas = replicas.iter().filter_map(|replica| {
+            replica.get("flags").filter(|flags| !flags.contains("_down") && !flags.contains("disconnected"))?;
+            Some(address_of(replica.get("ip")?, replica.get("port")?.parse().ok().filter(|port| *port != 0)?, address))
+        });
+        Ok(SourceTopology::single(address_of(&host, port, address), replicas.collect()))
+    }
+
+    async fn ask_server(&self, address: &str) -> Result<SourceTopology, SourceError> {
+        let server = &mut self.connect(address).await?;
+        let info: InfoDict = query(server, address, &cmd("INFO")).await?;
+        if info.contains_key(&"sentinel_masters") {
+            return Err(SourceError::unsuitable(address, "is a Sentinel: write redis+sentinel://HOST:PORT/NAME"));
+        }
+        if info.get::<u8>("cluster_enabled") != Some(1) {
+            return match info.get::<String>("role").as_deref() {
+                Some("slave") => {
+                    Err(SourceError::unsuitable(address, "is a replica: name its primary, or its Sentinels"))
+                }
+                _ => Ok(SourceTopology::single(address.to_owned(), Vec::new())),
+            };
+        }
+        let rows: Vec<Vec<Value>> = query(server, address, cmd("CLUSTER").arg("SLOTS")).await?;
+        let shards = shards_of(&rows, address)
+            .ok_or_else(|| SourceError::unsuitable(address, "does not name a primary for every slot"))?;
+        let topology = SourceTopology { is_cluster: true, shards };
+        *self.known.lock().unwrap_or_else(PoisonError::into_inner) = topology.servers().cloned().collect();
+        Ok(topology)
+    }
+}
+
+/// Reads the reply to `CLUSTER SLOTS`.
+fn shards_of(rows: &[Vec<Value>], asked: &str) -> Option<Vec<SourceShard>> {
+    let slot = |value: &Value| Slot::new(from_redis_value_ref(value).ok()?);
+    let server = |value: &Value| {
+        let [host, port, ..] = value.as_sequence()? else { return None };
+        let host: Option<String> = from_redis_value_ref(host).ok()?;
+        Some(address_of(&host.unwrap_or_default(), from_redis_value_ref(port).ok()?, asked))
+    };
+    let (mut shards, mut missing) = (BTreeMap::<String, SourceShard>::new(), vec![ALL_SLOTS]);
+    for row in rows {
+        let [first, last, primary, replicas @ ..] = &row[..] else { return None };
+        let (range, primary) = (SlotRange { first: slot(first)?, last: slot(last)? }, server(primary)?);
+        let shard = shards.entry(primary.clone()).or_default();
+        (shard.primary, shard.replicas) = (primary, replicas.iter().filter_map(server).collect());
+        shard.slots.push(range);
+        missing = SlotRange::difference(&missing, &[range]);
+    }
+    let mut shards: Vec<SourceShard> = shards.into_values().collect();
+    shards.iter_mut().for_each(|shard| shard.slots.sort_by_key(|range| range.first));
+    shards.sort_by_key(|shard| shard.slots.first().map(|range| range.first));
+    missing.is_empty().then_some(shards)
+}
+
+/// `host:port` of a server that the one at `asked` has named. An empty host stands for its own.
+#[must_use]
+pub fn address_of(host: &str, port: u16, asked: &str) -> String {
+    let host = if host.is_empty() { host_of(asked) } else { host };
+    if host.contains(':') { format!("[{host}]:{port}") } else { format!("{host}:{port}") }
+}
+
+async fn query<T: FromRedisValue>(server: &mut Connection, address: &str, command: &Cmd) -> Result<T, SourceError> {
+    server.set_response_timeout(REPLY_TIMEOUT);
+    command.query_async(server).await.map_err(|error| match error.is_io_error() {
+        true => SourceError::unreachable(address, error),
+        false => SourceError::unsuitable(address, format!("does not tell its topology: {error}")),
+    })
+}
