@@ -1,6 +1,7 @@
 //! An explicit-state model checker for the protocols in `docs/internals/protocol.md`. See `model/README.md`.
 
 mod collections;
+pub mod cut_over;
 pub mod moves;
 mod mutation;
 mod options;
@@ -13,7 +14,7 @@ use options::Options;
 pub use search::Outcome;
 pub use violation::Violation;
 
-/// Searches all states of the model `shard` or `moves`. `options` are `key=value` pairs, separated by spaces.
+/// Searches all states of the model `shard`, `moves` or `cut-over`. `options` are `key=value` pairs, separated by spaces.
 ///
 /// # Errors
 /// A message for the user if the model or an option is invalid.
@@ -23,6 +24,7 @@ pub fn check(model: &str, options: &str) -> Result<Outcome, String> {
     match model {
         "shard" => Ok(search::search(&shard::ShardModel::new(options)?, progress_every)),
         "moves" => Ok(search::search(&moves::MovesModel::new(options)?, progress_every)),
-        _ => Err(format!("unknown model {model}: use shard or moves")),
+        "cut-over" => Ok(search::search(&cut_over::CutOverModel::new(options)?, progress_every)),
+        _ => Err(format!("unknown model {model}: use shard, moves or cut-over")),
     }
 }

@@ -1,6 +1,6 @@
 //! Small searches: the protocols hold, and every mutation is caught. `ci/full model` runs the large ones.
 
-use ringmaster_model::{MutationInfo, Outcome, check, moves, shard};
+use ringmaster_model::{MutationInfo, Outcome, check, cut_over, moves, shard};
 
 /// The counts show that a change to a model has not silently made part of its states unreachable.
 #[test]
@@ -8,6 +8,7 @@ fn small_configurations_hold_in_all_of_their_states() {
     for (model, options, states, transitions, depth) in [
         ("shard", "writes=1 failovers=1 additions=1", 61_688, 299_265, 22),
         ("moves", "source=2 writes=1 failovers=1", 36_418, 195_523, 28),
+        ("cut-over", "writes=1 failovers=1 crashes=1 aborts=1", 99_927, 405_137, 59),
     ] {
         assert_eq!(check(model, options), Ok(Outcome::Holds { states, transitions, depth }), "{model} {options}");
     }
@@ -23,6 +24,11 @@ fn every_broken_rule_of_slot_migration_is_caught() {
     moves::Mutation::ALL.iter().for_each(|mutation| assert_caught("moves", mutation));
 }
 
+#[test]
+fn every_broken_rule_of_the_cut_over_is_caught() {
+    cut_over::Mutation::ALL.iter().for_each(|mutation| assert_caught("cut-over", mutation));
+}
+
 fn assert_caught(model: &str, mutation: &MutationInfo) {
     let outcome = check(model, &format!("mutation={} {}", mutation.name, mutation.options));
     let is_caught = matches!(&outcome, Ok(Outcome::Fails { violation, trace, .. })
@@ -33,7 +39,7 @@ fn assert_caught(model: &str, mutation: &MutationInfo) {
 #[test]
 fn invalid_options_are_rejected() {
     for (model, options, message) in [
-        ("ring", "", "unknown model ring: use shard or moves"),
+        ("ring", "", "unknown model ring: use shard, moves or cut-over"),
         ("shard", "write=1", "unknown option write"),
         ("shard", "writes", "writes is not KEY=VALUE"),
         ("moves", "writes=4", "writes must be between 0 and 3"),

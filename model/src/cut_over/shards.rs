@@ -1,0 +1,88 @@
+//! The steps of a shard's primaries, and of the writes that they forward.
+
+use super::{CutOverModel, Mutation, State, Writes, is_holding};
+use crate::search::Successors;
+
+#[derive(Clone, Copy, Default, PartialEq, Eq, Hash)]
+pub(super) struct Shard {
+    pub(super) epoch: u8,
+    /// The settings' version that its primary knows.
+    pub(super) known: u8,
+    pub(super) former: Former,
+    pub(super) sent: Writes,
+    /// The writes whose replies its primary awaits. Former primaries await the others that are not acknowledged.
+    pub(super) in_flight: Writes,
+    /// The writes whose replies would come too late to be passed on.
+    overdue: Writes,
+    pub(super) acknowledged: Writes,
+    pub(super) copied: Writes,
+}
+
+/// What the primary of the epoch before can still do. One that has crashed does none of it.
+#[derive(Clone, Copy, Default, PartialEq, Eq, Hash)]
+pub(super) enum Former {
+    /// Its lease lasts, so its successor does not serve yet.
+    Forwards,
+    Replies,
+    #[default]
+    Nothing,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Step {
+    LearnRing,
+    Forward,
+    SourceExecutes(Writes),
+    Reply(Writes),
+    Copy,
+    NewPrimary,
+    LoseData,
+    LeaseEnds,
+    LateRepliesEnd,
+}
+
+pub(super) fn add_steps(next: &mut Successors<'_, CutOverModel>, index: usize, now: Shard) {
+    let (model, state) = (next.model, *next.state);
+    let mut add = |is_possible: bool, step: Step, change: &dyn Fn(&mut State, &mut Shard)| {
+        if is_possible {
+            next.try_add(super::Step::Shard(index, step), |state| {
+                let mut shard = now;
+                change(state, &mut shard);
+                state.shards.get_mut(index).map(|place| *place = shard).is_some()
+            });
+        }
+    };
+    add(now.known < state.version, Step::LearnRing, &|_, shard| shard.known += 1);
+    let is_by_former = now.former == Former::Forwards;
+    add(state.left.writes > 0 && (is_by_former || !is_holding(now.known)), Step::Forward, &|state, shard| {
+        state.left.writes -= 1;
+        shard.sent |= 1 << state.left.writes;
+        shard.in_flight |= u8::from(!is_by_former) << state.left.writes;
+    });
+    for write in [1, 2, 4].into_iter().filter(|write| now.sent & write != 0) {
+        add(true, Step::SourceExecutes(write), &|state, _| state.at_source |= write);
+        let is_in_time = now.overdue & write == 0 || model.has(Mutation::ReplyWithoutLease);
+        add(state.at_source & write != 0 && is_in_time, Step::Reply(write), &|_, shard| {
+            shard.acknowledged |= write;
+            shard.in_flight &= !write;
+        });
+    }
+    add(!state.is_serving, Step::Copy, &|state, shard| shard.copied = state.at_source & shard.sent);
+    // The former primary may still learn an older ring that has it forward.
+    let may_forward = is_by_former || now.known < state.version || !is_holding(now.known);
+    let former = if may_forward { Former::Forwards } else { Former::Replies };
+    let succeeded = Shard { epoch: now.epoch + 1, known: state.version, former, in_flight: 0, ..now };
+    add(state.left.failovers > 0, Step::NewPrimary, &|state, shard| {
+        state.left.failovers -= 1;
+        *shard = succeeded;
+    });
+    add(state.left.losses > 0 && !state.is_serving, Step::LoseData, &|state, shard| {
+        state.left.losses -= 1;
+        *shard = Shard { copied: 0, ..succeeded };
+    });
+    add(is_by_former, Step::LeaseEnds, &|_, shard| shard.former = Former::Replies);
+    add(now.former == Former::Replies, Step::LateRepliesEnd, &|_, shard| {
+        shard.former = Former::Nothing;
+        shard.overdue = shard.sent & !shard.in_flight & !shard.acknowledged;
+    });
+}
