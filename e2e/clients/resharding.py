@@ -17,8 +17,8 @@ import time
 import urllib.request
 
 import pytest
+from ledgers import CLIENTS, Ledger, Program, summaries
 from redis.crc import key_slot
-from test_ledger import CLIENTS, Ledger, Program, summaries
 
 KEYS = int(os.environ.get("E2E_KEYS", "1000000"))
 WRITES_PER_S = int(os.environ.get("E2E_WRITES_PER_S", "2500"))

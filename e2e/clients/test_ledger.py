@@ -2,93 +2,24 @@
 with the keys of each, and the summary of each must say so. In: RINGMASTER_CLIENTS, the folder that `build` made."""
 
 import itertools
-import json
 import os
-import pathlib
-import queue
 import signal
-import subprocess
-import threading
 import time
 
 import pytest
-
-CLIENTS = pathlib.Path(os.environ.get("RINGMASTER_CLIENTS", "target/e2e/clients")).resolve()
-COMMANDS = {
-    "go": [CLIENTS / "bin/ledger"],
-    "node": ["node", CLIENTS / "node/ledger.mjs"],
-    "python": ["python3", CLIENTS / "python/ledger.py"],
-}
-# Nothing is waited for beyond this, and nothing comes near it unless a request stays without its answer.
-PATIENCE_S = 20
+from ledgers import COMMANDS, PATIENCE_S, Ledger, summaries
+from replacement import ready_proxy_ports
 
 pytestmark = pytest.mark.timeout(3 * PATIENCE_S)
-
-
-class Program:
-    """A program at work that prints lines of JSON, and a summary when its input ends."""
-
-    def __init__(self, name, command):
-        self.name = name
-        self.process = subprocess.Popen(
-            command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True
-        )
-        self.lines, self.coming = [], queue.SimpleQueue()
-        threading.Thread(target=self.listen, daemon=True).start()
-
-    def listen(self):
-        for line in self.process.stdout:
-            self.coming.put(line)
-        self.coming.put(None)
-
-    def until(self, wanted, what):
-        """The first line to come that is wanted."""
-        deadline = time.monotonic() + PATIENCE_S
-        while True:
-            try:
-                line = self.coming.get(timeout=max(0, deadline - time.monotonic()))
-            except queue.Empty:
-                pytest.fail(self.said(f"after {PATIENCE_S} s still no {what}"))
-            if line is None:
-                pytest.fail(self.said(f"it ended without {what}"))
-            try:
-                self.lines.append(json.loads(line))
-            except ValueError:
-                self.lines.append({"kind": "said", "text": line})
-            if wanted(self.lines[-1]):
-                return self.lines[-1]
-
-    def said(self, why):
-        return f"{self.name}: {why}\n" + "\n".join(map(str, self.lines[-20:]))
-
-    def tell(self, line):
-        self.process.stdin.write(f"{line}\n")
-        self.process.stdin.flush()
-
-    def summary(self):
-        self.process.stdin.close()
-        summary = self.until(lambda line: line["kind"] == "summary", "summary")
-        assert self.process.wait(PATIENCE_S) == 0
-        return summary
-
-
-class Ledger(Program):
-    """A writer at work, whose keys can be tampered with."""
-
-    def __init__(self, writer, port, prefix, rate=300, workers=2, flags=()):
-        self.writer, self.prefix = writer, prefix
-        options = ["--port", str(port), "--keys-prefix", prefix, "--rate", str(rate), "--workers", str(workers)]
-        super().__init__(writer, [*COMMANDS[writer], *options, *flags])
-
-    def key(self, name):
-        return f"{self.prefix}:{self.writer}:0:{name}"
 
 
 @pytest.fixture
 def ledgers(request, playground, cache):
     """One of each language, each of which has written for a while."""
     prefix = f"{request.node.originalname}-{time.time_ns()}"
-    ledgers = [Ledger(writer, playground.port, prefix, flags=getattr(request, "param", ())) for writer in COMMANDS]
+    flags = getattr(request, "param", ())
+    port = ready_proxy_ports(playground)[0] if "--plain" in flags else playground.port
+    ledgers = [Ledger(writer, port, prefix, flags=flags) for writer in COMMANDS]
     try:
         for ledger in ledgers:
             ledger.until(lambda line: line["kind"] == "second" and line["writes"] >= 50, "second with 50 writes")
@@ -97,13 +28,6 @@ def ledgers(request, playground, cache):
         for ledger in ledgers:
             ledger.process.kill()
             ledger.process.wait()
-
-
-def summaries(ledgers):
-    """Each ledger with its summary; all stop at the same time."""
-    for ledger in ledgers:
-        ledger.process.stdin.close()
-    return [(ledger, ledger.summary()) for ledger in ledgers]
 
 
 def test_an_untouched_run_is_clean(ledgers):
@@ -158,7 +82,7 @@ def test_a_doubled_increment_is_found(ledgers, cache):
         assert (summary["doubled"], summary["lost"]) == (1, 0), ledger.said(summary)
 
 
-@pytest.mark.parametrize("ledgers", [["--patient"]], indirect=True, ids=["patient"])
+@pytest.mark.parametrize("ledgers", [["--patient"], ["--patient", "--plain"]], indirect=True, ids=["cluster", "plain"])
 def test_a_request_that_the_client_itself_sent_twice_is_told_apart(ledgers, playground, cache):
     """Its connection breaks after the effect and before the answer, which waits for a copy that stands still."""
     copies = [cache.info("server", target_nodes=node)["process_id"] for node in cache.get_replicas()]

@@ -3,7 +3,7 @@ import { createInterface } from "node:readline";
 import { setTimeout as sleep } from "node:timers/promises";
 import { parseArgs } from "node:util";
 
-import { Cluster, Command } from "ioredis";
+import { Cluster, Command, Redis } from "ioredis";
 
 import { Counter, Register } from "./memory.mjs";
 import { Record } from "./record.mjs";
@@ -30,41 +30,63 @@ async function main() {
       "keys-prefix": { type: "string", default: "ledger" },
       workers: { type: "string", default: "8" },
       patient: { type: "boolean", default: false },
+      plain: { type: "boolean", default: false },
+      sentinel: { type: "string", default: "" },
     },
   });
   const seconds = Number(flags.seconds);
   const record = new Record(WRITER);
   const stop = new AbortController();
   for (const signal of ["SIGTERM", "SIGINT"]) process.on(signal, () => stop.abort());
-  obey(record, stop, seconds === 0);
   if (seconds > 0) sleep(seconds * 1000).then(() => stop.abort());
   const ticks = setInterval(() => record.tick(), 1000);
 
-  const client = new Cluster([{ host: flags.host, port: Number(flags.port) }], {
-    redisOptions: { password: flags.password || undefined },
-    ...(flags.patient && { maxRedirections: 50 }),
-  });
-  // Errors of connections; those that reach the application come back from its commands.
-  client.on("error", (error) => process.stderr.write(`${error}\n`));
+  const client = connect(flags);
   const workers = Array.from(
     { length: Number(flags.workers) },
     (_, number) => new Worker(client, record, flags["keys-prefix"], number, stop.signal),
   );
+  obey(flags, record, stop, workers);
   await Promise.all(workers.map((worker) => worker.run(Number(flags.rate) / workers.length)));
   clearInterval(ticks);
   record.stop();
   await Promise.all(workers.map((worker) => worker.verify()));
   record.summary();
-  client.disconnect();
+  workers[0].client.disconnect();
   process.stdin.destroy();
 }
 
+function connect({ host, port, password, patient, plain, sentinel }) {
+  const [address, redisOptions] = [{ host, port: Number(port) }, { password: password || undefined }];
+  let client;
+  if (sentinel) client = new Redis({ sentinels: [address], name: sentinel, ...redisOptions });
+  else if (plain) client = new Redis({ ...address, ...redisOptions });
+  else client = new Cluster([address], { redisOptions, ...(patient && { maxRedirections: 50 }) });
+  // Errors of connections; those that reach the application come back from its commands.
+  return client.on("error", (error) => process.stderr.write(`${error}\n`));
+}
+
 // Follows the lines of standard input; without a time of its own the ledger stops where they end.
-async function obey(record, stop, stopsAtEnd) {
+async function obey(flags, record, stop, workers) {
   for await (const line of createInterface({ input: process.stdin })) {
     if (line.startsWith("phase ")) record.phase(line.slice("phase ".length));
+    if (line.startsWith("move ")) {
+      const [, host, port] = line.split(" ");
+      await move(workers, connect({ ...flags, host, port }));
+      record.print({ kind: "moved" });
+    }
   }
-  if (stopsAtEnd) stop.abort();
+  if (Number(flags.seconds) === 0) stop.abort();
+}
+
+// Gives the workers a new client, and closes the old one when its last request has ended.
+async function move(workers, client) {
+  const old = workers[0].client;
+  for (const worker of workers) {
+    worker.client = client;
+    await worker.step;
+  }
+  old.disconnect();
 }
 
 // Owns keys that nobody else writes, and has one request under way at a time.
@@ -72,6 +94,7 @@ class Worker {
   serial = 0;
   position = 0;
   counted = null;
+  step = null;
   counter = new Counter();
   // Attempts at the request under way that ended without the server's answer: each may have had its effect.
   unanswered = 0;
@@ -94,7 +117,8 @@ class Worker {
         "dropOld",
       ]) {
         if (this.stopped.aborted) return;
-        await this[work]();
+        this.step = this[work]();
+        await this.step;
       }
       next = Math.max(next + cycleMs, performance.now());
     }
@@ -238,6 +262,14 @@ class Worker {
   // attempt; `unanswered` counts the others.
   send(name, ...args) {
     const command = new Command(name, args, { replyEncoding: "utf8" });
+    if (!this.client.isCluster) {
+      // This client resends a command without rejecting it first.
+      let sent = 0;
+      command.toWritable = (socket) => {
+        if (sent++ > 0) this.unanswered += 1;
+        return Command.prototype.toWritable.call(command, socket);
+      };
+    }
     const answer = this.client.sendCommand(command);
     const reject = command.reject;
     command.reject = (error) => {

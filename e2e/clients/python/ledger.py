@@ -1,4 +1,4 @@
-"""ledger-python is the ledger's writer on redis-py's cluster client, with retries off beyond redirections unless it is patient, or on its plain client. See
+"""ledger-python is the ledger's writer on redis-py's cluster client, with retries off beyond redirections unless it is patient, or on its plain or Sentinel client. See
 ../README.md for its flags, its work and its output."""
 
 import argparse
@@ -14,7 +14,7 @@ from typing import Any, TypeAlias, TypeVar
 import redis
 from memory import Counter, Register
 from record import Record
-from redis.backoff import NoBackoff
+from redis.backoff import ConstantBackoff, NoBackoff
 from redis.exceptions import RedisClusterException
 from redis.retry import Retry
 
@@ -57,15 +57,27 @@ class WatchedCluster(redis.RedisCluster):  # type: ignore[misc]  # The linter do
             raise
 
 
+class WatchedServer(redis.Redis):  # type: ignore[misc]
+    """The same for a client of one server."""
+
+    def _send_command_parse_response(self, *args: object, **kwargs: object) -> object:
+        try:
+            return super()._send_command_parse_response(*args, **kwargs)
+        except Exception as error:
+            ATTEMPTS.unanswered += is_unanswered(error)
+            raise
+
+
 def main() -> None:
     flags = arguments()
     record, stopped = Record(WRITER), threading.Event()
     for number in (signal.SIGTERM, signal.SIGINT):
         signal.signal(number, lambda *_: stopped.set())
-    threading.Thread(target=obey, args=(record, stopped, not flags.seconds), daemon=True).start()
+    workers: list[Worker] = []
+    threading.Thread(target=obey, args=(flags, record, stopped, workers), daemon=True).start()
 
     client = connect(flags)
-    workers = [Worker(client, record, flags.keys_prefix, number, stopped) for number in range(flags.workers)]
+    workers += [Worker(client, record, flags.keys_prefix, number, stopped) for number in range(flags.workers)]
     running = [threading.Thread(target=worker.run, args=(flags.rate / flags.workers,)) for worker in workers]
     for thread in running:
         thread.start()
@@ -93,6 +105,7 @@ def arguments() -> argparse.Namespace:
     parser.add_argument("--workers", type=int, default=4)
     parser.add_argument("--patient", action="store_true", help="have requests outlast a crash")
     parser.add_argument("--plain", action="store_true", help="for a server that does not speak cluster")
+    parser.add_argument("--sentinel", metavar="NAME", help="the address is a Sentinel that knows this primary")
     parser.add_argument("--trust", metavar="PEM", help="use TLS, and trust these certificates")
     return parser.parse_args()
 
@@ -103,8 +116,8 @@ def connect(flags: argparse.Namespace) -> Client:
         shared |= {"ssl": True, "ssl_ca_data": flags.trust}
     while True:
         try:
-            if flags.plain:
-                client = redis.Redis(flags.host, flags.port, **shared)
+            if flags.plain or flags.sentinel:
+                client = server_client(flags, shared)
                 client.ping()
                 return client
             return WatchedCluster(
@@ -122,13 +135,37 @@ def connect(flags: argparse.Namespace) -> Client:
             time.sleep(0.5)
 
 
-def obey(record: Record, stopped: threading.Event, stops_at_end: bool) -> None:
+def server_client(flags: argparse.Namespace, options: dict[str, Any]) -> Client:
+    if flags.patient:
+        options = options | {"retry": Retry(ConstantBackoff(0.1), 100)}
+    if flags.sentinel:
+        return redis.Sentinel([(flags.host, flags.port)]).master_for(flags.sentinel, WatchedServer, **options)
+    return WatchedServer(flags.host, flags.port, **options)
+
+
+def obey(flags: argparse.Namespace, record: Record, stopped: threading.Event, workers: list["Worker"]) -> None:
     """Follows the lines of standard input; without a time of its own the ledger stops where they end."""
     for line in sys.stdin:
         if line.startswith("phase "):
             record.phase(line.removeprefix("phase ").strip())
-    if stops_at_end:
+        elif line.startswith("move "):
+            _, flags.host, port = line.split()
+            flags.port = int(port)
+            move(workers, connect(flags))
+            with record.lock:
+                record.print(kind="moved")
+    if not flags.seconds:
         stopped.set()
+
+
+def move(workers: list["Worker"], client: Client) -> None:
+    """Gives the workers a new client, and closes the old one when its last request has ended."""
+    old = workers[0].client
+    for worker in workers:
+        worker.client = client
+        worker.finished_step.clear()
+        worker.finished_step.wait()
+    old.close()
 
 
 class Worker:
@@ -138,6 +175,7 @@ class Worker:
         self.client, self.record, self.prefix, self.number, self.stopped = client, record, prefix, number, stopped
         self.serial, self.position = 0, 0
         self.counted_s: float | None = None
+        self.finished_step = threading.Event()
         self.counter = Counter()
         self.fresh: list[Register] = []
         self.dropped: list[Register] = []
@@ -155,6 +193,7 @@ class Worker:
                 if self.stopped.is_set():
                     return
                 work()
+                self.finished_step.set()
             next_s = max(next_s + cycle_s, time.monotonic())
 
     def increment(self) -> None:

@@ -15,12 +15,30 @@ type Target struct {
 	Password string
 	// IsPatient has requests outlast a crash, by the settings that the guide names for that.
 	IsPatient bool
+	// IsPlain is for a server without cluster mode.
+	IsPlain bool
+	// Sentinel is the name of the primary, if the address is a Sentinel's.
+	Sentinel string
+}
+
+// Connect gives the kind of client that the target needs.
+func (t Target) Connect() redis.UniversalClient {
+	if !t.IsPlain && t.Sentinel == "" {
+		return t.Client()
+	}
+	options := &redis.UniversalOptions{Addrs: t.addresses(), Password: t.Password, MasterName: t.Sentinel}
+	if t.IsPatient {
+		options.MaxRetries = 20
+	}
+	client := redis.NewUniversalClient(options)
+	watchSends(client)
+	return client
 }
 
 // Client gives a cluster client with the library's defaults, but for the one setting that the guide advises.
 func (t Target) Client() *redis.ClusterClient {
 	options := &redis.ClusterOptions{
-		Addrs:                      []string{net.JoinHostPort(t.Host, strconv.Itoa(t.Port))},
+		Addrs:                      t.addresses(),
 		Password:                   t.Password,
 		ClusterStateReloadInterval: 10 * time.Second,
 	}
@@ -32,3 +50,5 @@ func (t Target) Client() *redis.ClusterClient {
 	watchAttempts(client)
 	return client
 }
+
+func (t Target) addresses() []string { return []string{net.JoinHostPort(t.Host, strconv.Itoa(t.Port))} }

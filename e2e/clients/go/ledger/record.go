@@ -69,6 +69,13 @@ func (r *Record) print(content line) {
 	_ = r.out.Encode(content)
 }
 
+// Moved says that all workers use the new address.
+func (r *Record) Moved() {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	r.print(line{"kind": "moved"})
+}
+
 // Phase begins a phase; what is counted from now on is counted there.
 func (r *Record) Phase(name string) {
 	r.mu.Lock()

@@ -42,6 +42,7 @@ var (
 // Worker owns keys that nobody else writes, and has one request under way at a time.
 type Worker struct {
 	client redis.UniversalClient
+	moves  chan redis.UniversalClient
 	record *Record
 	prefix string
 	writer string
@@ -60,6 +61,7 @@ type Worker struct {
 
 func NewWorker(client redis.UniversalClient, record *Record, prefix, writer string, number int) *Worker {
 	w := &Worker{client: client, record: record, prefix: prefix, writer: writer, number: number}
+	w.moves = make(chan redis.UniversalClient)
 	for n := range elements {
 		w.fields[n].name = "field-" + strconv.Itoa(n)
 		w.members[n].name = "member-" + strconv.Itoa(n)
@@ -75,6 +77,8 @@ func (w *Worker) Run(ctx context.Context, writesPerSecond float64) {
 		select {
 		case <-ctx.Done():
 			return
+		case w.client = <-w.moves:
+			continue
 		case <-time.After(time.Until(next)):
 		}
 		w.cycle(ctx)
@@ -84,6 +88,9 @@ func (w *Worker) Run(ctx context.Context, writesPerSecond float64) {
 		}
 	}
 }
+
+// Move gives a running worker another client. It returns when the worker no longer uses the old one.
+func (w *Worker) Move(client redis.UniversalClient) { w.moves <- client }
 
 func (w *Worker) cycle(ctx context.Context) {
 	for _, work := range []func(){

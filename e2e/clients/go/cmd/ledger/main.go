@@ -5,6 +5,7 @@ import (
 	"bufio"
 	"context"
 	"flag"
+	"fmt"
 	"os"
 	"os/signal"
 	"strings"
@@ -21,6 +22,8 @@ func main() {
 	flag.IntVar(&target.Port, "port", 6379, "its port")
 	flag.StringVar(&target.Password, "password", "", "the cluster's password")
 	flag.BoolVar(&target.IsPatient, "patient", false, "have requests outlast a crash")
+	flag.BoolVar(&target.IsPlain, "plain", false, "for a server without cluster mode")
+	flag.StringVar(&target.Sentinel, "sentinel", "", "the address is a Sentinel that knows this primary")
 	seconds := flag.Float64("seconds", 0, "how long to write; 0: until standard input ends")
 	rate := flag.Float64("rate", 1000, "writes per second, of all workers")
 	prefix := flag.String("keys-prefix", "ledger", "what the keys of this run begin with")
@@ -37,16 +40,26 @@ func main() {
 		defer stop()
 	}
 	record := ledger.NewRecord("go", os.Stdout)
-	go obey(record, *seconds == 0, stop)
 	go tick(ctx, record)
 
-	client := target.Client()
+	client := target.Connect()
 	all := make([]*ledger.Worker, *workers)
 	var done sync.WaitGroup
 	for n := range all {
 		all[n] = ledger.NewWorker(client, record, *prefix, "go", n)
 		done.Go(func() { all[n].Run(ctx, *rate/float64(*workers)) })
 	}
+	move := func(host string, port int) {
+		old := client
+		target.Host, target.Port = host, port
+		client = target.Connect()
+		for _, worker := range all {
+			worker.Move(client)
+		}
+		_ = old.Close()
+		record.Moved()
+	}
+	go obey(record, *seconds == 0, stop, move)
 	done.Wait()
 	record.Stop()
 	for _, worker := range all {
@@ -57,11 +70,15 @@ func main() {
 }
 
 // obey follows the lines of standard input; without a time of its own the ledger stops where they end.
-func obey(record *ledger.Record, stopsAtEnd bool, stop func()) {
+func obey(record *ledger.Record, stopsAtEnd bool, stop func(), move func(string, int)) {
 	lines := bufio.NewScanner(os.Stdin)
 	for lines.Scan() {
 		if name, isPhase := strings.CutPrefix(lines.Text(), "phase "); isPhase {
 			record.Phase(name)
+		}
+		host, port := "", 0
+		if _, err := fmt.Sscanf(lines.Text(), "move %s %d", &host, &port); err == nil {
+			move(host, port)
 		}
 	}
 	if stopsAtEnd {
