@@ -1,6 +1,7 @@
 """Starts `ringmaster playground` for tests in Python: the README's first command, and a cluster client of it. In:
 RINGMASTER, the program (default: target/release/ringmaster, else target/debug/ringmaster)."""
 
+import contextlib
 import os
 import pathlib
 import re
@@ -36,22 +37,34 @@ class Playground:
             stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, env=self.environment,
         )  # fmt: skip
         self.lines, self.port, self.changed = [], None, threading.Condition()
+        self.has_ended = self.has_failed = False
         threading.Thread(target=self.read, daemon=True).start()
-        deadline = time.monotonic() + STARTS_WITHIN_S
+
+    def wait_for_address(self):
         with self.changed:
-            while not self.port:
-                assert self.changed.wait(max(0, deadline - time.monotonic())), self.said("it gives no address")
-                assert self.process.poll() is None or self.port, self.said("it ended")
+            self.changed.wait_for(lambda: self.port or self.has_ended, STARTS_WITHIN_S)
+        assert self.port, self.said("it ended" if self.has_ended else "it gives no address")
+        return self.port
+
+    def failure(self):
+        """Waits until it ends with an error, and returns its output."""
+        with self.changed:
+            assert self.changed.wait_for(lambda: self.has_ended, STARTS_WITHIN_S), "".join(self.lines)
+        self.has_failed = self.process.wait(30) != 0
+        assert self.has_failed, "".join(self.lines)
+        return "".join(self.lines)
 
     def read(self):
         for line in self.process.stdout:
             with self.changed:
                 self.lines.append(line)
                 found = re.search(r"127\.0\.0\.1:(\d+)", line)
-                if found and not self.port:
+                # The address of a migration's source may be printed first.
+                if found and not self.port and int(found[1]) in range(FIRST_PORT, FIRST_PORT + 1_000):
                     self.port = int(found[1])
                 self.changed.notify_all()
         with self.changed:
+            self.has_ended = True
             self.changed.notify_all()
 
     def said(self, why):
@@ -70,15 +83,13 @@ class Playground:
             assert found, self.said(f"no line is like {pattern}")
             return int(found[1])
 
+    def attempt(self, *words, text=True):
+        """Runs `ringmaster playground WORDS`, which may fail."""
+        words = [program(), "playground", *words]
+        return subprocess.run(words, check=False, capture_output=True, text=text, timeout=60, env=self.environment)
+
     def command(self, *words):
-        result = subprocess.run(
-            [program(), "playground", *words],
-            check=False,
-            capture_output=True,
-            text=True,
-            timeout=60,
-            env=self.environment,
-        )
+        result = self.attempt(*words)
         assert result.returncode == 0, result.stderr + result.stdout
         return result.stdout
 
@@ -92,20 +103,23 @@ class Playground:
 
     def end(self):
         self.process.send_signal(signal.SIGINT)
-        assert self.process.wait(30) == 0, self.said("Ctrl-C ended it badly")
+        assert self.process.wait(30) == 0 or self.has_failed, self.said("Ctrl-C ended it badly")
 
 
 def playgrounds(tmp_path_factory):
     """Gives a function that starts a playground, and ends those afterwards. Idle ones would take the processor from later tests."""
     started = []
 
-    def start(*arguments):
+    def start(*arguments, wait=True):
         started.append(Playground(tmp_path_factory.mktemp("playground"), *arguments))
+        if wait:
+            started[-1].wait_for_address()
         return started[-1]
 
     yield start
-    for playground in started:
-        playground.end()
+    with contextlib.ExitStack() as stack:
+        for playground in started:
+            stack.callback(playground.end)
 
 
 @pytest.fixture
