@@ -136,8 +136,9 @@ def connect(flags: argparse.Namespace) -> Client:
 
 
 def server_client(flags: argparse.Namespace, options: dict[str, Any]) -> Client:
-    if flags.patient:
-        options = options | {"retry": Retry(ConstantBackoff(0.1), 100)}
+    # The Sentinel client has no retries by default, so docs/use/sentinel.md advises some.
+    if flags.patient or flags.sentinel:
+        options = options | {"retry": Retry(ConstantBackoff(0.1), 100 if flags.patient else 10)}
     if flags.sentinel:
         return redis.Sentinel([(flags.host, flags.port)]).master_for(flags.sentinel, WatchedServer, **options)
     return WatchedServer(flags.host, flags.port, **options)

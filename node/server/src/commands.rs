@@ -7,4 +7,5 @@ pub(crate) mod dispatch;
 pub(crate) mod pending;
 pub(crate) mod proxying;
 pub(crate) mod rate_limit;
+pub(crate) mod sentinel;
 pub(crate) mod session;

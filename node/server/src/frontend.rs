@@ -1,4 +1,4 @@
-//! Ports and connections of RESP, memcached and HTTP clients.
+//! Ports and connections of RESP, memcached, HTTP and Sentinel clients.
 
 pub(crate) mod adapter;
 pub(crate) mod connection;
@@ -8,3 +8,4 @@ pub(crate) mod listener;
 pub(crate) mod memcached;
 pub(crate) mod news;
 pub(crate) mod ports;
+pub(crate) mod sentinel;

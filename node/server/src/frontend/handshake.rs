@@ -33,7 +33,7 @@ pub(crate) async fn welcome(thread: Rc<Thread>, tls: Arc<Tls>, socket: TcpStream
     let Some(stream) = begin(&tls, socket, &registration.client).await else { return };
     if is_lacking(&thread, &stream) {
         tls.count_refusal();
-        drop(tokio::time::timeout(REFUSED_FOR, turn_away(stream)).await);
+        refuse(stream).await;
         return drop(registration);
     }
     Box::new(Connection::new(thread, stream, registration)).run().await;
@@ -59,6 +59,11 @@ pub(crate) fn is_lacking(thread: &Thread, stream: &ClientStream) -> bool {
         && thread.rings.newest().is_some_and(|topology| topology.ring.settings.tls == TlsUse::Required)
 }
 
+/// Tells a RESP client that it has to use TLS.
+pub(super) async fn refuse(stream: ClientStream) {
+    drop(tokio::time::timeout(REFUSED_FOR, turn_away(stream)).await);
+}
+
 /// Answers each request by what is wrong. Most libraries send some requests of their own first, and hide that these fail.
 async fn turn_away(mut stream: ClientStream) -> io::Result<()> {
     let (limits, mut input) = (ParseLimits::AUTHENTICATED.unauthenticated(), Input::new());
@@ -82,7 +87,7 @@ async fn turn_away(mut stream: ClientStream) -> io::Result<()> {
     }
 }
 
-async fn asked_to_close(client: &Client) {
+pub(super) async fn asked_to_close(client: &Client) {
     std::future::poll_fn(|cx| {
         client.register(cx.waker());
         if client.is_to_close() { std::task::Poll::Ready(()) } else { std::task::Poll::Pending }

@@ -6,7 +6,7 @@
 mod failure;
 mod query;
 mod routes;
-mod socket;
+pub(super) mod socket;
 
 use std::convert::Infallible;
 use std::future::poll_fn;

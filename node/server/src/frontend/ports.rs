@@ -1,4 +1,4 @@
-//! The ports for clients of memcached and of HTTP: which are open, and how a connection begins there.
+//! The ports for clients of memcached, HTTP and Sentinel: which are open, and how a connection begins there.
 //!
 //! Owns their sockets, which all serving threads share, as they do that of the proxy port. A port is open because a flag names it, or for as long
 //! as the ring has a bucket that needs it.
@@ -17,7 +17,7 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::task::{JoinHandle, spawn_local};
 
 use super::listener::{ServeError, accept_each, admit, listen_together};
-use super::{handshake, http_api, memcached};
+use super::{handshake, http_api, memcached, sentinel};
 use crate::net::stream::ClientStream;
 use crate::state::options::{ProtocolPort, ServeConfig};
 use crate::state::ring_config;
@@ -36,6 +36,7 @@ enum Dialect {
     /// The same as the user of a bucket, without a password. With the bucket's database.
     OpenBucket(Rc<str>, Database),
     Http,
+    Sentinel,
 }
 
 #[derive(Debug)]
@@ -44,6 +45,7 @@ pub(crate) struct ProtocolPorts {
     /// The same as in the configuration, with the numbers that the system has chosen.
     pub(crate) memcached: ProtocolPort,
     pub(crate) http_api: ProtocolPort,
+    sentinel: ProtocolPort,
     /// Each socket is closed when the last thread lets go of it.
     open: Mutex<BTreeMap<u16, Weak<SharedListener>>>,
     _always_open: Vec<Arc<SharedListener>>,
@@ -87,7 +89,8 @@ impl ProtocolPorts {
             Ok::<_, ServeError>(ProtocolPort::At(port))
         };
         let (memcached, http_api) = (begin(config.memcached_port)?, begin(config.http_api_port)?);
-        Ok(Self { ip, memcached, http_api, open: Mutex::new(open), _always_open: always_open })
+        let sentinel = begin(config.sentinel.as_ref().map_or(ProtocolPort::None, |it| ProtocolPort::At(it.port)))?;
+        Ok(Self { ip, memcached, http_api, sentinel, open: Mutex::new(open), _always_open: always_open })
     }
 
     /// Accepts clients on this thread, at the ports that each ring calls for.
@@ -139,7 +142,8 @@ impl ProtocolPorts {
         });
         let memcached = number(self.memcached).map(|port| (port, Dialect::Memcached));
         let http = number(self.http_api).map(|port| (port, Dialect::Http));
-        of_buckets.chain(memcached).chain(http).collect()
+        let sentinel = self.sentinel.fixed().map(|port| (port, Dialect::Sentinel));
+        of_buckets.chain(memcached).chain(http).chain(sentinel).collect()
     }
 
     fn accept(&self, thread: &Rc<Thread>, port: u16, dialect: Dialect) -> io::Result<Accepting> {
@@ -165,8 +169,9 @@ impl ProtocolPorts {
 /// Serves one client, with the limits and the TLS that clients of RESP have.
 async fn welcome(thread: Rc<Thread>, socket: TcpStream, peer: SocketAddr, dialect: Dialect) {
     let (too_many, needs_tls) = match dialect {
-        Dialect::Memcached | Dialect::OpenBucket(..) => (memcached::TOO_MANY, memcached::NEEDS_TLS),
-        Dialect::Http => (http_api::TOO_MANY, http_api::NEEDS_TLS),
+        Dialect::Memcached | Dialect::OpenBucket(..) => (memcached::TOO_MANY, Some(memcached::NEEDS_TLS)),
+        Dialect::Http => (http_api::TOO_MANY, Some(http_api::NEEDS_TLS)),
+        Dialect::Sentinel => (sentinel::TOO_MANY, None),
     };
     let Some(registration) = admit(&thread, &socket, peer) else {
         // One small write into an empty socket buffer does not wait. The socket is not kept for longer: there are too many.
@@ -183,12 +188,15 @@ async fn welcome(thread: Rc<Thread>, socket: TcpStream, peer: SocketAddr, dialec
             None => return,
             Some(stream) if handshake::is_lacking(&thread, &stream) => {
                 tls.count_refusal();
-                return turn_away(stream, needs_tls).await;
+                return match needs_tls {
+                    Some(why) => turn_away(stream, why).await,
+                    None => Box::pin(handshake::refuse(stream)).await,
+                };
             }
             Some(stream) => stream,
         },
     };
-    // Boxed, so that no connection has room for both protocols.
+    // Boxed, so that no connection has room for all protocols.
     match dialect {
         Dialect::Memcached => Box::pin(memcached::serve(thread, stream, registration, None)).await,
         Dialect::OpenBucket(name, db) => {
@@ -199,6 +207,7 @@ async fn welcome(thread: Rc<Thread>, socket: TcpStream, peer: SocketAddr, dialec
                 Box::pin(memcached::serve(thread, stream, registration, Some((&name, db)))).await;
             }
         }
+        Dialect::Sentinel => Box::pin(sentinel::serve(thread, stream, registration)).await,
         Dialect::Http => Box::pin(http_api::serve(thread, stream, registration)).await,
     }
 }

@@ -19,6 +19,7 @@ pub struct ServeConfig {
     /// After how long without a reply their requests get an error. Clients of memcached wait for a second as a rule, and then avoid the server for long.
     pub memcached_patience_ms: u64,
     pub http_patience_ms: u64,
+    pub sentinel: Option<SentinelConfig>,
     pub threads: usize,
     /// Whether clients see Redis Cluster.
     pub cluster_mode: bool,
@@ -47,6 +48,7 @@ impl Default for ServeConfig {
             http_api_port: ProtocolPort::None,
             memcached_patience_ms: 800,
             http_patience_ms: 3_000,
+            sentinel: None,
             threads: 1,
             cluster_mode: true,
             limits: ClientLimits::default(),
@@ -57,6 +59,47 @@ impl Default for ServeConfig {
             debug_command: DebugCommand::No,
         }
     }
+}
+
+/// What Sentinel clients are told.
+#[derive(Clone, Debug, PartialEq, Eq, clap::Args)]
+#[group(requires_all = ["sentinel-name", "sentinel-announce"])]
+pub struct SentinelConfig {
+    /// Answer Sentinel clients that ask for the primary with this name.
+    #[arg(
+        long = "sentinel-name",
+        id = "sentinel-name",
+        env = "RINGMASTER_SENTINEL_NAME",
+        value_name = "NAME",
+        required = false
+    )]
+    pub name: String,
+    /// The port for Sentinel clients. It needs no password, and gives no access to data.
+    #[arg(
+        long = "sentinel-port",
+        id = "sentinel-port",
+        env = "RINGMASTER_SENTINEL_PORT",
+        value_name = "PORT",
+        default_value_t = 26_379
+    )]
+    pub port: u16,
+    /// The address that Sentinel clients are sent to. In cluster mode it must lead to the proxy port.
+    #[arg(
+        long = "sentinel-announce",
+        id = "sentinel-announce",
+        env = "RINGMASTER_SENTINEL_ANNOUNCE",
+        value_name = "HOST:PORT"
+    )]
+    #[arg(required = false, value_parser = parse_address)]
+    pub announce: (String, u16),
+}
+
+/// Sentinel reports an IPv6 address without brackets.
+fn parse_address(text: &str) -> Result<(String, u16), &'static str> {
+    let parts =
+        text.rsplit_once(':').and_then(|(host, port)| Some((host.trim_matches(['[', ']']), port.parse().ok()?)));
+    let (host, port) = parts.filter(|(host, port)| !host.is_empty() && *port != 0).ok_or("expected HOST:PORT")?;
+    Ok((host.to_owned(), port))
 }
 
 /// Whether there is a proxy port, and which.

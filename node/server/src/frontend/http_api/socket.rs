@@ -1,4 +1,4 @@
-//! A client's stream as hyper wants it. Its bytes are counted, and a client that takes none is noticed.
+//! A client's stream as `AsyncRead` and `AsyncWrite`. Its bytes are counted, and a client that takes none is noticed.
 
 use std::io::{self, IoSlice};
 use std::pin::Pin;
@@ -13,7 +13,7 @@ use crate::net::stream::ClientStream;
 use crate::state::registry::{Client, Holdings};
 use crate::state::thread::Thread;
 
-pub(super) struct Socket {
+pub(crate) struct Socket {
     stream: ClientStream,
     thread: Rc<Thread>,
     client: Arc<Client>,
@@ -25,7 +25,7 @@ pub(super) struct Socket {
 }
 
 impl Socket {
-    pub(super) fn new(stream: ClientStream, thread: Rc<Thread>, client: Arc<Client>) -> Self {
+    pub(crate) fn new(stream: ClientStream, thread: Rc<Thread>, client: Arc<Client>) -> Self {
         Self { stream, thread, client, decrypted: Vec::new(), taken: 0, has_written: false }
     }
 }
