@@ -142,27 +142,57 @@ fn start_writer(
     Program::start(settings, run, name, pod, &words)
 }
 
-/// One ledger that writes to the shared cluster over TLS. No sampler runs beside it, since the sampler has no TLS.
+/// Ledgers without the sampler, which has neither TLS nor passwords.
 #[derive(Debug)]
-pub struct TlsLedger {
+pub struct UnsampledLedgers {
+    name: &'static str,
     ledgers: Ledgers,
     settings: Settings,
 }
 
-impl TlsLedger {
-    const NAME: &str = "over-tls";
+impl UnsampledLedgers {
+    /// Starts one of each language with these flags, and waits until they write.
+    pub async fn start(bed: &Bed, name: &'static str, host: &str, flags: &[&str]) -> Result<Self> {
+        let commands = WRITERS.map(|(_, command, ..)| [command, flags].concat());
+        let writers = WRITERS.iter().zip(&commands);
+        let writers = writers.map(|(&(name, _, share, workers), command)| (name, command.as_slice(), share, workers));
+        Self::start_writers(bed, name, host, &writers.collect::<Vec<_>>()).await
+    }
 
-    /// Waits until it writes. It trusts `certificates`, which are PEM.
-    pub async fn start(bed: &Bed, certificates: &str) -> Result<Self> {
+    /// The same for one that writes to the shared cluster over TLS. It trusts `certificates`, which are PEM.
+    pub async fn over_tls(bed: &Bed, certificates: &str) -> Result<Self> {
         let command = ["python3", "/clients/python/ledger.py", &format!("--trust={certificates}")];
-        let (pod, writer) = (bed.ledger_pod(&[]).await?, ("python", &command[..], 15, "4"));
-        let ledgers = Ledgers::start(&bed.settings, Self::NAME, &pod, &bed.cache.name, &[writer])?;
+        Self::start_writers(bed, "over-tls", &bed.cache.name, &[("python", &command[..], 15, "4")]).await
+    }
+
+    async fn start_writers(bed: &Bed, name: &'static str, host: &str, writers: &[Writer<'_>]) -> Result<Self> {
+        let ledgers = Ledgers::start(&bed.settings, name, &bed.ledger_pod(&[]).await?, host, writers)?;
         ledgers.writing().await?;
-        Ok(Self { ledgers, settings: bed.settings.clone() })
+        Ok(Self { name, ledgers, settings: bed.settings.clone() })
+    }
+
+    /// Moves them to another address. Meanwhile they write at both addresses, and read each other's writes.
+    pub async fn move_one_by_one(&mut self, host: &str, port: &str) -> Result<()> {
+        for name in self.ledgers.0.keys().copied().collect::<Vec<_>>() {
+            let ledger = self.ledgers.0.get_mut(name).context("no such ledger")?;
+            let before = ledger.lines_of("moved").len();
+            ledger.say(&format!("move {host} {port}\n")).await?;
+            until(&format!("the ledger {name} to move"), Duration::from_secs(90), || async {
+                let has_moved = ledger.lines_of("moved").len() > before;
+                Ok(if has_moved {
+                    Ok(())
+                } else {
+                    Err(format!("its last error: {:?}", ledger.lines_of("error").last()))
+                })
+            })
+            .await?;
+            self.ledgers.writing().await?;
+        }
+        Ok(())
     }
 
     pub async fn phase(&mut self, name: &str) -> Result<()> {
-        eprintln!("    {}: {name}", Self::NAME);
+        eprintln!("    {}: {name}", self.name);
         self.ledgers.phase(name).await
     }
 
@@ -172,7 +202,7 @@ impl TlsLedger {
         for (writer, summary) in self.ledgers.finish().await? {
             let WriterSummary { acknowledged, lost, doubled, errors, .. } = summary;
             let line = format!("{acknowledged} acknowledged, {lost} lost, {doubled} doubled, {errors} errors");
-            note(&self.settings, Self::NAME, "ledger", line)?;
+            note(&self.settings, self.name, &format!("ledger {writer}"), line)?;
             summary.must_have_kept_all(&writer)?;
             summary.must_have_noticed_nothing(&writer)?;
         }

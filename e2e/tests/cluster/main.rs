@@ -17,6 +17,7 @@ mod examples;
 mod install;
 mod lifecycle;
 mod memory;
+mod migration;
 mod operator;
 mod outside;
 mod planned;

@@ -5,7 +5,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use ringmaster_e2e::bed::{Bed, COPIES, ROLLS};
 use ringmaster_e2e::kubernetes::node_of;
-use ringmaster_e2e::ledgers::TlsLedger;
+use ringmaster_e2e::ledgers::UnsampledLedgers;
 use ringmaster_e2e::run::Run;
 use ringmaster_e2e::settings::NAMESPACE;
 use ringmaster_e2e::tools::{kubectl, run, run_with_input, until};
@@ -66,8 +66,8 @@ fn tls_comes_and_goes_while_clients_write() {
 }
 
 /// Gives the ledger that has written through all of it. The drain fills the time that Kubernetes takes to bring the renewed Secret to the pods.
-async fn require_renew_and_drain(bed: &Bed, first: &Certificate, second: &Certificate) -> Result<TlsLedger> {
-    let mut ledger = TlsLedger::start(bed, &format!("{}{}", first.pem, second.pem)).await?;
+async fn require_renew_and_drain(bed: &Bed, first: &Certificate, second: &Certificate) -> Result<UnsampledLedgers> {
+    let mut ledger = UnsampledLedgers::over_tls(bed, &format!("{}{}", first.pem, second.pem)).await?;
     ledger.phase("TLS is required").await?;
     set_mode(bed, TlsUse::Required).await?;
     ledger.phase("renewal and drain").await?;
