@@ -4,8 +4,12 @@
 //! for a command that runs long, is done aside: health is told meanwhile.
 
 mod backup;
+mod bridge;
 mod digests;
+mod export;
+mod held;
 mod listener;
+pub mod verify;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -50,6 +54,7 @@ struct Http {
     ready: Arc<AtomicBool>,
     digesting: digests::Turns,
     backups: Arc<backup::Backups>,
+    bridge: bridge::LastReport,
 }
 
 impl Http {
@@ -67,7 +72,15 @@ impl Http {
 /// The routes of a member.
 pub fn router(reporter: Arc<Reporter>, secrets: Secrets, orders: mpsc::Sender<HttpOrder>) -> Router {
     let digesting = digests::Turns::default();
-    let http = Http { reporter, secrets, orders, ready: Arc::default(), digesting, backups: Arc::default() };
+    let http = Http {
+        reporter,
+        secrets,
+        orders,
+        ready: Arc::default(),
+        digesting,
+        backups: Arc::default(),
+        bridge: Arc::default(),
+    };
     Router::new()
         .route("/livez", get(|| async { "ok\n" }))
         .route("/readyz", get(readyz))
@@ -84,6 +97,12 @@ pub fn router(reporter: Arc<Reporter>, secrets: Secrets, orders: mpsc::Sender<Ht
         .route("/v1/succeed", post(succeed))
         .route("/v1/snapshot", post(backup::snapshot))
         .route("/v1/restore", post(backup::restore))
+        .route("/v1/bridge", get(bridge::tell).post(bridge::keep))
+        .route("/v1/export", post(export::export))
+        .route("/v1/held", post(held::held))
+        .route("/v1/follow", post(backup::follow))
+        .route("/v1/positions", post(backup::positions))
+        .route("/v1/verify", post(verify::verify))
         .layer(axum::extract::DefaultBodyLimit::max(BODY_BYTES_MAX))
         .with_state(http)
 }

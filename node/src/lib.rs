@@ -9,8 +9,9 @@ mod options;
 mod run;
 mod status;
 
+pub use http::verify;
 pub use options::{Options, OptionsError, Policy, StorageSync};
-pub use ringmaster_cluster::{backup, bus, consensus, control, peer};
+pub use ringmaster_cluster::{backup, bus, consensus, control, export, peer};
 pub use ringmaster_runtime::certificate::{Certificate, CertificateFiles, CertificateProblem};
 pub use ringmaster_runtime::log::LogFormat;
 pub use ringmaster_runtime::stats::ClientStats;

@@ -14,7 +14,9 @@ use ringmaster_ring::{ClusterUuid, Generation, MemberId, ShardId, SyncMode};
 use ringmaster_runtime::certificate::CertificateFiles;
 use ringmaster_runtime::env::Quota;
 use ringmaster_runtime::log::LogFormat;
-use ringmaster_server::{ClientLimits, DebugCommand, OutsidePort, ProtocolPort, ServeConfig, set_limit};
+use ringmaster_server::{
+    ClientLimits, DebugCommand, OutsidePort, ProtocolPort, SentinelConfig, ServeConfig, set_limit,
+};
 
 /// The outside port where none is named.
 const OUTSIDE_PORT: u16 = 6378;
@@ -50,6 +52,11 @@ pub struct Options {
     /// A file with ACL users, in the format of ACL LIST. --password-file overrides the passwords of the default user.
     #[arg(long, env = "RINGMASTER_ACL_FILE")]
     pub acl_file: Option<PathBuf>,
+    /// A folder with the credentials and certificates for the Redis or Valkey source that the cluster follows.
+    #[arg(long, env = "RINGMASTER_SOURCE_SECRET_DIR")]
+    pub source_secret_dir: Option<PathBuf>,
+    #[command(flatten)]
+    pub sentinel: Option<SentinelConfig>,
     /// A PEM file with the server certificate and its chain. It lets clients use TLS on the same port, and enables TLS
     /// between members.
     #[arg(long, env = "RINGMASTER_TLS_CERTIFICATE_FILE", requires = "tls_key_file")]

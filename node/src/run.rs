@@ -223,6 +223,7 @@ impl Member {
         control_runtime.spawn(orphan::watch(Arc::downgrade(&control), options.seeds.clone()));
         shared.follow_ring(control.view().subscribe());
         shared.trust(secrets.clone());
+        options.source_secret_dir.iter().for_each(|folder| shared.use_source_secret(folder.clone()));
         shared.attach(ControlHandle::new(&control, control_runtime.handle().clone()));
         let report = storage.map(|storage| storage.report(Arc::clone(&engine)));
         report.iter().for_each(|report| shared.report_storage(Arc::clone(report) as _));
@@ -474,6 +475,7 @@ fn serve_config(options: &Options) -> ServeConfig {
         limits,
         cluster_mode: options.cluster_mode,
         debug_command: options.enable_debug_command,
+        sentinel: options.sentinel.clone(),
         ..ServeConfig::default()
     }
 }

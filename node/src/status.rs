@@ -11,12 +11,13 @@ use ringmaster_runtime::control_plane::Persistence;
 use ringmaster_runtime::env::{Env, RealEnv};
 use ringmaster_runtime::memory;
 use ringmaster_runtime::stats::{ClientStats, Sample, SampleValue, gauge};
+use ringmaster_server::Shared;
 
 use crate::metrics::{self, Connected, Labelled};
 
 pub struct Reporter {
     control: Arc<Control<RealEnv>>,
-    clients: Arc<dyn ClientStats>,
+    clients: Arc<Shared>,
     former: Option<FormerRing>,
     memory_beside_data: Option<u64>,
     storage: Option<Arc<StorageReport>>,
@@ -32,7 +33,7 @@ impl Reporter {
     /// A process that has begun anew tells the ring that it knew before, until it knows another.
     pub fn new(
         control: Arc<Control<RealEnv>>,
-        clients: Arc<dyn ClientStats>,
+        clients: Arc<Shared>,
         former: Option<FormerRing>,
         memory_beside_data: Option<u64>,
     ) -> Self {
@@ -65,6 +66,10 @@ impl Reporter {
 
     pub(crate) fn driver(&self) -> &Arc<Driver<RealEnv>> {
         self.control.driver()
+    }
+
+    pub(crate) fn server(&self) -> &Shared {
+        &self.clients
     }
 
     pub fn engine(&self) -> &Arc<Engine> {

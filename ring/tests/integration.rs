@@ -12,6 +12,7 @@ mod buckets;
 mod common;
 mod config;
 mod disks;
+mod following;
 mod golden;
 mod levels;
 mod moves;

@@ -7,22 +7,27 @@ use ringmaster_engine::commands;
 use crate::target::{Target, command};
 
 /// Commands that are not generated, and why.
-const LEFT_OUT: [(&str, &str); 10] = [
+const LEFT_OUT: [(&str, &str); 14] = [
     ("BGSAVE", SAYS_WHY_NOT),
     ("DEBUG", "is for tests of each server"),
     ("LASTSAVE", "tells when the process began"),
     ("LOLWUT", "draws another picture"),
     ("MODULE", "tells what the server was built with"),
     ("MONITOR", "shows what other clients do"),
+    ("PSYNC", EXPORTS),
+    ("REPLCONF", EXPORTS),
     ("REPLICAOF", SAYS_WHY_NOT),
+    ("RESTORE-ASKING", "is RESTORE under another name"),
     ("SAVE", SAYS_WHY_NOT),
     ("SHUTDOWN", "ends the conversation"),
     ("SLAVEOF", SAYS_WHY_NOT),
+    ("SYNC", EXPORTS),
 ];
+const EXPORTS: &str = "only serves to fetch an RDB file here";
 const SAYS_WHY_NOT: &str = "is refused here, as documented";
 
 /// Commands and subcommands that only Valkey has. `docs/reference/compatibility.md` names them.
-const NOT_HERE: &str = "BGREWRITEAOF FAILOVER MIGRATE PFDEBUG PFSELFTEST PSYNC REPLCONF RESTORE-ASKING SYNC \
+const NOT_HERE: &str = "BGREWRITEAOF FAILOVER MIGRATE PFDEBUG PFSELFTEST \
     CLIENT|IMPORT-SOURCE CLUSTER|CANCELSLOTMIGRATIONS CLUSTER|FLUSHSLOT CLUSTER|GETSLOTMIGRATIONS CLUSTER|MIGRATESLOTS \
     CLUSTER|SLOT-STATS CLUSTER|SYNCSLOTS SCRIPT|DEBUG";
 

@@ -1,10 +1,13 @@
-//! What a member does for backups: it sends a snapshot of its shard, and as a primary it takes the pieces of a restore.
+//! What a member does for backups: it sends a snapshot of its shard, and as a primary it takes the pieces of a restore
+//! or of a source that the cluster follows.
 //!
 //! Both come by HTTP, from whoever shows the ring's token. A member knows nothing of object storage, and holds no credentials for it.
 
+mod follow;
 mod restore;
 mod snapshot;
 
+pub use follow::{follow, positions};
 pub use restore::{PieceError, Restoring};
 use ringmaster_ring::{ShardEpoch, ShardId, SlotRange};
 use serde::{Deserialize, Serialize};
@@ -32,4 +35,17 @@ pub struct PiecePlace {
     pub epoch: ShardEpoch,
     /// Counts the pieces of the attempt. Piece 0 has no content, and empties the shard.
     pub piece: u64,
+}
+
+/// The query of `POST /v1/follow` and `POST /v1/positions`. Only the primary of this epoch answers, and only this run.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PieceFence {
+    pub run: u32,
+    pub epoch: ShardEpoch,
+}
+
+impl PiecePlace {
+    fn fence(self) -> PieceFence {
+        PieceFence { run: self.run, epoch: self.epoch }
+    }
 }

@@ -8,6 +8,7 @@ mod errands;
 mod flushes;
 mod handle;
 mod handler;
+mod hold;
 mod leader;
 mod lost;
 mod membership;
@@ -288,6 +289,7 @@ impl<E: Env> Control<E> {
             if let Some(ring) = ring {
                 self.note_announced(&ring);
                 self.note_retirement(&ring);
+                self.limit_hold(&ring);
                 self.driver.keep_log();
                 self.driver.engine().set_feature_level(ring.feature_level);
                 self.driver.handle(Input::Ring(ring));

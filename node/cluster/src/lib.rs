@@ -6,6 +6,7 @@ pub mod backup;
 pub mod bus;
 pub mod consensus;
 pub mod control;
+pub mod export;
 mod feed;
 pub mod orphan;
 pub mod peer;

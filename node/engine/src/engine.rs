@@ -12,8 +12,10 @@ mod databases;
 mod debug;
 mod extensions;
 mod fetch;
+mod follow;
 mod functions;
 mod import;
+mod inspect;
 mod lanes;
 mod long_record;
 mod lookups;
@@ -56,7 +58,9 @@ pub use buckets::BucketLimits;
 pub(crate) use cas::Shown;
 pub use config::{EngineConfig, Eviction, UnknownEviction};
 pub use fetch::{ColdStore, Fetch, Fetches, Unreadable};
+pub use follow::{FollowError, FollowPiece, FollowSteps, SourcePosition, SourceProgress, SourceState};
 pub use import::Import;
+pub use inspect::Fingerprint;
 use lanes::Lanes;
 pub(crate) use observe::ChangeObserver;
 pub use observe::{Cause, Changed, What};
@@ -208,6 +212,7 @@ pub struct Engine {
     buckets: buckets::BucketStates,
     pub(crate) slots: SlotStates,
     imports: Mutex<Vec<Import>>,
+    sources: Mutex<Vec<SourcePosition>>,
     /// How many threads wait for a lane in [`Engine::hold`].
     pressing: AtomicUsize,
     /// How many random numbers were made: each is the hash of this count.
@@ -269,6 +274,7 @@ impl Engine {
             buckets: buckets::BucketStates::default(),
             slots: SlotStates::default(),
             imports: Mutex::default(),
+            sources: Mutex::default(),
             pressing: AtomicUsize::new(0),
             random: AtomicU64::new(0),
             observed: ChangeObserver::default(),

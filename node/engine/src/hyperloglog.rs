@@ -241,6 +241,14 @@ impl Default for Registers {
 }
 
 impl Registers {
+    /// What a value has counted, whatever its encoding and its cached estimate. `None` for another kind of string.
+    pub(crate) fn of(value: &[u8]) -> Option<Vec<u8>> {
+        let value = value.starts_with(MAGIC).then(|| value.to_vec()).and_then(HyperLogLog::from_bytes)?;
+        let mut registers = Self::default();
+        registers.raise_all(&value).ok()?;
+        Some(registers.0)
+    }
+
     pub(crate) fn raise_all(&mut self, by: &HyperLogLog) -> Result<(), Corrupt> {
         let bytes = by.bytes.get(HEADER_BYTES..).unwrap_or_default();
         if by.is_dense() {

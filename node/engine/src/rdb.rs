@@ -1,18 +1,27 @@
-//! Values as DUMP writes them and RESTORE reads them: the RDB format of Redis. Other servers and tools can read our values, and we theirs.
+//! The RDB format of Redis and Valkey: whole files, and single values as DUMP writes them and RESTORE reads them.
 //!
 //! ```text
 //! payload = type:u8 value version:u16 crc:u64        the checksum (CRC-64/Jones) is over all before it; integers are little-endian
 //! ```
 //! Each type is written in its plainest form, which every version since Redis 5 reads, under the lowest version number that knows this
-//! form. Every form is read that Redis up to 7.2 and Valkey up to 9.1 write: plain, ziplists, zipmaps, intsets, listpacks, quicklists,
-//! streams of all three kinds, compressed strings.
+//! form. Every form is read that Redis up to 8.8 and Valkey up to 9.1 write: plain, ziplists, zipmaps, intsets, listpacks, quicklists,
+//! streams, expiring fields, compressed strings. Arrays and the values of modules can only be skipped.
 //!
 //! Source: the format is documented by its code alone (`rdb.c`, `listpack.c`, `ziplist.c`, `t_stream.c`).
 
 mod compact;
+mod error;
+pub mod export;
+mod input;
+mod pieces;
 mod read;
-mod stream;
+mod reader;
 mod write;
+
+pub use error::BadRdb;
+use input::{Fault, Input};
+pub use pieces::Pieces;
+pub use reader::{RdbKey, RdbReader};
 
 use crate::commands::CommandError;
 use crate::keyspace::ValueRef;
@@ -23,11 +32,18 @@ const VERSION_WRITTEN: u16 = 9;
 const VERSION_WRITTEN_STREAM: u16 = 11;
 /// The first version that has functions.
 const VERSION_WRITTEN_LIBRARIES: u16 = 10;
-/// The version of Valkey 9, which brought hashes whose fields expire.
-const VERSION_MAX: u16 = 80;
+/// From this version on, Redis has types that Valkey lacks.
+const VERSION_OF_REDIS_7_4: u16 = 12;
+const VERSION_OF_REDIS_8_8: u16 = 14;
+/// It brought Valkey's hashes whose fields expire.
+const VERSION_OF_VALKEY_9: u16 = 80;
 const FOOTER_BYTES: usize = 10;
 /// Stands for the expiry of a field that has none.
 const STAYS: i64 = -1;
+/// The flag of a stream entry that has the field names of the first one in its listpack.
+const SAME_FIELDS: i64 = 2;
+/// How a group says that it does not know how many entries it has read.
+const UNKNOWN: u64 = u64::MAX;
 
 /// Why a payload is refused. The texts are those of Redis.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -48,7 +64,7 @@ pub(crate) fn dump(value: ValueRef<'_>) -> Vec<u8> {
     write::value(value, &mut out);
     let version = match value {
         ValueRef::Stream(_) => VERSION_WRITTEN_STREAM,
-        ValueRef::Hash(hash) if hash.is_expiring() => VERSION_MAX,
+        ValueRef::Hash(hash) if hash.is_expiring() => VERSION_OF_VALKEY_9,
         _ => VERSION_WRITTEN,
     };
     out.extend_from_slice(&version.to_le_bytes());
@@ -65,8 +81,20 @@ pub(crate) fn restore(
     bytes_max: usize,
     visit: &mut dyn FnMut(Change<'_>),
 ) -> Result<(), BadPayload> {
-    let mut payload = read::Payload::new(checked_body(payload)?, string_bytes_max, bytes_max);
-    read::value(&mut payload, visit).ok_or(payload.fault)
+    let (mut body, version) = checked_body(payload)?;
+    let (len, mut is_empty) = (body.len() as u64, true);
+    let mut input = Input::of_payload(&mut body, version, string_bytes_max, bytes_max);
+    let kind = payload_kind(&mut input).ok_or(BadPayload::Format)?;
+    let read = read::value(kind, &mut input, &mut read::Buffers::default(), &mut |change| {
+        is_empty = false;
+        visit(change);
+    });
+    match input.fault {
+        _ if read.is_some() && !is_empty && input.offset() == len => Ok(()),
+        Fault::TooLong => Err(BadPayload::TooLong),
+        Fault::TooLarge => Err(BadPayload::TooLarge),
+        Fault::Format | Fault::Cut | Fault::Io(_) => Err(BadPayload::Format),
+    }
 }
 
 /// The code of libraries, as FUNCTION DUMP writes it.
@@ -88,29 +116,42 @@ pub fn dump_libraries<'a>(codes: impl IntoIterator<Item = &'a [u8]>) -> Vec<u8> 
 /// # Errors
 /// What the reply says.
 pub fn read_libraries(payload: &[u8], bytes_max: usize) -> Result<Vec<Vec<u8>>, String> {
-    let body = checked_body(payload).map_err(|error| error.to_string())?;
-    let mut payload = read::Payload::new(body, bytes_max, bytes_max);
+    let (mut body, version) = checked_body(payload).map_err(|error| error.to_string())?;
+    let mut input = Input::of_payload(&mut body, version, bytes_max, bytes_max);
     let mut codes = Vec::new();
-    while let Some((&kind, behind)) = payload.rest.split_first() {
+    while let Some(kind) = input.byte() {
         if kind != kind::LIBRARY {
             return Err("ERR given type is not a function".into());
         }
-        payload.rest = behind;
-        codes.push(read::string(&mut payload).ok_or("ERR Failed loading library payload")?);
+        let mut code = Vec::new();
+        input.string(&mut code).ok_or("ERR Failed loading library payload")?;
+        codes.push(code);
     }
     Ok(codes)
 }
 
-/// What a payload holds, if its footer fits it.
-fn checked_body(payload: &[u8]) -> Result<&[u8], BadPayload> {
+/// What a payload holds and its version, if its footer fits it.
+fn checked_body(payload: &[u8]) -> Result<(&[u8], u16), BadPayload> {
     let at = payload.len().checked_sub(FOOTER_BYTES).ok_or(BadPayload::Frame)?;
     let (body, footer) = payload.split_at_checked(at).ok_or(BadPayload::Frame)?;
     let (version, crc) = footer.split_first_chunk::<2>().ok_or(BadPayload::Frame)?;
     let checked = payload.get(..at + 2).unwrap_or_default();
-    if u16::from_le_bytes(*version) > VERSION_MAX || crc64(checked).to_le_bytes() != *crc {
+    let version = u16::from_le_bytes(*version);
+    if version > VERSION_OF_VALKEY_9 || crc64(checked).to_le_bytes() != *crc {
         return Err(BadPayload::Frame);
     }
-    Ok(body)
+    Ok((body, version))
+}
+
+/// Reads the type of a payload's value.
+fn payload_kind(input: &mut Input<'_>) -> Option<u8> {
+    match input.byte()? {
+        opcode::KEY_METADATA if input.is_redis_dialect() => {
+            read::foreign::skip_key_metadata(input)?;
+            input.byte()
+        }
+        kind => Some(kind),
+    }
 }
 
 /// The types that a value may be of.
@@ -121,6 +162,7 @@ mod kind {
     pub(super) const ZSET: u8 = 3;
     pub(super) const HASH: u8 = 4;
     pub(super) const ZSET_2: u8 = 5;
+    pub(super) const MODULE_2: u8 = 7;
     pub(super) const HASH_ZIPMAP: u8 = 9;
     pub(super) const LIST_ZIPLIST: u8 = 10;
     pub(super) const SET_INTSET: u8 = 11;
@@ -136,35 +178,45 @@ mod kind {
     pub(super) const STREAM_LISTPACKS_3: u8 = 21;
     /// The form of Valkey 9, in which each field may have an expiry.
     pub(super) const HASH_2: u8 = 22;
+    /// The types from here on exist only in Redis. The first two were written by release candidates of 7.4.
+    pub(super) const HASH_METADATA_PRE_GA: u8 = 22;
+    pub(super) const HASH_LISTPACK_EX_PRE_GA: u8 = 23;
+    pub(super) const HASH_METADATA: u8 = 24;
+    pub(super) const HASH_LISTPACK_EX: u8 = 25;
+    /// Adds idempotent producers.
+    pub(super) const STREAM_LISTPACKS_4: u8 = 26;
+    /// Adds the entries that XNACK has released.
+    pub(super) const STREAM_LISTPACKS_5: u8 = 27;
+    pub(super) const ARRAY: u8 = 28;
     /// No type of a value, but the code of a library.
     pub(super) const LIBRARY: u8 = 245;
 }
 
-/// CRC-64 with Jones's polynomial, reflected.
+/// What a file holds between its keys.
+mod opcode {
+    /// In Redis.
+    pub(super) const KEY_METADATA: u8 = 243;
+    /// In Valkey.
+    pub(super) const SLOT_IMPORT: u8 = 243;
+    pub(super) const SLOT_INFO: u8 = 244;
+    pub(super) const MODULE_AUX: u8 = 247;
+    pub(super) const IDLE: u8 = 248;
+    pub(super) const FREQUENCY: u8 = 249;
+    pub(super) const AUX: u8 = 250;
+    pub(super) const RESIZE_DB: u8 = 251;
+    pub(super) const EXPIRE_MS: u8 = 252;
+    pub(super) const EXPIRE_S: u8 = 253;
+    pub(super) const SELECT_DB: u8 = 254;
+    pub(super) const EOF: u8 = 255;
+}
+
 fn crc64(bytes: &[u8]) -> u64 {
-    const POLYNOMIAL: u64 = 0x95ac_9329_ac4b_c9b5;
-    const TABLE: [u64; 256] = {
-        let mut table = [0; 256];
-        let mut byte = 0;
-        while byte < 256 {
-            let mut crc = byte as u64;
-            let mut bit = 0;
-            while bit < 8 {
-                crc = if crc & 1 == 1 { crc >> 1 ^ POLYNOMIAL } else { crc >> 1 };
-                bit += 1;
-            }
-            #[allow(clippy::indexing_slicing, reason = "worked out when this is compiled")]
-            {
-                table[byte] = crc;
-            }
-            byte += 1;
-        }
-        table
-    };
-    bytes.iter().fold(0, |crc, byte| {
-        let index = usize::from((crc as u8) ^ byte);
-        TABLE.get(index).copied().unwrap_or(0) ^ crc >> 8
-    })
+    crc_fast::checksum(crc_fast::CrcAlgorithm::Crc64Redis, bytes)
+}
+
+/// The same checksum, for data that comes in parts.
+fn checksum() -> crc_fast::Digest {
+    crc_fast::Digest::new(crc_fast::CrcAlgorithm::Crc64Redis)
 }
 
 #[cfg(test)]
@@ -183,7 +235,7 @@ mod tests {
     /// What a payload with this body, and a right footer, restores to: its changes as text.
     fn restored(body: &[u8]) -> Result<Vec<String>, BadPayload> {
         let mut payload = body.to_vec();
-        payload.extend_from_slice(&11u16.to_le_bytes());
+        payload.extend_from_slice(&VERSION_OF_REDIS_8_8.to_le_bytes());
         let crc = crc64(&payload);
         payload.extend_from_slice(&crc.to_le_bytes());
         let mut writer = RecordWriter::default();
@@ -226,6 +278,21 @@ mod tests {
     }
 
     #[test]
+    fn the_hashes_of_the_release_candidates_of_redis_7_4_are_read() {
+        let released = restored(b"\x18\x09\0\0\0\0\0\0\0\x01\x01\x01f\x01v").unwrap();
+        assert!(released[1].contains("UnixMs(9)"), "{released:?}");
+        assert_eq!(restored(b"\x16\x01\x09\x01f\x01v").unwrap(), released);
+        assert_eq!(restored(b"\x17\x0f\x0f\0\0\0\x03\0\x81f\x02\x81v\x02\x09\x01\xff").unwrap(), released);
+    }
+
+    #[test]
+    fn an_empty_collection_and_trailing_bytes_are_refused() {
+        for body in [&b"\x02\0"[..], b"\x14\x07\x07\0\0\0\0\0\xff", b"\0\x01ab"] {
+            assert_eq!(restored(body), Err(BadPayload::Format));
+        }
+    }
+
+    #[test]
     fn what_is_unpacked_counts_together() {
         // Each member is 265 times `a`, in 5 bytes.
         let set = |count: u8| [&[2, count][..], &b"\xc3\x05\x41\x09\0a\xe0\xff\0".repeat(count.into())].concat();
@@ -243,7 +310,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn garbage_is_refused_or_read(kind in 0u8..24, body in prop::collection::vec(any::<u8>(), 0..120)) {
+        fn garbage_is_refused_or_read(kind in 0u8..30, body in prop::collection::vec(any::<u8>(), 0..120)) {
             let whole: Vec<u8> = std::iter::once(kind).chain(body).collect();
             let _ = restored(&whole);
         }

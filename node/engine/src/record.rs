@@ -23,10 +23,12 @@ use crate::keyspace::{Extension, Marks, Tag, Usage};
 use crate::stream_change::StreamChange;
 use crate::time::UnixMs;
 
+use encoding::take_database;
 #[cfg(test)]
 pub(crate) use encoding::write_frame;
-pub(crate) use encoding::{split_frame, take_bytes, take_u8, take_u64, take_varint, write_bytes, write_varint};
-use encoding::{take_database, take_range};
+pub(crate) use encoding::{
+    split_frame, take_bytes, take_range, take_u8, take_u64, take_varint, write_bytes, write_range, write_varint,
+};
 pub(crate) use writer::RecordWriter;
 
 /// The version of the format that this build writes. A reader refuses any other.
@@ -166,6 +168,11 @@ pub(crate) enum Effect<'a> {
     Import(Import),
     /// The ring that the writer knew when it emptied slots.
     KnownRing(RingEpoch),
+    /// The shard holds this much of the source that it follows; `engine::follow` owns the format. Of
+    /// [`Feature::Following`](ringmaster_ring::Feature::Following).
+    Source {
+        position: &'a [u8],
+    },
     /// Ends the entries of a database that have this tag, in these slots. Of [`Feature::Extensions`](ringmaster_ring::Feature::Extensions).
     FlushTag {
         db: Database,
@@ -233,6 +240,8 @@ mod op {
     pub(super) const KNOWN_RING: u8 = 83;
     /// Of `Feature::Extensions`.
     pub(super) const FLUSH_TAG: u8 = 84;
+    /// Of `Feature::Following`.
+    pub(super) const SOURCE: u8 = 85;
 }
 
 /// The effects of one record's content, in order. The iterator ends after the first error.
@@ -292,6 +301,7 @@ impl<'a> Effects<'a> {
                 return Ok(Effect::BucketScripts { bucket, change });
             }
             op::LIBRARIES => return Ok(Effect::Libraries { change: take_bytes(rest).ok_or(BadRecord::Short)? }),
+            op::SOURCE => return Ok(Effect::Source { position: take_bytes(rest).ok_or(BadRecord::Short)? }),
             op::FLUSH_DB => return Ok(Effect::Flush { db: Some(take_database(rest).ok_or(BadRecord::Short)?) }),
             op::FLUSH_SLOTS..=op::FLUSH_TAG => return read_of_slots(tagged, rest).ok_or(BadRecord::Short),
             _ => {}

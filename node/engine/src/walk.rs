@@ -236,6 +236,7 @@ impl Engine {
         let next = chunk.fill(&lane, number, cursor, only.map(|slots| slots.last));
         if cursor == Cursor::start() && only.is_none() {
             chunk.describe_imports(&self.imports(), self.slots().named_ring());
+            self.lock_sources().iter().for_each(|at| chunk.writer.push(&Effect::Source { position: &at.encode() }));
         }
         drop(lane);
         Ok(BegunChunk::new(self, Walked { next, at, entries: chunk.entries }, chunk.writer, chunk.cold))
@@ -348,6 +349,7 @@ fn part_of<'a>(slots: &SlotRange, effect: Effect<'a>) -> Option<Effect<'a>> {
         // Clients flush the scripts of each shard themselves, and may have loaded others there since. What other shards this one imports from
         // is its own concern.
         Effect::FlushScripts | Effect::Import(_) | Effect::KnownRing(_) | Effect::Usage { .. } => None,
+        Effect::Source { .. } => None,
     }
 }
 

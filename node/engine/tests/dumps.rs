@@ -1,5 +1,7 @@
 //! What DUMP writes, RESTORE reads.
 
+mod files;
+
 use crate::common::writes::command;
 use crate::common::{NOW, digests, engine, engine_seeded, execute, execute_raw, words};
 use proptest::prelude::*;

@@ -3,6 +3,7 @@
 use std::pin::Pin;
 
 use ringmaster_engine::Tag;
+use ringmaster_engine::export::ExportError;
 use ringmaster_replica::Mono;
 use ringmaster_ring::{
     Command, Database, Position, Rejection, ReplicaStatus, RingEpoch, StorageProblem, StorageState, StorageStatus,
@@ -10,6 +11,7 @@ use ringmaster_ring::{
 };
 use ringmaster_store::DiskSpace;
 use serde::{Deserialize, Serialize};
+use tokio::sync::mpsc;
 
 use crate::stats::Sample;
 
@@ -39,6 +41,11 @@ pub trait ControlPlane: Send + Sync {
     /// Flushes a tag in all shards. Returns false if this server cannot reach any.
     fn flush_tag(&self, _db: Database, _tag: Tag, _flushed: Flushed) -> bool {
         false
+    }
+
+    /// Starts to write this member's shard as an RDB file. Dropping the receiver stops that.
+    fn export_file(&self, _functions_only: bool) -> mpsc::Receiver<ExportEvent<()>> {
+        mpsc::channel(1).1
     }
 
     /// Each serving thread calls this after a batch of writes.
@@ -82,6 +89,13 @@ pub struct Replication {
     pub sync: Option<SyncProgress>,
     /// At a replica: whether records or heartbeats of the primary arrive.
     pub linked: bool,
+}
+
+/// The output of an export. Its bytes count only if a successful end follows them.
+#[derive(Debug)]
+pub enum ExportEvent<T> {
+    Bytes(Vec<u8>),
+    End(Result<T, ExportError>),
 }
 
 /// What came of a proposal.

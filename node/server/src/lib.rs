@@ -6,7 +6,7 @@
 //! ```text
 //! frontend   ports and connections
 //! commands   dispatch, sessions, held replies
-//! proxy      pooled and pinned connections to other members
+//! proxy      pooled and pinned connections to other members, and to a followed source
 //! routing    where a request is executed
 //! state      clients, users, settings, channels, counters
 //! net        sockets, buffers, framing
@@ -22,6 +22,7 @@ mod proxy;
 mod routing;
 mod state;
 
+pub use commands::session::compile_library;
 pub use frontend::listener::{ServeError, ServeHandle, start};
 pub use net::frames::{Frames, NoReply, Piece};
 pub use ringmaster_runtime::control_plane::{ControlPlane, Flushed, OnProposed, Replication};
@@ -29,7 +30,7 @@ pub use state::acl::{Acl, RuleError, UserFileError, UserFiles, user_problem};
 pub use state::buckets::keep_buckets;
 pub use state::config::setting_problem;
 pub use state::limits::{ClientLimits, OutputLimit, set_limit};
-pub use state::options::{DebugCommand, OutsidePort, ProtocolPort, ServeConfig};
+pub use state::options::{DebugCommand, OutsidePort, ProtocolPort, SentinelConfig, ServeConfig};
 pub use state::stats::{Stats, Totals};
 pub use state::tls::Tls;
 pub use state::watchdog::Watchdog;

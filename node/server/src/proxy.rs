@@ -1,4 +1,5 @@
-//! Connections to other members on behalf of clients: pooled between clients, or pinned to one.
+//! Connections to other members on behalf of clients: pooled between clients, or pinned to one. [`source`]
+//! has those to the servers that the cluster follows.
 
 pub(crate) mod agreed;
 pub(crate) mod exchange;
@@ -7,5 +8,6 @@ pub(crate) mod introduction;
 pub(crate) mod merge;
 pub(crate) mod pinned;
 pub(crate) mod pool;
+pub(crate) mod source;
 pub(crate) mod split;
 pub(crate) mod upstream;

@@ -6,6 +6,7 @@ pub(crate) mod command_log;
 pub(crate) mod config;
 mod events;
 pub(crate) mod flush;
+pub(crate) mod following;
 pub(crate) mod handovers;
 pub(crate) mod last_call;
 pub(crate) mod latency;
@@ -114,6 +115,7 @@ pub struct Shared {
     pub(crate) last_call: last_call::LastCall,
     pub(crate) retirement: Retirement,
     pub(crate) handovers: Handovers,
+    pub(crate) following: following::Following,
 }
 
 impl Shared {
@@ -157,6 +159,7 @@ impl Shared {
             last_call: last_call::LastCall::default(),
             retirement: Retirement::default(),
             handovers: Handovers::default(),
+            following: following::Following::default(),
         });
         let observer = Arc::downgrade(&shared);
         shared.engine.on_change(move |changed| {
@@ -187,7 +190,7 @@ impl Shared {
 
     /// Whether another member serves the shard by the newest ring, and expects no more records of this one.
     pub(crate) fn has_successor(&self) -> bool {
-        let Some(ring) = self.rings.get().and_then(|rings| rings.borrow().clone()) else { return false };
+        let Some(ring) = self.ring() else { return false };
         let shard = ring.shard_of_member(self.holder.member);
         shard.is_none_or(|(_, shard)| shard.primary != self.holder && shard.pending_from.is_none())
     }

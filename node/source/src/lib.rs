@@ -16,7 +16,7 @@ pub use topology::{SourceShard, SourceTopology, address_of};
 pub struct Source {
     url: SourceUrl,
     secret: secret::Secret,
-    /// The servers of a cluster when it was last asked. They stand in for hosts of the URL that are down.
+    /// Whom to ask for the topology, in order. A cluster's servers stand in for hosts of the URL that are down.
     known: Mutex<Vec<String>>,
 }
 
@@ -57,7 +57,12 @@ impl Source {
     /// `ca.crt`, `tls.crt` and `tls.key`. Each new connection reads them, so they can be rotated.
     #[must_use]
     pub fn new(url: SourceUrl, secret: Option<PathBuf>) -> Self {
-        Self { url, secret: secret::Secret::new(secret), known: Mutex::default() }
+        Self { known: Mutex::new(url.hosts.clone()), url, secret: secret::Secret::new(secret) }
+    }
+
+    /// The user, if there is one, and the password.
+    pub fn login(&self) -> Result<Option<Vec<Vec<u8>>>, SourceError> {
+        self.secret.login()
     }
 
     #[must_use]

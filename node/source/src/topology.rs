@@ -52,7 +52,7 @@ impl Source {
     pub async fn discover(&self) -> Result<SourceTopology, SourceError> {
         let known = self.known.lock().unwrap_or_else(PoisonError::into_inner).clone();
         let mut first_error = None;
-        for address in self.url.hosts.iter().chain(&known) {
+        for address in &known {
             let found = match &self.url.kind {
                 SourceKind::Sentinel(name) => self.ask_sentinel(address, name).await,
                 SourceKind::Redis => self.ask_server(address).await,
@@ -61,11 +61,22 @@ impl Source {
                 }
             };
             match found {
-                Ok(topology) => return Ok(topology),
+                Ok(topology) => {
+                    self.remember(address, &topology);
+                    return Ok(topology);
+                }
                 Err(error) => first_error = first_error.or(Some(error)),
             }
         }
         Err(first_error.unwrap_or_else(|| SourceError::unreachable("its URL", "it names no host")))
+    }
+
+    /// Hosts of the URL come before other servers, whose addresses may pass to strangers.
+    fn remember(&self, answered: &String, topology: &SourceTopology) {
+        let mut known = self.url.hosts.clone();
+        known.sort_by_key(|host| host != answered);
+        known.extend(topology.servers().filter(|_| topology.is_cluster).cloned());
+        *self.known.lock().unwrap_or_else(PoisonError::into_inner) = known;
     }
 
     async fn ask_sentinel(&self, address: &str, name: &str) -> Result<SourceTopology, SourceError> {
@@ -100,9 +111,7 @@ impl Source {
         let rows: Vec<Vec<Value>> = query(server, address, cmd("CLUSTER").arg("SLOTS")).await?;
         let shards = shards_of(&rows, address)
             .ok_or_else(|| SourceError::unsuitable(address, "does not name a primary for every slot"))?;
-        let topology = SourceTopology { is_cluster: true, shards };
-        *self.known.lock().unwrap_or_else(PoisonError::into_inner) = topology.servers().cloned().collect();
-        Ok(topology)
+        Ok(SourceTopology { is_cluster: true, shards })
     }
 }
 

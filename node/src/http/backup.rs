@@ -1,5 +1,6 @@
-//! The routes by which a backup reads a shard and a restore writes it. Both need the ring's token.
+//! The routes by which a backup reads a shard, and a restore or the bridge writes it. All need the ring's token.
 
+use std::cell::Cell;
 use std::convert::Infallible;
 use std::io::{self, BufWriter, Write};
 use std::sync::Arc;
@@ -13,12 +14,17 @@ use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
 use http_body_util::StreamBody;
 use hyper::body::Frame;
-use ringmaster_cluster::backup::{OUTCOME, PieceError, PiecePlace, Restoring, Snapshot, WHOLE, WantedSnapshot};
+use ringmaster_cluster::backup::{
+    self, OUTCOME, PieceError, PieceFence, PiecePlace, Restoring, Snapshot, WHOLE, WantedSnapshot,
+};
+use ringmaster_engine::{FollowError, SourceProgress};
+use ringmaster_ring::SlotRange;
 use tokio::sync::Semaphore;
 use tokio::sync::mpsc::error::TrySendError;
 use tokio::sync::mpsc::{self};
 
 use super::{Http, refuse_stranger};
+use crate::status::Reporter;
 
 /// How many snapshots a member sends at a time.
 const SNAPSHOTS_MAX: usize = 2;
@@ -30,6 +36,12 @@ const READER_SILENT_MAX: Duration = Duration::from_secs(120);
 const LOOK_AGAIN: Duration = Duration::from_millis(1);
 /// A piece holds at least one record, and no stream between members carries a longer one.
 const PIECE_BYTES_MAX: usize = 2 << 30;
+/// A thread gives up its heap after this much. A followed source sends many tiny pieces, not worth a heap each.
+const KEPT_BYTES_MAX: usize = 256 << 10;
+
+thread_local! {
+    static KEPT_BYTES: Cell<usize> = const { Cell::new(0) };
+}
 
 #[derive(Debug)]
 pub(super) struct Backups {
@@ -111,27 +123,66 @@ pub(super) async fn restore(
     Query(place): Query<PiecePlace>,
     body: Body,
 ) -> Result<StatusCode, Response> {
-    // The body is read only after this.
+    let backups = Arc::clone(&http.backups);
+    take_piece(&http, &headers, body, move |reporter, piece| backups.restoring.take(reporter.driver(), place, piece))
+        .await
+}
+
+pub(super) async fn follow(
+    State(http): State<Http>,
+    headers: HeaderMap,
+    Query(fence): Query<PieceFence>,
+    body: Body,
+) -> Result<StatusCode, Response> {
+    take_piece(&http, &headers, body, move |reporter, piece| backup::follow(reporter.driver(), fence, piece)).await
+}
+
+pub(super) async fn positions(
+    State(http): State<Http>,
+    headers: HeaderMap,
+    Query(fence): Query<PieceFence>,
+    Json(counted): Json<Vec<SlotRange>>,
+) -> Result<Json<SourceProgress>, Response> {
     if let Some(refused) = refuse_stranger(&http, &headers) {
+        return Err(refused);
+    }
+    http.aside(move |reporter| backup::positions(reporter.driver(), fence, &counted)).await?.map(Json).map_err(refusal)
+}
+
+async fn take_piece(
+    http: &Http,
+    headers: &HeaderMap,
+    body: Body,
+    take: impl FnOnce(&Reporter, &[u8]) -> Result<(), PieceError> + Send + 'static,
+) -> Result<StatusCode, Response> {
+    // The body is read only after this.
+    if let Some(refused) = refuse_stranger(http, headers) {
         return Err(refused);
     }
     let piece = axum::body::to_bytes(body, PIECE_BYTES_MAX).await;
     let piece = piece.map_err(|error| (StatusCode::BAD_REQUEST, error.to_string()).into_response())?;
-    let backups = Arc::clone(&http.backups);
     let taken = http.aside(move |reporter| {
-        let taken = backups.restoring.take(reporter.driver(), place, &piece);
+        let taken = take(reporter, &piece);
         // Other requests may keep this thread alive, and it would never reuse or defragment the memory of the restored keys.
-        ringmaster_runtime::heap::give_up_pages();
+        KEPT_BYTES.set(KEPT_BYTES.get() + piece.len());
+        if KEPT_BYTES.get() >= KEPT_BYTES_MAX {
+            KEPT_BYTES.set(0);
+            ringmaster_runtime::heap::give_up_pages();
+        }
         taken
     });
-    taken.await?.map(|()| StatusCode::NO_CONTENT).map_err(|error| {
-        let status = match error {
-            PieceError::NoRoom(_) => StatusCode::INSUFFICIENT_STORAGE,
-            PieceError::Bad(_) => StatusCode::UNPROCESSABLE_ENTITY,
-            PieceError::NotRestoring | PieceError::NotPrimary | PieceError::OutOfOrder | PieceError::NotCommitted => {
-                StatusCode::CONFLICT
-            }
-        };
-        (status, error.to_string()).into_response()
-    })
+    taken.await?.map(|()| StatusCode::NO_CONTENT).map_err(refusal)
+}
+
+fn refusal(error: PieceError) -> Response {
+    let status = match error {
+        PieceError::NoRoom(_) => StatusCode::INSUFFICIENT_STORAGE,
+        PieceError::Bad(_) | PieceError::Follow(FollowError::Bad(_)) => StatusCode::UNPROCESSABLE_ENTITY,
+        PieceError::Follow(FollowError::Command { is_temporary: false, .. }) => StatusCode::NOT_IMPLEMENTED,
+        PieceError::Follow(FollowError::OtherPosition | FollowError::Command { .. }) => StatusCode::PRECONDITION_FAILED,
+        PieceError::NotRestoring | PieceError::NotPrimary | PieceError::OutOfOrder | PieceError::NotCommitted => {
+            StatusCode::CONFLICT
+        }
+    };
+    (status, error.to_string()).into_response()
 }

@@ -4,16 +4,17 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
-use ringmaster_engine::{BadPiece, Engine};
+use ringmaster_engine::{BadPiece, Engine, FollowError};
 use ringmaster_ring::Seq;
 use ringmaster_runtime::env::RealEnv;
 
-use super::PiecePlace;
+use super::{PieceFence, PiecePlace};
 use crate::control::Driver;
 
 /// How long a piece waits for a lease, for memory that is being freed, and for the replicas.
 const PATIENCE: Duration = Duration::from_secs(10);
-const LOOK_AGAIN: Duration = Duration::from_millis(1);
+const LOOK_AGAIN_MIN: Duration = Duration::from_micros(50);
+const LOOK_AGAIN_MAX: Duration = Duration::from_millis(1);
 /// The backup of a full cache may exceed the same `memory.max` by this part. Keys are evicted once the restore is over.
 const OVERSHOOT_DIVISOR: u64 = 8;
 
@@ -31,6 +32,8 @@ pub enum PieceError {
     NoRoom(u64),
     #[error("a piece cannot be restored: {0}")]
     Bad(#[from] BadPiece),
+    #[error(transparent)]
+    Follow(#[from] FollowError),
 }
 
 /// The last piece that was written here.
@@ -48,18 +51,26 @@ impl Restoring {
         if !follows {
             return Err(PieceError::OutOfOrder);
         }
-        let seq = patiently(driver, place, || write(driver, place, piece))?;
+        let seq = patiently(driver, place.fence(), || write(driver, place, piece))?;
         *last = Some(place);
-        driver.tell_log_end();
-        patiently(driver, place, || match driver.committed() >= seq && driver.serves_in(place.epoch) {
-            true => Ok(()),
-            false => Err(PieceError::NotCommitted),
-        })
+        await_commit(driver, place.fence(), seq)
     }
 }
 
+pub(super) fn await_commit(driver: &Driver<RealEnv>, fence: PieceFence, seq: Seq) -> Result<(), PieceError> {
+    driver.tell_log_end();
+    patiently(driver, fence, || match driver.committed() >= seq && driver.serves_in(fence.epoch) {
+        true => Ok(()),
+        false => Err(PieceError::NotCommitted),
+    })
+}
+
+pub(super) fn may_write(driver: &Driver<RealEnv>, fence: PieceFence) -> bool {
+    driver.serves_in(fence.epoch) && check_ring(driver, fence).is_ok()
+}
+
 fn write(driver: &Driver<RealEnv>, place: PiecePlace, piece: &[u8]) -> Result<Seq, PieceError> {
-    let permit = |_| driver.serves_in(place.epoch) && check_ring(driver, place).is_ok();
+    let permit = |_| may_write(driver, place.fence());
     let engine = driver.engine();
     let written = match place.piece {
         0 => engine.begin_restore(&permit)?,
@@ -70,7 +81,7 @@ fn write(driver: &Driver<RealEnv>, place: PiecePlace, piece: &[u8]) -> Result<Se
 }
 
 /// A disk tier may make room in a moment.
-fn is_full(engine: &Engine) -> bool {
+pub(super) fn is_full(engine: &Engine) -> bool {
     let limit = engine.maxmemory_bytes();
     engine.outruns_tier()
         || engine.is_out_of_memory()
@@ -78,26 +89,28 @@ fn is_full(engine: &Engine) -> bool {
 }
 
 /// Tries again for as long as that may help.
-fn patiently<T>(
+pub(super) fn patiently<T>(
     driver: &Driver<RealEnv>,
-    place: PiecePlace,
+    fence: PieceFence,
     work: impl Fn() -> Result<T, PieceError>,
 ) -> Result<T, PieceError> {
     let began = Instant::now();
     loop {
-        check_ring(driver, place)?;
+        check_ring(driver, fence)?;
         match work() {
-            Err(error) if !matches!(error, PieceError::Bad(_)) && began.elapsed() < PATIENCE => {
-                thread::sleep(LOOK_AGAIN)
+            Err(error)
+                if !matches!(error, PieceError::Bad(_) | PieceError::Follow(_)) && began.elapsed() < PATIENCE =>
+            {
+                thread::sleep((began.elapsed() / 4).clamp(LOOK_AGAIN_MIN, LOOK_AGAIN_MAX))
             }
             done => return done,
         }
     }
 }
 
-fn check_ring(driver: &Driver<RealEnv>, place: PiecePlace) -> Result<(), PieceError> {
-    let ring = driver.ring().filter(|ring| ring.settings.restoring == Some(place.run));
+fn check_ring(driver: &Driver<RealEnv>, fence: PieceFence) -> Result<(), PieceError> {
+    let ring = driver.ring().filter(|ring| ring.settings.restoring == Some(fence.run));
     let ring = ring.ok_or(PieceError::NotRestoring)?;
     let shard = ring.shard_of_member(driver.holder().member).map(|(_, shard)| (shard.primary, shard.epoch));
-    if shard == Some((driver.holder(), place.epoch)) { Ok(()) } else { Err(PieceError::NotPrimary) }
+    if shard == Some((driver.holder(), fence.epoch)) { Ok(()) } else { Err(PieceError::NotPrimary) }
 }

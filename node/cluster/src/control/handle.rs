@@ -4,9 +4,10 @@ use std::sync::{Arc, Weak};
 
 use ringmaster_engine::Tag;
 use ringmaster_ring::{Command, Database};
-use ringmaster_runtime::control_plane::{ControlPlane, Flushed, OnProposed, Replication};
+use ringmaster_runtime::control_plane::{ControlPlane, ExportEvent, Flushed, OnProposed, Replication};
 use ringmaster_runtime::env::RealEnv;
 use tokio::runtime::Handle;
+use tokio::sync::mpsc;
 
 use super::Control;
 
@@ -55,6 +56,13 @@ impl ControlPlane for ControlHandle {
             None => flushed(false),
         }
         true
+    }
+
+    fn export_file(&self, functions_only: bool) -> mpsc::Receiver<ExportEvent<()>> {
+        match self.control.upgrade() {
+            Some(control) => crate::export::file(Arc::clone(control.driver()), functions_only),
+            None => mpsc::channel(1).1,
+        }
     }
 
     fn announce_writes(&self) {

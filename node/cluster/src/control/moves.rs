@@ -161,7 +161,7 @@ impl<E: Env> Driver<E> {
     }
 
     /// Whether this member may write what the core asked for while it served in this epoch.
-    pub(crate) fn serves_in(&self, epoch: ShardEpoch) -> bool {
+    pub fn serves_in(&self, epoch: ShardEpoch) -> bool {
         let gate = self.gate();
         gate.may_execute(Access::Write, self.env().now()) == Admission::Yes && gate.ticket(Access::Write).epoch == epoch
     }

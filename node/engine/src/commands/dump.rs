@@ -61,6 +61,8 @@ impl RestoreOptions {
 pub(crate) fn restore(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) -> CommandResult {
     let [_, key, ttl, payload, options @ ..] = args else { return Err(CommandError::Syntax) };
     let options = RestoreOptions::parse(options)?;
+    // RESTORE-ASKING causes the same events.
+    txn.name_command("restore");
     let key = txn.key(key);
     let is_there = txn.peek(&key).is_some();
     if is_there && !options.replace {

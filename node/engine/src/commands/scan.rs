@@ -23,7 +23,7 @@ pub(crate) fn scan(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) -> C
 /// The slot in which a cursor of SCAN goes on.
 #[must_use]
 pub fn slot_of_scan(cursor: &[u8]) -> Option<Slot> {
-    u16::try_from(unsigned(cursor)? >> PREFIX_BITS).ok().and_then(Slot::new)
+    u16::try_from(parse_cursor(cursor).ok()? >> PREFIX_BITS).ok().and_then(Slot::new)
 }
 
 impl Engine {
@@ -219,8 +219,9 @@ impl<'a> ScanOptions<'a> {
     }
 }
 
+/// The cursors that a cluster gave out while it followed a source have bit 53 as their highest. They start anew.
 fn parse_cursor(arg: &[u8]) -> Result<u64, CommandError> {
-    unsigned(arg).ok_or(CommandError::InvalidCursor)
+    unsigned(arg).map(|cursor| if cursor >> 53 == 1 { 0 } else { cursor }).ok_or(CommandError::InvalidCursor)
 }
 
 fn reply_elements(next: Option<u64>, elements: &[Vec<u8>], reply: &mut ReplyBuf) -> CommandResult {

@@ -14,7 +14,7 @@ use crate::resp::{ReplyBuf, text_of};
 use crate::stream_change::{EntryId, StreamChange};
 
 /// Records and dumps give each pending entry a consumer. Released entries have this one, which replies hide.
-const NO_OWNER: &[u8] = b"\0released";
+pub(crate) const NO_OWNER: &[u8] = b"\0released";
 /// The delivery count that marks an entry as failed for good.
 const FATAL_DELIVERIES: u64 = i64::MAX.cast_unsigned();
 
@@ -184,7 +184,7 @@ impl ClaimOptions {
 pub(crate) fn xclaim(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) -> CommandResult {
     let [_, key, name, consumer, idle, rest @ ..] = args else { return Err(CommandError::Syntax) };
     let key = txn.key(key);
-    let now = txn.now.0;
+    let now = txn.clock.0;
     txn.count_next_lookup();
     group_of(txn, &key, name, "")?;
     let wrong = CommandError::Other("ERR Invalid min-idle-time argument for XCLAIM");

@@ -80,7 +80,7 @@ pub(super) fn see_consumer(
     consumer: &[u8],
     is_active: bool,
 ) -> Result<(), CommandError> {
-    let now = txn.now.0;
+    let now = txn.clock.0;
     let asks_again = txn.asks_again;
     let known = txn.stream(key)?.and_then(|stream| stream.group(group)?.consumers.get(consumer));
     if asks_again && !is_active && known.is_some() {

@@ -111,8 +111,10 @@ pub(crate) fn xsetid(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) ->
         }
     }
     let key = txn.key(key);
+    let is_replayed = txn.is_replayed();
     let stream = txn.stream(&key)?.ok_or(CommandError::NoSuchKey)?;
-    if last_id < stream.deleted_max {
+    // Redis 7.0 lacks this check, and replicates such a command.
+    if last_id < stream.deleted_max && !is_replayed {
         return Err(CommandError::Other("ERR The ID specified in XSETID is smaller than current max_deleted_entry_id"));
     }
     if stream.last_entry_id().is_some_and(|entry| last_id < entry) {

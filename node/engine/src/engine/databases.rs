@@ -36,7 +36,7 @@ impl Txn<'_> {
     ///
     /// The record holds all of that data. It cannot tell a replica to swap: a replica that is being filled has only a part of each database.
     pub(crate) fn swap(&mut self, a: Database, b: Database) -> Result<(), CommandError> {
-        let (now, seed) = (self.now, self.engine.seed);
+        let (now, clock, seed) = (self.now, self.clock, self.engine.seed);
         if self.engine.has_tier() {
             self.warm_databases([a, b])?;
         }
@@ -59,7 +59,7 @@ impl Txn<'_> {
                 let entry = entry.renamed(db, &name);
                 entry.describe(|change| self.note(&Effect::Keyed { db, key: &name, change }));
                 if let Some(lane) = self.held_mut(number) {
-                    lane.put(&Key::new(seed, db, &name), entry, now);
+                    lane.put(&Key::new(seed, db, &name), entry, clock);
                 }
             }
         }

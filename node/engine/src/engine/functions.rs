@@ -54,6 +54,23 @@ pub enum LibraryChange {
     Flush,
 }
 
+impl LibraryChange {
+    /// The changes that a record holds for it.
+    pub(crate) fn encode(&self) -> Vec<Vec<u8>> {
+        match self {
+            Self::Flush => vec![vec![op::FLUSH]],
+            Self::Delete { name } => {
+                let mut delete = vec![op::DELETE];
+                write_bytes(name.as_bytes(), &mut delete);
+                vec![delete]
+            }
+            Self::Put { libraries, flush, .. } => {
+                flush.then(|| vec![op::FLUSH]).into_iter().chain(libraries.iter().map(put)).collect()
+            }
+        }
+    }
+}
+
 #[derive(Debug, Default)]
 pub(crate) struct Libraries {
     by_name: RwLock<BTreeMap<String, Arc<Library>>>,
@@ -217,19 +234,9 @@ impl Engine {
         if let Err(error) = self.check_room_for_code(self.libraries.growth(change)) {
             return reply.error(error);
         }
-        let flushes = matches!(change, LibraryChange::Flush | LibraryChange::Put { flush: true, .. });
-        let mut changes = Vec::new();
-        if flushes && !self.libraries.all().is_empty() {
-            changes.push(vec![op::FLUSH]);
-        }
-        match change {
-            LibraryChange::Flush => {}
-            LibraryChange::Delete { name } => {
-                let mut delete = vec![op::DELETE];
-                write_bytes(name.as_bytes(), &mut delete);
-                changes.push(delete);
-            }
-            LibraryChange::Put { libraries, .. } => changes.extend(libraries.iter().map(put)),
+        let mut changes = change.encode();
+        if self.libraries.all().is_empty() {
+            changes.retain(|change| change != Libraries::FLUSH);
         }
         for change in &changes {
             // Known before its record is written, so a walk finds it in one of the two.

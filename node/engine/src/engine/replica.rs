@@ -6,7 +6,7 @@ use std::sync::atomic::Ordering;
 use ringmaster_ring::{Position, Seq};
 
 use super::lanes::Lanes;
-use super::{CacheChange, Cause, Changed, Engine, HeldLane, Located, PREFETCH_MAX, Unreadable, What};
+use super::{CacheChange, Cause, Changed, Engine, HeldLane, Located, PREFETCH_MAX, SourcePosition, Unreadable, What};
 use crate::keyspace::{Key, LANE_COUNT, lane_of};
 use crate::log::{Batch, LONG_RECORD_BYTES};
 use crate::record::{self, BadRecord, Effect};
@@ -116,6 +116,7 @@ impl Engine {
     ) -> Result<(), BadRecord> {
         let now = UnixMs(self.now_ms.load(Ordering::Relaxed));
         let is_long = content.len() > LONG_RECORD_BYTES;
+        let mut previous: Option<Key<'_>> = None;
         for (number, effect) in record::effects(content).enumerate() {
             if number % EFFECTS_A_STEP == 0 {
                 self.steps_applied.fetch_add(1, Ordering::Relaxed);
@@ -151,6 +152,9 @@ impl Engine {
                     // Nobody was served from these slots, so nobody knows what changes there.
                     is_told = false;
                 }
+                Effect::Source { position } => {
+                    self.note_source(SourcePosition::decode(position).ok_or(BadRecord::Short)?)
+                }
                 Effect::KnownRing(ring) => self.slots.note_ring(ring),
                 Effect::Script { body, stays } => self.script_caches.apply(None, CacheChange::Insert { body, stays }),
                 Effect::FlushScripts => self.script_caches.apply(None, CacheChange::Flush),
@@ -162,7 +166,8 @@ impl Engine {
                     at.ok().and_then(|at| lanes.get_mut(at)).ok_or(BadRecord::Diverged)?.adopt_usage(&key, usage);
                 }
                 Effect::Keyed { db, key, change } => {
-                    let key = Key::new(self.seed, db, key);
+                    let same = previous.filter(|previous| std::ptr::eq(previous.bytes, key));
+                    let key = *previous.insert(same.unwrap_or_else(|| Key::new(self.seed, db, key)));
                     let at = lanes.binary_search_by_key(&lane_of(key.slot), |lane| lane.number);
                     let lane = at.ok().and_then(|at| lanes.get_mut(at)).ok_or(BadRecord::Diverged)?;
                     if self.has_tier() && change.needs_value() {
@@ -193,8 +198,13 @@ impl Engine {
 /// The lanes that a record's effects touch, in ascending order. Nothing of a record that does not decode is applied.
 pub(super) fn lanes_of(content: &[u8]) -> Result<Lanes, BadRecord> {
     let (mut numbers, mut last) = (Vec::new(), None);
+    let mut previous: &[u8] = &[];
     for effect in record::effects(content) {
         let number = match effect? {
+            // The elements of a collection share one key.
+            Effect::Keyed { key, .. } if std::ptr::eq::<[u8]>(std::mem::replace::<&[u8]>(&mut previous, key), key) => {
+                continue;
+            }
             Effect::Flush { .. } => {
                 numbers.extend(0..LANE_COUNT);
                 continue;
@@ -206,6 +216,7 @@ pub(super) fn lanes_of(content: &[u8]) -> Result<Lanes, BadRecord> {
             Effect::Import(_) | Effect::KnownRing(_) => continue,
             // A walk of this member begins in this lane, and there takes all bodies with it.
             Effect::Script { .. } | Effect::FlushScripts | Effect::BucketScripts { .. } | Effect::Libraries { .. } => 0,
+            Effect::Source { .. } => 0,
             Effect::Keyed { db, key, .. } | Effect::Usage { db, key, .. } => lane_of(db.slot_of(key)),
         };
         // Effects of one lane come one behind another.

@@ -10,7 +10,7 @@ use bytes::Bytes;
 use ringmaster_ring::{Database, Seq, Slot, SlotRange};
 
 use super::replica::lanes_of;
-use super::{Access, Engine, Libraries, Permit};
+use super::{Access, Engine, Libraries, Permit, SourcePosition};
 use crate::keyspace::Tag;
 use crate::log::Batch;
 use crate::record::{self, BadRecord, Effect, RecordWriter};
@@ -99,7 +99,7 @@ impl Cut {
             Effect::FlushTag { db, tag, slots } => self.add_flush(Some(db), slots, Some(tag)),
             // A restored bucket is a new one, with another cache.
             Effect::BucketScripts { .. } => {}
-            Effect::Import(_) | Effect::KnownRing(_) | Effect::Usage { .. } => {}
+            Effect::Import(_) | Effect::KnownRing(_) | Effect::Source { .. } | Effect::Usage { .. } => {}
         }
     }
 
@@ -133,6 +133,9 @@ impl Engine {
         let effects =
             [Effect::Flush { db: None }, Effect::FlushScripts, Effect::Libraries { change: Libraries::FLUSH }];
         effects.iter().for_each(|effect| piece.push(effect));
+        if !self.lock_sources().is_empty() {
+            piece.push(&Effect::Source { position: &SourcePosition::nowhere().encode() });
+        }
         self.restore(piece.content(), permit)
     }
 
@@ -167,9 +170,13 @@ impl Engine {
         Ok(carried_out.map(|()| Some(seq))?)
     }
 
-    fn check_piece(&self, piece: &[u8]) -> Result<(), BadPiece> {
+    pub(super) fn check_piece(&self, piece: &[u8]) -> Result<(), BadPiece> {
+        let mut previous: &[u8] = &[];
         for effect in record::effects(piece) {
             match effect? {
+                // The elements of a collection share one key.
+                Effect::Keyed { key, .. }
+                    if std::ptr::eq::<[u8]>(std::mem::replace::<&[u8]>(&mut previous, key), key) => {}
                 Effect::Keyed { db, .. } if !self.has_database(db) => {
                     return Err(BadPiece::Database(db.number()));
                 }

@@ -72,7 +72,10 @@ impl DerefMut for HeldLane<'_> {
 /// One execution. Commands read entries through it and change them through [`Txn::apply`], which also adds the change to the record.
 pub(crate) struct Txn<'e> {
     pub(crate) engine: &'e Engine,
+    /// The time by which keys and fields expire. It is 0 for the commands of a followed source, so that none do.
     pub(crate) now: UnixMs,
+    /// The real time, also for those commands.
+    pub(crate) clock: UnixMs,
     pub(crate) db: Database,
     /// Whether [`Txn::entry`] counts as a use of the key.
     touches: bool,
@@ -131,6 +134,7 @@ impl<'e> Txn<'e> {
         Self {
             engine,
             now,
+            clock: now,
             db,
             touches,
             permit,
@@ -336,7 +340,7 @@ impl<'e> Txn<'e> {
     /// Renames the key `from` to `to`, in place of whatever is there. The record holds the whole value. It cannot tell a replica to rename,
     /// since the log's filter may let one of the two keys pass and not the other.
     pub(crate) fn rename(&mut self, from: &Key<'_>, to: &Key<'_>) -> Result<(), CommandError> {
-        let now = self.now;
+        let now = self.clock;
         if from == to {
             return Ok(());
         }
@@ -491,6 +495,15 @@ impl<'e> Txn<'e> {
         self.first.iter_mut().chain(&mut self.others)
     }
 
+    /// Lends all held lanes as one slice.
+    pub(super) fn with_lanes<R>(&mut self, work: impl FnOnce(&mut [HeldLane<'e>]) -> R) -> R {
+        let mut lanes: Vec<_> = self.first.take().into_iter().chain(self.others.drain(..)).collect();
+        let result = work(&mut lanes);
+        let mut lanes = lanes.into_iter();
+        (self.first, self.others) = (lanes.next(), lanes.collect());
+        result
+    }
+
     pub(super) fn held_mut(&mut self, number: usize) -> Option<&mut HeldLane<'e>> {
         find_lane(&mut self.first, &mut self.others, number)
     }
@@ -566,7 +579,7 @@ impl<'e> Txn<'e> {
         if self.savepoint.is_some() {
             self.log_undo(key, change);
         }
-        let now = self.now;
+        let now = self.clock;
         let lane = self.lane_mut(key);
         lane.void_tokens(key);
         let applied = lane.apply(key, change, now);

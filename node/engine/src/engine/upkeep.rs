@@ -103,6 +103,7 @@ impl Engine {
         let mut lanes: Vec<HeldLane<'_>> = (0..LANE_COUNT).filter_map(|number| self.hold(number)).collect();
         self.script_caches.clear();
         self.lock_imports().clear();
+        self.lock_sources().clear();
         self.slots.forget_named_ring();
         self.libraries.clear();
         let now = UnixMs(self.now_ms.load(Ordering::Relaxed));

@@ -14,13 +14,6 @@ impl Item<'_> {
             Self::Int(int) => read(crate::resp::write_int(*int, &mut [0; 20])),
         }
     }
-
-    pub(super) fn int(&self) -> Option<i64> {
-        match self {
-            Self::Bytes(bytes) => crate::resp::parse_int(bytes),
-            Self::Int(int) => Some(*int),
-        }
-    }
 }
 
 pub(super) fn take<'a>(rest: &mut &'a [u8], len: usize) -> Option<&'a [u8]> {
@@ -43,49 +36,137 @@ fn take_int(rest: &mut &[u8], len: usize) -> Option<i64> {
     Some((raw << shift).cast_signed() >> shift)
 }
 
-/// An item takes several times its bytes here, and payloads may be compressed. Servers keep such forms to some hundred items.
-pub(super) const ITEMS_MAX: usize = 16 << 20;
+const END: u8 = 0xff;
 
-fn push<'a>(items: &mut Vec<Item<'a>>, item: Item<'a>, items_max: usize) -> Option<()> {
-    (items.len() < items_max).then(|| items.push(item))
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Form {
+    Listpack,
+    Ziplist,
+    Zipmap,
+    Intset,
 }
 
-/// The items of a listpack: a header of 6 bytes, items each with its length behind it, an end of 0xff.
-pub(super) fn listpack(bytes: &[u8], items_max: usize) -> Option<Vec<Item<'_>>> {
-    let (mut rest, mut items) = (bytes, Vec::new());
-    let [a, b, c, d, _, _] = take_array::<6>(&mut rest)?;
-    if u32::from_le_bytes([a, b, c, d]) as usize != bytes.len() {
-        return None;
-    }
-    loop {
-        let before = rest.len();
-        let [first] = take_array::<1>(&mut rest)?;
-        let item = match first {
-            0xff => return rest.is_empty().then_some(items),
-            _ if first & 0x80 == 0 => Item::Int(i64::from(first)),
-            _ if first & 0xc0 == 0x80 => Item::Bytes(take(&mut rest, usize::from(first & 0x3f))?),
-            _ if first & 0xe0 == 0xc0 => {
-                let [second] = take_array::<1>(&mut rest)?;
-                let raw = i64::from(first & 0x1f) << 8 | i64::from(second);
-                Item::Int(if raw >= 1 << 12 { raw - (1 << 13) } else { raw })
+/// The items that have not been taken yet.
+#[derive(Clone, Debug)]
+pub(super) struct Items<'a> {
+    form: Form,
+    rest: &'a [u8],
+    /// The width of an intset's integers.
+    int_bytes: usize,
+    /// In a zipmap, names and values alternate.
+    is_value: bool,
+}
+
+impl Form {
+    /// `None` if the header or the end is wrong.
+    pub(super) fn open(self, bytes: &[u8]) -> Option<Items<'_>> {
+        let word = |at: usize| Some(u32::from_le_bytes(*bytes.get(at..)?.first_chunk()?) as usize);
+        let after = |header_bytes: usize| bytes.get(header_bytes..)?.strip_suffix(&[END]);
+        let (rest, int_bytes) = match self {
+            Self::Listpack => (after(6).filter(|_| word(0) == Some(bytes.len()))?, 0),
+            Self::Ziplist => (after(10)?, 0),
+            Self::Zipmap => (after(1)?, 0),
+            Self::Intset => {
+                let (width, count) = (word(0).filter(|width| matches!(width, 2 | 4 | 8))?, word(4)?);
+                (bytes.get(8..).filter(|rest| Some(rest.len()) == count.checked_mul(width))?, width)
             }
-            _ if first & 0xf0 == 0xe0 => {
-                let [second] = take_array::<1>(&mut rest)?;
-                Item::Bytes(take(&mut rest, usize::from(first & 0x0f) << 8 | usize::from(second))?)
-            }
-            0xf0 => {
-                let len = u32::from_le_bytes(take_array(&mut rest)?) as usize;
-                Item::Bytes(take(&mut rest, len)?)
-            }
-            0xf1 => Item::Int(take_int(&mut rest, 2)?),
-            0xf2 => Item::Int(take_int(&mut rest, 3)?),
-            0xf3 => Item::Int(take_int(&mut rest, 4)?),
-            0xf4 => Item::Int(take_int(&mut rest, 8)?),
-            _ => return None,
         };
-        let len = before - rest.len();
-        take(&mut rest, back_length_bytes(len))?;
-        push(&mut items, item, items_max)?;
+        Some(Items { form: self, rest, int_bytes, is_value: false })
+    }
+}
+
+impl<'a> Items<'a> {
+    pub(super) fn is_empty(&self) -> bool {
+        self.rest.is_empty()
+    }
+
+    /// `None` if the next item is missing or malformed.
+    pub(super) fn take(&mut self) -> Option<Item<'a>> {
+        let (rest, is_value) = (&mut self.rest, self.is_value);
+        self.is_value = !is_value;
+        match self.form {
+            Form::Listpack => listpack_item(rest),
+            Form::Ziplist => ziplist_item(rest),
+            Form::Zipmap => zipmap_item(rest, is_value),
+            Form::Intset => take_int(rest, self.int_bytes).map(Item::Int),
+        }
+    }
+
+    pub(super) fn take_int(&mut self) -> Option<i64> {
+        match self.take()? {
+            Item::Bytes(bytes) => crate::resp::parse_int(bytes),
+            Item::Int(int) => Some(int),
+        }
+    }
+}
+
+/// Each item is followed by its own length.
+fn listpack_item<'a>(rest: &mut &'a [u8]) -> Option<Item<'a>> {
+    let before = rest.len();
+    let [first] = take_array(rest)?;
+    let item = match first {
+        0..0x80 => Item::Int(i64::from(first)),
+        0x80..0xc0 => Item::Bytes(take(rest, usize::from(first & 0x3f))?),
+        0xc0..0xe0 => {
+            let [second] = take_array(rest)?;
+            let raw = i64::from(first & 0x1f) << 8 | i64::from(second);
+            Item::Int(if raw >= 1 << 12 { raw - (1 << 13) } else { raw })
+        }
+        0xe0..0xf0 => {
+            let [second] = take_array(rest)?;
+            Item::Bytes(take(rest, usize::from(first & 0x0f) << 8 | usize::from(second))?)
+        }
+        0xf0 => {
+            let len = u32::from_le_bytes(take_array(rest)?) as usize;
+            Item::Bytes(take(rest, len)?)
+        }
+        0xf1 => Item::Int(take_int(rest, 2)?),
+        0xf2 => Item::Int(take_int(rest, 3)?),
+        0xf3 => Item::Int(take_int(rest, 4)?),
+        0xf4 => Item::Int(take_int(rest, 8)?),
+        _ => return None,
+    };
+    take(rest, back_length_bytes(before - rest.len()))?;
+    Some(item)
+}
+
+/// Each item begins with the length of the previous one.
+fn ziplist_item<'a>(rest: &mut &'a [u8]) -> Option<Item<'a>> {
+    zip_length(rest)?;
+    let [first] = take_array(rest)?;
+    Some(match first {
+        0..0x40 => Item::Bytes(take(rest, usize::from(first))?),
+        0x40..0x80 => {
+            let [second] = take_array(rest)?;
+            Item::Bytes(take(rest, usize::from(first & 0x3f) << 8 | usize::from(second))?)
+        }
+        0x80 => {
+            let len = u32::from_be_bytes(take_array(rest)?) as usize;
+            Item::Bytes(take(rest, len)?)
+        }
+        0xc0 => Item::Int(take_int(rest, 2)?),
+        0xd0 => Item::Int(take_int(rest, 4)?),
+        0xe0 => Item::Int(take_int(rest, 8)?),
+        0xf0 => Item::Int(take_int(rest, 3)?),
+        0xfe => Item::Int(take_int(rest, 1)?),
+        0xf1..=0xfd => Item::Int(i64::from(first & 0x0f) - 1),
+        _ => return None,
+    })
+}
+
+/// A value may be followed by unused bytes.
+fn zipmap_item<'a>(rest: &mut &'a [u8], is_value: bool) -> Option<Item<'a>> {
+    let len = zip_length(rest)?;
+    let [unused] = if is_value { take_array(rest)? } else { [0] };
+    let item = Item::Bytes(take(rest, len)?);
+    take(rest, unused.into()).map(|_| item)
+}
+
+fn zip_length(rest: &mut &[u8]) -> Option<usize> {
+    match take_array(rest)? {
+        [END] => None,
+        [0xfe] => Some(u32::from_le_bytes(take_array(rest)?) as usize),
+        [len] => Some(len.into()),
     }
 }
 
@@ -168,69 +249,6 @@ impl ListpackWriter {
     }
 }
 
-/// The items of a ziplist: a header of 10 bytes, items each behind the length of the one before, an end of 0xff.
-pub(super) fn ziplist(bytes: &[u8], items_max: usize) -> Option<Vec<Item<'_>>> {
-    let (mut rest, mut items) = (bytes, Vec::new());
-    take(&mut rest, 10)?;
-    loop {
-        let [before] = take_array::<1>(&mut rest)?;
-        match before {
-            0xff => return rest.is_empty().then_some(items),
-            0xfe => drop(take(&mut rest, 4)?),
-            _ => {}
-        }
-        let [first] = take_array::<1>(&mut rest)?;
-        let item = match first {
-            0..0x40 => Item::Bytes(take(&mut rest, usize::from(first))?),
-            0x40..0x80 => {
-                let [second] = take_array::<1>(&mut rest)?;
-                Item::Bytes(take(&mut rest, usize::from(first & 0x3f) << 8 | usize::from(second))?)
-            }
-            0x80 => {
-                let len = u32::from_be_bytes(take_array(&mut rest)?) as usize;
-                Item::Bytes(take(&mut rest, len)?)
-            }
-            0xc0 => Item::Int(take_int(&mut rest, 2)?),
-            0xd0 => Item::Int(take_int(&mut rest, 4)?),
-            0xe0 => Item::Int(take_int(&mut rest, 8)?),
-            0xf0 => Item::Int(take_int(&mut rest, 3)?),
-            0xfe => Item::Int(take_int(&mut rest, 1)?),
-            0xf1..=0xfd => Item::Int(i64::from(first & 0x0f) - 1),
-            _ => return None,
-        };
-        push(&mut items, item, items_max)?;
-    }
-}
-
-/// The items of an intset: how wide each is, how many there are, and they.
-pub(super) fn intset(bytes: &[u8], items_max: usize) -> Option<Vec<Item<'static>>> {
-    let mut rest = bytes;
-    let width = u32::from_le_bytes(take_array(&mut rest)?) as usize;
-    let count = u32::from_le_bytes(take_array(&mut rest)?) as usize;
-    if !matches!(width, 2 | 4 | 8) || rest.len() != count.checked_mul(width)? || count > items_max {
-        return None;
-    }
-    (0..count).map(|_| take_int(&mut rest, width).map(Item::Int)).collect()
-}
-
-/// The items of a zipmap, names and values in turn: how many pairs, each item behind its length, values with some room behind them.
-pub(super) fn zipmap(bytes: &[u8], items_max: usize) -> Option<Vec<Item<'_>>> {
-    let (mut rest, mut items) = (bytes, Vec::new());
-    take(&mut rest, 1)?;
-    loop {
-        let [first] = take_array::<1>(&mut rest)?;
-        let len = match first {
-            0xff => return (rest.is_empty() && items.len().is_multiple_of(2)).then_some(items),
-            0xfe => u32::from_le_bytes(take_array(&mut rest)?) as usize,
-            len => usize::from(len),
-        };
-        let is_value = !items.len().is_multiple_of(2);
-        let room = if is_value { usize::from(take_array::<1>(&mut rest)?[0]) } else { 0 };
-        push(&mut items, Item::Bytes(take(&mut rest, len)?), items_max)?;
-        take(&mut rest, room)?;
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -247,9 +265,9 @@ mod tests {
             let strings: Vec<Vec<u8>> = lens.iter().map(|len| vec![b'x'; *len]).collect();
             strings.iter().for_each(|string| writer.push(string));
             let bytes = writer.finish();
-            let items = listpack(&bytes, ITEMS_MAX).unwrap();
+            let mut items = Form::Listpack.open(&bytes).unwrap();
             let expected = ints.iter().map(|int| Item::Int(*int)).chain(strings.iter().map(|string| Item::Bytes(string)));
-            prop_assert!(items.into_iter().eq(expected));
+            prop_assert!(std::iter::from_fn(|| items.take()).eq(expected) && items.is_empty());
         }
     }
 }

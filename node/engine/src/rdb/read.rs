@@ -1,243 +1,173 @@
-//! Reading a value: each type in all its forms becomes the changes that make it.
+//! Reads a value element by element: each type in all its forms becomes the changes that make it.
 
-use std::ops::{Deref, DerefMut};
+pub(super) mod foreign;
+mod stream;
 
-use super::compact::{ITEMS_MAX, Item, intset, listpack, take, take_array, ziplist, zipmap};
-use super::{BadPayload, STAYS, kind, stream};
-use crate::keyspace::ELEMENT_BYTES;
+use super::compact::{Form, Item, Items};
+use super::input::Input;
+use super::{STAYS, kind};
 use crate::record::Change;
+use crate::resp::parse_double;
 use crate::time::UnixMs;
 
-/// What has not been read of a payload.
-pub(super) struct Payload<'a> {
-    pub(super) rest: &'a [u8],
-    /// How long a string may be that is compressed: it says itself how long it is.
-    string_bytes_max: usize,
-    /// How long the whole value may be, and what its compressed strings have made so far.
-    pub(super) bytes_max: usize,
-    unpacked_bytes: usize,
-    /// Why the payload is refused, if it is.
-    pub(super) fault: BadPayload,
+/// Room for the strings of one element. All values of a file share it.
+pub(super) type Buffers = [Vec<u8>; 2];
+type Visit<'a> = &'a mut dyn FnMut(Change<'_>);
+
+/// Whether [`value`] reads this type.
+pub(super) fn is_supported(kind: u8, input: &Input<'_>) -> bool {
+    let last = if input.is_redis_dialect() { kind::STREAM_LISTPACKS_5 } else { kind::HASH_2 };
+    kind <= kind::ZSET_2 || (kind::HASH_ZIPMAP..=last).contains(&kind)
 }
 
-impl<'a> Payload<'a> {
-    pub(super) fn new(rest: &'a [u8], string_bytes_max: usize, bytes_max: usize) -> Self {
-        Self { rest, string_bytes_max, bytes_max, unpacked_bytes: 0, fault: BadPayload::Format }
-    }
-
-    /// How many items one of the compact forms may have.
-    pub(super) fn items_max(&self) -> usize {
-        (self.bytes_max / ELEMENT_BYTES).min(ITEMS_MAX)
-    }
-}
-
-impl<'a> Deref for Payload<'a> {
-    type Target = &'a [u8];
-    fn deref(&self) -> &&'a [u8] {
-        &self.rest
-    }
-}
-
-impl<'a> DerefMut for Payload<'a> {
-    fn deref_mut(&mut self) -> &mut &'a [u8] {
-        &mut self.rest
-    }
-}
-
-/// `None` if these bytes are no value, or not only one.
-pub(super) fn value(rest: &mut Payload<'_>, visit: &mut dyn FnMut(Change<'_>)) -> Option<()> {
-    let [kind] = take_array::<1>(rest)?;
+/// An empty collection, which some old servers wrote, gives no change.
+pub(super) fn value(kind: u8, input: &mut Input<'_>, buffers: &mut Buffers, visit: Visit<'_>) -> Option<()> {
+    let [buffer, _] = buffers;
     match kind {
-        kind::STRING => visit(Change::Put { value: &string(rest)?, expires_at: None }),
-        kind::LIST | kind::LIST_QUICKLIST | kind::LIST_QUICKLIST_2 => list(kind, rest, visit)?,
-        kind::LIST_ZIPLIST => push_items(&mut 0, &ziplist(&string(rest)?, rest.items_max())?, visit),
+        _ if !is_supported(kind, input) => None,
+        kind::STRING => input.string(buffer).map(|value| visit(Change::Put { value, expires_at: None })),
+        kind::LIST | kind::LIST_QUICKLIST | kind::LIST_QUICKLIST_2 => list(kind, input, buffer, visit),
+        kind::LIST_ZIPLIST => list_items(Form::Ziplist.open(input.string(buffer)?)?, &mut 0, visit),
         kind::SET => {
-            for _ in 0..count(rest)? {
-                visit(Change::SetAdd { member: &string(rest)? });
-            }
+            (0..input.length()?).try_for_each(|_| input.string(buffer).map(|member| visit(Change::SetAdd { member })))
         }
-        kind::SET_INTSET => add_items(&intset(&string(rest)?, rest.items_max())?, visit),
-        kind::SET_LISTPACK => add_items(&listpack(&string(rest)?, rest.items_max())?, visit),
-        kind::HASH | kind::HASH_2 => {
-            for _ in 0..count(rest)? {
-                let (field, value) = (string(rest)?, string(rest)?);
-                visit(Change::HashSet { field: &field, value: &value });
-                if kind == kind::HASH_2 {
-                    let at = i64::from_le_bytes(take_array(rest)?);
-                    if at != STAYS {
-                        let at = Some(UnixMs(u64::try_from(at).ok()?));
-                        visit(Change::HashExpire { field: &field, at });
-                    }
-                }
-            }
+        kind::SET_INTSET => set_items(Form::Intset.open(input.string(buffer)?)?, visit),
+        kind::SET_LISTPACK => set_items(Form::Listpack.open(input.string(buffer)?)?, visit),
+        kind::HASH => hash(FieldExpiry::None, input, buffers, visit),
+        kind::HASH_METADATA_PRE_GA if input.is_redis_dialect() => hash(FieldExpiry::Before(1), input, buffers, visit),
+        kind::HASH_2 => hash(FieldExpiry::After, input, buffers, visit),
+        kind::HASH_METADATA => hash(FieldExpiry::Before(u64::from_le_bytes(input.array()?)), input, buffers, visit),
+        kind::HASH_ZIPMAP => hash_items(Form::Zipmap.open(input.string(buffer)?)?, false, visit),
+        kind::HASH_ZIPLIST => hash_items(Form::Ziplist.open(input.string(buffer)?)?, false, visit),
+        kind::HASH_LISTPACK => hash_items(Form::Listpack.open(input.string(buffer)?)?, false, visit),
+        kind::HASH_LISTPACK_EX_PRE_GA => hash_items(Form::Listpack.open(input.string(buffer)?)?, true, visit),
+        kind::HASH_LISTPACK_EX => {
+            let _earliest_expiry: [u8; 8] = input.array()?;
+            hash_items(Form::Listpack.open(input.string(buffer)?)?, true, visit)
         }
-        kind::HASH_ZIPMAP => set_items(&zipmap(&string(rest)?, rest.items_max())?, visit)?,
-        kind::HASH_ZIPLIST => set_items(&ziplist(&string(rest)?, rest.items_max())?, visit)?,
-        kind::HASH_LISTPACK => set_items(&listpack(&string(rest)?, rest.items_max())?, visit)?,
-        kind::ZSET | kind::ZSET_2 => {
-            for _ in 0..count(rest)? {
-                let member = string(rest)?;
-                let score = if kind == kind::ZSET { text_score(rest)? } else { f64::from_le_bytes(take_array(rest)?) };
-                score_member(&member, score, visit)?;
-            }
-        }
-        kind::ZSET_ZIPLIST => score_items(&ziplist(&string(rest)?, rest.items_max())?, visit)?,
-        kind::ZSET_LISTPACK => score_items(&listpack(&string(rest)?, rest.items_max())?, visit)?,
-        kind::STREAM_LISTPACKS | kind::STREAM_LISTPACKS_2 | kind::STREAM_LISTPACKS_3 => {
-            stream::read(kind, rest, visit)?;
-        }
-        _ => return None,
+        kind::ZSET | kind::ZSET_2 => sorted_set(kind, input, buffers, visit),
+        kind::ZSET_ZIPLIST => sorted_set_items(Form::Ziplist.open(input.string(buffer)?)?, visit),
+        kind::ZSET_LISTPACK => sorted_set_items(Form::Listpack.open(input.string(buffer)?)?, visit),
+        kind::STREAM_LISTPACKS
+        | kind::STREAM_LISTPACKS_2
+        | kind::STREAM_LISTPACKS_3
+        | kind::STREAM_LISTPACKS_4
+        | kind::STREAM_LISTPACKS_5 => stream::read(kind, input, buffers, &mut |change| visit(Change::Stream(change))),
+        _ => None,
     }
-    rest.is_empty().then_some(())
 }
 
-/// How many elements a collection has. None has none.
-fn count(rest: &mut &[u8]) -> Option<u64> {
-    length(rest).filter(|count| *count > 0)
-}
-
-fn list(kind: u8, rest: &mut Payload<'_>, visit: &mut dyn FnMut(Change<'_>)) -> Option<()> {
+fn list(kind: u8, input: &mut Input<'_>, buffer: &mut Vec<u8>, visit: Visit<'_>) -> Option<()> {
     /// A node of a quicklist that is one large element.
     const PLAIN: u64 = 1;
     let mut index = 0;
-    for _ in 0..count(rest)? {
-        let is_plain = match kind {
-            kind::LIST => true,
-            kind::LIST_QUICKLIST_2 => length(rest)? == PLAIN,
-            _ => false,
+    for _ in 0..input.length()? {
+        let form = match kind {
+            kind::LIST => None,
+            kind::LIST_QUICKLIST => Some(Form::Ziplist),
+            _ => (input.length()? != PLAIN).then_some(Form::Listpack),
         };
-        let node = string(rest)?;
-        match kind {
-            _ if is_plain => push_items(&mut index, &[Item::Bytes(&node)], visit),
-            kind::LIST_QUICKLIST_2 => push_items(&mut index, &listpack(&node, rest.items_max())?, visit),
-            _ => push_items(&mut index, &ziplist(&node, rest.items_max())?, visit),
+        let node = input.string(buffer)?;
+        if let Some(form) = form {
+            list_items(form.open(node)?, &mut index, visit)?;
+        } else {
+            visit(Change::ListInsert { index, value: node });
+            index += 1;
         }
     }
-    (index > 0).then_some(())
-}
-
-fn push_items(index: &mut u64, items: &[Item<'_>], visit: &mut dyn FnMut(Change<'_>)) {
-    for item in items {
-        item.with_text(|value| visit(Change::ListInsert { index: *index, value }));
-        *index += 1;
-    }
-}
-
-fn add_items(items: &[Item<'_>], visit: &mut dyn FnMut(Change<'_>)) {
-    items.iter().for_each(|item| item.with_text(|member| visit(Change::SetAdd { member })));
-}
-
-fn set_items(items: &[Item<'_>], visit: &mut dyn FnMut(Change<'_>)) -> Option<()> {
-    let (pairs, []) = items.as_chunks::<2>() else { return None };
-    for [field, value] in pairs {
-        field.with_text(|field| value.with_text(|value| visit(Change::HashSet { field, value })));
-    }
-    (!pairs.is_empty()).then_some(())
-}
-
-fn score_items(items: &[Item<'_>], visit: &mut dyn FnMut(Change<'_>)) -> Option<()> {
-    let (pairs, []) = items.as_chunks::<2>() else { return None };
-    for [member, score] in pairs {
-        let score = match score {
-            Item::Int(int) => *int as f64,
-            Item::Bytes(text) => crate::resp::parse_double(text)?,
-        };
-        member.with_text(|member| score_member(member, score, visit))?;
-    }
-    (!pairs.is_empty()).then_some(())
-}
-
-fn score_member(member: &[u8], score: f64, visit: &mut dyn FnMut(Change<'_>)) -> Option<()> {
-    if score.is_nan() {
-        return None;
-    }
-    visit(Change::ZSet { member, score });
     Some(())
 }
 
-/// A score as text behind its length, where three lengths mean what has no text.
-fn text_score(rest: &mut &[u8]) -> Option<f64> {
-    match take_array::<1>(rest)? {
-        [253] => None,
-        [254] => Some(f64::INFINITY),
-        [255] => Some(f64::NEG_INFINITY),
-        [len] => crate::resp::parse_double(take(rest, usize::from(len))?),
+fn list_items(mut items: Items<'_>, index: &mut u64, visit: Visit<'_>) -> Option<()> {
+    while !items.is_empty() {
+        items.take()?.with_text(|value| visit(Change::ListInsert { index: *index, value }));
+        *index += 1;
     }
+    Some(())
 }
 
-/// A length, or how a string is encoded instead.
-enum Length {
-    Plain(u64),
-    Encoded(u8),
-}
-
-fn length_or_encoding(rest: &mut &[u8]) -> Option<Length> {
-    let [first] = take_array::<1>(rest)?;
-    Some(match first {
-        0..0x40 => Length::Plain(u64::from(first)),
-        0x40..0x80 => {
-            let [second] = take_array::<1>(rest)?;
-            Length::Plain(u64::from(first & 0x3f) << 8 | u64::from(second))
-        }
-        0x80 => Length::Plain(u64::from(u32::from_be_bytes(take_array(rest)?))),
-        0x81 => Length::Plain(u64::from_be_bytes(take_array(rest)?)),
-        0xc0.. => Length::Encoded(first & 0x3f),
-        _ => return None,
-    })
-}
-
-pub(super) fn length(rest: &mut &[u8]) -> Option<u64> {
-    match length_or_encoding(rest)? {
-        Length::Plain(length) => Some(length),
-        Length::Encoded(_) => None,
+fn set_items(mut items: Items<'_>, visit: Visit<'_>) -> Option<()> {
+    while !items.is_empty() {
+        items.take()?.with_text(|member| visit(Change::SetAdd { member }));
     }
+    Some(())
 }
 
-/// A string: plain, an integer, or compressed.
-pub(super) fn string(rest: &mut Payload<'_>) -> Option<Vec<u8>> {
-    let int = match length_or_encoding(rest)? {
-        Length::Plain(len) => return take(rest, usize::try_from(len).ok()?).map(<[u8]>::to_vec),
-        Length::Encoded(0) => i64::from(i8::from_le_bytes(take_array(rest)?)),
-        Length::Encoded(1) => i64::from(i16::from_le_bytes(take_array(rest)?)),
-        Length::Encoded(2) => i64::from(i32::from_le_bytes(take_array(rest)?)),
-        Length::Encoded(3) => {
-            let (packed, len) = (length(rest)?, usize::try_from(length(rest)?).ok()?);
-            rest.unpacked_bytes = rest.unpacked_bytes.saturating_add(len);
-            if len > rest.string_bytes_max || rest.unpacked_bytes > rest.bytes_max {
-                rest.fault = if len > rest.string_bytes_max { BadPayload::TooLong } else { BadPayload::TooLarge };
-                return None;
-            }
-            return decompress(take(rest, usize::try_from(packed).ok()?)?, len);
-        }
-        Length::Encoded(_) => return None,
-    };
-    Some(int.to_string().into_bytes())
+/// Where a hash stores the expiry of each field.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum FieldExpiry {
+    None,
+    /// Redis writes a length before the field. 0 means no expiry, and 1 means this time.
+    Before(u64),
+    /// Valkey writes eight bytes after the value.
+    After,
 }
 
-/// LZF: runs of literals, and copies of what was just written. `None` if that is not `len` bytes.
-fn decompress(mut packed: &[u8], len: usize) -> Option<Vec<u8>> {
-    let mut out = Vec::new();
-    while !packed.is_empty() {
-        let [control] = take_array::<1>(&mut packed)?;
-        if control < 32 {
-            out.extend_from_slice(take(&mut packed, usize::from(control) + 1)?);
-        } else {
-            let mut count = usize::from(control >> 5);
-            if count == 7 {
-                count += usize::from(take_array::<1>(&mut packed)?[0]);
-            }
-            let [low] = take_array::<1>(&mut packed)?;
-            let back = (usize::from(control & 0x1f) << 8 | usize::from(low)) + 1;
-            let from = out.len().checked_sub(back)?;
-            // What is copied may overlap what is written.
-            for at in from..from + count + 2 {
-                let byte = *out.get(at)?;
-                out.push(byte);
-            }
+fn hash(expiry: FieldExpiry, input: &mut Input<'_>, [field, value]: &mut Buffers, visit: Visit<'_>) -> Option<()> {
+    for _ in 0..input.length()? {
+        let mut at = None;
+        if let FieldExpiry::Before(base) = expiry
+            && let Some(distance) = input.length()?.checked_sub(1)
+        {
+            at = Some(i64::try_from(base.checked_add(distance)?).ok()?);
         }
-        if out.len() > len {
-            return None;
+        let (field, value) = (input.string(field)?, input.string(value)?);
+        if expiry == FieldExpiry::After {
+            at = Some(i64::from_le_bytes(input.array()?)).filter(|at| *at != STAYS);
         }
+        set_field(field, value, at, visit)?;
     }
-    (out.len() == len).then_some(out)
+    Some(())
+}
+
+fn hash_items(mut items: Items<'_>, has_expiries: bool, visit: Visit<'_>) -> Option<()> {
+    while !items.is_empty() {
+        let (field, value) = (items.take()?, items.take()?);
+        let at = if has_expiries { Some(items.take_int()?).filter(|at| *at != 0) } else { None };
+        field.with_text(|field| value.with_text(|value| set_field(field, value, at, visit)))?;
+    }
+    Some(())
+}
+
+fn set_field(field: &[u8], value: &[u8], expires_at_ms: Option<i64>, visit: Visit<'_>) -> Option<()> {
+    visit(Change::HashSet { field, value });
+    if let Some(at) = expires_at_ms {
+        visit(Change::HashExpire { field, at: Some(UnixMs(u64::try_from(at).ok()?)) });
+    }
+    Some(())
+}
+
+fn sorted_set(kind: u8, input: &mut Input<'_>, [member, text]: &mut Buffers, visit: Visit<'_>) -> Option<()> {
+    for _ in 0..input.length()? {
+        let member = input.string(member)?;
+        let score = if kind == kind::ZSET { text_score(input, text)? } else { f64::from_le_bytes(input.array()?) };
+        set_score(member, score, visit)?;
+    }
+    Some(())
+}
+
+fn sorted_set_items(mut items: Items<'_>, visit: Visit<'_>) -> Option<()> {
+    while !items.is_empty() {
+        let member = items.take()?;
+        let score = match items.take()? {
+            Item::Int(int) => int as f64,
+            Item::Bytes(text) => parse_double(text)?,
+        };
+        member.with_text(|member| set_score(member, score, visit))?;
+    }
+    Some(())
+}
+
+fn set_score(member: &[u8], score: f64, visit: Visit<'_>) -> Option<()> {
+    (!score.is_nan()).then(|| visit(Change::ZSet { member, score }))
+}
+
+/// A score as text after its length. Three lengths stand for NaN and the infinities.
+fn text_score(input: &mut Input<'_>, text: &mut Vec<u8>) -> Option<f64> {
+    match input.byte()? {
+        253 => None,
+        254 => Some(f64::INFINITY),
+        255 => Some(f64::NEG_INFINITY),
+        len => input.bytes(len.into(), text).and_then(|()| parse_double(text)),
+    }
 }

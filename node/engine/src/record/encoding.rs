@@ -44,11 +44,11 @@ pub(crate) fn write_bytes(bytes: &[u8], out: &mut Vec<u8>) {
     out.extend_from_slice(bytes);
 }
 
-pub(super) fn write_range(SlotRange { first, last }: &SlotRange, out: &mut Vec<u8>) {
+pub(crate) fn write_range(SlotRange { first, last }: &SlotRange, out: &mut Vec<u8>) {
     [first, last].iter().for_each(|slot| write_varint(slot.number().into(), out));
 }
 
-pub(super) fn take_range(rest: &mut &[u8]) -> Option<SlotRange> {
+pub(crate) fn take_range(rest: &mut &[u8]) -> Option<SlotRange> {
     let mut take_slot = || Slot::new(take_varint(rest)?.try_into().ok()?);
     let (first, last) = (take_slot()?, take_slot()?);
     (first <= last).then_some(SlotRange { first, last })

@@ -133,6 +133,10 @@ impl RecordWriter {
                 let numbers = [begun.0, from.0.into(), epoch.0, seq.0, whole.into(), ring.0];
                 numbers.iter().for_each(|number| write_varint(*number, &mut self.bytes));
             }
+            Effect::Source { position } => {
+                self.bytes.push(op::SOURCE);
+                write_bytes(position, &mut self.bytes);
+            }
             Effect::KnownRing(RingEpoch(ring)) => {
                 self.bytes.push(op::KNOWN_RING);
                 write_varint(ring, &mut self.bytes);

@@ -3,8 +3,8 @@
 use super::{CommandSpec, KeyUse};
 
 /// Commands that replace a key that they write, whatever it held.
-const REPLACE: &str = "bitop copy georadius georadiusbymember geosearchstore mset msetex psetex rename restore sdiffstore set setex \
-    sinterstore sort sunionstore zdiffstore zinterstore zrangestore zunionstore";
+const REPLACE: &str = "bitop copy georadius georadiusbymember geosearchstore mset msetex psetex rename restore \
+    restore-asking sdiffstore set setex sinterstore sort sunionstore zdiffstore zinterstore zrangestore zunionstore";
 /// Commands that write a key only if it is absent.
 const CREATE: &str = "msetnx renamenx setnx";
 /// Commands that remove keys without returning them.

@@ -94,6 +94,7 @@ fn of_command(name: &str) -> Option<Routing> {
         | "unsubscribe" => Connection,
         // Every member gives these the same fixed answer.
         "clusterscan" | "replicaof" | "save" | "slaveof" | "waitaof" => Connection,
+        "psync" | "replconf" | "sync" => Connection,
         "debug" | "monitor" | "shutdown" => Refused(Routing::ONE_MEMBER),
         _ => return None,
     })

@@ -531,6 +531,9 @@ pub(super) static ROWS: &[CommandSpec] = rows! {
     "psubscribe" -2 [ANYTIME NOSCRIPT PUBSUB] NO_KEYS PubSub "2.0.0" session(SessionCommand::Psubscribe);
         "O(N) where N is the number of patterns to subscribe to";
         "Listens for messages published to channels that match one or more patterns.";
+    "psync" -3 [ADMIN NOSCRIPT NO_MULTI] NO_KEYS Server "2.8.0" session(SessionCommand::Psync);
+        "O(N) where N is the size of the data";
+        "Sends the data as one RDB file, to a tool that asks like a replica.";
     "pttl" 2 [READ FAST] ONE_KEY Generic "2.6.0" data(run::pttl);
         "O(1)";
         "Returns the expiration time in milliseconds of a key.";
@@ -561,6 +564,9 @@ pub(super) static ROWS: &[CommandSpec] = rows! {
     "renamenx" 3 [WRITE FAST] TWO_KEYS Generic "1.0.0" data(run::renamenx);
         "O(1) for strings, O(N) for collections, where N is the number of elements";
         "Renames a key only when the target key name doesn't exist.";
+    "replconf" -1 [ADMIN ANYTIME NOSCRIPT] NO_KEYS Server "3.0.0" session(SessionCommand::Replconf);
+        "O(1)";
+        "Sets options for SYNC and PSYNC.";
     "replicaof" 3 [ADMIN NOSCRIPT STALE] NO_KEYS Server "5.0.0" session(SessionCommand::Replicaof);
         "O(1)";
         "Configures a server as replica of another, or promotes it to a primary.";
@@ -570,6 +576,9 @@ pub(super) static ROWS: &[CommandSpec] = rows! {
     "restore" -4 [WRITE_MORE DANGEROUS] ONE_KEY Generic "2.6.0" data(run::restore);
         "O(N) where N is the size of the value; O(N*log(N)) for sorted sets";
         "Creates a key from the serialized representation of a value.";
+    "restore-asking" -4 [WRITE_MORE DANGEROUS] ONE_KEY Generic "3.0.0" data(run::restore);
+        "O(N) where N is the size of the value; O(N*log(N)) for sorted sets";
+        "The form of RESTORE that a cluster node sends for MIGRATE.";
     "role" 1 [ANYTIME FAST ADMIN NOSCRIPT] NO_KEYS Server "2.8.12" session(SessionCommand::Role);
         "O(1)";
         "Returns the replication role.";
@@ -699,6 +708,9 @@ pub(super) static ROWS: &[CommandSpec] = rows! {
     "swapdb" 3 [WRITE FAST DANGEROUS] NO_KEYS Generic "4.0.0" data(run::swapdb);
         "O(N) where N is the number of elements in both databases";
         "Swaps two databases.";
+    "sync" 1 [ADMIN NOSCRIPT NO_MULTI] NO_KEYS Server "1.0.0" session(SessionCommand::Sync);
+        "O(N) where N is the size of the data";
+        "Sends the data as one RDB file.";
     "time" 1 [ANYTIME FAST] NO_KEYS Server "2.6.0" session(SessionCommand::Time);
         "O(1)";
         "Returns the server time.";

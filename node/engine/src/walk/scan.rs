@@ -57,6 +57,11 @@ impl Scan {
         Self { scope, cursor, position, records_bytes_max, reading: None, waiting: None }
     }
 
+    /// A snapshot's scan that skips what is before `cursor`.
+    pub(crate) fn snapshot_from(cursor: Cursor, position: Position, records_bytes_max: usize) -> Self {
+        Self { cursor, ..Self::new(ScanScope::Snapshot, position, records_bytes_max) }
+    }
+
     #[must_use]
     pub fn cursor(&self) -> Cursor {
         self.cursor

@@ -51,6 +51,10 @@ struct Link {
 pub struct Barrier(Arc<AtomicBool>);
 
 impl Barrier {
+    pub fn open(&self) {
+        self.0.store(true, Ordering::Release);
+    }
+
     #[must_use]
     pub fn is_open(&self) -> bool {
         self.0.load(Ordering::Acquire)
@@ -193,7 +197,7 @@ impl State {
         let acknowledged = self.acknowledged();
         let due = self.barriers.partition_point(|(version, ..)| *version <= acknowledged);
         for (_, barrier, wake) in self.barriers.drain(..due) {
-            barrier.0.store(true, Ordering::Release);
+            barrier.open();
             wake();
         }
     }

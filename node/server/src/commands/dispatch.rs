@@ -19,7 +19,8 @@ use super::counting::{Dispatched, count_error, count_refusal};
 use super::detours::{detour_without_keys, makes_detour};
 use super::proxying::proxy;
 use super::session::{
-    Again, Call, RequestOutcome, Session, is_between_members, is_immediate, keep, scan_of_all, unknown_command,
+    Again, Call, RequestOutcome, Session, following, is_between_members, is_immediate, keep, scan_of_all,
+    unknown_command,
 };
 use super::{blocked, rate_limit};
 use crate::proxy::upstream::{DONE, MOVED_ON};
@@ -79,6 +80,9 @@ pub(crate) fn request(
 ) -> RequestOutcome {
     let counters = &thread.counters;
     let Some(spec) = args.first().and_then(|name| lookup(name)) else {
+        if super::sentinel::answer_on_data_port(thread, session, args, reply) {
+            return RequestOutcome::Replied;
+        }
         session.refuse_transaction();
         counters.commands().add(1);
         counters.unknown.add(1);
@@ -141,7 +145,10 @@ pub(crate) fn request(
         }
         tracking::Batch::begin(session.writer)
     });
-    let by_others = if session.at_proxy_port { proxy(thread, session, (spec, args), moment, reply) } else { None };
+    let mut by_others = if session.at_proxy_port { proxy(thread, session, (spec, args), moment, reply) } else { None };
+    if session.may_follow && by_others.is_none() {
+        by_others = following::request(Call { thread, session, spec, args, now: moment.now, wall: moment.wall }, reply);
+    }
     let outcome = match (by_others, spec.handler) {
         (Some(outcome), _) => outcome,
         (None, Handler::Session(_)) if belongs_to_primary(thread, session, spec, args) => {
@@ -198,7 +205,7 @@ pub(crate) fn request(
 }
 
 /// With cluster mode off: whether a replica has to forward a command that the gate does not decide about.
-fn belongs_to_primary(thread: &Thread, session: &Session, spec: &CommandSpec, args: &[&[u8]]) -> bool {
+pub(super) fn belongs_to_primary(thread: &Thread, session: &Session, spec: &CommandSpec, args: &[&[u8]]) -> bool {
     let entry = || Entry::Standalone { forwards_listeners: listeners_follow(thread) };
     is_for_primary(thread) && route(entry(), session.db, spec, args) != Route::Local
 }
@@ -423,14 +430,17 @@ pub(crate) fn gated_with_session(
 ) -> RequestOutcome {
     let gate = &thread.shared.gate;
     let ticket = gate.ticket(access);
-    let verdict = Cell::new(None);
+    let (verdict, ignores_restore) = (Cell::new(None), session.ignores_restore);
     let permit = |asked: ringmaster_engine::Access| {
         // The engine knows whether the command writes; the session knows whether a replica may answer its reads.
         let asked = match gate_access(asked) {
             Access::Read if access == Access::ReplicaRead => Access::ReplicaRead,
             asked => asked,
         };
-        let said = admission(thread, slot, asked, moment.now);
+        let said = match admission(thread, slot, asked, moment.now) {
+            Admission::Refused if ignores_restore => gate.may_execute(asked, moment.now),
+            said => said,
+        };
         verdict.set(Some(said));
         said == Admission::Yes
     };
@@ -453,7 +463,7 @@ pub(crate) fn gated_with_session(
         Gated::NotPermitted => {
             reply.truncate(mark);
             match verdict.get() {
-                Some(Admission::Refused) if thread.rings.was_restoring() => reply.error(LOADING),
+                Some(Admission::Refused) if thread.rings.was_restoring() && !ignores_restore => reply.error(LOADING),
                 Some(Admission::Refused) if thread.shared.gate.disk_is_stopped() => reply.error(DISK_IS_STOPPED),
                 Some(Admission::Refused) => reply.error(TOO_FEW_COPIES),
                 Some(Admission::Elsewhere) => return elsewhere(thread, session, slot, access, reply),

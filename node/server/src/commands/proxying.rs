@@ -17,6 +17,7 @@ use crate::proxy::merge::Join;
 use crate::proxy::pool::{Pool, Terms};
 use crate::proxy::split;
 use crate::routing::{Entry, Route, route, slot_of};
+use crate::state::registry::Client;
 use crate::state::thread::Thread;
 use crate::state::topology::Topology;
 
@@ -55,6 +56,13 @@ pub(crate) struct Shares {
 impl Shares {
     pub(crate) fn caller(&self) -> Option<&Rc<Caller>> {
         self.caller.as_ref()
+    }
+
+    pub(super) fn caller_for(&mut self, thread: &Thread, client: &Arc<Client>) -> &Rc<Caller> {
+        self.caller.get_or_insert_with(|| {
+            thread.counters.forwarded().add(1);
+            Caller::new(Arc::clone(client))
+        })
     }
 
     /// How many bytes are held for requests under way.
@@ -112,10 +120,7 @@ pub(crate) fn proxy(
         }
     }
     let terms = terms_of(session, reply.protocol(), is_admin);
-    let caller = session.shares.caller.get_or_insert_with(|| {
-        thread.counters.forwarded().add(1);
-        Caller::new(Arc::clone(&session.client))
-    });
+    let caller = session.shares.caller_for(thread, &session.client);
     if !caller.goes_by(topology.ring.epoch, &terms) {
         return Some(RequestOutcome::Parked);
     }

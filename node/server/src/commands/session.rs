@@ -13,6 +13,7 @@ mod command_log;
 mod config;
 mod debug;
 mod flush_tag;
+pub(crate) mod following;
 mod function;
 mod hello;
 mod info;
@@ -24,6 +25,7 @@ mod pubsub;
 mod replication;
 pub(super) mod script;
 mod shards;
+mod sync;
 mod tier;
 mod tracking;
 mod transaction;
@@ -34,6 +36,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 pub(crate) use cluster_scan::scan_of_all;
+pub use function::compile_library;
 use permission::Identity;
 pub(crate) use permission::is_between_members;
 pub(crate) use replication::copies_holding;
@@ -51,6 +54,7 @@ use super::proxying::Shares;
 use crate::proxy::agreed::{Agreed, ReplyMode};
 use crate::proxy::exchange::Exchange;
 use crate::proxy::pinned::{Carried, Detoured};
+use crate::proxy::source::relay::Relay;
 use crate::state::Shared;
 use crate::state::acl::{Acl, AclFileRequest};
 use crate::state::buckets::RateTurn;
@@ -81,8 +85,10 @@ pub(crate) enum RequestOutcome {
     Awaiting { copies: usize, until: Option<Mono> },
     /// Nothing was done: another member is the primary, and is to execute it by way of this one. With cluster mode on it is that of the slot.
     Forward(Option<Slot>),
-    /// Other members make the reply, while the next requests are executed.
+    /// Other members or the source make the reply, while the next requests are executed.
     Asked(Rc<Exchange>),
+    /// The source that the cluster follows works on the request, and the next ones wait.
+    AtSource(Box<following::SourceWait>),
     /// There is no data for the request yet. (None on the way there, before the wait is known.)
     Blocked(Option<Box<Blocked>>),
 }
@@ -123,6 +129,13 @@ pub(crate) struct Session {
     /// The client sees the whole cluster as one server, although cluster mode is on.
     pub(crate) at_proxy_port: bool,
     pub(crate) shares: Shares,
+    pub(crate) sync: sync::SyncState,
+    /// No request has found yet that the cluster serves its own data.
+    pub(crate) may_follow: bool,
+    /// Carries requests to the source until the cut-over.
+    pub(crate) relay: Option<Relay>,
+    /// The present request touches no key, and may run while the cluster follows a source.
+    pub(crate) ignores_restore: bool,
     pub(crate) db: Database,
     /// The client accepts reads from a replica.
     pub(crate) readonly: bool,
@@ -197,6 +210,10 @@ impl Session {
             detoured: Detoured::default(),
             at_proxy_port,
             shares: Shares::default(),
+            sync: sync::SyncState::default(),
+            may_follow: true,
+            relay: None,
+            ignores_restore: false,
             db: Database::ZERO,
             readonly: false,
             touches: true,
@@ -246,7 +263,7 @@ impl Session {
         self.monitoring.is_some() || self.is_subscribed()
     }
 
-    pub(super) fn set_db(&mut self, db: Database) {
+    pub(crate) fn set_db(&mut self, db: Database) {
         self.db = db;
         self.follow_namespace();
         // To its clients a bucket is database 0.
@@ -380,6 +397,7 @@ impl<'a> Call<'a> {
             SessionCommand::Ping if self.ends_at_ping() => return RequestOutcome::Last,
             SessionCommand::Ping => ping(self.args, self.session.is_confined(reply.protocol()), reply),
             SessionCommand::Psubscribe => return pubsub::subscribe(&mut self, Kind::Pattern, reply),
+            SessionCommand::Psync | SessionCommand::Sync => return sync::sync(&mut self, reply),
             SessionCommand::Publish => pubsub::publish(&mut self, reply),
             SessionCommand::Pubsub => {
                 pubsub::pubsub(&self.shared().pubsub, self.session.pubsub_view(), self.args, reply)
@@ -399,6 +417,7 @@ impl<'a> Call<'a> {
                 self.session.set_readonly(false);
                 reply.ok();
             }
+            SessionCommand::Replconf => sync::replconf(&mut self, reply),
             SessionCommand::Replicaof | SessionCommand::Slaveof => process::replicaof(reply),
             SessionCommand::Reset => {
                 self.session.reset(&self.shared().acl, reply);

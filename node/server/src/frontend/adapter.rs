@@ -29,6 +29,7 @@ use crate::proxy::merge::Join;
 use crate::proxy::pool::Pool;
 use crate::proxy::upstream::RETRY;
 use crate::routing::{Entry, Route, route};
+use crate::state::following::follows;
 use crate::state::registry::{Client, Holdings};
 use crate::state::thread::Thread;
 use crate::state::topology::Topology;
@@ -39,6 +40,7 @@ const NOT_EXECUTED: &str =
 const UNKNOWN: &str = "TRYAGAIN the key's primary has not confirmed the request, which may have been executed";
 const UNFINISHED: &str = "TRYAGAIN the request has waited too long, and may have been executed in part";
 const TOO_EARLY: &str = "TRYAGAIN this port serves data once all members have a version that knows it";
+const FOLLOWING: &str = "FOLLOWING this port is not available until the cut-over";
 
 /// A batch is full with so many bytes of requests and replies.
 const BATCH_BYTES: usize = 1 << 20;
@@ -360,6 +362,9 @@ impl Adapter {
         };
         if !topology.ring.has(Feature::OtherProtocols) {
             return self.fail(TOO_EARLY);
+        }
+        if follows(&topology.ring) {
+            return self.fail(FOLLOWING);
         }
         let shared = &self.thread.shared;
         if primary == shared.holder && matches!(executor, Executor::Key(_)) {

@@ -6,6 +6,8 @@
 mod ahead;
 mod rerun;
 mod socket;
+mod source;
+mod transfer;
 mod waits;
 
 use std::ops::ControlFlow;
@@ -27,12 +29,14 @@ use waits::alarm_at;
 use crate::commands::blocked::Blocked;
 use crate::commands::dispatch::{self, Moment};
 use crate::commands::pending::{Replies, Source};
+use crate::commands::session::following::SourceWait;
 use crate::commands::session::{Again, RequestOutcome, Session};
 use crate::net::buffer_pool::LONG_BYTES;
 use crate::net::input::Input;
 use crate::net::stream::ClientStream;
 use crate::proxy::agreed::ReplyMode;
 use crate::proxy::pinned::{self, Returned};
+use crate::proxy::source::relay::IN_FLIGHT_MAX;
 use crate::proxy::upstream::ENDED;
 use crate::routing::redirect_loop::is_to_connect_again;
 use crate::routing::scope::{is_for_primary, listeners_follow};
@@ -115,6 +119,8 @@ enum Front {
     Awaiting(Awaited),
     /// The request waits for data.
     Blocked { len: usize, wait: Box<Blocked> },
+    /// The request waits for the source that the cluster follows.
+    AtSource { len: usize, wait: Box<SourceWait> },
     /// The request before it was executed, and flushes slots that have left this shard. Its reply waits for that.
     Flushing { flushing: Arc<Flushing>, flush: Flush, reply: Vec<u8> },
 }
@@ -122,7 +128,7 @@ enum Front {
 impl Front {
     /// Whether the request is a command that waits: for replicas, or for data.
     fn is_waiting(&self) -> bool {
-        matches!(self, Self::Awaiting(_) | Self::Blocked { .. } | Self::Flushing { .. })
+        matches!(self, Self::Awaiting(_) | Self::Blocked { .. } | Self::AtSource { .. } | Self::Flushing { .. })
     }
 }
 
@@ -236,7 +242,13 @@ impl Connection {
             }
         }
         self.waiter.stop();
-        if self.session.marks_replies && self.replies.bytes() == 0 && !matches!(self.front, Front::Flushing { .. }) {
+        if self.session.sync.transfer.is_some() && self.replies.are_done() {
+            return Box::pin(self.send_rdb()).await;
+        }
+        if self.session.marks_replies
+            && self.replies.are_done()
+            && !matches!(self.front, Front::Flushing { .. } | Front::AtSource { .. })
+        {
             // All that was executed is answered. Otherwise the member that forwards the client's requests would take this one for dead. If it has gone, nobody
             // has to know.
             let _ = self.stream.try_write(ENDED);
@@ -436,7 +448,7 @@ impl Connection {
                 return;
             }
         }
-        if !self.finish_flush() {
+        if !self.finish_flush() || matches!(self.front, Front::AtSource { .. }) && !self.finish_at_source(moment.now) {
             return;
         }
         let was_parked = matches!(self.front, Front::Parked);
@@ -506,7 +518,7 @@ impl Connection {
         let bytes_max = self.thread.config.reply_backlog_bytes_max.max(self.sent_more);
         let shares = &self.session.shares;
         let bytes = self.replies.bytes().saturating_add(shares.held_bytes());
-        bytes >= bytes_max || self.replies.held() >= HELD_MAX
+        bytes >= bytes_max || self.replies.held() >= if self.session.relay.is_some() { IN_FLIGHT_MAX } else { HELD_MAX }
     }
 
     /// Whether more requests may be read while too many replies wait to be sent.
@@ -538,7 +550,7 @@ impl Connection {
         };
         let waits =
             matches!(outcome, RequestOutcome::Parked | RequestOutcome::Awaiting { .. } | RequestOutcome::Blocked(_));
-        let is_over = !waits && !matches!(outcome, RequestOutcome::Forward(_));
+        let is_over = !waits && !matches!(outcome, RequestOutcome::Forward(_) | RequestOutcome::AtSource(_));
         let silent = is_over && is_silent(mode, session);
         let since = self.write_parked_since.unwrap_or(moment.now);
         if self.write_parked_since.is_some() && !matches!(outcome, RequestOutcome::Parked) {
@@ -597,8 +609,19 @@ impl Connection {
                 return false;
             }
             RequestOutcome::Blocked(None) => {}
-            RequestOutcome::Confirmed(Some(barrier)) => replies.hold_for_barrier(mark, barrier),
-            RequestOutcome::Confirmed(None) => replies.hold_for_order(mark),
+            RequestOutcome::AtSource(wait) => {
+                self.wait_for_source(len, wait);
+                return false;
+            }
+            RequestOutcome::Confirmed(at_members) => {
+                if let Some(at_source) = session.barrier_at_source(&thread.shared) {
+                    replies.hold_for_barrier(replies.mark(), at_source);
+                }
+                match at_members {
+                    Some(barrier) => replies.hold_for_barrier(mark, barrier),
+                    None => replies.hold_for_order(mark),
+                }
+            }
             RequestOutcome::Asked(exchange) => {
                 self.ending |= session.shares.is_last;
                 replies.hold_for_exchange(exchange, silent);

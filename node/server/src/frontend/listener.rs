@@ -25,6 +25,7 @@ use super::connection::Connection;
 use super::ports::ProtocolPorts;
 use super::{handshake, news};
 use crate::net::stream::ClientStream;
+use crate::proxy::source;
 use crate::state::command_log::Stopwatch;
 use crate::state::handovers::note_ring;
 use crate::state::limits::CachedLimits;
@@ -241,6 +242,7 @@ impl ThreadSeed {
                 spawn_local(finish_tier_reads(Rc::clone(&thread)));
                 spawn_local(sweep(Rc::clone(&thread)));
                 spawn_local(news::follow(Rc::clone(&thread)));
+                spawn_local(source::follow(Rc::clone(&thread)));
                 spawn_local(tell_of_moved_keys(Rc::clone(&thread)));
                 spawn_local(ring_config::follow(Rc::clone(&thread)));
                 spawn_local(ring_config::hand_over_settings(Rc::clone(&thread)));

@@ -167,6 +167,15 @@ impl Exchange {
         Rc::new(exchange)
     }
 
+    /// An exchange whose only part, of this size, is on its way to the source that the cluster follows.
+    pub(crate) fn with_source(caller: &Rc<Caller>, terms: &Rc<Terms>, bytes: usize) -> Rc<Self> {
+        let part = Part::of_requests(Target::Slot(Slot::FIRST), Requests::default(), false);
+        part.reply.replace(PartReply::UnderWay);
+        let exchange = Self::new(caller, terms, vec![part], Join::ONE);
+        exchange.hold(bytes);
+        exchange
+    }
+
     fn hold(&self, bytes: usize) {
         self.held_bytes.set(self.held_bytes.get().saturating_add(bytes));
         self.caller.bytes.set(self.caller.bytes.get().saturating_add(bytes));

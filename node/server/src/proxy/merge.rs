@@ -88,7 +88,7 @@ impl Join {
     }
 }
 
-fn is_error(reply: &[u8]) -> bool {
+pub(crate) fn is_error(reply: &[u8]) -> bool {
     reply.starts_with(b"-")
 }
 
@@ -100,14 +100,14 @@ fn time_of(entry: &[u8]) -> i64 {
     }
 }
 
-fn array(elements: &[impl AsRef<[u8]>]) -> Vec<u8> {
+pub(super) fn array(elements: &[impl AsRef<[u8]>]) -> Vec<u8> {
     let mut array = format!("*{}\r\n", elements.len()).into_bytes();
     elements.iter().for_each(|element| array.extend_from_slice(element.as_ref()));
     array
 }
 
 /// The content of a bulk or verbatim string.
-fn text(reply: &[u8]) -> &[u8] {
+pub(super) fn text(reply: &[u8]) -> &[u8] {
     let body = reply.splitn(2, |byte| *byte == b'\n').nth(1).and_then(|body| body.strip_suffix(b"\r\n"));
     let skipped = if reply.starts_with(b"=") { "txt:".len() } else { 0 };
     body.and_then(|body| body.get(skipped..)).unwrap_or_default()
@@ -120,12 +120,12 @@ fn text_like(model: &[u8], text: &[u8]) -> Vec<u8> {
 }
 
 /// The number that a reply is; 0 if it is none.
-fn number(reply: &[u8]) -> i64 {
+pub(super) fn number(reply: &[u8]) -> i64 {
     reply.strip_prefix(b":").and_then(|text| text.strip_suffix(b"\r\n")).and_then(parse_int).unwrap_or(0)
 }
 
 /// The elements of an array.
-fn elements(array: &[u8]) -> Vec<&[u8]> {
+pub(super) fn elements(array: &[u8]) -> Vec<&[u8]> {
     let begin = array.iter().position(|byte| *byte == b'\n').map_or(array.len(), |end| end.saturating_add(1));
     let (mut frames, mut elements, mut first, mut at) = (Frames::default(), Vec::new(), begin, begin);
     while let Ok(Some(piece)) = frames.next(array.get(at..).unwrap_or_default()) {

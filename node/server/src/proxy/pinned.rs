@@ -19,7 +19,7 @@ mod encryption;
 mod listening;
 mod meaning;
 mod overlap;
-mod time_left;
+pub(crate) mod time_left;
 
 use std::collections::VecDeque;
 use std::io;

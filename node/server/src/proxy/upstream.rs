@@ -31,6 +31,8 @@ pub(crate) const MOVED_ON: &[u8] = b"!5\r\nMOVED\r\n";
 pub(crate) const DONE: &[u8] = b"!4\r\nDONE\r\n";
 /// The client's connection is to end.
 pub(crate) const ENDED: &[u8] = b"!5\r\nENDED\r\n";
+/// Starts a mark whose other bytes go to the client as they are. An RDB file travels in these, because it is not RESP.
+const RAW: &[u8] = b"RAW ";
 
 /// How many bytes of the client's requests are read while earlier requests have no reply yet, and how many the primary is sent at a time.
 pub(crate) const READ_AHEAD_BYTES_MAX: usize = 1 << 20;
@@ -286,6 +288,9 @@ impl Upstream {
             match self.frame {
                 Frame::Mark if self.message == MOVED_ON => break Some(Reply::Moved),
                 Frame::Mark if self.message == ENDED => break Some(Reply::Ended),
+                Frame::Mark if raw_content(&self.message).is_some() => {
+                    to_client.extend_from_slice(raw_content(&self.message).unwrap_or_default())
+                }
                 Frame::Message => break Some(Reply::Message(std::mem::take(&mut self.message))),
                 Frame::Greeting => self.note_greeting(),
                 Frame::Mark if self.greetings > 0 => self.note_greeting(),
@@ -308,6 +313,15 @@ impl Upstream {
             self.unwritten.extend_from_slice(self.begun.wire());
         }
     }
+}
+
+/// Wraps bytes in a [`RAW`] mark.
+pub(crate) fn raw_frame(bytes: &[u8]) -> Vec<u8> {
+    [format!("!{}\r\n", RAW.len() + bytes.len()).as_bytes(), RAW, bytes, b"\r\n"].concat()
+}
+
+fn raw_content(mark: &[u8]) -> Option<&[u8]> {
+    mark.splitn(2, |byte| *byte == b'\n').nth(1)?.strip_prefix(RAW)?.strip_suffix(b"\r\n")
 }
 
 /// Frees a buffer that holds nothing, if it is large.

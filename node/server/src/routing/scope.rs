@@ -40,6 +40,8 @@ pub(super) fn is_of_connection(command: SessionCommand, args: &[&[u8]]) -> bool 
             ];
             args.get(1).is_some_and(|sub| own.iter().any(|own| sub.eq_ignore_ascii_case(own)))
         }
+        // Any in-sync copy can write an RDB file.
+        SessionCommand::Psync | SessionCommand::Replconf | SessionCommand::Sync => true,
         // HELLO is executed here first, and then by the primary.
         Acl | Asking | Auth | Bgsave | Cluster | Command | Debug | Discard | Eval | EvalRo | Evalsha | EvalshaRo
         | Exec | Fcall | FcallRo | Flushtag | Hello | Ping | Quit | Readonly | Readwrite | Replicaof | Reset | Save

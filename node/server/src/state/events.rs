@@ -8,6 +8,7 @@ use ringmaster_runtime::bus::{Message, Scope};
 use ringmaster_runtime::feed::{Announcer, Event, Followers, Listeners, Namespace, Topic};
 
 use super::Shared;
+use super::pubsub::mirror::Update;
 use super::registry::Client;
 use super::tracking::{self, Audience, Batch};
 
@@ -19,6 +20,7 @@ impl Shared {
         let is_tracked = self.tracking.clients() > 0 || self.pubsub.followers.want_any(Topic::Invalidations);
         self.tracking.is_active.store(is_tracked, Ordering::SeqCst);
         self.engine.observe(is_tracked || self.notifications.are_on());
+        self.pubsub.mirror.update(|| Update::Tracking);
     }
 
     /// Called while the key's lane is held.
@@ -31,6 +33,10 @@ impl Shared {
             }
         }
         self.notifications.tell(changed, |channel, payload| {
+            // Until the cut-over, subscribers get the notifications of the source.
+            if self.is_following() {
+                return;
+            }
             self.pubsub.send(namespace, Scope::Ring, channel, payload, |_| true);
             let event = || Event::Notification { channel: channel.to_vec(), payload: payload.to_vec() };
             self.pubsub.followers.send(namespace, Topic::Notifications, event);

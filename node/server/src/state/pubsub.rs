@@ -3,12 +3,14 @@
 //! Each bucket has a namespace of its own. The one exception is a channel that begins with a bucket's name and a colon,
 //! which the bucket shares with the cluster's ordinary users. Messages reach other members over the bus, at most once.
 
+pub(crate) mod mirror;
 mod subscriptions;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
+use mirror::{Mirror, Update};
 use parking_lot::RwLock;
 use ringmaster_engine::matches_glob;
 use ringmaster_ring::Buckets;
@@ -33,6 +35,7 @@ pub(crate) struct PubSub {
     backlog_bytes_max: AtomicUsize,
     pub(crate) announcer: Arc<Announcer>,
     pub(crate) followers: Followers,
+    pub(crate) mirror: Mirror,
 }
 
 /// Which subscribers a client's PUBLISH and PUBSUB count.
@@ -58,6 +61,7 @@ impl Default for PubSub {
             backlog_bytes_max: AtomicUsize::new(usize::MAX),
             announcer: Arc::default(),
             followers: Followers::default(),
+            mirror: Mirror::default(),
         }
     }
 }
@@ -89,6 +93,11 @@ impl PubSub {
 
     /// Sends a message to this member's subscribers, and returns the number of deliveries.
     pub(crate) fn deliver(&self, message: &Message) -> usize {
+        let deferred = if self.mirror.is_on() { self.defer(message) } else { None };
+        deferred.unwrap_or_else(|| self.deliver_now(message))
+    }
+
+    fn deliver_now(&self, message: &Message) -> usize {
         let Message { scope, bucket, channel, payload, leaves_shard: _ } = message;
         self.audience(*bucket, channel).map(|namespace| self.send(namespace, *scope, channel, payload, |_| true)).sum()
     }
@@ -227,6 +236,7 @@ impl PubSub {
         let names = names.entry(group).or_default();
         let subscribers = names.entry(name.into()).or_default();
         change(subscribers);
+        self.mirror.update(|| Update::Name(group.1, name.into()));
         if announce {
             self.announcer.set_count(group.0, group.1, name, subscribers.len());
         }

@@ -9,9 +9,10 @@ use ringmaster_engine::{
 };
 use ringmaster_replica::Mono;
 use ringmaster_runtime::env::boot_now;
-use ringmaster_script::{Host, HostReply, Interpreter, Script, Tick, library_name};
+use ringmaster_script::{Host, HostReply, Interpreter, Limits, Script, Tick, library_name};
 
 use super::{Call, RequestOutcome, script};
+use crate::state::REDIS_VERSION;
 use crate::state::thread::Thread;
 
 /// For how long the code of a library may run when it is loaded.
@@ -157,10 +158,24 @@ fn load(thread: &Thread, options: &[&[u8]], code: &[u8]) -> Result<(LibraryChang
     Ok((change, ChangeReply::Name(name)))
 }
 
-/// Runs the code once, to know its functions.
+/// Reads a library as FUNCTION LOAD does, in an interpreter of its own.
+///
+/// # Errors
+/// What FUNCTION LOAD would reply.
+pub fn compile_library(code: &[u8]) -> Result<Library, String> {
+    const MEMORY_BYTES_MAX: usize = 128 << 20;
+    let limits = Limits { memory_bytes_max: MEMORY_BYTES_MAX, redis_version: REDIS_VERSION, is_strict: false };
+    run_library(&Interpreter::new(limits)?, code)
+}
+
 fn read_library(thread: &Thread, code: &[u8]) -> Result<Library, String> {
-    let name = library_name(code)?;
     let interpreter = thread.scripts.interpreter()?;
+    run_library(&interpreter, code)
+}
+
+/// Runs the code once, to know its functions.
+fn run_library(interpreter: &Interpreter, code: &[u8]) -> Result<Library, String> {
+    let name = library_name(code)?;
     let registered = interpreter.library(&script_id(code), code, &mut Loading::default())?;
     let functions = registered.iter().map(|function| Function {
         name: function.name.clone(),

@@ -8,6 +8,7 @@ use ringmaster_runtime::stats::{Sample, SampleValue};
 
 use super::Call;
 use super::info::Lines;
+use crate::state::following::follows;
 
 /// Without a disk, data is kept by the other copies of the shard.
 pub(super) const NO_SNAPSHOTS: &str =
@@ -60,7 +61,8 @@ pub(super) fn section(call: &Call<'_>, lines: &mut Lines) {
     let (facts, state) = (facts.unwrap_or_default(), status.as_ref().map(|status| status.state));
     let outcome = |has_failed| if has_failed { "err" } else { "ok" };
     // Clients wait for `loading:0` before they send commands: so they do while this member knows no ring, and during a restore.
-    let lacks_data = call.topology().is_none_or(|topology| topology.ring.settings.restoring.is_some());
+    let lacks_data =
+        call.topology().is_none_or(|topology| topology.ring.settings.restoring.is_some() && !follows(&topology.ring));
     lines.add("loading", u8::from(lacks_data || state == Some(StorageState::Loading)));
     lines.add_all(0, "async_loading rdb_changes_since_last_save");
     lines.add("rdb_bgsave_in_progress", u8::from(facts.is_snapshotting || facts.is_snapshot_asked_for));

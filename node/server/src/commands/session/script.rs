@@ -17,8 +17,8 @@ use ringmaster_runtime::bus::{Message, Scope};
 use ringmaster_runtime::env::wall_now_us;
 use ringmaster_script::{Host, HostReply, Script, Tick, is_on_fiber};
 
-use self::cache::{answer_or_change, bucket_of, compile, parse_id};
-pub(super) use self::cache::{change, kill, script};
+use self::cache::{answer_or_change, bucket_of, compile};
+pub(super) use self::cache::{change, kill, parse_id, script};
 use self::confinement::Confinement;
 use super::permission::Rights;
 use super::tracking::Reader;
@@ -32,7 +32,7 @@ use crate::state::pubsub::View;
 use crate::state::scripts::{BUSY, Lent, Slices, Watch};
 use crate::state::thread::Thread;
 
-const NO_SCRIPT: &str = "NOSCRIPT No matching script.";
+pub(super) const NO_SCRIPT: &str = "NOSCRIPT No matching script.";
 
 /// A request to run a script, with everything found out that can be refused.
 struct Wanted<'a> {

@@ -289,6 +289,23 @@ impl Session {
         }
     }
 
+    /// Adds what [`Self::note_reads`] misses of a command that the source executes: a script's declared keys, and the
+    /// client's own changes, whose invalidation could otherwise arrive well after the reply.
+    pub(super) fn note_forwarded(&self, thread: &Thread, (spec, args): (&CommandSpec, &[&[u8]]), protocol: Protocol) {
+        let Some(Tracked { tracker, .. }) = self.tracked.as_deref() else { return };
+        let (tracking, id) = (&thread.shared.tracking, self.client.id);
+        let script_reads = spec.flags.has(Flags::SCRIPT) && self.reader(protocol).is_some();
+        for key in spec.keys_of(args).into_iter().flatten() {
+            if script_reads && key.len() > NAME_BYTES_MAX {
+                tracking.tell_reader(tracker.audience, id, key);
+            } else if script_reads {
+                tracking.note(tracker.audience, id, key);
+            } else if spec.flags.has(Flags::WRITE) {
+                tracking.forget_read(tracker.audience, id, key);
+            }
+        }
+    }
+
     /// What CLIENT CACHING said holds for one command, or for one transaction.
     pub(crate) fn end_caching(&mut self) {
         if !self.is_queueing()

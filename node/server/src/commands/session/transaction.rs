@@ -3,6 +3,7 @@
 //! Owns the queue. In cluster mode all its keys are in one slot. If the member loses its role before EXEC, the transaction is redirected as
 //! a whole. A transaction that only read is executed again from its queue, like any read.
 
+pub(super) mod forwarded;
 mod proxied;
 
 use std::cell::RefCell;
@@ -70,6 +71,8 @@ pub(super) struct Watched {
     name_bytes: usize,
     /// The epoch in which the connection began to watch. Changes in other epochs were not noticed.
     epoch: ShardEpoch,
+    /// Keys were watched at the source that the cluster follows, or followed then.
+    is_at_source: bool,
 }
 
 impl Watched {
@@ -120,7 +123,7 @@ impl Session {
     }
 
     pub(super) fn watches(&self) -> bool {
-        !self.watched.keys.is_empty()
+        !self.watched.keys.is_empty() || self.watched.is_at_source
     }
 
     /// Ends the transaction and every watch.
@@ -378,8 +381,8 @@ pub(super) fn exec(call: &mut Call<'_>, reply: &mut ReplyBuf) -> RequestOutcome 
         drop(call.session.discard());
         return RequestOutcome::Replied;
     }
-    if watches_epoch.is_some_and(|watched| watched != epoch) {
-        // The member lost its role and got it back. It is unknown whether a watched key changed meanwhile.
+    if call.session.watched.is_at_source || watches_epoch.is_some_and(|watched| watched != epoch) {
+        // The member lost its role, or the cluster has cut over. It is unknown whether a watched key changed meanwhile.
         reply.null_array();
         drop(call.session.discard());
         return RequestOutcome::Replied;

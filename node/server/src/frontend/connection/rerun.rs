@@ -28,6 +28,8 @@ impl Connection {
                 Settled::Lost => {
                     counters.unanswerable().add(1);
                     self.ending = true;
+                    // A member that forwards for this client must not be told that the rest was not executed.
+                    self.session.marks_replies = false;
                     return ControlFlow::Continue(Settled::All);
                 }
                 Settled::Void(ref source) => match self.execute_again(source, moment) {
@@ -84,7 +86,13 @@ impl Connection {
                 *ending = true;
             }
             // It was executed before, so it parses, and it is about data.
-            Some(RequestOutcome::Awaiting { .. } | RequestOutcome::Blocked(_) | RequestOutcome::Asked(_)) | None => {
+            Some(
+                RequestOutcome::Awaiting { .. }
+                | RequestOutcome::Blocked(_)
+                | RequestOutcome::Asked(_)
+                | RequestOutcome::AtSource(_),
+            )
+            | None => {
                 tracing::error!("a request that was executed cannot be executed again");
                 replies.replace_front(b"-ERR the request could not be executed again\r\n", None);
             }

@@ -10,9 +10,18 @@ use ringmaster_replica::Mono;
 use crate::net::requests::Requests;
 
 #[derive(Clone, Copy)]
-enum Unit {
+pub(crate) enum Unit {
     Seconds,
     Milliseconds,
+}
+
+impl Unit {
+    pub(crate) fn format(self, ms: u128) -> String {
+        match self {
+            Self::Seconds => format!("{}.{:03}", ms / 1_000, ms % 1_000),
+            Self::Milliseconds => ms.to_string(),
+        }
+    }
 }
 
 /// Until when a request may wait that begins to wait now. None if it does not wait, or waits for ever.
@@ -32,10 +41,7 @@ pub(super) fn ending_at(until: Mono, now: Mono, request: &[u8], limits: &ParseLi
     let (place, unit) = timeout_of(&args)?;
     // 0 would mean for ever.
     let left_ms = until.since(now).as_micros().div_ceil(1_000).max(1);
-    let left = match unit {
-        Unit::Seconds => format!("{}.{:03}", left_ms / 1_000, left_ms % 1_000),
-        Unit::Milliseconds => left_ms.to_string(),
-    };
+    let left = unit.format(left_ms);
     *args.get_mut(place)? = left.as_bytes();
     let mut request = Requests::default();
     request.add(&args);
@@ -43,7 +49,7 @@ pub(super) fn ending_at(until: Mono, now: Mono, request: &[u8], limits: &ParseLi
 }
 
 /// Which argument says for how long a request waits.
-fn timeout_of(args: &[&[u8]]) -> Option<(usize, Unit)> {
+pub(crate) fn timeout_of(args: &[&[u8]]) -> Option<(usize, Unit)> {
     let spec = lookup(args.first()?)?;
     match spec.name {
         "blmove" | "blpop" | "brpop" | "brpoplpush" | "bzpopmax" | "bzpopmin" => {

@@ -147,7 +147,7 @@ pub(in crate::commands::session) fn change(
     dispatch::gated(call.thread, call.session, Access::Write, slot, moment, reply, execute)
 }
 
-pub(super) fn parse_id(hex: &[u8]) -> Option<ScriptId> {
+pub(in crate::commands::session) fn parse_id(hex: &[u8]) -> Option<ScriptId> {
     let (pairs, []) = hex.as_chunks::<2>() else { return None };
     let mut id = ScriptId::default();
     if pairs.len() != id.len() {

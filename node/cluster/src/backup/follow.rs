@@ -1,0 +1,40 @@
+//! A primary's side of following a source: it applies the bridge's pieces, and tells which positions are committed.
+
+use ringmaster_engine::{BadPiece, FollowPiece, SourceProgress, UnixMs};
+use ringmaster_ring::{FollowStage, SlotRange};
+use ringmaster_runtime::env::{RealEnv, wall_now_ms};
+
+use super::restore::{await_commit, is_full, may_write, patiently};
+use super::{PieceError, PieceFence};
+use crate::control::Driver;
+
+/// Blocks until every in-sync copy holds the piece. Repeating a piece is harmless, also at a later primary.
+pub fn follow(driver: &Driver<RealEnv>, fence: PieceFence, piece: &[u8]) -> Result<(), PieceError> {
+    let (engine, piece) = (driver.engine(), FollowPiece::decode(piece).map_err(BadPiece::from)?);
+    // A cut-over relies on the data that it has found here while requests are held.
+    let is_holding = || driver.ring().is_none_or(|ring| ring.settings.stage() == Some(&FollowStage::Holding));
+    let permit = |_| !(piece.erases() && is_holding()) && may_write(driver, fence);
+    let seq = patiently(driver, fence, || {
+        // A member that is about to serve may not know its slots yet.
+        if !may_write(driver, fence) {
+            return Err(PieceError::NotPrimary);
+        }
+        if piece.may_grow() && is_full(engine) {
+            return Err(PieceError::NoRoom(engine.maxmemory_bytes()));
+        }
+        engine.follow(&piece, UnixMs(wall_now_ms()), &permit)?.ok_or(PieceError::NotPrimary)
+    })?;
+    await_commit(driver, fence, seq)
+}
+
+/// The positions that every in-sync copy has reached, and the number of keys in `counted`.
+pub fn positions(
+    driver: &Driver<RealEnv>,
+    fence: PieceFence,
+    counted: &[SlotRange],
+) -> Result<SourceProgress, PieceError> {
+    let (progress, seq) = patiently(driver, fence, || {
+        may_write(driver, fence).then(|| driver.engine().source_progress(counted)).ok_or(PieceError::NotPrimary)
+    })?;
+    await_commit(driver, fence, seq).map(|()| progress)
+}

@@ -1,0 +1,177 @@
+//! Following a Redis or Valkey source: its data and commands arrive in pieces, and each is applied exactly once.
+//!
+//! A piece becomes one record, which includes the source position that it reaches. Positions also travel in walks, so
+//! whichever copy becomes the primary knows which piece comes next. They change only while the first lane is held.
+//!
+//! Nothing expires or is evicted here: the source sends its deletions, and its commands may arrive late.
+
+mod piece;
+mod position;
+
+use std::sync::{MutexGuard, PoisonError};
+
+use piece::Step;
+pub use piece::{FollowPiece, FollowSteps};
+pub use position::{SourcePosition, SourceState};
+use ringmaster_ring::{Database, Feature, Seq, Slot, SlotRange};
+use serde::{Deserialize, Serialize};
+
+use super::{Access, BadPiece, Ctx, Engine, Permit, Txn, run};
+use crate::commands::CommandError;
+use crate::keyspace::LANE_COUNT;
+use crate::record::{BadRecord, Effect};
+use crate::resp::{Protocol, ReplyBuf};
+use crate::slots::{LaneSlots, SlotState};
+use crate::table::{Flags, lookup};
+use crate::time::UnixMs;
+
+/// A message shows this much of a command's name and of its key.
+const SHOWN_BYTES_MAX: usize = 100;
+
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum FollowError {
+    /// Nothing was done.
+    #[error("the shard is not at the position that the piece continues")]
+    OtherPosition,
+    /// The steps before the command were applied, so the position is invalid now.
+    #[error("{command} failed: {error}")]
+    Command { command: String, error: String, is_temporary: bool },
+    #[error(transparent)]
+    Bad(#[from] BadPiece),
+}
+
+/// What a shard holds of its source.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SourceProgress {
+    pub positions: Vec<SourcePosition>,
+    /// The number of keys in the slots that were asked about.
+    pub keys: u64,
+    pub cluster_mode: bool,
+}
+
+impl Engine {
+    /// Applies a piece as one record, unless it was the last one applied. Returns the record to wait for, or `None` if
+    /// it is not permitted. It waits for lanes, so it is not for serving threads.
+    pub fn follow(&self, piece: &FollowPiece<'_>, now: UnixMs, permit: Permit<'_>) -> Result<Option<Seq>, FollowError> {
+        let FollowPiece { from, to, steps } = piece;
+        steps.iter().try_for_each(|step| self.check_step(step))?;
+        self.set_now(now);
+        let lanes = (0..if steps.is_empty() { 1 } else { LANE_COUNT }).filter_map(|number| self.hold(number));
+        let mut txn = Txn::new(self, lanes, &Ctx { now, db: Database::ZERO, touches: false, permit, fetches: None });
+        if !self.has(Feature::Following) || !permit(Access::Write) {
+            return Ok(None);
+        }
+        if to.is_among(&self.lock_sources()) {
+            return Ok(Some(self.log.end().seq));
+        }
+        if from.as_ref().is_some_and(|from| !from.is_among(&self.lock_sources())) {
+            return Err(FollowError::OtherPosition);
+        }
+        txn.now = UnixMs(0);
+        let reply = &mut ReplyBuf::new(Protocol::Resp2);
+        let outcome = steps.iter().try_for_each(|step| match step {
+            Step::Effects(content) => txn.follow_effects(content).map_err(|bad| FollowError::Bad(bad.into())),
+            Step::Command(db, args) => txn.follow_command(*db, args, reply).map_err(|error| failed(args, &error)),
+        });
+        let state = if outcome.is_ok() { to.state } else { SourceState::Invalid };
+        txn.reach(SourcePosition { state, ..to.clone() });
+        let (seq, _) = txn.commit();
+        txn.all_held_mut().for_each(|lane| lane.waiting.forget_touched());
+        drop(txn);
+        self.log.notify();
+        outcome.map(|()| Some(seq))
+    }
+
+    /// The positions with the number of keys in `counted`, and the record to wait for before they are told.
+    pub fn source_progress(&self, counted: &[SlotRange]) -> (SourceProgress, Seq) {
+        let lanes = (0..LANE_COUNT).filter(|_| !counted.is_empty()).filter_map(|number| self.hold(number));
+        let keys = lanes.map(|lane| lane.len_among(LaneSlots::of_ranges(lane.number, counted)) as u64).sum();
+        let _first = self.hold(0);
+        let positions = self.lock_sources().clone();
+        (SourceProgress { positions, keys, cluster_mode: self.cluster_mode }, self.log.end().seq)
+    }
+
+    /// The position replaces all others for its slots.
+    pub(super) fn note_source(&self, position: SourcePosition) {
+        let mut sources = self.lock_sources();
+        sources.retain_mut(|other| {
+            other.slots = SlotRange::difference(&other.slots, &position.slots);
+            !other.slots.is_empty()
+        });
+        sources.push(position);
+    }
+
+    pub(crate) fn lock_sources(&self) -> MutexGuard<'_, Vec<SourcePosition>> {
+        self.sources.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn check_step(&self, step: &Step<'_>) -> Result<(), BadPiece> {
+        let args = match step {
+            Step::Effects(content) => return self.check_piece(content),
+            Step::Command(_, args) => args,
+        };
+        let keys = args.first().and_then(|name| lookup(name)?.keys_of(args).ok());
+        let foreign =
+            keys.into_iter().flatten().map(Slot::of_key).find(|slot| self.slots.of(*slot) != SlotState::Served);
+        foreign.map_or(Ok(()), |slot| Err(BadPiece::Slot(slot)))
+    }
+}
+
+impl SourcePosition {
+    /// The position of a shard that was emptied.
+    pub(super) fn nowhere() -> Self {
+        Self { slots: vec![SlotRange::ALL], ..Self::default() }
+    }
+}
+
+impl Txn<'_> {
+    /// Whether the command comes from a followed source.
+    pub(crate) fn is_replayed(&self) -> bool {
+        self.now != self.clock
+    }
+
+    fn follow_command(&mut self, db: Database, args: &[&[u8]], reply: &mut ReplyBuf) -> Result<(), CommandError> {
+        let spec = args.first().and_then(|name| lookup(name)).ok_or(CommandError::Other("ERR unknown command"))?;
+        if !spec.accepts(args.len()) {
+            return Err(CommandError::Arity(spec.name));
+        }
+        spec.check_subcommand(args)?;
+        if !spec.flags.has(Flags::WRITE) {
+            return Err(CommandError::Other("ERR not a write command"));
+        }
+        self.db = db;
+        reply.clear();
+        run(spec, args, self, reply)?;
+        // A write is a use. Otherwise the disk tier would take the busiest keys, and so would eviction later.
+        if let Some(name) = spec.keys_of(args).ok().and_then(|mut keys| keys.next()) {
+            let (key, clock) = (self.key(name), self.clock);
+            self.lane_mut(&key).read(&key, clock);
+        }
+        Ok(())
+    }
+
+    fn follow_effects(&mut self, content: &[u8]) -> Result<(), BadRecord> {
+        let engine = self.engine;
+        let outcome = self.with_lanes(|lanes| engine.carry_out(content, lanes, false));
+        if outcome.is_err() {
+            // Some effects may have been applied. Replicas see none of them, so nothing can stay.
+            self.flush_slots(None, &[SlotRange::ALL]);
+            self.reach(SourcePosition::nowhere());
+        } else if let Some(first) = &mut self.first {
+            first.record.push_content(content);
+        }
+        outcome
+    }
+
+    fn reach(&mut self, position: SourcePosition) {
+        self.note(&Effect::Source { position: &position.encode() });
+        self.engine.note_source(position);
+    }
+}
+
+fn failed(args: &[&[u8]], error: &CommandError) -> FollowError {
+    let shown = args.iter().take(2).map(|word| word.get(..SHOWN_BYTES_MAX).unwrap_or(word).escape_ascii().to_string());
+    let is_temporary =
+        matches!(error, CommandError::OutOfMemory | CommandError::Unreadable | CommandError::NotPermitted);
+    FollowError::Command { command: shown.collect::<Vec<_>>().join(" "), error: error.to_string(), is_temporary }
+}

@@ -1,0 +1,122 @@
+//! What the bridge sends to a primary: the steps that lead from one source position to the next.
+//!
+//! ```text
+//! piece = bytes(from) bytes(to) step*                  `from` is empty if the piece begins a full copy
+//! step  = 0 bytes(content of a record) | 1 db:u8 varint(words) bytes(word)*
+//! ```
+
+use bytes::Bytes;
+use ringmaster_ring::{DATABASES, Database, SlotRange};
+
+use super::SourcePosition;
+use crate::engine::LibraryChange;
+use crate::record::{BadRecord, Effect, RecordWriter, take_bytes, take_u8, take_varint, write_bytes, write_varint};
+
+const EFFECTS: u8 = 0;
+const COMMAND: u8 = 1;
+
+/// Collects the steps of a piece.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct FollowSteps(Vec<u8>);
+
+impl FollowSteps {
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    /// Adds what [`Engine::restore`](crate::Engine::restore) would take.
+    pub fn push_effects(&mut self, content: &[u8]) {
+        self.0.push(EFFECTS);
+        write_bytes(content, &mut self.0);
+    }
+
+    /// Adds a write command with absolute times, as servers replicate it.
+    pub fn push_command(&mut self, db: Database, args: &[&[u8]]) {
+        self.0.extend([COMMAND, db.number()]);
+        write_varint(args.len() as u64, &mut self.0);
+        args.iter().for_each(|word| write_bytes(word, &mut self.0));
+    }
+
+    /// Deletes the keys of one database, or of all, in some slots.
+    pub fn push_flush(&mut self, db: Option<Database>, slots: &[SlotRange]) {
+        self.push_all(slots.iter().map(|&slots| Effect::FlushSlots { db, slots }));
+    }
+
+    /// The change is never refused: each shard of a source cluster may send the same one.
+    pub fn push_libraries(&mut self, change: &LibraryChange) {
+        self.push_all(change.encode().iter().map(|change| Effect::Libraries { change }));
+    }
+
+    /// Moves all steps of `later` behind these.
+    pub fn append(&mut self, later: &mut Self) {
+        self.0.extend(std::mem::take(&mut later.0));
+    }
+
+    /// Encodes a piece. Without `from`, it applies wherever the shard is, so its first step must flush the slots.
+    #[must_use]
+    pub fn into_piece(self, from: Option<&SourcePosition>, to: &SourcePosition) -> Bytes {
+        let mut piece = Vec::new();
+        write_bytes(&from.map(SourcePosition::encode).unwrap_or_default(), &mut piece);
+        write_bytes(&to.encode(), &mut piece);
+        piece.extend(self.0);
+        piece.into()
+    }
+
+    fn push_all<'a>(&mut self, effects: impl Iterator<Item = Effect<'a>>) {
+        let mut record = RecordWriter::default();
+        effects.for_each(|effect| record.push(&effect));
+        self.push_effects(record.content());
+    }
+}
+
+/// A decoded piece, for [`Engine::follow`](crate::Engine::follow).
+#[derive(Debug)]
+pub struct FollowPiece<'a> {
+    pub(super) from: Option<SourcePosition>,
+    pub(super) to: SourcePosition,
+    pub(super) steps: Vec<Step<'a>>,
+}
+
+#[derive(Debug)]
+pub(super) enum Step<'a> {
+    Effects(&'a [u8]),
+    Command(Database, Vec<&'a [u8]>),
+}
+
+impl<'a> FollowPiece<'a> {
+    pub fn decode(mut bytes: &'a [u8]) -> Result<Self, BadRecord> {
+        Self::take(&mut bytes).ok_or(BadRecord::Short)
+    }
+
+    /// Whether it begins a full copy.
+    #[must_use]
+    pub fn erases(&self) -> bool {
+        self.from.is_none()
+    }
+
+    /// Whether it may need memory.
+    #[must_use]
+    pub fn may_grow(&self) -> bool {
+        !self.erases() && !self.steps.is_empty()
+    }
+
+    fn take(rest: &mut &'a [u8]) -> Option<Self> {
+        let from = match take_bytes(rest)? {
+            [] => None,
+            from => Some(SourcePosition::decode(from)?),
+        };
+        let (to, mut steps) = (SourcePosition::decode(take_bytes(rest)?)?, Vec::new());
+        while let Some(kind) = take_u8(rest) {
+            steps.push(match kind {
+                EFFECTS => Step::Effects(take_bytes(rest)?),
+                COMMAND => {
+                    let db = Database::from_byte(take_u8(rest).filter(|db| *db < DATABASES)?);
+                    Step::Command(db, (0..take_varint(rest)?).map(|_| take_bytes(rest)).collect::<Option<_>>()?)
+                }
+                _ => return None,
+            });
+        }
+        Some(Self { from, to, steps })
+    }
+}

@@ -1,0 +1,98 @@
+//! Exports a key that is too large to encode while its lane stays locked.
+//!
+//! RDB puts a collection's length first, so the value has to stand still while it is written. It is therefore copied
+//! as a full sync would copy it: in pieces, with its changes from the log. Without memory for that, it is read in
+//! place, and a write to it fails the export.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use super::summary::shown;
+use super::{Export, ExportError, RdbVersion, STEP_BYTES, live_value};
+use crate::keyspace::{Key, Lane};
+use crate::rdb::write::Piece;
+use crate::record::{self, BadRecord, Change, Effect};
+use crate::time::UnixMs;
+use crate::walk::{Cursor, Scan, ScanStep, WalkError};
+
+impl Export<'_> {
+    pub(super) fn write_large(&mut self, key: &Key<'_>, bytes: usize, version: RdbVersion) -> Result<(), ExportError> {
+        let copy = if bytes <= self.host.copy_bytes_max() { self.copy(key)? } else { None };
+        let (now, changed) = (self.host.now(), Arc::new(AtomicBool::new(false)));
+        let key_changed = || ExportError::KeyChanged { key: shown(key.bytes), bytes: bytes as u64 };
+        let mut next = Some(0);
+        while let Some(from) = next {
+            self.flush()?;
+            let mut locked;
+            let lane: &Lane = match &copy {
+                Some(copy) => copy,
+                None => {
+                    locked = self.lock(key.slot)?;
+                    if from == 0 {
+                        locked.watch(key, &changed, now);
+                    }
+                    &locked
+                }
+            };
+            let found = lane.live(key, now).and_then(|entry| Some((entry, live_value(entry, now)?)));
+            let Some((entry, value)) = found else { return if from == 0 { Ok(()) } else { Err(key_changed()) } };
+            if changed.load(Ordering::Acquire) || entry.cold().is_some() {
+                return Err(key_changed());
+            }
+            if from == 0 {
+                self.begin_entry(entry, value, version);
+            }
+            next =
+                Piece { version, seed: Some(self.engine.seed), from, full_at: STEP_BYTES }.write(value, &mut self.out);
+        }
+        Ok(())
+    }
+
+    /// A lane with a copy of the key, if that still exists. `None` if the log has dropped records that the copy needs.
+    fn copy(&mut self, key: &Key<'_>) -> Result<Option<Lane>, ExportError> {
+        let start = Cursor { slot: key.slot, position: key.hash, element: 0, index: 0 };
+        let mut scan = Scan::snapshot_from(start, self.engine.log().end(), STEP_BYTES);
+        let mut copy = self.private_lane();
+        while (scan.cursor().slot, scan.cursor().position) == (key.slot, key.hash) {
+            match scan.step(self.engine, STEP_BYTES) {
+                Ok(ScanStep::Records(batch)) => {
+                    let mut rest = &batch.bytes[..];
+                    while let Some((content, following)) = record::split_frame(rest) {
+                        apply(content, key, &mut copy)?;
+                        rest = following;
+                    }
+                }
+                Ok(ScanStep::Chunk(chunk)) => {
+                    apply(&chunk, key, &mut copy)?;
+                    self.flush()?;
+                }
+                Ok(ScanStep::Busy) | Err(WalkError::Busy) => self.host.wait()?,
+                Ok(ScanStep::Done) => break,
+                Err(WalkError::Trimmed(_)) => return Ok(None),
+                Err(WalkError::BadRecord(_) | WalkError::Unreadable(_)) => return Err(ExportError::Unreadable),
+            }
+        }
+        // The slot may have left before the copy began.
+        drop(self.lock(key.slot)?);
+        Ok(Some(copy))
+    }
+}
+
+/// Applies those effects of a record or chunk that concern one key.
+fn apply(content: &[u8], key: &Key<'_>, copy: &mut Lane) -> Result<(), ExportError> {
+    let unreadable = |_: BadRecord| ExportError::Unreadable;
+    for effect in record::effects(content) {
+        let change = match effect.map_err(unreadable)? {
+            Effect::Keyed { db, key: name, change } if (db, name) == (key.db, key.bytes) => change,
+            Effect::Flush { db } if db.is_none_or(|db| db == key.db) => Change::Del,
+            Effect::FlushSlots { db, slots } if db.is_none_or(|db| db == key.db) && slots.contains(key.slot) => {
+                Change::Del
+            }
+            Effect::EmptySlots { slots } if slots.contains(key.slot) => return Err(ExportError::SlotsMoved),
+            _ => continue,
+        };
+        copy.apply(key, &change, UnixMs(0)).map_err(unreadable)?;
+    }
+    drop(std::mem::take(&mut copy.garbage));
+    Ok(())
+}

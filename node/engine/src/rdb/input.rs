@@ -1,0 +1,241 @@
+//! Numbers and strings from a file or a DUMP payload. Each function returns `None` if it fails, and `fault` says why.
+
+use std::io::{self, BufRead};
+
+use super::compact::{take, take_array};
+use super::{VERSION_OF_REDIS_7_4, VERSION_OF_VALKEY_9, checksum};
+use crate::keyspace::STRING_BYTES_MAX;
+use crate::resp::write_int;
+
+/// Three bytes of LZF expand to at most 264.
+const LZF_RATIO_MAX: usize = 88;
+
+#[derive(Debug, Default)]
+pub(super) enum Fault {
+    #[default]
+    Format,
+    Cut,
+    Io(io::Error),
+    /// One string exceeds its limit.
+    TooLong,
+    /// The whole value exceeds its limit.
+    TooLarge,
+}
+
+pub(super) struct Input<'a> {
+    reader: &'a mut dyn BufRead,
+    /// How much of the reader's buffer has been parsed. It is consumed in one step, which keeps the checksum fast.
+    parsed: usize,
+    consumed: u64,
+    /// Of the consumed bytes of a file. A payload is checked before it is parsed.
+    checksum: Option<Box<crc_fast::Digest>>,
+    compressed: Vec<u8>,
+    string_bytes_max: usize,
+    /// The limit for the whole value, and what its compressed strings have expanded to so far.
+    pub(super) bytes_max: usize,
+    expanded_bytes: usize,
+    pub(super) version: u16,
+    pub(super) fault: Fault,
+}
+
+/// A length, or how a string is encoded instead.
+enum Length {
+    Plain(u64),
+    Encoded(u8),
+}
+
+impl<'a> Input<'a> {
+    pub(super) fn of_payload(
+        reader: &'a mut dyn BufRead,
+        version: u16,
+        string_bytes_max: usize,
+        bytes_max: usize,
+    ) -> Self {
+        let (parsed, consumed, checksum, compressed, expanded_bytes, fault) = Default::default();
+        Self {
+            reader,
+            parsed,
+            consumed,
+            checksum,
+            compressed,
+            string_bytes_max,
+            bytes_max,
+            expanded_bytes,
+            version,
+            fault,
+        }
+    }
+
+    pub(super) fn of_file(reader: &'a mut dyn BufRead) -> Self {
+        Self { checksum: Some(Box::new(checksum())), ..Self::of_payload(reader, 0, STRING_BYTES_MAX, usize::MAX) }
+    }
+
+    pub(super) fn is_file(&self) -> bool {
+        self.checksum.is_some()
+    }
+
+    /// Since their fork, Redis and Valkey give different meanings to new types and opcodes.
+    pub(super) fn is_redis_dialect(&self) -> bool {
+        (VERSION_OF_REDIS_7_4..VERSION_OF_VALKEY_9).contains(&self.version)
+    }
+
+    pub(super) fn offset(&self) -> u64 {
+        self.consumed + self.parsed as u64
+    }
+
+    pub(super) fn fail<T>(&mut self, fault: Fault) -> Option<T> {
+        self.fault = fault;
+        None
+    }
+
+    /// Leaves the reader at the first byte that has not been parsed.
+    pub(super) fn consume(&mut self) -> Option<()> {
+        // An empty buffer would make the reader wait for more.
+        if let Some(checksum) = self.checksum.as_mut().filter(|_| self.parsed > 0) {
+            checksum.update(self.reader.fill_buf().ok()?.get(..self.parsed)?);
+        }
+        self.reader.consume(self.parsed);
+        self.consumed += std::mem::take(&mut self.parsed) as u64;
+        Some(())
+    }
+
+    /// The checksum of a file up to here.
+    pub(super) fn checksum(&mut self) -> Option<u64> {
+        self.consume()?;
+        Some(self.checksum.as_ref()?.finalize())
+    }
+
+    /// Passes the next `len` bytes to `sink`, in one or more parts. So a damaged length reserves no memory.
+    #[inline]
+    fn pass(&mut self, mut len: usize, mut sink: impl FnMut(&[u8])) -> Option<()> {
+        while len > 0 {
+            let rest = match self.reader.fill_buf() {
+                Ok([]) => return self.fail(Fault::Cut),
+                Ok(buffer) => buffer.get(self.parsed..)?,
+                Err(error) if error.kind() == io::ErrorKind::Interrupted => continue,
+                Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => return self.fail(Fault::Cut),
+                Err(error) => return self.fail(Fault::Io(error)),
+            };
+            if let Some(all) = rest.get(..len) {
+                sink(all);
+                self.parsed += len;
+                break;
+            }
+            sink(rest);
+            self.parsed += rest.len();
+            len -= rest.len();
+            self.consume()?;
+        }
+        Some(())
+    }
+
+    #[inline]
+    pub(super) fn array<const N: usize>(&mut self) -> Option<[u8; N]> {
+        let mut array = [0; N];
+        let mut places = array.iter_mut();
+        self.pass(N, |part| part.iter().zip(&mut places).for_each(|(byte, place)| *place = *byte))?;
+        Some(array)
+    }
+
+    #[inline]
+    pub(super) fn byte(&mut self) -> Option<u8> {
+        self.array().map(|[byte]| byte)
+    }
+
+    /// Replaces the contents of `out` with the next `len` bytes.
+    pub(super) fn bytes(&mut self, len: u64, out: &mut Vec<u8>) -> Option<()> {
+        if self.is_file() && len > STRING_BYTES_MAX as u64 {
+            return self.fail(Fault::TooLong);
+        }
+        out.clear();
+        self.pass(usize::try_from(len).ok()?, |part| out.extend_from_slice(part))
+    }
+
+    pub(super) fn skip(&mut self, len: u64) -> Option<()> {
+        self.pass(usize::try_from(len).ok()?, |_| {})
+    }
+
+    fn length_or_encoding(&mut self) -> Option<Length> {
+        let first = self.byte()?;
+        Some(match first {
+            0..0x40 => Length::Plain(u64::from(first)),
+            0x40..0x80 => Length::Plain(u64::from(first & 0x3f) << 8 | u64::from(self.byte()?)),
+            0x80 => Length::Plain(u64::from(u32::from_be_bytes(self.array()?))),
+            0x81 => Length::Plain(u64::from_be_bytes(self.array()?)),
+            0xc0.. => Length::Encoded(first & 0x3f),
+            _ => return None,
+        })
+    }
+
+    pub(super) fn length(&mut self) -> Option<u64> {
+        match self.length_or_encoding()? {
+            Length::Plain(length) => Some(length),
+            Length::Encoded(_) => None,
+        }
+    }
+
+    pub(super) fn skip_lengths(&mut self, count: usize) -> Option<()> {
+        (0..count).try_for_each(|_| self.length().map(drop))
+    }
+
+    /// Replaces the contents of `out` with a string, which may be plain, an integer, or compressed.
+    pub(super) fn string<'b>(&mut self, out: &'b mut Vec<u8>) -> Option<&'b [u8]> {
+        out.clear();
+        let mut put = |int: i64| out.extend_from_slice(write_int(int, &mut [0; 20]));
+        match self.length_or_encoding()? {
+            Length::Plain(len) => self.bytes(len, out)?,
+            Length::Encoded(0) => put(i8::from_le_bytes(self.array()?).into()),
+            Length::Encoded(1) => put(i16::from_le_bytes(self.array()?).into()),
+            Length::Encoded(2) => put(i32::from_le_bytes(self.array()?).into()),
+            Length::Encoded(3) => self.compressed_string(out)?,
+            Length::Encoded(_) => return None,
+        }
+        Some(out)
+    }
+
+    pub(super) fn skip_string(&mut self) -> Option<()> {
+        let len = match self.length_or_encoding()? {
+            Length::Plain(len) => len,
+            Length::Encoded(width @ 0..3) => 1 << width,
+            Length::Encoded(3) => (self.length()?, self.length()?).0,
+            Length::Encoded(_) => return None,
+        };
+        self.skip(len)
+    }
+
+    fn compressed_string(&mut self, out: &mut Vec<u8>) -> Option<()> {
+        let (compressed_len, len) = (self.length()?, usize::try_from(self.length()?).ok()?);
+        self.expanded_bytes = self.expanded_bytes.saturating_add(len);
+        if len > self.string_bytes_max {
+            return self.fail(Fault::TooLong);
+        }
+        if self.expanded_bytes > self.bytes_max {
+            return self.fail(Fault::TooLarge);
+        }
+        let mut compressed = std::mem::take(&mut self.compressed);
+        self.bytes(compressed_len, &mut compressed)?;
+        self.compressed = compressed;
+        decompress(&self.compressed, len, out)
+    }
+}
+
+/// LZF: runs of literals, and copies of earlier output. `None` unless the result has `len` bytes.
+fn decompress(mut compressed: &[u8], len: usize, out: &mut Vec<u8>) -> Option<()> {
+    out.reserve(len.min(compressed.len().saturating_mul(LZF_RATIO_MAX)));
+    while out.len() < len {
+        let [control] = take_array(&mut compressed)?;
+        if control < 32 {
+            out.extend_from_slice(take(&mut compressed, usize::from(control) + 1)?);
+            continue;
+        }
+        let [extra] = if control >> 5 == 7 { take_array(&mut compressed)? } else { [0] };
+        let [low] = take_array(&mut compressed)?;
+        let from = out.len().checked_sub((usize::from(control & 0x1f) << 8 | usize::from(low)) + 1)?;
+        let end = out.len() + usize::from(control >> 5) + usize::from(extra) + 2;
+        // A copy that overlaps its own output repeats a pattern.
+        while out.len() < end {
+            out.extend_from_within(from..out.len().min(from + end - out.len()));
+        }
+    }
+    (out.len() == len && compressed.is_empty()).then_some(())
+}

@@ -1,0 +1,58 @@
+//! Skips what has no counterpart here: the data of modules, and the arrays of Redis 8.8.
+
+use crate::rdb::input::Input;
+use crate::rdb::kind;
+
+pub(in crate::rdb) fn is_foreign(kind: u8, input: &Input<'_>) -> bool {
+    kind == kind::MODULE_2 || kind == kind::ARRAY && input.is_redis_dialect()
+}
+
+/// Skips such a value, and describes it for a message.
+pub(in crate::rdb) fn skip_value(kind: u8, input: &mut Input<'_>) -> Option<String> {
+    if kind == kind::ARRAY {
+        return skip_array(input).map(|()| "an array".to_owned());
+    }
+    let name = type_name(input.length()?);
+    skip_module_data(input)?;
+    Some(format!("a value of the module type {name}"))
+}
+
+/// Skips what modules have attached to a key.
+pub(in crate::rdb) fn skip_key_metadata(input: &mut Input<'_>) -> Option<()> {
+    for _ in 0..input.length()? {
+        let _class: [u8; 4] = input.array()?;
+        skip_module_data(input)?;
+    }
+    Some(())
+}
+
+/// Each item that a module writes has a tag: signed, unsigned, float, double or string.
+pub(in crate::rdb) fn skip_module_data(input: &mut Input<'_>) -> Option<()> {
+    loop {
+        match input.length()? {
+            0 => return Some(()),
+            1 | 2 => input.skip_lengths(1)?,
+            3 => input.skip(4)?,
+            4 => input.skip(8)?,
+            5 => input.skip_string()?,
+            _ => return None,
+        }
+    }
+}
+
+/// The ID of a module's type holds nine characters of six bits, then ten bits of version.
+fn type_name(id: u64) -> String {
+    const ALPHABET: &[u8] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789-_";
+    (0..9).filter_map(|at| ALPHABET.get((id >> (58 - 6 * at)) as usize & 63)).map(|byte| char::from(*byte)).collect()
+}
+
+/// Each element has an index and a tag: string, integer, float or short string.
+fn skip_array(input: &mut Input<'_>) -> Option<()> {
+    let (count, has_cursor) = (input.length()?, input.length()? != 0);
+    input.skip_lengths(has_cursor.into())?;
+    (0..count).try_for_each(|_| match (input.length()?, input.length()?) {
+        (_, 0 | 3) => input.skip_string(),
+        (_, 1 | 2) => input.skip(8),
+        _ => None,
+    })
+}

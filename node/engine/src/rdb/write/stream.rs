@@ -1,0 +1,101 @@
+//! Writes a stream: its entries in listpacks, then its counters and its groups.
+
+use super::{Offset, Piece};
+use crate::keyspace::{Consumer, Fields, Group, Pending, Stream};
+use crate::rdb::compact::ListpackWriter;
+use crate::rdb::export::RdbVersion;
+use crate::rdb::{SAME_FIELDS, UNKNOWN, write};
+use crate::stream_change::EntryId;
+
+/// How many entries one listpack takes (`stream-node-max-entries`).
+const ENTRIES_PER_NODE: usize = 100;
+/// A stream with large entries gets listpacks of about this size.
+const NODE_BYTES: usize = 1 << 20;
+
+pub(super) fn write(stream: &Stream, piece: Piece, out: &mut Vec<u8>) -> Option<Offset> {
+    let per_node = (NODE_BYTES * stream.len() / stream.heap_bytes().max(1)).clamp(1, ENTRIES_PER_NODE);
+    piece.count(stream.len().div_ceil(per_node), out);
+    let from = EntryId { ms: (piece.from >> 64) as u64, seq: piece.from as u64 };
+    let mut entries = stream.range(from, EntryId::MAX).peekable();
+    while let Some((first_id, first)) = entries.peek().cloned() {
+        let node: Vec<_> = entries.by_ref().take(per_node).collect();
+        write::string(&offset_of(first_id).to_be_bytes(), out);
+        write::string(&write_node(first_id, &first, &node), out);
+        if let Some((next, _)) = entries.peek().filter(|_| out.len() >= piece.full_at) {
+            return Some(offset_of(*next));
+        }
+    }
+    let &Stream { last_id, added, deleted_max, .. } = stream;
+    write::length(stream.len() as u64, out);
+    let first_id = stream.first_id().unwrap_or(EntryId::MIN);
+    for number in [last_id.ms, last_id.seq, first_id.ms, first_id.seq, deleted_max.ms, deleted_max.seq, added] {
+        write::length(number, out);
+    }
+    write::length(stream.groups().len() as u64, out);
+    for (name, group) in stream.groups() {
+        write_group(name, group, piece.version, out);
+    }
+    None
+}
+
+fn offset_of(id: EntryId) -> Offset {
+    Offset::from(id.ms) << 64 | Offset::from(id.seq)
+}
+
+fn write_node(first_id: EntryId, first: &Fields<'_>, entries: &[(EntryId, Fields<'_>)]) -> Vec<u8> {
+    let names = |fields: &Fields<'_>| fields.clone().step_by(2).map(<[u8]>::to_vec).collect::<Vec<_>>();
+    let shared = names(first);
+    let count = |len: usize| i64::try_from(len).unwrap_or(i64::MAX);
+    let mut node = ListpackWriter::new();
+    node.push_int(count(entries.len()));
+    node.push_int(0);
+    node.push_int(count(shared.len()));
+    shared.iter().for_each(|name| node.push(name));
+    node.push_int(0);
+    for (id, fields) in entries {
+        let same = fields.clone().step_by(2).eq(shared.iter().map(Vec::as_slice));
+        node.push_int(if same { SAME_FIELDS } else { 0 });
+        // Ids are written as what they are ahead of the first one; sequences may lie before.
+        node.push_int(id.ms.wrapping_sub(first_id.ms).cast_signed());
+        node.push_int(id.seq.wrapping_sub(first_id.seq).cast_signed());
+        let words = fields.clone().count();
+        if same {
+            fields.clone().skip(1).step_by(2).for_each(|value| node.push(value));
+            node.push_int(count(words / 2 + 3));
+        } else {
+            node.push_int(count(words / 2));
+            fields.clone().for_each(|word| node.push(word));
+            node.push_int(count(words + 4));
+        }
+    }
+    node.finish()
+}
+
+fn write_group(name: &[u8], group: &Group, version: RdbVersion, out: &mut Vec<u8>) {
+    let Group { last_id, read, pending, consumers } = group;
+    write::string(name, out);
+    for number in [last_id.ms, last_id.seq, read.unwrap_or(UNKNOWN)] {
+        write::length(number, out);
+    }
+    write::length(pending.len() as u64, out);
+    for (id, Pending { consumer: _, delivered_ms, deliveries }) in pending {
+        write_id(*id, out);
+        out.extend_from_slice(&delivered_ms.to_le_bytes());
+        write::length(*deliveries, out);
+    }
+    write::length(consumers.len() as u64, out);
+    for (name, Consumer { seen_ms, active_ms, pending }) in consumers {
+        write::string(name, out);
+        out.extend_from_slice(&seen_ms.to_le_bytes());
+        if version != RdbVersion::Redis10 {
+            out.extend_from_slice(&active_ms.map_or(-1, u64::cast_signed).to_le_bytes());
+        }
+        write::length(pending.len() as u64, out);
+        pending.iter().for_each(|id| write_id(*id, out));
+    }
+}
+
+fn write_id(id: EntryId, out: &mut Vec<u8>) {
+    out.extend_from_slice(&id.ms.to_be_bytes());
+    out.extend_from_slice(&id.seq.to_be_bytes());
+}

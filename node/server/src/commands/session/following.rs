@@ -1,0 +1,189 @@
+//! Until the cut-over: decides whether a request goes to the source, waits, or is answered here.
+//!
+//! A request arrives here after the ACL check, and leaves for the client's relay once the slot, the lease and the stage
+//! permit it. From then on it is the source's, and a hold waits for its reply.
+
+mod blocking;
+pub(super) mod translate;
+
+use std::rc::Rc;
+use std::sync::Arc;
+
+pub(crate) use blocking::{SourceWait, Then};
+use ringmaster_engine::{Flags, Handler, Protocol, Queued, ReplyBuf};
+use ringmaster_replica::{Access, Admission};
+use ringmaster_ring::{FollowStage, Slot, SlotRange};
+use ringmaster_runtime::feed::Barrier;
+use translate::{Class, classify};
+
+use super::transaction::forwarded;
+use super::{Call, RequestOutcome, Session};
+use crate::commands::dispatch;
+use crate::commands::proxying::terms_of;
+use crate::proxy::exchange::Exchange;
+use crate::proxy::source::keyspace::{Action, KeyspaceCommand};
+use crate::proxy::source::relay::{Job, Operation, Relay};
+use crate::proxy::source::request::Request;
+use crate::routing::{CROSS_SLOT, slot_of};
+use crate::state::Shared;
+use crate::state::following::{Permit, follows};
+
+/// Why a request is not sent to the source.
+pub(super) enum NotSent {
+    Refused(&'static str),
+    /// It is parked or redirected.
+    Diverted(RequestOutcome),
+}
+
+impl From<&'static str> for NotSent {
+    fn from(error: &'static str) -> Self {
+        Self::Refused(error)
+    }
+}
+
+/// Returns None if the request is to be executed as in any other cluster.
+#[cold]
+pub(crate) fn request(mut call: Call<'_>, reply: &mut ReplyBuf) -> Option<RequestOutcome> {
+    let Call { thread, spec, args, .. } = call;
+    call.session.ignores_restore = false;
+    if !follows(&call.topology()?.ring) {
+        // Requests without a lease may outlast the cut-over, and must not be overtaken.
+        if call.session.relay.is_some() && call.session.shares.held_bytes() > 0 {
+            return Some(RequestOutcome::Parked);
+        }
+        (call.session.may_follow, call.session.relay) = (false, None);
+        return None;
+    }
+    if matches!(spec.handler, Handler::Session(_)) && dispatch::belongs_to_primary(thread, call.session, spec, args) {
+        return Some(dispatch::elsewhere(thread, call.session, None, Access::Write, reply));
+    }
+    let sent = match classify(&call, Queued { spec, args }) {
+        Class::Local => return None,
+        Class::LocalInEngine => {
+            call.session.ignores_restore = true;
+            return None;
+        }
+        Class::Refused(error) => Err(error.into()),
+        Class::Exec if !forwarded::is_executable(&call) => return None,
+        Class::Exec => forwarded::exec(&mut call, reply),
+        Class::Wait => blocking::wait(&mut call, reply.protocol()),
+        Class::Keyspace(action) => on_keyspace(&mut call, action, reply),
+        Class::Single => single(&mut call, reply),
+    };
+    Some(match sent {
+        Ok(outcome) | Err(NotSent::Diverted(outcome)) => outcome,
+        Err(NotSent::Refused(error)) => {
+            reply.error(error);
+            RequestOutcome::Replied
+        }
+    })
+}
+
+fn single(call: &mut Call<'_>, reply: &mut ReplyBuf) -> Result<RequestOutcome, NotSent> {
+    let Call { thread, spec, args, now, .. } = *call;
+    let slot = slot_of(call.session.db, spec, args, thread.config.cluster_mode).map_err(|_| CROSS_SLOT)?;
+    // A script without keys is redirected to the primary by any slot of its shard.
+    let slot = slot.or_else(|| dispatch::slot_of_primary(thread, now).filter(|_| spec.flags.has(Flags::SCRIPT)));
+    let permit = match admit(call, slot, access_of(call, Queued { spec, args }), reply) {
+        // Keys have to be watched by the connection that executes the transaction.
+        Err(NotSent::Diverted(RequestOutcome::Forward(Some(slot)))) if spec.name == "watch" => {
+            return Ok(dispatch::redirect(thread, &call.session.client, slot, reply));
+        }
+        admitted => admitted?,
+    };
+    if let Some(timeout) = blocking::timeout_in(call)? {
+        return blocking::slice(call, timeout, permit, reply.protocol());
+    }
+    let mut request = Request { is_script: spec.flags.has(Flags::SCRIPT), ..Request::default() };
+    request.edit = translate::append(call, Queued { spec, args }, reply.protocol(), &mut request)?;
+    if spec.name == "watch" {
+        request.watch = call.session.watch_at_source(permit.epoch.unwrap_or_default());
+    }
+    Ok(RequestOutcome::Asked(send(call, Operation::Request(request), Some(permit), reply.protocol())))
+}
+
+fn on_keyspace(call: &mut Call<'_>, action: Action, reply: &mut ReplyBuf) -> Result<RequestOutcome, NotSent> {
+    let Call { spec, args, .. } = *call;
+    let permit = admit(call, None, access_of(call, Queued { spec, args }), reply)?;
+    // The proxy port sends a SCAN to one shard, and the other commands to all.
+    let slots =
+        if action == Action::Scan && call.session.is_forwarded { vec![SlotRange::ALL] } else { own_slots(call) };
+    let command = KeyspaceCommand { action, args: args.iter().map(|arg| arg.to_vec()).collect(), slots };
+    Ok(RequestOutcome::Asked(send(call, Operation::Keyspace(command), Some(permit), reply.protocol())))
+}
+
+fn own_slots(call: &Call<'_>) -> Vec<SlotRange> {
+    call.topology().and_then(|topology| Some(topology.my_shard()?.1.slots.clone())).unwrap_or_default()
+}
+
+/// None if any member may forward the command.
+pub(super) fn access_of(call: &Call<'_>, command: Queued<'_>) -> Option<Access> {
+    match command.spec.name {
+        "watch" => Some(Access::Read),
+        _ if command.changes_scripts() => Some(Access::Write),
+        _ => dispatch::access_of(command.spec, call.session, call.thread.config.cluster_mode),
+    }
+}
+
+/// Counts a request as in flight, and then checks the lease and the stage, in this order.
+pub(super) fn admit(
+    call: &Call<'_>,
+    slot: Option<Slot>,
+    access: Option<Access>,
+    reply: &mut ReplyBuf,
+) -> Result<Permit, NotSent> {
+    let Call { thread, now, .. } = *call;
+    thread.shared.note_use(now);
+    if let Some(slot) = slot.filter(|slot| !dispatch::is_mine(thread, *slot)) {
+        return Err(NotSent::Diverted(match access {
+            None if !call.session.is_forwarded => dispatch::redirect(thread, &call.session.client, slot, reply),
+            _ => dispatch::send_to_primary(thread, call.session, slot, reply),
+        }));
+    }
+    let permit = Permit::new(&thread.shared, now);
+    if let Some(access) = access.filter(|_| permit.epoch.is_none()) {
+        match thread.shared.gate.may_execute(access, now) {
+            Admission::Yes if access == Access::ReplicaRead => {}
+            Admission::Elsewhere => {
+                return Err(NotSent::Diverted(dispatch::elsewhere(thread, call.session, slot, access, reply)));
+            }
+            _ => return Err(NotSent::Diverted(RequestOutcome::Parked)),
+        }
+    }
+    let is_forwarding = call.topology().is_some_and(|it| it.ring.settings.stage() == Some(&FollowStage::Forwarding));
+    if is_forwarding { Ok(permit) } else { Err(NotSent::Diverted(RequestOutcome::Parked)) }
+}
+
+/// Hands an operation to the client's relay.
+pub(super) fn send(
+    call: &mut Call<'_>,
+    operation: Operation,
+    permit: Option<Permit>,
+    protocol: Protocol,
+) -> Rc<Exchange> {
+    let (thread, session) = (call.thread, &mut *call.session);
+    let bytes = match &operation {
+        Operation::Request(request) => request.commands.wire().len(),
+        _ => session.request_bytes,
+    };
+    let terms = terms_of(session, protocol, false);
+    let exchange = Exchange::with_source(session.shares.caller_for(thread, &session.client), &terms, bytes);
+    let job = Job { operation, permit, exchange: Rc::clone(&exchange) };
+    session.relay.get_or_insert_with(|| Relay::start(thread)).send(job);
+    exchange
+}
+
+impl Session {
+    /// Opens once the source knows this client's subscriptions. None if the cluster follows no source.
+    pub(crate) fn barrier_at_source(&self, shared: &Shared) -> Option<Barrier> {
+        shared.is_following().then(|| {
+            let (barrier, client) = (Barrier::default(), Arc::clone(&self.client));
+            let opened = barrier.clone();
+            shared.pubsub.mirror.sync(move || {
+                opened.open();
+                client.poke();
+            });
+            barrier
+        })
+    }
+}

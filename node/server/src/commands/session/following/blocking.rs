@@ -1,0 +1,106 @@
+//! Commands that wait at the source. A blocking command goes there in slices, and is dispatched anew after each, so a
+//! hold or a handover never has to cancel it.
+
+use std::rc::Rc;
+use std::time::Duration;
+
+use ringmaster_engine::{Flags, Protocol, Queued, parse_int};
+use ringmaster_replica::Mono;
+use ringmaster_ring::{Database, SlotRange};
+
+use super::{NotSent, own_slots, send, translate};
+use crate::commands::session::{Call, RequestOutcome, parse};
+use crate::proxy::exchange::Exchange;
+use crate::proxy::pinned::time_left::{Unit, timeout_of};
+use crate::proxy::source::relay::Operation;
+use crate::proxy::source::request::Request;
+use crate::proxy::source::waits::{ReplicaWait, SLICE};
+use crate::state::following::Permit;
+
+/// Some servers round a millisecond down to 0, which means for ever.
+const SLICE_MIN: Duration = Duration::from_millis(2);
+const NEGATIVE: &str = "ERR timeout is negative";
+
+/// A request that stays at the front of its connection until the source has replied.
+#[derive(Debug)]
+pub(crate) struct SourceWait {
+    pub(crate) exchange: Rc<Exchange>,
+    pub(crate) then: Then,
+}
+
+/// What becomes of a reply that is no error.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Then {
+    Reply,
+    /// After a null, the request is dispatched again until its deadline.
+    Repeat {
+        deadline: Option<Mono>,
+        is_read: bool,
+    },
+    /// The reply is the request to dispatch instead.
+    Replace,
+    /// The reply is that of a transaction which selects this database.
+    Select(Database),
+}
+
+pub(super) struct Timeout {
+    /// Its index among the arguments.
+    index: usize,
+    unit: Unit,
+    /// None for ever.
+    span: Option<Duration>,
+}
+
+/// None if the request does not block.
+pub(super) fn timeout_in(call: &Call<'_>) -> Result<Option<Timeout>, &'static str> {
+    let Some((index, unit)) = timeout_of(call.args).filter(|_| call.spec.flags.has(Flags::BLOCKING)) else {
+        return Ok(None);
+    };
+    Ok(Some(Timeout { index, unit, span: span_of(call.arg(index), unit)? }))
+}
+
+fn span_of(arg: &[u8], unit: Unit) -> Result<Option<Duration>, &'static str> {
+    let seconds = match unit {
+        Unit::Seconds => parse::<f64>(arg).ok_or("ERR timeout is not a float or out of range")?,
+        Unit::Milliseconds => parse_int(arg).ok_or("ERR timeout is not an integer or out of range")? as f64 / 1_000.0,
+    };
+    let span = Duration::try_from_secs_f64(seconds)
+        .map_err(|_| if seconds < 0.0 { NEGATIVE } else { "ERR timeout is out of range" })?;
+    Ok((seconds > 0.0).then_some(span))
+}
+
+pub(super) fn slice(
+    call: &mut Call<'_>,
+    timeout: Timeout,
+    permit: Permit,
+    protocol: Protocol,
+) -> Result<RequestOutcome, NotSent> {
+    let Call { spec, args, now, .. } = *call;
+    let streams = spec.keys_of(args).map_or(0, Iterator::count);
+    let (operation, then) = if spec.name == "xread" && args.iter().rev().take(streams).any(|id| *id == b"$") {
+        (Operation::ResolveStreamEnds { args: args.iter().map(|arg| arg.to_vec()).collect(), streams }, Then::Replace)
+    } else {
+        let span =
+            if call.session.may_wait { timeout.span.unwrap_or(SLICE).clamp(SLICE_MIN, SLICE) } else { SLICE_MIN };
+        let text = timeout.unit.format(span.as_millis());
+        let args: Vec<_> =
+            args.iter().enumerate().map(|(at, arg)| if at == timeout.index { text.as_bytes() } else { arg }).collect();
+        let mut request = Request { blocks_for: Some(span), ..Request::default() };
+        translate::append(call, Queued { spec, args: &args }, protocol, &mut request)?;
+        let then = Then::Repeat { deadline: timeout.span.map(|span| now.plus(span)), is_read: !request.writes };
+        (Operation::Request(request), then)
+    };
+    Ok(RequestOutcome::AtSource(Box::new(SourceWait { exchange: send(call, operation, Some(permit), protocol), then })))
+}
+
+/// `WAIT replicas timeout-ms`.
+pub(super) fn wait(call: &mut Call<'_>, protocol: Protocol) -> Result<RequestOutcome, NotSent> {
+    let wanted = parse(call.arg(1)).ok_or("ERR value is not an integer or out of range")?;
+    let deadline = span_of(call.arg(2), Unit::Milliseconds)?.map(|span| call.now.plus(span));
+    let copies = call.topology().and_then(|topology| Some(topology.listed_members(topology.my_shard()?.0).count()));
+    // A client of the proxy port may have written to any shard.
+    let slots = if call.session.is_proxied { vec![SlotRange::ALL] } else { own_slots(call) };
+    let wait = ReplicaWait { slots, wanted, own_replicas: copies.unwrap_or(0).saturating_sub(1), deadline };
+    let exchange = send(call, Operation::Wait(wait), None, protocol);
+    Ok(RequestOutcome::AtSource(Box::new(SourceWait { exchange, then: Then::Reply })))
+}

@@ -1,0 +1,171 @@
+//! Which commands the source executes, and in which form.
+
+use ringmaster_engine::{
+    Access, CacheChange, Ctx, Executed, Flags, Group, Handler, Protocol, Queued, SessionCommand, lookup, script_id,
+};
+use ringmaster_ring::Slot;
+
+use crate::commands::proxying::is_repeatable;
+use crate::commands::session::script::{NO_SCRIPT, parse_id};
+use crate::commands::session::{Call, subcommand};
+use crate::proxy::source::cursor::Cursor;
+use crate::proxy::source::keyspace::Action;
+use crate::proxy::source::request::{Edit, NEEDS_ONE_SHARD, Request};
+use crate::state::acl::Asked;
+use crate::state::permits;
+use crate::state::pubsub::Kind;
+
+const NO_BUCKETS: &str = "FOLLOWING Buckets are not available until the cut-over";
+const NO_EXTENSIONS: &str = "FOLLOWING Tags, refill tokens and MC commands are not available until the cut-over";
+const NO_CLUSTERSCAN: &str = "FOLLOWING CLUSTERSCAN is not available until the cut-over: use SCAN";
+const NO_SCRIPTS: &str =
+    "NOPERM Until the cut-over, scripts need access to all keys, because the source cannot check this user's rules";
+
+pub(in crate::commands::session) enum Class {
+    /// It is about the connection or this member.
+    Local,
+    /// The same, but it passes the gate, which refuses everything else during a restore.
+    LocalInEngine,
+    Refused(&'static str),
+    /// One server of the source executes it.
+    Single,
+    Keyspace(Action),
+    Exec,
+    Wait,
+}
+
+pub(in crate::commands::session) fn classify(call: &Call<'_>, command @ Queued { spec, args }: Queued<'_>) -> Class {
+    use SessionCommand::{Clusterscan, Exec, Flushtag, Function, Publish, Pubsub, Script, Spublish, Wait, Watch};
+    let class = match spec.handler {
+        Handler::Data(_) => classify_data(call, command),
+        Handler::Session(name) => match name {
+            Clusterscan => Class::Refused(NO_CLUSTERSCAN),
+            Flushtag => Class::Refused(NO_EXTENSIONS),
+            Function | Pubsub if subcommand(args) == "HELP" => Class::Local,
+            Function | Script if subcommand(args) == "KILL" => Class::Keyspace(Action::Kill),
+            Function if command.changes_scripts() => Class::Keyspace(Action::ChangeFunctions),
+            Script => Class::LocalInEngine,
+            // Cluster clients add up the answers of all members.
+            Pubsub if call.sees_cluster() || subcommand(args).starts_with("SHARD") => Class::Local,
+            Watch if call.session.is_queueing() => Class::Local,
+            Function | Publish | Pubsub | Spublish | Watch => Class::Single,
+            Exec => Class::Exec,
+            Wait => Class::Wait,
+            _ if spec.flags.has(Flags::SCRIPT) => Class::Single,
+            _ => Class::Local,
+        },
+    };
+    let uses_bucket = spec.flags.has(Flags::PUBSUB) || !matches!(class, Class::Local | Class::Exec);
+    if uses_bucket && call.session.db.bucket().is_some() { Class::Refused(NO_BUCKETS) } else { class }
+}
+
+fn classify_data(call: &Call<'_>, Queued { spec, args }: Queued<'_>) -> Class {
+    let has_option = |from: usize, name: &str| {
+        let is = |at: usize, name: &str| args.get(at).is_some_and(|arg| arg.eq_ignore_ascii_case(name.as_bytes()));
+        (from..args.len()).any(|at| is(at, name) && (at == from || !is(at - 1, "ifeq") && !is(at - 1, "ifne")))
+    };
+    let refusal_of_db = |db: Option<&&[u8]>| call.shared().engine.select(call.session.db, db?).err();
+    match spec.name {
+        "dbsize" => Class::Keyspace(Action::Count),
+        "keys" => Class::Keyspace(Action::List),
+        "scan" => Class::Keyspace(Action::Scan),
+        "randomkey" => Class::Keyspace(Action::Random),
+        "flushdb" => Class::Keyspace(Action::FlushDatabase),
+        "flushall" => Class::Keyspace(Action::FlushAll),
+        // Following would stop at a key in a database that this cluster lacks.
+        "move" => refusal_of_db(args.get(2)).map_or(Class::Single, Class::Refused),
+        "swapdb" => refusal_of_db(args.get(1)).or(refusal_of_db(args.get(2))).map_or(Class::Single, Class::Refused),
+        "copy" => {
+            let db = args.iter().skip(3).skip_while(|arg| !arg.eq_ignore_ascii_case(b"db")).nth(1);
+            refusal_of_db(db).map_or(Class::Single, Class::Refused)
+        }
+        "set" if has_option(3, "tags") || has_option(3, "iftoken") => Class::Refused(NO_EXTENSIONS),
+        "getex" if has_option(2, "fill") => Class::Refused(NO_EXTENSIONS),
+        _ if spec.group == Group::Memcached => Class::Refused(NO_EXTENSIONS),
+        _ if spec.flags.has(Flags::WRITE) => Class::Single,
+        _ if spec.keys_of(args).is_ok_and(|mut keys| keys.next().is_none()) => Class::LocalInEngine,
+        _ => Class::Single,
+    }
+}
+
+/// Adds a command to a request, and returns the edit of its reply. After an error the request is unchanged.
+pub(in crate::commands::session) fn append(
+    call: &mut Call<'_>,
+    command @ Queued { spec, args }: Queued<'_>,
+    protocol: Protocol,
+    request: &mut Request,
+) -> Result<Edit, &'static str> {
+    let runs_script = spec.flags.has(Flags::SCRIPT);
+    match (spec.name, args) {
+        _ if runs_script => append_script(call, command, request)?,
+        ("scan", [_, cursor, options @ ..]) | ("hscan" | "sscan" | "zscan", [_, _, cursor, options @ ..]) => {
+            let position = Cursor::parse(cursor)?.position.to_string();
+            let (head, _) = args.split_at(args.len() - options.len() - 1);
+            request.commands.add(&[head, &[position.as_bytes()], options].concat());
+        }
+        ("swapdb", _) if call.topology().is_some_and(|topology| topology.is_sharded()) => return Err(NEEDS_ONE_SHARD),
+        _ => request.commands.add(args),
+    }
+    let keys = || spec.keys_of(args).into_iter().flatten();
+    let slot = keys().next().map(Slot::of_key);
+    request.slot = request.slot.or(slot).or_else(|| call.thread.rings.first_of_mine().filter(|_| request.is_script));
+    request.keys.extend(keys().map(Box::from));
+    request.needs_one_shard |= spec.name == "swapdb";
+    request.writes |= !is_repeatable(command);
+    call.session.note_forwarded(call.thread, (spec, args), protocol);
+    Ok(edit_of(call, command))
+}
+
+fn edit_of(call: &Call<'_>, Queued { spec, args }: Queued<'_>) -> Edit {
+    let add_uncounted = |kind, channel| Edit::Add(call.shared().pubsub.uncounted(kind, channel));
+    match (spec.name, args) {
+        ("scan" | "hscan" | "sscan" | "zscan", _) => Edit::MarkCursor,
+        ("publish", [_, channel, _]) => add_uncounted(Kind::Channel, channel),
+        ("spublish", [_, channel, _]) => add_uncounted(Kind::ShardChannel, channel),
+        ("pubsub", [_, _, channels @ ..]) if subcommand(args) == "NUMSUB" => {
+            Edit::Elements(channels.iter().flat_map(|it| [Edit::Keep, add_uncounted(Kind::Channel, it)]).collect())
+        }
+        _ => Edit::Keep,
+    }
+}
+
+/// The source does not replicate its script cache. So the cache is this shard's, and the source always gets the body.
+fn append_script(
+    call: &mut Call<'_>,
+    Queued { spec, args }: Queued<'_>,
+    request: &mut Request,
+) -> Result<(), &'static str> {
+    if !may_use_all_keys(call, spec.flags.has(Flags::READONLY)) {
+        return Err(NO_SCRIPTS);
+    }
+    let engine = &call.shared().engine;
+    match (spec.name, args) {
+        ("evalsha" | "evalsha_ro", [_, id, rest @ ..]) => {
+            let id = parse_id(id).ok_or(NO_SCRIPT)?;
+            let body = engine.script(None, &id).ok_or(NO_SCRIPT)?;
+            request.commands.add(&[&[spec.name.replace("sha", "").as_bytes(), &body], rest].concat());
+            return Ok(());
+        }
+        ("eval" | "eval_ro", [_, body, ..]) if engine.script(None, &script_id(body)).is_none() => {
+            let permit = |_| permits(&call.thread.shared.gate, Access::Write, call.now);
+            let ctx = Ctx { now: call.wall, db: call.session.db, touches: true, permit: &permit, fetches: None };
+            let change = CacheChange::Insert { body, stays: false };
+            if matches!(engine.change_script_cache(None, change, &ctx), Executed::NotPermitted) {
+                engine.keep_script(None, body);
+            }
+        }
+        _ => {}
+    }
+    request.commands.add(args);
+    Ok(())
+}
+
+fn may_use_all_keys(call: &mut Call<'_>, only_reads: bool) -> bool {
+    /// No pattern but `*` is meant to match this.
+    const ANY_KEY: &[u8] = b"\0\x01\0";
+    let Some(rights) = call.session.rights(&call.thread.shared) else { return true };
+    let permits = |name: &[u8]| {
+        lookup(name).is_some_and(|spec| rights.permits(&Asked { spec, args: &[name, ANY_KEY], db: call.session.db }))
+    };
+    permits(b"get") && (only_reads || permits(b"del"))
+}

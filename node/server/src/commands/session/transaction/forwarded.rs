@@ -1,0 +1,110 @@
+//! Transactions until the cut-over: this member queues them, and EXEC sends them to the source as a whole.
+//!
+//! Queued commands about the connection or the member are executed here beforehand, and never reach the source.
+
+use ringmaster_engine::{Handler, Protocol, Queued, ReplyBuf};
+use ringmaster_replica::Access;
+use ringmaster_ring::ShardEpoch;
+
+use super::{Transaction, deny, run};
+use crate::commands::dispatch::{self, Moment};
+use crate::commands::session::following::translate::{Class, append, classify};
+use crate::commands::session::following::{NotSent, SourceWait, Then, access_of, admit, send};
+use crate::commands::session::{Call, RequestOutcome, Session};
+use crate::proxy::source::relay::Operation;
+use crate::proxy::source::request::{Edit, NEEDS_ONE_SHARD, Request, Watch, error};
+use crate::proxy::upstream::MOVED_ON;
+
+impl Session {
+    /// Notes a WATCH that the source executes.
+    pub(in crate::commands::session) fn watch_at_source(&mut self, epoch: ShardEpoch) -> Watch {
+        if std::mem::replace(&mut self.watched.is_at_source, true) {
+            return Watch::Further;
+        }
+        self.watched.epoch = epoch;
+        Watch::First
+    }
+}
+
+/// Whether EXEC would execute anything. Otherwise it fails as in any other cluster.
+pub(in crate::commands::session) fn is_executable(call: &Call<'_>) -> bool {
+    let Session { transaction, watched, at_proxy_port, .. } = &*call.session;
+    let has_lost_watch = watched.is_at_source && watched.epoch != call.shared().gate.ticket(Access::Read).epoch;
+    !at_proxy_port && !has_lost_watch && transaction.as_ref().is_some_and(|it| !it.refused && !it.crosses_slots)
+}
+
+pub(in crate::commands::session) fn exec(call: &mut Call<'_>, reply: &mut ReplyBuf) -> Result<RequestOutcome, NotSent> {
+    let transaction = call.session.transaction.take().unwrap_or_default();
+    let sent = match forward(call, &transaction, reply) {
+        Err(NotSent::Diverted(RequestOutcome::Forward(Some(slot)))) if !transaction.may_be_lent() => {
+            Err(NotSent::Diverted(dispatch::redirect(call.thread, &call.session.client, slot, reply)))
+        }
+        sent => sent,
+    };
+    match sent {
+        Err(NotSent::Diverted(RequestOutcome::Parked | RequestOutcome::Forward(_))) => {
+            call.session.transaction = Some(transaction)
+        }
+        _ => call.session.abort_transaction(),
+    }
+    sent
+}
+
+fn forward(call: &mut Call<'_>, transaction: &Transaction, reply: &mut ReplyBuf) -> Result<RequestOutcome, NotSent> {
+    let (args, protocol) = (transaction.args(), reply.protocol());
+    let mut queued = transaction.queued(&args);
+    let needs = |access: &Access| queued.iter().any(|command| access_of(call, *command) == Some(*access));
+    let access = [Access::Write, Access::Read].into_iter().find(needs).unwrap_or(Access::ReplicaRead);
+    let permit = admit(call, transaction.slot, Some(access), reply)?;
+    let watch = if call.session.watched.is_at_source { Watch::WatchedExec } else { Watch::UnwatchedExec };
+    let mut request = Request { watch, selects: transaction.db.is_some(), ..Request::default() };
+    for command in &queued {
+        match classify(call, *command) {
+            Class::Refused(error) => return Err(error.into()),
+            Class::Keyspace(_) if call.topology().is_some_and(|it| it.is_sharded()) => {
+                return Err(NEEDS_ONE_SHARD.into());
+            }
+            Class::Keyspace(_) => request.needs_one_shard = true,
+            _ => {}
+        }
+    }
+    let mut denials = deny(call.thread, call.session, &mut queued);
+    let selected = queued.iter().rev().find_map(|it| call.session.selected_by(call.thread, it.spec, it.args));
+    request.commands.add(&[b"MULTI"]);
+    let edits = queued.iter().enumerate().map(|(at, command)| match denials.remove(&at) {
+        Some(denial) => Edit::Insert(error(&denial)),
+        None => add(call, *command, protocol, &mut request),
+    });
+    request.edit = Edit::Elements(edits.collect());
+    request.commands.add(&[b"EXEC"]);
+    let exchange = send(call, Operation::Request(request), Some(permit), protocol);
+    Ok(match selected {
+        Some(db) => RequestOutcome::AtSource(Box::new(SourceWait { exchange, then: Then::Select(db) })),
+        None => RequestOutcome::Asked(exchange),
+    })
+}
+
+/// Adds a queued command to the request, or answers it here.
+fn add(
+    call: &mut Call<'_>,
+    command @ Queued { spec, args }: Queued<'_>,
+    protocol: Protocol,
+    request: &mut Request,
+) -> Edit {
+    if matches!(classify(call, command), Class::Single | Class::Keyspace(_))
+        || matches!(spec.handler, Handler::Data(_))
+        || call.session.selected_by(call.thread, spec, args).is_some()
+    {
+        call.session.note_reads(call.thread, (spec, args), protocol, false);
+        call.session.note_reads(call.thread, (spec, args), protocol, true);
+        return append(call, command, protocol, request).unwrap_or_else(|refusal| Edit::Insert(error(refusal)));
+    }
+    let mut answer = ReplyBuf::new(protocol);
+    (call.session.in_transaction, call.session.ignores_restore) = (true, spec.name == "script");
+    run(call.thread, call.session, &command, Moment { now: call.now, wall: call.wall }, &mut answer);
+    (call.session.in_transaction, call.session.ignores_restore) = (false, false);
+    if answer.is_empty() || answer.as_bytes() == MOVED_ON {
+        return Edit::Insert(error("TRYAGAIN the shard's primary is changing, and this command was not executed"));
+    }
+    Edit::Insert(answer.take())
+}

@@ -1,0 +1,67 @@
+//! A request that stays at the front of its connection while the source works on it.
+
+use std::rc::Rc;
+
+use ringmaster_replica::Mono;
+
+use super::{Connection, Front, is_silent};
+use crate::commands::blocked::UNBLOCKED_BY_CLIENT;
+use crate::commands::session::following::{SourceWait, Then};
+use crate::proxy::exchange::Progress;
+use crate::proxy::merge::is_error;
+use crate::proxy::source::request::{error, is_null};
+use crate::state::unblock::Wish;
+
+impl Connection {
+    #[cold]
+    pub(super) fn wait_for_source(&mut self, len: usize, wait: Box<SourceWait>) {
+        if let Then::Repeat { deadline, .. } = wait.then {
+            // The request keeps the deadline of its first slice.
+            let offset = self.input.offset();
+            self.waits_until = self.waits_until.filter(|(began, _)| *began == offset).or(Some((offset, deadline)));
+            self.client().block.begin();
+        }
+        self.front = Front::AtSource { len, wait };
+    }
+
+    /// Acts on the source's reply. Returns whether the next request may be executed, which may be this request again.
+    #[cold]
+    pub(super) fn finish_at_source(&mut self, now: Mono) -> bool {
+        let Front::AtSource { len, wait } = &self.front else { return true };
+        let (len, then, mut reply) = match wait.exchange.progress() {
+            Progress::UnderWay => return false,
+            Progress::Answered => (*len, wait.then, wait.exchange.reply()),
+            Progress::Lost => {
+                self.replies.hold_for_exchange(Rc::clone(&wait.exchange), false);
+                self.ending = true;
+                return true;
+            }
+        };
+        let wish = self.client().block.wish();
+        self.client().block.end();
+        let has_time = self.waits_until.and_then(|(_, deadline)| deadline).is_none_or(|deadline| now < deadline);
+        match (then, is_null(&reply)) {
+            _ if is_error(&reply) => {}
+            (Then::Replace, _) => {
+                self.input.replace(len, &reply);
+                return true;
+            }
+            (Then::Repeat { .. }, true) if wish == Some(Wish::Error) => reply = error(UNBLOCKED_BY_CLIENT),
+            (Then::Repeat { .. }, true) if wish.is_none() && has_time => return true,
+            (Then::Select(db), false) => self.session.set_db(db),
+            _ => {}
+        }
+        if matches!(then, Then::Repeat { is_read: true, .. } | Then::Select(_)) {
+            // An invalidation may have overtaken this reply.
+            self.session.forget_tracked();
+        }
+        if !is_silent(self.session.reply_mode, &mut self.session) {
+            let mark = self.replies.mark();
+            self.replies.buf().raw(&reply);
+            self.replies.hold_for_order(mark);
+        }
+        self.waits_until = None;
+        self.input.consume(len);
+        true
+    }
+}

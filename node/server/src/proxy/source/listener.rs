@@ -1,0 +1,302 @@
+//! Hears the source for this member's clients: messages, keyspace notifications and invalidations.
+//!
+//! Subscriptions and tracked keys stay in this member's own tables, so the cut-over changes nothing for them. One
+//! connection to each primary of the source mirrors the subscriptions, and tracks all keys while any client tracks some.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::io;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use ringmaster_engine::text_of;
+use ringmaster_ring::Slot;
+use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
+use tokio::time::{MissedTickBehavior, interval, sleep, timeout};
+
+use super::link::Link;
+use super::request::is_null;
+use crate::proxy::merge::{elements, is_error, text};
+use crate::routing::is_primary;
+use crate::state::following::Servers;
+use crate::state::pubsub::mirror::{OnDrop, Update};
+use crate::state::pubsub::{Kind, View, is_about_keys};
+use crate::state::registry::Client;
+use crate::state::thread::Thread;
+use crate::state::tracking::{Audience, Batch};
+
+/// The pause before a reconnection, and how often client caches are emptied while invalidations may be missed.
+const TICK: Duration = Duration::from_millis(100);
+/// After so many ticks of silence the server gets a PING, is no longer relied on for invalidations, and is given up.
+const PING_TICKS: u32 = 5;
+const SUSPECT_TICKS: u32 = 15;
+const DEAD_TICKS: u32 = 100;
+const OWN: View = View { namespace: None, is_global: false };
+
+/// Keeps a task for each primary of the source, and hands every update to all of them.
+pub(super) async fn run(thread: &Rc<Thread>, mut updates: UnboundedReceiver<Update>) {
+    let following = &thread.shared.following;
+    let mut changes = following.servers.subscribe();
+    let mut tasks = BTreeMap::<String, UnboundedSender<Update>>::new();
+    let mut next = Some(Update::Topology);
+    while let Some(update) = next {
+        if matches!(update, Update::Topology)
+            && let Ok(servers) = following.servers().await
+        {
+            tasks.retain(|address, _| servers.is_primary(address));
+            for shard in &servers.topology.shards {
+                tasks.entry(shard.primary.clone()).or_insert_with(|| {
+                    let (task, updates) = unbounded_channel();
+                    tokio::task::spawn_local(keep_listening(Rc::clone(thread), shard.primary.clone(), updates));
+                    task
+                });
+            }
+        }
+        tasks.values().for_each(|task| drop(task.send(update.clone())));
+        drop(update);
+        next = tokio::select! {
+            biased;
+            _ = changes.changed() => Some(Update::Topology),
+            update = updates.recv() => update,
+        };
+    }
+}
+
+/// Connects once a client listens, and again after each failure.
+async fn keep_listening(thread: Rc<Thread>, address: String, mut updates: UnboundedReceiver<Update>) {
+    let shared = &thread.shared;
+    while !updates.is_closed() && shared.pubsub.mirror.is_on() {
+        if shared.tracking.clients() == 0 && Kind::ALL.into_iter().all(|kind| shared.pubsub.count(kind) == 0) {
+            updates.recv().await;
+            continue;
+        }
+        match Listener::connect(&thread, &address).await {
+            Ok(listener) => match listener.run(&mut updates).await {
+                Ok(()) => return,
+                Err(error) => tracing::warn!(%address, %error, "subscribers may miss messages of the source"),
+            },
+            Err(error) => {
+                tracing::debug!(%address, %error, "cannot listen to the source");
+                // No client waits for a server that is down. The next connection reads all subscriptions anew.
+                while updates.try_recv().is_ok() {}
+            }
+        }
+        shared.following.rediscover.notify_one();
+        flush_caches(&thread);
+        sleep(TICK).await;
+    }
+}
+
+fn flush_caches(thread: &Thread) {
+    if thread.shared.is_following() {
+        thread.shared.tracking.flush(|_| true);
+    }
+}
+
+struct Listener<'a> {
+    thread: &'a Thread,
+    address: &'a str,
+    servers: Arc<Servers>,
+    link: Link,
+    speaks_resp3: bool,
+    subscribed: BTreeSet<(Kind, Box<[u8]>)>,
+    wants_tracking: bool,
+    is_tracking: bool,
+    /// The commands without a reply. Each gets exactly one.
+    awaited: VecDeque<Awaited>,
+    /// The server has refused or ended something that is still wanted.
+    needs_review: bool,
+    has_warned: bool,
+}
+
+enum Awaited {
+    Subscribe(Kind, Box<[u8]>),
+    Unsubscribe(Box<[u8]>),
+    Tracking(bool),
+    Pong { _sync: Option<Arc<OnDrop>> },
+}
+
+impl<'a> Listener<'a> {
+    async fn connect(thread: &'a Thread, address: &'a str) -> io::Result<Self> {
+        let servers = thread.shared.following.servers().await.map_err(io::Error::other)?;
+        let stream = servers.source.open(address).await.map_err(io::Error::other)?;
+        let mut link = Link::new(stream, thread.limits().messages.hard_bytes());
+        link.queue(&[b"HELLO", b"3"]);
+        let speaks_resp3 = !is_error(&timeout(TICK * DEAD_TICKS, link.reply()).await??);
+        let (subscribed, awaited, wants_tracking, is_tracking, needs_review, has_warned) = Default::default();
+        Ok(Self {
+            thread,
+            address,
+            servers,
+            link,
+            speaks_resp3,
+            subscribed,
+            wants_tracking,
+            is_tracking,
+            awaited,
+            needs_review,
+            has_warned,
+        })
+    }
+
+    async fn run(mut self, updates: &mut UnboundedReceiver<Update>) -> io::Result<()> {
+        let (mut ticks, mut silent_ticks) = (interval(TICK), 0);
+        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        ticks.reset();
+        self.review_all();
+        while silent_ticks < DEAD_TICKS {
+            tokio::select! {
+                update = updates.recv() => match update {
+                    None => return Ok(()),
+                    Some(Update::Name(kind, name)) => self.review(kind, name),
+                    Some(Update::Tracking) => self.review_tracking(),
+                    Some(Update::Sync(sync)) => self.ping(Some(sync)),
+                    Some(Update::Topology) => {
+                        self.servers = self.thread.shared.following.servers().await.map_err(io::Error::other)?;
+                        self.review_all();
+                    }
+                },
+                frame = self.link.reply() => {
+                    silent_ticks = 0;
+                    self.take(&frame?);
+                }
+                _ = ticks.tick() => {
+                    silent_ticks += 1;
+                    self.tick(silent_ticks);
+                }
+            }
+        }
+        Err(io::ErrorKind::TimedOut.into())
+    }
+
+    fn tick(&mut self, silent_ticks: u32) {
+        if silent_ticks == PING_TICKS {
+            self.ping(None);
+        }
+        if !self.is_tracking || silent_ticks >= SUSPECT_TICKS {
+            flush_caches(self.thread);
+        }
+        if std::mem::take(&mut self.needs_review) {
+            self.review_all();
+        }
+    }
+
+    fn ping(&mut self, _sync: Option<Arc<OnDrop>>) {
+        self.link.queue(&[b"PING"]);
+        self.awaited.push_back(Awaited::Pong { _sync });
+    }
+
+    fn review_all(&mut self) {
+        let mut names = self.subscribed.clone();
+        for kind in Kind::ALL {
+            names.extend(self.thread.shared.pubsub.names(OWN, kind, None).into_iter().map(|name| (kind, name)));
+        }
+        names.into_iter().for_each(|(kind, name)| self.review(kind, name));
+        self.review_tracking();
+    }
+
+    fn review(&mut self, kind: Kind, name: Box<[u8]>) {
+        let owns = |slot| self.servers.topology.shard_of(slot).is_some_and(|shard| shard.primary == self.address);
+        let is_heard_here = match kind {
+            Kind::ShardChannel => owns(Slot::of_key(&name)),
+            // A cluster sends messages to all of its servers, but each notifies only of its own keys.
+            Kind::Channel | Kind::Pattern => owns(Slot::FIRST) || is_about_keys(&name),
+        };
+        let is_wanted = is_heard_here && self.thread.shared.pubsub.subscribers(OWN, kind, &name) > 0;
+        let (subscribe, unsubscribe) = kind.confirmations();
+        if is_wanted && self.subscribed.insert((kind, name.clone())) {
+            self.link.queue(&[subscribe.as_bytes(), &name]);
+            self.awaited.push_back(Awaited::Subscribe(kind, name));
+        } else if !is_wanted && self.subscribed.remove(&(kind, name.clone())) {
+            self.link.queue(&[unsubscribe.as_bytes(), &name]);
+            self.awaited.push_back(Awaited::Unsubscribe(name));
+        }
+    }
+
+    fn review_tracking(&mut self) {
+        let is_wanted = self.speaks_resp3 && self.thread.shared.tracking.clients() > 0;
+        if std::mem::replace(&mut self.wants_tracking, is_wanted) != is_wanted {
+            self.link.queue(if is_wanted {
+                &[b"CLIENT", b"TRACKING", b"ON", b"BCAST"]
+            } else {
+                &[b"CLIENT", b"TRACKING", b"OFF"]
+            });
+            self.awaited.push_back(Awaited::Tracking(is_wanted));
+        }
+    }
+
+    fn take(&mut self, frame: &[u8]) {
+        let parts = if matches!(frame, [b'>' | b'*', ..]) { elements(frame) } else { Vec::new() };
+        let words: Vec<_> = parts.iter().copied().map(text).collect();
+        let is_awaited = |name: &[u8]| matches!(self.awaited.front(), Some(Awaited::Unsubscribe(it)) if **it == *name);
+        match words[..] {
+            [b"message", channel, payload] => self.deliver(Kind::Channel, channel, channel, payload),
+            [b"smessage", channel, payload] => self.deliver(Kind::ShardChannel, channel, channel, payload),
+            [b"pmessage", pattern, channel, payload] => self.deliver(Kind::Pattern, pattern, channel, payload),
+            [b"invalidate", _] => self.invalidate(parts.last().copied().unwrap_or_default()),
+            // The channel's slot has moved.
+            [b"sunsubscribe", name, _] if !is_awaited(name) => self.retry_later(Kind::ShardChannel, name.into()),
+            _ => self.take_reply(frame),
+        }
+    }
+
+    fn take_reply(&mut self, reply: &[u8]) {
+        if is_error(reply) && !std::mem::replace(&mut self.has_warned, true) {
+            tracing::warn!(
+                address = self.address,
+                error = text_of(reply.trim_ascii_end()),
+                "the source refuses a listener"
+            );
+        }
+        let is_permanent = reply.starts_with(b"-NOPERM") || reply.starts_with(b"-ERR");
+        match self.awaited.pop_front() {
+            Some(Awaited::Subscribe(kind, name)) if is_error(reply) && !is_permanent => self.retry_later(kind, name),
+            Some(Awaited::Tracking(is_on)) => {
+                self.is_tracking = is_on && !is_error(reply);
+                // Clients may have read keys before the source tracked them.
+                flush_caches(self.thread);
+            }
+            _ => {}
+        }
+    }
+
+    fn retry_later(&mut self, kind: Kind, name: Box<[u8]>) {
+        self.needs_review |= self.subscribed.remove(&(kind, name));
+        self.thread.shared.following.rediscover.notify_one();
+    }
+
+    fn deliver(&self, kind: Kind, name: &[u8], channel: &[u8], payload: &[u8]) {
+        let Thread { shared, rings, .. } = self.thread;
+        let key = notified_key(channel, payload);
+        // After the cut-over, keys expire on both sides.
+        if key.is_some() && !shared.pubsub.mirror.is_on() {
+            return;
+        }
+        let serves =
+            |key| rings.is_mine(Slot::of_key(key)) && rings.newest().is_some_and(|it| is_primary(self.thread, &it));
+        let is_for_all = key.is_none_or(serves);
+        let select = |client: &Client| is_for_all || client.at_proxy_port.load(Ordering::Relaxed);
+        shared.pubsub.deliver_mirrored(kind, name, [channel, payload], select);
+    }
+
+    fn invalidate(&self, keys: &[u8]) {
+        if is_null(keys) {
+            return flush_caches(self.thread);
+        }
+        let _batch = Batch::begin(0);
+        for key in elements(keys) {
+            for is_proxied in [false, true] {
+                self.thread.shared.tracking.changed(Audience { namespace: None, is_proxied }, text(key), 0);
+            }
+        }
+    }
+}
+
+/// The key that a keyspace notification is about. None for other messages.
+fn notified_key<'a>(channel: &'a [u8], payload: &'a [u8]) -> Option<&'a [u8]> {
+    if channel.starts_with(b"__keyevent@") {
+        return Some(payload);
+    }
+    channel.strip_prefix(b"__keyspace@")?.splitn(2, |byte| *byte == b':').nth(1)
+}

@@ -1,0 +1,140 @@
+//! The task that has the source execute one client's requests, in their order.
+
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::Duration;
+
+use ringmaster_ring::ShardEpoch;
+use tokio::sync::{mpsc, oneshot};
+
+use super::keyspace::KeyspaceCommand;
+use super::request::Request;
+use super::router::{Answer, Context, Failure, Router};
+use super::waits::{ReplicaWait, resolve_stream_ends};
+use crate::proxy::exchange::Exchange;
+use crate::proxy::pool::Terms;
+use crate::state::Shared;
+use crate::state::following::Permit;
+use crate::state::thread::Thread;
+
+/// How many requests of a client may be in flight. The size of their replies is not known beforehand.
+pub(crate) const IN_FLIGHT_MAX: usize = 256;
+/// How soon after the cut-over an idle client's connections to the source are closed.
+const IDLE_CHECK: Duration = Duration::from_secs(5);
+
+#[derive(Debug)]
+pub(crate) enum Operation {
+    Request(Request),
+    Keyspace(KeyspaceCommand),
+    /// Replies with this XREAD, with each `$` replaced by an id.
+    ResolveStreamEnds {
+        args: Vec<Vec<u8>>,
+        streams: usize,
+    },
+    Wait(ReplicaWait),
+}
+
+#[derive(Debug)]
+pub(crate) struct Job {
+    pub(crate) operation: Operation,
+    /// None if it touches no data, so that no hold has to wait for it.
+    pub(crate) permit: Option<Permit>,
+    /// Its only part gets the reply.
+    pub(crate) exchange: Rc<Exchange>,
+}
+
+/// Once it is dropped, the task finishes the jobs that do not block, and ends.
+#[derive(Debug)]
+pub(crate) struct Relay {
+    jobs: mpsc::UnboundedSender<Job>,
+    _client: oneshot::Receiver<()>,
+}
+
+impl Relay {
+    pub(crate) fn start(thread: &Thread) -> Self {
+        let ((jobs, queue), (client, _client)) = (mpsc::unbounded_channel(), oneshot::channel());
+        let limits = thread.limits();
+        let of_all_clients = Some(limits.memory_bytes_max).filter(|bytes| *bytes > 0).unwrap_or(usize::MAX);
+        tokio::task::spawn_local(run(
+            Arc::clone(&thread.shared),
+            queue,
+            client,
+            limits.replies.hard_bytes().min(of_all_clients),
+        ));
+        Self { jobs, _client }
+    }
+
+    pub(crate) fn send(&self, job: Job) {
+        if let Err(unsent) = self.jobs.send(job) {
+            unsent.0.exchange.lose(0);
+        }
+    }
+}
+
+impl Job {
+    fn pipelined(&self) -> Option<&Request> {
+        match &self.operation {
+            Operation::Request(request) if request.may_be_pipelined() => Some(request),
+            _ => None,
+        }
+    }
+
+    /// What the jobs of one pipeline have in common.
+    fn pipeline(&self) -> Option<(&Terms, Option<ShardEpoch>)> {
+        self.pipelined().and(self.permit.as_ref()).map(|permit| (&*self.exchange.terms, permit.epoch))
+    }
+
+    fn blocks(&self) -> bool {
+        matches!(self.operation, Operation::Wait(_) | Operation::Request(Request { blocks_for: Some(_), .. }))
+    }
+}
+
+async fn run(
+    shared: Arc<Shared>,
+    mut queue: mpsc::UnboundedReceiver<Job>,
+    mut client: oneshot::Sender<()>,
+    reply_bytes_max: usize,
+) {
+    let mut router = Router::default();
+    loop {
+        let mut jobs = Vec::new();
+        match tokio::time::timeout(IDLE_CHECK, queue.recv_many(&mut jobs, IN_FLIGHT_MAX)).await {
+            Ok(0) => return,
+            Err(_) if !shared.is_following() => router = Router::default(),
+            _ => {}
+        }
+        let is_one_pipeline = |a: &Job, b: &Job| a.pipeline().is_some() && a.pipeline() == b.pipeline();
+        while let Some(count) = jobs.chunk_by(is_one_pipeline).next().map(<[Job]>::len) {
+            // The permits of a batch end with it, because a WAIT behind it may never end.
+            let batch: Vec<_> = jobs.drain(..count).collect();
+            let Some(last) = batch.last() else { continue };
+            let Terms { db, protocol, .. } = *last.exchange.terms;
+            let context = Context { shared: &shared, permit: last.permit.as_ref(), db, protocol, reply_bytes_max };
+            let answers = tokio::select! {
+                biased;
+                // Closing the connection keeps the source from popping an element for a client that has gone.
+                () = client.closed(), if last.blocks() => return,
+                answers = execute(&mut router, context, &batch) => answers,
+            };
+            let is_in_time = context.is_permitted();
+            for (job, answer) in batch.iter().zip(answers) {
+                match answer {
+                    Ok(reply) | Err(Failure::Error(reply)) if is_in_time => job.exchange.give(0, reply),
+                    _ => return job.exchange.lose(0),
+                }
+            }
+        }
+    }
+}
+
+async fn execute(router: &mut Router, context: Context<'_>, batch: &[Job]) -> Vec<Answer> {
+    let [only] = batch else {
+        return router.ask_all(context, &batch.iter().filter_map(Job::pipelined).collect::<Vec<_>>()).await;
+    };
+    vec![match &only.operation {
+        Operation::Request(request) => router.ask(context, request).await,
+        Operation::Keyspace(command) => Box::pin(command.run(router, context)).await,
+        Operation::ResolveStreamEnds { args, streams } => resolve_stream_ends(router, context, args, *streams).await,
+        Operation::Wait(wait) => Box::pin(wait.run(router, context)).await,
+    }]
+}

@@ -1,0 +1,183 @@
+//! What the serving threads share while the cluster follows a source: its servers, and the requests in flight to it.
+//!
+//! Three rules keep a cut-over from losing a write that the source has acknowledged:
+//!
+//! 1. A request counts as in flight before the lease and the stage are checked ([`Permit::new`]).
+//! 2. Its reply is passed on only under that lease, or soon after it ([`Permit::is_valid`]).
+//! 3. A primary confirms a hold only when nothing is in flight ([`Shared::is_held`]).
+
+use std::cell::Cell;
+use std::path::PathBuf;
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering, fence};
+use std::sync::{Arc, OnceLock};
+
+use ringmaster_replica::{Access, Admission, Mono};
+use ringmaster_ring::{FollowStage, LATE_REPLY_MAX, Ring, ShardEpoch, Version};
+use ringmaster_runtime::env::boot_now;
+use ringmaster_source::{Source, SourceTopology};
+use tokio::sync::{Notify, watch};
+
+use super::Shared;
+
+#[derive(Debug, Default)]
+pub(crate) struct Following {
+    /// A ring has said that the cluster serves its own data. That never changes back.
+    is_over: AtomicBool,
+    in_flight: AtomicUsize,
+    pub(crate) secret_dir: OnceLock<PathBuf>,
+    /// The last servers that were found, or why none ever were. None before the first attempt has ended.
+    pub(crate) servers: watch::Sender<Option<Result<Arc<Servers>, String>>>,
+    /// Asks for the servers to be discovered again.
+    pub(crate) rediscover: Notify,
+}
+
+#[derive(Debug)]
+pub(crate) struct Servers {
+    pub(crate) source: Arc<Source>,
+    pub(crate) topology: SourceTopology,
+}
+
+impl Servers {
+    pub(crate) fn is_primary(&self, address: &str) -> bool {
+        self.topology.shards.iter().any(|shard| shard.primary == address)
+    }
+}
+
+impl Following {
+    /// Waits for the first discovery, if that has not ended yet.
+    pub(crate) async fn servers(&self) -> Result<Arc<Servers>, String> {
+        let found = self.servers.subscribe().wait_for(Option::is_some).await.ok().and_then(|found| found.clone());
+        found.unwrap_or_else(|| Err("this member is shutting down".into()))
+    }
+}
+
+/// Whether the source still has the authoritative data.
+pub(crate) fn follows(ring: &Ring) -> bool {
+    ring.settings.stage().is_some_and(|stage| !stage.is_serving())
+}
+
+impl Shared {
+    /// Names the folder with the source's credentials. To be called before [`start`](crate::start).
+    pub fn use_source_secret(&self, folder: PathBuf) {
+        let _first_wins = self.following.secret_dir.set(folder);
+    }
+
+    pub(crate) fn ring(&self) -> Option<Arc<Ring>> {
+        self.rings.get()?.borrow().clone()
+    }
+
+    /// [`follows`], by the newest ring.
+    pub(crate) fn is_following(&self) -> bool {
+        if self.following.is_over.load(Ordering::Relaxed) {
+            return false;
+        }
+        let Some(is_following) = self.ring().as_deref().map(follows) else { return false };
+        self.following.is_over.fetch_or(!is_following, Ordering::Relaxed);
+        is_following
+    }
+
+    /// Whether this member serves its shard in `epoch`, and has stopped forwarding for the hold that began with this
+    /// version of the settings.
+    #[must_use]
+    pub fn is_held(&self, version: Version, epoch: ShardEpoch) -> bool {
+        let ring = self.ring().filter(|ring| ring.settings_version == version);
+        let is_holding = ring.is_some_and(|ring| ring.settings.stage() == Some(&FollowStage::Holding));
+        // Pairs with the fence in `Permit::new`: either the request sees the hold, or the hold sees the request.
+        fence(Ordering::SeqCst);
+        is_holding
+            && self.following.in_flight.load(Ordering::SeqCst) == 0
+            && self.leased_epoch(boot_now()) == Some(epoch)
+    }
+
+    /// The epoch in which this member is a primary with a lease.
+    fn leased_epoch(&self, now: Mono) -> Option<ShardEpoch> {
+        let epoch = || self.gate.ticket(Access::Read).epoch;
+        let before = epoch();
+        (self.gate.may_execute(Access::Read, now) == Admission::Yes && epoch() == before).then_some(before)
+    }
+}
+
+/// Counts a request as in flight until it is dropped.
+#[derive(Debug)]
+pub(crate) struct Permit {
+    shared: Arc<Shared>,
+    /// None without a lease. That is enough for messages, and for reads that may be stale.
+    pub(crate) epoch: Option<ShardEpoch>,
+    leased_at: Cell<Mono>,
+}
+
+impl Permit {
+    /// The caller has to check the stage afterwards.
+    pub(crate) fn new(shared: &Arc<Shared>, now: Mono) -> Self {
+        shared.following.in_flight.fetch_add(1, Ordering::SeqCst);
+        fence(Ordering::SeqCst);
+        Self { shared: Arc::clone(shared), epoch: shared.leased_epoch(now), leased_at: Cell::new(now) }
+    }
+
+    /// Whether a reply that arrived before `now` may be passed on.
+    pub(crate) fn is_valid(&self, now: Mono) -> bool {
+        if self.epoch.is_none() || self.shared.leased_epoch(now) == self.epoch {
+            self.leased_at.set(now);
+        }
+        now.since(self.leased_at.get()) < LATE_REPLY_MAX
+    }
+}
+
+impl Drop for Permit {
+    fn drop(&mut self) {
+        self.shared.following.in_flight.fetch_sub(1, Ordering::SeqCst);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use ringmaster_engine::{Engine, EngineConfig};
+    use ringmaster_replica::{GateState, Phase};
+    use ringmaster_ring::{FollowRequests, ShardId};
+    use ringmaster_runtime::fixture::{ME, ring_that_moves};
+
+    use super::*;
+
+    const EPOCH: ShardEpoch = ShardEpoch(3);
+
+    fn publish(shared: &Shared, phase: Phase, epoch: ShardEpoch) {
+        let _woken =
+            shared.gate.publish(&GateState { phase, epoch, lease_until: Mono(u64::MAX), ..GateState::default() });
+    }
+
+    fn primary(stage: FollowStage) -> (Arc<Shared>, Version) {
+        let shared = Shared::new(ME, Arc::new(Engine::new(EngineConfig::default())), Arc::default());
+        let mut ring = ring_that_moves(ShardId(0));
+        let (url, wanted, version) = (String::new(), FollowRequests::default(), ring.settings_version);
+        ring.settings.following = Some(Box::new(ringmaster_ring::Following { url, stage, wanted }));
+        shared.follow_ring(watch::channel(Some(Arc::new(ring))).1);
+        publish(&shared, Phase::Primary, EPOCH);
+        (shared, version)
+    }
+
+    #[test]
+    fn a_hold_needs_its_stage_version_epoch_and_lease_and_nothing_in_flight() {
+        let (shared, version) = primary(FollowStage::Forwarding);
+        assert!(!shared.is_held(version, EPOCH));
+        let (shared, version) = primary(FollowStage::Holding);
+        let permit = Permit::new(&shared, Mono::ZERO);
+        assert!(!shared.is_held(version, EPOCH));
+        drop(permit);
+        assert!(shared.is_held(version, EPOCH));
+        assert!(!shared.is_held(version.next(), EPOCH) && !shared.is_held(version, ShardEpoch(2)));
+        publish(&shared, Phase::Frozen, EPOCH);
+        assert!(!shared.is_held(version, EPOCH));
+    }
+
+    #[test]
+    fn a_reply_is_valid_only_shortly_after_the_lease_of_its_epoch() {
+        for phase in [Phase::Replica, Phase::Primary] {
+            let (shared, _) = primary(FollowStage::Forwarding);
+            let (permit, last_leased) = (Permit::new(&shared, Mono::ZERO), Mono::ZERO.plus(LATE_REPLY_MAX * 9));
+            assert!(permit.is_valid(last_leased));
+            publish(&shared, phase, ShardEpoch(5));
+            assert!(permit.is_valid(last_leased.plus(LATE_REPLY_MAX / 2)));
+            assert!(!permit.is_valid(last_leased.plus(LATE_REPLY_MAX)));
+        }
+    }
+}

@@ -1,0 +1,33 @@
+//! `POST /v1/held`: a primary confirms that it has stopped forwarding to the source, so that a cut-over can go on.
+
+use std::time::{Duration, Instant};
+
+use axum::Json;
+use axum::extract::State;
+use axum::http::HeaderMap;
+use axum::response::{IntoResponse, Response};
+use ringmaster_ring::{ShardEpoch, Version};
+
+use super::{Http, refuse_stranger};
+
+const WAIT_MAX: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_millis(1);
+
+/// The body has the version of the settings that began the hold, and the shard's epoch. The answer is true or false.
+pub(super) async fn held(
+    State(http): State<Http>,
+    headers: HeaderMap,
+    Json((version, epoch)): Json<(Version, ShardEpoch)>,
+) -> Response {
+    if let Some(refused) = refuse_stranger(&http, &headers) {
+        return refused;
+    }
+    let began = Instant::now();
+    loop {
+        let is_held = http.reporter.server().is_held(version, epoch);
+        if is_held || began.elapsed() >= WAIT_MAX {
+            return Json(is_held).into_response();
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+}

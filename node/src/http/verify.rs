@@ -1,0 +1,127 @@
+//! `POST /v1/verify`: what the bridge asks a primary in order to compare it with a source. It needs the ring's token.
+
+use std::collections::BTreeMap;
+
+use axum::Json;
+use axum::body::Body;
+use axum::extract::State;
+use axum::http::{HeaderMap, StatusCode};
+use axum::response::{IntoResponse, Response};
+use ringmaster_engine::{Engine, Fingerprint, ScriptId, UnixMs};
+use ringmaster_ring::{DATABASES, Database, ShardEpoch, Slot, SlotRange};
+use serde::{Deserialize, Serialize};
+
+use super::{Http, refuse_stranger};
+
+const BODY_BYTES_MAX: usize = 1 << 30;
+const PAGE_KEYS: usize = 1_000;
+const PAGE_BYTES: usize = 256 << 10;
+/// A longer key would make a page exceed what the bridge reads.
+const LISTED_KEY_BYTES_MAX: usize = 1 << 20;
+
+/// Only the primary of `epoch` answers.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct Request {
+    pub epoch: ShardEpoch,
+    pub query: Query,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+pub enum Query {
+    /// The response is a [`Summary`].
+    Summary,
+    /// The response has an `Option<Fingerprint>` for each key.
+    Fingerprints { keys: Vec<KeyName>, now_ms: u64 },
+    /// The response is a [`KeyPage`].
+    Keys(KeyCursor),
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct KeyName {
+    pub db: u64,
+    pub name: Vec<u8>,
+}
+
+/// The slots that are left, and where to continue in the first of them. It is valid at every member of a shard.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub struct KeyCursor {
+    pub slots: SlotRange,
+    pub hash: u64,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+pub struct KeyPage {
+    pub keys: Vec<KeyName>,
+    pub next: Option<KeyCursor>,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+pub struct Summary {
+    /// Memory and disk tier together; `None` without a limit.
+    pub capacity_bytes: Option<u64>,
+    pub eviction: String,
+    /// The SHA-1 of each function library's code, by name.
+    pub libraries: BTreeMap<String, ScriptId>,
+}
+
+pub(super) async fn verify(State(http): State<Http>, headers: HeaderMap, body: Body) -> Result<Response, Response> {
+    if let Some(refused) = refuse_stranger(&http, &headers) {
+        return Err(refused);
+    }
+    let body = axum::body::to_bytes(body, BODY_BYTES_MAX).await;
+    let body = body.map_err(|error| (StatusCode::BAD_REQUEST, error.to_string()).into_response())?;
+    let Json(Request { epoch, query }) = Json::from_bytes(&body).map_err(IntoResponse::into_response)?;
+    http.aside(move |reporter| {
+        let serves = || reporter.driver().serves_in(epoch);
+        let response = serves().then(|| answer(reporter.engine(), query));
+        // A former primary may have begun a full sync meanwhile.
+        response.filter(|_| serves()).unwrap_or_else(|| {
+            (StatusCode::CONFLICT, "this member does not serve as the primary of that epoch").into_response()
+        })
+    })
+    .await
+}
+
+fn answer(engine: &Engine, query: Query) -> Response {
+    match query {
+        Query::Summary => Json(summary(engine)).into_response(),
+        Query::Keys(cursor) => Json(page(engine, cursor)).into_response(),
+        Query::Fingerprints { keys, now_ms } => {
+            let fingerprint = |key: &KeyName| match u8::try_from(key.db) {
+                Ok(db) if db < DATABASES => engine.fingerprint(Database::from_byte(db), &key.name, UnixMs(now_ms)),
+                _ => Ok(None),
+            };
+            match keys.iter().map(fingerprint).collect::<Result<Vec<Option<Fingerprint>>, _>>() {
+                Ok(found) => Json(found).into_response(),
+                Err(_) => {
+                    (StatusCode::SERVICE_UNAVAILABLE, "a value cannot be read from the disk tier").into_response()
+                }
+            }
+        }
+    }
+}
+
+fn summary(engine: &Engine) -> Summary {
+    let (memory_bytes, tier_bytes) = (engine.maxmemory_bytes(), engine.tier_counts().map_or(0, |tier| tier.size_bytes));
+    Summary {
+        capacity_bytes: (memory_bytes > 0).then_some(memory_bytes + tier_bytes),
+        eviction: engine.eviction().to_string(),
+        libraries: engine.libraries().iter().map(|library| (library.name.clone(), library.id())).collect(),
+    }
+}
+
+fn page(engine: &Engine, KeyCursor { slots, mut hash }: KeyCursor) -> KeyPage {
+    let (mut keys, mut bytes) = (Vec::new(), 0);
+    let next = (slots.first.number()..=slots.last.number()).filter_map(Slot::new).find_map(|slot| {
+        let refused = engine.list_keys(slot, std::mem::take(&mut hash), |db, name| {
+            let has_room = keys.len() < PAGE_KEYS && bytes < PAGE_BYTES;
+            if has_room && db.bucket().is_none() && name.len() <= LISTED_KEY_BYTES_MAX {
+                bytes += name.len();
+                keys.push(KeyName { db: db.number().into(), name: name.to_vec() });
+            }
+            has_room
+        });
+        refused.map(|hash| KeyCursor { slots: SlotRange { first: slot, ..slots }, hash })
+    });
+    KeyPage { keys, next }
+}
