@@ -8,19 +8,28 @@
 
 mod folder;
 mod job;
+mod objects;
 mod parts;
 mod prune;
 mod reach;
 mod restore;
+mod shard_writer;
 mod storage;
 mod take;
 mod transport;
 
 use std::time::Duration;
 
+use hyper::StatusCode;
+use ringmaster_ring::ShardId;
+
+use crate::members::MemberError;
+
 pub(crate) use job::{JobOptions, Verify, job, verify};
+pub(crate) use objects::{RdbObject, holds_rdb, is_rdb_name};
 pub(crate) use reach::Reach;
 pub(crate) use restore::restore;
+pub(crate) use shard_writer::ShardWriter;
 pub(crate) use storage::Credentials;
 pub(crate) use take::{Occasion, take};
 
@@ -38,7 +47,7 @@ pub(crate) struct Failure {
 }
 
 impl Failure {
-    fn new(reason: &'static str, message: impl Into<String>) -> Self {
+    pub(crate) fn new(reason: &'static str, message: impl Into<String>) -> Self {
         Self { reason, message: message.into() }
     }
 
@@ -46,16 +55,30 @@ impl Failure {
         Self::new("BackupDamaged", message)
     }
 
+    /// A shard's primary has not taken a piece.
+    pub(crate) fn of_piece(shard: ShardId, error: MemberError) -> Self {
+        match error {
+            MemberError::Unexpected { status: StatusCode::INSUFFICIENT_STORAGE, body, .. } => Self::new(
+                "TooLittleMemory",
+                format!("in shard {shard} {body}: raise memory.max, or create the cluster again with more shards"),
+            ),
+            MemberError::Unexpected { status: StatusCode::UNPROCESSABLE_ENTITY, body, .. } => {
+                Self::new("BackupDoesNotFit", format!("shard {shard} rejected the data: {body}"))
+            }
+            other => Self::of_member(&other),
+        }
+    }
+
     /// A member cannot do its part now. Another member or another moment may.
-    fn of_member(why: &impl ToString) -> Self {
+    pub(crate) fn of_member(why: &impl ToString) -> Self {
         Self::new(MEMBER_FAILED, why.to_string())
     }
 }
 
-const MEMBER_FAILED: &str = "MemberFailed";
+pub(crate) const MEMBER_FAILED: &str = "MemberFailed";
 
 /// Repeats what fails at members. `work` gets the number of its attempt.
-async fn with_attempts<T, F>(work: impl Fn(u32) -> F) -> Result<T, Failure>
+pub(crate) async fn with_attempts<T, F>(work: impl Fn(u32) -> F) -> Result<T, Failure>
 where
     F: Future<Output = Result<T, Failure>>,
 {

@@ -12,6 +12,7 @@ mod objects;
 mod observe;
 mod recovery;
 mod refusals;
+mod restore;
 mod status;
 mod surroundings;
 #[cfg(test)]
@@ -46,6 +47,7 @@ pub(crate) use objects::{node, pod};
 pub(crate) use observe::{ask_members, list_nodes, observe, of_cluster, token};
 pub(crate) use recovery::KubernetesSite;
 pub(crate) use refusals::said;
+pub(crate) use restore::bridge_report;
 pub(crate) use users::{Passwords, misfits, passwords};
 
 /// What every reconciliation needs.

@@ -2,7 +2,9 @@
 
 mod backup;
 mod cli;
+mod export;
 mod forward;
+mod migration;
 mod plan;
 mod port_forward;
 mod promote;
@@ -27,6 +29,8 @@ use crate::{cluster, controller};
 
 pub(crate) use backup::{Backup, backup};
 pub(crate) use cli::{Cli, cli};
+pub(crate) use export::{Export, export};
+pub(crate) use migration::{CutOver, Verify, cut_over, verify};
 pub(crate) use plan::{Plan, plan};
 pub(crate) use port_forward::{PortForward, port_forward};
 pub(crate) use promote::{Promote, promote};

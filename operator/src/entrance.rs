@@ -64,6 +64,11 @@ impl Entrance {
         self.member.borrow().map(|_| self.port)
     }
 
+    /// The same, even while there is nobody to serve them.
+    pub(crate) fn local_port(&self) -> u16 {
+        self.port
+    }
+
     pub(crate) fn lead_to(&self, member: Option<u16>) {
         self.member.send_replace(member);
     }

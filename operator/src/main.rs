@@ -1,16 +1,19 @@
 //! `ringmaster`: the controller, and the commands for people.
 
 mod backup;
+mod bridge;
 mod certificate;
 mod cluster;
 mod commands;
 mod controller;
 mod entrance;
+mod export;
 mod lease;
 mod loopback;
 mod manifest;
 mod members;
 mod metrics;
+mod migration;
 mod playground;
 mod recovery;
 mod view;
@@ -55,7 +58,13 @@ enum Command {
     Backup(commands::Backup),
     /// Read a whole backup from object storage and check its integrity.
     VerifyBackup(backup::Verify),
-    /// Take or restore a backup. The operator's Jobs run this command.
+    /// Compare every key of a cluster with the Redis or Valkey that it follows.
+    Verify(commands::Verify),
+    /// Make a cluster that follows a Redis or Valkey serve its own data. The request is withdrawn if this fails.
+    CutOver(commands::CutOver),
+    /// Write all shards of a cluster to standard output, as one RDB file for Redis or Valkey.
+    Export(commands::Export),
+    /// Take a backup, or fill a new cluster. The operator's Jobs run this command.
     #[command(hide = true)]
     Job(backup::JobOptions),
     /// Print the CustomResourceDefinitions.
@@ -92,6 +101,9 @@ fn main() -> ExitCode {
         Command::Recover(options) => commands::recover(options),
         Command::Backup(options) => commands::backup(options),
         Command::VerifyBackup(options) => backup::verify(&options),
+        Command::Verify(options) => commands::verify(options),
+        Command::CutOver(options) => commands::cut_over(options),
+        Command::Export(options) => commands::export(options),
         Command::Job(options) => match backup::job(options) {
             Ok(code) => return code,
             Err(error) => Err(error),

@@ -56,6 +56,13 @@ impl Documents {
         Some([self.held(name, CERTIFICATE)?, self.held(name, KEY)?])
     }
 
+    /// All keys of a Secret, with their values.
+    pub(crate) fn secret_data(&self, name: &str) -> Option<BTreeMap<String, Vec<u8>>> {
+        let Secret { string_data, data, .. } = self.secrets.get(name)?;
+        let keys = string_data.iter().flat_map(BTreeMap::keys).chain(data.iter().flat_map(BTreeMap::keys));
+        keys.map(|key| Some((key.clone(), self.held(name, key)?))).collect()
+    }
+
     pub(crate) fn held(&self, secret: &str, key: &str) -> Option<Vec<u8>> {
         let Secret { string_data, data, .. } = self.secrets.get(secret)?;
         // As the API server merges them.

@@ -128,7 +128,7 @@ impl Members {
             // Connections outlast the pause between two looks at a cluster in which something is under way. Without a timer nothing closes them.
             .pool_timer(TokioTimer::new())
             .pool_idle_timeout(Duration::from_secs(3))
-            .pool_max_idle_per_host(1)
+            .pool_max_idle_per_host(8)
             .build(connector);
         Self { client, api: None, with_tls: RingsWithTls::default(), budget: BodyBudget::new() }
     }
@@ -325,7 +325,7 @@ impl Members {
         }
     }
 
-    async fn send(
+    pub(crate) async fn send(
         &self,
         endpoint: &Endpoint,
         method: Method,
@@ -366,7 +366,7 @@ impl Members {
         }
     }
 
-    async fn send_directly(
+    pub(crate) async fn send_directly(
         &self,
         endpoint: &Endpoint,
         token: Option<&str>,
@@ -391,7 +391,7 @@ impl Members {
     }
 }
 
-fn unexpected(endpoint: &Endpoint, status: StatusCode, body: &[u8]) -> MemberError {
+pub(crate) fn unexpected(endpoint: &Endpoint, status: StatusCode, body: &[u8]) -> MemberError {
     let body = String::from_utf8_lossy(body).chars().take(200).collect();
     MemberError::Unexpected { endpoint: endpoint.address.clone(), status, body }
 }

@@ -8,6 +8,8 @@ mod backups;
 mod buckets;
 mod control;
 mod kubelet;
+mod migration;
+mod restore;
 mod table;
 mod world;
 
@@ -25,12 +27,15 @@ use clap::{Args, Subcommand};
 use ringmaster_plan::{Step, Timestamp, counted, plan};
 
 use control::Order;
+use migration::{ImportOptions, RunningPlayground};
+use restore::RestoreJob;
 use tokio::net::TcpListener;
 use world::World;
 
 use crate::loopback;
 use crate::manifest::{self, Documents};
 use crate::metrics::{self, Metrics};
+use crate::migration::{CutOverOptions, WaitOptions, cut_over, verify};
 use crate::recovery::Consent;
 use crate::view::LivePage;
 
@@ -58,10 +63,12 @@ const PAGE_AFTER: u16 = 3_000;
 
 #[derive(Debug, Args)]
 pub(crate) struct Playground {
-    /// A manifest with the CacheCluster to run, its CacheBuckets, and any password Secrets that it references. `-`
+    /// A manifest with the CacheCluster to run, its CacheBuckets, and any Secrets that it references. `-`
     /// reads standard input. Default: 3 shards with 2 copies each.
     #[arg(long, short)]
     file: Option<PathBuf>,
+    #[command(flatten)]
+    import: ImportOptions,
     /// PEM files with a certificate for `localhost` and its key, which let clients use TLS on the same port. A renewed
     /// certificate is reloaded within 5 seconds. If the CacheCluster has `spec.tls`, these files replace its Secret.
     #[arg(long, num_args = 2, value_names = ["CERTIFICATE", "KEY"])]
@@ -101,6 +108,16 @@ enum Command {
     Recover(Consent),
     /// Back up the running playground to object storage. To restore, start a playground with `spec.restoreFrom`.
     Backup(backups::BackupOptions),
+    /// Write the running playground's data to standard output, as one RDB file for Redis or Valkey.
+    Export(crate::export::ExportOptions),
+    /// Compare every key of the running playground with the server in its `spec.follow`.
+    Verify(WaitOptions),
+    /// Make the running playground serve its own data, and no longer forward to the server in its `spec.follow`.
+    CutOver(CutOverOptions),
+    /// Erase the playground's copy of a source that has come back empty, and keep following that source.
+    AcceptEmpty,
+    /// Print the process ID and the report of the playground's bridge, and the stage of the migration, as JSON.
+    Bridge,
     /// Show the members of the running playground.
     Status,
 }
@@ -109,13 +126,18 @@ pub(crate) fn run(options: Playground) -> anyhow::Result<()> {
     // One thread: the members' processes are bound to the life of the thread that starts them.
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let order = match options.order {
-        None => return runtime.block_on(play(options.file, &options.tls, options.port, options.metrics)),
+        None => return runtime.block_on(play(options)),
         Some(Command::Cordon { node }) => Order::Cordon(node),
         Some(Command::Uncordon { node }) => Order::Uncordon(node),
         Some(Command::Scale { shards }) => Order::Scale(shards),
         Some(Command::Recover(consent)) => Order::Recover(consent),
         Some(Command::PowerCut) => Order::PowerCut,
         Some(Command::Backup(options)) => return runtime.block_on(backups::take(options)),
+        Some(Command::Export(options)) => return runtime.block_on(backups::export(&options)),
+        Some(Command::Verify(wait)) => return runtime.block_on(verify(&RunningPlayground, &wait)),
+        Some(Command::CutOver(options)) => return runtime.block_on(cut_over(&RunningPlayground, &options)),
+        Some(Command::AcceptEmpty) => return runtime.block_on(migration::accept_empty()),
+        Some(Command::Bridge) => Order::Bridge,
         Some(Command::Status) => Order::Status,
     };
     print!("{}", runtime.block_on(control::ask(&order))?);
@@ -124,11 +146,7 @@ pub(crate) fn run(options: Playground) -> anyhow::Result<()> {
 
 /// A member's process: the node itself, ending when its playground does.
 pub(crate) fn node(args: Vec<OsString>) -> ExitCode {
-    use rustix::process::{Signal, getppid, set_parent_process_death_signal};
-    let bound = set_parent_process_death_signal(Some(Signal::KILL));
-    // The playground may have ended before the line above.
-    let is_orphan = getppid().is_none_or(|parent| parent.is_init());
-    if bound.is_err() || (is_orphan && std::process::id() != 1) {
+    if !bind_to_parent() {
         return ExitCode::FAILURE;
     }
     if let Some(program) = std::env::var_os(NODE_VARIABLE) {
@@ -140,25 +158,36 @@ pub(crate) fn node(args: Vec<OsString>) -> ExitCode {
     ringmaster_node::run(std::iter::once(OsString::from("ringmaster-node")).chain(args))
 }
 
-async fn play(file: Option<PathBuf>, tls: &[PathBuf], port: u16, metrics_at: Option<SocketAddr>) -> anyhow::Result<()> {
+/// Has this process killed when its parent ends. Returns false if that has happened already.
+pub(crate) fn bind_to_parent() -> bool {
+    use rustix::process::{Signal, getppid, set_parent_process_death_signal};
+    let bound = set_parent_process_death_signal(Some(Signal::KILL));
+    let is_orphan = getppid().is_none_or(|parent| parent.is_init());
+    bound.is_ok() && (!is_orphan || std::process::id() == 1)
+}
+
+async fn play(Playground { file, import, tls, port, metrics, order: _ }: Playground) -> anyhow::Result<()> {
     use tokio::signal::unix::{SignalKind, signal};
-    let metrics = serve_metrics(metrics_at).await?;
-    let manifest = read(file.as_deref())?;
+    let metrics = serve_metrics(metrics).await?;
+    let manifest = read(file.as_deref(), &import)?;
     let mut interrupt = signal(SignalKind::interrupt())?;
     let mut terminate = signal(SignalKind::terminate())?;
     let mut orders = control::listen()?;
     let mut buckets = buckets::PlayedBuckets::of(&manifest)?;
-    let mut backups = backups::PlayedBackups::of(&manifest)?;
-    let mut world = World::new(manifest, tls, port)?;
+    let mut backups = backups::PlayedBackups::of(&manifest);
+    let mut job = RestoreJob::of(&manifest, import.origin.is_some())?;
+    let mut world = World::new(manifest, &tls, port)?;
     let view = loopback::listen(port.saturating_add(PAGE_AFTER)).and_then(|listener| Ok(LivePage::open(listener)?));
     let page = match &view {
         Ok(view) => format!("live page: http://{}", view.address()),
         Err(error) => format!("no live page: {error:#}"),
     };
     let mut display = table::Display::new(std::io::stdout().is_terminal(), page);
-    loop {
+    let mut outcome = job.mount_secret(&world);
+    while outcome.is_ok() {
         let mut observed = world.observe().await;
-        backups.follow(&mut observed, &world).await.iter().for_each(|line| display.note(line));
+        backups.follow(&mut observed);
+        outcome = job.tend(&mut observed, &world, &mut display).await;
         let now = Timestamp::now();
         let plan = plan(&observed, now);
         metrics.clusters.note_look(&observed, &plan.status, now);
@@ -185,15 +214,16 @@ async fn play(file: Option<PathBuf>, tls: &[PathBuf], port: u16, metrics_at: Opt
         let pause = if plan.busy { WHILE_BUSY } else { SETTLED };
         tokio::select! {
             order = orders.next_change(pause, || table::status(&world)) => {
-                answer(order, &mut world, &mut backups, &mut display).await;
+                answer(order, &mut world, &mut backups, &job, &mut display).await;
             }
             _ = interrupt.recv() => break,
             _ = terminate.recv() => break,
         }
     }
     display.end();
+    job.end().await;
     world.end().await;
-    Ok(())
+    outcome
 }
 
 async fn serve_metrics(address: Option<SocketAddr>) -> anyhow::Result<Arc<Metrics>> {
@@ -210,11 +240,18 @@ async fn answer(
     asked: Option<control::Asked>,
     world: &mut World,
     backups: &mut backups::PlayedBackups,
+    job: &RestoreJob,
     display: &mut table::Display,
 ) {
     let Some(asked) = asked else { return };
     let text = match asked.order() {
         Order::Status => table::status(world),
+        Order::Resource => serde_json::to_string(world.cluster()).map_err(|error| error.to_string()),
+        Order::Edit(edit) => {
+            world.edit(edit.clone());
+            Ok(String::new())
+        }
+        Order::Bridge => Ok(job.state()),
         Order::Cordon(node) => cordon(world, display, node, true),
         Order::Uncordon(node) => cordon(world, display, node, false),
         Order::Scale(shards) => scale(world, display, *shards),
@@ -243,7 +280,7 @@ fn scale(world: &mut World, display: &mut table::Display, shards: i32) -> Result
     Ok(said)
 }
 
-fn read(file: Option<&Path>) -> anyhow::Result<Documents> {
+fn read(file: Option<&Path>, import: &ImportOptions) -> anyhow::Result<Documents> {
     let Documents { mut cluster, secrets, buckets } =
         file.map_or_else(|| manifest::parse(DEFAULT_CLUSTER), manifest::read)?;
     let random: u128 = rand::random();
@@ -251,6 +288,7 @@ fn read(file: Option<&Path>) -> anyhow::Result<Documents> {
     cluster.metadata.namespace.get_or_insert_with(|| "default".to_owned());
     cluster.metadata.generation = Some(1);
     cluster.status = None;
+    import.apply(&mut cluster.spec)?;
     world::check(&cluster).map_err(anyhow::Error::msg)?;
     Ok(Documents { cluster, secrets, buckets })
 }

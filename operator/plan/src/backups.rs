@@ -5,6 +5,8 @@
 
 mod job;
 mod location;
+mod origin;
+mod restore;
 mod schedule;
 
 use k8s_openapi::api::batch::v1::Job;
@@ -13,12 +15,14 @@ use kube::ResourceExt;
 use ringmaster_ring::{Command, Feature};
 
 use crate::crd::{BackupPhase, BackupSettings, CacheBackup, CacheBackupStatus, CacheCluster};
-use crate::plan::whole_seconds;
+use crate::plan::{is_forwarding, whole_seconds};
 use crate::{Blocker, Observed, Plan, Spec, Step, Timestamp};
 
 use job::JobMaker;
 pub use job::{EXIT_FAILED, Figures, JobReport, JobSettings, JobState, job_name, restore_selector};
 pub use location::{BadLocation, Location};
+pub use origin::{BadOrigin, RestoreOrigin};
+pub use restore::{RestoreTask, needs_restore_job, restore_job};
 pub use schedule::{Schedule, over};
 
 /// After how many seconds a backup is given up, unless it or its cluster says otherwise.
@@ -219,6 +223,8 @@ fn job_maker(ground: Ground<'_>) -> Result<JobMaker<'_>, Blocker> {
             "MembersTooOld",
             "some members are too old for backups: set spec.image of the CacheCluster to the current version",
         ))
+    } else if is_forwarding(maker.ring) {
+        Err(blocker("ClusterNotReady", "the cluster has not cut over from its source yet"))
     } else if maker.ring.settings.restoring.is_some() {
         Err(blocker("ClusterNotReady", "the cluster is being restored"))
     } else if begins_move || !maker.ring.moves.is_empty() {
@@ -226,23 +232,6 @@ fn job_maker(ground: Ground<'_>) -> Result<JobMaker<'_>, Blocker> {
     } else {
         Ok(maker)
     }
-}
-
-/// The Job that a cluster needs which waits for the data of a backup; none if it names no backup any more.
-///
-/// # Errors
-/// Why no Job can be made now.
-pub fn restore_job(observed: &Observed, settings: &JobSettings) -> Result<Option<Job>, Blocker> {
-    let cluster = &observed.cluster;
-    let Some(from) = cluster.spec.restore_from.as_ref().filter(|_| cluster.metadata.deletion_timestamp.is_none())
-    else {
-        return Ok(None);
-    };
-    from.url.parse::<Location>().map_err(|error| blocker("InvalidSpec", error.to_string()))?;
-    // Which image members run means nothing to a Job.
-    let spec = Spec::of(cluster, &settings.image).ok();
-    let secret = own_or(&from.secret_name, cluster, |settings| &settings.secret_name);
-    Ok(Some(maker_for(observed, spec.as_ref(), settings)?.restore(from, secret)))
 }
 
 fn maker_for<'a>(

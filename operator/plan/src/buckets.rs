@@ -288,6 +288,9 @@ fn free_database(
 
 /// Why buckets that the ring has are not served.
 fn outage(observed: &Observed, ring: &Ring) -> Option<Blocker> {
+    if crate::plan::is_forwarding(ring) {
+        return Some(blocker("ClusterNotReady", "buckets are served once the cluster has cut over".to_owned()));
+    }
     if ring.settings.restoring.is_some() {
         return Some(blocker("ClusterNotReady", "the cluster is being restored".to_owned()));
     }

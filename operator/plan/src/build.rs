@@ -5,12 +5,14 @@
 mod addresses;
 mod arguments;
 mod budgets;
+mod migration;
 mod outside;
 mod resize;
 mod services;
 mod stateful_set;
 mod volumes;
 
+use k8s_openapi::api::core::v1::VolumeMount;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, OwnerReference};
 
 use crate::{Spec, names};
@@ -18,6 +20,7 @@ use crate::{Spec, names};
 pub use addresses::addresses;
 pub use arguments::{member_arguments, member_environment};
 pub use budgets::budgets;
+pub(crate) use migration::{SOURCE_SECRET_DIR, source_volume};
 pub use outside::outside;
 pub(crate) use resize::has_grace_for;
 pub use resize::{resized_pod, resized_set};
@@ -43,4 +46,18 @@ pub fn owned(spec: &Spec, name: String) -> ObjectMeta {
         }]),
         ..ObjectMeta::default()
     }
+}
+
+pub(crate) fn mount(name: &str, path: &str, read_only: bool) -> VolumeMount {
+    VolumeMount {
+        name: name.to_owned(),
+        mount_path: path.to_owned(),
+        read_only: read_only.then_some(true),
+        ..VolumeMount::default()
+    }
+}
+
+/// Escapes a container's argument or variable, in which the kubelet would expand `$(NAME)` and `$$`.
+pub(crate) fn literal(text: &str) -> String {
+    text.replace('$', "$$")
 }

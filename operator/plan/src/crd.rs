@@ -11,6 +11,7 @@ mod bucket;
 mod canary;
 mod config;
 mod expose;
+mod follow;
 mod maintenance;
 mod pod;
 mod status;
@@ -32,6 +33,7 @@ pub use backup::{BackupPhase, BackupSettings, CacheBackup, CacheBackupSpec, Cach
 pub use bucket::{BucketTtl, CacheBucket, CacheBucketSpec, CacheBucketStatus, KeyPlacement, MemcachedAccess, WhenFull};
 pub use canary::*;
 pub use expose::{Expose, ExposeType};
+pub use follow::{Follow, FollowProblem, FollowStatus, Sentinel, Serve, Stage, VerificationStatus};
 pub use maintenance::{Day, Maintenance, OnCordon, Window};
 pub(crate) use pod::OWN_LABELS;
 pub use pod::PodSettings;
@@ -78,6 +80,10 @@ const LESS_MEMORY: &str = "!has(self.spec.memory) || !has(oldSelf.spec.memory) \
         .message("memory.max cannot be reduced by more than half in one change, because keys that no longer fit are evicted immediately: reduce it in steps"),
     validation = Rule::new("self.spec.shards * self.spec.copies <= 400")
         .message("shards times copies must be at most 400"),
+    validation = Rule::new(follow::REMOVED_AFTER_CUT_OVER)
+        .message("follow can be removed only after the cut-over: to give up the migration, move the applications back to the source and delete the CacheCluster"),
+    validation = Rule::new(follow::CUT_OVER_IS_FINAL)
+        .message("follow.serve must stay Here after the cut-over, because the source lacks the writes since then: the way back is `kubectl ringmaster export`"),
 )]
 #[serde(rename_all = "camelCase")]
 #[x_kube(
@@ -95,6 +101,10 @@ const LESS_MEMORY: &str = "!has(self.spec.memory) || !has(oldSelf.spec.memory) \
         .message("tls can be added or removed only with mode: Optional, because connected clients would fail: keep Optional until all clients have switched"),
     validation = Rule::new("!has(self.restoreFrom) || has(oldSelf.restoreFrom)")
         .message("restoreFrom can be set only when a cluster is created: restore into a new CacheCluster and switch clients to it"),
+    validation = Rule::new("!has(self.follow) || has(oldSelf.follow)")
+        .message("follow can be set only when a cluster is created: create a new CacheCluster"),
+    validation = Rule::new("!has(self.follow) || !has(self.restoreFrom)")
+        .message("follow cannot be combined with restoreFrom: following copies all data by itself"),
 )]
 pub struct CacheClusterSpec {
     /// The number of shards that the keys are split across, from 1 to 200. The cluster holds `shards` times
@@ -186,11 +196,21 @@ pub struct CacheClusterSpec {
     /// schedule: "0 3 * * *", keep: 7}`. Changes apply without replacing members.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub backup: Option<BackupSettings>,
-    /// A backup to restore into the new cluster. The backup may have a different number of shards. Clients get
+    /// The initial data of the new cluster: a backup, RDB files, or a single copy of a running server. They may come
+    /// from a different number of shards. Clients get
     /// `LOADING` errors until the restore is complete. It can be set only when the cluster is created, and has no
     /// effect afterwards, even if data is lost. Default: none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub restore_from: Option<RestoreFrom>,
+    /// A running Redis or Valkey to migrate from. The cluster copies its data, keeps up with its writes, and forwards
+    /// requests to it until the cut-over. It can be set only when the cluster is created, and removed only after the
+    /// cut-over. Default: none. Example: `{url: "redis://old:6379", secretName: old}`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub follow: Option<Follow>,
+    /// Answers clients that are configured for Redis Sentinel, on port 26379 of the cluster's Service. Default: none.
+    /// Example: `{name: mymaster}`. Changing it starts a rolling update.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub sentinel: Option<Sentinel>,
 }
 
 fn yes() -> bool {

@@ -20,6 +20,10 @@ pub const ANNOTATION_SCHEDULED_AS: &str = "ringmaster.dev/scheduled-as";
 pub const ANNOTATION_TEMPLATE: &str = "ringmaster.dev/template";
 /// The specification that a member was made from, on its StatefulSet.
 pub const ANNOTATION_RECIPE: &str = "ringmaster.dev/recipe";
+/// On a `CacheCluster` that follows: each new value starts a comparison with the source.
+pub const ANNOTATION_VERIFY: &str = "ringmaster.dev/verify";
+/// On a `CacheCluster` that follows: the ID of a source that came back empty, and whose copy may be erased.
+pub const ANNOTATION_ACCEPT_EMPTY: &str = "ringmaster.dev/accept-empty";
 /// By this Kubernetes' Cluster Autoscaler knows which local volumes may be lost.
 pub const ANNOTATION_SAFE_VOLUMES: &str = "cluster-autoscaler.kubernetes.io/safe-to-evict-local-volumes";
 /// What a member holds: [`HOLDS_DATA`] or, at a witness, [`HOLDS_VOTE`].
@@ -54,6 +58,8 @@ pub const HTTP_PORT: u16 = 8379;
 pub const HTTP_API_PORT: u16 = 8080;
 /// The name of memcached's port, at a container and at a Service.
 pub const PORT_OF_MEMCACHED: &str = "memcached";
+pub const SENTINEL_PORT: u16 = 26379;
+pub const PORT_OF_SENTINEL: &str = "sentinel";
 
 /// A member's StatefulSet; its pod adds `-0`.
 #[must_use]

@@ -8,7 +8,9 @@ mod volumes;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
-use ringmaster_ring::{Behind, ClusterUuid, Generation, MemberId, MemberStatus, Place, Ring, ShardId, VoterId};
+use ringmaster_ring::{
+    Behind, BridgeReport, ClusterUuid, Generation, MemberId, MemberStatus, Place, Ring, ShardId, VoterId,
+};
 use sha2::{Digest, Sha256};
 
 use crate::build::GRACE_S;
@@ -77,6 +79,8 @@ pub struct Surroundings {
     pub running_backup: Option<String>,
     /// Why the last attempt to restore the cluster has failed, or none can begin.
     pub restore_problem: Option<Blocker>,
+    /// What the bridge has told the primaries in the last seconds.
+    pub bridge: Option<BridgeReport>,
 }
 
 impl Surroundings {

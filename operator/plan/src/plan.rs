@@ -13,6 +13,7 @@ mod birth;
 mod copies;
 mod disks;
 mod draft;
+mod following;
 mod image;
 mod loss;
 mod oom;
@@ -42,9 +43,12 @@ use crate::{Bytes, Observed, Spec, SpecProblem, Timestamp};
 
 use crate::observed::{Birth, Identity};
 pub use addresses::Addresses;
+pub use backups::RESTORED;
 pub use disks::PERSISTENT;
 pub use draft::Blocker;
 use draft::Draft;
+pub(crate) use following::is_forwarding;
+pub use following::{CAUGHT_UP, progress};
 pub use oom::{OOM_KILLED, oom_report};
 pub use recovery::{Recovery, RecoveryStep, StaleCopies, recover};
 use remembered::Remembered;
@@ -212,7 +216,7 @@ pub fn plan_refused(observed: &Observed, refused: Vec<Blocker>, now: Timestamp) 
         Ok(_) if is_unborn(observed) && !observed.surroundings.misfits.is_empty() => {
             return unreadable(observed, &observed.surroundings.misfits, now);
         }
-        Ok(spec) => users::in_force(observed, spec),
+        Ok(spec) => following::in_force(observed, users::in_force(observed, spec)),
         Err(problems) => return unreadable(observed, &problems, now),
     };
     let view = View::new(observed, &spec, remembered, now);
@@ -241,6 +245,7 @@ pub fn plan_refused(observed: &Observed, refused: Vec<Blocker>, now: Timestamp) 
     silence::tell(&view, &mut draft);
     disks::tell(&view, &mut draft);
     backups::tell(&view, &mut draft);
+    following::tell(&view, &mut draft);
     warnings::tell(&view, &mut draft);
     tls::tell(&view, &mut draft);
     users::tell(&view, &mut draft);

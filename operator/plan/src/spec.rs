@@ -1,5 +1,7 @@
 //! Parse, don't validate: a `CacheCluster` becomes a [`Spec`], the only form of it that anything else reads.
 
+mod migration;
+
 use std::collections::{BTreeMap, BTreeSet};
 
 use k8s_openapi::api::core::v1::LocalObjectReference;
@@ -57,6 +59,8 @@ pub struct Spec {
     pub tls: Option<crd::Tls>,
     pub expose: Option<crd::Expose>,
     pub memcached: bool,
+    /// The name under which Sentinel clients ask for the primary.
+    pub sentinel: Option<String>,
     pub cluster_mode: bool,
     pub addresses: Option<crd::ClientAddresses>,
     /// The resource's specification that this was read from, with the image that is in force.
@@ -174,6 +178,7 @@ impl Spec {
         if let Some((field, why)) = wrong_in_users(&spec.auth) {
             no(field, &why);
         }
+        migration::check(spec, &mut no);
         let config: BTreeMap<String, String> =
             spec.config.iter().map(|(name, value)| (name.to_ascii_lowercase(), value.0.clone())).collect();
         if config.len() < spec.config.len() {
@@ -236,6 +241,7 @@ impl Spec {
             tls: spec.tls.clone(),
             expose: spec.expose.clone(),
             memcached: spec.memcached,
+            sentinel: spec.sentinel.as_ref().map(|sentinel| sentinel.name.clone()),
             cluster_mode: spec.cluster_mode,
             addresses: spec.addresses,
             source: CacheClusterSpec {
@@ -262,6 +268,17 @@ impl Spec {
         let auth = crd::Auth { password_secret: Some(password.clone()), ..self.source.auth };
         let source = CacheClusterSpec { auth, ..self.source };
         Self { template: TemplateHash::of(&source, &self.image), password: Some(password), source, ..self }
+    }
+
+    /// The same for members that still forward to a source which the resource no longer names.
+    pub(crate) fn with_follow(self, follow: crd::Follow) -> Self {
+        let source = CacheClusterSpec { follow: Some(follow), ..self.source };
+        Self { template: TemplateHash::of(&source, &self.image), source, ..self }
+    }
+
+    /// The Secret with which members log in at the server that the cluster follows.
+    pub(crate) fn source_secret(&self) -> Option<&str> {
+        self.source.follow.as_ref().map(|follow| follow.secret_name.as_str()).filter(|name| !name.is_empty())
     }
 
     /// The same for a member that has volumes already, with or without one for the log. None if it fits as it is.

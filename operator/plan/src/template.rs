@@ -54,6 +54,8 @@ fn parts(spec: &CacheClusterSpec, image: &str) -> Map<String, Value> {
         addresses: _,
         backup: _,
         restore_from: _,
+        follow,
+        sentinel,
     } = spec;
     let value = json!({
         "image": image,
@@ -84,6 +86,9 @@ fn parts(spec: &CacheClusterSpec, image: &str) -> Map<String, Value> {
         "tls.secretName": tls.as_ref().map(|tls| &tls.secret_name),
         "clusterMode": cluster_mode,
         "memcached": memcached,
+        // Members read the rest of it from the ring.
+        "follow.secretName": follow.as_ref().map_or("", |follow| &follow.secret_name),
+        "sentinel.name": sentinel.as_ref().map(|sentinel| &sentinel.name),
     });
     match value {
         Value::Object(map) => map,
@@ -126,6 +131,8 @@ fn first_defaults() -> Map<String, Value> {
         "tls.secretName": null,
         "clusterMode": true,
         "memcached": false,
+        "follow.secretName": "",
+        "sentinel.name": null,
     });
     match value {
         Value::Object(map) => map,

@@ -15,6 +15,7 @@ mod buckets;
 mod canary;
 mod cases;
 mod crd;
+mod following;
 mod objects;
 mod properties;
 mod recovery;

@@ -14,7 +14,7 @@ use super::storage::Storage;
 use super::{Credentials, Failure};
 
 const OWNER: &str = "begun.json";
-const INDEX: &str = "backup.json";
+pub(super) const INDEX: &str = "backup.json";
 const DELETED_AT_A_TIME: usize = 16;
 
 /// Who has begun a backup. Nobody else writes or deletes in its folder.

@@ -1,17 +1,19 @@
-//! The commands that work on object storage with the credentials of their environment: what a Job runs, and the check of a backup.
+//! What a Job runs, and the check of a backup. Both take the credentials for object storage from their environment.
 
 use std::path::PathBuf;
 use std::process::ExitCode;
+use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Context as _;
 use clap::{Args, Subcommand};
 use ringmaster_node::LogFormat;
 use ringmaster_plan::Timestamp;
-use ringmaster_plan::backups::{EXIT_FAILED, JobReport, Location, size};
+use ringmaster_plan::backups::{EXIT_FAILED, Figures, JobReport, Location, RestoreOrigin, size};
 use ringmaster_ring::ClusterUuid;
 
 use super::{Credentials, Failure, Occasion, Reach, restore, take};
+use crate::{bridge, playground};
 
 /// Kubernetes keeps 4,096 bytes of a termination message.
 const MESSAGE_LENGTH_MAX: usize = 600;
@@ -33,6 +35,9 @@ pub(crate) struct JobOptions {
     report_file: PathBuf,
     #[arg(long, env = "RINGMASTER_LOG_FORMAT", value_enum, default_value_t)]
     log_format: LogFormat,
+    /// Exit when the playground that started this process does.
+    #[arg(long)]
+    ends_with_parent: bool,
     #[command(subcommand)]
     task: Task,
 }
@@ -51,17 +56,31 @@ enum Task {
         #[arg(long)]
         keep: Option<usize>,
     },
-    Restore {
-        #[arg(long)]
-        url: Location,
-        /// Restore a bucket under another name, as `OLD=NEW`.
-        #[arg(long)]
-        bucket: Vec<String>,
-    },
+    Restore(RestoreOptions),
+}
+
+#[derive(Debug, Args)]
+struct RestoreOptions {
+    #[arg(long)]
+    url: RestoreOrigin,
+    /// Restore a bucket under another name, as `OLD=NEW`.
+    #[arg(long)]
+    bucket: Vec<String>,
+    #[arg(long)]
+    skip_keys: Vec<String>,
+    #[arg(long, default_value_t = 300)]
+    max_ttl_seconds: u32,
+    /// The folder with the files of a server's Secret.
+    #[arg(long)]
+    secret_dir: Option<PathBuf>,
+    /// A folder for temporary files.
+    #[arg(long, default_value_os_t = std::env::temp_dir())]
+    spool_dir: PathBuf,
 }
 
 pub(crate) fn job(options: JobOptions) -> anyhow::Result<ExitCode> {
-    let JobOptions { cluster, members, token_file, tls, report_file, log_format, task } = options;
+    let JobOptions { cluster, members, token_file, tls, report_file, log_format, ends_with_parent, task } = options;
+    anyhow::ensure!(!ends_with_parent || playground::bind_to_parent(), "the playground has exited");
     log_format.begin(
         tracing_subscriber::fmt()
             .with_env_filter(tracing_subscriber::EnvFilter::new("info"))
@@ -76,16 +95,7 @@ pub(crate) fn job(options: JobOptions) -> anyhow::Result<ExitCode> {
                 let occasion = run.map_or(Occasion::Schedule { keep: keep.unwrap_or(usize::MAX) }, Occasion::Once);
                 take(&reach, &credentials, &url, &occasion, Duration::from_secs(deadline_seconds)).await
             }
-            Task::Restore { url, bucket } => {
-                let renamed = bucket.iter().filter_map(|pair| pair.split_once('='));
-                restore(
-                    &reach,
-                    &credentials,
-                    &url,
-                    &renamed.map(|(old, new)| (old.to_owned(), new.to_owned())).collect(),
-                )
-                .await
-            }
+            Task::Restore(options) => fill(reach, credentials, options).await,
         }
     })?;
     let short = |text: &str| text.chars().take(MESSAGE_LENGTH_MAX).collect();
@@ -102,6 +112,33 @@ pub(crate) fn job(options: JobOptions) -> anyhow::Result<ExitCode> {
     };
     std::fs::write(&report_file, serde_json::to_vec(&report)?).with_context(|| report_file.display().to_string())?;
     Ok(code)
+}
+
+/// Restores a backup. Everything else is the bridge's work.
+async fn fill(reach: Reach, credentials: Credentials, options: RestoreOptions) -> Result<Figures, Failure> {
+    let RestoreOptions { url, bucket, skip_keys, max_ttl_seconds: max_ttl_s, secret_dir, spool_dir: spool } = options;
+    let origin = match url {
+        RestoreOrigin::Local(path) => bridge::Origin::Local(path),
+        RestoreOrigin::Server(url) => bridge::Origin::Server(url, secret_dir),
+        RestoreOrigin::Bucket(at) if super::holds_rdb(&at, &credentials).await? => {
+            bridge::Origin::Bucket(at, credentials)
+        }
+        RestoreOrigin::Bucket(at) if !skip_keys.is_empty() => {
+            let message = format!("no RDB file was found at {at}, and skipKeys cannot be used with a backup");
+            return Err(Failure::new("InvalidSpec", message));
+        }
+        RestoreOrigin::Bucket(at) => {
+            let missing = |_| Failure::new("BackupMissing", format!("there is no backup and no RDB file at {at}"));
+            let at = at.parse::<Location>().map_err(missing)?;
+            let renamed = bucket.iter().filter_map(|pair| pair.split_once('='));
+            let renamed = renamed.map(|(old, new)| (old.to_owned(), new.to_owned())).collect();
+            return restore(&reach, &credentials, &at, &renamed).await;
+        }
+    };
+    if !bucket.is_empty() {
+        return Err(Failure::new("InvalidSpec", "restoreFrom.buckets can be used only with a backup: remove it"));
+    }
+    bridge::run(Arc::new(reach), bridge::Task { origin, skip_keys, max_ttl_s, spool }).await
 }
 
 #[derive(Debug, Args)]
@@ -127,5 +164,9 @@ pub(crate) fn verify(Verify { url }: &Verify) -> anyhow::Result<()> {
 }
 
 fn run<T>(work: impl Future<Output = T>) -> std::io::Result<T> {
-    Ok(tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build()?.block_on(work))
+    let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build()?;
+    let outcome = runtime.block_on(work);
+    // A reader that is still blocked must not hold up the report.
+    runtime.shutdown_background();
+    Ok(outcome)
 }

@@ -5,7 +5,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use futures::StreamExt;
 use rand::seq::SliceRandom;
-use ringmaster_ring::{ClusterUuid, Command, MemberId, Ring, Settings};
+use ringmaster_ring::{ClusterUuid, Command, MemberId, Ring, Settings, ShardId};
 
 use super::Failure;
 use crate::members::{Endpoint, Members};
@@ -15,9 +15,9 @@ const ANSWERS: usize = 5;
 const ASKED_AT_A_TIME: usize = 16;
 
 pub(crate) struct Reach {
-    pub(super) cluster: ClusterUuid,
-    pub(super) token: String,
-    pub(super) members: Members,
+    pub(crate) cluster: ClusterUuid,
+    pub(crate) token: String,
+    pub(crate) members: Members,
     /// `host:port` of members' HTTP. A name may stand for many.
     seeds: Vec<String>,
     has_tls: bool,
@@ -33,7 +33,7 @@ impl Reach {
     }
 
     /// The ring as members tell it now.
-    pub(super) async fn ring(&self) -> Result<Arc<Ring>, Failure> {
+    pub(crate) async fn ring(&self) -> Result<Arc<Ring>, Failure> {
         let (endpoints, mut problem) = self.candidates().await;
         let asked = futures::stream::iter(endpoints).map(|endpoint| self.ring_of(endpoint));
         let (mut answers, mut rings) = (asked.buffer_unordered(ASKED_AT_A_TIME), Vec::new());
@@ -55,19 +55,27 @@ impl Reach {
         newest.clone().ok_or_else(|| Failure::of_member(&problem))
     }
 
-    pub(super) fn endpoint(&self, ring: &Ring, member: MemberId) -> Option<Endpoint> {
+    pub(crate) fn endpoint(&self, ring: &Ring, member: MemberId) -> Option<Endpoint> {
         let address = &ring.members.get(&member)?.present.as_ref()?.address;
         Some(Endpoint::new(&address.host, address.http_port, self.has_tls))
     }
 
     /// Changes the settings of `ring`, unless they have changed since.
-    pub(super) async fn configure(&self, ring: &Ring, settings: Settings) -> Result<(), Failure> {
+    pub(crate) async fn configure(&self, ring: &Ring, settings: Settings) -> Result<(), Failure> {
+        self.propose(ring, &Command::Configure { if_version: ring.settings_version, settings }).await
+    }
+
+    pub(crate) fn primary(&self, ring: &Ring, shard: ShardId) -> Result<Endpoint, Failure> {
+        let primary = ring.shards.get(&shard).and_then(|shard| self.endpoint(ring, shard.primary.member));
+        primary.ok_or_else(|| Failure::of_member(&format!("shard {shard} has no primary")))
+    }
+
+    pub(crate) async fn propose(&self, ring: &Ring, command: &Command) -> Result<(), Failure> {
         let primaries: Vec<MemberId> = ring.shards.values().map(|shard| shard.primary.member).collect();
         let endpoint = primaries.choose(&mut rand::thread_rng()).and_then(|member| self.endpoint(ring, *member));
         let endpoint = endpoint.ok_or_else(|| Failure::of_member(&"the ring has no primary"))?;
-        let command = Command::Configure { if_version: ring.settings_version, settings };
         self.members
-            .propose(&endpoint, &self.token, &command)
+            .propose(&endpoint, &self.token, command)
             .await
             .map(drop)
             .map_err(|error| Failure::of_member(&error))

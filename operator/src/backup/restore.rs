@@ -5,23 +5,19 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::{Duration, Instant};
 
-use bytes::Bytes;
 use futures::{StreamExt, TryStreamExt, stream};
-use hyper::StatusCode;
 use ringmaster_engine::Cut;
-use ringmaster_node::backup::PiecePlace;
 use ringmaster_plan::backups::{Figures, Location};
 use ringmaster_ring::{Database, Ring, Settings, ShardEpoch, ShardId, SlotRange};
 use ringmaster_store::BackupIndex;
 use tokio::sync::mpsc;
 
 use super::folder::Folder;
+use super::shard_writer::{ShardWriter, check_run};
 use super::storage::RETRIED_BRIEFLY_FOR;
 use super::{Credentials, Failure, Reach, SHARDS_AT_A_TIME, parts, with_attempts};
-use crate::members::{Endpoint, MemberError};
 
 /// Buckets that were applied with their cluster are in its ring within so long.
 const BUCKETS_WITHIN: Duration = Duration::from_secs(10);
@@ -39,7 +35,7 @@ pub(crate) async fn restore(
     let folder = Folder::open(at, credentials, Duration::MAX)?;
     let figures = Figures { bytes: index.bytes(), keys: index.keys(), ..Figures::default() };
     let Some(number) = with_attempts(|_| begin(reach, &index, renamed)).await? else { return Ok(figures) };
-    let run = Run { reach, folder: &folder, index: &index, renamed, number, attempts: AtomicU32::new(0) };
+    let run = Run { reach, folder: &folder, index: &index, renamed, number };
     let mut filled = BTreeMap::new();
     while let Some(missing) = with_attempts(|_| run.end_if_filled(&filled)).await? {
         let run = &run;
@@ -111,7 +107,6 @@ struct Run<'a> {
     index: &'a BackupIndex,
     renamed: &'a BTreeMap<String, String>,
     number: u32,
-    attempts: AtomicU32,
 }
 
 /// What a shard was filled for. Where any of it has changed since, the shard may lack data.
@@ -142,13 +137,7 @@ impl Run<'_> {
     }
 
     fn due(&self, ring: &Ring, id: ShardId) -> Result<Filled, Failure> {
-        match ring.settings.restoring {
-            Some(number) if number == self.number => {}
-            Some(number) if number < self.number => {
-                return Err(Failure::of_member(&"the members have not registered this restore attempt yet"));
-            }
-            _ => return Err(Failure::new("Superseded", "another attempt has taken over the restore")),
-        }
+        check_run(ring, self.number)?;
         let shard = ring.shards.get(&id).ok_or_else(|| Failure::of_member(&format!("there is no shard {id}")))?;
         Ok(Filled {
             epoch: shard.epoch,
@@ -160,12 +149,8 @@ impl Run<'_> {
     async fn fill(&self, id: ShardId) -> Result<(ShardId, Filled), Failure> {
         let ring: Arc<Ring> = self.reach.ring().await?;
         let due = self.due(&ring, id)?;
-        let primary = ring.shards.get(&id).and_then(|shard| self.reach.endpoint(&ring, shard.primary.member));
-        let primary = primary.ok_or_else(|| Failure::of_member(&format!("shard {id} has no primary")))?;
         tracing::info!("restoring shard {id}");
-        let attempt = self.attempts.fetch_add(1, Ordering::Relaxed);
-        let mut place = PiecePlace { run: self.number, attempt, epoch: due.epoch, piece: 0 };
-        self.send(id, &primary, place, Bytes::new()).await?;
+        let mut writer = ShardWriter::begin(self.reach, &ring, self.number, id).await?;
         for source in &self.index.shards {
             let common = SlotRange::difference(&source.slots, &SlotRange::difference(&source.slots, &due.slots));
             // A bucket on one shard changes its slot with its number.
@@ -182,8 +167,7 @@ impl Run<'_> {
             let read = parts::read(self.folder, source.shard, &source.parts, Cut::new(common, buckets), Some(hand_on));
             let send = async {
                 while let Some(piece) = pieces.recv().await {
-                    place.piece += 1;
-                    self.send(id, &primary, place, piece).await?;
+                    writer.send(self.reach, piece).await?;
                 }
                 Ok(())
             };
@@ -196,18 +180,5 @@ impl Run<'_> {
             }
         }
         Ok((id, due))
-    }
-
-    async fn send(&self, id: ShardId, primary: &Endpoint, place: PiecePlace, piece: Bytes) -> Result<(), Failure> {
-        self.reach.members.restore(primary, &self.reach.token, place, piece).await.map_err(|error| match error {
-            MemberError::Unexpected { status: StatusCode::INSUFFICIENT_STORAGE, body, .. } => Failure::new(
-                "TooLittleMemory",
-                format!("in shard {id} {body}: raise memory.max, or create the cluster again with more shards"),
-            ),
-            MemberError::Unexpected { status: StatusCode::UNPROCESSABLE_ENTITY, body, .. } => {
-                Failure::new("BackupDoesNotFit", format!("shard {id} rejected the data: {body}"))
-            }
-            other => Failure::of_member(&other),
-        })
     }
 }

@@ -79,7 +79,7 @@ fn invalid(name: &str, why: &dyn std::fmt::Display) -> Failure {
 
 /// One bucket.
 #[derive(Clone)]
-pub(super) struct Storage(AmazonS3);
+pub(super) struct Storage(pub(super) AmazonS3);
 
 /// The names of what lies right in a folder.
 pub(super) struct Listing {
@@ -150,7 +150,7 @@ fn element<'a>(said: &'a str, name: &str) -> Option<&'a str> {
 }
 
 /// Of a refusal only code and message are told: the rest repeats the request, with its token.
-fn failure(verb: &str, at: &Location, error: &object_store::Error) -> Failure {
+pub(super) fn failure(verb: &str, at: &Location, error: &object_store::Error) -> Failure {
     let said = error.to_string();
     let code = element(&said, "Code");
     let reason = match (code, error) {

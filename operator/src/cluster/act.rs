@@ -24,7 +24,7 @@ use ringmaster_ring::{Command, Member, MemberId, Ring};
 use super::observe::Handles;
 use super::refusals::Refusals;
 use super::status::write_status;
-use super::{ClusterError, Context, addresses, guards, reference, volumes, within};
+use super::{ClusterError, Context, addresses, guards, reference, restore, volumes, within};
 use crate::controller::Unreadable;
 use crate::members::{ProposeError, way_to_ring};
 
@@ -125,6 +125,7 @@ pub(super) async fn act(
     // Events come before the status: once the status tells the same, no later reconciliation writes them.
     warn(context, cluster, &status).await;
     tell_of_canary(context, cluster, &status).await;
+    restore::tell_of_milestone(context, cluster, &status).await;
     write_status(&context.client, cluster, &status).await?;
     context.metrics.clusters.note_look(observed, &status, now);
     let is_kept = |condition: &Condition| {

@@ -1,4 +1,4 @@
-//! The backups of a cluster on Kubernetes: their resources, Jobs and statuses, and the Job that restores the cluster.
+//! The backups of a cluster on Kubernetes: their resources, Jobs and statuses.
 //!
 //! They are looked after in their cluster's reconciliation, whose plan has to know of them. What fails here holds up nothing else of the
 //! cluster. A cluster without backups costs no request.
@@ -12,7 +12,9 @@ use kube::api::{Api, DeleteParams, ListParams, PostParams, Preconditions};
 use kube::runtime::events::EventType;
 use kube::runtime::reflector::ObjectRef;
 use kube::{Resource, ResourceExt};
-use ringmaster_plan::backups::{self, BackupPlan, Ground, JobState, Schedule, job_name, phase_of, plan_backup};
+use ringmaster_plan::backups::{
+    self, BackupPlan, Ground, JobState, Schedule, job_name, needs_restore_job, phase_of, plan_backup,
+};
 use ringmaster_plan::crd::{BackupPhase, CacheBackup, CacheBackupStatus};
 use ringmaster_plan::observed::PodProblem;
 use ringmaster_plan::{Blocker, Observed, Plan, Timestamp};
@@ -22,16 +24,15 @@ use serde::de::DeserializeOwned;
 use super::act::publish;
 use super::refusals::{reason, said};
 use super::status::write_status;
-use super::{ActOutcome, ClusterError, Context, objects, within};
+use super::{ActOutcome, ClusterError, Context, objects, restore, within};
 
 /// How often a Job is looked at. No watch tells of it.
 const WHILE_UNDER_WAY: Duration = Duration::from_secs(2);
 
 /// What the plan of a cluster has to know of its backups. The Job of a restore is kept here, too, so that the plan can tell of a refusal.
 pub(super) async fn observe(context: &Context, observed: &mut Observed) -> Result<Vec<CacheBackup>, ClusterError> {
-    if is_restoring(observed) {
-        let problem = keep_restoring(context, observed).await.unwrap_or_else(|error| Some(refusal(&error)));
-        observed.surroundings.restore_problem = problem;
+    if needs_restore_job(observed) {
+        observed.surroundings.restore_problem = restore::keep_job(context, observed).await;
     }
     let cluster = &observed.cluster;
     let namespace = cluster.namespace().unwrap_or_default();
@@ -90,7 +91,7 @@ async fn try_to_follow(
     for backup in &mut present {
         result = result.and(advance(context, Some(ground), backup).await);
     }
-    if is_restoring(ground.observed) || present.iter().any(|backup| !phase_of(backup).is_final()) {
+    if needs_restore_job(ground.observed) || present.iter().any(|backup| !phase_of(backup).is_final()) {
         outcome.due_in = Some(outcome.due_in.map_or(WHILE_UNDER_WAY, |due_in| due_in.min(WHILE_UNDER_WAY)));
     }
     context.metrics.clusters.note_backups(cluster, &present);
@@ -138,31 +139,7 @@ async fn advance(context: &Context, ground: Option<Ground<'_>>, backup: &mut Cac
     Ok(())
 }
 
-/// Sees to it that exactly the Job runs which `restoreFrom` asks for. Returns what is wrong with it.
-async fn keep_restoring(context: &Context, observed: &Observed) -> Result<Option<Blocker>, ClusterError> {
-    let cluster = &observed.cluster;
-    let wanted = match backups::restore_job(observed, &context.jobs) {
-        Ok(wanted) => wanted,
-        Err(why) => return Ok(Some(why)),
-    };
-    let api: Api<Job> = Api::namespaced(context.client.clone(), &cluster.namespace().unwrap_or_default());
-    let of_restore = ListParams::default().labels(&backups::restore_selector(&cluster.uid().unwrap_or_default()));
-    let present = within("list jobs", api.list(&of_restore)).await?;
-    let is_wanted = |job: &&Job| wanted.as_ref().is_some_and(|wanted| wanted.metadata.name == job.metadata.name);
-    for other in present.iter().filter(|job| !is_wanted(job)) {
-        delete(&api, other).await?;
-    }
-    match (present.iter().find(is_wanted), &wanted) {
-        (Some(job), _) => Ok(match state_of(context, job).await? {
-            JobState::Stuck(why) | JobState::Hidden(why) | JobState::Failed(why) => Some(why),
-            JobState::Runs | JobState::Done(_) => None,
-        }),
-        (None, Some(wanted)) => create(&api, wanted).await.map(|_| None),
-        (None, None) => Ok(None),
-    }
-}
-
-async fn state_of(context: &Context, job: &Job) -> Result<JobState, ClusterError> {
+pub(super) async fn state_of(context: &Context, job: &Job) -> Result<JobState, ClusterError> {
     let api: Api<Pod> = Api::namespaced(context.client.clone(), &job.namespace().unwrap_or_default());
     let of_job = format!("batch.kubernetes.io/controller-uid={}", job.uid().unwrap_or_default());
     let pods = within("list pods", api.list(&ListParams::default().labels(&of_job))).await?.items;
@@ -207,7 +184,7 @@ async fn list(
 }
 
 /// None if there is one of that name already.
-async fn create<K: Clone + Debug + Serialize + DeserializeOwned>(
+pub(super) async fn create<K: Clone + Debug + Serialize + DeserializeOwned>(
     api: &Api<K>,
     object: &K,
 ) -> Result<Option<K>, ClusterError> {
@@ -218,7 +195,10 @@ async fn create<K: Clone + Debug + Serialize + DeserializeOwned>(
 }
 
 /// Deletes this very object, and what it owns.
-async fn delete<K: Resource + Clone + Debug + DeserializeOwned>(api: &Api<K>, object: &K) -> Result<(), ClusterError> {
+pub(super) async fn delete<K: Resource + Clone + Debug + DeserializeOwned>(
+    api: &Api<K>,
+    object: &K,
+) -> Result<(), ClusterError> {
     let preconditions = Some(Preconditions { uid: object.uid(), resource_version: None });
     match within(
         "delete",
@@ -231,10 +211,6 @@ async fn delete<K: Resource + Clone + Debug + DeserializeOwned>(api: &Api<K>, ob
     }
 }
 
-fn is_restoring(observed: &Observed) -> bool {
-    observed.ring.as_ref().is_some_and(|ring| ring.settings.restoring.is_some())
-}
-
-fn refusal(error: &ClusterError) -> Blocker {
+pub(super) fn refusal(error: &ClusterError) -> Blocker {
     Blocker { reason: reason(error), message: format!("the operator cannot create the Job: {}", said(error)) }
 }

@@ -21,7 +21,7 @@ use ringmaster_ring::{Generation, MemberId, MemberStatus};
 
 use super::exclusion::{Unexcluded, unlabelled};
 use super::surroundings::surroundings;
-use super::{ClusterError, Passwords, REQUEST_TIMEOUT, addresses, objects, volumes, within};
+use super::{ClusterError, Passwords, REQUEST_TIMEOUT, addresses, bridge_report, objects, volumes, within};
 use crate::members::{Endpoint, Members};
 
 /// What taking the steps of a plan needs beside the plan.
@@ -80,7 +80,7 @@ pub(crate) async fn observe(
     // Whoever cannot show a token has read a ring without its users.
     let passwords_of_users = (members.takes_tokens() && token.is_some()).then_some(passwords);
     let surroundings = Surroundings { passwords_of_users, volumes_of_namesakes: volumes.of_namesakes, ..surroundings };
-    let observed = Observed {
+    let mut observed = Observed {
         cluster,
         defaults,
         identity,
@@ -93,6 +93,9 @@ pub(crate) async fn observe(
         addresses: addresses::observed(&services),
         surroundings,
     };
+    if let Some(token) = token.as_ref().filter(|_| members.takes_tokens()) {
+        observed.surroundings.bridge = bridge_report(members, &endpoints, token, &observed).await;
+    }
     let unexcluded = Unexcluded { sets: unlabelled(sets.iter()), claims: volumes.unexcluded };
     Ok((observed, Handles { endpoints, token, services: services.items, budgets: budgets.items, unexcluded }))
 }

@@ -7,6 +7,7 @@ mod api;
 mod backups;
 mod buckets;
 mod copies;
+mod following;
 mod recovery;
 mod users;
 mod volumes;

@@ -9,7 +9,7 @@ use ringmaster_plan::{Bytes, Timestamp, names};
 use ringmaster_ring::{MemberId, MemberStatus};
 
 use super::{Target, blocking, client, members, read};
-use crate::{certificate, cluster};
+use crate::{certificate, cluster, migration};
 
 const DAY_S: i64 = 86_400;
 
@@ -76,6 +76,7 @@ fn overview(
     }
     text.push('\n');
     text += &waiting(&status);
+    text += &migration::describe(cluster);
     for condition in &status.conditions {
         text +=
             &format!("{:<12} {:<6} {}: {}\n", condition.type_, condition.status, condition.reason, condition.message);

@@ -7,6 +7,9 @@ use http_body_util::{BodyExt, Limited};
 use hyper::body::Incoming;
 use hyper::{Method, Request, header};
 use ringmaster_node::backup::{OUTCOME, PiecePlace, WHOLE, WantedSnapshot};
+use ringmaster_ring::BridgeReport;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
 
 use super::{BODY_BYTES_MAX, Endpoint, MemberError, Members, PROPOSE_TIMEOUT, unexpected};
 
@@ -79,5 +82,33 @@ impl Members {
         let path = format!("/v1/restore?run={run}&attempt={attempt}&epoch={epoch}&piece={piece}");
         let (status, body) = self.send(endpoint, Method::POST, &path, Some(token), bytes, PIECE_TIMEOUT).await?;
         if status.is_success() { Ok(()) } else { Err(unexpected(endpoint, status, &body)) }
+    }
+
+    /// Sends JSON to a route that needs the ring's token, and reads the JSON of its response.
+    pub(crate) async fn call<T: DeserializeOwned>(
+        &self,
+        endpoint: &Endpoint,
+        token: &str,
+        path: &str,
+        body: &impl Serialize,
+    ) -> Result<T, MemberError> {
+        let invalid =
+            |error| MemberError::Unreachable { endpoint: endpoint.address.clone(), why: format!("{path}: {error}") };
+        let body = serde_json::to_vec(body).map_err(invalid)?;
+        let (status, body) = self.send(endpoint, Method::POST, path, Some(token), body.into(), PIECE_TIMEOUT).await?;
+        if status.is_success() {
+            serde_json::from_slice(&body).map_err(invalid)
+        } else {
+            Err(unexpected(endpoint, status, &body))
+        }
+    }
+
+    /// What the bridge has told this primary in the last seconds.
+    pub(crate) async fn bridge_report(
+        &self,
+        endpoint: &Endpoint,
+        token: &str,
+    ) -> Result<Option<BridgeReport>, MemberError> {
+        self.read(endpoint, "/v1/bridge", Some(token)).await
     }
 }

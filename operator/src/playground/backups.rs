@@ -1,24 +1,20 @@
-//! Backups of the playground. `ringmaster playground backup` does in its own process what a Job does, and the playground itself restores.
+//! Backups of the playground. `ringmaster playground backup` does in its own process what a Job does.
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
 use anyhow::Context as _;
 use clap::Args;
 use ringmaster_plan::backups::{Location, size};
-use ringmaster_plan::{Blocker, Observed, Timestamp};
+use ringmaster_plan::{Observed, Timestamp};
 use ringmaster_ring::ClusterUuid;
 use rustix::process::{Pid, getpid, test_kill_process};
 use serde::{Deserialize, Serialize};
-use tokio::task::JoinHandle;
 
 use super::control::{self, Order};
 use super::world::World;
-use crate::backup::{self, Credentials, Failure, Occasion, Reach};
+use crate::backup::{self, Credentials, Occasion, Reach};
+use crate::export::ExportOptions;
 use crate::manifest::Documents;
-
-/// How long a restore that has failed waits before it is tried again.
-const TRY_AGAIN: Duration = Duration::from_secs(3);
 
 #[derive(Debug, Args)]
 pub(super) struct BackupOptions {
@@ -48,6 +44,12 @@ pub(super) struct WayToMembers {
 }
 
 impl WayToMembers {
+    /// No slots move while `process` lives. With 0 they keep moving.
+    async fn ask(process: i32) -> anyhow::Result<Self> {
+        let way = control::ask(&Order::Backup { process }).await?;
+        serde_json::from_str(&way).context("the running playground has a different version")
+    }
+
     fn reach(self) -> Reach {
         Reach::new(self.cluster, &self.token, self.members, self.has_tls)
     }
@@ -63,8 +65,7 @@ pub(super) async fn take(options: BackupOptions) -> anyhow::Result<()> {
         .without_time()
         .with_env_filter("ringmaster=info,object_store=info")
         .init();
-    let way = control::ask(&Order::Backup { process: getpid().as_raw_nonzero().get() }).await?;
-    let way: WayToMembers = serde_json::from_str(&way).context("the running playground has a different version")?;
+    let way = WayToMembers::ask(getpid().as_raw_nonzero().get()).await?;
     let name = name.unwrap_or_else(|| Timestamp::now().strftime("%Y%m%d-%H%M%S").to_string());
     let at: Location = to.child(&way.name).child(&name).to_string().parse()?;
     let once = || Occasion::Once(format!("{:032x}", rand::random::<u128>()));
@@ -80,53 +81,22 @@ pub(super) async fn take(options: BackupOptions) -> anyhow::Result<()> {
     Ok(())
 }
 
+pub(super) async fn export(options: &ExportOptions) -> anyhow::Result<()> {
+    crate::export::run(WayToMembers::ask(0).await?.reach(), options).await
+}
+
 pub(super) struct PlayedBackups {
     /// The processes that take one. No slots move while any of them lives.
     takers: Vec<Pid>,
-    source: Option<Source>,
-    restoring: Option<JoinHandle<Result<u64, Failure>>>,
-    problem: Option<Blocker>,
-}
-
-/// What `spec.restoreFrom` says.
-#[derive(Clone)]
-struct Source {
-    at: Location,
-    credentials: Credentials,
-    renamed: BTreeMap<String, String>,
 }
 
 impl PlayedBackups {
-    /// A restore has the credentials of its Secret if that stands in the file, and else those of the environment.
-    pub(super) fn of(manifest: &Documents) -> anyhow::Result<Self> {
+    pub(super) fn of(manifest: &Documents) -> Self {
         let spec = &manifest.cluster.spec;
         if spec.backup.as_ref().is_some_and(|backup| !backup.schedule.is_empty()) {
             eprintln!("The playground ignores backup.schedule: take a backup with `ringmaster playground backup`.");
         }
-        let source =
-            spec.restore_from.as_ref().map(|from| {
-                let names = [Some(&from.secret_name), spec.backup.as_ref().map(|backup| &backup.secret_name)];
-                let credentials =
-                    match names.into_iter().flatten().find_map(|name| Some((name, manifest.secrets.get(name)?))) {
-                        Some((name, secret)) => {
-                            let keys = secret
-                                .string_data
-                                .iter()
-                                .flat_map(BTreeMap::keys)
-                                .chain(secret.data.iter().flat_map(BTreeMap::keys));
-                            Credentials::of(keys.filter_map(|key| {
-                                Some((key.clone(), String::from_utf8(manifest.held(name, key)?).ok()?))
-                            }))
-                        }
-                        None => Credentials::of_environment(),
-                    };
-                anyhow::Ok(Source {
-                    at: from.url.parse().context("spec.restoreFrom.url")?,
-                    credentials,
-                    renamed: from.buckets.clone(),
-                })
-            });
-        Ok(Self { takers: Vec::new(), source: source.transpose()?, restoring: None, problem: None })
+        Self { takers: Vec::new() }
     }
 
     /// Tells a process of the same user how to reach the members.
@@ -136,29 +106,9 @@ impl PlayedBackups {
         serde_json::to_string(&way).map_err(|error| error.to_string())
     }
 
-    /// Keeps a restore going for as long as the ring waits for one, and tells the plan how things stand. Returns what is new to tell.
-    pub(super) async fn follow(&mut self, observed: &mut Observed, world: &World) -> Option<String> {
+    /// Tells the plan whether a backup is running.
+    pub(super) fn follow(&mut self, observed: &mut Observed) {
         self.takers.retain(|process| test_kill_process(*process).is_ok());
         observed.surroundings.running_backup = self.takers.first().map(|process| format!("of process {process}"));
-        observed.surroundings.restore_problem.clone_from(&self.problem);
-        let source = self.source.as_ref()?;
-        if let Some(ended) = self.restoring.take_if(|restoring| restoring.is_finished()) {
-            return match ended.await.ok()? {
-                Ok(keys) => Some(format!("Restored about {keys} keys from {}.", self.source.take()?.at)),
-                Err(failure) => {
-                    self.problem =
-                        Some(Blocker { reason: failure.reason.to_owned(), message: failure.message.clone() });
-                    Some(format!("Restore failed: {failure}"))
-                }
-            };
-        }
-        observed.ring.as_ref()?.settings.restoring.filter(|_| self.restoring.is_none())?;
-        let (reach, Source { at, credentials, renamed }) = (world.way_to_members()?.reach(), source.clone());
-        let pause = if self.problem.is_some() { TRY_AGAIN } else { Duration::ZERO };
-        self.restoring = Some(tokio::spawn(async move {
-            tokio::time::sleep(pause).await;
-            backup::restore(&reach, &credentials, &at, &renamed).await.map(|figures| figures.keys)
-        }));
-        self.problem.is_none().then(|| format!("Restoring {}: clients get LOADING until it finishes.", source.at))
     }
 }

@@ -11,13 +11,14 @@ use tokio::net::{UnixListener, UnixStream};
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 
+use crate::migration::Edit;
 use crate::recovery::{Consent, Stale};
 
 /// How long the playground may take for an answer, and the other side for its line.
 const TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a recovery may take.
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(120);
-const LINE_BYTES_MAX: u64 = 256;
+const LINE_BYTES_MAX: u64 = 4_096;
 /// How many orders may wait.
 const WAITING_MAX: usize = 16;
 /// How long to wait when nobody can be let in, for want of file descriptors as a rule.
@@ -35,6 +36,10 @@ pub(super) enum Order {
         process: i32,
     },
     Status,
+    /// Asks for the `CacheCluster` with its status, as JSON.
+    Resource,
+    Edit(Edit),
+    Bridge,
 }
 
 impl Order {
@@ -54,6 +59,9 @@ impl Order {
             }
             Self::Backup { process } => format!("backup {process}\n"),
             Self::PowerCut => "power-cut\n".to_owned(),
+            Self::Resource => "resource\n".to_owned(),
+            Self::Edit(edit) => format!("edit {}\n", serde_json::json!(edit)),
+            Self::Bridge => "bridge\n".to_owned(),
             Self::Status => "status\n".to_owned(),
         }
     }
@@ -75,6 +83,9 @@ impl Order {
             ("scale", Some(shards)) => Some(Self::Scale(shards.parse().ok()?)),
             ("backup", Some(process)) => Some(Self::Backup { process: process.parse().ok()? }),
             ("power-cut", None) => Some(Self::PowerCut),
+            ("resource", None) => Some(Self::Resource),
+            ("edit", _) => serde_json::from_str(line.strip_prefix("edit")?).ok().map(Self::Edit),
+            ("bridge", None) => Some(Self::Bridge),
             ("status", None) => Some(Self::Status),
             _ => None,
         }
@@ -233,6 +244,9 @@ mod tests {
             Order::Backup { process: 7 },
             Order::Status,
             Order::PowerCut,
+            Order::Resource,
+            Order::Bridge,
+            Order::Edit(Edit::Annotate { key: "a".to_owned(), value: Some("b c".to_owned()) }),
             recover(false, None),
             recover(true, Some(Stale::Keep)),
             recover(true, Some(Stale::Drop)),

@@ -24,6 +24,8 @@ const RESTART_AFTER: Duration = Duration::from_secs(1);
 /// member, counted from that time, so this shortens all of those waits.
 const READY_AGO_VARIABLE: &str = "RINGMASTER_PLAYGROUND_READY_AGO_S";
 
+pub(super) const SENTINEL_NAME: &str = "RINGMASTER_SENTINEL_NAME";
+
 pub(super) struct Kubelet {
     folder: PathBuf,
     token_file: PathBuf,
@@ -62,14 +64,15 @@ struct Ports {
     outside: u16,
     memcached: u16,
     http_api: u16,
+    sentinel: u16,
     peer: u16,
     http: u16,
 }
 
 impl Ports {
-    fn all(self) -> [u16; 6] {
-        let Self { client, outside, memcached, http_api, peer, http } = self;
-        [client, outside, memcached, http_api, peer, http]
+    fn all(self) -> [u16; 7] {
+        let Self { client, outside, memcached, http_api, sentinel, peer, http } = self;
+        [client, outside, memcached, http_api, sentinel, peer, http]
     }
 }
 
@@ -85,7 +88,13 @@ impl Kubelet {
         Self { folder, token_file, password_file, certificate_files, port, members, next_uid }
     }
 
-    pub(super) fn create(&mut self, spec: &Spec, new: &NewMember, now: Timestamp) {
+    pub(super) fn create(
+        &mut self,
+        spec: &Spec,
+        new: &NewMember,
+        variables: Vec<(&'static str, String)>,
+        now: Timestamp,
+    ) {
         let uid = self.uid();
         let set = StatefulSet {
             uid,
@@ -99,6 +108,7 @@ impl Kubelet {
         let arguments = self.arguments(spec, new);
         let NewMember { member, shard, generation, zone, .. } = new.clone();
         let mut environment = build::member_environment(spec, new);
+        environment.extend(variables.into_iter().filter(|_| shard.is_some()));
         let directory = self.folder.join(member.to_string());
         // The file `log` has what the process prints.
         let folder = |part| directory.join(if part == VolumePart::Log { "log-volume" } else { "data" });
@@ -174,9 +184,9 @@ impl Kubelet {
         self.members.get(&id)?.pod.as_ref().map(|pod| pod.ports.outside)
     }
 
-    /// The ports at which a member serves clients of memcached and of HTTP.
-    pub(super) fn protocol_ports(&self, id: MemberId) -> Option<[u16; 2]> {
-        self.members.get(&id)?.pod.as_ref().map(|pod| [pod.ports.memcached, pod.ports.http_api])
+    /// The ports at which a member serves clients of memcached, HTTP and Sentinel.
+    pub(super) fn protocol_ports(&self, id: MemberId) -> Option<[u16; 3]> {
+        self.members.get(&id)?.pod.as_ref().map(|pod| [pod.ports.memcached, pod.ports.http_api, pod.ports.sentinel])
     }
 
     /// Brings what runs towards what should run.
@@ -347,6 +357,7 @@ impl Kubelet {
             outside: next(self.port.saturating_add(3_000))?,
             memcached: apart.or_else(|| next(self.port.saturating_add(3_300)))?,
             http_api: next(self.port.saturating_add(3_600))?,
+            sentinel: next(self.port.saturating_add(3_800))?,
         })
     }
 }
@@ -367,10 +378,8 @@ fn spawn(
 ) -> Result<Child, std::io::Error> {
     let data = directory.join("data");
     std::fs::create_dir_all(&data)?;
-    let log = std::fs::File::options().create(true).append(true).open(directory.join("log"))?;
-    // A build may have replaced the program's file since the playground started. The kernel still has the old one.
-    let program = std::env::current_exe().ok().filter(|path| path.exists());
-    Command::new(program.as_deref().unwrap_or(Path::new("/proc/self/exe")))
+    let has_sentinel = environment.iter().any(|(name, _)| *name == SENTINEL_NAME);
+    own_program(&directory.join("log"))?
         .arg("node")
         .args(arguments)
         .arg(format!("--data-dir={}", data.display()))
@@ -385,11 +394,17 @@ fn spawn(
         // Not that of the pod in which the playground itself may run.
         .env("POD_UID", pod_uid)
         .envs(environment.iter().map(|(name, value)| (name, value)))
-        .stdin(Stdio::null())
-        .stdout(log.try_clone()?)
-        .stderr(log)
-        // Ctrl-C is for the playground: a member that gets it would ask to be replaced.
-        .process_group(0)
-        .kill_on_drop(true)
+        .envs(has_sentinel.then(|| ("RINGMASTER_SENTINEL_PORT", ports.sentinel.to_string())))
         .spawn()
+}
+
+/// This program as a child process that appends its output to `log`.
+pub(super) fn own_program(log: &Path) -> Result<Command, std::io::Error> {
+    let log = std::fs::File::options().create(true).append(true).open(log)?;
+    // A build may have replaced the program's file since the playground started. The kernel still has the old one.
+    let program = std::env::current_exe().ok().filter(|path| path.exists());
+    let mut command = Command::new(program.as_deref().unwrap_or(Path::new("/proc/self/exe")));
+    // Ctrl-C is for the playground: a member that gets it would ask to be replaced.
+    command.stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log).process_group(0).kill_on_drop(true);
+    Ok(command)
 }

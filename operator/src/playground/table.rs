@@ -51,13 +51,16 @@ impl Display {
         let entrance = world.entrance().filter(|_| is_ready);
         let outside = world.outside().filter(|_| is_ready);
         let others = world.protocol_ports().filter(|_| is_ready);
+        let sentinel = world.sentinel().filter(|_| is_ready);
         if !self.is_terminal {
             if let Some(port) = entrance.filter(|_| !self.announced) {
                 let outside =
                     outside.map(|port| format!("Without cluster support: 127.0.0.1:{port}\n")).unwrap_or_default();
                 let others = others
                     .map(|(memcached, http)| format!("memcached: 127.0.0.1:{memcached}\nHTTP API: 127.0.0.1:{http}\n"));
-                print(&format!("Ready: 127.0.0.1:{port}\n{outside}{}\n{}", self.page, others.unwrap_or_default()));
+                let sentinel = sentinel.map(|port| format!("Sentinel: 127.0.0.1:{port}\n"));
+                let others: String = others.into_iter().chain(sentinel).collect();
+                print(&format!("Ready: 127.0.0.1:{port}\n{outside}{}\n{others}", self.page));
                 self.announced = true;
             }
             return;
@@ -83,6 +86,9 @@ impl Display {
         if let Some((memcached, http)) = others {
             line(&mut text, &format!("127.0.0.1:{memcached}   for memcached clients"));
             line(&mut text, &format!("127.0.0.1:{http}   for the HTTP API"));
+        }
+        if let Some(port) = sentinel {
+            line(&mut text, &format!("127.0.0.1:{port}   for Sentinel clients"));
         }
         line(&mut text, &self.page);
         text.push('\n');
@@ -132,6 +138,7 @@ fn table(world: &World, status: &CacheClusterStatus) -> String {
     for moved in &status.moves {
         line(&mut text, &format!("moving {moved}"));
     }
+    text.push_str(&crate::migration::describe(world.cluster()));
     let is_news = |condition: &&Condition| condition.type_ == "Progressing" && condition.reason != SETTLED;
     if let Some(progressing) = status.conditions.iter().find(is_news) {
         line(&mut text, &format!("{}: {}", progressing.reason, progressing.message));

@@ -9,16 +9,17 @@ use ringmaster_node::{Certificate, CertificateFiles};
 use ringmaster_plan::crd::{CacheCluster, CacheClusterStatus, ClientAddresses, StorageType, Tls, TlsMode};
 use ringmaster_plan::observed::{Birth, Defaults, Identity, Node, PasswordDigests, PasswordProblem, Surroundings};
 use ringmaster_plan::{Observed, Spec, Step, Timestamp, names};
-use ringmaster_ring::{MemberId, MemberStatus, Ring};
+use ringmaster_ring::{BridgeReport, MemberId, MemberStatus, Ring};
 
 use super::backups::WayToMembers;
-use super::kubelet::Kubelet;
+use super::kubelet::{Kubelet, SENTINEL_NAME};
 use crate::certificate::{self, CERTIFICATE, KEY};
-use crate::cluster::misfits;
+use crate::cluster::{bridge_report, misfits};
 use crate::entrance::Entrance;
 use crate::loopback::HOST;
 use crate::manifest::Documents;
 use crate::members::{Endpoint, Members, way_to_ring};
+use crate::migration::Edit;
 use crate::recovery::{self, Consent, Site, Survey};
 use crate::view::{NodeSeen, Note, PartInRing, Picture};
 
@@ -26,6 +27,8 @@ use crate::view::{NodeSeen, Note, PartInRing, Picture};
 pub(super) const IMAGE: &str = "this-program";
 /// The name by which clients over TLS are told of members: see `--tls-host` of a member.
 const NAME_OVER_TLS: &str = "localhost";
+/// The folder with the files of the source's Secret, inside the playground's folder.
+pub(super) const SOURCE_SECRET: &str = "source";
 const NODES: [(&str, &str); 4] = [("node1", "zone-1"), ("node2", "zone-2"), ("node3", "zone-3"), ("node4", "zone-3")];
 
 pub(super) struct World {
@@ -43,6 +46,8 @@ pub(super) struct World {
     /// The same for clients of memcached and of HTTP.
     memcached: Entrance,
     http_api: Entrance,
+    /// Only with `spec.sentinel`.
+    sentinel: Option<Entrance>,
     members: Members,
     passwords_of_users: BTreeMap<String, Result<PasswordDigests, PasswordProblem>>,
     /// What was observed last.
@@ -59,6 +64,8 @@ impl World {
         // Not 11211 and 8080: developers have servers of their own there.
         let memcached = Entrance::open(port.saturating_sub(2))?;
         let http_api = Entrance::open(port.saturating_sub(3))?;
+        let sentinel = manifest.cluster.spec.sentinel.as_ref();
+        let sentinel = sentinel.map(|_| Entrance::open(port.saturating_sub(4))).transpose()?;
         let folder = std::env::temp_dir().join(format!("ringmaster-playground-{}", std::process::id()));
         private_folder(&folder)?;
         let token: [u8; 32] = rand::thread_rng().r#gen();
@@ -111,6 +118,7 @@ impl World {
             outside,
             memcached,
             http_api,
+            sentinel,
             members: Members::new(),
             passwords_of_users,
             statuses: BTreeMap::new(),
@@ -129,8 +137,11 @@ impl World {
         self.entrance.lead_to(member.map(|(_, port)| port));
         self.outside.lead_to(member.and_then(|(id, _)| self.kubelet.outside_port(id)));
         let ports = member.and_then(|(id, _)| self.kubelet.protocol_ports(id));
-        self.memcached.lead_to(ports.map(|[port, _]| port));
-        self.http_api.lead_to(ports.map(|[_, port]| port));
+        self.memcached.lead_to(ports.map(|[port, ..]| port));
+        self.http_api.lead_to(ports.map(|[_, port, _]| port));
+        if let Some(sentinel) = &self.sentinel {
+            sentinel.lead_to(ports.map(|[.., port]| port));
+        }
         self.kubelet.tend(&self.nodes).await;
         self.kubelet.note_readiness(&self.statuses, self.ring.as_ref());
         Observed {
@@ -168,7 +179,7 @@ impl World {
             Step::RecordBirth(birth) => {
                 self.birth.get_or_insert(*birth);
             }
-            Step::CreateMember(new) => self.kubelet.create(spec, new, Timestamp::now()),
+            Step::CreateMember(new) => self.kubelet.create(spec, new, self.migration_variables(), Timestamp::now()),
             Step::ResizePod { .. } | Step::RecordSize { .. } => anyhow::bail!("a process has no pod to resize"),
             Step::DeleteMember { member, uid } => self.kubelet.delete(*member, uid),
             Step::Volume(step) => self.kubelet.change_volume(step),
@@ -219,6 +230,36 @@ impl World {
         check(&cluster)?;
         self.cluster = cluster;
         Ok(())
+    }
+
+    pub(super) fn cluster(&self) -> &CacheCluster {
+        &self.cluster
+    }
+
+    pub(super) fn edit(&mut self, edit: Edit) {
+        edit.apply(&mut self.cluster);
+    }
+
+    pub(super) fn folder(&self) -> &Path {
+        &self.folder
+    }
+
+    pub(super) async fn bridge_report(&self, observed: &Observed) -> Option<BridgeReport> {
+        bridge_report(&self.members, &self.kubelet.endpoints(), &self.token, observed).await
+    }
+
+    /// What `spec.follow` and `spec.sentinel` add to a member's environment.
+    fn migration_variables(&self) -> Vec<(&'static str, String)> {
+        let spec = &self.cluster.spec;
+        let secret = spec.follow.as_ref().map(|_| self.folder.join(SOURCE_SECRET).display().to_string());
+        let mut variables = Vec::from_iter(secret.map(|folder| ("RINGMASTER_SOURCE_SECRET_DIR", folder)));
+        if let Some(sentinel) = &spec.sentinel {
+            let host = if spec.tls.is_some() { NAME_OVER_TLS } else { HOST };
+            let port = if spec.cluster_mode { self.outside.local_port() } else { self.entrance.local_port() };
+            variables.push((SENTINEL_NAME, sentinel.name.clone()));
+            variables.push(("RINGMASTER_SENTINEL_ANNOUNCE", format!("{host}:{port}")));
+        }
+        variables
     }
 
     /// How a backup or a restore reaches the members; none before there is a ring.
@@ -307,9 +348,14 @@ impl World {
         self.memcached.port().zip(self.http_api.port())
     }
 
+    /// The same for those of Sentinel.
+    pub(super) fn sentinel(&self) -> Option<u16> {
+        self.sentinel.as_ref()?.port()
+    }
+
     /// The port for memcached at one member. An open bucket listens on this port plus its database's number.
     pub(super) fn memcached_port_of_member(&self) -> Option<u16> {
-        self.kubelet.protocol_ports(self.lasting_member()?.0).map(|[port, _]| port)
+        self.kubelet.protocol_ports(self.lasting_member()?.0).map(|[port, ..]| port)
     }
 
     /// A member that is ready and not about to go, and where it serves clients.

@@ -8,7 +8,7 @@ use k8s_openapi::api::batch::v1::{
 };
 use k8s_openapi::api::core::v1::{
     Affinity, Container, ContainerStateTerminated, EnvFromSource, Pod, PodSpec, PodTemplateSpec, ResourceRequirements,
-    SecretEnvSource, VolumeMount,
+    SecretEnvSource,
 };
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, OwnerReference};
@@ -17,8 +17,8 @@ use ringmaster_ring::{Ring, TlsUse};
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
-use crate::build::{MemberMemory, owned, restricted_container, restricted_pod, token_volume};
-use crate::crd::{CacheBackup, RestoreFrom};
+use crate::build::{MemberMemory, mount, owned, restricted_container, restricted_pod, token_volume};
+use crate::crd::CacheBackup;
 use crate::{Blocker, Bytes, Spec, Timestamp, names};
 
 /// The values of `app.kubernetes.io/component`. No Service and no disruption budget selects them.
@@ -174,10 +174,14 @@ impl JobMaker<'_> {
     }
 
     /// It tries until it succeeds, and reads its Secret anew each time. Its name changes with all that it is made from.
-    pub(super) fn restore(&self, from: &RestoreFrom, secret: &str) -> Job {
-        let buckets = from.buckets.iter().map(|(old, new)| format!("--bucket={old}={new}"));
-        let arguments = std::iter::once(format!("--url={}", from.url)).chain(buckets).collect();
+    pub(super) fn restore(
+        &self,
+        arguments: Vec<String>,
+        secret: &str,
+        equip: impl FnOnce(&mut PodTemplateSpec),
+    ) -> Job {
         let mut job = self.job(RESTORE, String::new(), arguments, secret, "OnFailure");
+        equip(&mut job.spec.get_or_insert_default().template);
         let made_from = digest(&serde_json::to_string(&job).unwrap_or_default());
         job.metadata.name = Some(format!("{}-{RESTORE}-{made_from}", self.spec.name));
         job.spec.get_or_insert_default().backoff_limit = Some(i32::MAX);
@@ -228,12 +232,6 @@ impl JobMaker<'_> {
             secret_ref: Some(SecretEnvSource { name: secret.to_owned(), optional: None }),
             ..EnvFromSource::default()
         };
-        let token = VolumeMount {
-            name: "ring".to_owned(),
-            mount_path: "/etc/ringmaster/ring".to_owned(),
-            read_only: Some(true),
-            ..VolumeMount::default()
-        };
         Container {
             name: task.to_owned(),
             image: Some(self.settings.image.clone()),
@@ -241,7 +239,7 @@ impl JobMaker<'_> {
             args: Some(arguments),
             env_from: (!secret.is_empty()).then(|| vec![credentials]),
             resources: Some(resources(spec)),
-            volume_mounts: Some(vec![token]),
+            volume_mounts: Some(vec![mount("ring", "/etc/ringmaster/ring", true)]),
             security_context: Some(restricted_container()),
             ..Container::default()
         }

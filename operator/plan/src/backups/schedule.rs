@@ -47,7 +47,7 @@ impl Schedule {
     /// schedule is overdue at once. None without a schedule.
     #[must_use]
     pub fn completion_due(cluster: &CacheCluster, newest_s: Option<i64>) -> Option<i64> {
-        let since_s = newest_s.max(cluster.creation_timestamp().map(|created| created.0.as_second()))?;
+        let since_s = starts_at(cluster)?.as_second().max(newest_s.unwrap_or(i64::MIN));
         let since = Timestamp::from_second(since_s).ok()?;
         let Ok(schedule) = Self::of(cluster, since) else { return Some(since_s) };
         let deadline_s = cluster.spec.backup.as_ref()?.deadline_seconds.unwrap_or(DEADLINE_S);
@@ -74,7 +74,7 @@ impl Schedule {
         let name = format!("{}-{}", cluster.name_any(), last.strftime("%Y%m%d-%H%M"));
         let is_due = now.as_second() - last.as_second() <= LATE_S_MAX
             && left_s >= LEFT_S_MIN
-            && cluster.creation_timestamp().is_some_and(|created| created.0 < last)
+            && starts_at(cluster).is_some_and(|start| start < last)
             && present.iter().all(|backup| backup.name_any() != name);
         let deadline_s = settings.deadline_seconds.unwrap_or(DEADLINE_S).min(i32::try_from(left_s).unwrap_or(i32::MAX));
         // It has no owner: people look for it when the cluster is gone.
@@ -95,6 +95,14 @@ impl Schedule {
             deadline_seconds: Some(deadline_s),
         };
         is_due.then_some(CacheBackup { metadata, spec, status: None })
+    }
+}
+
+/// A schedule starts with its cluster or, if that follows a source, with the cut-over.
+fn starts_at(cluster: &CacheCluster) -> Option<Timestamp> {
+    match cluster.status.as_ref().and_then(|status| status.follow.as_ref()) {
+        Some(follow) => follow.cut_over_at.as_ref().map(|at| at.0),
+        None => cluster.creation_timestamp().map(|created| created.0),
     }
 }
 

@@ -16,6 +16,7 @@ pub fn services(spec: &Spec) -> [Service; 2] {
     let mut ports = vec![port("redis", names::CLIENT_PORT), port("outside", names::OUTSIDE_PORT)];
     // By its name, so it leads to no member that was made without it.
     ports.extend(spec.memcached.then(|| port(names::PORT_OF_MEMCACHED, ringmaster_ring::MEMCACHED_PORT)));
+    ports.extend(spec.sentinel.as_ref().map(|_| port(names::PORT_OF_SENTINEL, names::SENTINEL_PORT)));
     let client = ServiceSpec { type_: Some("ClusterIP".to_owned()), ..selecting(data, ports) };
     let members = ServiceSpec {
         cluster_ip: Some("None".to_owned()),

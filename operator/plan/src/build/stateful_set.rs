@@ -22,8 +22,9 @@ use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{LabelSelector, ObjectMeta};
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 
+use super::migration::{self, SOURCE_SECRET_DIR, SOURCE_VOLUME, source_volume};
 use super::volumes::{claim_templates, mount_path};
-use super::{member_arguments, member_environment, owned, storage_folders, wanted_volumes};
+use super::{member_arguments, member_environment, mount, owned, storage_folders, wanted_volumes};
 use crate::observed::HOSTNAME_LABEL;
 use crate::persistence::Medium;
 use crate::plan::NewMember;
@@ -343,6 +344,7 @@ fn container(spec: &Spec, new: &NewMember) -> Container {
         ("http", names::HTTP_PORT),
     ];
     let guests = has_guests(spec, new).then_some((names::PORT_OF_GUESTS, names::GUEST_PORT));
+    let sentinel = new.shard.and(spec.sentinel.as_ref()).map(|_| (names::PORT_OF_SENTINEL, names::SENTINEL_PORT));
     Container {
         name: CONTAINER.to_owned(),
         image: Some(spec.image.clone()),
@@ -353,6 +355,7 @@ fn container(spec: &Spec, new: &NewMember) -> Container {
             ports
                 .into_iter()
                 .chain(guests)
+                .chain(sentinel)
                 .chain(memcached_port(spec, new).map(|port| (names::PORT_OF_MEMCACHED, port)))
                 .map(|(name, number)| ContainerPort {
                     name: Some(name.to_owned()),
@@ -395,6 +398,7 @@ fn environment(spec: &Spec, new: &NewMember) -> Vec<EnvVar> {
     told.insert(0, (BESIDE_DATA, memory(spec, new).beside_data().0.to_string()));
     told.extend(storage_folders(spec, new, mount_path));
     told.extend(memcached_port(spec, new).map(|port| ("RINGMASTER_MEMCACHED_PORT", port.to_string())));
+    told.extend(migration::environment(spec, new));
     let told =
         told.into_iter().map(|(name, value)| EnvVar { name: name.to_owned(), value: Some(value), value_from: None });
     let of_pod = [
@@ -498,7 +502,7 @@ fn ephemeral_storage_bounds(spec: &Spec, new: &NewMember) -> Vec<EnvVar> {
 }
 
 /// All of a Secret, or one of its keys under a path.
-fn secret_volume(name: &str, secret: String, only: Option<(&str, &str)>) -> Volume {
+pub(super) fn secret_volume(name: &str, secret: String, only: Option<(&str, &str)>) -> Volume {
     Volume {
         name: name.to_owned(),
         secret: Some(SecretVolumeSource {
@@ -524,16 +528,11 @@ fn volumes(spec: &Spec, new: &NewMember) -> Vec<Volume> {
         spec.password.as_ref().map(|from| secret_volume("auth", from.name.clone(), Some((&from.key, "password"))));
     let tls = spec.tls.as_ref().map(|tls| secret_volume("tls", tls.secret_name.clone(), None));
     let data = spec.volumes().is_none().then_some(data);
-    data.into_iter().chain([token]).chain(password).chain(tls).collect()
+    let source = new.shard.and(spec.source_secret()).map(source_volume);
+    data.into_iter().chain([token]).chain(password).chain(tls).chain(source).collect()
 }
 
 fn volume_mounts(spec: &Spec, new: &NewMember) -> Vec<VolumeMount> {
-    let mount = |name: &str, path: &str, read_only: bool| VolumeMount {
-        name: name.to_owned(),
-        mount_path: path.to_owned(),
-        read_only: read_only.then_some(true),
-        ..VolumeMount::default()
-    };
     let password = spec.password.as_ref().map(|_| mount("auth", "/etc/ringmaster/auth", true));
     let tls = spec.tls.as_ref().map(|_| mount("tls", "/etc/ringmaster/tls", true));
     let data = spec.volumes().is_none().then(|| mount("data", "/data", false));
@@ -544,6 +543,7 @@ fn volume_mounts(spec: &Spec, new: &NewMember) -> Vec<VolumeMount> {
         .chain([mount("ring", "/etc/ringmaster/ring", true)])
         .chain(password)
         .chain(tls)
+        .chain(new.shard.and(spec.source_secret()).map(|_| mount(SOURCE_VOLUME, SOURCE_SECRET_DIR, true)))
         .collect()
 }
 

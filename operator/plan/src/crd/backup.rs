@@ -10,6 +10,8 @@ use serde::{Deserialize, Serialize};
 use super::cel;
 
 const LOCATION: &str = "self.matches('^s3://[a-zA-Z0-9][-a-zA-Z0-9._]*(/[-a-zA-Z0-9._=]+)*/?$')";
+const ORIGIN: &str = "self.matches('^s3://[a-zA-Z0-9][-a-zA-Z0-9._]*(/.*)?$') \
+    || self.matches('(?i)^((redis|valkey)s?([-+]sentinel)?|memcached)://[^@?]+$')";
 const DEADLINE: &str = "self >= 10 && self <= 86400";
 
 /// The backup to take. It cannot be changed after creation.
@@ -143,14 +145,16 @@ fn default_keep() -> i32 {
     7
 }
 
-/// The backup to restore into a new cluster.
-#[derive(JsonSchema, Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+/// The initial data of a new cluster.
+#[derive(JsonSchema, Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct RestoreFrom {
-    /// The `status.url` of a CacheBackup. Example: `s3://bucket/path/sessions/20261222-0300`.
-    #[schemars(extend("maxLength" = 1024, "x-kubernetes-validations" = cel(LOCATION, "restoreFrom.url must be an S3 URL such as s3://bucket/path/sessions/20261222-0300")))]
+    /// The `status.url` of a CacheBackup; the S3 URL of an RDB file, or of a folder of them; a Redis or Valkey, written
+    /// as in `follow.url`; or `memcached://HOST:PORT`. Example: `s3://bucket/path/sessions/20261222-0300`.
+    #[schemars(extend("maxLength" = 1024, "x-kubernetes-validations" = cel(ORIGIN, "restoreFrom.url must be an S3 URL such as s3://bucket/path/sessions/20261222-0300, or a redis:// or memcached:// URL without credentials")))]
     pub url: String,
-    /// The Secret with the S3 credentials, in the same form as for `backup.secretName`. Default: `backup.secretName`.
+    /// The Secret with the credentials, in the form of `backup.secretName` for S3 and of `follow.secretName` for a
+    /// server. Default: `backup.secretName` for S3, otherwise none.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     #[schemars(extend("maxLength" = 253))]
     pub secret_name: String,
@@ -159,4 +163,12 @@ pub struct RestoreFrom {
     /// blog: ""}`.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub buckets: BTreeMap<String, String>,
+    /// Glob patterns of keys that are left out of RDB files or of a server's data. It cannot be used with a backup.
+    /// Default: none. Example: `["tmp:*"]`.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub skip_keys: Vec<String>,
+    /// The longest lifetime of a key that is copied from memcached, in seconds. Default: `300`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(extend("x-kubernetes-validations" = cel("self >= 1", "restoreFrom.maxTtlSeconds must be at least 1")))]
+    pub max_ttl_seconds: Option<i32>,
 }

@@ -7,7 +7,7 @@ use ringmaster_ring::{FeatureLevel, Generation};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::CanaryReport;
+use super::{CanaryReport, FollowStatus};
 
 /// The most recently observed state of the cache cluster.
 #[derive(JsonSchema, Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
@@ -25,7 +25,7 @@ pub struct CacheClusterStatus {
     /// is False and the message says why. `Redundant`: all copies of every shard are in sync. `Degraded`: something
     /// needs attention. `DataLost`: a shard has lost acknowledged writes at some point. `Persistent` (only with
     /// `storage`): every in-sync copy is writing to its disk. `Restored` (only with `restoreFrom`): the restore has
-    /// finished.
+    /// finished. `CaughtUp` (only with `follow`): the copy is at most a second behind the source.
     pub conditions: Vec<Condition>,
     /// The image that new members are created from. It changes when the canary of a new image passes.
     pub image: String,
@@ -62,6 +62,12 @@ pub struct CacheClusterStatus {
     /// The first member that runs a new image. Present while it is being tested, and after a rollback.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub canary: Option<CanaryReport>,
+    /// The state of the migration. Present with `spec.follow`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub follow: Option<FollowStatus>,
+    /// What did not carry over from the RDB files or the server in `spec.restoreFrom`.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub import_warnings: Vec<String>,
 }
 
 impl CacheClusterStatus {

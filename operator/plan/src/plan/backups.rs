@@ -3,14 +3,15 @@
 use ringmaster_ring::{Feature, FeatureLevel, Generation, Ring};
 
 use super::draft::{Blocker, Draft};
+use super::following;
 use super::view::View;
-use crate::backups::Schedule;
+use crate::backups::{RestoreOrigin, Schedule};
 
 /// Why a cluster is not ready that waits for the data of a backup.
 pub(super) const RESTORING: &str = "Restoring";
 
 /// The condition that tells whether the restore has ended. It outlives the ring.
-pub(super) const RESTORED: &str = "Restored";
+pub const RESTORED: &str = "Restored";
 
 /// What [`Settings::restoring`](ringmaster_ring::Settings::restoring) is when a generation is formed. A later one follows a loss, and takes over
 /// only a restore that had not ended: otherwise the data of the backup may be months old, and nobody has asked for them.
@@ -33,7 +34,7 @@ pub(super) fn verdict(view: &View<'_>) -> Option<(bool, Blocker)> {
         None => before.or((is_first && !view.remembered.ring_was_known()).then_some(false))?,
     };
     let (reason, message) = match has_ended {
-        true => (RESTORED, "the backup was restored completely".to_owned()),
+        true => (RESTORED, "the data was restored completely".to_owned()),
         false => (RESTORING, format!("the restore from {url} has not finished yet")),
     };
     Some((has_ended, Blocker { reason: reason.to_owned(), message }))
@@ -46,10 +47,17 @@ pub(super) fn refuse_old_founders(
     level: FeatureLevel,
     draft: &mut Draft,
 ) -> bool {
-    let are_too_old = at_birth(view, generation).is_some() && !level.has(Feature::Backups);
+    let origin = view.observed.cluster.spec.restore_from.as_ref().and_then(|from| from.url.parse().ok());
+    let (field, feature) = match origin {
+        _ if following::at_birth(view, generation).is_some() => ("follow", Feature::Following),
+        _ if at_birth(view, generation).is_none() => return false,
+        Some(RestoreOrigin::Server(_) | RestoreOrigin::Local(_)) => ("restoreFrom", Feature::Following),
+        Some(RestoreOrigin::Bucket(_)) | None => ("restoreFrom", Feature::Backups),
+    };
+    let are_too_old = !level.has(feature);
     if are_too_old {
         let message =
-            format!("the image {} is too old for restoreFrom: set spec.image to a newer version", view.spec.image);
+            format!("the image {} is too old for {field}: set spec.image to a newer version", view.spec.image);
         draft.block("MembersTooOld", message);
     }
     are_too_old
@@ -58,24 +66,38 @@ pub(super) fn refuse_old_founders(
 /// What a move of slots has to wait for, if anything.
 pub(super) fn holding_slots(view: &View<'_>, ring: &Ring) -> Option<String> {
     let backup = view.observed.surroundings.running_backup.as_ref().map(|name| format!("the backup {name}"));
-    ring.settings.restoring.map(|_| "the restore".to_owned()).or(backup)
+    let filling = if following::is_forwarding(ring) { "the cut-over" } else { "the restore" };
+    ring.settings.restoring.map(|_| filling.to_owned()).or(backup)
+}
+
+/// What an import has left out. It stays in the status for as long as `restoreFrom` stays in the spec.
+pub(super) fn import_warnings(view: &View<'_>) -> Vec<String> {
+    match (&view.observed.cluster.spec.restore_from, &view.observed.surroundings.bridge) {
+        (None, _) => Vec::new(),
+        (Some(_), Some(report)) => report.warnings.clone(),
+        (Some(_), None) => view.remembered.import_warnings().to_vec(),
+    }
 }
 
 pub(super) fn tell(view: &View<'_>, draft: &mut Draft) {
     if let Err(why) = Schedule::of(&view.observed.cluster, view.now) {
         draft.warn("InvalidSpec", format!("no scheduled backups are taken: {why}"));
     }
-    if view.ring.is_none_or(|ring| ring.settings.restoring.is_none()) {
+    if view.ring.is_none_or(|ring| ring.settings.restoring.is_none() || ring.settings.following.is_some()) {
         return;
     }
-    match (&view.observed.cluster.spec.restore_from, &view.observed.surroundings.restore_problem) {
+    let report = view.observed.surroundings.bridge.as_ref();
+    let of_job = view.observed.surroundings.restore_problem.as_ref().map(|it| (&it.reason, &it.message));
+    let problem = of_job.or(report.and_then(|report| report.problem.as_ref()).map(|it| (&it.reason, &it.message)));
+    let progress = report.map(|report| format!(": {}", following::progress(report))).unwrap_or_default();
+    match (&view.observed.cluster.spec.restore_from, problem) {
         (None, _) => draft.block(
             "RestoreGivenUp",
             "restoreFrom was removed before the restore finished, and a partial restore is never served: delete the CacheCluster and create it again",
         ),
-        (Some(from), Some(Blocker { reason, message })) => {
+        (Some(from), Some((reason, message))) => {
             draft.block(reason, format!("the restore from {} failed and is being retried: {message}", from.url));
         }
-        (Some(from), None) => draft.doing.push(format!("restoring {}", from.url)),
+        (Some(from), None) => draft.doing.push(format!("restoring {}{progress}", from.url)),
     }
 }

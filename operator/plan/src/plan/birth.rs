@@ -14,7 +14,7 @@ use ringmaster_ring::{
 use super::draft::Draft;
 use super::replace::new_member;
 use super::view::View;
-use super::{NewMember, Step, backups, disks, loss, reasons, recovery, users, volumes};
+use super::{NewMember, Step, backups, disks, following, loss, reasons, recovery, users, volumes};
 use crate::names::{self, PEER_PORT};
 use crate::observed::{Birth, Identity, Pod, Workload};
 
@@ -106,6 +106,9 @@ fn found(view: &View<'_>, identity: &Identity, draft: &mut Draft) {
             draft.step(Step::RecordBirth(birth), format!("Selecting {} to bootstrap the ring.", view.name(*founder)));
         }
         Some(birth) if may_form(view, birth, &answers) => {
+            if following::refuse_unknown_stage(view, identity.generation, draft) {
+                return;
+            }
             draft.doing.push("forming the ring".to_owned());
             let formation = Box::new(formation(view, identity, &answers));
             let step = Step::Form { founder: birth.founder, formation };
@@ -309,8 +312,9 @@ fn say_who_is_missing(
 /// All founding members hold no data, and so all of them are in sync.
 fn formation(view: &View<'_>, identity: &Identity, answers: &BTreeMap<MemberId, &MemberStatus>) -> Formation {
     let spec = view.spec;
-    let restoring = backups::at_birth(view, identity.generation);
-    let defaults = Settings { copies: spec.copies, restoring, ..Settings::default() };
+    let following = following::at_birth(view, identity.generation);
+    let restoring = following.as_ref().map(|_| 0).or(backups::at_birth(view, identity.generation));
+    let defaults = Settings { copies: spec.copies, restoring, following, ..Settings::default() };
     let members = answers.iter().map(|(id, status)| {
         let set = view.set(*id);
         let node = view.pod(*id).and_then(|pod| pod.node.clone()).unwrap_or_default();
@@ -349,7 +353,11 @@ fn succeed_lost_generation(view: &View<'_>, lost: &Identity, draft: &mut Draft) 
     }
     if view.spec.on_data_loss == OnDataLoss::Wait && view.remembered.ring_was_known() {
         let restores = backups::at_birth(view, lost.generation.next()).is_some();
-        let then = if restores { "restore the backup again" } else { "restart empty" };
+        let then = match following::at_birth(view, lost.generation.next()) {
+            Some(_) => "follow the source again",
+            None if restores => "restore the backup again",
+            None => "restart empty",
+        };
         draft.block(
             loss::EVERY_COPY_LOST,
             format!("all members were lost, and the cluster is waiting because consistency.onDataLoss is Wait: set it to StartEmpty to {then}"),

@@ -17,7 +17,7 @@ use ringmaster_ring::{
 
 use super::remembered::Remembered;
 use super::view::View;
-use super::{image, image_in_force, volumes};
+use super::{following, image, image_in_force, volumes};
 use crate::observed::{Birth, Identity, OUT_OF_SERVICE};
 use crate::{Observed, Spec, Timestamp, names};
 
@@ -241,7 +241,7 @@ fn succession(
     });
     Succession {
         generation,
-        former: ring.clone(),
+        former: Ring { settings: following::after_recovery(view, ring), ..ring.clone() },
         is_former_outdated: newest > Some(ring.epoch),
         survivors: survivors.collect(),
         takes_stale: stale == Some(StaleCopies::Keep),

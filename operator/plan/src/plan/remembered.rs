@@ -8,7 +8,7 @@ use ringmaster_ring::{FeatureLevel, Generation, MemberId, RingEpoch};
 
 use super::backups::RESTORED;
 use super::view::{NOT_FORMED, NOT_SERVING};
-use crate::crd::{CacheCluster, CanaryReport, MemberReport, StallReport};
+use crate::crd::{CacheCluster, CanaryReport, FollowStatus, MemberReport, Stage, StallReport};
 use crate::{Timestamp, names};
 
 #[derive(Clone, Copy, Debug)]
@@ -104,6 +104,23 @@ impl<'a> Remembered<'a> {
     /// says `DataLost`.
     pub(super) fn was_restored(&self) -> Option<bool> {
         self.condition(RESTORED).map(|condition| condition.status == "True")
+    }
+
+    /// What an import left out. Lost: only the log of its Job says so.
+    pub(super) fn import_warnings(&self) -> &'a [String] {
+        self.cluster.status.as_ref().map(|status| status.import_warnings.as_slice()).unwrap_or_default()
+    }
+
+    /// How far a migration was. Lost: the ring tells it again. If that is lost as well, no other ring is formed.
+    pub(super) fn follow(&self) -> Option<&'a FollowStatus> {
+        self.cluster.status.as_ref()?.follow.as_ref()
+    }
+
+    /// Whether a cluster that has followed a source is known to have cut over. Lost: as for [`Self::follow`].
+    pub(super) fn has_cut_over(&self) -> bool {
+        let has_seen_ring = self.cluster.status.as_ref().is_some_and(|status| status.ring_epoch.is_some());
+        let has_ended = has_seen_ring && self.cluster.spec.follow.is_none();
+        self.follow().map_or(has_ended, |follow| follow.stage == Stage::Serving)
     }
 
     /// The newest ring of a generation that was seen. Lost: it is learnt anew from a majority of the voters. Without one, a recovery says

@@ -5,7 +5,7 @@ use ringmaster_ring::{Author, Command, ConfigChange, Feature, FeatureLevel, Ring
 
 use super::draft::Draft;
 use super::view::View;
-use super::{resize, tls, users};
+use super::{following, resize, tls, users};
 
 pub(super) fn follow(view: &View<'_>, ring: &Ring, draft: &mut Draft) {
     // Members forget a setting that they do not know: wanting it would change the ring for ever.
@@ -44,6 +44,7 @@ fn wanted(view: &View<'_>, ring: &Ring) -> Settings {
     Settings {
         tls: tls::allowed(view, ring, settings.tls),
         memory_bytes_max: Some(resize::allowed(view, ring)),
+        following: following::wanted(view, ring),
         ..settings
     }
 }

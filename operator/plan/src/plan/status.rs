@@ -12,7 +12,7 @@ use super::place::Standing;
 use super::remembered::Remembered;
 use super::replace::rounded;
 use super::view::{NO_RING, NOT_FORMED, NOT_SERVING, View, replaced_by};
-use super::{backups, disks, loss, place, reasons, recovery, shards};
+use super::{backups, disks, following, loss, place, reasons, recovery, shards};
 use crate::counted;
 use crate::crd::{
     CacheCluster, CacheClusterStatus, CopyCount, MemberCondition, MemberReport, MemberRole, ReplacementReport,
@@ -64,6 +64,8 @@ pub(super) fn report(view: &View<'_>, draft: &Draft) -> CacheClusterStatus {
         moves: view.ring.map(|ring| moves::report(view, ring)).unwrap_or_default(),
         stalls: draft.stalls.clone(),
         members,
+        follow: following::report(view),
+        import_warnings: backups::import_warnings(view),
         canary: draft.canary.clone(),
         replacing: draft.replacing.iter().chain(&draft.postponed).map(|due| of_replacement(view, due)).collect(),
     }
@@ -307,8 +309,10 @@ fn conditions(view: &View<'_>, draft: &Draft, fewest: usize, serving: usize) -> 
     if data_lost.holds {
         data_lost.message = super::oom::with_cause(view, &data_lost.reason, data_lost.message);
     }
+    let ready = ready(view, serving);
+    let unready = (!ready.holds).then(|| Blocker { reason: ready.reason.clone(), message: ready.message.clone() });
     let verdicts = [
-        ("Ready", ready(view, serving)),
+        ("Ready", ready),
         ("Progressing", progressing),
         ("Redundant", redundant(view, fewest)),
         ("Degraded", degraded),
@@ -318,8 +322,11 @@ fn conditions(view: &View<'_>, draft: &Draft, fewest: usize, serving: usize) -> 
         let ConditionDraft { reason, message, .. } = no_ring(view);
         Blocker { reason, message }
     };
-    let optional =
-        [(disks::PERSISTENT, disks::verdict(view, without_ring)), (backups::RESTORED, backups::verdict(view))];
+    let optional = [
+        (disks::PERSISTENT, disks::verdict(view, without_ring)),
+        (backups::RESTORED, backups::verdict(view)),
+        (following::CAUGHT_UP, following::verdict(view, unready)),
+    ];
     let optional = optional.into_iter().filter_map(|(kind, verdict)| {
         verdict.map(|(holds, Blocker { reason, message })| (kind, ConditionDraft { holds, reason, message }))
     });
@@ -352,7 +359,7 @@ fn ready(view: &View<'_>, serving: usize) -> ConditionDraft {
         .collect();
     let can_connect = || ring.members.iter().any(|(id, member)| member.shard.is_some() && view.is_ready(*id));
     match not_serving.is_empty() {
-        true if ring.settings.restoring.is_some() => {
+        true if ring.settings.restoring.is_some() && !following::is_forwarding(ring) => {
             ConditionDraft::new(false, backups::RESTORING, "clients get LOADING until the restore has finished")
         }
         // The Service leads nowhere before a kubelet has probed a member.
@@ -366,6 +373,9 @@ fn ready(view: &View<'_>, serving: usize) -> ConditionDraft {
             "NoAddressesYet",
             "all shards are available, but their stable addresses are not advertised yet",
         ),
+        true if following::is_forwarding(ring) => {
+            ConditionDraft::new(true, "Forwarding", "forwarding requests to the source until the cut-over")
+        }
         true => ConditionDraft::new(true, "Serving", format!("serving {}", counted(serving, "shard"))),
         false => ConditionDraft::new(false, NOT_SERVING, format!("unavailable: {}", not_serving.join(", "))),
     }

@@ -1,0 +1,134 @@
+//! A cluster that follows a source. The planner passes the user's requests to the ring, where the bridge reads them. It
+//! never changes the stage: only the bridge can tell when a cut-over is safe.
+
+mod status;
+
+use kube::ResourceExt;
+use ringmaster_ring::{Feature, FollowRequests, FollowStage, Following, Generation, Ring, Settings};
+
+use super::draft::Draft;
+use super::view::View;
+use crate::crd::{CacheClusterSpec, Follow, FollowProblem, FollowStatus, Serve, Stage};
+use crate::{Observed, Spec, names};
+
+pub use status::{CAUGHT_UP, progress};
+pub(super) use status::{report, verdict};
+
+/// Reasons for which a cut-over waits although nothing is wrong.
+const PASSING: [&str; 2] = ["NotCaughtUp", "ClusterChanged"];
+
+/// Whether the ring sends requests to a source, or may do so again.
+pub(crate) fn is_forwarding(ring: &Ring) -> bool {
+    ring.settings.stage().is_some_and(|stage| !stage.is_serving())
+}
+
+/// Members keep the source's Secret for as long as they forward, even if `follow` was removed too early.
+pub(super) fn in_force(observed: &Observed, spec: Spec) -> Spec {
+    if observed.cluster.spec.follow.is_some() || !observed.ring.as_ref().is_some_and(is_forwarding) {
+        return spec;
+    }
+    let mut recipes = observed.workloads.values().rev().filter_map(|workload| workload.set.as_ref()?.recipe.as_ref());
+    match recipes.find_map(|recipe| serde_json::from_str::<CacheClusterSpec>(recipe).ok()?.follow) {
+        Some(follow) => spec.with_follow(follow),
+        None => spec,
+    }
+}
+
+/// What a new ring follows. A later generation follows only if no earlier one can have cut over.
+pub(super) fn at_birth(view: &View<'_>, generation: Generation) -> Option<Box<Following>> {
+    let follow = view.observed.cluster.spec.follow.as_ref()?;
+    let was_forwarding = |former: &FollowStatus| former.stage == Stage::Forwarding && !former.cut_over_pending;
+    let is_due = generation == Generation(1)
+        || follow.serve == Serve::Source && view.remembered.follow().is_some_and(was_forwarding);
+    let wanted = requests(view, follow);
+    is_due.then(|| Box::new(Following { url: follow.url.clone(), stage: FollowStage::Forwarding, wanted }))
+}
+
+/// Forms no ring if it is unknown whether the lost one had cut over. Forwarding could bring back outdated data, and
+/// serving would split the applications between two writers. Returns whether it refused.
+pub(super) fn refuse_unknown_stage(view: &View<'_>, generation: Generation, draft: &mut Draft) -> bool {
+    let has_followed = view.observed.cluster.spec.follow.is_some() || view.remembered.follow().is_some();
+    let is_unknown = has_followed && at_birth(view, generation).is_none() && !view.remembered.has_cut_over();
+    if is_unknown {
+        draft.block(
+            "CutOverUnknown",
+            "all members were lost, and it is unknown whether they had cut over: delete the CacheCluster and create it again, without follow to start empty. To follow the source again, first set its min-replicas-to-write back if that is 99",
+        );
+    }
+    is_unknown
+}
+
+/// The settings with which survivors recover. They may have missed the cut-over.
+pub(super) fn after_recovery(view: &View<'_>, ring: &Ring) -> Settings {
+    match is_forwarding(ring) && view.remembered.has_cut_over() {
+        true => Settings { restoring: None, following: None, ..ring.settings.clone() },
+        false => ring.settings.clone(),
+    }
+}
+
+/// What [`Settings::following`] should be.
+pub(super) fn wanted(view: &View<'_>, ring: &Ring) -> Option<Box<Following>> {
+    let mut following = ring.settings.following.clone()?;
+    match (&view.observed.cluster.spec.follow, following.stage.is_serving()) {
+        (None, true) => return None,
+        (None, false) => following.wanted.cut_over = false,
+        // With another URL the bridge would fence a server that was never followed.
+        (Some(follow), true) => following.wanted.unfenced = follow.unfenced,
+        (Some(follow), false) => (following.url, following.wanted) = (follow.url.clone(), requests(view, follow)),
+    }
+    Some(following)
+}
+
+fn requests(view: &View<'_>, follow: &Follow) -> FollowRequests {
+    // An annotation may be far longer than anything that belongs in the ring.
+    const LENGTH_MAX: usize = 1_024;
+    let annotations = view.observed.cluster.annotations();
+    let annotation = |key: &str| annotations.get(key).map_or("", |text| text.trim()).chars().take(LENGTH_MAX).collect();
+    let hold_ms = follow.hold_seconds.map(|seconds| seconds.unsigned_abs().saturating_mul(1_000));
+    FollowRequests {
+        cut_over: follow.serve == Serve::Here,
+        unfenced: follow.unfenced,
+        ignore_clients: follow.ignore_clients,
+        hold_ms: hold_ms.unwrap_or(FollowRequests::default().hold_ms),
+        verify: annotation(names::ANNOTATION_VERIFY),
+        accept_empty: annotation(names::ANNOTATION_ACCEPT_EMPTY),
+    }
+}
+
+pub(super) fn tell(view: &View<'_>, draft: &mut Draft) {
+    let Some(ring) = view.ring else { return };
+    if view.spec.sentinel.is_some() && !ring.has(Feature::Following) {
+        draft.warn("MembersTooOld", "some members are too old for sentinel: set spec.image to a newer version");
+    }
+    let Some(status) = report(view) else { return };
+    let Some(follow) = &view.observed.cluster.spec.follow else {
+        if status.stage != Stage::Serving {
+            draft.block(
+                "FollowRemoved",
+                "follow was removed before the cut-over, so members keep forwarding: put it back, or move the applications back to the source and delete the CacheCluster",
+            );
+        }
+        return;
+    };
+    if let Some(FollowProblem { reason, message }) = &status.problem {
+        draft.warn(reason, message);
+    }
+    if let Some(FollowProblem { reason, message }) = status.cut_over_problem.as_ref()
+        && status.cut_over_pending
+        && !PASSING.contains(&reason.as_str())
+    {
+        draft.warn(reason, format!("the cut-over is waiting: {message}"));
+    }
+    let is_verifying = status.verification.is_some_and(|verification| !verification.finished);
+    match (status.stage, follow.serve) {
+        (Stage::Serving, Serve::Source) => draft.warn(
+            "AlreadyServing",
+            "the cluster serves its own data and cannot forward to the source: set follow.serve to Here, or remove follow",
+        ),
+        (Stage::Serving, Serve::Here) => draft.leftovers.push("remove follow once the source is retired".to_owned()),
+        (_, Serve::Here) => draft.doing.push("cutting over".to_owned()),
+        _ if !status.progress.is_empty() => draft.doing.push(format!("copying {}: {}", follow.url, status.progress)),
+        _ if is_verifying => draft.doing.push("comparing the data with the source".to_owned()),
+        _ => draft.leftovers.push(format!("following {} until the cut-over", follow.url)),
+    }
+}

@@ -1,0 +1,51 @@
+//! Empties a shard and writes pieces to it, in order and within one of its epochs.
+
+use std::sync::atomic::{AtomicU32, Ordering};
+
+use bytes::Bytes;
+use ringmaster_node::backup::PiecePlace;
+use ringmaster_ring::{Ring, ShardId};
+
+use super::{Failure, Reach};
+use crate::members::Endpoint;
+
+/// A primary begins again only for a higher attempt. Every process has run numbers of its own.
+static ATTEMPTS: AtomicU32 = AtomicU32::new(0);
+
+/// After a failure, only a new writer can go on.
+pub(crate) struct ShardWriter {
+    pub(crate) shard: ShardId,
+    primary: Endpoint,
+    next: PiecePlace,
+}
+
+impl ShardWriter {
+    pub(crate) async fn begin(reach: &Reach, ring: &Ring, run: u32, shard: ShardId) -> Result<Self, Failure> {
+        check_run(ring, run)?;
+        let primary = reach.primary(ring, shard)?;
+        let epoch = ring.shards.get(&shard).map(|shard| shard.epoch).unwrap_or_default();
+        let next = PiecePlace { run, attempt: ATTEMPTS.fetch_add(1, Ordering::Relaxed), epoch, piece: 0 };
+        let mut writer = Self { shard, primary, next };
+        writer.send(reach, Bytes::new()).await?;
+        Ok(writer)
+    }
+
+    /// Returns once every in-sync copy has the piece.
+    pub(crate) async fn send(&mut self, reach: &Reach, piece: Bytes) -> Result<(), Failure> {
+        let sent = reach.members.restore(&self.primary, &reach.token, self.next, piece).await;
+        sent.map_err(|error| Failure::of_piece(self.shard, error))?;
+        self.next.piece += 1;
+        Ok(())
+    }
+}
+
+/// Whether primaries take pieces from this run.
+pub(super) fn check_run(ring: &Ring, run: u32) -> Result<(), Failure> {
+    match ring.settings.restoring {
+        Some(number) if number == run => Ok(()),
+        Some(number) if number < run => {
+            Err(Failure::of_member(&"the members have not registered this restore attempt yet"))
+        }
+        _ => Err(Failure::new("Superseded", "another attempt has taken over the restore")),
+    }
+}

@@ -1,0 +1,156 @@
+//! The bridge: a Job that fills a cluster from RDB files, or from a running Redis, Valkey or memcached.
+//!
+//! It keeps no state, and no client's request passes through it. So it may be killed and started again at any time.
+
+mod check;
+mod clients;
+mod cut_over;
+mod empty;
+mod fence;
+mod files;
+mod following;
+mod inspect;
+mod loader;
+mod memcached;
+mod psync;
+mod run;
+mod scan;
+mod server;
+mod sink;
+mod verify;
+
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use ringmaster_ring::{BridgePhase, BridgeProblem, BridgeReport, FollowRequests, Ring, SourceUrl};
+use ringmaster_source::SourceError;
+pub(crate) use run::run;
+use tokio::sync::{mpsc, oneshot, watch};
+
+use crate::backup::{Credentials, Failure, Reach};
+
+const POLL: Duration = Duration::from_millis(250);
+
+/// What a bridge is started for.
+pub(crate) struct Task {
+    pub(crate) origin: Origin,
+    /// Glob patterns of the keys to leave out.
+    pub(crate) skip_keys: Vec<String>,
+    /// The longest lifetime of a key from memcached.
+    pub(crate) max_ttl_s: u32,
+    /// A folder for temporary files.
+    pub(crate) spool: PathBuf,
+}
+
+pub(crate) enum Origin {
+    /// An RDB file on this machine, or a folder of them.
+    Local(PathBuf),
+    /// The `s3://` URL of an RDB file, or of a folder of them.
+    Bucket(String, Credentials),
+    /// A running server, and the folder of its Secret. It is followed if the ring says so, and otherwise copied once.
+    Server(SourceUrl, Option<PathBuf>),
+}
+
+/// What all parts of one run share.
+struct Bridge {
+    reach: Arc<Reach>,
+    task: Task,
+    /// The value of `Settings::restoring`. Primaries take nothing from earlier runs.
+    run: u32,
+    /// Read again every [`POLL`].
+    ring: watch::Sender<Arc<Ring>>,
+    report: watch::Sender<BridgeReport>,
+}
+
+impl Bridge {
+    fn ring(&self) -> Arc<Ring> {
+        Arc::clone(&self.ring.borrow())
+    }
+
+    async fn fresh_ring(&self) -> Result<Arc<Ring>, Failure> {
+        self.ring.send_replace(self.reach.ring().await?);
+        Ok(self.ring())
+    }
+
+    /// What the resource asks for. `None` after the cut-over, and for a single copy.
+    fn wanted(&self) -> Option<FollowRequests> {
+        let following = self.ring.borrow().settings.following.clone()?;
+        (!following.stage.is_serving()).then_some(following.wanted)
+    }
+
+    fn is_following(&self) -> bool {
+        self.report.borrow().phase == BridgePhase::Following
+    }
+
+    fn lag_ms(&self) -> Option<u64> {
+        self.report.borrow().lag_ms
+    }
+
+    fn report(&self, change: impl FnOnce(&mut BridgeReport)) {
+        self.report.send_modify(change);
+    }
+
+    /// Tells the user once about something that does not stop the work.
+    fn warn(&self, warning: String) {
+        const WARNINGS_MAX: usize = 32;
+        self.report(|report| {
+            if report.warnings.len() < WARNINGS_MAX && !report.warnings.contains(&warning) {
+                tracing::warn!("{warning}");
+                report.warnings.push(warning);
+            }
+        });
+    }
+
+    fn skips(&self, key: &[u8]) -> bool {
+        self.task.skip_keys.iter().any(|pattern| ringmaster_engine::matches_glob(pattern.as_bytes(), key))
+    }
+}
+
+/// A request to the copier. It answers once it has seen every shard commit all that the source had acknowledged when
+/// the request arrived. It drops the request if it cannot tell.
+struct Barrier {
+    /// For a verification or the cut-over. Otherwise it only measures the lag, and may leave out costly steps.
+    is_exact: bool,
+    reached: oneshot::Sender<()>,
+}
+
+type BarrierRequests = mpsc::UnboundedReceiver<Barrier>;
+
+struct Barriers(mpsc::UnboundedSender<Barrier>);
+
+impl Barriers {
+    fn new() -> (Self, BarrierRequests) {
+        let (sender, requests) = mpsc::unbounded_channel();
+        (Self(sender), requests)
+    }
+
+    async fn reach(&self, is_exact: bool) -> Result<(), Failure> {
+        let (reached, answer) = oneshot::channel();
+        drop(self.0.send(Barrier { is_exact, reached }));
+        answer.await.map_err(|_| Failure::new("NotCaughtUp", "the copy has not caught up with the source"))
+    }
+}
+
+fn millis(time: Duration) -> u64 {
+    u64::try_from(time.as_millis()).unwrap_or(u64::MAX)
+}
+
+impl From<SourceError> for Failure {
+    fn from(error: SourceError) -> Self {
+        Self::new(error.reason(), error.to_string())
+    }
+}
+
+impl From<redis::RedisError> for Failure {
+    fn from(error: redis::RedisError) -> Self {
+        let reason = if error.is_io_error() { "SourceUnreachable" } else { "SourceUnsuitable" };
+        Self::new(reason, format!("a request to the source failed: {error}"))
+    }
+}
+
+impl From<Failure> for BridgeProblem {
+    fn from(Failure { reason, message }: Failure) -> Self {
+        Self { reason: reason.to_owned(), message }
+    }
+}

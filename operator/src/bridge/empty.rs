@@ -1,0 +1,87 @@
+//! Keeps a source that has lost its data from erasing our copy, which may be the last one.
+
+use std::sync::Arc;
+
+use redis::cmd;
+use ringmaster_engine::{FollowSteps, SourcePosition};
+use ringmaster_source::{Source, SourceShard};
+
+use super::Bridge;
+use super::server::Info;
+use super::sink::{self, Sink};
+use crate::backup::Failure;
+
+/// Reads a server's `INFO`. Fails unless it is a primary that has loaded its data.
+pub(super) async fn primary_info(source: &Source, address: &str) -> Result<Info, Failure> {
+    let reply: Vec<u8> = cmd("INFO").arg("ALL").query_async(&mut source.connect(address).await?).await?;
+    let why = match Info::new(&reply) {
+        info if info.number("loading") == Some(1) => "is loading its data",
+        info if info.text("role") == Some("slave") => "is no longer a primary",
+        info => return Ok(info),
+    };
+    Err(Failure::new("SourceUnreachable", format!("the source at {address} {why}")))
+}
+
+/// To be called before the slots of `shard` are erased for a full copy. Returns what its primary says.
+pub(super) async fn guard(bridge: &Arc<Bridge>, source: &Source, shard: &SourceShard) -> Result<Info, Failure> {
+    let sinks = Sink::open_all(bridge, &shard.slots).await?;
+    let server = primary_info(source, &shard.primary).await?;
+    let id = server.text("run_id").unwrap_or("unknown").to_owned();
+    let ours: u64 = sinks.iter().map(|sink| sink.found.keys).sum();
+    let ring = bridge.ring();
+    if ours == 0 || ring.settings.following.as_ref().is_none_or(|following| following.wanted.accept_empty == id) {
+        return Ok(server);
+    }
+    let mut held = Vec::new();
+    for sink in &sinks {
+        let parts = sink.found.positions.iter().filter_map(|at| at.narrowed(&sink::common(&at.slots, &shard.slots)));
+        held.extend(parts.filter(|at| !at.slots.is_empty()).map(|at| (sink.shard, at)));
+    }
+    let positions: Vec<&SourcePosition> = held.iter().map(|(_, at)| at).collect();
+    if !positions.iter().any(|at| at.empty_server == id) && !has_lost(source, shard, &server, positions, ours).await? {
+        return Ok(server);
+    }
+    // The verdict must outlast this bridge, and the writes that refill the source.
+    for (shard, from) in held {
+        let to = SourcePosition { empty_server: id.clone(), ..from.clone() };
+        sink::send(bridge, shard, FollowSteps::default().into_piece(Some(&from), &to)).await?;
+    }
+    let message = format!(
+        "the source at {} has restarted without its data, or without most of it. Our copy of {ours} keys is kept. \
+         Restore the source; or, to erase our copy, annotate the CacheCluster with ringmaster.dev/accept-empty={id}",
+        shard.primary
+    );
+    Err(Failure::new("SourceEmpty", message))
+}
+
+async fn has_lost(
+    source: &Source,
+    shard: &SourceShard,
+    server: &Info,
+    mut held: Vec<&SourcePosition>,
+    ours: u64,
+) -> Result<bool, Failure> {
+    let has_few_keys = server.keys().saturating_mul(2) < ours;
+    held.retain(|at| !at.server.is_empty());
+    if held.is_empty() {
+        return Ok(has_few_keys);
+    }
+    // A process that is still a primary has deleted or migrated its keys on purpose.
+    held.retain(|at| server.text("run_id") != Some(&at.server));
+    for other in source.discover().await?.shards {
+        if !held.is_empty() && other.primary != shard.primary {
+            let other = primary_info(source, &other.primary).await?;
+            held.retain(|at| other.text("run_id") != Some(&at.server));
+        }
+    }
+    let histories = ["master_replid", "master_replid2"].map(|field| server.text(field));
+    Ok(held.iter().any(|at| has_few_keys || started_empty(server) && !histories.contains(&Some(&at.history))))
+}
+
+/// Whether a server began without data, however many keys clients have given it since.
+fn started_empty(server: &Info) -> bool {
+    // A cluster's new node is given the keys of another.
+    let has_imported = server.calls().any(|(command, _)| matches!(command, "restore-asking" | "cluster|syncslots"));
+    // The count leaves out the commands in an append-only file.
+    server.number("rdb_last_load_keys_loaded") == Some(0) && server.number("aof_enabled") == Some(0) && !has_imported
+}

@@ -1,0 +1,67 @@
+//! What surrounds the RDB data of a file: compression, and bytes after its end. The contents decide, not the name.
+
+use std::io::{BufRead, BufReader, Read};
+
+use ringmaster_engine::BadRdb;
+
+use crate::backup::Failure;
+
+const BUFFER_BYTES: usize = 128 << 10;
+/// `redis-cli --rdb -` cannot remove the mark that ends a diskless transfer.
+const MARK_BYTES: usize = 40;
+/// Formats that are only recognized: each with the offset and the bytes of its signature.
+const ARCHIVES: [(&str, usize, &[u8]); 5] = [
+    ("bzip2", 0, b"BZh"),
+    ("lz4", 0, b"\x04\x22\x4d\x18"),
+    ("tar", 257, b"ustar"),
+    ("xz", 0, b"\xfd7zXZ"),
+    ("zip", 0, b"PK\x03\x04"),
+];
+
+pub(super) fn unpack<'a>(input: impl Read + 'a) -> Result<Box<dyn BufRead + 'a>, Failure> {
+    let mut input = buffered(input);
+    let mut input = match input.fill_buf().map_err(BadRdb::Io)? {
+        [0x1f, 0x8b, ..] => buffered(flate2::bufread::MultiGzDecoder::new(input)),
+        [0x28, 0xb5, 0x2f, 0xfd, ..] => buffered(zstd::Decoder::with_buffer(input).map_err(BadRdb::Io)?),
+        _ => input,
+    };
+    let start = input.fill_buf().map_err(BadRdb::Io)?;
+    let has = |at: usize, signature: &[u8]| start.get(at..).is_some_and(|rest| rest.starts_with(signature));
+    if has(0, b"REDIS") || has(0, b"VALKEY") {
+        return Ok(input);
+    }
+    if let Some((name, ..)) = ARCHIVES.iter().find(|(_, at, signature)| has(*at, signature)) {
+        return Err(Failure::new(
+            "NotRdb",
+            format!("this file is packed with {name}: unpack it first, or use gzip or zstd"),
+        ));
+    }
+    if is_append_only(start) { Err(append_only()) } else { Ok(input) }
+}
+
+/// Fails if data follows the end of the RDB data at `offset`, since it would be lost.
+pub(super) fn check_end(input: impl Read, offset: u64) -> Result<(), Failure> {
+    let mut rest = Vec::new();
+    input.take(MARK_BYTES as u64 + 1).read_to_end(&mut rest).map_err(BadRdb::Io)?;
+    if rest.is_empty() || rest.len() == MARK_BYTES && rest.iter().all(u8::is_ascii_hexdigit) {
+        Ok(())
+    } else if is_append_only(&rest) {
+        Err(append_only())
+    } else {
+        Err(BadRdb::Damaged { offset, what: "more data follows its end".into() }.into())
+    }
+}
+
+pub(super) fn append_only() -> Failure {
+    let message = "this is an append-only file (AOF), or part of one: run SAVE on a server that has loaded it, and import its dump.rdb";
+    Failure::new("NotRdb", message)
+}
+
+/// A command, a timestamp, or a line of a manifest.
+fn is_append_only(start: &[u8]) -> bool {
+    matches!(start, [b'*', b'1'..=b'9', ..]) || start.starts_with(b"#TS:") || start.starts_with(b"file ")
+}
+
+fn buffered<'a>(input: impl Read + 'a) -> Box<dyn BufRead + 'a> {
+    Box::new(BufReader::with_capacity(BUFFER_BYTES, input))
+}

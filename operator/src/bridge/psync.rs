@@ -1,0 +1,110 @@
+//! Follows a source as its replica, with one replication stream for each of its shards.
+//!
+//! ```text
+//! link ─ spool ─┬─ copy (the RDB file) ──┬─ sinks ─▶ our primaries
+//!               └─ router (commands) ────┘
+//! ```
+//!
+//! This file starts and replaces the streams as the source's topology changes. Each stream retries by itself, so a
+//! failover in one source shard does not make the others overrun their backlogs.
+
+mod barrier;
+mod copy;
+mod link;
+mod rewrite;
+mod router;
+mod spool;
+mod stream;
+
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use futures::StreamExt;
+use ringmaster_ring::{BridgePhase, SlotRange};
+use ringmaster_source::{Source, SourceTopology};
+use tokio::sync::Notify;
+use tokio::task::{AbortHandle, JoinSet};
+
+use self::stream::Stream;
+use super::sink::ShownProblem;
+use super::{BarrierRequests, Bridge};
+use crate::backup::Failure;
+
+const DISCOVER_EVERY: Duration = Duration::from_secs(1);
+
+/// What all streams share.
+struct Follower {
+    bridge: Arc<Bridge>,
+    source: Arc<Source>,
+    /// A stream has begun or stopped following.
+    changed: Notify,
+    /// The slots whose full copies the report counts.
+    counted: Mutex<Vec<SlotRange>>,
+}
+
+#[derive(Default)]
+struct Streams {
+    running: Vec<(Arc<Stream>, AbortHandle)>,
+    tasks: JoinSet<Failure>,
+}
+
+/// While the ring follows, it reports its problems itself, and returns only if the source is out of reach from the
+/// start or forbids `PSYNC`. For a single copy it returns every failure.
+pub(super) async fn follow(bridge: &Arc<Bridge>, source: &Arc<Source>, barriers: &mut BarrierRequests) -> Failure {
+    let (changed, counted) = Default::default();
+    let follower = Arc::new(Follower { bridge: Arc::clone(bridge), source: Arc::clone(source), changed, counted });
+    let mut topologies = Box::pin(futures::stream::unfold(Duration::ZERO, |pause| async move {
+        tokio::time::sleep(pause).await;
+        Some((source.discover().await, DISCOVER_EVERY))
+    }));
+    let (mut streams, mut answers, mut shown) = (Streams::default(), JoinSet::new(), ShownProblem::new(bridge));
+    loop {
+        tokio::select! {
+            Some(topology) = topologies.next() => match topology {
+                Ok(topology) => streams.adjust(&follower, &topology),
+                Err(error) if streams.running.is_empty() => return error.into(),
+                Err(error) => tracing::debug!(%error, "failed to read the source's topology"),
+            },
+            Some(ended) = streams.tasks.join_next() => match ended {
+                Ok(failure) => return failure,
+                Err(error) if error.is_cancelled() => {}
+                Err(error) => return crashed(error),
+            },
+            Some(request) = barriers.recv() => if streams.are_following() {
+                answers.spawn(barrier::answer(Arc::clone(&follower), streams.all().cloned().collect(), request));
+            },
+            Some(_) = answers.join_next() => {}
+            () = follower.changed.notified() => {}
+        }
+        shown.set(streams.all().find_map(|stream| stream.status.borrow().problem.clone()));
+        if streams.are_following() && bridge.report.borrow().phase != BridgePhase::Following {
+            bridge.report(|report| report.phase = BridgePhase::Following);
+        }
+    }
+}
+
+impl Streams {
+    fn all(&self) -> impl Iterator<Item = &Arc<Stream>> {
+        self.running.iter().map(|(stream, _)| stream)
+    }
+
+    fn are_following(&self) -> bool {
+        !self.running.is_empty() && self.all().all(|stream| stream.status.borrow().reached.is_some())
+    }
+
+    fn adjust(&mut self, follower: &Arc<Follower>, topology: &SourceTopology) {
+        let outdated =
+            self.running.extract_if(.., |(stream, _)| !topology.shards.iter().any(|shard| stream.is_for(shard)));
+        outdated.for_each(|(_, task)| task.abort());
+        for shard in &topology.shards {
+            if !self.all().any(|stream| stream.is_for(shard)) {
+                let stream = Arc::new(Stream::new(Arc::clone(follower), topology, shard.clone()));
+                self.running.push((Arc::clone(&stream), self.tasks.spawn(stream.run())));
+            }
+        }
+    }
+}
+
+fn crashed(error: tokio::task::JoinError) -> Failure {
+    Failure::new("BridgeFailed", error.to_string())
+}

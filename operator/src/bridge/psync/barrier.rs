@@ -1,0 +1,142 @@
+//! Proves that our shards have committed everything that the source had acknowledged at some moment.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::future::try_join_all;
+use redis::cmd;
+use ringmaster_engine::SourceState;
+use ringmaster_ring::{ShardId, SlotRange};
+use ringmaster_source::Connection;
+
+use super::Follower;
+use super::stream::{Point, Stream};
+use crate::backup::Failure;
+use crate::bridge::server::Info;
+use crate::bridge::{Barrier, Bridge, sink};
+
+const REPLY_TIMEOUT: Duration = Duration::from_secs(5);
+
+pub(super) async fn answer(follower: Arc<Follower>, streams: Vec<Arc<Stream>>, request: Barrier) {
+    let Barrier { is_exact, mut reached } = request;
+    let proof = tokio::select! {
+        proof = prove(&follower, &streams, is_exact) => proof,
+        () = reached.closed() => return,
+    };
+    match proof {
+        Ok(()) => _ = reached.send(()),
+        Err(failure) => tracing::debug!(%failure, "the copy has not caught up"),
+    }
+}
+
+async fn prove(follower: &Follower, streams: &[Arc<Stream>], is_exact: bool) -> Result<(), Failure> {
+    // After a failover, the old primary keeps its role for some seconds.
+    let is_current = async {
+        let shards = if is_exact { follower.source.discover().await?.shards } else { Vec::new() };
+        require(
+            shards.iter().all(|shard| streams.iter().any(|stream| stream.is_for(shard))),
+            "the topology has changed",
+        )
+    };
+    let (points, ()) =
+        tokio::try_join!(try_join_all(streams.iter().map(|stream| catch_up(stream, is_exact))), is_current)?;
+    let shards = sink::parts(&follower.bridge.ring(), &[SlotRange::ALL]);
+    let asked = shards.into_iter().map(|(shard, slots)| confirm(&follower.bridge, shard, slots, &points));
+    try_join_all(asked).await.map(drop)
+}
+
+/// Reads the primary's position once, since pings keep raising it, and waits until the stream has passed it.
+async fn catch_up(stream: &Stream, is_exact: bool) -> Result<(Vec<SlotRange>, Point), Failure> {
+    let point = read_point(stream, is_exact).await?;
+    let is_behind = |at: &Point| at.history == point.history && at.offset < point.offset;
+    drop(stream.status.subscribe().wait_for(|status| !status.reached.as_ref().is_some_and(is_behind)).await);
+    Ok((stream.shard.slots.clone(), point))
+}
+
+async fn read_point(stream: &Stream, is_exact: bool) -> Result<Point, Failure> {
+    // The address may be a name that leads to another server by now.
+    let kept = stream.control.lock().await.take().filter(|_| !is_exact);
+    let mut connection = match kept {
+        Some(connection) => connection,
+        None => stream.follower.source.connect(&stream.shard.primary).await?,
+    };
+    connection.set_response_timeout(REPLY_TIMEOUT);
+    let server = Info::new(&cmd("INFO").arg("replication").query_async::<Vec<u8>>(&mut connection).await?);
+    let settled = check_slots(stream, &mut connection).await;
+    stream.status.send_modify(|status| {
+        if status.reached.is_some() {
+            status.problem = settled.clone().err();
+        }
+    });
+    settled?;
+    let history = server.text("master_replid").unwrap_or_default().to_owned();
+    let is_followed = stream.status.borrow().reached.as_ref().is_some_and(|at| at.history == history);
+    require(is_followed && server.text("role") == Some("master"), "the source has failed over")?;
+    *stream.control.lock().await = Some(connection);
+    Ok(Point { history, offset: server.number("master_repl_offset").unwrap_or(u64::MAX) })
+}
+
+/// Asks the shard itself: it may have lost pieces since it acknowledged them.
+async fn confirm(
+    bridge: &Bridge,
+    shard: ShardId,
+    mut missing: Vec<SlotRange>,
+    points: &[(Vec<SlotRange>, Point)],
+) -> Result<(), Failure> {
+    for at in sink::progress(bridge, shard, &[]).await?.positions {
+        for (slots, point) in points {
+            if at.state == SourceState::Following && at.history == point.history && at.offset >= point.offset {
+                missing = SlotRange::difference(&missing, &sink::common(&at.slots, slots));
+            }
+        }
+    }
+    require(missing.is_empty(), "a shard lacks a part of the stream")
+}
+
+/// Fails while a cluster's primary migrates slots. Keys that it has sent away are then in neither stream's slots.
+pub(super) async fn check_slots(stream: &Stream, connection: &mut Connection) -> Result<(), Failure> {
+    if !stream.is_cluster {
+        return Ok(());
+    }
+    let nodes: String = cmd("CLUSTER").arg("NODES").query_async(connection).await?;
+    if own_slots(&nodes) == Some(SlotRange::union(&stream.shard.slots, &[])) {
+        return Ok(());
+    }
+    let address = &stream.shard.primary;
+    let message =
+        format!("the source at {address} is migrating slots. If that does not end, run redis-cli --cluster fix");
+    Err(Failure::new("SourceResharding", message))
+}
+
+/// `None` if a slot is marked as migrating or importing.
+fn own_slots(nodes: &str) -> Option<Vec<SlotRange>> {
+    let own = nodes.lines().find(|line| line.split(' ').nth(2).is_some_and(|flags| flags.contains("myself")))?;
+    let ranges = own.split_whitespace().skip(8).map(|range| {
+        let (first, last) = range.split_once('-').unwrap_or((range, range));
+        SlotRange::new(first.parse().ok()?, last.parse().ok()?)
+    });
+    Some(SlotRange::union(&ranges.collect::<Option<Vec<_>>>()?, &[]))
+}
+
+fn require(holds: bool, otherwise: &str) -> Result<(), Failure> {
+    if holds { Ok(()) } else { Err(Failure::new("NotCaughtUp", otherwise)) }
+}
+
+#[cfg(test)]
+mod tests {
+    use rand::prelude::*;
+
+    use super::*;
+
+    #[test]
+    fn a_node_has_its_slots_unless_one_is_migrating() {
+        let nodes = "a h:1@2 master - 0 0 1 connected 9-99\nb h:3@4 myself,master - 0 0 2 connected 0-7 8";
+        assert_eq!(own_slots(nodes), Some(vec![SlotRange::new(0, 8).unwrap()]));
+        assert_eq!(own_slots(&format!("{nodes} [8->-a]")), None);
+        let mut rng = StdRng::seed_from_u64(1);
+        for _ in 0..1_000 {
+            let garbage: String = (0..9).filter_map(|_| "019 -[\né".chars().choose(&mut rng)).collect();
+            assert!(own_slots(&format!("{nodes}{garbage}")).is_none_or(|slots| slots[0].count() >= 8));
+        }
+    }
+}

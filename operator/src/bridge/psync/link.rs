@@ -1,0 +1,243 @@
+//! The connection on which a source replicates to us: the handshake, the RDB file's two framings, and acknowledgements.
+
+use std::convert::Infallible;
+use std::io;
+use std::time::Duration;
+
+use bytes::BytesMut;
+use ringmaster_source::Stream;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::time::{Instant, timeout, timeout_at};
+
+use super::spool::{CHUNK_BYTES, Spool};
+use crate::backup::Failure;
+
+pub(super) const FORBIDDEN: &str = "PsyncForbidden";
+const LINE_BYTES_MAX: usize = 4 << 10;
+const MARK_BYTES: usize = 40;
+/// After a diskless transfer, commands come only once an acknowledgement finds the source's child process gone.
+const ACK_EVERY: Duration = Duration::from_millis(250);
+/// By default a source pings every 10 seconds.
+const SILENCE_MAX: Duration = Duration::from_secs(120);
+/// Errors with these words pass. Any other means that we may not replicate.
+const TEMPORARY: [&str; 7] =
+    ["-LOADING", "-BUSY", "-NOMASTERLINK", "-MASTERDOWN", "-TRYAGAIN", "BGSAVE", "failing over"];
+
+pub(super) struct Link {
+    address: String,
+    socket: Stream,
+    buffer: BytesMut,
+    /// Whether a version was announced that can be taken back.
+    withdraws_version: bool,
+}
+
+/// The source's answer to `PSYNC`.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) struct Answer {
+    pub(super) history: String,
+    /// The offset of the RDB file that follows. `None` if the stream continues.
+    pub(super) full_copy_at: Option<u64>,
+}
+
+enum Framing {
+    Length(usize),
+    Mark(String),
+}
+
+impl Link {
+    pub(super) fn new(address: &str, socket: Stream) -> Self {
+        Self { address: address.to_owned(), socket, buffer: BytesMut::new(), withdraws_version: false }
+    }
+
+    /// Asks for the stream behind a replication ID and offset, or else for a full copy.
+    pub(super) async fn start(&mut self, after: Option<(&str, u64)>, has_sentinels: bool) -> Result<Answer, Failure> {
+        self.require(&["REPLCONF", "capa", "eof", "capa", "psync2"]).await?;
+        // Without it Valkey 9 aborts a transfer at the first field expiry. Redis does not know the option.
+        self.withdraws_version = self.ask(&["REPLCONF", "version", "9.0.0"]).await? == "+OK"
+            && self.ask(&["CLIENT", "REPLY", "ON"]).await? == "+OK";
+        if has_sentinels {
+            // Sentinels adopt every replica in the primary's INFO for good, unless its port is out of range.
+            self.ask(&["REPLCONF", "listening-port", "65536"]).await?;
+        }
+        let (asked, next) = after.map_or(("?", "-1".to_owned()), |(id, offset)| (id, (offset + 1).to_string()));
+        let reply = self.require(&["PSYNC", asked, &next]).await?;
+        let (history, full_copy_at) = match reply.split(' ').collect::<Vec<_>>()[..] {
+            ["+FULLRESYNC", id, offset] => (id, Some(offset.parse().map_err(|_| self.garbled(&reply))?)),
+            ["+CONTINUE", id] if after.is_some() => (id, None),
+            _ => return Err(self.garbled(&reply)),
+        };
+        Ok(Answer { history: history.to_owned(), full_copy_at })
+    }
+
+    /// Waits until the RDB file begins.
+    async fn framing(&mut self) -> Result<Framing, Failure> {
+        let line = self.line().await?;
+        let framing = match line.strip_prefix("$EOF:") {
+            Some(mark) => (mark.len() == MARK_BYTES).then(|| Framing::Mark(mark.to_owned())),
+            None => line.strip_prefix('$').and_then(|length| length.parse().ok()).map(Framing::Length),
+        };
+        framing.ok_or_else(|| self.garbled(&line))
+    }
+
+    pub(super) async fn receive_file(&mut self, spool: &Spool) -> Result<(), Failure> {
+        let mut framing = self.framing().await?;
+        loop {
+            let (count, is_last) = match &mut framing {
+                Framing::Length(left) => {
+                    let count = self.buffer.len().min(*left);
+                    *left -= count;
+                    (count, *left == 0)
+                }
+                // Nothing follows the mark until we acknowledge.
+                Framing::Mark(mark) => {
+                    (self.buffer.len().saturating_sub(MARK_BYTES), self.buffer.ends_with(mark.as_bytes()))
+                }
+            };
+            spool.write(self.buffer.split_to(count).freeze()).await?;
+            if is_last {
+                break;
+            }
+            self.fill().await?;
+        }
+        if matches!(framing, Framing::Mark(_)) {
+            self.buffer.clear();
+        }
+        spool.close();
+        Ok(())
+    }
+
+    /// Spools commands until the link breaks.
+    pub(super) async fn receive_commands(mut self, spool: &Spool) -> Result<Infallible, Failure> {
+        if self.withdraws_version {
+            // Valkey's CLUSTER SETSLOT waits for the offset of every replica newer than 7.2, so we would block
+            // resharding. A replica that causes a reply is disconnected.
+            self.send(&[&["CLIENT", "REPLY", "SKIP"], &["REPLCONF", "version", "7.2.0"]]).await?;
+        }
+        let (mut heard, mut ack_at) = (Instant::now(), Instant::now());
+        while heard.elapsed() < SILENCE_MAX {
+            if !self.buffer.is_empty() {
+                spool.write(self.buffer.split().freeze()).await?;
+                heard = Instant::now();
+            }
+            if Instant::now() >= ack_at {
+                // With a real offset, the source's WAIT would count us as a replica that can take over.
+                self.send(&[&["REPLCONF", "ACK", "0"]]).await?;
+                ack_at = Instant::now() + ACK_EVERY;
+            }
+            timeout_at(ack_at, self.fill()).await.unwrap_or(Ok(()))?;
+        }
+        Err(self.broken(&io::ErrorKind::TimedOut))
+    }
+
+    async fn require(&mut self, command: &[&str]) -> Result<String, Failure> {
+        let reply = self.ask(command).await?;
+        let Some(error) = reply.strip_prefix('-') else { return Ok(reply) };
+        let reason = if TEMPORARY.iter().any(|word| reply.contains(word)) { "SourceUnreachable" } else { FORBIDDEN };
+        Err(Failure::new(reason, format!("the source at {} refuses to replicate: {error}", self.address)))
+    }
+
+    async fn ask(&mut self, command: &[&str]) -> Result<String, Failure> {
+        self.send(&[command]).await?;
+        self.line().await
+    }
+
+    async fn send(&mut self, commands: &[&[&str]]) -> Result<(), Failure> {
+        let request: Vec<u8> =
+            commands.iter().flat_map(|words| redis::Cmd::new().arg(*words).get_packed_command()).collect();
+        self.socket.write_all(&request).await.map_err(|error| self.broken(&error))?;
+        self.socket.flush().await.map_err(|error| self.broken(&error))
+    }
+
+    /// Skips the empty lines that a source sends while it prepares the file.
+    async fn line(&mut self) -> Result<String, Failure> {
+        loop {
+            match self.buffer.iter().take(LINE_BYTES_MAX).position(|byte| *byte == b'\n') {
+                Some(end) => match self.buffer.split_to(end + 1).trim_ascii() {
+                    [] => {}
+                    line => return Ok(String::from_utf8_lossy(line).into_owned()),
+                },
+                None if self.buffer.len() >= LINE_BYTES_MAX => return Err(self.garbled("an endless line")),
+                None => self.fill().await?,
+            }
+        }
+    }
+
+    async fn fill(&mut self) -> Result<(), Failure> {
+        self.buffer.reserve(CHUNK_BYTES);
+        match timeout(SILENCE_MAX, self.socket.read_buf(&mut self.buffer)).await.unwrap_or_else(|late| Err(late.into()))
+        {
+            Ok(0) => {
+                Err(self.broken(&"the source closed it. If this repeats, see its log and client-output-buffer-limit"))
+            }
+            Ok(_) => Ok(()),
+            Err(error) => Err(self.broken(&error)),
+        }
+    }
+
+    fn broken(&self, why: &dyn std::fmt::Display) -> Failure {
+        Failure::new("SourceUnreachable", format!("the replication link to {} broke: {why}", self.address))
+    }
+
+    fn garbled(&self, line: &str) -> Failure {
+        let line: String = line.escape_default().take(100).collect();
+        Failure::new("SourceUnsuitable", format!("the source at {} answered PSYNC with {line}", self.address))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use rand::prelude::*;
+
+    use super::*;
+
+    /// The file and the commands that a link spools, if the source's bytes arrive `step` at a time.
+    async fn receive(sent: Vec<u8>, step: usize) -> Result<[Vec<u8>; 2], Failure> {
+        let (reader, mut writer) = tokio::io::duplex(step);
+        tokio::spawn(async move { writer.write_all(&sent).await });
+        let mut link = Link::new("source", Box::new(tokio::io::join(reader, tokio::io::sink())));
+        let [file, commands] = [37, 5].map(|capacity| Spool::new(&std::env::temp_dir(), capacity).unwrap());
+        let received = async {
+            link.start(None, false).await?;
+            link.receive_file(&file).await?;
+            link.receive_commands(&commands).await.unwrap_err();
+            commands.close();
+            Ok(())
+        };
+        let drain = async |spool: &Spool| {
+            let mut all = Vec::new();
+            while let Some(bytes) = spool.read().await? {
+                all.extend(bytes);
+            }
+            Ok::<_, Failure>(all)
+        };
+        tokio::try_join!(received, drain(&file), drain(&commands)).map(|((), file, commands)| [file, commands])
+    }
+
+    #[tokio::test]
+    async fn both_framings_arrive_whole_through_a_small_spool_and_garbage_is_no_panic() {
+        let (mut rng, mark) = (StdRng::seed_from_u64(1), "m".repeat(MARK_BYTES));
+        for _ in 0..40 {
+            let file: Vec<u8> = (0..rng.gen_range(1..200)).map(|_| rng.gen_range(0..b'm')).collect();
+            let by_length = (format!("${}\r\n", file.len()), "", "*1\r\n$4\r\nPING\r\n");
+            for (head, tail, commands) in [by_length, (format!("$EOF:{mark}\r\n"), &mark, "")] {
+                let head = format!("+OK\r\n-ERR unknown\r\n\n+FULLRESYNC id 7\r\n\n\n{head}");
+                let (mut sent, step) = ([head.as_bytes(), &file, tail.as_bytes()].concat(), rng.gen_range(1..99));
+                assert!(receive(sent[..rng.gen_range(0..sent.len())].to_vec(), step).await.is_err());
+                sent.extend(commands.bytes());
+                assert_eq!(receive(sent.clone(), step).await.unwrap(), [file.clone(), commands.into()]);
+                let at = rng.gen_range(0..head.len());
+                rng.fill_bytes(&mut sent[at..=at + 1]);
+                drop(receive(sent, step).await);
+            }
+        }
+    }
+
+    #[tokio::test]
+    async fn only_a_lasting_refusal_means_that_psync_is_forbidden() {
+        for (reply, reason) in
+            [("-NOPERM no", FORBIDDEN), ("-ERR unknown", FORBIDDEN), ("-LOADING", "SourceUnreachable")]
+        {
+            assert_eq!(receive(format!("+OK\r\n-ERR\r\n{reply}\r\n").into(), 9).await.unwrap_err().reason, reason);
+        }
+    }
+}

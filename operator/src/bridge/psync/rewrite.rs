@@ -1,0 +1,169 @@
+//! What a replicated command means for our shards: most pass as they are, and some are dropped, split or refused.
+
+use ringmaster_engine::{CommandSpec, LibraryChange, lookup, matches_glob, parse_int, read_libraries};
+use ringmaster_ring::{DATABASES, Database, Slot, SlotRange};
+
+use crate::backup::Failure;
+use crate::bridge::loader::compile;
+use crate::bridge::sink::COMMAND_FAILED;
+
+pub(super) const NEEDS_ONE_SERVER: &str = "NeedsOneServer";
+const LIBRARIES_BYTES_MAX: usize = 64 << 20;
+const SHOWN_BYTES_MAX: usize = 100;
+
+pub(super) struct Rules {
+    pub(super) skip_keys: Vec<String>,
+    pub(super) cluster_mode: bool,
+}
+
+pub(super) enum Action<'a> {
+    /// `name` is that of the source's command, and `slot` that of the first key.
+    Command {
+        name: &'static str,
+        db: Database,
+        slot: Option<Slot>,
+        args: Vec<&'a [u8]>,
+    },
+    Flush(Option<Database>, Vec<SlotRange>),
+    Libraries(LibraryChange),
+}
+
+impl Rules {
+    pub(super) fn rewrite<'a>(&self, db: u64, args: &[&'a [u8]]) -> Result<Vec<Action<'a>>, Failure> {
+        let Some((name, rest)) = args.split_first() else { return Ok(Vec::new()) };
+        let db = u8::try_from(db).ok().filter(|db| *db < DATABASES).map(Database::from_byte);
+        let action = match (&name.to_ascii_lowercase()[..], rest) {
+            (b"flushall", _) => Some(Action::Flush(None, vec![SlotRange::ALL])),
+            (b"flushdb", _) => db.map(|db| Action::Flush(Some(db), vec![SlotRange::ALL])),
+            (b"trimslots", [_, _, ends @ ..]) | (b"sflush", ends) => Some(Action::Flush(None, ranges(ends))),
+            (b"cluster", [what, slot, ..]) if is(what, "flushslot") => Some(Action::Flush(None, ranges(&[slot, slot]))),
+            (b"function", _) => Some(Action::Libraries(library_change(rest).map_err(|why| failed(args, &why))?)),
+            (b"swapdb", _) if self.cluster_mode => return Err(needs_one_server(args, "needs all slots")),
+            // PFCOUNT is replicated only for the count that it caches.
+            (b"ping" | b"replconf" | b"publish" | b"spublish" | b"script" | b"cluster" | b"pfcount", _) => None,
+            // A module's values differ from ours, even where we have its commands.
+            (name, _) => match lookup(name).filter(|_| !name.contains(&b'.')) {
+                Some(spec) => return self.data_command(spec, db, args),
+                None if rest.first().is_some_and(|key| self.skips(key)) => None,
+                None => return Err(failed(args, "Ringmaster cannot replay this command")),
+            },
+        };
+        Ok(action.into_iter().collect())
+    }
+
+    fn data_command<'a>(
+        &self,
+        spec: &CommandSpec,
+        db: Option<Database>,
+        args: &[&'a [u8]],
+    ) -> Result<Vec<Action<'a>>, Failure> {
+        let keys: Vec<&[u8]> = spec.keys_of(args).map_err(|_| failed(args, "its keys cannot be found"))?.collect();
+        let skipped = keys.iter().filter(|key| self.skips(key)).count();
+        let written = destination(spec.name).and_then(|index| keys.get(index));
+        if skipped > 0 && (skipped == keys.len() || written.is_some_and(|key| self.skips(key))) {
+            return Ok(Vec::new());
+        }
+        let db = db.ok_or_else(|| failed(args, "its database is above 15"))?;
+        let command = |slot, args| Action::Command { name: spec.name, db, slot, args };
+        let slot = keys.first().map(|key| Slot::of_key(key));
+        let spans_slots = self.cluster_mode && keys.iter().skip(1).any(|key| Some(Slot::of_key(key)) != slot);
+        if skipped == 0 && !spans_slots {
+            return Ok(vec![command(slot, without_trim_limit(spec.name, args))]);
+        }
+        let Some(parts) = split(spec.name, args, keys.len()) else {
+            return match (spec.name, &keys[..]) {
+                _ if spans_slots => Err(needs_one_server(args, "has keys in several slots")),
+                ("rename" | "renamenx", [from, to]) if self.skips(to) => Ok(vec![command(slot, vec![b"DEL", from])]),
+                _ => Err(failed(args, "skipKeys covers only some of its keys")),
+            };
+        };
+        let kept = keys.iter().zip(parts).filter(|(key, _)| !self.skips(key));
+        Ok(kept.map(|(key, args)| command(Some(Slot::of_key(key)), args)).collect())
+    }
+
+    fn skips(&self, key: &[u8]) -> bool {
+        self.skip_keys.iter().any(|pattern| matches_glob(pattern.as_bytes(), key))
+    }
+}
+
+/// For a command that stores a result and only reads its other keys: the index of that key among them.
+pub(super) fn destination(name: &str) -> Option<usize> {
+    match name {
+        "copy" => Some(1),
+        "bitop" | "pfmerge" | "sort" | "georadius" | "georadiusbymember" => Some(0),
+        "restore" => None,
+        _ => name.ends_with("store").then_some(0),
+    }
+}
+
+/// One command for each key, if the keys are independent. A condition has held, or it would not be replicated.
+fn split<'a>(name: &str, args: &[&'a [u8]], keys: usize) -> Option<Vec<Vec<&'a [u8]>>> {
+    let (part, width, rest): (&[u8], _, _) = match name {
+        "del" | "unlink" => (b"UNLINK", 1, args.get(1..)?),
+        "mset" | "msetnx" => (b"SET", 2, args.get(1..)?),
+        "msetex" => (b"SET", 2, args.get(2..)?),
+        _ => return None,
+    };
+    let (groups, options) = rest.split_at_checked(keys * width)?;
+    let options: Vec<_> = options.iter().copied().filter(|word| !is(word, "nx") && !is(word, "xx")).collect();
+    Some(groups.chunks(width).map(|group| [&[part], group, &options].concat()).collect())
+}
+
+/// Servers replicate `MAXLEN ~ 5 LIMIT 10` with `=` and the resulting length, and their replicas ignore the limit.
+fn without_trim_limit<'a>(name: &str, args: &[&'a [u8]]) -> Vec<&'a [u8]> {
+    let (mut args, mut at) = (args.to_vec(), 2);
+    while matches!(name, "xadd" | "xtrim")
+        && let Some([word, next, ..]) = args.get(at..)
+    {
+        match &word.to_ascii_lowercase()[..] {
+            b"limit" => drop(args.drain(at..at + 2)),
+            b"maxlen" | b"minid" => at += if *next == b"=" { 3 } else { 2 },
+            b"nomkstream" | b"keepref" | b"delref" | b"acked" => at += 1,
+            _ => break,
+        }
+    }
+    args
+}
+
+fn library_change(args: &[&[u8]]) -> Result<LibraryChange, String> {
+    let (codes, flush) = match args {
+        [what, ..] if is(what, "flush") => return Ok(LibraryChange::Flush),
+        [what, name] if is(what, "delete") => {
+            return Ok(LibraryChange::Delete { name: String::from_utf8_lossy(name).into() });
+        }
+        [what, .., code] if is(what, "load") => (vec![code.to_vec()], false),
+        [what, payload, policy @ ..] if is(what, "restore") => {
+            (read_libraries(payload, LIBRARIES_BYTES_MAX)?, policy.iter().any(|word| is(word, "flush")))
+        }
+        _ => return Err("Ringmaster does not have this subcommand".to_owned()),
+    };
+    let libraries = codes.iter().map(|code| compile(code).map_err(|failure| failure.message));
+    Ok(LibraryChange::Put { libraries: libraries.collect::<Result<_, _>>()?, flush, replace: true })
+}
+
+/// Reads pairs of first and last slots, up to the first option.
+fn ranges(ends: &[&[u8]]) -> Vec<SlotRange> {
+    let slot = |word| u16::try_from(parse_int(word)?).ok();
+    ends.as_chunks().0.iter().map_while(|[first, last]| SlotRange::new(slot(first)?, slot(last)?)).collect()
+}
+
+fn is(word: &[u8], name: &str) -> bool {
+    word.eq_ignore_ascii_case(name.as_bytes())
+}
+
+fn failed(args: &[&[u8]], why: &str) -> Failure {
+    Failure::new(COMMAND_FAILED, format!("{} failed: {why}", shown(args)))
+}
+
+fn needs_one_server(args: &[&[u8]], why: &str) -> Failure {
+    Failure::new(
+        NEEDS_ONE_SERVER,
+        format!("{} {why}, which only a cluster with clusterMode: false allows", shown(args)),
+    )
+}
+
+/// The name and the first argument, without values.
+fn shown(args: &[&[u8]]) -> String {
+    let words = args.iter().take(2).map(|word| word.get(..SHOWN_BYTES_MAX).unwrap_or(word).escape_ascii().to_string());
+    words.collect::<Vec<_>>().join(" ")
+}

@@ -1,0 +1,179 @@
+//! Cuts a replication stream into pieces for our shards. A piece never ends inside a transaction.
+
+use std::collections::BTreeSet;
+
+use bytes::{Buf, BytesMut};
+use ringmaster_engine::{FollowSteps, ParseLimits, Parsed, RequestParser, SourcePosition, parse_int};
+use ringmaster_ring::Slot;
+
+use super::rewrite::{Action, Rules, destination};
+use crate::backup::Failure;
+use crate::bridge::sink::{COMMAND_FAILED, common};
+
+/// A piece is one record, and the record of a command such as `RENAME` holds a whole value.
+const STORED_VALUES_MAX: usize = 32;
+const TRANSACTION_BYTES_MAX: u64 = 1 << 30;
+
+pub(super) struct Router {
+    parser: RequestParser,
+    buffer: BytesMut,
+    has_more: bool,
+    state: State,
+}
+
+struct State {
+    rules: Rules,
+    targets: Vec<Target>,
+    offset: u64,
+    db: u64,
+    transaction: Option<Transaction>,
+    stored_values: usize,
+    /// The commands that have spanned slots since the last warnings.
+    split: BTreeSet<&'static str>,
+}
+
+struct Transaction {
+    offset: u64,
+    slot: Option<Slot>,
+}
+
+struct Target {
+    /// Where the shard is after `ready`.
+    at: SourcePosition,
+    ready: FollowSteps,
+    /// The steps of the current command or transaction.
+    open: FollowSteps,
+}
+
+impl Router {
+    /// The stream begins at the lowest position. The other shards skip what they have.
+    pub(super) fn new(rules: Rules, positions: Vec<SourcePosition>) -> Self {
+        let (offset, db) = positions.iter().map(|at| (at.offset, at.db)).min().unwrap_or_default();
+        let target = |at| Target { at, ready: FollowSteps::default(), open: FollowSteps::default() };
+        let targets = positions.into_iter().map(target).collect();
+        let state = State { rules, targets, offset, db, transaction: None, stored_values: 0, split: BTreeSet::new() };
+        Self { parser: RequestParser::new(), buffer: BytesMut::new(), has_more: false, state }
+    }
+
+    pub(super) fn feed(&mut self, bytes: &[u8]) {
+        self.buffer.extend_from_slice(bytes);
+    }
+
+    /// Whether the last pieces ended before the bytes that were fed.
+    pub(super) fn has_more(&self) -> bool {
+        self.has_more
+    }
+
+    /// For each shard, its next steps and the position that they reach.
+    pub(super) fn next_pieces(&mut self) -> Result<Vec<(FollowSteps, SourcePosition)>, Failure> {
+        let Self { parser, buffer, has_more, state } = self;
+        (*has_more, state.stored_values) = (false, 0);
+        while !*has_more
+            && let Parsed::Complete { consumed } =
+                parser.advance(buffer, &ParseLimits::AUTHENTICATED).map_err(unreadable)?
+        {
+            state.offset += consumed as u64;
+            state.take(&parser.args(buffer).collect::<Vec<_>>())?;
+            buffer.advance(consumed);
+            *has_more = state.stored_values >= STORED_VALUES_MAX;
+        }
+        if buffer.is_empty() {
+            // It may have grown for a large value.
+            *buffer = BytesMut::new();
+        } else if buffer.len() as u64 > TRANSACTION_BYTES_MAX {
+            return Err(unreadable("a command is larger than 1 GiB"));
+        }
+        Ok(state.targets.iter_mut().map(|target| (std::mem::take(&mut target.ready), target.at.clone())).collect())
+    }
+
+    pub(super) fn take_warnings(&mut self) -> Vec<String> {
+        let warning = |name: &str| {
+            let name = name.to_uppercase();
+            format!(
+                "The source receives {name} with keys in several slots. It is copied, but cluster mode may refuse it."
+            )
+        };
+        std::mem::take(&mut self.state.split).into_iter().map(warning).collect()
+    }
+}
+
+impl State {
+    fn take(&mut self, args: &[&[u8]]) -> Result<(), Failure> {
+        match args {
+            [] => {}
+            [name] if name.eq_ignore_ascii_case(b"multi") => {
+                self.transaction = Some(Transaction { offset: self.offset, slot: None })
+            }
+            [name] if name.eq_ignore_ascii_case(b"exec") => self.transaction = None,
+            [name, db] if name.eq_ignore_ascii_case(b"select") => {
+                self.db = parse_int(db).and_then(|db| db.try_into().ok()).ok_or_else(|| unreadable("a bad SELECT"))?;
+            }
+            _ => {
+                let mut first_slot = None;
+                for action in self.rules.rewrite(self.db, args)? {
+                    self.count(&action, &mut first_slot);
+                    let behind = self.targets.iter_mut().filter(|target| target.at.offset < self.offset);
+                    behind.for_each(|target| target.add(&action));
+                }
+            }
+        }
+        match &self.transaction {
+            Some(open) if self.offset - open.offset > TRANSACTION_BYTES_MAX => {
+                return Err(unreadable("a transaction is larger than 1 GiB"));
+            }
+            Some(_) => {}
+            None => self.targets.iter_mut().for_each(|target| target.reach(self.offset, self.db)),
+        }
+        Ok(())
+    }
+
+    /// Notes the commands that make long records, and those that span slots.
+    fn count(&mut self, action: &Action<'_>, first_slot: &mut Option<Slot>) {
+        let Action::Command { name, slot: Some(slot), .. } = *action else { return };
+        self.stored_values +=
+            usize::from(destination(name).is_some() || matches!(name, "rename" | "renamenx" | "move"));
+        if !self.rules.cluster_mode {
+            return;
+        }
+        if *first_slot.get_or_insert(slot) != slot {
+            self.split.insert(name);
+        }
+        // The source adds the deletions of expired and evicted keys to any transaction.
+        let open = self.transaction.as_mut().filter(|_| !matches!(name, "del" | "unlink" | "hdel"));
+        if open.is_some_and(|open| *open.slot.get_or_insert(slot) != slot) {
+            self.split.insert("multi/eval");
+        }
+    }
+}
+
+impl Target {
+    /// No target takes a key that a source shard is importing. That shard is copied again once it owns the slot.
+    fn add(&mut self, action: &Action<'_>) {
+        match action {
+            Action::Command { db, slot, args, .. } => {
+                if slot.is_none_or(|slot| self.at.slots.iter().any(|range| range.contains(slot))) {
+                    self.open.push_command(*db, args);
+                }
+            }
+            Action::Flush(db, slots) => self.open.push_flush(*db, &common(&self.at.slots, slots)),
+            Action::Libraries(change) => self.open.push_libraries(change),
+        }
+    }
+
+    fn reach(&mut self, offset: u64, db: u64) {
+        if !self.open.is_empty() {
+            self.ready.append(&mut self.open);
+            self.at.written = offset;
+        }
+        if self.at.offset < offset {
+            (self.at.offset, self.at.db) = (offset, db);
+        }
+    }
+}
+
+fn unreadable(why: impl std::fmt::Display) -> Failure {
+    Failure::new(COMMAND_FAILED, format!("the source's replication stream cannot be read: {why}"))
+}
+
+#[cfg(test)]
+mod tests;

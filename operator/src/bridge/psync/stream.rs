@@ -1,0 +1,263 @@
+//! Follows one primary of the source: it resumes where our shards are, or copies its slots again.
+
+use std::convert::Infallible;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use futures::future::{join_all, try_join_all};
+use ringmaster_engine::{FollowSteps, SourcePosition, SourceState};
+use ringmaster_ring::SourceKind;
+use ringmaster_source::{Connection, SourceShard, SourceTopology};
+use tokio::sync::{Mutex, watch};
+use tokio::time::{sleep, timeout};
+
+use super::link::{FORBIDDEN, Link};
+use super::rewrite::{NEEDS_ONE_SERVER, Rules};
+use super::router::Router;
+use super::spool::Spool;
+use super::{Follower, barrier, copy};
+use crate::backup::Failure;
+use crate::bridge::empty;
+use crate::bridge::server::Info;
+use crate::bridge::sink::{self, COMMAND_FAILED, Sink};
+
+/// The disk space for the RDB files of all streams, and again for their commands.
+const SPOOL_BYTES: usize = 1 << 30;
+const RETRY_PAUSE: Duration = Duration::from_millis(250);
+/// Each full copy forks the source. The pause between them grows up to this, until a stream has run for as long.
+const COPY_PAUSE_MAX: Duration = Duration::from_secs(300);
+/// An idle stream checks this often that no shard has lost data.
+const CONFIRM_EVERY: Duration = Duration::from_secs(1);
+/// A primary that gains slots is copied again once they have stayed the same for this long.
+const SLOTS_SETTLE: Duration = Duration::from_secs(2);
+
+pub(super) struct Stream {
+    pub(super) follower: Arc<Follower>,
+    pub(super) shard: SourceShard,
+    pub(super) is_cluster: bool,
+    pub(super) status: watch::Sender<Status>,
+    /// The connection that barriers use.
+    pub(super) control: Mutex<Option<Connection>>,
+    spool_bytes: usize,
+}
+
+#[derive(Default)]
+pub(super) struct Status {
+    /// What all our shards have committed. `None` unless commands are being applied.
+    pub(super) reached: Option<Point>,
+    pub(super) problem: Option<Failure>,
+}
+
+/// A replication ID and offset.
+pub(super) struct Point {
+    pub(super) history: String,
+    pub(super) offset: u64,
+}
+
+/// The full copies since the stream last ran steadily.
+#[derive(Default)]
+struct Copies {
+    count: u32,
+    /// Whether the last attempt asked for one.
+    was_asked: bool,
+    following_since: Option<Instant>,
+}
+
+impl Copies {
+    fn next_pause(&mut self) -> Duration {
+        if self.following_since.take().is_some_and(|since| since.elapsed() > COPY_PAUSE_MAX) {
+            *self = Self::default();
+        }
+        if !std::mem::take(&mut self.was_asked) {
+            return RETRY_PAUSE;
+        }
+        self.count += 1;
+        RETRY_PAUSE.saturating_mul(4_u32.saturating_pow(self.count - 1)).min(COPY_PAUSE_MAX)
+    }
+}
+
+impl Stream {
+    pub(super) fn new(follower: Arc<Follower>, topology: &SourceTopology, shard: SourceShard) -> Self {
+        let (is_cluster, spool_bytes) = (topology.is_cluster, SPOOL_BYTES / topology.shards.len().max(1));
+        Self { follower, shard, is_cluster, spool_bytes, status: watch::Sender::default(), control: Mutex::default() }
+    }
+
+    pub(super) fn is_for(&self, shard: &SourceShard) -> bool {
+        self.shard.primary == shard.primary && self.shard.slots == shard.slots
+    }
+
+    pub(super) async fn run(self: Arc<Self>) -> Failure {
+        let mut copies = Copies::default();
+        loop {
+            let Err(failure) = self.attempt(&mut copies).await;
+            if failure.reason == FORBIDDEN || self.follower.bridge.ring().settings.following.is_none() {
+                return failure;
+            }
+            if matches!(failure.reason, COMMAND_FAILED | NEEDS_ONE_SERVER) {
+                return self.stop(failure).await;
+            }
+            self.tell(None, Some(failure));
+            sleep(copies.next_pause()).await;
+        }
+    }
+
+    /// A full copy would get past the command, and hide that the application fails after the cut-over. So the copy is
+    /// left to the next bridge.
+    async fn stop(&self, mut failure: Failure) -> Failure {
+        failure.message += ". Following has stopped. Add the key to skipKeys; or change the application, \
+            and restart the bridge to copy again";
+        for mut sink in Sink::open_all(&self.follower.bridge, &self.shard.slots).await.unwrap_or_default() {
+            let to = SourcePosition { state: SourceState::Invalid, ..sink.at.clone() };
+            // If this fails, the next bridge meets the same command.
+            drop(sink.advance(FollowSteps::default(), to).await);
+        }
+        self.tell(None, Some(failure));
+        std::future::pending().await
+    }
+
+    fn tell(&self, reached: Option<Point>, problem: Option<Failure>) {
+        if let Some(failure) = problem.as_ref().filter(|_| self.status.borrow().problem != problem) {
+            tracing::warn!("{failure}");
+        }
+        self.status.send_replace(Status { reached, problem });
+        self.follower.changed.notify_one();
+    }
+
+    async fn attempt(&self, copies: &mut Copies) -> Result<Infallible, Failure> {
+        let bridge = &self.follower.bridge;
+        let (mut link, mut sinks, full_copy) = self.connect(copies).await?;
+        let spool = || Spool::new(&bridge.task.spool, self.spool_bytes);
+        let (file, commands) = (spool()?, spool()?);
+        let receive = async {
+            if full_copy.is_some() {
+                link.receive_file(&file).await?;
+            }
+            // What is in the spool is still applied: the source's backlog may no longer have it.
+            let Err(broken) = link.receive_commands(&commands).await;
+            commands.close();
+            Ok(broken)
+        };
+        let apply = async {
+            if let Some((server, offset)) = &full_copy {
+                copy::load(bridge, server, *offset, &file, &mut sinks).await?;
+            }
+            copies.following_since = Some(Instant::now());
+            self.apply_commands(&commands, &mut sinks).await
+        };
+        Err(tokio::try_join!(receive, apply)?.0)
+    }
+
+    /// Opens the link. For a full copy it also returns the server, and the offset of its file.
+    async fn connect(&self, copies: &mut Copies) -> Result<(Link, Vec<Sink>, Option<(Info, u64)>), Failure> {
+        let (Follower { bridge, source, .. }, address) = (&*self.follower, &self.shard.primary);
+        let server = empty::primary_info(source, address).await?;
+        check_version(address, &server)?;
+        let mut sinks = Sink::open_all(bridge, &self.shard.slots).await?;
+        let filter = sink::filter(bridge);
+        let resumed: Option<Vec<_>> = sinks.iter().map(|sink| resume(&sink.at, &server, filter)).collect();
+        let lowest = resumed.iter().flatten().map(|at| at.offset).min();
+        if lowest.is_none() {
+            self.prepare_copy(&sinks).await?;
+        }
+        let (mut link, history) = (
+            Link::new(address, source.open(address).await?),
+            server.text("master_replid").unwrap_or_default().to_owned(),
+        );
+        let has_sentinels = matches!(source.url().kind, SourceKind::Sentinel(_));
+        copies.was_asked = lowest.is_none();
+        let answer = link.start(lowest.map(|offset| (&history[..], offset)), has_sentinels).await?;
+        let changed =
+            || Failure::new("SourceUnreachable", format!("the source at {address} has just changed its history"));
+        let Some(offset) = answer.full_copy_at else {
+            let resumed = resumed.filter(|_| answer.history == history).ok_or_else(changed)?;
+            try_join_all(sinks.iter_mut().zip(resumed).map(|(sink, to)| sink.advance(FollowSteps::default(), to)))
+                .await?;
+            tracing::info!("resuming the stream of {address}");
+            return Ok((link, sinks, None));
+        };
+        copies.was_asked = true;
+        // Only now is it known which process sends the file.
+        let server = empty::guard(bridge, source, &self.shard).await?;
+        if server.text("master_replid") != Some(&answer.history) {
+            return Err(changed());
+        }
+        if lowest.is_some() {
+            bridge.warn(format!(
+                "The backlog of {address} was too short to resume, so it was copied again: raise its repl-backlog-size."
+            ));
+        }
+        tracing::info!("copying all keys of {address}");
+        self.tell(None, None);
+        copy::announce(&self.follower, &self.shard.slots, &server);
+        Ok((link, sinks, Some((server, offset))))
+    }
+
+    /// Spares the source a fork whose file would be of no use.
+    async fn prepare_copy(&self, sinks: &[Sink]) -> Result<(), Failure> {
+        let Follower { bridge, source, .. } = &*self.follower;
+        if self.is_cluster && sinks.iter().any(|sink| sink.found.keys > 0) {
+            sleep(SLOTS_SETTLE).await;
+        }
+        barrier::check_slots(self, &mut source.connect(&self.shard.primary).await?).await?;
+        empty::guard(bridge, source, &self.shard).await.map(drop)
+    }
+
+    /// Returns when the spool has ended.
+    async fn apply_commands(&self, spool: &Spool, sinks: &mut [Sink]) -> Result<(), Failure> {
+        let bridge = &self.follower.bridge;
+        let cluster_mode = sinks.iter().any(|sink| sink.found.cluster_mode);
+        let rules = Rules { skip_keys: bridge.task.skip_keys.clone(), cluster_mode };
+        let mut router = Router::new(rules, sinks.iter().map(|sink| sink.at.clone()).collect());
+        self.tell(lowest_point(sinks), None);
+        loop {
+            if !router.has_more() {
+                while timeout(CONFIRM_EVERY, spool.readable()).await.is_err() {
+                    try_join_all(sinks.iter().map(Sink::confirm)).await?;
+                }
+                let Some(bytes) = spool.read().await? else { return Ok(()) };
+                router.feed(&bytes);
+            }
+            let routed = tokio::task::spawn_blocking(move || (router.next_pieces(), router));
+            let pieces;
+            (pieces, router) = routed.await.map_err(super::crashed)?;
+            router.take_warnings().into_iter().for_each(|warning| bridge.warn(warning));
+            let mut sent = Vec::new();
+            for (sink, (steps, to)) in sinks.iter_mut().zip(pieces?) {
+                sent.extend((sink.at != to).then(|| sink.advance(steps, to)));
+            }
+            join_all(sent).await.into_iter().collect::<Result<(), _>>()?;
+            self.status.send_modify(|status| status.reached = lowest_point(sinks));
+        }
+    }
+}
+
+fn lowest_point(sinks: &[Sink]) -> Option<Point> {
+    let lowest = sinks.iter().map(|sink| &sink.at).min_by_key(|at| at.offset)?;
+    Some(Point { history: lowest.history.clone(), offset: lowest.offset })
+}
+
+/// Before 7.0, Redis replicates relative times and whole scripts.
+fn check_version(address: &str, server: &Info) -> Result<(), Failure> {
+    if server.major_version() >= Some(7) && server.text("master_replid").is_some() {
+        return Ok(());
+    }
+    Err(Failure::new(FORBIDDEN, format!("the source at {address} does not replicate like Redis 7.0 or later")))
+}
+
+/// The position in the server's present history. `None` if our data has writes that the server lacks.
+fn resume(at: &SourcePosition, server: &Info, filter: u64) -> Option<SourcePosition> {
+    let history = server.text("master_replid").unwrap_or_default().to_owned();
+    let shared = match at.history.as_str() {
+        id if id == history => at.offset,
+        id if Some(id) == server.text("master_replid2") => server.number("second_repl_offset")?.checked_sub(1)?,
+        _ => return None,
+    };
+    // A promoted replica begins with SELECT, so the database needs no correction.
+    let resumed = SourcePosition {
+        offset: at.offset.min(shared),
+        history,
+        server: server.text("run_id").unwrap_or_default().to_owned(),
+        ..at.clone()
+    };
+    (at.state == SourceState::Following && at.filter == filter && at.written <= shared).then_some(resumed)
+}

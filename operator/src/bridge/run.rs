@@ -1,0 +1,129 @@
+//! One run of the bridge: it fences earlier runs, does its task, and reports to the primaries meanwhile.
+
+use std::convert::Infallible;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::future::join_all;
+use ringmaster_plan::backups::Figures;
+use ringmaster_ring::{BridgePhase, Feature, FollowStage, Ring, Settings, SourceKind};
+use ringmaster_source::Source;
+use tokio::sync::watch;
+use tokio::time::{sleep, timeout};
+
+use super::{Bridge, Origin, POLL, Task, files, following, memcached};
+use crate::backup::{Failure, Reach, with_attempts};
+
+const REPORT_EVERY: Duration = Duration::from_secs(1);
+
+/// Returns once the cluster serves its own data and, if it has followed a source, `spec.follow` is removed.
+pub(crate) async fn run(reach: Arc<Reach>, task: Task) -> Result<Figures, Failure> {
+    let ring = with_attempts(|_| begin(&reach)).await?;
+    let run = ring.settings.restoring.unwrap_or(u32::MAX);
+    let bridge =
+        Arc::new(Bridge { reach, task, run, ring: watch::Sender::new(ring), report: watch::Sender::default() });
+    tokio::select! {
+        done = work(&bridge) => done?,
+        superseded = poll_ring(&bridge) => return Err(superseded),
+        never = send_reports(&bridge) => match never {},
+    }
+    let report = bridge.report.borrow();
+    Ok(Figures {
+        bytes: report.bytes_done,
+        keys: report.keys_done,
+        warning: report.warnings.join(" "),
+        ..Figures::default()
+    })
+}
+
+/// Raises the number of the run, and ends the hold of an earlier one.
+async fn begin(reach: &Reach) -> Result<Arc<Ring>, Failure> {
+    let ring = reach.ring().await?;
+    let Some(last) = ring.settings.restoring else { return Ok(ring) };
+    if !ring.has(Feature::Following) {
+        return Err(Failure::new(
+            "MembersTooOld",
+            "the members cannot take data from other servers: set spec.image to a newer version",
+        ));
+    }
+    let restoring = Some(last.saturating_add(1));
+    reach.configure(&ring, Settings { restoring, ..ring.settings.with_stage(FollowStage::Forwarding) }).await?;
+    let ring = Some(reach.ring().await?).filter(|ring| ring.settings.restoring == restoring);
+    ring.ok_or_else(|| Failure::of_member(&"the members have not registered this run yet"))
+}
+
+async fn work(bridge: &Arc<Bridge>) -> Result<(), Failure> {
+    let ring = bridge.ring();
+    match &bridge.task.origin {
+        Origin::Server(url, secret) if ring.settings.following.is_some() => {
+            following::follow(bridge, &Arc::new(Source::new(url.clone(), secret.clone()))).await;
+            Ok(())
+        }
+        _ => with_attempts(|_| copy_once(bridge)).await,
+    }
+}
+
+async fn copy_once(bridge: &Arc<Bridge>) -> Result<(), Failure> {
+    let before = bridge.fresh_ring().await?;
+    match &bridge.task.origin {
+        _ if before.settings.restoring.is_none() => return Ok(()),
+        Origin::Local(_) | Origin::Bucket(..) => files::import(bridge).await?,
+        Origin::Server(url, _) if url.kind == SourceKind::Memcached => memcached::warm(bridge, url).await?,
+        Origin::Server(url, secret) => {
+            following::catch_up(bridge, &Arc::new(Source::new(url.clone(), secret.clone()))).await?
+        }
+    }
+    match with_attempts(|_| serve(bridge, &before)).await? {
+        true => Ok(()),
+        false => Err(Failure::of_member(&"a shard lost its data during the copy")),
+    }
+}
+
+/// Has the cluster serve, unless a shard has lost data since `before`.
+async fn serve(bridge: &Bridge, before: &Ring) -> Result<bool, Failure> {
+    let ring = bridge.fresh_ring().await?;
+    let losses = |ring: &Ring| (ring.generation, ring.shards.values().map(|shard| shard.losses).sum::<u32>());
+    match ring.settings.restoring {
+        None => {}
+        Some(run) if run != bridge.run => return Err(superseded()),
+        Some(_) if losses(&ring) != losses(before) => return Ok(false),
+        Some(_) => bridge.reach.configure(&ring, Settings { restoring: None, ..ring.settings.clone() }).await?,
+    }
+    bridge.report(|report| report.phase = BridgePhase::Done);
+    send_report(bridge).await;
+    Ok(true)
+}
+
+fn superseded() -> Failure {
+    Failure::new("Superseded", "another bridge has taken over, or the ring was formed anew")
+}
+
+/// Ends when this run has to. A new ring has another token, which only a new process reads.
+async fn poll_ring(bridge: &Bridge) -> Failure {
+    loop {
+        sleep(POLL).await;
+        match with_attempts(|_| bridge.fresh_ring()).await {
+            Ok(ring) if ring.settings.restoring.is_some_and(|run| run != bridge.run) => return superseded(),
+            Ok(_) => {}
+            Err(failure) => return failure,
+        }
+    }
+}
+
+async fn send_reports(bridge: &Bridge) -> Infallible {
+    let mut changes = bridge.report.subscribe();
+    loop {
+        send_report(bridge).await;
+        sleep(POLL).await;
+        drop(timeout(REPORT_EVERY - POLL, changes.changed()).await);
+    }
+}
+
+/// A primary that misses a report gets the next one.
+async fn send_report(bridge: &Bridge) {
+    let (reach, ring) = (&bridge.reach, bridge.ring());
+    let report = bridge.report.borrow().clone();
+    let primaries: Vec<_> = ring.shards.keys().filter_map(|shard| reach.primary(&ring, *shard).ok()).collect();
+    let sent = primaries.iter().map(|primary| reach.members.call::<()>(primary, &reach.token, "/v1/bridge", &report));
+    drop(timeout(REPORT_EVERY, join_all(sent)).await);
+}

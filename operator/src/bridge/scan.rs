@@ -1,0 +1,143 @@
+//! Follows a source that forbids PSYNC, with the commands of an ordinary client.
+//!
+//! It subscribes to keyspace notifications, scans all keys, and copies each key again when a notification names it.
+//! Writes that send no notification are found in the source's statistics: see [`silent`].
+
+mod copier;
+mod probe;
+mod silent;
+mod subscription;
+mod writer;
+
+use std::collections::BTreeMap;
+use std::convert::Infallible;
+use std::sync::Arc;
+use std::time::Duration;
+
+use copier::Copier;
+use futures::future::try_join_all;
+use ringmaster_engine::Library;
+use ringmaster_ring::{BridgePhase, FollowStage};
+use ringmaster_source::{Source, SourceTopology};
+use tokio::time::{sleep, timeout};
+
+use super::loader::{blocking, compile};
+use super::{BarrierRequests, Bridge, POLL};
+use crate::backup::Failure;
+
+/// The reason for starting over at once: an application has flushed or swapped a database.
+const FLUSHED: &str = "SourceFlushed";
+/// The reason for notifications that are off or incomplete.
+const NO_NOTIFICATIONS: &str = "NotificationsOff";
+/// A key is copied once for all its changes within this time.
+const GATHER_FOR: Duration = Duration::from_millis(20);
+const DISCOVER_EVERY: Duration = Duration::from_secs(1);
+
+pub(super) async fn follow(bridge: &Arc<Bridge>, source: &Arc<Source>, barriers: &mut BarrierRequests) -> Failure {
+    loop {
+        let Err(failure) = attempt(bridge, source, barriers).await;
+        if failure.reason != FLUSHED {
+            return failure;
+        }
+        tracing::info!("{}", failure.message);
+        bridge.report(|report| (report.phase, report.lag_ms) = (BridgePhase::Copying, None));
+    }
+}
+
+async fn attempt(bridge: &Arc<Bridge>, source: &Source, barriers: &mut BarrierRequests) -> Result<Infallible, Failure> {
+    // A cut-over may rely on a barrier of the last attempt, so nothing may be erased while it holds requests.
+    while bridge.fresh_ring().await?.settings.stage().is_some_and(|stage| *stage != FollowStage::Forwarding) {
+        sleep(POLL).await;
+    }
+    let topology = &source.discover().await?;
+    let copiers = try_join_all(topology.shards.iter().map(|shard| Copier::open(bridge, source, shard))).await?;
+    let mut follower = Follower { bridge, source, topology, copiers, libraries: None };
+    let work = async {
+        follower.copy_all().await?;
+        loop {
+            follower.step(barriers).await?;
+        }
+    };
+    tokio::select! {
+        failed = work => failed,
+        changed = watch_topology(source, topology) => changed,
+    }
+}
+
+struct Follower<'a> {
+    bridge: &'a Bridge,
+    source: &'a Source,
+    topology: &'a SourceTopology,
+    copiers: Vec<Copier>,
+    /// The code of the function libraries that our shards have, by name.
+    libraries: Option<BTreeMap<String, Vec<u8>>>,
+}
+
+impl Follower<'_> {
+    async fn copy_all(&mut self) -> Result<(), Failure> {
+        self.bridge.report(|report| {
+            (report.phase, report.keys_done, report.bytes_done, report.bytes_total) = (BridgePhase::Copying, 0, 0, 0);
+            report.keys_total = self.copiers.iter().map(|copier| copier.writer.origin.keys()).sum();
+        });
+        try_join_all(self.copiers.iter_mut().map(|copier| copier.writer.erase())).await?;
+        self.copy_libraries().await?;
+        while try_join_all(self.copiers.iter_mut().map(Copier::copy_page)).await?.contains(&true) {}
+        self.bridge.report(|report| report.phase = BridgePhase::Following);
+        Ok(())
+    }
+
+    /// Copies what has changed, and answers the barriers that have arrived before.
+    async fn step(&mut self, requests: &mut BarrierRequests) -> Result<(), Failure> {
+        let mut barriers = Vec::new();
+        drop(timeout(GATHER_FOR, requests.recv_many(&mut barriers, usize::MAX)).await);
+        barriers.retain(|barrier| !barrier.reached.is_closed());
+        if barriers.is_empty() {
+            return try_join_all(self.copiers.iter_mut().map(|copier| copier.copy_changes(false))).await.map(drop);
+        }
+        let is_exact = barriers.iter().any(|barrier| barrier.is_exact);
+        let caught_up = try_join_all(self.copiers.iter_mut().map(|copier| copier.catch_up(is_exact)));
+        if is_exact {
+            let (caught_up, today) = tokio::join!(caught_up, self.source.discover());
+            caught_up?;
+            // Sentinels that are out of reach cost only these barriers, and not the copy.
+            let Ok(today) = today else { return Ok(()) };
+            check_topology(self.topology, &today)?;
+            self.copy_libraries().await?;
+        } else {
+            caught_up.await?;
+        }
+        barriers.into_iter().for_each(|barrier| barrier.reached.send(()).unwrap_or_default());
+        Ok(())
+    }
+
+    async fn copy_libraries(&mut self) -> Result<(), Failure> {
+        let found = try_join_all(self.copiers.iter().map(|copier| copier.server.libraries())).await?;
+        if found.contains(&None) {
+            self.bridge.warn("The source forbids FUNCTION LIST: load your function libraries here yourself.".into());
+        }
+        let all: BTreeMap<_, _> = found.into_iter().flatten().flatten().collect();
+        if self.libraries.as_ref() != Some(&all) {
+            self.libraries = Some(all.clone());
+            let compiled: Vec<Library> = blocking(move || all.values().map(|code| compile(code)).collect()).await?;
+            try_join_all(self.copiers.iter_mut().map(|copier| copier.writer.set_libraries(&compiled))).await?;
+        }
+        Ok(())
+    }
+}
+
+async fn watch_topology(source: &Source, followed: &SourceTopology) -> Result<Infallible, Failure> {
+    loop {
+        sleep(DISCOVER_EVERY).await;
+        if let Ok(today) = source.discover().await {
+            check_topology(followed, &today)?;
+        }
+    }
+}
+
+fn check_topology(followed: &SourceTopology, today: &SourceTopology) -> Result<(), Failure> {
+    let [followed, today] = [followed, today].map(|one| one.shards.iter().map(|shard| (&shard.primary, &shard.slots)));
+    match followed.eq(today) {
+        true => Ok(()),
+        false => Err(Failure::new("SourceChanged", "the source has failed over or resharded, so the copy starts over")),
+    }
+}

@@ -1,0 +1,157 @@
+//! Keeps the keys of one primary of the source current. It reads and writes in turn, so no old value overtakes a new one.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use redis::Value;
+use ringmaster_node::verify::KeyName;
+use ringmaster_source::{Source, SourceShard};
+
+use super::probe;
+use super::silent::Counters;
+use super::subscription::Subscription;
+use super::writer::Writer;
+use crate::backup::Failure;
+use crate::bridge::Bridge;
+use crate::bridge::server::{Cursor, Dump, PAGE_KEYS, Server, batches, shown};
+
+/// Dumping a key blocks the source. So a large one is copied only so often, except for an exact barrier.
+const LARGE_BYTES: usize = 1 << 20;
+const LARGE_EVERY: Duration = Duration::from_secs(10);
+const LARGE_NAMED_MAX: usize = 3;
+/// Copying more streams than this takes a noticeable part of the hold.
+const MANY_STREAMS: usize = 10_000;
+/// The first byte of a stream's dump, in each version of its format.
+const STREAM_TYPES: [u8; 5] = [15, 19, 21, 26, 27];
+
+pub(super) struct Copier {
+    bridge: Arc<Bridge>,
+    pub(super) server: Server,
+    pub(super) writer: Writer,
+    cursor: Cursor,
+    /// `None` for a single copy.
+    live: Option<(Subscription, Counters)>,
+    /// Keys that have changed since they were copied.
+    stale: BTreeSet<KeyName>,
+    streams_with_groups: BTreeSet<KeyName>,
+    /// When each large key was copied.
+    large: BTreeMap<KeyName, Instant>,
+    named: BTreeSet<KeyName>,
+}
+
+impl Copier {
+    /// It erases nothing yet.
+    pub(super) async fn open(bridge: &Arc<Bridge>, source: &Source, shard: &SourceShard) -> Result<Self, Failure> {
+        // This connection is older than the writer's check for an empty source, so a later restart breaks it.
+        let server = Server::connect(source, &shard.primary).await?;
+        let writer = Writer::open(bridge, source, shard).await?;
+        let mut live = None;
+        if bridge.ring().settings.following.is_some() {
+            let subscription = probe::subscribe(bridge, source, &server, shard).await?;
+            live = Some((subscription, Counters::new(bridge, &server.info().await?)));
+        }
+        let (bridge, cursor) = (Arc::clone(bridge), server.begin_scan().await?);
+        let (stale, streams_with_groups, large, named) = Default::default();
+        Ok(Self { bridge, server, writer, cursor, live, stale, streams_with_groups, large, named })
+    }
+
+    /// Copies the next keys of the scan, and those that have changed. Returns whether the scan goes on.
+    pub(super) async fn copy_page(&mut self) -> Result<bool, Failure> {
+        self.copy_changes(false).await?;
+        let Some(mut keys) = self.server.scan(&mut self.cursor).await? else {
+            // The source may close a connection that is idle while other shards are scanned.
+            return self.server.run::<()>(redis::pipe().cmd("PING")).await.map(|()| false);
+        };
+        keys.retain(|key| !self.bridge.skips(&key.name));
+        let bytes = self.copy(&keys, false).await?;
+        self.bridge.report(|report| {
+            report.keys_done += keys.len() as u64;
+            report.bytes_done += bytes;
+        });
+        Ok(true)
+    }
+
+    /// Copies what the source had acknowledged before the call. It only reads there: the source may be paused.
+    pub(super) async fn catch_up(&mut self, is_exact: bool) -> Result<(), Failure> {
+        if let Some((subscription, counters)) = &mut self.live {
+            let heard_before = subscription.heard();
+            let info = self.server.info().await?;
+            subscription.sync().await?;
+            counters.update(&info, heard_before..subscription.heard())?;
+            if is_exact {
+                probe::check_setting(&self.server).await?;
+                if counters.take_group_changes() {
+                    self.stale.extend(self.streams_with_groups.iter().cloned());
+                }
+            }
+        }
+        self.copy_changes(is_exact).await?;
+        self.writer.confirm().await
+    }
+
+    pub(super) async fn copy_changes(&mut self, with_large: bool) -> Result<(), Failure> {
+        let Some((subscription, _)) = &self.live else { return Ok(()) };
+        self.stale.append(&mut subscription.take()?);
+        self.warn_of_long_hold();
+        let is_due = |key: &KeyName| with_large || self.large.get(key).is_none_or(|at| at.elapsed() > LARGE_EVERY);
+        let due: Vec<KeyName> = self.stale.extract_if(.., is_due).collect();
+        for keys in due.chunks(PAGE_KEYS) {
+            self.copy(keys, true).await?;
+        }
+        Ok(())
+    }
+
+    /// Returns the length of the dumps.
+    async fn copy(&mut self, keys: &[KeyName], is_atomic: bool) -> Result<u64, Failure> {
+        let mut bytes = 0;
+        for batch in batches(keys, &self.server.sizes(keys).await?) {
+            let dumps: Vec<_> = batch.iter().cloned().zip(self.server.dump(batch).await?).collect();
+            bytes += dumps.iter().map(|(_, dump)| payload(dump.as_ref()).len() as u64).sum::<u64>();
+            if self.live.is_some() {
+                self.classify(&dumps).await?;
+            }
+            self.writer.replace(dumps, is_atomic).await?;
+        }
+        Ok(bytes)
+    }
+
+    /// Notes which keys are large, and which are streams with groups. A new group sends a notification.
+    async fn classify(&mut self, dumps: &[(KeyName, Option<Dump>)]) -> Result<(), Failure> {
+        let mut streams = Vec::new();
+        for (key, dump) in dumps {
+            let payload = payload(dump.as_ref());
+            match payload.len() >= LARGE_BYTES {
+                true => self.large.insert(key.clone(), Instant::now()),
+                false => self.large.remove(key),
+            };
+            self.streams_with_groups.remove(key);
+            if payload.first().is_some_and(|kind| STREAM_TYPES.contains(kind)) {
+                streams.push(key.clone());
+            }
+        }
+        let groups: Vec<Value> = self
+            .server
+            .for_each(&streams, |pipeline, key| pipeline.ignore_errors().cmd("XINFO").arg("GROUPS").arg(key))
+            .await?;
+        let with_groups = streams.into_iter().zip(groups).filter(|(_, groups)| *groups != Value::Array(Vec::new()));
+        self.streams_with_groups.extend(with_groups.map(|(key, _)| key));
+        Ok(())
+    }
+
+    fn warn_of_long_hold(&mut self) {
+        let remedy = "while it holds requests: raise spec.follow.holdSeconds if it runs out of time.";
+        for key in self.stale.iter().filter(|key| self.large.contains_key(key)) {
+            if self.named.len() < LARGE_NAMED_MAX && self.named.insert(key.clone()) {
+                self.bridge.warn(format!("{} is large and busy, so the cut-over copies it again {remedy}", shown(key)));
+            }
+        }
+        if self.streams_with_groups.len() > MANY_STREAMS {
+            self.bridge.warn(format!("The cut-over copies over {MANY_STREAMS} streams with groups again {remedy}"));
+        }
+    }
+}
+
+fn payload(dump: Option<&Dump>) -> &[u8] {
+    dump.map_or(&[], |dump| &dump.payload)
+}

@@ -1,0 +1,114 @@
+//! Subscribes to keyspace notifications, and proves with a probe key that every type of data sends them.
+//!
+//! Managed services forbid CONFIG, so the setting often cannot be read. The probe is the copier's only write.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use redis::aio::{PubSub, PubSubSink, PubSubStream};
+use redis::{RedisConnectionInfo, RedisError};
+use ringmaster_ring::Slot;
+use ringmaster_source::{Source, SourceShard};
+use tokio::time::{sleep, timeout};
+
+use super::subscription::{Notification, REPLY_TIMEOUT, Subscription, arrived, broken};
+use super::{GATHER_FOR, NO_NOTIFICATIONS};
+use crate::backup::Failure;
+use crate::bridge::Bridge;
+use crate::bridge::server::Server;
+
+/// Either is enough. They are enabled by the flags `E` and `K`.
+const PATTERNS: [&str; 2] = ["__keyevent@*__:*", "__keyspace@*__:*"];
+/// The classes that are needed, which the flag `A` includes.
+const CLASSES: &str = "g$lshzxet";
+/// A command of each type, with its arguments after the key. Its event has the same name.
+const WRITES: [(&str, &[&str]); 6] = [
+    ("rpush", &["1"]),
+    ("sadd", &["1"]),
+    ("hset", &["1", "1"]),
+    ("zadd", &["1", "1"]),
+    ("xadd", &["*", "1", "1"]),
+    ("set", &["1", "PX", "10"]),
+];
+
+pub(super) async fn subscribe(
+    bridge: &Arc<Bridge>,
+    source: &Source,
+    server: &Server,
+    shard: &SourceShard,
+) -> Result<Subscription, Failure> {
+    check_setting(server).await?;
+    let settings = RedisConnectionInfo::default().set_skip_set_lib_name();
+    for pattern in PATTERNS {
+        let (mut sink, mut messages) = PubSub::new(&settings, source.open(&shard.primary).await?).await?.split();
+        let tried = async {
+            sink.psubscribe(pattern).await.map_err(refused)?;
+            probe(server, &key_in(shard), &mut sink, &mut messages).await
+        };
+        if timeout(REPLY_TIMEOUT, tried).await.map_err(|_| broken())?? {
+            return Ok(Subscription::new(Arc::clone(bridge), sink, messages));
+        }
+    }
+    Err(missing(server))
+}
+
+/// Passes if the source does not show the setting.
+pub(super) async fn check_setting(server: &Server) -> Result<(), Failure> {
+    let is_enough = |flags: String| {
+        flags.contains(['E', 'K']) && (flags.contains('A') || CLASSES.chars().all(|class| flags.contains(class)))
+    };
+    if server.setting("notify-keyspace-events").await?.is_none_or(is_enough) { Ok(()) } else { Err(missing(server)) }
+}
+
+/// Returns whether all events arrive. It discards those of other keys, which the scan has yet to read.
+async fn probe(
+    server: &Server,
+    key: &str,
+    sink: &mut PubSubSink,
+    messages: &mut PubSubStream,
+) -> Result<bool, Failure> {
+    // The transaction leaves only a string that expires, whenever the bridge is killed.
+    let mut writes = redis::pipe();
+    for (command, arguments) in WRITES {
+        writes.cmd("DEL").arg(key).cmd(command).arg(key).arg(arguments);
+    }
+    let explain =
+        |failure: Failure| Failure { message: format!("cannot write the probe key: {}", failure.message), ..failure };
+    server.run::<()>(writes.atomic()).await.map_err(explain)?;
+    while server.run::<(bool,)>(redis::pipe().cmd("EXISTS").arg(key)).await?.0 {
+        sleep(GATHER_FOR).await;
+    }
+    sink.ping::<()>().await?;
+    let mut awaited: BTreeSet<_> = WRITES.iter().map(|(event, _)| *event).chain(["del", "expired"]).collect();
+    while let Some(message) = arrived(messages).transpose()? {
+        let channel: Vec<u8> = message.get_channel()?;
+        if let Some(heard) = Notification::parse(&channel, message.get_payload_bytes()) {
+            awaited.retain(|event| event.as_bytes() != heard.event);
+        }
+    }
+    Ok(awaited.is_empty())
+}
+
+/// A key in the shard's slots that no application uses.
+fn key_in(shard: &SourceShard) -> String {
+    loop {
+        let key = format!("ringmaster:probe:{:032x}", rand::random::<u128>());
+        if shard.slots.iter().any(|range| range.contains(Slot::of_key(key.as_bytes()))) {
+            return key;
+        }
+    }
+}
+
+fn missing(server: &Server) -> Failure {
+    let message = format!(
+        "the source at {} does not send all keyspace notifications, which following needs without PSYNC: add the \
+         flags EA to its setting notify-keyspace-events",
+        server.address
+    );
+    Failure::new(NO_NOTIFICATIONS, message)
+}
+
+fn refused(error: RedisError) -> Failure {
+    let message = format!("cannot subscribe at the source ({error}): allow PSUBSCRIBE and all channels for the user");
+    Failure::new(NO_NOTIFICATIONS, message)
+}

@@ -1,0 +1,146 @@
+//! Collects the keys that keyspace notifications name, also while the copier is busy.
+
+use std::collections::BTreeSet;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::time::Duration;
+
+use futures::{FutureExt, StreamExt};
+use redis::aio::{PubSubSink, PubSubStream};
+use ringmaster_node::verify::KeyName;
+use tokio::task::coop::unconstrained;
+use tokio::time::{sleep, timeout};
+
+use super::GATHER_FOR;
+use crate::backup::Failure;
+use crate::bridge::Bridge;
+
+/// The memory for keys that wait to be copied, and what each takes besides its name.
+const WAITING_BYTES_MAX: usize = 32 << 20;
+const OVERHEAD_BYTES: usize = 64;
+pub(super) const REPLY_TIMEOUT: Duration = Duration::from_secs(60);
+
+pub(super) struct Subscription {
+    sink: PubSubSink,
+    inbox: Arc<Mutex<Inbox>>,
+}
+
+struct Inbox {
+    bridge: Arc<Bridge>,
+    /// An error once a notification may have been missed.
+    messages: Result<PubSubStream, Failure>,
+    keys: BTreeSet<KeyName>,
+    bytes: usize,
+    heard: u64,
+}
+
+#[derive(Debug, PartialEq, Eq)]
+pub(super) struct Notification<'a> {
+    pub(super) db: u64,
+    pub(super) key: &'a [u8],
+    pub(super) event: &'a [u8],
+}
+
+impl Subscription {
+    pub(super) fn new(bridge: Arc<Bridge>, sink: PubSubSink, messages: PubSubStream) -> Self {
+        let inbox = Inbox { bridge, messages: Ok(messages), keys: BTreeSet::new(), bytes: 0, heard: 0 };
+        let inbox = Arc::new(Mutex::new(inbox));
+        tokio::spawn(keep_collecting(Arc::downgrade(&inbox)));
+        Self { sink, inbox }
+    }
+
+    /// Waits for the notifications of all writes that the source has executed so far.
+    pub(super) async fn sync(&mut self) -> Result<(), Failure> {
+        timeout(REPLY_TIMEOUT, self.sink.ping::<()>()).await.ok().and_then(Result::ok).ok_or_else(broken)
+    }
+
+    /// The keys that were named since the last call.
+    pub(super) fn take(&self) -> Result<BTreeSet<KeyName>, Failure> {
+        let mut inbox = collected(&self.inbox);
+        inbox.messages.as_ref().map_err(Failure::clone)?;
+        inbox.bytes = 0;
+        Ok(std::mem::take(&mut inbox.keys))
+    }
+
+    /// How many notifications have arrived.
+    pub(super) fn heard(&self) -> u64 {
+        collected(&self.inbox).heard
+    }
+}
+
+/// The client library queues messages without a limit.
+async fn keep_collecting(inbox: Weak<Mutex<Inbox>>) {
+    while inbox.upgrade().map(|inbox| drop(collected(&inbox))).is_some() {
+        sleep(GATHER_FOR).await;
+    }
+}
+
+fn collected(inbox: &Mutex<Inbox>) -> MutexGuard<'_, Inbox> {
+    let mut inbox = inbox.lock().unwrap_or_else(PoisonError::into_inner);
+    while let Some(next) = inbox.messages.as_mut().ok().and_then(arrived) {
+        if let Err(failure) = next.and_then(|message| inbox.add(&message)) {
+            inbox.messages = Err(failure);
+        }
+    }
+    inbox
+}
+
+/// The next message, if it has arrived. Tokio's scheduling budget must not make the queue look empty.
+pub(super) fn arrived(messages: &mut PubSubStream) -> Option<Result<redis::Msg, Failure>> {
+    unconstrained(messages.next()).now_or_never().map(|message| message.ok_or_else(broken))
+}
+
+impl Inbox {
+    fn add(&mut self, message: &redis::Msg) -> Result<(), Failure> {
+        let channel: Vec<u8> = message.get_channel()?;
+        let Some(Notification { db, key, event }) = Notification::parse(&channel, message.get_payload_bytes()) else {
+            return Ok(());
+        };
+        self.heard += 1;
+        if event != b"keymiss" && !self.bridge.skips(key) && self.keys.insert(KeyName { db, name: key.to_vec() }) {
+            self.bytes += key.len() + OVERHEAD_BYTES;
+        }
+        if self.bytes > WAITING_BYTES_MAX {
+            let message = "the source changes keys faster than they are copied: add short-lived keys to skipKeys, or \
+                move at a quieter time";
+            return Err(Failure::new("SourceTooBusy", message));
+        }
+        Ok(())
+    }
+}
+
+impl<'a> Notification<'a> {
+    /// The channel is `__keyevent@DB__:EVENT` and the payload a key, or `__keyspace@DB__:KEY` and the payload an event.
+    pub(super) fn parse(channel: &'a [u8], payload: &'a [u8]) -> Option<Self> {
+        let mut parts = channel.splitn(2, |byte| *byte == b':');
+        let (kind, db) = str::from_utf8(parts.next()?).ok()?.strip_suffix("__")?.split_once('@')?;
+        let (db, rest) = (db.parse().ok()?, parts.next()?);
+        match kind {
+            "__keyevent" => Some(Self { db, key: payload, event: rest }),
+            "__keyspace" => Some(Self { db, key: rest, event: payload }),
+            _ => None,
+        }
+    }
+}
+
+pub(super) fn broken() -> Failure {
+    let message = "the subscription to the source broke, so the copy starts over. If this repeats, raise the source's \
+        client-output-buffer-limit for pubsub";
+    Failure::new("SourceUnreachable", message)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::bridge::server::garbled;
+
+    #[test]
+    fn both_kinds_of_channel_name_any_key() {
+        let (channel, key) = (b"__keyspace@12__:a:\xff__:", b"a:\xff__:");
+        let expected = Some(Notification { db: 12, key, event: b"set" });
+        assert_eq!(Notification::parse(channel, b"set"), expected);
+        assert_eq!(Notification::parse(b"__keyevent@12__:set", key), expected);
+        for channel in garbled(channel) {
+            assert!(Notification::parse(&channel, b"set").is_none_or(|found| channel.ends_with(found.key)));
+        }
+    }
+}

@@ -1,0 +1,214 @@
+//! Reads a primary of the source with the commands of an ordinary client. Nothing here writes.
+
+mod info;
+
+use std::collections::{BTreeMap, HashMap};
+use std::time::SystemTime;
+
+pub(super) use info::Info;
+#[cfg(test)]
+pub(super) use info::tests::garbled;
+use redis::{Cmd, FromRedisValue, Pipeline, RedisError, Value, cmd, from_redis_value};
+use ringmaster_engine::UnixMs;
+use ringmaster_node::verify::KeyName;
+use ringmaster_source::{Connection, Source};
+
+use crate::backup::Failure;
+
+pub(super) const PAGE_KEYS: usize = 500;
+/// How much one pipeline of DUMPs reads, unless one value is larger.
+const BATCH_BYTES: u64 = 4 << 20;
+/// The assumed size of a key where MEMORY USAGE is forbidden.
+const GUESSED_BYTES: u64 = 128 << 10;
+const SHOWN_KEY_BYTES: usize = 100;
+
+pub(super) struct Server {
+    connection: Connection,
+    pub(super) address: String,
+    /// Redis before 7.0 has neither functions nor PEXPIRETIME.
+    pub(super) is_before_7: bool,
+    tells_sizes: bool,
+}
+
+pub(super) struct Dump {
+    pub(super) payload: Vec<u8>,
+    pub(super) expires_at: Option<UnixMs>,
+}
+
+/// How far a scan of all databases has come.
+pub(super) struct Cursor {
+    databases: Vec<u64>,
+    position: String,
+}
+
+impl Server {
+    pub(super) async fn connect(source: &Source, address: &str) -> Result<Self, Failure> {
+        let connection = source.connect(address).await?;
+        let mut server = Self { connection, address: address.to_owned(), is_before_7: false, tells_sizes: true };
+        server.is_before_7 = server.info().await?.major_version().is_some_and(|major| major < 7);
+        // Reading every key would otherwise change which keys the source evicts.
+        server.optional::<()>(cmd("CLIENT").arg("NO-TOUCH").arg("ON")).await?;
+        let sized = server.connection.send_packed_command(cmd("MEMORY").arg("USAGE").arg("")).await?;
+        server.tells_sizes = sized.extract_error().err().is_none_or(|error| error.is_cluster_error());
+        Ok(server)
+    }
+
+    /// Runs a command that the source may lack or forbid.
+    pub(super) async fn optional<T: FromRedisValue>(&self, command: &Cmd) -> Result<Option<T>, Failure> {
+        match command.query_async(&mut self.connection.clone()).await {
+            Err(error) if is_refusal(&error) => Ok(None),
+            reply => reply.map(Some).map_err(|error| self.failure(error)),
+        }
+    }
+
+    pub(super) async fn run<T: FromRedisValue>(&self, pipeline: &Pipeline) -> Result<T, Failure> {
+        pipeline.query_async(&mut self.connection.clone()).await.map_err(|error| self.failure(error))
+    }
+
+    pub(super) async fn info(&self) -> Result<Info, Failure> {
+        let (text,): (Vec<u8>,) = self.run(redis::pipe().cmd("INFO").arg("ALL")).await?;
+        Ok(Info::new(&text))
+    }
+
+    pub(super) async fn setting(&self, name: &str) -> Result<Option<String>, Failure> {
+        let found: Option<HashMap<String, String>> = self.optional(cmd("CONFIG").arg("GET").arg(name)).await?;
+        Ok(found.and_then(|mut found| found.remove(name)))
+    }
+
+    /// The code of each function library by name, or `None` if the source does not tell.
+    pub(super) async fn libraries(&self) -> Result<Option<BTreeMap<String, Vec<u8>>>, Failure> {
+        if self.is_before_7 {
+            return Ok(Some(BTreeMap::new()));
+        }
+        let listed: Option<Vec<_>> = self.optional(cmd("FUNCTION").arg("LIST").arg("WITHCODE")).await?;
+        let read = |mut library: HashMap<String, Value>| {
+            Ok((parse(library.remove("library_name"))?, parse(library.remove("library_code"))?))
+        };
+        listed.map(|listed| listed.into_iter().map(read).collect()).transpose()
+    }
+
+    pub(super) async fn begin_scan(&self) -> Result<Cursor, Failure> {
+        let mut databases: Vec<u64> = self.info().await?.databases().map(|(db, _)| db).filter(|db| *db != 0).collect();
+        // A proxy may have no keyspace section.
+        databases.push(0);
+        Ok(Cursor { databases, position: "0".to_owned() })
+    }
+
+    /// The next keys, or `None` at the end. A key may come more than once.
+    pub(super) async fn scan(&self, cursor: &mut Cursor) -> Result<Option<Vec<KeyName>>, Failure> {
+        let Some(&db) = cursor.databases.last() else { return Ok(None) };
+        let mut pipeline = redis::pipe();
+        in_database(&mut pipeline, db, |pipeline| {
+            pipeline.cmd("SCAN").arg(&cursor.position).arg("COUNT").arg(PAGE_KEYS);
+        });
+        let mut replies: Vec<Value> = self.run(&pipeline).await?;
+        let (position, names): (String, Vec<Vec<u8>>) = parse(replies.pop())?;
+        if position == "0" {
+            cursor.databases.pop();
+        }
+        cursor.position = position;
+        Ok(Some(names.into_iter().map(|name| KeyName { db, name }).collect()))
+    }
+
+    /// Estimates how many bytes each key takes.
+    pub(super) async fn sizes(&self, keys: &[KeyName]) -> Result<Vec<u64>, Failure> {
+        if !self.tells_sizes {
+            return Ok(vec![GUESSED_BYTES; keys.len()]);
+        }
+        let sizes = self.for_each(keys, |pipeline, key| pipeline.cmd("MEMORY").arg("USAGE").arg(key)).await?;
+        Ok(sizes.into_iter().map(Option::unwrap_or_default).collect())
+    }
+
+    /// One for each key, in their order.
+    pub(super) async fn dump(&self, keys: &[KeyName]) -> Result<Vec<Option<Dump>>, Failure> {
+        const ABSENT: i64 = -2;
+        let replies = self.for_each::<Value>(keys, |pipeline, key| match self.is_before_7 {
+            true => pipeline.cmd("DUMP").arg(key).cmd("PTTL").arg(key).cmd("TIME"),
+            false => pipeline.cmd("DUMP").arg(key).cmd("PEXPIRETIME").arg(key),
+        });
+        let mut replies = replies.await?.into_iter();
+        let read = |_| {
+            let (payload, expiry): (Option<Vec<u8>>, i64) = (parse(replies.next())?, parse(replies.next())?);
+            let (seconds, micros): (u64, u64) = if self.is_before_7 { parse(replies.next())? } else { (0, 0) };
+            let base_ms = seconds.saturating_mul(1_000).saturating_add(micros / 1_000);
+            let expires_at = u64::try_from(expiry).ok().map(|ms| UnixMs(base_ms.saturating_add(ms)));
+            Ok(payload.filter(|_| expiry != ABSENT).map(|payload| Dump { payload, expires_at }))
+        };
+        keys.iter().map(read).collect()
+    }
+
+    /// Sends the commands that `add` makes for each key, in one pipeline.
+    pub(super) async fn for_each<T: FromRedisValue>(
+        &self,
+        keys: &[KeyName],
+        add: impl for<'p> Fn(&'p mut Pipeline, &[u8]) -> &'p mut Pipeline,
+    ) -> Result<Vec<T>, Failure> {
+        let mut pipeline = redis::pipe();
+        for keys in keys.chunk_by(|one, next| one.db == next.db) {
+            in_database(&mut pipeline, keys.first().map_or(0, |key| key.db), |pipeline| {
+                for key in keys {
+                    add(pipeline, &key.name);
+                }
+            });
+        }
+        if keys.is_empty() { Ok(Vec::new()) } else { self.run(&pipeline).await }
+    }
+
+    /// Keeps only the first error of a pipeline.
+    fn failure(&self, error: RedisError) -> Failure {
+        let first = error.clone().into_server_errors().and_then(|all| Some(all.first()?.1.clone()));
+        let (error, address) = (first.map_or(error, RedisError::from), &self.address);
+        let (reason, what) = match error.code() {
+            Some("MOVED" | "ASK") => ("SourceChanged", "is resharding; wait until that has ended"),
+            Some("NOPERM") => ("SourceCredentials", "forbids a command; allow it for the Secret's user"),
+            Some(_) => ("SourceUnsuitable", "refused a command"),
+            None => ("SourceUnreachable", "did not answer"),
+        };
+        Failure::new(
+            reason,
+            format!("the source at {address} {what}: {}", error.to_string().replace(char::is_control, "?")),
+        )
+    }
+}
+
+/// Splits keys into batches whose values [`Server::dump`] can hold in memory together.
+pub(super) fn batches<'k>(keys: &'k [KeyName], sizes: &[u64]) -> Vec<&'k [KeyName]> {
+    let (mut sizes, mut bytes) = (sizes.iter().copied(), 0_u64);
+    let ends_batch = |_: &KeyName| {
+        bytes = bytes.saturating_add(sizes.next().unwrap_or(0));
+        bytes >= BATCH_BYTES && std::mem::take(&mut bytes) > 0
+    };
+    keys.split_inclusive(ends_batch).collect()
+}
+
+/// Tells a missing or forbidden command from a passing condition, such as a busy script.
+fn is_refusal(error: &RedisError) -> bool {
+    error.code().is_some_and(|code| !matches!(code, "BUSY" | "LOADING" | "MASTERDOWN" | "CLUSTERDOWN" | "TRYAGAIN"))
+}
+
+/// The connection rests in database 0, so a source with no other database needs no SELECT.
+fn in_database(pipeline: &mut Pipeline, db: u64, add: impl FnOnce(&mut Pipeline)) {
+    if db == 0 {
+        return add(pipeline);
+    }
+    add(pipeline.cmd("SELECT").arg(db).ignore());
+    pipeline.cmd("SELECT").arg(0).ignore();
+}
+
+/// The message leaves out the reply, which may contain a value.
+fn parse<T: FromRedisValue>(reply: Option<Value>) -> Result<T, Failure> {
+    let parsed = reply.and_then(|reply| from_redis_value(reply).ok());
+    parsed.ok_or_else(|| Failure::new("SourceUnsuitable", "the source does not answer like Redis or Valkey"))
+}
+
+/// A key as the subject of a sentence.
+pub(super) fn shown(KeyName { db, name }: &KeyName) -> String {
+    let start = name.get(..SHOWN_KEY_BYTES).unwrap_or(name);
+    let rest = if start.len() < name.len() { "..." } else { "" };
+    let place = if *db == 0 { String::new() } else { format!(" in database {db}") };
+    format!("The key \"{}{rest}\"{place}", start.escape_ascii())
+}
+
+pub(super) fn now() -> UnixMs {
+    UnixMs(SystemTime::UNIX_EPOCH.elapsed().map_or(0, |since| since.as_millis() as u64))
+}

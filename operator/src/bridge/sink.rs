@@ -1,0 +1,185 @@
+//! Writes to one of our shards exactly once, through its handovers and failovers.
+//!
+//! Each piece names the position that it continues, so it is simply sent again until a primary has committed it.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use futures::future::try_join_all;
+use hyper::{Method, StatusCode};
+use ringmaster_engine::{FollowSteps, LibraryChange, SourcePosition, SourceProgress, SourceState};
+use ringmaster_ring::{BridgeProblem, Ring, ShardId, SlotRange};
+use sha2::{Digest, Sha256};
+
+use super::Bridge;
+use super::server::Info;
+use crate::backup::Failure;
+
+/// The reason for a replicated command that cannot be executed here.
+pub(super) const COMMAND_FAILED: &str = "CommandFailed";
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
+const RETRY_PAUSE: Duration = Duration::from_millis(50);
+/// A shard that takes nothing for this long is reported.
+const QUIET_RETRIES: Duration = Duration::from_secs(30);
+
+/// The slots that one shard of the source has in common with one of ours.
+pub(super) struct Sink {
+    bridge: Arc<Bridge>,
+    pub(super) shard: ShardId,
+    /// Its state is `Invalid` if the slots have no common position.
+    pub(super) at: SourcePosition,
+    /// What the shard held when the sink was opened.
+    pub(super) found: SourceProgress,
+}
+
+impl Sink {
+    /// Opens a sink for each shard that owns some of the slots.
+    pub(super) async fn open_all(bridge: &Arc<Bridge>, slots: &[SlotRange]) -> Result<Vec<Self>, Failure> {
+        let opened = parts(&bridge.ring(), slots).into_iter().map(|(shard, slots)| async move {
+            let found = progress(bridge, shard, &slots).await?;
+            let at = found.positions.iter().find_map(|position| position.narrowed(&slots));
+            let at = at.unwrap_or(SourcePosition { slots, ..SourcePosition::default() });
+            Ok(Self { bridge: Arc::clone(bridge), shard, at, found })
+        });
+        try_join_all(opened).await
+    }
+
+    /// Erases the slots. Functions stay if other source shards have contributed to them.
+    pub(super) async fn begin_copy(&mut self, server: &Info) -> Result<(), Failure> {
+        let (mut steps, slots) = (FollowSteps::default(), self.at.slots.clone());
+        steps.push_flush(None, &slots);
+        if parts(&self.bridge.ring(), &[SlotRange::ALL]).contains(&(self.shard, slots.clone())) {
+            steps.push_libraries(&LibraryChange::Flush);
+        }
+        let to = SourcePosition {
+            slots,
+            state: SourceState::Copying,
+            // A delayed piece of an earlier copy must not fit.
+            offset: rand::random::<u64>() >> 1,
+            filter: filter(&self.bridge),
+            history: server.text("master_replid").unwrap_or_default().to_owned(),
+            server: server.text("run_id").unwrap_or_default().to_owned(),
+            ..SourcePosition::default()
+        };
+        send(&self.bridge, self.shard, steps.into_piece(None, &to)).await.map(|()| self.at = to)
+    }
+
+    /// Writes one of the engine's `Pieces`.
+    pub(super) async fn copy(&mut self, content: &[u8]) -> Result<(), Failure> {
+        let mut steps = FollowSteps::default();
+        steps.push_effects(content);
+        self.advance(steps, SourcePosition { offset: self.at.offset + 1, ..self.at.clone() }).await
+    }
+
+    pub(super) async fn advance(&mut self, steps: FollowSteps, to: SourcePosition) -> Result<(), Failure> {
+        send(&self.bridge, self.shard, steps.into_piece(Some(&self.at), &to)).await.map(|()| self.at = to)
+    }
+
+    /// Fails if the shard has lost a piece.
+    pub(super) async fn confirm(&self) -> Result<(), Failure> {
+        send(&self.bridge, self.shard, FollowSteps::default().into_piece(Some(&self.at), &self.at)).await
+    }
+}
+
+/// Which of the slots each of our shards owns.
+pub(super) fn parts(ring: &Ring, slots: &[SlotRange]) -> Vec<(ShardId, Vec<SlotRange>)> {
+    let parts = ring.shards.iter().map(|(id, shard)| (*id, common(&shard.slots, slots)));
+    parts.filter(|(_, slots)| !slots.is_empty()).collect()
+}
+
+pub(super) fn common(these: &[SlotRange], those: &[SlotRange]) -> Vec<SlotRange> {
+    SlotRange::difference(these, &SlotRange::difference(these, those))
+}
+
+/// Identifies the patterns of skipped keys. Data that was copied with other patterns cannot be continued.
+pub(super) fn filter(bridge: &Bridge) -> u64 {
+    let digest = Sha256::digest(serde_json::json!(bridge.task.skip_keys).to_string());
+    u64::from_le_bytes(digest.first_chunk().copied().unwrap_or_default())
+}
+
+/// Asks a shard for its committed positions, and for the number of keys in `counted`.
+pub(super) async fn progress(
+    bridge: &Bridge,
+    shard: ShardId,
+    counted: &[SlotRange],
+) -> Result<SourceProgress, Failure> {
+    let body = request(bridge, shard, "positions", serde_json::json!(counted).to_string().into()).await?;
+    serde_json::from_slice(&body).map_err(|error| Failure::of_member(&error))
+}
+
+pub(super) async fn send(bridge: &Bridge, shard: ShardId, piece: Bytes) -> Result<(), Failure> {
+    request(bridge, shard, "follow", piece).await.map(drop)
+}
+
+/// While the ring follows, it waits for a primary or for memory without a limit: giving up could cost a full copy.
+async fn request(bridge: &Bridge, shard: ShardId, route: &str, body: Bytes) -> Result<Bytes, Failure> {
+    let (began, mut shown) = (Instant::now(), ShownProblem::new(bridge));
+    loop {
+        let (status, text) = match ask_primary(bridge, shard, route, body.clone()).await {
+            Ok((status, body)) if status.is_success() => return Ok(body),
+            Ok((status, body)) => (status, String::from_utf8_lossy(&body).into_owned()),
+            Err(failure) => (StatusCode::SERVICE_UNAVAILABLE, failure.message),
+        };
+        let text = format!("shard {shard}: {text}");
+        let problem = match status {
+            StatusCode::NOT_IMPLEMENTED => return Err(Failure::new(COMMAND_FAILED, text)),
+            StatusCode::UNPROCESSABLE_ENTITY => return Err(Failure::new("DataRejected", text)),
+            StatusCode::PRECONDITION_FAILED => return Err(Failure::of_member(&text)),
+            StatusCode::INSUFFICIENT_STORAGE => Some(Failure::new("TooLittleMemory", text + ": raise memory.max")),
+            _ => (began.elapsed() > QUIET_RETRIES).then(|| Failure::of_member(&text)),
+        };
+        match problem {
+            Some(failure) if bridge.ring().settings.following.is_none() => return Err(failure),
+            problem => shown.set(problem),
+        }
+        tokio::time::sleep(RETRY_PAUSE).await;
+    }
+}
+
+async fn ask_primary(
+    bridge: &Bridge,
+    shard: ShardId,
+    route: &str,
+    body: Bytes,
+) -> Result<(StatusCode, Bytes), Failure> {
+    let epoch_in = |ring: &Ring| ring.shards.get(&shard).map(|shard| shard.epoch).unwrap_or_default();
+    let (reach, ring, mut rings) = (&bridge.reach, bridge.ring(), bridge.ring.subscribe());
+    let (primary, epoch) = (reach.primary(&ring, shard)?, epoch_in(&ring));
+    let path = format!("/v1/{route}?run={}&epoch={epoch}", bridge.run);
+    tokio::select! {
+        answer = reach.members.send(&primary, Method::POST, &path, Some(&reach.token), body, REQUEST_TIMEOUT) => {
+            answer.map_err(|error| Failure::of_member(&error))
+        }
+        _ = rings.wait_for(|ring| epoch_in(ring) != epoch) => Err(Failure::of_member(&"it has a new primary")),
+    }
+}
+
+/// A problem that is in the report until it is solved or this is dropped.
+pub(super) struct ShownProblem<'a> {
+    bridge: &'a Bridge,
+    problem: Option<BridgeProblem>,
+}
+
+impl<'a> ShownProblem<'a> {
+    pub(super) fn new(bridge: &'a Bridge) -> Self {
+        Self { bridge, problem: None }
+    }
+
+    pub(super) fn set(&mut self, failure: Option<Failure>) {
+        let before = std::mem::replace(&mut self.problem, failure.map(BridgeProblem::from));
+        self.bridge.report.send_if_modified(|report| {
+            let changes = report.problem != self.problem && (self.problem.is_some() || report.problem == before);
+            if changes {
+                report.problem.clone_from(&self.problem);
+            }
+            changes
+        });
+    }
+}
+
+impl Drop for ShownProblem<'_> {
+    fn drop(&mut self) {
+        self.set(None);
+    }
+}

@@ -1,0 +1,223 @@
+//! Compares the source with the cluster while both take writes.
+//!
+//! For each primary of the source it scans the keys and compares their fingerprints with ours. Then it lists our keys
+//! of the same slots, and looks for them at the source. The copy lags, so a mismatch is only a suspicion, which
+//! [`recheck`] settles.
+
+mod recheck;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use ringmaster_engine::{Fingerprint, ScriptId, UnixMs, script_id};
+use ringmaster_node::verify::{KeyCursor, KeyName, KeyPage, Query};
+use ringmaster_ring::{SlotRange, Verification};
+use ringmaster_source::Source;
+
+use super::loader::blocking;
+use super::server::{Dump, PAGE_KEYS, Server, batches, now, shown};
+use super::{Barriers, Bridge, inspect};
+use crate::backup::{Failure, with_attempts};
+
+const DIFFERENT_EXAMPLES_MAX: u64 = 20;
+const BUSY_EXAMPLES_MAX: u64 = 5;
+/// Redis before 7.0 tells only the time that is left, so two readings of one expiry differ.
+const EXPIRY_TOLERANCE_MS: u64 = 1_000;
+/// Dumping a larger value could stall the source until it fails over, or exhaust the bridge's memory.
+const VALUE_BYTES_MAX: u64 = 64 << 20;
+const LIBRARY_ROUNDS: usize = 4;
+
+pub(super) async fn run(
+    bridge: &Arc<Bridge>,
+    source: &Arc<Source>,
+    barriers: &Barriers,
+    request: String,
+) -> Verification {
+    let result = Verification { request, ..Verification::default() };
+    let mut verifier = Verifier { bridge, barriers, result, suspects: BTreeSet::new() };
+    verifier.publish();
+    let error = verifier.compare(source).await.err().map(|failure| failure.message);
+    Verification { is_finished: true, error, ..verifier.result }
+}
+
+struct Verifier<'a> {
+    bridge: &'a Bridge,
+    barriers: &'a Barriers,
+    result: Verification,
+    suspects: BTreeSet<KeyName>,
+}
+
+impl Verifier<'_> {
+    async fn compare(&mut self, source: &Source) -> Result<(), Failure> {
+        with_attempts(|_| self.catch_up()).await?;
+        let mut servers = Vec::new();
+        for shard in source.discover().await?.shards {
+            let server = Server::connect(source, &shard.primary).await?;
+            self.compare_their_keys(&server).await?;
+            self.find_extra_keys(&server, &shard.slots).await?;
+            self.settle(&server).await?;
+            servers.push(shard.primary);
+        }
+        self.compare_libraries(source, &servers).await
+    }
+
+    async fn compare_their_keys(&mut self, server: &Server) -> Result<(), Failure> {
+        let (bridge, mut cursor) = (self.bridge, server.begin_scan().await?);
+        while let Some(mut keys) = server.scan(&mut cursor).await? {
+            keys.retain(|key| !bridge.skips(&key.name));
+            let sizes = server.sizes(&keys).await?;
+            let (small, large): (Vec<_>, Vec<_>) =
+                keys.into_iter().zip(sizes).partition(|(_, bytes)| *bytes <= VALUE_BYTES_MAX);
+            large.iter().for_each(|(key, _)| self.note_busy(key, "is too large"));
+            let (keys, sizes): (Vec<_>, Vec<_>) = small.into_iter().unzip();
+            let now = now();
+            let ours = with_attempts(|_| async { inspect::fingerprints(bridge, &bridge.ring(), &keys, now).await });
+            let (theirs, ours) = tokio::try_join!(fingerprints(server, &keys, &sizes, now), ours)?;
+            for ((key, theirs), ours) in keys.into_iter().zip(theirs).zip(ours) {
+                match difference(server, theirs, ours) {
+                    None => self.result.equal += u64::from(theirs.is_some()),
+                    Some(_) => drop(self.suspects.insert(key)),
+                }
+            }
+            self.end_page(server).await?;
+        }
+        Ok(())
+    }
+
+    async fn find_extra_keys(&mut self, server: &Server, slots: &[SlotRange]) -> Result<(), Failure> {
+        let (bridge, ring) = (self.bridge, self.bridge.ring());
+        for (id, shard) in &ring.shards {
+            let common = SlotRange::difference(slots, &SlotRange::difference(slots, &shard.slots));
+            let mut cursors: Vec<_> = common.into_iter().map(|slots| KeyCursor { slots, hash: 0 }).collect();
+            while let Some(cursor) = cursors.pop() {
+                let ask = |_| async { inspect::ask(bridge, &bridge.ring(), *id, Query::Keys(cursor)).await };
+                let KeyPage { mut keys, next } = with_attempts(ask).await?;
+                cursors.extend(next);
+                keys.retain(|key| !bridge.skips(&key.name));
+                keys.sort_by_key(|key| key.db);
+                let exist: Vec<bool> = server.for_each(&keys, |pipeline, key| pipeline.cmd("EXISTS").arg(key)).await?;
+                self.suspects.extend(keys.into_iter().zip(exist).filter(|(_, exists)| !exists).map(|(key, _)| key));
+                self.end_page(server).await?;
+            }
+        }
+        Ok(())
+    }
+
+    async fn end_page(&mut self, server: &Server) -> Result<(), Failure> {
+        self.publish();
+        if self.suspects.len() >= PAGE_KEYS { self.settle(server).await } else { Ok(()) }
+    }
+
+    /// Each of our shards must have every library. Where the source's primaries disagree, any of their versions will do.
+    async fn compare_libraries(&mut self, source: &Source, primaries: &[String]) -> Result<(), Failure> {
+        let mut different: Option<BTreeSet<String>> = None;
+        for _ in 0..LIBRARY_ROUNDS {
+            let Some(before) = libraries(source, primaries).await? else {
+                self.bridge.warn("The source forbids FUNCTION LIST, so functions are not verified.".into());
+                return Ok(());
+            };
+            let read = |_| async {
+                self.catch_up().await?;
+                inspect::summaries(self.bridge).await
+            };
+            let ours = with_attempts(read).await?;
+            let after = libraries(source, primaries).await?.unwrap_or_default();
+            let names = before.keys().chain(ours.iter().flat_map(|shard| shard.libraries.keys()));
+            let left = different.get_or_insert_with(|| names.cloned().collect());
+            left.retain(|name| {
+                let fits = |id: Option<&ScriptId>| match (before.get(name), id) {
+                    (Some(versions), Some(id)) => versions.contains(id),
+                    (theirs, ours) => theirs.is_none() && ours.is_none(),
+                };
+                before.get(name) == after.get(name) && !ours.iter().all(|shard| fits(shard.libraries.get(name)))
+            });
+            if left.is_empty() {
+                break;
+            }
+        }
+        for name in different.unwrap_or_default() {
+            self.note_difference(format!("The function library {name:?} differs."));
+        }
+        Ok(())
+    }
+
+    /// The copier cannot answer during a failover, so this fails with a reason that [`with_attempts`] retries.
+    async fn catch_up(&self) -> Result<(), Failure> {
+        self.barriers.reach(true).await.map_err(|failure| Failure::of_member(&failure.message))
+    }
+
+    /// Differences come before busy keys among the examples.
+    fn note_difference(&mut self, example: String) {
+        if self.result.different < DIFFERENT_EXAMPLES_MAX {
+            self.result.examples.insert(self.result.different as usize, example);
+        }
+        self.result.different += 1;
+    }
+
+    fn note_busy(&mut self, key: &KeyName, why: &str) {
+        if self.result.busy < BUSY_EXAMPLES_MAX {
+            self.result.examples.push(format!("{} {why} to be compared.", shown(key)));
+        }
+        self.result.busy += 1;
+    }
+
+    fn publish(&self) {
+        self.bridge.report(|report| report.verification = Some(self.result.clone()));
+    }
+}
+
+/// The versions of each library, or `None` if the source does not tell.
+async fn libraries(source: &Source, primaries: &[String]) -> Result<Option<BTreeMap<String, Vec<ScriptId>>>, Failure> {
+    let mut all = BTreeMap::<_, Vec<_>>::new();
+    for address in primaries {
+        let Some(found) = Server::connect(source, address).await?.libraries().await? else { return Ok(None) };
+        found.into_iter().for_each(|(name, code)| all.entry(name).or_default().push(script_id(&code)));
+    }
+    Ok(Some(all))
+}
+
+/// The source's fingerprint of each key, in their order.
+async fn fingerprints(
+    server: &Server,
+    keys: &[KeyName],
+    sizes: &[u64],
+    now: UnixMs,
+) -> Result<Vec<Option<Fingerprint>>, Failure> {
+    let mut all = Vec::with_capacity(keys.len());
+    for batch in batches(keys, sizes) {
+        let dumps = server.dump(batch).await?;
+        let digest = move |dump: Option<Dump>| {
+            dump.map_or(Ok(None), |dump| Fingerprint::of_dump(&dump.payload, dump.expires_at, now))
+        };
+        let digests: Vec<_> = blocking(move || Ok(dumps.into_iter().map(digest).collect())).await?;
+        for (key, digest) in batch.iter().zip(digests) {
+            all.push(digest.map_err(|why| {
+                let message =
+                    format!("{} has a value that Ringmaster cannot read ({why}): add it to skipKeys", shown(key));
+                Failure::new("UnsupportedValue", message)
+            })?);
+        }
+    }
+    Ok(all)
+}
+
+/// How our copy of a key differs, as the end of a sentence about the key.
+fn difference(server: &Server, theirs: Option<Fingerprint>, ours: Option<Fingerprint>) -> Option<&'static str> {
+    let (Fingerprint { value, field_expiries, groups, expires_at_ms }, ours) = match (theirs, ours) {
+        (None, None) => return None,
+        (Some(_), None) => return Some("is missing here"),
+        (None, Some(_)) => return Some("exists only here"),
+        (Some(theirs), Some(ours)) => (theirs, ours),
+    };
+    let has_same_expiry = match expires_at_ms.zip(ours.expires_at_ms) {
+        Some((theirs, ours)) if server.is_before_7 => theirs.abs_diff(ours) <= EXPIRY_TOLERANCE_MS,
+        _ => expires_at_ms == ours.expires_at_ms,
+    };
+    let parts = [
+        (value == ours.value, "has a different value"),
+        (has_same_expiry, "has a different expiry"),
+        (field_expiries == ours.field_expiries, "has different field expiries"),
+        (groups == ours.groups, "has different consumer groups"),
+    ];
+    parts.into_iter().find(|(is_same, _)| !is_same).map(|(_, how)| how)
+}

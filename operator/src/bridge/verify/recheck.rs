@@ -1,0 +1,93 @@
+//! Tells keys that differ from keys that were changing.
+//!
+//! A round reads the source, waits for the copy to catch up, reads our keys, and reads the source again. A key that did
+//! not change meanwhile must be equal. Two equal readings do not prove that: a lock may have been taken and released
+//! between them. So the next round reads such keys under WATCH.
+
+use redis::Value;
+use ringmaster_node::verify::KeyName;
+use ringmaster_ring::BridgePhase;
+
+use super::{Verifier, difference, fingerprints};
+use crate::backup::{Failure, with_attempts};
+use crate::bridge::inspect;
+use crate::bridge::server::{Server, now, shown};
+
+/// A key that has changed in so many rounds is busy.
+const CHANGES_MAX: u8 = 6;
+/// WATCH proves nothing if it is forbidden, or if another watched key changes. So many mismatches then take its place.
+const MISMATCHES_MAX: u8 = 16;
+
+#[derive(Default)]
+struct History {
+    changes: u8,
+    mismatches: u8,
+    is_watched: bool,
+}
+
+enum Outcome {
+    Equal {
+        exists: bool,
+    },
+    Changed,
+    /// Both readings of the source agree, and ours differs in this way.
+    Mismatch(&'static str),
+}
+
+impl Verifier<'_> {
+    /// Counts every suspect as equal, different or busy.
+    pub(super) async fn settle(&mut self, server: &Server) -> Result<(), Failure> {
+        let mut open: Vec<_> =
+            std::mem::take(&mut self.suspects).into_iter().map(|key| (key, History::default())).collect();
+        while !open.is_empty() {
+            let watched: Vec<_> = open.iter().filter(|(_, seen)| seen.is_watched).map(|(key, _)| key.clone()).collect();
+            let keys: Vec<_> = open.iter().map(|(key, _)| key.clone()).collect();
+            let watch = server.for_each::<Value>(&watched, |pipeline, key| pipeline.cmd("WATCH").arg(key)).await;
+            let outcomes = with_attempts(|_| self.round(server, &keys)).await?;
+            let is_proven = !watched.is_empty() && end_watch(server).await && watch.is_ok();
+            for ((key, seen), outcome) in std::mem::take(&mut open).into_iter().zip(outcomes) {
+                match outcome {
+                    Outcome::Equal { exists } => self.result.equal += u64::from(exists),
+                    Outcome::Changed if seen.changes + 1 == CHANGES_MAX => self.note_busy(&key, "changes too often"),
+                    Outcome::Changed => {
+                        open.push((key, History { changes: seen.changes + 1, is_watched: false, ..seen }))
+                    }
+                    Outcome::Mismatch(how) if seen.is_watched && is_proven || seen.mismatches + 1 == MISMATCHES_MAX => {
+                        self.note_difference(format!("{} {how}.", shown(&key)));
+                    }
+                    Outcome::Mismatch(_) => {
+                        open.push((key, History { mismatches: seen.mismatches + 1, is_watched: true, ..seen }));
+                    }
+                }
+            }
+        }
+        Ok(())
+    }
+
+    async fn round(&self, server: &Server, keys: &[KeyName]) -> Result<Vec<Outcome>, Failure> {
+        // A primary that is newer than the barrier may lack data, so only those of this ring may answer.
+        let (ring, now) = (self.bridge.ring(), now());
+        let sizes = server.sizes(keys).await?;
+        let before = fingerprints(server, keys, &sizes, now).await?;
+        self.catch_up().await?;
+        let ours = inspect::fingerprints(self.bridge, &ring, keys, now).await?;
+        if self.bridge.report.borrow().phase == BridgePhase::Copying {
+            return Err(Failure::of_member(&"the bridge has begun a new copy"));
+        }
+        let after = fingerprints(server, keys, &sizes, now).await?;
+        let outcomes = before.into_iter().zip(ours).zip(after).map(|((before, ours), after)| {
+            match difference(server, before, ours).and(difference(server, after, ours)) {
+                None => Outcome::Equal { exists: ours.is_some() },
+                Some(_) if difference(server, before, after).is_some() => Outcome::Changed,
+                Some(how) => Outcome::Mismatch(how),
+            }
+        });
+        Ok(outcomes.collect())
+    }
+}
+
+/// Returns whether the source confirms that no watched key has changed.
+async fn end_watch(server: &Server) -> bool {
+    let replies = server.run::<Vec<Value>>(redis::pipe().cmd("MULTI").cmd("EXEC")).await;
+    matches!(replies.as_deref(), Ok([_, Value::Array(_)]))
+}

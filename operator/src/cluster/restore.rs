@@ -1,0 +1,116 @@
+//! Keeps the Job running that fills a cluster, and reads what it reports.
+
+use std::collections::BTreeMap;
+
+use k8s_openapi::api::batch::v1::Job;
+use k8s_openapi::api::core::v1::Secret;
+use kube::ResourceExt;
+use kube::api::{Api, ListParams};
+use kube::runtime::events::EventType;
+use ringmaster_plan::backups::{self, JobState, RestoreOrigin, RestoreTask, needs_restore_job};
+use ringmaster_plan::crd::{CacheCluster, CacheClusterStatus};
+use ringmaster_plan::{Blocker, CAUGHT_UP, Observed, RESTORED, Timestamp};
+use ringmaster_ring::{BridgeReport, Feature, MemberId};
+
+use super::act::publish;
+use super::backups::{create, delete, refusal, state_of};
+use super::{ClusterError, Context, reference, within};
+use crate::members::{Endpoint, Members};
+
+/// Every primary gets the report, but a new one has none yet.
+const PRIMARIES_ASKED: usize = 3;
+/// A bridge's Job is created anew at most this often.
+const RENEWED_AFTER_S: i64 = 10;
+
+/// What the bridge has reported. Its last report, with an import's warnings, is read after the ring has begun to serve.
+pub(crate) async fn bridge_report(
+    members: &Members,
+    endpoints: &BTreeMap<MemberId, Endpoint>,
+    token: &str,
+    observed: &Observed,
+) -> Option<BridgeReport> {
+    let conditions = &observed.cluster.status.as_ref()?.conditions;
+    let was_restoring = conditions.iter().any(|it| it.type_ == RESTORED && it.status == "False");
+    let is_expected = was_restoring || needs_restore_job(observed);
+    let ring = observed.ring.as_ref().filter(|ring| is_expected && ring.has(Feature::Following))?;
+    let primaries = ring.shards.values().map(|shard| shard.primary.member);
+    let primaries: Vec<_> = primaries.filter(|id| observed.statuses.contains_key(id)).take(PRIMARIES_ASKED).collect();
+    for primary in primaries {
+        if let Ok(Some(report)) = members.bridge_report(endpoints.get(&primary)?, token).await {
+            return Some(report);
+        }
+    }
+    None
+}
+
+/// Runs exactly the Job that the resource asks for. Returns what is wrong with it.
+pub(super) async fn keep_job(context: &Context, observed: &Observed) -> Option<Blocker> {
+    let problem = try_to_keep_job(context, observed).await.unwrap_or_else(|error| Some(refusal(&error)));
+    missing_secret(context, observed).await.or(problem)
+}
+
+async fn try_to_keep_job(context: &Context, observed: &Observed) -> Result<Option<Blocker>, ClusterError> {
+    let cluster = &observed.cluster;
+    let wanted = match backups::restore_job(observed, &context.jobs) {
+        Ok(wanted) => wanted,
+        Err(why) => return Ok(Some(why)),
+    };
+    let api: Api<Job> = Api::namespaced(context.client.clone(), &cluster.namespace().unwrap_or_default());
+    let of_restore = ListParams::default().labels(&backups::restore_selector(&cluster.uid().unwrap_or_default()));
+    let present = within("list jobs", api.list(&of_restore)).await?;
+    let follows = cluster.spec.follow.is_some();
+    let name = wanted.as_ref().and_then(|wanted| wanted.metadata.name.as_ref());
+    let (kept, others): (Vec<&Job>, Vec<&Job>) =
+        present.iter().partition(|job| job.metadata.name.as_ref() == name && !(follows && has_lost_its_pod(job)));
+    for other in others {
+        delete(&api, other).await?;
+    }
+    match (kept.first(), &wanted) {
+        // A bridge that reports has got past whatever ended its former container.
+        (Some(_), _) if follows && observed.surroundings.bridge.is_some() => Ok(None),
+        (Some(job), _) => Ok(match state_of(context, job).await? {
+            JobState::Stuck(why) | JobState::Hidden(why) | JobState::Failed(why) => Some(why),
+            JobState::Runs | JobState::Done(_) => None,
+        }),
+        (None, Some(wanted)) => create(&api, wanted).await.map(|_| None),
+        (None, None) => Ok(None),
+    }
+}
+
+/// After each eviction, Kubernetes waits twice as long with the next pod, up to minutes. Meanwhile the source's backlog
+/// would overflow. A new Job gets its pod at once.
+fn has_lost_its_pod(job: &Job) -> bool {
+    let age_s = job.creation_timestamp().map_or(0, |created| Timestamp::now().as_second() - created.0.as_second());
+    job.status
+        .as_ref()
+        .filter(|_| age_s >= RENEWED_AFTER_S)
+        .is_some_and(|status| status.active.unwrap_or(0) == 0 && status.failed.max(status.succeeded) > Some(0))
+}
+
+/// Pods start without a server's Secret, so the bridge can only say that its login failed.
+async fn missing_secret(context: &Context, observed: &Observed) -> Option<Blocker> {
+    let RestoreTask { origin, secret_name, .. } = RestoreTask::of(observed).ok()??;
+    let is_healthy = observed.surroundings.bridge.as_ref().is_some_and(|report| report.problem.is_none());
+    if is_healthy || secret_name.is_empty() || !matches!(origin, RestoreOrigin::Server(_)) {
+        return None;
+    }
+    let api: Api<Secret> = Api::namespaced(context.client.clone(), &observed.cluster.namespace()?);
+    within("get secret", api.get_opt(&secret_name)).await.ok()?.is_none().then(|| Blocker {
+        reason: "SecretMissing".to_owned(),
+        message: format!(
+            "there is no Secret {secret_name} with the source's credentials: create it, or correct secretName"
+        ),
+    })
+}
+
+/// Writes an event when the copy has caught up, and when the cluster has cut over.
+pub(super) async fn tell_of_milestone(context: &Context, cluster: &CacheCluster, status: &CacheClusterStatus) {
+    let reached = |status: &CacheClusterStatus| {
+        let condition = status.conditions.iter().find(|it| it.type_ == CAUGHT_UP && it.status == "True")?;
+        Some((condition.reason.clone(), condition.message.clone()))
+    };
+    let former = cluster.status.as_ref().and_then(reached);
+    if let Some((reason, message)) = reached(status).filter(|now| former.as_ref() != Some(now)) {
+        publish(context, &reference(cluster), EventType::Normal, &reason, &message, "Follow".to_owned()).await;
+    }
+}

@@ -1,0 +1,185 @@
+//! Reads a cluster in pages of whole slots, each from the primary that owns them at that moment.
+//!
+//! A page counts only once all of it has arrived. After a failover or a slot migration it is requested again, so no
+//! key is missed or repeated.
+
+use std::io::{self, Read, Seek, SeekFrom, Write};
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::{Context as _, ensure};
+use http_body_util::BodyExt;
+use hyper::{Request, header};
+use ringmaster_engine::export::{ExportError, ExportRequest, RdbVersion, Summary};
+use ringmaster_ring::{Database, MemberId, Ring, Slot, SlotRange};
+use tempfile::SpooledTempFile;
+use tokio::time::timeout;
+
+use super::progress::Progress;
+use crate::backup::Reach;
+use crate::members::{Endpoint, Members};
+
+/// A page ends with the slot in which the member has read this much.
+const PAGE_BYTES: u64 = 16 << 20;
+/// A larger page, which takes a very large slot, waits in a temporary file.
+const MEMORY_BYTES_MAX: usize = 32 << 20;
+/// A member sends nothing while it counts keys or copies a large one.
+const SILENT_MAX: Duration = Duration::from_secs(120);
+/// The pauses between attempts grow by this step. They add up to a minute, which outlasts a failover.
+const PAUSE_STEP: Duration = Duration::from_millis(300);
+const ATTEMPTS: u32 = 20;
+
+/// How to reach the members of a cluster.
+pub(crate) trait Cluster {
+    fn token(&self) -> &str;
+
+    async fn newest_ring(&mut self) -> anyhow::Result<Arc<Ring>>;
+
+    async fn connect(&mut self, ring: &Ring, member: MemberId) -> anyhow::Result<Endpoint>;
+}
+
+impl Cluster for Reach {
+    fn token(&self) -> &str {
+        &self.token
+    }
+
+    async fn newest_ring(&mut self) -> anyhow::Result<Arc<Ring>> {
+        Ok(self.ring().await?)
+    }
+
+    async fn connect(&mut self, ring: &Ring, member: MemberId) -> anyhow::Result<Endpoint> {
+        self.endpoint(ring, member).with_context(|| format!("member {member} has no address"))
+    }
+}
+
+pub(super) struct Pages<C> {
+    cluster: C,
+    members: Members,
+    ring: Arc<Ring>,
+    db: Database,
+}
+
+struct Page {
+    entries: io::Take<SpooledTempFile>,
+    last: Slot,
+    summary: Summary,
+}
+
+#[derive(Debug, thiserror::Error)]
+#[error("cannot buffer a large slot in a temporary file: set TMPDIR to a folder with room")]
+struct SpoolFailed(#[source] io::Error);
+
+impl<C: Cluster> Pages<C> {
+    /// Reads `db` and its sibling databases.
+    pub(super) fn new(cluster: C, ring: Arc<Ring>, db: Database) -> Self {
+        let members = Members::new();
+        members.note_level(cluster.token(), ring.feature_level);
+        Self { cluster, members, ring, db }
+    }
+
+    /// Passes each page's entries to `take`, with the summary up to and including them.
+    pub(super) async fn read_all(
+        &mut self,
+        version: Option<RdbVersion>,
+        mut take: impl FnMut(&mut dyn Read, &Summary) -> anyhow::Result<()>,
+    ) -> anyhow::Result<Summary> {
+        let all = self.db.slot().map_or(SlotRange::ALL, |slot| SlotRange { first: slot, last: slot });
+        let mut progress = Progress::new(if version.is_some() { "Exporting" } else { "Checking" });
+        let (mut left, mut summary, mut failures) = (Some(all), Summary::default(), 0);
+        while let Some(slots) = left {
+            progress.percent = 100 - (100 * slots.count()).div_ceil(all.count());
+            match self.read_page(slots, version, &mut progress).await {
+                Ok(mut page) => {
+                    summary.merge(page.summary);
+                    (progress.keys, progress.bytes) = (summary.keys, progress.bytes + page.entries.limit());
+                    take(&mut page.entries, &summary)?;
+                    (left, failures) = (SlotRange::new(page.last.number() + 1, all.last.number()), 0);
+                }
+                Err(error) => {
+                    progress.clear();
+                    pause_after(error, &mut failures).await?;
+                    self.ring = self.newest_ring().await?;
+                }
+            }
+        }
+        Ok(summary)
+    }
+
+    pub(super) async fn newest_ring(&mut self) -> anyhow::Result<Arc<Ring>> {
+        let mut failures = 0;
+        loop {
+            match self.cluster.newest_ring().await {
+                Ok(ring) => return Ok(ring),
+                Err(error) => pause_after(error, &mut failures).await?,
+            }
+        }
+    }
+
+    async fn read_page(
+        &mut self,
+        left: SlotRange,
+        version: Option<RdbVersion>,
+        progress: &mut Progress,
+    ) -> anyhow::Result<Page> {
+        let mut owned = self.ring.shards.values().flat_map(|shard| shard.slots.iter().map(move |range| (shard, range)));
+        let (shard, range) = owned.find(|(_, range)| range.contains(left.first)).context("a slot has no shard")?;
+        let (member, slots) = (shard.primary.member, SlotRange { last: range.last.min(left.last), ..left });
+        let endpoint = self.cluster.connect(&self.ring, member).await?;
+        let request = ExportRequest { slots, bucket: self.db.bucket(), version, bytes_max: PAGE_BYTES };
+        let page = self.fetch(&endpoint, request, progress).await.and_then(Page::parse);
+        page.with_context(|| format!("member {member}"))
+    }
+
+    async fn fetch(
+        &self,
+        endpoint: &Endpoint,
+        request: ExportRequest,
+        progress: &mut Progress,
+    ) -> anyhow::Result<SpooledTempFile> {
+        let token = self.cluster.token();
+        let request = Request::post(format!("http://{}/v1/export", endpoint.address()))
+            .header(header::CONTENT_TYPE, "application/json")
+            .header(header::AUTHORIZATION, format!("Bearer {token}"))
+            .body(serde_json::to_vec(&request)?.into())?;
+        let response = timeout(SILENT_MAX, self.members.send_directly(endpoint, Some(token), request));
+        let mut response = response.await.context("no response")??;
+        ensure!(response.status().is_success(), "it responded with {}", response.status());
+        let (mut spool, mut received) = (SpooledTempFile::new(MEMORY_BYTES_MAX), 0);
+        while let Some(frame) = timeout(SILENT_MAX, response.frame()).await.context("the response stalled")? {
+            progress.show(received);
+            let bytes = frame?.into_data().unwrap_or_default();
+            spool.write_all(&bytes).map_err(SpoolFailed)?;
+            received += bytes.len() as u64;
+        }
+        Ok(spool)
+    }
+}
+
+impl Page {
+    /// A response has the entries, the result as JSON, and the length of that JSON.
+    fn parse(mut response: SpooledTempFile) -> anyhow::Result<Self> {
+        let mut length = [0; 8];
+        let json_end = response.seek(SeekFrom::End(-8))?;
+        response.read_exact(&mut length)?;
+        let length = u64::from_le_bytes(length);
+        let entries_end = json_end.checked_sub(length).context("the response is incomplete")?;
+        response.seek(SeekFrom::Start(entries_end))?;
+        let result: Result<_, ExportError> = serde_json::from_reader((&mut response).take(length))?;
+        let (last, summary) = result?;
+        response.rewind()?;
+        Ok(Self { entries: response.take(entries_end), last, summary })
+    }
+}
+
+/// Waits for the next attempt, or returns the error if there is to be none.
+async fn pause_after(error: anyhow::Error, failures: &mut u32) -> anyhow::Result<()> {
+    if *failures >= ATTEMPTS || error.is::<SpoolFailed>() {
+        return Err(error);
+    }
+    if error.downcast_ref() != Some(&ExportError::SlotsMoved) {
+        eprintln!("Retrying: {error:#}");
+    }
+    tokio::time::sleep(PAUSE_STEP * *failures).await;
+    *failures += 1;
+    Ok(())
+}
