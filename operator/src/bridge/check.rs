@@ -9,6 +9,7 @@ use ringmaster_node::verify::Summary;
 use ringmaster_ring::DATABASES;
 use ringmaster_source::Source;
 
+use super::fence::{FENCED, MIN_REPLICAS};
 use super::server::{Info, Server};
 use super::{Bridge, inspect};
 use crate::backup::{Failure, with_attempts};
@@ -49,7 +50,7 @@ pub(super) async fn run(bridge: &Arc<Bridge>, source: &Arc<Source>) -> Result<()
 
 /// A resource that is created again after its cut-over must not return to the data from before it.
 async fn check_fence(bridge: &Bridge, server: &Server) -> Result<(), Failure> {
-    let is_fenced = server.setting("min-replicas-to-write").await?.is_some_and(|value| value == "99");
+    let is_fenced = server.setting(MIN_REPLICAS).await?.is_some_and(|value| value.parse() == Ok(FENCED));
     if !is_fenced || bridge.ring().settings.following.is_none() {
         return Ok(());
     }
@@ -169,7 +170,7 @@ fn check_memory(bridge: &Bridge, infos: &[Info], ours: &[Summary]) {
     let capacity: Option<u64> = ours.iter().map(|shard| shard.capacity_bytes).sum();
     if let Some(capacity) = capacity.filter(|capacity| *capacity < needed) {
         bridge.warn(format!(
-            "The source's data takes more than the {} MiB that this cluster holds: raise memory.max, or the copy may stop.",
+            "The source uses more than the {} MiB that this cluster holds: raise memory.max, or the copy may stop.",
             capacity >> 20
         ));
     }

@@ -1,6 +1,6 @@
 //! Warms a cluster with the items of memcached servers.
 //!
-//! memcached cannot report every change, so an item may be outdated as soon as it is copied. Hence lifetimes are capped.
+//! memcached cannot report every change, so an item may be outdated once it is copied. Hence lifetimes are capped.
 
 mod client;
 

@@ -108,7 +108,7 @@ impl Verifier<'_> {
         if self.suspects.len() >= PAGE_KEYS { self.settle(server).await } else { Ok(()) }
     }
 
-    /// Each of our shards must have every library. Where the source's primaries disagree, any of their versions will do.
+    /// Each of our shards must have every library. Where the source's primaries disagree, any version will do.
     async fn compare_libraries(&mut self, source: &Source, primaries: &[String]) -> Result<(), Failure> {
         let mut different: Option<BTreeSet<String>> = None;
         for _ in 0..LIBRARY_ROUNDS {

@@ -1,4 +1,4 @@
-//! Keeps the keys of one primary of the source current. It reads and writes in turn, so no old value overtakes a new one.
+//! Keeps one source primary's keys current. It reads and writes in turn, so no old value overtakes a new one.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
