@@ -126,7 +126,7 @@ fn listpack_item<'a>(rest: &mut &'a [u8]) -> Option<Item<'a>> {
         0xf4 => Item::Int(take_int(rest, 8)?),
         _ => return None,
     };
-    take(rest, back_length_bytes(before - rest.len()))?;
+    take(rest, back_length_bytes(before - rest.len(), rest.first() == Some(&0)))?;
     Some(item)
 }
 
@@ -170,15 +170,10 @@ fn zip_length(rest: &mut &[u8]) -> Option<usize> {
     }
 }
 
-/// How many bytes say, behind an item of a listpack, how long it is.
-fn back_length_bytes(len: usize) -> usize {
-    match len {
-        0..=127 => 1,
-        128..16_383 => 2,
-        16_383..2_097_151 => 3,
-        2_097_151..268_435_455 => 4,
-        _ => 5,
-    }
+/// How many bytes after an item of a listpack hold its length, at 7 bits a byte. Redis 7.0 pads a length of exactly
+/// 2^14-1, 2^21-1 or 2^28-1 with a leading zero. Redis 8.8 and Valkey 9.1 do not.
+fn back_length_bytes(len: usize, is_padded: bool) -> usize {
+    if len <= 127 { 1 } else { (len + usize::from(is_padded)).ilog2() as usize / 7 + 1 }
 }
 
 /// Writes a listpack, item by item.
@@ -186,11 +181,13 @@ fn back_length_bytes(len: usize) -> usize {
 pub(super) struct ListpackWriter {
     bytes: Vec<u8>,
     count: usize,
+    /// Whether it writes lengths as Redis 7.0 does: see [`back_length_bytes`].
+    pub(super) pads_lengths: bool,
 }
 
 impl ListpackWriter {
     pub(super) fn new() -> Self {
-        Self { bytes: vec![0; 6], count: 0 }
+        Self { bytes: vec![0; 6], count: 0, pads_lengths: true }
     }
 
     pub(super) fn push(&mut self, item: &[u8]) {
@@ -240,7 +237,7 @@ impl ListpackWriter {
     /// Behind an item goes its length, 7 bits a byte, to be read backwards.
     fn end_item(&mut self, start: usize) {
         let len = self.bytes.len() - start;
-        let bytes = back_length_bytes(len);
+        let bytes = back_length_bytes(len, self.pads_lengths);
         for at in (0..bytes).rev() {
             let more = if at + 1 == bytes { 0 } else { 0x80 };
             self.bytes.push((len >> (7 * at)) as u8 & 0x7f | more);
@@ -253,6 +250,19 @@ impl ListpackWriter {
 mod tests {
     use super::*;
     use proptest::prelude::*;
+
+    #[test]
+    fn an_item_of_16_383_bytes_is_read_in_the_forms_of_old_and_new_servers() {
+        for (pads_lengths, back_length) in [(true, &b"x\0\xff\xff"[..]), (false, b"x\x7f\xff")] {
+            let mut writer = ListpackWriter { pads_lengths, ..ListpackWriter::new() };
+            writer.push(&[b'x'; 16_378]);
+            assert!(writer.bytes.ends_with(back_length));
+            writer.push_int(7);
+            let bytes = writer.finish();
+            let mut items = Form::Listpack.open(&bytes).unwrap();
+            assert_eq!((items.take(), items.take_int()), (Some(Item::Bytes(&[b'x'; 16_378])), Some(7)));
+        }
+    }
 
     proptest! {
         #[test]
