@@ -4,9 +4,9 @@
 
 use std::sync::LazyLock;
 
-use ringmaster_ring::{Database};
 use libfuzzer_sys::fuzz_target;
 use ringmaster_engine::{Ctx, Engine, EngineConfig, Protocol, ReplyBuf, UnixMs, lookup};
+use ringmaster_ring::Database;
 
 /// CRC-64/Jones, as payloads have it at their end: without a right one nothing else is looked at.
 static CRC_TABLE: LazyLock<[u64; 256]> = LazyLock::new(|| {
@@ -23,7 +23,8 @@ fn crc64(bytes: &[u8]) -> u64 {
 }
 
 fn call(engine: &Engine, args: &[&[u8]]) -> Vec<u8> {
-    let ctx = Ctx { now: UnixMs(1_700_000_000_000), db: Database::ZERO, touches: true, permit: &|_| true, fetches: None };
+    let ctx =
+        Ctx { now: UnixMs(1_700_000_000_000), db: Database::ZERO, touches: true, permit: &|_| true, fetches: None };
     let mut reply = ReplyBuf::new(Protocol::Resp3);
     let spec = lookup(args[0]).expect("a command");
     engine.execute(spec, args, &ctx, &mut reply);
@@ -31,7 +32,8 @@ fn call(engine: &Engine, args: &[&[u8]]) -> Vec<u8> {
 }
 
 fn digest(engine: &Engine, key: &[u8]) -> Vec<u8> {
-    let ctx = Ctx { now: UnixMs(1_700_000_000_000), db: Database::ZERO, touches: true, permit: &|_| true, fetches: None };
+    let ctx =
+        Ctx { now: UnixMs(1_700_000_000_000), db: Database::ZERO, touches: true, permit: &|_| true, fetches: None };
     let mut reply = ReplyBuf::new(Protocol::Resp2);
     engine.debug_digests_of(&[key], &ctx, &mut reply);
     reply.take()
@@ -77,7 +79,9 @@ static ENGINE: LazyLock<Engine> = LazyLock::new(|| {
 fuzz_target!(|body: &[u8]| {
     let engine = &*ENGINE;
     let mut payload = body.to_vec();
-    payload.extend_from_slice(&11_u16.to_le_bytes());
+    // Type 22 differs between Redis 8.8 and Valkey 9, and the later ones exist only in Redis.
+    let version: u16 = if body.first() == Some(&22) { 80 } else { 14 };
+    payload.extend_from_slice(&version.to_le_bytes());
     payload.extend_from_slice(&crc64(&payload).to_le_bytes());
     if call(engine, &[b"RESTORE", b"k", b"0", &payload]) != b"+OK\r\n" {
         assert_eq!(call(engine, &[b"EXISTS", b"k"]), b":0\r\n", "what is refused leaves nothing");
