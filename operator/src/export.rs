@@ -52,7 +52,8 @@ pub(crate) async fn run(mut cluster: impl Cluster, options: &ExportOptions) -> a
         Err(error @ ExportError::Following) => bail!("{error}. If the source has lost its data, pass --source-lost"),
         serving => serving?,
     }
-    let mut pages = Pages::new(cluster, ring.clone(), options.database(&ring)?);
+    let pads_lengths = options.dialect.is_some_and(|dialect| dialect.pads_lengths);
+    let mut pages = Pages::new(cluster, ring.clone(), options.database(&ring)?, pads_lengths);
 
     let mut survey = pages.read_all(None, |_, _| Ok(())).await?;
     if options.dialect.is_some_and(|dialect| dialect.is_redis) {
@@ -76,6 +77,13 @@ pub(crate) async fn run(mut cluster: impl Cluster, options: &ExportOptions) -> a
 
     survey.affected.extend(written.affected);
     survey.losses(version).iter().for_each(|loss| eprintln!("Warning: {loss}."));
+    if let Some(key) = written.unportable_stream {
+        let readers = if pads_lengths { "before" } else { "since" };
+        eprintln!(
+            "Warning: because of a value in the stream {key}, this file suits only releases {readers} Redis 8.8 and \
+             Valkey 9.1. For another server, export again and name its release with --for."
+        );
+    }
     eprintln!("Exported {} keys, {}.", written.keys, size(bytes));
     Ok(())
 }

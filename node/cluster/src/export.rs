@@ -54,6 +54,9 @@ pub(crate) fn file(driver: Arc<Driver<RealEnv>>, functions_only: bool) -> Receiv
         }
         export.await_commit()?;
         export.chunk.extend(export.file.take().into_iter().flat_map(RdbFile::end));
+        if let Some(key) = &summary.unportable_stream {
+            tracing::warn!("the RDB file for SYNC needs Redis 8.8 or Valkey 9.1 at least, because of the stream {key}");
+        }
         for loss in summary.losses(version) {
             tracing::warn!("the RDB file for SYNC cannot hold everything: {loss}");
         }
@@ -134,7 +137,7 @@ impl<'a, T> Export<'a, T> {
     fn scan(&mut self, ranges: &[SlotRange], version: Option<RdbVersion>) -> Result<Summary, ExportError> {
         let mut summary = Summary::default();
         for &slots in ranges {
-            let request = ExportRequest { slots, bucket: None, version, bytes_max: u64::MAX };
+            let request = ExportRequest { slots, bucket: None, version, pads_lengths: false, bytes_max: u64::MAX };
             summary.merge(self.driver.engine().export(request, self)?.1);
         }
         Ok(summary)

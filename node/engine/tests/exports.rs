@@ -54,8 +54,10 @@ fn slot() -> Slot {
 fn export(from: &Engine, copy_bytes_max: usize, between_steps: impl FnMut()) -> Result<(Engine, Summary), ExportError> {
     let (slots, version) = (SlotRange { first: slot(), last: slot() }, RdbVersion::Valkey80);
     let mut host = Host { entries: Vec::new(), copy_bytes_max, between_steps };
-    let (_, summary) =
-        from.export(ExportRequest { slots, bucket: None, version: Some(version), bytes_max: 1 }, &mut host)?;
+    let (_, summary) = from.export(
+        ExportRequest { slots, bucket: None, version: Some(version), pads_lengths: false, bytes_max: 1 },
+        &mut host,
+    )?;
     let (mut file, header) = RdbFile::begin(version, NOW, std::iter::empty());
     file.add(&host.entries);
     let loaded = load(&[header, host.entries, file.end()].concat());

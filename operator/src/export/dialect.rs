@@ -8,6 +8,7 @@ use ringmaster_engine::export::RdbVersion;
 pub(super) struct Dialect {
     pub(super) version: RdbVersion,
     pub(super) is_redis: bool,
+    pub(super) pads_lengths: bool,
 }
 
 impl FromStr for Dialect {
@@ -25,6 +26,10 @@ impl FromStr for Dialect {
             ("valkey", [(9..), ..]) => RdbVersion::Valkey80,
             _ => return Err(EXPECTED),
         };
-        Ok(Self { version, is_redis: server == "redis" })
+        let pads_lengths = matches!(
+            (server, release.as_slice()),
+            ("redis", [7, ..] | [8, 0..8, ..]) | ("valkey", [7 | 8, ..] | [9, 0, ..])
+        );
+        Ok(Self { version, pads_lengths, is_redis: server == "redis" })
     }
 }

@@ -57,6 +57,7 @@ pub(super) struct Pages<C> {
     members: Members,
     ring: Arc<Ring>,
     db: Database,
+    pads_lengths: bool,
 }
 
 struct Page {
@@ -71,10 +72,10 @@ struct SpoolFailed(#[source] io::Error);
 
 impl<C: Cluster> Pages<C> {
     /// Reads `db` and its sibling databases.
-    pub(super) fn new(cluster: C, ring: Arc<Ring>, db: Database) -> Self {
+    pub(super) fn new(cluster: C, ring: Arc<Ring>, db: Database, pads_lengths: bool) -> Self {
         let members = Members::new();
         members.note_level(cluster.token(), ring.feature_level);
-        Self { cluster, members, ring, db }
+        Self { cluster, members, ring, db, pads_lengths }
     }
 
     /// Passes each page's entries to `take`, with the summary up to and including them.
@@ -125,7 +126,13 @@ impl<C: Cluster> Pages<C> {
         let (shard, range) = owned.find(|(_, range)| range.contains(left.first)).context("a slot has no shard")?;
         let (member, slots) = (shard.primary.member, SlotRange { last: range.last.min(left.last), ..left });
         let endpoint = self.cluster.connect(&self.ring, member).await?;
-        let request = ExportRequest { slots, bucket: self.db.bucket(), version, bytes_max: PAGE_BYTES };
+        let request = ExportRequest {
+            slots,
+            bucket: self.db.bucket(),
+            version,
+            pads_lengths: self.pads_lengths,
+            bytes_max: PAGE_BYTES,
+        };
         let page = self.fetch(&endpoint, request, progress).await.and_then(Page::parse);
         page.with_context(|| format!("member {member}"))
     }

@@ -15,7 +15,8 @@ use ringmaster_ring::{Database, Slot, SlotRange};
 use serde::{Deserialize, Serialize};
 pub use summary::{Affected, ExportError, ExportedLibrary, Loss, Summary};
 
-use super::{opcode, write};
+use super::opcode;
+use super::write::{self, Offset, Piece};
 use crate::engine::{Engine, Eviction, Fetches, HeldLane};
 use crate::keyspace::{
     Entry, Extension, Key, Kind, Lane, LaneCommons, Locator, Tokens, ValueRef, describe_cold, lane_of,
@@ -39,6 +40,9 @@ pub struct ExportRequest {
     pub bucket: Option<u8>,
     /// With `None`, keys are only counted, and the summary lists the function libraries.
     pub version: Option<RdbVersion>,
+    /// Writes streams for servers before Redis 8.8 and Valkey 9.1. These releases dropped a padding byte after listpack
+    /// items of three lengths, without a new RDB version, and neither side reads the other's form.
+    pub pads_lengths: bool,
     /// The scan stops at the end of the slot in which it has read about this much.
     pub bytes_max: u64,
 }
@@ -136,8 +140,7 @@ impl<'a> Export<'a> {
             } else if entry.bytes() > LARGE_KEY_BYTES {
                 large.push((entry.db(), entry.key().to_vec(), entry.bytes()));
             } else {
-                self.begin_entry(entry, value, version);
-                write::whole(value, version, &mut self.out);
+                self.write_piece(entry, value, Piece::whole(version));
             }
         }
         drop(lane);
@@ -164,6 +167,18 @@ impl<'a> Export<'a> {
             }
             self.host.wait()?;
         }
+    }
+
+    /// Returns where the entry's next piece starts, if there is one.
+    fn write_piece(&mut self, entry: &Entry, value: ValueRef<'_>, piece: Piece) -> Option<Offset> {
+        if piece.from == 0 {
+            self.begin_entry(entry, value, piece.version);
+        }
+        let next = Piece { pads_lengths: self.request.pads_lengths, ..piece }.write(value, &mut self.out);
+        if matches!(value, ValueRef::Stream(stream) if write::depends_on_padding(stream, piece.from, next)) {
+            self.summary.unportable_stream = Some(summary::shown(entry.key()));
+        }
+        next
     }
 
     /// Writes what comes before a value.
@@ -196,8 +211,7 @@ impl<'a> Export<'a> {
                 fits &= lane.apply(&key, &change, UnixMs(0)).is_ok();
             });
             let entry = described.and(lane.entry(&key)).filter(|_| fits).ok_or(ExportError::Unreadable)?;
-            self.begin_entry(entry, entry.value(), version);
-            write::whole(entry.value(), version, &mut self.out);
+            self.write_piece(entry, entry.value(), Piece::whole(version));
         }
         Ok(())
     }

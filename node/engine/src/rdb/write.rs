@@ -2,6 +2,8 @@
 
 mod stream;
 
+pub(super) use stream::depends_on_padding;
+
 use super::export::RdbVersion;
 use super::{STAYS, kind};
 use crate::keyspace::{HashRef, Seed, ValueRef};
@@ -15,7 +17,7 @@ pub(super) type Offset = u128;
 /// Writes a value with its type, for DUMP.
 pub(super) fn value(value: ValueRef<'_>, out: &mut Vec<u8>) {
     out.push(kind_of(value, RdbVersion::Valkey80));
-    whole(value, RdbVersion::Valkey80, out);
+    Piece::whole(RdbVersion::Valkey80).write(value, out);
 }
 
 pub(super) fn kind_of(value: ValueRef<'_>, version: RdbVersion) -> u8 {
@@ -32,15 +34,12 @@ pub(super) fn kind_of(value: ValueRef<'_>, version: RdbVersion) -> u8 {
     }
 }
 
-/// Writes a value without its type. Small hashes and sets keep their order.
-pub(super) fn whole(value: ValueRef<'_>, version: RdbVersion, out: &mut Vec<u8>) {
-    Piece { version, seed: None, from: 0, full_at: usize::MAX }.write(value, out);
-}
-
 /// A part of a value. The value must not change between its pieces.
 #[derive(Clone, Copy)]
 pub(super) struct Piece {
     pub(super) version: RdbVersion,
+    /// See [`ExportRequest::pads_lengths`](super::export::ExportRequest::pads_lengths).
+    pub(super) pads_lengths: bool,
     /// Puts hashes and sets in hash order, in which a later piece can continue.
     pub(super) seed: Option<Seed>,
     pub(super) from: Offset,
@@ -49,6 +48,11 @@ pub(super) struct Piece {
 }
 
 impl Piece {
+    /// All of a value, without its type. Small hashes and sets keep their order.
+    pub(super) fn whole(version: RdbVersion) -> Self {
+        Self { version, pads_lengths: true, seed: None, from: 0, full_at: usize::MAX }
+    }
+
     /// Returns where the next piece starts, if there is one.
     pub(super) fn write(self, value: ValueRef<'_>, out: &mut Vec<u8>) -> Option<Offset> {
         let (from, index) = (self.from as u64, self.from as usize);

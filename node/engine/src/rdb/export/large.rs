@@ -39,11 +39,8 @@ impl Export<'_> {
             if changed.load(Ordering::Acquire) || entry.cold().is_some() {
                 return Err(key_changed());
             }
-            if from == 0 {
-                self.begin_entry(entry, value, version);
-            }
-            next =
-                Piece { version, seed: Some(self.engine.seed), from, full_at: STEP_BYTES }.write(value, &mut self.out);
+            let piece = Piece { seed: Some(self.engine.seed), from, full_at: STEP_BYTES, ..Piece::whole(version) };
+            next = self.write_piece(entry, value, piece);
         }
         Ok(())
     }

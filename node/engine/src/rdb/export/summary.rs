@@ -76,6 +76,8 @@ pub struct Summary {
     pub keys: u64,
     pub libraries: Vec<ExportedLibrary>,
     pub affected: BTreeMap<Loss, Affected>,
+    /// The name of a stream whose encoding depends on [`pads_lengths`](super::ExportRequest::pads_lengths).
+    pub unportable_stream: Option<String>,
 }
 
 impl Summary {
@@ -83,6 +85,7 @@ impl Summary {
     /// which two of them conflict, so the first one wins.
     pub fn merge(&mut self, other: Self) {
         self.keys += other.keys;
+        self.unportable_stream = self.unportable_stream.take().or(other.unportable_stream);
         for (loss, Affected { count, example }) in other.affected {
             self.affected.entry(loss).or_insert(Affected { count: 0, example }).count += count;
         }

@@ -15,12 +15,11 @@ const NODE_BYTES: usize = 1 << 20;
 pub(super) fn write(stream: &Stream, piece: Piece, out: &mut Vec<u8>) -> Option<Offset> {
     let per_node = (NODE_BYTES * stream.len() / stream.heap_bytes().max(1)).clamp(1, ENTRIES_PER_NODE);
     piece.count(stream.len().div_ceil(per_node), out);
-    let from = EntryId { ms: (piece.from >> 64) as u64, seq: piece.from as u64 };
-    let mut entries = stream.range(from, EntryId::MAX).peekable();
+    let mut entries = stream.range(id_at(piece.from), EntryId::MAX).peekable();
     while let Some((first_id, first)) = entries.peek().cloned() {
         let node: Vec<_> = entries.by_ref().take(per_node).collect();
         write::string(&offset_of(first_id).to_be_bytes(), out);
-        write::string(&write_node(first_id, &first, &node), out);
+        write::string(&write_node(first_id, &first, &node, piece.pads_lengths), out);
         if let Some((next, _)) = entries.peek().filter(|_| out.len() >= piece.full_at) {
             return Some(offset_of(*next));
         }
@@ -38,15 +37,27 @@ pub(super) fn write(stream: &Stream, piece: Piece, out: &mut Vec<u8>) -> Option<
     None
 }
 
+/// Whether a piece has a string that older and newer servers encode differently. With its header of 5 bytes, such a
+/// string is 2^14-1, 2^21-1 or 2^28-1 bytes long.
+pub(in crate::rdb) fn depends_on_padding(stream: &Stream, from: Offset, next: Option<Offset>) -> bool {
+    let entries = stream.range(id_at(from), next.map_or(EntryId::MAX, id_at));
+    entries.flat_map(|(_, fields)| fields).any(|word| matches!(word.len(), 16_378 | 2_097_146 | 268_435_450))
+}
+
+fn id_at(offset: Offset) -> EntryId {
+    EntryId { ms: (offset >> 64) as u64, seq: offset as u64 }
+}
+
 fn offset_of(id: EntryId) -> Offset {
     Offset::from(id.ms) << 64 | Offset::from(id.seq)
 }
 
-fn write_node(first_id: EntryId, first: &Fields<'_>, entries: &[(EntryId, Fields<'_>)]) -> Vec<u8> {
+fn write_node(first_id: EntryId, first: &Fields<'_>, entries: &[(EntryId, Fields<'_>)], pads_lengths: bool) -> Vec<u8> {
     let names = |fields: &Fields<'_>| fields.clone().step_by(2).map(<[u8]>::to_vec).collect::<Vec<_>>();
     let shared = names(first);
     let count = |len: usize| i64::try_from(len).unwrap_or(i64::MAX);
     let mut node = ListpackWriter::new();
+    node.pads_lengths = pads_lengths;
     node.push_int(count(entries.len()));
     node.push_int(0);
     node.push_int(count(shared.len()));
