@@ -292,6 +292,67 @@ spec:
                     - NodePort
                     type: string
                 type: object
+              follow:
+                description: |-
+                  A running Redis or Valkey to migrate from. The cluster copies its data, keeps up with its writes, and forwards
+                  requests to it until the cut-over. It can be set only when the cluster is created, and removed only after the
+                  cut-over. Default: none. Example: `{url: "redis://old:6379", secretName: old}`.
+                nullable: true
+                properties:
+                  holdSeconds:
+                    description: |-
+                      How long an attempt to cut over may hold requests, in seconds from 1 to 30. After that, members forward them
+                      again. Default: `2`.
+                    format: int32
+                    nullable: true
+                    type: integer
+                    x-kubernetes-validations:
+                    - message: follow.holdSeconds must be between 1 and 30
+                      rule: self >= 1 && self <= 30
+                  ignoreClients:
+                    description: 'Cut over even if applications are still connected to the source. Default: `false`.'
+                    type: boolean
+                  secretName:
+                    description: |-
+                      A Secret in this namespace with the source's credentials. All keys are optional: `username`, `password`,
+                      `sentinel-username`, `sentinel-password`, `ca.crt`, `tls.crt` and `tls.key`. Default: none. Referencing a
+                      different Secret starts a rolling update.
+                    maxLength: 253
+                    type: string
+                  serve:
+                    default: Source
+                    description: |-
+                      Who executes requests. `Source`: members forward them to the source. `Here`: the cluster cuts over as soon as it
+                      safely can. It can be set back to `Source` only until the cut-over has happened. Default: `Source`.
+                    enum:
+                    - Source
+                    - Here
+                    type: string
+                  skipKeys:
+                    description: 'Glob patterns of keys that are not copied, such as the values of modules. Default: none. Example: `["tmp:*"]`.'
+                    items:
+                      type: string
+                    type: array
+                  unfenced:
+                    description: |-
+                      Cut over even if the source cannot be paused or made to reject writes, as at managed services. Writes that
+                      bypass this cluster may then be lost. Default: `false`.
+                    type: boolean
+                  url:
+                    description: |-
+                      The address of the source: `redis://HOST:PORT` for a server or any node of a cluster, or
+                      `redis+sentinel://HOST:PORT/NAME` for Sentinel. Write `rediss` for TLS, and separate several hosts with commas.
+                      It can be corrected until the cut-over. Example: `redis://old:6379`.
+                    maxLength: 1024
+                    type: string
+                    x-kubernetes-validations:
+                    - message: 'follow.url must not contain a user, a password or options: put credentials into the Secret that follow.secretName names'
+                      rule: '!self.contains(''@'') && !self.contains(''?'')'
+                    - message: follow.url must look like redis://old:6379 or redis+sentinel://old:26379/mymaster, with rediss for TLS and without a database
+                      rule: self.matches('(?i)^(redis|valkey)s?(://[^/]+(/0?)?|[-+]sentinel://[^/]+/[^/]+/?)$')
+                required:
+                - url
+                type: object
               image:
                 description: |-
                   The container image of the members, for example `registry.example/ringmaster-node:1.2.3`. Default: the
@@ -719,7 +780,8 @@ spec:
                 type: object
               restoreFrom:
                 description: |-
-                  A backup to restore into the new cluster. The backup may have a different number of shards. Clients get
+                  The initial data of the new cluster: a backup, RDB files, or a single copy of a running server. They may come
+                  from a different number of shards. Clients get
                   `LOADING` errors until the restore is complete. It can be set only when the cluster is created, and has no
                   effect afterwards, even if data is lost. Default: none.
                 nullable: true
@@ -732,19 +794,54 @@ spec:
                       bucket. Default: the bucket of the same name; the restore waits until it exists. Example: `{shop: shop-copy,
                       blog: ""}`.
                     type: object
+                  maxTtlSeconds:
+                    description: 'The longest lifetime of a key that is copied from memcached, in seconds. Default: `300`.'
+                    format: int32
+                    nullable: true
+                    type: integer
+                    x-kubernetes-validations:
+                    - message: restoreFrom.maxTtlSeconds must be at least 1
+                      rule: self >= 1
                   secretName:
-                    description: 'The Secret with the S3 credentials, in the same form as for `backup.secretName`. Default: `backup.secretName`.'
+                    description: |-
+                      The Secret with the credentials, in the form of `backup.secretName` for S3 and of `follow.secretName` for a
+                      server. Default: `backup.secretName` for S3, otherwise none.
                     maxLength: 253
                     type: string
+                  skipKeys:
+                    description: |-
+                      Glob patterns of keys that are left out of RDB files or of a server's data. It cannot be used with a backup.
+                      Default: none. Example: `["tmp:*"]`.
+                    items:
+                      type: string
+                    type: array
                   url:
-                    description: 'The `status.url` of a CacheBackup. Example: `s3://bucket/path/sessions/20261222-0300`.'
+                    description: |-
+                      The `status.url` of a CacheBackup; the S3 URL of an RDB file, or of a folder of them; a Redis or Valkey, written
+                      as in `follow.url`; or `memcached://HOST:PORT`. Example: `s3://bucket/path/sessions/20261222-0300`.
                     maxLength: 1024
                     type: string
                     x-kubernetes-validations:
-                    - message: restoreFrom.url must be an S3 URL such as s3://bucket/path/sessions/20261222-0300
-                      rule: self.matches('^s3://[a-zA-Z0-9][-a-zA-Z0-9._]*(/[-a-zA-Z0-9._=]+)*/?$')
+                    - message: restoreFrom.url must be an S3 URL such as s3://bucket/path/sessions/20261222-0300, or a redis:// or memcached:// URL without credentials
+                      rule: self.matches('^s3://[a-zA-Z0-9][-a-zA-Z0-9._]*(/.*)?$') || self.matches('(?i)^((redis|valkey)s?([-+]sentinel)?|memcached)://[^@?]+$')
                 required:
                 - url
+                type: object
+              sentinel:
+                description: |-
+                  Answers clients that are configured for Redis Sentinel, on port 26379 of the cluster's Service. Default: none.
+                  Example: `{name: mymaster}`. Changing it starts a rolling update.
+                nullable: true
+                properties:
+                  name:
+                    description: 'The name of the primary that clients ask for. Example: `mymaster`.'
+                    maxLength: 253
+                    type: string
+                    x-kubernetes-validations:
+                    - message: sentinel.name must be printable ASCII without spaces, for example mymaster
+                      rule: self.matches('^[!-~]+$')
+                required:
+                - name
                 type: object
               shards:
                 description: |-
@@ -938,6 +1035,10 @@ spec:
               rule: 'has(self.tls) == has(oldSelf.tls) || (has(self.tls) ? self.tls.mode : oldSelf.tls.mode) == ''Optional'''
             - message: 'restoreFrom can be set only when a cluster is created: restore into a new CacheCluster and switch clients to it'
               rule: '!has(self.restoreFrom) || has(oldSelf.restoreFrom)'
+            - message: 'follow can be set only when a cluster is created: create a new CacheCluster'
+              rule: '!has(self.follow) || has(oldSelf.follow)'
+            - message: 'follow cannot be combined with restoreFrom: following copies all data by itself'
+              rule: '!has(self.follow) || !has(self.restoreFrom)'
           status:
             description: The most recently observed state of the cache cluster.
             nullable: true
@@ -1011,7 +1112,7 @@ spec:
                   is False and the message says why. `Redundant`: all copies of every shard are in sync. `Degraded`: something
                   needs attention. `DataLost`: a shard has lost acknowledged writes at some point. `Persistent` (only with
                   `storage`): every in-sync copy is writing to its disk. `Restored` (only with `restoreFrom`): the restore has
-                  finished.
+                  finished. `CaughtUp` (only with `follow`): the copy is at most a second behind the source.
                 items:
                   description: Condition contains details for one aspect of the current state of this API Resource.
                   properties:
@@ -1072,10 +1173,134 @@ spec:
                 format: int64
                 nullable: true
                 type: integer
+              follow:
+                description: The state of the migration. Present with `spec.follow`.
+                nullable: true
+                properties:
+                  clientsAtSource:
+                    description: Up to 20 applications that are still connected to the source.
+                    items:
+                      type: string
+                    type: array
+                  cutOverAt:
+                    description: When the operator first saw that the cluster had cut over.
+                    format: date-time
+                    nullable: true
+                    type: string
+                  cutOverPending:
+                    default: false
+                    description: Whether a cut-over may happen at any moment. It stays true until a withdrawal has reached the members.
+                    type: boolean
+                  cutOverProblem:
+                    description: Why the requested cut-over has not happened yet.
+                    nullable: true
+                    properties:
+                      message:
+                        description: A human-readable explanation.
+                        type: string
+                      reason:
+                        description: The cause, in one word.
+                        type: string
+                    required:
+                    - message
+                    - reason
+                    type: object
+                  fenced:
+                    default: false
+                    description: Whether every server of the source rejects writes.
+                    type: boolean
+                  heldMs:
+                    description: How long the cut-over held requests, in milliseconds.
+                    format: int64
+                    nullable: true
+                    type: integer
+                  lagMs:
+                    description: How far the copy is behind the source, in milliseconds, rounded up to 100 or a higher power of ten.
+                    format: int64
+                    nullable: true
+                    type: integer
+                  problem:
+                    description: Why copying has stopped or, after the cut-over, what is wrong at the source.
+                    nullable: true
+                    properties:
+                      message:
+                        description: A human-readable explanation.
+                        type: string
+                      reason:
+                        description: The cause, in one word.
+                        type: string
+                    required:
+                    - message
+                    - reason
+                    type: object
+                  progress:
+                    description: How far the full copy is, while one is running.
+                    type: string
+                  stage:
+                    default: Forwarding
+                    description: |-
+                      `Forwarding`: the source executes requests. `Holding`: requests wait for the cut-over. `Serving`: the cluster
+                      has cut over, and serves its own data.
+                    enum:
+                    - Forwarding
+                    - Holding
+                    - Serving
+                    type: string
+                  verification:
+                    description: The latest comparison of the source with the cluster.
+                    nullable: true
+                    properties:
+                      busy:
+                        default: 0
+                        description: The number of keys that were not compared, because they changed during every attempt or exceed 64 MiB.
+                        format: int64
+                        type: integer
+                      different:
+                        default: 0
+                        description: The number of keys that differ, or that only one side has.
+                        format: int64
+                        type: integer
+                      equal:
+                        default: 0
+                        description: The number of keys with the same value and expiry on both sides.
+                        format: int64
+                        type: integer
+                      error:
+                        description: Why it could not finish.
+                        type: string
+                      examples:
+                        description: Some of the different and busy keys.
+                        items:
+                          type: string
+                        type: array
+                      finished:
+                        default: false
+                        description: Whether it has ended.
+                        type: boolean
+                      passed:
+                        default: false
+                        description: Whether it has ended without an error or a difference.
+                        type: boolean
+                      request:
+                        default: ''
+                        description: The value of the annotation `ringmaster.dev/verify` when it began. A new value starts another comparison.
+                        type: string
+                    type: object
+                  warnings:
+                    description: What does not carry over, such as users, settings and unsupported commands.
+                    items:
+                      type: string
+                    type: array
+                type: object
               image:
                 default: ''
                 description: The image that new members are created from. It changes when the canary of a new image passes.
                 type: string
+              importWarnings:
+                description: What did not carry over from the RDB files or the server in `spec.restoreFrom`.
+                items:
+                  type: string
+                type: array
               members:
                 default: []
                 description: All members, including those that are starting or leaving.
@@ -1356,6 +1581,10 @@ spec:
           rule: '!has(self.spec.memory) || !has(oldSelf.spec.memory) || !isQuantity(string(self.spec.memory.max)) || !isQuantity(string(oldSelf.spec.memory.max)) || quantity(string(self.spec.memory.max)).add(quantity(string(self.spec.memory.max))).compareTo(quantity(string(oldSelf.spec.memory.max))) >= 0 || has(self.status) && has(self.status.memory) && isQuantity(self.status.memory) && quantity(string(self.spec.memory.max)).compareTo(quantity(self.status.memory)) >= 0'
         - message: shards times copies must be at most 400
           rule: self.spec.shards * self.spec.copies <= 400
+        - message: 'follow can be removed only after the cut-over: to give up the migration, move the applications back to the source and delete the CacheCluster'
+          rule: has(self.spec.follow) || !has(oldSelf.spec.follow) || has(self.status) && has(self.status.follow) && self.status.follow.stage == 'Serving'
+        - message: 'follow.serve must stay Here after the cut-over, because the source lacks the writes since then: the way back is `kubectl ringmaster export`'
+          rule: '!has(self.spec.follow) || !has(oldSelf.spec.follow) || self.spec.follow.serve == ''Here'' || oldSelf.spec.follow.serve == ''Source'' || !has(self.status) || !has(self.status.follow) || self.status.follow.stage != ''Serving'''
     served: true
     storage: true
     subresources:

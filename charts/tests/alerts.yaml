@@ -298,6 +298,28 @@ tests:
               runbook_url: https://github.com/ringmaster-cache/ringmaster/blob/main/docs/runbooks/RestoreStuck.md
       - {eval_time: 27m, alertname: RestoreStuck}
 
+  - name: FollowStuck fires for a copy that keeps failing, and nothing for one that takes long or follows for long
+    interval: 1m
+    input_series:
+      - {series: 'ringmaster_cachecluster_condition{namespace="shop", cachecluster="sessions", type="CaughtUp", reason="SourceUnreachable"}', values: 0x24 stale}
+      - {series: 'ringmaster_cachecluster_condition{namespace="shop", cachecluster="large", type="CaughtUp", reason="NoBridge"}', values: 0 stale}
+      - {series: 'ringmaster_cachecluster_condition{namespace="shop", cachecluster="large", type="CaughtUp", reason="Copying"}', values: _ 0x40}
+      - {series: 'ringmaster_cachecluster_condition{namespace="shop", cachecluster="patient", type="CaughtUp", reason="Following"}', values: 1x40}
+      - {series: 'ringmaster_cachecluster_condition{namespace="shop", cachecluster="patient", type="Ready", reason="Forwarding"}', values: 1x40}
+      - {series: 'ringmaster_cachecluster_condition{namespace="shop", cachecluster="patient", type="Progressing", reason="Settled"}', values: 0x40}
+    alert_rule_test:
+      - {eval_time: 14m, alertname: FollowStuck}
+      - eval_time: 16m
+        alertname: FollowStuck
+        exp_alerts:
+          - exp_labels: {namespace: shop, cachecluster: sessions, severity: warning}
+            exp_annotations:
+              summary: The copy in shop/sessions does not catch up with its source, so it cannot cut over.
+              runbook_url: https://github.com/ringmaster-cache/ringmaster/blob/main/docs/runbooks/FollowStuck.md
+      - {eval_time: 27m, alertname: FollowStuck}
+      - {eval_time: 39m, alertname: RestoreStuck}
+      - {eval_time: 39m, alertname: ShardNotServed}
+
   - name: Paused fires after a day, whichever operator tells of it
     interval: 5m
     input_series:

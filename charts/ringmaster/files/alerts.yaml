@@ -138,6 +138,20 @@ groups:
           summary: The restore of {{ $labels.namespace }}/{{ $labels.cachecluster }} keeps failing. Clients get LOADING until it succeeds.
           runbook_url: https://github.com/ringmaster-cache/ringmaster/blob/main/docs/runbooks/RestoreStuck.md
 
+      - alert: FollowStuck
+        # A long first copy raises no alert. A failing one looks healthy during each attempt.
+        expr: |
+          max by (cluster, namespace, cachecluster) (ringmaster_cachecluster_condition{type="CaughtUp"}) == 0
+            and on (cluster, namespace, cachecluster)
+          min by (cluster, namespace, cachecluster) (
+            min_over_time(ringmaster_cachecluster_condition{type="CaughtUp", reason!~"Copying|NotFormed"}[10m])
+          ) == 0
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: The copy in {{ $labels.namespace }}/{{ $labels.cachecluster }} does not catch up with its source, so it cannot cut over.
+          runbook_url: https://github.com/ringmaster-cache/ringmaster/blob/main/docs/runbooks/FollowStuck.md
+
       - alert: ClientsRefused
         expr: |
           sum by (cluster, namespace, cachecluster) (increase(ringmaster_connections_refused_total[5m])) > 0
