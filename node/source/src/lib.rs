@@ -16,8 +16,7 @@ pub use topology::{SourceShard, SourceTopology, address_of};
 pub struct Source {
     url: SourceUrl,
     secret: secret::Secret,
-    /// Whom to ask for the topology, in order. A cluster's servers stand in for hosts of the URL that are down.
-    known: Mutex<Vec<String>>,
+    known: Mutex<topology::Known>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -57,7 +56,11 @@ impl Source {
     /// `ca.crt`, `tls.crt` and `tls.key`. Each new connection reads them, so they can be rotated.
     #[must_use]
     pub fn new(url: SourceUrl, secret: Option<PathBuf>) -> Self {
-        Self { known: Mutex::new(url.hosts.clone()), url, secret: secret::Secret::new(secret) }
+        Self {
+            known: Mutex::new(topology::Known { hosts: url.hosts.clone(), node_ids: Vec::new() }),
+            url,
+            secret: secret::Secret::new(secret),
+        }
     }
 
     /// The user, if there is one, and the password.

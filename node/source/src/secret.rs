@@ -21,7 +21,7 @@ static SYSTEM_ROOTS: LazyLock<Arc<RootCertStore>> = LazyLock::new(|| {
 });
 
 #[derive(Debug)]
-pub(crate) struct Secret(Option<PathBuf>);
+pub(crate) struct Secret(pub(crate) Option<PathBuf>);
 
 /// The arguments of `AUTH`.
 pub(crate) type Login = Vec<Vec<u8>>;

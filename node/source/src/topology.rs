@@ -1,7 +1,7 @@
 //! Asks the source which of its servers are primaries, and of which slots.
 
 use std::collections::{BTreeMap, HashMap};
-use std::sync::PoisonError;
+use std::sync::{MutexGuard, PoisonError};
 use std::time::Duration;
 
 use redis::{Cmd, FromRedisValue, InfoDict, Value, cmd, from_redis_value_ref};
@@ -30,6 +30,14 @@ pub struct SourceShard {
     pub slots: Vec<SlotRange>,
 }
 
+/// Whom to ask for the topology.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Known {
+    /// In order. A cluster's servers stand in for hosts of the URL that are down.
+    pub(crate) hosts: Vec<String>,
+    pub(crate) node_ids: Vec<String>,
+}
+
 impl SourceTopology {
     #[must_use]
     pub fn shard_of(&self, slot: Slot) -> Option<&SourceShard> {
@@ -50,12 +58,13 @@ impl SourceTopology {
 impl Source {
     /// Asks one host after the other. If none can tell, it returns the first error.
     pub async fn discover(&self) -> Result<SourceTopology, SourceError> {
-        let known = self.known.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        let Known { hosts, node_ids } = self.known().clone();
         let mut first_error = None;
-        for address in &known {
+        for address in &hosts {
             let found = match &self.url.kind {
                 SourceKind::Sentinel(name) => self.ask_sentinel(address, name).await,
-                SourceKind::Redis => self.ask_server(address).await,
+                SourceKind::Redis if self.url.hosts.contains(address) => self.ask_server(address).await,
+                SourceKind::Redis => self.ask_known_node(address, &node_ids).await,
                 SourceKind::Memcached => {
                     Err(SourceError::unsuitable(address, "is memcached, which cannot be followed"))
                 }
@@ -71,12 +80,30 @@ impl Source {
         Err(first_error.unwrap_or_else(|| SourceError::unreachable("its URL", "it names no host")))
     }
 
-    /// Hosts of the URL come before other servers, whose addresses may pass to strangers.
+    fn known(&self) -> MutexGuard<'_, Known> {
+        self.known.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
     fn remember(&self, answered: &String, topology: &SourceTopology) {
-        let mut known = self.url.hosts.clone();
-        known.sort_by_key(|host| host != answered);
-        known.extend(topology.servers().filter(|_| topology.is_cluster).cloned());
-        *self.known.lock().unwrap_or_else(PoisonError::into_inner) = known;
+        let mut hosts = self.url.hosts.clone();
+        hosts.extend(topology.servers().filter(|_| topology.is_cluster).cloned());
+        hosts.sort_by_key(|host| host != answered);
+        self.known().hosts = hosts;
+    }
+
+    /// The same source, without the servers that it has named.
+    #[must_use]
+    pub fn by_url_only(&self) -> Self {
+        Self::new(self.url.clone(), self.secret.0.clone())
+    }
+
+    /// A pod's address may have passed to an unrelated server.
+    async fn ask_known_node(&self, address: &str, node_ids: &[String]) -> Result<SourceTopology, SourceError> {
+        let id = query(&mut self.connect(address).await?, address, cmd("CLUSTER").arg("MYID")).await?;
+        match node_ids.contains(&id) {
+            true => self.ask_server(address).await,
+            false => Err(SourceError::unsuitable(address, "belongs to another cluster now")),
+        }
     }
 
     async fn ask_sentinel(&self, address: &str, name: &str) -> Result<SourceTopology, SourceError> {
@@ -111,6 +138,8 @@ impl Source {
         let rows: Vec<Vec<Value>> = query(server, address, cmd("CLUSTER").arg("SLOTS")).await?;
         let shards = shards_of(&rows, address)
             .ok_or_else(|| SourceError::unsuitable(address, "does not name a primary for every slot"))?;
+        let ids = rows.iter().flatten().filter_map(|server| from_redis_value_ref(server.as_sequence()?.get(2)?).ok());
+        self.known().node_ids = ids.collect();
         Ok(SourceTopology { is_cluster: true, shards })
     }
 }

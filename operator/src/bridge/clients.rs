@@ -19,7 +19,7 @@ const PROBE_AGE_S: u64 = 2;
 
 pub(super) async fn watch(bridge: &Bridge, source: &Source) -> Infallible {
     loop {
-        let clients = match Servers::connect(source).await {
+        let clients = match Servers::connect(&source.by_url_only()).await {
             Ok(servers) => list(&servers).await.unwrap_or_default(),
             Err(_) => Vec::new(),
         };

@@ -13,8 +13,8 @@ use super::{Bridge, millis};
 use crate::backup::Failure;
 
 /// With more required replicas than it has, a server answers writes with `NOREPLICAS`.
-const MIN_REPLICAS: &str = "min-replicas-to-write";
-const FENCED: u32 = 99;
+pub(super) const MIN_REPLICAS: &str = "min-replicas-to-write";
+pub(super) const FENCED: u32 = 99;
 /// The value 0 turns that check off.
 const MAX_LAG: &str = "min-replicas-max-lag";
 const DEFAULT_MAX_LAG: u32 = 10;
@@ -94,8 +94,8 @@ impl Servers {
 pub(super) async fn keep_up(bridge: &Bridge, source: &Source) {
     let Some(FollowStage::Serving { mut writes }) = bridge.ring().settings.stage().cloned() else { return };
     while bridge.ring().settings.following.is_some() {
-        // A source that was shut down is no problem.
-        if let Ok(servers) = Servers::connect(source).await {
+        // A source that was shut down is no problem. Whoever has its addresses now must not get its password.
+        if let Ok(servers) = Servers::connect(&source.by_url_only()).await {
             let is_fenced = servers.fence().await.is_ok();
             bridge.report(|report| report.is_fenced = is_fenced);
             if servers.has_written(&mut writes).await.unwrap_or(false) {

@@ -89,8 +89,8 @@ impl Rules {
 /// For a command that stores a result and only reads its other keys: the index of that key among them.
 pub(super) fn destination(name: &str) -> Option<usize> {
     match name {
-        "copy" => Some(1),
-        "bitop" | "pfmerge" | "sort" | "georadius" | "georadiusbymember" => Some(0),
+        "copy" | "sort" | "georadius" | "georadiusbymember" => Some(1),
+        "bitop" | "pfmerge" => Some(0),
         "restore" => None,
         _ => name.ends_with("store").then_some(0),
     }

@@ -35,6 +35,7 @@ fn commands_are_split_by_slot_and_lose_their_skipped_keys() {
         ("MSETEX 2 a 1 b 2 NX PXAT 9", "SET b 2 PXAT 9", "SET a 1 PXAT 9"),
         ("DEL a b c", "UNLINK b;UNLINK c", "UNLINK a"),
         ("RENAME a skip{a}", "", "DEL a"),
+        ("ZUNIONSTORE skip 1 a;BITOP NOT skip a;GEORADIUS a 0 0 1 km STORE skip", "", ""),
         ("COPY a skip;SORT a STORE skip;JSON.SET skip $ 1;PFCOUNT a b;PUBLISH a b;SELECT 16;FLUSHDB", "", ""),
         ("XADD a MAXLEN = 1 LIMIT 9 1-0 limit 9", "", "XADD a MAXLEN = 1 1-0 limit 9"),
     ] {
