@@ -30,3 +30,14 @@ def test_skipped_keys_may_exceed_our_memory_and_our_databases(servers, targets):
     warnings = "\n".join(target.report()["warnings"])
     assert "more than the 64 MiB" in warnings and "database 20" in warnings
     target.playground.command("verify")
+
+
+@pytest.mark.slow
+def test_a_url_of_the_wrong_server_is_named(servers, targets):
+    source = servers.standalone()
+    follower = targets.following(source)
+    for url, cause in [
+        (f"redis://127.0.0.1:{follower.port}", "another that follows"),
+        (f"redis+sentinel://127.0.0.1:{source.port}/mymaster", "is not a Sentinel"),
+    ]:
+        assert cause in targets.following(source, follow={"url": url}, wait=False).problem()["message"]

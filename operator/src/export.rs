@@ -61,7 +61,8 @@ pub(crate) async fn run(mut cluster: impl Cluster, options: &ExportOptions) -> a
     }
     let version = options.dialect.map_or_else(|| survey.default_version(), |dialect| dialect.version);
     options.check_losses(&survey, version)?;
-    eprintln!("Exporting about {} keys for {}.", survey.keys, version.readers());
+    let hint = if options.dialect.is_none() { " For another server, use --for." } else { "" };
+    eprintln!("Exporting about {} keys for {}.{hint}", survey.keys, version.readers());
 
     let libraries = survey.libraries.iter().map(|library| library.code.as_slice());
     let (mut file, header) = RdbFile::begin(version, UnixMs(wall_now_ms()), libraries);

@@ -191,7 +191,9 @@ async fn wait_for_fence(store: &impl ClusterStore, unfenced: bool) -> FollowStat
 fn summary(status: &FollowStatus) -> String {
     let held = status.held_ms.map(|ms| format!(" Requests were held for {ms} ms.")).unwrap_or_default();
     let fence = match status.fenced {
-        true => "The source rejects writes.",
+        true => {
+            "The source rejects writes. To use it again, remove follow, and set its min-replicas-to-write back (default: 0)."
+        }
         false => "The source is not known to reject writes: make sure that no application uses it.",
     };
     let problem = status.problem.as_ref().map(|problem| format!("\n{problem}")).unwrap_or_default();

@@ -55,7 +55,7 @@ pub struct Verification {
     pub equal: u64,
     /// Keys that differ, or that only one side has.
     pub different: u64,
-    /// Keys that changed during every attempt to compare them.
+    /// Keys that changed during every attempt to compare them, or are too large for that.
     pub busy: u64,
     /// Some of the different and busy keys, one sentence each.
     pub examples: Vec<String>,

@@ -26,7 +26,9 @@ pub enum SourceKind {
 pub enum BadSourceUrl {
     #[error("the URL must begin with redis://, rediss://, redis+sentinel://, rediss+sentinel:// or memcached://")]
     Scheme,
-    #[error("the URL must not contain a user, a password or options: put credentials into the Secret")]
+    #[error(
+        "the URL must not contain a user, a password or options: put credentials into the Secret that follow.secretName or restoreFrom.secretName names"
+    )]
     Credentials,
     #[error("the URL needs HOST or HOST:PORT, with an IPv6 address in brackets")]
     Host,

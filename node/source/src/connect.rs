@@ -62,7 +62,8 @@ impl Source {
             self.log_in(&mut stream, peer, address).await?;
             Ok(stream)
         };
-        let late = |_| SourceError::unreachable(address, format!("no answer within {CONNECT_TIMEOUT:?}"));
+        let hint = if self.url.has_tls { ". If it does not use TLS, write redis://" } else { "" };
+        let late = |_| SourceError::unreachable(address, format!("no answer within {CONNECT_TIMEOUT:?}{hint}"));
         tokio::time::timeout(CONNECT_TIMEOUT, opened).await.map_err(late)?
     }
 

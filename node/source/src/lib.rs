@@ -9,7 +9,7 @@ use std::sync::Mutex;
 
 pub use connect::{CLIENT_NAME, Connection, Socket, Stream};
 use ringmaster_ring::SourceUrl;
-pub use topology::{SourceShard, SourceTopology, address_of};
+pub use topology::{FOLLOWS_FIELD, SourceShard, SourceTopology, address_of};
 
 /// A standalone server, a Sentinel group or a cluster.
 #[derive(Debug)]
@@ -23,7 +23,9 @@ pub struct Source {
 pub enum SourceError {
     #[error("cannot reach the source at {address}: {why}")]
     Unreachable { address: String, why: String },
-    #[error("the source at {address} refused the credentials: {why}. Check the key `{key}` of the Secret")]
+    #[error(
+        "the source at {address} refused the credentials: {why}. Check the key `{key}` of the Secret that secretName names"
+    )]
     Denied { address: String, why: String, key: &'static str },
     #[error("the source at {address} {why}")]
     Unsuitable { address: String, why: String },

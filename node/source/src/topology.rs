@@ -10,6 +10,8 @@ use ringmaster_ring::{Slot, SlotRange, SourceKind};
 use crate::connect::{Peer, host_of};
 use crate::{Connection, Source, SourceError};
 
+/// A cluster that follows has this field in `INFO`. So it never forwards to itself, or fences itself.
+pub const FOLLOWS_FIELD: &str = "ringmaster_follows";
 const REPLY_TIMEOUT: Duration = Duration::from_secs(5);
 const ALL_SLOTS: SlotRange = SlotRange { first: Slot::FIRST, last: Slot::LAST };
 
@@ -127,6 +129,12 @@ impl Source {
         if info.contains_key(&"sentinel_masters") {
             return Err(SourceError::unsuitable(address, "is a Sentinel: write redis+sentinel://HOST:PORT/NAME"));
         }
+        if info.contains_key(&FOLLOWS_FIELD) {
+            return Err(SourceError::unsuitable(
+                address,
+                "is this cluster, or another that follows: name the old server",
+            ));
+        }
         if info.get::<u8>("cluster_enabled") != Some(1) {
             return match info.get::<String>("role").as_deref() {
                 Some("slave") => {
@@ -178,6 +186,9 @@ async fn query<T: FromRedisValue>(server: &mut Connection, address: &str, comman
     server.set_response_timeout(REPLY_TIMEOUT);
     command.query_async(server).await.map_err(|error| match error.is_io_error() {
         true => SourceError::unreachable(address, error),
+        false if error.to_string().contains("unknown command 'SENTINEL'") => {
+            SourceError::unsuitable(address, "is not a Sentinel: name port 26379, or write redis://")
+        }
         false => SourceError::unsuitable(address, format!("does not tell its topology: {error}")),
     })
 }

@@ -35,6 +35,7 @@ impl CutOver<'_> {
         self.unless_unfenced(servers.check_rights().await)?;
         if !self.wanted.ignore_clients {
             let left = self.unless_unfenced(clients::list(&servers).await)?;
+            self.bridge.report(|report| report.clients_at_source.clone_from(&left));
             if !left.is_empty() {
                 let message = format!(
                     "applications are still connected to the source: {}. Move them, or use --ignore-clients",

@@ -65,8 +65,13 @@ fn list_local(root: &Path) -> Result<Vec<File>, Failure> {
 }
 
 fn unreadable(path: &Path, error: &io::Error) -> Failure {
-    let reason = if error.kind() == io::ErrorKind::NotFound { "RdbMissing" } else { "RdbUnreadable" };
-    Failure::new(reason, format!("cannot read {}: {error}", path.display()))
+    let message = format!("cannot read {}: {error}", path.display());
+    match error.kind() {
+        io::ErrorKind::NotFound => {
+            Failure::new("RdbMissing", message + ". To copy a running server, write redis://HOST:PORT")
+        }
+        _ => Failure::new("RdbUnreadable", message),
+    }
 }
 
 impl File {

@@ -64,6 +64,9 @@ pub(super) fn section(call: &Call<'_>, lines: &mut Lines) {
     let lacks_data =
         call.topology().is_none_or(|topology| topology.ring.settings.restoring.is_some() && !follows(&topology.ring));
     lines.add("loading", u8::from(lacks_data || state == Some(StorageState::Loading)));
+    if call.topology().is_some_and(|topology| topology.ring.settings.following.is_some()) {
+        lines.add(ringmaster_source::FOLLOWS_FIELD, 1);
+    }
     lines.add_all(0, "async_loading rdb_changes_since_last_save");
     lines.add("rdb_bgsave_in_progress", u8::from(facts.is_snapshotting || facts.is_snapshot_asked_for));
     lines.add("rdb_last_save_time", last_save_s(call));
