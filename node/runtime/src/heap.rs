@@ -13,8 +13,7 @@ use std::sync::LazyLock;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use allocator::collect;
-pub use allocator::{give_up_pages, pages_with_room, purge, purging_at_once};
+pub use allocator::{collect, give_up_pages, pages_with_room, purge, purging_at_once};
 use parking_lot::{Condvar, Mutex};
 use rustix::thread::{disable_transparent_huge_pages, transparent_huge_pages_are_disabled};
 use tokio::sync::watch;

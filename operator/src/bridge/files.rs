@@ -125,6 +125,8 @@ fn copy_value(
     let read = reader.read_value(pieces, &mut |shard, piece| {
         if sent.is_ok() {
             sent = send(shard, piece);
+            // Other threads free the pieces. The allocator would let about a hundred of them pile up.
+            ringmaster_node::heap::collect();
         }
     });
     sent?;

@@ -41,7 +41,7 @@ unsafe extern "C" {
 }
 
 /// Takes back into this thread's heap what other threads have freed of it.
-pub(super) fn collect() {
+pub fn collect() {
     mi_collect(false);
 }
 
