@@ -13,7 +13,7 @@ use crate::state::pubsub::has_shared_channels;
 /// Each of these reads or changes the bucket's databases alone, or the connection itself, or tells where slots are.
 const COMMANDS: &str = "@string @hash @list @set @sortedset @stream @geo @hyperloglog @bitmap @bloom \
     clusterscan copy dbsize del dump exists expire expireat expiretime flushall flushdb flushtag keys memory|usage move object persist pexpire pexpireat \
-    pexpiretime pttl randomkey rename renamenx restore scan touch ttl type unlink \
+    pexpiretime pttl randomkey rename renamenx restore restore-asking scan touch ttl type unlink \
     eval eval_ro evalsha evalsha_ro script|exists script|flush script|help script|load script|show \
     discard exec multi unwatch wait watch \
     psubscribe publish punsubscribe spublish ssubscribe subscribe sunsubscribe unsubscribe \
