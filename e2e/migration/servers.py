@@ -248,6 +248,9 @@ class Servers:
         for index, replica in enumerate(servers[shards:]):
             replica.call("CLUSTER", "REPLICATE", servers[index % shards].call("CLUSTER", "MYID"))
         until(lambda: all(replica.is_replicating() for replica in servers[shards:]), servers[0].log, 60)
+        # A primary ignores CLUSTER FAILOVER until gossip has told it of its replica.
+        expected = {shards * replicas}
+        until(lambda: {one.call("CLUSTER", "NODES").count(b"slave") for one in servers} == expected, servers[0].log, 60)
         return cluster
 
     def prepare(self, kind: str, lines: list[str], password: str | None, tls: bool) -> Server:
