@@ -10,7 +10,7 @@ use bytes::Bytes;
 use ringmaster_ring::{Database, Seq, Slot, SlotRange};
 
 use super::replica::lanes_of;
-use super::{Access, Engine, Libraries, PREFETCH_MAX, Permit, SourcePosition};
+use super::{Access, Engine, Libraries, Permit, SourcePosition};
 use crate::keyspace::Tag;
 use crate::log::Batch;
 use crate::record::{self, BadRecord, Effect, RecordWriter};
@@ -170,10 +170,8 @@ impl Engine {
         Ok(carried_out.map(|()| Some(seq))?)
     }
 
-    /// Also prefetches the places of its keys: inserting them mostly waits for memory.
     pub(super) fn check_piece(&self, piece: &[u8]) -> Result<(), BadPiece> {
         let mut previous: &[u8] = &[];
-        let mut batch = Vec::with_capacity(PREFETCH_MAX);
         for effect in record::effects(piece) {
             match effect? {
                 // The elements of a collection share one key.
@@ -183,13 +181,9 @@ impl Engine {
                     return Err(BadPiece::Database(db.number()));
                 }
                 Effect::Keyed { db, key, .. } => {
-                    let key = self.locate(db, key);
-                    if self.slots.of(key.slot) != SlotState::Served {
-                        return Err(BadPiece::Slot(key.slot));
-                    }
-                    batch.push(key);
-                    if batch.len() == PREFETCH_MAX {
-                        self.prefetch(batch.drain(..));
+                    let slot = db.slot_of(key);
+                    if self.slots.of(slot) != SlotState::Served {
+                        return Err(BadPiece::Slot(slot));
                     }
                 }
                 Effect::Import(_) | Effect::KnownRing(_) | Effect::EmptySlots { .. } => {
