@@ -91,13 +91,13 @@ class Ledger(Program):
 
 
 @contextlib.contextmanager
-def running_ledgers(port, *flags, rate=100, writers=COMMANDS):
+def running_ledgers(port, *flags, rate=100, writers=COMMANDS, first_writes=1):
     """One ledger of each language, all of them writing."""
     prefix = f"ledger-{time.time_ns()}"
     ledgers = [Ledger(writer, port, prefix, rate, flags=flags) for writer in writers]
     try:
         for ledger in ledgers:
-            ledger.until(lambda line: line["kind"] == "second" and line["writes"] > 0, "write")
+            ledger.until(lambda line: line["kind"] == "second" and line["writes"] >= first_writes, "busy second")
         yield ledgers
     finally:
         for ledger in ledgers:

@@ -7,7 +7,7 @@ import signal
 import time
 
 import pytest
-from ledgers import COMMANDS, PATIENCE_S, Ledger, summaries
+from ledgers import PATIENCE_S, running_ledgers, summaries
 from replacement import ready_proxy_ports
 
 pytestmark = pytest.mark.timeout(3 * PATIENCE_S)
@@ -16,18 +16,10 @@ pytestmark = pytest.mark.timeout(3 * PATIENCE_S)
 @pytest.fixture
 def ledgers(request, playground, cache):
     """One of each language, each of which has written for a while."""
-    prefix = f"{request.node.originalname}-{time.time_ns()}"
     flags = getattr(request, "param", ())
     port = ready_proxy_ports(playground)[0] if "--plain" in flags else playground.port
-    ledgers = [Ledger(writer, port, prefix, flags=flags) for writer in COMMANDS]
-    try:
-        for ledger in ledgers:
-            ledger.until(lambda line: line["kind"] == "second" and line["writes"] >= 50, "second with 50 writes")
+    with running_ledgers(port, *flags, rate=300, first_writes=50) as ledgers:
         yield ledgers
-    finally:
-        for ledger in ledgers:
-            ledger.process.kill()
-            ledger.process.wait()
 
 
 def test_an_untouched_run_is_clean(ledgers):
