@@ -2,6 +2,7 @@
 
 mod collections;
 pub mod cut_over;
+pub mod grants;
 pub mod moves;
 mod mutation;
 mod options;
@@ -14,7 +15,8 @@ use options::Options;
 pub use search::Outcome;
 pub use violation::Violation;
 
-/// Searches all states of the model `shard`, `moves` or `cut-over`. `options` are `key=value` pairs, separated by spaces.
+/// Searches all states of the model `shard`, `grants`, `moves` or `cut-over`. `options` are `key=value` pairs,
+/// separated by spaces.
 ///
 /// # Errors
 /// A message for the user if the model or an option is invalid.
@@ -23,8 +25,9 @@ pub fn check(model: &str, options: &str) -> Result<Outcome, String> {
     let progress_every = options.number("progress-every", 97, 1..=usize::MAX)?;
     match model {
         "shard" => Ok(search::search(&shard::ShardModel::new(options)?, progress_every)),
+        "grants" => Ok(search::search(&grants::GrantsModel::new(options)?, progress_every)),
         "moves" => Ok(search::search(&moves::MovesModel::new(options)?, progress_every)),
         "cut-over" => Ok(search::search(&cut_over::CutOverModel::new(options)?, progress_every)),
-        _ => Err(format!("unknown model {model}: use shard, moves or cut-over")),
+        _ => Err(format!("unknown model {model}: use shard, grants, moves or cut-over")),
     }
 }

@@ -2,7 +2,7 @@
 
 use std::process::ExitCode;
 
-use ringmaster_model::{Outcome, check, cut_over, moves, shard};
+use ringmaster_model::{Outcome, check, cut_over, grants, moves, shard};
 
 fn main() -> ExitCode {
     let arguments: Vec<String> = std::env::args().skip(1).collect();
@@ -28,10 +28,15 @@ fn main() -> ExitCode {
 }
 
 fn print_usage() {
-    println!("Usage: ringmaster-model shard|moves|cut-over [KEY=VALUE]...\n\nmodel/README.md lists the options.");
-    for (model, mutations) in
-        [("shard", shard::Mutation::ALL), ("moves", moves::Mutation::ALL), ("cut-over", cut_over::Mutation::ALL)]
-    {
+    println!(
+        "Usage: ringmaster-model shard|grants|moves|cut-over [KEY=VALUE]...\n\nmodel/README.md lists the options."
+    );
+    for (model, mutations) in [
+        ("shard", shard::Mutation::ALL),
+        ("grants", grants::Mutation::ALL),
+        ("moves", moves::Mutation::ALL),
+        ("cut-over", cut_over::Mutation::ALL),
+    ] {
         println!("\nMutations of the model {model}, with options that expose them:");
         for mutation in mutations {
             println!("  mutation={} {}\n      {}", mutation.name, mutation.options, mutation.description.trim());

@@ -5,6 +5,7 @@ use std::fmt;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Violation {
     TwoPrimaries,
+    FormerPrimaryServes,
     LostWrite,
     StaleRead,
     NoProgress,
@@ -21,6 +22,7 @@ impl fmt::Display for Violation {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             Self::TwoPrimaries => "two members can acknowledge writes for the same slot",
+            Self::FormerPrimaryServes => "a former primary can reply after its successor could",
             Self::LostWrite => "the primary lacks a write that a client was acknowledged or has read",
             Self::StaleRead => "a read missed a write that was acknowledged before it started",
             Self::NoProgress => "a fair schedule without further faults does not reach a healthy state",
