@@ -1,4 +1,4 @@
-"""A server's CPU time for a request of valkey-benchmark, and the servers of `tls` and `flushes`."""
+"""A server's CPU time for a request of valkey-benchmark, and the servers of `tls`, `flushes` and `threads`."""
 
 import argparse
 import os
@@ -27,6 +27,7 @@ spec: {shards: 1, copies: %d, threads: 1, memory: {max: 1Gi}, consistency: {acks
 class Server(NamedTuple):
     pid: int
     port: int
+    replica_pids: tuple[int, ...] = ()
 
 
 def parser(description: str | None) -> argparse.ArgumentParser:
@@ -58,7 +59,7 @@ def start_cluster(stack: ExitStack, program: Path, port: int, manifest: str, cop
     stack.callback(playground.end)
     wait(lambda: sum(one.state == "InSync" for one in playground.members() if one.shard) == copies, "all copies")
     primary = next(member for member in playground.members() if member.role == "Primary")
-    return Server(primary.pid, primary.port)
+    return Server(primary.pid, primary.port, tuple(one.pid for one in playground.members() if one.role == "Copy"))
 
 
 def start_valkey(stack: ExitStack, program: Path, port: int, *options: str) -> Server:

@@ -81,6 +81,8 @@ monitoring:
   labels: {}
   # -- With `monitoring.enabled`, create a PrometheusRule with alerts. Each alert links to its runbook.
   alerts: true
+  # -- CertificateExpires fires below this percentage of a certificate's lifetime. Keep it below the point of renewal.
+  certificatePercentLeft: 10
   # -- With `monitoring.enabled`, create a ConfigMap with a dashboard for the sidecar of Grafana's chart to load.
   dashboard: true
 

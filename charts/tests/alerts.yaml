@@ -142,7 +142,7 @@ tests:
               summary: Members of shop/sessions are refusing clients because too many are connected.
               runbook_url: https://github.com/ringmaster-cache/ringmaster/blob/main/docs/runbooks/ClientsRefused.md
 
-  - name: CertificateExpires fires when less than a fifth of its time is left
+  - name: CertificateExpires fires when less than a tenth of its time is left
     interval: 5m
     input_series:
       - {series: 'ringmaster_certificate_not_before_timestamp_seconds{namespace="shop", cachecluster="sessions", pod="a"}', values: 0x320}
@@ -150,13 +150,13 @@ tests:
       - {series: 'ringmaster_certificate_not_before_timestamp_seconds{namespace="shop", cachecluster="renewed", pod="b"}', values: 0x240 70000x80}
       - {series: 'ringmaster_certificate_not_after_timestamp_seconds{namespace="shop", cachecluster="renewed", pod="b"}', values: 100000x240 200000x80}
     alert_rule_test:
-      - {eval_time: 1340m, alertname: CertificateExpires}
-      - eval_time: 1350m
+      - {eval_time: 1505m, alertname: CertificateExpires}
+      - eval_time: 1520m
         alertname: CertificateExpires
         exp_alerts:
           - exp_labels: {namespace: shop, cachecluster: sessions, severity: warning}
             exp_annotations:
-              summary: The certificate of shop/sessions is about to expire (19% of its time is left). TLS clients cannot connect after that.
+              summary: The certificate of shop/sessions is about to expire (8.8% of its time is left). TLS clients cannot connect after that.
               runbook_url: https://github.com/ringmaster-cache/ringmaster/blob/main/docs/runbooks/CertificateExpires.md
 
   - name: CertificateWrong fires after ten minutes, and not while a certificate is being issued

@@ -22,6 +22,7 @@ monitoring:
   enabled: true
   labels: {release: other-prometheus}
   alerts: true
+  certificatePercentLeft: 5
   dashboard: true
 metrics: {service: true}
 podDisruptionBudget: {enabled: true, minAvailable: 51%, maxUnavailable: 1}

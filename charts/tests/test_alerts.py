@@ -44,3 +44,11 @@ def test_each_alert_is_tested_and_has_a_runbook(rules):
     for group in rules["groups"]:
         for rule in group["rules"]:
             assert rule["annotations"]["runbook_url"].endswith(f"/docs/runbooks/{rule['alert']}.md")
+
+
+def test_the_threshold_for_certificates_can_be_set(rules):
+    values = "monitoring.enabled=true,monitoring.certificatePercentLeft=3"
+    (changed,) = of_kind(render("--set", values), "PrometheusRule")
+    before = [rule for group in rules["groups"] for rule in group["rules"]]
+    (rule,) = (rule for group in changed["spec"]["groups"] for rule in group["rules"] if rule not in before)
+    assert rule["alert"] == "CertificateExpires" and "< 3 / 100" in rule["expr"]

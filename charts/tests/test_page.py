@@ -38,14 +38,14 @@ def open_page(browser, playground):
     """Opens the playground's page, and fails if it says anything to the console. With a picture, it shows that one instead of the live one."""
     pages, said = [], []
 
-    def open_it(picture=None, **options):
+    def open_it(picture=None, url=None, **options):
         page = browser.new_page(**options)
         pages.append(page)
         page.on("console", lambda message: said.append(message.text))
         page.on("pageerror", lambda error: said.append(str(error)))
         if picture:
             page.route("**/picture.json", lambda route: route.fulfill(json=picture))
-        page.goto(f"http://127.0.0.1:{playground.port + 3_000}")
+        page.goto(url or f"http://127.0.0.1:{playground.port + 3_000}")
         page.wait_for_selector("main:not([hidden])")
         return page
 
@@ -210,3 +210,15 @@ def test_a_healthy_cluster_that_grows_shows_no_outage_and_no_red_shard(open_page
     hues = [float(re.search(r"([\d.]+)\)", style)[1]) for style in styles]
     assert len(set(hues)) == 21
     assert all(120 < hue < 320 for hue in hues), hues
+
+
+def test_keys_are_measured_only_once_their_section_is_open(open_page, playground):
+    write(playground.entrance, "<b>large</b>", "x" * 5_000)
+    url = next(line for line in playground.process.stdout if line.startswith("live page: ")).split()[-1]
+    page = open_page(url=url, viewport={"width": 400, "height": 800})
+    assert not page.evaluate("performance.getEntries().some((entry) => entry.name.endsWith('top.json'))")
+    expect(page.locator("#top-tables")).to_have_text("Measuring…")
+    page.get_by_text("Hot keys and big keys").click()
+    expect(page.get_by_role("region", name="Largest keys")).to_contain_text('"<b>large</b>"')
+    assert page.evaluate("document.documentElement.scrollWidth") <= 400
+    assert Axe().run(page).response["violations"] == []

@@ -184,7 +184,8 @@ def picture(environment):
     port = free_port(28_500)
     command = ["kubectl-ringmaster", "view", "playground", "--port", str(port)]
     with running(command, env=environment, stdout=subprocess.PIPE, text=True) as view:
-        assert view.stdout.readline() == f"http://127.0.0.1:{port} shows playground. Press Ctrl-C to stop.\n"
+        first = view.stdout.readline()
+        assert re.fullmatch(rf"http://127.0.0.1:{port}/#\w{{32}} shows playground. Press Ctrl-C to stop.\n", first)
 
         def shown(kind):
             picture = json.loads(ask(port, "/picture.json"))
@@ -265,3 +266,7 @@ def test_a_page_names_what_its_reader_has_no_rights_to(picture, monkeypatch):
     assert shown["members"] == {}
     [missing] = shown["missing"]
     assert "the edit role" in missing
+
+
+def test_top_measures_all_members_through_forwarded_ports(plugin):
+    assert plugin("top", "playground", "--seconds", "1") == "Over 1 s: 0 ops/s, 0B/s. Keys: 0.\n"

@@ -44,7 +44,8 @@ def certificate(folder, name):
     files = {kind: folder / f"{name}.{kind}" for kind in ("crt", "key", "p12")}
     subprocess.run(
         ["openssl", "req", "-x509", "-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:prime256v1", "-nodes", "-days", "365",
-         "-subj", "/CN=sessions", "-addext", f"subjectAltName=DNS:{name}", "-keyout", files["key"], "-out", files["crt"]],
+         "-subj", "/CN=sessions", "-addext", f"subjectAltName=DNS:{name}", "-addext", "basicConstraints=critical,CA:FALSE",
+         "-keyout", files["key"], "-out", files["crt"]],
         check=True, capture_output=True,
     )  # fmt: skip
     subprocess.run(

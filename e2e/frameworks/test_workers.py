@@ -110,7 +110,7 @@ def start(start_playground, tmp_path):
     started = []
 
     def start(mode, **maintenance):
-        playground, service, where = start_pair(start_playground, tmp_path, mode, lingerSeconds=4, **maintenance)
+        playground, service, where = start_pair(start_playground, tmp_path, mode, **maintenance)
         programs = {name: Program(words, tmp_path / f"{name}.log", **where) for name, words in WORKERS[mode].items()}
         started.extend([applications := Applications(programs), service])
         applications.go_on()
@@ -142,8 +142,11 @@ def hear(playground, channel, beginning=""):
 
 
 @pytest.mark.timeout(600)
-def test_applications_of_one_server_work_on_while_every_member_is_replaced(start):
-    playground, applications = start("standalone")
+@pytest.mark.parametrize(
+    "maintenance", [{"lingerSeconds": 4}, pytest.param({}, marks=pytest.mark.slow)], ids=["fixed", "automatic"]
+)
+def test_applications_of_one_server_work_on_while_every_member_is_replaced(start, maintenance):
+    playground, applications = start("standalone", **maintenance)
     applications.hear_that_sessions_end()
     primary, replica = primary_and_replica(playground)
     all_ended(playground, replace(playground, primary) | replace(playground, replica))
@@ -155,7 +158,7 @@ def test_applications_of_one_server_work_on_while_every_member_is_replaced(start
 
 @pytest.mark.timeout(600)
 def test_applications_of_a_cluster_work_on_while_every_member_is_replaced(start):
-    playground, applications = start("cluster", syncBytesPerSecond=SYNC_BYTES_PER_SECOND)
+    playground, applications = start("cluster", lingerSeconds=4, syncBytesPerSecond=SYNC_BYTES_PER_SECOND)
     # Redisson reads at each replica that it is told of: it must not be told of one that syncs.
     with primary_of(playground) as client:
         for number in range(64):

@@ -9,6 +9,7 @@ mod digests;
 mod export;
 mod held;
 mod listener;
+mod top;
 pub mod verify;
 
 use std::sync::Arc;
@@ -102,6 +103,7 @@ pub fn router(reporter: Arc<Reporter>, secrets: Secrets, orders: mpsc::Sender<Ht
         .route("/v1/held", post(held::held))
         .route("/v1/follow", post(backup::follow))
         .route("/v1/positions", post(backup::positions))
+        .route("/v1/top", post(top::top))
         .route("/v1/verify", post(verify::verify))
         .layer(axum::extract::DefaultBodyLimit::max(BODY_BYTES_MAX))
         .with_state(http)

@@ -10,8 +10,9 @@ use ringmaster_runtime::heap;
 use ringmaster_runtime::memory::cgroup::{self, Resident};
 use ringmaster_runtime::memory::defrag::{self, Urgency};
 use ringmaster_runtime::memory::pressure::{Decision, Level, Pressure, Reading, margin_of};
-use ringmaster_runtime::memory::{LEVEL, level};
+use ringmaster_runtime::memory::{Demand, LEVEL, level};
 use ringmaster_runtime::stats::{Sample, SampleValue};
+use ringmaster_runtime::threads::idle;
 use ringmaster_server::Shared;
 
 /// It measures so often that writers cannot fill the container between two measurements, even at this speed.
@@ -45,6 +46,7 @@ pub(crate) fn watch(driver: &Arc<Driver<RealEnv>>, shared: &Arc<Shared>) {
 /// To be called on the main thread.
 pub(crate) fn run_until(has_ended: impl Fn() -> bool) {
     defrag::take_slabs();
+    idle::note_activity();
     let (mut monitor, mut measure_at) = (Monitor::new(), Instant::now());
     while !has_ended() {
         if measure_at <= Instant::now() {
@@ -53,8 +55,8 @@ pub(crate) fn run_until(has_ended: impl Fn() -> bool) {
             let pause = member.and_then(|(driver, shared)| monitor.measure(&driver, &shared));
             measure_at = Instant::now() + pause.unwrap_or(MEASURE_EVERY_MAX);
         }
-        let pause = defrag::step().unwrap_or(MEASURE_EVERY_MAX);
-        std::thread::sleep(pause.min(measure_at.saturating_duration_since(Instant::now())));
+        let pause = defrag::step().inspect(|_| idle::note_activity()).unwrap_or(MEASURE_EVERY_MAX);
+        idle::sleep(pause.min(measure_at.saturating_duration_since(Instant::now())));
     }
 }
 
@@ -138,6 +140,9 @@ impl Monitor {
         self.choose_pages(resident, data_bytes);
         let free_bytes = self.limit_bytes.map_or(u64::MAX, |limit| limit.saturating_sub(held_bytes));
         let is_short = decision.level > Level::None;
+        if is_short || decision.demand != Demand::default() {
+            idle::note_activity();
+        }
         let pause = Duration::from_millis(free_bytes / WRITERS_BYTES_PER_MS / if is_short { 4 } else { 1 });
         Some(pause.clamp(MEASURE_EVERY_MIN, MEASURE_EVERY_MAX))
     }

@@ -11,12 +11,12 @@ use clap::{Parser, ValueEnum};
 use ringmaster_cluster::storage::StorageConfig;
 use ringmaster_engine::Eviction;
 use ringmaster_ring::{ClusterUuid, Generation, MemberId, ShardId, SyncMode};
-use ringmaster_runtime::certificate::CertificateFiles;
 use ringmaster_runtime::env::Quota;
 use ringmaster_runtime::log::LogFormat;
 use ringmaster_server::{
     ClientLimits, DebugCommand, OutsidePort, ProtocolPort, SentinelConfig, ServeConfig, set_limit,
 };
+use ringmaster_tls::{CertificateFiles, ClientCertificates, UserField};
 
 /// The outside port where none is named.
 const OUTSIDE_PORT: u16 = 6378;
@@ -68,6 +68,16 @@ pub struct Options {
     /// cover it.
     #[arg(long, env = "RINGMASTER_TLS_HOST", default_value = "localhost")]
     pub tls_host: String,
+    /// A PEM file with the CAs that issue client certificates. Clients then need TLS and such a certificate. The file
+    /// is reloaded every 5 seconds.
+    #[arg(long, env = "RINGMASTER_TLS_CLIENT_CA_FILE", requires = "tls_certificate_file")]
+    pub tls_client_ca_file: Option<PathBuf>,
+    /// Whether clients may also connect without a certificate. Default: false.
+    #[arg(long, env = "RINGMASTER_TLS_CLIENT_OPTIONAL", requires = "tls_client_ca_file")]
+    pub tls_client_optional: Option<bool>,
+    /// Log clients in as the user that this field of their certificate names: CN, URI or DNS.
+    #[arg(long, env = "RINGMASTER_TLS_CLIENT_USER_FROM", requires = "tls_client_ca_file")]
+    pub tls_client_user_from: Option<UserField>,
     /// The directory for the ring's consensus log. Each member needs its own.
     #[arg(long, env = "RINGMASTER_DATA_DIR")]
     pub data_dir: PathBuf,
@@ -247,6 +257,14 @@ pub enum OptionsError {
 }
 
 impl Options {
+    pub(crate) fn client_certificates(&self) -> Option<ClientCertificates> {
+        Some(ClientCertificates {
+            ca_file: self.tls_client_ca_file.clone()?,
+            are_required: self.tls_client_optional != Some(true),
+            user_from: self.tls_client_user_from,
+        })
+    }
+
     /// Where the certificate and its key are; none where clients cannot use TLS.
     #[must_use]
     pub fn certificate_files(&self) -> Option<CertificateFiles> {
@@ -432,6 +450,8 @@ mod tests {
             ("--client-limit=maxmemory=1", "--client-limit"),
             ("--no-such-option=1", "--no-such-option"),
             ("--tls-certificate-file=tls.crt", "--tls-key-file"),
+            ("--tls-client-ca-file=ca.crt", "--tls-certificate-file"),
+            ("--tls-client-optional=false", "--tls-client-ca-file"),
         ] {
             let message = read(&[wrong]).unwrap_err().to_string();
             assert!(message.contains(named), "{wrong}: {message}");

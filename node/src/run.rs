@@ -22,7 +22,7 @@ use ringmaster_runtime::env::{DirectoryLocks, Env, RealDisk, RealEnv, wall_now_m
 use ringmaster_runtime::heap::{begin_with_small_pages, look_when_asked};
 use ringmaster_runtime::lazy_free::{self, LazyFree};
 use ringmaster_runtime::memory::{self, Size, defrag};
-use ringmaster_runtime::threads::Threads;
+use ringmaster_runtime::threads::{Threads, idle};
 use ringmaster_server::{self as serve, ServeConfig, ServeHandle, Shared, Tls, UserFiles, Watchdog};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tokio::runtime::{Builder, Runtime};
@@ -42,8 +42,10 @@ const HOUSEKEEPING: Duration = Duration::from_millis(50);
 const HOUSEKEEPING_KEYS: usize = 10_000;
 /// Files that are no client's: connections between members, the log of Raft, requests over HTTP.
 const FILES_KEPT: usize = 256;
-/// How often a member looks whether its serving threads run and, once it was asked to end, whether it may.
-const LOOK: Duration = Duration::from_millis(100);
+/// How often a member looks whether its serving threads run.
+const LOOK: Duration = Duration::from_millis(500);
+/// How often a member that was asked to end looks whether it may.
+const LEAVING_LOOK: Duration = Duration::from_millis(100);
 /// How long Raft may take to end.
 const STOPPED_WITHIN: Duration = Duration::from_secs(2);
 /// How often a member that holds data tries again to begin.
@@ -51,7 +53,7 @@ const BEGIN_EVERY: Duration = Duration::from_secs(1);
 /// How long the last answer of a process that begins anew has to leave.
 const ANSWER_LIMIT: Duration = Duration::from_millis(100);
 /// After so many looks at a serving thread that is stuck, 30 seconds, the member is of no use to its clients.
-const STUCK_LOOKS_MAX: u32 = 300;
+const STUCK_LOOKS_MAX: u32 = 60;
 /// As much as Linux gives a main thread.
 const CONTROL_STACK_BYTES: usize = 8 << 20;
 /// How soon an idle thread for blocking work ends. Until it does, nobody defragments the data that it has allocated.
@@ -238,7 +240,7 @@ impl Member {
         users.read_into(shared.acl()).context("--acl-file, --password-file")?;
         users.keep(Arc::clone(&shared))?;
         if let Some(files) = options.certificate_files() {
-            let tls = Tls::new(files, &options.tls_host, options.member, &secrets);
+            let tls = Tls::new(files, options.client_certificates(), &options.tls_host, options.member, &secrets);
             let tls = Arc::new(tls.context("the keys of members")?);
             tls.keep()?;
             shared.offer_tls(tls);
@@ -341,7 +343,7 @@ async fn serve_on(
             },
             _ = asked_to_end.terminate.recv() => begin_to_leave(control),
             _ = asked_to_end.interrupt.recv() => begin_to_leave(control),
-            () = tokio::time::sleep(LOOK) => {
+            () = tokio::time::sleep(if control.is_leaving() { LEAVING_LOOK } else { LOOK }) => {
                 // Its data are wanted by a ring that is not formed yet.
                 let is_awaited = has_begun_anew && control.view().ring().is_none() && !control.is_disbanded();
                 if control.is_leaving() && !is_awaited && control.may_end(shared) {
@@ -526,8 +528,13 @@ fn start_http(
 fn start_housekeeper(control: Weak<Control<RealEnv>>, options: &Options, graveyard: LazyFree) -> anyhow::Result<()> {
     let (mut size, beside_data) = (Size(options.memory_max), options.memory_beside_data);
     thread::Builder::new().name("housekeeper".into()).spawn(move || {
+        let mut may_idle = false;
         loop {
-            thread::sleep(HOUSEKEEPING);
+            if may_idle {
+                idle::sleep(HOUSEKEEPING)
+            } else {
+                thread::sleep(HOUSEKEEPING)
+            }
             let Some(control) = control.upgrade() else { return };
             let (driver, gate) = (control.driver(), control.driver().gate());
             let asked = control.view().ring().and_then(|ring| ring.settings.memory_bytes_max);
@@ -562,6 +569,9 @@ fn start_housekeeper(control: Weak<Control<RealEnv>>, options: &Options, graveya
             }
             let until = Instant::now() + HOUSEKEEPING / 4;
             while defrag::step().is_some() && Instant::now() < until {}
+            let wakes_at = ringmaster_engine::UnixMs(wall_now_ms() + idle::SLEEP_MAX.as_millis() as u64);
+            may_idle = idle::is_idle()
+                && !(permit(ringmaster_engine::Access::Write) && driver.engine().has_upkeep_by(wakes_at));
         }
     })?;
     Ok(())

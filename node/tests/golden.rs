@@ -12,9 +12,11 @@ use std::sync::Arc;
 use openraft::{CommittedLeaderId, Entry, EntryPayload, LogId, Vote};
 use ringmaster_node::consensus::{AppendRequest, Proposal};
 use ringmaster_node::peer::{
-    FlushSlots, LeaseAsk, ProbeReport, Proposed, RaftRequest, RaftResponse, Request, Response, RingNews, ToVoter,
+    FlushSlots, LeaseAsk, ProbeReport, Proposed, RaftRequest, RaftResponse, Request, Response, RingDelta, RingNews,
+    ToVoter,
 };
 use ringmaster_node::wire;
+use ringmaster_replica::Suspicion;
 use ringmaster_ring::Database;
 use ringmaster_ring::*;
 use serde::Serialize;
@@ -132,6 +134,16 @@ fn requests_about_moved_slots_are_read() {
     let flush = |db| Request::FlushSlots(FlushSlots { slots: slots.clone(), db, epoch: ShardEpoch(2), number: 7 });
     is_read("requests-of-moves.msgpack", &[flush(None), flush(Some(Database::from_byte(15)))]);
     is_read("responses-of-moves.msgpack", &[Response::Flushed(true), Response::Flushed(false)]);
+}
+
+#[test]
+fn the_messages_of_level_13_are_read() {
+    let base = news().ring;
+    let delta = RingDelta::between(&base, &base.apply(&Command::Leave(HOLDER)).unwrap());
+    let suspicion = Suspicion { shard: ShardId(0), epoch: ShardEpoch(2), silent_ms: 300 };
+    let requests = [Request::Suspect(suspicion), Request::Delta(Box::new(delta)), Request::FindLeader];
+    is_read("requests-of-level-13.msgpack", &requests);
+    is_read("responses-of-level-13.msgpack", &[Response::LongLease { prev_over: true }, Response::NeedsWholeRing]);
 }
 
 #[test]

@@ -1,6 +1,7 @@
 //! Real members' control planes in one process, over loopback sockets and real directories.
 
 mod disk;
+mod large;
 mod leaving;
 mod levels;
 mod votes;

@@ -10,6 +10,7 @@ mod buckets;
 mod cluster;
 mod control_plane;
 mod detours;
+mod draining;
 mod events;
 mod forwarding;
 mod functions;

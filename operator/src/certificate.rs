@@ -3,12 +3,13 @@
 use std::collections::BTreeMap;
 
 use k8s_openapi::ByteString;
-use ringmaster_node::{Certificate, CertificateFiles, CertificateProblem as Found};
 use ringmaster_plan::observed::CertificateProblem;
 use ringmaster_plan::{Timestamp, names};
+use ringmaster_tls::{Authorities, Certificate, CertificateFiles, CertificateProblem as Found};
 
 pub(crate) const CERTIFICATE: &str = "tls.crt";
 pub(crate) const KEY: &str = "tls.key";
+pub(crate) const CA: &str = "ca.crt";
 
 /// Judges the Secret that `tls.secretName` of a cluster names, if it is there. `host` is the name under which clients reach members.
 pub(crate) fn of_secret(
@@ -28,6 +29,19 @@ pub(crate) fn of_secret(
         return missing(format!("the Secret {name} in tls.secretName lacks {CERTIFICATE} or {KEY}"));
     };
     judge(&format!("the Secret {name}"), Certificate::parse(&chain.0, &key.0), host, now)
+}
+
+/// Checks the Secret that `tls.clientCertificates.caSecretName` names.
+pub(crate) fn of_client_ca(name: &str, secret: Option<&BTreeMap<String, ByteString>>) -> Option<CertificateProblem> {
+    let (reason, what) = match secret.map(|secret| secret.get(CA)) {
+        None => ("CertificateMissing", " does not exist".to_owned()),
+        Some(None) => ("CertificateMissing", format!(" lacks {CA}")),
+        Some(Some(bundle)) => {
+            Authorities::parse(&bundle.0).err().map(|found| (found.reason(), format!(": {found}")))?
+        }
+    };
+    let message = format!("the Secret {name} in tls.clientCertificates.caSecretName{what}");
+    Some(CertificateProblem { reason: reason.to_owned(), message, is_tolerable: false })
 }
 
 /// When the certificate in such a Secret expires.
@@ -80,6 +94,17 @@ mod tests {
         }
         let problem = of_secret("tls", Some(&secret), HOST, Timestamp::now());
         problem.map(|problem| (problem.reason, problem.message)).unwrap_or_default()
+    }
+
+    #[test]
+    fn a_missing_or_wrong_client_ca_is_named() {
+        let made = rcgen::generate_simple_self_signed(Vec::new()).unwrap();
+        let checked =
+            |key: &str, text: String| of_client_ca("ca", Some(&[(key.to_owned(), ByteString(text.into()))].into()));
+        assert_eq!(checked(CA, made.cert.pem()), None);
+        assert!(checked(CERTIFICATE, made.cert.pem()).unwrap().message.ends_with("lacks ca.crt"));
+        assert!(checked(CA, made.signing_key.serialize_pem()).unwrap().message.contains("only a key"));
+        assert_eq!(of_client_ca("ca", None).unwrap().reason, "CertificateMissing");
     }
 
     #[test]

@@ -4,12 +4,14 @@ mod act;
 mod addresses;
 mod backups;
 mod buckets;
+mod connection;
 mod deletion;
 mod exclusion;
 mod guards;
 mod named;
 mod objects;
 mod observe;
+mod recent;
 mod recovery;
 mod refusals;
 mod restore;
@@ -29,7 +31,6 @@ use kube::core::Resource;
 use kube::runtime::events::Recorder;
 use kube::runtime::reflector::Store;
 use kube::{Client, ResourceExt};
-use ringmaster_node::LogFormat;
 use ringmaster_plan::backups::JobSettings;
 use ringmaster_plan::crd::CacheCluster;
 use ringmaster_plan::observed::{Defaults, OwnClock};
@@ -45,6 +46,7 @@ pub(crate) use deletion::{Tokens, disband};
 pub(crate) use named::NamedClusters;
 pub(crate) use objects::{node, pod};
 pub(crate) use observe::{ask_members, list_nodes, observe, of_cluster, token};
+pub(crate) use recent::Recent;
 pub(crate) use recovery::KubernetesSite;
 pub(crate) use refusals::said;
 pub(crate) use restore::bridge_report;
@@ -60,11 +62,13 @@ pub(crate) struct Context {
     pub(crate) recorder: Recorder,
     pub(crate) metrics: Arc<Metrics>,
     pub(crate) defaults: Defaults,
-    /// Members log as the operator does.
-    pub(crate) log_format: LogFormat,
     pub(crate) tokens: Tokens,
     pub(crate) clocks: Clocks,
     pub(crate) passwords: Passwords,
+    /// Where the members were in the last pass.
+    pub(crate) endpoints: Recent<observe::Endpoints>,
+    /// The clusters whose connection Secret was up to date a moment ago.
+    pub(crate) connection_secrets: Recent<connection::Revision>,
     pub(crate) buckets: KnownBuckets,
     /// The clusters that have backups.
     pub(crate) backups: NamedClusters,
@@ -114,7 +118,7 @@ pub(crate) enum ClusterError {
     #[error(
         "objects of an earlier CacheCluster with this name are in the way. They were restored or copied from a backup of a \
         namespace, or left by --cascade=orphan, and the operator does not manage them. Save any data that their pods still \
-        serve, then run `kubectl delete statefulsets,pods,services,pdb -n {namespace} -l ringmaster.dev/cluster={uid} --grace-period=1`. \
+        serve, then run `kubectl delete statefulsets,pods,services,pdb,networkpolicies -n {namespace} -l ringmaster.dev/cluster={uid} --grace-period=1`. \
         This cluster does not take over that data"
     )]
     Orphaned { namespace: String, uid: String },
@@ -161,14 +165,25 @@ pub(crate) async fn reconcile(context: &Context, namespace: &str, name: &str) ->
     let uid = cluster.metadata.uid.clone().unwrap_or_default();
     let is_going = cluster.metadata.deletion_timestamp.is_some();
     let (members, passwords, defaults) = (&context.members, &context.passwords, context.defaults.clone());
-    let (mut observed, handles) =
-        match observe(&context.client, members, &context.nodes, passwords, cluster.clone(), defaults).await {
-            Ok(observed) => observed,
-            Err(error) => {
-                act::tell_standstill(context, &cluster, &error).await;
-                return Err(error);
-            }
-        };
+    let recent = context.endpoints.get(&uid);
+    let (mut observed, handles) = match observe::observe_at(
+        recent,
+        &context.client,
+        members,
+        &context.nodes,
+        passwords,
+        cluster.clone(),
+        defaults,
+    )
+    .await
+    {
+        Ok(observed) => observed,
+        Err(error) => {
+            act::tell_standstill(context, &cluster, &error).await;
+            return Err(error);
+        }
+    };
+    context.endpoints.insert(&uid, handles.endpoints.clone(), ENDPOINTS_LIFETIME);
     if let (Some(identity), Some(token)) = (&observed.identity, &handles.token) {
         let (namespace, name) = (namespace.to_owned(), name.to_owned());
         let origin = deletion::Origin { namespace, name, uid: uid.clone(), generation: identity.generation };
@@ -177,6 +192,9 @@ pub(crate) async fn reconcile(context: &Context, namespace: &str, name: &str) ->
     if is_going || observed.ring.is_none() {
         // Members of a former cluster with this name may still hold the names of the new one's objects.
         disband(context, namespace, name, None).await?;
+    }
+    if !is_going {
+        observed.surroundings.connection_secret = connection::reconcile(context, &observed).await;
     }
     let backups = backups::observe(context, &mut observed).await;
     let now = Timestamp::now();
@@ -209,6 +227,9 @@ fn decoded(cluster: Watched<CacheCluster>) -> Result<CacheCluster, ClusterError>
         }
     }
 }
+
+/// Long enough for the next pass over a busy cluster, and short, because other pods may reuse the addresses.
+const ENDPOINTS_LIFETIME: std::time::Duration = std::time::Duration::from_secs(3);
 
 /// How long one request to the API server may take.
 const REQUEST_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(10);

@@ -2,72 +2,43 @@
 
 mod backup;
 mod cli;
+#[cfg(feature = "export")]
 mod export;
 mod forward;
 mod migration;
 mod plan;
+mod pods;
 mod port_forward;
 mod promote;
 mod report;
+#[cfg(feature = "node")]
+mod run;
 mod status;
+mod top;
 mod view;
 
-use std::io::IsTerminal;
-use std::net::SocketAddr;
-
 use clap::Args;
-use kube::core::CustomResourceExt;
 use kube::{Client, Config};
-use ringmaster_node::LogFormat;
-use ringmaster_plan::crd::{CacheBackup, CacheBucket, CacheCluster};
-use ringmaster_plan::observed::Defaults;
-use tracing_subscriber::EnvFilter;
+use ringmaster_plan::crd::{CacheCluster, definitions};
 
+use crate::cluster;
 use crate::members::Members;
 use crate::recovery::{self, Consent};
-use crate::{cluster, controller};
 
 pub(crate) use backup::{Backup, backup};
 pub(crate) use cli::{Cli, cli};
+#[cfg(feature = "export")]
 pub(crate) use export::{Export, export};
 pub(crate) use migration::{CutOver, Verify, cut_over, verify};
 pub(crate) use plan::{Plan, plan};
 pub(crate) use port_forward::{PortForward, port_forward};
 pub(crate) use promote::{Promote, promote};
 pub(crate) use report::report;
+#[cfg(feature = "node")]
+pub(crate) use run::{Run, run};
 pub(crate) use status::status;
+pub(crate) use top::{Top, top};
 pub(crate) use view::{ViewOptions, view};
-
-#[derive(Debug, Args)]
-pub(crate) struct Run {
-    /// The default node image for new clusters that do not set `spec.image`.
-    #[arg(long, env = "RINGMASTER_NODE_IMAGE", default_value = "")]
-    node_image: String,
-    /// The operator's own image, which backup and restore Jobs run.
-    #[arg(long, env = "RINGMASTER_OPERATOR_IMAGE", default_value = "")]
-    operator_image: String,
-    /// A comma-separated list of namespaces to watch. Default: all namespaces.
-    #[arg(long = "namespace", env = "RINGMASTER_NAMESPACE", value_delimiter = ',')]
-    namespaces: Vec<String>,
-    /// The namespace of the leader election Lease.
-    #[arg(long, env = "POD_NAMESPACE", default_value = "default")]
-    lease_namespace: String,
-    /// The name of the leader election Lease. Operators that watch the same clusters must use the same Lease.
-    #[arg(long, env = "RINGMASTER_LEASE", default_value = "ringmaster")]
-    lease: String,
-    /// The name of this process in the leader election.
-    #[arg(long, env = "POD_NAME", default_value = "ringmaster")]
-    identity: String,
-    /// The address on which to serve metrics and health checks. Default: port 8080 on all addresses.
-    #[arg(long, env = "RINGMASTER_LISTEN")]
-    listen: Option<SocketAddr>,
-    /// The log filter, for example `info` or `ringmaster=debug,info`.
-    #[arg(long, env = "RINGMASTER_LOG", default_value = "info")]
-    log: String,
-    /// The log format.
-    #[arg(long, env = "RINGMASTER_LOG_FORMAT", value_enum, default_value_t)]
-    log_format: LogFormat,
-}
 
 #[derive(Debug, Args)]
 pub(crate) struct Target {
@@ -84,44 +55,6 @@ pub(crate) struct Recover {
     target: Target,
     #[command(flatten)]
     consent: Consent,
-}
-
-pub(crate) fn run(options: Run) -> anyhow::Result<()> {
-    ringmaster_node::heap::begin_with_small_pages();
-    let log = tracing_subscriber::fmt()
-        .with_env_filter(EnvFilter::try_new(&options.log)?)
-        .with_target(false)
-        .with_ansi(std::io::stdout().is_terminal());
-    options.log_format.begin(log);
-    let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build()?;
-    let Run {
-        node_image,
-        operator_image: own_image,
-        namespaces,
-        lease_namespace,
-        lease,
-        identity,
-        listen,
-        log: _,
-        log_format,
-    } = options;
-    runtime.block_on(async {
-        let client = client().await?;
-        let defaults = Defaults { image: node_image };
-        // Two processes of one name must not take each other for themselves.
-        let identity = format!("{identity}-{:08x}", rand::random::<u32>());
-        let options = controller::Options {
-            namespaces,
-            lease_namespace,
-            lease,
-            identity,
-            listen,
-            defaults,
-            own_image,
-            log_format,
-        };
-        controller::run(client, options).await
-    })
 }
 
 pub(crate) fn recover(options: Recover) -> anyhow::Result<()> {
@@ -142,13 +75,9 @@ pub(crate) enum ResourceKind {
 }
 
 pub(crate) fn crd(only: Option<ResourceKind>) -> anyhow::Result<()> {
-    let all = [
-        (ResourceKind::Cachecluster, CacheCluster::crd()),
-        (ResourceKind::Cachebucket, CacheBucket::crd()),
-        (ResourceKind::Cachebackup, CacheBackup::crd()),
-    ];
-    let asked = all.iter().filter(|(kind, _)| only.is_none_or(|only| only == *kind));
-    print!("{}", asked.map(|(_, crd)| serde_yaml::to_string(crd)).collect::<Result<Vec<_>, _>>()?.join("---\n"));
+    let kinds = [ResourceKind::Cachecluster, ResourceKind::Cachebucket, ResourceKind::Cachebackup];
+    let asked = kinds.into_iter().zip(definitions()).filter(|(kind, _)| only.is_none_or(|only| only == *kind));
+    print!("{}", asked.map(|(_, crd)| serde_yaml::to_string(&crd)).collect::<Result<Vec<_>, _>>()?.join("---\n"));
     Ok(())
 }
 
@@ -162,7 +91,11 @@ fn members(client: &Client) -> Members {
 }
 
 async fn client() -> anyhow::Result<Client> {
-    Ok(Client::try_from(with_patience(Config::infer().await?))?)
+    // The error's text includes its causes already.
+    let config = Config::infer().await.map_err(|error| {
+        anyhow::anyhow!("this command needs a Kubernetes cluster: check KUBECONFIG and the current context ({error})")
+    })?;
+    Ok(Client::try_from(with_patience(config))?)
 }
 
 fn with_patience(mut config: Config) -> Config {

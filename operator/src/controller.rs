@@ -25,13 +25,14 @@ use kube::runtime::reflector::store::Writer;
 use kube::runtime::watcher::{self, Event, watcher};
 use kube::runtime::{Controller, WatchStreamExt, reflector};
 use kube::{Client, Resource, ResourceExt};
-use ringmaster_node::LogFormat;
 use ringmaster_plan::backups::JobSettings;
 use ringmaster_plan::crd::{CacheBackup, CacheBucket, CacheCluster};
 use ringmaster_plan::names;
 use ringmaster_plan::observed::Defaults;
 
-use crate::cluster::{self, ActOutcome, Clocks, ClusterError, Context, KnownBuckets, NamedClusters, Passwords, Tokens};
+use crate::cluster::{
+    self, ActOutcome, Clocks, ClusterError, Context, KnownBuckets, NamedClusters, Passwords, Recent, Tokens,
+};
 use crate::lease::Elector;
 use crate::members::Members;
 use crate::metrics::{self, Metrics};
@@ -70,7 +71,8 @@ pub(crate) struct Options {
     pub(crate) defaults: Defaults,
     /// This program's image, which Jobs run.
     pub(crate) own_image: String,
-    pub(crate) log_format: LogFormat,
+    /// Members and Jobs log in the same format as the operator.
+    pub(crate) logs_json: bool,
 }
 
 type Metadata<K> = Watched<PartialObjectMeta<K>>;
@@ -82,16 +84,16 @@ pub(crate) async fn run(client: Client, options: Options) -> anyhow::Result<()> 
     let listener = metrics::listen(options.listen).await?;
     let mut serve = tokio::spawn(metrics::serve(listener, metrics.clone()));
     let mut elector = Elector::new(client.clone(), &options.lease_namespace, &options.lease, options.identity.clone());
-    let mut ended = std::pin::pin!(asked_to_end());
+    let mut ended = std::pin::pin!(crate::signals::termination()?);
     tokio::select! {
         checked = check_resource(&client, &options) => checked?,
-        end = &mut ended => return end,
+        () = &mut ended => return Ok(()),
     }
     let tokens = Tokens::default();
     loop {
         tokio::select! {
             () = elector.acquire() => {}
-            end = &mut ended => return end,
+            () = &mut ended => return Ok(()),
         }
         tracing::info!(identity = %options.identity, "became the leader");
         metrics.leads(true);
@@ -100,7 +102,7 @@ pub(crate) async fn run(client: Client, options: Options) -> anyhow::Result<()> 
             // Another operator may hold the Lease and act by now, so all that is under way here is dropped. A process that ended would be
             // started again later and later, and an API server that is slow for a moment would cost minutes.
             () = elector.hold() => None,
-            end = &mut ended => Some(end),
+            () = &mut ended => Some(Ok(())),
             served = &mut serve => Some(Err(anyhow::anyhow!("the metrics and health server stopped: {served:?}"))),
         };
         metrics.leads(false);
@@ -126,27 +128,17 @@ async fn lead(client: &Client, options: &Options, metrics: &Arc<Metrics>, tokens
         ),
         metrics: metrics.clone(),
         defaults: options.defaults.clone(),
-        log_format: options.log_format,
+        endpoints: Recent::default(),
+        connection_secrets: Recent::default(),
         tokens: tokens.clone(),
         clocks: Clocks::default(),
         passwords: Passwords::default(),
         buckets: KnownBuckets::default(),
         backups: NamedClusters::default(),
-        jobs: JobSettings { image: options.own_image.clone(), logs_json: options.log_format == LogFormat::Json },
+        jobs: JobSettings { image: options.own_image.clone(), logs_json: options.logs_json },
         turns: Arc::new(Turns::new()),
     });
     control(client, options, &context, nodes_writer).await;
-}
-
-async fn asked_to_end() -> anyhow::Result<()> {
-    use tokio::signal::unix::{SignalKind, signal};
-    let mut term = signal(SignalKind::terminate())?;
-    let mut interrupt = signal(SignalKind::interrupt())?;
-    tokio::select! {
-        _ = term.recv() => {}
-        _ = interrupt.recv() => {}
-    }
-    Ok(())
 }
 
 impl Options {

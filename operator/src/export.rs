@@ -13,14 +13,14 @@ use std::io::{self, BufRead, BufReader, IsTerminal, Read, Write};
 use anyhow::{Context as _, bail, ensure};
 use clap::Args;
 use dialect::Dialect;
-pub(crate) use pages::Cluster;
 use pages::Pages;
 use ringmaster_engine::UnixMs;
-use ringmaster_engine::export::{ExportError, RdbFile, RdbVersion, Summary};
-use ringmaster_node::env::wall_now_ms;
-use ringmaster_node::export::check_serving;
+use ringmaster_engine::export::{ExportError, RdbFile, RdbVersion, Summary, check_serving};
+use ringmaster_plan::Timestamp;
 use ringmaster_plan::backups::size;
 use ringmaster_ring::{Database, Feature, Ring};
+
+use crate::members::Cluster;
 
 const WRITE_BYTES: usize = 1 << 20;
 
@@ -65,7 +65,7 @@ pub(crate) async fn run(mut cluster: impl Cluster, options: &ExportOptions) -> a
     eprintln!("Exporting about {} keys for {}.{hint}", survey.keys, version.readers());
 
     let libraries = survey.libraries.iter().map(|library| library.code.as_slice());
-    let (mut file, header) = RdbFile::begin(version, UnixMs(wall_now_ms()), libraries);
+    let (mut file, header) = RdbFile::begin(version, UnixMs(Timestamp::now().as_millisecond().try_into()?), libraries);
     let mut bytes = write(&header)?;
     let written = pages.read_all(Some(version), |entries, so_far| {
         options.check_losses(so_far, version)?;

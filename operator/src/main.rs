@@ -1,12 +1,22 @@
 //! `ringmaster`: the controller, and the commands for people.
+//!
+//! Without the feature `node` it is only the kubectl plugin, which needs nothing that is specific to Linux.
 
+#![cfg_attr(
+    not(feature = "node"),
+    allow(dead_code, unused_imports, reason = "the plugin uses parts of the controller")
+)]
+
+#[cfg(feature = "node")]
 mod backup;
+#[cfg(feature = "node")]
 mod bridge;
 mod certificate;
 mod cluster;
 mod commands;
 mod controller;
 mod entrance;
+#[cfg(feature = "export")]
 mod export;
 mod lease;
 mod loopback;
@@ -14,8 +24,11 @@ mod manifest;
 mod members;
 mod metrics;
 mod migration;
+#[cfg(feature = "node")]
 mod playground;
 mod recovery;
+mod signals;
+mod top;
 mod view;
 
 use std::ffi::OsString;
@@ -35,8 +48,10 @@ struct Cli {
 #[derive(Debug, Subcommand)]
 enum Command {
     /// Run a cache cluster on this machine, with local processes instead of pods.
+    #[cfg(feature = "node")]
     Playground(playground::Playground),
     /// Run the operator against a Kubernetes cluster.
+    #[cfg(feature = "node")]
     Run(commands::Run),
     /// Show what the operator would do next for a cluster, or for a node drain, without changing anything.
     Plan(commands::Plan),
@@ -44,6 +59,8 @@ enum Command {
     Status(commands::Target),
     /// Serve a live, read-only web page that shows a cluster.
     View(commands::ViewOptions),
+    /// Show a cluster's busiest and largest keys, slots and buckets.
+    Top(commands::Top),
     /// Make a replica the primary of its shard, with a planned handover.
     Promote(commands::Promote),
     /// Connect to a cluster with redis-cli or valkey-cli, through kubectl.
@@ -57,15 +74,18 @@ enum Command {
     /// Back up a cluster: create a CacheBackup and wait for it to finish.
     Backup(commands::Backup),
     /// Read a whole backup from object storage and check its integrity.
+    #[cfg(feature = "node")]
     VerifyBackup(backup::Verify),
     /// Compare every key of a cluster with the Redis or Valkey that it follows.
     Verify(commands::Verify),
     /// Make a cluster that follows a Redis or Valkey serve its own data. The request is withdrawn if this fails.
     CutOver(commands::CutOver),
     /// Write all shards of a cluster to standard output, as one RDB file for Redis or Valkey.
+    #[cfg(feature = "export")]
     Export(commands::Export),
     /// Take a backup, or fill a new cluster. The operator's Jobs run this command.
     #[command(hide = true)]
+    #[cfg(feature = "node")]
     Job(backup::JobOptions),
     /// Print the CustomResourceDefinitions.
     Crd {
@@ -74,6 +94,7 @@ enum Command {
     },
     /// Run a member of a playground.
     #[command(hide = true, disable_help_flag = true)]
+    #[cfg(feature = "node")]
     Node {
         #[arg(trailing_var_arg = true, allow_hyphen_values = true)]
         args: Vec<OsString>,
@@ -90,26 +111,33 @@ fn main() -> ExitCode {
     let matches = Cli::command().bin_name(name).get_matches();
     let cli = Cli::from_arg_matches(&matches).unwrap_or_else(|error| error.exit());
     let result = match cli.command {
+        #[cfg(feature = "node")]
         Command::Run(options) => commands::run(options),
         Command::Plan(options) => commands::plan(&options),
         Command::Status(target) => commands::status(&target),
         Command::View(options) => commands::view(options),
+        Command::Top(options) => commands::top(options),
         Command::Promote(options) => commands::promote(options),
         Command::Cli(options) => commands::cli(options),
         Command::PortForward(options) => commands::port_forward(&options),
         Command::Report(target) => commands::report(&target),
         Command::Recover(options) => commands::recover(options),
         Command::Backup(options) => commands::backup(options),
+        #[cfg(feature = "node")]
         Command::VerifyBackup(options) => backup::verify(&options),
         Command::Verify(options) => commands::verify(options),
         Command::CutOver(options) => commands::cut_over(options),
+        #[cfg(feature = "export")]
         Command::Export(options) => commands::export(options),
+        #[cfg(feature = "node")]
         Command::Job(options) => match backup::job(options) {
             Ok(code) => return code,
             Err(error) => Err(error),
         },
         Command::Crd { kind } => commands::crd(kind),
+        #[cfg(feature = "node")]
         Command::Playground(options) => playground::run(options),
+        #[cfg(feature = "node")]
         Command::Node { args } => return playground::node(args),
     };
     match result {

@@ -30,6 +30,15 @@ pub(crate) struct Documents {
 }
 
 impl Documents {
+    /// Does what the operator does for `auth.generatePassword`. Returns the password if the file had no Secret for it.
+    pub(crate) fn generate_password(&mut self) -> Option<String> {
+        let SecretKey { name, key } = self.cluster.generated_password()?;
+        self.cluster = self.cluster.with_password_secret().into_owned();
+        let password = (!self.secrets.contains_key(&name)).then(crate::cluster::new_password)?;
+        self.secrets.insert(name, Secret { string_data: Some([(key, password.clone())].into()), ..Secret::default() });
+        Some(password)
+    }
+
     /// What the Secret holds that `auth.passwordSecret` names, if both are there.
     pub(crate) fn password(&self) -> Option<Vec<u8>> {
         let SecretKey { name, key } = self.cluster.spec.auth.password_secret.as_ref()?;

@@ -3,6 +3,8 @@
 //! In: an endpoint. Out: an answer within a named time, or an error that says what did and did not happen.
 
 mod body;
+mod cluster;
+#[cfg(feature = "node")]
 mod data;
 mod tls;
 
@@ -19,16 +21,18 @@ use hyper_util::client::legacy::connect::HttpConnector;
 use hyper_util::rt::{TokioExecutor, TokioTimer};
 use k8s_openapi::api::core::v1::Pod;
 use kube::ResourceExt;
-use ringmaster_node::peer::TlsFailure;
 use ringmaster_plan::names::HTTP_PORT;
 use ringmaster_ring::{
-    Applied, Command, Feature, FeatureLevel, Formation, Generation, MemberId, MemberStatus, NotApplied, Rejection,
-    Ring, RingEpoch, Succession,
+    Applied, BridgeReport, Command, Feature, FeatureLevel, Formation, Generation, MemberId, MemberStatus, NotApplied,
+    Rejection, Ring, RingEpoch, Succession,
 };
+use ringmaster_tls::TlsFailure;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use body::{BODY_BYTES_MAX, BodyBudget, STATUS_BYTES_MAX};
+pub(crate) use cluster::Cluster;
+#[cfg(feature = "node")]
 pub(crate) use data::SnapshotBody;
 use tls::RingsWithTls;
 pub(crate) use tls::has_certificate;
@@ -197,6 +201,15 @@ impl Members {
             }
         }
         None
+    }
+
+    /// What the bridge has told this primary in the last seconds.
+    pub(crate) async fn read_bridge_report(
+        &self,
+        endpoint: &Endpoint,
+        token: &str,
+    ) -> Result<Option<BridgeReport>, MemberError> {
+        self.read(endpoint, "/v1/bridge", Some(token)).await
     }
 
     /// The last ring in the log of a voter that was started after the ring had lost its majority. None from any other member.

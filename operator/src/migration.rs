@@ -11,7 +11,6 @@ use clap::Args;
 use ringmaster_plan::crd::{CacheCluster, Follow, FollowProblem, FollowStatus, Serve, Stage};
 use ringmaster_plan::{CAUGHT_UP, Timestamp, names};
 use serde::{Deserialize, Serialize};
-use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::{Instant, sleep, timeout};
 
 const POLL: Duration = Duration::from_millis(200);
@@ -86,7 +85,7 @@ pub(crate) async fn verify(store: &impl ClusterStore, wait: &WaitOptions) -> any
     ensure!(Migration::read(store).await?.status.stage != Stage::Serving, TOO_LATE);
     let request = Timestamp::now().to_string();
     let annotate = |value| store.edit(Edit::Annotate { key: names::ANNOTATION_VERIFY.to_owned(), value });
-    let interrupted = interruption()?;
+    let interrupted = crate::signals::interruption()?;
     annotate(Some(request.clone())).await?;
     let result = watch(store, wait, |now| {
         ensure!(now.status.stage != Stage::Serving, TOO_LATE);
@@ -113,7 +112,7 @@ pub(crate) async fn cut_over(store: &impl ClusterStore, options: &CutOverOptions
     let unfenced = options.unfenced || before.follow.unfenced;
     let ignore_clients = options.ignore_clients || before.follow.ignore_clients;
     let request = Edit::Serve { serve: Serve::Here, unfenced, ignore_clients };
-    let interrupted = interruption()?;
+    let interrupted = crate::signals::interruption()?;
     // Not interrupted, or the request could overtake its withdrawal.
     let outcome = match store.edit(request.clone()).await {
         Err(error) => Err(error),
@@ -291,13 +290,6 @@ pub(crate) fn describe(cluster: &CacheCluster) -> String {
     }
     lines.extend(warnings.iter().map(|warning| format!("warning: {warning}")));
     lines.into_iter().map(|line| line + "\n").collect()
-}
-
-/// Ends at Ctrl-C, SIGTERM, or when the terminal closes.
-fn interruption() -> std::io::Result<impl Future<Output = ()>> {
-    let kinds = [SignalKind::interrupt(), SignalKind::terminate(), SignalKind::hangup()];
-    let mut signals = kinds.into_iter().map(signal).collect::<Result<Vec<_>, _>>()?;
-    Ok(async move { drop(futures::future::select_all(signals.iter_mut().map(|it| Box::pin(it.recv()))).await) })
 }
 
 /// Unlike `eprintln!`, this does not panic on a closed terminal, which would skip the withdrawal.

@@ -37,6 +37,7 @@ use crate::manifest::{self, Documents};
 use crate::metrics::{self, Metrics};
 use crate::migration::{CutOverOptions, WaitOptions, cut_over, verify};
 use crate::recovery::Consent;
+use crate::top::{KeyNames, TopOptions};
 use crate::view::LivePage;
 
 /// What runs without a file: small, and soon done with members that were retired.
@@ -54,6 +55,9 @@ spec:
 /// How often the world is looked at while something is under way, and otherwise.
 const WHILE_BUSY: Duration = Duration::from_millis(100);
 const SETTLED: Duration = Duration::from_millis(500);
+/// Each look asks every member, so the pauses are multiplied by one for so many members, up to a limit.
+const MEMBERS_PER_PAUSE: usize = 20;
+const PAUSES_MAX: usize = 4;
 
 /// Names a `ringmaster-node` that members run in place of the one in this program. `bench/run` measures the program of pods so.
 const NODE_VARIABLE: &str = "RINGMASTER_PLAYGROUND_NODE";
@@ -118,6 +122,8 @@ enum Command {
     AcceptEmpty,
     /// Print the process ID and the report of the playground's bridge, and the stage of the migration, as JSON.
     Bridge,
+    /// Show the running playground's busiest and largest keys, slots and buckets.
+    Top(TopOptions),
     /// Show the members of the running playground.
     Status,
 }
@@ -137,6 +143,9 @@ pub(crate) fn run(options: Playground) -> anyhow::Result<()> {
         Some(Command::Verify(wait)) => return runtime.block_on(verify(&RunningPlayground, &wait)),
         Some(Command::CutOver(options)) => return runtime.block_on(cut_over(&RunningPlayground, &options)),
         Some(Command::AcceptEmpty) => return runtime.block_on(migration::accept_empty()),
+        Some(Command::Top(options)) => {
+            return runtime.block_on(backups::top(options)).map(|top| print!("{}", top.tables(KeyNames::Shown)));
+        }
         Some(Command::Bridge) => Order::Bridge,
         Some(Command::Status) => Order::Status,
     };
@@ -177,9 +186,10 @@ async fn play(Playground { file, import, tls, port, metrics, order: _ }: Playgro
     let mut backups = backups::PlayedBackups::of(&manifest);
     let mut job = RestoreJob::of(&manifest, import.origin.is_some())?;
     let mut world = World::new(manifest, &tls, port)?;
-    let view = loopback::listen(port.saturating_add(PAGE_AFTER)).and_then(|listener| Ok(LivePage::open(listener)?));
+    let view = loopback::listen(port.saturating_add(PAGE_AFTER))
+        .and_then(|listener| Ok(LivePage::serve(listener, Box::new(|| Box::pin(backups::top(TopOptions::DEFAULT))))?));
     let page = match &view {
-        Ok(view) => format!("live page: http://{}", view.address()),
+        Ok(view) => format!("live page: {}", view.url()),
         Err(error) => format!("no live page: {error:#}"),
     };
     let mut display = table::Display::new(std::io::stdout().is_terminal(), page);
@@ -211,7 +221,8 @@ async fn play(Playground { file, import, tls, port, metrics, order: _ }: Playgro
         if let Ok(view) = &view {
             view.show(world.picture(display.notes()));
         }
-        let pause = if plan.busy { WHILE_BUSY } else { SETTLED };
+        let pauses = (observed.workloads.len() / MEMBERS_PER_PAUSE).clamp(1, PAUSES_MAX) as u32;
+        let pause = pauses * if plan.busy { WHILE_BUSY } else { SETTLED };
         tokio::select! {
             order = orders.next_change(pause, || table::status(&world)) => {
                 answer(order, &mut world, &mut backups, &job, &mut display).await;
@@ -281,8 +292,11 @@ fn scale(world: &mut World, display: &mut table::Display, shards: i32) -> Result
 }
 
 fn read(file: Option<&Path>, import: &ImportOptions) -> anyhow::Result<Documents> {
-    let Documents { mut cluster, secrets, buckets } =
-        file.map_or_else(|| manifest::parse(DEFAULT_CLUSTER), manifest::read)?;
+    let mut documents = file.map_or_else(|| manifest::parse(DEFAULT_CLUSTER), manifest::read)?;
+    if let Some(password) = documents.generate_password() {
+        println!("The generated password is {password}");
+    }
+    let Documents { mut cluster, secrets, buckets } = documents;
     let random: u128 = rand::random();
     cluster.metadata.uid = Some(format!("{random:032x}"));
     cluster.metadata.namespace.get_or_insert_with(|| "default".to_owned());

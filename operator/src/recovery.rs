@@ -71,6 +71,8 @@ pub(crate) async fn carry_out(
     mut tell: impl FnMut(&str),
 ) -> anyhow::Result<()> {
     let mut begun: Option<Instant> = None;
+    // Since when no survivor takes part in the former ring.
+    let mut all_anew: Option<Instant> = None;
     loop {
         let mut look = site.look().await?;
         read_logs(&mut look, members).await?;
@@ -101,6 +103,7 @@ pub(crate) async fn carry_out(
         };
         match next {
             RecoveryStep::BeginAnew { generation, members: survivors } => {
+                all_anew = None;
                 for member in &survivors {
                     match members.begin_anew(endpoint(member)?, &token, generation).await {
                         // Whether it has heard it shows below: it may have ended its connections before the answer left.
@@ -120,6 +123,12 @@ pub(crate) async fn carry_out(
             }
             RecoveryStep::RecordBirth(birth) => site.record_birth(birth).await?,
             RecoveryStep::Succeed { founder, succession } => {
+                let left = succession.lease_wait().saturating_sub(all_anew.get_or_insert_with(Instant::now).elapsed());
+                if !left.is_zero() {
+                    tokio::time::sleep(left).await;
+                    begun = Some(Instant::now());
+                    continue;
+                }
                 members.succeed(endpoint(&founder)?, &token, &succession).await?;
             }
             RecoveryStep::CreateIdentity(identity) => {

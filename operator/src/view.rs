@@ -3,6 +3,8 @@
 //! In: what was observed, again and again. Out: a page at a local address, and the same as JSON at `/picture.json`. It changes nothing.
 //! The playground and `ringmaster view` show it.
 
+mod top;
+
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
@@ -18,7 +20,8 @@ use ringmaster_plan::{Bytes, Timestamp, names};
 use ringmaster_ring::{MemberId, MemberStatus, Ring, SyncProgress, VoterId};
 use serde::Serialize;
 use tokio::net::TcpListener;
-use tokio::sync::watch;
+use tokio::sync::{Mutex, watch};
+use top::{Measure, TopSource};
 
 /// Everything is in it: it asks no other server for anything.
 const PAGE: &str = concat!(
@@ -28,6 +31,7 @@ const PAGE: &str = concat!(
     "</style>\n<script>\n",
     include_str!("view/renew.js"),
     include_str!("view/page.js"),
+    include_str!("view/top.js"),
     "</script>\n"
 );
 
@@ -197,6 +201,7 @@ impl Picture {
 /// Shows the newest picture at the page, for as long as this lives.
 pub(crate) struct LivePage {
     address: SocketAddr,
+    secret: u128,
     shown: Arc<Shown>,
     serving: tokio::task::JoinHandle<()>,
 }
@@ -214,21 +219,23 @@ impl Drop for LivePage {
 }
 
 impl LivePage {
-    pub(crate) fn open(listener: TcpListener) -> std::io::Result<Self> {
+    pub(crate) fn serve(listener: TcpListener, measure: Measure) -> std::io::Result<Self> {
         let address = listener.local_addr()?;
         let shown = Shown { newest: watch::Sender::new(Picture::default()), asked: watch::Sender::new(None) };
         let shown = Arc::new(shown);
-        let router = router(Arc::clone(&shown));
+        let secret = rand::random();
+        let router = router(Arc::clone(&shown), TopSource { secret, measure: Mutex::new(measure) });
         let serving = tokio::spawn(async move {
             if let Err(error) = axum::serve(listener, router).await {
                 eprintln!("The page is no longer served: {error}");
             }
         });
-        Ok(Self { address, shown, serving })
+        Ok(Self { address, secret, shown, serving })
     }
 
-    pub(crate) fn address(&self) -> SocketAddr {
-        self.address
+    /// Whoever has it sees the names of keys.
+    pub(crate) fn url(&self) -> String {
+        format!("http://{}/#{:032x}", self.address, self.secret)
     }
 
     pub(crate) fn show(&self, picture: Picture) {
@@ -243,10 +250,11 @@ impl LivePage {
     }
 }
 
-fn router(shown: Arc<Shown>) -> Router {
+fn router(shown: Arc<Shown>, source: TopSource) -> Router {
     Router::new()
         .route("/", get(|| async { ([(header::CONTENT_SECURITY_POLICY, POLICY)], Html(PAGE)) }))
         .route("/picture.json", get(picture))
+        .route("/top.json", get(top::top).with_state(Arc::new(source)))
         .with_state(shown)
 }
 

@@ -1,5 +1,7 @@
 //! Runs every manifest in `docs/examples` in a playground.
 
+use std::time::{Duration, Instant};
+
 use kube::ResourceExt;
 use redis::cluster::ClusterClient;
 use redis::{Client, ConnectionLike};
@@ -15,6 +17,22 @@ fn every_example_serves_in_its_mode_with_its_eviction_policy() {
     let manifests: Vec<_> = folder.map(|file| std::fs::read_to_string(file.unwrap().path()).unwrap()).collect();
     assert!(!manifests.is_empty());
     manifests.iter().for_each(|manifest| serves(manifest));
+}
+
+#[test]
+fn the_readme_example_requires_its_generated_password() {
+    let manifest = include_str!("../../README.md").split("```").find_map(|block| block.strip_prefix("yaml")).unwrap();
+    let (playground, password) = Playground::start_until(manifest, "The generated password is ");
+    let set = |login: &str| {
+        let client = Client::open(format!("redis://{login}127.0.0.1:{}", playground.port))?;
+        redis::cmd("SET").arg("greeting").arg("hello").exec(&mut client.get_connection()?)
+    };
+    let deadline = Instant::now() + Duration::from_secs(120);
+    while let Err(error) = set(&format!("default:{password}@")) {
+        assert!(Instant::now() < deadline, "{error}");
+        std::thread::sleep(Duration::from_millis(200));
+    }
+    assert_eq!(set("").unwrap_err().code(), Some("NOAUTH"));
 }
 
 fn serves(manifest: &str) {

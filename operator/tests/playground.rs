@@ -3,6 +3,7 @@
 
 mod backups;
 mod moves;
+mod outage;
 mod power_cut;
 mod s3;
 

@@ -94,6 +94,7 @@ impl Ring {
             }
             Command::Leave(holder) => next.set_leaving(holder, true)?,
             Command::Stay(holder) => next.set_leaving(holder, false)?,
+            Command::EndGrants(holder) => next.note_withdrawn(holder),
             Command::Retire { member, if_version } => next.retire(member, if_version)?,
             Command::Forget { member, if_version } => next.forget(member, if_version)?,
             Command::Gone(holder) => next.minding_disk(holder.member, |next| next.mark_gone(holder))?,
@@ -209,7 +210,10 @@ impl Ring {
         if member.boot() != Some(presence.boot) {
             member.leaving = false;
         }
-        member.present = Some(presence);
+        if let Some(dead) = member.present.replace(presence.clone()).filter(|earlier| presence.proves_death_of(earlier))
+        {
+            self.note_withdrawn(Holder { member: id, boot: dead.boot });
+        }
         Ok(())
     }
 
@@ -297,6 +301,9 @@ impl Ring {
             return Err(Rejection::BadSettings { why: "a restore begins only when the ring is formed".to_owned() });
         }
         self.settings.check_following(&settings)?;
+        if self.has_replica_leases() && settings.copies == 1 {
+            self.shards.values_mut().for_each(|shard| shard.leases.was_replicated = true);
+        }
         self.settings = settings;
         self.settings_version = self.settings_version.next();
         Ok(())

@@ -88,6 +88,7 @@ impl Ring {
             losses: _,
             recovered_at: _,
             disks: _,
+            leases: _,
         } = shard;
         if !shard.holds(*primary) {
             return Err(Broken::PrimaryNotInSync { shard: id });

@@ -29,6 +29,8 @@ pub enum Command {
     Leave(Holder),
     /// Withdraws [`Command::Leave`]: the process goes on.
     Stay(Holder),
+    /// The process will never again give or accept a grant for a lease. Only that process may propose this.
+    EndGrants(Holder),
     /// Takes every role from a member for good.
     Retire { member: MemberId, if_version: Version },
     /// Deletes a retired member from the document.
@@ -186,6 +188,7 @@ impl Command {
             Self::Buckets(change) if change.buckets.values().any(crate::Bucket::needs_one_server) => {
                 Feature::OneServer.level()
             }
+            Self::EndGrants(_) => Feature::ReplicaLeases.level(),
             Self::CutOver { .. } => Feature::Following.level(),
             Self::Buckets(_) => Feature::Buckets.level(),
             Self::NamePlaces { .. } => Feature::Places.level(),
@@ -226,6 +229,7 @@ impl Command {
             Self::Users(UsersChange { if_version: _, author: _, users: _, deleted: _ })
             | Self::Buckets(crate::BucketsChange { if_version: _, buckets: _ })
             | Self::CutOver { if_version: _, if_epochs: _, writes: _ }
+            | Self::EndGrants(Holder { member: _, boot: _ })
             | Self::FoundShard { shard: _, on: Holder { member: _, boot: _ } }
             | Self::MoveSlots { slots: SlotRange { first: _, last: _ }, from: _, to: _ }
             | Self::AbortMove { slots: SlotRange { first: _, last: _ } }

@@ -197,9 +197,9 @@ mod tests {
     }
 
     #[test]
-    fn buckets_on_one_shard_have_these_slots_and_share_no_lane() {
+    fn buckets_on_one_shard_have_these_slots_and_share_none() {
         let slot = |bucket| Database::of_bucket(bucket, BucketPlacement::OneShard).slot_of(b"any").number();
         assert_eq!([16, 17, 18, 19, 215].map(slot), [544, 8_736, 4_640, 12_832, 15_072]);
-        assert_eq!(BUCKET_DATABASES.map(|bucket| slot(bucket) / 64).collect::<BTreeSet<_>>().len(), 200);
+        assert_eq!(BUCKET_DATABASES.map(slot).collect::<BTreeSet<_>>().len(), 200);
     }
 }

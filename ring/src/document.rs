@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::{
     BootId, ClusterUuid, Config, DiskClaim, Feature, FeatureLevel, Generation, MemberId, Place, Places, Position,
-    RingEpoch, ShardDisks, ShardEpoch, ShardId, Slot, SlotRange, Users, Version, VoterId,
+    RingEpoch, ShardDisks, ShardEpoch, ShardId, ShardLeases, Slot, SlotRange, Users, Version, VoterId,
 };
 
 /// Who serves what. Changed by [`Ring::apply`] alone; a value never changes in place.
@@ -84,6 +84,9 @@ pub struct Settings {
     /// The server that the cluster follows. Only the first ring can begin so. Of level [`Feature::Following`].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub following: Option<Box<crate::Following>>,
+    /// A retired member may end before `linger_s` has passed, once no client needs it. Of level [`Feature::QuickLinger`].
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub quick_linger: bool,
 }
 
 impl Default for Settings {
@@ -103,6 +106,7 @@ impl Default for Settings {
             disk_wait_s: None,
             restoring: None,
             following: None,
+            quick_linger: false,
         }
     }
 }
@@ -110,6 +114,10 @@ impl Default for Settings {
 /// A client that never reads the topology again would use a retired member for ever. After this long the member closes
 /// its connection.
 pub const LINGER_S_MAX: u32 = 600;
+/// With [`Settings::quick_linger`], a retired member stays at least this long, so that Services stop leading to it.
+const QUICK_LINGER_S: u32 = 6;
+/// It also stays for this long after a client last needed it.
+const QUICK_IDLE_S: u32 = 3;
 
 impl Settings {
     /// The same as a ring of this level holds them: fields of later levels have their defaults.
@@ -130,11 +138,20 @@ impl Settings {
             disk_wait_s,
             restoring,
             following,
+            quick_linger,
         } = self;
+        let quick_linger = quick_linger && level.has(Feature::QuickLinger);
         let following = following.filter(|_| level.has(Feature::Following));
         let restoring = restoring.filter(|_| level.has(Feature::Backups));
         let disk_wait_s = disk_wait_s.filter(|_| level.has(Feature::Storage));
-        Self { tls: if level.has(Feature::Tls) { tls } else { TlsUse::Off }, disk_wait_s, restoring, following, ..self }
+        Self {
+            tls: if level.has(Feature::Tls) { tls } else { TlsUse::Off },
+            disk_wait_s,
+            restoring,
+            following,
+            quick_linger,
+            ..self
+        }
     }
 
     /// Whether a retired member has redirected clients for long enough. `retired_ms` and `last_use_ms` say how long ago
@@ -142,7 +159,9 @@ impl Settings {
     #[must_use]
     pub fn has_lingered(&self, retired_ms: Option<u64>, last_use_ms: Option<u64>) -> bool {
         let has_passed = |ago_ms: u64, seconds: u32| ago_ms >= u64::from(seconds) * 1_000;
-        let is_unused = last_use_ms.is_none_or(|ago_ms| has_passed(ago_ms, self.linger_s));
+        let idle_s = if self.quick_linger { QUICK_IDLE_S } else { self.linger_s };
+        let is_early = self.quick_linger && retired_ms.is_some_and(|ago_ms| !has_passed(ago_ms, QUICK_LINGER_S));
+        let is_unused = !is_early && last_use_ms.is_none_or(|ago_ms| has_passed(ago_ms, idle_s));
         is_unused || retired_ms.is_some_and(|ago_ms| has_passed(ago_ms, self.linger_s.max(LINGER_S_MAX)))
     }
 }
@@ -321,6 +340,9 @@ pub struct Shard {
     /// Untouched while no member of the shard has had a disk.
     #[serde(default, skip_serializing_if = "ShardDisks::is_untouched")]
     pub disks: ShardDisks,
+    /// Untouched below the level of [`Feature::ReplicaLeases`].
+    #[serde(default, skip_serializing_if = "ShardLeases::is_untouched")]
+    pub leases: ShardLeases,
 }
 
 /// Slots on their way from one shard to another.
@@ -468,6 +490,7 @@ impl Shard {
             losses: 0,
             recovered_at: None,
             disks: ShardDisks::default(),
+            leases: ShardLeases::default(),
         }
     }
 

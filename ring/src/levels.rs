@@ -88,6 +88,15 @@ pub enum Feature {
     /// A ring may follow a Redis or Valkey server: the field [`Settings::following`](crate::Settings::following),
     /// [`Command::CutOver`](crate::Command::CutOver), and the source's position as an operation in records.
     Following,
+    /// A primary holds its lease from its in-sync replicas, within a long lease from the ring: frames of a stream,
+    /// requests between members, [`Command::EndGrants`](crate::Command::EndGrants) and [`Shard::leases`](crate::Shard::leases).
+    ReplicaLeases,
+    /// Traffic between members does not grow with the square of their number: requests between members.
+    LargeRings,
+    /// Members verify the certificates of clients, and map them to users.
+    ClientCertificates,
+    /// Retired members report how long clients need them: [`Settings::quick_linger`](crate::Settings::quick_linger).
+    QuickLinger,
 }
 
 impl Feature {
@@ -112,6 +121,7 @@ impl Feature {
             Self::MemoryPressure => FeatureLevel(10),
             Self::OneServer => FeatureLevel(11),
             Self::Following => FeatureLevel(12),
+            Self::ReplicaLeases | Self::LargeRings | Self::ClientCertificates | Self::QuickLinger => FeatureLevel(13),
         }
     }
 }
@@ -120,7 +130,7 @@ impl FeatureLevel {
     /// The level of the first release.
     pub const FIRST: Self = Self(1);
     /// The highest level that this version supports.
-    pub const SUPPORTED: Self = Self(12);
+    pub const SUPPORTED: Self = Self(13);
 
     /// Whether `feature` may be used at this level.
     #[must_use]

@@ -122,6 +122,21 @@ pub enum Rule {
     EmptyVoidsDisks,
     /// The target takes slots only when the disks of its in-sync set hold them.
     TakeNeedsDisks,
+
+    /// A primary needs the grants of all its in-sync replicas.
+    AllReplicasGrant,
+    /// A primary also needs the grant of a replica that is being added.
+    AdditionMustGrant,
+    /// A promoted replica outwaits its own last grant before it activates.
+    PromotedOutwaitsGrant,
+    /// Grants from replicas count only within a long lease.
+    GrantsNeedLongLease,
+    /// A shard starts empty, or from a disk, only after its long lease.
+    LossOutwaitsLongLease,
+    /// Where a copy has withdrawn, such a start still outwaits that copy's last grant.
+    LossOutwaitsLastGrant,
+    /// A terminating process neither gives nor accepts grants.
+    LeavingEndsGrants,
 }
 
 impl Rule {
@@ -191,6 +206,17 @@ impl Rule {
         Self::DisksRaiseVersion,
         Self::EmptyVoidsDisks,
         Self::TakeNeedsDisks,
+    ];
+
+    /// The rules of leases from replicas.
+    pub const OF_GRANTS: [Self; 7] = [
+        Self::AllReplicasGrant,
+        Self::AdditionMustGrant,
+        Self::PromotedOutwaitsGrant,
+        Self::GrantsNeedLongLease,
+        Self::LossOutwaitsLongLease,
+        Self::LossOutwaitsLastGrant,
+        Self::LeavingEndsGrants,
     ];
 
     /// Whether this rule is kept: always, unless a test dropped it.

@@ -5,12 +5,13 @@
 //! proven it, because a voter that lived on would hear nothing of this.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    BootId, CountingDisk, Feature, FeatureLevel, Generation, Holder, Member, MemberId, Position, Presence, Rejection,
-    Ring, RingEpoch, Shard, ShardEpoch, ShardId, Version,
+    BootId, CountingDisk, Feature, FeatureLevel, Generation, Holder, LONG_LEASE, Member, MemberId, Position, Presence,
+    Rejection, Ring, RingEpoch, Shard, ShardEpoch, ShardId, ShardLeases, Version,
 };
 
 /// What the next generation is formed from.
@@ -107,6 +108,48 @@ impl Succession {
             Some((member, _)) => Remnant::Stale(member),
             None => Remnant::Nothing,
         }
+    }
+
+    /// How long after the last survivor has begun anew a primary of the former ring may still serve a shard that the
+    /// next ring serves at once (rule L11). For a shard that starts empty, the next leader waits by itself.
+    #[must_use]
+    pub fn lease_wait(&self) -> Duration {
+        let resumes = |id| match self.remnant(id) {
+            Remnant::InSync { .. } | Remnant::Disk(_) => true,
+            Remnant::Stale(_) => self.takes_stale,
+            Remnant::Nothing => false,
+        };
+        // It may have taken slots in a commit that no survivor saw.
+        let imports = |id| self.former.moves.iter().any(|slots| slots.to == id);
+        match self
+            .former
+            .shards
+            .iter()
+            .any(|(id, shard)| (resumes(*id) || imports(*id)) && self.may_still_serve(*id, shard))
+        {
+            true => LONG_LEASE,
+            false => Duration::from_millis(self.former.settings.lease_ms.into()),
+        }
+    }
+
+    /// Whether processes of a former shard may still run somewhere, and renew their primary's lease.
+    fn may_still_serve(&self, id: ShardId, shard: &Shard) -> bool {
+        let has_ended = |member: MemberId, boot: BootId| {
+            let Some(survivor) = self.survivors.get(&member) else { return false };
+            let announced = self.former.members.get(&member).and_then(|member| member.present.as_ref());
+            survivor.former_boot == boot
+                || announced.is_some_and(|copy| copy.boot == boot && survivor.presence.proves_death_of(copy))
+        };
+        let lacks_a_copy =
+            shard.withdrawn_copy().is_some() || shard.in_sync.iter().any(|(member, boot)| has_ended(*member, *boot));
+        // Any two of them may have become the in-sync set in a commit that no survivor saw.
+        let announced = self.former.members_of(id).map(|(id, member)| (id, member.boot()));
+        let known: BTreeSet<_> = announced.chain(shard.in_sync.iter().map(|(id, boot)| (*id, Some(*boot)))).collect();
+        let may_run = known.into_iter().filter(|(id, boot)| !boot.is_some_and(|boot| has_ended(*id, boot)));
+        // The ring that no survivor saw may have had a higher level, or more copies.
+        let has_long_leases = |survivor: &Survivor| survivor.presence.feature_level.has(Feature::ReplicaLeases);
+        (self.is_former_outdated && self.survivors.values().all(has_long_leases))
+            || (self.former.may_have_long_lease(shard) && (!lacks_a_copy || may_run.count() > 1))
     }
 
     fn member(&self, id: MemberId, survivor: &Survivor) -> Result<Member, Rejection> {
@@ -221,7 +264,12 @@ impl Ring {
             let in_sync = in_sync.into_iter().chain([primary]).map(|copy| (copy.member, copy.boot)).collect();
             // What was decided on the former ring is refused.
             let version = Version(shard.version.0.max(epoch.0)).next();
-            let shard = Shard { epoch, version, losses, disks, ..Shard::new(shard.slots.clone(), primary, in_sync) };
+            let mut leases = ShardLeases { was_replicated: shard.leases.was_replicated, ..ShardLeases::default() };
+            if primary.boot == NO_BOOT && level.has(Feature::ReplicaLeases) && !succession.may_still_serve(*id, shard) {
+                leases.withdrawn.insert(primary);
+            }
+            let shard =
+                Shard { epoch, version, losses, disks, leases, ..Shard::new(shard.slots.clone(), primary, in_sync) };
             next.shards.insert(*id, shard);
         }
         next.give_places();

@@ -66,19 +66,23 @@ pub fn next_vote_move(ring: &Ring, leader: VoterId, is_alive: impl Fn(VoterId) -
 pub fn wanted_voters(ring: &Ring) -> BTreeSet<VoterId> {
     // A process that is proven to be gone took its disk, and so its vote, with it.
     let is_gone = |member: &Member| member.gone.is_some() && member.gone == member.boot();
+    let settled = members_when_settled(ring);
     // In a ring of one member the vote moves after the data: if a spare got the vote and died before it had them, the
     // member that serves would lose the ring.
     let is_early = |id: MemberId, member: &Member| {
         let replaced = member.replaces.as_ref().and_then(|replaces| ring.members.get(&replaces.member));
         let is_ready = member.boot().is_some_and(|boot| ring.is_ready(Holder { member: id, boot }));
-        members_when_settled(ring) == 1 && replaced.is_some_and(Member::is_active) && !is_ready
+        settled == 1 && replaced.is_some_and(Member::is_active) && !is_ready
     };
+    let with_spare: BTreeSet<MemberId> =
+        ring.members.values().filter_map(|member| Some(member.replaces.as_ref()?.member)).collect();
     let is_replaced = |id| {
-        ring.spare_of(id).is_some_and(|(spare_id, spare)| {
-            // A spare that is asked to end is taken back, unless it serves already: then the replacement goes on.
-            let stays = !spare.leaving || ring.is_primary(spare_id);
-            spare.present.is_some() && !is_gone(spare) && !is_early(spare_id, spare) && stays
-        })
+        with_spare.contains(&id)
+            && ring.spare_of(id).is_some_and(|(spare_id, spare)| {
+                // A spare that is asked to end is taken back, unless it serves already: then the replacement goes on.
+                let stays = !spare.leaving || ring.is_primary(spare_id);
+                spare.present.is_some() && !is_gone(spare) && !is_early(spare_id, spare) && stays
+            })
     };
     // A shard without slots is about to begin or to end. Its members can end with it only if they have no vote. They have one for as long as
     // others are too few: a ring that went from three voters to one would have two in between, and lose its majority with either.
@@ -95,7 +99,7 @@ pub fn wanted_voters(ring: &Ring) -> BTreeSet<VoterId> {
     // replacement do count, or votes would be taken away for nothing.
     let stays = |member: &Member| has_slots(member) && !member.leaving && !is_gone(member);
     let staying = candidates.iter().filter(|(_, member)| stays(member)).count();
-    let count = match candidates.len().min(members_when_settled(ring)).max(staying) {
+    let count = match candidates.len().min(settled).max(staying) {
         n if n >= MEMBERS_FOR_FIVE_VOTERS => 5,
         n if n >= 3 => 3,
         n => n.min(1),

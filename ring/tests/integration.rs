@@ -14,6 +14,7 @@ mod config;
 mod disks;
 mod following;
 mod golden;
+mod leases;
 mod levels;
 mod moves;
 mod places;

@@ -11,6 +11,7 @@ use ringmaster_ring::{BootId, Command, FeatureLevel, Holder, MemberId, Ring, Sha
 use crate::kubernetes::Kubernetes;
 use crate::net::HostId;
 use crate::operator::OPERATOR_HOST;
+use crate::outages::running;
 use crate::process::{Machine, Process};
 use crate::scenario::{Disks, Fault, Moment, Target, Weather, parts};
 use crate::world::{CLIENTS_HOST, HEAL_LIMIT_MS, World};
@@ -60,6 +61,9 @@ impl World {
             if let Fault::Await { moment, for_ms } = fault {
                 self.wait_for(moment, for_ms)?;
                 // What follows keeps its distance from the moment.
+                began_ms = self.now_ms.saturating_sub(at_ms);
+            } else if let Fault::Expect { what, ms } = fault {
+                self.expect(what, ms)?;
                 began_ms = self.now_ms.saturating_sub(at_ms);
             } else {
                 self.inflict(fault);
@@ -171,14 +175,12 @@ impl World {
             }
             Fault::Stop { target, for_ms } => {
                 let Some(member) = self.find(target) else { return };
-                let process = self.machines.get_mut(&member).and_then(|machine| machine.process.as_mut());
-                if let Some(process) = process {
-                    self.trace.line(format_args!("stop {member}"));
-                    process.stop();
-                    let holder = process.holder;
-                    self.end_later(for_ms, Ending::GoOn { member, holder });
-                }
+                self.stop(member, for_ms);
             }
+            Fault::StopVoters { for_ms } => self.stop_voters(for_ms),
+            Fault::LeaveShardBehind { for_ms } => self.leave_shard_behind(for_ms),
+            Fault::TerminateAll => self.machines.values().filter_map(running).for_each(Process::ask_to_end),
+            Fault::RecreatePods => self.recreate_pods(),
             Fault::Isolate { target, for_ms, from_clients_too } => {
                 let Some((member, host)) = self.find_host(target) else { return };
                 self.trace.line(format_args!("isolate {member}"));
@@ -236,7 +238,7 @@ impl World {
             }
             Fault::LinksHeal => self.net.heal(),
             // The course of time is not for here: `endure` waits.
-            Fault::Await { .. } => {}
+            Fault::Await { .. } | Fault::Expect { .. } => {}
             Fault::Cordon { target } => {
                 let Some(member) = self.find(target) else { return };
                 let Some(node) = self.kubernetes.node_of(member).map(str::to_owned) else { return };
@@ -322,7 +324,7 @@ impl World {
         }
     }
 
-    fn forget_machine(&mut self, member: MemberId, for_ms: u64, is_cut_off: bool) {
+    pub(crate) fn forget_machine(&mut self, member: MemberId, for_ms: u64, is_cut_off: bool) {
         let Some(machine) = self.machines.remove(&member) else { return };
         self.trace.line(format_args!("leave the process of {member} behind"));
         if is_cut_off {

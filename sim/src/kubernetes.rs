@@ -216,6 +216,15 @@ impl Kubernetes {
         }
     }
 
+    /// Replaces the pod by one on the same node, and returns its UID.
+    pub(crate) fn recreate_pod(&mut self, member: MemberId) -> String {
+        let uid = self.uid();
+        if let Some(pod) = self.pod_mut(member) {
+            pod.uid.clone_from(&uid);
+        }
+        uid
+    }
+
     pub(crate) fn note_restart(&mut self, member: MemberId) {
         if let Some(pod) = self.pod_mut(member) {
             pod.restarts += 1;

@@ -9,6 +9,7 @@ use anyhow::Context as _;
 use clap::Parser;
 use ringmaster_replica::{Mutations, Rule};
 use ringmaster_ring::SyncMode;
+use ringmaster_sim::growth::{self, Measurement};
 use ringmaster_sim::plot::Plot;
 use ringmaster_sim::scenario::Weather;
 use ringmaster_sim::world::{Options, Report, run};
@@ -42,8 +43,11 @@ struct Arguments {
     /// Have slots move in every run, in a storm unless --weather says otherwise, under a client of tags, refill tokens and buckets.
     #[arg(long)]
     moves: bool,
+    /// Run so many shards and a quarter as many, and check that the traffic between members grows about linearly.
+    #[arg(long, value_parser = clap::value_parser!(u16).range(8..=200), conflicts_with_all = ["weather", "plot", "storage", "moves"])]
+    shards: Option<u16>,
     /// A rule of the protocol to do without, by its name in the code. Only in a program that was built with `--features mutations`.
-    #[arg(long, value_parser = |text: &str| parse_name(text, &[&Rule::OF_SHARDS[..], &Rule::OF_MOVES, &Rule::OF_DISKS].concat()))]
+    #[arg(long, value_parser = |text: &str| parse_name(text, &[&Rule::OF_SHARDS[..], &Rule::OF_MOVES, &Rule::OF_DISKS, &Rule::OF_GRANTS].concat()))]
     without: Option<Rule>,
     /// Threads; each runs whole seeds.
     #[arg(long, default_value_t = 2)]
@@ -80,7 +84,9 @@ fn main() -> anyhow::Result<ExitCode> {
                         let Arguments { weather, plot, storage, moves, trace: prints, .. } = arguments;
                         let options =
                             Options { prints, mutations, weather, plot, storage, moves, ..Options::of_seed(seed) };
-                        let report = run(&options).with_context(|| format!("seed {seed}"))?;
+                        let report =
+                            arguments.shards.map_or_else(|| run(&options), |shards| growth::run(&options, shards));
+                        let report = report.with_context(|| format!("seed {seed}"))?;
                         let failed = !report.violations.is_empty();
                         tell(&report, &arguments);
                         if let Ok(mut sum) = sum.lock() {
@@ -153,6 +159,12 @@ fn tell(report: &Report, arguments: &Arguments) {
     if arguments.seed.is_some() {
         println!("seed {} went the way {:016x}", report.seed, report.hash);
     }
+    for Measurement { shards, phase, traffic } in &report.traffic {
+        println!(
+            "seed {}, {shards} shards, {phase:?}: {} messages, {} bytes",
+            report.seed, traffic.messages, traffic.bytes
+        );
+    }
     if report.violations.is_empty() {
         return;
     }
@@ -160,13 +172,14 @@ fn tell(report: &Report, arguments: &Arguments) {
     for violation in report.violations.iter().take(5) {
         println!("  {violation}");
     }
-    let Arguments { weather, plot, storage, moves, without, .. } = arguments;
+    let Arguments { weather, plot, storage, moves, shards, without, .. } = arguments;
     let feature = if without.is_some() { " --features mutations" } else { "" };
     let mut command = format!("cargo run --release -p ringmaster-sim{feature} -- --seed {}", report.seed);
     command.extend(weather.map(|weather| format!(" --weather {weather:?}")));
     command.extend(plot.map(|plot| format!(" --plot {plot:?}")));
     command.extend(storage.map(|sync| format!(" --storage {sync:?}")));
     command.extend(moves.then_some(" --moves"));
+    command.extend(shards.map(|shards| format!(" --shards {shards}")));
     command.extend(without.map(|rule| format!(" --without {rule:?}")));
     println!("  {command} --trace");
 }

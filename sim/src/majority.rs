@@ -25,6 +25,14 @@ impl World {
         self.electorates(ring).iter().all(survives)
     }
 
+    /// Whether the ring survives the loss of all these members' disks at once.
+    pub(crate) fn may_lose_disks(&self, members: &BTreeSet<MemberId>) -> bool {
+        let others = self.machines.values().filter(|machine| !members.contains(&machine.member));
+        let kept = others.filter_map(|machine| machine.voter).collect();
+        members.iter().all(|member| self.may_lose_disk(*member))
+            && self.checks.newest().is_some_and(|ring| self.electorates(ring).iter().all(|it| is_majority(&kept, it)))
+    }
+
     /// Whether a ring that lives has too few voters to lose this machine, which was left behind and has a vote or may get one. The ring may be
     /// younger than the fault, so that `may_lose_disk` has judged another one.
     pub(crate) fn may_decide_majority(&self, machine: &Machine) -> bool {

@@ -70,6 +70,13 @@ impl Default for Latency {
     }
 }
 
+/// What was sent. A message is one write to a connection, or one step of opening or closing it.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Traffic {
+    pub messages: u64,
+    pub bytes: u64,
+}
+
 /// The network of one simulated world. Clones are handles on the same one.
 #[derive(Clone)]
 pub struct Net {
@@ -95,6 +102,10 @@ struct World {
     next_due: u64,
     /// Directions in which nothing arrives.
     cuts: BTreeSet<(HostId, HostId)>,
+    /// Machines that reach only each other and one more host.
+    island: Option<(BTreeSet<HostId>, HostId)>,
+    /// By the port that was connected to.
+    traffic: BTreeMap<u16, Traffic>,
     /// Machines that open no connections.
     shut_in: BTreeSet<HostId>,
     /// Directions in which everything takes longer, in ms.
@@ -240,6 +251,8 @@ impl Net {
             due: BTreeMap::new(),
             next_due: 0,
             cuts: BTreeSet::new(),
+            island: None,
+            traffic: BTreeMap::new(),
             shut_in: BTreeSet::new(),
             delays: BTreeMap::new(),
             wakes: Vec::new(),
@@ -298,6 +311,17 @@ impl Net {
         self.world.lock().cuts.insert((from, to));
     }
 
+    /// Cuts these hosts off from all others but `except`, including those that start later.
+    pub fn cut_off(&self, hosts: BTreeSet<HostId>, except: HostId) {
+        self.world.lock().island = Some((hosts, except));
+    }
+
+    /// The traffic on connections to this port since the last call.
+    #[must_use]
+    pub fn take_traffic(&self, port: u16) -> Traffic {
+        self.world.lock().traffic.remove(&port).unwrap_or_default()
+    }
+
     /// Everything from `from` to `to` takes `ms` longer; 0 for no longer than usual.
     pub fn delay(&self, from: HostId, to: HostId, ms: u64) {
         self.world.lock().delays.insert((from, to), ms);
@@ -307,6 +331,7 @@ impl Net {
     pub fn heal(&self) {
         let mut world = self.world.lock();
         world.cuts.clear();
+        world.island = None;
         world.shut_in.clear();
         world.delays.clear();
     }
@@ -365,6 +390,8 @@ impl World {
     fn send(&mut self, id: u64, to: Side, packet: Packet) {
         let Some(connection) = self.connections.get_mut(&id) else { return };
         packet.trace(&self.trace, id, to);
+        let traffic = self.traffic.entry(connection.port).or_default();
+        traffic.messages += 1;
         let from_host = connection.end(to.other()).host;
         let end = connection.end(to);
         let Latency { usual_ms_max, slow_per_mille, slow_ms_max } = self.latency;
@@ -377,6 +404,7 @@ impl World {
         let due = (self.now_ms + took).max(last);
         if let Packet::Data(bytes) = &packet {
             end.lane_bytes += bytes.len();
+            traffic.bytes += bytes.len() as u64;
         }
         end.lane.push_back((due, packet));
         if !end.scheduled {
@@ -396,7 +424,10 @@ impl World {
         end.scheduled = false;
         let host = self.hosts.entry(end.host).or_default();
         let is_shut_in = self.shut_in.contains(&from) && matches!(end.lane.front(), Some((_, Packet::Open)));
-        if self.cuts.contains(&(from, end.host)) || is_shut_in || !host.is_up {
+        let is_cut_off = self.island.as_ref().is_some_and(|(hosts, except)| {
+            hosts.contains(&from) != hosts.contains(&end.host) && ![from, end.host].contains(except)
+        });
+        if self.cuts.contains(&(from, end.host)) || is_cut_off || is_shut_in || !host.is_up {
             let again = now + self.random.gen_range(RETRANSMIT_MS);
             end.scheduled = true;
             self.due.insert((again, self.next_due), (id, side));

@@ -109,6 +109,9 @@ impl World {
             Doing::Act { mut steps, status, busy } => match steps.pop_front() {
                 Some(step) => {
                     self.take(step);
+                    while self.scenario.is_large && matches!(steps.front(), Some(Step::CreateMember(_))) {
+                        steps.pop_front().into_iter().for_each(|step| self.take(step));
+                    }
                     Doing::Act { steps, status, busy }
                 }
                 None => {

@@ -4,6 +4,7 @@
 //! look for failures where each rule carries the weight.
 
 mod moves;
+mod outages;
 
 use rand::Rng;
 use rand::rngs::StdRng;
@@ -52,10 +53,16 @@ pub enum Plot {
     SourcesComeBack,
     /// Streams of slots break and begin anew.
     ImportsBreak,
+    /// A majority of the voters is stopped for a minute.
+    VotersStopped,
+    /// All pods of a shard are cut off and force-deleted, and their processes renew each other's lease.
+    ShardLeftBehind,
+    /// All pods end after a SIGTERM, and new ones start on the same disks.
+    AllPodsRestart,
 }
 
 impl Plot {
-    pub const ALL: [Self; 19] = [
+    pub const ALL: [Self; 22] = [
         Self::PrimariesCutOff,
         Self::ClocksApart,
         Self::Naps,
@@ -75,11 +82,17 @@ impl Plot {
         Self::SourcesDie,
         Self::SourcesComeBack,
         Self::ImportsBreak,
+        Self::VotersStopped,
+        Self::ShardLeftBehind,
+        Self::AllPodsRestart,
     ];
 
     /// Puts this plot's faults in the place of the drawn ones.
     pub(crate) fn rewrite(self, scenario: &mut Scenario, random: &mut StdRng) {
         scenario.weather = Weather::Storm;
+        if self.is_outage() {
+            return self.arrange_outage(scenario, random);
+        }
         scenario.begins_early = false;
         scenario.lasts_ms = random.gen_range(5_000..9_000);
         scenario.failover_after_ms = 150;

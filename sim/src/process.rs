@@ -4,6 +4,7 @@
 //! In: what the scenario does to it. Out: what the checks look at. Two processes share nothing but the network.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use parking_lot::Mutex;
 use ringmaster_cluster::consensus::RaftTiming;
@@ -29,7 +30,7 @@ use crate::time::TrueTime;
 use crate::turns::Turns;
 use crate::volume::Volume;
 
-const PEER_PORT: u16 = 7379;
+pub(crate) const PEER_PORT: u16 = 7379;
 const HTTP_PORT: u16 = 8379;
 const SECRET: &str = "simulated";
 
@@ -40,6 +41,7 @@ pub const CLUSTER: ClusterUuid = ClusterUuid(0x51);
 #[derive(Clone, Debug)]
 pub struct MemberSettings {
     pub raft: RaftTiming,
+    pub long_lease: Duration,
     pub log_bytes_max: usize,
     pub sync_bytes_per_second: u64,
     /// By how much leases allow clocks to run apart, in parts per million.
@@ -238,15 +240,22 @@ async fn run_member(
 ) {
     let Some(secrets) = Secrets::parse(SECRET) else { return };
     let Holder { member, boot } = holder;
-    let MemberSettings { raft, log_bytes_max: _, sync_bytes_per_second, drift_ppm, naps_per_mille, keeps_house } =
-        settings;
+    let MemberSettings {
+        raft,
+        long_lease,
+        log_bytes_max: _,
+        sync_bytes_per_second,
+        drift_ppm,
+        naps_per_mille,
+        keeps_house,
+    } = settings;
     let bell = Arc::new(Notify::new());
     let (rung, held_rung) = (Arc::clone(&bell), Arc::clone(&bell));
     // Weak, or the process would keep itself, with all its data, after its end.
     let (dying, held, holding) = (Arc::downgrade(&node), Arc::downgrade(&node), env.clone());
     let replica = shard
         .map(|shard| MemberCore::new(MemberCoreConfig { me: member, boot, shard, drift_ppm, held: Held::default() }));
-    let replica = replica.map(|core| match &volume {
+    let replica = replica.map(|core| core.with_long_lease(long_lease)).map(|core| match &volume {
         Some(volume) => core.with_disk(volume.sync, false),
         None => core,
     });
@@ -267,7 +276,7 @@ async fn run_member(
         engine: Arc::clone(&node.engine),
         gate: Arc::clone(&node.gate),
         replica,
-        lead: Lead::default(),
+        lead: Lead::default().with_long_lease(long_lease),
         wake: Box::new(move || rung.notify_waiters()),
         hold_writes: Box::new(move |span| {
             let Some(held) = held.upgrade() else { return };

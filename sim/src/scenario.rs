@@ -1,10 +1,13 @@
 //! What happens in a run: its members, its settings, its clocks, and a list of faults with their times, all drawn from the seed.
 
+mod outages;
 mod storage;
+
+use std::time::Duration;
 
 use rand::Rng;
 use rand::rngs::StdRng;
-use ringmaster_ring::{Acks, OnDataLoss, Settings, SlotRange, SyncMode};
+use ringmaster_ring::{Acks, LONG_LEASE, OnDataLoss, Settings, SlotRange, SyncMode};
 
 /// Into how many parts of equal size all slots are cut. A part moves as a whole.
 pub(crate) const PARTS: u16 = 8;
@@ -63,6 +66,17 @@ pub enum Moment {
     Emptied { part: u16 },
 }
 
+/// What a plot requires of the cluster.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Expectation {
+    /// All the time, every shard whose copies all run acknowledges writes.
+    HealthyShardsServe,
+    /// All the time, a primary whose pod was force-deleted serves.
+    ForgottenPrimaryServes,
+    /// Within the time, every shard is served from a pod that exists.
+    AllShardsResume,
+}
+
 /// What a power cut leaves of the disks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Disks {
@@ -89,6 +103,16 @@ pub enum Fault {
     DisksEnd { within_calls: u64 },
     /// The pod is deleted by force while its machine is out of touch: for a while its process lives on beside the one that follows it.
     LeaveBehind { target: Target, for_ms: u64, is_cut_off: bool },
+    /// The same for all pods of one shard, which reach only each other and the clients.
+    LeaveShardBehind { for_ms: u64 },
+    /// SIGTERM for every process.
+    TerminateAll,
+    /// While the power is off, every pod is replaced by one with the same disks.
+    RecreatePods,
+    /// SIGSTOP, then SIGCONT, for a majority of the voters.
+    StopVoters { for_ms: u64 },
+    /// What follows is put off while this is checked.
+    Expect { what: Expectation, ms: u64 },
     /// SIGSTOP, then SIGCONT.
     Stop { target: Target, for_ms: u64 },
     /// No other member hears this one, nor does it hear them; clients may reach it or not.
@@ -168,6 +192,9 @@ pub struct Scenario {
     pub failover_after_ms: u32,
     /// A ring that an older version formed has longer leases.
     pub lease_ms: u32,
+    pub long_lease: Duration,
+    /// Traffic is measured, and the operator creates all members at once.
+    pub is_large: bool,
     /// By how much leases allow clocks to run apart, in parts per million. Clocks do run apart by as much.
     pub drift_ppm: u32,
     /// Of 1,000 turns of a thread that serves clients, so many are interrupted after it read the clock.
@@ -245,9 +272,21 @@ impl Scenario {
             slow_packets_per_mille: if weather == Weather::Planned { 2 } else { random.gen_range(0..30) },
             failover_after_ms: if is_storm && random.gen_bool(0.5) { random.gen_range(150..400) } else { 500 },
             lease_ms: if starts_old { 400 } else { Settings::default().lease_ms },
+            long_lease: LONG_LEASE,
+            is_large: false,
             drift_ppm: if is_storm && random.gen_bool(0.3) { 50_000 } else { 1_000 },
             naps_per_mille: if is_storm && random.gen_bool(0.3) { random.gen_range(1..10) } else { 0 },
         }
+    }
+
+    /// Makes this a cluster of the present version with default timing, on good machines.
+    pub(crate) fn calm(&mut self, shards: u16) {
+        let Settings { lease_ms, failover_after_ms, .. } = Settings::default();
+        (self.shards, self.nodes) = (shards, shards * self.copies + 3);
+        (self.lease_ms, self.failover_after_ms, self.drift_ppm) = (lease_ms, failover_after_ms, 1_000);
+        (self.starts_old, self.moves_slots, self.begins_early) = (false, false, false);
+        (self.slow_packets_per_mille, self.slow_syncs_per_mille, self.naps_per_mille) = (2, 2, 0);
+        (self.on_data_loss, self.log_bytes_max, self.clients) = (OnDataLoss::StartEmpty, 1 << 20, 2);
     }
 
     /// Whether somebody has slots move between shards that are there from the start, and of the present version.
@@ -264,6 +303,8 @@ impl Fault {
             | Self::PowerOff { back_after_ms, .. }
             | Self::PowerCut { back_after_ms, .. } => back_after_ms,
             Self::LeaveBehind { for_ms, .. }
+            | Self::LeaveShardBehind { for_ms }
+            | Self::StopVoters { for_ms }
             | Self::Stop { for_ms, .. }
             | Self::Isolate { for_ms, .. }
             | Self::Split { for_ms, .. }
@@ -276,6 +317,9 @@ impl Fault {
             | Self::DiskFails { .. }
             | Self::DisksEnd { .. }
             | Self::LinksHeal
+            | Self::TerminateAll
+            | Self::RecreatePods
+            | Self::Expect { .. }
             | Self::Await { .. }
             | Self::Cordon { .. }
             | Self::Uncordon

@@ -21,6 +21,10 @@ pub enum Promise {
     PlannedIsUnnoticed,
     /// Once nothing goes wrong any more, everything is whole again.
     Recovers,
+    /// A healthy shard serves without the ring, and no shard waits longer for a lease than the rules require.
+    ServesThroughOutages,
+    /// The traffic between members grows about linearly with their number.
+    GrowsLinearly,
     /// No process panics.
     NoPanic,
 }

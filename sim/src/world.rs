@@ -17,13 +17,14 @@ use crate::client::{Client, MEMBERS, Mode, Workload};
 use crate::disk::SimDisk;
 use crate::env::{Clock, Directory, EnvParts, SimEnv};
 use crate::faults::Ending;
+use crate::growth::{self, Measurement, Phase};
 use crate::kubernetes::Kubernetes;
 use crate::ledger::Counts;
 use crate::net::{HostId, Latency, Net, ProcessId};
 use crate::operator::Operator;
 use crate::panics;
 use crate::plot::Plot;
-use crate::process::{Machine, MemberSettings, Process, Start};
+use crate::process::{Machine, MemberSettings, PEER_PORT, Process, Start};
 use crate::scenario::{Fault, Scenario, Weather};
 use crate::time::TrueTime;
 use crate::trace::Trace;
@@ -64,6 +65,8 @@ pub struct Options {
     pub storage: Option<SyncMode>,
     /// Have slots move, under the cache's client, and in a storm unless another weather is asked for.
     pub moves: bool,
+    /// Have so many shards, and measure their traffic under a fixed list of faults.
+    pub shards: Option<u16>,
 }
 
 impl Options {
@@ -79,17 +82,19 @@ impl Options {
             plot: None,
             storage: None,
             moves: false,
+            shards: None,
         }
     }
 
     /// The seed's scenario, as these options have it.
     fn draw(&self, random: &mut StdRng) -> Scenario {
-        let Self { seed, weather, fault, plot, storage, moves, prints: _, mutations: _ } = *self;
+        let Self { seed, weather, fault, plot, storage, moves, shards, prints: _, mutations: _ } = *self;
         let wanted = weather.or(moves.then_some(Weather::Storm));
         let mut scenario = Scenario::draw(random);
         while wanted.is_some_and(|wanted| scenario.weather != wanted) || (moves && !scenario.is_about_moves()) {
             scenario = Scenario::draw(random);
         }
+        scenario.add_outage(random);
         if let Some(fault) = fault {
             scenario.faults = vec![(ONLY_FAULT_AT_MS, fault)];
             scenario.begins_early = false;
@@ -97,10 +102,16 @@ impl Options {
         if let Some(plot) = plot {
             plot.rewrite(&mut scenario, random);
         }
+        if let Some(shards) = shards {
+            growth::arrange(&mut scenario, shards);
+        }
         if let Some(sync) = storage {
             scenario.add_storage(sync, random);
         }
-        let is_ordinary = weather.is_none() && fault.is_none() && plot.is_none();
+        if !plot.is_some_and(Plot::is_outage) {
+            scenario.fit_long_lease();
+        }
+        let is_ordinary = weather.is_none() && fault.is_none() && plot.is_none() && shards.is_none();
         // Tags need the present feature level, and their guarantee needs `acks: inSync`.
         let may_cache = !scenario.starts_old && scenario.acks == Acks::InSync;
         scenario.has_cache_client = may_cache && (moves || (is_ordinary && seed.is_multiple_of(CACHE_EVERY)));
@@ -135,6 +146,8 @@ pub struct Report {
     pub moved: usize,
     /// How many of the scenario's faults, and of its planned changes, came to pass.
     pub faults: u64,
+    /// Empty without [`Options::shards`].
+    pub traffic: Vec<Measurement>,
 }
 
 /// Runs one seed from the birth of the ring to its last read.
@@ -190,6 +203,7 @@ pub(crate) struct World {
     pub(crate) next_ending: u64,
     /// How many faults have come to pass.
     pub(crate) faults: u64,
+    traffic: Vec<Measurement>,
     next_process: u64,
 }
 
@@ -205,6 +219,7 @@ impl World {
         let workload = Workload::new(Arc::clone(&directory), trace.clone(), &scenario);
         let settings = MemberSettings {
             raft: RaftTiming::default(),
+            long_lease: scenario.long_lease,
             log_bytes_max: scenario.log_bytes_max,
             sync_bytes_per_second: 0,
             drift_ppm: scenario.drift_ppm,
@@ -216,14 +231,15 @@ impl World {
         let clients = start_clients(&net, &directory, &workload, &time, &scenario, random.next_u64())?;
         let kubernetes = Kubernetes::new(&scenario)?;
         trace.line(format_args!(
-            "{:?}: {} shards of {} copies on {} nodes, acks {:?}, minInSync {}, onDataLoss {:?}",
+            "{:?}: {} shards of {} copies on {} nodes, acks {:?}, minInSync {}, onDataLoss {:?}, long lease {:?}",
             scenario.weather,
             scenario.shards,
             scenario.copies,
             scenario.nodes,
             scenario.acks,
             scenario.min_in_sync,
-            scenario.on_data_loss
+            scenario.on_data_loss,
+            scenario.long_lease
         ));
         Ok(Self {
             now_ms: 0,
@@ -248,6 +264,7 @@ impl World {
             endings: BTreeMap::new(),
             next_ending: 0,
             faults: 0,
+            traffic: Vec::new(),
             next_process: 1,
         })
     }
@@ -257,8 +274,16 @@ impl World {
             self.fail("the ring did not form");
             return Ok(());
         }
+        if self.scenario.is_large {
+            self.measure(Phase::Formation);
+            self.run_until(growth::IDLE_MS, true, |_| false)?;
+            self.measure(Phase::Idle);
+        }
         self.workload.set_mode(Mode::Work);
         self.endure()?;
+        if self.scenario.is_large {
+            self.measure(Phase::Changes);
+        }
         if self.is_broken() {
             return Ok(());
         }
@@ -269,6 +294,14 @@ impl World {
             self.fail(&format!("not whole {HEAL_LIMIT_MS} ms after the last fault: {why}"));
         }
         self.settle()
+    }
+
+    fn measure(&mut self, phase: Phase) {
+        self.traffic.push(Measurement {
+            shards: self.scenario.shards,
+            phase,
+            traffic: self.net.take_traffic(PEER_PORT),
+        });
     }
 
     // ---- birth
@@ -526,6 +559,7 @@ impl World {
             recoveries: self.checks.recoveries(),
             moved: self.checks.moved(),
             faults: self.faults,
+            traffic: self.traffic,
         }
     }
 }

@@ -15,7 +15,8 @@ const SEEDS: u64 = 300;
 const SCRIPTS: &str = concat!(
     include_str!("../../node/replica/tests/protocol/scripted.rs"),
     include_str!("../../node/replica/tests/protocol/moves.rs"),
-    include_str!("../../node/replica/tests/protocol/disks.rs")
+    include_str!("../../node/replica/tests/protocol/disks.rs"),
+    include_str!("../../node/replica/tests/protocol/grants.rs")
 );
 
 /// What goes wrong without a rule.
@@ -88,6 +89,12 @@ fn finder(rule: Rule) -> Finder {
         | Rule::DisksRaiseVersion
         | Rule::EmptyVoidsDisks
         | Rule::TakeNeedsDisks => Finder::Script,
+        Rule::PromotedOutwaitsGrant => Finder::Plot(Plot::PrimariesLeftBehind),
+        // `Plot::ShardLeftBehind` finds these too, but takes seconds for each run.
+        Rule::LossOutwaitsLongLease | Rule::GrantsNeedLongLease => Finder::Script,
+        Rule::AllReplicasGrant | Rule::AdditionMustGrant | Rule::LossOutwaitsLastGrant | Rule::LeavingEndsGrants => {
+            Finder::Script
+        }
     }
 }
 
@@ -115,7 +122,8 @@ fn check(rule: Rule) {
 
 #[test]
 fn every_rule_is_needed() {
-    let (rules, next) = ([&Rule::OF_SHARDS[..], &Rule::OF_MOVES, &Rule::OF_DISKS].concat(), AtomicUsize::new(0));
+    let (rules, next) =
+        ([&Rule::OF_SHARDS[..], &Rule::OF_MOVES, &Rule::OF_DISKS, &Rule::OF_GRANTS].concat(), AtomicUsize::new(0));
     let work = || {
         while let Some(rule) = rules.get(next.fetch_add(1, Ordering::Relaxed)) {
             check(*rule);

@@ -31,11 +31,32 @@ fn a_hundred_seeds_hold_every_invariant() {
 #[test]
 fn plots_of_slot_moves_hold_every_invariant() {
     for plot in Plot::ALL.into_iter().filter(|plot| plot.moves_slots()) {
-        for seed in 0..5 {
-            let report = run(&Options { plot: Some(plot), ..Options::of_seed(seed) }).expect("a runtime");
-            assert!(report.violations.is_empty(), "{plot:?}, seed {seed}: {:#?}", report.violations);
-        }
+        assert_plot_holds(plot, 5);
     }
+}
+
+fn assert_plot_holds(plot: Plot, seeds: u64) -> Vec<Report> {
+    let run_seed = |seed| {
+        let report = run(&Options { plot: Some(plot), ..Options::of_seed(seed) }).expect("a runtime");
+        assert!(report.violations.is_empty(), "--plot {plot:?} --seed {seed}: {:#?}", report.violations);
+        report
+    };
+    (0..seeds).map(run_seed).collect()
+}
+
+#[test]
+fn healthy_shards_serve_while_a_majority_of_the_voters_is_stopped_for_a_minute() {
+    assert!(assert_plot_holds(Plot::VotersStopped, 1).iter().all(|report| report.losses == 0));
+}
+
+#[test]
+fn a_shard_that_is_cut_off_and_declared_gone_stops_before_its_successor_serves() {
+    assert!(assert_plot_holds(Plot::ShardLeftBehind, 1).iter().all(|report| report.losses == 1));
+}
+
+#[test]
+fn a_restart_of_all_pods_does_not_wait_for_the_long_lease() {
+    assert!(assert_plot_holds(Plot::AllPodsRestart, 3).iter().any(|report| report.recoveries > 0));
 }
 
 #[test]

@@ -348,7 +348,13 @@ fn sort_scanned(reply: &mut Reply, run: usize) {
 }
 
 /// Blanks what HELLO says of the server's own name, version and number of the connection.
+/// Only members know their zone without a setting, so that is removed.
 fn forget_server(reply: &mut Reply) {
+    if let Some(elements) = reply.elements_mut()
+        && let Some(at) = elements.iter().position(|name| matches!(name.bulk(), Some(b"availability_zone")))
+    {
+        elements.drain(at..at + 2);
+    }
     for at in 1..reply.elements().len() {
         let is_own = matches!(reply.elements()[at - 1].bulk(), Some(b"server" | b"version" | b"id" | b"modules"));
         if let Some(value) = reply.element_mut(at).filter(|_| is_own) {

@@ -29,7 +29,7 @@ const SAYS_WHY_NOT: &str = "is refused here, as documented";
 /// Commands and subcommands that only Valkey has. `docs/reference/compatibility.md` names them.
 const NOT_HERE: &str = "BGREWRITEAOF FAILOVER MIGRATE PFDEBUG PFSELFTEST \
     CLIENT|IMPORT-SOURCE CLUSTER|CANCELSLOTMIGRATIONS CLUSTER|FLUSHSLOT CLUSTER|GETSLOTMIGRATIONS CLUSTER|MIGRATESLOTS \
-    CLUSTER|SLOT-STATS CLUSTER|SYNCSLOTS SCRIPT|DEBUG";
+    CLUSTER|SYNCSLOTS SCRIPT|DEBUG";
 
 /// Prints how often each command was compared. Returns those that were not, without those left out: of those that both servers have, and of
 /// those that only Valkey has and that nobody has written down.

@@ -63,7 +63,7 @@ impl Reply {
         }
     }
 
-    fn elements_mut(&mut self) -> Option<&mut Vec<Self>> {
+    pub(crate) fn elements_mut(&mut self) -> Option<&mut Vec<Self>> {
         match self {
             Self::Array(of) | Self::Set(of) | Self::Map(of) | Self::Push(of) => Some(of),
             _ => None,

@@ -162,12 +162,12 @@ groups:
           runbook_url: https://github.com/ringmaster-cache/ringmaster/blob/main/docs/runbooks/ClientsRefused.md
 
       - alert: CertificateExpires
-        # cert-manager renews when a third is left.
+        # cert-manager renews when a third is left, or a sixth in its own example. The chart replaces the threshold.
         expr: |
           min by (cluster, namespace, cachecluster) (
             (ringmaster_certificate_not_after_timestamp_seconds - time())
               / (ringmaster_certificate_not_after_timestamp_seconds - ringmaster_certificate_not_before_timestamp_seconds)
-          ) < 0.2
+          ) < 10 / 100
         for: 10m
         labels: {severity: warning}
         annotations:

@@ -3,11 +3,14 @@ kind: CustomResourceDefinition
 metadata:
   name: cachebackups.cache.ringmaster.dev
 spec:
+  conversion:
+    strategy: None
   group: cache.ringmaster.dev
   names:
     categories:
     - all
     kind: CacheBackup
+    listKind: CacheBackupList
     plural: cachebackups
     singular: cachebackup
   scope: Namespaced
@@ -84,6 +87,8 @@ spec:
             - cluster
             type: object
           status:
+            default:
+              observedGeneration: 0
             description: The progress and result of the backup.
             nullable: true
             properties:
@@ -140,6 +145,11 @@ spec:
                 default: ''
                 description: A human-readable explanation of the phase and reason.
                 type: string
+              observedGeneration:
+                description: The `metadata.generation` that this status describes, or 0 until the operator has seen the backup.
+                format: int64
+                nullable: true
+                type: integer
               oldestKept:
                 description: For a scheduled backup, the URL of the oldest backup that was retained. Older scheduled backups were deleted.
                 type: string

@@ -3,11 +3,14 @@ kind: CustomResourceDefinition
 metadata:
   name: cachebuckets.cache.ringmaster.dev
 spec:
+  conversion:
+    strategy: None
   group: cache.ringmaster.dev
   names:
     categories:
     - all
     kind: CacheBucket
+    listKind: CacheBucketList
     plural: cachebuckets
     shortNames:
     - cb
@@ -71,7 +74,6 @@ spec:
                   The memory quota for the keys and values in all of the bucket's databases, at least `1Mi`. It is divided among
                   the shards that store the bucket. Default: `64Mi`.
                 maxLength: 32
-                nullable: false
                 x-kubernetes-int-or-string: true
                 x-kubernetes-validations:
                 - message: memory must be a quantity of at least 1Mi, for example 256Mi
@@ -135,6 +137,8 @@ spec:
             - cluster
             type: object
           status:
+            default:
+              observedGeneration: 0
             description: The most recently observed state of the bucket.
             nullable: true
             properties:

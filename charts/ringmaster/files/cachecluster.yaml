@@ -3,11 +3,14 @@ kind: CustomResourceDefinition
 metadata:
   name: cacheclusters.cache.ringmaster.dev
 spec:
+  conversion:
+    strategy: None
   group: cache.ringmaster.dev
   names:
     categories:
     - all
     kind: CacheCluster
+    listKind: CacheClusterList
     plural: cacheclusters
     shortNames:
     - cc
@@ -57,6 +60,12 @@ spec:
                 default: {}
                 description: 'Client authentication: passwords and ACL users. Default: none, so any client can connect without a password.'
                 properties:
+                  generatePassword:
+                    description: |-
+                      Requires a random password for the `default` user. The operator creates the Secret `NAME-password` if it does
+                      not exist, and never changes it. Applications read the password from the Secret `NAME-connection`. It cannot be
+                      combined with `passwordSecret`. Default: `false`. Changing it starts a rolling update.
+                    type: boolean
                   passwordSecret:
                     description: |-
                       The Secret with the password of the `default` user, which clients without a username log in as. Default: no
@@ -84,8 +93,8 @@ spec:
                   users:
                     description: |-
                       Additional ACL users, at most 64. Clients cannot modify them. If you list any, also define the `default` user:
-                      either set `passwordSecret` or list `default` here. Default: none. Example: `[{name: shop, rules: "~shop:* +@all
-                      -@dangerous", passwordSecret: {name: shop-cache}}]`. Changes apply without replacing members.
+                      set `generatePassword` or `passwordSecret`, or list `default` here. Default: none. Example: `[{name: shop, rules:
+                      "~shop:* +@all -@dangerous", passwordSecret: {name: shop-cache}}]`. Changes apply without replacing members.
                     items:
                       description: An ACL user.
                       properties:
@@ -99,7 +108,7 @@ spec:
                         passwordSecret:
                           description: |-
                             The Secret with the user's passwords, one per line. All are accepted, and changes take effect within a minute.
-                            Default: none, which requires `nopass` or `off` in `rules`.
+                            Default: none, which requires `nopass`, `off` or `resetpass` (only a client certificate logs in) in `rules`.
                           nullable: true
                           properties:
                             key:
@@ -134,8 +143,8 @@ spec:
                     - name
                     x-kubernetes-list-type: map
                     x-kubernetes-validations:
-                    - message: each entry of auth.users needs passwordSecret, or nopass or off in its rules
-                      rule: self.all(user, has(user.passwordSecret) || user.rules.matches('(^|[[:space:]])(nopass|off)([[:space:]]|$)'))
+                    - message: each entry of auth.users needs passwordSecret, or nopass or off in its rules, or resetpass for a user who logs in by certificate
+                      rule: self.all(user, has(user.passwordSecret) || user.rules.matches('(^|[[:space:]])(nopass|off|resetpass)([[:space:]]|$)'))
                     - message: 'auth.users[].rules must not contain passwords: put passwords into a Secret and reference it in passwordSecret'
                       rule: self.all(user, !user.rules.matches('(^|[[:space:](])[<>#!]'))
                 type: object
@@ -378,13 +387,11 @@ spec:
                 type: array
               maintenance:
                 default:
-                  lingerSeconds: 60
-                  maxSurge: 1
                   onCordon: Replace
                   repairAfterSeconds: 60
                 description: |-
                   How and when the operator replaces members during drains, rolling updates and repairs. Default: as soon as
-                  needed, with rolling updates replacing one member at a time. Changes apply without replacing members.
+                  needed. Changes apply without replacing members.
                 properties:
                   canarySeconds:
                     description: |-
@@ -397,20 +404,23 @@ spec:
                     - message: maintenance.canarySeconds must be between 0 and 86400
                       rule: self >= 0 && self <= 86400
                   lingerSeconds:
-                    default: 60
                     description: |-
                       How long a replaced member keeps running to redirect clients, in seconds from 0 to 3600, counted from its last
                       client request. The member stops after ten minutes in any case, or after this time if that is longer. Clients
-                      should refresh the cluster topology at least this often. Default: `60`.
+                      should refresh the cluster topology at least this often. Default: automatic, which is a few seconds if clients
+                      find another member at the same address, and otherwise 60.
                     format: int32
+                    nullable: true
                     type: integer
                     x-kubernetes-validations:
                     - message: maintenance.lingerSeconds must be between 0 and 3600
                       rule: self >= 0 && self <= 3600
                   maxSurge:
-                    default: 1
-                    description: 'The number of members that a rolling update replaces at a time, from 1 to 20. Default: `1`.'
+                    description: |-
+                      The number of members that a rolling update replaces at a time, from 1 to 20. Default: automatic, which is a
+                      quarter of the members, at most 16, and one per shard.
                     format: int32
+                    nullable: true
                     type: integer
                     x-kubernetes-validations:
                     - message: maintenance.maxSurge must be between 1 and 20
@@ -445,7 +455,6 @@ spec:
                       The bandwidth limit for all the full syncs that one member sends, in bytes per second, at least `64Ki`. Default:
                       no limit. Example: `50Mi`. Changes apply only to members that are created afterwards.
                     maxLength: 32
-                    nullable: false
                     x-kubernetes-int-or-string: true
                     x-kubernetes-validations:
                     - message: maintenance.syncBytesPerSecond must be empty or a quantity of at least 64Ki, for example 50Mi
@@ -513,7 +522,6 @@ spec:
                       running scripts. One client may use half of it, which limits the size of values, replies and pipelines. It is
                       added to the container's memory limit. At least `64Mi`. Default: one eighth of `max`, but at least `128Mi`.
                     maxLength: 32
-                    nullable: false
                     x-kubernetes-int-or-string: true
                     x-kubernetes-validations:
                     - message: memory.clients must be a quantity of at least 64Mi, for example 256Mi
@@ -525,7 +533,6 @@ spec:
                       The container's memory limit is higher, to leave room for buffers. Default: `1Gi`. Lowering it evicts the keys
                       that no longer fit, so one change can reduce it by at most half.
                     maxLength: 32
-                    nullable: false
                     x-kubernetes-int-or-string: true
                     x-kubernetes-validations:
                     - message: memory.max must be a quantity of at least 16Mi, in units such as Mi or Gi, for example 1Gi
@@ -547,6 +554,32 @@ spec:
                     - volatile-random
                     - volatile-ttl
                     type: string
+                type: object
+              networkPolicy:
+                description: |-
+                  Creates a NetworkPolicy that admits only the operator, the cluster's own pods and the listed peers to the
+                  members. `{}` admits clients from this namespace. Default: no policy. Changes apply without replacing members.
+                nullable: true
+                properties:
+                  clients:
+                    description: |-
+                      Who may use the cache, in the same form as `from` in a NetworkPolicy. An empty list admits no client. Default:
+                      all pods in this namespace. Example: `[{podSelector: {matchLabels: {app: shop}}}]`.
+                    items:
+                      type: object
+                      x-kubernetes-map-type: atomic
+                      x-kubernetes-preserve-unknown-fields: true
+                    nullable: true
+                    type: array
+                  monitoring:
+                    description: |-
+                      Who may reach metrics and status on port 8379, in the same form. List Prometheus and, for `kubectl ringmaster`,
+                      the addresses of the API server. Default: none.
+                    items:
+                      type: object
+                      x-kubernetes-map-type: atomic
+                      x-kubernetes-preserve-unknown-fields: true
+                    type: array
                 type: object
               placement:
                 default:
@@ -715,7 +748,7 @@ spec:
                 type: object
               pod:
                 description: |-
-                  Extra settings for the members' pods, such as labels that an admission policy requires. Default: none. Changing
+                  Extra settings for the members' pods, such as labels, sidecars and the security context. Default: none. Changing
                   it starts a rolling update.
                 properties:
                   annotations:
@@ -723,6 +756,15 @@ spec:
                       type: string
                     description: 'Extra annotations for the members'' pods. Default: none. Example: `{sidecar.istio.io/inject: "false"}`.'
                     type: object
+                  env:
+                    description: |-
+                      Extra environment variables for the member's container, in the same form as a container's `env`. Default: none.
+                      Example: `[{name: RINGMASTER_LOG, value: debug}]`.
+                    items:
+                      type: object
+                      x-kubernetes-map-type: atomic
+                      x-kubernetes-preserve-unknown-fields: true
+                    type: array
                   labels:
                     additionalProperties:
                       maxLength: 63
@@ -741,11 +783,42 @@ spec:
                       The PriorityClass of the members' pods, which lets them preempt pods of lower priority when nodes are full.
                       Default: the Kubernetes cluster's default priority.
                     type: string
+                  securityContext:
+                    description: |-
+                      Fields of the pods' `securityContext`, also for backup and restore Jobs. Default: `runAsNonRoot` and the
+                      `RuntimeDefault` seccomp profile, which stay unless you override them. Example: `{runAsUser: 1000, fsGroup: 1000}`.
+                    nullable: true
+                    type: object
+                    x-kubernetes-map-type: atomic
+                    x-kubernetes-preserve-unknown-fields: true
                   serviceAccountName:
                     description: |-
                       The ServiceAccount of the members' pods, for admission policies and registry credentials. Members do not call
                       the Kubernetes API, so its token is not mounted. Default: the namespace's `default` ServiceAccount.
                     type: string
+                  sidecars:
+                    description: |-
+                      Extra containers, in the same form as a pod's `containers`. They start before the member and stop after it.
+                      Default: none. Example: `[{name: agent, image: registry.example/agent:1}]`.
+                    items:
+                      type: object
+                      x-kubernetes-map-type: atomic
+                      x-kubernetes-preserve-unknown-fields: true
+                    type: array
+                  volumeMounts:
+                    description: 'Where the member''s container mounts `volumes`, in the same form as a container''s `volumeMounts`. Default: none.'
+                    items:
+                      type: object
+                      x-kubernetes-map-type: atomic
+                      x-kubernetes-preserve-unknown-fields: true
+                    type: array
+                  volumes:
+                    description: 'Extra volumes for `sidecars` and `volumeMounts`, in the same form as a pod''s `volumes`. Default: none.'
+                    items:
+                      type: object
+                      x-kubernetes-map-type: atomic
+                      x-kubernetes-preserve-unknown-fields: true
+                    type: array
                 type: object
               resources:
                 default: {}
@@ -843,6 +916,25 @@ spec:
                 required:
                 - name
                 type: object
+              service:
+                description: 'Annotations for the cluster''s Services. Default: none. Changes apply without replacing members.'
+                nullable: true
+                properties:
+                  annotations:
+                    additionalProperties:
+                      type: string
+                    description: |-
+                      Annotations for the Service that has the cluster's name. Default: none. Example:
+                      `{service.kubernetes.io/topology-mode: Auto}`.
+                    type: object
+                  memberAnnotations:
+                    additionalProperties:
+                      type: string
+                    description: |-
+                      Annotations for the Services that lead to individual members: `NAME-members` and the stable addresses. Default:
+                      none.
+                    type: object
+                type: object
               shards:
                 description: |-
                   The number of shards that the keys are split across, from 1 to 200. The cluster holds `shards` times
@@ -873,7 +965,6 @@ spec:
                       With `Ephemeral` only: the `ephemeral-storage` limit of each pod that holds data, at least `size`. Set it if a
                       LimitRange would add a smaller limit. Default: none. Changing it starts a rolling update.
                     maxLength: 32
-                    nullable: false
                     x-kubernetes-int-or-string: true
                     x-kubernetes-validations:
                     - message: storage.limit must be a quantity of at least 64Mi, for example 40Gi
@@ -894,7 +985,6 @@ spec:
                           The size of the log volume. Default: `memory.max` plus `tier.size` plus `2Gi`. It is expanded in the same way as
                           `storage.size`.
                         maxLength: 32
-                        nullable: false
                         x-kubernetes-int-or-string: true
                         x-kubernetes-validations:
                         - message: storage.logVolume.size must be a quantity of at least 64Mi, for example 8Gi
@@ -918,7 +1008,6 @@ spec:
                       this is each pod's `ephemeral-storage` request, which a member aims for but may exceed. The default is then no
                       request.
                     maxLength: 32
-                    nullable: false
                     x-kubernetes-int-or-string: true
                     x-kubernetes-validations:
                     - message: storage.size must be a quantity of at least 64Mi, for example 40Gi
@@ -948,7 +1037,6 @@ spec:
                           tier completely, keep the default `storage.size`; with `logVolume`, 2.25 times `memory.max` plus 3.5 times this
                           size plus `512Mi` is enough.
                         maxLength: 32
-                        nullable: false
                         x-kubernetes-int-or-string: true
                         x-kubernetes-validations:
                         - message: storage.tier.size must be a quantity of at least 64Mi, for example 40Gi
@@ -981,8 +1069,8 @@ spec:
               threads:
                 default: 0
                 description: |-
-                  The number of threads in each member that serve clients, at most 64. Default: `0`, which uses the image's
-                  default of one thread. Changing it starts a rolling update.
+                  The number of threads in each member that serve clients, at most 64. Default: `0`, which means one for each
+                  whole CPU that is requested, from 1 to 8. Changing it starts a rolling update.
                 format: int32
                 type: integer
                 x-kubernetes-validations:
@@ -995,6 +1083,43 @@ spec:
                   removing it starts a rolling update. Example: `{secretName: sessions-tls}`.
                 nullable: true
                 properties:
+                  clientCertificates:
+                    description: |-
+                      Verifies the certificates of clients (mutual TLS). Default: none are requested. Changing it starts a rolling
+                      update. Example: `{caSecretName: clients-ca, userFrom: CN}`.
+                    nullable: true
+                    properties:
+                      caSecretName:
+                        description: |-
+                          A Secret in this namespace whose `ca.crt` holds one or more CAs that issue client certificates. Members reload
+                          it without restarting.
+                        type: string
+                        x-kubernetes-validations:
+                        - message: tls.clientCertificates.caSecretName must name a Secret in this namespace with ca.crt
+                          rule: self.size() >= 1 && self.size() <= 253
+                      mode:
+                        default: Required
+                        description: |-
+                          `Required`: clients without a certificate are rejected. `Optional`: they are accepted. An invalid certificate is
+                          always rejected. Default: `Required`.
+                        enum:
+                        - Optional
+                        - Required
+                        type: string
+                      userFrom:
+                        default: None
+                        description: |-
+                          Logs a client in, without a password, as the user or bucket that this field of its certificate names: the
+                          common name (`CN`), or a `URI` or `DNS` subject alternative name. Default: `None`, so clients log in as usual.
+                        enum:
+                        - None
+                        - CN
+                        - URI
+                        - DNS
+                        type: string
+                    required:
+                    - caSecretName
+                    type: object
                   mode:
                     default: Required
                     description: |-
@@ -1016,6 +1141,9 @@ spec:
                 required:
                 - secretName
                 type: object
+                x-kubernetes-validations:
+                - message: tls.clientCertificates.mode must be Optional while tls.mode is Optional, because plaintext clients have no certificate
+                  rule: '!has(self.clientCertificates) || self.clientCertificates.mode == ''Optional'' || self.mode == ''Required'''
             required:
             - copies
             - shards
@@ -1029,8 +1157,10 @@ spec:
               rule: '!has(self.storage) || !has(self.storage.sync) || self.storage.sync != ''always'' || !has(self.consistency) || !has(self.consistency.acks) || self.consistency.acks == ''inSync'''
             - message: 'clusterMode: false needs shards: 1, because clients without cluster support can reach only one shard'
               rule: '!has(self.clusterMode) || self.clusterMode || self.shards == 1'
-            - message: 'auth.users requires exactly one definition of the default user, which clients without a username log in as: set auth.passwordSecret, or list default in auth.users (rules: off rejects those clients)'
-              rule: '!has(self.auth) || !has(self.auth.users) || self.auth.users.size() == 0 || has(self.auth.passwordSecret) != self.auth.users.exists(user, user.name == ''default'')'
+            - message: 'auth.users requires exactly one definition of the default user, which clients without a username log in as: set auth.passwordSecret or auth.generatePassword, or list default in auth.users (rules: off rejects those clients)'
+              rule: '!has(self.auth) || !has(self.auth.users) || self.auth.users.size() == 0 || (has(self.auth.passwordSecret) || has(self.auth.generatePassword) && self.auth.generatePassword) != self.auth.users.exists(user, user.name == ''default'')'
+            - message: 'auth.generatePassword cannot be combined with auth.passwordSecret: remove one of them'
+              rule: '!has(self.auth) || !has(self.auth.passwordSecret) || !has(self.auth.generatePassword) || !self.auth.generatePassword'
             - message: 'tls can be added or removed only with mode: Optional, because connected clients would fail: keep Optional until all clients have switched'
               rule: 'has(self.tls) == has(oldSelf.tls) || (has(self.tls) ? self.tls.mode : oldSelf.tls.mode) == ''Optional'''
             - message: 'restoreFrom can be set only when a cluster is created: restore into a new CacheCluster and switch clients to it'
@@ -1040,9 +1170,21 @@ spec:
             - message: 'follow cannot be combined with restoreFrom: following copies all data by itself'
               rule: '!has(self.follow) || !has(self.restoreFrom)'
           status:
+            default:
+              observedGeneration: 0
             description: The most recently observed state of the cache cluster.
             nullable: true
             properties:
+              binding:
+                description: The connection Secret, with `host`, `port`, `uri` and, if clients need them, `username` and `password`.
+                nullable: true
+                properties:
+                  name:
+                    description: 'Name of the referent. This field is effectively required, but due to backwards compatibility is allowed to be empty. Instances of this type with an empty value here are almost certainly wrong. More info: https://kubernetes.io/docs/concepts/overview/working-with-objects/names/#names'
+                    type: string
+                required:
+                - name
+                type: object
               canary:
                 description: The first member that runs a new image. Present while it is being tested, and after a rollback.
                 nullable: true
@@ -1112,7 +1254,8 @@ spec:
                   is False and the message says why. `Redundant`: all copies of every shard are in sync. `Degraded`: something
                   needs attention. `DataLost`: a shard has lost acknowledged writes at some point. `Persistent` (only with
                   `storage`): every in-sync copy is writing to its disk. `Restored` (only with `restoreFrom`): the restore has
-                  finished. `CaughtUp` (only with `follow`): the copy is at most a second behind the source.
+                  finished. `CaughtUp` (only with `follow`): the copy is at most a second behind the source. `Reconciling` and
+                  `Stalled` (only while True): summaries for deployment tools such as Flux.
                 items:
                   description: Condition contains details for one aspect of the current state of this API Resource.
                   properties:

@@ -65,7 +65,8 @@ metadata:
   labels: {{- $found | nindent 4 }}
 spec:
   {{- $operator := printf "namespace=%q, service=\"%s-metrics\"" .Release.Namespace $name }}
-  {{- .Files.Get "files/alerts.yaml" | replace "OPERATOR" $operator | nindent 2 }}
+  {{- $left := printf "< %v / 100" ($monitoring.certificatePercentLeft | default 10) }}
+  {{- .Files.Get "files/alerts.yaml" | replace "OPERATOR" $operator | replace "< 10 / 100" $left | nindent 2 }}
 {{- end }}
 {{- if ne (toString $monitoring.dashboard) "false" }}
 ---

@@ -140,11 +140,12 @@ struct Side {
 impl Side {
     async fn new(bed: &Bed, addresses: &'static str) -> Result<Self> {
         let cache = Cache::new(&bed.kubernetes, &format!("told-{}", addresses.to_lowercase()));
+        let maintenance = if addresses == "Pods" { json!({ "lingerSeconds": LINGER_S }) } else { json!({}) };
         cache
             .apply(&json!({
                 "shards": SHARDS, "copies": 2, "memory": { "max": "128Mi", "policy": "noeviction" }, "addresses": addresses,
                 "resources": { "requests": { "cpu": "100m" } },
-                "maintenance": { "lingerSeconds": LINGER_S },
+                "maintenance": maintenance,
             }))
             .await?;
         cache.settled(SETTLES).await?;

@@ -131,7 +131,7 @@ fn a_certificate_near_its_end_is_told() {
     claim("a_certificate_near_its_end_is_told", |bed| async move {
         bed.with_no_clusters_but(&[&bed.cache.name]).await?;
         let prometheus = Prometheus::start(&bed.settings, Times::Short).await?;
-        // Both have certificates for an hour, of which so many minutes are left.
+        // Both have certificates for three hours, of which so many minutes are left.
         let caches = [("alerts-fresh", 55), ("alerts-expiring", 10)]
             .map(|(name, left)| (Cache::new(&bed.kubernetes, name), left));
         for (cache, left) in &caches {
@@ -140,7 +140,7 @@ fn a_certificate_near_its_end_is_told() {
                 rcgen::CertificateParams::new([name.clone(), format!("*.{name}-members.{NAMESPACE}.svc")])?;
             wanted.not_after =
                 rcgen::date_time_ymd(1970, 1, 1) + UNIX_EPOCH.elapsed()? + Duration::from_secs(left * 60);
-            wanted.not_before = wanted.not_after - Duration::from_secs(3_600);
+            wanted.not_before = wanted.not_after - Duration::from_secs(3 * 3_600);
             let key = rcgen::KeyPair::generate()?;
             put_secret(name, &wanted.self_signed(&key)?.pem(), &key.serialize_pem()).await?;
             let tls = json!({ "secretName": name, "mode": "Optional" });

@@ -35,7 +35,8 @@ fn all_pods_deleted_by_force_at_once_lose_nothing_acknowledged() {
         let began = Instant::now();
         // The processes get SIGTERM before they are killed, and the kernel keeps what they wrote: this tries volumes and recovery, not fsync.
         kubectl(&["-n", NAMESPACE, "delete", "pods", "-l", &of(&cache), "--force", "--grace-period=0"]).await?;
-        cache.settled(SETTLES).await?;
+        // A process that is killed before it can withdraw leaves a long lease behind.
+        cache.settled(SETTLES + ringmaster_ring::LONG_LEASE).await?;
         note(&bed.settings, "power-cut", "every copy back after", format!("{} s", began.elapsed().as_secs()))?;
         let score = trial.finish().await?;
         note(&bed.settings, "power-cut", "ledger", &score)?;

@@ -64,7 +64,10 @@ async fn under_rules(bed: &Bed) -> Result<()> {
     use_it(bed, "rolled").await?;
 
     let unseen = elsewhere.object().await?;
-    ensure!(unseen["status"].is_null(), "the operator looks after a namespace that it was not given: {unseen:#}");
+    ensure!(
+        unseen["status"]["observedGeneration"] == 0,
+        "the operator looks after a namespace that it was not given: {unseen:#}"
+    );
     kubectl(&["-n", ringmaster_e2e::settings::NAMESPACE, "delete", "cacheclusters", "elsewhere"]).await?;
     let (code, ..) = try_run("kubectl", &["--as=dev", "get", "cacheclusters", "--all-namespaces"], "").await?;
     ensure!(code != 0, "the team sees other namespaces");

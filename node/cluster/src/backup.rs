@@ -13,7 +13,10 @@ use ringmaster_ring::{ShardEpoch, ShardId, SlotRange};
 use serde::{Deserialize, Serialize};
 pub use snapshot::Snapshot;
 
-/// The trailer of a snapshot: [`WHOLE`], or why it broke off.
+/// The media type of a snapshot that carries its outcome in the body, because proxies drop trailers. Each frame is a
+/// big-endian `u32` and that many bytes. After an empty frame, the rest of the body is the outcome.
+pub const FRAMED: &str = "application/vnd.ringmaster.snapshot-frames";
+/// The trailer of a snapshot that is not [`FRAMED`]: [`WHOLE`], or why it broke off.
 pub const OUTCOME: &str = "ringmaster-outcome";
 pub const WHOLE: &str = "whole";
 

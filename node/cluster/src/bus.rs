@@ -3,17 +3,24 @@
 //! Owns the way from serving threads to other members. In: messages ([`Bus::send`], which never waits). Out: the same messages, delivered at each
 //! other member that the ring knows. At most once, as in Redis Cluster: what does not fit its queue, or is on a connection that breaks, is
 //! lost, and counted. The connections have a purpose of their own, so that nothing of the protocol waits behind them.
+//!
+//! A message goes to every member, except those that have granted this one a *filter lease* and announced no subscriber
+//! for it (ADR 0031).
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use ringmaster_ring::{Address, Feature, MemberId, Ring};
+use parking_lot::Mutex;
+use ringmaster_replica::Mono;
+use ringmaster_ring::{Address, BootId, Feature, Holder, MemberId, Presence, Ring};
 pub use ringmaster_runtime::bus::{Bus, Message, Outgoing, Scope};
 use ringmaster_runtime::bus::{QUEUE_MAX, QueuedBytes};
 use ringmaster_runtime::env::Env;
-use ringmaster_runtime::feed::Listeners;
+use ringmaster_runtime::feed::{Announced, Listeners};
+use ringmaster_runtime::wire;
+use serde::{Deserialize, Serialize};
 use tokio::sync::mpsc;
 
 use crate::control::KnownRing;
@@ -24,51 +31,88 @@ const BATCH_MAX: usize = 4 << 10;
 const BATCH_BYTES_MAX: usize = 1 << 20;
 /// How long a member may take to accept a batch.
 const CALL_LIMIT: Duration = Duration::from_secs(2);
+/// How long a filter lease runs. It must be shorter than the time for which the feed keeps a silent member's tables.
+const FILTER_LEASE: Duration = Duration::from_secs(2);
+/// The publisher ends its lease earlier by this, for the drift of the clocks.
+const FILTER_MARGIN: Duration = Duration::from_millis(20);
+/// With fewer shards, filtering saves too little to let `SUBSCRIBE` wait for it. This includes all clusters with cluster
+/// mode off, whose members announce no subscriptions.
+const FILTER_SHARDS_MIN: usize = 4;
+
+/// The answer to a batch. Older members answer with the encoding of `None`.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub(crate) struct FilterLease {
+    boot: BootId,
+    announced: Announced,
+}
+
+/// A member's last lease, and when it ends.
+type HeldLease = Arc<Mutex<Option<(FilterLease, Mono)>>>;
 
 /// Hands messages on to the other members for as long as there is somebody who sends.
-pub async fn run<E: Env>(env: E, identity: Identity, view: KnownRing, outgoing: Outgoing) {
-    let Outgoing { mut queued, waiting, dropped } = outgoing;
+pub async fn run<E: Env>(
+    env: E,
+    identity: Identity,
+    view: KnownRing,
+    outgoing: Outgoing,
+    listeners: Arc<dyn Listeners>,
+) {
+    let Outgoing { mut queued, waiting, dropped, sent } = outgoing;
     let me = identity.member;
     let pool = Pool::new(env.clone(), identity, Purpose::Messages);
     let mut members: BTreeMap<MemberId, Link> = BTreeMap::new();
+    let mut epoch = None;
     while let Some(message) = queued.recv().await {
         waiting.took(message.bytes());
         let Some(ring) = view.ring() else { continue };
-        members.retain(|member, link| ring.members.contains_key(member) && !link.queue.is_closed());
-        for (member, address) in receivers(&ring, me, &message) {
+        if epoch.replace(ring.epoch) != Some(ring.epoch) {
+            members.retain(|member, _| ring.members.contains_key(member));
+        }
+        let now = env.now();
+        for (member, present) in receivers(&ring, me, &message) {
             let link = members.entry(member).or_insert_with(|| Link::open(&env, &pool, Arc::clone(&dropped)));
-            link.send(address, Arc::clone(&message), &dropped);
+            let holder = Holder { member, boot: present.boot };
+            let may_hear = |announced| listeners.followers().may_hear(holder, announced, &message.channel);
+            if link.announced(present.boot, now).is_none_or(may_hear) {
+                sent.fetch_add(1, Ordering::Relaxed);
+                link.send(present.address.clone(), Arc::clone(&message), &dropped);
+            }
         }
     }
 }
 
-/// The other members that a message is for, where the ring knows their address.
-fn receivers(ring: &Ring, me: MemberId, message: &Message) -> Vec<(MemberId, Address)> {
+/// The other members in a message's scope, where the ring knows their address.
+fn receivers<'a>(ring: &'a Ring, me: MemberId, message: &Message) -> impl Iterator<Item = (MemberId, &'a Presence)> {
     let my_shard = ring.members.get(&me).and_then(|member| member.shard);
     let is_for_all = message.scope == Scope::Ring || message.leaves_shard;
     ring.members
         .iter()
-        .filter(|(id, member)| **id != me && (is_for_all || my_shard.is_some() && member.shard == my_shard))
+        .filter(move |(id, member)| **id != me && (is_for_all || my_shard.is_some() && member.shard == my_shard))
         .filter_map(|(id, member)| Some((*id, member.present.as_ref()?)))
         .filter(|(_, present)| message.bucket.is_none() || present.feature_level.has(Feature::OneServer))
-        .map(|(id, present)| (id, present.address.clone()))
-        .collect()
 }
 
 /// The way to one member: a queue, and the task that empties it.
 struct Link {
     queue: mpsc::Sender<(Address, Arc<Message>)>,
     waiting: QueuedBytes,
+    lease: HeldLease,
 }
 
-type Links<E> = Pool<E, Vec<Message>, ()>;
+type Links<E> = Pool<E, Vec<Message>, Option<FilterLease>>;
 
 impl Link {
     fn open<E: Env>(env: &E, pool: &Links<E>, dropped: Arc<AtomicU64>) -> Self {
         let (queue, queued) = mpsc::channel(QUEUE_MAX);
-        let waiting = QueuedBytes::default();
-        env.spawn(empty(pool.clone(), queued, waiting.clone(), dropped));
-        Self { queue, waiting }
+        let (waiting, lease) = (QueuedBytes::default(), HeldLease::default());
+        env.spawn(empty(pool.clone(), queued, waiting.clone(), dropped, Arc::clone(&lease)));
+        Self { queue, waiting, lease }
+    }
+
+    /// `None` without a running lease from this process of the member.
+    fn announced(&self, boot: BootId, now: Mono) -> Option<Announced> {
+        let (lease, until) = (*self.lease.lock())?;
+        (lease.boot == boot && now < until).then_some(lease.announced)
     }
 
     fn send(&self, to: Address, message: Arc<Message>, dropped: &AtomicU64) {
@@ -85,28 +129,48 @@ async fn empty<E: Env>(
     mut queued: mpsc::Receiver<(Address, Arc<Message>)>,
     waiting: QueuedBytes,
     dropped: Arc<AtomicU64>,
+    lease: HeldLease,
 ) {
     while let Some((address, first)) = queued.recv().await {
         let mut size = first.bytes();
-        let mut batch = vec![Message::clone(&first)];
+        let mut batch = vec![first];
         while batch.len() < BATCH_MAX && size < BATCH_BYTES_MAX {
             let Ok((_, next)) = queued.try_recv() else { break };
             size = size.saturating_add(next.bytes());
-            batch.push(Message::clone(&next));
+            batch.push(next);
         }
         waiting.took(size);
-        if let Err(error) = pool.call(&address, &batch, CALL_LIMIT).await {
-            dropped.fetch_add(batch.len() as u64, Ordering::Relaxed);
-            tracing::debug!(%error, ?address, count = batch.len(), "messages are lost");
+        let until = pool.env.now().plus(FILTER_LEASE.saturating_sub(FILTER_MARGIN));
+        let (count, encoded) = (batch.len(), wire::encode_into(Vec::with_capacity(size), &batch));
+        drop(batch);
+        let call = async { pool.call_encoded(&address, encoded?, CALL_LIMIT).await };
+        match call.await {
+            Ok(Some(granted)) => *lease.lock() = Some((granted, until)),
+            Ok(None) => {}
+            Err(error) => {
+                dropped.fetch_add(count as u64, Ordering::Relaxed);
+                tracing::debug!(%error, ?address, count, "messages are lost");
+            }
         }
     }
 }
 
 /// Delivers what other members send.
-pub(crate) struct Inbox(pub(crate) Arc<dyn Listeners>);
+pub(crate) struct Inbox<E> {
+    pub(crate) env: E,
+    pub(crate) boot: BootId,
+    pub(crate) view: KnownRing,
+    pub(crate) listeners: Arc<dyn Listeners>,
+}
 
-impl Handler<Vec<Message>, ()> for Inbox {
-    async fn handle(&self, _from: Peer, messages: Vec<Message>) {
-        messages.iter().for_each(|message| self.0.deliver_message(message));
+impl<E: Env> Handler<Vec<Message>, Option<FilterLease>> for Inbox<E> {
+    async fn handle(&self, from: Peer, messages: Vec<Message>) -> Option<FilterLease> {
+        messages.iter().for_each(|message| self.listeners.deliver_message(message));
+        let ring =
+            self.view.ring().filter(|ring| ring.has(Feature::LargeRings) && ring.shards.len() >= FILTER_SHARDS_MIN)?;
+        ring.members.get(&from.member)?.present.as_ref().filter(|it| it.feature_level.has(Feature::LargeRings))?;
+        let publisher = Holder { member: from.member, boot: from.boot };
+        let announced = self.listeners.announcer().let_filter(publisher, self.env.now().plus(FILTER_LEASE))?;
+        Some(FilterLease { boot: self.boot, announced })
     }
 }

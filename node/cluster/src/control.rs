@@ -3,6 +3,7 @@
 //!
 //! In: peers' requests, the committed ring, time. Out: peers' answers, proposals, the replica core's errands.
 
+mod broadcast;
 mod driver;
 mod errands;
 mod flushes;
@@ -14,6 +15,7 @@ mod lost;
 mod membership;
 mod moves;
 mod route;
+mod seeds;
 mod status;
 mod succeed;
 mod tags;
@@ -36,6 +38,7 @@ use ringmaster_ring::{
 use ringmaster_runtime::env::{Env, Listener};
 use ringmaster_runtime::feed::Listeners;
 use ringmaster_runtime::stats::ClientStats;
+use ringmaster_runtime::threads::idle;
 use tokio::sync::{mpsc, watch};
 pub use view::KnownRing;
 
@@ -94,6 +97,7 @@ pub struct Control<E: Env> {
     consensus: Consensus<E>,
     peers: Pool<E, Request, Response>,
     leader: leader::LeaderDuty,
+    broadcast: parking_lot::Mutex<broadcast::Broadcast>,
     flush_turns: tags::FlushTurns,
     /// The process was asked to end.
     leaving: watch::Sender<bool>,
@@ -159,6 +163,7 @@ impl<E: Env> Control<E> {
         let control = Arc::new_cyclic(|myself| Self {
             peers: Pool::new(env.clone(), identity.clone(), Purpose::Requests),
             leader: leader::LeaderDuty::new(lead),
+            broadcast: parking_lot::Mutex::default(),
             leaving: watch::Sender::new(false),
             disbanded: AtomicBool::new(false),
             flush_turns: tags::FlushTurns::new(),
@@ -211,9 +216,14 @@ impl<E: Env> Control<E> {
     pub async fn run_messages(self: Arc<Self>, env: E, outgoing: Outgoing, listeners: Arc<dyn Listeners>) {
         let (connections, mut accepted) = mpsc::unbounded_channel();
         let _once = self.message_connections.set(connections);
-        env.spawn(bus::run(env.clone(), self.identity.clone(), self.view.clone(), outgoing));
+        env.spawn(bus::run(env.clone(), self.identity.clone(), self.view.clone(), outgoing, Arc::clone(&listeners)));
         env.spawn(feed::run(env.clone(), self.identity.clone(), self.view.clone(), Arc::clone(&listeners)));
-        let inbox = Arc::new(Inbox(Arc::clone(&listeners)));
+        let inbox = Arc::new(Inbox {
+            env: env.clone(),
+            boot: self.identity.boot,
+            view: self.view.clone(),
+            listeners: Arc::clone(&listeners),
+        });
         let source = Arc::new(feed::Source { env: env.clone(), listeners });
         while let Some((stream, peer, purpose)) = accepted.recv().await {
             let (env, inbox, source) = (env.clone(), Arc::clone(&inbox), Arc::clone(&source));
@@ -283,10 +293,13 @@ impl<E: Env> Control<E> {
 
     /// The newest ring goes to the replica core.
     async fn watch_view(self: Arc<Self>) {
-        let mut rings = self.view.subscribe();
+        let (mut rings, mut own_part) = (self.view.subscribe(), None);
         loop {
             let ring = rings.borrow_and_update().clone();
             if let Some(ring) = ring {
+                if own_part.replace(self.own_part(&ring)) != own_part {
+                    idle::note_activity();
+                }
                 self.note_announced(&ring);
                 self.note_retirement(&ring);
                 self.limit_hold(&ring);
@@ -300,21 +313,33 @@ impl<E: Env> Control<E> {
         }
     }
 
+    /// The versions of what gives this member's background threads work.
+    fn own_part(&self, ring: &Ring) -> impl PartialEq + use<E> {
+        let shard = self.config.shard.and_then(|id| ring.shards.get(&id)).map(|shard| (shard.epoch, shard.version));
+        (shard, ring.settings_version, ring.config.version, ring.buckets.version)
+    }
+
     /// Ends the consensus in good order.
     pub async fn stop(&self) {
         self.is_stopping.store(true, Ordering::Release);
+        idle::note_activity();
         self.consensus.stop().await;
     }
 
     async fn tick(self: Arc<Self>) {
+        let (engine, mut data_before) = (self.driver.engine(), None);
         loop {
-            self.env.sleep(TICK).await;
+            self.driver.next_tick(TICK, !self.has_vote()).await;
+            let data = (engine.log().end(), engine.used_bytes());
+            if data_before.replace(data) != Some(data) {
+                idle::note_activity();
+            }
             // A long command may keep a batch from ending. Replicas would count as late for writes that nobody has sent them.
             self.driver.announce_batch();
             self.driver.tell_log_end();
             self.driver.handle(Input::Tick);
             self.driver.pace_writers(TICK);
-            self.consensus.mind_disk();
+            self.consensus.mind_clock();
             self.consensus.mind_elections();
             self.lead_tick(TICK);
         }

@@ -8,9 +8,11 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use ringmaster_engine::UnixMs;
-use ringmaster_engine::export::{ExportError, ExportHost, ExportRequest, Loss, RdbFile, RdbVersion, Summary};
+use ringmaster_engine::export::{
+    ExportError, ExportHost, ExportRequest, Loss, RdbFile, RdbVersion, Summary, check_serving,
+};
 use ringmaster_replica::{Access, Admission};
-use ringmaster_ring::{Ring, Slot, SlotRange};
+use ringmaster_ring::{Slot, SlotRange};
 use ringmaster_runtime::control_plane::ExportEvent;
 use ringmaster_runtime::env::{Env, RealEnv};
 use ringmaster_runtime::memory::cgroup;
@@ -62,15 +64,6 @@ pub(crate) fn file(driver: Arc<Driver<RealEnv>>, functions_only: bool) -> Receiv
         }
         Ok(())
     })
-}
-
-/// Fails while the cluster's data is not yet its own.
-pub fn check_serving(ring: &Ring) -> Result<(), ExportError> {
-    match (&ring.settings.restoring, &ring.settings.following) {
-        (None, _) => Ok(()),
-        (Some(_), None) => Err(ExportError::Restoring),
-        (Some(_), Some(_)) => Err(ExportError::Following),
-    }
 }
 
 fn spawn<T: Send + 'static>(

@@ -25,6 +25,8 @@ const POLL_PAUSE: Duration = Duration::from_millis(1);
 const RETRY_PAUSE: Duration = Duration::from_millis(200);
 /// A follower that has been silent for so long is forgotten.
 const SILENCE_MAX: Duration = Duration::from_secs(5);
+/// How many polls a second a member sends in all, about, while its listeners need no key events.
+const QUIET_POLLS_PER_S: usize = 8;
 
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) enum Request {
@@ -44,14 +46,15 @@ pub(crate) async fn run<E: Env>(env: E, identity: Identity, view: KnownRing, lis
     let mut links: BTreeMap<Holder, (Address, oneshot::Sender<()>)> = BTreeMap::new();
     let mut known: Option<Arc<Ring>> = None;
     loop {
-        if let Some(ring) = view.ring().filter(|ring| ring.has(Feature::OneServer)) {
+        let is_new = |ring: &Ring| known.as_ref().is_none_or(|known| known.epoch != ring.epoch);
+        if let Some(ring) = view.ring().filter(|ring| ring.has(Feature::OneServer) && is_new(ring)) {
             let peers = peers(&ring, me);
-            links.retain(|peer, (address, _)| peers.get(peer) == Some(address));
+            links.retain(|peer, (address, _)| peers.get(peer).copied() == Some(address));
             listeners.announcer().set_peers(&peers.keys().copied().collect());
             for (peer, address) in peers {
                 links.entry(peer).or_insert_with(|| {
                     let (pool, view, listeners) = (pool.clone(), view.clone(), Arc::clone(&listeners));
-                    (address.clone(), Link { pool, view, listeners, peer, address }.spawn())
+                    (address.clone(), Link { pool, view, listeners, peer, address: address.clone() }.spawn())
                 });
             }
             if known.replace(Arc::clone(&ring)).is_some_and(|known| !has_same_owners(&known, &ring)) {
@@ -59,18 +62,25 @@ pub(crate) async fn run<E: Env>(env: E, identity: Identity, view: KnownRing, lis
             }
         }
         within(&env, POLL_WAIT, rings.changed()).await;
-        if listeners.followers().expire(env.now(), SILENCE_MAX) {
+        listeners.announcer().expire_filters(env.now());
+        if listeners.followers().expire(env.now(), SILENCE_MAX + quiet_pause(&view)) {
             listeners.followers_changed();
         }
     }
 }
 
-fn peers(ring: &Ring, me: MemberId) -> BTreeMap<Holder, Address> {
+/// The pause between polls that only keep a session alive. It grows with the ring, so that their total rate is linear.
+fn quiet_pause(view: &KnownRing) -> Duration {
+    let members = view.ring().filter(|ring| ring.has(Feature::LargeRings)).map_or(0, |ring| ring.members.len());
+    Duration::from_secs((members / QUIET_POLLS_PER_S) as u64).saturating_sub(POLL_WAIT)
+}
+
+fn peers(ring: &Ring, me: MemberId) -> BTreeMap<Holder, &Address> {
     let others = ring.members.iter().filter(|(id, member)| **id != me && member.shard.is_some());
     others
         .filter_map(|(id, member)| Some((*id, member.present.as_ref()?)))
         .filter(|(_, present)| present.feature_level.has(Feature::OneServer))
-        .map(|(member, present)| (Holder { member, boot: present.boot }, present.address.clone()))
+        .map(|(member, present)| (Holder { member, boot: present.boot }, &present.address))
         .collect()
 }
 
@@ -118,6 +128,7 @@ impl<E: Env> Link<E> {
             if has_gap {
                 self.flush_if_primary();
                 announcer.fail(self.peer);
+                announcer.expire_filters(self.pool.env.now());
                 self.pool.env.sleep(RETRY_PAUSE).await;
             }
         }
@@ -156,7 +167,14 @@ impl<E: Env> Link<E> {
                 self.listeners.deliver_events(events);
                 self.pool.env.sleep(POLL_PAUSE).await;
             }
+            within(&self.pool.env, quiet_pause(&self.view), self.until_events_are_wanted()).await;
         }
+    }
+
+    async fn until_events_are_wanted(&self) {
+        let announcer = self.listeners.announcer();
+        let mut changes = announcer.changes();
+        while !announcer.wants_events() && changes.changed().await.is_ok() {}
     }
 
     async fn call(&self, request: Request, limit: Duration) -> Response {

@@ -4,10 +4,12 @@
 //! know the ring's secret. After it the connection is for one [`Purpose`]: requests, Raft's requests, or a shard's
 //! stream.
 
+mod delta;
 mod message;
 mod pool;
 mod server;
 
+pub use delta::RingDelta;
 pub use message::{
     FlushSlots, FlushTag, LeaseAsk, ProbeReport, RaftRequest, RaftResponse, Request, Response, RingNews, ToVoter,
 };

@@ -36,6 +36,7 @@ use ringmaster_replica::{DiskDuty, Held, History, Input, MemberCore, Mono};
 use ringmaster_ring::{DISK_BOOTS_MAX, Seq, ShardId, StorageCause, StorageProblem, SyncMode};
 pub use ringmaster_runtime::control_plane::StorageFacts;
 use ringmaster_runtime::env::{Env, Quota, RealEnv, RealFiles};
+use ringmaster_runtime::threads::idle;
 use ringmaster_store::{Logs, Origin, StoreConfig, Volumes};
 use tier::Tier;
 
@@ -47,6 +48,8 @@ use crate::replication::{Appended, primary_history};
 const LOG_FILE_BYTES: u64 = 64 << 20;
 /// How often the thread looks at the log while nobody waits for it.
 const LOOK: Duration = Duration::from_millis(10);
+/// The same in an idle process, where the next record wakes the thread.
+const IDLE_LOOK: Duration = Duration::from_millis(200);
 /// How long a process that ends waits for its disk.
 const CLOSE_LIMIT: Duration = Duration::from_secs(20);
 /// The same for one that begins anew. It answers no probe meanwhile, and its memory may hold the shard's last copy.
@@ -236,10 +239,11 @@ impl RealHost {
     fn keep(&self, mut keeper: LogWriter) {
         let link = self.driver.disk_link();
         while !self.closes.load(Ordering::Acquire) {
-            let awaited_after = keeper.step();
+            let idle_at = idle::is_idle().then(|| self.engine().log().end().seq);
+            let awaited_after = keeper.step().or(idle_at);
             link.await_records(awaited_after.is_some());
             if awaited_after.is_none_or(|after| self.engine().log().end().seq == after) {
-                thread::park_timeout(LOOK);
+                thread::park_timeout(if idle_at.is_some() { IDLE_LOOK } else { LOOK });
             }
             link.await_records(false);
         }

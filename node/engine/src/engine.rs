@@ -10,6 +10,7 @@ mod config;
 mod count;
 mod databases;
 mod debug;
+mod eviction_turns;
 mod extensions;
 mod fetch;
 mod follow;
@@ -27,6 +28,7 @@ mod restore;
 mod savepoint;
 mod script;
 mod script_cache;
+mod sizes;
 mod tags;
 mod tier;
 mod transaction;
@@ -57,6 +59,7 @@ pub use blocking::{Attempt, Served, Waiter};
 pub use buckets::BucketLimits;
 pub(crate) use cas::Shown;
 pub use config::{EngineConfig, Eviction, UnknownEviction};
+use eviction_turns::EvictionTurns;
 pub use fetch::{ColdStore, Fetch, Fetches, Unreadable};
 pub use follow::{FollowError, FollowPiece, FollowSteps, SourcePosition, SourceProgress, SourceState};
 pub use import::Import;
@@ -72,6 +75,7 @@ pub use restore::{BadPiece, Cut};
 pub(crate) use script::Scripts;
 pub use script::{Called, ScriptCall, ScriptFn, ScriptTxn};
 pub use script_cache::{BucketId, CacheChange, ScriptId, script_id};
+pub use sizes::{KeySize, SlotSize};
 use tier::Tier;
 pub use tier::{Choice, TierConfig, TierCounts};
 pub use transaction::{Parts, Queued, QueuedScript, QueuedScriptFn, RestFn, SessionFn, Watch};
@@ -84,7 +88,7 @@ pub use warm::ReadAhead;
 const COMMANDS_A_LOOK: usize = 64;
 
 /// Where a key is: its database, its slot and its hash.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct Located {
     db: Database,
     slot: Slot,
@@ -197,9 +201,9 @@ pub struct Engine {
     eviction: AtomicUsize,
     /// The latest time that the engine was told. Replicas use it: see [`Engine::set_now`].
     now_ms: AtomicU64,
-    /// The lanes in which the next cycles of expiry and of eviction begin.
+    /// The lane in which the next cycle of expiry begins.
     expire_lane: AtomicUsize,
-    evict_lane: AtomicUsize,
+    eviction_turns: EvictionTurns,
     garbage: Mutex<Garbage>,
     pub(crate) scripts: Scripts,
     pub(crate) script_caches: script_cache::ScriptCaches,
@@ -262,7 +266,7 @@ impl Engine {
             eviction: AtomicUsize::new(eviction as usize),
             now_ms: AtomicU64::new(0),
             expire_lane: AtomicUsize::new(0),
-            evict_lane: AtomicUsize::new(0),
+            eviction_turns: EvictionTurns::default(),
             garbage: Mutex::default(),
             scripts: Scripts::default(),
             script_caches: script_cache::ScriptCaches::default(),

@@ -16,6 +16,7 @@ mod garbage;
 mod hash;
 mod hashes;
 mod lane;
+mod layout;
 mod list_block;
 mod lists;
 mod packed;
@@ -54,6 +55,7 @@ pub(crate) use garbage::Garbage;
 pub(crate) use hash::{Rng, Seed, sip};
 pub(crate) use hashes::HashRef;
 pub(crate) use lane::{Lane, LaneCommons, SlotTable};
+pub(crate) use layout::{EmptySlots, LANE_COUNT, SLOTS_PER_LANE, lane_of, place_of, slot_at};
 pub(crate) use lists::List;
 pub(crate) use prefetch::{prefetch, prefetch_bytes};
 pub(crate) use sets::Set;
@@ -67,19 +69,10 @@ pub(crate) use undo::{LockedLanes, UndoLog};
 pub(crate) use usage::{Noted, Usage};
 pub(crate) use value::{Kind, Value, ValueRef};
 
-use ringmaster_ring::{Database, SLOT_COUNT, Slot};
+use ringmaster_ring::{Database, Slot};
 
 /// No string is longer, whatever a command or a payload says.
 pub(crate) const STRING_BYTES_MAX: usize = 512 << 20;
-
-/// A lane is 64 slots that follow each other.
-pub(crate) const SLOTS_PER_LANE: usize = 64;
-pub(crate) const LANE_COUNT: usize = SLOT_COUNT as usize / SLOTS_PER_LANE;
-
-/// Which lane a slot is in.
-pub(crate) fn lane_of(slot: Slot) -> usize {
-    usize::from(slot.number()) / SLOTS_PER_LANE
-}
 
 /// A key with what is worked out from it once.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

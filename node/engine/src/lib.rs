@@ -33,7 +33,6 @@ mod walk;
 pub use commands::{
     ClusterCursor, DATABASES, DataCommand, matches_glob, matches_glob_any_case, parse_database, slot_of_scan,
 };
-pub use engine::Fingerprint;
 pub use engine::{
     Access, Attempt, BadPiece, BucketLimits, Called, Cause, Changed, Ctx, Cut, Dropped, Engine, EngineConfig, Eviction,
     Executed, Function, Import, LaneBusy, Library, LibraryChange, Located, PREFETCH_MAX, Parts, Permit, Queued,
@@ -42,6 +41,7 @@ pub use engine::{
 };
 pub use engine::{BucketId, CacheChange};
 pub use engine::{Choice, ColdStore, Fetch, Fetches, ReadAhead, TierConfig, TierCounts, Unreadable};
+pub use engine::{Fingerprint, KeySize, SlotSize};
 pub use engine::{FollowError, FollowPiece, FollowSteps, SourcePosition, SourceProgress, SourceState};
 pub use keyspace::{DefragPass, Leaving, Locator, Page, Segment, SparsePages, Tag, tag_of};
 pub use log::{Batch, HeldThrough, Lag, ShardLog, Trimmed};

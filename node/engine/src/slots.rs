@@ -12,7 +12,7 @@ use std::sync::{Mutex, PoisonError};
 
 use ringmaster_ring::{RingEpoch, SLOT_COUNT, Slot, SlotRange};
 
-use crate::keyspace::{SLOTS_PER_LANE, lane_of};
+use crate::keyspace::{self, LANE_COUNT, SLOTS_PER_LANE, lane_of, slot_at};
 
 /// Whether this member executes commands on a slot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -28,6 +28,9 @@ pub enum SlotState {
 pub struct SlotStates {
     /// Two bits a slot: see `bits`.
     words: [AtomicU64; WORDS],
+    /// The same by lane, as [`LaneSlots`].
+    own: [AtomicU64; LANE_COUNT],
+    served: [AtomicU64; LANE_COUNT],
     has_parked: AtomicBool,
     /// The ring by which the states were set.
     known_ring: AtomicU64,
@@ -50,12 +53,15 @@ mod bits {
 
 const SLOTS_PER_WORD: usize = 32;
 const WORDS: usize = SLOT_COUNT as usize / SLOTS_PER_WORD;
-const WORDS_PER_LANE: usize = SLOTS_PER_LANE / SLOTS_PER_WORD;
+/// The lower of each slot's two bits.
+const LOW_BITS: u64 = u64::MAX / bits::MASK;
 
 impl Default for SlotStates {
     fn default() -> Self {
         Self {
             words: [const { AtomicU64::new(0) }; WORDS],
+            own: [const { AtomicU64::new(u64::MAX) }; LANE_COUNT],
+            served: [const { AtomicU64::new(u64::MAX) }; LANE_COUNT],
             has_parked: AtomicBool::new(false),
             known_ring: AtomicU64::new(0),
             named_ring: AtomicU64::new(0),
@@ -93,7 +99,7 @@ impl SlotStates {
     /// Whether any slot is parked. Commands that concern all keys wait meanwhile.
     #[must_use]
     pub fn has_parked(&self) -> bool {
-        self.has_parked.load(Ordering::Relaxed)
+        self.has_parked.load(Ordering::Acquire)
     }
 
     /// Whether the states come from a ring that is at least as new as the one that emptied or imported any data here. If not, a replica does
@@ -106,7 +112,7 @@ impl SlotStates {
     /// Sets the state of every slot: those in neither list are served elsewhere. Returns whether any state changed.
     pub fn set(&self, ring: RingEpoch, served: &[SlotRange], parked: &[SlotRange]) -> bool {
         let _setting = self.setting.lock().unwrap_or_else(PoisonError::into_inner);
-        let mut states = [u64::MAX / bits::MASK * bits::NOT_OWN; WORDS];
+        let mut states = [LOW_BITS * bits::NOT_OWN; WORDS];
         for range in served {
             serve(&mut states, range);
         }
@@ -117,11 +123,15 @@ impl SlotStates {
             self.has_parked.store(true, Ordering::Relaxed);
         }
         let mut changed = false;
-        for (word, state) in self.words.iter().zip(states) {
-            changed |= word.swap(state, Ordering::Relaxed) != state;
+        for (index, (word, state)) in self.words.iter().zip(states).enumerate() {
+            if word.load(Ordering::Relaxed) != state {
+                self.index_by_lane(index, state);
+                word.store(state, Ordering::Release);
+                changed = true;
+            }
         }
         if parked.is_empty() {
-            self.has_parked.store(false, Ordering::Relaxed);
+            self.has_parked.store(false, Ordering::Release);
         }
         self.known_ring.store(ring.0, Ordering::Release);
         changed
@@ -177,28 +187,36 @@ impl SlotStates {
 
     /// Those slots of a lane whose keys clients see: what the shard owns, parked or not.
     pub(crate) fn own_in(&self, lane: usize) -> LaneSlots {
-        self.select(lane, |state| state & bits::NOT_OWN == 0)
+        LaneSlots(self.own.get(lane).map_or(0, |own| own.load(Ordering::Relaxed)))
     }
 
     /// Those slots of a lane in which keys may be changed.
     pub(crate) fn served_in(&self, lane: usize) -> LaneSlots {
-        self.select(lane, |state| state == bits::SERVED)
+        LaneSlots(self.served.get(lane).map_or(0, |served| served.load(Ordering::Relaxed)))
     }
 
-    fn select(&self, lane: usize, is_wanted: impl Fn(u64) -> bool) -> LaneSlots {
-        let words = self.words.iter().skip(lane * WORDS_PER_LANE).take(WORDS_PER_LANE);
-        let words = words.map(|word| word.load(Ordering::Relaxed));
-        let mut selected = 0;
-        for (place, word) in words.enumerate() {
-            // Nearly every lane has one state.
-            let part = match word {
-                0 if is_wanted(bits::SERVED) => u64::from(u32::MAX),
-                word => (0..SLOTS_PER_WORD)
-                    .fold(0, |part, slot| part | u64::from(is_wanted(word >> (2 * slot) & bits::MASK)) << slot),
-            };
-            selected |= part << (place * SLOTS_PER_WORD);
+    /// The first served slot from this number on. The search wraps around.
+    pub(crate) fn next_served(&self, from: u16) -> Option<Slot> {
+        let (first, shift) = place_of(Slot::new(from).unwrap_or(Slot::FIRST));
+        (first..=first + WORDS).find_map(|index| {
+            let word = self.words.get(index % WORDS)?.load(Ordering::Relaxed);
+            let candidates = if index == first { LOW_BITS << shift } else { LOW_BITS };
+            let served = Some(!(word | word >> 1) & candidates).filter(|served| *served != 0)?;
+            slot_in_word(index % WORDS, served.trailing_zeros() as usize / 2)
+        })
+    }
+
+    /// Copies the states of one word to `own` and `served`. The caller holds `setting`.
+    fn index_by_lane(&self, index: usize, word: u64) {
+        for slot in (0..SLOTS_PER_WORD).filter_map(|offset| slot_in_word(index, offset)) {
+            let (state, bit) = (word >> place_of(slot).1 & bits::MASK, 1 << keyspace::place_of(slot));
+            for (masks, is_set) in [(&self.own, state & bits::NOT_OWN == 0), (&self.served, state == bits::SERVED)] {
+                if let Some(mask) = masks.get(lane_of(slot)) {
+                    let others = mask.load(Ordering::Relaxed) & !bit;
+                    mask.store(if is_set { others | bit } else { others }, Ordering::Relaxed);
+                }
+            }
         }
-        LaneSlots(selected)
     }
 
     #[inline]
@@ -221,14 +239,12 @@ impl Default for ServedSlots {
 impl ServedSlots {
     /// Looks at the states, a word at a time: every member does so with each new ring. Returns whether any of these slots has left.
     pub fn follow(&mut self, states: &SlotStates) -> bool {
-        // The lower of each slot's two bits stands for the slot.
-        const SLOTS: u64 = u64::MAX / bits::MASK;
         let mut left = 0;
         for (served, word) in self.0.iter_mut().zip(&states.words) {
             let word = word.load(Ordering::Relaxed);
-            let (parked, not_own) = ((word / bits::PARKED) & SLOTS, (word / bits::NOT_OWN) & SLOTS);
+            let (parked, not_own) = ((word / bits::PARKED) & LOW_BITS, (word / bits::NOT_OWN) & LOW_BITS);
             left |= *served & not_own & !parked;
-            *served = (*served & parked) | (SLOTS & !parked & !not_own);
+            *served = (*served & parked) | (LOW_BITS & !parked & !not_own);
         }
         left != 0
     }
@@ -238,6 +254,10 @@ impl ServedSlots {
 fn place_of(slot: Slot) -> (usize, usize) {
     let number = usize::from(slot.number());
     (number / SLOTS_PER_WORD, 2 * (number % SLOTS_PER_WORD))
+}
+
+fn slot_in_word(index: usize, offset: usize) -> Option<Slot> {
+    u16::try_from(index * SLOTS_PER_WORD + offset).ok().and_then(Slot::new)
 }
 
 fn put(words: &mut [u64; WORDS], slot: Slot, state: u64) {
@@ -270,12 +290,13 @@ impl LaneSlots {
 
     /// The slots of these ranges that are in a lane.
     pub(crate) fn of_ranges(lane: usize, ranges: &[SlotRange]) -> Self {
-        let first = lane * SLOTS_PER_LANE;
-        let is_in = |number: usize| {
-            let slot = u16::try_from(number).ok().and_then(Slot::new);
-            slot.is_some_and(|slot| ranges.iter().any(|range| range.contains(slot)))
+        let of_range = |range: &SlotRange| {
+            let (first, last) = (keyspace::place_of(range.first), keyspace::place_of(range.last));
+            let spanned = Self(u64::MAX << first & u64::MAX >> (SLOTS_PER_LANE - 1 - last));
+            let is_outside = |place: &usize| !slot_at(lane, *place).is_some_and(|slot| range.contains(slot));
+            [first, last].into_iter().filter(is_outside).fold(spanned, Self::without)
         };
-        Self((0..SLOTS_PER_LANE).fold(0, |slots, place| slots | u64::from(is_in(first + place)) << place))
+        Self(ranges.iter().fold(0, |slots, range| slots | of_range(range).0))
     }
 
     pub(crate) fn is_all(self) -> bool {
@@ -315,35 +336,34 @@ impl LaneSlots {
     }
 
     pub(crate) fn contains(self, slot: Slot) -> bool {
-        self.has(usize::from(slot.number()))
+        self.has(keyspace::place_of(slot))
     }
 
-    /// The same as ranges, in order.
-    pub(crate) fn ranges(self, lane: usize) -> Vec<SlotRange> {
-        let mut ranges: Vec<SlotRange> = Vec::new();
-        for place in (0..SLOTS_PER_LANE).filter(|place| self.has(*place)) {
-            let Some(slot) = u16::try_from(lane * SLOTS_PER_LANE + place).ok().and_then(Slot::new) else { break };
-            extend(&mut ranges, SlotRange { first: slot, last: slot });
-        }
-        ranges
+    /// These slots of a lane, in order.
+    pub(crate) fn slots(self, lane: usize) -> impl Iterator<Item = Slot> {
+        self.places().filter_map(move |place| slot_at(lane, place))
     }
 }
 
-/// Adds a range behind others, as a part of the last one if it follows on that.
-pub(crate) fn extend(ranges: &mut Vec<SlotRange>, range: SlotRange) {
-    match ranges.last_mut() {
-        Some(last) if last.last.number() + 1 == range.first.number() => last.last = range.last,
-        _ => ranges.push(range),
+/// Joins ascending slots into ranges.
+pub(crate) fn ranges_of(slots: impl Iterator<Item = Slot>) -> Vec<SlotRange> {
+    let mut ranges: Vec<SlotRange> = Vec::new();
+    for slot in slots {
+        match ranges.last_mut() {
+            Some(range) if range.last.number() + 1 == slot.number() => range.last = slot,
+            _ => ranges.push(SlotRange { first: slot, last: slot }),
+        }
     }
+    ranges
 }
 
 pub(crate) fn slots_of(range: &SlotRange) -> impl Iterator<Item = Slot> + use<> {
     (range.first.number()..=range.last.number()).filter_map(Slot::new)
 }
 
-/// The numbers of the lanes that a range reaches into.
-pub(crate) fn lanes_of(range: &SlotRange) -> std::ops::RangeInclusive<usize> {
-    lane_of(range.first)..=lane_of(range.last)
+/// The lanes to lock for a range, each once and in no particular order.
+pub(crate) fn lanes_of(range: &SlotRange) -> Vec<usize> {
+    if range.count() < LANE_COUNT { slots_of(range).map(lane_of).collect() } else { (0..LANE_COUNT).collect() }
 }
 
 /// What two ranges have in common.
@@ -417,9 +437,20 @@ mod tests {
         }
 
         #[test]
-        fn slots_of_a_lane_are_the_same_as_ranges(ranges in ranges(), lane in 0usize..256) {
-            let slots = LaneSlots::of_ranges(lane, &ranges);
-            prop_assert_eq!(LaneSlots::of_ranges(lane, &slots.ranges(lane)), slots);
+        fn a_lane_has_its_part_of_any_range(first in 0..SLOT_COUNT, more in 0u16..900) {
+            let range = range(first, (first + more).min(SLOT_COUNT - 1));
+            let parts = lanes_of(&range).into_iter().map(|lane| LaneSlots::of_ranges(lane, &[range]).slots(lane));
+            let mut slots: Vec<Slot> = parts.flatten().collect();
+            slots.sort_unstable();
+            prop_assert_eq!(ranges_of(slots.into_iter()), [range]);
+        }
+
+        #[test]
+        fn the_search_for_a_served_slot_wraps_around(served in ranges(), from in 0..=SLOT_COUNT) {
+            let states = SlotStates::default();
+            states.set(RingEpoch(1), &served, &[]);
+            let expected = served.iter().flat_map(slots_of).min_by_key(|slot| (slot.number() < from, *slot));
+            prop_assert_eq!(states.next_served(from), expected);
         }
     }
 

@@ -4,13 +4,14 @@
 //! ```text
 //! cursor = Cursor::start(), sent = log.end() at the start
 //! until cursor.is_end():
-//!     chunk = engine.walk(&cursor, sent, …)                      one lane's entries, and `at`: the log's end while that lane was held
+//!     chunk = engine.walk(&cursor, sent, …)                      some entries, and `at`: the log's end when it began
 //!     send filter(log records sent+1 ..= chunk.at, &mut cursor)  what changed behind the cursor since
 //!     send chunk; cursor = chunk.next; sent = chunk.at
 //! then the plain log from `sent` on
 //! ```
-//! After each step the receiver holds exactly what the sender held behind the cursor at `sent`. That rests on three things. A chunk never
-//! goes beyond one lane, so all of it shows the state after the same record. The hash order does not change when tables grow. The filter
+//! After each step the receiver holds exactly what the sender held behind the cursor at `sent`. That rests on three things. A chunk ends
+//! before a lane that was written after `at`, so all of it shows the state after the same record.
+//! The hash order does not change when tables grow. The filter
 //! passes a change if and only if the place that it changes is behind the cursor.
 //!
 //! A chunk has the format of a record's content. It holds strings as a whole, and hashes, sets and sorted sets element by element. A large
@@ -35,7 +36,7 @@ pub use self::cold::BegunChunk;
 use self::cold::ColdEntry;
 pub use self::scan::{Scan, ScanScope, ScanStep};
 use crate::engine::{Engine, Import, Unreadable};
-use crate::keyspace::{Entry, Key, LANE_COUNT, Lane, SLOTS_PER_LANE, Seed, ValueRef, lane_of, prefetch_bytes};
+use crate::keyspace::{Entry, Key, Lane, Seed, ValueRef, lane_of, prefetch_bytes};
 use crate::log::{Batch, LONG_RECORD_BYTES, Trimmed};
 use crate::record::{self, BadRecord, Change, Effect, RecordWriter};
 use crate::slots::overlap;
@@ -46,6 +47,8 @@ const MOVE_BYTES_MAX: usize = 256 << 10;
 const STRING_PREFETCH_BYTES: usize = 2 << 10;
 /// A chunk's buffer is made at once up to this size, and grows only beyond it.
 const RESERVED_BYTES_MAX: usize = 1 << 20;
+/// A chunk ends at each multiple of this many slots. Its receiver locks the lanes of all its slots together.
+const CHUNK_SLOTS: u16 = 64;
 
 /// How far a walk has come. Everything before the cursor, in the order of the cursor's fields, is behind it.
 ///
@@ -178,9 +181,9 @@ pub enum WalkError {
 }
 
 impl Engine {
-    /// Writes the entries from the cursor on, behind what `out` holds: about `bytes_max` bytes, and at least one entry if the lane has any.
+    /// Writes the entries from the cursor on, behind what `out` holds: about `bytes_max` bytes, and at least one entry if the slot has any.
     ///
-    /// Locks one lane, without waiting for it, and never goes beyond it. An empty lane is a chunk of its own, with nothing in it. `sent` is
+    /// Locks one lane at a time, without waiting for it. A stretch of empty slots gives an empty chunk. `sent` is
     /// the last record that the cursor has passed: the last one that was filtered with it, or the one at which the chunk before was taken.
     /// On an error nothing was written. Values in the disk tier are waited for once the lane is unlocked.
     pub fn walk(&self, cursor: &Cursor, sent: Seq, bytes_max: usize, out: &mut Vec<u8>) -> Result<Walked, WalkError> {
@@ -219,12 +222,7 @@ impl Engine {
         let lane = self.try_hold(number).ok_or(WalkError::Busy)?;
         let at = self.end_of_log();
         self.move_index(&mut cursor, &mut sent, at.seq)?;
-        let (mut writer, seed) = (RecordWriter::default(), self.seed);
-        if lane.len() > 0 {
-            // A buffer that doubles would copy the chunk twice more. The last entry goes beyond `bytes_max`.
-            let bytes = bytes_max.min(RESERVED_BYTES_MAX);
-            writer.reserve(bytes + bytes / 8);
-        }
+        let (writer, seed) = (RecordWriter::default(), self.seed);
         let has_usage = only.is_some() && self.has(Feature::UsageOfMovedKeys);
         let mut chunk = Chunk { writer, bytes_max, entries: 0, seed, has_usage, cold: Vec::new(), cold_bytes: 0 };
         // What belongs to no slot comes first. Whoever changes it does so before the record is appended: it is in this chunk, or in the
@@ -233,13 +231,37 @@ impl Engine {
             self.script_caches.describe(|effect| chunk.writer.push(effect));
             self.libraries.describe().for_each(|change| chunk.writer.push(&Effect::Libraries { change: &change }));
         }
-        let next = chunk.fill(&lane, number, cursor, only.map(|slots| slots.last));
-        if cursor == Cursor::start() && only.is_none() {
-            chunk.describe_imports(&self.imports(), self.slots().named_ring());
-            self.lock_sources().iter().for_each(|at| chunk.writer.push(&Effect::Source { position: &at.encode() }));
-        }
+        let stopped = chunk.add_slot(&lane, cursor);
+        let is_first = cursor == Cursor::start() && only.is_none();
+        let of_shard = is_first.then(|| (self.imports(), self.slots().named_ring(), self.lock_sources().clone()));
         drop(lane);
+        let last = only.map_or(Slot::LAST, |slots| slots.last);
+        let next = stopped.unwrap_or_else(|| self.extend_chunk(&mut chunk, cursor.slot, last, at.seq));
+        if let Some((imports, named_ring, sources)) = of_shard {
+            chunk.describe_imports(&imports, named_ring);
+            sources.iter().for_each(|at| chunk.writer.push(&Effect::Source { position: &at.encode() }));
+        }
         Ok(BegunChunk::new(self, Walked { next, at, entries: chunk.entries }, chunk.writer, chunk.cold))
+    }
+
+    /// Adds the slots after `done` up to `last`, while their lanes are free and unchanged since the record `at`.
+    /// Returns where it stopped.
+    fn extend_chunk(&self, chunk: &mut Chunk, done: Slot, last: Slot, at: Seq) -> Cursor {
+        for number in done.number() + 1..=last.number() {
+            let cursor = Cursor::at_slot(number.into());
+            if number.is_multiple_of(CHUNK_SLOTS) {
+                return cursor;
+            }
+            let Some(lane) = self.try_hold(lane_of(cursor.slot)).filter(|lane| lane.last_seq <= at) else {
+                return cursor;
+            };
+            if lane.len() > 0
+                && let Some(stopped) = chunk.add_slot(&lane, cursor)
+            {
+                return stopped;
+            }
+        }
+        Cursor::end()
     }
 
     /// Moves the cursor as filtering the records after `sent` would, if the cursor stands in a list.
@@ -378,40 +400,32 @@ impl Chunk {
         imports.iter().for_each(|import| self.writer.push(&Effect::Import(*import)));
     }
 
-    /// Writes the entries of one lane from the cursor on, up to the last slot that is wanted. Returns where it stopped.
-    fn fill(&mut self, lane: &Lane, number: usize, from: Cursor, last: Option<Slot>) -> Cursor {
-        let mut cursor = from;
-        loop {
-            let entries = lane.in_hash_order(cursor.slot, cursor.position);
-            let mut entries = entries.filter(|(_, entry)| !lane.is_flushed(entry)).peekable();
-            while let Some((hash, entry)) = entries.next() {
-                if let Some(ValueRef::String(next)) = entries.peek().map(|(_, next)| next.value()) {
-                    prefetch_bytes(next, STRING_PREFETCH_BYTES);
-                }
-                let here = if hash == from.position && cursor.slot == from.slot {
-                    from
-                } else {
-                    Cursor { position: hash, element: 0, index: 0, ..cursor }
-                };
-                if self.is_full() {
-                    return here;
-                }
-                if let Some(next) = self.entry(entry, here) {
-                    return next;
-                }
-                if self.has_usage && entry.cold().is_none() {
-                    self.writer.push(&Effect::Usage { db: entry.db(), key: entry.key(), usage: entry.usage() });
-                }
+    /// Writes the entries of one slot from the cursor on. Returns where it stopped, if the chunk is full before the end.
+    fn add_slot(&mut self, lane: &Lane, from: Cursor) -> Option<Cursor> {
+        let entries = lane.in_hash_order(from.slot, from.position);
+        let mut entries = entries.filter(|(_, entry)| !lane.is_flushed(entry)).peekable();
+        if self.entries == 0 && entries.peek().is_some() {
+            // A buffer that doubles would copy the chunk twice more. The last entry goes beyond `bytes_max`.
+            let bytes = self.bytes_max.min(RESERVED_BYTES_MAX);
+            self.writer.reserve(bytes + bytes / 8);
+        }
+        while let Some((hash, entry)) = entries.next() {
+            if let Some(ValueRef::String(next)) = entries.peek().map(|(_, next)| next.value()) {
+                prefetch_bytes(next, STRING_PREFETCH_BYTES);
             }
-            if last == Some(cursor.slot) {
-                return Cursor::end();
+            let here =
+                if hash == from.position { from } else { Cursor { position: hash, element: 0, index: 0, ..from } };
+            if self.is_full() {
+                return Some(here);
             }
-            let next = usize::from(cursor.slot.number()) + 1;
-            cursor = Cursor::at_slot(next);
-            if next >= (number + 1).min(LANE_COUNT) * SLOTS_PER_LANE {
-                return cursor;
+            if let Some(next) = self.entry(entry, here) {
+                return Some(next);
+            }
+            if self.has_usage && entry.cold().is_none() {
+                self.writer.push(&Effect::Usage { db: entry.db(), key: entry.key(), usage: entry.usage() });
             }
         }
+        None
     }
 
     /// Writes an entry from the cursor on, which may stand in the middle of it. Returns where to go on, if a part of the entry is left.

@@ -13,7 +13,7 @@ use ringmaster_ring::{BucketPlacement, Database, Slot};
 
 use crate::common::tier::cool_all;
 use crate::common::writes::{command, key};
-use crate::common::{NOW, always, engine, replicate, walk_into, words};
+use crate::common::{NOW, always, engine, lane_of, replicate, walk_into, words};
 
 const SPREAD: Database = Database::of_bucket(16, BucketPlacement::Spread);
 const ONE_SHARD: Database = Database::of_bucket(17, BucketPlacement::OneShard);
@@ -144,7 +144,7 @@ fn the_undo_log_copies_no_large_key() {
 #[test]
 fn a_script_of_a_bucket_on_one_shard_holds_one_lane() {
     let engine = with_buckets(1 << 30);
-    assert_ne!(Slot::of_key(b"k").number() / 64, ONE_SHARD.slot_of(b"k").number() / 64);
+    assert_ne!(lane_of(Slot::of_key(b"k")), lane_of(ONE_SHARD.slot_of(b"k")));
     script(&engine, &ctx(ONE_SHARD), |txn| {
         for line in ["MSET a 1 b 2", "KEYS *", "SCAN 0", "RANDOMKEY", "FLUSHDB"] {
             assert_eq!(call(txn, line), Called::Replied);

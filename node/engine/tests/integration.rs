@@ -22,6 +22,7 @@ mod exports;
 mod extremes;
 mod following;
 mod functions;
+mod lanes;
 mod long_removals;
 mod lookups;
 mod memcached_binary;

@@ -1,7 +1,7 @@
 //! Slots on their way to another shard: what the target, its replicas and its successor hold, and what clients of both shards see meanwhile.
 
 use crate::common::writes::command;
-use crate::common::{NOW, always, digests, engine, engine_seeded, execute_raw, replicate, run, run_at, words};
+use crate::common::{NOW, always, digests, engine, engine_seeded, execute_raw, lane_of, replicate, run, run_at, words};
 use proptest::prelude::*;
 use ringmaster_engine::{
     Access, Batch, CacheChange, Ctx, Cursor, Engine, Eviction, Executed, Import, Library, LibraryChange, Protocol,
@@ -577,7 +577,7 @@ fn a_script_waits_for_a_parked_slot_that_it_did_not_declare() {
     let (source, declared) = (engine(), Slot::of_key(b"declared"));
     let is_in_same_lane = |key: &String| {
         let slot = Slot::of_key(key.as_bytes());
-        slot != declared && slot.number() / 64 == declared.number() / 64
+        slot != declared && lane_of(slot) == lane_of(declared)
     };
     let other = (0..).map(|number: u32| number.to_string()).find(is_in_same_lane).unwrap();
     run(&source, &format!("SET {other} 1"));
@@ -640,7 +640,7 @@ fn a_position_carries_the_epoch_of_the_source() {
 /// How many lanes somebody holds.
 fn lanes_held(engine: &Engine) -> usize {
     let is_held = |lane: &u16| {
-        let first = range(lane * 64, lane * 64);
+        let first = range(*lane, *lane);
         let walked = engine.walk_slots(&first, &Cursor::behind(0, &first), engine.log().end().seq, 1, &mut Vec::new());
         matches!(walked, Err(WalkError::Busy))
     };
@@ -665,8 +665,7 @@ fn slots_are_emptied_lane_by_lane_whatever_is_in_them() {
         true
     };
     assert_eq!(source.empty_slots(&[slots], TAKEN, &alone), Some(source.log().end().seq));
-    // The range begins in the second lane.
-    assert_eq!(source.log().end().seq.0 - before.seq.0, 255, "each lane has a record of its own");
+    assert_eq!(source.log().end().seq.0 - before.seq.0, 256, "each lane has a record of its own");
     replicate(&source, &replica);
     for engine in [&source, &replica] {
         assert_eq!([engine.dbsize(Database::ZERO), engine.dbsize(Database::from_byte(3))], left);

@@ -11,7 +11,7 @@ use ringmaster_engine::{
 use ringmaster_ring::{BootId, Database, Position, RingEpoch, ShardEpoch, ShardId, Slot, SlotRange};
 
 /// Key `n` of the model has the name `n % 2` in database `n / 2`. Both names are in one lane, and in different slots.
-const NAMES: [&str; 2] = ["b", "k166"];
+const NAMES: [&str; 2] = ["b", "k716"];
 const KEYS: usize = 4;
 const LIFE_S: u64 = 6;
 

@@ -4,7 +4,7 @@ use std::cell::Cell;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use crate::common::{NOW, always, digests, engine, execute, replicate, run, run_at, words};
+use crate::common::{NOW, always, digests, engine, execute, lane_of, replicate, run, run_at, words};
 use proptest::prelude::*;
 use ringmaster_engine::{
     Access, Called, Ctx, Engine, EngineConfig, Eviction, Executed, HeldThrough, Protocol, Queued, ReplyBuf, ScriptCall,
@@ -121,7 +121,7 @@ fn a_reply_waits_for_the_last_write_of_its_lane_only() {
     let executed = |line: &str| crate::common::execute(&engine, &words(line), NOW, Protocol::Resp2).0;
     let other = (0..)
         .map(|n| format!("k{n}"))
-        .find(|k| Slot::of_key(k.as_bytes()).number().abs_diff(Slot::of_key(b"a").number()) > 64)
+        .find(|k| lane_of(Slot::of_key(k.as_bytes())) != lane_of(Slot::of_key(b"a")))
         .unwrap();
     assert_eq!(executed("GET a"), Executed::Replied { after: Seq(0), wrote: false });
     assert_eq!(executed("SET a 1"), Executed::Replied { after: Seq(1), wrote: true });

@@ -9,10 +9,11 @@ mod watch;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::time::Duration;
 
 use ringmaster_ring::{
-    BootId, Command, CountingDisk, FeatureLevel, Holder, Member, MemberId, OnDataLoss, Position, Ring, Rule, Shard,
-    ShardChange, ShardId, Version,
+    BootId, Command, CountingDisk, FeatureLevel, Holder, LONG_LEASE, Member, MemberId, OnDataLoss, Position, Ring,
+    Rule, Shard, ShardChange, ShardId, Version,
 };
 
 use self::grants::{Asks, Grants, LeaseAsk};
@@ -29,6 +30,8 @@ pub use io::*;
 pub struct Lead {
     ring: Option<Arc<Ring>>,
     leadership: Option<Leadership>,
+    /// None for [`LONG_LEASE`].
+    long_lease: Option<Duration>,
     last_round: u64,
     seen_at: Mono,
 }
@@ -39,10 +42,26 @@ struct Leadership {
     since: Mono,
     asks: Asks,
     grants: Grants,
+    long_lease: Duration,
+    long_grants: Grants,
     watch: Watch,
     /// From the proposal of a failover to its outcome (rule 1).
     failovers: BTreeMap<ShardId, Failover>,
     proposals: Proposals,
+}
+
+impl Leadership {
+    /// Whether no primary can serve on its replicas' grants after this change. After a failover, the promoted replica
+    /// sees to that. Any other successor has no grant of its own to outwait (rules L7, L9 and L10).
+    fn is_safe(&self, change: &ShardChange, ring: &Ring, id: ShardId, shard: &Shard, now: Mono) -> bool {
+        let is_last_grant_over =
+            |since| now.since(since) >= millis(ring.settings.lease_ms) || !Rule::LossOutwaitsLastGrant.holds();
+        matches!(change, ShardChange::Failover { .. })
+            || !ring.may_have_long_lease(shard)
+            || !Rule::LossOutwaitsLongLease.holds()
+            || self.watch.withdrawn_since(id).is_some_and(is_last_grant_over)
+            || now >= self.long_grants.end(id).max(self.since.plus(self.long_lease))
+    }
 }
 
 /// A change of a shard's primary that was decided and whose outcome is not applied yet.
@@ -71,17 +90,30 @@ impl Failover {
 }
 
 impl Lead {
+    /// For simulations. The members must use the same length.
+    #[must_use]
+    pub fn with_long_lease(self, long_lease: Duration) -> Self {
+        Self { long_lease: Some(long_lease), ..self }
+    }
+
     /// Takes in what happened at `now`, and appends to `out` what is to be done.
     pub fn handle(&mut self, input: LeadInput, now: Mono, out: &mut Vec<LeadOutput>) {
         self.forgive_a_pause(now);
+        // These come from many shards at a time, so none of them may cost a look at every shard.
+        let mut is_routine = matches!(input, LeadInput::LeaseAsk { .. } | LeadInput::QuorumConfirmed { .. });
         match input {
+            LeadInput::Suspected(suspicion) => {
+                if let (Some(leadership), Some(ring)) = (&mut self.leadership, &self.ring) {
+                    is_routine = !leadership.watch.suspected(suspicion, millis(ring.settings.lease_ms), now);
+                }
+            }
             LeadInput::Leading => self.begin(now, out),
             LeadInput::NotLeading => self.end(out),
             LeadInput::Ring(ring) => self.learn(ring, now),
             LeadInput::Tick => {}
             LeadInput::LeaseAsk { route, ask, shard, epoch, holder } => {
                 let Some(leadership) = &mut self.leadership else {
-                    out.push(LeadOutput::Answer { route, ask, granted: false, prev_over: false });
+                    out.push(LeadOutput::Answer { route, ask, granted: false, prev_over: false, is_long: false });
                     return;
                 };
                 leadership.watch.asked(shard, holder, now);
@@ -99,7 +131,10 @@ impl Lead {
                 }
             }
         }
-        self.advance(now, out);
+        self.confirm_quorum(now, out);
+        if !is_routine {
+            self.advance(now, out);
+        }
     }
 
     /// Whether this voter leads and has to wait before it may promote anybody.
@@ -137,6 +172,8 @@ impl Lead {
             since: now,
             asks: Asks::default(),
             grants: Grants::default(),
+            long_lease: self.long_lease.unwrap_or(LONG_LEASE),
+            long_grants: Grants::default(),
             watch,
             failovers: BTreeMap::new(),
             proposals: Proposals::default(),
@@ -146,7 +183,7 @@ impl Lead {
     fn end(&mut self, out: &mut Vec<LeadOutput>) {
         let Some(mut leadership) = self.leadership.take() else { return };
         for LeaseAsk { route, ask, .. } in leadership.asks.take_all() {
-            out.push(LeadOutput::Answer { route, ask, granted: false, prev_over: false });
+            out.push(LeadOutput::Answer { route, ask, granted: false, prev_over: false, is_long: false });
         }
     }
 
@@ -180,9 +217,28 @@ impl Lead {
                 // The member's lease runs from before this moment, and shorter: it ends first.
                 leadership.grants.grant(id, holder, received_at.plus(millis(ring.settings.lease_ms)));
             }
+            let is_long = granted && ring.shards.get(&id).is_some_and(|shard| ring.is_self_sufficient(shard));
+            if is_long {
+                leadership.long_grants.grant(id, holder, received_at.plus(leadership.long_lease));
+            }
             let others_over = !waiting && leadership.grants.are_over(id, Some(holder), now);
             let prev_over = granted && (others_over || !Rule::PreviousOverMeansAllGrants.holds());
-            out.push(LeadOutput::Answer { route, ask, granted, prev_over });
+            out.push(LeadOutput::Answer { route, ask, granted, prev_over, is_long });
+        }
+    }
+
+    /// Gives up on an overdue confirmation, and begins one for the requests that wait.
+    fn confirm_quorum(&mut self, now: Mono, out: &mut Vec<LeadOutput>) {
+        let (Some(leadership), Some(ring)) = (&mut self.leadership, &self.ring) else { return };
+        let lease = millis(ring.settings.lease_ms);
+        if let Some(round) = leadership.asks.overdue(now, lease) {
+            for LeaseAsk { route, ask, .. } in leadership.asks.end_round(round) {
+                out.push(LeadOutput::Answer { route, ask, granted: false, prev_over: false, is_long: false });
+            }
+        }
+        if let Some(round) = leadership.asks.begin_round(RoundId(self.last_round.saturating_add(1)), now) {
+            self.last_round = round.0;
+            out.push(LeadOutput::ConfirmQuorum { round });
         }
     }
 
@@ -194,15 +250,6 @@ impl Lead {
         let lease = millis(ring.settings.lease_ms);
         let patience = leadership.watch.patience(millis(ring.settings.failover_after_ms), lease, now);
 
-        if let Some(round) = leadership.asks.overdue(now, lease) {
-            for LeaseAsk { route, ask, .. } in leadership.asks.end_round(round) {
-                out.push(LeadOutput::Answer { route, ask, granted: false, prev_over: false });
-            }
-        }
-        if let Some(round) = leadership.asks.begin_round(RoundId(self.last_round.saturating_add(1)), now) {
-            self.last_round = round.0;
-            out.push(LeadOutput::ConfirmQuorum { round });
-        }
         let probes = leadership.watch.due_probes(&ring, now, patience);
         out.extend(probes.into_iter().map(|member| LeadOutput::Probe { member }));
 
@@ -213,12 +260,14 @@ impl Lead {
                 && !leadership.failovers.contains_key(id)
                 && leadership.watch.is_dead(*id, &ring, now, patience)
                 && let Some(change) = choose(&ring, *id, shard, &leadership.watch, now, patience)
+                && leadership.is_safe(&change, &ring, *id, shard, now)
                 && let Some(command) = Command::on_shard(&ring, *id, change)
             {
                 leadership.failovers.insert(*id, Failover { version: shard.version, command });
             }
         }
         leadership.grants.forget_ended(now);
+        leadership.long_grants.forget_ended(now);
 
         let mut wanted: Vec<Command> = leadership.failovers.values().map(|failover| failover.command.clone()).collect();
         wanted.extend(next_feature_level(&ring).map(|to| Command::RaiseFeatureLevel { to }));

@@ -11,7 +11,8 @@
 //! | `replica`, `follow` | as replica: whom to follow, what may be taken |
 //! | `moves`, `import` | as primary: slots on their way to another shard, and to this one |
 //! | `slots` | which slots are served, and which are emptied |
-//! | `lease`, `log` | the lease; what is held |
+//! | `lease`, `grants` | leases from the ring's leader, and from replicas |
+//! | `log` | what is held |
 //! | `disk` | what its disk holds, and what may therefore be acknowledged |
 //! | `leave` | a process that was asked to end |
 //! | `status` | what tools and people see |
@@ -19,6 +20,7 @@
 mod books;
 mod disk;
 mod follow;
+mod grants;
 mod import;
 mod io;
 mod lease;
@@ -35,14 +37,16 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use ringmaster_ring::{
-    Acks, BootId, Command, Holder, MemberId, Position, Ring, Rule, Seq, Shard, ShardChange, ShardEpoch, ShardId,
+    Acks, BootId, Command, Holder, LONG_LEASE, MemberId, Position, Ring, Rule, Seq, Shard, ShardChange, ShardEpoch,
+    ShardId,
 };
 
 use self::books::Books;
 use self::disk::OwnDisk;
 use self::follow::Follow;
+use self::grants::Grants;
 use self::import::{Imported, Released, Target};
-use self::lease::{Lease, LeaseTerms};
+use self::lease::Lease;
 use self::leave::End;
 use self::log::{Data, Log};
 use self::moves::{Asked, Source};
@@ -111,6 +115,8 @@ pub struct MemberCore {
     /// Raised whenever data is discarded.
     lineage: u64,
     lease: Lease,
+    long_lease: Duration,
+    grants: Grants,
     /// From the start of an epoch that this member serves until it follows another primary.
     books: Option<Books>,
     /// Commands may run under the gate.
@@ -150,6 +156,8 @@ struct AfterPublish {
     freeze: bool,
     /// What the streams of slot moves are to do.
     moves: Vec<Output>,
+    /// An addition can shorten the lease (rule L2).
+    proposals: Vec<Output>,
 }
 
 impl MemberCore {
@@ -168,6 +176,8 @@ impl MemberCore {
             accepted: ShardEpoch(0),
             lineage: 0,
             lease: Lease::default(),
+            long_lease: LONG_LEASE,
+            grants: Grants::default(),
             books: None,
             executing: false,
             draining: false,
@@ -215,11 +225,13 @@ impl MemberCore {
                     self.log.end = self.log.end.max(end);
                 }
             }
-            Input::LeaseGranted { ask, prev_over } => {
+            Input::LeaseGranted { ask, prev_over, is_long } => {
                 if let Some(terms) = self.lease_terms() {
-                    self.lease.granted(ask, prev_over, now, terms);
+                    self.lease.granted(ask, prev_over, is_long, now, terms);
                 }
             }
+            Input::GrantAsked { stream, request } => self.on_grant_asked(stream, request, now, out),
+            Input::Granted { from, epoch, asked_at } => self.on_granted(from, epoch, asked_at, now),
             Input::Leave => self.end = Some(End::Asked(now)),
             Input::Stay => self.end = Some(End::Withdrawn),
             Input::Loaded { held, boots, written_ms } => self.on_loaded(held, boots, written_ms),
@@ -300,9 +312,9 @@ impl MemberCore {
             self.share_slots(&ring, now, out);
             match shard {
                 _ if self.is_retired => {}
-                Some(shard) => self.propose(&ring, shard, now, out),
+                Some(shard) => self.propose(&ring, shard, now, &mut after.proposals),
                 // The shard has yet to begin. Nobody has anything to do, but a process that is asked to end.
-                None => self.want(self.tell_end(&ring).into_iter().collect(), now, out),
+                None => self.want(self.tell_end(&ring).into_iter().collect(), now, &mut after.proposals),
             }
         }
         let state = self.gate_state_at(now);
@@ -310,6 +322,7 @@ impl MemberCore {
             self.published = state;
             out.push(Output::Publish(state));
         }
+        out.append(&mut after.proposals);
         if after.barrier {
             out.push(Output::Barrier);
         }
@@ -336,6 +349,7 @@ impl MemberCore {
         self.take_slots(ring, shard, now, after);
         self.empty_leftovers(ring, shard, now, after);
         self.ask_for_lease(ring, shard, now, out);
+        self.watch_primary(ring, shard, now, out);
     }
 
     fn learn(&mut self, ring: Arc<Ring>, now: Mono) {
@@ -354,11 +368,13 @@ impl MemberCore {
             }
             if before.is_none_or(|before| shard.epoch != before.epoch) {
                 self.epoch_seen_at = now;
+                self.grants.healthy_at = now;
                 self.lease.ask_at_once();
             }
             if let Some(books) = &mut self.books {
                 books.see(&ring, shard, now);
             }
+            self.grants.is_self_sufficient = ring.is_self_sufficient(shard);
             self.note_what_was_kept(shard);
         }
         // A serial that is below the next and not in the ring was given out and deleted again.
@@ -439,9 +455,7 @@ impl MemberCore {
             _ if self.log.data != Data::Whole => return,
             _ => {}
         }
-        if let Some(former) = shard.pending_from
-            && !self.may_succeed(former, ring, shard, now)
-        {
+        if !self.may_succeed(ring, shard, now) {
             return;
         }
         self.unfollow(out);
@@ -457,8 +471,10 @@ impl MemberCore {
         out.push(Output::Serve { epoch: shard.epoch, start });
     }
 
-    /// Whether the former primary of a handover is out of the way (rules 7 and 10).
-    fn may_succeed(&self, former: Holder, ring: &Ring, shard: &Shard, now: Mono) -> bool {
+    /// Whether the former primary is out of the way (rules 7, 10 and L5).
+    fn may_succeed(&self, ring: &Ring, shard: &Shard, now: Mono) -> bool {
+        let grant_is_over = now >= self.grants.given_until || !Rule::PromotedOutwaitsGrant.holds();
+        let Some(former) = shard.pending_from else { return grant_is_over };
         if !Rule::SuccessorWaits.holds() {
             return true;
         }
@@ -471,33 +487,18 @@ impl MemberCore {
         }
         let former_answers = self.follow.hears(former, now, millis(ring.settings.failover_after_ms));
         let waited = now.since(self.epoch_seen_at) > RELEASE_PATIENCE;
-        self.lease.previous_is_over(shard.epoch) && (waited || !former_answers)
-    }
-
-    fn lease_terms(&self) -> Option<LeaseTerms> {
-        let length = millis(self.view.as_ref()?.settings.lease_ms);
-        Some(LeaseTerms { length, drift_ppm: self.drift_ppm })
+        grant_is_over && self.lease.previous_is_over(shard.epoch) && (waited || !former_answers)
     }
 
     /// Counts acknowledgements, while the lease says that nobody else does.
     fn count(&mut self, shard: &Shard, now: Mono) {
         let vouched = self.vouched(Rule::CommitFollowsSync);
+        let is_leased = now < self.lease_until(shard);
         if let Some(books) = &mut self.books {
             books.watch(self.log.end, now);
-            if self.lease.is_valid(books.epoch, now) {
+            if is_leased {
                 books.count(self.me, shard, self.log.end, vouched);
             }
-        }
-    }
-
-    fn ask_for_lease(&mut self, ring: &Ring, shard: &Shard, now: Mono, out: &mut Vec<Output>) {
-        if !self.is_mine(shard) || ring.is_superseded(self.me) {
-            return;
-        }
-        let lease = millis(ring.settings.lease_ms);
-        let settled = self.is_primary(shard) && self.lease.is_valid(shard.epoch, now);
-        if let Some(ask) = self.lease.ask(shard.epoch, now, if settled { lease / 8 } else { lease / 16 }) {
-            out.push(Output::AskLease { ask, shard: self.shard_id, epoch: shard.epoch, holder: shard.primary });
         }
     }
 
@@ -529,7 +530,8 @@ impl MemberCore {
         changes.extend(self.end_of_freeze(ring, now));
         changes.extend(self.hand_over(ring, shard, now).or_else(|| self.hand_over_for_disk(ring, shard, now)));
         let of_shard = changes.into_iter().filter_map(|change| Command::on_shard(ring, self.shard_id, change));
-        self.want(of_shard.chain(self.open_take()).chain(self.tell_end(ring)).collect(), now, out);
+        let others = [self.open_take(), self.tell_end(ring), self.tell_withdrawal(ring, shard)];
+        self.want(of_shard.chain(others.into_iter().flatten()).collect(), now, out);
     }
 
     /// Asks the ring for all of this, and for nothing else any more.
@@ -597,7 +599,7 @@ impl MemberCore {
                     disk_is_stopped,
                     reads_wait_for_nobody: disk_is_stopped && books.needed(self.me, shard).next().is_none(),
                     epoch: books.epoch,
-                    lease_until: self.lease.until(books.epoch),
+                    lease_until: self.lease_until(shard),
                     committed: books.committed,
                     writes_refused: disk_is_stopped || shard.in_sync.len() < usize::from(ring.settings.min_in_sync),
                     ..idle
@@ -631,6 +633,7 @@ impl MemberCore {
         self.seen_at = self.seen_at.max(now);
         if self.view.as_ref().is_some_and(|view| gap > millis(view.settings.lease_ms) / 2) {
             self.follow.forgive(gap);
+            self.grants.healthy_at = self.grants.healthy_at.plus(gap);
             if let Some(disk) = &mut self.disk {
                 disk.forgive(gap);
             }

@@ -3,9 +3,11 @@
 use std::fmt;
 use std::time::Duration;
 
+use serde::{Deserialize, Serialize};
+
 /// Nanoseconds of a clock that never goes back and counts the time for which the machine was suspended (CLOCK_BOOTTIME). Times of different
 /// processes cannot be compared. Arithmetic saturates: a time that cannot be is far away, never a panic.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize)]
 pub struct Mono(pub u64);
 
 impl Mono {
@@ -18,6 +20,11 @@ impl Mono {
         let ns = span.as_nanos();
         let ns = if ns > u64::MAX as u128 { u64::MAX } else { ns as u64 };
         Self(self.0.saturating_add(ns))
+    }
+
+    #[must_use]
+    pub const fn minus(self, span: Duration) -> Self {
+        Self(self.0.saturating_sub(Self::ZERO.plus(span).0))
     }
 
     /// How long after `earlier` this is; nothing if it is not.

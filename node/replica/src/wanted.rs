@@ -28,6 +28,10 @@ pub(crate) struct Proposals {
 }
 
 impl Proposals {
+    pub(crate) fn is_empty(&self) -> bool {
+        self.wanted.is_empty()
+    }
+
     /// Says what is wanted now, all of it. Calls `propose` for each that is due.
     pub(crate) fn want(&mut self, commands: Vec<Command>, now: Mono, mut propose: impl FnMut(Command)) {
         self.wanted.retain(|wanted| commands.contains(&wanted.command));

@@ -3,6 +3,7 @@
 //! `-- --nocapture` it says what happened; `RINGMASTER_SEEDS=n` runs that many.
 
 mod disks;
+mod grants;
 mod ledger;
 mod moves;
 mod random;

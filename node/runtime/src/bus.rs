@@ -73,6 +73,7 @@ pub struct Bus {
     outgoing: mpsc::Sender<Arc<Message>>,
     waiting: QueuedBytes,
     dropped: Arc<AtomicU64>,
+    sent: Arc<AtomicU64>,
 }
 
 impl Bus {
@@ -81,8 +82,9 @@ impl Bus {
     pub fn new() -> (Self, Outgoing) {
         let (outgoing, queued) = mpsc::channel(QUEUE_MAX);
         let (waiting, dropped) = (QueuedBytes::default(), Arc::<AtomicU64>::default());
-        let bus = Self { outgoing, waiting: waiting.clone(), dropped: Arc::clone(&dropped) };
-        (bus, Outgoing { queued, waiting, dropped })
+        let sent = Arc::<AtomicU64>::default();
+        let bus = Self { outgoing, waiting: waiting.clone(), dropped: Arc::clone(&dropped), sent: Arc::clone(&sent) };
+        (bus, Outgoing { queued, waiting, dropped, sent })
     }
 
     /// Sends a message to other members, unless too many wait already.
@@ -91,6 +93,12 @@ impl Bus {
         if !self.waiting.put(&self.outgoing, Arc::new(message), size) {
             self.dropped.fetch_add(1, Ordering::Relaxed);
         }
+    }
+
+    /// How many messages were sent, counting each once for each member that it was sent to.
+    #[must_use]
+    pub fn sent(&self) -> u64 {
+        self.sent.load(Ordering::Relaxed)
     }
 
     /// How many messages some member did not get.
@@ -106,4 +114,5 @@ pub struct Outgoing {
     pub queued: mpsc::Receiver<Arc<Message>>,
     pub waiting: QueuedBytes,
     pub dropped: Arc<AtomicU64>,
+    pub sent: Arc<AtomicU64>,
 }

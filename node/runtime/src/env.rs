@@ -23,6 +23,7 @@ use futures::future::BoxFuture;
 pub use quota::Quota;
 pub use real::{RealDisk, RealEnv, boot_now, set_up, wall_now_ms, wall_now_us};
 use ringmaster_replica::Mono;
+pub use ringmaster_tls::Side;
 pub use stream::RealStream;
 use tokio::io::{AsyncRead, AsyncWrite};
 
@@ -66,13 +67,6 @@ pub trait Env: Clone + Send + Sync + 'static {
     }
     /// Counts a connection to or from another member that has proved itself.
     fn note_opened(&self, _stream: &Self::Stream) {}
-}
-
-/// Which end of a connection a process has.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Side {
-    Caller,
-    Callee,
 }
 
 pub trait Listener: Send + 'static {

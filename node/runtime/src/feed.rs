@@ -101,6 +101,15 @@ pub struct Subscribers {
     pub counts: Vec<(Vec<u8>, usize)>,
 }
 
+/// What a publisher must have of another member's announcements to know all of that member's subscriptions.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Announced {
+    /// The tables of this session.
+    In { session: u64 },
+    /// Nothing: the member has no subscriptions until it begins a later session than this one.
+    NothingThrough { session: u64 },
+}
+
 /// The server's side of the feed and of the bus.
 pub trait Listeners: Send + Sync + 'static {
     fn announcer(&self) -> &Announcer;

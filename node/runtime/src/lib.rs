@@ -3,7 +3,6 @@
 pub mod admission;
 pub mod batch;
 pub mod bus;
-pub mod certificate;
 pub mod control_plane;
 pub mod env;
 pub mod feed;

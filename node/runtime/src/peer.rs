@@ -2,7 +2,6 @@
 
 pub mod frame;
 pub mod handshake;
-pub mod keys;
 
-pub use handshake::{Identity, Secrets};
-pub use keys::MemberKeys;
+pub use handshake::Identity;
+pub use ringmaster_tls::{MemberKeys, Secrets, keys};

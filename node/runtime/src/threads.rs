@@ -1,5 +1,7 @@
 //! The threads of a member that have a runtime of their own, and end together.
 
+pub mod idle;
+
 use std::future::Future;
 use std::io;
 use std::thread::JoinHandle;

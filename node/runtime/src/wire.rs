@@ -30,7 +30,14 @@ impl From<WireError> for io::Error {
 /// # Errors
 /// The value has a shape that MessagePack has no word for: a fault of this program.
 pub fn encode(value: &impl Serialize) -> Result<Vec<u8>, WireError> {
-    let mut bytes = Vec::new();
+    encode_into(Vec::new(), value)
+}
+
+/// Appends to `bytes`, whose capacity spares a long message from being copied as it grows.
+///
+/// # Errors
+/// As [`encode`].
+pub fn encode_into(mut bytes: Vec<u8>, value: &impl Serialize) -> Result<Vec<u8>, WireError> {
     value.serialize(&mut Serializer::new(&mut bytes).with_struct_map().with_bytes(BytesMode::ForceAll))?;
     Ok(bytes)
 }

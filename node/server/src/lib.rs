@@ -24,7 +24,6 @@ mod state;
 
 pub use commands::session::compile_library;
 pub use frontend::listener::{ServeError, ServeHandle, start};
-pub use net::frames::{Frames, NoReply, Piece};
 pub use ringmaster_runtime::control_plane::{ControlPlane, Flushed, OnProposed, Replication};
 pub use state::acl::{Acl, RuleError, UserFileError, UserFiles, user_problem};
 pub use state::buckets::keep_buckets;

@@ -1,7 +1,6 @@
 //! Bytes on a connection: sockets with or without TLS, buffers, and the framing of requests and replies.
 
 pub(crate) mod buffer_pool;
-pub(crate) mod frames;
 pub(crate) mod input;
 pub(crate) mod requests;
 pub(crate) mod stream;

@@ -29,6 +29,7 @@ pub(crate) mod thread;
 pub(crate) mod tls;
 pub(crate) mod topology;
 pub(crate) mod tracking;
+pub(crate) mod traffic;
 pub(crate) mod unblock;
 pub(crate) mod wake;
 pub(crate) mod watchdog;
@@ -89,6 +90,7 @@ pub struct Shared {
     pub(crate) command_logs: CommandLogs,
     pub(crate) latency: LatencyMonitor,
     pub(crate) monitors: Monitors,
+    pub(crate) traffic: traffic::Traffic,
     pub(crate) kept: Kept,
     pub(crate) limits: Limits,
     pub(crate) bus: OnceLock<Bus>,
@@ -140,6 +142,7 @@ impl Shared {
             command_logs: CommandLogs::default(),
             latency: LatencyMonitor::default(),
             monitors: Monitors::default(),
+            traffic: traffic::Traffic::default(),
             kept: Kept::default(),
             limits: Limits::default(),
             bus: OnceLock::new(),
@@ -242,6 +245,7 @@ impl Shared {
             self.registry.poke_role_listeners();
         }
         if has_other_slots {
+            self.traffic.reset_foreign(self.engine.slots());
             self.tracking.note_slots(self.engine.slots());
             if self.tracking.is_active() {
                 self.slots_shared_out.notify_one();
@@ -305,6 +309,7 @@ impl Shared {
         // The line is shared by all threads: it is written once a millisecond at most.
         if self.last_use.load(Ordering::Relaxed) < at {
             self.last_use.store(at, Ordering::Relaxed);
+            ringmaster_runtime::threads::idle::note_activity();
         }
     }
 

@@ -4,9 +4,9 @@ use std::io::ErrorKind;
 use std::path::PathBuf;
 use std::sync::{Arc, LazyLock};
 
-use rustls::pki_types::pem::PemObject;
-use rustls::pki_types::{CertificateDer, PrivateKeyDer};
-use rustls::{ClientConfig, RootCertStore};
+use ringmaster_tls::{Authorities, Certificate};
+use rustls::ClientConfig;
+use rustls::sign::SingleCertAndKey;
 
 use crate::SourceError;
 
@@ -14,11 +14,8 @@ use crate::SourceError;
 const PASSWORD_KEYS: [&str; 3] = ["password", "redis-password", "valkey-password"];
 const BYTE_ORDER_MARK: &[u8] = b"\xef\xbb\xbf";
 
-static SYSTEM_ROOTS: LazyLock<Arc<RootCertStore>> = LazyLock::new(|| {
-    let mut roots = RootCertStore::empty();
-    roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
-    Arc::new(roots)
-});
+static SYSTEM_ROOTS: LazyLock<Authorities> =
+    LazyLock::new(|| Authorities::default().with_system(rustls_native_certs::load_native_certs().certs));
 
 #[derive(Debug)]
 pub(crate) struct Secret(pub(crate) Option<PathBuf>);
@@ -47,37 +44,30 @@ impl Secret {
 
     /// Trusts `ca.crt` if there is one, and otherwise the system's authorities.
     pub(crate) fn tls(&self) -> Result<ClientConfig, SourceError> {
-        let roots = match self.certificates("ca.crt")? {
-            None => Arc::clone(&SYSTEM_ROOTS),
-            Some(authorities) => {
-                let mut roots = RootCertStore::empty();
-                authorities.into_iter().try_for_each(|one| roots.add(one)).map_err(|error| bad("ca.crt", error))?;
-                Arc::new(roots)
-            }
+        let authorities = match self.file("ca.crt")? {
+            None => SYSTEM_ROOTS.clone(),
+            Some(bundle) => Authorities::parse(&bundle).map_err(|error| bad("ca.crt", error))?,
         };
-        let config = ClientConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()));
-        let config = config.with_safe_default_protocol_versions().map_err(|error| bad("TLS", error))?;
-        let config = config.with_root_certificates(roots);
-        let Some(chain) = self.certificates("tls.crt")? else { return Ok(config.with_no_client_auth()) };
-        let key = PrivateKeyDer::from_pem_slice(&self.read("tls.key")?.unwrap_or_default());
-        let key = key.map_err(|_| bad("tls.key", "it contains no unencrypted PEM key"))?;
-        config.with_client_auth_cert(chain, key).map_err(|error| bad("tls.key", error))
+        let config = authorities.client_config().map_err(|error| bad("TLS", error))?;
+        let Some(chain) = self.file("tls.crt")? else { return Ok(config.with_no_client_auth()) };
+        let own = Certificate::parse(&chain, &self.file("tls.key")?.unwrap_or_default());
+        let own = own.map_err(|error| bad("tls.crt and tls.key", error))?;
+        Ok(config.with_client_cert_resolver(Arc::new(SingleCertAndKey::from(own.key))))
     }
 
-    fn certificates(&self, key: &str) -> Result<Option<Vec<CertificateDer<'static>>>, SourceError> {
-        let Some(pem) = self.read(key)? else { return Ok(None) };
-        let all: Vec<_> =
-            CertificateDer::pem_slice_iter(&pem).collect::<Result<_, _>>().map_err(|error| bad(key, error))?;
-        if all.is_empty() { Err(bad(key, "it contains no PEM certificate")) } else { Ok(Some(all)) }
+    /// None if it is missing or holds only line ends.
+    fn file(&self, key: &str) -> Result<Option<Vec<u8>>, SourceError> {
+        let Some(folder) = &self.0 else { return Ok(None) };
+        match std::fs::read(folder.join(key)) {
+            Ok(bytes) => Ok(Some(bytes).filter(|bytes| bytes.iter().any(|byte| !b"\r\n".contains(byte)))),
+            Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
+            Err(error) => Err(bad(key, error)),
+        }
     }
 
     /// Drops what editors add to a file: a byte order mark, and the last line's end.
     fn read(&self, key: &str) -> Result<Option<Vec<u8>>, SourceError> {
-        let Some(folder) = &self.0 else { return Ok(None) };
-        let bytes = match std::fs::read(folder.join(key)) {
-            Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
-            read => read.map_err(|error| bad(key, error))?,
-        };
+        let Some(bytes) = self.file(key)? else { return Ok(None) };
         if matches!(bytes[..], [0xff, 0xfe, ..] | [0xfe, 0xff, ..]) {
             return Err(bad(key, "it is UTF-16: save it as UTF-8"));
         }

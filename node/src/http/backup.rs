@@ -15,7 +15,7 @@ use bytes::Bytes;
 use http_body_util::StreamBody;
 use hyper::body::Frame;
 use ringmaster_cluster::backup::{
-    self, OUTCOME, PieceError, PieceFence, PiecePlace, Restoring, Snapshot, WHOLE, WantedSnapshot,
+    self, FRAMED, OUTCOME, PieceError, PieceFence, PiecePlace, Restoring, Snapshot, WHOLE, WantedSnapshot,
 };
 use ringmaster_engine::{FollowError, SourceProgress};
 use ringmaster_ring::SlotRange;
@@ -70,29 +70,41 @@ pub(super) async fn snapshot(
         Ok(snapshot) => snapshot,
         Err(refusal) => return (StatusCode::CONFLICT, refusal.to_string()).into_response(),
     };
+    let is_framed = headers.get(header::ACCEPT).is_some_and(|accepted| accepted == FRAMED);
     let (sender, mut frames) = mpsc::channel(FRAMES_WAITING);
     tokio::task::spawn_blocking(move || {
-        let (_turn, socket) = (turn, Socket(sender));
+        let (_turn, socket) = (turn, Socket { sender, is_framed });
         let written = snapshot.write(BufWriter::with_capacity(FRAME_BYTES, &socket));
         let outcome = written.map_or_else(|broken| broken.to_string(), |()| WHOLE.to_owned());
         tracing::info!(outcome, "a snapshot for a backup has ended");
-        let mut trailers = HeaderMap::new();
-        trailers.insert(OUTCOME, outcome.parse().unwrap_or(HeaderValue::from_static("broken")));
         // The reader may have gone.
-        drop(socket.send(Frame::trailers(trailers)));
+        drop(socket.finish(&outcome));
     });
     let frames = futures::stream::poll_fn(move |cx| frames.poll_recv(cx).map(|frame| frame.map(Ok::<_, Infallible>)));
-    ([(header::TRAILER, OUTCOME)], Body::new(StreamBody::new(frames))).into_response()
+    let format = if is_framed { (header::CONTENT_TYPE, FRAMED) } else { (header::TRAILER, OUTCOME) };
+    ([format], Body::new(StreamBody::new(frames))).into_response()
 }
 
 /// The body of an answer, for a thread that may block.
-struct Socket(mpsc::Sender<Frame<Bytes>>);
+struct Socket {
+    sender: mpsc::Sender<Frame<Bytes>>,
+    is_framed: bool,
+}
 
 impl Socket {
+    fn finish(&self, outcome: &str) -> io::Result<()> {
+        if self.is_framed {
+            return self.send(Frame::data([&[0; 4], outcome.as_bytes()].concat().into()));
+        }
+        let mut trailers = HeaderMap::new();
+        trailers.insert(OUTCOME, outcome.parse().unwrap_or(HeaderValue::from_static("broken")));
+        self.send(Frame::trailers(trailers))
+    }
+
     fn send(&self, mut frame: Frame<Bytes>) -> io::Result<()> {
         let began = Instant::now();
         loop {
-            match self.0.try_send(frame) {
+            match self.sender.try_send(frame) {
                 Ok(()) => return Ok(()),
                 Err(TrySendError::Closed(_)) => return Err(io::ErrorKind::BrokenPipe.into()),
                 Err(TrySendError::Full(_)) if began.elapsed() > READER_SILENT_MAX => {
@@ -108,7 +120,9 @@ impl Socket {
 impl Write for &Socket {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         let taken = bytes.get(..FRAME_BYTES).unwrap_or(bytes);
-        self.send(Frame::data(Bytes::copy_from_slice(taken)))?;
+        let length = u32::try_from(taken.len()).map_err(io::Error::other)?.to_be_bytes();
+        let prefix: &[u8] = if self.is_framed && !taken.is_empty() { &length } else { &[] };
+        self.send(Frame::data([prefix, taken].concat().into()))?;
         Ok(taken.len())
     }
 

@@ -202,7 +202,7 @@ fn settings_are_taken_where_they_change_nothing_and_refused_with_a_reason_where_
     for (refused, why) in [
         ("hz 20 appendonly yes", "is set by 'storage'"),
         ("maxmemory 100mb", "change memory.max of the CacheCluster instead"),
-        ("cluster-slot-stats-enabled yes", "no figures for single slots"),
+        ("locale-collate de_DE", "compared byte by byte"),
         ("hz fast", "couldn't be parsed into an integer"),
         ("activedefrag 1", "argument must be 'yes' or 'no'"),
         ("hz 1 hz 2", "duplicate parameter"),

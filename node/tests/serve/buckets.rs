@@ -72,7 +72,7 @@ fn requests(spec: &CommandSpec, name: &[&str]) -> Vec<String> {
 }
 
 /// All that a bucket may do beside commands on keys that the request names.
-const PERMITTED_WITHOUT_KEYS: &str = "asking auth client|caching client|capa client|forwarded client|getname client|getredir client|id client|info client|no-touch client|reply \
+const PERMITTED_WITHOUT_KEYS: &str = "asking auth client|caching client|capa client|forwarded client|getname client|getredir client|id client|info client|maint_notifications client|no-touch client|reply \
     client|setinfo client|setname client|tracking client|trackinginfo \
     cluster|info cluster|keyslot cluster|myid cluster|myshardid cluster|nodes cluster|replicas cluster|shards \
     cluster|slaves cluster|slots clusterscan command|count command|docs command|getkeys command|getkeysandflags command|help command|info command|list config|get config|set dbsize discard echo \

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use ringmaster_ring::{BucketsChange, Command, FeatureLevel, ShardId, Slot, SlotRange};
+use ringmaster_runtime::stats::{ClientStats, SampleValue};
 
 use super::forwarding::until;
 use super::harness::Client;
@@ -283,4 +284,40 @@ fn caches_are_flushed_for_as_long_as_a_primary_is_unreachable() {
     cluster.kill_primary_of(ShardId(2));
     assert_eq!((0..4).map(|_| reader.reply()).collect::<BTreeSet<_>>(), [FLUSH.to_owned()].into());
     assert_eq!(proxied(&cluster, 0, "default").ask("SUBSCRIBE news"), "[subscribe news 1]");
+}
+
+/// Publishes to a channel without subscribers until the first member sends only to the one that has `marker`.
+fn until_filtered(cluster: &Cluster, publisher: &mut Client, marker: &mut Client) {
+    let sent =
+        || match cluster.members[0].shared().samples().iter().find(|it| it.name == "messages_sent").unwrap().value {
+            SampleValue::Counter(count) => count,
+            SampleValue::Gauge(_) => unreachable!(),
+        };
+    until("messages go only to subscribers", || {
+        let before = sent();
+        run(publisher, "PUBLISH unheard x; PUBLISH marker x");
+        assert_eq!(marker.reply(), "[message marker x]");
+        sent() == before + 1
+    });
+}
+
+#[test]
+fn a_large_cluster_sends_messages_only_to_subscribers_and_a_new_one_misses_none() {
+    let mut cluster = Cluster::new("filtered", Shape { shards: 4, members: 1, copies: 1, ..STEADY });
+    let [mut publisher, mut marker, mut last] = [0, 1, 2].map(|at| connect(cluster.members[at].port(), "default"));
+    run(&mut marker, "SUBSCRIBE marker");
+    let ports = [cluster.members[1].port(), cluster.members[2].port(), cluster.members[3].outside_port()];
+    let ways = ["SUBSCRIBE ?", "PSUBSCRIBE ?*", "MULTI; SUBSCRIBE ?; EXEC"];
+    // The proxy port does not subscribe in a transaction.
+    let cases =
+        ports.into_iter().flat_map(|port| ways.map(|way| (port, way))).filter(|case| *case != (ports[2], ways[2]));
+    for (round, (port, way)) in cases.cycle().take(80).enumerate() {
+        until_filtered(&cluster, &mut publisher, &mut marker);
+        let channel = format!("channel-{round}.");
+        let mut listener = after(connect(port, "default"), &way.replace('?', &channel));
+        run(&mut publisher, &format!("PUBLISH {channel} x"));
+        assert!(listener.reply().ends_with(&format!("{channel} x]")), "{way}");
+    }
+    cluster.members[0].kill();
+    assert_eq!(last.ask("SUBSCRIBE late"), "[subscribe late 1]", "a dead publisher's lease runs out");
 }

@@ -54,7 +54,7 @@ impl Files {
 
     fn serve(&self, node: &Node) -> Arc<Tls> {
         let secrets = Secrets::parse("secret").unwrap();
-        let tls = Arc::new(Tls::new(self.files.clone(), HOST, MemberId(1), &secrets).unwrap());
+        let tls = Arc::new(Tls::new(self.files.clone(), None, HOST, MemberId(1), &secrets).unwrap());
         node.shared.trust(secrets);
         node.shared.offer_tls(Arc::clone(&tls));
         tls

@@ -107,10 +107,6 @@ fn unknown_names_and_wrong_arities_are_worded_as_redis_words_them() {
     assert_eq!(client.ask("NOSUCH a b"), "-ERR unknown command 'NOSUCH', with args beginning with: 'a' 'b' ");
     assert_eq!(client.ask("GET"), "-ERR wrong number of arguments for 'get' command");
     assert_eq!(client.ask("CLIENT NOSUCH"), "-ERR unknown subcommand 'NOSUCH'. Try CLIENT HELP.");
-    assert_eq!(
-        client.ask("CLIENT MAINT_NOTIFICATIONS ON"),
-        "-ERR unknown subcommand 'MAINT_NOTIFICATIONS'. Try CLIENT HELP."
-    );
     assert_eq!(client.ask("CLUSTER KEYSLOT"), "-ERR wrong number of arguments for 'cluster|keyslot' command");
     assert_eq!(client.ask("PING"), "PONG", "the connection goes on");
 }

@@ -15,7 +15,7 @@ use kube::ResourceExt;
 use ringmaster_ring::{Command, Feature};
 
 use crate::crd::{BackupPhase, BackupSettings, CacheBackup, CacheBackupStatus, CacheCluster};
-use crate::plan::{is_forwarding, whole_seconds};
+use crate::plan::{health, is_forwarding, whole_seconds};
 use crate::{Blocker, Observed, Plan, Spec, Step, Timestamp};
 
 use job::JobMaker;
@@ -126,7 +126,7 @@ fn is_restored(backup: &CacheBackup) -> bool {
 pub fn status(backup: &CacheBackup, phase: BackupPhase, why: Blocker, now: Timestamp) -> CacheBackupStatus {
     let former = backup.status.clone().unwrap_or_default();
     let holds = if phase == BackupPhase::Completed { "True" } else { "False" };
-    let same = former.conditions.iter().find(|former| former.status == holds);
+    let same = former.conditions.iter().find(|former| former.type_ == "Complete" && former.status == holds);
     let complete = Condition {
         type_: "Complete".to_owned(),
         status: holds.to_owned(),
@@ -135,11 +135,18 @@ pub fn status(backup: &CacheBackup, phase: BackupPhase, why: Blocker, now: Times
         observed_generation: backup.metadata.generation,
         last_transition_time: same.map_or_else(|| whole_seconds(now), |same| same.last_transition_time.clone()),
     };
+    let summary = match phase {
+        BackupPhase::Pending | BackupPhase::Running => Some(health::RECONCILING),
+        BackupPhase::Failed if why.reason != RESOURCE_RESTORED => Some(health::STALLED),
+        BackupPhase::Failed | BackupPhase::Completed => None,
+    };
+    let summary = summary.map(|kind| health::summary(kind, &complete, &former.conditions, now));
     CacheBackupStatus {
+        observed_generation: backup.metadata.generation,
         phase,
         reason: why.reason,
         message: why.message,
-        conditions: vec![complete],
+        conditions: [complete].into_iter().chain(summary).collect(),
         url: former.url,
         finished_at: phase.is_final().then(|| whole_seconds(now)),
         ..CacheBackupStatus::default()

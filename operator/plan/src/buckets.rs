@@ -195,7 +195,8 @@ fn is_open_to_all(observed: &Observed, ring: &Ring) -> bool {
         serde_json::from_str::<CacheClusterSpec>(recipe).is_ok_and(|spec| spec.auth.password_secret.is_none())
     };
     let mut recipes = observed.workloads.values().filter_map(|workload| workload.set.as_ref()?.recipe.as_ref());
-    let all_have_file = observed.cluster.spec.auth.password_secret.is_some() && !recipes.any(lacks_file);
+    let auth = &observed.cluster.spec.auth;
+    let all_have_file = (auth.generate_password || auth.password_secret.is_some()) && !recipes.any(lacks_file);
     // The file of the password has the last word over what clients have made of the user.
     let Some(user) = ring.users.users.get("default").filter(|user| user.author == Author::Resource || !all_have_file)
     else {

@@ -10,9 +10,12 @@ mod backup;
 mod bucket;
 mod canary;
 mod config;
+mod definition;
+mod embedded;
 mod expose;
 mod follow;
 mod maintenance;
+mod network;
 mod pod;
 mod status;
 mod storage;
@@ -32,14 +35,17 @@ pub(crate) use auth::{PASSWORDS_MAX, RULES_LENGTH_MAX, USERS_MAX};
 pub use backup::{BackupPhase, BackupSettings, CacheBackup, CacheBackupSpec, CacheBackupStatus, RestoreFrom};
 pub use bucket::{BucketTtl, CacheBucket, CacheBucketSpec, CacheBucketStatus, KeyPlacement, MemcachedAccess, WhenFull};
 pub use canary::*;
+pub use definition::definitions;
+pub use embedded::Embedded;
 pub use expose::{Expose, ExposeType};
 pub use follow::{Follow, FollowProblem, FollowStatus, Sentinel, Serve, Stage, VerificationStatus};
 pub use maintenance::{Day, Maintenance, OnCordon, Window};
+pub use network::{NetworkPolicySettings, ServiceSettings};
 pub(crate) use pod::OWN_LABELS;
 pub use pod::PodSettings;
 pub use status::*;
 pub use storage::{LogVolume, OnDelete, Storage, StorageSync, StorageType, Tier};
-pub use tls::{Tls, TlsMode};
+pub use tls::{ClientCertificates, Tls, TlsMode, UserFrom};
 
 /// One change may ask for half of the former `memory.max`, or for as much as the members have: so a change that has not taken
 /// effect yet can be taken back.
@@ -95,8 +101,10 @@ const LESS_MEMORY: &str = "!has(self.spec.memory) || !has(oldSelf.spec.memory) \
         .message("storage.sync: always needs consistency.acks: inSync, because acks: primary acknowledges a write before the replicas have it"),
     validation = Rule::new("!has(self.clusterMode) || self.clusterMode || self.shards == 1")
         .message("clusterMode: false needs shards: 1, because clients without cluster support can reach only one shard"),
-    validation = Rule::new("!has(self.auth) || !has(self.auth.users) || self.auth.users.size() == 0 || has(self.auth.passwordSecret) != self.auth.users.exists(user, user.name == 'default')")
-        .message("auth.users requires exactly one definition of the default user, which clients without a username log in as: set auth.passwordSecret, or list default in auth.users (rules: off rejects those clients)"),
+    validation = Rule::new("!has(self.auth) || !has(self.auth.users) || self.auth.users.size() == 0 || (has(self.auth.passwordSecret) || has(self.auth.generatePassword) && self.auth.generatePassword) != self.auth.users.exists(user, user.name == 'default')")
+        .message("auth.users requires exactly one definition of the default user, which clients without a username log in as: set auth.passwordSecret or auth.generatePassword, or list default in auth.users (rules: off rejects those clients)"),
+    validation = Rule::new("!has(self.auth) || !has(self.auth.passwordSecret) || !has(self.auth.generatePassword) || !self.auth.generatePassword")
+        .message("auth.generatePassword cannot be combined with auth.passwordSecret: remove one of them"),
     validation = Rule::new("has(self.tls) == has(oldSelf.tls) || (has(self.tls) ? self.tls.mode : oldSelf.tls.mode) == 'Optional'")
         .message("tls can be added or removed only with mode: Optional, because connected clients would fail: keep Optional until all clients have switched"),
     validation = Rule::new("!has(self.restoreFrom) || has(oldSelf.restoreFrom)")
@@ -135,8 +143,8 @@ pub struct CacheClusterSpec {
     /// request of `100m` and no limit; busy members need more. Changing it starts a rolling update.
     #[serde(default)]
     pub resources: Resources,
-    /// The number of threads in each member that serve clients, at most 64. Default: `0`, which uses the image's
-    /// default of one thread. Changing it starts a rolling update.
+    /// The number of threads in each member that serve clients, at most 64. Default: `0`, which means one for each
+    /// whole CPU that is requested, from 1 to 8. Changing it starts a rolling update.
     #[serde(default)]
     #[x_kube(validation = Rule::new("self >= 0 && self <= 64").message("threads must be between 0 (the default) and 64"))]
     pub threads: i32,
@@ -152,12 +160,12 @@ pub struct CacheClusterSpec {
     /// it starts a rolling update.
     #[serde(default)]
     pub placement: PlacementRules,
-    /// Extra settings for the members' pods, such as labels that an admission policy requires. Default: none. Changing
+    /// Extra settings for the members' pods, such as labels, sidecars and the security context. Default: none. Changing
     /// it starts a rolling update.
     #[serde(default, skip_serializing_if = "PodSettings::is_default")]
     pub pod: PodSettings,
     /// How and when the operator replaces members during drains, rolling updates and repairs. Default: as soon as
-    /// needed, with rolling updates replacing one member at a time. Changes apply without replacing members.
+    /// needed. Changes apply without replacing members.
     #[serde(default)]
     pub maintenance: Maintenance,
     /// Client authentication: passwords and ACL users. Default: none, so any client can connect without a password.
@@ -180,6 +188,13 @@ pub struct CacheClusterSpec {
     /// Changes apply without replacing members.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub expose: Option<Expose>,
+    /// Annotations for the cluster's Services. Default: none. Changes apply without replacing members.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub service: Option<ServiceSettings>,
+    /// Creates a NetworkPolicy that admits only the operator, the cluster's own pods and the listed peers to the
+    /// members. `{}` admits clients from this namespace. Default: no policy. Changes apply without replacing members.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub network_policy: Option<NetworkPolicySettings>,
     /// Whether members also serve the same keys over the memcached protocol, on port 11211 of the cluster's Service.
     /// Buckets offer memcached regardless of this field. Default: `false`. Changing it starts a rolling update.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]

@@ -9,6 +9,7 @@
 pub mod backups;
 pub mod buckets;
 pub mod build;
+pub mod connection;
 pub mod crd;
 pub mod names;
 pub mod observed;

@@ -1,8 +1,9 @@
 //! Names and labels of everything that belongs to a cluster. The one place where they are spelled.
 
 use std::collections::BTreeMap;
+use std::ops::RangeInclusive;
 
-use ringmaster_ring::{ANY_PLACE, ANY_SHARD, Generation, MemberId, Place, ShardId};
+use ringmaster_ring::{ANY_PLACE, ANY_SHARD, BUCKET_DATABASES, Generation, MEMCACHED_PORT, MemberId, Place, ShardId};
 
 use crate::persistence::VolumePart;
 
@@ -42,6 +43,12 @@ pub const EXCLUDED_FROM_BACKUP: (&str, &str) = ("velero.io/exclude-from-backup",
 /// Velero puts this label on every object that it restores.
 pub const LABEL_VELERO_RESTORE: &str = "velero.io/restore-name";
 pub const ANNOTATION_ARGO_SYNC: &str = "argocd.argoproj.io/sync-options";
+/// On a Service: the keys of the annotations from `spec.service`. It changes when one of them is removed.
+pub const ANNOTATION_KEYS: &str = "ringmaster.dev/annotations";
+/// The reason of a pod's problem if a sidecar keeps the member from starting.
+pub const SIDECAR_NOT_STARTED: &str = "SidecarNotStarted";
+/// The reason of a pod's problem if the member is ready and a sidecar is not.
+pub const SIDECAR_NOT_READY: &str = "SidecarNotReady";
 /// The field manager of everything that the operator applies.
 pub const MANAGER: &str = "ringmaster";
 
@@ -60,6 +67,19 @@ pub const HTTP_API_PORT: u16 = 8080;
 pub const PORT_OF_MEMCACHED: &str = "memcached";
 pub const SENTINEL_PORT: u16 = 26379;
 pub const PORT_OF_SENTINEL: &str = "sentinel";
+
+/// Every port on which a member may serve clients.
+pub(crate) fn client_ports() -> impl Iterator<Item = RangeInclusive<u16>> {
+    let of_bucket = |database: &u8| MEMCACHED_PORT + u16::from(*database);
+    let open_buckets = of_bucket(BUCKET_DATABASES.start())..=of_bucket(BUCKET_DATABASES.end());
+    let single = [CLIENT_PORT, OUTSIDE_PORT, GUEST_PORT, HTTP_API_PORT, MEMCACHED_PORT, SENTINEL_PORT];
+    single.into_iter().map(|port| port..=port).chain([open_buckets])
+}
+
+#[must_use]
+pub fn network_policy(cluster: &str) -> String {
+    format!("{cluster}-members")
+}
 
 /// A member's StatefulSet; its pod adds `-0`.
 #[must_use]

@@ -81,6 +81,8 @@ pub struct Surroundings {
     pub restore_problem: Option<Blocker>,
     /// What the bridge has told the primaries in the last seconds.
     pub bridge: Option<BridgeReport>,
+    /// Whether the connection Secret is up to date, or why it is not. None if it was not checked in this pass.
+    pub connection_secret: Option<Result<(), Blocker>>,
 }
 
 impl Surroundings {
@@ -251,7 +253,8 @@ impl Pod {
     /// Whether its process was started and nobody asked it to end.
     #[must_use]
     pub fn runs(&self) -> bool {
-        let is_made = self.node.is_some() && self.starting_since.is_none() && self.problem.is_none();
+        let can_start = self.problem.as_ref().is_none_or(|problem| problem.reason == crate::names::SIDECAR_NOT_READY);
+        let is_made = self.node.is_some() && self.starting_since.is_none() && can_start;
         is_made && !self.is_deleting()
     }
 }
@@ -292,6 +295,9 @@ const KARPENTER_TAINT: &str = "karpenter.sh/disrupted";
 /// Karpenter gives it to each node that it makes.
 const KARPENTER_LABEL: &str = "karpenter.sh/nodepool";
 
+/// EKS puts it on all old nodes of a group at once, and then drains them one after another.
+const EKS_UPDATE_TAINT: &str = "eks.amazonaws.com/nodegroup";
+
 /// OpenShift gives it to each of its nodes.
 const OPENSHIFT_LABEL: &str = "node.openshift.io/os_id";
 
@@ -306,7 +312,7 @@ const REMOVAL_TAINTS: [(&str, Option<&str>); 8] = [
     ("node.cloudprovider.kubernetes.io/shutdown", None),
     ("cloud.google.com/impending-node-termination", None),
     ("remediator.kubernetes.azure.com/unschedulable", None),
-    ("eks.amazonaws.com/nodegroup", Some("unschedulable")),
+    (EKS_UPDATE_TAINT, Some("unschedulable")),
 ];
 
 impl Taint {
@@ -335,6 +341,13 @@ impl Node {
             (false, true) => Some("being deleted"),
             (false, false) => tainted,
         }
+    }
+
+    /// Whether this node is only marked for an update of its node group, and nothing shows that its drain has begun.
+    #[must_use]
+    pub fn is_drained_later(&self) -> bool {
+        let mut removals = self.taints.iter().filter(|taint| taint.says_removal());
+        self.leaving() == Some(EKS_UPDATE_TAINT) && removals.all(|taint| taint.key == EKS_UPDATE_TAINT)
     }
 
     /// Whether a new member with these rules may go to this node, which has this name. Only the scheduler knows whether

@@ -14,10 +14,12 @@ mod copies;
 mod disks;
 mod draft;
 mod following;
+pub(crate) mod health;
 mod image;
 mod loss;
 mod oom;
 mod place;
+mod pods;
 mod reasons;
 mod recovery;
 mod remains;
@@ -132,6 +134,10 @@ pub struct NewMember {
     pub shuns: Vec<String>,
     /// The hostnames of nodes that must not take it although its tolerations let it go there: members are to leave them.
     pub avoids: Vec<String>,
+    /// The keys of the taints that nodes have in normal operation. Empty unless `avoids` names a node.
+    pub ordinary_taints: Vec<String>,
+    /// Its reserves follow its data, because its image guards its own memory limit.
+    pub guards_memory: bool,
     /// How much data it must have room for, if that is more than the specification names; else 0. The next roll makes
     /// it smaller.
     pub data: Bytes,
@@ -153,6 +159,8 @@ impl NewMember {
             on_openshift: false,
             shuns: Vec::new(),
             avoids: Vec::new(),
+            ordinary_taints: Vec::new(),
+            guards_memory: false,
             data: Bytes(0),
             former: None,
         }
@@ -250,6 +258,7 @@ pub fn plan_refused(observed: &Observed, refused: Vec<Blocker>, now: Timestamp) 
     tls::tell(&view, &mut draft);
     users::tell(&view, &mut draft);
     oom::tell(&view, &mut draft);
+    pods::tell(&view, &mut draft);
     if view.ring.is_some_and(|ring| !shards::with_slots(ring).all(|(shard, _)| view.is_serving(ring, shard))) {
         draft.doing.push("waiting for all shards to be available".to_owned());
     }

@@ -1,6 +1,9 @@
 //! Parse, don't validate: a `CacheCluster` becomes a [`Spec`], the only form of it that anything else reads.
 
+mod embedded;
 mod migration;
+mod network;
+mod pod;
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,6 +14,8 @@ use crate::crd::{self, CacheCluster, CacheClusterSpec, OnCordon};
 use crate::persistence::{Medium, Persistence, Volumes};
 use crate::window::MaintenanceWindow;
 use crate::{Bytes, TemplateHash, names};
+pub use network::AllowedPeers;
+pub use pod::PodExtras;
 
 /// What a user asked for, with every default filled in and every number in its type.
 #[derive(Clone, Debug, PartialEq)]
@@ -31,7 +36,7 @@ pub struct Spec {
     pub policy: crd::EvictionPolicy,
     pub cpu_request: Option<String>,
     pub cpu_limit: Option<String>,
-    /// None: the node decides.
+    /// None: it follows from the CPU request.
     pub threads: Option<u16>,
     pub min_in_sync: u16,
     pub acks: Acks,
@@ -41,12 +46,16 @@ pub struct Spec {
     pub persistence: Option<Persistence>,
     pub placement: crd::PlacementRules,
     pub pod: crd::PodSettings,
+    pub pod_extras: PodExtras,
+    pub service: crd::ServiceSettings,
+    pub network_policy: Option<AllowedPeers>,
     pub on_cordon: OnCordon,
     /// The operator leaves everything as it is.
     pub paused: bool,
     /// When members may be replaced that nobody waits for; none: at any time.
     pub window: Option<MaintenanceWindow>,
-    pub surge_max: usize,
+    /// None for automatic.
+    pub surge_max: Option<usize>,
     /// How long a canary follows, and how long it serves; 0: there is none.
     pub canary_s: u32,
     pub repair_after_s: u32,
@@ -92,6 +101,7 @@ impl Spec {
     /// # Errors
     /// Every problem at once.
     pub fn of(cluster: &CacheCluster, image: &str) -> Result<Self, Vec<SpecProblem>> {
+        let cluster = &*cluster.with_password_secret();
         let mut problems = Vec::new();
         let mut no = |field: &'static str, why: &str| problems.push(SpecProblem { field, why: why.to_owned() });
         let meta = &cluster.metadata;
@@ -125,7 +135,7 @@ impl Spec {
             no("spec.consistency.minInSync", "must be between 1 and copies");
         }
         let maintenance = &spec.maintenance;
-        if maintenance.max_surge < 1 {
+        if maintenance.surge_max() == Some(0) {
             no("spec.maintenance.maxSurge", "must be at least 1");
         }
         let memory_max = Bytes::parse(&spec.memory.max).ok().filter(|max| *max >= Bytes(16 << 20));
@@ -168,15 +178,19 @@ impl Spec {
         if let Err(why) = &window {
             no("spec.maintenance.window", why);
         }
-        let is_own = |label: &String| crd::OWN_LABELS.iter().any(|own| label.starts_with(own));
-        if spec.pod.labels.keys().any(is_own) {
-            no(
-                "spec.pod.labels",
-                "must not begin with ringmaster.dev/ or app.kubernetes.io/, which the operator uses to select members",
-            );
-        }
+        let pod_extras = pod::read(&spec.pod, &mut no);
+        let service = spec.service.clone().unwrap_or_default();
+        network::check_annotations(&service, &mut no);
+        let network_policy = spec.network_policy.as_ref().map(|policy| network::peers(policy, &mut no));
         if let Some((field, why)) = wrong_in_users(&spec.auth) {
             no(field, &why);
+        }
+        if spec.tls.as_ref().is_some_and(|tls| tls.requires_client_certificates() && tls.mode == crd::TlsMode::Optional)
+        {
+            no(
+                "spec.tls.clientCertificates.mode",
+                "must be Optional while tls.mode is Optional, because plaintext clients have no certificate",
+            );
         }
         migration::check(spec, &mut no);
         let config: BTreeMap<String, String> =
@@ -227,13 +241,16 @@ impl Spec {
             persistence,
             placement: spec.placement.clone(),
             pod: spec.pod.clone(),
+            pod_extras,
+            service,
+            network_policy,
             on_cordon: maintenance.on_cordon,
             paused: maintenance.paused,
             window,
-            surge_max: usize::from(narrow(maintenance.max_surge)),
+            surge_max: maintenance.surge_max(),
             repair_after_s: u32::try_from(maintenance.repair_after_seconds).unwrap_or(1).max(1),
             canary_s: u32::try_from(maintenance.canary_seconds).unwrap_or(0),
-            linger_s: u32::try_from(maintenance.linger_seconds).unwrap_or(0),
+            linger_s: maintenance.linger_s().unwrap_or(Settings::default().linger_s),
             sync_bytes_per_second,
             password: spec.auth.password_secret.clone(),
             users: spec.auth.users.clone(),
@@ -253,6 +270,8 @@ impl Spec {
                 // Members know nothing of them.
                 backup: None,
                 restore_from: None,
+                service: None,
+                network_policy: None,
                 ..spec.clone()
             },
         })
@@ -376,6 +395,8 @@ impl Spec {
             on_data_loss: self.on_data_loss,
             copy_lag_ms_max: self.copy_lag_ms_max,
             linger_s: self.linger_s,
+            // A load balancer may lead to a pod long after it stopped being ready.
+            quick_linger: self.source.maintenance.linger_s().is_none() && self.source.expose.is_none(),
             memory_bytes_max: Some(self.memory_max.0),
             disk_wait_s: self.volumes().map(|_| self.repair_after_s),
             tls: match self.tls.as_ref().map(|tls| tls.mode) {
@@ -408,6 +429,9 @@ pub fn parse_uid(uid: &str) -> Option<ClusterUuid> {
 
 /// What the API server refuses, too. The rules themselves are checked by members' code: see [`crate::observed::Surroundings::misfits`].
 fn wrong_in_users(auth: &crd::Auth) -> Option<(&'static str, String)> {
+    if auth.generate_password && auth.password_secret.is_some() {
+        return Some(("spec.auth.generatePassword", "cannot be combined with auth.passwordSecret".to_owned()));
+    }
     let names: BTreeSet<&str> = auth.users.iter().map(|user| user.name.as_str()).collect();
     if names.len() < auth.users.len() {
         return Some(("spec.auth.users", "lists a user twice".to_owned()));
@@ -416,7 +440,7 @@ fn wrong_in_users(auth: &crd::Auth) -> Option<(&'static str, String)> {
         return Some(("spec.auth.users", format!("must have at most {} entries", crd::USERS_MAX)));
     }
     if !auth.users.is_empty() && auth.password_secret.is_some() == names.contains("default") {
-        let why = "must define the default user, as which clients without a user name connect: either set auth.passwordSecret or list default";
+        let why = "must define the default user exactly once: either set auth.passwordSecret or list default. auth.generatePassword counts as auth.passwordSecret";
         return Some(("spec.auth.users", why.to_owned()));
     }
     auth.users.iter().find_map(|crd::User { name, rules, password_secret }| {
@@ -434,8 +458,8 @@ fn wrong_in_users(auth: &crd::Auth) -> Option<(&'static str, String)> {
                 "spec.auth.users.rules",
                 format!("the rules of {name} must be at most {} characters long", crd::RULES_LENGTH_MAX),
             ))
-        } else if password_secret.is_none() && !words.any(|word| word == "nopass" || word == "off") {
-            Some(("spec.auth.users", format!("the user {name} needs passwordSecret, or nopass or off in its rules")))
+        } else if password_secret.is_none() && !words.any(|word| matches!(word, "nopass" | "off" | "resetpass")) {
+            Some(("spec.auth.users", format!("the user {name} needs passwordSecret, or nopass or off in its rules, or resetpass to log in by certificate")))
         } else {
             None
         }

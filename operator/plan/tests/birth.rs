@@ -2,7 +2,7 @@
 
 use crate::world::World;
 use ringmaster_plan::{Observed, Step, plan};
-use ringmaster_ring::{FeatureLevel, Generation, MemberId, VoterId};
+use ringmaster_ring::{FeatureLevel, Generation, LONG_LEASE, MemberId, VoterId};
 
 const NODES: [(&str, &str); 4] = [("node1", "zone-1"), ("node2", "zone-2"), ("node3", "zone-3"), ("node4", "zone-3")];
 
@@ -72,6 +72,27 @@ fn lose_ring(with_disks: &[MemberId]) {
 
     observed.workloads.get_mut(&first).unwrap().pod.as_mut().unwrap().node = Some("node1".to_owned());
     assert_eq!(next(&observed), None, "it may hold a vote");
+}
+
+#[test]
+fn the_generation_after_a_lost_ring_outwaits_the_long_lease_unless_shards_have_one_copy() {
+    for (spec, waits) in [("{shards: 1, copies: 3}", true), ("{shards: 3, copies: 1}", false)] {
+        let mut world = World::new(serde_yaml::from_str(spec).unwrap(), &NODES);
+        world.settle(60);
+        let mut observed = world.observed();
+        (observed.ring, observed.birth) = (None, None);
+        observed.identity.as_mut().unwrap().generation = Generation(2);
+        observed.workloads.values_mut().for_each(|workload| workload.generation = Generation(2));
+        for status in observed.statuses.values_mut() {
+            (status.generation, status.ring_epoch, status.electorates) = (Generation(2), None, Some(Vec::new()));
+        }
+        observed.cluster.status = Some(plan(&observed, world.now).status);
+        let forms = |after| {
+            plan(&observed, world.now + after).steps.iter().any(|note| matches!(note.step, Step::RecordBirth(_)))
+        };
+        assert_eq!(forms(LONG_LEASE), !waits, "{spec}");
+        assert!(forms(LONG_LEASE * 2), "{spec}");
+    }
 }
 
 /// An operator that has just started decides by it whether a member may be shown the ring's token in plain.

@@ -246,7 +246,8 @@ fn run(name: &str, case: &Case) -> String {
             )
             .unwrap();
         }
-        for condition in &status.conditions {
+        // The summaries repeat other conditions, and `health.rs` tests them.
+        for condition in status.conditions.iter().filter(|it| !["Reconciling", "Stalled"].contains(&&*it.type_)) {
             writeln!(record, "   {} {} {}: {}", condition.type_, condition.status, condition.reason, condition.message)
                 .unwrap();
         }

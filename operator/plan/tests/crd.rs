@@ -5,18 +5,14 @@ use std::collections::BTreeSet;
 
 use crate::world::World;
 use kube::CustomResourceExt;
-use ringmaster_plan::crd::{CacheBackup, CacheBucket, CacheCluster};
+use ringmaster_plan::crd::{CacheCluster, definitions};
 use ringmaster_ring::{MemberId, ShardId};
 
 const COPIES: [&str; 2] = ["../../crds", "../../charts/ringmaster/files"];
 
 #[test]
 fn the_generated_resource_definition_is_up_to_date() {
-    let kinds = [
-        ("cachecluster", CacheCluster::crd()),
-        ("cachebucket", CacheBucket::crd()),
-        ("cachebackup", CacheBackup::crd()),
-    ];
+    let kinds = definitions().map(|crd| (crd.spec.names.kind.to_lowercase(), crd));
     for ((kind, crd), folder) in kinds.iter().flat_map(|kind| COPIES.map(|folder| (kind, folder))) {
         let (made, copy) = (serde_yaml::to_string(crd).unwrap(), format!("{folder}/{kind}.yaml"));
         let path = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join(&copy);
@@ -51,10 +47,26 @@ fn an_autoscaler_finds_the_shards_and_one_pod_of_each() {
     assert!(members.iter().all(|id| ring.is_primary(*id)), "{selector}");
 }
 
+/// GitOps tools would report them as drift for ever.
+#[test]
+fn no_keyword_has_a_value_that_the_api_server_drops() {
+    let text = serde_yaml::to_string(&definitions()).unwrap();
+    let empty =
+        text.lines().map(str::trim).filter(|line| [": false", ": []", ": ''"].iter().any(|it| line.ends_with(it)));
+    assert_eq!(
+        empty
+            .filter(|line| ["nullable", "required", "description", "categories", "shortNames"]
+                .iter()
+                .any(|it| line.starts_with(it)))
+            .collect::<Vec<_>>(),
+        [""; 0]
+    );
+}
+
 /// The API server warns of any other format at each installation.
 #[test]
 fn every_format_is_known_to_the_api_server() {
-    let text = serde_yaml::to_string(&[CacheCluster::crd(), CacheBucket::crd(), CacheBackup::crd()]).unwrap();
+    let text = serde_yaml::to_string(&definitions()).unwrap();
     let formats: BTreeSet<&str> = text.lines().filter_map(|line| line.trim().strip_prefix("format: ")).collect();
     assert_eq!(formats, BTreeSet::from(["date-time", "int32", "int64"]));
 }

@@ -63,7 +63,7 @@ fn perform(world: &mut World, deed: &Deed, mut takes: impl FnMut() -> bool) {
             }
         }
         Deed::Image(version) => world.cluster.spec.image = format!("ringmaster-node:{version}"),
-        Deed::Surge(surge) => world.cluster.spec.maintenance.max_surge = i32::from(*surge),
+        Deed::Surge(surge) => world.cluster.spec.maintenance.max_surge = Some(i32::from(*surge)),
         Deed::Shards(shards) => world.cluster.spec.shards = i32::from(*shards),
         Deed::Pass(turns) => (0..*turns).for_each(|_| drop(world.turn(&mut takes))),
     }

@@ -77,7 +77,7 @@ fn the_next_pod_of_a_resized_member_has_the_size_of_a_new_one() {
     let small = build::stateful_set(&Spec::of(&world.cluster, "a").unwrap(), &new);
     world.cluster.spec.memory.max = "8Gi".into();
     let spec = Spec::of(&world.cluster, "a").unwrap();
-    let patch = build::resized_set(&spec, &small, Some(build::MemberMemory::of(Bytes(8 << 30), None).limit()));
+    let patch = build::resized_set(&spec, &small, Some(build::MemberMemory::of(Bytes(8 << 30), None).limit()), true);
     let large = serde_json::to_value(build::stateful_set(&spec, &new)).unwrap();
     assert_eq!(patch["metadata"]["annotations"], large["metadata"]["annotations"]);
     let mut patched = serde_json::to_value(small).unwrap();

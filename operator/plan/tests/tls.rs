@@ -14,7 +14,8 @@ fn settled() -> World {
 }
 
 fn ask(world: &mut World, tls: Option<TlsMode>) {
-    world.cluster.spec.tls = tls.map(|mode| Tls { secret_name: "sessions-tls".to_owned(), mode });
+    world.cluster.spec.tls =
+        tls.map(|mode| Tls { secret_name: "sessions-tls".to_owned(), mode, client_certificates: None });
     *world.cluster.metadata.generation.as_mut().unwrap() += 1;
 }
 
@@ -123,7 +124,7 @@ fn no_client_is_sent_to_a_member_whose_name_dns_may_still_deny() {
     ask(&mut world, Some(TlsMode::Required));
     world.settle(400);
     let before = members(&world);
-    (world.cluster.spec.threads, world.cluster.spec.maintenance.max_surge) = (2, 3);
+    (world.cluster.spec.threads, world.cluster.spec.maintenance.max_surge) = (2, Some(3));
     for shards in [1, 2] {
         world.cluster.spec.shards = shards;
         for _ in 0..300 {
@@ -185,4 +186,52 @@ fn a_condition_names_what_is_wrong_with_a_renewed_certificate() {
         assert_eq!((&*degraded.status, &*degraded.reason, &*degraded.message), ("True", reason, "it is wrong"));
         assert_eq!(members(&world), before);
     }
+}
+
+fn require_certificates(world: &mut World) {
+    ask(world, Some(TlsMode::Required));
+    world.cluster.spec.tls.as_mut().unwrap().client_certificates = serde_yaml::from_str("caSecretName: ca").unwrap();
+}
+
+/// For each member, whether it requires client certificates.
+fn requiring(world: &World) -> Vec<bool> {
+    let recipes = world.workloads.values().filter_map(|workload| workload.set.as_ref()?.recipe.as_ref());
+    let specs = recipes.map(|recipe| serde_json::from_str::<ringmaster_plan::crd::CacheClusterSpec>(recipe).unwrap());
+    specs.map(|spec| spec.tls.is_some_and(|tls| tls.requires_client_certificates())).collect()
+}
+
+#[test]
+fn no_member_requires_certificates_while_others_forward_in_plaintext() {
+    let mut world = settled();
+    let roll = |world: &mut World, mode, is_required| {
+        for _ in 0..900 {
+            world.turn(|| true);
+            assert!(!requiring(world).contains(&true) || in_ring(world) == TlsUse::Required);
+            if progressing(world) == "Settled" && in_ring(world) == mode && requiring(world) == [is_required; 3] {
+                return;
+            }
+        }
+        panic!("it stays at {}", progressing(world));
+    };
+    require_certificates(&mut world);
+    roll(&mut world, TlsUse::Required, true);
+    ask(&mut world, None);
+    roll(&mut world, TlsUse::Off, false);
+}
+
+#[test]
+fn an_image_that_cannot_require_certificates_is_reported_until_it_is_upgraded() {
+    let spec = "{shards: 1, copies: 3, image: old, tls: {secretName: sessions-tls}}";
+    let mut world = World::new(serde_yaml::from_str(spec).unwrap(), &NODES);
+    world.levels.insert("old".to_owned(), FeatureLevel(12));
+    world.settle(60);
+    let before = members(&world);
+    require_certificates(&mut world);
+    (0..20).for_each(|_| drop(world.turn(|| true)));
+    let status = world.cluster.status.clone().unwrap();
+    assert_eq!((status.state.as_str(), members(&world)), ("MembersTooOld", before));
+    assert!(status.message.contains("tls.clientCertificates is not applied"), "{}", status.message);
+    world.cluster.spec.image = "new".to_owned();
+    world.settle(1_500);
+    assert_eq!(requiring(&world), [true; 3]);
 }

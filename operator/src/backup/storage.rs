@@ -14,6 +14,8 @@ use super::transport::Transport;
 
 /// Authorities to trust beside those of the system, in PEM.
 const AUTHORITIES: &str = "RINGMASTER_S3_CA";
+/// The region in a Job's Secret, in order of precedence. It overrides the one that EKS injects.
+const REGIONS_OF_SECRET: [&str; 2] = ["RINGMASTER_AWS_REGION", "RINGMASTER_AWS_DEFAULT_REGION"];
 /// The ways to sign requests, each by the variables that it needs. Without any of them `object_store` would ask the machine for its role,
 /// which is not this namespace's to use.
 const WAYS_TO_SIGN: [[&str; 2]; 3] = [
@@ -21,6 +23,7 @@ const WAYS_TO_SIGN: [[&str; 2]; 3] = [
     ["AWS_ROLE_ARN", "AWS_WEB_IDENTITY_TOKEN_FILE"],
     ["AWS_CONTAINER_CREDENTIALS_FULL_URI", "AWS_CONTAINER_AUTHORIZATION_TOKEN_FILE"],
 ];
+const ENDPOINTS: [&str; 3] = ["AWS_ENDPOINT", "AWS_ENDPOINT_URL", "AWS_ENDPOINT_URL_S3"];
 const RETRY_PAUSE_MAX: Duration = Duration::from_secs(5);
 /// How long a request is retried, unless the caller sets less.
 const RETRIED_FOR: Duration = Duration::from_secs(300);
@@ -40,8 +43,17 @@ impl Credentials {
 
     /// A Secret that was made from files has a line's end behind each value.
     pub(crate) fn of(variables: impl Iterator<Item = (String, String)>) -> Self {
-        let own = variables.filter(|(name, _)| name.starts_with("AWS_") || name == AUTHORITIES);
-        Self(own.map(|(name, value)| (name, value.trim().to_owned())).filter(|(_, value)| !value.is_empty()).collect())
+        let trimmed = variables.map(|(name, value)| (name, value.trim().to_owned()));
+        let mut all: BTreeMap<_, _> = trimmed.filter(|(_, value)| !value.is_empty()).collect();
+        if let Some(region) = REGIONS_OF_SECRET.iter().find_map(|name| all.remove(*name)) {
+            all.insert("AWS_REGION".to_owned(), region);
+        }
+        // Object Lock demands a checksum. Only AWS gets one unasked, because other servers may reject the header.
+        if ENDPOINTS.iter().all(|name| !all.contains_key(*name)) {
+            all.entry("AWS_CHECKSUM_ALGORITHM".to_owned()).or_insert_with(|| "sha256".to_owned());
+        }
+        all.retain(|name, _| name.starts_with("AWS_") || name == AUTHORITIES);
+        Self(all)
     }
 
     fn check(&self) -> Result<(), Failure> {
@@ -51,12 +63,9 @@ impl Credentials {
         }
         // These go into the headers and addresses of requests, where `object_store` takes them for granted.
         let is_wrong = |name: &str, value: &str| match name {
-            "AWS_ENDPOINT" | "AWS_ENDPOINT_URL" | "AWS_ENDPOINT_URL_S3" => {
-                !value.parse::<hyper::Uri>().is_ok_and(|url| {
-                    matches!(url.scheme_str(), Some("http" | "https"))
-                        && url.host().is_some_and(|host| !host.is_empty())
-                })
-            }
+            _ if ENDPOINTS.contains(&name) => !value.parse::<hyper::Uri>().is_ok_and(|url| {
+                matches!(url.scheme_str(), Some("http" | "https")) && url.host().is_some_and(|host| !host.is_empty())
+            }),
             "AWS_REGION" | "AWS_DEFAULT_REGION" => {
                 !value.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_".contains(&byte))
             }
@@ -164,7 +173,14 @@ pub(super) fn failure(verb: &str, at: &Location, error: &object_store::Error) ->
         _ => "StorageFailed",
     };
     let why = code.map_or(said.clone(), |code| format!("{code}: {}", element(&said, "Message").unwrap_or_default()));
-    Failure::new(reason, format!("cannot {verb} {at}: {why}"))
+    let remedies = [
+        ("content-md5", " (for a bucket with Object Lock, set AWS_CHECKSUM_ALGORITHM=sha256)"),
+        ("received redirect", " (set AWS_REGION to the bucket's region)"),
+        ("unknownissuer", " (put the server's CA into RINGMASTER_S3_CA)"),
+        ("marked as a ca", " (or put this certificate into RINGMASTER_S3_CA)"),
+    ];
+    let remedy = remedies.into_iter().find(|(sign, _)| why.to_ascii_lowercase().contains(sign)).unwrap_or_default().1;
+    Failure::new(reason, format!("cannot {verb} {at}: {why}{remedy}"))
 }
 
 #[cfg(test)]
@@ -187,6 +203,29 @@ mod tests {
             let said = refusal(&[keys[0], keys[1], wrong]).unwrap();
             assert!(said.starts_with(&format!("CredentialsInvalid: {}", wrong.0)), "{said}");
         }
+    }
+
+    fn variable(name: &str, given: &[(&str, &str)]) -> Option<String> {
+        Credentials::of(given.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned()))).0.remove(name)
+    }
+
+    #[test]
+    fn the_region_of_the_secret_overrides_that_of_the_cluster() {
+        let injected = ("AWS_REGION", "us-east-2");
+        assert_eq!(variable("AWS_REGION", &[injected]).unwrap(), "us-east-2");
+        for name in REGIONS_OF_SECRET {
+            assert_eq!(variable("AWS_REGION", &[(name, "eu-west-1\n"), injected]).unwrap(), "eu-west-1");
+        }
+    }
+
+    #[test]
+    fn aws_gets_a_checksum_and_a_server_that_demands_one_is_explained() {
+        assert_eq!(variable("AWS_CHECKSUM_ALGORITHM", &[]).unwrap(), "sha256");
+        assert_eq!(variable("AWS_CHECKSUM_ALGORITHM", &[("AWS_ENDPOINT_URL", "http://s3.test")]), None);
+        let source = "<Code>InvalidRequest</Code><Message>Content-MD5 is required</Message>".into();
+        let failure =
+            failure("write", &"s3://b/a".parse().unwrap(), &object_store::Error::Generic { store: "S3", source });
+        assert!(failure.message.contains("AWS_CHECKSUM_ALGORITHM=sha256"), "{failure}");
     }
 
     /// A server that answers 503 until `away` has passed.

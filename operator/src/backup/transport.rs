@@ -1,6 +1,5 @@
 //! HTTP for `object_store`, by the client and the TLS that the program has anyway.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use http_body_util::{BodyExt, Limited};
@@ -12,9 +11,7 @@ use object_store::client::{
     HttpClient, HttpConnector, HttpError, HttpErrorKind, HttpRequest, HttpRequestBody, HttpResponse, HttpService,
 };
 use ringmaster_store::PART_BYTES_MAX;
-use rustls::pki_types::CertificateDer;
-use rustls::pki_types::pem::PemObject;
-use rustls::{ClientConfig, RootCertStore};
+use ringmaster_tls::Authorities;
 
 const CONNECT_LIMIT: Duration = Duration::from_secs(5);
 /// How long a request may take with its answer: a part needs about 1 Mbit/s.
@@ -28,14 +25,9 @@ pub(super) struct Transport(Client<HttpsConnector<connect::HttpConnector>, HttpR
 impl Transport {
     /// It trusts the system's authorities, of which there may be none, and those in `authorities` (PEM).
     pub(super) fn new(authorities: Option<&str>) -> anyhow::Result<Self> {
-        let mut roots = RootCertStore::empty();
-        for certificate in CertificateDer::pem_slice_iter(authorities.unwrap_or_default().as_bytes()) {
-            roots.add(certificate?)?;
-        }
-        anyhow::ensure!(authorities.is_none() || !roots.is_empty(), "it contains no PEM certificate");
-        roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
-        let tls = ClientConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()));
-        let tls = tls.with_safe_default_protocol_versions()?.with_root_certificates(roots).with_no_client_auth();
+        let given = authorities.map(|bundle| Authorities::parse(bundle.as_bytes())).transpose()?;
+        let trusted = given.unwrap_or_default().with_system(rustls_native_certs::load_native_certs().certs);
+        let tls = trusted.client_config()?.with_no_client_auth();
         let mut plain = connect::HttpConnector::new();
         plain.enforce_http(false);
         plain.set_connect_timeout(Some(CONNECT_LIMIT));

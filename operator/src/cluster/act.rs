@@ -1,25 +1,27 @@
 //! Takes the steps of a plan. A step may fail, be taken twice, or come too late: the next reconciliation plans anew
 //! from what is there then.
 
+mod network_policy;
+mod workloads;
+
 use std::collections::hash_map::DefaultHasher;
 use std::hash::{Hash, Hasher};
 
 use k8s_openapi::ByteString;
 use k8s_openapi::api::apps::v1::StatefulSet;
-use k8s_openapi::api::core::v1::{EnvVar, ObjectReference, Pod, Secret};
+use k8s_openapi::api::core::v1::{ObjectReference, Secret};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Condition;
-use kube::api::{Api, DeleteParams, Patch, PatchParams, PostParams, Preconditions, PropagationPolicy};
+use kube::api::{Api, DeleteParams, PatchParams, PostParams, Preconditions, PropagationPolicy};
 use kube::runtime::events::{Event, EventType};
 use kube::{Resource, ResourceExt};
 use rand::Rng;
-use ringmaster_node::LogFormat;
 use ringmaster_plan::crd::{CacheCluster, CacheClusterStatus, CanaryPhase, CanaryReport};
 use ringmaster_plan::observed::{Birth, Identity};
 use ringmaster_plan::{
-    Bytes, Note, OOM_KILLED, Observed, Plan, RESTING, ROLL_ABORTED, Spec, Step, Timestamp, VolumeChange, build,
-    is_same_loss, names, oom_report, plan_refused, standstill,
+    Note, OOM_KILLED, Observed, Plan, RESTING, ROLL_ABORTED, Spec, Step, Timestamp, VolumeChange, build, is_same_loss,
+    names, oom_report, plan_refused, standstill,
 };
-use ringmaster_ring::{Command, Member, MemberId, Ring};
+use ringmaster_ring::{Command, Member, Ring};
 
 use super::observe::Handles;
 use super::refusals::Refusals;
@@ -74,6 +76,7 @@ pub(super) async fn act(
             outcome.changed |= guards::remove(client, uid, &name, &handles.services, &mut refusals).await;
         }
         outcome.changed |= guards::keep(client, uid, &budgets, &handles.budgets, &mut refusals).await;
+        outcome.changed |= network_policy::keep(client, cluster, spec, &mut refusals).await;
     }
     if cluster.metadata.deletion_timestamp.is_none() {
         let actor = Actor { context, observed, handles, spec: plan.spec() };
@@ -169,7 +172,7 @@ impl Actor<'_> {
         match step {
             Step::CreateIdentity(identity) => self.create(spec, identity_secret(spec, identity, random_token())).await,
             Step::RecordBirth(birth) => self.create(spec, birth_secret(spec, birth)).await,
-            Step::CreateMember(new) => self.create(spec, self.logging(build::stateful_set(spec, new))).await,
+            Step::CreateMember(new) => self.create_member(spec, new).await,
             Step::DeleteMember { member, uid } => {
                 let api: Api<StatefulSet> = Api::namespaced(self.context.client.clone(), &spec.namespace);
                 let params = DeleteParams {
@@ -198,45 +201,6 @@ impl Actor<'_> {
             }
             Step::Propose(command) => Ok(self.propose(command).await),
         }
-    }
-
-    async fn resize_pod(&self, spec: &Spec, member: MemberId, uid: &str, limit: Bytes) -> Result<Taken, ClusterError> {
-        let api: Api<Pod> = Api::namespaced(self.context.client.clone(), &spec.namespace);
-        let (name, patch) = (names::pod(&spec.name, member), Patch::Strategic(build::resized_pod(uid, limit)));
-        match within("resize pod", api.patch_subresource("resize", &name, &own_patch(), &patch)).await {
-            Ok(_) => Ok(Taken::Done),
-            // Nothing is wrong where Kubernetes cannot do it: the member is replaced instead.
-            Err(ClusterError::Api(kube::Error::Api(status))) => Ok(Taken::Refused(status.message.clone())),
-            Err(error) => Err(error),
-        }
-    }
-
-    async fn record_size(
-        &self,
-        spec: &Spec,
-        member: MemberId,
-        uid: &str,
-        limit: Option<Bytes>,
-    ) -> Result<Taken, ClusterError> {
-        let api: Api<StatefulSet> = Api::namespaced(self.context.client.clone(), &spec.namespace);
-        let name = spec.member_name(member);
-        let set = within("get statefulset", api.get_opt(&name)).await?;
-        let Some(set) = set.filter(|set| set.metadata.uid.as_deref() == Some(uid)) else { return Ok(Taken::Already) };
-        let patch = Patch::Strategic(build::resized_set(spec, &set, limit));
-        within("patch statefulset", api.patch(&name, &own_patch(), &patch)).await.map(|_| Taken::Done)
-    }
-
-    /// Has a member log as the operator does. It is a variable, because images of older versions refuse options that they do not know.
-    fn logging(&self, mut set: StatefulSet) -> StatefulSet {
-        let pod = set.spec.as_mut().and_then(|spec| spec.template.spec.as_mut());
-        if self.context.log_format == LogFormat::Json {
-            let variable =
-                EnvVar { name: "RINGMASTER_LOG_FORMAT".to_owned(), value: Some("json".to_owned()), value_from: None };
-            for container in pod.into_iter().flat_map(|pod| &mut pod.containers) {
-                container.env.get_or_insert_default().push(variable.clone());
-            }
-        }
-        set
     }
 
     /// Proposes a change to the ring's leader or, where that is not known, to a member that passes it on.
@@ -447,7 +411,7 @@ pub(crate) fn kind(step: &Step) -> &'static str {
             Command::ReserveMember(_) => "MemberReserved",
             Command::Place { .. } => "MemberPlaced",
             Command::Announce { .. } => "MemberAnnounced",
-            Command::Leave(_) => "MemberLeaving",
+            Command::Leave(_) | Command::EndGrants(_) => "MemberLeaving",
             Command::Stay(_) => "MemberStaying",
             Command::Retire { .. } => "MemberRetired",
             Command::Forget { .. } => "MemberForgotten",
@@ -482,7 +446,7 @@ fn about(step: &Step) -> String {
             | Command::Announce { member, .. }
             | Command::Retire { member, .. }
             | Command::Forget { member, .. } => format!("Member{member}"),
-            Command::Leave(holder) | Command::Stay(holder) | Command::Gone(holder) => {
+            Command::Leave(holder) | Command::EndGrants(holder) | Command::Stay(holder) | Command::Gone(holder) => {
                 format!("Member{}", holder.member)
             }
             Command::Shard { shard, if_epoch, .. } => format!("Shard{shard}Epoch{if_epoch}"),

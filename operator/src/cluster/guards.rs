@@ -1,4 +1,4 @@
-//! Keeps Services and disruption budgets as they are rendered. They are compared first, so that a settled cluster costs no writing request.
+//! Keeps Services, disruption budgets and NetworkPolicies as they are rendered. They are compared first, so that a settled cluster costs no writing request.
 //! An object that has the name of one of them and belongs to somebody else is left alone. Those that are wanted no more are deleted.
 
 use std::fmt::Debug;
@@ -95,7 +95,10 @@ pub(super) fn belongs_to(object: &impl Resource, owner_uid: &str) -> bool {
 
 /// Whether the present object has everything that is wanted. What others have added to it, as the API server adds defaults, is no
 /// difference.
-fn covers<K: Serialize>(present: &K, wanted: &K) -> bool {
+fn covers<K: Resource + Serialize>(present: &K, wanted: &K) -> bool {
+    if present.annotations().get(names::ANNOTATION_KEYS) != wanted.annotations().get(names::ANNOTATION_KEYS) {
+        return false;
+    }
     match (serde_json::to_value(present), serde_json::to_value(wanted)) {
         (Ok(present), Ok(wanted)) => contains(&present, &wanted),
         _ => false,
@@ -105,9 +108,10 @@ fn covers<K: Serialize>(present: &K, wanted: &K) -> bool {
 fn contains(present: &Value, wanted: &Value) -> bool {
     match (present, wanted) {
         (Value::Object(present), Value::Object(wanted)) => wanted.iter().all(|(key, wanted)| {
-            // A selector with one more label selects other pods, or none. The API server replaces it as a whole.
-            let is_covered =
-                |present: &Value| if key == "selector" { present == wanted } else { contains(present, wanted) };
+            // A selector with one more label selects other pods, and a policy with one more peer admits more.
+            // The API server replaces these as a whole.
+            let is_atomic = ["selector", "podSelector", "ingress", "policyTypes"].contains(&key.as_str());
+            let is_covered = |present: &Value| if is_atomic { present == wanted } else { contains(present, wanted) };
             present.get(key).is_some_and(is_covered)
         }),
         // The API server merges lists entry by entry. An entry that somebody else added stays, however often ours are applied.

@@ -39,23 +39,27 @@ fn annotations_of_pods(set: &StatefulSet) -> Option<&BTreeMap<String, String>> {
 pub(crate) fn pod(pod: &Pod) -> observed::Pod {
     let status = pod.status.clone().unwrap_or_default();
     let conditions = status.conditions.unwrap_or_default();
-    let containers = status.container_statuses.unwrap_or_default();
+    let (containers, inits) =
+        (status.container_statuses.unwrap_or_default(), status.init_container_statuses.unwrap_or_default());
+    let member = containers.iter().find(|container| container.name == build::CONTAINER);
+    let sidecar = member.and_then(|member| sidecar_problem(member, &inits, &containers));
+    let is_blocked = sidecar.as_ref().is_some_and(|problem| problem.reason == names::SIDECAR_NOT_STARTED);
     let ready = conditions.iter().find(|condition| condition.type_ == "Ready" && condition.status == "True");
     let scheduled = conditions.iter().find(|condition| condition.type_ == "PodScheduled" && condition.status == "True");
     // A node that has not seen the pod yet says nothing of its containers.
-    let is_made = !containers.is_empty() && !containers.iter().all(is_being_made);
+    let is_made = member.is_some_and(|member| !is_being_made(member));
     observed::Pod {
         uid: pod.uid().unwrap_or_default(),
         node: pod.spec.as_ref().and_then(|spec| spec.node_name.clone()),
         killed_at: pod.metadata.deletion_timestamp.as_ref().map(|time| time.0),
         grace_s: pod.metadata.deletion_grace_period_seconds.unwrap_or(0),
-        restarts: containers.iter().map(|c| u32::try_from(c.restart_count).unwrap_or(0)).sum(),
+        restarts: member.and_then(|member| u32::try_from(member.restart_count).ok()).unwrap_or(0),
         ready_since: ready.and_then(|ready| ready.last_transition_time.as_ref()).map(|time| time.0),
         starting_since: scheduled
             .filter(|_| !is_made)
             .and_then(|scheduled| scheduled.last_transition_time.as_ref())
             .map(|time| time.0),
-        problem: containers.iter().find_map(stuck_container).or_else(|| unscheduled(&conditions)).or_else(|| {
+        problem: member.and_then(stuck_container).or(sidecar).or_else(|| unscheduled(&conditions)).or_else(|| {
             // An evicted or rejected pod says so in its status.
             let failed = status.phase.as_deref() == Some("Failed");
             failed.then(|| observed::PodProblem {
@@ -64,9 +68,34 @@ pub(crate) fn pod(pod: &Pod) -> observed::Pod {
             })
         }),
         memory_limit: memory_limit(pod),
-        oom_killed_at: containers.iter().find(|container| container.name == build::CONTAINER).and_then(oom_killed_at),
-        never_ran: !containers.is_empty() && containers.iter().all(was_never_started),
+        oom_killed_at: member.and_then(oom_killed_at),
+        never_ran: member.is_some_and(|member| was_never_started(member, is_blocked)),
     }
+}
+
+/// How another container, from the spec or injected, keeps the member from starting or its pod from being ready. It has
+/// reasons of its own, so that the member's image is not blamed.
+fn sidecar_problem(
+    member: &ContainerStatus,
+    inits: &[ContainerStatus],
+    containers: &[ContainerStatus],
+) -> Option<observed::PodProblem> {
+    let (reason, sidecar) = if is_being_made(member) {
+        let blocks = |init: &&ContainerStatus| stuck_container(init).is_some() || failure(init).is_some();
+        (names::SIDECAR_NOT_STARTED, inits.iter().find(blocks)?)
+    } else {
+        // An init container that has completed counts as ready.
+        (names::SIDECAR_NOT_READY, inits.iter().chain(containers).find(|other| member.ready && !other.ready)?)
+    };
+    let waits = stuck_container(sidecar).map(|problem| format!("is in {}: {}", problem.reason, problem.message));
+    let state = waits.or_else(|| failure(sidecar).map(|code| format!("exited with code {code}")));
+    let message = format!("the container {} {}", sidecar.name, state.as_deref().unwrap_or("is not ready"));
+    Some(observed::PodProblem { reason: reason.to_owned(), message })
+}
+
+/// The exit code of a container that has failed and was not restarted yet.
+fn failure(container: &ContainerStatus) -> Option<i32> {
+    Some(container.state.as_ref()?.terminated.as_ref()?.exit_code).filter(|code| *code != 0)
 }
 
 fn oom_killed_at(container: &ContainerStatus) -> Option<Timestamp> {
@@ -82,9 +111,9 @@ fn memory_limit(pod: &Pod) -> Option<Bytes> {
 
 /// Whether a container was refused, for its image or the like, and never ran. As long as its node has not said so, the container may have
 /// been started already.
-fn was_never_started(container: &ContainerStatus) -> bool {
+fn was_never_started(container: &ContainerStatus, is_blocked: bool) -> bool {
     let has_ended = container.last_state.as_ref().is_some_and(|last| last.terminated.is_some());
-    stuck_container(container).is_some() && container.restart_count == 0 && !has_ended
+    (is_blocked || stuck_container(container).is_some()) && container.restart_count == 0 && !has_ended
 }
 
 fn is_being_made(container: &ContainerStatus) -> bool {
@@ -152,6 +181,26 @@ mod tests {
 
     fn container(state: serde_json::Value) -> serde_json::Value {
         json!([{"name": "node", "ready": false, "restartCount": 0, "image": "", "imageID": "", "state": state}])
+    }
+
+    #[test]
+    fn a_failing_sidecar_is_named_and_does_not_count_as_a_crash_of_the_member() {
+        let crashing =
+            json!({"name": "agent", "restartCount": 4, "state": {"waiting": {"reason": "CrashLoopBackOff"}}});
+        let running = json!({"name": "node", "ready": true, "state": {"running": {}}});
+        let waiting = json!({"name": "node", "state": {"waiting": {"reason": "PodInitializing"}}});
+        for (inits, containers, reason, never_ran) in [
+            (json!([crashing]), json!([waiting]), "SidecarNotStarted", true),
+            (json!([crashing]), json!([running]), "SidecarNotReady", false),
+            (json!([]), json!([crashing, running]), "SidecarNotReady", false),
+        ] {
+            let status = json!({"initContainerStatuses": inits, "containerStatuses": containers});
+            let pod = pod(&serde_json::from_value(json!({"spec": {"nodeName": "n"}, "status": status})).unwrap());
+            assert_eq!((pod.restarts, pod.never_ran, pod.runs()), (0, never_ran, !never_ran));
+            let problem = pod.problem.unwrap();
+            assert_eq!(problem.reason, reason);
+            assert!(problem.message.starts_with("the container agent is in CrashLoopBackOff"), "{problem:?}");
+        }
     }
 
     #[test]

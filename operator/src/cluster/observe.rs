@@ -24,6 +24,8 @@ use super::surroundings::surroundings;
 use super::{ClusterError, Passwords, REQUEST_TIMEOUT, addresses, bridge_report, objects, volumes, within};
 use crate::members::{Endpoint, Members};
 
+pub(super) type Endpoints = BTreeMap<MemberId, Endpoint>;
+
 /// What taking the steps of a plan needs beside the plan.
 pub(crate) struct Handles {
     pub(crate) endpoints: BTreeMap<MemberId, Endpoint>,
@@ -42,6 +44,19 @@ pub(crate) async fn observe(
     cluster: CacheCluster,
     defaults: Defaults,
 ) -> Result<(Observed, Handles), ClusterError> {
+    observe_at(None, client, members, nodes, passwords, cluster, defaults).await
+}
+
+/// Lists the pods only once if the members are still at their `recent` endpoints.
+pub(super) async fn observe_at(
+    recent: Option<Endpoints>,
+    client: &Client,
+    members: &Members,
+    nodes: &Store<Node>,
+    passwords: &Passwords,
+    cluster: CacheCluster,
+    defaults: Defaults,
+) -> Result<(Observed, Handles), ClusterError> {
     let namespace = cluster.namespace().unwrap_or_default();
     let name = cluster.name_any();
     let uid = cluster.uid().unwrap_or_default();
@@ -51,19 +66,31 @@ pub(crate) async fn observe(
     let services: Api<Service> = Api::namespaced(client.clone(), &namespace);
     let budgets: Api<PodDisruptionBudget> = Api::namespaced(client.clone(), &namespace);
 
-    let ((endpoints, statuses), identity) =
-        tokio::try_join!(ask_members(client, members, &cluster), newest_identity(client, &namespace, &name, &uid))?;
+    let identity = newest_identity(client, &namespace, &name, &uid).await?;
     let (identity, token) = identity.map_or((None, None), |(identity, token)| (Some(identity), Some(token)));
     if let (Some(status), Some(identity), Some(token)) = (&cluster.status, &identity, &token)
         && let Some(level) = status.level_of(identity.generation)
     {
         members.note_level(token, level);
     }
-    let ring = members.newest_ring(&endpoints, &statuses, token.as_deref()).await;
-    // Pods are listed a second time. A process that the ring knows had its pod when the ring was read, so a pod that is
-    // missing from this list is gone.
-    let (pods, sets) =
-        tokio::try_join!(within("list pods", pods.list(&mine)), within("list statefulsets", sets.list(&mine)),)?;
+    let mut may_be_stale = recent.is_some();
+    let mut endpoints = match recent {
+        Some(recent) => recent,
+        None => endpoints_of(members, &within("list pods", pods.list(&mine)).await?),
+    };
+    let (statuses, ring, pods) = loop {
+        let statuses = statuses_of(members, &endpoints, &uid).await;
+        let ring = members.newest_ring(&endpoints, &statuses, token.as_deref()).await;
+        // Pods are listed after the ring is read. A process that the ring knows had its pod by then, so a pod that is
+        // missing from this list is gone.
+        let pods = within("list pods", pods.list(&mine)).await?;
+        let current = endpoints_of(members, &pods);
+        if !may_be_stale || current == endpoints {
+            break (statuses, ring, pods);
+        }
+        (endpoints, may_be_stale) = (current, false);
+    };
+    let sets = within("list statefulsets", sets.list(&mine)).await?;
     let volumes = volumes::observe(client, &cluster, &sets).await?;
     let nodes = every_node(client, nodes, &pods).await?;
     let (services, budgets) = tokio::try_join!(
@@ -108,12 +135,17 @@ pub(crate) async fn ask_members(
 ) -> Result<(BTreeMap<MemberId, Endpoint>, BTreeMap<MemberId, MemberStatus>), ClusterError> {
     let pods: Api<Pod> = Api::namespaced(client.clone(), &cluster.namespace().unwrap_or_default());
     let uid = cluster.uid().unwrap_or_default();
-    let endpoints = endpoints(members, &within("list pods", pods.list(&of_cluster(&uid))).await?);
-    let mut statuses = members.statuses(&endpoints).await;
-    // Another cluster's member may have the address of a pod on a lost node by now.
-    let uuid = parse_uid(&uid);
-    statuses.retain(|_, status| Some(status.cluster) == uuid);
+    let endpoints = endpoints_of(members, &within("list pods", pods.list(&of_cluster(&uid))).await?);
+    let statuses = statuses_of(members, &endpoints, &uid).await;
     Ok((endpoints, statuses))
+}
+
+async fn statuses_of(members: &Members, endpoints: &Endpoints, uid: &str) -> BTreeMap<MemberId, MemberStatus> {
+    let mut statuses = members.statuses(endpoints).await;
+    // Another cluster's member may have the address of a pod on a lost node by now.
+    let uuid = parse_uid(uid);
+    statuses.retain(|_, status| Some(status.cluster) == uuid);
+    statuses
 }
 
 /// Selects the objects of a cluster.
@@ -158,7 +190,7 @@ pub(crate) async fn list_nodes(client: &Client) -> Result<Store<Node>, ClusterEr
     Ok(store)
 }
 
-fn endpoints(members: &Members, pods: &ObjectList<Pod>) -> BTreeMap<MemberId, Endpoint> {
+fn endpoints_of(members: &Members, pods: &ObjectList<Pod>) -> BTreeMap<MemberId, Endpoint> {
     pods.iter().filter_map(|pod| Some((member_of(pod.labels())?, members.endpoint_of(pod)?))).collect()
 }
 

@@ -36,7 +36,7 @@ pub(crate) async fn bridge_report(
     let primaries = ring.shards.values().map(|shard| shard.primary.member);
     let primaries: Vec<_> = primaries.filter(|id| observed.statuses.contains_key(id)).take(PRIMARIES_ASKED).collect();
     for primary in primaries {
-        if let Ok(Some(report)) = members.bridge_report(endpoints.get(&primary)?, token).await {
+        if let Ok(Some(report)) = members.read_bridge_report(endpoints.get(&primary)?, token).await {
             return Some(report);
         }
     }

@@ -29,7 +29,7 @@ pub(super) async fn surroundings(
     let namespace = cluster.namespace().unwrap_or_default();
     let (budgets, password, certificate, (refusals, nodes_on_the_way)) = tokio::join!(
         budgets_of_others(client, &namespace, pods),
-        password_problem(client, &namespace, cluster.spec.auth.password_secret.as_ref()),
+        password_problem(client, &namespace, cluster),
         certificate_problem(client, &namespace, cluster),
         told_in_events(client, &namespace, workloads),
     );
@@ -49,13 +49,31 @@ async fn budgets_of_others(client: &Client, namespace: &str, pods: &ObjectList<P
     budgets.iter().filter(|budget| selects_members(budget)).map(ResourceExt::name_any).collect()
 }
 
-async fn password_problem(client: &Client, namespace: &str, wanted: Option<&SecretKey>) -> Option<PasswordProblem> {
-    let SecretKey { name, key } = wanted?;
+async fn password_problem(client: &Client, namespace: &str, cluster: &CacheCluster) -> Option<PasswordProblem> {
+    let generated = cluster.generated_password();
+    let SecretKey { name, key } = generated.as_ref().or(cluster.spec.auth.password_secret.as_ref())?;
     let api: Api<Secret> = Api::namespaced(client.clone(), namespace);
-    passwords(within("get secret", api.get_opt(name)).await.ok()?.as_ref(), key).err()
+    let secret = within("get secret", api.get_opt(name)).await.ok()?;
+    // A missing generated password is about to be created.
+    passwords(secret.as_ref(), key).err().filter(|_| secret.is_some() || generated.is_none())
 }
 
 async fn certificate_problem(client: &Client, namespace: &str, cluster: &CacheCluster) -> Option<CertificateProblem> {
+    let of_ca = async {
+        let name = cluster.spec.tls.as_ref()?.client_ca_secret()?;
+        let api: Api<Secret> = Api::namespaced(client.clone(), namespace);
+        let secret = within("get secret", api.get_opt(name)).await.ok()?;
+        certificate::of_client_ca(name, secret.map(|secret| secret.data.unwrap_or_default()).as_ref())
+    };
+    let (of_ca, of_server) = tokio::join!(of_ca, server_certificate_problem(client, namespace, cluster));
+    of_ca.or(of_server)
+}
+
+async fn server_certificate_problem(
+    client: &Client,
+    namespace: &str,
+    cluster: &CacheCluster,
+) -> Option<CertificateProblem> {
     let name = &cluster.spec.tls.as_ref()?.secret_name;
     let api: Api<Secret> = Api::namespaced(client.clone(), namespace);
     let secret = within("get secret", api.get_opt(name)).await.ok()?;

@@ -6,8 +6,10 @@ mod addresses;
 mod api;
 mod backups;
 mod buckets;
+mod connection;
 mod copies;
 mod following;
+mod pods;
 mod recovery;
 mod users;
 mod volumes;
@@ -16,14 +18,15 @@ use std::sync::Arc;
 
 use axum::http::Method;
 use kube::runtime::events::{Recorder, Reporter};
-use ringmaster_node::LogFormat;
 use ringmaster_plan::backups::JobSettings;
 use ringmaster_plan::crd::CacheClusterStatus;
 use ringmaster_plan::observed::Defaults;
 use ringmaster_ring::MemberId;
 use serde_json::{Value, json};
 
-use super::{ActOutcome, Clocks, Context, KnownBuckets, Passwords, Tokens, ask_members, list_nodes, read, reconcile};
+use super::{
+    ActOutcome, Clocks, Context, KnownBuckets, Passwords, Recent, Tokens, ask_members, list_nodes, read, reconcile,
+};
 use crate::members::Members;
 use crate::metrics::Metrics;
 use api::FakeApi;
@@ -52,7 +55,8 @@ async fn bed() -> (FakeApi, Context) {
         recorder: Recorder::new(client, Reporter { controller: "ringmaster".to_owned(), instance: None }),
         metrics: Arc::new(Metrics::new()),
         defaults: Defaults { image: "ringmaster-node:1".to_owned() },
-        log_format: LogFormat::Json,
+        endpoints: Recent::default(),
+        connection_secrets: Recent::default(),
         tokens: Tokens::default(),
         clocks: Clocks::default(),
         passwords: Passwords::default(),
@@ -110,6 +114,33 @@ async fn members_can_be_asked_through_the_api_server() {
     let members = Members::through(context.client.clone());
     let (_, statuses) = ask_members(&context.client, &members, &cluster).await.unwrap();
     assert_eq!(statuses.into_keys().collect::<Vec<_>>(), [MemberId(1)]);
+}
+
+#[tokio::test]
+async fn pods_are_listed_once_unless_an_address_has_changed() {
+    let (api, mut context) = bed().await;
+    context.members = Members::through(context.client.clone());
+    let pods = "/api/v1/namespaces/shop/pods";
+    // Returns how often the pods were listed, and how often the member was asked.
+    let observe_at = async |recent| {
+        let cluster = read(&context.client, "shop", "sessions").await.unwrap().unwrap();
+        let Context { client, members, nodes, passwords, defaults, .. } = &context;
+        let observed = super::observe::observe_at(recent, client, members, nodes, passwords, cluster, defaults.clone());
+        let (_, handles) = observed.await.unwrap();
+        (
+            [pods, &format!("{pods}/sessions-1-0:8379/proxy/v1/status")].map(|path| api.take_reads(path)),
+            handles.endpoints,
+        )
+    };
+    let (reads, endpoints) = observe_at(None).await;
+    assert_eq!(reads, [2, 0]);
+    let mut labels = ringmaster_plan::names::selector("6f1e5a4c-0000-4000-8000-000000000001");
+    labels.insert("ringmaster.dev/member".to_owned(), "1".to_owned());
+    let metadata = json!({"name": "sessions-1-0", "namespace": "shop", "labels": labels});
+    api.put(&format!("{pods}/sessions-1-0"), json!({"metadata": metadata, "status": {"podIP": "127.0.0.1"}}));
+    let (reads, endpoints) = observe_at(Some(endpoints)).await;
+    assert_eq!(reads, [2, 1]);
+    assert_eq!(observe_at(Some(endpoints)).await.0, [1, 1]);
 }
 
 #[tokio::test]

@@ -11,6 +11,7 @@ use futures::StreamExt;
 use k8s_openapi::api::core::v1::Secret;
 use kube::api::Api;
 use kube::{Client, ResourceExt};
+#[cfg(feature = "node")]
 use ringmaster_node::serve::{setting_problem, user_problem};
 use ringmaster_plan::SpecProblem;
 use ringmaster_plan::crd::{CacheCluster, SecretKey};
@@ -101,6 +102,7 @@ pub(crate) fn passwords(secret: Option<&Secret>, key: &str) -> Result<PasswordDi
 }
 
 /// What members could not make sense of.
+#[cfg(feature = "node")]
 pub(crate) fn misfits(cluster: &CacheCluster) -> Vec<SpecProblem> {
     let users = cluster.spec.auth.users.iter().filter_map(|user| {
         let why = user_problem(&user.name, &user.rules)?;
@@ -111,4 +113,10 @@ pub(crate) fn misfits(cluster: &CacheCluster) -> Vec<SpecProblem> {
         Some(SpecProblem { field: "spec.config", why: format!("{name}: {why}") })
     });
     users.chain(settings).collect()
+}
+
+/// The plugin alone cannot check ACL rules and settings. The operator does, and reports them in the status.
+#[cfg(not(feature = "node"))]
+pub(crate) fn misfits(_: &CacheCluster) -> Vec<SpecProblem> {
+    Vec::new()
 }

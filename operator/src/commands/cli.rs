@@ -1,5 +1,9 @@
 //! `ringmaster cli`: redis-cli or valkey-cli at the primary of a shard, with the cluster's password.
 
+#[cfg(unix)]
+mod tunnel;
+
+use std::ffi::OsString;
 use std::io::ErrorKind;
 
 use anyhow::Context as _;
@@ -47,13 +51,23 @@ pub(crate) fn cli(options: Cli) -> anyhow::Result<()> {
         let password = password(&client, &cluster).await?;
         let namespace = cluster.namespace().unwrap_or_default();
         let way = Forward::to(&namespace, &names::pod_of(&primary.name), CLIENT_PORT).await?;
+        #[cfg(unix)]
+        let tunnel;
+        let transport: Vec<OsString> = match &cluster.spec.tls {
+            #[cfg(unix)]
+            Some(tls) if tls.requires_client_certificates() && options.arguments.iter().all(|it| it != "--cert") => {
+                let token = cluster::token(&client, &cluster).await?;
+                tunnel =
+                    tunnel::Tunnel::open(way.port, &token.context("the Secret with the ring's token is missing")?)?;
+                vec!["-s".into(), tunnel.socket().into()]
+            }
+            // The way leads through the API server, which has checked who is there: the certificate names no 127.0.0.1.
+            Some(tls) if tls.mode == TlsMode::Required => vec!["--tls".into(), "--insecure".into()],
+            _ => Vec::new(),
+        };
         for name in CLIENTS {
             let mut command = Command::new(name);
-            command.args(["-p", &way.port.to_string()]).kill_on_drop(true);
-            // The way leads through the API server, which has checked who is there: the certificate names no 127.0.0.1.
-            if cluster.spec.tls.as_ref().is_some_and(|tls| tls.mode == TlsMode::Required) {
-                command.args(["--tls", "--insecure"]);
-            }
+            command.args(["-p", &way.port.to_string()]).args(&transport).kill_on_drop(true);
             // Not as an argument, which every user of this machine could read.
             if let Some(password) = &password {
                 command.env("REDISCLI_AUTH", password);
@@ -72,7 +86,7 @@ pub(crate) fn cli(options: Cli) -> anyhow::Result<()> {
 
 /// The first password, if clients need one.
 async fn password(client: &Client, cluster: &CacheCluster) -> anyhow::Result<Option<String>> {
-    let Some(named) = cluster.spec.auth.of_default() else { return Ok(None) };
+    let Some(named) = cluster.default_password() else { return Ok(None) };
     let secrets: Api<Secret> = Api::namespaced(client.clone(), &cluster.namespace().unwrap_or_default());
     let secret = cluster::within("get secret", secrets.get(&named.name)).await?;
     let passwords = secret.data.as_ref().and_then(|data| data.get(&named.key));

@@ -146,10 +146,11 @@ fn drained(mut observed: Observed, node: &str, now: Timestamp) -> String {
     if lines.is_empty() {
         return lines;
     }
-    let linger_s = ring.settings.linger_s;
-    let end = format!(
-        "{namespace}/{name}: the drain then waits until the replaced members have been idle for {linger_s} s\n"
-    );
+    let until = match ring.settings.quick_linger {
+        true => "no client needs the replaced members".to_owned(),
+        false => format!("the replaced members have been idle for {} s", ring.settings.linger_s),
+    };
+    let end = format!("{namespace}/{name}: the drain then waits until {until}\n");
     lines + &end + &verdict(&observed, &ringmaster_plan::plan(&observed, now))
 }
 

@@ -11,7 +11,6 @@ use clap::Args;
 use kube::ResourceExt;
 use ringmaster_plan::crd::{CacheCluster, MemberCondition, MemberReport, MemberRole};
 use ringmaster_plan::names::{self, OUTSIDE_PORT};
-use tokio::signal::unix::{SignalKind, signal};
 
 use super::forward::Forward;
 use super::{Target, blocking, client, read};
@@ -31,12 +30,11 @@ const LOOK_EVERY: Duration = Duration::from_secs(1);
 
 pub(crate) fn port_forward(options: &PortForward) -> anyhow::Result<()> {
     blocking(async {
-        // Either signal returns from here, so that no kubectl is left behind.
-        let mut terminate = signal(SignalKind::terminate())?;
+        // A signal returns from here, so that no kubectl is left behind.
+        let terminated = crate::signals::termination()?;
         tokio::select! {
             failed = keep_open(options) => failed,
-            ended = tokio::signal::ctrl_c() => Ok(ended?),
-            _ = terminate.recv() => Ok(()),
+            () = terminated => Ok(()),
         }
     })
 }

@@ -46,7 +46,7 @@ async fn written(client: &Client, members: &Members, cluster: &CacheCluster) -> 
                 report.part(&format!("{name}{path}"), members.text(&endpoint, path).await);
             }
         }
-        report.log(client, &namespace, &name).await;
+        report.log(client, &namespace, &name, ringmaster_plan::build::CONTAINER).await;
     }
     let operators =
         ListParams::default().labels("app.kubernetes.io/name=ringmaster,app.kubernetes.io/component=operator");
@@ -54,7 +54,7 @@ async fn written(client: &Client, members: &Members, cluster: &CacheCluster) -> 
     match cluster::within("list pods", everywhere.list(&operators)).await {
         Ok(found) => {
             for pod in found {
-                report.log(client, &pod.namespace().unwrap_or_default(), &pod.name_any()).await;
+                report.log(client, &pod.namespace().unwrap_or_default(), &pod.name_any(), "operator").await;
             }
         }
         Err(error) => report.part("operator", Err(error)),
@@ -99,9 +99,11 @@ impl Report {
         }
     }
 
-    async fn log(&mut self, client: &Client, namespace: &str, pod: &str) {
+    async fn log(&mut self, client: &Client, namespace: &str, pod: &str, container: &str) {
         let api: Api<Pod> = Api::namespaced(client.clone(), namespace);
-        let last = LogParams { tail_lines: Some(LOG_LINES), timestamps: true, ..LogParams::default() };
+        // The API server needs the name if a sidecar was injected.
+        let container = Some(container.to_owned());
+        let last = LogParams { container, tail_lines: Some(LOG_LINES), timestamps: true, ..LogParams::default() };
         self.part(&format!("log of {namespace}/{pod}"), cluster::within("read a log", api.logs(pod, &last)).await);
     }
 }

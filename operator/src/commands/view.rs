@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use clap::Args;
-use futures::{StreamExt, TryStreamExt};
+use futures::{FutureExt, StreamExt, TryStreamExt};
 use hyper::StatusCode;
 use k8s_openapi::api::core::v1::{Event, Node};
 use kube::api::{Api, ListParams};
@@ -20,6 +20,7 @@ use super::{Target, blocking, client, members, read};
 use crate::cluster::{self, ClusterError};
 use crate::loopback;
 use crate::members::{MemberError, Members};
+use crate::top::TopOptions;
 use crate::view::{self, BucketSeen, NodeSeen, Note, Picture};
 
 #[derive(Debug, Args)]
@@ -43,8 +44,10 @@ pub(crate) fn view(options: ViewOptions) -> anyhow::Result<()> {
     blocking(async {
         let client = client().await?;
         let mut watched = Watched { members: members(&client), cluster: read(&client, &options.target).await?, client };
-        let page = view::LivePage::open(loopback::listen(options.port)?)?;
-        println!("http://{} shows {}. Press Ctrl-C to stop.", page.address(), watched.cluster.name_any());
+        let (client, cluster) = (watched.client.clone(), watched.cluster.clone());
+        let measure = move || super::top::measure(client.clone(), cluster.clone(), TopOptions::DEFAULT).boxed();
+        let page = view::LivePage::serve(loopback::listen(options.port)?, Box::new(measure))?;
+        println!("{} shows {}. Press Ctrl-C to stop.", page.url(), watched.cluster.name_any());
         tokio::select! {
             () = watched.show(&page) => Ok(()),
             ended = tokio::signal::ctrl_c() => Ok(ended?),

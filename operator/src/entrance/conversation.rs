@@ -4,7 +4,7 @@
 
 use std::collections::VecDeque;
 
-use ringmaster_node::serve::Frames;
+use ringmaster_ring::frames::Frames;
 
 /// So much is kept of a message. Requests that set up a connection are shorter.
 const HEAD_BYTES_MAX: usize = 4 << 10;

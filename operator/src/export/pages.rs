@@ -11,13 +11,12 @@ use anyhow::{Context as _, ensure};
 use http_body_util::BodyExt;
 use hyper::{Request, header};
 use ringmaster_engine::export::{ExportError, ExportRequest, RdbVersion, Summary};
-use ringmaster_ring::{Database, MemberId, Ring, Slot, SlotRange};
+use ringmaster_ring::{Database, Ring, Slot, SlotRange};
 use tempfile::SpooledTempFile;
 use tokio::time::timeout;
 
 use super::progress::Progress;
-use crate::backup::Reach;
-use crate::members::{Endpoint, Members};
+use crate::members::{Cluster, Endpoint, Members};
 
 /// A page ends with the slot in which the member has read this much.
 const PAGE_BYTES: u64 = 16 << 20;
@@ -28,29 +27,6 @@ const SILENT_MAX: Duration = Duration::from_secs(120);
 /// The pauses between attempts grow by this step. They add up to a minute, which outlasts a failover.
 const PAUSE_STEP: Duration = Duration::from_millis(300);
 const ATTEMPTS: u32 = 20;
-
-/// How to reach the members of a cluster.
-pub(crate) trait Cluster {
-    fn token(&self) -> &str;
-
-    async fn newest_ring(&mut self) -> anyhow::Result<Arc<Ring>>;
-
-    async fn connect(&mut self, ring: &Ring, member: MemberId) -> anyhow::Result<Endpoint>;
-}
-
-impl Cluster for Reach {
-    fn token(&self) -> &str {
-        &self.token
-    }
-
-    async fn newest_ring(&mut self) -> anyhow::Result<Arc<Ring>> {
-        Ok(self.ring().await?)
-    }
-
-    async fn connect(&mut self, ring: &Ring, member: MemberId) -> anyhow::Result<Endpoint> {
-        self.endpoint(ring, member).with_context(|| format!("member {member} has no address"))
-    }
-}
 
 pub(super) struct Pages<C> {
     cluster: C,

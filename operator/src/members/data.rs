@@ -1,13 +1,15 @@
 //! The requests that carry a shard's data: a snapshot from a member for a backup, and the pieces of a restore to a primary.
 
+mod frames;
+
 use std::time::Duration;
 
 use bytes::Bytes;
+use frames::Frames;
 use http_body_util::{BodyExt, Limited};
-use hyper::body::Incoming;
+use hyper::body::{Frame, Incoming};
 use hyper::{Method, Request, header};
-use ringmaster_node::backup::{OUTCOME, PiecePlace, WHOLE, WantedSnapshot};
-use ringmaster_ring::BridgeReport;
+use ringmaster_node::backup::{FRAMED, OUTCOME, PiecePlace, WHOLE, WantedSnapshot};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
@@ -22,6 +24,8 @@ const PIECE_TIMEOUT: Duration = Duration::from_secs(60);
 pub(crate) struct SnapshotBody {
     from: String,
     body: Incoming,
+    /// None for an older member, which sends the outcome as a trailer.
+    frames: Option<Frames>,
 }
 
 impl SnapshotBody {
@@ -29,17 +33,28 @@ impl SnapshotBody {
     pub(crate) async fn next(&mut self) -> Result<Option<Bytes>, MemberError> {
         let broken =
             |why: &dyn std::fmt::Display| MemberError::BrokeOff { endpoint: self.from.clone(), why: why.to_string() };
-        let frame = tokio::time::timeout(SILENT_MAX, self.body.frame())
-            .await
-            .map_err(|_| MemberError::Timeout(self.from.clone()))?;
-        let frame = frame.ok_or_else(|| broken(&"the response ended early"))?.map_err(|error| broken(&error))?;
-        let trailers = match frame.into_data() {
-            Ok(bytes) => return Ok(Some(bytes)),
-            Err(frame) => frame.into_trailers().unwrap_or_default(),
-        };
-        match trailers.get(OUTCOME).and_then(|outcome| outcome.to_str().ok()) {
+        let end = |outcome: Option<&[u8]>| match outcome.map(String::from_utf8_lossy).as_deref() {
             Some(WHOLE) => Ok(None),
             outcome => Err(broken(&outcome.unwrap_or("the response ended early"))),
+        };
+        loop {
+            if let Some(bytes) = self.frames.as_mut().and_then(Frames::data) {
+                return Ok(Some(bytes));
+            }
+            let frame = tokio::time::timeout(SILENT_MAX, self.body.frame()).await;
+            let frame = frame.map_err(|_| MemberError::Timeout(self.from.clone()))?;
+            let frame = frame.transpose().map_err(|error| broken(&error))?;
+            match (frame.map(Frame::into_data), &mut self.frames) {
+                (Some(Ok(bytes)), Some(frames)) => frames.feed(bytes),
+                (_, Some(frames)) => return end(frames.outcome()),
+                (Some(Ok(bytes)), None) => return Ok(Some(bytes)),
+                (Some(Err(last)), None) => {
+                    return end(last.trailers_ref().and_then(|all| Some(all.get(OUTCOME)?.as_bytes())));
+                }
+                (None, None) => {
+                    return Err(broken(&"its outcome is missing: if a proxy drops trailers, upgrade spec.image"));
+                }
+            }
         }
     }
 }
@@ -56,13 +71,15 @@ impl Members {
         let request = Request::post(format!("http://{from}/v1/snapshot"))
             .header(header::CONTENT_TYPE, "application/json")
             .header(header::AUTHORIZATION, format!("Bearer {token}"))
+            .header(header::ACCEPT, FRAMED)
             .header(header::TE, "trailers")
             .body(serde_json::json!(wanted).to_string().into());
         let request = request.map_err(|error| unreachable(error.to_string()))?;
         let answer = async {
             let (head, body) = self.send_directly(endpoint, Some(token), request).await?.into_parts();
             if head.status.is_success() {
-                return Ok(SnapshotBody { from: from.clone(), body });
+                let is_framed = head.headers.get(header::CONTENT_TYPE).is_some_and(|kind| kind == FRAMED);
+                return Ok(SnapshotBody { from: from.clone(), body, frames: is_framed.then(Frames::default) });
             }
             let said = Limited::new(body, BODY_BYTES_MAX).collect().await.unwrap_or_default();
             Err(unexpected(endpoint, head.status, &said.to_bytes()))
@@ -102,13 +119,58 @@ impl Members {
             Err(unexpected(endpoint, status, &body))
         }
     }
+}
 
-    /// What the bridge has told this primary in the last seconds.
-    pub(crate) async fn bridge_report(
-        &self,
-        endpoint: &Endpoint,
-        token: &str,
-    ) -> Result<Option<BridgeReport>, MemberError> {
-        self.read(endpoint, "/v1/bridge", Some(token)).await
+#[cfg(test)]
+mod tests {
+    use std::convert::Infallible;
+
+    use super::*;
+
+    /// Reads a response whose body arrives in chunks of the given size.
+    async fn read(
+        kind: &'static str,
+        body: &'static [u8],
+        chunk: usize,
+        trailer: Option<&'static str>,
+    ) -> Result<Vec<u8>, String> {
+        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let endpoint = Endpoint::new("127.0.0.1", listener.local_addr().unwrap().port(), false);
+        let answer = move |_: Bytes| {
+            let mut frames: Vec<_> = body.chunks(chunk).map(Bytes::from_static).map(Frame::data).collect();
+            let trailer = trailer.map(|outcome| (header::HeaderName::from_static(OUTCOME), outcome.parse().unwrap()));
+            frames.extend(trailer.map(|trailer| Frame::trailers([trailer].into_iter().collect())));
+            let body =
+                http_body_util::StreamBody::new(futures::stream::iter(frames.into_iter().map(Ok::<_, Infallible>)));
+            std::future::ready((
+                [(header::CONTENT_TYPE, kind), (header::TRAILER, OUTCOME)],
+                axum::body::Body::new(body),
+            ))
+        };
+        tokio::spawn(async move { axum::serve(listener, axum::Router::new().fallback(answer)).await });
+        let wanted = WantedSnapshot { shard: ringmaster_ring::ShardId(0), slots: Vec::new() };
+        let (mut snapshot, mut all) = (Members::new().snapshot(&endpoint, "token", &wanted).await.unwrap(), Vec::new());
+        while let Some(bytes) = snapshot.next().await.map_err(|error| error.to_string())? {
+            all.extend(bytes);
+        }
+        Ok(all)
+    }
+
+    #[tokio::test]
+    async fn a_snapshot_needs_no_trailer_and_counts_only_with_its_outcome() {
+        let body = b"\0\0\0\x02ab\0\0\0\x05\0\0\0\0c\0\0\0\0whole";
+        for at in 1..body.len() {
+            assert_eq!(read(FRAMED, body, at, None).await.unwrap(), b"ab\0\0\0\0c");
+            assert!(read(FRAMED, &body[..at], 7, None).await.is_err(), "cut at {at}");
+        }
+        assert!(read(FRAMED, b"\0\0\0\0slots moved", 3, None).await.unwrap_err().contains("slots moved"));
+    }
+
+    #[tokio::test]
+    async fn an_older_member_sends_the_outcome_as_a_trailer() {
+        let older = |trailer| read("application/octet-stream", b"abc", 2, trailer);
+        assert_eq!(older(Some(WHOLE)).await.unwrap(), b"abc");
+        assert!(older(Some("slots moved")).await.unwrap_err().contains("slots moved"));
+        assert!(older(None).await.unwrap_err().contains("drops trailers"));
     }
 }

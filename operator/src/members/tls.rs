@@ -13,8 +13,8 @@ use hyper::header::{HOST, HeaderValue};
 use hyper::{Request, Response, Uri};
 use hyper_util::rt::TokioIo;
 use k8s_openapi::api::core::v1::Pod;
-use ringmaster_node::peer::{Secrets, TlsFailure, connect_over_tls};
 use ringmaster_plan::names::CERTIFICATE_OPTION;
+use ringmaster_tls::{Secrets, TlsFailure, connect_over_tls};
 use tokio::net::TcpStream;
 
 use super::READ_TIMEOUT;
@@ -68,9 +68,8 @@ fn broken(error: impl std::error::Error + Send + Sync + 'static) -> TlsFailure {
 mod tests {
     use axum::routing::post;
     use hyper::StatusCode;
-    use ringmaster_node::env::Side;
-    use ringmaster_node::peer::MemberKeys;
     use ringmaster_ring::FeatureLevel;
+    use ringmaster_tls::{MemberKeys, Side};
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
     use tokio::net::TcpListener;
 

@@ -15,6 +15,7 @@ use super::world::World;
 use crate::backup::{self, Credentials, Occasion, Reach};
 use crate::export::ExportOptions;
 use crate::manifest::Documents;
+use crate::top::{Measurement, TopOptions};
 
 #[derive(Debug, Args)]
 pub(super) struct BackupOptions {
@@ -34,7 +35,7 @@ pub(super) struct BackupOptions {
     deadline_seconds: u32,
 }
 
-#[derive(Serialize, Deserialize)]
+#[derive(Clone, Serialize, Deserialize)]
 pub(super) struct WayToMembers {
     pub(super) name: String,
     pub(super) cluster: ClusterUuid,
@@ -111,4 +112,9 @@ impl PlayedBackups {
         self.takers.retain(|process| test_kill_process(*process).is_ok());
         observed.surroundings.running_backup = self.takers.first().map(|process| format!("of process {process}"));
     }
+}
+
+pub(super) async fn top(options: TopOptions) -> anyhow::Result<Measurement> {
+    let way = WayToMembers::ask(0).await?;
+    crate::top::measure(move || way.clone().reach(), options).await
 }

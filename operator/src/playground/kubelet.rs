@@ -24,6 +24,10 @@ const RESTART_AFTER: Duration = Duration::from_secs(1);
 /// member, counted from that time, so this shortens all of those waits.
 const READY_AGO_VARIABLE: &str = "RINGMASTER_PLAYGROUND_READY_AGO_S";
 
+/// So many members get a block of ports for open buckets. More would reach the ports of outgoing connections.
+const PORT_BLOCKS: usize = 60;
+
+pub(super) const CLIENT_CA: &str = "client-ca.crt";
 pub(super) const SENTINEL_NAME: &str = "RINGMASTER_SENTINEL_NAME";
 
 pub(super) struct Kubelet {
@@ -173,9 +177,8 @@ impl Kubelet {
         observed.collect()
     }
 
-    pub(super) fn process(&self, is_it: impl Fn(MemberId) -> bool) -> Option<(u32, u16)> {
-        let (_, member) = self.members.iter().find(|(id, _)| is_it(**id))?;
-        let pod = member.pod.as_ref()?;
+    pub(super) fn process(&self, id: MemberId) -> Option<(u32, u16)> {
+        let pod = self.members.get(&id)?.pod.as_ref()?;
         Some((pod.process.as_ref()?.id()?, pod.ports.client))
     }
 
@@ -275,6 +278,9 @@ impl Kubelet {
     }
 
     fn start(&mut self, id: MemberId) {
+        if self.process(id).is_some() {
+            return;
+        }
         let seeds: Vec<String> = self
             .members
             .values()
@@ -334,6 +340,8 @@ impl Kubelet {
             arguments.push(format!("--tls-certificate-file={}", certificate.display()));
             arguments.push(format!("--tls-key-file={}", key.display()));
         }
+        let ca_file = self.folder.join(CLIENT_CA).display().to_string();
+        arguments.extend(spec.tls.iter().flat_map(|tls| tls.client_arguments(&ca_file)));
         arguments
     }
 
@@ -345,11 +353,12 @@ impl Kubelet {
     /// The first ports of a row of their own that nobody uses.
     fn free_ports(&self) -> Option<Ports> {
         let pods = self.members.values().filter_map(|member| member.pod.as_ref());
-        let taken: BTreeSet<u16> = pods.map(|pod| pod.ports).flat_map(Ports::all).collect();
-        let is_free = |port: &u16| !taken.contains(port) && TcpListener::bind((HOST, *port)).is_ok();
-        let next = |begin: u16| (begin.saturating_add(1)..begin.saturating_add(1_000)).find(is_free);
+        let mut taken: BTreeSet<u16> = pods.map(|pod| pod.ports).flat_map(Ports::all).collect();
+        // With hundreds of members, the rows run into each other.
+        let mut claim = |port: &u16| taken.insert(*port) && TcpListener::bind((HOST, *port)).is_ok();
         // An open bucket has the port of memcached plus the number of its database, which is below 256. No two members may meet there.
-        let apart = (self.port.saturating_add(4_000)..u16::MAX - 255).step_by(256).find(is_free);
+        let apart = (self.port.saturating_add(4_000)..u16::MAX - 255).step_by(256).take(PORT_BLOCKS).find(&mut claim);
+        let mut next = |begin: u16| (begin.saturating_add(1)..begin.saturating_add(1_000)).find(&mut claim);
         Some(Ports {
             client: next(self.port)?,
             peer: next(self.port.saturating_add(1_000))?,

@@ -52,6 +52,7 @@ impl Display {
         let outside = world.outside().filter(|_| is_ready);
         let others = world.protocol_ports().filter(|_| is_ready);
         let sentinel = world.sentinel().filter(|_| is_ready);
+        let logs = format!("members' logs: {}/*/log", world.folder().display());
         if !self.is_terminal {
             if let Some(port) = entrance.filter(|_| !self.announced) {
                 let outside =
@@ -60,7 +61,7 @@ impl Display {
                     .map(|(memcached, http)| format!("memcached: 127.0.0.1:{memcached}\nHTTP API: 127.0.0.1:{http}\n"));
                 let sentinel = sentinel.map(|port| format!("Sentinel: 127.0.0.1:{port}\n"));
                 let others: String = others.into_iter().chain(sentinel).collect();
-                print(&format!("Ready: 127.0.0.1:{port}\n{outside}{}\n{others}", self.page));
+                print(&format!("Ready: 127.0.0.1:{port}\n{outside}{}\n{others}{logs}\n", self.page));
                 self.announced = true;
             }
             return;
@@ -74,7 +75,7 @@ impl Display {
             Some(port) => {
                 let password = if world.asks_for_password() { " --askpass" } else { "" };
                 // Here nobody is between.
-                let tls = if world.requires_tls() { " --tls --insecure" } else { "" };
+                let tls = world.tls_options();
                 let client = format!("redis-cli{tls}{password} -c -p {port}");
                 line(&mut text, &format!("127.0.0.1:{port}   try: {client} set hello world"));
             }
@@ -91,6 +92,7 @@ impl Display {
             line(&mut text, &format!("127.0.0.1:{port}   for Sentinel clients"));
         }
         line(&mut text, &self.page);
+        line(&mut text, &logs);
         text.push('\n');
         text.push_str(&table(world, &status));
         text.push('\n');
@@ -128,6 +130,12 @@ fn table(world: &World, status: &CacheClusterStatus) -> String {
     );
     for member in &status.members {
         line(&mut text, &row(cells(world, member)));
+    }
+    let names = status.members.iter().map(|member| member.name.as_str());
+    let silent: Vec<&str> = names.filter(|name| world.member_status(name).is_none()).collect();
+    if !silent.is_empty() {
+        let quorum = if world.lacks_quorum() { " The ring has no quorum." } else { "" };
+        line(&mut text, &format!("Not responding: {}.{quorum}", silent.join(", ")));
     }
     for replacing in &status.replacing {
         line(

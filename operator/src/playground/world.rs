@@ -80,7 +80,11 @@ impl World {
         // There are no Services here, and members keep their addresses.
         cluster.spec.addresses = Some(ClientAddresses::Pods);
         if certificate_files.is_some() {
-            cluster.spec.tls.get_or_insert(Tls { secret_name: "files".to_owned(), mode: TlsMode::Optional });
+            cluster.spec.tls.get_or_insert(Tls {
+                secret_name: "files".to_owned(),
+                mode: TlsMode::Optional,
+                ..Tls::default()
+            });
         } else if let Some(wanted) = cluster.spec.tls.take() {
             eprintln!(
                 "The Secret {} is not in the file, so the playground runs without TLS. Use --tls to give a certificate and its key.",
@@ -277,8 +281,13 @@ impl World {
         self.cluster.spec.auth.password_secret.is_some()
     }
 
-    pub(super) fn requires_tls(&self) -> bool {
-        self.cluster.spec.tls.as_ref().is_some_and(|tls| tls.mode == TlsMode::Required)
+    /// What redis-cli needs to connect.
+    pub(super) fn tls_options(&self) -> &'static str {
+        match &self.cluster.spec.tls {
+            Some(tls) if tls.requires_client_certificates() => " --tls --insecure --cert CERTIFICATE --key KEY",
+            Some(tls) if tls.mode == TlsMode::Required => " --tls --insecure",
+            _ => "",
+        }
     }
 
     pub(super) fn is_cordoned(&self, node: &str) -> bool {
@@ -294,13 +303,21 @@ impl World {
     }
 
     pub(super) fn member_status(&self, name: &str) -> Option<&MemberStatus> {
-        let cluster = self.cluster.metadata.name.as_deref().unwrap_or_default();
-        self.statuses.iter().find(|(id, _)| names::member(cluster, **id) == name).map(|(_, status)| status)
+        self.statuses.get(&self.member_named(name)?)
+    }
+
+    fn member_named(&self, name: &str) -> Option<MemberId> {
+        let id = MemberId(name.rsplit('-').next()?.parse().ok()?);
+        (names::member(self.cluster.metadata.name.as_deref()?, id) == name).then_some(id)
     }
 
     /// What it does in the consensus that holds the ring.
     pub(super) fn part_in_ring(&self, name: &str) -> &'static str {
-        let (Some(ring), Some(status)) = (&self.ring, self.member_status(name)) else { return "" };
+        let Some(ring) = &self.ring else { return "" };
+        let Some(status) = self.member_status(name) else {
+            let voter = self.process(name).and(self.member_named(name)).and_then(|id| ring.members.get(&id)?.voter());
+            return if voter.is_some_and(|voter| ring.voters.contains(&voter)) { "votes" } else { "" };
+        };
         match PartInRing::of(status.member, status.presence.voter, ring, &self.statuses) {
             PartInRing::Leads => "leads",
             PartInRing::Votes => "votes",
@@ -308,10 +325,17 @@ impl World {
         }
     }
 
+    /// Whether too few voters respond for the ring to change.
+    pub(super) fn lacks_quorum(&self) -> bool {
+        self.ring.as_ref().is_some_and(|ring| {
+            let responding = self.statuses.values().filter(|status| ring.voters.contains(&status.presence.voter));
+            responding.count() * 2 <= ring.voters.len()
+        })
+    }
+
     /// Process id and port for clients.
     pub(super) fn process(&self, name: &str) -> Option<(u32, u16)> {
-        let cluster = self.cluster.metadata.name.as_deref().unwrap_or_default();
-        self.kubelet.process(|id| names::member(cluster, id) == name)
+        self.kubelet.process(self.member_named(name)?)
     }
 
     /// What the page shows.
@@ -367,7 +391,9 @@ impl World {
         let holds = lasting.filter(|(id, member)| {
             member.boot().is_some_and(|boot| ring.is_ready(ringmaster_ring::Holder { member: **id, boot }))
         });
-        holds.filter_map(|(id, member)| Some((*id, member.present.as_ref()?.address.client_port))).next()
+        let ports = holds.filter_map(|(id, member)| Some((*id, member.present.as_ref()?.address.client_port)));
+        // Without a quorum, the ring goes on naming members that do not respond.
+        ports.min_by_key(|(id, _)| !self.statuses.contains_key(id))
     }
 
     /// Ends every process and removes what was written.
@@ -431,6 +457,16 @@ fn certificate_files(
     };
     let (certificate, key) = files.read()?;
     Certificate::parse(&certificate, &key)?;
+    if let Some(name) = manifest.cluster.spec.tls.as_ref().and_then(Tls::client_ca_secret) {
+        let bundle = manifest.held(name, certificate::CA);
+        let bundle = bundle.with_context(|| {
+            format!(
+                "the Secret {name} in tls.clientCertificates.caSecretName is not in the file, or lacks the key ca.crt"
+            )
+        })?;
+        ringmaster_tls::Authorities::parse(&bundle)?;
+        std::fs::write(folder.join(super::kubelet::CLIENT_CA), bundle)?;
+    }
     Ok(Some(files))
 }
 

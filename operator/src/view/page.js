@@ -128,7 +128,7 @@ function mood({ type, status, reason }) {
  * @param {Status} status
  */
 function conditions({ conditions }) {
-    const short = conditions.filter(({ type, status }) => type === "Ready" || type === "Redundant" || (status === "True" && type !== "Progressing"));
+    const short = conditions.filter(({ type, status }) => type === "Ready" || type === "Redundant" || (status === "True" && !["Progressing", "Reconciling", "Stalled"].includes(type)));
     return short.map((condition) => {
         const { type, status } = condition;
         const isGood = mood(condition) === "good";

@@ -22,7 +22,7 @@ use ringmaster_ring::VoterId;
 use ringmaster_runtime::env::Env;
 
 use super::LogId;
-use super::ring::{Consensus, RaftTiming};
+use super::ring::{Consensus, Leadership, RaftTiming};
 use super::runtime::ANSWER_LIMIT;
 use crate::peer::RaftRequest;
 
@@ -45,6 +45,8 @@ pub(super) struct Elections {
     heard: Mutex<Heard>,
     /// This process leads, and is letting another one be elected.
     is_resigning: AtomicBool,
+    /// A round of [`Consensus::stand_in_for_heartbeats`] is under way.
+    is_confirming: AtomicBool,
 }
 
 #[derive(Debug)]
@@ -114,8 +116,14 @@ impl Elections {
         };
         let silence = lease + Duration::from_millis(timing.election_ms_min);
         let refusal = Duration::from_millis(timing.vote_refusal_ms());
-        let elections =
-            Self { lease, silence, refusal, heard: Mutex::new(heard), is_resigning: AtomicBool::new(false) };
+        let elections = Self {
+            lease,
+            silence,
+            refusal,
+            heard: Mutex::new(heard),
+            is_resigning: AtomicBool::new(false),
+            is_confirming: AtomicBool::new(false),
+        };
         elections.wait_again(now, random);
         elections
     }
@@ -219,6 +227,7 @@ impl<E: Env> Consensus<E> {
         };
         if leads {
             self.elections.heard_log(now);
+            self.stand_in_for_heartbeats();
         } else if let Some(Canvass { last_sign, leader_is_gone }) = self.elections.begin_canvass(votes_alone, now) {
             let consensus = self.clone();
             self.env.spawn(async move {
@@ -229,6 +238,21 @@ impl<E: Env> Consensus<E> {
                     consensus.env.sleep(ANSWER_LIMIT).await;
                 }
                 consensus.elections.wait_again(consensus.env.now(), consensus.env.random());
+            });
+        }
+    }
+
+    /// Raft sends no heartbeats while the leader waits for its disk, or resigns. The leader then asks the voters to confirm
+    /// it, before they would give their votes to another.
+    fn stand_in_for_heartbeats(&self) {
+        if let Leadership::Leading { term } = self.leadership()
+            && !self.majority_has_answered(self.elections.lease * 2 / 3)
+            && !self.elections.is_confirming.swap(true, Ordering::AcqRel)
+        {
+            let consensus = self.clone();
+            self.env.spawn(async move {
+                drop(consensus.confirm_quorum(term).await);
+                consensus.elections.is_confirming.store(false, Ordering::Release);
             });
         }
     }

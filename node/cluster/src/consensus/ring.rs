@@ -1,5 +1,7 @@
 //! This process's part in the ring's consensus: it proposes, reads, leads, and moves votes.
 
+mod pending;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,6 +21,7 @@ use super::elections::Elections;
 use super::log::{RaftStore, RaftStoreError, StoreIdentity};
 use super::network::{Found, LastHeard, Network};
 use super::recent::RecentRings;
+use super::runtime::TICKS;
 use super::state::StateMachine;
 use super::{AppendResponse, Proposal, RaftNode, Types};
 use crate::peer::{Identity, Pool, Proposed, Purpose, RaftRequest, RaftResponse, ToVoter};
@@ -111,6 +114,9 @@ pub struct Consensus<E: Env> {
     pub(super) network: Network,
     pub(super) elections: Arc<Elections>,
     last_heard: LastHeard,
+    pending: Arc<pending::Pending>,
+    /// Whether Raft's tick runs.
+    ticks: watch::Sender<bool>,
     /// The newest term that this process led, and where its log ended when it first saw itself leading. A leader that
     /// restarts in its own term leads at once, on a ring that may lack what it committed.
     led_from: Arc<Mutex<Option<(u64, u64)>>>,
@@ -184,7 +190,8 @@ impl<E: Env> Consensus<E> {
             found: Found::default(),
         };
         let (kept_store, kept_network) = (store.clone(), network.clone());
-        let raft = start(voter, config, network, store, state).await?;
+        let ticks = watch::Sender::new(true);
+        let raft = TICKS.scope(Some(ticks.subscribe()), start(voter, config, network, store, state)).await?;
         raft.runtime_config().elect(false);
         let silence = if was_voter { Duration::from_millis(timing.election_ms_max) } else { Duration::ZERO };
         let silent_until = env.now().plus(silence);
@@ -199,6 +206,8 @@ impl<E: Env> Consensus<E> {
             network: kept_network,
             elections,
             last_heard,
+            ticks,
+            pending: Arc::default(),
             led_from: Arc::default(),
             silent_until,
         })
@@ -277,6 +286,13 @@ impl<E: Env> Consensus<E> {
         if self.entries_waiting() > ENTRIES_WAITING_MAX {
             return Ok(Proposed::Unknown);
         }
+        let term = self.raft.metrics().borrow().current_term;
+        let Some(_pending) = self.pending.admit(term, &command) else {
+            return match self.leadership() {
+                Leadership::Leading { .. } => Ok(Proposed::Unknown),
+                Leadership::NotLeading { .. } => Err(ConsensusError::NotLeader),
+            };
+        };
         let writing = self.raft.client_write(Proposal { command, if_term });
         match ringmaster_runtime::env::within(&self.env, PROPOSAL_LIMIT, writing).await {
             None => Ok(Proposed::Unknown),
@@ -343,9 +359,20 @@ impl<E: Env> Consensus<E> {
         self.store.is_full()
     }
 
-    /// Stops Raft's clock while Raft waits for its disk, so that nothing piles up. To be called now and then.
-    pub fn mind_disk(&self) {
-        self.raft.runtime_config().tick(!self.disk_is_full());
+    /// Stops Raft's clock while Raft waits for its disk, so that nothing piles up, and while this process has no vote. To be
+    /// called now and then.
+    pub fn mind_clock(&self) {
+        let runs = !self.disk_is_full() && !self.is_learner();
+        self.ticks.send_if_modified(|ran| std::mem::replace(ran, runs) != runs);
+    }
+
+    /// Whether this process neither leads nor has a vote by its own log.
+    #[must_use]
+    pub fn is_learner(&self) -> bool {
+        let metrics = self.raft.metrics();
+        let metrics = metrics.borrow();
+        metrics.state == ServerState::Learner
+            && metrics.membership_config.membership().voter_ids().all(|id| id != self.voter.0)
     }
 
     /// Answers a request of another voter.
@@ -435,8 +462,12 @@ impl<E: Env> Consensus<E> {
     /// Whether a voter answered lately. This process itself always counts as alive.
     #[must_use]
     pub fn is_alive(&self, voter: VoterId) -> bool {
+        self.has_answered(voter, VOTER_SILENT_AFTER)
+    }
+
+    fn has_answered(&self, voter: VoterId, within: Duration) -> bool {
         let heard = self.last_heard.lock().get(&voter).copied();
-        voter == self.voter || heard.is_some_and(|at| self.env.now() < at.plus(VOTER_SILENT_AFTER))
+        voter == self.voter || heard.is_some_and(|at| self.env.now() < at.plus(within))
     }
 
     /// Finishes a membership change that was interrupted, by a time limit or by the end of the leader. Until then the former voters are
@@ -531,8 +562,13 @@ impl<E: Env> Consensus<E> {
 
     /// Whether a majority of the voters that this process knows has answered it lately.
     pub(super) fn hears_majority(&self) -> bool {
-        let membership = self.raft.metrics().borrow().membership_config.membership().clone();
-        let alive = membership.voter_ids().filter(|id| self.is_alive(VoterId(*id))).collect();
+        self.majority_has_answered(VOTER_SILENT_AFTER)
+    }
+
+    pub(super) fn majority_has_answered(&self, within: Duration) -> bool {
+        let stored = Arc::clone(&self.raft.metrics().borrow().membership_config);
+        let membership = stored.membership();
+        let alive = membership.voter_ids().filter(|id| self.has_answered(VoterId(*id), within)).collect();
         is_quorum(membership.get_joint_config(), &alive)
     }
 

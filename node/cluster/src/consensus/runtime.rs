@@ -1,14 +1,25 @@
-//! Tokio for openraft, with more patience.
+//! Tokio for openraft, with more patience, and with a tick that can be stopped.
 
 use std::future::Future;
+use std::pin::Pin;
 use std::time::Duration;
 
 use openraft::OptionalSend;
 use openraft::async_runtime::{AsyncRuntime, TokioRuntime};
+use tokio::sync::watch;
 
 /// How long a voter may take to answer. openraft would give it no longer than a heartbeat, and ask again from the
 /// start: a voter with a slow disk would never be done, and nothing would be committed.
 pub(super) const ANSWER_LIMIT: Duration = Duration::from_millis(250);
+
+tokio::task_local! {
+    /// Whether Raft's tick runs. openraft's own switch leaves its timer running, which wakes an idle process.
+    pub(super) static TICKS: Option<watch::Receiver<bool>>;
+}
+
+fn ticks() -> Option<watch::Receiver<bool>> {
+    TICKS.try_with(Clone::clone).ok().flatten()
+}
 
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct PatientTokio;
@@ -16,7 +27,7 @@ pub struct PatientTokio;
 impl AsyncRuntime for PatientTokio {
     type JoinError = <TokioRuntime as AsyncRuntime>::JoinError;
     type JoinHandle<T: OptionalSend + 'static> = <TokioRuntime as AsyncRuntime>::JoinHandle<T>;
-    type Sleep = <TokioRuntime as AsyncRuntime>::Sleep;
+    type Sleep = Pin<Box<dyn Future<Output = ()> + Send + Sync>>;
     type Instant = <TokioRuntime as AsyncRuntime>::Instant;
     type TimeoutError = <TokioRuntime as AsyncRuntime>::TimeoutError;
     type Timeout<R, T: Future<Output = R> + OptionalSend> = <TokioRuntime as AsyncRuntime>::Timeout<R, T>;
@@ -30,15 +41,21 @@ impl AsyncRuntime for PatientTokio {
         T: Future + OptionalSend + 'static,
         T::Output: OptionalSend + 'static,
     {
-        TokioRuntime::spawn(future)
+        TokioRuntime::spawn(TICKS.scope(ticks(), future))
     }
 
     fn sleep(duration: Duration) -> Self::Sleep {
-        TokioRuntime::sleep(duration)
+        Box::pin(TokioRuntime::sleep(duration))
     }
 
+    /// openraft 0.9 calls this only for its tick.
     fn sleep_until(deadline: Self::Instant) -> Self::Sleep {
-        TokioRuntime::sleep_until(deadline)
+        Box::pin(async move {
+            TokioRuntime::sleep_until(deadline).await;
+            if let Some(mut ticks) = ticks() {
+                drop(ticks.wait_for(|runs| *runs).await);
+            }
+        })
     }
 
     fn timeout<R, F: Future<Output = R> + OptionalSend>(duration: Duration, future: F) -> Self::Timeout<R, F> {

@@ -7,6 +7,7 @@
 mod disk;
 mod memory;
 mod streams;
+mod ticks;
 
 use std::collections::BTreeMap;
 use std::future::Future;
@@ -16,7 +17,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use ringmaster_engine::{Dropped, Engine, LaneBusy};
-use ringmaster_replica::{AskId, Gate, Held, History, Input, MemberCore, Mono, Output, StreamId, SyncState};
+use ringmaster_replica::{AskId, Gate, Held, History, Input, MemberCore, Mono, Output, StreamId, Suspicion, SyncState};
 use ringmaster_ring::{Address, Command, Holder, MemberId, Position, Ring, Seq, ShardEpoch, ShardId, SyncProgress};
 use ringmaster_runtime::batch;
 use ringmaster_runtime::control_plane::Replication;
@@ -36,6 +37,7 @@ const LOOK_AGAIN: Duration = Duration::from_millis(1);
 pub enum RingRequest {
     AskLease { ask: AskId, shard: ShardId, epoch: ShardEpoch, holder: Holder },
     Propose(Command),
+    Suspect(Suspicion),
 }
 
 /// The parts of a driver.
@@ -81,6 +83,7 @@ pub struct Driver<E: Env> {
     writers: Mutex<Writers>,
     memory: memory::OwnMemory,
     moves: Moves,
+    activity: ticks::Activity,
     /// The stream whose walk may be applied now. It is borrowed while a piece of the walk is applied, so that it cannot change meanwhile.
     walking: watch::Sender<Option<StreamId>>,
     /// Where acknowledgements on the stream from the primary go.
@@ -202,6 +205,7 @@ impl<E: Env> Driver<E> {
             writers: Mutex::default(),
             memory: memory::OwnMemory::default(),
             moves: Moves::default(),
+            activity: ticks::Activity::default(),
             walking: watch::Sender::new(None),
             acks: Mutex::default(),
             appended,
@@ -226,7 +230,12 @@ impl<E: Env> Driver<E> {
         let mut replica = self.replica.lock();
         let Some(core) = replica.as_mut() else { return false };
         let mut outputs = Vec::new();
-        core.handle(input(), self.env.now(), &mut outputs);
+        let (input, now) = (input(), self.env.now());
+        let is_routine = ticks::is_routine(&input);
+        core.handle(input, now, &mut outputs);
+        if !is_routine || !outputs.iter().all(ticks::is_routine_output) {
+            self.activity.note(now);
+        }
         let (mut left, epoch) = (Left::default(), core.gate_state().epoch);
         for output in outputs {
             self.perform(output, epoch, &mut left);
@@ -271,6 +280,7 @@ impl<E: Env> Driver<E> {
                 self.send(RingRequest::AskLease { ask, shard, epoch, holder })
             }
             Output::Propose(command) => self.send(RingRequest::Propose(command)),
+            Output::Suspect(suspicion) => self.send(RingRequest::Suspect(suspicion)),
             Output::Follow { stream, primary, epoch, last, may_discard } => {
                 self.walking.send_replace(None);
                 self.following.send_replace(Some(Following { stream, primary, epoch, last, may_discard }));
@@ -283,14 +293,14 @@ impl<E: Env> Driver<E> {
                     ends
                 });
             }
-            Output::SendAck { stream, epoch, seq, disk, to: _ } => {
-                if let Some((_, acks)) = self.acks.lock().as_ref().filter(|(of, _)| *of == stream) {
-                    // The stream may have broken. The next stream acknowledges anew.
-                    drop(acks.send(match disk {
-                        None => ReplicaFrame::Ack { epoch, seq },
-                        Some(disk) => ReplicaFrame::AckWithDisk { epoch, seq, disk },
-                    }));
-                }
+            Output::SendAck { stream, epoch, seq, disk: None, to: _ } => {
+                self.reply(stream, ReplicaFrame::Ack { epoch, seq })
+            }
+            Output::SendAck { stream, epoch, seq, disk: Some(disk), to: _ } => {
+                self.reply(stream, ReplicaFrame::AckWithDisk { epoch, seq, disk });
+            }
+            Output::SendGrant { stream, epoch, asked_at, to: _ } => {
+                self.reply(stream, ReplicaFrame::Grant { epoch, asked_at })
             }
             Output::OpenStream { stream, to, .. } => {
                 self.end_other_streams(to.member, stream);
@@ -334,6 +344,14 @@ impl<E: Env> Driver<E> {
     fn send(&self, errand: RingRequest) {
         // The receiver lives as long as the process.
         drop(self.errands.send(errand));
+    }
+
+    /// Sends a frame to the primary.
+    fn reply(&self, stream: StreamId, frame: ReplicaFrame) {
+        if let Some((_, acks)) = self.acks.lock().as_ref().filter(|(of, _)| *of == stream) {
+            // The stream may have broken. The next stream acknowledges anew.
+            drop(acks.send(frame));
+        }
     }
 
     fn order(&self, replica: Holder, stream: StreamId, output: Output) {

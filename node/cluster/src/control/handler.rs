@@ -25,6 +25,10 @@ impl<E: Env> Handler<Request, Response> for Control<E> {
                 }
                 Response::Done
             }
+            Request::Delta(delta) => self.take_delta(from.member, *delta),
+            Request::FindLeader if self.leads() => Response::Done,
+            Request::FindLeader => Response::NotLeader,
+            Request::Suspect(suspicion) => self.note_suspicion(suspicion),
             Request::Pull { known } => Response::News(self.news_since(known)),
             Request::Propose(command) => match self.consensus.propose(command).await {
                 Ok(proposed) => Response::Proposed(proposed),

@@ -8,21 +8,17 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use ringmaster_replica::{AskId, Lead, LeadInput, LeadOutput, Probe, RouteId};
+use ringmaster_replica::{AskId, Lead, LeadInput, LeadOutput, Probe, RouteId, Suspicion};
 use ringmaster_ring::{MemberId, Ring, VoteMove, VoterId, next_vote_move, wanted_voters};
 use ringmaster_runtime::env::{Env, within};
 use tokio::sync::oneshot;
 
 use super::Control;
 use crate::consensus::Leadership;
-use crate::peer::{CallError, LeaseAsk, ProbeReport, Request, Response, RingNews};
+use crate::peer::{LeaseAsk, ProbeReport, Response};
 
 /// How long a primary may wait for the answer to its ask.
 const LEASE_ANSWER_LIMIT: Duration = Duration::from_millis(500);
-/// How long a member may take to receive a ring.
-const NEWS_LIMIT: Duration = Duration::from_secs(1);
-/// How often a ring is sent to a member while the connection to it breaks.
-const NEWS_TRIES: usize = 3;
 /// How often the leader looks whether a vote should move.
 const VOTES_EVERY: Duration = Duration::from_millis(250);
 /// How long the moving of a vote may take: the new voter has to receive the ring.
@@ -44,7 +40,7 @@ pub(super) struct LeaderDuty {
 #[derive(Debug, Default)]
 struct PendingAsks {
     next: u64,
-    asks: BTreeMap<RouteId, oneshot::Sender<(bool, bool)>>,
+    asks: BTreeMap<RouteId, oneshot::Sender<Response>>,
 }
 
 impl LeaderDuty {
@@ -87,9 +83,7 @@ impl<E: Env> Control<E> {
 
     pub(super) fn lead_with_ring(self: &Arc<Self>, ring: Arc<Ring>) {
         self.lead(LeadInput::Ring(ring));
-        if self.leads() {
-            self.tell_everybody();
-        }
+        self.tell_everybody();
     }
 
     /// To be called once in every `period`.
@@ -124,10 +118,14 @@ impl<E: Env> Control<E> {
                     Err(_) => control.lead(LeadInput::QuorumFailed { round }),
                 }
             }),
-            LeadOutput::Answer { route, granted, prev_over, .. } => {
+            LeadOutput::Answer { route, granted, prev_over, is_long, .. } => {
                 if let Some(asker) = self.leader.waiting.lock().asks.remove(&route) {
                     // The asker may have given up.
-                    let _ = asker.send((granted, prev_over));
+                    let _ = asker.send(if is_long {
+                        Response::LongLease { prev_over }
+                    } else {
+                        Response::Lease { granted, prev_over }
+                    });
                 }
             }
             LeadOutput::Propose(command) => self.env.spawn(async move {
@@ -191,8 +189,13 @@ impl<E: Env> Control<E> {
         });
         let answer = within(&self.env, LEASE_ANSWER_LIMIT, answer).await;
         self.leader.waiting.lock().asks.remove(&route);
-        let (granted, prev_over) = answer?.ok()?;
-        Some(Response::Lease { granted, prev_over })
+        answer?.ok()
+    }
+
+    /// Answers a replica that reports its primary.
+    pub(super) fn note_suspicion(&self, suspicion: Suspicion) -> Response {
+        self.lead_now(LeadInput::Suspected(suspicion));
+        if self.leads() { Response::Done } else { Response::NotLeader }
     }
 
     /// As [`Self::lead`], from a place that holds no `Arc`.
@@ -202,32 +205,11 @@ impl<E: Env> Control<E> {
         }
     }
 
-    /// Sends the newest ring to every member.
-    fn tell_everybody(self: &Arc<Self>) {
-        let Some(ring) = self.view.ring() else { return };
-        let version = (ring.generation, ring.epoch);
-        for (id, member) in &ring.members {
-            let (true, Some(presence)) = (*id != self.identity.member, &member.present) else { continue };
-            let (control, address) = (Arc::clone(self), presence.address.clone());
-            let news = Request::News(RingNews { ring: Arc::clone(&ring), leader: Some(self.identity.member) });
-            self.env.spawn(async move {
-                // A member that misses all of these asks for the ring later.
-                for _ in 0..NEWS_TRIES {
-                    let told = control.peers.call(&address, &news, NEWS_LIMIT).await;
-                    let is_newest = control.view.version() == Some(version);
-                    if !matches!(told, Err(CallError::Broken | CallError::TimedOut)) || !is_newest {
-                        return;
-                    }
-                }
-            });
-        }
-    }
-
     /// Moves votes one at a time towards where the ring wants them.
     pub(super) async fn move_votes(self: Arc<Self>) {
         let mut resigned_in_vain = 0;
         loop {
-            self.env.sleep(VOTES_EVERY).await;
+            self.env.sleep(if self.may_lead() { VOTES_EVERY } else { VOTES_EVERY * 4 }).await;
             if !self.leads() {
                 continue;
             }

@@ -5,19 +5,25 @@ use std::time::Duration;
 
 use ringmaster_replica::MemberCore;
 use ringmaster_ring::{Address, Command, Holder, Member, Placement, Presence, Ring};
-use ringmaster_runtime::env::{Env, within};
+use ringmaster_runtime::env::Env;
 
 use super::Control;
-use crate::peer::{Proposed, Request, Response};
+use super::seeds::Search;
+use crate::peer::{Pool, Proposed, Request, Response};
 
 /// How often a process that holds no announced place in the ring looks for one.
 const SEEK_EVERY: Duration = Duration::from_millis(100);
 /// How often a member asks somebody for a newer ring, in case that it missed one.
 const PULL_EVERY: Duration = Duration::from_millis(500);
+/// A large ring pulls less often: it leaves out one turn for so many members, and so many turns in a row at most.
+const MEMBERS_PER_SKIPPED_PULL: usize = 16;
+const SKIPPED_PULLS_MAX: usize = 3;
+/// How many members one pulls from beside the voters and its own shard.
+const NEIGHBOURS: usize = 2;
 /// How long nobody may answer, or lead, before the seeds are asked where the others are.
 const CUT_OFF_AFTER: Duration = Duration::from_secs(2);
 /// How long a peer may take to answer.
-const PULL_LIMIT: Duration = Duration::from_secs(1);
+pub(super) const PULL_LIMIT: Duration = Duration::from_secs(1);
 /// How long another process of this member may take to answer. The address of a pod that is gone mostly stays silent, and this one waits meanwhile.
 const ASK_OTHER_LIMIT: Duration = Duration::from_millis(400);
 /// Why a process ends that has outlived its successor.
@@ -27,30 +33,34 @@ const DISPLACED: &str =
 impl<E: Env> Control<E> {
     /// Looks for the ring until it knows it, announces itself until the ring says so, then keeps up to date.
     pub(super) async fn take_part(self: Arc<Self>) {
-        let mut turn = 0usize;
+        // Members start at different turns, so that they do not all ask the same voter at once.
+        let (mut turn, mut skipped) = (self.identity.member.0 as usize, 0);
+        let mut search = Search::default();
         // When somebody answered, and somebody led, last.
         let mut connected_at = self.env.now();
         let mut answered = true;
         loop {
-            if answered && self.ring_leader_is_known() {
-                connected_at = self.env.now();
-            } else if self.env.now().since(connected_at) > CUT_OFF_AFTER {
-                self.look_for_voters().await;
-                self.pull_from_seeds().await;
+            let has_ring = self.view.ring().is_some();
+            if has_ring && answered && self.ring_leader_is_known() {
+                (connected_at, search) = (self.env.now(), Search::default());
             }
-            let ring = self.view.ring();
-            match ring {
-                None => {
-                    self.pull_from_seeds().await;
-                    self.env.sleep(SEEK_EVERY).await;
-                }
-                Some(ring) => {
-                    let settled = self.announce(&ring).await;
-                    answered = self.pull_from_ring(&ring, turn).await;
-                    turn = turn.wrapping_add(1);
-                    self.env.sleep(if settled { PULL_EVERY } else { SEEK_EVERY }).await;
-                }
+            let is_cut_off = self.env.now().since(connected_at) > CUT_OFF_AFTER;
+            if is_cut_off || !has_ring {
+                self.search_seeds(&mut search, is_cut_off).await;
             }
+            let Some(ring) = self.view.ring() else {
+                self.env.sleep(SEEK_EVERY).await;
+                continue;
+            };
+            let settled = self.announce(&ring).await;
+            let skipped_max = (ring.members.len() / MEMBERS_PER_SKIPPED_PULL).min(SKIPPED_PULLS_MAX);
+            if settled && answered && self.announced_in.get().is_some() && skipped < skipped_max {
+                skipped += 1;
+            } else {
+                answered = self.pull_from_ring(&ring, turn).await;
+                (turn, skipped) = (turn.wrapping_add(1), 0);
+            }
+            self.env.sleep(if settled { PULL_EVERY } else { SEEK_EVERY }).await;
         }
     }
 
@@ -130,61 +140,29 @@ impl<E: Env> Control<E> {
         is_later && ring.generation == self.identity.generation && member.gone.is_some() && member.gone == member.boot()
     }
 
-    /// Without a leader no new address can be committed, and the known ones may all be wrong, as after a power cut that gave every member another
-    /// address. So the members behind the seeds are asked who they are.
-    async fn look_for_voters(&self) {
-        for (host, port) in &self.config.seeds {
-            for host in self.resolve(host).await {
-                let address = Address { host, client_port: 0, peer_port: *port, http_port: 0 };
-                if self.is_own(&address) {
-                    continue;
-                }
-                let answer = self.peers.call(&address, &Request::Identify, PULL_LIMIT).await;
-                if let Ok(Response::Identified(presence)) = answer {
-                    self.note_found(&presence);
-                    self.consensus.found_at(presence.voter, presence.address);
-                }
-            }
-        }
-    }
-
-    async fn pull_from_seeds(&self) {
-        for (host, port) in &self.config.seeds {
-            for host in self.resolve(host).await {
-                let address = Address { host, client_port: 0, peer_port: *port, http_port: 0 };
-                if self.is_own(&address) {
-                    continue;
-                }
-                if self.pull_from(&address).await == Some(true) {
-                    return;
-                }
-            }
-        }
-    }
-
-    /// The addresses behind a name; none while nobody resolves names, which must not keep this process from being announced.
-    async fn resolve(&self, host: &str) -> Vec<String> {
-        within(&self.env, PULL_LIMIT, self.env.resolve(host)).await.and_then(Result::ok).unwrap_or_default()
-    }
-
-    fn is_own(&self, address: &Address) -> bool {
+    pub(super) fn is_own(&self, address: &Address) -> bool {
         address.host == self.config.address.host && address.peer_port == self.config.address.peer_port
     }
 
     /// Asks one member for a newer ring, another one each turn. Says whether it answered, or there is none to ask.
     async fn pull_from_ring(&self, ring: &Ring, turn: usize) -> bool {
-        let others: Vec<&Address> = ring
-            .members
-            .values()
-            .filter_map(|member| member.present.as_ref())
-            .map(|presence| &presence.address)
-            .filter(|address| !self.is_own(address))
-            .collect();
+        let others = self.contacts(ring);
         let next = turn.checked_rem(others.len()).and_then(|index| others.get(index));
         match next {
-            Some(address) => self.pull_from(address).await.is_some(),
+            Some(address) => self.pull_from(&self.peers, address).await.is_some(),
             None => true,
         }
+    }
+
+    /// The members to pull from: the voters, this member's shard, and the next others by id, which relay the ring around
+    /// a partial partition. Their number does not grow with the ring, and so neither do a member's connections.
+    fn contacts<'a>(&self, ring: &'a Ring) -> Vec<&'a Address> {
+        let me = self.identity.member;
+        let (close, others): (Vec<_>, Vec<_>) = (ring.members.range(me..).chain(ring.members.range(..me)))
+            .filter_map(|(_, member)| Some((member.shard, member.present.as_ref()?)))
+            .filter(|(_, presence)| !self.is_own(&presence.address))
+            .partition(|(shard, presence)| *shard == self.config.shard || ring.voters.contains(&presence.voter));
+        close.into_iter().chain(others.into_iter().take(NEIGHBOURS)).map(|(_, presence)| &presence.address).collect()
     }
 
     /// Asks the member that refused a lease for a newer ring, without waiting for the answer. Another member may serve the shard already. A
@@ -192,15 +170,15 @@ impl<E: Env> Control<E> {
     pub(super) fn catch_up_with(&self, address: Address) {
         if let Some(control) = self.myself.upgrade() {
             self.env.spawn(async move {
-                control.pull_from(&address).await;
+                control.pull_from(&control.peers, &address).await;
             });
         }
     }
 
     /// Asks for a newer ring. None where nobody answered, else whether there was one.
-    async fn pull_from(&self, address: &Address) -> Option<bool> {
+    pub(super) async fn pull_from(&self, pool: &Pool<E, Request, Response>, address: &Address) -> Option<bool> {
         let request = Request::Pull { known: self.view.version() };
-        let Ok(Response::News(news)) = self.peers.call(address, &request, PULL_LIMIT).await else { return None };
+        let Ok(Response::News(news)) = pool.call(address, &request, PULL_LIMIT).await else { return None };
         let Some(news) = news else { return Some(false) };
         let newer = self.view.offer(&news.ring);
         if newer && news.leader.is_some() {

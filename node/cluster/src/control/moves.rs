@@ -383,9 +383,10 @@ mod tests {
             while let Ok(request) = self.requests.try_recv() {
                 match request {
                     RingRequest::AskLease { ask, .. } => {
-                        self.driver.handle(Input::LeaseGranted { ask, prev_over: true });
+                        self.driver.handle(Input::LeaseGranted { ask, prev_over: true, is_long: false });
                     }
                     RingRequest::Propose(command) => proposals.push(command),
+                    RingRequest::Suspect(_) => {}
                 }
             }
             proposals

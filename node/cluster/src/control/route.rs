@@ -43,6 +43,16 @@ impl<E: Env> Control<E> {
         }
     }
 
+    /// Whether this process votes, or has no ring yet and may be asked to found one.
+    pub(super) fn may_lead(&self) -> bool {
+        self.view.ring().is_none() || self.has_vote()
+    }
+
+    /// By the ring or, where that is missing or behind, by its own log.
+    pub(super) fn has_vote(&self) -> bool {
+        !self.consensus.is_learner() || self.view.ring().is_some_and(|ring| self.votes_in(&ring))
+    }
+
     fn votes_in(&self, ring: &Ring) -> bool {
         ring.voters.contains(&self.consensus.voter())
     }

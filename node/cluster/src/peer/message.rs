@@ -9,6 +9,7 @@ use ringmaster_ring::{
 use ringmaster_runtime::control_plane::Proposed;
 use serde::{Deserialize, Serialize};
 
+use super::RingDelta;
 use crate::consensus::{
     AppendRequest, AppendResponse, LogId, SnapshotRequest, SnapshotResponse, VoteRequest, VoteResponse,
 };
@@ -35,6 +36,12 @@ pub enum Request {
     FlushSlots(FlushSlots),
     /// A client flushes a tag. From the level of extensions on.
     FlushTag(FlushTag),
+    /// A replica reports its primary to the leader. Of level `ReplicaLeases`.
+    Suspect(ringmaster_replica::Suspicion),
+    /// The leader's newest ring, as its difference from an earlier one. Of level `LargeRings`.
+    Delta(Box<RingDelta>),
+    /// Only the ring's leader answers `Done`. Of level `LargeRings`.
+    FindLeader,
 }
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -53,6 +60,12 @@ pub enum Response {
     NotLeader,
     /// Whether the slots were flushed, and every copy in sync holds that.
     Flushed(bool),
+    /// A granted `Lease`, together with the long lease. Of level `ReplicaLeases`.
+    LongLease {
+        prev_over: bool,
+    },
+    /// This member does not have the ring that a delta is based on.
+    NeedsWholeRing,
 }
 
 #[derive(Clone, Debug, Serialize, Deserialize)]

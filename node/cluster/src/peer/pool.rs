@@ -13,7 +13,7 @@ use parking_lot::Mutex;
 use ringmaster_replica::Mono;
 use ringmaster_ring::Address;
 use ringmaster_runtime::env::{Env, within};
-use ringmaster_runtime::peer::frame::{FrameError, read_frame, write_frame};
+use ringmaster_runtime::peer::frame::{FrameError, read_frame, write_numbered};
 use ringmaster_runtime::peer::handshake::{HandshakeError, Identity, Purpose, connect};
 use ringmaster_runtime::wire::{self, WireError};
 use serde::Serialize;
@@ -144,7 +144,16 @@ impl<E: Env, Q: Serialize + 'static, A: DeserializeOwned + Send + 'static> Pool<
     /// # Errors
     /// No answer came within `limit`; [`CallError::Refused`] says that nothing listens there.
     pub async fn call(&self, address: &Address, request: &Q, limit: Duration) -> Result<A, CallError> {
-        let bytes = wire::encode(request)?;
+        self.call_encoded(address, wire::encode(request)?, limit).await
+    }
+
+    /// As [`Self::call`], for a request that is already encoded.
+    pub(crate) async fn call_encoded(
+        &self,
+        address: &Address,
+        bytes: Vec<u8>,
+        limit: Duration,
+    ) -> Result<A, CallError> {
         let began = self.env.now();
         let connection = within(&self.env, limit, self.connection(address)).await.ok_or(CallError::TimedOut)??;
         let left = limit.saturating_sub(self.env.now().since(began));
@@ -224,8 +233,8 @@ impl<E: Env, Q: Serialize + 'static, A: DeserializeOwned + Send + 'static> Pool<
             let write = async {
                 while let Some(first) = queued.recv().await {
                     let mut next = Some(first);
-                    while let Some(frame) = next {
-                        write_frame(&mut writing, &frame).await?;
+                    while let Some((id, request)) = next {
+                        write_numbered(&mut writing, id, &request).await?;
                         next = queued.try_recv().ok();
                     }
                     writing.flush().await.map_err(FrameError::from)?;

@@ -10,7 +10,7 @@ use ringmaster_replica::{Input, StreamStart};
 use ringmaster_ring::{Seq, ShardEpoch};
 use ringmaster_runtime::env::Env;
 use ringmaster_runtime::memory::defrag;
-use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt, BufReader, ReadHalf, WriteHalf};
+use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt, BufReader, BufWriter, ReadHalf, WriteHalf};
 use tokio::sync::{mpsc, oneshot};
 
 use super::disk::{await_disk, await_tier, read_ahead};
@@ -25,6 +25,8 @@ const STILL_APPLIES: Duration = Duration::from_millis(50);
 const MEMORY_CHECK: Duration = Duration::from_millis(10);
 /// How many bytes are read at a time: a frame and its records take one system call, unless they are longer.
 const READ_BYTES: usize = 64 << 10;
+/// A request for a grant behind a frame is no backlog.
+const GRANT_REQUEST_BYTES_MAX: usize = 17;
 
 type Reading<E> = BufReader<ReadHalf<<E as Env>::Stream>>;
 
@@ -120,7 +122,7 @@ impl<E: Env> Session<E> {
         }
         loop {
             let (frame, payload) = self.read(&mut reading).await?;
-            let has_backlog = payload.len() >= READ_BYTES / 2 || !reading.buffer().is_empty();
+            let has_backlog = payload.len() >= READ_BYTES / 2 || reading.buffer().len() > GRANT_REQUEST_BYTES_MAX;
             self.receive(frame, payload).await?;
             // Acknowledgements are sent between two frames. Without a backlog the next read yields, and a yield here
             // would only add a system call.
@@ -161,6 +163,7 @@ impl<E: Env> Session<E> {
                 PrimaryFrame::Accepted { .. }
                 | PrimaryFrame::Refused { .. }
                 | PrimaryFrame::Release { .. }
+                | PrimaryFrame::AskGrant(_)
                 | PrimaryFrame::History { .. } => {
                     return Err(Broken::NotTaken);
                 }
@@ -192,6 +195,9 @@ impl<E: Env> Session<E> {
             }
             PrimaryFrame::Heartbeat { epoch, end, committed } => {
                 self.driver.handle(Input::Heartbeat { stream, epoch, end, committed });
+            }
+            PrimaryFrame::AskGrant(request) => {
+                self.driver.handle(Input::GrantAsked { stream, request });
             }
             PrimaryFrame::Release { epoch, last } => {
                 self.driver.handle(Input::Release { stream, epoch, last });
@@ -262,12 +268,13 @@ impl<E: Env> Session<E> {
 }
 
 /// Writes the replica's frames. If several acknowledgements wait, only the last is sent, since it covers the others.
-async fn write_frames<S>(mut writing: WriteHalf<S>, mut said: mpsc::UnboundedReceiver<ReplicaFrame>)
+async fn write_frames<S>(writing: WriteHalf<S>, mut said: mpsc::UnboundedReceiver<ReplicaFrame>)
 where
     S: AsyncRead + AsyncWrite + Send + Unpin,
 {
     let is_ack = |frame: &ReplicaFrame| matches!(frame, ReplicaFrame::Ack { .. } | ReplicaFrame::AckWithDisk { .. });
-    let mut frames = Vec::new();
+    // An acknowledgement and a grant share one system call.
+    let (mut writing, mut frames) = (BufWriter::new(writing), Vec::new());
     while said.recv_many(&mut frames, usize::MAX).await > 0 {
         let last_ack = frames.iter().rposition(is_ack);
         for (number, frame) in frames.drain(..).enumerate() {

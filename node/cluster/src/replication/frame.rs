@@ -2,7 +2,7 @@
 
 use bytes::{Buf, BufMut, BytesMut};
 use ringmaster_engine::Cursor;
-use ringmaster_replica::{DiskAck, History, RefuseReason, StreamId, StreamStart};
+use ringmaster_replica::{DiskAck, GrantRequest, History, Mono, RefuseReason, StreamId, StreamStart};
 use ringmaster_ring::{Holder, Position, Seq, ShardEpoch};
 use ringmaster_runtime::memory::Demand;
 use serde::de::DeserializeOwned;
@@ -25,6 +25,8 @@ pub(crate) enum ReplicaFrame {
     /// What the replica's container needs of the primary, repeated while it needs anything. Of level
     /// [`Feature::MemoryPressure`](ringmaster_ring::Feature::MemoryPressure).
     Memory(Demand),
+    /// Answers [`PrimaryFrame::AskGrant`].
+    Grant { epoch: ShardEpoch, asked_at: Mono },
 }
 
 /// From a primary to a replica.
@@ -72,6 +74,8 @@ pub(crate) enum PrimaryFrame {
     History {
         history: History,
     },
+    /// Of level [`Feature::ReplicaLeases`](ringmaster_ring::Feature::ReplicaLeases).
+    AskGrant(GrantRequest),
 }
 
 /// No payload is longer than this many bytes. The longest payloads are single records of the longest values.
@@ -188,6 +192,14 @@ mod tests {
     async fn the_frames_about_memory_are_these_bytes() {
         let demand = Demand { data_bytes_max: Some(300), writers_wait_percent: 40, refuses_writes: true };
         assert_golden("frames-of-memory.txt", &[Demand::default(), demand].map(ReplicaFrame::Memory), &[]).await;
+    }
+
+    #[tokio::test]
+    async fn the_frames_about_grants_are_these_bytes() {
+        let asked_at = Mono(300);
+        let request = PrimaryFrame::AskGrant(GrantRequest { asked_at, is_stuck: true });
+        assert_golden("frames-of-grants.txt", &[ReplicaFrame::Grant { epoch: ShardEpoch(2), asked_at }], &[request])
+            .await;
     }
 
     async fn assert_golden(name: &str, replicas: &[ReplicaFrame], primaries: &[PrimaryFrame]) {

@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use futures::future::OptionFuture;
 use ringmaster_engine::{Batch, Scan, ScanScope, ScanStep, Trimmed, WalkError};
-use ringmaster_replica::{Input, Output, StreamId, StreamStart};
+use ringmaster_replica::{Input, Mono, Output, StreamId, StreamStart};
 use ringmaster_ring::{Holder, Position, Seq, ShardEpoch};
 use ringmaster_runtime::env::{Env, within};
 use ringmaster_runtime::shared_task::{SharedSocket, SharedTask};
@@ -37,7 +37,9 @@ const WALK_BYTES_MAX: usize = 1 << 20;
 /// How many bytes of acknowledgements are read at a time.
 const ACKS_BYTES: usize = 1 << 10;
 /// How often an idle stream sends a heartbeat.
-const HEARTBEAT: Duration = Duration::from_millis(50);
+const HEARTBEAT: Duration = Duration::from_millis(60);
+/// After this long, the next record or heartbeat takes a request for a grant along.
+const GRANT_EVERY: Duration = Duration::from_millis(30);
 /// The committed mark travels with the next record. After a period of this length without one, a heartbeat carries it.
 const MARK_DELAY: Duration = Duration::from_millis(2);
 /// The serving thread sends at most this much at a time. For more, the copying costs more than waking another thread.
@@ -103,6 +105,7 @@ async fn serve<E: Env>(
         log_bytes: 0,
         progress: Arc::clone(&progress),
         told_committed: Seq(0),
+        grant_due_at: None,
     };
     // Whichever side ends first ends the connection, so that the replica learns of it at once.
     let reason = tokio::select! {
@@ -131,6 +134,10 @@ async fn read_acknowledgements<E: Env>(
             Ok(ReplicaFrame::AckWithDisk { epoch, seq, disk }) => (epoch, seq, Some(disk)),
             Ok(ReplicaFrame::Memory(demand)) => {
                 *progress.memory_demand.lock() = demand;
+                continue;
+            }
+            Ok(ReplicaFrame::Grant { epoch, asked_at }) => {
+                driver.handle(Input::Granted { from, epoch, asked_at });
                 continue;
             }
             Ok(_) => return Ended::Closed,
@@ -184,6 +191,8 @@ struct Sender<E: Env> {
     log_bytes: usize,
     progress: Arc<Progress>,
     told_committed: Seq,
+    /// None until the stream follows the log.
+    grant_due_at: Option<Mono>,
 }
 
 impl<E: Env> Sender<E> {
@@ -306,6 +315,8 @@ impl<E: Env> Sender<E> {
 
     async fn follow_log(&mut self) -> Result<(), Ended> {
         let env = self.driver.env().clone();
+        self.grant_due_at = Some(Mono::ZERO);
+        self.ask_for_grant(env.now()).await?;
         // One timer spans many writes, because setting an earlier one costs a system call.
         let mut timer = pin!(env.sleep(HEARTBEAT));
         let (mut is_idle, mut sent_before) = (true, self.sent);
@@ -348,6 +359,7 @@ impl<E: Env> Sender<E> {
         let end = self.driver.engine().log().end().seq;
         self.told_committed = committed;
         self.send(&PrimaryFrame::Heartbeat { epoch: self.epoch, end, committed }, &[]).await?;
+        self.ask_for_grant(self.driver.env().now()).await?;
         self.to.flush().await.map_err(FrameError::from)?;
         self.progress.note_sent(self.sent, self.driver.env().now());
         Ok(())
@@ -404,9 +416,20 @@ impl<E: Env> Sender<E> {
         self.send(&frame, &batch.bytes).await?;
         self.sent = batch.last;
         self.log_bytes = self.log_bytes.saturating_add(batch.bytes.len());
-        self.progress.note_sent(self.sent, self.driver.env().now());
+        let now = self.driver.env().now();
+        self.progress.note_sent(self.sent, now);
         self.told_committed = committed;
-        Ok(())
+        self.ask_for_grant(now).await
+    }
+
+    /// Adds a request for a grant to what is about to be flushed, if one is due.
+    async fn ask_for_grant(&mut self, now: Mono) -> Result<(), Ended> {
+        let Some(due_at) = self.grant_due_at.as_mut().filter(|due_at| now >= **due_at) else { return Ok(()) };
+        *due_at = now.plus(GRANT_EVERY);
+        match self.driver.inspect(|core| core.grant_request(now)).flatten() {
+            Some(request) => self.send(&PrimaryFrame::AskGrant(request), &[]).await,
+            None => Ok(()),
+        }
     }
 
     async fn send(&mut self, frame: &PrimaryFrame, payload: &[u8]) -> Result<(), Ended> {

@@ -65,7 +65,7 @@ impl Host for TestHost {
         core.lock().handle(input, self.now(), &mut outputs);
         for output in outputs {
             if let Output::AskLease { ask, .. } = output {
-                self.tell(Input::LeaseGranted { ask, prev_over: true });
+                self.tell(Input::LeaseGranted { ask, prev_over: true, is_long: false });
             }
         }
     }

@@ -18,6 +18,7 @@ use ringmaster_engine::{ColdStore, Engine, Fetch, TierConfig, UnixMs};
 use ringmaster_ring::{StorageCause, StorageProblem};
 use ringmaster_runtime::env::{RealFiles, wall_now_ms};
 use ringmaster_runtime::memory::defrag;
+use ringmaster_runtime::threads::idle;
 use ringmaster_store::{Files, Origin, SegmentReader, Segments, StoreError};
 
 use super::log_writer::check_room;
@@ -216,7 +217,8 @@ impl Mover {
             // The entries of cold values are in this thread's heap.
             let pause = defrag::step();
             match outcome {
-                Ok(true) => {}
+                Ok(true) => idle::note_activity(),
+                Ok(false) if pause.is_none() && idle::is_idle() => thread::park_timeout(super::IDLE_LOOK),
                 Ok(false) => thread::park_timeout(pause.map_or(LOOK, |pause| pause.min(LOOK))),
                 Err(_) => thread::sleep(AGAIN_AFTER),
             }

@@ -3,14 +3,12 @@
 //! A cursor is a place in hash order: of SCAN, the slot's 14 bits over the top 39 bits of the hash; of the others, those 39 bits. So a cursor
 //! stays true whatever the tables do meanwhile, and fits a JavaScript number. 0 begins and ends.
 
-use std::ops::ControlFlow;
-
 use ringmaster_ring::{SLOT_COUNT, Slot};
 
 use super::options::{int, is, unsigned};
 use super::{CommandError, CommandResult, glob};
 use crate::engine::{Ctx, Engine, Executed, Txn};
-use crate::keyspace::{Kind, LANE_COUNT, SCAN_SHIFT, SLOTS_PER_LANE, lane_of};
+use crate::keyspace::{EmptySlots, Kind, SCAN_SHIFT, lane_of};
 use crate::resp::{ReplyBuf, text_of, write_double};
 
 const PREFIX_BITS: u32 = u64::BITS - SCAN_SHIFT;
@@ -70,39 +68,38 @@ pub(super) fn find_keys(
         (first, from) = (first, from).max((only, 0));
         end = end.min(only.number() + 1);
     }
-    let (mut found, mut next) = (Vec::new(), None);
-    let (mut number, mut left) = (first.number(), options.count);
-    txn.visit_lanes(lane_of(first), |lane_number, lane| {
-        let lane_end = ((lane_number + 1).min(LANE_COUNT) * SLOTS_PER_LANE) as u16;
-        let own = slots.own_in(lane_number);
-        while number < lane_end.min(end) {
-            let slot = Slot::new(number).filter(|slot| own.contains(*slot));
-            let entries = slot.and_then(|slot| lane.entries(db, slot));
-            let stopped = entries.filter(|entries| !entries.is_empty()).and_then(|entries| {
-                entries.scan(seed, from, left, |entry| {
-                    left = left.saturating_sub(1);
-                    let wanted = entry.db() == db
-                        && lane.is_live(entry, now)
-                        && options.kind.is_none_or(|kind| entry.value().kind() == kind)
-                        && options.matches(entry.key());
-                    if wanted {
-                        found.push(entry.key().into());
-                    }
-                })
-            });
-            if let Some(hash) = stopped {
-                next = Some((number, hash));
-                return ControlFlow::Break(());
-            }
-            (number, from) = (number + 1, 0);
-            if left == 0 && number < end {
-                next = Some((number, 0));
-                return ControlFlow::Break(());
-            }
+    let (mut found, mut left, mut empty) = (Vec::new(), options.count, EmptySlots::new());
+    for slot in (first.number()..end).filter_map(Slot::new) {
+        if left == 0 {
+            return Ok((found, Some((slot.number(), 0))));
         }
-        if number < end { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
-    })?;
-    Ok((found, next))
+        if empty.contains(slot) {
+            continue;
+        }
+        let (number, from) = (lane_of(slot), if slot == first { from } else { 0 });
+        let stopped = txn.visit_lane(number, |lane| {
+            let own = slots.own_in(number);
+            let Some(entries) = lane.entries(db, slot).filter(|entries| own.contains(slot) && !entries.is_empty())
+            else {
+                empty.learn(number, lane, db, own);
+                return None;
+            };
+            entries.scan(seed, from, left, |entry| {
+                left = left.saturating_sub(1);
+                let wanted = entry.db() == db
+                    && lane.is_live(entry, now)
+                    && options.kind.is_none_or(|kind| entry.value().kind() == kind)
+                    && options.matches(entry.key());
+                if wanted {
+                    found.push(entry.key().into());
+                }
+            })
+        })?;
+        if let Some(hash) = stopped {
+            return Ok((found, Some((slot.number(), hash))));
+        }
+    }
+    Ok((found, None))
 }
 
 pub(crate) fn hscan(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) -> CommandResult {

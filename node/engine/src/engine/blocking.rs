@@ -291,7 +291,7 @@ impl Engine {
         self.retries().insert(key, UnixMs(0));
     }
 
-    fn retries(&self) -> MutexGuard<'_, Retries> {
+    pub(super) fn retries(&self) -> MutexGuard<'_, Retries> {
         self.left_waiters.lock().unwrap_or_else(PoisonError::into_inner)
     }
 

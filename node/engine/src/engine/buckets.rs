@@ -4,11 +4,11 @@
 //! eviction takes any of them.
 
 use std::collections::BTreeMap;
-use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use ringmaster_ring::{BUCKET_DATABASES, BucketPlacement, BucketUse, Database};
 
-use super::{Access, Ctx, Engine, Lanes, Permit, Txn};
+use super::{Access, Ctx, Engine, EvictionTurns, Lanes, Permit, Txn};
 use crate::commands::CommandError;
 use crate::keyspace::{ELEMENT_BYTES, Key, LANE_COUNT, is_bucket, lane_of};
 use crate::log::LONG_RECORD_BYTES;
@@ -59,8 +59,7 @@ struct Limits {
     ttl_max_ms: AtomicU64,
     is_on_one_shard: AtomicBool,
     rejects_when_full: AtomicBool,
-    /// The lane in which the next eviction looks.
-    evict_lane: AtomicUsize,
+    eviction_turns: EvictionTurns,
     /// The share before it shrank, for as long as the tally may count leftovers; else 0. Live keys must not be evicted for those.
     former_bytes_max: AtomicU64,
     /// Counts the CAS values that were made.
@@ -112,10 +111,6 @@ impl BucketStates {
 
     fn former_bytes_max(&self, db: Database) -> u64 {
         self.of(db).map_or(0, |limits| limits.former_bytes_max.load(Ordering::Relaxed))
-    }
-
-    fn next_lane(&self, db: Database) -> usize {
-        self.of(db).map_or(0, |limits| limits.evict_lane.fetch_add(1, Ordering::Relaxed) % LANE_COUNT)
     }
 }
 
@@ -315,8 +310,8 @@ impl Engine {
         may: &dyn Fn() -> bool,
     ) -> usize {
         let (mut gone, mut fruitless) = (0, 0);
-        while gone < budget && fruitless < LANE_COUNT && self.is_over_share(db) && !self.rejects_when_full(db) {
-            let Some(number) = self.lane_to_evict_in(db, held, now) else { break };
+        while gone < budget && self.is_over_share(db) && !self.rejects_when_full(db) {
+            let Some(number) = self.lane_to_evict_in(db, held, now, fruitless) else { break };
             fruitless += 1;
             // Locks of the standard library must not be tried by their holder.
             let Some(mut lane) = Some(number).filter(|number| !held.contains(number)).and_then(|n| self.try_hold(n))
@@ -334,14 +329,14 @@ impl Engine {
     }
 
     /// The lane in which a bucket's next eviction looks. `None` if no lane that is free has a key of it.
-    fn lane_to_evict_in(&self, db: Database, held: &[usize], now: UnixMs) -> Option<usize> {
+    fn lane_to_evict_in(&self, db: Database, held: &[usize], now: UnixMs, failures: usize) -> Option<usize> {
+        let first = self.buckets.of(db)?.eviction_turns.next_lane(&self.slots, failures)?;
         if let Some(slot) = db.slot() {
             return Some(lane_of(slot)).filter(|number| !held.contains(number) && self.slots.is_own(slot));
         }
         if self.common.tallies.keys(db) >= FEW_KEYS {
-            return Some(self.buckets.next_lane(db));
+            return Some(first);
         }
-        let first = self.buckets.next_lane(db);
         let numbers = (first..LANE_COUNT).chain(0..first).filter(|number| !held.contains(number));
         let idleness = |number| Some((self.try_hold(number)?.idleness(db, now, self.slots.served_in(number))?, number));
         numbers.filter_map(idleness).take(LANES_COMPARED).max().map(|(_, number)| number)

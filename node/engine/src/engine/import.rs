@@ -11,15 +11,16 @@
 //! ```
 //! Nobody is served from these slots meanwhile: [`SlotStates`] says so.
 
+use std::slice;
 use std::sync::{MutexGuard, PoisonError};
 
 use ringmaster_ring::{Database, Position, RingEpoch, Rule, Seq, ShardId, Slot, SlotRange};
 
-use super::{Access, Ctx, Engine, Executed, HeldLane, Lanes, Libraries, Permit};
+use super::{Access, Ctx, Engine, Executed, HeldLane, Libraries, Permit};
 use crate::keyspace::{lane_of, prefetch_bytes};
 use crate::log::Batch;
 use crate::record::{self, BadRecord, Effect, RecordWriter};
-use crate::slots::{LaneSlots, SlotState, SlotStates, lanes_of, overlap, slots_of};
+use crate::slots::{LaneSlots, SlotStates, lanes_of, overlap, ranges_of};
 
 /// How much of a chunk is prefetched: what a processor's cache holds beside the entries that are made of it.
 const CHUNK_PREFETCH_BYTES: usize = 256 << 10;
@@ -82,7 +83,7 @@ impl Engine {
                 break;
             }
             let mut record = RecordWriter::default();
-            self.empty(&mut lane, among, &mut record);
+            self.empty(slice::from_mut(&mut lane), emptied.as_slice(), &mut record);
             record.push(&Effect::Import(*import));
             self.note_import(import);
             begun = Some(self.append_apart(vec![lane], record));
@@ -144,7 +145,7 @@ impl Engine {
             let mut record = RecordWriter::default();
             record.push(&Effect::KnownRing(ring));
             self.slots.note_ring(ring);
-            self.empty(&mut lane, among, &mut record);
+            self.empty(slice::from_mut(&mut lane), slots, &mut record);
             last =
                 Some(if Rule::EmptyByLog.holds() { self.append_apart(vec![lane], record) } else { self.log.end().seq });
         }
@@ -157,12 +158,7 @@ impl Engine {
     /// Removes the keys of one database, or of all, in slots of this shard. For a client that asks this of another shard, whose slots they were a moment
     /// ago. Not permitted unless all of the slots are served.
     pub fn flush_slots(&self, slots: &[SlotRange], db: Option<Database>, ctx: &Ctx<'_>) -> Executed {
-        let numbers = slots.iter().flat_map(lanes_of).collect();
-        let Ok(mut txn) = self.begin_unless_busy(Lanes::many(numbers), ctx) else { return Executed::NotPermitted };
-        let is_served = |range: &SlotRange| slots_of(range).all(|slot| self.slots.of(slot) == SlotState::Served);
-        if !slots.iter().all(is_served) || !(ctx.permit)(Access::Write) {
-            return Executed::NotPermitted;
-        }
+        let Some(mut txn) = self.begin_write_in(slots, ctx) else { return Executed::NotPermitted };
         txn.name_command("flushall");
         txn.flush_slots(db, slots);
         self.end(&mut txn)
@@ -184,10 +180,7 @@ impl Engine {
         let mut record = RecordWriter::default();
         if let Err(bad) = contents.iter().try_for_each(|content| self.carry_out(content, &mut lanes, false)) {
             // Some of it may have been carried out. Replicas have seen none of it, so none of it stays.
-            for lane in &mut lanes {
-                let among = LaneSlots::of_ranges(lane.number, &[import.slots]);
-                self.empty(lane, among, &mut record);
-            }
+            self.empty(&mut lanes, &[import.slots], &mut record);
             self.append_apart(lanes, record);
             self.log.notify();
             return Err(bad);
@@ -243,10 +236,16 @@ impl Engine {
         is_permitted
     }
 
-    /// Empties slots of a lane that is held, and forgets the imports of which they are a part.
-    pub(super) fn empty(&self, lane: &mut HeldLane<'_>, among: LaneSlots, record: &mut RecordWriter) {
-        lane.empty(among);
-        for slots in among.ranges(lane.number) {
+    /// Empties the slots of `ranges` that are in these lanes, and forgets the imports of which they are a part.
+    pub(super) fn empty(&self, lanes: &mut [HeldLane<'_>], ranges: &[SlotRange], record: &mut RecordWriter) {
+        let mut emptied = Vec::new();
+        for lane in lanes {
+            let among = LaneSlots::of_ranges(lane.number, ranges);
+            lane.empty(among);
+            emptied.extend(among.slots(lane.number));
+        }
+        emptied.sort_unstable();
+        for slots in ranges_of(emptied.into_iter()) {
             record.push(&Effect::EmptySlots { slots });
             self.forget_imports(&slots);
         }
@@ -279,12 +278,13 @@ impl Engine {
         seq
     }
 
-    /// Locks all of these lanes. It never waits for one while it holds another, since clients may need that other one.
+    /// Locks these ascending lanes. At first it does not wait for one while it holds another, which clients may need.
+    /// It gives that up after some attempts, because on a busy member they may never be free at the same time.
     pub(super) fn hold_together(&self, numbers: &[usize]) -> Vec<HeldLane<'_>> {
         if let [number] = numbers {
             return self.hold(*number).into_iter().collect();
         }
-        loop {
+        for _ in 0..LOCK_ATTEMPTS {
             let lanes: Result<Vec<_>, usize> =
                 numbers.iter().map(|number| self.try_hold(*number).ok_or(*number)).collect();
             match lanes {
@@ -292,9 +292,11 @@ impl Engine {
                 Err(busy) => drop(self.hold(busy)),
             }
         }
+        numbers.iter().filter_map(|number| self.hold(*number)).collect()
     }
 }
 
+const LOCK_ATTEMPTS: usize = 8;
 /// The log takes a longer record without a copy, in an allocation of its own.
 const COPIED_BYTES_MAX: usize = 64 << 10;
 /// More than what a record says of its import.

@@ -6,10 +6,11 @@ use std::sync::PoisonError;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use ringmaster_ring::{Database, Position, Slot};
+use ringmaster_ring::{Database, Position, Slot, SlotRange};
 
-use super::{Ctx, Engine, HeldLane, LaneBusy, Txn};
+use super::{Access, Ctx, Engine, HeldLane, LaneBusy, Txn};
 use crate::keyspace::{LANE_COUNT, lane_of};
+use crate::slots::{self, LaneSlots};
 use crate::table::{CommandSpec, Flags, Keys, KeysError};
 
 /// How a request waits for a lane while scripts run: this many times it only lets other threads run, then it sleeps for this long before
@@ -89,6 +90,18 @@ impl Engine {
             return Err(LaneBusy);
         }
         Ok(Txn::new(self, lanes.into_iter(), ctx))
+    }
+
+    /// Locks the lanes of these slots, if all of them are served and a write is permitted. Other slots may be parked.
+    pub(super) fn begin_write_in<'e>(&'e self, ranges: &[SlotRange], ctx: &Ctx<'e>) -> Option<Txn<'e>> {
+        self.set_now(ctx.now);
+        let numbers = Lanes::many(ranges.iter().flat_map(slots::lanes_of).collect()).numbers();
+        let lanes: Vec<_> = numbers.map(|number| self.hold_unless_busy(number).ok()).collect::<Option<_>>()?;
+        let is_served = |lane: &HeldLane<'_>| {
+            let wanted = LaneSlots::of_ranges(lane.number, ranges);
+            wanted.and(self.slots.served_in(lane.number)) == wanted
+        };
+        (lanes.iter().all(is_served) && (ctx.permit)(Access::Write)).then(|| Txn::new(self, lanes.into_iter(), ctx))
     }
 
     /// Waits for a lane, unless a suspended script holds it.

@@ -8,7 +8,7 @@ use std::sync::Mutex;
 use ringmaster_ring::{Database, Slot};
 
 use super::{Engine, Located};
-use crate::keyspace::{Entry, Kind, Lane, SLOTS_PER_LANE, SlotTable, Value, lane_of, prefetch};
+use crate::keyspace::{Entry, Kind, Lane, SlotTable, Value, lane_of, place_of, prefetch};
 
 /// How many keys are prefetched at once.
 pub const PREFETCH_MAX: usize = 32;
@@ -58,7 +58,7 @@ impl Engine {
         for (place, key) in places.iter_mut().zip(keys) {
             (*place, count) = ((key, ()), count + 1);
             if let Some(tables) = self.tables_at.get(lane_of(key.slot)) {
-                let offset = usize::from(key.slot.number()) % SLOTS_PER_LANE * size_of::<SlotTable>();
+                let offset = place_of(key.slot) * size_of::<SlotTable>();
                 prefetch(std::ptr::without_provenance::<SlotTable>(tables.wrapping_add(offset)));
             }
         }

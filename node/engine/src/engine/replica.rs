@@ -3,7 +3,7 @@
 use std::sync::PoisonError;
 use std::sync::atomic::Ordering;
 
-use ringmaster_ring::{Position, Seq};
+use ringmaster_ring::{Position, Seq, SlotRange};
 
 use super::lanes::Lanes;
 use super::{CacheChange, Cause, Changed, Engine, HeldLane, Located, PREFETCH_MAX, SourcePosition, Unreadable, What};
@@ -129,10 +129,7 @@ impl Engine {
                     }
                 }
                 Effect::FlushSlots { db, slots } => {
-                    for lane in lanes.iter_mut() {
-                        let among = LaneSlots::of_ranges(lane.number, &[slots]);
-                        lane.flush(db, among, now);
-                    }
+                    parts_of(slots, lanes).for_each(|(lane, among)| lane.flush(db, among, now));
                     if is_told {
                         self.observed.tell(&Changed::all_of(db, Cause::Primary));
                     }
@@ -141,10 +138,7 @@ impl Engine {
                     self.end_tagged(lanes.iter_mut(), (db, tag, slots), is_told.then_some(Cause::Primary));
                 }
                 Effect::EmptySlots { slots } => {
-                    for lane in lanes.iter_mut() {
-                        let among = LaneSlots::of_ranges(lane.number, &[slots]);
-                        lane.empty(among);
-                    }
+                    parts_of(slots, lanes).for_each(|(lane, among)| lane.empty(among));
                     self.forget_imports(&slots);
                 }
                 Effect::Import(import) => {
@@ -193,6 +187,17 @@ impl Engine {
     pub(crate) fn end_of_log(&self) -> Position {
         self.log.end()
     }
+}
+
+/// The lanes that have slots of a range, each with these slots.
+fn parts_of<'l, 'e>(
+    range: SlotRange,
+    lanes: &'l mut [HeldLane<'e>],
+) -> impl Iterator<Item = (&'l mut HeldLane<'e>, LaneSlots)> {
+    lanes.iter_mut().filter_map(move |lane| {
+        let among = LaneSlots::of_ranges(lane.number, &[range]);
+        (among != LaneSlots::NONE).then_some((lane, among))
+    })
 }
 
 /// The lanes that a record's effects touch, in ascending order. Nothing of a record that does not decode is applied.

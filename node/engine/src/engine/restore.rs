@@ -14,7 +14,7 @@ use super::{Access, Engine, Libraries, Permit, SourcePosition};
 use crate::keyspace::Tag;
 use crate::log::Batch;
 use crate::record::{self, BadRecord, Effect, RecordWriter};
-use crate::slots::{LaneSlots, SlotState, overlap};
+use crate::slots::{SlotState, overlap};
 
 /// Collects what a snapshot says of some slots, as pieces for [`Engine::restore`].
 #[derive(Debug)]
@@ -163,7 +163,7 @@ impl Engine {
                 record.push_content(piece);
             }
             // Some of it may have been carried out. Replicas have seen none of it, so none of it stays.
-            Err(_) => lanes.iter_mut().for_each(|lane| self.empty(lane, LaneSlots::ALL, &mut record)),
+            Err(_) => self.empty(&mut lanes, &[SlotRange::ALL], &mut record),
         }
         let seq = self.append_apart(lanes, record);
         self.log.notify();

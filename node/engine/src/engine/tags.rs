@@ -2,12 +2,12 @@
 
 use std::sync::PoisonError;
 
-use ringmaster_ring::{Database, SLOT_COUNT, Slot, SlotRange};
+use ringmaster_ring::{Database, SlotRange};
 
-use super::{Access, Cause, Changed, Ctx, Engine, Executed, HeldLane, Lanes};
-use crate::keyspace::{FLUSH_BYTES, LANE_COUNT, SLOTS_PER_LANE, Tag, lane_of};
+use super::{Cause, Changed, Ctx, Engine, Executed, HeldLane};
+use crate::keyspace::{FLUSH_BYTES, LANE_COUNT, Tag, slot_at};
 use crate::record::Effect;
-use crate::slots::{LaneSlots, SlotState, lanes_of, slots_of};
+use crate::slots::LaneSlots;
 
 /// Room for flushes is short: each database may still have this part of it, so that none takes FLUSHTAG from the others.
 const DATABASE_DIVISOR: usize = 256;
@@ -24,7 +24,8 @@ pub(super) struct Sweep {
 struct Pass {
     /// The number of the last flush before it began.
     through: u64,
-    slot: u16,
+    lane: usize,
+    place: usize,
     hash: u64,
 }
 
@@ -36,11 +37,7 @@ impl Engine {
         if flushed.len() >= flushes_max && flushed.len_of_db(ctx.db) > flushes_max / DATABASE_DIVISOR {
             return Executed::NotPermitted;
         }
-        let numbers = slots.iter().flat_map(lanes_of).collect();
-        let Ok(mut txn) = self.begin_unless_busy(Lanes::many(numbers), ctx) else { return Executed::NotPermitted };
-        if !slots.iter().all(|range| self.serves_all(range)) || !(ctx.permit)(Access::Write) {
-            return Executed::NotPermitted;
-        }
+        let Some(mut txn) = self.begin_write_in(slots, ctx) else { return Executed::NotPermitted };
         let db = ctx.db;
         for &slots in slots {
             let cause = self.observed.is_on().then_some(Cause::Command("flushtag"));
@@ -60,10 +57,10 @@ impl Engine {
         let forgotten_max = budget;
         let mut sweep = self.tag_sweep.lock().unwrap_or_else(PoisonError::into_inner);
         let through = flushed.newest();
-        let due = (through > sweep.done).then_some(Pass { through, slot: 0, hash: 0 });
+        let due = (through > sweep.done).then_some(Pass { through, lane: 0, place: 0, hash: 0 });
         if let Some(mut pass) = sweep.under_way.take().or(due) {
             self.sweep_on(&mut pass, &mut budget);
-            if pass.slot == SLOT_COUNT {
+            if pass.lane == LANE_COUNT {
                 sweep.done = pass.through;
             } else {
                 sweep.under_way = Some(pass);
@@ -99,24 +96,19 @@ impl Engine {
         }
     }
 
-    fn serves_all(&self, range: &SlotRange) -> bool {
-        let is_served = |slot| self.slots.of(slot) == SlotState::Served;
-        lanes_of(range).all(|number| self.slots.served_in(number).is_all()) || slots_of(range).all(is_served)
-    }
-
     fn sweep_on(&self, pass: &mut Pass, budget: &mut usize) {
-        while let Some(first) = Slot::new(pass.slot) {
-            let Ok(mut lane) = self.hold_unless_busy(lane_of(first)) else { return };
-            let end = (lane_of(first) + 1) * SLOTS_PER_LANE;
-            while let Some(slot) = Slot::new(pass.slot).filter(|slot| usize::from(slot.number()) < end) {
+        while pass.lane < LANE_COUNT {
+            let Ok(mut lane) = self.hold_unless_busy(pass.lane) else { return };
+            while let Some(slot) = slot_at(pass.lane, pass.place) {
                 if lane.tagged().contains(slot)
                     && let Some(hash) = lane.free_flushed(slot, pass.hash, budget)
                 {
                     pass.hash = hash;
                     return;
                 }
-                (pass.slot, pass.hash) = (pass.slot + 1, 0);
+                (pass.place, pass.hash) = (pass.place + 1, 0);
             }
+            (pass.lane, pass.place) = (pass.lane + 1, 0);
         }
     }
 

@@ -12,10 +12,11 @@ use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Mutex, PoisonError};
 use std::task::Waker;
 
-use ringmaster_ring::{SLOT_COUNT, Slot};
+use ringmaster_ring::{Database, SLOT_COUNT, Slot};
 
 use super::{ColdStore, Engine, Fetches, LaneBusy};
-use crate::keyspace::{Leaving, Locator, Movable, SLOTS_PER_LANE, Seen, Segment, lane_of};
+use crate::keyspace::{EmptySlots, Leaving, Locator, Movable, Seen, Segment, lane_of};
+use crate::slots::LaneSlots;
 use crate::time::UnixMs;
 
 const SLOTS: usize = SLOT_COUNT as usize;
@@ -209,17 +210,21 @@ impl Engine {
         let bytes_min = tier.config.value_bytes_min;
         let (mut found, mut found_bytes, mut seen, mut was_busy) = (Vec::<Movable>::new(), 0, Seen::default(), false);
         let first = tier.next_slot.load(Ordering::Relaxed);
-        let mut next = first;
+        let (mut next, mut empty) = (first, EmptySlots::new());
         while next < first + SLOTS && found_bytes < bytes.saturating_mul(CHOICE_FACTOR) && seen.entries < LOOKS_MAX {
             let Some(slot) = u16::try_from(next % SLOTS).ok().and_then(Slot::new) else { break };
-            between();
-            let lane = self.hold_unless_busy(lane_of(slot));
-            was_busy |= lane.is_err();
             next += 1;
-            let Some(lane) = lane.ok().filter(|lane| lane.len() > 0) else {
-                next = next.next_multiple_of(SLOTS_PER_LANE);
+            if empty.contains(slot) {
+                continue;
+            }
+            between();
+            let Ok(lane) = self.hold_unless_busy(lane_of(slot)) else {
+                was_busy = true;
                 continue;
             };
+            if lane.entries(Database::ZERO, slot).is_none_or(|entries| entries.is_empty()) {
+                empty.learn(lane.number, &lane, Database::ZERO, LaneSlots::ALL);
+            }
             let known = found.len();
             lane.find_movable(slot, bytes_min, now, &mut found, &mut seen);
             found_bytes += found.iter().skip(known).map(|movable| movable.bytes).sum::<usize>();

@@ -418,16 +418,19 @@ impl<'e> Txn<'e> {
             _ => vec![db],
         };
         flushed.iter().flatten().for_each(|db| self.log_flush(*db));
-        let (mut own, mut has_others) = (Vec::new(), self.held().count() < LANE_COUNT);
+        let (mut own, mut has_others) = ([LaneSlots::NONE; LANE_COUNT], self.held().count() < LANE_COUNT);
         for lane in self.first.iter_mut().chain(&mut self.others) {
-            let among = engine.slots.own_in(lane.number);
-            has_others |= lane.len_among(among) < lane.len();
-            among.ranges(lane.number).into_iter().for_each(|range| slots::extend(&mut own, range));
-            flushed.iter().for_each(|db| lane.flush(*db, among, self.now));
+            let Some(among) = own.get_mut(lane.number) else { continue };
+            *among = engine.slots.own_in(lane.number);
+            has_others |= lane.len_among(*among) < lane.len();
+            flushed.iter().for_each(|db| lane.flush(*db, *among, self.now));
         }
+        let was_flushed = |slot: &Slot| own.get(lane_of(*slot)).is_some_and(|among| among.contains(*slot));
         for db in flushed {
             if has_others {
-                own.iter().for_each(|&slots| self.note(&Effect::FlushSlots { db, slots }));
+                let only = db.and_then(Database::slot).map(|slot| SlotRange { first: slot, last: slot });
+                let ranges = slots::ranges_of(slots::slots_of(&only.unwrap_or(SlotRange::ALL)).filter(was_flushed));
+                ranges.into_iter().for_each(|slots| self.note(&Effect::FlushSlots { db, slots }));
             } else {
                 self.note(&Effect::Flush { db });
             }
@@ -456,23 +459,27 @@ impl<'e> Txn<'e> {
         // A bucket on one shard has keys in one lane, and may hold that lane already.
         let numbers = self.db.slot().map(lane_of).map_or(first..LANE_COUNT, |only| first.max(only)..only + 1);
         for number in numbers {
-            let flow = match self.held_mut(number) {
-                Some(lane) => visit(number, lane),
-                None => {
-                    let lane = self.engine.hold_unless_busy(number);
-                    let mut lane = lane.map_err(|LaneBusy| CommandError::NotPermitted)?;
-                    if !(self.permit)(Access::Read) || self.engine.slots.has_parked() {
-                        return Err(CommandError::NotPermitted);
-                    }
-                    self.visited = self.visited.max(lane.last_seq);
-                    visit(number, &mut lane)
-                }
-            };
-            if flow.is_break() {
+            if self.visit_lane(number, |lane| visit(number, lane))?.is_break() {
                 break;
             }
         }
         Ok(())
+    }
+
+    pub(crate) fn visit_lane<T>(
+        &mut self,
+        number: usize,
+        visit: impl FnOnce(&mut Lane) -> T,
+    ) -> Result<T, CommandError> {
+        if let Some(lane) = self.held_mut(number) {
+            return Ok(visit(lane));
+        }
+        let mut lane = self.engine.hold_unless_busy(number).map_err(|LaneBusy| CommandError::NotPermitted)?;
+        if !(self.permit)(Access::Read) || self.engine.slots.has_parked() {
+            return Err(CommandError::NotPermitted);
+        }
+        self.visited = self.visited.max(lane.last_seq);
+        Ok(visit(&mut lane))
     }
 
     pub(super) fn holds_lanes(&self) -> bool {

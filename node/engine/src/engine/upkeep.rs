@@ -56,6 +56,16 @@ impl Engine {
         gone
     }
 
+    /// Whether a primary's cycles may have work by `at`, even if no command comes.
+    pub fn has_upkeep_by(&self, at: UnixMs) -> bool {
+        let expires = |number| self.try_hold(number).is_none_or(|lane| lane.may_have_expired(at));
+        let has_retries = !self.retries().is_empty();
+        has_retries
+            || self.refills.needs_cycle.load(Ordering::Relaxed)
+            || self.common.flushed_tags.len() > 0
+            || (0..LANE_COUNT).any(expires)
+    }
+
     /// Whether [`Self::expire_cycle`] does anything: `DEBUG SET-ACTIVE-EXPIRE`.
     pub fn set_active_expiry(&self, on: bool) {
         self.expires_actively.store(on, Ordering::Relaxed);
@@ -64,8 +74,8 @@ impl Engine {
     /// Evicts at most about `budget` keys while memory is over its limit, as records; primaries only. Returns how many went.
     pub fn evict_cycle(&self, now: UnixMs, budget: usize, permit: Permit<'_>) -> usize {
         let (mut gone, mut fruitless) = (0, 0);
-        while gone < budget && fruitless < LANE_COUNT && self.is_over_limit() {
-            let number = self.evict_lane.fetch_add(1, Ordering::Relaxed) % LANE_COUNT;
+        while gone < budget && self.is_over_limit() {
+            let Some(number) = self.eviction_turns.next_lane(&self.slots, fruitless) else { break };
             let Ok(mut lane) = self.hold_unless_busy(number) else {
                 fruitless += 1;
                 continue;
@@ -255,8 +265,8 @@ impl Engine {
 
     /// Evicts one key of a lane that nobody holds at the moment.
     fn evict_elsewhere(&self, held: &[usize], now: UnixMs, txn: &Txn<'_>) -> bool {
-        for _ in 0..LANES_TRIED_MAX {
-            let number = self.evict_lane.fetch_add(1, Ordering::Relaxed) % LANE_COUNT;
+        for failures in 0..LANES_TRIED_MAX {
+            let Some(number) = self.eviction_turns.next_lane(&self.slots, failures) else { break };
             // Locks of the standard library must not be tried by their holder.
             if held.contains(&number) {
                 continue;

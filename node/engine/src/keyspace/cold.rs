@@ -13,8 +13,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use ringmaster_ring::{Database, Slot};
 
 use super::hash::Seed;
+use super::place_of;
 use super::table::Element;
-use super::tables::place_of;
 use super::usage::Noted;
 use super::value::Value;
 use super::{Entry, Extension, Key, Kind, Lane, SLOTS_PER_LANE, ValueRef, is_bucket};
@@ -122,6 +122,10 @@ pub(super) struct ColdCounts {
 impl ColdCounts {
     pub(super) fn new(tally: Arc<ColdTally>) -> Self {
         Self { of_slots: Vec::new(), tally }
+    }
+
+    pub(super) fn saved_bytes(&self, place: usize) -> u64 {
+        self.of_slots.get(place).map_or(0, |(_, bytes)| *bytes)
     }
 
     fn add(&mut self, place: usize, saved_bytes: usize) {

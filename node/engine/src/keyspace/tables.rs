@@ -4,15 +4,9 @@ use ringmaster_ring::{DATABASES, Database, Slot};
 
 use super::buckets::is_bucket;
 use super::hash::Rng;
-use super::{Entry, HashTable, Lane, SLOTS_PER_LANE, SlotTable};
+use super::{Entry, HashTable, Lane, SLOTS_PER_LANE, SlotTable, place_of};
 use crate::slots::LaneSlots;
 use crate::time::UnixMs;
-
-/// Where a slot is in its lane.
-#[inline]
-pub(super) fn place_of(slot: Slot) -> usize {
-    usize::from(slot.number()) % SLOTS_PER_LANE
-}
 
 /// How many keys there are, and how many of them have an expiry.
 #[derive(Clone, Copy, Debug, Default)]
@@ -25,8 +19,20 @@ impl Lane {
     /// The table in which a database has the keys of a slot.
     #[inline]
     pub(crate) fn entries(&self, db: Database, slot: Slot) -> Option<&HashTable<Entry>> {
-        let table = if is_bucket(db) { self.buckets.table(db, place_of(slot)) } else { self.slots.get(place_of(slot)) };
-        table.map(|table| &table.entries)
+        self.table_at(db, place_of(slot)).map(|table| &table.entries)
+    }
+
+    #[inline]
+    pub(super) fn table_at(&self, db: Database, place: usize) -> Option<&SlotTable> {
+        if is_bucket(db) { self.buckets.table(db, place) } else { self.slots.get(place) }
+    }
+
+    /// What all tables of a slot hold, including values in the disk tier.
+    pub(crate) fn keys_and_bytes(&self, slot: Slot) -> (u64, u64) {
+        let tables = self.tables(LaneSlots::NONE.with(place_of(slot)));
+        tables.fold((0, self.cold.saved_bytes(place_of(slot))), |(keys, bytes), table| {
+            (keys + table.entries.len() as u64, bytes + table.used_bytes as u64)
+        })
     }
 
     /// The entries of the tables in which a database has its keys, in some of the slots. Those that are flushed are left out.

@@ -12,7 +12,7 @@ use ringmaster_ring::{Database, Slot, SlotRange};
 
 use super::extension::Tag;
 use super::watches::Fate;
-use super::{Entry, Key, Lane, SLOTS_PER_LANE};
+use super::{Entry, Key, Lane, place_of};
 use crate::slots::LaneSlots;
 
 /// What a flush takes at most in both maps, whose nodes may be half empty.
@@ -158,7 +158,7 @@ impl Lane {
     /// Frees the flushed entries of a slot from a hash on, looking at no more than `budget`; what was not used stays there. Returns where to go
     /// on, if entries are left.
     pub(crate) fn free_flushed(&mut self, slot: Slot, from: u64, budget: &mut usize) -> Option<u64> {
-        let place = usize::from(slot.number()) % SLOTS_PER_LANE;
+        let place = place_of(slot);
         let (mut flushed, mut has_tags, mut next) = (Vec::new(), false, None);
         for (hash, entry) in self.in_hash_order(slot, from) {
             if *budget == 0 {

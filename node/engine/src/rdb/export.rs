@@ -11,7 +11,7 @@ mod summary;
 use std::time::Duration;
 
 pub use file::{RdbFile, RdbVersion};
-use ringmaster_ring::{Database, Slot, SlotRange};
+use ringmaster_ring::{Database, Ring, Slot, SlotRange};
 use serde::{Deserialize, Serialize};
 pub use summary::{Affected, ExportError, ExportedLibrary, Loss, Summary};
 
@@ -59,6 +59,15 @@ pub trait ExportHost {
 
     /// How much memory a temporary copy of a large key may take.
     fn copy_bytes_max(&self) -> usize;
+}
+
+/// Fails while the cluster's data is not yet its own.
+pub fn check_serving(ring: &Ring) -> Result<(), ExportError> {
+    match (&ring.settings.restoring, &ring.settings.following) {
+        (None, _) => Ok(()),
+        (Some(_), None) => Err(ExportError::Restoring),
+        (Some(_), Some(_)) => Err(ExportError::Following),
+    }
 }
 
 impl Engine {

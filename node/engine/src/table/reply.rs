@@ -152,9 +152,11 @@ impl Details {
     }
 }
 
-/// The subcommands that clients may send. `CLIENT FORWARDED` is for members.
+/// The subcommands that are listed. `CLIENT FORWARDED` is for members, and libraries just try `MAINT_NOTIFICATIONS`.
 fn subcommands_of(spec: &CommandSpec) -> Vec<Details> {
-    let names = spec.subcommands().filter(|name| spec.flags.has(Flags::CONTAINER) && *name != "forwarded");
+    let names = spec
+        .subcommands()
+        .filter(|name| spec.flags.has(Flags::CONTAINER) && !["forwarded", "maint_notifications"].contains(name));
     names.filter_map(|name| Details::of_subcommand(spec, name)).collect()
 }
 

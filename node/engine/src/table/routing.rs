@@ -117,7 +117,7 @@ fn of_subcommand(name: &str, subcommand: &str, arg_count: usize) -> Option<Routi
         ("client", "unblock") => Refused("ERR clients cannot be unblocked on this port: use CLIENT KILL"),
         ("client", "caching" | "getredir" | "tracking" | "trackinginfo") => Connection,
         ("client", "capa" | "forwarded" | "getname" | "id" | "info" | "no-evict" | "no-touch" | "reply") => Connection,
-        ("client", "setinfo" | "setname") | ("config", "get" | "rewrite" | "set") => Connection,
+        ("client", "maint_notifications" | "setinfo" | "setname") | ("config", "get" | "rewrite" | "set") => Connection,
         ("pubsub", "channels" | "numpat" | "numsub" | "shardchannels" | "shardnumsub") => Connection,
         ("commandlog" | "slowlog", "get") => AllShards(Merge::Newest),
         ("commandlog" | "slowlog", "len") | ("latency", "reset") => AllShards(Merge::Sum),

@@ -23,6 +23,11 @@ pub fn engine_seeded(seed: u64) -> Engine {
     engine
 }
 
+/// The engine's layout, for tests that need keys in the same lane or in different ones.
+pub fn lane_of(slot: Slot) -> u16 {
+    (slot.number() + slot.number() / 256) % 256
+}
+
 /// Splits a line as an inline request, quotes and escapes included.
 pub fn words(line: &str) -> Vec<Vec<u8>> {
     let wire = format!("{line}\r\n").into_bytes();

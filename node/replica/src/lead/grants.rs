@@ -71,27 +71,29 @@ impl Asks {
 /// Until when each holder may believe that it has a lease, by this leader's clock.
 #[derive(Debug, Default)]
 pub(super) struct Grants {
-    until: BTreeMap<(ShardId, Holder), Mono>,
+    until: BTreeMap<ShardId, BTreeMap<Holder, Mono>>,
 }
 
 impl Grants {
     pub(super) fn grant(&mut self, shard: ShardId, holder: Holder, until: Mono) {
-        let granted = self.until.entry((shard, holder)).or_default();
+        let granted = self.until.entry(shard).or_default().entry(holder).or_default();
         *granted = (*granted).max(until);
     }
 
     pub(super) fn forget_ended(&mut self, now: Mono) {
-        self.until.retain(|_, until| now < *until);
+        self.until.retain(|_, grants| {
+            grants.retain(|_, until| now < *until);
+            !grants.is_empty()
+        });
     }
 
     /// When the last grant on the shard ends.
     pub(super) fn end(&self, shard: ShardId) -> Mono {
-        self.until.iter().filter(|((of, _), _)| *of == shard).map(|(_, until)| *until).max().unwrap_or_default()
+        self.until.get(&shard).and_then(|grants| grants.values().copied().max()).unwrap_or_default()
     }
 
     /// Whether every grant on the shard, of whatever epoch or member, is over: but that of `except`.
     pub(super) fn are_over(&self, shard: ShardId, except: Option<Holder>, now: Mono) -> bool {
-        let others = self.until.iter().filter(|((of, holder), _)| *of == shard && Some(*holder) != except);
-        others.into_iter().all(|(_, until)| *until <= now)
+        self.until.get(&shard).into_iter().flatten().all(|(holder, until)| *until <= now || Some(*holder) == except)
     }
 }

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use ringmaster_ring::{BootId, Command, Holder, MemberId, Position, Ring, ShardEpoch, ShardId};
 
-use crate::AskId;
+use crate::{AskId, Suspicion};
 
 /// Where the answer to a request for a lease goes. Given by the shell, returned untouched.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -47,6 +47,8 @@ pub enum LeadInput {
         epoch: ShardEpoch,
         holder: Holder,
     },
+    /// A replica reports its primary.
+    Suspected(Suspicion),
     /// A quorum acknowledged this leader after [`LeadOutput::ConfirmQuorum`] of this round.
     QuorumConfirmed {
         round: RoundId,
@@ -67,7 +69,7 @@ pub enum LeadOutput {
     /// [`LeadInput::Leading`]: a confirmation of a later term is a failure.
     ConfirmQuorum { round: RoundId },
     /// Answer a request for a lease.
-    Answer { route: RouteId, ask: AskId, granted: bool, prev_over: bool },
+    Answer { route: RouteId, ask: AskId, granted: bool, prev_over: bool, is_long: bool },
     /// Propose this to the ring, to be refused unless its log entry is of the term of the last [`LeadInput::Leading`].
     /// A voter may be deposed and elected again before it hears of either: what it decided in between counts on grants
     /// that another leader may have given meanwhile. Proposed again while it is still wanted.

@@ -1,4 +1,7 @@
 //! Who is there: what probes and requests for leases tell of the members.
+//!
+//! The leader expects no signs from the primary of a [self-sufficient](Ring::is_self_sufficient) shard, except while a
+//! replica reports it.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -7,7 +10,7 @@ use ringmaster_ring::{BootId, Holder, MemberId, Position, Ring, ShardEpoch, Shar
 
 use super::Probe;
 use super::recover::Waited;
-use crate::{Gaps, Mono};
+use crate::{Gaps, Mono, Suspicion};
 
 /// How many refused connections in a row mean that no process is there.
 const REFUSALS_FOR_DEAD: u32 = 2;
@@ -17,7 +20,12 @@ const REFUSALS_FOR_DEAD: u32 = 2;
 struct Watched {
     holder: Holder,
     epoch: ShardEpoch,
-    /// When it last asked for its lease; at first, since when it is watched.
+    is_self_sufficient: bool,
+    /// Until when the last report of a replica counts.
+    reported_until: Mono,
+    /// An in-sync process that has withdrawn from grants, and since when this leader knows that.
+    withdrawn: Option<(Holder, Mono)>,
+    /// When it last asked for its lease, or a replica found it healthy; at first, since when it is watched.
     asked_at: Mono,
     /// When it last answered a probe; at first, since when it is watched.
     answered_at: Mono,
@@ -95,6 +103,9 @@ impl Watch {
                 let watched = Watched {
                     holder: shard.primary,
                     epoch: shard.epoch,
+                    is_self_sufficient: false,
+                    reported_until: Mono::ZERO,
+                    withdrawn: None,
                     asked_at: now,
                     answered_at: now,
                     refusals: 0,
@@ -106,6 +117,13 @@ impl Watch {
                 self.primaries.insert(*id, watched);
             }
             let Some(watched) = self.primaries.get_mut(id) else { continue };
+            let is_self_sufficient = ring.is_self_sufficient(shard);
+            if watched.is_trusted(now) && !is_self_sufficient {
+                watched.asked_at = now;
+            }
+            watched.is_self_sufficient = is_self_sufficient;
+            let withdrawn = watched.withdrawn.filter(|(holder, _)| shard.holds(*holder));
+            watched.withdrawn = withdrawn.or_else(|| Some((shard.withdrawn_copy()?, now)));
             let is_complete = ring.counting_disks(*id).any(|disk| disk.is_complete);
             watched.complete_disk_since = is_complete.then(|| watched.complete_disk_since.unwrap_or(now));
             let is_gone =
@@ -123,10 +141,31 @@ impl Watch {
     /// A primary asked for its lease.
     pub(super) fn asked(&mut self, shard: ShardId, holder: Holder, now: Mono) {
         if let Some(watched) = self.primaries.get_mut(&shard).filter(|watched| watched.holder == holder) {
-            self.gaps.saw(watched.silent_for(now), now);
+            watched.note_gap(&mut self.gaps, now);
             watched.asked_at = now;
             watched.refusals = 0;
         }
+    }
+
+    /// A replica reported its primary. Returns whether that is news.
+    pub(super) fn suspected(&mut self, suspicion: Suspicion, lease: Duration, now: Mono) -> bool {
+        let Suspicion { shard, epoch, silent_ms } = suspicion;
+        let Some(watched) = self.primaries.get_mut(&shard).filter(|watched| watched.epoch == epoch) else {
+            return false;
+        };
+        let (is_news, mut silence) = (watched.is_trusted(now), Duration::from_millis(silent_ms));
+        if is_news {
+            // The fault may be the replica's, so the primary gets time to answer a probe.
+            (silence, watched.refusals) = (silence.min(lease / 2), 0);
+        }
+        watched.asked_at = watched.asked_at.max(now.minus(silence));
+        watched.reported_until = now.plus(lease);
+        is_news
+    }
+
+    /// Since when an in-sync process of the shard is known to have withdrawn from grants.
+    pub(super) fn withdrawn_since(&self, shard: ShardId) -> Option<Mono> {
+        Some(self.primaries.get(&shard)?.withdrawn?.1)
     }
 
     pub(super) fn probed(&mut self, member: MemberId, result: Probe, now: Mono) {
@@ -138,7 +177,7 @@ impl Watch {
         for watched in self.primaries.values_mut().filter(|watched| watched.holder.member == member) {
             match result {
                 Probe::Alive { boot, .. } if boot == watched.holder.boot => {
-                    self.gaps.saw(watched.silent_for(now), now);
+                    watched.note_gap(&mut self.gaps, now);
                     watched.answered_at = now;
                     watched.refusals = 0;
                 }
@@ -149,11 +188,15 @@ impl Watch {
         }
     }
 
-    /// The members to probe now: each primary, and where one is suspected, every member of its shard. A primary is probed at once when its request
+    /// The members to probe now: each primary that is not trusted, and where one is suspected, every member of its shard. A primary is probed at once when its request
     /// for a lease is overdue.
     pub(super) fn due_probes(&mut self, ring: &Ring, now: Mono, patience: Patience) -> Vec<MemberId> {
         let mut wanted = Vec::new();
         for (shard, watched) in &mut self.primaries {
+            if watched.is_trusted(now) {
+                watched.suspected_at = None;
+                continue;
+            }
             let suspected = watched.is_suspect(ring, now, patience);
             watched.suspected_at = if suspected { watched.suspected_at.or(Some(now)) } else { None };
             wanted.push((watched.holder.member, watched.between_probes(now, patience)));
@@ -175,7 +218,9 @@ impl Watch {
 
     /// Whether the primary of the shard is to be replaced.
     pub(super) fn is_dead(&self, shard: ShardId, ring: &Ring, now: Mono, patience: Patience) -> bool {
-        self.primaries.get(&shard).is_some_and(|watched| watched.is_dead(ring, now, patience))
+        self.primaries
+            .get(&shard)
+            .is_some_and(|watched| !watched.is_trusted(now) && watched.is_dead(ring, now, patience))
     }
 
     /// Whether the primary of the shard gave a sign lately, although perhaps not the right one.
@@ -217,6 +262,17 @@ impl Watch {
 }
 
 impl Watched {
+    /// Its replicas watch it, and report nothing.
+    fn is_trusted(&self, now: Mono) -> bool {
+        self.is_self_sufficient && now >= self.reported_until
+    }
+
+    fn note_gap(&self, gaps: &mut Gaps, now: Mono) {
+        if !self.is_trusted(now) {
+            gaps.saw(self.silent_for(now), now);
+        }
+    }
+
     fn silent_for(&self, now: Mono) -> Duration {
         now.since(self.asked_at.max(self.answered_at))
     }

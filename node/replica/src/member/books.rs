@@ -177,6 +177,12 @@ impl Books {
         in_sync.chain(adding).filter(move |holder| holder.member != me.member)
     }
 
+    /// Whether every in-sync replica has a stream, and no other replica has one.
+    pub(super) fn is_steady(&self, me: Holder, shard: &Shard) -> bool {
+        let mut others = self.replicas.iter().filter(|(member, _)| **member != me.member);
+        others.all(|(member, book)| book.stream.is_some() == shard.in_sync.contains_key(member))
+    }
+
     pub(super) fn is_needed(&self, me: Holder, shard: &Shard, replica: Holder) -> bool {
         shard.holds(replica) || self.needed(me, shard).any(|needed| needed == replica)
     }

@@ -8,7 +8,7 @@ use ringmaster_ring::{
 use serde::{Deserialize, Serialize};
 
 use super::{DiskAck, Held};
-use crate::{GateState, History};
+use crate::{GateState, History, Mono};
 
 /// One request for a lease, unique in its process.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -20,6 +20,24 @@ pub struct AskId(pub u64);
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct StreamId(pub u64);
+
+/// A primary asks a replica for a grant. It is also the primary's sign of life.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct GrantRequest {
+    /// By the primary's clock. The replica sends it back.
+    pub asked_at: Mono,
+    /// The primary needs the ring's leader, and gets no lease from it.
+    pub is_stuck: bool,
+}
+
+/// An in-sync replica tells the leader that its primary is silent or stuck, or that their stream is broken.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Suspicion {
+    pub shard: ShardId,
+    pub epoch: ShardEpoch,
+    /// How long ago the primary was last known to be healthy.
+    pub silent_ms: u64,
+}
 
 /// Where a stream begins.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -66,7 +84,8 @@ pub enum RefuseReason {
 pub enum Input {
     /// A ring document. Older ones than the newest known are ignored.
     Ring(Arc<Ring>),
-    /// Time went on: at least every eighth of a lease.
+    /// Time went on: at [`MemberCore::next_deadline`](super::MemberCore::next_deadline), and at least every eighth of a
+    /// lease unless the member is idle.
     Tick,
     /// As primary: the log now ends here. Monotone; may lag behind the data path.
     LogEnd(Seq),
@@ -75,7 +94,13 @@ pub enum Input {
         ask: AskId,
         /// Every other grant on the shard is over (rule 10).
         prev_over: bool,
+        /// The leader granted the long lease, too.
+        is_long: bool,
     },
+    /// As replica: the primary asks for a grant.
+    GrantAsked { stream: StreamId, request: GrantRequest },
+    /// As primary: what [`Output::SendGrant`] said at a replica.
+    Granted { from: Holder, epoch: ShardEpoch, asked_at: Mono },
     /// The process was asked to end: ask the ring for a replacement.
     Leave,
     /// Withdraws [`Input::Leave`].
@@ -205,10 +230,19 @@ pub enum Output {
         epoch: ShardEpoch,
         holder: Holder,
     },
+    /// Send this to the ring's leader. It may get lost; another follows.
+    Suspect(Suspicion),
+    /// Answer a [`GrantRequest`] on the stream that brought it.
+    SendGrant {
+        stream: StreamId,
+        to: Holder,
+        epoch: ShardEpoch,
+        asked_at: Mono,
+    },
     /// Propose this to the ring. What became of it is seen in the ring alone (rule 5); while it is still wanted it is
     /// proposed again.
     Propose(Command),
-    /// New state for the serving threads. After [`Output::Serve`] and before [`Output::Barrier`] of the same call.
+    /// New state for the serving threads. After [`Output::Serve`] and before [`Output::Barrier`] and [`Output::Propose`] of the same call.
     Publish(GateState),
 
     /// Serve: the log goes on after `start` with records of `epoch`.

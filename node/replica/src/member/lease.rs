@@ -1,4 +1,4 @@
-//! The lease of a primary: asked for by it, running from when it asked.
+//! The leases that a primary holds from the ring's leader. Each runs from when the primary asked.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -24,9 +24,11 @@ struct Ask {
 pub(super) struct Lease {
     epoch: ShardEpoch,
     until: Mono,
+    long_until: Mono,
     asks: VecDeque<Ask>,
     last_ask: u64,
-    ask_again_at: Mono,
+    /// None if the next request is due at once.
+    asked_at: Option<Mono>,
     /// The epoch in which the leader said that every other grant is over.
     previous_over_in: Option<ShardEpoch>,
 }
@@ -35,6 +37,11 @@ impl Lease {
     /// The end of the lease of `epoch`.
     pub(super) fn until(&self, epoch: ShardEpoch) -> Mono {
         if self.epoch == epoch { self.until } else { Mono::ZERO }
+    }
+
+    /// The end of the long lease of `epoch`.
+    pub(super) fn long_until(&self, epoch: ShardEpoch) -> Mono {
+        if self.epoch == epoch { self.long_until } else { Mono::ZERO }
     }
 
     pub(super) fn is_valid(&self, epoch: ShardEpoch, now: Mono) -> bool {
@@ -47,15 +54,15 @@ impl Lease {
 
     /// Ask at the next opportunity.
     pub(super) fn ask_at_once(&mut self) {
-        self.ask_again_at = Mono::ZERO;
+        self.asked_at = None;
     }
 
     /// A request for a lease of `epoch`, if one is due.
     pub(super) fn ask(&mut self, epoch: ShardEpoch, now: Mono, every: Duration) -> Option<AskId> {
-        if now < self.ask_again_at {
+        if self.asked_at.is_some_and(|at| now.since(at) < every) {
             return None;
         }
-        self.ask_again_at = now.plus(every);
+        self.asked_at = Some(now);
         self.last_ask = self.last_ask.saturating_add(1);
         let id = AskId(self.last_ask);
         if self.asks.len() >= ASKS_MAX {
@@ -66,15 +73,15 @@ impl Lease {
     }
 
     /// The request `id` was granted. It counts for the epoch that it named, from when it was sent.
-    pub(super) fn granted(&mut self, id: AskId, prev_over: bool, now: Mono, terms: LeaseTerms) {
+    pub(super) fn granted(&mut self, id: AskId, prev_over: bool, is_long: bool, now: Mono, terms: LeaseTerms) {
         let Some(index) = self.asks.iter().position(|ask| ask.id == id) else { return };
         let Some(ask) = self.asks.remove(index) else { return };
         if ask.epoch < self.epoch {
             return;
         }
-        let from = if Rule::LeaseRunsFromAsk.holds() { ask.sent_at } else { now };
-        let until = from.plus(terms.usable());
-        self.until = if ask.epoch == self.epoch { self.until.max(until) } else { until };
+        let long = LeaseTerms { length: terms.long, ..terms }.end(ask.sent_at, now);
+        self.until = self.until(ask.epoch).max(terms.end(ask.sent_at, now));
+        self.long_until = self.long_until(ask.epoch).max(if is_long { long } else { Mono::ZERO });
         self.epoch = ask.epoch;
         if prev_over {
             self.previous_over_in = Some(ask.epoch);
@@ -86,10 +93,16 @@ impl Lease {
 #[derive(Clone, Copy, Debug)]
 pub(super) struct LeaseTerms {
     pub(super) length: Duration,
+    pub(super) long: Duration,
     pub(super) drift_ppm: u32,
 }
 
 impl LeaseTerms {
+    /// The end of a lease whose grant arrives at `now`.
+    pub(super) fn end(&self, asked_at: Mono, now: Mono) -> Mono {
+        if Rule::LeaseRunsFromAsk.holds() { asked_at.min(now) } else { now }.plus(self.usable())
+    }
+
     /// The length of a lease by this member's clock, so that it ends before the grant does by the leader's.
     fn usable(&self) -> Duration {
         if !Rule::LeaseAllowsForDrift.holds() {
@@ -106,7 +119,8 @@ impl LeaseTerms {
 mod tests {
     use super::*;
 
-    const TERMS: LeaseTerms = LeaseTerms { length: Duration::from_millis(400), drift_ppm: 1_000 };
+    const TERMS: LeaseTerms =
+        LeaseTerms { length: Duration::from_millis(400), long: ringmaster_ring::LONG_LEASE, drift_ppm: 1_000 };
 
     fn at_ms(ms: u64) -> Mono {
         Mono(ms * 1_000_000)
@@ -116,7 +130,7 @@ mod tests {
     fn a_lease_runs_from_when_it_was_asked_for_less_the_drift() {
         let mut lease = Lease::default();
         let ask = lease.ask(ShardEpoch(1), at_ms(1_000), Duration::ZERO).unwrap();
-        lease.granted(ask, false, at_ms(1_350), TERMS);
+        lease.granted(ask, false, false, at_ms(1_350), TERMS);
         assert!(lease.is_valid(ShardEpoch(1), Mono(1_399_599_999)));
         assert!(!lease.is_valid(ShardEpoch(1), Mono(1_399_600_000)));
     }
@@ -126,8 +140,8 @@ mod tests {
         let mut lease = Lease::default();
         let ask = lease.ask(ShardEpoch(1), at_ms(0), Duration::ZERO).unwrap();
         let next = lease.ask(ShardEpoch(2), at_ms(1), Duration::ZERO).unwrap();
-        lease.granted(next, true, at_ms(2), TERMS);
-        lease.granted(ask, true, at_ms(3), TERMS);
+        lease.granted(next, true, false, at_ms(2), TERMS);
+        lease.granted(ask, true, false, at_ms(3), TERMS);
         assert!(!lease.is_valid(ShardEpoch(1), at_ms(3)));
         assert!(lease.is_valid(ShardEpoch(2), at_ms(3)));
         assert!(lease.previous_is_over(ShardEpoch(2)) && !lease.previous_is_over(ShardEpoch(1)));
@@ -136,11 +150,11 @@ mod tests {
     #[test]
     fn an_answer_counts_once_and_an_unknown_one_never() {
         let mut lease = Lease::default();
-        lease.granted(AskId(7), true, at_ms(0), TERMS);
+        lease.granted(AskId(7), true, false, at_ms(0), TERMS);
         assert_eq!(lease.until, Mono::ZERO);
         let ask = lease.ask(ShardEpoch(1), at_ms(0), Duration::ZERO).unwrap();
-        lease.granted(ask, false, at_ms(0), TERMS);
-        lease.granted(ask, true, at_ms(9), TERMS);
+        lease.granted(ask, false, false, at_ms(0), TERMS);
+        lease.granted(ask, true, false, at_ms(9), TERMS);
         assert!(!lease.previous_is_over(ShardEpoch(1)));
     }
 }

@@ -87,6 +87,10 @@ enum Decision {
 }
 
 impl Source {
+    pub(super) fn is_giving(&self) -> bool {
+        !self.giving.is_empty()
+    }
+
     /// The slots that requests have to wait for.
     pub(super) fn frozen(&self, now: Mono) -> Option<SlotRange> {
         let freeze = self.freeze.filter(|_| Rule::FreezeBeforeTake.holds())?;
@@ -247,7 +251,7 @@ impl MemberCore {
     /// Whether nothing is in sight that would end a freeze, or make it long.
     fn may_freeze(&self, ring: &Ring, shard: &Shard, now: Mono) -> bool {
         let Some(books) = self.books.as_ref().filter(|_| self.is_primary(shard)) else { return false };
-        // A commit alone ends the freeze, and the lease was renewed lately only if the ring has a leader.
+        // A commit alone ends the freeze, and the ring's lease was renewed lately only if the ring has a leader.
         let lease = millis(ring.settings.lease_ms);
         let has_leader = self.lease.is_valid(shard.epoch, now.plus(lease / 2));
         let answer = books.all_answer_within(self.me, shard, now, PROMPT) || !Rule::ReleaseNeedsCopies.holds();

@@ -48,7 +48,7 @@ impl Member {
     pub fn grant(&mut self, out: &[Output]) -> Vec<Output> {
         let asks = out.iter().filter_map(|o| if let Output::AskLease { ask, .. } = o { Some(*ask) } else { None });
         let asks: Vec<AskId> = asks.collect();
-        let grant = |ask| Input::LeaseGranted { ask, prev_over: false };
+        let grant = |ask| Input::LeaseGranted { ask, prev_over: false, is_long: false };
         asks.into_iter().flat_map(|ask| self.give(grant(ask))).collect()
     }
 

@@ -52,7 +52,7 @@ fn faulty(seed: u64, modes: &[SyncMode]) -> World {
     let data = choice.between(copies, 3) as usize;
     let setup =
         Setup { shards, data, copies: copies as u16, witnesses: 2, drift_ppm: 20_000, failover_after_ms: 150, seed };
-    let mut world = World::with_disks(&setup, modes);
+    let mut world = World::of_seed(&setup, modes);
     world.sync_ms_max = choice.between(1, 30);
     let (rough, crashes) = weather(&mut world, &mut choice);
     let (cuts, disk_faults) = (choice.between(3, 15), choice.below(2) * choice.between(2, 20));

@@ -48,7 +48,7 @@ pub fn clients(world: &mut World) {
 
 fn two_shards(seed: u64, choice: &mut crate::protocol::rng::Rng) -> World {
     let copies = choice.between(1, 2);
-    World::new(&Setup {
+    let setup = Setup {
         shards: 2,
         data: choice.between(copies, 3) as usize,
         copies: copies as u16,
@@ -56,7 +56,8 @@ fn two_shards(seed: u64, choice: &mut crate::protocol::rng::Rng) -> World {
         drift_ppm: 20_000,
         failover_after_ms: if choice.per_mille(700) { 150 } else { 500 },
         seed,
-    })
+    };
+    World::of_seed(&setup, &[])
 }
 
 /// One run with moves, planned work, and everything that may go wrong.

@@ -25,7 +25,7 @@ fn faulty(seed: u64) -> World {
         failover_after_ms: if choice.per_mille(700) { 150 } else { 500 },
         seed,
     };
-    let mut world = World::new(&setup);
+    let mut world = World::of_seed(&setup, &[]);
     let (rough, crashes) = weather(&mut world, &mut choice);
     for _ in 0..SLICES {
         if world.violation.is_some() {
@@ -184,7 +184,7 @@ fn planned(seed: u64) -> World {
         failover_after_ms: if choice.per_mille(700) { 150 } else { 500 },
         seed,
     };
-    let mut world = World::new(&setup);
+    let mut world = World::of_seed(&setup, &[]);
     world.network =
         Network { delay_us: (100, choice.between(200, 8_000)), slow_per_mille: 0, slow_ms: (0, 0), lost_per_mille: 0 };
     world.run_ms(300);

@@ -120,7 +120,7 @@ fn probe(to: usize) -> impl Fn(&Envelope) -> bool + 'static {
     move |e| e.to == to && matches!(e.packet, Packet::Probe)
 }
 
-fn addition(e: &Envelope) -> bool {
+pub fn addition(e: &Envelope) -> bool {
     matches!(&e.packet, Packet::Propose { command: Command::Shard { change: ShardChange::Add(_), .. }, .. })
 }
 
@@ -137,7 +137,7 @@ pub fn run_until_serves(world: &mut World, index: usize) {
     }
 }
 
-fn hand_over_to(world: &mut World, index: usize) {
+pub fn hand_over_to(world: &mut World, index: usize) {
     let to = world.holder(index);
     world.change(ShardChange::Handover { to });
 }

@@ -6,16 +6,19 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use parking_lot::Mutex;
+use ringmaster_replica::Mono;
 use ringmaster_ring::Holder;
 use tokio::sync::watch;
 
-use super::{Announcement, BATCH_BYTES_MAX, ENTRY_BYTES, Kind, Namespace, Subscribers, Topic};
+use super::{Announced, Announcement, BATCH_BYTES_MAX, ENTRY_BYTES, Kind, Namespace, Subscribers, Topic};
 
 /// Longer names are not announced, so that an announcement always fits a frame.
 const NAME_BYTES_MAX: usize = 64 << 10;
 
 type Group = (Namespace, Kind);
 type Wake = Box<dyn FnOnce() + Send>;
+/// In the order of the versions that they wait for.
+type Barriers = VecDeque<(u64, Barrier, Wake)>;
 
 #[derive(Default)]
 pub struct Announcer {
@@ -26,12 +29,15 @@ pub struct Announcer {
 #[derive(Default)]
 struct State {
     version: u64,
+    /// The version in which a name last got its first subscriber.
+    added: u64,
     sessions: u64,
     topics: BTreeMap<(Namespace, Topic), usize>,
     counts: BTreeMap<Group, BTreeMap<Arc<[u8]>, usize>>,
     links: BTreeMap<Holder, Link>,
-    /// In the order of the versions that they wait for.
-    barriers: VecDeque<(u64, Barrier, Wake)>,
+    barriers: Barriers,
+    /// Those that wait only for members with a filter lease.
+    delivery_barriers: Barriers,
 }
 
 #[derive(Default)]
@@ -42,8 +48,10 @@ struct Link {
     /// The newest version that was sent in full, and the newest one that was acknowledged.
     sent: u64,
     acknowledged: u64,
-    /// The last call failed, so no client waits for this member.
+    /// The last call failed, so no client waits for this member, unless it has a filter lease.
     is_down: bool,
+    /// Until then the member may leave out messages for which it knows no subscriber here.
+    filters_until: Option<Mono>,
 }
 
 /// Opens once every reachable member knows the listeners that existed when it was made.
@@ -98,7 +106,7 @@ impl Announcer {
         let (group, name) = ((namespace, kind), Arc::<[u8]>::from(name));
         let mut state = self.state.lock();
         let counts = state.counts.entry(group).or_default();
-        match count {
+        let before = match count {
             0 => counts.remove(&name),
             _ => counts.insert(Arc::clone(&name), count),
         };
@@ -109,17 +117,51 @@ impl Announcer {
             link.unsent.insert((group, Arc::clone(&name)));
         }
         self.note_change(&mut state);
+        if before.is_none() && count > 0 {
+            state.added = state.version;
+        }
     }
 
     /// Returns `None` if there is nothing to wait for. Otherwise `wake` is called when the barrier opens.
     pub fn barrier(&self, wake: impl FnOnce() + Send + 'static) -> Option<Barrier> {
         let mut state = self.state.lock();
         let version = state.version;
-        (state.acknowledged() < version).then(|| {
-            let barrier = Barrier::default();
-            state.barriers.push_back((version, barrier.clone(), Box::new(wake)));
-            barrier
-        })
+        (state.acknowledged(Link::is_awaited) < version).then(|| enqueue(&mut state.barriers, version, Box::new(wake)))
+    }
+
+    /// As [`Self::barrier`], but it opens as soon as no member leaves out messages for the present subscriptions.
+    pub fn delivery_barrier(&self, wake: impl FnOnce() + Send + 'static) -> Option<Barrier> {
+        let mut state = self.state.lock();
+        let added = state.added;
+        (state.acknowledged(Link::filters) < added)
+            .then(|| enqueue(&mut state.delivery_barriers, added, Box::new(wake)))
+    }
+
+    /// Grants a filter lease to a member that has acknowledged all subscriptions. While it runs, barriers wait for that
+    /// member even if it is down.
+    pub fn let_filter(&self, peer: Holder, until: Mono) -> Option<Announced> {
+        let state = &mut *self.state.lock();
+        let link = state.links.get_mut(&peer).filter(|link| !link.is_down && link.acknowledged >= state.added)?;
+        link.filters_until = Some(until);
+        Some(
+            link.session
+                .map_or(Announced::NothingThrough { session: state.sessions }, |session| Announced::In { session }),
+        )
+    }
+
+    /// Ends the filter leases that have run out.
+    pub fn expire_filters(&self, now: Mono) {
+        let mut state = self.state.lock();
+        for link in state.links.values_mut() {
+            link.filters_until.take_if(|until| *until <= now);
+        }
+        state.open_barriers();
+    }
+
+    /// Whether listeners need key events from other members.
+    #[must_use]
+    pub fn wants_events(&self) -> bool {
+        self.state.lock().topics.keys().any(|(_, topic)| *topic != Topic::ShardMessages)
     }
 
     /// Signals each change of the listeners.
@@ -145,7 +187,7 @@ impl Announcer {
         let link = state.links.get_mut(&peer)?;
         // A member that is down is tried until it answers, so that the next listener knows whether to wait for it.
         if is_idle && !link.is_down {
-            *link = Link { acknowledged: state.version, ..Link::default() };
+            *link = Link { acknowledged: state.version, ..link.without_session() };
             state.open_barriers();
             return None;
         }
@@ -174,7 +216,7 @@ impl Announcer {
     /// Ends the session with a member that does not answer.
     pub fn fail(&self, peer: Holder) {
         let mut state = self.state.lock();
-        state.links.entry(peer).and_modify(|link| *link = Link { is_down: true, ..Link::default() });
+        state.links.entry(peer).and_modify(|link| *link = Link { is_down: true, ..link.without_session() });
         state.open_barriers();
     }
 
@@ -184,21 +226,49 @@ impl Announcer {
     }
 }
 
+impl Link {
+    fn without_session(&self) -> Self {
+        Self { filters_until: self.filters_until, ..Self::default() }
+    }
+
+    fn filters(&self) -> bool {
+        self.filters_until.is_some()
+    }
+
+    fn is_awaited(&self) -> bool {
+        !self.is_down || self.filters()
+    }
+}
+
+fn enqueue(barriers: &mut Barriers, version: u64, wake: Wake) -> Barrier {
+    let barrier = Barrier::default();
+    barriers.push_back((version, barrier.clone(), wake));
+    barrier
+}
+
+fn open_through(acknowledged: u64, barriers: &mut Barriers) {
+    let due = barriers.partition_point(|(version, ..)| *version <= acknowledged);
+    for (_, barrier, wake) in barriers.drain(..due) {
+        barrier.open();
+        wake();
+    }
+}
+
 impl State {
     fn is_idle(&self) -> bool {
         self.topics.is_empty() && self.counts.is_empty()
     }
 
-    fn acknowledged(&self) -> u64 {
-        self.links.values().filter(|link| !link.is_down).map(|link| link.acknowledged).min().unwrap_or(u64::MAX)
+    fn acknowledged(&self, by: fn(&Link) -> bool) -> u64 {
+        self.links.values().filter(|link| by(link)).map(|link| link.acknowledged).min().unwrap_or(u64::MAX)
     }
 
     fn open_barriers(&mut self) {
-        let acknowledged = self.acknowledged();
-        let due = self.barriers.partition_point(|(version, ..)| *version <= acknowledged);
-        for (_, barrier, wake) in self.barriers.drain(..due) {
-            barrier.open();
-            wake();
+        if !self.barriers.is_empty() {
+            open_through(self.acknowledged(Link::is_awaited), &mut self.barriers);
+        }
+        if !self.delivery_barriers.is_empty() {
+            open_through(self.acknowledged(Link::filters), &mut self.delivery_barriers);
         }
     }
 

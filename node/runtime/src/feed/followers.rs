@@ -10,13 +10,15 @@ use ringmaster_replica::Mono;
 use ringmaster_ring::Holder;
 use tokio::sync::Notify;
 
-use super::{Announcement, BATCH_BYTES_MAX, ENTRY_BYTES, Event, Kind, Namespace, Subscribers, Topic};
+use super::{Announced, Announcement, BATCH_BYTES_MAX, ENTRY_BYTES, Event, Kind, Namespace, Subscribers, Topic};
 
 /// The limit of one follower's queue. Queues share their events, so it is also about the limit of all together.
 pub(super) const QUEUE_BYTES_MAX: usize = 16 << 20;
 /// The limit of all subscriber counts. Each table has a small allowance beyond it, which no neighbour can use up.
 pub(super) const COUNTS_BYTES_MAX: usize = 16 << 20;
 const ALLOWANCE_BYTES: usize = 8 << 10;
+/// To send a message costs less than to compare its channel with more patterns than these.
+const PATTERNS_COMPARED_MAX: usize = 64;
 
 #[derive(Debug, Default)]
 pub struct Followers {
@@ -39,6 +41,8 @@ struct Table {
     bytes: usize,
     /// How many names the follower has, including those that did not fit here.
     names: usize,
+    /// Some name was missing at some time, so the table cannot show that a channel has no subscriber.
+    had_gaps: bool,
 }
 
 #[derive(Debug, Default)]
@@ -74,6 +78,7 @@ impl Followers {
             let table = follower.tables.entry((namespace, kind)).or_default();
             table.names = names;
             counts.into_iter().for_each(|(name, count)| table.set(name, count, &mut bytes));
+            table.had_gaps |= table.counts.len() < names;
         }
         follower.tables.retain(|_, table| table.names > 0);
         true
@@ -159,6 +164,19 @@ impl Followers {
         tables.all(|table| table.counts.len() >= table.names)
     }
 
+    /// False only if a member that has `announced` its subscriptions has none for a channel, in any namespace.
+    #[must_use]
+    pub fn may_hear(&self, member: Holder, announced: Announced, channel: &[u8]) -> bool {
+        let followers = self.followers.read();
+        match (announced, followers.get(&member)) {
+            (Announced::NothingThrough { session }, follower) => follower.is_some_and(|it| it.session > session),
+            (Announced::In { session }, Some(follower)) if follower.session == session => {
+                follower.tables.iter().any(|((_, kind), table)| table.may_match(*kind, channel))
+            }
+            (Announced::In { .. }, _) => true,
+        }
+    }
+
     /// How many notifications did not fit a queue.
     #[must_use]
     pub fn dropped(&self) -> u64 {
@@ -167,6 +185,18 @@ impl Followers {
 }
 
 impl Table {
+    /// Only the literal beginning of a pattern is compared, which bounds the cost.
+    fn may_match(&self, kind: Kind, channel: &[u8]) -> bool {
+        let begins_alike = |pattern: &Vec<u8>| {
+            channel.starts_with(pattern.split(|byte| b"*?[\\".contains(byte)).next().unwrap_or_default())
+        };
+        match kind {
+            _ if self.had_gaps => true,
+            Kind::Channel | Kind::ShardChannel => self.counts.contains_key(channel),
+            Kind::Pattern => self.counts.len() > PATTERNS_COMPARED_MAX || self.counts.keys().any(begins_alike),
+        }
+    }
+
     fn set(&mut self, name: Vec<u8>, count: usize, total_bytes: &mut usize) {
         let bytes = ENTRY_BYTES + name.len();
         if self.counts.remove(&name).is_some() {

@@ -8,6 +8,8 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 
 /// No frame is longer. The longest are parts of a shard's stream.
 pub const FRAME_BYTES_MAX: usize = 64 << 20;
+/// So much of a body is copied behind its header, so that a short frame takes one write.
+const COPIED_BYTES_MAX: usize = 16 << 10;
 
 #[derive(Debug, thiserror::Error)]
 pub enum FrameError {
@@ -28,10 +30,28 @@ pub async fn write_frame(to: &mut (impl AsyncWrite + Unpin), message: &impl Seri
     Ok(())
 }
 
+/// Writes the frame of `(id, body)`, without copying a long body.
+///
+/// # Errors
+/// As [`write_frame`].
+pub async fn write_numbered(to: &mut (impl AsyncWrite + Unpin), id: u64, body: &[u8]) -> Result<(), FrameError> {
+    let mut head = encode_head(&(id, body.len()), body.len())?;
+    let (copied, rest) = body.split_at(body.len().min(COPIED_BYTES_MAX));
+    head.extend_from_slice(copied);
+    to.write_all(&head).await?;
+    to.write_all(rest).await?;
+    Ok(())
+}
+
 /// The bytes that [`write_frame`] writes.
 pub fn encode_frame(message: &impl Serialize) -> Result<Vec<u8>, FrameError> {
+    encode_head(message, 0)
+}
+
+/// The beginning of a frame that has so many bytes after `message`.
+fn encode_head(message: &impl Serialize, following_bytes: usize) -> Result<Vec<u8>, FrameError> {
     let mut bytes = postcard::to_extend(message, vec![0; 4])?;
-    let length = bytes.len() - 4;
+    let length = bytes.len() - 4 + following_bytes;
     let prefix = u32::try_from(length).ok().filter(|_| length <= FRAME_BYTES_MAX);
     let prefix = prefix.ok_or(FrameError::TooLong { bytes: length })?;
     if let Some(head) = bytes.first_chunk_mut::<4>() {
@@ -65,4 +85,18 @@ pub async fn read_short_frame<T: DeserializeOwned>(
     let mut bytes = vec![0; length];
     from.read_exact(&mut bytes).await?;
     Ok(postcard::from_bytes(&bytes)?)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn a_numbered_frame_is_that_of_a_pair() {
+        for length in [0, 127, 128, COPIED_BYTES_MAX + 1] {
+            let (mut written, body) = (Vec::new(), vec![200; length]);
+            write_numbered(&mut written, 300, &body).await.unwrap();
+            assert_eq!(written, encode_frame(&(300_u64, body)).unwrap());
+        }
+    }
 }

@@ -11,6 +11,7 @@ use super::session::{RequestOutcome, Session, is_between_members};
 use crate::proxy::upstream::MOVED_ON;
 use crate::state::acl::CommandId;
 use crate::state::thread::Thread;
+use crate::state::traffic::Execution;
 
 /// What dispatch has done with a request that was neither refused nor parked.
 pub(crate) struct Dispatched<'a> {
@@ -22,6 +23,8 @@ pub(crate) struct Dispatched<'a> {
     pub(crate) lookups: Lookups,
     /// `None` if it was not timed.
     pub(crate) took: Option<Duration>,
+    /// Whether traffic is being counted by slot or by key.
+    pub(crate) is_observed: bool,
 }
 
 impl Dispatched<'_> {
@@ -43,6 +46,12 @@ impl Dispatched<'_> {
         thread.counters.add_lookups(session.db.bucket(), self.lookups);
         let error = error_in(self.replied).inspect(|error| count_error(thread, error));
         command.count(error, self.took.map(|took| u64::try_from(took.as_nanos()).unwrap_or(u64::MAX)));
+        // An error that did not pass the gate, such as a redirect, has touched no key.
+        if self.is_observed && (error.is_none() || matches!(self.outcome, RequestOutcome::Gated { .. })) {
+            let Self { spec, args, replied, took, .. } = self;
+            let execution = Execution { db: session.db, spec, args, reply_bytes: replied.len(), took };
+            thread.shared.traffic.count(&thread.shared.engine, execution);
+        }
     }
 
     #[inline]

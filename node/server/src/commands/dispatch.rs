@@ -138,7 +138,9 @@ pub(crate) fn request(
     // Other commands are so short, as a rule, that reading the clock would be a good part of their time.
     let may_be_slow = !spec.flags.has(Flags::FAST) && spec.group != Group::String;
     let is_sampled = counters.of_command(id).is_some_and(|command| command.is_sampled());
-    let timed_from = (may_be_slow || is_sampled || thread.shared.command_logs.times_all()).then(boot_now);
+    let is_observed = thread.shared.traffic.is_observed();
+    let times_all = thread.shared.command_logs.times_all() || is_observed && thread.shared.traffic.has_slot_stats();
+    let timed_from = (may_be_slow || is_sampled || times_all).then(boot_now);
     let _invalidations = thread.shared.tracking.is_active().then(|| {
         if session.is_tracked() {
             session.note_reads(thread, (spec, args), reply.protocol(), false);
@@ -197,7 +199,7 @@ pub(crate) fn request(
         note_length(thread, session, (spec, args), replied.len(), moment);
     }
     let took = took.filter(|_| timed_from.is_some());
-    Dispatched { id, spec, args, outcome: &outcome, replied, lookups, took }.count(thread, session);
+    Dispatched { id, spec, args, outcome: &outcome, replied, lookups, took, is_observed }.count(thread, session);
     if thread.shared.monitors.are_there() {
         show_monitors(thread, session, (spec, args));
     }

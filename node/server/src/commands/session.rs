@@ -63,6 +63,7 @@ use crate::state::monitors::Monitoring;
 use crate::state::pubsub::{Kind, Subscriptions};
 use crate::state::registry::{Client, Names};
 use crate::state::retirement::ends_at_ping;
+use crate::state::retirement::moving::Notifications;
 use crate::state::ring_config::Proposal;
 use crate::state::thread::Thread;
 use crate::state::topology::Topology;
@@ -352,6 +353,7 @@ impl Session {
         self.set_touches(true);
         self.log_out(acl);
         self.reply_mode = ReplyMode::On;
+        self.client.mail.moving.set(Notifications::Off);
         self.client.names.lock().name.clear();
     }
 }

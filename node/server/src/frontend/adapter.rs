@@ -141,7 +141,7 @@ impl Executor {
 
 impl Adapter {
     pub(crate) fn new(thread: Rc<Thread>, client: &Arc<Client>, patience: Duration) -> Self {
-        let mut session = Session::new(Arc::clone(client), &thread.shared.acl);
+        let mut session = Session::connected(Arc::clone(client), &thread.shared.acl);
         // It is told when another member is the primary, and is neither redirected nor lent.
         session.is_forwarded = true;
         Self {

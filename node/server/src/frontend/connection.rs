@@ -4,6 +4,7 @@
 //! waits for its socket, for the gate if a request is parked or a reply is held, and for a request to close.
 
 mod ahead;
+mod moving;
 mod rerun;
 mod socket;
 mod source;
@@ -156,7 +157,7 @@ impl Connection {
         let role_seen = thread.shared.gate.role();
         Self {
             stream,
-            session: Session::new(registration.client.clone(), &thread.shared.acl),
+            session: Session::connected(registration.client.clone(), &thread.shared.acl),
             waiter: Waiter::new(registration.client.clone()),
             registration,
             thread,
@@ -530,6 +531,9 @@ impl Connection {
 
     /// Executes the request at the front of the input, of `len` bytes. Returns whether the next request may follow.
     fn execute_one(&mut self, len: usize, moment: Moment) -> bool {
+        if self.session.at_proxy_port {
+            self.announce_move(moment.now);
+        }
         let Self { thread, session, input, replies, waits_until, .. } = self;
         // A request that has waited before may wait only until its first deadline. Any other has its whole time, wherever the last one ended.
         session.may_wait = waits_until
@@ -573,6 +577,9 @@ impl Connection {
             self.sent_more = self.sent_more.saturating_add(len);
             input.consume(len);
             return false;
+        }
+        if let Some(barrier) = session.take_unconfirmed() {
+            replies.hold_for_barrier(replies.mark(), barrier);
         }
         match outcome {
             RequestOutcome::Parked => {

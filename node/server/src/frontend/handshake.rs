@@ -26,6 +26,8 @@ use crate::state::tls::Tls;
 const HANDSHAKE_LIMIT: Duration = Duration::from_secs(10);
 /// How long a client that has to use TLS, and does not, is told so.
 const REFUSED_FOR: Duration = Duration::from_secs(10);
+/// How long a client has to read the alert of a failed handshake.
+const ALERT_LIMIT: Duration = Duration::from_secs(1);
 const REFUSAL: &[u8] = b"-ERR this cluster needs TLS: use rediss://\r\n";
 
 /// Serves a client of a member that offers TLS, from its first byte on.
@@ -44,19 +46,16 @@ pub(crate) async fn begin(tls: &Tls, socket: TcpStream, client: &Client) -> Opti
     let opened = tokio::select! {
         biased;
         () = asked_to_close(client) => return None,
-        opened = open(tls, socket) => opened,
+        opened = open(tls, socket, client) => opened,
     };
-    let stream = opened.inspect_err(|error| {
-        tls.failures.fetch_add(1, Ordering::Relaxed);
-        tracing::debug!(%error, addr = %client.addr, "no TLS");
-    });
+    let stream = opened.inspect_err(|error| tls.note_failure(error, client.addr.shown()));
     stream.ok().inspect(|stream| client.over_tls.store(stream.is_over_tls(), Ordering::Relaxed))
 }
 
 /// Whether a client has to use TLS, and does not.
 pub(crate) fn is_lacking(thread: &Thread, stream: &ClientStream) -> bool {
-    !stream.is_over_tls()
-        && thread.rings.newest().is_some_and(|topology| topology.ring.settings.tls == TlsUse::Required)
+    let by_ring = || thread.rings.newest().is_some_and(|topology| topology.ring.settings.tls == TlsUse::Required);
+    !stream.is_over_tls() && (thread.shared.tls.get().is_some_and(|tls| tls.requires_certificates()) || by_ring())
 }
 
 /// Tells a RESP client that it has to use TLS.
@@ -96,19 +95,33 @@ pub(super) async fn asked_to_close(client: &Client) {
 }
 
 /// Waits for the first byte. Whoever says nothing stays an ordinary client, as without TLS.
-async fn open(tls: &Tls, socket: TcpStream) -> io::Result<ClientStream> {
+async fn open(tls: &Tls, socket: TcpStream, client: &Client) -> io::Result<ClientStream> {
     if !begins_with_tls(&socket).await {
         return Ok(ClientStream::Plain(socket));
     }
     // Boxed, since it is large, and every connection would have room for it to its end.
-    let shaken = Box::pin(shake_hands(tls, socket));
+    let shaken = Box::pin(shake_hands(tls, socket, client));
     tokio::time::timeout(HANDSHAKE_LIMIT, shaken).await?
 }
 
-async fn shake_hands(tls: &Tls, socket: TcpStream) -> io::Result<ClientStream> {
+async fn shake_hands(tls: &Tls, socket: TcpStream, client: &Client) -> io::Result<ClientStream> {
     let begun = LazyConfigAcceptor::new(Acceptor::default(), socket).await?;
     let is_member = begun.client_hello().server_name() == Some(MEMBERS_NAME);
-    let config = if is_member { &tls.for_members } else { &tls.for_clients };
-    let (socket, session) = begun.into_stream(Arc::clone(config)).await?.into_inner();
+    let config = if is_member { Some(Arc::clone(&tls.for_members)) } else { tls.for_clients() };
+    let config = config.ok_or_else(|| io::Error::other("there is no CA bundle for client certificates"))?;
+    let (socket, session) = match begun.into_stream(config).into_fallible().await {
+        Ok(stream) => stream.into_inner(),
+        Err((error, socket)) => {
+            // With TLS 1.3 the client is already sending requests. Closing now would reset the connection and lose
+            // the alert.
+            let mut stream = ClientStream::Plain(socket);
+            stream.end_writing();
+            drop(tokio::time::timeout(ALERT_LIMIT, stream.read_to_end(4 << 10)).await);
+            return Err(error);
+        }
+    };
+    if !is_member {
+        client.certified_names.get_or_init(|| tls.identify(&session));
+    }
     Ok(ClientStream::over_tls(socket, session))
 }

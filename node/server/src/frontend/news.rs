@@ -31,7 +31,7 @@ pub(crate) async fn follow(thread: Rc<Thread>) {
     let mut next: Option<Pin<Box<Sleep>>> = None;
     loop {
         if let Some(topology) = thread.rings.newest() {
-            shared.retirement.note(&topology, boot_now());
+            shared.retirement.note(&thread, &topology, boot_now());
             note_ring(&thread, &topology);
             let roles = Some(topology.roles());
             let have_changed = known.is_some() && known != roles;

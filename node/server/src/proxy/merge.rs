@@ -3,10 +3,10 @@
 use std::cmp::Reverse;
 
 use ringmaster_engine::{Merge, parse_int};
+use ringmaster_ring::frames::Frames;
 use ringmaster_runtime::env::boot_now;
 
 use super::info::merge_info;
-use crate::net::frames::Frames;
 
 /// How many entries of a log a request gets that names no count.
 const LOG_ENTRIES: i64 = 10;

@@ -53,7 +53,7 @@ use crate::net::stream::ClientStream;
 use crate::state::mail::encode;
 use crate::state::pubsub::Subscriptions;
 use crate::state::registry::{Client, Holdings, Registration};
-use crate::state::retirement::ends_with_reply;
+use crate::state::retirement::{ends_with_reply, kept_now};
 use crate::state::thread::Thread;
 use crate::state::topology::{Topology, ring_changes};
 
@@ -275,6 +275,7 @@ impl Forward {
         // A client that waits for a reply, or for messages, is not idle.
         let listens = self.opaque || self.agreed.listens();
         self.client.blocked.store(self.owed() > 0 || listens, Ordering::Relaxed);
+        self.show_transaction();
         self.note_holdings();
         let done = is_quiet && self.to_client.is_empty();
         // If replies are not counted, only the primary knows when it has given the last one. It then ends the connection.
@@ -284,7 +285,7 @@ impl Forward {
         if done && (self.ending || has_all) {
             return ControlFlow::Break(());
         }
-        if done && is_between && self.is_let_go(topology.as_deref()) {
+        if done && is_between && self.is_let_go() {
             // This is between two requests: the client connects again, to a member that stays. But the next request may have come while this thread was
             // busy.
             self.read()?;
@@ -315,14 +316,12 @@ impl Forward {
     }
 
     /// Whether the client of a retired member is to connect to another one now. If it is to do that later, the connection looks again then.
-    fn is_let_go(&mut self, topology: Option<&Topology>) -> bool {
+    fn is_let_go(&mut self) -> bool {
         if let Some(detour) = &self.detour {
             self.farewell = Some(Box::pin(tokio::time::sleep(detour.left())));
             return false;
         }
-        let (shared, now) = (&self.thread.shared, boot_now());
-        let pauses = self.client.pauses(shared.ms_of(now));
-        let kept = topology.and_then(|topology| shared.retirement.keeps_for(topology, pauses, now));
+        let kept = kept_now(&self.thread, &self.client);
         self.farewell = kept.map(|kept| Box::pin(tokio::time::sleep(kept)));
         kept == Some(Duration::ZERO)
     }

@@ -13,6 +13,7 @@ use std::pin::Pin;
 use std::time::Duration;
 
 use ringmaster_engine::Protocol;
+use ringmaster_ring::frames::{Frames, NoReply};
 use ringmaster_ring::{Holder, Ring, TlsUse};
 use ringmaster_runtime::env::set_up;
 use ringmaster_runtime::peer::keys::ToMembers;
@@ -20,7 +21,6 @@ use tokio::net::TcpStream;
 use tokio::time::Sleep;
 
 use super::agreed::Agreed;
-use crate::net::frames::{Frames, NoReply};
 use crate::net::requests::Requests;
 use crate::net::stream::ClientStream;
 use crate::state::Shared;

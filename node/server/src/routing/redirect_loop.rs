@@ -21,7 +21,9 @@ pub(crate) fn leads_back(thread: &Thread, topology: &Topology, client: &Client, 
     };
     let is_guest = thread.config.guest_port == Some(client.laddr.port());
     let was_there = !me.is_active() && me.place == Some(place);
-    primary != topology.me && me.shard == Some(shard) && (is_guest || was_there)
+    primary != topology.me
+        && me.shard == Some(shard)
+        && (is_guest || was_there || thread.shared.retirement.ends_at_redirect(client))
 }
 
 /// Whether a client had better connect again at once: its address leads to the present primary of this member's shard by now.

@@ -27,11 +27,12 @@ pub(super) fn is_of_connection(command: SessionCommand, args: &[&[u8]]) -> bool 
     };
     match command {
         Client => {
-            let own: [&[u8]; 9] = [
+            let own: [&[u8]; 10] = [
                 b"capa",
                 b"forwarded",
                 b"getname",
                 b"help",
+                b"maint_notifications",
                 b"no-evict",
                 b"no-touch",
                 b"reply",

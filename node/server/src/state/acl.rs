@@ -109,6 +109,10 @@ impl Acl {
         self.user(DEFAULT)
     }
 
+    pub(crate) fn enabled_user(&self, name: &[u8]) -> Option<Arc<User>> {
+        self.user(name).filter(|user| user.on)
+    }
+
     /// The user whom a password opens.
     pub(crate) fn authenticate(&self, name: &[u8], password: &[u8]) -> Option<Arc<User>> {
         self.user(name).filter(|user| user.admits(password))

@@ -80,6 +80,12 @@ const LIVE: &[Live] = &[
         set: |shared, ms| shared.scripts.threshold_ms().store(number(ms), Relaxed),
     },
     Live {
+        name: "cluster-slot-stats-enabled",
+        form: Form::YesNo,
+        show: |shared| if shared.traffic.has_slot_stats() { "yes" } else { "no" }.to_owned(),
+        set: |shared, enabled| shared.traffic.set_slot_stats(enabled == "yes"),
+    },
+    Live {
         name: "commandlog-execution-slower-than",
         form: Form::Integer(-1, MAX),
         show: |shared| log(shared, Measure::Time).threshold().to_string(),
@@ -202,9 +208,11 @@ pub(crate) fn defragments(shared: &Shared) -> bool {
     shared.kept.get(DEFRAG).is_none_or(|defragments| defragments == "yes")
 }
 
-/// What INFO and HELLO tell clients that prefer members in their own zone. Empty if it is not set.
+/// What INFO and HELLO tell clients that prefer members in their own zone: the setting, or else the member's zone
+/// in the ring. Empty if there is neither.
 pub(crate) fn availability_zone(shared: &Shared) -> String {
-    shared.kept.get("availability-zone").unwrap_or_default()
+    let in_ring = || Some(shared.ring()?.members.get(&shared.holder.member)?.placement.zone.clone());
+    shared.kept.get("availability-zone").filter(|zone| !zone.is_empty()).or_else(in_ring).unwrap_or_default()
 }
 
 /// Whether the proxy port divides a transaction of writes among the slots of its keys.

@@ -12,6 +12,7 @@ use ringmaster_engine::{Protocol, ReplyBuf};
 use ringmaster_runtime::feed::Namespace;
 
 use super::registry::Client;
+use super::retirement::moving::Moving;
 use super::tracking::Options;
 
 /// One message, as RESP3 encodes a push; in RESP2 an array of the same content takes its place.
@@ -27,6 +28,8 @@ pub(crate) struct Mail {
     pub(crate) is_proxied: AtomicBool,
     /// For CLIENT LIST.
     pub(crate) tracking: Mutex<Option<Options>>,
+    /// Set by `CLIENT MAINT_NOTIFICATIONS`.
+    pub(crate) moving: Moving,
 }
 
 impl Mail {

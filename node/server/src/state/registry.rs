@@ -219,6 +219,8 @@ pub(crate) struct Client {
     /// Wakes the connection's task.
     waker: AtomicWaker,
     pub(crate) over_tls: AtomicBool,
+    /// The user names in its verified certificate.
+    pub(crate) certified_names: OnceLock<Vec<String>>,
     /// It came to the port at which the whole cluster looks like one server, although cluster mode is on.
     pub(crate) at_proxy_port: AtomicBool,
     /// Another member forwards its requests, and it takes no client's place here.
@@ -337,6 +339,7 @@ impl Client {
             stays: AtomicBool::new(false),
             waker: AtomicWaker::new(),
             over_tls: AtomicBool::new(false),
+            certified_names: OnceLock::new(),
             at_proxy_port: AtomicBool::new(false),
             is_introduced: AtomicBool::new(false),
             shown: Shown {

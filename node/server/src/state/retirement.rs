@@ -3,12 +3,18 @@
 //! Owns when this member noticed that it is retired. A request that crosses with the end of its connection is lost, and many clients tell the application of
 //! an error then. So a connection ends in a pause of its client, and not in the middle of its work.
 
-use std::sync::OnceLock;
+pub(crate) mod moving;
+
+use std::sync::atomic::Ordering;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use ringmaster_replica::Mono;
+use ringmaster_ring::Settings;
 use ringmaster_runtime::env::boot_now;
 
+use super::Shared;
 use super::registry::Client;
 use super::thread::Thread;
 use super::topology::Topology;
@@ -22,6 +28,8 @@ const FIRST_PAUSE_PART: u32 = 4;
 pub(crate) const SHORTEST_PAUSE_MS: u64 = 20;
 /// redis-py sends a long pipeline in chunks of more than this, so further requests may follow them.
 const PIPELINE_CHUNK_BYTES: usize = 6_000;
+/// By then a former primary forwards no cluster client's request any more, so a close cannot lose the reply to one.
+const ONLY_REDIRECTS_AFTER: Duration = Duration::from_secs(17);
 
 /// The times in which a client sends no request.
 #[derive(Clone, Copy, Debug)]
@@ -32,36 +40,130 @@ pub(crate) struct ClientPauses {
     pub(crate) last: Option<Duration>,
 }
 
-#[derive(Debug, Default)]
-pub(crate) struct Retirement(OnceLock<Mono>);
+/// When a retired member closes a connection whose requests it forwards.
+#[derive(Clone, Copy, Debug)]
+struct Schedule {
+    /// For how long after the retirement it stays open in any case.
+    open: Duration,
+    /// For how long after that it is closed only in a pause.
+    closing: Duration,
+}
 
-impl Retirement {
-    /// Notes when the ring first said that this member is retired.
-    pub(crate) fn note(&self, topology: &Topology, now: Mono) {
-        if topology.is_retired() {
-            self.0.get_or_init(|| now);
-        }
+impl Schedule {
+    /// Closing begins once Services no longer lead to this member.
+    const QUICK: Self = Self { open: Duration::from_secs(5), closing: Duration::from_secs(10) };
+
+    fn fixed(linger: Duration) -> Self {
+        Self { open: linger, closing: linger }
     }
 
-    /// For how long a connection stays whose requests this member forwards to the primary, if its client stays silent. None if the member is not
-    /// retired.
-    pub(crate) fn keeps_for(&self, topology: &Topology, pauses: ClientPauses, now: Mono) -> Option<Duration> {
-        let retired = topology.is_retired().then(|| self.0.get().map_or(Duration::ZERO, |at| now.since(*at)))?;
-        Some(kept_for(retired, Duration::from_secs(topology.ring.settings.linger_s.into()), pauses))
+    fn of(settings: &Settings, library: &[u8]) -> Self {
+        match settings.quick_linger && !checks_by_ping(library) {
+            true => Self::QUICK,
+            false => Self::fixed(Duration::from_secs(settings.linger_s.into())),
+        }
     }
 }
 
-/// [`Retirement::keeps_for`] for a client that is between two requests now.
+#[derive(Debug, Default)]
+pub(crate) struct Retirement {
+    since: OnceLock<Mono>,
+    /// None unless this member is retired and may end before `linger_s` has passed.
+    quick: Mutex<Option<Quick>>,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct Quick {
+    linger_ms: u64,
+    cluster_mode: bool,
+    is_address_kept: bool,
+}
+
+impl Retirement {
+    /// Notes when the ring first said that this member is retired, and what it says about lingering now.
+    pub(crate) fn note(&self, thread: &Thread, topology: &Topology, now: Mono) {
+        if !topology.is_retired() {
+            return;
+        }
+        self.since.get_or_init(|| now);
+        let settings = &topology.ring.settings;
+        *self.quick.lock() = settings.quick_linger.then(|| Quick {
+            linger_ms: u64::from(settings.linger_s).saturating_mul(1_000),
+            cluster_mode: thread.config.cluster_mode,
+            is_address_kept: is_address_kept(thread, topology),
+        });
+    }
+
+    /// For how long this member has been retired.
+    #[inline]
+    pub(crate) fn elapsed(&self, now: Mono) -> Option<Duration> {
+        self.since.get().map(|since| now.since(*since))
+    }
+
+    /// Whether a cluster client is disconnected at its next redirect. By default, Lettuce never reads the topology
+    /// again, so it would keep this member for ten minutes. It reconnects to the same address without an error.
+    pub(crate) fn ends_at_redirect(&self, client: &Client) -> bool {
+        self.since.get().is_some_and(|since| boot_now().since(*since) >= ONLY_REDIRECTS_AFTER)
+            && self.quick.lock().is_some_and(|quick| quick.is_address_kept)
+            && !client.at_proxy_port.load(Ordering::Relaxed)
+            && client.names.lock().lib_name.starts_with("Lettuce")
+    }
+}
+
+/// Whether the address at which clients knew this member leads to another one when this one has gone.
+fn is_address_kept(thread: &Thread, topology: &Topology) -> bool {
+    let ring = &topology.ring;
+    let place = ring.members.get(&topology.me).and_then(|me| me.shard.zip(me.place));
+    !thread.config.cluster_mode
+        || place.is_some_and(|(shard, place)| {
+            ring.shards.contains_key(&shard)
+                && usize::from(place.0) < ring.places.of_shard(shard).len()
+                && thread.shared.tls.get().is_none_or(|tls| tls.is_named(&ring.places.name(shard, place)))
+        })
+}
+
+impl Shared {
+    /// How long ago a client last needed this member, in ms. That is its last command, unless the member lingers
+    /// quickly and a silent client would suffer from its end. Such a client counts for up to `linger_s`.
+    pub(crate) fn last_needed_ms(&self) -> Option<u64> {
+        let (used_ms, quick) = (self.last_use_ms(), *self.retirement.quick.lock());
+        let Some((quick, since)) = quick.zip(self.retirement.since.get()) else { return used_ms };
+        let silent_ms = boot_now().ms_since(*since).min(used_ms.unwrap_or(u64::MAX));
+        let would_fail = |client: &Arc<Client>| fails_if_closed(client, quick.cluster_mode, self.now_ms());
+        let is_needed =
+            silent_ms < quick.linger_ms && (!quick.is_address_kept || self.registry.all().iter().any(would_fail));
+        if is_needed { Some(0) } else { used_ms }
+    }
+}
+
+/// Whether the application would get an error if this silent connection were closed now.
+fn fails_if_closed(client: &Client, cluster_mode: bool, now_ms: u64) -> bool {
+    let sees_one_server = !cluster_mode || client.at_proxy_port.load(Ordering::Relaxed);
+    client.blocked.load(Ordering::Relaxed)
+        || client.shown.multi.load(Ordering::Relaxed) >= 0
+        || client.shown.watched.load(Ordering::Relaxed) > 0
+        || client.stalled_ms(now_ms) > 0
+        || sees_one_server && checks_by_ping(client.names.lock().lib_name.as_bytes())
+}
+
+/// Whether a library's pools learn of a closed connection only by a PING, which they send every 30 s.
+fn checks_by_ping(library: &[u8]) -> bool {
+    library.starts_with(b"jedis")
+}
+
+/// For how long a connection stays whose requests this member forwards, if its client is between two requests and stays
+/// silent. None if the member is not retired.
 pub(crate) fn kept_now(thread: &Thread, client: &Client) -> Option<Duration> {
     let topology = thread.rings.newest().filter(|topology| topology.is_retired())?;
     let (shared, now) = (&thread.shared, boot_now());
-    shared.retirement.keeps_for(&topology, client.pauses(shared.ms_of(now)), now)
+    let schedule = Schedule::of(&topology.ring.settings, client.names.lock().lib_name.as_bytes());
+    Some(kept_for(shared.retirement.elapsed(now).unwrap_or_default(), schedule, client.pauses(shared.ms_of(now))))
 }
 
 /// Whether a retired member answers a PING by ending the connection, with cluster mode off. The pools of Jedis ask in this way whether a connection is still good,
 /// and make a new one if not. Jedis notices a lost connection only by the request that fails.
 pub(crate) fn ends_at_ping(topology: &Topology, library: &[u8]) -> bool {
-    topology.is_retired() && library.starts_with(b"jedis")
+    topology.is_retired() && checks_by_ping(library)
 }
 
 /// Whether a retired member closes a connection along with the reply that it is about to write, the last one that it owes.
@@ -69,12 +171,12 @@ pub(crate) fn ends_at_ping(topology: &Topology, library: &[u8]) -> bool {
 /// The pools of redis-py check a socket before they use it, so an end that arrives with a reply races with no request.
 /// Celery would lose the job that it has just taken by such a race.
 pub(crate) fn ends_with_reply(thread: &Thread, input: &mut Input, library: impl FnOnce() -> Vec<u8>) -> bool {
-    let Some(retired) = thread.shared.retirement.0.get() else { return false };
-    let linger = thread.rings.newest().map(|topology| Duration::from_secs(topology.ring.settings.linger_s.into()));
+    let Some(retired) = thread.shared.retirement.since.get() else { return false };
     let is_whole = input.take_arrived_bytes() < PIPELINE_CHUNK_BYTES && input.unparsed() == 0;
     let library = library();
+    let schedule = thread.rings.newest().map(|topology| Schedule::of(&topology.ring.settings, &library));
     is_whole
-        && linger.is_some_and(|linger| boot_now().since(*retired) >= linger)
+        && schedule.is_some_and(|schedule| boot_now().since(*retired) >= schedule.open)
         && (library.starts_with(b"redis-py") || library.starts_with(b"valkey-py"))
 }
 
@@ -89,16 +191,16 @@ pub(crate) fn pause_left(silent: Duration) -> Duration {
 ///
 /// Many clients work in a rhythm. A pause that has to be ever shorter would first be found just before their next request, at the worst moment. So a connection
 /// ends in the middle of a pause like its last one, once that is nearly long enough or half of the time is over.
-fn kept_for(retired: Duration, linger: Duration, pauses: ClientPauses) -> Duration {
-    if retired < linger {
-        return linger.saturating_sub(retired);
+fn kept_for(retired: Duration, Schedule { open, closing }: Schedule, pauses: ClientPauses) -> Duration {
+    if retired < open {
+        return open.saturating_sub(retired);
     }
-    let left = linger.saturating_mul(2).saturating_sub(retired);
+    let left = open.saturating_add(closing).saturating_sub(retired);
     if left.is_zero() {
         return left;
     }
     let long = (left / FIRST_PAUSE_PART).max(PAUSE);
-    let usual = pauses.last.filter(|last| *last >= long / 2 || left <= linger / 2);
+    let usual = pauses.last.filter(|last| *last >= long / 2 || left <= closing / 2);
     usual.map_or(long, |usual| long.min(usual / 2)).saturating_sub(pauses.present)
 }
 
@@ -118,7 +220,7 @@ mod tests {
             (ms(2_000), ms(0), ms(0)),
         ] {
             assert_eq!(
-                kept_for(retired, ms(1_000), ClientPauses { present: silent, last: None }),
+                kept_for(retired, Schedule::fixed(ms(1_000)), ClientPauses { present: silent, last: None }),
                 kept,
                 "{retired:?} after its retirement, silent for {silent:?}"
             );
@@ -129,13 +231,14 @@ mod tests {
     #[test]
     fn a_client_with_a_rhythm_is_let_go_far_from_its_next_request() {
         let ms = Duration::from_millis;
-        for (linger, pause) in
-            [15_000, 60_000].into_iter().flat_map(|linger| (20..5_000).step_by(7).map(move |pause| (linger, pause)))
+        for (linger, pause) in [10_000, 15_000, 60_000]
+            .into_iter()
+            .flat_map(|linger| (20..5_000).step_by(7).map(move |pause| (linger, pause)))
         {
             // It sends some requests in a row, which take 5 ms, and then pauses.
             let ended_after = (linger..).step_by(pause as usize + 5).find_map(|retired| {
                 let pauses = ClientPauses { present: Duration::ZERO, last: Some(ms(pause)) };
-                Some(kept_for(ms(retired), ms(linger), pauses)).filter(|kept| *kept < ms(pause))
+                Some(kept_for(ms(retired), Schedule::fixed(ms(linger)), pauses)).filter(|kept| *kept < ms(pause))
             });
             let ended_after = ended_after.unwrap();
             assert!(

@@ -26,7 +26,7 @@ impl ClientStats for Shared {
     }
 
     fn last_use_ms(&self) -> Option<u64> {
-        Self::last_use_ms(self)
+        self.last_needed_ms()
     }
 
     fn longest_write(&self) -> Option<LongestWrite> {
@@ -75,6 +75,11 @@ impl ClientStats for Shared {
                 "messages_dropped",
                 "Messages that some member of the ring did not get",
                 self.bus.get().map_or(0, Bus::dropped) + self.pubsub.followers.dropped(),
+            ),
+            (
+                "messages_sent",
+                "Published messages sent to other members, once for each",
+                self.bus.get().map_or(0, Bus::sent),
             ),
             ("expired_keys", "Keys taken out because they had expired", self.engine.expired_keys()),
             ("evicted_keys", "Keys taken out to make room", self.engine.evicted_keys()),

@@ -1,25 +1,31 @@
-//! The certificate that clients are shown.
+//! The certificate that clients are shown, and the CAs that theirs must come from.
 //!
-//! A thread reloads it every few seconds, so serving threads touch no disk. A faulty pair never replaces a better one,
+//! A thread reloads both every few seconds, so serving threads touch no disk. A faulty pair never replaces a better one,
 //! and open connections keep their sessions.
 
+mod clients;
+
 use std::io;
+use std::net::SocketAddr;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use clients::ClientVerifier;
 use parking_lot::Mutex;
 use ringmaster_ring::MemberId;
-use ringmaster_runtime::certificate::{Certificate, CertificateFiles, CertificateProblem};
 use ringmaster_runtime::env::wall_now_ms;
 use ringmaster_runtime::peer::Secrets;
 use ringmaster_runtime::peer::keys::{MemberKeys, ToMembers};
+use ringmaster_tls::{Certificate, CertificateFiles, CertificateProblem, ClientCertificates};
 use rustls::crypto::ring;
 use rustls::server::{ClientHello, ResolvesServerCert};
 use rustls::sign::CertifiedKey;
-use rustls::{Error, ServerConfig};
+use rustls::{Error, ServerConfig, ServerConnection};
 
 const READ_EVERY: Duration = Duration::from_secs(5);
+/// Rejected certificates are logged at most this often.
+const WARN_EVERY_MS: u64 = 1_000;
 /// Stands for a member's number in [`Tls::name_of`].
 const MEMBER: &str = "{member}";
 
@@ -31,10 +37,14 @@ pub struct Tls {
     host: String,
     me: MemberId,
     shown: Arc<Shown>,
-    pub(crate) for_clients: Arc<ServerConfig>,
+    /// Asks for no certificate.
+    for_clients: Arc<ServerConfig>,
+    verifier: Option<ClientVerifier>,
     pub(crate) for_members: Arc<ServerConfig>,
     pub(crate) to_members: ToMembers,
-    pub(crate) failures: AtomicU64,
+    failures: AtomicU64,
+    without_certificate: AtomicU64,
+    warned_ms: AtomicU64,
     refusals: AtomicU64,
 }
 
@@ -55,7 +65,13 @@ impl Tls {
     ///
     /// # Errors
     /// The keys of members cannot be used.
-    pub fn new(files: CertificateFiles, host: &str, me: MemberId, secrets: &Secrets) -> Result<Self, Error> {
+    pub fn new(
+        files: CertificateFiles,
+        clients: Option<ClientCertificates>,
+        host: &str,
+        me: MemberId,
+        secrets: &Secrets,
+    ) -> Result<Self, Error> {
         let provider = Arc::new(ring::default_provider());
         let shown = Arc::new(Shown(Mutex::new(None)));
         let resolver: Arc<dyn ResolvesServerCert> = Arc::clone(&shown) as _;
@@ -63,7 +79,9 @@ impl Tls {
             .with_safe_default_protocol_versions()?
             .with_no_client_auth()
             .with_cert_resolver(resolver);
-        let MemberKeys { server: for_members, to_members } = MemberKeys::new(secrets)?;
+        let is_mutual = clients.as_ref().is_some_and(|clients| clients.are_required);
+        let keys = if is_mutual { MemberKeys::mutual(secrets) } else { MemberKeys::new(secrets) };
+        let MemberKeys { server: for_members, to_members } = keys?;
         let tls = Self {
             files,
             host: host.to_owned(),
@@ -72,6 +90,9 @@ impl Tls {
             for_clients: Arc::new(for_clients),
             for_members,
             to_members,
+            verifier: clients.map(ClientVerifier::new),
+            without_certificate: AtomicU64::new(0),
+            warned_ms: AtomicU64::new(0),
             failures: AtomicU64::new(0),
             refusals: AtomicU64::new(0),
         };
@@ -82,7 +103,48 @@ impl Tls {
         if let Some(problem) = problem {
             tracing::error!(reason = problem.reason(), "clients cannot use TLS as they should: {problem}");
         }
+        if let Err(problem) = tls.reload_client_ca() {
+            tracing::error!("client certificates cannot be verified: {problem}");
+        }
         Ok(tls)
+    }
+
+    pub(crate) fn requires_certificates(&self) -> bool {
+        self.verifier.as_ref().is_some_and(|verifier| verifier.options.are_required)
+    }
+
+    /// None while certificates are required and no CA bundle could be read.
+    pub(crate) fn for_clients(&self) -> Option<Arc<ServerConfig>> {
+        let verifying = self.verifier.as_ref().and_then(ClientVerifier::config);
+        verifying.or_else(|| (!self.requires_certificates()).then(|| Arc::clone(&self.for_clients)))
+    }
+
+    /// Notes a client's finished handshake, and returns the user names in its certificate.
+    pub(crate) fn identify(&self, session: &ServerConnection) -> Vec<String> {
+        let Some([certificate, ..]) = session.peer_certificates() else {
+            self.without_certificate.fetch_add(1, Ordering::Relaxed);
+            return Vec::new();
+        };
+        let field = self.verifier.as_ref().and_then(|verifier| verifier.options.user_from);
+        field.map(|field| field.values(certificate)).unwrap_or_default()
+    }
+
+    /// The client gets only a TLS alert, so the log has to say what is wrong with its certificate.
+    pub(crate) fn note_failure(&self, error: &io::Error, addr: SocketAddr) {
+        self.failures.fetch_add(1, Ordering::Relaxed);
+        let now_ms = wall_now_ms();
+        match error.get_ref().and_then(|cause| ringmaster_tls::explain(cause.downcast_ref()?)) {
+            Some(why) if now_ms.abs_diff(self.warned_ms.load(Ordering::Relaxed)) >= WARN_EVERY_MS => {
+                self.warned_ms.store(now_ms, Ordering::Relaxed);
+                tracing::warn!(%addr, "rejected a client: {why}");
+            }
+            _ => tracing::debug!(%error, %addr, "no TLS"),
+        }
+    }
+
+    /// Returns whether the bundle has changed. After an error the last readable one stays.
+    fn reload_client_ca(&self) -> Result<bool, CertificateProblem> {
+        self.verifier.as_ref().map_or(Ok(false), |verifier| verifier.reload(&self.for_clients))
     }
 
     /// The name under which clients reach a member over TLS.
@@ -111,11 +173,13 @@ impl Tls {
     }
 
     /// Name, help and value of what it counts.
-    pub(crate) fn counters(&self) -> [(&'static str, &'static str, u64); 2] {
-        let [failures, refusals] = [&self.failures, &self.refusals].map(|count| count.load(Ordering::Relaxed));
+    pub(crate) fn counters(&self) -> [(&'static str, &'static str, u64); 3] {
+        let [failures, refusals, anonymous] =
+            [&self.failures, &self.refusals, &self.without_certificate].map(|count| count.load(Ordering::Relaxed));
         [
             ("tls_handshake_failures", "Connections that ended while they agreed on TLS", failures),
             ("tls_refusals", "Connections turned away: without TLS", refusals),
+            ("tls_connections_without_certificate", "TLS connections accepted without a client certificate", anonymous),
         ]
     }
 
@@ -159,10 +223,17 @@ fn harm(problem: Option<&CertificateProblem>) -> u8 {
 }
 
 fn follow_files(tls: &Weak<Tls>) {
-    let mut told = None;
+    let (mut told, mut last_reload) = (None, Ok(false));
     loop {
         std::thread::sleep(READ_EVERY);
         let Some(tls) = tls.upgrade() else { return };
+        let reload = tls.reload_client_ca();
+        match &reload {
+            Ok(true) => tracing::info!("loaded a new CA bundle for client certificates"),
+            Err(problem) if reload != last_reload => tracing::warn!("ignoring the CA bundle for clients: {problem}"),
+            Ok(false) | Err(_) => {}
+        }
+        last_reload = reload;
         let problem = match tls.read_again() {
             Ok(true) => {
                 tracing::info!("clients are shown another certificate from now on");

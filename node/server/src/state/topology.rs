@@ -3,6 +3,7 @@
 //! Owns what is derived from one ring document ([`Topology`]), and each thread's handle on the newest one ([`Rings`]).
 
 use std::cell::{Cell, RefCell};
+use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::sync::Arc;
 
@@ -119,7 +120,11 @@ impl Topology {
     /// Members of a shard that clients are told of: its primary and the replicas in sync, if the ring knows where they listen. Some clients
     /// read from every replica that is named, whatever is said of its state.
     pub(crate) fn listed_members(&self, shard: ShardId) -> impl Iterator<Item = (MemberId, &Member)> {
-        self.ring.members_of(shard).filter(|(id, member)| member.present.is_some() && self.ring.is_offered(*id))
+        self.ring.members_of(shard).filter(|(id, member)| self.is_listed(*id, member))
+    }
+
+    fn is_listed(&self, id: MemberId, member: &Member) -> bool {
+        member.present.is_some() && self.ring.is_offered(id)
     }
 
     /// Where clients reach a member. A client over TLS, for which `tls` is there, is told of a name that the certificate has.
@@ -188,11 +193,14 @@ impl Topology {
 
     /// What clients know of the ring: for each shard its primary, all members that they are told of, and its slots.
     pub(crate) fn roles(&self) -> Vec<(MemberId, Vec<MemberId>, Vec<SlotRange>)> {
+        let mut listed: BTreeMap<Option<ShardId>, Vec<MemberId>> = BTreeMap::new();
+        for (id, member) in self.ring.members.iter().filter(|(id, member)| self.is_listed(**id, member)) {
+            listed.entry(member.shard).or_default().push(*id);
+        }
         let shards = self.ring.shards.iter();
         shards
             .map(|(id, shard)| {
-                let members = self.listed_members(*id).map(|(member, _)| member).collect();
-                (shard.primary.member, members, shard.slots.clone())
+                (shard.primary.member, listed.remove(&Some(*id)).unwrap_or_default(), shard.slots.clone())
             })
             .collect()
     }

@@ -7,8 +7,8 @@ use k8s_openapi::api::batch::v1::{
     PodFailurePolicyRule,
 };
 use k8s_openapi::api::core::v1::{
-    Affinity, Container, ContainerStateTerminated, EnvFromSource, Pod, PodSpec, PodTemplateSpec, ResourceRequirements,
-    SecretEnvSource,
+    Affinity, Container, ContainerStateTerminated, EnvFromSource, EnvVar, EnvVarSource, Pod, PodSpec, PodTemplateSpec,
+    ResourceRequirements, SecretEnvSource, SecretKeySelector,
 };
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, OwnerReference};
@@ -237,6 +237,7 @@ impl JobMaker<'_> {
             image: Some(self.settings.image.clone()),
             image_pull_policy: Some("IfNotPresent".to_owned()),
             args: Some(arguments),
+            env: (!secret.is_empty()).then(|| regions_of(secret)),
             env_from: (!secret.is_empty()).then(|| vec![credentials]),
             resources: Some(resources(spec)),
             volume_mounts: Some(vec![mount("ring", "/etc/ringmaster/ring", true)]),
@@ -244,6 +245,17 @@ impl JobMaker<'_> {
             ..Container::default()
         }
     }
+}
+
+/// EKS adds the cluster's region to `env`, which overrides `envFrom`. So the Secret's region also travels under names
+/// of our own, and the cluster's remains the default.
+fn regions_of(secret: &str) -> Vec<EnvVar> {
+    let variable = |key: &str| {
+        let from = SecretKeySelector { name: secret.to_owned(), key: key.to_owned(), optional: Some(true) };
+        let from = EnvVarSource { secret_key_ref: Some(from), ..EnvVarSource::default() };
+        EnvVar { name: format!("RINGMASTER_{key}"), value: None, value_from: Some(from) }
+    };
+    ["AWS_REGION", "AWS_DEFAULT_REGION"].map(variable).into()
 }
 
 /// A record is held as a whole, and may be as long as what one client may send. A quota that demands a limit of processor time of members

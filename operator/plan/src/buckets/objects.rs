@@ -1,14 +1,13 @@
 //! How a bucket looks as Kubernetes objects: a Service and a Secret of its name, which go when it goes.
 
-use k8s_openapi::ByteString;
 use k8s_openapi::api::core::v1::{Secret, Service, ServicePort, ServiceSpec};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use kube::{Resource, ResourceExt};
 use ringmaster_ring::{BUCKET_DATABASES, Bucket, MEMCACHED_PORT};
 
-use crate::crd::{CacheBucket, CacheCluster, TlsMode};
-use crate::names;
+use crate::crd::{CacheBucket, CacheCluster};
+use crate::{connection, names};
 
 pub const KEY_OF_PASSWORD: &str = "password";
 /// Finds the objects of buckets.
@@ -46,27 +45,10 @@ pub(super) fn open_database(service: &Service, cluster: &CacheCluster) -> Option
     u8::try_from(target.saturating_sub(MEMCACHED_PORT.into())).ok().filter(|db| BUCKET_DATABASES.contains(db))
 }
 
-/// With the entries that the Service Binding specification names. The password needs no escapes in a URI.
+/// With the entries that the Service Binding specification names.
 #[must_use]
 pub fn secret(resource: &CacheBucket, cluster: &CacheCluster, password: &str) -> Secret {
-    let (name, host, port) = (resource.name_any(), host(resource), names::CLIENT_PORT.to_string());
-    let needs_tls = cluster.spec.tls.as_ref().is_some_and(|tls| tls.mode == TlsMode::Required);
-    let uri = format!("{}://{name}:{password}@{host}:{port}", if needs_tls { "rediss" } else { "redis" });
-    let entries = [
-        ("type", "redis"),
-        ("provider", names::MANAGER),
-        ("host", &host),
-        ("port", &port),
-        ("username", &name),
-        (KEY_OF_PASSWORD, password),
-        ("uri", &uri),
-    ];
-    Secret {
-        metadata: owned(resource),
-        type_: Some("servicebinding.io/redis".to_owned()),
-        data: Some(entries.map(|(key, value)| (key.to_owned(), ByteString(value.into()))).into()),
-        ..Secret::default()
-    }
+    connection::secret(owned(resource), cluster, &host(resource), Some((&resource.name_any(), password.as_bytes())))
 }
 
 pub(super) fn host(resource: &CacheBucket) -> String {

@@ -8,8 +8,11 @@ use ringmaster_ring::{Bucket, BucketUse};
 use super::blocker;
 use super::objects::host;
 use crate::crd::{CacheBucket, CacheBucketStatus};
-use crate::plan::whole_seconds;
+use crate::plan::{health, whole_seconds};
 use crate::{Blocker, Observed, Timestamp};
+
+/// Problems that need a person.
+const PERMANENT: [&str; 5] = ["InvalidSpec", "NoRoom", "TooManyBuckets", "NameTaken", "PasswordMissing"];
 
 /// How a bucket stands.
 #[derive(Clone, Debug, PartialEq)]
@@ -82,11 +85,16 @@ pub fn status(
         |of: fn(BucketUse) -> u64, former| used.map_or(former, |used| i64::try_from(of(used)).unwrap_or(i64::MAX));
     // Once it had an address it keeps it, also while nobody knows the ring.
     let has_objects = in_force.is_some() || former.binding.is_some();
+    let mut conditions = vec![condition("Ready", not_ready, &served), condition("Accepted", refusal, &accepted)];
+    conditions.extend(conditions.iter().rfind(|condition| condition.status == "False").map(|cause| {
+        let kind = if PERMANENT.contains(&cause.reason.as_str()) { health::STALLED } else { health::RECONCILING };
+        health::summary(kind, cause, &former.conditions, now)
+    }));
     CacheBucketStatus {
         observed_generation: resource.metadata.generation.unwrap_or_default(),
         state,
         message,
-        conditions: vec![condition("Ready", not_ready, &served), condition("Accepted", refusal, &accepted)],
+        conditions,
         endpoint: if has_objects { host(resource) } else { String::new() },
         binding: has_objects.then(|| LocalObjectReference { name: resource.name_any() }),
         keys: count(|used| used.keys, former.keys),

@@ -4,8 +4,7 @@ use k8s_openapi::api::core::v1::{Service, ServicePort, ServiceSpec};
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use ringmaster_ring::{Behind, Place, ShardId};
 
-use super::owned;
-use super::services::{port, selecting};
+use super::services::{annotated, port, selecting};
 use crate::plan::Addresses;
 use crate::{Spec, names};
 
@@ -16,7 +15,7 @@ pub fn addresses(spec: &Spec, addresses: &Addresses) -> Vec<Service> {
 
 fn address(spec: &Spec, shard: ShardId, place: Place, behind: Behind) -> Service {
     let Behind { member, stands_in } = behind;
-    let mut metadata = owned(spec, names::address(&spec.name, shard, place));
+    let mut metadata = annotated(spec, names::address(&spec.name, shard, place), &spec.service.member_annotations);
     let labels = metadata.labels.get_or_insert_default();
     labels.insert(names::LABEL_SHARD.to_owned(), names::shard_label(Some(shard)));
     labels.insert(names::LABEL_PLACE.to_owned(), place.to_string());

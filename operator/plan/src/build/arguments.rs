@@ -1,7 +1,7 @@
 //! What a member is told on its command line and in its environment about itself and about the user's spec, wherever it runs. Addresses, ports
 //! and paths are added by what starts it.
 
-use super::stateful_set::memory;
+use super::resources::{memory, threads};
 use crate::Spec;
 use crate::crd::{EvictionPolicy, StorageSync};
 use crate::plan::NewMember;
@@ -26,7 +26,7 @@ pub fn member_arguments(spec: &Spec, new: &NewMember) -> Vec<String> {
     if let Some(limit) = spec.sync_bytes_per_second {
         arguments.push(format!("--sync-bytes-per-second={}", limit.0));
     }
-    if let Some(threads) = spec.threads {
+    if let Some(threads) = threads(spec, new) {
         arguments.push(format!("--threads={threads}"));
     }
     arguments

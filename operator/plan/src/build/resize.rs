@@ -3,19 +3,21 @@
 use k8s_openapi::api::apps::v1::StatefulSet;
 use serde_json::{Value, json};
 
+use super::MemberMemory;
 use super::arguments::{CLIENT_MEMORY, MEMORY_MAX};
-use super::stateful_set::{BESIDE_DATA, CONTAINER, GRACE_S, MemberMemory, grace_s};
+use super::stateful_set::{BESIDE_DATA, CONTAINER, GRACE_S, grace_s};
 use crate::{Bytes, Spec, names};
 
 /// For the subresource `resize` of the pod with this UID.
 #[must_use]
-pub fn resized_pod(uid: &str, limit: Bytes) -> Value {
-    json!({"metadata": {"uid": uid}, "spec": {"containers": [{"name": CONTAINER, "resources": resources(limit)}]}})
+pub fn resized_pod(spec: &Spec, uid: &str, limit: Bytes, guards_memory: bool) -> Value {
+    let resources = resources(spec, limit, guards_memory);
+    json!({"metadata": {"uid": uid}, "spec": {"containers": [{"name": CONTAINER, "resources": resources}]}})
 }
 
 /// For a StatefulSet, so that its next pod begins with the size that the present one has grown to. All else stays as it was rendered.
 #[must_use]
-pub fn resized_set(spec: &Spec, set: &StatefulSet, limit: Option<Bytes>) -> Value {
+pub fn resized_set(spec: &Spec, set: &StatefulSet, limit: Option<Bytes>, guards_memory: bool) -> Value {
     let annotations = json!({names::ANNOTATION_TEMPLATE: spec.template.0, names::ANNOTATION_RECIPE: spec.recipe()});
     let metadata = json!({"uid": set.metadata.uid, "annotations": annotations});
     let Some(limit) = limit else { return json!({"metadata": metadata}) };
@@ -29,7 +31,8 @@ pub fn resized_set(spec: &Spec, set: &StatefulSet, limit: Option<Bytes>) -> Valu
     let memory = MemberMemory::for_spec(spec, spec.memory_max);
     let environment = [(BESIDE_DATA, memory.beside_data()), (CLIENT_MEMORY, memory.client_buffers)];
     let environment = environment.map(|(name, bytes)| json!({"name": name, "value": bytes.0.to_string()}));
-    let container = json!({"name": CONTAINER, "args": arguments, "env": environment, "resources": resources(limit)});
+    let resources = resources(spec, limit, guards_memory);
+    let container = json!({"name": CONTAINER, "args": arguments, "env": environment, "resources": resources});
     let pod = json!({"containers": [container], "terminationGracePeriodSeconds": grace_s(spec, spec.memory_max)});
     json!({"metadata": metadata, "spec": {"template": {"spec": pod}}})
 }
@@ -41,6 +44,7 @@ pub(crate) fn has_grace_for(spec: &Spec, former: Bytes) -> bool {
     doublings(former) == doublings(spec.memory_max)
 }
 
-fn resources(limit: Bytes) -> Value {
-    json!({"requests": {"memory": limit.to_string()}, "limits": {"memory": limit.to_string()}})
+fn resources(spec: &Spec, limit: Bytes, guards_memory: bool) -> Value {
+    let request = MemberMemory::for_spec(spec, spec.memory_max).request(spec, guards_memory);
+    json!({"requests": {"memory": request.to_string()}, "limits": {"memory": limit.to_string()}})
 }

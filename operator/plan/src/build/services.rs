@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use k8s_openapi::api::core::v1::{Service, ServicePort, ServiceSpec};
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 
 use super::owned;
@@ -24,11 +25,32 @@ pub fn services(spec: &Spec) -> [Service; 2] {
         publish_not_ready_addresses: Some(true),
         ..selecting(
             names::selector(&spec.uid),
-            vec![port("redis", names::CLIENT_PORT), port("peer", names::PEER_PORT), port("http", names::HTTP_PORT)],
+            vec![port("redis", names::CLIENT_PORT), opaque("peer", names::PEER_PORT), opaque("http", names::HTTP_PORT)],
         )
     };
-    [(names::client_service(&spec.name), client), (names::member_service(&spec.name), members)]
-        .map(|(name, service)| Service { metadata: owned(spec, name), spec: Some(service), ..Service::default() })
+    let of_client = annotated(spec, names::client_service(&spec.name), &spec.service.annotations);
+    let of_members = annotated(spec, names::member_service(&spec.name), &spec.service.member_annotations);
+    [(of_client, client), (of_members, members)].map(|(metadata, service)| Service {
+        metadata,
+        spec: Some(service),
+        ..Service::default()
+    })
+}
+
+/// The metadata of a Service with the user's annotations.
+pub(super) fn annotated(spec: &Spec, name: String, annotations: &BTreeMap<String, String>) -> ObjectMeta {
+    let mut metadata = owned(spec, name);
+    if !annotations.is_empty() {
+        let keys = (names::ANNOTATION_KEYS.to_owned(), Vec::from_iter(annotations.keys().cloned()).join(","));
+        metadata.annotations.get_or_insert_default().extend(annotations.clone().into_iter().chain([keys]));
+    }
+    metadata
+}
+
+/// A port that meshes must pass through as TCP. Istio takes a port named `http` for HTTP, but it may carry TLS, and is
+/// called by pod address.
+fn opaque(name: &str, number: u16) -> ServicePort {
+    ServicePort { app_protocol: Some("tcp".to_owned()), ..port(name, number) }
 }
 
 pub(super) fn selecting(selector: BTreeMap<String, String>, ports: Vec<ServicePort>) -> ServiceSpec {

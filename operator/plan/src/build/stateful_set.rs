@@ -12,20 +12,19 @@ use std::collections::BTreeMap;
 
 use k8s_openapi::api::apps::v1::{StatefulSet, StatefulSetSpec, StatefulSetUpdateStrategy};
 use k8s_openapi::api::core::v1::{
-    Affinity, Capabilities, Container, ContainerPort, EmptyDirVolumeSource, EnvVar, EnvVarSource, HTTPGetAction,
-    KeyToPath, NodeAffinity, NodeSelectorRequirement, NodeSelectorTerm, ObjectFieldSelector, PodAffinityTerm,
-    PodAntiAffinity, PodSecurityContext, PodSpec, PodTemplateSpec, PreferredSchedulingTerm, Probe,
-    ResourceFieldSelector, ResourceRequirements, SeccompProfile, SecretVolumeSource, SecurityContext,
-    TopologySpreadConstraint, Volume, VolumeMount, WeightedPodAffinityTerm,
+    Capabilities, Container, ContainerPort, EmptyDirVolumeSource, EnvVar, EnvVarSource, HTTPGetAction, KeyToPath,
+    ObjectFieldSelector, PodSpec, PodTemplateSpec, Probe, ResourceFieldSelector, SeccompProfile, SecretVolumeSource,
+    SecurityContext, Volume, VolumeMount,
 };
-use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{LabelSelector, ObjectMeta};
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 
 use super::migration::{self, SOURCE_SECRET_DIR, SOURCE_VOLUME, source_volume};
+use super::resources::{data_medium, memory, resources};
+use super::scheduling::{affinity, spread, tolerations};
 use super::volumes::{claim_templates, mount_path};
 use super::{member_arguments, member_environment, mount, owned, storage_folders, wanted_volumes};
-use crate::observed::HOSTNAME_LABEL;
+use crate::crd::Tls;
 use crate::persistence::Medium;
 use crate::plan::NewMember;
 use crate::{Bytes, Spec, names};
@@ -62,61 +61,6 @@ const VOLUME_GROUP: i64 = 65_532;
 
 /// A day.
 const GRACE_S_MAX: i64 = 86_400;
-
-/// What clients have at least where the specification names nothing: two that each move 40 MB at a time leave room for others.
-const CLIENT_BUFFERS_MIN: u64 = 128 << 20;
-/// What the threads of a disk tier hold of the values that they write and read.
-const TIER_BUFFERS: u64 = 64 << 20;
-
-/// What a container's memory limit is made of.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct MemberMemory {
-    /// `memory.max`: keys and values.
-    pub data: Bytes,
-    /// A replica evicts nothing by itself, so it has to hold whatever its primary holds at any time.
-    pub copy_headroom: Bytes,
-    /// The log of writes that copies and spares follow.
-    pub log: Bytes,
-    /// For all clients together: requests, replies that they have not read, and scripts.
-    pub client_buffers: Bytes,
-    /// The program, its threads and the ring.
-    pub process: Bytes,
-}
-
-impl MemberMemory {
-    /// The memory of a member with so much for data. `client_buffers`: what the specification names for them, if it does.
-    #[must_use]
-    pub fn of(data: Bytes, client_buffers: Option<Bytes>) -> Self {
-        Self {
-            data,
-            copy_headroom: Bytes(data.0 / 4),
-            log: Bytes(64 << 20),
-            client_buffers: client_buffers.unwrap_or(Bytes((data.0 / 8).max(CLIENT_BUFFERS_MIN))),
-            process: Bytes(128 << 20),
-        }
-    }
-
-    /// The same for a member of this specification.
-    pub(crate) fn for_spec(spec: &Spec, data: Bytes) -> Self {
-        let memory = Self::of(data, spec.client_memory);
-        Self { process: Bytes(memory.process.0 + spec.tier().map_or(0, |_| TIER_BUFFERS)), ..memory }
-    }
-
-    #[must_use]
-    pub fn limit(self) -> Bytes {
-        self.sum().round_up_to_mebibytes()
-    }
-
-    pub(super) fn beside_data(self) -> Bytes {
-        Self { data: Bytes(0), copy_headroom: Bytes(0), ..self }.sum()
-    }
-
-    fn sum(self) -> Bytes {
-        let Self { data, copy_headroom, log, client_buffers, process } = self;
-        let parts = [data, copy_headroom, log, client_buffers, process];
-        Bytes(parts.iter().fold(0, |sum, part| part.0.saturating_add(sum)))
-    }
-}
 
 #[must_use]
 pub fn stateful_set(spec: &Spec, new: &NewMember) -> StatefulSet {
@@ -164,8 +108,11 @@ pub fn stateful_set(spec: &Spec, new: &NewMember) -> StatefulSet {
 fn pod_annotations(spec: &Spec) -> BTreeMap<String, String> {
     let mut annotations = spec.pod.annotations.clone();
     // Without this an autoscaler never removes a node whose pods have an emptyDir. This one may be lost: its member's vote moves first.
-    if spec.volumes().is_none() {
-        annotations.insert(names::ANNOTATION_SAFE_VOLUMES.to_owned(), "data".to_owned());
+    let data = spec.volumes().is_none().then_some("data");
+    let local = spec.pod_extras.volumes.iter().filter(|volume| volume.empty_dir.is_some());
+    let safe: Vec<&str> = data.into_iter().chain(local.map(|volume| volume.name.as_str())).collect();
+    if !safe.is_empty() {
+        annotations.insert(names::ANNOTATION_SAFE_VOLUMES.to_owned(), safe.join(","));
     }
     annotations
 }
@@ -188,12 +135,17 @@ fn labels_of(new: &NewMember) -> BTreeMap<String, String> {
 fn pod(spec: &Spec, new: &NewMember) -> PodSpec {
     let mut restricted = restricted_pod(spec);
     let security = restricted.security_context.get_or_insert_default();
-    // A new volume is root's. OpenShift names a group itself, and admits no other.
-    security.fs_group = spec.volumes().filter(|_| !new.on_openshift).map(|_| VOLUME_GROUP);
-    security.fs_group_change_policy = spec.volumes().map(|_| "OnRootMismatch".to_owned());
+    if spec.volumes().is_some() {
+        // A new volume is root's. OpenShift names a group itself, and admits no other.
+        security.fs_group = security.fs_group.or((!new.on_openshift).then_some(VOLUME_GROUP));
+        security.fs_group_change_policy.get_or_insert_with(|| "OnRootMismatch".to_owned());
+    }
+    let extras = &spec.pod_extras;
     PodSpec {
         containers: vec![container(spec, new)],
-        volumes: Some(volumes(spec, new)),
+        init_containers: (!extras.sidecars.is_empty()).then(|| extras.sidecars.iter().cloned().map(sidecar).collect()),
+        volumes: Some([volumes(spec, new), extras.volumes.clone()].concat()),
+        tolerations: Some(tolerations(spec, new)).filter(|tolerations| !tolerations.is_empty()),
         affinity: Some(affinity(spec, new)),
         topology_spread_constraints: Some(spread(spec, new)),
         termination_grace_period_seconds: Some(grace_s(spec, new.memory_max(spec))),
@@ -201,9 +153,24 @@ fn pod(spec: &Spec, new: &NewMember) -> PodSpec {
     }
 }
 
+/// A native sidecar: the kubelet stops it only after the member, which may serve for minutes after SIGTERM.
+fn sidecar(container: Container) -> Container {
+    let restricted = restricted_container();
+    let mut context = container.security_context.unwrap_or_default();
+    context.allow_privilege_escalation = context.allow_privilege_escalation.or(restricted.allow_privilege_escalation);
+    context.capabilities = context.capabilities.or(restricted.capabilities);
+    Container { restart_policy: Some("Always".to_owned()), security_context: Some(context), ..container }
+}
+
 /// What all pods of a cluster have in common, those of its Jobs too.
 pub(crate) fn restricted_pod(spec: &Spec) -> PodSpec {
     let placement = &spec.placement;
+    // By default, user and group are the image's, or what the namespace demands: OpenShift admits only its own.
+    let mut security = spec.pod_extras.security_context.clone().unwrap_or_default();
+    security.run_as_non_root.get_or_insert(true);
+    security
+        .seccomp_profile
+        .get_or_insert(SeccompProfile { type_: "RuntimeDefault".to_owned(), localhost_profile: None });
     PodSpec {
         image_pull_secrets: Some(spec.image_pull_secrets.clone()).filter(|secrets| !secrets.is_empty()),
         node_selector: Some(placement.node_selector.clone()).filter(|selector| !selector.is_empty()),
@@ -215,12 +182,7 @@ pub(crate) fn restricted_pod(spec: &Spec) -> PodSpec {
         automount_service_account_token: Some(false),
         priority_class_name: named(&spec.pod.priority_class_name),
         enable_service_links: Some(false),
-        // User and group are the image's, or what the namespace demands: OpenShift admits no others than its own.
-        security_context: Some(PodSecurityContext {
-            run_as_non_root: Some(true),
-            seccomp_profile: Some(SeccompProfile { type_: "RuntimeDefault".to_owned(), ..SeccompProfile::default() }),
-            ..PodSecurityContext::default()
-        }),
+        security_context: Some(security),
         ..PodSpec::default()
     }
 }
@@ -239,103 +201,6 @@ fn named(name: &str) -> Option<String> {
     Some(name.to_owned()).filter(|name| !name.is_empty())
 }
 
-/// The pods that a member should keep away from: the other copies of its shard. A witness keeps away from everybody.
-/// Members of a lost generation hold nothing, and go once the next one has its ring: they must not keep it from nodes.
-fn peers(spec: &Spec, new: &NewMember) -> LabelSelector {
-    let mut labels = names::selector(&spec.uid);
-    if new.shard.is_some() {
-        labels.insert(names::LABEL_SHARD.to_owned(), names::shard_label(new.shard));
-        labels.insert(names::LABEL_GENERATION.to_owned(), new.generation.to_string());
-    }
-    LabelSelector { match_labels: Some(labels), ..LabelSelector::default() }
-}
-
-/// Over zones each shard is spread by itself. Where members may share nodes, no node gets more than a third of all.
-fn spread(spec: &Spec, new: &NewMember) -> Vec<TopologySpreadConstraint> {
-    let over = |max_skew, topology_key: &str, selector| TopologySpreadConstraint {
-        max_skew,
-        topology_key: topology_key.to_owned(),
-        when_unsatisfiable: "ScheduleAnyway".to_owned(),
-        label_selector: Some(selector),
-        ..TopologySpreadConstraint::default()
-    };
-    let third = i32::from(spec.shards).saturating_mul(i32::from(spec.copies)).saturating_add(2) / 3;
-    let over_nodes = new.packs.then(|| over(third, HOSTNAME_LABEL, everybody(spec)));
-    std::iter::once(over(1, &spec.placement.spread, peers(spec, new))).chain(over_nodes).collect()
-}
-
-fn everybody(spec: &Spec) -> LabelSelector {
-    LabelSelector { match_labels: Some(names::selector(&spec.uid)), ..LabelSelector::default() }
-}
-
-fn affinity(spec: &Spec, new: &NewMember) -> Affinity {
-    let on_one_node = |labels: LabelSelector| PodAffinityTerm {
-        topology_key: HOSTNAME_LABEL.to_owned(),
-        label_selector: Some(labels),
-        ..PodAffinityTerm::default()
-    };
-    let weighted = |weight, term| WeightedPodAffinityTerm { weight, pod_affinity_term: term };
-    let from_everybody = (!new.packs).then(|| weighted(10, on_one_node(everybody(spec))));
-    let preferred = from_everybody.into_iter().chain([weighted(100, on_one_node(peers(spec, new)))]).collect();
-    // What a pod requires also keeps later pods away from it, for as long as it lives. So the rule names only those that
-    // were made with it: once nodes are scarce, spares are made without it, and no member refuses them.
-    let required = new.own_node_required.then(|| {
-        let mut exclusive = peers(spec, new);
-        let labels = exclusive.match_labels.get_or_insert_default();
-        labels.insert(names::LABEL_OWN_NODE.to_owned(), names::REQUIRED.to_owned());
-        vec![on_one_node(exclusive)]
-    });
-    Affinity {
-        node_affinity: node_affinity(spec, new),
-        pod_anti_affinity: Some(PodAntiAffinity {
-            required_during_scheduling_ignored_during_execution: required,
-            preferred_during_scheduling_ignored_during_execution: Some(preferred),
-        }),
-        pod_affinity: None,
-    }
-}
-
-/// What the resource says, the zone that is best for this member, and nodes that it had better not, or must not, go to.
-fn node_affinity(spec: &Spec, new: &NewMember) -> Option<NodeAffinity> {
-    let mut affinity = spec.placement.node_affinity.clone();
-    // An autoscaler starts no node for a pod that names nodes by a field.
-    let is_not = |node: &String| NodeSelectorRequirement {
-        key: HOSTNAME_LABEL.to_owned(),
-        operator: "NotIn".to_owned(),
-        values: Some(vec![node.clone()]),
-    };
-    let mut prefer = |preference, weight| {
-        let preferred = &mut affinity.get_or_insert_default().preferred_during_scheduling_ignored_during_execution;
-        preferred.get_or_insert_default().push(PreferredSchedulingTerm { preference, weight });
-    };
-    if let Some(zone) = &new.zone {
-        let in_zone = NodeSelectorRequirement {
-            key: spec.placement.spread.clone(),
-            operator: "In".to_owned(),
-            values: Some(vec![zone.clone()]),
-        };
-        // Another zone is better than such a node.
-        let weight = if new.shuns.is_empty() { 100 } else { 50 };
-        prefer(NodeSelectorTerm { match_expressions: Some(vec![in_zone]), match_fields: None }, weight);
-    }
-    if !new.shuns.is_empty() {
-        let elsewhere = new.shuns.iter().map(is_not).collect();
-        prefer(NodeSelectorTerm { match_expressions: Some(elsewhere), match_fields: None }, 100);
-    }
-    if !new.avoids.is_empty() {
-        let required = &mut affinity.get_or_insert_default().required_during_scheduling_ignored_during_execution;
-        let terms = &mut required.get_or_insert_default().node_selector_terms;
-        if terms.is_empty() {
-            terms.push(NodeSelectorTerm::default());
-        }
-        // Terms are alternatives.
-        for term in terms {
-            term.match_expressions.get_or_insert_default().extend(new.avoids.iter().map(is_not));
-        }
-    }
-    affinity
-}
-
 fn container(spec: &Spec, new: &NewMember) -> Container {
     let ports = [
         ("redis", names::CLIENT_PORT),
@@ -350,7 +215,7 @@ fn container(spec: &Spec, new: &NewMember) -> Container {
         image: Some(spec.image.clone()),
         image_pull_policy: Some("IfNotPresent".to_owned()),
         args: Some(arguments(spec, new)),
-        env: Some(environment(spec, new)),
+        env: Some([environment(spec, new), spec.pod_extras.env.clone()].concat()),
         ports: Some(
             ports
                 .into_iter()
@@ -366,7 +231,7 @@ fn container(spec: &Spec, new: &NewMember) -> Container {
                 .collect(),
         ),
         resources: Some(resources(spec, new)),
-        volume_mounts: Some(volume_mounts(spec, new)),
+        volume_mounts: Some([volume_mounts(spec, new), spec.pod_extras.volume_mounts.clone()].concat()),
         // A process may have to wait until the one before it has let go of the volume, and then reads all of its data.
         startup_probe: spec.persistence.as_ref().map(|_| Probe {
             failure_threshold: Some(i32::try_from(grace_s(spec, new.memory_max(spec))).unwrap_or(i32::MAX)),
@@ -439,6 +304,7 @@ fn arguments(spec: &Spec, new: &NewMember) -> Vec<String> {
             format!("--tls-host={}", spec.tls_host()),
         ]);
     }
+    arguments.extend(spec.tls.iter().flat_map(|tls| tls.client_arguments("/etc/ringmaster/client-ca/ca.crt")));
     arguments
 }
 
@@ -446,41 +312,13 @@ fn arguments(spec: &Spec, new: &NewMember) -> Vec<String> {
 /// copy of such a pod may have joined the original's ring.
 #[must_use]
 pub fn has_foreign_seeds(pod: &PodSpec, namespace: &str) -> bool {
-    let arguments = pod.containers.iter().flat_map(|container| container.args.iter().flatten());
+    let arguments = pod
+        .containers
+        .iter()
+        .filter(|container| container.name == CONTAINER)
+        .flat_map(|container| container.args.iter().flatten());
     let mut named = arguments.filter_map(|argument| argument.strip_prefix("--seeds=")?.split('.').nth(1));
     named.any(|named| named != namespace && named != format!("$({NAMESPACE_VARIABLE})"))
-}
-
-/// What a member has memory for.
-pub(super) fn memory(spec: &Spec, new: &NewMember) -> MemberMemory {
-    match new.shard {
-        Some(_) => MemberMemory::for_spec(spec, new.memory_max(spec)),
-        // A witness holds the ring alone, and clients only ask it where the data are.
-        None => MemberMemory { client_buffers: Bytes(64 << 20), ..MemberMemory::of(Bytes(0), None) },
-    }
-}
-
-fn resources(spec: &Spec, new: &NewMember) -> ResourceRequirements {
-    let memory = memory(spec, new).limit().to_string();
-    let with_cpu = |cpu: &Option<String>| {
-        let memory = ("memory".to_owned(), Quantity(memory.clone()));
-        let cpu = cpu.as_ref().map(|cpu| ("cpu".to_owned(), Quantity(cpu.clone())));
-        std::iter::once(memory).chain(cpu).collect::<BTreeMap<_, _>>()
-    };
-    let mut requests = with_cpu(&spec.cpu_request);
-    let mut limits = with_cpu(&spec.cpu_limit);
-    // `size` does not become a limit: older images would exceed it, and the kubelet evicts without waiting for a spare.
-    if let Some(Medium::Ephemeral { size, limit }) = data_medium(spec, new) {
-        let entry = |bytes: Bytes| ("ephemeral-storage".to_owned(), Quantity(bytes.to_string()));
-        requests.extend(size.map(entry));
-        limits.extend(limit.map(entry));
-    }
-    ResourceRequirements { requests: Some(requests), limits: Some(limits), claims: None }
-}
-
-/// Where a member writes its data. None for a witness, and without storage.
-fn data_medium<'a>(spec: &'a Spec, new: &NewMember) -> Option<&'a Medium> {
-    new.shard.and(spec.persistence.as_ref()).map(|persistence| &persistence.medium)
 }
 
 /// Tells a member how much of its node's disk to aim for, and how much it may use. The limit comes from the pod, because
@@ -507,7 +345,7 @@ pub(super) fn secret_volume(name: &str, secret: String, only: Option<(&str, &str
         name: name.to_owned(),
         secret: Some(SecretVolumeSource {
             secret_name: Some(secret),
-            // The files are root's, and the member's user is not known here. Nobody else is in the pod.
+            // The files are root's, and the member's user is not known here.
             default_mode: Some(0o444),
             items: only.map(|(key, path)| vec![KeyToPath { key: key.to_owned(), path: path.to_owned(), mode: None }]),
             optional: None,
@@ -527,15 +365,22 @@ fn volumes(spec: &Spec, new: &NewMember) -> Vec<Volume> {
     let password =
         spec.password.as_ref().map(|from| secret_volume("auth", from.name.clone(), Some((&from.key, "password"))));
     let tls = spec.tls.as_ref().map(|tls| secret_volume("tls", tls.secret_name.clone(), None));
+    let client_ca = spec.tls.as_ref().and_then(Tls::client_ca_secret);
+    let client_ca = client_ca.map(|name| secret_volume("client-ca", name.to_owned(), Some(("ca.crt", "ca.crt"))));
     let data = spec.volumes().is_none().then_some(data);
     let source = new.shard.and(spec.source_secret()).map(source_volume);
-    data.into_iter().chain([token]).chain(password).chain(tls).chain(source).collect()
+    data.into_iter().chain([token]).chain(password).chain(tls).chain(client_ca).chain(source).collect()
 }
 
 fn volume_mounts(spec: &Spec, new: &NewMember) -> Vec<VolumeMount> {
     let password = spec.password.as_ref().map(|_| mount("auth", "/etc/ringmaster/auth", true));
     let tls = spec.tls.as_ref().map(|_| mount("tls", "/etc/ringmaster/tls", true));
     let data = spec.volumes().is_none().then(|| mount("data", "/data", false));
+    let client_ca = spec
+        .tls
+        .as_ref()
+        .and_then(Tls::client_ca_secret)
+        .map(|_| mount("client-ca", "/etc/ringmaster/client-ca", true));
     let parts = wanted_volumes(spec, new).into_iter().map(|volume| volume.part);
     let claimed = parts.map(|part| mount(&names::volume(&spec.uid, part), &mount_path(part), false));
     data.into_iter()
@@ -543,6 +388,7 @@ fn volume_mounts(spec: &Spec, new: &NewMember) -> Vec<VolumeMount> {
         .chain([mount("ring", "/etc/ringmaster/ring", true)])
         .chain(password)
         .chain(tls)
+        .chain(client_ca)
         .chain(new.shard.and(spec.source_secret()).map(|_| mount(SOURCE_VOLUME, SOURCE_SECRET_DIR, true)))
         .collect()
 }

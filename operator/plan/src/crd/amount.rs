@@ -53,7 +53,7 @@ impl JsonSchema for Amount {
     }
 
     fn json_schema(_: &mut SchemaGenerator) -> Schema {
-        // Without a word on it, the derive lets it be null.
+        // The derive makes it nullable unless told otherwise. `definitions` removes the keyword afterwards.
         json_schema!({ "x-kubernetes-int-or-string": true, "maxLength": 32, "nullable": false })
     }
 }

@@ -1,14 +1,22 @@
 //! Who may use the cache, and with which password.
 
+use std::borrow::Cow;
+
+use kube::ResourceExt;
 use schemars::{JsonSchema, Schema, SchemaGenerator};
 use serde::{Deserialize, Serialize};
 
-use super::{cel, cels};
+use super::{CacheCluster, cel, cels};
 
 /// Client authentication.
 #[derive(JsonSchema, Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct Auth {
+    /// Requires a random password for the `default` user. The operator creates the Secret `NAME-password` if it does
+    /// not exist, and never changes it. Applications read the password from the Secret `NAME-connection`. It cannot be
+    /// combined with `passwordSecret`. Default: `false`. Changing it starts a rolling update.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub generate_password: bool,
     /// The Secret with the password of the `default` user, which clients without a username log in as. Default: no
     /// password is required. The Secret may hold several passwords, one per line, and all are accepted. To rotate the
     /// password without downtime, add the new one as another line, wait two minutes, update the clients, and remove the
@@ -16,8 +24,8 @@ pub struct Auth {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub password_secret: Option<SecretKey>,
     /// Additional ACL users, at most 64. Clients cannot modify them. If you list any, also define the `default` user:
-    /// either set `passwordSecret` or list `default` here. Default: none. Example: `[{name: shop, rules: "~shop:* +@all
-    /// -@dangerous", passwordSecret: {name: shop-cache}}]`. Changes apply without replacing members.
+    /// set `generatePassword` or `passwordSecret`, or list `default` here. Default: none. Example: `[{name: shop, rules:
+    /// "~shop:* +@all -@dangerous", passwordSecret: {name: shop-cache}}]`. Changes apply without replacing members.
     #[schemars(schema_with = "users")]
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub users: Vec<User>,
@@ -35,7 +43,7 @@ pub struct User {
     #[schemars(extend("maxLength" = RULES_LENGTH_MAX))]
     pub rules: String,
     /// The Secret with the user's passwords, one per line. All are accepted, and changes take effect within a minute.
-    /// Default: none, which requires `nopass` or `off` in `rules`.
+    /// Default: none, which requires `nopass`, `off` or `resetpass` (only a client certificate logs in) in `rules`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub password_secret: Option<SecretKey>,
 }
@@ -54,6 +62,33 @@ impl Auth {
     }
 }
 
+impl CacheCluster {
+    /// Where the operator stores the password, if `auth.generatePassword` asks for one.
+    #[must_use]
+    pub fn generated_password(&self) -> Option<SecretKey> {
+        let Auth { generate_password, password_secret, .. } = &self.spec.auth;
+        (*generate_password && password_secret.is_none())
+            .then(|| SecretKey { name: format!("{}-password", self.name_any()), key: password_key() })
+    }
+
+    /// Where the password of the `default` user is, whether it is generated or not.
+    #[must_use]
+    pub fn default_password(&self) -> Option<SecretKey> {
+        self.generated_password().or_else(|| self.spec.auth.of_default().cloned())
+    }
+
+    /// The same cluster with `generatePassword` spelled out as the `passwordSecret` that it stands for.
+    #[must_use]
+    pub fn with_password_secret(&self) -> Cow<'_, Self> {
+        let mut cluster = Cow::Borrowed(self);
+        if let Some(generated) = self.generated_password() {
+            let auth = &mut cluster.to_mut().spec.auth;
+            (auth.generate_password, auth.password_secret) = (false, Some(generated));
+        }
+        cluster
+    }
+}
+
 /// Rules over a list need its size. They stand here, because those of the items would be counted once for each item.
 fn users(generator: &mut SchemaGenerator) -> Schema {
     let mut schema = Vec::<User>::json_schema(generator);
@@ -62,8 +97,8 @@ fn users(generator: &mut SchemaGenerator) -> Schema {
     schema.insert("x-kubernetes-list-map-keys".to_owned(), vec!["name"].into());
     let rules = cels([
         (
-            "self.all(user, has(user.passwordSecret) || user.rules.matches('(^|[[:space:]])(nopass|off)([[:space:]]|$)'))",
-            "each entry of auth.users needs passwordSecret, or nopass or off in its rules",
+            "self.all(user, has(user.passwordSecret) || user.rules.matches('(^|[[:space:]])(nopass|off|resetpass)([[:space:]]|$)'))",
+            "each entry of auth.users needs passwordSecret, or nopass or off in its rules, or resetpass for a user who logs in by certificate",
         ),
         (
             "self.all(user, !user.rules.matches('(^|[[:space:](])[<>#!]'))",

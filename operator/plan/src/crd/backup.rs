@@ -64,6 +64,10 @@ pub struct CacheBackupSpec {
 #[derive(JsonSchema, Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct CacheBackupStatus {
+    /// The `metadata.generation` that this status describes, or 0 until the operator has seen the backup.
+    // It has no default, because backups that ended under an earlier operator lack it and are never updated.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub observed_generation: Option<i64>,
     /// The phase of the backup. `Completed` and `Failed` are final.
     pub phase: BackupPhase,
     /// A one-word reason why the backup is waiting or has failed.

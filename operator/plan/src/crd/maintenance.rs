@@ -13,18 +13,22 @@ pub struct Maintenance {
     /// members are replaced immediately. `Ignore`: they stay until they are evicted, for example by `kubectl drain`,
     /// and are then replaced, one per shard at a time. Default: `Replace`.
     pub on_cordon: OnCordon,
-    /// The number of members that a rolling update replaces at a time, from 1 to 20. Default: `1`.
+    /// The number of members that a rolling update replaces at a time, from 1 to 20. Default: automatic, which is a
+    /// quarter of the members, at most 16, and one per shard.
     #[schemars(extend("x-kubernetes-validations" = cel("self >= 1 && self <= 20", "maintenance.maxSurge must be between 1 and 20")))]
-    pub max_surge: i32,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub max_surge: Option<i32>,
     /// How long the operator waits for a lost member to come back before replacing it, in seconds from 1 to 86400.
     /// Default: `60`.
     #[schemars(extend("x-kubernetes-validations" = cel("self >= 1 && self <= 86400", "maintenance.repairAfterSeconds must be between 1 and 86400")))]
     pub repair_after_seconds: i32,
     /// How long a replaced member keeps running to redirect clients, in seconds from 0 to 3600, counted from its last
     /// client request. The member stops after ten minutes in any case, or after this time if that is longer. Clients
-    /// should refresh the cluster topology at least this often. Default: `60`.
+    /// should refresh the cluster topology at least this often. Default: automatic, which is a few seconds if clients
+    /// find another member at the same address, and otherwise 60.
     #[schemars(extend("x-kubernetes-validations" = cel("self >= 0 && self <= 3600", "maintenance.lingerSeconds must be between 0 and 3600")))]
-    pub linger_seconds: i32,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub linger_seconds: Option<i32>,
     /// The bandwidth limit for all the full syncs that one member sends, in bytes per second, at least `64Ki`. Default:
     /// no limit. Example: `50Mi`. Changes apply only to members that are created afterwards.
     #[schemars(extend("x-kubernetes-validations" = cel("string(self) == '' || (string(self).size() <= 32 && isQuantity(string(self)) && quantity(string(self)).compareTo(quantity('64Ki')) >= 0)", "maintenance.syncBytesPerSecond must be empty or a quantity of at least 64Ki, for example 50Mi")))]
@@ -58,13 +62,27 @@ fn is_default_canary(seconds: &i32) -> bool {
     *seconds == CANARY_S
 }
 
+impl Maintenance {
+    /// `maxSurge`, or none for automatic.
+    #[must_use]
+    pub fn surge_max(&self) -> Option<usize> {
+        self.max_surge.map(|members| usize::try_from(members).unwrap_or(0))
+    }
+
+    /// `lingerSeconds`, or none for automatic.
+    #[must_use]
+    pub fn linger_s(&self) -> Option<u32> {
+        self.linger_seconds.map(|seconds| u32::try_from(seconds).unwrap_or(0))
+    }
+}
+
 impl Default for Maintenance {
     fn default() -> Self {
         Self {
             on_cordon: OnCordon::Replace,
-            max_surge: 1,
+            max_surge: None,
             repair_after_seconds: 60,
-            linger_seconds: 60,
+            linger_seconds: None,
             sync_bytes_per_second: Amount::default(),
             canary_seconds: CANARY_S,
             paused: false,

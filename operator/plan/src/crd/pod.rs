@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use schemars::{JsonSchema, Schema, SchemaGenerator, json_schema};
 use serde::{Deserialize, Serialize};
 
-use super::cel;
+use super::{Embedded, cel};
 
 /// Extra settings for the members' pods.
 #[derive(JsonSchema, Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -27,6 +27,24 @@ pub struct PodSettings {
     /// the Kubernetes API, so its token is not mounted. Default: the namespace's `default` ServiceAccount.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub service_account_name: String,
+    /// Extra containers, in the same form as a pod's `containers`. They start before the member and stop after it.
+    /// Default: none. Example: `[{name: agent, image: registry.example/agent:1}]`.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub sidecars: Vec<Embedded>,
+    /// Extra volumes for `sidecars` and `volumeMounts`, in the same form as a pod's `volumes`. Default: none.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub volumes: Vec<Embedded>,
+    /// Where the member's container mounts `volumes`, in the same form as a container's `volumeMounts`. Default: none.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub volume_mounts: Vec<Embedded>,
+    /// Extra environment variables for the member's container, in the same form as a container's `env`. Default: none.
+    /// Example: `[{name: RINGMASTER_LOG, value: debug}]`.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub env: Vec<Embedded>,
+    /// Fields of the pods' `securityContext`, also for backup and restore Jobs. Default: `runAsNonRoot` and the
+    /// `RuntimeDefault` seccomp profile, which stay unless you override them. Example: `{runAsUser: 1000, fsGroup: 1000}`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub security_context: Option<Embedded>,
 }
 
 /// By labels that begin so, the operator, Services and budgets find the members.

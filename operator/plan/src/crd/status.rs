@@ -2,6 +2,7 @@
 
 use std::fmt;
 
+use k8s_openapi::api::core::v1::LocalObjectReference;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{Condition, Time};
 use ringmaster_ring::{FeatureLevel, Generation};
 use schemars::JsonSchema;
@@ -25,8 +26,12 @@ pub struct CacheClusterStatus {
     /// is False and the message says why. `Redundant`: all copies of every shard are in sync. `Degraded`: something
     /// needs attention. `DataLost`: a shard has lost acknowledged writes at some point. `Persistent` (only with
     /// `storage`): every in-sync copy is writing to its disk. `Restored` (only with `restoreFrom`): the restore has
-    /// finished. `CaughtUp` (only with `follow`): the copy is at most a second behind the source.
+    /// finished. `CaughtUp` (only with `follow`): the copy is at most a second behind the source. `Reconciling` and
+    /// `Stalled` (only while True): summaries for deployment tools such as Flux.
     pub conditions: Vec<Condition>,
+    /// The connection Secret, with `host`, `port`, `uri` and, if clients need them, `username` and `password`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub binding: Option<LocalObjectReference>,
     /// The image that new members are created from. It changes when the canary of a new image passes.
     pub image: String,
     /// The largest `memory.max` among the in-sync members. The spec can always be set back to this value.

@@ -7,8 +7,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use ringmaster_ring::{
-    Formation, FoundingMember, Generation, MemberId, MemberStatus, OnDataLoss, Placement, Ring, Settings, ShardId,
-    SlotRange, VoterId,
+    Feature, Formation, FoundingMember, Generation, LONG_LEASE, MemberId, MemberStatus, OnDataLoss, Placement, Ring,
+    Settings, ShardId, SlotRange, VoterId,
 };
 
 use super::draft::Draft;
@@ -98,9 +98,14 @@ fn found(view: &View<'_>, identity: &Identity, draft: &mut Draft) {
     {
         return;
     }
+    let since = answers.keys().filter_map(|id| view.without_ring_since(*id)).min();
+    let (waited_s, wait_s) = (since.map_or(0, |since| view.seconds_since(since)), lease_wait_s(view, identity));
     match birth {
         None => {
             let Some((founder, status)) = answers.first_key_value() else { return };
+            if waited_s < wait_s {
+                return loss::await_long_lease("all members", draft);
+            }
             draft.doing.push("forming the ring".to_owned());
             let birth = Birth { generation: identity.generation, founder: *founder, voter: status.presence.voter };
             draft.step(Step::RecordBirth(birth), format!("Selecting {} to bootstrap the ring.", view.name(*founder)));
@@ -113,7 +118,9 @@ fn found(view: &View<'_>, identity: &Identity, draft: &mut Draft) {
             let formation = Box::new(formation(view, identity, &answers));
             let step = Step::Form { founder: birth.founder, formation };
             draft.step(step, format!("Bootstrapping the ring on {}.", view.name(birth.founder)));
-            say_ring_stays_unknown(view, identity, draft);
+            if waited_s >= wait_s + UNKNOWN_FOR_S {
+                say_ring_stays_unknown(view, identity, draft);
+            }
         }
         Some(_) if is_ring_lost(view) => succeed_lost_generation(view, identity, draft),
         Some(_) => {
@@ -378,6 +385,18 @@ fn succeed_lost_generation(view: &View<'_>, lost: &Identity, draft: &mut Draft) 
         lost.generation
     );
     draft.step(Step::CreateIdentity(identity), why);
+}
+
+/// How long the founders of a generation wait, because force-deleted members of the lost one may still serve under a
+/// long lease (rule L11). The founders were created after its last renewal.
+fn lease_wait_s(view: &View<'_>, identity: &Identity) -> i64 {
+    let has_long_leases = |status: &MemberStatus| status.presence.feature_level.has(Feature::ReplicaLeases);
+    let succeeds_a_ring = identity.generation.0 > 1 && view.remembered.ring_was_known();
+    match succeeds_a_ring && view.spec.copies > 1 && view.observed.statuses.values().any(has_long_leases) {
+        // The status rounds times down.
+        true => LONG_LEASE.as_secs().cast_signed() + 1,
+        false => 0,
+    }
 }
 
 /// How long members may know no ring before that means anything. Voters that hear each other elect a leader within

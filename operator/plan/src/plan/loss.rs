@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use ringmaster_ring::{OnDataLoss, Prospect, Ring, ShardId};
+use ringmaster_ring::{LONG_LEASE, OnDataLoss, Prospect, Ring, ShardId};
 
 use super::draft::Draft;
 use super::shards;
@@ -19,8 +19,29 @@ pub(super) fn lost_shards(ring: &Ring) -> impl Iterator<Item = ShardId> {
 
 pub(super) fn tell(view: &View<'_>, ring: &Ring, draft: &mut Draft) {
     tell_lost(ring, draft);
+    tell_long_leases(ring, draft);
     tell_cut_off(view, ring, draft);
     tell_out_of_touch(view, ring, draft);
+}
+
+/// Shards that would resume, but whose former copies may still run.
+fn tell_long_leases(ring: &Ring, draft: &mut Draft) {
+    for (id, shard) in shards::with_slots(ring) {
+        let would_resume = match ring.prospect(id) {
+            Some(Prospect::Lost) => ring.settings.on_data_loss == OnDataLoss::StartEmpty,
+            prospect => matches!(prospect, Some(Prospect::Recovers(_))),
+        };
+        if would_resume && ring.may_have_long_lease(shard) && shard.withdrawn_copy().is_none() {
+            await_long_lease(&format!("all copies of shard {id}"), draft);
+        }
+    }
+}
+
+pub(super) fn await_long_lease(lost: &str, draft: &mut Draft) {
+    let seconds = LONG_LEASE.as_secs();
+    draft.doing.push(format!(
+        "waiting up to {seconds} s for a lease to expire, because the former pods of {lost} may still be running"
+    ));
 }
 
 /// A primary that can reach the others has its lease, or a successor, within seconds.

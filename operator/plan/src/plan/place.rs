@@ -9,7 +9,7 @@ use ringmaster_ring::{Member, MemberId, Ring, VoterId};
 use super::reasons;
 use super::view::{View, replaced_by};
 use crate::crd::OnCordon;
-use crate::observed::Node;
+use crate::observed::{Node, Taint};
 
 /// How near a copy is to others, from the worst to the best.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -140,6 +140,20 @@ pub(super) fn to_avoid(view: &View<'_>) -> Vec<String> {
             && node.would_take(name, &view.spec.placement)
     });
     leaving.map(|(name, node)| node.hostname(name).to_owned()).collect()
+}
+
+/// The keys of the taints that say neither that a node is leaving nor that it is unwell. Empty unless there is a node
+/// [`to_avoid`].
+pub(super) fn ordinary_taints(view: &View<'_>) -> Vec<String> {
+    if to_avoid(view).is_empty() {
+        return Vec::new();
+    }
+    let is_ordinary = |taint: &&Taint| {
+        let tainted = Node { taints: vec![(*taint).clone()], ..Node::default() };
+        tainted.leaving().is_none() && !taint.key.starts_with("node.kubernetes.io/")
+    };
+    let taints = view.observed.nodes.values().flat_map(|node| &node.taints).filter(is_ordinary);
+    Vec::from_iter(taints.map(|taint| taint.key.clone()).collect::<BTreeSet<_>>())
 }
 
 /// Whether a node has no member, or only the spare of this one.

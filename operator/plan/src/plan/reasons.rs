@@ -6,7 +6,7 @@ use super::disks;
 use super::place::is_misplaced;
 use super::view::{View, replaced_by};
 use crate::crd::OnCordon;
-use crate::observed::Pod;
+use crate::observed::{Node, Pod};
 
 /// How soon a replacement begins.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -64,6 +64,15 @@ pub(super) fn is_marked_only(view: &View<'_>, id: MemberId, member: &Member) -> 
 
 pub(super) fn stands_on_leaving_node(view: &View<'_>, id: MemberId) -> bool {
     view.spec.on_cordon == OnCordon::Replace && view.node(id).is_some_and(|node| node.leaving().is_some())
+}
+
+/// Whether a healthy member is replaced only because its node will be drained later. All members of all clusters may
+/// be in that state at once, so they go a few at a time, and wait for a node without another copy.
+pub(super) fn is_drained_later(view: &View<'_>, ring: &Ring, id: MemberId) -> bool {
+    stands_on_leaving_node(view, id)
+        && view.node(id).is_some_and(Node::is_drained_later)
+        && view.is_in_sync(ring, id)
+        && ring.members.get(&id).is_some_and(|member| !is_leaving(view, id, member))
 }
 
 /// Whether the member was out of sync and out of reach for `repairAfterSeconds`, or has been cut off from the other

@@ -11,8 +11,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
 
 use ringmaster_ring::{
-    Feature, Generation, Member, MemberId, MemberStatus, OnDataLoss, Position, Presence, Remnant, Ring, RingEpoch,
-    ShardId, SlotMove, StorageState, Succession, Survivor, VoterId,
+    Feature, Generation, LONG_LEASE, Member, MemberId, MemberStatus, OnDataLoss, Position, Presence, Remnant, Ring,
+    RingEpoch, ShardId, SlotMove, StorageState, Succession, Survivor, VoterId,
 };
 
 use super::remembered::Remembered;
@@ -44,7 +44,7 @@ pub enum RecoveryStep {
     BeginAnew { generation: Generation, members: Vec<MemberId> },
     /// Create the birth Secret of the generation. Never overwrite one.
     RecordBirth(Birth),
-    /// Ask the founder to form the generation.
+    /// Wait for [`Succession::lease_wait`], then ask the founder to form the generation.
     Succeed { founder: MemberId, succession: Box<Succession> },
     /// Create the Secret of the generation, with the token of the one before: members know no other. Nothing is left to do after it.
     CreateIdentity(Identity),
@@ -287,7 +287,7 @@ fn refuse_while_others_may_live(view: &View<'_>) -> Result<(), String> {
         return Ok(());
     }
     Err(format!(
-        "members that do not respond may still be running, with newer state or data than the others. Wait for them or, if they are permanently lost, remove them:{doubts}"
+        "members that do not respond may still be running, with newer state or data than the others. Wait for them or, if they are permanently lost and their machines are off, remove them:{doubts}"
     ))
 }
 
@@ -366,6 +366,13 @@ fn outcome(
         let _ = writeln!(
             text,
             "  this is the ring as the operator last saw it. If the operator was down when a primary was lost, a replica that was partitioned earlier may lack acknowledged writes"
+        );
+    }
+    if succession.lease_wait() >= LONG_LEASE {
+        let seconds = LONG_LEASE.as_secs();
+        let _ = writeln!(
+            text,
+            "  no shard is served for {seconds} s during the recovery, because lost copies may still hold a lease"
         );
     }
     let gone = ring.members.iter().filter(|(id, member)| member.is_active() && !survivors.contains_key(id));

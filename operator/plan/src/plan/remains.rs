@@ -178,12 +178,23 @@ fn clear_retired(view: &View<'_>, ring: &Ring, id: MemberId, member: &Member, dr
         // reconciliation.
         let node = view.node_name(id).unwrap_or_default();
         draft.leftovers.push(format!("{name} is retired, but its pod remains on {node}, which is not ready"));
-    } else if view.status(id).is_none_or(|it| ring.settings.has_lingered(it.retired_ms, it.last_client_use_ms)) {
+    } else if view.status(id).is_none_or(|status| has_lingered(view, ring, status)) {
         draft.doing.push(format!("{name} is retired and is terminating"));
+    } else if ring.settings.quick_linger {
+        draft.doing.push(format!("{name} is retired and redirects clients until none needs it"));
     } else {
         let linger_s = ring.settings.linger_s;
         draft.doing.push(format!("{name} is retired and redirects clients until it has been idle for {linger_s} s"));
     }
+}
+
+/// A member lingers for the full time if its image cannot tell whether clients need it, or while a Service leads to it.
+fn has_lingered(view: &View<'_>, ring: &Ring, status: &MemberStatus) -> bool {
+    let mut behind = view.observed.addresses.values().filter_map(|address| address.leads_to);
+    let is_reached = view.is_ready(status.member) || behind.any(|behind| behind.member == status.member);
+    let mut settings = ring.settings.clone().at(status.presence.feature_level);
+    settings.quick_linger &= !is_reached;
+    settings.has_lingered(status.retired_ms, status.last_client_use_ms)
 }
 
 fn may_be_deleted(view: &View<'_>, ring: &Ring, id: MemberId) -> bool {
@@ -197,7 +208,7 @@ fn may_be_deleted(view: &View<'_>, ring: &Ring, id: MemberId) -> bool {
         Some(status) if !matches!(status.role, Role::Retired | Role::Idle) => {
             reasons::is_stalled(view, ring, id, reasons::STALLED_S)
         }
-        Some(status) => ring.settings.has_lingered(status.retired_ms, status.last_client_use_ms),
+        Some(status) => has_lingered(view, ring, status),
         // The member does not answer: its container has stopped, its image is missing, or its node is lost.
         None => {
             replace::problem(view, id).is_some()

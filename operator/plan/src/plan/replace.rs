@@ -19,7 +19,7 @@ use super::draft::{Draft, Replacing};
 use super::image::{self, Trust};
 use super::reasons::{self, Urgency};
 use super::view::{View, replaced_by};
-use super::{NewMember, Step, copies, disks, place, tls, volumes};
+use super::{NewMember, Step, copies, disks, place, pods, tls, volumes};
 use crate::observed::Node;
 pub use budget::AT_ONCE_MAX;
 use budget::Budget;
@@ -99,6 +99,8 @@ fn create_members(view: &View<'_>, ring: &Ring, draft: &mut Draft) {
         // A spare that needs a node of its own may still go to a copy that was made without this rule, but not to the member that
         // it replaces.
         let shares = was_sought || replaced.is_some_and(|replaced| place::lacked_room_lately(view, ring, replaced));
+        let can_wait = member.shard.is_some() && replaced.is_some_and(|id| reasons::is_drained_later(view, ring, id));
+        let shares = shares && !can_wait;
         let new = new_member(view, ring.generation, *id, member.shard);
         let mut shuns: Vec<String> = replaced
             .and_then(|replaced| view.remembered.spare_lost_on(replaced))
@@ -114,7 +116,8 @@ fn create_members(view: &View<'_>, ring: &Ring, draft: &mut Draft) {
             shuns.extend(place::nodes_of_others(view, ring, replaced));
         }
         let shuns = shuns.iter().map(|node| view.hostname(node)).collect();
-        let new = NewMember { zone, shuns, own_node_required: new.own_node_required && !shares, former, ..new };
+        let own_node_required = can_wait || new.own_node_required && !shares;
+        let new = NewMember { zone, shuns, own_node_required, former, ..new };
         draft.step(Step::CreateMember(new), why);
     }
 }
@@ -130,6 +133,8 @@ pub(super) fn new_member(
         packs: view.observed.nodes.values().any(Node::is_made_for_pods),
         on_openshift: view.observed.nodes.values().any(Node::is_of_openshift),
         avoids: place::to_avoid(view),
+        ordinary_taints: place::ordinary_taints(view),
+        guards_memory: pods::guards_memory(view),
         data: memory::to_make_room_for(view, shard),
         ..NewMember::anywhere(member, shard, generation)
     }
@@ -203,7 +208,7 @@ pub(super) fn begin(view: &View<'_>, ring: &Ring, draft: &mut Draft) {
         } else if needs_canary && let Some(waiting_for) = canary::holds_up(view, ring, member.shard, has_canary) {
             Err(waiting_for)
         } else {
-            budget.take(view, ring, id, reason)
+            budget.take(view, ring, (id, member), reason)
         };
         let waiting_for = match begins {
             Ok(()) => {

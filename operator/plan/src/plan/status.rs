@@ -12,7 +12,7 @@ use super::place::Standing;
 use super::remembered::Remembered;
 use super::replace::rounded;
 use super::view::{NO_RING, NOT_FORMED, NOT_SERVING, View, replaced_by};
-use super::{backups, disks, following, loss, place, reasons, recovery, shards};
+use super::{backups, disks, following, health, loss, place, reasons, recovery, shards};
 use crate::counted;
 use crate::crd::{
     CacheCluster, CacheClusterStatus, CopyCount, MemberCondition, MemberReport, MemberRole, ReplacementReport,
@@ -38,13 +38,16 @@ pub(super) fn report(view: &View<'_>, draft: &Draft) -> CacheClusterStatus {
         None => view.observed.workloads.iter().map(|(id, workload)| of_founder(view, *id, workload.shard)).collect(),
     };
     let generation = view.ring.map(|ring| ring.generation).or(view.observed.identity.as_ref().map(|i| i.generation));
-    let conditions = conditions(view, draft, fewest, serving);
+    let mut conditions = conditions(view, draft, fewest, serving);
+    let problems = draft.blockers.iter().chain(&draft.warnings);
+    conditions.extend(health::of_cluster(&view.observed.cluster, &conditions, problems, view.now));
     let (state, message) = in_short(&conditions);
     CacheClusterStatus {
         observed_generation: spec.observed_generation,
         state,
         message,
         conditions,
+        binding: crate::connection::binding(view.observed),
         image: spec.image.clone(),
         memory: view.ring.and_then(|ring| most_memory(view, ring)).map(|memory| memory.to_string()).unwrap_or_default(),
         ring_generation: generation.map_or(0, |generation| generation.0),
@@ -134,8 +137,11 @@ pub fn standstill(cluster: &CacheCluster, reason: &str, message: String, now: Ti
     let remembered = Remembered::new(cluster, false, now);
     let progressing = verdict.condition("Progressing", generation, remembered, now);
     (status.state, status.message) = (progressing.reason.clone(), progressing.message.clone());
-    status.conditions.retain(|condition| condition.type_ != "Progressing");
+    status
+        .conditions
+        .retain(|condition| !["Progressing", health::RECONCILING, health::STALLED].contains(&&*condition.type_));
     status.conditions.push(progressing);
+    status.conditions.extend(health::of_cluster(cluster, &status.conditions, std::iter::empty(), now));
     status
 }
 
@@ -277,18 +283,21 @@ impl ConditionDraft {
     /// As a condition. The time of its last change is kept while it does not change.
     fn condition(self, kind: &str, generation: i64, remembered: Remembered<'_>, now: Timestamp) -> Condition {
         let status = if self.holds { "True" } else { "False" };
-        let mut message = self.message;
-        if message.chars().count() > MESSAGE_LENGTH_MAX {
-            message = message.chars().take(MESSAGE_LENGTH_MAX).chain(['…']).collect();
-        }
         Condition {
             type_: kind.to_owned(),
             status: status.to_owned(),
             reason: self.reason,
-            message,
+            message: truncate(self.message),
             observed_generation: Some(generation),
             last_transition_time: whole_seconds(remembered.condition_since(kind, status).unwrap_or(now)),
         }
+    }
+}
+
+pub(super) fn truncate(message: String) -> String {
+    match message.chars().count() > MESSAGE_LENGTH_MAX {
+        true => message.chars().take(MESSAGE_LENGTH_MAX).chain(['…']).collect(),
+        false => message,
     }
 }
 
@@ -523,6 +532,13 @@ fn degraded(view: &View<'_>, draft: &Draft) -> ConditionDraft {
     }
     for problem in draft.blockers.iter().chain(&draft.warnings) {
         problems.push((problem.reason.as_str(), problem.message.clone()));
+    }
+    if let Some(ring) = view.ring.filter(|ring| view.hears_no_majority(ring) && !view.lacks_quorum(ring)) {
+        let (silent, all) = (view.silent_voters(ring).len(), ring.voters.len());
+        let message = format!(
+            "{silent} of {all} voters do not respond: if they are down, the ring has no quorum, and the shards that still serve stop when their leases expire"
+        );
+        problems.push(("VotersUnreachable", message));
     }
     match problems.first() {
         Some((reason, _)) => {

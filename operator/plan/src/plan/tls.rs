@@ -2,9 +2,10 @@
 
 use std::borrow::Cow;
 
-use ringmaster_ring::{Holder, Member, MemberId, Ring, TlsUse};
+use ringmaster_ring::{Feature, Holder, Member, MemberId, Ring, TlsUse};
 
 use super::draft::Draft;
+use super::users;
 use super::view::View;
 use crate::crd::{CacheCluster, CacheClusterSpec, Tls, TlsMode};
 use crate::observed::Observed;
@@ -15,16 +16,41 @@ const NAME_FOUND_AFTER_S: i64 = 35;
 /// The resource as it is in force. TLS that was taken out of it stays until no client uses it. Once members without a certificate are made, it goes,
 /// whoever comes.
 pub(super) fn in_force(observed: &Observed) -> Cow<'_, CacheCluster> {
-    let is_on = observed.ring.as_ref().is_some_and(|ring| ring.settings.tls != TlsUse::Off);
-    let kept = (observed.cluster.spec.tls.is_none() && is_on && may_be_used(observed)).then(|| last_known(observed));
-    match kept.flatten() {
+    let instead = observed.ring.as_ref().and_then(|ring| match &observed.cluster.spec.tls {
+        Some(wanted) => deferred(observed, ring, wanted),
+        None => kept(observed, ring),
+    });
+    match instead {
         Some(tls) => {
             let mut cluster = observed.cluster.clone();
-            cluster.spec.tls = Some(Tls { mode: TlsMode::Optional, ..tls });
+            cluster.spec.tls = Some(tls);
             Cow::Owned(cluster)
         }
         None => Cow::Borrowed(&observed.cluster),
     }
+}
+
+fn kept(observed: &Observed, ring: &Ring) -> Option<Tls> {
+    let is_needed = ring.settings.tls != TlsUse::Off && (may_be_used(observed) || some_require_certificates(observed));
+    let mut tls = is_needed.then(|| of_members(observed).next())??;
+    tls.mode = TlsMode::Optional;
+    tls.client_certificates.iter_mut().for_each(|clients| clients.mode = TlsMode::Optional);
+    Some(tls)
+}
+
+/// A member that requires certificates takes forwarded requests only over TLS, from members that show the ring's key.
+/// Until all members forward like that, client certificates stay as they are.
+fn deferred(observed: &Observed, ring: &Ring, wanted: &Tls) -> Option<Tls> {
+    let is_too_old = wanted.client_certificates.is_some() && !ring.has(Feature::ClientCertificates);
+    let is_early = wanted.requires_client_certificates()
+        && wanted.mode == TlsMode::Required
+        && ring.settings.tls != TlsUse::Required;
+    let current = || of_members(observed).next()?.client_certificates;
+    (is_too_old || is_early).then(|| Tls { client_certificates: current(), ..wanted.clone() })
+}
+
+fn some_require_certificates(observed: &Observed) -> bool {
+    of_members(observed).any(|tls| tls.requires_client_certificates())
 }
 
 /// Whether clients may use TLS. They do at retired members, too, and perhaps at one that did not answer this time.
@@ -38,10 +64,10 @@ fn may_be_used(observed: &Observed) -> bool {
     })
 }
 
-/// What members were made with.
-fn last_known(observed: &Observed) -> Option<Tls> {
-    let mut recipes = observed.workloads.values().rev().filter_map(|workload| workload.set.as_ref()?.recipe.as_ref());
-    recipes.find_map(|recipe| serde_json::from_str::<CacheClusterSpec>(recipe).ok()?.tls)
+/// What members were made with, the newest first.
+fn of_members(observed: &Observed) -> impl Iterator<Item = Tls> {
+    let recipes = observed.workloads.values().rev().filter_map(|workload| workload.set.as_ref()?.recipe.as_ref());
+    recipes.filter_map(|recipe| serde_json::from_str::<CacheClusterSpec>(recipe).ok()?.tls)
 }
 
 /// Who may use TLS, by the ring's word: nobody before every member has a certificate, because clients are told of all of them.
@@ -57,6 +83,8 @@ pub(super) fn allowed(view: &View<'_>, ring: &Ring, wanted: TlsUse) -> TlsUse {
     match ring.settings.tls {
         TlsUse::Off if !active.all(|(id, member)| offers(id, member)) => TlsUse::Off,
         TlsUse::Off | TlsUse::Optional if is_early => TlsUse::Optional,
+        // Such a member would reject requests that are forwarded in plaintext.
+        TlsUse::Required if wanted != TlsUse::Required && some_require_certificates(view.observed) => TlsUse::Required,
         _ => wanted,
     }
 }
@@ -78,7 +106,11 @@ pub(super) fn is_name_in_doubt(view: &View<'_>, member: MemberId) -> bool {
 
 /// Says what keeps TLS as it is.
 pub(super) fn tell(view: &View<'_>, draft: &mut Draft) {
-    if view.spec.tls.is_some() && view.observed.cluster.spec.tls.is_none() {
+    let wanted = &view.observed.cluster.spec.tls;
+    if let Some(ring) = view.ring.filter(|_| wanted.is_some() && *wanted != view.spec.tls) {
+        users::say_that_it_waits(ring, Feature::ClientCertificates, "tls.clientCertificates", draft);
+    }
+    if view.spec.tls.is_some() && wanted.is_none() && may_be_used(view.observed) {
         let connections: u64 = view.observed.statuses.values().map(|status| status.clients_over_tls).sum();
         let users = match connections {
             0 => "a member does not report whether clients still use TLS".to_owned(),

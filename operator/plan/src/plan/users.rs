@@ -42,8 +42,8 @@ fn of_resource<'a>(ring: &'a Ring, name: &str) -> Option<&'a RingUser> {
 fn is_kept_for_buckets(view: &View<'_>, ring: &Ring) -> bool {
     let auth = &view.observed.cluster.spec.auth;
     let listed = auth.users.iter().find(|user| user.name == DEFAULT);
-    let opens =
-        auth.of_default().is_none() && listed.is_none_or(|user| needs_no_password(&format!("on {}", user.rules)));
+    let opens = view.observed.cluster.default_password().is_none()
+        && listed.is_none_or(|user| needs_no_password(&format!("on {}", user.rules)));
     let has_password = |user: &RingUser| !needs_no_password(&user.rules.0);
     // A user that the resource lists takes the place of what a client has made of it.
     let by_client = listed.is_some() && ring.users.users.get(DEFAULT).is_some_and(has_password);

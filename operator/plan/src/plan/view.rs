@@ -159,8 +159,8 @@ impl<'a> View<'a> {
         ring.voters.iter().copied().filter(|voter| !answers(voter)).collect()
     }
 
-    /// Whether nothing can be changed: half of the voters or more are silent, and no shard is served. A primary gets
-    /// its lease from a quorum, so where one serves, it is only the operator that cannot hear the others.
+    /// Whether nothing can be changed: half of the voters or more are silent, and no shard is served. While one is,
+    /// either its lease has not expired yet, or it is only the operator that cannot hear the others.
     pub(super) fn lacks_quorum(&self, ring: &Ring) -> bool {
         self.hears_no_majority(ring) && !ring.shards.keys().any(|shard| self.is_serving(ring, *shard))
     }

@@ -31,6 +31,9 @@ pub(super) fn tell(view: &View<'_>, draft: &mut Draft) {
         let why = format!("users or settings are not updated because members would reject {}", misfits.join("; "));
         draft.warn("InvalidSpec", why);
     }
+    if let Some(Err(problem)) = &view.observed.surroundings.connection_secret {
+        draft.warnings.push(problem.clone());
+    }
     // Members that run have read it. The next one could not.
     if let Some(problem) = replace::password_problem(view)
         && draft.blockers.iter().all(|blocker| blocker.reason != problem.reason)

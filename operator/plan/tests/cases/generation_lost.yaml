@@ -4,5 +4,5 @@ spec: {shards: 1, copies: 3}
 script:
   - !settle 60
   - kill-every-pod
-  - !settle 90
+  - !settle 180
   - !expect {condition: DataLost, status: "True", reason: RingLost}

@@ -6,5 +6,5 @@ script:
   - !room 1
   - !settle 60
   - kill-every-pod
-  - !settle 90
+  - !settle 180
   - !expect {condition: DataLost, status: "True", reason: RingLost}

@@ -10,5 +10,5 @@ script:
   - !expect {condition: Progressing, status: "False", reason: RingWithoutQuorum}
   - !expect {condition: Redundant, status: "False", reason: CopiesMissing}
   - kill-every-pod
-  - !settle 60
+  - !settle 150
   - !expect {condition: DataLost, status: "True", reason: RingLost}

@@ -5,5 +5,5 @@ script:
   - !settle 60
   - kill-every-pod
   - !refuse-to-recover there is nothing to recover from
-  - !settle 60
+  - !settle 150
   - !expect {condition: DataLost, status: "True", reason: RingLost}

@@ -6,5 +6,5 @@ script:
   - !replace-pod 2
   - !replace-pod 3
   - !restart-process 1
-  - !settle 60
+  - !settle 150
   - !expect {condition: DataLost, status: "True", reason: RingLost}

@@ -2,7 +2,7 @@ apiVersion: apps/v1
 kind: StatefulSet
 metadata:
   annotations:
-    ringmaster.dev/recipe: '{"shards":1,"copies":2,"image":"ringmaster-node:1","memory":{"max":"1Gi","policy":"allkeys-lru"},"resources":{},"threads":0,"consistency":{"acks":"inSync","minInSync":1,"copyLagMs":1000,"onDataLoss":"StartEmpty"},"storage":{"type":"Memory"},"placement":{"spread":"topology.kubernetes.io/zone"},"maintenance":{"onCordon":"Replace","maxSurge":1,"repairAfterSeconds":60,"lingerSeconds":60},"auth":{},"clusterMode":true}'
+    ringmaster.dev/recipe: '{"shards":1,"copies":2,"image":"ringmaster-node:1","memory":{"max":"1Gi","policy":"allkeys-lru"},"resources":{},"threads":0,"consistency":{"acks":"inSync","minInSync":1,"copyLagMs":1000,"onDataLoss":"StartEmpty"},"storage":{"type":"Memory"},"placement":{"spread":"topology.kubernetes.io/zone"},"maintenance":{"onCordon":"Replace","repairAfterSeconds":60},"auth":{},"clusterMode":true}'
     ringmaster.dev/template: 91c6aaa5fd
   labels:
     app.kubernetes.io/component: cache

@@ -62,7 +62,7 @@ pub struct World {
     /// Nodes that have no room for another pod, which nobody sees but the scheduler.
     pub full: BTreeSet<String>,
     /// What each member's pods are made from.
-    templates: BTreeMap<MemberId, PodTemplateSpec>,
+    pub templates: BTreeMap<MemberId, PodTemplateSpec>,
     /// Pods are refused, as by a quota.
     pub refuses_pods: bool,
     /// Images that the registry does not have any more.
@@ -465,7 +465,11 @@ impl World {
             used_bytes: self.used_bytes(shard) - self.tier_status(id).map_or(0, |tier| tier.used_bytes),
             clients: 0,
             last_client_use_ms: self.never_refreshes.then_some(0),
-            retired_ms: process.retired_at.map(|at| (self.now.as_second() - at.as_second()).unsigned_abs() * 1_000),
+            // Without such a client, lingering takes no time here.
+            retired_ms: process
+                .retired_at
+                .filter(|_| self.never_refreshes)
+                .map(|at| (self.now.as_second() - at.as_second()).unsigned_abs() * 1_000),
             terminating: self.workloads[&id].pod.as_ref().is_some_and(Pod::is_deleting),
             disk_full: false,
             clients_over_tls: self.clients_over_tls,

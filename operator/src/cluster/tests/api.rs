@@ -24,6 +24,8 @@ struct Kept {
     refused: Vec<(Method, String)>,
     /// Methods and paths of what was written since it was asked last.
     writes: Vec<String>,
+    /// How often each path was read.
+    reads: BTreeMap<String, usize>,
     /// Services get an address, as from a real API server.
     gives_addresses: bool,
     /// How many requests were answered.
@@ -107,6 +109,11 @@ impl FakeApi {
         std::mem::take(&mut self.kept().writes)
     }
 
+    #[allow(dead_code, reason = "only the unit tests use it")]
+    pub(super) fn take_reads(&self, path: &str) -> usize {
+        self.kept().reads.remove(path).unwrap_or(0)
+    }
+
     fn kept(&self) -> MutexGuard<'_, Kept> {
         self.0.lock().unwrap()
     }
@@ -149,7 +156,9 @@ impl Kept {
             return failure(StatusCode::FORBIDDEN, "Forbidden", "exceeded quota: small");
         }
         self.requests += 1;
-        if method != Method::GET {
+        if method == Method::GET {
+            *self.reads.entry(path.to_owned()).or_default() += 1;
+        } else {
             self.writes.push(format!("{method} {path}"));
         }
         match *method {

@@ -71,6 +71,7 @@ impl<E: Env> Driver<E> {
         writers.note_held(wait);
         self.moves.note_writers_wait(now.plus(wait));
         if !wait.is_zero() {
+            self.activity.note(now);
             (self.hold_writes)(wait);
         }
     }

@@ -66,7 +66,7 @@ impl World {
         let shard = self.ring().shards[&id].clone();
         let left = shard.in_sync.iter().find(|(member, boot)| {
             let node = &self.nodes[member.0 as usize];
-            node.alive && node.boot == **boot
+            node.alive && node.boot == **boot && !self.forgotten.contains(&Holder { member: **member, boot: **boot })
         });
         if let Some((member, _)) = left {
             let what = format!("started empty while the in-sync copy {member} is there");
@@ -114,6 +114,12 @@ impl World {
     pub fn pause(&mut self, index: usize, ms: u64) {
         let node = &mut self.nodes[index];
         node.paused_until = node.paused_until.max(self.now + ms * MS);
+    }
+
+    /// Declares a process gone that runs on, as after its pod was force-deleted.
+    pub fn forget(&mut self, index: usize) {
+        self.forgotten.insert(self.holder(index));
+        assert!(self.commit(&Command::Gone(self.holder(index))));
     }
 
     /// Kills a process: its connections break.

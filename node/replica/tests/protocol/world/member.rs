@@ -97,10 +97,14 @@ impl World {
                 let route = RouteId(from as u64);
                 self.lead_input(to, LeadInput::LeaseAsk { route, ask, shard, epoch, holder });
             }
-            Packet::LeaseAnswer { ask, granted, prev_over } => {
+            Packet::LeaseAnswer { ask, granted, prev_over, is_long } => {
                 if granted {
-                    self.input(to, Input::LeaseGranted { ask, prev_over });
+                    self.input(to, Input::LeaseGranted { ask, prev_over, is_long });
                 }
+            }
+            Packet::Suspect(suspicion) => self.lead_input(to, LeadInput::Suspected(suspicion)),
+            Packet::Grant { boot, epoch, asked_at } => {
+                self.input(to, Input::Granted { from: Holder { member, boot }, epoch, asked_at });
             }
             Packet::Propose { command, leadership } => {
                 if Some(to) == self.leader && leadership.is_none_or(|leadership| leadership == self.leadership) {
@@ -162,6 +166,7 @@ impl World {
         if self.nodes[to].shard.is_some() {
             self.input(to, Input::Tick);
             self.heartbeats(to);
+            self.ask_for_grants(to);
             self.take_in(to);
             self.flush(to);
         }
@@ -214,6 +219,7 @@ impl World {
             Frame::Heartbeat { epoch, end, committed } => {
                 self.input(to, Input::Heartbeat { stream, epoch, end, committed });
             }
+            Frame::AskGrant(request) => self.input(to, Input::GrantAsked { stream, request }),
             Frame::Release { epoch, last } => self.input(to, Input::Release { stream, epoch, last }),
         }
     }
@@ -239,6 +245,14 @@ impl World {
                 if let Some(leader) = self.believed_leader[index] {
                     self.send(index, leader, Packet::LeaseAsk { ask, shard, epoch, holder });
                 }
+            }
+            Output::Suspect(suspicion) => {
+                if let Some(leader) = self.believed_leader[index] {
+                    self.send(index, leader, Packet::Suspect(suspicion));
+                }
+            }
+            Output::SendGrant { stream, to, epoch, asked_at } => {
+                self.send_on_stream(index, node_of(to), (index, boot), stream, Packet::Grant { boot, epoch, asked_at });
             }
             Output::Propose(command) => self.propose(index, command),
             Output::Publish(state) => {
@@ -347,6 +361,13 @@ impl World {
         }
     }
 
+    fn ask_for_grants(&mut self, index: usize) {
+        let Some(request) = self.nodes[index].replica.grant_request(self.clock(index)) else { return };
+        for out in self.nodes[index].out.values().filter(|out| !out.walk).cloned().collect::<Vec<_>>() {
+            self.frame_to(index, out.to, out.stream, Frame::AskGrant(request));
+        }
+    }
+
     /// Sends on each stream what it lacks.
     pub(super) fn pump(&mut self, index: usize) {
         let committed = self.nodes[index].gate.committed();
@@ -390,8 +411,8 @@ impl World {
                     let (delay, leadership) = (self.delay(), self.nodes[index].leads_in);
                     self.local(index, delay, Packet::RoundChecked { round, leadership });
                 }
-                LeadOutput::Answer { route, ask, granted, prev_over } => {
-                    self.send(index, route.0 as usize, Packet::LeaseAnswer { ask, granted, prev_over });
+                LeadOutput::Answer { route, ask, granted, prev_over, is_long } => {
+                    self.send(index, route.0 as usize, Packet::LeaseAnswer { ask, granted, prev_over, is_long });
                 }
                 LeadOutput::Propose(command) => {
                     let leadership = Some(self.nodes[index].leads_in);

@@ -84,7 +84,9 @@ pub enum Packet {
         ask: AskId,
         granted: bool,
         prev_over: bool,
+        is_long: bool,
     },
+    Suspect(Suspicion),
     /// To the consensus. `leadership`: refused in any other.
     Propose {
         command: Command,
@@ -109,6 +111,11 @@ pub enum Packet {
         epoch: ShardEpoch,
         seq: Seq,
         disk: Option<DiskAck>,
+    },
+    Grant {
+        boot: BootId,
+        epoch: ShardEpoch,
+        asked_at: Mono,
     },
     ReplicaLost {
         stream: StreamId,
@@ -150,6 +157,7 @@ pub enum Frame {
     Walk { epoch: ShardEpoch, entries: Vec<Entry>, end: Position, history: History },
     Records { epoch: ShardEpoch, first: Seq, entries: Vec<Entry>, committed: Seq },
     Heartbeat { epoch: ShardEpoch, end: Seq, committed: Seq },
+    AskGrant(GrantRequest),
     Release { epoch: ShardEpoch, last: Position },
 }
 
@@ -301,6 +309,8 @@ pub struct World {
     beside: BTreeMap<(Region, RingEpoch), Position>,
     /// Nothing but planned work happens: the number of copies never falls below what is wanted.
     pub planned: bool,
+    /// Processes that were declared gone while they run.
+    forgotten: BTreeSet<Holder>,
     pub violation: Option<String>,
     pub steps: u64,
     pub trace: Option<Vec<String>>,
@@ -346,15 +356,21 @@ impl World {
     }
 
     pub fn with_disks(setup: &Setup, modes: &[SyncMode]) -> Self {
-        Self::at_level(setup, modes, Feature::Storage.level())
+        let level = if setup.shards > 1 { Feature::SlotMoves.level() } else { FeatureLevel::FIRST };
+        Self::at_level(setup, modes, if modes.is_empty() { level } else { Feature::Storage.level() })
     }
 
-    /// With a level of its own where members have disks.
-    pub fn at_level(setup: &Setup, modes: &[SyncMode], with_disks: FeatureLevel) -> Self {
+    /// Odd seeds have leases from replicas, and even ones the lowest level that the setup needs.
+    pub fn of_seed(setup: &Setup, modes: &[SyncMode]) -> Self {
+        match setup.seed % 2 {
+            0 => Self::with_disks(setup, modes),
+            _ => Self::at_level(setup, modes, Feature::ReplicaLeases.level()),
+        }
+    }
+
+    pub fn at_level(setup: &Setup, modes: &[SyncMode], level: FeatureLevel) -> Self {
         let holders = setup.data * usize::from(setup.shards);
         let count = holders + setup.witnesses;
-        let level = if setup.shards > 1 { Feature::SlotMoves.level() } else { FeatureLevel::FIRST };
-        let level = if modes.is_empty() { level } else { with_disks };
         let shard_of = |index: usize| (index < holders).then(|| ShardId((index / setup.data) as u16));
         let mut founders = BTreeMap::new();
         for index in 0..count {
@@ -405,6 +421,7 @@ impl World {
             level,
             beside: BTreeMap::new(),
             planned: false,
+            forgotten: BTreeSet::new(),
             violation: None,
             steps: 0,
             trace: std::env::var_os("TRACE").map(|_| Vec::new()),

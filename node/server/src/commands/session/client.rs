@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use ringmaster_engine::{ReplyBuf, text_of};
+use ringmaster_engine::{Protocol, ReplyBuf, text_of};
 use ringmaster_ring::Feature;
 
 use super::{Call, RequestOutcome, client_filter, is_plain, parse, set_name, tracking};
@@ -12,6 +12,7 @@ use crate::proxy::agreed::ReplyMode;
 use crate::proxy::introduction::Introduction;
 use crate::routing::is_primary;
 use crate::state::registry::Client;
+use crate::state::retirement::moving::Notifications;
 use crate::state::unblock::Wish;
 
 pub(super) fn client(call: &mut Call<'_>, reply: &mut ReplyBuf) -> RequestOutcome {
@@ -39,6 +40,7 @@ pub(super) fn client(call: &mut Call<'_>, reply: &mut ReplyBuf) -> RequestOutcom
             call.session.client.shown.follows_redirects.fetch_or(follows, Ordering::Relaxed);
             reply.ok();
         }
+        "MAINT_NOTIFICATIONS" => maint_notifications(call, reply),
         "REPLY" => reply_mode(call, reply),
         "NO-EVICT" => match on_or_off(call.arg(2)) {
             Some(on) => {
@@ -84,6 +86,7 @@ const HELP: &[&str] = &[
     "INFO",
     "KILL <option> <value> [<option> <value> ...]",
     "LIST [TYPE (NORMAL|MASTER|REPLICA|PUBSUB)] [ID <client-id> ...] [<option> <value> ...]",
+    "MAINT_NOTIFICATIONS (ON|OFF) [moving-endpoint-type <type>]",
     "NO-EVICT (ON|OFF)",
     "NO-TOUCH (ON|OFF)",
     "REPLY (ON|OFF|SKIP)",
@@ -186,6 +189,19 @@ fn on_or_off(arg: &[u8]) -> Option<bool> {
         b"ON" => Some(true),
         b"OFF" => Some(false),
         _ => None,
+    }
+}
+
+fn maint_notifications(call: &Call<'_>, reply: &mut ReplyBuf) {
+    match Notifications::parse(call.args_from(2)) {
+        Err(error) => reply.error(error),
+        Ok(wanted) if wanted != Notifications::Off && reply.protocol() == Protocol::Resp2 => {
+            reply.error("ERR maintenance notifications need RESP3: send HELLO 3 first");
+        }
+        Ok(wanted) => {
+            call.session.client.mail.moving.set(wanted);
+            reply.ok();
+        }
     }
 }
 

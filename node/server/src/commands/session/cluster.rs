@@ -3,6 +3,8 @@
 //! Every reply that names members gives the addresses under which clients reach them: those that stay when members change, where the ring has them
 //! (docs/internals/adr/0009), and to a client over TLS the names that certificates have.
 
+mod slot_stats;
+
 use ringmaster_engine::{LaneBusy, ReplyBuf, text_of};
 use ringmaster_ring::{MemberId, Position, Slot};
 
@@ -24,6 +26,7 @@ pub(super) fn cluster(call: &Call<'_>, reply: &mut ReplyBuf) {
             None => reply.error("ERR Invalid slot"),
         },
         "GETKEYSINSLOT" => keys_in_slot(call, reply),
+        "SLOT-STATS" => slot_stats::slot_stats(call, reply),
         "SLOTS" => with_ring(call, reply, |topology, reply| shards::slots(topology, tls, reply)),
         "SHARDS" => with_ring(call, reply, |topology, reply| {
             // The end of the log counts everybody's writes.
@@ -67,6 +70,7 @@ const HELP: &[&str] = &[
     "NODES",
     "REPLICAS <node-id>",
     "SHARDS",
+    "SLOT-STATS (SLOTSRANGE <first> <last> | ORDERBY <metric> [LIMIT <count>] [ASC|DESC])",
     "SLOTS",
 ];
 

@@ -14,6 +14,7 @@ pub(super) fn config(call: &mut Call<'_>, reply: &mut ReplyBuf) -> RequestOutcom
         "SET" => return set(call, reply),
         "RESETSTAT" => {
             call.shared().stats.reset();
+            call.shared().traffic.reset();
             call.shared().engine.reset_stats();
             reply.ok();
         }

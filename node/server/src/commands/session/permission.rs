@@ -83,6 +83,22 @@ impl Rights {
 }
 
 impl Session {
+    /// The session of a client that has just connected.
+    pub(crate) fn connected(client: Arc<Client>, acl: &Acl) -> Self {
+        let mut session = Self::new(client, acl);
+        session.log_in_by_certificate(acl);
+        session
+    }
+
+    /// Logs in as the first enabled user that the client's certificate names, if there is one.
+    fn log_in_by_certificate(&mut self, acl: &Acl) {
+        let version = acl.version();
+        let mut names = self.client.certified_names.get().into_iter().flatten();
+        if let Some(user) = names.find_map(|name| acl.enabled_user(name.as_bytes())) {
+            self.log_in((user, version), None);
+        }
+    }
+
     pub(crate) fn is_authenticated(&self, acl: &Acl) -> bool {
         self.identity.authenticated || !acl.is_authentication_required()
     }
@@ -135,7 +151,7 @@ impl Session {
         self.identity.become_user(user, self.identity.looked_up);
     }
 
-    /// Makes the identity that of a client that has just connected.
+    /// Makes the identity that of a client that has just connected without a certificate.
     pub(super) fn log_out(&mut self, acl: &Acl) {
         self.identity = Identity::new(acl);
         self.show_user();
@@ -145,6 +161,7 @@ impl Session {
     pub(crate) fn start_anew(&mut self, shared: &Shared) {
         self.set_db(Database::ZERO);
         self.log_out(&shared.acl);
+        self.log_in_by_certificate(&shared.acl);
     }
 
     /// Makes the client the user of an open bucket, without a password. Returns whether there is such a user.

@@ -8,6 +8,7 @@ use ringmaster_engine::{Protocol, ReplyBuf, SubcommandError};
 use ringmaster_replica::Access;
 use ringmaster_ring::{Feature, Slot};
 use ringmaster_runtime::bus::Scope;
+use ringmaster_runtime::feed::Barrier;
 
 use super::{Call, RequestOutcome, Session, subcommand};
 use crate::commands::dispatch;
@@ -82,6 +83,12 @@ impl Session {
         false
     }
 
+    /// What the present reply waits for, if it is that of a transaction that has subscribed.
+    #[inline]
+    pub(crate) fn take_unconfirmed(&mut self) -> Option<Barrier> {
+        self.subscriptions.as_mut()?.unconfirmed.take()
+    }
+
     pub(crate) fn end_subscriptions(&mut self) {
         self.subscriptions = None;
     }
@@ -134,7 +141,13 @@ pub(super) fn subscribe(call: &mut Call<'_>, kind: Kind, reply: &mut ReplyBuf) -
     }
     // Users may have changed since this was permitted, when it was not yet known as a subscriber.
     client.poke();
-    confirmed(call)
+    if session.at_proxy_port {
+        return confirmed(call);
+    }
+    let client = Arc::clone(client);
+    let barrier = pubsub.announcer.delivery_barrier(move || client.poke());
+    subscriptions.unconfirmed = barrier.clone().filter(|_| session.in_transaction);
+    RequestOutcome::Confirmed(barrier)
 }
 
 /// Whether members announce their listeners to each other.

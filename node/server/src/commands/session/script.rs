@@ -335,7 +335,7 @@ fn about_member(command: SessionCommand, args: &[&[u8]]) -> Option<Answer> {
     let is = |word: &[u8]| args.get(1).is_some_and(|given| given.eq_ignore_ascii_case(word));
     match command {
         // These lock a lane, and the script may hold it.
-        SessionCommand::Cluster if is(b"countkeysinslot") || is(b"getkeysinslot") => None,
+        SessionCommand::Cluster if is(b"countkeysinslot") || is(b"getkeysinslot") || is(b"slot-stats") => None,
         SessionCommand::Cluster => Some(super::cluster::cluster),
         SessionCommand::Commandlog => Some(super::command_log::commandlog),
         SessionCommand::Info => Some(super::info::info),

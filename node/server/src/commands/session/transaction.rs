@@ -29,6 +29,7 @@ use crate::state::acl::Asked;
 use crate::state::flush::{Flush, is_flush};
 use crate::state::scripts::Slices;
 use crate::state::thread::Thread;
+use crate::state::traffic::Execution;
 
 const ABORTED: &str = "EXECABORT Transaction discarded because of previous errors.";
 const TOO_LONG: &str = "ERR the transaction is longer than a client may keep here";
@@ -493,13 +494,17 @@ pub(crate) fn execute(
                 }
             };
             let rest: Option<RestFn<'_>> = if is_long { Some(&mut rest) } else { None };
-            let logs = &thread.shared.command_logs;
+            let (logs, traffic) = (&thread.shared.command_logs, &thread.shared.traffic);
             let mut ended = |place: usize, replied: &[u8]| {
-                if let Some(queued) = queued.get(place).filter(|_| first_time) {
-                    count_queued(thread, queued.args, replied);
+                let is_timed = logs.times_all() || traffic.has_slot_stats();
+                let took = if is_timed { Some(thread.stopwatch.look(began)) } else { thread.stopwatch.lap(began) };
+                if let Some(&Queued { spec, args }) = queued.get(place).filter(|_| first_time) {
+                    count_queued(thread, args, replied);
+                    if traffic.is_observed() {
+                        let (db, reply_bytes) = (session.borrow().db, replied.len());
+                        traffic.count(engine, Execution { db, spec, args, reply_bytes, took });
+                    }
                 }
-                let took =
-                    if logs.times_all() { Some(thread.stopwatch.look(began)) } else { thread.stopwatch.lap(began) };
                 times.extend(took.filter(|took| logs.wants(*took)).map(|took| (place, took)));
             };
             let mut parts =

@@ -3,7 +3,9 @@
 //!
 //! In: requests as they arrive, and replies to them. Out: the list of requests under way, and what the client has agreed on.
 
-use ringmaster_engine::{CommandSpec, Flags, Handler, lookup};
+use std::sync::atomic::Ordering;
+
+use ringmaster_engine::{CommandSpec, Flags, Handler, Protocol, lookup};
 use ringmaster_replica::Mono;
 use ringmaster_runtime::env::boot_now;
 
@@ -13,6 +15,7 @@ use crate::net::requests::Requests;
 use crate::proxy::agreed::{Agreed, ReplyMode};
 use crate::routing::scope::is_confirmed_by_messages;
 use crate::state::retirement::ends_at_ping;
+use crate::state::retirement::moving::{Notifications, push_before};
 
 /// A request under way.
 pub(super) struct Request {
@@ -85,6 +88,7 @@ impl Forward {
         shared.note_use(now);
         if let Some(spec) = spec {
             self.client.note_command(spec, shared.ms_of(now));
+            self.announce_move(spec, now);
         }
         Some(match spec.map_or("", |spec| spec.name).as_bytes() {
             b"ping" if self.sent.is_empty() && self.ends_at_ping() => {
@@ -116,6 +120,39 @@ impl Forward {
                 may_wait.then(|| self.end_of_wait()).flatten().map_or(Meaning::Nothing, Meaning::Waits)
             }
         })
+    }
+
+    /// Writes the `MOVING` push ahead of the reply to the present request, if it is due.
+    fn announce_move(&mut self, command: &CommandSpec, now: Mono) {
+        if self.detour.is_some() || self.thread.shared.retirement.elapsed(now).is_none() {
+            return;
+        }
+        let has_state =
+            self.watches || self.is_queueing || self.opaque || self.agreed.listens() || self.agreed.is_bound();
+        let is_free = !has_state && self.sent.is_empty() && self.agreed.protocol() == Protocol::Resp3;
+        if let Some(push) = push_before(&self.thread.shared, &self.client, command, is_free, now) {
+            self.to_client.extend_from_slice(&push);
+        }
+    }
+
+    /// Notes what the primary has accepted. This member needs some of it when it retires.
+    fn note_agreement(&mut self, args: &[&[u8]]) {
+        self.agreed.note_forwarded(args, &self.thread.shared.acl);
+        let [name, subcommand, rest @ ..] = args else { return };
+        let is = |word: &[u8]| name.eq_ignore_ascii_case(b"client") && subcommand.eq_ignore_ascii_case(word);
+        if is(b"maint_notifications") {
+            self.client.mail.moving.set(Notifications::parse(rest).unwrap_or_default());
+        } else if is(b"setinfo") {
+            self.client.names.lock().lib_name = String::from_utf8_lossy(self.agreed.library()).into_owned();
+        }
+    }
+
+    /// Lets other threads see an open transaction, for which a retired member stays.
+    pub(super) fn show_transaction(&self) {
+        if self.detour.is_none() {
+            self.client.shown.multi.store(if self.in_transaction { 0 } else { -1 }, Ordering::Relaxed);
+            self.client.shown.watched.store(self.watches.into(), Ordering::Relaxed);
+        }
     }
 
     /// Until when the present request may wait for data.
@@ -170,14 +207,12 @@ impl Forward {
             Meaning::Unwatches => self.watches &= self.in_transaction,
             // EXEC may set it, or not.
             Meaning::Agrees(_) if self.in_transaction => self.agreed.bind(),
-            Meaning::Agrees(args) => {
-                self.agreed
-                    .note_forwarded(&args.iter().map(Vec::as_slice).collect::<Vec<_>>(), &self.thread.shared.acl);
-            }
+            Meaning::Agrees(args) => self.note_agreement(&args.iter().map(Vec::as_slice).collect::<Vec<_>>()),
             Meaning::Resets => {
                 ends = true;
                 self.watches = false;
                 self.agreed = Agreed::default();
+                self.client.mail.moving.set(Notifications::Off);
             }
             Meaning::Quits => self.ending = true,
             Meaning::Nothing | Meaning::Waits(_) | Meaning::Silences(_) => {}

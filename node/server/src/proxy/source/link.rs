@@ -7,10 +7,10 @@ use std::task::{Context, Poll, ready};
 
 use bytes::{Buf, BytesMut};
 use futures::FutureExt;
+use ringmaster_ring::frames::Frames;
 use ringmaster_source::Stream;
 use tokio::io::{AsyncReadExt, AsyncWrite};
 
-use crate::net::frames::Frames;
 use crate::net::requests::Requests;
 
 const READ_BYTES: usize = 4 << 10;

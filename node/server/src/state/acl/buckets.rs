@@ -18,7 +18,8 @@ const COMMANDS: &str = "@string @hash @list @set @sortedset @stream @geo @hyperl
     discard exec multi unwatch wait watch \
     psubscribe publish punsubscribe spublish ssubscribe subscribe sunsubscribe unsubscribe \
     asking command echo info ping readonly readwrite select time \
-    client|capa client|getname client|id client|info client|no-touch client|reply client|setinfo client|setname \
+    client|capa client|getname client|id client|info client|maint_notifications client|no-touch client|reply \
+    client|setinfo client|setname \
     cluster|info cluster|keyslot cluster|myid cluster|myshardid cluster|nodes cluster|replicas cluster|shards cluster|slaves cluster|slots";
 
 /// These need all members to keep buckets' channels and events apart.

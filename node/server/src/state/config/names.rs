@@ -149,7 +149,6 @@ pub(super) const FIXED: &[(&str, &str)] = &[
     ("change consistency.minInSync of the CacheCluster instead", "min-replicas-to-write=0"),
     ("change consistency.copyLagMs of the CacheCluster instead", "min-replicas-max-lag=10"),
     ("users hear only the channels that their rules name", "acl-pubsub-default=resetchannels"),
-    ("members keep no figures for single slots", "cluster-slot-stats-enabled=no"),
     ("texts are compared byte by byte", "locale-collate="),
 ];
 

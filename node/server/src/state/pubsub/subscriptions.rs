@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use ringmaster_runtime::feed::{Interest, Namespace, Topic};
+use ringmaster_runtime::feed::{Barrier, Interest, Namespace, Topic};
 
 use super::{Kind, PubSub};
 use crate::state::registry::Client;
@@ -27,6 +27,8 @@ pub(crate) struct Subscriptions {
     name_bytes: usize,
     /// Some of them began while this member was the primary.
     pub(crate) began_at_primary: bool,
+    /// What the reply to a transaction that has subscribed waits for.
+    pub(crate) unconfirmed: Option<Barrier>,
 }
 
 /// What a subscription takes besides its name, which is kept twice, about.
@@ -43,6 +45,7 @@ impl Subscriptions {
             counts: Default::default(),
             name_bytes: 0,
             began_at_primary: false,
+            unconfirmed: None,
         }
     }
 

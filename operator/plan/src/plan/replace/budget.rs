@@ -1,6 +1,8 @@
 //! How many replacements may be under way at a time.
 
-use ringmaster_ring::{MemberId, ReplaceReason, Ring};
+use std::collections::BTreeSet;
+
+use ringmaster_ring::{Member, MemberId, ReplaceReason, Ring, ShardId};
 
 use crate::plan::reasons::{self, Urgency};
 use crate::plan::view::{View, replaced_by};
@@ -9,28 +11,37 @@ use crate::plan::view::{View, replaced_by};
 const FIRST_READY_S: i64 = 10;
 /// How many replacements that somebody waits for may be under way in one cluster.
 pub const AT_ONCE_MAX: usize = 16;
+/// Without `maxSurge`, one in this many members is replaced at a time, as in a Deployment.
+const SURGE_ONE_IN: usize = 4;
 
 /// How many replacements may begin now.
 pub(super) struct Budget {
     at_once: usize,
+    /// For members whose nodes are drained later. It is separate, so that a stuck rolling update delays no drain.
+    ahead_of_drain: usize,
     in_turn: Result<usize, String>,
+    /// The shards that have a spare.
+    busy: BTreeSet<ShardId>,
 }
 
 impl Budget {
     pub(super) fn of(view: &View<'_>, ring: &Ring) -> Self {
-        let under_way = |wanted: Urgency| {
-            let spares = ring.members.values().filter(|m| m.is_active() && replaced_by(ring, m).is_some());
-            let reasons = spares.filter_map(|m| m.replaces.as_ref().map(|r| r.reason));
-            reasons.filter(|reason| reasons::urgency(*reason) == wanted).count()
-        };
-        let at_once = AT_ONCE_MAX.saturating_sub(under_way(Urgency::AtOnce));
-        let rolling = under_way(Urgency::InTurn);
+        let surge = surge(view, ring);
         let in_turn = match first(view, ring) {
-            First::Passed => Ok(view.spec.surge_max.saturating_sub(rolling)),
-            First::None => Ok(1_usize.saturating_sub(rolling)),
+            First::Passed => Ok(surge),
+            First::None => Ok(1),
             First::Waiting(waiting_for) => Err(waiting_for),
         };
-        Self { at_once, in_turn }
+        let mut budget = Self { at_once: AT_ONCE_MAX, ahead_of_drain: surge, in_turn, busy: BTreeSet::new() };
+        for spare in ring.members.values().filter(|m| m.is_active() && replaced_by(ring, m).is_some()) {
+            budget.busy.extend(spare.shard);
+            if let Some(replaces) = &spare.replaces
+                && let Ok(left) = budget.left(view, ring, replaces.member, replaces.reason)
+            {
+                *left = left.saturating_sub(1);
+            }
+        }
+        budget
     }
 
     /// Takes one replacement from the budget, or says what has to happen first.
@@ -38,28 +49,60 @@ impl Budget {
         &mut self,
         view: &View<'_>,
         ring: &Ring,
-        id: MemberId,
+        (id, member): (MemberId, &Member),
         reason: ReplaceReason,
     ) -> Result<(), String> {
-        let left = match reasons::urgency(reason) {
-            Urgency::AtOnce => &mut self.at_once,
-            Urgency::InTurn => {
-                // A member that is out of sync costs no copy. Any other member goes only while every copy is there.
-                if view.is_in_sync(ring, id) {
-                    let short = ring.shards.iter().find(|(_, s)| s.in_sync.len() < usize::from(ring.settings.copies));
-                    if let Some((shard, _)) = short {
-                        return Err(format!("shard {shard} to have all of its copies in sync again"));
-                    }
-                }
-                match &mut self.in_turn {
-                    Ok(left) => left,
-                    Err(waiting_for) => return Err(waiting_for.clone()),
-                }
-            }
-        };
-        *left = left.checked_sub(1).ok_or_else(|| "other replacements to finish".to_owned())?;
+        let is_in_turn = reasons::urgency(reason) == Urgency::InTurn;
+        // A member that is out of sync costs no copy.
+        let is_in_sync = view.is_in_sync(ring, id);
+        if is_in_turn
+            && is_in_sync
+            && let Some(shard) = short_shard(view, ring, member)
+        {
+            return Err(format!("shard {shard} to have all of its copies in sync again"));
+        }
+        // A shard has a stable address for only one spare.
+        let is_one_per_shard = is_in_turn && view.spec.surge_max.is_none() || reasons::is_drained_later(view, ring, id);
+        let waits = is_one_per_shard && is_in_sync && member.shard.is_some_and(|shard| self.busy.contains(&shard));
+        let left = self.left(view, ring, id, reason)?;
+        *left = left.checked_sub(1).filter(|_| !waits).ok_or_else(|| "other replacements to finish".to_owned())?;
+        self.busy.extend(member.shard);
         Ok(())
     }
+
+    /// The part of the budget that the replacement of a member counts against.
+    fn left(
+        &mut self,
+        view: &View<'_>,
+        ring: &Ring,
+        id: MemberId,
+        reason: ReplaceReason,
+    ) -> Result<&mut usize, String> {
+        match reasons::urgency(reason) {
+            Urgency::AtOnce if reasons::is_drained_later(view, ring, id) => Ok(&mut self.ahead_of_drain),
+            Urgency::AtOnce => Ok(&mut self.at_once),
+            Urgency::InTurn => self.in_turn.as_mut().map_err(|waiting_for| waiting_for.clone()),
+        }
+    }
+}
+
+fn surge(view: &View<'_>, ring: &Ring) -> usize {
+    let members = ring.shards.len().saturating_mul(view.spec.copies.into());
+    view.spec.surge_max.unwrap_or_else(|| members.div_ceil(SURGE_ONE_IN).clamp(1, AT_ONCE_MAX))
+}
+
+/// A shard that lacks a copy, and that this member has to wait for. A copy waits for its own shard, and a witness for
+/// all. Every outdated member waits while an updated one has crashed, because the new spec may be the cause.
+fn short_shard(view: &View<'_>, ring: &Ring, member: &Member) -> Option<ShardId> {
+    let has_crashed = |(id, copy): (MemberId, &Member)| {
+        let has_restarted = view.pod(id).is_some_and(|pod| pod.restarts > 0) && !view.stands_on_lost_node(id);
+        has_restarted && !view.is_outdated(copy) && !view.is_in_sync(ring, id)
+    };
+    let short = ring.shards.iter().filter(|(_, shard)| shard.in_sync.len() < usize::from(ring.settings.copies));
+    short.map(|(id, _)| *id).find(|shard| {
+        member.shard.is_none_or(|own| own == *shard)
+            || view.is_outdated(member) && ring.members_of(*shard).any(has_crashed)
+    })
 }
 
 /// The first member of a new specification shows whether the others may follow.

@@ -6,7 +6,7 @@ use super::swap::Swap;
 use super::{blocks_retirement, problem};
 use crate::plan::draft::Draft;
 use crate::plan::reasons::{self, Urgency};
-use crate::plan::{copies, disks, image, place};
+use crate::plan::{copies, disks, image, place, pods};
 
 /// How long a spare may seek a better place than that of its member, or a node without another copy.
 const PLACE_FOUND_WITHIN_S: i64 = 120;
@@ -148,11 +148,11 @@ fn has_sought_for_long(swap: &Swap<'_>) -> bool {
 }
 
 fn has_no_own_node(swap: &Swap<'_>) -> bool {
-    let Swap { view, spare_id, .. } = *swap;
+    let Swap { view, ring, member_id, spare_id, .. } = *swap;
     let Some(set) = view.set(spare_id) else { return false };
     let pod = view.pod(spare_id).filter(|pod| pod.node.is_none());
     let waits = pod.and_then(|pod| pod.problem.as_ref()).is_some_and(|problem| problem.reason == UNSCHEDULABLE);
-    waits && set.own_node_required && has_sought_for_long(swap)
+    waits && set.own_node_required && has_sought_for_long(swap) && !reasons::is_drained_later(view, ring, member_id)
 }
 
 /// Somebody waits for the member to go, and a spare that is made from another specification starts, or may.
@@ -169,7 +169,7 @@ fn cannot_start(swap: &Swap<'_>) -> bool {
             && view.spec_of(&spare.template).is_some_and(|former| view.spec.only_changes_image_of(&former))
     };
     is_awaited(swap)
-        && spare.present.is_none()
+        && (spare.present.is_none() || !view.is_outdated(spare) && pods::unready_sidecar(view, spare_id).is_some())
         && !would_fare_alike()
         && !seeks_a_node
         && view.seconds_since(set.created_at) >= STARTED_WITHIN_S

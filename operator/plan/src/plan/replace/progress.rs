@@ -72,6 +72,10 @@ fn way_out(refusal: &str, namespace: &str) -> Option<String> {
         "Check spec.pod.serviceAccountName"
     } else if has("admission webhook") || has("ValidatingAdmissionPolicy") {
         "Add what the policy requires to spec.pod.labels or spec.pod.annotations"
+    } else if has("limit to request ratio") || has("minimum memory usage") {
+        "Set spec.resources.limits.cpu equal to the request, so that members request their whole limits"
+    } else if has("PodSecurity") || has(" is invalid: ") {
+        "Check the sidecars, volumes and securityContext in spec.pod"
     } else {
         return None;
     };
@@ -137,11 +141,7 @@ pub(in crate::plan) fn rounded(records: u64) -> u64 {
 pub(in crate::plan) fn waiting_for(view: &View<'_>, id: MemberId, member: &Member) -> String {
     let name = view.name(id);
     if let Some((retired, node)) = awaited_node(view, id) {
-        return format!(
-            "{} to free {node} for {name}, which it does once no client has used it for {} s",
-            view.name(retired),
-            view.spec.linger_s
-        );
+        return format!("{} to free {node} for {name}, which it does once its clients have left", view.name(retired));
     }
     if let Some(PodProblem { reason, message }) = problem(view, id) {
         return format!("{name} to start: {reason}: {message}");

@@ -11,6 +11,8 @@ use crate::plan::{reasons, tls};
 
 /// Clients that read the topology every 10 s, as the guide advises, know a member after this time. A whole minute would hold up each drain.
 const KNOWN_AFTER_S: i64 = 12;
+/// With cluster mode off, clients know only the Service, which leads to a ready pod after this time.
+const IN_SERVICE_AFTER_S: i64 = 3;
 /// If a pod is killed sooner than this, there is no time for clients to learn of its successor.
 const HURRIES_BELOW_S: i64 = 60;
 
@@ -55,7 +57,9 @@ pub(super) fn of_primary(view: &View<'_>, ring: &Ring, id: ShardId, shard: &Shar
 /// Whether clients have had the time to hear of a member, and can find it.
 pub(super) fn is_known(view: &View<'_>, member: MemberId) -> bool {
     let ready_since = view.pod(member).and_then(|pod| pod.ready_since);
-    ready_since.is_some_and(|since| view.seconds_since(since) >= KNOWN_AFTER_S) && !tls::is_name_in_doubt(view, member)
+    let is_quick = !view.spec.cluster_mode && view.ring.is_some_and(|ring| ring.settings.quick_linger);
+    let known_after_s = if is_quick { IN_SERVICE_AFTER_S } else { KNOWN_AFTER_S };
+    ready_since.is_some_and(|since| view.seconds_since(since) >= known_after_s) && !tls::is_name_in_doubt(view, member)
 }
 
 /// Whether the process of the primary was asked to end and may be killed soon.

@@ -8,7 +8,7 @@ use super::successor::{self, Successor};
 use super::{blocks_retirement, problem, waiting_for};
 use crate::plan::draft::Draft;
 use crate::plan::view::{View, holder};
-use crate::plan::{addresses, disks};
+use crate::plan::{addresses, disks, pods};
 
 /// Both the member and its spare are active.
 #[derive(Clone, Copy)]
@@ -37,6 +37,9 @@ impl Swap<'_> {
             return self.wait_for_sync(draft);
         }
         if let Some(waiting_for) = disks::holds_up_swap(view, ring, member_id, spare_id) {
+            return waiting_for;
+        }
+        if let Some(waiting_for) = pods::holds_up_swap(view, member_id, spare_id, draft) {
             return waiting_for;
         }
         if let Some((id, shard)) = shard

@@ -1,6 +1,7 @@
 //! Where replies begin and end in what another member sends, without a look at what they say.
 //!
 //! In: bytes, cut anywhere. Out: pieces of replies, each as soon as its bytes are there, so that a large value is never held whole.
+//! Members and the kubectl plugin both relay replies with it.
 
 /// A place between two replies, or within one.
 #[derive(Debug, Default)]
@@ -16,7 +17,7 @@ pub struct Frames {
 pub struct Piece {
     pub len: usize,
     /// The reply begins here; with a whole line at least.
-    pub(crate) begins: bool,
+    pub begins: bool,
     pub ends: bool,
 }
 
@@ -27,17 +28,17 @@ pub struct NoReply;
 
 impl Frames {
     /// Whether a reply has begun and not ended.
-    pub(crate) fn is_amid_reply(&self) -> bool {
+    pub fn is_amid_reply(&self) -> bool {
         self.missing > 0
     }
 
     /// Whether the next bytes are the inside of a string.
-    pub(crate) fn is_amid_text(&self) -> bool {
+    pub fn is_amid_text(&self) -> bool {
         self.string_bytes > 0
     }
 
     /// How many bytes the present string still lacks.
-    pub(crate) fn text_bytes_due(&self) -> usize {
+    pub fn text_bytes_due(&self) -> usize {
         usize::try_from(self.string_bytes).unwrap_or(usize::MAX)
     }
 
@@ -83,7 +84,8 @@ impl Frames {
 
 /// The number on a line; none for a null.
 fn length(line: &[u8]) -> Result<Option<u64>, NoReply> {
-    let number = line.strip_suffix(b"\r").and_then(ringmaster_engine::parse_int).ok_or(NoReply)?;
+    let number =
+        line.strip_suffix(b"\r").and_then(|digits| str::from_utf8(digits).ok()?.parse::<i64>().ok()).ok_or(NoReply)?;
     Ok(u64::try_from(number).ok())
 }
 

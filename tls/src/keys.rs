@@ -2,8 +2,8 @@
 //! secret has no such key.
 //!
 //! It carries what members say to each other, what the operator asks with the ring's token, and the requests that one member forwards to another. On the
-//! clients' port a member tells such a connection from a client's by the name that is asked for. Only the callee shows the key: the caller proves itself
-//! inside the connection.
+//! clients' port a member tells such a connection from a client's by the name that is asked for. The caller proves itself inside the connection. Where
+//! clients need a certificate, it must also show the key, because anybody can ask for that name.
 
 use std::io;
 use std::sync::Arc;
@@ -13,16 +13,17 @@ use rustls::crypto::{CryptoProvider, WebPkiSupportedAlgorithms, ring, verify_tls
 use rustls::pki_types::{
     CertificateDer, PrivateKeyDer, PrivatePkcs8KeyDer, ServerName, SubjectPublicKeyInfoDer, UnixTime,
 };
-use rustls::server::AlwaysResolvesServerRawPublicKeys;
-use rustls::sign::{CertifiedKey, SigningKey};
+use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
+use rustls::server::{AlwaysResolvesServerRawPublicKeys, NoClientAuth};
+use rustls::sign::{CertifiedKey, SigningKey, SingleCertAndKey};
 use rustls::{
-    CertificateError, ClientConfig, DigitallySignedStruct, Error, InvalidMessage, ServerConfig, SignatureScheme,
+    CertificateError, ClientConfig, DigitallySignedStruct, DistinguishedName, Error, InvalidMessage, ServerConfig,
+    SignatureScheme,
 };
 use tokio::net::TcpStream;
 use tokio_rustls::{TlsAcceptor, TlsConnector, TlsStream};
 
-use super::Secrets;
-use crate::env::Side;
+use crate::Secrets;
 
 /// The name that members ask for. No certificate can have it.
 pub const MEMBERS_NAME: &str = "member.ringmaster.invalid";
@@ -32,6 +33,13 @@ const HANDSHAKE: u8 = 22;
 const ROLE: &[u8] = b"key pair of members";
 /// An Ed25519 key as PKCS#8 writes it, up to its 32 bytes.
 const ED25519: [u8; 16] = [0x30, 0x2e, 2, 1, 0, 0x30, 5, 6, 3, 0x2b, 0x65, 0x70, 4, 0x22, 4, 0x20];
+
+/// Which end of a connection a process has.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Side {
+    Caller,
+    Callee,
+}
 
 /// Both sides of TLS by the key pair of a ring.
 #[derive(Clone, Debug)]
@@ -44,8 +52,21 @@ impl MemberKeys {
     /// # Errors
     /// The library does not take the keys.
     pub fn new(secrets: &Secrets) -> Result<Self, Error> {
+        Self::with_verifier(secrets, Arc::new(NoClientAuth))
+    }
+
+    /// Accepts only callers that show a key of the ring. Members below feature level 13 show none.
+    ///
+    /// # Errors
+    /// The library does not take the keys.
+    pub fn mutual(secrets: &Secrets) -> Result<Self, Error> {
+        Self::with_verifier(secrets, Arc::new(OfThisRing::new(secrets, &ring::default_provider())?))
+    }
+
+    fn with_verifier(secrets: &Secrets, callers: Arc<dyn ClientCertVerifier>) -> Result<Self, Error> {
         let provider = Arc::new(ring::default_provider());
-        Ok(Self { server: Arc::new(server(secrets, &provider)?), to_members: ToMembers::new(secrets, &provider)? })
+        let server = Arc::new(server(secrets, &provider, callers)?);
+        Ok(Self { server, to_members: ToMembers::new(secrets, &provider)? })
     }
 
     /// # Errors
@@ -71,7 +92,7 @@ pub enum TlsFailure {
     Broken(#[from] io::Error),
 }
 
-/// Begins TLS on a connection to a member's port for HTTP.
+/// Begins TLS on a connection to a member's HTTP or client port.
 ///
 /// # Errors
 /// The connection is of no further use.
@@ -92,12 +113,15 @@ pub async fn begins_with_tls(socket: &TcpStream) -> bool {
 }
 
 /// What a member serves other members with.
-fn server(secrets: &Secrets, provider: &Arc<CryptoProvider>) -> Result<ServerConfig, Error> {
-    let key = pairs(secrets, provider)?.into_iter().next().ok_or(Error::General("there is no secret".into()))?;
-    let key = CertifiedKey::new(vec![CertificateDer::from(public(&*key)?.to_vec())], key);
+fn server(
+    secrets: &Secrets,
+    provider: &Arc<CryptoProvider>,
+    callers: Arc<dyn ClientCertVerifier>,
+) -> Result<ServerConfig, Error> {
+    let key = own_key(secrets, provider)?;
     let mut config = ServerConfig::builder_with_provider(Arc::clone(provider))
         .with_protocol_versions(&[&rustls::version::TLS13])?
-        .with_no_client_auth()
+        .with_client_cert_verifier(callers)
         .with_cert_resolver(Arc::new(AlwaysResolvesServerRawPublicKeys::new(Arc::new(key))));
     // All members have one name, so a ticket would mostly be shown to a member that did not give it.
     config.send_tls13_tickets = 0;
@@ -110,13 +134,14 @@ pub struct ToMembers(TlsConnector);
 
 impl ToMembers {
     fn new(secrets: &Secrets, provider: &Arc<CryptoProvider>) -> Result<Self, Error> {
-        let accepted = pairs(secrets, provider)?.iter().map(|key| public(&**key)).collect::<Result<_, _>>()?;
-        let verifier = OfThisRing { accepted, algorithms: provider.signature_verification_algorithms };
+        let verifier = OfThisRing::new(secrets, provider)?;
+        // It is not announced as a raw public key: a callee that asks for no key would reject that extension.
+        let own = SingleCertAndKey::from(own_key(secrets, provider)?);
         let config = ClientConfig::builder_with_provider(Arc::clone(provider))
             .with_protocol_versions(&[&rustls::version::TLS13])?
             .dangerous()
             .with_custom_certificate_verifier(Arc::new(verifier))
-            .with_no_client_auth();
+            .with_client_cert_resolver(Arc::new(own));
         Ok(Self(TlsConnector::from(Arc::new(config))))
     }
 
@@ -136,6 +161,11 @@ impl std::fmt::Debug for ToMembers {
     }
 }
 
+fn own_key(secrets: &Secrets, provider: &CryptoProvider) -> Result<CertifiedKey, Error> {
+    let key = pairs(secrets, provider)?.into_iter().next().ok_or(Error::General("there is no secret".into()))?;
+    Ok(CertifiedKey::new(vec![CertificateDer::from(public(&*key)?.to_vec())], key))
+}
+
 /// One for each secret that is valid.
 fn pairs(secrets: &Secrets, provider: &CryptoProvider) -> Result<Vec<Arc<dyn SigningKey>>, Error> {
     let key = |seed: [u8; 32]| PrivateKeyDer::Pkcs8(PrivatePkcs8KeyDer::from([&ED25519[..], &seed].concat()));
@@ -153,6 +183,57 @@ struct OfThisRing {
     algorithms: WebPkiSupportedAlgorithms,
 }
 
+impl OfThisRing {
+    fn new(secrets: &Secrets, provider: &CryptoProvider) -> Result<Self, Error> {
+        let accepted = pairs(secrets, provider)?.iter().map(|key| public(&**key)).collect::<Result<_, _>>()?;
+        Ok(Self { accepted, algorithms: provider.signature_verification_algorithms })
+    }
+
+    fn check(&self, shown: &[u8]) -> Result<(), Error> {
+        match self.accepted.iter().any(|key| key.as_ref() == shown) {
+            true => Ok(()),
+            false => Err(CertificateError::ApplicationVerificationFailure.into()),
+        }
+    }
+}
+
+impl ClientCertVerifier for OfThisRing {
+    fn root_hint_subjects(&self) -> &[DistinguishedName] {
+        &[]
+    }
+
+    fn verify_client_cert(
+        &self,
+        end_entity: &CertificateDer<'_>,
+        _intermediates: &[CertificateDer<'_>],
+        _now: UnixTime,
+    ) -> Result<ClientCertVerified, Error> {
+        self.check(end_entity).map(|()| ClientCertVerified::assertion())
+    }
+
+    fn verify_tls12_signature(
+        &self,
+        message: &[u8],
+        certificate: &CertificateDer<'_>,
+        signed: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, Error> {
+        ServerCertVerifier::verify_tls12_signature(self, message, certificate, signed)
+    }
+
+    fn verify_tls13_signature(
+        &self,
+        message: &[u8],
+        certificate: &CertificateDer<'_>,
+        signed: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, Error> {
+        ServerCertVerifier::verify_tls13_signature(self, message, certificate, signed)
+    }
+
+    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
+        ServerCertVerifier::supported_verify_schemes(self)
+    }
+}
+
 impl ServerCertVerifier for OfThisRing {
     fn verify_server_cert(
         &self,
@@ -162,10 +243,7 @@ impl ServerCertVerifier for OfThisRing {
         _ocsp_response: &[u8],
         _now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
-        match self.accepted.iter().any(|key| key.as_ref() == end_entity.as_ref()) {
-            true => Ok(ServerCertVerified::assertion()),
-            false => Err(CertificateError::ApplicationVerificationFailure.into()),
-        }
+        self.check(end_entity).map(|()| ServerCertVerified::assertion())
     }
 
     fn verify_tls12_signature(
@@ -193,5 +271,43 @@ impl ServerCertVerifier for OfThisRing {
 
     fn requires_raw_public_keys(&self) -> bool {
         true
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use rustls::{ClientConnection, Connection, ServerConnection};
+
+    use super::*;
+
+    fn handshake(caller: &ClientConfig, callee: &MemberKeys) -> Result<(), Error> {
+        let caller = ClientConnection::new(Arc::new(caller.clone()), MEMBERS_NAME.try_into().unwrap())?;
+        let mut sides: [Connection; 2] = [caller.into(), ServerConnection::new(Arc::clone(&callee.server))?.into()];
+        while sides.iter().any(|side| side.is_handshaking()) {
+            let mut bytes = Vec::new();
+            sides[0].write_tls(&mut bytes).unwrap();
+            sides[1].read_tls(&mut bytes.as_slice()).unwrap();
+            sides[1].process_new_packets()?;
+            sides.reverse();
+        }
+        Ok(())
+    }
+
+    #[test]
+    fn the_name_of_members_does_not_replace_a_client_certificate() {
+        let (secrets, provider) = (Secrets::parse("secret").unwrap(), Arc::new(ring::default_provider()));
+        let (open, mutual) = (MemberKeys::new(&secrets).unwrap(), MemberKeys::mutual(&secrets).unwrap());
+        let member = open.to_members.0.config();
+        assert_eq!((handshake(member, &open), handshake(member, &mutual)), (Ok(()), Ok(())));
+        let mut other = ClientConfig::clone(member);
+        let keyless = crate::Authorities::default().client_config().unwrap().with_no_client_auth();
+        other.client_auth_cert_resolver = keyless.client_auth_cert_resolver;
+        assert_eq!(
+            (handshake(&other, &open), handshake(&other, &mutual)),
+            (Ok(()), Err(Error::NoCertificatesPresented))
+        );
+        let key = own_key(&Secrets::parse("another ring").unwrap(), &provider).unwrap();
+        other.client_auth_cert_resolver = Arc::new(SingleCertAndKey::from(key));
+        assert_eq!(handshake(&other, &mutual), Err(CertificateError::ApplicationVerificationFailure.into()));
     }
 }

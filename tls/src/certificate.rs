@@ -1,27 +1,25 @@
-//! A certificate and its key: read from PEM, and judged by what clients will say of them.
-//!
-//! In: two texts, or the files that hold them. Out: what TLS needs, or what is wrong, in words that may be shown: none holds anything of a key. The
-//! operator judges a Secret by the same code before members are made from it.
+//! A certificate with its key, and what clients would find wrong with it.
 
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use rustls::Error;
 use rustls::client::verify_server_name;
 use rustls::crypto::ring;
-use rustls::pki_types::pem::PemObject;
-use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
+use rustls::pki_types::ServerName;
 use rustls::server::ParsedCertificate;
 use rustls::sign::CertifiedKey;
-use x509_cert::der::Decode;
-use x509_cert::ext::pkix::SubjectAltName;
-use x509_cert::ext::pkix::name::GeneralName;
+use x509_cert::der::{Decode, Encode};
+
+use crate::{UserField, pem};
 
 /// In a mounted Secret each file is a link into this folder, which Kubernetes exchanges as a whole.
 const NEWEST: &str = "..data";
 /// How often a pair is read that vanishes under the reader's eyes.
 const READS_MAX: usize = 3;
+const SUPPORTED_KEYS: &str =
+    "it must be RSA with 2048 to 4096 bits, ECDSA with the named curve P-256 or P-384, or Ed25519";
+const NO_HOSTS: &str = "no host (its subjectAltName has no DNS name, and most clients ignore the common name)";
 
 /// A certificate that belongs to its key.
 #[derive(Clone, Debug)]
@@ -65,34 +63,30 @@ impl CertificateProblem {
 }
 
 impl Certificate {
-    /// Reads a chain, the server's own certificate first, and the key of that one: PKCS#1, SEC1 or PKCS#8.
+    /// Reads a chain, in any order, and the key of one of its certificates: PKCS#1, SEC1 or PKCS#8.
     ///
     /// # Errors
     /// One of them cannot be read, or they do not belong together.
     pub fn parse(chain: &[u8], key: &[u8]) -> Result<Self, CertificateProblem> {
-        let unreadable = |what: &str, why: String| CertificateProblem::Unreadable { what: what.to_owned(), why };
-        let of_chain = |why: String| unreadable("the certificate", why);
-        let chain: Vec<CertificateDer<'static>> = CertificateDer::pem_slice_iter(chain)
-            .collect::<Result<_, _>>()
-            .map_err(|error| of_chain(error.to_string()))?;
-        let first = chain.first().ok_or_else(|| of_chain("it is no certificate in PEM".to_owned()))?;
-        let read = x509_cert::Certificate::from_der(first).map_err(|error| of_chain(error.to_string()))?;
-        let validity = &read.tbs_certificate.validity;
-        let seconds = |time: x509_cert::time::Time| time.to_unix_duration().as_secs();
-        // What the library says of a key stays here: some of its errors show parts of the text.
-        let of_key = |why: &str| unreadable("the key", why.to_owned());
-        let key = PrivateKeyDer::from_pem_slice(key)
-            .map_err(|_| of_key("it is no private key in PEM without a passphrase"))?;
-        let key = CertifiedKey::from_der(chain, key, &ring::default_provider()).map_err(|error| match error {
-            Error::InconsistentKeys(_) => CertificateProblem::Mismatched,
-            _ => of_key("it has to be RSA with 2048 bits or more, ECDSA with P-256 or P-384, or Ed25519"),
-        })?;
-        Ok(Self {
-            key: Arc::new(key),
-            hosts: hosts(&read),
-            not_before_s: seconds(validity.not_before),
-            not_after_s: seconds(validity.not_after),
-        })
+        let unreadable = |what: &str, why: &str| CertificateProblem::Unreadable { what: what.into(), why: why.into() };
+        let mut chain = pem::certificates(chain).map_err(|why| unreadable("the certificate", why))?;
+        let key = pem::key(key).map_err(|why| unreadable("the key", why))?;
+        let key = ring::sign::any_supported_type(&key).map_err(|_| unreadable("the key", SUPPORTED_KEYS))?;
+        // The check in rustls rejects X.509 version 1, which many clients accept.
+        let has_key = |certificate: &x509_cert::Certificate| {
+            let public = certificate.tbs_certificate.subject_public_key_info.to_der().ok();
+            public.zip(key.public_key()).is_some_and(|(public, own)| public == own.as_ref())
+        };
+        let parsed: Vec<_> = chain.iter().map(|der| x509_cert::Certificate::from_der(der)).collect();
+        let Some((at, Ok(own))) = parsed.iter().enumerate().find(|(_, one)| one.as_ref().is_ok_and(has_key)) else {
+            let damage = parsed.iter().find_map(|one| one.as_ref().err().map(ToString::to_string));
+            return Err(damage.map_or(CertificateProblem::Mismatched, |why| unreadable("the certificate", &why)));
+        };
+        // A chain that was written from the root down is then in the right order.
+        chain.get_mut(..=at).unwrap_or_default().reverse();
+        let hosts = chain.first().map(|own| UserField::Dns.values(own)).unwrap_or_default();
+        let (not_before_s, not_after_s) = validity_s(own);
+        Ok(Self { key: Arc::new(CertifiedKey::new(chain, key)), hosts, not_before_s, not_after_s })
     }
 
     /// Whether clients find a host's name in it. A wildcard stands for the first label alone.
@@ -116,16 +110,15 @@ impl Certificate {
         let parsed = self.key.cert.first().and_then(|own| ParsedCertificate::try_from(own).ok());
         let names_it = parsed
             .zip(ServerName::try_from(name).ok())
-            .is_some_and(|(own, name)| verify_server_name(&own, &name).is_ok());
-        let named = if self.hosts.is_empty() { "no host".to_owned() } else { self.hosts.join(", ") };
+            .map_or_else(|| self.names(name), |(own, name)| verify_server_name(&own, &name).is_ok());
+        let named = if self.hosts.is_empty() { NO_HOSTS.to_owned() } else { self.hosts.join(", ") };
         (!names_it).then(|| CertificateProblem::LacksName { name: name.to_owned(), named })
     }
 }
 
-fn hosts(certificate: &x509_cert::Certificate) -> Vec<String> {
-    let names = certificate.tbs_certificate.get::<SubjectAltName>().ok().flatten();
-    let host = |name| if let GeneralName::DnsName(host) = name { Some(host.to_string()) } else { None };
-    names.into_iter().flat_map(|(_, SubjectAltName(names))| names).filter_map(host).collect()
+pub(crate) fn validity_s(certificate: &x509_cert::Certificate) -> (u64, u64) {
+    let validity = &certificate.tbs_certificate.validity;
+    (validity.not_before.to_unix_duration().as_secs(), validity.not_after.to_unix_duration().as_secs())
 }
 
 /// In the greatest unit of which there are two or more.

@@ -1,0 +1,61 @@
+//! Measures the part of a write that serving threads cannot do in parallel, in the engine alone. `bench/threads` runs it.
+//!
+//! It prints three times in nanoseconds: an append under the log's lock, and a `SET` on each of two threads, first with
+//! an engine each and then with one engine. The keys are those of one shard of a hundred.
+
+use std::time::Instant;
+
+use anyhow::Context as _;
+use ringmaster_engine::{CommandSpec, Ctx, Engine, EngineConfig, ReplyBuf, UnixMs, lookup};
+use ringmaster_ring::{Database, SLOT_COUNT, Seq, Slot};
+
+const WRITES: u32 = 1_000_000;
+const KEYS_PER_THREAD: usize = 5_000;
+
+fn main() -> anyhow::Result<()> {
+    let set = lookup(b"set").context("no SET")?;
+    let keys = (0..).map(|number: u32| format!("key:{number:012}"));
+    let keys = keys.filter(|key| Slot::of_key(key.as_bytes()).number() < SLOT_COUNT / 100);
+    let keys = Vec::from_iter(keys.take(2 * KEYS_PER_THREAD));
+    let [one, other] = [(); 2].map(|()| Engine::new(EngineConfig::default()));
+    let write_ns = |engines: [&Engine; 2]| {
+        ns_per_write(|| {
+            std::thread::scope(|threads| {
+                for (engine, keys) in engines.into_iter().zip(keys.chunks(KEYS_PER_THREAD)) {
+                    threads.spawn(move || write(engine, set, keys));
+                }
+            });
+        })
+    };
+    // The first run fills the logs.
+    let [_, separate_ns, shared_ns] = [[&one, &other], [&one, &other], [&one, &one]].map(write_ns);
+    println!("{:.0} {separate_ns:.0} {shared_ns:.0}", append_ns(&one)?);
+    Ok(())
+}
+
+fn write(engine: &Engine, set: &CommandSpec, keys: &[String]) {
+    let ctx = Ctx { now: UnixMs(1), db: Database::ZERO, touches: true, permit: &|_| true, fetches: None };
+    let mut reply = ReplyBuf::default();
+    for (_, key) in (0..WRITES).zip(keys.iter().cycle()) {
+        engine.execute(set, &[b"set", key.as_bytes(), &[b'x'; 100]], &ctx, &mut reply);
+        reply.truncate(0);
+    }
+}
+
+/// Adopting one record does what an append does: it locks the log, copies the record, and trims.
+fn append_ns(engine: &Engine) -> anyhow::Result<f64> {
+    let log = engine.log();
+    let mut record = log.read_after(Seq(log.end().seq.0 - 1), 1)?.context("the log is empty")?;
+    Ok(ns_per_write(|| {
+        for _ in 0..WRITES {
+            (record.first, record.last) = (record.first.next(), record.last.next());
+            log.adopt(&record);
+        }
+    }))
+}
+
+fn ns_per_write(work: impl FnOnce()) -> f64 {
+    let began = Instant::now();
+    work();
+    began.elapsed().as_secs_f64() * 1e9 / f64::from(WRITES)
+}

@@ -1,0 +1,91 @@
+"""`playground top` finds the busiest and largest keys, and only those who may read them get their names."""
+
+import concurrent.futures
+import json
+import pathlib
+import re
+import urllib.error
+import urllib.request
+
+import pytest
+import redis
+from buckets import password, start_with_buckets
+from redis.crc import key_slot
+
+
+@pytest.fixture(scope="module")
+def shared(start_for_module, tmp_path_factory):
+    playground = start_with_buckets(start_for_module, tmp_path_factory.mktemp("top"), 2, jobs="OneShard")
+    client = connect(playground, "default")
+    client.mset({f"small:{number}": "x" for number in range(200)} | {b"big\x1b[2J\n\xff": "x" * 500_000})
+    connect(playground, "jobs", db=2).rpush("queue", *["job" * 10] * 3_000)
+    return playground
+
+
+def connect(playground, user, db=0):
+    port = playground.named(r"^Bucket jobs: redis://.*:(\d+)")
+    return redis.Redis(port=port, username=user, password=password(user), db=db, socket_timeout=60)
+
+
+def parse(text):
+    """The rows of each table, by its title."""
+    tables = {}
+    for title, *lines in (part.splitlines() for part in text.split("\n\n")[1:]):
+        head, *rows = (re.split(" {2,}", line) for line in lines)
+        tables[title] = [dict(zip(head, row, strict=True)) for row in rows]
+    return tables
+
+
+def fetch(url, body=None, **headers):
+    request = urllib.request.Request(url, body, {name.replace("_", "-"): value for name, value in headers.items()})
+    try:
+        with urllib.request.urlopen(request, timeout=60) as response:
+            return response.status, response.read().decode()
+    except urllib.error.HTTPError as error:
+        return error.code, error.read().decode()
+
+
+def test_top_ranks_keys_slots_and_buckets(shared):
+    client, jobs = connect(shared, "default"), connect(shared, "jobs", db=2)
+    with concurrent.futures.ThreadPoolExecutor() as pool:
+        top = pool.submit(shared.command, "top", "--seconds", "2", "--count", "5")
+        while not top.done():
+            # These two keys are on different shards.
+            client.mget(["a"] * 20 + ["b"])
+            client.eval("return redis.call('INCR', KEYS[1])", 1, "scripted")
+            jobs.pipeline().incr("done").llen("queue").execute()
+    tables = parse(top.result())
+    hot = {row["KEY"].strip('"'): row for row in tables["Busiest keys"]}
+    assert next(iter(hot)) == "a"
+    assert {key: (row["DATABASE"], row["WRITES/S"] == row["OPS/S"]) for key, row in hot.items()} == {
+        "a": ("0", False),
+        "b": ("0", False),
+        "scripted": ("0", True),
+        "done": ("jobs/2", True),
+        "queue": ("jobs/2", False),
+    }
+    assert [tables["Busiest slots"][0][column] for column in ("SHARD", "SLOT")] == ["1", str(key_slot(b"a"))]
+    large = [(row["KEY"], row["TYPE"], row["ELEMENTS"]) for row in tables["Largest keys"]]
+    assert (len(large), large[:2]) == (5, [(r'"big\x1b[2J\n\xff"', "string", "-"), ('"queue"', "list", "3000")])
+    assert tables["Largest slots"][0]["SLOT"] == tables["Largest keys"][0]["SLOT"]
+    [bucket] = tables["Busiest buckets"]
+    assert bucket["BUCKET"] == "jobs" and float(bucket["OPS/S"]) > float(bucket["WRITES/S"]) > 0
+
+
+def test_names_need_the_token_at_a_member_and_the_secret_at_the_page(shared):
+    arguments = pathlib.Path(f"/proc/{shared.members()[0]['pid']}/cmdline").read_text()
+    member = re.search(r"--http-port=(\d+)", arguments)[1]
+    body = json.dumps({"seconds": 1, "count": 1, "withSizes": True}).encode()
+    assert fetch(f"http://127.0.0.1:{member}/v1/top", body, content_type="application/json")[0] == 401
+    with pytest.raises(redis.exceptions.NoPermissionError):
+        connect(shared, "jobs").execute_command("CLUSTER", "SLOT-STATS", "ORDERBY", "key-count")
+
+    page = f"http://127.0.0.1:{shared.named(r'^live page: http://127.0.0.1:([0-9]+)')}/top.json"
+    assert fetch(page)[0] == 403
+    status, text = fetch(page, x_page_secret="0")
+    assert status == 200 and "(hidden)" in text and "queue" not in text
+
+
+def test_wrong_options_are_explained(shared):
+    assert "the cluster has 2, numbered from 0" in shared.attempt("top", "--shard", "2").stderr
+    assert "1..=45" in shared.attempt("top", "--seconds", "0").stderr

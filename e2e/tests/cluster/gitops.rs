@@ -1,0 +1,181 @@
+//! The README's example as an application and as GitOps tools see it. `e2e/health` gives the verdicts of Flux and Argo CD.
+
+use std::time::Duration;
+
+use anyhow::{Context, Result, ensure};
+use ringmaster_e2e::bed::Bed;
+use ringmaster_e2e::cache::Cache;
+use ringmaster_e2e::kubernetes::processes;
+use ringmaster_e2e::settings::NAMESPACE;
+use ringmaster_e2e::tools::{kubectl, run_with_input, until};
+use serde_json::{Value, json};
+
+use crate::claim;
+use crate::resources::Resources;
+
+const CLUSTER: &str = "jobs";
+const TIMEOUT: Duration = Duration::from_secs(240);
+
+const IN_PROGRESS: &str = "InProgress Progressing";
+const HEALTHY: &str = "Current Healthy";
+const FAILED: &str = "Failed Degraded";
+
+const APPLICATION: &str = r#"
+import os, sys
+sys.path.insert(0, "/clients/python")
+import redis
+cache = redis.from_url(os.environ["REDIS_URL"], socket_timeout=5)
+assert cache.set("greeting", "hello") and cache.get("greeting") == b"hello"
+try:
+    redis.from_url("redis://" + os.environ["REDIS_URL"].split("@")[1], socket_timeout=5).get("greeting")
+except redis.AuthenticationError:
+    sys.exit(0)
+sys.exit("a client without the password got in")
+"#;
+
+#[test]
+fn the_crds_read_back_as_they_were_applied() {
+    claim("the_crds_read_back_as_they_were_applied", |bed| async move {
+        bed.with_operator().await?;
+        for kind in ["cachecluster", "cachebucket", "cachebackup"] {
+            let applied = parse(&std::fs::read_to_string(bed.settings.root.join(format!("crds/{kind}.yaml")))?).await?;
+            let stored = get(&format!("crd/{kind}s.cache.ringmaster.dev")).await?;
+            let [applied, stored] = [applied, stored].map(|crd| format!("{:#}", crd["spec"]));
+            let difference = applied.lines().zip(stored.lines()).find(|(applied, stored)| applied != stored);
+            ensure!(applied == stored, "{kind}, as applied and as stored: {difference:?}");
+        }
+        Ok(())
+    });
+}
+
+#[test]
+fn the_readme_example_serves_its_application_and_reports_its_health() {
+    claim("the_readme_example_serves_its_application_and_reports_its_health", |bed| async move {
+        bed.with_operator().await?;
+        let cache = Cache::new(&bed.kubernetes, CLUSTER);
+        clear(&cache).await?;
+        let readme = std::fs::read_to_string(bed.settings.root.join("README.md"))?;
+        let example = readme.split("```").find_map(|block| block.strip_prefix("yaml")).context("no example")?;
+        let mut example = parse(example).await?;
+        example["spec"]["memory"]["max"] = json!("64Mi");
+        example["spec"]["maintenance"] = json!({ "lingerSeconds": 1 });
+        let new = create(&example.to_string()).await?;
+        ensure!(judge(&bed, &new).await? == IN_PROGRESS, "a new cluster: {new}");
+        expect(&bed, "cachecluster/jobs", "Settled", HEALTHY).await?;
+
+        application_connects(&bed, &readme).await?;
+        backups_and_buckets_report_failures(&bed).await?;
+        an_update_is_in_progress_until_it_ends(&bed, &cache).await?;
+        bad_changes_fail(&bed, &cache).await?;
+        clear(&cache).await
+    });
+}
+
+/// Runs a pod that has only the README's environment variable.
+async fn application_connects(bed: &Bed, readme: &str) -> Result<()> {
+    let variable = readme.lines().find(|line| line.contains("secretKeyRef")).context("the README uses no Secret")?;
+    let mut pod = bed.restricted_pod("application");
+    pod["containers"][0]["env"] = json!(["VARIABLE"]);
+    let pod = pod.to_string().replace("\"VARIABLE\"", variable.trim_start_matches([' ', '-']));
+    create(&format!("apiVersion: v1\nkind: Pod\nmetadata: {{name: jobs-application}}\nspec: {pod}")).await?;
+    until("the application to use the cache", Duration::from_secs(60), || async {
+        kubectl(&["-n", NAMESPACE, "exec", "jobs-application", "--", "/usr/bin/python3", "-c", APPLICATION])
+            .await
+            .map(Ok)
+    })
+    .await?;
+
+    // The chart's role lets the operator correct its own Secret.
+    let secret = "secret/jobs-connection";
+    let original = get(secret).await?["data"].take();
+    kubectl(&["-n", NAMESPACE, "patch", secret, "-p", r#"{"stringData": {"uri": "wrong"}}"#]).await?;
+    kubectl(&["-n", NAMESPACE, "annotate", "cachecluster", CLUSTER, "changed=1"]).await?;
+    until("the Secret to be corrected", Duration::from_secs(60), || async {
+        Ok(if get(secret).await?["data"] == original { Ok(()) } else { Err("it differs".to_owned()) })
+    })
+    .await
+}
+
+async fn backups_and_buckets_report_failures(bed: &Bed) -> Result<()> {
+    let backup = json!({
+        "apiVersion": "cache.ringmaster.dev/v1alpha1", "kind": "CacheBackup",
+        "metadata": { "name": "jobs-backup" }, "spec": { "cluster": CLUSTER },
+    });
+    let new = create(&backup.to_string()).await?;
+    ensure!(judge(bed, &new).await? == IN_PROGRESS, "a new backup: {new}");
+    // It has no destination.
+    expect(bed, "cachebackup/jobs-backup", "Failed", FAILED).await?;
+    for (memory, state, verdict) in [("1Mi", "Served", HEALTHY), ("1Gi", "NoRoom", FAILED)] {
+        Resources { kind: "CacheBucket", cluster: CLUSTER }.apply("jobs-bucket", json!({ "memory": memory })).await?;
+        expect(bed, "cachebucket/jobs-bucket", state, verdict).await?;
+    }
+    Ok(())
+}
+
+async fn an_update_is_in_progress_until_it_ends(bed: &Bed, cache: &Cache) -> Result<()> {
+    let before = processes(&cache.pods().await?);
+    cache.patch(&json!({ "pod": { "annotations": { "e2e.ringmaster.dev/rolled": "true" } } })).await?;
+    let (verdict, object) = until("the update to end", TIMEOUT, || async {
+        let object = cache.object().await?;
+        let verdict = judge(bed, &object).await?;
+        Ok(if verdict == IN_PROGRESS { Err(object["status"]["message"].to_string()) } else { Ok((verdict, object)) })
+    })
+    .await?;
+    let mut pods = cache.pods().await?;
+    pods.retain(|_, pod| pod.metadata.deletion_timestamp.is_none());
+    ensure!(verdict == HEALTHY && processes(&pods).is_disjoint(&before), "{verdict} with {:?}: {object}", pods.keys());
+    Ok(())
+}
+
+async fn bad_changes_fail(bed: &Bed, cache: &Cache) -> Result<()> {
+    let changes = [
+        (json!({ "resources": { "requests": { "cpu": "2" }, "limits": { "cpu": "1" } } }), "InvalidSpec", FAILED),
+        // The operator's program exits when it gets a member's arguments.
+        (json!({ "resources": null, "image": bed.settings.chart().operator_image }), "RollAborted", FAILED),
+        (json!({ "image": null }), "Settled", HEALTHY),
+        (json!({ "maintenance": { "paused": true } }), "Paused", "Current Suspended"),
+    ];
+    for (change, state, verdict) in changes {
+        cache.patch(&change).await?;
+        expect(bed, "cachecluster/jobs", state, verdict).await?;
+    }
+    Ok(())
+}
+
+/// Waits until a resource has this state or phase, and this verdict.
+async fn expect(bed: &Bed, resource: &str, state: &str, wanted: &str) -> Result<()> {
+    until(&format!("{resource} to be {state} and {wanted}"), TIMEOUT, || async {
+        let object = get(resource).await?;
+        let (status, verdict) = (&object["status"], judge(bed, &object).await?);
+        let is_reached = verdict == wanted && (status["state"] == state || status["phase"] == state);
+        Ok(if is_reached { Ok(()) } else { Err(format!("{verdict}: {}", status["conditions"])) })
+    })
+    .await
+}
+
+async fn judge(bed: &Bed, object: &Value) -> Result<String> {
+    let [program, guide] = ["target/e2e/health", "docs/operate/gitops.md"].map(|path| bed.settings.root.join(path));
+    Ok(run_with_input(program, &[&guide.to_string_lossy()], &object.to_string()).await?.trim().to_owned())
+}
+
+async fn parse(yaml: &str) -> Result<Value> {
+    let arguments = ["-n", NAMESPACE, "create", "--dry-run=client", "-o=json", "-f", "-"];
+    Ok(serde_json::from_str(&run_with_input("kubectl", &arguments, yaml).await?)?)
+}
+
+/// Returns the object before the operator has seen it.
+async fn create(manifest: &str) -> Result<Value> {
+    let arguments = ["-n", NAMESPACE, "create", "-o=json", "-f", "-"];
+    Ok(serde_json::from_str(&run_with_input("kubectl", &arguments, manifest).await?)?)
+}
+
+async fn get(resource: &str) -> Result<Value> {
+    Ok(serde_json::from_str(&kubectl(&["-n", NAMESPACE, "get", resource, "-o=json"]).await?)?)
+}
+
+async fn clear(cache: &Cache) -> Result<()> {
+    for resource in ["pod/jobs-application", "cachebackup/jobs-backup", "cachebucket/jobs-bucket"] {
+        kubectl(&["-n", NAMESPACE, "delete", "--ignore-not-found", resource]).await?;
+    }
+    cache.delete().await
+}

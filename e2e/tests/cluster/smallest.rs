@@ -1,0 +1,163 @@
+//! The smallest pair, with a sidecar, Service annotations and a NetworkPolicy. The network that `e2e/cluster` assembles
+//! enforces no policies, so this shows only that the API server accepts the policy and that it follows the resource.
+
+use std::time::Duration;
+
+use anyhow::{Context, Result, ensure};
+use ringmaster_e2e::bed::Bed;
+use ringmaster_e2e::cache::Cache;
+use ringmaster_e2e::figures::note;
+use ringmaster_e2e::kubernetes::processes;
+use ringmaster_e2e::settings::{NAMESPACE, OPERATOR_NAMESPACE};
+use ringmaster_e2e::tools::{kubectl, run_with_input, try_run, until};
+use serde_json::{Value, json};
+
+use crate::claim;
+
+const NAME: &str = "smallest";
+const PATIENCE: Duration = Duration::from_secs(120);
+const ADMISSION: &str = include_str!("smallest/affinity.yaml");
+
+/// Eight clients write 15 times `memory.max`. Only keys with a TTL may be evicted, and the others must all be there.
+const LOAD: &str = "
+import sys
+from concurrent.futures import ThreadPoolExecutor
+sys.path.insert(0, '/clients/python')
+import redis
+cache = redis.Redis(sys.argv[1], socket_timeout=30)
+def write(client):
+    for batch in range(150):
+        size = (1000, 4000, 20000)[batch // 50]
+        pipeline = cache.pipeline(transaction=False)
+        for key in range(210000 // size):
+            pipeline.set(f'{client}:{batch}:{key}', b'x' * size, ex=3600)
+        pipeline.set(f'kept:{client}:{batch}', batch).execute()
+list(ThreadPoolExecutor(8).map(write, range(8)))
+for client in range(8):
+    assert cache.mget([f'kept:{client}:{batch}' for batch in range(150)]) == [b'%d' % batch for batch in range(150)]
+assert 1200 + 400 < cache.dbsize() < 20000, cache.dbsize()
+";
+
+#[test]
+fn the_smallest_pair_serves_within_its_requests_and_outlives_bad_sidecars() {
+    claim("the_smallest_pair_serves_within_its_requests_and_outlives_bad_sidecars", |bed| async move {
+        bed.with_operator().await?;
+        bed.with_ledgers().await?;
+        let cache = Cache::new(&bed.kubernetes, NAME);
+        cache.delete().await?;
+        deny_affinity().await?;
+        cache.apply(&spec(&bed)).await?;
+        let settled = cache.settled(PATIENCE).await;
+        run_with_input("kubectl", &["delete", "-f", "-"], ADMISSION).await?;
+        settled?;
+        let before = processes(&cache.pods().await?);
+
+        let client = bed.ledger_pod(&[]).await?;
+        kubectl(&["-n", NAMESPACE, "exec", &client, "--", "/usr/bin/python3", "-c", LOAD, NAME]).await?;
+        stays_within_requests(&bed, &cache).await?;
+        network_follows_the_resource(&cache).await?;
+        for (sidecar, reason, expected) in [
+            (json!({ "name": "agent", "imag": "a" }), "InvalidSpec", "unknown field imag"),
+            (
+                json!({ "name": "agent", "image": "localhost/none:1", "imagePullPolicy": "Never" }),
+                "SidecarNotStarted",
+                "container agent",
+            ),
+        ] {
+            cache.patch(&json!({ "pod": { "sidecars": [sidecar] } })).await?;
+            until(reason, PATIENCE, || async {
+                let conditions = cache.object().await?["status"]["conditions"].to_string();
+                Ok(if conditions.contains(reason) && conditions.contains(expected) { Ok(()) } else { Err(conditions) })
+            })
+            .await?;
+        }
+        cache.patch(&json!({ "pod": spec(&bed)["pod"] })).await?;
+        cache.settled(PATIENCE).await?;
+        let after = processes(&cache.pods().await?);
+        ensure!(before == after, "members were restarted or replaced: {before:?} -> {after:?}");
+        cache.delete().await
+    });
+}
+
+fn spec(bed: &Bed) -> Value {
+    let mounts = json!([{ "name": "scratch", "mountPath": "/scratch" }]);
+    json!({
+        "shards": 1, "copies": 2, "clusterMode": false,
+        "memory": { "max": "16Mi", "clients": "64Mi", "policy": "volatile-lru" },
+        "maintenance": { "lingerSeconds": 1 },
+        "networkPolicy": { "monitoring": [{ "ipBlock": { "cidr": "0.0.0.0/0" } }] },
+        "service": { "annotations": { "example.com/owner": "shop" } },
+        "pod": {
+            "sidecars": [{ "name": "agent", "image": bed.settings.ledger_image, "volumeMounts": mounts }],
+            "volumes": [{ "name": "scratch", "emptyDir": {} }],
+            "volumeMounts": mounts,
+            "env": [{ "name": "RINGMASTER_CONNECTIONS_MAX", "value": "500" }],
+            "securityContext": { "runAsUser": 1000 },
+        },
+    })
+}
+
+/// Returns once the admission policy is in force.
+async fn deny_affinity() -> Result<()> {
+    run_with_input("kubectl", &["apply", "-f", "-"], ADMISSION).await?;
+    let labels = json!({ "app.kubernetes.io/instance": NAME, "ringmaster.dev/shard": "witness" });
+    let pod = json!({ "affinity": { "podAntiAffinity": {} }, "containers": [{ "name": "a", "image": "a" }] });
+    let set = json!({
+        "apiVersion": "apps/v1", "kind": "StatefulSet", "metadata": { "name": "trial", "labels": labels },
+        "spec": { "selector": { "matchLabels": labels }, "template": { "metadata": { "labels": labels }, "spec": pod } },
+    });
+    until("the admission policy", PATIENCE, || async {
+        let create = ["-n", NAMESPACE, "create", "--dry-run=server", "-f", "-"];
+        let (_, _, error) = try_run("kubectl", &create, &set.to_string()).await?;
+        Ok(if error.contains("too little CPU") { Ok(()) } else { Err(error) })
+    })
+    .await
+}
+
+async fn stays_within_requests(bed: &Bed, cache: &Cache) -> Result<()> {
+    let mut total_mib = 0.0;
+    for (name, pod) in cache.pods().await? {
+        let pod = json!(pod);
+        ensure!(pod["status"]["initContainerStatuses"][0]["started"] == true, "{name} runs no sidecar");
+        let request = pod["spec"]["containers"][0]["resources"]["requests"]["memory"].as_str().context("no request")?;
+        let request_mib: f64 = request.trim_end_matches("Mi").parse()?;
+        // The allocator keeps freed memory for a moment.
+        let resident_mib = until(&format!("{name} to fit into {request}"), PATIENCE, || async {
+            let metrics = cache.ask(&name, "metrics").await?;
+            let resident = metrics.lines().find_map(|line| line.strip_prefix("ringmaster_memory_resident_bytes "));
+            let resident_mib = resident.context("no resident memory")?.parse::<f64>()? / f64::from(1 << 20);
+            Ok(if resident_mib <= request_mib {
+                Ok(resident_mib)
+            } else {
+                Err(format!("it holds {resident_mib:.0}Mi"))
+            })
+        })
+        .await?;
+        note(&bed.settings, NAME, &name, format!("{resident_mib:.0}Mi resident of {request} requested"))?;
+        total_mib += request_mib;
+    }
+    ensure!(total_mib <= 384.0, "the pair requests {total_mib}Mi");
+    Ok(())
+}
+
+async fn network_follows_the_resource(cache: &Cache) -> Result<()> {
+    let get = [
+        "-n",
+        NAMESPACE,
+        "get",
+        "networkpolicy/smallest-members",
+        "service/smallest",
+        "--ignore-not-found",
+        "-o",
+        "yaml",
+    ];
+    let expected = [&format!("kubernetes.io/metadata.name: {OPERATOR_NAMESPACE}"), "example.com/owner: shop"];
+    let objects = kubectl(&get).await?;
+    ensure!(expected.iter().all(|line| objects.contains(line)), "{objects}");
+    cache.patch(&json!({ "networkPolicy": null, "service": null })).await?;
+    until("the policy and the annotation to be removed", PATIENCE, || async {
+        let objects = kubectl(&get).await?;
+        Ok(if expected.iter().any(|line| objects.contains(line)) { Err(objects) } else { Ok(()) })
+    })
+    .await
+}

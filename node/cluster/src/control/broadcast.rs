@@ -1,0 +1,118 @@
+//! How the leader tells all members of a new ring (ADR 0031).
+//!
+//! A member gets the difference from the ring that it was last sent, and the whole ring only if it lacks that one. Each
+//! message is encoded once. One is under way to a member at a time, so a slow member gets several commits in one.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use ringmaster_ring::{Address, Feature, Member, MemberId, Ring, RingEpoch};
+use ringmaster_runtime::env::Env;
+use ringmaster_runtime::wire::{self, WireError};
+
+use super::Control;
+use crate::peer::{CallError, Request, Response, RingDelta, RingNews};
+
+/// How long a member may take to receive a ring.
+const NEWS_LIMIT: Duration = Duration::from_secs(1);
+/// How often a ring is sent to a member while the connection to it breaks. After that, the member has to pull it.
+const NEWS_TRIES: u8 = 3;
+
+#[derive(Debug, Default)]
+pub(super) struct Broadcast {
+    newest: Option<Arc<Ring>>,
+    /// The messages that carry the newest ring, by the epoch of their base. The whole ring has no base.
+    encoded: BTreeMap<Option<RingEpoch>, Vec<u8>>,
+    /// The members for which a task is sending.
+    recipients: BTreeMap<Address, Recipient>,
+}
+
+#[derive(Debug)]
+struct Recipient {
+    reads_deltas: bool,
+    tries_left: u8,
+}
+
+impl Broadcast {
+    /// Makes `ring` the newest one, and returns its predecessor.
+    fn advance(&mut self, ring: &Arc<Ring>) -> Arc<Ring> {
+        self.encoded.clear();
+        self.newest.replace(Arc::clone(ring)).unwrap_or_else(|| Arc::clone(ring))
+    }
+
+    /// The newest ring and its message for a member that has `base`. `None` if there is no try left.
+    fn next_try(&mut self, to: &Address, base: Option<&Ring>, leader: MemberId) -> Option<(Arc<Ring>, Vec<u8>)> {
+        let (recipient, ring) = (self.recipients.get_mut(to)?, self.newest.clone()?);
+        recipient.tries_left = recipient.tries_left.checked_sub(1)?;
+        let base = base.filter(|_| recipient.reads_deltas);
+        let bytes =
+            self.encode(&ring, base, leader).inspect_err(|error| tracing::error!(%error, "cannot send the ring"));
+        Some((ring, bytes.ok()?))
+    }
+
+    fn encode(&mut self, ring: &Arc<Ring>, base: Option<&Ring>, leader: MemberId) -> Result<Vec<u8>, WireError> {
+        let bytes = self.encoded.entry(base.map(|base| base.epoch)).or_default();
+        if bytes.is_empty() {
+            *bytes = wire::encode(&match base {
+                Some(base) => Request::Delta(Box::new(RingDelta::between(base, ring))),
+                None => Request::News(RingNews { ring: Arc::clone(ring), leader: Some(leader) }),
+            })?;
+        }
+        Ok(bytes.clone())
+    }
+}
+
+impl<E: Env> Control<E> {
+    /// Sends the newest ring to every member, if this one leads. Otherwise notes it as the base of a later delta.
+    pub(super) fn tell_everybody(self: &Arc<Self>) {
+        let Some(ring) = self.view.ring() else { return };
+        let mut broadcast = self.broadcast.lock();
+        let base = broadcast.advance(&ring);
+        if !self.leads() {
+            return;
+        }
+        let mut members: Vec<&Member> =
+            ring.members.iter().filter(|(id, _)| **id != self.identity.member).map(|(_, member)| member).collect();
+        // Clients may be waiting for the members of a shard that has changed.
+        members.sort_by_cached_key(|member| member.shard.is_none_or(|id| base.shards.get(&id) == ring.shards.get(&id)));
+        for presence in members.into_iter().filter_map(|member| member.present.as_ref()) {
+            let reads_deltas = ring.has(Feature::LargeRings) && presence.feature_level.has(Feature::LargeRings);
+            let recipient = Recipient { reads_deltas, tries_left: NEWS_TRIES };
+            if broadcast.recipients.insert(presence.address.clone(), recipient).is_none() {
+                self.env.spawn(Arc::clone(self).tell(presence.address.clone(), Arc::clone(&base)));
+            }
+        }
+    }
+
+    /// Sends until a member has the newest ring. This runs on the control thread, as `tell_everybody` does.
+    async fn tell(self: Arc<Self>, to: Address, base: Arc<Ring>) {
+        let mut base = Some(base);
+        while self.leads() {
+            let next = self.broadcast.lock().next_try(&to, base.as_deref(), self.identity.member);
+            let Some((ring, bytes)) = next else { break };
+            let answer = self.peers.call_encoded(&to, bytes, NEWS_LIMIT).await;
+            let mut broadcast = self.broadcast.lock();
+            let Some(recipient) = broadcast.recipients.get_mut(&to) else { break };
+            let is_due_again = recipient.tries_left == NEWS_TRIES;
+            match answer {
+                Ok(Response::NeedsWholeRing) if base.is_some() => (base, recipient.tries_left) = (None, NEWS_TRIES),
+                Err(CallError::Broken | CallError::TimedOut) => {}
+                _ if is_due_again => base = Some(ring),
+                _ => break,
+            }
+        }
+        self.broadcast.lock().recipients.remove(&to);
+    }
+
+    pub(super) fn take_delta(&self, leader: MemberId, delta: RingDelta) -> Response {
+        self.view.set_leader(Some(leader));
+        if self.view.version() < Some(delta.version()) {
+            let Some(ring) = self.view.ring().and_then(|known| delta.apply(&known)) else {
+                return Response::NeedsWholeRing;
+            };
+            self.view.offer(&Arc::new(ring));
+        }
+        Response::Done
+    }
+}

@@ -1,0 +1,66 @@
+//! When the core needs its next tick. Waking up is most of what an idle member costs, so it ticks less often.
+
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use ringmaster_replica::{Input, Mono, Output};
+use ringmaster_runtime::env::{Env, within};
+use tokio::sync::Notify;
+
+use super::Driver;
+
+/// A member is idle after so long with nothing but heartbeats and grants. It exceeds the core's pauses between retries.
+const IDLE_AFTER: Duration = Duration::from_millis(250);
+/// Less than half a lease, because the core takes a longer gap for a pause of its process.
+const IDLE_TICK: Duration = Duration::from_millis(100);
+
+#[derive(Debug, Default)]
+pub(super) struct Activity {
+    last_at: AtomicU64,
+    resumed: Notify,
+}
+
+impl Activity {
+    pub(super) fn note(&self, now: Mono) {
+        let was_idle = self.is_idle(now);
+        self.last_at.store(now.0, Ordering::Relaxed);
+        if was_idle {
+            self.resumed.notify_one();
+        }
+    }
+
+    fn is_idle(&self, now: Mono) -> bool {
+        now.since(Mono(self.last_at.load(Ordering::Relaxed))) > IDLE_AFTER
+    }
+}
+
+/// Whether an idle member gets such inputs, too.
+pub(super) fn is_routine(input: &Input) -> bool {
+    matches!(
+        input,
+        Input::Tick
+            | Input::Heartbeat { .. }
+            | Input::Ack { .. }
+            | Input::AckWithDisk { .. }
+            | Input::GrantAsked { .. }
+            | Input::Granted { .. }
+            | Input::Synced { .. }
+    )
+}
+
+pub(super) fn is_routine_output(output: &Output) -> bool {
+    matches!(output, Output::Publish(_) | Output::SendAck { .. } | Output::SendGrant { .. })
+}
+
+impl<E: Env> Driver<E> {
+    /// Sleeps for `period`, or until the core's next deadline. With `may_idle`, an idle member sleeps longer.
+    pub(crate) async fn next_tick(&self, period: Duration, may_idle: bool) {
+        let now = self.env.now();
+        let due = self.inspect(|core| core.next_deadline(now)).flatten().map_or(Duration::MAX, |at| at.since(now));
+        if may_idle && self.activity.is_idle(now) {
+            within(&self.env, due.min(IDLE_TICK), self.activity.resumed.notified()).await;
+        } else {
+            self.env.sleep(due.min(period)).await;
+        }
+    }
+}

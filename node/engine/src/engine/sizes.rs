@@ -1,0 +1,71 @@
+//! The sizes of slots and keys. They are tracked on every write, so reading them does not touch a collection's elements.
+
+use ringmaster_ring::{Database, Slot};
+
+use super::{Engine, LaneBusy};
+use crate::keyspace::{Entry, ValueRef, lane_of};
+use crate::time::UnixMs;
+
+/// What a slot holds in all databases and buckets. Values in the disk tier count as if they were in memory.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct SlotSize {
+    pub keys: u64,
+    pub bytes: u64,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct KeySize<'a> {
+    pub db: Database,
+    pub name: &'a [u8],
+    /// The reply of `TYPE`.
+    pub kind: &'static str,
+    pub bytes: u64,
+    /// `None` for a string, and for a value in the disk tier.
+    pub elements: Option<u64>,
+}
+
+impl Engine {
+    /// `None` if another shard owns the slot.
+    pub fn slot_size(&self, slot: Slot) -> Result<Option<SlotSize>, LaneBusy> {
+        if !self.slots.is_own(slot) {
+            return Ok(None);
+        }
+        let (keys, bytes) = self.hold_unless_busy(lane_of(slot))?.keys_and_bytes(slot);
+        Ok(Some(SlotSize { keys, bytes }))
+    }
+
+    /// Visits the live keys among `count` keys of a slot, from a hash on, without counting a use. Returns the hash at
+    /// which to continue.
+    pub fn key_sizes(
+        &self,
+        (slot, from): (Slot, u64),
+        count: usize,
+        now: UnixMs,
+        visit: impl FnMut(KeySize<'_>),
+    ) -> Result<Option<u64>, LaneBusy> {
+        let lane = self.hold_unless_busy(lane_of(slot))?;
+        let mut entries = lane.in_hash_order(slot, from);
+        let visited = entries.by_ref().take(count).map(|(_, entry)| entry);
+        visited.filter(|entry| lane.is_live(entry, now)).map(size_of_key).for_each(visit);
+        Ok(entries.next().map(|(hash, _)| hash))
+    }
+}
+
+fn size_of_key(entry: &Entry) -> KeySize<'_> {
+    let value = entry.value();
+    let elements = match value {
+        ValueRef::String(_) | ValueRef::Cold(_) => None,
+        ValueRef::Hash(hash) => Some(hash.len()),
+        ValueRef::List(list) => Some(list.len()),
+        ValueRef::Set(set) => Some(set.len()),
+        ValueRef::SortedSet(set) => Some(set.len()),
+        ValueRef::Stream(stream) => Some(stream.len()),
+    };
+    KeySize {
+        db: entry.db(),
+        name: entry.key(),
+        kind: value.kind().name(),
+        bytes: (entry.bytes() + entry.cold().map_or(0, |cold| cold.saved_bytes())) as u64,
+        elements: elements.map(|elements| elements as u64),
+    }
+}

@@ -1,0 +1,86 @@
+//! Which lane a slot is in.
+//!
+//! Adjacent slots are in different lanes, so a shard with a short range of slots still has a lock for each of them.
+//! Each row of 256 slots is rotated by its number, which gives every `OneShard` bucket a different lane: their slots
+//! are 64 apart. The layout is private to a process. No file, message or cursor depends on it.
+
+use ringmaster_ring::{Database, SLOT_COUNT, Slot};
+
+use super::Lane;
+use crate::slots::LaneSlots;
+
+pub(crate) const SLOTS_PER_LANE: usize = 64;
+pub(crate) const LANE_COUNT: usize = SLOT_COUNT as usize / SLOTS_PER_LANE;
+
+#[inline]
+pub(crate) fn lane_of(slot: Slot) -> usize {
+    (usize::from(slot.number()) + place_of(slot)) % LANE_COUNT
+}
+
+/// The index of a slot within its lane. Higher slots have higher places.
+#[inline]
+pub(crate) fn place_of(slot: Slot) -> usize {
+    usize::from(slot.number()) / LANE_COUNT
+}
+
+/// The inverse of [`lane_of`] and [`place_of`]. `None` if either argument is out of range.
+pub(crate) fn slot_at(lane: usize, place: usize) -> Option<Slot> {
+    let number = place * LANE_COUNT + lane.wrapping_sub(place) % LANE_COUNT;
+    u16::try_from(number).ok().filter(|_| lane < LANE_COUNT).and_then(Slot::new)
+}
+
+/// Lets a pass in slot order skip empty slots without locking their lanes again.
+pub(crate) struct EmptySlots {
+    /// For each lane, the slots that may have keys.
+    candidates: [LaneSlots; LANE_COUNT],
+}
+
+impl EmptySlots {
+    pub(crate) fn new() -> Self {
+        Self { candidates: [LaneSlots::ALL; LANE_COUNT] }
+    }
+
+    pub(crate) fn contains(&self, slot: Slot) -> bool {
+        self.candidates.get(lane_of(slot)).is_some_and(|candidates| !candidates.contains(slot))
+    }
+
+    /// Adds the slots of lane `number` that are outside `among`, or whose table for `db` is empty.
+    pub(crate) fn learn(&mut self, number: usize, lane: &Lane, db: Database, among: LaneSlots) {
+        let has_keys = |place: &usize| lane.table_at(db, *place).is_some_and(|table| !table.entries.is_empty());
+        let among = if lane.len() == 0 { LaneSlots::NONE } else { among };
+        if let Some(candidates) = self.candidates.get_mut(number) {
+            *candidates = among.places().filter(has_keys).fold(LaneSlots::NONE, LaneSlots::with);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+
+    use ringmaster_ring::{BUCKET_DATABASES, BucketPlacement, SlotRange};
+
+    use super::*;
+    use crate::slots::slots_of;
+
+    #[test]
+    fn lane_and_place_identify_a_slot() {
+        assert!(Slot::all().all(|slot| slot_at(lane_of(slot), place_of(slot)) == Some(slot)));
+        assert_eq!((slot_at(LANE_COUNT, 0), slot_at(0, SLOTS_PER_LANE)), (None, None));
+        assert_eq!(lane_of(Slot::FIRST), 0, "a walk begins in the lane that guards scripts and functions");
+    }
+
+    #[test]
+    fn every_shard_has_all_lanes_or_one_for_each_slot() {
+        for range in [1, 3, 30, 64, 100, 200].into_iter().flat_map(SlotRange::split) {
+            let lanes: BTreeSet<usize> = slots_of(&range).map(lane_of).collect();
+            assert_eq!(lanes.len(), range.count().min(LANE_COUNT), "{range:?}");
+        }
+    }
+
+    #[test]
+    fn buckets_on_one_shard_share_no_lane() {
+        let slots = BUCKET_DATABASES.filter_map(|bucket| Database::of_bucket(bucket, BucketPlacement::OneShard).slot());
+        assert_eq!(slots.map(lane_of).collect::<BTreeSet<_>>().len(), BUCKET_DATABASES.count());
+    }
+}

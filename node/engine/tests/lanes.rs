@@ -1,0 +1,113 @@
+//! A shard's adjacent slots are spread over the lanes, and nothing outside the process can tell.
+
+use ringmaster_engine::{BucketLimits, Ctx, Cursor, Engine, Eviction, ReplyBuf, UnixMs, WalkError, lookup};
+use ringmaster_ring::{BucketPlacement, Database, RingEpoch, Slot, SlotRange};
+
+use crate::common::{NOW, engine, flush_tag, replicate, run, run_in};
+
+fn range(first: u16, last: u16) -> SlotRange {
+    SlotRange::new(first, last).unwrap()
+}
+
+fn keys_in(slots: SlotRange) -> impl Iterator<Item = String> {
+    (0..).map(|number: u32| number.to_string()).filter(move |key| slots.contains(Slot::of_key(key.as_bytes())))
+}
+
+fn key_in(slot: u16) -> String {
+    keys_in(range(slot, slot)).next().unwrap()
+}
+
+/// Runs `work` while a command holds the lane of `key`.
+fn while_locked(engine: &Engine, key: &str, work: impl Fn()) {
+    let permit = |_| {
+        work();
+        true
+    };
+    let ctx = Ctx { now: NOW, db: Database::ZERO, touches: true, permit: &permit, fetches: None };
+    engine.execute(lookup(b"get").unwrap(), &[b"get", key.as_bytes()], &ctx, &mut ReplyBuf::default());
+}
+
+#[test]
+fn at_a_hundred_shards_a_command_locks_only_its_own_slot() {
+    let (engine, shard) = (engine(), SlotRange::split(100)[1]);
+    let is_locked = |slot: &u16| {
+        let slots = range(*slot, *slot);
+        let walked = engine.walk_slots(&slots, &Cursor::behind(0, &slots), engine.log().end().seq, 1, &mut Vec::new());
+        walked == Err(WalkError::Busy)
+    };
+    while_locked(&engine, &key_in(200), || {
+        assert_eq!(Vec::from_iter((shard.first.number()..=shard.last.number()).filter(is_locked)), [200]);
+    });
+}
+
+#[test]
+fn a_chunk_spans_lanes_and_ends_before_a_locked_one() {
+    let (engine, keys) = (engine(), [1, 2, 3].map(key_in));
+    keys.iter().for_each(|key| drop(run(&engine, &format!("SET {key} 1"))));
+    let first_chunk = || {
+        let walked = engine.walk(&Cursor::start(), engine.log().end().seq, 1 << 20, &mut Vec::new()).unwrap();
+        (walked.entries, walked.next.slot.number())
+    };
+    assert_eq!(first_chunk(), (3, 64));
+    while_locked(&engine, &keys[2], || assert_eq!(first_chunk(), (2, 3)));
+}
+
+#[test]
+fn scan_cursors_advance_in_slot_order() {
+    let (engine, slots) = (engine(), [3, 255, 256, 258, 9_000]);
+    let keys = slots.map(key_in);
+    keys.iter().for_each(|key| drop(run(&engine, &format!("SET {key} 1"))));
+    let mut cursor = 0;
+    for (slot, key) in slots.into_iter().zip(keys) {
+        let reply = run(&engine, &format!("SCAN {cursor} COUNT 1"));
+        cursor = u64::from(slot + 1) << 39;
+        assert_eq!(reply, format!("[\"{cursor}\" [\"{key}\"]]"));
+    }
+    assert_eq!(run(&engine, &format!("SCAN {cursor}")), "[\"0\" []]");
+}
+
+#[test]
+fn a_flush_beside_foreign_keys_logs_whole_ranges() {
+    let (primary, replica) = (engine(), engine());
+    // `a` is in slot 15,495, and `b` in 3,300.
+    run(&primary, "MSET a 1 b 1");
+    primary.slots().set(RingEpoch(1), &[range(100, 9_000)], &[]);
+    let before = primary.log().appended_bytes();
+    run(&primary, "FLUSHALL");
+    assert!(primary.log().appended_bytes() - before < 20);
+    replicate(&primary, &replica);
+    assert_eq!(run(&replica, "KEYS *"), "[\"a\"]");
+}
+
+#[test]
+fn a_tag_flush_waits_only_for_its_own_parked_slots() {
+    let engine = engine();
+    engine.slots().set(RingEpoch(1), &[range(0, 999)], &[range(1_000, 1_000)]);
+    assert!(flush_tag(&engine, 0, &[range(0, 999)], "t"));
+    assert!(!flush_tag(&engine, 0, &[range(0, 1_000)], "t"));
+}
+
+#[test]
+fn a_bucket_keeps_its_new_keys_where_lanes_have_unequal_shares() {
+    const BUCKET: u8 = 16;
+    // Half of the lanes have one of these slots, and the others two.
+    let (engine, shard) = (engine(), range(0, 383));
+    let limits = BucketLimits {
+        bytes_max: 400 << 10,
+        ttl_default_ms: None,
+        ttl_max_ms: None,
+        placement: BucketPlacement::Spread,
+        is_elsewhere: false,
+        rejects_when_full: false,
+    };
+    engine.set_maxmemory(0, Eviction::AllKeysLru);
+    engine.set_buckets(&[(BUCKET, limits)].into());
+    engine.slots().set(RingEpoch(1), &[shard], &[]);
+    let keys = Vec::from_iter(keys_in(shard).take(20_000));
+    for (number, key) in (0..).zip(&keys) {
+        run_in(&engine, BUCKET, &format!("SET {key} {number:050}"), UnixMs(NOW.0 + 100 * number));
+    }
+    let kept =
+        keys[19_000..].iter().filter(|key| run_in(&engine, BUCKET, &format!("EXISTS {key}"), NOW) == "1").count();
+    assert!(engine.evicted_keys() > 12_000 && kept > 900, "{kept} kept, {} evicted", engine.evicted_keys());
+}

@@ -1,0 +1,169 @@
+//! Leases from replicas, at both ends: a primary holds them, and a replica grants them and watches its primary.
+//!
+//! Rules L1 to L12 are those of `docs/internals/leases.md`.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use ringmaster_ring::{Command, Holder, Ring, Rule, Shard, ShardEpoch};
+
+use super::follow::Stage;
+use super::lease::LeaseTerms;
+use super::{GrantRequest, MemberCore, Output, StreamId, Suspicion};
+use crate::Mono;
+use crate::time::millis;
+
+/// A primary renews its long lease after this part of it: every 10 s.
+const PARTS_TO_RENEW: u32 = 9;
+/// If that fails, it tries again every second.
+const PARTS_TO_RETRY: u32 = 90;
+/// In the last 5 s, a primary that cannot reach the leader is replaced by one that can.
+const PARTS_IN_RESERVE: u32 = 18;
+
+#[derive(Debug, Default)]
+pub(super) struct Grants {
+    /// [`Ring::is_self_sufficient`], by the newest ring.
+    pub(super) is_self_sufficient: bool,
+    /// As primary: the end of each replica's grant.
+    held: BTreeMap<(ShardEpoch, Holder), Mono>,
+    /// The end of the last grant that this process gave.
+    pub(super) given_until: Mono,
+    /// When the primary was last known to be healthy, or when this replica began to watch it.
+    pub(super) healthy_at: Mono,
+    report_again_at: Mono,
+}
+
+impl MemberCore {
+    /// For simulations. The leader must use the same length.
+    #[must_use]
+    pub fn with_long_lease(self, long_lease: Duration) -> Self {
+        Self { long_lease, ..self }
+    }
+
+    /// What a primary sends to each replica that follows its log, at least four times per lease.
+    #[must_use]
+    pub fn grant_request(&self, now: Mono) -> Option<GrantRequest> {
+        let (ring, shard) =
+            self.own_shard().filter(|(ring, shard)| ring.has_replica_leases() && self.is_primary(shard))?;
+        let is_stuck = self.needs_leader(ring, shard, now) && !self.lease.is_valid(shard.epoch, now);
+        Some(GrantRequest { asked_at: now, is_stuck })
+    }
+
+    /// When a grant next ends or becomes overdue.
+    #[must_use]
+    pub fn next_deadline(&self, now: Mono) -> Option<Mono> {
+        let (ring, shard) = self.own_shard()?;
+        let half = millis(ring.settings.lease_ms) / 2;
+        let deadline = match () {
+            () if self.is_primary(shard) => self.granted_until(shard).minus(half),
+            () if self.is_mine(shard) => self.grants.given_until,
+            () => self.grants.healthy_at.plus(half),
+        };
+        (deadline > now).then_some(deadline)
+    }
+
+    fn own_shard(&self) -> Option<(&Ring, &Shard)> {
+        let ring = self.view.as_deref()?;
+        Some((ring, ring.shards.get(&self.shard_id)?))
+    }
+
+    pub(super) fn lease_terms(&self) -> Option<LeaseTerms> {
+        let length = millis(self.view.as_ref()?.settings.lease_ms);
+        Some(LeaseTerms { length, long: self.long_lease, drift_ppm: self.drift_ppm })
+    }
+
+    /// A process that was ever asked to end has withdrawn for good (rule L10).
+    fn has_withdrawn(&self, ring: &Ring) -> bool {
+        (self.end.is_some() && Rule::LeavingEndsGrants.holds()) || ring.is_superseded(self.me)
+    }
+
+    /// Tells the ring that this process has withdrawn, so that nobody has to outwait the long lease once it is gone.
+    pub(super) fn tell_withdrawal(&self, ring: &Ring, shard: &Shard) -> Option<Command> {
+        let matters = self.end.is_some() && ring.may_have_long_lease(shard) && shard.holds(self.me);
+        (matters && !shard.leases.withdrawn.contains(&self.me)).then_some(Command::EndGrants(self.me))
+    }
+
+    /// The end of the lease for the epoch that this process served last, from whichever source (rule L1).
+    pub(super) fn lease_until(&self, shard: &Shard) -> Mono {
+        self.books.as_ref().map_or(Mono::ZERO, |books| self.lease.until(books.epoch).max(self.granted_until(shard)))
+    }
+
+    /// The end of the lease from the replicas.
+    fn granted_until(&self, shard: &Shard) -> Mono {
+        let serves = self.is_primary(shard) || self.is_frozen(shard);
+        let Some(books) = self.books.as_ref().filter(|_| serves) else { return Mono::ZERO };
+        let needed =
+            books.needed(self.me, shard).filter(|replica| Rule::AdditionMustGrant.holds() || shard.holds(*replica));
+        let ends = needed.map(|replica| self.grants.held.get(&(books.epoch, replica)).copied().unwrap_or_default());
+        let until = if Rule::AllReplicasGrant.holds() { ends.min() } else { ends.max() }.unwrap_or_default();
+        if Rule::GrantsNeedLongLease.holds() { until.min(self.lease.long_until(books.epoch)) } else { until }
+    }
+
+    pub(super) fn on_granted(&mut self, from: Holder, epoch: ShardEpoch, asked_at: Mono, now: Mono) {
+        let accepts = self.view.as_ref().is_some_and(|ring| !self.has_withdrawn(ring));
+        let Some(terms) = self.lease_terms().filter(|_| accepts) else { return };
+        self.grants.held.retain(|_, until| *until > now);
+        let until = self.grants.held.entry((epoch, from)).or_default();
+        *until = terms.end(asked_at, now).max(*until);
+    }
+
+    /// Whether the grants may soon end, or the shard is about to need a commit.
+    fn needs_leader(&self, ring: &Ring, shard: &Shard, now: Mono) -> bool {
+        let is_steady = self.books.as_ref().is_some_and(|books| books.is_steady(self.me, shard));
+        let is_healthy = self.grants.is_self_sufficient && self.is_primary(shard) && is_steady;
+        !is_healthy
+            || !self.proposals.is_empty()
+            || self.source.is_giving()
+            || self.granted_until(shard).since(now) <= millis(ring.settings.lease_ms) / 2
+            || self.lease.long_until(shard.epoch).since(now) < self.long_lease / PARTS_IN_RESERVE
+    }
+
+    pub(super) fn ask_for_lease(&mut self, ring: &Ring, shard: &Shard, now: Mono, out: &mut Vec<Output>) {
+        if !self.is_mine(shard) || ring.is_superseded(self.me) {
+            return;
+        }
+        let lease = millis(ring.settings.lease_ms);
+        let every = if self.needs_leader(ring, shard, now) {
+            if self.is_primary(shard) && now < self.lease_until(shard) { lease / 8 } else { lease / 16 }
+        } else if self.lease.long_until(shard.epoch).since(now) + self.long_lease / PARTS_TO_RENEW < self.long_lease {
+            self.long_lease / PARTS_TO_RETRY
+        } else {
+            return;
+        };
+        if let Some(ask) = self.lease.ask(shard.epoch, now, every) {
+            out.push(Output::AskLease { ask, shard: self.shard_id, epoch: shard.epoch, holder: shard.primary });
+        }
+    }
+
+    /// Grants only to the primary of the newest epoch that this process knows (rule L4).
+    pub(super) fn on_grant_asked(&mut self, id: StreamId, request: GrantRequest, now: Mono, out: &mut Vec<Output>) {
+        let Some(stream) = self.follow.heard(id, now).copied() else { return };
+        let Some((ring, shard)) = self.own_shard() else { return };
+        let (to, epoch) = (stream.primary, stream.epoch);
+        if stream.stage != Stage::Following || (to, epoch) != (shard.primary, shard.epoch) {
+            return;
+        }
+        if !self.has_withdrawn(ring) && !ring.is_superseded(to) {
+            self.grants.given_until = now.plus(millis(ring.settings.lease_ms));
+            out.push(Output::SendGrant { stream: id, to, epoch, asked_at: request.asked_at });
+        }
+        if !request.is_stuck {
+            self.grants.healthy_at = now;
+        }
+    }
+
+    /// Reports a suspect primary to the leader, which does not watch a self-sufficient shard by itself.
+    pub(super) fn watch_primary(&mut self, ring: &Ring, shard: &Shard, now: Mono, out: &mut Vec<Output>) {
+        if !self.grants.is_self_sufficient || self.is_mine(shard) || !shard.holds(self.me) {
+            self.grants.healthy_at = now;
+            return;
+        }
+        let lease = millis(ring.settings.lease_ms);
+        let is_suspect = self.follow.accepted().is_none() || now.since(self.grants.healthy_at) >= lease / 2;
+        if is_suspect && now >= self.grants.report_again_at {
+            self.grants.report_again_at = now.plus(lease / 8);
+            let silent_ms = now.ms_since(self.grants.healthy_at);
+            out.push(Output::Suspect(Suspicion { shard: self.shard_id, epoch: shard.epoch, silent_ms }));
+        }
+    }
+}

@@ -1,0 +1,98 @@
+//! `CLIENT MAINT_NOTIFICATIONS`, and the `MOVING` push by which a retired member asks a client to reconnect.
+//!
+//! The push names no endpoint, so the client dials the address that it was configured with. It precedes a reply: on an
+//! idle connection, unread bytes would hide a later close from the pool's check. ADR 0032 says what each library does.
+
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use ringmaster_engine::{CommandSpec, Flags, Handler};
+use ringmaster_replica::Mono;
+
+use crate::state::Shared;
+use crate::state::mail::{Message, encode};
+use crate::state::registry::Client;
+
+/// By then Services no longer lead to a retired member. A connection must be as old, so that a client which does come
+/// back does not reconnect in a loop.
+const DUE_AFTER: Duration = Duration::from_secs(4);
+
+const NAMED_ENDPOINTS: [&[u8]; 4] = [b"internal-ip", b"internal-fqdn", b"external-ip", b"external-fqdn"];
+const USAGE: &str = "ERR syntax error, expected OFF or ON [moving-endpoint-type \
+    internal-ip|internal-fqdn|external-ip|external-fqdn|none]";
+
+/// What a client has asked for.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) enum Notifications {
+    #[default]
+    Off,
+    /// It expects the push to name an endpoint, as libraries do by default.
+    WithEndpoint,
+    WithoutEndpoint,
+}
+
+impl Notifications {
+    /// Parses the arguments after `CLIENT MAINT_NOTIFICATIONS`.
+    pub(crate) fn parse(args: &[&[u8]]) -> Result<Self, &'static str> {
+        let is = <[u8]>::eq_ignore_ascii_case;
+        match args {
+            [off] if is(off, b"off") => Ok(Self::Off),
+            [on] if is(on, b"on") => Ok(Self::WithoutEndpoint),
+            [on, option, kind] if is(on, b"on") && is(option, b"moving-endpoint-type") => match is(kind, b"none") {
+                true => Ok(Self::WithoutEndpoint),
+                false => NAMED_ENDPOINTS.iter().any(|named| is(kind, named)).then_some(Self::WithEndpoint).ok_or(USAGE),
+            },
+            _ => Err(USAGE),
+        }
+    }
+
+    fn are_safe_for(self, library: &str) -> bool {
+        match self {
+            Self::Off => false,
+            Self::WithEndpoint => library.starts_with("go-redis") || library.starts_with("Lettuce"),
+            // After a move, node-redis 6.3 forgets its database and cannot reconnect any more.
+            Self::WithoutEndpoint => !library.starts_with("node-redis"),
+        }
+    }
+}
+
+/// Whether a connection is still to get the push.
+#[derive(Debug, Default)]
+pub(crate) struct Moving(Mutex<Notifications>);
+
+impl Moving {
+    pub(crate) fn set(&self, notifications: Notifications) {
+        *self.0.lock() = notifications;
+    }
+}
+
+/// The push that is to precede the reply to `command`, at most once per connection. `is_free` says that the connection
+/// speaks RESP3, is owed no other reply, and has no transaction or subscription.
+pub(crate) fn push_before(
+    shared: &Shared,
+    client: &Client,
+    command: &CommandSpec,
+    is_free: bool,
+    now: Mono,
+) -> Option<Message> {
+    let retired = shared.retirement.elapsed(now)?;
+    let mut notifications = client.mail.moving.0.lock();
+    // Lettuce would lose a WATCH that races with its move, and redis-py would shorten the timeout of a blocking read.
+    if command.name == "watch" || command.flags.has(Flags::BLOCKING) || command.flags.has(Flags::WAIT_OPTION) {
+        *notifications = Notifications::Off;
+    }
+    let sets_no_state = !matches!(command.handler, Handler::Session(_)) || command.flags.has(Flags::SCRIPT);
+    let is_due = retired.min(Duration::from_millis(client.age_ms(shared.ms_of(now)))) >= DUE_AFTER;
+    if !(is_free && sets_no_state && is_due && notifications.are_safe_for(&client.names.lock().lib_name)) {
+        return None;
+    }
+    *notifications = Notifications::Off;
+    Some(encode(|push| {
+        push.push(4);
+        push.bulk(b"MOVING");
+        // The event's number, and the seconds that are left. Clients wait for half of them.
+        push.integer(shared.holder.member.0.into());
+        push.integer(0);
+        push.null();
+    }))
+}

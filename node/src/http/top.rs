@@ -1,0 +1,45 @@
+//! `POST /v1/top`: counts requests for some seconds, and searches for large keys meanwhile.
+//!
+//! The report names keys of every user and bucket, so it needs the ring's token, whose holder can export all data.
+
+mod sizes;
+
+use std::time::{Duration, Instant};
+
+use axum::Json;
+use axum::extract::State;
+use axum::http::{HeaderMap, StatusCode};
+use axum::response::{IntoResponse, Response};
+use ringmaster_ring::top::{TopReport, TopRequest};
+use tokio::sync::oneshot;
+
+use super::{Http, refuse_stranger};
+
+pub(super) async fn top(
+    State(http): State<Http>,
+    headers: HeaderMap,
+    Json(TopRequest { seconds, count, with_sizes }): Json<TopRequest>,
+) -> Result<Json<TopReport>, Response> {
+    if let Some(refused) = refuse_stranger(&http, &headers) {
+        return Err(refused);
+    }
+    let (seconds_max, count_max) = (TopRequest::SECONDS_MAX, TopRequest::COUNT_MAX);
+    if !(1..=seconds_max).contains(&seconds) || !(1..=count_max).contains(&count) {
+        let message = format!("seconds must be from 1 to {seconds_max}, and count from 1 to {count_max}\n");
+        return Err((StatusCode::BAD_REQUEST, message).into_response());
+    }
+    let busy = || (StatusCode::TOO_MANY_REQUESTS, "other measurements are running: try again later").into_response();
+    let sample = http.reporter.server().sample_traffic().ok_or_else(busy)?;
+    let deadline = Instant::now() + Duration::from_secs(seconds.into());
+    let mut report = TopReport::default();
+    if with_sizes {
+        // The channel closes when the caller disconnects.
+        let (caller, _connected) = oneshot::channel::<()>();
+        let is_over = move || caller.is_closed() || Instant::now() >= deadline;
+        report = http.aside(move |reporter| sizes::measure(reporter.engine(), count.into(), is_over)).await?;
+    }
+    tokio::time::sleep_until(deadline.into()).await;
+    report.merge(sample.finish());
+    report.rank(count.into());
+    Ok(Json(report))
+}

@@ -1,0 +1,97 @@
+//! Finds a member's largest slots and keys, with a quarter of one thread's time.
+//!
+//! It searches the largest slots first. A very large key makes its slot one of them, and so is found even if the time
+//! does not suffice for all keys.
+
+use std::cmp::Reverse;
+use std::thread::sleep;
+use std::time::{Duration, Instant};
+
+use ringmaster_engine::{Engine, KeySize, LaneBusy, UnixMs};
+use ringmaster_ring::Slot;
+use ringmaster_ring::top::{BigKey, BigSlot, ReportedKey, TopReport};
+use ringmaster_runtime::env::wall_now_ms;
+
+/// How many keys are read each time a lane is locked.
+const KEYS_PER_STEP: usize = 256;
+/// This many keys are searched however slow the machine is.
+const KEYS_MIN: u64 = 10_000;
+const WORK: Duration = Duration::from_micros(500);
+const PAUSE: Duration = Duration::from_micros(1_500);
+
+pub(super) fn measure(engine: &Engine, count: usize, is_over: impl Fn() -> bool) -> TopReport {
+    let mut pacer = Pacer { is_over, working_since: Instant::now() };
+    let size_of = |slot| {
+        let size = pacer.step(|| engine.slot_size(slot))??;
+        (size.keys > 0).then_some(BigSlot { slot, keys: size.keys, bytes: size.bytes })
+    };
+    let mut big_slots: Vec<BigSlot> = Slot::all().filter_map(size_of).collect();
+    big_slots.sort_by_key(|slot| Reverse(slot.bytes));
+    let (now, mut big_keys, mut searched) = (UnixMs(wall_now_ms()), Vec::new(), 0);
+    for &BigSlot { slot, keys, .. } in &big_slots {
+        let (mut next, end) = (Some(0), searched + keys);
+        while let Some(from) = next.filter(|_| searched < KEYS_MIN || !(pacer.is_over)()) {
+            let read =
+                || engine.key_sizes((slot, from), KEYS_PER_STEP, now, |key| keep_largest(&mut big_keys, count, key));
+            let Some(rest) = pacer.step(read) else { break };
+            (next, searched) = (rest, rest.map_or(end, |_| end.min(searched + KEYS_PER_STEP as u64)));
+        }
+    }
+    let (keys, bucket_sizes) = (big_slots.iter().map(|slot| slot.keys).sum(), engine.bucket_uses());
+    TopReport { big_keys, big_slots, bucket_sizes, keys, unsearched_keys: keys - searched, ..TopReport::default() }
+}
+
+fn keep_largest(largest: &mut Vec<BigKey>, count: usize, KeySize { db, name, kind, bytes, elements }: KeySize<'_>) {
+    let rank = largest.partition_point(|other| other.bytes >= bytes);
+    if rank < count {
+        let key = ReportedKey::new(db, db.slot_of(name), name);
+        largest.insert(rank, BigKey { key, kind: kind.to_owned(), bytes, elements });
+        largest.truncate(count);
+    }
+}
+
+struct Pacer<F> {
+    is_over: F,
+    working_since: Instant,
+}
+
+impl<F: Fn() -> bool> Pacer<F> {
+    /// Reads one lane. `None` if a script holds it until the time is over.
+    fn step<T>(&mut self, mut read: impl FnMut() -> Result<T, LaneBusy>) -> Option<T> {
+        loop {
+            if self.working_since.elapsed() >= WORK {
+                sleep(PAUSE);
+                self.working_since = Instant::now();
+            }
+            match read() {
+                Ok(value) => return Some(value),
+                Err(LaneBusy) if (self.is_over)() => return None,
+                Err(LaneBusy) => sleep(WORK),
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use ringmaster_engine::{Ctx, EngineConfig, ReplyBuf, lookup};
+    use ringmaster_ring::Database;
+
+    use super::*;
+
+    #[test]
+    fn a_search_that_runs_out_of_time_finds_the_largest_key_and_says_what_it_missed() {
+        let engine = Engine::new(EngineConfig::default());
+        let ctx = Ctx { now: UnixMs(1), db: Database::ZERO, touches: true, permit: &|_| true, fetches: None };
+        let small = (0..12_000).map(|number| (format!("{{{}}}{number}", number % 12), 1));
+        for (key, bytes) in small.chain([("large".to_owned(), 1 << 20)]) {
+            let args: [&[u8]; 3] = [b"set", key.as_bytes(), &vec![0; bytes]];
+            engine.execute(lookup(b"set").unwrap(), &args, &ctx, &mut ReplyBuf::default());
+        }
+        for (is_over, unsearched_keys) in [(true, 2_000), (false, 0)] {
+            let report = measure(&engine, 3, || is_over);
+            assert_eq!((report.keys, report.unsearched_keys), (12_001, unsearched_keys));
+            assert_eq!((report.big_keys.len(), report.big_keys[0].key.name.as_str()), (3, "large"));
+        }
+    }
+}

@@ -1,0 +1,148 @@
+//! What a retired member with automatic lingering waits for, and how it sends clients on.
+
+use std::time::Duration;
+
+use ringmaster_node::ClientStats;
+use ringmaster_node::serve::OutsidePort;
+use ringmaster_ring::{FeatureLevel, Ring, ShardId};
+
+use super::forwarding::{Pair, until};
+use super::harness::{Client, ME, Node};
+use super::places::with_places;
+
+const MOVING: &str = "[MOVING 1 0 nil]";
+
+fn is_needed(node: &Node) -> bool {
+    std::thread::sleep(Duration::from_millis(20));
+    ClientStats::last_use_ms(&*node.shared) == Some(0)
+}
+
+/// A pair whose first member has handed over.
+fn pair(cluster_mode: bool) -> Pair {
+    let mut pair = Pair::with(|config| (config.cluster_mode, config.outside_port) = (cluster_mode, OutsidePort::At(0)));
+    for node in [&pair.first, &pair.second] {
+        node.shared.trust(ringmaster_node::peer::Secrets::parse("secret").unwrap());
+    }
+    pair.publish_ring(|ring| ring.feature_level = FeatureLevel::SUPPORTED);
+    pair.hand_over();
+    pair
+}
+
+#[test]
+fn a_silent_client_keeps_a_retired_member_only_if_a_close_would_fail_it() {
+    let mut pair = pair(false);
+    let mut idle = pair.first.connect();
+    assert_eq!(idle.ask("SET a 1"), "OK");
+    pair.publish_ring(|ring| ring.settings.quick_linger = true);
+    pair.retire_first(600);
+    for request in ["MULTI", "WATCH a", "BLPOP list 0", "CLIENT SETINFO LIB-NAME jedis"] {
+        let mut client = pair.first.connect();
+        client.send_bytes(format!("GET a\r\n{request}\r\n").as_bytes());
+        until(request, || is_needed(&pair.first) && is_needed(&pair.first));
+        drop(client);
+        until("only the idle client is left", || !is_needed(&pair.first));
+    }
+    idle.expect_end();
+}
+
+#[test]
+fn a_member_whose_address_ends_with_it_stays_for_the_full_time() {
+    let changes: [fn(&mut Ring); 3] = [
+        |ring| ring.places.addresses.hosts.clear(),
+        |ring| ring.members.get_mut(&ME.member).unwrap().place = None,
+        |ring| drop(ring.shards.remove(&ShardId(0))),
+    ];
+    for change in changes {
+        let mut node = with_places();
+        node.publish_ring(|ring| (ring.settings.quick_linger, ring.settings.linger_s) = (true, 600));
+        node.hand_over();
+        node.retire_me();
+        assert!(!is_needed(&node));
+        node.publish_ring(change);
+        until("a client may still know its address", || is_needed(&node));
+        node.publish_ring(|ring| ring.settings.linger_s = 0);
+        until("the full time is over", || !is_needed(&node));
+    }
+}
+
+#[test]
+fn lettuce_is_disconnected_after_a_redirect_and_other_cluster_clients_are_not() {
+    let mut node = with_places();
+    let (mut lettuce, mut other) = (node.connect(), node.connect());
+    assert_eq!(lettuce.ask("CLIENT SETINFO LIB-NAME Lettuce"), "OK");
+    node.publish_ring(|ring| ring.settings.quick_linger = true);
+    node.hand_over();
+    node.retire_me();
+    assert_eq!(other.ask("MULTI"), "OK");
+    until("the member knows that it is retired", || is_needed(&node));
+    assert_eq!(other.ask("DISCARD"), "OK");
+    std::thread::sleep(Duration::from_secs(17));
+    for client in [&mut lettuce, &mut other] {
+        assert_eq!(client.ask("GET bar"), "-MOVED 5061 10.96.0.1:6379");
+    }
+    lettuce.expect_end();
+    assert_eq!(other.ask("PING"), "PONG");
+}
+
+#[test]
+fn maintenance_notifications_need_resp3_and_a_known_endpoint_type() {
+    let node = Node::primary();
+    let mut client = node.connect();
+    assert!(client.ask("CLIENT MAINT_NOTIFICATIONS ON").contains("HELLO 3"));
+    client.ask("HELLO 3");
+    for right in ["on", "OFF", "ON moving-endpoint-type none", "ON MOVING-ENDPOINT-TYPE external-fqdn"] {
+        assert_eq!(client.ask(&format!("CLIENT MAINT_NOTIFICATIONS {right}")), "OK");
+    }
+    for wrong in ["maybe", "ON moving-endpoint-type", "ON moving-endpoint-type pigeon", "OFF now"] {
+        assert!(client.ask(&format!("CLIENT MAINT_NOTIFICATIONS {wrong}")).starts_with("-ERR syntax error"));
+    }
+}
+
+#[test]
+fn moving_precedes_one_reply_of_a_forwarded_connection() {
+    let pair = pair(false);
+    let port = pair.first.port();
+    check_moving(pair, port);
+}
+
+#[test]
+fn moving_precedes_one_reply_at_the_proxy_port() {
+    let pair = pair(true);
+    let port = pair.first.handle.as_ref().unwrap().outside_port().unwrap();
+    check_moving(pair, port);
+}
+
+fn check_moving(mut pair: Pair, port: u16) {
+    let connect = |(library, endpoint, then, is_told): (&'static str, &str, &'static str, bool)| {
+        let mut client = Client::connect(port);
+        client.ask("HELLO 3");
+        assert_eq!(client.ask(&format!("CLIENT MAINT_NOTIFICATIONS ON moving-endpoint-type {endpoint}")), "OK");
+        assert_eq!(client.ask(&format!("CLIENT SETINFO LIB-NAME {library}")), "OK");
+        client.ask(then);
+        (client, (library, then), is_told)
+    };
+    let clients = [
+        ("go-redis(,go1.25)", "internal-ip", "GET b", true),
+        ("Lettuce", "external-fqdn", "PING", true),
+        ("redis-py", "none", "PING", true),
+        ("redis-py", "internal-ip", "PING", false),
+        ("node-redis", "none", "PING", false),
+        ("unknown", "internal-ip", "PING", false),
+        ("Lettuce", "none", "MULTI", false),
+        ("Lettuce", "none", "WATCH b", false),
+        ("Lettuce", "none", "SUBSCRIBE news", false),
+        ("Lettuce", "none", "HELLO 2", false),
+        ("Lettuce", "none", "CLIENT MAINT_NOTIFICATIONS OFF", false),
+    ];
+    let mut clients = clients.map(connect);
+    let (mut busy, ..) = connect(("Lettuce", "none", "PING", true));
+    pair.retire_first(600);
+    until("the push is due", || busy.ask("GET b") == MOVING);
+    clients[0].0.expect_silence();
+    for (mut client, case, is_told) in clients {
+        assert_eq!(client.ask("GET b") == MOVING, is_told, "{case:?}");
+        if is_told {
+            assert_eq!([client.reply(), client.ask("GET b")], ["nil", "nil"], "{case:?}");
+        }
+    }
+}

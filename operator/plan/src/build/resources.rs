@@ -1,0 +1,147 @@
+//! The memory, CPU and threads of a member.
+
+use std::collections::BTreeMap;
+
+use k8s_openapi::api::core::v1::ResourceRequirements;
+use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
+
+use crate::persistence::Medium;
+use crate::{Bytes, NewMember, Spec};
+
+/// The most that the program may take beside data, log and clients. Only very large values and messages need it all.
+const PROCESS: u64 = 128 << 20;
+/// What is requested for the program, plus half of the data, up to [`PROCESS`].
+const PROCESS_REQUEST_MIN: u64 = 12 << 20;
+const WITNESS_MEMORY_REQUEST: Bytes = Bytes(48 << 20);
+const WITNESS_MILLICORES: u64 = 100;
+/// A witness may lead the ring, so it gets more where its request is also its limit.
+const GUARANTEED_WITNESS_MILLICORES: u64 = 500;
+/// A replica applies all writes on one thread, so more serving threads than this need an explicit `threads`.
+const AUTOMATIC_THREADS_MAX: u64 = 8;
+/// What clients have at least where the specification names nothing: two that each move 40 MB at a time leave room for others.
+const CLIENT_BUFFERS_MIN: u64 = 128 << 20;
+/// What the threads of a disk tier hold of the values that they write and read.
+const TIER_BUFFERS: u64 = 64 << 20;
+
+/// What a container's memory limit is made of.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct MemberMemory {
+    /// `memory.max`: keys and values.
+    pub data: Bytes,
+    /// A replica evicts nothing by itself, so it has to hold whatever its primary holds at any time.
+    pub copy_headroom: Bytes,
+    /// The log of writes that copies and spares follow.
+    pub log: Bytes,
+    /// For all clients together: requests, replies that they have not read, and scripts.
+    pub client_buffers: Bytes,
+    /// The program, its threads and the ring.
+    pub process: Bytes,
+}
+
+impl MemberMemory {
+    /// The memory of a member with so much for data. `client_buffers`: what the specification names for them, if it does.
+    #[must_use]
+    pub fn of(data: Bytes, client_buffers: Option<Bytes>) -> Self {
+        Self {
+            data,
+            copy_headroom: Bytes(data.0 / 4),
+            log: Bytes(64 << 20),
+            client_buffers: client_buffers.unwrap_or(Bytes((data.0 / 8).max(CLIENT_BUFFERS_MIN))),
+            process: Bytes(PROCESS),
+        }
+    }
+
+    /// The same for a member of this specification.
+    pub(crate) fn for_spec(spec: &Spec, data: Bytes) -> Self {
+        let memory = Self::of(data, spec.client_memory);
+        Self { process: Bytes(memory.process.0 + spec.tier().map_or(0, |_| TIER_BUFFERS)), ..memory }
+    }
+
+    #[must_use]
+    pub fn limit(self) -> Bytes {
+        self.sum().round_up_to_mebibytes()
+    }
+
+    /// What the member needs in steady use. An image that does not guard its memory may fragment it up to the limit.
+    pub(super) fn request(self, spec: &Spec, guards_memory: bool) -> Bytes {
+        if !guards_memory || is_guaranteed(spec) {
+            return self.limit();
+        }
+        if self.data == Bytes(0) {
+            return WITNESS_MEMORY_REQUEST;
+        }
+        let for_peaks = PROCESS.saturating_sub(PROCESS_REQUEST_MIN + self.data.0 / 2);
+        Self { process: Bytes(self.process.0.saturating_sub(for_peaks)), ..self }.limit()
+    }
+
+    pub(super) fn beside_data(self) -> Bytes {
+        Self { data: Bytes(0), copy_headroom: Bytes(0), ..self }.sum()
+    }
+
+    fn sum(self) -> Bytes {
+        let Self { data, copy_headroom, log, client_buffers, process } = self;
+        let parts = [data, copy_headroom, log, client_buffers, process];
+        Bytes(parts.iter().fold(0, |sum, part| part.0.saturating_add(sum)))
+    }
+}
+
+/// What a member has memory for.
+pub(super) fn memory(spec: &Spec, new: &NewMember) -> MemberMemory {
+    match new.shard {
+        Some(_) => MemberMemory::for_spec(spec, new.memory_max(spec)),
+        // A witness holds the ring alone, and clients only ask it where the data are.
+        None => MemberMemory { client_buffers: Bytes(64 << 20), ..MemberMemory::of(Bytes(0), None) },
+    }
+}
+
+pub(super) fn resources(spec: &Spec, new: &NewMember) -> ResourceRequirements {
+    let amounts = |memory: Bytes, cpu: Option<String>| {
+        let memory = ("memory".to_owned(), Quantity(memory.to_string()));
+        std::iter::once(memory).chain(cpu.map(|cpu| ("cpu".to_owned(), Quantity(cpu)))).collect::<BTreeMap<_, _>>()
+    };
+    let (memory, (cpu_request, cpu_limit)) = (memory(spec, new), cpu(spec, new));
+    let mut requests = amounts(memory.request(spec, new.guards_memory), cpu_request);
+    let mut limits = amounts(memory.limit(), cpu_limit);
+    // `size` does not become a limit: older images would exceed it, and the kubelet evicts without waiting for a spare.
+    if let Some(Medium::Ephemeral { size, limit }) = data_medium(spec, new) {
+        let entry = |bytes: Bytes| ("ephemeral-storage".to_owned(), Quantity(bytes.to_string()));
+        requests.extend(size.map(entry));
+        limits.extend(limit.map(entry));
+    }
+    ResourceRequirements { requests: Some(requests), limits: Some(limits), claims: None }
+}
+
+/// Where a member writes its data. None for a witness, and without storage.
+pub(super) fn data_medium<'a>(spec: &'a Spec, new: &NewMember) -> Option<&'a Medium> {
+    new.shard.and(spec.persistence.as_ref()).map(|persistence| &persistence.medium)
+}
+
+/// The serving threads of a member. None for the image's default of one.
+pub(super) fn threads(spec: &Spec, new: &NewMember) -> Option<u64> {
+    let cores = requested_millicores(spec).map(|millicores| (millicores / 1_000).min(AUTOMATIC_THREADS_MAX));
+    new.shard.and(spec.threads.map(u64::from).or(cores.filter(|cores| *cores > 1)))
+}
+
+/// The CPU request and limit.
+fn cpu(spec: &Spec, new: &NewMember) -> (Option<String>, Option<String>) {
+    let most = if is_guaranteed(spec) { GUARANTEED_WITNESS_MILLICORES } else { WITNESS_MILLICORES };
+    if new.shard.is_some() || requested_millicores(spec) <= Some(most) {
+        return (spec.cpu_request.clone(), spec.cpu_limit.clone());
+    }
+    let request = Some(format!("{most}m"));
+    (request.clone(), if is_guaranteed(spec) { request } else { spec.cpu_limit.clone() })
+}
+
+/// Whether the CPU request equals the limit. The pods are then to have the QoS class `Guaranteed`, which needs the same
+/// of memory.
+fn is_guaranteed(spec: &Spec) -> bool {
+    spec.cpu_limit.as_deref().is_some_and(|limit| millicores(limit) == requested_millicores(spec))
+}
+
+fn requested_millicores(spec: &Spec) -> Option<u64> {
+    millicores(spec.cpu_request.as_ref().or(spec.cpu_limit.as_ref())?)
+}
+
+fn millicores(cpu: &str) -> Option<u64> {
+    Bytes::read_in(cpu, 1_000_000).map(|microcores| microcores.0.div_ceil(1_000))
+}

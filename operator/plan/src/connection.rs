@@ -1,0 +1,101 @@
+//! The Secrets from which applications learn how to connect to a cluster or a bucket.
+//!
+//! In: the resource and a password. Out: a Secret with the entries of the Service Binding specification.
+
+use k8s_openapi::ByteString;
+use k8s_openapi::api::core::v1::{LocalObjectReference, Secret};
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
+use kube::{Resource, ResourceExt};
+
+use crate::crd::{CacheCluster, CacheClusterSpec, SecretKey, TlsMode};
+use crate::{Observed, names};
+
+/// The entries that are absent if clients need no password.
+pub const LOGIN_KEYS: [&str; 2] = ["username", "password"];
+
+/// The name of a cluster's connection Secret.
+#[must_use]
+pub fn secret_name(cluster: &str) -> String {
+    format!("{cluster}-connection")
+}
+
+/// The connection Secret that the status names. It never names one that belongs to somebody else.
+pub(crate) fn binding(observed: &Observed) -> Option<LocalObjectReference> {
+    match &observed.surroundings.connection_secret {
+        Some(Ok(())) => Some(LocalObjectReference { name: secret_name(&observed.cluster.name_any()) }),
+        Some(Err(problem)) if problem.reason == "NameTaken" => None,
+        Some(Err(_)) | None => observed.cluster.status.as_ref()?.binding.clone(),
+    }
+}
+
+/// Where the password for a cluster's connection Secret is. Members mount their password, so a change of the spec
+/// counts only once a member has the new one, or no member requires the old one.
+#[must_use]
+pub fn password_source(observed: &Observed) -> Option<SecretKey> {
+    let recipes = observed.workloads.values().filter_map(|workload| workload.set.as_ref()?.recipe.as_ref());
+    let of_recipe = |recipe: &String| serde_json::from_str::<CacheClusterSpec>(recipe).ok()?.auth.password_secret;
+    let mut mounted: Vec<SecretKey> = recipes.filter_map(of_recipe).collect();
+    // A listed user reaches all members at once, through the ring.
+    let is_listed = observed.cluster.spec.auth.users.iter().any(|user| user.name == "default");
+    match observed.cluster.default_password() {
+        Some(wanted) if is_listed || mounted.contains(&wanted) => Some(wanted),
+        wanted => mounted.pop().or(wanted),
+    }
+}
+
+/// The first of the passwords under a Secret's key. Members accept each line.
+#[must_use]
+pub fn first_password<'a>(secret: &'a Secret, key: &str) -> Option<&'a [u8]> {
+    let lines = secret.data.as_ref()?.get(key)?.0.split(|byte| *byte == b'\n');
+    lines.map(|line| line.strip_suffix(b"\r").unwrap_or(line)).find(|line| !line.is_empty())
+}
+
+/// The Secret that stores a generated password.
+#[must_use]
+pub fn password_secret(cluster: &CacheCluster, at: &SecretKey, password: &str) -> Secret {
+    let data = Some([(at.key.clone(), ByteString(password.into()))].into());
+    Secret { metadata: owned(cluster, at.name.clone()), data, ..Secret::default() }
+}
+
+/// A cluster's connection Secret, which logs in as `default`.
+#[must_use]
+pub fn cluster_secret(cluster: &CacheCluster, password: Option<&[u8]>) -> Secret {
+    let name = cluster.name_any();
+    let host = format!("{}.{}.svc", names::client_service(&name), cluster.namespace().unwrap_or_default());
+    secret(owned(cluster, secret_name(&name)), cluster, &host, password.map(|password| ("default", password)))
+}
+
+/// `login` is the username and the password.
+pub(crate) fn secret(metadata: ObjectMeta, cluster: &CacheCluster, host: &str, login: Option<(&str, &[u8])>) -> Secret {
+    let port = names::CLIENT_PORT.to_string();
+    let needs_tls = cluster.spec.tls.as_ref().is_some_and(|tls| tls.mode == TlsMode::Required);
+    let user_info = login.map(|(user, password)| format!("{user}:{}@", percent_encode(password))).unwrap_or_default();
+    let uri = format!("{}://{user_info}{host}:{port}", if needs_tls { "rediss" } else { "redis" });
+    let entries = [("type", "redis"), ("provider", names::MANAGER), ("host", host), ("port", &port), ("uri", &uri)];
+    let login = login.into_iter().flat_map(|(user, password)| LOGIN_KEYS.into_iter().zip([user.as_bytes(), password]));
+    let entries = entries.into_iter().map(|(key, value)| (key, value.as_bytes())).chain(login);
+    Secret {
+        metadata,
+        type_: Some("servicebinding.io/redis".to_owned()),
+        data: Some(entries.map(|(key, value)| (key.to_owned(), ByteString(value.into()))).collect()),
+        ..Secret::default()
+    }
+}
+
+fn percent_encode(bytes: &[u8]) -> String {
+    let encode = |byte: &u8| match byte.is_ascii_alphanumeric() || b"-._~".contains(byte) {
+        true => char::from(*byte).to_string(),
+        false => format!("%{byte:02X}"),
+    };
+    bytes.iter().map(encode).collect()
+}
+
+fn owned(cluster: &CacheCluster, name: String) -> ObjectMeta {
+    ObjectMeta {
+        name: Some(name),
+        namespace: cluster.namespace(),
+        labels: Some(names::labels(&cluster.name_any(), &cluster.uid().unwrap_or_default())),
+        owner_references: cluster.controller_owner_ref(&()).map(|owner| vec![owner]),
+        ..ObjectMeta::default()
+    }
+}

@@ -1,0 +1,36 @@
+//! Settings for the cluster's Services and its NetworkPolicy.
+
+use std::collections::BTreeMap;
+
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+
+use super::Embedded;
+
+/// Extra settings for the cluster's Services.
+#[derive(JsonSchema, Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub struct ServiceSettings {
+    /// Annotations for the Service that has the cluster's name. Default: none. Example:
+    /// `{service.kubernetes.io/topology-mode: Auto}`.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub annotations: BTreeMap<String, String>,
+    /// Annotations for the Services that lead to individual members: `NAME-members` and the stable addresses. Default:
+    /// none.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub member_annotations: BTreeMap<String, String>,
+}
+
+/// Who may connect to the members, in addition to the operator and the cluster's own pods.
+#[derive(JsonSchema, Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub struct NetworkPolicySettings {
+    /// Who may use the cache, in the same form as `from` in a NetworkPolicy. An empty list admits no client. Default:
+    /// all pods in this namespace. Example: `[{podSelector: {matchLabels: {app: shop}}}]`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub clients: Option<Vec<Embedded>>,
+    /// Who may reach metrics and status on port 8379, in the same form. List Prometheus and, for `kubectl ringmaster`,
+    /// the addresses of the API server. Default: none.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub monitoring: Vec<Embedded>,
+}

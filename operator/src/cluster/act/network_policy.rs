@@ -1,0 +1,33 @@
+//! Keeps a cluster's NetworkPolicy as it is rendered, and deletes it once the resource asks for none.
+
+use k8s_openapi::api::networking::v1::NetworkPolicy;
+use kube::{Api, Client};
+use ringmaster_plan::crd::CacheCluster;
+use ringmaster_plan::{SETTLED, Spec, build, names};
+
+use crate::cluster::refusals::Refusals;
+use crate::cluster::{ClusterError, guards, within};
+
+/// Returns whether it changed anything.
+pub(super) async fn keep(client: &Client, cluster: &CacheCluster, spec: &Spec, refusals: &mut Refusals) -> bool {
+    // In a pod, a client's default namespace is the pod's own.
+    if let Some(policy) = build::network_policy(spec, client.default_namespace()) {
+        return guards::keep(client, &spec.uid, &[policy], &[], refusals).await;
+    }
+    // A failed deletion keeps a cluster from settling, so a settled one needs no request.
+    let status = cluster.status.as_ref();
+    if status.is_some_and(|status| status.state == SETTLED && status.observed_generation == spec.observed_generation) {
+        return false;
+    }
+    let api: Api<NetworkPolicy> = Api::namespaced(client.clone(), &spec.namespace);
+    let name = names::network_policy(&spec.name);
+    match within("get networkpolicy", api.get_opt(&name)).await {
+        Ok(present) => guards::remove(client, &spec.uid, &name, present.as_slice(), refusals).await,
+        // An operator without this permission has created no policy.
+        Err(ClusterError::Api(kube::Error::Api(status))) if status.code == 403 => false,
+        Err(error) => {
+            refusals.note(&format!("Reading NetworkPolicy {name}."), error);
+            false
+        }
+    }
+}

@@ -1,0 +1,41 @@
+//! `/top.json`: measures the busiest and largest keys when the page asks for them.
+//!
+//! Every user of this machine can reach the page, so names of keys go only to requests with the secret in its address.
+
+use std::sync::Arc;
+
+use axum::extract::State;
+use axum::http::{HeaderMap, StatusCode, header};
+use axum::response::{IntoResponse, Response};
+use futures::future::BoxFuture;
+use tokio::sync::Mutex;
+
+use super::names_this_machine;
+use crate::top::{KeyNames, Measurement};
+
+/// Browsers do not let other sites send this header, so those cannot start a measurement.
+const SECRET_HEADER: &str = "x-page-secret";
+
+pub(crate) type Measure = Box<dyn Fn() -> BoxFuture<'static, anyhow::Result<Measurement>> + Send>;
+
+pub(super) struct TopSource {
+    pub(super) secret: u128,
+    /// Locked during a measurement.
+    pub(super) measure: Mutex<Measure>,
+}
+
+pub(super) async fn top(State(source): State<Arc<TopSource>>, headers: HeaderMap) -> Response {
+    let Some(given) = headers.get(SECRET_HEADER).filter(|_| names_this_machine(&headers)) else {
+        return (StatusCode::FORBIDDEN, "only the live page may ask for this").into_response();
+    };
+    let given = given.to_str().ok().and_then(|given| u128::from_str_radix(given, 16).ok());
+    let names = if given == Some(source.secret) { KeyNames::Shown } else { KeyNames::Hidden };
+    let measure = source.measure.lock().await;
+    let measurement = measure();
+    match measurement.await.and_then(|measurement| Ok(serde_json::to_string(&measurement.tables(names))?)) {
+        Ok(text) => {
+            ([(header::CONTENT_TYPE, "application/json"), (header::CACHE_CONTROL, "no-store")], text).into_response()
+        }
+        Err(error) => (StatusCode::BAD_GATEWAY, format!("{error:#}")).into_response(),
+    }
+}

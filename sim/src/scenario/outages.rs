@@ -1,0 +1,53 @@
+//! Outages among a seed's own faults, and the length of the long lease.
+
+use std::time::Duration;
+
+use rand::Rng;
+use rand::rngs::StdRng;
+
+use super::{Disks, Fault, Scenario, Weather};
+
+/// A little less than the operator's wait for a long lease, by its fast clock.
+const SHORTENED_LEASE_MS: u64 = 4_000;
+
+impl Scenario {
+    /// Sometimes adds a fault that hits many members at once.
+    pub(crate) fn add_outage(&mut self, random: &mut StdRng) {
+        let (at_ms, is_storm) = (random.gen_range(0..self.lasts_ms), self.weather == Weather::Storm);
+        match random.gen_range(0..20) {
+            0..3 if self.weather != Weather::Planned => {
+                self.faults.push((at_ms, Fault::StopVoters { for_ms: random.gen_range(300..2_000) }));
+            }
+            3..8 if is_storm && self.shards > 1 => {
+                let for_ms = random.gen_range(500..SHORTENED_LEASE_MS + 1_500);
+                self.faults.push((at_ms, Fault::LeaveShardBehind { for_ms }));
+                self.lasts_ms = self.lasts_ms.max(at_ms + for_ms);
+            }
+            8 if is_storm => {
+                let cut = Fault::PowerCut { back_after_ms: random.gen_range(1..300), disks: Disks::Kept };
+                self.faults.extend([(at_ms, Fault::TerminateAll), (at_ms + random.gen_range(0..200), cut)]);
+            }
+            _ => {}
+        }
+        self.faults.sort_by_key(|(at_ms, _)| *at_ms);
+    }
+
+    /// Shortens the long lease if a shard may have to outwait it, to keep the run cheap. In all other runs it exceeds
+    /// the time allowed for healing, so that a needless wait fails the run.
+    pub(crate) fn fit_long_lease(&mut self) {
+        let may_lack_copies = self.weather == Weather::Storm || self.moves_slots || self.sync.is_some();
+        let may_lose_shard = |(_, fault): &(u64, Fault)| match *fault {
+            Fault::LeaveShardBehind { .. } => true,
+            Fault::PowerCut { disks, .. } => disks != Disks::Kept || self.starts_old,
+            Fault::Kill { loses_disk, .. } | Fault::PowerOff { loses_disk, .. } => {
+                // Below the feature level, the ring does not record that a restart proved a process dead.
+                may_lack_copies && (loses_disk || self.starts_old)
+            }
+            Fault::LeaveBehind { .. } | Fault::DeletePod { .. } => may_lack_copies,
+            _ => false,
+        };
+        if self.weather != Weather::Planned && self.faults.iter().any(may_lose_shard) {
+            self.long_lease = Duration::from_millis(SHORTENED_LEASE_MS);
+        }
+    }
+}
