@@ -84,3 +84,49 @@ fn only_the_chosen_field_names_users() {
     assert_eq!(values("URI"), ["spiffe://test/shop"]);
     assert_eq!(values("DNS"), ["s3.test", "other.test"]);
 }
+
+/// Cuts, flips or splices a file up to three times.
+fn mutated(file: &[u8], mut seed: u64) -> Vec<u8> {
+    let mut below = |bound: usize| {
+        seed = seed.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
+        (seed >> 33) as usize % bound
+    };
+    let mut bytes = file.to_vec();
+    for _ in 0..=below(3) {
+        let at = below(bytes.len());
+        match below(5) {
+            0 => bytes.truncate(at + 1),
+            1 => drop(bytes.splice(at..at, file.iter().copied().skip(below(file.len())).take(below(80)))),
+            _ => bytes[at] ^= 1 << below(8),
+        }
+    }
+    bytes
+}
+
+#[test]
+fn damaged_files_cause_no_panic_and_no_message_quotes_the_key() {
+    let (own, key) = self_signed();
+    let both = key.serialize_pem() + &own.pem();
+    let secret_line = both.lines().nth(2).unwrap();
+    let (files, mut accepted) = ([both.as_bytes(), own.der(), key.serialized_der()], 0);
+    for (seed, file) in (0..1_500).zip(files.iter().cycle()) {
+        let bytes = mutated(file, seed);
+        let read = std::panic::catch_unwind(|| {
+            drop([UserField::CommonName, UserField::Uri, UserField::Dns].map(|field| field.values(&bytes)));
+            [
+                Certificate::parse(&bytes, files[2]).map(|read| drop(read.problem("s3.test", 1_750_000_000))),
+                Certificate::parse(files[1], &bytes).map(drop),
+                Authorities::parse(&bytes).and_then(|read| read.client_verifier(true)).map(drop),
+            ]
+        });
+        // The key is new in each run, so the seed alone would not reproduce a failure.
+        assert!(read.is_ok(), "{bytes:?}");
+        for outcome in read.unwrap() {
+            match outcome {
+                Ok(()) => accepted += 1,
+                Err(problem) => assert!(!problem.to_string().contains(&secret_line[..16]), "{problem}"),
+            }
+        }
+    }
+    assert!((100..4_000).contains(&accepted), "the mutations reach both outcomes: {accepted} were accepted");
+}
