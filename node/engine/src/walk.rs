@@ -252,7 +252,7 @@ impl Engine {
             if number.is_multiple_of(CHUNK_SLOTS) {
                 return cursor;
             }
-            let Some(lane) = self.try_hold(lane_of(cursor.slot)).filter(|lane| lane.last_seq <= at) else {
+            let Some(lane) = self.try_hold(lane_of(cursor.slot)).filter(|lane| lane.changed_seq() <= at) else {
                 return cursor;
             };
             if lane.len() > 0

@@ -1,9 +1,11 @@
 //! A shard's adjacent slots are spread over the lanes, and nothing outside the process can tell.
 
-use ringmaster_engine::{BucketLimits, Ctx, Cursor, Engine, Eviction, ReplyBuf, UnixMs, WalkError, lookup};
-use ringmaster_ring::{BucketPlacement, Database, RingEpoch, Slot, SlotRange};
+use ringmaster_engine::{
+    BucketLimits, Ctx, Cursor, Engine, Eviction, Executed, Import, Protocol, ReplyBuf, UnixMs, WalkError, lookup,
+};
+use ringmaster_ring::{BucketPlacement, Database, RingEpoch, ShardId, Slot, SlotRange};
 
-use crate::common::{NOW, engine, flush_tag, replicate, run, run_in};
+use crate::common::{NOW, always, engine, execute_raw, flush_tag, lane_of, replicate, run, run_in, words};
 
 fn range(first: u16, last: u16) -> SlotRange {
     SlotRange::new(first, last).unwrap()
@@ -50,6 +52,23 @@ fn a_chunk_spans_lanes_and_ends_before_a_locked_one() {
     };
     assert_eq!(first_chunk(), (3, 64));
     while_locked(&engine, &keys[2], || assert_eq!(first_chunk(), (2, 3)));
+}
+
+#[test]
+fn a_read_does_not_wait_for_an_import_into_its_lane() {
+    let (source, target, slots, ring) = (engine(), engine(), range(256, 256), RingEpoch(1));
+    assert_eq!(lane_of(slots.first), lane_of(Slot::new(1).unwrap()));
+    target.slots().set(ring, &[range(0, 255)], &[]);
+    let import = Import { slots, begun: ring, from: ShardId(0), position: source.log().end(), whole: 1, ring };
+    target.begin_import(&import, &always).unwrap();
+    run(&target, &format!("SET {} 1", key_in(1)));
+    let written = target.log().end().seq;
+
+    run(&source, &format!("SET {} 1", key_in(256)));
+    let batch = source.log().read_after(import.position.seq, 1_000).unwrap().unwrap();
+    assert_eq!(target.import_log(&import, &batch, &always), Ok(Some(written.next())));
+    let read = execute_raw(&target, &words(&format!("GET {}", key_in(1))), NOW, Protocol::Resp2).0;
+    assert_eq!(read, Executed::Replied { after: written, wrote: false });
 }
 
 #[test]

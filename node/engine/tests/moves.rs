@@ -1,5 +1,7 @@
 //! Slots on their way to another shard: what the target, its replicas and its successor hold, and what clients of both shards see meanwhile.
 
+mod emptying;
+
 use crate::common::writes::command;
 use crate::common::{NOW, always, digests, engine, engine_seeded, execute_raw, lane_of, replicate, run, run_at, words};
 use proptest::prelude::*;
@@ -635,76 +637,4 @@ fn a_position_carries_the_epoch_of_the_source() {
     replicate(&target, &replica);
     assert_eq!(replica.imports(), [Import { position, ..import }]);
     assert!(!replica.slots().is_current(), "it has to learn of the ring that its primary knew");
-}
-
-/// How many lanes somebody holds.
-fn lanes_held(engine: &Engine) -> usize {
-    let is_held = |lane: &u16| {
-        let first = range(*lane, *lane);
-        let walked = engine.walk_slots(&first, &Cursor::behind(0, &first), engine.log().end().seq, 1, &mut Vec::new());
-        matches!(walked, Err(WalkError::Busy))
-    };
-    (0..256).filter(is_held).count()
-}
-
-/// Clients of all other lanes go on meanwhile, and those of this one wait for no more than 64 tables that change their place.
-#[test]
-fn slots_are_emptied_lane_by_lane_whatever_is_in_them() {
-    let (source, replica, slots) = (engine(), engine(), range(100, 16_383));
-    for number in 0..20_000 {
-        run(&source, &format!("SET {number} 1"));
-    }
-    for number in 0..100 {
-        run(&source, &format!("COPY {number} {number} DB 3"));
-    }
-    replicate(&source, &replica);
-    let (is_left, before) = (|key: &u32| !slots.contains(Slot::of_key(key.to_string().as_bytes())), source.log().end());
-    let left = [(0..20_000).filter(is_left).count() as u64, (0..100).filter(is_left).count() as u64];
-    let alone = |_: Access| {
-        assert_eq!(lanes_held(&source), 1);
-        true
-    };
-    assert_eq!(source.empty_slots(&[slots], TAKEN, &alone), Some(source.log().end().seq));
-    assert_eq!(source.log().end().seq.0 - before.seq.0, 256, "each lane has a record of its own");
-    replicate(&source, &replica);
-    for engine in [&source, &replica] {
-        assert_eq!([engine.dbsize(Database::ZERO), engine.dbsize(Database::from_byte(3))], left);
-        assert_eq!(engine.key_count(), left[0] + left[1]);
-    }
-    assert_eq!(digests(&replica), digests(&source));
-
-    // An import that has to empty slots first does the same, and so does one that goes on.
-    let import = Import { slots, begun: BEGUN, from: ShardId(0), position: before, whole: 0, ring: TAKEN };
-    for whole in [0, 100] {
-        run(&source, "MSET a 1 b 1 c 1 d 1");
-        let alone = |_: Access| {
-            assert_eq!(lanes_held(&source), 1);
-            true
-        };
-        let import = Import { whole, ..import };
-        assert_eq!(source.begin_import(&import, &alone), Some(source.log().end().seq));
-        replicate(&source, &replica);
-        assert_eq!((source.key_count(), source.imports()), (left[0] + left[1], vec![import]));
-        assert_eq!((replica.key_count(), replica.imports()), (left[0] + left[1], vec![import]));
-    }
-}
-
-/// A target that failed in the middle of it leaves slots that its successor empties.
-#[test]
-fn an_import_whose_beginning_was_cut_short_begins_anew() {
-    let (target, import) = target_with_import();
-    let slots = range(0, 16_383);
-    let calls = std::cell::Cell::new(0);
-    let once = |_: Access| {
-        calls.set(calls.get() + 1);
-        calls.get() <= 1
-    };
-    let wide = Import { slots, whole: 0, ..import };
-    assert_eq!(target.begin_import(&wide, &once), None);
-    assert!((1..3).contains(&target.key_count()), "one lane was emptied");
-    let replica = engine();
-    replicate(&target, &replica);
-    assert_eq!(digests(&replica), digests(&target));
-    assert!(replica.begin_import(&wide, &always).is_some());
-    assert_eq!((replica.key_count(), replica.imports()), (0, vec![wide]));
 }

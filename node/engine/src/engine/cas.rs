@@ -34,7 +34,7 @@ impl Txn<'_> {
                 .next_cas_count(key.db)
                 .wrapping_add(self.engine.mask(self.engine.tenure() ^ u64::from(key.db.account())))
         } else {
-            self.lane(key).last_seq.0
+            self.lane(key).changed_seq().0
         };
         self.now.0 << SEQUENCE_BITS | count & ((1 << SEQUENCE_BITS) - 1)
     }

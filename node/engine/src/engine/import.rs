@@ -11,7 +11,6 @@
 //! ```
 //! Nobody is served from these slots meanwhile: [`SlotStates`] says so.
 
-use std::slice;
 use std::sync::{MutexGuard, PoisonError};
 
 use ringmaster_ring::{Database, Position, RingEpoch, Rule, Seq, ShardId, Slot, SlotRange};
@@ -73,7 +72,8 @@ impl Engine {
         for number in emptied.iter().flat_map(lanes_of).filter(|number| *number != first).chain([first]) {
             let Some(mut lane) = self.hold(number) else { continue };
             let among = LaneSlots::of_ranges(number, emptied.as_slice());
-            if number != first && lane.len_among(among) == 0 {
+            let logged = lane.slots_with_keys(among);
+            if number != first && logged == LaneSlots::NONE {
                 // Slots may come back before they were emptied as leftovers, and absent keys have tokens and watchers, too.
                 lane.empty(among);
                 continue;
@@ -83,7 +83,8 @@ impl Engine {
                 break;
             }
             let mut record = RecordWriter::default();
-            self.empty(slice::from_mut(&mut lane), emptied.as_slice(), &mut record);
+            lane.empty(among);
+            self.note_emptied(logged.slots(number), &mut record);
             record.push(&Effect::Import(*import));
             self.note_import(import);
             begun = Some(self.append_apart(vec![lane], record));
@@ -134,7 +135,9 @@ impl Engine {
             let Some(mut lane) = self.hold(number) else { continue };
             let among = LaneSlots::of_ranges(number, slots);
             let is_noted = |import: &Import| LaneSlots::of_ranges(number, &[import.slots]).overlaps(among);
-            if lane.len_among(among) == 0 && !self.lock_imports().iter().any(is_noted) {
+            // A lane's slots are not adjacent, so each costs an effect. Replicas need those with keys or with an import.
+            let logged = if self.lock_imports().iter().any(is_noted) { among } else { lane.slots_with_keys(among) };
+            if logged == LaneSlots::NONE {
                 // Who watches a key there has to know all the same.
                 lane.empty(among);
                 continue;
@@ -145,7 +148,8 @@ impl Engine {
             let mut record = RecordWriter::default();
             record.push(&Effect::KnownRing(ring));
             self.slots.note_ring(ring);
-            self.empty(slice::from_mut(&mut lane), slots, &mut record);
+            lane.empty(among);
+            self.note_emptied(logged.slots(number), &mut record);
             last =
                 Some(if Rule::EmptyByLog.holds() { self.append_apart(vec![lane], record) } else { self.log.end().seq });
         }
@@ -186,17 +190,15 @@ impl Engine {
             return Err(bad);
         }
         self.note_import(import);
-        let seq = if let Some(seq) = self.log.number_unless_kept() {
-            let_go(lanes, seq);
-            seq
-        } else {
+        let seq = self.log.number_unless_kept().unwrap_or_else(|| {
             record.reserve(contents.iter().map(|content| content.len()).sum::<usize>() + IMPORT_BYTES_MAX);
             record.push(&Effect::Import(*import));
             if Rule::ImportInLog.holds() {
                 contents.iter().for_each(|content| record.push_content(content));
             }
-            self.append_apart(lanes, record)
-        };
+            self.append_record(record)
+        });
+        let_go(lanes, |lane| lane.imported_seq = seq);
         self.log.notify();
         Ok(Some(seq))
     }
@@ -245,7 +247,12 @@ impl Engine {
             emptied.extend(among.slots(lane.number));
         }
         emptied.sort_unstable();
-        for slots in ranges_of(emptied.into_iter()) {
+        self.note_emptied(emptied.into_iter(), record);
+    }
+
+    /// Adds these ascending slots to a record as emptied, and forgets the imports of which they are a part.
+    fn note_emptied(&self, emptied: impl Iterator<Item = Slot>, record: &mut RecordWriter) {
+        for slots in ranges_of(emptied) {
             record.push(&Effect::EmptySlots { slots });
             self.forget_imports(&slots);
         }
@@ -268,25 +275,32 @@ impl Engine {
     }
 
     /// Appends a record that no command has written, and lets its lanes go. The caller notifies the log's readers.
-    pub(super) fn append_apart(&self, lanes: Vec<HeldLane<'_>>, mut record: RecordWriter) -> Seq {
-        let seq = if record.len() > COPIED_BYTES_MAX {
-            self.log.append_long(record.take(), false)
-        } else {
-            record.finish(|framed| self.log.append(framed))
-        };
-        let_go(lanes, seq);
+    pub(super) fn append_apart(&self, lanes: Vec<HeldLane<'_>>, record: RecordWriter) -> Seq {
+        let seq = self.append_record(record);
+        let_go(lanes, |lane| lane.last_seq = seq);
         seq
     }
 
+    fn append_record(&self, mut record: RecordWriter) -> Seq {
+        if record.len() > COPIED_BYTES_MAX {
+            self.log.append_long(record.take(), false)
+        } else {
+            record.finish(|framed| self.log.append(framed))
+        }
+    }
+
     /// Locks these ascending lanes. At first it does not wait for one while it holds another, which clients may need.
-    /// It gives that up after some attempts, because on a busy member they may never be free at the same time.
+    /// On a busy member they may never be free at the same time, so later attempts wait for commands, and the last one for
+    /// suspended scripts, too.
     pub(super) fn hold_together(&self, numbers: &[usize]) -> Vec<HeldLane<'_>> {
         if let [number] = numbers {
             return self.hold(*number).into_iter().collect();
         }
-        for _ in 0..LOCK_ATTEMPTS {
-            let lanes: Result<Vec<_>, usize> =
-                numbers.iter().map(|number| self.try_hold(*number).ok_or(*number)).collect();
+        for attempt in 0..2 * LOCK_ATTEMPTS {
+            let hold = |number| {
+                if attempt < LOCK_ATTEMPTS { self.try_hold(number) } else { self.hold_unless_busy(number).ok() }
+            };
+            let lanes: Result<Vec<_>, usize> = numbers.iter().map(|number| hold(*number).ok_or(*number)).collect();
             match lanes {
                 Ok(lanes) => return lanes,
                 Err(busy) => drop(self.hold(busy)),
@@ -302,10 +316,10 @@ const COPIED_BYTES_MAX: usize = 64 << 10;
 /// More than what a record says of its import.
 const IMPORT_BYTES_MAX: usize = 80;
 
-/// Unlocks the lanes of a record that no command has written.
-fn let_go(mut lanes: Vec<HeldLane<'_>>, seq: Seq) {
+/// Marks and unlocks the lanes of a record that no command has written.
+fn let_go(mut lanes: Vec<HeldLane<'_>>, mark: impl Fn(&mut HeldLane<'_>)) {
     for lane in &mut lanes {
-        lane.last_seq = seq;
+        mark(lane);
         // Nobody waits for data in slots that are not served.
         lane.waiting.forget_touched();
     }

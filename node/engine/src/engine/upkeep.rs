@@ -120,7 +120,7 @@ impl Engine {
         let mut garbage = Garbage::default();
         for lane in &mut lanes {
             lane.flush(None, LaneSlots::ALL, now);
-            lane.last_seq = Position::default().seq;
+            (lane.last_seq, lane.imported_seq) = Default::default();
             garbage.append(std::mem::take(&mut lane.garbage));
         }
         self.log.reset(Position::default());

@@ -36,8 +36,11 @@ pub(crate) struct Lane {
     pub(super) flushed_tags: Arc<FlushedTags>,
     /// The slots in which entries may have tags.
     pub(super) tagged: LaneSlots,
-    /// The highest sequence of a record that touched this lane.
+    /// The highest sequence of a record that touched this lane, apart from `imported_seq`. Reads wait for it.
     pub(crate) last_seq: Seq,
+    /// The last record by which this primary imported data here. Reads need not wait for it: those slots are served
+    /// only once every in-sync copy has it (rule M4).
+    pub(crate) imported_seq: Seq,
     pub(crate) rng: Rng,
     pub(crate) eviction: Eviction,
     pub(super) queues: Queues,
@@ -98,6 +101,7 @@ impl Lane {
             flushed_tags: Arc::clone(&common.flushed_tags),
             tagged: LaneSlots::NONE,
             last_seq: Seq(0),
+            imported_seq: Seq(0),
             rng: Rng::new(k0.wrapping_add(number as u64).wrapping_mul(0x9e37_79b9_7f4a_7c15)),
             eviction,
             queues: Queues::default(),
@@ -377,6 +381,11 @@ impl Lane {
             false => Fate::StaysAway,
         });
         self.take_tables(among);
+    }
+
+    /// The last record of any kind that touched this lane.
+    pub(crate) fn changed_seq(&self) -> Seq {
+        self.last_seq.max(self.imported_seq)
     }
 
     /// Takes whole slots out, in a time that does not depend on what they hold.

@@ -66,6 +66,12 @@ impl Lane {
         if among.is_all() { self.len() } else { self.tables(among).map(|table| table.entries.len()).sum() }
     }
 
+    /// Those of the slots that have a key in any database.
+    pub(crate) fn slots_with_keys(&self, among: LaneSlots) -> LaneSlots {
+        let has_keys = |place: &usize| self.len_among(LaneSlots::NONE.with(*place)) > 0;
+        among.places().filter(has_keys).fold(LaneSlots::NONE, LaneSlots::with)
+    }
+
     /// How many keys with an expiry some of the slots have.
     pub(crate) fn volatile(&self, among: LaneSlots) -> usize {
         if among.is_all() {
