@@ -1,4 +1,6 @@
 //! The application redis-rs of `../../frameworks/timed`, with the blocking cluster client. In: HOST:PORT.
+//!
+//! That client never recovers from an unexpected end of file, so this application then replaces it, as the docs advise.
 
 use std::time::{Duration, Instant};
 
@@ -7,12 +9,18 @@ use redis::cluster::ClusterClient;
 
 fn main() -> Result<()> {
     let address = std::env::args().nth(1).context("usage: timed HOST:PORT")?;
-    let mut connection = ClusterClient::new([format!("redis://{address}")])?.get_connection()?;
+    let client = ClusterClient::new([format!("redis://{address}")])?;
+    let mut connection = client.get_connection()?;
     for number in 0_u64.. {
         let began = Instant::now();
         match redis::cmd("SET").arg(format!("redis-rs:{}", number % 100)).arg(number).exec(&mut connection) {
             Ok(()) => println!("{}", began.elapsed().as_secs_f64() * 1_000.0),
-            Err(error) => println!("! {error}"),
+            Err(error) => {
+                println!("! {error}");
+                if error.to_string().contains("unexpected end of file") {
+                    connection = client.get_connection()?;
+                }
+            }
         }
         std::thread::sleep(Duration::from_millis(50));
     }

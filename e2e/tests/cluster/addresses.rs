@@ -21,7 +21,7 @@ use crate::claim;
 
 const LIBRARIES: [&str; 7] = ["redis-py", "ioredis", "node-redis", "go-redis", "Jedis", "Lettuce", "redis-rs"];
 /// This library fails by chance, whichever addresses it is told: after a redirection it gives up if the connection that it tries first was closed,
-/// as that to a replaced replica is. The error is noted, and is the only one that does not fail the claim.
+/// as that to a replaced replica is. The claim tolerates that once, and no other error.
 const GIVES_UP: (&str, &str) = ("redis-rs", "unexpected end of file");
 const SHARDS: usize = 3;
 const SETTLES: Duration = Duration::from_secs(400);
@@ -62,7 +62,8 @@ fn no_request_of_a_client_in_its_defaults_fails_in_a_roll_where_addresses_stay()
         let is_its_own_fault = |(name, error): &(&str, String)| *name == GIVES_UP.0 && error.contains(GIVES_UP.1);
         let (own, others): (Vec<_>, Vec<_>) = errors.into_iter().partition(is_its_own_fault);
         ensure!(others.is_empty(), "{} requests failed, first {:?}", others.len(), others.first());
-        ensure!(silent.iter().all(|name| own.iter().any(|(of, _)| of == name)), "{silent:?} do not go on");
+        ensure!(own.len() <= 1, "{} gave up {} times", GIVES_UP.0, own.len());
+        ensure!(silent.is_empty(), "{silent:?} do not go on");
         tokio::try_join!(pods.end(), services.end()).map(drop)
     });
 }

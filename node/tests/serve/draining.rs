@@ -46,6 +46,19 @@ fn a_silent_client_keeps_a_retired_member_only_if_a_close_would_fail_it() {
 }
 
 #[test]
+fn an_idle_cluster_connection_of_redis_rs_keeps_a_retired_member_for_the_full_time() {
+    let mut node = with_places();
+    node.publish_ring(|ring| (ring.settings.quick_linger, ring.settings.linger_s) = (true, 600));
+    node.hand_over();
+    node.retire_me();
+    assert!(!is_needed(&node));
+    let _idle = redis::Client::open(("127.0.0.1", node.port())).unwrap().get_connection().unwrap();
+    until("the client may ask this member for the topology", || is_needed(&node));
+    node.publish_ring(|ring| ring.settings.linger_s = 0);
+    until("the full time is over", || !is_needed(&node));
+}
+
+#[test]
 fn a_member_whose_address_ends_with_it_stays_for_the_full_time() {
     let changes: [fn(&mut Ring); 3] = [
         |ring| ring.places.addresses.hosts.clear(),

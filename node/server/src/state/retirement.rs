@@ -139,11 +139,18 @@ impl Shared {
 /// Whether the application would get an error if this silent connection were closed now.
 fn fails_if_closed(client: &Client, cluster_mode: bool, now_ms: u64) -> bool {
     let sees_one_server = !cluster_mode || client.at_proxy_port.load(Ordering::Relaxed);
+    let misses_a_close = if sees_one_server { checks_by_ping } else { gives_up_at_redirect };
     client.blocked.load(Ordering::Relaxed)
         || client.shown.multi.load(Ordering::Relaxed) >= 0
         || client.shown.watched.load(Ordering::Relaxed) > 0
         || client.stalled_ms(now_ms) > 0
-        || sees_one_server && checks_by_ping(client.names.lock().lib_name.as_bytes())
+        || misses_a_close(client.names.lock().lib_name.as_bytes())
+}
+
+/// Whether a cluster library may ask a closed connection for the topology at its next redirect, and then gives up.
+/// The blocking client of redis-rs does, and the asynchronous one has the same name.
+fn gives_up_at_redirect(library: &[u8]) -> bool {
+    library.starts_with(b"redis-rs")
 }
 
 /// Whether a library's pools learn of a closed connection only by a PING, which they send every 30 s.
