@@ -4,7 +4,8 @@ use std::ops::ControlFlow;
 
 use ringmaster_engine::{Flags, Handler, Parsed, ReplyBuf, RequestParser, lookup};
 
-use super::{Connection, Front, limits, with_args};
+use super::request::with_args;
+use super::{Connection, Front, limits};
 use crate::commands::dispatch::{self, Moment};
 use crate::commands::pending::{Settled, Source};
 use crate::commands::session::{Call, RequestOutcome, Session, execute_transaction};

@@ -4,7 +4,8 @@ use std::rc::Rc;
 
 use ringmaster_replica::Mono;
 
-use super::{Connection, Front, is_silent};
+use super::request::is_silent;
+use super::{Connection, Front};
 use crate::commands::blocked::UNBLOCKED_BY_CLIENT;
 use crate::commands::session::following::{SourceWait, Then};
 use crate::proxy::exchange::Progress;

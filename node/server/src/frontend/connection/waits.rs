@@ -8,7 +8,8 @@ use ringmaster_engine::Served;
 use ringmaster_replica::{Access, Admission, Answer, Mono, TicketKind};
 use tokio::time::Sleep;
 
-use super::{ALARM_SLACK, Awaited, Connection, Front, is_silent};
+use super::request::is_silent;
+use super::{ALARM_SLACK, Awaited, Connection, Front};
 use crate::commands::blocked::{Blocked, Standing, UNBLOCKED_BY_CLIENT};
 use crate::commands::counting::count_end_of_wait;
 use crate::commands::dispatch::Moment;

@@ -1,0 +1,174 @@
+//! Executes one request, and holds its reply or makes the connection wait, as its outcome demands.
+
+use std::time::Duration;
+
+use ringmaster_engine::{Flags, lookup};
+use ringmaster_replica::TicketKind;
+
+use super::waits::alarm_at;
+use super::{ALARM_SLACK, Awaited, Connection, Front};
+use crate::commands::dispatch::{self, Moment};
+use crate::commands::pending::Source;
+use crate::commands::session::{Again, RequestOutcome, Session};
+use crate::proxy::agreed::ReplyMode;
+
+/// A request of up to this many arguments is executed without an allocation.
+const ARGS_INLINE: usize = 16;
+
+impl Connection {
+    /// Executes the request at the front of the input, of `len` bytes. Returns whether the next request may follow.
+    pub(super) fn execute_one(&mut self, len: usize, moment: Moment) -> bool {
+        if self.session.at_proxy_port {
+            self.announce_move(moment.now);
+        }
+        let Self { thread, session, input, replies, waits_until, .. } = self;
+        // A request that has waited before may wait only until its first deadline. Any other has its whole time, wherever the last one ended.
+        session.may_wait = waits_until
+            .is_none_or(|(offset, until)| offset != input.offset() || until.is_none_or(|until| moment.now < until));
+        session.has_blocked = waits_until.is_some_and(|(offset, _)| offset == input.offset());
+        let mark = replies.mark();
+        let (mode, db) = (session.reply_mode, session.db);
+        let located = input.located();
+        session.request_bytes = len;
+        let outcome = with_args(input.args(), |args| match args {
+            [] => None,
+            args => Some(dispatch::request(thread, session, (args, located), moment, replies.buf())),
+        });
+        let Some(outcome) = outcome else {
+            // An empty line: people press return at a terminal.
+            input.consume(len);
+            return true;
+        };
+        let waits =
+            matches!(outcome, RequestOutcome::Parked | RequestOutcome::Awaiting { .. } | RequestOutcome::Blocked(_));
+        let is_over = !waits && !matches!(outcome, RequestOutcome::Forward(_) | RequestOutcome::AtSource(_));
+        let silent = is_over && is_silent(mode, session);
+        let since = self.write_parked_since.unwrap_or(moment.now);
+        if self.write_parked_since.is_some() && !matches!(outcome, RequestOutcome::Parked) {
+            // It may end here without a reply that the gate decides about: the client is sent to another member.
+            thread.counters.longest_writes.note(since, moment.now);
+            self.write_parked_since = None;
+        }
+        self.ending |= matches!(outcome, RequestOutcome::Last);
+        if let Some(flush) = session.flushed.take()
+            && thread.config.cluster_mode
+            && let RequestOutcome::Gated { ticket, after, .. } = outcome
+            && let Some(flushing) =
+                thread.shared.flush_moved_slots(flush.databases(&thread.shared.engine), &session.client)
+        {
+            let reply = replies.buf().as_bytes().get(mark..).filter(|_| !silent).unwrap_or_default().to_vec();
+            replies.buf().truncate(mark);
+            // A read before it must not be executed again after it.
+            replies.hold_for_gate(mark, (ticket, after), None, since);
+            self.front = Front::Flushing { flushing, flush, reply };
+            self.sent_more = self.sent_more.saturating_add(len);
+            input.consume(len);
+            return false;
+        }
+        if let Some(barrier) = session.take_unconfirmed() {
+            replies.hold_for_barrier(replies.mark(), barrier);
+        }
+        match outcome {
+            RequestOutcome::Parked => {
+                let paused_until_ms = std::mem::take(&mut session.paused_until_ms);
+                if paused_until_ms > 0 {
+                    let rest_ms = paused_until_ms.saturating_sub(thread.shared.ms_of(moment.now));
+                    let rest = Duration::from_millis(rest_ms).saturating_add(ALARM_SLACK);
+                    self.alarm = Some(Box::pin(tokio::time::sleep(rest)));
+                }
+                // Transactions and scripts may write, too.
+                let may_write = |name: &[u8]| lookup(name).is_some_and(|spec| !spec.flags.has(Flags::READONLY));
+                self.write_parked_since = input.args().next().is_some_and(may_write).then_some(since);
+                self.front = Front::Parked;
+                return false;
+            }
+            RequestOutcome::Forward(slot) => {
+                self.front = Front::Elsewhere(slot);
+                return false;
+            }
+            RequestOutcome::Awaiting { copies, until } => {
+                let awaited = Awaited { len, copies, since: moment.now, until, known: 0 };
+                self.front = Front::Awaiting(awaited);
+                return self.finish_wait(awaited, moment.now);
+            }
+            RequestOutcome::Blocked(Some(mut wait)) => {
+                let offset = input.offset();
+                match *waits_until {
+                    // The request keeps the deadline of its first wait.
+                    Some((began, until)) if began == offset => wait.deadline = until,
+                    _ => *waits_until = Some((offset, wait.deadline)),
+                }
+                self.alarm = wait.deadline.map(|deadline| alarm_at(deadline, moment.now));
+                self.front = Front::Blocked { len, wait };
+                return false;
+            }
+            RequestOutcome::Blocked(None) => {}
+            RequestOutcome::AtSource(wait) => {
+                self.wait_for_source(len, wait);
+                return false;
+            }
+            RequestOutcome::Confirmed(at_members) => {
+                if let Some(at_source) = session.barrier_at_source(&thread.shared) {
+                    replies.hold_for_barrier(replies.mark(), at_source);
+                }
+                match at_members {
+                    Some(barrier) => replies.hold_for_barrier(mark, barrier),
+                    None => replies.hold_for_order(mark),
+                }
+            }
+            RequestOutcome::Asked(exchange) => {
+                self.ending |= session.shares.is_last;
+                replies.hold_for_exchange(exchange, silent);
+            }
+            RequestOutcome::Replied | RequestOutcome::Last if silent => replies.buf().truncate(mark),
+            RequestOutcome::Gated { ticket, after, .. } if silent => {
+                replies.buf().truncate(mark);
+                // The write has no reply, but it is noted all the same: a read before it must not be executed again after it.
+                if ticket.kind == TicketKind::Write {
+                    replies.hold_for_gate(mark, (ticket, after), None, since);
+                }
+            }
+            RequestOutcome::Replied | RequestOutcome::Last => replies.hold_for_order(mark),
+            RequestOutcome::Gated { ticket, after, again } => {
+                let source = again.map(|again| match again {
+                    Again::Request => Source::Request { offset: input.offset(), db },
+                    Again::Transaction(transaction) => Source::Transaction { transaction, db },
+                });
+                replies.hold_for_gate(mark, (ticket, after), source, since);
+            }
+        }
+        self.sent_more = self.sent_more.saturating_add(len);
+        self.input.consume(len);
+        true
+    }
+}
+
+/// Whether the client does not want the reply to a request (CLIENT REPLY). `before` is the mode before the request.
+pub(super) fn is_silent(before: ReplyMode, session: &mut Session) -> bool {
+    match (before, session.reply_mode) {
+        (_, ReplyMode::SkipNext) => {
+            session.reply_mode = ReplyMode::Skip;
+            true
+        }
+        (ReplyMode::Skip, ReplyMode::Skip) => {
+            session.reply_mode = ReplyMode::On;
+            true
+        }
+        (_, ReplyMode::Off) => true,
+        _ => false,
+    }
+}
+
+/// Passes the arguments as a slice, from the stack if they are few.
+pub(super) fn with_args<'a, T>(
+    args: impl ExactSizeIterator<Item = &'a [u8]>,
+    use_them: impl FnOnce(&[&[u8]]) -> T,
+) -> T {
+    let count = args.len();
+    if count > ARGS_INLINE {
+        return use_them(&args.collect::<Vec<_>>());
+    }
+    let mut few: [&[u8]; ARGS_INLINE] = [&[]; ARGS_INLINE];
+    few.iter_mut().zip(args).for_each(|(place, arg)| *place = arg);
+    use_them(few.get(..count).unwrap_or_default())
+}
