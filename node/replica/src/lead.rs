@@ -19,9 +19,9 @@ use ringmaster_ring::{
 use self::grants::{Asks, Grants, LeaseAsk};
 use self::recover::{ByDisks, by_disks};
 use self::watch::{Patience, Watch};
-use crate::Mono;
 use crate::time::millis;
 use crate::wanted::Proposals;
+use crate::{AskId, Mono};
 
 pub use io::*;
 
@@ -113,7 +113,7 @@ impl Lead {
             LeadInput::Tick => {}
             LeadInput::LeaseAsk { route, ask, shard, epoch, holder } => {
                 let Some(leadership) = &mut self.leadership else {
-                    out.push(LeadOutput::Answer { route, ask, granted: false, prev_over: false, is_long: false });
+                    out.push(refusal(route, ask));
                     return;
                 };
                 leadership.watch.asked(shard, holder, now);
@@ -183,7 +183,7 @@ impl Lead {
     fn end(&mut self, out: &mut Vec<LeadOutput>) {
         let Some(mut leadership) = self.leadership.take() else { return };
         for LeaseAsk { route, ask, .. } in leadership.asks.take_all() {
-            out.push(LeadOutput::Answer { route, ask, granted: false, prev_over: false, is_long: false });
+            out.push(refusal(route, ask));
         }
     }
 
@@ -233,7 +233,7 @@ impl Lead {
         let lease = millis(ring.settings.lease_ms);
         if let Some(round) = leadership.asks.overdue(now, lease) {
             for LeaseAsk { route, ask, .. } in leadership.asks.end_round(round) {
-                out.push(LeadOutput::Answer { route, ask, granted: false, prev_over: false, is_long: false });
+                out.push(refusal(route, ask));
             }
         }
         if let Some(round) = leadership.asks.begin_round(RoundId(self.last_round.saturating_add(1)), now) {
@@ -284,6 +284,10 @@ impl Lead {
             leadership.watch.forgive(gap);
         }
     }
+}
+
+fn refusal(route: RouteId, ask: AskId) -> LeadOutput {
+    LeadOutput::Answer { route, ask, granted: false, prev_over: false, is_long: false }
 }
 
 /// What to do about a shard whose primary is dead and on which every grant is over.

@@ -6,12 +6,15 @@ use k8s_openapi::ByteString;
 use k8s_openapi::api::core::v1::{LocalObjectReference, Secret};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use kube::{Resource, ResourceExt};
+use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_encode};
 
 use crate::crd::{CacheCluster, CacheClusterSpec, SecretKey, TlsMode};
 use crate::{Observed, names};
 
 /// The entries that are absent if clients need no password.
 pub const LOGIN_KEYS: [&str; 2] = ["username", "password"];
+/// All but the unreserved characters of a URI.
+const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~');
 
 /// The name of a cluster's connection Secret.
 #[must_use]
@@ -69,7 +72,8 @@ pub fn cluster_secret(cluster: &CacheCluster, password: Option<&[u8]>) -> Secret
 pub(crate) fn secret(metadata: ObjectMeta, cluster: &CacheCluster, host: &str, login: Option<(&str, &[u8])>) -> Secret {
     let port = names::CLIENT_PORT.to_string();
     let needs_tls = cluster.spec.tls.as_ref().is_some_and(|tls| tls.mode == TlsMode::Required);
-    let user_info = login.map(|(user, password)| format!("{user}:{}@", percent_encode(password))).unwrap_or_default();
+    let user_info =
+        login.map(|(user, password)| format!("{user}:{}@", percent_encode(password, ESCAPED))).unwrap_or_default();
     let uri = format!("{}://{user_info}{host}:{port}", if needs_tls { "rediss" } else { "redis" });
     let entries = [("type", "redis"), ("provider", names::MANAGER), ("host", host), ("port", &port), ("uri", &uri)];
     let login = login.into_iter().flat_map(|(user, password)| LOGIN_KEYS.into_iter().zip([user.as_bytes(), password]));
@@ -80,14 +84,6 @@ pub(crate) fn secret(metadata: ObjectMeta, cluster: &CacheCluster, host: &str, l
         data: Some(entries.map(|(key, value)| (key.to_owned(), ByteString(value.into()))).collect()),
         ..Secret::default()
     }
-}
-
-fn percent_encode(bytes: &[u8]) -> String {
-    let encode = |byte: &u8| match byte.is_ascii_alphanumeric() || b"-._~".contains(byte) {
-        true => char::from(*byte).to_string(),
-        false => format!("%{byte:02X}"),
-    };
-    bytes.iter().map(encode).collect()
 }
 
 fn owned(cluster: &CacheCluster, name: String) -> ObjectMeta {

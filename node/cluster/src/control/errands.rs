@@ -3,7 +3,7 @@
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use ringmaster_replica::{Input, Mono, Suspicion};
+use ringmaster_replica::{AskId, Input, Mono, Suspicion};
 use ringmaster_ring::{MemberId, ShardEpoch};
 use ringmaster_runtime::env::Env;
 use tokio::sync::mpsc;
@@ -66,10 +66,8 @@ impl<E: Env> Control<E> {
                         }
                     }
                     RingRequest::AskLease { ask, shard, epoch, holder } => {
-                        if let Some((prev_over, is_long)) =
-                            control.ask_for_lease(LeaseAsk { shard, epoch, holder }).await
-                        {
-                            control.driver.handle(Input::LeaseGranted { ask, prev_over, is_long });
+                        if let Some(granted) = control.ask_for_lease(ask, LeaseAsk { shard, epoch, holder }).await {
+                            control.driver.handle(granted);
                         }
                     }
                 }
@@ -78,9 +76,9 @@ impl<E: Env> Control<E> {
     }
 
     /// Asks the ring's leader, and again at once where nobody leads at the moment or the leader has not caught up: clients
-    /// wait. A lease runs from when its request was made, so what comes late is only shorter. Says whether all former
-    /// leases are over, and whether the lease is a long one; none if none was granted, and then the core asks anew.
-    async fn ask_for_lease(self: &Arc<Self>, request: LeaseAsk) -> Option<(bool, bool)> {
+    /// wait. A lease runs from when its request was made, so what comes late is only shorter. None if no lease was
+    /// granted, and then the core asks anew.
+    async fn ask_for_lease(self: &Arc<Self>, ask: AskId, request: LeaseAsk) -> Option<Input> {
         for _ in 0..LEASE_TRIES {
             let answer = if self.leads() {
                 self.answer_lease(request).await
@@ -88,8 +86,12 @@ impl<E: Env> Control<E> {
                 self.ask_leader(&Request::AskLease(request)).await
             };
             match answer {
-                Some(Response::Lease { granted: true, prev_over }) => return Some((prev_over, false)),
-                Some(Response::LongLease { prev_over }) => return Some((prev_over, true)),
+                Some(Response::Lease { granted: true, prev_over }) => {
+                    return Some(Input::LeaseGranted { ask, prev_over, is_long: false });
+                }
+                Some(Response::LongLease { prev_over }) => {
+                    return Some(Input::LeaseGranted { ask, prev_over, is_long: true });
+                }
                 _ => self.env.sleep(LEASE_PAUSE).await,
             }
         }
