@@ -85,7 +85,7 @@ class Playground:
 
     def end(self) -> None:
         self.process.send_signal(signal.SIGINT)
-        self.process.wait(20)
+        self.process.wait(SETTLES_S)
         shutil.rmtree(self.folder, ignore_errors=True)
 
 
