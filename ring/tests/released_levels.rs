@@ -16,7 +16,7 @@ use ringmaster_ring::{Command, Formation, Rejection, Ring};
 use serde_json::{Value, from_value, json, to_value};
 
 /// The feature levels that a release has, each the highest of that release.
-const RELEASED: [u64; 2] = [1, 9];
+const RELEASED: [u64; 3] = [1, 9, 13];
 const SEEDS: u64 = 50;
 const STEPS: usize = 120;
 
