@@ -239,8 +239,13 @@ pub enum Comparison {
 }
 
 pub fn compare(command: &Command, valkey: &Reply, ours: &Reply) -> Comparison {
+    compare_within(CLOCK_MS_MAX, command, valkey, ours)
+}
+
+/// Compares the replies of two servers that executed their commands up to `apart_ms` apart.
+pub fn compare_within(apart_ms: i64, command: &Command, valkey: &Reply, ours: &Reply) -> Comparison {
     let (a, b) = (normal(command, valkey.clone()), normal(command, ours.clone()));
-    if a == b || near(command, &a, &b) {
+    if a == b || near(apart_ms, command, &a, &b) {
         return Comparison::Same;
     }
     match KNOWN.iter().position(|known| (known.holds)(command, &a, &b)) {
@@ -402,11 +407,11 @@ fn shape(reply: &Reply) -> Reply {
 }
 
 /// Whether two replies tell about the same time: one that each side reckoned from its own clock, not one that a command named.
-fn near(command: &Command, a: &Reply, b: &Reply) -> bool {
+fn near(apart_ms: i64, command: &Command, a: &Reply, b: &Reply) -> bool {
     if let (Reply::Array(a), Reply::Array(b)) = (a, b)
         && name(command).starts_with('H')
     {
-        return a.len() == b.len() && a.iter().zip(b).all(|(a, b)| a == b || near(command, a, b));
+        return a.len() == b.len() && a.iter().zip(b).all(|(a, b)| a == b || near(apart_ms, command, a, b));
     }
     let (Some(a), Some(b)) = (a.integer(), b.integer()) else { return false };
     let (unit_ms, was_named) = match name(command).as_str() {
@@ -416,7 +421,7 @@ fn near(command: &Command, a: &Reply, b: &Reply) -> bool {
         "PEXPIRETIME" | "HPEXPIRETIME" => (1, a % 1000 == 0 && is_given_time(a / 1000)),
         _ => return false,
     };
-    a > 0 && b > 0 && !was_named && (a - b).saturating_mul(unit_ms).abs() <= CLOCK_MS_MAX
+    a > 0 && b > 0 && !was_named && (a - b).saturating_mul(unit_ms).abs() <= apart_ms
 }
 
 #[cfg(test)]

@@ -29,6 +29,8 @@ const SCRIPT_ONE_IN: u32 = 10;
 const DESCRIBED_ONE_IN: u32 = 100;
 /// At the proxy port, one in so many steps has keys in several shards.
 const SPLIT_ONE_IN: u32 = 15;
+/// In a cluster, every key begins with this.
+pub const HASH_TAG: &str = "{k}";
 /// Some transactions are in another database.
 pub const OTHER_DATABASE: &[u8] = b"3";
 
@@ -68,9 +70,13 @@ const STRANGE: [&str; 15] = [
 
 /// Whether a command has keys, and all of them in one slot.
 pub fn has_one_slot(command: &Command) -> bool {
+    keys_of(command).into_iter().map(Slot::of_key).collect::<BTreeSet<_>>().len() == 1
+}
+
+/// The keys that a command names. A malformed command has none.
+pub fn keys_of(command: &Command) -> Vec<&[u8]> {
     let args: Vec<&[u8]> = command.iter().map(Vec::as_slice).collect();
-    let keys = lookup(&command[0]).and_then(|spec| spec.keys_of(&args).ok());
-    keys.into_iter().flatten().map(Slot::of_key).collect::<BTreeSet<_>>().len() == 1
+    lookup(&command[0]).and_then(|spec| spec.keys_of(&args).ok()).into_iter().flatten().collect()
 }
 
 /// What there is to know of the servers that commands are made for.
@@ -209,7 +215,7 @@ impl<'g> Generator<'g> {
     }
 
     /// A command that is about data.
-    fn data_command(&mut self) -> Command {
+    pub fn data_command(&mut self) -> Command {
         loop {
             let command = self.plain_command();
             if lookup(&command[0]).is_some_and(|spec| matches!(spec.handler, Handler::Data(_))) {
@@ -386,7 +392,7 @@ impl<'g> Generator<'g> {
 
     /// Put before every key, so that all are in one slot of a cluster.
     fn key_prefix(&self) -> &'static str {
-        if self.setting.in_cluster { "{k}" } else { "" }
+        if self.setting.in_cluster { HASH_TAG } else { "" }
     }
 
     fn expand(&mut self, nodes: &[Node], out: &mut Command) {

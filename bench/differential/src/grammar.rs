@@ -9,6 +9,9 @@
 
 use std::collections::BTreeMap;
 
+pub const RULES: &str = include_str!("grammar.txt");
+pub const TEMPLATES: &str = include_str!("scripts.txt");
+
 /// Lines with how often each comes.
 #[derive(Debug)]
 pub struct Weighted<T> {

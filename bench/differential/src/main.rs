@@ -14,22 +14,12 @@
 #![allow(clippy::indexing_slicing, reason = "a test tool ends where its claim does")]
 
 mod cluster;
-mod compare;
 mod coverage;
 mod effects;
 mod follower;
-mod generate;
-mod grammar;
-mod node;
-#[path = "../../src/ports.rs"]
-mod ports;
-mod reply;
-mod scripts;
 mod sequence;
-mod state;
 mod table;
 mod tally;
-mod target;
 mod valkey;
 
 use std::ops::Range;
@@ -37,6 +27,7 @@ use std::path::PathBuf;
 use std::time::Instant;
 
 use clap::Parser;
+use ringmaster_differential::{compare, generate, grammar, node, playground, reply, state, target};
 use ringmaster_engine::Protocol;
 
 use cluster::{Cluster, Route};
@@ -101,8 +92,8 @@ fn main() -> anyhow::Result<()> {
         return Ok(());
     }
     let in_cluster = options.cluster.is_some_and(|route| route != Route::Replica);
-    let grammar = Grammar::parse(include_str!("grammar.txt"), options.only.as_deref(), in_cluster)?;
-    let templates = Templates::parse(include_str!("scripts.txt"), in_cluster)?;
+    let grammar = Grammar::parse(grammar::RULES, options.only.as_deref(), in_cluster)?;
+    let templates = Templates::parse(grammar::TEMPLATES, in_cluster)?;
     let cluster = options.cluster.map(|route| Cluster::start(options.program.as_deref(), route)).transpose()?;
     let mut tally = Tally::new(options.show, options.about.clone());
     let began = Instant::now();

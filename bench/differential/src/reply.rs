@@ -1,7 +1,7 @@
 //! Replies as values that can be compared: RESP2 and RESP3 in, a tree out, and a form in which order that means nothing is gone.
 
 use std::fmt;
-use std::io::BufRead;
+use std::io::{self, BufRead};
 
 use anyhow::{Context, bail};
 
@@ -30,7 +30,8 @@ impl Reply {
         let mut line = Vec::new();
         from.read_until(b'\n', &mut line)?;
         let Some((kind, text)) = line.strip_suffix(b"\r\n").and_then(|line| line.split_first()) else {
-            bail!("the connection ended, or a reply has no end: {}", line.escape_ascii());
+            let text = format!("the connection ended, or a reply has no end: {}", line.escape_ascii());
+            bail!(io::Error::new(io::ErrorKind::UnexpectedEof, text));
         };
         // Each byte as a letter, so that none is lost where it is no UTF-8.
         let text: String = text.iter().copied().map(char::from).collect();
@@ -63,7 +64,7 @@ impl Reply {
         }
     }
 
-    pub(crate) fn elements_mut(&mut self) -> Option<&mut Vec<Self>> {
+    pub fn elements_mut(&mut self) -> Option<&mut Vec<Self>> {
         match self {
             Self::Array(of) | Self::Set(of) | Self::Map(of) | Self::Push(of) => Some(of),
             _ => None,

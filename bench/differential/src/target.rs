@@ -194,12 +194,13 @@ pub fn command(words: &[&[u8]]) -> Command {
     words.iter().map(|word| word.to_vec()).collect()
 }
 
-fn transaction(commands: &[Command]) -> Vec<Command> {
+/// The commands between MULTI and EXEC.
+pub fn transaction(commands: &[Command]) -> Vec<Command> {
     let word = |word: &[u8]| vec![vec![word.to_vec()]];
     [word(b"MULTI"), commands.to_vec(), word(b"EXEC")].concat()
 }
 
-fn encode(command: &[Vec<u8>], wire: &mut Vec<u8>) {
+pub fn encode(command: &[Vec<u8>], wire: &mut Vec<u8>) {
     wire.extend_from_slice(format!("*{}\r\n", command.len()).as_bytes());
     for arg in command {
         wire.extend_from_slice(format!("${}\r\n", arg.len()).as_bytes());
