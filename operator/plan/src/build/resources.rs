@@ -52,7 +52,8 @@ impl MemberMemory {
     }
 
     /// The same for a member of this specification.
-    pub(crate) fn for_spec(spec: &Spec, data: Bytes) -> Self {
+    #[must_use]
+    pub fn for_spec(spec: &Spec, data: Bytes) -> Self {
         let memory = Self::of(data, spec.client_memory);
         Self { process: Bytes(memory.process.0 + spec.tier().map_or(0, |_| TIER_BUFFERS)), ..memory }
     }

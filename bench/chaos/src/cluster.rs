@@ -1,0 +1,150 @@
+//! The cluster of one round: starts its playground, keeps its current topology, and opens connections to it.
+
+use std::io::{self, BufReader, Read, Write};
+use std::net::TcpStream;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use anyhow::{anyhow, ensure};
+use parking_lot::Mutex;
+use rand::seq::IteratorRandom;
+use ringmaster_differential::playground::{Playground, Process};
+use ringmaster_plan::Spec;
+use ringmaster_plan::build::MemberMemory;
+use ringmaster_ring::{MemberId, Ring};
+use rustls::{ClientConfig, ClientConnection, StreamOwned};
+
+use crate::scenario::Scenario;
+
+/// A request or a state that takes longer has hung. No fault of a round lasts a tenth as long.
+pub const HANG_TIMEOUT: Duration = Duration::from_secs(120);
+pub const POLL_INTERVAL: Duration = Duration::from_millis(200);
+const TLS_NAME: &str = "localhost";
+
+pub struct Cluster {
+    pub scenario: Scenario,
+    pub playground: Playground,
+    /// Holds the round's histories and logs.
+    pub directory: PathBuf,
+    /// The memory limit that the operator would give a member's container.
+    pub limit_bytes: u64,
+    topology: Mutex<Arc<Topology>>,
+    tls: Option<Arc<ClientConfig>>,
+}
+
+pub struct Topology {
+    pub ring: Ring,
+    pub processes: Vec<Process>,
+}
+
+pub trait Stream: Read + Write + Send {}
+impl<T: Read + Write + Send> Stream for T {}
+
+pub struct Connection {
+    pub stream: BufReader<Box<dyn Stream>>,
+    /// The socket below `stream`, for setting timeouts.
+    pub socket: TcpStream,
+}
+
+impl Cluster {
+    pub fn start(scenario: Scenario, program: Option<&Path>, directory: &Path) -> anyhow::Result<Self> {
+        let limit_bytes = limit_bytes(&scenario)?;
+        // Members read the limit as they would in a pod. The monitor enforces it.
+        std::fs::write(directory.join("memory.max"), limit_bytes.to_string())?;
+        let variables =
+            [("RINGMASTER_CGROUP_DIR", directory.as_os_str()), ("RINGMASTER_PLAYGROUND_READY_AGO_S", "60".as_ref())];
+        let identity = rcgen::generate_simple_self_signed([TLS_NAME.to_owned()])?;
+        let certificate = identity.cert.pem();
+        let tls = ringmaster_tls::Authorities::parse(certificate.as_bytes())?.client_config()?.with_no_client_auth();
+        let manifest = scenario.manifest(&certificate, &identity.signing_key.serialize_pem());
+        let playground = Playground::start(program, &manifest, &variables)?;
+        for bucket in &scenario.tenants[1..] {
+            wait_for("a bucket", || Ok(playground.port(&format!("Bucket {}", bucket.name))))?;
+        }
+        Ok(Self {
+            topology: Mutex::new(Topology::read(&playground)?),
+            tls: scenario.has_tls.then(|| Arc::new(tls)),
+            directory: directory.to_owned(),
+            scenario,
+            playground,
+            limit_bytes,
+        })
+    }
+
+    /// The topology as of the last refresh.
+    pub fn topology(&self) -> Arc<Topology> {
+        Arc::clone(&self.topology.lock())
+    }
+
+    /// `None` while no member answers.
+    pub fn refresh_topology(&self) -> Option<Arc<Topology>> {
+        let topology = Topology::read(&self.playground).ok()?;
+        let mut newest = self.topology.lock();
+        if topology.ring.epoch >= newest.ring.epoch {
+            *newest = topology;
+        }
+        Some(Arc::clone(&newest))
+    }
+
+    pub fn connect(&self, port: u16) -> anyhow::Result<Connection> {
+        let socket = TcpStream::connect(("127.0.0.1", port))?;
+        socket.set_nodelay(true)?;
+        socket.set_read_timeout(Some(HANG_TIMEOUT))?;
+        socket.set_write_timeout(Some(HANG_TIMEOUT))?;
+        let plain = socket.try_clone()?;
+        let stream: Box<dyn Stream> = match &self.tls {
+            Some(tls) => {
+                Box::new(StreamOwned::new(ClientConnection::new(Arc::clone(tls), TLS_NAME.try_into()?)?, plain))
+            }
+            None => Box::new(plain),
+        };
+        Ok(Connection { stream: BufReader::new(stream), socket })
+    }
+}
+
+impl Topology {
+    fn read(playground: &Playground) -> anyhow::Result<Arc<Self>> {
+        Ok(Arc::new(Self { ring: playground.ring()?, processes: playground.processes() }))
+    }
+
+    pub fn process(&self, member: MemberId) -> Option<&Process> {
+        self.processes.iter().find(|process| process.member == member)
+    }
+
+    /// A random in-sync copy, as a Service would choose it.
+    pub fn any_copy(&self) -> Option<&Process> {
+        let copies = self.ring.shards.values().flat_map(|shard| shard.in_sync.keys());
+        copies.filter_map(|member| self.process(*member)).choose(&mut rand::thread_rng())
+    }
+}
+
+fn limit_bytes(scenario: &Scenario) -> anyhow::Result<u64> {
+    let mut resource = scenario.cluster();
+    resource["metadata"]["uid"] = format!("{:032x}", 1).into();
+    resource["metadata"]["namespace"] = "default".into();
+    let spec = Spec::of(&serde_json::from_value(resource)?, "image").map_err(|problems| anyhow!("{problems:?}"))?;
+    Ok(MemberMemory::for_spec(&spec, spec.memory_max).limit().0)
+}
+
+/// Polls until `poll` returns a value.
+pub fn wait_for<T>(what: &str, mut poll: impl FnMut() -> anyhow::Result<Option<T>>) -> anyhow::Result<T> {
+    let began = Instant::now();
+    loop {
+        if let Some(value) = poll()? {
+            return Ok(value);
+        }
+        ensure!(began.elapsed() < HANG_TIMEOUT, "timed out waiting for {what}");
+        std::thread::sleep(POLL_INTERVAL);
+    }
+}
+
+/// Turns a refused or broken connection into `None`. A timeout or a malformed reply remains an error.
+pub fn unless_disconnected<T>(result: anyhow::Result<T>) -> anyhow::Result<Option<T>> {
+    let Err(error) = &result else { return result.map(Some) };
+    match error.downcast_ref::<io::Error>().map(io::Error::kind) {
+        Some(io::ErrorKind::WouldBlock) => Err(anyhow!("the server sent nothing for {HANG_TIMEOUT:?}")),
+        Some(_) => Ok(None),
+        None => result.map(Some),
+    }
+}

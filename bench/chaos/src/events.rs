@@ -1,0 +1,142 @@
+//! Does a round's maintenance and faults to the cluster, and waits for it to settle.
+//!
+//! No event waits for earlier maintenance to finish, so faults hit full syncs, handovers and slot migrations.
+
+use std::time::Duration;
+
+use anyhow::Context;
+use ringmaster_differential::playground::Process;
+use ringmaster_ring::MemberStatus;
+use rustix::process::{Signal, kill_process};
+
+use crate::cluster::{Cluster, Topology, wait_for};
+use crate::history::History;
+use crate::monitor::Monitor;
+use crate::scenario::NAME;
+
+/// `target` picks among the members that run at the time.
+#[derive(Clone, Copy, Debug)]
+pub enum Event {
+    /// Cordons a member's node, and uncordons the previous one.
+    Cordon {
+        target: usize,
+    },
+    Scale {
+        shards: usize,
+    },
+    Kill {
+        target: usize,
+    },
+    Pause {
+        target: usize,
+        duration: Duration,
+    },
+    PowerCut,
+}
+
+pub struct EventRunner<'a> {
+    cluster: &'a Cluster,
+    monitor: &'a Monitor<'a>,
+    history: &'a History,
+    shards: usize,
+    cordoned: Option<String>,
+}
+
+impl<'a> EventRunner<'a> {
+    pub fn new(cluster: &'a Cluster, monitor: &'a Monitor<'a>, history: &'a History) -> Self {
+        Self { cluster, monitor, history, shards: cluster.scenario.shards, cordoned: None }
+    }
+
+    pub fn apply(&mut self, event: Event) -> anyhow::Result<()> {
+        match event {
+            Event::Cordon { target } => {
+                let node = self.choose(target, |topology, process| {
+                    let node = &topology.ring.members.get(&process.member)?.placement.node;
+                    (!node.is_empty()).then(|| node.clone())
+                })?;
+                if let Some(previous) = self.cordoned.replace(node.clone()) {
+                    self.run(&format!("uncordon {previous}"))?;
+                }
+                self.run(&format!("cordon {node}"))?;
+            }
+            Event::Scale { shards } => {
+                self.shards = shards;
+                self.run(&format!("scale {shards}"))?;
+            }
+            Event::Kill { target } => {
+                let victim = self.choose(target, |topology, process| {
+                    (self.cluster.scenario.is_durable() || has_other_copy(topology, process)).then(|| process.clone())
+                })?;
+                self.kill(&victim);
+            }
+            Event::Pause { target, duration } => {
+                let victim = self.choose(target, |_, process| Some(process.clone()))?;
+                self.signal(&victim, Signal::STOP);
+                std::thread::sleep(duration);
+                self.signal(&victim, Signal::CONT);
+            }
+            Event::PowerCut => self.cluster.playground.processes().iter().for_each(|process| self.kill(process)),
+        }
+        Ok(())
+    }
+
+    /// Waits until the cluster matches its spec, and the operator has nothing left to do.
+    pub fn settle(&self) -> anyhow::Result<()> {
+        let mut status = String::new();
+        let is_quiet = |line: &str| match line.strip_prefix(NAME) {
+            Some(member) => !member.contains("(cordoned)"),
+            None => ["MEMBER", "Persistent=True", "DataLost=False"].iter().any(|start| line.starts_with(start)),
+        };
+        wait_for("the cluster to settle", || {
+            let Some(topology) = self.cluster.refresh_topology() else { return Ok(None) };
+            let shards = &topology.ring.shards;
+            let is_whole = shards.values().all(|shard| {
+                let live = shard.in_sync.keys().filter(|member| topology.process(**member).is_some_and(is_in_sync));
+                live.count() == self.cluster.scenario.copies
+            });
+            status = self.cluster.playground.run("status")?;
+            Ok((is_whole && shards.len() == self.shards && status.lines().all(is_quiet)).then_some(()))
+        })
+        .with_context(|| status)?;
+        self.history.record("settled");
+        Ok(())
+    }
+
+    /// Picks one of the processes that `accept` returns a value for, and waits if there is none.
+    fn choose<T>(&self, target: usize, accept: impl Fn(&Topology, &Process) -> Option<T>) -> anyhow::Result<T> {
+        wait_for("a member for the next event", || {
+            let Some(topology) = self.cluster.refresh_topology() else { return Ok(None) };
+            let mut candidates = topology.processes.iter().cycle().skip(target).take(topology.processes.len());
+            Ok(candidates.find_map(|process| accept(&topology, process)))
+        })
+    }
+
+    fn run(&self, subcommand: &str) -> anyhow::Result<()> {
+        self.history.record(subcommand);
+        self.cluster.playground.run(subcommand).map(drop)
+    }
+
+    fn kill(&self, process: &Process) {
+        self.monitor.expect_exit(process.pid);
+        self.signal(process, Signal::KILL);
+    }
+
+    fn signal(&self, process: &Process, signal: Signal) {
+        // A retired member may just have exited.
+        let _ = kill_process(process.pid, signal);
+        self.history.record(format_args!("{signal:?} to {} at port {}", process.member, process.client_port));
+    }
+}
+
+/// Whether the data of a member's shard survives that member.
+fn has_other_copy(topology: &Topology, victim: &Process) -> bool {
+    topology.ring.shard_of_member(victim.member).is_none_or(|(_, shard)| {
+        let mut others = shard.in_sync.keys().filter(|member| **member != victim.member);
+        // A copy that is being replaced may be retired at any moment.
+        others.any(|other| topology.ring.spare_of(*other).is_none() && topology.process(*other).is_some_and(is_in_sync))
+    })
+}
+
+fn is_in_sync(process: &Process) -> bool {
+    process.get::<MemberStatus>("/v1/status").is_ok_and(|status| status.in_sync)
+}

@@ -1,0 +1,77 @@
+//! The chaos test: runs the real programs with many features at once, under maintenance and faults.
+//!
+//! In: seeds. Each draws a spec, clients and events for one round on a playground. Out: a summary of each round or,
+//! with exit code 1, its findings, its seed and its history. Timing is not seeded, so a finding may need several runs.
+//!
+//! ```text
+//! scenario ─ round ─┬─ workloads ─ session ─┬─ cluster ─ playground
+//!                   ├─ events ──────────────┤
+//!                   └─ monitor ─────────────┘
+//! ```
+
+#![allow(clippy::indexing_slicing, reason = "a panic fails the test, like any other finding")]
+
+mod cluster;
+mod events;
+mod history;
+mod monitor;
+mod request;
+mod round;
+mod scenario;
+mod session;
+mod workloads;
+
+use std::path::PathBuf;
+use std::time::{Duration, Instant};
+
+use clap::Parser;
+
+use scenario::Scenario;
+
+#[derive(Parser)]
+#[command(about = "Checks Ringmaster's guarantees under random specs, clients and faults")]
+struct Options {
+    /// The seed of the first round. Later rounds count up. Default: a random one.
+    #[arg(long)]
+    seed: Option<u32>,
+    /// Start further rounds for this long. Default: one round.
+    #[arg(long, default_value_t = 0)]
+    seconds: u64,
+    /// Continue after a round with findings.
+    #[arg(long)]
+    keep_going: bool,
+    /// The `ringmaster` to test. Default: the one beside this program.
+    #[arg(long)]
+    program: Option<PathBuf>,
+    /// Where a round with findings leaves its histories and the members' logs.
+    #[arg(long, default_value = "target/chaos")]
+    out: PathBuf,
+}
+
+fn main() -> anyhow::Result<()> {
+    let options = Options::parse();
+    let deadline = Instant::now() + Duration::from_secs(options.seconds);
+    let (mut passed, mut failed) = (0, Vec::new());
+    for seed in u64::from(options.seed.unwrap_or_else(rand::random)).. {
+        let scenario = Scenario::draw(seed);
+        println!("seed {seed}: {scenario}");
+        let directory = std::path::absolute(options.out.join(format!("seed-{seed}")))?;
+        match round::run(scenario, options.program.as_deref(), &directory) {
+            Ok(summary) => {
+                println!("  passed: {summary}");
+                std::fs::remove_dir_all(&directory)?;
+                passed += 1;
+            }
+            Err(findings) => {
+                println!("{findings:#}\nFAILED: --seed {seed}. Histories and logs are in {}", directory.display());
+                failed.push(seed);
+            }
+        }
+        if Instant::now() >= deadline || !(failed.is_empty() || options.keep_going) {
+            break;
+        }
+    }
+    println!("rounds without a finding: {passed}");
+    anyhow::ensure!(failed.is_empty(), "seeds with findings: {failed:?}");
+    Ok(())
+}

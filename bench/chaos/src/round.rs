@@ -1,0 +1,113 @@
+//! One round: clients run while events happen, the cluster settles, and then its data is checked.
+
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::path::Path;
+use std::sync::Barrier;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::thread;
+use std::time::{Duration, Instant};
+
+use anyhow::{anyhow, ensure};
+use parking_lot::Mutex;
+
+use crate::cluster::{Cluster, POLL_INTERVAL};
+use crate::events::EventRunner;
+use crate::history::{History, short_list};
+use crate::monitor::Monitor;
+use crate::scenario::Scenario;
+use crate::workloads::{self, Client, Registers};
+
+/// The pause between a client's steps, which leaves CPU time to the members.
+const THINK_TIME: Duration = Duration::from_millis(15);
+/// How long clients continue after the cluster has settled.
+const SETTLED_TIME: Duration = Duration::from_secs(1);
+
+/// Returns a summary, or the findings.
+pub fn run(scenario: Scenario, program: Option<&Path>, directory: &Path) -> anyhow::Result<String> {
+    let began = Instant::now();
+    if directory.exists() {
+        std::fs::remove_dir_all(directory)?;
+    }
+    std::fs::create_dir_all(directory)?;
+    let cluster = Cluster::start(scenario, program, directory)?;
+    let registers = Registers::default();
+    let clients = workloads::draw(&cluster, &registers)?;
+    let (monitor, history) = (Monitor::new(&cluster), History::create(directory, "events")?);
+    let round = Round { findings: Mutex::default(), start: Barrier::new(clients.len() + 1), is_over: false.into() };
+    let mut events = EventRunner::new(&cluster, &monitor, &history);
+    events.settle()?;
+    thread::scope(|scope| {
+        let running: Vec<_> = clients.iter().map(|client| scope.spawn(|| round.run_client(client))).collect();
+        scope.spawn(|| round.run_events(&cluster, &mut events));
+        let mut is_healthy = true;
+        while !running.iter().all(|client| client.is_finished()) {
+            cluster.refresh_topology();
+            is_healthy = is_healthy && round.check("members", || monitor.poll()).is_some();
+            thread::sleep(POLL_INTERVAL);
+        }
+    });
+    round.check("registers", || registers.check());
+    round.check("copies", || compare_copies(&cluster));
+    round.check("logs", || monitor.save_and_check_logs());
+    let findings = round.findings.into_inner();
+    ensure!(findings.is_empty(), "{}\nEvents:\n{}", findings.join("\n"), history.tail());
+    Ok(format!(
+        "{}; peak memory {} of {} MiB; {} s",
+        workloads::summary(&clients),
+        monitor.peak_bytes() >> 20,
+        cluster.limit_bytes >> 20,
+        began.elapsed().as_secs()
+    ))
+}
+
+struct Round {
+    findings: Mutex<Vec<String>>,
+    /// Events begin once every client has written its initial data.
+    start: Barrier,
+    is_over: AtomicBool,
+}
+
+impl Round {
+    /// Records an error or a panic as a finding.
+    fn check<T>(&self, subject: &str, check: impl FnOnce() -> anyhow::Result<T>) -> Option<T> {
+        let result = catch_unwind(AssertUnwindSafe(check)).unwrap_or_else(|_| Err(anyhow!("the test panicked")));
+        result.map_err(|error| self.findings.lock().push(format!("FINDING, {subject}: {error:#}"))).ok()
+    }
+
+    fn run_client(&self, client: &Client<'_>) {
+        let with_history = |error: anyhow::Error| anyhow!("{error:#}\n{}", client.history.tail());
+        let workload = self.check(&client.name, || client.start().map_err(with_history));
+        self.start.wait();
+        let Some(mut workload) = workload else { return };
+        let mut run = || {
+            while !self.is_over.load(Ordering::Relaxed) {
+                workload.step()?;
+                thread::sleep(THINK_TIME);
+            }
+            ensure!(client.has_executed_requests(), "no request was executed");
+            workload.check_data()
+        };
+        self.check(&client.name, || run().map_err(with_history));
+    }
+
+    fn run_events(&self, cluster: &Cluster, events: &mut EventRunner<'_>) {
+        self.start.wait();
+        self.check("events", || {
+            for (pause, event) in &cluster.scenario.events {
+                thread::sleep(*pause);
+                events.apply(*event)?;
+            }
+            events.settle()
+        });
+        thread::sleep(SETTLED_TIME);
+        self.is_over.store(true, Ordering::Relaxed);
+    }
+}
+
+fn compare_copies(cluster: &Cluster) -> anyhow::Result<()> {
+    for shard in cluster.playground.ring()?.shards.keys() {
+        let slots = cluster.playground.diverged_slots(*shard)?;
+        ensure!(slots.is_empty(), "in-sync copies differ in slots {}", short_list(&slots, " ", String::clone));
+    }
+    Ok(())
+}

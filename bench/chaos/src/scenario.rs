@@ -1,0 +1,214 @@
+//! Draws a round's spec and events from its seed, and derives what the spec allows a client to see.
+
+use std::fmt;
+use std::time::Duration;
+
+use rand::rngs::StdRng;
+use rand::{Rng, SeedableRng};
+use serde_json::{Value, json};
+
+use crate::events::Event;
+
+pub const NAME: &str = "chaos";
+const API_VERSION: &str = "cache.ringmaster.dev/v1alpha1";
+const MEMORY_BYTES: usize = 48 << 20;
+const TIER_BYTES: usize = 16 << 20;
+const SHARDS_MAX: usize = 3;
+const EVENTS: usize = 6;
+/// Name, placement and quota. Each shard's share of a quota holds the data of all workloads but the filler.
+const BUCKETS: [(&str, &str, usize); 2] = [("spread", "Spread", 24 << 20), ("single", "OneShard", 12 << 20)];
+const POLICIES: [&str; 9] = [
+    "noeviction",
+    "allkeys-lru",
+    "allkeys-lfu",
+    "allkeys-s3fifo",
+    "allkeys-random",
+    "volatile-lru",
+    "volatile-lfu",
+    "volatile-random",
+    "volatile-ttl",
+];
+
+pub struct Scenario {
+    pub seed: u64,
+    pub cluster_mode: bool,
+    pub shards: usize,
+    pub copies: usize,
+    pub has_tls: bool,
+    /// The ordinary databases first, then the buckets.
+    pub tenants: Vec<Tenant>,
+    /// Each with the pause before it.
+    pub events: Vec<(Duration, Event)>,
+    threads: usize,
+    policy: &'static str,
+    /// `storage.sync`, if the cluster has storage.
+    sync: Option<&'static str>,
+    has_tier: bool,
+    buckets: Vec<Value>,
+}
+
+/// A user with keys of its own. Its password is its name.
+#[derive(Clone, Copy, Debug)]
+pub struct Tenant {
+    pub name: &'static str,
+    /// How much data the tenant can hold, if the round fills it.
+    pub full_at_bytes: Option<usize>,
+    pub may_get_oom: bool,
+    eviction: Eviction,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Eviction {
+    Never,
+    KeysWithTtl,
+    AllKeys,
+}
+
+impl Tenant {
+    pub fn may_evict_any_key(&self) -> bool {
+        self.eviction == Eviction::AllKeys
+    }
+
+    pub fn may_evict_keys_with_ttl(&self) -> bool {
+        self.eviction != Eviction::Never
+    }
+
+    pub fn may_evict(&self, has_ttl: bool) -> bool {
+        if has_ttl { self.may_evict_keys_with_ttl() } else { self.may_evict_any_key() }
+    }
+}
+
+pub fn pick<T: Copy>(rng: &mut impl Rng, choices: &[T]) -> T {
+    choices[rng.gen_range(0..choices.len())]
+}
+
+impl Scenario {
+    pub fn draw(seed: u64) -> Self {
+        let rng = &mut StdRng::seed_from_u64(seed);
+        let cluster_mode = rng.gen_ratio(3, 4);
+        let sync = pick(rng, &[None, None, Some("everySecond"), Some("always"), Some("always")]);
+        let mut scenario = Self {
+            seed,
+            cluster_mode,
+            shards: if cluster_mode { pick(rng, &[1, 1, 2, 2, SHARDS_MAX]) } else { 1 },
+            copies: pick(rng, &[1, 2, 2, 2, 2, 3]),
+            has_tls: rng.gen_ratio(1, 4),
+            threads: pick(rng, &[1, 1, 2, 4]),
+            policy: pick(rng, &POLICIES),
+            sync,
+            has_tier: sync.is_some() && rng.gen_ratio(1, 3),
+            tenants: Vec::new(),
+            events: Vec::new(),
+            buckets: Vec::new(),
+        };
+        scenario.draw_tenants(rng);
+        scenario.draw_events(rng);
+        scenario
+    }
+
+    fn draw_tenants(&mut self, rng: &mut StdRng) {
+        let is_full: bool = rng.r#gen();
+        let eviction = match self.policy.split_once('-') {
+            Some(("allkeys", _)) if is_full => Eviction::AllKeys,
+            Some(_) if is_full => Eviction::KeysWithTtl,
+            _ => Eviction::Never,
+        };
+        // Ordinary keys that cannot be evicted block the writes of buckets too.
+        let may_get_oom = is_full && eviction != Eviction::AllKeys;
+        let capacity = self.shards * (MEMORY_BYTES + if self.has_tier { TIER_BYTES } else { 0 });
+        let full_at_bytes = is_full.then_some(capacity);
+        self.tenants.push(Tenant { name: "default", full_at_bytes, may_get_oom, eviction });
+        for (name, placement, quota) in BUCKETS {
+            let (exists, is_full, rejects): (bool, bool, bool) = (rng.gen_ratio(2, 3), rng.r#gen(), rng.r#gen());
+            if !exists {
+                continue;
+            }
+            self.tenants.push(Tenant {
+                name,
+                full_at_bytes: is_full.then_some(quota),
+                may_get_oom: may_get_oom || is_full && rejects,
+                eviction: if is_full && !rejects { Eviction::AllKeys } else { Eviction::Never },
+            });
+            let when_full = if rejects { "Reject" } else { "Evict" };
+            let spec = json!({"cluster": NAME, "placement": placement, "memory": quota, "whenFull": when_full});
+            self.buckets.push(resource("CacheBucket", name, spec));
+        }
+    }
+
+    /// Draws only events that the spec promises to survive with every acknowledged write.
+    fn draw_events(&mut self, rng: &mut StdRng) {
+        let mut shards = self.shards;
+        while self.events.len() < EVENTS {
+            let (target, wanted) = (rng.gen_range(0..60), rng.gen_range(1..=SHARDS_MAX));
+            let has_room = wanted > shards || !self.tenants[0].may_get_oom;
+            let event = match rng.gen_range(0..20) {
+                0..4 => Event::Cordon { target },
+                4..9 if self.cluster_mode && wanted != shards && has_room => {
+                    shards = wanted;
+                    Event::Scale { shards }
+                }
+                9..13 if self.copies > 1 || self.is_durable() => Event::Kill { target },
+                13..17 => Event::Pause { target, duration: Duration::from_millis(rng.gen_range(100..2_500)) },
+                17..19 if self.is_durable() => Event::PowerCut,
+                _ => continue,
+            };
+            self.events.push((Duration::from_millis(rng.gen_range(200..3_500)), event));
+        }
+    }
+
+    /// Whether acknowledged writes survive the loss of all processes.
+    pub fn is_durable(&self) -> bool {
+        self.sync == Some("always")
+    }
+
+    pub fn cluster(&self) -> Value {
+        let mut spec = json!({
+            "shards": self.shards,
+            "copies": self.copies,
+            "clusterMode": self.cluster_mode,
+            "threads": self.threads,
+            "memory": {"max": MEMORY_BYTES, "policy": self.policy},
+            "auth": {"passwordSecret": {"name": "default"}},
+            "memcached": true,
+            "sentinel": {"name": NAME},
+            "maintenance": {"lingerSeconds": 2},
+        });
+        if let Some(sync) = self.sync {
+            spec["storage"] = json!({"type": "Volume", "sync": sync});
+        }
+        if self.has_tier {
+            spec["storage"]["tier"] = json!({"size": TIER_BYTES});
+        }
+        if self.has_tls {
+            spec["tls"] = json!({"secretName": "tls"});
+        }
+        resource("CacheCluster", NAME, spec)
+    }
+
+    /// The cluster, its buckets and their Secrets. The certificate and its key are in PEM.
+    pub fn manifest(&self, certificate: &str, key: &str) -> String {
+        let secret = |name: &str, data: Value| json!({"apiVersion": "v1", "kind": "Secret", "metadata": {"name": name}, "stringData": data});
+        let mut documents = vec![self.cluster(), secret("tls", json!({"tls.crt": certificate, "tls.key": key}))];
+        documents.extend(self.tenants.iter().map(|tenant| secret(tenant.name, json!({"password": tenant.name}))));
+        documents.iter().chain(&self.buckets).map(Value::to_string).collect::<Vec<_>>().join("\n---\n")
+    }
+}
+
+fn resource(kind: &str, name: &str, spec: Value) -> Value {
+    json!({"apiVersion": API_VERSION, "kind": kind, "metadata": {"name": name}, "spec": spec})
+}
+
+impl fmt::Display for Scenario {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self { shards, copies, threads, policy, .. } = self;
+        write!(f, "{shards} × {copies}, threads {threads}, {policy}")?;
+        let options = [(!self.cluster_mode, "one server"), (self.has_tls, "TLS"), (self.has_tier, "tier")];
+        for option in options.into_iter().filter_map(|(is_on, name)| is_on.then_some(name)).chain(self.sync) {
+            write!(f, ", {option}")?;
+        }
+        self.tenants.iter().try_for_each(|tenant| match tenant.full_at_bytes {
+            Some(_) => write!(f, "; {} full, evicts {:?}", tenant.name, tenant.eviction),
+            None => write!(f, "; {}", tenant.name),
+        })
+    }
+}

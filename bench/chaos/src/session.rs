@@ -1,0 +1,259 @@
+//! A RESP client that routes pipelines, reconnects, and records its history. It never repeats a request by itself.
+
+use std::collections::BTreeMap;
+use std::io::{BufRead, ErrorKind, Write};
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::ensure;
+use ringmaster_differential::generate::keys_of;
+use ringmaster_differential::reply::Reply;
+use ringmaster_differential::target::{Command, encode};
+use ringmaster_engine::Protocol;
+use ringmaster_ring::{Bucket, Database, Shard, Slot};
+
+use crate::cluster::{Connection, HANG_TIMEOUT, Topology, unless_disconnected, wait_for};
+use crate::history::{short_list, short_reply};
+use crate::request::{Outcome, Request, words};
+use crate::scenario::NAME;
+use crate::workloads::Client;
+
+/// The pause after a broken connection or a redirect.
+const BACKOFF: Duration = Duration::from_millis(50);
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Route {
+    /// The client port: of each key's primary in cluster mode, and otherwise of any copy.
+    ClientPort,
+    /// The proxy port of any copy.
+    ProxyPort,
+    /// The address of the Service, which the Sentinel port names.
+    Sentinel,
+    /// The same as `ClientPort`, but in cluster mode it leads to replicas, after `READONLY`.
+    Replica,
+}
+
+pub struct Session<'a> {
+    client: &'a Client<'a>,
+    route: Route,
+    pub protocol: Protocol,
+    /// Like a client library, a session refreshes it only after an error.
+    topology: Arc<Topology>,
+    connections: BTreeMap<u16, Connection>,
+    /// The requests that await replies, each with the ports that it was sent to. `None` stands for a failed connect.
+    pending: Vec<(Request, Vec<Option<u16>>)>,
+    /// The slot of the last key, where requests without a key go too.
+    slot: Slot,
+}
+
+/// The result of waiting for a push.
+pub enum PushEvent {
+    Push(Reply),
+    Timeout,
+    Disconnect,
+}
+
+impl<'a> Session<'a> {
+    pub fn new(client: &'a Client<'a>, route: Route, protocol: Protocol) -> Self {
+        Self {
+            client,
+            route,
+            protocol,
+            topology: client.cluster.topology(),
+            connections: BTreeMap::new(),
+            pending: Vec::new(),
+            slot: Slot::FIRST,
+        }
+    }
+
+    /// Whether the session has a connection to each shard, so that only the requests of one slot have an order.
+    pub fn is_cluster_client(&self) -> bool {
+        self.client.cluster.scenario.cluster_mode && matches!(self.route, Route::ClientPort | Route::Replica)
+    }
+
+    pub fn call(&mut self, request: Request) -> anyhow::Result<Outcome> {
+        Ok(self.pipeline(vec![request])?.remove(0))
+    }
+
+    /// Repeats an idempotent request until it is executed.
+    pub fn retry(&mut self, request: &Request) -> anyhow::Result<Reply> {
+        wait_for(&request.to_string(), || Ok(self.call(request.clone())?.reply()?.cloned()))
+    }
+
+    pub fn pipeline(&mut self, requests: Vec<Request>) -> anyhow::Result<Vec<Outcome>> {
+        self.send(requests)?;
+        self.receive()
+    }
+
+    pub fn send(&mut self, requests: Vec<Request>) -> anyhow::Result<()> {
+        let mut output: BTreeMap<u16, Vec<Command>> = BTreeMap::new();
+        for request in requests {
+            let mut ports = Vec::new();
+            for port in self.destinations(&request)? {
+                ports.push(port.map(|port| self.open(port)).transpose()?.flatten());
+            }
+            ports.iter().flatten().for_each(|port| output.entry(*port).or_default().extend(request.framed()));
+            self.pending.push((request, ports));
+        }
+        for (port, connection) in &mut self.connections {
+            if let Some(commands) = output.get(port) {
+                self.client.history.record(format_args!("{:?} {port}: sends {}", self.route, commands.len()));
+                // Reading the replies reveals a broken connection.
+                unless_disconnected(write(connection, commands))?;
+            }
+        }
+        Ok(())
+    }
+
+    /// The outcomes of all requests that were sent.
+    pub fn receive(&mut self) -> anyhow::Result<Vec<Outcome>> {
+        let (mut outcomes, mut is_misrouted) = (Vec::new(), false);
+        for (request, ports) in std::mem::take(&mut self.pending) {
+            let mut parts = Vec::new();
+            for port in ports {
+                let replies = port.map(|port| self.read_replies(port, &request)).transpose()?.flatten();
+                let is_oom = replies.iter().flatten().any(mentions_oom);
+                ensure!(!is_oom || self.client.tenant.may_get_oom, "OOM, although there is room or keys to evict");
+                let outcome = match replies.and_then(|mut replies| replies.pop()) {
+                    Some(reply) => request.outcome(reply),
+                    None if port.is_some() => Outcome::InDoubt,
+                    None => Outcome::Refused,
+                };
+                is_misrouted |= !is_oom && !matches!(outcome, Outcome::Executed(_));
+                parts.push(outcome);
+            }
+            parts.dedup();
+            let outcome = if parts.len() == 1 { parts.remove(0) } else { Outcome::InDoubt };
+            self.client.count(&outcome);
+            outcomes.push(outcome);
+        }
+        if is_misrouted {
+            std::thread::sleep(BACKOFF);
+            self.reconnect();
+        }
+        Ok(outcomes)
+    }
+
+    /// Closes all connections. The next request opens new ones.
+    pub fn reconnect(&mut self) {
+        *self = Self { slot: self.slot, ..Self::new(self.client, self.route, self.protocol) };
+    }
+
+    /// Waits for a push that follows the last reply. The session must use RESP3, and keys of one slot.
+    pub fn next_push(&mut self, timeout: Duration) -> anyhow::Result<PushEvent> {
+        let mut push = None;
+        if let Some(connection) = self.connections.values_mut().next() {
+            connection.socket.set_read_timeout(Some(timeout))?;
+            let is_silent = connection.stream.fill_buf().is_err_and(|error| error.kind() == ErrorKind::WouldBlock);
+            connection.socket.set_read_timeout(Some(HANG_TIMEOUT))?;
+            if is_silent {
+                return Ok(PushEvent::Timeout);
+            }
+            push = unless_disconnected(Reply::read(&mut connection.stream))?;
+        }
+        let Some(push) = push else {
+            self.reconnect();
+            return Ok(PushEvent::Disconnect);
+        };
+        self.client.history.record(format_args!("{:?}: push {}", self.route, short_reply(&push)));
+        Ok(PushEvent::Push(push))
+    }
+
+    fn destinations(&mut self, request: &Request) -> anyhow::Result<Vec<Option<u16>>> {
+        if !self.is_cluster_client() {
+            return Ok(vec![self.server_port()?]);
+        }
+        let ring = &self.topology.ring;
+        let port_in = |shard: &Shard| {
+            let replica = shard.in_sync.keys().find(|member| **member != shard.primary.member);
+            let member = replica.filter(|_| self.route == Route::Replica).unwrap_or(&shard.primary.member);
+            self.topology.process(*member).map(|process| process.client_port)
+        };
+        let database = ring.buckets.buckets.get(self.client.tenant.name).map_or(Database::ZERO, Bucket::database);
+        if request.commands()[0][0] == b"FLUSHDB" && database.slot().is_none() {
+            return Ok(ring.shards.values().filter(|shard| !shard.slots.is_empty()).map(port_in).collect());
+        }
+        let key = request.commands().iter().flat_map(keys_of).next();
+        self.slot = database.slot().or(key.map(Slot::of_key)).unwrap_or(self.slot);
+        Ok(vec![ring.shard_of_slot(self.slot).and_then(|(_, shard)| port_in(shard))])
+    }
+
+    /// The port of a session that sees one server.
+    fn server_port(&self) -> anyhow::Result<Option<u16>> {
+        let cluster = self.client.cluster;
+        let ask_sentinel = |port: u16| -> anyhow::Result<Option<u16>> {
+            let mut sentinel = cluster.connect(port)?;
+            write(&mut sentinel, &[words(&format!("SENTINEL get-master-addr-by-name {NAME}"))])?;
+            let address = Reply::read(&mut sentinel.stream)?;
+            Ok(address.elements().get(1).and_then(|port| String::from_utf8_lossy(port.text()).parse().ok()))
+        };
+        Ok(match (self.connections.keys().next(), self.route) {
+            (Some(port), _) => Some(*port),
+            (None, Route::Sentinel) => {
+                unless_disconnected(cluster.playground.port("Sentinel").map_or(Ok(None), ask_sentinel))?.flatten()
+            }
+            (None, Route::ProxyPort) => self.topology.any_copy().map(|process| process.proxy_port),
+            (None, _) => self.topology.any_copy().map(|process| process.client_port),
+        })
+    }
+
+    /// Returns the port if the session is connected to it afterwards.
+    fn open(&mut self, port: u16) -> anyhow::Result<Option<u16>> {
+        if !self.connections.contains_key(&port) {
+            let Some(connection) = unless_disconnected(self.log_in(port))?.flatten() else { return Ok(None) };
+            self.connections.insert(port, connection);
+        }
+        Ok(Some(port))
+    }
+
+    /// `None` if the member refuses, as it does until it knows the ring.
+    fn log_in(&self, port: u16) -> anyhow::Result<Option<Connection>> {
+        let Client { cluster, tenant, database, history, .. } = self.client;
+        let version = if self.protocol == Protocol::Resp3 { 3 } else { 2 };
+        let mut commands = vec![words(&format!("HELLO {version} AUTH {0} {0}", tenant.name))];
+        commands.push(words(&format!("SELECT {database}")));
+        commands.extend((self.route == Route::Replica && self.is_cluster_client()).then(|| words("READONLY")));
+        history.record(format_args!("{:?} {port}: connects", self.route));
+        let mut connection = cluster.connect(port)?;
+        write(&mut connection, &commands)?;
+        for _ in &commands {
+            if let Reply::Error(error) = Reply::read(&mut connection.stream)? {
+                history.record(error);
+                return Ok(None);
+            }
+        }
+        Ok(Some(connection))
+    }
+
+    /// `None` if the connection broke before the last reply.
+    fn read_replies(&mut self, port: u16, request: &Request) -> anyhow::Result<Option<Vec<Reply>>> {
+        let count = match request {
+            Request::Single(_) => 1,
+            Request::Transaction(commands) => commands.len() + 2,
+        };
+        let mut replies = Vec::new();
+        while let Some(connection) = self.connections.get_mut(&port).filter(|_| replies.len() < count) {
+            let reply = unless_disconnected(Reply::read(&mut connection.stream));
+            match reply.map_err(|error| error.context(format!("{request} at port {port}")))? {
+                Some(Reply::Push(parts)) if parts[0].text() != b"subscribe" => {}
+                Some(reply) => replies.push(reply),
+                None => drop(self.connections.remove(&port)),
+            }
+        }
+        let is_complete = replies.len() == count;
+        replies.dedup();
+        let (shown, end) = (short_list(&replies, " ", short_reply), if is_complete { "" } else { "(disconnected)" });
+        self.client.history.record(format_args!("{:?} {port}: {request} -> {shown}{end}", self.route));
+        Ok(is_complete.then_some(replies))
+    }
+}
+
+fn write(connection: &mut Connection, commands: &[Command]) -> anyhow::Result<()> {
+    let mut wire = Vec::new();
+    commands.iter().for_each(|command| encode(command, &mut wire));
+    Ok(connection.stream.get_mut().write_all(&wire)?)
+}
+
+fn mentions_oom(reply: &Reply) -> bool {
+    matches!(reply, Reply::Error(text) if text.contains("OOM ")) || reply.elements().iter().any(mentions_oom)
+}

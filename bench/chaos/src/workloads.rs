@@ -1,0 +1,141 @@
+//! The clients of a round. Each runs one workload, which checks every reply and the data that it leaves.
+//!
+//! To add a feature to the chaos test, extend a workload or add one to [`KINDS`].
+
+mod filler;
+mod notifications;
+mod registers;
+
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Duration;
+
+use rand::rngs::StdRng;
+use rand::{Rng, SeedableRng};
+use ringmaster_engine::Protocol;
+
+pub use registers::Registers;
+
+use crate::cluster::Cluster;
+use crate::history::History;
+use crate::request::{Outcome, request};
+use crate::scenario::{Tenant, pick};
+use crate::session::{Route, Session};
+
+/// A request that a crashed member had forwarded may still be executed this long after its shard serves again.
+const IN_FLIGHT_TIME: Duration = Duration::from_millis(500);
+
+pub trait Workload {
+    /// Sends a few requests. An error is a finding.
+    fn step(&mut self) -> anyhow::Result<()>;
+
+    /// Checks the data that earlier steps have left.
+    fn check_data(&mut self) -> anyhow::Result<()> {
+        Ok(())
+    }
+}
+
+type NewWorkload<'a> = anyhow::Result<Box<dyn Workload + 'a>>;
+type Constructor = for<'a> fn(&'a Client<'a>, StdRng) -> NewWorkload<'a>;
+
+/// The tenants that get a client of some kind.
+#[derive(Clone, Copy)]
+enum Tenants {
+    All,
+    Random,
+    /// The same random tenant for all such kinds.
+    Shared,
+}
+
+/// Name, database, tenants and constructor. A workload that flushes has a database to itself.
+const KINDS: [(&str, u8, Tenants, Constructor); 9] = [
+    ("filler", 0, Tenants::All, filler::start_writer),
+    ("reader", 0, Tenants::Random, filler::start_reader),
+    ("tracking", 0, Tenants::Random, notifications::start_tracking),
+    ("publishing", 0, Tenants::Random, notifications::start_publishing),
+    ("register-1", 0, Tenants::Shared, registers::start_resp),
+    ("register-2", 0, Tenants::Shared, registers::start_resp),
+    ("register-3", 0, Tenants::Shared, registers::start_resp),
+    ("register-memcached", 0, Tenants::Shared, registers::start_memcached),
+    ("register-http", 0, Tenants::Shared, registers::start_http),
+];
+
+pub struct Client<'a> {
+    pub name: String,
+    pub cluster: &'a Cluster,
+    pub tenant: Tenant,
+    pub database: u8,
+    pub history: History,
+    registers: &'a Registers,
+    constructor: Constructor,
+    seed: u64,
+    /// The requests that were executed, refused and in doubt.
+    counts: [AtomicUsize; 3],
+}
+
+pub fn draw<'a>(cluster: &'a Cluster, registers: &'a Registers) -> anyhow::Result<Vec<Client<'a>>> {
+    let rng = &mut StdRng::seed_from_u64(!cluster.scenario.seed);
+    let all = &cluster.scenario.tenants;
+    let shared = pick(rng, all);
+    let mut clients = Vec::new();
+    for (kind, database, tenants, constructor) in KINDS {
+        let tenants = match tenants {
+            Tenants::All => all.clone(),
+            Tenants::Random => vec![pick(rng, all)],
+            Tenants::Shared => vec![shared],
+        };
+        for tenant in tenants {
+            let name = format!("{}-{kind}", tenant.name);
+            let history = History::create(&cluster.directory, &name)?;
+            let (seed, counts) = (rng.r#gen(), Default::default());
+            clients.push(Client { name, cluster, tenant, database, history, registers, constructor, seed, counts });
+        }
+    }
+    Ok(clients)
+}
+
+pub fn summary(clients: &[Client<'_>]) -> String {
+    let [executed, refused, in_doubt]: [usize; 3] =
+        std::array::from_fn(|at| clients.iter().map(|client| client.counts[at].load(Ordering::Relaxed)).sum());
+    format!("{executed} requests executed, {refused} refused, {in_doubt} in doubt")
+}
+
+impl Client<'_> {
+    /// Creates the workload, which may write its initial data.
+    pub fn start(&self) -> NewWorkload<'_> {
+        (self.constructor)(self, StdRng::seed_from_u64(self.seed))
+    }
+
+    pub fn count(&self, outcome: &Outcome) {
+        let [executed, refused, in_doubt] = &self.counts;
+        let counter = match outcome {
+            Outcome::Executed(_) => executed,
+            Outcome::Refused => refused,
+            Outcome::InDoubt => in_doubt,
+        };
+        counter.fetch_add(1, Ordering::Relaxed);
+    }
+
+    pub fn has_executed_requests(&self) -> bool {
+        self.counts[0].load(Ordering::Relaxed) > 0
+    }
+
+    /// A session with a random route and protocol.
+    fn session(&self, rng: &mut StdRng) -> Session<'_> {
+        let routes = [Route::ClientPort, Route::ClientPort, Route::ProxyPort, Route::ProxyPort, Route::Sentinel];
+        Session::new(self, pick(rng, &routes), pick(rng, &[Protocol::Resp2, Protocol::Resp3]))
+    }
+
+    /// A session whose keyless commands cover all shards.
+    fn proxy_session(&self) -> Session<'_> {
+        Session::new(self, Route::ProxyPort, Protocol::Resp2)
+    }
+
+    /// Waits until requests that are in doubt can no longer take effect.
+    fn outwait_requests_in_flight(&self) -> anyhow::Result<()> {
+        for pause in [IN_FLIGHT_TIME, Duration::ZERO] {
+            self.proxy_session().retry(&request!("DBSIZE"))?;
+            std::thread::sleep(pause);
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,162 @@
+//! Clients of RESP, memcached and HTTP read and write the same keys, whose histories must be linearizable.
+
+mod linearizability;
+
+use std::io::{self, BufRead, Write};
+use std::time::Instant;
+
+use anyhow::bail;
+use base64::Engine as _;
+use rand::Rng;
+use rand::rngs::StdRng;
+use ringmaster_differential::playground::http;
+use ringmaster_differential::reply::Reply;
+
+use linearizability::Operation;
+pub use linearizability::Registers;
+
+use super::{Client, NewWorkload, Workload};
+use crate::cluster::{Connection, unless_disconnected};
+use crate::request::{Outcome, Request, in_script, number, request, words};
+use crate::session::Session;
+
+const MEMCACHED_OOM: &str = "SERVER_ERROR out of memory storing object";
+
+struct RegisterClient<'a> {
+    client: &'a Client<'a>,
+    transport: Transport<'a>,
+    rng: StdRng,
+}
+
+enum Transport<'a> {
+    Resp(Session<'a>),
+    Memcached(Option<Connection>),
+    Http,
+}
+
+pub fn start_resp<'a>(client: &'a Client<'a>, mut rng: StdRng) -> NewWorkload<'a> {
+    Ok(Box::new(RegisterClient { client, transport: Transport::Resp(client.session(&mut rng)), rng }))
+}
+
+pub fn start_memcached<'a>(client: &'a Client<'a>, rng: StdRng) -> NewWorkload<'a> {
+    Ok(Box::new(RegisterClient { client, transport: Transport::Memcached(None), rng }))
+}
+
+pub fn start_http<'a>(client: &'a Client<'a>, rng: StdRng) -> NewWorkload<'a> {
+    Ok(Box::new(RegisterClient { client, transport: Transport::Http, rng }))
+}
+
+impl Workload for RegisterClient<'_> {
+    fn step(&mut self) -> anyhow::Result<()> {
+        let Self { client, transport, rng } = self;
+        let (key, value) = client.registers.next_key_and_value();
+        let write = rng.r#gen::<bool>().then_some(value);
+        let began = Instant::now();
+        let note = |result: anyhow::Result<Outcome>| -> anyhow::Result<Outcome> {
+            let outcome = unless_disconnected(result)?.unwrap_or(Outcome::InDoubt);
+            client.history.record(format_args!("{key}, writing {write:?} -> {outcome:?}"));
+            client.count(&outcome);
+            Ok(outcome)
+        };
+        let outcome = match transport {
+            Transport::Resp(session) => session.call(resp_request(rng, &key, write))?,
+            Transport::Memcached(connection) => note(over_memcached(client, connection, &key, write))?,
+            Transport::Http => note(over_http(client, &key, write))?,
+        };
+        record(client, key, began, write, &outcome)
+    }
+
+    fn check_data(&mut self) -> anyhow::Result<()> {
+        let Transport::Resp(session) = &mut self.transport else { return Ok(()) };
+        self.client.registers.keys().into_iter().try_for_each(|key| {
+            let began = Instant::now();
+            let reply = session.retry(&request!("GET {key}"))?;
+            record(self.client, key, began, None, &Outcome::Executed(reply))
+        })
+    }
+}
+
+fn record(
+    client: &Client<'_>,
+    key: String,
+    began: Instant,
+    write: Option<usize>,
+    outcome: &Outcome,
+) -> anyhow::Result<()> {
+    if *outcome != Outcome::Refused {
+        let reply = outcome.reply()?;
+        let read = reply.filter(|reply| !matches!(reply, Reply::Simple(_))).map(number).transpose()?;
+        // As in memcached, a `set` that finds no room deletes the old value.
+        let is_unstored = reply.is_some_and(|reply| reply.text() == MEMCACHED_OOM.as_bytes());
+        let (write, may_vanish) = (write.filter(|_| !is_unstored), is_unstored || client.tenant.may_evict_any_key());
+        let ended = reply.map(|_| Instant::now());
+        client.registers.record(key, Operation { client: client.name.clone(), began, ended, read, write, may_vanish });
+    }
+    Ok(())
+}
+
+/// A write also returns the previous value.
+fn resp_request(rng: &mut StdRng, key: &str, write: Option<usize>) -> Request {
+    let (eval, command) = match write {
+        Some(value) => ("EVAL", words(&format!("SET {key} {value} GET"))),
+        None => ("EVAL_RO", words(&format!("GET {key}"))),
+    };
+    Request::Single(if rng.gen_ratio(1, 4) { in_script(eval, &[key.as_bytes()], &command) } else { command })
+}
+
+/// Keeps the connection only after a success.
+fn over_memcached(
+    client: &Client<'_>,
+    open: &mut Option<Connection>,
+    key: &str,
+    write: Option<usize>,
+) -> anyhow::Result<Outcome> {
+    let set = |key: &str, value: String| format!("set {key} 0 0 {}\r\n{value}\r\n", value.len());
+    let mut connection = match open.take() {
+        Some(connection) => connection,
+        None => {
+            let topology = client.cluster.topology();
+            let Some(process) = topology.any_copy() else { return Ok(Outcome::Refused) };
+            let mut connection = client.cluster.connect(process.memcached_port)?;
+            if exchange_line(&mut connection, &set("login", format!("{0} {0}", client.tenant.name)))? != "STORED" {
+                return Ok(Outcome::Refused);
+            }
+            connection
+        }
+    };
+    let request = write.map_or_else(|| format!("mg {key} v\r\n"), |value| set(key, value.to_string()));
+    let line = exchange_line(&mut connection, &request)?;
+    let reply = match line.split(' ').next() {
+        Some("STORED") => Reply::Simple(line),
+        Some("EN") => Reply::Null,
+        Some("VA") => Reply::Bulk(exchange_line(&mut connection, "")?.into()),
+        Some("SERVER_ERROR") if line == MEMCACHED_OOM && client.tenant.may_get_oom => Reply::Simple(line),
+        Some("SERVER_ERROR") if line != MEMCACHED_OOM => return Ok(Outcome::InDoubt),
+        _ => bail!("unexpected reply: {line}"),
+    };
+    *open = Some(connection);
+    Ok(Outcome::Executed(reply))
+}
+
+fn exchange_line(connection: &mut Connection, request: &str) -> io::Result<String> {
+    connection.stream.get_mut().write_all(request.as_bytes())?;
+    let mut line = String::new();
+    connection.stream.read_line(&mut line)?;
+    line.strip_suffix("\r\n").map(str::to_owned).ok_or(io::ErrorKind::UnexpectedEof.into())
+}
+
+fn over_http(client: &Client<'_>, key: &str, write: Option<usize>) -> anyhow::Result<Outcome> {
+    let topology = client.cluster.topology();
+    let Some(process) = topology.any_copy() else { return Ok(Outcome::Refused) };
+    let mut stream = client.cluster.connect(process.http_api_port)?.stream.into_inner();
+    let login = base64::prelude::BASE64_STANDARD.encode(format!("{0}:{0}", client.tenant.name));
+    let (method, body) = write.map_or(("GET", String::new()), |value| ("PUT", value.to_string()));
+    Ok(match http(&mut stream, method, &format!("/keys/{key}"), &format!("Basic {login}"), &body)? {
+        (200, value) => Outcome::Executed(Reply::Bulk(value.into())),
+        (204, body) => Outcome::Executed(Reply::Simple(body)),
+        (404, _) => Outcome::Executed(Reply::Null),
+        (503, _) => Outcome::InDoubt,
+        (507, _) if client.tenant.may_get_oom => Outcome::Refused,
+        (status, body) => bail!("unexpected response: {status} {body}"),
+    })
+}
