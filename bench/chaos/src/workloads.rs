@@ -2,8 +2,12 @@
 //!
 //! To add a feature to the chaos test, extend a workload or add one to [`KINDS`].
 
+mod blocking;
+mod collections;
+mod commands;
 mod filler;
 mod notifications;
+mod refill;
 mod registers;
 
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -47,9 +51,13 @@ enum Tenants {
 }
 
 /// Name, database, tenants and constructor. A workload that flushes has a database to itself.
-const KINDS: [(&str, u8, Tenants, Constructor); 9] = [
+const KINDS: [(&str, u8, Tenants, Constructor); 13] = [
     ("filler", 0, Tenants::All, filler::start_writer),
     ("reader", 0, Tenants::Random, filler::start_reader),
+    ("commands", 1, Tenants::All, commands::start),
+    ("refill", 2, Tenants::All, refill::start),
+    ("collections", 0, Tenants::Random, collections::start),
+    ("blocking", 3, Tenants::Random, blocking::start),
     ("tracking", 0, Tenants::Random, notifications::start_tracking),
     ("publishing", 0, Tenants::Random, notifications::start_publishing),
     ("register-1", 0, Tenants::Shared, registers::start_resp),
