@@ -39,6 +39,14 @@ tool_dir() {
 # module_dir NAME MODULE: where the Go module cache holds the files of a module that tools/NAME uses.
 module_dir() { (cd "$here/tools/$1" && go mod download "$2" && go list -m -f '{{.Dir}}' "$2"); }
 
+# download_tools NAME...: fetches the modules that `build_tools` will need.
+download_tools() {
+  local name
+  for name in "$@"; do
+    [ -d "$(tool_dir "$name")" ] || (cd "$here/tools/$name" && quietly "download-$name" go list -deps tool)
+  done
+}
+
 build_tools() {
   command -v go >/dev/null || fail "Go is missing; it builds the cluster's programs (see tools/*/go.mod for the version)"
   mkdir -p "$cache/tools" "$cache/bin"
