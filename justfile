@@ -32,6 +32,11 @@ differential-handovers seeds="0..8":
     cargo build --release -p ringmaster-operator -p ringmaster-differential
     cargo run --release -p ringmaster-differential -- --cluster --seeds {{seeds}}
 
+# Real processes under random specs, clients and faults, as in `just chaos --seconds 600`.
+chaos *args:
+    ci/build
+    "${CARGO_TARGET_DIR:-target}/system/ringmaster-chaos" {{args}}
+
 # The end-to-end tests, on the cluster that KUBECONFIG names or on one made here.
 e2e *args:
     e2e/run {{args}}
