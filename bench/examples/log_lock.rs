@@ -49,7 +49,7 @@ fn append_ns(engine: &Engine) -> anyhow::Result<f64> {
     Ok(ns_per_write(|| {
         for _ in 0..WRITES {
             (record.first, record.last) = (record.first.next(), record.last.next());
-            log.adopt(&record);
+            assert!(log.adopt(&record).is_ok());
         }
     }))
 }

@@ -21,6 +21,7 @@ mod lanes;
 mod long_record;
 mod lookups;
 mod observe;
+mod permit;
 mod prefetch;
 mod refills;
 mod replica;
@@ -67,6 +68,8 @@ pub use inspect::Fingerprint;
 use lanes::Lanes;
 pub(crate) use observe::ChangeObserver;
 pub use observe::{Cause, Changed, What};
+pub(crate) use permit::WritePermit;
+pub use permit::{Access, Permit};
 pub use prefetch::PREFETCH_MAX;
 pub use refills::RefillCounts;
 use refills::Refills;
@@ -106,16 +109,6 @@ impl Located {
         self.db
     }
 }
-
-/// What an execution wants to do.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Access {
-    Read,
-    Write,
-}
-
-/// Decides whether an execution may go on. It is called while lanes are held, so it must neither block nor call the engine.
-pub type Permit<'a> = &'a dyn Fn(Access) -> bool;
 
 /// The context of one execution.
 #[derive(Clone, Copy)]
@@ -394,9 +387,9 @@ impl Engine {
             Some(slot) => Lanes::One(lane_of(slot)),
             None => self.lanes_of(ctx.db, spec, args).unwrap_or_else(|_| Lanes::all()),
         };
-        let txn = self.begin_unless_busy(lanes, ctx).map_err(|LaneBusy| Executed::NotPermitted)?;
+        let mut txn = self.begin_unless_busy(lanes, ctx).map_err(|LaneBusy| Executed::NotPermitted)?;
         match access_of(spec) {
-            Some(access) if txn.holds_lanes() && !(ctx.permit)(access) => Err(Executed::NotPermitted),
+            Some(access) if txn.holds_lanes() && !txn.request_access(access) => Err(Executed::NotPermitted),
             _ => Ok(txn),
         }
     }
@@ -494,7 +487,7 @@ impl Engine {
         let writes =
             queued.iter().any(|command| access_of(command.spec) == Some(Access::Write) || command.changes_scripts());
         let Ok(mut txn) = self.begin_unless_busy(Lanes::many(numbers), ctx) else { return Executed::NotPermitted };
-        if txn.holds_lanes() && !(ctx.permit)(if writes { Access::Write } else { Access::Read }) {
+        if txn.holds_lanes() && !txn.request_access(if writes { Access::Write } else { Access::Read }) {
             return Executed::NotPermitted;
         }
         if watches.iter().any(|watch| self.slots.of(watch.slot) == SlotState::Parked) {

@@ -16,7 +16,9 @@ use bytes::Bytes;
 use ringmaster_ring::{Position, Seq, ShardEpoch};
 
 use self::runs::{LONG_DIVISOR, OWN_RUN_BYTES_MIN, RUN_BYTES_MIN, Runs};
+use crate::engine::WritePermit;
 use crate::listeners::Listeners;
+use crate::record::BadRecord;
 
 /// A longer record takes a while to send and to apply. A replica reports its progress meanwhile.
 pub(crate) const LONG_RECORD_BYTES: usize = 1 << 20;
@@ -189,12 +191,20 @@ impl ShardLog {
     }
 
     /// Stores records that a replica received, with the numbers and the epoch that they came with.
-    pub fn adopt(&self, batch: &Batch) {
+    ///
+    /// # Errors
+    /// The batch does not continue the log, so this copy has diverged. An empty log accepts any batch: a full sync
+    /// starts wherever the primary's log is.
+    pub fn adopt(&self, batch: &Batch) -> Result<(), BadRecord> {
         let mut inner = self.lock();
-        if !inner.keeps || batch.filtered || batch.first != inner.end.seq.next() {
+        let continues = batch.first == inner.end.seq.next();
+        if !continues && inner.end.seq != Seq(0) {
+            return Err(BadRecord::OutOfSequence { first: batch.first.0, end: inner.end.seq.0 });
+        }
+        if !inner.keeps || batch.filtered || !continues {
             // Records are missing before the batch or in it, so no record up to its end can be passed on.
             inner.restart(batch.end());
-            return;
+            return Ok(());
         }
         if batch.bytes.len() < RUN_BYTES_MIN {
             inner.extend(&batch.bytes, batch.end());
@@ -204,6 +214,7 @@ impl ShardLog {
         // The primary made sure that there is memory for its long records. Here there may be none for more than one.
         let HeldThrough { all, .. } = self.held();
         inner.trim(self.log_bytes_max, HeldThrough { in_sync: batch.last, all });
+        Ok(())
     }
 
     /// Forgets every record and goes on after `end`. For the end of a full sync, and for data that was discarded.
@@ -218,7 +229,7 @@ impl ShardLog {
     }
 
     /// Appends a record with its frame, under the next sequence number. The caller holds the lanes that the record changes.
-    pub(crate) fn append(&self, framed: &[u8]) -> Seq {
+    pub(crate) fn append(&self, _: WritePermit, framed: &[u8]) -> Seq {
         let mut inner = self.lock();
         let epoch = inner.epoch;
         let seq = inner.end.seq.next();
@@ -238,7 +249,7 @@ impl ShardLog {
 
     /// As [`append`](Self::append), for a long record, which is not copied. `has_waited` says whether its command would have waited, had
     /// there been no room.
-    pub(crate) fn append_long(&self, framed: Bytes, has_waited: bool) -> Seq {
+    pub(crate) fn append_long(&self, _: WritePermit, framed: Bytes, has_waited: bool) -> Seq {
         let mut inner = self.lock();
         let (epoch, seq) = (inner.epoch, inner.end.seq.next());
         if inner.keeps {
@@ -253,7 +264,7 @@ impl ShardLog {
     }
 
     /// Gives the next record its number if records are not kept, so that the caller need not write it. The caller holds its lanes.
-    pub(crate) fn number_unless_kept(&self) -> Option<Seq> {
+    pub(crate) fn number_unless_kept(&self, _: WritePermit) -> Option<Seq> {
         let mut inner = self.lock();
         let next = Position { epoch: inner.epoch, seq: inner.end.seq.next() };
         (!inner.keeps).then(|| {
@@ -339,6 +350,10 @@ mod tests {
     use crate::record;
     use proptest::prelude::*;
 
+    fn permit() -> WritePermit {
+        WritePermit::request(&|_| true).unwrap()
+    }
+
     fn framed(content: &[u8]) -> Vec<u8> {
         let mut bytes = Vec::new();
         record::write_frame(content, &mut bytes);
@@ -395,7 +410,7 @@ mod tests {
             for step in steps {
                 match step {
                     Step::Append(content) => {
-                        let seq = log.append(&framed(&content));
+                        let seq = log.append(permit(), &framed(&content));
                         model.push((epoch, content));
                         prop_assert_eq!(seq.0, model.len() as u64);
                         prop_assert_eq!(log.end(), Position { epoch, seq });
@@ -433,10 +448,10 @@ mod tests {
             let (primary, replica) = (ShardLog::new(1 << 20), ShardLog::new(1 << 20));
             for some in contents.chunks(written_at_once) {
                 for content in some {
-                    primary.append(&framed(content));
+                    primary.append(permit(), &framed(content));
                 }
                 while let Some(batch) = primary.read_after(replica.end().seq, bytes_max).unwrap() {
-                    replica.adopt(&batch);
+                    replica.adopt(&batch).unwrap();
                 }
             }
             prop_assert_eq!(replica.end(), primary.end());
@@ -456,10 +471,10 @@ mod tests {
         let (primary, replica) = (ShardLog::new(budget), ShardLog::new(budget));
         let (content, count) = (framed(&[7; 24]), 100_000);
         for _ in 0..count {
-            let seq = primary.append(&content);
+            let seq = primary.append(permit(), &content);
             let batch = primary.read_after(replica.end().seq, CHUNK_BYTES).unwrap().unwrap();
             assert_eq!((batch.first, batch.last, &batch.bytes[..]), (seq, seq, &content[..]));
-            replica.adopt(&batch);
+            replica.adopt(&batch).unwrap();
         }
         for log in [&primary, &replica] {
             let inner = log.lock();
@@ -475,7 +490,7 @@ mod tests {
     fn a_small_budget_is_kept_too() {
         let log = ShardLog::new(2 << 10);
         for _ in 0..1000 {
-            let seq = log.append(&framed(&[7; 24]));
+            let seq = log.append(permit(), &framed(&[7; 24]));
             assert_eq!(log.read_after(Seq(seq.0 - 1), 100).unwrap().unwrap().last, seq);
         }
         let kept = (1000 - log.kept_after().0) * 25;
@@ -486,18 +501,18 @@ mod tests {
     fn a_record_longer_than_the_budget_is_kept_until_replicas_hold_it() {
         let log = ShardLog::new(64 << 10);
         let long = framed(&vec![7; 200 << 10]);
-        let seq = log.append(&long);
+        let seq = log.append(permit(), &long);
         for _ in 0..100 {
-            log.append(&framed(b"short"));
+            log.append(permit(), &framed(b"short"));
         }
         assert_eq!(log.read_after(Seq(0), 1).unwrap().unwrap().bytes, long);
         log.note_held(HeldThrough { in_sync: seq, all: seq });
-        log.append(&framed(b"short"));
+        log.append(permit(), &framed(b"short"));
         assert_eq!(log.kept_after(), seq);
         assert!(log.lock().bytes() <= 64 << 10);
         // Two long records would take too much.
-        log.append(&long);
-        log.append(&long);
+        log.append(permit(), &long);
+        log.append(permit(), &long);
         assert_eq!(log.read_after(seq, 1).unwrap_err().kept_after, Seq(log.end().seq.0 - 1));
     }
 
@@ -505,13 +520,13 @@ mod tests {
     fn long_records_are_kept_for_replicas_in_sync_and_given_up_for_others() {
         let log = ShardLog::new(1 << 20);
         let long = framed(&vec![7; 3 << 20]);
-        let first = log.append(&framed(b"short"));
+        let first = log.append(permit(), &framed(b"short"));
         for _ in 0..3 {
-            log.append(&long);
+            log.append(permit(), &long);
         }
         assert_eq!(log.kept_after(), Seq(0), "replicas in sync lack them");
         log.note_held(HeldThrough { in_sync: log.end().seq, all: first });
-        log.append(&framed(b"short"));
+        log.append(permit(), &framed(b"short"));
         assert_eq!(log.kept_after(), Seq(3), "one of them is kept for a replica that is being made");
         assert_eq!(log.keep_for_in_sync_only(), 0);
         assert_eq!(log.kept_after(), Seq(4));
@@ -522,7 +537,7 @@ mod tests {
         let log = ShardLog::new(1 << 20);
         for epoch in 0..100_000 {
             log.begin_epoch(ShardEpoch(epoch));
-            log.append(&framed(b"a run of its own"));
+            log.append(permit(), &framed(b"a run of its own"));
         }
         let inner = log.lock();
         assert!(inner.sealed.len() * RUN_OVERHEAD_BYTES <= 1 << 20, "{} runs", inner.sealed.len());
@@ -533,7 +548,7 @@ mod tests {
         let log = ShardLog::new(1 << 20);
         let record = framed(&[7; 99]);
         for _ in 0..5000 {
-            log.append(&record);
+            log.append(permit(), &record);
         }
         for seq in [0, 1000, 4999, 5000] {
             let (lag, lacks) = (log.lag_after(Seq(seq)), (5000 - usize::try_from(seq).unwrap()) * record.len());
@@ -545,30 +560,30 @@ mod tests {
         // A reader that reads the newest records as they come is behind by little.
         let mut after = Seq(5000);
         for _ in 0..100 {
-            log.append(&record);
+            log.append(permit(), &record);
             after = log.read_after(after, 1).unwrap().unwrap().last;
         }
-        log.append(&record);
+        log.append(permit(), &record);
         assert!(log.lag_after(after).lacks_bytes <= record.len() + 2 * MARK_BYTES, "{:?}", log.lag_after(after));
         // A long record is kept beside the budget, and takes no room from others.
         let (short, long) = (log.appended_bytes(), framed(&vec![7; 4 << 20]));
-        log.append_long(long.clone().into(), true);
+        log.append_long(permit(), long.clone().into(), true);
         assert!(log.lag_after(after).room_bytes > 900 << 10, "{:?}", log.lag_after(after));
         assert_eq!(log.appended_bytes(), short);
-        log.append_long(long.clone().into(), false);
+        log.append_long(permit(), long.clone().into(), false);
         assert_eq!(log.appended_bytes(), short + long.len() as u64, "a script waits for no room: later writers do");
     }
 
     #[test]
     fn records_that_nobody_may_want_are_numbered_and_not_kept() {
         let log = ShardLog::new(1000);
-        log.append(&framed(b"kept"));
+        log.append(permit(), &framed(b"kept"));
         log.keep(false);
-        assert_eq!(log.append(&framed(b"not kept")), Seq(2));
+        assert_eq!(log.append(permit(), &framed(b"not kept")), Seq(2));
         assert_eq!((log.end().seq, log.kept_after()), (Seq(2), Seq(2)));
         assert!(log.read_after(Seq(0), 100).is_err() && log.read_after(Seq(1), 100).is_err());
         log.keep(true);
-        log.append(&framed(b"kept again"));
+        log.append(permit(), &framed(b"kept again"));
         assert!(log.read_after(Seq(1), 100).is_err());
         assert_eq!(records(&log.read_after(Seq(2), 100).unwrap().unwrap()), [b"kept again"]);
     }
@@ -583,11 +598,17 @@ mod tests {
             filtered,
             bytes: framed(b"x").into(),
         };
-        log.adopt(&batch(1, 1, false));
+        log.adopt(&batch(1, 1, false)).unwrap();
         assert_eq!(log.kept_after(), Seq(0));
-        log.adopt(&batch(2, 2, true));
+        log.adopt(&batch(2, 2, true)).unwrap();
         assert_eq!((log.end().seq, log.kept_after()), (Seq(2), Seq(2)));
-        log.adopt(&batch(9, 9, false));
+        for (first, keeps) in [(2, true), (4, true), (2, false), (4, false)] {
+            log.keep(keeps);
+            assert_eq!(log.adopt(&batch(first, first, false)), Err(BadRecord::OutOfSequence { first, end: 2 }));
+        }
+        log.keep(true);
+        log.reset(Position::default());
+        log.adopt(&batch(9, 9, false)).unwrap();
         assert_eq!((log.end().seq, log.kept_after()), (Seq(9), Seq(9)));
         assert!(log.read_after(Seq(5), 100).is_err());
         assert!(log.read_after(Seq(10), 100).is_err());

@@ -193,6 +193,8 @@ pub enum BadRecord {
     Operation(u8),
     #[error("a batch from {first} to {last} holds {found} records")]
     Count { first: u64, last: u64, found: u64 },
+    #[error("a batch begins with record {first}, but the log ends with record {end}")]
+    OutOfSequence { first: u64, end: u64 },
     #[error("a record does not fit the data it changes")]
     Diverged,
     /// Nothing is wrong with the record itself.

@@ -29,6 +29,7 @@ mod memcached_binary;
 mod models;
 mod moved_usage;
 mod moves;
+mod permits;
 mod refills;
 mod restores;
 mod scripts;

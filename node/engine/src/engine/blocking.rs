@@ -20,7 +20,7 @@ use std::time::Duration;
 
 use ringmaster_ring::{Database, Seq};
 
-use super::{Ctx, Engine, Executed, Lanes, Permit, Txn, run};
+use super::{Access, Ctx, Engine, Executed, Lanes, Permit, Txn, run};
 use crate::keyspace::{Key, Kind, lane_of};
 use crate::resp::{Protocol, ReplyBuf};
 use crate::slots::SlotState;
@@ -235,7 +235,7 @@ impl Engine {
     /// lanes, too.
     pub(super) fn serve_waiters(&self, txn: &mut Txn<'_>) -> Vec<(Database, Box<[u8]>)> {
         let mut apart = Vec::new();
-        if !txn.permits_write() {
+        if !txn.request_access(Access::Write) {
             // The lease or the slot was lost meanwhile, and may come back without another write.
             while let Some(key) = txn.take_touched() {
                 self.leave_for_later(key);
@@ -318,7 +318,7 @@ impl Engine {
                 if state == SlotState::Elsewhere {
                     break;
                 }
-                if state == SlotState::Parked || !txn.permits_write() {
+                if state == SlotState::Parked || !txn.request_access(Access::Write) {
                     self.leave_for_later((db, bytes));
                     break;
                 }

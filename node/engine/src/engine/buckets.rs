@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use ringmaster_ring::{BUCKET_DATABASES, BucketPlacement, BucketUse, Database};
 
-use super::{Access, Ctx, Engine, EvictionTurns, Lanes, Permit, Txn};
+use super::{Access, Ctx, Engine, EvictionTurns, Lanes, Permit, Txn, WritePermit};
 use crate::commands::CommandError;
 use crate::keyspace::{ELEMENT_BYTES, Key, LANE_COUNT, is_bucket, lane_of};
 use crate::log::LONG_RECORD_BYTES;
@@ -163,8 +163,7 @@ impl Engine {
     /// Evicts at most about `budget` keys of each bucket that is beyond its memory, as records; primaries only. Returns how many went.
     pub fn evict_in_buckets(&self, now: UnixMs, budget: usize, permit: Permit<'_>) -> usize {
         self.end_former_shares();
-        let gone =
-            self.buckets.all().map(|db| self.evict_across_lanes(db, &[], now, budget, &|| permit(Access::Write)));
+        let gone = self.buckets.all().map(|db| self.evict_across_lanes(db, &[], now, budget, permit));
         let gone = gone.sum();
         if gone > 0 {
             self.log.notify();
@@ -182,7 +181,7 @@ impl Engine {
         let Some(db) = firsts.into_iter().flat_map(Database::siblings).find(|db| self.dbsize(*db) > 0) else { return };
         if let Ok(mut txn) =
             self.begin_unless_busy(Lanes::all(), &Ctx { now, db, touches: false, permit, fetches: None })
-            && permit(Access::Write)
+            && txn.request_access(Access::Write)
         {
             txn.name_command("flushdb");
             txn.flush(None);
@@ -248,6 +247,7 @@ impl Engine {
     #[inline(never)]
     pub(super) fn make_room_in_bucket(
         &self,
+        permit: WritePermit,
         txn: &mut Txn<'_>,
         args: &[&[u8]],
         written: Option<&[u8]>,
@@ -262,11 +262,11 @@ impl Engine {
         }
         let (spared, held) = (written.map(|key| txn.key(key)), txn.held_numbers());
         // Lanes take turns: a bucket may have few keys in each, and those that are written to would lose their newest.
-        let mut gone = self.evict_across_lanes(db, &held, now, EVICTIONS_PER_WRITE_MAX, &|| txn.permits_write());
+        let mut gone = self.evict_across_lanes(db, &held, now, EVICTIONS_PER_WRITE_MAX, txn.permit);
         for lane in txn.all_held_mut() {
             while gone < EVICTIONS_PER_WRITE_MAX
                 && self.is_over_share(db)
-                && self.evict_one(lane, db, now, spared.as_ref())
+                && self.evict_one(permit, lane, db, now, spared.as_ref())
             {
                 gone += 1;
             }
@@ -307,7 +307,7 @@ impl Engine {
         held: &[usize],
         now: UnixMs,
         budget: usize,
-        may: &dyn Fn() -> bool,
+        permit: Permit<'_>,
     ) -> usize {
         let (mut gone, mut fruitless) = (0, 0);
         while gone < budget && self.is_over_share(db) && !self.rejects_when_full(db) {
@@ -318,10 +318,8 @@ impl Engine {
             else {
                 continue;
             };
-            if !may() {
-                break;
-            }
-            if self.evict_one(&mut lane, db, now, None) {
+            let Some(permit) = WritePermit::request(permit) else { break };
+            if self.evict_one(permit, &mut lane, db, now, None) {
                 (gone, fruitless) = (gone + 1, 0);
             }
         }

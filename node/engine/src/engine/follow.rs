@@ -58,7 +58,7 @@ impl Engine {
         self.set_now(now);
         let lanes = (0..if steps.is_empty() { 1 } else { LANE_COUNT }).filter_map(|number| self.hold(number));
         let mut txn = Txn::new(self, lanes, &Ctx { now, db: Database::ZERO, touches: false, permit, fetches: None });
-        if !self.has(Feature::Following) || !permit(Access::Write) {
+        if !self.has(Feature::Following) || !txn.request_access(Access::Write) {
             return Ok(None);
         }
         if to.is_among(&self.lock_sources()) {

@@ -15,7 +15,7 @@ use std::sync::{MutexGuard, PoisonError};
 
 use ringmaster_ring::{Database, Position, RingEpoch, Rule, Seq, ShardId, Slot, SlotRange};
 
-use super::{Access, Ctx, Engine, Executed, HeldLane, Libraries, Permit};
+use super::{Ctx, Engine, Executed, HeldLane, Libraries, Permit, WritePermit};
 use crate::keyspace::{lane_of, prefetch_bytes};
 use crate::log::Batch;
 use crate::record::{self, BadRecord, Effect, RecordWriter};
@@ -78,16 +78,16 @@ impl Engine {
                 lane.empty(among);
                 continue;
             }
-            if !permit(Access::Write) {
+            let Some(permit) = WritePermit::request(permit) else {
                 begun = None;
                 break;
-            }
+            };
             let mut record = RecordWriter::default();
             lane.empty(among);
             self.note_emptied(logged.slots(number), &mut record);
             record.push(&Effect::Import(*import));
             self.note_import(import);
-            begun = Some(self.append_apart(vec![lane], record));
+            begun = Some(self.append_apart(permit, vec![lane], record));
         }
         self.log.notify();
         begun
@@ -142,16 +142,17 @@ impl Engine {
                 lane.empty(among);
                 continue;
             }
-            if !permit(Access::Write) {
-                break;
-            }
+            let Some(permit) = WritePermit::request(permit) else { break };
             let mut record = RecordWriter::default();
             record.push(&Effect::KnownRing(ring));
             self.slots.note_ring(ring);
             lane.empty(among);
             self.note_emptied(logged.slots(number), &mut record);
-            last =
-                Some(if Rule::EmptyByLog.holds() { self.append_apart(vec![lane], record) } else { self.log.end().seq });
+            last = Some(if Rule::EmptyByLog.holds() {
+                self.append_apart(permit, vec![lane], record)
+            } else {
+                self.log.end().seq
+            });
         }
         if last.is_some() {
             self.log.notify();
@@ -178,25 +179,23 @@ impl Engine {
         let rewritten = rewritten.as_ref().map(|writer| [writer.content()]);
         let contents = rewritten.as_ref().map_or(contents, |contents| &contents[..]);
         let mut lanes = self.hold_together(&numbers);
-        if !permit(Access::Write) {
-            return Ok(None);
-        }
+        let Some(permit) = WritePermit::request(permit) else { return Ok(None) };
         let mut record = RecordWriter::default();
         if let Err(bad) = contents.iter().try_for_each(|content| self.carry_out(content, &mut lanes, false)) {
             // Some of it may have been carried out. Replicas have seen none of it, so none of it stays.
             self.empty(&mut lanes, &[import.slots], &mut record);
-            self.append_apart(lanes, record);
+            self.append_apart(permit, lanes, record);
             self.log.notify();
             return Err(bad);
         }
         self.note_import(import);
-        let seq = self.log.number_unless_kept().unwrap_or_else(|| {
+        let seq = self.log.number_unless_kept(permit).unwrap_or_else(|| {
             record.reserve(contents.iter().map(|content| content.len()).sum::<usize>() + IMPORT_BYTES_MAX);
             record.push(&Effect::Import(*import));
             if Rule::ImportInLog.holds() {
                 contents.iter().for_each(|content| record.push_content(content));
             }
-            self.append_record(record)
+            self.append_record(permit, record)
         });
         let_go(lanes, |lane| lane.imported_seq = seq);
         self.log.notify();
@@ -227,15 +226,13 @@ impl Engine {
             return true;
         }
         let lanes = self.hold_together(&[0]);
-        let is_permitted = permit(Access::Write);
-        if is_permitted {
-            let mut record = RecordWriter::default();
-            self.libraries.clear();
-            record.push(&Effect::Libraries { change: Libraries::FLUSH });
-            self.append_apart(lanes, record);
-            self.log.notify();
-        }
-        is_permitted
+        let Some(permit) = WritePermit::request(permit) else { return false };
+        let mut record = RecordWriter::default();
+        self.libraries.clear();
+        record.push(&Effect::Libraries { change: Libraries::FLUSH });
+        self.append_apart(permit, lanes, record);
+        self.log.notify();
+        true
     }
 
     /// Empties the slots of `ranges` that are in these lanes, and forgets the imports of which they are a part.
@@ -275,17 +272,17 @@ impl Engine {
     }
 
     /// Appends a record that no command has written, and lets its lanes go. The caller notifies the log's readers.
-    pub(super) fn append_apart(&self, lanes: Vec<HeldLane<'_>>, record: RecordWriter) -> Seq {
-        let seq = self.append_record(record);
+    pub(super) fn append_apart(&self, permit: WritePermit, lanes: Vec<HeldLane<'_>>, record: RecordWriter) -> Seq {
+        let seq = self.append_record(permit, record);
         let_go(lanes, |lane| lane.last_seq = seq);
         seq
     }
 
-    fn append_record(&self, mut record: RecordWriter) -> Seq {
+    fn append_record(&self, permit: WritePermit, mut record: RecordWriter) -> Seq {
         if record.len() > COPIED_BYTES_MAX {
-            self.log.append_long(record.take(), false)
+            self.log.append_long(permit, record.take(), false)
         } else {
-            record.finish(|framed| self.log.append(framed))
+            record.finish(|framed| self.log.append(permit, framed))
         }
     }
 

@@ -101,7 +101,8 @@ impl Engine {
             let wanted = LaneSlots::of_ranges(lane.number, ranges);
             wanted.and(self.slots.served_in(lane.number)) == wanted
         };
-        (lanes.iter().all(is_served) && (ctx.permit)(Access::Write)).then(|| Txn::new(self, lanes.into_iter(), ctx))
+        let mut txn = Txn::new(self, lanes.into_iter(), ctx);
+        (txn.held().all(is_served) && txn.request_access(Access::Write)).then_some(txn)
     }
 
     /// Waits for a lane, unless a suspended script holds it.

@@ -42,8 +42,7 @@ impl Engine {
                 self.apply_content(content, seq)?;
                 (rest, seq) = (behind, seq.next());
             }
-            self.log.adopt(batch);
-            Ok(())
+            self.log.adopt(batch)
         })
     }
 

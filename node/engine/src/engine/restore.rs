@@ -10,7 +10,7 @@ use bytes::Bytes;
 use ringmaster_ring::{Database, Seq, Slot, SlotRange};
 
 use super::replica::lanes_of;
-use super::{Access, Engine, Libraries, Permit, SourcePosition};
+use super::{Engine, Libraries, Permit, SourcePosition, WritePermit};
 use crate::keyspace::Tag;
 use crate::log::Batch;
 use crate::record::{self, BadRecord, Effect, RecordWriter};
@@ -152,9 +152,7 @@ impl Engine {
             numbers.push(0);
         }
         let mut lanes = self.hold_together(&numbers);
-        if !permit(Access::Write) {
-            return Ok(None);
-        }
+        let Some(permit) = WritePermit::request(permit) else { return Ok(None) };
         let mut record = RecordWriter::default();
         let carried_out = self.carry_out(piece, &mut lanes, false);
         match carried_out {
@@ -165,7 +163,7 @@ impl Engine {
             // Some of it may have been carried out. Replicas have seen none of it, so none of it stays.
             Err(_) => self.empty(&mut lanes, &[SlotRange::ALL], &mut record),
         }
-        let seq = self.append_apart(lanes, record);
+        let seq = self.append_apart(permit, lanes, record);
         self.log.notify();
         Ok(carried_out.map(|()| Some(seq))?)
     }

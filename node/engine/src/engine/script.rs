@@ -322,7 +322,7 @@ impl Engine {
                 None => lanes_of_keys(ctx.db, call.keys),
             };
             let Ok(mut txn) = self.begin_unless_busy(lanes, ctx) else { return Executed::NotPermitted };
-            if txn.holds_lanes() && !(ctx.permit)(call.access) {
+            if txn.holds_lanes() && !txn.request_access(call.access) {
                 return Executed::NotPermitted;
             }
             let writes = call.access == Access::Write;
@@ -360,12 +360,11 @@ impl Engine {
         script: ScriptFn<'_>,
         reply: &mut ReplyBuf,
     ) -> bool {
-        // Room is made before anything is added to the record: nothing is evicted in the middle of a record.
-        let evicts_in_bucket =
-            is_bucket(txn.db) && call.access == Access::Write && txn.holds_lanes() && !txn.has_changed();
-        let room =
-            if evicts_in_bucket { self.make_room_in_bucket(txn, &[], call.keys.first().copied()) } else { Ok(()) };
-        let room = room.and_then(|()| self.make_room_for_script(txn));
+        let room = match txn.write_permit().filter(|_| call.access == Access::Write) {
+            Some(permit) => self.make_room_for_script(permit, txn, call.keys.first().copied()),
+            // The script only reads, or it holds no lane and starts again with lanes when it asks for a key.
+            None => Ok(()),
+        };
         match call.new_body {
             Some(body) if call.access == Access::Read => self.keep_script(call.bucket, body),
             Some(body) if txn.holds_lanes() => self.keep_evaluated(txn, call.bucket, body),
@@ -397,7 +396,7 @@ impl Engine {
         let Ok(mut txn) = self.begin_unless_busy(Lanes::One(ctx.db.slot().map_or(0, lane_of)), ctx) else {
             return Executed::NotPermitted;
         };
-        if !(ctx.permit)(Access::Write) {
+        if !txn.request_access(Access::Write) {
             return Executed::NotPermitted;
         }
         change(&mut txn);

@@ -8,7 +8,9 @@ use ringmaster_ring::{Database, Seq, Slot, SlotRange};
 
 use super::lookups::LookupCounter;
 use super::savepoint::Savepoint;
-use super::{Access, Cause, Changed, Ctx, Engine, Eviction, Fetches, LaneBusy, Located, Permit, Wait, What};
+use super::{
+    Access, Cause, Changed, Ctx, Engine, Eviction, Fetches, LaneBusy, Located, Permit, Wait, What, WritePermit,
+};
 use crate::commands::CommandError;
 use crate::keyspace::{
     Entry, HashRef, Key, LANE_COUNT, Lane, List, Rng, STRING_BYTES_MAX, Set, SortedSet, Stream, Usage, ValueRef,
@@ -79,7 +81,9 @@ pub(crate) struct Txn<'e> {
     pub(crate) db: Database,
     /// Whether [`Txn::entry`] counts as a use of the key.
     touches: bool,
-    permit: Permit<'e>,
+    pub(super) permit: Permit<'e>,
+    /// Set once the gate has allowed writes to the held lanes.
+    write_permit: Option<WritePermit>,
     pub(super) fetches: Option<&'e Fetches>,
     /// The slot of all keys that are touched, if it is known beforehand.
     pub(super) slot: Option<Slot>,
@@ -138,6 +142,7 @@ impl<'e> Txn<'e> {
             db,
             touches,
             permit,
+            write_permit: None,
             fetches,
             slot: None,
             first,
@@ -486,8 +491,18 @@ impl<'e> Txn<'e> {
         self.first.is_some()
     }
 
-    pub(super) fn permits_write(&self) -> bool {
-        (self.permit)(Access::Write)
+    /// Asks the gate for access to the held lanes. Keeps the permit if it allows a write.
+    #[inline]
+    pub(super) fn request_access(&mut self, access: Access) -> bool {
+        if access == Access::Read {
+            return (self.permit)(access);
+        }
+        self.write_permit = WritePermit::request(self.permit);
+        self.write_permit.is_some()
+    }
+
+    pub(super) fn write_permit(&self) -> Option<WritePermit> {
+        self.write_permit
     }
 
     pub(super) fn held_numbers(&self) -> Vec<usize> {
@@ -520,11 +535,13 @@ impl<'e> Txn<'e> {
     pub(super) fn commit(&mut self) -> (Seq, bool) {
         let Some(first) = &mut self.first else { return (self.visited, self.appended) };
         if !first.record.is_empty() {
+            #[allow(clippy::expect_used, reason = "otherwise this copy has diverged, and must not serve any longer")]
+            let permit = self.write_permit.expect("only an execution with a write permit changes data");
             let log = &self.engine.log;
             let seq = if first.record.len() > LONG_RECORD_BYTES {
-                log.append_long(first.record.take(), self.may_put_off)
+                log.append_long(permit, first.record.take(), self.may_put_off)
             } else {
-                first.record.finish(|framed| log.append(framed))
+                first.record.finish(|framed| log.append(permit, framed))
             };
             first.last_seq = seq;
             self.others.iter_mut().for_each(|lane| lane.last_seq = seq);

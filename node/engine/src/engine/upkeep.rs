@@ -5,7 +5,7 @@ use std::sync::atomic::Ordering;
 
 use ringmaster_ring::{Database, Position};
 
-use super::{Access, Cause, Changed, Dropped, Engine, Eviction, HeldLane, LaneBusy, Permit, Txn, What};
+use super::{Cause, Changed, Dropped, Engine, Eviction, HeldLane, LaneBusy, Permit, Txn, What, WritePermit};
 use crate::commands::CommandError;
 use crate::keyspace::{DefragPass, Garbage, Key, LANE_COUNT, Names, Spared, is_bucket};
 use crate::memcached::Counter;
@@ -42,13 +42,11 @@ impl Engine {
             if !lane.may_have_expired(now) {
                 continue;
             }
-            if !permit(Access::Write) {
-                break;
-            }
+            let Some(permit) = WritePermit::request(permit) else { break };
             let expired = lane.find_expired(now, self.slots.served_in(number), &mut left);
             gone += expired.keys.len();
-            self.delete(&mut lane, &expired.keys, Cause::Expired, now);
-            gone += self.delete_expired_fields(&mut lane, &expired.hashes, now, &mut left);
+            self.delete(permit, &mut lane, &expired.keys, Cause::Expired, now);
+            gone += self.delete_expired_fields(permit, &mut lane, &expired.hashes, now, &mut left);
         }
         if gone > 0 {
             self.log.notify();
@@ -80,10 +78,8 @@ impl Engine {
                 fruitless += 1;
                 continue;
             };
-            if !permit(Access::Write) {
-                break;
-            }
-            if self.evict_one(&mut lane, Database::ZERO, now, None) {
+            let Some(permit) = WritePermit::request(permit) else { break };
+            if self.evict_one(permit, &mut lane, Database::ZERO, now, None) {
                 (gone, fruitless) = (gone + 1, 0);
             } else {
                 fruitless += 1;
@@ -187,12 +183,14 @@ impl Engine {
     /// Evicts before a write that needs memory, or refuses it.
     pub(super) fn make_room(&self, txn: &mut Txn<'_>, spec: &CommandSpec, args: &[&[u8]]) -> Result<(), CommandError> {
         self.check_container()?;
+        // A request without keys holds no lane, and so has no permit. Its command rejects the arguments.
+        let Some(permit) = txn.write_permit() else { return Ok(()) };
         // The record of a write that adds something is about as long as its request, unless the command knows better.
         let bytes = args.iter().map(|arg| arg.len()).sum();
         // A key that is being written is a poor choice.
         let written = || spec.keys_of(args).ok().and_then(|mut keys| keys.next());
         if is_bucket(txn.db) {
-            self.make_room_in_bucket(txn, args, written())?;
+            self.make_room_in_bucket(permit, txn, args, written())?;
         }
         if self.has_tier() {
             txn.await_room()?;
@@ -202,23 +200,27 @@ impl Engine {
             return Ok(());
         }
         let spared = written().map(|key| txn.key(key));
-        self.evict_for(txn, spared.as_ref())
+        self.evict_for(permit, txn, spared.as_ref())
     }
 
     /// The same before a script. In the middle of one nothing is evicted: its record is not written yet.
-    pub(super) fn make_room_for_script(&self, txn: &mut Txn<'_>) -> Result<(), CommandError> {
+    pub(super) fn make_room_for_script(
+        &self,
+        permit: WritePermit,
+        txn: &mut Txn<'_>,
+        first_key: Option<&[u8]>,
+    ) -> Result<(), CommandError> {
+        if is_bucket(txn.db) && !txn.has_changed() {
+            self.make_room_in_bucket(permit, txn, &[], first_key)?;
+        }
         self.check_container()?;
         if !self.is_over_limit() {
-            return Ok(());
-        }
-        if !txn.holds_lanes() {
-            // As soon as it asks for a key it begins anew, with lanes.
             return Ok(());
         }
         if txn.has_changed() {
             return self.refuse_beyond(self.tolerated_bytes(txn));
         }
-        self.evict_for(txn, None)
+        self.evict_for(permit, txn, None)
     }
 
     fn check_container(&self) -> Result<(), CommandError> {
@@ -238,7 +240,7 @@ impl Engine {
         }
     }
 
-    fn evict_for(&self, txn: &mut Txn<'_>, spared: Option<&Key<'_>>) -> Result<(), CommandError> {
+    fn evict_for(&self, permit: WritePermit, txn: &mut Txn<'_>, spared: Option<&Key<'_>>) -> Result<(), CommandError> {
         let (held, tolerated) = (txn.held_numbers(), self.tolerated_bytes(txn));
         let now = txn.now;
         for eviction in 0..EVICTIONS_AT_ONCE_MAX {
@@ -252,7 +254,7 @@ impl Engine {
             let mut own = held.iter().cycle().skip(eviction % held.len().max(1)).take(held.len());
             if !is_gone
                 && !own.any(|number| {
-                    txn.held_mut(*number).is_some_and(|lane| self.evict_one(lane, Database::ZERO, now, spared))
+                    txn.held_mut(*number).is_some_and(|lane| self.evict_one(permit, lane, Database::ZERO, now, spared))
                 })
                 && !self.evict_elsewhere(&held, now, txn)
             {
@@ -272,8 +274,8 @@ impl Engine {
                 continue;
             }
             if let Some(mut lane) = self.try_hold(number)
-                && txn.permits_write()
-                && self.evict_one(&mut lane, Database::ZERO, now, None)
+                && let Some(permit) = WritePermit::request(txn.permit)
+                && self.evict_one(permit, &mut lane, Database::ZERO, now, None)
             {
                 return true;
             }
@@ -284,6 +286,7 @@ impl Engine {
     /// Evicts a key of the bucket that `db` names, or else one of no bucket.
     pub(super) fn evict_one(
         &self,
+        permit: WritePermit,
         lane: &mut HeldLane<'_>,
         db: Database,
         now: UnixMs,
@@ -295,7 +298,7 @@ impl Engine {
         match find(cold).or_else(|| cold.then(|| find(false))?) {
             None => false,
             Some(victim) => {
-                self.delete(lane, &[victim], Cause::Evicted, now);
+                self.delete(permit, lane, &[victim], Cause::Evicted, now);
                 self.count_for_memcached(db, Counter::Evictions, lane.number as u64);
                 true
             }
@@ -303,7 +306,14 @@ impl Engine {
     }
 
     /// Deletes keys of a lane, as one record of its own.
-    fn delete(&self, lane: &mut HeldLane<'_>, keys: &[(Database, Box<[u8]>)], cause: Cause, now: UnixMs) {
+    fn delete(
+        &self,
+        permit: WritePermit,
+        lane: &mut HeldLane<'_>,
+        keys: &[(Database, Box<[u8]>)],
+        cause: Cause,
+        now: UnixMs,
+    ) {
         let counter = if cause == Cause::Expired { &self.expired } else { &self.evicted };
         counter.fetch_add(keys.len() as u64, Ordering::Relaxed);
         // What somebody else has not committed yet stays where it is.
@@ -320,7 +330,7 @@ impl Engine {
             }
         }
         if !record.is_empty() {
-            lane.last_seq = record.finish(|framed| self.log.append(framed));
+            lane.last_seq = record.finish(|framed| self.log.append(permit, framed));
         }
         if lane.record.is_empty() {
             lane.record = record;
@@ -329,7 +339,14 @@ impl Engine {
     }
 
     /// Deletes fields of hashes that have expired, as records, up to the budget. Returns how many went.
-    fn delete_expired_fields(&self, lane: &mut HeldLane<'_>, hashes: &Names, now: UnixMs, budget: &mut usize) -> usize {
+    fn delete_expired_fields(
+        &self,
+        permit: WritePermit,
+        lane: &mut HeldLane<'_>,
+        hashes: &Names,
+        now: UnixMs,
+        budget: &mut usize,
+    ) -> usize {
         let mut gone = 0;
         for (db, name) in hashes {
             let key = Key::new(self.seed, *db, name);
@@ -349,7 +366,7 @@ impl Engine {
                 self.observed.tell(&Changed { db: *db, key: Some(name), cause: Cause::Expired, what, is_gone });
             }
             if !record.is_empty() {
-                lane.last_seq = record.finish(|framed| self.log.append(framed));
+                lane.last_seq = record.finish(|framed| self.log.append(permit, framed));
             }
             lane.look_again(&key);
         }

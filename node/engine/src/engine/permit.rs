@@ -1,0 +1,26 @@
+//! How the engine asks the gate for permission, and the proof of its consent that every append to the log requires.
+
+/// What an execution wants to do.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Access {
+    Read,
+    Write,
+}
+
+/// Asks the gate whether an execution may proceed. It is called while lanes are held, so it must neither block nor call
+/// the engine.
+pub type Permit<'a> = &'a dyn Fn(Access) -> bool;
+
+/// Proof that the gate allowed a write. The log appends nothing without one, so a replica cannot add its own records.
+///
+/// It covers the lanes that were locked when it was requested, until they are unlocked:
+/// [`Engine::barrier`](super::Engine::barrier) relies on that.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct WritePermit(());
+
+impl WritePermit {
+    #[inline]
+    pub(crate) fn request(gate: Permit<'_>) -> Option<Self> {
+        gate(Access::Write).then_some(Self(()))
+    }
+}
