@@ -5,8 +5,8 @@ use std::fmt;
 use crate::record::{BadRecord, take_bytes, take_u8, take_varint, write_bytes, write_varint};
 
 /// The place of an entry in its stream: milliseconds, and a number among the entries of that millisecond.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Default)]
-pub(crate) struct EntryId {
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
+pub struct EntryId {
     pub(crate) ms: u64,
     pub(crate) seq: u64,
 }
@@ -180,21 +180,6 @@ impl<'a> StreamChange<'a> {
             10 => Self::PendingDelete { group: take_bytes(rest)?, id: take_id(rest)? },
             other => return Some(Err(BadRecord::Operation(other))),
         }))
-    }
-
-    /// Whether a receiver that holds the entries before this millisecond, and nothing else of the stream, must be told.
-    pub(crate) fn is_before(&self, ms: u64) -> bool {
-        match self {
-            Self::Add { id, .. } | Self::Delete { id } => id.ms < ms,
-            Self::Trim { .. } => ms > 0,
-            Self::Meta { .. }
-            | Self::Group { .. }
-            | Self::GroupDelete { .. }
-            | Self::Consumer { .. }
-            | Self::ConsumerDelete { .. }
-            | Self::Pending { .. }
-            | Self::PendingDelete { .. } => false,
-        }
     }
 }
 

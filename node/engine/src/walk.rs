@@ -16,7 +16,7 @@
 //!
 //! A chunk has the format of a record's content. It holds strings as a whole, and hashes, sets and sorted sets element by element. A large
 //! collection travels in pieces, in the hash order of its elements; `element` says how far it has come. A stream travels in pieces, too:
-//! its entries come in their own order, where `element` is a millisecond, and its groups follow with the last piece.
+//! its entries by id, then each group with its consumers and pending entries; `stream` says how far it has come.
 //!
 //! A list also travels in pieces, from its head on. The only lasting order of its elements is their index, and indexes shift. The receiver
 //! holds the first `index` elements as they are at `sent`. So each record that inserts an element before that index, or removes one there,
@@ -36,7 +36,7 @@ pub use self::cold::BegunChunk;
 use self::cold::ColdEntry;
 pub use self::scan::{Scan, ScanScope, ScanStep};
 use crate::engine::{Engine, Import, Unreadable};
-use crate::keyspace::{Entry, Key, Lane, Seed, ValueRef, lane_of, prefetch_bytes};
+use crate::keyspace::{Entry, Key, Lane, Seed, StreamPosition, ValueRef, lane_of, prefetch_bytes};
 use crate::log::{Batch, LONG_RECORD_BYTES, Trimmed};
 use crate::record::{self, BadRecord, Change, Effect, RecordWriter};
 use crate::slots::overlap;
@@ -53,8 +53,9 @@ const CHUNK_SLOTS: u16 = 64;
 /// How far a walk has come. Everything before the cursor, in the order of the cursor's fields, is behind it.
 ///
 /// `position` is a place in hash order, which does not change when tables grow. `element` is a place in the hash order of the elements of
-/// the collection there. Both mean something only to engines of the same hash seed. `element` is 0 where `index` is not.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+/// the collection there. Both mean something only to engines of the same hash seed.
+/// At most one of `element`, `index` and `stream` is set.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Cursor {
     pub slot: Slot,
     pub position: u64,
@@ -63,10 +64,13 @@ pub struct Cursor {
     /// does not have this number, and begins such a list anew.
     #[serde(skip)]
     pub index: u64,
+    /// The next part of a stream that was sent in part. Like `index`, it is not sent to other members.
+    #[serde(skip)]
+    pub stream: Option<StreamPosition<'static>>,
 }
 
 /// One chunk of a walk.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Walked {
     /// Where the next chunk begins.
     pub next: Cursor,
@@ -81,14 +85,19 @@ impl Cursor {
     #[must_use]
     pub fn start() -> Self {
         // The CRC16 of no bytes is 0.
-        Self { slot: Slot::of_key(b""), position: 0, element: 0, index: 0 }
+        Self::at_key(Slot::of_key(b""), 0)
+    }
+
+    /// The beginning of the key with this hash.
+    pub(crate) fn at_key(slot: Slot, position: u64) -> Self {
+        Self { slot, position, element: 0, index: 0, stream: None }
     }
 
     /// The end of the walk: everything is behind this cursor. It is all ones in the last slot.
     #[must_use]
     pub fn end() -> Self {
         let slot = Slot::new(SLOT_COUNT - 1).unwrap_or(Self::start().slot);
-        Self { slot, position: u64::MAX, element: u64::MAX, index: 0 }
+        Self { element: u64::MAX, ..Self::at_key(slot, u64::MAX) }
     }
 
     #[must_use]
@@ -113,7 +122,7 @@ impl Cursor {
     /// The beginning of a slot, or the end if there is no such slot.
     fn at_slot(number: usize) -> Self {
         let slot = u16::try_from(number).ok().and_then(Slot::new);
-        slot.map_or(Self::end(), |slot| Self { slot, position: 0, element: 0, index: 0 })
+        slot.map_or(Self::end(), |slot| Self::at_key(slot, 0))
     }
 
     /// Returns the part of a change that is behind the cursor, which the log has to bring; the walk will bring the rest. If the change
@@ -131,12 +140,14 @@ impl Cursor {
 
     /// As [`pass`](Self::pass), for a change of the collection in which the cursor stands.
     ///
-    /// Of this collection the receiver holds the elements before `element`, or the first `index` elements of a list, as far as there are
-    /// any. It does not have the key's expiry yet, and nothing at all if the key is absent. This stays true whatever the key becomes. The
+    /// Of this collection the receiver holds the elements before `element` or `stream`, or the first `index` elements
+    /// of a list, as far as there are any.
+    /// It does not have the key's expiry yet, and nothing at all if the key is absent. This stays true whatever the key becomes. The
     /// walk then goes on with the value that it finds. If no part of that value is behind the cursor, the walk brings the whole value, in
     /// place of anything that the receiver has.
     fn pass_in_pieces<'a>(&mut self, seed: Seed, change: Change<'a>) -> Option<Change<'a>> {
-        let Self { element, ref mut index, .. } = *self;
+        let Self { element, ref mut index, ref stream, .. } = *self;
+        let has_begun = element > 0 || *index > 0 || stream.is_some();
         let is_behind = match change {
             Change::HashSet { field: bytes, .. }
             | Change::HashExpire { field: bytes, .. }
@@ -145,7 +156,7 @@ impl Cursor {
             | Change::ZDel { member: bytes }
             | Change::SetAdd { member: bytes }
             | Change::SetDel { member: bytes } => seed.hash(bytes) < element,
-            Change::Stream(change) => change.is_before(element),
+            Change::Stream(change) => stream.as_ref().is_some_and(|next| StreamPosition::of(&change) < *next),
             Change::ListInsert { index: at, .. } => {
                 let is_behind = at < *index;
                 *index = index.saturating_add(is_behind.into());
@@ -157,9 +168,9 @@ impl Cursor {
                 *index -= behind;
                 return (behind > 0).then_some(Change::ListRemove { index: at, count: behind });
             }
-            Change::Del => element > 0 || *index > 0,
+            Change::Del => has_begun,
             // Its tag may be flushed before the walk comes to it. Then nothing would take the place of the pieces that the receiver holds.
-            Change::PutExtended { .. } => return (element > 0 || *index > 0).then_some(Change::Del),
+            Change::PutExtended { .. } => return has_begun.then_some(Change::Del),
             Change::Put { .. } | Change::Mark { .. } | Change::Splice { .. } | Change::Expire { .. } => false,
         };
         is_behind.then_some(change)
@@ -211,7 +222,8 @@ impl Engine {
         mut sent: Seq,
         bytes_max: usize,
     ) -> Result<BegunChunk, WalkError> {
-        let mut cursor = only.map_or(*cursor, |slots| Cursor::behind(0, slots).max(*cursor));
+        let start = only.map_or(Cursor::start(), |slots| Cursor::behind(0, slots));
+        let mut cursor = cursor.clone().max(start.clone());
         let number = lane_of(cursor.slot);
         if cursor.is_end() {
             let walked = Walked { next: Cursor::end(), at: self.end_of_log(), entries: 0 };
@@ -227,11 +239,11 @@ impl Engine {
         let mut chunk = Chunk { writer, bytes_max, entries: 0, seed, has_usage, cold: Vec::new(), cold_bytes: 0 };
         // What belongs to no slot comes first. Whoever changes it does so before the record is appended: it is in this chunk, or in the
         // records behind it.
-        if cursor == only.map_or(Cursor::start(), |slots| Cursor::behind(0, slots)) {
+        if cursor == start {
             self.script_caches.describe(|effect| chunk.writer.push(effect));
             self.libraries.describe().for_each(|change| chunk.writer.push(&Effect::Libraries { change: &change }));
         }
-        let stopped = chunk.add_slot(&lane, cursor);
+        let stopped = chunk.add_slot(&lane, &cursor);
         let is_first = cursor == Cursor::start() && only.is_none();
         let of_shard = is_first.then(|| (self.imports(), self.slots().named_ring(), self.lock_sources().clone()));
         drop(lane);
@@ -256,7 +268,7 @@ impl Engine {
                 return cursor;
             };
             if lane.len() > 0
-                && let Some(stopped) = chunk.add_slot(&lane, cursor)
+                && let Some(stopped) = chunk.add_slot(&lane, &cursor)
             {
                 return stopped;
             }
@@ -401,7 +413,7 @@ impl Chunk {
     }
 
     /// Writes the entries of one slot from the cursor on. Returns where it stopped, if the chunk is full before the end.
-    fn add_slot(&mut self, lane: &Lane, from: Cursor) -> Option<Cursor> {
+    fn add_slot(&mut self, lane: &Lane, from: &Cursor) -> Option<Cursor> {
         let entries = lane.in_hash_order(from.slot, from.position);
         let mut entries = entries.filter(|(_, entry)| !lane.is_flushed(entry)).peekable();
         if self.entries == 0 && entries.peek().is_some() {
@@ -413,10 +425,9 @@ impl Chunk {
             if let Some(ValueRef::String(next)) = entries.peek().map(|(_, next)| next.value()) {
                 prefetch_bytes(next, STRING_PREFETCH_BYTES);
             }
-            let here =
-                if hash == from.position { from } else { Cursor { position: hash, element: 0, index: 0, ..from } };
+            let here = if hash == from.position { from } else { &Cursor::at_key(from.slot, hash) };
             if self.is_full() {
-                return Some(here);
+                return Some(here.clone());
             }
             if let Some(next) = self.entry(entry, here) {
                 return Some(next);
@@ -429,9 +440,10 @@ impl Chunk {
     }
 
     /// Writes an entry from the cursor on, which may stand in the middle of it. Returns where to go on, if a part of the entry is left.
-    fn entry(&mut self, entry: &Entry, from: Cursor) -> Option<Cursor> {
-        let (seed, Cursor { element, index, .. }) = (self.seed, from);
-        let in_order = |element| Cursor { element, index: 0, ..from };
+    fn entry(&mut self, entry: &Entry, from: &Cursor) -> Option<Cursor> {
+        let (seed, &Cursor { element, index, .. }) = (self.seed, from);
+        let at_key = || Cursor::at_key(from.slot, from.position);
+        let in_order = |element| Cursor { element, ..at_key() };
         self.entries += 1;
         let goes_on = match entry.value() {
             ValueRef::String(value) => {
@@ -448,7 +460,7 @@ impl Chunk {
                 let start = usize::try_from(index).unwrap_or(usize::MAX);
                 let elements = (index..).zip(list.range(start, usize::MAX));
                 let elements = elements.map(|(index, value)| (index, Change::ListInsert { index, value }));
-                self.elements(entry, index, elements).map(|index| Cursor { element: 0, index, ..from })
+                self.elements(entry, index == 0, elements).map(|index| Cursor { index, ..at_key() })
             }
             ValueRef::Hash(hash) => {
                 let elements = hash.iter_from(seed, element);
@@ -457,25 +469,23 @@ impl Chunk {
                     let expires = expires.map(|expires| (at, Change::HashExpire { field, at: Some(expires) }));
                     std::iter::once((at, Change::HashSet { field, value })).chain(expires)
                 });
-                self.elements(entry, element, elements).map(in_order)
+                self.elements(entry, element == 0, elements).map(in_order)
             }
             ValueRef::Stream(stream) => {
-                let entries = stream.describe_entries(element).map(|(ms, change)| (ms, Change::Stream(change)));
-                let goes_on = self.elements(entry, element, entries);
-                if goes_on.is_none() {
-                    stream.describe_rest(|change| self.push(entry, Change::Stream(change)));
-                }
-                goes_on.map(in_order)
+                let start = from.stream.clone().unwrap_or(StreamPosition::START);
+                let parts = stream.describe_from(&start).map(|part| (StreamPosition::of(&part), Change::Stream(part)));
+                let next = self.elements(entry, from.stream.is_none(), parts);
+                next.map(|next| Cursor { stream: Some(next.into_owned()), ..at_key() })
             }
             ValueRef::Set(set) => {
                 let elements = set.iter_from(seed, element);
                 let elements = elements.map(|(at, member)| (at, Change::SetAdd { member }));
-                self.elements(entry, element, elements).map(in_order)
+                self.elements(entry, element == 0, elements).map(in_order)
             }
             ValueRef::SortedSet(set) => {
                 let elements = set.iter_from(seed, element);
                 let elements = elements.map(|(at, (member, score))| (at, Change::ZSet { member, score }));
-                self.elements(entry, element, elements).map(in_order)
+                self.elements(entry, element == 0, elements).map(in_order)
             }
         };
         if goes_on.is_none() && entry.expires_at().is_some() {
@@ -486,13 +496,13 @@ impl Chunk {
 
     /// Writes elements until the chunk is full. Each comes with its place in the order of the collection. Returns the place to go on with,
     /// if elements are left.
-    fn elements<'a>(
+    fn elements<'a, P: PartialEq>(
         &mut self,
         entry: &Entry,
-        from: u64,
-        elements: impl Iterator<Item = (u64, Change<'a>)>,
-    ) -> Option<u64> {
-        if from == 0 {
+        is_first_piece: bool,
+        elements: impl Iterator<Item = (P, Change<'a>)>,
+    ) -> Option<P> {
+        if is_first_piece {
             // The receiver may hold this key from an attempt that broke off.
             self.push(entry, Change::Del);
         }

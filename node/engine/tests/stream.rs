@@ -59,6 +59,27 @@ fn change_of_list() -> impl Strategy<Value = String> {
     ]
 }
 
+/// Commands at the stream `s`, some of which replace it.
+fn change_of_stream() -> impl Strategy<Value = String> {
+    (0u8..4, 0u8..4, 1u8..12).prop_flat_map(|(g, c, id)| {
+        let changes = vec![
+            "XADD s 0-* f v".into(),
+            format!("XDEL s 0-{id}"),
+            format!("XTRIM s MINID 0-{c}"),
+            format!("XSETID s 0-{id}0 ENTRIESADDED 200"),
+            format!("XGROUP CREATE s g{g} 0 MKSTREAM"),
+            format!("XGROUP DESTROY s g{g}"),
+            format!("XGROUP DELCONSUMER s g{g} c{c}"),
+            format!("XREADGROUP GROUP g{g} c{c} COUNT 3 STREAMS s >"),
+            format!("XCLAIM s g{g} c{c} 0 0-{id} FORCE"),
+            format!("XACK s g{g} 0-{id}"),
+            format!("XNACK s g{g} FAIL IDS 1 0-{id}"),
+        ];
+        let replacements = &["DEL s", "SET s v", "HSET s a 1 b 2", "RPUSH s a b", "COPY {s}2 s REPLACE", "FLUSHALL"];
+        prop_oneof![15 => prop::sample::select(changes), 1 => prop::sample::select(replacements).prop_map(String::from)]
+    })
+}
+
 /// The sender of a walk and its receiver, as the `walk` module describes them.
 struct Stream {
     cursor: Cursor,
@@ -88,9 +109,10 @@ impl Stream {
         }
         assert_eq!(self.sent, walked.at.seq);
         copy.apply_walk(&chunk).unwrap();
-        // A list that took the place of what was on its way is begun anew.
+        // A value of another type that replaced the key is sent from its start.
         let place = |cursor: &Cursor| (cursor.slot, cursor.position);
-        let is_anew = self.cursor.element > 0 && walked.next.index > 0 && place(&walked.next) == place(&self.cursor);
+        let kind = |cursor: &Cursor| (cursor.index > 0, cursor.stream.is_some());
+        let is_anew = kind(&walked.next) != kind(&self.cursor) && place(&walked.next) == place(&self.cursor);
         assert!(walked.next > self.cursor || is_anew, "a walk gets on");
         self.cursor = walked.next;
     }
@@ -181,6 +203,29 @@ proptest! {
     }
 
     #[test]
+    fn a_stream_that_changes_between_its_pieces_arrives_as_it_is(
+        steps in prop::collection::vec((prop::collection::vec(change_of_stream(), 0..3), 0usize..60), 1..60),
+    ) {
+        let (primary, copy) = (engine(), engine_seeded(99));
+        (0..8).for_each(|_| drop(run(&primary, "XADD s 0-* f v")));
+        for n in 0..9 {
+            run(&primary, &format!("XGROUP CREATE s g{} 0", n / 3));
+            run(&primary, &format!("XREADGROUP GROUP g{} c{} COUNT 2 STREAMS s >", n / 3, n % 3));
+        }
+        run(&primary, "PEXPIRE s 100000");
+        run(&primary, "COPY s {s}2");
+        let (mut stream, slot) = (Stream::start(&primary, &copy), Slot::of_key(b"s"));
+        stream.cursor.slot = slot;
+        let mut steps = steps.into_iter();
+        while stream.cursor.slot == slot {
+            let (changes, bytes_max) = steps.next().unwrap_or_default();
+            changes.iter().for_each(|line| drop(run(&primary, line)));
+            stream.chunk(&primary, &copy, bytes_max);
+        }
+        prop_assert_eq!(copy.slot_digest(slot), primary.slot_digest(slot));
+    }
+
+    #[test]
     fn a_copy_that_applies_the_log_is_identical_after_every_record(steps in prop::collection::vec(step(), 0..80)) {
         let (primary, copy) = (engine(), engine_seeded(99));
         let mut now = NOW;
@@ -217,7 +262,7 @@ fn a_large_hash_travels_in_pieces() {
 }
 
 #[test]
-fn a_large_stream_travels_in_pieces_and_its_groups_with_the_last() {
+fn a_large_stream_travels_in_pieces_while_it_is_consumed() {
     let (primary, copy) = (engine(), engine_seeded(5));
     for ms in 1..1000 {
         run(&primary, &format!("XADD big {ms}-1 field value-{ms}"));
@@ -229,7 +274,7 @@ fn a_large_stream_travels_in_pieces_and_its_groups_with_the_last() {
     let (mut pieces, mut ms) = (0, 1);
     while !stream.cursor.is_end() {
         stream.chunk(&primary, &copy, 1000);
-        if stream.cursor.element > 0 {
+        if stream.cursor.stream.is_some() {
             pieces += 1;
             run(&primary, &format!("XDEL big {ms}-1 {}-1", ms + 500));
             run(&primary, &format!("XACK big g {}-1", ms + 1));
@@ -240,6 +285,24 @@ fn a_large_stream_travels_in_pieces_and_its_groups_with_the_last() {
     }
     assert!(pieces > 10, "{pieces}");
     replicate(&primary, &copy);
+    assert_eq!(digests(&copy), digests(&primary));
+}
+
+#[test]
+fn entries_of_one_millisecond_groups_consumers_and_pending_entries_travel_in_bounded_pieces() {
+    let (primary, copy) = (engine(), engine_seeded(5));
+    for n in 1..500 {
+        run(&primary, &format!("XADD big 0-{n} field value"));
+        run(&primary, &format!("XGROUP CREATE big g{n} 0"));
+        run(&primary, &format!("XREADGROUP GROUP g1 c{n} STREAMS big >"));
+    }
+    let mut cursor = Cursor::start();
+    while !cursor.is_end() {
+        let mut chunk = Vec::new();
+        cursor = primary.walk(&cursor, primary.log().end().seq, 1_000, &mut chunk).unwrap().next;
+        assert!(chunk.len() < 1_100, "{} bytes before {cursor:?}", chunk.len());
+        copy.apply_walk(&chunk).unwrap();
+    }
     assert_eq!(digests(&copy), digests(&primary));
 }
 
@@ -322,7 +385,7 @@ fn a_walk_does_not_wait_for_a_command_that_runs() {
     let ctx = Ctx { now: NOW, db: Database::ZERO, touches: true, permit: &permit, fetches: None };
     let mut reply = ReplyBuf::new(Protocol::Resp2);
     primary.execute(lookup(b"SET").unwrap(), &[b"SET", b"a", b"1"], &ctx, &mut reply);
-    assert_eq!(during.get(), Some(Err(WalkError::Busy)));
+    assert_eq!(during.take(), Some(Err(WalkError::Busy)));
     assert_eq!(walk().unwrap().entries, 1);
 }
 

@@ -158,7 +158,7 @@ mod tests {
         let from = Holder { member: MemberId(4), boot: BootId(5) };
         let mut history = History::new();
         history.begin(epoch, seq);
-        let next = Cursor { slot: Slot::new(300).unwrap(), position: 7, element: 8, index: 0 };
+        let next = Cursor { slot: Slot::new(300).unwrap(), position: 7, element: 8, ..Cursor::start() };
         let replicas = [
             ReplicaFrame::Subscribe { stream: StreamId(9), from, epoch, last: position, may_discard: true },
             ReplicaFrame::Ack { epoch, seq },

@@ -14,6 +14,7 @@ use super::packed::{Found, PACKED_ITEM_BYTES_MAX, PackedRef};
 use super::prefetch::prefetch_lines;
 use super::relocator::Relocator;
 use super::size_class::allocated;
+use super::stream_position::StreamPosition;
 use super::table::{Element, POINTER_BYTES};
 use super::usage::Usage;
 use super::value::{Value, ValueRef, digest_of};
@@ -480,8 +481,7 @@ impl Entry {
             ValueRef::Set(set) => set.iter().for_each(|member| visit(Change::SetAdd { member })),
             ValueRef::SortedSet(set) => set.iter().for_each(|(member, score)| visit(Change::ZSet { member, score })),
             ValueRef::Stream(stream) => {
-                stream.describe_entries(0).for_each(|(_, change)| visit(Change::Stream(change)));
-                stream.describe_rest(|change| visit(Change::Stream(change)));
+                stream.describe_from(&StreamPosition::START).for_each(|change| visit(Change::Stream(change)));
             }
             ValueRef::List(list) => (0..).zip(list.range(0, usize::MAX)).for_each(|(index, value)| {
                 visit(Change::ListInsert { index, value });

@@ -3,9 +3,11 @@
 //! Everything that a stream remembers is changed through [`StreamChange`], and can be described as a series of these.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Bound::{Included, Unbounded};
 use std::sync::Arc;
 
 use super::relocator::{Relocator, Resume};
+use super::stream_position::{GroupPosition, StreamPosition};
 use super::value::digest_of;
 use crate::record::take_bytes;
 use crate::stream_change::{EntryId, StreamChange};
@@ -172,27 +174,21 @@ impl Stream {
         Some(())
     }
 
-    /// The changes that would make the entries from a millisecond on, and whether to stop after each.
-    pub(crate) fn describe_entries(&self, from_ms: u64) -> impl Iterator<Item = (u64, StreamChange<'_>)> {
-        let from = EntryId { ms: from_ms, seq: 0 };
-        self.entries.range(from..).map(|(id, fields)| (id.ms, StreamChange::Add { id: *id, fields }))
-    }
-
-    /// The changes that would make all the rest, once the entries are there.
-    pub(crate) fn describe_rest<'s>(&'s self, mut visit: impl FnMut(StreamChange<'s>)) {
+    /// The changes that would build the stream from a position on, in the order of their positions.
+    pub(crate) fn describe_from<'s>(&'s self, from: &'s StreamPosition<'s>) -> impl Iterator<Item = StreamChange<'s>> {
         let Self { last_id, added, deleted_max, .. } = *self;
-        visit(StreamChange::Meta { last_id, added, deleted_max });
-        for (name, group) in &self.groups {
-            let Group { last_id, read, pending, consumers } = group;
-            visit(StreamChange::Group { group: name, last_id: *last_id, read: *read });
-            for (consumer, Consumer { seen_ms, active_ms, pending: _ }) in consumers {
-                visit(StreamChange::Consumer { group: name, consumer, seen_ms: *seen_ms, active_ms: *active_ms });
-            }
-            for (&id, Pending { consumer, delivered_ms, deliveries }) in pending {
-                let (delivered_ms, deliveries) = (*delivered_ms, *deliveries);
-                visit(StreamChange::Pending { group: name, consumer, id, delivered_ms, deliveries });
-            }
-        }
+        let counters = StreamChange::Meta { last_id, added, deleted_max };
+        let (entries, counters, first_group) = match from {
+            StreamPosition::Entry(id) => (Some(self.entries.range(*id..)), Some(counters), Unbounded),
+            StreamPosition::Counters => (None, Some(counters), Unbounded),
+            StreamPosition::Group(name, _) => (None, None, Included(&**name)),
+        };
+        let entries = entries.into_iter().flatten().map(|(&id, fields)| StreamChange::Add { id, fields });
+        let groups = self.groups.range::<[u8], _>((first_group, Unbounded)).flat_map(move |(name, group)| match from {
+            StreamPosition::Group(first, part) if **first == **name => group.describe_from(name, part),
+            _ => group.describe_from(name, &GroupPosition::Header),
+        });
+        entries.chain(counters).chain(groups)
     }
 
     pub(crate) fn digest(&self) -> u64 {
@@ -201,7 +197,7 @@ impl Stream {
             sum = sum.wrapping_add(digest_of(6, &[&id.ms.to_le_bytes(), &id.seq.to_le_bytes(), fields]));
         }
         let mut text = Vec::new();
-        self.describe_rest(|change| {
+        self.describe_from(&StreamPosition::Counters).for_each(|change| {
             text.clear();
             change.write(&mut text);
             sum = sum.wrapping_add(digest_of(7, &[&text]));
@@ -211,6 +207,29 @@ impl Stream {
 }
 
 impl Group {
+    fn describe_from<'s>(
+        &'s self,
+        group: &'s [u8],
+        from: &GroupPosition<'_>,
+    ) -> impl Iterator<Item = StreamChange<'s>> + use<'s> {
+        let header = StreamChange::Group { group, last_id: self.last_id, read: self.read };
+        let (header, first_consumer, first_pending) = match from {
+            GroupPosition::Header => (Some(header), Some(Unbounded), EntryId::MIN),
+            GroupPosition::Consumer(name) => (None, Some(Included(&**name)), EntryId::MIN),
+            GroupPosition::Pending(id) => (None, None, *id),
+        };
+        let consumers = first_consumer.map(|first| self.consumers.range::<[u8], _>((first, Unbounded)));
+        let consumers = consumers.into_iter().flatten().map(move |(consumer, state)| {
+            let Consumer { seen_ms, active_ms, pending: _ } = *state;
+            StreamChange::Consumer { group, consumer, seen_ms, active_ms }
+        });
+        let pending = self.pending.range(first_pending..).map(move |(&id, pending)| {
+            let Pending { ref consumer, delivered_ms, deliveries } = *pending;
+            StreamChange::Pending { group, consumer, id, delivered_ms, deliveries }
+        });
+        header.into_iter().chain(consumers).chain(pending)
+    }
+
     fn heap_bytes(&self) -> usize {
         let consumers = self.consumers.keys().map(|name| name.len() + CONSUMER_OVERHEAD_BYTES).sum::<usize>();
         consumers + self.pending.len() * PENDING_OVERHEAD_BYTES

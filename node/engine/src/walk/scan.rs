@@ -64,7 +64,7 @@ impl Scan {
 
     #[must_use]
     pub fn cursor(&self) -> Cursor {
-        self.cursor
+        self.cursor.clone()
     }
 
     /// The last record that the scan has passed.

@@ -47,7 +47,7 @@ impl Export<'_> {
 
     /// A lane with a copy of the key, if that still exists. `None` if the log has dropped records that the copy needs.
     fn copy(&mut self, key: &Key<'_>) -> Result<Option<Lane>, ExportError> {
-        let start = Cursor { slot: key.slot, position: key.hash, element: 0, index: 0 };
+        let start = Cursor::at_key(key.slot, key.hash);
         let mut scan = Scan::snapshot_from(start, self.engine.log().end(), STEP_BYTES);
         let mut copy = self.private_lane();
         while (scan.cursor().slot, scan.cursor().position) == (key.slot, key.hash) {
