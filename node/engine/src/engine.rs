@@ -23,6 +23,7 @@ mod lookups;
 mod observe;
 mod permit;
 mod prefetch;
+mod quota;
 mod refills;
 mod replica;
 mod restore;
@@ -499,7 +500,10 @@ impl Engine {
         // Room is made before the watches are looked at: a key that is evicted may be watched.
         let room = txn.reserve_record(added_bytes).and_then(|()| {
             let first = queued.iter().find(|command| command.spec.flags.has(Flags::DENYOOM));
-            first.map_or(Ok(()), |command| self.make_room(&mut txn, command.spec, command.args))
+            first.map_or(Ok(()), |command| {
+                self.make_room(&mut txn, command.spec, command.args)?;
+                txn.check_hard_limit(added_bytes)
+            })
         });
         let warm = |()| if self.has_tier() { txn.warm_for_transaction(queued, writes) } else { Ok(Lent::default()) };
         let lent = match room.and_then(warm) {

@@ -170,6 +170,21 @@ fn scripts_evict_in_their_bucket_and_cannot_outgrow_it() {
 }
 
 #[test]
+fn above_a_lowered_quota_a_script_may_shrink_a_rejecting_bucket_but_not_grow_it() {
+    let (engine, value) = (with_buckets(1 << 20), "v".repeat(1_000));
+    script(&engine, &ctx(SPREAD), |txn| (0..100).for_each(|n| _ = call(txn, &format!("SET {n} {value}"))));
+    engine.set_buckets(&[(16, BucketLimits { bytes_max: 10_000, rejects_when_full: true, ..<_>::default() })].into());
+    // The housekeeper puts a lowered quota in force.
+    engine.evict_in_buckets(NOW, 0, &always);
+    script(&engine, &ctx(SPREAD), |txn| {
+        assert_eq!(["DEL 0", "SET 0 done"].map(|line| call(txn, line)), [Called::Replied; 2]);
+        assert!(!txn.has_overfilled_bucket());
+        call(txn, &format!("SET 0 {value}{value}"));
+        assert!(txn.has_overfilled_bucket());
+    });
+}
+
+#[test]
 fn each_bucket_has_a_bounded_replicated_cache_that_goes_with_it() {
     let (primary, by_log, by_walk) = (engine(), engine(), engine());
     let [shop, blog] = [b"shop", b"blog"].map(|name| Some(BucketId::of(name)));

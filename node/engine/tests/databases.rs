@@ -1,7 +1,9 @@
 //! Numbered databases in cluster mode and in buckets, and buckets on one shard.
 
 use proptest::prelude::*;
-use ringmaster_engine::{BucketLimits, Cursor, Cut, Engine, EngineConfig, Eviction, Import, UnixMs};
+use ringmaster_engine::{
+    BucketLimits, Ctx, Cursor, Cut, Engine, EngineConfig, Eviction, Import, Queued, ReplyBuf, UnixMs, lookup,
+};
 use ringmaster_ring::BucketPlacement::{OneShard, Spread};
 use ringmaster_ring::{Database, FeatureLevel, RingEpoch, Seq, ShardId, SlotRange};
 
@@ -174,6 +176,24 @@ fn a_bucket_that_rejects_writes_loses_no_key() {
     assert_eq!(ask(&engine, JOBS, "RPUSH queue job"), "(error) OOM the bucket is full");
     (0..100).for_each(|n| assert_eq!(ask(&engine, JOBS, &format!("DEL k{n}")), "1"));
     assert_eq!(ask(&engine, JOBS, "RPUSH queue job"), "1");
+}
+
+#[test]
+fn large_writes_and_transactions_do_not_overfill_a_rejecting_bucket() {
+    let (engine, value) = (shard(), "v".repeat(60_000));
+    set_limits(&engine, BucketLimits { rejects_when_full: true, ..quota(100_000) });
+    // The housekeeper puts a lowered quota in force.
+    engine.evict_in_buckets(NOW, 0, &always);
+    (0..2).for_each(|_| assert_eq!(ask(&engine, JOBS, &format!("SET k {value}")), "OK"));
+    for line in [format!("SET other {value}"), format!("RPUSH other {value}"), "COPY k other".into()] {
+        assert_eq!(ask(&engine, JOBS, &line), "(error) OOM the bucket is full");
+    }
+    let push = Queued { spec: lookup(b"rpush").unwrap(), args: &[b"rpush", b"other", &[0; 1_000]] };
+    let ctx = Ctx { now: NOW, db: JOBS, touches: true, permit: &always, fetches: None };
+    for count in [60, 20] {
+        engine.execute_transaction(&vec![push; count], &[], &ctx, &mut |_, _| None, &mut ReplyBuf::default());
+    }
+    assert_eq!(ask(&engine, JOBS, "LLEN other"), "20");
 }
 
 #[test]

@@ -13,6 +13,7 @@ use crate::support::buckets::{PASSWORD, bucket};
 use crate::support::cluster::{Cluster, SHAPE, Shape};
 
 const TOO_LONG: &str = "-ERR the script exceeded bucket-script-time-limit, and was rolled back";
+const NO_ROOM: &str = "-OOM the script's writes do not fit into the bucket, and were rolled back";
 const WRITES: &str =
     "redis.call('SET','k','new') redis.call('RPUSH','queue','job') redis.call('PUBLISH','shop:news','x')";
 const SPIN: &str = "while true do end";
@@ -31,13 +32,18 @@ fn jobs() -> Bucket {
     Bucket { placement: BucketPlacement::OneShard, memory_bytes: 1 << 20, ..bucket(17) }
 }
 
+fn queue() -> Bucket {
+    Bucket { rejects_when_full: true, memory_bytes: 1 << 20, ..bucket(18) }
+}
+
 /// It has one thread, so that all clients compete for the same interpreters and stacks.
 fn node_at(level: FeatureLevel) -> Node {
     let node = Node::with_first_ring(
         |config| (config.cluster_mode, config.threads, config.script_memory_bytes_max) = (false, 1, 8 << 20),
         |ring| {
             ring.feature_level = level;
-            Arc::make_mut(&mut ring.buckets).buckets = [("shop".into(), bucket(16)), ("jobs".into(), jobs())].into();
+            Arc::make_mut(&mut ring.buckets).buckets =
+                [("shop".into(), bucket(16)), ("jobs".into(), jobs()), ("queue".into(), queue())].into();
         },
     );
     node.engine.set_feature_level(level);
@@ -171,6 +177,21 @@ fn a_lack_of_memory_rolls_back_and_a_script_s_own_error_does_not() {
     assert!(eval(&mut jobs, "redis.call('SET', 'k', 1) redis.call('LPOP', 'k')", &[]).starts_with("-WRONGTYPE"));
     assert_eq!(jobs.ask("GET k"), "1");
     assert!(eval(&mut jobs, &" ".repeat(2 << 20), &[]).contains("1 MiB"));
+}
+
+#[test]
+fn a_script_that_overfills_a_rejecting_bucket_is_rolled_back() {
+    let node = node(5_000);
+    let mut queue = log_in(node.port(), "queue");
+    eval(&mut queue, "for job = 1, 100 do redis.call('RPUSH', 'jobs', job) end", &[]);
+    let work = "return redis.call('SET', redis.call('LPOP', 'jobs'), ('x'):rep(2e4))";
+    let done = (0..100).take_while(|_| eval(&mut queue, work, &[]) == "OK").count();
+    assert_eq!(eval(&mut queue, work, &[]), NO_ROOM);
+    assert_eq!(queue.ask("LLEN jobs"), (100 - done).to_string());
+    let share_bytes = self::queue().memory_bytes / 2;
+    assert!((share_bytes..=share_bytes + share_bytes / 16).contains(&node.engine.bucket_use(18).bytes));
+    let shrink = "redis.call('DEL', 1) redis.call('SET', 1, ('x'):rep(2e5)) return redis.call('SET', 1, 'x')";
+    assert_eq!(eval(&mut queue, shrink, &[]), "OK");
 }
 
 #[test]

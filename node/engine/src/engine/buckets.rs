@@ -200,7 +200,7 @@ impl Engine {
     }
 
     /// How many bytes a bucket keeps without an eviction: its share, or the former one while that holds.
-    fn kept_bytes_max(&self, db: Database) -> u64 {
+    pub(super) fn kept_bytes_max(&self, db: Database) -> u64 {
         let kept = |bytes_max: u64| bytes_max.max(self.buckets.former_bytes_max(db));
         self.buckets.bytes_max(db).map_or(0, |bytes_max| self.fit_into_member(db, kept(bytes_max)) as u64)
     }
@@ -253,7 +253,10 @@ impl Engine {
         written: Option<&[u8]>,
     ) -> Result<(), CommandError> {
         let (db, now) = (txn.db, txn.now);
-        self.check_fits(db, stored_bytes(args))?;
+        let bytes = stored_bytes(args);
+        self.check_fits(db, bytes)?;
+        txn.check_hard_limit(bytes)
+            .or_else(|_| txn.check_hard_limit(bytes.saturating_sub(txn.overwritten_bytes(args))))?;
         if !self.is_over_share(db) {
             return Ok(());
         }
@@ -281,7 +284,7 @@ impl Engine {
         self.check_tolerated(db)
     }
 
-    fn check_fits(&self, db: Database, bytes: usize) -> Result<(), CommandError> {
+    pub(super) fn check_fits(&self, db: Database, bytes: usize) -> Result<(), CommandError> {
         match self.bucket_bytes_max(db) {
             0 => Err(CommandError::BucketDeleted),
             bytes_max if bytes > bytes_max => Err(CommandError::LargerThanBucket),
@@ -346,7 +349,7 @@ fn read_limit(limit: &AtomicU64) -> Option<u64> {
 }
 
 /// What a request is reckoned to store. Short elements take more than their bytes.
-fn stored_bytes(args: &[&[u8]]) -> usize {
+pub(super) fn stored_bytes(args: &[&[u8]]) -> usize {
     args.iter().map(|arg| arg.len() + ELEMENT_BYTES).sum()
 }
 
@@ -356,7 +359,9 @@ impl Txn<'_> {
         if !is_bucket(self.db) {
             return Ok(());
         }
-        self.engine.check_fits(self.db, bytes.saturating_add(elements.saturating_mul(ELEMENT_BYTES)))
+        let bytes = bytes.saturating_add(elements.saturating_mul(ELEMENT_BYTES));
+        self.engine.check_fits(self.db, bytes)?;
+        self.check_hard_limit(bytes)
     }
 
     /// How many bytes one request of a bucket may copy, for itself or into its record. `None` in other databases.

@@ -14,6 +14,8 @@ use std::sync::atomic::{AtomicU32, AtomicUsize, Ordering};
 
 use ringmaster_ring::{Database, Slot};
 
+use super::buckets::stored_bytes;
+use super::quota::BucketSize;
 use super::{Access, BucketId, Ctx, Engine, Executed, Lanes, Lent, Txn, access_of, run};
 use crate::commands::CommandError;
 use crate::keyspace::{LANE_COUNT, is_bucket, lane_of};
@@ -142,6 +144,8 @@ pub struct ScriptTxn<'t, 'e> {
     read_only: bool,
     /// Whether there was room for more data when the script began.
     room: Result<(), CommandError>,
+    /// The size of its bucket when the script began, if the bucket rejects writes when full.
+    size_at_start: Option<BucketSize>,
     has_all: bool,
     wrote: bool,
     needs_lanes: bool,
@@ -190,6 +194,13 @@ impl ScriptTxn<'_, '_> {
     #[must_use]
     pub fn added_bytes(&self) -> usize {
         self.txn.bytes_since_savepoint()
+    }
+
+    /// Whether the script has grown a bucket that evicts nothing beyond its hard limit. If that holds when the script
+    /// ends, it must be rolled back.
+    #[must_use]
+    pub fn has_overfilled_bucket(&self) -> bool {
+        self.wrote && self.size_at_start.is_some_and(|before| self.txn.has_overfilled_bucket(before))
     }
 
     /// Whether no other shard can have keys of the script's database.
@@ -252,7 +263,10 @@ impl ScriptTxn<'_, '_> {
         }
         let Handler::Data(_) = spec.handler else { return Err(CommandError::NotData(spec.name)) };
         if writes && spec.flags.has(Flags::DENYOOM) {
-            if is_bucket(self.txn.db) {
+            if self.size_at_start.is_some() {
+                // Only the final size counts: a script may shrink a bucket that is far above a lowered quota.
+                self.engine.check_fits(self.txn.db, stored_bytes(args))?;
+            } else if is_bucket(self.txn.db) {
                 self.engine.check_room_in_transaction(self.txn.db, args)?;
             }
             self.txn.reserve_record(args.iter().map(|arg| arg.len()).sum())?;
@@ -379,6 +393,7 @@ impl Engine {
             one_slot: call.one_slot,
             read_only: call.access == Access::Read,
             room,
+            size_at_start: self.rejects_when_full(txn.db).then(|| txn.bucket_size()),
             has_all,
             wrote: txn.has_changed() && call.new_body.is_none(),
             needs_lanes: false,

@@ -165,7 +165,7 @@ impl<'a> Wanted<'a> {
             calls: ScriptCalls::default(),
         };
         self.interpreter.run(&self.script, (self.keys, self.args), &mut commands, reply);
-        if let Some(error) = commands.confinement.verdict(self.interpreter.ended()) {
+        if let Some(error) = commands.confinement.verdict(commands.txn, self.interpreter.ended()) {
             commands.txn.roll_back();
             *commands.published = Published::default();
             reply.truncate(start);

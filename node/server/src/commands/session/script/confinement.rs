@@ -65,10 +65,11 @@ impl Confinement {
     }
 
     /// The error of a script that has to be rolled back. `ended` is why the interpreter ended it, if it did.
-    pub(super) fn verdict(&mut self, ended: Option<&str>) -> Option<String> {
-        self.violation.take().or_else(|| match self.write_bytes_max.and(ended)? {
+    pub(super) fn verdict(&mut self, txn: &ScriptTxn<'_, '_>, ended: Option<&str>) -> Option<String> {
+        let error = self.violation.take().or_else(|| match self.write_bytes_max.and(ended)? {
             OUT_OF_MEMORY => Some(TOO_LARGE.into()),
             why => Some(format!("ERR {}, and was rolled back", why.trim_end_matches('.'))),
-        })
+        });
+        error.or_else(|| txn.has_overfilled_bucket().then(|| NO_ROOM.into()))
     }
 }
