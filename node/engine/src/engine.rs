@@ -558,18 +558,11 @@ impl Engine {
     }
 
     /// Begins to watch a key for WATCH: every later change of the key is noticed.
-    pub fn watch(&self, db: Database, key: &[u8], now: UnixMs) -> Watch {
+    pub fn watch(&self, db: Database, key: &[u8], now: UnixMs) -> Result<Watch, LaneBusy> {
         let key = Key::new(self.seed, db, key);
         let changed = Arc::new(AtomicBool::new(false));
-        let expires_at = match self.hold_unless_busy(lane_of(key.slot)) {
-            Ok(mut lane) => lane.watch(&key, &changed, now),
-            // The script that holds the lane may be changing the key.
-            Err(LaneBusy) => {
-                changed.store(true, Ordering::Release);
-                None
-            }
-        };
-        Watch { changed, expires_at, slot: key.slot }
+        let expires_at = self.hold_unless_busy(lane_of(key.slot))?.watch(&key, &changed, now);
+        Ok(Watch { changed, expires_at, slot: key.slot })
     }
 
     /// Appends the record, unlocks the lanes, and only then wakes the streams to replicas.

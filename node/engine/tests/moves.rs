@@ -473,7 +473,7 @@ fn a_transaction_is_void_if_a_key_that_it_watches_went_to_another_shard() {
     for key in [&b"{moved}there"[..], b"{moved}absent"] {
         run(&engine, "SET {moved}there 1");
         engine.slots().set(BEGUN, &[range(0, 16_383)], &[]);
-        let watch = engine.watch(Database::ZERO, key, NOW);
+        let watch = engine.watch(Database::ZERO, key, NOW).unwrap();
         engine.slots().set(BEGUN, &others(&slots), &[slots]);
         let outcome = || transact(&engine, &["SET stays 1"], std::slice::from_ref(&watch));
         assert_eq!(outcome().0, Executed::NotPermitted, "it is not known yet");

@@ -290,7 +290,7 @@ fn a_transaction_that_watches_a_flushed_key_fails() {
     for (tag, expected) in [("t", "*-1\r\n"), ("other", "*1\r\n$1\r\nv\r\n")] {
         let engine = engine();
         run(&engine, "SET k v TAGS 1 t");
-        let watch = engine.watch(Database::ZERO, b"k", NOW);
+        let watch = engine.watch(Database::ZERO, b"k", NOW).unwrap();
         flush_tag(&engine, 0, &ALL_SLOTS, tag);
         let queued = [Queued { spec: lookup(b"get").unwrap(), args: &[b"GET", b"k"] }];
         let (ctx, mut reply) = (

@@ -446,7 +446,7 @@ fn a_transaction_fails_if_a_watched_key_makes_room_for_it() {
     for n in 0..1_000 {
         run(&engine, &format!("SET {} some-value", key(n)));
     }
-    let watches: Vec<_> = (0..1_000).map(|n| engine.watch(Database::ZERO, key(n).as_bytes(), NOW)).collect();
+    let watches: Vec<_> = (0..1_000).map(|n| engine.watch(Database::ZERO, key(n).as_bytes(), NOW).unwrap()).collect();
     engine.set_maxmemory(engine.used_bytes() / 2, Eviction::AllKeysLru);
     assert!(!watches.iter().any(|watch| watch.has_changed(NOW)));
     assert_eq!(transact(&engine, &["SET {a}new 1"], &watches).1, "(nil)");
@@ -461,18 +461,18 @@ fn a_transaction_fails_if_a_watched_key_changed() {
         [("SET a 2", "(nil)"), ("DEL a", "(nil)"), ("FLUSHALL", "(nil)"), ("SET b 2", "[OK]"), ("GET a", "[OK]")]
     {
         run(&engine, "SET a 1");
-        let watch = engine.watch(Database::ZERO, b"a", NOW);
+        let watch = engine.watch(Database::ZERO, b"a", NOW).unwrap();
         run(&engine, line);
         assert_eq!(transact(&engine, &["SET c 1"], &[watch]).1, expected, "{line}");
     }
     run(&engine, "PFADD p e");
-    let watch = engine.watch(Database::ZERO, b"p", NOW);
+    let watch = engine.watch(Database::ZERO, b"p", NOW).unwrap();
     run(&engine, "PFMERGE p p");
     assert!(watch.has_changed(NOW), "though nothing was added");
-    let watch = engine.watch(Database::from_byte(1), b"a", NOW);
+    let watch = engine.watch(Database::from_byte(1), b"a", NOW).unwrap();
     run(&engine, "SET a 3");
     assert!(!watch.has_changed(NOW), "another database's key of the same name");
-    let watch = engine.watch(Database::ZERO, b"none", NOW);
+    let watch = engine.watch(Database::ZERO, b"none", NOW).unwrap();
     run(&engine, "FLUSHALL");
     assert!(!watch.has_changed(NOW), "there was nothing to flush");
 }
@@ -482,7 +482,8 @@ fn a_watched_key_that_expires_has_changed_but_one_that_had_expired_has_not() {
     let engine = engine();
     let later = later(10);
     run(&engine, "SET a 1 PX 5");
-    let (before, after) = (engine.watch(Database::ZERO, b"a", NOW), engine.watch(Database::ZERO, b"a", later));
+    let (before, after) =
+        (engine.watch(Database::ZERO, b"a", NOW).unwrap(), engine.watch(Database::ZERO, b"a", later).unwrap());
     assert!(before.has_changed(later) && !after.has_changed(later), "whether it was taken out or not");
     assert_eq!(engine.expire_cycle(later, 10, &always), 1);
     assert!(before.has_changed(later) && !after.has_changed(later), "it was gone already");
@@ -490,7 +491,7 @@ fn a_watched_key_that_expires_has_changed_but_one_that_had_expired_has_not() {
     assert!(after.has_changed(later), "now there is one");
     for line in ["SET a 3", "FLUSHALL"] {
         run_at(&engine, "SET a 1 PX 5", NOW);
-        let watch = engine.watch(Database::ZERO, b"a", later);
+        let watch = engine.watch(Database::ZERO, b"a", later).unwrap();
         run_at(&engine, line, later);
         assert_eq!(watch.has_changed(later), line != "FLUSHALL", "{line}");
     }

@@ -458,3 +458,19 @@ fn a_pause_of_writes_holds_back_only_scripts_that_may_write() {
     client.send("EVAL return(2) 0").expect_silence();
     assert_eq!([admin.ask("CLIENT UNPAUSE"), client.reply()], ["OK", "2"]);
 }
+
+#[test]
+fn watch_waits_for_a_script_and_only_a_later_write_aborts_the_transaction() {
+    let node = one_thread(0);
+    let (mut looping, mut other, mut watching) = (node.connect(), node.connect(), node.connect());
+    for (meanwhile, outcome) in [("GET {b}mine", "[1]"), ("DEL {b}mine", "nil")] {
+        looping.send_args(&[b"EVAL", b"while true do end", b"1", b"b"]);
+        until("the script holds the lane", || node.engine.is_any_suspended());
+        watching.send("WATCH {b}mine").expect_silence();
+        assert_eq!(other.ask("SCRIPT KILL"), "OK");
+        looping.reply();
+        assert_eq!(watching.reply(), "OK");
+        other.ask(meanwhile);
+        assert_eq!(["MULTI", "INCR {b}mine", "EXEC"].map(|line| watching.ask(line)), ["OK", "QUEUED", outcome]);
+    }
+}

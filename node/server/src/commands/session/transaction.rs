@@ -13,8 +13,8 @@ use std::rc::Rc;
 use std::sync::atomic::Ordering;
 
 use ringmaster_engine::{
-    CommandSpec, Flags, Handler, Parts, Queued, QueuedScript, ReplyBuf, RestFn, SessionCommand, Watch, lookup,
-    reserve_for,
+    CommandSpec, Flags, Handler, LaneBusy, Parts, Queued, QueuedScript, ReplyBuf, RestFn, SessionCommand, Watch,
+    lookup, reserve_for,
 };
 use ringmaster_replica::{Access, Admission};
 use ringmaster_ring::{Database, ShardEpoch, Slot};
@@ -27,7 +27,7 @@ use crate::net::requests::Requests;
 use crate::routing;
 use crate::state::acl::Asked;
 use crate::state::flush::{Flush, is_flush};
-use crate::state::scripts::Slices;
+use crate::state::scripts::{BUSY, Slices};
 use crate::state::thread::Thread;
 use crate::state::traffic::Execution;
 
@@ -346,13 +346,23 @@ pub(super) fn watch(call: &mut Call<'_>, reply: &mut ReplyBuf) -> RequestOutcome
     if watched.keys.is_empty() {
         watched.epoch = epoch;
     }
-    for key in call.args.iter().skip(1).filter(|key| watched.names.insert((db, Box::from(**key)))) {
-        // The name is held here and in its lane.
-        watched.name_bytes += 2 * key.len();
-        watched.keys.push(thread.shared.engine.watch(db, key, call.wall));
-    }
+    let registered = call.args.iter().skip(1).try_for_each(|key| {
+        let name = (db, Box::from(*key));
+        if !watched.names.contains(&name) {
+            watched.keys.push(thread.shared.engine.watch(db, key, call.wall)?);
+            watched.names.insert(name);
+            // The name is held here and in its lane.
+            watched.name_bytes += 2 * key.len();
+        }
+        Ok(())
+    });
     call.session.client.shown.watched.store(watched.keys.len(), Ordering::Relaxed);
-    reply.ok();
+    match registered {
+        Ok(()) => reply.ok(),
+        Err(LaneBusy) if thread.shared.scripts.are_busy() => reply.error(BUSY),
+        // The next attempt continues with the remaining keys.
+        Err(LaneBusy) => return RequestOutcome::Parked,
+    }
     RequestOutcome::Replied
 }
 
