@@ -49,6 +49,8 @@ pub struct Declared {
     /// It has such a line: what that does not name does not hold.
     pub flags: bool,
     pub no_writes: bool,
+    /// The script may add data although memory is full.
+    pub allows_oom: bool,
     /// It does not say that it may use keys of several slots.
     pub one_slot: bool,
 }
@@ -358,7 +360,7 @@ fn without_shebang(body: &[u8]) -> std::result::Result<(Declared, &[u8]), String
     if !body.starts_with(b"#!") {
         return Ok((Declared::default(), body));
     }
-    let mut declared = Declared { flags: true, no_writes: false, one_slot: true };
+    let mut declared = Declared { flags: true, no_writes: false, allows_oom: false, one_slot: true };
     let end = body.iter().position(|byte| *byte == b'\n').ok_or("ERR Invalid script shebang")?;
     let (line, rest) = body.split_at(end);
     let line = String::from_utf8_lossy(line);
@@ -377,6 +379,7 @@ fn without_shebang(body: &[u8]) -> std::result::Result<(Declared, &[u8]), String
                 return Err(format!("ERR Unexpected flag in script shebang: {flag}"));
             }
             declared.no_writes |= flag == "no-writes";
+            declared.allows_oom |= flag == "allow-oom";
             declared.one_slot &= flag != "allow-cross-slot-keys";
         }
     }

@@ -195,6 +195,15 @@ fn a_script_that_overfills_a_rejecting_bucket_is_rolled_back() {
 }
 
 #[test]
+fn allow_oom_writes_only_into_the_slack_of_a_full_bucket() {
+    let node = node(5_000);
+    let mut queue = log_in(node.port(), "queue");
+    assert!((0..200).any(|key| queue.ask(&format!("SETRANGE {key} 10000 x")).starts_with("-OOM")));
+    let set = |bytes: u32| format!("#!lua flags=allow-oom\nreturn redis.call('SET', 'k', ('x'):rep({bytes}))");
+    assert_eq!([100, 100_000].map(|bytes| eval(&mut queue, &set(bytes), &[])), ["OK", NO_ROOM]);
+}
+
+#[test]
 fn a_script_sees_nothing_of_its_neighbours() {
     let node = node(5_000);
     let mut neighbours = [node.connect(), log_in(node.port(), "jobs")];

@@ -2,9 +2,9 @@
 
 use std::time::Instant;
 
-use ringmaster_engine::LaneBusy;
+use ringmaster_engine::{Eviction, LaneBusy};
 use ringmaster_replica::Phase;
-use ringmaster_ring::Seq;
+use ringmaster_ring::{FeatureLevel, Seq};
 
 use super::forwarding::until;
 use super::harness::{Client, Node, PATIENCE};
@@ -473,4 +473,24 @@ fn watch_waits_for_a_script_and_only_a_later_write_aborts_the_transaction() {
         other.ask(meanwhile);
         assert_eq!(["MULTI", "INCR {b}mine", "EXEC"].map(|line| watching.ask(line)), ["OK", "QUEUED", outcome]);
     }
+}
+
+#[test]
+fn allow_oom_lets_scripts_and_functions_write_until_the_container_is_full() {
+    let node = one_thread(0);
+    let mut client = node.connect();
+    let set = "return redis.call('SET', KEYS[1], 'v')";
+    let library = format!(
+        "#!lua name=l\nredis.register_function{{function_name='f', flags={{'allow-oom'}}, \
+         callback=function(KEYS) {set} end}}"
+    );
+    node.engine.set_feature_level(FeatureLevel::SUPPORTED);
+    assert_eq!(client.send_args(&[b"FUNCTION", b"LOAD", library.as_bytes()]).reply(), "l");
+    assert_eq!(client.ask("SET k v"), "OK");
+    node.engine.set_maxmemory(1, Eviction::NoEviction);
+    assert!(eval(&mut client, &format!("#!lua\n{set}"), &["1", "k"]).starts_with("-OOM"));
+    assert_eq!(eval(&mut client, &format!("#!lua flags=allow-oom\n{set}"), &["1", "k"]), "OK");
+    assert_eq!(client.ask("FCALL f 1 k"), "OK");
+    node.engine.set_out_of_memory(true);
+    assert!(client.ask("FCALL f 1 k").starts_with("-OOM"));
 }

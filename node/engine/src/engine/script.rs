@@ -179,6 +179,12 @@ impl ScriptTxn<'_, '_> {
         }
     }
 
+    /// Lets the script add data although the member or its bucket was full when it began. The limits of the container
+    /// and of a running script still apply.
+    pub fn allow_oom(&mut self) {
+        self.room = self.engine.check_container();
+    }
+
     /// Makes the script's writes undoable. To be called before its first command. The script must not swap databases
     /// then, nor flush all databases of the cluster.
     pub fn set_savepoint(&mut self) {

@@ -223,7 +223,7 @@ impl Engine {
         self.evict_for(permit, txn, None)
     }
 
-    fn check_container(&self) -> Result<(), CommandError> {
+    pub(super) fn check_container(&self) -> Result<(), CommandError> {
         if self.is_out_of_memory() { Err(CommandError::OutOfMemory) } else { Ok(()) }
     }
 

@@ -121,8 +121,12 @@ impl Interpreter {
             let description = made.get::<Option<mlua::LuaString>>("description")?;
             let flags: Vec<String> = made.get("flags")?;
             let has = |wanted: &str| flags.iter().any(|flag| flag == wanted);
-            let declared =
-                Declared { flags: true, no_writes: has("no-writes"), one_slot: !has("allow-cross-slot-keys") };
+            let declared = Declared {
+                flags: true,
+                no_writes: has("no-writes"),
+                allows_oom: has("allow-oom"),
+                one_slot: !has("allow-cross-slot-keys"),
+            };
             let function: LuaFunction = made.get("run")?;
             // A function gets its keys as an argument, whatever it calls that.
             let uses_declared_keys_alone = false;

@@ -149,6 +149,9 @@ impl<'a> Wanted<'a> {
         let rights = self.rights.as_ref();
         let watch = watch.of_function(self.function);
         let start = reply.len();
+        if self.script.declared().allows_oom {
+            txn.allow_oom();
+        }
         let mut commands = Commands {
             confinement: Confinement::begin(thread, self, txn),
             bucket_user: self.bucket_user.as_ref(),
