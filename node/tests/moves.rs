@@ -4,6 +4,7 @@
 mod addresses;
 mod clients;
 mod databases;
+mod flushes;
 mod tags;
 
 use std::sync::mpsc;

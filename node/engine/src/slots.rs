@@ -6,12 +6,15 @@
 //! To stop a slot, the core sets it as parked and then takes and releases every lane once ([`Engine::barrier`](crate::Engine::barrier)). After
 //! that nothing runs there that was permitted before.
 
+mod flushed;
+
 use std::fmt;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Mutex, PoisonError};
 
 use ringmaster_ring::{RingEpoch, SLOT_COUNT, Slot, SlotRange};
 
+use self::flushed::FlushedSlots;
 use crate::keyspace::{self, LANE_COUNT, SLOTS_PER_LANE, lane_of, slot_at};
 
 /// Whether this member executes commands on a slot.
@@ -41,6 +44,7 @@ pub struct SlotStates {
     /// Served slots into which clients do not write for a moment.
     write_paused: Mutex<Vec<SlotRange>>,
     has_write_paused: AtomicBool,
+    pub(crate) flushed: FlushedSlots,
 }
 
 /// A parked slot keeps the bit that says whose it is: the shard that gives it away still owns it, and the one that takes it does not yet.
@@ -68,6 +72,7 @@ impl Default for SlotStates {
             setting: Mutex::new(()),
             write_paused: Mutex::default(),
             has_write_paused: AtomicBool::new(false),
+            flushed: FlushedSlots::default(),
         }
     }
 }
@@ -129,6 +134,9 @@ impl SlotStates {
                 word.store(state, Ordering::Release);
                 changed = true;
             }
+        }
+        if changed {
+            self.flushed.retain(&SlotRange::union(served, parked));
         }
         if parked.is_empty() {
             self.has_parked.store(false, Ordering::Release);

@@ -11,7 +11,7 @@ use crate::support::buckets::{PASSWORD, bucket};
 use crate::support::cluster::{Cluster, PATIENCE, SHAPE, Shape};
 
 /// `jobs` is in slot 544, and `shop` is spread.
-fn with_buckets(test: &'static str) -> Cluster {
+pub fn with_buckets(test: &'static str) -> Cluster {
     let cluster = Cluster::new(test, Shape { is_patient: true, ..SHAPE });
     let jobs = Bucket { placement: BucketPlacement::OneShard, memory_bytes: 1 << 20, ..bucket(16) };
     let buckets = || [("jobs".to_owned(), jobs.clone()), ("shop".to_owned(), bucket(17))].into();
@@ -27,7 +27,7 @@ fn url(port: u16, user: &str, db: u8) -> String {
 }
 
 /// Waits until the member knows the user.
-fn connect(port: u16, user: &str, db: u8) -> Connection {
+pub fn connect(port: u16, user: &str, db: u8) -> Connection {
     let (client, began) = (redis::Client::open(url(port, user, db)).unwrap(), Instant::now());
     loop {
         match client.get_connection() {
@@ -49,7 +49,7 @@ fn show(value: &Value) -> String {
 }
 
 /// Sends requests that are separated by semicolons, and returns the last reply.
-fn ask(connection: &mut dyn ConnectionLike, requests: &str) -> String {
+pub fn ask(connection: &mut dyn ConnectionLike, requests: &str) -> String {
     let mut reply = Value::Nil;
     for request in requests.split(';') {
         let words: Vec<&str> = request.split_whitespace().collect();

@@ -1,5 +1,5 @@
 //! FLUSHALL and FLUSHDB of slots that have just left this shard. A client flushes one primary after the other, and slots that move in between would
-//! keep their keys. So their former primary has their new one flush them.
+//! keep their keys. So their former primary has their new one flush them, unless a client has flushed them there.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -4,8 +4,9 @@
 //! requests are served afterwards. Observers would hear of them at once, so their events wait here.
 
 use std::cell::{Cell, RefCell};
+use std::collections::BTreeMap;
 
-use ringmaster_ring::Database;
+use ringmaster_ring::{Database, SlotRange};
 
 use super::{Changed, Txn, What};
 use crate::keyspace::{Key, Lane, LockedLanes, UndoLog};
@@ -22,6 +23,7 @@ pub(super) struct Savepoint {
     pub(super) undo: UndoLog,
     events: RefCell<Vec<HeldEvent>>,
     event_bytes: Cell<usize>,
+    flushes: BTreeMap<Option<Database>, Vec<SlotRange>>,
     record_len: usize,
     /// The size of the held lanes' data and of the record.
     footprint_bytes: usize,
@@ -48,6 +50,7 @@ impl Txn<'_> {
     pub(super) fn release_savepoint(&mut self) {
         let Some(savepoint) = self.savepoint.take() else { return };
         savepoint.undo.discard(self);
+        savepoint.flushes.iter().for_each(|(db, slots)| self.remember_flush(*db, slots));
         for (changed, key) in savepoint.events.into_inner() {
             self.engine.observed.tell(&Changed { key: key.as_deref(), ..changed });
         }
@@ -75,6 +78,14 @@ impl Txn<'_> {
         match &self.savepoint {
             Some(savepoint) => savepoint.hold(changed),
             None => self.engine.observed.tell(changed),
+        }
+    }
+
+    /// Records that a client has flushed these slots, once that can no longer be rolled back.
+    pub(super) fn remember_flush(&mut self, db: Option<Database>, slots: &[SlotRange]) {
+        match &mut self.savepoint {
+            Some(savepoint) => drop(savepoint.flushes.insert(db, slots.to_vec())),
+            None => self.engine.slots.flushed.insert(db, slots),
         }
     }
 

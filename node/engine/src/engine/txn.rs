@@ -431,11 +431,12 @@ impl<'e> Txn<'e> {
             flushed.iter().for_each(|db| lane.flush(*db, *among, self.now));
         }
         let was_flushed = |slot: &Slot| own.get(lane_of(*slot)).is_some_and(|among| among.contains(*slot));
+        let only = db.or(bucket).and_then(Database::slot).map(|slot| SlotRange { first: slot, last: slot });
+        let ranges = slots::ranges_of(slots::slots_of(&only.unwrap_or(SlotRange::ALL)).filter(was_flushed));
         for db in flushed {
+            self.remember_flush(db, &ranges);
             if has_others {
-                let only = db.and_then(Database::slot).map(|slot| SlotRange { first: slot, last: slot });
-                let ranges = slots::ranges_of(slots::slots_of(&only.unwrap_or(SlotRange::ALL)).filter(was_flushed));
-                ranges.into_iter().for_each(|slots| self.note(&Effect::FlushSlots { db, slots }));
+                ranges.iter().for_each(|&slots| self.note(&Effect::FlushSlots { db, slots }));
             } else {
                 self.note(&Effect::Flush { db });
             }

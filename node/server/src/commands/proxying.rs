@@ -120,8 +120,10 @@ pub(crate) fn proxy(
         }
     }
     let terms = terms_of(session, reply.protocol(), is_admin);
+    // A slot may change its shard meanwhile, so the order on each shard's connection is not enough.
+    let is_exclusive = matches!(route, Route::AllShards(_));
     let caller = session.shares.caller_for(thread, &session.client);
-    if !caller.goes_by(topology.ring.epoch, &terms) {
+    if !caller.goes_by(topology.ring.epoch, &terms, is_exclusive) {
         return Some(RequestOutcome::Parked);
     }
     let exchange = Exchange::new(caller, &terms, parts, join);

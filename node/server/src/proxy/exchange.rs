@@ -24,6 +24,8 @@ pub(crate) struct Caller {
     ring: Cell<RingEpoch>,
     terms: RefCell<Option<Rc<Terms>>>,
     under_way: Cell<usize>,
+    /// No other exchange may begin until those in progress have ended.
+    is_exclusive: Cell<bool>,
     /// How many bytes its exchanges hold.
     bytes: Cell<usize>,
     has_returned: Cell<bool>,
@@ -36,20 +38,29 @@ impl Caller {
             ring: Cell::default(),
             terms: RefCell::default(),
             under_way: Cell::default(),
+            is_exclusive: Cell::default(),
             bytes: Cell::default(),
             has_returned: Cell::default(),
         })
     }
 
     /// Whether an exchange may be sent by this ring and on these terms. Those that were sent by other ones have to be answered first.
-    pub(crate) fn goes_by(&self, ring: RingEpoch, terms: &Rc<Terms>) -> bool {
+    /// An exclusive exchange overlaps with no other.
+    pub(crate) fn goes_by(&self, ring: RingEpoch, terms: &Rc<Terms>, is_exclusive: bool) -> bool {
         let is_same = self.ring.get() == ring && self.terms.borrow().as_ref() == Some(terms);
-        let is_free = self.under_way.get() == 0 || is_same;
-        if is_free && !is_same {
+        if !self.is_idle() {
+            return is_same && !is_exclusive && !self.is_exclusive.get();
+        }
+        self.is_exclusive.set(is_exclusive);
+        if !is_same {
             self.ring.set(ring);
             self.terms.replace(Some(Rc::clone(terms)));
         }
-        is_free
+        true
+    }
+
+    pub(crate) fn is_idle(&self) -> bool {
+        self.under_way.get() == 0
     }
 
     pub(crate) fn held_bytes(&self) -> usize {
@@ -285,12 +296,12 @@ mod tests {
     #[test]
     fn exchanges_by_another_ring_or_on_other_terms_wait_for_those_before_them() {
         let (caller, present, next) = (caller(), terms(true), terms(false));
-        assert!(caller.goes_by(RingEpoch(1), &present));
+        assert!(caller.goes_by(RingEpoch(1), &present, false));
         let exchange = Exchange::new(&caller, &present, Vec::new(), Join::ONE);
-        assert!(caller.goes_by(RingEpoch(1), &terms(true)) && !caller.goes_by(RingEpoch(1), &next));
-        assert!(!caller.goes_by(RingEpoch(2), &present));
+        assert!(caller.goes_by(RingEpoch(1), &terms(true), false) && !caller.goes_by(RingEpoch(1), &next, false));
+        assert!(!caller.goes_by(RingEpoch(2), &present, false));
         drop(exchange);
-        assert!(caller.goes_by(RingEpoch(2), &next));
+        assert!(caller.goes_by(RingEpoch(2), &next, false));
     }
 
     #[test]
