@@ -25,6 +25,7 @@ mod one_server;
 mod outside;
 mod places;
 mod proxied_scripts;
+mod proxy_pipelines;
 mod proxy_rules;
 mod pubsub;
 mod refills;

@@ -154,6 +154,10 @@ impl Replies {
         let topology = thread.rings.newest();
         for held in &self.held {
             if let Cause::Elsewhere { exchange, .. } = &held.cause {
+                if exchange.progress() == Progress::Lost {
+                    // Later requests must not take effect without this one.
+                    return;
+                }
                 Pool::of_thread().send(thread, topology.as_deref(), exchange);
             }
         }

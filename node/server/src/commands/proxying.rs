@@ -1,7 +1,8 @@
 //! Carries out the route of a request at the proxy port, where a sharded cluster looks like one server.
 //!
 //! Data is never touched here, not even where this member has it. So all requests of a client take the same
-//! connections, and none overtakes another.
+//! connections, and none overtakes another in its shard. A request whose effect reaches beyond one shard waits for
+//! the requests before it.
 
 use std::rc::Rc;
 use std::sync::Arc;
@@ -9,6 +10,7 @@ use std::sync::atomic::Ordering;
 
 use ringmaster_engine::{CommandSpec, Flags, Handler, Merge, Protocol, Queued, ReplyBuf, SessionCommand};
 use ringmaster_ring::{Acks, Feature, Holder, Slot};
+use ringmaster_runtime::feed::Barrier;
 
 use super::dispatch::{Moment, NO_RING};
 use super::session::{Call, RequestOutcome, Session};
@@ -51,6 +53,8 @@ pub(crate) struct Shares {
     last_written: Option<Slot>,
     /// The connection ends after the reply to the present request.
     pub(crate) is_last: bool,
+    /// Opens once the other members know the client's subscriptions. Its later writes may cause notifications there.
+    pub(crate) subscribed: Option<Barrier>,
 }
 
 impl Shares {
@@ -89,7 +93,8 @@ pub(crate) fn proxy(
     let is_admin = matches!(route, Route::AllMembers(_));
     let transport = transport(thread, session, route, Queued { spec, args }, topology.as_deref());
     if matches!(transport, Transport::Local) {
-        return None;
+        let must_wait = session.shares.caller().is_some_and(|caller| !caller.is_idle()) && !may_overtake(spec, args);
+        return must_wait.then_some(RequestOutcome::Parked);
     }
     let Some(topology) = topology else { return refuse(NO_RING, reply) };
     if !topology.ring.has(Feature::Detours) || thread.shared.secrets.get().is_none() {
@@ -114,14 +119,19 @@ pub(crate) fn proxy(
         }
         Transport::Pooled(parts, join) => (parts, join),
     };
+    if session.shares.subscribed.as_ref().is_some_and(|barrier| !barrier.is_open()) {
+        return Some(RequestOutcome::Parked);
+    }
     for part in parts.iter().filter(|part| !part.is_read) {
         if let Target::Slot(slot) | Target::Shard(_, slot) = part.target {
             note_write(session, &topology, slot);
         }
     }
     let terms = terms_of(session, reply.protocol(), is_admin);
-    // A slot may change its shard meanwhile, so the order on each shard's connection is not enough.
-    let is_exclusive = matches!(route, Route::AllShards(_));
+    // The order on each shard's connection is not enough for these: a slot may change its shard meanwhile, and a
+    // message may announce a write to any shard.
+    let is_exclusive =
+        matches!(route, Route::AllShards(_)) || spec.flags.has(Flags::PUBSUB) || session.queues_message();
     let caller = session.shares.caller_for(thread, &session.client);
     if !caller.goes_by(topology.ring.epoch, &terms, is_exclusive) {
         return Some(RequestOutcome::Parked);
@@ -143,6 +153,14 @@ pub(crate) fn proxy(
     }
     Pool::of_thread().send(thread, Some(&topology), &exchange);
     Some(RequestOutcome::Asked(exchange))
+}
+
+/// Whether a local request may run while other members execute earlier ones, because nobody could see the difference.
+fn may_overtake(spec: &CommandSpec, args: &[&[u8]]) -> bool {
+    match (spec.name, args) {
+        ("client", [_, name, ..]) => name.eq_ignore_ascii_case(b"caching") || name.eq_ignore_ascii_case(b"reply"),
+        (name, _) => matches!(name, "discard" | "echo" | "multi" | "ping" | "select" | "unwatch"),
+    }
 }
 
 /// Notes what the next WAIT has to cover.

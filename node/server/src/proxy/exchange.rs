@@ -222,12 +222,13 @@ impl Exchange {
         self.note(number, PartReply::Back);
     }
 
-    /// It is unknown what became of a part. A read is sent once more.
-    pub(crate) fn lose(&self, number: usize) {
-        if self.part(number).is_some_and(|part| part.is_read && !part.was_lost.replace(true)) {
+    /// It is unknown what became of a part. A read is sent once more, unless it could see a later write of its client.
+    pub(crate) fn lose(&self, number: usize, precedes_write: bool) {
+        if !precedes_write && self.part(number).is_some_and(|part| part.is_read && !part.was_lost.replace(true)) {
             return self.take_back(number);
         }
         self.is_lost.set(true);
+        self.caller.is_exclusive.set(true);
         self.caller.client.poke();
     }
 
@@ -309,9 +310,9 @@ mod tests {
         let parts = vec![Part::new(Target::Slot(Slot::FIRST), &[], true)];
         let exchange = Exchange::new(&caller(), &terms(true), parts, Join::ONE);
         assert_eq!(exchange.take_unsent().count(), 1);
-        exchange.lose(0);
+        exchange.lose(0, false);
         assert_eq!((exchange.progress(), exchange.take_unsent().count()), (Progress::UnderWay, 1));
-        exchange.lose(0);
+        exchange.lose(0, false);
         assert_eq!(exchange.progress(), Progress::Lost, "its reply may be what ends the connection");
     }
 

@@ -199,9 +199,16 @@ impl Pool {
                 0
             }
         };
+        let mut last_writes = BTreeMap::new();
+        for (place, (exchange, number)) in asked.iter().enumerate().take(sent) {
+            if exchange.part(*number).is_some_and(|part| !part.is_read) {
+                last_writes.insert(exchange.caller.client.id, place);
+            }
+        }
         for (place, (exchange, number)) in asked.into_iter().enumerate() {
+            let precedes_write = last_writes.get(&exchange.caller.client.id).is_some_and(|last| place < *last);
             match &end {
-                End::Lost if place < sent => exchange.lose(number),
+                End::Lost if place < sent => exchange.lose(number, precedes_write),
                 End::Refused(why) if refusals > REFUSALS_MAX => {
                     let why = why.trim_start_matches('-');
                     exchange.give(

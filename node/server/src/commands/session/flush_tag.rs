@@ -29,10 +29,6 @@ pub(super) fn flush_tag(call: &mut Call<'_>, reply: &mut ReplyBuf) -> RequestOut
         call.session.flushing_tag = None;
         return RequestOutcome::Replied;
     }
-    if call.session.shares.held_bytes() > 0 {
-        // Other members still execute requests that came before it, and these may set keys with the tag.
-        return RequestOutcome::Parked;
-    }
     let (shared, tag) = (call.shared(), tag_of(call.arg(1)));
     shared.note_use(call.now);
     if call.topology().is_some_and(|topology| !topology.ring.has(Feature::Extensions)) {

@@ -112,7 +112,10 @@ impl Connection {
                     replies.hold_for_barrier(replies.mark(), at_source);
                 }
                 match at_members {
-                    Some(barrier) => replies.hold_for_barrier(mark, barrier),
+                    Some(barrier) => {
+                        session.shares.subscribed = Some(barrier.clone());
+                        replies.hold_for_barrier(mark, barrier);
+                    }
                     None => replies.hold_for_order(mark),
                 }
             }

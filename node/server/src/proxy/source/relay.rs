@@ -66,7 +66,7 @@ impl Relay {
 
     pub(crate) fn send(&self, job: Job) {
         if let Err(unsent) = self.jobs.send(job) {
-            unsent.0.exchange.lose(0);
+            unsent.0.exchange.lose(0, false);
         }
     }
 }
@@ -120,7 +120,7 @@ async fn run(
             for (job, answer) in batch.iter().zip(answers) {
                 match answer {
                     Ok(reply) | Err(Failure::Error(reply)) if is_in_time => job.exchange.give(0, reply),
-                    _ => return job.exchange.lose(0),
+                    _ => return job.exchange.lose(0, false),
                 }
             }
         }

@@ -61,6 +61,13 @@ impl Session {
         Transport::Pooled(vec![Part::of_requests(Target::Slot(slot), requests, is_read)], Join::ONE)
     }
 
+    /// Whether the open transaction publishes a message.
+    pub(in crate::commands) fn queues_message(&self) -> bool {
+        self.transaction
+            .as_ref()
+            .is_some_and(|it| it.commands.iter().any(|command| command.spec.flags.has(Flags::PUBSUB)))
+    }
+
     /// Why no other member can execute the transaction.
     pub(super) fn refusal_by_proxy(&self, thread: &Thread, transaction: &Transaction) -> Option<&'static str> {
         let (watched, specs) = (self.detoured.watched(), || transaction.commands.iter().map(|command| command.spec));

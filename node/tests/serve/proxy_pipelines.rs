@@ -1,0 +1,71 @@
+//! Pipelines at the proxy port behave as they do at one server. The key `b` is in shard 0, and `a` in the last shard.
+
+use ringmaster_node::peer::Secrets;
+use ringmaster_node::serve::OutsidePort;
+use ringmaster_ring::{FeatureLevel, Seq, ShardId};
+
+use super::harness::{Client, Node};
+use super::outside::cluster;
+
+/// A primary that forwards the requests of its proxy port to itself, all on one connection.
+fn proxying_node() -> Node {
+    let node = Node::with_first_ring(
+        |config| (config.outside_port, config.threads) = (OutsidePort::At(0), 1),
+        |ring| ring.feature_level = FeatureLevel::SUPPORTED,
+    );
+    node.shared.trust(Secrets::parse("ring").unwrap());
+    node
+}
+
+fn proxy_client(node: &Node) -> Client {
+    Client::connect(node.handle.as_ref().unwrap().outside_port().unwrap())
+}
+
+#[test]
+fn requests_that_reach_beyond_a_shard_wait_for_the_write_before_them() {
+    let cluster = cluster("overtaken");
+    let connect = || Client::connect(cluster.primary_of(ShardId(1)).outside_port());
+    let mut primary = Client::connect(cluster.primary_of(ShardId(0)).port());
+    let mut listener = connect();
+    listener.ask("SUBSCRIBE a");
+    listener.ask("SSUBSCRIBE a");
+    for (version, publish) in ["PUBLISH a x", "SPUBLISH a x", "MULTI\nINCR a\nPUBLISH a x\nEXEC"].iter().enumerate() {
+        let mut writer = connect();
+        primary.ask("CLIENT PAUSE 60000 WRITE");
+        writer.send_bytes(format!("SET b {version}\n{publish}\n").as_bytes());
+        listener.expect_silence();
+        primary.ask("CLIENT UNPAUSE");
+        assert!(listener.reply().ends_with("message a x]"));
+        assert_eq!(primary.ask("GET b"), version.to_string(), "{publish}");
+    }
+    let mut writer = connect();
+    primary.ask("CLIENT PAUSE 60000 WRITE");
+    writer.send("SET b 9").send("FLUSHDB").expect_silence();
+    assert_eq!(connect().ask("GET a"), "1");
+}
+
+#[test]
+fn a_subscription_covers_the_writes_after_it_and_none_before_it() {
+    let cluster = cluster("subscribed");
+    let mut client = Client::connect(cluster.primary_of(ShardId(1)).outside_port());
+    let mut primary = Client::connect(cluster.primary_of(ShardId(0)).port());
+    assert_eq!(primary.ask("CONFIG SET notify-keyspace-events KA"), "OK");
+    client.ask("HELLO 3");
+    client.send_bytes(b"SET b 1\nSUBSCRIBE __keyspace@0__:b\nINCR b\n");
+    let mut replies = [(); 4].map(|()| client.reply());
+    replies.sort();
+    assert_eq!(replies, ["2", "OK", "[message __keyspace@0__:b incrby]", "[subscribe __keyspace@0__:b 1]"]);
+}
+
+#[test]
+fn a_lost_read_is_not_repeated_after_the_write_that_followed_it() {
+    let mut node = proxying_node();
+    node.publish(|state| state.committed = Seq(0));
+    let (mut other, mut client) = (proxy_client(&node), proxy_client(&node));
+    other.send("SET b 1");
+    node.until_executed(1);
+    client.send("GET b").send("SET b 2");
+    node.until_executed(2);
+    node.publish(|state| (state.lineage, state.committed) = (1, Seq(2)));
+    client.expect_end();
+}
