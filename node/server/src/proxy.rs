@@ -11,3 +11,4 @@ pub(crate) mod pool;
 pub(crate) mod source;
 pub(crate) mod split;
 pub(crate) mod upstream;
+mod window;

@@ -69,3 +69,39 @@ fn a_lost_read_is_not_repeated_after_the_write_that_followed_it() {
     node.publish(|state| (state.lineage, state.committed) = (1, Seq(2)));
     client.expect_end();
 }
+
+#[test]
+fn a_pipeline_whose_replies_exceed_the_clients_memory_can_be_read_late() {
+    let node = proxying_node();
+    let (mut client, page) = (proxy_client(&node), "x".repeat(100_000));
+    assert_eq!(node.connect().ask("CONFIG SET maxmemory-clients 64mb"), "OK");
+    assert_eq!(client.ask(&format!("SET b {page}")), "OK");
+    // The second round follows short replies, which have opened the window fully.
+    for _ in 0..2 {
+        client.send_bytes("GET b\n".repeat(1_500).as_bytes());
+        // Other clients share the connection to the primary, so their replies arrive behind all that is in flight.
+        (0..3).for_each(|_| assert_eq!(proxy_client(&node).ask("EXISTS b"), "1"));
+        assert!((0..1_500).all(|_| client.reply() == page));
+        assert!((0..100).all(|_| client.ask("EXISTS b") == "1"));
+    }
+}
+
+#[test]
+fn a_pipeline_is_served_to_its_end_after_the_client_stops_sending() {
+    let cluster = cluster("half-closed");
+    for (requests, expected) in [
+        ("SELECT 1", "OK"),
+        ("PUBLISH news x", "0"),
+        ("FLUSHDB", "OK"),
+        ("FLUSHTAG tag", "OK"),
+        ("EVAL return(7) 1 b", "7"),
+        ("WATCH b\nMULTI\nINCR b\nEXEC", "OK OK QUEUED [2]"),
+    ] {
+        let mut client = Client::connect(cluster.members[0].outside_port());
+        client.send_bytes(format!("SET b 1\n{requests}\nSET a 1\n").as_bytes()).say_nothing_more();
+        for reply in format!("OK {expected} OK").split(' ') {
+            assert_eq!(client.reply(), reply, "{requests}");
+        }
+        client.expect_end();
+    }
+}

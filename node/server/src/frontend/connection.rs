@@ -201,8 +201,8 @@ impl Connection {
             if has_request {
                 continue;
             }
-            let is_halted = matches!(self.front, Front::Full | Front::Elsewhere(_) | Front::Flushing { .. });
-            let has_said_all = self.has_said_all && !self.is_cut_short && !is_halted && !self.waits_for_tier();
+            let is_halted = matches!(self.front, Front::Full | Front::Elsewhere(_));
+            let has_said_all = self.has_said_all && !self.is_cut_short && !is_halted && !self.waits_briefly();
             if (self.ending || has_said_all) && self.replies.are_done() {
                 break;
             }
@@ -347,9 +347,13 @@ impl Connection {
         false
     }
 
-    /// Whether the front request waits for the disk tier, which is over in a moment.
-    fn waits_for_tier(&self) -> bool {
-        matches!(self.front, Front::Parked) && self.session.waits_for_tier()
+    /// Whether the front request waits for the disk tier or for a flush in other shards. Both end soon.
+    fn waits_briefly(&self) -> bool {
+        match self.front {
+            Front::Parked => self.session.waits_for_tier() || self.session.is_flushing_tag(),
+            Front::Flushing { .. } => true,
+            _ => false,
+        }
     }
 
     fn client(&self) -> &Client {
@@ -516,7 +520,11 @@ impl Connection {
         let bytes_max = self.thread.config.reply_backlog_bytes_max.max(self.sent_more);
         let shares = &self.session.shares;
         let bytes = self.replies.bytes().saturating_add(shares.held_bytes());
-        bytes >= bytes_max || self.replies.held() >= if self.session.relay.is_some() { IN_FLIGHT_MAX } else { HELD_MAX }
+        let awaits_replies =
+            self.session.at_proxy_port && shares.caller().is_some_and(|caller| caller.is_window_full());
+        awaits_replies
+            || bytes >= bytes_max
+            || self.replies.held() >= if self.session.relay.is_some() { IN_FLIGHT_MAX } else { HELD_MAX }
     }
 
     /// Whether more requests may be read while too many replies wait to be sent.

@@ -12,6 +12,7 @@ use ringmaster_ring::{Holder, Ring, RingEpoch, ShardId, Slot};
 
 use super::merge::Join;
 use super::pool::Terms;
+use super::window::ReplyWindow;
 use crate::net::requests::Requests;
 use crate::state::registry::Client;
 
@@ -28,6 +29,7 @@ pub(crate) struct Caller {
     is_exclusive: Cell<bool>,
     /// How many bytes its exchanges hold.
     bytes: Cell<usize>,
+    window: ReplyWindow,
     has_returned: Cell<bool>,
 }
 
@@ -40,6 +42,7 @@ impl Caller {
             under_way: Cell::default(),
             is_exclusive: Cell::default(),
             bytes: Cell::default(),
+            window: ReplyWindow::default(),
             has_returned: Cell::default(),
         })
     }
@@ -61,6 +64,11 @@ impl Caller {
 
     pub(crate) fn is_idle(&self) -> bool {
         self.under_way.get() == 0
+    }
+
+    /// Whether replies have to arrive before the next request is sent.
+    pub(crate) fn is_window_full(&self) -> bool {
+        self.window.is_full()
     }
 
     pub(crate) fn held_bytes(&self) -> usize {
@@ -151,6 +159,7 @@ pub(crate) struct Exchange {
     is_lost: Cell<bool>,
     join: Join,
     held_bytes: Cell<usize>,
+    reply_bytes: Cell<usize>,
 }
 
 /// How an exchange stands.
@@ -173,7 +182,9 @@ impl Exchange {
             is_lost: Cell::default(),
             join,
             held_bytes: Cell::default(),
+            reply_bytes: Cell::default(),
         };
+        caller.window.begin(exchange.is_read());
         exchange.hold(exchange.parts.iter().map(|part| part.requests.wire().len()).sum());
         Rc::new(exchange)
     }
@@ -185,6 +196,10 @@ impl Exchange {
         let exchange = Self::new(caller, terms, vec![part], Join::ONE);
         exchange.hold(bytes);
         exchange
+    }
+
+    fn is_read(&self) -> bool {
+        self.parts.iter().all(|part| part.is_read)
     }
 
     fn hold(&self, bytes: usize) {
@@ -212,6 +227,7 @@ impl Exchange {
 
     pub(crate) fn give(&self, number: usize, reply: Vec<u8>) {
         self.hold(reply.len());
+        self.reply_bytes.update(|bytes| bytes.saturating_add(reply.len()));
         self.missing.set(self.missing.get().saturating_sub(1));
         self.note(number, PartReply::Given(reply));
     }
@@ -258,7 +274,8 @@ impl Exchange {
 
 impl Drop for Exchange {
     fn drop(&mut self) {
-        let Caller { under_way, bytes, .. } = &*self.caller;
+        let Caller { under_way, bytes, window, .. } = &*self.caller;
+        window.end(self.is_read(), self.reply_bytes.get());
         under_way.set(under_way.get().saturating_sub(1));
         bytes.set(bytes.get().saturating_sub(self.held_bytes.get()));
     }

@@ -305,7 +305,11 @@ impl Forward {
         }
         self.send()?;
         self.upstream.iter_mut().for_each(Upstream::flush);
+        // At the proxy port, an EXEC later in the input needs the connection on which its keys are watched.
+        let awaits_exec =
+            self.detour.is_some() && self.sent.back().is_some_and(|last| matches!(last.meaning, Meaning::Watches));
         if self.has_said_all
+            && !awaits_exec
             && has_taken_all
             && self.unsent >= self.sent.len()
             && let Some(upstream) = &mut self.upstream

@@ -12,6 +12,10 @@ const NOT_EVERYWHERE: &str =
     "TRYAGAIN The tag was not flushed in all shards: one is not served, or has no room for more flushes yet";
 
 impl super::Session {
+    pub(crate) fn is_flushing_tag(&self) -> bool {
+        self.flushing_tag.is_some()
+    }
+
     /// Nobody waits for the present request any more. The next FLUSHTAG must not take its outcome.
     pub(crate) fn give_up_flush_of_tag(&mut self) {
         self.flushing_tag = None;

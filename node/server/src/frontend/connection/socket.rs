@@ -28,7 +28,7 @@ impl Connection {
             return Poll::Ready(Event::Go);
         }
         // Behind what is not read ahead the peer's end shows in the socket's state alone.
-        if self.front.is_waiting() && !self.may_read() && self.stream.has_peer_ended(cx) {
+        if self.front.is_waiting() && !self.waits_briefly() && !self.may_read() && self.stream.has_peer_ended(cx) {
             return Poll::Ready(Event::Gone);
         }
         // Without a buffer it first waits for something to read: thousands of idle connections hold none.
@@ -71,7 +71,13 @@ impl Connection {
     /// Whether a peer that sends nothing more is still to get replies to what was executed: it may have closed its own side alone. Whose next
     /// request has to wait is taken for gone: such connections could become many.
     fn owes(&self) -> bool {
-        matches!(self.front, Front::Free | Front::Full) && !self.replies.are_done() || self.waits_for_tier()
+        let continues = match self.front {
+            Front::Free | Front::Full | Front::Elsewhere(_) => true,
+            // The request may only be waiting for the client's earlier ones.
+            Front::Parked => self.session.at_proxy_port,
+            _ => false,
+        };
+        continues && !self.replies.are_done() || self.waits_briefly()
     }
 
     /// Whether more input may be taken. While requests are not executed only a little is, enough to notice that the peer has gone. It is more if
