@@ -48,9 +48,10 @@ pub struct GateState {
     pub lineage: u64,
     /// There are fewer in-sync copies than `minInSync`, or the disk has stopped.
     pub writes_refused: bool,
-    /// Writes would wait for a disk that has stopped.
+    /// Writes would wait for a disk that has stopped. At a former primary, its last writes have waited too long for it.
     pub disk_is_stopped: bool,
     /// So they would, and there is no other copy: reads show the writes that wait for the disk, rather than wait with them.
+    /// The connections of those writes are closed.
     pub reads_wait_for_nobody: bool,
     /// Until when a replica may answer READONLY reads.
     pub fresh_until: Mono,
@@ -239,7 +240,7 @@ impl Gate {
     /// See [`GateState::disk_is_stopped`].
     #[must_use]
     pub fn disk_is_stopped(&self) -> bool {
-        self.role.load(Ordering::Acquire) & PackedRole::DISK_IS_STOPPED != 0
+        PackedRole(self.role.load(Ordering::Acquire)).disk_is_stopped()
     }
 
     /// A number that is another one whenever the phase, the epoch or the lineage is. While one role is being published for another it
@@ -330,6 +331,8 @@ impl Look {
         match (ticket.kind, role.state()) {
             (_, State::Changing) => Answer::Wait,
             _ if lineage != ticket.lineage => cannot_be_given,
+            // No other copy can take over, so the write would block its connection until the disk works again.
+            (Write, State::Is(Phase::Primary)) if after.0 > committed && role.reads_wait_for_nobody() => Answer::Close,
             (Write | LeasedRead, State::Is(Phase::Primary)) => {
                 let is_gated = ticket.kind == Write || (Rule::ReadsAreGated.holds() && !role.reads_wait_for_nobody());
                 send_if(leased && (after.0 <= committed || role.acks_at_primary() || !is_gated))
@@ -338,7 +341,9 @@ impl Look {
             (Write | LeasedRead, State::Is(Phase::Frozen)) => send_if(leased && after.0 <= committed),
             // A former primary: its successor says what was kept, on its stream or by the ring (rule 8).
             (Write | LeasedRead, State::Is(Phase::Replica | Phase::Idle | Phase::Pending)) => {
-                send_if(after.0 <= replica_mark)
+                let is_kept = after.0 <= replica_mark;
+                // The successor's disk may have stopped too, and then its mark does not advance.
+                if !is_kept && role.disk_is_stopped() { cannot_be_given } else { send_if(is_kept) }
             }
             // A retired member follows nobody, so its mark does not move any more.
             (Write | LeasedRead, State::Is(Phase::Retired)) if after.0 <= replica_mark => Answer::Send,
@@ -415,6 +420,10 @@ impl PackedRole {
 
     fn refuses_writes(self) -> bool {
         self.0 & Self::WRITES_REFUSED != 0
+    }
+
+    fn disk_is_stopped(self) -> bool {
+        self.0 & Self::DISK_IS_STOPPED != 0
     }
 
     fn reads_wait_for_nobody(self) -> bool {

@@ -578,7 +578,8 @@ impl MemberCore {
 
     fn gate_state_at(&self, now: Mono) -> GateState {
         let lineage = self.lineage;
-        let idle = GateState { lineage, replica_mark: self.kept, ..GateState::default() };
+        let idle =
+            GateState { lineage, replica_mark: self.kept, disk_is_stopped: self.disk_hangs(), ..GateState::default() };
         if self.is_retired {
             return GateState { phase: Phase::Retired, ..idle };
         }

@@ -105,3 +105,19 @@ fn a_pipeline_is_served_to_its_end_after_the_client_stops_sending() {
         client.expect_end();
     }
 }
+
+#[test]
+fn a_write_that_meets_a_stopped_disk_does_not_block_other_clients() {
+    let mut node = proxying_node();
+    node.publish(|state| state.committed = Seq(0));
+    let (mut writer, mut reader) = (proxy_client(&node), proxy_client(&node));
+    writer.send("SET b 1");
+    node.until_executed(1);
+    reader.send("STRLEN b").expect_silence();
+    node.publish(|state| {
+        (state.disk_is_stopped, state.writes_refused, state.reads_wait_for_nobody) = (true, true, true)
+    });
+    writer.expect_end();
+    assert_eq!(reader.reply(), "1");
+    assert!(reader.ask("SET b 2").starts_with("-MISCONF"));
+}

@@ -183,8 +183,10 @@ impl MemberCore {
         disk.may_change |= self.is_retired || (is_announced && (!may_count || !Rule::DiskStandsInSet.holds()));
 
         let end = self.log.end;
+        // After a handover, clients still wait here for the writes that this member executed.
+        let is_awaited = self.executing || (disk.syncs_first() && disk.waiting.is_some());
         disk.waiting = match disk.waiting {
-            _ if !self.executing || disk.has(end) => None,
+            _ if !is_awaited || disk.has(end) => None,
             Some((seq, since)) if !disk.has(seq) => Some((seq, since)),
             Some(_) | None => Some((end, now)),
         };
@@ -232,6 +234,11 @@ impl MemberCore {
     /// Whether no write could be answered here, since it would never be synced.
     pub(super) fn disk_refuses_writes(&self) -> bool {
         self.disk.as_ref().is_some_and(|disk| disk.syncs_first() && (disk.is_stopped || disk.is_hung))
+    }
+
+    /// Whether writes have waited too long for this disk.
+    pub(super) fn disk_hangs(&self) -> bool {
+        self.disk.as_ref().is_some_and(|disk| disk.syncs_first() && disk.is_hung)
     }
 
     /// The handover that a primary asks for whose disk has stopped or is late. Otherwise its writes would wait, or a disk that is far behind might

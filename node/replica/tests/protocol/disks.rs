@@ -475,5 +475,22 @@ fn with_sync_always_reads_are_served_while_every_disk_hangs() {
     assert_eq!(world.nodes[primary].gate.may_execute(Access::Write, now), Admission::Refused);
     assert!(world.read(primary, Access::Read, now));
     world.run_ms(10);
-    assert_eq!((world.ledger.reads, world.unanswered()), (1, 1));
+    assert_eq!((world.ledger.reads, world.unanswered(), world.ledger.closed), (1, 0, 1));
+}
+
+#[test]
+fn with_sync_always_a_write_that_no_disk_takes_closes_its_connection() {
+    for hands_over in [false, true] {
+        let mut world = begun(1, Always);
+        world.stop_disk(0, true);
+        match hands_over {
+            true => world.filter(Fate::Hold, stores(1)),
+            false => world.stop_disk(1, true),
+        }
+        world.write(0);
+        world.run_ms(8_000);
+        assert!(!hands_over || world.shard().primary == world.holder(1), "{}", told(&world));
+        let outcome = (world.unanswered(), world.ledger.closed, world.violation.clone());
+        assert_eq!(outcome, (0, 1, None), "{}", told(&world));
+    }
 }
