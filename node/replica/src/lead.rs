@@ -12,8 +12,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use ringmaster_ring::{
-    BootId, Command, CountingDisk, FeatureLevel, Holder, LONG_LEASE, Member, MemberId, OnDataLoss, Position, Ring,
-    Rule, Shard, ShardChange, ShardId, Version,
+    BootId, Command, CountingDisk, Feature, FeatureLevel, Holder, LONG_LEASE, Member, MemberId, OnDataLoss, Position,
+    Ring, Rule, Shard, ShardChange, ShardId, Version,
 };
 
 use self::grants::{Asks, Grants, LeaseAsk};
@@ -61,6 +61,15 @@ impl Leadership {
             || !Rule::LossOutwaitsLongLease.holds()
             || self.watch.withdrawn_since(id).is_some_and(is_last_grant_over)
             || now >= self.long_grants.end(id).max(self.since.plus(self.long_lease))
+    }
+
+    /// Whether the feature level may rise now. Below the level of long leases the ring records no withdrawals, so a
+    /// shard that has lost all its processes would then outwait a lease that nobody held (rule L12).
+    fn may_raise_level(&self, to: FeatureLevel, ring: &Ring, now: Mono) -> bool {
+        let is_down =
+            |shard: &Shard| shard.in_sync.iter().all(|(&member, &boot)| ring.is_superseded(Holder { member, boot }));
+        let begins_long_leases = to.has(Feature::ReplicaLeases) && !ring.has(Feature::ReplicaLeases);
+        !begins_long_leases || !ring.shards.values().any(is_down) || now.since(self.since) >= self.long_lease
     }
 }
 
@@ -270,7 +279,8 @@ impl Lead {
         leadership.long_grants.forget_ended(now);
 
         let mut wanted: Vec<Command> = leadership.failovers.values().map(|failover| failover.command.clone()).collect();
-        wanted.extend(next_feature_level(&ring).map(|to| Command::RaiseFeatureLevel { to }));
+        let level = next_feature_level(&ring).filter(|to| leadership.may_raise_level(*to, &ring, now));
+        wanted.extend(level.map(|to| Command::RaiseFeatureLevel { to }));
         leadership.proposals.want(wanted, now, |command| out.push(LeadOutput::Propose(command)));
     }
 

@@ -321,6 +321,25 @@ fn the_feature_level_rises_once_every_member_supports_it() {
     assert_eq!(ring.feature_level, FeatureLevel(2));
 }
 
+#[test]
+fn a_shard_that_restarts_as_a_newer_version_resumes_before_long_leases_begin() {
+    let to = FeatureLevel::SUPPORTED;
+    let raise = Command::RaiseFeatureLevel { to };
+    let ring = [0, 1].into_iter().fold(ring(2, quick()), |ring, member| announced(&ring, process(member, 2), to.0));
+    let finds = |member: MemberId| alive(process(member.0, 2), 0);
+    let raised_first = Leader::of(after(&ring, &raise)).run(1_000, 92_000, finds);
+    assert_eq!(raised_first.map(|(ms, _)| ms), Some(91_000), "the shard would outwait a long lease");
+
+    let mut leader = Leader::of(ring.clone());
+    let (_, resume) = leader.run(1_000, 2_000, finds).unwrap();
+    assert!(matches!(resume, Command::Shard { .. }), "{resume:?}");
+    let out = leader.give(LeadInput::Ring(after(&ring, &resume)), 2_000);
+    assert!(out.iter().any(|o| matches!(o, LeadOutput::Propose(command) if *command == raise)), "{out:?}");
+
+    let stays_down = Leader::of(ring).run(1_000, 92_000, |_| Probe::Silent);
+    assert_eq!(stays_down, Some((91_000, raise)), "a shard does not hold the level back for ever");
+}
+
 /// The second process of a member, with a complete disk that ends at `seq`. Without one it is still loading.
 fn restarted_with_disk(ring: &Arc<Ring>, member: u32, seq: Option<u64>) -> Arc<Ring> {
     let boots = vec![DiskBoot { boot: first(member).boot, is_complete: true }];
