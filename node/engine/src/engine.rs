@@ -6,6 +6,7 @@
 mod blocking;
 mod buckets;
 mod cas;
+mod check;
 mod config;
 mod count;
 mod databases;
@@ -60,6 +61,7 @@ pub(crate) use blocking::Wait;
 pub use blocking::{Attempt, Served, Waiter};
 pub use buckets::BucketLimits;
 pub(crate) use cas::Shown;
+pub use check::{CheckCursor, Comparison, Probe};
 pub use config::{EngineConfig, Eviction, UnknownEviction};
 use eviction_turns::EvictionTurns;
 pub use fetch::{ColdStore, Fetch, Fetches, Unreadable};

@@ -40,6 +40,7 @@ pub use engine::{
     UnknownEviction, Waiter, Watch, What, script_id,
 };
 pub use engine::{BucketId, CacheChange};
+pub use engine::{CheckCursor, Comparison, Probe};
 pub use engine::{Choice, ColdStore, Fetch, Fetches, ReadAhead, TierConfig, TierCounts, Unreadable};
 pub use engine::{Fingerprint, KeySize, SlotSize};
 pub use engine::{FollowError, FollowPiece, FollowSteps, SourcePosition, SourceProgress, SourceState};

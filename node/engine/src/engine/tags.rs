@@ -77,6 +77,11 @@ impl Engine {
         self.common.flushed_tags.len() as u64
     }
 
+    /// Whether no entry of a flushed tag is left. It returns false rather than wait for a sweep.
+    pub(super) fn has_freed_flushed_keys(&self) -> bool {
+        self.tag_sweep.try_lock().is_ok_and(|sweep| sweep.done >= self.common.flushed_tags.newest())
+    }
+
     /// Notes a flush while the lanes of its slots are held. Observers are told with `cause`, if there is one.
     pub(super) fn end_tagged<'a, 'e: 'a>(
         &self,

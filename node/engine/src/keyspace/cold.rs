@@ -215,6 +215,20 @@ impl Change<'_> {
 }
 
 impl Entry {
+    /// Whether another member may have this value in its tier, and so know only the digest of the whole. The margin for
+    /// collections allows for a different encoding there.
+    pub(crate) fn may_be_cold_elsewhere(&self) -> bool {
+        match self.value() {
+            _ if is_bucket(self.db()) => false,
+            ValueRef::String(bytes) => bytes.len() <= MOVED_STRING_BYTES_MAX,
+            ValueRef::Hash(_) | ValueRef::Set(_) | ValueRef::SortedSet(_) => {
+                self.bytes().saturating_sub(self.key().len()) <= 2 * COLLECTION_BYTES_MAX
+            }
+            ValueRef::List(_) | ValueRef::Stream(_) => false,
+            ValueRef::Cold(_) => true,
+        }
+    }
+
     /// What a cold entry is with its value. `None` if it is not cold, or if these bytes are no value of its kind.
     pub(crate) fn warmed(&self, seed: Seed, payload: &[u8]) -> Option<Self> {
         let mut warm = match self.cold()?.kind {

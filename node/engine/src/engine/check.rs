@@ -1,0 +1,207 @@
+//! Compares two copies of a shard in bounded steps (ADR 0035).
+//!
+//! The primary writes a [`Probe`]: a run of items, each with its digest at one log position. The replica digests the
+//! same items at that position. Items name keys and elements, so the members' hash orders do not matter. Counts reveal
+//! the keys and elements that only the replica has.
+//!
+//! Neither side waits for a lane, reads the disk tier, looks at the time, or counts a use of a key.
+
+mod item;
+mod parts;
+
+use ringmaster_ring::{Database, Seq, Slot};
+
+use self::item::{Item, Part};
+use super::{Engine, HeldLane};
+use crate::keyspace::{Entry, Key, Kind, LANE_COUNT, Lane, lane_of, slot_at};
+use crate::record::{Change, take_u64};
+use crate::time::UnixMs;
+
+/// What an item costs of a probe's budget, besides its data.
+const ITEM_BYTES: usize = 32;
+/// How many entries one step may visit to count the keys of slots that may hold flushed ones.
+const COUNTED_ENTRIES_MAX: usize = 8_192;
+/// The largest budget of a probe.
+const PROBE_BYTES_MAX: usize = 1 << 20;
+/// No primary digests a value of nearly this size at once, so the replica's value differs without being read.
+const WHOLE_BYTES_MAX: usize = 32 << 20;
+
+/// How far a pass over the data has come. It has a meaning only for the engine that returned it.
+#[derive(Clone, Debug, Default)]
+pub struct CheckCursor {
+    first_lane: usize,
+    lanes_done: usize,
+    /// The slot's place in its lane.
+    place: usize,
+    /// The hash of the next key.
+    hash: u64,
+    /// The encoded part of that key that comes next. Empty if the key has not been started.
+    part: Vec<u8>,
+}
+
+impl CheckCursor {
+    /// Starts a pass. `offset` selects where, so that interrupted passes do not all cover the same keys.
+    #[must_use]
+    pub fn start(offset: u64) -> Self {
+        Self { first_lane: offset as usize % LANE_COUNT, ..Self::default() }
+    }
+
+    #[must_use]
+    pub fn is_end(&self) -> bool {
+        self.lanes_done >= LANE_COUNT
+    }
+}
+
+/// One step of a pass.
+#[derive(Debug)]
+pub struct Probe {
+    /// The digests show the data after this record.
+    pub at: Seq,
+    /// The input of [`Engine::compare`].
+    pub items: Vec<u8>,
+    /// About how much data the items cover.
+    pub data_bytes: usize,
+    pub next: CheckCursor,
+    budget_bytes: usize,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
+pub enum Comparison {
+    Equal,
+    Differs(Slot),
+    /// A lane was busy, the log was at another position, or the probe did not decode. The step must be repeated.
+    Undecided,
+}
+
+impl Engine {
+    /// Digests about `bytes_max` bytes of one lane, from the cursor on. Returns `None` if the lane is busy.
+    pub fn probe(&self, from: &CheckCursor, bytes_max: usize) -> Option<Probe> {
+        let lane = self.try_hold((from.first_lane + from.lanes_done) % LANE_COUNT)?;
+        let (at, bytes_max) = (self.end_of_log().seq, bytes_max.clamp(1, PROBE_BYTES_MAX));
+        let mut probe = Probe { at, items: Vec::new(), data_bytes: 0, next: from.clone(), budget_bytes: bytes_max };
+        let mut countable = COUNTED_ENTRIES_MAX;
+        while let Some(slot) = slot_at(lane.number, probe.next.place) {
+            if !self.probe_keys(&lane, slot, bytes_max, &mut probe) {
+                return Some(probe);
+            }
+            if let Some(count) = self.count_unflushed(&lane, slot, &mut countable) {
+                probe.push(Item::KeyCount(slot), count);
+            }
+            probe.next = CheckCursor { place: probe.next.place + 1, hash: 0, part: Vec::new(), ..probe.next };
+        }
+        (probe.next.lanes_done, probe.next.place) = (from.lanes_done + 1, 0);
+        Some(probe)
+    }
+
+    /// Compares the items of a primary's probe with this copy. No record may be applied meanwhile.
+    pub fn compare(&self, at: Seq, items: &[u8]) -> Comparison {
+        (self.end_of_log().seq == at).then(|| self.compare_items(items)).flatten().unwrap_or(Comparison::Undecided)
+    }
+
+    /// For tests: changes a string without a record, so that this copy differs. Returns whether it did.
+    pub fn alter_copy(&self, db: Database, key: &[u8], now: UnixMs) -> bool {
+        let key = Key::new(self.seed, db, key);
+        let Ok(mut lane) = self.hold_unless_busy(lane_of(key.slot)) else { return false };
+        let Some(entry) = lane.entry(&key).filter(|entry| entry.value().kind() == Kind::String) else {
+            return false;
+        };
+        let value = format!("altered-{:x}", entry.digest());
+        let change = Change::Put { value: value.as_bytes(), expires_at: entry.expires_at() };
+        lane.apply(&key, &change, now).is_ok()
+    }
+
+    /// Adds the keys of a slot until the budget is spent. Returns whether it reached the end of the slot.
+    fn probe_keys(&self, lane: &Lane, slot: Slot, bytes_max: usize, probe: &mut Probe) -> bool {
+        for (hash, entry) in lane.in_hash_order(slot, probe.next.hash) {
+            if std::mem::replace(&mut probe.next.hash, hash) != hash {
+                probe.next.part.clear();
+            }
+            if probe.budget_bytes == 0 {
+                return false;
+            }
+            if lane.is_flushed(entry) {
+                probe.spend(0);
+            } else if value_bytes(entry) <= bytes_max || entry.may_be_cold_elsewhere() {
+                probe.push(Item::WholeKey(entry.db(), entry.key()), entry.digest());
+                probe.spend(entry.key().len() + value_bytes(entry));
+            } else if !self.probe_parts(entry, probe) {
+                return false;
+            }
+        }
+        true
+    }
+
+    /// Adds parts of a large key until the budget is spent. Returns whether it reached the last part.
+    fn probe_parts(&self, entry: &Entry, probe: &mut Probe) -> bool {
+        probe.push(Item::KeyHeader(entry.db(), entry.key()), parts::header_digest(entry));
+        let from = std::mem::take(&mut probe.next.part);
+        for part in parts::list(self.seed, entry.value(), Part::take(&mut &from[..])) {
+            if probe.budget_bytes == 0 {
+                part.write(&mut probe.next.part);
+                return false;
+            }
+            if let Some(digest) = parts::digest(self.seed, entry.value(), part) {
+                probe.push(Item::Part(part), digest.hash);
+                probe.spend(digest.bytes);
+            }
+        }
+        probe.spend(entry.key().len());
+        true
+    }
+
+    fn compare_items(&self, mut items: &[u8]) -> Option<Comparison> {
+        let (mut held, mut key, mut countable) = (None::<HeldLane<'_>>, None, COUNTED_ENTRIES_MAX);
+        while !items.is_empty() {
+            let (item, expected) = (Item::take(&mut items)?, take_u64(&mut items)?);
+            let slot = match item {
+                Item::KeyCount(slot) => slot,
+                Item::WholeKey(db, name) | Item::KeyHeader(db, name) => key.insert(Key::new(self.seed, db, name)).slot,
+                Item::Part(_) => key?.slot,
+            };
+            // The primary may be of a version that has other slots in a lane.
+            if held.as_ref().is_none_or(|lane| lane.number != lane_of(slot)) {
+                held = self.try_hold(lane_of(slot));
+            }
+            let lane = held.as_ref()?;
+            let entry = || lane.entry(key.as_ref()?);
+            let found = match item {
+                Item::KeyCount(_) => self.count_unflushed(lane, slot, &mut countable).or(Some(expected)),
+                Item::WholeKey(..) => entry().filter(|it| value_bytes(it) <= WHOLE_BYTES_MAX).map(Entry::digest),
+                Item::KeyHeader(..) => entry().map(parts::header_digest),
+                Item::Part(part) => parts::digest(self.seed, entry()?.value(), part).map(|digest| digest.hash),
+            };
+            if found != Some(expected) {
+                return Some(Comparison::Differs(slot));
+            }
+        }
+        Some(Comparison::Equal)
+    }
+
+    /// Counts the keys of a slot without those of flushed tags, which each member frees in its own time. Returns `None`
+    /// if that means visiting more than `countable` entries.
+    fn count_unflushed(&self, lane: &Lane, slot: Slot, countable: &mut usize) -> Option<u64> {
+        let (count, _) = lane.keys_and_bytes(slot);
+        if !lane.tagged().contains(slot) || self.has_freed_flushed_keys() {
+            return Some(count);
+        }
+        *countable = countable.checked_sub(count as usize)?;
+        Some(lane.in_hash_order(slot, 0).filter(|(_, entry)| !lane.is_flushed(entry)).count() as u64)
+    }
+}
+
+impl Probe {
+    fn push(&mut self, item: Item<'_>, digest: u64) {
+        item.write(&mut self.items);
+        self.items.extend_from_slice(&digest.to_le_bytes());
+    }
+
+    fn spend(&mut self, bytes: usize) {
+        self.data_bytes += bytes;
+        self.budget_bytes = self.budget_bytes.saturating_sub(bytes + ITEM_BYTES);
+    }
+}
+
+/// About how much a digest of the value reads. A string's spare capacity does not count.
+fn value_bytes(entry: &Entry) -> usize {
+    entry.value().string().map_or_else(|| entry.bytes().saturating_sub(entry.key().len()), <[u8]>::len)
+}
