@@ -1229,7 +1229,7 @@ spec:
                     - Aborted
                     type: string
                   reason:
-                    description: 'The canary''s latest problem: `DoesNotStart`, `Ended`, `OutOfSync`, `Failing` or `Slow`.'
+                    description: 'The canary''s latest problem: `DoesNotStart`, `Ended`, `OutOfSync`, `Differs`, `Failing` or `Slow`.'
                     type: string
                   seconds:
                     default: 0
@@ -1255,7 +1255,8 @@ spec:
                   needs attention. `DataLost`: a shard has lost acknowledged writes at some point. `Persistent` (only with
                   `storage`): every in-sync copy is writing to its disk. `Restored` (only with `restoreFrom`): the restore has
                   finished. `CaughtUp` (only with `follow`): the copy is at most a second behind the source. `Reconciling` and
-                  `Stalled` (only while True): summaries for deployment tools such as Flux.
+                  `Stalled` (only while True): summaries for deployment tools such as Flux. `CopiesDiffer` (only while True): a
+                  copy's data differs from its primary's.
                 items:
                   description: Condition contains details for one aspect of the current state of this API Resource.
                   properties:
@@ -1601,7 +1602,7 @@ spec:
                       description: The member that is being replaced.
                       type: string
                     reason:
-                      description: 'Why the member is replaced: `NodeCordoned`, `Terminating`, `Outdated`, `Lost` or `Misplaced`.'
+                      description: 'Why the member is replaced: `NodeCordoned`, `Terminating`, `Outdated`, `Lost`, `Misplaced` or `Differs`.'
                       type: string
                     spare:
                       description: The member that will take its place. Absent until it is created.

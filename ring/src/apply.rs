@@ -95,6 +95,7 @@ impl Ring {
             Command::Leave(holder) => next.set_leaving(holder, true)?,
             Command::Stay(holder) => next.set_leaving(holder, false)?,
             Command::EndGrants(holder) => next.note_withdrawn(holder),
+            Command::RecordCheck(result) => next.record_check(result)?,
             Command::Retire { member, if_version } => next.retire(member, if_version)?,
             Command::Forget { member, if_version } => next.forget(member, if_version)?,
             Command::Gone(holder) => next.minding_disk(holder.member, |next| next.mark_gone(holder))?,
@@ -162,7 +163,9 @@ impl Ring {
             }
         }
         let replaces = wanted.replaces.zip(wanted.reason).map(|(member, reason)| Replaces { member, reason });
-        self.add_member(Member { replaces, ..Member::new(wanted.shard, wanted.template) });
+        let replaced = wanted.replaces.and_then(|member| self.members.get(&member));
+        let check = replaced.map(|member| member.check.for_spare()).unwrap_or_default();
+        self.add_member(Member { replaces, check, ..Member::new(wanted.shard, wanted.template) });
         Ok(())
     }
 
@@ -364,6 +367,9 @@ impl Ring {
                     return Err(Rejection::IsPrimary { member: to.member });
                 }
                 announced_of_shard(members, *to, id)?;
+                if members.get(&to.member).is_some_and(|member| member.check.differs) {
+                    return Err(Rejection::CopyDiffers { member: to.member });
+                }
                 let from = shard.primary;
                 shard.begin_epoch(*to)?;
                 shard.pending_from = Some(from);

@@ -6,9 +6,9 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    Acks, Author, ClusterUuid, ConfigChange, Feature, FeatureLevel, Generation, Holder, MemberId, OnDataLoss,
-    PlaceAddresses, Placement, Position, Presence, ReplaceReason, Settings, ShardEpoch, ShardId, SlotRange, Succession,
-    TlsUse, UserRules, UsersChange, Version,
+    Acks, Author, CheckResult, ClusterUuid, ConfigChange, Feature, FeatureLevel, Generation, Holder, MemberId,
+    OnDataLoss, PlaceAddresses, Placement, Position, Presence, ReplaceReason, Settings, ShardEpoch, ShardId, SlotRange,
+    Succession, TlsUse, UserRules, UsersChange, Version,
 };
 
 /// A change of the ring. What each requires and does is documented at its arm in `apply`.
@@ -63,6 +63,8 @@ pub enum Command {
     TakeSlots { slots: SlotRange, from: ShardCondition, to: ShardCondition },
     /// Ends a shard that owns nothing, and retires its members.
     DissolveShard { shard: ShardId, if_epoch: ShardEpoch, if_version: Version },
+    /// Marks a replica as differing from its primary, or clears the mark.
+    RecordCheck(CheckResult),
 }
 
 /// The epoch and version that a shard has to have, for a command that needs it of two.
@@ -189,6 +191,9 @@ impl Command {
                 Feature::OneServer.level()
             }
             Self::EndGrants(_) => Feature::ReplicaLeases.level(),
+            Self::RecordCheck(_) | Self::ReserveMember(ReserveMember { reason: Some(ReplaceReason::Differs), .. }) => {
+                Feature::CopyChecks.level()
+            }
             Self::CutOver { .. } => Feature::Following.level(),
             Self::Buckets(_) => Feature::Buckets.level(),
             Self::NamePlaces { .. } => Feature::Places.level(),
@@ -229,6 +234,7 @@ impl Command {
             Self::Users(UsersChange { if_version: _, author: _, users: _, deleted: _ })
             | Self::Buckets(crate::BucketsChange { if_version: _, buckets: _ })
             | Self::CutOver { if_version: _, if_epochs: _, writes: _ }
+            | Self::RecordCheck(CheckResult { shard: _, epoch: _, replica: _, differs: _ })
             | Self::EndGrants(Holder { member: _, boot: _ })
             | Self::FoundShard { shard: _, on: Holder { member: _, boot: _ } }
             | Self::MoveSlots { slots: SlotRange { first: _, last: _ }, from: _, to: _ }

@@ -92,6 +92,8 @@ pub struct CountingDisk {
     pub written_ms: u64,
     /// It has every acknowledged write of the shard.
     pub is_complete: bool,
+    /// Its member is marked as a copy that differs.
+    pub differs: bool,
 }
 
 /// What is left of a shard, by the ring's word.
@@ -116,7 +118,7 @@ impl ShardDisks {
 
     /// Notes that `epoch` begins with what `disk` held.
     pub(crate) fn note(&mut self, epoch: ShardEpoch, disk: CountingDisk) {
-        let CountingDisk { holder, position, written_ms, is_complete } = disk;
+        let CountingDisk { holder, position, written_ms, is_complete, differs: _ } = disk;
         let Holder { member, boot } = holder;
         self.recovery = Some(DiskRecovery { epoch, member, boot, position, written_ms, is_complete });
         self.tails_lost = self.tails_lost.saturating_add(u32::from(!is_complete));
@@ -128,7 +130,7 @@ impl CountingDisk {
     #[must_use]
     pub fn rank(&self) -> impl Ord + use<> {
         let position = if Rule::RecoveryTakesGreatest.holds() { self.position } else { Position::default() };
-        (self.is_complete, position, Reverse(self.holder.member))
+        (self.is_complete, position, !self.differs, Reverse(self.holder.member))
     }
 }
 
@@ -164,7 +166,8 @@ impl Shard {
         }
         // With `acks: primary` replicas never had all that clients were told of, nor has the successor of a handover before the release.
         let had_all = acks == Acks::InSync || (self.primary.member == holder.member && self.pending_from.is_none());
-        Some(CountingDisk { holder, position: *position, written_ms: *written_ms, is_complete: is_complete && had_all })
+        let is_complete = is_complete && had_all;
+        Some(CountingDisk { holder, position: *position, written_ms: *written_ms, is_complete, differs: false })
     }
 
     /// Whether the process that is in sync for `member` began with its disk at `position`. A disk that is full or read-only cannot name that boot.
@@ -182,7 +185,9 @@ impl Ring {
         let member = self.members.get(&id).filter(|member| member.is_active())?;
         let present = member.present.as_ref().filter(|present| member.gone != Some(present.boot))?;
         let (_, shard) = self.shard_of_member(id)?;
-        shard.counts(Holder { member: id, boot: present.boot }, present.disk.as_ref()?, self.settings.acks)
+        let disk =
+            shard.counts(Holder { member: id, boot: present.boot }, present.disk.as_ref()?, self.settings.acks)?;
+        Some(CountingDisk { differs: member.check.differs, ..disk })
     }
 
     /// The disks from which a shard may go on.

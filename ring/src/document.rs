@@ -7,8 +7,8 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    BootId, ClusterUuid, Config, DiskClaim, Feature, FeatureLevel, Generation, MemberId, Place, Places, Position,
-    RingEpoch, ShardDisks, ShardEpoch, ShardId, ShardLeases, Slot, SlotRange, Users, Version, VoterId,
+    BootId, ClusterUuid, Config, CopyCheck, DiskClaim, Feature, FeatureLevel, Generation, MemberId, Place, Places,
+    Position, RingEpoch, ShardDisks, ShardEpoch, ShardId, ShardLeases, Slot, SlotRange, Users, Version, VoterId,
 };
 
 /// Who serves what. Changed by [`Ring::apply`] alone; a value never changes in place.
@@ -224,6 +224,9 @@ pub struct Member {
     pub leaving: bool,
     /// This boot is proven gone: its pod is absent. Its disk may come back if it [lasts](DiskClaim::lasts).
     pub gone: Option<BootId>,
+    /// Clean below the level of [`Feature::CopyChecks`].
+    #[serde(default, skip_serializing_if = "CopyCheck::is_clean")]
+    pub check: CopyCheck,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -262,6 +265,8 @@ pub enum ReplaceReason {
     Lost,
     /// It stands where the placement rules do not want it.
     Misplaced,
+    /// Its data differs from its primary's. Of level [`Feature::CopyChecks`].
+    Differs,
 }
 
 impl fmt::Display for ReplaceReason {
@@ -439,6 +444,7 @@ impl Member {
             present: None,
             leaving: false,
             gone: None,
+            check: CopyCheck::default(),
         }
     }
 

@@ -97,6 +97,9 @@ pub enum Feature {
     ClientCertificates,
     /// Retired members report how long clients need them: [`Settings::quick_linger`](crate::Settings::quick_linger).
     QuickLinger,
+    /// Primaries compare their data with their replicas: frames of a stream, and
+    /// [`Command::RecordCheck`](crate::Command::RecordCheck) with the rules that follow from it.
+    CopyChecks,
 }
 
 impl Feature {
@@ -122,6 +125,7 @@ impl Feature {
             Self::OneServer => FeatureLevel(11),
             Self::Following => FeatureLevel(12),
             Self::ReplicaLeases | Self::LargeRings | Self::ClientCertificates | Self::QuickLinger => FeatureLevel(13),
+            Self::CopyChecks => FeatureLevel(14),
         }
     }
 }

@@ -82,6 +82,8 @@ pub enum Rejection {
     NoMove { slots: SlotRange },
     #[error("member {member} has an in-sync copy in another pod, which is not known to be gone")]
     CopyInOtherPod { member: MemberId },
+    #[error("the data of member {member} differs from its primary's")]
+    CopyDiffers { member: MemberId },
     /// A rule of a later version refused it. Members answer so only above the levels that this version supports.
     #[error("{why}")]
     Newer {
@@ -129,6 +131,7 @@ impl Rejection {
             | Self::MoveToSelf { .. }
             | Self::SlotsMove { .. }
             | Self::NoMove { .. } => Feature::SlotMoves.level(),
+            Self::CopyDiffers { .. } => Feature::CopyChecks.level(),
             Self::CopyInOtherPod { .. } => Feature::CopiesKeepTheirPlace.level(),
         }
     }

@@ -84,9 +84,11 @@ impl Succession {
             let members = self.former.members_of(id);
             members.filter_map(|(member, _)| Some((member, self.survivors.get(&member)?)))
         };
-        // Of equals the former primary: nobody else knows what it answered. Then the lowest serial.
+        // Of equals the former primary: nobody else knows what it answered. Then a copy that does not differ, then
+        // the lowest serial.
         let rank = |(member, survivor): &(MemberId, &Survivor)| {
-            (survivor.position, shard.primary.member == *member, std::cmp::Reverse(*member))
+            let is_equal = !self.former.differs(*member);
+            (survivor.position, shard.primary.member == *member, is_equal, std::cmp::Reverse(*member))
         };
         let was_in_sync = |(member, survivor): &(MemberId, &Survivor)| {
             !self.is_former_outdated && shard.holds(Holder { member: *member, boot: survivor.former_boot })
@@ -97,7 +99,9 @@ impl Succession {
         }
         let counts = |(member, survivor): (MemberId, &Survivor)| {
             let claim = survivor.presence.disk.as_ref().filter(|claim| claim.position == survivor.position)?;
-            shard.counts(Holder { member, boot: survivor.presence.boot }, claim, self.former.settings.acks)
+            let disk =
+                shard.counts(Holder { member, boot: survivor.presence.boot }, claim, self.former.settings.acks)?;
+            Some(CountingDisk { differs: self.former.differs(member), ..disk })
         };
         let disks = of_shard().filter(|_| !self.is_former_outdated).filter_map(counts);
         if let Some(disk) = disks.max_by_key(CountingDisk::rank) {
@@ -156,8 +160,19 @@ impl Succession {
         let bad = |why: &str| Rejection::BadFormation { why: why.to_owned() };
         let former = self.former.members.get(&id).filter(|member| member.is_active());
         let former = former.ok_or_else(|| bad("a survivor was no active member of the ring before"))?;
-        let Member { version, shard, state, place, placement, template, replaces, present: _, leaving: _, gone: _ } =
-            former;
+        let Member {
+            version,
+            shard,
+            state,
+            place,
+            placement,
+            template,
+            replaces,
+            present: _,
+            leaving: _,
+            gone: _,
+            check,
+        } = former;
         Ok(Member {
             version: version.next(),
             shard: *shard,
@@ -170,6 +185,7 @@ impl Succession {
             present: Some(survivor.presence.clone()),
             leaving: false,
             gone: None,
+            check: *check,
         })
     }
 

@@ -12,8 +12,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use ringmaster_ring::{
-    BootId, Command, CountingDisk, Feature, FeatureLevel, Holder, LONG_LEASE, Member, MemberId, OnDataLoss, Position,
-    Ring, Rule, Shard, ShardChange, ShardId, Version,
+    Acks, BootId, Command, CountingDisk, Feature, FeatureLevel, Holder, LONG_LEASE, Member, MemberId, OnDataLoss,
+    Position, Ring, Rule, Shard, ShardChange, ShardId, Version,
 };
 
 use self::grants::{Asks, Grants, LeaseAsk};
@@ -328,9 +328,11 @@ fn choose(
     }
     let alive = others().filter_map(|holder| Some((watch.position(holder, now, patience)?, holder)));
     // Rule 11: a handover is aborted in favour of the member that handed over. Else the most advanced, and of equals
-    // the lowest serial.
+    // the lowest serial. A copy that differs comes last, unless it may have acknowledged writes that the others lack.
     let rank = |(position, holder): &(Position, Holder)| {
-        (shard.pending_from == Some(*holder), *position, std::cmp::Reverse(holder.member))
+        let is_equal = !ring.differs(holder.member);
+        let is_complete = is_equal && ring.settings.acks == Acks::InSync;
+        (shard.pending_from == Some(*holder), is_complete, *position, is_equal, std::cmp::Reverse(holder.member))
     };
     let Some((_, to)) = alive.max_by_key(rank) else { return without_replica() };
     // Whoever is promoted would wait for the acknowledgements of a member that is not there.

@@ -156,6 +156,20 @@ fn a_failover_waits_for_the_grant_of_the_dead_and_takes_the_most_advanced() {
     assert!(!leader.lease(first(0), 2_990).0, "no lease from the proposal to its outcome");
 }
 
+#[test]
+fn a_failover_takes_a_copy_that_differs_only_to_save_acknowledged_writes() {
+    for (members, acks, expected) in [(3, Acks::InSync, 1), (3, Acks::Primary, 2), (2, Acks::InSync, 1)] {
+        let mut ring = ring(members, Settings { acks, ..quick() });
+        Arc::make_mut(&mut ring).members.get_mut(&MemberId(members - 1)).unwrap().check.differs = true;
+        let finds = |member: MemberId| match member.0 {
+            0 => Probe::Refused,
+            n => alive(first(n), u64::from(n) * 10),
+        };
+        let (_, change) = change_of(Leader::of(ring).run(1_010, 5_000, finds));
+        assert_eq!(change, ShardChange::Failover { to: first(expected), drop_former: true });
+    }
+}
+
 /// With the product's settings, and whenever it dies between two requests for its lease or between two probes.
 #[test]
 fn all_is_known_of_a_dead_primary_before_its_last_lease_ends() {

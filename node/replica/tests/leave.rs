@@ -94,6 +94,17 @@ fn a_replica_that_leaves_too_or_has_gone_or_is_not_in_sync_does_not_take_over() 
 }
 
 #[test]
+fn a_replica_that_differs_does_not_take_over() {
+    for (members, replicas, expected) in [(2, &[1][..], Vec::new()), (3, &[1, 2], to(2))] {
+        let (mut member, ring) = leaving(members);
+        let mut ring = Ring { epoch: ring.epoch.next(), ..Ring::clone(&ring) };
+        ring.members.get_mut(&MemberId(1)).unwrap().check.differs = true;
+        member.learn(&Arc::new(ring));
+        assert_eq!(handovers(&mut member, replicas, 10_000), expected);
+    }
+}
+
+#[test]
 fn a_replica_that_stays_takes_over_rather_than_one_that_is_being_replaced() {
     let (mut member, ring) = leaving(3);
     with_spare(&mut member, &ring, 1);

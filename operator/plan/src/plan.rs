@@ -11,6 +11,7 @@ mod addresses;
 mod backups;
 mod birth;
 mod copies;
+mod differences;
 mod disks;
 mod draft;
 mod following;

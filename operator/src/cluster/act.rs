@@ -412,6 +412,7 @@ pub(crate) fn kind(step: &Step) -> &'static str {
             Command::Place { .. } => "MemberPlaced",
             Command::Announce { .. } => "MemberAnnounced",
             Command::Leave(_) | Command::EndGrants(_) => "MemberLeaving",
+            Command::RecordCheck(_) => "CopyChecked",
             Command::Stay(_) => "MemberStaying",
             Command::Retire { .. } => "MemberRetired",
             Command::Forget { .. } => "MemberForgotten",
@@ -449,6 +450,7 @@ fn about(step: &Step) -> String {
             Command::Leave(holder) | Command::EndGrants(holder) | Command::Stay(holder) | Command::Gone(holder) => {
                 format!("Member{}", holder.member)
             }
+            Command::RecordCheck(result) => format!("Member{}", result.replica.member),
             Command::Shard { shard, if_epoch, .. } => format!("Shard{shard}Epoch{if_epoch}"),
             Command::FoundShard { shard, .. } | Command::DissolveShard { shard, .. } => format!("Shard{shard}"),
             Command::MoveSlots { slots, .. } | Command::AbortMove { slots } | Command::TakeSlots { slots, .. } => {

@@ -49,9 +49,9 @@ const GIVEN_UP: Outcome = "given_up";
 
 impl Default for Told {
     fn default() -> Self {
-        use ReplaceReason::{Lost, Misplaced, NodeCordoned, Outdated, Terminating};
+        use ReplaceReason::{Differs, Lost, Misplaced, NodeCordoned, Outdated, Terminating};
         // Prometheus sees no increase where a series begins with 1.
-        let reasons = [NodeCordoned, Terminating, Outdated, Lost, Misplaced].into_iter();
+        let reasons = [NodeCordoned, Terminating, Outdated, Lost, Misplaced, Differs].into_iter();
         let ends = reasons.flat_map(|reason| [DONE, GIVEN_UP].map(|outcome| ((reason.to_string(), outcome), 0)));
         Self {
             numbers: [0; 8],

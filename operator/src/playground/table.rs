@@ -151,6 +151,9 @@ fn table(world: &World, status: &CacheClusterStatus) -> String {
     if let Some(progressing) = status.conditions.iter().find(is_news) {
         line(&mut text, &format!("{}: {}", progressing.reason, progressing.message));
     }
+    if let Some(Condition { message, .. }) = status.conditions.iter().find(|it| it.type_ == "CopiesDiffer") {
+        line(&mut text, &format!("CopiesDiffer=True: {message}"));
+    }
     if status.conditions.iter().any(|condition| condition.type_ == PERSISTENT) {
         let is_about_disks = |condition: &&Condition| [PERSISTENT, "DataLost"].contains(&condition.type_.as_str());
         for Condition { type_, status, message, .. } in status.conditions.iter().filter(is_about_disks) {

@@ -38,6 +38,7 @@ const REASONS = /** @type {Record<string, string>} */ ({
     Outdated: "the spec has changed",
     Lost: "it was lost",
     Misplaced: "a better node is available",
+    Differs: "its data differs from the primary's",
 });
 const PARTS = /** @type {Record<string, string>} */ ({ leads: "ring leader", votes: "ring voter" });
 
@@ -119,7 +120,7 @@ function longest(writes, shard) {
 /** @param {Condition} condition */
 function mood({ type, status, reason }) {
     if (type === "Progressing") return status === "True" ? "busy" : reason === "Settled" ? "good" : "busy";
-    const isBad = type === "Degraded" || type === "DataLost" ? status === "True" : status !== "True";
+    const isBad = ["Degraded", "DataLost", "CopiesDiffer"].includes(type) ? status === "True" : status !== "True";
     return isBad ? "bad" : "good";
 }
 

@@ -258,6 +258,7 @@ impl MemberCore {
         let able =
             in_sync.filter(|replica| replica.member != self.me.member && books.keeps_up(*replica, ring, now, lag_max));
         let able = able.filter(|replica| disk.syncs_first() || books.disk_keeps_up(*replica, now));
+        let able = able.filter(|replica| !ring.differs(replica.member));
         let leaves = |replica: &Holder| ring.members.get(&replica.member).is_some_and(|member| member.leaving);
         able.min_by_key(|replica| (leaves(replica), replica.member)).map(|to| ShardChange::Handover { to })
     }

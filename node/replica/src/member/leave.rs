@@ -50,7 +50,8 @@ impl MemberCore {
             return None;
         }
         let in_sync = shard.in_sync.iter().map(|(member, boot)| Holder { member: *member, boot: *boot });
-        let able = in_sync.filter(|replica| self.may_take_over(*replica, ring, at, now));
+        let able =
+            in_sync.filter(|replica| !ring.differs(replica.member) && self.may_take_over(*replica, ring, at, now));
         // As an operator chooses: rather one that stays, and of those the one whose node serves the fewest shards.
         let to = able.min_by_key(|replica| {
             (ring.spare_of(replica.member).is_some(), primaries_beside(ring, replica.member), replica.member)

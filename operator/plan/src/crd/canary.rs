@@ -24,7 +24,7 @@ pub struct CanaryReport {
     /// When the timer of the current phase started.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub since: Option<Time>,
-    /// The canary's latest problem: `DoesNotStart`, `Ended`, `OutOfSync`, `Failing` or `Slow`.
+    /// The canary's latest problem: `DoesNotStart`, `Ended`, `OutOfSync`, `Differs`, `Failing` or `Slow`.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub reason: String,
     /// An explanation of the problem, with measurements. For a canary that passed, what was compared.

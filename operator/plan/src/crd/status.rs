@@ -27,7 +27,8 @@ pub struct CacheClusterStatus {
     /// needs attention. `DataLost`: a shard has lost acknowledged writes at some point. `Persistent` (only with
     /// `storage`): every in-sync copy is writing to its disk. `Restored` (only with `restoreFrom`): the restore has
     /// finished. `CaughtUp` (only with `follow`): the copy is at most a second behind the source. `Reconciling` and
-    /// `Stalled` (only while True): summaries for deployment tools such as Flux.
+    /// `Stalled` (only while True): summaries for deployment tools such as Flux. `CopiesDiffer` (only while True): a
+    /// copy's data differs from its primary's.
     pub conditions: Vec<Condition>,
     /// The connection Secret, with `host`, `port`, `uri` and, if clients need them, `username` and `password`.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -266,7 +267,7 @@ pub struct ReplacementReport {
     /// The member that will take its place. Absent until it is created.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub spare: String,
-    /// Why the member is replaced: `NodeCordoned`, `Terminating`, `Outdated`, `Lost` or `Misplaced`.
+    /// Why the member is replaced: `NodeCordoned`, `Terminating`, `Outdated`, `Lost`, `Misplaced` or `Differs`.
     pub reason: String,
     /// What the replacement is waiting for.
     pub waiting_for: String,

@@ -2,16 +2,16 @@
 
 use ringmaster_ring::{Member, MemberId, MemberStatus, ReplaceReason, Ring};
 
-use super::disks;
 use super::place::is_misplaced;
 use super::view::{View, replaced_by};
+use super::{differences, disks};
 use crate::crd::OnCordon;
 use crate::observed::{Node, Pod};
 
 /// How soon a replacement begins.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Urgency {
-    /// Somebody waits for the node or the pod, or a copy is missing: the replacement begins at once.
+    /// Somebody waits for the node or the pod, or a copy is missing or wrong: the replacement begins at once.
     AtOnce,
     /// Only the operator wants it: one member after the other, and only while nothing else is wrong.
     InTurn,
@@ -19,7 +19,9 @@ pub(super) enum Urgency {
 
 pub(super) fn urgency(reason: ReplaceReason) -> Urgency {
     match reason {
-        ReplaceReason::NodeCordoned | ReplaceReason::Terminating | ReplaceReason::Lost => Urgency::AtOnce,
+        ReplaceReason::NodeCordoned | ReplaceReason::Terminating | ReplaceReason::Lost | ReplaceReason::Differs => {
+            Urgency::AtOnce
+        }
         ReplaceReason::Outdated | ReplaceReason::Misplaced => Urgency::InTurn,
     }
 }
@@ -36,6 +38,8 @@ pub(super) fn reason(view: &View<'_>, ring: &Ring, id: MemberId, member: &Member
         Some(ReplaceReason::NodeCordoned)
     } else if is_lost(view, ring, id) || disks::is_lost(view, id) {
         Some(ReplaceReason::Lost)
+    } else if differences::needs_repair(ring, id, member) {
+        Some(ReplaceReason::Differs)
     } else if let Some((_, next)) = replaced_by(ring, member).and_then(|_| ring.spare_of(id)) {
         // A canary that has a spare of its own goes for the reason of its member.
         next.replaces.as_ref().map(|replaces| replaces.reason)

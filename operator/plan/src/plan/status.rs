@@ -12,7 +12,7 @@ use super::place::Standing;
 use super::remembered::Remembered;
 use super::replace::rounded;
 use super::view::{NO_RING, NOT_FORMED, NOT_SERVING, View, replaced_by};
-use super::{backups, disks, following, health, loss, place, reasons, recovery, shards};
+use super::{backups, differences, disks, following, health, loss, place, reasons, recovery, shards};
 use crate::counted;
 use crate::crd::{
     CacheCluster, CacheClusterStatus, CopyCount, MemberCondition, MemberReport, MemberRole, ReplacementReport,
@@ -116,6 +116,7 @@ fn in_short(conditions: &[Condition]) -> (String, String) {
     let has = |kind: &str, status: &str| conditions.iter().find(|c| c.type_ == kind && c.status == status);
     let first = has("Degraded", "True")
         .or_else(|| has("Ready", "False").filter(|ready| ready.reason != NOT_FORMED))
+        .or_else(|| has(differences::COPIES_DIFFER, "True"))
         .or_else(|| conditions.iter().find(|condition| condition.type_ == "Progressing"));
     first.map(|condition| (condition.reason.clone(), condition.message.clone())).unwrap_or_default()
 }
@@ -335,6 +336,7 @@ fn conditions(view: &View<'_>, draft: &Draft, fewest: usize, serving: usize) -> 
         (disks::PERSISTENT, disks::verdict(view, without_ring)),
         (backups::RESTORED, backups::verdict(view)),
         (following::CAUGHT_UP, following::verdict(view, unready)),
+        (differences::COPIES_DIFFER, differences::condition(view)),
     ];
     let optional = optional.into_iter().filter_map(|(kind, verdict)| {
         verdict.map(|(holds, Blocker { reason, message })| (kind, ConditionDraft { holds, reason, message }))

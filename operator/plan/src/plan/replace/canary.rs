@@ -25,8 +25,8 @@ pub(super) fn step(swap: &Swap<'_>, draft: &mut Draft) -> String {
     let Some((id, shard)) = ring.shard_of_member(spare_id) else { return swap.step(draft) };
     let name = view.name(spare_id);
     let before = view.remembered.canary().filter(|canary| canary.member == name);
-    let has_crashed_a_copy = trial::crashed_copy(swap, before).is_some();
-    if !has_crashed_a_copy && has_no_way_back(swap) {
+    let has_harmed_a_copy = trial::crashed_copy(swap, before).or_else(|| trial::differing_copy(swap)).is_some();
+    if !has_harmed_a_copy && has_no_way_back(swap) {
         return swap.step(draft);
     }
     if view.is_outdated(spare) {
@@ -37,7 +37,7 @@ pub(super) fn step(swap: &Swap<'_>, draft: &mut Draft) -> String {
     }
     let has_passed = before.is_some_and(|canary| canary.phase == CanaryPhase::Passed);
     if !has_passed
-        && !has_crashed_a_copy
+        && !has_harmed_a_copy
         && let Some(why) = gives_way(swap, id, draft)
     {
         return take_back(swap, (id, shard), &why, draft);
@@ -132,6 +132,7 @@ fn take_back(swap: &Swap<'_>, shard: (ShardId, &Shard), why: &str, draft: &mut D
     let is_needed = match blocks_retirement(ring, spare_id, spare) {
         None | Some(RetirementBlocker::Handover) => false,
         Some(RetirementBlocker::Votes) if member.leaving => true,
+        Some(RetirementBlocker::Serves) if member.check.differs => true,
         Some(_) => !view.is_in_sync(ring, member_id),
     };
     match reason.filter(|_| is_needed) {
@@ -164,7 +165,7 @@ fn hand_back(swap: &Swap<'_>, (id, shard): (ShardId, &Shard), draft: &mut Draft)
 /// Who takes the shard back from the canary: a copy that may stay, if there is one.
 fn heir(swap: &Swap<'_>, shard: &Shard) -> Option<MemberId> {
     let Swap { view, ring, member_id, spare_id, member, .. } = *swap;
-    let left: Vec<MemberId> = view.copies_left(ring, shard).collect();
+    let left: Vec<MemberId> = view.copies_left(ring, shard).filter(|id| !ring.differs(*id)).collect();
     let copies = view.seats(ring, member.shard).filter(|(id, _)| *id != spare_id && left.contains(id));
     let best = copies.min_by_key(|(id, copy)| {
         let has_to_go = reasons::reason(view, ring, *id, copy).map(reasons::urgency) == Some(Urgency::AtOnce);

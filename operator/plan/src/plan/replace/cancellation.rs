@@ -45,6 +45,8 @@ pub(super) enum Cancellation {
     Lost,
     /// The spare's disk is beyond repair. The next one gets another volume.
     DiskIsBroken,
+    /// The spare's data differs from its primary's.
+    Differs,
 }
 
 impl Cancellation {
@@ -94,6 +96,7 @@ impl Cancellation {
             | Self::Outdated
             | Self::NodeIsLeaving
             | Self::DiskIsBroken
+            | Self::Differs
             | Self::Lost => {
                 if !reasons::is_lost(view, ring, spare_id) {
                     return;
@@ -123,6 +126,7 @@ impl Cancellation {
             Self::Outdated => format!("{spare} was created from an older spec"),
             Self::NodeIsLeaving => format!("the node of {spare} is also being removed"),
             Self::Lost => format!("{spare} was lost before it was in sync"),
+            Self::Differs => format!("{spare} differs from its primary"),
             Self::DiskIsBroken => format!("the disk of {spare} does not work"),
         }
     }
@@ -206,6 +210,9 @@ fn is_not_wanted(swap: &Swap<'_>) -> Option<Cancellation> {
     }
     if reasons::reason(view, ring, member_id, member).is_none() {
         return Some(Cancellation::MemberMayStay);
+    }
+    if swap.is_spare_worse() && member.check.may_repair() {
+        return Some(Cancellation::Differs);
     }
     // Both wait to go, and no vote moves to a member that leaves: a third one has to come. A spare that has the vote already
     // takes over first, and is replaced then.

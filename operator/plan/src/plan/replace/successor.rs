@@ -29,6 +29,7 @@ pub(super) fn of_primary(view: &View<'_>, ring: &Ring, id: ShardId, shard: &Shar
     let replicas = view.seats(ring, Some(id)).filter(|(member, _)| *member != shard.primary.member);
     let stays = replicas.filter(|(member, replica)| {
         view.is_in_sync(ring, *member)
+            && !replica.check.differs
             && ring.spare_of(*member).is_none()
             && replaced_by(ring, replica).is_none()
             && reasons::reason(view, ring, *member, replica).is_none()

@@ -36,6 +36,9 @@ impl Swap<'_> {
         if !view.is_in_sync(ring, spare_id) {
             return self.wait_for_sync(draft);
         }
+        if self.is_spare_worse() {
+            return format!("the data of {} to equal its primary's", view.name(spare_id));
+        }
         if let Some(waiting_for) = disks::holds_up_swap(view, ring, member_id, spare_id) {
             return waiting_for;
         }
@@ -67,6 +70,13 @@ impl Swap<'_> {
         waiting_for(view, spare_id, spare)
     }
 
+    /// Whether the swap would give up a sound copy for one that differs.
+    pub(super) fn is_spare_worse(&self) -> bool {
+        let Self { view, ring, member_id, spare_id, .. } = *self;
+        let is_wrong = |id| ring.differs(id) && !ring.is_primary(id);
+        is_wrong(spare_id) && !is_wrong(member_id) && view.is_in_sync(ring, member_id)
+    }
+
     pub(super) fn is_spare_primary(&self) -> bool {
         self.ring.is_primary(self.spare_id)
     }
@@ -91,6 +101,9 @@ impl Swap<'_> {
         let Self { view, ring, .. } = *self;
         if shard.pending_from.is_some() || !view.is_serving(ring, id) {
             return format!("shard {id} to have an available primary");
+        }
+        if ring.differs(successor) {
+            return format!("the data of {} to equal its primary's", view.name(successor));
         }
         if !addresses::are_right(view, ring, successor) {
             return format!("the Service of {} to point to its pod", view.name(successor));

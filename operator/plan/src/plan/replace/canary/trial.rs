@@ -26,6 +26,7 @@ enum Fault {
     DoesNotStart,
     Ended,
     OutOfSync,
+    Differs,
     Failing,
     Slow,
 }
@@ -76,6 +77,10 @@ pub(super) fn advance(swap: &Swap<'_>, (id, shard): (ShardId, &Shard), before: O
             );
             trial.begin(CanaryPhase::Aborted);
         }
+        _ if differing_copy(swap).is_some() => {
+            trial.note(Fault::Differs, "and another copy of its shard held different data");
+            trial.begin(CanaryPhase::Aborted);
+        }
         CanaryPhase::Starting if is_in_sync => trial.begin(CanaryPhase::Following),
         CanaryPhase::Starting => trial.start(),
         _ if !is_in_sync => trial.drop_out("dropped out of the in-sync set"),
@@ -96,6 +101,12 @@ pub(super) fn crashed_copy(swap: &Swap<'_>, report: Option<&CanaryReport>) -> Op
     });
     let crashes = |id| image::problem(swap.view, id).is_some_and(|problem| problem.reason == image::CRASH_LOOP);
     swap.view.seats(swap.ring, swap.spare.shard).map(|(id, _)| id).find(|id| has_served && crashes(*id))
+}
+
+/// The canary if it differs from its primary, or a replica that differs while the canary is the primary.
+pub(super) fn differing_copy(swap: &Swap<'_>) -> Option<MemberId> {
+    let mut copies = swap.ring.members_of(swap.spare.shard?).map(|(id, _)| id);
+    copies.find(|id| swap.ring.differs(*id) && (*id == swap.spare_id || swap.is_spare_primary()))
 }
 
 /// The other copies of the canary's shard that have run and are not in sync.

@@ -1,0 +1,87 @@
+//! What the ring remembers of the comparison of copies (ADR 0035).
+
+use serde::{Deserialize, Serialize};
+
+use crate::apply::announced_of_shard;
+use crate::{Holder, MemberId, Rejection, Ring, ShardEpoch, ShardId};
+
+/// A difference that survives this many replacements in a row comes from a bug, which a further one would not cure.
+pub const REPAIRS_MAX: u8 = 3;
+
+/// It belongs to the member and not to its process, because a restarted process may load the difference from its disk.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub struct CopyCheck {
+    /// The member's data differed from its primary's, and has not been found equal since.
+    pub differs: bool,
+    /// How many differing predecessors and spares the member has had since a copy was last found equal in its place.
+    pub repairs: u8,
+}
+
+impl CopyCheck {
+    #[must_use]
+    pub fn is_clean(&self) -> bool {
+        *self == Self::default()
+    }
+
+    #[must_use]
+    pub fn may_repair(self) -> bool {
+        self.repairs < REPAIRS_MAX
+    }
+
+    /// The state with which a spare of this member starts.
+    pub(crate) fn for_spare(self) -> Self {
+        Self { differs: false, repairs: if self.differs { self.repairs.saturating_add(1) } else { 0 } }
+    }
+}
+
+/// The result of comparing a replica with the primary of one shard epoch.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct CheckResult {
+    pub shard: ShardId,
+    pub epoch: ShardEpoch,
+    pub replica: Holder,
+    pub differs: bool,
+}
+
+impl Ring {
+    /// Whether an active member is marked as a copy that differs.
+    #[must_use]
+    pub fn differs(&self, member: MemberId) -> bool {
+        self.members.get(&member).is_some_and(|member| member.is_active() && member.check.differs)
+    }
+
+    /// Whether the ring would accept a result, and does not reflect it yet.
+    #[must_use]
+    pub fn lacks_result(&self, result: CheckResult) -> bool {
+        let Ok(primary) = self.compared_primary(result) else { return false };
+        let Some(replica) = self.members.get(&result.replica.member) else { return false };
+        if result.differs { !replica.check.differs } else { !replica.check.is_clean() || self.differs(primary) }
+    }
+
+    pub(crate) fn record_check(&mut self, result: CheckResult) -> Result<(), Rejection> {
+        let primary = self.compared_primary(result)?;
+        let replica = self.active_mut(result.replica.member)?;
+        if !result.differs {
+            replica.check = CopyCheck::default();
+            // A marked primary took over in a failover. Its data is now that of its shard.
+            self.active_mut(primary)?.check.differs = false;
+        } else if !std::mem::replace(&mut replica.check.differs, true)
+            && let Some(replaced) = replica.replaces.as_ref().map(|replaces| replaces.member)
+            && let Ok(replaced) = self.active_mut(replaced)
+        {
+            replaced.check.repairs = replaced.check.repairs.saturating_add(1);
+        }
+        Ok(())
+    }
+
+    /// The primary that the replica was compared with, unless either has lost its role since.
+    fn compared_primary(&self, result: CheckResult) -> Result<MemberId, Rejection> {
+        let shard = self.shards.get(&result.shard).ok_or(Rejection::UnknownShard { shard: result.shard })?;
+        shard.expect(result.epoch, shard.version)?;
+        announced_of_shard(&self.members, result.replica, result.shard)?;
+        let member = shard.primary.member;
+        if member == result.replica.member { Err(Rejection::IsPrimary { member }) } else { Ok(member) }
+    }
+}
