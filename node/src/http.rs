@@ -91,6 +91,7 @@ pub fn router(reporter: Arc<Reporter>, secrets: Secrets, orders: mpsc::Sender<Ht
         .route("/v1/rings", get(rings))
         .route("/v1/status", get(status))
         .route("/v1/digests", get(digests::digests))
+        .route("/v1/check", post(check))
         .route("/v1/propose", post(propose))
         .route("/v1/form", post(form))
         .route("/v1/disband", post(disband))
@@ -176,6 +177,14 @@ async fn rings(State(http): State<Http>, Query(query): Query<RingsQuery>) -> Res
 
 async fn status(State(http): State<Http>) -> Result<Response, Response> {
     Ok(Json(http.aside(Reporter::status).await?).into_response())
+}
+
+/// Compares this primary with its replicas. The answer comes when that is done, and says for each whether it differs.
+async fn check(State(http): State<Http>, headers: HeaderMap) -> Response {
+    if let Some(refused) = refuse_stranger(&http, &headers) {
+        return refused;
+    }
+    Json(http.reporter.driver().check_replicas().await).into_response()
 }
 
 async fn propose(State(http): State<Http>, headers: HeaderMap, Json(command): Json<Command>) -> Response {

@@ -4,6 +4,7 @@
 //! `cachecluster` and `shard`, which it knows from the pod.
 
 use std::fmt::Error;
+use std::sync::atomic::Ordering::Relaxed;
 
 use prometheus_client::collector::Collector;
 use prometheus_client::encoding::text::encode;
@@ -12,10 +13,11 @@ use prometheus_client::metrics::MetricType;
 use prometheus_client::metrics::counter::ConstCounter;
 use prometheus_client::metrics::gauge::ConstGauge;
 use prometheus_client::registry::Registry;
+use ringmaster_cluster::CheckCounters;
 use ringmaster_ring::StorageCause;
 use ringmaster_runtime::stats::{CommandTotals, Sample, SampleValue, Times};
 
-pub(crate) fn text(samples: Vec<Sample>, labelled: Labelled) -> String {
+pub(crate) fn text(samples: Vec<Sample>, check: &CheckCounters, labelled: Labelled) -> String {
     let mut registry = Registry::with_prefix("ringmaster");
     for Sample { name, help, value } in samples {
         match value {
@@ -23,12 +25,25 @@ pub(crate) fn text(samples: Vec<Sample>, labelled: Labelled) -> String {
             SampleValue::Gauge(value) => registry.register(name, help, ConstGauge::new(value)),
         }
     }
+    register_check(&mut registry, check);
     registry.register_collector(Box::new(labelled));
     let mut text = String::new();
     if let Err(error) = encode(&mut text, &registry) {
         tracing::error!(%error, "metrics could not be encoded");
     }
     text
+}
+
+fn register_check(registry: &mut Registry, CheckCounters { busy_ns, bytes, passes, differences }: &CheckCounters) {
+    let busy = ConstCounter::new(seconds(busy_ns.load(Relaxed)));
+    registry.register("copy_check_seconds", "Time spent on comparing copies", busy);
+    for (name, help, count) in [
+        ("copy_check_bytes", "Data found equal at replicas, as an estimate", bytes),
+        ("copy_check_passes", "Complete checks that found a replica equal", passes),
+        ("copy_check_differences", "Checks that found a replica to differ", differences),
+    ] {
+        registry.register(name, help, ConstCounter::new(count.load(Relaxed)));
+    }
 }
 
 /// What has labels.
@@ -126,6 +141,7 @@ mod tests {
         let commands = vec![get, CommandTotals { name: "set", ..get }];
         let text = text(
             Vec::new(),
+            &CheckCounters::default(),
             Labelled {
                 policy: "noeviction",
                 commands,

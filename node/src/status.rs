@@ -130,7 +130,7 @@ impl Reporter {
             storage_problem: status.storage.and_then(|storage| storage.problem).map(|problem| problem.cause),
             clients: Connected { plain: status.clients.saturating_sub(over_tls.unwrap_or(0)), over_tls },
         };
-        metrics::text(samples, labelled)
+        metrics::text(samples, self.driver().check_counters(), labelled)
     }
 }
 

@@ -13,3 +13,5 @@ pub mod peer;
 mod replication;
 pub mod restart;
 pub mod storage;
+
+pub use replication::CheckCounters;

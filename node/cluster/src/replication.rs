@@ -4,6 +4,7 @@
 //! The replica connects and says where it stands; the primary answers with what it will send. Which of both is right to
 //! accept is decided by the replica core; this module moves bytes.
 
+mod check;
 mod chunk;
 mod disk;
 mod follower;
@@ -14,6 +15,7 @@ mod pace;
 mod receive;
 mod sender;
 
+pub use check::CheckCounters;
 pub(crate) use disk::{Appended, DiskLink, primary_history};
 pub use follower::follow;
 pub(crate) use frame::ReplicaFrame;

@@ -4,6 +4,7 @@
 //! threads read the gate, and take that lock only for INFO, ROLE and WAIT, and once per batch of writes and per acknowledgement. No thread
 //! waits for a command to end while it holds the lock, because Raft and the leases need it.
 
+mod check;
 mod disk;
 mod memory;
 mod streams;
@@ -27,7 +28,7 @@ use tokio::sync::{Notify, mpsc, watch};
 
 use super::moves::Moves;
 use super::view::KnownRing;
-use crate::replication::{DiskLink, Order, ReplicaFrame, ReplicaStream, Writers};
+use crate::replication::{CheckCounters, DiskLink, Order, ReplicaFrame, ReplicaStream, Writers};
 
 /// How long a barrier leaves a lane alone that a suspended script holds.
 const LOOK_AGAIN: Duration = Duration::from_millis(1);
@@ -102,6 +103,7 @@ pub struct Driver<E: Env> {
     has_disk: bool,
     duty_news: disk::DutyNews,
     disk_link: Arc<DiskLink>,
+    check_counters: CheckCounters,
     myself: Weak<Self>,
 }
 
@@ -189,6 +191,7 @@ impl<E: Env> Driver<E> {
             has_disk: replica.as_ref().is_some_and(|core| core.disk_duty().is_some()),
             duty_news: disk::DutyNews::default(),
             disk_link: Arc::default(),
+            check_counters: CheckCounters::default(),
             replica: Mutex::new(replica),
             engine,
             gate,

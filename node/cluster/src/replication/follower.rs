@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use ringmaster_engine::Batch;
+use ringmaster_engine::{BadRecord, Batch};
 use ringmaster_replica::{Input, StreamStart};
 use ringmaster_ring::{Seq, ShardEpoch};
 use ringmaster_runtime::env::Env;
@@ -35,7 +35,7 @@ enum Broken {
     #[error(transparent)]
     Lost(#[from] Lost),
     #[error("what it sent cannot be applied: {0}")]
-    BadRecord(#[from] ringmaster_engine::BadRecord),
+    BadRecord(#[from] BadRecord),
     #[error("it sent what the replica core does not take now")]
     NotTaken,
     #[error("it refused: {0:?}")]
@@ -65,6 +65,9 @@ pub async fn follow<E: Env>(driver: Arc<Driver<E>>, identity: Identity) {
         driver.end_sync();
         driver.forget_acks(following.stream);
         if let Some(Broken::BadRecord(error)) = &ended {
+            if *error == BadRecord::Diverged {
+                driver.report_unfit_record(following.epoch).await;
+            }
             driver.fail(&format!("what the primary sent cannot be applied: {error}"));
         }
         if let Some(broken) = ended {
@@ -164,6 +167,7 @@ impl<E: Env> Session<E> {
                 | PrimaryFrame::Refused { .. }
                 | PrimaryFrame::Release { .. }
                 | PrimaryFrame::AskGrant(_)
+                | PrimaryFrame::Probe { .. }
                 | PrimaryFrame::History { .. } => {
                     return Err(Broken::NotTaken);
                 }
@@ -199,6 +203,7 @@ impl<E: Env> Session<E> {
             PrimaryFrame::AskGrant(request) => {
                 self.driver.handle(Input::GrantAsked { stream, request });
             }
+            PrimaryFrame::Probe { at } => self.driver.answer_probe(self.following, at, &payload),
             PrimaryFrame::Release { epoch, last } => {
                 self.driver.handle(Input::Release { stream, epoch, last });
             }

@@ -1,7 +1,9 @@
 //! The frames of a stream. If a frame has a payload, the payload follows as raw bytes, so that records are not copied.
 
+use std::time::Duration;
+
 use bytes::{Buf, BufMut, BytesMut};
-use ringmaster_engine::Cursor;
+use ringmaster_engine::{Comparison, Cursor};
 use ringmaster_replica::{DiskAck, GrantRequest, History, Mono, RefuseReason, StreamId, StreamStart};
 use ringmaster_ring::{Holder, Position, Seq, ShardEpoch};
 use ringmaster_runtime::memory::Demand;
@@ -27,6 +29,8 @@ pub(crate) enum ReplicaFrame {
     Memory(Demand),
     /// Answers [`PrimaryFrame::AskGrant`].
     Grant { epoch: ShardEpoch, asked_at: Mono },
+    /// Answers [`PrimaryFrame::Probe`].
+    Compared { comparison: Comparison, took: Duration },
 }
 
 /// From a primary to a replica.
@@ -76,6 +80,11 @@ pub(crate) enum PrimaryFrame {
     },
     /// Of level [`Feature::ReplicaLeases`](ringmaster_ring::Feature::ReplicaLeases).
     AskGrant(GrantRequest),
+    /// Digests of some data as of the record `at`; the payload holds them. Of level
+    /// [`Feature::CopyChecks`](ringmaster_ring::Feature::CopyChecks).
+    Probe {
+        at: Seq,
+    },
 }
 
 /// No payload is longer than this many bytes. The longest payloads are single records of the longest values.
@@ -200,6 +209,13 @@ mod tests {
         let request = PrimaryFrame::AskGrant(GrantRequest { asked_at, is_stuck: true });
         assert_golden("frames-of-grants.txt", &[ReplicaFrame::Grant { epoch: ShardEpoch(2), asked_at }], &[request])
             .await;
+    }
+
+    #[tokio::test]
+    async fn the_frames_about_checks_are_these_bytes() {
+        let answers = [Comparison::Equal, Comparison::Differs(Slot::LAST), Comparison::Undecided]
+            .map(|comparison| ReplicaFrame::Compared { comparison, took: Duration::from_nanos(300) });
+        assert_golden("frames-of-checks.txt", &answers, &[PrimaryFrame::Probe { at: Seq(300) }]).await;
     }
 
     async fn assert_golden(name: &str, replicas: &[ReplicaFrame], primaries: &[PrimaryFrame]) {

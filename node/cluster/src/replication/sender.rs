@@ -12,14 +12,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::OptionFuture;
-use ringmaster_engine::{Batch, Scan, ScanScope, ScanStep, Trimmed, WalkError};
+use ringmaster_engine::{Batch, Comparison, Scan, ScanScope, ScanStep, Trimmed, WalkError};
 use ringmaster_replica::{Input, Mono, Output, StreamId, StreamStart};
 use ringmaster_ring::{Holder, Position, Seq, ShardEpoch};
 use ringmaster_runtime::env::{Env, within};
 use ringmaster_runtime::shared_task::{SharedSocket, SharedTask};
 use tokio::io::{AsyncWriteExt, BufReader, BufWriter};
-use tokio::sync::mpsc;
+use tokio::sync::{mpsc, oneshot};
 
+use super::check::Checker;
 use super::chunk::{LANE_BUSY, next_step};
 use super::disk;
 use super::frame::{PrimaryFrame, ReplicaFrame, write_with_payload};
@@ -85,6 +86,7 @@ async fn serve<E: Env>(
     }
     let (stream, orders) = ReplicaStream::open();
     let progress = Arc::clone(&stream.progress);
+    let to_sender = stream.orders.downgrade();
     driver.register_stream(from, id, stream);
     driver.tell_log_end();
     let log = driver.engine().log();
@@ -106,11 +108,12 @@ async fn serve<E: Env>(
         progress: Arc::clone(&progress),
         told_committed: Seq(0),
         grant_due_at: None,
+        checker: Checker::new(Arc::clone(&driver), from),
     };
     // Whichever side ends first ends the connection, so that the replica learns of it at once.
     let reason = tokio::select! {
         biased;
-        broken = read_acknowledgements(&driver, &mut reading, id, from, &progress) => broken.to_string(),
+        broken = read_acknowledgements(&driver, &mut reading, id, from, &progress, &to_sender) => broken.to_string(),
         ended = sender.run() => ended.err().map(|error| error.to_string()).unwrap_or_default(),
     };
     sender.task.go_home().await;
@@ -125,6 +128,7 @@ async fn read_acknowledgements<E: Env>(
     stream: StreamId,
     from: Holder,
     progress: &Progress,
+    to_sender: &mpsc::WeakUnboundedSender<Order>,
 ) -> Ended {
     // Without a buffer each frame would take three system calls: for its length, for its bytes, and to learn that no more has come.
     let mut reading = BufReader::with_capacity(ACKS_BYTES, reading);
@@ -138,6 +142,11 @@ async fn read_acknowledgements<E: Env>(
             }
             Ok(ReplicaFrame::Grant { epoch, asked_at }) => {
                 driver.handle(Input::Granted { from, epoch, asked_at });
+                continue;
+            }
+            Ok(ReplicaFrame::Compared { comparison, took }) => {
+                // This fails only if the stream is ending.
+                drop(to_sender.upgrade().map(|orders| orders.send(Order::Compared { comparison, took })));
                 continue;
             }
             Ok(_) => return Ended::Closed,
@@ -174,6 +183,13 @@ impl ReplicaStream {
 pub(crate) enum Order {
     /// What the replica core decided about this stream.
     Core(Output),
+    /// Compare all data now, and answer whether the replica differs.
+    Check(oneshot::Sender<bool>),
+    /// The replica's answer to a probe.
+    Compared {
+        comparison: Comparison,
+        took: Duration,
+    },
     Broken,
 }
 
@@ -193,6 +209,7 @@ struct Sender<E: Env> {
     told_committed: Seq,
     /// None until the stream follows the log.
     grant_due_at: Option<Mono>,
+    checker: Checker<E>,
 }
 
 impl<E: Env> Sender<E> {
@@ -208,7 +225,7 @@ impl<E: Env> Sender<E> {
                     self.to.flush().await.map_err(FrameError::from)?;
                     return Ok(());
                 }
-                Order::Core(_) => {}
+                Order::Core(_) | Order::Check(_) | Order::Compared { .. } => {}
                 Order::Broken => return Err(Ended::Closed),
             }
         };
@@ -328,6 +345,9 @@ impl<E: Env> Sender<E> {
             self.obey_pending().await?;
             self.send_log_through(end).await?;
             self.to.flush().await.map_err(FrameError::from)?;
+            if self.checker.poll(self.epoch, end) {
+                self.send_probe().await?;
+            }
             if is_idle && self.driver.committed() > self.told_committed {
                 (is_idle, sent_before) = (false, self.sent);
                 timer.set(env.sleep(MARK_DELAY));
@@ -342,7 +362,7 @@ impl<E: Env> Sender<E> {
                     if is_idle {
                         self.heartbeat().await?;
                     }
-                    timer.set(env.sleep(if is_idle { HEARTBEAT } else { MARK_DELAY }));
+                    timer.set(env.sleep(if is_idle && !self.checker.is_requested() { HEARTBEAT } else { MARK_DELAY }));
                     // If no reply waits for the replica, sending would only take time from clients.
                     if self.driver.gate().acks_at_primary() {
                         self.task.go_home().await;
@@ -352,6 +372,17 @@ impl<E: Env> Sender<E> {
                 }
             }
         }
+    }
+
+    /// Sends the next probe of the check right behind the record at which it was taken.
+    async fn send_probe(&mut self) -> Result<(), Ended> {
+        self.task.go_home().await;
+        let Some((at, items)) = self.checker.probe() else { return Ok(()) };
+        self.obey_pending().await?;
+        self.send_log_through(at).await?;
+        self.send(&PrimaryFrame::Probe { at }, &items).await?;
+        self.to.flush().await.map_err(FrameError::from)?;
+        Ok(())
     }
 
     async fn heartbeat(&mut self) -> Result<(), Ended> {
@@ -376,6 +407,14 @@ impl<E: Env> Sender<E> {
         match order {
             Order::Core(Output::Release { epoch, last, .. }) => self.release(epoch, last).await,
             Order::Core(Output::CloseStream { .. }) | Order::Broken => Err(Ended::Closed),
+            Order::Check(result) => {
+                self.checker.request(result);
+                Ok(())
+            }
+            Order::Compared { comparison, took } => {
+                self.checker.receive(comparison, took);
+                Ok(())
+            }
             Order::Core(_) => Ok(()),
         }
     }

@@ -245,7 +245,7 @@ impl<E: Env> Source<'_, E> {
                     return self.flush().await;
                 }
                 Order::Core(Output::CloseMove { .. }) | Order::Broken => return Err(Ended::Closed),
-                Order::Core(_) => {}
+                Order::Core(_) | Order::Check(_) | Order::Compared { .. } => {}
             }
         };
         let (position, whole) = match (start, has) {
@@ -379,7 +379,7 @@ impl<E: Env> Source<'_, E> {
         match order {
             Order::Core(Output::ReleaseMove { epoch, version, last, .. }) => self.release(epoch, version, last).await,
             Order::Core(Output::CloseMove { .. }) | Order::Broken => Err(Ended::Closed),
-            Order::Core(_) => Ok(()),
+            Order::Core(_) | Order::Check(_) | Order::Compared { .. } => Ok(()),
         }
     }
 
