@@ -1,6 +1,7 @@
 //! The commands that talk to Kubernetes. Outside of a cluster they are `kubectl ringmaster`: the same program by another name.
 
 mod backup;
+mod check;
 mod cli;
 #[cfg(feature = "export")]
 mod export;
@@ -26,6 +27,7 @@ use crate::members::Members;
 use crate::recovery::{self, Consent};
 
 pub(crate) use backup::{Backup, backup};
+pub(crate) use check::{Check, check};
 pub(crate) use cli::{Cli, cli};
 #[cfg(feature = "export")]
 pub(crate) use export::{Export, export};

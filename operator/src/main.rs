@@ -12,6 +12,7 @@ mod backup;
 #[cfg(feature = "node")]
 mod bridge;
 mod certificate;
+mod check;
 mod cluster;
 mod commands;
 mod controller;
@@ -61,6 +62,8 @@ enum Command {
     View(commands::ViewOptions),
     /// Show a cluster's busiest and largest keys, slots and buckets.
     Top(commands::Top),
+    /// Compare all data of every replica with its primary now. Fails unless all copies are equal.
+    Check(commands::Check),
     /// Make a replica the primary of its shard, with a planned handover.
     Promote(commands::Promote),
     /// Connect to a cluster with redis-cli or valkey-cli, through kubectl.
@@ -117,6 +120,7 @@ fn main() -> ExitCode {
         Command::Status(target) => commands::status(&target),
         Command::View(options) => commands::view(options),
         Command::Top(options) => commands::top(options),
+        Command::Check(options) => commands::check(options),
         Command::Promote(options) => commands::promote(options),
         Command::Cli(options) => commands::cli(options),
         Command::PortForward(options) => commands::port_forward(&options),

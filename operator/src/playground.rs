@@ -124,6 +124,8 @@ enum Command {
     Bridge,
     /// Show the running playground's busiest and largest keys, slots and buckets.
     Top(TopOptions),
+    /// Compare all data of every replica with its primary now. Fails unless all copies are equal.
+    Check(crate::check::CheckOptions),
     /// Show the members of the running playground.
     Status,
 }
@@ -146,6 +148,7 @@ pub(crate) fn run(options: Playground) -> anyhow::Result<()> {
         Some(Command::Top(options)) => {
             return runtime.block_on(backups::top(options)).map(|top| print!("{}", top.tables(KeyNames::Shown)));
         }
+        Some(Command::Check(options)) => return runtime.block_on(backups::check(options)),
         Some(Command::Bridge) => Order::Bridge,
         Some(Command::Status) => Order::Status,
     };

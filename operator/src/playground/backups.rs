@@ -118,3 +118,8 @@ pub(super) async fn top(options: TopOptions) -> anyhow::Result<Measurement> {
     let way = WayToMembers::ask(0).await?;
     crate::top::measure(move || way.clone().reach(), options).await
 }
+
+pub(super) async fn check(options: crate::check::CheckOptions) -> anyhow::Result<()> {
+    let way = WayToMembers::ask(0).await?;
+    crate::check::run(|| way.clone().reach(), options).await
+}
