@@ -39,6 +39,26 @@ tests:
       - {eval_time: 71m, alertname: DataLost}
       - {eval_time: 213m, alertname: DataLost}
 
+  - name: CopiesDiffer fires for an hour after a quick repair, and for as long as the condition lasts
+    interval: 1m
+    input_series:
+      - series: 'ringmaster_copy_check_differences_total{namespace="shop", cachecluster="sessions", pod="sessions-1-0"}'
+        values: 0x9 1x300
+      - series: 'ringmaster_cachecluster_condition{namespace="shop", cachecluster="sessions", type="CopiesDiffer", reason="RepairsFailed"}'
+        values: _x100 1x100 stale
+    alert_rule_test:
+      - {eval_time: 9m, alertname: CopiesDiffer}
+      - eval_time: 11m
+        alertname: CopiesDiffer
+        exp_alerts: &differ
+          - exp_labels: {namespace: shop, cachecluster: sessions, severity: warning}
+            exp_annotations:
+              summary: Two copies of a shard of shop/sessions were found to hold different data.
+              runbook_url: https://github.com/ringmaster-cache/ringmaster/blob/main/docs/runbooks/CopiesDiffer.md
+      - {eval_time: 71m, alertname: CopiesDiffer}
+      - {eval_time: 199m, alertname: CopiesDiffer, exp_alerts: *differ}
+      - {eval_time: 203m, alertname: CopiesDiffer}
+
   - name: CopiesMissing fires after ten minutes
     interval: 1m
     input_series:

@@ -36,6 +36,18 @@ groups:
           summary: A shard of {{ $labels.namespace }}/{{ $labels.cachecluster }} lacks copies ({{ $value }} in sync). The next loss may cost data.
           runbook_url: https://github.com/ringmaster-cache/ringmaster/blob/main/docs/runbooks/CopiesMissing.md
 
+      - alert: CopiesDiffer
+        # A repair may be over between two scrapes, so the members' counter keeps the alert up for an hour.
+        expr: |
+          max by (cluster, namespace, cachecluster) (
+            ringmaster_cachecluster_condition{type="CopiesDiffer"}
+              or increase(ringmaster_copy_check_differences_total[1h])
+          ) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: Two copies of a shard of {{ $labels.namespace }}/{{ $labels.cachecluster }} were found to hold different data.
+          runbook_url: https://github.com/ringmaster-cache/ringmaster/blob/main/docs/runbooks/CopiesDiffer.md
+
       - alert: ReplacementStuck
         # A long roll or a large sync is no reason: `Progressing` stays True while there is anything to do. Nor is what somebody put off.
         expr: |
