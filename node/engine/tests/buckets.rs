@@ -8,7 +8,7 @@ use ringmaster_ring::{BucketPlacement, BucketUse, Database, RingEpoch, Slot, Slo
 
 const SHOP: u8 = 16;
 const BLOG: u8 = 215;
-const ROOMY: BucketLimits = BucketLimits {
+pub const ROOMY: BucketLimits = BucketLimits {
     bytes_max: 1 << 30,
     ttl_default_ms: None,
     ttl_max_ms: None,

@@ -14,6 +14,7 @@ mod bucket_scripts;
 mod buckets;
 mod commands;
 mod common;
+mod copy_checks;
 mod databases;
 mod defrag;
 mod dumps;

@@ -164,7 +164,8 @@ impl<E: Env> Checker<E> {
                 false
             }
             Comparison::Differs(slot) => {
-                tracing::error!(replica = %self.replica.member, slot = slot.number(), "a replica differs from its primary");
+                let (replica, slot) = (self.replica.member, slot.number());
+                tracing::error!(%replica, slot, "a replica differs from its primary");
                 counters.differences.fetch_add(1, Relaxed);
                 true
             }

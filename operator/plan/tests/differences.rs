@@ -1,0 +1,129 @@
+//! What the ring and the operator do about a copy that differs from its primary.
+
+use ringmaster_plan::{Step, plan};
+use ringmaster_ring::{CheckResult, Command, Holder, REPAIRS_MAX, Rejection, Ring, Shard, ShardChange, ShardId};
+
+use crate::world::World;
+
+const NODES: [(&str, &str); 4] = [("node1", "zone-1"), ("node2", "zone-2"), ("node3", "zone-3"), ("node4", "zone-3")];
+const SHARD: ShardId = ShardId(0);
+
+fn settled() -> World {
+    let mut world = World::new(serde_yaml::from_str("{shards: 1, copies: 2}").unwrap(), &NODES);
+    world.settle(60);
+    world
+}
+
+fn ring(world: &World) -> &Ring {
+    world.ring.as_ref().unwrap()
+}
+
+fn shard(world: &World) -> &Shard {
+    &ring(world).shards[&SHARD]
+}
+
+/// Records a result for the newest in-sync replica.
+fn record(world: &mut World, differs: bool) -> CheckResult {
+    let Shard { in_sync, primary, epoch, .. } = shard(world);
+    let replica = in_sync.iter().map(|(&member, &boot)| Holder { member, boot }).rfind(|it| it != primary).unwrap();
+    let result = CheckResult { shard: SHARD, epoch: *epoch, replica, differs };
+    assert!(ring(world).lacks_result(result));
+    world.take(&Step::Propose(Command::RecordCheck(result))).unwrap();
+    assert!(!ring(world).lacks_result(result));
+    result
+}
+
+fn reason(world: &World) -> Option<String> {
+    let conditions = plan(&world.observed(), world.now).status.conditions;
+    conditions.into_iter().find(|condition| condition.type_ == "CopiesDiffer").map(|condition| condition.reason)
+}
+
+fn run_until(world: &mut World, holds: impl Fn(&World) -> bool) {
+    let is_reached = (0..400).any(|_| {
+        world.turn(|| true);
+        holds(world)
+    });
+    assert!(is_reached, "{}", world.log.join("\n"));
+}
+
+#[test]
+fn a_differing_replica_is_replaced_without_losing_a_copy_until_that_has_failed_too_often() {
+    let mut world = settled();
+    for _ in 0..REPAIRS_MAX {
+        let replica = record(&mut world, true).replica;
+        assert_eq!(reason(&world).unwrap(), "ReplicaDiffers");
+        world.settle(200);
+        assert!(!shard(&world).holds(replica) && reason(&world).is_none());
+    }
+    let replica = record(&mut world, true).replica;
+    world.settle(200);
+    assert!(shard(&world).holds(replica));
+    assert_eq!((reason(&world).unwrap().as_str(), world.fewest_copies), ("RepairsFailed", 2));
+    record(&mut world, false);
+    record(&mut world, true);
+    assert_eq!(reason(&world).unwrap(), "ReplicaDiffers");
+}
+
+#[test]
+fn without_room_a_differing_replica_stays_in_sync_and_keeps_its_mark_over_a_restart() {
+    let mut world = settled();
+    world.refuses_pods = true;
+    let replica = record(&mut world, true).replica;
+    (0..200).for_each(|_| drop(world.turn(|| true)));
+    assert!(shard(&world).holds(replica));
+    let member = &ring(&world).members[&replica.member];
+    let mut presence = member.present.clone().unwrap();
+    presence.boot.0 += 1_000;
+    let restart = Command::Announce { member: replica.member, if_version: member.version, presence };
+    assert!(ring(&world).apply(&restart).unwrap().differs(replica.member));
+}
+
+#[test]
+fn a_differing_replica_gets_no_handover_but_is_kept_after_a_failover() {
+    let mut world = settled();
+    let result = record(&mut world, true);
+    let (to, change) = (result.replica, |change| Command::on_shard(ring(&world), SHARD, change).unwrap());
+    let refusal = ring(&world).apply(&change(ShardChange::Handover { to }));
+    assert_eq!(refusal, Err(Rejection::CopyDiffers { member: to.member }));
+    world.take(&Step::Propose(change(ShardChange::Failover { to, drop_former: false }))).unwrap();
+    assert!(matches!(ring(&world).apply(&Command::RecordCheck(result)), Err(Rejection::StaleEpoch { .. })));
+    world.settle(200);
+    assert_eq!((shard(&world).primary, reason(&world).unwrap().as_str()), (to, "DifferingCopyServes"));
+    record(&mut world, false);
+    assert_eq!(reason(&world), None);
+}
+
+#[test]
+fn a_drain_ends_on_sound_copies_although_the_replica_and_the_spare_differ() {
+    let mut world = settled();
+    let primary = shard(&world).primary;
+    let node = world.node_of(primary.member).unwrap().to_owned();
+    world.cordon(&node, true);
+    run_until(&mut world, |world| shard(world).in_sync.len() == 3);
+    let spare = record(&mut world, true);
+    let (&member, &boot) = shard(&world).in_sync.iter().find(|(id, _)| **id != primary.member).unwrap();
+    let replica = Holder { member, boot };
+    world.take(&Step::Propose(Command::RecordCheck(CheckResult { replica, ..spare }))).unwrap();
+    world.settle(300);
+    assert!([primary, replica, spare.replica].iter().all(|copy| !shard(&world).holds(*copy)));
+    assert_eq!((reason(&world), world.fewest_copies), (None, 2));
+}
+
+#[test]
+fn a_difference_between_a_canary_and_another_copy_aborts_the_rolling_update() {
+    for canary_serves in [false, true] {
+        let mut world = settled();
+        let (canary, primary) = (ring(&world).next_serial, shard(&world).primary);
+        world.cluster.spec = serde_yaml::from_str("{shards: 1, copies: 2, image: 'node:next'}").unwrap();
+        run_until(&mut world, |world| {
+            let shard = shard(world);
+            shard.in_sync.contains_key(&canary) && (shard.primary != primary) == canary_serves
+        });
+        let result = record(&mut world, true);
+        if canary_serves {
+            world.take(&Step::Propose(Command::RecordCheck(CheckResult { replica: primary, ..result }))).unwrap();
+        }
+        run_until(&mut world, |world| !shard(world).in_sync.contains_key(&canary) && reason(world).is_none());
+        assert_eq!(plan(&world.observed(), world.now).status.canary.unwrap().reason, "Differs");
+    }
+}
