@@ -2,6 +2,7 @@
 //! Each claim is checked on acknowledged writes: what a client was told is kept is there in the end.
 
 mod backups;
+mod copy_checks;
 mod moves;
 mod outage;
 mod power_cut;

@@ -60,6 +60,16 @@ impl Playground {
         Self::start_in(Reservation::shared(), options, &[SKIP_WAITS])
     }
 
+    /// Its members accept `DEBUG ALTER-COPY`.
+    #[allow(dead_code, reason = "only the system tests use it")]
+    pub fn start_with_test_hooks(cluster: &str) -> Self {
+        Self::start_in(
+            Reservation::shared(),
+            &["--file", &file_with(cluster)],
+            &[SKIP_WAITS, ("RINGMASTER_TEST_HOOKS", "1")],
+        )
+    }
+
     /// With the waits that users have, and beside no other playground.
     pub fn start_alone(options: &[&str]) -> Self {
         Self::start_in(Reservation::exclusive(), options, &[])
