@@ -12,7 +12,7 @@ use rand::seq::IteratorRandom;
 use ringmaster_differential::playground::{Playground, Process};
 use ringmaster_plan::Spec;
 use ringmaster_plan::build::MemberMemory;
-use ringmaster_ring::{MemberId, Ring};
+use ringmaster_ring::{Feature, MemberId, Ring};
 use rustls::{ClientConfig, ClientConnection, StreamOwned};
 
 use crate::scenario::Scenario;
@@ -52,8 +52,11 @@ impl Cluster {
         let limit_bytes = limit_bytes(&scenario)?;
         // Members read the limit as they would in a pod. The monitor enforces it.
         std::fs::write(directory.join("memory.max"), limit_bytes.to_string())?;
-        let variables =
-            [("RINGMASTER_CGROUP_DIR", directory.as_os_str()), ("RINGMASTER_PLAYGROUND_READY_AGO_S", "60".as_ref())];
+        let variables = [
+            ("RINGMASTER_CGROUP_DIR", directory.as_os_str()),
+            ("RINGMASTER_PLAYGROUND_READY_AGO_S", "60".as_ref()),
+            ("RINGMASTER_TEST_HOOKS", "1".as_ref()),
+        ];
         let identity = rcgen::generate_simple_self_signed([TLS_NAME.to_owned()])?;
         let certificate = identity.cert.pem();
         let tls = ringmaster_tls::Authorities::parse(certificate.as_bytes())?.client_config()?.with_no_client_auth();
@@ -85,6 +88,16 @@ impl Cluster {
             *newest = topology;
         }
         Some(Arc::clone(&newest))
+    }
+
+    /// False for the programs of version 0.2.0.
+    pub fn has_copy_checks(&self) -> bool {
+        self.topology().ring.has(Feature::CopyChecks)
+    }
+
+    /// Has the members compare all their data. Fails unless they find it equal.
+    pub fn check_copies(&self) -> anyhow::Result<()> {
+        if self.has_copy_checks() { self.playground.run("check --timeout-seconds 60").map(drop) } else { Ok(()) }
     }
 
     pub fn connect(&self, port: u16) -> anyhow::Result<Connection> {

@@ -6,10 +6,11 @@ use std::fs::File;
 
 use anyhow::ensure;
 use parking_lot::Mutex;
-use ringmaster_ring::MemberId;
+use ringmaster_ring::{MemberId, Slot};
 use rustix::process::Pid;
 
 use crate::cluster::Cluster;
+use crate::scenario::ALTERED_KEY;
 
 pub struct Monitor<'a> {
     cluster: &'a Cluster,
@@ -54,7 +55,7 @@ impl<'a> Monitor<'a> {
         self.members.lock().values().map(|member| member.peak_bytes).max().unwrap_or(0)
     }
 
-    /// Copies the logs to the round's directory, and looks for panics that ended only a thread or a retired member.
+    /// Copies the logs to the round's directory, and searches them for panics and for reports of copies that differ.
     pub fn save_and_check_logs(&self) -> anyhow::Result<()> {
         let directory = &self.cluster.directory;
         std::fs::write(directory.join("playground.log"), self.cluster.playground.output())?;
@@ -62,10 +63,19 @@ impl<'a> Monitor<'a> {
         for (id, member) in self.members.lock().iter() {
             let log = std::io::read_to_string(&member.log)?;
             std::fs::write(directory.join(format!("member-{id}.log")), &log)?;
-            findings.extend(log.lines().find(|line| line.contains("panicked")).map(|line| format!("{id}: {line}")));
+            findings.extend(
+                log.lines()
+                    .find(|line| line.contains("panicked") || self.is_unexpected_difference(line))
+                    .map(|line| format!("{id}: {line}")),
+            );
         }
         ensure!(findings.is_empty(), "{}", findings.join("\n"));
         Ok(())
+    }
+
+    fn is_unexpected_difference(&self, line: &str) -> bool {
+        let altered = format!("slot={}", Slot::of_key(ALTERED_KEY.as_bytes()).number());
+        line.contains("differs from its primary") && !(self.cluster.scenario.alters_a_copy && line.ends_with(&altered))
     }
 }
 

@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use anyhow::{anyhow, ensure};
 use parking_lot::Mutex;
 
-use crate::cluster::{Cluster, POLL_INTERVAL};
+use crate::cluster::{Cluster, POLL_INTERVAL, wait_for};
 use crate::events::EventRunner;
 use crate::history::{History, short_list};
 use crate::monitor::Monitor;
@@ -97,6 +97,7 @@ impl Round {
                 thread::sleep(*pause);
                 events.apply(*event)?;
             }
+            wait_for("a check that finds all copies equal", || Ok(cluster.check_copies().ok()))?;
             events.settle()
         });
         thread::sleep(SETTLED_TIME);

@@ -10,6 +10,7 @@ use serde_json::{Value, json};
 use crate::events::Event;
 
 pub const NAME: &str = "chaos";
+pub const ALTERED_KEY: &str = "altered";
 const API_VERSION: &str = "cache.ringmaster.dev/v1alpha1";
 const MEMORY_BYTES: usize = 48 << 20;
 const TIER_BYTES: usize = 16 << 20;
@@ -35,6 +36,8 @@ pub struct Scenario {
     pub shards: usize,
     pub copies: usize,
     pub has_tls: bool,
+    /// Whether [`ALTERED_KEY`] gets another value at one copy.
+    pub alters_a_copy: bool,
     /// The ordinary databases first, then the buckets.
     pub tenants: Vec<Tenant>,
     /// Each with the pause before it.
@@ -97,12 +100,14 @@ impl Scenario {
             policy: pick(rng, &POLICIES),
             sync,
             has_tier: sync.is_some() && rng.gen_ratio(1, 3),
+            alters_a_copy: false,
             tenants: Vec::new(),
             events: Vec::new(),
             buckets: Vec::new(),
         };
         scenario.draw_tenants(rng);
         scenario.draw_events(rng);
+        scenario.alters_a_copy = scenario.copies > 1 && !scenario.tenants[0].may_evict_any_key() && rng.gen_ratio(1, 3);
         scenario
     }
 
@@ -202,7 +207,12 @@ impl fmt::Display for Scenario {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { shards, copies, threads, policy, .. } = self;
         write!(f, "{shards} × {copies}, threads {threads}, {policy}")?;
-        let options = [(!self.cluster_mode, "one server"), (self.has_tls, "TLS"), (self.has_tier, "tier")];
+        let options = [
+            (!self.cluster_mode, "one server"),
+            (self.has_tls, "TLS"),
+            (self.has_tier, "tier"),
+            (self.alters_a_copy, "altered copy"),
+        ];
         for option in options.into_iter().filter_map(|(is_on, name)| is_on.then_some(name)).chain(self.sync) {
             write!(f, ", {option}")?;
         }

@@ -5,6 +5,7 @@
 mod blocking;
 mod collections;
 mod commands;
+mod copy_checks;
 mod filler;
 mod notifications;
 mod refill;
@@ -45,13 +46,16 @@ type Constructor = for<'a> fn(&'a Client<'a>, StdRng) -> NewWorkload<'a>;
 #[derive(Clone, Copy)]
 enum Tenants {
     All,
+    /// The user of the ordinary databases, who may administer the cluster.
+    Ordinary,
     Random,
     /// The same random tenant for all such kinds.
     Shared,
 }
 
 /// Name, database, tenants and constructor. A workload that flushes has a database to itself.
-const KINDS: [(&str, u8, Tenants, Constructor); 13] = [
+const KINDS: [(&str, u8, Tenants, Constructor); 14] = [
+    ("copy-checks", 0, Tenants::Ordinary, copy_checks::start),
     ("filler", 0, Tenants::All, filler::start_writer),
     ("reader", 0, Tenants::Random, filler::start_reader),
     ("commands", 1, Tenants::All, commands::start),
@@ -88,6 +92,7 @@ pub fn draw<'a>(cluster: &'a Cluster, registers: &'a Registers) -> anyhow::Resul
     for (kind, database, tenants, constructor) in KINDS {
         let tenants = match tenants {
             Tenants::All => all.clone(),
+            Tenants::Ordinary => vec![all[0]],
             Tenants::Random => vec![pick(rng, all)],
             Tenants::Shared => vec![shared],
         };

@@ -1,0 +1,38 @@
+//! Has the copies compare themselves again and again, so that the comparison meets every other workload and event.
+//!
+//! In some rounds it first alters a value at one copy. Only a repair makes the digests at the end equal again.
+
+use std::time::Duration;
+
+use rand::rngs::StdRng;
+use ringmaster_engine::Protocol;
+
+use super::{Client, NewWorkload, Workload};
+use crate::request::request;
+use crate::scenario::ALTERED_KEY;
+use crate::session::{Route, Session};
+
+const CHECK_INTERVAL: Duration = Duration::from_secs(2);
+
+struct CopyChecks<'a> {
+    client: &'a Client<'a>,
+}
+
+pub fn start<'a>(client: &'a Client<'a>, _: StdRng) -> NewWorkload<'a> {
+    client.proxy_session().retry(&request!("SET {ALTERED_KEY} intact"))?;
+    if client.cluster.scenario.alters_a_copy && client.cluster.has_copy_checks() {
+        // The first request leads a cluster client to the key's shard.
+        let requests = vec![request!("EXISTS {ALTERED_KEY}"), request!("DEBUG ALTER-COPY {ALTERED_KEY}")];
+        Session::new(client, Route::Replica, Protocol::Resp2).pipeline(requests)?[1].reply()?;
+    }
+    Ok(Box::new(CopyChecks { client }))
+}
+
+impl Workload for CopyChecks<'_> {
+    fn step(&mut self) -> anyhow::Result<()> {
+        // Events interrupt checks, so a failure means nothing. The monitor finds false reports in the members' logs.
+        self.client.history.record(format_args!("{:?}", self.client.cluster.check_copies()));
+        std::thread::sleep(CHECK_INTERVAL);
+        Ok(())
+    }
+}
