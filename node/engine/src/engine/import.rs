@@ -161,7 +161,7 @@ impl Engine {
     }
 
     /// Removes the keys of one database, or of all, in slots of this shard. For a client that asks this of another shard, whose slots they were a moment
-    /// ago. Skips slots that a client has flushed here since they came. Not permitted unless all of the slots are served.
+    /// ago. Skips slots that a client has flushed here since they came. Not permitted unless all slots are served.
     pub fn flush_slots(&self, slots: &[SlotRange], db: Option<Database>, ctx: &Ctx<'_>) -> Executed {
         let Some(mut txn) = self.begin_write_in(slots, ctx) else { return Executed::NotPermitted };
         let unflushed = self.slots.flushed.unflushed(db, slots);
