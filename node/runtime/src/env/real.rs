@@ -117,7 +117,11 @@ impl Env for RealEnv {
     }
 
     fn spawn_blocking(&self, work: impl FnOnce() + Send + 'static) {
-        tokio::task::spawn_blocking(work);
+        match tokio::runtime::Handle::try_current() {
+            Ok(runtime) => drop(runtime.spawn_blocking(work)),
+            // The storage thread has no runtime, and any input that it gives the replica core may start such work.
+            Err(_) => drop(std::thread::spawn(work)),
+        }
     }
 
     fn sleep(&self, duration: Duration) -> impl Future<Output = ()> + Send {
@@ -277,5 +281,20 @@ async fn blocking<T: Send + 'static>(work: impl FnOnce() -> io::Result<T> + Send
     match tokio::task::spawn_blocking(work).await {
         Ok(result) => result,
         Err(stopped) => Err(io::Error::other(stopped)),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_thread_without_a_runtime_can_start_blocking_work() {
+        let directory = std::env::temp_dir().join(format!("ringmaster-env-{}", std::process::id()));
+        std::fs::create_dir_all(&directory).unwrap();
+        let (sender, receiver) = std::sync::mpsc::channel();
+        RealEnv::new("127.0.0.1", RealDisk::open(&directory).unwrap()).spawn_blocking(move || sender.send(7).unwrap());
+        assert_eq!(receiver.recv(), Ok(7));
+        std::fs::remove_dir_all(directory).unwrap();
     }
 }
