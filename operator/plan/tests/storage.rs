@@ -321,3 +321,17 @@ fn a_migration_that_exhausts_the_tier_is_aborted_at_once_and_not_repeated() {
     world.hold_data(|_| 400);
     world.settle(200);
 }
+
+#[test]
+fn scaling_out_can_be_reverted_at_any_moment() {
+    for turns in 1..8 {
+        let mut world = unborn("{type: Volume}");
+        world.settle(60);
+        world.cluster.spec.shards = 2;
+        (0..turns).for_each(|_| drop(world.turn(|| true)));
+        world.cluster.spec.shards = 1;
+        world.settle(300);
+        let members = world.ring.as_ref().unwrap().members.values();
+        assert_eq!(members.filter(|member| member.is_active() && member.shard.is_some()).count(), 2, "{turns}");
+    }
+}

@@ -20,8 +20,10 @@ pub(super) fn follow(view: &View<'_>, ring: &Ring, draft: &mut Draft) {
             let stays = |id: &MemberId| surplus.iter().all(|(other, _)| other != id);
             let mut staying = view.seats(ring, place).map(|(id, _)| id).filter(stays);
             let keeps_a_disk = staying.any(|id| view.is_in_sync(ring, id) && disks::is_writing(view, id));
+            // A shard that was abandoned before it was initialized has no data, and keeps no member.
+            let lacks_a_disk = wanted > 0 && !keeps_a_disk && view.spec.persistence.is_some();
             for &(id, member) in &surplus {
-                if !keeps_a_disk && view.spec.persistence.is_some() && disks::is_writing(view, id) {
+                if lacks_a_disk && disks::is_writing(view, id) {
                     draft.doing.push(format!("keeping {} until a remaining copy writes to its disk", view.name(id)));
                 } else {
                     remove(view, ring, id, member, draft);
