@@ -127,3 +127,16 @@ fn a_difference_between_a_canary_and_another_copy_aborts_the_rolling_update() {
         assert_eq!(plan(&world.observed(), world.now).status.canary.unwrap().reason, "Differs");
     }
 }
+
+#[test]
+fn a_replica_whose_repairs_failed_does_not_abort_a_later_rolling_update() {
+    let mut world = settled();
+    for _ in 0..=REPAIRS_MAX {
+        record(&mut world, true);
+        world.settle(200);
+    }
+    assert_eq!(reason(&world).unwrap(), "RepairsFailed");
+    let first_new = ring(&world).next_serial;
+    world.cluster.spec = serde_yaml::from_str("{shards: 1, copies: 2, image: 'node:next'}").unwrap();
+    run_until(&mut world, |world| shard(world).in_sync.keys().all(|copy| *copy >= first_new));
+}

@@ -104,9 +104,13 @@ pub(super) fn crashed_copy(swap: &Swap<'_>, report: Option<&CanaryReport>) -> Op
 }
 
 /// The canary if it differs from its primary, or a replica that differs while the canary is the primary.
+///
+/// A replica whose repairs have failed differed before, and must not abort the update that may fix the cause.
 pub(super) fn differing_copy(swap: &Swap<'_>) -> Option<MemberId> {
-    let mut copies = swap.ring.members_of(swap.spare.shard?).map(|(id, _)| id);
-    copies.find(|id| swap.ring.differs(*id) && (*id == swap.spare_id || swap.is_spare_primary()))
+    let mut marked = swap.ring.members_of(swap.spare.shard?).filter(|(id, _)| swap.ring.differs(*id));
+    marked
+        .find(|(id, copy)| *id == swap.spare_id || swap.is_spare_primary() && copy.check.may_repair())
+        .map(|(id, _)| id)
 }
 
 /// The other copies of the canary's shard that have run and are not in sync.
