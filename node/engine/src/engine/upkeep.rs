@@ -111,6 +111,7 @@ impl Engine {
         self.lock_imports().clear();
         self.lock_sources().clear();
         self.slots.forget_named_ring();
+        self.slots.flushed.retain(&[]);
         self.libraries.clear();
         let now = UnixMs(self.now_ms.load(Ordering::Relaxed));
         let mut garbage = Garbage::default();

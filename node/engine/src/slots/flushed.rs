@@ -30,7 +30,7 @@ impl FlushedSlots {
     }
 
     /// Forgets all other slots, because they bring new keys if they return.
-    pub(super) fn retain(&self, slots: &[SlotRange]) {
+    pub(crate) fn retain(&self, slots: &[SlotRange]) {
         let others = SlotRange::difference(&[SlotRange::ALL], slots);
         self.lock().values_mut().for_each(|flushed| *flushed = SlotRange::difference(flushed, &others));
     }
