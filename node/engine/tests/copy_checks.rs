@@ -65,6 +65,13 @@ fn every_type(elements: usize) -> Vec<String> {
     lines
 }
 
+/// The data that the golden probes describe.
+fn golden_pair() -> Pair {
+    let mut lines = every_type(2);
+    lines.extend(["EXPIRE {k}set 100", "HEXPIRE {k}hash 100 FIELDS 1 e1"].map(str::to_owned));
+    Pair::new(BUCKET, &lines)
+}
+
 fn additions(n: usize) -> [String; 7] {
     [
         format!("APPEND {{k}}string {n:0100}"),
@@ -205,9 +212,7 @@ fn a_check_is_no_use_of_a_key() {
 /// A version that digested differently would report its older primary's data as different.
 #[test]
 fn the_probes_of_level_14_are_still_found_equal() {
-    let mut lines = every_type(2);
-    lines.extend(["EXPIRE {k}set 100", "HEXPIRE {k}hash 100 FIELDS 1 e1"].map(str::to_owned));
-    let pair = Pair::new(BUCKET, &lines);
+    let pair = golden_pair();
     let path = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/golden/probes-14.bin");
     if std::env::var_os("WRITE_GOLDEN").is_some() {
         let mut items = Vec::new();
@@ -222,4 +227,17 @@ fn the_probes_of_level_14_are_still_found_equal() {
         std::fs::write::<_, Vec<u8>>(path, items).unwrap();
     }
     assert_eq!(pair.replica.compare(pair.replica.log().end().seq, &std::fs::read(path).unwrap()), Comparison::Equal);
+}
+
+#[test]
+fn a_damaged_probe_neither_panics_nor_changes_the_replica() {
+    let (Pair { primary, replica }, probe) = (golden_pair(), include_bytes!("golden/probes-14.bin"));
+    let largest_number = [&[0xff; 9][..], &[1]].concat();
+    for at in 0..probe.len() {
+        replica.compare(replica.log().end().seq, &probe[..at]);
+        for damage in [&[][..], &[0], &[3], &[8], &[0x7f], &[0xff], &largest_number] {
+            replica.compare(replica.log().end().seq, &[&probe[..at], damage, &probe[at + 1..]].concat());
+        }
+    }
+    assert_eq!(digests(&replica), digests(&primary));
 }
