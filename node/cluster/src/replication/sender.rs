@@ -145,8 +145,10 @@ async fn read_acknowledgements<E: Env>(
                 continue;
             }
             Ok(ReplicaFrame::Compared { comparison, took }) => {
-                // This fails only if the stream is ending.
-                drop(to_sender.upgrade().map(|orders| orders.send(Order::Compared { comparison, took })));
+                if let Some(orders) = to_sender.upgrade() {
+                    // This fails only if the stream is ending.
+                    drop(orders.send(Order::Compared { comparison, took }));
+                }
                 continue;
             }
             Ok(_) => return Ended::Closed,
