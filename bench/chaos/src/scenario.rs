@@ -13,7 +13,7 @@ pub const NAME: &str = "chaos";
 pub const ALTERED_KEY: &str = "altered";
 const API_VERSION: &str = "cache.ringmaster.dev/v1alpha1";
 const MEMORY_BYTES: usize = 48 << 20;
-const TIER_BYTES: usize = 16 << 20;
+const TIER_BYTES: usize = 64 << 20;
 const SHARDS_MAX: usize = 3;
 const EVENTS: usize = 6;
 /// Name, placement and quota. Each shard's share of a quota holds the data of all workloads but the filler.

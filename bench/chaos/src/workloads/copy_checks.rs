@@ -19,8 +19,11 @@ struct CopyChecks<'a> {
 }
 
 pub fn start<'a>(client: &'a Client<'a>, _: StdRng) -> NewWorkload<'a> {
-    client.proxy_session().retry(&request!("SET {ALTERED_KEY} intact"))?;
-    if client.cluster.scenario.alters_a_copy && client.cluster.has_copy_checks() {
+    let mut session = client.proxy_session();
+    // The filler may have taken all memory already.
+    session.call(request!("SET {ALTERED_KEY} intact"))?;
+    let exists = !session.retry(&request!("GET {ALTERED_KEY}"))?.is_null();
+    if exists && client.cluster.scenario.alters_a_copy && client.cluster.has_copy_checks() {
         // The first request leads a cluster client to the key's shard.
         let requests = vec![request!("EXISTS {ALTERED_KEY}"), request!("DEBUG ALTER-COPY {ALTERED_KEY}")];
         Session::new(client, Route::Replica, Protocol::Resp2).pipeline(requests)?[1].reply()?;
