@@ -5,13 +5,14 @@
 //! other: the absolute figures are this machine's.
 //!
 //! ```text
-//! pieces (cpu, disk, generators, latency, memory, one_address, stress) ─ servers ─ client (loads, replies checked) ─ accounts (CPU, RSS)
+//! pieces (copy_check, cpu, disk, generators, latency, memory, one_address, stress) ─ servers ─ client (loads, replies checked) ─ accounts (CPU, RSS)
 //!    └── results ─ report (markdown) ─ picture (SVG)
 //! ```
 
 mod abuse;
 mod accounts;
 mod client;
+mod copy_check;
 mod cpu;
 mod disk;
 mod eviction;

@@ -7,7 +7,7 @@ use crate::client::Until;
 use crate::load::{LIMITER, LIMITER_SHA, Load, Request};
 use crate::results::Measure;
 use crate::servers::{Kind, Programs, Server, Setting};
-use crate::{cpu, disk, generators, latency, memory, one_address, stress, training};
+use crate::{copy_check, cpu, disk, generators, latency, memory, one_address, stress, training};
 
 pub(crate) const CONNECTIONS: usize = 50;
 /// Ringmaster without a replica, and its peers with one thread.
@@ -22,7 +22,7 @@ pub(crate) struct Piece {
     pub(crate) run: fn(&Bench<'_>) -> anyhow::Result<Vec<Measure>>,
 }
 
-pub(crate) const PIECES: [Piece; 22] = [
+pub(crate) const PIECES: [Piece; 23] = [
     Piece { name: "strings", is_usual: true, run: cpu::strings },
     Piece { name: "commands", is_usual: true, run: cpu::commands },
     Piece { name: "valkey-benchmark", is_usual: true, run: generators::valkey_benchmark },
@@ -43,6 +43,7 @@ pub(crate) const PIECES: [Piece; 22] = [
     Piece { name: "tier", is_usual: false, run: disk::tier },
     Piece { name: "memcached", is_usual: false, run: cpu::memcached },
     Piece { name: "one-address", is_usual: false, run: one_address::run },
+    Piece { name: "copy-check", is_usual: false, run: copy_check::run },
     Piece { name: "plain", is_usual: false, run: cpu::plain },
     Piece { name: "training", is_usual: false, run: training::run },
 ];

@@ -1,0 +1,67 @@
+//! Measures the CPU and the pace of the background comparison of copies. No peer has such a check.
+
+use std::io::Write;
+use std::net::TcpStream;
+use std::thread::sleep;
+use std::time::{Duration, Instant};
+
+use anyhow::Context as _;
+
+use crate::accounts::cpu_ns;
+use crate::cpu::REPLICA;
+use crate::load::{Load, Request};
+use crate::pieces::{Bench, fill};
+use crate::results::Measure;
+use crate::servers::{Kind, Setting, port_of};
+
+/// Each is large enough that the first pass outlasts the measurement.
+const DATA: [(&str, Load); 3] = [
+    ("strings of 64 bytes", Load { keys: 2_000_000, ..Request::Set.load() }),
+    ("strings of 1 KiB", Load { keys: 500_000, value_bytes: 1 << 10, ..Request::Set.load() }),
+    ("one sorted set", Load { keys: 2_000_000, ..Request::FillSortedSet.load() }),
+];
+const SPAN: Duration = Duration::from_secs(10);
+const START_TIMEOUT: Duration = Duration::from_secs(120);
+
+pub(crate) fn run(bench: &Bench<'_>) -> anyhow::Result<Vec<Measure>> {
+    let mut measures = Vec::new();
+    for (name, load) in DATA.into_iter().filter(|(name, _)| bench.measures(name)) {
+        let server = bench.programs.start(Kind::RingmasterInSync, Setting::PLAIN)?;
+        let pids = [server.pid, server.copy.context("no replica")?];
+        // The first pass has not started yet.
+        let idle = cpu_percent(pids)?;
+        fill(std::slice::from_ref(&server), load)?;
+        let filled_at = Instant::now();
+        while checked_bytes(server.pid)? == 0.0 {
+            anyhow::ensure!(filled_at.elapsed() < START_TIMEOUT, "the check does not start");
+            sleep(Duration::from_secs(1));
+        }
+        let [mut cpu, mut pace] =
+            ["CPU above idle, % of one", "minutes per GiB"].map(|what| Measure::new(format!("{name}: {what}")));
+        for _ in 0..bench.rounds(3) {
+            let before = checked_bytes(server.pid)?;
+            for ((member, busy), idle) in [server.kind.name(), REPLICA].into_iter().zip(cpu_percent(pids)?).zip(&idle) {
+                cpu.note(member, busy - idle);
+            }
+            let gibibytes = (checked_bytes(server.pid)? - before) / f64::from(1 << 30);
+            pace.note(server.kind.name(), SPAN.as_secs_f64() / 60.0 / gibibytes);
+        }
+        measures.extend([cpu, pace]);
+    }
+    Ok(measures)
+}
+
+fn cpu_percent(pids: [u32; 2]) -> anyhow::Result<Vec<f64>> {
+    let before = pids.map(cpu_ns);
+    sleep(SPAN);
+    let percent = |ns: u64| ns as f64 / 1e7 / SPAN.as_secs_f64();
+    pids.into_iter().zip(before).map(|(pid, before)| Ok(percent(cpu_ns(pid)?.saturating_sub(before?)))).collect()
+}
+
+fn checked_bytes(primary: u32) -> anyhow::Result<f64> {
+    let mut stream = TcpStream::connect(("127.0.0.1", port_of(primary, "--http-port=").context("no HTTP port")?))?;
+    stream.write_all(b"GET /metrics HTTP/1.0\r\n\r\n")?;
+    let metrics = std::io::read_to_string(stream)?;
+    let value = metrics.lines().find_map(|line| line.strip_prefix("ringmaster_copy_check_bytes_total "));
+    Ok(value.context("the member does not check copies")?.parse()?)
+}
