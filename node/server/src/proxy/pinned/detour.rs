@@ -44,8 +44,8 @@ pub(crate) struct Detoured {
     pub(crate) last: Option<Slot>,
     kept: Kept,
     watching: Watching,
-    /// The next primary does not want to hear this client.
-    is_refused: bool,
+    /// How often in a row the primary has refused this client. A restarted one does so until this member knows of it.
+    refusals: u32,
 }
 
 /// Keys that a client of the proxy port watches at their primary.
@@ -71,7 +71,11 @@ impl Detoured {
     }
 
     pub(crate) fn take_refusal(&mut self) -> bool {
-        std::mem::take(&mut self.is_refused)
+        let is_refused = self.refusals > TRIES_MAX;
+        if is_refused {
+            (self.refusals, self.tries) = (0, 0);
+        }
+        is_refused
     }
 }
 
@@ -298,12 +302,14 @@ impl Detoured {
             };
             kept.keep(IdleConnection { upstream, agreed, counted }, until);
         }
+        self.count_failure(failure, is_alone);
+    }
+
+    fn count_failure(&mut self, failure: Option<Failure>, is_alone: bool) {
+        self.refusals = if failure == Some(Failure::Refused) { self.refusals.saturating_add(1) } else { 0 };
         let tries = self.tries.saturating_add(1);
         match failure {
             None => {}
-            Some(Failure::Refused) if is_alone && tries > TRIES_MAX => {
-                (self.is_refused, self.tries) = (true, 0);
-            }
             Some(_) if is_alone => self.tries = tries,
             Some(Failure::NotPrimary) if tries <= TRIES_MAX => self.tries = tries,
             Some(Failure::NotPrimary | Failure::NotThere | Failure::Refused) => {
@@ -389,5 +395,21 @@ impl Forward {
             }
         }
         Some(Returned { stream, registration, input, to_client, has_said_all, waits_until, detour })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn attempts_during_an_outage_do_not_count_as_refusals() {
+        let mut session = Detoured::default();
+        for failure in [Failure::NotThere, Failure::NotPrimary, Failure::Refused] {
+            (0..TRIES_MAX).for_each(|_| session.count_failure(Some(failure), true));
+            assert!(!session.take_refusal(), "{failure:?}");
+        }
+        session.count_failure(Some(Failure::Refused), true);
+        assert_eq!([session.take_refusal(), session.take_refusal()], [true, false]);
     }
 }
