@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use anyhow::{Context as _, ensure};
+use anyhow::{Context as _, anyhow, ensure};
 use bytes::Bytes;
 use clap::{Args, value_parser};
 use futures::StreamExt;
@@ -39,7 +39,7 @@ pub(crate) async fn run<C: Cluster>(connect: impl Fn() -> C, options: CheckOptio
     let deadline = tokio::time::Instant::now() + timeout;
     let checks = ring.shards.keys().map(|&shard| {
         let check = tokio::time::timeout_at(deadline, check_with_retries(connect(), shard, timeout));
-        async move { (shard, check.await.context("no result within --timeout-seconds").and_then(|result| result)) }
+        async move { (shard, check.await.unwrap_or_else(|_| Err(anyhow!("no result within --timeout-seconds")))) }
     });
     let mut results = futures::stream::iter(checks).buffered(CONCURRENT_SHARDS);
     let (mut differing, mut incomplete) = (0_usize, 0_usize);
@@ -57,7 +57,7 @@ pub(crate) async fn run<C: Cluster>(connect: impl Fn() -> C, options: CheckOptio
             }
         }
     }
-    ensure!(differing == 0, "copies differ in {}: see the condition CopiesDiffer", counted(differing, "shard"));
+    ensure!(differing == 0, "copies differ in {}: the primaries' logs name the slots", counted(differing, "shard"));
     ensure!(incomplete == 0, "{} could not be compared", counted(incomplete, "shard"));
     Ok(())
 }
@@ -90,6 +90,6 @@ async fn check_shard(cluster: &mut impl Cluster, id: ShardId, timeout: Duration)
         ensure!(results.contains_key(replica), "member {replica} did not complete the check");
     }
     let (copies, wanted) = (results.len() + 1, usize::from(ring.settings.copies));
-    ensure!(copies >= wanted, "only {copies} of {wanted} copies could be reached");
+    ensure!(copies >= wanted, "only {copies} of {wanted} copies could be reached: `status` names the others");
     Ok(ShardResult::Equal { copies })
 }

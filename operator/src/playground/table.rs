@@ -151,8 +151,8 @@ fn table(world: &World, status: &CacheClusterStatus) -> String {
     if let Some(progressing) = status.conditions.iter().find(is_news) {
         line(&mut text, &format!("{}: {}", progressing.reason, progressing.message));
     }
-    if let Some(Condition { message, .. }) = status.conditions.iter().find(|it| it.type_ == "CopiesDiffer") {
-        line(&mut text, &format!("CopiesDiffer=True: {message}"));
+    if let Some(Condition { reason, message, .. }) = status.conditions.iter().find(|it| it.type_ == "CopiesDiffer") {
+        line(&mut text, &format!("CopiesDiffer=True ({reason}): {message}"));
     }
     if status.conditions.iter().any(|condition| condition.type_ == PERSISTENT) {
         let is_about_disks = |condition: &&Condition| [PERSISTENT, "DataLost"].contains(&condition.type_.as_str());
