@@ -16,7 +16,7 @@ use tokio::time::timeout;
 
 use crate::kubernetes::{Kubernetes, is_ready};
 use crate::settings::NAMESPACE;
-use crate::tools::{kubectl, run_with_input, try_run, until};
+use crate::tools::{kubectl, plugin, run, run_with_input, try_run, until};
 
 /// A frozen member never answers; another one is asked then.
 const MEMBER_PATIENCE: Duration = Duration::from_secs(2);
@@ -85,9 +85,14 @@ impl Cache {
         self.settled(patience).await
     }
 
+    /// Fails unless `kubectl ringmaster check` finds all copies equal.
+    pub async fn check_copies(&self) -> Result<()> {
+        run(plugin()?, &["check", "-n", NAMESPACE, &self.name]).await.map(drop)
+    }
+
     /// Makes a replica the primary of its shard, as a person does.
     pub async fn promote(&self, member: MemberId) -> Result<()> {
-        let program = format!("{}/ringmaster", std::env::var("E2E_PROGRAMS").context("E2E_PROGRAMS")?);
+        let program = plugin()?;
         let name = format!("{}-{member}", self.name);
         until(&format!("{name} to take over"), Duration::from_secs(30), || async {
             let (code, _, said) = try_run(&program, &["promote", "-n", NAMESPACE, &name], "").await?;

@@ -10,6 +10,11 @@ use tokio::time::timeout;
 /// No command takes longer: the longest is a client that writes through a whole roll, which has a shorter limit of its own.
 const COMMAND_LIMIT: Duration = Duration::from_secs(900);
 
+/// The path of `kubectl ringmaster`.
+pub fn plugin() -> Result<String> {
+    Ok(format!("{}/ringmaster", std::env::var("E2E_PROGRAMS").context("E2E_PROGRAMS")?))
+}
+
 /// Runs a command to its end and gives its output; fails with all that it said.
 pub async fn run(program: impl AsRef<std::ffi::OsStr>, arguments: &[&str]) -> Result<String> {
     run_with_input(program, arguments, "").await

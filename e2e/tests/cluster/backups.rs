@@ -9,7 +9,7 @@ use ringmaster_e2e::cache::{Cache, condition};
 use ringmaster_e2e::figures::note;
 use ringmaster_e2e::kubernetes::processes;
 use ringmaster_e2e::settings::NAMESPACE;
-use ringmaster_e2e::tools::{kubectl, run, until};
+use ringmaster_e2e::tools::{kubectl, plugin, run, until};
 use serde_json::{Value, json};
 
 use crate::claim;
@@ -28,7 +28,7 @@ fn a_backup_by_hand_is_restored_into_twice_the_shards() {
         bed.with_ledgers().await?;
         bed.preload_other(&origin, KEYS, "load").await?;
         let began = Instant::now();
-        let program = format!("{}/ringmaster", std::env::var("E2E_PROGRAMS").context("E2E_PROGRAMS")?);
+        let program = plugin()?;
         run(program, &["backup", ORIGIN, "-n", NAMESPACE]).await?;
         let status = backups().await?.into_values().next().context("the command has made no CacheBackup")?;
         ensure!(status["verified"] == true && status["keys"] == KEYS, "its status is {status}");

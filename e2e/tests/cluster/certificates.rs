@@ -6,7 +6,7 @@ use anyhow::{Result, ensure};
 use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, DnType, IsCa, KeyPair};
 use ringmaster_e2e::cache::Cache;
 use ringmaster_e2e::settings::NAMESPACE;
-use ringmaster_e2e::tools::{kubectl, run, run_with_input, until};
+use ringmaster_e2e::tools::{kubectl, plugin, run, run_with_input, until};
 use serde_json::json;
 
 use crate::claim;
@@ -67,7 +67,7 @@ fn only_clients_with_a_certificate_get_in() {
             })
             .await?;
         }
-        let plugin = format!("{}/ringmaster", std::env::var("E2E_PROGRAMS")?);
+        let plugin = plugin()?;
         let read = run(plugin, &["cli", NAME, "-n", NAMESPACE, "--", "GET", "shop:greeting"]).await?;
         ensure!(read.trim() == "hello", "the plugin read {read}");
         let refusal =

@@ -54,6 +54,7 @@ fn a_cluster_of_the_newest_release_is_upgraded_drained_scaled_and_outlives_a_cra
         crashes::kill(&bed, "lifecycle-crash", primary).await?;
         bed.cache.condition("Persistent", "True", SETTLES).await?;
         bed.cache.condition("DataLost", "False", Duration::ZERO).await?;
+        bed.cache.check_copies().await?;
         bed.cache.delete().await?;
 
         stored.check(&bed).await?;

@@ -9,7 +9,7 @@ use ringmaster_e2e::bed::{Bed, COPIES};
 use ringmaster_e2e::figures::note;
 use ringmaster_e2e::run::Run;
 use ringmaster_e2e::settings::NAMESPACE;
-use ringmaster_e2e::tools::{kubectl, until};
+use ringmaster_e2e::tools::{kubectl, plugin, until};
 use serde_json::{Value, json};
 use tokio::io::{AsyncBufReadExt, BufReader};
 use tokio::process::{Child, Command};
@@ -91,7 +91,7 @@ impl Drop for Plugin {
 
 /// Starts the plugin, and gives its port.
 async fn port_forward(bed: &Bed) -> Result<(Plugin, u16)> {
-    let process = Command::new(format!("{}/ringmaster", std::env::var("E2E_PROGRAMS")?))
+    let process = Command::new(plugin()?)
         .args(["port-forward", &bed.cache.name, "-n", NAMESPACE])
         .stdout(Stdio::piped())
         .spawn()?;

@@ -7,7 +7,7 @@ use anyhow::{Context, Result, ensure};
 use ringmaster_e2e::cache::Cache;
 use ringmaster_e2e::kubernetes::node_of;
 use ringmaster_e2e::settings::NAMESPACE;
-use ringmaster_e2e::tools::{kubectl, run, until};
+use ringmaster_e2e::tools::{kubectl, plugin, run, until};
 use serde_json::json;
 
 use crate::claim;
@@ -35,7 +35,7 @@ fn a_zone_aware_client_reads_in_its_own_zone() {
         let set = format!("import redis; redis.RedisCluster('{NAME}').set('large', 'x' * 100000)");
         let set = format!("import sys; sys.path.append('/clients/python'); {set}");
         kubectl(&["-n", NAMESPACE, "exec", &client, "--", "/usr/bin/python3", "-c", &set]).await?;
-        let program = format!("{}/ringmaster", std::env::var("E2E_PROGRAMS").context("E2E_PROGRAMS")?);
+        let program = plugin()?;
         let top = run(program, &["top", "-n", NAMESPACE, NAME, "--seconds", "1"]).await?;
         ensure!(top.contains("\"large\"") && !top.contains("is missing"), "{top}");
         cache.delete().await
