@@ -1,15 +1,17 @@
 //! Copies that the ring has marked as differing: which are replaced, and the condition that reports them.
 
-use ringmaster_ring::{Member, MemberId, REPAIRS_MAX, Ring};
+use ringmaster_ring::{Member, MemberId, REPAIRS_MAX, ReplaceReason, Ring};
 
 use super::Blocker;
 use super::view::{View, replaced_by};
 
 pub(super) const COPIES_DIFFER: &str = "CopiesDiffer";
 
-/// A marked primary is kept, because a spare would only copy its data. A replacement in progress is finished.
+/// A marked primary is kept, because a spare would only copy its data. A repair in progress is finished.
 pub(super) fn needs_repair(ring: &Ring, id: MemberId, member: &Member) -> bool {
-    member.check.differs && !ring.is_primary(id) && (member.check.may_repair() || ring.spare_of(id).is_some())
+    let replacement = || ring.spare_of(id).and_then(|(_, spare)| spare.replaces.as_ref());
+    let is_in_progress = || replacement().is_some_and(|replaces| replaces.reason == ReplaceReason::Differs);
+    member.check.differs && !ring.is_primary(id) && (member.check.may_repair() || is_in_progress())
 }
 
 /// The condition is present only while it is true. It has the reason of the most serious case.
