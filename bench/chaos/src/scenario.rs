@@ -192,11 +192,14 @@ impl Scenario {
 
     /// The cluster, its buckets and their Secrets. The certificate and its key are in PEM.
     pub fn manifest(&self, certificate: &str, key: &str) -> String {
-        let secret = |name: &str, data: Value| json!({"apiVersion": "v1", "kind": "Secret", "metadata": {"name": name}, "stringData": data});
         let mut documents = vec![self.cluster(), secret("tls", json!({"tls.crt": certificate, "tls.key": key}))];
         documents.extend(self.tenants.iter().map(|tenant| secret(tenant.name, json!({"password": tenant.name}))));
         documents.iter().chain(&self.buckets).map(Value::to_string).collect::<Vec<_>>().join("\n---\n")
     }
+}
+
+fn secret(name: &str, data: Value) -> Value {
+    json!({"apiVersion": "v1", "kind": "Secret", "metadata": {"name": name}, "stringData": data})
 }
 
 fn resource(kind: &str, name: &str, spec: Value) -> Value {

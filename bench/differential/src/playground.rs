@@ -45,7 +45,7 @@ pub struct Process {
 }
 
 impl Playground {
-    /// Runs a manifest, and waits until the cluster is ready. `program` defaults to the `ringmaster` beside this program.
+    /// Returns once the cluster is ready. `program` defaults to the `ringmaster` beside this program.
     pub fn start(program: Option<&Path>, manifest: &str, variables: &[(&str, &OsStr)]) -> anyhow::Result<Self> {
         let program = match program {
             Some(program) => program.to_owned(),
