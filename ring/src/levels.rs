@@ -9,7 +9,7 @@
 //! `docs/internals/formats.md` names the level of each release. `tests/released_levels.rs` holds [`Ring::apply`] to what each release made of the same commands.
 //!
 //! # How to add something
-//! Name it in [`Feature`], and raise [`FeatureLevel::SUPPORTED`] if `docs/internals/formats.md` gives that level a commit already. Then gate it by its kind:
+//! Name it in [`Feature`], and raise [`FeatureLevel::SUPPORTED`] if `docs/internals/formats.md` lists a release with that level. Then gate it by its kind:
 //!
 //! - **A rule of [`Ring::apply`]** holds where [`Ring::has`] says so. Below that level the rule of before holds, also where it was a
 //!   fault.
