@@ -14,6 +14,7 @@ mod debug;
 mod eviction_turns;
 mod extensions;
 mod fetch;
+mod flush;
 mod follow;
 mod functions;
 mod import;

@@ -141,10 +141,9 @@ impl Cursor {
     /// As [`pass`](Self::pass), for a change of the collection in which the cursor stands.
     ///
     /// Of this collection the receiver holds the elements before `element` or `stream`, or the first `index` elements
-    /// of a list, as far as there are any.
-    /// It does not have the key's expiry yet, and nothing at all if the key is absent. This stays true whatever the key becomes. The
-    /// walk then goes on with the value that it finds. If no part of that value is behind the cursor, the walk brings the whole value, in
-    /// place of anything that the receiver has.
+    /// of a list, as far as there are any. It does not have the key's expiry yet, and nothing at all if the key is
+    /// absent. This stays true whatever the key becomes. The walk then goes on with the value that it finds. If no part
+    /// of that value is behind the cursor, the walk brings the whole value, in place of anything that the receiver has.
     fn pass_in_pieces<'a>(&mut self, seed: Seed, change: Change<'a>) -> Option<Change<'a>> {
         let Self { element, ref mut index, ref stream, .. } = *self;
         let has_begun = element > 0 || *index > 0 || stream.is_some();

@@ -4,7 +4,7 @@ use std::ops::{ControlFlow, Deref, DerefMut};
 use std::sync::atomic::Ordering;
 use std::sync::{MutexGuard, PoisonError};
 
-use ringmaster_ring::{Database, Seq, Slot, SlotRange};
+use ringmaster_ring::{Database, Seq, Slot};
 
 use super::lookups::LookupCounter;
 use super::savepoint::Savepoint;
@@ -18,7 +18,6 @@ use crate::keyspace::{
 };
 use crate::log::LONG_RECORD_BYTES;
 use crate::record::{Change, Effect};
-use crate::slots::{self, LaneSlots};
 use crate::time::UnixMs;
 
 /// A locked lane. Unlocking it brings the engine's accounts up to date.
@@ -97,7 +96,7 @@ pub(crate) struct Txn<'e> {
     /// Whether any record was appended, be it for keys that were evicted: then the streams to replicas have to be woken.
     pub(super) appended: bool,
     /// The running command, and the last change that observers were told of. They are not told of further changes of the same kind.
-    command: &'static str,
+    pub(super) command: &'static str,
     told: Option<(Box<[u8]>, What)>,
     pub(super) lookups: LookupCounter,
     pub(super) savepoint: Option<Box<Savepoint>>,
@@ -408,52 +407,6 @@ impl<'e> Txn<'e> {
         self.told = None;
         change(self);
         self.command = command;
-    }
-
-    /// Removes every key of one database, or of all, in the slots that the shard owns. In a bucket, "all" means the
-    /// bucket's databases. Every lane that can have such keys must be held. What the member holds of other slots is
-    /// on its way here, or is emptied as a whole.
-    pub(crate) fn flush(&mut self, db: Option<Database>) {
-        let (engine, bucket) = (self.engine, Some(self.db).filter(|own| is_bucket(*own)));
-        if engine.observed.is_on() {
-            self.announce(&Changed::all_of(db.or(bucket), Cause::Command(self.command)));
-        }
-        let flushed = match (db, bucket) {
-            (None, Some(own)) => own.siblings().filter(|db| engine.has_database(*db)).map(Some).collect(),
-            _ => vec![db],
-        };
-        flushed.iter().flatten().for_each(|db| self.log_flush(*db));
-        let (mut own, mut has_others) = ([LaneSlots::NONE; LANE_COUNT], self.held().count() < LANE_COUNT);
-        for lane in self.first.iter_mut().chain(&mut self.others) {
-            let Some(among) = own.get_mut(lane.number) else { continue };
-            *among = engine.slots.own_in(lane.number);
-            has_others |= lane.len_among(*among) < lane.len();
-            flushed.iter().for_each(|db| lane.flush(*db, *among, self.now));
-        }
-        let was_flushed = |slot: &Slot| own.get(lane_of(*slot)).is_some_and(|among| among.contains(*slot));
-        let only = db.or(bucket).and_then(Database::slot).map(|slot| SlotRange { first: slot, last: slot });
-        let ranges = slots::ranges_of(slots::slots_of(&only.unwrap_or(SlotRange::ALL)).filter(was_flushed));
-        for db in flushed {
-            self.remember_flush(db, &ranges);
-            if has_others {
-                ranges.iter().for_each(|&slots| self.note(&Effect::FlushSlots { db, slots }));
-            } else {
-                self.note(&Effect::Flush { db });
-            }
-        }
-    }
-
-    /// The same in some slots alone, whose lanes are held.
-    pub(super) fn flush_slots(&mut self, db: Option<Database>, ranges: &[SlotRange]) {
-        if self.engine.observed.is_on() {
-            self.announce(&Changed::all_of(db, Cause::Command(self.command)));
-        }
-        let now = self.now;
-        for lane in self.first.iter_mut().chain(&mut self.others) {
-            let among = LaneSlots::of_ranges(lane.number, ranges);
-            lane.flush(db, among, now);
-        }
-        ranges.iter().for_each(|slots| self.note(&Effect::FlushSlots { db, slots: *slots }));
     }
 
     /// Visits the lanes from `first` on until `visit` breaks. A lane that is not held yet is locked for its visit only.
