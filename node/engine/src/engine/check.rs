@@ -12,8 +12,8 @@ mod parts;
 use ringmaster_ring::{Database, Seq, Slot};
 
 use self::item::{Item, Part};
-use super::{Engine, HeldLane};
-use crate::keyspace::{Entry, Key, Kind, LANE_COUNT, Lane, lane_of, slot_at};
+use super::{Engine, PREFETCH_MAX};
+use crate::keyspace::{Entry, Key, LANE_COUNT, Lane, PREFETCH_STEPS, lane_of, slot_at};
 use crate::record::{Change, take_u64};
 use crate::time::UnixMs;
 
@@ -73,6 +73,15 @@ pub enum Comparison {
     Undecided,
 }
 
+/// An item of a probe, as the replica has located it.
+struct Expected<'a> {
+    item: Item<'a>,
+    slot: Slot,
+    /// The key that the probe named last.
+    key: Option<Key<'a>>,
+    digest: u64,
+}
+
 impl Engine {
     /// Digests about `bytes_max` bytes of one lane, from the cursor on. Returns `None` if the lane is busy.
     pub fn probe(&self, from: &CheckCursor, bytes_max: usize) -> Option<Probe> {
@@ -98,13 +107,11 @@ impl Engine {
         (self.end_of_log().seq == at).then(|| self.compare_items(items)).flatten().unwrap_or(Comparison::Undecided)
     }
 
-    /// For tests: changes a string without a record, so that this copy differs. Returns whether it did.
+    /// For tests: replaces a value by a string without a record, so that this copy differs. Returns whether it did.
     pub fn alter_copy(&self, db: Database, key: &[u8], now: UnixMs) -> bool {
         let key = Key::new(self.seed, db, key);
         let Ok(mut lane) = self.hold_unless_busy(lane_of(key.slot)) else { return false };
-        let Some(entry) = lane.entry(&key).filter(|entry| entry.value().kind() == Kind::String) else {
-            return false;
-        };
+        let Some(entry) = lane.entry(&key) else { return false };
         let value = format!("altered-{:x}", entry.digest());
         let change = Change::Put { value: value.as_bytes(), expires_at: entry.expires_at() };
         lane.apply(&key, &change, now).is_ok()
@@ -149,32 +156,65 @@ impl Engine {
         true
     }
 
-    fn compare_items(&self, mut items: &[u8]) -> Option<Comparison> {
-        let (mut held, mut key, mut countable) = (None::<HeldLane<'_>>, None, COUNTED_ENTRIES_MAX);
+    fn compare_items(&self, items: &[u8]) -> Option<Comparison> {
+        let mut countable = COUNTED_ENTRIES_MAX;
+        // The primary may be of a version that has other slots in a lane.
+        for of_lane in self.decode(items)?.chunk_by(|a, b| lane_of(a.slot) == lane_of(b.slot)) {
+            let lane = self.try_hold(lane_of(of_lane.first()?.slot))?;
+            for batch in of_lane.chunks(PREFETCH_MAX) {
+                self.prefetch_expected(&lane, batch);
+                if let Some(differing) = batch.iter().find(|expected| !self.matches(&lane, expected, &mut countable)) {
+                    return Some(Comparison::Differs(differing.slot));
+                }
+            }
+        }
+        Some(Comparison::Equal)
+    }
+
+    fn decode<'a>(&self, mut items: &'a [u8]) -> Option<Vec<Expected<'a>>> {
+        let (mut decoded, mut key) = (Vec::new(), None);
         while !items.is_empty() {
-            let (item, expected) = (Item::take(&mut items)?, take_u64(&mut items)?);
+            let (item, digest) = (Item::take(&mut items)?, take_u64(&mut items)?);
             let slot = match item {
                 Item::KeyCount(slot) => slot,
                 Item::WholeKey(db, name) | Item::KeyHeader(db, name) => key.insert(Key::new(self.seed, db, name)).slot,
                 Item::Part(_) => key?.slot,
             };
-            // The primary may be of a version that has other slots in a lane.
-            if held.as_ref().is_none_or(|lane| lane.number != lane_of(slot)) {
-                held = self.try_hold(lane_of(slot));
-            }
-            let lane = held.as_ref()?;
-            let entry = || lane.entry(key.as_ref()?);
-            let found = match item {
-                Item::KeyCount(_) => self.count_unflushed(lane, slot, &mut countable).or(Some(expected)),
-                Item::WholeKey(..) => entry().filter(|it| value_bytes(it) <= WHOLE_BYTES_MAX).map(Entry::digest),
-                Item::KeyHeader(..) => entry().map(parts::header_digest),
-                Item::Part(part) => parts::digest(self.seed, entry()?.value(), part).map(|digest| digest.hash),
-            };
-            if found != Some(expected) {
-                return Some(Comparison::Differs(slot));
+            decoded.push(Expected { item, slot, key, digest });
+        }
+        Some(decoded)
+    }
+
+    /// The items are in the primary's hash order, so each lookup here would wait for memory.
+    fn prefetch_expected(&self, lane: &Lane, batch: &[Expected<'_>]) {
+        let (mut keys, mut elements) = (Vec::new(), Vec::new());
+        for expected in batch {
+            match (expected.item, expected.key) {
+                (Item::WholeKey(..), Some(key)) => keys.push(key),
+                (Item::Part(Part::Element(name)), Some(key)) => {
+                    let value = lane.likely_entry(key.db, key.slot, key.hash).and_then(Entry::value_apart);
+                    elements.extend(value.map(|value| (value, self.seed.hash(name))));
+                }
+                _ => {}
             }
         }
-        Some(Comparison::Equal)
+        for step in 0..PREFETCH_STEPS {
+            keys.iter().for_each(|key| _ = lane.prefetch_place(key.db, key.slot, key.hash, step));
+            elements.iter().for_each(|(value, hash)| _ = value.prefetch_place(*hash, step));
+        }
+        keys.iter().filter_map(|key| lane.likely_entry(key.db, key.slot, key.hash)).for_each(|entry| entry.prefetch(2));
+        elements.iter().for_each(|(value, hash)| value.prefetch_element(*hash));
+    }
+
+    fn matches(&self, lane: &Lane, expected: &Expected<'_>, countable: &mut usize) -> bool {
+        let entry = || lane.entry(expected.key.as_ref()?);
+        let found = match expected.item {
+            Item::KeyCount(slot) => self.count_unflushed(lane, slot, countable).or(Some(expected.digest)),
+            Item::WholeKey(..) => entry().filter(|it| value_bytes(it) <= WHOLE_BYTES_MAX).map(Entry::digest),
+            Item::KeyHeader(..) => entry().map(parts::header_digest),
+            Item::Part(part) => entry().and_then(|it| parts::digest(self.seed, it.value(), part)).map(|it| it.hash),
+        };
+        found == Some(expected.digest)
     }
 
     /// Counts the keys of a slot without those of flushed tags, which each member frees in its own time. Returns `None`

@@ -3,6 +3,7 @@
 use super::expiring_hash::ExpiringRef;
 use super::hash::{Rng, Seed};
 use super::packed::{Found, PACKED_ELEMENTS_MAX, PACKED_ITEM_BYTES_MAX, Packed, PackedRef};
+use super::prefetch::prefetch;
 use super::relocator::{Relocator, Resume};
 use super::table::{Element, HashTable, POINTER_BYTES, in_hash_order};
 use super::thin::Thin;
@@ -35,6 +36,10 @@ type HashedFields<'a> = Box<dyn Iterator<Item = (u64, (&'a [u8], &'a [u8]))> + '
 impl Element for Field {
     fn hash(&self, seed: Seed) -> u64 {
         seed.hash(show(self).0)
+    }
+
+    fn prefetch_hashed(&self) {
+        prefetch(self.place());
     }
 
     fn tag(&self) -> u16 {

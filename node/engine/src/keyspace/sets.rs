@@ -2,6 +2,7 @@
 
 use super::hash::{Rng, Seed};
 use super::packed::{Found, PACKED_ELEMENTS_MAX, PACKED_ITEM_BYTES_MAX, Packed};
+use super::prefetch::prefetch;
 use super::relocator::{Relocator, Resume};
 use super::table::{Element, HashTable, POINTER_BYTES, in_hash_order};
 use super::thin::Thin;
@@ -21,6 +22,10 @@ type Member = Thin<()>;
 impl Element for Member {
     fn hash(&self, seed: Seed) -> u64 {
         seed.hash(self.bytes())
+    }
+
+    fn prefetch_hashed(&self) {
+        prefetch(self.place());
     }
 
     fn tag(&self) -> u16 {

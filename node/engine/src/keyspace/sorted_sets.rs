@@ -5,6 +5,7 @@ use std::cmp::Ordering;
 
 use super::hash::{Rng, Seed};
 use super::packed::{Found, PACKED_ELEMENTS_MAX, PACKED_ITEM_BYTES_MAX, Packed};
+use super::prefetch::prefetch;
 use super::relocator::{Relocator, Resume};
 use super::sequence::{HANDLE_BYTES, Sequence};
 use super::table::{Element, HashTable, POINTER_BYTES, in_hash_order};
@@ -52,6 +53,10 @@ impl Scored {
 impl Element for Scored {
     fn hash(&self, seed: Seed) -> u64 {
         seed.hash(self.member())
+    }
+
+    fn prefetch_hashed(&self) {
+        prefetch(self.place());
     }
 
     fn tag(&self) -> u16 {

@@ -30,6 +30,8 @@ const DEPTH_MAX: u8 = 28;
 const PAGE_SEGMENTS: usize = 64;
 /// By how many places an item is off its guessed one, as a rule at most.
 const GUESS_ERROR: usize = 4;
+/// How many steps [`HashTable::prefetch`] takes at most.
+pub(crate) const PREFETCH_STEPS: u8 = 4;
 
 #[derive(Debug)]
 pub(crate) struct HashTable<T> {

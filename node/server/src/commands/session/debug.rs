@@ -13,7 +13,7 @@ use crate::state::options::DebugCommand;
 
 const NOT_ALLOWED: &str = "ERR DEBUG command not allowed. If the enable-debug-command option is set to \"local\", you can run it from a local \
                            connection, otherwise you need to set this option in the configuration file, and then restart the server.";
-/// Enables `DEBUG ALTER-COPY key`, which corrupts a string at this member alone, to test the comparison of copies.
+/// Enables `DEBUG ALTER-COPY key`, which corrupts a value at this member alone, to test the comparison of copies.
 const TEST_HOOKS_VARIABLE: &str = "RINGMASTER_TEST_HOOKS";
 /// Whoever sleeps longer is no test any more.
 const SLEEP_MAX: Duration = Duration::from_secs(600);
@@ -25,7 +25,7 @@ pub(super) fn debug(call: &mut Call<'_>, reply: &mut ReplyBuf) -> RequestOutcome
     {
         match call.thread.shared.engine.alter_copy(call.session.db, key, call.wall) {
             true => reply.ok(),
-            false => reply.error("ERR this member has no such string, or a script is using it"),
+            false => reply.error("ERR this member has no such key, or a script is using it"),
         }
         return RequestOutcome::Replied;
     }
