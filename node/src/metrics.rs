@@ -36,7 +36,7 @@ pub(crate) fn text(samples: Vec<Sample>, check: &CheckCounters, labelled: Labell
 
 fn register_check(registry: &mut Registry, CheckCounters { busy_ns, bytes, passes, differences }: &CheckCounters) {
     let busy = ConstCounter::new(seconds(busy_ns.load(Relaxed)));
-    registry.register("copy_check_seconds", "Time spent on comparing copies", busy);
+    registry.register("copy_check_seconds", "CPU time spent on comparing copies", busy);
     for (name, help, count) in [
         ("copy_check_bytes", "Data found equal at replicas, as an estimate", bytes),
         ("copy_check_passes", "Complete checks that found a replica equal", passes),

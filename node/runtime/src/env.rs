@@ -21,7 +21,7 @@ pub use appender::DIRECT_BYTES_MIN;
 pub use files::{DirectoryLocks, OPEN_DIVISOR, RealFiles, files_allowed};
 use futures::future::BoxFuture;
 pub use quota::Quota;
-pub use real::{RealDisk, RealEnv, boot_now, set_up, wall_now_ms, wall_now_us};
+pub use real::{RealDisk, RealEnv, boot_now, set_up, thread_cpu_time, wall_now_ms, wall_now_us};
 use ringmaster_replica::Mono;
 pub use ringmaster_tls::Side;
 pub use stream::RealStream;
@@ -37,6 +37,10 @@ pub trait Env: Clone + Send + Sync + 'static {
     fn now(&self) -> Mono;
     /// Milliseconds since 1970, as good as the machine's clock.
     fn wall_ms(&self) -> u64;
+    /// The CPU time of the calling thread. Where work takes no time, as in the simulation, it stays zero.
+    fn thread_cpu_time(&self) -> Duration {
+        Duration::ZERO
+    }
     fn random(&self) -> u64;
     fn disk(&self) -> Arc<dyn Disk>;
     /// Runs a task until it ends or the process does.

@@ -17,11 +17,11 @@ use crate::control::Driver;
 
 /// About how much data one step covers.
 const STEP_BYTES: usize = 128 << 10;
-/// The pause after a step, as a multiple of its duration: the background check uses 0.5% of a core at each member.
-const PAUSE_FACTOR: u32 = 200;
+/// The pause after a step, as a multiple of its CPU time. With its messages, the check stays below 1% of a core.
+const PAUSE_FACTOR: u32 = 140;
 const REQUESTED_PAUSE_FACTOR: u32 = 3;
 const PAUSE_MIN: Duration = Duration::from_millis(50);
-/// A step seems long if its process was descheduled, which must not stall the check.
+/// One slow step, such as that of a huge element, must not stall the check.
 const PAUSE_MAX: Duration = Duration::from_secs(5);
 const BUSY_PAUSE: Duration = Duration::from_millis(10);
 /// A new stream has a backlog to send first.
@@ -133,8 +133,9 @@ impl<E: Env> Checker<E> {
             Pass { cursor: CheckCursor::start(first_seq.0), started_at: now, first_seq }
         });
         self.next_step_at = now.plus(BUSY_PAUSE);
+        let cpu_before = driver.env().thread_cpu_time();
         let probe = driver.engine().probe(&pass.cursor, STEP_BYTES)?;
-        let took = driver.env().now().since(now);
+        let took = driver.env().thread_cpu_time().saturating_sub(cpu_before);
         driver.check_counters().add_time(took);
         // A member that has lost its role may have been discarding its data meanwhile.
         if driver.inspect(MemberCore::role) != Some(Role::Primary) {

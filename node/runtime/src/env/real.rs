@@ -79,6 +79,11 @@ pub fn boot_now() -> Mono {
     Mono(seconds.saturating_mul(1_000_000_000).saturating_add(nanos))
 }
 
+#[must_use]
+pub fn thread_cpu_time() -> Duration {
+    clock_gettime(ClockId::ThreadCPUTime).try_into().unwrap_or_default()
+}
+
 /// Milliseconds since 1970.
 #[must_use]
 pub fn wall_now_ms() -> u64 {
@@ -102,6 +107,10 @@ impl Env for RealEnv {
 
     fn wall_ms(&self) -> u64 {
         wall_now_ms()
+    }
+
+    fn thread_cpu_time(&self) -> Duration {
+        thread_cpu_time()
     }
 
     fn random(&self) -> u64 {

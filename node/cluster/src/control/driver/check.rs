@@ -52,9 +52,9 @@ impl<E: Env> Driver<E> {
 
     /// Compares a probe from the primary with this replica's data, and sends the answer.
     pub(crate) fn answer_probe(&self, following: Following, at: Seq, items: &[u8]) {
-        let started_at = self.env.now();
+        let cpu_before = self.env.thread_cpu_time();
         let comparison = self.engine.compare(at, items);
-        let took = self.env.now().since(started_at);
+        let took = self.env.thread_cpu_time().saturating_sub(cpu_before);
         self.check_counters.add_time(took);
         // The core may have ended the stream meanwhile, and started to discard or to serve the data. Its lock ensures
         // that such a decision is visible here.

@@ -4,7 +4,7 @@ use std::cell::Cell;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use rustix::time::{ClockId, clock_gettime};
+use ringmaster_runtime::env::thread_cpu_time;
 
 use crate::state::Shared;
 
@@ -47,8 +47,4 @@ impl Budget {
     pub(super) fn is_spent(&self, shared: &Shared) -> bool {
         self.used.get() >= Duration::from_millis(shared.scripts.bucket_time_limit_ms.load(Ordering::Relaxed))
     }
-}
-
-fn thread_cpu_time() -> Duration {
-    clock_gettime(ClockId::ThreadCPUTime).try_into().unwrap_or_default()
 }
