@@ -14,8 +14,12 @@ spec: {{shards: 1, copies: 2, memory: {{max: 64Mi}}, maintenance: {{lingerSecond
     ));
     let replica = wait_for_replica(&playground, |_| true);
     connect(playground.port).set::<_, _, ()>("altered", "right").unwrap();
-    redis::cmd("DEBUG").arg("ALTER-COPY").arg("altered").exec(&mut connect(replica.port)).unwrap();
+    alter(&replica, "altered");
     (playground, replica)
+}
+
+fn alter(member: &Member, key: &str) {
+    redis::cmd("DEBUG").arg("ALTER-COPY").arg(key).exec(&mut connect(member.port)).unwrap();
 }
 
 fn connect(port: u16) -> redis::Connection {
@@ -50,4 +54,16 @@ fn a_requested_check_fails_and_names_the_replica_that_differs() {
     assert_eq!(String::from_utf8_lossy(&output.stdout), format!("Shard 0: member {id} differs from its primary.\n"));
     assert!(!output.status.success());
     assert_repaired(&playground, &replica);
+}
+
+/// The replica exits, and its next process has sound data. So only its own report can get it replaced.
+#[test]
+fn a_replica_that_cannot_apply_a_write_is_replaced() {
+    let (playground, replica) = with_altered_replica("");
+    let mut client = connect(playground.port);
+    client.rpush::<_, _, ()>("list", 1).unwrap();
+    alter(&replica, "list");
+    client.rpush::<_, _, ()>("list", 2).unwrap();
+    assert_repaired(&playground, &replica);
+    assert_eq!(client.lrange::<_, Vec<u32>>("list", 0, -1).unwrap(), [1, 2]);
 }
