@@ -1,6 +1,7 @@
 //! What a server's process has cost so far, by the kernel's own account of it.
 
 use std::fs;
+use std::time::{Duration, Instant};
 
 use anyhow::Context as _;
 
@@ -14,6 +15,14 @@ pub(crate) fn cpu_ns(pid: u32) -> anyhow::Result<u64> {
         sum += on_cpu.context("/proc/*/schedstat is not as expected")?;
     }
     Ok(sum)
+}
+
+/// Waits for `span`, and returns the share of one CPU that each process has used meanwhile.
+pub(crate) fn cpu_percent(pids: &[u32], span: Duration) -> anyhow::Result<Vec<f64>> {
+    let (began, before) = (Instant::now(), Vec::from_iter(pids.iter().map(|pid| cpu_ns(*pid))));
+    std::thread::sleep(span);
+    let percent = |ns: u64| ns as f64 / 1e7 / began.elapsed().as_secs_f64();
+    pids.iter().zip(before).map(|(pid, before)| Ok(percent(cpu_ns(*pid)?.saturating_sub(before?)))).collect()
 }
 
 /// The memory of a process that is resident, in bytes.

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::Context as _;
 
-use crate::accounts::cpu_ns;
+use crate::accounts::cpu_percent;
 use crate::cpu::REPLICA;
 use crate::load::{Load, Request};
 use crate::pieces::{Bench, fill};
@@ -29,7 +29,7 @@ pub(crate) fn run(bench: &Bench<'_>) -> anyhow::Result<Vec<Measure>> {
         let server = bench.programs.start(Kind::RingmasterInSync, Setting::PLAIN)?;
         let pids = [server.pid, server.copy.context("no replica")?];
         // The first pass has not started yet.
-        let idle = cpu_percent(pids)?;
+        let idle = cpu_percent(&pids, SPAN)?;
         fill(std::slice::from_ref(&server), load)?;
         let filled_at = Instant::now();
         while checked_bytes(server.pid)? == 0.0 {
@@ -40,7 +40,8 @@ pub(crate) fn run(bench: &Bench<'_>) -> anyhow::Result<Vec<Measure>> {
             ["CPU above idle, % of one", "minutes per GiB"].map(|what| Measure::new(format!("{name}: {what}")));
         for _ in 0..bench.rounds(3) {
             let before = checked_bytes(server.pid)?;
-            for ((member, busy), idle) in [server.kind.name(), REPLICA].into_iter().zip(cpu_percent(pids)?).zip(&idle) {
+            let busy = cpu_percent(&pids, SPAN)?;
+            for ((member, busy), idle) in [server.kind.name(), REPLICA].into_iter().zip(busy).zip(&idle) {
                 cpu.note(member, busy - idle);
             }
             let gibibytes = (checked_bytes(server.pid)? - before) / f64::from(1 << 30);
@@ -49,13 +50,6 @@ pub(crate) fn run(bench: &Bench<'_>) -> anyhow::Result<Vec<Measure>> {
         measures.extend([cpu, pace]);
     }
     Ok(measures)
-}
-
-fn cpu_percent(pids: [u32; 2]) -> anyhow::Result<Vec<f64>> {
-    let before = pids.map(cpu_ns);
-    sleep(SPAN);
-    let percent = |ns: u64| ns as f64 / 1e7 / SPAN.as_secs_f64();
-    pids.into_iter().zip(before).map(|(pid, before)| Ok(percent(cpu_ns(pid)?.saturating_sub(before?)))).collect()
 }
 
 fn checked_bytes(primary: u32) -> anyhow::Result<f64> {

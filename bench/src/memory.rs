@@ -1,9 +1,9 @@
 //! The pieces that measure resident memory: that of an item, and that of a server that has nothing to do, with its CPU.
 
 use std::thread::sleep;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use crate::accounts::{cpu_ns, rss_bytes};
+use crate::accounts::{cpu_percent, rss_bytes};
 use crate::client::Until;
 use crate::cpu::{REPLICA, ROUNDS};
 use crate::load::Request;
@@ -66,15 +66,13 @@ fn growth(server: &Server, requests: &[Request]) -> anyhow::Result<f64> {
 pub(crate) fn when_idle(bench: &Bench<'_>) -> anyhow::Result<Vec<Measure>> {
     let servers = bench.start(&[&ALONE[..], &[Kind::RingmasterInSync]].concat(), Setting::PLAIN)?;
     let replicas = servers.iter().filter_map(|server| Some((REPLICA, server.copy?)));
-    let processes: Vec<_> = servers.iter().map(|server| (server.kind.name(), server.pid)).chain(replicas).collect();
+    let (names, pids): (Vec<_>, Vec<_>) =
+        servers.iter().map(|server| (server.kind.name(), server.pid)).chain(replicas).unzip();
     let [mut resident, mut busy] = ["resident memory, MiB", "CPU, % of one"].map(|name| Measure::of_cost(name, None));
     sleep(SETTLES);
     for _ in 0..bench.rounds(ROUNDS) {
-        let began = Instant::now();
-        let before = processes.iter().map(|(_, pid)| cpu_ns(*pid)).collect::<anyhow::Result<Vec<_>>>()?;
-        sleep(bench.span * 4);
-        for ((name, pid), before) in processes.iter().zip(before) {
-            busy.note(name, cpu_ns(*pid)?.saturating_sub(before) as f64 / 1e7 / began.elapsed().as_secs_f64());
+        for ((name, pid), percent) in names.iter().zip(&pids).zip(cpu_percent(&pids, bench.span * 4)?) {
+            busy.note(name, percent);
             resident.note(name, per(rss_bytes(*pid)?, 1 << 20));
         }
     }
