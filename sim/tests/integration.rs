@@ -9,4 +9,3 @@
 )]
 
 mod determinism;
-mod failover;

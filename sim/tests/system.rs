@@ -8,5 +8,6 @@
     reason = "a test fails by panicking"
 )]
 
+mod failover;
 mod mutations;
 mod seeds;
