@@ -13,6 +13,7 @@ use crate::scenario::ALTERED_KEY;
 use crate::session::{Route, Session};
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
+const INTACT: &str = "intact";
 
 struct CopyChecks<'a> {
     client: &'a Client<'a>,
@@ -21,7 +22,7 @@ struct CopyChecks<'a> {
 pub fn start<'a>(client: &'a Client<'a>, _: StdRng) -> NewWorkload<'a> {
     let mut session = client.proxy_session();
     // The filler may have taken all memory already.
-    session.call(request!("SET {ALTERED_KEY} intact"))?;
+    session.call(request!("SET {ALTERED_KEY} {INTACT}"))?;
     let exists = !session.retry(&request!("GET {ALTERED_KEY}"))?.is_null();
     if exists && client.cluster.scenario.alters_a_copy && client.cluster.has_copy_checks() {
         // The first request leads a cluster client to the key's shard.
@@ -35,6 +36,12 @@ impl Workload for CopyChecks<'_> {
     fn step(&mut self) -> anyhow::Result<()> {
         // Events interrupt checks, so a failure means nothing. The monitor finds false reports in the members' logs.
         self.client.history.record(format_args!("{:?}", self.client.cluster.check_copies()));
+        // No replacement repairs a primary. The runbook tells people to delete the key.
+        let mut session = self.client.proxy_session();
+        let value = session.retry(&request!("GET {ALTERED_KEY}"))?;
+        if !value.is_null() && value.text() != INTACT.as_bytes() {
+            session.retry(&request!("DEL {ALTERED_KEY}"))?;
+        }
         std::thread::sleep(CHECK_INTERVAL);
         Ok(())
     }
