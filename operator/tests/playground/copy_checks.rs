@@ -14,12 +14,14 @@ spec: {{shards: 1, copies: 2, memory: {{max: 64Mi}}, maintenance: {{lingerSecond
     ));
     let replica = wait_for_replica(&playground, |_| true);
     connect(playground.port).set::<_, _, ()>("altered", "right").unwrap();
-    alter(&replica, "altered");
+    alter(&playground, &replica, "altered");
     (playground, replica)
 }
 
-fn alter(member: &Member, key: &str) {
-    redis::cmd("DEBUG").arg("ALTER-COPY").arg(key).exec(&mut connect(member.port)).unwrap();
+/// A replica applies a write a moment after it has acknowledged it.
+fn alter(playground: &Playground, replica: &Member, key: &str) {
+    let alter = || redis::cmd("DEBUG").arg("ALTER-COPY").arg(key).exec(&mut connect(replica.port));
+    playground.wait("the key at the replica", |_| alter().is_ok());
 }
 
 fn connect(port: u16) -> redis::Connection {
@@ -62,7 +64,7 @@ fn a_replica_that_cannot_apply_a_write_is_replaced() {
     let (playground, replica) = with_altered_replica("");
     let mut client = connect(playground.port);
     client.rpush::<_, _, ()>("list", 1).unwrap();
-    alter(&replica, "list");
+    alter(&playground, &replica, "list");
     client.rpush::<_, _, ()>("list", 2).unwrap();
     assert_repaired(&playground, &replica);
     assert_eq!(client.lrange::<_, Vec<u32>>("list", 0, -1).unwrap(), [1, 2]);
