@@ -5,7 +5,7 @@
 //! other: the absolute figures are this machine's.
 //!
 //! ```text
-//! pieces (copy_check, cpu, disk, generators, latency, memory, one_address, stress) ─ servers ─ client (loads, replies checked) ─ accounts (CPU, RSS)
+//! pieces (cpu, memory, latency and others) ─ servers ─ client (loads, replies checked) ─ accounts (CPU, RSS)
 //!    └── results ─ report (markdown) ─ picture (SVG)
 //! ```
 

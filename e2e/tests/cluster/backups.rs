@@ -28,8 +28,7 @@ fn a_backup_by_hand_is_restored_into_twice_the_shards() {
         bed.with_ledgers().await?;
         bed.preload_other(&origin, KEYS, "load").await?;
         let began = Instant::now();
-        let program = plugin()?;
-        run(program, &["backup", ORIGIN, "-n", NAMESPACE]).await?;
+        run(plugin()?, &["backup", ORIGIN, "-n", NAMESPACE]).await?;
         let status = backups().await?.into_values().next().context("the command has made no CacheBackup")?;
         ensure!(status["verified"] == true && status["keys"] == KEYS, "its status is {status}");
         let size = status["size"].as_str().context("it has no size")?;

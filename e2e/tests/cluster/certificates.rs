@@ -67,8 +67,7 @@ fn only_clients_with_a_certificate_get_in() {
             })
             .await?;
         }
-        let plugin = plugin()?;
-        let read = run(plugin, &["cli", NAME, "-n", NAMESPACE, "--", "GET", "shop:greeting"]).await?;
+        let read = run(plugin()?, &["cli", NAME, "-n", NAMESPACE, "--", "GET", "shop:greeting"]).await?;
         ensure!(read.trim() == "hello", "the plugin read {read}");
         let refusal =
             cache.patch(&json!({ "tls": { "mode": "Optional" } })).await.err().map(|error| format!("{error:#}"));

@@ -35,8 +35,7 @@ fn a_zone_aware_client_reads_in_its_own_zone() {
         let set = format!("import redis; redis.RedisCluster('{NAME}').set('large', 'x' * 100000)");
         let set = format!("import sys; sys.path.append('/clients/python'); {set}");
         kubectl(&["-n", NAMESPACE, "exec", &client, "--", "/usr/bin/python3", "-c", &set]).await?;
-        let program = plugin()?;
-        let top = run(program, &["top", "-n", NAMESPACE, NAME, "--seconds", "1"]).await?;
+        let top = run(plugin()?, &["top", "-n", NAMESPACE, NAME, "--seconds", "1"]).await?;
         ensure!(top.contains("\"large\"") && !top.contains("is missing"), "{top}");
         cache.delete().await
     });
