@@ -19,7 +19,7 @@ use crate::plan::{health, is_forwarding, whole_seconds};
 use crate::{Blocker, Observed, Plan, Spec, Step, Timestamp};
 
 use job::JobMaker;
-pub use job::{EXIT_FAILED, Figures, JobReport, JobSettings, JobState, job_name, restore_selector};
+pub use job::{EXIT_FAILED, Figures, JOB_CONTAINERS, JobReport, JobSettings, JobState, job_name, restore_selector};
 pub use location::{BadLocation, Location};
 pub use origin::{BadOrigin, RestoreOrigin};
 pub use restore::{RestoreTask, needs_restore_job, restore_job};

@@ -144,7 +144,7 @@ pub(super) async fn state_of(context: &Context, job: &Job) -> Result<JobState, C
     let of_job = format!("batch.kubernetes.io/controller-uid={}", job.uid().unwrap_or_default());
     let pods = within("list pods", api.list(&ListParams::default().labels(&of_job))).await?.items;
     let has_failed = |pod: &&Pod| pod.status.as_ref().is_some_and(|status| status.phase.as_deref() == Some("Failed"));
-    let stuck = pods.iter().filter(|pod| !has_failed(pod)).find_map(|pod| objects::pod(pod).problem);
+    let stuck = pods.iter().filter(|pod| !has_failed(pod)).find_map(|pod| objects::job_pod(pod).problem);
     let stuck = stuck.map(|PodProblem { reason, message }| Blocker { reason, message });
     let state = JobState::of(job, &pods, stuck, Timestamp::now());
     // A Job with a failure policy replaces a pod only once that has ended, and a lost node never reports the end.
@@ -161,7 +161,7 @@ pub(super) async fn state_of(context: &Context, job: &Job) -> Result<JobState, C
 
 /// The node of a pod that should have ended by now, if that node is not ready.
 fn lost_node(context: &Context, pod: &Pod) -> Option<String> {
-    let pod = objects::pod(pod);
+    let pod = objects::job_pod(pod);
     let name = pod.node.filter(|_| pod.killed_at.is_some_and(|at| at < Timestamp::now()))?;
     let node = context.nodes.get(&ObjectRef::new(&name))?;
     (!objects::node(&node).ready).then_some(name)

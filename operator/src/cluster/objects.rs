@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use k8s_openapi::api::apps::v1::StatefulSet;
 use k8s_openapi::api::core::v1::{ContainerStatus, Node, Pod, PodCondition};
 use kube::ResourceExt;
+use ringmaster_plan::backups::JOB_CONTAINERS;
 use ringmaster_plan::{Bytes, OOM_KILLED, Timestamp, build, names, observed};
 use ringmaster_ring::Generation;
 
@@ -37,29 +38,39 @@ fn annotations_of_pods(set: &StatefulSet) -> Option<&BTreeMap<String, String>> {
 }
 
 pub(crate) fn pod(pod: &Pod) -> observed::Pod {
+    pod_running(&[build::CONTAINER], pod)
+}
+
+/// The pod of a backup or of a restore.
+pub(crate) fn job_pod(pod: &Pod) -> observed::Pod {
+    pod_running(&JOB_CONTAINERS, pod)
+}
+
+/// Containers with other names than these are sidecars.
+fn pod_running(own_names: &[&str], pod: &Pod) -> observed::Pod {
     let status = pod.status.clone().unwrap_or_default();
     let conditions = status.conditions.unwrap_or_default();
     let (containers, inits) =
         (status.container_statuses.unwrap_or_default(), status.init_container_statuses.unwrap_or_default());
-    let member = containers.iter().find(|container| container.name == build::CONTAINER);
-    let sidecar = member.and_then(|member| sidecar_problem(member, &inits, &containers));
+    let own = containers.iter().find(|container| own_names.contains(&container.name.as_str()));
+    let sidecar = own.and_then(|own| sidecar_problem(own, &inits, &containers));
     let is_blocked = sidecar.as_ref().is_some_and(|problem| problem.reason == names::SIDECAR_NOT_STARTED);
     let ready = conditions.iter().find(|condition| condition.type_ == "Ready" && condition.status == "True");
     let scheduled = conditions.iter().find(|condition| condition.type_ == "PodScheduled" && condition.status == "True");
     // A node that has not seen the pod yet says nothing of its containers.
-    let is_made = member.is_some_and(|member| !is_being_made(member));
+    let is_made = own.is_some_and(|own| !is_being_made(own));
     observed::Pod {
         uid: pod.uid().unwrap_or_default(),
         node: pod.spec.as_ref().and_then(|spec| spec.node_name.clone()),
         killed_at: pod.metadata.deletion_timestamp.as_ref().map(|time| time.0),
         grace_s: pod.metadata.deletion_grace_period_seconds.unwrap_or(0),
-        restarts: member.and_then(|member| u32::try_from(member.restart_count).ok()).unwrap_or(0),
+        restarts: own.and_then(|own| u32::try_from(own.restart_count).ok()).unwrap_or(0),
         ready_since: ready.and_then(|ready| ready.last_transition_time.as_ref()).map(|time| time.0),
         starting_since: scheduled
             .filter(|_| !is_made)
             .and_then(|scheduled| scheduled.last_transition_time.as_ref())
             .map(|time| time.0),
-        problem: member.and_then(stuck_container).or(sidecar).or_else(|| unscheduled(&conditions)).or_else(|| {
+        problem: own.and_then(stuck_container).or(sidecar).or_else(|| unscheduled(&conditions)).or_else(|| {
             // An evicted or rejected pod says so in its status.
             let failed = status.phase.as_deref() == Some("Failed");
             failed.then(|| observed::PodProblem {
@@ -68,8 +79,8 @@ pub(crate) fn pod(pod: &Pod) -> observed::Pod {
             })
         }),
         memory_limit: memory_limit(pod),
-        oom_killed_at: member.and_then(oom_killed_at),
-        never_ran: member.is_some_and(|member| was_never_started(member, is_blocked)),
+        oom_killed_at: own.and_then(oom_killed_at),
+        never_ran: own.is_some_and(|own| was_never_started(own, is_blocked)),
     }
 }
 
@@ -200,6 +211,16 @@ mod tests {
             let problem = pod.problem.unwrap();
             assert_eq!(problem.reason, reason);
             assert!(problem.message.starts_with("the container agent is in CrashLoopBackOff"), "{problem:?}");
+        }
+    }
+
+    #[test]
+    fn a_job_whose_container_cannot_start_names_the_cause() {
+        let waiting = json!({"reason": "CreateContainerConfigError", "message": "secret not found"});
+        for name in ["backup", "restore"] {
+            let status = json!({"containerStatuses": [{"name": name, "state": {"waiting": waiting}}]});
+            let pod = job_pod(&serde_json::from_value(json!({"status": status})).unwrap());
+            assert_eq!(pod.problem.unwrap().message, "secret not found");
         }
     }
 

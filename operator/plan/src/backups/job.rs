@@ -24,6 +24,8 @@ use crate::{Blocker, Bytes, Spec, Timestamp, names};
 /// The values of `app.kubernetes.io/component`. No Service and no disruption budget selects them.
 const BACKUP: &str = "backup";
 const RESTORE: &str = "restore";
+/// A Job's container is named after its task.
+pub const JOB_CONTAINERS: [&str; 2] = [BACKUP, RESTORE];
 /// A Job's program ends so when it has found out that it cannot succeed, and has said why.
 pub const EXIT_FAILED: u8 = 3;
 /// The program watches its deadline itself, so that it can say where it stood. Kubernetes ends it so many seconds later.
@@ -75,7 +77,7 @@ impl JobState {
     pub fn of(job: &Job, pods: &[Pod], stuck: Option<Blocker>, now: Timestamp) -> Self {
         let containers = pods.iter().filter_map(|pod| pod.status.as_ref()?.container_statuses.as_ref()).flatten();
         // Sidecars may have been added.
-        let states = containers.filter(|container| [BACKUP, RESTORE].contains(&container.name.as_str()));
+        let states = containers.filter(|container| JOB_CONTAINERS.contains(&container.name.as_str()));
         let ends = states.filter_map(|container| {
             let state = container.state.as_ref()?;
             let since = state.running.as_ref().and_then(|running| running.started_at.as_ref());
