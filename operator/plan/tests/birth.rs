@@ -2,7 +2,7 @@
 
 use crate::world::World;
 use ringmaster_plan::{Observed, Step, plan};
-use ringmaster_ring::{FeatureLevel, Generation, LONG_LEASE, MemberId, VoterId};
+use ringmaster_ring::{Command, FeatureLevel, Generation, LONG_LEASE, MemberId, VoterId};
 
 const NODES: [(&str, &str); 4] = [("node1", "zone-1"), ("node2", "zone-2"), ("node3", "zone-3"), ("node4", "zone-3")];
 
@@ -108,4 +108,15 @@ fn the_status_keeps_the_rings_level_whatever_members_say() {
     observed.ring = None;
     let status = plan(&observed, world.now).status;
     assert_eq!((status.level_of(Generation(1)), status.level_of(Generation(2))), (Some(reached), None));
+}
+
+/// The leader delays that while a shard is down, which would otherwise outwait a long lease (rule L12).
+#[test]
+fn the_operator_leaves_raising_the_feature_level_to_the_rings_leader() {
+    let mut world = World::new(serde_yaml::from_str("{shards: 1, copies: 3}").unwrap(), &NODES);
+    world.settle(60);
+    let mut observed = world.observed();
+    observed.ring.as_mut().unwrap().feature_level = FeatureLevel(9);
+    let steps = plan(&observed, world.now).steps;
+    assert!(!steps.iter().any(|note| matches!(note.step, Step::Propose(Command::RaiseFeatureLevel { .. }))));
 }

@@ -1,7 +1,7 @@
 //! The ring's settings follow the resource. More copies are wanted by the ring only once every shard has them, and fewer
 //! before any is taken away, so that no plan ever counts on copies that are not there.
 
-use ringmaster_ring::{Author, Command, ConfigChange, Feature, FeatureLevel, Ring, Settings};
+use ringmaster_ring::{Author, Command, ConfigChange, Feature, Ring, Settings};
 
 use super::draft::Draft;
 use super::view::View;
@@ -18,7 +18,6 @@ pub(super) fn follow(view: &View<'_>, ring: &Ring, draft: &mut Draft) {
         );
     }
     follow_config(view, ring, draft);
-    raise_feature_level(ring, draft);
 }
 
 /// What the resource sets by the names of `CONFIG SET`. What clients have set beside it stays.
@@ -46,17 +45,5 @@ fn wanted(view: &View<'_>, ring: &Ring) -> Settings {
         memory_bytes_max: Some(resize::allowed(view, ring)),
         following: following::wanted(view, ring),
         ..settings
-    }
-}
-
-/// What all members can do is used once they all can, and from then on: this is the end of a roll back.
-fn raise_feature_level(ring: &Ring, draft: &mut Draft) {
-    let levels = ring.members.values().filter(|m| m.is_active()).map(|m| m.present.as_ref().map(|p| p.feature_level));
-    let lowest = levels.min().flatten().unwrap_or(FeatureLevel(0));
-    if lowest > ring.feature_level {
-        draft.step(
-            super::Step::Propose(Command::RaiseFeatureLevel { to: lowest }),
-            format!("Raising the feature level to {lowest}, which every member supports."),
-        );
     }
 }
