@@ -142,7 +142,7 @@ fn wrong_credentials_and_a_wrong_bucket_are_named() {
             ensure!(is_named && status["verified"] == false, "the status of {name} is {status}");
         }
         for (name, spec, why) in
-            [("new", json!({ "to": "gs://bucket" }), "like s3://"), ("bucket", json!({}), "cannot be changed")]
+            [("new", json!({ "to": "gs://bucket" }), "must be an S3 URL"), ("bucket", json!({}), "cannot be changed")]
         {
             BACKUPS.ensure_refused(name, spec, why).await?;
         }
