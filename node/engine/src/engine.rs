@@ -503,10 +503,15 @@ impl Engine {
         // Room is made before the watches are looked at: a key that is evicted may be watched.
         let room = txn.reserve_record(added_bytes).and_then(|()| {
             let first = queued.iter().find(|command| command.spec.flags.has(Flags::DENYOOM));
-            first.map_or(Ok(()), |command| {
+            if let Some(command) = first {
                 self.make_room(&mut txn, command.spec, command.args)?;
-                txn.check_hard_limit(added_bytes)
-            })
+                return txn.check_hard_limit(added_bytes);
+            }
+            if let Some(permit) = txn.write_permit().filter(|_| runs_scripts) {
+                // A script runs even without room, and then gets the error if it adds data.
+                _ = self.make_room_for_script(permit, &mut txn, None);
+            }
+            Ok(())
         });
         let warm = |()| if self.has_tier() { txn.warm_for_transaction(queued, writes) } else { Ok(Lent::default()) };
         let lent = match room.and_then(warm) {

@@ -6,8 +6,8 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use proptest::prelude::*;
 use proptest::test_runner::{Config, RngAlgorithm, TestRng, TestRunner};
 use ringmaster_engine::{
-    Access, BucketId, BucketLimits, CacheChange, Called, Ctx, Engine, ReplyBuf, ScriptCall, ScriptTxn, UnixMs, lookup,
-    script_id,
+    Access, BucketId, BucketLimits, CacheChange, Called, Ctx, Engine, Eviction, Parts, Queued, QueuedScript, ReplyBuf,
+    ScriptCall, ScriptTxn, UnixMs, lookup, script_id,
 };
 use ringmaster_ring::{BucketPlacement, Database, Slot};
 
@@ -224,4 +224,27 @@ fn values_in_the_disk_tier_roll_back() {
         txn.roll_back();
     });
     assert_eq!((digests(&engine, Database::ZERO), engine.tier_counts().unwrap().values), (before, 3));
+}
+
+#[test]
+fn a_transaction_with_a_script_evicts_before_its_first_command_and_not_later() {
+    let queued = [&[&b"dbsize"[..]][..], &[b"eval", b"body", b"0"], &[b"dbsize"]];
+    let queued = queued.map(|args| Queued { spec: lookup(args[0]).unwrap(), args });
+    for db in [Database::ZERO, SPREAD] {
+        let (engine, value, mut reply) = (with_buckets(1 << 20), "v".repeat(1_000), ReplyBuf::default());
+        script(&engine, &ctx(db), |txn| (0..100).for_each(|n| _ = call(txn, &format!("SET {n} {value}"))));
+        engine.set_maxmemory(if db == SPREAD { 0 } else { 90_000 }, Eviction::AllKeysLru);
+        engine.set_buckets(&[(16, BucketLimits { bytes_max: 90_000, ..<_>::default() })].into());
+        // The housekeeper puts a lowered quota in force.
+        engine.evict_in_buckets(NOW, 0, &always);
+        assert_eq!(engine.key_count(), 100);
+        let mut run = |script: QueuedScript<'_, '_>, _: &Queued<'_>, reply: &mut ReplyBuf| {
+            script.run(&CALL, &mut |_, reply| reply.ok(), reply);
+        };
+        let mut parts = Parts { session: &mut |_, _| None, script: Some(&mut run), rest: None, ended: None };
+        engine.execute_transaction_with(&queued, &[], &ctx(db), &mut parts, &mut reply);
+        let keys = engine.key_count();
+        assert!(keys < 100, "{db:?}");
+        assert_eq!(String::from_utf8_lossy(reply.as_bytes()), format!("*3\r\n:{keys}\r\n+OK\r\n:{keys}\r\n"));
+    }
 }

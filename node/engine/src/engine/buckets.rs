@@ -298,7 +298,7 @@ impl Engine {
         if self.common.tallies.bytes(db) > tolerated { Err(CommandError::BucketFull) } else { Ok(()) }
     }
 
-    fn is_over_share(&self, db: Database) -> bool {
+    pub(super) fn is_over_share(&self, db: Database) -> bool {
         let bytes_max = self.kept_bytes_max(db);
         bytes_max > 0 && self.common.tallies.bytes(db) > bytes_max
     }

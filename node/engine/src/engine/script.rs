@@ -355,7 +355,12 @@ impl Engine {
                     return self.end(&mut txn);
                 }
             };
-            if self.run_script(&mut txn, call, wide, script, reply) {
+            let room = match txn.write_permit().filter(|_| writes) {
+                Some(permit) => self.make_room_for_script(permit, &mut txn, call.keys.first().copied()),
+                // The script only reads, or it holds no lane and starts again with lanes when it asks for a key.
+                None => Ok(()),
+            };
+            if self.run_script(&mut txn, call, room, wide, script, reply) {
                 txn.give_back(lent);
                 return match call.new_body {
                     // The script touched no data and held no lane, but the record of its body needs a lane.
@@ -376,15 +381,11 @@ impl Engine {
         &'e self,
         txn: &mut Txn<'e>,
         call: &ScriptCall<'_>,
+        room: Result<(), CommandError>,
         has_all: bool,
         script: ScriptFn<'_>,
         reply: &mut ReplyBuf,
     ) -> bool {
-        let room = match txn.write_permit().filter(|_| call.access == Access::Write) {
-            Some(permit) => self.make_room_for_script(permit, txn, call.keys.first().copied()),
-            // The script only reads, or it holds no lane and starts again with lanes when it asks for a key.
-            None => Ok(()),
-        };
         match call.new_body {
             Some(body) if call.access == Access::Read => self.keep_script(call.bucket, body),
             Some(body) if txn.holds_lanes() => self.keep_evaluated(txn, call.bucket, body),

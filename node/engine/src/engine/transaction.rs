@@ -68,7 +68,8 @@ impl QueuedScript<'_, '_> {
     pub fn run(self, call: &ScriptCall<'_>, script: ScriptFn<'_>, reply: &mut ReplyBuf) {
         let (start, db) = (reply.len(), self.txn.db);
         let has_all = self.txn.held_numbers().len() == LANE_COUNT;
-        if !self.engine.run_script(self.txn, call, has_all, script, reply) {
+        let room = self.engine.check_room_for_queued_script(self.txn);
+        if !self.engine.run_script(self.txn, call, room, has_all, script, reply) {
             reply.truncate(start);
             reply.error("ERR a script in a transaction must declare its keys");
         }

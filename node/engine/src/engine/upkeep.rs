@@ -211,17 +211,26 @@ impl Engine {
         txn: &mut Txn<'_>,
         first_key: Option<&[u8]>,
     ) -> Result<(), CommandError> {
-        if is_bucket(txn.db) && !txn.has_changed() {
+        if is_bucket(txn.db) {
             self.make_room_in_bucket(permit, txn, &[], first_key)?;
         }
         self.check_container()?;
         if !self.is_over_limit() {
             return Ok(());
         }
-        if txn.has_changed() {
-            return self.refuse_beyond(self.tolerated_bytes(txn));
-        }
         self.evict_for(permit, txn, None)
+    }
+
+    /// Whether a script in a transaction has room. It evicts nothing, because earlier commands may have read the keys.
+    pub(super) fn check_room_for_queued_script(&self, txn: &mut Txn<'_>) -> Result<(), CommandError> {
+        if is_bucket(txn.db) && !txn.has_changed() {
+            self.check_room_in_transaction(txn.db, &[])?;
+            if self.rejects_when_full(txn.db) && self.is_over_share(txn.db) {
+                return Err(CommandError::BucketFull);
+            }
+        }
+        self.check_container()?;
+        if self.is_over_limit() { self.refuse_beyond(self.tolerated_bytes(txn)) } else { Ok(()) }
     }
 
     pub(super) fn check_container(&self) -> Result<(), CommandError> {
