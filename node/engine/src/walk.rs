@@ -472,6 +472,10 @@ impl Chunk {
             }
             ValueRef::Stream(stream) => {
                 let start = from.stream.clone().unwrap_or(StreamPosition::START);
+                if matches!(start, StreamPosition::Group(..)) {
+                    // The receiver lacks the key if a group ahead of the cursor created it, and that group may be gone.
+                    self.push(entry, Change::Stream(stream.describe_counters()));
+                }
                 let parts = stream.describe_from(&start).map(|part| (StreamPosition::of(&part), Change::Stream(part)));
                 let next = self.elements(entry, from.stream.is_none(), parts);
                 next.map(|next| Cursor { stream: Some(next.into_owned()), ..at_key() })

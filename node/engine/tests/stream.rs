@@ -307,6 +307,24 @@ fn entries_of_one_millisecond_groups_consumers_and_pending_entries_travel_in_bou
 }
 
 #[test]
+fn an_empty_stream_that_replaces_a_partly_sent_one_arrives() {
+    for (chunks, expiry) in (1..8).flat_map(|chunks| [(chunks, "PERSIST s"), (chunks, "PEXPIRE s 100000")]) {
+        let (primary, copy) = (engine(), engine_seeded(5));
+        for line in ["XADD s 1 f v", "XADD s 2 f v", "XGROUP CREATE s g 0", "XREADGROUP GROUP g c STREAMS s >"] {
+            run(&primary, line);
+        }
+        let (mut stream, slot) = (Stream::start(&primary, &copy), Slot::of_key(b"s"));
+        stream.cursor.slot = slot;
+        (0..chunks).for_each(|_| stream.chunk(&primary, &copy, 0));
+        for line in ["DEL s", "XGROUP CREATE s z $ MKSTREAM", "XGROUP DESTROY s z", expiry] {
+            run(&primary, line);
+        }
+        stream.chunk(&primary, &copy, 1_000);
+        assert_eq!(copy.slot_digest(slot), primary.slot_digest(slot), "{expiry} after {chunks} chunks");
+    }
+}
+
+#[test]
 fn a_large_list_travels_in_pieces_while_its_head_is_taken() {
     let (primary, copy) = (engine(), engine_seeded(5));
     for n in 0..1000 {

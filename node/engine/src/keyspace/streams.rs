@@ -174,10 +174,14 @@ impl Stream {
         Some(())
     }
 
+    /// The change that sets the stream's counters, and creates its key if that is missing.
+    pub(crate) fn describe_counters(&self) -> StreamChange<'_> {
+        StreamChange::Meta { last_id: self.last_id, added: self.added, deleted_max: self.deleted_max }
+    }
+
     /// The changes that would build the stream from a position on, in the order of their positions.
     pub(crate) fn describe_from<'s>(&'s self, from: &'s StreamPosition<'s>) -> impl Iterator<Item = StreamChange<'s>> {
-        let Self { last_id, added, deleted_max, .. } = *self;
-        let counters = StreamChange::Meta { last_id, added, deleted_max };
+        let counters = self.describe_counters();
         let (entries, counters, first_group) = match from {
             StreamPosition::Entry(id) => (Some(self.entries.range(*id..)), Some(counters), Unbounded),
             StreamPosition::Counters => (None, Some(counters), Unbounded),
