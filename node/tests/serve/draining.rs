@@ -1,5 +1,6 @@
 //! What a retired member with automatic lingering waits for, and how it sends clients on.
 
+use std::io::Write;
 use std::time::Duration;
 
 use ringmaster_node::ClientStats;
@@ -43,6 +44,32 @@ fn a_silent_client_keeps_a_retired_member_only_if_a_close_would_fail_it() {
         until("only the idle client is left", || !is_needed(&pair.first));
     }
     idle.expect_end();
+}
+
+#[test]
+fn a_subscriber_of_redis_py_notices_the_close_at_its_next_write() {
+    for cluster_mode in [false, true] {
+        let mut pair = pair(cluster_mode);
+        let port = pair.first.handle.as_ref().unwrap().outside_port().unwrap();
+        let clients = [
+            ("redis-py", "SUBSCRIBE result", true),
+            ("redis-py", "UNSUBSCRIBE result", true),
+            ("redis-py", "GET result", false),
+            ("ioredis", "SUBSCRIBE result", false),
+        ]
+        .map(|(library, request, is_reset)| {
+            let mut client = Client::connect(port);
+            assert_eq!(client.ask(&format!("CLIENT SETINFO LIB-NAME {library}")), "OK");
+            assert_eq!(client.ask("GET b"), "nil");
+            client.ask(request);
+            (client, format!("{library}, {request}, cluster mode: {cluster_mode}"), is_reset)
+        });
+        pair.retire_first(1);
+        for (mut client, case, is_reset) in clients {
+            let _waits_for_the_close = client.stream.peek(&mut [0]);
+            assert_eq!(client.stream.write_all(b"SUBSCRIBE next\r\n").is_err(), is_reset, "{case}");
+        }
+    }
 }
 
 #[test]

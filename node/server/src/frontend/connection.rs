@@ -43,7 +43,7 @@ use crate::routing::scope::{is_for_primary, listeners_follow};
 use crate::state::flush::{Flush, Flushing};
 use crate::state::limits::OutputLimit;
 use crate::state::registry::{Client, Holdings, Registration};
-use crate::state::retirement::{ends_with_reply, kept_now, pause_left};
+use crate::state::retirement::{ends_with_reply, ends_with_reset, kept_now, pause_left};
 use crate::state::thread::Thread;
 use crate::state::wake::Waiter;
 
@@ -220,6 +220,7 @@ impl Connection {
             }
             match self.look_for_farewell() {
                 Farewell::None => {}
+                Farewell::Now if ends_with_reset(self.client()) => break self.stream.reset_on_close(),
                 Farewell::Now => break,
                 Farewell::HasMore => continue,
             }
@@ -303,9 +304,7 @@ impl Connection {
         if !self.replies.are_done() {
             let Self { thread, session, input, replies, .. } = self;
             let is_last_reply = replies.held() == 0 && !session.listens() && session.detoured.watched().is_none();
-            if is_last_reply
-                && ends_with_reply(thread, input, || session.client.names.lock().lib_name.clone().into_bytes())
-            {
+            if is_last_reply && ends_with_reply(thread, &session.client, input) {
                 self.stream.cork();
                 self.ending = true;
             }

@@ -11,6 +11,7 @@ use std::io::{self, BufRead, Read, Write};
 use std::net::Shutdown;
 use std::pin::{Pin, pin};
 use std::task::{Context, Poll};
+use std::time::Duration;
 
 use rustls::{Connection, IoState};
 use socket2::SockRef;
@@ -162,6 +163,11 @@ impl ClientStream {
     /// Holds back what is written next, so that it shares a packet with the end of the connection.
     pub(crate) fn cork(&self) {
         let _closes_all_the_same = SockRef::from(self.socket()).set_tcp_cork(true);
+    }
+
+    /// Makes the close a TCP reset, so that the peer's next write fails. Bytes that have not been sent by then are lost.
+    pub(crate) fn reset_on_close(&self) {
+        let _closes_all_the_same = SockRef::from(self.socket()).set_linger(Some(Duration::ZERO));
     }
 
     /// Tells the peer that nothing follows. It may go on sending.

@@ -53,7 +53,7 @@ use crate::net::stream::ClientStream;
 use crate::state::mail::encode;
 use crate::state::pubsub::Subscriptions;
 use crate::state::registry::{Client, Holdings, Registration};
-use crate::state::retirement::{ends_with_reply, kept_now};
+use crate::state::retirement::{ends_with_reply, ends_with_reset, kept_now};
 use crate::state::thread::Thread;
 use crate::state::topology::{Topology, ring_changes};
 
@@ -259,7 +259,7 @@ impl Forward {
             self.patience = None;
         }
         let is_last_reply = is_quiet && !self.to_client.is_empty() && self.detour.is_none() && !self.agreed.listens();
-        if is_last_reply && ends_with_reply(&self.thread, &mut self.input, || self.agreed.library().to_vec()) {
+        if is_last_reply && ends_with_reply(&self.thread, &self.client, &mut self.input) {
             self.stream.cork();
             self.ending = true;
         }
@@ -289,7 +289,13 @@ impl Forward {
             // This is between two requests: the client connects again, to a member that stays. But the next request may have come while this thread was
             // busy.
             self.read()?;
-            return if self.input.unparsed() == 0 { ControlFlow::Break(()) } else { self.turn() };
+            if self.input.unparsed() > 0 {
+                return self.turn();
+            }
+            if ends_with_reset(&self.client) {
+                self.stream.reset_on_close();
+            }
+            return ControlFlow::Break(());
         }
         if self.upstream.is_none() && (!self.sent.is_empty() || self.agreed.listens()) {
             self.dial(primary, marks);

@@ -177,14 +177,29 @@ pub(crate) fn ends_at_ping(topology: &Topology, library: &[u8]) -> bool {
 ///
 /// The pools of redis-py check a socket before they use it, so an end that arrives with a reply races with no request.
 /// Celery would lose the job that it has just taken by such a race.
-pub(crate) fn ends_with_reply(thread: &Thread, input: &mut Input, library: impl FnOnce() -> Vec<u8>) -> bool {
+pub(crate) fn ends_with_reply(thread: &Thread, client: &Client, input: &mut Input) -> bool {
     let Some(retired) = thread.shared.retirement.since.get() else { return false };
     let is_whole = input.take_arrived_bytes() < PIPELINE_CHUNK_BYTES && input.unparsed() == 0;
-    let library = library();
+    let library = client.names.lock().lib_name.clone().into_bytes();
     let schedule = thread.rings.newest().map(|topology| Schedule::of(&topology.ring.settings, &library));
     is_whole
         && schedule.is_some_and(|schedule| boot_now().since(*retired) >= schedule.open)
-        && (library.starts_with(b"redis-py") || library.starts_with(b"valkey-py"))
+        && is_redis_py(&library)
+        && !ends_with_reset(client)
+}
+
+/// Whether a retired member ends an idle connection with a TCP reset.
+///
+/// redis-py does not wait for the confirmation of a `SUBSCRIBE`, and the first write after an orderly close succeeds.
+/// Celery would send its task, and then miss the result while it reconnects. After a reset that write fails, so Celery
+/// reconnects first.
+pub(crate) fn ends_with_reset(client: &Client) -> bool {
+    client.last_command().is_some_and(|command| command.name().ends_with("subscribe"))
+        && is_redis_py(client.names.lock().lib_name.as_bytes())
+}
+
+fn is_redis_py(library: &[u8]) -> bool {
+    library.starts_with(b"redis-py") || library.starts_with(b"valkey-py")
 }
 
 /// For how long a client that is to look for another member keeps its connection, if it stays silent.
