@@ -52,11 +52,13 @@ WORKERS = {
     "BullMQ": [*BULLMQ, "work"],
 }
 MEMBERS = 4
-# A replaced member closes its connections, and these libraries do not resend a request that races with the close.
-# Each has so many connections, and may report this error once for each. docs/use/clients.md lists the same errors.
+# A replaced member closes its connections. These libraries do not resend a request that races with the close, or miss
+# a message while they reconnect. Each has so many connections, and may report this error once for each.
+# docs/use/clients.md lists the same errors.
 PHPREDIS = "read error on connection|socket error on read socket|Connection lost"
 ALLOWED = {
     "Django": (1, "ConnectionError"),
+    "Celery": (1, "missed a result"),
     "Laravel": (2, PHPREDIS),
     "Laravel worker": (2, PHPREDIS),
     "phpredis sessions": (1, PHPREDIS),
