@@ -90,6 +90,19 @@ fn databases_move_with_their_slots_and_a_flush_follows_only_its_own() {
 }
 
 #[test]
+fn a_shard_with_few_slots_left_keeps_an_equal_share_of_a_spread_bucket() {
+    let cluster = with_buckets("few-slots");
+    let shop = &mut connect(cluster.primary_of(SOURCE).port(), "shop", 0);
+    let value = "x".repeat(100_000);
+    assert_eq!(ask(shop, &format!("SET b {value}")), "OK");
+    // The key b is in slot 3300.
+    cluster.move_slots(slots(0, 3_299), SOURCE, TARGET);
+    cluster.move_slots(slots(3_301, 8_191), SOURCE, TARGET);
+    assert_eq!(ask(shop, &format!("SET {{b}}2 {value}")), "OK");
+    assert_eq!(ask(shop, "EXISTS b {b}2"), "2");
+}
+
+#[test]
 fn a_nearly_full_bucket_on_one_shard_combines_any_keys_and_moves_whole() {
     let cluster = with_buckets("one-shard");
     let proxy = cluster.primary_of(TARGET).outside_port();

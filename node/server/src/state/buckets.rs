@@ -76,7 +76,9 @@ pub(crate) fn take(shared: &Shared, former: &Arc<Buckets>, ring: &Ring, is_new_l
     // A bucket on one shard has its whole quota everywhere, so that no limit changes while its slot moves.
     let share = |bucket: &Bucket, whole| {
         let shard = shard.filter(|_| bucket.placement.is_spread());
-        shard.map(|shard| ring.share_of(shard, whole)).filter(|share| *share > 0).unwrap_or(whole)
+        let by_slots = shard.map(|shard| ring.share_of(shard, whole)).filter(|share| *share > 0);
+        // During scaling a shard may have few slots, and a large key among them. It keeps an equal share meanwhile.
+        by_slots.map_or(whole, |share| share.max(whole.div_ceil(ring.shards.len() as u64)))
     };
     let limits = ring.buckets.buckets.values().map(|bucket| {
         let (ttl_default_ms, ttl_max_ms) = (bucket.ttl_default_ms, bucket.ttl_max_ms);
