@@ -31,7 +31,7 @@ impl CopyCheck {
 
     /// The state with which a spare of this member starts.
     pub(crate) fn for_spare(self) -> Self {
-        Self { differs: false, repairs: if self.differs { self.repairs.saturating_add(1) } else { 0 } }
+        Self { differs: false, repairs: self.repairs.saturating_add(self.differs.into()) }
     }
 }
 

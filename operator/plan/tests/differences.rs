@@ -65,6 +65,20 @@ fn a_differing_replica_is_replaced_without_losing_a_copy_until_that_has_failed_t
 }
 
 #[test]
+fn a_replacement_for_another_reason_keeps_the_count_of_repairs() {
+    let mut world = settled();
+    for _ in 0..REPAIRS_MAX {
+        record(&mut world, true);
+        world.settle(200);
+    }
+    let node = world.node_of(*shard(&world).in_sync.keys().last().unwrap()).unwrap().to_owned();
+    world.cordon(&node, true);
+    world.settle(200);
+    record(&mut world, true);
+    assert_eq!(reason(&world).unwrap(), "RepairsFailed");
+}
+
+#[test]
 fn without_room_a_differing_replica_stays_in_sync_and_keeps_its_mark_over_a_restart() {
     let mut world = settled();
     world.refuses_pods = true;
