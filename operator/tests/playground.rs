@@ -123,6 +123,16 @@ fn members_of_a_cordoned_node_are_replaced_under_writes_without_an_error() {
 }
 
 #[test]
+fn the_address_serves_while_no_spare_has_room() {
+    let playground = Playground::start();
+    playground.wait_for_every_copy();
+    (1..=4).for_each(|node| drop(playground.order(&["cordon", &format!("node{node}")])));
+    let count = |state| playground.order(&["status"]).lines().filter(|line| line.contains(state)).count();
+    playground.wait("a spare for each member", |_| count(" Starting ") >= 6 && count(" InSync ") == 6);
+    assert_eq!(answers(playground.port, &["PING"]).as_deref(), Some("+PONG\r\n"));
+}
+
+#[test]
 fn a_killed_primary_loses_no_acknowledged_write() {
     kill(|members| members.iter().find(|member| member.role == "Primary" && !member.leads));
 }

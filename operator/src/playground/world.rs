@@ -382,18 +382,18 @@ impl World {
         self.kubelet.protocol_ports(self.lasting_member()?.0).map(|[port, ..]| port)
     }
 
-    /// A member that is ready and not about to go, and where it serves clients.
+    /// A ready member and its client port. One that is about to go is chosen only if there is no other.
     fn lasting_member(&self) -> Option<(MemberId, u16)> {
         let ring = self.ring.as_ref()?;
-        let lasting = ring.members.iter().filter(|(id, member)| {
-            member.is_active() && member.shard.is_some() && !member.leaving && ring.spare_of(**id).is_none()
+        let ready = ring.members.iter().filter(|(id, member)| {
+            let is_ready = |boot| ring.is_ready(ringmaster_ring::Holder { member: **id, boot });
+            member.shard.is_some() && member.boot().is_some_and(is_ready)
         });
-        let holds = lasting.filter(|(id, member)| {
-            member.boot().is_some_and(|boot| ring.is_ready(ringmaster_ring::Holder { member: **id, boot }))
-        });
-        let ports = holds.filter_map(|(id, member)| Some((*id, member.present.as_ref()?.address.client_port)));
         // Without a quorum, the ring goes on naming members that do not respond.
-        ports.min_by_key(|(id, _)| !self.statuses.contains_key(id))
+        let (id, member) = ready.min_by_key(|(id, member)| {
+            (!self.statuses.contains_key(id), member.leaving || ring.spare_of(**id).is_some())
+        })?;
+        Some((*id, member.present.as_ref()?.address.client_port))
     }
 
     /// Ends every process and removes what was written.
