@@ -7,6 +7,7 @@ An application gets only its bucket's Secret, as environment variables. Its outp
     enqueued TENANT N    the server has acknowledged a job; every fifth job is delayed by 2 s
     done TENANT N        a worker has run that job
     error TEXT           the library has raised an error
+    missed ID            a job's result was stored, but the message about it did not arrive
     wrong TEXT           a value was lost, stale or a neighbour's
 """
 
@@ -52,13 +53,11 @@ WORKERS = {
     "BullMQ": [*BULLMQ, "work"],
 }
 MEMBERS = 4
-# A replaced member closes its connections. These libraries do not resend a request that races with the close, or miss
-# a message while they reconnect. Each has so many connections, and may report this error once for each.
-# docs/use/clients.md lists the same errors.
+# A replaced member closes its connections, and these libraries do not resend a request that races with the close.
+# Each has so many connections, and may report this error once for each. docs/use/clients.md lists the same errors.
 PHPREDIS = "read error on connection|socket error on read socket|Connection lost"
 ALLOWED = {
     "Django": (1, "ConnectionError"),
-    "Celery": (1, "missed a result"),
     "Laravel": (2, PHPREDIS),
     "Laravel worker": (2, PHPREDIS),
     "phpredis sessions": (1, PHPREDIS),
@@ -92,6 +91,8 @@ class Tenant:
             # Laravel's worker exits after an error, and relies on its supervisor.
             assert crashes <= len(errors), self.describe(name)
             assert not self.lines(name, "wrong"), self.describe(name)
+            # Celery can miss one when it reconnects, or when a job overtakes its SUBSCRIBE. See docs/use/clients.md.
+            assert len(self.lines(name, "missed")) <= replaced + 1, self.describe(name)
             assert len(errors) <= connections * replaced, self.describe(name)
             assert all(re.search(pattern, error) for error in errors), f"{name}: {errors}"
 

@@ -20,7 +20,7 @@ def wait_for(result: AsyncResult) -> object:
             return result.get(timeout=5)
         except celery.exceptions.TimeoutError:
             if result.ready():
-                say("error missed a result")
+                say(f"missed {result.id}")
 
 
 def one_round(number: int) -> None:
