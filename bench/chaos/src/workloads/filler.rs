@@ -20,6 +20,8 @@ const VALUE_BYTES_MEAN: usize = 32 << 10;
 const FEW_KEYS: usize = 24;
 const BATCH: usize = 4;
 const BULK_BATCH: usize = 64;
+/// A replica stops a script that blocks replication for 100 ms, as any script does if the process is paused meanwhile.
+const SCRIPT_STOPPED: &str = "ERR The script takes too long for a member that has to follow its primary";
 
 struct Writer<'a> {
     tenant: Tenant,
@@ -160,6 +162,9 @@ impl Workload for Reader<'_> {
         let mut requests = vec![Request::Single(script), Request::Transaction(vec![get.clone()]), Request::Single(get)];
         requests.rotate_left(key % 3);
         for outcome in self.session.pipeline(requests)? {
+            if matches!(&outcome, Outcome::Executed(Reply::Error(error)) if error.starts_with(SCRIPT_STOPPED)) {
+                continue;
+            }
             if let Some(reply) = outcome.reply()? {
                 version_of(key, reply.elements().first().unwrap_or(reply))?;
             }
