@@ -63,36 +63,35 @@ impl Workload for RegisterClient<'_> {
             Transport::Memcached(connection) => note(over_memcached(client, connection, &key, write))?,
             Transport::Http => note(over_http(client, &key, write))?,
         };
-        record(client, key, began, write, &outcome)
+        self.record(key, began, write, &outcome)
     }
 
     fn check_data(&mut self) -> anyhow::Result<()> {
-        let Transport::Resp(session) = &mut self.transport else { return Ok(()) };
-        self.client.registers.keys().into_iter().try_for_each(|key| {
+        for key in self.client.registers.keys() {
+            let Transport::Resp(session) = &mut self.transport else { break };
             let began = Instant::now();
             let reply = session.retry(&request!("GET {key}"))?;
-            record(self.client, key, began, None, &Outcome::Executed(reply))
-        })
+            self.record(key, began, None, &Outcome::Executed(reply))?;
+        }
+        Ok(())
     }
 }
 
-fn record(
-    client: &Client<'_>,
-    key: String,
-    began: Instant,
-    write: Option<usize>,
-    outcome: &Outcome,
-) -> anyhow::Result<()> {
-    if *outcome != Outcome::Refused {
-        let reply = outcome.reply()?;
+impl RegisterClient<'_> {
+    fn record(&self, key: String, began: Instant, write: Option<usize>, outcome: &Outcome) -> anyhow::Result<()> {
+        if *outcome == Outcome::Refused {
+            return Ok(());
+        }
+        let (Client { name, tenant, registers, .. }, reply) = (self.client, outcome.reply()?);
         let read = reply.filter(|reply| !matches!(reply, Reply::Simple(_))).map(number).transpose()?;
-        // As in memcached, a `set` that finds no room deletes the old value.
+        // As in memcached, a `set` that finds no room deletes the old value. Its reply may be lost.
         let is_unstored = reply.is_some_and(|reply| reply.text() == MEMCACHED_OOM.as_bytes());
-        let (write, may_vanish) = (write.filter(|_| !is_unstored), is_unstored || client.tenant.may_evict_any_key());
-        let ended = reply.map(|_| Instant::now());
-        client.registers.record(key, Operation { client: client.name.clone(), began, ended, read, write, may_vanish });
+        let is_set_in_doubt = matches!(self.transport, Transport::Memcached(_)) && write.is_some() && reply.is_none();
+        let may_vanish = is_unstored || is_set_in_doubt && tenant.may_get_oom || tenant.may_evict_any_key();
+        let (write, ended) = (write.filter(|_| !is_unstored), reply.map(|_| Instant::now()));
+        registers.record(key, Operation { client: name.clone(), began, ended, read, write, may_vanish });
+        Ok(())
     }
-    Ok(())
 }
 
 /// A write also returns the previous value.

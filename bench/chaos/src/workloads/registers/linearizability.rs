@@ -9,6 +9,8 @@ use todc_utils::{Action, History, Specification, WGLChecker};
 
 /// The checker's memory grows with the square of a history's length, so clients move on to a new register.
 const OPERATIONS_PER_REGISTER: usize = 150;
+/// How many of a register's operations in doubt may explain a missing key.
+const DELETIONS_IN_DOUBT_MAX: usize = 3;
 
 #[derive(Default)]
 pub struct Registers {
@@ -60,10 +62,13 @@ impl Registers {
 }
 
 fn is_linearizable(operations: &[Operation]) -> bool {
-    // An operation in doubt matters only if a client has read its value. The others would multiply the search.
+    // An operation in doubt matters only if a client has read its value, or if it may have deleted the key. Of the
+    // latter the earliest suffice, because they can take effect at any later time. Others would multiply the search.
     let was_read = |value: usize| operations.iter().any(|other| other.read == Some(Some(value)));
-    let relevant =
-        operations.iter().filter(|operation| operation.ended.is_some() || operation.write.is_some_and(was_read));
+    let mut deletions = 0..DELETIONS_IN_DOUBT_MAX;
+    let relevant = operations.iter().filter(|Operation { ended, write, may_vanish, .. }| {
+        ended.is_some() || write.is_some_and(was_read) || *may_vanish && deletions.next().is_some()
+    });
     let mut actions = Vec::new();
     for (process, operation) in relevant.enumerate() {
         actions.push((Some(operation.began), (process, Action::Call(operation.clone()))));
@@ -99,12 +104,14 @@ mod tests {
     use super::*;
 
     /// Operations one after another: `w1` writes 1, `?1` does so in doubt, `r1` reads 1, and `r-` finds no key.
+    /// `!1` is in doubt too, and may have deleted the key instead.
     fn accepts(history: &str, may_vanish: bool) -> bool {
         let start = Instant::now();
         let operations = history.split(' ').zip(0..).map(|(word, at)| {
             let (kind, value) = (&word[..1], word[1..].parse().ok());
             let began = start + Duration::from_secs(2 * at);
-            let ended = (kind != "?").then(|| began + Duration::from_secs(1));
+            let ended = matches!(kind, "r" | "w").then(|| began + Duration::from_secs(1));
+            let may_vanish = may_vanish || kind == "!";
             let (read, write) = if kind == "r" { (Some(value), None) } else { (None, value) };
             Operation { client: String::new(), began, ended, read, write, may_vanish }
         });
@@ -123,6 +130,13 @@ mod tests {
         assert!(accepts("w1 ?2 r1", false));
         assert!(accepts("w1 ?2 w3 r2", false));
         assert!(!accepts("w1 ?2 r2 w3 r2", false));
+    }
+
+    #[test]
+    fn a_set_in_doubt_that_found_no_room_deletes_the_key_at_most_once() {
+        assert!(accepts("w1 !2 r1 r-", false));
+        assert!(!accepts("w1 ?2 r-", false));
+        assert!(!accepts("w1 !2 r- w3 r-", false));
     }
 
     #[test]
