@@ -54,7 +54,7 @@ fn a_subscriber_of_redis_py_notices_the_close_at_its_next_write() {
         let clients = [
             ("redis-py", "SUBSCRIBE result", true),
             ("redis-py", "UNSUBSCRIBE result", true),
-            ("redis-py", "GET result", false),
+            ("redis-py", "GET b", false),
             ("ioredis", "SUBSCRIBE result", false),
         ]
         .map(|(library, request, is_reset)| {
