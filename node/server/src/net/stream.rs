@@ -165,7 +165,7 @@ impl ClientStream {
         let _closes_all_the_same = SockRef::from(self.socket()).set_tcp_cork(true);
     }
 
-    /// Makes the close a TCP reset, so that the peer's next write fails. Bytes that have not been sent by then are lost.
+    /// Makes the close a TCP reset, so that the peer's next write fails. Bytes that are still unsent are lost.
     pub(crate) fn reset_on_close(&self) {
         let _closes_all_the_same = SockRef::from(self.socket()).set_linger(Some(Duration::ZERO));
     }
