@@ -83,6 +83,12 @@ pub struct MemberStatus {
     /// None if it keeps its data in memory alone.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub storage: Option<StorageStatus>,
+    /// Older members do not say.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub rates: Option<crate::RequestRates>,
+    /// By the bucket's name, and under the empty name for the keys outside buckets. Those without lookups are left out.
+    #[serde(default, skip_serializing_if = "std::collections::BTreeMap::is_empty")]
+    pub hit_curves: std::collections::BTreeMap<String, crate::HitCurve>,
 }
 
 fn is_none(count: &u64) -> bool {

@@ -104,6 +104,8 @@ fn status() -> MemberStatus {
         buckets: Default::default(),
         work: ringmaster_ring::Work::new(),
         room_bytes: None,
+        rates: None,
+        hit_curves: Default::default(),
         storage: None,
     }
 }

@@ -350,6 +350,8 @@ mod tests {
             buckets: Default::default(),
             work: ringmaster_ring::Work::new(),
             room_bytes: None,
+            rates: None,
+            hit_curves: Default::default(),
             storage: None,
         }
     }

@@ -1,6 +1,6 @@
 //! The figures that the server and the cluster report for status and metrics.
 
-use ringmaster_ring::{LongestWrite, Work};
+use ringmaster_ring::{LongestWrite, RequestRates, Work};
 
 /// One number of one member.
 #[derive(Clone, Debug)]
@@ -43,6 +43,10 @@ pub trait ClientStats: Send + Sync {
     /// What was executed for them.
     fn work(&self) -> Work {
         Work::new()
+    }
+    /// Their present request rates.
+    fn rates(&self) -> Option<RequestRates> {
+        None
     }
     /// Whether any user needs a password.
     fn has_passwords(&self) -> bool {

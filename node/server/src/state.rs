@@ -296,6 +296,12 @@ impl Shared {
         self.stats.totals()
     }
 
+    /// The hits and misses in a bucket, or outside buckets.
+    #[must_use]
+    pub fn lookups(&self, bucket: Option<u8>) -> ringmaster_engine::Lookups {
+        self.stats.lookups_of_bucket(bucket.unwrap_or(0))
+    }
+
     /// How long ago a client last sent a command on data, in ms; none if none ever did. Questions about the connection, the ring or
     /// the process do not count: monitoring would keep a retired member for ever.
     #[must_use]

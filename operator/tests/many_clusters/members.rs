@@ -219,6 +219,8 @@ async fn status(State(Member(cluster, id)): State<Member>) -> Response {
         buckets: Default::default(),
         work: ringmaster_ring::Work::new(),
         room_bytes: None,
+        rates: None,
+        hit_curves: Default::default(),
         storage: None,
     };
     Json(status).into_response()

@@ -52,6 +52,8 @@ impl<E: Env> Control<E> {
             work: clients.work(),
             buckets: driver.engine().bucket_uses(),
             room_bytes: None,
+            rates: clients.rates(),
+            hit_curves: Default::default(),
             storage: None,
         }
     }

@@ -1,6 +1,8 @@
 //! The server's part of a member's status and metrics.
 
-use ringmaster_ring::LongestWrite;
+use std::sync::atomic::Ordering;
+
+use ringmaster_ring::{LongestWrite, RequestRates};
 use ringmaster_runtime::bus::Bus;
 use ringmaster_runtime::env::boot_now;
 use ringmaster_runtime::stats::{ClientStats, CommandTotals, Sample, SampleValue};
@@ -35,6 +37,12 @@ impl ClientStats for Shared {
 
     fn work(&self) -> ringmaster_ring::Work {
         self.stats.work()
+    }
+
+    fn rates(&self) -> Option<RequestRates> {
+        let rates = [&self.rates.commands, &self.rates.hits, &self.rates.misses];
+        let [requests, hits, misses] = rates.map(|rate| rate.load(Ordering::Relaxed));
+        Some(RequestRates { requests, hits, misses })
     }
 
     fn samples(&self) -> Vec<Sample> {

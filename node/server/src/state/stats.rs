@@ -44,7 +44,7 @@ macro_rules! counters {
         pub(crate) struct Counters {
             $($name: Counter,)*
             commands_by_id: Vec<CommandCounters>,
-            /// Hits and misses by the number of the bucket.
+            /// Hits and misses by the number of the bucket, and at 0 those outside buckets.
             bucket_lookups: [[Counter; 2]; 256],
             pub(crate) longest_writes: LongestWrites,
             /// Requests for commands that this version does not know.
@@ -123,6 +123,8 @@ pub(crate) struct Rates {
     pub(crate) commands: AtomicU64,
     pub(crate) bytes_read: AtomicU64,
     pub(crate) bytes_written: AtomicU64,
+    pub(crate) hits: AtomicU64,
+    pub(crate) misses: AtomicU64,
 }
 
 impl Rates {
@@ -132,6 +134,8 @@ impl Rates {
         self.commands.store(rate(before.commands, now.commands), Ordering::Relaxed);
         self.bytes_read.store(rate(before.bytes_read, now.bytes_read), Ordering::Relaxed);
         self.bytes_written.store(rate(before.bytes_written, now.bytes_written), Ordering::Relaxed);
+        self.hits.store(rate(before.keyspace_hits, now.keyspace_hits), Ordering::Relaxed);
+        self.misses.store(rate(before.keyspace_misses, now.keyspace_misses), Ordering::Relaxed);
     }
 }
 
@@ -278,7 +282,7 @@ impl Counters {
     pub(crate) fn add_lookups(&self, bucket: Option<u8>, lookups: Lookups) {
         self.keyspace_hits().add(lookups.hits);
         self.keyspace_misses().add(lookups.misses);
-        if let Some([hits, misses]) = bucket.and_then(|bucket| self.bucket_lookups.get(usize::from(bucket))) {
+        if let Some([hits, misses]) = self.bucket_lookups.get(usize::from(bucket.unwrap_or(0))) {
             hits.add(lookups.hits);
             misses.add(lookups.misses);
         }

@@ -480,6 +480,8 @@ impl World {
             buckets: Default::default(),
             work: process.work.clone(),
             room_bytes: self.tells_room.then(|| self.room_of(id)),
+            rates: None,
+            hit_curves: Default::default(),
             storage: self.storage_status(id),
         }
     }
