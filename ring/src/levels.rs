@@ -78,8 +78,6 @@ pub enum Feature {
     CopiesKeepTheirPlace,
     /// In a cluster with a password, `/v1/digests` gives keyed digests to callers without the ring's token.
     KeyedDigests,
-    /// Keys that move to another shard take their usage along, for eviction: an operation in records.
-    UsageOfMovedKeys,
     /// A replica tells its primary when its container is short of memory: a frame of a stream.
     MemoryPressure,
     /// The proxy port and buckets behave like one server: numbered databases, buckets on one shard, their scripts and
@@ -100,6 +98,8 @@ pub enum Feature {
     /// Primaries compare their data with their replicas: frames of a stream, and
     /// [`Command::RecordCheck`](crate::Command::RecordCheck) with the rules that follow from it.
     CopyChecks,
+    /// Every copy knows which keys are in use: an operation in records, and frames of a stream.
+    UsageHints,
 }
 
 impl Feature {
@@ -120,12 +120,11 @@ impl Feature {
             Self::Extensions | Self::Buckets => FeatureLevel(8),
             Self::OtherProtocols => FeatureLevel(8),
             Self::Backups => FeatureLevel(9),
-            Self::CopiesKeepTheirPlace | Self::KeyedDigests | Self::UsageOfMovedKeys => FeatureLevel(10),
-            Self::MemoryPressure => FeatureLevel(10),
+            Self::CopiesKeepTheirPlace | Self::KeyedDigests | Self::MemoryPressure => FeatureLevel(10),
             Self::OneServer => FeatureLevel(11),
             Self::Following => FeatureLevel(12),
             Self::ReplicaLeases | Self::LargeRings | Self::ClientCertificates | Self::QuickLinger => FeatureLevel(13),
-            Self::CopyChecks => FeatureLevel(14),
+            Self::CopyChecks | Self::UsageHints => FeatureLevel(14),
         }
     }
 }

@@ -11,12 +11,13 @@ mod config;
 mod count;
 mod databases;
 mod debug;
-mod eviction_turns;
+mod eviction;
 mod extensions;
 mod fetch;
 mod flush;
 mod follow;
 mod functions;
+mod hints;
 mod import;
 mod inspect;
 mod lanes;
@@ -29,6 +30,7 @@ mod quota;
 mod refills;
 mod replica;
 mod restore;
+mod sampler;
 mod savepoint;
 mod script;
 mod script_cache;
@@ -39,6 +41,7 @@ mod transaction;
 mod transient;
 mod txn;
 mod upkeep;
+mod victims;
 mod warm;
 
 use std::fmt;
@@ -64,7 +67,6 @@ pub use buckets::BucketLimits;
 pub(crate) use cas::Shown;
 pub use check::{CheckCursor, Comparison, Probe};
 pub use config::{EngineConfig, Eviction, UnknownEviction};
-use eviction_turns::EvictionTurns;
 pub use fetch::{ColdStore, Fetch, Fetches, Unreadable};
 pub use follow::{FollowError, FollowPiece, FollowSteps, SourcePosition, SourceProgress, SourceState};
 pub use import::Import;
@@ -200,7 +202,6 @@ pub struct Engine {
     now_ms: AtomicU64,
     /// The lane in which the next cycle of expiry begins.
     expire_lane: AtomicUsize,
-    eviction_turns: EvictionTurns,
     garbage: Mutex<Garbage>,
     pub(crate) scripts: Scripts,
     pub(crate) script_caches: script_cache::ScriptCaches,
@@ -263,7 +264,6 @@ impl Engine {
             eviction: AtomicUsize::new(eviction as usize),
             now_ms: AtomicU64::new(0),
             expire_lane: AtomicUsize::new(0),
-            eviction_turns: EvictionTurns::default(),
             garbage: Mutex::default(),
             scripts: Scripts::default(),
             script_caches: script_cache::ScriptCaches::default(),
@@ -507,9 +507,9 @@ impl Engine {
                 self.make_room(&mut txn, command.spec, command.args)?;
                 return txn.check_hard_limit(added_bytes);
             }
-            if let Some(permit) = txn.write_permit().filter(|_| runs_scripts) {
+            if runs_scripts && txn.write_permit().is_some() {
                 // A script runs even without room, and then gets the error if it adds data.
-                _ = self.make_room_for_script(permit, &mut txn, None);
+                _ = self.make_room_for_script(&mut txn, None);
             }
             Ok(())
         });

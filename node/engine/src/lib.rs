@@ -44,7 +44,7 @@ pub use engine::{CheckCursor, Comparison, Probe};
 pub use engine::{Choice, ColdStore, Fetch, Fetches, ReadAhead, TierConfig, TierCounts, Unreadable};
 pub use engine::{Fingerprint, KeySize, SlotSize};
 pub use engine::{FollowError, FollowPiece, FollowSteps, SourcePosition, SourceProgress, SourceState};
-pub use keyspace::{DefragPass, Leaving, Locator, Page, Segment, SparsePages, Tag, tag_of};
+pub use keyspace::{DefragPass, HintCursor, Leaving, Locator, Page, Segment, SparsePages, Tag, tag_of};
 pub use log::{Batch, HeldThrough, Lag, ShardLog, Trimmed};
 pub use rdb::export;
 pub use rdb::{BadRdb, Pieces, RdbKey, RdbReader, dump_libraries, read_libraries};

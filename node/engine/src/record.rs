@@ -19,7 +19,7 @@ mod writer;
 use ringmaster_ring::{Database, Position, RingEpoch, Seq, ShardEpoch, ShardId, SlotRange};
 
 use crate::engine::{BucketId, CacheChange, Import};
-use crate::keyspace::{Extension, Marks, Tag, Usage};
+use crate::keyspace::{Extension, Marks, Tag, UsageHint, UsageKind};
 use crate::stream_change::StreamChange;
 use crate::time::UnixMs;
 
@@ -128,12 +128,12 @@ pub(crate) enum Effect<'a> {
         key: &'a [u8],
         change: Change<'a>,
     },
-    /// How a key was used at the shard that it comes from. It changes no data, and the key may be absent. Of
-    /// [`Feature::UsageOfMovedKeys`](ringmaster_ring::Feature::UsageOfMovedKeys).
+    /// How a key was used at another member. It changes no data, and the key may be absent. Of
+    /// [`Feature::UsageHints`](ringmaster_ring::Feature::UsageHints).
     Usage {
         db: Database,
         key: &'a [u8],
-        usage: Usage,
+        hint: UsageHint,
     },
     /// Deletes every key of one database, or of all databases.
     Flush {
@@ -227,8 +227,10 @@ mod op {
     /// `keyspace::extension` owns the format of an extension.
     pub(super) const PUT_EXTENDED: u8 = 21;
     pub(super) const MARK: u8 = 22;
-    /// Of `Feature::UsageOfMovedKeys`. `keyspace::usage` owns the meaning of its four bytes.
-    pub(super) const USAGE: u8 = 23;
+    /// Levels 10 to 13 wrote this for migrated keys. Its four bytes do not name their policy, so they are skipped.
+    pub(super) const RAW_USAGE: u8 = 23;
+    /// Of `Feature::UsageHints`: the kind and the count, one byte each, and the idle time in ticks as a varint.
+    pub(super) const USAGE: u8 = 24;
     pub(super) const SCRIPT: u8 = 64;
     pub(super) const SCRIPT_THAT_STAYS: u8 = 65;
     pub(super) const FLUSH_SCRIPTS: u8 = 66;
@@ -267,10 +269,15 @@ impl<'a> Iterator for Effects<'a> {
     type Item = Result<Effect<'a>, BadRecord>;
 
     fn next(&mut self) -> Option<Self::Item> {
-        let result = match self.bad.take() {
-            Some(bad) => Err(bad),
-            None if self.rest.is_empty() => return None,
-            None => self.read(),
+        let result = loop {
+            match self.bad.take() {
+                Some(bad) => break Err(bad),
+                None if self.rest.is_empty() => return None,
+                None if self.rest.first().is_some_and(|tagged| tagged & !SAME_KEY == op::RAW_USAGE) => {
+                    self.bad = self.skip_raw_usage().is_none().then_some(BadRecord::Short);
+                }
+                None => break self.read(),
+            }
         };
         if result.is_err() {
             self.rest = &[];
@@ -308,20 +315,35 @@ impl<'a> Effects<'a> {
             op::FLUSH_SLOTS..=op::FLUSH_TAG => return read_of_slots(tagged, rest).ok_or(BadRecord::Short),
             _ => {}
         }
-        let (db, key) = if tagged & SAME_KEY == 0 {
-            (take_database(rest).ok_or(BadRecord::Short)?, take_bytes(rest).ok_or(BadRecord::Short)?)
-        } else {
-            self.last_key.ok_or(BadRecord::Short)?
-        };
-        self.last_key = Some((db, key));
+        let (db, key) = self.read_key(tagged).ok_or(BadRecord::Short)?;
         if tagged & !SAME_KEY == op::USAGE {
-            let (bits, behind) = rest.split_first_chunk().ok_or(BadRecord::Short)?;
-            *rest = behind;
-            return Ok(Effect::Usage { db, key, usage: Usage::from_bits(u32::from_le_bytes(*bits)) });
+            return Ok(Effect::Usage { db, key, hint: read_hint(&mut self.rest).ok_or(BadRecord::Short)? });
         }
-        let change = read_change(tagged & !SAME_KEY, rest)?.ok_or(BadRecord::Short)?;
+        let change = read_change(tagged & !SAME_KEY, &mut self.rest)?.ok_or(BadRecord::Short)?;
         Ok(Effect::Keyed { db, key, change })
     }
+
+    #[inline]
+    fn read_key(&mut self, tagged: u8) -> Option<(Database, &'a [u8])> {
+        if tagged & SAME_KEY == 0 {
+            self.last_key = Some((take_database(&mut self.rest)?, take_bytes(&mut self.rest)?));
+        }
+        self.last_key
+    }
+
+    #[cold]
+    fn skip_raw_usage(&mut self) -> Option<()> {
+        let tagged = take_u8(&mut self.rest)?;
+        self.read_key(tagged)?;
+        self.rest = self.rest.get(size_of::<u32>()..)?;
+        Some(())
+    }
+}
+
+/// Of a kind that a later version has added, only the idle time is used.
+fn read_hint(rest: &mut &[u8]) -> Option<UsageHint> {
+    let kind = UsageKind::ALL.get(usize::from(take_u8(rest)?)).copied().unwrap_or(UsageKind::Recency);
+    Some(UsageHint { kind, count: take_u8(rest)?, idle_ticks: take_varint(rest)? })
 }
 
 /// Reads what concerns slots as a whole. `None` also for numbers that are no slots.
@@ -450,8 +472,11 @@ mod tests {
         let db = || prop::option::of(database());
         prop_oneof![
             9 => (database(), bytes(), change()).prop_map(|(db, key, change)| Effect::Keyed { db, key, change }),
-            1 => (database(), bytes(), any::<u32>().prop_map(Usage::from_bits))
-                .prop_map(|(db, key, usage)| Effect::Usage { db, key, usage }),
+            1 => (database(), bytes(), prop::sample::select(&UsageKind::ALL[..]), any::<(u8, u64)>()).prop_map(
+                |(db, key, kind, (count, idle_ticks))| {
+                    Effect::Usage { db, key, hint: UsageHint { kind, count, idle_ticks } }
+                }
+            ),
             1 => db().prop_map(|db| Effect::Flush { db }),
             1 => (db(), slots()).prop_map(|(db, slots)| Effect::FlushSlots { db, slots }),
             1 => slots().prop_map(|slots| Effect::EmptySlots { slots }),
@@ -591,8 +616,17 @@ mod tests {
             b"\x53\xac\x02",
         ];
         assert_eq!(content(&of_slots), expected.concat());
-        let usage = Effect::Usage { db: Database::from_byte(2), key: b"k", usage: Usage::from_bits(7) };
-        assert_eq!(content(&[usage, usage]), b"\x01\x17\x02\x01k\x07\0\0\0\x97\x07\0\0\0");
+        let hint = UsageHint { kind: UsageKind::Density, count: 7, idle_ticks: 300 };
+        let usage = Effect::Usage { db: Database::from_byte(2), key: b"k", hint };
+        assert_eq!(content(&[usage, usage]), b"\x01\x18\x02\x01k\x03\x07\xac\x02\x98\x03\x07\xac\x02");
+    }
+
+    #[test]
+    fn the_usage_that_level_10_wrote_is_skipped() {
+        let read = |content| effects(content).collect::<Result<Vec<_>, _>>();
+        let del = Effect::Keyed { db: Database::from_byte(2), key: b"k", change: Change::Del };
+        assert_eq!(read(b"\x01\x17\x02\x01k\x07\0\0\0\x84\x97\x07\0\0\0"), Ok(vec![del]));
+        assert_eq!(read(b"\x01\x17\x02\x01k\x07\0\0"), Err(BadRecord::Short));
     }
 
     #[test]

@@ -203,17 +203,6 @@ impl SlotStates {
         LaneSlots(self.served.get(lane).map_or(0, |served| served.load(Ordering::Relaxed)))
     }
 
-    /// The first served slot from this number on. The search wraps around.
-    pub(crate) fn next_served(&self, from: u16) -> Option<Slot> {
-        let (first, shift) = place_of(Slot::new(from).unwrap_or(Slot::FIRST));
-        (first..=first + WORDS).find_map(|index| {
-            let word = self.words.get(index % WORDS)?.load(Ordering::Relaxed);
-            let candidates = if index == first { LOW_BITS << shift } else { LOW_BITS };
-            let served = Some(!(word | word >> 1) & candidates).filter(|served| *served != 0)?;
-            slot_in_word(index % WORDS, served.trailing_zeros() as usize / 2)
-        })
-    }
-
     /// Copies the states of one word to `own` and `served`. The caller holds `setting`.
     fn index_by_lane(&self, index: usize, word: u64) {
         for slot in (0..SLOTS_PER_WORD).filter_map(|offset| slot_in_word(index, offset)) {
@@ -326,6 +315,11 @@ impl LaneSlots {
 
     pub(crate) fn and(self, other: Self) -> Self {
         Self(self.0 & other.0)
+    }
+
+    /// Those of them at this place or a higher one.
+    pub(crate) fn starting_at(self, place: u32) -> Self {
+        Self(self.0 & u64::MAX.checked_shl(place).unwrap_or(0))
     }
 
     /// How many of them have a lower place.
@@ -451,14 +445,6 @@ mod tests {
             let mut slots: Vec<Slot> = parts.flatten().collect();
             slots.sort_unstable();
             prop_assert_eq!(ranges_of(slots.into_iter()), [range]);
-        }
-
-        #[test]
-        fn the_search_for_a_served_slot_wraps_around(served in ranges(), from in 0..=SLOT_COUNT) {
-            let states = SlotStates::default();
-            states.set(RingEpoch(1), &served, &[]);
-            let expected = served.iter().flat_map(slots_of).min_by_key(|slot| (slot.number() < from, *slot));
-            prop_assert_eq!(states.next_served(from), expected);
         }
     }
 

@@ -40,6 +40,7 @@ use crate::keyspace::{Entry, Key, Lane, Seed, StreamPosition, ValueRef, lane_of,
 use crate::log::{Batch, LONG_RECORD_BYTES, Trimmed};
 use crate::record::{self, BadRecord, Change, Effect, RecordWriter};
 use crate::slots::overlap;
+use crate::time::UnixMs;
 
 /// How many bytes of records the walk reads at a time to see how they moved the cursor.
 const MOVE_BYTES_MAX: usize = 256 << 10;
@@ -234,8 +235,8 @@ impl Engine {
         let at = self.end_of_log();
         self.move_index(&mut cursor, &mut sent, at.seq)?;
         let (writer, seed) = (RecordWriter::default(), self.seed);
-        let has_usage = only.is_some() && self.has(Feature::UsageOfMovedKeys);
-        let mut chunk = Chunk { writer, bytes_max, entries: 0, seed, has_usage, cold: Vec::new(), cold_bytes: 0 };
+        let usage_at = self.has(Feature::UsageHints).then(|| self.now());
+        let mut chunk = Chunk { writer, bytes_max, entries: 0, seed, usage_at, cold: Vec::new(), cold_bytes: 0 };
         // What belongs to no slot comes first. Whoever changes it does so before the record is appended: it is in this chunk, or in the
         // records behind it.
         if cursor == start {
@@ -391,8 +392,8 @@ struct Chunk {
     bytes_max: usize,
     entries: usize,
     seed: Seed,
-    /// Whether entries take their usage along. Another shard may have to evict keys to make room for them.
-    has_usage: bool,
+    /// The time from which the entries' idle times count. `None` if the receiver cannot read usage hints.
+    usage_at: Option<UnixMs>,
     /// The entries whose values are still to be read, and how long these are.
     cold: Vec<ColdEntry>,
     cold_bytes: usize,
@@ -431,8 +432,12 @@ impl Chunk {
             if let Some(next) = self.entry(entry, here) {
                 return Some(next);
             }
-            if self.has_usage && entry.cold().is_none() {
-                self.writer.push(&Effect::Usage { db: entry.db(), key: entry.key(), usage: entry.usage() });
+            let Some(hint) = self.usage_at.map(|now| entry.usage().to_hint(lane.eviction.usage_kind(), now)) else {
+                continue;
+            };
+            match self.cold.last_mut().filter(|_| entry.cold().is_some()) {
+                Some(cold) => cold.hint = Some(hint),
+                None => self.writer.push(&Effect::Usage { db: entry.db(), key: entry.key(), hint }),
             }
         }
         None

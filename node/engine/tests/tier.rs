@@ -405,9 +405,7 @@ fn where_lists_fill_the_memory_they_are_evicted_and_not_the_cold_keys() {
 #[test]
 fn where_cold_keys_fill_the_memory_the_oldest_of_them_make_room_for_new_keys() {
     use Eviction::{AllKeysLru, AllKeysS3Fifo, VolatileLru, VolatileTtl};
-    // Beside the lists a lane has so few keys that its samples are more often all new.
-    let cases = [(AllKeysLru, 0, 190), (AllKeysS3Fifo, 0, 190), (VolatileLru, 460, 165), (VolatileTtl, 460, 165)];
-    for (eviction, lists, kept_min) in cases {
+    for (eviction, lists) in [(AllKeysLru, 0), (AllKeysS3Fifo, 0), (VolatileLru, 460), (VolatileTtl, 460)] {
         let engine = Engine::new(EngineConfig { maxmemory_bytes: MIB, eviction, ..EngineConfig::default() });
         Disk::attach(&engine, u64::MAX);
         let (mut client, key) = (Client::new(), |number: usize| format!("{number:0400}"));
@@ -419,8 +417,21 @@ fn where_cold_keys_fill_the_memory_the_oldest_of_them_make_room_for_new_keys() {
         }
         let kept = (2_800..3_000).filter(|number| run(&engine, &format!("EXISTS {}", key(*number))) == "1").count();
         let evicted = engine.evicted_keys();
-        assert!(evicted > 500 && kept >= kept_min, "{eviction:?}: {kept} of the newest 200, {evicted} evicted");
+        assert!(evicted > 500 && kept >= 190, "{eviction:?}: {kept} of the newest 200, {evicted} evicted");
     }
+}
+
+#[test]
+fn unused_values_with_one_hash_tag_leave_before_the_used_values_of_other_slots() {
+    let engine = Engine::new(EngineConfig { maxmemory_bytes: 8 * MIB, ..EngineConfig::default() });
+    Disk::attach(&engine, u64::MAX);
+    let set = |key: String, now| drop(run_at(&engine, &format!("SET {key} {}", text(0)), now));
+    (0..3_500).for_each(|number| set(format!("{{unused}}{number}"), UnixMs(NOW.0 - 60_000)));
+    (0..3_500).for_each(|number| set(format!("used{number}"), NOW));
+    (0..10).for_each(|_| _ = cool(&engine, 100_000, || {}));
+    let is_cold = |number: &usize| run(&engine, &format!("MEMORY USAGE used{number}")).parse::<u32>().unwrap() < 200;
+    assert_eq!((0..3_500).filter(is_cold).count(), 0);
+    assert!(counts(&engine).values > 500);
 }
 
 #[test]

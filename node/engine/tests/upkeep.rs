@@ -324,7 +324,7 @@ fn fill(eviction: Eviction, keys: u64) -> Engine {
 
 #[test]
 fn every_policy_that_may_evict_all_keys_takes_all_writes() {
-    for eviction in [Eviction::AllKeysLru, Eviction::AllKeysLfu, Eviction::AllKeysS3Fifo, Eviction::AllKeysRandom] {
+    for eviction in Eviction::ALL.into_iter().filter(|eviction| eviction.takes_any_key()) {
         let engine = fill(eviction, 5000);
         assert!(engine.key_count() > 500, "{eviction}: {}", engine.key_count());
         assert_eq!(run(&engine, "SET another 1"), "OK");

@@ -5,7 +5,7 @@ use ringmaster_ring::Feature;
 use super::options::{int, is};
 use super::{CommandError, CommandResult};
 use crate::engine::Txn;
-use crate::keyspace::{Noted, Usage};
+use crate::keyspace::{Usage, UsageKind};
 use crate::rdb::{self, BadPayload};
 use crate::record::{Change, Effect, RecordWriter, effects};
 use crate::resp::ReplyBuf;
@@ -106,13 +106,13 @@ pub(crate) fn restore(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) -
         if at.is_some() {
             txn.apply(&key, &Change::Expire { at });
         }
-        let noted = txn.eviction(&key).notes();
+        let kind = txn.eviction(&key).usage_kind();
         match options {
-            RestoreOptions { idle_s: Some(idle_s), .. } if noted == Noted::Time => {
-                txn.set_usage(&key, Usage::idle_since(now, idle_s));
+            RestoreOptions { idle_s: Some(idle_s), .. } if kind.has_idle_time() => {
+                txn.set_usage(&key, Usage::idle_for(kind, now, idle_s.saturating_mul(1_000), 1));
             }
-            RestoreOptions { frequency: Some(frequency), .. } if noted == Noted::Frequency => {
-                txn.set_usage(&key, Usage::with_frequency(now, frequency));
+            RestoreOptions { frequency: Some(frequency), .. } if kind == UsageKind::Frequency => {
+                txn.set_usage(&key, Usage::new(kind, now, frequency));
             }
             _ => {}
         }

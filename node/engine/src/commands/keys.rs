@@ -77,7 +77,7 @@ fn expire_at(
     let key = txn.key(key);
     // A writer may shorten the expiry instead of deleting: the database has changed, whatever becomes of the key.
     txn.void_tokens(&key);
-    let Some(before) = txn.peek(&key).map(|entry| entry.expires_at()) else {
+    let Some(before) = txn.entry(&key).map(|entry| entry.expires_at()) else {
         reply.integer(0);
         return Ok(());
     };
@@ -122,7 +122,7 @@ fn reply_expiry(txn: &Txn<'_>, args: &[&[u8]], show: fn(u64, u64) -> u64, reply:
 pub(crate) fn persist(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) -> CommandResult {
     let [_, key] = args else { return Err(CommandError::Syntax) };
     let key = txn.key(key);
-    let expires = txn.peek(&key).is_some_and(|entry| entry.expires_at().is_some());
+    let expires = txn.entry(&key).is_some_and(|entry| entry.expires_at().is_some());
     if expires {
         txn.apply(&key, &Change::Expire { at: None });
     }

@@ -5,7 +5,7 @@ use std::ops::ControlFlow;
 use super::options::{int, is, reply_help};
 use super::{CommandError, CommandResult};
 use crate::engine::Txn;
-use crate::keyspace::Noted;
+use crate::keyspace::UsageKind;
 use crate::resp::ReplyBuf;
 use crate::table::SubcommandError;
 
@@ -15,7 +15,7 @@ pub(crate) fn object(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) ->
         return Ok(());
     };
     let key = txn.key(key);
-    let noted = txn.eviction(&key).notes();
+    let kind = txn.eviction(&key).usage_kind();
     let now = txn.now;
     let Some(entry) = txn.peek(&key) else {
         reply.null();
@@ -23,13 +23,15 @@ pub(crate) fn object(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) ->
     };
     match () {
         () if is(subcommand, "ENCODING") => reply.bulk(entry.value().encoding().as_bytes()),
-        () if is(subcommand, "FREQ") && noted != Noted::Frequency => return Err(CommandError::Other(NO_FREQUENCY)),
-        () if is(subcommand, "FREQ") => reply.integer(i64::from(entry.usage().frequency(now))),
-        () if is(subcommand, "IDLETIME") && noted == Noted::Frequency => return Err(CommandError::Other(NO_IDLE_TIME)),
-        () if is(subcommand, "IDLETIME") && noted == Noted::Queue => {
+        () if is(subcommand, "FREQ") && kind != UsageKind::Frequency => return Err(CommandError::Other(NO_FREQUENCY)),
+        () if is(subcommand, "FREQ") => reply.integer(i64::from(entry.usage().count(kind, now))),
+        () if is(subcommand, "IDLETIME") && kind == UsageKind::Frequency => {
+            return Err(CommandError::Other(NO_IDLE_TIME));
+        }
+        () if is(subcommand, "IDLETIME") && kind == UsageKind::Queue => {
             return Err(CommandError::Other(NO_TIME_IN_QUEUES));
         }
-        () if is(subcommand, "IDLETIME") => reply.integer(i64::from(entry.usage().idle_s(now))),
+        () if is(subcommand, "IDLETIME") => reply.integer((entry.usage().idle_ms(kind, now) / 1_000).cast_signed()),
         // REFCOUNT: nothing is shared between keys.
         () => reply.integer(1),
     }

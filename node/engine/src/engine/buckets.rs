@@ -8,9 +8,11 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use ringmaster_ring::{BUCKET_DATABASES, BucketPlacement, BucketUse, Database};
 
-use super::{Access, Ctx, Engine, EvictionTurns, Lanes, Permit, Txn, WritePermit};
+use super::eviction::OVERSHOOT_DIVISOR;
+use super::victims::{EvictionRequest, VictimQueue};
+use super::{Access, Ctx, Engine, Lanes, Permit, Txn};
 use crate::commands::CommandError;
-use crate::keyspace::{ELEMENT_BYTES, Key, LANE_COUNT, is_bucket, lane_of};
+use crate::keyspace::{ELEMENT_BYTES, Key, LANE_COUNT, is_bucket};
 use crate::log::LONG_RECORD_BYTES;
 use crate::memcached::{Counter, Counters};
 use crate::record::Change;
@@ -18,9 +20,6 @@ use crate::time::UnixMs;
 
 /// How many keys one write evicts at most. The rest is the housekeeper's.
 const EVICTIONS_PER_WRITE_MAX: usize = 2_000;
-/// A bucket with fewer keys has too few in each lane to choose from, so its evictions compare this many lanes.
-const FEW_KEYS: u64 = 2 * LANE_COUNT as u64;
-const LANES_COMPARED: usize = 8;
 /// A key with the default time to live ends up to this part of it early, so that keys which were written together do not end together.
 const EARLY_DIVISOR: u64 = 10;
 /// Buckets leave this part of a member's memory free, since they evict only once they are beyond their shares.
@@ -48,8 +47,9 @@ pub(super) struct BucketStates {
     limits: [Limits; 256],
     /// The sum of all `bytes_max`.
     promised_bytes: AtomicU64,
-    /// The counters of the databases outside buckets.
+    /// The counters and the next victims of the databases outside buckets.
     memcached: Counters,
+    victims: VictimQueue,
 }
 
 #[derive(Debug, Default)]
@@ -59,7 +59,7 @@ struct Limits {
     ttl_max_ms: AtomicU64,
     is_on_one_shard: AtomicBool,
     rejects_when_full: AtomicBool,
-    eviction_turns: EvictionTurns,
+    victims: VictimQueue,
     /// The share before it shrank, for as long as the tally may count leftovers; else 0. Live keys must not be evicted for those.
     former_bytes_max: AtomicU64,
     /// Counts the CAS values that were made.
@@ -73,6 +73,7 @@ impl Default for BucketStates {
             limits: std::array::from_fn(|_| Limits::default()),
             promised_bytes: AtomicU64::new(0),
             memcached: Counters::default(),
+            victims: VictimQueue::default(),
         }
     }
 }
@@ -83,7 +84,7 @@ impl BucketStates {
     }
 
     /// Database 0 of every bucket number.
-    fn all(&self) -> impl Iterator<Item = Database> {
+    pub(super) fn all(&self) -> impl Iterator<Item = Database> {
         BUCKET_DATABASES.map(Database::from_byte).map(|db| match self.of(db) {
             Some(limits) if limits.is_on_one_shard.load(Ordering::Relaxed) => {
                 Database::of_bucket(db.account(), BucketPlacement::OneShard)
@@ -109,6 +110,10 @@ impl BucketStates {
         self.of(db).filter(|_| is_bucket(db)).map_or(&self.memcached, |limits| &limits.memcached)
     }
 
+    pub(super) fn victims(&self, db: Database) -> &VictimQueue {
+        self.of(db).filter(|_| is_bucket(db)).map_or(&self.victims, |limits| &limits.victims)
+    }
+
     fn former_bytes_max(&self, db: Database) -> u64 {
         self.of(db).map_or(0, |limits| limits.former_bytes_max.load(Ordering::Relaxed))
     }
@@ -128,9 +133,10 @@ impl Engine {
             limits.rejects_when_full.store(given.is_some_and(|given| given.rejects_when_full), Ordering::Relaxed);
             let bytes_max = given.map_or(0, |given| given.bytes_max.max(1));
             let before = limits.bytes_max.load(Ordering::Relaxed);
-            if before == 0 {
+            if before == 0 && BUCKET_DATABASES.contains(&db) {
                 // A deleted bucket may have had this number.
                 limits.memcached.reset();
+                limits.victims.reset();
             }
             if (1..before).contains(&bytes_max) {
                 limits.former_bytes_max.fetch_max(before, Ordering::Relaxed);
@@ -163,12 +169,9 @@ impl Engine {
     /// Evicts at most about `budget` keys of each bucket that is beyond its memory, as records; primaries only. Returns how many went.
     pub fn evict_in_buckets(&self, now: UnixMs, budget: usize, permit: Permit<'_>) -> usize {
         self.end_former_shares();
-        let gone = self.buckets.all().map(|db| self.evict_across_lanes(db, &[], now, budget, permit));
-        let gone = gone.sum();
-        if gone > 0 {
-            self.log.notify();
-        }
-        gone
+        self.evict_in_background(now, permit, |txn| {
+            self.buckets.all().map(|db| self.evict_from_bucket(txn, db, None, budget)).sum()
+        })
     }
 
     /// Removes what the shard's slots hold of a bucket that was deleted; primaries only. `permit` is asked while all lanes are held.
@@ -247,13 +250,11 @@ impl Engine {
     #[inline(never)]
     pub(super) fn make_room_in_bucket(
         &self,
-        permit: WritePermit,
         txn: &mut Txn<'_>,
         args: &[&[u8]],
         written: Option<&[u8]>,
     ) -> Result<(), CommandError> {
-        let (db, now) = (txn.db, txn.now);
-        let bytes = stored_bytes(args);
+        let (db, bytes) = (txn.db, stored_bytes(args));
         self.check_fits(db, bytes)?;
         txn.check_hard_limit(bytes)
             .or_else(|_| txn.check_hard_limit(bytes.saturating_sub(txn.overwritten_bytes(args))))?;
@@ -263,17 +264,8 @@ impl Engine {
         if self.rejects_when_full(db) {
             return Err(CommandError::BucketFull);
         }
-        let (spared, held) = (written.map(|key| txn.key(key)), txn.held_numbers());
-        // Lanes take turns: a bucket may have few keys in each, and those that are written to would lose their newest.
-        let mut gone = self.evict_across_lanes(db, &held, now, EVICTIONS_PER_WRITE_MAX, txn.permit);
-        for lane in txn.all_held_mut() {
-            while gone < EVICTIONS_PER_WRITE_MAX
-                && self.is_over_share(db)
-                && self.evict_one(permit, lane, db, now, spared.as_ref())
-            {
-                gone += 1;
-            }
-        }
+        let spared = written.map(|key| txn.key(key));
+        let gone = self.evict_from_bucket(txn, db, spared.as_ref(), EVICTIONS_PER_WRITE_MAX);
         txn.appended |= gone > 0;
         self.check_tolerated(db)
     }
@@ -303,44 +295,16 @@ impl Engine {
         bytes_max > 0 && self.common.tallies.bytes(db) > bytes_max
     }
 
-    /// Evicts at most `budget` keys of a bucket while it is beyond its share, in lanes that nobody holds. Returns how many went.
-    fn evict_across_lanes(
-        &self,
-        db: Database,
-        held: &[usize],
-        now: UnixMs,
-        budget: usize,
-        permit: Permit<'_>,
-    ) -> usize {
-        let (mut gone, mut fruitless) = (0, 0);
-        while gone < budget && self.is_over_share(db) && !self.rejects_when_full(db) {
-            let Some(number) = self.lane_to_evict_in(db, held, now, fruitless) else { break };
-            fruitless += 1;
-            // Locks of the standard library must not be tried by their holder.
-            let Some(mut lane) = Some(number).filter(|number| !held.contains(number)).and_then(|n| self.try_hold(n))
-            else {
-                continue;
-            };
-            let Some(permit) = WritePermit::request(permit) else { break };
-            if self.evict_one(permit, &mut lane, db, now, None) {
-                (gone, fruitless) = (gone + 1, 0);
-            }
-        }
-        gone
-    }
-
-    /// The lane in which a bucket's next eviction looks. `None` if no lane that is free has a key of it.
-    fn lane_to_evict_in(&self, db: Database, held: &[usize], now: UnixMs, failures: usize) -> Option<usize> {
-        let first = self.buckets.of(db)?.eviction_turns.next_lane(&self.slots, failures)?;
-        if let Some(slot) = db.slot() {
-            return Some(lane_of(slot)).filter(|number| !held.contains(number) && self.slots.is_own(slot));
-        }
-        if self.common.tallies.keys(db) >= FEW_KEYS {
-            return Some(first);
-        }
-        let numbers = (first..LANE_COUNT).chain(0..first).filter(|number| !held.contains(number));
-        let idleness = |number| Some((self.try_hold(number)?.idleness(db, now, self.slots.served_in(number))?, number));
-        numbers.filter_map(idleness).take(LANES_COMPARED).max().map(|(_, number)| number)
+    /// Evicts at most `budget` keys of a bucket while it is beyond its share. Returns how many went.
+    fn evict_from_bucket(&self, txn: &mut Txn<'_>, db: Database, spared: Option<&Key<'_>>, budget: usize) -> usize {
+        let evicts = |_: &usize| {
+            let (bytes, bytes_max) = (self.common.tallies.bytes(db), self.kept_bytes_max(db));
+            let is_urgent = bytes > bytes_max.saturating_add(bytes_max / OVERSHOOT_DIVISOR);
+            (1..bytes).contains(&bytes_max)
+                && !self.rejects_when_full(db)
+                && self.evict_one(txn, EvictionRequest { db, spared, is_urgent })
+        };
+        (0..budget).take_while(evicts).count()
     }
 }
 

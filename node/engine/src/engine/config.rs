@@ -29,7 +29,7 @@ impl Default for EngineConfig {
     }
 }
 
-/// What goes when `maxmemory` is reached: Redis's `maxmemory-policy`, and one more.
+/// What goes when `maxmemory` is reached: Redis's `maxmemory-policy`, and two more.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
 pub enum Eviction {
     #[default]
@@ -38,6 +38,8 @@ pub enum Eviction {
     AllKeysLfu,
     /// Not known to Redis: keys of a single use leave first, whoever scans.
     AllKeysS3Fifo,
+    /// Not known to Redis: keys with the fewest uses for their idle time and size leave first.
+    AllKeysDensity,
     AllKeysRandom,
     VolatileLru,
     VolatileLfu,
@@ -46,11 +48,12 @@ pub enum Eviction {
 }
 
 impl Eviction {
-    pub const ALL: [Self; 9] = [
+    pub const ALL: [Self; 10] = [
         Self::NoEviction,
         Self::AllKeysLru,
         Self::AllKeysLfu,
         Self::AllKeysS3Fifo,
+        Self::AllKeysDensity,
         Self::AllKeysRandom,
         Self::VolatileLru,
         Self::VolatileLfu,
@@ -61,12 +64,7 @@ impl Eviction {
     /// Whether any key may have to go: then writes go on, however little room there is.
     #[must_use]
     pub fn takes_any_key(self) -> bool {
-        match self {
-            Self::AllKeysLru | Self::AllKeysLfu | Self::AllKeysS3Fifo | Self::AllKeysRandom => true,
-            Self::NoEviction | Self::VolatileLru | Self::VolatileLfu | Self::VolatileRandom | Self::VolatileTtl => {
-                false
-            }
-        }
+        self != Self::NoEviction && !self.is_volatile()
     }
 
     /// The policy of buckets: they give up any of their keys, by what this one has entries note of their uses.
@@ -74,7 +72,7 @@ impl Eviction {
     pub fn in_buckets(self) -> Self {
         match self {
             Self::AllKeysLfu | Self::VolatileLfu => Self::AllKeysLfu,
-            Self::AllKeysS3Fifo => self,
+            Self::AllKeysS3Fifo | Self::AllKeysDensity => self,
             _ => Self::AllKeysLru,
         }
     }
@@ -87,6 +85,7 @@ impl Eviction {
             Self::AllKeysLru => "allkeys-lru",
             Self::AllKeysLfu => "allkeys-lfu",
             Self::AllKeysS3Fifo => "allkeys-s3fifo",
+            Self::AllKeysDensity => "allkeys-density",
             Self::AllKeysRandom => "allkeys-random",
             Self::VolatileLru => "volatile-lru",
             Self::VolatileLfu => "volatile-lfu",

@@ -155,7 +155,8 @@ impl Engine {
                 true => String::new(),
                 false => format!(" serializedlength:{}", rdb::dump(value).len().saturating_sub(FOOTER_BYTES)),
             };
-            let (encoding, idle_s) = (value.encoding(), entry.usage().idle_s(ctx.now));
+            let encoding = value.encoding();
+            let idle_s = entry.usage().idle_ms(self.eviction().usage_kind(), ctx.now) / 1_000;
             // Where it is tells nobody anything, so it is not told.
             format!("Value at:0x0 refcount:1 encoding:{encoding}{length} lru:0 lru_seconds_idle:{idle_s}")
         };

@@ -24,14 +24,14 @@ impl LookupCounter {
         self.counts_next.set(spec.flags.has(Flags::READONLY) && spec.group != Group::Server);
     }
 
-    /// Notes a lookup. Returns whether it counted as a miss.
+    /// Notes a lookup. Returns whether it counted.
     #[inline]
     pub(super) fn note(&self, is_found: bool) -> bool {
         let counts = self.counts_next.take();
         if counts {
             self.counted.set(self.counted.get().plus(Lookups { hits: is_found.into(), misses: (!is_found).into() }));
         }
-        counts && !is_found
+        counts
     }
 
     #[inline]

@@ -11,7 +11,6 @@ use crate::keyspace::{Key, LANE_COUNT, lane_of};
 use crate::log::{Batch, LONG_RECORD_BYTES};
 use crate::record::{self, BadRecord, Effect};
 use crate::slots::{self, LaneSlots};
-use crate::time::UnixMs;
 
 /// So many effects of a record take no more than some milliseconds, unless one of them is itself long.
 const EFFECTS_A_STEP: usize = 4_096;
@@ -107,15 +106,19 @@ impl Engine {
     }
 
     /// Makes the changes that a content holds, in lanes that are held. `is_told` says whether observers hear of them.
-    pub(super) fn carry_out(
+    pub(super) fn carry_out<'c>(
         &self,
-        content: &[u8],
+        content: &'c [u8],
         lanes: &mut [HeldLane<'_>],
         mut is_told: bool,
     ) -> Result<(), BadRecord> {
-        let now = UnixMs(self.now_ms.load(Ordering::Relaxed));
+        let now = self.now();
         let is_long = content.len() > LONG_RECORD_BYTES;
         let mut previous: Option<Key<'_>> = None;
+        let mut locate = |db, key: &'c [u8]| {
+            let same = previous.filter(|previous| std::ptr::eq(previous.bytes, key));
+            *previous.insert(same.unwrap_or_else(|| Key::new(self.seed, db, key)))
+        };
         for (number, effect) in record::effects(content).enumerate() {
             if number % EFFECTS_A_STEP == 0 {
                 self.steps_applied.fetch_add(1, Ordering::Relaxed);
@@ -153,16 +156,13 @@ impl Engine {
                 Effect::FlushScripts => self.script_caches.apply(None, CacheChange::Flush),
                 Effect::BucketScripts { bucket, change } => self.script_caches.apply(Some(bucket), change),
                 Effect::Libraries { change } => self.libraries.apply(change)?,
-                Effect::Usage { db, key, usage } => {
-                    let key = Key::new(self.seed, db, key);
-                    let at = lanes.binary_search_by_key(&lane_of(key.slot), |lane| lane.number);
-                    at.ok().and_then(|at| lanes.get_mut(at)).ok_or(BadRecord::Diverged)?.adopt_usage(&key, usage);
+                Effect::Usage { db, key, hint } => {
+                    let key = locate(db, key);
+                    lane_among(lanes, &key)?.adopt_usage(&key, hint, now);
                 }
                 Effect::Keyed { db, key, change } => {
-                    let same = previous.filter(|previous| std::ptr::eq(previous.bytes, key));
-                    let key = *previous.insert(same.unwrap_or_else(|| Key::new(self.seed, db, key)));
-                    let at = lanes.binary_search_by_key(&lane_of(key.slot), |lane| lane.number);
-                    let lane = at.ok().and_then(|at| lanes.get_mut(at)).ok_or(BadRecord::Diverged)?;
+                    let key = locate(db, key);
+                    let lane = lane_among(lanes, &key)?;
                     if self.has_tier() && change.needs_value() {
                         self.warm_for_record(lane, &key, now).map_err(|Unreadable| BadRecord::Unreadable)?;
                     }
@@ -188,6 +188,11 @@ impl Engine {
     }
 }
 
+fn lane_among<'l, 'e>(lanes: &'l mut [HeldLane<'e>], key: &Key<'_>) -> Result<&'l mut HeldLane<'e>, BadRecord> {
+    let at = lanes.binary_search_by_key(&lane_of(key.slot), |lane| lane.number);
+    at.ok().and_then(|at| lanes.get_mut(at)).ok_or(BadRecord::Diverged)
+}
+
 /// The lanes that have slots of a range, each with these slots.
 fn parts_of<'l, 'e>(
     range: SlotRange,
@@ -206,7 +211,9 @@ pub(super) fn lanes_of(content: &[u8]) -> Result<Lanes, BadRecord> {
     for effect in record::effects(content) {
         let number = match effect? {
             // The elements of a collection share one key.
-            Effect::Keyed { key, .. } if std::ptr::eq::<[u8]>(std::mem::replace::<&[u8]>(&mut previous, key), key) => {
+            Effect::Keyed { key, .. } | Effect::Usage { key, .. }
+                if std::ptr::eq::<[u8]>(std::mem::replace::<&[u8]>(&mut previous, key), key) =>
+            {
                 continue;
             }
             Effect::Flush { .. } => {

@@ -356,7 +356,7 @@ impl Engine {
                 }
             };
             let room = match txn.write_permit().filter(|_| writes) {
-                Some(permit) => self.make_room_for_script(permit, &mut txn, call.keys.first().copied()),
+                Some(_) => self.make_room_for_script(&mut txn, call.keys.first().copied()),
                 // The script only reads, or it holds no lane and starts again with lanes when it asks for a key.
                 None => Ok(()),
             };

@@ -8,18 +8,18 @@
 //! The data counts for what it would take in memory, wherever it lies, and may be as large as memory and tier together. So every copy of a shard
 //! has room for what its primary holds, although each chooses its cold values by itself.
 
-use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Mutex, PoisonError};
 use std::task::Waker;
 
-use ringmaster_ring::{Database, SLOT_COUNT, Slot};
+use ringmaster_ring::{Database, Slot};
 
+use super::sampler::{SAMPLE_KEYS, Sampler};
 use super::{ColdStore, Engine, Fetches, LaneBusy};
-use crate::keyspace::{EmptySlots, Leaving, Locator, Movable, Seen, Segment, lane_of};
+use crate::keyspace::{LANE_COUNT, Leaving, Locator, Movable, Pool, Seen, Segment, lane_of};
 use crate::slots::LaneSlots;
 use crate::time::UnixMs;
 
-const SLOTS: usize = SLOT_COUNT as usize;
 /// Values leave once less than this part of the memory is free, so that writes need not wait for the disk.
 const KEPT_FREE_DIVISOR: u64 = 16;
 /// One round moves this part of the memory, within these bounds.
@@ -66,7 +66,7 @@ pub struct Choice {
 }
 
 pub(super) struct Tier {
-    config: TierConfig,
+    pub(super) config: TierConfig,
     pub(super) store: Box<dyn ColdStore>,
     /// The disk takes no values.
     is_stopped: AtomicBool,
@@ -78,8 +78,7 @@ pub(super) struct Tier {
     is_mostly_cold: AtomicBool,
     /// The clients whose requests wait for room.
     awaiting: Mutex<Vec<Waker>>,
-    /// The slot in which the next round begins.
-    next_slot: AtomicUsize,
+    sampler: Mutex<Sampler>,
     pub(super) held_reads: AtomicU64,
 }
 
@@ -125,7 +124,7 @@ impl Engine {
             was_short: AtomicBool::new(false),
             is_mostly_cold: AtomicBool::new(false),
             awaiting: Mutex::default(),
-            next_slot: AtomicUsize::new(0),
+            sampler: Mutex::default(),
             held_reads: AtomicU64::new(0),
         });
     }
@@ -203,39 +202,43 @@ impl Engine {
         self.is_beyond_memory() && self.tier.get().is_some_and(|tier| !tier.is_exhausted(used))
     }
 
-    /// Copies values that take about so much memory: the least used of those in the slots whose turn it is.
+    /// Copies values that take about so much memory: the least used of a sample from all lanes.
     /// That takes milliseconds: `between` is called every few microseconds, with no lane held.
     pub fn choose_leaving(&self, bytes: usize, now: UnixMs, mut between: impl FnMut()) -> Choice {
         let Some(tier) = self.tier.get() else { return Choice::default() };
         let bytes_min = tier.config.value_bytes_min;
         let (mut found, mut found_bytes, mut seen, mut was_busy) = (Vec::<Movable>::new(), 0, Seen::default(), false);
-        let first = tier.next_slot.load(Ordering::Relaxed);
-        let (mut next, mut empty) = (first, EmptySlots::new());
-        while next < first + SLOTS && found_bytes < bytes.saturating_mul(CHOICE_FACTOR) && seen.entries < LOOKS_MAX {
-            let Some(slot) = u16::try_from(next % SLOTS).ok().and_then(Slot::new) else { break };
-            next += 1;
-            if empty.contains(slot) {
-                continue;
+        let mut sampler = tier.sampler.lock().unwrap_or_else(PoisonError::into_inner);
+        let pool = Pool { db: Database::ZERO, is_volatile: false };
+        for samples in 1.. {
+            for number in 0..LANE_COUNT {
+                between();
+                let Ok(lane) = self.hold_unless_busy(number) else {
+                    was_busy = true;
+                    continue;
+                };
+                sampler.sample(&lane, (pool, LaneSlots::ALL), 0, |at, entry| {
+                    let movable =
+                        at.slot(number).and_then(|slot| lane.as_movable((slot, entry), bytes_min, now, &mut seen));
+                    found_bytes += movable.map_or(0, |movable| movable.bytes);
+                    found.extend(movable);
+                });
             }
-            between();
-            let Ok(lane) = self.hold_unless_busy(lane_of(slot)) else {
-                was_busy = true;
-                continue;
-            };
-            if lane.entries(Database::ZERO, slot).is_none_or(|entries| entries.is_empty()) {
-                empty.learn(lane.number, &lane, Database::ZERO, LaneSlots::ALL);
+            let covered = if was_busy { samples * SAMPLE_KEYS } else { seen.entries };
+            if covered >= sampler.pool_len().min(LOOKS_MAX) || found_bytes >= bytes.saturating_mul(CHOICE_FACTOR) {
+                break;
             }
-            let known = found.len();
-            lane.find_movable(slot, bytes_min, now, &mut found, &mut seen);
-            found_bytes += found.iter().skip(known).map(|movable| movable.bytes).sum::<usize>();
         }
-        tier.next_slot.store(next % SLOTS, Ordering::Relaxed);
+        drop(sampler);
+        // Among values that are used alike the hash decides, so that all slots give some.
+        found.sort_unstable_by_key(|movable| (std::cmp::Reverse(movable.coldness), movable.hash));
+        // The last sample may have met the first one's keys again.
+        found.dedup_by_key(|movable| movable.hash);
+        let found_bytes: usize = found.iter().map(|movable| movable.bytes).sum();
         let is_short = found_bytes < bytes && !was_busy;
         if is_short {
             tier.is_mostly_cold.store(seen.cold_bytes > seen.other_bytes, Ordering::Relaxed);
         }
-        // Among values that are used alike the hash decides, so that all slots give some.
-        found.sort_unstable_by_key(|movable| (std::cmp::Reverse(movable.idleness), movable.hash));
         let mut chosen_bytes = 0;
         found.retain(|movable| {
             let is_wanted = chosen_bytes < bytes;

@@ -193,7 +193,9 @@ impl<'e> Txn<'e> {
     pub(crate) fn touch(&mut self, key: &Key<'_>) -> Option<&Entry> {
         let entry = lane_of_key(&mut self.first, &mut self.others, key).read(key, self.now);
         if self.lookups.note(entry.is_some()) {
-            self.engine.observed.tell_miss(key, self.command, self.savepoint.as_deref());
+            if entry.is_none() {
+                self.engine.observed.tell_miss(key, self.command, self.savepoint.as_deref());
+            }
         }
         entry
     }
@@ -202,7 +204,9 @@ impl<'e> Txn<'e> {
     pub(crate) fn peek(&self, key: &Key<'_>) -> Option<&Entry> {
         let entry = self.lane(key).live(key, self.now);
         if self.lookups.note(entry.is_some()) {
-            self.engine.observed.tell_miss(key, self.command, self.savepoint.as_deref());
+            if entry.is_none() {
+                self.engine.observed.tell_miss(key, self.command, self.savepoint.as_deref());
+            }
         }
         entry
     }
@@ -441,6 +445,22 @@ impl<'e> Txn<'e> {
         Ok(visit(&mut lane))
     }
 
+    /// Lends a lane, with a way to ask for a write there. `None` if it is busy: only an execution that holds no lane
+    /// may wait for one.
+    #[inline]
+    pub(super) fn write_in_lane<T>(
+        &mut self,
+        number: usize,
+        write: impl FnOnce(&mut HeldLane<'e>, &dyn Fn() -> Option<WritePermit>) -> T,
+    ) -> Option<T> {
+        let (engine, gate, granted, may_wait) = (self.engine, self.permit, self.write_permit, !self.holds_lanes());
+        if let Some(lane) = self.held_mut(number) {
+            return Some(write(lane, &|| granted));
+        }
+        let mut lane = if may_wait { engine.hold_unless_busy(number).ok()? } else { engine.try_hold(number)? };
+        Some(write(&mut lane, &|| WritePermit::request(gate)))
+    }
+
     pub(super) fn holds_lanes(&self) -> bool {
         self.first.is_some()
     }
@@ -557,10 +577,14 @@ impl<'e> Txn<'e> {
         if self.savepoint.is_some() {
             self.log_undo(key, change);
         }
-        let now = self.clock;
+        let (now, touches) = (self.clock, self.touches);
         let lane = self.lane_mut(key);
         lane.void_tokens(key);
+        let untouched = if touches { None } else { lane.entry(key).map(Entry::usage) };
         let applied = lane.apply(key, change, now);
+        if let Some(usage) = untouched {
+            lane.set_usage(key, usage);
+        }
         debug_assert!(applied.is_ok(), "{change:?} does not fit {key:?}");
         applied.is_ok()
     }

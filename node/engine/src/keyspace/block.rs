@@ -226,6 +226,11 @@ impl Block {
         self.shape().has(VALUE).then(|| unsafe { &mut *self.byte(self.value_offset()).cast::<Value>() })
     }
 
+    /// Whether there is room for an expiry. It reads only the pointer, so a search can skip other blocks cheaply.
+    pub(super) fn may_expire(&self) -> bool {
+        self.tagged.flag()
+    }
+
     /// 0 for none.
     pub(super) fn expires(&self) -> u64 {
         if !self.shape().has(EXPIRY) {
@@ -276,7 +281,7 @@ impl Block {
             slabs::close_slab_of(from, layout);
             slabs::take(layout)
         };
-        let Some(tagged) = Tagged::new(to.cast::<Header>()) else { handle_alloc_error(layout) };
+        let Some(tagged) = Tagged::new(to.cast::<Header>(), self.may_expire()) else { handle_alloc_error(layout) };
         // SAFETY: both allocations have this layout, and nobody borrows the block (4). Its value moves with its bytes, and is not dropped (2).
         unsafe {
             to.as_ptr().copy_from_nonoverlapping(from, layout.size());
@@ -302,7 +307,7 @@ impl Block {
         let layout = layout(form, key.len(), shape.area_len() + extension_len + shape.tail_len());
         // SAFETY: the layout is not empty: it has the header.
         let at = unsafe { slabs::take(layout) };
-        let Some(tagged) = Tagged::new(at.cast::<Header>()) else { handle_alloc_error(layout) };
+        let Some(tagged) = Tagged::new(at.cast::<Header>(), expires.is_some()) else { handle_alloc_error(layout) };
         // SAFETY: it was just allocated for a header first, aligned for it.
         unsafe { tagged.at().write(Header { usage: 0, shape }) };
         let mut block = Self { tagged };

@@ -83,7 +83,13 @@ pub(super) struct Tables {
 
 impl Tables {
     pub(super) fn among(&self, among: LaneSlots) -> impl Iterator<Item = &SlotTable> {
-        self.present.and(among).places().filter_map(|place| self.tables.get(self.present.count_before(place)))
+        self.places_among(among).map(|(_, table)| table)
+    }
+
+    /// The same, each with the place of its slot.
+    pub(super) fn places_among(&self, among: LaneSlots) -> impl Iterator<Item = (usize, &SlotTable)> {
+        let places = self.present.and(among).places();
+        places.filter_map(|place| Some((place, self.tables.get(self.present.count_before(place))?)))
     }
 
     /// Each with the place of its slot.

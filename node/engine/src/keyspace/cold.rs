@@ -15,7 +15,6 @@ use ringmaster_ring::{Database, Slot};
 use super::hash::Seed;
 use super::place_of;
 use super::table::Element;
-use super::usage::Noted;
 use super::value::Value;
 use super::{Entry, Extension, Key, Kind, Lane, SLOTS_PER_LANE, ValueRef, is_bucket};
 use crate::engine::Eviction;
@@ -164,7 +163,7 @@ pub(crate) struct Movable {
     pub(crate) hash: u64,
     pub(crate) bytes: usize,
     /// The greater, the less it is used.
-    pub(crate) idleness: u32,
+    pub(crate) coldness: u64,
 }
 
 /// The entries that a search for movable ones has looked at, and the memory that those of them take which the policy may evict.
@@ -246,27 +245,20 @@ impl Lane {
         self.entry(key)?.cold()
     }
 
-    /// Adds the entries of a slot that could move, and counts all that it has looked at.
-    pub(crate) fn find_movable(
+    /// Counts a sampled entry of a slot, and describes it if its value could move.
+    pub(crate) fn as_movable(
         &self,
-        slot: Slot,
+        (slot, entry): (Slot, &Entry),
         bytes_min: usize,
         now: UnixMs,
-        found: &mut Vec<Movable>,
         seen: &mut Seen,
-    ) {
-        let Some(entries) = self.entries(Database::ZERO, slot) else { return };
-        let entries = entries.iter().inspect(|entry| seen.add(entry, self.eviction));
-        let movable = entries.filter(|entry| is_movable(entry, bytes_min) && !self.is_flushed(entry));
-        found.extend(movable.map(|entry| {
-            let usage = entry.usage();
-            let idleness = match self.eviction.notes() {
-                Noted::Time => usage.idle_s(now).cast_signed().max(0).cast_unsigned(),
-                Noted::Frequency => u32::from(u8::MAX - usage.frequency(now)),
-                Noted::Queue => self.queues.idleness(usage.place()),
-            };
-            Movable { slot, hash: entry.hash(self.seed), bytes: entry.bytes(), idleness }
-        }));
+    ) -> Option<Movable> {
+        seen.add(entry, self.eviction);
+        (is_movable(entry, bytes_min) && !self.is_flushed(entry)).then(|| {
+            let bytes = entry.bytes();
+            let coldness = entry.usage().coldness(self.eviction.usage_kind(), now, || bytes);
+            Movable { slot, hash: entry.hash(self.seed), bytes, coldness }
+        })
     }
 
     /// Copies a value that was found, if it still could move.

@@ -316,6 +316,11 @@ impl Entry {
         (at > 0).then_some(UnixMs(at))
     }
 
+    /// Does not read the entry if it never had an expiry.
+    pub(super) fn has_expiry(&self) -> bool {
+        self.0.may_expire() && self.expires_at().is_some()
+    }
+
     pub(crate) fn set_expires_at(&mut self, at: Option<UnixMs>) {
         let at = at.map_or(0, stored);
         if self.0.set_expires(at) || at == 0 {
@@ -467,6 +472,11 @@ impl Entry {
 
     pub(crate) fn bytes(&self) -> usize {
         POINTER_BYTES + allocated(self.0.len()) + self.0.value().map_or(0, Value::heap_bytes)
+    }
+
+    /// What it would take with its value in memory.
+    pub(crate) fn data_bytes(&self) -> usize {
+        self.bytes() + self.cold().map_or(0, Cold::saved_bytes)
     }
 
     /// The changes that would make this entry under any absent key.

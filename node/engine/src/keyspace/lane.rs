@@ -12,12 +12,13 @@ use super::entry::Entry;
 use super::extension::Extension;
 use super::garbage::Garbage;
 use super::hash::{Rng, Seed};
-use super::queues::Queues;
+use super::hints::HintQueue;
+use super::queues::Ghosts;
 use super::table::HashTable;
 use super::tables::KeyCounts;
 use super::tags::FlushedTags;
 use super::tokens::Tokens;
-use super::usage::{Noted, Usage};
+use super::usage::{Usage, UsageKind};
 use super::value::{Kind, Value};
 use super::waiting::BlockedQueues;
 use super::watches::{Fate, Watches};
@@ -43,7 +44,8 @@ pub(crate) struct Lane {
     pub(crate) imported_seq: Seq,
     pub(crate) rng: Rng,
     pub(crate) eviction: Eviction,
-    pub(super) queues: Queues,
+    pub(super) ghosts: Ghosts,
+    pub(super) hints: Arc<HintQueue>,
     /// What whoever executes on this lane has changed and not committed.
     pub(crate) record: RecordWriter,
     pub(crate) garbage: Garbage,
@@ -70,6 +72,7 @@ pub(crate) struct LaneCommons {
     pub(crate) flushed_tags: Arc<FlushedTags>,
     pub(crate) tallies: Arc<BucketTallies>,
     pub(crate) cold: Arc<ColdTally>,
+    pub(crate) hints: Arc<HintQueue>,
 }
 
 /// One slot's entries. It is one line of the processor's cache, so that a lookup waits for it once.
@@ -104,7 +107,8 @@ impl Lane {
             imported_seq: Seq(0),
             rng: Rng::new(k0.wrapping_add(number as u64).wrapping_mul(0x9e37_79b9_7f4a_7c15)),
             eviction,
-            queues: Queues::default(),
+            ghosts: Ghosts::default(),
+            hints: Arc::clone(&common.hints),
             record: RecordWriter::default(),
             garbage: Garbage::default(),
             waiting: BlockedQueues::default(),
@@ -140,31 +144,6 @@ impl Lane {
         self.entry(key).filter(|entry| !entry.is_expired(now))
     }
 
-    /// The same, noted as used.
-    pub(crate) fn read(&mut self, key: &Key<'_>, now: UnixMs) -> Option<&Entry> {
-        let (noted, rng) = (self.eviction.notes(), &mut self.rng);
-        let table = table_of(&mut self.slots, &mut self.buckets, key)?;
-        let entry = table.entries.get_mut(key.hash, |entry| entry.is(key.db, key.bytes))?;
-        if entry.is_expired(now) || self.flushed_tags.ends(entry) {
-            return None;
-        }
-        let (usage, mut touched) = (entry.usage(), entry.usage());
-        touched.touch(noted, now, || rng.next());
-        // Most reads of a second change nothing, and then the line stays as it is.
-        if touched != usage {
-            entry.set_usage(touched);
-        }
-        Some(entry)
-    }
-
-    /// Says how lately or how often a key was used, which is no change of its data.
-    pub(crate) fn set_usage(&mut self, key: &Key<'_>, usage: Usage) {
-        let table = table_of(&mut self.slots, &mut self.buckets, key);
-        if let Some(entry) = table.and_then(|table| table.entries.get_mut(key.hash, |e| e.is(key.db, key.bytes))) {
-            entry.set_usage(usage);
-        }
-    }
-
     /// Where the table of its first slot lies, for as long as the lane lives; the others follow it.
     pub(crate) fn tables_at(&self) -> usize {
         self.slots.as_ptr().addr()
@@ -178,6 +157,11 @@ impl Lane {
     /// The entry that a key most likely has. To find it reads no entry.
     pub(crate) fn likely_entry(&self, db: Database, slot: Slot, hash: u64) -> Option<&Entry> {
         self.entries(db, slot)?.get(hash, |_| true)
+    }
+
+    /// No key of this lane expires before.
+    pub(crate) fn next_expiry(&self) -> UnixMs {
+        self.next_expiry
     }
 
     /// Whether a key of this lane can have expired. Cheap, and rarely true without reason.
@@ -468,10 +452,11 @@ impl Lane {
         if self.entry(key).is_none() {
             return Err(BadRecord::Diverged);
         }
-        self.change(key, now, || Entry::string(key.db, key.bytes, b"", None), change)
+        // Expiry also makes such changes. A command that makes them has read the key, if that is to count as a use.
+        self.change_entry(key, now, false, || Entry::string(key.db, key.bytes, b"", None), change)
     }
 
-    /// Changes an entry, or makes it if there is none; keeps the accounts.
+    /// Changes an entry, or makes it if there is none. This counts as a use of the key, at every copy.
     fn change(
         &mut self,
         key: &Key<'_>,
@@ -479,7 +464,19 @@ impl Lane {
         make: impl FnOnce() -> Entry,
         change: impl FnOnce(&mut Entry) -> Result<(), BadRecord>,
     ) -> Result<(), BadRecord> {
-        let place = place_of(key.slot);
+        self.change_entry(key, now, true, make, change)
+    }
+
+    /// Changes or makes an entry, and keeps the accounts.
+    fn change_entry(
+        &mut self,
+        key: &Key<'_>,
+        now: UnixMs,
+        is_use: bool,
+        make: impl FnOnce() -> Entry,
+        change: impl FnOnce(&mut Entry) -> Result<(), BadRecord>,
+    ) -> Result<(), BadRecord> {
+        let (place, kind) = (place_of(key.slot), self.eviction.usage_kind());
         if is_bucket(key.db) {
             self.used_bytes += self.buckets.provide(key.db, place);
         }
@@ -494,6 +491,9 @@ impl Lane {
                 } else {
                     change(entry)?;
                 }
+                if is_use {
+                    entry.set_usage(entry.usage().written(kind, now, || self.rng.next()));
+                }
                 if let Some(saved_bytes) = saved_bytes.filter(|_| entry.cold().is_none()) {
                     self.cold.remove(place, saved_bytes);
                 }
@@ -501,11 +501,10 @@ impl Lane {
             }
             None => {
                 let mut entry = make();
-                entry.set_usage(match self.eviction.notes() {
-                    Noted::Time => Usage::at(now),
-                    Noted::Frequency => Usage::first(now),
-                    Noted::Queue => self.queues.enter(key.hash),
-                });
+                entry.set_usage(Usage::first(kind, now));
+                if kind == UsageKind::Queue && self.ghosts.take(key.hash) {
+                    entry.set_usage(Usage::queued(now, true, 0));
+                }
                 self.len += 1;
                 if key.db != Database::ZERO && !is_bucket(key.db) {
                     let counts = self.in_others.entry((key.db, place)).or_default();
@@ -608,7 +607,7 @@ impl Lane {
         debug_assert!(put.is_ok(), "{key:?} is there");
     }
 
-    pub(super) fn remove(&mut self, key: &Key<'_>) {
+    pub(crate) fn remove(&mut self, key: &Key<'_>) {
         if let Some(mut entry) = self.take_out(key) {
             self.garbage.extend(entry.take_slow_value());
         }

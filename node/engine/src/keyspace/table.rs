@@ -246,6 +246,35 @@ impl<T: Element> HashTable<T> {
         None
     }
 
+    /// Visits the items from the hash on that `is_wanted` accepts, until `count` has fallen to 0. It hashes nothing: an
+    /// item comes with the first bits of its hash, which are enough for [`get`](Self::get). Items with equal bits are
+    /// visited together. Returns where to go on, unless the table has ended.
+    pub(crate) fn visit_from(
+        &self,
+        from: u64,
+        count: &mut usize,
+        is_wanted: impl Fn(&T) -> bool,
+        mut visit: impl FnMut(u64, &T),
+    ) -> Option<u64> {
+        let mut last = None;
+        for segment in self.segments_from(from) {
+            let first = if from > segment.prefix() { segment.place_of(from, |_| false) } else { 0 };
+            let items = segment.items.get(first..).unwrap_or_default();
+            items.iter().filter(|item| is_wanted(item)).take(*count).for_each(T::prefetch_hashed);
+            for item in items {
+                let hash = segment.known_hash(item);
+                if *count == 0 && last != Some(hash) {
+                    return Some(hash);
+                }
+                if is_wanted(item) {
+                    visit(hash, item);
+                    (*count, last) = (count.saturating_sub(1), Some(hash));
+                }
+            }
+        }
+        None
+    }
+
     /// Any item, each as likely as any other.
     pub(crate) fn sample(&self, rng: &mut Rng) -> Option<&T> {
         if self.len == 0 {
@@ -415,6 +444,11 @@ impl<T> Segment<T> {
 impl<T: Element> Segment<T> {
     fn base(&self) -> u8 {
         self.depth() / TAG_STEP * TAG_STEP
+    }
+
+    /// The bits of an item's hash that the segment and the tag give. The others are 0.
+    fn known_hash(&self, item: &T) -> u64 {
+        self.prefix() | u64::from(item.tag()) << 48 >> self.base()
     }
 
     /// Where the first item is that is not before a hash, given how to tell that of one whose tag is the hash's.
@@ -622,6 +656,21 @@ mod tests {
             for number in 400..500 {
                 prop_assert_eq!(met.iter().filter(|n| **n == number).count(), 1);
             }
+        }
+    }
+
+    #[test]
+    fn visits_in_steps_meet_each_item_once_and_find_it_again() {
+        let mut table = HashTable::default();
+        (0..20_000).for_each(|number| table.insert(SEED, hash_of(number), Tagged(number, 0)));
+        for step in [1, 7, 100] {
+            let (mut met, mut next) = (Vec::new(), Some(0));
+            while let Some(from) = next {
+                next = table.visit_from(from, &mut { step }, |n| n.0 % 5 > 0, |hash, n| met.push((n.0, hash)));
+            }
+            assert!(met.iter().all(|(number, hash)| table.get(*hash, |n| n.0 == *number).is_some()));
+            met.sort_unstable();
+            assert!(met.into_iter().map(|(number, _)| number).eq((0..20_000).filter(|n| n % 5 > 0)), "{step}");
         }
     }
 

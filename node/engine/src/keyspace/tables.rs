@@ -125,30 +125,14 @@ impl Lane {
 
     /// Any entry of the tables of a database in some of the slots, each about as likely as any other.
     pub(crate) fn sample(&self, db: Database, among: LaneSlots, rng: &mut Rng) -> Option<&Entry> {
-        sample_of(self.tables_with(db, among), self.len_with(db, among), rng)
-    }
-
-    /// The tables whose keys compete for memory with those of a database: all of its bucket, or all outside buckets.
-    pub(super) fn eviction_pool(&self, db: Database, among: LaneSlots) -> impl Iterator<Item = &SlotTable> {
-        let shared = if is_bucket(db) { LaneSlots::NONE } else { among };
-        let own = self.buckets.of_db.range(db.sibling_range()).flat_map(move |(_, own)| own.among(among));
-        shared.places().filter_map(|place| self.slots.get(place)).chain(own)
-    }
-
-    pub(super) fn pool_len(&self, db: Database, among: LaneSlots) -> usize {
-        if !is_bucket(db) {
-            return self.len_with(db, among);
+        let mut rank = rng.below(self.len_with(db, among));
+        for table in self.tables_with(db, among) {
+            if rank < table.entries.len() {
+                return table.entries.sample(rng);
+            }
+            rank -= table.entries.len();
         }
-        self.eviction_pool(db, among).map(|table| table.entries.len()).sum()
-    }
-
-    /// The entries of an eviction pool that are not flushed.
-    pub(super) fn pool_entries(&self, db: Database, among: LaneSlots) -> impl Iterator<Item = &Entry> {
-        self.eviction_pool(db, among).flat_map(|table| table.entries.iter()).filter(|entry| !self.is_flushed(entry))
-    }
-
-    pub(super) fn sample_pool(&self, db: Database, among: LaneSlots, rng: &mut Rng) -> Option<&Entry> {
-        sample_of(self.eviction_pool(db, among), self.pool_len(db, among), rng)
+        None
     }
 
     pub(super) fn tables_with(&self, db: Database, among: LaneSlots) -> impl Iterator<Item = &SlotTable> {
@@ -166,16 +150,4 @@ impl Lane {
         let of_buckets = self.buckets.of_db.values().map(|own| own.next_expiry);
         self.slots.iter().map(|table| table.next_expiry).chain(of_buckets).min().unwrap_or(UnixMs(u64::MAX))
     }
-}
-
-/// A random entry of tables that hold `len` entries in all.
-fn sample_of<'l>(tables: impl Iterator<Item = &'l SlotTable>, len: usize, rng: &mut Rng) -> Option<&'l Entry> {
-    let mut rank = rng.below(len);
-    for table in tables {
-        if rank < table.entries.len() {
-            return table.entries.sample(rng);
-        }
-        rank -= table.entries.len();
-    }
-    None
 }

@@ -50,7 +50,7 @@ impl<H: Copy> Thin<H> {
         let layout = layout::<H>(len);
         // SAFETY: the layout is not empty: it has the count.
         let at = unsafe { slabs::take(layout) };
-        let Some(tagged) = Tagged::new(at.cast::<Inner<H>>()) else { handle_alloc_error(layout) };
+        let Some(tagged) = Tagged::new(at.cast::<Inner<H>>(), false) else { handle_alloc_error(layout) };
         // SAFETY: it was just allocated for an `Inner` first, aligned for it.
         unsafe { tagged.at().write(Inner { head, handles: AtomicU32::new(1), len }) };
         let mut written = 0;

@@ -1,147 +1,287 @@
-//! What an entry notes of its uses, in 32 bits that the eviction policy in force gives their meaning.
+//! When and how often a key was used: 32 bits in each entry, whose layout depends on the eviction policy.
 
 use crate::engine::Eviction;
 use crate::time::UnixMs;
 
-/// How lately or how often an entry was used.
-///
-/// - By time: the second of the last use.
-/// - By frequency: a logarithmic counter in the low byte, over the minute of its last decay, as Redis's LFU.
-/// - By queue: the entry's [`QueueState`].
+/// A time in the high bits, and a count in the low bits. [`UsageKind`] gives their widths and meanings.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct Usage(u32);
 
-/// Which of the meanings a policy asks for.
+/// What a policy tracks. Records store these numbers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Noted {
-    Time,
-    Frequency,
-    Queue,
+pub(crate) enum UsageKind {
+    /// The time of the last use.
+    Recency = 0,
+    /// The second of the last use, and Redis's logarithmic LFU counter.
+    Frequency = 1,
+    /// When the key entered its S3-FIFO queue, whether that is the [main queue](MAIN_QUEUE), and its uses since.
+    Queue = 2,
+    /// The time of the last use, and in how many ticks the key was used.
+    Density = 3,
 }
 
-/// Where an entry stands in the two queues of S3-FIFO.
+/// A key's usage in a form that depends neither on the reader's clock nor on its policy.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct QueueState {
-    pub(crate) is_main: bool,
-    /// Uses since it entered the queue, as far as they count: up to [`USES_MAX`].
-    pub(crate) uses: u8,
-    /// How many entries its lane had taken in when it entered the queue, modulo 2^[`ENTERED_BITS`].
-    pub(crate) entered: u32,
+pub(crate) struct UsageHint {
+    pub(crate) kind: UsageKind,
+    pub(crate) count: u8,
+    pub(crate) idle_ticks: u64,
 }
 
-/// What a new entry's counter begins with, so that it is not the next to go.
+const TICK_MS: u64 = 50;
+/// The last sixteenth of a clock's range counts as the future, because threads read the time at different moments.
+const FUTURE_DIVISOR: u32 = 16;
+
+/// A new key's LFU counter is above zero, so that the key is not the next victim.
 const FREQUENCY_INITIAL: u8 = 5;
-/// The larger, the more uses the counter tells apart: with 10 it is full after about a million.
+/// With this factor, the LFU counter is full after about a million uses.
 const FREQUENCY_LOG_FACTOR: u64 = 10;
 
-const USES_MAX: u8 = 3;
-const ENTERED_BITS: u32 = 29;
+const MAIN_QUEUE: u8 = 4;
+const QUEUE_USES_MAX: u8 = 3;
+
+const DENSITY_USES_MAX: u8 = 15;
+/// Larger values rank as if they had this size. They are costly to rebuild, and must stay while they are in use.
+const DENSITY_BYTES_MAX: usize = 128 << 10;
 
 impl Eviction {
-    pub(crate) fn notes(self) -> Noted {
+    pub(crate) fn usage_kind(self) -> UsageKind {
         match self {
-            Self::AllKeysLfu | Self::VolatileLfu => Noted::Frequency,
-            Self::AllKeysS3Fifo => Noted::Queue,
-            _ => Noted::Time,
+            Self::AllKeysLfu | Self::VolatileLfu => UsageKind::Frequency,
+            Self::AllKeysS3Fifo => UsageKind::Queue,
+            Self::AllKeysDensity => UsageKind::Density,
+            _ => UsageKind::Recency,
+        }
+    }
+}
+
+impl UsageKind {
+    pub(crate) const ALL: [Self; 4] = [Self::Recency, Self::Frequency, Self::Queue, Self::Density];
+
+    /// Whether the time is that of the last use, to the tick.
+    pub(crate) fn has_idle_time(self) -> bool {
+        matches!(self, Self::Recency | Self::Density)
+    }
+
+    fn count_bits(self) -> u32 {
+        match self {
+            Self::Recency => 0,
+            Self::Frequency => 8,
+            Self::Queue => 3,
+            Self::Density => 4,
+        }
+    }
+
+    fn unit_ms(self) -> u64 {
+        if self == Self::Frequency { 1_000 } else { TICK_MS }
+    }
+
+    /// The time in this kind's unit.
+    fn clock(self, UnixMs(ms): UnixMs) -> u32 {
+        // A division by a constant compiles to a multiplication.
+        (if self == Self::Frequency { ms / 1_000 } else { ms / TICK_MS }) as u32
+    }
+
+    /// The longest idle time, in this kind's unit: at least 145 days. After that, a key looks recently used.
+    fn idle_max(self) -> u32 {
+        let range = u32::MAX >> self.count_bits();
+        range - range / FUTURE_DIVISOR
+    }
+
+    /// About how many uses a count stands for, including the write that created the key.
+    fn uses_of(self, count: u8) -> u8 {
+        match self {
+            Self::Recency => 1,
+            Self::Frequency if count > FREQUENCY_INITIAL + 1 => DENSITY_USES_MAX,
+            Self::Frequency => 1 + count.saturating_sub(FREQUENCY_INITIAL),
+            Self::Queue => 1 + (count & QUEUE_USES_MAX) + u8::from(count & MAIN_QUEUE != 0),
+            Self::Density => count.clamp(1, DENSITY_USES_MAX),
+        }
+    }
+
+    /// The inverse of [`uses_of`](Self::uses_of).
+    fn count_of(self, uses: u8) -> u8 {
+        match self {
+            Self::Recency => 0,
+            Self::Frequency => FREQUENCY_INITIAL + u8::from(uses > 1) + u8::from(uses >= DENSITY_USES_MAX),
+            Self::Queue if uses > 1 => MAIN_QUEUE | (uses - 1).min(QUEUE_USES_MAX),
+            Self::Queue => 0,
+            Self::Density => uses,
         }
     }
 }
 
 impl Usage {
-    pub(crate) fn from_bits(bits: u32) -> Self {
+    pub(super) fn from_bits(bits: u32) -> Self {
         Self(bits)
     }
 
-    pub(crate) fn bits(self) -> u32 {
+    pub(super) fn bits(self) -> u32 {
         self.0
     }
 
-    /// Notes a use.
-    pub(crate) fn touch(&mut self, noted: Noted, now: UnixMs, random: impl FnOnce() -> u64) {
-        *self = match noted {
-            Noted::Time => Self::at(now),
-            Noted::Frequency => {
-                let mut counter = self.frequency(now);
-                // Redis's rule: the next step comes with probability 1 / (steps above the initial value × factor + 1).
+    /// The usage of a key that is created now.
+    pub(crate) fn first(kind: UsageKind, now: UnixMs) -> Self {
+        Self::new(kind, now, kind.count_of(1))
+    }
+
+    /// The usage of a key that was used now, and has this count.
+    pub(crate) fn new(kind: UsageKind, now: UnixMs, count: u8) -> Self {
+        Self::idle_for(kind, now, 0, count)
+    }
+
+    pub(crate) fn idle_for(kind: UsageKind, now: UnixMs, idle_ms: u64, count: u8) -> Self {
+        // The margin lets the key age for some weeks before its time wraps around.
+        let longest = kind.idle_max() / 8 * 7;
+        let idle = u32::try_from(idle_ms / kind.unit_ms()).unwrap_or(u32::MAX).min(longest);
+        let bits = kind.count_bits();
+        Self(kind.clock(now).wrapping_sub(idle) << bits | u32::from(count).min((1 << bits) - 1))
+    }
+
+    /// The usage after a read.
+    #[inline]
+    pub(crate) fn touched(self, kind: UsageKind, now: UnixMs, random: impl FnOnce() -> u64) -> Self {
+        match kind {
+            UsageKind::Recency => Self::first(kind, now),
+            UsageKind::Frequency => {
+                let counter = self.count(kind, now);
+                // Redis's rule: the next step has the probability 1 / (steps above the initial value × factor + 1).
                 let above = u64::from(counter.saturating_sub(FREQUENCY_INITIAL));
-                if counter < u8::MAX && random().is_multiple_of(above * FREQUENCY_LOG_FACTOR + 1) {
-                    counter += 1;
-                }
-                Self::with_frequency(now, counter)
+                let steps = random().is_multiple_of(above * FREQUENCY_LOG_FACTOR + 1);
+                Self::new(kind, now, counter.saturating_add(steps.into()))
             }
-            Noted::Queue => {
-                let place = self.place();
-                Self::queued(QueueState { uses: (place.uses + 1).min(USES_MAX), ..place })
-            }
-        };
-    }
-
-    /// Used now.
-    pub(crate) fn at(now: UnixMs) -> Self {
-        Self((now.0 / 1000) as u32)
-    }
-
-    /// As a new entry's that is counted by frequency.
-    pub(crate) fn first(now: UnixMs) -> Self {
-        Self::with_frequency(now, FREQUENCY_INITIAL)
-    }
-
-    /// As if it had not been used for so long.
-    pub(crate) fn idle_since(now: UnixMs, idle_s: u64) -> Self {
-        Self((now.0 / 1000).saturating_sub(idle_s) as u32)
-    }
-
-    /// As if it had been used so often.
-    pub(crate) fn with_frequency(now: UnixMs, frequency: u8) -> Self {
-        Self(u32::from((now.0 / 60_000) as u16) << 16 | u32::from(frequency))
-    }
-
-    pub(crate) fn idle_s(self, now: UnixMs) -> u32 {
-        ((now.0 / 1000) as u32).wrapping_sub(self.0)
-    }
-
-    /// The counter, less one for each minute without a use.
-    pub(crate) fn frequency(self, now: UnixMs) -> u8 {
-        let minutes = ((now.0 / 60_000) as u16).wrapping_sub((self.0 >> 16) as u16);
-        (self.0 as u8).saturating_sub(u8::try_from(minutes).unwrap_or(u8::MAX))
-    }
-
-    pub(crate) fn queued(place: QueueState) -> Self {
-        let QueueState { is_main, uses, entered } = place;
-        let entered = entered % (1 << ENTERED_BITS);
-        Self(u32::from(is_main) << 31 | u32::from(uses.min(USES_MAX)) << ENTERED_BITS | entered)
-    }
-
-    pub(crate) fn place(self) -> QueueState {
-        QueueState {
-            is_main: self.0 >> 31 != 0,
-            uses: (self.0 >> ENTERED_BITS) as u8 & USES_MAX,
-            entered: self.0 % (1 << ENTERED_BITS),
+            UsageKind::Queue => Self(self.0 + u32::from(self.queue_uses() < QUEUE_USES_MAX)),
+            // A burst of reads is one use: it says little about later ones.
+            UsageKind::Density if self.idle_ms(kind, now) == 0 => self,
+            UsageKind::Density => Self::new(kind, now, self.count(kind, now) + 1),
         }
+    }
+
+    /// The usage after a change. A command may read a key and then change many elements, which must count only once.
+    #[inline]
+    pub(crate) fn written(self, kind: UsageKind, now: UnixMs, random: impl FnOnce() -> u64) -> Self {
+        let has_counted = self.idle_ms(kind, now) == 0 || kind == UsageKind::Queue && self.queue_uses() > 0;
+        if has_counted { self } else { self.touched(kind, now, random) }
+    }
+
+    /// The time since the last use or, for [`UsageKind::Queue`], since the key entered its queue.
+    #[inline]
+    pub(crate) fn idle_ms(self, kind: UsageKind, now: UnixMs) -> u64 {
+        let bits = kind.count_bits();
+        let idle = kind.clock(now).wrapping_sub(self.0 >> bits) & u32::MAX >> bits;
+        if idle > kind.idle_max() { 0 } else { u64::from(idle) * kind.unit_ms() }
+    }
+
+    /// The count. An LFU counter loses one for each minute without a use.
+    #[inline]
+    pub(crate) fn count(self, kind: UsageKind, now: UnixMs) -> u8 {
+        let count = (self.0 & ((1 << kind.count_bits()) - 1)) as u8;
+        if kind != UsageKind::Frequency {
+            return count;
+        }
+        let minutes = now.0 / 60_000 - now.0.saturating_sub(self.idle_ms(kind, now)) / 60_000;
+        count.saturating_sub(u8::try_from(minutes).unwrap_or(u8::MAX))
+    }
+
+    /// The greater the result, the less a key of this size deserves its memory. It is below 2⁶².
+    #[inline]
+    pub(crate) fn coldness(self, kind: UsageKind, now: UnixMs, bytes: impl FnOnce() -> usize) -> u64 {
+        const IDLE_BITS: u32 = 40;
+        let idle_ms = self.idle_ms(kind, now);
+        match kind {
+            UsageKind::Recency => idle_ms,
+            UsageKind::Frequency => u64::from(u8::MAX - self.count(kind, now)) << IDLE_BITS | idle_ms,
+            UsageKind::Queue => u64::from(QUEUE_USES_MAX - self.queue_uses()) << IDLE_BITS | idle_ms,
+            UsageKind::Density => {
+                let bytes = bytes().min(DENSITY_BYTES_MAX) as u64;
+                (idle_ms + TICK_MS) * bytes / u64::from(self.count(kind, now).max(1))
+            }
+        }
+    }
+
+    /// The usage of a key that enters one of S3-FIFO's queues now.
+    pub(super) fn queued(now: UnixMs, is_main: bool, uses: u8) -> Self {
+        Self::new(UsageKind::Queue, now, if is_main { MAIN_QUEUE | uses } else { uses })
+    }
+
+    pub(super) fn is_in_main_queue(self) -> bool {
+        self.0 as u8 & MAIN_QUEUE != 0
+    }
+
+    pub(super) fn queue_uses(self) -> u8 {
+        self.0 as u8 & QUEUE_USES_MAX
+    }
+
+    pub(crate) fn to_hint(self, kind: UsageKind, now: UnixMs) -> UsageHint {
+        let count = (self.0 & ((1 << kind.count_bits()) - 1)) as u8;
+        UsageHint { kind, count, idle_ticks: self.idle_ms(kind, now) / TICK_MS }
     }
 }
 
-impl QueueState {
-    /// How many entries came in since, given how many did in all.
-    pub(crate) fn age(self, entered: u32) -> u32 {
-        entered.wrapping_sub(self.entered) % (1 << ENTERED_BITS)
+impl UsageHint {
+    /// The policies differ while a rolling update changes them, and when a member loads older files.
+    pub(crate) fn to_usage(self, kind: UsageKind, now: UnixMs) -> Usage {
+        let count = if self.kind == kind { self.count } else { kind.count_of(self.kind.uses_of(self.count)) };
+        Usage::idle_for(kind, now, self.idle_ticks.saturating_mul(TICK_MS), count)
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use proptest::prelude::*;
+
     use super::*;
 
+    const NOW: UnixMs = UnixMs(1_800_000_000_000);
+    const DAY_MS: u64 = 86_400_000;
+
+    fn kind() -> impl Strategy<Value = UsageKind> {
+        prop::sample::select(&UsageKind::ALL[..])
+    }
+
+    proptest! {
+        #[test]
+        fn a_hint_keeps_idle_time_and_count_whatever_the_clocks_show(
+            kind in kind(), count in 0..8_u8, idle_s in 0..120 * DAY_MS / 1_000, other_s in 0..4_000_000_000_u64,
+        ) {
+            let (usage, other) = (Usage::idle_for(kind, NOW, idle_s * 1_000, count), UnixMs(other_s * 1_000));
+            let copy = usage.to_hint(kind, NOW).to_usage(kind, other);
+            prop_assert_eq!(copy.idle_ms(kind, other), idle_s * 1_000);
+            prop_assert_eq!(copy.to_hint(kind, other), usage.to_hint(kind, NOW));
+        }
+
+        #[test]
+        fn any_hint_gives_a_usage(from in kind(), to in kind(), count: u8, idle_ticks: u64) {
+            let usage = UsageHint { kind: from, count, idle_ticks }.to_usage(to, NOW);
+            prop_assert!(usage.touched(to, NOW, || 0).coldness(to, NOW, || usize::MAX) < 1 << 62);
+        }
+    }
+
     #[test]
-    fn a_place_is_noted_whole_and_its_age_outlives_the_numbers_end() {
-        let last = (1 << ENTERED_BITS) - 1;
-        let place = QueueState { is_main: true, uses: USES_MAX, entered: last };
-        assert_eq!(Usage::queued(place).place(), place);
-        assert_eq!(place.age(last.wrapping_add(3)), 3);
-        let mut usage = Usage::queued(QueueState { is_main: false, uses: 0, entered: 7 });
-        for uses in [1, 2, 3, 3] {
-            usage.touch(Noted::Queue, UnixMs(0), || 0);
-            assert_eq!(usage.place(), QueueState { is_main: false, uses, entered: 7 });
+    fn a_used_key_stays_hotter_than_an_unused_one_under_another_policy() {
+        let later = UnixMs(NOW.0 + 5_000);
+        for (from, to) in UsageKind::ALL.into_iter().flat_map(|from| UsageKind::ALL.map(|to| (from, to))) {
+            let unused = Usage::first(from, NOW);
+            let [unused, used] = [unused, unused.touched(from, later, || 0)]
+                .map(|usage| usage.to_hint(from, later).to_usage(to, later).coldness(to, later, || 100));
+            // S3-FIFO does not know when a key was used.
+            let is_lost = (from, to) == (UsageKind::Queue, UsageKind::Recency);
+            assert_eq!(used < unused, !is_lost, "{from:?} to {to:?}");
+        }
+    }
+
+    #[test]
+    fn an_idle_time_that_is_too_long_to_store_stays_long() {
+        for kind in UsageKind::ALL {
+            let idle_ms = Usage::idle_for(kind, NOW, u64::MAX, 1).idle_ms(kind, UnixMs(NOW.0 + 10 * DAY_MS));
+            assert!(idle_ms > 130 * DAY_MS, "{kind:?}");
+        }
+    }
+
+    #[test]
+    fn a_use_that_another_thread_dated_later_is_not_idle() {
+        for kind in UsageKind::ALL {
+            assert_eq!(Usage::first(kind, UnixMs(NOW.0 + 2_000)).idle_ms(kind, NOW), 0, "{kind:?}");
         }
     }
 }

@@ -8,7 +8,7 @@ use ringmaster_ring::{Database, Position, RingEpoch};
 use super::encoding::{FRAME_BYTES_MAX, varint, write_bytes, write_operation, write_range, write_varint};
 use super::{Change, Effect, Effects, SAME_KEY, VERSION, op};
 use crate::engine::Import;
-use crate::keyspace::Extension;
+use crate::keyspace::{Extension, UsageHint};
 use crate::time::UnixMs;
 
 /// A thread keeps no longer buffer for its next record.
@@ -147,9 +147,10 @@ impl RecordWriter {
                 write_range(&slots, &mut self.bytes);
             }
             Effect::Keyed { db, key, change } => self.push_change(db, key, &change),
-            Effect::Usage { db, key, usage } => {
+            Effect::Usage { db, key, hint: UsageHint { kind, count, idle_ticks } } => {
                 self.push_head(op::USAGE, db, key);
-                self.bytes.extend_from_slice(&usage.bits().to_le_bytes());
+                self.bytes.extend_from_slice(&[kind as u8, count]);
+                write_varint(idle_ticks, &mut self.bytes);
             }
         }
     }

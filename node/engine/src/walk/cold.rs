@@ -8,7 +8,7 @@ use ringmaster_ring::Database;
 
 use super::{WalkError, Walked};
 use crate::engine::{Engine, Fetches, Unreadable};
-use crate::keyspace::{Entry, Extension, Kind, Locator, Marks, Tag, describe_cold};
+use crate::keyspace::{Entry, Extension, Kind, Locator, Marks, Tag, UsageHint, describe_cold};
 use crate::record::{Change, Effect, RecordWriter};
 use crate::time::UnixMs;
 
@@ -22,13 +22,14 @@ pub(super) struct ColdEntry {
     marks: Marks,
     tags: Box<[Tag]>,
     locator: Locator,
+    pub(super) hint: Option<UsageHint>,
 }
 
 impl ColdEntry {
     pub(super) fn new(entry: &Entry, locator: Locator) -> Self {
         let (Extension { marks, tags }, kind) = (entry.extension(), entry.value().kind());
         let (db, key, expires_at) = (entry.db(), entry.key().into(), entry.expires_at());
-        Self { db, key, kind, expires_at, marks, tags: tags.into(), locator }
+        Self { db, key, kind, expires_at, marks, tags: tags.into(), locator, hint: None }
     }
 }
 
@@ -66,13 +67,16 @@ impl BegunChunk {
     pub fn into_bytes(self) -> Result<(Walked, Bytes), WalkError> {
         let Self { walked, mut writer, cold, fetches } = self;
         fetches.wait(Duration::MAX);
-        for ColdEntry { db, key, kind, expires_at, marks, tags, locator } in &cold {
+        for ColdEntry { db, key, kind, expires_at, marks, tags, locator, hint } in &cold {
             let mut push = |change: Change<'_>| writer.push(&Effect::Keyed { db: *db, key, change });
             if *kind != Kind::String {
                 push(Change::Del);
             }
             let (payload, extension) = (fetches.payload(locator)?, Extension { marks: *marks, tags });
             describe_cold((*kind, &payload), *expires_at, extension, push).ok_or(Unreadable)?;
+            if let Some(hint) = *hint {
+                writer.push(&Effect::Usage { db: *db, key, hint });
+            }
         }
         Ok((walked, writer.into_content()))
     }

@@ -3,7 +3,7 @@
 use super::{Item, code_of, expire, has_ended, push_number, push_ttl, seconds_until, tally};
 use crate::commands::CommandResult;
 use crate::engine::{Shown, Token, Txn};
-use crate::keyspace::{Entry, Key, Marks, Noted};
+use crate::keyspace::{Entry, Key, Marks};
 use crate::memcached::{Counter, Operation, instant_of};
 use crate::resp::{ReplyBuf, write_int};
 use crate::time::UnixMs;
@@ -176,6 +176,6 @@ pub(super) fn debug(
 
 /// 0 where the eviction policy notes no times.
 fn idle_s(txn: &Txn<'_>, key: &Key<'_>) -> u64 {
-    let entry = txn.peek(key).filter(|_| txn.eviction(key).notes() == Noted::Time);
-    entry.map_or(0, |entry| entry.usage().idle_s(txn.now).into())
+    let kind = txn.eviction(key).usage_kind();
+    txn.peek(key).filter(|_| kind.has_idle_time()).map_or(0, |entry| entry.usage().idle_ms(kind, txn.now) / 1_000)
 }

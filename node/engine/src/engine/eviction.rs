@@ -1,0 +1,134 @@
+//! Keeps the data within the memory limit: decides how many keys to evict, and when to refuse a write.
+//!
+//! `victims` chooses the keys, and `buckets` applies the limits of buckets.
+
+use ringmaster_ring::Database;
+
+use super::victims::EvictionRequest;
+use super::{Access, Ctx, Engine, Eviction, Permit, Txn};
+use crate::commands::CommandError;
+use crate::keyspace::{Key, is_bucket};
+use crate::table::CommandSpec;
+use crate::time::UnixMs;
+
+/// How many keys one write evicts at most before it goes on. The housekeeper evicts the rest.
+const EVICTIONS_PER_WRITE_MAX: usize = 16;
+/// How many where these are not enough: what is left then is the housekeeper's, and writes are refused meanwhile.
+const EVICTIONS_AT_ONCE_MAX: usize = 20_000;
+/// With a policy that evicts, writes may go beyond the limit by this part of it while the evictor catches up.
+pub(super) const OVERSHOOT_DIVISOR: u64 = 16;
+
+impl Engine {
+    /// Evicts at most `budget` keys while memory is over its limit, as records; primaries only. Returns how many went.
+    pub fn evict_cycle(&self, now: UnixMs, budget: usize, permit: Permit<'_>) -> usize {
+        self.evict_in_background(now, permit, |txn| {
+            let evicts = |_: &usize| {
+                let is_urgent = self.counted_bytes() > self.tolerated_bytes();
+                self.is_over_limit()
+                    && self.evict_one(txn, EvictionRequest { db: Database::ZERO, spared: None, is_urgent })
+            };
+            (0..budget).take_while(evicts).count()
+        })
+    }
+
+    /// Calls `evict` with an execution that holds no lane. Both return how many keys went.
+    pub(super) fn evict_in_background(
+        &self,
+        now: UnixMs,
+        permit: Permit<'_>,
+        evict: impl FnOnce(&mut Txn<'_>) -> usize,
+    ) -> usize {
+        // This only saves replicas the samples. Each eviction asks again while it holds its lane.
+        if !permit(Access::Write) {
+            return 0;
+        }
+        let ctx = Ctx { now, db: Database::ZERO, touches: false, permit, fetches: None };
+        let gone = evict(&mut Txn::with(self, None, Vec::new(), &ctx));
+        if gone > 0 {
+            self.log.notify();
+        }
+        gone
+    }
+
+    /// Evicts before a write that needs memory, or refuses it.
+    pub(super) fn make_room(&self, txn: &mut Txn<'_>, spec: &CommandSpec, args: &[&[u8]]) -> Result<(), CommandError> {
+        self.check_container()?;
+        // A request without keys holds no lane, and so has no permit. Its command rejects the arguments.
+        if txn.write_permit().is_none() {
+            return Ok(());
+        }
+        // The record of a write that adds something is about as long as its request, unless the command knows better.
+        let bytes = args.iter().map(|arg| arg.len()).sum();
+        // A key that is being written is a poor choice.
+        let written = || spec.keys_of(args).ok().and_then(|mut keys| keys.next());
+        if is_bucket(txn.db) {
+            self.make_room_in_bucket(txn, args, written())?;
+        }
+        if self.has_tier() {
+            txn.await_room()?;
+        }
+        txn.reserve_record(bytes)?;
+        if !self.is_over_limit() {
+            return Ok(());
+        }
+        let spared = written().map(|key| txn.key(key));
+        self.evict_for(txn, spared.as_ref())
+    }
+
+    /// The same before a script. In the middle of one nothing is evicted: its record is not written yet.
+    pub(super) fn make_room_for_script(&self, txn: &mut Txn<'_>, first_key: Option<&[u8]>) -> Result<(), CommandError> {
+        if is_bucket(txn.db) {
+            self.make_room_in_bucket(txn, &[], first_key)?;
+        }
+        self.check_container()?;
+        if !self.is_over_limit() {
+            return Ok(());
+        }
+        self.evict_for(txn, None)
+    }
+
+    /// Whether a script in a transaction has room. It evicts nothing, because earlier commands may have read the keys.
+    pub(super) fn check_room_for_queued_script(&self, txn: &mut Txn<'_>) -> Result<(), CommandError> {
+        if is_bucket(txn.db) && !txn.has_changed() {
+            self.check_room_in_transaction(txn.db, &[])?;
+            if self.rejects_when_full(txn.db) && self.is_over_share(txn.db) {
+                return Err(CommandError::BucketFull);
+            }
+        }
+        self.check_container()?;
+        if self.is_over_limit() { self.refuse_beyond(self.tolerated_bytes()) } else { Ok(()) }
+    }
+
+    pub(super) fn check_container(&self) -> Result<(), CommandError> {
+        if self.is_out_of_memory() { Err(CommandError::OutOfMemory) } else { Ok(()) }
+    }
+
+    fn refuse_beyond(&self, tolerated_bytes: u64) -> Result<(), CommandError> {
+        if self.counted_bytes() > tolerated_bytes { Err(CommandError::OutOfMemory) } else { Ok(()) }
+    }
+
+    /// Up to where writes are accepted: eviction may be a little late.
+    fn tolerated_bytes(&self) -> u64 {
+        let limit = self.maxmemory_bytes();
+        if self.eviction() == Eviction::NoEviction { limit } else { limit.saturating_add(limit / OVERSHOOT_DIVISOR) }
+    }
+
+    fn evict_for(&self, txn: &mut Txn<'_>, spared: Option<&Key<'_>>) -> Result<(), CommandError> {
+        let tolerated = self.tolerated_bytes();
+        for evicted in 0..EVICTIONS_AT_ONCE_MAX {
+            // A few for each write are enough, unless the keys are much smaller than what is written.
+            let is_urgent = self.counted_bytes() > tolerated;
+            let is_needed = is_urgent || evicted < EVICTIONS_PER_WRITE_MAX && self.is_over_limit();
+            if !is_needed || !self.evict_one(txn, EvictionRequest { db: Database::ZERO, spared, is_urgent }) {
+                break;
+            }
+            txn.appended = true;
+        }
+        self.refuse_beyond(tolerated)
+    }
+
+    fn is_over_limit(&self) -> bool {
+        let limit = self.maxmemory_bytes();
+        limit > 0 && self.counted_bytes() > limit
+    }
+}

@@ -1,0 +1,256 @@
+//! Chooses the keys to evict from a whole member, or a whole bucket (ADR 0036).
+//!
+//! One sample of all lanes fills a queue with its highest-ranked keys, and the following evictions take them in order.
+//! A thread that holds the queue only tries to lock lanes, so a thread that holds lanes may wait for the queue.
+
+use std::cmp::Reverse;
+use std::sync::{Mutex, MutexGuard, PoisonError};
+
+use ringmaster_ring::Database;
+
+use super::sampler::{SAMPLE_KEYS, Sampler};
+use super::{Cause, Engine, Eviction, HeldLane, Txn, WritePermit};
+use crate::keyspace::{DEAD_RANK, Entry, Hand, Key, LANE_COUNT, Pool, Rng, is_bucket, lane_of, protect_small_queue};
+use crate::memcached::Counter;
+use crate::time::UnixMs;
+
+/// One sampled key in this many is evicted.
+const KEYS_PER_VICTIM: usize = 8;
+/// Large values come and go much faster than the average key, so a policy that ranks by size has to look more often.
+const KEYS_PER_VICTIM_BY_SIZE: usize = 16;
+/// While more than one sampled key in this many has expired, no live key is evicted.
+const KEYS_PER_DEAD_KEY: usize = 64;
+/// A queue lasts until the next key expires, within these bounds.
+const QUEUE_MIN_MS: u64 = 100;
+const QUEUE_MAX_MS: u64 = 10_000;
+/// How many samples one eviction takes before it gives up.
+const SAMPLES_MAX: usize = 8;
+/// How many used keys S3-FIFO requeues during one eviction before it evicts one of them.
+const REQUEUES_MAX: usize = 64;
+
+/// What one eviction may take.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct EvictionRequest<'a> {
+    /// A database of the bucket, or any other for the keys outside buckets.
+    pub(super) db: Database,
+    /// The key that is being written.
+    pub(super) spared: Option<&'a Key<'a>>,
+    /// Memory is so short that a poor victim, or a wait for another thread's sample, is better than none.
+    pub(super) is_urgent: bool,
+}
+
+/// The next victims of one pool.
+#[derive(Debug, Default)]
+pub(super) struct VictimQueue(Mutex<Queue>);
+
+#[derive(Debug, Default)]
+struct Queue {
+    sampler: Sampler,
+    /// The best victim comes last.
+    victims: Vec<Victim>,
+    terms: Option<Terms>,
+    sampled_at: UnixMs,
+    valid_until: UnixMs,
+}
+
+/// The conditions under which a queue was filled.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+struct Terms {
+    policy: Eviction,
+    /// Keys whose values are in the disk tier are evicted only if there are no others.
+    spares_cold: bool,
+}
+
+struct Sample {
+    keys: Vec<Victim>,
+    /// About how many keys of the pool were in busy lanes.
+    missed: usize,
+    /// No key of the sampled lanes expires before.
+    next_expiry: UnixMs,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct Victim {
+    rank: u64,
+    /// Decides between equal ranks.
+    lot: u16,
+    lane: u16,
+    /// See [`Terms::spares_cold`].
+    is_spared: bool,
+    at: Hand,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Outcome {
+    Removed,
+    Requeued,
+    /// The key was used or removed since the sample, its slot is not served, or its lane is busy.
+    Skipped,
+    NotPermitted,
+}
+
+impl VictimQueue {
+    /// Forgets a deleted bucket's keys.
+    pub(super) fn reset(&self) {
+        self.lock(true).into_iter().for_each(|mut queue| *queue = Queue::default());
+    }
+
+    fn lock(&self, waits: bool) -> Option<MutexGuard<'_, Queue>> {
+        if waits { Some(self.0.lock().unwrap_or_else(PoisonError::into_inner)) } else { self.0.try_lock().ok() }
+    }
+}
+
+impl Engine {
+    /// Removes one key, as a record of its own. Returns whether there was one to remove.
+    pub(super) fn evict_one(&self, txn: &mut Txn<'_>, request: EvictionRequest<'_>) -> bool {
+        let terms = self.eviction_terms(request.db);
+        if terms.policy == Eviction::NoEviction {
+            return false;
+        }
+        // A write leaves the work to later ones if it meets another thread. The housekeeper has nobody to leave it to.
+        let insists = request.is_urgent || !txn.holds_lanes();
+        let (mut samples, mut requeues) = (0, 0);
+        loop {
+            let Some(mut queue) = self.buckets.victims(request.db).lock(insists) else { return false };
+            if queue.victims.is_empty() || queue.terms != Some(terms) || txn.now >= queue.valid_until {
+                samples += 1;
+                if samples > SAMPLES_MAX + requeues {
+                    return false;
+                }
+                self.refill(&mut queue, txn, request, terms);
+            }
+            let (victim, sampled_at) = match queue.victims.pop() {
+                Some(victim) => (victim, queue.sampled_at),
+                None if insists && queue.sampler.pool_len() > 0 => continue,
+                None => return false,
+            };
+            drop(queue);
+            let (may_requeue, now) = (terms.policy == Eviction::AllKeysS3Fifo && requeues < REQUEUES_MAX, txn.now);
+            let outcome = txn.write_in_lane(victim.lane.into(), |lane, permit| {
+                let served = self.slots.served_in(lane.number);
+                let Some(slot) = victim.at.slot(lane.number).filter(|slot| served.contains(*slot)) else {
+                    return Outcome::Skipped;
+                };
+                // A use since the sample has lowered the rank.
+                let is_victim =
+                    |entry: &Entry| lane.rank(terms.policy, entry, sampled_at) >= victim.rank && !request.spares(entry);
+                let Some(entry) = lane.find_victim(terms.policy, victim.at, is_victim) else { return Outcome::Skipped };
+                let (db, name) = (entry.db(), Box::<[u8]>::from(entry.key()));
+                let Some(permit) = permit() else { return Outcome::NotPermitted };
+                self.remove_victim(permit, lane, &Key::in_slot(self.seed, db, slot, &name), may_requeue, now)
+            });
+            match outcome.unwrap_or(Outcome::Skipped) {
+                Outcome::Removed => return true,
+                Outcome::Requeued => requeues += 1,
+                Outcome::Skipped => {}
+                Outcome::NotPermitted => return false,
+            }
+        }
+    }
+
+    fn remove_victim(
+        &self,
+        permit: WritePermit,
+        lane: &mut HeldLane<'_>,
+        key: &Key<'_>,
+        may_requeue: bool,
+        now: UnixMs,
+    ) -> Outcome {
+        match lane.entry(key).map(|entry| entry.is_expired(now)) {
+            // Its tag was flushed, so every copy frees it without a record.
+            None => {
+                lane.remove(key);
+                lane.settle();
+            }
+            Some(true) => self.delete(permit, lane, [*key], Cause::Expired, now),
+            Some(false) if may_requeue && lane.requeue(key, now) => return Outcome::Requeued,
+            Some(false) => {
+                self.delete(permit, lane, [*key], Cause::Evicted, now);
+                self.count_for_memcached(key.db, Counter::Evictions, key.hash);
+            }
+        }
+        Outcome::Removed
+    }
+
+    fn eviction_terms(&self, db: Database) -> Terms {
+        if is_bucket(db) {
+            return Terms { policy: self.eviction().in_buckets(), spares_cold: false };
+        }
+        let spares_cold = self.tier.get().is_some_and(|tier| tier.spares_cold(self.used_bytes()));
+        Terms { policy: self.eviction(), spares_cold: spares_cold && self.is_beyond_memory() }
+    }
+
+    /// Replaces the queue's victims with those of a new sample.
+    #[inline(never)]
+    fn refill(&self, queue: &mut Queue, txn: &Txn<'_>, request: EvictionRequest<'_>, terms: Terms) {
+        let mut sample = self.sample_lanes(&mut queue.sampler, txn, (request, terms), 0);
+        if sample.missed > queue.sampler.pool_len() / 2 {
+            // The few keys in the free lanes would be evicted however hot they are.
+            sample.keys.clear();
+            if request.is_urgent {
+                sample = self.sample_lanes(&mut queue.sampler, txn, (request, terms), sample.missed);
+            }
+        }
+        queue.victims.clear();
+        queue.victims.extend_from_slice(choose_victims(&mut sample.keys, terms.policy));
+        (queue.terms, queue.sampled_at) = (Some(terms), txn.now);
+        queue.valid_until = UnixMs(sample.next_expiry.0.clamp(txn.now.0 + QUEUE_MIN_MS, txn.now.0 + QUEUE_MAX_MS));
+    }
+
+    /// `skipped` is the number of keys in lanes that are expected to be busy.
+    fn sample_lanes(
+        &self,
+        sampler: &mut Sampler,
+        txn: &Txn<'_>,
+        (request, Terms { policy, spares_cold }): (EvictionRequest<'_>, Terms),
+        skipped: usize,
+    ) -> Sample {
+        let pool = Pool { db: request.db, is_volatile: policy.is_volatile() };
+        let (mut keys, mut rng) = (Vec::with_capacity(SAMPLE_KEYS + LANE_COUNT), Rng::new(self.random()));
+        let mut next_expiry = UnixMs(u64::MAX);
+        let mut is_busy = |number: &usize| {
+            let locked = txn.held_lane(*number).is_none().then(|| self.try_hold(*number)).flatten();
+            let Some(lane) = locked.as_ref().or_else(|| txn.held_lane(*number)) else { return true };
+            next_expiry = next_expiry.min(lane.next_expiry());
+            sampler.sample(lane, (pool, self.slots.served_in(*number)), skipped, |at, entry| {
+                if !request.spares(entry) {
+                    let (rank, is_spared) = (lane.rank(policy, entry, txn.now), spares_cold && entry.cold().is_some());
+                    keys.push(Victim { rank, lot: rng.next() as u16, lane: *number as u16, is_spared, at });
+                }
+            });
+            false
+        };
+        let lanes = request.db.slot().map(lane_of).map_or(0..LANE_COUNT, |only| only..only + 1);
+        let mut busy: Vec<usize> = lanes.filter(&mut is_busy).collect();
+        busy.retain(is_busy);
+        Sample { keys, missed: busy.into_iter().map(|number| sampler.pool_len_in(number)).sum(), next_expiry }
+    }
+}
+
+impl EvictionRequest<'_> {
+    fn spares(&self, entry: &Entry) -> bool {
+        self.spared.is_some_and(|key| entry.is(key.db, key.bytes))
+    }
+}
+
+/// The keys of a sample that should be evicted, with the best victim last.
+fn choose_victims(sample: &mut Vec<Victim>, policy: Eviction) -> &[Victim] {
+    if sample.iter().any(|victim| !victim.is_spared) {
+        sample.retain(|victim| !victim.is_spared || victim.rank == DEAD_RANK);
+    }
+    if policy == Eviction::AllKeysS3Fifo {
+        protect_small_queue(sample, |victim| &mut victim.rank);
+    }
+    let dead = sample.iter().filter(|victim| victim.rank == DEAD_RANK).count();
+    let count = match policy {
+        _ if dead > sample.len() / KEYS_PER_DEAD_KEY => dead,
+        Eviction::AllKeysDensity => sample.len().div_ceil(KEYS_PER_VICTIM_BY_SIZE),
+        _ => sample.len().div_ceil(KEYS_PER_VICTIM),
+    };
+    if count < sample.len() {
+        sample.select_nth_unstable_by_key(count, |victim| Reverse((victim.rank, victim.lot)));
+        sample.truncate(count);
+    }
+    sample.sort_unstable_by_key(|victim| (victim.rank, victim.lot));
+    sample
+}

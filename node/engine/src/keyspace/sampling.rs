@@ -1,0 +1,90 @@
+//! Samples a lane's keys for eviction and for the disk tier.
+//!
+//! A [`Hand`] moves over the keys in hash order, which is independent of their usage. Unlike random draws, it meets
+//! every key once per turn, and it reads neighbouring memory.
+
+use ringmaster_ring::{Database, Slot};
+
+use super::buckets::is_bucket;
+use super::{Entry, Lane, SlotTable};
+use crate::slots::LaneSlots;
+
+/// Keys that compete for the same memory: those of one bucket, or all outside buckets.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Pool {
+    /// Any database of the pool.
+    pub(crate) db: Database,
+    /// Whether only keys with an expiry count.
+    pub(crate) is_volatile: bool,
+}
+
+/// A position among a lane's keys. As the position of one key, it leads to the few with the same tag.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Hand {
+    /// The table's database, which is 0 outside buckets, and the place of its slot in the lane.
+    pub(super) db: Database,
+    pub(super) place: u8,
+    /// The first bits of a hash.
+    pub(super) hash: u64,
+}
+
+impl Hand {
+    pub(crate) fn slot(self, lane: usize) -> Option<Slot> {
+        super::slot_at(lane, self.place.into())
+    }
+}
+
+impl Lane {
+    /// How many keys of a pool are in some of the slots.
+    pub(crate) fn pool_len(&self, pool: Pool, among: LaneSlots) -> usize {
+        let in_lane = if pool.is_volatile { self.volatile } else { self.len() };
+        if in_lane == 0 || !is_bucket(pool.db) && among.is_all() && self.buckets.of_db.is_empty() {
+            return in_lane;
+        }
+        let tables = self.pool_tables(pool, among, Hand::default());
+        tables.map(|(_, table)| table.pool_len(pool)).sum()
+    }
+
+    /// Visits the next `count` keys of a pool in some of the slots, or a few more, and moves the hand past them.
+    pub(crate) fn sample_pool(
+        &self,
+        pool: Pool,
+        among: LaneSlots,
+        hand: &mut Hand,
+        mut count: usize,
+        mut visit: impl FnMut(Hand, &Entry),
+    ) {
+        let is_in_pool = |entry: &Entry| !pool.is_volatile || entry.has_expiry();
+        for start in [*hand, Hand::default()] {
+            for (at, table) in self.pool_tables(pool, among, start).filter(|(_, table)| table.pool_len(pool) > 0) {
+                let from = if (at.db, at.place) == (start.db, start.place) { start.hash } else { 0 };
+                let visit = |hash, entry: &Entry| visit(Hand { hash, ..at }, entry);
+                *hand = match table.entries.visit_from(from, &mut count, is_in_pool, visit) {
+                    Some(hash) => Hand { hash, ..at },
+                    None => Hand { place: at.place + 1, ..at },
+                };
+                if count == 0 {
+                    return;
+                }
+            }
+        }
+    }
+
+    /// The tables of a pool from that of the hand on, each with the position of its start.
+    fn pool_tables(&self, pool: Pool, among: LaneSlots, from: Hand) -> impl Iterator<Item = (Hand, &SlotTable)> {
+        let at = |db, place: usize| Hand { db, place: place as u8, hash: 0 };
+        let slots_of = move |db| if db == from.db { among.starting_at(from.place.into()) } else { among };
+        let shared = if is_bucket(pool.db) { LaneSlots::NONE } else { slots_of(Database::ZERO) };
+        let shared = shared.places().filter_map(move |place| Some((at(Database::ZERO, place), self.slots.get(place)?)));
+        let own = self.buckets.of_db.range(pool.db.sibling_range()).filter(move |(db, _)| **db >= from.db);
+        shared.chain(own.flat_map(move |(db, own)| {
+            own.places_among(slots_of(*db)).map(move |(place, table)| (at(*db, place), table))
+        }))
+    }
+}
+
+impl SlotTable {
+    fn pool_len(&self, pool: Pool) -> usize {
+        if pool.is_volatile { self.entries.tally as usize } else { self.entries.len() }
+    }
+}

@@ -1,0 +1,57 @@
+//! Updates the usage of a lane's keys, for reads here and at other copies.
+
+use super::lane::table_of;
+use super::usage::{Usage, UsageHint, UsageKind};
+use super::{Entry, Key, Lane};
+use crate::time::UnixMs;
+
+/// Under S3-FIFO, the usage of a hot key stops changing. Its hint may have been lost, so it is repeated.
+const READS_PER_REPEATED_HINT: u64 = 64;
+
+impl Lane {
+    /// The entry of a key that has not expired. This counts as a use of the key.
+    #[inline]
+    pub(crate) fn read(&mut self, key: &Key<'_>, now: UnixMs) -> Option<&Entry> {
+        self.touch(key, now, |usage| usage)
+    }
+
+    /// Counts a read at a replica. The hint may stand for many reads, which only an LFU counter tells apart.
+    pub(crate) fn add_remote_use(&mut self, key: &Key<'_>, hint: UsageHint, now: UnixMs) {
+        let kind = UsageKind::Frequency;
+        let is_frequency = hint.kind == kind && self.eviction.usage_kind() == kind;
+        self.touch(key, now, |usage| match is_frequency && hint.count > usage.count(kind, now) {
+            true => Usage::new(kind, now, hint.count),
+            false => usage,
+        });
+    }
+
+    /// Gives a key the usage that it has at another member.
+    pub(crate) fn adopt_usage(&mut self, key: &Key<'_>, hint: UsageHint, now: UnixMs) {
+        self.set_usage(key, hint.to_usage(self.eviction.usage_kind(), now));
+    }
+
+    /// Changes no data, and gives no hint.
+    pub(crate) fn set_usage(&mut self, key: &Key<'_>, usage: Usage) {
+        let table = table_of(&mut self.slots, &mut self.buckets, key);
+        if let Some(entry) = table.and_then(|table| table.entries.get_mut(key.hash, |e| e.is(key.db, key.bytes))) {
+            entry.set_usage(usage);
+        }
+    }
+
+    #[inline]
+    fn touch(&mut self, key: &Key<'_>, now: UnixMs, adjust: impl FnOnce(Usage) -> Usage) -> Option<&Entry> {
+        let (kind, rng) = (self.eviction.usage_kind(), &mut self.rng);
+        let table = table_of(&mut self.slots, &mut self.buckets, key)?;
+        let entry = table.entries.get_mut(key.hash, |entry| entry.is(key.db, key.bytes))?;
+        if entry.is_expired(now) || self.flushed_tags.ends(entry) {
+            return None;
+        }
+        let (before, after) = (entry.usage(), adjust(entry.usage().touched(kind, now, || rng.next())));
+        // Most reads of a hot key change nothing, and then its cache line stays clean.
+        if after != before || kind == UsageKind::Queue && rng.next().is_multiple_of(READS_PER_REPEATED_HINT) {
+            entry.set_usage(after);
+            self.hints.note(key, kind, before, after, now);
+        }
+        Some(entry)
+    }
+}

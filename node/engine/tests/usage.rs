@@ -1,0 +1,166 @@
+//! Other members learn which keys are in use: from scans, and from hints.
+
+use ringmaster_engine::{Cursor, Engine, Eviction, HintCursor, Import, UnixMs};
+use ringmaster_ring::{FeatureLevel, RingEpoch, ShardId};
+
+use crate::common::{ALL_SLOTS, NOW, always, engine_seeded, replicate, run, run_at, walk_into};
+
+const BEGUN: RingEpoch = RingEpoch(3);
+const LATER: UnixMs = UnixMs(NOW.0 + 10_000);
+const POLICIES: [Eviction; 4] =
+    [Eviction::AllKeysLru, Eviction::AllKeysLfu, Eviction::AllKeysS3Fifo, Eviction::AllKeysDensity];
+
+fn member(seed: u64, eviction: Eviction) -> Engine {
+    let engine = engine_seeded(seed);
+    engine.set_maxmemory(0, eviction);
+    engine.set_now(NOW);
+    engine
+}
+
+fn filled(engine: Engine) -> Engine {
+    (0..4_000).for_each(|n| _ = run(&engine, &format!("SET k{n} v")));
+    engine
+}
+
+fn read_hot_keys(engine: &Engine) {
+    (0..300).for_each(|n| _ = run_at(engine, &format!("GET k{}", n % 100), LATER));
+}
+
+/// Evicts half of the keys, and returns how many of the 100 hot ones stay.
+fn hot_keys_kept(engine: &Engine, now: UnixMs) -> usize {
+    engine.limit_memory(1);
+    assert_eq!(engine.evict_cycle(now, 2_000, &always), 2_000);
+    (0..100).filter(|n| run_at(engine, &format!("EXISTS k{n}"), now) == "1").count()
+}
+
+fn drain(engine: &Engine, cursor: &mut HintCursor, now: UnixMs) -> Vec<Vec<u8>> {
+    std::iter::from_fn(|| engine.next_hints(cursor, now)).map(Vec::from).collect()
+}
+
+#[test]
+fn hot_keys_stay_after_their_slots_have_moved() {
+    for eviction in POLICIES {
+        let (source, target, slots) = (filled(member(1, eviction)), member(2, eviction), ALL_SLOTS[0]);
+        read_hot_keys(&source);
+        let position = source.log().end();
+        let import = Import { slots, begun: BEGUN, from: ShardId(0), position, whole: 0, ring: BEGUN };
+        target.set_now(LATER);
+        target.begin_import(&import, &always).unwrap();
+        let mut cursor = Cursor::behind(0, &slots);
+        while !cursor.is_end() {
+            let mut chunk = Vec::new();
+            cursor = source.walk_slots(&slots, &cursor, position.seq, 1 << 16, &mut chunk).unwrap().next;
+            target.import_walk(&import, &chunk, &always).unwrap().unwrap();
+        }
+        assert_eq!(hot_keys_kept(&target, LATER), 100, "{eviction}");
+    }
+}
+
+#[test]
+fn hot_keys_stay_at_a_spare_with_another_policy_and_another_clock() {
+    let behind = UnixMs(NOW.0 - 3_600_000);
+    for (from, to) in POLICIES.into_iter().flat_map(|from| POLICIES.map(|to| (from, to))) {
+        // S3-FIFO has no time of use for LRU.
+        if (from, to) == (Eviction::AllKeysS3Fifo, Eviction::AllKeysLru) {
+            continue;
+        }
+        let (primary, spare) = (filled(member(1, from)), engine_seeded(2));
+        read_hot_keys(&primary);
+        spare.set_maxmemory(0, to);
+        spare.set_now(behind);
+        walk_into(&primary, &spare);
+        assert_eq!(hot_keys_kept(&spare, behind), 100, "{from} to {to}");
+    }
+}
+
+#[test]
+fn released_members_get_no_usage() {
+    let (primary, spare) = (Engine::new(Default::default()), member(2, Eviction::AllKeysLru));
+    primary.set_feature_level(FeatureLevel(13));
+    let (primary, mut cursor) = (filled(primary), HintCursor::default());
+    drain(&primary, &mut cursor, NOW);
+    read_hot_keys(&primary);
+    walk_into(&primary, &spare);
+    assert!(drain(&primary, &mut cursor, UnixMs(LATER.0 + 100)).is_empty());
+    assert!(hot_keys_kept(&spare, LATER) < 100);
+}
+
+#[test]
+fn reads_at_a_replica_reach_the_primary_and_through_it_the_other_replica() {
+    for eviction in POLICIES {
+        let (primary, reader, other) = (filled(member(1, eviction)), member(2, eviction), member(3, eviction));
+        let (mut from_primary, mut from_reader) = (HintCursor::default(), HintCursor::default());
+        [&reader, &other].into_iter().for_each(|replica| replicate(&primary, replica));
+        drain(&primary, &mut from_primary, NOW);
+        drain(&reader, &mut from_reader, NOW);
+        let (end, now) = (primary.log().end(), UnixMs(LATER.0 + 100));
+        read_hot_keys(&reader);
+        drain(&reader, &mut from_reader, now).iter().for_each(|hints| primary.apply_replica_hints(hints, now));
+        drain(&primary, &mut from_primary, now).iter().for_each(|hints| other.apply_primary_hints(hints, now));
+        assert_eq!(primary.log().end(), end, "hints are no records");
+        assert_eq!([&primary, &other].map(|engine| hot_keys_kept(engine, now)), [100, 100], "{eviction}");
+    }
+}
+
+#[test]
+fn under_a_flood_of_reads_hints_stay_within_their_budget_and_still_reach_every_key() {
+    const SECONDS: u64 = 5;
+    let (primary, replica) = (filled(member(1, Eviction::AllKeysLru)), member(2, Eviction::AllKeysLru));
+    replicate(&primary, &replica);
+    let (mut cursor, mut bytes, mut now) = (HintCursor::default(), 0, LATER);
+    drain(&primary, &mut cursor, now);
+    // Without a budget, these reads would give 3 MB of hints.
+    while now.0 < LATER.0 + SECONDS * 1_000 {
+        (0..3_000).for_each(|n| _ = run_at(&primary, &format!("GET k{n}"), now));
+        now.0 += 50;
+        for hints in drain(&primary, &mut cursor, now) {
+            bytes += hints.len() as u64;
+            replica.apply_primary_hints(&hints, now);
+        }
+    }
+    assert!(bytes <= (1 << 20) + SECONDS * 256_000, "{bytes} bytes");
+    let idle_s = |n| run_at(&replica, &format!("OBJECT IDLETIME k{n}"), now).parse::<u64>().unwrap();
+    assert!((0..3_000).all(|n| idle_s(n) <= 1) && (3_000..4_000).all(|n| idle_s(n) == 15));
+}
+
+#[test]
+fn damaged_hints_change_no_data() {
+    let (primary, replica) = (filled(member(1, Eviction::AllKeysLru)), member(2, Eviction::AllKeysLru));
+    replicate(&primary, &replica);
+    let deletion = b"\x01\x04\0\x02k1";
+    for hints in [&deletion[..], b"", b"\x09", b"\x01\x18\0\x02k1\0"] {
+        replica.apply_primary_hints(hints, LATER);
+        primary.apply_replica_hints(hints, LATER);
+    }
+    assert_eq!([primary.key_count(), replica.key_count()], [4_000, 4_000]);
+}
+
+#[test]
+fn s3fifo_repeats_the_hints_of_keys_that_stay_hot() {
+    let (primary, replica) = (filled(member(1, Eviction::AllKeysS3Fifo)), member(2, Eviction::AllKeysS3Fifo));
+    let (mut cursor, now) = (HintCursor::default(), UnixMs(LATER.0 + 100));
+    replicate(&primary, &replica);
+    // No stream has asked yet, so these hints are lost.
+    read_hot_keys(&primary);
+    drain(&primary, &mut cursor, LATER);
+    (0..200).for_each(|_| read_hot_keys(&primary));
+    drain(&primary, &mut cursor, now).iter().for_each(|hints| replica.apply_primary_hints(hints, now));
+    assert_eq!(hot_keys_kept(&replica, now), 100);
+}
+
+#[test]
+fn a_write_is_a_use_at_every_copy_and_the_expiry_of_a_field_is_none() {
+    let (primary, replica) = (member(1, Eviction::AllKeysLru), member(2, Eviction::AllKeysLru));
+    let (mut cursor, now) = (HintCursor::default(), UnixMs(LATER.0 + 100));
+    ["SET a 1", "SET b 1", "HSET c f 1 g 2", "HEXPIRE c 5 FIELDS 1 f"].into_iter().for_each(|it| _ = run(&primary, it));
+    replicate(&primary, &replica);
+    drain(&primary, &mut cursor, LATER);
+    ["SET a 2", "EXPIRE b 100"].into_iter().for_each(|line| _ = run_at(&primary, line, LATER));
+    assert_eq!(primary.expire_cycle(LATER, 100, &always), 1);
+    replica.set_now(LATER);
+    replicate(&primary, &replica);
+    drain(&primary, &mut cursor, now).iter().for_each(|hints| replica.apply_primary_hints(hints, now));
+    for engine in [&primary, &replica] {
+        assert_eq!(["a", "b", "c"].map(|key| run_at(engine, &format!("OBJECT IDLETIME {key}"), now)), ["0", "0", "10"]);
+    }
+}
