@@ -18,6 +18,7 @@ mod copy_checks;
 mod databases;
 mod defrag;
 mod dumps;
+mod eviction;
 mod expiring_fields;
 mod exports;
 mod extremes;

@@ -1,0 +1,222 @@
+//! Which keys a full engine evicts, however they are spread over slots, databases, sizes and TTLs.
+
+use std::collections::VecDeque;
+
+use ringmaster_engine::{BucketLimits, Ctx, Engine, Eviction, ReplyBuf, UnixMs, lookup};
+use ringmaster_ring::{BucketPlacement, Database};
+
+use crate::common::{NOW, always, digests, engine, engine_seeded, replicate, run, run_at, run_in_database};
+
+const BUCKET: u8 = 16;
+const BY_USAGE: [Eviction; 4] =
+    [Eviction::AllKeysLru, Eviction::AllKeysLfu, Eviction::AllKeysS3Fifo, Eviction::AllKeysDensity];
+
+/// A client whose requests are a millisecond apart.
+pub struct Cache {
+    pub engine: Engine,
+    pub db: Database,
+    pub now: UnixMs,
+}
+
+impl Cache {
+    /// `bytes` is the limit of the bucket if there is one, or else of the member.
+    pub fn new(eviction: Eviction, bytes: u64, bucket: Option<BucketPlacement>) -> Self {
+        let engine = engine();
+        engine.set_maxmemory(if bucket.is_some() { 0 } else { bytes }, eviction);
+        let limits = |placement| (BUCKET, BucketLimits { bytes_max: bytes, placement, ..BucketLimits::default() });
+        engine.set_buckets(&bucket.map(limits).into_iter().collect());
+        Self { engine, db: bucket.map_or(Database::ZERO, |placement| Database::of_bucket(BUCKET, placement)), now: NOW }
+    }
+
+    pub fn run(&mut self, line: &str) -> String {
+        self.now.0 += 1;
+        run_in_database(&self.engine, self.db, line, self.now)
+    }
+
+    pub fn set(&mut self, key: &str, bytes: usize, options: &str) {
+        assert_eq!(self.run(&format!("SET {key} {} {options}", "x".repeat(bytes))), "OK");
+    }
+
+    fn set_all(&mut self, prefix: &str, count: usize, options: &str) {
+        (0..count).for_each(|n| self.set(&format!("{prefix}{n}"), 200, options));
+    }
+
+    fn kept(&mut self, prefix: &str, count: usize) -> usize {
+        (0..count).filter(|n| self.run(&format!("EXISTS {prefix}{n}")) == "1").count()
+    }
+}
+
+/// Keys whose popularity falls steeply with their number.
+pub fn skewed_keys(keys: u64, count: u64) -> impl Iterator<Item = u64> {
+    (1..=count).map(move |n| {
+        let mixed = (n.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 17 ^ n).wrapping_mul(0xbf58_476d_1ce4_e5b9) >> 11;
+        (keys as f64).powf(mixed as f64 / (1_u64 << 53) as f64) as u64
+    })
+}
+
+#[test]
+fn new_keys_with_one_hash_tag_displace_the_old_keys_of_all_slots() {
+    for (eviction, bucket) in BY_USAGE.into_iter().flat_map(|it| [(it, None), (it, Some(BucketPlacement::Spread))]) {
+        let mut cache = Cache::new(eviction, 2 << 20, bucket);
+        cache.set_all("unread:", 10_000, "");
+        cache.set_all("{app}:", 1_000, "");
+        assert_eq!(cache.kept("{app}:", 1_000), 1_000, "{eviction} in {bucket:?}");
+    }
+}
+
+#[test]
+fn new_keys_of_all_slots_and_databases_displace_old_keys_with_one_hash_tag() {
+    for bucket in [None, Some(BucketPlacement::Spread), Some(BucketPlacement::OneShard)] {
+        let mut cache = Cache::new(Eviction::AllKeysLru, 2 << 20, bucket);
+        cache.set_all("{app}:", 10_000, "");
+        cache.db = cache.db.with_number(3);
+        cache.set_all("new:", 1_000, "");
+        assert_eq!(cache.kept("new:", 1_000), 1_000, "{bucket:?}");
+    }
+}
+
+#[test]
+fn lru_misses_as_rarely_as_exact_lru_whatever_the_tags() {
+    const REQUESTS: u64 = 30_000;
+    for tagged_tenths in [0, 5, 10] {
+        let (mut cache, mut misses) = (Cache::new(Eviction::AllKeysLru, 500_000, None), 0);
+        for key in skewed_keys(30_000, REQUESTS) {
+            let name = format!("{}{key:05}", if key % 10 < tagged_tenths { "{k}" } else { "key" });
+            if cache.run(&format!("TOUCH {name}")) == "0" {
+                misses += 1_u64;
+                cache.set(&name, 200, "");
+            }
+        }
+        let (mut exact, mut exact_misses, room) = (VecDeque::new(), 0, cache.engine.key_count() as usize);
+        for key in skewed_keys(30_000, REQUESTS) {
+            let found = exact.iter().position(|held| *held == key).and_then(|at| exact.remove(at));
+            exact_misses += u64::from(found.is_none());
+            exact.push_front(key);
+            exact.truncate(room);
+        }
+        assert!(
+            misses.abs_diff(exact_misses) < REQUESTS / 200,
+            "{misses} and {exact_misses}, {tagged_tenths}/10 tagged"
+        );
+    }
+}
+
+#[test]
+fn volatile_policies_choose_among_the_few_keys_with_a_ttl() {
+    for (eviction, tag) in [(Eviction::VolatileLru, ""), (Eviction::VolatileLru, "{a}"), (Eviction::VolatileLfu, "")] {
+        let mut cache = Cache::new(eviction, 2 << 20, None);
+        let mut permanent = 0;
+        while cache.engine.used_bytes() < 1_800_000 {
+            cache.set(&format!("{tag}permanent:{permanent}"), 50, "");
+            permanent += 1;
+        }
+        cache.set_all(&format!("{tag}session:"), 20, "EX 3600");
+        for page in 0..1_000 {
+            cache.set(&format!("{tag}page:{page}"), 2_000, "EX 3600");
+            cache.run(&format!("GET {tag}session:{}", page % 20));
+        }
+        let kept = [cache.kept(&format!("{tag}session:"), 20), cache.kept(&format!("{tag}permanent:"), permanent)];
+        assert_eq!(kept, [20, permanent], "{eviction} {tag}");
+    }
+}
+
+#[test]
+fn volatile_ttl_evicts_the_keys_that_expire_first() {
+    let mut cache = Cache::new(Eviction::VolatileTtl, 1 << 20, None);
+    cache.set_all("{a}long:", 2_000, "EX 9000");
+    cache.set_all("short:", 5_000, "EX 1000");
+    assert_eq!(cache.kept("{a}long:", 2_000), 2_000);
+}
+
+#[test]
+fn expired_keys_go_before_live_ones() {
+    for eviction in [&BY_USAGE[..], &[Eviction::AllKeysRandom, Eviction::VolatileRandom]].concat() {
+        let mut cache = Cache::new(eviction, 0, None);
+        cache.set_all("live:", 5_000, "EX 9000");
+        cache.set_all("brief:", 500, "EX 100");
+        cache.engine.limit_memory(cache.engine.used_bytes());
+        cache.now.0 += 100_000;
+        cache.set_all("later:", 450, "EX 9000");
+        assert_eq!(cache.engine.evicted_keys(), 0, "{eviction}");
+        assert!(cache.engine.expired_keys() >= 440, "{eviction}");
+        let replica = engine_seeded(2);
+        replicate(&cache.engine, &replica);
+        assert_eq!(digests(&replica), digests(&cache.engine));
+    }
+}
+
+#[test]
+fn a_key_that_is_used_after_it_was_chosen_stays() {
+    let engine = engine();
+    (0..1_000).for_each(|n| _ = run_at(&engine, &format!("SET k{n} v"), UnixMs(NOW.0 - 1_000_000 + n * 1_000)));
+    engine.set_maxmemory(1, Eviction::AllKeysLru);
+    assert_eq!(engine.evict_cycle(NOW, 1, &always), 1);
+    assert_eq!(["GET k0", "GET k1"].map(|line| run(&engine, line)), ["(nil)", "\"v\""]);
+    assert_eq!(engine.evict_cycle(NOW, 1, &always), 1);
+    assert_eq!(["EXISTS k1", "EXISTS k2", "EXISTS k3"].map(|line| run(&engine, line)), ["1", "0", "1"]);
+}
+
+#[test]
+fn density_misses_less_than_the_other_policies_when_sizes_differ() {
+    let [lru, lfu, s3fifo, density] = BY_USAGE.map(|eviction| {
+        let mut cache = Cache::new(eviction, 1 << 20, None);
+        let misses = skewed_keys(10_000, 20_000).filter(|key| {
+            let is_missing = cache.run(&format!("TOUCH k{key}")) == "0";
+            if is_missing {
+                cache.set(&format!("k{key}"), if key % 8 == 0 { 4_000 } else { 100 }, "");
+            }
+            is_missing
+        });
+        misses.count()
+    });
+    assert!(density < lru.min(lfu).min(s3fifo), "{density}, against {lru}, {lfu} and {s3fifo}");
+}
+
+#[test]
+fn density_keeps_a_huge_value_that_is_in_use() {
+    let mut cache = Cache::new(Eviction::AllKeysDensity, 6 << 20, None);
+    cache.run("SETRANGE ranking 4000000 x");
+    for n in 0..20_000 {
+        cache.set(&format!("page:{n}"), 200, "");
+        cache.now.0 += 20;
+        assert_eq!(cache.run("TOUCH ranking"), "1", "after {n} pages");
+    }
+    assert!(cache.engine.evicted_keys() > 5_000);
+}
+
+#[test]
+fn a_bucket_does_not_inherit_the_sample_of_a_deleted_one() {
+    let mut cache = Cache::new(Eviction::AllKeysLru, 8 << 20, Some(BucketPlacement::Spread));
+    cache.set_all("old:", 30_000, "");
+    assert!(cache.engine.evicted_keys() > 0);
+    cache.engine.set_buckets(&Default::default());
+    cache.engine.empty_bucket(BUCKET, cache.now, &always);
+    let limits = BucketLimits { bytes_max: 10_000, placement: BucketPlacement::OneShard, ..BucketLimits::default() };
+    cache.engine.set_buckets(&[(BUCKET, limits)].into());
+    cache.db = Database::of_bucket(BUCKET, BucketPlacement::OneShard);
+    for n in 0..200 {
+        cache.now.0 += 100;
+        cache.set(&format!("new:{n:03}"), 200, "");
+    }
+    assert_eq!(cache.run("EXISTS new:170 new:180 new:190"), "3");
+    assert!(cache.engine.bucket_use(BUCKET).bytes < 10_300);
+}
+
+#[test]
+fn while_the_lane_of_most_keys_is_busy_writes_evict_elsewhere_once_they_must() {
+    let mut cache = Cache::new(Eviction::AllKeysLru, 0, None);
+    (0..30_000).for_each(|n| cache.set(&format!("{{app}}{n}"), 1, ""));
+    cache.set("first", 30_000, "");
+    cache.engine.limit_memory(cache.engine.used_bytes() - 1);
+    cache.set("second", 1, "");
+    // The gate is asked while the lane is held, so it can stand for a command that takes long.
+    let write_meanwhile = |_| {
+        let write = |n| run_at(&cache.engine, &format!("SETRANGE large:{n} 30000 x"), cache.now);
+        let replies = std::thread::scope(|scope| scope.spawn(|| (0..20).map(write).collect::<Vec<_>>()).join());
+        assert_eq!(replies.unwrap(), ["30001"; 20]);
+        true
+    };
+    let ctx = Ctx { now: cache.now, db: cache.db, touches: true, permit: &write_meanwhile, fetches: None };
+    cache.engine.execute(lookup(b"GET").unwrap(), &[b"GET", b"{app}0"], &ctx, &mut ReplyBuf::default());
+    assert!(cache.engine.evicted_keys() > 10);
+}
