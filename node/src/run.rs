@@ -187,6 +187,8 @@ impl Member {
         let env = env.in_namespace(options.pod_namespace.as_deref());
         let engine = legacy.map(|legacy| Arc::clone(&legacy.engine));
         let engine = engine.unwrap_or_else(|| Arc::new(Engine::new(engine_config(options, &secrets))));
+        // Keys that are loaded from files get their idle times relative to this.
+        engine.set_now(ringmaster_engine::UnixMs(wall_now_ms()));
         storage.map_or(Ok(()), |storage| storage.start_tier(&engine, &identity))?;
         let gate = Arc::new(Gate::default());
         let shared = Shared::new(holder, Arc::clone(&engine), Arc::clone(&gate));

@@ -9,6 +9,7 @@ mod chunk;
 mod disk;
 mod follower;
 mod frame;
+mod hints;
 mod limiter;
 mod moves;
 mod pace;

@@ -350,7 +350,7 @@ impl<E: Env> Driver<E> {
     }
 
     /// Sends a frame to the primary.
-    fn reply(&self, stream: StreamId, frame: ReplicaFrame) {
+    pub(crate) fn reply(&self, stream: StreamId, frame: ReplicaFrame) {
         if let Some((_, acks)) = self.acks.lock().as_ref().filter(|(of, _)| *of == stream) {
             // The stream may have broken. The next stream acknowledges anew.
             drop(acks.send(frame));

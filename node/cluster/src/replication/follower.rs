@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use ringmaster_engine::{BadRecord, Batch};
+use ringmaster_engine::{BadRecord, Batch, UnixMs};
 use ringmaster_replica::{Input, StreamStart};
 use ringmaster_ring::{Seq, ShardEpoch};
 use ringmaster_runtime::env::Env;
@@ -15,6 +15,7 @@ use tokio::sync::{mpsc, oneshot};
 
 use super::disk::{await_disk, await_tier, read_ahead};
 use super::frame::{PIECE_BYTES, PrimaryFrame, ReplicaFrame};
+use super::hints::HintFeed;
 use super::receive::{Lost, reach, read_whole};
 use crate::control::{Driver, Following};
 use crate::peer::{Identity, Purpose, write_frame};
@@ -123,10 +124,13 @@ impl<E: Env> Session<E> {
             PrimaryFrame::Refused { reason } => return Err(Broken::Refused(reason)),
             _ => return Err(Broken::NotTaken),
         }
+        let mut feed = HintFeed::default();
         loop {
             let (frame, payload) = self.read(&mut reading).await?;
             let has_backlog = payload.len() >= READ_BYTES / 2 || reading.buffer().len() > GRANT_REQUEST_BYTES_MAX;
+            let hints = feed.poll(self.driver.env(), self.driver.engine());
             self.receive(frame, payload).await?;
+            hints.into_iter().for_each(|hints| self.driver.reply(id, ReplicaFrame::Hints(hints.into())));
             // Acknowledgements are sent between two frames. Without a backlog the next read yields, and a yield here
             // would only add a system call.
             if has_backlog {
@@ -146,6 +150,7 @@ impl<E: Env> Session<E> {
             self.await_memory().await;
             match frame {
                 PrimaryFrame::Walk { .. } => {
+                    driver.engine().set_now(self.wall());
                     driver.while_walking(stream, |engine| engine.apply_walk(&payload)).ok_or(Broken::NotTaken)??;
                 }
                 PrimaryFrame::Records { entry_epoch, first, last, filtered, .. } => {
@@ -163,6 +168,7 @@ impl<E: Env> Session<E> {
                 PrimaryFrame::Heartbeat { epoch, end, committed } => {
                     self.driver.handle(Input::Heartbeat { stream, epoch, end, committed });
                 }
+                PrimaryFrame::Hints => driver.engine().apply_primary_hints(&payload, self.wall()),
                 PrimaryFrame::Accepted { .. }
                 | PrimaryFrame::Refused { .. }
                 | PrimaryFrame::Release { .. }
@@ -204,6 +210,7 @@ impl<E: Env> Session<E> {
                 self.driver.handle(Input::GrantAsked { stream, request });
             }
             PrimaryFrame::Probe { at } => self.driver.answer_probe(self.following, at, &payload),
+            PrimaryFrame::Hints => self.driver.engine().apply_primary_hints(&payload, self.wall()),
             PrimaryFrame::Release { epoch, last } => {
                 self.driver.handle(Input::Release { stream, epoch, last });
             }
@@ -214,6 +221,10 @@ impl<E: Env> Session<E> {
             | PrimaryFrame::WalkDone { .. } => return Err(Broken::NotTaken),
         }
         Ok(())
+    }
+
+    fn wall(&self) -> UnixMs {
+        UnixMs(self.driver.env().wall_ms())
     }
 
     /// The last resort of a replica whose container is full: it takes no more data, and so falls out of sync.

@@ -31,6 +31,9 @@ pub(crate) enum ReplicaFrame {
     Grant { epoch: ShardEpoch, asked_at: Mono },
     /// Answers [`PrimaryFrame::Probe`].
     Compared { comparison: Comparison, took: Duration },
+    /// Which keys clients have read at the replica. Of level
+    /// [`Feature::UsageHints`](ringmaster_ring::Feature::UsageHints).
+    Hints(Vec<u8>),
 }
 
 /// From a primary to a replica.
@@ -85,6 +88,9 @@ pub(crate) enum PrimaryFrame {
     Probe {
         at: Seq,
     },
+    /// The usage of keys that clients have read; the payload holds it. Of level
+    /// [`Feature::UsageHints`](ringmaster_ring::Feature::UsageHints).
+    Hints,
 }
 
 /// No payload is longer than this many bytes. The longest payloads are single records of the longest values.
@@ -216,6 +222,11 @@ mod tests {
         let answers = [Comparison::Equal, Comparison::Differs(Slot::LAST), Comparison::Undecided]
             .map(|comparison| ReplicaFrame::Compared { comparison, took: Duration::from_nanos(300) });
         assert_golden("frames-of-checks.txt", &answers, &[PrimaryFrame::Probe { at: Seq(300) }]).await;
+    }
+
+    #[tokio::test]
+    async fn the_frames_about_usage_are_these_bytes() {
+        assert_golden("frames-of-usage.txt", &[ReplicaFrame::Hints(vec![b'p'])], &[PrimaryFrame::Hints]).await;
     }
 
     async fn assert_golden(name: &str, replicas: &[ReplicaFrame], primaries: &[PrimaryFrame]) {

@@ -12,7 +12,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::OptionFuture;
-use ringmaster_engine::{Batch, Comparison, Scan, ScanScope, ScanStep, Trimmed, WalkError};
+use ringmaster_engine::{Batch, Comparison, Scan, ScanScope, ScanStep, Trimmed, UnixMs, WalkError};
 use ringmaster_replica::{Input, Mono, Output, StreamId, StreamStart};
 use ringmaster_ring::{Holder, Position, Seq, ShardEpoch};
 use ringmaster_runtime::env::{Env, within};
@@ -24,6 +24,7 @@ use super::check::Checker;
 use super::chunk::{LANE_BUSY, next_step};
 use super::disk;
 use super::frame::{PrimaryFrame, ReplicaFrame, write_with_payload};
+use super::hints::HintFeed;
 use super::limiter::Bandwidth;
 use super::pace::{Pace, Progress};
 use crate::control::Driver;
@@ -109,6 +110,7 @@ async fn serve<E: Env>(
         told_committed: Seq(0),
         grant_due_at: None,
         checker: Checker::new(Arc::clone(&driver), from),
+        hints: HintFeed::default(),
     };
     // Whichever side ends first ends the connection, so that the replica learns of it at once.
     let reason = tokio::select! {
@@ -149,6 +151,10 @@ async fn read_acknowledgements<E: Env>(
                     // This fails only if the stream is ending.
                     drop(orders.send(Order::Compared { comparison, took }));
                 }
+                continue;
+            }
+            Ok(ReplicaFrame::Hints(hints)) => {
+                driver.engine().apply_replica_hints(&hints, UnixMs(driver.env().wall_ms()));
                 continue;
             }
             Ok(_) => return Ended::Closed,
@@ -212,6 +218,7 @@ struct Sender<E: Env> {
     /// None until the stream follows the log.
     grant_due_at: Option<Mono>,
     checker: Checker<E>,
+    hints: HintFeed,
 }
 
 impl<E: Env> Sender<E> {
@@ -282,6 +289,7 @@ impl<E: Env> Sender<E> {
         loop {
             if scan.is_between_chunks() {
                 self.obey_pending().await?;
+                self.send_hints().await?;
                 if self.driver.env().now() >= heartbeat_at {
                     self.heartbeat().await?;
                     heartbeat_at = self.driver.env().now().plus(HEARTBEAT);
@@ -346,6 +354,7 @@ impl<E: Env> Sender<E> {
             let end = self.driver.engine().log().end().seq;
             self.obey_pending().await?;
             self.send_log_through(end).await?;
+            self.send_hints().await?;
             self.to.flush().await.map_err(FrameError::from)?;
             if self.checker.poll(self.epoch, end) {
                 self.send_probe().await?;
@@ -374,6 +383,13 @@ impl<E: Env> Sender<E> {
                 }
             }
         }
+    }
+
+    async fn send_hints(&mut self) -> Result<(), Ended> {
+        for hints in self.hints.poll(self.driver.env(), self.driver.engine()) {
+            self.send(&PrimaryFrame::Hints, &hints).await?;
+        }
+        Ok(())
     }
 
     /// Sends the next probe of the check right behind the record at which it was taken.

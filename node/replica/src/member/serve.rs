@@ -1,6 +1,6 @@
 //! A primary's streams to its replicas, and the release that ends a handover.
 
-use ringmaster_ring::{Holder, Position, Ring, Rule, Seq, Shard, ShardEpoch};
+use ringmaster_ring::{Feature, Holder, Position, Ring, Rule, Seq, Shard, ShardEpoch};
 
 use super::books::ReplicaBook;
 use super::{DiskAck, MemberCore, Output, RefuseReason, StreamId, StreamStart};
@@ -90,7 +90,7 @@ impl MemberCore {
         match &self.books {
             Some(books) if self.is_primary(shard) => {
                 let needed = books.is_needed(self.me, shard, from);
-                self.decide_start(wanted, needed)
+                self.decide_start(wanted, needed, ring.has(Feature::UsageHints))
             }
             _ => Decision::Keep,
         }
@@ -106,10 +106,13 @@ impl MemberCore {
     }
 
     /// From where a replica goes on. One whose acknowledgement counts may not discard: it has to leave first (rule 2).
-    fn decide_start(&self, wanted: &Subscription, needed: bool) -> Decision {
-        if self.fits(wanted) {
+    fn decide_start(&self, wanted: &Subscription, needed: bool, has_usage: bool) -> Decision {
+        let may_walk = wanted.may_discard && !needed;
+        // The whole log would give an empty replica the same keys, but only a walk says which of them are in use.
+        let prefers_walk = has_usage && may_walk && wanted.last.seq == Seq(0) && self.log.end > Seq(0);
+        if self.fits(wanted) && !prefers_walk {
             Decision::Open(StreamStart::After(wanted.last.seq))
-        } else if (needed || !wanted.may_discard) && Rule::NoDiscardInSet.holds() {
+        } else if !may_walk && Rule::NoDiscardInSet.holds() {
             Decision::Refuse(RefuseReason::MustLeave)
         } else {
             Decision::Open(StreamStart::Walk)

@@ -1,0 +1,36 @@
+//! Paces the usage hints of one stream, in either direction (ADR 0036).
+//!
+//! It has no timer or task. The stream polls it whenever it wakes for records or a heartbeat.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use ringmaster_engine::{Engine, HintCursor, UnixMs};
+use ringmaster_replica::Mono;
+use ringmaster_runtime::env::Env;
+
+/// The pause after a poll. Writes get their turn in between, and most wake-ups take no lock.
+const PAUSE: Duration = Duration::from_millis(20);
+/// The most batches in one poll. An idle stream wakes only for heartbeats, and must still drain a burst of reads.
+const BATCHES_MAX: usize = 4;
+
+#[derive(Debug, Default)]
+pub(super) struct HintFeed {
+    cursor: HintCursor,
+    due_at: Option<Mono>,
+}
+
+impl HintFeed {
+    /// The batches to send now.
+    pub(super) fn poll(&mut self, env: &impl Env, engine: &Engine) -> Vec<Bytes> {
+        let now = env.now();
+        if self.due_at.is_some_and(|due_at| now < due_at) {
+            return Vec::new();
+        }
+        self.due_at = Some(now.plus(PAUSE));
+        // A replica executes few commands, and dates the keys that it receives by this time.
+        let wall = UnixMs(env.wall_ms());
+        engine.set_now(wall);
+        std::iter::from_fn(|| engine.next_hints(&mut self.cursor, wall)).take(BATCHES_MAX).collect()
+    }
+}
