@@ -542,12 +542,14 @@ spec:
                     description: |-
                       The eviction policy: which keys are evicted when memory is full. The names are those of `maxmemory-policy` in
                       Redis. `noeviction` rejects writes instead. `allkeys-s3fifo` keeps frequently used keys when many others are
-                      used only once. Default: `allkeys-lru`.
+                      used only once. `allkeys-density` prefers small and frequently used keys, which usually gives the fewest misses;
+                      it needs members of version 0.3.0 or later. Default: `allkeys-lru`.
                     enum:
                     - noeviction
                     - allkeys-lru
                     - allkeys-lfu
                     - allkeys-s3fifo
+                    - allkeys-density
                     - allkeys-random
                     - volatile-lru
                     - volatile-lfu

@@ -10,8 +10,8 @@ spec:
   copies: 2
   memory:
     max: 512Mi
-    # When memory is full, evict the least recently used keys. Try `allkeys-s3fifo` if crawlers push out popular pages.
-    policy: allkeys-lru
+    # When memory is full, keep the keys that give the most hits for their size.
+    policy: allkeys-density
   # Clients without cluster support connect to pages-outside:6378, where all shards look like one server.
   expose:
     type: ClusterIP

@@ -20,7 +20,8 @@ spec:
   memory:
     # Per shard. The 1Gi in total covers the quotas of all buckets.
     max: 512Mi
-    policy: allkeys-lru
+    # Buckets that evict follow this policy, too.
+    policy: allkeys-density
   # A cluster with buckets must require a password. This one is for administrators, not for tenants.
   auth:
     passwordSecret: {name: shared-admin}

@@ -207,7 +207,7 @@ pub struct Options {
     pub log_format: LogFormat,
 }
 
-/// Redis's `maxmemory-policy`, and one more.
+/// Redis's `maxmemory-policy`, and two more.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub enum Policy {
     Noeviction,
@@ -215,6 +215,7 @@ pub enum Policy {
     AllkeysLfu,
     #[value(name = "allkeys-s3fifo")]
     AllkeysS3Fifo,
+    AllkeysDensity,
     AllkeysRandom,
     VolatileLru,
     VolatileLfu,
@@ -229,6 +230,7 @@ impl From<Policy> for Eviction {
             Policy::AllkeysLru => Self::AllKeysLru,
             Policy::AllkeysLfu => Self::AllKeysLfu,
             Policy::AllkeysS3Fifo => Self::AllKeysS3Fifo,
+            Policy::AllkeysDensity => Self::AllKeysDensity,
             Policy::AllkeysRandom => Self::AllKeysRandom,
             Policy::VolatileLru => Self::VolatileLru,
             Policy::VolatileLfu => Self::VolatileLfu,

@@ -26,7 +26,7 @@ fn values_of_every_kind_drift_in_the_default_cache() {
 #[test]
 fn values_grow_under_every_other_policy() {
     claim("values_grow_under_every_other_policy", |bed| async move {
-        let evicting = ["allkeys-lfu", "allkeys-random", "allkeys-s3fifo"];
+        let evicting = ["allkeys-lfu", "allkeys-random", "allkeys-s3fifo", "allkeys-density"];
         let volatile = ["volatile-lru", "volatile-lfu", "volatile-random", "volatile-ttl"];
         for policy in ["noeviction"].into_iter().chain(evicting).chain(volatile) {
             drift(&bed, Some(policy), &["growing"]).await?;

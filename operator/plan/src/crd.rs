@@ -260,7 +260,8 @@ pub struct Memory {
     pub clients: Amount,
     /// The eviction policy: which keys are evicted when memory is full. The names are those of `maxmemory-policy` in
     /// Redis. `noeviction` rejects writes instead. `allkeys-s3fifo` keeps frequently used keys when many others are
-    /// used only once. Default: `allkeys-lru`.
+    /// used only once. `allkeys-density` prefers small and frequently used keys, which usually gives the fewest misses;
+    /// it needs members of version 0.3.0 or later. Default: `allkeys-lru`.
     pub policy: EvictionPolicy,
 }
 
@@ -270,7 +271,7 @@ impl Default for Memory {
     }
 }
 
-/// The eviction policies of Redis's `maxmemory-policy`, plus `allkeys-s3fifo`.
+/// The eviction policies of Redis's `maxmemory-policy`, plus `allkeys-s3fifo` and `allkeys-density`.
 #[derive(JsonSchema, Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum EvictionPolicy {
@@ -279,6 +280,7 @@ pub enum EvictionPolicy {
     AllkeysLfu,
     #[serde(rename = "allkeys-s3fifo")]
     AllkeysS3Fifo,
+    AllkeysDensity,
     AllkeysRandom,
     VolatileLru,
     VolatileLfu,

@@ -55,7 +55,11 @@ impl From<EvictionPolicy> for Evicts {
             Policy::VolatileLru | Policy::VolatileLfu | Policy::VolatileRandom | Policy::VolatileTtl => {
                 Self::KeysThatExpire
             }
-            Policy::AllkeysLru | Policy::AllkeysLfu | Policy::AllkeysS3Fifo | Policy::AllkeysRandom => Self::AnyKey,
+            Policy::AllkeysLru
+            | Policy::AllkeysLfu
+            | Policy::AllkeysS3Fifo
+            | Policy::AllkeysDensity
+            | Policy::AllkeysRandom => Self::AnyKey,
         }
     }
 }
