@@ -18,6 +18,7 @@ mod flush;
 mod follow;
 mod functions;
 mod hints;
+mod hit_curves;
 mod import;
 mod inspect;
 mod lanes;
@@ -202,6 +203,7 @@ pub struct Engine {
     now_ms: AtomicU64,
     /// The lane in which the next cycle of expiry begins.
     expire_lane: AtomicUsize,
+    hit_curves: hit_curves::HitCurves,
     garbage: Mutex<Garbage>,
     pub(crate) scripts: Scripts,
     pub(crate) script_caches: script_cache::ScriptCaches,
@@ -264,6 +266,7 @@ impl Engine {
             eviction: AtomicUsize::new(eviction as usize),
             now_ms: AtomicU64::new(0),
             expire_lane: AtomicUsize::new(0),
+            hit_curves: hit_curves::HitCurves::default(),
             garbage: Mutex::default(),
             scripts: Scripts::default(),
             script_caches: script_cache::ScriptCaches::default(),

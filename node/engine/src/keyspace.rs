@@ -70,7 +70,7 @@ pub(crate) use sorted_sets::SortedSet;
 pub use sparse_pages::{Page, SparsePages};
 pub(crate) use stream_position::StreamPosition;
 pub(crate) use streams::{Consumer, Fields, Group, Pending, Stream};
-pub(crate) use table::{HashTable, PREFETCH_STEPS, SCAN_SHIFT};
+pub(crate) use table::{Element, HashTable, PREFETCH_STEPS, SCAN_SHIFT};
 pub(crate) use tags::FLUSH_BYTES;
 pub(crate) use tokens::{TOKEN_KEY_BYTES, TokenCounts, Tokens};
 pub(crate) use undo::{LockedLanes, UndoLog};

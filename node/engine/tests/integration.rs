@@ -24,6 +24,7 @@ mod exports;
 mod extremes;
 mod following;
 mod functions;
+mod hit_curves;
 mod lanes;
 mod long_removals;
 mod lookups;

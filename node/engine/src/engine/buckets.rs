@@ -137,6 +137,7 @@ impl Engine {
                 // A deleted bucket may have had this number.
                 limits.memcached.reset();
                 limits.victims.reset();
+                self.hit_curves.reset(Database::from_byte(db));
             }
             if (1..before).contains(&bytes_max) {
                 limits.former_bytes_max.fetch_max(before, Ordering::Relaxed);

@@ -21,6 +21,7 @@ impl Txn<'_> {
             _ => vec![db],
         };
         flushed.iter().flatten().for_each(|db| self.log_flush(*db));
+        flushed.iter().for_each(|db| engine.hit_curves.note_flush(*db));
         let (mut own, mut has_others) = ([LaneSlots::NONE; LANE_COUNT], self.held().count() < LANE_COUNT);
         for lane in self.all_held_mut() {
             let Some(among) = own.get_mut(lane.number) else { continue };
@@ -46,6 +47,7 @@ impl Txn<'_> {
         if self.engine.observed.is_on() {
             self.announce(&Changed::all_of(db, Cause::Command(self.command)));
         }
+        self.engine.hit_curves.note_flush(db);
         let now = self.now;
         for lane in self.all_held_mut() {
             let among = LaneSlots::of_ranges(lane.number, ranges);

@@ -9,7 +9,7 @@ use super::lanes::Lanes;
 use super::{CacheChange, Cause, Changed, Engine, HeldLane, Located, PREFETCH_MAX, SourcePosition, Unreadable, What};
 use crate::keyspace::{Key, LANE_COUNT, lane_of};
 use crate::log::{Batch, LONG_RECORD_BYTES};
-use crate::record::{self, BadRecord, Effect};
+use crate::record::{self, BadRecord, Change, Effect};
 use crate::slots::{self, LaneSlots};
 
 /// So many effects of a record take no more than some milliseconds, unless one of them is itself long.
@@ -79,6 +79,8 @@ impl Engine {
             }
         }
         self.log.reset(end);
+        // A scan says nothing about the order in which clients use keys.
+        self.hit_curves.reset_all();
     }
 
     /// Applies one record's effects while it holds every lane that they touch. They are read twice, and never kept: one record may hold
@@ -125,6 +127,7 @@ impl Engine {
             }
             match effect? {
                 Effect::Flush { db } => {
+                    self.hit_curves.note_flush(db);
                     lanes.iter_mut().for_each(|lane| lane.flush(db, LaneSlots::ALL, now));
                     if is_told {
                         self.observed.tell(&Changed::all_of(db, Cause::Primary));
@@ -167,6 +170,10 @@ impl Engine {
                         self.warm_for_record(lane, &key, now).map_err(|Unreadable| BadRecord::Unreadable)?;
                     }
                     lane.apply(&key, &change, now)?;
+                    // A deletion may be an eviction, which a larger cache would not have needed.
+                    if !matches!(change, Change::Del) {
+                        self.hit_curves.note_write(&key, || lane.entry(&key), now);
+                    }
                     if is_long && !lane.garbage.is_empty() {
                         // What a long record replaces may be as large as what it brings: there is no room for both.
                         drop(std::mem::take(&mut lane.garbage));

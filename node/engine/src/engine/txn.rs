@@ -193,6 +193,7 @@ impl<'e> Txn<'e> {
     pub(crate) fn touch(&mut self, key: &Key<'_>) -> Option<&Entry> {
         let entry = lane_of_key(&mut self.first, &mut self.others, key).read(key, self.now);
         if self.lookups.note(entry.is_some()) {
+            self.engine.hit_curves.note_lookup(key, entry, self.now);
             if entry.is_none() {
                 self.engine.observed.tell_miss(key, self.command, self.savepoint.as_deref());
             }
@@ -204,6 +205,7 @@ impl<'e> Txn<'e> {
     pub(crate) fn peek(&self, key: &Key<'_>) -> Option<&Entry> {
         let entry = self.lane(key).live(key, self.now);
         if self.lookups.note(entry.is_some()) {
+            self.engine.hit_curves.note_lookup(key, entry, self.now);
             if entry.is_none() {
                 self.engine.observed.tell_miss(key, self.command, self.savepoint.as_deref());
             }
@@ -324,6 +326,7 @@ impl<'e> Txn<'e> {
         let lane = self.lane_mut(key);
         if lane.live(key, now).is_none() {
             lane.void_tokens(key);
+            self.engine.hit_curves.note_write(key, || None, now);
             return false;
         }
         self.apply(key, &Change::Del);
@@ -366,6 +369,8 @@ impl<'e> Txn<'e> {
         if self.engine.observed.is_on() {
             self.tell_if_new(to);
         }
+        self.engine.hit_curves.note_write(from, || None, now);
+        self.engine.hit_curves.note_write(to, || Some(&entry), now);
         self.lane_mut(to).put(to, entry, now);
         if let Some(savepoint) = &mut self.savepoint {
             savepoint.undo.renamed(from, to);
@@ -577,7 +582,7 @@ impl<'e> Txn<'e> {
         if self.savepoint.is_some() {
             self.log_undo(key, change);
         }
-        let (now, touches) = (self.clock, self.touches);
+        let (engine, now, touches) = (self.engine, self.clock, self.touches);
         let lane = self.lane_mut(key);
         lane.void_tokens(key);
         let untouched = if touches { None } else { lane.entry(key).map(Entry::usage) };
@@ -585,6 +590,7 @@ impl<'e> Txn<'e> {
         if let Some(usage) = untouched {
             lane.set_usage(key, usage);
         }
+        engine.hit_curves.note_write(key, || lane.entry(key), now);
         debug_assert!(applied.is_ok(), "{change:?} does not fit {key:?}");
         applied.is_ok()
     }

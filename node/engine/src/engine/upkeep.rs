@@ -80,6 +80,7 @@ impl Engine {
         self.slots.forget_named_ring();
         self.slots.flushed.retain(&[]);
         self.libraries.clear();
+        self.hit_curves.reset_all();
         let now = self.now();
         let mut garbage = Garbage::default();
         for lane in &mut lanes {

@@ -1,0 +1,335 @@
+//! Estimates the hit ratio with less and with more memory, for each bucket and for the keys outside buckets.
+//!
+//! Keys are sampled by their hash, and the sampling rate falls until they fit a fixed budget (SHARDS: Waldspurger et
+//! al., FAST 2015). Four miniature caches replay the lookups and writes of these keys (the same authors, ATC 2017).
+//! An estimate is the measured miss ratio plus the difference between two miniatures, so that errors which they have in
+//! common cancel out.
+
+mod miniature;
+
+use std::sync::atomic::{AtomicU32, Ordering};
+use std::sync::{Mutex, MutexGuard, PoisonError};
+
+use ringmaster_ring::{BUCKET_DATABASES, Database, HitCurve};
+
+use self::miniature::{Miniature, Setup};
+use super::{Engine, Eviction};
+use crate::keyspace::{Entry, Key};
+use crate::resp::Lookups;
+use crate::time::UnixMs;
+
+/// How many keys the miniatures of one pool hold together. Buckets share a budget, within these bounds.
+const KEYS_MAX: usize = 8_192;
+const KEYS_MIN: usize = 512;
+const KEYS_OF_ALL_BUCKETS: usize = 4 * KEYS_MAX;
+/// How many lookups and writes the miniatures replay between two updates. This bounds their CPU time.
+const EVENTS_MAX: usize = 5_000;
+/// After this long with few keys and events, the sampling rate doubles.
+const SPARSE_S: f64 = 60.0;
+/// Counts lose their weight with this time constant.
+const WINDOW_S: f64 = 600.0;
+/// An estimate needs this many recent lookups, and this many of sampled keys.
+const LOOKUPS_MIN: f64 = 1_000.0;
+const SAMPLED_LOOKUPS_MIN: f64 = 200.0;
+/// The largest miniature is warming while it has gained this share of its data recently.
+const WARMING_SHARE: f64 = 0.25;
+
+/// The estimators by bucket number, with 0 for the keys outside buckets.
+#[derive(Debug)]
+pub(super) struct HitCurves {
+    /// A key is sampled if the low half of its hash is below its pool's threshold.
+    thresholds: [AtomicU32; 256],
+    estimators: [Mutex<Option<Box<Estimator>>>; 256],
+}
+
+#[derive(Debug)]
+struct Estimator {
+    threshold: u32,
+    keys_max: usize,
+    capacity_bytes: u64,
+    policy: Eviction,
+    /// With the present memory, and then with each of [`HitCurve::MEMORY_FACTORS`].
+    miniatures: [Miniature; 4],
+    updated_at: UnixMs,
+    /// The member's counters at the last update.
+    totals: Lookups,
+    /// Since the last update.
+    events: usize,
+    new: Replayed,
+    /// For how long there have been lookups since the sampling rate last rose.
+    active_s: f64,
+    /// For how long there have been few sampled keys and events.
+    sparse_s: f64,
+    window: Window,
+}
+
+/// What the miniatures found.
+#[derive(Clone, Copy, Debug, Default)]
+struct Replayed {
+    lookups: f64,
+    /// How many more misses each other size had than the present one, scaled to all keys.
+    extra_misses: [f64; 3],
+}
+
+/// Recent counts.
+#[derive(Debug, Default)]
+struct Window {
+    seconds: f64,
+    lookups: f64,
+    hits: f64,
+    /// The real lookups during the time that `replayed` covers.
+    covered_lookups: f64,
+    replayed: Replayed,
+    /// What the largest miniature holds, scaled to all keys, and by how much that has grown.
+    largest_bytes: f64,
+    growth_bytes: f64,
+}
+
+impl Default for HitCurves {
+    fn default() -> Self {
+        Self { thresholds: [const { AtomicU32::new(0) }; 256], estimators: [const { Mutex::new(None) }; 256] }
+    }
+}
+
+impl Engine {
+    /// Starts or continues the estimates, and should be called about once a second. `totals` gives the member's
+    /// counters for a bucket, or for the keys outside buckets.
+    pub fn update_hit_curves(&self, now: UnixMs, totals: impl Fn(Option<u8>) -> Lookups) {
+        let buckets = self.buckets.all().filter(|db| self.bucket_bytes_max(*db) > 0).count();
+        let keys_max = (KEYS_OF_ALL_BUCKETS / buckets.max(1)).clamp(KEYS_MIN, KEYS_MAX);
+        let mut in_buckets = 0_u64;
+        for db in self.buckets.all() {
+            let used_bytes = self.common.tallies.bytes(db);
+            in_buckets = in_buckets.saturating_add(used_bytes);
+            let policy = if self.rejects_when_full(db) { Eviction::NoEviction } else { self.eviction().in_buckets() };
+            let pool = PoolState { capacity_bytes: self.bucket_bytes_max(db) as u64, used_bytes, policy, keys_max };
+            self.hit_curves.update(db, pool, now, || totals(db.bucket()));
+        }
+        let tier_bytes = self.tier.get().map_or(0, |tier| tier.config.size_bytes);
+        let capacity_bytes = match self.maxmemory_bytes() {
+            0 => u64::MAX,
+            limit => limit.saturating_add(tier_bytes).saturating_sub(in_buckets).max(1),
+        };
+        let used_bytes = self.data_bytes().saturating_sub(in_buckets);
+        let pool = PoolState { capacity_bytes, used_bytes, policy: self.eviction(), keys_max: KEYS_MAX };
+        self.hit_curves.update(Database::ZERO, pool, now, || totals(None));
+    }
+
+    /// The recent lookups at this member, in a bucket or outside buckets. `None` if there were none.
+    pub fn hit_curve(&self, bucket: Option<u8>) -> Option<HitCurve> {
+        self.hit_curves.lock(Database::from_byte(bucket.unwrap_or(0)))?.as_ref()?.window.curve()
+    }
+}
+
+#[derive(Clone, Copy)]
+struct PoolState {
+    /// 0 for a bucket that does not exist.
+    capacity_bytes: u64,
+    used_bytes: u64,
+    policy: Eviction,
+    keys_max: usize,
+}
+
+impl HitCurves {
+    /// Replays a lookup that counts as a hit or a miss.
+    #[inline]
+    pub(super) fn note_lookup(&self, key: &Key<'_>, found: Option<&Entry>, now: UnixMs) {
+        if self.is_sampled(key) {
+            self.replay(key, &mut |estimator| estimator.look_up(key, found, now));
+        }
+    }
+
+    /// Replays a change of a key that is no eviction. `entry` gives the result.
+    #[inline]
+    pub(super) fn note_write<'e>(&self, key: &Key<'_>, entry: impl Fn() -> Option<&'e Entry>, now: UnixMs) {
+        if self.is_sampled(key) {
+            self.replay(key, &mut |estimator| {
+                let entry = entry();
+                estimator.with_setups(now).for_each(|(miniature, setup)| miniature.write(key, entry, setup));
+            });
+        }
+    }
+
+    /// Replays the flush of a database, or of all.
+    pub(super) fn note_flush(&self, db: Option<Database>) {
+        let pools = db.map_or(0..=u8::MAX, |db| db.account()..=db.account());
+        for mut estimator in pools.filter_map(|pool| self.lock(Database::from_byte(pool))) {
+            for miniature in estimator.iter_mut().flat_map(|estimator| &mut estimator.miniatures) {
+                miniature.retain(|key| db.is_some_and(|db| db != key.db));
+            }
+        }
+    }
+
+    /// Forgets a pool's keys and counts.
+    pub(super) fn reset(&self, db: Database) {
+        if let Some(mut estimator) = self.lock(db) {
+            *estimator = None;
+            self.publish(db, 0);
+        }
+    }
+
+    pub(super) fn reset_all(&self) {
+        BUCKET_DATABASES.chain([0]).for_each(|pool| self.reset(Database::from_byte(pool)));
+    }
+
+    #[inline]
+    fn is_sampled(&self, key: &Key<'_>) -> bool {
+        self.thresholds.get(index_of(key.db)).is_some_and(|below| (key.hash as u32) < below.load(Ordering::Relaxed))
+    }
+
+    #[cold]
+    fn replay(&self, key: &Key<'_>, event: &mut dyn FnMut(&mut Estimator)) {
+        let Some(mut estimator) = self.lock(key.db) else { return };
+        // Another thread may have lowered the threshold meanwhile.
+        let Some(estimator) = estimator.as_mut().filter(|estimator| (key.hash as u32) < estimator.threshold) else {
+            return;
+        };
+        event(estimator);
+        estimator.events += 1;
+        if estimator.events > EVENTS_MAX || estimator.keys() > estimator.keys_max {
+            estimator.shrink();
+            self.publish(key.db, estimator.threshold);
+        }
+    }
+
+    fn update(&self, db: Database, pool: PoolState, now: UnixMs, totals: impl FnOnce() -> Lookups) {
+        if pool.capacity_bytes == 0 {
+            return self.reset(db);
+        }
+        let Some(mut estimator) = self.lock(db) else { return };
+        let totals = totals();
+        let estimator = estimator.get_or_insert_with(|| Box::new(Estimator::new(pool, now, totals)));
+        estimator.update(pool, now, totals);
+        self.publish(db, estimator.threshold);
+    }
+
+    fn publish(&self, db: Database, threshold: u32) {
+        if let Some(published) = self.thresholds.get(index_of(db)) {
+            published.store(threshold, Ordering::Relaxed);
+        }
+    }
+
+    /// The holder takes no other lock.
+    fn lock(&self, db: Database) -> Option<MutexGuard<'_, Option<Box<Estimator>>>> {
+        Some(self.estimators.get(index_of(db))?.lock().unwrap_or_else(PoisonError::into_inner))
+    }
+}
+
+fn index_of(db: Database) -> usize {
+    db.bucket().unwrap_or(0).into()
+}
+
+impl Estimator {
+    fn new(PoolState { capacity_bytes, policy, keys_max, .. }: PoolState, now: UnixMs, totals: Lookups) -> Self {
+        Self {
+            threshold: u32::MAX,
+            keys_max,
+            capacity_bytes,
+            policy,
+            miniatures: Default::default(),
+            updated_at: now,
+            totals,
+            events: 0,
+            new: Replayed::default(),
+            active_s: 0.0,
+            sparse_s: 0.0,
+            window: Window::default(),
+        }
+    }
+
+    fn rate(&self) -> f64 {
+        f64::from(self.threshold) / f64::from(u32::MAX)
+    }
+
+    fn keys(&self) -> usize {
+        self.miniatures.iter().map(Miniature::len).sum()
+    }
+
+    fn with_setups(&mut self, now: UnixMs) -> impl Iterator<Item = (&mut Miniature, Setup)> {
+        let (bytes, policy) = (self.capacity_bytes as f64 * self.rate(), self.policy);
+        let factors = std::iter::once(1.0).chain(HitCurve::MEMORY_FACTORS);
+        self.miniatures.iter_mut().zip(factors.map(move |factor| Setup::new(bytes, factor, policy, now)))
+    }
+
+    fn look_up(&mut self, key: &Key<'_>, found: Option<&Entry>, now: UnixMs) {
+        let (mut hits, weight) = ([0.0; 4], 1.0 / self.rate());
+        for ((miniature, setup), hit) in self.with_setups(now).zip(&mut hits) {
+            *hit = if miniature.look_up(key, found, setup) { weight } else { 0.0 };
+        }
+        let [present, others @ ..] = hits;
+        self.new.lookups += 1.0;
+        self.new.extra_misses.iter_mut().zip(others).for_each(|(extra, other)| *extra += present - other);
+    }
+
+    /// Drops expired keys. Unless that is enough, it halves the sampling rate.
+    fn shrink(&mut self) {
+        let now = self.updated_at;
+        self.miniatures.iter_mut().for_each(|miniature| miniature.retain(|key| !key.is_expired(now)));
+        if self.events > EVENTS_MAX || self.keys() > self.keys_max * 3 / 4 {
+            let threshold = self.threshold.div_ceil(2);
+            self.miniatures.iter_mut().for_each(|miniature| miniature.retain(|key| (key.hash as u32) < threshold));
+            (self.threshold, self.events, self.sparse_s) = (threshold, 0, 0.0);
+        }
+    }
+
+    fn update(&mut self, pool: PoolState, now: UnixMs, totals: Lookups) {
+        (self.capacity_bytes, self.policy, self.keys_max) = (pool.capacity_bytes, pool.policy, pool.keys_max);
+        let seconds = now.0.saturating_sub(std::mem::replace(&mut self.updated_at, now).0) as f64 / 1_000.0;
+        let mut before = std::mem::replace(&mut self.totals, totals);
+        if totals.hits < before.hits || totals.misses < before.misses {
+            // `CONFIG RESETSTAT` starts a new measurement, with warm miniatures.
+            (before, self.new) = Default::default();
+            self.window = Window { largest_bytes: self.window.largest_bytes, ..Window::default() };
+        }
+        let hits = (totals.hits - before.hits) as f64;
+        let lookups = hits + (totals.misses - before.misses) as f64;
+        self.active_s += if lookups > 0.0 { seconds } else { 0.0 };
+        // A new member has keys that the miniatures have not met. Those that nobody asks for soon do not matter.
+        let [present, .., largest] = self.miniatures.each_ref().map(|it| it.bytes() as f64 / self.rate());
+        let knows_the_data = present >= pool.used_bytes as f64 / 2.0;
+        let replayed = Some(std::mem::take(&mut self.new)).filter(|_| knows_the_data || self.active_s >= WINDOW_S);
+        self.window.add(seconds, (lookups, hits), replayed, largest);
+
+        let is_sparse = std::mem::take(&mut self.events) < EVENTS_MAX / 4 && self.keys() < self.keys_max / 4;
+        self.sparse_s = if is_sparse && self.threshold < u32::MAX { self.sparse_s + seconds } else { 0.0 };
+        if self.sparse_s >= SPARSE_S {
+            (self.threshold, self.active_s, self.sparse_s) = (self.threshold.saturating_mul(2), 0.0, 0.0);
+        }
+    }
+}
+
+impl Window {
+    fn add(&mut self, seconds: f64, (lookups, hits): (f64, f64), replayed: Option<Replayed>, largest_bytes: f64) {
+        let weight = (-seconds / WINDOW_S).exp();
+        let add = |sum: &mut f64, new: f64| *sum = *sum * weight + new;
+        add(&mut self.lookups, lookups);
+        // A promoted replica must not average over the time in which it served nobody.
+        self.seconds = if self.is_empty() { 0.0 } else { self.seconds * weight + seconds };
+        add(&mut self.growth_bytes, largest_bytes - std::mem::replace(&mut self.largest_bytes, largest_bytes));
+        add(&mut self.hits, hits);
+        add(&mut self.covered_lookups, replayed.map_or(0.0, |_| lookups));
+        let Replayed { lookups, extra_misses } = replayed.unwrap_or_default();
+        add(&mut self.replayed.lookups, lookups);
+        self.replayed.extra_misses.iter_mut().zip(extra_misses).for_each(|(sum, new)| add(sum, new));
+    }
+
+    fn is_empty(&self) -> bool {
+        self.lookups < 0.5
+    }
+
+    fn curve(&self) -> Option<HitCurve> {
+        if self.is_empty() {
+            return None;
+        }
+        let hit_ratio = self.hits / self.lookups;
+        let is_known = self.covered_lookups >= LOOKUPS_MIN && self.replayed.lookups >= SAMPLED_LOOKUPS_MIN;
+        let estimates = is_known.then(|| {
+            let [half, double, fourfold] =
+                self.replayed.extra_misses.map(|extra| (hit_ratio - extra / self.covered_lookups).clamp(0.0, 1.0));
+            // Noise must not suggest that more memory does harm.
+            [half.min(hit_ratio), double.max(hit_ratio), fourfold.max(double).max(hit_ratio)]
+        });
+        let is_warming = self.growth_bytes > self.largest_bytes * WARMING_SHARE;
+        Some(HitCurve { lookups_per_second: self.lookups / self.seconds.max(1.0), hit_ratio, estimates, is_warming })
+    }
+}

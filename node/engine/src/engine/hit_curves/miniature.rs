@@ -1,0 +1,164 @@
+//! A cache of sampled keys, without their names and values, which shows what another amount of memory would keep.
+
+use ringmaster_ring::Database;
+
+use crate::engine::Eviction;
+use crate::keyspace::{DEAD_RANK, Element, Entry, HashTable, Key, Seed, Usage};
+use crate::time::UnixMs;
+
+/// How many keys one eviction compares.
+const KEYS_PER_VICTIM: usize = 8;
+/// A key counts for at most this part of the present memory. Otherwise a huge one would stand for many of its kind.
+const KEY_DIVISOR: f64 = 16.0;
+/// The keys come with their hashes.
+const NO_SEED: Seed = Seed([0; 2]);
+
+#[derive(Debug, Default)]
+pub(super) struct Miniature {
+    keys: HashTable<SampledKey>,
+    bytes: u64,
+    /// The hash at which the next eviction looks.
+    hand: u64,
+}
+
+#[derive(Clone, Copy, Debug)]
+pub(super) struct SampledKey {
+    pub(super) hash: u64,
+    pub(super) db: Database,
+    tag: u16,
+    usage: Usage,
+    bytes: u32,
+    /// The real cache has missed the key, so the next write is a refill that this one would not have needed.
+    awaits_refill: bool,
+    expires_at: Option<UnixMs>,
+}
+
+/// The conditions of one lookup or write.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Setup {
+    capacity_bytes: u64,
+    key_bytes_max: u32,
+    policy: Eviction,
+    now: UnixMs,
+}
+
+impl Setup {
+    pub(super) fn new(present_bytes: f64, factor: f64, policy: Eviction, now: UnixMs) -> Self {
+        // A miniature has no ghosts and no second chances. LRU responds to memory much as S3-FIFO does.
+        let policy = if policy == Eviction::AllKeysS3Fifo { Eviction::AllKeysLru } else { policy };
+        let key_bytes_max = (present_bytes / KEY_DIVISOR) as u32;
+        Self { capacity_bytes: (present_bytes * factor) as u64, key_bytes_max, policy, now }
+    }
+
+    fn bytes_of(self, entry: &Entry) -> u32 {
+        u32::try_from(entry.data_bytes()).unwrap_or(u32::MAX).min(self.key_bytes_max)
+    }
+}
+
+impl Miniature {
+    pub(super) fn len(&self) -> usize {
+        self.keys.len()
+    }
+
+    pub(super) fn bytes(&self) -> u64 {
+        self.bytes
+    }
+
+    /// Returns whether the lookup hits here. `found` is the real result.
+    pub(super) fn look_up(&mut self, key: &Key<'_>, found: Option<&Entry>, setup: Setup) -> bool {
+        let (Setup { policy, now, .. }, random) = (setup, self.hand >> u32::BITS);
+        if let Some(held) = self.live(key.hash, now) {
+            held.usage = held.usage.touched(policy.usage_kind(), now, || random ^ now.0);
+            held.awaits_refill = found.is_none();
+            return true;
+        }
+        // The application would refill the key. If the real cache has missed it, too, that write follows.
+        if found.is_some() {
+            self.write(key, found, setup);
+        }
+        false
+    }
+
+    /// `entry` is the key's state after the write.
+    pub(super) fn write(&mut self, key: &Key<'_>, entry: Option<&Entry>, setup: Setup) {
+        let (Key { db, hash, .. }, Setup { policy, now, .. }) = (*key, setup);
+        let Some(entry) = entry else { return self.remove(hash) };
+        let (kind, bytes, expires_at) = (policy.usage_kind(), setup.bytes_of(entry), entry.expires_at());
+        if let Some(held) = self.live(hash, now) {
+            if std::mem::take(&mut held.awaits_refill) {
+                return;
+            }
+            (held.usage, held.expires_at) = (held.usage.written(kind, now, || now.0), expires_at);
+            let before = std::mem::replace(&mut held.bytes, bytes);
+            self.bytes = self.bytes - u64::from(before) + u64::from(bytes);
+            self.make_room(setup);
+            return;
+        }
+        self.remove(hash);
+        if self.make_room(setup) {
+            let usage = Usage::first(kind, now);
+            self.keys.insert(
+                NO_SEED,
+                hash,
+                SampledKey { hash, db, tag: 0, usage, bytes, awaits_refill: false, expires_at },
+            );
+            self.bytes += u64::from(bytes);
+        }
+    }
+
+    pub(super) fn retain(&mut self, keeps: impl Fn(&SampledKey) -> bool) {
+        let dropped: Vec<u64> = self.keys.iter().filter(|key| !keeps(key)).map(|key| key.hash).collect();
+        dropped.into_iter().for_each(|hash| self.remove(hash));
+    }
+
+    fn live(&mut self, hash: u64, now: UnixMs) -> Option<&mut SampledKey> {
+        self.keys.get_mut(hash, |key| key.hash == hash).filter(|key| !key.is_expired(now))
+    }
+
+    fn remove(&mut self, hash: u64) {
+        self.bytes -= self.keys.remove(NO_SEED, hash, |key| key.hash == hash).map_or(0, |key| key.bytes.into());
+    }
+
+    /// Returns whether the data fits.
+    fn make_room(&mut self, Setup { capacity_bytes, policy, now, .. }: Setup) -> bool {
+        while self.bytes > capacity_bytes {
+            let (mut count, mut victim) = (KEYS_PER_VICTIM, None);
+            let is_covered = |key: &SampledKey| policy.takes_any_key() || key.expires_at.is_some();
+            for from in [self.hand, 0] {
+                let next = self.keys.visit_from(from, &mut count, is_covered, |_, key| {
+                    let rank = policy.rank(key.usage, key.expires_at, now, || key.bytes as usize);
+                    victim = victim.max(Some((rank, key.hash)));
+                });
+                self.hand = next.unwrap_or(0);
+                if count == 0 {
+                    break;
+                }
+            }
+            match victim {
+                Some((rank, hash)) if policy != Eviction::NoEviction || rank == DEAD_RANK => self.remove(hash),
+                _ => return false,
+            }
+        }
+        true
+    }
+}
+
+impl SampledKey {
+    pub(super) fn is_expired(&self, now: UnixMs) -> bool {
+        self.expires_at.is_some_and(|at| at <= now)
+    }
+}
+
+impl Element for SampledKey {
+    fn hash(&self, _: Seed) -> u64 {
+        self.hash
+    }
+
+    fn tag(&self) -> u16 {
+        self.tag
+    }
+
+    fn set_tag(&mut self, tag: u16) {
+        self.tag = tag;
+    }
+}
