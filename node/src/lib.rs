@@ -2,6 +2,7 @@
 //!
 //! The main thread watches memory. ARCHITECTURE.md lists the other threads.
 
+mod hit_curves;
 mod http;
 mod memory_monitor;
 mod metrics;

@@ -3,6 +3,7 @@
 //! In: single numbers, and what is known of each command. Out: the answer of `/metrics`. A Prometheus adds the labels `namespace`, `pod`,
 //! `cachecluster` and `shard`, which it knows from the pod.
 
+use std::collections::BTreeMap;
 use std::fmt::Error;
 use std::sync::atomic::Ordering::Relaxed;
 
@@ -14,7 +15,7 @@ use prometheus_client::metrics::counter::ConstCounter;
 use prometheus_client::metrics::gauge::ConstGauge;
 use prometheus_client::registry::Registry;
 use ringmaster_cluster::CheckCounters;
-use ringmaster_ring::StorageCause;
+use ringmaster_ring::{HitCurve, StorageCause};
 use ringmaster_runtime::stats::{CommandTotals, Sample, SampleValue, Times};
 
 pub(crate) fn text(samples: Vec<Sample>, check: &CheckCounters, labelled: Labelled) -> String {
@@ -53,6 +54,7 @@ pub(crate) struct Labelled {
     pub(crate) commands: Vec<CommandTotals>,
     pub(crate) clients: Connected,
     pub(crate) storage_problem: Option<StorageCause>,
+    pub(crate) hit_curves: BTreeMap<String, HitCurve>,
 }
 
 /// How many clients are connected.
@@ -93,6 +95,7 @@ impl Collector for Labelled {
             let mut problem = encoder.encode_descriptor("storage_problem", help, None, MetricType::Gauge)?;
             problem.encode_family(&[("cause", format!("{cause:?}"))])?.encode_gauge(&1_i64)?;
         }
+        encode_hit_curves(&mut encoder, &self.hit_curves)?;
         for (name, help, value) in OF_COMMANDS {
             let mut family = encoder.encode_descriptor(name, help, None, MetricType::Counter)?;
             for command in &self.commands {
@@ -114,6 +117,28 @@ impl Collector for Labelled {
             .encode_descriptor("command_latency_seconds", help, None, MetricType::Histogram)?
             .encode_histogram::<NoLabelSet>(seconds(ns), count, &buckets, None)
     }
+}
+
+/// Rates, unlike ratios, can be summed over members.
+fn encode_hit_curves(encoder: &mut DescriptorEncoder<'_>, curves: &BTreeMap<String, HitCurve>) -> Result<(), Error> {
+    let known = || curves.iter().filter_map(|(bucket, curve)| Some((bucket.as_str(), curve, curve.estimates?)));
+    if known().next().is_none() {
+        return Ok(());
+    }
+    let help = "Recent lookups, by bucket, where there is enough traffic for an estimate";
+    let mut lookups = encoder.encode_descriptor("hit_curve_lookups_per_second", help, None, MetricType::Gauge)?;
+    for (bucket, curve, _) in known() {
+        lookups.encode_family(&[("bucket", bucket)])?.encode_gauge(&curve.lookups_per_second)?;
+    }
+    let help = "How many of them would hit with this multiple of the memory, as an estimate";
+    let mut hits = encoder.encode_descriptor("hit_curve_hits_per_second", help, None, MetricType::Gauge)?;
+    for (bucket, curve, estimates) in known() {
+        for (factor, ratio) in HitCurve::MEMORY_FACTORS.into_iter().zip(estimates).chain([(1.0, curve.hit_ratio)]) {
+            let labels = [("bucket", bucket), ("memory", &factor.to_string())];
+            hits.encode_family(&labels)?.encode_gauge(&(ratio * curve.lookups_per_second))?;
+        }
+    }
+    Ok(())
 }
 
 fn seconds(ns: u64) -> f64 {
@@ -139,6 +164,7 @@ mod tests {
             times,
         };
         let commands = vec![get, CommandTotals { name: "set", ..get }];
+        let curve = |estimates| HitCurve { lookups_per_second: 8.0, hit_ratio: 0.5, estimates, is_warming: false };
         let text = text(
             Vec::new(),
             &CheckCounters::default(),
@@ -147,6 +173,7 @@ mod tests {
                 commands,
                 clients: Connected { plain: 3, over_tls: Some(4) },
                 storage_problem: None,
+                hit_curves: [("shop".into(), curve(Some([0.25, 0.75, 1.0]))), ("quiet".into(), curve(None))].into(),
             },
         );
         for line in [
@@ -155,6 +182,9 @@ mod tests {
             "ringmaster_command_calls_total{command=\"get\"} 7.0",
             "ringmaster_command_failures_total{command=\"set\"} 3.0",
             "ringmaster_command_seconds_total{command=\"get\"} 2.5",
+            "ringmaster_hit_curve_lookups_per_second{bucket=\"shop\"} 8.0",
+            "ringmaster_hit_curve_hits_per_second{bucket=\"shop\",memory=\"0.5\"} 2.0",
+            "ringmaster_hit_curve_hits_per_second{bucket=\"shop\",memory=\"1\"} 4.0",
             "ringmaster_command_latency_seconds_sum 5.0",
             "ringmaster_command_latency_seconds_count 10",
             "ringmaster_command_latency_seconds_bucket{le=\"0.000002\"} 0",
@@ -163,5 +193,6 @@ mod tests {
         ] {
             assert!(text.lines().any(|found| found == line), "{line} is not in\n{text}");
         }
+        assert!(!text.contains("quiet"), "{text}");
     }
 }

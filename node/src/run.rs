@@ -235,7 +235,7 @@ impl Member {
         shared.send_messages_by(bus);
         let mut threads = Threads::default();
         start_streams(&mut threads, Arc::clone(&control), env, streams, outgoing, Arc::clone(&shared))?;
-        start_housekeeper(Arc::downgrade(&control), options, graveyard)?;
+        start_housekeeper(Arc::downgrade(&control), Arc::clone(&shared), options, graveyard)?;
         memory_monitor::watch(control.driver(), &shared);
         // Before the first client comes.
         let mut users = UserFiles::new(options.acl_file.clone(), options.password_file.clone());
@@ -527,10 +527,15 @@ fn start_http(
 }
 
 /// Expires and evicts, where this member may: only a primary with a lease does.
-fn start_housekeeper(control: Weak<Control<RealEnv>>, options: &Options, graveyard: LazyFree) -> anyhow::Result<()> {
+fn start_housekeeper(
+    control: Weak<Control<RealEnv>>,
+    server: Arc<Shared>,
+    options: &Options,
+    graveyard: LazyFree,
+) -> anyhow::Result<()> {
     let (mut size, beside_data) = (Size(options.memory_max), options.memory_beside_data);
     thread::Builder::new().name("housekeeper".into()).spawn(move || {
-        let mut may_idle = false;
+        let (mut may_idle, mut curves_updated_at) = (false, ringmaster_engine::UnixMs(0));
         loop {
             if may_idle {
                 idle::sleep(HOUSEKEEPING)
@@ -561,6 +566,7 @@ fn start_housekeeper(control: Weak<Control<RealEnv>>, options: &Options, graveya
             driver.engine().evict_cycle(now, HOUSEKEEPING_KEYS, &permit);
             driver.engine().serve_left_waiters(now, &permit);
             driver.engine().refill_cycle(now, &permit);
+            crate::hit_curves::update(driver.engine(), &server, &mut curves_updated_at, now);
             let until = Instant::now() + HOUSEKEEPING / 4;
             while driver.engine().tag_cycle(HOUSEKEEPING_KEYS) && Instant::now() < until {}
             serve::keep_buckets(driver.engine(), &|| control.view().ring(), (now, HOUSEKEEPING_KEYS), &permit);

@@ -81,6 +81,7 @@ impl Reporter {
         let status = MemberStatus {
             room_bytes: memory::room(self.memory_beside_data),
             storage,
+            hit_curves: crate::hit_curves::by_name(self.engine(), self.ring().as_deref()),
             ..self.control.status(&*self.clients)
         };
         match &self.former {
@@ -129,6 +130,7 @@ impl Reporter {
             commands: self.clients.commands(),
             storage_problem: status.storage.and_then(|storage| storage.problem).map(|problem| problem.cause),
             clients: Connected { plain: status.clients.saturating_sub(over_tls.unwrap_or(0)), over_tls },
+            hit_curves: status.hit_curves,
         };
         metrics::text(samples, self.driver().check_counters(), labelled)
     }

@@ -1,0 +1,24 @@
+//! Feeds the engine's estimates of the hit ratio with the server's counters, and names their buckets.
+
+use std::collections::BTreeMap;
+
+use ringmaster_engine::{Engine, UnixMs};
+use ringmaster_ring::{HitCurve, Ring};
+use ringmaster_server::Shared;
+
+const UPDATE_EVERY_MS: u64 = 1_000;
+
+/// Updates the estimates if that is due. `updated_at` is the time of the last update.
+pub(crate) fn update(engine: &Engine, server: &Shared, updated_at: &mut UnixMs, now: UnixMs) {
+    if now.0.abs_diff(updated_at.0) >= UPDATE_EVERY_MS {
+        *updated_at = now;
+        engine.update_hit_curves(now, |bucket| server.lookups(bucket));
+    }
+}
+
+/// As in [`MemberStatus::hit_curves`](ringmaster_ring::MemberStatus::hit_curves).
+pub(crate) fn by_name(engine: &Engine, ring: Option<&Ring>) -> BTreeMap<String, HitCurve> {
+    let buckets = ring.into_iter().flat_map(|ring| &ring.buckets.buckets);
+    let pools = buckets.map(|(name, bucket)| (name.as_str(), Some(bucket.db))).chain([("", None)]);
+    pools.filter_map(|(name, bucket)| Some((name.to_owned(), engine.hit_curve(bucket)?))).collect()
+}
