@@ -103,6 +103,13 @@ def busy(picture):
     status["moves"] = [{"slots": "100-2000", "from": 0, "to": 1, "percent": 30, "secondsLeft": 4}]
     picture["nodes"][0]["cordoned"] = True
     picture["missing"] = ["Some things are missing."]
+    picture["traffic"] = {
+        "rates": {"requests": 1_234_567, "hits": 750, "misses": 250},
+        "curves": {
+            "": {"lookupsPerSecond": 1_000.2, "hitRatio": 0.8, "estimates": [0.7, 0.875, 0.9], "isWarming": True},
+            "shop": {"lookupsPerSecond": 1, "hitRatio": 0.5, "estimates": None, "isWarming": True},
+        },
+    }
     return picture
 
 
@@ -151,6 +158,7 @@ def test_text_of_users_stays_text(open_page, picture):
         "notes": [{"at": "2026-01-31T02:00:00Z", "text": text}],
     }
     status = picture["status"]
+    picture["traffic"]["curves"][text] = picture["traffic"]["curves"][""]
     status["members"][0] |= {"node": text, "zone": text, "misplaced": text}
     status["replacing"][0] |= {"member": text, "reason": text, "waitingFor": text}
     for condition in status["conditions"]:
@@ -195,6 +203,16 @@ def test_buckets_are_shown_if_there_are_any(open_page, picture):
     expect(open_page(picture).get_by_role("heading", name="Buckets")).to_be_hidden()
     picture["buckets"] = [{"name": "shop", "keys": 1_200, "usedBytes": 3 << 20, "memoryBytes": 256 << 20}]
     expect(open_page(picture).locator("#buckets tr > *")).to_have_text(["shop", "1,200", "3.0 MiB", "256 MiB"])
+
+
+def test_traffic_is_shown_with_a_curve_where_there_is_enough(open_page, picture):
+    expect(open_page(picture).locator("#curves")).to_have_text("No recent lookups.")
+    page = open_page(busy(picture))
+    for name, figure in [("requests per second", "1,234,567"), ("hit ratio", "75.0%")]:
+        expect(page.locator("#figures div", has_text=name).locator("dd")).to_have_text(figure)
+    expect(page.get_by_role("img", name="half: 70.0%, now: 80.0%, 2×: 87.5%, 4×: 90.0%")).to_be_visible()
+    expect(page.locator("#curves figure", has_text="Bucket shop")).to_contain_text("Too little traffic")
+    expect(page.get_by_text("Still warming up")).to_have_count(1)
 
 
 def test_a_healthy_cluster_that_grows_shows_no_outage_and_no_red_shard(open_page, picture):

@@ -30,6 +30,7 @@ mod playground;
 mod recovery;
 mod signals;
 mod top;
+mod traffic;
 mod view;
 
 use std::ffi::OsString;

@@ -23,6 +23,8 @@ use tokio::net::TcpListener;
 use tokio::sync::{Mutex, watch};
 use top::{Measure, TopSource};
 
+use crate::traffic::Traffic;
+
 /// Everything is in it: it asks no other server for anything.
 const PAGE: &str = concat!(
     include_str!("view/page.html"),
@@ -30,6 +32,7 @@ const PAGE: &str = concat!(
     include_str!("view/page.css"),
     "</style>\n<script>\n",
     include_str!("view/renew.js"),
+    include_str!("view/traffic.js"),
     include_str!("view/page.js"),
     include_str!("view/top.js"),
     "</script>\n"
@@ -58,6 +61,7 @@ pub(crate) struct Picture {
     /// By the member's name.
     pub(crate) members: BTreeMap<String, MemberSeen>,
     pub(crate) buckets: Vec<BucketSeen>,
+    pub(crate) traffic: Traffic,
     /// Of the last minute, by the member's name.
     pub(crate) longest_writes: BTreeMap<String, LongestWrite>,
     /// What was done last, the newest at the end.
@@ -169,6 +173,7 @@ impl Picture {
                 (names::member(&self.name, *id), MemberSeen { in_sync, keys, used_bytes, clients, sync, part })
             })
             .collect();
+        self.traffic = Traffic::of(statuses);
         // A ring that was read without its token has no buckets.
         let primaries = ring.into_iter().flat_map(|ring| ring.shards.values());
         let primaries: Vec<_> = primaries.filter_map(|shard| statuses.get(&shard.primary.member)).collect();

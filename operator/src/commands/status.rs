@@ -9,6 +9,7 @@ use ringmaster_plan::{Bytes, Timestamp, names};
 use ringmaster_ring::{MemberId, MemberStatus};
 
 use super::{Target, blocking, client, members, read};
+use crate::traffic::Traffic;
 use crate::{certificate, cluster, migration};
 
 const DAY_S: i64 = 86_400;
@@ -75,6 +76,7 @@ fn overview(
         ]);
     }
     text.push('\n');
+    text += &Traffic::of(said).to_string();
     text += &waiting(&status);
     text += &migration::describe(cluster);
     for condition in &status.conditions {

@@ -82,7 +82,8 @@ impl Watched {
         }
         let (asked, notes, nodes) = tokio::join!(self.ask_members(), self.notes(), self.nodes());
         let (ring, said) = asked.unwrap_or_else(|why| {
-            missing.push(format!("Slots, keys, data, connections and the longest write are unavailable: {why}"));
+            missing
+                .push(format!("Slots, keys, data, traffic, connections and the longest write are unavailable: {why}"));
             Default::default()
         });
         let notes = notes.unwrap_or_else(|error| {

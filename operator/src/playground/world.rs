@@ -21,6 +21,7 @@ use crate::manifest::Documents;
 use crate::members::{Endpoint, Members, way_to_ring};
 use crate::migration::Edit;
 use crate::recovery::{self, Consent, Site, Survey};
+use crate::traffic::Traffic;
 use crate::view::{NodeSeen, Note, PartInRing, Picture};
 
 /// Stands for the program that runs the playground.
@@ -300,6 +301,10 @@ impl World {
 
     pub(super) fn status(&self) -> CacheClusterStatus {
         self.cluster.status.clone().unwrap_or_default()
+    }
+
+    pub(super) fn traffic(&self) -> Traffic {
+        Traffic::of(&self.statuses)
     }
 
     pub(super) fn member_status(&self, name: &str) -> Option<&MemberStatus> {

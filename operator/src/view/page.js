@@ -16,7 +16,7 @@
  * @typedef {{conditions: Condition[], shards: {wanted: number, serving: number}, copies: {wanted: number, summary: string}, members: MemberReport[],
  *     replacing: Replacement[], moves?: Move[]}} Status
  * @typedef {{name: string, address: string, memoryMax: number, nodes: Place[], status: Status, slots: Owned[],
- *     members: Record<string, Seen>, longestWrites: Record<string, Longest>, buckets: Bucket[], notes: Note[], missing: string[]}} Picture
+ *     members: Record<string, Seen>, longestWrites: Record<string, Longest>, buckets: Bucket[], traffic: Traffic, notes: Note[], missing: string[]}} Picture
  */
 
 const EVERY_MS = 500;
@@ -161,7 +161,7 @@ function spoken({ conditions }) {
 }
 
 /** @param {Picture} picture */
-function figures({ status, slots, members, longestWrites }) {
+function figures({ status, slots, members, longestWrites, traffic }) {
     const primaries = status.members.filter((member) => member.role === "Primary").flatMap((member) => members[member.name] ?? []);
     /** @param {(member: Seen) => number} figure */
     const sum = (figure) => primaries.reduce((total, member) => total + figure(member), 0);
@@ -175,6 +175,7 @@ function figures({ status, slots, members, longestWrites }) {
         ["copies in sync", status.copies.summary],
         ["keys", isAsked ? grouped(sum((member) => member.keys)) : ""],
         ["data", isAsked ? size(sum((member) => member.usedBytes)) : ""],
+        ...trafficFigures(traffic),
         ["connections", isAsked ? grouped(clients) : ""],
         ["longest write, last minute", longest(longestWrites)],
     ];
@@ -370,6 +371,8 @@ function draw(picture) {
     fill(place("shards"), shards(picture));
     fill(place("buckets"), picture.buckets.map(bucket));
     place("buckets-section").hidden = !picture.buckets.length;
+    fill(place("curves"), hitCurves(picture.traffic));
+    place("curves-section").hidden = !picture.traffic.rates;
     fill(place("changes"), changes(picture));
     fill(place("zones"), zones(picture));
     const told = notes.map(({ text, at }) => make("li", { "data-key": `${at} ${text}` }, make("time", { datetime: at }, ago(at)), make("span", {}, text)));
