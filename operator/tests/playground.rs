@@ -3,6 +3,7 @@
 
 mod backups;
 mod copy_checks;
+mod hot_keys;
 mod moves;
 mod outage;
 mod power_cut;
