@@ -18,11 +18,12 @@ const SHARDS_MAX: usize = 3;
 const EVENTS: usize = 6;
 /// Name, placement and quota. Each shard's share of a quota holds the data of all workloads but the filler.
 const BUCKETS: [(&str, &str, usize); 2] = [("spread", "Spread", 24 << 20), ("single", "OneShard", 12 << 20)];
-const POLICIES: [&str; 9] = [
+const POLICIES: [&str; 10] = [
     "noeviction",
     "allkeys-lru",
     "allkeys-lfu",
     "allkeys-s3fifo",
+    "allkeys-density",
     "allkeys-random",
     "volatile-lru",
     "volatile-lfu",
@@ -164,6 +165,11 @@ impl Scenario {
     /// Whether acknowledged writes survive the loss of all processes.
     pub fn is_durable(&self) -> bool {
         self.sync == Some("always")
+    }
+
+    /// Whether the policy tracks idle times, and no member replays its log, which resets them.
+    pub fn keeps_idle_times(&self) -> bool {
+        !self.policy.ends_with("lfu") && !self.policy.ends_with("s3fifo") && self.sync.is_none()
     }
 
     pub fn cluster(&self) -> Value {

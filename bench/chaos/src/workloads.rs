@@ -10,6 +10,7 @@ mod filler;
 mod notifications;
 mod refill;
 mod registers;
+mod usage;
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
@@ -54,7 +55,7 @@ enum Tenants {
 }
 
 /// Name, database, tenants and constructor. A workload that flushes has a database to itself.
-const KINDS: [(&str, u8, Tenants, Constructor); 14] = [
+const KINDS: [(&str, u8, Tenants, Constructor); 15] = [
     ("copy-checks", 0, Tenants::Ordinary, copy_checks::start),
     ("filler", 0, Tenants::All, filler::start_writer),
     ("reader", 0, Tenants::Random, filler::start_reader),
@@ -64,6 +65,7 @@ const KINDS: [(&str, u8, Tenants, Constructor); 14] = [
     ("blocking", 3, Tenants::Random, blocking::start),
     ("tracking", 0, Tenants::Random, notifications::start_tracking),
     ("publishing", 0, Tenants::Random, notifications::start_publishing),
+    ("usage", 0, Tenants::Random, usage::start),
     ("register-1", 0, Tenants::Shared, registers::start_resp),
     ("register-2", 0, Tenants::Shared, registers::start_resp),
     ("register-3", 0, Tenants::Shared, registers::start_resp),
