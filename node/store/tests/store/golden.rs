@@ -4,19 +4,21 @@
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
+use ringmaster_engine::{Engine, EngineConfig};
 use ringmaster_replica::History;
 use ringmaster_ring::*;
 use ringmaster_store::*;
 
 use crate::shard::{WALL_MS, config, engine, load, origin, run};
 
-fn folder() -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/golden/version-1")
+fn folder(name: &str) -> PathBuf {
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/golden").join(name)
 }
 
 /// A snapshot with records between its chunks, a closed file of the log, and an open one with a tail that is not synced.
-fn write() -> BTreeMap<String, Vec<u8>> {
-    let (disk, engine, mut history) = (MemoryDisk::new(0), engine(), History::new());
+fn write(level: FeatureLevel) -> BTreeMap<String, Vec<u8>> {
+    let (disk, engine, mut history) = (MemoryDisk::new(0), Engine::new(EngineConfig::default()), History::new());
+    engine.set_feature_level(level);
     let follow = |store: &mut Store, lines: &[&str]| {
         lines.iter().for_each(|line| drop(run(&engine, line)));
         while let Some(batch) = engine.log().read_after(store.end(), 1 << 10).unwrap() {
@@ -49,19 +51,28 @@ fn write() -> BTreeMap<String, Vec<u8>> {
     disk.files()
 }
 
-fn golden() -> BTreeMap<String, Vec<u8>> {
-    let files = std::fs::read_dir(folder()).unwrap().map(Result::unwrap);
+fn golden(name: &str) -> BTreeMap<String, Vec<u8>> {
+    let files = std::fs::read_dir(folder(name)).unwrap().map(Result::unwrap);
     files.map(|file| (file.file_name().into_string().unwrap(), std::fs::read(file.path()).unwrap())).collect()
 }
 
 #[test]
 fn the_files_of_version_1_are_written_and_loaded() {
+    assert_written_and_loaded("version-1", FeatureLevel(13));
+}
+
+#[test]
+fn files_with_the_usage_of_keys_are_written_and_loaded() {
+    assert_written_and_loaded("version-1-level-14", FeatureLevel(14));
+}
+
+fn assert_written_and_loaded(name: &str, level: FeatureLevel) {
     if std::env::var_os("WRITE_GOLDEN").is_some() {
-        std::fs::create_dir_all(folder()).unwrap();
-        write().iter().for_each(|(name, bytes)| std::fs::write(folder().join(name), bytes).unwrap());
+        std::fs::create_dir_all(folder(name)).unwrap();
+        write(level).iter().for_each(|(file, bytes)| std::fs::write(folder(name).join(file), bytes).unwrap());
     }
     let (disk, engine) = (MemoryDisk::new(0), engine());
-    golden().iter().for_each(|(name, bytes)| disk.put(name, Some(bytes)));
+    golden(name).iter().for_each(|(name, bytes)| disk.put(name, Some(bytes)));
     let found = Store::open(config(&disk, 3)).unwrap();
     load(&found, &engine).unwrap();
     assert_eq!((found.position(), found.written_ms()), (Position { epoch: ShardEpoch(3), seq: Seq(11) }, WALL_MS));
@@ -79,6 +90,6 @@ fn the_files_of_version_1_are_written_and_loaded() {
     ] {
         assert_eq!(run(&engine, line).trim_end().replace("\r\n", " "), reply, "{line}");
     }
-    assert_eq!(SnapshotReader::new(&golden()["snap-0000000002"][..]).unwrap().origin(), origin(1));
-    assert!(write() == golden(), "this program writes other bytes");
+    assert_eq!(SnapshotReader::new(&golden(name)["snap-0000000002"][..]).unwrap().origin(), origin(1));
+    assert!(write(level) == golden(name), "this program writes other bytes");
 }
