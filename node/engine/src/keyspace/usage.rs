@@ -190,7 +190,8 @@ impl Usage {
         let idle_ms = self.idle_ms(kind, now);
         match kind {
             UsageKind::Recency => idle_ms,
-            UsageKind::Frequency => u64::from(u8::MAX - self.count(kind, now)) << IDLE_BITS | idle_ms,
+            // Among equal counters, only this second's keys are safe. By age, a loop over too many keys would never hit.
+            UsageKind::Frequency => u64::from(u8::MAX - self.count(kind, now)) << 1 | u64::from(idle_ms > 0),
             UsageKind::Queue => u64::from(QUEUE_USES_MAX - self.queue_uses()) << IDLE_BITS | idle_ms,
             UsageKind::Density => {
                 let bytes = bytes().min(DENSITY_BYTES_MAX) as u64;
