@@ -7,7 +7,7 @@ use crate::client::Until;
 use crate::load::{Load, Request};
 use crate::pieces::{ALONE, ALONE_IN_RESP, Bench, CONNECTIONS, fill, per, seed, turns};
 use crate::results::{Compared, Measure};
-use crate::servers::{Kind, Server, Setting};
+use crate::servers::{Kind, Memory, Server, Setting};
 
 pub(crate) const ROUNDS: usize = 7;
 /// The column of the replica of a primary with `acks: inSync`.
@@ -99,6 +99,14 @@ pub(crate) fn large(bench: &Bench<'_>) -> anyhow::Result<Vec<Measure>> {
         Row::new(load(Request::Mix(9), true), 16, ", Zipf, 10M keys"),
     ];
     measure(bench, &bench.start(&ALONE, Setting::PLAIN)?, &rows)
+}
+
+/// Nine in ten of these writes evict a key.
+pub(crate) fn full(bench: &Bench<'_>) -> anyhow::Result<Vec<Measure>> {
+    let load = Load { keys: 1_000_000, value_bytes: 600, ..Request::Set.load() };
+    let memory = Some(Memory { max_bytes: 64 << 20, policy: "allkeys-lru" });
+    let servers = bench.start(&[Kind::Ringmaster, Kind::Before, Kind::Valkey], Setting { memory, threads: 1 })?;
+    measure(bench, &servers, &[1, 16].map(|depth| Row::new(load, depth, " into a full cache")))
 }
 
 /// What a write costs a primary that has a replica, by who has to acknowledge it.

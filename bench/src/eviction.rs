@@ -1,8 +1,8 @@
 //! How often a full cache has what it is asked for, by eviction policy and by the shape of what is asked.
 //!
 //! Every server has room for [`ROOM`] items of the same size, and is asked for keys at the same pace: what it has not is set, as a cache is
-//! used. The pace is slow, because Redis and its kin tell the age of a key in whole seconds. In: a server for each policy. Out: hits by
-//! requests.
+//! used. The pace is slow, because Redis and its kin tell the age of a key in whole seconds.
+//! In: a server for each policy. Out: misses in percent.
 //!
 //! The shapes are those by which the literature tells policies apart; each names where it is from.
 
@@ -13,8 +13,10 @@ use std::time::{Duration, Instant};
 use anyhow::Context as _;
 
 use crate::load::{command, decimal, named, scrambled};
+use crate::pieces::at_once;
 use crate::results::Measure;
 use crate::servers::{Kind, Memory, Programs, Server, Setting};
+use crate::traces::Sizes;
 
 /// How many items each cache has room for.
 const ROOM: u64 = 20_000;
@@ -27,7 +29,8 @@ const BATCH: usize = 32;
 /// Room enough for all that is filled in to find out how much it takes.
 const AMPLE_BYTES: u64 = 1 << 30;
 
-const POLICIES: [(Kind, &str); 5] = [
+const POLICIES: [(Kind, &str); 6] = [
+    (Kind::Ringmaster, "allkeys-density"),
     (Kind::Ringmaster, "allkeys-s3fifo"),
     (Kind::Ringmaster, "allkeys-lru"),
     (Kind::Ringmaster, "allkeys-lfu"),
@@ -106,63 +109,62 @@ impl Zipf {
     }
 }
 
-/// Hit ratios of all policies for each shape, `span` of asking each.
+/// Misses in percent of all policies for each shape, `span` of asking each.
 pub(crate) fn compare(programs: &Programs, span: Duration) -> anyhow::Result<Vec<Measure>> {
-    let ours = bytes_of_room(programs, Kind::Ringmaster)?;
-    let theirs = bytes_of_room(programs, Kind::Valkey)?;
+    let ours = Cache::used_bytes(programs, Kind::Ringmaster, ROOM)?;
+    let theirs = Cache::used_bytes(programs, Kind::Valkey, ROOM)?;
     let count = u64::from(REQUESTS_A_SECOND) * span.as_secs();
     Shape::ALL
         .into_iter()
         .map(|shape| {
             let keys = shape.keys(count);
-            let ask = |(kind, policy): (Kind, &'static str)| {
+            let ask = |&(kind, policy): &(Kind, &'static str)| {
                 let max_bytes = if kind == Kind::Ringmaster { ours } else { theirs };
                 let server =
                     programs.start(kind, Setting { memory: Some(Memory { max_bytes, policy }), threads: 1 })?;
-                let hits = Cache::of(&server)?.ask(&keys)?;
-                Ok((format!("{} {policy}", kind.name()), vec![hits as f64 / keys.len() as f64]))
+                let hits = Cache::of(&server, |_| VALUE_BYTES)?.ask(&keys, REQUESTS_A_SECOND)?;
+                let misses = hits.iter().filter(|is_hit| !**is_hit).count();
+                Ok((
+                    format!("{} {}", kind.name(), policy.trim_start_matches("allkeys-")),
+                    vec![misses as f64 * 100.0 / keys.len() as f64],
+                ))
             };
-            let rounds = std::thread::scope(|scope| {
-                let all = POLICIES.map(|policy| scope.spawn(move || ask(policy)));
-                let asked =
-                    all.into_iter().map(|thread| thread.join().unwrap_or_else(|_| anyhow::bail!("a client panicked")));
-                asked.collect::<anyhow::Result<_>>()
-            })?;
+            let rounds = at_once(&POLICIES, ask)?.into_iter().collect();
             eprintln!("{}: done", shape.name());
             Ok(Measure { rounds, ..Measure::new(shape.name()) })
         })
         .collect()
 }
 
-/// What a server says that it uses with as many items as there is to be room for.
-fn bytes_of_room(programs: &Programs, kind: Kind) -> anyhow::Result<u64> {
-    let memory = Memory { max_bytes: AMPLE_BYTES, policy: "noeviction" };
-    let server = programs.start(kind, Setting { memory: Some(memory), threads: 1 })?;
-    let keys: Vec<u64> = (0..ROOM).collect();
-    Cache::of(&server)?.take_in(&keys)?;
-    let info = server.ask(b"INFO memory\r\n")?;
-    let used = info.lines().find_map(|line| line.strip_prefix("used_memory:"));
-    Ok(used.context("no used_memory")?.trim().parse()?)
-}
-
 /// A cache as an application uses it.
-struct Cache {
+pub(crate) struct Cache {
     stream: BufReader<TcpStream>,
     out: Vec<u8>,
+    sizes: Sizes,
 }
 
 impl Cache {
-    fn of(server: &Server) -> anyhow::Result<Self> {
+    pub(crate) fn of(server: &Server, sizes: Sizes) -> anyhow::Result<Self> {
         let stream = TcpStream::connect(("127.0.0.1", server.port))?;
         stream.set_nodelay(true)?;
-        Ok(Self { stream: BufReader::new(stream), out: Vec::new() })
+        Ok(Self { stream: BufReader::new(stream), out: Vec::new(), sizes })
     }
 
-    /// Asks for all keys at the pace, and sets those that are not there. Returns how many were.
-    fn ask(&mut self, keys: &[u64]) -> anyhow::Result<usize> {
-        let (began, mut hits) = (Instant::now(), 0);
+    /// What a server says that it uses with so many items.
+    pub(crate) fn used_bytes(programs: &Programs, kind: Kind, items: u64) -> anyhow::Result<u64> {
+        let memory = Memory { max_bytes: AMPLE_BYTES, policy: "noeviction" };
+        let server = programs.start(kind, Setting { memory: Some(memory), threads: 1 })?;
+        Self::of(&server, |_| VALUE_BYTES)?.take_in(&Vec::from_iter(0..items))?;
+        let info = server.ask(b"INFO memory\r\n")?;
+        let used = info.lines().find_map(|line| line.strip_prefix("used_memory:"));
+        Ok(used.context("no used_memory")?.trim().parse()?)
+    }
+
+    /// Asks for all keys at a pace, and sets those that are not there. Returns whether each request was a hit.
+    pub(crate) fn ask(&mut self, keys: &[u64], requests_a_second: u32) -> anyhow::Result<Vec<bool>> {
+        let (began, mut hits) = (Instant::now(), Vec::new());
         for (batch, number) in keys.chunks(BATCH).zip(0u32..) {
-            let due = Duration::from_secs(1) * number * BATCH as u32 / REQUESTS_A_SECOND;
+            let due = Duration::from_secs(1) * number * BATCH as u32 / requests_a_second;
             std::thread::sleep(due.saturating_sub(began.elapsed()));
             for key in batch {
                 command(&mut self.out, &[b"GET", &named(b"key:", *key)]);
@@ -170,11 +172,11 @@ impl Cache {
             self.send()?;
             let mut missing = Vec::new();
             for key in batch {
-                if !self.has_value()? {
-                    missing.push(*key);
-                }
+                // Without batches, the first miss would have set the key.
+                let is_hit = self.has_value(*key)? || missing.contains(key);
+                missing.extend((!is_hit).then_some(*key));
+                hits.push(is_hit);
             }
-            hits += batch.len() - missing.len();
             self.take_in(&missing)?;
         }
         Ok(hits)
@@ -183,7 +185,7 @@ impl Cache {
     fn take_in(&mut self, keys: &[u64]) -> anyhow::Result<()> {
         for batch in keys.chunks(BATCH) {
             for key in batch {
-                command(&mut self.out, &[b"SET", &named(b"key:", *key), &[b'v'; VALUE_BYTES]]);
+                command(&mut self.out, &[b"SET", &named(b"key:", *key), &vec![b'v'; (self.sizes)(*key)]]);
             }
             self.send()?;
             for _ in batch {
@@ -201,13 +203,13 @@ impl Cache {
     }
 
     /// Reads the reply to a GET.
-    fn has_value(&mut self) -> anyhow::Result<bool> {
-        let line = self.line()?;
+    fn has_value(&mut self, key: u64) -> anyhow::Result<bool> {
+        let (line, bytes) = (self.line()?, (self.sizes)(key));
         if line == "$-1" {
             return Ok(false);
         }
-        anyhow::ensure!(line.as_bytes() == [b"$", &*decimal(VALUE_BYTES as u64)].concat(), "unexpected reply: {line}");
-        self.stream.read_exact(&mut [0; VALUE_BYTES + 2])?;
+        anyhow::ensure!(line.as_bytes() == [b"$", &*decimal(bytes as u64)].concat(), "unexpected reply: {line}");
+        self.stream.read_exact(&mut vec![0; bytes + 2])?;
         Ok(true)
     }
 

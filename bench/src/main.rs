@@ -28,6 +28,7 @@ mod report;
 mod results;
 mod servers;
 mod stress;
+mod traces;
 mod training;
 
 use std::fs;
@@ -61,12 +62,15 @@ struct Options {
     /// Only servers of these names.
     #[arg(long)]
     only: Vec<String>,
-    /// Only rows of CPU and memory whose names begin with one of these.
+    /// Only traces, and rows of CPU and memory, whose names begin with one of these.
     #[arg(long)]
     row: Vec<String>,
     /// How many keys `one-address` uses.
     #[arg(long, default_value_t = 1_000_000, value_parser = clap::value_parser!(u64).range(1..))]
     keys: u64,
+    /// The folder of traces that `traces`, `trace-layouts` and `hit-curve` replay.
+    #[arg(long)]
+    traces: Option<PathBuf>,
     /// Write the results to the pages, whatever the other options are.
     #[arg(long)]
     record: bool,
@@ -123,7 +127,8 @@ fn main() -> anyhow::Result<()> {
     let mut versions = kinds.iter().map(|kind| programs.version(*kind)).collect::<anyhow::Result<Vec<_>>>()?;
     versions.dedup();
     let (rounds, span) = (options.rounds.or(options.quick.then_some(2)), Duration::from_millis(options.span_ms));
-    let bench = Bench { programs: &programs, kinds: &kinds, rows: &options.row, rounds, span, keys: options.keys };
+    let (keys, traces) = (options.keys, options.traces.as_deref());
+    let bench = Bench { programs: &programs, kinds: &kinds, rows: &options.row, rounds, span, keys, traces };
     let is_complete = !options.quick && options.only.is_empty() && options.row.is_empty() && programs.before.is_none();
     let is_recorded = is_complete || options.record;
     let is_named = |name: &str| options.pieces.iter().any(|named| named == name);

@@ -1,13 +1,14 @@
 //! The pieces of the benchmark, and what they share. Each piece starts the servers that it compares, measures them in turn for some rounds,
 //! and ends them.
 
+use std::path::Path;
 use std::time::Duration;
 
 use crate::client::Until;
 use crate::load::{LIMITER, LIMITER_SHA, Load, Request};
 use crate::results::Measure;
 use crate::servers::{Kind, Programs, Server, Setting};
-use crate::{copy_check, cpu, disk, generators, latency, memory, one_address, stress, training};
+use crate::{copy_check, cpu, disk, generators, latency, memory, one_address, stress, traces, training};
 
 pub(crate) const CONNECTIONS: usize = 50;
 /// Ringmaster without a replica, and its peers with one thread.
@@ -22,7 +23,7 @@ pub(crate) struct Piece {
     pub(crate) run: fn(&Bench<'_>) -> anyhow::Result<Vec<Measure>>,
 }
 
-pub(crate) const PIECES: [Piece; 23] = [
+pub(crate) const PIECES: [Piece; 27] = [
     Piece { name: "strings", is_usual: true, run: cpu::strings },
     Piece { name: "commands", is_usual: true, run: cpu::commands },
     Piece { name: "valkey-benchmark", is_usual: true, run: generators::valkey_benchmark },
@@ -37,6 +38,10 @@ pub(crate) const PIECES: [Piece; 23] = [
     Piece { name: "threads", is_usual: true, run: cpu::threads },
     Piece { name: "expiry", is_usual: false, run: stress::expiry },
     Piece { name: "eviction", is_usual: false, run: stress::eviction },
+    Piece { name: "full", is_usual: false, run: cpu::full },
+    Piece { name: "traces", is_usual: false, run: traces::of_servers },
+    Piece { name: "trace-layouts", is_usual: false, run: traces::by_layout },
+    Piece { name: "hit-curve", is_usual: false, run: traces::curve_errors },
     Piece { name: "abuse", is_usual: false, run: stress::abuse },
     Piece { name: "volume", is_usual: false, run: disk::writes },
     Piece { name: "snapshot", is_usual: false, run: disk::snapshot },
@@ -61,6 +66,8 @@ pub(crate) struct Bench<'a> {
     pub(crate) span: Duration,
     /// How many keys `one-address` uses.
     pub(crate) keys: u64,
+    /// The folder of traces.
+    pub(crate) traces: Option<&'a Path>,
 }
 
 impl Bench<'_> {

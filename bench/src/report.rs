@@ -16,7 +16,7 @@ use crate::servers::Kind;
 /// A table: its name on the page, and the pieces whose rows it has.
 type Table = (&'static str, &'static [&'static str]);
 
-const PAGES: [(&str, &[Table]); 4] = [
+const PAGES: [(&str, &[Table]); 5] = [
     (
         "benchmarks/performance.md",
         &[
@@ -31,7 +31,17 @@ const PAGES: [(&str, &[Table]); 4] = [
         ],
     ),
     ("benchmarks/one-address.md", &[("one-address", &["one-address"])]),
-    ("benchmarks/stress.md", &[("expiry", &["expiry"]), ("eviction", &["eviction"]), ("abuse", &["abuse"])]),
+    ("benchmarks/stress.md", &[("expiry", &["expiry"]), ("abuse", &["abuse"])]),
+    (
+        "benchmarks/eviction.md",
+        &[
+            ("traces", &["traces"]),
+            ("trace-layouts", &["trace-layouts"]),
+            ("eviction", &["eviction"]),
+            ("hit-curve", &["hit-curve"]),
+            ("full", &["full"]),
+        ],
+    ),
     ("benchmarks/storage.md", &[("volume", &["volume"]), ("snapshot", &["snapshot"]), ("tier", &["tier"])]),
 ];
 /// The titles in the picture, and the pieces under them.
