@@ -128,6 +128,8 @@ enum Command {
     Check(crate::check::CheckOptions),
     /// Show the members of the running playground.
     Status,
+    /// Show the running playground's hit ratio, with estimates for other amounts of memory.
+    HitRatio,
 }
 
 pub(crate) fn run(options: Playground) -> anyhow::Result<()> {
@@ -151,6 +153,7 @@ pub(crate) fn run(options: Playground) -> anyhow::Result<()> {
         Some(Command::Check(options)) => return runtime.block_on(backups::check(options)),
         Some(Command::Bridge) => Order::Bridge,
         Some(Command::Status) => Order::Status,
+        Some(Command::HitRatio) => Order::HitRatio,
     };
     print!("{}", runtime.block_on(control::ask(&order))?);
     Ok(())
@@ -260,6 +263,7 @@ async fn answer(
     let Some(asked) = asked else { return };
     let text = match asked.order() {
         Order::Status => table::status(world),
+        Order::HitRatio => Ok(world.traffic().to_string()),
         Order::Resource => serde_json::to_string(world.cluster()).map_err(|error| error.to_string()),
         Order::Edit(edit) => {
             world.edit(edit.clone());

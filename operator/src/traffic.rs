@@ -28,10 +28,6 @@ impl Traffic {
         let curves = by_name.into_iter().filter_map(|(name, all)| Some((name.clone(), HitCurve::combine(&all)?)));
         Self { rates, curves: curves.collect() }
     }
-
-    pub(crate) fn has_lookups(&self) -> bool {
-        !self.curves.is_empty()
-    }
 }
 
 /// A table that ends with an empty line, or nothing if no member reports its traffic.
@@ -40,7 +36,7 @@ impl fmt::Display for Traffic {
         if self.rates.is_none() {
             return Ok(());
         }
-        if !self.has_lookups() {
+        if self.curves.is_empty() {
             return writeln!(f, "Hit ratio: no recent lookups.\n");
         }
         let row = |f: &mut fmt::Formatter<'_>, [keys, lookups, now, estimates]: [&str; 4]| {

@@ -36,6 +36,7 @@ pub(super) enum Order {
         process: i32,
     },
     Status,
+    HitRatio,
     /// Asks for the `CacheCluster` with its status, as JSON.
     Resource,
     Edit(Edit),
@@ -63,6 +64,7 @@ impl Order {
             Self::Edit(edit) => format!("edit {}\n", serde_json::json!(edit)),
             Self::Bridge => "bridge\n".to_owned(),
             Self::Status => "status\n".to_owned(),
+            Self::HitRatio => "hit-ratio\n".to_owned(),
         }
     }
 
@@ -87,6 +89,7 @@ impl Order {
             ("edit", _) => serde_json::from_str(line.strip_prefix("edit")?).ok().map(Self::Edit),
             ("bridge", None) => Some(Self::Bridge),
             ("status", None) => Some(Self::Status),
+            ("hit-ratio", None) => Some(Self::HitRatio),
             _ => None,
         }
     }
@@ -243,6 +246,7 @@ mod tests {
             Order::Scale(5),
             Order::Backup { process: 7 },
             Order::Status,
+            Order::HitRatio,
             Order::PowerCut,
             Order::Resource,
             Order::Bridge,

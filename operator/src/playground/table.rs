@@ -9,7 +9,6 @@ use ringmaster_plan::crd::{CacheClusterStatus, MemberReport};
 use ringmaster_plan::{PERSISTENT, SETTLED, Timestamp};
 
 use super::world::World;
-use crate::traffic::Traffic;
 use crate::view::Note;
 
 /// Lines of the past below the table.
@@ -120,8 +119,7 @@ impl Display {
 
 /// For `ringmaster playground status`.
 pub(super) fn status(world: &World) -> Result<String, String> {
-    let traffic = Some(world.traffic()).filter(Traffic::has_lookups).map(|traffic| format!("\n{traffic}"));
-    Ok(table(world, &world.status()) + &traffic.unwrap_or_default())
+    Ok(table(world, &world.status()))
 }
 
 fn table(world: &World, status: &CacheClusterStatus) -> String {

@@ -128,10 +128,10 @@ fn hot_keys_stay_after_a_restart_from_snapshots() {
 }
 
 #[test]
-fn the_status_estimates_the_hit_ratio_once_there_is_enough_traffic() {
+fn the_hit_ratio_is_estimated_once_there_is_enough_traffic() {
     let playground = pair("");
     let [primary, _] = copies(&playground, &[]);
-    let row = || playground.order(&["status"]).lines().find(|line| line.starts_with("cluster ")).map(str::to_owned);
+    let row = || playground.order(&["hit-ratio"]).lines().find(|line| line.starts_with("cluster ")).map(str::to_owned);
     playground.wait("the first lookups", |_| {
         for_keys::<Option<String>>(&primary, "GET", "absent", 1);
         row().is_some_and(|row| row.ends_with("too little traffic for an estimate"))
