@@ -39,7 +39,6 @@ const PAGES: [(&str, &[Table]); 5] = [
             ("trace-layouts", &["trace-layouts"]),
             ("eviction", &["eviction"]),
             ("hit-curve", &["hit-curve"]),
-            ("full", &["full"]),
         ],
     ),
     ("benchmarks/storage.md", &[("volume", &["volume"]), ("snapshot", &["snapshot"]), ("tier", &["tier"])]),

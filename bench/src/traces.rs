@@ -95,12 +95,20 @@ pub(crate) fn by_layout(bench: &Bench<'_>) -> anyhow::Result<Vec<Measure>> {
         for layout in Layout::ALL {
             let mut measure = Measure::new(format!("{name}, {}", layout.name()));
             let misses = |hits: &[bool]| Misses::of(&requests, hits, layout.sizes()).requests;
-            let exact = reference::lru(&requests, &layout.entry_bytes(&requests), layout.memory_bytes());
-            measure.note(reference::EXACT_LRU, misses(&exact));
-            let replay = |policy: &Eviction| Replay::full(layout, *policy, layout.memory_bytes())?.ask(&requests);
-            for (policy, hits) in OUR_POLICIES.iter().zip(at_once(&OUR_POLICIES, replay)?) {
-                measure.note(policy.name(), misses(&hits));
+            let replay = |policy: &Eviction| {
+                let mut replay = Replay::full(layout, *policy, layout.memory_bytes())?;
+                Ok((*policy, misses(&replay.ask(&requests)?), replay.keys()))
+            };
+            let bytes = layout.entry_bytes(&requests);
+            let mut capacity = layout.memory_bytes();
+            for (policy, misses, keys) in at_once(&OUR_POLICIES, replay)? {
+                measure.note(policy.name(), misses);
+                if policy == Eviction::AllKeysLru && matches!(layout, Layout::Bucket(_)) {
+                    // A bucket's tables take a part of its quota. Exact LRU gets the same bytes for entries.
+                    capacity = keys * bytes.iter().sum::<u64>() / bytes.len() as u64;
+                }
             }
+            measure.note(reference::EXACT_LRU, misses(&reference::lru(&requests, &bytes, capacity)));
             measures.push(measure);
         }
     }

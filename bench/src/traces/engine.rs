@@ -127,6 +127,10 @@ impl Replay {
         Ok(hits)
     }
 
+    pub(super) fn keys(&self) -> u64 {
+        self.engine.key_count()
+    }
+
     pub(super) fn curve(&self) -> Option<HitCurve> {
         self.engine.hit_curve(self.layout.db().bucket())
     }
