@@ -8,7 +8,10 @@ use super::successor::{self, Successor};
 use super::{blocks_retirement, problem, waiting_for};
 use crate::plan::draft::Draft;
 use crate::plan::view::{View, holder};
-use crate::plan::{addresses, disks, pods};
+use crate::plan::{addresses, disks, pods, reasons};
+
+/// How long a full sync may make no progress before the primary that it replaces hands over early.
+const SYNC_BLOCKED_S: i64 = 10;
 
 /// Both the member and its spare are active.
 #[derive(Clone, Copy)]
@@ -34,7 +37,7 @@ impl Swap<'_> {
             return self.cancel(&cancellation.why(self), draft);
         }
         if !view.is_in_sync(ring, spare_id) {
-            return self.wait_for_sync(draft);
+            return self.unblock_sync(draft).unwrap_or_else(|| self.wait_for_sync(draft));
         }
         if self.is_spare_worse() {
             return format!("the data of {} to equal its primary's", view.name(spare_id));
@@ -68,6 +71,19 @@ impl Swap<'_> {
         }
         deadline::tell(self, draft);
         waiting_for(view, spare_id, spare)
+    }
+
+    /// A script that never ends holds its keys, so the primary cannot send them to its spare. A handover discards the
+    /// script, and is due anyway. Returns what the replacement waits for.
+    fn unblock_sync(&self, draft: &mut Draft) -> Option<String> {
+        let Self { view, ring, member_id, spare_id, .. } = *self;
+        let (id, shard) = ring.shard_of_member(member_id).filter(|(_, shard)| shard.primary.member == member_id)?;
+        let is_blocked =
+            view.status(spare_id)?.sync.is_some() && reasons::is_stalled(view, ring, spare_id, SYNC_BLOCKED_S);
+        match is_blocked.then(|| successor::of_primary(view, ring, id, shard, spare_id))? {
+            Successor::Takes(replica) if replica != spare_id => Some(self.hand_to(replica, (id, shard), draft)),
+            Successor::Takes(_) | Successor::BecomesKnown(_) => None,
+        }
     }
 
     /// Whether the swap would give up a sound copy for one that differs.
