@@ -60,7 +60,7 @@ pub(crate) use hash::{Rng, Seed, sip};
 pub(crate) use hashes::HashRef;
 pub use hints::HintCursor;
 pub(crate) use lane::{Lane, LaneCommons, SlotTable};
-pub(crate) use layout::{EmptySlots, LANE_COUNT, SLOTS_PER_LANE, lane_of, place_of, slot_at};
+pub(crate) use layout::{EmptySlots, LANE_COUNT, SLOTS_PER_LANE, lane_of, lanes_of, place_of, slot_at};
 pub(crate) use lists::List;
 pub(crate) use prefetch::{prefetch, prefetch_bytes};
 pub(crate) use queues::protect_small_queue;

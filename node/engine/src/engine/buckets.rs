@@ -10,7 +10,7 @@ use ringmaster_ring::{BUCKET_DATABASES, BucketPlacement, BucketUse, Database};
 
 use super::eviction::OVERSHOOT_DIVISOR;
 use super::victims::{EvictionRequest, VictimQueue};
-use super::{Access, Ctx, Engine, Lanes, Permit, Txn};
+use super::{Access, Ctx, Engine, Eviction, Lanes, Permit, Txn};
 use crate::commands::CommandError;
 use crate::keyspace::{ELEMENT_BYTES, Key, LANE_COUNT, is_bucket};
 use crate::log::LONG_RECORD_BYTES;
@@ -199,8 +199,13 @@ impl Engine {
     }
 
     /// Whether a bucket rejects writes above its share, instead of evicting.
-    pub fn rejects_when_full(&self, db: Database) -> bool {
+    pub(super) fn rejects_when_full(&self, db: Database) -> bool {
         self.buckets.of(db).is_some_and(|limits| limits.rejects_when_full.load(Ordering::Relaxed))
+    }
+
+    /// The eviction policy that applies in a bucket.
+    pub fn bucket_eviction(&self, db: Database) -> Eviction {
+        if self.rejects_when_full(db) { Eviction::NoEviction } else { self.eviction().in_buckets() }
     }
 
     /// How many bytes a bucket keeps without an eviction: its share, or the former one while that holds.

@@ -45,9 +45,7 @@ pub(super) struct HitCurves {
 #[derive(Debug)]
 struct Estimator {
     threshold: u32,
-    keys_max: usize,
-    capacity_bytes: u64,
-    policy: Eviction,
+    pool: PoolState,
     /// With the present memory, and then with each of [`HitCurve::MEMORY_FACTORS`].
     miniatures: [Miniature; 4],
     updated_at: UnixMs,
@@ -101,7 +99,7 @@ impl Engine {
         for db in self.buckets.all() {
             let used_bytes = self.common.tallies.bytes(db);
             in_buckets = in_buckets.saturating_add(used_bytes);
-            let policy = if self.rejects_when_full(db) { Eviction::NoEviction } else { self.eviction().in_buckets() };
+            let policy = self.bucket_eviction(db);
             let pool = PoolState { capacity_bytes: self.bucket_bytes_max(db) as u64, used_bytes, policy, keys_max };
             self.hit_curves.update(db, pool, now, || totals(db.bucket()));
         }
@@ -121,7 +119,7 @@ impl Engine {
     }
 }
 
-#[derive(Clone, Copy)]
+#[derive(Clone, Copy, Debug)]
 struct PoolState {
     /// 0 for a bucket that does not exist.
     capacity_bytes: u64,
@@ -152,8 +150,8 @@ impl HitCurves {
 
     /// Replays the flush of a database, or of all.
     pub(super) fn note_flush(&self, db: Option<Database>) {
-        let pools = db.map_or(0..=u8::MAX, |db| db.account()..=db.account());
-        for mut estimator in pools.filter_map(|pool| self.lock(Database::from_byte(pool))) {
+        let flushed = pools().filter(|pool| db.is_none_or(|db| index_of(db) == index_of(*pool)));
+        for mut estimator in flushed.filter_map(|pool| self.lock(pool)) {
             for miniature in estimator.iter_mut().flat_map(|estimator| &mut estimator.miniatures) {
                 miniature.retain(|key| db.is_some_and(|db| db != key.db));
             }
@@ -169,7 +167,7 @@ impl HitCurves {
     }
 
     pub(super) fn reset_all(&self) {
-        BUCKET_DATABASES.chain([0]).for_each(|pool| self.reset(Database::from_byte(pool)));
+        pools().for_each(|pool| self.reset(pool));
     }
 
     #[inline]
@@ -186,7 +184,7 @@ impl HitCurves {
         };
         event(estimator);
         estimator.events += 1;
-        if estimator.events > EVENTS_MAX || estimator.keys() > estimator.keys_max {
+        if estimator.events > EVENTS_MAX || estimator.keys() > estimator.pool.keys_max {
             estimator.shrink();
             self.publish(key.db, estimator.threshold);
         }
@@ -215,17 +213,20 @@ impl HitCurves {
     }
 }
 
+/// One database of each pool.
+fn pools() -> impl Iterator<Item = Database> {
+    BUCKET_DATABASES.chain([0]).map(Database::from_byte)
+}
+
 fn index_of(db: Database) -> usize {
     db.bucket().unwrap_or(0).into()
 }
 
 impl Estimator {
-    fn new(PoolState { capacity_bytes, policy, keys_max, .. }: PoolState, now: UnixMs, totals: Lookups) -> Self {
+    fn new(pool: PoolState, now: UnixMs, totals: Lookups) -> Self {
         Self {
             threshold: u32::MAX,
-            keys_max,
-            capacity_bytes,
-            policy,
+            pool,
             miniatures: Default::default(),
             updated_at: now,
             totals,
@@ -246,7 +247,7 @@ impl Estimator {
     }
 
     fn with_setups(&mut self, now: UnixMs) -> impl Iterator<Item = (&mut Miniature, Setup)> {
-        let (bytes, policy) = (self.capacity_bytes as f64 * self.rate(), self.policy);
+        let (bytes, policy) = (self.pool.capacity_bytes as f64 * self.rate(), self.pool.policy);
         let factors = std::iter::once(1.0).chain(HitCurve::MEMORY_FACTORS);
         self.miniatures.iter_mut().zip(factors.map(move |factor| Setup::new(bytes, factor, policy, now)))
     }
@@ -265,7 +266,7 @@ impl Estimator {
     fn shrink(&mut self) {
         let now = self.updated_at;
         self.miniatures.iter_mut().for_each(|miniature| miniature.retain(|key| !key.is_expired(now)));
-        if self.events > EVENTS_MAX || self.keys() > self.keys_max * 3 / 4 {
+        if self.events > EVENTS_MAX || self.keys() > self.pool.keys_max * 3 / 4 {
             let threshold = self.threshold.div_ceil(2);
             self.miniatures.iter_mut().for_each(|miniature| miniature.retain(|key| (key.hash as u32) < threshold));
             (self.threshold, self.events, self.sparse_s) = (threshold, 0, 0.0);
@@ -273,7 +274,7 @@ impl Estimator {
     }
 
     fn update(&mut self, pool: PoolState, now: UnixMs, totals: Lookups) {
-        (self.capacity_bytes, self.policy, self.keys_max) = (pool.capacity_bytes, pool.policy, pool.keys_max);
+        self.pool = pool;
         let seconds = now.0.saturating_sub(std::mem::replace(&mut self.updated_at, now).0) as f64 / 1_000.0;
         let mut before = std::mem::replace(&mut self.totals, totals);
         if totals.hits < before.hits || totals.misses < before.misses {
@@ -290,7 +291,7 @@ impl Estimator {
         let replayed = Some(std::mem::take(&mut self.new)).filter(|_| knows_the_data || self.active_s >= WINDOW_S);
         self.window.add(seconds, (lookups, hits), replayed, largest);
 
-        let is_sparse = std::mem::take(&mut self.events) < EVENTS_MAX / 4 && self.keys() < self.keys_max / 4;
+        let is_sparse = std::mem::take(&mut self.events) < EVENTS_MAX / 4 && self.keys() < self.pool.keys_max / 4;
         self.sparse_s = if is_sparse && self.threshold < u32::MAX { self.sparse_s + seconds } else { 0.0 };
         if self.sparse_s >= SPARSE_S {
             (self.threshold, self.active_s, self.sparse_s) = (self.threshold.saturating_mul(2), 0.0, 0.0);

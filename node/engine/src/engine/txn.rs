@@ -13,8 +13,8 @@ use super::{
 };
 use crate::commands::CommandError;
 use crate::keyspace::{
-    Entry, HashRef, Key, LANE_COUNT, Lane, List, Rng, STRING_BYTES_MAX, Set, SortedSet, Stream, Usage, ValueRef,
-    is_bucket, lane_of,
+    Entry, HashRef, Key, Lane, List, Rng, STRING_BYTES_MAX, Set, SortedSet, Stream, Usage, ValueRef, is_bucket,
+    lane_of, lanes_of,
 };
 use crate::log::LONG_RECORD_BYTES;
 use crate::record::{Change, Effect};
@@ -193,10 +193,7 @@ impl<'e> Txn<'e> {
     pub(crate) fn touch(&mut self, key: &Key<'_>) -> Option<&Entry> {
         let entry = lane_of_key(&mut self.first, &mut self.others, key).read(key, self.now);
         if self.lookups.note(entry.is_some()) {
-            self.engine.hit_curves.note_lookup(key, entry, self.now);
-            if entry.is_none() {
-                self.engine.observed.tell_miss(key, self.command, self.savepoint.as_deref());
-            }
+            self.engine.report_lookup(key, entry, self.now, self.command, self.savepoint.as_deref());
         }
         entry
     }
@@ -205,10 +202,7 @@ impl<'e> Txn<'e> {
     pub(crate) fn peek(&self, key: &Key<'_>) -> Option<&Entry> {
         let entry = self.lane(key).live(key, self.now);
         if self.lookups.note(entry.is_some()) {
-            self.engine.hit_curves.note_lookup(key, entry, self.now);
-            if entry.is_none() {
-                self.engine.observed.tell_miss(key, self.command, self.savepoint.as_deref());
-            }
+            self.engine.report_lookup(key, entry, self.now, self.command, self.savepoint.as_deref());
         }
         entry
     }
@@ -425,8 +419,8 @@ impl<'e> Txn<'e> {
         mut visit: impl FnMut(usize, &mut Lane) -> ControlFlow<()>,
     ) -> Result<(), CommandError> {
         // A bucket on one shard has keys in one lane, and may hold that lane already.
-        let numbers = self.db.slot().map(lane_of).map_or(first..LANE_COUNT, |only| first.max(only)..only + 1);
-        for number in numbers {
+        let lanes = lanes_of(self.db);
+        for number in first.max(lanes.start)..lanes.end {
             if self.visit_lane(number, |lane| visit(number, lane))?.is_break() {
                 break;
             }
@@ -661,6 +655,24 @@ fn find_lane<'t, 'e>(
         _ => {
             let at = others.binary_search_by_key(&number, |lane| lane.number).ok()?;
             others.get_mut(at)
+        }
+    }
+}
+
+impl Engine {
+    /// Passes a lookup that counts as a hit or a miss to the hit curves, and a miss to the observer.
+    #[inline]
+    fn report_lookup(
+        &self,
+        key: &Key<'_>,
+        found: Option<&Entry>,
+        now: UnixMs,
+        command: &'static str,
+        savepoint: Option<&Savepoint>,
+    ) {
+        self.hit_curves.note_lookup(key, found, now);
+        if found.is_none() {
+            self.observed.tell_miss(key, command, savepoint);
         }
     }
 }

@@ -10,7 +10,7 @@ use ringmaster_ring::Database;
 
 use super::sampler::{SAMPLE_KEYS, Sampler};
 use super::{Cause, Engine, Eviction, HeldLane, Txn, WritePermit};
-use crate::keyspace::{DEAD_RANK, Entry, Hand, Key, LANE_COUNT, Pool, Rng, is_bucket, lane_of, protect_small_queue};
+use crate::keyspace::{DEAD_RANK, Entry, Hand, Key, LANE_COUNT, Pool, Rng, is_bucket, lanes_of, protect_small_queue};
 use crate::memcached::Counter;
 use crate::time::UnixMs;
 
@@ -209,8 +209,9 @@ impl Engine {
         let (mut keys, mut rng) = (Vec::with_capacity(SAMPLE_KEYS + LANE_COUNT), Rng::new(self.random()));
         let mut next_expiry = UnixMs(u64::MAX);
         let mut is_busy = |number: &usize| {
-            let locked = txn.held_lane(*number).is_none().then(|| self.try_hold(*number)).flatten();
-            let Some(lane) = locked.as_ref().or_else(|| txn.held_lane(*number)) else { return true };
+            let held = txn.held_lane(*number);
+            let locked = if held.is_none() { self.try_hold(*number) } else { None };
+            let Some(lane) = held.or(locked.as_ref()) else { return true };
             next_expiry = next_expiry.min(lane.next_expiry());
             sampler.sample(lane, (pool, self.slots.served_in(*number)), skipped, |at, entry| {
                 if !request.spares(entry) {
@@ -220,8 +221,7 @@ impl Engine {
             });
             false
         };
-        let lanes = request.db.slot().map(lane_of).map_or(0..LANE_COUNT, |only| only..only + 1);
-        let mut busy: Vec<usize> = lanes.filter(&mut is_busy).collect();
+        let mut busy: Vec<usize> = lanes_of(request.db).filter(&mut is_busy).collect();
         busy.retain(is_busy);
         Sample { keys, missed: busy.into_iter().map(|number| sampler.pool_len_in(number)).sum(), next_expiry }
     }

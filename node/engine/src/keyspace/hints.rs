@@ -18,7 +18,7 @@ use crate::time::UnixMs;
 /// About 10,000 hints per second, and bursts of 40,000.
 const BYTES_PER_MS: usize = 256;
 const BURST_BYTES: usize = 1 << 20;
-/// Applying a batch delays the records behind it by about 100 µs.
+/// Batches are small, because the records behind one wait until it is applied.
 const BATCH_BYTES: usize = 16 << 10;
 /// How often the budget is refilled, the period is adjusted, and a batch is closed before it is full.
 const ROUND_MS: u64 = 50;

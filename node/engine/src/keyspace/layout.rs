@@ -4,6 +4,8 @@
 //! Each row of 256 slots is rotated by its number, which gives every `OneShard` bucket a different lane: their slots
 //! are 64 apart. The layout is private to a process. No file, message or cursor depends on it.
 
+use std::ops::Range;
+
 use ringmaster_ring::{Database, SLOT_COUNT, Slot};
 
 use super::Lane;
@@ -15,6 +17,11 @@ pub(crate) const LANE_COUNT: usize = SLOT_COUNT as usize / SLOTS_PER_LANE;
 #[inline]
 pub(crate) fn lane_of(slot: Slot) -> usize {
     (usize::from(slot.number()) + place_of(slot)) % LANE_COUNT
+}
+
+/// The lanes that can hold keys of a database. A bucket on one shard has one.
+pub(crate) fn lanes_of(db: Database) -> Range<usize> {
+    db.slot().map(lane_of).map_or(0..LANE_COUNT, |only| only..only + 1)
 }
 
 /// The index of a slot within its lane. Higher slots have higher places.

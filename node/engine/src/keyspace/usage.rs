@@ -172,10 +172,15 @@ impl Usage {
         if idle > kind.idle_max() { 0 } else { u64::from(idle) * kind.unit_ms() }
     }
 
+    #[inline]
+    fn stored_count(self, kind: UsageKind) -> u8 {
+        (self.0 & ((1 << kind.count_bits()) - 1)) as u8
+    }
+
     /// The count. An LFU counter loses one for each minute without a use.
     #[inline]
     pub(crate) fn count(self, kind: UsageKind, now: UnixMs) -> u8 {
-        let count = (self.0 & ((1 << kind.count_bits()) - 1)) as u8;
+        let count = self.stored_count(kind);
         if kind != UsageKind::Frequency {
             return count;
         }
@@ -214,8 +219,7 @@ impl Usage {
     }
 
     pub(crate) fn to_hint(self, kind: UsageKind, now: UnixMs) -> UsageHint {
-        let count = (self.0 & ((1 << kind.count_bits()) - 1)) as u8;
-        UsageHint { kind, count, idle_ticks: self.idle_ms(kind, now) / TICK_MS }
+        UsageHint { kind, count: self.stored_count(kind), idle_ticks: self.idle_ms(kind, now) / TICK_MS }
     }
 }
 

@@ -6,7 +6,7 @@
 use std::fmt::{Display, Write as _};
 use std::sync::atomic::Ordering;
 
-use ringmaster_engine::{Eviction, ReplyBuf};
+use ringmaster_engine::ReplyBuf;
 use ringmaster_ring::Database;
 use ringmaster_runtime::memory::{defrag, resident_bytes};
 
@@ -348,6 +348,5 @@ fn memory_of_bucket(call: &Call<'_>, lines: &mut Lines) {
     let (engine, db) = (&call.shared().engine, call.session.db);
     lines.add_bytes("used_memory", engine.bucket_use(db.account()).bytes);
     lines.add_bytes("maxmemory", engine.bucket_bytes_max(db) as u64);
-    let policy = if engine.rejects_when_full(db) { Eviction::NoEviction } else { engine.eviction().in_buckets() };
-    lines.add("maxmemory_policy", policy);
+    lines.add("maxmemory_policy", engine.bucket_eviction(db));
 }
