@@ -11,12 +11,13 @@ use std::net::TcpStream;
 use std::time::{Duration, Instant};
 
 use anyhow::Context as _;
+use ringmaster_engine::Eviction;
 
 use crate::load::{command, decimal, named, scrambled};
 use crate::pieces::at_once;
 use crate::results::Measure;
 use crate::servers::{Kind, Memory, Programs, Server, Setting};
-use crate::traces::Sizes;
+use crate::traces::{Sizes, column};
 
 /// How many items each cache has room for.
 const ROOM: u64 = 20_000;
@@ -29,13 +30,13 @@ const BATCH: usize = 32;
 /// Room enough for all that is filled in to find out how much it takes.
 const AMPLE_BYTES: u64 = 1 << 30;
 
-const POLICIES: [(Kind, &str); 6] = [
-    (Kind::Ringmaster, "allkeys-density"),
-    (Kind::Ringmaster, "allkeys-s3fifo"),
-    (Kind::Ringmaster, "allkeys-lru"),
-    (Kind::Ringmaster, "allkeys-lfu"),
-    (Kind::Valkey, "allkeys-lru"),
-    (Kind::Valkey, "allkeys-lfu"),
+const POLICIES: [(Kind, Eviction); 6] = [
+    (Kind::Ringmaster, Eviction::AllKeysDensity),
+    (Kind::Ringmaster, Eviction::AllKeysS3Fifo),
+    (Kind::Ringmaster, Eviction::AllKeysLru),
+    (Kind::Ringmaster, Eviction::AllKeysLfu),
+    (Kind::Valkey, Eviction::AllKeysLru),
+    (Kind::Valkey, Eviction::AllKeysLfu),
 ];
 
 /// What keys are asked for.
@@ -118,16 +119,13 @@ pub(crate) fn compare(programs: &Programs, span: Duration) -> anyhow::Result<Vec
         .into_iter()
         .map(|shape| {
             let keys = shape.keys(count);
-            let ask = |&(kind, policy): &(Kind, &'static str)| {
+            let ask = |&(kind, policy): &(Kind, Eviction)| {
                 let max_bytes = if kind == Kind::Ringmaster { ours } else { theirs };
-                let server =
-                    programs.start(kind, Setting { memory: Some(Memory { max_bytes, policy }), threads: 1 })?;
+                let server = programs
+                    .start(kind, Setting { memory: Some(Memory { max_bytes, policy: policy.name() }), threads: 1 })?;
                 let hits = Cache::of(&server, |_| VALUE_BYTES)?.ask(&keys, REQUESTS_A_SECOND)?;
                 let misses = hits.iter().filter(|is_hit| !**is_hit).count();
-                Ok((
-                    format!("{} {}", kind.name(), policy.trim_start_matches("allkeys-")),
-                    vec![misses as f64 * 100.0 / keys.len() as f64],
-                ))
+                Ok((column(kind, policy), vec![misses as f64 * 100.0 / keys.len() as f64]))
             };
             let rounds = at_once(&POLICIES, ask)?.into_iter().collect();
             eprintln!("{}: done", shape.name());

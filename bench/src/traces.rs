@@ -142,7 +142,7 @@ pub(crate) fn curve_errors(bench: &Bench<'_>) -> anyhow::Result<Vec<Measure>> {
     Ok(measures)
 }
 
-fn column(kind: Kind, policy: Eviction) -> String {
+pub(crate) fn column(kind: Kind, policy: Eviction) -> String {
     format!("{} {}", kind.name(), policy.name().trim_start_matches("allkeys-"))
 }
 

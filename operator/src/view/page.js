@@ -55,10 +55,19 @@ function place(id) {
  * @param {(Node | string)[]} content
  */
 function make(tag, attributes, ...content) {
-    const made = document.createElement(tag);
-    for (const [name, value] of Object.entries(attributes)) if (value !== undefined) made.setAttribute(name, `${value}`);
-    made.append(...content);
-    return made;
+    return configure(document.createElement(tag), attributes, content);
+}
+
+/**
+ * @template {Element} E
+ * @param {E} element
+ * @param {Record<string, string | number | undefined>} attributes
+ * @param {(Node | string)[]} content
+ */
+function configure(element, attributes, content) {
+    for (const [name, value] of Object.entries(attributes)) if (value !== undefined) element.setAttribute(name, `${value}`);
+    element.append(...content);
+    return element;
 }
 
 /**

@@ -31,10 +31,7 @@ function trafficFigures({ rates }) {
  * @param {(Node | string)[]} content
  */
 function shape(tag, attributes, ...content) {
-    const made = document.createElementNS("http://www.w3.org/2000/svg", tag);
-    for (const [name, value] of Object.entries(attributes)) made.setAttribute(name, `${value}`);
-    made.append(...content);
-    return made;
+    return configure(document.createElementNS("http://www.w3.org/2000/svg", tag), attributes, content);
 }
 
 /** @param {number[]} ratios one for each of `MEMORY_LABELS` */
