@@ -102,6 +102,8 @@ pub fn have_all_look_soon() {
     }
 }
 
+/// With base pages of 64 KiB, a huge page has 512 MiB. Memory that grows in such steps would exceed the pod's limit.
+const HUGE_PAGE_BYTES_MAX: u64 = 2 << 20;
 /// Whether this process chooses between small and large pages.
 static CHOOSES_PAGES: AtomicBool = AtomicBool::new(false);
 /// Whether it has chosen large ones.
@@ -112,7 +114,9 @@ static ARE_LARGE: AtomicBool = AtomicBool::new(false);
 pub fn begin_with_small_pages() {
     // Where the kernel knows no such switch, a member takes some more memory. Whoever started this process may want small pages throughout.
     let are_large = transparent_huge_pages_are_disabled().is_ok_and(|disabled| !disabled);
-    CHOOSES_PAGES.store(are_large && disable_transparent_huge_pages(true).is_ok(), Ordering::Relaxed);
+    let size = std::fs::read_to_string("/sys/kernel/mm/transparent_hugepage/hpage_pmd_size").unwrap_or_default();
+    let are_too_large = size.trim().parse().is_ok_and(|bytes: u64| bytes > HUGE_PAGE_BYTES_MAX);
+    CHOOSES_PAGES.store(are_large && disable_transparent_huge_pages(true).is_ok() && !are_too_large, Ordering::Relaxed);
 }
 
 /// Allows or forbids transparent huge pages, which make large data faster. It holds for memory that is touched afterwards.
