@@ -21,6 +21,7 @@ use ringmaster_ring::{Address, BootId, FeatureLevel, Generation, Holder};
 use ringmaster_runtime::env::{DirectoryLocks, Env, RealDisk, RealEnv, wall_now_ms};
 use ringmaster_runtime::heap::{begin_with_small_pages, look_when_asked};
 use ringmaster_runtime::lazy_free::{self, LazyFree};
+use ringmaster_runtime::memory::cgroup;
 use ringmaster_runtime::memory::{self, Size, defrag};
 use ringmaster_runtime::threads::{Threads, idle};
 use ringmaster_server::{self as serve, ServeConfig, ServeHandle, Shared, Tls, UserFiles, Watchdog};
@@ -59,6 +60,23 @@ const CONTROL_STACK_BYTES: usize = 8 << 20;
 /// How soon an idle thread for blocking work ends. Until it does, nobody defragments the data that it has allocated.
 const BLOCKING_THREAD_IDLE: Duration = Duration::from_millis(250);
 
+/// Refuses to start in a pod that would harm the cluster.
+fn check_pod() -> Result<(), String> {
+    if let Some(pod) = std::env::var("POD_NAME").ok().filter(|pod| !pod.ends_with("-0")) {
+        return Err(format!("{pod} is a second pod of one member: scale the CacheCluster, and not its StatefulSets"));
+    }
+    let least = std::env::var("RINGMASTER_MEMORY_LIMIT_MIN").ok().and_then(|bytes| bytes.parse::<u64>().ok());
+    match cgroup::own().and_then(cgroup::Cgroup::limit).zip(least) {
+        // The kernel rounds a limit down to whole pages.
+        Some((limit, least)) if limit >> 20 < least >> 20 => Err(format!(
+            "the memory limit is {} MiB instead of {} MiB, so the primary would have to evict keys for this spare",
+            limit >> 20,
+            least >> 20
+        )),
+        _ => Ok(()),
+    }
+}
+
 /// Runs a member until it may end. Exit status: 0 when it ended in good order, 1 when it could not go on, 2 for a wrong
 /// option.
 pub fn run(args: impl Iterator<Item = OsString>) -> ExitCode {
@@ -78,6 +96,10 @@ pub fn run(args: impl Iterator<Item = OsString>) -> ExitCode {
             return ExitCode::from(2);
         }
     };
+    if let Err(why) = check_pod() {
+        eprintln!("error: {why}");
+        return ExitCode::FAILURE;
+    }
     // A colour code in a file is noise.
     let log = tracing_subscriber::fmt().with_env_filter(filter).with_ansi(std::io::stderr().is_terminal());
     options.log_format.begin(log.with_writer(std::io::stderr));
