@@ -106,7 +106,9 @@ impl Ring {
                 self.buckets.check_users(&change)?;
                 next.users = Arc::new(self.users.after(change)?);
             }
-            Command::Buckets(change) => next.buckets = Arc::new(self.buckets.after(change, &self.users)?),
+            Command::Buckets(change) => {
+                next.buckets = Arc::new(self.buckets.after(change, &self.users, self.feature_level)?)
+            }
             Command::NamePlaces { if_version, addresses } => next.places = self.places.after(if_version, addresses)?,
             Command::RaiseFeatureLevel { to } => next.raise_feature_level(to)?,
             Command::Shard { shard, if_epoch, if_version, change } => {

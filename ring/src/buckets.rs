@@ -9,7 +9,9 @@ use std::ops::RangeInclusive;
 
 use serde::{Deserialize, Serialize};
 
-use crate::{Database, Rejection, Ring, SLOT_COUNT, ShardId, Slot, SlotRange, Users, UsersChange, Version};
+use crate::{
+    Database, Feature, FeatureLevel, Rejection, Ring, SLOT_COUNT, ShardId, Slot, SlotRange, Users, UsersChange, Version,
+};
 
 /// The numbers of buckets.
 pub const BUCKET_DATABASES: RangeInclusive<u8> = 16..=215;
@@ -117,7 +119,7 @@ impl Bucket {
         Database::of_bucket(self.db, self.placement)
     }
 
-    /// Whether it uses fields of [`Feature::OneServer`](crate::Feature::OneServer).
+    /// Whether it uses fields of [`Feature::OneServer`].
     #[must_use]
     pub const fn needs_one_server(&self) -> bool {
         !self.placement.is_spread() || self.rejects_when_full
@@ -150,7 +152,7 @@ impl Buckets {
     }
 
     /// The same after a change.
-    pub(crate) fn after(&self, change: BucketsChange, users: &Users) -> Result<Self, Rejection> {
+    pub(crate) fn after(&self, change: BucketsChange, users: &Users, level: FeatureLevel) -> Result<Self, Rejection> {
         let BucketsChange { if_version, buckets } = change;
         if if_version != self.version {
             return Err(Rejection::StaleVersion { named: if_version, now: self.version });
@@ -169,7 +171,8 @@ impl Buckets {
                 return bad("needs a database of its own, from 16 to 215");
             }
             // Members have to see a database without a bucket before another one gets it: only then do they delete its keys.
-            let kept = self.buckets.get(name).filter(|former| former.uid == bucket.uid);
+            let is_adopted = |former: &Bucket| level.has(Feature::AdoptedBuckets) && former.db == bucket.db;
+            let kept = self.buckets.get(name).filter(|former| former.uid == bucket.uid || is_adopted(former));
             if kept.map_or(self.has_database(bucket.db), |former| former.db != bucket.db) {
                 return bad("cannot change its database, nor take that of another one");
             }

@@ -100,6 +100,8 @@ pub enum Feature {
     CopyChecks,
     /// Every copy knows which keys are in use: an operation in records, and frames of a stream.
     UsageHints,
+    /// A bucket that keeps its name and its database may get another UID, and keeps its data.
+    AdoptedBuckets,
 }
 
 impl Feature {
@@ -124,7 +126,7 @@ impl Feature {
             Self::OneServer => FeatureLevel(11),
             Self::Following => FeatureLevel(12),
             Self::ReplicaLeases | Self::LargeRings | Self::ClientCertificates | Self::QuickLinger => FeatureLevel(13),
-            Self::CopyChecks | Self::UsageHints => FeatureLevel(14),
+            Self::CopyChecks | Self::UsageHints | Self::AdoptedBuckets => FeatureLevel(14),
         }
     }
 }

@@ -50,6 +50,14 @@ fn no_database_passes_from_one_bucket_to_another_in_one_step() {
 }
 
 #[test]
+fn an_adopted_bucket_gets_another_uid_and_keeps_its_database() {
+    let ring = Ring { feature_level: Feature::AdoptedBuckets.level(), ..ring() };
+    let ring = with(&ring, &[("shop", "1", 16)]).unwrap();
+    assert!(with(&ring, &[("shop", "2", 16)]).unwrap().buckets.released.is_empty());
+    assert!(with(&ring, &[("blog", "2", 16)]).is_err());
+}
+
+#[test]
 fn a_name_is_that_of_a_bucket_or_of_a_user() {
     let ring = with_user(&with(&ring(), &[("shop", "1", 16)]).unwrap(), "ann").unwrap();
     assert_eq!(
