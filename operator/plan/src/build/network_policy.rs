@@ -3,7 +3,7 @@
 use std::ops::RangeInclusive;
 
 use k8s_openapi::api::networking::v1::{
-    NetworkPolicy, NetworkPolicyIngressRule, NetworkPolicyPeer, NetworkPolicyPort, NetworkPolicySpec,
+    IPBlock, NetworkPolicy, NetworkPolicyIngressRule, NetworkPolicyPeer, NetworkPolicyPort, NetworkPolicySpec,
 };
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector;
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
@@ -12,6 +12,9 @@ use super::owned;
 use super::scheduling::everybody;
 use crate::spec::AllowedPeers;
 use crate::{Spec, names};
+
+/// Under Istio's ambient mode, the kubelet's probes come from these link-local addresses.
+const MESH_PROBES: [&str; 2] = ["169.254.7.127/32", "fd16:9254:7127:1337:ffff:ffff:ffff:ffff/128"];
 
 /// None unless the resource asks for one. It opens all client ports, used or not, so that it fits old and new members
 /// during a rolling update.
@@ -29,6 +32,7 @@ pub fn network_policy(spec: &Spec, operator_namespace: &str) -> Option<NetworkPo
     let rules = [
         (vec![own], None),
         (vec![operator], Some(vec![http()])),
+        (MESH_PROBES.map(block).into(), Some(vec![http()])),
         (clients, Some(names::client_ports().map(tcp).chain(sidecar_ports(spec)).collect())),
         (monitoring, Some([http()].into_iter().chain(sidecar_ports(spec)).collect())),
     ];
@@ -41,6 +45,10 @@ pub fn network_policy(spec: &Spec, operator_namespace: &str) -> Option<NetworkPo
         egress: None,
     };
     Some(NetworkPolicy { metadata: owned(spec, names::network_policy(&spec.name)), spec: Some(policy) })
+}
+
+fn block(cidr: &str) -> NetworkPolicyPeer {
+    NetworkPolicyPeer { ip_block: Some(IPBlock { cidr: cidr.to_owned(), except: None }), ..Default::default() }
 }
 
 fn labelled(key: &str, value: &str) -> Option<LabelSelector> {
