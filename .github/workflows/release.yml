@@ -100,6 +100,7 @@ jobs:
           done
       - name: Chart
         run: |
+          sed --in-place "s|repository: ghcr.io/ringmaster-cache/ringmaster|repository: $IMAGE|" charts/ringmaster/values.yaml
           helm package charts/ringmaster --destination assets
           helm push assets/ringmaster-*.tgz "oci://ghcr.io/$GITHUB_REPOSITORY_OWNER/charts"
       - name: Release
