@@ -58,6 +58,11 @@ spec:
                   rule: self.size() >= 1 && self.size() <= 40
                 - message: 'cluster cannot be changed, because the keys would not be migrated: create a new CacheBucket'
                   rule: self == oldSelf
+              deletionProtection:
+                description: |-
+                  With `true`, the API server refuses to delete this CacheBucket. It needs the admission policy that the chart
+                  installs. Default: `false`.
+                type: boolean
               memcached:
                 default: Password
                 description: |-
@@ -72,7 +77,8 @@ spec:
                 default: 64Mi
                 description: |-
                   The memory quota for the keys and values in all of the bucket's databases, at least `1Mi`. It is divided among
-                  the shards that store the bucket. Default: `64Mi`.
+                  the shards that store the bucket. If the data would no longer fit, one change can reduce it by at most half.
+                  Default: `64Mi`.
                 maxLength: 32
                 x-kubernetes-int-or-string: true
                 x-kubernetes-validations:
@@ -222,6 +228,8 @@ spec:
         x-kubernetes-validations:
         - message: metadata.name must be at most 63 lowercase letters, digits and '-', start with a letter and not be default, because a Service and a user are named after it
           rule: self.metadata.name.size() <= 63 && self.metadata.name.matches('^[a-z]([-a-z0-9]*[a-z0-9])?$') && self.metadata.name != 'default'
+        - message: 'memory cannot be reduced by more than half in one change, because keys that no longer fit are evicted immediately: reduce it in steps'
+          rule: '!isQuantity(string(self.spec.memory)) || !isQuantity(string(oldSelf.spec.memory)) || quantity(string(self.spec.memory)).add(quantity(string(self.spec.memory))).compareTo(quantity(string(oldSelf.spec.memory))) >= 0 || !has(self.status) || !has(self.status.bytes) || quantity(string(self.spec.memory)).sub(self.status.bytes).compareTo(quantity(''0'')) >= 0'
         - message: metadata.name must differ from spec.cluster, because the cluster's Service already has that name
           rule: self.metadata.name != self.spec.cluster
     served: true

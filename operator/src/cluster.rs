@@ -8,6 +8,7 @@ mod connection;
 mod deletion;
 mod exclusion;
 mod guards;
+mod identity;
 mod named;
 mod objects;
 mod observe;
@@ -15,6 +16,7 @@ mod recent;
 mod recovery;
 mod refusals;
 mod restore;
+mod room_checks;
 mod status;
 mod surroundings;
 #[cfg(test)]
@@ -43,9 +45,10 @@ use crate::metrics::Metrics;
 pub(crate) use act::{ActOutcome, kind, new_loss, tell_of_failure};
 pub(crate) use buckets::{KnownBuckets, new_password};
 pub(crate) use deletion::{Tokens, disband};
+pub(crate) use identity::token;
 pub(crate) use named::NamedClusters;
 pub(crate) use objects::{node, pod};
-pub(crate) use observe::{ask_members, list_nodes, observe, of_cluster, token};
+pub(crate) use observe::{ask_members, list_nodes, observe, of_cluster};
 pub(crate) use recent::Recent;
 pub(crate) use recovery::KubernetesSite;
 pub(crate) use refusals::said;
@@ -69,6 +72,8 @@ pub(crate) struct Context {
     pub(crate) endpoints: Recent<observe::Endpoints>,
     /// The clusters whose connection Secret was up to date a moment ago.
     pub(crate) connection_secrets: Recent<connection::Revision>,
+    /// A digest of the Services and budgets that were last found or made right.
+    pub(crate) rendered: Recent<u64>,
     pub(crate) buckets: KnownBuckets,
     /// The clusters that have backups.
     pub(crate) backups: NamedClusters,
@@ -109,6 +114,8 @@ pub(crate) enum ClusterError {
     /// The log of the watch says why.
     #[error("the operator cannot watch nodes and would miss cordons: see its log, and check its ClusterRole")]
     NodesUnknown,
+    #[error("the CRDs are older than the operator, so parts of the status are dropped: apply the CRDs of this version")]
+    CrdsOutdated,
     #[error("{name} cannot be decoded: {why}")]
     Undecodable { name: String, why: String },
     #[error(
@@ -139,7 +146,7 @@ impl ClusterError {
     /// The label by which metrics count it.
     pub(crate) fn kind(&self) -> &'static str {
         match self {
-            Self::Api(_) => "api",
+            Self::Api(_) | Self::CrdsOutdated => "api",
             Self::Timeout(_) => "timeout",
             Self::NodesUnknown => "nodes_unknown",
             Self::Undecodable { .. } => "undecodable",
@@ -185,9 +192,15 @@ pub(crate) async fn reconcile(context: &Context, namespace: &str, name: &str) ->
     };
     context.endpoints.insert(&uid, handles.endpoints.clone(), ENDPOINTS_LIFETIME);
     if let (Some(identity), Some(token)) = (&observed.identity, &handles.token) {
-        let (namespace, name) = (namespace.to_owned(), name.to_owned());
-        let origin = deletion::Origin { namespace, name, uid: uid.clone(), generation: identity.generation };
-        context.tokens.remember(origin, token);
+        context.tokens.remember(&cluster, identity, token);
+    }
+    if !is_going {
+        match identity::restore(context, &observed).await {
+            Ok(true) => return Ok(ActOutcome { changed: true, ..ActOutcome::default() }),
+            Ok(false) => {}
+            // The plan says that the Secret is missing.
+            Err(error) => tracing::warn!(cluster = %name, %namespace, %error, "failed to restore the ring's Secret"),
+        }
     }
     if is_going || observed.ring.is_none() {
         // Members of a former cluster with this name may still hold the names of the new one's objects.

@@ -130,6 +130,7 @@ async fn lead(client: &Client, options: &Options, metrics: &Arc<Metrics>, tokens
         defaults: options.defaults.clone(),
         endpoints: Recent::default(),
         connection_secrets: Recent::default(),
+        rendered: Recent::default(),
         tokens: tokens.clone(),
         clocks: Clocks::default(),
         passwords: Passwords::default(),
@@ -189,6 +190,12 @@ async fn control_scope(
     let of_cluster = watcher::Config::default().labels("app.kubernetes.io/component=cache");
     let (clusters_store, writer) = reflector::store();
     let clusters = watcher(scoped::<Trigger>(client, namespace), watcher::Config::default()).default_backoff();
+    let (metrics, scope) = (Arc::clone(&context.metrics), namespace.unwrap_or_default().to_owned());
+    // Every attempt begins with `Init`, also one that fails.
+    let clusters = clusters.inspect(move |event| match event {
+        Ok(Event::Init) => {}
+        event => metrics.watches(&scope, event.is_ok()),
+    });
     let clusters = where_it_matters(clusters.reflect(writer), what_matters_of_resources);
     let sets = watcher(scoped::<Metadata<StatefulSet>>(client, namespace), of_cluster.clone());
     let services = watcher(scoped::<Metadata<Service>>(client, namespace), of_cluster.clone());
@@ -302,6 +309,7 @@ fn after_failure(cluster: Arc<Trigger>, error: &ClusterError, context: Arc<Conte
         ClusterError::Api(_)
         | ClusterError::Timeout(_)
         | ClusterError::NodesUnknown
+        | ClusterError::CrdsOutdated
         | ClusterError::Orphaned { .. }
         | ClusterError::NameTaken { .. } => Action::requeue(AFTER_FAILURE),
     }
@@ -381,22 +389,17 @@ fn what_matters_of_pods(pod: &Watched<Pod>) -> u64 {
 
 /// Checks at the start that the API server knows `CacheCluster`s: a watch that fails would not say why. An API server
 /// that does not answer yet, or has not loaded its roles yet, is asked again, because Kubernetes restarts a process
-/// that ends later and later.
+/// that ends later and later. One readable namespace is enough, since another may have been deleted with its Role.
 async fn check_resource(client: &Client, options: &Options) -> anyhow::Result<()> {
-    for scope in options.scopes() {
-        check_scope(&scoped::<Trigger>(client, scope)).await?;
-    }
-    Ok(())
-}
-
-async fn check_scope(api: &Api<Trigger>) -> anyhow::Result<()> {
     loop {
-        match api.list(&kube::api::ListParams::default().limit(1)).await {
-            Ok(_) => return Ok(()),
-            Err(kube::Error::Api(answer)) if answer.code == 404 => {
-                anyhow::bail!("CacheClusters cannot be listed (is the CRD installed?): {answer}");
+        for scope in options.scopes() {
+            match scoped::<Trigger>(client, scope).list(&kube::api::ListParams::default().limit(1)).await {
+                Ok(_) => return Ok(()),
+                Err(kube::Error::Api(answer)) if answer.code == 404 => {
+                    anyhow::bail!("CacheClusters cannot be listed (is the CRD installed?): {answer}");
+                }
+                Err(error) => tracing::warn!(%error, namespace = scope, "CacheClusters cannot be listed yet"),
             }
-            Err(error) => tracing::warn!(%error, "CacheClusters cannot be listed yet"),
         }
         tokio::time::sleep(ASK_AGAIN).await;
     }

@@ -25,6 +25,12 @@ struct Kind {
     kind: String,
 }
 
+/// Prometheus would rename a label `namespace`.
+#[derive(Clone, Debug, Hash, PartialEq, Eq, EncodeLabelSet)]
+struct Scope {
+    watched_namespace: String,
+}
+
 #[derive(Debug)]
 pub(crate) struct Metrics {
     registry: Registry,
@@ -33,6 +39,7 @@ pub(crate) struct Metrics {
     reconciliations: Family<Kind, Counter>,
     steps: Family<Kind, Counter>,
     leads: Gauge,
+    watches: Family<Scope, Gauge>,
 }
 
 impl Metrics {
@@ -47,7 +54,10 @@ impl Metrics {
         own.register("reconciliations", "Reconciliations, by outcome", reconciliations.clone());
         own.register("steps", "Steps attempted, by kind", steps.clone());
         own.register("leads", "Whether this operator holds the Lease", leads.clone());
-        Self { registry, clusters, reconciliations, steps, leads }
+        let watches = Family::<Scope, Gauge>::default();
+        let help = "Whether the leader can watch CacheClusters, by namespace (empty for all namespaces)";
+        own.register("watches", help, watches.clone());
+        Self { registry, clusters, reconciliations, steps, leads, watches }
     }
 
     pub(crate) fn text(&self) -> Result<String, std::fmt::Error> {
@@ -65,6 +75,11 @@ impl Metrics {
 
     pub(crate) fn leads(&self, leads: bool) {
         self.leads.set(i64::from(leads));
+        self.watches.clear();
+    }
+
+    pub(crate) fn watches(&self, namespace: &str, works: bool) {
+        self.watches.get_or_create(&Scope { watched_namespace: namespace.to_owned() }).set(i64::from(works));
     }
 }
 

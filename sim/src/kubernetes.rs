@@ -131,15 +131,13 @@ impl Kubernetes {
     /// Creates a member's StatefulSet, unless there is one.
     pub(crate) fn create(&mut self, new: &NewMember, now: Timestamp) {
         let Some(present) = self.spec() else { return };
-        let spec = new.spec(present);
-        let (template, recipe, image) = (spec.template.0.clone(), Some(spec.recipe()), spec.image.clone());
+        let (mut set, image) =
+            (StatefulSet::created(String::new(), present, new, now), new.spec(present).image.clone());
         self.images.entry(new.member).or_insert(image);
-        let uid = self.uid();
+        set.uid = self.uid();
         let NewMember { member, shard, generation, own_node_required, zone, .. } = new.clone();
         let workload = self.workloads.entry(member).or_insert(Workload { generation, shard, set: None, pod: None });
         if workload.set.is_none() {
-            let (created_at, deleting, restart_asked) = (now, false, false);
-            let set = StatefulSet { uid, template, recipe, created_at, deleting, own_node_required, restart_asked };
             workload.set = Some(set);
             if own_node_required {
                 self.own_node_required.insert(member);
@@ -154,6 +152,12 @@ impl Kubernetes {
             && workload.set.as_ref().is_some_and(|set| set.uid == uid)
         {
             workload.set = None;
+        }
+    }
+
+    pub(crate) fn kill_pod_soon(&mut self, member: MemberId, uid: &str, now: Timestamp) {
+        if let Some(pod) = self.pod_mut(member).filter(|pod| pod.uid == uid) {
+            pod.delete_within(ringmaster_plan::KILL_GRACE_S, now);
         }
     }
 

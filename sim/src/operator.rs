@@ -180,6 +180,11 @@ impl World {
             }
             // Members without containers tell of no room, so these are never planned.
             Step::ResizePod { .. } | Step::RecordSize { .. } | Step::Volume(_) => {}
+            Step::ResetReplicas { .. } | Step::CheckRoom { .. } | Step::CancelRoomCheck { .. } => {}
+            Step::KillPod { member, uid } => {
+                self.trace.line(format_args!("operator kills the pod of {member}"));
+                self.kubernetes.kill_pod_soon(member, &uid, Kubernetes::timestamp(self.now_ms));
+            }
             Step::DeleteMember { member, uid } => {
                 self.trace.line(format_args!("operator deletes {member}"));
                 self.kubernetes.delete(member, &uid);

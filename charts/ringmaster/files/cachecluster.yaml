@@ -56,6 +56,14 @@ spec:
                 - Services
                 nullable: true
                 type: string
+              adoptVolumesOf:
+                description: |-
+                  Starts the cluster from the retained volumes of a deleted CacheCluster with the same name. The value is in the
+                  PVCs' label `ringmaster.dev/ring` or, without that, in `ringmaster.dev/cluster`. It can be set only when the
+                  cluster is created, and cannot be removed. Default: none. Example: `6f1e5a4c-95d2-4c8e-b1a7-3e0f52d9c614`.
+                maxLength: 36
+                pattern: ^[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}$
+                type: string
               auth:
                 default: {}
                 description: 'Client authentication: passwords and ACL users. Default: none, so any client can connect without a password.'
@@ -275,6 +283,11 @@ spec:
                 x-kubernetes-validations:
                 - message: copies must be between 1 and 5, including the primary; with 2, a shard survives the loss of one member
                   rule: self >= 1 && self <= 5
+              deletionProtection:
+                description: |-
+                  With `true`, the API server refuses to delete this CacheCluster or its namespace. It needs the admission policy
+                  that the chart installs. Default: `false`. Changes apply without replacing members.
+                type: boolean
               expose:
                 description: |-
                   Creates the Service `NAME-outside` for the proxy port, 6378, where the whole cluster looks like a single server.
@@ -434,6 +447,18 @@ spec:
                     enum:
                     - Replace
                     - Ignore
+                    type: string
+                  onNoRoom:
+                    description: |-
+                      What happens when a quota or full nodes leave no room for a spare. `Wait`: the replacement waits. `ReplaceInPlace`:
+                      the operator stops one replica of a shard at a time and gives its room to the spare, so that drains and rolling
+                      updates finish. The shard has one copy fewer meanwhile, and the replica's clients must reconnect. It needs more
+                      `copies` than `consistency.minInSync`. Default: `Wait`.
+                    enum:
+                    - Wait
+                    - ReplaceInPlace
+                    - null
+                    nullable: true
                     type: string
                   paused:
                     description: |-
@@ -783,7 +808,8 @@ spec:
                   priorityClassName:
                     description: |-
                       The PriorityClass of the members' pods, which lets them preempt pods of lower priority when nodes are full.
-                      Default: the Kubernetes cluster's default priority.
+                      While it changes, a new member is created only where it fits without preemption. Default: the Kubernetes
+                      cluster's default priority.
                     type: string
                   securityContext:
                     description: |-
@@ -1171,6 +1197,10 @@ spec:
               rule: '!has(self.follow) || has(oldSelf.follow)'
             - message: 'follow cannot be combined with restoreFrom: following copies all data by itself'
               rule: '!has(self.follow) || !has(self.restoreFrom)'
+            - message: 'adoptVolumesOf can be set only when a cluster is created, and must then stay: it identifies the cluster''s volumes'
+              rule: 'has(self.adoptVolumesOf) ? has(oldSelf.adoptVolumesOf) && self.adoptVolumesOf == oldSelf.adoptVolumesOf : !has(oldSelf.adoptVolumesOf)'
+            - message: 'adoptVolumesOf cannot be combined with follow or restoreFrom: the volumes have the data'
+              rule: '!has(self.adoptVolumesOf) || !has(self.follow) && !has(self.restoreFrom)'
           status:
             default:
               observedGeneration: 0

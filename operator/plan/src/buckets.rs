@@ -17,7 +17,7 @@ use ringmaster_ring::{
     Author, BUCKET_DATABASES, Bucket, BucketPassword, BucketsChange, Command, Database, Feature, FormerPassword, Ring,
 };
 
-use crate::crd::{CacheBucket, CacheBucketSpec, CacheClusterSpec, MemcachedAccess, WhenFull};
+use crate::crd::{CacheBucket, CacheBucketSpec, CacheCluster, CacheClusterSpec, MemcachedAccess, WhenFull};
 use crate::observed::PasswordDigests;
 use crate::{Blocker, Bytes, Observed, Timestamp};
 
@@ -62,10 +62,11 @@ pub fn plan_buckets(observed: &Observed, wanted: &[WantedBucket], services: &[Se
         ring.buckets
             .buckets
             .get(&bucket.resource.name_any())
-            .filter(|known| Some(&known.uid) == bucket.resource.metadata.uid.as_ref())
+            .filter(|known| known.uid == uid_in_ring(&observed.cluster, &bucket.resource))
     };
     let mut buckets: BTreeMap<String, Bucket> =
         wanted.iter().filter_map(|bucket| Some((bucket.resource.name_any(), in_ring(bucket)?.clone()))).collect();
+    buckets.extend(adopted_buckets(&observed.cluster, ring).map(|(name, bucket)| (name.clone(), bucket.clone())));
     for bucket in wanted {
         if let Some(known) = buckets.get_mut(&bucket.resource.name_any()) {
             follow_password(known, bucket.password.as_ref().ok(), now);
@@ -106,6 +107,29 @@ pub fn plan_buckets(observed: &Observed, wanted: &[WantedBucket], services: &[Se
     BucketsPlan { change, verdicts }
 }
 
+/// What identifies a CacheBucket in the ring. A cluster with adopted volumes adds a prefix, which tells its own buckets
+/// from those of the deleted cluster.
+#[must_use]
+pub fn uid_in_ring(cluster: &CacheCluster, bucket: &CacheBucket) -> String {
+    uid_prefix(cluster) + bucket.metadata.uid.as_deref().unwrap_or_default()
+}
+
+fn uid_prefix(cluster: &CacheCluster) -> String {
+    match cluster.spec.adopt_volumes_of.is_empty() {
+        true => String::new(),
+        false => format!("{}/", crate::names::short(cluster.metadata.uid.as_deref().unwrap_or_default())),
+    }
+}
+
+/// The buckets of the deleted cluster. Each keeps its data until a CacheBucket with its name takes it over.
+pub(crate) fn adopted_buckets<'r>(
+    cluster: &CacheCluster,
+    ring: &'r Ring,
+) -> impl Iterator<Item = (&'r String, &'r Bucket)> + use<'r> {
+    let prefix = uid_prefix(cluster);
+    ring.buckets.buckets.iter().filter(move |(_, bucket)| !bucket.uid.starts_with(&prefix))
+}
+
 /// A new password holds at once, and the one before it for a while. That goes on also where the rest of the specification is refused.
 fn follow_password(bucket: &mut Bucket, in_secret: Option<&BucketPassword>, now: Timestamp) {
     bucket.former.take_if(|former| former.until_s <= now.as_second());
@@ -125,8 +149,16 @@ fn admit(
 ) -> Result<Bucket, Blocker> {
     let (name, cluster) = (wanted.resource.name_any(), &observed.cluster.spec);
     let known = others.get(&name);
-    let CacheBucketSpec { cluster: _, placement, when_full, memory, requests_per_second, ttl, memcached } =
-        &wanted.resource.spec;
+    let CacheBucketSpec {
+        cluster: _,
+        placement,
+        when_full,
+        memory,
+        requests_per_second,
+        ttl,
+        memcached,
+        deletion_protection: _,
+    } = &wanted.resource.spec;
     let memory = Bytes::parse(memory).ok().filter(|memory| *memory >= MEMORY_MIN);
     let memory = memory.ok_or_else(|| invalid("memory must be a quantity of at least 1Mi, for example 256Mi"))?;
     let requests =
@@ -159,13 +191,18 @@ fn admit(
     if known.is_some_and(|known| known.placement != (*placement).into()) {
         return Err(invalid("placement cannot be changed: create a new CacheBucket"));
     }
+    let uid = uid_in_ring(&observed.cluster, &wanted.resource);
+    if known.is_some_and(|known| known.uid != uid) && !ring.has(Feature::AdoptedBuckets) {
+        let why = "the members are too old to give an adopted bucket to a new CacheBucket: change spec.image";
+        return Err(blocker("MembersTooOld", why.to_owned()));
+    }
     let grows = known.is_none_or(|known| known.memory_bytes < memory.0);
     if grows {
         check_room(cluster, others, &name, memory)?;
     }
     let password = wanted.password.clone()?;
     let bucket = Bucket {
-        uid: wanted.resource.uid().unwrap_or_default(),
+        uid,
         db: known
             .map_or_else(|| free_database(observed, ring, others, &wanted.resource, services), |known| Ok(known.db))?,
         password,

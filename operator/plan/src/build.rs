@@ -5,11 +5,13 @@
 mod addresses;
 mod arguments;
 mod budgets;
+mod limit_ranges;
 mod migration;
 mod network_policy;
 mod outside;
 mod resize;
 mod resources;
+mod room_check;
 mod scheduling;
 mod services;
 mod stateful_set;
@@ -17,36 +19,50 @@ mod volumes;
 
 use k8s_openapi::api::core::v1::VolumeMount;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, OwnerReference};
+use kube::ResourceExt;
 
+use crate::crd::CacheCluster;
 use crate::{Spec, names};
 
 pub use addresses::addresses;
 pub use arguments::{member_arguments, member_environment};
-pub use budgets::budgets;
+pub use budgets::{budgets, closed_budget};
+pub use limit_ranges::fit_limit_ranges;
 pub(crate) use migration::{SOURCE_SECRET_DIR, source_volume};
 pub use network_policy::network_policy;
 pub use outside::outside;
 pub(crate) use resize::has_grace_for;
 pub use resize::{resized_pod, resized_set};
 pub use resources::MemberMemory;
+pub use room_check::{ROOM_CHECK, room_check};
 pub use scheduling::with_less_affinity;
 pub use services::services;
 pub use stateful_set::{CONTAINER, GRACE_S, has_foreign_seeds, stateful_set};
 pub(crate) use stateful_set::{restricted_container, restricted_pod, token_volume};
-pub use volumes::{grown_claim, owned_claim, protected_claim, storage_folders, wanted_volumes};
+pub use volumes::{adopted_claim, grown_claim, owned_claim, protected_claim, storage_folders, wanted_volumes};
 
 /// Metadata of an object that goes when its cluster goes.
 #[must_use]
 pub fn owned(spec: &Spec, name: String) -> ObjectMeta {
+    metadata(&spec.namespace, &spec.name, &spec.uid, name)
+}
+
+/// The same for a resource whose spec may be invalid.
+#[must_use]
+pub fn owned_by(cluster: &CacheCluster, name: String) -> ObjectMeta {
+    metadata(&cluster.namespace().unwrap_or_default(), &cluster.name_any(), &cluster.uid().unwrap_or_default(), name)
+}
+
+fn metadata(namespace: &str, cluster: &str, uid: &str, name: String) -> ObjectMeta {
     ObjectMeta {
         name: Some(name),
-        namespace: Some(spec.namespace.clone()),
-        labels: Some(names::labels(&spec.name, &spec.uid)),
+        namespace: Some(namespace.to_owned()),
+        labels: Some(names::labels(cluster, uid)),
         owner_references: Some(vec![OwnerReference {
             api_version: "cache.ringmaster.dev/v1alpha1".to_owned(),
             kind: "CacheCluster".to_owned(),
-            name: spec.name.clone(),
-            uid: spec.uid.clone(),
+            name: cluster.to_owned(),
+            uid: uid.to_owned(),
             controller: Some(true),
             block_owner_deletion: Some(true),
         }]),

@@ -39,7 +39,7 @@ pub use definition::definitions;
 pub use embedded::Embedded;
 pub use expose::{Expose, ExposeType};
 pub use follow::{Follow, FollowProblem, FollowStatus, Sentinel, Serve, Stage, VerificationStatus};
-pub use maintenance::{Day, Maintenance, OnCordon, Window};
+pub use maintenance::{Day, Maintenance, OnCordon, OnNoRoom, Window};
 pub use network::{NetworkPolicySettings, ServiceSettings};
 pub(crate) use pod::OWN_LABELS;
 pub use pod::PodSettings;
@@ -113,6 +113,10 @@ const LESS_MEMORY: &str = "!has(self.spec.memory) || !has(oldSelf.spec.memory) \
         .message("follow can be set only when a cluster is created: create a new CacheCluster"),
     validation = Rule::new("!has(self.follow) || !has(self.restoreFrom)")
         .message("follow cannot be combined with restoreFrom: following copies all data by itself"),
+    validation = Rule::new("has(self.adoptVolumesOf) ? has(oldSelf.adoptVolumesOf) && self.adoptVolumesOf == oldSelf.adoptVolumesOf : !has(oldSelf.adoptVolumesOf)")
+        .message("adoptVolumesOf can be set only when a cluster is created, and must then stay: it identifies the cluster's volumes"),
+    validation = Rule::new("!has(self.adoptVolumesOf) || !has(self.follow) && !has(self.restoreFrom)")
+        .message("adoptVolumesOf cannot be combined with follow or restoreFrom: the volumes have the data"),
 )]
 pub struct CacheClusterSpec {
     /// The number of shards that the keys are split across, from 1 to 200. The cluster holds `shards` times
@@ -226,6 +230,27 @@ pub struct CacheClusterSpec {
     /// Example: `{name: mymaster}`. Changing it starts a rolling update.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub sentinel: Option<Sentinel>,
+    /// With `true`, the API server refuses to delete this CacheCluster or its namespace. It needs the admission policy
+    /// that the chart installs. Default: `false`. Changes apply without replacing members.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub deletion_protection: bool,
+    /// Starts the cluster from the retained volumes of a deleted CacheCluster with the same name. The value is in the
+    /// PVCs' label `ringmaster.dev/ring` or, without that, in `ringmaster.dev/cluster`. It can be set only when the
+    /// cluster is created, and cannot be removed. Default: none. Example: `6f1e5a4c-95d2-4c8e-b1a7-3e0f52d9c614`.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    #[schemars(length(max = 36), regex(pattern = r"^[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}$"))]
+    pub adopt_volumes_of: String,
+}
+
+impl CacheCluster {
+    /// The UID by which the ring, the members and their volumes know the cluster: its own, or the one that it adopts.
+    #[must_use]
+    pub fn ring_uid(&self) -> &str {
+        match self.spec.adopt_volumes_of.as_str() {
+            "" => self.metadata.uid.as_deref().unwrap_or_default(),
+            adopted => adopted,
+        }
+    }
 }
 
 fn yes() -> bool {

@@ -23,8 +23,8 @@ mod words;
 
 pub use observed::Observed;
 pub use plan::{
-    AT_ONCE_MAX, Blocker, CAUGHT_UP, Guards, NewMember, Note, OOM_KILLED, PERSISTENT, Plan, RESTING, RESTORED,
-    ROLL_ABORTED, Recovery, RecoveryStep, SETTLED, StaleCopies, Step, VolumeChange, VolumeStep, is_same_loss,
+    AT_ONCE_MAX, Blocker, CAUGHT_UP, Guards, KILL_GRACE_S, NewMember, Note, OOM_KILLED, PERSISTENT, Plan, RESTING,
+    RESTORED, ROLL_ABORTED, Recovery, RecoveryStep, SETTLED, StaleCopies, Step, VolumeChange, VolumeStep, is_same_loss,
     oom_report, plan, plan_refused, progress, recover, standstill,
 };
 pub use quantity::{Bytes, QuantityError};

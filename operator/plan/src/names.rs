@@ -14,6 +14,8 @@ pub const LABEL_PLACE: &str = "ringmaster.dev/place";
 pub const LABEL_GENERATION: &str = "ringmaster.dev/generation";
 /// The UID of the `CacheCluster`: a namesake made later selects nothing of its predecessor.
 pub const LABEL_CLUSTER: &str = "ringmaster.dev/cluster";
+/// On the volumes of a cluster with `adoptVolumesOf`: that value.
+pub const LABEL_RING: &str = "ringmaster.dev/ring";
 /// On a `CacheBackup` that a schedule has created: the UID of its `CacheCluster`.
 pub const LABEL_SCHEDULED_FOR: &str = "ringmaster.dev/scheduled-for";
 /// Beside that label: a digest of the name that the schedule gave. A copy under another name has a wrong one.
@@ -49,6 +51,8 @@ pub const ANNOTATION_KEYS: &str = "ringmaster.dev/annotations";
 pub const SIDECAR_NOT_STARTED: &str = "SidecarNotStarted";
 /// The reason of a pod's problem if the member is ready and a sidecar is not.
 pub const SIDECAR_NOT_READY: &str = "SidecarNotReady";
+/// The variable with a spare's lowest acceptable memory limit, in bytes.
+pub const MEMORY_LIMIT_MIN: &str = "RINGMASTER_MEMORY_LIMIT_MIN";
 /// The field manager of everything that the operator applies.
 pub const MANAGER: &str = "ringmaster";
 
@@ -96,6 +100,12 @@ pub fn pod(cluster: &str, id: MemberId) -> String {
 #[must_use]
 pub fn pod_of(member: &str) -> String {
     format!("{member}-0")
+}
+
+/// The Job that looks for room for a new member.
+#[must_use]
+pub fn room_check(cluster: &str, id: MemberId) -> String {
+    format!("{}-room", member(cluster, id))
 }
 
 /// The Service that clients use.
@@ -179,7 +189,7 @@ pub fn volume(uid: &str, part: VolumePart) -> String {
 }
 
 /// As much of a UID as tells namesakes apart.
-fn short(uid: &str) -> &str {
+pub(crate) fn short(uid: &str) -> &str {
     uid.split('-').next().unwrap_or(uid)
 }
 

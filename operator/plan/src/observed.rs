@@ -15,7 +15,7 @@ use sha2::{Digest, Sha256};
 
 use crate::build::GRACE_S;
 use crate::crd::CacheCluster;
-use crate::{Blocker, Bytes, SpecProblem, Timestamp};
+use crate::{Blocker, Bytes, NewMember, Spec, SpecProblem, Timestamp};
 pub use own_clock::OwnClock;
 pub use volumes::VolumeClaim;
 
@@ -71,8 +71,10 @@ pub struct Surroundings {
     pub refusals: BTreeMap<MemberId, String>,
     /// Members for which an autoscaler is about to start a node.
     pub nodes_on_the_way: BTreeSet<MemberId>,
-    /// How many volumes were retained of earlier clusters of this name.
-    pub volumes_of_namesakes: usize,
+    /// How many volumes each earlier cluster of this name has left, by the UID that `adoptVolumesOf` takes.
+    pub volumes_of_namesakes: BTreeMap<String, usize>,
+    /// For members without a StatefulSet: the trial pods that look for room.
+    pub room_checks: BTreeMap<MemberId, RoomCheck>,
     /// All members are known as `localhost`, so no name of theirs has to reach DNS.
     pub is_one_machine: bool,
     /// The name of a backup that is being taken.
@@ -83,6 +85,14 @@ pub struct Surroundings {
     pub bridge: Option<BridgeReport>,
     /// Whether the connection Secret is up to date, or why it is not. None if it was not checked in this pass.
     pub connection_secret: Option<Result<(), Blocker>>,
+}
+
+/// A short-lived pod that is like a new member, but cannot preempt any member.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct RoomCheck {
+    pub created_at: Timestamp,
+    /// It was scheduled, and has freed its room again.
+    pub has_passed: bool,
 }
 
 impl Surroundings {
@@ -158,7 +168,8 @@ pub struct Identity {
     pub first_serial: MemberId,
     /// The image in force where the resource names none.
     pub image: String,
-    /// Members that were made for an earlier generation, lived through its end, and take part in this one.
+    /// Members that are older than this identity and take part in its ring: they survived the end of an earlier
+    /// generation, or their volumes were adopted.
     pub recovered: BTreeSet<MemberId>,
 }
 
@@ -192,6 +203,26 @@ pub struct StatefulSet {
     pub own_node_required: bool,
     /// Somebody has asked for another pod, as `kubectl rollout restart` does.
     pub restart_asked: bool,
+    /// Somebody has set its replicas to another number than 1.
+    pub is_scaled: bool,
+}
+
+impl StatefulSet {
+    /// A StatefulSet that was created just now.
+    #[must_use]
+    pub fn created(uid: String, spec: &Spec, new: &NewMember, now: Timestamp) -> Self {
+        let spec = new.spec(spec);
+        Self {
+            uid,
+            template: spec.template.0.clone(),
+            recipe: Some(spec.recipe()),
+            created_at: now,
+            deleting: false,
+            own_node_required: new.own_node_required,
+            restart_asked: false,
+            is_scaled: false,
+        }
+    }
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -216,6 +247,10 @@ pub struct Pod {
     pub memory_limit: Option<Bytes>,
     /// When the member's container was OOMKilled, by its node's clock. None if it last ended for another reason.
     pub oom_killed_at: Option<Timestamp>,
+    /// It has no owner, as after `kubectl delete statefulset --cascade=orphan`.
+    pub is_orphan: bool,
+    /// The value of its PriorityClass.
+    pub priority: i32,
 }
 
 impl Pod {
@@ -234,15 +269,22 @@ impl Pod {
             never_ran: false,
             memory_limit: None,
             oom_killed_at: None,
+            is_orphan: false,
+            priority: 0,
         }
     }
 
     /// Asks its process to end, as `kubectl delete pod` does.
     pub fn delete(&mut self, now: Timestamp) {
         if !self.is_deleting() {
-            self.killed_at = Timestamp::from_second(now.as_second().saturating_add(GRACE_S)).ok();
-            self.grace_s = GRACE_S;
+            self.delete_within(GRACE_S, now);
         }
+    }
+
+    /// Deletes it with this grace period, or shortens the one that is running.
+    pub fn delete_within(&mut self, grace_s: i64, now: Timestamp) {
+        self.killed_at = Timestamp::from_second(now.as_second().saturating_add(grace_s)).ok();
+        self.grace_s = grace_s;
     }
 
     #[must_use]

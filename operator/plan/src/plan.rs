@@ -8,6 +8,7 @@
 //! each of them a spare, and `remains` deletes them once the ring has retired them.
 
 mod addresses;
+mod adoption;
 mod backups;
 mod birth;
 mod copies;
@@ -19,8 +20,10 @@ pub(crate) mod health;
 mod image;
 mod loss;
 mod oom;
+mod ownership;
 mod place;
 mod pods;
+mod preemption;
 mod reasons;
 mod recovery;
 mod remains;
@@ -55,7 +58,7 @@ pub use following::{CAUGHT_UP, progress};
 pub use oom::{OOM_KILLED, oom_report};
 pub use recovery::{Recovery, RecoveryStep, StaleCopies, recover};
 use remembered::Remembered;
-pub use replace::AT_ONCE_MAX;
+pub use replace::{AT_ONCE_MAX, KILL_GRACE_S};
 pub(crate) use status::whole_seconds;
 pub use status::{RESTING, ROLL_ABORTED, SETTLED, is_same_loss, standstill};
 use view::View;
@@ -73,6 +76,8 @@ pub struct Plan {
     pub asked: Option<(Spec, Guards)>,
     /// The Services that give places their addresses; none where those that there are stay.
     pub addresses: Option<Addresses>,
+    /// The operator creates no spares now, so the disruption budgets must admit no eviction.
+    pub closes_budgets: bool,
     /// What the resource asks for while it is paused.
     paused: Option<Spec>,
 }
@@ -110,6 +115,14 @@ pub enum Step {
     RecordSize { member: MemberId, uid: String, limit: Option<Bytes> },
     /// Delete a member's StatefulSet, if it still has this UID.
     DeleteMember { member: MemberId, uid: String },
+    /// Set a member's StatefulSet back to one pod, if it still has this UID.
+    ResetReplicas { member: MemberId, uid: String },
+    /// Delete a member's pod with a grace period of [`KILL_GRACE_S`], if it still has this UID.
+    KillPod { member: MemberId, uid: String },
+    /// Create a trial pod that is like this member but has another PriorityClass.
+    CheckRoom { like: NewMember, priority_class: String },
+    /// Delete the trial pod of a member that is no longer wanted.
+    CancelRoomCheck { member: MemberId },
     /// Change or delete the claim of a member's volume.
     Volume(VolumeStep),
 }
@@ -142,6 +155,8 @@ pub struct NewMember {
     /// How much data it must have room for, if that is more than the specification names; else 0. The next roll makes
     /// it smaller.
     pub data: Bytes,
+    /// The memory limit of the member that it replaces. It refuses to start if admission lowers its own limit below that.
+    pub replaced_limit: Option<Bytes>,
     /// The specification that it is made from, if that is not the present one.
     pub former: Option<Box<Spec>>,
 }
@@ -163,6 +178,7 @@ impl NewMember {
             ordinary_taints: Vec::new(),
             guards_memory: false,
             data: Bytes(0),
+            replaced_limit: None,
             former: None,
         }
     }
@@ -217,7 +233,8 @@ pub fn plan(observed: &Observed, now: Timestamp) -> Plan {
 /// The same plan, with a status that tells which of its steps were refused.
 #[must_use]
 pub fn plan_refused(observed: &Observed, refused: Vec<Blocker>, now: Timestamp) -> Plan {
-    let observed = &*resize::in_force(observed);
+    let resized = resize::in_force(observed);
+    let observed = &*birth::in_force(&resized);
     let remembered = Remembered::new(&observed.cluster, observed.birth.is_some(), now);
     let cluster = tls::in_force(observed);
     let spec = match Spec::of(&cluster, image_in_force(observed, remembered)) {
@@ -234,6 +251,7 @@ pub fn plan_refused(observed: &Observed, refused: Vec<Blocker>, now: Timestamp) 
         match view.ring {
             None => birth::give(&view, &mut draft),
             Some(ring) if birth::misses_identity(&view, ring) => birth::say_identity_is_missing(&view, &mut draft),
+            Some(ring) if loss::has_nothing_left(&view, ring) => birth::start_over(&view, &mut draft),
             Some(ring) => {
                 settings::follow(&view, ring, &mut draft);
                 users::follow(&view, ring, &mut draft);
@@ -244,10 +262,12 @@ pub fn plan_refused(observed: &Observed, refused: Vec<Blocker>, now: Timestamp) 
                 shards::follow(&view, ring, &mut draft);
                 resize::follow(&view, ring, &mut draft);
                 replace::begin(&view, ring, &mut draft);
+                replace::make_room(&view, ring, &mut draft);
                 remains::clear(&view, ring, &mut draft);
                 loss::tell(&view, ring, &mut draft);
             }
         }
+        ownership::restore(&view, &mut draft);
         volumes::follow(&view, &mut draft);
     }
     replace::tell_of_canary(&view, &mut draft);
@@ -284,8 +304,9 @@ pub fn plan_refused(observed: &Observed, refused: Vec<Blocker>, now: Timestamp) 
         Some(ring) => Some(addresses::wanted(&view, ring)),
         None => addresses::at_birth(&view).filter(|_| is_unborn(observed)),
     };
+    let closes_budgets = spec.paused || view.ring.is_some_and(|ring| birth::misses_identity(&view, ring));
     let (asked, paused) = if spec.paused { (None, Some(spec)) } else { (Some((spec, guards)), None) };
-    Plan { steps: draft.steps, status, busy, asked, addresses, paused }
+    Plan { steps: draft.steps, status, busy, asked, addresses, closes_budgets, paused }
 }
 
 /// The image from which members are made if the resource names none. It was written down at birth; if that Secret is
@@ -311,5 +332,5 @@ fn is_unborn(observed: &Observed) -> bool {
 fn unreadable(observed: &Observed, problems: &[SpecProblem], now: Timestamp) -> Plan {
     let status = status::refusal(&observed.cluster, problems, now);
     let steps = remains::only_who_is_gone(observed);
-    Plan { busy: !steps.is_empty(), steps, status, asked: None, addresses: None, paused: None }
+    Plan { busy: !steps.is_empty(), steps, status, asked: None, addresses: None, closes_budgets: true, paused: None }
 }

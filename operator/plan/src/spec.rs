@@ -10,7 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use k8s_openapi::api::core::v1::LocalObjectReference;
 use ringmaster_ring::{Acks, ClusterUuid, OnDataLoss, Settings, ShardId, TlsUse};
 
-use crate::crd::{self, CacheCluster, CacheClusterSpec, OnCordon};
+use crate::crd::{self, CacheCluster, CacheClusterSpec, OnCordon, OnNoRoom};
 use crate::persistence::{Medium, Persistence, Volumes};
 use crate::window::MaintenanceWindow;
 use crate::{Bytes, TemplateHash, names};
@@ -23,6 +23,8 @@ pub struct Spec {
     pub name: String,
     pub namespace: String,
     pub uid: String,
+    /// See [`CacheCluster::ring_uid`]. `uuid` is the same as a number.
+    pub ring_uid: String,
     pub uuid: ClusterUuid,
     pub observed_generation: i64,
     pub shards: u16,
@@ -50,6 +52,7 @@ pub struct Spec {
     pub service: crd::ServiceSettings,
     pub network_policy: Option<AllowedPeers>,
     pub on_cordon: OnCordon,
+    pub on_no_room: OnNoRoom,
     /// The operator leaves everything as it is.
     pub paused: bool,
     /// When members may be replaced that nobody waits for; none: at any time.
@@ -108,9 +111,9 @@ impl Spec {
         let spec = &cluster.spec;
         let name = meta.name.clone().unwrap_or_default();
         let uid = meta.uid.clone().unwrap_or_default();
-        let uuid = parse_uid(&uid);
+        let uuid = parse_uid(cluster.ring_uid());
         if uuid.is_none() {
-            no("metadata.uid", "is no UUID");
+            no(if spec.adopt_volumes_of.is_empty() { "metadata.uid" } else { "spec.adoptVolumesOf" }, "is no UUID");
         }
         let is_label = name.starts_with(|c: char| c.is_ascii_lowercase())
             && !name.ends_with('-')
@@ -215,6 +218,7 @@ impl Spec {
             name,
             namespace: meta.namespace.clone().unwrap_or_default(),
             uid,
+            ring_uid: cluster.ring_uid().to_owned(),
             uuid,
             observed_generation: meta.generation.unwrap_or_default(),
             shards: narrow(spec.shards),
@@ -245,6 +249,7 @@ impl Spec {
             service,
             network_policy,
             on_cordon: maintenance.on_cordon,
+            on_no_room: maintenance.on_no_room.unwrap_or_default(),
             paused: maintenance.paused,
             window,
             surge_max: maintenance.surge_max(),

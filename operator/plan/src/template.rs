@@ -58,6 +58,8 @@ fn parts(spec: &CacheClusterSpec, image: &str) -> Map<String, Value> {
         restore_from: _,
         follow,
         sentinel,
+        deletion_protection: _,
+        adopt_volumes_of: _,
     } = spec;
     let value = json!({
         "image": image,

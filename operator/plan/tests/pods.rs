@@ -215,7 +215,7 @@ fn the_network_policy_opens_every_client_port_and_no_rule_admits_everybody() {
         |fields: &str| json!(build::network_policy(&spec(fields).unwrap(), "system"))["spec"]["ingress"].clone();
     assert_eq!(rules(""), Value::Null);
     let fields = "networkPolicy: {}, memcached: true, sentinel: {name: m}";
-    let (clients, pod) = (&rules(fields)[2], template(fields, COPY));
+    let (clients, pod) = (&rules(fields)[3], template(fields, COPY));
     assert_eq!(clients["from"], json!([{"podSelector": {}}]));
     let open = clients["ports"].as_array().unwrap();
     for port in pod["spec"]["containers"][0]["ports"].as_array().unwrap() {
@@ -228,7 +228,10 @@ fn the_network_policy_opens_every_client_port_and_no_rule_admits_everybody() {
         "namespaceSelector": {"matchLabels": {"kubernetes.io/metadata.name": "system"}},
         "podSelector": {"matchLabels": {"app.kubernetes.io/component": "operator"}},
     });
-    let closed = json!([{"from": [own]}, {"from": [operator], "ports": [{"port": 8379, "protocol": "TCP"}]}]);
+    let probes =
+        ["169.254.7.127/32", "fd16:9254:7127:1337:ffff:ffff:ffff:ffff/128"].map(|it| json!({"ipBlock": {"cidr": it}}));
+    let http = json!([{"port": 8379, "protocol": "TCP"}]);
+    let closed = json!([{"from": [own]}, {"from": [operator], "ports": http}, {"from": probes, "ports": http}]);
     assert_eq!(rules("networkPolicy: {clients: []}"), closed);
 }
 

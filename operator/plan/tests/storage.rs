@@ -154,7 +154,7 @@ fn volumes_are_given_to_a_group_unless_openshift_names_one() {
 fn a_namesake_claims_other_volumes_and_tells_of_those_that_were_retained() {
     let mut namesake = unborn("{type: Volume}");
     namesake.cluster.metadata.uid = Some("0badcafe-0000-4000-8000-000000000002".to_owned());
-    namesake.surroundings.volumes_of_namesakes = 3;
+    namesake.surroundings.volumes_of_namesakes = [("uid".to_owned(), 3)].into();
     let status = namesake.settle(60).status;
     assert!(namesake.storage.claims.values().flatten().all(|claim| claim.name.starts_with("data-0badcafe-sessions-")));
     assert!(status.message.contains("left 3 unused PVCs"), "{}", status.message);

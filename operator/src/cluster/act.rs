@@ -2,33 +2,34 @@
 //! from what is there then.
 
 mod network_policy;
+mod services;
 mod workloads;
 
 use std::collections::hash_map::DefaultHasher;
 use std::hash::{Hash, Hasher};
 
-use k8s_openapi::ByteString;
-use k8s_openapi::api::apps::v1::StatefulSet;
-use k8s_openapi::api::core::v1::{ObjectReference, Secret};
+use k8s_openapi::api::core::v1::ObjectReference;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Condition;
-use kube::api::{Api, DeleteParams, PatchParams, PostParams, Preconditions, PropagationPolicy};
+use kube::api::{Api, PatchParams, PostParams};
 use kube::runtime::events::{Event, EventType};
 use kube::{Resource, ResourceExt};
-use rand::Rng;
 use ringmaster_plan::crd::{CacheCluster, CacheClusterStatus, CanaryPhase, CanaryReport};
-use ringmaster_plan::observed::{Birth, Identity};
 use ringmaster_plan::{
-    Note, OOM_KILLED, Observed, Plan, RESTING, ROLL_ABORTED, Spec, Step, Timestamp, VolumeChange, build, is_same_loss,
-    names, oom_report, plan_refused, standstill,
+    Note, OOM_KILLED, Observed, Plan, RESTING, ROLL_ABORTED, Spec, Step, Timestamp, VolumeChange, is_same_loss, names,
+    oom_report, plan_refused, standstill,
 };
 use ringmaster_ring::{Command, Member, Ring};
 
+use super::identity::{birth_secret, identity_secret, random_token};
 use super::observe::Handles;
 use super::refusals::Refusals;
-use super::status::write_status;
-use super::{ClusterError, Context, addresses, guards, reference, restore, volumes, within};
+use super::status::{apply_status, merge_status, write_status};
+use super::{ClusterError, Context, guards, reference, restore, volumes, within};
 use crate::controller::Unreadable;
 use crate::members::{ProposeError, way_to_ring};
+
+/// The reason of an event about an object that somebody else has changed or deleted.
+pub(super) const RESTORED: &str = "ObjectRestored";
 
 /// The outcome of the steps of a plan.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -60,25 +61,9 @@ pub(super) async fn act(
     let mut refusals = Refusals::default();
     let cluster = &observed.cluster;
     let mut outcome = ActOutcome { busy: plan.busy, ..ActOutcome::default() };
-    if let (Some((spec, wanted)), None) = (&plan.asked, &cluster.metadata.deletion_timestamp) {
-        let (client, uid) = (&context.client, spec.uid.as_str());
-        // Disruption budgets come before members, so that no member can be evicted freely at any moment.
-        let (mut services, budgets) = (build::services(spec).to_vec(), build::budgets(spec, wanted));
-        if let Some(addresses) = &plan.addresses {
-            services.extend(build::addresses(spec, addresses));
-            outcome.changed |= addresses::drop_others(client, uid, &services, &handles.services, &mut refusals).await;
-        }
-        outcome.changed |= guards::keep(client, uid, &services, &handles.services, &mut refusals).await;
-        let outside = build::outside(spec, observed.ring.as_ref());
-        outcome.changed |= guards::keep(client, uid, outside.as_slice(), &handles.services, &mut refusals).await;
-        if spec.expose.is_none() {
-            let name = names::outside_service(&spec.name);
-            outcome.changed |= guards::remove(client, uid, &name, &handles.services, &mut refusals).await;
-        }
-        outcome.changed |= guards::keep(client, uid, &budgets, &handles.budgets, &mut refusals).await;
-        outcome.changed |= network_policy::keep(client, cluster, spec, &mut refusals).await;
-    }
     if cluster.metadata.deletion_timestamp.is_none() {
+        // Disruption budgets come before members, so that no member can be evicted freely at any moment.
+        outcome.changed |= services::keep(context, (observed, handles), plan, &mut refusals).await;
         let actor = Actor { context, observed, handles, spec: plan.spec() };
         let (name, namespace) = (cluster.name_any(), cluster.namespace().unwrap_or_default());
         let mut ring_answers = true;
@@ -120,7 +105,7 @@ pub(super) async fn act(
         }
     }
     let blockers = refusals.blockers();
-    let status = match blockers.is_empty() {
+    let mut status = match blockers.is_empty() {
         true => plan.status.clone(),
         // The plan is made once more with what was refused, so that the status tells it.
         false => plan_refused(observed, blockers, now).status,
@@ -129,8 +114,17 @@ pub(super) async fn act(
     warn(context, cluster, &status).await;
     tell_of_canary(context, cluster, &status).await;
     restore::tell_of_milestone(context, cluster, &status).await;
-    write_status(&context.client, cluster, &status).await?;
     context.metrics.clusters.note_look(observed, &status, now);
+    // Buckets and backups are looked after even if the status cannot be written.
+    if let Err(error) = apply_status(&context.client, cluster, &status).await {
+        let is_outdated = matches!(error, ClusterError::CrdsOutdated);
+        tell_of_failure(context, &reference(cluster), &error).await;
+        refusals.note("Writing the status.", error);
+        if is_outdated {
+            status = plan_refused(observed, refusals.blockers(), now).status;
+            merge_status(&context.client, cluster, &status).await?;
+        }
+    }
     let is_kept = |condition: &Condition| {
         // Only a change of the resource ends an abort, and that leads to a reconciliation by itself.
         let rests = RESTING.contains(&condition.reason.as_str()) || condition.reason == ROLL_ABORTED;
@@ -170,26 +164,16 @@ impl Actor<'_> {
             (None, _) => return Ok(Taken::Refused("the spec is invalid".to_owned())),
         };
         match step {
-            Step::CreateIdentity(identity) => self.create(spec, identity_secret(spec, identity, random_token())).await,
-            Step::RecordBirth(birth) => self.create(spec, birth_secret(spec, birth)).await,
-            Step::CreateMember(new) => self.create_member(spec, new).await,
-            Step::DeleteMember { member, uid } => {
-                let api: Api<StatefulSet> = Api::namespaced(self.context.client.clone(), &spec.namespace);
-                let params = DeleteParams {
-                    propagation_policy: Some(PropagationPolicy::Background),
-                    preconditions: Some(Preconditions { uid: Some(uid.clone()), resource_version: None }),
-                    ..DeleteParams::default()
-                };
-                let name = spec.member_name(*member);
-                match within("delete statefulset", api.delete(&name, &params)).await {
-                    Ok(_) => Ok(Taken::Done),
-                    // The object has gone, or another one has its name by now.
-                    Err(ClusterError::Api(kube::Error::Api(status))) if [404, 409].contains(&status.code) => {
-                        Ok(Taken::Already)
-                    }
-                    Err(error) => Err(error),
-                }
+            Step::CreateIdentity(identity) => {
+                self.create(spec, identity_secret(&self.observed.cluster, identity, random_token())).await
             }
+            Step::RecordBirth(birth) => self.create(spec, birth_secret(&self.observed.cluster, birth)).await,
+            Step::CreateMember(new) => self.create_member(spec, new).await,
+            Step::DeleteMember { member, uid } => self.delete_member(spec, *member, uid).await,
+            Step::ResetReplicas { member, uid } => self.reset_replicas(spec, *member, uid).await,
+            Step::KillPod { member, uid } => self.kill_pod(spec, *member, uid).await,
+            Step::CheckRoom { like, priority_class } => self.check_room(spec, like, priority_class).await,
+            Step::CancelRoomCheck { member } => self.cancel_room_check(spec, *member).await,
             Step::ResizePod { member, uid, limit } => self.resize_pod(spec, *member, uid, *limit).await,
             Step::RecordSize { member, uid, limit } => self.record_size(spec, *member, uid, *limit).await,
             Step::Volume(step) => volumes::take(&self.context.client, spec, step).await,
@@ -225,8 +209,7 @@ impl Actor<'_> {
             + serde::de::DeserializeOwned,
     {
         let api: Api<K> = Api::namespaced(self.context.client.clone(), &spec.namespace);
-        let params = PostParams { field_manager: Some(names::MANAGER.to_owned()), ..PostParams::default() };
-        match within("create", api.create(&params, &object)).await {
+        match within("create", api.create(&own_post(), &object)).await {
             Ok(_) => Ok(Taken::Done),
             Err(ClusterError::Api(kube::Error::Api(status))) if status.code == 409 => {
                 match within("get", api.get_opt(&object.name_any())).await? {
@@ -247,9 +230,19 @@ impl Actor<'_> {
         // Kubernetes counts events with the same action as one, whatever their notes say. So the action names the
         // member.
         let action = about(&note.step);
-        let reason = reason(&note.step, self.observed.ring.as_ref());
-        publish(self.context, &reference(cluster), EventType::Normal, reason, &note.why, action).await;
+        let (type_, reason) = match &note.step {
+            Step::CreateMember(new) if self.observed.workloads.contains_key(&new.member) => {
+                (EventType::Warning, RESTORED)
+            }
+            step @ (Step::ResetReplicas { .. } | Step::KillPod { .. }) => (EventType::Warning, kind(step)),
+            step => (EventType::Normal, reason(step, self.observed.ring.as_ref())),
+        };
+        publish(self.context, &reference(cluster), type_, reason, &note.why, action).await;
     }
+}
+
+pub(super) fn own_post() -> PostParams {
+    PostParams { field_manager: Some(names::MANAGER.to_owned()), ..PostParams::default() }
 }
 
 pub(super) fn own_patch() -> PatchParams {
@@ -397,12 +390,17 @@ pub(crate) fn kind(step: &Step) -> &'static str {
         Step::Form { .. } => "RingFormed",
         Step::CreateMember(_) => "MemberCreated",
         Step::DeleteMember { .. } => "MemberDeleted",
+        Step::ResetReplicas { .. } => RESTORED,
+        Step::KillPod { .. } => "MemberStopped",
+        Step::CheckRoom { .. } => "RoomCheckBegun",
+        Step::CancelRoomCheck { .. } => "RoomCheckCancelled",
         Step::ResizePod { .. } => "ResizeBegun",
         Step::RecordSize { .. } => "MemberResized",
         Step::Volume(step) => match step.change {
             VolumeChange::Grow(_) => "VolumeGrowthBegun",
             VolumeChange::GoWithCluster(_) => "VolumeOwnerSet",
             VolumeChange::Protect => "VolumeProtected",
+            VolumeChange::Adopt => "VolumeAdopted",
             VolumeChange::Delete => "VolumeDeleted",
         },
         Step::Propose(command) => match command {
@@ -436,9 +434,14 @@ fn about(step: &Step) -> String {
         Step::CreateIdentity(identity) => format!("Generation{}", identity.generation),
         Step::RecordBirth(birth) => format!("Generation{}", birth.generation),
         Step::Form { formation, .. } => format!("Generation{}", formation.generation),
-        Step::CreateMember(new) => format!("Member{}", new.member),
+        Step::CreateMember(new) | Step::CheckRoom { like: new, .. } => format!("Member{}", new.member),
         Step::Volume(step) => format!("Member{}", step.member),
-        Step::DeleteMember { member, .. } | Step::ResizePod { member, .. } | Step::RecordSize { member, .. } => {
+        Step::DeleteMember { member, .. }
+        | Step::ResetReplicas { member, .. }
+        | Step::KillPod { member, .. }
+        | Step::CancelRoomCheck { member }
+        | Step::ResizePod { member, .. }
+        | Step::RecordSize { member, .. } => {
             format!("Member{member}")
         }
         Step::Propose(command) => match command {
@@ -466,44 +469,6 @@ fn about(step: &Step) -> String {
             | Command::NamePlaces { .. }
             | Command::RaiseFeatureLevel { .. } => "Ring".to_owned(),
         },
-    }
-}
-
-fn random_token() -> String {
-    let token: [u8; 32] = rand::thread_rng().r#gen();
-    token.iter().map(|byte| format!("{byte:02x}")).collect()
-}
-
-pub(super) fn identity_secret(spec: &Spec, identity: &Identity, token: String) -> Secret {
-    let Identity { uuid, generation, first_serial, image, recovered } = identity;
-    let recovered: Vec<String> = recovered.iter().map(ToString::to_string).collect();
-    let recovered = (!recovered.is_empty()).then(|| ("recovered", recovered.join(",")));
-    let fields = [
-        ("uuid", uuid.to_string()),
-        ("generation", generation.to_string()),
-        ("firstSerial", first_serial.to_string()),
-        ("image", image.clone()),
-        ("token", token),
-    ];
-    let fields: Vec<_> = fields.into_iter().chain(recovered).collect();
-    secret(spec, names::identity_secret(&spec.name, &spec.uid, *generation), &fields)
-}
-
-pub(super) fn birth_secret(spec: &Spec, birth: &Birth) -> Secret {
-    let Birth { generation, founder, voter } = birth;
-    let fields =
-        [("generation", generation.to_string()), ("founder", founder.to_string()), ("voter", voter.to_string())];
-    secret(spec, names::birth_secret(&spec.name, &spec.uid, *generation), &fields)
-}
-
-fn secret(spec: &Spec, name: String, fields: &[(&str, String)]) -> Secret {
-    let data = fields.iter().map(|(key, value)| ((*key).to_owned(), ByteString(value.clone().into_bytes())));
-    Secret {
-        metadata: build::owned(spec, name),
-        data: Some(data.collect()),
-        immutable: Some(true),
-        type_: Some("ringmaster.dev/ring".to_owned()),
-        ..Secret::default()
     }
 }
 

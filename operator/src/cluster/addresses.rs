@@ -7,7 +7,7 @@ use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use kube::api::{Api, DeleteParams, ObjectList, Preconditions};
 use kube::{Client, ResourceExt};
 use ringmaster_plan::observed::PlaceAddress;
-use ringmaster_plan::{Timestamp, names};
+use ringmaster_plan::{Observed, Timestamp, names};
 use ringmaster_ring::{Behind, Place, ShardId};
 
 use super::refusals::Refusals;
@@ -19,8 +19,7 @@ pub(super) fn observed(services: &ObjectList<Service>) -> BTreeMap<(ShardId, Pla
 
 /// A Service without an address yet is not there yet.
 fn address(service: &Service) -> Option<((ShardId, Place), PlaceAddress)> {
-    let number = |label| service.labels().get(label)?.parse().ok();
-    let (shard, place) = (number(names::LABEL_SHARD).map(ShardId)?, number(names::LABEL_PLACE).map(Place)?);
+    let (shard, place) = place_of(service)?;
     let spec = service.spec.as_ref()?;
     let host = spec.cluster_ip.clone().filter(|ip| !ip.is_empty() && ip != "None")?;
     let member = spec.selector.as_ref().and_then(|selector| selector.get(names::LABEL_MEMBER)?.parse().ok());
@@ -30,6 +29,25 @@ fn address(service: &Service) -> Option<((ShardId, Place), PlaceAddress)> {
     let uid = service.uid()?;
     let created_at = service.creation_timestamp().map_or(Timestamp::UNIX_EPOCH, |time| time.0);
     Some(((shard, place), PlaceAddress { uid, created_at, host, leads_to }))
+}
+
+fn place_of(service: &Service) -> Option<(ShardId, Place)> {
+    let number = |label| service.labels().get(label)?.parse().ok();
+    number(names::LABEL_SHARD).map(ShardId).zip(number(names::LABEL_PLACE).map(Place))
+}
+
+/// Recreates deleted Services with the IP that clients were told, and returns their kinds and names. If that IP is taken,
+/// the Service is left to get another one.
+pub(super) async fn reclaim(client: &Client, owner_uid: &str, wanted: &[Service], observed: &Observed) -> Vec<String> {
+    let with_former_ip = |service: &Service| {
+        let (shard, place) = place_of(service).filter(|place| !observed.addresses.contains_key(place))?;
+        let ip = observed.ring.as_ref()?.places.of_shard(shard).get(usize::from(place.0))?;
+        let mut service = service.clone();
+        service.spec.as_mut()?.cluster_ip = Some(ip.clone());
+        Some(service)
+    };
+    let missing: Vec<Service> = wanted.iter().filter_map(with_former_ip).collect();
+    guards::keep(client, owner_uid, &missing, &[], &mut Refusals::default()).await
 }
 
 /// Deletes the Services of places that are wanted no more. Returns whether there were any.

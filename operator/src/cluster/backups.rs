@@ -120,7 +120,7 @@ async fn advance(context: &Context, ground: Option<Ground<'_>>, backup: &mut Cac
     let now = Timestamp::now();
     let BackupPlan { job, mut status } = plan_backup(backup, ground, state, now);
     if let Some(job) = job
-        && let Err(error) = create(&jobs, &job).await
+        && let Err(error) = create_job(context, &jobs, job).await
     {
         // The Job may be there although the answer is not. So the status says where it would write.
         status = CacheBackupStatus {
@@ -184,7 +184,7 @@ async fn list(
 }
 
 /// None if there is one of that name already.
-pub(super) async fn create<K: Clone + Debug + Serialize + DeserializeOwned>(
+async fn create<K: Clone + Debug + Serialize + DeserializeOwned>(
     api: &Api<K>,
     object: &K,
 ) -> Result<Option<K>, ClusterError> {
@@ -192,6 +192,11 @@ pub(super) async fn create<K: Clone + Debug + Serialize + DeserializeOwned>(
         Err(ClusterError::Api(kube::Error::Api(status))) if status.code == 409 => Ok(None),
         created => created.map(Some),
     }
+}
+
+pub(super) async fn create_job(context: &Context, api: &Api<Job>, mut job: Job) -> Result<(), ClusterError> {
+    super::surroundings::fit_job(&context.client, &mut job).await;
+    create(api, &job).await.map(drop)
 }
 
 /// Deletes this very object, and what it owns.

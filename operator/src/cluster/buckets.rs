@@ -152,7 +152,7 @@ async fn services(client: &Client, observed: &Observed, wanted: &[WantedBucket])
     let Some(ring) = &observed.ring else { return Ok(Vec::new()) };
     let is_in_ring = |bucket: &WantedBucket| {
         let known = ring.buckets.buckets.get(&bucket.resource.name_any());
-        known.is_some_and(|known| Some(&known.uid) == bucket.resource.metadata.uid.as_ref())
+        known.is_some_and(|known| known.uid == buckets::uid_in_ring(&observed.cluster, &bucket.resource))
     };
     if wanted.iter().all(is_in_ring) {
         return Ok(Vec::new());

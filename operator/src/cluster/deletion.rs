@@ -6,15 +6,18 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use k8s_openapi::api::core::v1::{Pod, Secret};
 use kube::ResourceExt;
 use kube::api::{Api, ListParams};
+use ringmaster_plan::crd::CacheCluster;
+use ringmaster_plan::observed::Identity;
 use ringmaster_plan::{build, names};
 use ringmaster_ring::Generation;
 
 use super::{ClusterError, Context, guards, within};
 
 /// The tokens of the clusters that were seen last. They are kept because Kubernetes deletes a cluster's Secrets at the same time as its
-/// members. Without its token, a deleted cluster ends only after the grace period of its members.
+/// members. Without its token, a deleted cluster ends only after the grace period of its members. They also restore a
+/// Secret that somebody has deleted.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Tokens(Arc<Mutex<BTreeMap<Origin, String>>>);
+pub(crate) struct Tokens(Arc<Mutex<BTreeMap<Origin, (Identity, String)>>>);
 
 /// The ring that a token belongs to: each generation of a ring has its own token.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -25,17 +28,25 @@ pub(super) struct Origin {
     pub(super) generation: Generation,
 }
 
+impl Origin {
+    fn of(cluster: &CacheCluster, generation: Generation) -> Self {
+        let (namespace, uid) = (cluster.namespace().unwrap_or_default(), cluster.uid().unwrap_or_default());
+        Self { namespace, name: cluster.name_any(), uid, generation }
+    }
+}
+
 impl Tokens {
-    pub(super) fn remember(&self, origin: Origin, token: &str) {
-        let mut tokens = self.tokens();
-        let known = tokens.entry(origin).or_default();
-        if known != token {
-            token.clone_into(known);
-        }
+    pub(super) fn remember(&self, cluster: &CacheCluster, identity: &Identity, token: &str) {
+        self.tokens().insert(Origin::of(cluster, identity.generation), (identity.clone(), token.to_owned()));
     }
 
     fn recall(&self, origin: &Origin) -> Option<String> {
-        self.tokens().get(origin).cloned()
+        self.tokens().get(origin).map(|(_, token)| token.clone())
+    }
+
+    pub(super) fn newest(&self, cluster: &CacheCluster) -> Option<(Identity, String)> {
+        let generations = Origin::of(cluster, Generation(0))..=Origin::of(cluster, Generation(u32::MAX));
+        self.tokens().range(generations).next_back().map(|(_, known)| known.clone())
     }
 
     /// Forgets the clusters that had this name and of which no pod is left.
@@ -43,7 +54,7 @@ impl Tokens {
         self.tokens().retain(|origin, _| origin.namespace != namespace || origin.name != name || is_left(&origin.uid));
     }
 
-    fn tokens(&self) -> MutexGuard<'_, BTreeMap<Origin, String>> {
+    fn tokens(&self) -> MutexGuard<'_, BTreeMap<Origin, (Identity, String)>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
@@ -128,10 +139,16 @@ mod tests {
     #[test]
     fn each_generation_has_its_token_and_a_cluster_without_pods_is_forgotten() {
         let tokens = Tokens::default();
-        tokens.remember(origin("sessions", "old", 1), "first");
-        tokens.remember(origin("sessions", "old", 2), "second");
-        tokens.remember(origin("sessions", "new", 1), "third");
-        tokens.remember(origin("other", "o", 1), "fourth");
+        let remember = |origin: Origin, token: &str| {
+            let (first_serial, image, recovered) = Default::default();
+            let (uuid, generation) = (ringmaster_ring::ClusterUuid(0), origin.generation);
+            let identity = Identity { uuid, generation, first_serial, image, recovered };
+            tokens.tokens().insert(origin, (identity, token.to_owned()));
+        };
+        remember(origin("sessions", "old", 1), "first");
+        remember(origin("sessions", "old", 2), "second");
+        remember(origin("sessions", "new", 1), "third");
+        remember(origin("other", "o", 1), "fourth");
         assert_eq!(tokens.recall(&origin("sessions", "old", 1)).as_deref(), Some("first"));
         tokens.forget("shop", "sessions", |uid| uid == "new");
         assert_eq!(tokens.recall(&origin("sessions", "old", 2)), None);

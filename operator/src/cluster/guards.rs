@@ -9,27 +9,28 @@ use kube::{Client, Resource, ResourceExt};
 use ringmaster_plan::names;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use super::refusals::Refusals;
 use super::{ClusterError, within};
 
-/// Applies those objects that differ from the present ones. Returns whether that changed any.
+/// Applies those objects that differ from the present ones. Returns the kind and name of each that it changed.
 pub(super) async fn keep<K>(
     client: &Client,
     owner_uid: &str,
     wanted: &[K],
     present: &[K],
     refusals: &mut Refusals,
-) -> bool
+) -> Vec<String>
 where
     K: Resource<DynamicType = (), Scope = NamespaceResourceScope> + Clone + Debug + Serialize + DeserializeOwned,
 {
-    let mut changed = false;
+    let mut changed = Vec::new();
     for object in wanted {
+        let named = || format!("{} {}", K::kind(&()), object.name_any());
         match keep_one(client, owner_uid, object, present).await {
-            Ok(has_changed) => changed |= has_changed,
-            Err(error) => refusals.note(&format!("Applying {} {}.", K::kind(&()), object.name_any()), error),
+            Ok(has_changed) => changed.extend(has_changed.then(named)),
+            Err(error) => refusals.note(&format!("Applying {}.", named()), error),
         }
     }
     changed
@@ -58,8 +59,28 @@ where
         // This is not done by force, since somebody else may be creating an object of this name at this moment.
         None => PatchParams::apply(names::MANAGER),
     };
-    let after = within("apply", api.patch(&name, &params, &Patch::Apply(wanted))).await?;
+    let after = match (within("apply", api.patch(&name, &params, &Patch::Apply(wanted))).await, &present) {
+        // Somebody has set a field that excludes one of ours, such as a budget's `maxUnavailable`.
+        (Err(ClusterError::Api(kube::Error::Api(status))), Some(present)) if status.code == 422 => {
+            let [present, wanted] = [present, wanted].map(|object| json!({"spec": json!(object).get("spec")}));
+            let patch = Patch::Merge(replacement(&present, &wanted));
+            // The next pass applies the metadata. If that is what is invalid, the first error stands.
+            let replaced = within("patch", api.patch(&name, &super::act::own_patch(), &patch)).await;
+            let is_changed = |after: &K| json!(after).get("spec") != present.get("spec");
+            replaced.ok().filter(is_changed).ok_or(kube::Error::Api(status))?
+        }
+        (applied, _) => applied?,
+    };
     Ok(present.is_none_or(|present| present.resource_version() != after.resource_version()))
+}
+
+/// The merge patch that turns one value into another.
+pub(super) fn replacement(present: &Value, wanted: &Value) -> Value {
+    let (Value::Object(present), Value::Object(wanted)) = (present, wanted) else { return wanted.clone() };
+    let removed = present.keys().map(|key| (key.clone(), Value::Null));
+    let set =
+        wanted.iter().map(|(key, value)| (key.clone(), replacement(present.get(key).unwrap_or(&Value::Null), value)));
+    Value::Object(removed.chain(set).collect())
 }
 
 /// Deletes an object that is wanted no more, if it is there and belongs to the cluster. Returns whether it did.
@@ -125,7 +146,6 @@ fn contains(present: &Value, wanted: &Value) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use serde_json::json;
 
     #[test]
     fn defaults_of_the_server_and_what_others_added_are_no_drift() {
@@ -137,6 +157,12 @@ mod tests {
     fn a_label_that_somebody_added_to_a_selector_is_drift() {
         let present = json!({"spec": {"selector": {"app": "cache", "track": "stable"}}});
         assert!(!contains(&present, &json!({"spec": {"selector": {"app": "cache"}}})));
+    }
+
+    #[test]
+    fn a_replacement_removes_what_is_not_wanted_at_every_depth() {
+        let (present, wanted) = (json!({"a": 1, "b": {"c": 2, "d": 3}}), json!({"b": {"c": 4}, "e": [5]}));
+        assert_eq!(replacement(&present, &wanted), json!({"a": null, "b": {"c": 4, "d": null}, "e": [5]}));
     }
 
     #[test]

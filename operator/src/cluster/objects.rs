@@ -3,9 +3,10 @@
 use std::collections::BTreeMap;
 
 use k8s_openapi::api::apps::v1::StatefulSet;
-use k8s_openapi::api::core::v1::{ContainerStatus, Node, Pod, PodCondition};
+use k8s_openapi::api::core::v1::{Container, ContainerStatus, Node, Pod, PodCondition};
 use kube::ResourceExt;
 use ringmaster_plan::backups::JOB_CONTAINERS;
+use ringmaster_plan::crd::CacheClusterSpec;
 use ringmaster_plan::{Bytes, OOM_KILLED, Timestamp, build, names, observed};
 use ringmaster_ring::Generation;
 
@@ -26,15 +27,21 @@ pub(super) fn stateful_set(set: &StatefulSet) -> observed::StatefulSet {
         created_at: set.creation_timestamp().map_or(Timestamp::UNIX_EPOCH, |time| time.0),
         deleting: set.metadata.deletion_timestamp.is_some(),
         own_node_required: set.labels().contains_key(names::LABEL_OWN_NODE),
-        restart_asked: annotations_of_pods(set).is_some_and(|all| all.contains_key(ANNOTATION_RESTART)),
+        restart_asked: is_restart_asked(set),
+        is_scaled: set.spec.as_ref().and_then(|spec| spec.replicas).is_some_and(|replicas| replicas != 1),
     }
 }
 
-/// What `kubectl rollout restart` writes. The operator makes no member with it.
+/// What `kubectl rollout restart` writes.
 const ANNOTATION_RESTART: &str = "kubectl.kubernetes.io/restartedAt";
 
-fn annotations_of_pods(set: &StatefulSet) -> Option<&BTreeMap<String, String>> {
-    set.spec.as_ref()?.template.metadata.as_ref()?.annotations.as_ref()
+/// A value from `spec.pod.annotations` asks for nothing: the member was created with it.
+fn is_restart_asked(set: &StatefulSet) -> bool {
+    let of_pods = set.spec.as_ref().and_then(|spec| spec.template.metadata.as_ref()?.annotations.as_ref());
+    let Some(present) = of_pods.and_then(|annotations| annotations.get(ANNOTATION_RESTART)) else { return false };
+    let recipe = set.annotations().get(names::ANNOTATION_RECIPE);
+    let recipe = recipe.and_then(|recipe| serde_json::from_str::<CacheClusterSpec>(recipe).ok());
+    recipe.is_none_or(|recipe| recipe.pod.annotations.get(ANNOTATION_RESTART) != Some(present))
 }
 
 pub(crate) fn pod(pod: &Pod) -> observed::Pod {
@@ -59,6 +66,7 @@ fn pod_running(own_names: &[&str], pod: &Pod) -> observed::Pod {
     let scheduled = conditions.iter().find(|condition| condition.type_ == "PodScheduled" && condition.status == "True");
     // A node that has not seen the pod yet says nothing of its containers.
     let is_made = own.is_some_and(|own| !is_being_made(own));
+    let of_container = own.and_then(stuck_container).map(|problem| lowered_limit(pod).unwrap_or(problem));
     observed::Pod {
         uid: pod.uid().unwrap_or_default(),
         node: pod.spec.as_ref().and_then(|spec| spec.node_name.clone()),
@@ -70,7 +78,7 @@ fn pod_running(own_names: &[&str], pod: &Pod) -> observed::Pod {
             .filter(|_| !is_made)
             .and_then(|scheduled| scheduled.last_transition_time.as_ref())
             .map(|time| time.0),
-        problem: own.and_then(stuck_container).or(sidecar).or_else(|| unscheduled(&conditions)).or_else(|| {
+        problem: of_container.or(sidecar).or_else(|| unscheduled(&conditions)).or_else(|| {
             // An evicted or rejected pod says so in its status.
             let failed = status.phase.as_deref() == Some("Failed");
             failed.then(|| observed::PodProblem {
@@ -81,6 +89,8 @@ fn pod_running(own_names: &[&str], pod: &Pod) -> observed::Pod {
         memory_limit: memory_limit(pod),
         oom_killed_at: own.and_then(oom_killed_at),
         never_ran: own.is_some_and(|own| was_never_started(own, is_blocked)),
+        is_orphan: pod.owner_references().is_empty(),
+        priority: pod.spec.as_ref().and_then(|spec| spec.priority).unwrap_or(0),
     }
 }
 
@@ -115,9 +125,25 @@ fn oom_killed_at(container: &ContainerStatus) -> Option<Timestamp> {
     end.finished_at.as_ref().filter(|_| end.reason.as_deref() == Some(OOM_KILLED)).map(|time| time.0)
 }
 
+fn member_container(pod: &Pod) -> Option<&Container> {
+    pod.spec.as_ref()?.containers.iter().find(|container| container.name == build::CONTAINER)
+}
+
 fn memory_limit(pod: &Pod) -> Option<Bytes> {
-    let container = pod.spec.as_ref()?.containers.iter().find(|container| container.name == build::CONTAINER)?;
-    Bytes::parse(&container.resources.as_ref()?.limits.as_ref()?.get("memory")?.0).ok()
+    Bytes::parse(&member_container(pod)?.resources.as_ref()?.limits.as_ref()?.get("memory")?.0).ok()
+}
+
+/// Why a spare refuses to start, if its memory limit is the cause.
+fn lowered_limit(pod: &Pod) -> Option<observed::PodProblem> {
+    let least =
+        member_container(pod)?.env.iter().flatten().find(|variable| variable.name == names::MEMORY_LIMIT_MIN)?;
+    let (limit, least) = (memory_limit(pod)?, Bytes::parse(least.value.as_ref()?).ok()?);
+    (limit < least).then(|| observed::PodProblem {
+        reason: "MemoryLimitLowered".to_owned(),
+        message: format!(
+            "its memory limit was lowered from {least} to {limit}, so its primary would have to evict keys: exempt members from the admission webhook or autoscaler that did this, and delete the pod"
+        ),
+    })
 }
 
 /// Whether a container was refused, for its image or the like, and never ran. As long as its node has not said so, the container may have
@@ -212,6 +238,30 @@ mod tests {
             assert_eq!(problem.reason, reason);
             assert!(problem.message.starts_with("the container agent is in CrashLoopBackOff"), "{problem:?}");
         }
+    }
+
+    #[test]
+    fn only_a_restart_annotation_that_is_not_from_the_spec_asks_for_a_restart() {
+        let is_asked = |in_spec: serde_json::Value| {
+            let recipe = json!({"shards": 1, "copies": 1, "pod": {"annotations": in_spec}}).to_string();
+            let template = json!({"metadata": {"annotations": {ANNOTATION_RESTART: "noon"}}});
+            let set = json!({"metadata": {"annotations": {names::ANNOTATION_RECIPE: recipe}}, "spec": {"template": template}});
+            stateful_set(&serde_json::from_value(set).unwrap()).restart_asked
+        };
+        assert!(!is_asked(json!({ANNOTATION_RESTART: "noon"})));
+        assert!(is_asked(json!({ANNOTATION_RESTART: "dawn"})) && is_asked(json!({})));
+    }
+
+    #[test]
+    fn a_spare_that_crashes_with_a_lowered_memory_limit_names_that() {
+        let reason = |limit: &str| {
+            let env = json!([{"name": names::MEMORY_LIMIT_MIN, "value": "1073741824"}]);
+            let spec =
+                json!({"containers": [{"name": "node", "env": env, "resources": {"limits": {"memory": limit}}}]});
+            let status = json!({"containerStatuses": container(json!({"waiting": {"reason": "CrashLoopBackOff"}}))});
+            pod(&serde_json::from_value(json!({"spec": spec, "status": status})).unwrap()).problem.unwrap().reason
+        };
+        assert_eq!([reason("512Mi"), reason("1Gi")], ["MemoryLimitLowered", "CrashLoopBackOff"]);
     }
 
     #[test]

@@ -2,12 +2,10 @@
 //! Kubernetes. So an object that is missing was there when the ring was read, or has gone since.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::str::FromStr;
 use std::sync::Arc;
 
-use k8s_openapi::ByteString;
 use k8s_openapi::api::apps::v1::StatefulSet;
-use k8s_openapi::api::core::v1::{Node, Pod, Secret, Service};
+use k8s_openapi::api::core::v1::{Node, Pod, Service};
 use k8s_openapi::api::policy::v1::PodDisruptionBudget;
 use kube::api::{Api, ListParams, ObjectList};
 use kube::runtime::reflector::{self, Store};
@@ -15,13 +13,15 @@ use kube::runtime::watcher::Event;
 use kube::{Client, ResourceExt};
 use ringmaster_plan::crd::CacheCluster;
 use ringmaster_plan::names;
-use ringmaster_plan::observed::{Birth, Defaults, Identity, Surroundings, Workload};
+use ringmaster_plan::observed::{Defaults, Surroundings, Workload};
 use ringmaster_plan::{Observed, parse_uid};
-use ringmaster_ring::{Generation, MemberId, MemberStatus};
+use ringmaster_ring::{MemberId, MemberStatus};
 
 use super::exclusion::{Unexcluded, unlabelled};
 use super::surroundings::surroundings;
-use super::{ClusterError, Passwords, REQUEST_TIMEOUT, addresses, bridge_report, objects, volumes, within};
+use super::{
+    ClusterError, Passwords, REQUEST_TIMEOUT, addresses, bridge_report, identity, objects, room_checks, volumes, within,
+};
 use crate::members::{Endpoint, Members};
 
 pub(super) type Endpoints = BTreeMap<MemberId, Endpoint>;
@@ -66,7 +66,7 @@ pub(super) async fn observe_at(
     let services: Api<Service> = Api::namespaced(client.clone(), &namespace);
     let budgets: Api<PodDisruptionBudget> = Api::namespaced(client.clone(), &namespace);
 
-    let identity = newest_identity(client, &namespace, &name, &uid).await?;
+    let identity = identity::newest(client, &cluster).await?;
     let (identity, token) = identity.map_or((None, None), |(identity, token)| (Some(identity), Some(token)));
     if let (Some(status), Some(identity), Some(token)) = (&cluster.status, &identity, &token)
         && let Some(level) = status.level_of(identity.generation)
@@ -79,7 +79,7 @@ pub(super) async fn observe_at(
         None => endpoints_of(members, &within("list pods", pods.list(&mine)).await?),
     };
     let (statuses, ring, pods) = loop {
-        let statuses = statuses_of(members, &endpoints, &uid).await;
+        let statuses = statuses_of(members, &endpoints, &cluster).await;
         let ring = members.newest_ring(&endpoints, &statuses, token.as_deref()).await;
         // Pods are listed after the ring is read. A process that the ring knows had its pod by then, so a pod that is
         // missing from this list is gone.
@@ -98,7 +98,7 @@ pub(super) async fn observe_at(
         within("list poddisruptionbudgets", budgets.list(&mine)),
     )?;
     let birth = match (&identity, &ring) {
-        (Some(identity), None) => birth(client, &namespace, &name, &uid, identity.generation).await?,
+        (Some(identity), None) => identity::birth(client, &namespace, &name, &uid, identity.generation).await?,
         _ => None,
     };
     let workloads = workloads(&pods, &sets);
@@ -123,6 +123,7 @@ pub(super) async fn observe_at(
     if let Some(token) = token.as_ref().filter(|_| members.takes_tokens()) {
         observed.surroundings.bridge = bridge_report(members, &endpoints, token, &observed).await;
     }
+    observed.surroundings.room_checks = room_checks::observe(client, &observed).await?;
     let unexcluded = Unexcluded { sets: unlabelled(sets.iter()), claims: volumes.unexcluded };
     Ok((observed, Handles { endpoints, token, services: services.items, budgets: budgets.items, unexcluded }))
 }
@@ -136,14 +137,18 @@ pub(crate) async fn ask_members(
     let pods: Api<Pod> = Api::namespaced(client.clone(), &cluster.namespace().unwrap_or_default());
     let uid = cluster.uid().unwrap_or_default();
     let endpoints = endpoints_of(members, &within("list pods", pods.list(&of_cluster(&uid))).await?);
-    let statuses = statuses_of(members, &endpoints, &uid).await;
+    let statuses = statuses_of(members, &endpoints, cluster).await;
     Ok((endpoints, statuses))
 }
 
-async fn statuses_of(members: &Members, endpoints: &Endpoints, uid: &str) -> BTreeMap<MemberId, MemberStatus> {
+async fn statuses_of(
+    members: &Members,
+    endpoints: &Endpoints,
+    cluster: &CacheCluster,
+) -> BTreeMap<MemberId, MemberStatus> {
     let mut statuses = members.statuses(endpoints).await;
     // Another cluster's member may have the address of a pod on a lost node by now.
-    let uuid = parse_uid(uid);
+    let uuid = parse_uid(cluster.ring_uid());
     statuses.retain(|_, status| Some(status.cluster) == uuid);
     statuses
 }
@@ -191,7 +196,7 @@ pub(crate) async fn list_nodes(client: &Client) -> Result<Store<Node>, ClusterEr
 }
 
 fn endpoints_of(members: &Members, pods: &ObjectList<Pod>) -> BTreeMap<MemberId, Endpoint> {
-    pods.iter().filter_map(|pod| Some((member_of(pod.labels())?, members.endpoint_of(pod)?))).collect()
+    pods.iter().filter_map(|pod| Some((member_in(pod)?, members.endpoint_of(pod)?))).collect()
 }
 
 fn workloads(pods: &ObjectList<Pod>, sets: &ObjectList<StatefulSet>) -> BTreeMap<MemberId, Workload> {
@@ -203,7 +208,7 @@ fn workloads(pods: &ObjectList<Pod>, sets: &ObjectList<StatefulSet>) -> BTreeMap
         workload.set = Some(objects::stateful_set(set));
     }
     for pod in pods {
-        let Some(id) = member_of(pod.labels()) else { continue };
+        let Some(id) = member_in(pod) else { continue };
         let workload = workloads.entry(id).or_default();
         objects::labelled(workload, pod.labels());
         workload.pod = Some(objects::pod(pod));
@@ -211,80 +216,11 @@ fn workloads(pods: &ObjectList<Pod>, sets: &ObjectList<StatefulSet>) -> BTreeMap
     workloads
 }
 
+/// Only the first pod of a StatefulSet is the member. There are others while somebody has scaled it.
+fn member_in(pod: &Pod) -> Option<MemberId> {
+    member_of(pod.labels()).filter(|_| pod.name_any().ends_with(&names::pod_of("")))
+}
+
 pub(super) fn member_of(labels: &BTreeMap<String, String>) -> Option<MemberId> {
     labels.get(names::LABEL_MEMBER)?.parse().ok()
-}
-
-/// The token that members of the newest generation obey.
-pub(crate) async fn token(client: &Client, cluster: &CacheCluster) -> Result<Option<String>, ClusterError> {
-    let (namespace, uid) = (cluster.namespace().unwrap_or_default(), cluster.uid().unwrap_or_default());
-    Ok(newest_identity(client, &namespace, &cluster.name_any(), &uid).await?.map(|(_, token)| token))
-}
-
-/// The operator may read Secrets by name only, so it tries one generation after the other.
-async fn newest_identity(
-    client: &Client,
-    namespace: &str,
-    name: &str,
-    uid: &str,
-) -> Result<Option<(Identity, String)>, ClusterError> {
-    let secrets: Api<Secret> = Api::namespaced(client.clone(), namespace);
-    let mut newest = None;
-    let mut generation = Generation(1);
-    loop {
-        let secret_name = names::identity_secret(name, uid, generation);
-        let Some(secret) = within("get secret", secrets.get_opt(&secret_name)).await? else { return Ok(newest) };
-        let Some(found) = identity_of(&secret) else {
-            return Err(ClusterError::Undecodable { name: secret_name, why: "a key is missing or invalid".to_owned() });
-        };
-        newest = Some(found);
-        generation = generation.next();
-    }
-}
-
-fn identity_of(secret: &Secret) -> Option<(Identity, String)> {
-    let data = secret.data.as_ref()?;
-    let identity = Identity {
-        uuid: field(data, "uuid")?,
-        generation: field(data, "generation")?,
-        first_serial: field(data, "firstSerial")?,
-        image: field(data, "image")?,
-        recovered: recovered(data)?,
-    };
-    Some((identity, field(data, "token")?))
-}
-
-/// `None` if the list cannot be read: without it, those members would be taken for lost.
-fn recovered(data: &BTreeMap<String, ByteString>) -> Option<BTreeSet<MemberId>> {
-    match data.contains_key("recovered") {
-        true => field::<String>(data, "recovered")?.split(',').map(|id| id.parse().ok()).collect(),
-        false => Some(BTreeSet::new()),
-    }
-}
-
-pub(super) async fn birth(
-    client: &Client,
-    namespace: &str,
-    name: &str,
-    uid: &str,
-    generation: Generation,
-) -> Result<Option<Birth>, ClusterError> {
-    let secrets: Api<Secret> = Api::namespaced(client.clone(), namespace);
-    let secret_name = names::birth_secret(name, uid, generation);
-    let Some(secret) = within("get secret", secrets.get_opt(&secret_name)).await? else { return Ok(None) };
-    let birth = secret.data.as_ref().and_then(|data| {
-        Some(Birth {
-            generation: field(data, "generation")?,
-            founder: field(data, "founder")?,
-            voter: field(data, "voter")?,
-        })
-    });
-    // A record that cannot be read exists all the same, so this is an error.
-    birth
-        .map(Some)
-        .ok_or(ClusterError::Undecodable { name: secret_name, why: "a key is missing or invalid".to_owned() })
-}
-
-fn field<T: FromStr>(data: &BTreeMap<String, ByteString>, key: &str) -> Option<T> {
-    std::str::from_utf8(&data.get(key)?.0).ok()?.trim().parse().ok()
 }

@@ -3,10 +3,11 @@
 use k8s_openapi::api::core::v1::Secret;
 use kube::Client;
 use kube::api::{Api, PostParams};
+use ringmaster_plan::crd::CacheCluster;
+use ringmaster_plan::names;
 use ringmaster_plan::observed::{Birth, Defaults, Identity};
-use ringmaster_plan::{Spec, names};
 
-use super::act::{birth_secret, identity_secret};
+use super::identity::{birth_secret, identity_secret};
 use super::observe::Handles;
 use super::{ClusterError, Passwords, list_nodes, observe, read, within};
 use crate::members::Members;
@@ -18,12 +19,12 @@ pub(crate) struct KubernetesSite {
     namespace: String,
     name: String,
     /// What Secrets are made from. It is known from the first look on.
-    spec: Option<Spec>,
+    cluster: Option<CacheCluster>,
 }
 
 impl KubernetesSite {
     pub(crate) fn new(client: Client, members: Members, namespace: String, name: String) -> Self {
-        Self { client, members, namespace, name, spec: None }
+        Self { client, members, namespace, name, cluster: None }
     }
 
     /// Creates a Secret. If one of its name exists, the existing Secret stays as it is.
@@ -37,8 +38,8 @@ impl KubernetesSite {
         }
     }
 
-    fn spec(&self) -> anyhow::Result<&Spec> {
-        self.spec.as_ref().ok_or_else(|| anyhow::anyhow!("the cluster has not been read yet"))
+    fn cluster(&self) -> anyhow::Result<&CacheCluster> {
+        self.cluster.as_ref().ok_or_else(|| anyhow::anyhow!("the cluster has not been read yet"))
     }
 }
 
@@ -54,10 +55,10 @@ impl Site for KubernetesSite {
             observe(&self.client, &self.members, &nodes, &Passwords::default(), cluster, defaults).await?;
         let mut births = Vec::new();
         if let Some(identity) = &observed.identity {
-            self.spec = Spec::of(&observed.cluster, &identity.image).ok();
+            self.cluster = Some(observed.cluster.clone());
             let uid = observed.cluster.metadata.uid.as_deref().unwrap_or_default();
             let mut generation = identity.generation.next();
-            while let Some(birth) = super::observe::birth(&self.client, namespace, name, uid, generation).await? {
+            while let Some(birth) = super::identity::birth(&self.client, namespace, name, uid, generation).await? {
                 births.push(birth);
                 generation = generation.next();
             }
@@ -66,10 +67,10 @@ impl Site for KubernetesSite {
     }
 
     async fn record_birth(&mut self, birth: Birth) -> anyhow::Result<()> {
-        self.create(birth_secret(self.spec()?, &birth)).await
+        self.create(birth_secret(self.cluster()?, &birth)).await
     }
 
     async fn write_identity(&mut self, identity: Identity, token: &str) -> anyhow::Result<()> {
-        self.create(identity_secret(self.spec()?, &identity, token.to_owned())).await
+        self.create(identity_secret(self.cluster()?, &identity, token.to_owned())).await
     }
 }

@@ -79,6 +79,7 @@ pub(super) fn reason(error: &ClusterError) -> String {
         ClusterError::NameTaken { .. } | ClusterError::Orphaned { .. } => "NameTaken".to_owned(),
         ClusterError::Api(kube::Error::Api(status)) if is_word(&status.reason) => status.reason.clone(),
         ClusterError::Api(_) | ClusterError::Undecodable { .. } => "StepRefused".to_owned(),
+        ClusterError::CrdsOutdated => "CrdsOutdated".to_owned(),
         ClusterError::Timeout(_) => "ApiTimeout".to_owned(),
         ClusterError::NodesUnknown => "NodesUnknown".to_owned(),
     }

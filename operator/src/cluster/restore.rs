@@ -13,7 +13,7 @@ use ringmaster_plan::{Blocker, CAUGHT_UP, Observed, RESTORED, Timestamp};
 use ringmaster_ring::{BridgeReport, Feature, MemberId};
 
 use super::act::publish;
-use super::backups::{create, delete, refusal, state_of};
+use super::backups::{create_job, delete, refusal, state_of};
 use super::{ClusterError, Context, reference, within};
 use crate::members::{Endpoint, Members};
 
@@ -72,7 +72,7 @@ async fn try_to_keep_job(context: &Context, observed: &Observed) -> Result<Optio
             JobState::Stuck(why) | JobState::Hidden(why) | JobState::Failed(why) => Some(why),
             JobState::Runs | JobState::Done(_) => None,
         }),
-        (None, Some(wanted)) => create(&api, wanted).await.map(|_| None),
+        (None, Some(wanted)) => create_job(context, &api, wanted.clone()).await.map(|()| None),
         (None, None) => Ok(None),
     }
 }

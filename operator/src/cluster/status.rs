@@ -1,5 +1,7 @@
 //! Writes the status of a cluster or of a bucket.
 
+use std::fmt::Debug;
+
 use k8s_openapi::NamespaceResourceScope;
 use kube::api::{Api, Patch, PatchParams};
 use kube::core::object::HasStatus;
@@ -7,26 +9,44 @@ use kube::{Client, Resource, ResourceExt};
 use ringmaster_plan::names;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
-use serde_json::json;
+use serde_json::{Value, json};
 
+use super::act::own_patch;
+use super::guards::replacement;
 use super::{ClusterError, within};
 use crate::controller::Watched;
 
-/// Writes the status if it has changed.
+/// Writes the status if it has changed. With outdated CRDs it writes the fields that they know.
 pub(super) async fn write_status<K>(client: &Client, resource: &K, status: &K::Status) -> Result<(), ClusterError>
 where
-    K: Resource<DynamicType = (), Scope = NamespaceResourceScope>
-        + HasStatus
-        + Clone
-        + DeserializeOwned
-        + std::fmt::Debug,
+    K: Resource<DynamicType = (), Scope = NamespaceResourceScope> + HasStatus + Clone + DeserializeOwned + Debug,
+    K::Status: PartialEq + Serialize,
+{
+    match apply_status(client, resource, status).await {
+        Err(ClusterError::CrdsOutdated) => merge_status(client, resource, status).await,
+        applied => applied,
+    }
+}
+
+/// Unlike an apply, a merge patch drops unknown fields.
+pub(super) async fn merge_status<K>(client: &Client, resource: &K, status: &K::Status) -> Result<(), ClusterError>
+where
+    K: Resource<DynamicType = (), Scope = NamespaceResourceScope> + HasStatus + Clone + DeserializeOwned + Debug,
+    K::Status: Serialize,
+{
+    let status = replacement(&json!(resource.status()), &json!(status));
+    let patch = json!({"metadata": {"resourceVersion": resource.meta().resource_version}, "status": status});
+    send(client, resource, &own_patch(), &Patch::Merge(patch)).await
+}
+
+pub(super) async fn apply_status<K>(client: &Client, resource: &K, status: &K::Status) -> Result<(), ClusterError>
+where
+    K: Resource<DynamicType = (), Scope = NamespaceResourceScope> + HasStatus + Clone + DeserializeOwned + Debug,
     K::Status: PartialEq + Serialize,
 {
     if resource.status() == Some(status) || resource.meta().deletion_timestamp.is_some() {
         return Ok(());
     }
-    // The response holds the whole object, which may not fit its type.
-    let api: Api<Watched<K>> = Api::namespaced(client.clone(), &resource.namespace().unwrap_or_default());
     let patch = json!({
         "apiVersion": K::api_version(&()),
         "kind": K::kind(&()),
@@ -34,10 +54,21 @@ where
         "metadata": {"resourceVersion": resource.meta().resource_version},
         "status": status,
     });
-    let params = PatchParams::apply(names::MANAGER).force();
-    match within("patch status", api.patch_status(&resource.name_any(), &params, &Patch::Apply(&patch))).await {
+    send(client, resource, &PatchParams::apply(names::MANAGER).force(), &Patch::Apply(patch)).await
+}
+
+async fn send<K>(client: &Client, resource: &K, params: &PatchParams, patch: &Patch<Value>) -> Result<(), ClusterError>
+where
+    K: Resource<DynamicType = (), Scope = NamespaceResourceScope> + Clone + DeserializeOwned + Debug,
+{
+    // The response holds the whole object, which may not fit its type.
+    let api: Api<Watched<K>> = Api::namespaced(client.clone(), &resource.namespace().unwrap_or_default());
+    match within("patch status", api.patch_status(&resource.name_any(), params, patch)).await {
         // It was deleted or changed meanwhile, which leads to another reconciliation.
         Err(ClusterError::Api(kube::Error::Api(status))) if [404, 409].contains(&status.code) => Ok(()),
+        Err(ClusterError::Api(kube::Error::Api(status))) if status.message.contains("field not declared in schema") => {
+            Err(ClusterError::CrdsOutdated)
+        }
         other => other.map(drop),
     }
 }

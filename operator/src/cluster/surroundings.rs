@@ -1,17 +1,18 @@
-//! Reads what others have made or said in the namespace that matters to the members. It tells people what is wrong, and no step depends
-//! on it: what cannot be read is left out. (What steps depend on is read in `users`.)
+//! Reads what others have made or said in the namespace that matters to the members. No plan depends on it,
+//! so what cannot be read is left out. (What steps depend on is read in `users`.)
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use futures::StreamExt;
-use k8s_openapi::api::core::v1::{Event, Pod, Secret};
+use k8s_openapi::api::batch::v1::Job;
+use k8s_openapi::api::core::v1::{Event, LimitRange, Pod, Secret};
 use k8s_openapi::api::policy::v1::PodDisruptionBudget;
 use kube::api::{Api, ListParams, ObjectList};
 use kube::core::{Selector, SelectorExt};
 use kube::{Client, ResourceExt};
 use ringmaster_plan::crd::{CacheCluster, ClientAddresses, SecretKey};
 use ringmaster_plan::observed::{CertificateProblem, PasswordProblem, Surroundings, Workload};
-use ringmaster_plan::{Timestamp, names};
+use ringmaster_plan::{Timestamp, build, names};
 use ringmaster_ring::MemberId;
 
 use super::{misfits, passwords, within};
@@ -35,6 +36,19 @@ pub(super) async fn surroundings(
     );
     let misfits = misfits(cluster);
     Surroundings { budgets, password, misfits, certificate, refusals, nodes_on_the_way, ..Surroundings::default() }
+}
+
+pub(super) async fn limit_ranges(client: &Client, namespace: &str) -> Vec<LimitRange> {
+    let api: Api<LimitRange> = Api::namespaced(client.clone(), namespace);
+    within("list limitranges", api.list(&ListParams::default())).await.map(|list| list.items).unwrap_or_default()
+}
+
+/// Raises a Job's resources to what its namespace requires.
+pub(super) async fn fit_job(client: &Client, job: &mut Job) {
+    let ranges = limit_ranges(client, &job.namespace().unwrap_or_default()).await;
+    if let Some(pod) = job.spec.as_mut().and_then(|spec| spec.template.spec.as_mut()) {
+        build::fit_limit_ranges(pod, &ranges);
+    }
 }
 
 async fn budgets_of_others(client: &Client, namespace: &str, pods: &ObjectList<Pod>) -> Vec<String> {

@@ -9,6 +9,7 @@ mod buckets;
 mod connection;
 mod copies;
 mod following;
+mod mistakes;
 mod pods;
 mod recovery;
 mod users;
@@ -57,6 +58,7 @@ async fn bed() -> (FakeApi, Context) {
         defaults: Defaults { image: "ringmaster-node:1".to_owned() },
         endpoints: Recent::default(),
         connection_secrets: Recent::default(),
+        rendered: Recent::default(),
         tokens: Tokens::default(),
         clocks: Clocks::default(),
         passwords: Passwords::default(),

@@ -26,8 +26,8 @@ const COMPLAINTS: [&str; 2] = ["ProvisioningFailed", "FailedBinding"];
 #[derive(Debug, Default)]
 pub(super) struct Found {
     pub(super) own: BTreeMap<MemberId, Vec<VolumeClaim>>,
-    /// How many are left of earlier clusters.
-    pub(super) of_namesakes: usize,
+    /// How many are left of each earlier cluster, by the UID of its ring.
+    pub(super) of_namesakes: BTreeMap<String, usize>,
     /// The cluster's own claims that are not yet excluded from Velero backups.
     pub(super) unexcluded: Vec<PersistentVolumeClaim>,
 }
@@ -56,8 +56,9 @@ pub(super) async fn observe(
     let own = claims.iter().filter(|claim| claim.labels().get(names::LABEL_CLUSTER) == Some(&uid));
     found.unexcluded = exclusion::unlabelled(own);
     for claim in &claims {
-        if claim.labels().get(names::LABEL_CLUSTER) != Some(&uid) {
-            found.of_namesakes += 1;
+        let ring_uid = claim.labels().get(names::LABEL_RING).or(claim.labels().get(names::LABEL_CLUSTER));
+        if let Some(other) = ring_uid.filter(|ring_uid| *ring_uid != cluster.ring_uid()) {
+            *found.of_namesakes.entry(other.clone()).or_default() += 1;
         } else if let Some((member, claim)) = member_of(claim.labels()).zip(volume_claim(claim, &uid)) {
             found.own.entry(member).or_default().push(claim);
         }
@@ -78,6 +79,7 @@ fn may_have_volumes(cluster: &CacheCluster, sets: &ObjectList<StatefulSet>) -> b
     let mut templates = sets.iter().filter_map(|set| set.spec.as_ref()?.volume_claim_templates.as_ref()).flatten();
     let mut conditions = cluster.status.iter().flat_map(|status| &status.conditions);
     cluster.spec.storage.r#type == StorageType::Volume
+        || !cluster.spec.adopt_volumes_of.is_empty()
         || templates.next().is_some()
         || conditions.any(|condition| condition.type_ == PERSISTENT)
 }
@@ -102,6 +104,7 @@ fn volume_claim(claim: &PersistentVolumeClaim, cluster_uid: &str) -> Option<Volu
         deleting: claim.metadata.deletion_timestamp.is_some(),
         goes_with_cluster: claim.owner_references().iter().any(|owner| owner.uid == cluster_uid),
         is_protected: claim.annotations().contains_key(names::ANNOTATION_ARGO_SYNC),
+        is_retained: claim.labels().get(names::LABEL_CLUSTER).is_none_or(|uid| uid != cluster_uid),
         complaint: None,
     })
 }
@@ -126,6 +129,7 @@ pub(super) async fn take(client: &Client, spec: &Spec, step: &VolumeStep) -> Res
         VolumeChange::Grow(size) => patch(build::grown_claim(uid, size)).await,
         VolumeChange::GoWithCluster(goes) => patch(build::owned_claim(spec, uid, goes)).await,
         VolumeChange::Protect => patch(build::protected_claim(uid)).await,
+        VolumeChange::Adopt => patch(build::adopted_claim(spec, uid)).await,
         VolumeChange::Delete => {
             let preconditions = Some(Preconditions { uid: Some(uid.clone()), resource_version: None });
             let params = DeleteParams { preconditions, ..DeleteParams::default() };

@@ -336,6 +336,7 @@ mod tests {
             deleting: false,
             own_node_required: false,
             restart_asked: false,
+            is_scaled: false,
         };
         let spare = Workload { set: Some(set), ..Workload::default() };
         let observed = |former: CacheClusterStatus| Observed {

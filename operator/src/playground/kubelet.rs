@@ -99,16 +99,7 @@ impl Kubelet {
         variables: Vec<(&'static str, String)>,
         now: Timestamp,
     ) {
-        let uid = self.uid();
-        let set = StatefulSet {
-            uid,
-            template: new.spec(spec).template.0.clone(),
-            recipe: Some(new.spec(spec).recipe()),
-            created_at: now,
-            deleting: false,
-            own_node_required: false,
-            restart_asked: false,
-        };
+        let set = StatefulSet { own_node_required: false, ..StatefulSet::created(self.uid(), spec, new, now) };
         let arguments = self.arguments(spec, new);
         let NewMember { member, shard, generation, zone, .. } = new.clone();
         let mut environment = build::member_environment(spec, new);
@@ -127,6 +118,12 @@ impl Kubelet {
         if member.set.as_ref().is_some_and(|set| set.uid == uid) {
             member.set = None;
         }
+    }
+
+    pub(super) fn kill(&mut self, id: MemberId) {
+        let process = self.members.get_mut(&id).and_then(|member| member.pod.as_mut()?.process.as_mut());
+        // It may have ended by itself.
+        process.into_iter().for_each(|process| drop(process.start_kill()));
     }
 
     pub(super) fn change_volume(&mut self, step: &VolumeStep) {

@@ -185,7 +185,14 @@ impl World {
                 self.birth.get_or_insert(*birth);
             }
             Step::CreateMember(new) => self.kubelet.create(spec, new, self.migration_variables(), Timestamp::now()),
-            Step::ResizePod { .. } | Step::RecordSize { .. } => anyhow::bail!("a process has no pod to resize"),
+            Step::ResizePod { .. }
+            | Step::RecordSize { .. }
+            | Step::ResetReplicas { .. }
+            | Step::CheckRoom { .. }
+            | Step::CancelRoomCheck { .. } => {
+                anyhow::bail!("the playground has no pods")
+            }
+            Step::KillPod { member, .. } => self.kubelet.kill(*member),
             Step::DeleteMember { member, uid } => self.kubelet.delete(*member, uid),
             Step::Volume(step) => self.kubelet.change_volume(step),
             Step::Form { founder, formation } => {

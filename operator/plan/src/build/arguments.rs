@@ -14,7 +14,7 @@ pub fn member_arguments(spec: &Spec, new: &NewMember) -> Vec<String> {
     let spec = new.spec(spec);
     let mut arguments = vec![
         format!("--member={}", new.member),
-        format!("--cluster={}", spec.uid),
+        format!("--cluster={}", spec.ring_uid),
         format!("--generation={}", new.generation),
         format!("--cluster-mode={}", spec.cluster_mode),
     ];

@@ -4,7 +4,8 @@
 use k8s_openapi::api::policy::v1::{PodDisruptionBudget, PodDisruptionBudgetSpec};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector;
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
-use ringmaster_ring::ShardId;
+use ringmaster_ring::{Ring, ShardId};
+use serde_json::{Value, json};
 
 use super::owned;
 use crate::crd::OnCordon;
@@ -24,6 +25,18 @@ pub fn budgets(spec: &Spec, guards: &Guards) -> Vec<PodDisruptionBudget> {
     let empty = guards.empty_shards.iter().map(|shard| budget(spec, Some(*shard), 0));
     let witness = guards.witness.then(|| budget(spec, None, 1 - evicted));
     shards.chain(empty).chain(witness).collect()
+}
+
+/// A merge patch with which a present budget admits no eviction of a ready member. None if it admits none already.
+#[must_use]
+pub fn closed_budget(budget: &PodDisruptionBudget, ring: &Ring) -> Option<Value> {
+    let budget = budget.spec.as_ref()?;
+    let ready = match budget.selector.as_ref()?.match_labels.as_ref()?.get(names::LABEL_SHARD)?.parse() {
+        Ok(shard) => ring.shards.contains_key(&shard).then_some(ring.settings.copies)?,
+        Err(_) => 1,
+    };
+    let is_closed = matches!(budget.min_available, Some(IntOrString::Int(present)) if present >= ready.into());
+    (!is_closed).then(|| json!({"spec": {"minAvailable": ready, "maxUnavailable": null}}))
 }
 
 fn budget(spec: &Spec, shard: Option<ShardId>, ready: u16) -> PodDisruptionBudget {

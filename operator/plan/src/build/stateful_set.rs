@@ -264,6 +264,8 @@ fn environment(spec: &Spec, new: &NewMember) -> Vec<EnvVar> {
     told.extend(storage_folders(spec, new, mount_path));
     told.extend(memcached_port(spec, new).map(|port| ("RINGMASTER_MEMCACHED_PORT", port.to_string())));
     told.extend(migration::environment(spec, new));
+    let limit_min = new.replaced_limit.map(|replaced| replaced.min(memory(spec, new).limit()));
+    told.extend(limit_min.map(|limit| (names::MEMORY_LIMIT_MIN, limit.0.to_string())));
     let told =
         told.into_iter().map(|(name, value)| EnvVar { name: name.to_owned(), value: Some(value), value_from: None });
     let of_pod = [
@@ -271,6 +273,8 @@ fn environment(spec: &Spec, new: &NewMember) -> Vec<EnvVar> {
         from_pod("RINGMASTER_NODE_NAME", "spec.nodeName"),
         // By this the ring knows in which pod a process runs.
         from_pod("POD_UID", "metadata.uid"),
+        // A second pod of the StatefulSet refuses to start.
+        from_pod("POD_NAME", "metadata.name"),
         from_pod(NAMESPACE_VARIABLE, "metadata.namespace"),
     ];
     // An image that does not know it starts all the same.
@@ -382,7 +386,7 @@ fn volume_mounts(spec: &Spec, new: &NewMember) -> Vec<VolumeMount> {
         .and_then(Tls::client_ca_secret)
         .map(|_| mount("client-ca", "/etc/ringmaster/client-ca", true));
     let parts = wanted_volumes(spec, new).into_iter().map(|volume| volume.part);
-    let claimed = parts.map(|part| mount(&names::volume(&spec.uid, part), &mount_path(part), false));
+    let claimed = parts.map(|part| mount(&names::volume(&spec.ring_uid, part), &mount_path(part), false));
     data.into_iter()
         .chain(claimed)
         .chain([mount("ring", "/etc/ringmaster/ring", true)])

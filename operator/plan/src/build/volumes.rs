@@ -53,10 +53,13 @@ pub(super) fn claim_templates(
     let template = |WantedVolume { part, size, class }| {
         let mut labels = labels.clone();
         labels.insert(names::LABEL_VOLUME.to_owned(), VolumePart::word(part).to_owned());
+        if spec.ring_uid != spec.uid {
+            labels.insert(names::LABEL_RING.to_owned(), spec.ring_uid.clone());
+        }
         let requests = BTreeMap::from([("storage".to_owned(), Quantity(Bytes::to_string(&size)))]);
         PersistentVolumeClaim {
             metadata: ObjectMeta {
-                name: Some(names::volume(&spec.uid, part)),
+                name: Some(names::volume(&spec.ring_uid, part)),
                 labels: Some(labels),
                 annotations: Some(protection()),
                 ..ObjectMeta::default()
@@ -87,6 +90,12 @@ fn protection() -> BTreeMap<String, String> {
 #[must_use]
 pub fn protected_claim(uid: &str) -> Value {
     json!({"metadata": {"uid": uid, "annotations": protection()}})
+}
+
+/// A strategic merge patch that labels the retained PVC with this UID as the cluster's.
+#[must_use]
+pub fn adopted_claim(spec: &Spec, uid: &str) -> Value {
+    json!({"metadata": {"uid": uid, "labels": {names::LABEL_CLUSTER: spec.uid, names::LABEL_RING: spec.ring_uid}}})
 }
 
 /// A strategic merge patch that asks for more room, for the claim with this UID.

@@ -9,6 +9,13 @@ use serde::{Deserialize, Serialize};
 
 use super::{Amount, cel};
 
+/// One change may ask for half of the former `memory`, or for any amount that holds the bucket's present data.
+const LESS_MEMORY: &str = "!isQuantity(string(self.spec.memory)) || !isQuantity(string(oldSelf.spec.memory)) \
+    || quantity(string(self.spec.memory)).add(quantity(string(self.spec.memory)))\
+    .compareTo(quantity(string(oldSelf.spec.memory))) >= 0 \
+    || !has(self.status) || !has(self.status.bytes) \
+    || quantity(string(self.spec.memory)).sub(self.status.bytes).compareTo(quantity('0')) >= 0";
+
 /// The desired state of the bucket. Only `cluster` is required.
 #[derive(CustomResource, KubeSchema, Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[kube(
@@ -31,6 +38,8 @@ use super::{Amount, cel};
     printcolumn(name = "Age", type_ = "date", json_path = ".metadata.creationTimestamp"),
     validation = Rule::new("self.metadata.name.size() <= 63 && self.metadata.name.matches('^[a-z]([-a-z0-9]*[a-z0-9])?$') && self.metadata.name != 'default'")
         .message("metadata.name must be at most 63 lowercase letters, digits and '-', start with a letter and not be default, because a Service and a user are named after it"),
+    validation = Rule::new(LESS_MEMORY)
+        .message("memory cannot be reduced by more than half in one change, because keys that no longer fit are evicted immediately: reduce it in steps"),
     validation = Rule::new("self.metadata.name != self.spec.cluster")
         .message("metadata.name must differ from spec.cluster, because the cluster's Service already has that name"),
 )]
@@ -54,7 +63,8 @@ pub struct CacheBucketSpec {
     #[serde(default)]
     pub when_full: WhenFull,
     /// The memory quota for the keys and values in all of the bucket's databases, at least `1Mi`. It is divided among
-    /// the shards that store the bucket. Default: `64Mi`.
+    /// the shards that store the bucket. If the data would no longer fit, one change can reduce it by at most half.
+    /// Default: `64Mi`.
     #[serde(default = "default_memory")]
     #[x_kube(validation = Rule::new("string(self).size() <= 32 && isQuantity(string(self)) && quantity(string(self)).compareTo(quantity('1Mi')) >= 0").message("memory must be a quantity of at least 1Mi, for example 256Mi"))]
     pub memory: Amount,
@@ -72,6 +82,10 @@ pub struct CacheBucketSpec {
     /// use the bucket. Default: `Password`.
     #[serde(default)]
     pub memcached: MemcachedAccess,
+    /// With `true`, the API server refuses to delete this CacheBucket. It needs the admission policy that the chart
+    /// installs. Default: `false`.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub deletion_protection: bool,
 }
 
 fn default_memory() -> Amount {

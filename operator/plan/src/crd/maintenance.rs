@@ -13,6 +13,12 @@ pub struct Maintenance {
     /// members are replaced immediately. `Ignore`: they stay until they are evicted, for example by `kubectl drain`,
     /// and are then replaced, one per shard at a time. Default: `Replace`.
     pub on_cordon: OnCordon,
+    /// What happens when a quota or full nodes leave no room for a spare. `Wait`: the replacement waits. `ReplaceInPlace`:
+    /// the operator stops one replica of a shard at a time and gives its room to the spare, so that drains and rolling
+    /// updates finish. The shard has one copy fewer meanwhile, and the replica's clients must reconnect. It needs more
+    /// `copies` than `consistency.minInSync`. Default: `Wait`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub on_no_room: Option<OnNoRoom>,
     /// The number of members that a rolling update replaces at a time, from 1 to 20. Default: automatic, which is a
     /// quarter of the members, at most 16, and one per shard.
     #[schemars(extend("x-kubernetes-validations" = cel("self >= 1 && self <= 20", "maintenance.maxSurge must be between 1 and 20")))]
@@ -80,6 +86,7 @@ impl Default for Maintenance {
     fn default() -> Self {
         Self {
             on_cordon: OnCordon::Replace,
+            on_no_room: None,
             max_surge: None,
             repair_after_seconds: 60,
             linger_seconds: None,
@@ -95,6 +102,13 @@ impl Default for Maintenance {
 pub enum OnCordon {
     Replace,
     Ignore,
+}
+
+#[derive(JsonSchema, Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub enum OnNoRoom {
+    #[default]
+    Wait,
+    ReplaceInPlace,
 }
 
 /// A weekly maintenance window.

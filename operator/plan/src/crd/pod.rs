@@ -20,7 +20,8 @@ pub struct PodSettings {
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub annotations: BTreeMap<String, String>,
     /// The PriorityClass of the members' pods, which lets them preempt pods of lower priority when nodes are full.
-    /// Default: the Kubernetes cluster's default priority.
+    /// While it changes, a new member is created only where it fits without preemption. Default: the Kubernetes
+    /// cluster's default priority.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub priority_class_name: String,
     /// The ServiceAccount of the members' pods, for admission policies and registry credentials. Members do not call

@@ -23,6 +23,8 @@ pub struct VolumeClaim {
     pub goes_with_cluster: bool,
     /// It has sync options for Argo CD, ours or the user's.
     pub is_protected: bool,
+    /// It still has the labels of the deleted cluster that this one adopts.
+    pub is_retained: bool,
     /// Why it is not bound, in the words of Kubernetes' last complaint.
     pub complaint: Option<String>,
 }
@@ -32,7 +34,7 @@ impl VolumeClaim {
     #[must_use]
     pub fn created(spec: &Spec, new: &NewMember) -> Vec<Self> {
         let claim = |WantedVolume { part, size, class: _ }| {
-            let name = format!("{}-{}", names::volume(&spec.uid, part), names::pod(&spec.name, new.member));
+            let name = format!("{}-{}", names::volume(&spec.ring_uid, part), names::pod(&spec.name, new.member));
             Self {
                 uid: name.clone(),
                 name,
@@ -44,6 +46,7 @@ impl VolumeClaim {
                 deleting: false,
                 goes_with_cluster: false,
                 is_protected: true,
+                is_retained: false,
                 complaint: None,
             }
         };
@@ -56,6 +59,7 @@ impl VolumeClaim {
             VolumeChange::Grow(size) => self.requested = size,
             VolumeChange::GoWithCluster(goes) => self.goes_with_cluster = goes,
             VolumeChange::Protect => self.is_protected = true,
+            VolumeChange::Adopt => self.is_retained = false,
             VolumeChange::Delete => self.deleting = true,
         }
     }

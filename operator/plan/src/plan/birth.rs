@@ -4,6 +4,7 @@
 //! A generation that was lost is followed by the next one only if it is proven that nobody can lead it again: see
 //! [`is_ring_lost`].
 
+use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 
 use ringmaster_ring::{
@@ -12,11 +13,27 @@ use ringmaster_ring::{
 };
 
 use super::draft::Draft;
-use super::replace::new_member;
+use super::replace::{KILL_GRACE_S, new_member};
 use super::view::View;
-use super::{NewMember, Step, backups, disks, following, loss, reasons, recovery, users, volumes};
+use super::{NewMember, Step, adoption, backups, disks, following, loss, reasons, recovery, users, volumes};
 use crate::names::{self, PEER_PORT};
-use crate::observed::{Birth, Identity, Pod, Workload};
+use crate::observed::{Birth, Identity, Observed, Pod, Workload};
+
+/// Supplies the birth record of a ring that is known to have been formed, if its Secret is missing. It names no voter
+/// that could answer, so nobody forms that ring again.
+pub(super) fn in_force(observed: &Observed) -> Cow<'_, Observed> {
+    let was_formed = |identity: &&Identity| {
+        let status = observed.cluster.status.as_ref().filter(|status| status.ring_generation == identity.generation.0);
+        !identity.recovered.is_empty() || status.is_some_and(|status| status.ring_epoch.is_some())
+    };
+    let is_missing = observed.birth.is_none() && observed.ring.is_none();
+    match observed.identity.as_ref().filter(|_| is_missing).filter(was_formed) {
+        Some(&Identity { generation, first_serial: founder, .. }) => {
+            Cow::Owned(Observed { birth: Some(Birth { generation, founder, voter: VoterId(0) }), ..observed.clone() })
+        }
+        None => Cow::Borrowed(observed),
+    }
+}
 
 pub(super) fn give(view: &View<'_>, draft: &mut Draft) {
     match &view.observed.identity {
@@ -36,7 +53,8 @@ pub(super) fn misses_identity(view: &View<'_>, ring: &Ring) -> bool {
 }
 
 pub(super) fn say_identity_is_missing(view: &View<'_>, draft: &mut Draft) {
-    let generation = view.observed.identity.as_ref().map_or(Generation(1), |identity| identity.generation.next());
+    let next = view.observed.identity.as_ref().map_or(Generation(1), |identity| identity.generation.next());
+    let generation = view.ring.map_or(next, |ring| ring.generation);
     let secret = names::identity_secret(&view.spec.name, &view.spec.uid, generation);
     // That of an earlier generation is there as long as nobody has recovered the cluster to the end.
     let hint = match view.observed.identity {
@@ -46,7 +64,7 @@ pub(super) fn say_identity_is_missing(view: &View<'_>, draft: &mut Draft) {
     draft.block(
         "IdentityMissing",
         format!(
-            "members exist, but the Secret {secret} with the ring's identity is missing, so the operator cannot change anything. {hint} the Secret from a backup, or delete the CacheCluster and create it again"
+            "members exist, but the Secret {secret} with the ring's identity is missing, so the operator cannot change anything. {hint} the Secret from a backup, or move the data to a new CacheCluster whose spec.follow names this one"
         ),
     );
 }
@@ -55,6 +73,9 @@ fn write_identity(view: &View<'_>, draft: &mut Draft) {
     if !view.observed.workloads.is_empty() {
         say_identity_is_missing(view, draft);
         return;
+    }
+    if view.spec.ring_uid != view.spec.uid {
+        return adoption::adopt(view, draft);
     }
     draft.doing.push("creating the ring's identity".to_owned());
     let identity = Identity {
@@ -241,6 +262,13 @@ fn create_founders(view: &View<'_>, identity: &Identity, founders: &[Founder], d
 fn drop_former_generations(view: &View<'_>, identity: &Identity, draft: &mut Draft) {
     let is_lost = |id: &MemberId, w: &Workload| w.generation < identity.generation && !identity.recovered.contains(id);
     for (id, workload) in view.observed.workloads.iter().filter(|(id, w)| is_lost(id, w)) {
+        // A member that knows the lost ring would wait for it to retire the member.
+        let is_waiting =
+            |pod: &&Pod| pod.grace_s > KILL_GRACE_S && view.status(*id).is_some() && !view.knows_no_ring(*id);
+        if let Some(pod) = workload.pod.as_ref().filter(is_waiting) {
+            let why = format!("Stopping {}: no ring will replace it.", view.name(*id));
+            draft.step(Step::KillPod { member: *id, uid: pod.uid.clone() }, why);
+        }
         let Some(set) = workload.set.as_ref().filter(|set| !set.deleting) else { continue };
         let why =
             format!("Deleting {}: it belongs to generation {}, which was lost.", view.name(*id), workload.generation);
@@ -346,14 +374,18 @@ fn formation(view: &View<'_>, identity: &Identity, answers: &BTreeMap<MemberId, 
     }
 }
 
+/// For a ring that some members still know, although it has lost all data and its majority.
+pub(super) fn start_over(view: &View<'_>, draft: &mut Draft) {
+    view.observed.identity.iter().for_each(|identity| succeed_lost_generation(view, identity, draft));
+}
+
 /// Nobody can lead the ring again. Either it was formed and lost, or it was about to be formed: nobody can tell where the
 /// founder's disk is gone, so the next generation takes new serials.
 fn succeed_lost_generation(view: &View<'_>, lost: &Identity, draft: &mut Draft) {
     if let Some(member) = disks::with_data(view).next() {
-        let (name, recover, give_up) =
-            (view.name(member), recovery::way_to_recover(view), recovery::way_to_start_empty(view));
+        let (name, recover) = (view.name(member), recovery::way_to_recover(view));
         let message = format!(
-            "a majority of the ring's voters lost their disks, but the disk of {name} still has data, so the operator deletes nothing. {recover}; {give_up}"
+            "a majority of the ring's voters lost their disks, but the disk of {name} still has data, so the operator deletes nothing. {recover}"
         );
         draft.block("RingLost", message);
         return;
@@ -411,9 +443,9 @@ pub(super) fn has_known_no_ring_for_long(view: &View<'_>, id: MemberId) -> bool 
 /// come with the ring.
 fn say_ring_stays_unknown(view: &View<'_>, identity: &Identity, draft: &mut Draft) {
     if view.observed.statuses.keys().all(|id| has_known_no_ring_for_long(view, *id)) {
-        let way_out = match disks::with_data(view).next() {
-            Some(_) => recovery::way_to_recover(view),
-            None => recovery::way_to_start_empty(view),
+        let way_out = match disks::with_data(view).next().is_none() && loss::all_respond(view) {
+            true => recovery::way_to_start_empty(view),
+            false => recovery::way_to_recover(view),
         };
         draft.block(
             "RingLost",
@@ -431,13 +463,11 @@ fn say_ring_stays_unknown(view: &View<'_>, identity: &Identity, draft: &mut Draf
 ///
 /// How often a process was restarted proves nothing by itself: a kubelet reports it late.
 fn is_ring_lost(view: &View<'_>) -> bool {
-    let present: BTreeSet<VoterId> = view.observed.statuses.values().map(|status| status.presence.voter).collect();
-    let has_majority = |voters: &BTreeSet<VoterId>| voters.intersection(&present).count() * 2 > voters.len();
     view.observed.workloads.iter().all(|(id, workload)| {
         let Some(pod) = workload.pod.as_ref().filter(|pod| pod.node.is_some()) else { return true };
         let Some(status) = view.status(*id).filter(|status| status.ring_epoch.is_none()) else { return false };
         let cannot_lead = match &status.electorates {
-            Some(electorates) => electorates.is_empty() || !electorates.iter().all(has_majority),
+            Some(electorates) => !loss::could_win_election(view, electorates),
             // An older member. It has never been a voter if it is the first process on its disk.
             None => pod.restarts == 0 && has_known_no_ring_for_long(view, *id),
         };

@@ -13,7 +13,8 @@ pub(crate) const RECONCILING: &str = "Reconciling";
 pub(crate) const STALLED: &str = "Stalled";
 
 /// Problems that never pass by themselves. Tools stop waiting at `Stalled`, so a missing Secret or node is not one.
-const PERMANENT: [&str; 7] = [
+const PERMANENT: [&str; 8] = [
+    "VolumesMissing",
     "InvalidSpec",
     ROLL_ABORTED,
     "ImageTooOld",

@@ -2,11 +2,11 @@
 
 use std::collections::BTreeSet;
 
-use ringmaster_ring::{LONG_LEASE, OnDataLoss, Prospect, Ring, ShardId};
+use ringmaster_ring::{BootId, LONG_LEASE, MemberId, MemberStatus, OnDataLoss, Prospect, Ring, ShardId, VoterId};
 
 use super::draft::Draft;
-use super::shards;
 use super::view::View;
+use super::{disks, recovery, shards};
 use crate::names::PEER_PORT;
 
 /// Why a cluster waits that may not go on without its data.
@@ -15,6 +15,49 @@ pub(super) const EVERY_COPY_LOST: &str = "EveryCopyLost";
 /// Every process that held the shard's data is proven to be no more, and has left no disk that counts. A shard without slots has nothing to lose.
 pub(super) fn lost_shards(ring: &Ring) -> impl Iterator<Item = ShardId> {
     shards::with_slots(ring).map(|(id, _)| id).filter(|id| ring.prospect(*id) == Some(Prospect::Lost))
+}
+
+/// For this long, a ring without a leader may still be in an election.
+const LEADERLESS_S: i64 = 10;
+
+/// Whether a ring that members still know has lost all data, and can never have a leader again. Nothing is silent that
+/// could bring back a vote or a copy.
+pub(super) fn has_nothing_left(view: &View<'_>, ring: &Ring) -> bool {
+    let is_spent = |status: &MemberStatus| {
+        let could_lead = status.electorates.as_ref().is_some_and(|voters| could_win_election(view, voters));
+        !recovery::holds_data(status) && status.ring_leader.is_none() && !could_lead
+    };
+    view.lacks_quorum(ring)
+        && view.observed.volumes.is_empty()
+        && all_respond(view)
+        && view.observed.statuses.values().all(is_spent)
+        && shards::with_slots(ring).all(|(id, _)| has_no_copy(view, ring, id))
+        && view.remembered.has_not_served_for(LEADERLESS_S)
+}
+
+/// Whether every in-sync copy of a shard is proven gone, and left no disk. A ring without a quorum cannot be told.
+pub(super) fn has_no_copy(view: &View<'_>, ring: &Ring, shard: ShardId) -> bool {
+    let is_gone = |(id, boot): (&MemberId, &BootId)| match view.status(*id) {
+        Some(status) => status.presence.boot != *boot && !recovery::holds_data(status),
+        None => view.node_name(*id).is_none(),
+    };
+    let has_disk = |id| view.observed.volumes.contains_key(&id) || disks::with_data(view).any(|other| other == id);
+    ring.shards.get(&shard).is_some_and(|shard| shard.in_sync.iter().all(is_gone))
+        && !ring.members_of(shard).any(|(id, _)| has_disk(id))
+}
+
+/// Whether every pod that may run has responded.
+pub(super) fn all_respond(view: &View<'_>) -> bool {
+    let may_run =
+        |id: &&MemberId| view.pod(**id).is_some_and(|pod| pod.node.is_some() && !view.has_never_run(**id, pod));
+    view.observed.workloads.keys().filter(may_run).all(|id| view.status(*id).is_some())
+}
+
+/// Whether the responding members are a majority of the voters that a member's log names.
+pub(super) fn could_win_election(view: &View<'_>, electorates: &[BTreeSet<VoterId>]) -> bool {
+    let present: BTreeSet<VoterId> = view.observed.statuses.values().map(|status| status.presence.voter).collect();
+    let has_majority = |voters: &BTreeSet<VoterId>| voters.intersection(&present).count() * 2 > voters.len();
+    !electorates.is_empty() && electorates.iter().all(has_majority)
 }
 
 pub(super) fn tell(view: &View<'_>, ring: &Ring, draft: &mut Draft) {

@@ -60,7 +60,8 @@ pub fn recover(
     stale: Option<StaleCopies>,
     now: Timestamp,
 ) -> Result<Recovery, String> {
-    let observed = &*super::resize::in_force(observed);
+    let resized = super::resize::in_force(observed);
+    let observed = &*super::birth::in_force(&resized);
     let remembered = Remembered::new(&observed.cluster, observed.birth.is_some(), now);
     let spec = Spec::of(&observed.cluster, image_in_force(observed, remembered)).map_err(|problems| {
         let list: Vec<String> = problems.iter().map(ToString::to_string).collect();
@@ -137,22 +138,15 @@ fn can_succeed(ring: &Ring, presence: &Presence) -> bool {
     presence.feature_level >= ring.feature_level.max(Feature::Succession.level())
 }
 
-fn holds_data(status: &MemberStatus) -> bool {
+pub(super) fn holds_data(status: &MemberStatus) -> bool {
     status.position > Position::default()
-}
-
-/// Whether a copy in sync may be left that can go on without the lost ones.
-pub(super) fn is_possible(view: &View<'_>, ring: &Ring) -> bool {
-    let presence = |id: MemberId| ring.members.get(&id)?.present.as_ref();
-    let may_succeed = |id| presence(id).is_some_and(|present| can_succeed(ring, present));
-    ring.shards.values().any(|shard| view.copies_left(ring, shard).any(may_succeed))
 }
 
 /// The end of a sentence.
 pub(super) fn way_to_recover(view: &View<'_>) -> String {
     let (name, namespace) = (&view.spec.name, &view.spec.namespace);
     format!(
-        "`kubectl exec -n ringmaster-system deploy/ringmaster -- /ringmaster recover {name} -n {namespace}` recovers the cluster from the remaining copies"
+        "`kubectl exec -n ringmaster-system deploy/ringmaster -- /ringmaster recover {name} -n {namespace}` shows what is left, and recovers the cluster from it"
     )
 }
 

@@ -62,7 +62,7 @@ const REPORTED_WITHIN_S: i64 = 60;
 pub(super) fn only_who_is_gone(observed: &Observed) -> Vec<Note> {
     let cluster = &observed.cluster.metadata;
     let is_own = |ring: &&Ring| {
-        cluster.uid.as_deref().and_then(parse_uid) == Some(ring.cluster)
+        parse_uid(observed.cluster.ring_uid()) == Some(ring.cluster)
             && observed.identity.as_ref().is_some_and(|identity| identity.generation == ring.generation)
     };
     let ring = observed.ring.as_ref().filter(is_own).filter(|_| cluster.deletion_timestamp.is_none());
@@ -147,6 +147,9 @@ fn drop_misfit(view: &View<'_>, ring: &Ring, id: MemberId, member: &Member, draf
 /// the ring forgets it.
 fn clear_retired(view: &View<'_>, ring: &Ring, id: MemberId, member: &Member, draft: &mut Draft) {
     let name = view.name(id);
+    if view.observed.surroundings.room_checks.contains_key(&id) {
+        draft.step(Step::CancelRoomCheck { member: id }, format!("No longer looking for room for {name}."));
+    }
     let Some(workload) = view.workload(id) else {
         let command = Command::Forget { member: id, if_version: member.version };
         draft.propose_on(member.shard, command, format!("Removing {name} from the ring: its pod is gone."));
@@ -156,6 +159,8 @@ fn clear_retired(view: &View<'_>, ring: &Ring, id: MemberId, member: &Member, dr
     let votes = member.voter().is_some_and(|voter| ring.voters.contains(&voter));
     match &workload.set {
         Some(set) if set.deleting => {}
+        // The deletion would leave the pod behind.
+        Some(_) if workload.pod.as_ref().is_some_and(|pod| pod.is_orphan && !pod.is_deleting()) => {}
         Some(_) if votes => draft.doing.push(format!("{name} is retired and is handing over its vote")),
         // A member that never announced itself has no clients.
         Some(set) if member.present.is_none() => {

@@ -10,6 +10,7 @@ mod deadline;
 mod memory;
 mod progress;
 mod retirement;
+mod room;
 mod successor;
 mod swap;
 
@@ -19,7 +20,7 @@ use super::draft::{Draft, Replacing};
 use super::image::{self, Trust};
 use super::reasons::{self, Urgency};
 use super::view::{View, replaced_by};
-use super::{NewMember, Step, copies, disks, place, pods, tls, volumes};
+use super::{NewMember, copies, disks, place, pods, preemption, tls, volumes};
 use crate::observed::Node;
 pub use budget::AT_ONCE_MAX;
 use budget::Budget;
@@ -27,6 +28,8 @@ pub(super) use canary::tell as tell_of_canary;
 
 pub(super) use progress::{password_problem, problem, rounded, waiting_for};
 pub(super) use retirement::{RetirementBlocker, blocks_retirement};
+pub use room::KILL_GRACE_S;
+pub(super) use room::make_room;
 use swap::Swap;
 
 /// Takes the next step of each replacement under way, and creates the members that the ring expects.
@@ -34,14 +37,12 @@ pub(super) fn go_on(view: &View<'_>, ring: &Ring, draft: &mut Draft) {
     create_members(view, ring, draft);
     tell_who_does_not_start(view, ring, draft);
     let canary = image::canary(view, ring);
-    for (spare_id, spare) in ring.members.iter().filter(|(_, m)| m.is_active()) {
-        let Some(member_id) = replaced_by(ring, spare) else { continue };
-        let Some(member) = ring.members.get(&member_id) else { continue };
-        let swap = Swap { view, ring, member_id, member, spare_id: *spare_id, spare };
-        let waiting_for = if canary == Some(*spare_id) { canary::step(&swap, draft) } else { swap.step(draft) };
+    for swap in Swap::all(view, ring) {
+        let Swap { member_id, spare_id, spare, .. } = swap;
+        let waiting_for = if canary == Some(spare_id) { canary::step(&swap, draft) } else { swap.step(draft) };
         draft.replacing.push(Replacing {
             member: member_id,
-            spare: Some(*spare_id),
+            spare: Some(spare_id),
             reason: spare.replaces.as_ref().map(|r| r.reason.to_string()).unwrap_or_default(),
             waiting_for,
         });
@@ -66,7 +67,7 @@ fn tell_who_does_not_start(view: &View<'_>, ring: &Ring, draft: &mut Draft) {
 /// brings back a StatefulSet that somebody deleted by hand.
 fn create_members(view: &View<'_>, ring: &Ring, draft: &mut Draft) {
     for (id, member) in ring.members.iter().filter(|(_, m)| m.is_active()) {
-        // A pod without a StatefulSet is on its way out, and `remains` wants to see it gone.
+        // A pod without a StatefulSet is on its way out, or `ownership` gives it one.
         let is_there = view.has_set(*id) || view.pod(*id).is_some();
         // Only a pod brings back what is on its volume, whatever that pod is made from.
         let is_missed = disks::is_awaited(ring, *id);
@@ -117,8 +118,11 @@ fn create_members(view: &View<'_>, ring: &Ring, draft: &mut Draft) {
         }
         let shuns = shuns.iter().map(|node| view.hostname(node)).collect();
         let own_node_required = can_wait || new.own_node_required && !shares;
-        let new = NewMember { zone, shuns, own_node_required, former, ..new };
-        draft.step(Step::CreateMember(new), why);
+        // For a member that is about to be killed, a small spare is better than none.
+        let replaced_pod = replaced.and_then(|replaced| view.pod(replaced)).filter(|pod| !pod.is_deleting());
+        let replaced_limit = member.shard.and(replaced_pod).and_then(|pod| pod.memory_limit);
+        let new = NewMember { zone, shuns, own_node_required, replaced_limit, former, ..new };
+        preemption::create_member(view, ring, new, why, draft);
     }
 }
 

@@ -402,7 +402,7 @@ fn progressing(view: &View<'_>, draft: &Draft) -> ConditionDraft {
         }
         return ConditionDraft::new(false, PAUSED, message);
     }
-    if let Some(ring) = view.ring.filter(|ring| view.lacks_quorum(ring)) {
+    if let Some(ring) = view.ring.filter(|ring| awaits_quorum(view, ring)) {
         return ConditionDraft::new(false, WITHOUT_QUORUM, without_quorum(view, ring));
     }
     if let Some(blocker) = draft.blockers.first() {
@@ -448,8 +448,12 @@ pub const RESTING: [&str; 3] = [SETTLED, PAUSED, POSTPONED];
 
 const WITHOUT_QUORUM: &str = "RingWithoutQuorum";
 
-/// What helps against a ring without a quorum: its voters or, if Kubernetes has lost them as well, a new ring. Pods
-/// that are deleted with grace would wait for a ring that releases them.
+fn awaits_quorum(view: &View<'_>, ring: &Ring) -> bool {
+    view.lacks_quorum(ring) && !loss::has_nothing_left(view, ring)
+}
+
+/// What helps against a ring without a quorum: its voters or, if Kubernetes has lost them as well, `recover`, which
+/// discards nothing without saying so.
 fn without_quorum(view: &View<'_>, ring: &Ring) -> String {
     let (silent, all) = (view.silent_voters(ring).len(), ring.voters.len());
     let message = format!(
@@ -458,10 +462,7 @@ fn without_quorum(view: &View<'_>, ring: &Ring) -> String {
     if !view.lost_its_quorum(ring) {
         return message;
     }
-    if recovery::is_possible(view, ring) {
-        return format!("{message}. If they are permanently lost, {}", recovery::way_to_recover(view));
-    }
-    format!("{message}. If they are permanently lost, {}", recovery::way_to_start_empty(view))
+    format!("{message}. If they are permanently lost, {}", recovery::way_to_recover(view))
 }
 
 fn redundant(view: &View<'_>, fewest: usize) -> ConditionDraft {
@@ -490,9 +491,9 @@ const SPARE_MISSED_S: i64 = 10;
 fn degraded(view: &View<'_>, draft: &Draft) -> ConditionDraft {
     let mut problems: Vec<(&str, String)> = Vec::new();
     if let Some(ring) = view.ring {
-        if view.lacks_quorum(ring) {
+        if awaits_quorum(view, ring) {
             problems.push((WITHOUT_QUORUM, without_quorum(view, ring)));
-        } else {
+        } else if !view.lacks_quorum(ring) {
             // A voter that is silent for a moment is no problem; one whose disk is gone stays silent for ever.
             let is_lost = |voter: &&VoterId| ring.member_of_voter(**voter).is_none();
             let (lost, all) = (ring.voters.iter().filter(is_lost).count(), ring.voters.len());
@@ -577,7 +578,8 @@ fn data_lost(view: &View<'_>, draft: &Draft) -> ConditionDraft {
             format!("the ring is at generation {}: all members of the previous generation were lost", ring.generation);
         return ConditionDraft::new(true, RING_LOST, message);
     }
-    let now: BTreeSet<ShardId> = loss::lost_shards(ring).collect();
+    let untold = shards::with_slots(ring).map(|(id, _)| id).filter(|id| loss::has_no_copy(view, ring, *id));
+    let now: BTreeSet<ShardId> = loss::lost_shards(ring).chain(untold.filter(|_| view.lacks_quorum(ring))).collect();
     let times = ring.shards.iter().map(|(id, shard)| (id, shard.losses + u32::from(now.contains(id))));
     let lost: Vec<String> = times
         .filter(|(_, times)| *times > 0)

@@ -7,6 +7,7 @@ use ringmaster_ring::{
 use super::image::{self, Trust};
 use super::remembered::Remembered;
 use super::{disks, shards};
+use crate::crd::OnNoRoom;
 use crate::observed::{Birth, CertificateProblem, Node, Pod, StatefulSet, Workload};
 use crate::{Observed, Spec, Timestamp, names};
 
@@ -57,6 +58,11 @@ impl<'a> View<'a> {
 
     pub(super) fn has_set(&self, member: MemberId) -> bool {
         self.set(member).is_some()
+    }
+
+    /// Whether a member was deleted to give its room to its spare.
+    pub(super) fn has_made_room(&self, member: MemberId) -> bool {
+        self.spec.on_no_room == OnNoRoom::ReplaceInPlace && !self.has_set(member)
     }
 
     pub(super) fn pod(&self, member: MemberId) -> Option<&'a Pod> {

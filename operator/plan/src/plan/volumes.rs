@@ -7,12 +7,12 @@ use ringmaster_ring::{Generation, MemberId};
 use super::draft::Draft;
 use super::replace::{new_member, problem};
 use super::view::View;
-use super::{NewMember, Step, birth, disks, recovery};
+use super::{NewMember, Step, adoption, birth, disks, recovery};
 use crate::counted;
 use crate::crd::OnDelete;
 use crate::observed::{Identity, PodProblem, VolumeClaim};
 use crate::persistence::VolumePart;
-use crate::{Bytes, Spec, names};
+use crate::{Bytes, Spec};
 
 /// Within this time a volume is made, or somebody should look.
 const BOUND_WITHIN_S: i64 = 60;
@@ -34,6 +34,8 @@ pub enum VolumeChange {
     GoWithCluster(bool),
     /// Keep Argo CD from deleting it.
     Protect,
+    /// Label a retained claim as this cluster's.
+    Adopt,
     Delete,
 }
 
@@ -54,13 +56,7 @@ pub(super) fn follow(view: &View<'_>, draft: &mut Draft) {
             grow(view, id, draft);
         }
     }
-    let (count, View { spec, .. }) = (view.observed.surroundings.volumes_of_namesakes, view);
-    if count > 0 {
-        let (name, namespace, label, uid) = (&spec.name, &spec.namespace, names::LABEL_CLUSTER, &spec.uid);
-        draft.leftovers.push(format!(
-            "an earlier cluster with this name left {}: `kubectl get pvc -n {namespace} -l 'app.kubernetes.io/instance={name},{label},{label}!={uid}'`", counted(count, "unused PVC")
-        ));
-    }
+    draft.leftovers.extend(adoption::retained(view));
 }
 
 /// The volumes of a member that nobody has deleted.
@@ -109,6 +105,9 @@ fn belongs_to(view: &View<'_>, id: MemberId, identity: &Identity) -> bool {
 }
 
 fn follow_on_delete(view: &View<'_>, id: MemberId, claim: &VolumeClaim, draft: &mut Draft) {
+    if claim.is_retained {
+        step(draft, id, claim, VolumeChange::Adopt, format!("Adopting the PVC {}.", claim.name));
+    }
     if !claim.is_protected {
         let why = format!("Annotating the PVC {} so that Argo CD does not delete it.", claim.name);
         step(draft, id, claim, VolumeChange::Protect, why);

@@ -3,6 +3,7 @@
 use super::draft::Draft;
 use super::replace;
 use super::view::View;
+use crate::buckets::adopted_buckets;
 use crate::observed::{self, CertificateProblem, Node};
 
 pub(super) fn tell(view: &View<'_>, draft: &mut Draft) {
@@ -16,6 +17,10 @@ pub(super) fn tell(view: &View<'_>, draft: &mut Draft) {
             ),
         );
     }
+    let adopted = view.ring.into_iter().flat_map(|ring| adopted_buckets(&view.observed.cluster, ring));
+    draft.leftovers.extend(adopted.map(|(name, _)| {
+        format!("the adopted volumes hold the bucket {name}: create that CacheBucket to use it, or to delete it")
+    }));
     let has_karpenter = view.observed.nodes.values().any(Node::is_made_for_pods);
     if has_karpenter && observed::is_ignored_by_karpenter(&view.spec.placement) {
         draft.warn(

@@ -14,6 +14,33 @@ impl World {
         }
     }
 
+    /// As `kubectl scale statefulset`. Further pods refuse to start, and so are left out.
+    pub fn scale_set(&mut self, id: MemberId, replicas: u8) {
+        let Some(set) = self.workloads.get_mut(&id).and_then(|workload| workload.set.as_mut()) else { return };
+        set.is_scaled = replicas != 1;
+        if replicas == 0 {
+            self.delete_pod(id);
+        }
+    }
+
+    /// As `kubectl delete statefulset --cascade=orphan`.
+    pub fn orphan(&mut self, id: MemberId) {
+        let Some(workload) = self.workloads.get_mut(&id) else { return };
+        workload.set = None;
+        workload.pod.iter_mut().for_each(|pod| pod.is_orphan = true);
+    }
+
+    /// The CacheCluster is deleted, and created again with `adoptVolumesOf`.
+    pub fn delete_and_adopt(&mut self) {
+        self.workloads.keys().copied().collect::<Vec<_>>().into_iter().for_each(|id| self.kill_pod(id));
+        self.workloads.clear();
+        self.cluster.spec.adopt_volumes_of = self.cluster.ring_uid().to_owned();
+        self.cluster.metadata.uid = Some(format!("{:08x}-0000-4000-8000-000000000002", self.random()));
+        (self.cluster.status, self.identity, self.birth) = (None, None, None);
+        self.addresses.clear();
+        self.storage.claims.values_mut().flatten().for_each(|claim| claim.is_retained = true);
+    }
+
     /// The primary of a member's shard hands over to it, as one does that was asked to end.
     pub fn hand_over(&mut self, to: MemberId) {
         let ring = self.ring.clone().unwrap();

@@ -13,6 +13,7 @@
 mod events;
 mod images;
 mod moves;
+mod pressure;
 mod ring;
 mod scheduler;
 mod sizes;
@@ -27,7 +28,7 @@ use ringmaster_plan::observed::{
     Birth, Defaults, Identity, Node, OwnClock, PlaceAddress, Pod, PodProblem, StatefulSet, Surroundings, Workload,
 };
 use ringmaster_plan::{
-    Observed, Plan, Recovery, RecoveryStep, Spec, StaleCopies, Step, Timestamp, build, plan, recover,
+    KILL_GRACE_S, Observed, Plan, Recovery, RecoveryStep, Spec, StaleCopies, Step, Timestamp, build, plan, recover,
 };
 use ringmaster_ring::{
     Address, Behind, BootId, Command, FeatureLevel, Generation, Holder, MemberId, MemberStatus, Place, Position,
@@ -65,6 +66,11 @@ pub struct World {
     pub templates: BTreeMap<MemberId, PodTemplateSpec>,
     /// Pods are refused, as by a quota.
     pub refuses_pods: bool,
+    /// How many pods a quota admits. Terminating pods count.
+    pub quota: usize,
+    /// How many members the scheduler has preempted.
+    pub preempted: usize,
+    trial_pods: BTreeMap<MemberId, PodTemplateSpec>,
     /// Images that the registry does not have any more.
     pub missing_images: BTreeSet<String>,
     /// Turns that a container takes to be made; none: it never is.
@@ -169,6 +175,9 @@ impl World {
             full: BTreeSet::new(),
             templates: BTreeMap::new(),
             refuses_pods: false,
+            quota: usize::MAX,
+            preempted: 0,
+            trial_pods: BTreeMap::new(),
             missing_images: BTreeSet::new(),
             start_turns: Some(0),
             broken: BTreeSet::new(),
@@ -341,20 +350,20 @@ impl World {
                 if workload.set.is_none() {
                     workload.generation = new.generation;
                     workload.shard = new.shard;
-                    workload.set = Some(StatefulSet {
-                        uid: format!("set-{random}"),
-                        template: new.spec(&spec).template.0.clone(),
-                        recipe: Some(new.spec(&spec).recipe()),
-                        created_at: self.now,
-                        deleting: false,
-                        own_node_required: new.own_node_required,
-                        restart_asked: false,
-                    });
+                    workload.set = Some(StatefulSet::created(format!("set-{random}"), &spec, new, self.now));
+                    workload.pod.iter_mut().for_each(|pod| pod.is_orphan = false);
                     let set = build::stateful_set(&spec, new).spec.unwrap();
                     self.templates.insert(new.member, set.template);
                     self.note_claim_templates(&spec, new);
                 }
             }
+            Step::ResetReplicas { member, .. } => self.scale_set(*member, 1),
+            Step::KillPod { member, uid } => {
+                let pod = self.workloads.get_mut(member).and_then(|workload| workload.pod.as_mut());
+                pod.into_iter().filter(|pod| pod.uid == *uid).for_each(|pod| pod.delete_within(KILL_GRACE_S, self.now));
+            }
+            Step::CheckRoom { like, priority_class } => self.check_room(like, priority_class),
+            Step::CancelRoomCheck { member } => drop(self.surroundings.room_checks.remove(member)),
             Step::ResizePod { member, limit, .. } => self.resize_pod(*member, *limit),
             Step::RecordSize { member, .. } => self.record_size(*member),
             Step::Volume(step) => self.change_volume(step)?,
@@ -454,7 +463,7 @@ impl World {
             },
             serves: is_primary && ring.is_some_and(|ring| self.has_quorum(ring) && has_copies_for_writes(ring, shard)),
             in_sync: ring.is_some_and(|ring| ring.is_ready(holder)),
-            position: match process.holds_data {
+            position: match process.holds_data && shard.is_some() {
                 true => Position { epoch: ShardEpoch(1), seq: Seq(1) },
                 false => Position::default(),
             },
@@ -497,6 +506,7 @@ impl World {
         self.now = Timestamp::from_second(self.now.as_second() + 1).unwrap();
         self.tend_volumes();
         self.schedule();
+        self.schedule_trial_pods();
         self.start_processes();
         self.report();
         self.move_ring();

@@ -20,17 +20,19 @@ impl World {
         let pending: Vec<MemberId> =
             self.workloads.iter().filter(|(_, w)| w.set.is_some()).map(|(id, _)| *id).collect();
         for id in pending {
-            if self.workloads[&id].pod.is_none() && !self.refuses_pods {
-                let uid = format!("pod-{}", self.random());
+            if self.workloads[&id].pod.is_none() && !self.refuses_pods && self.quota_admits(id) {
+                let (uid, priority) =
+                    (format!("pod-{}", self.random()), super::pressure::priority(&self.templates[&id]));
                 let workload = self.workloads.get_mut(&id).unwrap();
-                workload.pod = Some(Pod::created(uid));
+                workload.pod = Some(Pod { priority, ..Pod::created(uid) });
             }
             if self.workloads[&id].pod.as_ref().is_some_and(|pod| pod.node.is_none()) {
                 let node = self.best_node(id);
+                let cause = if node.is_none() && self.preempt_for(id) { ": Too many pods" } else { "" };
                 let pod = self.workloads.get_mut(&id).unwrap().pod.as_mut().unwrap();
                 pod.problem = node.is_none().then(|| PodProblem {
                     reason: "Unschedulable".to_owned(),
-                    message: "0 nodes are available".to_owned(),
+                    message: format!("0 nodes are available{cause}"),
                 });
                 pod.starting_since = node.is_some().then_some(self.now);
                 pod.node = node;

@@ -12,7 +12,7 @@ use crate::cluster::{ClusterError, guards, within};
 pub(super) async fn keep(client: &Client, cluster: &CacheCluster, spec: &Spec, refusals: &mut Refusals) -> bool {
     // In a pod, a client's default namespace is the pod's own.
     if let Some(policy) = build::network_policy(spec, client.default_namespace()) {
-        return guards::keep(client, &spec.uid, &[policy], &[], refusals).await;
+        return !guards::keep(client, &spec.uid, &[policy], &[], refusals).await.is_empty();
     }
     // A failed deletion keeps a cluster from settling, so a settled one needs no request.
     let status = cluster.status.as_ref();

@@ -1,24 +1,28 @@
-//! Creates and resizes members' StatefulSets and pods.
+//! Creates, resizes and deletes members' StatefulSets and pods.
 
 use k8s_openapi::api::apps::v1::StatefulSet;
-use k8s_openapi::api::core::v1::{EnvVar, Pod};
-use kube::api::{Api, Patch};
+use k8s_openapi::api::batch::v1::Job;
+use k8s_openapi::api::core::v1::{EnvVar, LimitRange, Pod};
+use kube::api::{Api, DeleteParams, Patch, Preconditions};
 use kube::runtime::events::EventType;
-use ringmaster_plan::{Bytes, NewMember, Spec, build, names};
+use ringmaster_plan::{Bytes, KILL_GRACE_S, NewMember, Spec, build, names};
 use ringmaster_ring::{Feature, MemberId};
+use serde_json::json;
 
 use super::{Actor, NOTE_BYTES_MAX, Taken, own_patch, publish};
+use crate::cluster::surroundings::{fit_job, limit_ranges};
 use crate::cluster::{ClusterError, reference, within};
 
 impl Actor<'_> {
     /// Creates a member's StatefulSet, with fewer placement rules if an admission policy rejects them.
     pub(super) async fn create_member(&self, spec: &Spec, new: &NewMember) -> Result<Taken, ClusterError> {
-        let mut result = self.create(spec, self.logging(build::stateful_set(spec, new))).await;
+        let ranges = limit_ranges(&self.context.client, &spec.namespace).await;
+        let mut result = self.create(spec, self.completed(build::stateful_set(spec, new), &ranges)).await;
         let Some(rejection) = rejected_affinity(&result) else { return result };
         let mut note = format!("Created {} with fewer placement rules: {rejection}", spec.member_name(new.member));
         for set in Vec::from(build::with_less_affinity(spec, new)) {
             if rejected_affinity(&result).is_some() {
-                result = self.create(spec, self.logging(set)).await;
+                result = self.create(spec, self.completed(set, &ranges)).await;
             }
         }
         if matches!(result, Ok(Taken::Done)) {
@@ -27,6 +31,36 @@ impl Actor<'_> {
             publish(self.context, &cluster, EventType::Warning, "AffinityRejected", &note, action).await;
         }
         result
+    }
+
+    pub(super) async fn delete_member(&self, spec: &Spec, member: MemberId, uid: &str) -> Result<Taken, ClusterError> {
+        let api: Api<StatefulSet> = Api::namespaced(self.context.client.clone(), &spec.namespace);
+        let params = DeleteParams::background().preconditions(with_uid(uid));
+        unless_gone(within("delete statefulset", api.delete(&spec.member_name(member), &params)).await)
+    }
+
+    pub(super) async fn reset_replicas(&self, spec: &Spec, member: MemberId, uid: &str) -> Result<Taken, ClusterError> {
+        let api: Api<StatefulSet> = Api::namespaced(self.context.client.clone(), &spec.namespace);
+        let patch = Patch::Merge(json!({"metadata": {"uid": uid}, "spec": {"replicas": 1}}));
+        unless_gone(within("patch statefulset", api.patch(&spec.member_name(member), &own_patch(), &patch)).await)
+    }
+
+    pub(super) async fn kill_pod(&self, spec: &Spec, member: MemberId, uid: &str) -> Result<Taken, ClusterError> {
+        let api: Api<Pod> = Api::namespaced(self.context.client.clone(), &spec.namespace);
+        let params = DeleteParams::default().grace_period(KILL_GRACE_S as u32).preconditions(with_uid(uid));
+        unless_gone(within("delete pod", api.delete(&names::pod(&spec.name, member), &params)).await)
+    }
+
+    pub(super) async fn check_room(&self, spec: &Spec, like: &NewMember, class: &str) -> Result<Taken, ClusterError> {
+        let mut job = build::room_check(spec, like, class);
+        fit_job(&self.context.client, &mut job).await;
+        self.create(spec, job).await
+    }
+
+    pub(super) async fn cancel_room_check(&self, spec: &Spec, member: MemberId) -> Result<Taken, ClusterError> {
+        let api: Api<Job> = Api::namespaced(self.context.client.clone(), &spec.namespace);
+        let name = names::room_check(&spec.name, member);
+        unless_gone(within("delete job", api.delete(&name, &DeleteParams::background())).await)
     }
 
     pub(super) async fn resize_pod(
@@ -64,13 +98,15 @@ impl Actor<'_> {
         within("patch statefulset", api.patch(&name, &own_patch(), &patch)).await.map(|_| Taken::Done)
     }
 
-    /// Has a member log as the operator does. It is a variable, because images of older versions refuse options that they do not know.
-    fn logging(&self, mut set: StatefulSet) -> StatefulSet {
-        let pod = set.spec.as_mut().and_then(|spec| spec.template.spec.as_mut());
+    /// Fits a member to the namespace's LimitRanges, and has it log as the operator does. That is a variable, because
+    /// images of older versions refuse options that they do not know.
+    fn completed(&self, mut set: StatefulSet, ranges: &[LimitRange]) -> StatefulSet {
+        let Some(pod) = set.spec.as_mut().and_then(|spec| spec.template.spec.as_mut()) else { return set };
+        build::fit_limit_ranges(pod, ranges);
         if self.context.jobs.logs_json {
             let variable =
                 EnvVar { name: "RINGMASTER_LOG_FORMAT".to_owned(), value: Some("json".to_owned()), value_from: None };
-            for container in pod.into_iter().flat_map(|pod| &mut pod.containers) {
+            for container in &mut pod.containers {
                 let variables = container.env.get_or_insert_default();
                 if variables.iter().all(|own| own.name != variable.name) {
                     variables.push(variable.clone());
@@ -82,6 +118,18 @@ impl Actor<'_> {
 
     fn guards_memory(&self) -> bool {
         self.observed.ring.as_ref().is_some_and(|ring| ring.has(Feature::MemoryPressure))
+    }
+}
+
+fn with_uid(uid: &str) -> Preconditions {
+    Preconditions { uid: Some(uid.to_owned()), resource_version: None }
+}
+
+fn unless_gone<T>(result: Result<T, ClusterError>) -> Result<Taken, ClusterError> {
+    match result {
+        // The object has gone, or another one has its name by now.
+        Err(ClusterError::Api(kube::Error::Api(status))) if [404, 409].contains(&status.code) => Ok(Taken::Already),
+        result => result.map(|_| Taken::Done),
     }
 }
 

@@ -86,6 +86,10 @@ impl FakeApi {
         self.kept().objects.get(path).cloned().unwrap_or_default()
     }
 
+    pub(super) fn remove(&self, path: &str) -> Value {
+        self.kept().objects.remove(path).unwrap()
+    }
+
     pub(super) fn change(&self, path: &str, change: impl FnOnce(&mut Value)) {
         let mut object = self.object(path);
         change(&mut object);

@@ -110,9 +110,10 @@ fn gives_way(swap: &Swap<'_>, shard: ShardId, draft: &mut Draft) -> Option<Strin
     Some(cancellation.why(swap))
 }
 
-/// A member of the shard that is drained, deleted or lost.
+/// A member of the shard that is drained, deleted or lost. One that has made room for the canary waits for nothing.
 fn awaited_in(view: &View<'_>, ring: &Ring, shard: ShardId) -> Option<MemberId> {
-    let mut seats = view.seats(ring, Some(shard));
+    let has_canary = |id| ring.spare_of(id).is_some_and(|(spare, _)| image::canary(view, ring) == Some(spare));
+    let mut seats = view.seats(ring, Some(shard)).filter(|(id, _)| !(view.has_made_room(*id) && has_canary(*id)));
     let found =
         seats.find(|(id, m)| reasons::reason(view, ring, *id, m).map(reasons::urgency) == Some(Urgency::AtOnce));
     found.map(|(id, _)| id)

@@ -17,7 +17,7 @@ pub(super) const STARTED_WITHIN_S: i64 = 120;
 /// How long a spare with a broken disk is kept. The next one may fare no better, and each costs a full sync.
 const BROKEN_DISK_KEPT_S: i64 = 600;
 /// What Kubernetes calls a pod that no node takes.
-const UNSCHEDULABLE: &str = "Unschedulable";
+pub(super) const UNSCHEDULABLE: &str = "Unschedulable";
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Cancellation {
@@ -144,7 +144,7 @@ fn no_better_place(swap: &Swap<'_>) -> Option<Cancellation> {
     has_sought_for_long(swap).then_some(Cancellation::FindsNoNode)
 }
 
-fn has_sought_for_long(swap: &Swap<'_>) -> bool {
+pub(super) fn has_sought_for_long(swap: &Swap<'_>) -> bool {
     let Swap { view, spare_id, .. } = *swap;
     let is_node_coming = view.observed.surroundings.nodes_on_the_way.contains(&spare_id);
     let allowed_s = if is_node_coming { NODE_STARTED_WITHIN_S } else { PLACE_FOUND_WITHIN_S };

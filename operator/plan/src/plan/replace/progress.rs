@@ -5,7 +5,9 @@ use ringmaster_ring::{Member, MemberId};
 use crate::names;
 use crate::observed::{Pod, PodProblem, StatefulSet, Workload};
 use crate::plan::view::View;
-use crate::plan::{disks, users, volumes};
+use crate::plan::{disks, preemption, users, volumes};
+
+pub(super) const POD_NOT_CREATED: &str = "PodNotCreated";
 
 /// Within this time a StatefulSet has created its pod, unless something refuses the pod.
 const POD_CREATED_WITHIN_S: i64 = 15;
@@ -15,7 +17,7 @@ const CONTAINER_CREATED_WITHIN_S: i64 = 60;
 
 /// What keeps a member from running, as far as Kubernetes says, or from joining the ring.
 pub(in crate::plan) fn problem(view: &View<'_>, id: MemberId) -> Option<PodProblem> {
-    let workload = view.workload(id)?;
+    let Some(workload) = view.workload(id) else { return preemption::problem(view, id) };
     if let Some(refused) =
         refusal(view, id).or_else(|| unreadable_password(view, workload)).or_else(|| volumes::unbound(view, id))
     {
@@ -50,7 +52,7 @@ fn pod_not_created(view: &View<'_>, id: MemberId, set: &StatefulSet) -> Option<P
             format!("its pod cannot be created: {why}. {}", way_out(why, namespace).unwrap_or(format!("See {events}")))
         }
     };
-    Some(PodProblem { reason: "PodNotCreated".to_owned(), message })
+    Some(PodProblem { reason: POD_NOT_CREATED.to_owned(), message })
 }
 
 /// What helps against a refusal of the API server, by its words.
@@ -72,8 +74,8 @@ fn way_out(refusal: &str, namespace: &str) -> Option<String> {
         "Check spec.pod.serviceAccountName"
     } else if has("admission webhook") || has("ValidatingAdmissionPolicy") {
         "Add what the policy requires to spec.pod.labels or spec.pod.annotations"
-    } else if has("limit to request ratio") || has("minimum memory usage") {
-        "Set spec.resources.limits.cpu equal to the request, so that members request their whole limits"
+    } else if has("limit to request ratio") || has(" usage per ") {
+        "Make spec.resources, spec.memory.max and the resources of sidecars fit the LimitRange"
     } else if has("PodSecurity") || has(" is invalid: ") {
         "Check the sidecars, volumes and securityContext in spec.pod"
     } else {

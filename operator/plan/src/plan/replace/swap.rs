@@ -7,7 +7,7 @@ use super::deadline;
 use super::successor::{self, Successor};
 use super::{blocks_retirement, problem, waiting_for};
 use crate::plan::draft::Draft;
-use crate::plan::view::{View, holder};
+use crate::plan::view::{View, holder, replaced_by};
 use crate::plan::{addresses, disks, pods, reasons};
 
 /// How long a full sync may make no progress before the primary that it replaces hands over early.
@@ -24,7 +24,14 @@ pub(super) struct Swap<'a> {
     pub(super) spare: &'a Member,
 }
 
-impl Swap<'_> {
+impl<'a> Swap<'a> {
+    pub(super) fn all(view: &'a View<'a>, ring: &'a Ring) -> impl Iterator<Item = Self> {
+        ring.members.iter().filter(|(_, spare)| spare.is_active()).filter_map(move |(&spare_id, spare)| {
+            let member_id = replaced_by(ring, spare)?;
+            Some(Self { view, ring, member_id, member: ring.members.get(&member_id)?, spare_id, spare })
+        })
+    }
+
     /// Plans the next step, and says what the replacement waits for.
     pub(super) fn step(&self, draft: &mut Draft) -> String {
         let Self { view, ring, member_id, member, spare_id, .. } = *self;

@@ -117,7 +117,7 @@ pub(super) fn differing_copy(swap: &Swap<'_>) -> Option<MemberId> {
 fn copies_behind(swap: &Swap<'_>) -> impl Iterator<Item = MemberId> {
     let Swap { view, ring, spare, .. } = *swap;
     let have_run = view.seats(ring, spare.shard).filter(|(_, copy)| copy.present.is_some());
-    have_run.map(|(id, _)| id).filter(move |id| !view.is_in_sync(ring, *id))
+    have_run.map(|(id, _)| id).filter(move |id| !view.is_in_sync(ring, *id) && !view.has_made_room(*id))
 }
 
 impl Trial<'_> {

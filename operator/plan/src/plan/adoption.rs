@@ -1,0 +1,52 @@
+//! Starts a cluster from the retained volumes of a deleted one (ADR 0037).
+//!
+//! The new cluster takes the old ring's identity. From then on it is a cluster whose pods have all been lost: its members
+//! restart from their volumes.
+
+use std::collections::BTreeSet;
+
+use super::draft::Draft;
+use super::view::View;
+use super::{Step, volumes};
+use crate::observed::Identity;
+use crate::{counted, names};
+
+pub(super) fn adopt(view: &View<'_>, draft: &mut Draft) {
+    let members = view.observed.volumes.keys().copied();
+    let claims = || members.clone().flat_map(|id| volumes::kept(view, id));
+    let recovered: BTreeSet<_> = members.clone().filter(|id| volumes::kept(view, *id).next().is_some()).collect();
+    let (Some(&first_serial), Some(generation)) = (recovered.first(), claims().map(|claim| claim.generation).max())
+    else {
+        let found = retained(view).unwrap_or_else(|| "no earlier cluster with this name left any".to_owned());
+        let message = format!(
+            "there are no volumes of the cluster {}: create the CacheCluster again, with the former name and another adoptVolumesOf, or without it; {found}",
+            view.spec.ring_uid
+        );
+        return draft.block("VolumesMissing", message);
+    };
+    let shards = claims().filter_map(|claim| claim.shard).collect::<BTreeSet<_>>().len();
+    if view.spec.volumes().is_none() || shards > 1 && !view.spec.cluster_mode {
+        let mode = if shards > 1 { " and cluster mode" } else { "" };
+        let message = format!("adopting the volumes of {} needs storage.type: Volume{mode}", counted(shards, "shard"));
+        return draft.block("InvalidSpec", message);
+    }
+    draft.doing.push("adopting the retained volumes".to_owned());
+    let why = format!("Adopting the volumes of {}.", counted(recovered.len(), "member"));
+    let image = view.observed.defaults.image.clone();
+    let identity = Identity { uuid: view.spec.uuid, generation, first_serial, image, recovered };
+    draft.step(Step::CreateIdentity(identity), why);
+}
+
+/// Names the volumes that earlier clusters with this name have left, and what can be done with them.
+pub(super) fn retained(view: &View<'_>) -> Option<String> {
+    let (found, spec) = (&view.observed.surroundings.volumes_of_namesakes, view.spec);
+    let (name, namespace, label, uid) = (&spec.name, &spec.namespace, names::LABEL_CLUSTER, &spec.uid);
+    let choices: Vec<String> = found.keys().map(|uid| format!("`adoptVolumesOf: {uid}`")).collect();
+    (!found.is_empty()).then(|| {
+        format!(
+            "an earlier cluster with this name left {}: `kubectl get pvc -n {namespace} -l 'app.kubernetes.io/instance={name},{label},{label}!={uid}'`. A CacheCluster that is created with {} starts with their data",
+            counted(found.values().sum::<usize>(), "unused PVC"),
+            choices.join(" or ")
+        )
+    })
+}

@@ -1,0 +1,67 @@
+//! Keeps a new member from preempting the others while `pod.priorityClassName` changes.
+//!
+//! The scheduler preempts only for a pod that fits nowhere. So a trial pod with the lowest priority among the members
+//! first shows that there is room. Members go through this one at a time, or several would count on the same room.
+
+use ringmaster_ring::{MemberId, Ring};
+
+use super::draft::Draft;
+use super::view::View;
+use super::{NewMember, Step};
+use crate::observed::PodProblem;
+
+/// The reason of a member's problem while its trial pod finds no node.
+pub(super) const WOULD_PREEMPT: &str = "WouldPreempt";
+/// A trial pod that finds room has ended within this time.
+const CHECKED_WITHIN_S: i64 = 30;
+
+/// Creates a member, or takes the step that has to come first.
+pub(super) fn create_member(view: &View<'_>, ring: &Ring, new: NewMember, why: String, draft: &mut Draft) {
+    let Some(priority_class) = outranked_class(view, ring, &new.spec(view.spec).pod.priority_class_name) else {
+        return draft.step(Step::CreateMember(new), why);
+    };
+    let (checks, id) = (&view.observed.surroundings.room_checks, new.member);
+    let is_active = |id: &MemberId| ring.members.get(id).is_some_and(|member| member.is_active());
+    let seeks_room = |other: &MemberId| match view.has_set(*other) {
+        // A pod that found no node despite its priority takes nobody's room.
+        true => view.pod(*other).is_some_and(|pod| pod.node.is_none() && pod.problem.is_none()),
+        false => checks.contains_key(other),
+    };
+    let is_taken = draft.steps.iter().any(|note| matches!(note.step, Step::CheckRoom { .. } | Step::CreateMember(_)));
+    match checks.get(&id) {
+        Some(check) if check.has_passed => draft.step(Step::CreateMember(new), why),
+        None if !is_taken && !ring.members.keys().filter(|id| is_active(id)).any(seeks_room) => {
+            let why = format!("Checking that {} fits without preempting a member.", view.name(id));
+            draft.step(Step::CheckRoom { like: new, priority_class }, why);
+        }
+        Some(_) | None => {}
+    }
+}
+
+/// The class of the members with the lowest priority, unless that is `class`. Only pods tell what a class is worth.
+fn outranked_class(view: &View<'_>, ring: &Ring, class: &str) -> Option<String> {
+    let active = ring.members.iter().filter(|(_, member)| member.is_active());
+    let placed = active.filter_map(|(id, _)| Some((*id, view.pod(*id).filter(|pod| pod.node.is_some())?.priority)));
+    let lowest = placed.clone().map(|(_, priority)| priority).min()?;
+    let mut other = None;
+    for (id, _) in placed.filter(|(_, priority)| *priority == lowest) {
+        let found = match &view.set(id).map(|set| &set.template) {
+            Some(template) if **template == view.spec.template.0 => Some(view.spec.pod.priority_class_name.clone()),
+            Some(template) => view.made_from(id, template).map(|spec| spec.pod.priority_class_name),
+            None => None,
+        };
+        if found.as_deref() == Some(class) {
+            return None;
+        }
+        other = other.or(found);
+    }
+    other
+}
+
+pub(super) fn problem(view: &View<'_>, id: MemberId) -> Option<PodProblem> {
+    let check = view.observed.surroundings.room_checks.get(&id)?;
+    (!check.has_passed && view.seconds_since(check.created_at) >= CHECKED_WITHIN_S).then(|| PodProblem {
+        reason: WOULD_PREEMPT.to_owned(),
+        message: "there is no room for it, and with the new pod.priorityClassName it could preempt another member: make room for one more pod, or revert that field".to_owned(),
+    })
+}

@@ -1,0 +1,197 @@
+//! Gives up a copy when a spare has no room, so that the spare gets the room of its member (ADR 0037).
+//!
+//! That happens with `maintenance.onNoRoom: ReplaceInPlace`, and whenever waiting would end in a loss: all copies of a
+//! shard, or half of the voters, are terminating. To the ring it is the crash of a replica.
+
+use ringmaster_ring::{Command, Member, MemberId, ReplaceReason, Ring};
+
+use super::cancellation::{UNSCHEDULABLE, has_sought_for_long};
+use super::progress::POD_NOT_CREATED;
+use super::swap::Swap;
+use super::{blocks_retirement, problem};
+use crate::crd::OnNoRoom;
+use crate::observed::Pod;
+use crate::plan::draft::Draft;
+use crate::plan::preemption::WOULD_PREEMPT;
+use crate::plan::view::View;
+use crate::plan::{Step, reasons, volumes};
+
+/// The grace period of a pod that must not wait for its replacement. An active member uses all of it.
+pub const KILL_GRACE_S: i64 = 2;
+/// How long a spare waits for a quota. Retired members free theirs within this time, and no autoscaler adds any.
+const QUOTA_WAIT_S: i64 = 30;
+
+/// What a member that cannot start is short of.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Shortage {
+    Quota,
+    /// Nodes are full.
+    Capacity,
+    /// No node takes it for another reason, such as cordons.
+    Nodes,
+}
+
+pub(in crate::plan) fn make_room(view: &View<'_>, ring: &Ring, draft: &mut Draft) {
+    let mut swaps: Vec<Swap<'_>> = Swap::all(view, ring).collect();
+    swaps.iter().filter(|swap| !view.has_set(swap.member_id)).for_each(|swap| finish(swap, draft));
+    swaps.retain(|swap| !draft.dismissed.contains(&swap.spare_id) && shortage_in_place(swap).is_some());
+    swaps.iter().for_each(|swap| report(swap, draft));
+    // Data comes before votes, and a primary has to hand over first.
+    swaps.sort_by_key(|swap| (swap.member.shard.is_none(), ring.is_primary(swap.member_id)));
+    // One at a time: the next plan counts the copies and votes that are left.
+    let Some((swap, because)) = swaps.iter().find_map(|swap| Some((swap, reason_to_give_up(swap)?))) else { return };
+    let (id, name) = (swap.member_id, view.name(swap.member_id));
+    if let Some((shard_id, shard)) = ring.shard_of_member(id).filter(|_| ring.is_primary(id)) {
+        let successor = other_copies(swap).min_by_key(|copy| view.pod(*copy).is_some_and(Pod::is_deleting));
+        successor.into_iter().for_each(|successor| drop(swap.hand_to(successor, (shard_id, shard), draft)));
+    } else if let Some(pod) = view.pod(id) {
+        if let Some(set) = view.set(id) {
+            let why = format!("Deleting {name} before it is replaced: there is no room for a spare, and {because}.");
+            draft.step(Step::DeleteMember { member: id, uid: set.uid.clone() }, why);
+        }
+        draft.step(Step::KillPod { member: id, uid: pod.uid.clone() }, format!("Stopping {name} to free its room."));
+    }
+}
+
+/// Passes the room of a member that is gone on to the spares of its shard.
+fn finish(swap: &Swap<'_>, draft: &mut Draft) {
+    let Swap { view, ring, member_id, member, spare_id, .. } = *swap;
+    let Some(gone_at) = view.absent_since(ring, member_id).filter(|_| view.pod(member_id).is_none()) else { return };
+    let Some(set) = view.set(spare_id).filter(|_| shortage(view, spare_id) == Some(Shortage::Quota)) else { return };
+    if volumes::kept(view, member_id).next().is_some() && blocks_retirement(ring, member_id, member).is_none() {
+        let why = format!("Retiring {}: its volumes may count against the quota.", view.name(member_id));
+        draft.propose_on(member.shard, Command::Retire { member: member_id, if_version: member.version }, why);
+    }
+    // After each refusal, a StatefulSet waits twice as long with its next pod, up to a quarter of an hour.
+    if view.pod(spare_id).is_none() && !set.deleting && set.created_at < gone_at {
+        let why = format!("Recreating the StatefulSet {}, so that it tries again at once.", view.name(spare_id));
+        draft.step(Step::DeleteMember { member: spare_id, uid: set.uid.clone() }, why);
+    }
+}
+
+fn shortage(view: &View<'_>, id: MemberId) -> Option<Shortage> {
+    let problem = problem(view, id)?;
+    let says = |words: &str| problem.message.contains(words);
+    match problem.reason.as_str() {
+        POD_NOT_CREATED => says("exceeded quota").then_some(Shortage::Quota),
+        WOULD_PREEMPT => Some(Shortage::Capacity),
+        UNSCHEDULABLE if says("Insufficient ") || says("Too many pods") => Some(Shortage::Capacity),
+        UNSCHEDULABLE => Some(Shortage::Nodes),
+        _ => None,
+    }
+}
+
+/// What keeps a member from being replaced. Its own spare may run, while that of a copy which was given up does not.
+fn shortage_in_place(swap: &Swap<'_>) -> Option<Shortage> {
+    let Swap { view, ring, member_id, member, .. } = *swap;
+    let is_peer = |other: &Member| other.is_active() && other.shard == member.shard;
+    let mut peers = ring.members.iter().filter(|(id, other)| **id != member_id && is_peer(other));
+    is_running(view, member_id).then(|| peers.find_map(|(id, _)| shortage(view, *id)))?
+}
+
+/// Whether a member's pod takes room that it would free.
+fn is_running(view: &View<'_>, id: MemberId) -> bool {
+    let is_killed = |pod: &Pod| pod.is_deleting() && pod.grace_s <= KILL_GRACE_S;
+    view.pod(id).is_some_and(|pod| pod.node.is_some() && !is_killed(pod)) && !view.stands_on_lost_node(id)
+}
+
+/// The end of a sentence.
+fn reason_to_give_up(swap: &Swap<'_>) -> Option<&'static str> {
+    let Swap { view, ring, member_id, member, .. } = *swap;
+    let others = other_copies(swap).count();
+    let is_only_gap = member.shard.is_none() || others + 1 >= usize::from(ring.settings.copies);
+    let is_handing_over = ring.shard_of_member(member_id).is_some_and(|(_, shard)| shard.pending_from.is_some());
+    if member.shard.is_some() && others == 0 || is_handing_over || !keeps_majority(swap) {
+        return None;
+    }
+    let pod = view.pod(member_id)?;
+    if let Some(killed_at) = pod.killed_at.filter(|_| would_end_in_loss(swap)) {
+        // The second half of the grace period is long enough to sync every copy.
+        let (waited_s, half_s) = (pod.grace_s + view.seconds_since(killed_at), pod.grace_s / 2);
+        let is_futile = is_only_gap && shortage_in_place(swap) == Some(Shortage::Quota) && waited_s >= QUOTA_WAIT_S;
+        if is_futile || waited_s >= half_s && (is_only_gap || !is_syncing(swap)) {
+            return Some("the other members would be killed together with it");
+        }
+    }
+    let is_allowed = view.spec.on_no_room == OnNoRoom::ReplaceInPlace && may_replace_in_place(swap);
+    (is_allowed && is_only_gap && has_waited(swap)).then_some("maintenance.onNoRoom is ReplaceInPlace")
+}
+
+/// The other in-sync copies of the member's shard that could take over.
+fn other_copies<'a>(swap: &Swap<'a>) -> impl Iterator<Item = MemberId> + use<'a> {
+    let Swap { view, ring, member_id, .. } = *swap;
+    let copies = ring.shard_of_member(member_id).into_iter().flat_map(|(_, shard)| view.copies_left(ring, shard));
+    copies
+        .filter(move |id| *id != member_id && view.status(*id).is_some() && is_running(view, *id) && !ring.differs(*id))
+}
+
+/// Whether a member of the shard has found room, and is not in sync yet.
+fn is_syncing(swap: &Swap<'_>) -> bool {
+    let Swap { view, ring, member, .. } = *swap;
+    let mut peers = member.shard.into_iter().flat_map(|shard| ring.members_of(shard));
+    peers.any(|(id, _)| is_running(view, id) && !view.is_in_sync(ring, id))
+}
+
+/// The members whose votes count now.
+fn live_voters<'a>(swap: &Swap<'a>) -> impl Iterator<Item = MemberId> + use<'a> {
+    let (Swap { view, ring, .. }, silent) = (*swap, swap.view.silent_voters(swap.ring));
+    let heard = ring.voters.iter().filter(move |voter| !silent.contains(voter));
+    heard.filter_map(|voter| Some(ring.member_of_voter(*voter)?.0)).filter(|id| is_running(view, *id))
+}
+
+fn keeps_majority(swap: &Swap<'_>) -> bool {
+    live_voters(swap).filter(|id| *id != swap.member_id).count() * 2 > swap.ring.voters.len()
+}
+
+/// Whether the end of the grace periods would take all copies of the member's shard, or the ring's majority.
+fn would_end_in_loss(swap: &Swap<'_>) -> bool {
+    let Swap { view, ring, member_id, member, .. } = *swap;
+    let stays = |id: &MemberId| view.pod(*id).is_some_and(|pod| !pod.is_deleting());
+    let is_last =
+        member.shard.is_some() && view.is_in_sync(ring, member_id) && !other_copies(swap).any(|id| stays(&id));
+    let votes = live_voters(swap).any(|id| id == member_id);
+    is_last || votes && live_voters(swap).filter(stays).count() * 2 <= ring.voters.len()
+}
+
+/// Whether the replacement would finish if the member went first, without stopping writes.
+fn may_replace_in_place(swap: &Swap<'_>) -> bool {
+    let Swap { view, ring, member_id, member, spare_id, .. } = *swap;
+    let keeps_writing = member.shard.is_none() || ring.settings.copies > ring.settings.min_in_sync;
+    let helps = match (reasons::reason(view, ring, member_id, member), shortage(view, spare_id)) {
+        (None | Some(ReplaceReason::Misplaced), _) => false,
+        (Some(ReplaceReason::NodeCordoned | ReplaceReason::Terminating), _) => true,
+        // A spec that no node satisfies must not cost a copy.
+        (Some(_), shortage) => shortage != Some(Shortage::Nodes),
+    };
+    keeps_writing && helps && !reasons::is_drained_later(view, ring, member_id)
+}
+
+/// Whether the spare has had its chance to find room, on a new node or beside another copy.
+fn has_waited(swap: &Swap<'_>) -> bool {
+    let Swap { view, ring, spare_id, .. } = *swap;
+    match (shortage(view, spare_id), view.set(spare_id)) {
+        (None, _) => view.is_in_sync(ring, spare_id),
+        (Some(_), None) => true,
+        (Some(Shortage::Quota), Some(set)) => view.seconds_since(set.created_at) >= QUOTA_WAIT_S,
+        (Some(_), Some(set)) if view.observed.surroundings.nodes_on_the_way.contains(&spare_id) => {
+            !set.own_node_required && has_sought_for_long(swap)
+        }
+        (Some(_), Some(set)) => !set.own_node_required && view.seconds_since(set.created_at) >= QUOTA_WAIT_S,
+    }
+}
+
+/// Names the deadline of a terminating member, and the field that lets a replacement finish.
+fn report(swap: &Swap<'_>, draft: &mut Draft) {
+    let Swap { view, member_id, member, .. } = *swap;
+    if let Some(at) = view.pod(member_id).and_then(|pod| pod.killed_at) {
+        let is_last = member.shard.is_some() && other_copies(swap).next().is_none();
+        let cost = if is_last { ", and it is the only copy of its shard" } else { "" };
+        draft.block(NO_ROOM, format!("{} is killed at {at} even if no spare has room{cost}", view.name(member_id)));
+    }
+    if view.spec.on_no_room == OnNoRoom::Wait && may_replace_in_place(swap) && keeps_majority(swap) {
+        let advice = "without room for a spare, maintenance.onNoRoom: ReplaceInPlace replaces one replica at a time, and its shard has one copy fewer meanwhile";
+        draft.block(NO_ROOM, advice);
+    }
+}
+
+const NO_ROOM: &str = "NoRoomForSpare";

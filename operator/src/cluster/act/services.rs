@@ -1,0 +1,79 @@
+//! Keeps a cluster's Services and disruption budgets as the plan wants them, and reports those that it had to put right.
+
+use std::hash::{DefaultHasher, Hash, Hasher};
+use std::time::Duration;
+
+use k8s_openapi::api::policy::v1::PodDisruptionBudget;
+use kube::ResourceExt;
+use kube::api::{Api, Patch};
+use kube::runtime::events::EventType;
+use ringmaster_plan::{Observed, Plan, build, names};
+use serde_json::json;
+
+use super::{RESTORED, network_policy, own_patch, publish};
+use crate::cluster::observe::Handles;
+use crate::cluster::refusals::Refusals;
+use crate::cluster::{Context, addresses, guards, reference, within};
+
+/// Longer than the time between two reconciliations.
+const REMEMBERED_FOR: Duration = Duration::from_secs(3_600);
+
+/// Returns whether it changed anything.
+pub(super) async fn keep(
+    context: &Context,
+    (observed, handles): (&Observed, &Handles),
+    plan: &Plan,
+    refusals: &mut Refusals,
+) -> bool {
+    let mut changed = plan.closes_budgets && close_budgets(context, observed, &handles.budgets, refusals).await;
+    let Some((spec, wanted)) = &plan.asked else { return changed };
+    let (client, uid, cluster) = (&context.client, spec.uid.as_str(), &observed.cluster);
+    let budgets = if plan.closes_budgets { Vec::new() } else { build::budgets(spec, wanted) };
+    let (mut services, mut applied) = (build::services(spec).to_vec(), Vec::new());
+    if let Some(addresses) = &plan.addresses {
+        services.extend(build::addresses(spec, addresses));
+        changed |= addresses::drop_others(client, uid, &services, &handles.services, refusals).await;
+        applied.extend(addresses::reclaim(client, uid, &services, observed).await);
+    }
+    services.extend(build::outside(spec, observed.ring.as_ref()));
+    applied.extend(guards::keep(client, uid, &services, &handles.services, refusals).await);
+    if spec.expose.is_none() {
+        let name = names::outside_service(&spec.name);
+        changed |= guards::remove(client, uid, &name, &handles.services, refusals).await;
+    }
+    applied.extend(guards::keep(client, uid, &budgets, &handles.budgets, refusals).await);
+
+    let mut hasher = DefaultHasher::new();
+    json!([services, budgets]).to_string().hash(&mut hasher);
+    // The same objects were right after the last pass, so somebody else has changed them.
+    let was_right = context.rendered.get(uid) == Some(hasher.finish());
+    for object in applied.iter().filter(|_| was_right) {
+        let note = format!(
+            "Restored the {object}, which was edited or deleted. Change service, expose or maintenance in the CacheCluster instead."
+        );
+        publish(context, &reference(cluster), EventType::Warning, RESTORED, &note, object.replace(' ', "/")).await;
+    }
+    context.rendered.insert(uid, if refusals.first().is_none() { hasher.finish() } else { 0 }, REMEMBERED_FOR);
+    network_policy::keep(client, cluster, spec, refusals).await || changed || !applied.is_empty()
+}
+
+async fn close_budgets(
+    context: &Context,
+    observed: &Observed,
+    budgets: &[PodDisruptionBudget],
+    refusals: &mut Refusals,
+) -> bool {
+    let (cluster, mut changed) = (&observed.cluster, false);
+    let (Some(ring), Some(uid)) = (&observed.ring, cluster.uid()) else { return false };
+    let api: Api<PodDisruptionBudget> =
+        Api::namespaced(context.client.clone(), &cluster.namespace().unwrap_or_default());
+    for budget in budgets.iter().filter(|budget| guards::belongs_to(*budget, &uid)) {
+        let Some(patch) = build::closed_budget(budget, ring) else { continue };
+        context.rendered.insert(&uid, 0, REMEMBERED_FOR);
+        match within("patch budget", api.patch(&budget.name_any(), &own_patch(), &Patch::Merge(patch))).await {
+            Ok(_) => changed = true,
+            Err(error) => refusals.note(&format!("Closing PodDisruptionBudget {}.", budget.name_any()), error),
+        }
+    }
+    changed
+}

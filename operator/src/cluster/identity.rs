@@ -1,0 +1,170 @@
+//! The Secrets with a ring's identity and its birth record: read, written, and restored after a deletion.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::str::FromStr;
+
+use k8s_openapi::ByteString;
+use k8s_openapi::api::core::v1::Secret;
+use kube::runtime::events::EventType;
+use kube::{Api, Client, ResourceExt};
+use rand::Rng;
+use ringmaster_plan::crd::CacheCluster;
+use ringmaster_plan::observed::{Birth, Identity};
+use ringmaster_plan::{Observed, build, names};
+use ringmaster_ring::{Generation, MemberId};
+
+use super::act::{RESTORED, own_post, publish};
+use super::{ClusterError, Context, reference, within};
+
+/// The token that members of the newest generation obey.
+pub(crate) async fn token(client: &Client, cluster: &CacheCluster) -> Result<Option<String>, ClusterError> {
+    Ok(newest(client, cluster).await?.map(|(_, token)| token))
+}
+
+/// The operator may read Secrets by name only. It begins with the generation in the status, and tries the later ones,
+/// or else the earlier ones.
+pub(super) async fn newest(
+    client: &Client,
+    cluster: &CacheCluster,
+) -> Result<Option<(Identity, String)>, ClusterError> {
+    let known = cluster.status.as_ref().map_or(0, |status| status.ring_generation).max(1);
+    let mut newest = None;
+    for generation in known..=u32::MAX {
+        let Some(found) = read(client, cluster, Generation(generation)).await? else { break };
+        newest = Some(found);
+    }
+    for generation in (1..known).rev() {
+        if newest.is_none() {
+            newest = read(client, cluster, Generation(generation)).await?;
+        }
+    }
+    Ok(newest)
+}
+
+async fn read(
+    client: &Client,
+    cluster: &CacheCluster,
+    generation: Generation,
+) -> Result<Option<(Identity, String)>, ClusterError> {
+    let secrets: Api<Secret> = Api::namespaced(client.clone(), &cluster.namespace().unwrap_or_default());
+    let name = names::identity_secret(&cluster.name_any(), &cluster.uid().unwrap_or_default(), generation);
+    let Some(secret) = within("get secret", secrets.get_opt(&name)).await? else { return Ok(None) };
+    let undecodable = || ClusterError::Undecodable { name, why: "a key is missing or invalid".to_owned() };
+    identity_of(&secret).map(Some).ok_or_else(undecodable)
+}
+
+/// Writes the Secrets again that somebody has deleted: the newest one from memory, and those of earlier generations that
+/// members still mount. Returns whether it wrote one.
+pub(super) async fn restore(context: &Context, observed: &Observed) -> Result<bool, ClusterError> {
+    let cluster = &observed.cluster;
+    let Some((newest, token)) = context.tokens.newest(cluster) else { return Ok(false) };
+    let mounted = newest.recovered.iter().filter_map(|id| Some(observed.workloads.get(id)?.generation));
+    let mut missing: BTreeSet<Generation> = mounted.filter(|generation| *generation < newest.generation).collect();
+    if observed.identity.as_ref().is_none_or(|found| found.generation < newest.generation) {
+        missing.insert(newest.generation);
+    }
+    let mut has_written = false;
+    for generation in missing {
+        if read(&context.client, cluster, generation).await?.is_some() {
+            continue;
+        }
+        let secret = identity_secret(cluster, &Identity { generation, ..newest.clone() }, token.clone());
+        let secrets: Api<Secret> = Api::namespaced(context.client.clone(), &cluster.namespace().unwrap_or_default());
+        within("create secret", secrets.create(&own_post(), &secret)).await?;
+        let note =
+            format!("Restored the deleted Secret {}. Keep it: no member can start without it.", secret.name_any());
+        tracing::warn!(cluster = %cluster.name_any(), namespace = ?cluster.namespace(), "{note}");
+        publish(context, &reference(cluster), EventType::Warning, RESTORED, &note, secret.name_any()).await;
+        has_written = true;
+    }
+    Ok(has_written)
+}
+
+fn identity_of(secret: &Secret) -> Option<(Identity, String)> {
+    let data = secret.data.as_ref()?;
+    let identity = Identity {
+        uuid: field(data, "uuid")?,
+        generation: field(data, "generation")?,
+        first_serial: field(data, "firstSerial")?,
+        image: field(data, "image")?,
+        recovered: recovered(data)?,
+    };
+    Some((identity, field(data, "token")?))
+}
+
+/// `None` if the list cannot be read: without it, those members would be taken for lost.
+fn recovered(data: &BTreeMap<String, ByteString>) -> Option<BTreeSet<MemberId>> {
+    match data.contains_key("recovered") {
+        true => field::<String>(data, "recovered")?.split(',').map(|id| id.parse().ok()).collect(),
+        false => Some(BTreeSet::new()),
+    }
+}
+
+pub(super) async fn birth(
+    client: &Client,
+    namespace: &str,
+    name: &str,
+    uid: &str,
+    generation: Generation,
+) -> Result<Option<Birth>, ClusterError> {
+    let secrets: Api<Secret> = Api::namespaced(client.clone(), namespace);
+    let secret_name = names::birth_secret(name, uid, generation);
+    let Some(secret) = within("get secret", secrets.get_opt(&secret_name)).await? else { return Ok(None) };
+    let birth = secret.data.as_ref().and_then(|data| {
+        Some(Birth {
+            generation: field(data, "generation")?,
+            founder: field(data, "founder")?,
+            voter: field(data, "voter")?,
+        })
+    });
+    // A record that cannot be read exists all the same, so this is an error.
+    birth
+        .map(Some)
+        .ok_or(ClusterError::Undecodable { name: secret_name, why: "a key is missing or invalid".to_owned() })
+}
+
+fn field<T: FromStr>(data: &BTreeMap<String, ByteString>, key: &str) -> Option<T> {
+    std::str::from_utf8(&data.get(key)?.0).ok()?.trim().parse().ok()
+}
+
+pub(super) fn random_token() -> String {
+    let token: [u8; 32] = rand::thread_rng().r#gen();
+    token.iter().map(|byte| format!("{byte:02x}")).collect()
+}
+
+pub(super) fn identity_secret(cluster: &CacheCluster, identity: &Identity, token: String) -> Secret {
+    let Identity { uuid, generation, first_serial, image, recovered } = identity;
+    let recovered: Vec<String> = recovered.iter().map(ToString::to_string).collect();
+    let recovered = (!recovered.is_empty()).then(|| ("recovered", recovered.join(",")));
+    let fields = [
+        ("uuid", uuid.to_string()),
+        ("generation", generation.to_string()),
+        ("firstSerial", first_serial.to_string()),
+        ("image", image.clone()),
+        ("token", token),
+    ];
+    let fields: Vec<_> = fields.into_iter().chain(recovered).collect();
+    secret(
+        cluster,
+        names::identity_secret(&cluster.name_any(), &cluster.uid().unwrap_or_default(), *generation),
+        &fields,
+    )
+}
+
+pub(super) fn birth_secret(cluster: &CacheCluster, birth: &Birth) -> Secret {
+    let Birth { generation, founder, voter } = birth;
+    let fields =
+        [("generation", generation.to_string()), ("founder", founder.to_string()), ("voter", voter.to_string())];
+    secret(cluster, names::birth_secret(&cluster.name_any(), &cluster.uid().unwrap_or_default(), *generation), &fields)
+}
+
+fn secret(cluster: &CacheCluster, name: String, fields: &[(&str, String)]) -> Secret {
+    let data = fields.iter().map(|(key, value)| ((*key).to_owned(), ByteString(value.clone().into_bytes())));
+    Secret {
+        metadata: build::owned_by(cluster, name),
+        data: Some(data.collect()),
+        immutable: Some(true),
+        type_: Some("ringmaster.dev/ring".to_owned()),
+        ..Secret::default()
+    }
+}

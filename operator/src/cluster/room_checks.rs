@@ -1,0 +1,35 @@
+//! Reads the Jobs that check whether a new member would fit without preempting another.
+
+use std::collections::BTreeMap;
+
+use k8s_openapi::api::batch::v1::Job;
+use kube::api::{Api, ListParams};
+use kube::{Client, ResourceExt};
+use ringmaster_plan::observed::RoomCheck;
+use ringmaster_plan::{Observed, build, names};
+use ringmaster_ring::MemberId;
+
+use super::observe::member_of;
+use super::{ClusterError, within};
+
+/// Costs a request only while a member waits for its StatefulSet.
+pub(super) async fn observe(
+    client: &Client,
+    observed: &Observed,
+) -> Result<BTreeMap<MemberId, RoomCheck>, ClusterError> {
+    let mut members = observed.ring.iter().flat_map(|ring| ring.members.keys());
+    if members.all(|id| observed.workloads.contains_key(id)) {
+        return Ok(BTreeMap::new());
+    }
+    let (cluster, mut checks) = (&observed.cluster, BTreeMap::new());
+    let api: Api<Job> = Api::namespaced(client.clone(), &cluster.namespace().unwrap_or_default());
+    let (uid, component) = (cluster.uid().unwrap_or_default(), build::ROOM_CHECK);
+    let selector = format!("app.kubernetes.io/component={component},{}={uid}", names::LABEL_CLUSTER);
+    for job in within("list jobs", api.list(&ListParams::default().labels(&selector))).await? {
+        let (Some(id), Some(created_at)) = (member_of(job.labels()), job.creation_timestamp()) else { continue };
+        // However its pod has ended, it had a node.
+        let has_passed = job.status.as_ref().is_some_and(|status| status.succeeded.max(status.failed) > Some(0));
+        checks.insert(id, RoomCheck { created_at: created_at.0, has_passed });
+    }
+    Ok(checks)
+}
