@@ -81,6 +81,23 @@ fn a_bucket_comes_with_its_limits_and_a_service_and_nothing_changes_afterwards()
 }
 
 #[test]
+fn an_adopted_bucket_keeps_its_database_until_its_new_resource_is_deleted() {
+    let mut bed = bed(CLOSED);
+    bed.follow(&[wanted("blog", ""), wanted("shop", "")]);
+    let database = bed.bucket("shop").db;
+    let cluster = &mut bed.observed.cluster;
+    cluster.spec.adopt_volumes_of =
+        cluster.metadata.uid.replace("11111111-0000-4000-8000-000000000002".into()).unwrap();
+    bed.follow(&[]);
+    let mut shop = wanted("shop", "");
+    shop.resource.metadata.uid = Some("new".to_owned());
+    assert_eq!(bed.follow(&[shop]), ["True Served"]);
+    assert_eq!(bed.bucket("shop").db, database);
+    bed.follow(&[]);
+    assert_eq!(bed.observed.ring.unwrap().buckets.buckets.keys().collect::<Vec<_>>(), ["blog"]);
+}
+
+#[test]
 fn each_refusal_names_its_cause_and_holds_up_no_other_bucket() {
     let users = "auth: {passwordSecret: {name: admin}, users: [{name: ann, rules: nopass}]}";
     let all = [

@@ -18,6 +18,7 @@ mod crd;
 mod differences;
 mod following;
 mod health;
+mod mistakes;
 mod objects;
 mod pace;
 mod pods;

@@ -1,0 +1,307 @@
+//! What administrators do by mistake, and clusters without room for a spare: no data is lost, and there is a way on.
+
+use std::collections::BTreeSet;
+
+use proptest::prelude::*;
+use ringmaster_plan::crd::OnNoRoom;
+use ringmaster_plan::{build, plan};
+use ringmaster_ring::{MemberId, ShardId};
+
+use crate::world::World;
+
+const NODES: [(&str, &str); 4] = [("node1", "zone-1"), ("node2", "zone-2"), ("node3", "zone-3"), ("node4", "zone-3")];
+const PAIR: &str = "{shards: 1, copies: 2, maintenance: {canarySeconds: 3}}";
+
+fn settled_on(nodes: &[(&str, &str)], spec: &str) -> World {
+    let mut world = World::new(serde_yaml::from_str(spec).unwrap(), nodes);
+    world.settle(100);
+    pass(&mut world, 12);
+    world
+}
+
+fn settled(spec: &str) -> World {
+    settled_on(&NODES, spec)
+}
+
+fn pass(world: &mut World, turns: u32) {
+    (0..turns).for_each(|_| drop(world.turn(|| true)));
+}
+
+fn members(world: &World) -> Vec<MemberId> {
+    world.workloads.keys().copied().collect()
+}
+
+/// Status, reason and message.
+fn condition(world: &World, kind: &str) -> String {
+    let found = world.cluster.status.as_ref().unwrap().conditions.iter().find(|it| it.type_ == kind).unwrap();
+    format!("{} {}: {}", found.status, found.reason, found.message)
+}
+
+fn assert_whole(world: &World) {
+    let log = world.log.join("\n");
+    assert!(condition(world, "DataLost").starts_with("False"), "{}\n{log}", condition(world, "DataLost"));
+    assert!(
+        condition(world, "Redundant").starts_with("True") && condition(world, "Ready").starts_with("True"),
+        "{log}"
+    );
+    assert_eq!(world.formed, 1, "{log}");
+}
+
+#[test]
+fn a_scaled_and_an_orphaned_stateful_set_are_put_right_without_a_replacement() {
+    let mut world = settled(PAIR);
+    world.scale_set(MemberId(1), 2);
+    world.orphan(MemberId(2));
+    world.settle(5);
+    assert!(world.workloads.values().all(|workload| workload.set.as_ref().is_some_and(|set| !set.is_scaled)));
+    assert_eq!(members(&world), [1, 2, 3].map(MemberId));
+    assert!(world.log.iter().any(|line| line.contains("change shards or copies in the CacheCluster")));
+}
+
+#[test]
+fn all_pods_deleted_under_a_full_quota_keep_the_data() {
+    for (shards, copies) in [(1, 2), (1, 3), (3, 2), (2, 2)] {
+        let mut world = settled(&format!("{{shards: {shards}, copies: {copies}}}"));
+        world.fill_quota();
+        members(&world).into_iter().for_each(|id| world.delete_pod(id));
+        pass(&mut world, 20);
+        assert!(
+            condition(&world, "Progressing").contains("is killed at 2027-"),
+            "{}",
+            condition(&world, "Progressing")
+        );
+        assert_eq!(world.fewest_copies, copies, "a copy was given up before the quota had its time");
+        world.settle(900);
+        assert_whole(&world);
+    }
+}
+
+#[test]
+fn one_deleted_pod_waits_for_its_spare_as_long_as_it_can() {
+    let mut world = settled(PAIR);
+    world.fill_quota();
+    world.delete_pod(MemberId(2));
+    pass(&mut world, 500);
+    world.quota = usize::MAX;
+    world.settle(60);
+    assert_eq!(world.fewest_copies, 2);
+}
+
+#[test]
+fn a_rolling_update_without_room_waits_and_suggests_the_field_that_lets_it_finish() {
+    for spec in [
+        PAIR,
+        "{shards: 3, copies: 2, maintenance: {canarySeconds: 3}}",
+        "{shards: 1, copies: 2, storage: {type: Volume}, maintenance: {canarySeconds: 3}}",
+    ] {
+        let mut world = settled(spec);
+        let before = members(&world);
+        world.fill_quota();
+        world.cluster.spec.image = "ringmaster-node:2".to_owned();
+        pass(&mut world, 100);
+        assert!(condition(&world, "Progressing").contains("maintenance.onNoRoom: ReplaceInPlace"), "{spec}");
+        assert_eq!(world.fewest_copies, 2);
+        world.cluster.spec.maintenance.on_no_room = Some(OnNoRoom::ReplaceInPlace);
+        world.settle(1_500);
+        assert_whole(&world);
+        assert_eq!((world.images(), world.fewest_copies), (BTreeSet::from(["ringmaster-node:2"]), 1));
+        assert!(members(&world).iter().all(|id| !before.contains(id)));
+    }
+}
+
+#[test]
+fn a_bad_image_is_rolled_back_in_place() {
+    let mut world = settled("{shards: 1, copies: 2, maintenance: {onNoRoom: ReplaceInPlace}}");
+    world.fill_quota();
+    world.cluster.spec.image = "bad".to_owned();
+    pass(&mut world, 500);
+    assert_whole(&world);
+    assert!(condition(&world, "Progressing").starts_with("False RollAborted"));
+}
+
+#[test]
+fn full_nodes_are_drained_one_after_another_with_replacement_in_place() {
+    let mut world = settled_on(&NODES[..3], "{shards: 1, copies: 2, maintenance: {onNoRoom: ReplaceInPlace}}");
+    world.room = 1;
+    for (node, _) in &NODES[..3] {
+        world.drain(node, 400);
+        world.cordon(node, false);
+        world.settle(900);
+    }
+    assert_whole(&world);
+}
+
+#[test]
+fn a_spec_that_no_node_satisfies_costs_no_copy() {
+    let mut world = settled("{shards: 1, copies: 2, maintenance: {onNoRoom: ReplaceInPlace}}");
+    world.cluster.spec.placement.node_selector.insert("pool".to_owned(), "mistyped".to_owned());
+    pass(&mut world, 400);
+    assert_eq!(world.fewest_copies, 2);
+}
+
+#[test]
+fn a_new_priority_class_preempts_no_member() {
+    for (before, after) in [("", "high"), ("low", ""), ("high", "low")] {
+        let spec = format!("{{shards: 1, copies: 1, pod: {{priorityClassName: '{before}'}}}}");
+        let mut world = settled_on(&NODES[..1], &spec);
+        world.room = 1;
+        after.clone_into(&mut world.cluster.spec.pod.priority_class_name);
+        pass(&mut world, 700);
+        assert!(condition(&world, "Progressing").contains("make room for one more pod"), "{before} to {after}");
+        world.room = 2;
+        world.settle(100);
+        assert_whole(&world);
+        assert_eq!((world.preempted, members(&world).contains(&MemberId(1))), (0, false));
+    }
+}
+
+#[test]
+fn a_pair_that_lost_both_copies_starts_empty_although_its_witness_survives() {
+    let mut world = settled(PAIR);
+    [1, 2].into_iter().for_each(|id| world.kill_pod(MemberId(id)));
+    pass(&mut world, 3);
+    assert!(condition(&world, "DataLost").starts_with("True"));
+    assert!(!condition(&world, "Degraded").contains("--force"));
+    world.settle(150);
+    assert!(condition(&world, "Ready").starts_with("True") && condition(&world, "DataLost").starts_with("True"));
+    assert_eq!((world.formed, world.workloads.len()), (2, 3));
+}
+
+#[test]
+fn no_ring_starts_empty_while_a_copy_may_be_left_or_the_user_wants_to_wait() {
+    let mut world = settled(PAIR);
+    world.kill_pod(MemberId(1));
+    let node = world.node_of(MemberId(2)).unwrap().to_owned();
+    world.lose_node(&node);
+    pass(&mut world, 400);
+    assert_eq!(world.formed, 1);
+    assert!(condition(&world, "DataLost").starts_with("False") && !condition(&world, "Degraded").contains("--force"));
+
+    let mut world = settled("{shards: 1, copies: 2, consistency: {onDataLoss: Wait}}");
+    [1, 2].into_iter().for_each(|id| world.kill_pod(MemberId(id)));
+    pass(&mut world, 400);
+    assert_eq!(world.formed, 1);
+    assert!(condition(&world, "Progressing").starts_with("False EveryCopyLost"));
+}
+
+#[test]
+fn a_new_cluster_adopts_the_volumes_of_a_deleted_one_and_so_does_the_next() {
+    let mut world = settled("{shards: 2, copies: 2, storage: {type: Volume, sync: always}}");
+    let before = members(&world);
+    for _ in 0..2 {
+        world.delete_and_adopt();
+        world.settle(200);
+        assert_whole(&world);
+        assert_eq!(members(&world), before);
+        assert!(world.storage.claims.values().flatten().all(|claim| !claim.is_retained && !claim.deleting));
+    }
+}
+
+#[test]
+fn a_cluster_that_finds_no_volumes_to_adopt_does_not_start_empty() {
+    let spec = "{shards: 1, copies: 2, storage: {type: Volume}, adoptVolumesOf: 00000000-0000-4000-8000-000000000009}";
+    let mut world = World::new(serde_yaml::from_str(spec).unwrap(), &NODES);
+    world.surroundings.volumes_of_namesakes.insert("the-right-uid".to_owned(), 3);
+    pass(&mut world, 10);
+    assert!(world.identity.is_none() && condition(&world, "Stalled").contains("`adoptVolumesOf: the-right-uid`"));
+}
+
+#[test]
+fn a_deleted_birth_record_does_not_cost_the_volumes() {
+    let mut world = settled("{shards: 1, copies: 2, storage: {type: Volume, sync: always}}");
+    members(&world).into_iter().for_each(|id| world.kill_pod(id));
+    world.workloads.clear();
+    world.birth = None;
+    world.settle(200);
+    assert_whole(&world);
+    assert_eq!(members(&world), [1, 2, 3].map(MemberId));
+}
+
+#[test]
+fn budgets_admit_no_eviction_while_the_operator_makes_no_spares() {
+    let mut world = settled("{shards: 1, copies: 2, maintenance: {onCordon: Ignore}}");
+    let open = plan(&world.observed(), world.now);
+    let (spec, guards) = open.asked.as_ref().unwrap();
+    let closed =
+        build::budgets(spec, guards).into_iter().map(|it| build::closed_budget(&it, world.ring.as_ref().unwrap()));
+    assert_eq!(closed.map(|patch| patch.unwrap()["spec"]["minAvailable"].clone()).collect::<Vec<_>>(), [2, 1]);
+    world.cluster.spec.maintenance.paused = true;
+    let paused = plan(&world.observed(), world.now);
+    (world.cluster.spec.maintenance.paused, world.cluster.spec.copies) = (false, 0);
+    let invalid = plan(&world.observed(), world.now);
+    assert_eq!([open, paused, invalid].map(|plan| plan.closes_budgets), [false, true, true]);
+}
+
+/// What a careless administrator does.
+#[derive(Clone, Debug)]
+enum Mistake {
+    Scale(usize, u8),
+    Orphan(usize),
+    DeletePod(usize),
+    DeleteShard(u16),
+    DeleteAllPods,
+    FillQuota,
+    PriorityClass(&'static str),
+    Image(u8),
+    AllowInPlace,
+    WipeStatus,
+    Pass(u8),
+}
+
+fn mistake() -> impl Strategy<Value = Mistake> {
+    prop_oneof![
+        (0..12_usize, 0..3_u8).prop_map(|(nth, replicas)| Mistake::Scale(nth, replicas)),
+        (0..12_usize).prop_map(Mistake::Orphan),
+        (0..12_usize).prop_map(Mistake::DeletePod),
+        (0..2_u16).prop_map(Mistake::DeleteShard),
+        Just(Mistake::DeleteAllPods),
+        Just(Mistake::FillQuota),
+        prop::sample::select(&["", "low", "high"][..]).prop_map(Mistake::PriorityClass),
+        (1..3_u8).prop_map(Mistake::Image),
+        Just(Mistake::AllowInPlace),
+        Just(Mistake::WipeStatus),
+        (1..60_u8).prop_map(Mistake::Pass),
+    ]
+}
+
+fn commit(world: &mut World, mistake: &Mistake) {
+    let all = members(world);
+    let nth = |nth: &usize| all[nth % all.len()];
+    match mistake {
+        Mistake::Scale(member, replicas) => world.scale_set(nth(member), *replicas),
+        Mistake::Orphan(member) => world.orphan(nth(member)),
+        Mistake::DeletePod(member) => world.delete_pod(nth(member)),
+        Mistake::DeleteShard(shard) => {
+            let of_shard = all.iter().filter(|id| world.workloads[id].shard == Some(ShardId(*shard)));
+            of_shard.copied().collect::<Vec<_>>().into_iter().for_each(|id| world.delete_pod(id));
+        }
+        Mistake::DeleteAllPods => all.iter().for_each(|id| world.delete_pod(*id)),
+        Mistake::FillQuota => {
+            world.quota = world.ring.as_ref().unwrap().members.values().filter(|it| it.replaces.is_none()).count()
+        }
+        Mistake::PriorityClass(class) => (*class).clone_into(&mut world.cluster.spec.pod.priority_class_name),
+        Mistake::Image(version) => world.cluster.spec.image = format!("ringmaster-node:{version}"),
+        Mistake::AllowInPlace => world.cluster.spec.maintenance.on_no_room = Some(OnNoRoom::ReplaceInPlace),
+        Mistake::WipeStatus => world.cluster.status = None,
+        Mistake::Pass(turns) => pass(world, (*turns).into()),
+    }
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig { max_shrink_iters: 8, ..ProptestConfig::with_cases(ProptestConfig::default().cases / 8) })]
+
+    /// Every grace period runs out before anybody makes room again.
+    #[test]
+    fn a_careless_administrator_loses_no_data(
+        (shards, copies) in prop::sample::select(&[(1, 2), (1, 3), (2, 2)][..]),
+        mistakes in prop::collection::vec(mistake(), 1..9),
+    ) {
+        let mut world = settled(&format!("{{shards: {shards}, copies: {copies}, maintenance: {{canarySeconds: 3}}}}"));
+        mistakes.iter().for_each(|mistake| commit(&mut world, mistake));
+        (0..650).take_while(|_| world.turn(|| true).busy).count();
+        world.quota = usize::MAX;
+        world.settle(1_500);
+        assert_whole(&world);
+        prop_assert!(world.workloads.values().all(|workload| workload.set.as_ref().is_some_and(|set| !set.is_scaled)));
+    }
+}
