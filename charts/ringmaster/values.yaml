@@ -46,6 +46,11 @@ crds:
   # -- Keep the CustomResourceDefinitions, and so every CacheCluster, when the release is uninstalled.
   keep: true
 
+deletionProtection:
+  # -- Install the ValidatingAdmissionPolicies that enforce `spec.deletionProtection`. They are cluster-scoped, and one
+  # release's policies cover all namespaces.
+  enabled: true
+
 rbac:
   # -- Create the operator's roles and bindings. With `false`, you must grant the permissions in `templates/rbac.yaml`.
   create: true
