@@ -239,6 +239,36 @@ tests:
               summary: No Ringmaster operator is running. Caches keep serving, but lost members are not replaced, and drains wait.
               runbook_url: https://github.com/ringmaster-cache/ringmaster/blob/main/docs/runbooks/OperatorMissing.md
 
+  - name: NamespaceUnwatched names the namespace that the leader cannot watch
+    interval: 1m
+    input_series:
+      - {series: 'ringmaster_operator_watches{namespace="ringmaster-system", service="ringmaster-metrics", watched_namespace="gone"}', values: 0x10}
+      - {series: 'ringmaster_operator_watches{namespace="ringmaster-system", service="ringmaster-metrics", watched_namespace="shop"}', values: 1x10}
+    alert_rule_test:
+      - {eval_time: 4m, alertname: NamespaceUnwatched}
+      - eval_time: 6m
+        alertname: NamespaceUnwatched
+        exp_alerts:
+          - exp_labels: {watched_namespace: gone, severity: warning}
+            exp_annotations:
+              summary: The Ringmaster operator cannot watch the namespace "gone", so it does not manage the caches there.
+              runbook_url: https://github.com/ringmaster-cache/ringmaster/blob/main/docs/runbooks/NamespaceUnwatched.md
+
+  - name: TlsHandshakesFail fires for failures that go on, and not for one burst
+    interval: 30s
+    input_series:
+      - {series: 'ringmaster_tls_handshake_failures_total{namespace="shop", cachecluster="sessions", pod="a"}', values: 0+5x40}
+      - {series: 'ringmaster_tls_handshake_failures_total{namespace="shop", cachecluster="scanned", pod="b"}', values: 0 0 90x38}
+    alert_rule_test:
+      - {eval_time: 9m, alertname: TlsHandshakesFail}
+      - eval_time: 12m
+        alertname: TlsHandshakesFail
+        exp_alerts:
+          - exp_labels: {namespace: shop, cachecluster: sessions, severity: warning}
+            exp_annotations:
+              summary: Clients of shop/sessions keep failing the TLS handshake, perhaps because a CA was renewed.
+              runbook_url: https://github.com/ringmaster-cache/ringmaster/blob/main/docs/runbooks/TlsHandshakesFail.md
+
   - name: RollAborted fires at once, and ends when the specification is changed
     interval: 1m
     input_series:

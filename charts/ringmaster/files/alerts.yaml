@@ -173,6 +173,15 @@ groups:
           summary: Members of {{ $labels.namespace }}/{{ $labels.cachecluster }} are refusing clients because too many are connected.
           runbook_url: https://github.com/ringmaster-cache/ringmaster/blob/main/docs/runbooks/ClientsRefused.md
 
+      - alert: TlsHandshakesFail
+        expr: |
+          sum by (cluster, namespace, cachecluster) (increase(ringmaster_tls_handshake_failures_total[2m])) > 0
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: Clients of {{ $labels.namespace }}/{{ $labels.cachecluster }} keep failing the TLS handshake, perhaps because a CA was renewed.
+          runbook_url: https://github.com/ringmaster-cache/ringmaster/blob/main/docs/runbooks/TlsHandshakesFail.md
+
       - alert: CertificateExpires
         # cert-manager renews when a third is left, or a sixth in its own example. The chart replaces the threshold.
         expr: |
@@ -218,6 +227,15 @@ groups:
         annotations:
           summary: No Ringmaster operator is running. Caches keep serving, but lost members are not replaced, and drains wait.
           runbook_url: https://github.com/ringmaster-cache/ringmaster/blob/main/docs/runbooks/OperatorMissing.md
+
+      - alert: NamespaceUnwatched
+        expr: |
+          max by (cluster, watched_namespace) (ringmaster_operator_watches{OPERATOR}) == 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: The Ringmaster operator cannot watch the namespace "{{ $labels.watched_namespace }}", so it does not manage the caches there.
+          runbook_url: https://github.com/ringmaster-cache/ringmaster/blob/main/docs/runbooks/NamespaceUnwatched.md
 
       - alert: Paused
         # Bridges the moment in which another operator takes over.
