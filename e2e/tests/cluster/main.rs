@@ -20,6 +20,7 @@ mod install;
 mod lifecycle;
 mod memory;
 mod migration;
+mod mistakes;
 mod operator;
 mod outside;
 mod planned;

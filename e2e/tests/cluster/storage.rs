@@ -57,6 +57,28 @@ fn all_pods_deleted_by_force_at_once_lose_nothing_acknowledged() {
 }
 
 #[test]
+fn a_new_cluster_has_all_data_of_the_volumes_that_a_deleted_one_left() {
+    claim("a_new_cluster_has_all_data_of_the_volumes_that_a_deleted_one_left", |bed| async move {
+        let cache = filled(&bed, json!({})).await?;
+        let (claims, mut adopting) = (claims_of(&cache).await?, spec(json!({})));
+        adopting["adoptVolumesOf"] = cache.object().await?["metadata"]["uid"].clone();
+        // The same manifest works again, as when a GitOps tool recreates the resource.
+        for _ in 0..2 {
+            cache.delete().await?;
+            let began = Instant::now();
+            cache.apply(&adopting).await?;
+            cache.settled(SETTLES + ringmaster_ring::LONG_LEASE).await?;
+            note(&bed.settings, "adoption", "settled after", format!("{} s", began.elapsed().as_secs()))?;
+            bed.preload_other(&cache, keys(&bed), "check").await?;
+            ensure!(claims_of(&cache).await? == claims, "the cluster has other volumes");
+            cache.condition("DataLost", "False", Duration::ZERO).await?;
+        }
+        ensure!(cache.patch(&json!({ "adoptVolumesOf": null })).await.is_err(), "adoptVolumesOf was removed");
+        clear(&cache).await
+    });
+}
+
+#[test]
 fn members_get_volumes_of_another_class_and_no_copy_is_ever_missing() {
     claim("members_get_volumes_of_another_class_and_no_copy_is_ever_missing", |bed| async move {
         let cache = filled(&bed, json!({ "onDelete": "Delete" })).await?;
