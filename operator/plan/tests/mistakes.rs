@@ -77,6 +77,20 @@ fn all_pods_deleted_under_a_full_quota_keep_the_data() {
 }
 
 #[test]
+fn the_copy_that_would_live_longest_is_not_given_up() {
+    let mut world = settled(PAIR);
+    world.fill_quota();
+    world.delete_pod(MemberId(2));
+    pass(&mut world, 320);
+    let now = world.now;
+    world.workloads.get_mut(&MemberId(1)).unwrap().pod.as_mut().unwrap().delete_within(30, now);
+    pass(&mut world, 5);
+    assert!(!world.log.iter().any(|line| line.contains("Stopping sessions-2")), "{}", world.log.join("\n"));
+    world.settle(900);
+    assert_whole(&world);
+}
+
+#[test]
 fn one_deleted_pod_waits_for_its_spare_as_long_as_it_can() {
     let mut world = settled(PAIR);
     world.fill_quota();

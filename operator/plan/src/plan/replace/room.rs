@@ -98,13 +98,16 @@ fn is_running(view: &View<'_>, id: MemberId) -> bool {
 /// The end of a sentence.
 fn reason_to_give_up(swap: &Swap<'_>) -> Option<&'static str> {
     let Swap { view, ring, member_id, member, .. } = *swap;
-    let others = other_copies(swap).count();
+    let (pod, others) = (view.pod(member_id)?, other_copies(swap).count());
+    let lasts_as_long = |other| match (view.pod(other).and_then(|pod| pod.killed_at), pod.killed_at) {
+        (Some(other), Some(own)) => own.as_second() - other.as_second() <= QUOTA_WAIT_S,
+        (other, _) => other.is_none(),
+    };
     let is_only_gap = member.shard.is_none() || others + 1 >= usize::from(ring.settings.copies);
     let is_handing_over = ring.shard_of_member(member_id).is_some_and(|(_, shard)| shard.pending_from.is_some());
-    if member.shard.is_some() && others == 0 || is_handing_over || !keeps_majority(swap) {
+    if member.shard.is_some() && !other_copies(swap).any(lasts_as_long) || is_handing_over || !keeps_majority(swap) {
         return None;
     }
-    let pod = view.pod(member_id)?;
     if let Some(killed_at) = pod.killed_at.filter(|_| would_end_in_loss(swap)) {
         // The second half of the grace period is long enough to sync every copy.
         let (waited_s, half_s) = (pod.grace_s + view.seconds_since(killed_at), pod.grace_s / 2);
