@@ -54,6 +54,7 @@ pub use glob::{matches as matches_glob, matches_any_case as matches_glob_any_cas
 pub use options::parse_database;
 pub use ringmaster_ring::DATABASES;
 pub use scan::slot_of_scan;
+pub use sort::sort_refusal_in_cluster;
 
 /// A command on data, as the table holds it. Only [`Engine::execute`](crate::Engine::execute) can call it.
 #[derive(Clone, Copy)]

@@ -32,6 +32,7 @@ mod walk;
 
 pub use commands::{
     ClusterCursor, DATABASES, DataCommand, matches_glob, matches_glob_any_case, parse_database, slot_of_scan,
+    sort_refusal_in_cluster,
 };
 pub use engine::{
     Access, Attempt, BadPiece, BucketLimits, Called, Cause, Changed, Ctx, Cut, Dropped, Engine, EngineConfig, Eviction,

@@ -104,8 +104,7 @@ struct SortOptions<'a> {
 }
 
 impl<'a> SortOptions<'a> {
-    fn parse(txn: &Txn<'_>, key: &[u8], mut rest: &[&'a [u8]], may_store: bool) -> Result<Self, CommandError> {
-        let home = (txn.engine.cluster_mode && txn.db.slot().is_none()).then(|| Slot::of_key(key));
+    fn parse(home: Option<Slot>, mut rest: &[&'a [u8]], may_store: bool) -> Result<Self, CommandError> {
         let is_elsewhere = |pattern| home.is_some() && slot_of_pattern(pattern) != home;
         let mut options = Self {
             home,
@@ -175,9 +174,20 @@ pub(crate) fn sort_ro(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) -
     sort_elements(txn, args, false, reply)
 }
 
+/// Why cluster mode refuses a `SORT` with these arguments, if it does.
+#[must_use]
+pub fn sort_refusal_in_cluster(args: &[&[u8]]) -> Option<&'static str> {
+    let [_, name, options @ ..] = args else { return None };
+    match SortOptions::parse(Some(Slot::of_key(name)), options, true) {
+        Err(CommandError::Other(refusal)) => Some(refusal),
+        _ => None,
+    }
+}
+
 fn sort_elements(txn: &mut Txn<'_>, args: &[&[u8]], may_store: bool, reply: &mut ReplyBuf) -> CommandResult {
     let [_, name, options @ ..] = args else { return Err(CommandError::Syntax) };
-    let mut options = SortOptions::parse(txn, name, options, may_store)?;
+    let home = (txn.engine.cluster_mode && txn.db.slot().is_none()).then(|| Slot::of_key(name));
+    let mut options = SortOptions::parse(home, options, may_store)?;
     let (key, mut transient) = (txn.key(name), Transient::new(txn, reply));
     let mut copy = |element| transient.copy(element);
     txn.count_next_lookup();

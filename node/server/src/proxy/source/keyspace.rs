@@ -124,6 +124,12 @@ impl KeyspaceCommand {
         if args.len() > 2 || !args.get(1).is_none_or(is_mode) {
             return Err(syntax_error());
         }
+        // A source that has disabled the command must keep its keys. Any other only rejects these arguments.
+        let probe = Request::read(slot, &[args.first().copied().unwrap_or_default(), b"dry", b"run"]);
+        match router.ask(context, &probe).await {
+            Err(Failure::Error(why)) if why.starts_with(b"-ERR syntax") || why.starts_with(b"-ERR wrong number") => {}
+            other => return other,
+        }
         let mut databases = vec![context.db];
         if self.action == Action::FlushAll {
             let info = router.ask(context, &Request::read(slot, &[b"INFO", b"keyspace"])).await?;

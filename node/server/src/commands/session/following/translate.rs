@@ -2,6 +2,7 @@
 
 use ringmaster_engine::{
     Access, CacheChange, Ctx, Executed, Flags, Group, Handler, Protocol, Queued, SessionCommand, lookup, script_id,
+    sort_refusal_in_cluster,
 };
 use ringmaster_ring::Slot;
 
@@ -80,6 +81,9 @@ fn classify_data(call: &Call<'_>, Queued { spec, args }: Queued<'_>) -> Class {
             refusal_of_db(db).map_or(Class::Single, Class::Refused)
         }
         "set" if has_option(3, "tags") || has_option(3, "iftoken") => Class::Refused(NO_EXTENSIONS),
+        "sort" | "sort_ro" if call.thread.config.cluster_mode => {
+            sort_refusal_in_cluster(args).map_or(Class::Single, Class::Refused)
+        }
         "getex" if has_option(2, "fill") => Class::Refused(NO_EXTENSIONS),
         _ if spec.group == Group::Memcached => Class::Refused(NO_EXTENSIONS),
         _ if spec.flags.has(Flags::WRITE) => Class::Single,
