@@ -19,6 +19,7 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 const REPLY_TIMEOUT: Duration = Duration::from_secs(60);
 const KEEPALIVE: Duration = Duration::from_secs(3);
 const LINE_BYTES_MAX: u64 = 4 << 10;
+const TOO_MANY_CLIENTS: &str = "max number of clients";
 
 pub trait Socket: AsyncRead + AsyncWrite + Send + Sync + Unpin {}
 impl<T: AsyncRead + AsyncWrite + Send + Sync + Unpin> Socket for T {}
@@ -87,7 +88,10 @@ impl Source {
         let key = if peer == Peer::Sentinel { "sentinel-password" } else { "password" };
         let denied = |reply: &str| {
             let why = reply.trim_matches(['-', '.']).to_owned();
-            SourceError::Denied { address: address.to_owned(), why, key }
+            match why.contains(TOO_MANY_CLIENTS) {
+                true => SourceError::unreachable(address, format!("{why}. Raise its maxclients")),
+                false => SourceError::Denied { address: address.to_owned(), why, key },
+            }
         };
         let login = match peer {
             Peer::Server => self.secret.login()?,
@@ -105,7 +109,9 @@ impl Source {
         }
         // Managed services may forbid CLIENT.
         match ask(stream, cmd("CLIENT").arg("SETNAME").arg(CLIENT_NAME)).await.map_err(broken)? {
-            reply if reply.starts_with("-NOAUTH") || reply.starts_with("-DENIED") => Err(denied(&reply)),
+            reply if ["-NOAUTH", "-DENIED", TOO_MANY_CLIENTS].iter().any(|words| reply.contains(words)) => {
+                Err(denied(&reply))
+            }
             reply if reply.starts_with(['+', '-']) => Ok(()),
             _ => Err(SourceError::unsuitable(address, format!("does not answer like Redis or Valkey{hint}"))),
         }

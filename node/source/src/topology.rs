@@ -26,7 +26,7 @@ pub struct SourceTopology {
 pub struct SourceShard {
     /// As `host:port`.
     pub primary: String,
-    /// Those that the cluster or Sentinel could promote. They are not listed for a standalone server.
+    /// Those that could be promoted, and that applications may read from.
     pub replicas: Vec<String>,
     /// In ascending order.
     pub slots: Vec<SlotRange>,
@@ -140,7 +140,11 @@ impl Source {
                 Some("slave") => {
                     Err(SourceError::unsuitable(address, "is a replica: name its primary, or its Sentinels"))
                 }
-                _ => Ok(SourceTopology::single(address.to_owned(), Vec::new())),
+                // Any member of a Ringmaster speaks for all.
+                _ if info.contains_key(&"ringmaster_version") => {
+                    Ok(SourceTopology::single(address.to_owned(), Vec::new()))
+                }
+                _ => Ok(SourceTopology::single(address.to_owned(), replicas_in(&info, address))),
             };
         }
         let rows: Vec<Vec<Value>> = query(server, address, cmd("CLUSTER").arg("SLOTS")).await?;
@@ -150,6 +154,15 @@ impl Source {
         self.known().node_ids = ids.collect();
         Ok(SourceTopology { is_cluster: true, shards })
     }
+}
+
+/// Reads lines such as `slave0:ip=10.0.0.7,port=6379,state=online`. Bridges and other tools announce no valid port.
+fn replicas_in(info: &InfoDict, asked: &str) -> Vec<String> {
+    let replica = |line: String| {
+        let part = |name| line.split(',').find_map(|part| part.strip_prefix(name));
+        Some(address_of(part("ip=")?, part("port=")?.parse().ok().filter(|port| *port != 0)?, asked))
+    };
+    (0..).map_while(|number| info.get(&format!("slave{number}"))).filter_map(replica).collect()
 }
 
 /// Reads the reply to `CLUSTER SLOTS`.
