@@ -102,6 +102,8 @@ pub enum Feature {
     UsageHints,
     /// A bucket that keeps its name and its database may get another UID, and keeps its data.
     AdoptedBuckets,
+    /// Another cluster can follow this one: `INFO follow`, and the fence `min-replicas-to-write 99`.
+    Followed,
 }
 
 impl Feature {
@@ -126,7 +128,7 @@ impl Feature {
             Self::OneServer => FeatureLevel(11),
             Self::Following => FeatureLevel(12),
             Self::ReplicaLeases | Self::LargeRings | Self::ClientCertificates | Self::QuickLinger => FeatureLevel(13),
-            Self::CopyChecks | Self::UsageHints | Self::AdoptedBuckets => FeatureLevel(14),
+            Self::CopyChecks | Self::UsageHints | Self::AdoptedBuckets | Self::Followed => FeatureLevel(14),
         }
     }
 }

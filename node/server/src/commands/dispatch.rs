@@ -4,6 +4,7 @@
 //! run here, while the engine holds the command's lanes. If it may not, the ring says which member runs it; it is read after them.
 
 use std::cell::Cell;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use ringmaster_engine::{
@@ -484,6 +485,9 @@ pub(crate) fn gated_with_session(
 pub(crate) fn admission(thread: &Thread, slot: Option<Slot>, access: Access, now: Mono) -> Admission {
     let said = thread.shared.gate.may_execute(access, now);
     if matches!(said, Admission::Yes | Admission::Refused) && thread.rings.is_restoring() {
+        return Admission::Refused;
+    }
+    if said == Admission::Yes && access == Access::Write && thread.shared.pause.is_fenced.load(Ordering::Relaxed) {
         return Admission::Refused;
     }
     if said != Admission::Yes || !thread.config.cluster_mode {

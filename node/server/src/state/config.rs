@@ -53,6 +53,9 @@ const DEFRAG: &str = "activedefrag";
 // Valkey has neither of these two.
 const SCRIPT_TIME: &str = "bucket-script-time-limit";
 const SPLIT: &str = "proxy-split-transactions";
+/// It is fixed, except that a cluster which takes over from this one sets it to [`FENCED`], as it does at Valkey.
+const FENCE: &str = "min-replicas-to-write";
+const FENCED: &str = "99";
 
 const LIVE: &[Live] = &[
     Live {
@@ -251,6 +254,7 @@ fn of_member(name: &str, shared: &Shared, config: &ServeConfig) -> Option<String
         "io-threads" => config.threads.to_string(),
         "maxmemory" => shared.engine.maxmemory_bytes().to_string(),
         "maxmemory-policy" => shared.engine.eviction().name().to_owned(),
+        FENCE if shared.pause.is_fenced.load(Relaxed) => FENCED.to_owned(),
         "port" => config.client_port.to_string(),
         _ => return None,
     })
@@ -301,6 +305,9 @@ impl Change {
                 None => Err("argument couldn't be parsed into what it is to be".to_owned().into()),
             };
         }
+        if name == FENCE && ["0", FENCED].contains(&value) && shared.can_be_followed() {
+            return Ok(Self { name: FENCE, value: value.to_owned() });
+        }
         let (name, holds, why) = fixed().find(|(other, ..)| *other == name).ok_or(Refusal::Unknown)?;
         let holds = of_member(name, shared, config).unwrap_or_else(|| holds.to_owned());
         let same_bytes = || parse_bytes(value).is_some_and(|bytes| Some(bytes) == parse_bytes(&holds));
@@ -312,8 +319,9 @@ impl Change {
     }
 
     /// Whether making it does anything. Some settings hold as they are, and may be set to that.
-    pub(crate) fn is_made(&self) -> bool {
-        !fixed().any(|(name, ..)| name == self.name)
+    pub(crate) fn is_made(&self, shared: &Shared) -> bool {
+        let moves_fence = self.name == FENCE && (self.value == FENCED) != shared.pause.is_fenced.load(Relaxed);
+        moves_fence || !fixed().any(|(name, ..)| name == self.name)
     }
 
     pub(crate) fn make(&self, shared: &Shared) {
@@ -324,6 +332,8 @@ impl Change {
             shared.limit_clients(|limits| (setting.set)(limits, value));
         } else if WITHOUT_EFFECT.iter().any(|(other, ..)| other == name) {
             shared.kept.put(name, value);
+        } else if *name == FENCE {
+            shared.pause.is_fenced.store(value == FENCED, Relaxed);
         }
     }
 }

@@ -3,9 +3,10 @@
 use std::sync::atomic::Ordering;
 
 use ringmaster_engine::{Cause, Changed, What};
-use ringmaster_ring::{BUCKET_DATABASES, Database};
+use ringmaster_ring::{BUCKET_DATABASES, Database, Feature};
 use ringmaster_runtime::bus::{Message, Scope};
 use ringmaster_runtime::feed::{Announcer, Event, Followers, Listeners, Namespace, Topic};
+use ringmaster_source::{BARRIER_CHANNEL, EVENTS_LOST};
 
 use super::Shared;
 use super::pubsub::mirror::Update;
@@ -41,6 +42,19 @@ impl Shared {
             let event = || Event::Notification { channel: channel.to_vec(), payload: payload.to_vec() };
             self.pubsub.followers.send(namespace, Topic::Notifications, event);
         });
+    }
+
+    /// Whether all members know the fence and the barriers that another cluster needs to follow this one.
+    pub(crate) fn can_be_followed(&self) -> bool {
+        self.ring().is_some_and(|ring| ring.has(Feature::Followed))
+    }
+
+    /// Sends a message that reaches a follower after all earlier keyspace notifications of this member.
+    pub(crate) fn send_barrier(&self, token: &[u8]) {
+        let channel = BARRIER_CHANNEL.as_bytes();
+        self.pubsub.send(None, Scope::Ring, channel, token, |_| true);
+        let event = || Event::Notification { channel: channel.to_vec(), payload: token.to_vec() };
+        self.pubsub.followers.send(None, Topic::Notifications, event);
     }
 
     fn invalidate_everywhere(&self, namespace: Namespace, changed: &Changed<'_>) {
@@ -106,7 +120,6 @@ impl Listeners for Shared {
         for (namespace, event) in events {
             match event {
                 Event::Notification { channel, payload } => {
-                    let is_proxied = |client: &Client| client.at_proxy_port.load(Ordering::Relaxed);
                     self.pubsub.send(namespace, Scope::Ring, &channel, &payload, is_proxied);
                 }
                 Event::Invalidation { key, writer } => {
@@ -118,5 +131,10 @@ impl Listeners for Shared {
 
     fn flush_client_caches(&self) {
         self.tracking.flush(|audience| audience.is_proxied);
+        self.pubsub.send(None, Scope::Ring, BARRIER_CHANNEL.as_bytes(), EVENTS_LOST.as_bytes(), is_proxied);
     }
+}
+
+fn is_proxied(client: &Client) -> bool {
+    client.at_proxy_port.load(Ordering::Relaxed)
 }

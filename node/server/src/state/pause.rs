@@ -1,4 +1,4 @@
-//! The pause of clients: CLIENT PAUSE.
+//! What holds back or refuses clients: CLIENT PAUSE, and the fence after a cut-over to another cluster.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
@@ -10,6 +10,8 @@ pub(crate) struct Pause {
     /// In ms after the start; 0 if nothing is paused.
     until_ms: AtomicU64,
     writes_only: AtomicBool,
+    /// Clients' writes get `NOREPLICAS`.
+    pub(crate) is_fenced: AtomicBool,
 }
 
 impl Pause {

@@ -128,7 +128,7 @@ impl InForce {
             set.is_some_and(|set| Change::parse(shared, config, change.name, &set.value).as_ref() == Ok(change))
         };
         // What is not made holds as it is, at every member.
-        let settings = changes.iter().filter(|change| change.is_made() && !holds(change));
+        let settings = changes.iter().filter(|change| change.is_made(shared) && !holds(change));
         let settings: BTreeMap<String, String> =
             settings.map(|change| (change.name.to_owned(), change.value.clone())).collect();
         match settings.keys().find(|name| self.config.is_of_resource(name)) {

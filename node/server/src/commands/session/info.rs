@@ -94,7 +94,21 @@ pub(super) fn info(call: &Call<'_>, reply: &mut ReplyBuf) {
             section(call, &mut lines);
         }
     }
+    if asked.first().is_some_and(|name| name == "follow") && call.session.bucket().is_none() {
+        follow(call, &mut lines);
+    }
     reply.verbatim("txt", lines.0.as_bytes());
+}
+
+/// `INFO follow [TOKEN]`, for the bridge of a cluster that follows this one. Like all of `INFO`, it reaches every primary
+/// from the proxy port, so each of them sends the token as a barrier, and the reply says how many do.
+fn follow(call: &Call<'_>, lines: &mut Lines) {
+    let shared = call.shared();
+    let Some(ring) = shared.ring().filter(|_| shared.can_be_followed()) else { return };
+    lines.0.push_str("# Follow\r\n");
+    lines.add("primaries", 1);
+    lines.add("buckets", ring.buckets.buckets.keys().map(|name| format!("{name} ")).collect::<String>());
+    call.args_from(2).iter().take(1).for_each(|token| shared.send_barrier(token));
 }
 
 fn server(call: &Call<'_>, lines: &mut Lines) {
