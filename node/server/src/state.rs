@@ -270,6 +270,12 @@ impl Shared {
         most.saturating_sub(self.registry.memory_bytes()) as u64
     }
 
+    /// The longest string that a client can read and change.
+    pub fn string_bytes_max(&self) -> usize {
+        let limits = self.limits.present();
+        limits.argument_bytes_max.min(limits.replies.hard_bytes())
+    }
+
     /// The users, which may be changed while clients are served.
     pub fn acl(&self) -> &Acl {
         &self.acl

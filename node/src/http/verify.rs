@@ -9,6 +9,7 @@ use axum::http::{HeaderMap, StatusCode};
 use axum::response::{IntoResponse, Response};
 use ringmaster_engine::{Engine, Fingerprint, ScriptId, UnixMs};
 use ringmaster_ring::{DATABASES, Database, ShardEpoch, Slot, SlotRange};
+use ringmaster_server::Shared;
 use serde::{Deserialize, Serialize};
 
 use super::{Http, refuse_stranger};
@@ -62,6 +63,17 @@ pub struct Summary {
     pub eviction: String,
     /// The SHA-1 of each function library's code, by name.
     pub libraries: BTreeMap<String, ScriptId>,
+    /// `None` from a member of 0.2.0.
+    pub limits: Option<Limits>,
+}
+
+/// What clients will meet after the cut-over.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub struct Limits {
+    /// How much more data the shard holds than its limit allows.
+    pub excess_bytes: u64,
+    pub string_bytes_max: u64,
+    pub needs_login: bool,
 }
 
 pub(super) async fn verify(State(http): State<Http>, headers: HeaderMap, body: Body) -> Result<Response, Response> {
@@ -73,7 +85,7 @@ pub(super) async fn verify(State(http): State<Http>, headers: HeaderMap, body: B
     let Json(Request { epoch, query }) = Json::from_bytes(&body).map_err(IntoResponse::into_response)?;
     http.aside(move |reporter| {
         let serves = || reporter.driver().serves_in(epoch);
-        let response = serves().then(|| answer(reporter.engine(), query));
+        let response = serves().then(|| answer(reporter.engine(), reporter.server(), query));
         // A former primary may have begun a full sync meanwhile.
         response.filter(|_| serves()).unwrap_or_else(|| {
             (StatusCode::CONFLICT, "this member does not serve as the primary of that epoch").into_response()
@@ -82,9 +94,9 @@ pub(super) async fn verify(State(http): State<Http>, headers: HeaderMap, body: B
     .await
 }
 
-fn answer(engine: &Engine, query: Query) -> Response {
+fn answer(engine: &Engine, server: &Shared, query: Query) -> Response {
     match query {
-        Query::Summary => Json(summary(engine)).into_response(),
+        Query::Summary => Json(summary(engine, server)).into_response(),
         Query::Keys(cursor) => Json(page(engine, cursor)).into_response(),
         Query::Fingerprints { keys, now_ms } => {
             let fingerprint = |key: &KeyName| match u8::try_from(key.db) {
@@ -101,12 +113,17 @@ fn answer(engine: &Engine, query: Query) -> Response {
     }
 }
 
-fn summary(engine: &Engine) -> Summary {
+fn summary(engine: &Engine, server: &Shared) -> Summary {
     let (memory_bytes, tier_bytes) = (engine.maxmemory_bytes(), engine.tier_counts().map_or(0, |tier| tier.size_bytes));
     Summary {
         capacity_bytes: (memory_bytes > 0).then_some(memory_bytes + tier_bytes),
         eviction: engine.eviction().to_string(),
         libraries: engine.libraries().iter().map(|library| (library.name.clone(), library.id())).collect(),
+        limits: Some(Limits {
+            excess_bytes: if memory_bytes > 0 { engine.counted_bytes().saturating_sub(memory_bytes) } else { 0 },
+            string_bytes_max: server.string_bytes_max() as u64,
+            needs_login: server.acl().is_authentication_required(),
+        }),
     }
 }
 
